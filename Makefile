@@ -75,7 +75,7 @@ types: $(DEVELOPMENT) ## mypy --strict
 	$(BIN)/mypy
 
 imports: $(DEVELOPMENT) ## import-linter: the machine is pure, imports point down
-	$(BIN)/lint-imports --no-logo
+	$(BIN)/lint-imports --no-logo --config importlinter.toml
 
 proto: $(DEVELOPMENT) ## generate the API's Python code
 	$(BIN)/python tools/generate_proto.py

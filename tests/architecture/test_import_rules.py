@@ -1,4 +1,4 @@
-"""What may be imported where. The contracts of `pyproject.toml` forbid; here is what they cannot express."""
+"""What may be imported where. The contracts of `importlinter.toml` forbid; here is what they cannot express."""
 
 import ast
 import sys
