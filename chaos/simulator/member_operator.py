@@ -10,7 +10,7 @@ from garbagetruck.chaos.simulator.nodes import SimulatedNode, node_of
 from garbagetruck.chaos.simulator.raft.host import Host
 from garbagetruck.chaos.simulator.raft.node import RaftNode
 from garbagetruck.chaos.simulator.raft.operator import Operator, Task
-from garbagetruck.cluster.api.gateway import OperatingError
+from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.machine.model import MemberRole
 from garbagetruck.cluster.machine.operations import AddMember, ClientOperation, RemoveMember
 from garbagetruck.cluster.raft.log import Role

@@ -11,7 +11,8 @@ from garbagetruck.chaos.simulator.network import Network
 from garbagetruck.chaos.simulator.nodes import SimulatedNode, node_of
 from garbagetruck.chaos.simulator.raft.host import Host
 from garbagetruck.chaos.simulator.world import NS_PER_MS, Process, World
-from garbagetruck.cluster.api.gateway import Consistency, OperatingError, ReadView
+from garbagetruck.cluster.errors import OperatingError
+from garbagetruck.cluster.gateway import Consistency, ReadView
 from garbagetruck.cluster.machine.model import Resource
 from garbagetruck.cluster.machine.operations import ClientOperation, check_operation
 from garbagetruck.cluster.machine.outcomes import Outcome

@@ -10,9 +10,9 @@ from msgspec.structs import asdict
 from garbagetruck.cluster.access.grants import OPERATE
 from garbagetruck.cluster.api import errors, pages, translate
 from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, Call, require
-from garbagetruck.cluster.api.gateway import ReadView
 from garbagetruck.cluster.api.lease import item_request_id
 from garbagetruck.cluster.api.translate import OUTCOMES
+from garbagetruck.cluster.gateway import ReadView
 from garbagetruck.cluster.machine.model import (
     DEFAULT_NAMESPACE,
     CleanupSpec,

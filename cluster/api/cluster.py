@@ -16,15 +16,9 @@ from garbagetruck.cluster.access.guard import AccessFacts
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import STALE, Call, accepted, require
 from garbagetruck.cluster.api.errors import invalid
-from garbagetruck.cluster.api.gateway import (
-    PeerUnreachable,
-    ReadView,
-    SnapshotRecord,
-    StorageAway,
-    UnknownSnapshot,
-    Verified,
-)
 from garbagetruck.cluster.api.pages import next_page_token, page_after_name, page_size
+from garbagetruck.cluster.errors import StorageAway
+from garbagetruck.cluster.gateway import PeerUnreachable, ReadView, SnapshotRecord, UnknownSnapshot, Verified
 from garbagetruck.cluster.machine.features import held_at, holding_back
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.membership import digests_of

@@ -19,7 +19,7 @@ from google.protobuf.message import Message
 from google.rpc import error_details_pb2, status_pb2
 from grpc import StatusCode
 
-from garbagetruck.cluster.api.gateway import (
+from garbagetruck.cluster.errors import (
     Draining,
     FeatureNotEnabled,
     MemberUnreachable,

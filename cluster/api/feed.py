@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from garbagetruck.cluster.api import translate
-from garbagetruck.cluster.api.gateway import Gateway
+from garbagetruck.cluster.gateway import Gateway
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import Event
 from garbagetruck.cluster.machine.queries import EventsGone

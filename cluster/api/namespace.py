@@ -8,7 +8,7 @@ from msgspec.structs import asdict, replace
 
 from garbagetruck.cluster.api import errors, pages
 from garbagetruck.cluster.api.call import Call, accepted
-from garbagetruck.cluster.api.gateway import ReadView
+from garbagetruck.cluster.gateway import ReadView
 from garbagetruck.cluster.machine.model import BrakeSettings, CleanupSettings, Namespace, NamespaceLimits
 from garbagetruck.cluster.machine.operations import DeleteNamespace, SetNamespace, SetNamespaceWith
 from garbagetruck.cluster.machine.outcomes import Acknowledged

@@ -8,8 +8,8 @@ from garbagetruck.cluster.access.grants import OPERATE
 from garbagetruck.cluster.api import errors, pages, translate
 from garbagetruck.cluster.api.call import Call, require
 from garbagetruck.cluster.api.cleanup import missing_handler
-from garbagetruck.cluster.api.gateway import ReadView
 from garbagetruck.cluster.api.translate import story_message
+from garbagetruck.cluster.gateway import ReadView
 from garbagetruck.cluster.machine.features import EVIDENCE_LEVEL
 from garbagetruck.cluster.machine.model import REFUSAL_HOLDS, TOKEN_LIMIT, Resource, ResourceState
 from garbagetruck.cluster.machine.operations import (

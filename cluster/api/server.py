@@ -30,9 +30,10 @@ from garbagetruck.cluster.access.grants import ADMIN, LEASE, OPERATE, READ, Mode
 from garbagetruck.cluster.access.guard import Access, Credentials
 from garbagetruck.cluster.api import access, cleanup, cluster, errors, event, lease, namespace, resource
 from garbagetruck.cluster.api.call import Backend, Call
-from garbagetruck.cluster.api.gateway import CallObserver, Draining, OperatingError, Overloaded
 from garbagetruck.cluster.api.parsing import reader
 from garbagetruck.cluster.api.rights import Right, Rights, Scope
+from garbagetruck.cluster.errors import Draining, OperatingError, Overloaded
+from garbagetruck.cluster.gateway import CallObserver
 
 Context: TypeAlias = aio.ServicerContext[Any, Any]
 Row: TypeAlias = tuple[Callable[[Any, Any], Any], Right]

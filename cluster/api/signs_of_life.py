@@ -12,7 +12,8 @@ from typing import Any
 import structlog
 from msgspec.structs import replace
 
-from garbagetruck.cluster.api.gateway import Consistency, Gateway, OperatingError, Overloaded
+from garbagetruck.cluster.errors import OperatingError, Overloaded
+from garbagetruck.cluster.gateway import Consistency, Gateway
 from garbagetruck.cluster.machine.features import EVIDENCE_LEVEL
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.operations import ITEMS_PER_OPERATION_MAX, NoteRefusal, PauseCleanups

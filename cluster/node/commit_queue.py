@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from operator import attrgetter, call
 from typing import TypeVar
 
-from garbagetruck.cluster.api.gateway import (
+from garbagetruck.cluster.errors import (
     FeatureNotEnabled,
     MemoryLow,
     NotLeader,

@@ -11,7 +11,7 @@ from dataclasses import asdict
 import garbagetruck
 from garbagetruck.cluster.access.grants import Mode
 from garbagetruck.cluster.access.guard import Access
-from garbagetruck.cluster.api.call import ApiLimits, Backend, TurnBudget
+from garbagetruck.cluster.api.call import ApiLimits, Backend
 from garbagetruck.cluster.api.server import ApiServer
 from garbagetruck.cluster.cleanup.executor import CleanupExecutor
 from garbagetruck.cluster.cleanup.settings import ExecutorSettings
@@ -60,6 +60,7 @@ from garbagetruck.cluster.raft.settings import Identity, Member
 from garbagetruck.cluster.raft.snapshots.format import Snapshots
 from garbagetruck.cluster.raft.storage import Storage as Folder
 from garbagetruck.cluster.status import NodeRole, NodeStatus
+from garbagetruck.cluster.turns import TurnBudget
 
 FORWARDS_OUTSTANDING_MAX = 4_096
 """Requests in flight between two nodes. More are refused with `Overloaded`."""

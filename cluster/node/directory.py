@@ -25,8 +25,8 @@ import msgspec
 import structlog
 from typing_extensions import override
 
-from garbagetruck.cluster.api.gateway import PeerUnreachable
 from garbagetruck.cluster.cleanup.running import RunBlocking
+from garbagetruck.cluster.gateway import PeerUnreachable
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import Member
 from garbagetruck.cluster.node.applier import ApplyListener

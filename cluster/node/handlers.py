@@ -19,7 +19,6 @@ import structlog
 from typing_extensions import override
 
 from garbagetruck.cluster.api.errors import handler_disabled, invalid_parameters, unknown_handler
-from garbagetruck.cluster.api.gateway import CleanupResolver, OperatingError, OutcomeUnknown
 from garbagetruck.cluster.cleanup.attempt import CleanupOperation, Ledger, NotProposedError, ProposalUnknownError
 from garbagetruck.cluster.cleanup.handler import InvalidParametersError
 from garbagetruck.cluster.cleanup.handlers.file import Markers
@@ -33,6 +32,8 @@ from garbagetruck.cluster.cleanup.registry import (
 from garbagetruck.cluster.cleanup.running import RunBlocking, run_directly
 from garbagetruck.cluster.cleanup.settings import HandlerSettings, HandlerSettingsError
 from garbagetruck.cluster.cleanup.wrappers import MakeThread
+from garbagetruck.cluster.errors import OperatingError, OutcomeUnknown
+from garbagetruck.cluster.gateway import CleanupResolver
 from garbagetruck.cluster.machine.features import LEVELS
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import CleanupSpec, Resource

@@ -11,7 +11,7 @@ from pathlib import Path
 import structlog
 from typing_extensions import override
 
-from garbagetruck.cluster.api.gateway import PeerStatus
+from garbagetruck.cluster.gateway import PeerStatus
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import Member
 from garbagetruck.cluster.node.applier import Applier

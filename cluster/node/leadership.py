@@ -20,7 +20,7 @@ from typing import Protocol
 import structlog
 from typing_extensions import override
 
-from garbagetruck.cluster.api.gateway import NotLeader, OperatingError, TransferFailed
+from garbagetruck.cluster.errors import NotLeader, OperatingError, TransferFailed
 from garbagetruck.cluster.machine.features import EVIDENCE_LEVEL
 from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.machine.model import FleetSettings

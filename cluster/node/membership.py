@@ -16,7 +16,8 @@ import structlog
 from msgspec.structs import replace
 from typing_extensions import override
 
-from garbagetruck.cluster.api.gateway import Consistency, MemberCheck, OperatingError, PeerUnreachable, TransferFailed
+from garbagetruck.cluster.errors import OperatingError, TransferFailed
+from garbagetruck.cluster.gateway import Consistency, MemberCheck, PeerUnreachable
 from garbagetruck.cluster.machine.features import own_level
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import Member, MemberRole

@@ -15,20 +15,17 @@ from collections.abc import Callable, Mapping, Sequence
 
 from typing_extensions import override
 
-from garbagetruck.cluster.api.gateway import (
-    Consistency,
+from garbagetruck.cluster.errors import (
     Draining,
     FeatureNotEnabled,
-    Gateway,
-    Header,
     NoLeader,
     NoQuorum,
     NotLeader,
     OperatingError,
     OutcomeUnknown,
-    ReadView,
     Starting,
 )
+from garbagetruck.cluster.gateway import Consistency, Gateway, Header, ReadView
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.operations import ForwardedOperation
 from garbagetruck.cluster.machine.outcomes import Outcome

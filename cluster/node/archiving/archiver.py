@@ -25,7 +25,7 @@ from typing import TypeVar
 import structlog
 from typing_extensions import override
 
-from garbagetruck.cluster.api.gateway import OperatingError
+from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.machine.features import LEVELS
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.operations import NameIncarnation, PauseCleanups

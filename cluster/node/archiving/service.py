@@ -19,17 +19,10 @@ from typing import Any, Protocol
 import structlog
 from typing_extensions import override
 
-from garbagetruck.cluster.api import gateway
-from garbagetruck.cluster.api.gateway import (
-    FeatureNotEnabled,
-    OutcomeUnknown,
-    Overloaded,
-    SnapshotRecord,
-    SnapshotSource,
-    UnknownSnapshot,
-    Verified,
-)
+from garbagetruck.cluster import errors
 from garbagetruck.cluster.cleanup.running import RunBlocking
+from garbagetruck.cluster.errors import FeatureNotEnabled, OutcomeUnknown, Overloaded
+from garbagetruck.cluster.gateway import SnapshotRecord, SnapshotSource, UnknownSnapshot, Verified
 from garbagetruck.cluster.machine.features import SNAPSHOT_OF_A_PEER_LEVEL
 from garbagetruck.cluster.machine.model import Member
 from garbagetruck.cluster.node.archiving.archiver import (
@@ -295,13 +288,13 @@ class SnapshotFiles:
             async with asyncio.timeout(TAKE_TIMEOUT_S):
                 header = await self.cursor.take_snapshot()
             if header is None:
-                raise gateway.SnapshotNotTaken("this node has no snapshot yet; ask again later")
+                raise errors.SnapshotNotTaken("this node has no snapshot yet; ask again later")
             with await self.run_blocking(lambda: (self.folder / name_of(header)).open("rb")) as file:
                 while chunk := await self.run_blocking(lambda: file.read(SAVED_CHUNK_BYTES)):
                     yield chunk
         except (OSError, RaftError) as error:
             reason = str(error) or "it took too long"
-            raise gateway.SnapshotNotTaken(f"this node cannot send a snapshot: {reason}; ask another one") from error
+            raise errors.SnapshotNotTaken(f"this node cannot send a snapshot: {reason}; ask another one") from error
         finally:
             self._reading -= 1
 
@@ -372,7 +365,7 @@ class NodeSnapshots(SnapshotSource):
 
     def _required(self) -> StorageService:
         if self._service is None:
-            raise gateway.StorageAbsent(
+            raise errors.StorageAbsent(
                 f"{self._node_id} keeps no copies outside the nodes: its configuration names no storage;"
                 " `garbagetruck snapshot save FILE` needs none, and `up --storage folder` or [storage] sets one up"
             )
@@ -419,8 +412,8 @@ def _api_errors() -> Iterator[None]:
     except SnapshotUnknown:
         raise
     except LASTING as error:
-        raise gateway.StorageRefused(str(error)) from error
+        raise errors.StorageRefused(str(error)) from error
     except StorageError as error:
-        raise gateway.StorageAway(str(error)) from error
+        raise errors.StorageAway(str(error)) from error
     except (NothingToCopy, RaftError) as error:
-        raise gateway.SnapshotNotTaken(str(error)) from error
+        raise errors.SnapshotNotTaken(str(error)) from error

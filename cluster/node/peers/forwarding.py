@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeVar
 
-from garbagetruck.cluster.api.gateway import (
+from garbagetruck.cluster.errors import (
     Draining,
     MemberUnreachable,
     NoLeader,
@@ -29,10 +29,9 @@ from garbagetruck.cluster.api.gateway import (
     OperatingError,
     OutcomeUnknown,
     Overloaded,
-    PeerUnreachable,
-    SnapshotRecord,
     StorageAbsent,
 )
+from garbagetruck.cluster.gateway import PeerUnreachable, SnapshotRecord
 from garbagetruck.cluster.machine.codec import (
     Unreadable,
     decode_operations,

@@ -19,7 +19,8 @@ from random import Random
 
 from typing_extensions import override
 
-from garbagetruck.cluster.api.gateway import OutcomeUnknown, Overloaded, PeerUnreachable
+from garbagetruck.cluster.errors import OutcomeUnknown, Overloaded
+from garbagetruck.cluster.gateway import PeerUnreachable
 from garbagetruck.cluster.machine.model import Member as MemberRecord
 from garbagetruck.cluster.node.fatal import Tasks
 from garbagetruck.cluster.node.peers.wire import (

@@ -15,7 +15,8 @@ import msgspec
 
 from garbagetruck.cluster.access.guard import AccessFacts
 from garbagetruck.cluster.api.errors import OPERATING_ERRORS
-from garbagetruck.cluster.api.gateway import OperatingError, OutcomeUnknown, PeerUnreachable, SnapshotRecord
+from garbagetruck.cluster.errors import OperatingError, OutcomeUnknown
+from garbagetruck.cluster.gateway import PeerUnreachable, SnapshotRecord
 from garbagetruck.cluster.raft.wire import Alive, Hello, Refused, WireFormat
 from garbagetruck.cluster.status import NodeRole, NodeStatus
 

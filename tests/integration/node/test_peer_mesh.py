@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.cluster.api.gateway import NoLeader, NotLeader, OutcomeUnknown, PeerUnreachable
+from garbagetruck.cluster.errors import NoLeader, NotLeader, OutcomeUnknown
+from garbagetruck.cluster.gateway import PeerUnreachable
 from garbagetruck.cluster.machine.outcomes import Acknowledged
 from garbagetruck.cluster.node.health import NodeStatusBoard
 from garbagetruck.cluster.node.peers.wire import FailureResponse, SubmitRequest

@@ -4,7 +4,7 @@ from collections.abc import AsyncGenerator, Sequence
 from dataclasses import replace
 from typing import Any
 
-from garbagetruck.cluster.api.gateway import SnapshotRecord, UnknownSnapshot, Verified
+from garbagetruck.cluster.gateway import SnapshotRecord, UnknownSnapshot, Verified
 from garbagetruck.cluster.machine.model import Member
 
 

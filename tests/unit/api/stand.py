@@ -20,8 +20,9 @@ from garbagetruck.cluster.access.grants import Mode
 from garbagetruck.cluster.access.guard import Access
 from garbagetruck.cluster.api.call import ApiLimits, Backend
 from garbagetruck.cluster.api.errors import invalid_parameters, unknown_handler
-from garbagetruck.cluster.api.gateway import Consistency, Header, OperatingError, PeerUnreachable, ReadView
 from garbagetruck.cluster.api.server import ApiServer
+from garbagetruck.cluster.errors import OperatingError
+from garbagetruck.cluster.gateway import Consistency, Header, PeerUnreachable, ReadView
 from garbagetruck.cluster.machine import codec
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.machine import Machine

@@ -10,8 +10,8 @@ from structlog.testing import capture_logs
 from garbagetruck.cluster.access.grants import Mode, token_proof
 from garbagetruck.cluster.api.call import ApiLimits
 from garbagetruck.cluster.api.errors import CallError
-from garbagetruck.cluster.api.gateway import NoLeader
 from garbagetruck.cluster.api.server import credentials_of
+from garbagetruck.cluster.errors import NoLeader
 from garbagetruck.cluster.machine.model import RECENT_MAX, Cleaned, CleanupSpec
 from garbagetruck.cluster.machine.operations import AcquireLease
 from garbagetruck.v1 import cleanup_pb2, lease_pb2, resource_pb2

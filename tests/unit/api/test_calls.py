@@ -15,7 +15,8 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from structlog.testing import capture_logs
 
 from garbagetruck.cluster.api.call import ApiLimits, Call
-from garbagetruck.cluster.api.gateway import (
+from garbagetruck.cluster.api.server import ApiServer
+from garbagetruck.cluster.errors import (
     Draining,
     NoLeader,
     NotLeader,
@@ -24,7 +25,6 @@ from garbagetruck.cluster.api.gateway import (
     OutcomeUnknown,
     Overloaded,
 )
-from garbagetruck.cluster.api.server import ApiServer
 from garbagetruck.v1 import (
     access_pb2,
     cleanup_pb2,

@@ -4,7 +4,7 @@ import dataclasses
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.api.gateway import NoLeader
+from garbagetruck.cluster.errors import NoLeader
 from garbagetruck.cluster.machine.operations import NoteDigest, RegisterMember, ReportDigest
 from garbagetruck.cluster.status import NodeRole, NodeStatus
 from garbagetruck.v1 import cleanup_pb2, cluster_pb2, lease_pb2

@@ -8,7 +8,7 @@ import pytest
 from google.rpc import error_details_pb2
 
 from garbagetruck.cluster.api import errors
-from garbagetruck.cluster.api.gateway import (
+from garbagetruck.cluster.errors import (
     FeatureNotEnabled,
     MemoryLow,
     NoLeader,

@@ -8,8 +8,8 @@ import pytest
 from msgspec.structs import replace
 
 from garbagetruck.cluster.api.call import Call
-from garbagetruck.cluster.api.gateway import Consistency
 from garbagetruck.cluster.api.lease import item_request_id, keep_alive
+from garbagetruck.cluster.gateway import Consistency
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.operations import AcquireLease, AcquireLeaseWith, RegisterMember
 from garbagetruck.v1 import cleanup_spec_pb2, header_pb2, lease_pb2, resource_pb2, session_pb2

@@ -6,7 +6,7 @@ import grpc
 import pytest
 from msgspec.structs import replace as with_
 
-from garbagetruck.cluster.api.gateway import TransferFailed
+from garbagetruck.cluster.errors import TransferFailed
 from garbagetruck.cluster.machine.operations import RegisterMember, SettleMember
 from garbagetruck.v1 import cluster_pb2
 from tests.unit.api.stand import INVALID, NODES, Stand, refusal

@@ -5,7 +5,8 @@ from collections.abc import AsyncIterator
 import grpc
 from google.protobuf.message import Message
 
-from garbagetruck.cluster.api.gateway import Consistency, NoLeader
+from garbagetruck.cluster.errors import NoLeader
+from garbagetruck.cluster.gateway import Consistency
 from garbagetruck.cluster.machine.model import ReportResult
 from garbagetruck.cluster.machine.operations import ClaimCleanup, ReportCleanup
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed

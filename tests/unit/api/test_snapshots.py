@@ -3,7 +3,7 @@
 import grpc
 import pytest
 
-from garbagetruck.cluster.api.gateway import (
+from garbagetruck.cluster.errors import (
     FeatureNotEnabled,
     MemberUnreachable,
     NoLeader,

@@ -10,7 +10,7 @@ from typer.testing import CliRunner, Result
 
 from garbagetruck.cli import cleanup
 from garbagetruck.cli.app import app
-from garbagetruck.cluster.api.gateway import OutcomeUnknown
+from garbagetruck.cluster.errors import OutcomeUnknown
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.operations import ClientOperation, RegisterMember
 from garbagetruck.cluster.machine.outcomes import Outcome

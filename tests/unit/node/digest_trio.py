@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.api.gateway import NoLeader
+from garbagetruck.cluster.errors import NoLeader
 from garbagetruck.cluster.machine import codec
 from garbagetruck.cluster.machine.features import format_of
 from garbagetruck.cluster.machine.machine import Machine

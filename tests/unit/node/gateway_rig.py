@@ -2,7 +2,7 @@
 
 import asyncio
 
-from garbagetruck.cluster.api.gateway import PeerUnreachable
+from garbagetruck.cluster.gateway import PeerUnreachable
 from garbagetruck.cluster.node.fatal import Tasks
 from garbagetruck.cluster.node.peers.forwarding import Forwarder, ForwardHandler, MessageBounds
 from garbagetruck.cluster.node.peers.wire import (

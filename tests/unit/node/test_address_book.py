@@ -10,7 +10,7 @@ from typing import TypeVar
 import pytest
 from msgspec.structs import replace as with_
 
-from garbagetruck.cluster.api.gateway import PeerUnreachable
+from garbagetruck.cluster.gateway import PeerUnreachable
 from garbagetruck.cluster.machine.model import Member
 from garbagetruck.cluster.machine.operations import CreateCluster, Operation, RegisterMember
 from garbagetruck.cluster.node.directory import (

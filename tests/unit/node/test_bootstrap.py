@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 from structlog.testing import capture_logs
 
-from garbagetruck.cluster.api.gateway import Consistency, ReadView
+from garbagetruck.cluster.gateway import Consistency, ReadView
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST, level_of
 from garbagetruck.cluster.machine.operations import (
     AddMember,

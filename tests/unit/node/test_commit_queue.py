@@ -4,14 +4,7 @@ import asyncio
 
 import pytest
 
-from garbagetruck.cluster.api.gateway import (
-    FeatureNotEnabled,
-    NotLeader,
-    NotSealed,
-    OutcomeUnknown,
-    Overloaded,
-    StorageLow,
-)
+from garbagetruck.cluster.errors import FeatureNotEnabled, NotLeader, NotSealed, OutcomeUnknown, Overloaded, StorageLow
 from garbagetruck.cluster.machine.codec import encode_batch, encode_operations
 from garbagetruck.cluster.machine.operations import BATCH_FORMAT, Batch, EnterEpoch, NoteDigest, RenewLeases
 from garbagetruck.cluster.machine.outcomes import LeaseGranted, LeasesRenewed

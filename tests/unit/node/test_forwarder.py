@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 
-from garbagetruck.cluster.api.gateway import NoLeader, NotLeader, OutcomeUnknown, Overloaded, PeerUnreachable
+from garbagetruck.cluster.errors import NoLeader, NotLeader, OutcomeUnknown, Overloaded
+from garbagetruck.cluster.gateway import PeerUnreachable
 from garbagetruck.cluster.machine.codec import decode_operations, encode_outcomes
 from garbagetruck.cluster.machine.operations import ForgetResource, ForwardedOperation
 from garbagetruck.cluster.machine.outcomes import Acknowledged

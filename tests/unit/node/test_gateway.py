@@ -7,14 +7,8 @@ import pytest
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from garbagetruck.cluster.api.gateway import (
-    Consistency,
-    Draining,
-    FeatureNotEnabled,
-    NoLeader,
-    StorageLow,
-    TransferFailed,
-)
+from garbagetruck.cluster.errors import Draining, FeatureNotEnabled, NoLeader, StorageLow, TransferFailed
+from garbagetruck.cluster.gateway import Consistency
 from garbagetruck.cluster.machine.codec import decode_outcomes, encode_operations
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import Bounds

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from garbagetruck.cluster.api.gateway import NotLeader
+from garbagetruck.cluster.errors import NotLeader
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.operations import Operation, PauseCleanups
 from garbagetruck.cluster.machine.outcomes import Outcome

@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.api.gateway import NoQuorum
+from garbagetruck.cluster.errors import NoQuorum
 from garbagetruck.cluster.machine.features import LEVELS
 from garbagetruck.cluster.machine.model import FleetBrake, FleetSettings
 from garbagetruck.cluster.machine.operations import (

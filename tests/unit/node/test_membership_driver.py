@@ -6,7 +6,7 @@ from collections.abc import Callable
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.cluster.api.gateway import PeerUnreachable
+from garbagetruck.cluster.gateway import PeerUnreachable
 from garbagetruck.cluster.machine.model import MemberRole
 from garbagetruck.cluster.machine.operations import AddMember, CreateCluster, RegisterMember, RemoveMember
 from garbagetruck.cluster.node import membership

@@ -5,7 +5,8 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from garbagetruck.cluster.api.gateway import Consistency, NoLeader, NoQuorum, OutcomeUnknown, Starting
+from garbagetruck.cluster.errors import NoLeader, NoQuorum, OutcomeUnknown, Starting
+from garbagetruck.cluster.gateway import Consistency
 from garbagetruck.cluster.machine.outcomes import LeaseGranted
 from garbagetruck.cluster.node.peers.wire import FailureResponse, PeerRequest, PeerResponse, SubmitRequest
 from tests.unit.node.gateway_rig import Node, ScriptedPeer

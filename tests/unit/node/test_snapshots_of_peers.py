@@ -4,13 +4,8 @@ import asyncio
 
 import pytest
 
-from garbagetruck.cluster.api.gateway import (
-    MemberUnreachable,
-    OutcomeUnknown,
-    SnapshotRecord,
-    StorageAbsent,
-    StorageAway,
-)
+from garbagetruck.cluster.errors import MemberUnreachable, OutcomeUnknown, StorageAbsent, StorageAway
+from garbagetruck.cluster.gateway import SnapshotRecord
 from garbagetruck.cluster.node.peers.wire import PEER, SnapshotRequest, SnapshotResponse
 from tests.unit.node.gateway_rig import Node
 

@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from garbagetruck.cluster.api import gateway
-from garbagetruck.cluster.api.gateway import SnapshotRecord, UnknownSnapshot, Verified
+from garbagetruck.cluster import errors
+from garbagetruck.cluster.gateway import SnapshotRecord, UnknownSnapshot, Verified
 from garbagetruck.cluster.machine.model import Member
 from garbagetruck.cluster.node.archiving.archiver import NothingToCopy
 from garbagetruck.cluster.node.archiving.service import (
@@ -76,7 +76,7 @@ async def test_i11_a_snapshot_continues_after_a_timeout_and_a_retry_joins_it() -
     taking = Taking()
     taking.gate.clear()
     on_demand = SnapshotsOnDemand(taking)
-    with pytest.raises(gateway.OutcomeUnknown, match="the same request_id asks for it again"):
+    with pytest.raises(errors.OutcomeUnknown, match="the same request_id asks for it again"):
         await on_demand.snapshot("r", 0.01)
     joined = [asyncio.create_task(on_demand.snapshot("r", SOON_S)) for _ in range(2)]
     gone = asyncio.create_task(on_demand.snapshot("r", SOON_S))
@@ -109,9 +109,9 @@ async def test_what_is_under_way_and_what_is_remembered_is_bounded() -> None:
     assert taking.taken == REMEMBERED_MAX + 2, "the oldest is forgotten"
     taking.gate.clear()
     for _ in range(UNDER_WAY_MAX):
-        with pytest.raises(gateway.OutcomeUnknown):
+        with pytest.raises(errors.OutcomeUnknown):
             await on_demand.snapshot("", 0.001)
-    with pytest.raises(gateway.Overloaded):
+    with pytest.raises(errors.Overloaded):
         await on_demand.snapshot("", SOON_S)
     taking.gate.set()
     await asyncio.gather(*on_demand.under_way)
@@ -148,7 +148,7 @@ class Service:
 
 class Peers:
     async def create_snapshot(self, node_id: str, request_id: str, *, timeout_s: float) -> SnapshotRecord:
-        raise gateway.MemberUnreachable(node_id)
+        raise errors.MemberUnreachable(node_id)
 
 
 def desk(service: Any) -> NodeSnapshots:
@@ -162,28 +162,28 @@ async def steps(of: NodeSnapshots, snapshot_id: str = "s1") -> list[Verified]:
 async def test_a_node_without_storage_says_so() -> None:
     alone = desk(None)
     for asked in (alone.create(None, "", timeout_s=1), alone.list(), steps(alone)):
-        with pytest.raises(gateway.StorageAbsent, match="n1 keeps no copies"):
+        with pytest.raises(errors.StorageAbsent, match="n1 keeps no copies"):
             await asked
 
 
 async def test_a_peer_is_asked_only_when_it_can_read_the_question() -> None:
     here = desk(Service())
-    with pytest.raises(gateway.FeatureNotEnabled, match="ask that node itself, at there:1"):
+    with pytest.raises(errors.FeatureNotEnabled, match="ask that node itself, at there:1"):
         await here.create(Member("n2", "there:1", "h:2", "r:3", "0.1.0", "d2", 3), "", timeout_s=1)
-    with pytest.raises(gateway.MemberUnreachable):
+    with pytest.raises(errors.MemberUnreachable):
         await here.create(Member("n2", "there:1", "h:2", "r:3", "0.1.0", "d2", 4), "", timeout_s=1)
 
 
 @pytest.mark.parametrize(
     ("met", "told"),
     [
-        (StorageUnreachable("gone"), gateway.StorageAway),
-        (StorageTimedOut("slow"), gateway.StorageAway),
-        (StorageFull("full"), gateway.StorageRefused),
-        (Fenced("a later life", incarnation=2), gateway.StorageRefused),
+        (StorageUnreachable("gone"), errors.StorageAway),
+        (StorageTimedOut("slow"), errors.StorageAway),
+        (StorageFull("full"), errors.StorageRefused),
+        (Fenced("a later life", incarnation=2), errors.StorageRefused),
     ],
 )
-async def test_storage_errors_become_api_errors(met: StorageError, told: type[gateway.OperatingError]) -> None:
+async def test_storage_errors_become_api_errors(met: StorageError, told: type[errors.OperatingError]) -> None:
     service = Service()
     here = desk(service)
     service.failure = service.taking.failure = met
@@ -196,7 +196,7 @@ async def test_storage_errors_become_api_errors(met: StorageError, told: type[ga
 async def test_a_node_that_cannot_take_one_now_says_so(met: Exception) -> None:
     service = Service()
     service.taking.failure = met
-    with pytest.raises(gateway.SnapshotNotTaken):
+    with pytest.raises(errors.SnapshotNotTaken):
         await desk(service).create(None, "", timeout_s=SOON_S)
 
 
@@ -237,7 +237,7 @@ async def test_only_so_many_are_read_back_at_once() -> None:
     async with asyncio.timeout(SOON_S):
         while service.readers < VERIFIED_AT_ONCE_MAX:  # noqa: ASYNC110  # nothing but the loop has to turn
             await asyncio.sleep(0)
-    with pytest.raises(gateway.Overloaded):
+    with pytest.raises(errors.Overloaded):
         await steps(here)
     service.gate.set()
     await asyncio.gather(*reading)

@@ -7,7 +7,7 @@ from urllib.parse import quote
 import pytest
 
 from garbagetruck.cluster.access.guard import AccessFacts
-from garbagetruck.cluster.api.gateway import NoLeader, OutcomeUnknown, StorageAway
+from garbagetruck.cluster.errors import NoLeader, OutcomeUnknown, StorageAway
 from garbagetruck.cluster.machine.model import CleanupSpec, ReportResult, Resource, ResourceState, Tombstone
 from garbagetruck.cluster.machine.operations import AcquireLease, OpenBreaker, ReleaseLeases, ReportAttempt
 from garbagetruck.cluster.observe.console import visit

@@ -8,7 +8,7 @@ from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
 from garbagetruck.cluster.access.guard import AccessFacts
-from garbagetruck.cluster.api.gateway import NotSealed
+from garbagetruck.cluster.errors import NotSealed
 from garbagetruck.cluster.machine import codec
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import Bounds, CleanupSpec, EventType

@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from garbagetruck.cluster.api.call import QUIET_STEPS, REST_STEP_S, REST_STEPS_MAX, TURN_NS, TurnBudget
+from garbagetruck.cluster.turns import QUIET_STEPS, REST_STEP_S, REST_STEPS_MAX, TURN_NS, TurnBudget
 from garbagetruck.v1 import lease_pb2, resource_pb2
 
 
