@@ -21,8 +21,7 @@ from hypothesis import HealthCheck, is_hypothesis_test, settings
 from tests.programs import LEFT_OUT
 
 # Before any other conftest imports one of them: pytest shall explain failed assertions in shared modules as well.
-for _module in ("integrity", "promises", "scribe"):
-    pytest.register_assert_rewrite(f"tests.unit.machine.{_module}")
+pytest.register_assert_rewrite("tests.support", "tests.unit.machine.promises")
 
 # A shell that starts the tests in the background has them ignore Ctrl-C, and with them every command that they start.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:

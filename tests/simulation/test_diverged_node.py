@@ -15,7 +15,7 @@ from garbagetruck.cluster.machine.machine import Applied
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed
 from garbagetruck.cluster.node.digests import DigestWatch
 from garbagetruck.cluster.raft.settings import RaftSettings
-from tests.unit.machine.integrity import state_of
+from tests.support.integrity import state_of
 
 WRONG = "n2"
 FROM_INDEX = 100

@@ -10,52 +10,52 @@ from garbagetruck.cluster.machine.features import LEVELS
 from garbagetruck.cluster.machine.model import Resource
 from garbagetruck.cluster.machine.operations import ClaimUnfenced, Operation, ReportAttempt
 from garbagetruck.cluster.machine.outcomes import Outcome
-from tests.unit.machine.scribe import Scribe
+from tests.support.machine_driver import MachineDriver
 
 
 class MachineLedger(Ledger):
-    """What is applied is kept in `scribe`; whoever applies on the side calls `changed`."""
+    """What is applied is kept in `driver`; whoever applies on the side calls `changed`."""
 
-    def __init__(self, scribe: Scribe) -> None:
-        self.scribe = scribe
+    def __init__(self, driver: MachineDriver) -> None:
+        self.driver = driver
         self._changed = asyncio.Event()
 
     def changed(self) -> None:
         self._changed.set()
 
     def apply(self, *operations: Operation) -> tuple[Outcome, ...]:
-        outcomes = self.scribe.many(*operations)
+        outcomes = self.driver.many(*operations)
         self.changed()
         return outcomes
 
     def advance(self, by_ms: int) -> None:
-        self.scribe.advance(by_ms)
-        self.scribe.settle()
+        self.driver.advance(by_ms)
+        self.driver.settle()
         self.changed()
 
     @override
     def cluster_id(self) -> str:
-        return self.scribe.machine.cluster_id
+        return self.driver.machine.cluster_id
 
     @override
     def waiting_counts(self) -> Mapping[str, int]:
-        return self.scribe.machine.ready_counts()
+        return self.driver.machine.ready_counts()
 
     @override
     def waiting(self, handler: str) -> Mapping[str, Iterator[Resource]]:
-        return self.scribe.machine.waiting(handler)
+        return self.driver.machine.waiting(handler)
 
     @override
     def has_breaker(self, handler: str) -> bool:
-        return self.scribe.machine.breaker(handler) is not None
+        return self.driver.machine.breaker(handler) is not None
 
     @override
     def can_report_outcomes(self) -> bool:
-        return self.scribe.machine.level_used >= LEVELS[ReportAttempt]
+        return self.driver.machine.level_used >= LEVELS[ReportAttempt]
 
     @override
     def can_set_embargoes(self) -> bool:
-        return self.scribe.machine.feature_level >= LEVELS[ClaimUnfenced]
+        return self.driver.machine.feature_level >= LEVELS[ClaimUnfenced]
 
     @override
     async def propose(self, operations: Sequence[CleanupOperation]) -> Sequence[Outcome]:
@@ -73,4 +73,4 @@ class MachineLedger(Ledger):
 
     @override
     def clock_ms(self) -> int:
-        return self.scribe.machine.clock_ms
+        return self.driver.machine.clock_ms

@@ -17,8 +17,8 @@ from garbagetruck.cluster.machine.outcomes import Acknowledged
 from tests.cluster_fixtures.local import eventually
 from tests.integration.cleanup.machine_ledger import MachineLedger
 from tests.integration.clock import loop_clock
+from tests.support.machine_driver import AT_ONCE, MEMBER, MachineDriver, accepted
 from tests.unit.cleanup.fakes import ProbeHandler
-from tests.unit.machine.scribe import AT_ONCE, MEMBER, Scribe, accepted
 
 CLEANUPS = 60
 BREAKER = BreakerSettings(failures_min=5, share=0.5, window_ms=60_000, pause_ms=1_000, pause_ms_max=4_000)
@@ -60,12 +60,14 @@ async def leading(ledger: MachineLedger, service: Service) -> AsyncIterator[None
 
 
 def backlog() -> MachineLedger:
-    scribe = Scribe().begin(cleanup=replace(AT_ONCE, attempts_max=3, retry_delay_ms_min=100, retry_delay_ms_max=100))
-    accepted(scribe.one(RegisterMember(replace(MEMBER, feature_level=4))), Acknowledged)
+    driver = MachineDriver().begin(
+        cleanup=replace(AT_ONCE, attempts_max=3, retry_delay_ms_min=100, retry_delay_ms_max=100)
+    )
+    accepted(driver.one(RegisterMember(replace(MEMBER, feature_level=4))), Acknowledged)
     for number in range(CLEANUPS):
         spec = CleanupSpec("svc", (("name", f"r{number}"),), f"probe:/r{number}")
-        scribe.release(scribe.lease(f"r{number}", cleanup=spec).id)
-    return MachineLedger(scribe)
+        driver.release(driver.lease(f"r{number}", cleanup=spec).id)
+    return MachineLedger(driver)
 
 
 async def pass_time(ledger: MachineLedger, span_ms: int) -> None:
@@ -77,7 +79,7 @@ async def pass_time(ledger: MachineLedger, span_ms: int) -> None:
 
 async def test_i4_an_outage_that_outlasts_all_attempts_costs_a_few_trials_and_ends_by_itself() -> None:
     ledger, service = backlog(), Service()
-    machine = ledger.scribe.machine
+    machine = ledger.driver.machine
     async with leading(ledger, service):
         async with asyncio.timeout(10):
             while machine.breaker("svc") is None:  # noqa: ASYNC110 - every turn of the loop may be the one
@@ -91,7 +93,7 @@ async def test_i4_an_outage_that_outlasts_all_attempts_costs_a_few_trials_and_en
             while machine.summary().resources:
                 await pass_time(ledger, 500)
     assert machine.breakers() == ()
-    assert len(ledger.scribe.events(EventType.BREAKER_CLOSED)) == 1
+    assert len(ledger.driver.events(EventType.BREAKER_CLOSED)) == 1
     cleaned = [machine.resource("default", f"r{number}") for number in range(CLEANUPS)]
     assert all(each is not None for each in cleaned)
     assert not any(getattr(each, "state", None) is ResourceState.DEAD_LETTER for each in cleaned)
@@ -99,7 +101,7 @@ async def test_i4_an_outage_that_outlasts_all_attempts_costs_a_few_trials_and_en
 
 async def test_i4_a_later_leader_goes_on_with_the_breaker_that_it_finds() -> None:
     ledger, service = backlog(), Service()
-    machine = ledger.scribe.machine
+    machine = ledger.driver.machine
     async with leading(ledger, service), asyncio.timeout(10):
         while machine.breaker("svc") is None:  # noqa: ASYNC110 - every turn of the loop may be the one
             await asyncio.sleep(0)

@@ -26,7 +26,7 @@ from tests.integration.cleanup.http_service import ENVIRON, LOOPBACK
 from tests.integration.cleanup.machine_ledger import MachineLedger
 from tests.integration.cleanup.test_example_services import rows, write
 from tests.integration.clock import loop_clock
-from tests.unit.machine.scribe import Scribe, accepted, refused
+from tests.support.machine_driver import MachineDriver, accepted, refused
 
 Answer = Callable[[web.Request], Awaitable[web.StreamResponse]]
 Over = Callable[[Path, "Gate"], AbstractAsyncContextManager[HandlerSettings]]
@@ -125,7 +125,7 @@ async def leader(node_id: str, ledger: MachineLedger, settings: HandlerSettings)
 def lease(ledger: MachineLedger, settings: HandlerSettings) -> LeaseGranted:
     registry: HandlerRegistry = build_registry([settings], run_blocking=run_directly, environ=ENVIRON)
     spec = registry.complete("rows", {"path": NAME})
-    (outcome,) = ledger.apply(ledger.scribe.acquiring(NAME, "h", 10_000, cleanup=spec))
+    (outcome,) = ledger.apply(ledger.driver.acquiring(NAME, "h", 10_000, cleanup=spec))
     return accepted(outcome, LeaseGranted)
 
 
@@ -139,7 +139,7 @@ async def overtake(
     first = lease(ledger, settings).lease
     write(database, NAME, first.fencing_token)
     deposed.started_leading(1)
-    ledger.apply(ledger.scribe.releasing(first.id))
+    ledger.apply(ledger.driver.releasing(first.id))
     ledger.advance(1)
     assert await asyncio.to_thread(gate.came.wait, 30), "the first leader's call has arrived"
     deposed.stopped_leading(1)
@@ -147,7 +147,7 @@ async def overtake(
     ledger.advance(TIMEOUT_MS + MARGIN_MS + 1)
     following.started_leading(2)
     async with asyncio.timeout(20):
-        while not isinstance(seen := ledger.scribe.machine.resource("default", NAME), Tombstone):
+        while not isinstance(seen := ledger.driver.machine.resource("default", NAME), Tombstone):
             if seen is not None and seen.state is ResourceState.DUE:  # a claim is given its time
                 ledger.advance(1_000)
             await asyncio.sleep(0.02)
@@ -159,8 +159,8 @@ async def test_i5_a_deposed_leaders_call_that_arrives_late_does_not_delete_what_
     over: Over, tmp_path: Path
 ) -> None:
     database, gate = tmp_path / "rows.db", Gate()
-    ledger = MachineLedger(Scribe().begin())
-    ledger.scribe.upgrade()
+    ledger = MachineLedger(MachineDriver().begin())
+    ledger.driver.upgrade()
     async with AsyncExitStack() as stack:
         settings = await stack.enter_async_context(over(database, gate))
         await overtake(ledger, settings, database, gate, stack)
@@ -169,7 +169,7 @@ async def test_i5_a_deposed_leaders_call_that_arrives_late_does_not_delete_what_
         gate.opened.set()
         assert await asyncio.to_thread(gate.through.wait, 30), "the first call has been answered"
         assert rows(database) == {NAME: again.fencing_token}
-        assert ledger.scribe.resource(NAME).state is ResourceState.LIVE
+        assert ledger.driver.resource(NAME).state is ResourceState.LIVE
 
 
 @pytest.mark.parametrize("over", [over_http, over_grpc], ids=["http", "grpc"])
@@ -177,13 +177,13 @@ async def test_i5_where_a_service_compares_no_tokens_nobody_leases_the_name_whil
     over: Over, tmp_path: Path
 ) -> None:
     database, gate = tmp_path / "rows.db", Gate()
-    ledger = MachineLedger(Scribe().begin())
-    ledger.scribe.upgrade()
+    ledger = MachineLedger(MachineDriver().begin())
+    ledger.driver.upgrade()
     async with AsyncExitStack() as stack:
         settings = await stack.enter_async_context(over(database, gate))
         settings = replace(settings, options={**settings.options, "compares_tokens": False})
         await overtake(ledger, settings, database, gate, stack)
-        why = refused(ledger.apply(ledger.scribe.acquiring(NAME))[0], Reason.RESOURCE_BEING_CLEANED)
+        why = refused(ledger.apply(ledger.driver.acquiring(NAME))[0], Reason.RESOURCE_BEING_CLEANED)
         assert EMBARGO_MS < why.retry_after_ms <= EMBARGO_MS + TIMEOUT_MS + MARGIN_MS + 1
         gate.opened.set()
         assert await asyncio.to_thread(gate.through.wait, 30), "the first call has been answered"

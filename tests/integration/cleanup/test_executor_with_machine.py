@@ -18,8 +18,8 @@ from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason
 from tests.integration.cleanup.calls import names_in
 from tests.integration.cleanup.machine_ledger import MachineLedger
 from tests.integration.clock import loop_clock
+from tests.support.machine_driver import MachineDriver, accepted, refused
 from tests.unit.cleanup.fakes import CountingMeter
-from tests.unit.machine.scribe import Scribe, accepted, refused
 
 
 @pytest.fixture
@@ -40,7 +40,7 @@ async def registry(root: Path) -> AsyncIterator[HandlerRegistry]:
 
 @pytest.fixture
 def ledger() -> MachineLedger:
-    return MachineLedger(Scribe().begin())
+    return MachineLedger(MachineDriver().begin())
 
 
 @pytest.fixture
@@ -79,13 +79,13 @@ def acquire(
     ledger: MachineLedger, registry: HandlerRegistry, path: str, holder: str = "h", ttl_ms: int = 10_000
 ) -> str:
     spec = registry.complete("file", {"path": path})
-    operation = ledger.scribe.acquiring(path, holder, ttl_ms, cleanup=spec)
+    operation = ledger.driver.acquiring(path, holder, ttl_ms, cleanup=spec)
     (outcome,) = ledger.apply(operation)
     return accepted(outcome, LeaseGranted).lease.id
 
 
 def state_of(ledger: MachineLedger, path: str) -> ResourceState:
-    found = ledger.scribe.machine.resource("default", path)
+    found = ledger.driver.machine.resource("default", path)
     if isinstance(found, Tombstone):
         return ResourceState.CLEANED
     assert found is not None
@@ -125,7 +125,7 @@ async def test_i5_a_new_generation_begins_when_the_old_one_is_cleaned_and_keeps_
     for _ in range(5):
         (root / "42").write_text("x")
         lease = acquire(ledger, registry, "42")
-        ledger.apply(ledger.scribe.releasing(lease))
+        ledger.apply(ledger.driver.releasing(lease))
         ledger.advance(1)
         await until(lambda: state_of(ledger, "42") is ResourceState.CLEANED)
         assert names_in(root) == set()
@@ -141,10 +141,10 @@ async def test_i4_what_cannot_be_cleaned_ends_as_a_dead_letter_with_its_reason(
 ) -> None:
     (root / "folder").mkdir()
     (root / "folder" / "keep").touch()
-    ledger.apply(ledger.scribe.releasing(acquire(ledger, registry, "folder")))
+    ledger.apply(ledger.driver.releasing(acquire(ledger, registry, "folder")))
     ledger.advance(1)
     await until(lambda: state_of(ledger, "folder") is ResourceState.DEAD_LETTER)
-    assert "is a directory" in ledger.scribe.resource("folder").last_error
+    assert "is a directory" in ledger.driver.resource("folder").last_error
     assert (root / "folder" / "keep").exists()
 
 
@@ -155,10 +155,10 @@ async def test_i4_a_failure_is_retried_after_its_delay_until_it_succeeds(
     (root / "42").write_text("x")
     lease = acquire(ledger, registry, "42")
     root.rename(away)
-    ledger.apply(ledger.scribe.releasing(lease))
+    ledger.apply(ledger.driver.releasing(lease))
     ledger.advance(1)
-    await until(lambda: ledger.scribe.resource("42").failures == 1)
-    assert "root" in ledger.scribe.resource("42").last_error
+    await until(lambda: ledger.driver.resource("42").failures == 1)
+    assert "root" in ledger.driver.resource("42").last_error
     away.rename(root)
     ledger.advance(2_000)
     await until(lambda: state_of(ledger, "42") is ResourceState.CLEANED)
@@ -187,10 +187,10 @@ async def test_i1_during_a_claim_the_resource_cannot_be_acquired(
         return await really_clean(call)  # type: ignore[arg-type]
 
     monkeypatch.setattr(registered.handler, "clean", clean_later)
-    ledger.apply(ledger.scribe.releasing(lease))
+    ledger.apply(ledger.driver.releasing(lease))
     ledger.advance(1)
     await asyncio.wait_for(entered.wait(), 10)
-    (outcome,) = ledger.apply(ledger.scribe.acquiring("42", cleanup=spec))
+    (outcome,) = ledger.apply(ledger.driver.acquiring("42", cleanup=spec))
     refusal = refused(outcome, Reason.RESOURCE_BEING_CLEANED)
     assert 0 < refusal.retry_after_ms <= 5_000 + MARGIN_MS
     release.set()

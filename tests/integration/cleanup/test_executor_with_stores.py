@@ -15,7 +15,7 @@ from tests.integration.cleanup.databases import BARE, FENCED, OBSERVE, Database
 from tests.integration.cleanup.machine_ledger import MachineLedger
 from tests.integration.cleanup.stores import CREDENTIALS, Bucket
 from tests.integration.clock import loop_clock
-from tests.unit.machine.scribe import Scribe, refused
+from tests.support.machine_driver import MachineDriver, refused
 
 PATIENCE_S = 60.0
 
@@ -24,28 +24,28 @@ class Cluster:
     """One node that leads, with one handler, `store`."""
 
     def __init__(self, registry: HandlerRegistry) -> None:
-        self.ledger = MachineLedger(Scribe().begin())
+        self.ledger = MachineLedger(MachineDriver().begin())
         self.registry = registry
 
     def lease(self, resource: str, **parameters: str) -> tuple[str, int]:
         """Its id and its token."""
         spec = self.registry.complete("store", parameters)
-        lease = self.ledger.scribe.lease(resource, cleanup=spec)
+        lease = self.ledger.driver.lease(resource, cleanup=spec)
         return lease.id, lease.fencing_token
 
     def release(self, lease_id: str) -> None:
-        self.ledger.apply(self.ledger.scribe.releasing(lease_id))
+        self.ledger.apply(self.ledger.driver.releasing(lease_id))
         self.ledger.advance(1)
 
     def state_of(self, resource: str) -> ResourceState:
-        found = self.ledger.scribe.machine.resource("default", resource)
+        found = self.ledger.driver.machine.resource("default", resource)
         if isinstance(found, Tombstone):
             return ResourceState.CLEANED
         assert found is not None
         return found.state
 
     def error_of(self, resource: str) -> str:
-        return self.ledger.scribe.resource(resource).last_error
+        return self.ledger.driver.resource(resource).last_error
 
 
 @asynccontextmanager
@@ -115,7 +115,7 @@ async def test_i4_a_statement_that_touches_too_much_ends_as_a_dead_letter_with_i
 async def test_i4_a_statement_that_is_not_registered_any_more_is_a_dead_letter_that_says_so(database: Database) -> None:
     async with cluster_with("sql", **of_database(database, database.statement(FENCED))) as cluster:
         spec = CleanupSpec("store", (("id", "1"), ("statement", "former")), "sql:/store/former/1")
-        cluster.release(cluster.ledger.scribe.lease("rows/1", cleanup=spec).id)
+        cluster.release(cluster.ledger.driver.lease("rows/1", cleanup=spec).id)
         await until(lambda: cluster.state_of("rows/1") is ResourceState.DEAD_LETTER)
         assert "statement: is not registered; name one of s0" in cluster.error_of("rows/1")
 
@@ -128,7 +128,7 @@ async def test_i1_two_statements_for_one_row_cannot_have_two_owners(database: Da
     async with cluster_with("sql", **of_database(database, *statements)) as cluster:
         cluster.lease("one", statement="s0", id="42")
         spec = cluster.registry.complete("store", {"statement": "s1", "id": "042"})
-        (outcome,) = cluster.ledger.apply(cluster.ledger.scribe.acquiring("two", cleanup=spec))
+        (outcome,) = cluster.ledger.apply(cluster.ledger.driver.acquiring("two", cleanup=spec))
         refused(outcome, Reason.TARGET_IN_USE)
 
 
@@ -136,7 +136,7 @@ async def test_i4_a_prefix_is_removed_in_portions_until_nothing_is_left(versione
     options: dict[str, object] = {"buckets": {versioned.name: ["jobs/"]}, "fence": "version", "objects_max": 4}
     reached = {"endpoint_url": versioned.url, "credentials": CREDENTIALS}
     async with cluster_with("s3", **options, **reached) as cluster:
-        cluster.ledger.scribe.adopt()
+        cluster.ledger.driver.adopt()
         lease_id, _ = cluster.lease("jobs/7", prefix="jobs/7/")
         for number in range(10):
             await versioned.write(f"jobs/7/{number}")

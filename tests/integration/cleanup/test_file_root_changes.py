@@ -22,7 +22,7 @@ from garbagetruck.cluster.node.handlers import check_handlers, registry_of
 from tests.integration.cleanup.calls import call_of, clean, file_handler, names_in
 from tests.integration.cleanup.machine_ledger import MachineLedger
 from tests.integration.clock import loop_clock
-from tests.unit.machine.scribe import Scribe
+from tests.support.machine_driver import MachineDriver
 from tests.unit.node.test_config import MINIMAL
 
 PATIENCE_S = 20
@@ -109,7 +109,7 @@ async def test_i1_a_target_in_the_former_folder_fails_permanently_and_says_how_t
 
 
 async def test_a_lease_from_before_a_swap_and_a_restart_is_cleaned_in_the_new_folder_once_retargeted(tmp_path, current):
-    log, bugs = Scribe().begin(), []
+    log, bugs = MachineDriver().begin(), []
     log.adopt()
     ledger = MachineLedger(log)
     async with node(tmp_path / "n1", current / "uploads") as registry:

@@ -12,16 +12,16 @@ from garbagetruck.cluster.machine.operations import Verdict
 from garbagetruck.cluster.machine.outcomes import Reason, ResourceChanged
 from tests.integration.cleanup.machine_ledger import MachineLedger
 from tests.integration.clock import loop_clock
+from tests.support.machine_driver import MachineDriver, accepted, refused
 from tests.unit.cleanup.fakes import ProbeHandler
-from tests.unit.machine.scribe import Scribe, accepted, refused
 
 
 async def test_i5_a_hanging_cleanup_is_finished_once_its_claim_is_over_and_is_not_tried_again() -> None:
-    scribe = Scribe().begin()
-    scribe.upgrade()
+    driver = MachineDriver().begin()
+    driver.upgrade()
     spec = CleanupSpec("svc", (("name", "r"),), "probe:/r")
-    scribe.release(scribe.lease("r", cleanup=spec).id)
-    ledger, handler = MachineLedger(scribe), ProbeHandler("svc")
+    driver.release(driver.lease("r", cleanup=spec).id)
+    ledger, handler = MachineLedger(driver), ProbeHandler("svc")
     tries: list[int] = []
     hangs = asyncio.Event()
 
@@ -47,15 +47,15 @@ async def test_i5_a_hanging_cleanup_is_finished_once_its_claim_is_over_and_is_no
     try:
         async with asyncio.timeout(10):
             await hangs.wait()
-            (outcome,) = ledger.apply(scribe.settling(Verdict.DONE))
+            (outcome,) = ledger.apply(driver.settling(Verdict.DONE))
             assert accepted(outcome, ResourceChanged).state is ResourceState.CLAIMED
             while executor.running:  # noqa: ASYNC110 - until it has timed out, and its report is known
                 await asyncio.sleep(0.01)
-        refused(scribe.one(scribe.acquiring("r", "bob")), Reason.RESOURCE_BEING_CLEANED)
-        claim = scribe.resource("r").claim
+        refused(driver.one(driver.acquiring("r", "bob")), Reason.RESOURCE_BEING_CLEANED)
+        claim = driver.resource("r").claim
         assert claim is not None
-        ledger.advance(claim.deadline_ms + 1 - scribe.at_ms)
-        accepted(scribe.machine.resource("default", "r"), Tombstone)
+        ledger.advance(claim.deadline_ms + 1 - driver.at_ms)
+        accepted(driver.machine.resource("default", "r"), Tombstone)
         for _ in range(20):
             ledger.advance(1_000)
             await asyncio.sleep(0)

@@ -19,7 +19,7 @@ from tests.integration.cleanup.databases import BARE, FENCED, OBSERVE, Database
 from tests.integration.cleanup.s3_server import SeaweedServer
 from tests.integration.cleanup.shelves import FileShelf, ObjectShelf, RowShelf, Shelf, wire_to
 from tests.integration.cleanup.stores import Bucket
-from tests.unit.machine.scribe import Scribe, accepted, refused
+from tests.support.machine_driver import MachineDriver, accepted, refused
 
 CLAIM_MS = 5_000
 PATIENCE_S = 30.0
@@ -73,7 +73,7 @@ class Story:
     """The resource `r`, its cluster, and the handlers of two nodes."""
 
     def __init__(self, shelf: Shelf) -> None:
-        self.log = Scribe().begin()
+        self.log = MachineDriver().begin()
         self._shelf = shelf
 
     def lease(self, handler: Handler) -> tuple[str, int]:

@@ -23,7 +23,7 @@ from garbagetruck.cluster.node.lifecycle import ServerNode
 from garbagetruck.cluster.node.local.layout import UpOptions, plan, prepare
 from tests.cluster_fixtures.ports import free_base_port
 from tests.integration.node.test_one_node import Place, world
-from tests.unit.machine.integrity import state_of
+from tests.support.integrity import state_of
 
 NAMES = ("n1", "n2", "n3")
 

@@ -6,7 +6,7 @@ from garbagetruck.chaos.simulator.archive_check import ArchiveCheck
 from garbagetruck.chaos.simulator.remote_storage import at_once
 from garbagetruck.storage.memory import KeptArchive, MemoryStorage, Vault
 from garbagetruck.storage.records import ArchivedEntry, Incarnation, Writer
-from tests.unit.machine.scribe import Scribe
+from tests.support.machine_driver import MachineDriver
 
 LIFE = Incarnation(1, "5f0c")
 LOGS_OWN = 2
@@ -19,9 +19,9 @@ class Stand:
     def __init__(self) -> None:
         self.vault = Vault()
         self.failures: list[str] = []
-        self.scribe = Scribe().begin()
-        self.digests = {LOGS_OWN + len(self.scribe.payloads): self.scribe.machine.digest()}
-        self.payloads = [None, *[b""] * LOGS_OWN, *self.scribe.payloads]
+        self.driver = MachineDriver().begin()
+        self.digests = {LOGS_OWN + len(self.driver.payloads): self.driver.machine.digest()}
+        self.payloads = [None, *[b""] * LOGS_OWN, *self.driver.payloads]
         """By index."""
         self.storage = MemoryStorage(self.vault, "c1")
         at_once(self.storage.incarnations.reserve(LIFE, by="n1"))

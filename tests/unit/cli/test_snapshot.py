@@ -19,8 +19,8 @@ from garbagetruck.cluster.node.recovery.restore import Beginning
 from garbagetruck.storage.directory import DirectoryStorage
 from garbagetruck.storage.records import Incarnation
 from garbagetruck.storage.records import SnapshotHeader as StoredHeader
-from tests.unit.machine.integrity import state_of
-from tests.unit.machine.scribe import Scribe, file
+from tests.support.integrity import state_of
+from tests.support.machine_driver import MachineDriver, file
 
 
 def run(*arguments: object, exits: int = 0) -> Result:
@@ -36,7 +36,7 @@ ALONE = ("--yes", "-o", "json", "--config")
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
     """A node's folder with one snapshot of two leases and an orphan, and no journal yet."""
-    log = Scribe().begin()
+    log = MachineDriver().begin()
     log.lease("a", ttl_ms=60_000)
     log.lease("b", ttl_ms=1_000)
     log.release(log.lease("orphan", cleanup=file("o")).id)
@@ -104,7 +104,7 @@ def storage(tmp_path: Path) -> Path:
 
 async def store(place: Path, cluster_id: str, node_id: str, index: int, digest: str = "") -> None:
     """Put a snapshot of one lease there; `digest`: what it says of its state, by default the truth."""
-    log = Scribe().begin()
+    log = MachineDriver().begin()
     log.lease("a", ttl_ms=60_000)
     with ThreadPoolExecutor(1) as executor:
         storage = DirectoryStorage(place, cluster_id, executor)

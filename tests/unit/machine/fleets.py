@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from garbagetruck.cluster.machine.model import BrakeSettings, CleanupSettings, FleetBrake, FleetSettings
 from garbagetruck.cluster.machine.operations import BoundStories, RegisterMember, SetFleetBrake
 from garbagetruck.cluster.machine.outcomes import Acknowledged
-from tests.unit.machine.scribe import MEMBER, Scribe, accepted, file
+from tests.support.machine_driver import MEMBER, MachineDriver, accepted, file
 
 BRAKE = BrakeSettings()
 TTL_MS = 9_000
@@ -16,7 +16,7 @@ class Fleet:
     """Services with a session and one lease each, spread over namespaces, that renew three times in a TTL."""
 
     def __init__(self, services: int, *, namespaces: int = 1, grace_ms: int = 0, brake: BrakeSettings = BRAKE) -> None:
-        self.log = log = Scribe().begin(brake=brake)
+        self.log = log = MachineDriver().begin(brake=brake)
         accepted(log.one(RegisterMember(replace(MEMBER, feature_level=4))), Acknowledged)
         self.settle_on()
         self.places = ["default", *(f"team-{number}" for number in range(1, namespaces))]

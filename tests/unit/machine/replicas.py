@@ -16,9 +16,9 @@ from garbagetruck.cluster.machine.model import Succession
 from garbagetruck.cluster.machine.operations import BATCH_FORMAT, Batch, Operation
 from garbagetruck.cluster.machine.outcomes import Refused
 from garbagetruck.cluster.machine.restoring import begin_incarnation
-from tests.unit.machine import integrity
+from tests.support import integrity
+from tests.support.machine_driver import MEMBER
 from tests.unit.machine.promises import Key, Promises
-from tests.unit.machine.scribe import MEMBER
 
 FOUNDER = replace(MEMBER, feature_level=2)
 """Of an incarnation that a restore began."""

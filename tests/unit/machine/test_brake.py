@@ -7,19 +7,19 @@ from garbagetruck.cluster.machine import state
 from garbagetruck.cluster.machine.model import Bounds, BrakeSettings, CleanupSettings, EventType, ResourceState
 from garbagetruck.cluster.machine.operations import AcquireLeaseWith
 from garbagetruck.cluster.machine.outcomes import Acknowledged, CleanupClaimed, LeaseGranted, Reason
-from tests.unit.machine import integrity
-from tests.unit.machine.scribe import AT_ONCE, NO_BRAKE, Scribe, accepted, file, refused
+from tests.support import integrity
+from tests.support.machine_driver import AT_ONCE, NO_BRAKE, MachineDriver, accepted, file, refused
 
 BRAKE = BrakeSettings(enabled=True, holders_min=3, share=0.5, window_ms=60_000)
 GRACE = CleanupSettings(grace_ms_min=2_000)
 
 
 @pytest.fixture
-def log() -> Scribe:
-    return Scribe().begin(brake=BRAKE)
+def log() -> MachineDriver:
+    return MachineDriver().begin(brake=BRAKE)
 
 
-def with_holders(log: Scribe, count: int, ttl_ms: int = 1_000, first: int = 0) -> list[str]:
+def with_holders(log: MachineDriver, count: int, ttl_ms: int = 1_000, first: int = 0) -> list[str]:
     """So many holders with one resource each; their lease ids."""
     return [
         log.lease(f"r{number}", f"h{number}", ttl_ms, cleanup=file(f"f{number}")).id
@@ -27,7 +27,7 @@ def with_holders(log: Scribe, count: int, ttl_ms: int = 1_000, first: int = 0) -
     ]
 
 
-def engaged(log: Scribe, namespace: str = "default") -> bool:
+def engaged(log: MachineDriver, namespace: str = "default") -> bool:
     seen = log.machine.namespace(namespace)
     assert seen is not None
     return seen.brake_engaged
@@ -36,7 +36,7 @@ def engaged(log: Scribe, namespace: str = "default") -> bool:
 # -- when it engages ----------------------------------------------------------------------------------------------
 
 
-def test_most_holders_expiring_together_engage_it_and_nothing_is_claimed(log: Scribe) -> None:
+def test_most_holders_expiring_together_engage_it_and_nothing_is_claimed(log: MachineDriver) -> None:
     with_holders(log, 6)
     with_holders(log, 4, ttl_ms=3_600_000, first=6)
     log.outlast(1_000)
@@ -52,7 +52,7 @@ def test_most_holders_expiring_together_engage_it_and_nothing_is_claimed(log: Sc
 
 
 @pytest.mark.parametrize(("expiring", "lasting", "engages"), [(5, 5, False), (6, 5, True), (3, 3, False), (3, 2, True)])
-def test_it_takes_more_than_the_share(log: Scribe, expiring: int, lasting: int, engages: bool) -> None:
+def test_it_takes_more_than_the_share(log: MachineDriver, expiring: int, lasting: int, engages: bool) -> None:
     with_holders(log, expiring)
     with_holders(log, lasting, ttl_ms=3_600_000, first=expiring)
     log.outlast(1_000)
@@ -60,14 +60,14 @@ def test_it_takes_more_than_the_share(log: Scribe, expiring: int, lasting: int, 
 
 
 @pytest.mark.parametrize(("expiring", "engages"), [(2, False), (3, True)])
-def test_it_takes_a_least_number_of_holders(log: Scribe, expiring: int, engages: bool) -> None:
+def test_it_takes_a_least_number_of_holders(log: MachineDriver, expiring: int, engages: bool) -> None:
     with_holders(log, expiring)
     log.outlast(1_000)
     assert engaged(log) is engages
 
 
 def test_one_crashed_holder_with_ten_thousand_leases_does_not_engage_it() -> None:
-    log = Scribe().begin(brake=BRAKE)
+    log = MachineDriver().begin(brake=BRAKE)
     session = log.session("crashed", 1_000)
     for start in range(0, 10_000, 1_000):
         log.many(
@@ -87,7 +87,7 @@ def test_one_crashed_holder_with_ten_thousand_leases_does_not_engage_it() -> Non
 
 def test_it_sees_all_of_a_mass_expiry_before_the_first_claim() -> None:
     """The sweep is bounded, so the brake learns of a mass expiry a part at a time; until then claims must wait."""
-    log = Scribe().begin(brake=BRAKE)
+    log = MachineDriver().begin(brake=BRAKE)
     log.bounds(Bounds(expirations_per_batch_max=2))
     with_holders(log, 6)
     with_holders(log, 4, ttl_ms=3_600_000, first=6)
@@ -101,7 +101,7 @@ def test_it_sees_all_of_a_mass_expiry_before_the_first_claim() -> None:
 
 
 @pytest.mark.parametrize("end", ["releases", "closed sessions"])
-def test_only_an_expiry_counts(log: Scribe, end: str) -> None:
+def test_only_an_expiry_counts(log: MachineDriver, end: str) -> None:
     if end == "releases":
         log.release(*with_holders(log, 10, ttl_ms=3_600_000))
     else:
@@ -114,7 +114,7 @@ def test_only_an_expiry_counts(log: Scribe, end: str) -> None:
     assert len(log.machine.ready(100)) == 10
 
 
-def test_an_expired_session_counts_for_its_holder_once_it_had_leases(log: Scribe) -> None:
+def test_an_expired_session_counts_for_its_holder_once_it_had_leases(log: MachineDriver) -> None:
     for number in range(10):
         session = log.session(f"h{number}", 1_000)
         if number < 2:
@@ -126,7 +126,7 @@ def test_an_expired_session_counts_for_its_holder_once_it_had_leases(log: Scribe
     assert engaged(log)
 
 
-def test_expiries_further_apart_than_the_window_do_not_add_up(log: Scribe) -> None:
+def test_expiries_further_apart_than_the_window_do_not_add_up(log: MachineDriver) -> None:
     for number in range(6):
         with_holders(log, 1, first=number)
         log.outlast(1_000)
@@ -134,7 +134,7 @@ def test_expiries_further_apart_than_the_window_do_not_add_up(log: Scribe) -> No
     assert not engaged(log)
 
 
-def test_expiries_within_the_window_add_up(log: Scribe) -> None:
+def test_expiries_within_the_window_add_up(log: MachineDriver) -> None:
     for number in range(3):
         with_holders(log, 1, first=number)
         log.outlast(1_000)
@@ -142,7 +142,7 @@ def test_expiries_within_the_window_add_up(log: Scribe) -> None:
 
 
 @pytest.mark.parametrize(("apart_ms", "engages"), [(59_999, True), (60_000, False)])
-def test_the_window_has_sharp_edges(log: Scribe, apart_ms: int, engages: bool) -> None:
+def test_the_window_has_sharp_edges(log: MachineDriver, apart_ms: int, engages: bool) -> None:
     with_holders(log, 2)
     with_holders(log, 1, ttl_ms=1_000 + apart_ms, first=2)
     log.outlast(1_000)
@@ -150,7 +150,7 @@ def test_the_window_has_sharp_edges(log: Scribe, apart_ms: int, engages: bool) -
     assert engaged(log) is engages
 
 
-def test_a_holder_that_loses_again_counts_once_and_from_its_last_loss(log: Scribe) -> None:
+def test_a_holder_that_loses_again_counts_once_and_from_its_last_loss(log: MachineDriver) -> None:
     for number, ttl_ms in ((0, 1_000), (1, 10_000), (0, 50_000), (2, 75_000)):
         log.lease(f"r{number}-{ttl_ms}", f"h{number}", ttl_ms)
     for _ in range(75):
@@ -162,7 +162,7 @@ def test_a_holder_that_loses_again_counts_once_and_from_its_last_loss(log: Scrib
     assert engaged(log), "at 110 s it is three, for the first was lost again a millisecond after 50 s"
 
 
-def test_a_namespace_has_its_own_brake(log: Scribe) -> None:
+def test_a_namespace_has_its_own_brake(log: MachineDriver) -> None:
     log.settings("team", brake=BRAKE)
     with_holders(log, 4)
     log.namespace = "team"
@@ -174,7 +174,7 @@ def test_a_namespace_has_its_own_brake(log: Scribe) -> None:
     assert [each.name for each in log.machine.ready(10)] == ["mine"]
 
 
-def test_a_brake_elsewhere_does_not_change_what_a_renewal_means(log: Scribe) -> None:
+def test_a_brake_elsewhere_does_not_change_what_a_renewal_means(log: MachineDriver) -> None:
     """A renewal clears nobody in a namespace whose own brake is off, whatever other namespaces do."""
     log.settings("team", brake=BRAKE)
     with_holders(log, 4)
@@ -195,13 +195,13 @@ def test_a_brake_elsewhere_does_not_change_what_a_renewal_means(log: Scribe) -> 
 
 
 @pytest.fixture
-def adopted(log: Scribe) -> Scribe:
+def adopted(log: MachineDriver) -> MachineDriver:
     """A cluster that uses the newest level."""
     log.adopt()
     return log
 
 
-def test_leases_that_only_ever_run_out_are_timers_and_engage_no_brake(adopted: Scribe) -> None:
+def test_leases_that_only_ever_run_out_are_timers_and_engage_no_brake(adopted: MachineDriver) -> None:
     log = adopted
     with_holders(log, 5)
     log.outlast(1_000)
@@ -210,7 +210,7 @@ def test_leases_that_only_ever_run_out_are_timers_and_engage_no_brake(adopted: S
 
 
 @pytest.mark.parametrize("sign", ["renewed", "announced", "has a session", "renewed another", "held it before"])
-def test_i1_the_end_of_a_lease_counts_for_a_holder_that_renews(log: Scribe, sign: str) -> None:
+def test_i1_the_end_of_a_lease_counts_for_a_holder_that_renews(log: MachineDriver, sign: str) -> None:
     if sign != "held it before":
         log.adopt()
     for number in range(3):
@@ -236,7 +236,7 @@ def test_i1_the_end_of_a_lease_counts_for_a_holder_that_renews(log: Scribe, sign
     assert engaged(log)
 
 
-def test_i1_timers_do_not_hide_that_those_who_renew_are_gone(adopted: Scribe) -> None:
+def test_i1_timers_do_not_hide_that_those_who_renew_are_gone(adopted: MachineDriver) -> None:
     log = adopted
     with_holders(log, 20, ttl_ms=3_600_000)
     for number in range(20, 23):
@@ -263,7 +263,7 @@ def test_i1_names_that_come_and_go_make_no_timer_of_a_holder_that_renews(adopted
 # -- while it is on -----------------------------------------------------------------------------------------------
 
 
-def test_a_running_claim_goes_on_while_braked(log: Scribe) -> None:
+def test_a_running_claim_goes_on_while_braked(log: MachineDriver) -> None:
     first = log.lease("first", "h", cleanup=file("first"))
     with_holders(log, 4)
     log.release(first.id)
@@ -274,7 +274,7 @@ def test_a_running_claim_goes_on_while_braked(log: Scribe) -> None:
     assert log.machine.resource("default", "first") is not None
 
 
-def test_switched_off_it_never_engages(log: Scribe) -> None:
+def test_switched_off_it_never_engages(log: MachineDriver) -> None:
     log.settings(brake=NO_BRAKE)
     with_holders(log, 10)
     log.outlast(1_000)
@@ -286,7 +286,7 @@ def test_switched_off_it_never_engages(log: Scribe) -> None:
 
 @pytest.mark.parametrize("sign", ["acquire", "renew", "session opened", "session renewed"])
 def test_it_ends_when_enough_holders_are_heard_again_and_orphans_get_fresh_grace(sign: str) -> None:
-    log = Scribe().begin(cleanup=GRACE, brake=BRAKE)
+    log = MachineDriver().begin(cleanup=GRACE, brake=BRAKE)
     with_holders(log, 4)
     lasting = [log.lease(f"keep{number}", f"h{number}", 3_600_000).id for number in range(4)]
     sessions = [log.session(f"h{number}", 3_600_000).id for number in range(4)]
@@ -317,7 +317,7 @@ def test_it_ends_when_enough_holders_are_heard_again_and_orphans_get_fresh_grace
     assert log.resource("r0").state is ResourceState.LIVE, "its holder came back in time"
 
 
-def test_a_heartbeat_counts_even_when_it_moves_no_deadline(log: Scribe) -> None:
+def test_a_heartbeat_counts_even_when_it_moves_no_deadline(log: MachineDriver) -> None:
     """Two batches may bear one stamp: the session was renewed by the first, its holder went missing in the second."""
     log.bounds(Bounds(expirations_per_batch_max=2))
     sessions = [log.session(f"h{number}", 3_600_000).id for number in range(3)]
@@ -331,7 +331,7 @@ def test_a_heartbeat_counts_even_when_it_moves_no_deadline(log: Scribe) -> None:
     assert not engaged(log)
 
 
-def test_holders_that_stay_away_keep_it_on(log: Scribe) -> None:
+def test_holders_that_stay_away_keep_it_on(log: MachineDriver) -> None:
     with_holders(log, 8)
     log.outlast(1_000)
     for number in range(3):
@@ -343,7 +343,7 @@ def test_holders_that_stay_away_keep_it_on(log: Scribe) -> None:
     assert engaged(log)
 
 
-def test_holders_that_go_missing_while_it_is_on_are_waited_for_too(log: Scribe) -> None:
+def test_holders_that_go_missing_while_it_is_on_are_waited_for_too(log: MachineDriver) -> None:
     with_holders(log, 4)
     with_holders(log, 2, ttl_ms=2_000, first=4)
     log.outlast(1_000)
@@ -353,7 +353,7 @@ def test_holders_that_go_missing_while_it_is_on_are_waited_for_too(log: Scribe) 
 
 
 @pytest.mark.parametrize("how", ["approved", "switched off"])
-def test_an_operator_may_end_it(log: Scribe, how: str) -> None:
+def test_an_operator_may_end_it(log: MachineDriver, how: str) -> None:
     log.settings(cleanup=GRACE, brake=BRAKE)
     with_holders(log, 4)
     log.outlast(1_000)
@@ -371,7 +371,7 @@ def test_an_operator_may_end_it(log: Scribe, how: str) -> None:
     assert len(log.events(EventType.BRAKE_RELEASED)) == 1
 
 
-def test_a_pause_and_a_brake_are_lifted_separately(log: Scribe) -> None:
+def test_a_pause_and_a_brake_are_lifted_separately(log: MachineDriver) -> None:
     with_holders(log, 4)
     log.one(log.pausing("default"))
     log.outlast(1_000)
@@ -384,7 +384,7 @@ def test_a_pause_and_a_brake_are_lifted_separately(log: Scribe) -> None:
     assert (seen.paused, seen.brake_engaged) == (False, False)
 
 
-def test_it_may_engage_again(log: Scribe) -> None:
+def test_it_may_engage_again(log: MachineDriver) -> None:
     for round_ in range(2):
         with_holders(log, 4, first=10 * round_)
         log.outlast(1_000)

@@ -5,9 +5,9 @@ import pytest
 from garbagetruck.cluster.machine.model import CleanupSettings, EventType
 from garbagetruck.cluster.machine.operations import Verdict
 from garbagetruck.cluster.machine.outcomes import Reason
+from tests.support.integrity import restored
+from tests.support.machine_driver import file, refused
 from tests.unit.machine.fleets import TTL_MS, Fleet
-from tests.unit.machine.integrity import restored
-from tests.unit.machine.scribe import file, refused
 
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS

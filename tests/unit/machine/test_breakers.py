@@ -8,8 +8,8 @@ from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import CleanupSpec, EventType, ReportResult, ResourceState, Succession
 from garbagetruck.cluster.machine.operations import CloseBreaker, OpenBreaker, RegisterMember
 from garbagetruck.cluster.machine.outcomes import Acknowledged, CleanupClaimed, CleanupReported, Reason
-from tests.unit.machine import integrity
-from tests.unit.machine.scribe import AT_ONCE, MEMBER, NO_BRAKE, Scribe, accepted, file, refused
+from tests.support import integrity
+from tests.support.machine_driver import AT_ONCE, MEMBER, NO_BRAKE, MachineDriver, accepted, file, refused
 
 PAUSE_MS = 5_000
 OPEN = OpenBreaker("http", "12 of 12 attempts failed", PAUSE_MS, 4 * PAUSE_MS)
@@ -20,9 +20,9 @@ def http(name: str) -> CleanupSpec:
 
 
 @pytest.fixture
-def log() -> Scribe:
+def log() -> MachineDriver:
     """Three cleanups of `http` and one of `file` are due, in a cluster that reads breakers."""
-    log = Scribe().begin()
+    log = MachineDriver().begin()
     accepted(log.one(RegisterMember(replace(MEMBER, feature_level=4))), Acknowledged)
     for number in range(3):
         log.release(log.lease(f"r{number}", cleanup=http(f"r{number}")).id)
@@ -30,15 +30,15 @@ def log() -> Scribe:
     return log
 
 
-def closing(log: Scribe, handler: str = "http") -> CloseBreaker:
+def closing(log: MachineDriver, handler: str = "http") -> CloseBreaker:
     return CloseBreaker(log.at_ms, "", "ann", handler, "it is up again")
 
 
-def claimable(log: Scribe) -> list[str]:
+def claimable(log: MachineDriver) -> list[str]:
     return sorted(each.name for each in log.machine.ready(10))
 
 
-def test_while_it_is_open_nothing_of_its_handler_is_claimed_and_others_go_on(log: Scribe) -> None:
+def test_while_it_is_open_nothing_of_its_handler_is_claimed_and_others_go_on(log: MachineDriver) -> None:
     accepted(log.one(OPEN), Acknowledged)
     assert claimable(log) == ["other"]
     assert log.machine.waiting("http") == {}
@@ -52,14 +52,14 @@ def test_while_it_is_open_nothing_of_its_handler_is_claimed_and_others_go_on(log
     ]
 
 
-def test_it_is_no_lateness_of_the_clusters(log: Scribe) -> None:
+def test_it_is_no_lateness_of_the_clusters(log: MachineDriver) -> None:
     log.claim("other")
     assert log.machine.summary().oldest_due_ms is not None
     log.one(OPEN)
     assert log.machine.summary().oldest_due_ms is None
 
 
-def test_after_its_pause_one_cleanup_is_tried_and_no_other_beside_it(log: Scribe) -> None:
+def test_after_its_pause_one_cleanup_is_tried_and_no_other_beside_it(log: MachineDriver) -> None:
     log.one(OPEN)
     log.advance(PAUSE_MS)
     refused(log.one(log.claiming("r0")), Reason.CLEANUPS_PAUSED)
@@ -70,7 +70,7 @@ def test_after_its_pause_one_cleanup_is_tried_and_no_other_beside_it(log: Scribe
     refused(second, Reason.CLEANUPS_PAUSED)
 
 
-def test_a_trial_that_is_done_closes_it(log: Scribe) -> None:
+def test_a_trial_that_is_done_closes_it(log: MachineDriver) -> None:
     log.one(OPEN)
     log.outlast(PAUSE_MS)
     log.one(log.reporting(log.claim("r0").token, name="r0"))
@@ -79,7 +79,7 @@ def test_a_trial_that_is_done_closes_it(log: Scribe) -> None:
     assert [each.detail for each in log.events(EventType.BREAKER_CLOSED)] == ["handler http: the trial was done"]
 
 
-def test_each_trial_that_fails_doubles_the_pause_up_to_its_most(log: Scribe) -> None:
+def test_each_trial_that_fails_doubles_the_pause_up_to_its_most(log: MachineDriver) -> None:
     log.settings(cleanup=replace(AT_ONCE, attempts_max=10, retry_delay_ms_min=10, retry_delay_ms_max=10))
     log.one(OPEN)
     for pause_ms in (2 * PAUSE_MS, 4 * PAUSE_MS, 4 * PAUSE_MS):
@@ -95,7 +95,7 @@ def test_each_trial_that_fails_doubles_the_pause_up_to_its_most(log: Scribe) -> 
     assert [each.failed_trials for each in log.machine.breakers()] == [3]
 
 
-def test_a_trial_of_which_nothing_is_heard_has_failed(log: Scribe) -> None:
+def test_a_trial_of_which_nothing_is_heard_has_failed(log: MachineDriver) -> None:
     log.one(OPEN)
     log.outlast(PAUSE_MS)
     log.claim("r0", duration_ms=1_000)
@@ -107,7 +107,7 @@ def test_a_trial_of_which_nothing_is_heard_has_failed(log: Scribe) -> None:
 
 @pytest.mark.parametrize("result", [ReportResult.NOT_ATTEMPTED, ReportResult.FAILED_FOR_GOOD])
 def test_a_trial_that_says_nothing_about_the_handler_leaves_room_for_the_next(
-    log: Scribe, result: ReportResult
+    log: MachineDriver, result: ReportResult
 ) -> None:
     log.one(OPEN)
     log.outlast(PAUSE_MS)
@@ -118,7 +118,7 @@ def test_a_trial_that_says_nothing_about_the_handler_leaves_room_for_the_next(
     log.claim("r1")
 
 
-def test_what_was_claimed_before_it_opened_moves_nothing(log: Scribe) -> None:
+def test_what_was_claimed_before_it_opened_moves_nothing(log: MachineDriver) -> None:
     before = log.claim("r0")
     log.one(OPEN)
     log.one(log.reporting(before.token, name="r0"))
@@ -127,7 +127,7 @@ def test_what_was_claimed_before_it_opened_moves_nothing(log: Scribe) -> None:
     assert len(log.events(EventType.BREAKER_OPENED)) == 1, "a second time changes nothing"
 
 
-def test_an_operator_closes_it_with_a_reason(log: Scribe) -> None:
+def test_an_operator_closes_it_with_a_reason(log: MachineDriver) -> None:
     log.one(OPEN)
     accepted(log.one(closing(log)), Acknowledged)
     assert claimable(log) == ["other", "r0", "r1", "r2"]
@@ -137,14 +137,14 @@ def test_an_operator_closes_it_with_a_reason(log: Scribe) -> None:
     refused(log.one(closing(log, "x" * 65)), Reason.INVALID_ARGUMENT)
 
 
-def test_there_are_no_more_than_a_bounded_number_of_them(log: Scribe, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_there_are_no_more_than_a_bounded_number_of_them(log: MachineDriver, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(brakes, "BREAKERS_MAX", 1)
     log.one(OPEN)
     refused(log.one(replace(OPEN, handler="another")), Reason.QUOTA_EXCEEDED)
     refused(log.one(replace(OPEN, handler="")), Reason.INVALID_ARGUMENT)
 
 
-def test_i3_it_is_in_snapshots_and_in_the_digest(log: Scribe) -> None:
+def test_i3_it_is_in_snapshots_and_in_the_digest(log: MachineDriver) -> None:
     before = log.machine.digest()
     log.one(OPEN)
     assert log.machine.digest() != before
@@ -157,12 +157,12 @@ def test_i3_it_is_in_snapshots_and_in_the_digest(log: Scribe) -> None:
 
 
 def test_below_its_level_there_is_none() -> None:
-    log = Scribe().begin()
+    log = MachineDriver().begin()
     refused(log.one(OPEN), Reason.FEATURE_NOT_ENABLED)
     assert log.machine.feature_level < breakers_level()
 
 
-def test_i9_a_restore_ends_a_trial_and_keeps_the_breaker(log: Scribe) -> None:
+def test_i9_a_restore_ends_a_trial_and_keeps_the_breaker(log: MachineDriver) -> None:
     log.one(OPEN)
     log.outlast(PAUSE_MS)
     log.claim("r0")
@@ -173,7 +173,7 @@ def test_i9_a_restore_ends_a_trial_and_keeps_the_breaker(log: Scribe) -> None:
     assert (seen.trial_token, seen.failed_trials) == (0, 0)
 
 
-def test_i4_an_outage_longer_than_all_retries_makes_no_dead_letter_but_of_what_was_tried(log: Scribe) -> None:
+def test_i4_an_outage_longer_than_all_retries_makes_no_dead_letter_but_of_what_was_tried(log: MachineDriver) -> None:
     """Half a minute of outage, and three attempts each: without a breaker all three would be dead letters."""
     log.settings(cleanup=AT_ONCE, brake=NO_BRAKE)
     log.one(OPEN)

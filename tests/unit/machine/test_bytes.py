@@ -15,15 +15,15 @@ from garbagetruck.cluster.machine.codec import FormatTooNew, Unreadable
 from garbagetruck.cluster.machine.model import ReportResult
 from garbagetruck.cluster.machine.operations import BATCH_FORMAT, Batch, EnterEpoch, Operation
 from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason
-from tests.unit.machine import integrity
+from tests.support import integrity
+from tests.support.machine_driver import MachineDriver, accepted, file, refused
 from tests.unit.machine.replicas import Replicas
-from tests.unit.machine.scribe import Scribe, accepted, file, refused
 from tests.unit.machine.walker import OPERATIONS, Walker
 
 INTEGERS = (0, -1, 1 << 31, 1 << 53, (1 << 63) - 1, 1 << 63, (1 << 64) - 1, -(1 << 63))
 
 
-def feed(log: Scribe, payload: bytes) -> None:
+def feed(log: MachineDriver, payload: bytes) -> None:
     """Apply; a refused entry must leave no trace, an accepted one a sound state."""
     digest = log.machine.digest()
     try:
@@ -38,9 +38,9 @@ def feed(log: Scribe, payload: bytes) -> None:
     integrity.check(log.machine)
 
 
-def busy() -> Scribe:
+def busy() -> MachineDriver:
     """A state with something of everything."""
-    log = Scribe().begin()
+    log = MachineDriver().begin()
     session = log.session("ann")
     log.lease("live", "ann", session=session.id, cleanup=file("live"))
     log.release(log.lease("r", cleanup=file("a")).id)
@@ -62,7 +62,7 @@ def busy() -> Scribe:
 @example(b"\x96\xcf\xff\xff\xff\xff\xff\xff\xff\xff")
 @settings(max_examples=100)
 def test_arbitrary_bytes_are_answered(payload: bytes) -> None:
-    feed(Scribe().begin(), payload)
+    feed(MachineDriver().begin(), payload)
 
 
 def test_damaged_batches_are_answered(seed: int) -> None:
@@ -72,7 +72,7 @@ def test_damaged_batches_are_answered(seed: int) -> None:
     walker.begin()
     for _ in range(60):
         walker.step()
-    log = Scribe(machine=walker.replicas.leader)
+    log = MachineDriver(machine=walker.replicas.leader)
     for _ in range(700):
         operations = tuple(walker.draft(rng.choice(OPERATIONS)) for _ in range(rng.randrange(1, 3)))
         batch = Batch(BATCH_FORMAT, walker.epoch, walker.at_ms, "n1", 1, operations)
@@ -126,7 +126,7 @@ def test_every_number_of_every_operation_may_be_absurd(data: st.DataObject, name
         for place in way:
             inner = inner[place]
         inner[last] = data.draw(st.sampled_from(INTEGERS))
-    log = Scribe(machine=walker.replicas.leader)
+    log = MachineDriver(machine=walker.replicas.leader)
     following = [msgspec.to_builtins(walker.draft(each)) for each in ("acquire", "open_session", "claim")]
     for at_ms in (1_000, data.draw(st.sampled_from(INTEGERS)), 1_000):
         feed(log, msgspec.msgpack.encode([BATCH_FORMAT, 1, at_ms, "n1", 1, [plain, *following]]))
@@ -196,7 +196,7 @@ def test_claims_and_reports_of_any_shape_are_answered() -> None:
 
 
 def test_names_may_be_odd() -> None:
-    log = Scribe().begin()
+    log = MachineDriver().begin()
     namespace = log.namespace
     for name in (
         " ",

@@ -9,10 +9,10 @@ from garbagetruck.cluster.machine import snapshot
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import BrakeSettings, CleanupSettings, CleanupSpec, Tombstone
 from garbagetruck.cluster.machine.operations import HOLDER_BYTES_MAX, PARAMETER_VALUE_BYTES_MAX, PARAMETERS_MAX
-from tests.unit.machine import integrity
-from tests.unit.machine.integrity import state_of
+from tests.support import integrity
+from tests.support.integrity import state_of
+from tests.support.machine_driver import MachineDriver, file
 from tests.unit.machine.replicas import Replicas
-from tests.unit.machine.scribe import Scribe, file
 from tests.unit.machine.walker import Walker
 
 
@@ -63,7 +63,7 @@ def test_i3_a_capture_is_of_its_moment_whatever_is_applied_between_its_parts(see
 
 @pytest.mark.parametrize("rows_max", [1, 2, 5, 1_000])
 def test_no_part_has_more_rows_than_were_asked_for(rows_max: int) -> None:
-    log = Scribe().begin()
+    log = MachineDriver().begin()
     for number in range(20):
         log.lease(f"r{number}", cleanup=file(f"f{number}"))
     capture = log.machine.capture(1)
@@ -78,7 +78,7 @@ def test_no_part_has_more_rows_than_were_asked_for(rows_max: int) -> None:
 
 
 def test_what_was_read_and_what_is_new_is_not_set_aside() -> None:
-    log = Scribe().begin()
+    log = MachineDriver().begin()
     first = log.lease("first")
     view = state_of(log.machine).leases.view()
     log.renew(first.id, ttl_ms=20_000)
@@ -94,7 +94,7 @@ def test_what_was_read_and_what_is_new_is_not_set_aside() -> None:
 
 
 def test_one_capture_at_a_time_and_none_after_its_end() -> None:
-    log = Scribe().begin()
+    log = MachineDriver().begin()
     capture = log.machine.capture(1)
     with pytest.raises(AssertionError, match="one view"):
         log.machine.capture(1)
@@ -105,7 +105,7 @@ def test_one_capture_at_a_time_and_none_after_its_end() -> None:
 
 
 def test_a_name_that_ends_and_begins_again_meanwhile_is_captured_in_its_first_generation() -> None:
-    log = Scribe().begin(cleanup=CleanupSettings(grace_ms_min=0), brake=BrakeSettings(enabled=False))
+    log = MachineDriver().begin(cleanup=CleanupSettings(grace_ms_min=0), brake=BrakeSettings(enabled=False))
     log.release(log.lease("buried", cleanup=file("b")).id)
     log.one(log.reporting(log.claim("buried").token, name="buried"))
     lease = log.lease("again")
@@ -122,7 +122,7 @@ def test_a_name_that_ends_and_begins_again_meanwhile_is_captured_in_its_first_ge
 
 def test_what_is_as_large_as_it_may_be_can_be_read_again() -> None:
     """One client's largest possible resources must not make every node's snapshot unreadable."""
-    log = Scribe().begin()
+    log = MachineDriver().begin()
     parameters = tuple((f"{number:064}", "x" * PARAMETER_VALUE_BYTES_MAX) for number in range(PARAMETERS_MAX))
     for number in range(520):
         cleanup = CleanupSpec("file", parameters, f"file:/{number}")
@@ -136,7 +136,7 @@ def test_what_is_as_large_as_it_may_be_can_be_read_again() -> None:
 
 def test_a_cut_that_took_every_holder_can_be_read_again() -> None:
     """However many they are, no row of a snapshot names more than some of them."""
-    log = Scribe().begin()
+    log = MachineDriver().begin()
     state = state_of(log.machine)
     holders = [f"{number:0{HOLDER_BYTES_MAX}}" for number in range(270_000)]
     state.expired_holders["default"] = dict.fromkeys(holders, state.clock_ms)

@@ -13,21 +13,21 @@ from garbagetruck.cluster.machine.model import (
 )
 from garbagetruck.cluster.machine.operations import AdoptLevel, Verdict
 from garbagetruck.cluster.machine.outcomes import Acknowledged, CleanupClaimed, CleanupReported, Reason, ResourceChanged
-from tests.unit.machine.scribe import AT_ONCE, Scribe, accepted, file, refused
+from tests.support.machine_driver import AT_ONCE, MachineDriver, accepted, file, refused
 
 FAILED, FOR_GOOD, UNTRIED = ReportResult.FAILED, ReportResult.FAILED_FOR_GOOD, ReportResult.NOT_ATTEMPTED
 HOUR_MS = 3_600_000
 
 
 @pytest.fixture
-def log() -> Scribe:
+def log() -> MachineDriver:
     """One orphan that is due: `r`."""
-    log = Scribe().begin()
+    log = MachineDriver().begin()
     log.release(log.lease("r", cleanup=file("a")).id)
     return log
 
 
-def attempt(log: Scribe, result: ReportResult, error: str = "no such host") -> CleanupReported:
+def attempt(log: MachineDriver, result: ReportResult, error: str = "no such host") -> CleanupReported:
     """Claim as soon as possible, and report."""
     wait_ms = max(0, log.resource("r").due_ms - log.at_ms)
     log.advance(wait_ms)
@@ -38,7 +38,7 @@ def attempt(log: Scribe, result: ReportResult, error: str = "no such host") -> C
 
 
 def test_i4_an_orphan_is_due_after_its_grace_and_not_before() -> None:
-    log = Scribe().begin(cleanup=CleanupSettings(grace_ms_min=2_000))
+    log = MachineDriver().begin(cleanup=CleanupSettings(grace_ms_min=2_000))
     log.lease("r", ttl_ms=1_000, cleanup=file("a"))
     log.outlast(1_000)
     assert log.resource("r").due_ms == log.at_ms + 2_001
@@ -48,7 +48,7 @@ def test_i4_an_orphan_is_due_after_its_grace_and_not_before() -> None:
     log.claim("r")
 
 
-def test_a_claim_is_for_the_resource_exactly_as_it_was_seen(log: Scribe) -> None:
+def test_a_claim_is_for_the_resource_exactly_as_it_was_seen(log: MachineDriver) -> None:
     stale = log.claiming("r")
     log.lease("r", "bob")
     refused(log.one(stale), Reason.CLEANUP_NOT_DUE)
@@ -57,19 +57,19 @@ def test_a_claim_is_for_the_resource_exactly_as_it_was_seen(log: Scribe) -> None
     log.claim("r")
 
 
-def test_i1_an_acquire_in_the_same_batch_before_the_claim_wins(log: Scribe) -> None:
+def test_i1_an_acquire_in_the_same_batch_before_the_claim_wins(log: MachineDriver) -> None:
     outcomes = log.many(log.acquiring("r", "bob"), log.claiming("r"))
     refused(outcomes[1], Reason.CLEANUP_NOT_DUE)
     assert log.resource("r").state is ResourceState.LIVE
 
 
-def test_an_acquire_in_the_same_batch_after_the_claim_loses(log: Scribe) -> None:
+def test_an_acquire_in_the_same_batch_after_the_claim_loses(log: MachineDriver) -> None:
     outcomes = log.many(log.claiming("r"), log.acquiring("r", "bob"))
     accepted(outcomes[0], CleanupClaimed)
     refused(outcomes[1], Reason.RESOURCE_BEING_CLEANED)
 
 
-def test_only_one_claim_is_open_at_a_time(log: Scribe) -> None:
+def test_only_one_claim_is_open_at_a_time(log: MachineDriver) -> None:
     first = log.claiming("r")
     log.claim("r")
     refused(log.one(first), Reason.CLEANUP_NOT_DUE)
@@ -77,20 +77,20 @@ def test_only_one_claim_is_open_at_a_time(log: Scribe) -> None:
 
 
 @pytest.mark.parametrize("duration_ms", [0, -1, 60_001, 1 << 63])
-def test_a_claim_lasts_for_a_bounded_time(log: Scribe, duration_ms: int) -> None:
+def test_a_claim_lasts_for_a_bounded_time(log: MachineDriver, duration_ms: int) -> None:
     log.bounds(Bounds(claim_ms_max=60_000))
     refused(log.one(log.claiming("r", duration_ms)), Reason.INVALID_ARGUMENT)
     assert log.claim("r", 60_000).deadline_ms == log.at_ms + 60_000
 
 
-def test_a_claim_of_what_is_not_there_is_refused(log: Scribe) -> None:
+def test_a_claim_of_what_is_not_there_is_refused(log: MachineDriver) -> None:
     gone = log.claiming("r")
     attempt(log, ReportResult.DONE)
     refused(log.one(gone), Reason.RESOURCE_NOT_FOUND)
 
 
 @pytest.mark.parametrize("where", ["", "default"])
-def test_no_claim_is_made_while_cleanups_are_paused(log: Scribe, where: str) -> None:
+def test_no_claim_is_made_while_cleanups_are_paused(log: MachineDriver, where: str) -> None:
     log.one(log.pausing(where))
     assert log.machine.ready(10) == []
     refused(log.one(log.claiming("r")), Reason.CLEANUPS_PAUSED)
@@ -98,13 +98,13 @@ def test_no_claim_is_made_while_cleanups_are_paused(log: Scribe, where: str) -> 
     log.claim("r")
 
 
-def test_a_running_claim_goes_on_while_paused(log: Scribe) -> None:
+def test_a_running_claim_goes_on_while_paused(log: MachineDriver) -> None:
     claim = log.claim("r")
     log.one(log.pausing())
     assert log.one(log.reporting(claim.token)) == CleanupReported(ResourceState.CLEANED, 0)
 
 
-def test_claims_wait_until_the_sweep_has_caught_up(log: Scribe) -> None:
+def test_claims_wait_until_the_sweep_has_caught_up(log: MachineDriver) -> None:
     log.bounds(Bounds(expirations_per_batch_max=1))
     for number in range(3):
         log.lease(f"x{number}", f"h{number}", ttl_ms=1_000)
@@ -116,7 +116,7 @@ def test_claims_wait_until_the_sweep_has_caught_up(log: Scribe) -> None:
     log.claim("r")
 
 
-def test_a_release_in_the_same_batch_does_not_hold_up_claims(log: Scribe) -> None:
+def test_a_release_in_the_same_batch_does_not_hold_up_claims(log: MachineDriver) -> None:
     """Otherwise a namespace without grace, where something is always given back, would never clean anything."""
     other = log.lease("other", cleanup=file("b"))
     outcomes = log.many(log.releasing(other.id), log.claiming("r"))
@@ -127,7 +127,7 @@ def test_a_release_in_the_same_batch_does_not_hold_up_claims(log: Scribe) -> Non
 # -- reports ------------------------------------------------------------------------------------------------------
 
 
-def test_a_cleaned_resource_leaves_a_tombstone(log: Scribe) -> None:
+def test_a_cleaned_resource_leaves_a_tombstone(log: MachineDriver) -> None:
     claim = log.claim("r")
     assert log.one(log.reporting(claim.token)) == CleanupReported(ResourceState.CLEANED, 0)
     tombstone = accepted(log.machine.resource("default", "r"), Tombstone)
@@ -135,7 +135,7 @@ def test_a_cleaned_resource_leaves_a_tombstone(log: Scribe) -> None:
     assert [each.token for each in log.events(EventType.CLEANUP_DONE)] == [claim.token]
 
 
-def test_i5_only_the_claims_own_token_reports_its_end(log: Scribe) -> None:
+def test_i5_only_the_claims_own_token_reports_its_end(log: MachineDriver) -> None:
     first = log.claim("r", 1_000)
     refused(log.one(log.reporting(first.token + 1)), Reason.CLAIM_NOT_CURRENT)
     log.outlast(1_000)
@@ -148,7 +148,7 @@ def test_i5_only_the_claims_own_token_reports_its_end(log: Scribe) -> None:
     refused(log.one(log.reporting(second.token, name="never")), Reason.CLAIM_NOT_CURRENT)
 
 
-def test_a_report_that_meets_an_overdue_but_unswept_claim_counts(log: Scribe) -> None:
+def test_a_report_that_meets_an_overdue_but_unswept_claim_counts(log: MachineDriver) -> None:
     log.bounds(Bounds(expirations_per_batch_max=1))
     log.lease("x", ttl_ms=999)
     claim = log.claim("r", 1_000)
@@ -156,7 +156,7 @@ def test_a_report_that_meets_an_overdue_but_unswept_claim_counts(log: Scribe) ->
     assert log.one(log.reporting(claim.token)) == CleanupReported(ResourceState.CLEANED, 0)
 
 
-def test_a_failed_attempt_waits_longer_each_time_and_is_parked_in_the_end(log: Scribe) -> None:
+def test_a_failed_attempt_waits_longer_each_time_and_is_parked_in_the_end(log: MachineDriver) -> None:
     log.settings(
         cleanup=CleanupSettings(grace_ms_min=0, attempts_max=6, retry_delay_ms_min=1_000, retry_delay_ms_max=5_000)
     )
@@ -179,7 +179,7 @@ def test_a_failed_attempt_waits_longer_each_time_and_is_parked_in_the_end(log: S
 def test_the_jitter_spreads_retries_and_is_the_same_on_every_node() -> None:
     delays = []
     for _ in range(2):
-        log = Scribe().begin(cleanup=CleanupSettings(grace_ms_min=0, retry_delay_ms_min=60_000))
+        log = MachineDriver().begin(cleanup=CleanupSettings(grace_ms_min=0, retry_delay_ms_min=60_000))
         names = [f"r{number}" for number in range(50)]
         for name in names:
             log.lease(name, cleanup=file(name))
@@ -194,18 +194,18 @@ def test_the_jitter_spreads_retries_and_is_the_same_on_every_node() -> None:
     assert max(delays[0]) > 54_000
 
 
-def test_what_failed_for_good_is_parked_at_once(log: Scribe) -> None:
+def test_what_failed_for_good_is_parked_at_once(log: MachineDriver) -> None:
     assert attempt(log, FOR_GOOD, "no permission") == CleanupReported(ResourceState.DEAD_LETTER, 0)
     assert log.resource("r").last_error == "no permission"
 
 
-def test_what_was_not_attempted_uses_up_no_attempt(log: Scribe) -> None:
+def test_what_was_not_attempted_uses_up_no_attempt(log: MachineDriver) -> None:
     for number in range(1, 10):
         assert attempt(log, UNTRIED).state is ResourceState.DUE
         assert (log.resource("r").failures, log.resource("r").claims) == (0, number)
 
 
-def test_a_claim_that_lapses_under_its_own_leader_counts_as_a_failure(log: Scribe) -> None:
+def test_a_claim_that_lapses_under_its_own_leader_counts_as_a_failure(log: MachineDriver) -> None:
     for failures in (1, 2):
         log.advance(max(0, log.resource("r").due_ms - log.at_ms))
         log.claim("r", 1_000)
@@ -219,7 +219,7 @@ def test_a_claim_that_lapses_under_its_own_leader_counts_as_a_failure(log: Scrib
 
 
 @pytest.mark.parametrize("when", ["after the next leader began", "with its very first batch"])
-def test_a_claim_that_lapses_because_its_leader_is_gone_uses_up_an_attempt(log: Scribe, when: str) -> None:
+def test_a_claim_that_lapses_because_its_leader_is_gone_uses_up_an_attempt(log: MachineDriver, when: str) -> None:
     """Nobody knows why it is gone: it may be that the handler took it down."""
     log.claim("r", 1_000)
     if when == "after the next leader began":
@@ -234,7 +234,7 @@ def test_a_claim_that_lapses_because_its_leader_is_gone_uses_up_an_attempt(log: 
     assert "no longer leads" in log.resource("r").last_error
 
 
-def test_i4_a_handler_that_takes_its_leader_down_each_time_ends_as_a_dead_letter(log: Scribe) -> None:
+def test_i4_a_handler_that_takes_its_leader_down_each_time_ends_as_a_dead_letter(log: MachineDriver) -> None:
     for _ in range(3):
         assert log.resource("r").state is ResourceState.DUE
         log.advance(max(0, log.resource("r").due_ms - log.at_ms))
@@ -244,13 +244,13 @@ def test_i4_a_handler_that_takes_its_leader_down_each_time_ends_as_a_dead_letter
     assert (log.resource("r").state, log.resource("r").failures) == (ResourceState.DEAD_LETTER, 3)
 
 
-def test_a_report_of_a_deposed_leaders_executor_still_counts(log: Scribe) -> None:
+def test_a_report_of_a_deposed_leaders_executor_still_counts(log: MachineDriver) -> None:
     claim = log.claim("r")
     log.enter_epoch("n2")
     assert log.one(log.reporting(claim.token)) == CleanupReported(ResourceState.CLEANED, 0)
 
 
-def test_an_error_is_kept_up_to_a_bound(log: Scribe) -> None:
+def test_an_error_is_kept_up_to_a_bound(log: MachineDriver) -> None:
     attempt(log, FAILED, "ä" * 10_000 + "x")
     assert log.resource("r").last_error == "ä" * 512, "1,024 bytes, and never half a character"
 
@@ -258,7 +258,7 @@ def test_an_error_is_kept_up_to_a_bound(log: Scribe) -> None:
 # -- reports that tell more ---------------------------------------------------------------------------------------
 
 
-def tell(log: Scribe, result: ReportResult, error: str = "", *, again_in_ms: int = 0) -> CleanupReported:
+def tell(log: MachineDriver, result: ReportResult, error: str = "", *, again_in_ms: int = 0) -> CleanupReported:
     """Claim as soon as possible, and report as level 7 does."""
     log.advance(max(0, log.resource("r").due_ms - log.at_ms))
     told = log.telling(log.claim("r").token, result, error=error, again_in_ms=again_in_ms)
@@ -266,7 +266,7 @@ def tell(log: Scribe, result: ReportResult, error: str = "", *, again_in_ms: int
 
 
 @pytest.fixture
-def telling(log: Scribe) -> Scribe:
+def telling(log: MachineDriver) -> MachineDriver:
     log.upgrade()
     accepted(log.one(AdoptLevel(7)), Acknowledged)
     return log
@@ -280,14 +280,14 @@ def telling(log: Scribe) -> Scribe:
     ],
 )
 def test_i13_what_was_deleted_and_what_was_not_there_are_distinguished(
-    telling: Scribe, result: ReportResult, outcome: CleanupOutcome
+    telling: MachineDriver, result: ReportResult, outcome: CleanupOutcome
 ) -> None:
     assert tell(telling, result) == CleanupReported(ResourceState.CLEANED, 0)
     assert accepted(telling.machine.resource("default", "r"), Tombstone).outcome is outcome
     assert telling.events(EventType.CLEANUP_DONE)[-1].outcome is outcome
 
 
-def test_progress_is_followed_at_once_and_has_all_its_attempts_again(telling: Scribe) -> None:
+def test_progress_is_followed_at_once_and_has_all_its_attempts_again(telling: MachineDriver) -> None:
     for _ in range(3 * AT_ONCE.attempts_max):
         tell(telling, FAILED)
         assert tell(telling, ReportResult.GOES_ON, "9 objects are left") == CleanupReported(
@@ -296,7 +296,7 @@ def test_progress_is_followed_at_once_and_has_all_its_attempts_again(telling: Sc
         assert [each.name for each in telling.machine.ready(10)] == ["r"]
 
 
-def test_i1_what_was_accepted_is_asked_for_when_its_backend_said_and_stays_blocked(telling: Scribe) -> None:
+def test_i1_what_was_accepted_is_asked_for_when_its_backend_said_and_stays_blocked(telling: MachineDriver) -> None:
     for _ in range(3 * AT_ONCE.attempts_max):
         assert tell(telling, ReportResult.ACCEPTED, "202", again_in_ms=HOUR_MS).due_ms == telling.at_ms + HOUR_MS
         refused(telling.one(telling.acquiring("r")), Reason.RESOURCE_BEING_CLEANED)
@@ -304,12 +304,14 @@ def test_i1_what_was_accepted_is_asked_for_when_its_backend_said_and_stays_block
     refused(telling.one(telling.acquiring("r")), Reason.RESOURCE_BEING_CLEANED)
 
 
-def test_a_backend_that_failed_is_left_alone_as_long_as_it_asked_but_no_longer_than_a_day(telling: Scribe) -> None:
+def test_a_backend_that_failed_is_left_alone_as_long_as_it_asked_but_no_longer_than_a_day(
+    telling: MachineDriver,
+) -> None:
     assert tell(telling, FAILED, "503", again_in_ms=HOUR_MS).due_ms == telling.at_ms + HOUR_MS
     assert tell(telling, FAILED, "503", again_in_ms=365 * 24 * HOUR_MS).due_ms == telling.at_ms + 24 * HOUR_MS
 
 
-def test_what_is_accepted_for_an_unknown_time_is_asked_for_more_and_more_rarely(telling: Scribe) -> None:
+def test_what_is_accepted_for_an_unknown_time_is_asked_for_more_and_more_rarely(telling: MachineDriver) -> None:
     waits_ms = [tell(telling, ReportResult.ACCEPTED, "202").due_ms - telling.at_ms for _ in range(6)]
     assert waits_ms == [1_000, 1_000, 2_000, 4_000, 8_000, 8_000]
     assert tell(telling, ReportResult.ALREADY_GONE).state is ResourceState.CLEANED
@@ -320,7 +322,7 @@ def test_what_is_accepted_for_an_unknown_time_is_asked_for_more_and_more_rarely(
 # -- not yet ------------------------------------------------------------------------------------------------------
 
 
-def test_i1_what_is_not_to_be_cleaned_yet_can_still_be_leased(telling: Scribe) -> None:
+def test_i1_what_is_not_to_be_cleaned_yet_can_still_be_leased(telling: MachineDriver) -> None:
     for _ in range(3 * AT_ONCE.attempts_max):
         put_off = accepted(
             telling.one(telling.postponing("r", "invoice 7 is unpaid", again_in_ms=HOUR_MS)), CleanupReported
@@ -337,7 +339,7 @@ def test_i1_what_is_not_to_be_cleaned_yet_can_still_be_leased(telling: Scribe) -
     telling.claim("r")
 
 
-def test_a_postponement_of_an_earlier_state_changes_nothing(telling: Scribe) -> None:
+def test_a_postponement_of_an_earlier_state_changes_nothing(telling: MachineDriver) -> None:
     stale = telling.postponing("r")
     telling.lease("r", "bob")
     refused(telling.one(stale), Reason.CLEANUP_NOT_DUE)
@@ -345,7 +347,7 @@ def test_a_postponement_of_an_earlier_state_changes_nothing(telling: Scribe) -> 
     refused(telling.one(stale), Reason.CLEANUP_NOT_DUE)
 
 
-def test_what_was_put_off_for_more_than_a_week_is_counted_and_can_be_asked_for_at_once(telling: Scribe) -> None:
+def test_what_was_put_off_for_more_than_a_week_is_counted_and_can_be_asked_for_at_once(telling: MachineDriver) -> None:
     for _ in range(9):
         telling.one(telling.postponing("r", again_in_ms=24 * HOUR_MS))
         summary = telling.machine.summary()
@@ -359,7 +361,7 @@ def test_what_was_put_off_for_more_than_a_week_is_counted_and_can_be_asked_for_a
 # -- wrong paths --------------------------------------------------------------------------------------------------
 
 
-def test_i13_a_namespace_whose_cleanups_mostly_find_nothing_says_so(telling: Scribe) -> None:
+def test_i13_a_namespace_whose_cleanups_mostly_find_nothing_says_so(telling: MachineDriver) -> None:
     def clean(name: str, result: ReportResult) -> None:
         telling.release(telling.lease(name, cleanup=file(name)).id)
         telling.one(telling.telling(telling.claim(name).token, result, name))
@@ -377,7 +379,7 @@ def test_i13_a_namespace_whose_cleanups_mostly_find_nothing_says_so(telling: Scr
 # -- dead letters -------------------------------------------------------------------------------------------------
 
 
-def test_i4_a_dead_letter_stays_visible_until_somebody_settles_it(log: Scribe) -> None:
+def test_i4_a_dead_letter_stays_visible_until_somebody_settles_it(log: MachineDriver) -> None:
     attempt(log, FOR_GOOD)
     log.outlast(365 * 86_400_000)
     assert log.resource("r").state is ResourceState.DEAD_LETTER
@@ -387,7 +389,7 @@ def test_i4_a_dead_letter_stays_visible_until_somebody_settles_it(log: Scribe) -
     assert why.retry_after_ms < 0, "waiting does not help"
 
 
-def test_a_retried_dead_letter_has_all_its_attempts_again(log: Scribe) -> None:
+def test_a_retried_dead_letter_has_all_its_attempts_again(log: MachineDriver) -> None:
     attempt(log, FOR_GOOD)
     changed = accepted(log.one(log.retrying("r")), ResourceChanged)
     assert changed.state is ResourceState.DUE
@@ -397,7 +399,7 @@ def test_a_retried_dead_letter_has_all_its_attempts_again(log: Scribe) -> None:
     assert log.resource("r").claims == 1 + AT_ONCE.attempts_max, "attempts are numbered on"
 
 
-def test_a_retry_shortens_the_wait_of_a_failed_cleanup(log: Scribe) -> None:
+def test_a_retry_shortens_the_wait_of_a_failed_cleanup(log: MachineDriver) -> None:
     attempt(log, FAILED)
     assert log.machine.ready(10) == []
     log.one(log.retrying("r"))
@@ -405,7 +407,7 @@ def test_a_retry_shortens_the_wait_of_a_failed_cleanup(log: Scribe) -> None:
     log.claim("r")
 
 
-def test_a_discarded_dead_letter_is_removed_and_its_name_free(log: Scribe) -> None:
+def test_a_discarded_dead_letter_is_removed_and_its_name_free(log: MachineDriver) -> None:
     attempt(log, FOR_GOOD)
     log.one(log.discarding("r"))
     assert log.machine.resource("default", "r") is None

@@ -5,19 +5,19 @@ import pytest
 from garbagetruck.cluster.machine.model import BrakeSettings, FleetSettings, ResourceState
 from garbagetruck.cluster.machine.operations import BoundStories, Operation, ReleaseHolder, SetFleetBrake, Verdict
 from garbagetruck.cluster.machine.outcomes import Acknowledged, LeasesReleased, LeasesRenewed, Reason
-from tests.unit.machine.scribe import Scribe, accepted, file, refused
+from tests.support.machine_driver import MachineDriver, accepted, file, refused
 
 
 @pytest.fixture
-def log() -> Scribe:
+def log() -> MachineDriver:
     """Of a cluster that uses level 5."""
-    log = Scribe().begin()
+    log = MachineDriver().begin()
     log.upgrade()
     log.one(BoundStories(log.at_ms, "", "ann", 60_000))
     return log
 
 
-def test_i1_a_renewal_that_was_delayed_shortens_nothing_that_was_acknowledged_since(log: Scribe) -> None:
+def test_i1_a_renewal_that_was_delayed_shortens_nothing_that_was_acknowledged_since(log: MachineDriver) -> None:
     """The client abandoned or repeated the call, then renewed for longer. It relies on the last answer."""
     lease = log.lease(ttl_ms=10_000)
     held_up = log.renewing(lease.id, ttl_ms=500)
@@ -33,7 +33,7 @@ def test_i1_a_renewal_that_was_delayed_shortens_nothing_that_was_acknowledged_si
     assert log.machine.resource("default", "r") is None
 
 
-def test_i1_a_renewal_shortens_nothing_that_was_acknowledged_a_moment_after_it_was_sent(log: Scribe) -> None:
+def test_i1_a_renewal_shortens_nothing_that_was_acknowledged_a_moment_after_it_was_sent(log: MachineDriver) -> None:
     """Clients repeat a call after 0.2 s, and what they left on its way may come through a minute later."""
     lease = log.lease(ttl_ms=10_000)
     held_up = log.renewing(lease.id, ttl_ms=500)
@@ -45,7 +45,7 @@ def test_i1_a_renewal_shortens_nothing_that_was_acknowledged_a_moment_after_it_w
     assert log.resource("r").state is ResourceState.LIVE
 
 
-def test_i1_giving_back_all_that_a_holder_has_means_what_it_had_then(log: Scribe) -> None:
+def test_i1_giving_back_all_that_a_holder_has_means_what_it_had_then(log: MachineDriver) -> None:
     """The client retried through another node and took new leases. Then the first message arrives."""
     log.lease("r", "ann", cleanup=file("a"))
     held_up = ReleaseHolder(log.at_ms, "default", "ann", 10)
@@ -57,7 +57,7 @@ def test_i1_giving_back_all_that_a_holder_has_means_what_it_had_then(log: Scribe
     assert log.release_holder("ann").released == 1
 
 
-def test_i1_what_an_operator_gave_up_waiting_for_lifts_no_protection_that_was_given_since(log: Scribe) -> None:
+def test_i1_what_an_operator_gave_up_waiting_for_lifts_no_protection_that_was_given_since(log: MachineDriver) -> None:
     """The operator got no answer in five seconds and asked for the opposite. Then the first message arrives."""
     log.lease("r", cleanup=file("a"))
     log.one(log.holding())

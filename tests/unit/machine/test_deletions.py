@@ -7,12 +7,12 @@ from garbagetruck.cluster.cleanup.handlers.http import result_of
 from garbagetruck.cluster.machine import sweep
 from garbagetruck.cluster.machine.model import Bounds, CleanupOutcome, ReportResult
 from garbagetruck.cluster.machine.operations import BoundStories, SetLimits
-from tests.unit.machine.integrity import restored, state_of
-from tests.unit.machine.scribe import Scribe, file
+from tests.support.integrity import restored, state_of
+from tests.support.machine_driver import MachineDriver, file
 
 
 def adopted():
-    log = Scribe().begin()
+    log = MachineDriver().begin()
     log.adopt()
     return log
 

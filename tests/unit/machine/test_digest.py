@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from garbagetruck.cluster.machine.model import Lease, Session
 from garbagetruck.cluster.machine.tables import DeadlineTable, DigestSum
-from tests.unit.machine import integrity
-from tests.unit.machine.scribe import AT_ONCE, Scribe, file
+from tests.support import integrity
+from tests.support.machine_driver import AT_ONCE, MachineDriver, file
 
 Rows = dict[str, Lease]
 
@@ -78,7 +78,7 @@ def test_i3_a_session_and_a_lease_of_the_same_numbers_do_not_cancel_each_other_o
 
 
 def test_i3_a_lease_renewed_twice_in_one_operation_counts_once() -> None:
-    log = Scribe().begin()
+    log = MachineDriver().begin()
     first = log.lease("r", cleanup=file("a"))
     log.at_ms += 10
     assert log.renew(first.id, first.id, ttl_ms=2_000).remaining_ms == (2_000, 2_000)
@@ -88,7 +88,7 @@ def test_i3_a_lease_renewed_twice_in_one_operation_counts_once() -> None:
 
 def test_i3_a_request_counts_for_as_long_as_it_is_remembered() -> None:
     """And which one it was. A retry that only some nodes remember is one operation there, and two elsewhere (I6)."""
-    logs = [Scribe().begin() for _ in range(3)]
+    logs = [MachineDriver().begin() for _ in range(3)]
     for log, request_id in zip(logs, ("", "one", "two"), strict=True):
         log.one(log.acquiring(request_id=request_id, ttl_ms=120_000))
     assert len({log.machine.digest() for log in logs}) == 3
@@ -99,5 +99,5 @@ def test_i3_a_request_counts_for_as_long_as_it_is_remembered() -> None:
 
 def test_i3_what_a_namespace_is_set_to_counts() -> None:
     """Nodes that wait differently for a holder clean differently."""
-    logs = [Scribe().begin(cleanup=replace(AT_ONCE, grace_ms_min=grace_ms)) for grace_ms in (0, 1)]
+    logs = [MachineDriver().begin(cleanup=replace(AT_ONCE, grace_ms_min=grace_ms)) for grace_ms in (0, 1)]
     assert len({log.machine.digest() for log in logs}) == 2

@@ -14,16 +14,16 @@ from garbagetruck.cluster.machine.operations import (
     ResumeCleanups,
 )
 from garbagetruck.cluster.machine.outcomes import Acknowledged, CleanupClaimed, Reason
-from tests.unit.machine import integrity
-from tests.unit.machine.integrity import state_of
-from tests.unit.machine.scribe import AT_ONCE, MEMBER, NO_BRAKE, Scribe, accepted, file, refused
+from tests.support import integrity
+from tests.support.integrity import state_of
+from tests.support.machine_driver import AT_ONCE, MEMBER, NO_BRAKE, MachineDriver, accepted, file, refused
 
 RIGHT, WRONG, OTHER = 0x1111, 0x2222, 0x3333
 
 
 @pytest.fixture
-def log() -> Scribe:
-    log = Scribe()
+def log() -> MachineDriver:
+    log = MachineDriver()
     log.at_ms = 1_000
     log.enter_epoch()
     members = tuple(replace(MEMBER, id=each, feature_level=2) for each in ("n1", "n2", "n3"))
@@ -32,30 +32,30 @@ def log() -> Scribe:
     return log
 
 
-def note(log: Scribe, index: int, digest: int = RIGHT) -> None:
+def note(log: MachineDriver, index: int, digest: int = RIGHT) -> None:
     accepted(log.one(NoteDigest(index, digest)), Acknowledged)
 
 
-def report(log: Scribe, index: int, node_id: str, digest: int) -> None:
+def report(log: MachineDriver, index: int, node_id: str, digest: int) -> None:
     accepted(log.one(ReportDigest(index, node_id, digest)), Acknowledged)
 
 
-def events(log: Scribe, kind: EventType) -> list[Event]:
+def events(log: MachineDriver, kind: EventType) -> list[Event]:
     return [each for each in log.machine.events_after(0, 1_000) if each.type is kind]
 
 
-def resume(log: Scribe) -> None:
+def resume(log: MachineDriver) -> None:
     accepted(log.one(ResumeCleanups(log.at_ms, "", "", "op", "looked at it")), Acknowledged)
 
 
-def due(log: Scribe) -> ClaimCleanup:
+def due(log: MachineDriver) -> ClaimCleanup:
     lease = log.lease("r", "ann", 60_000, cleanup=file("a"))
     log.release(lease.id)
     log.advance(1)
     return log.claiming("r")
 
 
-def test_as_long_as_all_agree_nothing_pauses(log: Scribe) -> None:
+def test_as_long_as_all_agree_nothing_pauses(log: MachineDriver) -> None:
     note(log, 32)
     digest = log.machine.digest()
     report(log, 32, "n2", RIGHT)
@@ -64,7 +64,7 @@ def test_as_long_as_all_agree_nothing_pauses(log: Scribe) -> None:
     assert log.machine.open_difference() is None
 
 
-def test_i3_the_first_difference_pauses_every_cleanup_in_the_same_entry(log: Scribe) -> None:
+def test_i3_the_first_difference_pauses_every_cleanup_in_the_same_entry(log: MachineDriver) -> None:
     claiming = due(log)
     note(log, 32)
     outcomes = log.many(ReportDigest(32, "n3", WRONG), claiming)
@@ -77,7 +77,7 @@ def test_i3_the_first_difference_pauses_every_cleanup_in_the_same_entry(log: Scr
     assert log.machine.open_difference() == DigestNote(32, RIGHT, "n1", (("n3", WRONG),))
 
 
-def test_an_operators_resume_lifts_it_and_the_next_difference_pauses_again(log: Scribe) -> None:
+def test_an_operators_resume_lifts_it_and_the_next_difference_pauses_again(log: MachineDriver) -> None:
     claiming = due(log)
     note(log, 32)
     report(log, 32, "n3", WRONG)
@@ -90,7 +90,7 @@ def test_an_operators_resume_lifts_it_and_the_next_difference_pauses_again(log: 
     assert log.machine.cleanups_paused
 
 
-def test_an_operators_pause_keeps_its_reason_behind_the_difference(log: Scribe) -> None:
+def test_an_operators_pause_keeps_its_reason_behind_the_difference(log: MachineDriver) -> None:
     log.one(PauseCleanups(log.at_ms, "", "", "op", "a migration"))
     note(log, 32)
     report(log, 32, "n3", WRONG)
@@ -114,7 +114,7 @@ def test_a_majority_of_the_voters_decides_who_is_right(reports: dict[str, int], 
     assert membership.majority(noted, frozenset({"n1", "n2", "n3"})) == majority
 
 
-def test_whoever_only_learns_has_no_voice_and_whoever_leaves_has_it_until_then(log: Scribe) -> None:
+def test_whoever_only_learns_has_no_voice_and_whoever_leaves_has_it_until_then(log: MachineDriver) -> None:
     members = state_of(log.machine).members
     members.put("n2", replace(members["n2"], role=MemberRole.LEAVING))
     members.put("n4", replace(members["n1"], id="n4", role=MemberRole.LEARNER))
@@ -125,7 +125,7 @@ def test_of_two_voters_that_differ_neither_is_a_majority() -> None:
     assert membership.majority(DigestNote(32, RIGHT, "n1", (("n2", WRONG),)), frozenset({"n1", "n2"})) is None
 
 
-def test_what_is_remembered_is_bounded(log: Scribe) -> None:
+def test_what_is_remembered_is_bounded(log: MachineDriver) -> None:
     for index in range(1, 3 * membership.NOTES_MAX):
         note(log, index)
     assert [each.index for each in log.machine.digest_notes()] == list(
@@ -134,7 +134,7 @@ def test_what_is_remembered_is_bounded(log: Scribe) -> None:
     refused(log.one(ReportDigest(1, "n2", WRONG)), Reason.DIGEST_NOT_NOTED)
 
 
-def test_what_makes_no_sense_is_refused_and_changes_nothing(log: Scribe) -> None:
+def test_what_makes_no_sense_is_refused_and_changes_nothing(log: MachineDriver) -> None:
     note(log, 32)
     digest = log.machine.digest()
     for index, told in ((32, RIGHT), (31, RIGHT), (0, RIGHT), (-1, RIGHT), (1 << 63, RIGHT), (64, -1)):
@@ -144,7 +144,7 @@ def test_what_makes_no_sense_is_refused_and_changes_nothing(log: Scribe) -> None
     assert log.machine.digest() == digest
 
 
-def test_i3_notes_and_reports_are_in_the_digest_and_in_snapshots(log: Scribe) -> None:
+def test_i3_notes_and_reports_are_in_the_digest_and_in_snapshots(log: MachineDriver) -> None:
     note(log, 32)
     report(log, 32, "n3", WRONG)
     integrity.check(log.machine)

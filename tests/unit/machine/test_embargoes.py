@@ -19,9 +19,9 @@ from garbagetruck.cluster.machine.outcomes import (
 )
 from garbagetruck.cluster.machine.resources import WITHIN_RETRY_MS
 from garbagetruck.cluster.machine.snapshot import Kind
-from tests.unit.machine import integrity
-from tests.unit.machine.integrity import state_of
-from tests.unit.machine.scribe import Scribe, accepted, file, refused, unfenced
+from tests.support import integrity
+from tests.support.integrity import state_of
+from tests.support.machine_driver import MachineDriver, accepted, file, refused, unfenced
 
 CLAIM_MS = 5_000
 EMBARGO_MS = 60_000
@@ -29,25 +29,25 @@ SETTINGS = CleanupSettings(grace_ms_min=0, attempts_max=2, retry_delay_ms_min=1_
 
 
 @pytest.fixture
-def log() -> Scribe:
-    log = Scribe().begin(cleanup=SETTINGS)
+def log() -> MachineDriver:
+    log = MachineDriver().begin(cleanup=SETTINGS)
     log.upgrade()
     return log
 
 
-def claiming(log: Scribe, name: str = "r", embargo_ms: int = EMBARGO_MS) -> ClaimUnfenced:
+def claiming(log: MachineDriver, name: str = "r", embargo_ms: int = EMBARGO_MS) -> ClaimUnfenced:
     return unfenced(log.claiming(name, CLAIM_MS), embargo_ms)
 
 
-def claim(log: Scribe, name: str = "r", embargo_ms: int = EMBARGO_MS) -> CleanupClaimed:
+def claim(log: MachineDriver, name: str = "r", embargo_ms: int = EMBARGO_MS) -> CleanupClaimed:
     return accepted(log.one(claiming(log, name, embargo_ms)), CleanupClaimed)
 
 
-def orphan(log: Scribe, name: str = "r", target: str = "a/b") -> None:
+def orphan(log: MachineDriver, name: str = "r", target: str = "a/b") -> None:
     log.release(log.lease(name, cleanup=file(target)).id)
 
 
-def cleaned(log: Scribe, name: str = "r", target: str = "a/b") -> int:
+def cleaned(log: MachineDriver, name: str = "r", target: str = "a/b") -> int:
     """The claim's deadline."""
     orphan(log, name, target)
     made = claim(log, name)
@@ -55,12 +55,12 @@ def cleaned(log: Scribe, name: str = "r", target: str = "a/b") -> int:
     return made.deadline_ms
 
 
-def refusal_of(log: Scribe, name: str, target: str = "") -> Refused:
+def refusal_of(log: MachineDriver, name: str, target: str = "") -> Refused:
     asked = log.acquiring(name, cleanup=file(target) if target else None)
     return refused(log.one(asked), Reason.RESOURCE_BEING_CLEANED)
 
 
-def test_i1_i5_a_cleaned_name_is_free_only_when_no_attempt_can_arrive_any_more(log: Scribe) -> None:
+def test_i1_i5_a_cleaned_name_is_free_only_when_no_attempt_can_arrive_any_more(log: MachineDriver) -> None:
     free_ms = cleaned(log) + EMBARGO_MS + 1
     why = refusal_of(log, "r", "a/b")
     assert (why.field, why.retry_after_ms) == ("resource", free_ms - log.at_ms)
@@ -74,7 +74,7 @@ def test_i1_i5_a_cleaned_name_is_free_only_when_no_attempt_can_arrive_any_more(l
 
 
 @pytest.mark.parametrize(("target", "left"), [("a/b", "all"), ("a/b/c", "all"), ("a", "some")])
-def test_i1_nobody_takes_the_target_under_another_name(log: Scribe, target: str, left: str) -> None:
+def test_i1_nobody_takes_the_target_under_another_name(log: MachineDriver, target: str, left: str) -> None:
     free_ms = cleaned(log) + EMBARGO_MS + 1
     why = refusal_of(log, "other", target)
     told = free_ms - log.at_ms if left == "all" else WITHIN_RETRY_MS
@@ -86,7 +86,7 @@ def test_i1_nobody_takes_the_target_under_another_name(log: Scribe, target: str,
     integrity.check(log.machine)
 
 
-def test_why_a_name_is_refused_is_explained_when_all_else_about_it_is_forgotten(log: Scribe) -> None:
+def test_why_a_name_is_refused_is_explained_when_all_else_about_it_is_forgotten(log: MachineDriver) -> None:
     log.one(BoundStories(log.at_ms, "", "ann", 60_000))
     orphan(log)
     made = claim(log, embargo_ms=3_600_000)
@@ -101,12 +101,12 @@ def test_why_a_name_is_refused_is_explained_when_all_else_about_it_is_forgotten(
     assert "nobody may use the name for" in summary_of(told, log.at_ms)
 
 
-def test_a_target_beside_it_is_free(log: Scribe) -> None:
+def test_a_target_beside_it_is_free(log: MachineDriver) -> None:
     cleaned(log)
     log.lease("other", cleanup=file("a/bc"))
 
 
-def test_i1_whoever_discards_or_forgets_it_does_not_call_back_what_was_sent(log: Scribe) -> None:
+def test_i1_whoever_discards_or_forgets_it_does_not_call_back_what_was_sent(log: MachineDriver) -> None:
     orphan(log)
     accepted(log.one(log.reporting(claim(log).token, ReportResult.FAILED_FOR_GOOD)), CleanupReported)
     accepted(log.one(log.discarding("r")), ResourceChanged)
@@ -117,7 +117,7 @@ def test_i1_whoever_discards_or_forgets_it_does_not_call_back_what_was_sent(log:
     refusal_of(log, "s")
 
 
-def test_the_longest_of_several_attempts_counts_and_a_late_discard_needs_no_wait(log: Scribe) -> None:
+def test_the_longest_of_several_attempts_counts_and_a_late_discard_needs_no_wait(log: MachineDriver) -> None:
     orphan(log)
     first = claim(log)
     accepted(log.one(log.reporting(first.token, ReportResult.FAILED)), CleanupReported)
@@ -130,13 +130,13 @@ def test_the_longest_of_several_attempts_counts_and_a_late_discard_needs_no_wait
     log.lease("r", cleanup=file("a/b"))
 
 
-def test_what_a_fenced_handler_cleaned_is_free_at_once(log: Scribe) -> None:
+def test_what_a_fenced_handler_cleaned_is_free_at_once(log: MachineDriver) -> None:
     orphan(log)
     log.one(log.reporting(log.claim("r").token))
     log.lease("r", cleanup=file("a/b"))
 
 
-def test_names_under_embargo_count_as_resources_so_that_they_are_bounded(log: Scribe) -> None:
+def test_names_under_embargo_count_as_resources_so_that_they_are_bounded(log: MachineDriver) -> None:
     log.one(log.setting(limits=NamespaceLimits(resources_max=2), cleanup=SETTINGS))
     free_ms = cleaned(log) + EMBARGO_MS + 1
     orphan(log, "s", "s")
@@ -147,14 +147,14 @@ def test_names_under_embargo_count_as_resources_so_that_they_are_bounded(log: Sc
 
 
 @pytest.mark.parametrize("embargo_ms", [0, -1, EMBARGO_MS_MAX + 1])
-def test_i11_an_embargo_out_of_bounds_claims_nothing(log: Scribe, embargo_ms: int) -> None:
+def test_i11_an_embargo_out_of_bounds_claims_nothing(log: MachineDriver, embargo_ms: int) -> None:
     orphan(log)
     digest = log.machine.digest()
     refused(log.one(claiming(log, embargo_ms=embargo_ms)), Reason.INVALID_ARGUMENT)
     assert log.machine.digest() == digest
 
 
-def test_i3_a_snapshot_has_them_and_an_older_node_refuses_it(log: Scribe) -> None:
+def test_i3_a_snapshot_has_them_and_an_older_node_refuses_it(log: MachineDriver) -> None:
     before, _ = snapshot.read(snapshot.write(state_of(log.machine), 7, log.epoch), 4)
     assert before.format < 5, "a cluster that has none writes what level 4 reads"
     free_ms = cleaned(log) + EMBARGO_MS + 1
@@ -171,7 +171,7 @@ def test_i3_a_snapshot_has_them_and_an_older_node_refuses_it(log: Scribe) -> Non
     log.lease("r", cleanup=file("a/b"))
 
 
-def test_two_embargoes_on_one_target_are_damage(log: Scribe) -> None:
+def test_two_embargoes_on_one_target_are_damage(log: MachineDriver) -> None:
     """And no failure of the index, which is built before the digest is known."""
     cleaned(log)
     state = state_of(log.machine)
@@ -182,12 +182,12 @@ def test_two_embargoes_on_one_target_are_damage(log: Scribe) -> None:
 
 
 def test_i3_nothing_of_it_is_used_before_every_member_can_read_it() -> None:
-    log = Scribe().begin(cleanup=SETTINGS)
+    log = MachineDriver().begin(cleanup=SETTINGS)
     orphan(log)
     refused(log.one(claiming(log)), Reason.FEATURE_NOT_ENABLED)
 
 
-def test_an_embargo_ends_with_the_sweep_that_ends_leases(log: Scribe) -> None:
+def test_an_embargo_ends_with_the_sweep_that_ends_leases(log: MachineDriver) -> None:
     """A bounded number a batch: until its turn has come, the name is refused a moment longer."""
     log.bounds(replace(log.machine.bounds, expirations_per_batch_max=1))
     for name in ("r", "s", "t"):

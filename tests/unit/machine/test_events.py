@@ -4,16 +4,16 @@ import pytest
 
 from garbagetruck.cluster.machine.model import Bounds, EventType
 from garbagetruck.cluster.machine.queries import EventsGone
-from tests.unit.machine import integrity
-from tests.unit.machine.scribe import Scribe, file
+from tests.support import integrity
+from tests.support.machine_driver import MachineDriver, file
 
 
 @pytest.fixture
-def log() -> Scribe:
-    return Scribe().begin()
+def log() -> MachineDriver:
+    return MachineDriver().begin()
 
 
-def test_a_watcher_that_resumes_after_an_index_misses_and_repeats_nothing(log: Scribe) -> None:
+def test_a_watcher_that_resumes_after_an_index_misses_and_repeats_nothing(log: MachineDriver) -> None:
     seen: list[int] = []
     for number in range(40):
         log.release(log.lease(f"r{number}").id)
@@ -26,7 +26,7 @@ def test_a_watcher_that_resumes_after_an_index_misses_and_repeats_nothing(log: S
     assert seen == list(range(1, log.machine.event_index + 1))
 
 
-def test_the_ring_is_bounded_and_says_where_it_begins(log: Scribe) -> None:
+def test_the_ring_is_bounded_and_says_where_it_begins(log: MachineDriver) -> None:
     log.bounds(Bounds(events_max=10))
     for number in range(20):
         log.release(log.lease(f"r{number}").id)
@@ -39,7 +39,7 @@ def test_the_ring_is_bounded_and_says_where_it_begins(log: Scribe) -> None:
     assert log.machine.events_after(newest + 1_000, 100) == (), "an index of the future waits"
 
 
-def test_a_smaller_ring_is_cut_by_the_next_event(log: Scribe) -> None:
+def test_a_smaller_ring_is_cut_by_the_next_event(log: MachineDriver) -> None:
     for number in range(20):
         log.lease(f"r{number}")
     log.bounds(Bounds(events_max=3))
@@ -47,7 +47,7 @@ def test_a_smaller_ring_is_cut_by_the_next_event(log: Scribe) -> None:
     assert len(integrity.state_of(log.machine).events) == 3
 
 
-def test_a_machine_without_a_ring_does_not_pretend_that_nothing_happened(log: Scribe) -> None:
+def test_a_machine_without_a_ring_does_not_pretend_that_nothing_happened(log: MachineDriver) -> None:
     log.lease()
     newest = log.machine.event_index
     integrity.state_of(log.machine).events.clear()
@@ -57,7 +57,7 @@ def test_a_machine_without_a_ring_does_not_pretend_that_nothing_happened(log: Sc
     assert log.machine.events_after(newest, 10) == ()
 
 
-def test_the_events_of_a_resource_come_in_order(log: Scribe) -> None:
+def test_the_events_of_a_resource_come_in_order(log: MachineDriver) -> None:
     begin = log.machine.event_index
     lease = log.lease("r", cleanup=file("a"))
     log.release(lease.id)

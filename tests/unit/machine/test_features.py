@@ -24,9 +24,9 @@ from garbagetruck.cluster.machine.operations import (
     SettleMember,
 )
 from garbagetruck.cluster.machine.outcomes import Acknowledged, MemberChanged, Reason
-from tests.unit.machine import integrity
-from tests.unit.machine.integrity import state_of
-from tests.unit.machine.scribe import MEMBER, Scribe, accepted, file, refused
+from tests.support import integrity
+from tests.support.integrity import state_of
+from tests.support.machine_driver import MEMBER, MachineDriver, accepted, file, refused
 
 NOTE = NoteDigest(4, 7)
 NAME = NameIncarnation("0123abcd")
@@ -38,8 +38,8 @@ def member(name: str, level: int) -> Member:
     return replace(MEMBER, id=name, disk_id=f"disk of {name}", feature_level=level, **own)
 
 
-def cluster(*levels: int, machine: Machine | None = None) -> Scribe:
-    log = Scribe(machine=machine or Machine())
+def cluster(*levels: int, machine: Machine | None = None) -> MachineDriver:
+    log = MachineDriver(machine=machine or Machine())
     log.at_ms = 1_000
     log.enter_epoch()
     members = tuple(member(f"n{number}", level) for number, level in enumerate(levels, 1))
@@ -115,7 +115,7 @@ def test_of_two_that_cannot_read_neither_is_removed_and_the_refusal_names_the_ot
 
 
 def test_nothing_of_a_higher_level_comes_before_the_cluster_itself() -> None:
-    log = Scribe()
+    log = MachineDriver()
     log.enter_epoch()
     refused(log.one(NOTE), Reason.FEATURE_NOT_ENABLED)
 
@@ -159,7 +159,7 @@ def test_i3_a_batch_that_says_less_than_it_needs_is_none_on_every_node() -> None
 
 def test_i3_without_anything_newer_the_state_has_the_digest_that_the_oldest_level_gives_it() -> None:
     """Written down when there was no other level: nodes of both levels compare it in `status` and in snapshots."""
-    log = Scribe().begin()
+    log = MachineDriver().begin()
     log.lease("r", "ann", 600_000, cleanup=file("a"))
     log.outlast(1_000)
     assert f"{log.machine.digest():016x}" == "ef8707f775310753"
@@ -167,7 +167,7 @@ def test_i3_without_anything_newer_the_state_has_the_digest_that_the_oldest_leve
 
 def test_i3_without_anything_newer_the_state_has_the_digest_that_level_4_gives_it() -> None:
     """Written down when that was the newest: a story with an ended lease, a failure, a cleanup and a session."""
-    log = Scribe().begin(cleanup=CleanupSettings(grace_ms_min=1_000, attempts_max=2))
+    log = MachineDriver().begin(cleanup=CleanupSettings(grace_ms_min=1_000, attempts_max=2))
     log.many(RegisterMember(replace(MEMBER, feature_level=4)))
     log.one(KeepChronicles())
     log.lease("s", "ann", session=log.session("ann").id, cleanup=file("s"))
@@ -222,7 +222,7 @@ def test_an_incarnation_gets_one_id_which_its_snapshots_carry_and_its_digest_cou
 def test_an_incarnation_gets_its_id_only_when_every_member_can_read_it() -> None:
     log = cluster(3, 2, 3)
     assert "n2 holds the cluster at feature level 2" in refused(log.one(NAME), Reason.FEATURE_NOT_ENABLED).message
-    refused(Scribe().one(NAME), Reason.FEATURE_NOT_ENABLED)
+    refused(MachineDriver().one(NAME), Reason.FEATURE_NOT_ENABLED)
 
 
 # -- what no node can apply ---------------------------------------------------------------------------------------

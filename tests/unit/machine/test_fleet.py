@@ -9,9 +9,9 @@ from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import EventType, FleetSettings, ReportResult, ResourceState
 from garbagetruck.cluster.machine.operations import OpenBreaker, SetFleetBrake
 from garbagetruck.cluster.machine.outcomes import Acknowledged, CleanupClaimed, Reason
-from tests.unit.machine import integrity
+from tests.support import integrity
+from tests.support.machine_driver import NO_BRAKE, MachineDriver, accepted, file, refused
 from tests.unit.machine.fleets import BEAT_MS, BRAKE, TTL_MS, Fleet
-from tests.unit.machine.scribe import NO_BRAKE, Scribe, accepted, file, refused
 
 # -- when it engages ----------------------------------------------------------------------------------------------
 
@@ -255,7 +255,7 @@ def test_what_the_leader_asks_for_changes_nothing_that_is_set() -> None:
 
 
 def test_below_its_level_there_is_none_and_cleanups_go_on() -> None:
-    log = Scribe().begin(brake=BRAKE)
+    log = MachineDriver().begin(brake=BRAKE)
     refused(log.one(SetFleetBrake(log.at_ms, "", "", FleetSettings())), Reason.FEATURE_NOT_ENABLED)
     assert log.machine.fleet_brake is None
     assert log.machine.feature_level < features.LEVELS[SetFleetBrake]

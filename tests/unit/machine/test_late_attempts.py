@@ -7,12 +7,12 @@ import pytest
 from garbagetruck.cluster.machine.model import ReportResult, ResourceState
 from garbagetruck.cluster.machine.operations import BoundStories, Operation, Verdict
 from garbagetruck.cluster.machine.outcomes import Reason, ResourceChanged
-from tests.unit.machine import integrity
-from tests.unit.machine.scribe import Scribe, accepted, file, refused
+from tests.support import integrity
+from tests.support.machine_driver import MachineDriver, accepted, file, refused
 
 CLAIM_MS = 5_000
 FAILED = (ReportResult.FAILED, ReportResult.FAILED_FOR_GOOD)
-WORDS: dict[str, Callable[[Scribe], Operation]] = {
+WORDS: dict[str, Callable[[MachineDriver], Operation]] = {
     "done": lambda log: log.settling(Verdict.DONE),
     "abandoned": lambda log: log.settling(Verdict.ABANDONED),
     "forget": lambda log: log.forgetting("r"),
@@ -22,16 +22,16 @@ WORDS: dict[str, Callable[[Scribe], Operation]] = {
 
 
 @pytest.fixture
-def log() -> Scribe:
+def log() -> MachineDriver:
     """One orphan that is due, `r`, in a cluster that uses level 5."""
-    log = Scribe().begin()
+    log = MachineDriver().begin()
     log.upgrade()
     log.one(BoundStories(log.at_ms, "", "ann", 3_600_000))
     log.release(log.lease("r", cleanup=file("a")).id)
     return log
 
 
-def obstacles(log: Scribe) -> dict[str, int]:
+def obstacles(log: MachineDriver) -> dict[str, int]:
     told = log.machine.story("default", "r", log.at_ms)
     assert told is not None
     return {each.kind: each.until_ms for each in told.obstacles}
@@ -39,7 +39,7 @@ def obstacles(log: Scribe) -> dict[str, int]:
 
 @pytest.mark.parametrize("word", WORDS)
 def test_i1_i5_what_an_operator_gives_up_is_free_when_the_attempt_that_failed_can_no_longer_delete(
-    log: Scribe, word: str
+    log: MachineDriver, word: str
 ) -> None:
     """It may have timed out. An abandoned target can be leased unchanged, and then no fence protects it."""
     claim = log.claim("r", CLAIM_MS)
@@ -56,14 +56,16 @@ def test_i1_i5_what_an_operator_gives_up_is_free_when_the_attempt_that_failed_ca
 
 
 @pytest.mark.parametrize("result", FAILED)
-def test_whoever_finishes_a_cleanup_learns_that_an_attempt_may_still_delete(log: Scribe, result: ReportResult) -> None:
+def test_whoever_finishes_a_cleanup_learns_that_an_attempt_may_still_delete(
+    log: MachineDriver, result: ReportResult
+) -> None:
     log.one(log.reporting(log.claim("r", CLAIM_MS).token, result))
     assert accepted(log.one(log.settling(Verdict.ABANDONED)), ResourceChanged).state is ResourceState.CLAIMED
 
 
 @pytest.mark.parametrize("result", FAILED)
 def test_i1_whoever_holds_a_resource_can_see_that_an_attempt_may_still_delete(
-    log: Scribe, result: ReportResult
+    log: MachineDriver, result: ReportResult
 ) -> None:
     claim = log.claim("r", CLAIM_MS)
     log.one(log.reporting(claim.token, result))
@@ -75,7 +77,7 @@ def test_i1_whoever_holds_a_resource_can_see_that_an_attempt_may_still_delete(
     assert "straggler" not in obstacles(log)
 
 
-def test_the_longest_of_several_attempts_counts(log: Scribe) -> None:
+def test_the_longest_of_several_attempts_counts(log: MachineDriver) -> None:
     first = log.claim("r", 60_000)
     log.one(log.reporting(first.token, ReportResult.FAILED))
     log.advance(log.resource("r").due_ms - log.at_ms)
@@ -87,13 +89,13 @@ def test_the_longest_of_several_attempts_counts(log: Scribe) -> None:
     )
 
 
-def test_an_attempt_that_was_not_begun_leaves_nothing_behind(log: Scribe) -> None:
+def test_an_attempt_that_was_not_begun_leaves_nothing_behind(log: MachineDriver) -> None:
     log.one(log.reporting(log.claim("r", CLAIM_MS).token, ReportResult.NOT_ATTEMPTED))
     assert accepted(log.one(log.settling(Verdict.DONE)), ResourceChanged).state is ResourceState.CLEANED
     log.lease("r", "bob")
 
 
-def test_what_a_later_attempt_has_cleaned_is_free_at_once(log: Scribe) -> None:
+def test_what_a_later_attempt_has_cleaned_is_free_at_once(log: MachineDriver) -> None:
     """What is made anew then is newer than what the first one meant, and its handler fences."""
     log.one(log.reporting(log.claim("r", 60_000).token, ReportResult.FAILED))
     log.advance(log.resource("r").due_ms - log.at_ms)
@@ -102,7 +104,7 @@ def test_what_a_later_attempt_has_cleaned_is_free_at_once(log: Scribe) -> None:
     assert obstacles(log).keys() == {"lease"}, "nothing of the former life is left"
 
 
-def test_i3_a_snapshot_has_them(log: Scribe) -> None:
+def test_i3_a_snapshot_has_them(log: MachineDriver) -> None:
     claim = log.claim("r", CLAIM_MS)
     log.one(log.reporting(claim.token, ReportResult.FAILED))
     log.machine = integrity.restored(log.machine)
@@ -112,7 +114,7 @@ def test_i3_a_snapshot_has_them(log: Scribe) -> None:
 
 
 def test_i3_nothing_of_it_is_kept_before_every_member_can_read_it() -> None:
-    log = Scribe().begin()
+    log = MachineDriver().begin()
     log.release(log.lease("r", cleanup=file("a")).id)
     log.one(log.reporting(log.claim("r", CLAIM_MS).token, ReportResult.FAILED_FOR_GOOD))
     accepted(log.one(log.discarding("r")), ResourceChanged)

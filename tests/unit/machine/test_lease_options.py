@@ -13,12 +13,12 @@ from garbagetruck.cluster.machine.operations import (
     Verdict,
 )
 from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason, ResourceChanged
-from tests.unit.machine.scribe import Scribe, accepted, file, refused
+from tests.support.machine_driver import MachineDriver, accepted, file, refused
 
 
 @pytest.fixture
 def log():
-    log = Scribe().begin()
+    log = MachineDriver().begin()
     log.adopt()
     return log
 

@@ -14,16 +14,16 @@ from garbagetruck.cluster.machine.model import (
 )
 from garbagetruck.cluster.machine.operations import AdoptLevel, BoundStories
 from garbagetruck.cluster.machine.outcomes import LeasesReleased, Reason
-from tests.unit.machine import integrity
-from tests.unit.machine.scribe import AT_ONCE, INCARNATION, Scribe, accepted, file, refused
+from tests.support import integrity
+from tests.support.machine_driver import AT_ONCE, INCARNATION, MachineDriver, accepted, file, refused
 
 
 @pytest.fixture
-def log() -> Scribe:
-    return Scribe().begin()
+def log() -> MachineDriver:
+    return MachineDriver().begin()
 
 
-def test_a_new_lease_makes_its_resource_and_has_its_whole_ttl(log: Scribe) -> None:
+def test_a_new_lease_makes_its_resource_and_has_its_whole_ttl(log: MachineDriver) -> None:
     lease = log.lease("r", "ann", 10_000, cleanup=file("a"))
     assert (lease.state, lease.remaining_ms, lease.ttl_ms) == (LeaseState.ACTIVE, 10_000, 10_000)
     resource = log.resource("r")
@@ -33,7 +33,7 @@ def test_a_new_lease_makes_its_resource_and_has_its_whole_ttl(log: Scribe) -> No
 
 
 @pytest.mark.parametrize("last", ["expires", "is released"])
-def test_a_resource_with_two_holders_survives_the_end_of_one(log: Scribe, last: str) -> None:
+def test_a_resource_with_two_holders_survives_the_end_of_one(log: MachineDriver, last: str) -> None:
     ann = log.lease("r", "ann", 1_000, cleanup=file("a"))
     bob = log.lease("r", "bob", 60_000)
     if last == "expires":
@@ -47,7 +47,7 @@ def test_a_resource_with_two_holders_survives_the_end_of_one(log: Scribe, last: 
     assert log.resource("r").state is ResourceState.DUE
 
 
-def test_i5_every_lease_and_claim_has_a_higher_token_than_all_before_it(log: Scribe) -> None:
+def test_i5_every_lease_and_claim_has_a_higher_token_than_all_before_it(log: MachineDriver) -> None:
     first = log.lease("r", cleanup=file("a"))
     second = log.lease("other")
     assert first.fencing_token > INCARNATION << 40
@@ -63,7 +63,7 @@ def test_i5_every_lease_and_claim_has_a_higher_token_than_all_before_it(log: Scr
 
 
 @pytest.mark.parametrize("early_ms", [0, 1, 500])
-def test_a_renewal_until_the_deadline_begins_the_time_anew(log: Scribe, early_ms: int) -> None:
+def test_a_renewal_until_the_deadline_begins_the_time_anew(log: MachineDriver, early_ms: int) -> None:
     lease = log.lease(ttl_ms=1_000, cleanup=file("a"))
     log.at_ms += 1_000 - early_ms
     assert log.renew(lease.id).remaining_ms == (1_000,)
@@ -74,7 +74,7 @@ def test_a_renewal_until_the_deadline_begins_the_time_anew(log: Scribe, early_ms
 
 
 @pytest.mark.parametrize("late_ms", [1, 2])
-def test_a_renewal_after_the_deadline_is_refused_and_says_when_and_why(log: Scribe, late_ms: int) -> None:
+def test_a_renewal_after_the_deadline_is_refused_and_says_when_and_why(log: MachineDriver, late_ms: int) -> None:
     lease = log.lease("r", ttl_ms=1_000, cleanup=file("a"))
     log.at_ms += 1_000 + late_ms
     outcome = log.renew(lease.id)
@@ -89,7 +89,7 @@ def test_a_renewal_after_the_deadline_is_refused_and_says_when_and_why(log: Scri
     assert "expired" in why.message
 
 
-def test_a_renewal_that_meets_an_overdue_but_unswept_lease_saves_it(log: Scribe) -> None:
+def test_a_renewal_that_meets_an_overdue_but_unswept_lease_saves_it(log: MachineDriver) -> None:
     log.bounds(Bounds(expirations_per_batch_max=1))
     first, second = log.lease("r1", ttl_ms=1_000, cleanup=file("a")), log.lease("r2", ttl_ms=1_001, cleanup=file("b"))
     log.at_ms += 2_000
@@ -100,7 +100,7 @@ def test_a_renewal_that_meets_an_overdue_but_unswept_lease_saves_it(log: Scribe)
     assert log.machine.lease(second.id, log.at_ms + 1_000) is not None
 
 
-def test_a_renewal_in_the_same_batch_as_the_stamp_that_ends_it_comes_too_late(log: Scribe) -> None:
+def test_a_renewal_in_the_same_batch_as_the_stamp_that_ends_it_comes_too_late(log: MachineDriver) -> None:
     lease = log.lease(ttl_ms=1_000)
     log.at_ms += 999
     log.renew(lease.id)
@@ -108,7 +108,7 @@ def test_a_renewal_in_the_same_batch_as_the_stamp_that_ends_it_comes_too_late(lo
     assert log.renew(lease.id).remaining_ms == (-1,)
 
 
-def test_a_renewal_may_bring_another_ttl_either_way(log: Scribe) -> None:
+def test_a_renewal_may_bring_another_ttl_either_way(log: MachineDriver) -> None:
     lease = log.lease(ttl_ms=10_000, cleanup=file("a"))
     assert log.renew(lease.id, ttl_ms=1_000).remaining_ms == (1_000,)
     log.advance(999)
@@ -121,7 +121,7 @@ def test_a_renewal_may_bring_another_ttl_either_way(log: Scribe) -> None:
     assert log.resource().state is ResourceState.DUE
 
 
-def test_one_renewal_carries_many_leases_and_refuses_only_the_lost_ones(log: Scribe) -> None:
+def test_one_renewal_carries_many_leases_and_refuses_only_the_lost_ones(log: MachineDriver) -> None:
     ids = [log.lease(f"r{number}", ttl_ms=1_000 + number).id for number in range(3)]
     log.release(ids[1])
     outcome = log.renew(ids[0], ids[1], "never", ids[2], ids[0])
@@ -132,14 +132,14 @@ def test_one_renewal_carries_many_leases_and_refuses_only_the_lost_ones(log: Scr
     ]
 
 
-def test_the_time_of_an_unswept_lease_never_looks_negative(log: Scribe) -> None:
+def test_the_time_of_an_unswept_lease_never_looks_negative(log: MachineDriver) -> None:
     lease = log.lease(ttl_ms=1_000)
     seen = log.machine.lease(lease.id, log.at_ms + 5_000)
     assert seen is not None
     assert (seen.remaining_ms, seen.state) == (0, LeaseState.ACTIVE)
 
 
-def test_a_clock_that_stands_still_ends_nothing(log: Scribe) -> None:
+def test_a_clock_that_stands_still_ends_nothing(log: MachineDriver) -> None:
     """I7: without available time, as during an election, nothing expires."""
     log.lease(ttl_ms=1_000, cleanup=file("a"))
     for _ in range(50):
@@ -150,7 +150,7 @@ def test_a_clock_that_stands_still_ends_nothing(log: Scribe) -> None:
 # -- giving back --------------------------------------------------------------------------------------------------
 
 
-def test_giving_back_twice_is_giving_back_once(log: Scribe) -> None:
+def test_giving_back_twice_is_giving_back_once(log: MachineDriver) -> None:
     lease = log.lease()
     assert log.release(lease.id) == LeasesReleased(1, ())
     digest = log.machine.digest()
@@ -158,7 +158,7 @@ def test_giving_back_twice_is_giving_back_once(log: Scribe) -> None:
     assert log.machine.digest() == digest
 
 
-def test_giving_back_an_expired_or_unknown_lease_is_refused(log: Scribe) -> None:
+def test_giving_back_an_expired_or_unknown_lease_is_refused(log: MachineDriver) -> None:
     lease = log.lease(ttl_ms=1_000)
     log.outlast(1_000)
     outcome = log.release(lease.id, "never")
@@ -166,7 +166,7 @@ def test_giving_back_an_expired_or_unknown_lease_is_refused(log: Scribe) -> None
     assert outcome.released == 0
 
 
-def test_the_last_holder_may_keep_the_resource(log: Scribe) -> None:
+def test_the_last_holder_may_keep_the_resource(log: MachineDriver) -> None:
     lease = log.lease("r", cleanup=file("a"))
     log.release(lease.id, keep=True)
     assert log.machine.resource("default", "r") is None
@@ -175,7 +175,7 @@ def test_the_last_holder_may_keep_the_resource(log: Scribe) -> None:
     log.lease("other", cleanup=file("a"))
 
 
-def test_with_other_holders_a_resource_cannot_be_kept(log: Scribe) -> None:
+def test_with_other_holders_a_resource_cannot_be_kept(log: MachineDriver) -> None:
     ann, bob = log.lease("r", "ann", cleanup=file("a")), log.lease("r", "bob")
     outcome = log.release(ann.id, keep=True)
     refused(outcome.refusals[0][1], Reason.RESOURCE_HAS_OTHER_HOLDERS)
@@ -184,14 +184,16 @@ def test_with_other_holders_a_resource_cannot_be_kept(log: Scribe) -> None:
     assert log.release(ann.id, keep=True).released == 1
 
 
-def test_a_held_resource_cannot_be_kept(log: Scribe) -> None:
+def test_a_held_resource_cannot_be_kept(log: MachineDriver) -> None:
     lease = log.lease("r", cleanup=file("a"))
     log.one(log.holding("r"))
     refused(log.release(lease.id, keep=True).refusals[0][1], Reason.HOLD_CONFLICT)
 
 
 @pytest.mark.parametrize("cleanup", [file("a"), None])
-def test_what_became_permanent_stays_though_others_still_have_it(log: Scribe, cleanup: CleanupSpec | None) -> None:
+def test_what_became_permanent_stays_though_others_still_have_it(
+    log: MachineDriver, cleanup: CleanupSpec | None
+) -> None:
     log.upgrade()
     log.one(AdoptLevel(7))
     uploader, scanner = log.lease("r", "ann", cleanup=file("a")), log.lease("r", "bob", ttl_ms=5_000, cleanup=cleanup)
@@ -209,7 +211,7 @@ def test_what_became_permanent_stays_though_others_still_have_it(log: Scribe, cl
     log.lease("r", "dot", cleanup=file("a"))  # its next generation may have a cleanup
 
 
-def test_what_became_permanent_stays_though_it_was_held(log: Scribe) -> None:
+def test_what_became_permanent_stays_though_it_was_held(log: MachineDriver) -> None:
     log.upgrade()
     log.one(AdoptLevel(7))
     lease = log.lease("r", cleanup=file("a"))
@@ -224,7 +226,7 @@ def test_what_became_permanent_stays_though_it_was_held(log: Scribe) -> None:
 
 
 @pytest.mark.parametrize("by_now", ["an orphan", "claimed", "cleaned"])
-def test_keeping_comes_too_late_once_the_lease_was_given_back_without(log: Scribe, by_now: str) -> None:
+def test_keeping_comes_too_late_once_the_lease_was_given_back_without(log: MachineDriver, by_now: str) -> None:
     lease = log.lease("r", cleanup=file("a"))
     log.release(lease.id)
     if by_now != "an orphan":
@@ -236,7 +238,7 @@ def test_keeping_comes_too_late_once_the_lease_was_given_back_without(log: Scrib
 
 
 @pytest.mark.parametrize("by_now", ["its tombstone is forgotten", "its name is used again"])
-def test_i1_keeping_comes_too_late_though_nobody_remembers_the_cleanup(log: Scribe, by_now: str) -> None:
+def test_i1_keeping_comes_too_late_though_nobody_remembers_the_cleanup(log: MachineDriver, by_now: str) -> None:
     log.upgrade()
     log.one(BoundStories(log.at_ms, "", "ann", 60_000))  # from here on the cluster uses level 5
     log.bounds(Bounds(tombstones_max=1))
@@ -252,7 +254,7 @@ def test_i1_keeping_comes_too_late_though_nobody_remembers_the_cleanup(log: Scri
     assert log.release(lease.id).released == 1, "a repeated release is the same release"
 
 
-def test_what_was_kept_is_kept_however_often_that_is_asked_for(log: Scribe) -> None:
+def test_what_was_kept_is_kept_however_often_that_is_asked_for(log: MachineDriver) -> None:
     log.upgrade()
     log.one(BoundStories(log.at_ms, "", "ann", 60_000))
     log.advance(1)
@@ -263,7 +265,7 @@ def test_what_was_kept_is_kept_however_often_that_is_asked_for(log: Scribe) -> N
     assert log.release(lease.id).released == 1
 
 
-def test_a_holder_gives_back_all_it_has_a_bounded_number_at_a_time(log: Scribe) -> None:
+def test_a_holder_gives_back_all_it_has_a_bounded_number_at_a_time(log: MachineDriver) -> None:
     log.bounds(Bounds(expirations_per_batch_max=4))
     for number in range(10):
         log.lease(f"r{number}", "ann")
@@ -278,7 +280,7 @@ def test_a_holder_gives_back_all_it_has_a_bounded_number_at_a_time(log: Scribe) 
 # -- bounds -------------------------------------------------------------------------------------------------------
 
 
-def test_ended_leases_are_remembered_up_to_a_bound_and_then_unknown(log: Scribe) -> None:
+def test_ended_leases_are_remembered_up_to_a_bound_and_then_unknown(log: MachineDriver) -> None:
     log.bounds(Bounds(ended_leases_max=2))
     ids = [log.lease(f"r{number}").id for number in range(3)]
     for lease_id in ids:
@@ -287,14 +289,14 @@ def test_ended_leases_are_remembered_up_to_a_bound_and_then_unknown(log: Scribe)
     assert reasons == [Reason.LEASE_NOT_FOUND, Reason.LEASE_ENDED, Reason.LEASE_ENDED]
 
 
-def test_a_lease_id_is_given_once(log: Scribe) -> None:
+def test_a_lease_id_is_given_once(log: MachineDriver) -> None:
     lease = log.lease("r1")
     refused(log.one(log.acquiring("r2", lease_id=lease.id)), Reason.LEASE_ID_TAKEN)
     log.release(lease.id)
     refused(log.one(log.acquiring("r2", lease_id=lease.id)), Reason.LEASE_ID_TAKEN)
 
 
-def test_quotas_of_leases_are_kept(log: Scribe) -> None:
+def test_quotas_of_leases_are_kept(log: MachineDriver) -> None:
     log.settings(limits=NamespaceLimits(leases_max=3, leases_per_holder_max=2, resources_max=10))
     log.lease("r1", "ann")
     log.lease("r2", "ann")
@@ -305,7 +307,7 @@ def test_quotas_of_leases_are_kept(log: Scribe) -> None:
     log.lease("r4", "cid")
 
 
-def test_a_lease_of_one_namespace_is_unknown_in_another(log: Scribe) -> None:
+def test_a_lease_of_one_namespace_is_unknown_in_another(log: MachineDriver) -> None:
     lease = log.lease(ttl_ms=1_000)
     log.settings("team", cleanup=CleanupSettings(grace_ms_min=0))
     log.namespace = "team"
@@ -315,14 +317,14 @@ def test_a_lease_of_one_namespace_is_unknown_in_another(log: Scribe) -> None:
     assert [why.reason for _, why in log.renew(lease.id).refusals] == [Reason.LEASE_NOT_FOUND], "nor what became of it"
 
 
-def test_an_unknown_namespace_is_refused_and_not_made(log: Scribe) -> None:
+def test_an_unknown_namespace_is_refused_and_not_made(log: MachineDriver) -> None:
     log.namespace = "nowhere"
     refused(log.one(log.acquiring()), Reason.NAMESPACE_NOT_FOUND)
     refused(log.one(log.renewing("x")), Reason.NAMESPACE_NOT_FOUND)
     assert [each.name for each in log.machine.namespaces()] == ["default"]
 
 
-def test_grace_is_the_longest_that_was_asked_for_and_no_less_than_the_namespaces(log: Scribe) -> None:
+def test_grace_is_the_longest_that_was_asked_for_and_no_less_than_the_namespaces(log: MachineDriver) -> None:
     log.settings(cleanup=CleanupSettings(grace_ms_min=500))
     ann = log.lease("r", "ann", cleanup=file("a"), grace_ms=100)
     assert log.resource("r").grace_ms == 500
@@ -337,13 +339,13 @@ def test_grace_is_the_longest_that_was_asked_for_and_no_less_than_the_namespaces
     assert log.resource("r").state is ResourceState.DUE
 
 
-def test_a_resource_without_a_cleanup_is_forgotten_with_its_last_lease(log: Scribe) -> None:
+def test_a_resource_without_a_cleanup_is_forgotten_with_its_last_lease(log: MachineDriver) -> None:
     lease = log.lease("r")
     log.release(lease.id)
     assert log.machine.resource("default", "r") is None
 
 
-def test_lease_events_distinguish_release_from_expiry(log: Scribe) -> None:
+def test_lease_events_distinguish_release_from_expiry(log: MachineDriver) -> None:
     given, lost = log.lease("r1", ttl_ms=1_000), log.lease("r2", ttl_ms=1_000)
     log.release(given.id)
     log.outlast(1_000)

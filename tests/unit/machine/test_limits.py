@@ -9,13 +9,13 @@ from garbagetruck.cluster.machine.model import BrakeSettings, ResourceState
 from garbagetruck.cluster.machine.operations import DeleteNamespace, SetLimits
 from garbagetruck.cluster.machine.outcomes import Acknowledged, Reason
 from garbagetruck.cluster.machine.queries import LeaseFilter, ResourceFilter
-from tests.unit.machine import integrity
-from tests.unit.machine.scribe import Scribe, accepted, file, refused
+from tests.support import integrity
+from tests.support.machine_driver import MachineDriver, accepted, file, refused
 
 
 @pytest.fixture
 def log():
-    log = Scribe().begin()
+    log = MachineDriver().begin()
     log.adopt()
     yield log
     integrity.check(log.machine)

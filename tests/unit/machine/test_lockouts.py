@@ -7,8 +7,8 @@ from garbagetruck.cluster import notices
 from garbagetruck.cluster.machine.model import REFUSED_HOLD, Bounds
 from garbagetruck.cluster.machine.operations import Caller, NoteRefusal, with_caller
 from garbagetruck.cluster.machine.outcomes import Acknowledged, Reason, ResourceChanged
-from tests.unit.machine import integrity
-from tests.unit.machine.scribe import Scribe, accepted, file, refused
+from tests.support import integrity
+from tests.support.machine_driver import MachineDriver, accepted, file, refused
 
 TTL_MS = 10_000
 NOON_MS = 1_800_000_000_000
@@ -16,7 +16,7 @@ NOON_MS = 1_800_000_000_000
 
 @pytest.fixture
 def log():
-    log = Scribe(wall_ms=NOON_MS).begin()
+    log = MachineDriver(wall_ms=NOON_MS).begin()
     log.adopt()
     yield log
     integrity.check(log.machine)

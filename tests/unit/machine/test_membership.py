@@ -15,8 +15,8 @@ from garbagetruck.cluster.machine.operations import (
     SettleMember,
 )
 from garbagetruck.cluster.machine.outcomes import Acknowledged, MemberChanged, Reason, Refused
-from tests.unit.machine import integrity
-from tests.unit.machine.scribe import MEMBER, Scribe, accepted, founder, member, refused
+from tests.support import integrity
+from tests.support.machine_driver import MEMBER, MachineDriver, accepted, founder, member, refused
 
 VOTER, LEARNER, LEAVING = MemberRole.VOTER, MemberRole.LEARNER, MemberRole.LEAVING
 TABLE = """
@@ -46,25 +46,25 @@ def rows() -> list[tuple[str, str, str]]:
 
 
 @pytest.fixture
-def log() -> Scribe:
+def log() -> MachineDriver:
     """Three nodes that vote, in a cluster of their own."""
-    written = Scribe()
+    written = MachineDriver()
     written.at_ms = 1_000
     written.enter_epoch()
     written.one(CreateCluster("cluster-1", 1, tuple(founder(number) for number in (1, 2, 3))))
     return written
 
 
-def record(log: Scribe, member_id: str) -> Member | None:
+def record(log: MachineDriver, member_id: str) -> Member | None:
     return next((each for each in log.machine.members() if each.id == member_id), None)
 
 
-def role(log: Scribe, member_id: str) -> str:
+def role(log: MachineDriver, member_id: str) -> str:
     found = record(log, member_id)
     return "none" if found is None else found.role.value
 
 
-def bring_about(log: Scribe, column: str) -> None:
+def bring_about(log: MachineDriver, column: str) -> None:
     if column == "NONE":
         return
     accepted(log.one(log.adding(member(4))), MemberChanged)
@@ -78,7 +78,9 @@ def bring_about(log: Scribe, column: str) -> None:
 
 
 @pytest.mark.parametrize(("operation", "column", "cell"), rows())
-def test_each_operation_on_a_member_in_each_of_its_states(log: Scribe, operation: str, column: str, cell: str) -> None:
+def test_each_operation_on_a_member_in_each_of_its_states(
+    log: MachineDriver, operation: str, column: str, cell: str
+) -> None:
     bring_about(log, column)
     digest = log.machine.digest()
     words: dict[str, Operation] = {
@@ -103,7 +105,7 @@ def test_each_operation_on_a_member_in_each_of_its_states(log: Scribe, operation
     integrity.check(log.machine)
 
 
-def test_a_learner_is_what_was_asked_for_until_it_registers(log: Scribe) -> None:
+def test_a_learner_is_what_was_asked_for_until_it_registers(log: MachineDriver) -> None:
     boasting = replace(member(4), version="9.9", feature_level=99, role=VOTER)
     added = accepted(log.one(log.adding(boasting)), MemberChanged).member
     assert added == record(log, "n4") == replace(member(4), feature_level=0, role=LEARNER)
@@ -112,14 +114,14 @@ def test_a_learner_is_what_was_asked_for_until_it_registers(log: Scribe) -> None
     assert record(log, "n4") == replace(told, role=LEARNER), "a node does not say of itself that it votes"
 
 
-def test_a_disk_that_was_named_when_it_was_added_is_the_only_one_let_in(log: Scribe) -> None:
+def test_a_disk_that_was_named_when_it_was_added_is_the_only_one_let_in(log: MachineDriver) -> None:
     log.one(log.adding(member(4, disk_id="disk-4")))
     refused(log.one(RegisterMember(member(4, disk_id="other"))), Reason.MEMBER_UNKNOWN)
     accepted(log.one(RegisterMember(member(4, disk_id="disk-4"))), Acknowledged)
 
 
 @pytest.mark.parametrize("part", ["api", "http", "raft", "peer"])
-def test_an_address_belongs_to_one_node_under_whatever_name(log: Scribe, part: str) -> None:
+def test_an_address_belongs_to_one_node_under_whatever_name(log: MachineDriver, part: str) -> None:
     for taken in ("127.0.0.1:7302", "localhost:7302"):
         why = refused(log.one(log.adding(replace(member(4), **{part: taken}))), Reason.MEMBER_EXISTS)
         assert why.field == f"member.{part}"
@@ -127,7 +129,7 @@ def test_an_address_belongs_to_one_node_under_whatever_name(log: Scribe, part: s
 
 
 @pytest.mark.parametrize("part", ["api", "http", "raft", "peer"])
-def test_a_node_cannot_announce_an_address_that_is_anothers(log: Scribe, part: str) -> None:
+def test_a_node_cannot_announce_an_address_that_is_anothers(log: MachineDriver, part: str) -> None:
     """Whoever looked for the other one there would find this one, or nobody."""
     for number in (1, 2, 3):
         log.one(RegisterMember(member(number, version="1", disk_id=f"disk-{number}")))
@@ -141,14 +143,14 @@ def test_a_node_cannot_announce_an_address_that_is_anothers(log: Scribe, part: s
 
 
 def test_i3_while_a_member_reads_the_oldest_level_only_any_address_is_taken_as_there() -> None:
-    log = Scribe()
+    log = MachineDriver()
     log.enter_epoch()
     log.one(CreateCluster("c", 1, (replace(founder(1), feature_level=1), founder(2))))
     taken = replace(founder(2), raft=founder(1).raft)
     accepted(log.one(RegisterMember(taken)), Acknowledged)
 
 
-def test_a_member_that_leaves_is_taken_back_with_its_disk_and_votes_again(log: Scribe) -> None:
+def test_a_member_that_leaves_is_taken_back_with_its_disk_and_votes_again(log: MachineDriver) -> None:
     """The way out when a removal can never be done: another one died meanwhile."""
     log.one(log.removing("n3"))
     other = refused(log.one(log.adding(member(3, disk_id="other"))), Reason.MEMBERSHIP_CHANGE_PENDING)
@@ -162,7 +164,7 @@ def test_a_member_that_leaves_is_taken_back_with_its_disk_and_votes_again(log: S
     accepted(log.one(log.removing("n2")), MemberChanged)
 
 
-def test_taking_back_needs_an_address_of_its_own_and_no_further_room(log: Scribe) -> None:
+def test_taking_back_needs_an_address_of_its_own_and_no_further_room(log: MachineDriver) -> None:
     log.one(log.removing("n3"))
     taken = replace(member(3, disk_id="disk-3"), peer=member(2).raft)
     assert refused(log.one(log.adding(taken)), Reason.MEMBER_EXISTS).field == "member.peer"
@@ -170,13 +172,13 @@ def test_taking_back_needs_an_address_of_its_own_and_no_further_room(log: Scribe
     accepted(log.one(log.adding(member(3, disk_id="disk-3"))), MemberChanged)
 
 
-def test_there_are_no_more_members_than_the_bound(log: Scribe) -> None:
+def test_there_are_no_more_members_than_the_bound(log: MachineDriver) -> None:
     log.bounds(Bounds(members_max=3))
     why = refused(log.one(log.adding(member(4))), Reason.QUOTA_EXCEEDED)
     assert why.metadata == (("limit", "members_max"), ("value", "3"))
 
 
-def test_a_refusal_of_a_second_change_names_the_first(log: Scribe) -> None:
+def test_a_refusal_of_a_second_change_names_the_first(log: MachineDriver) -> None:
     log.one(log.adding(member(4)))
     why = refused(log.one(log.removing("n2")), Reason.MEMBERSHIP_CHANGE_PENDING)
     assert why.metadata == (("member", "n4"), ("role", "learner"))
@@ -184,14 +186,14 @@ def test_a_refusal_of_a_second_change_names_the_first(log: Scribe) -> None:
 
 
 def test_the_last_member_that_votes_stays() -> None:
-    log = Scribe().begin()
+    log = MachineDriver().begin()
     log.one(RegisterMember(founder(1)))
     assert refused(log.one(log.removing("n1")), Reason.LAST_VOTER).field == "member_id"
     assert log.machine.members() == (founder(1),)
 
 
 def test_nobody_comes_or_goes_while_a_member_could_not_read_of_it() -> None:
-    log = Scribe().begin()
+    log = MachineDriver().begin()
     refused(log.one(log.adding(member(4))), Reason.FEATURE_NOT_ENABLED)
     refused(log.one(log.removing("n1")), Reason.FEATURE_NOT_ENABLED)
     refused(log.one(SettleMember("n1", "gone")), Reason.FEATURE_NOT_ENABLED)
@@ -199,7 +201,7 @@ def test_nobody_comes_or_goes_while_a_member_could_not_read_of_it() -> None:
     assert log.machine.members() == (MEMBER,), "and no record tells what it could not read"
 
 
-def test_a_learner_holds_nobody_back(log: Scribe) -> None:
+def test_a_learner_holds_nobody_back(log: MachineDriver) -> None:
     log.one(log.adding(member(4)))
     assert log.machine.feature_level == 2
     accepted(log.one(log.removing("n4")), MemberChanged)
@@ -216,7 +218,7 @@ def test_i3_records_are_written_as_before_while_they_say_nothing_new() -> None:
     assert list(replace(MEMBER, role=LEARNER).written()) == [*old, "", "learner"]
 
 
-def test_a_removed_member_keeps_its_record_until_raft_is_without_it(log: Scribe) -> None:
+def test_a_removed_member_keeps_its_record_until_raft_is_without_it(log: MachineDriver) -> None:
     """What the next leader needs in order to go on, whenever the last one died."""
     before = record(log, "n3")
     assert accepted(log.one(log.removing("n3")), MemberChanged).member == before
@@ -228,7 +230,7 @@ def test_a_removed_member_keeps_its_record_until_raft_is_without_it(log: Scribe)
     assert log.machine.digest() == digest, "the next leader may say it again"
 
 
-def test_a_name_may_come_back_with_another_disk(log: Scribe) -> None:
+def test_a_name_may_come_back_with_another_disk(log: MachineDriver) -> None:
     log.one(log.removing("n3"))
     log.one(SettleMember("n3", "gone"))
     refused(log.one(RegisterMember(member(3, version="1", disk_id="disk-3"))), Reason.MEMBER_UNKNOWN)
@@ -237,7 +239,7 @@ def test_a_name_may_come_back_with_another_disk(log: Scribe) -> None:
     refused(log.one(RegisterMember(member(3, version="1", disk_id="disk-3"))), Reason.MEMBER_UNKNOWN)
 
 
-def test_every_step_is_reported_and_an_operators_by_whom(log: Scribe) -> None:
+def test_every_step_is_reported_and_an_operators_by_whom(log: MachineDriver) -> None:
     bring_about(log, "LEAVING")
     log.one(SettleMember("n4", "gone"))
     told = [(each.detail, each.holder) for each in log.events(EventType.MEMBER_CHANGED)]

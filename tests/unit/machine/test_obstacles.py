@@ -4,7 +4,7 @@ import pytest
 
 from garbagetruck.cluster.machine.operations import RevokeLeases
 from garbagetruck.cluster.machine.outcomes import Reason
-from tests.unit.machine.scribe import Scribe, file, refused
+from tests.support.machine_driver import MachineDriver, file, refused
 
 
 def obstacles(log):
@@ -13,7 +13,7 @@ def obstacles(log):
 
 @pytest.mark.parametrize("left_ms", [0, 1, 500])
 def test_i1_a_revoked_lease_protects_until_its_deadline_has_passed(left_ms):
-    log = Scribe().begin()
+    log = MachineDriver().begin()
     log.adopt()
     lease = log.lease("r", cleanup=file("r"))
     log.advance(lease.ttl_ms - left_ms)

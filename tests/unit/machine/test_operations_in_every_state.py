@@ -19,8 +19,8 @@ from garbagetruck.cluster.machine.model import (
 )
 from garbagetruck.cluster.machine.operations import ClaimCleanup, Operation, ReleaseHolder, Verdict
 from garbagetruck.cluster.machine.outcomes import LeasesReleased, LeasesRenewed, Outcome, Refused
-from tests.unit.machine import integrity
-from tests.unit.machine.scribe import EXECUTOR, NO_BRAKE, Scribe, file
+from tests.support import integrity
+from tests.support.machine_driver import EXECUTOR, NO_BRAKE, MachineDriver, file
 
 MINUTE_MS = 60_000
 
@@ -122,14 +122,14 @@ STATES = {
 }
 
 
-def state_now(log: Scribe) -> str:
+def state_now(log: MachineDriver) -> str:
     seen = log.machine.resource("default", "r")
     if seen is None:
         return "gone"
     return seen.state.value if isinstance(seen, Resource) else ResourceState.CLEANED.value
 
 
-def bring_about(log: Scribe, column: str) -> tuple[str, int]:
+def bring_about(log: MachineDriver, column: str) -> tuple[str, int]:
     """Bring `r` into a column's state; return ann's lease and the claim's token, as far as there are any."""
     if column == "NONE":
         return "lease-never", 1
@@ -156,7 +156,7 @@ def bring_about(log: Scribe, column: str) -> tuple[str, int]:
     return lease.id, claim.token
 
 
-def put_under(log: Scribe, condition: str) -> None:
+def put_under(log: MachineDriver, condition: str) -> None:
     match condition:
         case "held":
             log.one(log.holding("r"))
@@ -173,7 +173,7 @@ def put_under(log: Scribe, condition: str) -> None:
             pass
 
 
-def operations(log: Scribe, lease_id: str, token: int) -> dict[str, Operation]:
+def operations(log: MachineDriver, lease_id: str, token: int) -> dict[str, Operation]:
     seen = log.machine.resource("default", "r")
     there = isinstance(seen, Resource)
     claiming = log.claiming("r") if there else ClaimCleanup("default", "r", 1, 1, EXECUTOR, 5_000, "")
@@ -214,7 +214,7 @@ def refusal_in(outcome: Outcome) -> Refused | None:
 @pytest.mark.parametrize(("condition", "operation", "column", "cell"), CASES)
 def test_each_operation_in_each_state(condition: str, operation: str, column: str, cell: str) -> None:
     brake = BrakeSettings(holders_min=3) if condition == "braked" else NO_BRAKE
-    log = Scribe().begin(cleanup=CleanupSettings(grace_ms_min=1_000, retry_delay_ms_min=10_000), brake=brake)
+    log = MachineDriver().begin(cleanup=CleanupSettings(grace_ms_min=1_000, retry_delay_ms_min=10_000), brake=brake)
     if operation.startswith(("forget", "finish", "settle")):
         log.upgrade()
     lease_id, token = bring_about(log, column)
@@ -258,7 +258,7 @@ LOOKS = {
 }
 
 
-def lease_brought_to(log: Scribe, column: str) -> str:
+def lease_brought_to(log: MachineDriver, column: str) -> str:
     """Expiry takes one lease a batch; `x` is always the first in line, so that the lease asked about waits behind."""
     log.bounds(Bounds(expirations_per_batch_max=1))
     in_session = column in ("SESSION_EXPIRED", "DRAINING", "SESSION_CLOSED")
@@ -289,7 +289,7 @@ def lease_brought_to(log: Scribe, column: str) -> str:
 
 @pytest.mark.parametrize(("operation", "column", "cell"), [(*key, cell) for key, cell in rows(LEASES).items()])
 def test_each_operation_on_each_lease(operation: str, column: str, cell: str) -> None:
-    log = Scribe().begin()
+    log = MachineDriver().begin()
     lease_id = lease_brought_to(log, column)
     seen = log.machine.lease(lease_id, log.at_ms)
     assert (None if seen is None else (seen.state.value, seen.end_reason)) == LOOKS.get(column)

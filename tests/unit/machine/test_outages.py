@@ -6,15 +6,15 @@ from msgspec.structs import astuple, replace
 from garbagetruck.cluster.machine.model import ReportResult, ResourceState
 from garbagetruck.cluster.machine.operations import OpenBreaker, RetargetCleanup, Verdict
 from garbagetruck.cluster.machine.outcomes import Reason
-from tests.unit.machine.integrity import restored
-from tests.unit.machine.scribe import Scribe, file, refused
+from tests.support.integrity import restored
+from tests.support.machine_driver import MachineDriver, file, refused
 
 HOUR_MS = 3_600_000
 
 
 @pytest.fixture
 def log():
-    log = Scribe().begin()
+    log = MachineDriver().begin()
     log.adopt()
     return log
 

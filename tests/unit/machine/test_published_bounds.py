@@ -11,7 +11,7 @@ from garbagetruck.cluster.machine import operations
 from garbagetruck.cluster.machine.model import Bounds, BrakeSettings, CleanupSettings, Namespace, NamespaceLimits
 from garbagetruck.cluster.machine.namespaces import DEFAULT_CLEANUP
 from garbagetruck.cluster.machine.outcomes import Acknowledged, Reason
-from tests.unit.machine.scribe import Scribe, accepted, refused
+from tests.support.machine_driver import MachineDriver, accepted, refused
 
 PROTO = Path(v1.__path__[0])
 SECTIONS = {"limits": "NamespaceLimits", "cleanup": "CleanupSettings", "brake": "Brake"}
@@ -84,7 +84,7 @@ def test_a_bound_is_published_as_it_is(file: str, message: str, field: str, text
 def test_a_namespaces_name_has_the_published_form() -> None:
     told = (PROTO / "header.proto").read_text()
     assert f"`namespace` is 1 to {operations.NAMESPACE_BYTES_MAX} bytes of `[a-z0-9-]`" in told
-    log = Scribe().begin()
+    log = MachineDriver().begin()
     for good in ("a", "7", "a-b", "x" * operations.NAMESPACE_BYTES_MAX):
         accepted(log.one(log.setting(good)), Acknowledged)
     for bad in ("-a", "a-", "A", "a_b", "a.b", "ä", "a b", "x" * (operations.NAMESPACE_BYTES_MAX + 1)):
@@ -93,7 +93,7 @@ def test_a_namespaces_name_has_the_published_form() -> None:
 
 
 def test_a_limit_of_nothing_at_all_is_one() -> None:
-    log = Scribe().begin()
+    log = MachineDriver().begin()
     log.settings(limits=NamespaceLimits(leases_max=0))
     refused(log.one(log.acquiring()), Reason.QUOTA_EXCEEDED)
     assert isinstance(log.machine.namespace("default"), Namespace)

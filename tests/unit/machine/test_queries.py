@@ -10,16 +10,16 @@ from garbagetruck.cluster.machine.model import Bounds, CleanupSpec, Resource, Re
 from garbagetruck.cluster.machine.outcomes import LeaseGranted
 from garbagetruck.cluster.machine.queries import LeaseFilter, ResourceFilter
 from garbagetruck.cluster.machine.tables import ResourceTable
-from tests.unit.machine.integrity import state_of
-from tests.unit.machine.scribe import Scribe, accepted, file
+from tests.support.integrity import state_of
+from tests.support.machine_driver import MachineDriver, accepted, file
 
 
 @pytest.fixture
-def log() -> Scribe:
-    return Scribe().begin()
+def log() -> MachineDriver:
+    return MachineDriver().begin()
 
 
-def told_in_pages(log: Scribe, wanted: LeaseFilter, limit: int) -> list[list[str]]:
+def told_in_pages(log: MachineDriver, wanted: LeaseFilter, limit: int) -> list[list[str]]:
     found, after = [], 0
     while True:
         page = log.machine.leases(wanted, after, limit, log.at_ms)
@@ -29,7 +29,7 @@ def told_in_pages(log: Scribe, wanted: LeaseFilter, limit: int) -> list[list[str
         after = page.next_after
 
 
-def test_pages_are_in_order_of_creation_and_end_exactly(log: Scribe) -> None:
+def test_pages_are_in_order_of_creation_and_end_exactly(log: MachineDriver) -> None:
     for number in range(6):
         log.lease(f"r{number}", f"h{number % 2}", labels=(("even", "yes"),) if number % 2 == 0 else ())
     everything = LeaseFilter("default")
@@ -45,7 +45,7 @@ def test_pages_are_in_order_of_creation_and_end_exactly(log: Scribe) -> None:
 @pytest.mark.parametrize("limit", [1, 3, 100])
 @pytest.mark.parametrize("holder", ["", "h1", "nobody"])
 def test_a_list_that_matches_little_is_reported_in_short_pages(
-    log: Scribe, holder: str, limit: int, monkeypatch: pytest.MonkeyPatch
+    log: MachineDriver, holder: str, limit: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One call looks at a bounded number of rows: filtering a million leases must not stop a node's loop."""
     monkeypatch.setattr(queries, "SCANNED_ROWS_MAX", 4)
@@ -67,7 +67,7 @@ def test_a_list_that_matches_little_is_reported_in_short_pages(
     assert [each.name for each in (*due, *page.items)] == ["r2", "r3", "r4", "r19"]
 
 
-def test_a_page_goes_on_where_it_stopped_though_leases_come_and_go(log: Scribe) -> None:
+def test_a_page_goes_on_where_it_stopped_though_leases_come_and_go(log: MachineDriver) -> None:
     ids = [log.lease(f"r{number}").id for number in range(6)]
     first = log.machine.leases(LeaseFilter("default"), 0, 2, log.at_ms)
     log.release(ids[1], ids[2])
@@ -76,7 +76,7 @@ def test_a_page_goes_on_where_it_stopped_though_leases_come_and_go(log: Scribe) 
     assert [each.resource for each in rest.items] == ["r3", "r4", "r5", "r6"]
 
 
-def test_sessions_and_resources_are_listed_likewise(log: Scribe) -> None:
+def test_sessions_and_resources_are_listed_likewise(log: MachineDriver) -> None:
     for number in range(4):
         log.session(f"h{number % 2}")
         log.lease(f"{'ab'[number % 2]}{number}", f"h{number}", cleanup=file(f"f{number}"))
@@ -91,7 +91,7 @@ def test_sessions_and_resources_are_listed_likewise(log: Scribe) -> None:
     assert [each.name for each in due] == ["b3"]
 
 
-def test_cleanups_take_turns_between_namespaces(log: Scribe) -> None:
+def test_cleanups_take_turns_between_namespaces(log: MachineDriver) -> None:
     for namespace, count in (("default", 5), ("team", 2), ("club", 1)):
         log.namespace = namespace
         log.settings(namespace)
@@ -109,7 +109,7 @@ def test_cleanups_take_turns_between_namespaces(log: Scribe) -> None:
     ]
 
 
-def test_one_crowded_namespace_does_not_hide_behind_a_paused_one(log: Scribe) -> None:
+def test_one_crowded_namespace_does_not_hide_behind_a_paused_one(log: MachineDriver) -> None:
     log.settings("team")
     for namespace in ("default", "team"):
         log.namespace = namespace
@@ -119,7 +119,7 @@ def test_one_crowded_namespace_does_not_hide_behind_a_paused_one(log: Scribe) ->
 
 
 def test_what_waits_of_one_handler_is_read_no_further_than_it_is_asked_for(
-    log: Scribe, monkeypatch: pytest.MonkeyPatch
+    log: MachineDriver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for number in range(500):
         unknown = CleanupSpec("unknown", (), f"elsewhere:/f{number}")
@@ -142,7 +142,7 @@ def test_what_waits_of_one_handler_is_read_no_further_than_it_is_asked_for(
     assert len(read) == 2
 
 
-def test_what_waits_leaves_out_namespaces_that_may_not_clean_and_counts_them(log: Scribe) -> None:
+def test_what_waits_leaves_out_namespaces_that_may_not_clean_and_counts_them(log: MachineDriver) -> None:
     log.settings("team")
     for namespace in ("default", "team"):
         log.namespace = namespace
@@ -155,14 +155,14 @@ def test_what_waits_leaves_out_namespaces_that_may_not_clean_and_counts_them(log
     assert not log.machine.has_ready()
 
 
-def test_handlers_take_turns_so_that_one_with_a_backlog_holds_up_no_other(log: Scribe) -> None:
+def test_handlers_take_turns_so_that_one_with_a_backlog_holds_up_no_other(log: MachineDriver) -> None:
     for number in range(5):
         log.release(log.lease(f"slow{number}", cleanup=CleanupSpec("http", (), f"http:/f{number}")).id)
     log.release(log.lease("quick", cleanup=file("f")).id)
     assert [each.name for each in log.machine.ready(3)] == ["slow0", "quick", "slow1"]
 
 
-def test_what_is_overdue_counts_from_when_it_could_be_cleaned(log: Scribe) -> None:
+def test_what_is_overdue_counts_from_when_it_could_be_cleaned(log: MachineDriver) -> None:
     assert log.machine.summary().oldest_due_ms is None
     log.release(log.lease("r1", cleanup=file("a")).id)
     due_ms = log.at_ms
@@ -178,7 +178,7 @@ def test_what_is_overdue_counts_from_when_it_could_be_cleaned(log: Scribe) -> No
     assert log.machine.summary().oldest_due_ms is None
 
 
-def test_the_summary_and_the_usage_add_up(log: Scribe) -> None:
+def test_the_summary_and_the_usage_add_up(log: MachineDriver) -> None:
     log.settings("team")
     session = log.session("ann")
     for number in range(3):
@@ -195,7 +195,7 @@ def test_the_summary_and_the_usage_add_up(log: Scribe) -> None:
     assert (theirs.due, theirs.claimed, theirs.resources) == (1, 1, 2)
 
 
-def test_looking_changes_nothing(log: Scribe) -> None:
+def test_looking_changes_nothing(log: MachineDriver) -> None:
     log.bounds(Bounds(expirations_per_batch_max=1))
     for number in range(5):
         log.lease(f"r{number}", ttl_ms=1_000, cleanup=file(f"f{number}"))
@@ -210,7 +210,7 @@ def test_looking_changes_nothing(log: Scribe) -> None:
     assert log.machine.clock_ms == log.at_ms
 
 
-def test_a_backlog_of_many_cleanups_takes_little_room_and_no_time_to_ask(log: Scribe) -> None:
+def test_a_backlog_of_many_cleanups_takes_little_room_and_no_time_to_ask(log: MachineDriver) -> None:
     """Its index keeps a name of each, and what is asked for costs what is read."""
     count = 20_000
     for start in range(0, count, 1_000):

@@ -8,27 +8,27 @@ from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import Bounds, EventType, ReportResult
 from garbagetruck.cluster.machine.operations import BoundStories, KeepChronicles
 from garbagetruck.cluster.machine.outcomes import Acknowledged, Reason
-from tests.unit.machine import integrity
-from tests.unit.machine.integrity import state_of
-from tests.unit.machine.scribe import Scribe, accepted, file, refused
+from tests.support import integrity
+from tests.support.integrity import state_of
+from tests.support.machine_driver import MachineDriver, accepted, file, refused
 
 AGE_MS = 600_000
 TABLES = ("ended_leases", "ended_sessions", "tombstones", "chronicles")
 
 
 @pytest.fixture
-def log() -> Scribe:
-    log = Scribe().begin()
+def log() -> MachineDriver:
+    log = MachineDriver().begin()
     log.upgrade()
     accepted(log.one(KeepChronicles()), Acknowledged)
     return log
 
 
-def bounding(log: Scribe, age_ms: int = AGE_MS, *, first: bool = False) -> BoundStories:
+def bounding(log: MachineDriver, age_ms: int = AGE_MS, *, first: bool = False) -> BoundStories:
     return BoundStories(log.at_ms, "", "ann", age_ms, first)
 
 
-def cleaned(log: Scribe, name: str = "r") -> None:
+def cleaned(log: MachineDriver, name: str = "r") -> None:
     session = log.session("ann")
     log.lease(name, "ann", session=session.id, cleanup=file(name))
     log.one(log.closing(session.id))
@@ -36,11 +36,11 @@ def cleaned(log: Scribe, name: str = "r") -> None:
     log.one(log.reporting(log.claim(name).token, name=name))
 
 
-def remembered(log: Scribe) -> list[int]:
+def remembered(log: MachineDriver) -> list[int]:
     return [len(getattr(state_of(log.machine), name)) for name in TABLES]
 
 
-def test_what_ended_too_long_ago_is_forgotten_and_not_before(log: Scribe) -> None:
+def test_what_ended_too_long_ago_is_forgotten_and_not_before(log: MachineDriver) -> None:
     accepted(log.one(bounding(log)), Acknowledged)
     cleaned(log)
     log.advance(AGE_MS)
@@ -53,13 +53,13 @@ def test_what_ended_too_long_ago_is_forgotten_and_not_before(log: Scribe) -> Non
     integrity.check(log.machine)
 
 
-def test_without_a_bound_there_is_none(log: Scribe) -> None:
+def test_without_a_bound_there_is_none(log: MachineDriver) -> None:
     cleaned(log)
     log.advance(365 * 86_400_000)
     assert remembered(log) == [1, 1, 1, 1]
 
 
-def test_a_bounded_number_goes_with_each_batch_the_oldest_first(log: Scribe) -> None:
+def test_a_bounded_number_goes_with_each_batch_the_oldest_first(log: MachineDriver) -> None:
     log.bounds(replace(log.machine.bounds, expirations_per_batch_max=2))
     log.one(bounding(log))
     for name in ("a", "b", "c"):
@@ -71,7 +71,7 @@ def test_a_bounded_number_goes_with_each_batch_the_oldest_first(log: Scribe) -> 
     assert remembered(log) == [0, 0, 0, 0]
 
 
-def test_what_is_tracked_keeps_its_story_and_is_forgotten_once_it_is_gone(log: Scribe) -> None:
+def test_what_is_tracked_keeps_its_story_and_is_forgotten_once_it_is_gone(log: MachineDriver) -> None:
     log.one(bounding(log))
     log.release(log.lease("dead", cleanup=file("dead")).id)
     log.one(log.reporting(log.claim("dead").token, ReportResult.FAILED_FOR_GOOD, "dead", "disk on fire"))
@@ -88,7 +88,7 @@ def test_what_is_tracked_keeps_its_story_and_is_forgotten_once_it_is_gone(log: S
     assert remembered(log) == [0, 0, 0, 0]
 
 
-def test_i9_a_lease_is_remembered_until_its_own_ttl_has_run_once_more(log: Scribe) -> None:
+def test_i9_a_lease_is_remembered_until_its_own_ttl_has_run_once_more(log: MachineDriver) -> None:
     """A restore waits for the longest of these: the holder may not know yet that it ended."""
     log.one(bounding(log))
     log.release(log.lease("r", ttl_ms=3 * AGE_MS).id)
@@ -98,7 +98,7 @@ def test_i9_a_lease_is_remembered_until_its_own_ttl_has_run_once_more(log: Scrib
     assert len(state_of(log.machine).ended_leases) == 0
 
 
-def test_the_leaders_own_bound_changes_none_that_an_operator_set(log: Scribe) -> None:
+def test_the_leaders_own_bound_changes_none_that_an_operator_set(log: MachineDriver) -> None:
     log.one(bounding(log, first=True))
     assert log.machine.stories_ms_max == AGE_MS
     log.one(bounding(log, 2 * AGE_MS))
@@ -107,8 +107,8 @@ def test_the_leaders_own_bound_changes_none_that_an_operator_set(log: Scribe) ->
     assert [each.detail for each in log.events(EventType.STORIES_BOUNDED)] == ["age_ms=600000", "age_ms=1200000"]
 
 
-def test_i3_it_waits_for_every_member_and_is_in_digest_and_snapshot(log: Scribe) -> None:
-    refused(Scribe().begin().one(BoundStories(1_000, "", "", AGE_MS)), Reason.FEATURE_NOT_ENABLED)
+def test_i3_it_waits_for_every_member_and_is_in_digest_and_snapshot(log: MachineDriver) -> None:
+    refused(MachineDriver().begin().one(BoundStories(1_000, "", "", AGE_MS)), Reason.FEATURE_NOT_ENABLED)
     digest = log.machine.digest()
     log.one(bounding(log))
     assert log.machine.digest() != digest
@@ -117,7 +117,7 @@ def test_i3_it_waits_for_every_member_and_is_in_digest_and_snapshot(log: Scribe)
     assert (copy.stories_ms_max, copy.digest()) == (AGE_MS, log.machine.digest())
 
 
-def test_i3_an_ended_lease_shows_when_it_began_only_where_every_member_can_read_that(log: Scribe) -> None:
+def test_i3_an_ended_lease_shows_when_it_began_only_where_every_member_can_read_that(log: MachineDriver) -> None:
     """Nodes of level 4 have the same digests and snapshots until then."""
     first = log.lease("r")
     log.advance(500)
@@ -136,7 +136,7 @@ def test_i3_an_ended_lease_shows_when_it_began_only_where_every_member_can_read_
     ]
 
 
-def test_a_lease_shows_when_it_was_last_renewed_by_itself_or_with_its_session(log: Scribe) -> None:
+def test_a_lease_shows_when_it_was_last_renewed_by_itself_or_with_its_session(log: MachineDriver) -> None:
     alone, session = log.lease("r"), log.session("bob", 5_000)
     kept = log.lease("s", "bob", session=session.id)
     log.advance(1_000)

@@ -12,19 +12,19 @@ from garbagetruck.cluster.machine.model import (
     ResourceState,
 )
 from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason, ResourceChanged
-from tests.unit.machine.scribe import AT_ONCE, Scribe, accepted, file, refused
+from tests.support.machine_driver import AT_ONCE, MachineDriver, accepted, file, refused
 
 
 @pytest.fixture
-def log() -> Scribe:
-    return Scribe().begin()
+def log() -> MachineDriver:
+    return MachineDriver().begin()
 
 
 # -- adoption -----------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("state", [ResourceState.ORPHANED, ResourceState.DUE])
-def test_an_acquire_before_the_claim_saves_an_orphan(log: Scribe, state: ResourceState) -> None:
+def test_an_acquire_before_the_claim_saves_an_orphan(log: MachineDriver, state: ResourceState) -> None:
     log.settings(cleanup=CleanupSettings(grace_ms_min=500))
     lease = log.lease("r", "ann", cleanup=file("a"))
     log.release(lease.id)
@@ -44,7 +44,7 @@ def test_an_acquire_before_the_claim_saves_an_orphan(log: Scribe, state: Resourc
     assert log.resource("r").state is ResourceState.DUE, "and in the end it is cleaned all the same"
 
 
-def test_from_the_claim_on_a_generation_is_never_adopted(log: Scribe) -> None:
+def test_from_the_claim_on_a_generation_is_never_adopted(log: MachineDriver) -> None:
     log.release(log.lease("r", cleanup=file("a")).id)
     claim = log.claim("r", duration_ms=5_000)
     log.at_ms += 1_000
@@ -57,7 +57,7 @@ def test_from_the_claim_on_a_generation_is_never_adopted(log: Scribe) -> None:
 
 
 @pytest.mark.parametrize("state", ["claimed", "waits for another attempt", "due"])
-def test_whoever_waits_for_a_cleanup_learns_when_to_come_back_and_never_at_once(log: Scribe, state: str) -> None:
+def test_whoever_waits_for_a_cleanup_learns_when_to_come_back_and_never_at_once(log: MachineDriver, state: str) -> None:
     log.bounds(Bounds(expirations_per_batch_max=1))
     log.lease("first to go", ttl_ms=1_000)
     log.release(log.lease("r", cleanup=file("a")).id)
@@ -74,7 +74,7 @@ def test_whoever_waits_for_a_cleanup_learns_when_to_come_back_and_never_at_once(
         assert refused(held, Reason.HOLD_CONFLICT).retry_after_ms >= 100
 
 
-def test_once_cleaned_the_name_begins_a_new_generation_under_a_higher_token(log: Scribe) -> None:
+def test_once_cleaned_the_name_begins_a_new_generation_under_a_higher_token(log: MachineDriver) -> None:
     first = log.lease("r", cleanup=file("a"))
     log.release(first.id)
     claim = log.claim("r")
@@ -88,7 +88,7 @@ def test_once_cleaned_the_name_begins_a_new_generation_under_a_higher_token(log:
 # -- one cleanup, one target --------------------------------------------------------------------------------------
 
 
-def test_the_first_acquire_that_names_a_cleanup_sets_it(log: Scribe) -> None:
+def test_the_first_acquire_that_names_a_cleanup_sets_it(log: MachineDriver) -> None:
     log.lease("r", "ann")
     assert log.resource("r").cleanup is None
     log.lease("r", "bob", cleanup=file("a"))
@@ -114,7 +114,7 @@ def test_the_first_acquire_that_names_a_cleanup_sets_it(log: Scribe) -> None:
         ("data/a b", None),
     ],
 )
-def test_a_target_in_use_above_or_below_it_is_refused(log: Scribe, wanted: str, reason: Reason | None) -> None:
+def test_a_target_in_use_above_or_below_it_is_refused(log: MachineDriver, wanted: str, reason: Reason | None) -> None:
     log.lease("r", cleanup=file("data/a"))
     outcome = log.one(log.acquiring("other", cleanup=file(wanted)))
     if reason is None:
@@ -129,7 +129,7 @@ def test_a_target_in_use_above_or_below_it_is_refused(log: Scribe, wanted: str, 
         assert log.machine.resource("default", "other") is None
 
 
-def test_targets_are_the_clusters_not_a_namespaces(log: Scribe) -> None:
+def test_targets_are_the_clusters_not_a_namespaces(log: MachineDriver) -> None:
     log.lease("r", cleanup=file("a"))
     log.settings("team")
     log.namespace = "team"
@@ -137,13 +137,13 @@ def test_targets_are_the_clusters_not_a_namespaces(log: Scribe) -> None:
     assert dict(why.metadata)["owner_namespace"] == "default"
 
 
-def test_a_target_of_another_scheme_is_another_thing(log: Scribe) -> None:
+def test_a_target_of_another_scheme_is_another_thing(log: MachineDriver) -> None:
     log.lease("r", cleanup=file("a"))
     log.lease("other", cleanup=CleanupSpec("http", (), "http:/a"))
 
 
 @pytest.mark.parametrize("state", ["live", "orphaned", "due", "claimed", "dead letter"])
-def test_i1_a_target_stays_owned_until_its_resource_is_settled(log: Scribe, state: str) -> None:
+def test_i1_a_target_stays_owned_until_its_resource_is_settled(log: MachineDriver, state: str) -> None:
     log.settings(cleanup=CleanupSettings(grace_ms_min=500, attempts_max=1))
     lease = log.lease("r", cleanup=file("a"))
     if state != "live":
@@ -159,7 +159,7 @@ def test_i1_a_target_stays_owned_until_its_resource_is_settled(log: Scribe, stat
     refused(log.one(log.acquiring("other", cleanup=file("a/b"))), Reason.TARGET_OVERLAPS)
 
 
-def test_a_cleaned_or_discarded_resources_target_is_free_again(log: Scribe) -> None:
+def test_a_cleaned_or_discarded_resources_target_is_free_again(log: MachineDriver) -> None:
     log.settings(cleanup=CleanupSettings(grace_ms_min=0, attempts_max=1))
     for name in ("r1", "r2"):
         log.release(log.lease(name, cleanup=file("a")).id)
@@ -175,7 +175,7 @@ def test_a_cleaned_or_discarded_resources_target_is_free_again(log: Scribe) -> N
 # -- holds --------------------------------------------------------------------------------------------------------
 
 
-def test_a_held_orphan_is_not_claimed_whatever_its_leases_say(log: Scribe) -> None:
+def test_a_held_orphan_is_not_claimed_whatever_its_leases_say(log: MachineDriver) -> None:
     lease = log.lease("r", cleanup=file("a"))
     log.one(log.holding("r", "legal"))
     log.one(log.holding("r", "audit"))
@@ -190,7 +190,7 @@ def test_a_held_orphan_is_not_claimed_whatever_its_leases_say(log: Scribe) -> No
     log.claim("r")
 
 
-def test_a_hold_while_a_cleanup_runs_is_refused(log: Scribe) -> None:
+def test_a_hold_while_a_cleanup_runs_is_refused(log: MachineDriver) -> None:
     log.release(log.lease("r", cleanup=file("a")).id)
     log.claim("r", 5_000)
     log.at_ms += 1
@@ -198,7 +198,7 @@ def test_a_hold_while_a_cleanup_runs_is_refused(log: Scribe) -> None:
     assert why.retry_after_ms == 4_999
 
 
-def test_a_hold_between_two_attempts_stops_the_next(log: Scribe) -> None:
+def test_a_hold_between_two_attempts_stops_the_next(log: MachineDriver) -> None:
     log.release(log.lease("r", cleanup=file("a")).id)
     log.claim("r", 1_000)
     log.outlast(1_000)
@@ -210,21 +210,21 @@ def test_a_hold_between_two_attempts_stops_the_next(log: Scribe) -> None:
     log.claim("r")
 
 
-def test_placing_a_hold_twice_is_placing_it_once(log: Scribe) -> None:
+def test_placing_a_hold_twice_is_placing_it_once(log: MachineDriver) -> None:
     log.lease("r")
     first = accepted(log.one(log.holding("r")), ResourceChanged)
     assert log.one(log.holding("r")) == first
     assert len(log.resource("r").holds) == 1
 
 
-def test_one_hold_cannot_have_two_reasons(log: Scribe) -> None:
+def test_one_hold_cannot_have_two_reasons(log: MachineDriver) -> None:
     log.lease("r")
     log.one(log.holding("r"))
     refused(log.one(log.holding("r", reason="another reason")), Reason.HOLD_CONFLICT)
     assert log.resource("r").holds[0].reason == "look first"
 
 
-def test_holds_are_bounded_and_must_be_there_to_be_removed(log: Scribe) -> None:
+def test_holds_are_bounded_and_must_be_there_to_be_removed(log: MachineDriver) -> None:
     log.bounds(Bounds(holds_per_resource_max=1))
     log.lease("r")
     log.one(log.holding("r", "one"))
@@ -234,7 +234,7 @@ def test_holds_are_bounded_and_must_be_there_to_be_removed(log: Scribe) -> None:
     refused(log.one(log.unholding("never")), Reason.RESOURCE_NOT_FOUND)
 
 
-def test_a_held_orphan_without_a_cleanup_stays_until_its_last_hold_goes(log: Scribe) -> None:
+def test_a_held_orphan_without_a_cleanup_stays_until_its_last_hold_goes(log: MachineDriver) -> None:
     lease = log.lease("r")
     log.one(log.holding("r"))
     log.release(lease.id)
@@ -248,7 +248,7 @@ def test_a_held_orphan_without_a_cleanup_stays_until_its_last_hold_goes(log: Scr
 # -- bounds -------------------------------------------------------------------------------------------------------
 
 
-def test_resources_and_leases_on_one_are_bounded(log: Scribe) -> None:
+def test_resources_and_leases_on_one_are_bounded(log: MachineDriver) -> None:
     log.bounds(Bounds(leases_per_resource_max=2))
     log.settings(limits=NamespaceLimits(resources_max=2))
     log.lease("r1", "ann")
@@ -260,7 +260,7 @@ def test_resources_and_leases_on_one_are_bounded(log: Scribe) -> None:
     log.lease("r3")
 
 
-def test_tombstones_are_remembered_up_to_a_bound(log: Scribe) -> None:
+def test_tombstones_are_remembered_up_to_a_bound(log: MachineDriver) -> None:
     log.bounds(Bounds(tombstones_max=2))
     for number in range(3):
         log.release(log.lease(f"r{number}", cleanup=file("a")).id)

@@ -17,10 +17,10 @@ from garbagetruck.cluster.machine.model import (
 from garbagetruck.cluster.machine.operations import EnterEpoch, ResumeCleanups
 from garbagetruck.cluster.machine.outcomes import Acknowledged, CleanupClaimed, LeaseGranted, Reason, ResourceChanged
 from garbagetruck.cluster.machine.restoring import begin_incarnation
-from tests.unit.machine import integrity
-from tests.unit.machine.integrity import restored, state_of
+from tests.support import integrity
+from tests.support.integrity import restored, state_of
+from tests.support.machine_driver import INCARNATION, MachineDriver, accepted, file, refused
 from tests.unit.machine.replicas import Replicas
-from tests.unit.machine.scribe import INCARNATION, Scribe, accepted, file, refused
 from tests.unit.machine.walker import Walker
 
 FOUNDER = Member("n9", "127.0.0.1:7109", "127.0.0.1:7209", "127.0.0.1:7309", "", "disk-9", 1)
@@ -28,11 +28,11 @@ LONGEST_TTL_MS = 60_000
 
 
 @pytest.fixture
-def log() -> Scribe:
-    return Scribe().begin()
+def log() -> MachineDriver:
+    return MachineDriver().begin()
 
 
-def restore(log: Scribe, incarnation: int = INCARNATION + 1) -> None:
+def restore(log: MachineDriver, incarnation: int = INCARNATION + 1) -> None:
     """As after a disaster: all that was saved is a snapshot."""
     log.machine = restored(log.machine)
     begin_incarnation(state_of(log.machine), Succession(incarnation, (FOUNDER,), source="the disk of n1"))
@@ -41,11 +41,11 @@ def restore(log: Scribe, incarnation: int = INCARNATION + 1) -> None:
     log.enter_epoch("n9")
 
 
-def resume(log: Scribe) -> None:
+def resume(log: MachineDriver) -> None:
     accepted(log.one(ResumeCleanups(log.at_ms, "", "", "operator", "looked")), Acknowledged)
 
 
-def test_i9_an_id_of_the_former_incarnation_is_never_that_of_the_next(log: Scribe) -> None:
+def test_i9_an_id_of_the_former_incarnation_is_never_that_of_the_next(log: MachineDriver) -> None:
     for given in ("", "0123abcd"):
         state_of(log.machine).incarnation_id = "former"
         log.machine = restored(log.machine)
@@ -57,7 +57,7 @@ def test_i9_an_id_of_the_former_incarnation_is_never_that_of_the_next(log: Scrib
 # -- what the next incarnation begins with ---------------------------------------------------------------------------
 
 
-def test_i9_every_lease_and_session_has_its_full_ttl_again(log: Scribe) -> None:
+def test_i9_every_lease_and_session_has_its_full_ttl_again(log: MachineDriver) -> None:
     alone, session = log.lease("a", ttl_ms=9_000), log.session("bob", LONGEST_TTL_MS)
     attached = log.lease("b", "bob", session=session.id)
     log.advance(8_999)
@@ -72,7 +72,7 @@ def test_i9_every_lease_and_session_has_its_full_ttl_again(log: Scribe) -> None:
     assert log.machine.summary().leases == 1
 
 
-def test_i9_i5_every_token_is_above_any_before_and_one_that_nobody_saved_is_too(log: Scribe) -> None:
+def test_i9_i5_every_token_is_above_any_before_and_one_that_nobody_saved_is_too(log: MachineDriver) -> None:
     before = log.lease("a").fencing_token
     restore(log)
     after = log.lease("b").fencing_token
@@ -80,18 +80,18 @@ def test_i9_i5_every_token_is_above_any_before_and_one_that_nobody_saved_is_too(
     assert after == (2 << TOKEN_COUNTER_BITS) + 1, "also above what the first incarnation could have issued later"
 
 
-def test_the_highest_incarnation_still_issues_tokens_that_a_double_can_hold(log: Scribe) -> None:
+def test_the_highest_incarnation_still_issues_tokens_that_a_double_can_hold(log: MachineDriver) -> None:
     restore(log, INCARNATION_MAX)
     assert log.lease("a").fencing_token < 1 << 53
 
 
 @pytest.mark.parametrize("incarnation", [0, INCARNATION, INCARNATION_MAX + 1])
-def test_an_incarnation_that_is_not_higher_is_never_begun(log: Scribe, incarnation: int) -> None:
+def test_an_incarnation_that_is_not_higher_is_never_begun(log: MachineDriver, incarnation: int) -> None:
     with pytest.raises(AssertionError, match="higher incarnation"):
         begin_incarnation(state_of(log.machine), Succession(incarnation, (FOUNDER,), source="nowhere"))
 
 
-def test_its_members_are_the_founding_ones_and_its_events_record_it(log: Scribe) -> None:
+def test_its_members_are_the_founding_ones_and_its_events_record_it(log: MachineDriver) -> None:
     log.lease("a", ttl_ms=LONGEST_TTL_MS)
     restore(log)
     assert log.machine.members() == (FOUNDER,)
@@ -104,13 +104,13 @@ def test_its_members_are_the_founding_ones_and_its_events_record_it(log: Scribe)
     assert f"{LONGEST_TTL_MS} ms after that" in reason
 
 
-def test_a_pause_from_before_is_still_reported(log: Scribe) -> None:
+def test_a_pause_from_before_is_still_reported(log: MachineDriver) -> None:
     log.one(log.pausing())
     restore(log)
     assert log.machine.cleanups_pause_reason.endswith("(they were paused before: look first)")
 
 
-def test_i6_a_request_that_is_repeated_after_the_disaster_gets_its_first_answer(log: Scribe) -> None:
+def test_i6_a_request_that_is_repeated_after_the_disaster_gets_its_first_answer(log: MachineDriver) -> None:
     asked = log.acquiring(request_id="q")
     first = accepted(log.one(asked), LeaseGranted).lease
     restore(log)
@@ -118,7 +118,7 @@ def test_i6_a_request_that_is_repeated_after_the_disaster_gets_its_first_answer(
     assert (again.id, again.fencing_token) == (first.id, first.fencing_token)
 
 
-def test_holds_stay(log: Scribe) -> None:
+def test_holds_stay(log: MachineDriver) -> None:
     log.release(log.lease("r", cleanup=file("r")).id)
     log.one(log.holding("r"))
     restore(log)
@@ -130,7 +130,7 @@ def test_holds_stay(log: Scribe) -> None:
 # -- cleanups -----------------------------------------------------------------------------------------------------
 
 
-def test_i9_nothing_is_claimed_before_an_operator_resumes_however_long_that_takes(log: Scribe) -> None:
+def test_i9_nothing_is_claimed_before_an_operator_resumes_however_long_that_takes(log: MachineDriver) -> None:
     log.release(log.lease("r", cleanup=file("r")).id)
     restore(log)
     for wait_ms in (0, LONGEST_TTL_MS, 30 * 24 * 3_600_000):
@@ -142,7 +142,7 @@ def test_i9_nothing_is_claimed_before_an_operator_resumes_however_long_that_take
 
 @pytest.mark.parametrize("resumed_after_ms", [0, 1, LONGEST_TTL_MS, 10 * LONGEST_TTL_MS])
 def test_i9_the_longest_ttl_runs_once_more_after_the_resume_whether_that_is_early_or_late(
-    log: Scribe, resumed_after_ms: int
+    log: MachineDriver, resumed_after_ms: int
 ) -> None:
     log.session("ann", LONGEST_TTL_MS)
     log.release(log.lease("r", cleanup=file("r")).id)
@@ -160,7 +160,7 @@ def test_i9_the_longest_ttl_runs_once_more_after_the_resume_whether_that_is_earl
     accepted(log.one(log.claiming("r")), CleanupClaimed)
 
 
-def test_i9_the_wait_is_not_begun_again_nor_cut_short_by_another_pause(log: Scribe) -> None:
+def test_i9_the_wait_is_not_begun_again_nor_cut_short_by_another_pause(log: MachineDriver) -> None:
     log.release(log.lease("r", cleanup=file("r")).id)
     restore(log)
     resume(log)
@@ -175,7 +175,7 @@ def test_i9_the_wait_is_not_begun_again_nor_cut_short_by_another_pause(log: Scri
     accepted(log.one(log.claiming("r")), CleanupClaimed)
 
 
-def test_i9_a_namespace_that_is_resumed_alone_resumes_nothing(log: Scribe) -> None:
+def test_i9_a_namespace_that_is_resumed_alone_resumes_nothing(log: MachineDriver) -> None:
     log.one(log.pausing("default"))
     log.release(log.lease("r", cleanup=file("r")).id)
     restore(log)
@@ -184,7 +184,7 @@ def test_i9_a_namespace_that_is_resumed_alone_resumes_nothing(log: Scribe) -> No
     refused(log.one(log.claiming("r")), Reason.CLEANUPS_PAUSED)
 
 
-def test_i1_i9_a_live_resource_whose_known_holder_is_gone_waits_for_one_that_was_forgotten(log: Scribe) -> None:
+def test_i1_i9_a_live_resource_whose_known_holder_is_gone_waits_for_one_that_was_forgotten(log: MachineDriver) -> None:
     """Another holder's lease may have been acknowledged, and be on no disk that is left."""
     log.session("ann", LONGEST_TTL_MS)
     log.lease("r", ttl_ms=1_000, cleanup=file("r"))
@@ -196,7 +196,7 @@ def test_i1_i9_a_live_resource_whose_known_holder_is_gone_waits_for_one_that_was
     accepted(log.one(log.acquiring("r", "back", cleanup=file("r"))), LeaseGranted)
 
 
-def test_i9_a_lease_that_ended_a_moment_before_counts_towards_the_longest_ttl(log: Scribe) -> None:
+def test_i9_a_lease_that_ended_a_moment_before_counts_towards_the_longest_ttl(log: MachineDriver) -> None:
     """Its holder may know of a renewal that the saved log does not."""
     log.lease("long", ttl_ms=LONGEST_TTL_MS)
     log.outlast(LONGEST_TTL_MS)
@@ -205,7 +205,7 @@ def test_i9_a_lease_that_ended_a_moment_before_counts_towards_the_longest_ttl(lo
     assert log.machine.quarantine_left_ms == LONGEST_TTL_MS
 
 
-def test_i9_a_claim_under_way_is_void_counts_and_has_its_deadline_waited_out(log: Scribe) -> None:
+def test_i9_a_claim_under_way_is_void_counts_and_has_its_deadline_waited_out(log: MachineDriver) -> None:
     log.release(log.lease("r", ttl_ms=100, cleanup=file("r")).id)
     claim = log.claim("r", duration_ms=50_000)
     restore(log)
@@ -224,7 +224,7 @@ def test_i9_a_claim_under_way_is_void_counts_and_has_its_deadline_waited_out(log
     assert log.claim("r").token > claim.token
 
 
-def test_a_claim_that_was_the_last_attempt_ends_as_a_dead_letter(log: Scribe) -> None:
+def test_a_claim_that_was_the_last_attempt_ends_as_a_dead_letter(log: MachineDriver) -> None:
     log.release(log.lease("r", cleanup=file("r")).id)
     for _ in range(2):
         log.one(log.reporting(log.claim("r").token, ReportResult.FAILED))
@@ -235,7 +235,7 @@ def test_a_claim_that_was_the_last_attempt_ends_as_a_dead_letter(log: Scribe) ->
     assert log.resource("r").failures == 3
 
 
-def test_i9_a_second_disaster_does_not_shorten_the_wait_of_the_first(log: Scribe) -> None:
+def test_i9_a_second_disaster_does_not_shorten_the_wait_of_the_first(log: MachineDriver) -> None:
     log.lease("long", ttl_ms=LONGEST_TTL_MS)
     restore(log)
     log.outlast(2 * LONGEST_TTL_MS)
@@ -248,7 +248,7 @@ def test_i9_a_second_disaster_does_not_shorten_the_wait_of_the_first(log: Scribe
     assert log.machine.quarantine_left_ms == 0, "that one was over"
 
 
-def test_a_cluster_that_was_never_restored_has_the_digest_it_always_had(log: Scribe) -> None:
+def test_a_cluster_that_was_never_restored_has_the_digest_it_always_had(log: MachineDriver) -> None:
     assert state_of(log.machine).quarantine is None
     digest = log.machine.digest()
     begin_incarnation(state_of(log.machine), Succession(2, (FOUNDER,), source="the disk of n1"))

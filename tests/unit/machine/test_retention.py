@@ -5,14 +5,14 @@ import pytest
 from garbagetruck.cluster.machine.model import Bounds, CleanupSettings, EventType, ReportResult
 from garbagetruck.cluster.machine.operations import DAY_MS, RevokeLeases, Verdict
 from garbagetruck.cluster.machine.outcomes import Reason, ResourceChanged
-from tests.unit.machine import integrity
+from tests.support import integrity
+from tests.support.machine_driver import MachineDriver, accepted, file, refused
 from tests.unit.machine.fleets import Fleet
-from tests.unit.machine.scribe import Scribe, accepted, file, refused
 
 
 @pytest.fixture
 def log():
-    log = Scribe().begin()
+    log = MachineDriver().begin()
     log.adopt()
     yield log
     integrity.check(log.machine)
@@ -50,7 +50,7 @@ def test_a_changed_minimum_counts_for_what_is_registered(log, orphaned, asked, o
 
 
 def test_a_resource_from_before_the_upgrade_keeps_its_grace():
-    log = Scribe().begin()
+    log = MachineDriver().begin()
     retain(log, 30)
     orphan(log)
     log.adopt()
@@ -140,7 +140,7 @@ def test_the_brakes_are_judged_before_a_thousand_orphans_go_now():
 
 
 def test_an_upgrade_applies_a_minimum_that_was_raised_before_it():
-    log = Scribe().begin()
+    log = MachineDriver().begin()
     orphan(log, days=1)
     retain(log, 30)
     log.adopt()

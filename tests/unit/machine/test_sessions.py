@@ -14,15 +14,15 @@ from garbagetruck.cluster.machine.outcomes import (
     SessionOpened,
     SessionsRenewed,
 )
-from tests.unit.machine.scribe import Scribe, accepted, file, refused
+from tests.support.machine_driver import MachineDriver, accepted, file, refused
 
 
 @pytest.fixture
-def log() -> Scribe:
-    return Scribe().begin()
+def log() -> MachineDriver:
+    return MachineDriver().begin()
 
 
-def test_one_heartbeat_keeps_all_leases_of_a_session(log: Scribe) -> None:
+def test_one_heartbeat_keeps_all_leases_of_a_session(log: MachineDriver) -> None:
     session = log.session("ann", 1_000)
     for number in range(5):
         log.lease(f"r{number}", "ann", session=session.id, cleanup=file(f"f{number}"))
@@ -35,7 +35,7 @@ def test_one_heartbeat_keeps_all_leases_of_a_session(log: Scribe) -> None:
     assert log.resource("r4").state is ResourceState.DUE
 
 
-def test_every_acknowledged_operation_that_names_a_session_renews_it(log: Scribe) -> None:
+def test_every_acknowledged_operation_that_names_a_session_renews_it(log: MachineDriver) -> None:
     session = log.session("ann", 1_000)
     log.at_ms += 900
     lease = log.lease("r", "ann", session=session.id)
@@ -48,7 +48,7 @@ def test_every_acknowledged_operation_that_names_a_session_renews_it(log: Scribe
     assert (seen.active, seen.remaining_ms, seen.lease_count) == (True, 100, 1)
 
 
-def test_a_ttl_asked_for_is_without_effect_on_a_lease_of_a_session(log: Scribe) -> None:
+def test_a_ttl_asked_for_is_without_effect_on_a_lease_of_a_session(log: MachineDriver) -> None:
     """One call may renew both kinds: it must not refuse the one because of what it says to the other."""
     session = log.session("ann", 1_000)
     attached = log.lease("r1", "ann", session=session.id)
@@ -62,7 +62,7 @@ def test_a_ttl_asked_for_is_without_effect_on_a_lease_of_a_session(log: Scribe) 
     assert log.machine.usage("default").leases == 1, "the session's TTL held"
 
 
-def test_an_attached_lease_reports_its_sessions_remaining_time(log: Scribe) -> None:
+def test_an_attached_lease_reports_its_sessions_remaining_time(log: MachineDriver) -> None:
     session = log.session("ann", 1_000)
     lease = log.lease("r", "ann", session=session.id)
     log.at_ms += 400
@@ -71,7 +71,7 @@ def test_an_attached_lease_reports_its_sessions_remaining_time(log: Scribe) -> N
     assert (seen.remaining_ms, seen.ttl_ms, seen.session_id) == (600, 1_000, session.id)
 
 
-def test_only_the_sessions_holder_may_attach_a_lease_to_it(log: Scribe) -> None:
+def test_only_the_sessions_holder_may_attach_a_lease_to_it(log: MachineDriver) -> None:
     session = log.session("ann")
     refused(log.one(log.acquiring("r", "bob", session=session.id)), Reason.HOLDER_MISMATCH)
     assert log.lease("r", "", session=session.id).holder == "ann", "without a holder it is the session's"
@@ -79,7 +79,7 @@ def test_only_the_sessions_holder_may_attach_a_lease_to_it(log: Scribe) -> None:
 
 
 @pytest.mark.parametrize("late_ms", [1, 2])
-def test_a_session_cannot_be_renewed_once_its_time_is_over(log: Scribe, late_ms: int) -> None:
+def test_a_session_cannot_be_renewed_once_its_time_is_over(log: MachineDriver, late_ms: int) -> None:
     session = log.session("ann", 1_000)
     log.at_ms += 999
     assert accepted(log.one(log.heartbeat(session.id)), SessionsRenewed).remaining_ms == (1_000,)
@@ -91,7 +91,7 @@ def test_a_session_cannot_be_renewed_once_its_time_is_over(log: Scribe, late_ms:
     refused(unknown, Reason.SESSION_NOT_FOUND)
 
 
-def test_closing_a_session_ends_its_leases_and_twice_is_once(log: Scribe) -> None:
+def test_closing_a_session_ends_its_leases_and_twice_is_once(log: MachineDriver) -> None:
     session = log.session("ann")
     lease = log.lease("r", "ann", session=session.id, cleanup=file("a"))
     assert log.one(log.closing(session.id)) == SessionClosed(1)
@@ -105,14 +105,14 @@ def test_closing_a_session_ends_its_leases_and_twice_is_once(log: Scribe) -> Non
     refused(log.one(log.acquiring("r2", "ann", session=session.id)), Reason.SESSION_ENDED)
 
 
-def test_an_expired_session_cannot_be_closed(log: Scribe) -> None:
+def test_an_expired_session_cannot_be_closed(log: MachineDriver) -> None:
     session = log.session("ann", 1_000)
     log.at_ms += 1_001
     refused(log.one(log.closing(session.id)), Reason.SESSION_ENDED)
     refused(log.one(log.closing("never")), Reason.SESSION_NOT_FOUND)
 
 
-def test_sessions_are_bounded_and_their_ids_are_given_once(log: Scribe) -> None:
+def test_sessions_are_bounded_and_their_ids_are_given_once(log: MachineDriver) -> None:
     log.settings(limits=NamespaceLimits(sessions_max=2))
     first = log.opening("ann")
     accepted(log.one(first), SessionOpened)
@@ -128,7 +128,7 @@ def test_sessions_are_bounded_and_their_ids_are_given_once(log: Scribe) -> None:
 
 
 @pytest.fixture
-def draining(log: Scribe) -> tuple[Scribe, str, list[str]]:
+def draining(log: MachineDriver) -> tuple[MachineDriver, str, list[str]]:
     """A session of ten leases that expired, of which two a batch are swept."""
     log.bounds(Bounds(expirations_per_batch_max=2))
     session = log.session("ann", 1_000)
@@ -138,7 +138,9 @@ def draining(log: Scribe) -> tuple[Scribe, str, list[str]]:
     return log, session.id, ids
 
 
-def test_a_session_with_many_leases_takes_bounded_work_per_batch(draining: tuple[Scribe, str, list[str]]) -> None:
+def test_a_session_with_many_leases_takes_bounded_work_per_batch(
+    draining: tuple[MachineDriver, str, list[str]],
+) -> None:
     log, _, ids = draining
     left = [log.machine.usage("default").leases]
     while log.machine.sweep_backlog():
@@ -149,7 +151,7 @@ def test_a_session_with_many_leases_takes_bounded_work_per_batch(draining: tuple
 
 
 def test_leases_of_an_ended_session_are_over_for_every_reader_and_writer_at_once(
-    draining: tuple[Scribe, str, list[str]],
+    draining: tuple[MachineDriver, str, list[str]],
 ) -> None:
     log, session_id, ids = draining
     ended_ms = log.at_ms
@@ -165,7 +167,7 @@ def test_leases_of_an_ended_session_are_over_for_every_reader_and_writer_at_once
 
 @pytest.mark.parametrize("keep", [False, True])
 def test_a_lease_of_an_ended_session_cannot_be_given_back(
-    draining: tuple[Scribe, str, list[str]],
+    draining: tuple[MachineDriver, str, list[str]],
     keep: bool,
 ) -> None:
     """The lease has ended: it cannot keep its resource, and its expiry must not look like a release."""
@@ -177,7 +179,7 @@ def test_a_lease_of_an_ended_session_cannot_be_given_back(
 
 
 def test_giving_back_all_of_a_holder_does_not_count_what_its_session_ended(
-    draining: tuple[Scribe, str, list[str]],
+    draining: tuple[MachineDriver, str, list[str]],
 ) -> None:
     log, _, ids = draining
     alone = log.acquiring("alone", "ann")
@@ -190,7 +192,7 @@ def test_giving_back_all_of_a_holder_does_not_count_what_its_session_ended(
 
 
 def test_a_resource_is_not_claimed_while_a_lease_of_an_ended_session_waits_on_it(
-    draining: tuple[Scribe, str, list[str]],
+    draining: tuple[MachineDriver, str, list[str]],
 ) -> None:
     log, _, _ = draining
     assert log.resource("r9").state is ResourceState.LIVE
@@ -201,7 +203,7 @@ def test_a_resource_is_not_claimed_while_a_lease_of_an_ended_session_waits_on_it
     assert log.resource("r9").state is ResourceState.LIVE
 
 
-def test_ended_sessions_are_remembered_up_to_a_bound(log: Scribe) -> None:
+def test_ended_sessions_are_remembered_up_to_a_bound(log: MachineDriver) -> None:
     log.bounds(Bounds(ended_sessions_max=1))
     first, second = log.session("ann"), log.session("ann")
     log.one(log.closing(first.id))
@@ -211,7 +213,7 @@ def test_ended_sessions_are_remembered_up_to_a_bound(log: Scribe) -> None:
 
 
 @pytest.mark.parametrize("ends", ["closed", "expired"])
-def test_a_lease_whose_session_is_over_keeps_nobody_from_keeping_the_resource(log: Scribe, ends: str) -> None:
+def test_a_lease_whose_session_is_over_keeps_nobody_from_keeping_the_resource(log: MachineDriver, ends: str) -> None:
     """The last leases are swept some batches later. A caller that accepted a refusal would lose its resource."""
     log.upgrade()
     log.one(BoundStories(log.at_ms, "", "ann", 60_000))
@@ -231,7 +233,7 @@ def test_a_lease_whose_session_is_over_keeps_nobody_from_keeping_the_resource(lo
     assert log.machine.summary().leases == 0
 
 
-def test_of_a_resource_with_many_leases_that_are_over_they_are_swept_before_it_is_kept(log: Scribe) -> None:
+def test_of_a_resource_with_many_leases_that_are_over_they_are_swept_before_it_is_kept(log: MachineDriver) -> None:
     """A batch may keep a thousand resources, and what ends with them in one entry holds up everybody."""
     log.upgrade()
     log.one(BoundStories(log.at_ms, "", "ann", 60_000))

@@ -22,18 +22,18 @@ from garbagetruck.cluster.machine.operations import (
     SetNamespaceWith,
 )
 from garbagetruck.cluster.machine.outcomes import Acknowledged, LeaseGranted, Reason
-from tests.unit.machine.scribe import AT_ONCE, MEMBER, NO_BRAKE, Scribe, accepted, file, refused
+from tests.support.machine_driver import AT_ONCE, MEMBER, NO_BRAKE, MachineDriver, accepted, file, refused
 
 
 @pytest.fixture
-def log() -> Scribe:
-    return Scribe().begin()
+def log() -> MachineDriver:
+    return MachineDriver().begin()
 
 
 # -- bounds -------------------------------------------------------------------------------------------------------
 
 
-def test_bounds_are_what_an_operation_made_them_on_every_node(log: Scribe) -> None:
+def test_bounds_are_what_an_operation_made_them_on_every_node(log: MachineDriver) -> None:
     narrow = Bounds(ttl_ms_min=1_000, ttl_ms_max=2_000)
     log.bounds(narrow)
     refused(log.one(log.acquiring(ttl_ms=999)), Reason.INVALID_ARGUMENT)
@@ -47,7 +47,7 @@ def test_bounds_are_what_an_operation_made_them_on_every_node(log: Scribe) -> No
     assert other.digest() == log.machine.digest()
 
 
-def test_bounds_count_from_the_operation_after_them(log: Scribe) -> None:
+def test_bounds_count_from_the_operation_after_them(log: MachineDriver) -> None:
     outcomes = log.many(
         log.acquiring("r1", ttl_ms=100), SetBounds(Bounds(ttl_ms_min=1_000)), log.acquiring("r2", "h", 100)
     )
@@ -57,25 +57,25 @@ def test_bounds_count_from_the_operation_after_them(log: Scribe) -> None:
 
 @pytest.mark.parametrize("value", [0, -1, (1 << 63) - 1, (1 << 64) - 1])
 @pytest.mark.parametrize("name", Bounds.__struct_fields__)
-def test_a_bound_is_itself_bounded(log: Scribe, name: str, value: int) -> None:
+def test_a_bound_is_itself_bounded(log: MachineDriver, name: str, value: int) -> None:
     digest = log.machine.digest()
     why = refused(log.one(SetBounds(replace(Bounds(), **{name: value}))), Reason.INVALID_ARGUMENT)
     assert name in why.message
     assert log.machine.digest() == digest
 
 
-def test_the_shortest_ttl_is_no_longer_than_the_longest(log: Scribe) -> None:
+def test_the_shortest_ttl_is_no_longer_than_the_longest(log: MachineDriver) -> None:
     refused(log.one(SetBounds(Bounds(ttl_ms_min=10, ttl_ms_max=9))), Reason.INVALID_ARGUMENT)
 
 
-def test_the_default_bounds_are_settable(log: Scribe) -> None:
+def test_the_default_bounds_are_settable(log: MachineDriver) -> None:
     log.bounds(Bounds())
 
 
 # -- namespaces ---------------------------------------------------------------------------------------------------
 
 
-def test_a_namespace_is_made_by_setting_it_and_changed_by_revision(log: Scribe) -> None:
+def test_a_namespace_is_made_by_setting_it_and_changed_by_revision(log: MachineDriver) -> None:
     assert log.one(log.setting("team")) == Acknowledged(1)
     assert log.one(log.setting("team", limits=NamespaceLimits(leases_max=5))) == Acknowledged(2)
     changed = refused(log.one(log.setting("team", revision=1)), Reason.NAMESPACE_CHANGED)
@@ -89,14 +89,14 @@ def test_a_namespace_is_made_by_setting_it_and_changed_by_revision(log: Scribe) 
     assert len(log.events(EventType.NAMESPACE_CHANGED)) == 1 + 3
 
 
-def test_namespaces_are_bounded(log: Scribe) -> None:
+def test_namespaces_are_bounded(log: MachineDriver) -> None:
     log.bounds(Bounds(namespaces_max=2))
     log.settings("one")
     refused(log.one(log.setting("two")), Reason.QUOTA_EXCEEDED)
     log.settings("one")
 
 
-def test_lower_limits_leave_what_is_there_and_stop_what_is_new(log: Scribe) -> None:
+def test_lower_limits_leave_what_is_there_and_stop_what_is_new(log: MachineDriver) -> None:
     leases = [log.lease(f"r{number}") for number in range(3)]
     log.settings(limits=NamespaceLimits(leases_max=1, leases_per_holder_max=1, resources_max=1))
     refused(log.one(log.acquiring("r0", "other")), Reason.QUOTA_EXCEEDED)
@@ -105,7 +105,7 @@ def test_lower_limits_leave_what_is_there_and_stop_what_is_new(log: Scribe) -> N
     log.lease("r0", "other")
 
 
-def test_pausing_twice_is_no_error_and_resuming_twice_is(log: Scribe) -> None:
+def test_pausing_twice_is_no_error_and_resuming_twice_is(log: MachineDriver) -> None:
     for where in ("", "default"):
         for _ in range(2):
             accepted(log.one(log.pausing(where)), Acknowledged)
@@ -116,13 +116,13 @@ def test_pausing_twice_is_no_error_and_resuming_twice_is(log: Scribe) -> None:
     assert log.machine.cleanups_pause_reason == ""
 
 
-def test_the_clusters_pause_says_why(log: Scribe) -> None:
+def test_the_clusters_pause_says_why(log: MachineDriver) -> None:
     log.one(log.pausing())
     assert (log.machine.cleanups_paused, log.machine.cleanups_pause_reason) == (True, "look first")
     assert log.machine.summary().paused
 
 
-def test_i3_an_operators_pause_does_not_hide_why_the_cluster_had_paused(log: Scribe) -> None:
+def test_i3_an_operators_pause_does_not_hide_why_the_cluster_had_paused(log: MachineDriver) -> None:
     """A script pauses for a migration, and resumes after it: whoever looks in between still sees what it would lift."""
     log.upgrade()
     log.one(BoundStories(log.at_ms, "", "ann", 60_000))  # uses level 5
@@ -139,7 +139,7 @@ def test_i3_an_operators_pause_does_not_hide_why_the_cluster_had_paused(log: Scr
 # -- the cluster and its members ----------------------------------------------------------------------------------
 
 
-def test_a_cluster_is_made_once(log: Scribe) -> None:
+def test_a_cluster_is_made_once(log: MachineDriver) -> None:
     refused(log.one(CreateCluster("another", 2, (MEMBER,))), Reason.CLUSTER_EXISTS)
     assert (log.machine.cluster_id, log.machine.incarnation) == ("cluster-1", 1)
 
@@ -158,13 +158,13 @@ def test_a_cluster_is_made_once(log: Scribe) -> None:
     ],
 )
 def test_a_cluster_needs_a_name_and_members_and_a_sane_incarnation(operation: CreateCluster) -> None:
-    log = Scribe()
+    log = MachineDriver()
     refused(log.one(operation), Reason.INVALID_ARGUMENT)
     assert log.machine.cluster_id == ""
     assert log.machine.members() == ()
 
 
-def test_a_member_states_its_addresses_under_its_own_disk_only(log: Scribe) -> None:
+def test_a_member_states_its_addresses_under_its_own_disk_only(log: MachineDriver) -> None:
     moved = replace(MEMBER, api="10.0.0.1:7101", version="1.1.0")
     accepted(log.one(RegisterMember(moved)), Acknowledged)
     assert log.machine.members() == (moved,)
@@ -177,7 +177,7 @@ def test_a_member_states_its_addresses_under_its_own_disk_only(log: Scribe) -> N
 
 
 def test_a_member_without_a_disk_yet_takes_the_first_that_reports() -> None:
-    log = Scribe()
+    log = MachineDriver()
     log.one(CreateCluster("c", 1, (replace(MEMBER, disk_id=""),)))
     accepted(log.one(RegisterMember(MEMBER)), Acknowledged)
     refused(log.one(RegisterMember(replace(MEMBER, disk_id="other"))), Reason.MEMBER_UNKNOWN)
@@ -196,7 +196,7 @@ def test_a_fresh_machine_has_the_default_namespace_and_nothing_else() -> None:
 # -- only what is given -------------------------------------------------------------------------------------------
 
 
-def test_settings_that_are_not_given_stay_whatever_the_operation_carries_in_their_places(log: Scribe) -> None:
+def test_settings_that_are_not_given_stay_whatever_the_operation_carries_in_their_places(log: MachineDriver) -> None:
     before = log.machine.namespaces()[0]
     limits, cleanup = NamespaceLimits(leases_max=7, sessions_max=8), CleanupSettings(attempts_max=99)
     log.one(log.setting(limits=limits, cleanup=cleanup, given=("limits.leases_max",)))
@@ -206,7 +206,7 @@ def test_settings_that_are_not_given_stay_whatever_the_operation_carries_in_thei
     assert seen.revision == before.revision + 1
 
 
-def test_i6_two_that_set_different_things_at_once_both_have_what_they_set(log: Scribe) -> None:
+def test_i6_two_that_set_different_things_at_once_both_have_what_they_set(log: MachineDriver) -> None:
     ann = log.setting(limits=NamespaceLimits(leases_max=7), given=("limits.leases_max",), request_id="ann")
     bob = log.setting(cleanup=CleanupSettings(attempts_max=9), given=("cleanup.attempts_max",), request_id="bob")
     first, second = log.many(ann, bob)
@@ -216,7 +216,7 @@ def test_i6_two_that_set_different_things_at_once_both_have_what_they_set(log: S
     assert log.machine.namespaces()[0] == seen
 
 
-def test_i11_settings_are_judged_together_with_those_that_stay(log: Scribe) -> None:
+def test_i11_settings_are_judged_together_with_those_that_stay(log: MachineDriver) -> None:
     log.settings(cleanup=CleanupSettings(retry_delay_ms_min=1_000, retry_delay_ms_max=8_000))
     digest = log.machine.digest()
     slower = CleanupSettings(retry_delay_ms_min=9_000, retry_delay_ms_max=99_000)
@@ -226,7 +226,7 @@ def test_i11_settings_are_judged_together_with_those_that_stay(log: Scribe) -> N
     accepted(log.one(log.setting(cleanup=slower)), Acknowledged)
 
 
-def test_what_is_given_must_be_a_setting(log: Scribe) -> None:
+def test_what_is_given_must_be_a_setting(log: MachineDriver) -> None:
     refused(log.one(log.setting(given=("limits.leases_min",))), Reason.INVALID_ARGUMENT)
 
 
@@ -236,7 +236,7 @@ def test_every_setting_has_its_bounds() -> None:
     assert names == operations.SETTINGS
 
 
-def test_i1_a_longer_grace_holds_for_what_was_registered_before_it(log: Scribe) -> None:
+def test_i1_a_longer_grace_holds_for_what_was_registered_before_it(log: MachineDriver) -> None:
     """An operator raises it before something risky: what is in use by then is what it is to protect."""
     log.upgrade()
     log.one(BoundStories(log.at_ms, "", "ann", 60_000))
@@ -252,14 +252,14 @@ def test_i1_a_longer_grace_holds_for_what_was_registered_before_it(log: Scribe) 
 
 
 def test_the_time_limit_of_a_brake_can_be_set():
-    log = Scribe().begin()
+    log = MachineDriver().begin()
     log.adopt()
     log.one(SetNamespaceWith(*astuple(log.setting()), brake_wait_ms_max=5_000))
     assert log.machine.namespace("default").brake_wait_ms_max == 5_000
 
 
 def test_a_new_cluster_gets_the_newest_defaults():
-    log = Scribe()
+    log = MachineDriver()
     log.enter_epoch()
     log.one(CreateCluster("cluster-1", 1, (MEMBER,)))
     log.adopt()

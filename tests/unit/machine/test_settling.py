@@ -8,29 +8,29 @@ from garbagetruck.cluster.machine.model import EventType, ReportResult, Resource
 from garbagetruck.cluster.machine.operations import KeepChronicles, RegisterMember, Verdict
 from garbagetruck.cluster.machine.outcomes import CleanupReported, Reason, ResourceChanged
 from garbagetruck.cluster.machine.restoring import begin_incarnation
-from tests.unit.machine import integrity
-from tests.unit.machine.scribe import MEMBER, Scribe, accepted, file, refused
+from tests.support import integrity
+from tests.support.machine_driver import MEMBER, MachineDriver, accepted, file, refused
 
 ENDED = (Verdict.DONE, Verdict.ABANDONED)
 
 
 @pytest.fixture
-def log() -> Scribe:
+def log() -> MachineDriver:
     """One orphan that is due, `r`, in a cluster that keeps stories."""
-    log = Scribe().begin()
+    log = MachineDriver().begin()
     log.upgrade()
     log.one(KeepChronicles())
     log.release(log.lease("r", cleanup=file("a")).id)
     return log
 
 
-def is_removed(log: Scribe) -> bool:
+def is_removed(log: MachineDriver) -> bool:
     return log.machine.resource("default", "r") is None or isinstance(log.machine.resource("default", "r"), Tombstone)
 
 
 @pytest.mark.parametrize("verdict", ENDED)
 def test_i5_what_is_being_attempted_is_finished_when_its_claim_is_over_and_not_before(
-    log: Scribe, verdict: Verdict
+    log: MachineDriver, verdict: Verdict
 ) -> None:
     claim = log.claim("r", 5_000)
     outcome = accepted(log.one(log.settling(verdict)), ResourceChanged)
@@ -45,7 +45,9 @@ def test_i5_what_is_being_attempted_is_finished_when_its_claim_is_over_and_not_b
 
 
 @pytest.mark.parametrize("result", set(ReportResult) - {ReportResult.DONE, ReportResult.ALREADY_GONE})
-def test_i5_an_attempt_that_failed_frees_no_name_before_its_claim_is_over(log: Scribe, result: ReportResult) -> None:
+def test_i5_an_attempt_that_failed_frees_no_name_before_its_claim_is_over(
+    log: MachineDriver, result: ReportResult
+) -> None:
     claim = log.claim("r", 5_000)
     log.one(log.settling(Verdict.DONE))
     reported = accepted(log.one(log.reporting(claim.token, result, error="timed out")), CleanupReported)
@@ -56,7 +58,7 @@ def test_i5_an_attempt_that_failed_frees_no_name_before_its_claim_is_over(log: S
     integrity.check(log.machine)
 
 
-def test_an_attempt_that_succeeds_after_all_ends_it_at_once(log: Scribe) -> None:
+def test_an_attempt_that_succeeds_after_all_ends_it_at_once(log: MachineDriver) -> None:
     claim = log.claim("r")
     log.one(log.settling(Verdict.ABANDONED))
     assert log.one(log.reporting(claim.token)) == CleanupReported(ResourceState.CLEANED, 0)
@@ -67,7 +69,7 @@ def test_an_attempt_that_succeeds_after_all_ends_it_at_once(log: Scribe) -> None
     assert log.resource("r").state is ResourceState.LIVE, "what was said of the former life is forgotten"
 
 
-def test_i1_a_verdict_is_about_what_was_seen_and_nothing_that_came_since(log: Scribe) -> None:
+def test_i1_a_verdict_is_about_what_was_seen_and_nothing_that_came_since(log: MachineDriver) -> None:
     seen = log.resource("r")
     as_seen = log.settling(Verdict.ABANDONED, generation=seen.generation, revision=seen.revision)
     log.one(log.reporting(log.claim("r").token, ReportResult.FAILED_FOR_GOOD))
@@ -78,13 +80,13 @@ def test_i1_a_verdict_is_about_what_was_seen_and_nothing_that_came_since(log: Sc
     assert dict(why.metadata)["generation"] == str(log.resource("r").generation)
 
 
-def test_what_is_held_is_not_finished(log: Scribe) -> None:
+def test_what_is_held_is_not_finished(log: MachineDriver) -> None:
     log.one(log.holding("r"))
     for verdict in ENDED:
         refused(log.one(log.settling(verdict)), Reason.HOLD_CONFLICT)
 
 
-def test_i1_nobody_discards_what_is_held(log: Scribe) -> None:
+def test_i1_nobody_discards_what_is_held(log: MachineDriver) -> None:
     log.one(log.reporting(log.claim("r").token, ReportResult.FAILED_FOR_GOOD))
     log.one(log.settling(Verdict.RETRY))  # from here on the cluster uses level 5
     log.one(log.reporting(log.claim("r").token, ReportResult.FAILED_FOR_GOOD))
@@ -93,7 +95,7 @@ def test_i1_nobody_discards_what_is_held(log: Scribe) -> None:
     assert log.resource("r").holds
 
 
-def test_i9_after_a_restore_what_was_being_attempted_before_is_waited_for(log: Scribe) -> None:
+def test_i9_after_a_restore_what_was_being_attempted_before_is_waited_for(log: MachineDriver) -> None:
     log.claim("r", 5_000)
     log.one(log.settling(Verdict.DONE))
     begin_incarnation(integrity.state_of(log.machine), Succession(2, (MEMBER,), source="a test"))
@@ -107,7 +109,7 @@ def test_i9_after_a_restore_what_was_being_attempted_before_is_waited_for(log: S
 
 
 @pytest.mark.parametrize("verdict", ENDED)
-def test_i1_i9_what_was_given_up_before_a_restore_is_not_cleaned_after_it(log: Scribe, verdict: Verdict) -> None:
+def test_i1_i9_what_was_given_up_before_a_restore_is_not_cleaned_after_it(log: MachineDriver, verdict: Verdict) -> None:
     """Somebody else may have been told that it is theirs."""
     log.claim("r", 5_000)
     accepted(log.one(log.settling(verdict)), ResourceChanged)
@@ -121,7 +123,7 @@ def test_i1_i9_what_was_given_up_before_a_restore_is_not_cleaned_after_it(log: S
 
 
 def test_i5_i9_after_a_restore_nobody_discards_or_forgets_what_an_attempt_of_before_may_still_reach(
-    log: Scribe,
+    log: MachineDriver,
 ) -> None:
     log.release(log.lease("s", cleanup=file("b")).id)
     log.claim("r", 60_000)
@@ -138,7 +140,7 @@ def test_i5_i9_after_a_restore_nobody_discards_or_forgets_what_an_attempt_of_bef
     accepted(log.one(log.discarding("s")), ResourceChanged)
 
 
-def test_who_finished_it_and_why_is_on_record_afterwards(log: Scribe) -> None:
+def test_who_finished_it_and_why_is_on_record_afterwards(log: MachineDriver) -> None:
     log.claim("r", 5_000)
     log.one(log.settling(Verdict.DONE))
     revision = log.resource("r").revision
@@ -159,14 +161,14 @@ def test_who_finished_it_and_why_is_on_record_afterwards(log: Scribe) -> None:
     assert all("seen to" in each.detail for each in told.events[-2:])
 
 
-def test_nobody_ends_a_cleanup_without_a_name_and_a_reason(log: Scribe) -> None:
+def test_nobody_ends_a_cleanup_without_a_name_and_a_reason(log: MachineDriver) -> None:
     for verdict in ENDED:
         for field in ("actor", "reason"):
             without = replace(log.settling(verdict), **{field: ""})
             assert refused(log.one(without), Reason.INVALID_ARGUMENT).field == field
 
 
-def test_a_verdict_that_waits_survives_a_snapshot(log: Scribe) -> None:
+def test_a_verdict_that_waits_survives_a_snapshot(log: MachineDriver) -> None:
     log.claim("r", 5_000)
     log.one(log.settling(Verdict.ABANDONED))
     log.machine = integrity.restored(log.machine)

@@ -17,25 +17,25 @@ from garbagetruck.cluster.machine.outcomes import CleanupClaimed, Reason
 from garbagetruck.cluster.machine.queries import LeaseFilter
 from garbagetruck.cluster.machine.snapshot import Kind
 from garbagetruck.cluster.machine.state import State
-from tests.unit.machine import integrity
-from tests.unit.machine.integrity import restored, state_of
+from tests.support import integrity
+from tests.support.integrity import restored, state_of
+from tests.support.machine_driver import MachineDriver, accepted, file, refused
 from tests.unit.machine.replicas import Replicas
-from tests.unit.machine.scribe import Scribe, accepted, file, refused
 from tests.unit.machine.walker import Walker
 
 
 @pytest.fixture
-def log() -> Scribe:
-    return Scribe().begin()
+def log() -> MachineDriver:
+    return MachineDriver().begin()
 
 
 def chunks_of(machine: Machine) -> list[bytes]:
     return list(snapshot.write(state_of(machine), applied_index=42, term=7))
 
 
-def fork(log: Scribe) -> Scribe:
+def fork(log: MachineDriver) -> MachineDriver:
     """The same log, written on with a machine that was restored here."""
-    return Scribe(restored(log.machine), log.at_ms, log.epoch, drawn=log.drawn)
+    return MachineDriver(restored(log.machine), log.at_ms, log.epoch, drawn=log.drawn)
 
 
 # -- the same machine ---------------------------------------------------------------------------------------------
@@ -46,7 +46,7 @@ def test_an_empty_machine_survives() -> None:
     assert restored(machine).digest() == machine.digest()
 
 
-def test_the_header_shows_what_it_is_of(log: Scribe) -> None:
+def test_the_header_shows_what_it_is_of(log: MachineDriver) -> None:
     header, _ = snapshot.read(chunks_of(log.machine))
     assert (header.applied_index, header.term, header.cluster_id, header.incarnation) == (42, 7, "cluster-1", 1)
     assert (header.clock_ms, header.epoch, header.digest) == (log.machine.clock_ms, 1, log.machine.digest())
@@ -70,7 +70,7 @@ def test_a_machine_restored_anywhere_in_a_history_goes_on_the_same(seed: int) ->
             walker.step()
 
 
-def test_a_restored_machine_answers_every_question_alike(log: Scribe) -> None:
+def test_a_restored_machine_answers_every_question_alike(log: MachineDriver) -> None:
     session = log.session("ann", 60_000)
     for number in range(30):
         log.lease(f"r{number}", "ann", session=session.id, cleanup=file(f"f{number}"))
@@ -93,7 +93,7 @@ def test_a_restored_machine_answers_every_question_alike(log: Scribe) -> None:
         assert machine.session(session.id, now) == log.machine.session(session.id, now)
 
 
-def test_what_waits_longest_is_known_after_a_restore_too(log: Scribe) -> None:
+def test_what_waits_longest_is_known_after_a_restore_too(log: MachineDriver) -> None:
     """`oldest_overdue_cleanup_seconds` must not look better because a node was restored."""
     late, early = log.lease("made first", cleanup=file("a")), log.lease("made second", cleanup=file("b"))
     log.release(early.id)
@@ -108,7 +108,7 @@ def test_what_waits_longest_is_known_after_a_restore_too(log: Scribe) -> None:
 def test_a_retry_that_is_due_behind_a_backlog_makes_no_difference() -> None:
     """A restored node knows at once that the wait is over; a node with a backlog has yet to come to it. They must
     agree all the same on when the sweep has caught up, for claims depend on it."""
-    log = Scribe().begin(cleanup=CleanupSettings(grace_ms_min=0, retry_delay_ms_min=1_000))
+    log = MachineDriver().begin(cleanup=CleanupSettings(grace_ms_min=0, retry_delay_ms_min=1_000))
     log.release(log.lease("x", cleanup=file("x")).id)
     log.release(log.lease("retried", cleanup=file("r")).id)
     claim = log.claim("retried")
@@ -127,7 +127,7 @@ def test_a_retry_that_is_due_behind_a_backlog_makes_no_difference() -> None:
 
 
 def test_the_brakes_memory_survives() -> None:
-    log = Scribe().begin(brake=BrakeSettings(holders_min=3))
+    log = MachineDriver().begin(brake=BrakeSettings(holders_min=3))
     for number in range(3):
         log.lease(f"r{number}", f"h{number}", ttl_ms=1_000 + 100 * (number == 2), cleanup=file(f"f{number}"))
     log.outlast(1_000)
@@ -145,7 +145,7 @@ def test_the_brakes_memory_survives() -> None:
 
 def test_the_digest_covers_the_brakes_memory() -> None:
     """Or two nodes could agree until the brake decides otherwise on one of them (I3)."""
-    log = Scribe().begin(brake=BrakeSettings(holders_min=3))
+    log = MachineDriver().begin(brake=BrakeSettings(holders_min=3))
     for number in range(4):
         log.lease(f"r{number}", f"h{number}", ttl_ms=1_000 + 100 * (number == 3), cleanup=file(f"f{number}"))
     log.outlast(1_000)
@@ -159,7 +159,7 @@ def test_the_digest_covers_the_brakes_memory() -> None:
         assert other.digest() != log.machine.digest()
 
 
-def test_requests_are_still_answered_after_a_restore(log: Scribe) -> None:
+def test_requests_are_still_answered_after_a_restore(log: MachineDriver) -> None:
     asked = log.acquiring(request_id="q")
     first = log.one(asked)
     other = fork(log)
@@ -167,7 +167,7 @@ def test_requests_are_still_answered_after_a_restore(log: Scribe) -> None:
     refused(other.one(replace(asked, ttl_ms=1_000)), Reason.REQUEST_ID_REUSED)
 
 
-def test_a_snapshot_of_many_chunks_survives(log: Scribe) -> None:
+def test_a_snapshot_of_many_chunks_survives(log: MachineDriver) -> None:
     for number in range(20):
         log.release(log.lease(f"r{number}", cleanup=file(f"f{number}")).id)
     chunks = list(integrity.chunks(log.machine.capture(42), 3))
@@ -195,14 +195,14 @@ Damage = Callable[[list[bytes]], list[bytes]]
         lambda chunks: [chunks[0][:-1] + b"\0", *chunks[1:]],
     ],
 )
-def test_a_damaged_snapshot_is_refused(log: Scribe, damage: Damage) -> None:
+def test_a_damaged_snapshot_is_refused(log: MachineDriver, damage: Damage) -> None:
     for number in range(5):
         log.release(log.lease(f"r{number}", cleanup=file(f"f{number}")).id)
     with pytest.raises(Unreadable):
         snapshot.read(damage(chunks_of(log.machine)))
 
 
-def test_every_flipped_bit_is_noticed(log: Scribe, seed: int) -> None:
+def test_every_flipped_bit_is_noticed(log: MachineDriver, seed: int) -> None:
     log.lease(cleanup=file("a"))
     chunks, rng = chunks_of(log.machine), random.Random(seed)
     for _ in range(300):
@@ -231,7 +231,9 @@ def forged(chunk: bytes, change: Callable[[list[object]], object]) -> bytes:
         lambda rows: [[*row, "a field of the future"] for row in rows],
     ],
 )
-def test_rows_that_do_not_belong_together_are_refused(log: Scribe, change: Callable[[list[object]], object]) -> None:
+def test_rows_that_do_not_belong_together_are_refused(
+    log: MachineDriver, change: Callable[[list[object]], object]
+) -> None:
     for number in range(3):
         log.lease(f"r{number}", cleanup=file(f"f{number}"))
     chunks = chunks_of(log.machine)
@@ -244,13 +246,13 @@ def test_rows_that_do_not_belong_together_are_refused(log: Scribe, change: Calla
 
 
 @pytest.mark.parametrize("change", [lambda rows: [], lambda rows: [*rows, *rows], lambda rows: [1]])
-def test_a_snapshot_has_exactly_one_header(log: Scribe, change: Callable[[list[object]], object]) -> None:
+def test_a_snapshot_has_exactly_one_header(log: MachineDriver, change: Callable[[list[object]], object]) -> None:
     chunks = chunks_of(log.machine)
     with pytest.raises(Unreadable):
         snapshot.read([forged(chunks[0], change), *chunks[1:]])
 
 
-def test_two_owners_of_one_target_are_damage(log: Scribe) -> None:
+def test_two_owners_of_one_target_are_damage(log: MachineDriver) -> None:
     """And no failure of the index, which is built before the digest is known."""
     for number in range(2):
         log.lease(f"r{number}", cleanup=file(f"f{number}"))
@@ -266,7 +268,7 @@ def test_two_owners_of_one_target_are_damage(log: Scribe) -> None:
         snapshot.read([*chunks[:place], forged(chunks[place], one_target_for_all), *chunks[place + 1 :]])
 
 
-def test_a_later_format_is_distinguished_from_damage(log: Scribe) -> None:
+def test_a_later_format_is_distinguished_from_damage(log: MachineDriver) -> None:
     chunks = chunks_of(log.machine)
 
     def later(rows: list[object]) -> object:
@@ -278,7 +280,7 @@ def test_a_later_format_is_distinguished_from_damage(log: Scribe) -> None:
         snapshot.read([forged(chunks[0], later), *chunks[1:]])
 
 
-def test_a_chunk_cannot_unpack_to_more_than_its_bound(log: Scribe, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_chunk_cannot_unpack_to_more_than_its_bound(log: MachineDriver, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshot, "CHUNK_BYTES_MAX", 1_000)
     bomb = zlib.compress(b"\0" * 1_000_000)
     with pytest.raises(Unreadable, match="larger than"):

@@ -10,7 +10,7 @@ from garbagetruck.cluster.machine.model import BrakeSettings, CleanupSettings, R
 from garbagetruck.cluster.machine.outcomes import Reason
 from garbagetruck.cluster.node.leadership import ClusterClock
 from garbagetruck.cluster.node.world import NS_PER_MS
-from tests.unit.machine.scribe import NO_BRAKE, Scribe, file, refused
+from tests.support.machine_driver import NO_BRAKE, MachineDriver, file, refused
 
 FRACTIONS_NS = (0, 1, 499_999, NS_PER_MS - 1)
 TTL_MS = 1_000
@@ -18,11 +18,11 @@ GRACE_MS = 2_000
 
 
 class Leading:
-    """A scribe whose stamps are read from a real cluster clock, of which a test turns the nanoseconds."""
+    """A driver whose stamps are read from a real cluster clock, of which a test turns the nanoseconds."""
 
     def __init__(self, fraction_ns: int) -> None:
         self.now_ns = 0
-        self.log = Scribe().begin(cleanup=CleanupSettings(grace_ms_min=GRACE_MS))
+        self.log = MachineDriver().begin(cleanup=CleanupSettings(grace_ms_min=GRACE_MS))
         self._clock = ClusterClock(monotonic_ns=lambda: self.now_ns, step_ms=1_000_000, drift_ppm=0)
         self._clock.lead(self.log.at_ms)
         self.pass_ns(fraction_ns)

@@ -16,15 +16,15 @@ from garbagetruck.cluster.machine.model import (
 from garbagetruck.cluster.machine.operations import AcquireLeaseWith, RetargetCleanup, Verdict
 from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason
 from garbagetruck.cluster.machine.restoring import begin_incarnation
-from tests.unit.machine import integrity
-from tests.unit.machine.scribe import MEMBER, Scribe, accepted, file, refused, unfenced
+from tests.support import integrity
+from tests.support.machine_driver import MEMBER, MachineDriver, accepted, file, refused, unfenced
 
 ALL = A, B, C = file("a"), CleanupSpec("sql", (("id", "b"),), "sql:/b"), file("c")
 
 
 @pytest.fixture
 def log():
-    log = Scribe().begin()
+    log = MachineDriver().begin()
     log.adopt()
     yield log
     integrity.check(log.machine)

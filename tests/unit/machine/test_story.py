@@ -17,54 +17,54 @@ from garbagetruck.cluster.machine.model import (
 from garbagetruck.cluster.machine.operations import KeepChronicles
 from garbagetruck.cluster.machine.outcomes import Acknowledged
 from garbagetruck.cluster.machine.queries import Story
-from tests.unit.machine import integrity
-from tests.unit.machine.integrity import state_of
-from tests.unit.machine.scribe import NO_BRAKE, Scribe, accepted, file
+from tests.support import integrity
+from tests.support.integrity import state_of
+from tests.support.machine_driver import NO_BRAKE, MachineDriver, accepted, file
 
 SETTINGS = CleanupSettings(grace_ms_min=1_000, attempts_max=2, retry_delay_ms_min=1_000, retry_delay_ms_max=8_000)
 
 
 @pytest.fixture
-def log() -> Scribe:
-    log = Scribe().begin(cleanup=SETTINGS)
+def log() -> MachineDriver:
+    log = MachineDriver().begin(cleanup=SETTINGS)
     log.upgrade()
     accepted(log.one(KeepChronicles()), Acknowledged)
     return log
 
 
-def story(log: Scribe, name: str = "r") -> Story:
+def story(log: MachineDriver, name: str = "r") -> Story:
     found = log.machine.story(log.namespace, name, log.at_ms)
     assert found is not None
     return found
 
 
-def kinds(log: Scribe) -> list[str]:
+def kinds(log: MachineDriver) -> list[str]:
     return [each.kind for each in story(log).obstacles]
 
 
-def told(log: Scribe, name: str = "r") -> list[EventType]:
+def told(log: MachineDriver, name: str = "r") -> list[EventType]:
     return [each.type for each in story(log, name).events]
 
 
-def forget_the_ring(log: Scribe) -> None:
+def forget_the_ring(log: MachineDriver) -> None:
     """Let so much happen that only chronicles remember."""
     log.bounds(Bounds(events_max=3))
     for _ in range(3):
         log.release(log.lease("other").id)
 
 
-def orphan(log: Scribe, name: str = "r") -> None:
+def orphan(log: MachineDriver, name: str = "r") -> None:
     log.release(log.lease(name, cleanup=file(name)).id)
     log.outlast(1_000)
 
 
-def cleaned(log: Scribe, name: str = "r") -> None:
+def cleaned(log: MachineDriver, name: str = "r") -> None:
     orphan(log, name)
     log.one(log.reporting(log.claim(name).token, name=name))
 
 
 class TestObstacles:
-    def test_each_state_names_what_is_in_the_way(self, log: Scribe) -> None:
+    def test_each_state_names_what_is_in_the_way(self, log: MachineDriver) -> None:
         lease = log.lease("r", "ann", 10_000, cleanup=file("a"))
         (obstacle,) = story(log).obstacles
         assert (obstacle.kind, obstacle.until_ms) == ("lease", log.at_ms + 10_000)
@@ -83,14 +83,14 @@ class TestObstacles:
         log.one(log.reporting(log.claim("r").token, ReportResult.FAILED))
         assert kinds(log) == ["dead_letter"]
 
-    def test_everything_that_is_in_the_way_is_named(self, log: Scribe) -> None:
+    def test_everything_that_is_in_the_way_is_named(self, log: MachineDriver) -> None:
         orphan(log)
         log.one(log.holding("r"))
         log.one(log.pausing("default"))
         log.one(log.pausing())
         assert kinds(log) == ["hold", "paused", "paused"]
 
-    def test_a_brake_is_named(self, log: Scribe) -> None:
+    def test_a_brake_is_named(self, log: MachineDriver) -> None:
         log.settings(cleanup=SETTINGS, brake=BrakeSettings(holders_min=3))
         orphan(log)
         for number in range(3):
@@ -98,13 +98,13 @@ class TestObstacles:
         log.outlast(100)
         assert kinds(log) == ["brake"]
 
-    def test_what_has_no_cleanup_says_so(self, log: Scribe) -> None:
+    def test_what_has_no_cleanup_says_so(self, log: MachineDriver) -> None:
         log.lease("r")
         assert kinds(log) == ["no_cleanup", "lease"]
 
 
 class TestWhatIsRemembered:
-    def test_a_clean_life_learns_when_the_ring_has_moved_on(self, log: Scribe) -> None:
+    def test_a_clean_life_learns_when_the_ring_has_moved_on(self, log: MachineDriver) -> None:
         cleaned(log)
         assert told(log) == [
             EventType.LEASE_ACQUIRED,
@@ -119,7 +119,7 @@ class TestWhatIsRemembered:
         assert isinstance(story(log).record, Tombstone)
         assert [each.end_reason for each in story(log).ended_leases] == ["released"]
 
-    def test_failures_and_interventions_are_remembered(self, log: Scribe) -> None:
+    def test_failures_and_interventions_are_remembered(self, log: MachineDriver) -> None:
         orphan(log)
         log.one(log.holding("r"))
         log.one(log.unholding("r"))
@@ -134,7 +134,7 @@ class TestWhatIsRemembered:
         ]
         assert "disk on fire" in story(log).events[2].detail
 
-    def test_what_is_removed_is_reported_of(self, log: Scribe) -> None:
+    def test_what_is_removed_is_reported_of(self, log: MachineDriver) -> None:
         log.lease("r", cleanup=file("a"))
         log.one(log.forgetting("r", force=True))
         forget_the_ring(log)
@@ -142,7 +142,7 @@ class TestWhatIsRemembered:
         assert story(log).events[-1].detail == "by operator: moved away"
         assert [each.end_reason for each in story(log).ended_leases] == ["resource_forgotten"]
 
-    def test_a_new_life_begins_with_an_empty_page(self, log: Scribe) -> None:
+    def test_a_new_life_begins_with_an_empty_page(self, log: MachineDriver) -> None:
         cleaned(log)
         log.lease("r", "bob", cleanup=file("r"))
         assert told(log) == [EventType.LEASE_ACQUIRED]
@@ -150,15 +150,15 @@ class TestWhatIsRemembered:
         assert told(log) == []
         assert story(log).ended_leases == ()
 
-    def test_what_nobody_ever_had_has_no_story(self, log: Scribe) -> None:
+    def test_what_nobody_ever_had_has_no_story(self, log: MachineDriver) -> None:
         assert log.machine.story("default", "never", log.at_ms) is None
 
-    def test_a_life_without_incident_costs_nothing(self, log: Scribe) -> None:
+    def test_a_life_without_incident_costs_nothing(self, log: MachineDriver) -> None:
         log.release(log.lease("r").id)
         log.lease("s", cleanup=file("s"))
         assert len(state_of(log.machine).chronicles) == 0
 
-    def test_the_last_events_of_the_last_resources_are_kept(self, log: Scribe) -> None:
+    def test_the_last_events_of_the_last_resources_are_kept(self, log: MachineDriver) -> None:
         log.bounds(Bounds(tombstones_max=2))
         for name in ("a", "b", "c"):
             cleaned(log, name)
@@ -174,7 +174,7 @@ class TestWhatIsRemembered:
 
 class TestLevels:
     def test_i3_nothing_is_kept_before_the_log_says_that_everybody_can_read_it(self) -> None:
-        log = Scribe().begin(cleanup=SETTINGS)
+        log = MachineDriver().begin(cleanup=SETTINGS)
         cleaned(log)
         assert len(state_of(log.machine).chronicles) == 0
         log.upgrade()
@@ -185,7 +185,7 @@ class TestLevels:
         cleaned(log, "t")
         assert [key[1] for key in state_of(log.machine).chronicles] == ["t"]
 
-    def test_i3_a_snapshot_has_the_stories(self, log: Scribe) -> None:
+    def test_i3_a_snapshot_has_the_stories(self, log: MachineDriver) -> None:
         cleaned(log)
         log.lease("s", cleanup=file("s"))
         log.one(log.holding("s"))
@@ -198,7 +198,7 @@ class TestLevels:
         integrity.check(copy)
 
 
-def test_forgetting_ends_the_leases_under_a_reason_of_their_own(log: Scribe) -> None:
+def test_forgetting_ends_the_leases_under_a_reason_of_their_own(log: MachineDriver) -> None:
     first, second = log.lease("r", "ann", cleanup=file("a")), log.lease("r", "bob")
     log.one(log.forgetting("r", force=True))
     for lease in (first, second):
@@ -212,7 +212,7 @@ def test_forgetting_ends_the_leases_under_a_reason_of_their_own(log: Scribe) -> 
     integrity.check(log.machine)
 
 
-def test_only_the_generation_that_was_meant_is_forgotten(log: Scribe) -> None:
+def test_only_the_generation_that_was_meant_is_forgotten(log: MachineDriver) -> None:
     generation = log.lease("r", cleanup=file("a")).fencing_token
     outcome = log.one(log.forgetting("r", generation=generation - 1, force=True))
     assert getattr(outcome, "field", None) == "generation"

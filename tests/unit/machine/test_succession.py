@@ -19,10 +19,10 @@ from garbagetruck.cluster.machine.queries import Queries
 from garbagetruck.cluster.machine.restoring import begin_incarnation
 from garbagetruck.cluster.machine.snapshot import Inspection
 from garbagetruck.cluster.machine.state import State
-from tests.unit.machine import integrity
-from tests.unit.machine.integrity import check, state_of
+from tests.support import integrity
+from tests.support.integrity import check, state_of
+from tests.support.machine_driver import MachineDriver, file
 from tests.unit.machine.replicas import FOUNDER
-from tests.unit.machine.scribe import Scribe, file
 from tests.unit.machine.test_capture import NoLateMachines
 from tests.unit.machine.walker import Walker
 
@@ -46,8 +46,8 @@ class Recorded(NoLateMachines):
 
 
 @pytest.fixture
-def log() -> Scribe:
-    return Scribe().begin()
+def log() -> MachineDriver:
+    return MachineDriver().begin()
 
 
 def told(chunks: Sequence[bytes], later: Sequence[LaterEntry], succession: Succession = NEXT) -> list[bytes]:
@@ -85,20 +85,20 @@ def test_i3_i9_it_is_the_state_that_the_last_incarnation_had_with_the_next_one_b
         assert begun.digest() == replicas.leader.digest()
 
 
-def test_without_a_snapshot_it_begins_with_the_first_entry(log: Scribe) -> None:
+def test_without_a_snapshot_it_begins_with_the_first_entry(log: MachineDriver) -> None:
     log.lease("r")
     state = restoring.read(told(list(snapshot.write(State(), 0, 0)), later(log.payloads)))
     assert (len(state.leases), state.incarnation, state.cleanups_paused) == (1, 2, True)
 
 
-def test_i9_what_a_restore_wrote_may_be_restored_from_before_anybody_served_it(log: Scribe) -> None:
+def test_i9_what_a_restore_wrote_may_be_restored_from_before_anybody_served_it(log: MachineDriver) -> None:
     log.lease("r")
     first = told(list(snapshot.write(state_of(log.machine), 7, 1)), [])
     state = restoring.read(told(first, [], replace(NEXT, incarnation=3)))
     assert (len(state.leases), state.incarnation) == (1, 3)
 
 
-def test_what_an_operator_wants_skipped_is_skipped(log: Scribe) -> None:
+def test_what_an_operator_wants_skipped_is_skipped(log: MachineDriver) -> None:
     chunks = list(snapshot.write(state_of(log.machine), 7, 1))
     done = len(log.payloads)
     log.lease("r")
@@ -107,12 +107,12 @@ def test_what_an_operator_wants_skipped_is_skipped(log: Scribe) -> None:
     assert (len(state.leases), state.skipped) == (0, ((8, crc32(payload)),))
 
 
-def test_who_reads_less_refuses_it_by_name(log: Scribe) -> None:
+def test_who_reads_less_refuses_it_by_name(log: MachineDriver) -> None:
     with pytest.raises(FormatTooNew, match=f"snapshot of format {SUCCESSION_LEVEL}, this node reads up to 5"):
         restoring.read(told(list(snapshot.write(state_of(log.machine), 7, 1)), []), SUCCESSION_LEVEL - 1)
 
 
-def test_an_entry_that_cannot_be_applied_is_named(log: Scribe, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_entry_that_cannot_be_applied_is_named(log: MachineDriver, monkeypatch: pytest.MonkeyPatch) -> None:
     chunks = list(snapshot.write(state_of(log.machine), 7, 1))
     done = len(log.payloads)
     log.lease("r")
@@ -122,7 +122,9 @@ def test_an_entry_that_cannot_be_applied_is_named(log: Scribe, monkeypatch: pyte
         restoring.read(written)
 
 
-def test_i2_an_entry_is_not_blamed_for_a_machine_without_memory(log: Scribe, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_i2_an_entry_is_not_blamed_for_a_machine_without_memory(
+    log: MachineDriver, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Skipping the entry would lose its leases."""
     chunks = list(snapshot.write(state_of(log.machine), 7, 1))
     done = len(log.payloads)
@@ -137,7 +139,7 @@ def test_i2_an_entry_is_not_blamed_for_a_machine_without_memory(log: Scribe, mon
         restoring.read(written)
 
 
-def test_damage_is_noticed(log: Scribe) -> None:
+def test_damage_is_noticed(log: MachineDriver) -> None:
     inner = list(snapshot.write(state_of(log.machine), 7, 1))
     done = len(log.payloads)
     log.lease("r")
@@ -173,7 +175,7 @@ def test_an_inspection_shows_what_the_state_would(seed: int) -> None:
         assert (found.holds, found.longest_ttl_ms) == (Queries(state).holdings(), longest_ttl_ms(state))
 
 
-def test_an_inspection_notices_what_is_not_as_it_was_written(log: Scribe) -> None:
+def test_an_inspection_notices_what_is_not_as_it_was_written(log: MachineDriver) -> None:
     for number in range(5):
         log.lease(f"r{number}", cleanup=file(f"f{number}"))
     chunks = list(capture_in_parts(state_of(log.machine), 2))
@@ -184,7 +186,7 @@ def test_an_inspection_notices_what_is_not_as_it_was_written(log: Scribe) -> Non
                 found.add(chunk)
             found.finish()
     found = Inspection()
-    lease = Scribe().begin()
+    lease = MachineDriver().begin()
     lease.lease("another")
     others = list(capture_in_parts(state_of(lease.machine), 2))
     for chunk in [chunks[0], *others[1:]]:

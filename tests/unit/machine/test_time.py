@@ -8,18 +8,18 @@ from garbagetruck.cluster.machine.model import Bounds, CleanupSettings, EventTyp
 from garbagetruck.cluster.machine.operations import BATCH_FORMAT, Batch, EnterEpoch, Operation
 from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason
 from garbagetruck.cluster.machine.queries import LeaseFilter
-from tests.unit.machine.scribe import Scribe, accepted, file, refused
+from tests.support.machine_driver import MachineDriver, accepted, file, refused
 
 
 @pytest.fixture
-def log() -> Scribe:
-    return Scribe().begin()
+def log() -> MachineDriver:
+    return MachineDriver().begin()
 
 
 # -- the clock ----------------------------------------------------------------------------------------------------
 
 
-def test_a_stamp_moves_the_clock_and_never_back(log: Scribe) -> None:
+def test_a_stamp_moves_the_clock_and_never_back(log: MachineDriver) -> None:
     log.at_ms = 5_000
     log.many()
     assert log.machine.clock_ms == 5_000
@@ -35,7 +35,7 @@ def test_a_stamp_moves_the_clock_and_never_back(log: Scribe) -> None:
     assert log.machine.usage("default").leases == 0
 
 
-def test_i7_the_outage_of_an_election_costs_no_lease_its_time(log: Scribe) -> None:
+def test_i7_the_outage_of_an_election_costs_no_lease_its_time(log: MachineDriver) -> None:
     """The new leader stamps on from where the old one stopped: leases are extended by the outage, and not restarted."""
     lease = log.lease(ttl_ms=1_000)
     log.advance(600)
@@ -48,7 +48,7 @@ def test_i7_the_outage_of_an_election_costs_no_lease_its_time(log: Scribe) -> No
 # -- epochs -------------------------------------------------------------------------------------------------------
 
 
-def test_i8_a_batch_of_a_deposed_leader_changes_nothing(log: Scribe) -> None:
+def test_i8_a_batch_of_a_deposed_leader_changes_nothing(log: MachineDriver) -> None:
     log.lease(ttl_ms=1_000)
     old = Batch(BATCH_FORMAT, log.epoch, log.at_ms + 60_000, "n1", 99, (log.acquiring("r2"),))
     log.enter_epoch("n2")
@@ -61,7 +61,7 @@ def test_i8_a_batch_of_a_deposed_leader_changes_nothing(log: Scribe) -> None:
 
 
 @pytest.mark.parametrize("operations", ["none", "an acquire", "an acquire before the entry"])
-def test_a_later_epoch_begins_with_its_leaders_entry_only(log: Scribe, operations: str) -> None:
+def test_a_later_epoch_begins_with_its_leaders_entry_only(log: MachineDriver, operations: str) -> None:
     content: dict[str, tuple[Operation, ...]] = {
         "none": (),
         "an acquire": (log.acquiring(),),
@@ -75,14 +75,14 @@ def test_a_later_epoch_begins_with_its_leaders_entry_only(log: Scribe, operation
     assert log.machine.digest() == digest
 
 
-def test_an_epoch_has_a_leader_and_shows_it(log: Scribe) -> None:
+def test_an_epoch_has_a_leader_and_shows_it(log: MachineDriver) -> None:
     log.epoch += 6
     log.many(EnterEpoch("n3"), log.acquiring())
     assert (log.machine.epoch, log.machine.leader) == (7, "n3")
     assert log.events(EventType.LEADER_CHANGED)[-1].detail == "n3 in epoch 7"
 
 
-def test_an_epoch_may_be_entered_again(log: Scribe) -> None:
+def test_an_epoch_may_be_entered_again(log: MachineDriver) -> None:
     log.one(EnterEpoch("n1"))
     assert (log.machine.epoch, log.machine.leader) == (1, "n1")
 
@@ -90,7 +90,7 @@ def test_an_epoch_may_be_entered_again(log: Scribe) -> None:
 # -- the sweep ----------------------------------------------------------------------------------------------------
 
 
-def test_ten_thousand_leases_ending_together_take_bounded_work_per_batch_and_all_end(log: Scribe) -> None:
+def test_ten_thousand_leases_ending_together_take_bounded_work_per_batch_and_all_end(log: MachineDriver) -> None:
     for start in range(0, 10_000, 1_000):
         log.many(
             *(
@@ -119,7 +119,7 @@ def test_ten_thousand_leases_ending_together_take_bounded_work_per_batch_and_all
     assert log.machine.usage("default").due == 10_000
 
 
-def test_things_end_in_the_order_of_their_deadlines(log: Scribe) -> None:
+def test_things_end_in_the_order_of_their_deadlines(log: MachineDriver) -> None:
     log.bounds(Bounds(expirations_per_batch_max=1))
     ids = {ttl_ms: log.lease(f"r{ttl_ms}", ttl_ms=ttl_ms).id for ttl_ms in (3_000, 1_000, 4_000, 2_000)}
     log.renew(ids[1_000], ttl_ms=5_000)
@@ -131,7 +131,7 @@ def test_things_end_in_the_order_of_their_deadlines(log: Scribe) -> None:
     assert ended == [ids[4_000], ids[2_000], ids[3_000], ids[1_000]]
 
 
-def test_an_orphan_is_no_older_than_the_sweep_that_made_it(log: Scribe) -> None:
+def test_an_orphan_is_no_older_than_the_sweep_that_made_it(log: MachineDriver) -> None:
     """Grace counts from when the last lease was ended, not from when it might have been."""
     log.settings(cleanup=CleanupSettings(grace_ms_min=2_000))
     log.lease("r", ttl_ms=1_000, cleanup=file("a"))
@@ -140,7 +140,7 @@ def test_an_orphan_is_no_older_than_the_sweep_that_made_it(log: Scribe) -> None:
     assert log.resource("r").due_ms == log.at_ms + 2_001
 
 
-def test_the_next_deadline_shows_when_a_tick_is_needed(log: Scribe) -> None:
+def test_the_next_deadline_shows_when_a_tick_is_needed(log: MachineDriver) -> None:
     assert log.machine.next_deadline_ms() is None
     lease = log.lease(ttl_ms=5_000, cleanup=file("a"), grace_ms=500)
     assert log.machine.next_deadline_ms() == log.at_ms + 5_001, "the first stamp that ends it"
@@ -155,7 +155,7 @@ def test_the_next_deadline_shows_when_a_tick_is_needed(log: Scribe) -> None:
     assert log.machine.next_deadline_ms() == log.at_ms + 501, "the orphan's grace"
 
 
-def test_a_backlog_asks_for_a_tick_at_once(log: Scribe) -> None:
+def test_a_backlog_asks_for_a_tick_at_once(log: MachineDriver) -> None:
     log.bounds(Bounds(expirations_per_batch_max=1))
     for number in range(3):
         log.lease(f"r{number}", ttl_ms=1_000)
@@ -169,7 +169,7 @@ def test_a_backlog_asks_for_a_tick_at_once(log: Scribe) -> None:
 
 
 @pytest.mark.parametrize("budget", [1, 2, 3, 5])
-def test_the_end_does_not_depend_on_the_bound(log: Scribe, budget: int) -> None:
+def test_the_end_does_not_depend_on_the_bound(log: MachineDriver, budget: int) -> None:
     log.bounds(Bounds(expirations_per_batch_max=budget))
     session = log.session("ann", 1_000)
     for number in range(7):
@@ -182,7 +182,7 @@ def test_the_end_does_not_depend_on_the_bound(log: Scribe, budget: int) -> None:
     assert [each.name for each in log.machine.ready(10)] == [f"r{number}" for number in range(7)]
 
 
-def test_a_year_in_one_stamp_is_swept_like_any_other(log: Scribe) -> None:
+def test_a_year_in_one_stamp_is_swept_like_any_other(log: MachineDriver) -> None:
     """The leader's clock is what keeps the time fair (I7); whatever it stamps, every node sweeps it alike."""
     log.lease(ttl_ms=1_000, cleanup=file("a"))
     log.outlast(365 * 86_400_000)
@@ -190,7 +190,7 @@ def test_a_year_in_one_stamp_is_swept_like_any_other(log: Scribe) -> None:
 
 
 @pytest.mark.parametrize("stamp_ms", [-1, -(1 << 63), (1 << 53) + 1, (1 << 64) - 1])
-def test_a_stamp_that_is_out_of_range_is_no_batch(log: Scribe, stamp_ms: int) -> None:
+def test_a_stamp_that_is_out_of_range_is_no_batch(log: MachineDriver, stamp_ms: int) -> None:
     good = Batch(BATCH_FORMAT, log.epoch, log.at_ms, "n1", 1, (log.acquiring(ttl_ms=1_000),))
     digest = log.machine.digest()
     applied = log.write_bytes(codec.encode_batch(replace(good, at_ms=stamp_ms)))
@@ -198,7 +198,7 @@ def test_a_stamp_that_is_out_of_range_is_no_batch(log: Scribe, stamp_ms: int) ->
     assert log.machine.digest() == digest
 
 
-def test_at_the_last_stamp_that_there_is_everything_still_adds_up(log: Scribe) -> None:
+def test_at_the_last_stamp_that_there_is_everything_still_adds_up(log: MachineDriver) -> None:
     log.at_ms = 1 << 53
     lease = log.lease(ttl_ms=log.machine.bounds.ttl_ms_max, cleanup=file("a"))
     log.release(lease.id)

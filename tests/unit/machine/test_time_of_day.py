@@ -5,8 +5,8 @@ import pytest
 from garbagetruck.cluster.machine.model import EventType, Succession
 from garbagetruck.cluster.machine.operations import AdoptLevel
 from garbagetruck.cluster.machine.restoring import begin_incarnation
-from tests.unit.machine.integrity import restored, state_of
-from tests.unit.machine.scribe import MEMBER, Scribe
+from tests.support.integrity import restored, state_of
+from tests.support.machine_driver import MEMBER, MachineDriver
 
 TWO = 1_798_160_400_000
 """A night, at two."""
@@ -14,9 +14,9 @@ HOUR_MS = 3_600_000
 
 
 @pytest.fixture
-def log() -> Scribe:
+def log() -> MachineDriver:
     """It is two at cluster time 1,000."""
-    log = Scribe().begin()
+    log = MachineDriver().begin()
     log.upgrade()
     log.one(AdoptLevel(7))
     log.wall_ms = TWO
@@ -24,11 +24,11 @@ def log() -> Scribe:
     return log
 
 
-def hours(log: Scribe, kind: EventType) -> list[int]:
+def hours(log: MachineDriver, kind: EventType) -> list[int]:
     return [log.machine.time_of_event(each) for each in log.events(kind)]
 
 
-def test_it_is_reported_once_and_counted_on_while_the_clocks_agree(log: Scribe) -> None:
+def test_it_is_reported_once_and_counted_on_while_the_clocks_agree(log: MachineDriver) -> None:
     for _ in range(100):
         log.pass_time(60_000)
     log.lease()
@@ -36,12 +36,12 @@ def test_it_is_reported_once_and_counted_on_while_the_clocks_agree(log: Scribe) 
     assert len(state_of(log.machine).time_notes) == 1
 
 
-def test_what_was_before_the_first_that_was_reported_has_none(log: Scribe) -> None:
+def test_what_was_before_the_first_that_was_reported_has_none(log: MachineDriver) -> None:
     assert hours(log, EventType.LEADER_CHANGED) == [0]
     assert log.machine.time_of_day(900) == 0
 
 
-def test_after_hours_without_a_leader_each_thing_has_the_hour_at_which_it_happened(log: Scribe) -> None:
+def test_after_hours_without_a_leader_each_thing_has_the_hour_at_which_it_happened(log: MachineDriver) -> None:
     """The epoch begins under the very stamp at which the last one ended."""
     log.pass_time(5_000)
     log.lease("before")
@@ -55,7 +55,7 @@ def test_after_hours_without_a_leader_each_thing_has_the_hour_at_which_it_happen
     assert log.machine.time_of_day(ended_ms + 1_000) == TWO + 6_000 + 6 * HOUR_MS
 
 
-def test_i7_a_wall_clock_that_jumps_ends_no_lease_and_changes_no_past_time(log: Scribe) -> None:
+def test_i7_a_wall_clock_that_jumps_ends_no_lease_and_changes_no_past_time(log: MachineDriver) -> None:
     lease = log.lease(ttl_ms=10_000)
     for years in (1, -1, 1):
         log.wall_ms += years * 365 * 24 * HOUR_MS
@@ -66,7 +66,7 @@ def test_i7_a_wall_clock_that_jumps_ends_no_lease_and_changes_no_past_time(log: 
     assert log.machine.time_of_day(log.at_ms) == log.wall_ms
 
 
-def test_it_is_in_snapshots_and_a_restored_cluster_knows_none_until_a_batch_carries_it(log: Scribe) -> None:
+def test_it_is_in_snapshots_and_a_restored_cluster_knows_none_until_a_batch_carries_it(log: MachineDriver) -> None:
     log.pass_time(5_000)
     log.lease("before")
     log.machine = restored(log.machine)

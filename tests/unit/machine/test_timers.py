@@ -7,8 +7,8 @@ import pytest
 from garbagetruck.cluster.machine import indexes
 from garbagetruck.cluster.machine.indexes import TimerKey, TimerKind, Timers
 from garbagetruck.cluster.machine.model import CleanupSettings
-from tests.unit.machine import integrity
-from tests.unit.machine.scribe import Scribe, file
+from tests.support import integrity
+from tests.support.machine_driver import MachineDriver, file
 
 
 class Truth:
@@ -83,7 +83,7 @@ def test_the_order_does_not_depend_on_what_the_entries_looked_like(
 )
 def test_what_is_over_leaves_no_growing_heap_behind(habit: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(indexes, "TIDY_MIN", 50)
-    log = Scribe().begin(cleanup=CleanupSettings(grace_ms_min=3_600_000))
+    log = MachineDriver().begin(cleanup=CleanupSettings(grace_ms_min=3_600_000))
     lasting = log.lease("lasting", ttl_ms=86_400_000, cleanup=file("lasting"))
     if habit == "holds on and off":
         log.release(lasting.id)

@@ -32,10 +32,10 @@ from garbagetruck.cluster.machine.operations import (
     check_operation,
 )
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
-from tests.unit.machine.scribe import Scribe, file, founder, member, refused
+from tests.support.machine_driver import MachineDriver, file, founder, member, refused
 
 SPEC = file("a/b")
-LOG = Scribe().begin()
+LOG = MachineDriver().begin()
 LOG.one(RegisterMember(replace(founder(1), feature_level=LEVEL_NEWEST)))  # at a level that has all operations
 ACQUIRE = LOG.acquiring("r", cleanup=SPEC, labels=(("k", "v"),), request_id="q")
 OPEN = LOG.opening(request_id="q")

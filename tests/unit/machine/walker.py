@@ -67,9 +67,9 @@ from garbagetruck.cluster.machine.operations import (
     Verdict,
     with_caller,
 )
-from tests.unit.machine.integrity import state_of
+from tests.support.integrity import state_of
+from tests.support.machine_driver import founder, member, unfenced
 from tests.unit.machine.replicas import Replicas
-from tests.unit.machine.scribe import founder, member, unfenced
 
 # The bounds are so small that histories meet them all the time.
 BOUNDS = Bounds(

@@ -23,8 +23,8 @@ from garbagetruck.cluster.machine.operations import (
 )
 from garbagetruck.cluster.machine.outcomes import Outcome
 from garbagetruck.cluster.node.digests import EVERY_ENTRIES, DigestWatch
-from tests.unit.machine.integrity import state_of
-from tests.unit.machine.scribe import MEMBER
+from tests.support.integrity import state_of
+from tests.support.machine_driver import MEMBER
 from tests.unit.node.rig import Monotonic, turns
 
 NAMES = ("n1", "n2", "n3")

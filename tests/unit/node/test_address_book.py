@@ -26,7 +26,7 @@ from garbagetruck.cluster.node.directory import (
 from garbagetruck.cluster.node.identity import IdentityError
 from garbagetruck.cluster.node.peers.wire import StatusResponse
 from garbagetruck.cluster.raft.log import LogStatus, Role
-from tests.unit.machine.scribe import Scribe, founder, member
+from tests.support.machine_driver import MachineDriver, founder, member
 from tests.unit.node.rig import turns
 
 T = TypeVar("T")
@@ -87,7 +87,7 @@ class Follower:
     def __init__(
         self, tmp_path: Path, *, own: int, configured: tuple[int, ...], saved: SavedAddresses | None = None, at=place
     ) -> None:
-        self.log = Scribe()
+        self.log = MachineDriver()
         self.index = 0
         self.heard: list[tuple[str, ...]] = []
         self.book = AddressBook(tmp_path)

@@ -24,7 +24,7 @@ from garbagetruck.cluster.node.fatal import CopyServed
 from garbagetruck.cluster.node.identity import IdentityError, NodeIdentity
 from garbagetruck.cluster.node.local.layout import UpOptions, plan, prepare
 from garbagetruck.cluster.node.membership import Enrolment
-from tests.unit.machine.scribe import member
+from tests.support.machine_driver import member
 from tests.unit.node.gateway_rig import Node
 from tests.unit.node.rig import NODE, acquire, turns
 

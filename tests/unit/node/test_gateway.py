@@ -23,7 +23,7 @@ from garbagetruck.cluster.node.peers.wire import (
     TransferRequest,
     TransferResponse,
 )
-from tests.unit.machine.scribe import member
+from tests.support.machine_driver import member
 from tests.unit.node.gateway_rig import Node, ScriptedPeer
 from tests.unit.node.rig import acquire, renew, turns
 

@@ -10,7 +10,7 @@ from garbagetruck.cluster.node.config.loading import load_settings
 from garbagetruck.cluster.node.config.settings import NodeSettings
 from garbagetruck.cluster.node.local.layout import UpOptions, plan, prepare
 from garbagetruck.cluster.node.membership import SettingsMemberCheck
-from tests.unit.machine.scribe import member
+from tests.support.machine_driver import member
 
 
 @pytest.fixture

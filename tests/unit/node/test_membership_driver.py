@@ -14,7 +14,7 @@ from garbagetruck.cluster.node.membership import MembershipDriver
 from garbagetruck.cluster.node.peers.wire import StatusResponse
 from garbagetruck.cluster.raft.errors import ChangeRefused, ChangeUnknown
 from garbagetruck.cluster.raft.log import AddVoter, RemoveVoter, SealVoters
-from tests.unit.machine.scribe import member
+from tests.support.machine_driver import member
 from tests.unit.node.rig import PEERS, Rig, turns
 
 NOBODY_CAME = "n4 joins: no node has come under this name yet; start it with `garbagetruck serve --join`"

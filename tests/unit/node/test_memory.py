@@ -8,8 +8,8 @@ import pytest
 from garbagetruck.cluster.machine.queries import Holdings
 from garbagetruck.cluster.node.config.values import InvalidValueError, size
 from garbagetruck.cluster.node.memory import MIB, MemoryAlarm, ProcessMemory
-from tests.unit.machine.integrity import restored
-from tests.unit.machine.scribe import Scribe, file
+from tests.support.integrity import restored
+from tests.support.machine_driver import MachineDriver, file
 
 
 class Process:
@@ -76,7 +76,7 @@ def test_leases_get_the_room_of_a_history_that_was_forgotten():
 @pytest.mark.parametrize(("labels", "traced_bytes"), [((), 1_250), (tuple((key, "x" * 200) for key in "abcd"), 3_600)])
 def test_the_estimate_of_the_state_is_generous_and_survives_a_snapshot(labels, traced_bytes):
     """`traced_bytes` is about what tracemalloc counts for one such lease with its resource."""
-    log = Scribe().begin()
+    log = MachineDriver().begin()
     log.many(*(log.acquiring(f"r{n}", f"h{n}", labels=labels, cleanup=file(f"r{n}")) for n in range(500)))
     assert traced_bytes < log.machine.estimated_bytes() / 500 < 2 * traced_bytes
     log.release(log.lease(cleanup=file("r")).id)

@@ -120,7 +120,7 @@ def unfenced(asked: ClaimCleanup, embargo_ms: int) -> ClaimUnfenced:
 
 
 @dataclass
-class Scribe:
+class MachineDriver:
     """`at_ms` is the cluster time of the next batch. Every entry is kept in `payloads`."""
 
     machine: Machine = field(default_factory=Machine)
