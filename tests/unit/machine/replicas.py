@@ -9,6 +9,7 @@ from collections import deque
 from dataclasses import dataclass, field
 
 from msgspec.structs import replace
+from typing_extensions import override
 
 from garbagetruck.cluster.machine import codec
 from garbagetruck.cluster.machine.machine import Applied, Machine
@@ -92,3 +93,11 @@ class Replicas:
     def _owed(self) -> dict[Key, int]:
         resources = integrity.state_of(self.leader).resources
         return {key: each.generation for key, each in resources.items() if each.cleanup is not None}
+
+
+class NoLateMachines(Replicas):
+    """Replicas without late machines: they need captures, and only one capture runs at a time."""
+
+    @override
+    def add_late_machine(self) -> None:
+        return

@@ -3,7 +3,6 @@
 import random
 
 import pytest
-from typing_extensions import override
 
 from garbagetruck.cluster.machine import snapshot
 from garbagetruck.cluster.machine.machine import Machine
@@ -12,16 +11,8 @@ from garbagetruck.cluster.machine.operations import HOLDER_BYTES_MAX, PARAMETER_
 from tests.support import integrity
 from tests.support.integrity import state_of
 from tests.support.machine_driver import MachineDriver, file
-from tests.unit.machine.replicas import Replicas
+from tests.unit.machine.replicas import NoLateMachines
 from tests.unit.machine.walker import Walker
-
-
-class NoLateMachines(Replicas):
-    """Replicas without late machines: they need captures, and only one capture runs at a time."""
-
-    @override
-    def add_late_machine(self) -> None:
-        return
 
 
 def test_i3_a_capture_is_of_its_moment_whatever_is_applied_between_its_parts(seed: int) -> None:

@@ -22,8 +22,7 @@ from garbagetruck.cluster.machine.state import State
 from tests.support import integrity
 from tests.support.integrity import check, state_of
 from tests.support.machine_driver import MachineDriver, file
-from tests.unit.machine.replicas import FOUNDER
-from tests.unit.machine.test_capture import NoLateMachines
+from tests.unit.machine.replicas import FOUNDER, NoLateMachines
 from tests.unit.machine.walker import Walker
 
 NEXT = Succession(2, (FOUNDER,), "the storage", "5f0c" * 8, left_out_ttl_ms=7)
