@@ -36,7 +36,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from msgspec.structs import replace
 from typing_extensions import override
@@ -52,9 +52,6 @@ from garbagetruck.cluster.raft.pysyncobj import Consensus, StockTransport
 from garbagetruck.cluster.raft.settings import RaftSettings
 from garbagetruck.cluster.raft.snapshots.format import SnapshotHeader, is_placeholder, last_entries
 from garbagetruck.cluster.raft.wire import AppendEntries, Frame, NextIndex
-
-if TYPE_CHECKING:
-    from garbagetruck.cluster.raft.snapshots.transfer import SnapshotTransfer
 
 ENTRIES_MAX = 4_096
 """The entries in one message. More are split, so that each message fits a frame."""
@@ -183,6 +180,25 @@ def in_parts(message: AppendEntries, entries_max: int) -> Iterator[AppendEntries
 # -- The transport -----------------------------------------------------------------------------------------------------
 
 
+class SnapshotListener(Protocol):
+    """The events of a transport that concern snapshots. `snapshots.transfer` implements it."""
+
+    def begin(self, peer_id: str) -> None:
+        """Begin a transfer to a peer that needs compacted entries."""
+
+    def acknowledged(self, peer_id: str, message: NextIndex) -> bool:
+        """End the transfer, and return True, if this acknowledgement covers the peer's snapshot."""
+
+    def ended(self, peer_id: str) -> None:
+        """The connection to a peer is gone."""
+
+    def turn(self) -> None:
+        """Called before every tick."""
+
+    def on_message(self, peer_id: str, message: wire.SnapshotMessage) -> None:
+        """A peer has sent a message of the snapshot protocol."""
+
+
 class GuardedTransport(StockTransport):
     """The transport of one node. Set `connections`, `snapshots` and `on_echo` before the first message.
 
@@ -190,7 +206,7 @@ class GuardedTransport(StockTransport):
     """
 
     connections: Connections
-    snapshots: "SnapshotTransfer"
+    snapshots: SnapshotListener
     on_echo: Callable[[str, wire.Echo], None]
 
     def __init__(

@@ -23,6 +23,7 @@ from functools import partial
 from zlib import crc32
 
 import structlog
+from typing_extensions import override
 
 from garbagetruck.cluster.raft import wire
 from garbagetruck.cluster.raft.disk import DiskFile
@@ -39,7 +40,7 @@ from garbagetruck.cluster.raft.snapshots.format import (
     last_entries,
 )
 from garbagetruck.cluster.raft.snapshots.store import SnapshotStore
-from garbagetruck.cluster.raft.transport import GuardedTransport
+from garbagetruck.cluster.raft.transport import GuardedTransport, SnapshotListener
 from garbagetruck.cluster.raft.wire import Message, SnapshotChunk, SnapshotOffer, SnapshotWanted
 
 _log = structlog.get_logger(__name__)
@@ -286,7 +287,7 @@ class Sender:
 # -- The protocol ------------------------------------------------------------------------------------------------------
 
 
-class SnapshotTransfer:
+class SnapshotTransfer(SnapshotListener):
     """Both sides of the protocol. `on_restored` gets an installed snapshot before any later entry is applied."""
 
     def __init__(
@@ -328,14 +329,14 @@ class SnapshotTransfer:
 
     # -- The leader ----------------------------------------------------------------------------------------------------
 
+    @override
     def begin(self, peer_id: str) -> None:
-        """Begin a transfer to a peer that needs compacted entries."""
         assert self._store.newest is not None, "the log's beginning is gone, and no snapshot is there"
         self._transport.withdraw(peer_id)
         self._sender.begin(peer_id)
 
+    @override
     def acknowledged(self, peer_id: str, message: wire.NextIndex) -> bool:
-        """End the transfer, and return True, if this acknowledgement covers the peer's snapshot."""
         index = self._sender.index_for(peer_id)
         if index is None or not message.success or message.next_index <= index:
             return False
@@ -343,12 +344,12 @@ class SnapshotTransfer:
         self._transport.announce_again(peer_id)
         return True
 
+    @override
     def ended(self, peer_id: str) -> None:
-        """The connection to a peer is gone."""
         self._sender.stop(peer_id)
 
+    @override
     def turn(self) -> None:
-        """To be called before every tick."""
         if self._consensus.role is Role.LEADER:
             self._sender.turn(self._consensus.term)
         else:
@@ -359,14 +360,15 @@ class SnapshotTransfer:
 
     # -- Messages ------------------------------------------------------------------------------------------------------
 
+    @override
     def on_message(self, peer_id: str, message: wire.SnapshotMessage) -> None:
         match message:
             case wire.SnapshotOffer() | wire.SnapshotChunk():
-                self._on_leaders(peer_id, message)
+                self._on_leader_message(peer_id, message)
             case wire.SnapshotWanted() | wire.SnapshotUnfit():
-                self._on_followers(peer_id, message)
+                self._on_follower_message(peer_id, message)
 
-    def _on_leaders(self, peer_id: str, message: wire.SnapshotOffer | wire.SnapshotChunk) -> None:
+    def _on_leader_message(self, peer_id: str, message: wire.SnapshotOffer | wire.SnapshotChunk) -> None:
         consensus, transport = self._consensus, self._transport
         if message.term < consensus.term:
             transport.say(peer_id, wire.TermNotice(consensus.term))
@@ -388,7 +390,7 @@ class SnapshotTransfer:
     def _want(self, peer_id: str, snapshot_id: str, offset: int) -> None:
         self._transport.send_when_durable(peer_id, wire.SnapshotWanted(self._consensus.term, snapshot_id, offset))
 
-    def _on_followers(self, peer_id: str, message: wire.SnapshotWanted | wire.SnapshotUnfit) -> None:
+    def _on_follower_message(self, peer_id: str, message: wire.SnapshotWanted | wire.SnapshotUnfit) -> None:
         consensus = self._consensus
         if not consensus.leads(message.term):
             self._refusals.counts["answer of another term"] += 1  # routine after an election
