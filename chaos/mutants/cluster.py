@@ -9,7 +9,7 @@ from garbagetruck.chaos.mutants.mutant import in_cluster, mutant
 from garbagetruck.chaos.mutants.patch import Patch
 from garbagetruck.chaos.mutants.strays import let_proposals_stray
 from garbagetruck.chaos.simulator.store import ObjectStore
-from garbagetruck.cluster.cleanup.attempt import FailureWatch
+from garbagetruck.cluster.cleanup.breaker import FailureWatch
 from garbagetruck.cluster.errors import NotLeader
 from garbagetruck.cluster.machine import brakes, cleanups, leases, lockouts, requests, resources
 from garbagetruck.cluster.machine.indexes import TargetIndex, TimerKind, Timers

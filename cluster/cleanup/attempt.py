@@ -1,4 +1,4 @@
-"""One attempt at one cleanup: observe, claim, clean, report. Also counts failures for the circuit breaker.
+"""One attempt at one cleanup: observe, claim, clean, report.
 
 Invariants:
 
@@ -9,7 +9,7 @@ Invariants:
   claim (I1, I5, I8).
 - Leadership and deadline are checked before the handler starts, and before each effect (`CleanupCall.may_proceed`). A
   report is not an effect, so a leader that briefly cannot prove its leadership still proposes it.
-- NOT_ATTEMPTED means that the handler was not started. `_BEFORE_OUTCOMES` has the one exception.
+- NOT_ATTEMPTED means that the handler was not started. `reports.py` has the one exception.
 - A target that must not be cleaned yet is postponed without a claim, and can still be leased.
 - A target that cannot be observed is claimed and reported as failed, or it would never become a dead letter (I4).
 
@@ -19,16 +19,13 @@ Must not know: which resource comes next, how many attempts run.
 import asyncio
 import enum
 import hashlib
-import math
 import random
-from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from types import MappingProxyType
-from typing import Protocol
+from collections.abc import Callable
+from dataclasses import dataclass, replace
 
 import structlog
 
+from garbagetruck.cluster.cleanup.breaker import FailureWatch
 from garbagetruck.cluster.cleanup.handler import (
     ABSENT,
     ERROR_CHARACTERS_MAX,
@@ -37,287 +34,21 @@ from garbagetruck.cluster.cleanup.handler import (
     InvalidParametersError,
     NotYet,
     ObservationError,
-    Verdict,
 )
+from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger, ProposalError
+from garbagetruck.cluster.cleanup.meter import AttemptEnd, CleanupMeter
 from garbagetruck.cluster.cleanup.registry import HandlerFaultError, HandlerRegistry, Registered
+from garbagetruck.cluster.cleanup.reports import Ending, ending_of, milliseconds, storable
 from garbagetruck.cluster.cleanup.scheduling import NS_PER_MS, NS_PER_S
-from garbagetruck.cluster.cleanup.settings import MARGIN_MS, BreakerSettings, ExecutorSettings
+from garbagetruck.cluster.cleanup.settings import MARGIN_MS, ExecutorSettings
 from garbagetruck.cluster.machine.cleanups import OUTCOMES
 from garbagetruck.cluster.machine.model import TARGET_MOVED, ReportResult, Resource
 from garbagetruck.cluster.machine.operations import (
     ClaimCleanup,
     ClaimUnfenced,
-    OpenBreaker,
     PostponeCleanup,
-    ReportAttempt,
-    ReportCleanup,
 )
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed, CleanupReported, Outcome, Refused
-
-# -- Ledger ------------------------------------------------------------------------------------------------------------
-# The executor's interfaces to the node: `Ledger` for the replicated machine, and `CleanupMeter` for metrics.
-#
-# The node implements `Ledger` with its commit queue and machine; tests use a bare machine or a fake. The queue batches
-# claims and reports. Everything runs on the node's main loop, except `is_leading`.
-#
-# Must not know: how proposals are replicated, what a handler is.
-
-CleanupOperation = ClaimCleanup | ClaimUnfenced | ReportCleanup | ReportAttempt | PostponeCleanup | OpenBreaker
-
-
-class ProposalError(Exception):
-    """A proposal gave no outcomes. The subclasses' names serve as metric labels."""
-
-
-class NotProposedError(ProposalError):
-    """Nothing was applied, and nothing will be: no longer the leader, or the queue is full. May be tried again."""
-
-
-class ProposalUnknownError(ProposalError):
-    """The proposal was sealed and its outcome did not come in time. It may or may not be applied."""
-
-
-class Ledger(Protocol):
-    """The leader's view of the replicated machine, as the executor needs it."""
-
-    def cluster_id(self) -> str:
-        """The cluster's id, which every leader knows."""
-
-    def waiting_counts(self) -> Mapping[str, int]:
-        """How many cleanups wait for a claim, by handler, claimable or not. Does not scan them."""
-
-    def waiting(self, handler: str) -> Mapping[str, Iterator[Resource]]:
-        """A handler's claimable resources by namespace, the longest due first.
-
-        The iterators are lazy, and valid only until the caller yields to the loop.
-        """
-
-    def has_breaker(self, handler: str) -> bool:
-        """Whether the handler's breaker is open. If so, `waiting` offers candidates for one trial."""
-
-    def can_report_outcomes(self) -> bool:
-        """Whether every member can read `ReportAttempt` and `PostponeCleanup` by now."""
-
-    def can_set_embargoes(self) -> bool:
-        """Whether every member can read `ClaimUnfenced` by now."""
-
-    async def propose(self, operations: Sequence[CleanupOperation]) -> Sequence[Outcome]:
-        """Apply the operations in order, one outcome each, preferably in one batch.
-
-        Answers within a bounded time. Raises `NotProposedError`, `ProposalUnknownError`.
-        """
-
-    def is_leading(self) -> bool:
-        """Whether this node leads, as far as it can know. Cheap, and safe to call from any thread."""
-
-    async def wait_for_work(self) -> None:
-        """Return when a cleanup may have become claimable since this method last returned.
-
-        No wake-up between two calls is lost. Spurious returns are allowed, but must not be constant.
-        """
-
-    def clock_ms(self) -> int:
-        """Cluster time now, in milliseconds, for measuring lateness."""
-
-
-# -- Metrics -----------------------------------------------------------------------------------------------------------
-
-
-class AttemptEnd(enum.Enum):
-    """How an attempt ended, as a label."""
-
-    DONE = "done"
-    ALREADY_GONE = "already_gone"
-    GOES_ON = "goes_on"
-    ACCEPTED = "accepted"
-    FAILED = "failed"
-    FAILED_FOR_GOOD = "failed_for_good"
-    NOT_ATTEMPTED = "not_attempted"
-    CANCELLED = "cancelled"
-    """Leadership was lost, or the node is stopping: nothing was reported."""
-
-
-class CleanupMeter(Protocol):
-    """The executor's metrics, implemented by `cluster.observe`. Methods must not block or raise.
-
-    Handler names come from the configuration, so their number is bounded. Only `handler_unknown` gets other names.
-    """
-
-    def slots_in_use(self, handler: str, slots: int) -> None:
-        """A gauge: how many slots the handler's attempts occupy now."""
-        del handler, slots
-
-    def claim_refused(self, handler: str, reason: str) -> None:
-        """A claim was proposed and refused, or not applied. `reason` is one of `outcomes.Reason`, or the error."""
-        del handler, reason
-
-    def attempt_ended(self, handler: str, end: AttemptEnd, duration_s: float) -> None:
-        """A granted claim's attempt ended; `duration_s` counts from its handler's start."""
-        del handler, end, duration_s
-
-    def reclaimed(self, handler: str, lateness_s: float) -> None:
-        """A cleanup was reported done: `lateness_s` after it, or this attempt of it, was due, in cluster time."""
-        del handler, lateness_s
-
-    def report_lost(self, handler: str) -> None:
-        """An attempt's report was not confirmed before its claim ended, so the attempt will be repeated."""
-        del handler
-
-    def handler_unknown(self, handler: str) -> None:
-        """Resources wait for a handler that this leader does not have. Once for each name and leadership."""
-        del handler
-
-
-class NullMeter(CleanupMeter):
-    """Counts nothing."""
-
-
-# -- From a handler's result to a report -------------------------------------------------------------------------------
-
-AGAIN_MS_MAX = 1 << 53
-"""The longest delay that fits into a report. The machine applies a much lower bound."""
-_BEFORE_OUTCOMES: Mapping[ReportResult, ReportResult] = MappingProxyType(
-    {
-        ReportResult.ALREADY_GONE: ReportResult.DONE,
-        ReportResult.GOES_ON: ReportResult.NOT_ATTEMPTED,
-        ReportResult.ACCEPTED: ReportResult.NOT_ATTEMPTED,
-    }
-)
-"""The closest results for a cluster in which some member cannot read `ReportAttempt` yet."""
-
-
-@dataclass(frozen=True, slots=True)
-class Ending:
-    """What is reported of an attempt."""
-
-    result: ReportResult
-    error: str = ""
-    again_in_ms: int = 0
-    """The delay that the remote system asked for; 0 if it asked for none."""
-    of_target: bool = False
-    """The failure concerns only this target."""
-    last: bool = False
-    """The failure is final only because the handler's limit of attempts is reached."""
-    untouched: bool = False
-    """The failure happened before `clean` was called."""
-    put_off: bool = False
-    """The remote system only asked for a delay, and promised no deletion."""
-
-    @property
-    def counted(self) -> AttemptEnd:
-        return AttemptEnd[self.result.name]
-
-    def report(self, namespace: str, resource: str, token: int, *, can_report_outcomes: bool) -> ReportCleanup:
-        """Build the operation that reports this ending."""
-        of = (namespace, resource, token)
-        if can_report_outcomes:
-            return ReportAttempt(
-                *of, self.result, self.error, self.again_in_ms, self.of_target, self.last, self.untouched, self.put_off
-            )
-        return ReportCleanup(*of, _BEFORE_OUTCOMES.get(self.result, self.result), self.error)
-
-
-def ending_of(result: CleanupResult) -> Ending:
-    """Translate a handler's result."""
-    error, again_in_ms = _storable(result.error), milliseconds(result.again_in_s)
-    match result.verdict:
-        case Verdict.DONE | Verdict.ALREADY_GONE:
-            return Ending(ReportResult[result.verdict.name])
-        case Verdict.GOES_ON:
-            return Ending(ReportResult.GOES_ON, error)
-        case Verdict.ACCEPTED:
-            return Ending(ReportResult.ACCEPTED, error, again_in_ms, put_off=result.put_off)
-        case Verdict.FAILED if result.retryable:
-            return Ending(ReportResult.FAILED, error, again_in_ms, result.of_target)
-        case Verdict.FAILED:
-            return Ending(ReportResult.FAILED_FOR_GOOD, error, of_target=result.of_target)
-
-
-def _failed(error: str, *, retryable: bool = True, of_target: bool = False) -> Ending:
-    return ending_of(CleanupResult.failed(error, retryable=retryable, of_target=of_target))
-
-
-def _storable(text: str) -> str:
-    """Cut a handler's text, and escape surrogates, as in file names that are not UTF-8: the log cannot encode them."""
-    return text.encode("utf-8", "backslashreplace").decode()[:ERROR_CHARACTERS_MAX]
-
-
-def milliseconds(span_s: float | None) -> int:
-    """Convert a handler's delay, rounding up. Anything but a positive number gives 0."""
-    if not isinstance(span_s, int | float) or math.isnan(span_s) or span_s <= 0:
-        return 0
-    return AGAIN_MS_MAX if span_s * 1_000 >= AGAIN_MS_MAX else math.ceil(span_s * 1_000)
-
-
-# -- Failure counts for the circuit breaker ----------------------------------------------------------------------------
-
-ATTEMPTS_MAX = 1_000
-"""A window keeps at most this many attempts, the latest ones."""
-_COUNTED = (AttemptEnd.DONE, AttemptEnd.ALREADY_GONE, AttemptEnd.GOES_ON, AttemptEnd.FAILED)
-
-
-@dataclass(slots=True)
-class _Window:
-    """The latest attempts of one handler. The count is kept current, because it is read after every attempt."""
-
-    ends: deque[tuple[int, bool]] = field(default_factory=deque)
-    """The end time of each attempt and whether it failed, oldest first."""
-    failures: int = 0
-
-    def add(self, at_ns: int, *, failed: bool) -> None:
-        if len(self.ends) == ATTEMPTS_MAX:
-            self._drop()
-        self.ends.append((at_ns, failed))
-        self.failures += failed
-
-    def forget_before(self, at_ns: int) -> None:
-        while self.ends and self.ends[0][0] < at_ns:
-            self._drop()
-
-    def _drop(self) -> None:
-        _, failed = self.ends.popleft()
-        self.failures -= failed
-
-
-class FailureWatch:
-    """Decides when a handler's circuit breaker should open. Runs on the executor's loop.
-
-    Successes and retryable failures count, including timeouts and failed observations. Permanent failures and cancelled
-    attempts say nothing about the handler's health. Each leadership counts from zero: a lasting outage shows again
-    after a few attempts. The replicated state decides what an open breaker does.
-    """
-
-    def __init__(self, settings: BreakerSettings, monotonic_ns: Callable[[], int]) -> None:
-        self._settings = settings
-        self._monotonic_ns = monotonic_ns
-        self._windows: dict[str, _Window] = {}
-        """By handler."""
-
-    def ended(self, handler: str, end: AttemptEnd, *, of_target: bool = False) -> None:
-        """Count an attempt, unless its failure concerns only its own target (`of_target`)."""
-        if end in _COUNTED and not of_target:
-            self._windows.setdefault(handler, _Window()).add(self._monotonic_ns(), failed=end is AttemptEnd.FAILED)
-
-    def verdict(self, handler: str) -> str | None:
-        """Why the handler's breaker should open, as a clause; None when it should not."""
-        settings, window = self._settings, self._windows.get(handler)
-        if not settings.failures_min or window is None:
-            return None
-        window.forget_before(self._monotonic_ns() - settings.window_ms * NS_PER_MS)
-        failures, attempts = window.failures, len(window.ends)
-        if failures < settings.failures_min or failures <= settings.share * attempts:
-            return None
-        return f"{failures} of {attempts} attempts within {settings.window_ms} ms failed"
-
-    def forget(self, handler: str | None = None) -> None:
-        """Reset the counts of one handler, or of all."""
-        if handler is None:
-            self._windows.clear()
-        else:
-            self._windows.pop(handler, None)
-
-
-# -- The attempt -------------------------------------------------------------------------------------------------------
 
 IDENTITY_CHARACTERS_MAX = 512
 _PROGRESS = (AttemptEnd.GOES_ON, AttemptEnd.ACCEPTED)
@@ -356,6 +87,10 @@ class _Granted:
     claim: CleanupClaimed
     clean_until_ns: int
     report_until_ns: int
+
+
+def _failed(error: str, *, retryable: bool = True, of_target: bool = False) -> Ending:
+    return ending_of(CleanupResult.failed(error, retryable=retryable, of_target=of_target))
 
 
 def idempotency_key(cluster_id: str, namespace: str, resource: str, generation: int, step: int = 0) -> str:
@@ -479,7 +214,7 @@ class Attempt:
         if not self._context.ledger.can_report_outcomes():
             return Next.REST
         of = (self._resource.namespace, self._resource.name, self._resource.generation, self._resource.revision)
-        because = _storable(str(answer))
+        because = storable(str(answer))
         try:
             outcome = await self._propose(PostponeCleanup(*of, because, milliseconds(answer.again_in_s)))
         except ProposalError:

@@ -19,16 +19,10 @@ from dataclasses import dataclass, field
 
 import structlog
 
-from garbagetruck.cluster.cleanup.attempt import (
-    Attempt,
-    AttemptContext,
-    CleanupMeter,
-    FailureWatch,
-    Ledger,
-    Next,
-    NullMeter,
-    ProposalError,
-)
+from garbagetruck.cluster.cleanup.attempt import Attempt, AttemptContext, Next
+from garbagetruck.cluster.cleanup.breaker import FailureWatch
+from garbagetruck.cluster.cleanup.ledger import Ledger, ProposalError
+from garbagetruck.cluster.cleanup.meter import CleanupMeter, NullMeter
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry
 from garbagetruck.cluster.cleanup.scheduling import Rates, Slots, Turns
 from garbagetruck.cluster.cleanup.settings import ExecutorSettings

@@ -19,9 +19,9 @@ import structlog
 from typing_extensions import override
 
 from garbagetruck.cluster.api.errors import handler_disabled, invalid_parameters, unknown_handler
-from garbagetruck.cluster.cleanup.attempt import CleanupOperation, Ledger, NotProposedError, ProposalUnknownError
 from garbagetruck.cluster.cleanup.handler import InvalidParametersError
 from garbagetruck.cluster.cleanup.handlers.file import Markers
+from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger, NotProposedError, ProposalUnknownError
 from garbagetruck.cluster.cleanup.registry import (
     HandlerDisabledError,
     HandlerFaultError,

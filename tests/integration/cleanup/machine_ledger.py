@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from typing_extensions import override
 
-from garbagetruck.cluster.cleanup.attempt import CleanupOperation, Ledger
+from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger
 from garbagetruck.cluster.machine.features import LEVELS
 from garbagetruck.cluster.machine.model import Resource
 from garbagetruck.cluster.machine.operations import ClaimUnfenced, Operation, ReportAttempt

@@ -4,8 +4,10 @@ import asyncio
 
 import pytest
 
-from garbagetruck.cluster.cleanup.attempt import ATTEMPTS_MAX, AttemptEnd, FailureWatch, NotProposedError
+from garbagetruck.cluster.cleanup.breaker import ATTEMPTS_MAX, FailureWatch
 from garbagetruck.cluster.cleanup.handler import CleanupCall, CleanupResult
+from garbagetruck.cluster.cleanup.ledger import NotProposedError
+from garbagetruck.cluster.cleanup.meter import AttemptEnd
 from garbagetruck.cluster.cleanup.settings import BreakerSettings, ExecutorSettings
 from garbagetruck.cluster.machine.model import ReportResult
 from garbagetruck.cluster.machine.operations import OpenBreaker

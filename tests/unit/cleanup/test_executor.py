@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 from typing_extensions import override
 
-from garbagetruck.cluster.cleanup.attempt import CleanupOperation, NotProposedError
 from garbagetruck.cluster.cleanup.handler import CleanupCall, CleanupResult
+from garbagetruck.cluster.cleanup.ledger import CleanupOperation, NotProposedError
 from garbagetruck.cluster.cleanup.settings import ExecutorSettings
 from garbagetruck.cluster.machine.model import ReportResult, Steps
 from tests.unit.cleanup.fakes import FakeLedger, ProbeHandler, due

@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.cluster.cleanup.attempt import AttemptEnd, CleanupOperation, NotProposedError, ProposalUnknownError
 from garbagetruck.cluster.cleanup.handler import (
     ERROR_CHARACTERS_MAX,
     CleanupCall,
@@ -14,6 +13,8 @@ from garbagetruck.cluster.cleanup.handler import (
     NotYet,
     ObservationError,
 )
+from garbagetruck.cluster.cleanup.ledger import CleanupOperation, NotProposedError, ProposalUnknownError
+from garbagetruck.cluster.cleanup.meter import AttemptEnd
 from garbagetruck.cluster.cleanup.settings import MARGIN_MS, ExecutorSettings
 from garbagetruck.cluster.machine.codec import encode_operations
 from garbagetruck.cluster.machine.model import ReportResult

@@ -4,8 +4,9 @@ import asyncio
 import threading
 from collections.abc import Mapping, Sequence
 
-from garbagetruck.cluster.cleanup.attempt import AttemptEnd, CleanupOperation
 from garbagetruck.cluster.cleanup.handler import CleanupCall, CleanupResult
+from garbagetruck.cluster.cleanup.ledger import CleanupOperation
+from garbagetruck.cluster.cleanup.meter import AttemptEnd
 from garbagetruck.cluster.cleanup.settings import ExecutorSettings
 from garbagetruck.cluster.machine.model import ReportResult
 from tests.unit.cleanup.fakes import FakeLedger, ProbeHandler, due

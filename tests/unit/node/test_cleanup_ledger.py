@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from garbagetruck.cluster.cleanup.attempt import NotProposedError, ProposalUnknownError
+from garbagetruck.cluster.cleanup.ledger import NotProposedError, ProposalUnknownError
 from garbagetruck.cluster.machine.model import CleanupSettings, CleanupSpec, NamespaceLimits, Resource
 from garbagetruck.cluster.machine.operations import AcquireLease, ClaimCleanup, ReleaseLeases, SetNamespace
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed

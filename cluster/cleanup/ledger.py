@@ -1,0 +1,78 @@
+"""The executor's interface to the replicated machine.
+
+The node implements `Ledger` with its commit queue and machine; tests use a bare machine or a fake. The queue batches
+claims and reports. Everything runs on the node's main loop, except `is_leading`.
+
+Must not know: how proposals are replicated, what a handler is.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Protocol
+
+from garbagetruck.cluster.machine.model import Resource
+from garbagetruck.cluster.machine.operations import (
+    ClaimCleanup,
+    ClaimUnfenced,
+    OpenBreaker,
+    PostponeCleanup,
+    ReportAttempt,
+    ReportCleanup,
+)
+from garbagetruck.cluster.machine.outcomes import Outcome
+
+CleanupOperation = ClaimCleanup | ClaimUnfenced | ReportCleanup | ReportAttempt | PostponeCleanup | OpenBreaker
+
+
+class ProposalError(Exception):
+    """A proposal gave no outcomes. The subclasses' names serve as metric labels."""
+
+
+class NotProposedError(ProposalError):
+    """Nothing was applied, and nothing will be: no longer the leader, or the queue is full. May be tried again."""
+
+
+class ProposalUnknownError(ProposalError):
+    """The proposal was sealed and its outcome did not come in time. It may or may not be applied."""
+
+
+class Ledger(Protocol):
+    """The leader's view of the replicated machine, as the executor needs it."""
+
+    def cluster_id(self) -> str:
+        """The cluster's id, which every leader knows."""
+
+    def waiting_counts(self) -> Mapping[str, int]:
+        """How many cleanups wait for a claim, by handler, claimable or not. Does not scan them."""
+
+    def waiting(self, handler: str) -> Mapping[str, Iterator[Resource]]:
+        """A handler's claimable resources by namespace, the longest due first.
+
+        The iterators are lazy, and valid only until the caller yields to the loop.
+        """
+
+    def has_breaker(self, handler: str) -> bool:
+        """Whether the handler's breaker is open. If so, `waiting` offers candidates for one trial."""
+
+    def can_report_outcomes(self) -> bool:
+        """Whether every member can read `ReportAttempt` and `PostponeCleanup` by now."""
+
+    def can_set_embargoes(self) -> bool:
+        """Whether every member can read `ClaimUnfenced` by now."""
+
+    async def propose(self, operations: Sequence[CleanupOperation]) -> Sequence[Outcome]:
+        """Apply the operations in order, one outcome each, preferably in one batch.
+
+        Answers within a bounded time. Raises `NotProposedError`, `ProposalUnknownError`.
+        """
+
+    def is_leading(self) -> bool:
+        """Whether this node leads, as far as it can know. Cheap, and safe to call from any thread."""
+
+    async def wait_for_work(self) -> None:
+        """Return when a cleanup may have become claimable since this method last returned.
+
+        No wake-up between two calls is lost. Spurious returns are allowed, but must not be constant.
+        """
+
+    def clock_ms(self) -> int:
+        """Cluster time now, in milliseconds, for measuring lateness."""
