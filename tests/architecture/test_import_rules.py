@@ -92,6 +92,26 @@ def test_nothing_is_imported_without_its_prefix() -> None:
     assert {path: names for path, names in found.items() if names} == {}
 
 
+def test_no_module_imports_a_test_module() -> None:
+    def dotted_names(node: ast.AST) -> list[str]:
+        match node:
+            case ast.Import(names=aliases):
+                return [alias.name for alias in aliases]
+            case ast.ImportFrom(module=str(module), names=aliases):
+                return [f"{module}.{alias.name}" for alias in aliases]
+            case _:
+                return []
+
+    found = [
+        f"{path}:{node.lineno} {name}"
+        for path in handwritten_modules()
+        for node in statements(syntax_of(path))
+        for name in dotted_names(node)
+        if name.startswith("tests.") and ".test_" in name
+    ]
+    assert found == [], "move what tests share to tests/support, or to a module beside them that has no tests"
+
+
 def test_every_imported_package_is_declared() -> None:
     project = project_table()["project"]
     lines = [*project["dependencies"], *(line for extra in project["optional-dependencies"].values() for line in extra)]

@@ -6,8 +6,6 @@ Duty: run `garbagetruck` against a test's cluster. It must not know: what a test
 import json
 import os
 import sys
-import time
-from collections.abc import Callable
 from functools import cache
 from typing import Any
 from unittest.mock import patch
@@ -17,6 +15,7 @@ from typer.testing import CliRunner, Result
 
 from garbagetruck.cli.app import app
 from tests.cluster_fixtures.local import LocalCluster
+from tests.support.waiting import until
 
 GARBAGETRUCK = [sys.executable, "-c", "from garbagetruck.cli.main import main; main()"]
 """For a process of its own."""
@@ -69,9 +68,4 @@ class Line:
         return self(f"{line} -o name", *arguments)[0].strip()
 
 
-def until(condition: Callable[[], bool], timeout_s: float = 60.0) -> None:
-    """Wait for what another process brings about."""
-    deadline_s = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < deadline_s, "it did not come about in time"
-        time.sleep(0.05)
+AT_A_TERMINAL = "import os, pty, sys; sys.exit(os.waitstatus_to_exitcode(pty.spawn(sys.argv[1:])))"

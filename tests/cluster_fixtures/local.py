@@ -6,7 +6,6 @@ It must not know: what a test is about.
 """
 
 import asyncio
-import inspect
 import json
 import os
 import signal
@@ -28,6 +27,7 @@ import tomlkit
 from garbagetruck.cluster.node.local.layout import UpOptions, plan, prepare
 from garbagetruck.v1 import cluster_pb2, cluster_pb2_grpc
 from tests.cluster_fixtures.ports import free_base_port
+from tests.support.waiting import eventually
 
 PATIENCE_S = 60.0
 STOP_TIMEOUT_S = 60.0
@@ -129,16 +129,6 @@ def ready_node(command, log: Path, environment=None) -> Iterator[subprocess.Pope
         finally:
             process.kill()
             print(log.read_text(errors="replace"))
-
-
-async def eventually(condition: Callable[[], object]) -> None:
-    """Wait for what another process brings about. The condition may be asynchronous."""
-    async with asyncio.timeout(PATIENCE_S):
-        while True:
-            holds = condition()
-            if await holds if inspect.isawaitable(holds) else holds:
-                return
-            await asyncio.sleep(POLL_S)
 
 
 class LocalCluster:
@@ -371,7 +361,7 @@ class LocalCluster:
             except grpc.aio.AioRpcError:  # it may be starting
                 return False
 
-        await eventually(holds)
+        await eventually(holds, period_s=POLL_S)
 
     async def until_all_serve(self) -> None:
         """Wait until each node has found the cluster healthy."""

@@ -24,18 +24,12 @@ from garbagetruck.durations import parse_duration_ms
 from tests.architecture.checkout import ROOT
 from tests.cluster_fixtures.pages import Reader, blocks
 from tests.deploy.files import instructions, rendered, unit
+from tests.support.waiting import until
 
 COMMAND = str(Path(sys.executable).with_name("garbagetruck"))
 IMAGE = dict(instructions("image"))
 CONFIG = re.search(r"GARBAGETRUCK_SERVE_CONFIG=(\S+)", IMAGE["ENV"])[1]
 OWN_PATHS = re.compile(r"(?<!\w)/(etc/garbagetruck|etc/secrets|run/secrets|run/lease|var/lib/garbagetruck)")
-
-
-def until(condition, timeout_s=60, period_s=0.2):
-    deadline_s = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < deadline_s, f"not within {timeout_s} s"
-        time.sleep(period_s)
 
 
 class Site:
@@ -327,4 +321,4 @@ class Kubernetes(Site):
         startup = container["startupProbe"]
         probes = (startup, container["livenessProbe"], container["readinessProbe"])
         timeout_s = startup["periodSeconds"] * startup["failureThreshold"]
-        until(lambda: all(passes(node, probe) for node in nodes for probe in probes), timeout_s)
+        until(lambda: all(passes(node, probe) for node in nodes for probe in probes), timeout_s, period_s=0.2)

@@ -20,8 +20,9 @@ from garbagetruck import __version__
 from tests.architecture.checkout import ROOT, committed_paths
 from tests.cluster_fixtures.pages import blocks
 from tests.deploy.files import instructions, run, unit
-from tests.deploy.stand_ins import IMAGE, until
+from tests.deploy.stand_ins import IMAGE
 from tests.programs import leave_out, program
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.deploy, pytest.mark.timeout(1_800)]
 

@@ -14,7 +14,8 @@ import yaml
 
 import garbagetruck
 from tests.deploy.files import DEPLOY, unit
-from tests.deploy.stand_ins import IMAGE, Compose, Kubernetes, Systemd, until
+from tests.deploy.stand_ins import IMAGE, Compose, Kubernetes, Systemd
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 

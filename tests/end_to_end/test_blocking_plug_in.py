@@ -9,7 +9,8 @@ import garbagetruck
 from garbagetruck.client import ResourceState
 from garbagetruck.cluster.cleanup.registry import ENTRY_POINT_GROUP
 from tests.cluster_fixtures.local import lay_out_one_node
-from tests.end_to_end.test_installed_handler import PATIENCE_S, node
+from tests.support.node_process import PATIENCE_S, node
+from tests.support.waiting import eventually
 
 PLUG_IN = """
 import time
@@ -59,9 +60,7 @@ async def test_a_node_with_a_plug_in_that_blocks_goes_on_renewing_cleaning_and_s
             )
             kept = await truck.acquire("kept", holder="tests", ttl=PATIENCE_S)
             await truck.release(stuck.id)
-            async with asyncio.timeout(PATIENCE_S):
-                while not told.exists():  # noqa: ASYNC110 - nothing else tells
-                    await asyncio.sleep(0.05)
+            await eventually(told.exists, PATIENCE_S)
             for number in range(10):
                 (files / str(number)).write_text("x")
                 cleanup = garbagetruck.Cleanup("file", path=str(number))

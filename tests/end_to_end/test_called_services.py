@@ -17,7 +17,7 @@ from garbagetruck.client import ResourceState
 from tests.architecture.checkout import ROOT
 from tests.cluster_fixtures.local import lay_out_one_node
 from tests.cluster_fixtures.ports import free_base_port
-from tests.end_to_end.test_installed_handler import PATIENCE_S, check, node
+from tests.support.node_process import PATIENCE_S, check, node
 
 SERVICES = ROOT / "docs" / "examples" / "services"
 PORTS = {"http_service": 8080, "grpc_service": 8081}

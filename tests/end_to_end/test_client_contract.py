@@ -18,14 +18,13 @@ import garbagetruck
 from garbagetruck.client import Brake
 from garbagetruck.cluster.access.grants import new_token, token_proof
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
-from tests.cluster_fixtures.command_line import until
-from tests.cluster_fixtures.local import eventually
 from tests.cluster_fixtures.ports import free_base_port
 from tests.end_to_end.client_drivers import Failed, NodeDriver, PythonDriver
 from tests.programs import program
+from tests.support.silent_proxy import Between, behind
+from tests.support.waiting import eventually, until
 from tests.unit.client.fake_cluster import Node, nodes, refusal, unavailable
 from tests.unit.client.restorable import Cluster
-from tests.unit.client.test_silence import Between, behind
 
 ROOT = Path(__file__).parents[2]
 PACKAGE = "node_modules/garbagetruck-cluster"

@@ -10,9 +10,10 @@ from typer.testing import CliRunner
 
 from garbagetruck.cli.app import app
 from garbagetruck.cli.exits import Exit
-from tests.cluster_fixtures.command_line import Line, environment, until
+from tests.cluster_fixtures.command_line import Line, environment
 from tests.cluster_fixtures.local import LocalCluster, steady_cluster
 from tests.cluster_fixtures.prepared import prepare
+from tests.support.waiting import until
 
 
 @pytest.fixture(scope="module")

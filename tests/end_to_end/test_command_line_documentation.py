@@ -14,10 +14,11 @@ from garbagetruck.cli.app import app
 from garbagetruck.cli.config import EXAMPLE
 from garbagetruck.cli.flags import COMMON
 from tests.architecture.checkout import ROOT
-from tests.cluster_fixtures.command_line import Line, until
+from tests.cluster_fixtures.command_line import Line
 from tests.cluster_fixtures.local import LocalCluster, steady_cluster
 from tests.cluster_fixtures.pages import Reader, blocks
 from tests.cluster_fixtures.prepared import prepare
+from tests.support.waiting import until
 
 NOT_RUN_HERE = [f"garbagetruck {each}" for each in ("up", "serve", "bench", "snapshot restore")]
 """Commands that run until they are stopped, or for long, or need a disaster first; other tests run them."""

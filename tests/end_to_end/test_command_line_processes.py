@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 from garbagetruck.cli.exits import Exit
-from tests.cluster_fixtures.command_line import GARBAGETRUCK, Line, environment, until
+from tests.cluster_fixtures.command_line import AT_A_TERMINAL, GARBAGETRUCK, Line, environment
 from tests.cluster_fixtures.local import LocalCluster
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -107,9 +108,6 @@ def test_only_a_success_keeps_the_resource(cluster: LocalCluster, run: Line) -> 
 def test_a_refused_lease_never_starts_its_command(run: Line, tmp_path: Path) -> None:
     run("lease exec held/4 --ttl 1ms", "--", "touch", str(tmp_path / "started"), exits=Exit.REFUSED)
     assert not (tmp_path / "started").exists()
-
-
-AT_A_TERMINAL = "import os, pty, sys; sys.exit(os.waitstatus_to_exitcode(pty.spawn(sys.argv[1:])))"
 
 
 def at_a_terminal(cluster: LocalCluster, line: list[str], *, asked: bytes, typed: bytes) -> int:

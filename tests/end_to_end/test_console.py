@@ -13,11 +13,11 @@ from aiohttp.test_utils import RawTestServer
 
 import garbagetruck
 from garbagetruck.cli.certificates import ensure_local
-from tests.cluster_fixtures.local import LocalCluster, eventually
+from tests.cluster_fixtures.local import LocalCluster
 from tests.end_to_end.browser import chromium
+from tests.support.console import GRANTS, HOSTILE, TOKENS
+from tests.support.waiting import eventually
 from tests.unit.observe.site import PAGES
-from tests.unit.observe.test_console import HOSTILE
-from tests.unit.observe.test_console_guards import GRANTS, TOKENS
 
 
 async def test_a_follower_shows_every_page_while_silent_connections_flood_its_port(shared):

@@ -1,6 +1,7 @@
 """What a real cluster deletes with its default settings, and what it says of it."""
 
-from tests.cluster_fixtures.command_line import Line, until
+from tests.cluster_fixtures.command_line import Line
+from tests.support.waiting import until
 
 
 def test_three_timers_that_run_out_are_cleaned_and_each_deletion_is_on_record(shared):

@@ -22,7 +22,8 @@ from garbagetruck.client import CleanupSettings
 from garbagetruck.client.endpoints import Stubs
 from garbagetruck.client.errors import GarbageTruckError
 from garbagetruck.v1 import cleanup_spec_pb2, lease_pb2
-from tests.cluster_fixtures.local import LocalCluster, Node, eventually
+from tests.cluster_fixtures.local import LocalCluster, Node
+from tests.support.waiting import eventually
 from tests.unit.api.stand import Told
 
 CALL_S_MAX = 10.0

@@ -14,8 +14,8 @@ import garbagetruck
 from garbagetruck.cli.exits import Exit
 from garbagetruck.client.errors import ResourceNotFound
 from garbagetruck.client.world import real_world
-from tests.cluster_fixtures.command_line import GARBAGETRUCK, Line, environment, until
-from tests.end_to_end.test_command_line_processes import AT_A_TERMINAL
+from tests.cluster_fixtures.command_line import AT_A_TERMINAL, GARBAGETRUCK, Line, environment
+from tests.support.waiting import until
 from tests.unit.client.fake_cluster import FakeClock
 
 

@@ -8,8 +8,7 @@ import os
 import sqlite3
 import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -17,10 +16,8 @@ import pytest
 import garbagetruck
 from garbagetruck.client import ResourceState
 from tests.architecture.checkout import ROOT
-from tests.cluster_fixtures.command_line import GARBAGETRUCK
-from tests.cluster_fixtures.local import lay_out_one_node, ready_node
-
-PATIENCE_S = 60.0
+from tests.cluster_fixtures.local import lay_out_one_node
+from tests.support.node_process import PATIENCE_S, check, node
 
 
 @pytest.fixture(scope="module")
@@ -57,22 +54,6 @@ def handlers(tmp_path: Path, database: Path) -> Path:
         'key_column = "id"\ntoken_column = "fencing_token"\n'
     )
     return path
-
-
-@contextmanager
-def node(config: Path, environment: dict[str, str]) -> Iterator[None]:
-    """One node's process, from `ready` on."""
-    command = [sys.executable, "-m", "garbagetruck.cluster.node", "--config", str(config), "--bootstrap"]
-    with ready_node(command, config.with_suffix(".log"), environment) as process:
-        yield
-        process.terminate()
-        assert process.wait(PATIENCE_S) == 0
-
-
-def check(config: Path, environment: dict[str, str]) -> tuple[int, str]:
-    command = [*GARBAGETRUCK, "config", "check", "--config", str(config)]
-    ran = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
-    return ran.returncode, ran.stderr
 
 
 def rows(database: Path) -> dict[str, int]:

@@ -15,7 +15,8 @@ import garbagetruck
 from garbagetruck.client import MemberRole, ResourceState, Truck
 from garbagetruck.client.errors import SessionNotFound, Unavailable
 from tests.cluster_fixtures.command_line import Line
-from tests.cluster_fixtures.local import LocalCluster, eventually
+from tests.cluster_fixtures.local import LocalCluster
+from tests.support.waiting import eventually
 
 TTL_S = 8.0
 """Of everything here, so that the wait after the resume is as short."""

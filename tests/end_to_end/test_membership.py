@@ -14,9 +14,10 @@ import garbagetruck
 from garbagetruck.cli.exits import Exit
 from garbagetruck.client import Lease, MemberRole, Truck
 from garbagetruck.client.errors import OutcomeUnknown, Unavailable
-from tests.cluster_fixtures.command_line import Line, until
+from tests.cluster_fixtures.command_line import Line
 from tests.cluster_fixtures.local import LocalCluster, steady_cluster
 from tests.cluster_fixtures.ports import free_base_port
+from tests.support.waiting import until
 
 CALL_S = 20.0
 """What one call of the load may take: an election, on a machine that may be busy."""

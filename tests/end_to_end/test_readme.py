@@ -3,8 +3,8 @@
 import re
 
 from tests.architecture.checkout import ROOT
-from tests.cluster_fixtures.command_line import until
 from tests.cluster_fixtures.pages import Reader, blocks
+from tests.support.waiting import until
 
 
 def test_both_examples_make_a_file_that_disappears(shared, tmp_path):

@@ -12,8 +12,9 @@ import tomlkit
 import garbagetruck
 from garbagetruck.cluster.access.grants import token_proof
 from tests.architecture.checkout import ROOT
-from tests.cluster_fixtures.local import LocalCluster, eventually
+from tests.cluster_fixtures.local import LocalCluster
 from tests.cluster_fixtures.pages import Reader, blocks
+from tests.support.waiting import eventually
 from tests.unit.api.callers import BY_ROLE, Caller, check_every_method, file
 
 PAGE = "docs/security.md"

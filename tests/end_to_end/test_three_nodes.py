@@ -8,7 +8,8 @@ import pytest
 
 import garbagetruck
 from garbagetruck.client.errors import OutcomeUnknown, Unavailable
-from tests.cluster_fixtures.local import LocalCluster, eventually
+from tests.cluster_fixtures.local import LocalCluster
+from tests.support.waiting import eventually
 
 RECOVERY_S_MAX = 60.0
 """Far above what is wanted, since the machine that runs this may be busy; what it took is printed."""

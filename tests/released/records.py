@@ -29,8 +29,8 @@ from garbagetruck.storage.embedded.server import EmbeddedPostgres
 from garbagetruck.storage.postgres.settings import PostgresSettings
 from garbagetruck.storage.postgres.storage import PostgresStorage
 from tests import programs
-from tests.integration.node.test_one_node import prepared, running, until_cleaned
 from tests.integration.storage.storing import until_archived
+from tests.support.one_node import prepared, running, until_cleaned
 
 CLUSTER = "tests"
 DAY_S = 86_400.0

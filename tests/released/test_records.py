@@ -15,8 +15,8 @@ from typer.testing import CliRunner
 
 import garbagetruck
 from garbagetruck.cli.app import app
-from tests.integration.node.test_one_node import prepared, running, until_cleaned
 from tests.released.records import database, node_with, state_of_node, states_of_copy
+from tests.support.one_node import prepared, running, until_cleaned
 
 RECORDS = sorted(path.parent for path in Path(__file__).parent.glob("*/expected.json"))
 assert RECORDS

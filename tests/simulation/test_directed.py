@@ -8,7 +8,7 @@ from garbagetruck.chaos.mutants.strays import let_proposals_stray
 from garbagetruck.chaos.mutants.table import MUTANTS
 from garbagetruck.chaos.mutants.trial import TrialOutcome, simulated_trial
 from garbagetruck.chaos.simulator.simulation import Simulation, simulate
-from tests.simulation.test_seeds import SEEDS as PASSING
+from tests.simulation.seeds import SEEDS as PASSING
 
 SEEDS = range(1, 41)
 ALL_WITHIN_MS = 4_000

@@ -13,8 +13,7 @@ from pysyncobj.node import Node
 
 from garbagetruck.chaos.simulator.result import Verdict
 from garbagetruck.chaos.simulator.worlds import WORLDS, repeat_command
-
-SEEDS = {"cluster": range(1, 5), "raft": range(1, 7)}
+from tests.simulation.seeds import SEEDS
 
 
 @cache

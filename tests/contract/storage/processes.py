@@ -6,8 +6,8 @@ from contextlib import contextmanager, suppress
 import psutil
 
 from garbagetruck.storage.embedded.server import EmbeddedPostgres
-from tests.cluster_fixtures.command_line import until
 from tests.cluster_fixtures.local import has_exited
+from tests.support.waiting import until
 
 
 def _suspend_postmaster(server: EmbeddedPostgres) -> list[psutil.Process]:

@@ -1,8 +1,7 @@
 """The backends, each with a way to open it twice, and to damage what it keeps."""
 
-import asyncio
 import secrets
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Protocol
@@ -188,10 +187,3 @@ class PostgresRig(Rig):
             incarnation,
             index,
         )
-
-
-async def until(condition: Callable[[], Awaitable[bool]], timeout_s: float = 20.0) -> None:
-    """Return as soon as `condition` holds."""
-    async with asyncio.timeout(timeout_s):
-        while not await condition():  # noqa: ASYNC110  # another process's doing, which has no event for us
-            await asyncio.sleep(0.01)

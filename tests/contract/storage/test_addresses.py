@@ -19,12 +19,12 @@ from garbagetruck.storage.embedded.server import HOST, USER, EmbeddedPostgres, a
 from garbagetruck.storage.errors import StorageError
 from tests import programs
 from tests.contract.storage.conftest import named_binaries
-from tests.contract.storage.rigs import PostgresRig, until
+from tests.contract.storage.rigs import PostgresRig
 from tests.contract.storage.samples import FIRST, archive, archived, content, entries, header, store
-from tests.integration.cleanup.databases import FENCED, OBSERVE, Database
-from tests.integration.cleanup.test_sql_handler import account, attempt, problems_of
+from tests.integration.cleanup.databases import FENCED, OBSERVE, Database, account, attempt, problems_of
 from tests.integration.ports import reserved_port
 from tests.integration.storage.storing import kept
+from tests.support.waiting import eventually
 
 DROPPED = (
     "search_path, options, statement_timeout, lock_timeout, idle_in_transaction_session_timeout, synchronous_commit,"
@@ -67,7 +67,7 @@ def pgbouncer(database, reachable_folder):
             return "process up" in (folder / "log").read_text()
 
         try:
-            await until(is_up)
+            await eventually(is_up)
             yield port
         finally:
             process.kill()

@@ -20,8 +20,9 @@ from garbagetruck.storage.postgres import connections as schemas
 from garbagetruck.storage.postgres.connections import migrations, queries
 from garbagetruck.storage.postgres.settings import PostgresSettings
 from garbagetruck.storage.postgres.storage import PostgresStorage
-from tests.contract.storage.rigs import PostgresRig, until
+from tests.contract.storage.rigs import PostgresRig
 from tests.contract.storage.samples import FIRST
+from tests.support.waiting import eventually
 
 SECRET = "s3cret-w0rd"
 
@@ -84,7 +85,7 @@ async def test_a_newer_schema_is_refused_also_when_the_connection_ended_while_no
         async def ended() -> bool:
             return not await rig.execute(f"SELECT FROM pg_stat_activity WHERE application_name = '{name}'")
 
-        await until(ended)
+        await eventually(ended)
         for _ in range(3):
             with pytest.raises((SchemaTooNew, StorageUnreachable)):
                 await storage.incarnations.reserved()

@@ -12,18 +12,13 @@ import asyncpg
 import pytest
 
 from garbagetruck.storage.embedded.server import EmbeddedPostgres
-from garbagetruck.storage.errors import (
-    Fenced,
-    SnapshotDamaged,
-    StorageTimedOut,
-    StorageUnreachable,
-)
+from garbagetruck.storage.errors import Fenced, SnapshotDamaged, StorageTimedOut, StorageUnreachable
 from garbagetruck.storage.postgres.connections import queries
 from garbagetruck.storage.postgres.pool import PROBES, Pool
 from garbagetruck.storage.protocol import Storage
 from garbagetruck.storage.records import CHUNK_BYTES_MAX, Span
 from tests.contract.storage.processes import kill, stopped
-from tests.contract.storage.rigs import SHORT, PostgresRig, until
+from tests.contract.storage.rigs import SHORT, PostgresRig
 from tests.contract.storage.samples import (
     FIRST,
     LEADER,
@@ -36,6 +31,7 @@ from tests.contract.storage.samples import (
     header,
     store,
 )
+from tests.support.waiting import eventually
 
 
 @pytest.fixture
@@ -100,7 +96,7 @@ async def test_killed_in_the_middle_of_a_copy(rig: PostgresRig, server: Embedded
                 copying = asyncio.create_task(storage.archive.append(LEADER, entries(5, 9)))
             else:
                 copying = asyncio.create_task(sink.write(b"y" * CHUNK_BYTES_MAX))
-            await until(lambda: is_copying(rig))
+            await eventually(lambda: is_copying(rig))
             await asyncio.to_thread(kill, server)
             with pytest.raises(StorageUnreachable):
                 await copying
@@ -152,9 +148,9 @@ async def test_a_leader_that_is_deposed_in_the_middle_of_an_append(rig: Postgres
         await archive(first, 4)
         async with held_copies(rig, "archive_entries") as let_go:
             appending = asyncio.create_task(first.archive.append(LEADER, entries(5, 5)))
-            await until(lambda: is_copying(rig))
+            await eventually(lambda: is_copying(rig))
             resuming = asyncio.create_task(second.archive.resume(SUCCESSOR))
-            await until(lambda: _waits_for_a_lock(rig))
+            await eventually(lambda: _waits_for_a_lock(rig))
             await let_go()
             assert await resuming == Span(1, 5, 3)
             assert await appending == Span(1, 5, 3)
@@ -176,9 +172,9 @@ async def test_i9_a_reservation_waits_for_what_is_under_way_and_lets_nothing_fol
                 writing = asyncio.create_task(old.archive.append(LEADER, entries(5, 5)))
             else:
                 writing = asyncio.create_task(sink.write(b"x" * CHUNK_BYTES_MAX))
-            await until(lambda: is_copying(rig))
+            await eventually(lambda: is_copying(rig))
             reserving = asyncio.create_task(restore.incarnations.reserve(SECOND, by="a restore"))
-            await until(lambda: _waits_for_a_lock(rig))
+            await eventually(lambda: _waits_for_a_lock(rig))
             await let_go()
             await reserving
             found = await restore.archive.spans(1)
@@ -206,7 +202,7 @@ async def test_i9_a_writer_that_waited_for_a_reservation_sees_it_whatever_the_da
                 await restore.fetch(queries()["incarnation_lock_highest"], rig.cluster_id())
                 await restore.execute(queries()["incarnation_insert"], rig.cluster_id(), 2, "second", "a restore")
                 appending = asyncio.create_task(old.archive.append(LEADER, entries(5, 5)))
-                await until(lambda: _waits_for_a_lock(rig))
+                await eventually(lambda: _waits_for_a_lock(rig))
         finally:
             await restore.close()
         with pytest.raises(Fenced):
@@ -231,7 +227,7 @@ async def test_a_writer_that_stalls_in_a_transaction_blocks_others_for_a_bounded
             with pytest.raises(StorageTimedOut, match="lock timeout"):
                 await hasty.archive.resume(SUCCESSOR)
         await still.execute("SET idle_in_transaction_session_timeout = 100")
-        await until(lambda: _closed(still))
+        await eventually(lambda: _closed(still))
         assert await storage.archive.resume(SUCCESSOR) == Span(1, 4, 3)
     finally:
         still.terminate()
@@ -246,7 +242,7 @@ async def test_a_writer_whose_machine_is_gone_is_probed_for_soon(rig: PostgresRi
         seen[:] = probed_after_s(rig.server.port)
         return bool(seen) and math.inf not in seen
 
-    await until(all_probed)
+    await eventually(all_probed)
     assert max(seen) <= float(PROBES["tcp_keepalives_idle"]), "the kernel's own would be two hours"
 
 
@@ -270,7 +266,7 @@ async def test_a_writer_of_snapshots_does_not_block_the_archive(rig: PostgresRig
     async with rig.open() as slow, held_copies(rig, "snapshot_chunks") as let_go:
         sink = await slow.snapshots.begin(header(4))
         writing = asyncio.create_task(sink.write(b"x" * CHUNK_BYTES_MAX))
-        await until(lambda: is_copying(rig))
+        await eventually(lambda: is_copying(rig))
         await storage.archive.append(LEADER, entries(5, 9))
         assert not writing.done()
         writing.cancel()

@@ -1,15 +1,19 @@
 """A database for one test, seen past the handler, and `sql` handlers over it."""
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import Any
 
 import asyncpg
 
+from garbagetruck.cluster.cleanup.handler import CleanupResult
 from garbagetruck.cluster.cleanup.handlers.sql import sql_handlers
 from garbagetruck.cluster.cleanup.handlers.sql.handler import SqlHandler
 from garbagetruck.cluster.cleanup.running import run_directly
 from garbagetruck.storage.embedded.server import HOST, USER, EmbeddedPostgres
+from tests.integration.cleanup.calls import call_of
 
 UPLOADS = """
 CREATE TABLE uploads (id bigint PRIMARY KEY, fencing_token bigint NOT NULL, owner text NOT NULL DEFAULT '');
@@ -79,3 +83,34 @@ class Database:
             yield handler
         finally:
             await handler.stop()
+
+
+HERE = {"id": "42"}
+
+
+async def attempt(handler: SqlHandler, parameters: dict[str, str] | None = None, *, token: int = 100) -> CleanupResult:
+    """Observe and clean, as one attempt does."""
+    given = parameters or HERE
+    identity = await handler.observe(given)
+    return await handler.clean(call_of(handler, given, token=token, identity=identity))
+
+
+async def problems_of(database: Database, *statements: dict[str, object], **options: object) -> list[str]:
+    named = {f"s{number}": each for number, each in enumerate(statements)}
+    handler = database.made_handler(statements=named, **options)
+    return list(await asyncio.to_thread(handler.check))
+
+
+@asynccontextmanager
+async def account(database: Database, tmp_path: Path) -> AsyncIterator[dict[str, str]]:
+    """An account of its own that may use the schema, and the options to connect as it."""
+    name, password = f"r{database.schema}", "of-a-reader"
+    await database.execute(f"CREATE ROLE {name} LOGIN PASSWORD '{password}'")
+    await database.execute(f"GRANT USAGE ON SCHEMA {database.schema} TO {name}")
+    kept = tmp_path / "password"
+    kept.write_text(password)
+    try:
+        yield {"dsn": database.dsn().replace("garbagetruck@", f"{name}@"), "password_file": str(kept)}
+    finally:
+        await database.execute(f"DROP OWNED BY {name}")
+        await database.execute(f"DROP ROLE {name}")

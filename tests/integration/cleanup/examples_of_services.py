@@ -1,9 +1,10 @@
 """The example services under docs/, loaded as what they are: files that stand for themselves."""
 
 import importlib.util
+import sqlite3
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from types import ModuleType
 
@@ -22,3 +23,13 @@ def example(name: str) -> Iterator[ModuleType]:
         yield module
     finally:
         del sys.modules[name]
+
+
+def rows(database: Path) -> dict[str, int]:
+    with closing(sqlite3.connect(database)) as connection:
+        return dict(connection.execute("SELECT path, fencing_token FROM rows"))
+
+
+def write(database: Path, path: str, token: int) -> None:
+    with closing(sqlite3.connect(database)) as connection, connection:
+        connection.execute("INSERT OR REPLACE INTO rows VALUES (?, ?)", (path, token))

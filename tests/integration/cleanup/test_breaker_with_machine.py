@@ -14,10 +14,10 @@ from garbagetruck.cluster.cleanup.settings import BreakerSettings, ExecutorSetti
 from garbagetruck.cluster.machine.model import CleanupSpec, EventType, ResourceState
 from garbagetruck.cluster.machine.operations import RegisterMember
 from garbagetruck.cluster.machine.outcomes import Acknowledged
-from tests.cluster_fixtures.local import eventually
 from tests.integration.cleanup.machine_ledger import MachineLedger
 from tests.integration.clock import loop_clock
 from tests.support.machine_driver import AT_ONCE, MEMBER, MachineDriver, accepted
+from tests.support.waiting import eventually
 from tests.unit.cleanup.fakes import ProbeHandler
 
 CLEANUPS = 60
@@ -81,9 +81,7 @@ async def test_i4_an_outage_that_outlasts_all_attempts_costs_a_few_trials_and_en
     ledger, service = backlog(), Service()
     machine = ledger.driver.machine
     async with leading(ledger, service):
-        async with asyncio.timeout(10):
-            while machine.breaker("svc") is None:  # noqa: ASYNC110 - every turn of the loop may be the one
-                await asyncio.sleep(0)
+        await eventually(lambda: machine.breaker("svc") is not None, 10, period_s=0)
         at_opening = service.tries
         await pass_time(ledger, 20_000)
         assert service.tries - at_opening <= 8 + 20, "what was under way, and one trial after each pause"

@@ -21,10 +21,9 @@ from garbagetruck.cluster.cleanup.running import run_directly
 from garbagetruck.cluster.cleanup.settings import EMBARGO_MS, MARGIN_MS, ExecutorSettings, HandlerSettings
 from garbagetruck.cluster.machine.model import ResourceState, Tombstone
 from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason
-from tests.integration.cleanup.examples_of_services import example
+from tests.integration.cleanup.examples_of_services import example, rows, write
 from tests.integration.cleanup.http_service import ENVIRON, LOOPBACK
 from tests.integration.cleanup.machine_ledger import MachineLedger
-from tests.integration.cleanup.test_example_services import rows, write
 from tests.integration.clock import loop_clock
 from tests.support.machine_driver import MachineDriver, accepted, refused
 

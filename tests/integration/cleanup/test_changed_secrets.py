@@ -17,7 +17,7 @@ from tests.integration.cleanup.calls import call_of, wait_for_a_new_timestamp
 from tests.integration.cleanup.certificates import HOST, serving, write_certificates
 from tests.integration.cleanup.grpc_service import GrpcService
 from tests.integration.cleanup.http_service import Service
-from tests.unit.node.test_config import MINIMAL
+from tests.support.configuration import MINIMAL
 
 ROW = {"path": "rows/42"}
 

@@ -4,10 +4,11 @@ import asyncio
 import os
 
 from tests.cluster_fixtures import pages
-from tests.cluster_fixtures.local import eventually, lay_out_one_node
-from tests.end_to_end.test_installed_handler import node
+from tests.cluster_fixtures.local import lay_out_one_node
 from tests.integration.cleanup.http_service import Service
-from tests.integration.cleanup.test_handlers_documentation import ROOT, blocks
+from tests.integration.cleanup.manual import ROOT, blocks
+from tests.support.node_process import node
+from tests.support.waiting import eventually
 
 PAGE = ROOT / "docs/patterns.md"
 

@@ -10,8 +10,8 @@ from garbagetruck.cluster.cleanup.running import run_directly
 from garbagetruck.cluster.node.config.tables import LIMITS
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.databases import Database
+from tests.integration.cleanup.manual import MANUAL, blocks
 from tests.integration.cleanup.stores import CREDENTIALS, Bucket
-from tests.integration.cleanup.test_handlers_documentation import MANUAL, blocks
 
 
 def documented(name: str) -> dict[str, Any]:

@@ -5,10 +5,9 @@ the thing was made anew under a new lease, and then the first one's call arrives
 """
 
 import asyncio
-import sqlite3
 import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import aiohttp
@@ -22,7 +21,7 @@ from garbagetruck.cluster.cleanup.handlers.http import http_handlers
 from garbagetruck.cluster.cleanup.running import run_directly
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.certificates import HOST, write_certificates
-from tests.integration.cleanup.examples_of_services import example
+from tests.integration.cleanup.examples_of_services import example, rows, write
 from tests.integration.cleanup.http_service import ENVIRON, LOOPBACK, Names
 
 ROW = {"path": "rows/42"}
@@ -31,16 +30,6 @@ ROW = {"path": "rows/42"}
 @pytest.fixture
 def database(tmp_path: Path) -> Path:
     return tmp_path / "rows.db"
-
-
-def rows(database: Path) -> dict[str, int]:
-    with closing(sqlite3.connect(database)) as connection:
-        return dict(connection.execute("SELECT path, fencing_token FROM rows"))
-
-
-def write(database: Path, path: str, token: int) -> None:
-    with closing(sqlite3.connect(database)) as connection, connection:
-        connection.execute("INSERT OR REPLACE INTO rows VALUES (?, ?)", (path, token))
 
 
 @asynccontextmanager

@@ -3,7 +3,7 @@
 # ruff: noqa: ASYNC240 - the loop has nothing else to do while a test looks at its files
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 from random import Random
 
@@ -19,6 +19,7 @@ from tests.integration.cleanup.calls import names_in
 from tests.integration.cleanup.machine_ledger import MachineLedger
 from tests.integration.clock import loop_clock
 from tests.support.machine_driver import MachineDriver, accepted, refused
+from tests.support.waiting import eventually
 from tests.unit.cleanup.fakes import CountingMeter
 
 
@@ -69,12 +70,6 @@ async def executor(
     assert errors == []
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(10):
-        while not condition():  # noqa: ASYNC110 - every turn of the loop may be the one
-            await asyncio.sleep(0)
-
-
 def acquire(
     ledger: MachineLedger, registry: HandlerRegistry, path: str, holder: str = "h", ttl_ms: int = 10_000
 ) -> str:
@@ -99,9 +94,13 @@ async def test_i4_the_files_of_expired_leases_are_removed_and_those_in_use_stay(
         (root / str(number)).write_text("x")
         acquire(ledger, registry, str(number), ttl_ms=10_000 if number % 2 else 60_000)
     ledger.advance(20_000)
-    await until(lambda: sum(state_of(ledger, str(number)) is ResourceState.CLEANED for number in range(100)) == 50)
+    await eventually(
+        lambda: sum(state_of(ledger, str(number)) is ResourceState.CLEANED for number in range(100)) == 50,
+        10,
+        period_s=0,
+    )
     assert names_in(root) == {str(number) for number in range(0, 100, 2)}
-    await until(lambda: len(meter.lateness_s) == 50)
+    await eventually(lambda: len(meter.lateness_s) == 50, 10, period_s=0)
 
 
 async def test_i1_two_holders_keep_it_until_the_second_is_gone(
@@ -115,7 +114,7 @@ async def test_i1_two_holders_keep_it_until_the_second_is_gone(
         await asyncio.sleep(0)
     assert (root / "42").exists()
     ledger.advance(60_000)
-    await until(lambda: state_of(ledger, "42") is ResourceState.CLEANED)
+    await eventually(lambda: state_of(ledger, "42") is ResourceState.CLEANED, 10, period_s=0)
     assert not (root / "42").exists()
 
 
@@ -127,7 +126,7 @@ async def test_i5_a_new_generation_begins_when_the_old_one_is_cleaned_and_keeps_
         lease = acquire(ledger, registry, "42")
         ledger.apply(ledger.driver.releasing(lease))
         ledger.advance(1)
-        await until(lambda: state_of(ledger, "42") is ResourceState.CLEANED)
+        await eventually(lambda: state_of(ledger, "42") is ResourceState.CLEANED, 10, period_s=0)
         assert names_in(root) == set()
     (root / "42").write_text("kept")
     acquire(ledger, registry, "42")
@@ -143,7 +142,7 @@ async def test_i4_what_cannot_be_cleaned_ends_as_a_dead_letter_with_its_reason(
     (root / "folder" / "keep").touch()
     ledger.apply(ledger.driver.releasing(acquire(ledger, registry, "folder")))
     ledger.advance(1)
-    await until(lambda: state_of(ledger, "folder") is ResourceState.DEAD_LETTER)
+    await eventually(lambda: state_of(ledger, "folder") is ResourceState.DEAD_LETTER, 10, period_s=0)
     assert "is a directory" in ledger.driver.resource("folder").last_error
     assert (root / "folder" / "keep").exists()
 
@@ -157,11 +156,11 @@ async def test_i4_a_failure_is_retried_after_its_delay_until_it_succeeds(
     root.rename(away)
     ledger.apply(ledger.driver.releasing(lease))
     ledger.advance(1)
-    await until(lambda: ledger.driver.resource("42").failures == 1)
+    await eventually(lambda: ledger.driver.resource("42").failures == 1, 10, period_s=0)
     assert "root" in ledger.driver.resource("42").last_error
     away.rename(root)
     ledger.advance(2_000)
-    await until(lambda: state_of(ledger, "42") is ResourceState.CLEANED)
+    await eventually(lambda: state_of(ledger, "42") is ResourceState.CLEANED, 10, period_s=0)
     assert names_in(root) == set()
 
 
@@ -194,5 +193,5 @@ async def test_i1_during_a_claim_the_resource_cannot_be_acquired(
     refusal = refused(outcome, Reason.RESOURCE_BEING_CLEANED)
     assert 0 < refusal.retry_after_ms <= 5_000 + MARGIN_MS
     release.set()
-    await until(lambda: state_of(ledger, "42") is ResourceState.CLEANED)
+    await eventually(lambda: state_of(ledger, "42") is ResourceState.CLEANED, 10, period_s=0)
     acquire(ledger, registry, "42")

@@ -1,7 +1,6 @@
 """Machine, executor and the handlers of stores together: from the last lease's end to the row's, and the objects'."""
 
-import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from random import Random
 
@@ -16,8 +15,7 @@ from tests.integration.cleanup.machine_ledger import MachineLedger
 from tests.integration.cleanup.stores import CREDENTIALS, Bucket
 from tests.integration.clock import loop_clock
 from tests.support.machine_driver import MachineDriver, refused
-
-PATIENCE_S = 60.0
+from tests.support.waiting import eventually
 
 
 class Cluster:
@@ -74,12 +72,6 @@ async def cluster_with(kind: str, **options: object) -> AsyncIterator[Cluster]:
     assert errors == []
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(PATIENCE_S):
-        while not condition():  # noqa: ASYNC110 - the store is another process's, which has no event for us
-            await asyncio.sleep(0.01)
-
-
 def of_database(database: Database, *statements: dict[str, object]) -> dict[str, object]:
     return {
         "dsn": database.dsn(),
@@ -96,7 +88,9 @@ async def test_i1_i4_the_rows_of_ended_leases_are_removed_and_those_in_use_stay(
             await database.write(key, token)
         for key in range(0, 20, 2):
             cluster.release(leases[key])
-        await until(lambda: all(cluster.state_of(f"rows/{key}") is ResourceState.CLEANED for key in range(0, 20, 2)))
+        await eventually(
+            lambda: all(cluster.state_of(f"rows/{key}") is ResourceState.CLEANED for key in range(0, 20, 2))
+        )
         assert (await database.rows()).keys() == set(range(1, 20, 2))
 
 
@@ -107,7 +101,7 @@ async def test_i4_a_statement_that_touches_too_much_ends_as_a_dead_letter_with_i
         await database.write(1, token)
         await database.write(2, token)
         cluster.release(lease_id)
-        await until(lambda: cluster.state_of("rows/1") is ResourceState.DEAD_LETTER)
+        await eventually(lambda: cluster.state_of("rows/1") is ResourceState.DEAD_LETTER)
         assert "touches 2 rows, not 0 to 1" in cluster.error_of("rows/1")
         assert (await database.rows()).keys() == {1, 2}
 
@@ -116,7 +110,7 @@ async def test_i4_a_statement_that_is_not_registered_any_more_is_a_dead_letter_t
     async with cluster_with("sql", **of_database(database, database.statement(FENCED))) as cluster:
         spec = CleanupSpec("store", (("id", "1"), ("statement", "former")), "sql:/store/former/1")
         cluster.release(cluster.ledger.driver.lease("rows/1", cleanup=spec).id)
-        await until(lambda: cluster.state_of("rows/1") is ResourceState.DEAD_LETTER)
+        await eventually(lambda: cluster.state_of("rows/1") is ResourceState.DEAD_LETTER)
         assert "statement: is not registered; name one of s0" in cluster.error_of("rows/1")
 
 
@@ -143,5 +137,5 @@ async def test_i4_a_prefix_is_removed_in_portions_until_nothing_is_left(versione
         await versioned.write("jobs/70/0")
         cluster.release(lease_id)
         # Cluster time stands still here, so a failure or a delay would keep it from ending.
-        await until(lambda: cluster.state_of("jobs/7") is ResourceState.CLEANED)
+        await eventually(lambda: cluster.state_of("jobs/7") is ResourceState.CLEANED)
         assert await versioned.keys() == {"jobs/70/0"}

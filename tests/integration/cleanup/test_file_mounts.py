@@ -17,7 +17,8 @@ from garbagetruck.cluster.cleanup.handler import CleanupResult, ObservationError
 from garbagetruck.cluster.cleanup.handlers.file import FileHandler, file_handlers, walk
 from garbagetruck.cluster.cleanup.running import run_directly
 from tests.integration.cleanup.calls import call_of, clean, file_handler, names_in
-from tests.integration.cleanup.test_file_root_changes import node, until
+from tests.support.file_roots import node
+from tests.support.waiting import eventually
 
 HERE = {"path": "uploads/42"}
 TREE = {"path": "uploads/tree"}
@@ -244,5 +245,5 @@ async def test_i13_a_node_that_restarts_without_its_disk_cleans_nothing_until_it
         assert "was it unmounted or replaced" in registry.disabled["file"]
         assert os.listdir(root) == []  # noqa: PTH208 - names are enough
         mounts.bind(disk, root)
-        await until(lambda: not registry.disabled)
+        await eventually(lambda: not registry.disabled)
         assert await clean(registry.find("file").handler, "42") == CleanupResult.done()

@@ -1,10 +1,7 @@
 """Roots that become other folders, or cannot be trusted: nothing is deleted in the wrong one or taken for gone."""
 
-import asyncio
 import shlex
 import subprocess
-import threading
-from contextlib import asynccontextmanager
 from pathlib import Path
 from random import Random
 
@@ -13,53 +10,22 @@ from msgspec.structs import astuple
 
 from garbagetruck.cluster.cleanup.executor import CleanupExecutor
 from garbagetruck.cluster.cleanup.handler import CleanupResult, ObservationError, Verdict
-from garbagetruck.cluster.cleanup.running import run_directly
 from garbagetruck.cluster.cleanup.settings import ExecutorSettings
 from garbagetruck.cluster.machine import operations
 from garbagetruck.cluster.machine.model import ResourceState, Tombstone
-from garbagetruck.cluster.node.config.loading import load_settings
-from garbagetruck.cluster.node.handlers import check_handlers, registry_of
+from garbagetruck.cluster.node.handlers import check_handlers
 from tests.integration.cleanup.calls import call_of, clean, file_handler, names_in
 from tests.integration.cleanup.machine_ledger import MachineLedger
 from tests.integration.clock import loop_clock
+from tests.support.file_roots import node, point, settings_of
 from tests.support.machine_driver import MachineDriver
-from tests.unit.node.test_config import MINIMAL
+from tests.support.waiting import eventually
 
-PATIENCE_S = 20
 HERE = {"path": "42"}
-
-
-def settings_of(home, *roots):
-    home.mkdir(exist_ok=True)
-    (home / "node.toml").write_text(f"{MINIMAL}[handlers.file]\nroots = {[str(root) for root in roots]}\n")
-    return load_settings(home / "node.toml", {}, {"node.data_dir": str(home)}).settings
-
-
-@asynccontextmanager
-async def node(home, *roots, **how):
-    """The handlers of the node whose data folder is `home`, from its start to its end."""
-    settings = settings_of(home, *roots)
-    registry = registry_of(settings, run_blocking=run_directly, environ={}, make_thread=threading.Thread, **how)
-    await registry.start()
-    try:
-        yield registry
-    finally:
-        await registry.stop()
-
-
-async def until(condition):
-    async with asyncio.timeout(PATIENCE_S):
-        while not condition():  # noqa: ASYNC110 - nothing signals it
-            await asyncio.sleep(0.01)
 
 
 def follow_the_advice(message):
     subprocess.run(shlex.split(message.split("`")[1]), check=True)
-
-
-def point(link, at):
-    link.with_name("next").symlink_to(at)
-    link.with_name("next").replace(link)
 
 
 @pytest.fixture
@@ -76,7 +42,7 @@ async def test_every_node_follows_a_swapped_link_without_a_restart(tmp_path, cur
     root, target = current / "uploads", f"file:{tmp_path}/new/uploads/42"
     async with node(tmp_path / "n1", root) as leader, node(tmp_path / "n2", root) as follower:
         point(current, "new")
-        await until(lambda: {each.canonical_target("file", HERE) for each in (leader, follower)} == {target})
+        await eventually(lambda: {each.canonical_target("file", HERE) for each in (leader, follower)} == {target})
         assert await clean(leader.find("file").handler, "42") == CleanupResult.done()
     assert names_in(tmp_path / "new" / "uploads") == set()
     assert names_in(tmp_path / "old" / "uploads") == {"42"}
@@ -127,13 +93,13 @@ async def test_a_lease_from_before_a_swap_and_a_restart_is_cleaned_in_the_new_fo
         )
         executor.started_leading(1)
         ledger.advance(1)
-        await until(lambda: log.resource("r").state is ResourceState.DEAD_LETTER)
+        await eventually(lambda: log.resource("r").state is ResourceState.DEAD_LETTER)
         assert "garbagetruck cleanup retry --retarget" in log.resource("r").last_error
         assert names_in(tmp_path / "new" / "uploads") == {"42"}
         retry = astuple(log.settling(operations.Verdict.RETRY))
         ledger.apply(operations.RetargetCleanup(*retry, registry.canonical_target("file", HERE)))
         ledger.advance(1)
-        await until(lambda: isinstance(log.machine.resource("default", "r"), Tombstone))
+        await eventually(lambda: isinstance(log.machine.resource("default", "r"), Tombstone))
         await executor.stop()
     assert not bugs
     assert names_in(tmp_path / "new" / "uploads") == set()
@@ -179,7 +145,7 @@ async def test_a_marker_that_is_removed_under_a_running_node_is_made_again(tmp_p
     async with node(tmp_path / "n1", current):
         (marker,) = current.glob(".garbagetruck-*")
         marker.unlink()
-        await until(marker.exists)
+        await eventually(marker.exists)
 
 
 async def test_i13_a_node_that_joins_trusts_no_empty_root_that_no_other_node_has_seen(tmp_path):

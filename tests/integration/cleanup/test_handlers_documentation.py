@@ -18,10 +18,9 @@ from garbagetruck.cluster.cleanup.registry import build_registry
 from garbagetruck.cluster.cleanup.running import run_directly
 from garbagetruck.cluster.cleanup.settings import HandlerSettings
 from garbagetruck.cluster.node.config.tables import LIMITS, parse_handler
+from tests.integration.cleanup.manual import MANUAL, ROOT, blocks
 from tests.unit.cleanup.fakes import ProbeHandler
 
-ROOT = Path(__file__).resolve().parents[3]
-MANUAL = (ROOT / "docs" / "handlers.md", *sorted((ROOT / "docs" / "handlers").glob("*.md")))
 PAGES = (
     *(page for page in MANUAL if page.name != "plug-ins.md"),  # its configuration stands with its example
     ROOT / "docs" / "examples" / "handlers" / "README.md",
@@ -31,10 +30,6 @@ PARAMETERS = {"path", "root", "bucket", "key", "prefix", "upload_id"}
 FENCES = {"version", "gcs", "etag", "none"}
 KEPT = {"dsn": "postgresql://cleaner@localhost/orders"}
 """What is kept in a variable or a file where its form matters; anything else is just a word."""
-
-
-def blocks(page: Path, language: str) -> list[str]:
-    return re.findall(rf"```{language}\n(.*?)```", page.read_text(encoding="utf-8"), re.DOTALL)
 
 
 def with_secrets(key: str, value: object) -> object:

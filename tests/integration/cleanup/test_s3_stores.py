@@ -15,6 +15,7 @@ from tests.integration.cleanup.crooked_store import crooked_store
 from tests.integration.cleanup.s3_server import ACCESS_KEY_ID, SECRET_ACCESS_KEY, MinioServer
 from tests.integration.cleanup.stores import BELOW, HERE, Bucket, attempt, bucket_of
 from tests.integration.cleanup.vendor_stores import Amazon, Ceph, Google, error
+from tests.support.waiting import eventually
 
 JOB = [f"tmp/job/{number:02}" for number in range(30)]
 
@@ -39,9 +40,7 @@ async def assert_disabled(bucket, fence, reason, **options):
     registry = HandlerRegistry([Registered(HandlerSettings(name="blobs", kind="s3", options={}), handler)])
     await registry.start()
     try:
-        async with asyncio.timeout(30):
-            while reason not in registry.disabled["blobs"]:  # noqa: ASYNC110 - there is no event for it
-                await asyncio.sleep(0.05)
+        await eventually(lambda: reason in registry.disabled["blobs"], 30)
         assert registry.canonical_target("blobs", HERE)
     finally:
         await registry.stop()

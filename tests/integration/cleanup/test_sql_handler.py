@@ -1,28 +1,18 @@
 """The `sql` handler against a real PostgreSQL: what it removes, what it leaves, and what it makes of each failure."""
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from garbagetruck.cluster.cleanup.handler import ABSENT, NOT_OBSERVED, CleanupResult, NotYet, ObservationError, Verdict
 from garbagetruck.cluster.cleanup.handlers.sql import handler as sql_handler
-from garbagetruck.cluster.cleanup.handlers.sql.handler import SqlHandler
 from tests.integration.cleanup.calls import call_of
-from tests.integration.cleanup.databases import BARE, FENCED, OBSERVE, Database
+from tests.integration.cleanup.databases import BARE, FENCED, HERE, OBSERVE, Database, account, attempt, problems_of
 from tests.integration.cleanup.held_wire import HeldWire
 
-HERE = {"id": "42"}
 PARTS = "DELETE FROM {schema}.parts WHERE upload = :id"
-
-
-async def attempt(handler: SqlHandler, parameters: dict[str, str] | None = None, *, token: int = 100) -> CleanupResult:
-    """Observe and clean, as one attempt does."""
-    given = parameters or HERE
-    identity = await handler.observe(given)
-    return await handler.clean(call_of(handler, given, token=token, identity=identity))
 
 
 async def test_a_row_is_deleted_and_its_neighbours_are_not(database: Database) -> None:
@@ -389,12 +379,6 @@ async def test_unless_puts_a_cleanup_off_before_the_claim_and_after_it(database,
 # -- config check -----------------------------------------------------------------------------------------------
 
 
-async def problems_of(database: Database, *statements: dict[str, object], **options: object) -> list[str]:
-    named = {f"s{number}": each for number, each in enumerate(statements)}
-    handler = database.made_handler(statements=named, **options)
-    return list(await asyncio.to_thread(handler.check))
-
-
 async def test_check_finds_nothing_where_nothing_is_wrong(database: Database) -> None:
     assert await problems_of(database, database.statement(FENCED), database.statement(BARE, observe=OBSERVE)) == []
 
@@ -421,21 +405,6 @@ async def test_check_has_the_server_read_every_statement(database: Database) -> 
     assert "statements.s4.observe: column" in told
     assert "statements.s5.steps[0]: :id would be of type int8" in told
     assert len(problems) == 6
-
-
-@asynccontextmanager
-async def account(database: Database, tmp_path: Path) -> AsyncIterator[dict[str, str]]:
-    """An account of its own that may use the schema, and the options to connect as it."""
-    name, password = f"r{database.schema}", "of-a-reader"
-    await database.execute(f"CREATE ROLE {name} LOGIN PASSWORD '{password}'")
-    await database.execute(f"GRANT USAGE ON SCHEMA {database.schema} TO {name}")
-    kept = tmp_path / "password"
-    kept.write_text(password)
-    try:
-        yield {"dsn": database.dsn().replace("garbagetruck@", f"{name}@"), "password_file": str(kept)}
-    finally:
-        await database.execute(f"DROP OWNED BY {name}")
-        await database.execute(f"DROP ROLE {name}")
 
 
 async def test_check_reports_what_the_account_may_not_do(database: Database, tmp_path: Path) -> None:

@@ -27,6 +27,7 @@ from garbagetruck.cluster.raft.tls import TlsFiles
 from garbagetruck.cluster.status import NodeRole, NodeStatus
 from tests.integration.clock import loop_clock
 from tests.integration.ports import reserved_port
+from tests.support.waiting import eventually
 from tests.unit.node.rig import acquire
 
 BOUNDS = MessageBounds(1_000, 1 << 20, 100)
@@ -109,9 +110,7 @@ class Node:
         await self.mesh.stop()
 
     async def until_connected(self, *names: str) -> None:
-        async with asyncio.timeout(10):
-            while self.mesh.connected != set(names):  # noqa: ASYNC110 - sessions ring no bell
-                await asyncio.sleep(0.005)
+        await eventually(lambda: self.mesh.connected == set(names), 10)
 
 
 def free_members() -> list[Member]:

@@ -17,7 +17,7 @@ from garbagetruck.cluster.node.lifecycle import ServerNode
 from garbagetruck.cluster.node.local.layout import UpOptions, plan, prepare
 from garbagetruck.v1 import header_pb2, lease_pb2, lease_pb2_grpc, namespace_pb2, namespace_pb2_grpc
 from tests.cluster_fixtures.ports import free_base_port
-from tests.integration.node.test_one_node import Place, world
+from tests.support.one_node import Place, world
 from tests.unit.api.stand import refusal
 
 DEFAULT_TIMEOUT_S = 1.0

@@ -10,9 +10,7 @@ from garbagetruck.client.overview import CleanupSettings, CleanupStatus
 from garbagetruck.cluster.machine.model import CleanupSpec, EventType
 from garbagetruck.cluster.machine.operations import AcquireLease, ReleaseLeases
 from garbagetruck.cluster.node.lifecycle import ServerNode
-from tests.integration.node.test_one_node import Place, http_handler, place, prepared, running
-
-__all__ = ["place"]
+from tests.support.one_node import Place, http_handler, prepared, running
 
 
 async def status_until(truck: garbagetruck.Truck, field: str) -> CleanupStatus:

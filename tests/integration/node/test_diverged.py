@@ -22,8 +22,8 @@ from garbagetruck.cluster.node.identity import DataFolder
 from garbagetruck.cluster.node.lifecycle import ServerNode
 from garbagetruck.cluster.node.local.layout import UpOptions, plan, prepare
 from tests.cluster_fixtures.ports import free_base_port
-from tests.integration.node.test_one_node import Place, world
 from tests.support.integrity import state_of
+from tests.support.one_node import Place, world
 
 NAMES = ("n1", "n2", "n3")
 

@@ -14,9 +14,9 @@ from garbagetruck.client.errors import MemoryLow, Unauthenticated
 from garbagetruck.cluster.node.local.layout import UpOptions, plan, prepare
 from garbagetruck.cluster.node.recovery.errors import SourceDamaged
 from garbagetruck.cluster.node.recovery.snapshots import saving
-from tests.cluster_fixtures.local import eventually
-from tests.integration.node.test_one_node import prepared, running
-from tests.unit.node.test_memory import Process
+from tests.support.fake_memory import Process
+from tests.support.one_node import prepared, running
+from tests.support.waiting import eventually
 
 
 async def test_a_node_that_is_short_of_memory_refuses_only_what_begins_something(tmp_path):

@@ -1,16 +1,9 @@
 """One whole node in this process, the only member of its cluster, driven through its real gRPC port."""
 
 import asyncio
-import os
-import random
 import shutil
 import threading
-from collections.abc import AsyncIterator, Callable, Mapping
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import aclosing, asynccontextmanager
-from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
 
 import aiohttp
 import pytest
@@ -19,114 +12,18 @@ from aiohttp.test_utils import TestServer
 
 import garbagetruck
 from garbagetruck.client.errors import OutcomeUnknown, StorageLow, Unavailable
-from garbagetruck.client.truck import Truck
 from garbagetruck.cluster.machine.codec import encode_operations
 from garbagetruck.cluster.machine.model import Tombstone
-from garbagetruck.cluster.node.config.loading import load_settings
 from garbagetruck.cluster.node.directory import AddressBook
-from garbagetruck.cluster.node.identity import DataFolder
-from garbagetruck.cluster.node.lifecycle import ServerNode
-from garbagetruck.cluster.node.local.layout import UpOptions, plan, prepare
 from garbagetruck.cluster.node.peers.wire import OutcomesResponse, SubmitRequest
-from garbagetruck.cluster.node.world import Memory, World
 from garbagetruck.cluster.raft.errors import JournalForeign, SnapshotDamaged
-from tests.cluster_fixtures.ports import free_base_port
-from tests.integration.clock import loop_clock
+from tests.support.one_node import RUN_S_MAX, Place, http_handler, prepared, running, until_cleaned
 from tests.unit.node.rig import renew
-
-ResultT = TypeVar("ResultT")
-
-RUN_S_MAX = 90.0
-
-
-@dataclass
-class Place:
-    """The node's folder and addresses, across restarts."""
-
-    folder: Path
-    base_port: int
-    died: list[BaseException] = field(default_factory=list)
-    memory: Memory | None = None
-
-    @property
-    def api(self) -> str:
-        return f"127.0.0.1:{self.base_port + 1}"
-
-    @property
-    def files(self) -> Path:
-        return self.folder / "files"
-
-
-def prepared(folder: Path, *, handlers: Path | None = None) -> Place:
-    folder.mkdir(exist_ok=True)
-    place = Place(folder, free_base_port(1))
-    options = UpOptions(data_dir=folder, nodes=1, base_port=place.base_port, handlers=handlers)
-    prepare(plan(options, new_cluster_id="tests"), options)
-    return place
-
-
-@pytest.fixture
-def place(tmp_path: Path) -> Place:
-    return prepared(tmp_path)
-
-
-@asynccontextmanager
-async def running(
-    place: Place, *, bootstrap: bool, disk_id: str = "disk-1", node: Mapping[str, str] | None = None, **raft: int
-) -> AsyncIterator[ServerNode]:
-    """`raft` and `node` are settings of those sections.
-
-    It times out before the test does, because a test's timeout would leak the node's thread and ports.
-    """
-    environ = {f"GARBAGETRUCK_RAFT_{key.upper()}": str(value) for key, value in raft.items()}
-    environ |= {f"GARBAGETRUCK_NODE_{key.upper()}": value for key, value in (node or {}).items()}
-    settings = load_settings(place.folder / "n1.toml", environ).settings
-    folder = DataFolder(settings.node.data_dir)
-    with folder:
-        identity = folder.open(cluster_id="tests", node_id="n1", bootstrap_disk_id=disk_id if bootstrap else None)
-        composed = ServerNode(settings, identity, folder, world(place))
-        await composed.start()
-        try:
-            async with asyncio.timeout(RUN_S_MAX):
-                yield composed
-        finally:
-            await composed.stop()
-
-
-def world(place: Place) -> World:
-    def run_blocking(call: Callable[[], ResultT], /) -> "asyncio.Future[ResultT]":
-        return asyncio.get_running_loop().run_in_executor(None, call)
-
-    return World(
-        monotonic_ns=loop_clock(),
-        boottime_ns=loop_clock(),
-        random=random.SystemRandom(),
-        make_thread=lambda target, name: threading.Thread(target=target, name=name, daemon=True),
-        run_blocking=run_blocking,
-        snapshot_executor=ThreadPoolExecutor(1),
-        storage_executor=ThreadPoolExecutor(1),
-        environ=os.environ,
-        on_fatal=place.died.append,
-        memory=place.memory,
-    )
 
 
 def snapshots_of(place: Place) -> list[Path]:
     """The oldest first."""
     return sorted((place.folder / "n1" / "raft" / "snapshots").glob("*.snap"))
-
-
-def http_handler(base_url: str) -> str:
-    """The configuration of one named `index`, whose service is on this machine."""
-    return f'[handlers.index]\nkind = "http"\nbase_url = "{base_url}"\nallow_addresses = ["127.0.0.1"]\n'
-
-
-async def until_cleaned(truck: Truck, resource: str) -> None:
-    async with aclosing(truck.watch(from_index=1, types=["cleanup_done"])) as events:
-        async with asyncio.timeout(20):
-            async for event in events:
-                if event.resource == resource:
-                    return
 
 
 async def test_a_node_creates_its_cluster_and_serves_the_main_job(place: Place) -> None:

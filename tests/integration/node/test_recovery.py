@@ -19,16 +19,11 @@ from garbagetruck.cluster.machine.model import TOKEN_COUNTER_BITS
 from garbagetruck.cluster.node.config.loading import load_settings
 from garbagetruck.cluster.node.identity import DataFolder, IdentityError
 from garbagetruck.cluster.node.recovery import restore as recovery
-from garbagetruck.cluster.node.recovery.errors import (
-    NothingToRestore,
-    RecoveryError,
-    RestoreRefused,
-    SourceDamaged,
-)
+from garbagetruck.cluster.node.recovery.errors import NothingToRestore, RecoveryError, RestoreRefused, SourceDamaged
 from garbagetruck.cluster.node.recovery.restore import Restored, restore
 from garbagetruck.cluster.node.recovery.sources import Source
 from garbagetruck.cluster.raft.disk import RealFile
-from tests.integration.node.test_one_node import Place, prepared, running
+from tests.support.one_node import Place, prepared, running
 
 
 @dataclass

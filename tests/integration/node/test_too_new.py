@@ -2,7 +2,6 @@
 
 import asyncio
 import re
-from collections.abc import Callable
 from contextlib import aclosing
 from pathlib import Path
 
@@ -16,7 +15,8 @@ from garbagetruck.cluster.machine.operations import AcquireLease, KeepChronicles
 from garbagetruck.cluster.node.fatal import EntryNotApplied, EntryTooNew
 from garbagetruck.cluster.node.lifecycle import ServerNode
 from garbagetruck.cluster.raft.errors import SnapshotTooNew
-from tests.integration.node.test_one_node import Place, prepared, running
+from tests.support.one_node import Place, prepared, running
+from tests.support.waiting import eventually
 
 OLDER = {"feature_level": "1"}
 BEFORE_CHRONICLES = {"feature_level": str(LEVELS[KeepChronicles] - 1)}
@@ -26,12 +26,6 @@ BEFORE_CHRONICLES = {"feature_level": str(LEVELS[KeepChronicles] - 1)}
 @pytest.fixture
 def place(tmp_path: Path) -> Place:
     return prepared(tmp_path)
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(30):
-        while not condition():  # noqa: ASYNC110 - it comes from another thread
-            await asyncio.sleep(0.01)
 
 
 async def use_level_2(node: ServerNode) -> None:
@@ -56,7 +50,7 @@ async def test_a_node_of_level_1_that_meets_an_entry_of_level_2_ends_and_names_i
         await use_level_2(node)
         index = node.core.applier.applied_index
     async with running(place, bootstrap=False, node=OLDER) as node:
-        await until(lambda: bool(place.died))
+        await eventually(lambda: bool(place.died))
         assert node.core.applier.applied_index < index
     assert isinstance(place.died[0], EntryTooNew)
     assert f"entry {place.died[0].index} of the log is too new: batch of format 2" in str(place.died[0])
@@ -70,9 +64,9 @@ async def test_a_node_of_level_1_that_meets_an_entry_of_level_2_ends_and_names_i
 async def test_what_a_leader_of_the_newest_level_writes_by_itself_is_too_new_for_the_level_before(place: Place) -> None:
     async with running(place, bootstrap=True) as node:
         await node.become_ready()
-        await until(lambda: node.core.machine.keeps_chronicles)
+        await eventually(lambda: node.core.machine.keeps_chronicles)
     async with running(place, bootstrap=False, node=BEFORE_CHRONICLES):
-        await until(lambda: bool(place.died))
+        await eventually(lambda: bool(place.died))
     assert isinstance(place.died[0], EntryTooNew)
     assert f"batch of format {max(LEVELS.values())}, this node reads up to 3" in str(place.died[0])
     assert f"set node.feature_level to {max(LEVELS.values())}" in str(place.died[0])
@@ -114,7 +108,7 @@ async def test_an_entry_that_no_node_can_apply_is_got_past_with_the_text_of_the_
             # A client would repeat its unanswered call, and so write a second such entry.
             poison = AcquireLease(node.core.clock.now_ms(), "default", "", "lease-1", "poison", "tests", 600_000)
             poisoning = asyncio.create_task(node.core.queue.submit((poison,), timeout_s=30))
-            await until(lambda: bool(place.died))
+            await eventually(lambda: bool(place.died))
             poisoning.cancel()
     ends = []
     for _ in range(2):
@@ -123,7 +117,7 @@ async def test_an_entry_that_no_node_can_apply_is_got_past_with_the_text_of_the_
         ends.append(str(ending))
         place.died.clear()
         async with running(place, bootstrap=False):
-            await until(lambda: bool(place.died))
+            await eventually(lambda: bool(place.died))
     assert ends[0] == ends[1], "the same at each start"
     place.died.clear()
     text = re.search(r"node\.skip_entries = (.*)$", ends[0])

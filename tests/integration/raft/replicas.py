@@ -71,13 +71,6 @@ class Bell:
                 await self._next.wait()
 
 
-async def until_seen(condition: Callable[[], bool]) -> None:
-    """Poll for a condition that has no event, such as a file or a counter."""
-    async with asyncio.timeout(PATIENCE_S):
-        while not condition():  # noqa: ASYNC110 - see above
-            await asyncio.sleep(POLL_S)
-
-
 class Recorder:
     """A listener that records its events and rings the bell, and a machine whose state is all payloads."""
 

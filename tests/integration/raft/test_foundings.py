@@ -7,7 +7,8 @@ import pytest
 from garbagetruck.cluster.raft.connections import FOUNDED_APART
 from garbagetruck.cluster.raft.errors import FoundedTwice
 from garbagetruck.cluster.raft.log import Role
-from tests.integration.raft.replicas import IDS, Trio, trio, until_seen
+from tests.integration.raft.replicas import IDS, Trio, trio
+from tests.support.waiting import eventually
 
 # A failing node may leak a connection that it had just accepted. A real process exits at that point.
 pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
@@ -57,7 +58,7 @@ async def test_i3_a_second_history_ends_when_the_first_is_back_and_nothing_of_it
         first = await nodes.start("n1")
         await ended_as_founded_twice(nodes, "n2")
         third = nodes.replicas["n3"]
-        await until_seen(lambda: first.refusals.get(FOUNDED_APART, 0) + third.refusals.get(FOUNDED_APART, 0) > 0)
+        await eventually(lambda: first.refusals.get(FOUNDED_APART, 0) + third.refusals.get(FOUNDED_APART, 0) > 0)
         await nodes.bell.until(lambda: third.status.role is not Role.LEADER)
         assert nodes.recorders["n3"].payloads == [b"second"]
         assert nodes.recorders["n1"].payloads in ([], [b"first"]), "it has no majority that would tell it more"

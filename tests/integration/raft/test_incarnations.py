@@ -1,6 +1,5 @@
 """I9: nodes of two incarnations refuse each other, whichever of them dials."""
 
-import asyncio
 import random
 from pathlib import Path
 
@@ -10,6 +9,7 @@ from garbagetruck.cluster.raft.replica import Replica
 from garbagetruck.cluster.raft.settings import Identity
 from tests.integration.clock import loop_clock
 from tests.integration.raft.replicas import IDS, PATIENCE_S, SETTINGS, Recorder, Trio, make_thread, trio
+from tests.support.waiting import eventually
 
 SHUT_OUT = {"another incarnation of the cluster", "refused by peer"}
 
@@ -32,9 +32,7 @@ async def start_restored(nodes: Trio, node_id: str, folder: Path) -> Replica:
 
 
 async def refused(replica: Replica) -> None:
-    async with asyncio.timeout(PATIENCE_S):
-        while not any(replica.refusals.get(cause) for cause in SHUT_OUT):  # noqa: ASYNC110  # counters ring no bell
-            await asyncio.sleep(0.01)
+    await eventually(lambda: any(replica.refusals.get(cause) for cause in SHUT_OUT), PATIENCE_S)
 
 
 @pytest.mark.parametrize("restored", ["n1", "n3"])

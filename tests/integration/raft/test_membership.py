@@ -9,7 +9,8 @@ import structlog
 from garbagetruck.cluster.raft.errors import ChangeRefused, LogStopped, NotLeader
 from garbagetruck.cluster.raft.log import AddVoter, RemoveVoter, Role
 from garbagetruck.cluster.raft.settings import Member
-from tests.integration.raft.replicas import IDS, SETTINGS, Trio, trio, until_seen
+from tests.integration.raft.replicas import IDS, SETTINGS, Trio, trio
+from tests.support.waiting import eventually
 
 SMALL = replace(SETTINGS, snapshot_entries=40, segment_bytes=64 * 1024)
 
@@ -86,7 +87,7 @@ async def test_a_removed_node_that_comes_back_is_refused_by_name_and_that_is_log
                 return all(nodes.replicas[each].refusals.get("no longer a member", 0) >= 3 for each in ("n1", "n2"))
 
             leader = await nodes.leader(but="n3")
-            await until_seen(refused_often)
+            await eventually(refused_often)
             told = [each for each in lines if each.get("cause") == "no longer a member"]
             assert sorted((each["node"], each["peer"]) for each in told) == [("n1", "n3"), ("n2", "n3")]
             nodes.propose(leader, b"on")
@@ -138,7 +139,7 @@ async def test_i2_a_founder_that_starts_late_does_not_elect_itself_with_one_that
         await nodes.stop("n3")
         await nodes.join("n3", folder="new", disk_id="another")
         late = await nodes.start("n2")
-        await until_seen(lambda: late.refusals.get("joined under the name of another disk", 0) >= 2)
+        await eventually(lambda: late.refusals.get("joined under the name of another disk", 0) >= 2)
         assert late.status.term == 0
         await nodes.start("n1")
         await nodes.applied(b"acknowledged", by=["n1", "n2"])
@@ -150,7 +151,7 @@ async def test_i3_nodes_that_were_founded_with_different_others_refuse_each_othe
         other = await nodes.start("n2", founders=("n1", "n2"))
         reasons = ("founded with other nodes", "refused by peer")
         for node in (other, nodes.replicas["n1"]):
-            await until_seen(lambda node=node: any(each in node.refusals for each in reasons))
+            await eventually(lambda node=node: any(each in node.refusals for each in reasons))
         assert other.status.connected == frozenset()
 
 
@@ -206,7 +207,7 @@ async def test_a_learner_that_was_never_registered_keeps_the_name_from_nobody(tm
         await nodes.bell.until(lambda: first.status.connected == set(IDS))
         nodes.disks["n4"] = "second"  # another folder was: the records tell
         nodes.update_members()
-        await until_seen(lambda: "another disk than before" in nodes.replicas["n1"].refusals)
+        await eventually(lambda: "another disk than before" in nodes.replicas["n1"].refusals)
         await nodes.bell.until(lambda: all("n4" not in nodes.replicas[each].status.connected for each in IDS))
         await nodes.stop("n4")
         await nodes.join("n4", folder="second", disk_id="second")
@@ -305,4 +306,4 @@ async def test_without_tls_a_member_that_is_not_known_to_be_on_loopback_is_left_
         async with trio(tmp_path, starting=["n1"]) as nodes:
             named = Member("n4", f"127.1:{nodes.port('n1')}")
             nodes.replicas["n1"].set_members([*nodes.members_as_seen_by("n1"), named])
-            await until_seen(lambda: any(each["event"] == "raft_member_left_out" for each in lines))
+            await eventually(lambda: any(each["event"] == "raft_member_left_out" for each in lines))

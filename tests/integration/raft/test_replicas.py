@@ -8,7 +8,8 @@ import pytest
 from garbagetruck.cluster.raft.errors import LogStopped, NotLeader, ProposalTooLarge
 from garbagetruck.cluster.raft.log import Role
 from garbagetruck.cluster.raft.settings import RaftSettings
-from tests.integration.raft.replicas import CALM, IDS, SETTINGS, trio, until_seen
+from tests.integration.raft.replicas import CALM, IDS, SETTINGS, trio
+from tests.support.waiting import eventually
 
 
 async def test_i3_every_node_hears_the_same_entries_in_the_same_order(tmp_path: Path) -> None:
@@ -48,7 +49,7 @@ async def test_a_proposal_for_another_term_is_dropped(tmp_path: Path) -> None:
         await nodes.applied(b"right")
         assert all(nodes.recorders[node_id].payloads == [b"right"] for node_id in IDS)
         assert nodes.replicas[leader].dropped_proposals == 2
-        await until_seen(lambda: nodes.replicas[follower].dropped_proposals == 1)
+        await eventually(lambda: nodes.replicas[follower].dropped_proposals == 1)
 
 
 async def test_i2_a_stopped_leader_is_replaced_and_nothing_acknowledged_is_lost(tmp_path: Path) -> None:

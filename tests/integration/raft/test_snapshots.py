@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from garbagetruck.cluster.raft.errors import SnapshotDamaged
-from tests.integration.raft.replicas import CALM, IDS, Trio, trio, until_seen
+from tests.integration.raft.replicas import CALM, IDS, Trio, trio
+from tests.support.waiting import eventually
 
 SMALL = replace(CALM, snapshot_entries=20, segment_bytes=64 * 1024)
 PAYLOAD = b"x" * 1_000
@@ -52,7 +53,7 @@ class Load:
         for _ in range(40):
             await self.propose(10)
             await self._nodes.applied(self.payloads[-1])
-            await until_seen(lambda: not any(map(self._owes_a_snapshot, node_ids)))
+            await eventually(lambda: not any(map(self._owes_a_snapshot, node_ids)))
             if all(not segments_of(self._nodes, each)[0].name.startswith("0000000001") for each in node_ids):
                 return
         raise AssertionError("no journal was compacted")
@@ -68,7 +69,7 @@ class Load:
         before = {node_id: self._nodes.recorders[node_id].applied_index for node_id in IDS}
         await self.propose(SMALL.snapshot_entries)
         await self.applied_by_all()
-        await until_seen(lambda: all(newest_of(self._nodes, each) > before[each] for each in IDS))
+        await eventually(lambda: all(newest_of(self._nodes, each) > before[each] for each in IDS))
 
 
 @pytest.mark.long
@@ -86,7 +87,7 @@ async def test_the_log_is_kept_for_two_snapshots_and_no_longer(tmp_path: Path) -
             few = len(snapshots_of(nodes, node_id)) == 2
             return few and nodes.replicas[node_id].journal_bytes < 3 * SMALL.segment_bytes < 300 * len(PAYLOAD)
 
-        await until_seen(lambda: all(map(settled, IDS)))  # a file goes, and then the log, after the next is there
+        await eventually(lambda: all(map(settled, IDS)))  # a file goes, and then the log, after the next is there
         assert all(nodes.recorders[node_id].restored == [] for node_id in IDS)
 
 

@@ -14,7 +14,8 @@ from garbagetruck.cluster.raft import wire
 from garbagetruck.cluster.raft.tls import TlsFiles, load
 from garbagetruck.cluster.raft.wire import frame_of
 from tests.integration.raft.authorities import certificates
-from tests.integration.raft.replicas import CALM, IDS, Trio, trio, until_seen
+from tests.integration.raft.replicas import CALM, IDS, Trio, trio
+from tests.support.waiting import eventually
 
 PATIENT = replace(CALM, election_timeout_ms_max=60_000, connection_timeout_ms=60_000)
 """The longest election timeout also limits a handshake, which a stall must not outlast."""
@@ -22,7 +23,7 @@ PATIENT = replace(CALM, election_timeout_ms_max=60_000, connection_timeout_ms=60
 
 async def refused(nodes: Trio, cause: str, *, by: str) -> None:
     """Wait until a node has counted a refusal."""
-    await until_seen(lambda: bool(nodes.replicas[by].refusals.get(cause)))
+    await eventually(lambda: bool(nodes.replicas[by].refusals.get(cause)))
 
 
 async def call(port: int, context: ssl.SSLContext | None, *messages: wire.Message) -> bytes:
@@ -140,8 +141,8 @@ async def test_handshakes_beyond_the_limit_cut_others_off(tmp_path: Path) -> Non
     settings = replace(PATIENT, strangers_max=4)
     async with trio(tmp_path, settings, tls=certificates(tmp_path / "tls", *IDS), starting=["n1"]) as nodes:
         silent = [asyncio.create_task(call(nodes.port("n1"), None)) for _ in range(6)]
-        await until_seen(lambda: sum(each.done() for each in silent) == 2)
-        await until_seen(lambda: nodes.replicas["n1"].refusals.get("too many strangers") == 2)
+        await eventually(lambda: sum(each.done() for each in silent) == 2)
+        await eventually(lambda: nodes.replicas["n1"].refusals.get("too many strangers") == 2)
     assert await asyncio.gather(*silent) == [b""] * 6
 
 
@@ -152,7 +153,7 @@ async def test_nodes_with_certificates_for_servers_only_call_with_their_second_o
         write(folder, f"server-{each}", make_api(ensure_authority(folder, "ca", "c", now), [each], now=now, days=1))
         files[each] = replace(second(f"server-{each}"), client=(second(each).certificate, second(each).key))
     async with trio(tmp_path, PATIENT, tls=files.get, starting=["n1", "n2"]) as nodes:
-        await until_seen(lambda: all(each.status.connected for each in nodes.replicas.values()))
+        await eventually(lambda: all(each.status.connected for each in nodes.replicas.values()))
         assert await call(nodes.port("n1"), load(second("server-n3")).client, hello("n3", "n1")) == b""
         await refused(nodes, "TLS handshake failed", by="n1")
 

@@ -1,8 +1,7 @@
 """A node that keeps copies in PostgreSQL, and what is seen there past the node."""
 
-import asyncio
 import secrets
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -15,10 +14,10 @@ from garbagetruck.cluster.node.lifecycle import ServerNode
 from garbagetruck.storage.embedded.server import EmbeddedPostgres
 from garbagetruck.storage.postgres.settings import PostgresSettings
 from garbagetruck.storage.postgres.storage import PostgresStorage
-from tests.integration.node.test_one_node import Place, prepared, running
+from tests.support.one_node import Place, prepared, running
+from tests.support.waiting import eventually
 
 PATIENT = {"archive_interval": "50ms", "connect_timeout": "20s", "lock_timeout": "20s"}
-WAIT_S = 30.0
 
 
 @dataclass
@@ -95,17 +94,11 @@ def beside(old: Kept, folder: Path, data_dir: Path) -> Kept:
     return new
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(WAIT_S):
-        while not condition():  # noqa: ASYNC110  # another process's doing, which has no event for us
-            await asyncio.sleep(0.01)
-
-
 async def until_archived(node: ServerNode, index: int | None = None) -> None:
     """Return when everything up to `index`, or to what is applied by now, is archived."""
     assert node.storage is not None
     storage, wanted = node.storage, node.core.applier.applied_index if index is None else index
-    await until(lambda: storage.archived_index >= wanted)
+    await eventually(lambda: storage.archived_index >= wanted)
 
 
 def names(machine: Machine) -> set[str]:

@@ -16,7 +16,8 @@ from garbagetruck.storage.embedded.server import EmbeddedPostgres
 from garbagetruck.storage.protocol import verify_snapshot
 from garbagetruck.storage.records import Incarnation
 from tests.contract.storage.processes import stopped
-from tests.integration.storage.storing import Kept, acquire_some, kept, names, until, until_archived
+from tests.integration.storage.storing import Kept, acquire_some, kept, names, until_archived
+from tests.support.waiting import eventually
 
 SLOW_S = 0.25
 MANY = 200
@@ -67,10 +68,10 @@ async def test_i10_a_server_that_is_gone_delays_no_call_and_is_caught_up_with(cl
             else:
                 outage.enter_context(stopped(server))
             await acquire_some(truck, "during")
-            await until(lambda: storage.lag_s > 0.1 and storage.failure != "")
+            await eventually(lambda: storage.lag_s > 0.1 and storage.failure != "")
             assert server.password_file.read_text().strip() not in storage.failure
         await until_archived(node)
-        await until(lambda: storage.failure == "")
+        await eventually(lambda: storage.failure == "")
         assert storage.lag_s < 10
         assert (node.core.leadership.leading, node.core.log.status.term) == (True, term), "nobody else led meanwhile"
     assert len(names(await cluster.replayed())) == 40
@@ -81,7 +82,7 @@ async def test_i10_an_address_that_cannot_be_served_stops_no_node_and_shows_in_s
     cluster.configure(dsn=f"{cluster.server.dsn}&gssencmode=require")
     async with cluster.running(bootstrap=True) as node, calling(cluster) as truck:
         await acquire_some(truck, "a", 1)
-        await until(lambda: "gssencmode" in node.storage.waits())
+        await eventually(lambda: "gssencmode" in node.storage.waits())
         line = ["status", "-o", "json", "--timeout", "30s", "--endpoints", cluster.place.api]
         assert "gssencmode that is not supported" in (await asyncio.to_thread(CliRunner().invoke, app, line)).output
 
@@ -139,17 +140,17 @@ async def test_i9_i10_a_cluster_that_was_restored_elsewhere_deletes_nothing_even
     async with cluster.running(bootstrap=True) as node, calling(cluster) as truck:
         await truck.namespaces.set(cleanup=CleanupSettings(grace_ms_min=0))
         await release_a_file(cluster, truck, "before")
-        await until(lambda: not (cluster.place.files / "before").exists())
+        await eventually(lambda: not (cluster.place.files / "before").exists())
         await until_archived(node)
         async with cluster.open() as storage:
             await storage.incarnations.reserve(Incarnation(2, "other"), by="a test")
         machine = node.core.machine
-        await until(lambda: machine.cleanups_paused)
+        await eventually(lambda: machine.cleanups_paused)
         assert "restored elsewhere" in machine.cleanups_pause_reason
         await release_a_file(cluster, truck, "after")
         for _ in range(2):
             await truck.cleanups.resume(all_namespaces=True)
-            await until(lambda: machine.cleanups_paused)
+            await eventually(lambda: machine.cleanups_paused)
         assert (cluster.place.files / "after").exists()
 
 
@@ -173,7 +174,7 @@ async def test_i10_a_server_that_answers_everything_late_delays_no_call(cluster:
             assert storage is not None
             async with asyncio.timeout(SOON_S_MAX):
                 await acquire_some(truck, "a", MANY)
-            await until(lambda: storage.lag_s > SLOW_S)
+            await eventually(lambda: storage.lag_s > SLOW_S)
             await until_archived(node)
             assert (node.core.leadership.leading, node.core.log.status.term) == (True, term)
     assert len(names(await cluster.replayed())) == MANY

@@ -15,9 +15,10 @@ from garbagetruck.cluster.node.recovery.errors import RestoreRefused
 from garbagetruck.cluster.node.recovery.restore import Restored, RestoreRequest, is_storage, restore_from_storage
 from garbagetruck.cluster.node.recovery.sources import Point, StoredSource
 from tests.cluster_fixtures.restored import leases_in
-from tests.integration.cleanup.test_file_root_changes import point
-from tests.integration.node.test_one_node import Place, prepared, running
-from tests.integration.storage.storing import acquire_some, until, until_archived
+from tests.integration.storage.storing import acquire_some, until_archived
+from tests.support.file_roots import point
+from tests.support.one_node import Place, prepared, running
+from tests.support.waiting import eventually
 
 LEASES = 20
 
@@ -93,10 +94,10 @@ async def test_i10_a_folder_that_is_gone_delays_no_call_and_is_caught_up_with(pl
         await until_archived(node)
         point(copies, tmp_path / "file")
         await acquire_some(truck, "during")
-        await until(lambda: storage.failure != "" and storage.lag_s > 0)
+        await eventually(lambda: storage.failure != "" and storage.lag_s > 0)
         point(copies, elsewhere)
         await until_archived(node)
-        await until(lambda: storage.failure == "")
+        await eventually(lambda: storage.failure == "")
         assert (node.core.leadership.leading, node.core.log.status.term) == (True, term)
     await asyncio.to_thread(restore, place, copies, tmp_path / "new")
     assert leases_in(tmp_path / "new") == 2 * LEASES

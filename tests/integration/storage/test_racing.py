@@ -27,7 +27,8 @@ from garbagetruck.storage.embedded.server import EmbeddedPostgres
 from garbagetruck.storage.protocol import Storage
 from garbagetruck.storage.records import Incarnation
 from tests.cluster_fixtures.restored import machine_in
-from tests.integration.storage.storing import Kept, beside, kept, names, until, until_archived
+from tests.integration.storage.storing import Kept, beside, kept, names, until_archived
+from tests.support.waiting import eventually
 
 FIRST = Incarnation(1, "first")
 ENTRIES = 250
@@ -205,7 +206,7 @@ async def test_i10_a_cluster_that_has_anothers_name_in_the_same_schema_writes_no
         await until_archived(first)
         async with other.running(bootstrap=True, disk_id="disk-2") as second:
             await asyncio.gather(acquire_some(one, "one", 20), acquire_some(other, "other", 20))
-            await until(lambda: second.core.machine.cleanups_paused)
+            await eventually(lambda: second.core.machine.cleanups_paused)
             assert "another id" in second.core.machine.cleanups_pause_reason
             assert second.storage is not None
             assert second.storage.archived_index == 0
@@ -223,10 +224,10 @@ async def test_i9_an_incarnation_that_goes_on_beside_the_next_one_adds_nothing_t
     old = kept(tmp_path / "old", server)
     async with old.running(bootstrap=True) as first, old.open() as storage:
         working = asyncio.create_task(acquire_some(old, "before", 300))
-        await until(lambda: first.core.applier.applied_index > 40)
+        await eventually(lambda: first.core.applier.applied_index > 40)
         restored = await asyncio.to_thread(restore, old, tmp_path / "restored")
         taken = restored.source.archive_last_index
-        await until(lambda: first.core.machine.cleanups_paused and first.core.applier.applied_index > taken + 20)
+        await eventually(lambda: first.core.machine.cleanups_paused and first.core.applier.applied_index > taken + 20)
         assert [each.last_index for each in await storage.archive.spans(1)] == [taken]
         replayed = await old.replayed(1)
         new = beside(old, tmp_path / "new", tmp_path / "restored")

@@ -29,10 +29,10 @@ from garbagetruck.cluster.node.recovery.errors import (
 from garbagetruck.cluster.node.recovery.restore import Restored, RestoreRequest, is_storage, restore_from_storage
 from garbagetruck.cluster.node.recovery.sources import Point, StoredSource
 from garbagetruck.storage.embedded.server import EmbeddedPostgres
-from tests.cluster_fixtures.local import eventually
 from tests.cluster_fixtures.restored import leases_in, machine_in
 from tests.contract.storage.rigs import PostgresRig
-from tests.integration.storage.storing import Kept, beside, kept, until, until_archived
+from tests.integration.storage.storing import Kept, beside, kept, until_archived
+from tests.support.waiting import eventually
 
 LEASES = 20
 MOVED_TTL_S = 6.0
@@ -162,7 +162,7 @@ async def test_i9_i10_a_cluster_that_lives_is_not_restored_and_pauses_when_it_is
             await in_thread(lambda: restore(cluster, tmp_path / "new", dead=False))
         assert not node.core.machine.cleanups_paused
         await in_thread(lambda: restore(cluster, tmp_path / "new", dead=True))
-        await until(lambda: node.core.machine.cleanups_paused)
+        await eventually(lambda: node.core.machine.cleanups_paused)
         await truck.acquire("goes on", holder="tests", ttl=60.0)
 
 
@@ -177,7 +177,7 @@ async def test_i1_i9_i10_files_of_holders_who_moved_outlive_their_leases_at_the_
         await truck.namespaces.set(cleanup=CleanupSettings(grace_ms_min=0))
         leases = {name: await _lease_a_file(old, truck, name) for name in ("moves-1", "moves-2", "left", "control")}
         await truck.release(leases.pop("control").id)
-        await until(lambda: not (old.place.files / "control").exists())
+        await eventually(lambda: not (old.place.files / "control").exists())
         await until_archived(first)
         await in_thread(lambda: restore(old, tmp_path / "restored"))
         new = beside(old, tmp_path / "new", tmp_path / "restored")
@@ -188,11 +188,11 @@ async def test_i1_i9_i10_files_of_holders_who_moved_outlive_their_leases_at_the_
             asyncio.TaskGroup() as holders,
         ):
             holding = holders.create_task(_hold(elsewhere, moved))
-            await until(lambda: machine.cleanups_paused)
+            await eventually(lambda: machine.cleanups_paused)
             while [each async for each in truck.list_leases()]:  # noqa: ASYNC110  # time ends them, and tells nobody
                 await asyncio.sleep(0.1)
             await truck.cleanups.resume(all_namespaces=True)
-            await until(lambda: machine.cleanups_paused)
+            await eventually(lambda: machine.cleanups_paused)
             due = [each.resource async for each in truck.cleanups.list(states=[ResourceState.DUE])]
             assert sorted(due) == sorted(leases), "it would have deleted them"
             assert all((old.place.files / name).exists() for name in leases)
@@ -219,7 +219,7 @@ async def test_i1_i3_disks_that_were_put_back_make_no_history_that_is_mixed_with
     shutil.rmtree(disk)
     shutil.copytree(backup, disk)
     async with cluster.running() as node, garbagetruck.connect(cluster.place.api, timeout=30) as truck:
-        await until(lambda: node.core.machine.cleanups_paused)
+        await eventually(lambda: node.core.machine.cleanups_paused)
         assert node.storage is not None
         assert node.storage.holds_cleanups
         await truck.acquire("later", holder="tests", ttl=60.0)

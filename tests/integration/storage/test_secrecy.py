@@ -18,8 +18,8 @@ from typer.testing import CliRunner
 from garbagetruck.cli.app import app
 from garbagetruck.storage.embedded import console
 from garbagetruck.storage.embedded.server import EmbeddedPostgres
-from tests.cluster_fixtures.command_line import until
-from tests.integration.node.test_one_node import Place, prepared
+from tests.support.one_node import Place, prepared
+from tests.support.waiting import until
 
 PASSWORD = "open/sesame@42%"  # planted, with what an address has to write otherwise
 FORMS = (PASSWORD, quote(PASSWORD, safe=""), "sesame")

@@ -5,7 +5,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from garbagetruck.cluster.access.grants import token_proof
 from tests.unit.api.stand import Told
-from tests.unit.api.test_every_field import GOOD, methods
+from tests.unit.api.valid_requests import GOOD, methods
 
 METHODS = {method.name: method for method in methods()}
 DENIED = grpc.StatusCode.PERMISSION_DENIED.value[0]

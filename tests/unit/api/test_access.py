@@ -15,7 +15,7 @@ from garbagetruck.cluster.errors import NoLeader
 from garbagetruck.cluster.machine.model import RECENT_MAX, Cleaned, CleanupSpec
 from garbagetruck.cluster.machine.operations import AcquireLease
 from garbagetruck.v1 import cleanup_pb2, lease_pb2, resource_pb2
-from tests.cluster_fixtures.local import eventually
+from tests.support.waiting import eventually
 from tests.unit.api.callers import BY_ROLE, DENIED, Caller, check_every_method, file, grant, token
 from tests.unit.api.stand import closed, refusal, stand, upgrade
 

@@ -6,8 +6,9 @@ from msgspec.structs import replace
 
 from garbagetruck.cluster.machine.operations import OpenBreaker, RegisterMember
 from garbagetruck.v1 import cleanup_pb2, cluster_pb2, event_pb2
+from tests.support.orphans import orphan
 from tests.unit.api.stand import NODES, Stand, refusal
-from tests.unit.api.test_services import PRECONDITION, orphan
+from tests.unit.api.statuses import PRECONDITION
 
 
 def upgrade(api: Stand) -> None:

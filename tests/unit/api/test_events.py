@@ -1,7 +1,6 @@
 """EventService.Watch: resumable, bounded, alive, and ended by a drain."""
 
 import asyncio
-from typing import Any
 
 import grpc
 
@@ -10,23 +9,9 @@ from garbagetruck.cluster.machine.model import Bounds, EventType
 from garbagetruck.cluster.machine.operations import SetBounds
 from garbagetruck.v1 import event_pb2, lease_pb2, namespace_pb2
 from tests.unit.api.stand import Stand, refusal, stand
+from tests.unit.api.watching import acquire, events_until
 
 ACQUIRED = event_pb2.EVENT_TYPE_LEASE_ACQUIRED
-
-
-async def acquire(api: Stand, resource: str, namespace: str = "") -> None:
-    await api.leases.Acquire(
-        lease_pb2.AcquireRequest(namespace=namespace, resource=resource, holder="h", ttl_ms=60_000)
-    )
-
-
-async def until(call: Any, resource: str) -> list[event_pb2.Event]:
-    """Everything that a watch tells, up to the event of a resource."""
-    events: list[event_pb2.Event] = []
-    while not events or events[-1].resource != resource:
-        response = await call.read()
-        events.extend(response.events)
-    return events
 
 
 def test_every_type_of_event_has_its_number() -> None:
@@ -41,7 +26,7 @@ async def test_a_watch_begins_at_once_and_tells_what_happens_from_then_on(api: S
     assert isinstance(first, event_pb2.WatchResponse)
     assert not first.events
     await acquire(api, "after")
-    (event,) = await until(call, "after")
+    (event,) = await events_until(call, "after")
     assert (event.type, event.holder, event.index) == (ACQUIRED, "h", first.next_index)
     call.cancel()
 
@@ -56,10 +41,10 @@ async def test_a_watch_resumes_where_it_was_told_to(api: Stand) -> None:
     await acquire(api, "b")
     await acquire(api, "c")
     call = api.events.Watch(event_pb2.WatchRequest(types=[ACQUIRED], from_index=response.next_index))
-    assert [event.resource for event in await until(call, "c")] == ["b", "c"]
+    assert [event.resource for event in await events_until(call, "c")] == ["b", "c"]
     call.cancel()
     call = api.events.Watch(event_pb2.WatchRequest(all_namespaces=True, from_index=1))
-    indexes = [event.index for event in await until(call, "c")]
+    indexes = [event.index for event in await events_until(call, "c")]
     assert indexes == list(range(1, len(indexes) + 1))
     call.cancel()
 
@@ -70,7 +55,7 @@ async def test_a_watch_may_wait_for_an_index_that_is_yet_to_come(api: Stand) -> 
     await call.read()
     await acquire(api, "a")
     await acquire(api, "b")
-    assert [event.resource for event in await until(call, "b")] == ["b"]
+    assert [event.resource for event in await events_until(call, "b")] == ["b"]
     call.cancel()
 
 
@@ -80,10 +65,10 @@ async def test_a_watch_lets_through_what_its_filters_want(api: Stand) -> None:
     for namespace, resource in (("", "a"), ("team", "a"), ("", "b"), ("team", "b"), ("", "end"), ("team", "end")):
         await acquire(api, resource, namespace)
     call = api.events.Watch(event_pb2.WatchRequest(from_index=start))
-    assert {event.namespace for event in await until(call, "end")} == {"default"}
+    assert {event.namespace for event in await events_until(call, "end")} == {"default"}
     call.cancel()
     call = api.events.Watch(event_pb2.WatchRequest(from_index=start, namespace="team", resource="b"))
-    assert [(event.namespace, event.resource) for event in await until(call, "b")] == [("team", "b")]
+    assert [(event.namespace, event.resource) for event in await events_until(call, "b")] == [("team", "b")]
     call.cancel()
 
 
@@ -96,7 +81,7 @@ async def test_a_watch_from_before_the_ring_is_told_the_oldest_index(api: Stand)
     oldest = int(told.info.metadata["oldest_index"])
     assert oldest == api.gateway.machine.event_index - 4
     call = api.events.Watch(event_pb2.WatchRequest(from_index=oldest))
-    assert len(await until(call, "r9")) == 5
+    assert len(await events_until(call, "r9")) == 5
     call.cancel()
 
 

@@ -13,59 +13,9 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor, MethodDescri
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-from garbagetruck.v1 import (
-    access_pb2,
-    cleanup_pb2,
-    cleanup_spec_pb2,
-    cluster_pb2,
-    event_pb2,
-    lease_pb2,
-    namespace_pb2,
-    resource_pb2,
-    session_pb2,
-)
+from garbagetruck.v1 import lease_pb2
 from tests.unit.api.stand import INVALID, Stand, Told, bad_fields, refusal
-
-MODULES = (lease_pb2, session_pb2, resource_pb2, cleanup_pb2, cluster_pb2, namespace_pb2, event_pb2, access_pb2)
-FILE = cleanup_spec_pb2.CleanupSpec(handler="file", parameters={"path": "a"})
-ACQUIRE: dict[str, Any] = {"resource": "r", "holder": "h", "ttl_ms": 1_000, "cleanup": FILE, "labels": {"k": "v"}}
-GOOD: dict[str, dict[str, Any]] = {
-    "LeaseService.Acquire": ACQUIRE,
-    "LeaseService.BatchAcquire": {"items": [lease_pb2.AcquireItem(**ACQUIRE)]},
-    "LeaseService.Renew": {"lease_id": "x"},
-    "LeaseService.BatchRenew": {"lease_ids": ["x"]},
-    "LeaseService.Release": {"lease_id": "x"},
-    "LeaseService.BatchRelease": {"lease_ids": ["x"]},
-    "LeaseService.GetLease": {"lease_id": "x"},
-    "LeaseService.KeepAlive": {"lease_ids": ["x"]},
-    "SessionService.OpenSession": {"holder": "h", "ttl_ms": 1_000},
-    "SessionService.RenewSession": {"session_id": "x"},
-    "SessionService.KeepSessionAlive": {"session_ids": ["x"]},
-    "SessionService.CloseSession": {"session_id": "x"},
-    "SessionService.GetSession": {"session_id": "x"},
-    "ResourceService.GetResource": {"resource": "r"},
-    "ResourceService.Hold": {"resource": "r", "reason": "why"},
-    "ResourceService.Unhold": {"resource": "r", "hold_id": "x"},
-    "ResourceService.Forget": {"resource": "r", "reason": "why"},
-    "ResourceService.Explain": {"resource": "r"},
-    "CleanupService.GetCleanup": {"resource": "r"},
-    "CleanupService.Retry": {"resource": "r"},
-    "CleanupService.Discard": {"resource": "r"},
-    "CleanupService.Settle": {"resource": "r", "verdict": cleanup_pb2.VERDICT_DONE, "reason": "why", "actor": "me"},
-    "CleanupService.BatchSettle": {
-        "items": [cleanup_pb2.SettleItem(resource="r")],
-        "verdict": cleanup_pb2.VERDICT_DONE,
-        "reason": "why",
-        "actor": "me",
-    },
-    "ClusterService.AddMember": {
-        "member": cluster_pb2.Member(id="n4", api="[::1]:1", http="[::1]:2", raft="127.0.0.1:3", peer="host:4")
-    },
-    "ClusterService.RemoveMember": {"member_id": "n3"},
-    "ClusterService.TransferLeadership": {"member_id": "n2"},
-    "ClusterService.VerifySnapshot": {"snapshot_id": "s1"},
-}
-"""What a request needs beside the field at hand, so that nothing else is wrong with it."""
+from tests.unit.api.valid_requests import FILE, GOOD, methods
 
 ACCEPTED: dict[tuple[str, str], str] = {
     ("sequence", "2**64-1"): "the caller's own number, told back as it came",
@@ -83,12 +33,6 @@ UINT64 = {"2**64-1": 2**64 - 1}
 DOUBLES = {"nan": float("nan"), "inf": float("inf"), "negative": -0.5, "above": 1.5}
 ITEMS_MAX = 1_000
 ENTRIES_MAX = 32
-
-
-def methods() -> Iterator[MethodDescriptor]:
-    for module in MODULES:
-        for service in module.DESCRIPTOR.services_by_name.values():
-            yield from service.methods
 
 
 def _name(method: MethodDescriptor) -> str:

@@ -7,7 +7,7 @@ import pytest
 
 from garbagetruck.cluster.api import call, translate
 from garbagetruck.cluster.api.call import ApiLimits
-from tests.cluster_fixtures.local import eventually
+from tests.support.waiting import eventually
 from tests.unit.api.callers import Caller
 from tests.unit.api.stand import refusal, stand
 

@@ -6,7 +6,7 @@ from garbagetruck.cluster.machine.model import Bounds
 from garbagetruck.cluster.machine.operations import SetBounds
 from garbagetruck.v1 import event_pb2
 from tests.unit.api.stand import refusal
-from tests.unit.api.test_events import acquire, until
+from tests.unit.api.watching import acquire, events_until
 
 
 async def delayed_watch(api, names):
@@ -31,13 +31,13 @@ async def test_the_events_of_others_do_not_end_a_watch(api):
     watch = await delayed_watch(api, "abcdefgh")
     assert not (await watch.read()).events
     await acquire(api, "quiet")
-    assert len(await until(watch, "quiet")) == 1
+    assert len(await events_until(watch, "quiet")) == 1
     watch.cancel()
 
 
 async def test_a_watch_gets_its_event_that_came_after_many_of_others(api):
     watch = await delayed_watch(api, [*"abcdefgh", "quiet", "z"])
-    assert len(await until(watch, "quiet")) == 1
+    assert len(await events_until(watch, "quiet")) == 1
     watch.cancel()
 
 

@@ -9,47 +9,11 @@ from garbagetruck.cluster.errors import NoLeader
 from garbagetruck.cluster.gateway import Consistency
 from garbagetruck.cluster.machine.model import ReportResult
 from garbagetruck.cluster.machine.operations import ClaimCleanup, ReportCleanup
-from garbagetruck.cluster.machine.outcomes import CleanupClaimed
-from garbagetruck.v1 import (
-    cleanup_pb2,
-    cleanup_spec_pb2,
-    cluster_pb2,
-    header_pb2,
-    lease_pb2,
-    namespace_pb2,
-    resource_pb2,
-    session_pb2,
-)
+from garbagetruck.v1 import cleanup_pb2, cluster_pb2, header_pb2, lease_pb2, namespace_pb2, resource_pb2, session_pb2
+from tests.support.orphans import FILE, claim, dead_letter, orphan
 from tests.unit.api.callers import Caller, file
 from tests.unit.api.stand import Stand, refusal, upgrade
-
-FILE = cleanup_spec_pb2.CleanupSpec(handler="file", parameters={"path": "uploads/42"})
-PRECONDITION = grpc.StatusCode.FAILED_PRECONDITION
-NOT_FOUND = grpc.StatusCode.NOT_FOUND
-
-
-async def orphan(api: Stand, resource: str = "uploads/42", path: str = "uploads/42") -> None:
-    """A resource whose only lease was given back, its cleanup due."""
-    cleanup = cleanup_spec_pb2.CleanupSpec(handler="file", parameters={"path": path})
-    lease = (
-        await api.leases.Acquire(lease_pb2.AcquireRequest(resource=resource, holder="h", ttl_ms=1_000, cleanup=cleanup))
-    ).lease
-    await api.leases.Release(lease_pb2.ReleaseRequest(lease_id=lease.id))
-    api.gateway.apply(at_ms=api.gateway.clock_ms + 2_001)
-
-
-def claim(api: Stand, resource: str = "uploads/42") -> CleanupClaimed:
-    present = next(each for each in api.gateway.machine.ready(10) if each.name == resource)
-    (outcome,) = api.gateway.apply(
-        ClaimCleanup("default", resource, present.generation, present.revision, "n1", 5_000, "identity")
-    )
-    assert isinstance(outcome, CleanupClaimed), outcome
-    return outcome
-
-
-def dead_letter(api: Stand, resource: str = "uploads/42") -> None:
-    token = claim(api, resource).token
-    api.gateway.apply(ReportCleanup("default", resource, token, ReportResult.FAILED_FOR_GOOD, "disk on fire"))
+from tests.unit.api.statuses import NOT_FOUND, PRECONDITION
 
 
 async def test_a_session_is_opened_renewed_read_and_closed(api: Stand) -> None:

@@ -9,8 +9,9 @@ from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import CleanupSpec, Quarantine
 from garbagetruck.cluster.machine.operations import AcquireLease, RegisterMember, ReleaseLeases
 from garbagetruck.v1 import cleanup_pb2, resource_pb2
+from tests.support.orphans import claim, dead_letter, orphan
 from tests.unit.api.stand import NODES, Stand, refusal
-from tests.unit.api.test_services import PRECONDITION, claim, dead_letter, orphan
+from tests.unit.api.statuses import PRECONDITION
 
 
 @pytest.fixture

@@ -16,8 +16,9 @@ from garbagetruck.cluster.machine.operations import (
 )
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed
 from garbagetruck.v1 import cleanup_pb2, cleanup_spec_pb2, cluster_pb2, lease_pb2, resource_pb2
+from tests.support.orphans import FILE, claim, orphan
 from tests.unit.api.stand import NODES, Stand, refusal
-from tests.unit.api.test_services import FILE, NOT_FOUND, PRECONDITION, claim, orphan
+from tests.unit.api.statuses import NOT_FOUND, PRECONDITION
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from garbagetruck.cluster.access.certificates import ApiTls
 from garbagetruck.cluster.access.grants import token_proof
 from garbagetruck.cluster.access.guard import Credentials
-from tests.cluster_fixtures.local import eventually
+from tests.support.waiting import eventually
 from tests.unit.api.callers import Caller, file, grant, token
 from tests.unit.api.stand import closed, refusal, stand, upgrade
 

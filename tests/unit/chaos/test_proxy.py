@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from garbagetruck.chaos.processes.proxy import HELD_BYTES_MAX, Direction, Wire
+from tests.support.waiting import eventually
 
 TIMEOUT_S = 10.0
 HOST = "127.0.0.1"
@@ -64,9 +65,7 @@ async def read(reader: asyncio.StreamReader, count: int) -> bytes:
 
 
 async def until_held(wire: Wire, direction: Direction, count: int) -> None:
-    async with asyncio.timeout(TIMEOUT_S):
-        while wire.conditions[direction].held_bytes < count:  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+    await eventually(lambda: wire.conditions[direction].held_bytes >= count, TIMEOUT_S)
 
 
 async def test_a_wire_carries_both_directions_and_counts() -> None:
@@ -140,9 +139,7 @@ async def test_who_gave_up_while_the_wire_was_blocked_never_arrives() -> None:
         bench.wire.block(Direction.OUT)
         _, writer = await bench.dial()
         writer.close()
-        async with asyncio.timeout(TIMEOUT_S):
-            while not [pair for pair in bench.wire._pairs if pair.dialler.ended]:  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
+        await eventually(lambda: [pair for pair in bench.wire._pairs if pair.dialler.ended], TIMEOUT_S)
         bench.wire.unblock()
         await bench.pair()  # the next one does, and alone
         assert bench.arrived.empty()

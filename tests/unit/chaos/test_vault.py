@@ -11,6 +11,7 @@ from garbagetruck.chaos.processes import vault_handler
 from garbagetruck.chaos.processes.vault import Decision, Point, Vault
 from garbagetruck.cluster.cleanup.handler import CleanupCall, InvalidParametersError, Verdict
 from garbagetruck.cluster.cleanup.registry import installed_factory
+from tests.support.waiting import eventually
 
 
 @pytest.fixture
@@ -65,9 +66,7 @@ async def test_a_handler_waits_at_a_gate_and_its_stale_token_does_no_harm(vault:
     vault.put("a", 1)
     vault.shut(Point.CLAIMED, "a")
     cleaning = asyncio.create_task(handler.clean(call("a", 2)))
-    async with asyncio.timeout(10):
-        while vault.waiting(Point.CLAIMED, "a") is None:  # noqa: ASYNC110 - another thread writes it
-            await asyncio.sleep(0.01)
+    await eventually(lambda: vault.waiting(Point.CLAIMED, "a") is not None, 10)
     assert vault.token_of("a") == 1
     assert vault.put("a", 3), "it was made anew meanwhile"
     vault.open(Point.CLAIMED, "a")

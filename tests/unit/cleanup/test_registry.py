@@ -28,6 +28,7 @@ from garbagetruck.cluster.cleanup.running import run_directly
 from garbagetruck.cluster.cleanup.settings import HandlerSettings, HandlerSettingsError
 from garbagetruck.cluster.cleanup.wrappers import on_own_loop, reloading
 from garbagetruck.cluster.machine.model import CleanupSpec
+from tests.support.waiting import eventually
 from tests.unit.cleanup.fakes import ProbeHandler
 
 
@@ -249,9 +250,7 @@ async def test_a_handler_that_cannot_be_served_is_disabled_by_name_until_it_can(
         assert found is not None
         assert isinstance(found.handler, NotingHandler)
         found.handler.mend()
-    async with asyncio.timeout(20):
-        while registry.disabled:  # noqa: ASYNC110  # it is looked at, not told
-            await asyncio.sleep(0.01)
+    await eventually(lambda: not registry.disabled, 20)
     await registry.stop()
     assert notes.count("start b") == notes.count("stop b") == 1
     assert notes[-3:] == ["stop a", "stop c", "stop b"]

@@ -14,8 +14,8 @@ from garbagetruck.cluster.errors import OutcomeUnknown
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.operations import ClientOperation, RegisterMember
 from garbagetruck.cluster.machine.outcomes import Outcome
+from tests.support.orphans import dead_letter, orphan
 from tests.unit.api.stand import NODES, Stand, stand
-from tests.unit.api.test_services import dead_letter, orphan
 
 
 async def with_dead_letters(api: Stand, number: int) -> None:

@@ -3,7 +3,6 @@
 import re
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -13,6 +12,7 @@ from typer.testing import CliRunner
 from garbagetruck.cli.app import COMMANDS as DECLARED
 from garbagetruck.cli.app import app
 from garbagetruck.cli.flags import COMMON
+from tests.unit.cli.commands import COMMANDS
 
 SHARED = {f"--{each}".replace("_", "-") for each in COMMON}
 MUTATIONS = {
@@ -75,23 +75,6 @@ LOCAL = (
 )
 """Commands that are no call to a cluster, and so have none of the common flags."""
 NOT_OURS = {"help", "install_completion", "show_completion"}
-
-
-def commands() -> dict[str, typer.core.TyperCommand]:
-    def walk(group: typer.core.TyperGroup, path: str) -> Iterator[tuple[str, typer.core.TyperCommand]]:
-        for name, each in group.commands.items():
-            if isinstance(each, typer.core.TyperGroup):
-                yield from walk(each, f"{path}{name} ")
-            else:
-                assert isinstance(each, typer.core.TyperCommand)
-                yield f"{path}{name}", each
-
-    root = typer.main.get_command(app)
-    assert isinstance(root, typer.core.TyperGroup)
-    return dict(walk(root, ""))
-
-
-COMMANDS = commands()
 
 
 def options(name: str) -> dict[str, typer.core.TyperOption]:

@@ -3,7 +3,6 @@
 import asyncio
 import os
 import signal
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -21,6 +20,7 @@ from garbagetruck.client.errors import (
     Unavailable,
 )
 from garbagetruck.client.lease import Deadline, Described
+from tests.support.waiting import eventually
 
 TTL_MS = 600
 IDLE = "while :; do sleep 0.1 & wait; done"
@@ -45,7 +45,7 @@ class Cluster:
         """Let half the TTL pass, and wait for the renewal that is then due."""
         before = self.renewals
         self.now_ns += TTL_MS * 500_000
-        await until(lambda: self.renewals > before)
+        await eventually(lambda: self.renewals > before)
 
     async def acquire(self) -> Lease:
         return self.lease
@@ -75,12 +75,6 @@ def cluster(monkeypatch) -> Cluster:
 async def hold(cluster, *argv, keep_resource=False, kill_after_s=60, acquire=None):
     leased = LeasedCommand(cluster, Invocation(timeout=5_000), argv, keep_resource, kill_after_s)
     return await leased.run((acquire or cluster.acquire)())
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(30):
-        while not condition():  # noqa: ASYNC110  # it is another process that makes it true
-            await asyncio.sleep(0.01)
 
 
 async def test_the_commands_exit_code_is_ours_and_the_lease_is_released(cluster: Cluster, capsys) -> None:
@@ -146,7 +140,7 @@ async def test_signals_are_passed_on_and_the_commands_answer_is_ours(
 ) -> None:
     script = f"trap 'exit 9' {number.name.removeprefix('SIG')}; : > {tmp_path}/up; {IDLE}"
     running = asyncio.create_task(hold(cluster, "bash", "-c", script))
-    await until((tmp_path / "up").exists)
+    await eventually((tmp_path / "up").exists)
     os.kill(os.getpid(), number)
     assert await running == 9
     assert cluster.released == [False]
@@ -156,7 +150,7 @@ async def test_a_command_that_dies_of_a_signal_passed_on_exits_with_128_plus_its
     cluster: Cluster, tmp_path: Path
 ) -> None:
     running = asyncio.create_task(hold(cluster, "sh", "-c", f"touch {tmp_path}/up; exec sleep 60"))
-    await until((tmp_path / "up").exists)
+    await eventually((tmp_path / "up").exists)
     os.kill(os.getpid(), signal.SIGTERM)
     assert await running == 128 + signal.SIGTERM
 
@@ -167,7 +161,7 @@ async def test_i1_a_lost_lease_ends_the_command_and_the_code_and_the_message_say
     cluster.renewal_fails = LeaseEnded("lease-1 was released by somebody")
     script = f"trap 'touch {tmp_path}/term; exit 0' TERM; : > {tmp_path}/up; {IDLE}"
     running = asyncio.create_task(hold(cluster, "bash", "-c", script))
-    await until((tmp_path / "up").exists)
+    await eventually((tmp_path / "up").exists)
     await cluster.next_renewal()
     assert await running == Exit.PRECONDITION
     assert (tmp_path / "term").exists()
@@ -181,7 +175,7 @@ async def test_i1_the_lease_is_lost_by_the_clock_when_no_node_answers(cluster: C
     cluster.renewal_fails = Unavailable("no leader")
     running = asyncio.create_task(hold(cluster, "sleep", "600"))
     await cluster.next_renewal()
-    await until(lambda: cluster.renewals >= 2)
+    await eventually(lambda: cluster.renewals >= 2)
     cluster.now_ns += TTL_MS * 1_000_000
     assert await running == Exit.PRECONDITION
     assert "could not be renewed and ends in" in capsys.readouterr().err
@@ -194,12 +188,12 @@ async def test_a_command_that_does_not_listen_is_killed_with_its_children(
     child = f"trap '' TERM; echo $$ > {tmp_path}/child; while :; do sleep 0.1; done"
     script = f"trap '' TERM; sh -c \"{child.replace('$', chr(92) + '$')}\" & wait; wait"
     running = asyncio.create_task(hold(cluster, "bash", "-c", script, kill_after_s=0.05))
-    await until(lambda: (tmp_path / "child").exists() and (tmp_path / "child").read_text())
+    await eventually(lambda: (tmp_path / "child").exists() and (tmp_path / "child").read_text())
     await cluster.next_renewal()
     assert await running == Exit.PRECONDITION
     assert "it did not end; SIGKILL" in capsys.readouterr().err
     pid = int((tmp_path / "child").read_text())
-    await until(lambda: not _is_running(pid))
+    await eventually(lambda: not _is_running(pid))
 
 
 def _is_running(pid: int) -> bool:
@@ -216,7 +210,7 @@ async def test_the_lease_is_renewed_again_and_again_and_survives_a_failed_renewa
         await cluster.next_renewal()
         if cluster.renewal_fails:
             cluster.renewal_fails = None
-            await until(lambda: cluster.lease.remaining > TTL_MS / 2_000)
+            await eventually(lambda: cluster.lease.remaining > TTL_MS / 2_000)
     (tmp_path / "end").touch()
     assert await running == 0
     assert "the lease is renewed again" in capsys.readouterr().err

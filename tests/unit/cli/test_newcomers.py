@@ -10,7 +10,7 @@ from garbagetruck import __version__
 from garbagetruck.cli import flags
 from garbagetruck.cli.app import SYNONYMS, app
 from tests.architecture.checkout import ROOT
-from tests.unit.cli.test_every_command import COMMANDS
+from tests.unit.cli.commands import COMMANDS
 
 
 def run(line, **variables):

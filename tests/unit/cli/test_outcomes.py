@@ -21,8 +21,8 @@ from garbagetruck.cluster.machine.operations import (
 )
 from garbagetruck.cluster.observe.metrics import NodeMetrics
 from garbagetruck.v1 import cleanup_pb2, resource_pb2
+from tests.support.orphans import claim, dead_letter, orphan
 from tests.unit.api.stand import OnlyFiles
-from tests.unit.api.test_services import claim, dead_letter, orphan
 from tests.unit.cli.running import as_printed, fields, names, output_of
 from tests.unit.observe.node import a_node
 

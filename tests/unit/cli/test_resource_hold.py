@@ -9,8 +9,8 @@ from typer.testing import CliRunner
 from garbagetruck.cli.app import app
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.operations import BoundStories, RegisterMember
+from tests.support.orphans import dead_letter, orphan
 from tests.unit.api.stand import NODES, stand
-from tests.unit.api.test_services import dead_letter, orphan
 
 
 @pytest.mark.parametrize("attempted", [True, False])

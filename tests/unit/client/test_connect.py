@@ -12,10 +12,10 @@ import pytest
 from garbagetruck import Cleanup, InvalidArgument, Tls, Unavailable, connect
 from garbagetruck.client.world import boottime_ns
 from garbagetruck.v1 import cluster_pb2, lease_pb2, session_pb2
-from tests.cluster_fixtures.local import eventually
+from tests.support.silent_proxy import behind
+from tests.support.waiting import eventually
 from tests.unit.client.fake_cluster import acquired, nodes, refusal, truck_of, unavailable
-from tests.unit.client.test_session import serve_session
-from tests.unit.client.test_silence import behind
+from tests.unit.client.sessions import serve_session
 
 TOKEN = "gtk_planted"
 

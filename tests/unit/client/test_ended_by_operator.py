@@ -11,7 +11,7 @@ from garbagetruck.client.errors import LeaseLost
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import Bounds
 from garbagetruck.cluster.machine.operations import RegisterMember, RenewSessions, SetBounds
-from tests.cluster_fixtures.local import eventually
+from tests.support.waiting import eventually
 from tests.unit.api.stand import NODES, Stand, stand
 from tests.unit.client.fake_cluster import world
 

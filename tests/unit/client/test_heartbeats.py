@@ -10,8 +10,7 @@ from google.protobuf.message import Message
 from garbagetruck.client import OutcomeUnknown
 from garbagetruck.v1 import lease_pb2, session_pb2
 from tests.unit.client.fake_cluster import Node, refusal, truck_of, unavailable
-from tests.unit.client.test_session import serve_session, truck_to
-from tests.unit.client.test_silence import outlives
+from tests.unit.client.sessions import outlives, serve_session, truck_to
 
 
 async def proxy_forbids(request: Any, context: Any) -> Message:

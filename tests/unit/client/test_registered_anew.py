@@ -10,6 +10,7 @@ from google.protobuf.message import Message
 
 from garbagetruck.client import Cleanup, Session
 from garbagetruck.client.errors import ResourceHasOtherHolders, Unavailable
+from tests.support.waiting import eventually
 from tests.unit.client.fake_cluster import FakeClock, Node, refusal, truck_of, unavailable
 from tests.unit.client.restorable import TTL_S, Cluster
 
@@ -29,9 +30,7 @@ async def disaster(cluster: Cluster, clock: FakeClock, session: Session) -> None
 async def heartbeat(clock: FakeClock, session: Session) -> None:
     """Let the next one be due, and wait until the session has all of its time again."""
     clock.advance(25.0)
-    async with asyncio.timeout(30.0):
-        while session.remaining < TTL_S:  # noqa: ASYNC110  # a heartbeat has no event for us
-            await asyncio.sleep(0.01)
+    await eventually(lambda: session.remaining >= TTL_S, 30.0)
 
 
 async def test_i1_a_lease_whose_release_was_refused_is_registered_anew(
@@ -59,9 +58,7 @@ async def test_i4_a_lease_that_could_not_be_released_before_the_disaster_is_not_
     with pytest.raises(Unavailable):
         await hold()
     await disaster(cluster, clock, session)
-    async with asyncio.timeout(30.0):
-        while session.leases:  # noqa: ASYNC110  # as above
-            await asyncio.sleep(0.01)
+    await eventually(lambda: not session.leases, 30.0)
     assert cluster.released == ["a"]
 
 
@@ -88,9 +85,7 @@ async def test_i4_what_a_heartbeat_gives_back_to_a_cluster_that_was_just_restore
     await heartbeat(clock, session)
     await restored.wait()
     await heartbeat(clock, session)
-    async with asyncio.timeout(30.0):
-        while session.leases:  # noqa: ASYNC110  # as above
-            await asyncio.sleep(0.01)
+    await eventually(lambda: not session.leases, 30.0)
     assert cluster.released == ["a"]
 
 

@@ -10,6 +10,7 @@ import pytest
 
 from garbagetruck.client import Cleanup, Session, Truck
 from garbagetruck.client.errors import LeaseNotFound, SessionLost, SessionNotFound
+from tests.support.waiting import eventually
 from tests.unit.client.fake_cluster import FakeClock, Node, refusal, truck_of
 from tests.unit.client.restorable import TTL_S, Cluster
 
@@ -33,12 +34,6 @@ def disaster(cluster: Cluster, clock: FakeClock) -> Callable[..., None]:
         clock.advance(BEAT_S)
 
     return strike
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    """For what a heartbeat brings about, which has no event for us."""
-    while not condition():  # noqa: ASYNC110
-        await asyncio.sleep(0.01)
 
 
 @asynccontextmanager
@@ -89,7 +84,7 @@ async def test_it_happens_once_for_each_restore(cluster: Cluster, truck: Truck, 
         for times in (1, 2, 3):
             disaster()
             assert await session.registered_anew(times - 1) == times
-            await until(lambda: session.remaining == TTL_S)
+            await eventually(lambda: session.remaining == TTL_S)
         assert len(cluster.acquired) == 4
 
 
@@ -225,7 +220,7 @@ async def test_i1_time_begins_anew_only_once_every_lease_is_known(
             lease = await session.acquire("a")
             node.answer("BatchAcquire", refusal(grpc.StatusCode.UNAVAILABLE, "NO_LEADER", retry_after_ms=10))
             disaster(sessions={session.id})
-            await until(lambda: len(node.requests("BatchAcquire")) > 1)
+            await eventually(lambda: len(node.requests("BatchAcquire")) > 1)
             assert session.remaining == TTL_S - BEAT_S
             clock.advance(TTL_S - BEAT_S)
             await lease.lost
@@ -321,13 +316,13 @@ async def test_i1_a_node_of_an_earlier_incarnation_is_not_believed_any_more(
             await three[0].stop()
             clock.advance(BEAT_S)
             await session.registered_anew()
-            await until(lambda: session.remaining == TTL_S)
+            await eventually(lambda: session.remaining == TTL_S)
             old.sessions.add(session.id)
             three[0].calls.clear()
             await three[0].start()
             await three[1].stop()
             clock.advance(BEAT_S)
-            await until(lambda: bool(three[0].requests("RenewSession")))
+            await eventually(lambda: bool(three[0].requests("RenewSession")))
             clock.advance(TTL_S - BEAT_S)
             await lease.lost
 

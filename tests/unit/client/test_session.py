@@ -9,8 +9,8 @@ from google.protobuf.message import Message
 
 from garbagetruck.client import Cleanup, Session, Truck
 from garbagetruck.client.errors import LeaseLost, OutcomeUnknown, SessionLost, Unavailable
-from garbagetruck.v1 import lease_pb2, session_pb2
-from tests.cluster_fixtures.local import eventually
+from garbagetruck.v1 import lease_pb2
+from tests.support.waiting import eventually
 from tests.unit.client.fake_cluster import (
     FakeClock,
     FirstFirst,
@@ -22,54 +22,13 @@ from tests.unit.client.fake_cluster import (
     unavailable,
     unavailable_for_long,
 )
-from tests.unit.client.idle_time import loop_ns
+from tests.unit.client.sessions import serve_session, truck_to
 
 SESSION_ENDED = refusal(grpc.StatusCode.FAILED_PRECONDITION, "SESSION_ENDED")
 
 
-class Beats:
-    """Answers heartbeats, and lets a test wait for them."""
-
-    def __init__(self, ttl_ms: int) -> None:
-        self.ttl_ms = ttl_ms
-        self.count = 0
-        self._beat = asyncio.Event()
-
-    async def __call__(self, request: Any, context: Any) -> Message:
-        self.count += 1
-        self._beat.set()
-        return session_pb2.RenewSessionResponse(remaining_ms=self.ttl_ms)
-
-    async def wait_for(self, count: int) -> None:
-        while self.count < count:
-            self._beat.clear()
-            await self._beat.wait()
-
-    async def cause(self, count: int, clock: FakeClock) -> None:
-        """Advance the clock from one heartbeat to the next."""
-        for _ in range(count):
-            clock.advance(0.35 * self.ttl_ms / 1_000)
-            await self.wait_for(self.count + 1)
-
-
-def serve_session(node: Node, ttl_ms: int) -> Beats:
-    """Let a node open, renew and close sessions, and grant and release leases in them."""
-    beats = Beats(ttl_ms)
-    opened = session_pb2.Session(id="session-1", holder="resizer-7", ttl_ms=ttl_ms, remaining_ms=ttl_ms)
-    node.answer("OpenSession", session_pb2.OpenSessionResponse(session=opened))
-    node.answer("RenewSession", beats)
-    node.answer("CloseSession", session_pb2.CloseSessionResponse())
-    node.answer("Acquire", acquired(session_id="session-1", ttl_ms=ttl_ms, remaining_ms=ttl_ms))
-    node.answer("Release", lease_pb2.ReleaseResponse())
-    return beats
-
-
 def heartbeats() -> list[str]:
     return [task.get_name() for task in asyncio.all_tasks() if task.get_name().startswith("heartbeat")]
-
-
-def truck_to(*nodes: Node, timeout: float = 5.0) -> Truck:
-    return truck_of(list(nodes), loop_ns, timeout=timeout)
 
 
 async def test_a_session_is_opened_renewed_and_closed(node: Node, clock) -> None:

@@ -5,91 +5,25 @@ Whoever stands between reads on and hands nothing over, so that no failure ever 
 
 import asyncio
 import gc
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
+from contextlib import suppress
 from typing import Any
 
 import pytest
 from google.protobuf.message import Message
 
-from garbagetruck.client import Session, Truck, connect
+from garbagetruck.client import Truck, connect
 from garbagetruck.client.errors import DeadlineExceeded, GarbageTruckError
+from tests.support.silent_proxy import Between, behind
 from tests.unit.client.fake_cluster import Node, acquired, hang, truck_of, unavailable, world
 from tests.unit.client.idle_time import loop_ns
-from tests.unit.client.test_session import Beats, serve_session
+from tests.unit.client.sessions import outlives, serve_session
 
 TTL_S = 1.5
 TTL_MS = 1_500
 
 
-class Between:
-    """Between a client and a node, one connection at a time."""
-
-    def __init__(self, node: Node) -> None:
-        self._node = node
-        self._open: list[asyncio.Event] = []
-        self._serving: list[asyncio.Task] = []
-        self.address = ""
-        self.connecting_s = 0.0
-        """How long after a client has come the node hears of it."""
-
-    @asynccontextmanager
-    async def running(self, host="127.0.0.1") -> AsyncIterator["Between"]:
-        async with await asyncio.start_server(self._serve, host, 0) as server:
-            self.address = f"{host}:{server.sockets[0].getsockname()[1]}"
-            try:
-                yield self
-            finally:  # a socket that is left to the garbage collector warns in a later test
-                for task in self._serving:
-                    task.cancel()
-                await asyncio.gather(*self._serving)
-
-    def forget(self) -> None:
-        """Hand over nothing more on what is connected now."""
-        for dead in self._open:
-            dead.set()
-
-    @property
-    def connections(self) -> int:
-        return len(self._open)
-
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        dead = asyncio.Event()
-        self._open.append(dead)
-        self._serving.append(asyncio.current_task())
-        with closing(writer), suppress(asyncio.CancelledError, ConnectionError):
-            await asyncio.sleep(self.connecting_s)
-            host, _, port = self._node.address.partition(":")
-            from_node, to_node = await asyncio.open_connection(host, int(port))
-            with closing(to_node):
-                await asyncio.gather(self._carry(reader, to_node, dead), self._carry(from_node, writer, dead))
-
-    async def _carry(self, source: asyncio.StreamReader, target: asyncio.StreamWriter, dead: asyncio.Event) -> None:
-        while data := await source.read(65_536):
-            if not dead.is_set():
-                target.write(data)
-        if not dead.is_set():
-            target.close()
-
-
-@asynccontextmanager
-async def behind(nodes: list[Node]) -> AsyncIterator[list[Between]]:
-    async with AsyncExitStack() as stack:
-        yield [await stack.enter_async_context(Between(node).running()) for node in nodes]
-
-
 def truck_through(ways: list[Between]) -> Truck:
     return connect([way.address for way in ways], world=world(loop_ns))
-
-
-async def outlives(session: Session, beats: Beats, count: int) -> bool:
-    """Whether so many more heartbeats get through before it is lost."""
-    more = asyncio.create_task(beats.wait_for(beats.count + count))
-    lost = asyncio.create_task(session.lost.wait())
-    await asyncio.wait([more, lost], return_when=asyncio.FIRST_COMPLETED)
-    lost.cancel()
-    more.cancel()
-    return not session.lost.is_set()
 
 
 async def test_i1_a_session_outlives_its_only_connection(node: Node) -> None:

@@ -25,10 +25,10 @@ from garbagetruck.client.sync import (
     SyncSnapshots,
 )
 from garbagetruck.v1 import cluster_pb2, event_pb2, lease_pb2
-from tests.cluster_fixtures.command_line import until
+from tests.support.waiting import until
 from tests.unit.client.fake_cluster import FakeClock, Node, acquired, lease, nodes, refusal, world
 from tests.unit.client.restorable import Cluster
-from tests.unit.client.test_session import serve_session
+from tests.unit.client.sessions import serve_session
 
 WRAPPERS = [
     (Truck, SyncTruck),

@@ -2,7 +2,7 @@
 
 import asyncio
 import random
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import cast
@@ -27,6 +27,7 @@ from garbagetruck.storage.errors import StorageUnreachable
 from garbagetruck.storage.memory import MemoryStorage, Vault
 from garbagetruck.storage.records import Incarnation, Span, StoredSnapshot
 from garbagetruck.storage.records import SnapshotHeader as StoredHeader
+from tests.support.waiting import eventually
 
 FIRST = Incarnation(1, "first")
 
@@ -130,13 +131,7 @@ class Stage:
         return list(await self.storage.archive.spans(1))
 
     async def until_archived(self) -> None:
-        await until(lambda: self.progress.archived_index >= self.log.applied)
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(10):
-        while not condition():  # noqa: ASYNC110  # the archiver tells nobody when it is done
-            await asyncio.sleep(0.001)
+        await eventually(lambda: self.progress.archived_index >= self.log.applied)
 
 
 def stage(vault: Vault, confirmation: StorageConfirmation | None = None) -> Stage:

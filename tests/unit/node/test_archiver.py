@@ -8,7 +8,8 @@ from garbagetruck.cluster.node.archiving.archiver import StorageConfirmation
 from garbagetruck.cluster.raft.cursor import Run
 from garbagetruck.storage.memory import Vault
 from garbagetruck.storage.records import Incarnation, Span
-from tests.unit.node.archive_stage import FIRST, Copier, holds_cleanups, running, stage, until
+from tests.support.waiting import eventually
+from tests.unit.node.archive_stage import FIRST, Copier, holds_cleanups, running, stage
 from tests.unit.node.rig import turns
 
 
@@ -56,7 +57,7 @@ async def test_i10_while_the_storage_is_away_it_waits_and_then_catches_up(vault:
         await one.until_archived()
         one.storage.away = True
         one.log.applied = 9
-        await until(lambda: one.progress.failure != "")
+        await eventually(lambda: one.progress.failure != "")
         assert "away" in one.progress.failure
         one.storage.away = False
         await one.until_archived()
@@ -80,11 +81,11 @@ async def test_i1_i10_with_cleanups_pause_after_a_leader_cleans_nothing_while_th
         one.storage.away = True
         clock[0] = 5_000
         one.log.applied = 9
-        await until(lambda: one.progress.failure != "")
+        await eventually(lambda: one.progress.failure != "")
         assert not holds_cleanups(one)
         clock[0] = 5_001
         assert holds_cleanups(one)
-        await until(lambda: "cleanups wait for the storage" in one.progress.failure)
+        await eventually(lambda: "cleanups wait for the storage" in one.progress.failure)
         one.storage.away = False
         await one.until_archived()
         assert not holds_cleanups(one)
@@ -100,7 +101,7 @@ async def test_i1_i10_a_next_leader_of_a_cluster_that_was_restored_elsewhere_tak
     one.storage.archive_away = True
     async with running(one):
         one.archiver.started_leading(1)
-        await until(lambda: one.progress.failure != "")
+        await eventually(lambda: one.progress.failure != "")
         assert holds_cleanups(one)
 
 
@@ -110,7 +111,7 @@ async def test_i10_by_default_a_leader_cleans_whatever_the_storage_does(vault: V
     one.log.applied = 3
     async with running(one):
         one.archiver.started_leading(1)
-        await until(lambda: one.progress.failure != "")
+        await eventually(lambda: one.progress.failure != "")
         assert not holds_cleanups(one)
 
 
@@ -124,7 +125,7 @@ async def test_a_new_leader_goes_on_where_the_archive_ends_and_the_deposed_one_w
         new.archiver.started_leading(2)
         await new.until_archived()
         old.log.applied = 30  # what it says is nothing that a majority has
-        await until(lambda: old.progress.failure != "")
+        await eventually(lambda: old.progress.failure != "")
         assert "a leader of term 2 has resumed it" in old.progress.failure
     assert [each.term async for each in new.storage.archive.read(1, 1)] == [1] * 5 + [2] * 7
 
@@ -152,7 +153,7 @@ async def test_what_a_later_leader_wrote_is_left_to_that_one() -> None:
         archiving.archiver.started_leading(1)
         await archiving.until_archived()
         archiving.log.term, archiving.log.applied, archiving.log.former = 2, 6, 3
-        await until(lambda: archiving.progress.lag_s(1_000_000_000) > 0)
+        await eventually(lambda: archiving.progress.lag_s(1_000_000_000) > 0)
         assert (archiving.progress.archived_index, archiving.progress.failure) == (3, "")
         archiving.archiver.stopped_leading(1)
         archiving.archiver.started_leading(2)
@@ -179,5 +180,5 @@ async def test_i4_a_log_that_is_never_idle_keeps_no_archive_from_being_trimmed(
     one.progress.failure = "it was away"
     async with running(one):
         one.archiver.started_leading(1)
-        await until(lambda: one.progress.failure == "")
-        await until(lambda: [each.first_index for each in vault.clusters["c"].archives[1].spans] == [6])
+        await eventually(lambda: one.progress.failure == "")
+        await eventually(lambda: [each.first_index for each in vault.clusters["c"].archives[1].spans] == [6])

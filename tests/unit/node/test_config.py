@@ -1,44 +1,14 @@
 """Settings: where they come from, which source wins, and what is said when they are wrong."""
 
 import json
-from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
 
 from garbagetruck.cluster.node.config.checks import SettingsError
-from garbagetruck.cluster.node.config.loading import LoadedSettings, leaves, load_settings
+from garbagetruck.cluster.node.config.loading import leaves, load_settings
 from garbagetruck.cluster.node.config.values import Secret
-
-MINIMAL = """
-[cluster]
-id = "tests"
-[[cluster.members]]
-id = "n1"
-api = "127.0.0.1:7101"
-http = "127.0.0.1:7201"
-raft = "127.0.0.1:7301"
-peer = "127.0.0.1:7501"
-[node]
-id = "n1"
-data_dir = "data"
-"""
-
-
-def load(
-    folder: Path, text: str, environment: Mapping[str, str] | None = None, flags: Mapping[str, str] | None = None
-) -> LoadedSettings:
-    file = folder / "node.toml"
-    file.write_text(text)
-    return load_settings(file, environment or {}, flags)
-
-
-def problems(
-    folder: Path, text: str, environment: Mapping[str, str] | None = None, flags: Mapping[str, str] | None = None
-) -> dict[str, str]:
-    with pytest.raises(SettingsError) as caught:
-        load(folder, text, environment, flags)
-    return {each.key: f"{each.problem}; {each.remedy}" for each in caught.value.problems}
+from tests.support.configuration import MINIMAL, load, problems
 
 
 def test_a_minimal_file_gets_every_default(tmp_path: Path) -> None:

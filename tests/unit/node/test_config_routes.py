@@ -7,7 +7,7 @@ import pytest
 from garbagetruck.cluster.node.config.values import ROUTES_MAX
 from garbagetruck.cluster.node.directory import MemberAddresses, members_at
 from garbagetruck.cluster.raft.settings import Member
-from tests.unit.node.test_config import MINIMAL, load, problems
+from tests.support.configuration import MINIMAL, load, problems
 
 
 def test_routes_are_read_and_shown_as_they_were_written(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ import pytest
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.node.config.settings import SKIPPED_ENTRIES, SKIPPED_MAX, SkippedEntry
 from garbagetruck.cluster.node.config.values import InvalidValueError
-from tests.unit.node.test_config import MINIMAL, load, problems
+from tests.support.configuration import MINIMAL, load, problems
 
 
 def test_what_is_shown_is_read_again(tmp_path: Path) -> None:

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from garbagetruck.cluster.node.config.checks import postgres_settings, retention
-from tests.unit.node.test_config import MINIMAL, load, problems
+from tests.support.configuration import MINIMAL, load, problems
 
 POSTGRES = MINIMAL + '[storage]\nkind = "postgres"\n'
 

@@ -8,7 +8,8 @@ from garbagetruck.cluster.machine.operations import PauseCleanups, ResumeCleanup
 from garbagetruck.cluster.node.archiving.archiver import put_back
 from garbagetruck.storage.memory import Vault
 from garbagetruck.storage.records import Span
-from tests.unit.node.archive_stage import holds_cleanups, running, stage, until
+from tests.support.waiting import eventually
+from tests.unit.node.archive_stage import holds_cleanups, running, stage
 from tests.unit.node.rig import turns
 
 
@@ -30,7 +31,7 @@ async def test_i1_i3_nodes_whose_disks_were_put_back_add_nothing_to_what_they_ha
     after.log.applied, after.log.history = applied, b" again"
     async with running(after):
         after.archiver.started_leading(1)
-        await until(lambda: after.progress.failure != "")
+        await eventually(lambda: after.progress.failure != "")
         assert "put back to an earlier time" in after.progress.failure
         assert holds_cleanups(after)
         after.log.applied = 50
@@ -54,7 +55,7 @@ async def test_i1_i3_disks_that_were_put_back_are_reported_in_the_log_whyever_cl
         after.archiver.started_leading(1)
         for reason in ("", "we look into it", "é" * 512):
             pause(state, PauseCleanups(0, "", "", "ops", reason))
-            await until(lambda: put_back(Span(1, 30, 1)) in state.cleanups_pause_reason)
+            await eventually(lambda: put_back(Span(1, 30, 1)) in state.cleanups_pause_reason)
             assert reason[:100] in state.cleanups_pause_reason
 
 
@@ -72,11 +73,11 @@ async def test_i1_i3_disks_that_were_put_back_are_known_when_the_log_has_dropped
     )
     async with running(after):
         after.archiver.started_leading(2)
-        await until(lambda: after.progress.failure != "" or after.progress.archived_index > 30)
+        await eventually(lambda: after.progress.failure != "" or after.progress.archived_index > 30)
         assert "put back to an earlier time" in after.progress.failure
         assert holds_cleanups(after)
         state = after.state
         resume(state, ResumeCleanups(0, "", "", "ops", "it looks fine"))
-        await until(lambda: state.cleanups_paused or after.progress.archived_index > 30)
+        await eventually(lambda: state.cleanups_paused or after.progress.archived_index > 30)
         assert state.cleanups_pause_reason.startswith(put_back(Span(1, 30, 1)))
     assert await after.spans() == [Span(1, 30, 1)]

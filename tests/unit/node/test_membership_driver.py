@@ -1,8 +1,5 @@
 """What the leader does about members that come and go: step by step, and on from wherever the last leader stopped."""
 
-import asyncio
-from collections.abc import Callable
-
 import pytest
 from msgspec.structs import replace
 
@@ -15,6 +12,7 @@ from garbagetruck.cluster.node.peers.wire import StatusResponse
 from garbagetruck.cluster.raft.errors import ChangeRefused, ChangeUnknown
 from garbagetruck.cluster.raft.log import AddVoter, RemoveVoter, SealVoters
 from tests.support.machine_driver import member
+from tests.support.waiting import eventually
 from tests.unit.node.rig import PEERS, Rig, turns
 
 NOBODY_CAME = "n4 joins: no node has come under this name yet; start it with `garbagetruck serve --join`"
@@ -82,14 +80,6 @@ class Stage(Rig):
         await self.stop()
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(20):
-        while True:
-            if condition():
-                return
-            await asyncio.sleep(0.001)
-
-
 @pytest.fixture
 def stage(monkeypatch: pytest.MonkeyPatch) -> Stage:
     monkeypatch.setattr(membership, "PAUSE_S_MIN", 0.001)
@@ -128,7 +118,7 @@ async def test_what_raft_refuses_is_reported_and_tried_again_after_a_pause(stage
     await stage.come()
     assert stage.driver.waits == "n4 joins: it is 5000 entries behind"
     stage.log.change_error = None
-    await until(lambda: stage.role("n4") is MemberRole.VOTER)
+    await eventually(lambda: stage.role("n4") is MemberRole.VOTER)
     await stage.end()
 
 
@@ -150,7 +140,7 @@ async def test_i4_a_record_stays_until_the_removal_is_sealed(stage: Stage) -> No
     await stage.remove("n3")
     assert stage.role("n3") is MemberRole.LEAVING
     stage.log.change_error = None
-    await until(lambda: stage.role("n3") is None)
+    await eventually(lambda: stage.role("n3") is None)
     assert stage.log.changes == [SealVoters()]
     await stage.end()
 
@@ -170,14 +160,14 @@ async def test_a_removed_node_is_given_the_time_to_hear_of_it_and_not_more(
     stage.heard.applied["n3"] = 0
     await stage.remove("n3")
     assert stage.role("n3") is MemberRole.LEAVING
-    await until(lambda: stage.role("n3") is None)
+    await eventually(lambda: stage.role("n3") is None)
     await stage.end()
 
 
 async def test_a_leader_that_is_removed_hands_over_and_the_next_one_goes_on(stage: Stage) -> None:
     await stage.begin()
     await stage.remove("n1")
-    await until(lambda: stage.log.status.leader == "n2")
+    await eventually(lambda: stage.log.status.leader == "n2")
     assert not stage.leadership.leading
     assert stage.log.changes == [], "it proposes nothing about itself"
     assert stage.role("n1") is MemberRole.LEAVING
@@ -188,7 +178,7 @@ async def test_a_leader_that_nobody_relieves_says_so_and_leads_on(stage: Stage) 
     await stage.begin()
     stage.log.connect()
     await stage.remove("n1")
-    await until(lambda: bool(stage.driver.waits))
+    await eventually(lambda: bool(stage.driver.waits))
     assert stage.driver.waits == "n1 leaves: it is the leader, and no other node has taken over"
     assert stage.leadership.leading
     await stage.end()
@@ -244,7 +234,7 @@ async def test_a_member_that_is_taken_back_votes_again(stage: Stage, *, votes: b
     stage.log.change_error = None  # to let it go was refused, and nothing else
     back = member(3, disk_id="disk-3")
     await stage.queue.submit((AddMember(stage.machine.clock_ms, "", "op", back),), timeout_s=20)
-    await until(lambda: stage.role("n3") is MemberRole.VOTER)
+    await eventually(lambda: stage.role("n3") is MemberRole.VOTER)
     assert "n3" in stage.log.voters
     await stage.end()
 
@@ -256,7 +246,7 @@ async def test_a_learner_that_is_removed_before_its_vote_never_gets_one(stage: S
     await stage.come()
     await stage.remove("n4")
     stage.log.change_error = None
-    await until(lambda: stage.role("n4") is None)
+    await eventually(lambda: stage.role("n4") is None)
     assert stage.log.changes == [SealVoters()]
     assert replace(member(4), role=MemberRole.LEARNER) not in stage.machine.members()
     await stage.end()

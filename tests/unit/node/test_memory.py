@@ -5,35 +5,11 @@ import os
 
 import pytest
 
-from garbagetruck.cluster.machine.queries import Holdings
 from garbagetruck.cluster.node.config.values import InvalidValueError, size
 from garbagetruck.cluster.node.memory import MIB, MemoryAlarm, ProcessMemory
+from tests.support.fake_memory import Process
 from tests.support.integrity import restored
 from tests.support.machine_driver import MachineDriver, file
-
-
-class Process:
-    """The memory and the machine of a node that is capped at 300 MiB."""
-
-    resident_mib = leases = history_mib = collections = 0
-
-    def resident_bytes(self):
-        return self.resident_mib * MIB
-
-    def limit_bytes(self):
-        return 300 * MIB
-
-    def trim(self):
-        pass
-
-    def collect(self):
-        self.collections += 1
-
-    def holdings(self):
-        return Holdings(leases=self.leases)
-
-    def estimated_bytes(self):
-        return self.leases * 1_200 + self.history_mib * MIB
 
 
 def alarms(*steps):

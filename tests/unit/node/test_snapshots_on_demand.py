@@ -27,6 +27,7 @@ from garbagetruck.storage.errors import (
     StorageUnreachable,
 )
 from garbagetruck.storage.records import Incarnation, SnapshotHeader, StoredSnapshot
+from tests.support.waiting import eventually
 
 SOON_S = 10.0
 
@@ -234,9 +235,7 @@ async def test_only_so_many_are_read_back_at_once() -> None:
     service.gate.clear()
     here = desk(service)
     reading = [asyncio.create_task(steps(here)) for _ in range(VERIFIED_AT_ONCE_MAX)]
-    async with asyncio.timeout(SOON_S):
-        while service.readers < VERIFIED_AT_ONCE_MAX:  # noqa: ASYNC110  # nothing but the loop has to turn
-            await asyncio.sleep(0)
+    await eventually(lambda: service.readers >= VERIFIED_AT_ONCE_MAX, SOON_S, period_s=0)
     with pytest.raises(errors.Overloaded):
         await steps(here)
     service.gate.set()

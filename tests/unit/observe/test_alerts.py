@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from tests.programs import program
-from tests.unit.observe.test_metrics import World, exercise, names_of
+from tests.unit.observe.metered_node import World, exercise, names_of
 
 ROOT = Path(__file__).parents[3]
 RULES = ROOT / "deploy" / "prometheus" / "alerts.yml"

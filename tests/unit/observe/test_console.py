@@ -13,13 +13,11 @@ from garbagetruck.cluster.machine.operations import AcquireLease, OpenBreaker, R
 from garbagetruck.cluster.observe.console import visit
 from garbagetruck.cluster.observe.console.rendering import templates
 from garbagetruck.v1 import namespace_pb2
-from tests.cluster_fixtures.local import eventually
-from tests.unit.api.test_services import claim, dead_letter, orphan
+from tests.support.console import HOSTILE, MARKUP
+from tests.support.orphans import claim, dead_letter, orphan
+from tests.support.waiting import eventually
 from tests.unit.observe.node import a_node
 from tests.unit.observe.site import PAGES
-
-MARKUP = "\"'><marquee onstart=alert(1)>{{7*7}}&amp;"
-HOSTILE = (MARKUP, "\u202egpj.exe שלום", "é" * 512, "../a//b/.", " a%2Fb+c?d#e\\%25 ")
 
 
 def report(site, name, result=ReportResult.DONE, because=""):

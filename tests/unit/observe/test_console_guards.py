@@ -6,22 +6,12 @@ from types import SimpleNamespace
 import aiohttp.web
 import pytest
 
-from garbagetruck.cluster.access.grants import Mode, new_token, token_proof
+from garbagetruck.cluster.access.grants import Mode
 from garbagetruck.cluster.observe.console import site as console
 from garbagetruck.cluster.observe.console.actions import ACTIONS
+from tests.support.console import GRANTS, TOKENS
 from tests.unit.api.stand import closed
 from tests.unit.observe.site import OWN_PAGE, PAGES, served
-
-SCOPES = {
-    "admin": 'namespaces = ["*"]\ncleanups = ["*"]\nholders = ["*"]',
-    "operator": 'namespaces = ["default"]\nresources = ["uploads/"]',
-    "viewer": 'namespaces = ["*"]',
-    "monitor": 'namespaces = ["*"]',
-}
-TOKENS = {role: new_token() for role in SCOPES}
-GRANTS = "\n".join(
-    f'[{role}]\nrole = "{role}"\nproofs = ["{token_proof(TOKENS[role])}"]\n{scope}' for role, scope in SCOPES.items()
-)
 
 
 @pytest.fixture

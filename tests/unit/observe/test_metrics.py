@@ -1,96 +1,26 @@
 """Metrics: named by convention, listed on their page, bounded in their labels, true at the moment of a scrape."""
 
-import enum
 import re
 from pathlib import Path
 
-from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
 from garbagetruck.cluster.access.guard import AccessFacts
-from garbagetruck.cluster.errors import NotSealed
-from garbagetruck.cluster.machine import codec
-from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import Bounds, CleanupSpec, EventType
-from garbagetruck.cluster.machine.operations import (
-    BATCH_FORMAT,
-    AcquireLease,
-    Batch,
-    EnterEpoch,
-    Operation,
-    PauseCleanups,
-    ReleaseLeases,
-    SetBounds,
-)
+from garbagetruck.cluster.machine.operations import AcquireLease, PauseCleanups, ReleaseLeases, SetBounds
 from garbagetruck.cluster.observe.metrics import NodeMetrics
 from garbagetruck.cluster.status import NodeRole
+from tests.unit.observe.metered_node import World, exercise, names_of
 from tests.unit.observe.node import a_node
 
 PAGE = Path(__file__).parents[3] / "docs" / "metrics.md"
 FILE = CleanupSpec("file", (("path", "a"),), "file:/a")
 
 
-class End(enum.Enum):
-    DONE = "done"
-
-
-class World:
-    """A machine that is applied to, a node that says what it is told to, and its metrics."""
-
-    def __init__(self) -> None:
-        self.machine = Machine()
-        self.not_ready: tuple[str, ...] = ()
-        self.facts = a_node(clock_ms=1_000)
-        self.metrics = NodeMetrics(lambda: self.facts, self.machine)
-        self._sequence = 0
-        self.apply(EnterEpoch("n1"))
-
-    def apply(self, *operations: Operation, at_ms: int = 1_000) -> None:
-        self._sequence += 1
-        self.facts = a_node(clock_ms=max(self.facts.clock_ms, at_ms), not_ready=self.not_ready)
-        batch = Batch(BATCH_FORMAT, 1, at_ms, "n1", self._sequence, operations)
-        self.metrics.log.on_applied(self.machine.apply(codec.encode_batch(batch)))
-        self.metrics.log.on_progress()
-
-    def text(self) -> str:
-        return generate_latest(self.metrics).decode()
-
-    def value(self, sample: str, **labels: str) -> float | None:
-        for family in text_string_to_metric_families(self.text()):
-            for each in family.samples:
-                if each.name == sample and each.labels == labels:
-                    return each.value
-        return None
-
-
 def acquire(world: World, number: int, cleanup: CleanupSpec | None = None, at_ms: int = 1_000) -> None:
     world.apply(
         AcquireLease(at_ms, "default", "", f"lease-{number}", f"r{number}", "h", 60_000, cleanup=cleanup), at_ms=at_ms
     )
-
-
-def names_of(world: World) -> set[str]:
-    return {line.split(" ")[2] for line in world.text().splitlines() if line.startswith("# TYPE garbagetruck_")} | {
-        line.split(" ")[2] for line in world.text().splitlines() if line.startswith("# TYPE grpc_")
-    }
-
-
-def exercise(world: World) -> None:
-    """Let everything that is counted happen once."""
-    method = world.metrics.calls.method("garbagetruck.v1.LeaseService", "Acquire", "unary")
-    method.started()
-    method.finished("OK", 0.002)
-    cleanups = world.metrics.cleanups
-    cleanups.slots_in_use("file", 2)
-    cleanups.claim_refused("file", "CLEANUP_NOT_DUE")
-    cleanups.claim_refused("file", "[Errno 5] a text that nobody bounded")
-    cleanups.attempt_ended("file", End.DONE, 0.01)
-    cleanups.reclaimed("file", 0.2)
-    cleanups.report_lost("file")
-    cleanups.handler_unknown("a client's word")
-    world.metrics.log.commit_seconds.observe(0.002)
-    world.metrics.log.apply_seconds.observe(0.0003)
-    world.metrics.log.proposal_failed(NotSealed, 3)
 
 
 def test_every_metric_is_documented_and_nothing_else_is() -> None:

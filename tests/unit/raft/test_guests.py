@@ -10,7 +10,7 @@ from garbagetruck.cluster.raft.tls import PeerNames
 from garbagetruck.cluster.raft.voters import Voters
 from tests.unit.raft.links import voting
 from tests.unit.raft.stage import Stage, appending
-from tests.unit.raft.test_voters import FOUR, adding, removing
+from tests.unit.raft.voters import FOUR, adding, removing
 
 
 class TestAdmission:

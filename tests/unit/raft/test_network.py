@@ -22,7 +22,7 @@ from garbagetruck.cluster.raft.pysyncobj import NoPoller
 from garbagetruck.cluster.raft.settings import APPEND_BATCH_BYTES, PROPOSAL_BYTES_MAX, Member
 from garbagetruck.cluster.raft.transport import ENTRIES_MAX
 from garbagetruck.cluster.raft.wire import RAFT, Frame, FrameReader, FrameRefusedError, frame_of
-from tests.cluster_fixtures.local import eventually
+from tests.support.waiting import eventually
 from tests.unit.raft.stage import Stage, appending
 
 
@@ -92,9 +92,7 @@ async def host() -> AsyncIterator[Host]:
     yield host
     for link in host.links:
         link.abort()
-    async with asyncio.timeout(20):
-        while host.lost < len(host.links):  # noqa: ASYNC110  # no bell
-            await asyncio.sleep(0.001)
+    await eventually(lambda: host.lost >= len(host.links), 20)
 
 
 @pytest.fixture
@@ -229,9 +227,7 @@ class TestAccepting:
         (calling,) = (link for link in links if link.expected == "n1")
         calling.send(wire.Vote(3))
         calling.close()
-        async with asyncio.timeout(20):
-            while host.lost < 2:  # noqa: ASYNC110  # no bell
-                await asyncio.sleep(0.001)
+        await eventually(lambda: host.lost >= 2, 20)
         assert host.heard == [wire.Vote(3)]
 
 

@@ -14,7 +14,7 @@ from garbagetruck.cluster.raft.exchange import Confirm, Confirmed, HandOff, Requ
 from garbagetruck.cluster.raft.log import Confirmation, LogStatus, Role
 from garbagetruck.cluster.raft.replica import Replica
 from garbagetruck.cluster.raft.settings import Identity, Member
-from tests.integration.raft.replicas import until_seen
+from tests.support.waiting import eventually
 from tests.unit.raft.stage import SETTINGS
 
 MEMBERS = [Member(f"n{i}", f"127.0.0.1:{7300 + i}") for i in (1, 2, 3)]
@@ -62,7 +62,7 @@ class TestTheReplicasRounds:
             random=random.Random(1),
         )
         await replica.start(Silent())
-        await until_seen(lambda: replica.status == LEADING)
+        await eventually(lambda: replica.status == LEADING)
         yield replica, IdleEngine.latest
         await replica.stop()
 
@@ -123,4 +123,4 @@ class TestTheReplicasRounds:
         await asyncio.wait({reading})
         cancelled.set()
         engine.loop.call_in(passed.set)
-        await until_seen(passed.is_set)
+        await eventually(passed.is_set)

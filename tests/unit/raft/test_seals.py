@@ -7,7 +7,7 @@ from garbagetruck.cluster.raft.log import Role, SealVoters
 from garbagetruck.cluster.raft.membership import Changed, VoterChanger
 from garbagetruck.cluster.raft.voters import VoterChange
 from tests.unit.raft.stage import Stage
-from tests.unit.raft.test_changes import ADD_4, FOUNDERS, Unmet, acknowledge, ask, command, leader, write
+from tests.unit.raft.voter_changes import ADD_4, FOUNDERS, Unmet, acknowledge, ask, command, leader, write
 
 REMOVE_4, SEAL = VoterChange("remove", "n4", "disk-n4", FOUNDERS), VoterChange("add", "n1", "disk-n1", FOUNDERS)
 

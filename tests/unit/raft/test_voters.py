@@ -12,30 +12,13 @@ from garbagetruck.cluster.raft.errors import JournalDamaged
 from garbagetruck.cluster.raft.log import Role
 from garbagetruck.cluster.raft.snapshots.format import SnapshotHeader, decode_header, encode_header
 from garbagetruck.cluster.raft.storage import Founding, PeerDisks, VoterDisks, open_founding
-from garbagetruck.cluster.raft.voters import (
-    MARK,
-    NAME_CHARS_MAX,
-    VOTERS_MAX,
-    VoterChange,
-    Voters,
-    decode_change,
-    encode_change,
-)
+from garbagetruck.cluster.raft.voters import MARK, NAME_CHARS_MAX, VOTERS_MAX, Voters, decode_change, encode_change
 from tests.unit.raft.links import voting
 from tests.unit.raft.stage import Stage, appending
+from tests.unit.raft.voters import FOUR, KNOWN, adding, removing
 
 TRIO = dict.fromkeys(("n1", "n2", "n3"), "")
-KNOWN = {"n1": "disk-n1", "n2": "disk-n2", "n3": "disk-n3"}
 NO_RECORD = dict.fromkeys(KNOWN, "")
-FOUR = {**KNOWN, "n4": "disk-n4"}
-
-
-def adding(node_id: str, voters: dict[str, str]) -> VoterChange:
-    return VoterChange("add", node_id, voters[node_id], voters)
-
-
-def removing(node_id: str, voters: dict[str, str], disk_id: str = "") -> VoterChange:
-    return VoterChange("remove", node_id, disk_id, {each: disk for each, disk in voters.items() if each != node_id})
 
 
 class TestVoters:

@@ -1,0 +1,32 @@
+"""Runs a node's `file` handler over given roots, and changes the links that lead to them."""
+
+import threading
+from contextlib import asynccontextmanager
+
+from garbagetruck.cluster.cleanup.running import run_directly
+from garbagetruck.cluster.node.config.loading import load_settings
+from garbagetruck.cluster.node.handlers import registry_of
+from tests.support.configuration import MINIMAL
+
+
+def settings_of(home, *roots):
+    home.mkdir(exist_ok=True)
+    (home / "node.toml").write_text(f"{MINIMAL}[handlers.file]\nroots = {[str(root) for root in roots]}\n")
+    return load_settings(home / "node.toml", {}, {"node.data_dir": str(home)}).settings
+
+
+@asynccontextmanager
+async def node(home, *roots, **how):
+    """The handlers of the node whose data folder is `home`, from its start to its end."""
+    settings = settings_of(home, *roots)
+    registry = registry_of(settings, run_blocking=run_directly, environ={}, make_thread=threading.Thread, **how)
+    await registry.start()
+    try:
+        yield registry
+    finally:
+        await registry.stop()
+
+
+def point(link, at):
+    link.with_name("next").symlink_to(at)
+    link.with_name("next").replace(link)
