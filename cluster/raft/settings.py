@@ -7,6 +7,7 @@ is replaced in about a second. Times are milliseconds of a monotonic clock, and 
 import ipaddress
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import Literal
 
 from garbagetruck.cluster.raft.tls import TlsFiles
 
@@ -17,6 +18,38 @@ PROPOSAL_BYTES_MAX = 1024 * 1024
 """The highest `proposal_bytes_max`. Never lower it below what a journal may already hold."""
 
 PORT_MAX = 65_535
+
+
+@dataclass(frozen=True, slots=True)
+class TimingRule:
+    """The field `name` must be at least, or at most, `factor` times the field `other`."""
+
+    name: str
+    limit: Literal["at least", "at most"]
+    factor: float
+    other: str
+    harm: str
+    """What would happen without the rule."""
+
+    def bound_ms(self, timing: object) -> int:
+        """`timing` is `RaftSettings`, or a record with the same fields."""
+        return int(self.factor * getattr(timing, self.other))
+
+
+TIMING_RULES = (
+    TimingRule("election_timeout_ms_min", "at least", 4, "heartbeat_ms", "one lost heartbeat would cause an election"),
+    TimingRule("election_timeout_ms_max", "at least", 1.5, "election_timeout_ms_min", "votes would often be split"),
+    TimingRule("leader_fallback_ms", "at least", 3, "heartbeat_ms", "one lost answer would depose the leader"),
+    TimingRule("connection_timeout_ms", "at least", 1, "election_timeout_ms_max", "an election would end connections"),
+    TimingRule(
+        "leader_fallback_ms",
+        "at most",
+        1,
+        "election_timeout_ms_max",
+        "a leader that is cut off would continue while another is elected",
+    ),
+)
+"""The relations between the timeouts. `RaftSettings` enforces them, and the configuration reports them by its keys."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,19 +101,11 @@ class RaftSettings:
     """Allow any address without TLS. Anyone who reaches a Raft port can then read and write the cluster's state."""
 
     def __post_init__(self) -> None:
-        def times(factor: float, name: str, reason: str) -> tuple[int, str]:
-            value, multiple = getattr(self, name), name if factor == 1 else f"{factor} x {name}"
-            return int(factor * value), f"that is {multiple} ({value}), so that {reason}"
-
         too_often = "more frequent snapshots leave no time for other work"
         minimums = {
             "heartbeat_ms": (10, "more frequent heartbeats waste processor time"),
-            "election_timeout_ms_min": times(4, "heartbeat_ms", "one lost heartbeat causes no election"),
-            "election_timeout_ms_max": times(1.5, "election_timeout_ms_min", "split votes are rare"),
-            "leader_fallback_ms": times(3, "heartbeat_ms", "one lost answer does not depose the leader"),
-            "connection_timeout_ms": times(1, "election_timeout_ms_max", "connections outlast an election"),
             "connection_retry_ms": (10, "more frequent attempts waste processor time"),
-            "connection_retry_ms_max": times(1, "connection_retry_ms", "the delay never shrinks"),
+            "connection_retry_ms_max": (self.connection_retry_ms, "the delay starts at connection_retry_ms and grows"),
             "segment_bytes": (64 * 1024, "smaller segments are created and deleted all the time"),
             "free_bytes_alarm": (0, "it is a size"),
             "snapshot_entries": (8, too_often),
@@ -91,18 +116,22 @@ class RaftSettings:
             "proposals_waiting_max": (2, "two batches may be in flight"),
             "outgoing_bytes_max": (4 * APPEND_BATCH_BYTES, "a lagging peer needs four messages of entries to catch up"),
         }
-        maximums = {
-            "leader_fallback_ms": times(1, "election_timeout_ms_max", "a leader without a majority stops in time"),
-            "proposal_bytes_max": (PROPOSAL_BYTES_MAX, "larger entries stall heartbeats; split the batch"),
-        }
         for name, (bound, reason) in minimums.items():
             if getattr(self, name) < bound:
-                raise ValueError(f"raft {name} is {getattr(self, name)}, and must be at least {bound}: {reason}")
-        for name, (bound, reason) in maximums.items():
-            if getattr(self, name) > bound:
-                raise ValueError(f"raft {name} is {getattr(self, name)}, and must be at most {bound}: {reason}")
+                raise self._out_of_bounds(name, f"at least {bound}", reason)
+        if self.proposal_bytes_max > PROPOSAL_BYTES_MAX:
+            reason = "larger entries stall heartbeats; split the batch"
+            raise self._out_of_bounds("proposal_bytes_max", f"at most {PROPOSAL_BYTES_MAX}", reason)
+        for rule in TIMING_RULES:
+            value_ms, bound_ms = getattr(self, rule.name), rule.bound_ms(self)
+            if value_ms < bound_ms if rule.limit == "at least" else value_ms > bound_ms:
+                reason = f"that is {rule.factor} x {rule.other}; otherwise {rule.harm}"
+                raise self._out_of_bounds(rule.name, f"{rule.limit} {bound_ms}", reason)
         if self.tls is not None and self.insecure_plaintext:
             raise ValueError("raft insecure_plaintext is set, and so is tls: remove one; with TLS nothing is plaintext")
+
+    def _out_of_bounds(self, name: str, bound: str, reason: str) -> ValueError:
+        return ValueError(f"raft {name} is {getattr(self, name)}, and must be {bound}: {reason}")
 
     @property
     def tick_ms(self) -> int:

@@ -11,9 +11,9 @@ from typing_extensions import override
 
 from garbagetruck.cluster.access.certificates import ApiTls
 from garbagetruck.cluster.machine.machine import SKIP_LEVEL
-from garbagetruck.cluster.node.config.settings import NodeSettings, RaftSection, StorageSection
+from garbagetruck.cluster.node.config.settings import NodeSettings, RaftSection, StorageSection, key_of
 from garbagetruck.cluster.node.config.tables import HandlerSettings
-from garbagetruck.cluster.raft.settings import PROPOSAL_BYTES_MAX, RaftSettings
+from garbagetruck.cluster.raft.settings import PROPOSAL_BYTES_MAX, TIMING_RULES, RaftSettings, TimingRule
 from garbagetruck.cluster.raft.tls import TlsFiles
 from garbagetruck.durations import format_duration
 from garbagetruck.storage.postgres.settings import PostgresSettings
@@ -25,6 +25,7 @@ PAUSE_AFTER_INTERVALS = 3
 
 A shorter `storage.cleanups_pause_after` would pause the cleanups of a healthy cluster.
 """
+_TIMES: Mapping[float, str] = {1: "", 3: "three times ", 4: "four times "}
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,24 +169,21 @@ def _check_raft_tls(settings: NodeSettings) -> Iterator[Problem]:
 
 def _check_raft(settings: NodeSettings) -> Iterator[Problem]:
     """Report all conflicts by their configuration keys. Then let `RaftSettings` run its own, further checks."""
-    raft = settings.raft
-    beats_ms, shortest_ms, longest_ms = raft.heartbeat_ms, raft.election_timeout_ms_min, raft.election_timeout_ms_max
-    two_leaders = "raft.election_timeout_max, so a leader that is cut off would continue while another is elected"
-    problems = [
-        *_at_least("raft.election_timeout_min", shortest_ms, 4 * beats_ms, "four times raft.heartbeat"),
-        *_at_least(
-            "raft.election_timeout_max", longest_ms, shortest_ms * 3 // 2, "1.5 times raft.election_timeout_min"
-        ),
-        *_at_least("raft.leader_fallback", raft.leader_fallback_ms, 3 * beats_ms, "three times raft.heartbeat"),
-        *_at_least("raft.connection_timeout", raft.connection_timeout_ms, longest_ms, "raft.election_timeout_max"),
-        *_at_most("raft.leader_fallback", raft.leader_fallback_ms, longest_ms, two_leaders),
-    ]
+    problems = [problem for rule in TIMING_RULES for problem in _check_timing(rule, settings.raft)]
     yield from problems
     if not problems:
         try:
             raft_settings(settings)
         except ValueError as error:
             yield Problem("raft", str(error), "change the key that is named")
+
+
+def _check_timing(rule: TimingRule, raft: RaftSection) -> Iterator[Problem]:
+    key, value_ms = key_of("raft", rule.name), getattr(raft, rule.name)
+    bound = _TIMES.get(rule.factor, f"{rule.factor} times ") + key_of("raft", rule.other)
+    if rule.limit == "at least":
+        return _at_least(key, value_ms, rule.bound_ms(raft), bound)
+    return _at_most(key, value_ms, rule.bound_ms(raft), f"{bound}, so {rule.harm}")
 
 
 def _at_least(key: str, value_ms: int, bound_ms: int, bound: str) -> Iterator[Problem]:

@@ -25,7 +25,7 @@ from typing import Any, get_args, get_type_hints
 from typing_extensions import override
 
 from garbagetruck.cluster.node.config.checks import Problem, SettingsError, check_relations, warn_of
-from garbagetruck.cluster.node.config.settings import NodeSettings
+from garbagetruck.cluster.node.config.settings import NodeSettings, key_of
 from garbagetruck.cluster.node.config.tables import (
     HANDLERS,
     HandlerSettings,
@@ -155,7 +155,7 @@ def _leaves_of(section: type, path: tuple[str, ...]) -> Iterator[Leaf]:
             yield from _leaves_of(each.type, inner)
         else:
             default = each.default if each.default_factory is MISSING else each.default_factory()
-            yield Leaf(".".join(inner).replace("_ms", ""), inner, get_args(each.type)[1], default)
+            yield Leaf(key_of(*inner), inner, get_args(each.type)[1], default)
 
 
 def _read_file(file: Path) -> dict[str, object]:

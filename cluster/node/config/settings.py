@@ -61,6 +61,11 @@ SKIPPED_MAX = 64
 _SKIP = re.compile(r"([1-9][0-9]{0,17}):([0-9a-f]{8})", re.ASCII)
 
 
+def key_of(*path: str) -> str:
+    """The configuration key of the field at this path in `NodeSettings`."""
+    return ".".join(path).replace("_ms", "")
+
+
 @dataclass(frozen=True, slots=True)
 class SkippedEntry:
     """A log entry that no node can apply.
