@@ -88,7 +88,7 @@ class RealFile:
 
     def __init__(self, path: Path, flags: int, *, access: int = os.O_RDWR) -> None:
         self.path = path
-        self._takes_dsync = True
+        self._takes_dsync = hasattr(os, "RWF_DSYNC")  # conda-forge builds Python without it
         self._fd = os.open(path, flags | access | os.O_CLOEXEC, 0o600)
 
     def size(self) -> int:
@@ -114,7 +114,7 @@ class RealFile:
             self.sync()
 
     def _pwrite_durably(self, data: bytes, offset: int) -> int:
-        """Return the bytes made durable. A kernel without RWF_DSYNC, such as gVisor, writes nothing: 0."""
+        """Return the bytes made durable: 0 if Python or the kernel (gVisor, for one) lacks RWF_DSYNC."""
         if not self._takes_dsync:
             return 0
         try:

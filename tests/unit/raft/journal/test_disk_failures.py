@@ -155,3 +155,15 @@ def test_an_error_on_the_writers_thread_wakes_the_raft_thread_and_is_raised_ther
     with pytest.raises(DiskFailed):
         journal.close()
     assert not [thread for thread in threading.enumerate() if thread.name == "journal"]
+
+
+def test_python_without_rwf_dsync_syncs_after_each_write(tmp_path, monkeypatch):
+    """conda-forge builds Python against a C library that predates the flag."""
+    path, synced = tmp_path / "journal", []
+    monkeypatch.delattr(os, "RWF_DSYNC", raising=False)
+    monkeypatch.setattr(os, "fdatasync", lambda _: synced.append(path.read_bytes()))
+    file = RealDisk().create(path)
+    for offset in (0, 4):
+        file.write_durably(b"abcd", offset)
+    file.close()
+    assert synced == [b"abcd", b"abcdabcd"]
