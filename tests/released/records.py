@@ -1,7 +1,10 @@
 """Write a record of what a release stores, and read its states.
 
-A record is written once, by the release's own code, and never again. In an unpacked `git archive` of the release, with
-this file copied to the same place in it and `buf` on the PATH: `python -m tests.released.records FOLDER`.
+A record is written once, by the release's own code, and never again. Unpack a `git archive` of the release, put `buf`
+on the PATH, and run the release's copy of this file there: `PYTHONPATH=$PWD python -m tests.released.records FOLDER`.
+Name FOLDER after the commit, put it beside this file, and add the release to `LEVELS_USED` in `test_records.py`.
+
+Targets in a record name files in the temporary folder of that run. No test needs those files.
 """
 
 import asyncio
@@ -40,9 +43,9 @@ def state_of(machine):
     return {"digest": f"{machine.digest():016x}", "leases": machine.summary().leases, "clock_ms": machine.clock_ms}
 
 
-def state_of_node(folder):
+def machine_of_node(folder):
     with reading(folder, cluster_id=CLUSTER, skips={}, level=LEVEL_NEWEST) as source:
-        return state_of(Machine(source.state))
+        return Machine(source.state)
 
 
 async def states_of_copy(section):
@@ -145,7 +148,8 @@ def write(record):
             states = asyncio.run(states_of_copy(section))
             assert states["snapshot"]["leases"] < len(tokens), "a scheduled snapshot came in between; run this again"
             expected[section["kind"]] = {"tokens": tokens, "states": states}
-        expected["node"] = {"tokens": expected["directory"]["tokens"], "state": state_of_node(work / "directory/n1")}
+        state = state_of(machine_of_node(work / "directory/n1"))
+        expected["node"] = {"tokens": expected["directory"]["tokens"], "state": state}
         _pack(work / "directory/n1", record / "node.tgz")
         _pack(work / "copies", record / "copies.tgz")
         (record / "postgres.sql.gz").write_bytes(gzip.compress(_dump(postgres)))

@@ -15,11 +15,13 @@ from typer.testing import CliRunner
 
 import garbagetruck
 from garbagetruck.cli.app import app
-from tests.released.records import database, node_with, state_of_node, states_of_copy
+from tests.released.records import database, machine_of_node, node_with, state_of, states_of_copy
 from tests.support.one_node import prepared, running, until_cleaned
 
-RECORDS = sorted(path.parent for path in Path(__file__).parent.glob("*/expected.json"))
-assert RECORDS
+LEVELS_USED = {"28842f1": 5, "afb48807": 7}
+"""The highest feature level in each record's log. Level 6 adds only restores, which no record has."""
+RECORDS = sorted(path.parent for path in Path(__file__).parent.glob("*/node.tgz"))
+assert {record.name for record in RECORDS} == LEVELS_USED.keys()
 pytestmark = pytest.mark.parametrize("record", RECORDS, ids=lambda path: path.name)
 
 
@@ -67,7 +69,9 @@ async def test_a_released_copy_has_the_same_states_and_is_restored(record, copy,
 async def test_a_released_nodes_folder_has_the_same_state_and_is_served(record, tmp_path):
     then, place = expected(record, "node"), prepared(tmp_path)
     unpack(record / "node.tgz", tmp_path)
-    assert state_of_node(tmp_path / "n1") == then["state"]
+    machine = machine_of_node(tmp_path / "n1")
+    assert state_of(machine) == then["state"]
+    assert machine.level_used == LEVELS_USED[record.name]
     await serves(place, then["tokens"])
 
 
