@@ -88,7 +88,7 @@ __all__ = [
     "connect_sync",
 ]
 
-__version__ = "0.1.0"
+__version__ = "0.3.0"
 
 _CLIENT_NAMES = frozenset(__all__) - {"__version__"}
 

@@ -1,12 +1,13 @@
 """The deployment files agree with the product. These tests need no tools."""
 
+import json
 import re
 
 import pytest
 
 from garbagetruck import __version__
 from garbagetruck.cluster.node.config.loading import load_settings
-from tests.architecture.checkout import committed_texts
+from tests.architecture.checkout import ROOT, committed_texts
 from tests.deploy.files import DEPLOY, unit
 
 
@@ -15,6 +16,11 @@ def test_every_deployment_names_the_current_version():
     places = ("deploy/image", "deploy/compose", "deploy/helm", "deploy/sidecar", "docs/deploy", "docs/install")
     texts = (text for path, text in committed_texts() if str(path).startswith(places))
     assert set(version.findall("".join(texts))) == {__version__}
+
+
+def test_the_node_js_package_has_the_current_version():
+    for name in ("package.json", "package-lock.json"):
+        assert json.loads((ROOT / "client/node" / name).read_text())["version"] == __version__
 
 
 @pytest.mark.parametrize("folder", ["systemd", "compose", "image"])
