@@ -6,10 +6,10 @@ Duty: make a test's history short to read. It must not know: how the machine wor
 from dataclasses import dataclass, field
 from typing import Self, TypeVar
 
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from garbagetruck.cluster.machine import codec
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST, format_of
+from garbagetruck.cluster.machine.features import LEVEL_NEWEST, LEVELS, format_of, level_of
 from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.machine.model import (
     DEFAULT_NAMESPACE,
@@ -19,6 +19,7 @@ from garbagetruck.cluster.machine.model import (
     CleanupSpec,
     Event,
     EventType,
+    FleetSettings,
     Labels,
     Member,
     MemberRole,
@@ -28,16 +29,19 @@ from garbagetruck.cluster.machine.model import (
 )
 from garbagetruck.cluster.machine.operations import (
     AcquireLease,
+    AcquireLeaseWith,
     AddMember,
     AdoptLevel,
     Batch,
+    BoundStories,
     ClaimCleanup,
     ClaimUnfenced,
     CloseSession,
     CreateCluster,
-    DiscardCleanup,
     EnterEpoch,
     ForgetResource,
+    KeepChronicles,
+    OfResource,
     OpenSession,
     Operation,
     PauseCleanups,
@@ -53,8 +57,10 @@ from garbagetruck.cluster.machine.operations import (
     ReportAttempt,
     ReportCleanup,
     ResumeCleanups,
-    RetryCleanup,
+    RetargetCleanup,
+    RevokeLeases,
     SetBounds,
+    SetFleetBrake,
     SetNamespace,
     SettleCleanup,
     Verdict,
@@ -77,6 +83,8 @@ T = TypeVar("T")
 
 INCARNATION = 1
 EXECUTOR = "n1"
+STORIES_MS = 7 * 86_400_000
+"""The leader's default bound on the age of stories."""
 
 
 def member(number: int, *, version: str = "", disk_id: str = "", role: MemberRole = MemberRole.VOTER) -> Member:
@@ -119,6 +127,25 @@ def unfenced(asked: ClaimCleanup, embargo_ms: int) -> ClaimUnfenced:
     return ClaimUnfenced(*of, asked.duration_ms, asked.identity, embargo_ms)
 
 
+def announcements(machine: Machine, level: int) -> list[Operation]:
+    """The registrations by which every member states that it reads `level`."""
+    return [RegisterMember(replace(each, feature_level=level)) for each in machine.members()]
+
+
+def leader_defaults(level: int, at_ms: int) -> list[Operation]:
+    """The operations that a leader proposes once every member reads `level`.
+
+    A real leader adds the fleet's brake later, when there are enough holders to engage it.
+    """
+    defaults: list[Operation] = [
+        KeepChronicles(),
+        AdoptLevel(level),
+        BoundStories(at_ms, "", "", STORIES_MS, first=True),
+        SetFleetBrake(at_ms, "", "", FleetSettings()),
+    ]
+    return [each for each in defaults if level_of(each) <= level]
+
+
 @dataclass
 class MachineDriver:
     """`at_ms` is the cluster time of the next batch. Every entry is kept in `payloads`."""
@@ -132,27 +159,38 @@ class MachineDriver:
     wall_ms: int = 0
     """The leader's wall clock, if it has one."""
 
-    def begin(self, *, cleanup: CleanupSettings = AT_ONCE, brake: BrakeSettings = NO_BRAKE) -> Self:
-        """A cluster in epoch 1 at time 1,000 that cleans at once and, unless asked for, has no brake."""
+    def begin(
+        self,
+        *,
+        level: int = LEVEL_NEWEST,
+        cleanup: CleanupSettings = AT_ONCE,
+        brake: BrakeSettings = NO_BRAKE,
+        members: tuple[Member, ...] = (MEMBER,),
+    ) -> Self:
+        """Found a cluster in epoch 1 at time 1,000. By default its namespace has no grace and no brake."""
         self.at_ms = 1_000
         self.enter_epoch()
-        accepted(self.one(CreateCluster("cluster-1", INCARNATION, (MEMBER,))), Acknowledged)
+        founders = tuple(replace(each, feature_level=level) for each in members)
+        accepted(self.one(CreateCluster("cluster-1", INCARNATION, founders)), Acknowledged)
+        self.upgrade(level)
         self.settings(cleanup=cleanup, brake=brake)
         return self
 
-    def upgrade(self) -> None:
-        """Have the one member announce all that this version can read."""
-        accepted(self.one(RegisterMember(replace(MEMBER, feature_level=LEVEL_NEWEST))), Acknowledged)
+    def announce(self, level: int = LEVEL_NEWEST) -> None:
+        """Register that every member reads `level`. The cluster may use that level now, but does not yet."""
+        for outcome in self.many(*announcements(self.machine, level)):
+            accepted(outcome, Acknowledged)
+
+    def upgrade(self, level: int = LEVEL_NEWEST) -> None:
+        """Announce `level`, and begin to use it as a leader does."""
+        self.announce(level)
+        for outcome in self.many(*leader_defaults(level, self.at_ms)):
+            accepted(outcome, Acknowledged)
 
     def pass_time(self, by_ms: int) -> None:
         """As `advance`, on the wall clock, too."""
         self.wall_ms += by_ms
         self.advance(by_ms)
-
-    def adopt(self) -> None:
-        """Use the newest level, as a leader does once everybody reads it."""
-        self.upgrade()
-        accepted(self.one(AdoptLevel(LEVEL_NEWEST)), Acknowledged)
 
     # -- batches ----------------------------------------------------------------------------------------------
 
@@ -215,12 +253,16 @@ class MachineDriver:
         request_id: str = "",
         lease_id: str = "",
         labels: Labels = (),
+        renewed: bool = False,
+        existing: bool = False,
     ) -> AcquireLease:
+        """`renewed` makes the holder count for brakes, also before its first renewal. Both flags need level 7."""
         ttl_ms = 0 if session else ttl_ms
         drawn = lease_id or self.draw("lease")
-        return AcquireLease(
+        asked = AcquireLease(
             self.at_ms, self.namespace, request_id, drawn, resource, holder, ttl_ms, session, cleanup, grace_ms, labels
         )
+        return AcquireLeaseWith(*astuple(asked), renewed=renewed, existing=existing) if renewed or existing else asked
 
     def lease(
         self,
@@ -232,10 +274,18 @@ class MachineDriver:
         cleanup: CleanupSpec | None = None,
         grace_ms: int = 0,
         labels: Labels = (),
+        renewed: bool = False,
     ) -> LeaseView:
         """Acquire, and insist that it was granted."""
         operation = self.acquiring(
-            resource, holder, ttl_ms, session=session, cleanup=cleanup, grace_ms=grace_ms, labels=labels
+            resource,
+            holder,
+            ttl_ms,
+            session=session,
+            cleanup=cleanup,
+            grace_ms=grace_ms,
+            labels=labels,
+            renewed=renewed,
         )
         return accepted(self.one(operation), LeaseGranted).lease
 
@@ -250,6 +300,10 @@ class MachineDriver:
 
     def release(self, *lease_ids: str, keep: bool = False) -> LeasesReleased:
         return accepted(self.one(self.releasing(*lease_ids, keep=keep)), LeasesReleased)
+
+    def revoking(self, *lease_ids: str) -> ReleaseLeases:
+        """A release by somebody other than the holder."""
+        return RevokeLeases(self.at_ms, self.namespace, lease_ids, actor="operator")
 
     def release_holder(self, holder: str, limit: int = 1_000) -> LeasesReleased:
         return accepted(self.one(ReleaseHolder(self.at_ms, self.namespace, holder, limit)), LeasesReleased)
@@ -293,33 +347,24 @@ class MachineDriver:
         return accepted(self.one(self.claiming(name, duration_ms)), CleanupClaimed)
 
     def reporting(
-        self, token: int, result: ReportResult = ReportResult.DONE, name: str = "r", error: str = ""
+        self, token: int, result: ReportResult = ReportResult.DONE, name: str = "r", error: str = "", **details: int
     ) -> ReportCleanup:
-        return ReportCleanup(self.namespace, name, token, result, error)
-
-    def telling(
-        self,
-        token: int,
-        result: ReportResult,
-        name: str = "r",
-        error: str = "",
-        *,
-        again_in_ms: int = 0,
-        of_target: bool = False,
-    ) -> ReportAttempt:
-        """As `reporting`, in a cluster that has feature level 7."""
-        return ReportAttempt(self.namespace, name, token, result, error, again_in_ms, of_target)
+        """A report in the form of the level in use. `details`, such as `again_in_ms`, need level 7."""
+        kind = ReportAttempt if self.machine.level_used >= LEVELS[ReportAttempt] else ReportCleanup
+        return kind(self.namespace, name, token, result, error, **details)
 
     def postponing(self, name: str = "r", because: str = "unpaid", *, again_in_ms: int = 0) -> PostponeCleanup:
         """Of the resource exactly as it is now."""
         seen = self.resource(name)
         return PostponeCleanup(self.namespace, name, seen.generation, seen.revision, because, again_in_ms)
 
-    def retrying(self, name: str = "r", request_id: str = "") -> RetryCleanup:
-        return RetryCleanup(self.at_ms, self.namespace, request_id, "operator", name)
+    def retrying(self, name: str = "r", request_id: str = "") -> OfResource:
+        """A retry in the form of the level in use."""
+        return self.machine.loggable(replace(self.settling(Verdict.RETRY, name, request_id), reason=""))
 
-    def discarding(self, name: str = "r", request_id: str = "") -> DiscardCleanup:
-        return DiscardCleanup(self.at_ms, self.namespace, request_id, "operator", name, "not ours")
+    def discarding(self, name: str = "r", request_id: str = "") -> OfResource:
+        """A discard in the form of the level in use."""
+        return self.machine.loggable(replace(self.settling(Verdict.DISCARD, name, request_id), reason="not ours"))
 
     def settling(
         self, verdict: Verdict, name: str = "r", request_id: str = "", *, generation: int = 0, revision: int = 0
@@ -327,6 +372,9 @@ class MachineDriver:
         return SettleCleanup(
             self.at_ms, self.namespace, request_id, "operator", name, verdict, "seen to", generation, revision
         )
+
+    def retargeting(self, target: str, name: str = "r") -> SettleCleanup:
+        return RetargetCleanup(*astuple(self.settling(Verdict.RETRY, name)), target=target)
 
     def pausing(self, namespace: str = "", request_id: str = "") -> PauseCleanups:
         return PauseCleanups(self.at_ms, namespace, request_id, "operator", "look first")

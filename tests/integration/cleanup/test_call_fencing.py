@@ -159,7 +159,6 @@ async def test_i5_a_deposed_leaders_call_that_arrives_late_does_not_delete_what_
 ) -> None:
     database, gate = tmp_path / "rows.db", Gate()
     ledger = MachineLedger(MachineDriver().begin())
-    ledger.driver.upgrade()
     async with AsyncExitStack() as stack:
         settings = await stack.enter_async_context(over(database, gate))
         await overtake(ledger, settings, database, gate, stack)
@@ -177,7 +176,6 @@ async def test_i5_where_a_service_compares_no_tokens_nobody_leases_the_name_whil
 ) -> None:
     database, gate = tmp_path / "rows.db", Gate()
     ledger = MachineLedger(MachineDriver().begin())
-    ledger.driver.upgrade()
     async with AsyncExitStack() as stack:
         settings = await stack.enter_async_context(over(database, gate))
         settings = replace(settings, options={**settings.options, "compares_tokens": False})

@@ -130,7 +130,6 @@ async def test_i4_a_prefix_is_removed_in_portions_until_nothing_is_left(versione
     options: dict[str, object] = {"buckets": {versioned.name: ["jobs/"]}, "fence": "version", "objects_max": 4}
     reached = {"endpoint_url": versioned.url, "credentials": CREDENTIALS}
     async with cluster_with("s3", **options, **reached) as cluster:
-        cluster.ledger.driver.adopt()
         lease_id, _ = cluster.lease("jobs/7", prefix="jobs/7/")
         for number in range(10):
             await versioned.write(f"jobs/7/{number}")

@@ -76,7 +76,6 @@ async def test_i1_a_target_in_the_former_folder_fails_permanently_and_says_how_t
 
 async def test_a_lease_from_before_a_swap_and_a_restart_is_cleaned_in_the_new_folder_once_retargeted(tmp_path, current):
     log, bugs = MachineDriver().begin(), []
-    log.adopt()
     ledger = MachineLedger(log)
     async with node(tmp_path / "n1", current / "uploads") as registry:
         log.release(log.lease(cleanup=registry.complete("file", HERE)).id)

@@ -18,7 +18,6 @@ from tests.unit.cleanup.fakes import ProbeHandler
 
 async def test_i5_a_hanging_cleanup_is_finished_once_its_claim_is_over_and_is_not_tried_again() -> None:
     driver = MachineDriver().begin()
-    driver.upgrade()
     spec = CleanupSpec("svc", (("name", "r"),), "probe:/r")
     driver.release(driver.lease("r", cleanup=spec).id)
     ledger, handler = MachineLedger(driver), ProbeHandler("svc")

@@ -1,11 +1,10 @@
 """Simulated services with sessions that renew or go silent, for tests of the fleet's brake."""
 
-from msgspec.structs import replace
-
+from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import BrakeSettings, CleanupSettings, FleetBrake, FleetSettings
-from garbagetruck.cluster.machine.operations import BoundStories, RegisterMember, SetFleetBrake
+from garbagetruck.cluster.machine.operations import SetFleetBrake
 from garbagetruck.cluster.machine.outcomes import Acknowledged
-from tests.support.machine_driver import MEMBER, MachineDriver, accepted, file
+from tests.support.machine_driver import MachineDriver, accepted, file
 
 BRAKE = BrakeSettings()
 TTL_MS = 9_000
@@ -15,10 +14,16 @@ BEAT_MS = TTL_MS // 3
 class Fleet:
     """Services with a session and one lease each, spread over namespaces, that renew three times in a TTL."""
 
-    def __init__(self, services: int, *, namespaces: int = 1, grace_ms: int = 0, brake: BrakeSettings = BRAKE) -> None:
-        self.log = log = MachineDriver().begin(brake=brake)
-        accepted(log.one(RegisterMember(replace(MEMBER, feature_level=4))), Acknowledged)
-        self.settle_on()
+    def __init__(
+        self,
+        services: int,
+        *,
+        namespaces: int = 1,
+        grace_ms: int = 0,
+        brake: BrakeSettings = BRAKE,
+        level: int = LEVEL_NEWEST,
+    ) -> None:
+        self.log = log = MachineDriver().begin(level=level, brake=brake)
         self.places = ["default", *(f"team-{number}" for number in range(1, namespaces))]
         for place in self.places:
             log.settings(place, cleanup=CleanupSettings(grace_ms_min=grace_ms), brake=brake)
@@ -33,7 +38,7 @@ class Fleet:
         log.lease(f"r{number}", f"service-{number}", session=session.id, cleanup=file(f"f{number}"))
         self.sessions[number] = (log.namespace, session.id)
 
-    def settle_on(self, **settings: float) -> None:
+    def set_brake(self, **settings: float) -> None:
         operation = SetFleetBrake(self.log.at_ms, "", "ann", FleetSettings(**settings), tuple(settings))  # type: ignore[arg-type]
         accepted(self.log.one(operation), Acknowledged)
 
@@ -47,10 +52,6 @@ class Fleet:
         for _ in range(0, span_ms, BEAT_MS):
             self.log.advance(BEAT_MS)
             self.beat(*numbers)
-
-    def use_newest_level(self) -> None:
-        self.log.upgrade()
-        accepted(self.log.one(BoundStories(self.log.at_ms, "", "ann", 60_000)), Acknowledged)
 
     def seen(self) -> FleetBrake:
         seen = self.log.machine.fleet_brake

@@ -214,7 +214,7 @@ class Promises:
                 recorded = machine.deletions(bool, 0, 1_000).items
                 done = [row.cleanup for row in recorded if row.generation == each.generation]
                 expected = list(each.cleanups[: each.steps.done])
-                forgotten = len(expected) - len(done) if machine.stories_ms_max else 0
+                forgotten = len(expected) - len(done) if 0 < machine.stories_ms_max < machine.clock_ms else 0
                 assert done == expected[forgotten:], "a step was skipped or repeated"
 
     def _rises(self, token: int) -> None:

@@ -1,12 +1,10 @@
 """The brake: a mass of holders that seem to die at once is probably our fault; one crashed service is not."""
 
 import pytest
-from msgspec.structs import astuple
 
 from garbagetruck.cluster.machine import state
 from garbagetruck.cluster.machine.model import Bounds, BrakeSettings, CleanupSettings, EventType, ResourceState
-from garbagetruck.cluster.machine.operations import AcquireLeaseWith
-from garbagetruck.cluster.machine.outcomes import Acknowledged, CleanupClaimed, LeaseGranted, Reason
+from garbagetruck.cluster.machine.outcomes import Acknowledged, CleanupClaimed, Reason
 from tests.support import integrity
 from tests.support.machine_driver import AT_ONCE, NO_BRAKE, MachineDriver, accepted, file, refused
 
@@ -19,10 +17,12 @@ def log() -> MachineDriver:
     return MachineDriver().begin(brake=BRAKE)
 
 
-def with_holders(log: MachineDriver, count: int, ttl_ms: int = 1_000, first: int = 0) -> list[str]:
-    """So many holders with one resource each; their lease ids."""
+def with_holders(
+    log: MachineDriver, count: int, ttl_ms: int = 1_000, first: int = 0, *, renewed: bool = True
+) -> list[str]:
+    """Lease one resource for each of `count` holders, and return the lease ids."""
     return [
-        log.lease(f"r{number}", f"h{number}", ttl_ms, cleanup=file(f"f{number}")).id
+        log.lease(f"r{number}", f"h{number}", ttl_ms, cleanup=file(f"f{number}"), renewed=renewed).id
         for number in range(first, first + count)
     ]
 
@@ -152,12 +152,12 @@ def test_the_window_has_sharp_edges(log: MachineDriver, apart_ms: int, engages: 
 
 def test_a_holder_that_loses_again_counts_once_and_from_its_last_loss(log: MachineDriver) -> None:
     for number, ttl_ms in ((0, 1_000), (1, 10_000), (0, 50_000), (2, 75_000)):
-        log.lease(f"r{number}-{ttl_ms}", f"h{number}", ttl_ms)
+        log.lease(f"r{number}-{ttl_ms}", f"h{number}", ttl_ms, renewed=True)
     for _ in range(75):
         log.advance(1_000)
     log.advance(1)
     assert not engaged(log), "after 75 s it is two: the one of 10 s is out of the window"
-    log.lease("r3", "h3", 34_998)
+    log.lease("r3", "h3", 34_998, renewed=True)
     log.outlast(34_998)
     assert engaged(log), "at 110 s it is three, for the first was lost again a millisecond after 50 s"
 
@@ -179,7 +179,7 @@ def test_a_brake_elsewhere_does_not_change_what_a_renewal_means(log: MachineDriv
     log.settings("team", brake=BRAKE)
     with_holders(log, 4)
     log.namespace = "team"
-    lasting = [log.lease(f"t{number}", f"h{number}", 3_600_000).id for number in range(3)]
+    lasting = [log.lease(f"t{number}", f"h{number}", 3_600_000, renewed=True).id for number in range(3)]
     for number in range(3):
         log.lease(f"u{number}", f"h{number}", 2_000 + number)
     log.outlast(1_500)
@@ -194,25 +194,15 @@ def test_a_brake_elsewhere_does_not_change_what_a_renewal_means(log: MachineDriv
 # -- who counts ---------------------------------------------------------------------------------------------------
 
 
-@pytest.fixture
-def adopted(log: MachineDriver) -> MachineDriver:
-    """A cluster that uses the newest level."""
-    log.adopt()
-    return log
-
-
-def test_leases_that_only_ever_run_out_are_timers_and_engage_no_brake(adopted: MachineDriver) -> None:
-    log = adopted
-    with_holders(log, 5)
+def test_leases_that_only_ever_run_out_are_timers_and_engage_no_brake(log: MachineDriver) -> None:
+    with_holders(log, 5, renewed=False)
     log.outlast(1_000)
     assert not engaged(log)
     assert len(log.machine.ready(10)) == 5
 
 
-@pytest.mark.parametrize("sign", ["renewed", "announced", "has a session", "renewed another", "held it before"])
+@pytest.mark.parametrize("sign", ["renewed", "announced", "has a session", "renewed another"])
 def test_i1_the_end_of_a_lease_counts_for_a_holder_that_renews(log: MachineDriver, sign: str) -> None:
-    if sign != "held it before":
-        log.adopt()
     for number in range(3):
         holder = f"h{number}"
         match sign:
@@ -224,31 +214,32 @@ def test_i1_the_end_of_a_lease_counts_for_a_holder_that_renews(log: MachineDrive
                 log.session(holder)
             case _:
                 pass
-        asked = log.acquiring(f"r{number}", holder, 1_000, cleanup=file(f"f{number}"))
-        if sign == "announced":
-            asked = AcquireLeaseWith(*astuple(asked), renewed=True)
-        lease = accepted(log.one(asked), LeaseGranted).lease
+        lease = log.lease(f"r{number}", holder, 1_000, cleanup=file(f"f{number}"), renewed=sign == "announced")
         if sign == "renewed":
             log.renew(lease.id)
-    if sign == "held it before":
-        log.adopt()
     log.outlast(1_000)
     assert engaged(log)
 
 
-def test_i1_timers_do_not_hide_that_those_who_renew_are_gone(adopted: MachineDriver) -> None:
-    log = adopted
-    with_holders(log, 20, ttl_ms=3_600_000)
-    for number in range(20, 23):
-        log.renew(*with_holders(log, 1, first=number))
+def test_i1_a_lease_from_level_6_counts_after_the_upgrade() -> None:
+    """Level 6 does not record which holders renew, so the upgrade assumes that all do."""
+    log = MachineDriver().begin(level=6, brake=BRAKE)
+    with_holders(log, 3, renewed=False)
+    log.upgrade()
     log.outlast(1_000)
     assert engaged(log)
 
 
-def test_i1_names_that_come_and_go_make_no_timer_of_a_holder_that_renews(adopted, monkeypatch):
-    log = adopted
+def test_i1_timers_do_not_hide_that_those_who_renew_are_gone(log: MachineDriver) -> None:
+    with_holders(log, 20, ttl_ms=3_600_000, renewed=False)
+    with_holders(log, 3, first=20)
+    log.outlast(1_000)
+    assert engaged(log)
+
+
+def test_i1_names_that_come_and_go_make_no_timer_of_a_holder_that_renews(log, monkeypatch):
     monkeypatch.setattr(state, "IDLE_RENEWERS_MAX", 4)
-    log.renew(*with_holders(log, 3))
+    with_holders(log, 3)
     for number in range(20):
         log.one(log.closing(log.session(f"pod-{number}").id))
         assert integrity.restored(log.machine).digest() == log.machine.digest()
@@ -285,7 +276,7 @@ def test_switched_off_it_never_engages(log: MachineDriver) -> None:
 
 
 @pytest.mark.parametrize("sign", ["acquire", "renew", "session opened", "session renewed"])
-def test_it_ends_when_enough_holders_are_heard_again_and_orphans_get_fresh_grace(sign: str) -> None:
+def test_it_ends_when_enough_holders_return_and_the_others_get_its_window(sign: str) -> None:
     log = MachineDriver().begin(cleanup=GRACE, brake=BRAKE)
     with_holders(log, 4)
     lasting = [log.lease(f"keep{number}", f"h{number}", 3_600_000).id for number in range(4)]
@@ -307,10 +298,10 @@ def test_it_ends_when_enough_holders_are_heard_again_and_orphans_get_fresh_grace
                 log.one(log.heartbeat(sessions[number]))
     assert not engaged(log)
     why = refused(log.one(log.claiming("r0")), Reason.CLEANUPS_PAUSED)
-    assert why.retry_after_ms == GRACE.grace_ms_min + 1, "the millisecond that had begun already does not count"
+    assert why.retry_after_ms == BRAKE.window_ms + 1, "the millisecond that had begun already does not count"
     assert log.machine.ready(10) == []
-    log.lease("r0", "h0")
-    log.advance(2_000)
+    log.lease("r0", "h0", 3_600_000)
+    log.advance(BRAKE.window_ms)
     refused(log.one(log.claiming("r1")), Reason.CLEANUPS_PAUSED)
     log.advance(1)
     accepted(log.one(log.claiming("r1")), CleanupClaimed)
@@ -331,7 +322,7 @@ def test_a_heartbeat_counts_even_when_it_moves_no_deadline(log: MachineDriver) -
     assert not engaged(log)
 
 
-def test_holders_that_stay_away_keep_it_on(log: MachineDriver) -> None:
+def test_holders_that_stay_away_keep_it_on_until_its_time_limit(log: MachineDriver) -> None:
     with_holders(log, 8)
     log.outlast(1_000)
     for number in range(3):
@@ -339,7 +330,7 @@ def test_holders_that_stay_away_keep_it_on(log: MachineDriver) -> None:
         log.lease("elsewhere", f"new{number}")
     assert engaged(log)
     assert log.machine.usage("default").brake_missing_holders == 5
-    log.outlast(86_400_000)
+    log.advance(86_400_000 - 1)
     assert engaged(log)
 
 

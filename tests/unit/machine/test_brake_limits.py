@@ -16,9 +16,7 @@ DEAD = {f"r{number}" for number in range(6)}
 
 @pytest.fixture(params=[1, 6], ids=["brake of a namespace", "brake of the fleet"])
 def fleet(request):
-    fleet = Fleet(6, namespaces=request.param)
-    fleet.log.adopt()
-    return fleet
+    return Fleet(6, namespaces=request.param)
 
 
 def engaged(fleet):
@@ -107,13 +105,13 @@ def test_i1_a_cut_just_before_the_limit_has_a_whole_day_of_its_own(fleet):
     assert len(fleet.ready()) == 12
 
 
-def test_i1_an_upgrade_frees_nothing_that_a_brake_holds():
-    fleet = Fleet(6)
+def test_i1_an_upgrade_from_level_6_frees_nothing_that_a_brake_holds():
+    fleet = Fleet(6, level=6)
     shared = fleet.log.lease("r5", "healthy", 5 * DAY_MS)
     all_die(fleet)
     fleet.log.advance(3 * DAY_MS)
 
-    fleet.log.adopt()
+    fleet.log.upgrade()
     fleet.log.release(shared.id)
     fleet.log.advance(DAY_MS - 1)
     assert fleet.ready() == set()

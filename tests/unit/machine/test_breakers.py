@@ -3,10 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import brakes, features, restoring, snapshot
-from garbagetruck.cluster.machine.machine import Machine
+from garbagetruck.cluster.machine import brakes, restoring
 from garbagetruck.cluster.machine.model import CleanupSpec, EventType, ReportResult, ResourceState, Succession
-from garbagetruck.cluster.machine.operations import CloseBreaker, OpenBreaker, RegisterMember
+from garbagetruck.cluster.machine.operations import CloseBreaker, OpenBreaker
 from garbagetruck.cluster.machine.outcomes import Acknowledged, CleanupClaimed, CleanupReported, Reason
 from tests.support import integrity
 from tests.support.machine_driver import AT_ONCE, MEMBER, NO_BRAKE, MachineDriver, accepted, file, refused
@@ -21,9 +20,8 @@ def http(name: str) -> CleanupSpec:
 
 @pytest.fixture
 def log() -> MachineDriver:
-    """Three cleanups of `http` and one of `file` are due, in a cluster that reads breakers."""
+    """Three cleanups of `http` and one of `file` are due."""
     log = MachineDriver().begin()
-    accepted(log.one(RegisterMember(replace(MEMBER, feature_level=4))), Acknowledged)
     for number in range(3):
         log.release(log.lease(f"r{number}", cleanup=http(f"r{number}")).id)
     log.release(log.lease("other", cleanup=file("other")).id)
@@ -79,18 +77,17 @@ def test_a_trial_that_is_done_closes_it(log: MachineDriver) -> None:
     assert [each.detail for each in log.events(EventType.BREAKER_CLOSED)] == ["handler http: the trial was done"]
 
 
-def test_each_trial_that_fails_doubles_the_pause_up_to_its_most(log: MachineDriver) -> None:
-    log.settings(cleanup=replace(AT_ONCE, attempts_max=10, retry_delay_ms_min=10, retry_delay_ms_max=10))
+@pytest.mark.parametrize(
+    ("tried", "factors"),
+    [(("r0", "r1", "r2"), (2, 4, 4)), (("r0", "r0", "r1"), (2, 2, 4))],
+    ids=["up to the maximum", "not for a cleanup that failed before"],
+)
+def test_a_failed_trial_doubles_the_pause(log: MachineDriver, tried: tuple[str, ...], factors: tuple[int, ...]) -> None:
     log.one(OPEN)
-    for pause_ms in (2 * PAUSE_MS, 4 * PAUSE_MS, 4 * PAUSE_MS):
-        seen = log.machine.breaker("http")
-        assert seen is not None
-        log.outlast(seen.trial_ms - log.at_ms)
-        token = log.claim("r0").token
-        log.one(log.reporting(token, ReportResult.FAILED, "r0", "still down"))
-        seen = log.machine.breaker("http")
-        assert seen is not None
-        assert seen.trial_ms == log.at_ms + pause_ms + 1
+    for name, factor in zip(tried, factors, strict=True):
+        log.outlast(log.machine.breaker("http").trial_ms - log.at_ms)
+        log.one(log.reporting(log.claim(name).token, ReportResult.FAILED, name, "still down"))
+        assert log.machine.breaker("http").trial_ms == log.at_ms + factor * PAUSE_MS + 1
         assert not brakes.breaker_allows(integrity.state_of(log.machine), "http")
     assert [each.failed_trials for each in log.machine.breakers()] == [3]
 
@@ -148,18 +145,14 @@ def test_i3_it_is_in_snapshots_and_in_the_digest(log: MachineDriver) -> None:
     before = log.machine.digest()
     log.one(OPEN)
     assert log.machine.digest() != before
-    header, state = snapshot.read(snapshot.write(integrity.state_of(log.machine), 9, 1))
-    assert header.format == breakers_level()
-    other = Machine(state)
+    other = integrity.restored(log.machine)
     assert other.breakers() == log.machine.breakers()
     integrity.check(other)
     integrity.check(log.machine)
 
 
-def test_below_its_level_there_is_none() -> None:
-    log = MachineDriver().begin()
-    refused(log.one(OPEN), Reason.FEATURE_NOT_ENABLED)
-    assert log.machine.feature_level < breakers_level()
+def test_level_3_has_no_breakers() -> None:
+    refused(MachineDriver().begin(level=3).one(OPEN), Reason.FEATURE_NOT_ENABLED)
 
 
 def test_i9_a_restore_ends_a_trial_and_keeps_the_breaker(log: MachineDriver) -> None:
@@ -190,7 +183,3 @@ def test_i4_an_outage_longer_than_all_retries_makes_no_dead_letter_but_of_what_w
     for number in range(3):
         done = log.reporting(log.claim(f"r{number}").token, name=f"r{number}")
         accepted(log.one(done), CleanupReported)
-
-
-def breakers_level() -> int:
-    return features.LEVELS[OpenBreaker]

@@ -7,7 +7,12 @@ import pytest
 from garbagetruck.cluster.machine import snapshot
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import BrakeSettings, CleanupSettings, CleanupSpec, Tombstone
-from garbagetruck.cluster.machine.operations import HOLDER_BYTES_MAX, PARAMETER_VALUE_BYTES_MAX, PARAMETERS_MAX
+from garbagetruck.cluster.machine.operations import (
+    HOLDER_BYTES_MAX,
+    PARAMETER_VALUE_BYTES_MAX,
+    PARAMETERS_MAX,
+    SetLimits,
+)
 from tests.support import integrity
 from tests.support.integrity import state_of
 from tests.support.machine_driver import MachineDriver, file
@@ -111,9 +116,10 @@ def test_a_name_that_ends_and_begins_again_meanwhile_is_captured_in_its_first_ge
     assert ("default", "buried") in state.tombstones
 
 
-def test_what_is_as_large_as_it_may_be_can_be_read_again() -> None:
+def test_a_snapshot_of_the_largest_resources_can_be_read() -> None:
     """One client's largest possible resources must not make every node's snapshot unreadable."""
     log = MachineDriver().begin()
+    log.one(SetLimits(log.at_ms, "", "ann", history_mib_max=4_096))  # or the sweep would drop tombstones
     parameters = tuple((f"{number:064}", "x" * PARAMETER_VALUE_BYTES_MAX) for number in range(PARAMETERS_MAX))
     for number in range(520):
         cleanup = CleanupSpec("file", parameters, f"file:/{number}")

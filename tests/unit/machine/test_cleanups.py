@@ -11,8 +11,8 @@ from garbagetruck.cluster.machine.model import (
     ResourceState,
     Tombstone,
 )
-from garbagetruck.cluster.machine.operations import AdoptLevel, Verdict
-from garbagetruck.cluster.machine.outcomes import Acknowledged, CleanupClaimed, CleanupReported, Reason, ResourceChanged
+from garbagetruck.cluster.machine.operations import Verdict
+from garbagetruck.cluster.machine.outcomes import CleanupClaimed, CleanupReported, Reason, ResourceChanged
 from tests.support.machine_driver import AT_ONCE, MachineDriver, accepted, file, refused
 
 FAILED, FOR_GOOD, UNTRIED = ReportResult.FAILED, ReportResult.FAILED_FOR_GOOD, ReportResult.NOT_ATTEMPTED
@@ -27,11 +27,11 @@ def log() -> MachineDriver:
     return log
 
 
-def attempt(log: MachineDriver, result: ReportResult, error: str = "no such host") -> CleanupReported:
+def attempt(log: MachineDriver, result: ReportResult, error: str = "no such host", **details: int) -> CleanupReported:
     """Claim as soon as possible, and report."""
     wait_ms = max(0, log.resource("r").due_ms - log.at_ms)
     log.advance(wait_ms)
-    return accepted(log.one(log.reporting(log.claim("r").token, result, error=error)), CleanupReported)
+    return accepted(log.one(log.reporting(log.claim("r").token, result, error=error, **details)), CleanupReported)
 
 
 # -- claims -------------------------------------------------------------------------------------------------------
@@ -255,21 +255,7 @@ def test_an_error_is_kept_up_to_a_bound(log: MachineDriver) -> None:
     assert log.resource("r").last_error == "ä" * 512, "1,024 bytes, and never half a character"
 
 
-# -- reports that tell more ---------------------------------------------------------------------------------------
-
-
-def tell(log: MachineDriver, result: ReportResult, error: str = "", *, again_in_ms: int = 0) -> CleanupReported:
-    """Claim as soon as possible, and report as level 7 does."""
-    log.advance(max(0, log.resource("r").due_ms - log.at_ms))
-    told = log.telling(log.claim("r").token, result, error=error, again_in_ms=again_in_ms)
-    return accepted(log.one(told), CleanupReported)
-
-
-@pytest.fixture
-def telling(log: MachineDriver) -> MachineDriver:
-    log.upgrade()
-    accepted(log.one(AdoptLevel(7)), Acknowledged)
-    return log
+# -- detailed reports ---------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -280,100 +266,96 @@ def telling(log: MachineDriver) -> MachineDriver:
     ],
 )
 def test_i13_what_was_deleted_and_what_was_not_there_are_distinguished(
-    telling: MachineDriver, result: ReportResult, outcome: CleanupOutcome
+    log: MachineDriver, result: ReportResult, outcome: CleanupOutcome
 ) -> None:
-    assert tell(telling, result) == CleanupReported(ResourceState.CLEANED, 0)
-    assert accepted(telling.machine.resource("default", "r"), Tombstone).outcome is outcome
-    assert telling.events(EventType.CLEANUP_DONE)[-1].outcome is outcome
+    assert attempt(log, result, "") == CleanupReported(ResourceState.CLEANED, 0)
+    assert accepted(log.machine.resource("default", "r"), Tombstone).outcome is outcome
+    assert log.events(EventType.CLEANUP_DONE)[-1].outcome is outcome
 
 
-def test_progress_is_followed_at_once_and_has_all_its_attempts_again(telling: MachineDriver) -> None:
+def test_progress_is_followed_at_once_and_has_all_its_attempts_again(log: MachineDriver) -> None:
     for _ in range(3 * AT_ONCE.attempts_max):
-        tell(telling, FAILED)
-        assert tell(telling, ReportResult.GOES_ON, "9 objects are left") == CleanupReported(
-            ResourceState.DUE, telling.at_ms
-        )
-        assert [each.name for each in telling.machine.ready(10)] == ["r"]
+        attempt(log, FAILED)
+        assert attempt(log, ReportResult.GOES_ON, "9 objects are left") == CleanupReported(ResourceState.DUE, log.at_ms)
+        assert [each.name for each in log.machine.ready(10)] == ["r"]
 
 
-def test_i1_what_was_accepted_is_asked_for_when_its_backend_said_and_stays_blocked(telling: MachineDriver) -> None:
+def test_i1_what_was_accepted_is_asked_for_when_its_backend_said_and_stays_blocked(log: MachineDriver) -> None:
     for _ in range(3 * AT_ONCE.attempts_max):
-        assert tell(telling, ReportResult.ACCEPTED, "202", again_in_ms=HOUR_MS).due_ms == telling.at_ms + HOUR_MS
-        refused(telling.one(telling.acquiring("r")), Reason.RESOURCE_BEING_CLEANED)
-    telling.one(telling.settling(Verdict.ABANDONED))
-    refused(telling.one(telling.acquiring("r")), Reason.RESOURCE_BEING_CLEANED)
+        assert attempt(log, ReportResult.ACCEPTED, "202", again_in_ms=HOUR_MS).due_ms == log.at_ms + HOUR_MS
+        refused(log.one(log.acquiring("r")), Reason.RESOURCE_BEING_CLEANED)
+    log.one(log.settling(Verdict.ABANDONED))
+    refused(log.one(log.acquiring("r")), Reason.RESOURCE_BEING_CLEANED)
 
 
 def test_a_backend_that_failed_is_left_alone_as_long_as_it_asked_but_no_longer_than_a_day(
-    telling: MachineDriver,
+    log: MachineDriver,
 ) -> None:
-    assert tell(telling, FAILED, "503", again_in_ms=HOUR_MS).due_ms == telling.at_ms + HOUR_MS
-    assert tell(telling, FAILED, "503", again_in_ms=365 * 24 * HOUR_MS).due_ms == telling.at_ms + 24 * HOUR_MS
+    assert attempt(log, FAILED, "503", again_in_ms=HOUR_MS).due_ms == log.at_ms + HOUR_MS
+    assert attempt(log, FAILED, "503", again_in_ms=365 * 24 * HOUR_MS).due_ms == log.at_ms + 24 * HOUR_MS
 
 
-def test_what_is_accepted_for_an_unknown_time_is_asked_for_more_and_more_rarely(telling: MachineDriver) -> None:
-    waits_ms = [tell(telling, ReportResult.ACCEPTED, "202").due_ms - telling.at_ms for _ in range(6)]
+def test_what_is_accepted_for_an_unknown_time_is_asked_for_more_and_more_rarely(log: MachineDriver) -> None:
+    waits_ms = [attempt(log, ReportResult.ACCEPTED, "202").due_ms - log.at_ms for _ in range(6)]
     assert waits_ms == [1_000, 1_000, 2_000, 4_000, 8_000, 8_000]
-    assert tell(telling, ReportResult.ALREADY_GONE).state is ResourceState.CLEANED
-    tombstone = accepted(telling.machine.resource("default", "r"), Tombstone)
+    assert attempt(log, ReportResult.ALREADY_GONE, "").state is ResourceState.CLEANED
+    tombstone = accepted(log.machine.resource("default", "r"), Tombstone)
     assert tombstone.outcome is CleanupOutcome.DELETED, "it was there when it was asked for first"
 
 
 # -- not yet ------------------------------------------------------------------------------------------------------
 
 
-def test_i1_what_is_not_to_be_cleaned_yet_can_still_be_leased(telling: MachineDriver) -> None:
+def test_i1_what_is_not_to_be_cleaned_yet_can_still_be_leased(log: MachineDriver) -> None:
     for _ in range(3 * AT_ONCE.attempts_max):
-        put_off = accepted(
-            telling.one(telling.postponing("r", "invoice 7 is unpaid", again_in_ms=HOUR_MS)), CleanupReported
-        )
-        assert put_off == CleanupReported(ResourceState.DUE, telling.at_ms + HOUR_MS)
-        refused(telling.one(telling.claiming("r")), Reason.CLEANUP_NOT_DUE)
-        telling.advance(HOUR_MS)
-    assert (telling.resource("r").claims, telling.resource("r").failures) == (0, 0)
-    assert len(telling.events(EventType.CLEANUP_POSTPONED)) == 1, "it is told when it begins"
-    telling.one(telling.postponing("r"))
-    telling.lease("r", "bob")
-    assert telling.machine.summary().postponed == 0
-    telling.release_holder("bob")
-    telling.claim("r")
+        put_off = accepted(log.one(log.postponing("r", "invoice 7 is unpaid", again_in_ms=HOUR_MS)), CleanupReported)
+        assert put_off == CleanupReported(ResourceState.DUE, log.at_ms + HOUR_MS)
+        refused(log.one(log.claiming("r")), Reason.CLEANUP_NOT_DUE)
+        log.advance(HOUR_MS)
+    assert (log.resource("r").claims, log.resource("r").failures) == (0, 0)
+    assert len(log.events(EventType.CLEANUP_POSTPONED)) == 1, "it is told when it begins"
+    log.one(log.postponing("r"))
+    log.lease("r", "bob")
+    assert log.machine.summary().postponed == 0
+    log.release_holder("bob")
+    log.claim("r")
 
 
-def test_a_postponement_of_an_earlier_state_changes_nothing(telling: MachineDriver) -> None:
-    stale = telling.postponing("r")
-    telling.lease("r", "bob")
-    refused(telling.one(stale), Reason.CLEANUP_NOT_DUE)
-    telling.release_holder("bob")
-    refused(telling.one(stale), Reason.CLEANUP_NOT_DUE)
+def test_a_postponement_of_an_earlier_state_changes_nothing(log: MachineDriver) -> None:
+    stale = log.postponing("r")
+    log.lease("r", "bob")
+    refused(log.one(stale), Reason.CLEANUP_NOT_DUE)
+    log.release_holder("bob")
+    refused(log.one(stale), Reason.CLEANUP_NOT_DUE)
 
 
-def test_what_was_put_off_for_more_than_a_week_is_counted_and_can_be_asked_for_at_once(telling: MachineDriver) -> None:
+def test_what_was_put_off_for_more_than_a_week_is_counted_and_can_be_asked_for_at_once(log: MachineDriver) -> None:
     for _ in range(9):
-        telling.one(telling.postponing("r", again_in_ms=24 * HOUR_MS))
-        summary = telling.machine.summary()
-        telling.advance(24 * HOUR_MS)
+        log.one(log.postponing("r", again_in_ms=24 * HOUR_MS))
+        summary = log.machine.summary()
+        log.advance(24 * HOUR_MS)
     assert (summary.postponed, summary.postponed_long) == (1, 1)
-    telling.one(telling.postponing("r", again_in_ms=24 * HOUR_MS))
-    accepted(telling.one(telling.retrying("r")), ResourceChanged)
-    telling.claim("r")
+    log.one(log.postponing("r", again_in_ms=24 * HOUR_MS))
+    accepted(log.one(log.retrying("r")), ResourceChanged)
+    log.claim("r")
 
 
 # -- wrong paths --------------------------------------------------------------------------------------------------
 
 
-def test_i13_a_namespace_whose_cleanups_mostly_find_nothing_says_so(telling: MachineDriver) -> None:
+def test_i13_a_namespace_whose_cleanups_mostly_find_nothing_says_so(log: MachineDriver) -> None:
     def clean(name: str, result: ReportResult) -> None:
-        telling.release(telling.lease(name, cleanup=file(name)).id)
-        telling.one(telling.telling(telling.claim(name).token, result, name))
+        log.release(log.lease(name, cleanup=file(name)).id)
+        log.one(log.reporting(log.claim(name).token, result, name))
 
     clean("b", ReportResult.DONE)
     for name in ("c", "d"):
         clean(name, ReportResult.ALREADY_GONE)
-    found = telling.machine.cleaned("default")
+    found = log.machine.cleaned("default")
     assert (found.deleted, found.already_gone, found.mostly_finds_nothing, found.example) == (1, 2, True, "d")
     for number in range(2):
         clean(f"e{number}", ReportResult.DONE)
-    assert not telling.machine.cleaned("default").mostly_finds_nothing
+    assert not log.machine.cleaned("default").mostly_finds_nothing
 
 
 # -- dead letters -------------------------------------------------------------------------------------------------
@@ -407,10 +389,12 @@ def test_a_retry_shortens_the_wait_of_a_failed_cleanup(log: MachineDriver) -> No
     log.claim("r")
 
 
-def test_a_discarded_dead_letter_is_removed_and_its_name_free(log: MachineDriver) -> None:
+def test_a_discarded_dead_letter_is_removed_and_its_name_is_free_after_the_claims_deadline(log: MachineDriver) -> None:
     attempt(log, FOR_GOOD)
     log.one(log.discarding("r"))
     assert log.machine.resource("default", "r") is None
     assert [each.holder for each in log.events(EventType.CLEANUP_DISCARDED)] == ["operator"]
     refused(log.one(log.discarding("r")), Reason.RESOURCE_NOT_FOUND)
+    refused(log.one(log.acquiring("r")), Reason.RESOURCE_BEING_CLEANED)
+    log.outlast(5_000)
     log.lease("r", cleanup=file("a"))

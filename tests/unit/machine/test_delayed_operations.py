@@ -3,18 +3,14 @@
 import pytest
 
 from garbagetruck.cluster.machine.model import BrakeSettings, FleetSettings, ResourceState
-from garbagetruck.cluster.machine.operations import BoundStories, Operation, ReleaseHolder, SetFleetBrake, Verdict
+from garbagetruck.cluster.machine.operations import Operation, ReleaseHolder, SetFleetBrake, Verdict
 from garbagetruck.cluster.machine.outcomes import Acknowledged, LeasesReleased, LeasesRenewed, Reason
 from tests.support.machine_driver import MachineDriver, accepted, file, refused
 
 
 @pytest.fixture
 def log() -> MachineDriver:
-    """Of a cluster that uses level 5."""
-    log = MachineDriver().begin()
-    log.upgrade()
-    log.one(BoundStories(log.at_ms, "", "ann", 60_000))
-    return log
+    return MachineDriver().begin()
 
 
 def test_i1_a_renewal_that_was_delayed_shortens_nothing_that_was_acknowledged_since(log: MachineDriver) -> None:

@@ -11,15 +11,9 @@ from tests.support.integrity import restored, state_of
 from tests.support.machine_driver import MachineDriver, file
 
 
-def adopted():
-    log = MachineDriver().begin()
-    log.adopt()
-    return log
-
-
 def clean(log, holder, result=ReportResult.DONE):
     log.release(log.lease("r", holder, cleanup=file("r")).id)
-    log.one(log.telling(log.claim().token, result))
+    log.one(log.reporting(log.claim().token, result))
 
 
 def record(machine):
@@ -27,7 +21,7 @@ def record(machine):
 
 
 def test_a_deletion_stays_on_record_when_its_name_is_used_again():
-    log = adopted()
+    log = MachineDriver().begin()
     clean(log, "monday")
     clean(log, "tuesday", ReportResult.ALREADY_GONE)
     log.lease("r", "wednesday")
@@ -37,7 +31,7 @@ def test_a_deletion_stays_on_record_when_its_name_is_used_again():
 
 
 def test_the_record_is_bounded_by_number_and_by_age():
-    log = adopted()
+    log = MachineDriver().begin()
     log.bounds(Bounds(tombstones_max=2))
     log.one(BoundStories(log.at_ms, "", "operator", 60_000))
     for holder in "abc":
@@ -52,7 +46,7 @@ def test_the_record_is_bounded_by_number_and_by_age():
 
 def test_more_history_keeps_more_deletions_also_on_a_node_that_loaded_a_snapshot(monkeypatch):
     monkeypatch.setitem(sweep.HISTORY_BYTES_MAX, "deletions", 1_400)
-    log = adopted()
+    log = MachineDriver().begin()
     log.bounds(Bounds(tombstones_max=3))
     for history_mib, kept in (128, "cdef"), (64, "ef"):
         log.one(SetLimits(log.at_ms, "", "ann", history_mib_max=history_mib))
@@ -72,7 +66,7 @@ def test_more_history_keeps_more_deletions_also_on_a_node_that_loaded_a_snapshot
     ],
 )
 def test_i13_a_service_that_only_asked_for_patience_has_deleted_nothing(statuses, outcome):
-    log = adopted()
+    log = MachineDriver().begin()
     log.release(log.lease(cleanup=file("r")).id)
 
     for status in statuses:
@@ -84,12 +78,12 @@ def test_i13_a_service_that_only_asked_for_patience_has_deleted_nothing(statuses
 
 
 def test_i13_the_counts_agree_with_the_record_when_a_later_attempt_finds_nothing():
-    log = adopted()
+    log = MachineDriver().begin()
     log.release(log.lease(cleanup=file("r")).id)
-    log.one(log.telling(log.claim().token, ReportResult.FAILED))
+    log.one(log.reporting(log.claim().token, ReportResult.FAILED))
     log.outlast(1_000)
 
-    log.one(log.telling(log.claim().token, ReportResult.ALREADY_GONE))
+    log.one(log.reporting(log.claim().token, ReportResult.ALREADY_GONE))
 
     counted = log.machine.cleaned("default")
     assert (counted.deleted, counted.already_gone) == (0, 1)

@@ -7,7 +7,6 @@ from garbagetruck.cluster.machine import membership
 from garbagetruck.cluster.machine.model import DigestNote, Event, EventType, MemberRole
 from garbagetruck.cluster.machine.operations import (
     ClaimCleanup,
-    CreateCluster,
     NoteDigest,
     PauseCleanups,
     ReportDigest,
@@ -16,20 +15,14 @@ from garbagetruck.cluster.machine.operations import (
 from garbagetruck.cluster.machine.outcomes import Acknowledged, CleanupClaimed, Reason
 from tests.support import integrity
 from tests.support.integrity import state_of
-from tests.support.machine_driver import AT_ONCE, MEMBER, NO_BRAKE, MachineDriver, accepted, file, refused
+from tests.support.machine_driver import MachineDriver, accepted, file, founder, refused
 
 RIGHT, WRONG, OTHER = 0x1111, 0x2222, 0x3333
 
 
 @pytest.fixture
 def log() -> MachineDriver:
-    log = MachineDriver()
-    log.at_ms = 1_000
-    log.enter_epoch()
-    members = tuple(replace(MEMBER, id=each, feature_level=2) for each in ("n1", "n2", "n3"))
-    accepted(log.one(CreateCluster("c1", 1, members)), Acknowledged)
-    log.settings(cleanup=AT_ONCE, brake=NO_BRAKE)
-    return log
+    return MachineDriver().begin(members=(founder(1), founder(2), founder(3)))
 
 
 def note(log: MachineDriver, index: int, digest: int = RIGHT) -> None:

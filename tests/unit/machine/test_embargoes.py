@@ -6,7 +6,6 @@ from msgspec.structs import replace
 from garbagetruck.cluster.api.translate import summary_of
 from garbagetruck.cluster.machine import snapshot
 from garbagetruck.cluster.machine.codec import FormatTooNew, Unreadable
-from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import EMBARGO_MS_MAX, CleanupSettings, NamespaceLimits, ReportResult
 from garbagetruck.cluster.machine.operations import BoundStories, ClaimUnfenced
 from garbagetruck.cluster.machine.outcomes import (
@@ -30,9 +29,7 @@ SETTINGS = CleanupSettings(grace_ms_min=0, attempts_max=2, retry_delay_ms_min=1_
 
 @pytest.fixture
 def log() -> MachineDriver:
-    log = MachineDriver().begin(cleanup=SETTINGS)
-    log.upgrade()
-    return log
+    return MachineDriver().begin(cleanup=SETTINGS)
 
 
 def claiming(log: MachineDriver, name: str = "r", embargo_ms: int = EMBARGO_MS) -> ClaimUnfenced:
@@ -154,14 +151,9 @@ def test_i11_an_embargo_out_of_bounds_claims_nothing(log: MachineDriver, embargo
     assert log.machine.digest() == digest
 
 
-def test_i3_a_snapshot_has_them_and_an_older_node_refuses_it(log: MachineDriver) -> None:
-    before, _ = snapshot.read(snapshot.write(state_of(log.machine), 7, log.epoch), 4)
-    assert before.format < 5, "a cluster that has none writes what level 4 reads"
+def test_i3_embargoes_survive_a_snapshot(log: MachineDriver) -> None:
     free_ms = cleaned(log) + EMBARGO_MS + 1
-    chunks = list(snapshot.write(state_of(log.machine), 7, log.epoch))
-    with pytest.raises(FormatTooNew):
-        snapshot.read(chunks, 4)
-    copy = Machine(snapshot.read(chunks)[1])
+    copy = integrity.restored(log.machine)
     assert copy.digest() == log.machine.digest()
     integrity.check(copy)
     log.machine = copy
@@ -181,10 +173,14 @@ def test_two_embargoes_on_one_target_are_damage(log: MachineDriver) -> None:
         snapshot.read([*chunks[:-1], twice, chunks[-1]])
 
 
-def test_i3_nothing_of_it_is_used_before_every_member_can_read_it() -> None:
-    log = MachineDriver().begin(cleanup=SETTINGS)
+def test_i3_an_unfenced_claim_needs_level_5() -> None:
+    log = MachineDriver().begin(level=4, cleanup=SETTINGS)
     orphan(log)
     refused(log.one(claiming(log)), Reason.FEATURE_NOT_ENABLED)
+    log.announce(5)
+    accepted(log.one(claiming(log)), CleanupClaimed)
+    with pytest.raises(FormatTooNew):
+        snapshot.read(snapshot.write(state_of(log.machine), 7, log.epoch), 4)
 
 
 def test_an_embargo_ends_with_the_sweep_that_ends_leases(log: MachineDriver) -> None:

@@ -157,18 +157,18 @@ def test_i3_a_batch_that_says_less_than_it_needs_is_none_on_every_node() -> None
         assert machine.digest() == digest
 
 
-def test_i3_without_anything_newer_the_state_has_the_digest_that_the_oldest_level_gives_it() -> None:
+def test_i3_a_history_at_level_1_keeps_its_digest() -> None:
     """Written down when there was no other level: nodes of both levels compare it in `status` and in snapshots."""
-    log = MachineDriver().begin()
+    log = MachineDriver().begin(level=1)
     log.lease("r", "ann", 600_000, cleanup=file("a"))
     log.outlast(1_000)
     assert f"{log.machine.digest():016x}" == "ef8707f775310753"
 
 
-def test_i3_without_anything_newer_the_state_has_the_digest_that_level_4_gives_it() -> None:
+def test_i3_a_history_at_level_4_keeps_its_digest() -> None:
     """Written down when that was the newest: a story with an ended lease, a failure, a cleanup and a session."""
-    log = MachineDriver().begin(cleanup=CleanupSettings(grace_ms_min=1_000, attempts_max=2))
-    log.many(RegisterMember(replace(MEMBER, feature_level=4)))
+    log = MachineDriver().begin(level=1, cleanup=CleanupSettings(grace_ms_min=1_000, attempts_max=2))
+    log.announce(4)
     log.one(KeepChronicles())
     log.lease("s", "ann", session=log.session("ann").id, cleanup=file("s"))
     log.release(log.lease("r", cleanup=file("r")).id)

@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from garbagetruck.cluster.machine import brakes, features
+from garbagetruck.cluster.machine import brakes
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import EventType, FleetSettings, ReportResult, ResourceState
 from garbagetruck.cluster.machine.operations import OpenBreaker, SetFleetBrake
@@ -112,7 +112,6 @@ def test_i1_a_service_that_is_older_than_all_others_does_not_fill_the_sample(mon
     """Of 300 holders that are cut off, three with short TTLs lose their leases. The oldest 20 stay connected."""
     monkeypatch.setattr(brakes, "SESSIONS_SAMPLED_MAX", 16)
     many = Fleet(300, namespaces=150, grace_ms=2_000)
-    many.use_newest_level()
     for number in range(300, 303):
         many.join(number, ttl_ms=3_000)
     for _ in range(2):
@@ -126,7 +125,6 @@ def test_i3_whom_a_restored_machine_looks_at_does_not_follow_from_sessions_that_
 ) -> None:
     monkeypatch.setattr(brakes, "SESSIONS_SAMPLED_MAX", 16)
     many = Fleet(100, namespaces=50)
-    many.use_newest_level()
     for number in range(100, 160):
         many.log.namespace, session_id = many.places[0], many.log.session(f"service-{number}").id
         many.log.one(many.log.closing(session_id))
@@ -139,7 +137,7 @@ def test_i3_whom_a_restored_machine_looks_at_does_not_follow_from_sessions_that_
 # -- when it lets go ----------------------------------------------------------------------------------------------
 
 
-def test_it_lets_go_when_holders_are_heard_again_and_gives_them_time() -> None:
+def test_it_ends_when_enough_holders_return_and_the_others_get_its_window() -> None:
     fleet = Fleet(10, namespaces=10, grace_ms=2_000)
     fleet.log.outlast(TTL_MS)
     assert fleet.log.machine.fleet_missing_holders == 10
@@ -152,8 +150,9 @@ def test_it_lets_go_when_holders_are_heard_again_and_gives_them_time() -> None:
     assert not fleet.seen().engaged
     (told,) = fleet.log.events(EventType.FLEET_BRAKE_RELEASED)
     assert told.detail == "holders came back; 5 of 10 still missing, 0 not heard"
-    assert fleet.ready() == set()
-    fleet.live(2_001, 0, 1, 2, 3, 5)
+    fleet.live(BRAKE.window_ms, 0, 1, 2, 3, 5)
+    assert fleet.ready() == set(), "the other holders get the brake's window to return"
+    fleet.log.advance(1)
     assert fleet.ready() == {"r4", "r6", "r7", "r8", "r9"}
 
 
@@ -162,7 +161,6 @@ def test_i4_who_lost_one_lease_and_goes_on_renewing_others_is_heard_again(alone:
     """A short cut expires the short leases. Holders with other leases only renew those, and acquire nothing."""
     fleet = Fleet(10, namespaces=10)
     log = fleet.log
-    fleet.use_newest_level()
     others: dict[int, str] = {}
     for number in range(10):
         log.namespace = fleet.places[number]
@@ -186,12 +184,11 @@ def test_engaged_brakes_do_not_wait_for_ever_more_holders(monkeypatch: pytest.Mo
     monkeypatch.setattr(brakes, "AWAITED_MAX", 20)
     fleet = Fleet(10, namespaces=10)
     log = fleet.log
-    fleet.use_newest_level()
     log.outlast(TTL_MS)
     assert fleet.seen().engaged
     log.namespace = "default"
     for number in range(100):
-        log.lease("lock", f"host-{number}", 1_000)
+        log.lease("lock", f"host-{number}", 1_000, renewed=True)
         log.outlast(1_000)
     assert log.machine.usage("default").brake_missing_holders == 20
     assert log.machine.fleet_missing_holders == 20
@@ -226,10 +223,10 @@ def test_a_pause_of_the_cluster_and_the_brake_end_together_only_when_both_are_me
 def test_switching_it_off_releases_it_and_settings_are_kept_apart() -> None:
     fleet = Fleet(10, namespaces=10)
     fleet.log.outlast(TTL_MS)
-    fleet.settle_on(holders_min=7)
+    fleet.set_brake(holders_min=7)
     assert fleet.seen().settings == FleetSettings(enabled=True, holders_min=7, share=0.5)
     assert fleet.seen().engaged
-    fleet.settle_on(enabled=False)
+    fleet.set_brake(enabled=False)
     assert not fleet.seen().engaged
     assert fleet.seen().settings == FleetSettings(enabled=False, holders_min=7, share=0.5)
     assert fleet.seen().revision == 3
@@ -248,17 +245,16 @@ def test_settings_out_of_bounds_are_refused_by_name(settings: dict[str, float], 
 
 def test_what_the_leader_asks_for_changes_nothing_that_is_set() -> None:
     fleet = Fleet(0)
-    fleet.settle_on(share=0.25)
+    fleet.set_brake(share=0.25)
     asked = SetFleetBrake(fleet.log.at_ms, "", "", FleetSettings())
     assert accepted(fleet.log.one(asked), Acknowledged).revision == fleet.seen().revision
     assert fleet.seen().settings.share == 0.25
 
 
-def test_below_its_level_there_is_none_and_cleanups_go_on() -> None:
-    log = MachineDriver().begin(brake=BRAKE)
+def test_level_3_has_no_fleet_brake() -> None:
+    log = MachineDriver().begin(level=3, brake=BRAKE)
     refused(log.one(SetFleetBrake(log.at_ms, "", "", FleetSettings())), Reason.FEATURE_NOT_ENABLED)
     assert log.machine.fleet_brake is None
-    assert log.machine.feature_level < features.LEVELS[SetFleetBrake]
 
 
 # -- I3 -----------------------------------------------------------------------------------------------------------

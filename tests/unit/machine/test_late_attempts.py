@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from garbagetruck.cluster.machine.model import ReportResult, ResourceState
-from garbagetruck.cluster.machine.operations import BoundStories, Operation, Verdict
+from garbagetruck.cluster.machine.operations import Operation, Verdict
 from garbagetruck.cluster.machine.outcomes import Reason, ResourceChanged
 from tests.support import integrity
 from tests.support.machine_driver import MachineDriver, accepted, file, refused
@@ -23,10 +23,8 @@ WORDS: dict[str, Callable[[MachineDriver], Operation]] = {
 
 @pytest.fixture
 def log() -> MachineDriver:
-    """One orphan that is due, `r`, in a cluster that uses level 5."""
+    """One orphan that is due, `r`."""
     log = MachineDriver().begin()
-    log.upgrade()
-    log.one(BoundStories(log.at_ms, "", "ann", 3_600_000))
     log.release(log.lease("r", cleanup=file("a")).id)
     return log
 
@@ -113,8 +111,8 @@ def test_i3_a_snapshot_has_them(log: MachineDriver) -> None:
     refused(log.one(log.acquiring("r", "bob")), Reason.RESOURCE_BEING_CLEANED)
 
 
-def test_i3_nothing_of_it_is_kept_before_every_member_can_read_it() -> None:
-    log = MachineDriver().begin()
+def test_i3_level_4_records_no_late_attempts() -> None:
+    log = MachineDriver().begin(level=4)
     log.release(log.lease("r", cleanup=file("a")).id)
     log.one(log.reporting(log.claim("r", CLAIM_MS).token, ReportResult.FAILED_FOR_GOOD))
     accepted(log.one(log.discarding("r")), ResourceChanged)

@@ -18,9 +18,7 @@ from tests.support.machine_driver import MachineDriver, accepted, file, refused
 
 @pytest.fixture
 def log():
-    log = MachineDriver().begin()
-    log.adopt()
-    return log
+    return MachineDriver().begin()
 
 
 def test_an_acquire_of_an_existing_resource_creates_none(log):

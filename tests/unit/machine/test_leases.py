@@ -12,7 +12,6 @@ from garbagetruck.cluster.machine.model import (
     ResourceState,
     Tombstone,
 )
-from garbagetruck.cluster.machine.operations import AdoptLevel, BoundStories
 from garbagetruck.cluster.machine.outcomes import LeasesReleased, Reason
 from tests.support import integrity
 from tests.support.machine_driver import AT_ONCE, INCARNATION, MachineDriver, accepted, file, refused
@@ -175,27 +174,8 @@ def test_the_last_holder_may_keep_the_resource(log: MachineDriver) -> None:
     log.lease("other", cleanup=file("a"))
 
 
-def test_with_other_holders_a_resource_cannot_be_kept(log: MachineDriver) -> None:
-    ann, bob = log.lease("r", "ann", cleanup=file("a")), log.lease("r", "bob")
-    outcome = log.release(ann.id, keep=True)
-    refused(outcome.refusals[0][1], Reason.RESOURCE_HAS_OTHER_HOLDERS)
-    assert log.resource("r").leases == (ann.id, bob.id)
-    log.release(bob.id)
-    assert log.release(ann.id, keep=True).released == 1
-
-
-def test_a_held_resource_cannot_be_kept(log: MachineDriver) -> None:
-    lease = log.lease("r", cleanup=file("a"))
-    log.one(log.holding("r"))
-    refused(log.release(lease.id, keep=True).refusals[0][1], Reason.HOLD_CONFLICT)
-
-
 @pytest.mark.parametrize("cleanup", [file("a"), None])
-def test_what_became_permanent_stays_though_others_still_have_it(
-    log: MachineDriver, cleanup: CleanupSpec | None
-) -> None:
-    log.upgrade()
-    log.one(AdoptLevel(7))
+def test_a_resource_with_other_holders_can_be_kept(log: MachineDriver, cleanup: CleanupSpec | None) -> None:
     uploader, scanner = log.lease("r", "ann", cleanup=file("a")), log.lease("r", "bob", ttl_ms=5_000, cleanup=cleanup)
     assert log.release(uploader.id, keep=True).released == 1
     assert log.release(uploader.id, keep=True).released == 1, "a repeated release is the same release"
@@ -211,9 +191,7 @@ def test_what_became_permanent_stays_though_others_still_have_it(
     log.lease("r", "dot", cleanup=file("a"))  # its next generation may have a cleanup
 
 
-def test_what_became_permanent_stays_though_it_was_held(log: MachineDriver) -> None:
-    log.upgrade()
-    log.one(AdoptLevel(7))
+def test_a_held_resource_can_be_kept(log: MachineDriver) -> None:
     lease = log.lease("r", cleanup=file("a"))
     log.one(log.holding("r"))
     assert log.release(lease.id, keep=True).released == 1
@@ -239,8 +217,6 @@ def test_keeping_comes_too_late_once_the_lease_was_given_back_without(log: Machi
 
 @pytest.mark.parametrize("by_now", ["its tombstone is forgotten", "its name is used again"])
 def test_i1_keeping_comes_too_late_though_nobody_remembers_the_cleanup(log: MachineDriver, by_now: str) -> None:
-    log.upgrade()
-    log.one(BoundStories(log.at_ms, "", "ann", 60_000))  # from here on the cluster uses level 5
     log.bounds(Bounds(tombstones_max=1))
     log.advance(1)
     lease = log.lease("r", cleanup=file("a"))
@@ -255,8 +231,6 @@ def test_i1_keeping_comes_too_late_though_nobody_remembers_the_cleanup(log: Mach
 
 
 def test_what_was_kept_is_kept_however_often_that_is_asked_for(log: MachineDriver) -> None:
-    log.upgrade()
-    log.one(BoundStories(log.at_ms, "", "ann", 60_000))
     log.advance(1)
     lease = log.lease("r", cleanup=file("a"))
     log.release(lease.id, keep=True)
@@ -327,10 +301,10 @@ def test_an_unknown_namespace_is_refused_and_not_made(log: MachineDriver) -> Non
 def test_grace_is_the_longest_that_was_asked_for_and_no_less_than_the_namespaces(log: MachineDriver) -> None:
     log.settings(cleanup=CleanupSettings(grace_ms_min=500))
     ann = log.lease("r", "ann", cleanup=file("a"), grace_ms=100)
-    assert log.resource("r").grace_ms == 500
+    assert log.machine.grace_ms(log.resource("r")) == 500
     bob = log.lease("r", "bob", grace_ms=900)
     log.lease("r", "cid", grace_ms=700)
-    assert log.resource("r").grace_ms == 900
+    assert log.machine.grace_ms(log.resource("r")) == 900
     log.release(ann.id, bob.id)
     log.release_holder("cid")
     log.advance(900)

@@ -16,7 +16,6 @@ from tests.support.machine_driver import MachineDriver, accepted, file, refused
 @pytest.fixture
 def log():
     log = MachineDriver().begin()
-    log.adopt()
     yield log
     integrity.check(log.machine)
 

@@ -17,7 +17,6 @@ NOON_MS = 1_800_000_000_000
 @pytest.fixture
 def log():
     log = MachineDriver(wall_ms=NOON_MS).begin()
-    log.adopt()
     yield log
     integrity.check(log.machine)
 

@@ -5,6 +5,7 @@ import pytest
 from msgspec.structs import replace
 
 from garbagetruck.cluster.machine import codec
+from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import Bounds, EventType, Member, MemberRole
 from garbagetruck.cluster.machine.operations import (
     Batch,
@@ -19,6 +20,7 @@ from tests.support import integrity
 from tests.support.machine_driver import MEMBER, MachineDriver, accepted, founder, member, refused
 
 VOTER, LEARNER, LEAVING = MemberRole.VOTER, MemberRole.LEARNER, MemberRole.LEAVING
+FOUNDERS = (founder(1), founder(2), founder(3))
 TABLE = """
 operation   NONE                        BLANK                       LEARNER                     VOTER           LEAVING
 add         learner                     MEMBERSHIP_CHANGE_PENDING   MEMBERSHIP_CHANGE_PENDING   MEMBER_EXISTS   MEMBERSHIP_CHANGE_PENDING
@@ -47,12 +49,8 @@ def rows() -> list[tuple[str, str, str]]:
 
 @pytest.fixture
 def log() -> MachineDriver:
-    """Three nodes that vote, in a cluster of their own."""
-    written = MachineDriver()
-    written.at_ms = 1_000
-    written.enter_epoch()
-    written.one(CreateCluster("cluster-1", 1, tuple(founder(number) for number in (1, 2, 3))))
-    return written
+    """A cluster of three voters."""
+    return MachineDriver().begin(members=FOUNDERS)
 
 
 def record(log: MachineDriver, member_id: str) -> Member | None:
@@ -157,7 +155,7 @@ def test_a_member_that_leaves_is_taken_back_with_its_disk_and_votes_again(log: M
     assert "to take it back, name its data folder, disk-3, as disk_id" in other.message
     elsewhere = replace(member(3, disk_id="disk-3"), raft="127.0.0.1:9303")
     back = accepted(log.one(log.adding(elsewhere)), MemberChanged).member
-    assert back == record(log, "n3") == replace(elsewhere, version="1.0.0", feature_level=2, role=LEARNER)
+    assert back == record(log, "n3") == replace(elsewhere, version="1.0.0", feature_level=LEVEL_NEWEST, role=LEARNER)
     assert [each.detail for each in log.events(EventType.MEMBER_CHANGED)][-1] == "n3 taken back, at 127.0.0.1:9303"
     refused(log.one(SettleMember("n3", "gone")), Reason.MEMBER_UNKNOWN)
     accepted(log.one(SettleMember("n3", "voter")), Acknowledged)
@@ -192,8 +190,8 @@ def test_the_last_member_that_votes_stays() -> None:
     assert log.machine.members() == (founder(1),)
 
 
-def test_nobody_comes_or_goes_while_a_member_could_not_read_of_it() -> None:
-    log = MachineDriver().begin()
+def test_level_1_has_no_membership_changes() -> None:
+    log = MachineDriver().begin(level=1)
     refused(log.one(log.adding(member(4))), Reason.FEATURE_NOT_ENABLED)
     refused(log.one(log.removing("n1")), Reason.FEATURE_NOT_ENABLED)
     refused(log.one(SettleMember("n1", "gone")), Reason.FEATURE_NOT_ENABLED)
@@ -201,9 +199,12 @@ def test_nobody_comes_or_goes_while_a_member_could_not_read_of_it() -> None:
     assert log.machine.members() == (MEMBER,), "and no record tells what it could not read"
 
 
-def test_a_learner_holds_nobody_back(log: MachineDriver) -> None:
+def test_a_learner_at_level_2_does_not_hold_back_the_clusters_level() -> None:
+    log = MachineDriver().begin(level=2, members=FOUNDERS)
     log.one(log.adding(member(4)))
-    assert log.machine.feature_level == 2
+    log.announce(3)
+    log.one(RegisterMember(member(4, version="1", disk_id="disk-4")))
+    assert log.machine.feature_level == 3
     accepted(log.one(log.removing("n4")), MemberChanged)
 
 

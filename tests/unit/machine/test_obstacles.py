@@ -14,7 +14,6 @@ def obstacles(log):
 @pytest.mark.parametrize("left_ms", [0, 1, 500])
 def test_i1_a_revoked_lease_protects_until_its_deadline_has_passed(left_ms):
     log = MachineDriver().begin()
-    log.adopt()
     lease = log.lease("r", cleanup=file("r"))
     log.advance(lease.ttl_ms - left_ms)
     log.one(RevokeLeases(log.at_ms, "default", (lease.id,)))

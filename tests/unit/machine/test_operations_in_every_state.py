@@ -17,7 +17,7 @@ from garbagetruck.cluster.machine.model import (
     Resource,
     ResourceState,
 )
-from garbagetruck.cluster.machine.operations import ClaimCleanup, Operation, ReleaseHolder, Verdict
+from garbagetruck.cluster.machine.operations import ClaimCleanup, Operation, PostponeCleanup, ReleaseHolder, Verdict
 from garbagetruck.cluster.machine.outcomes import LeasesReleased, LeasesRenewed, Outcome, Refused
 from tests.support import integrity
 from tests.support.machine_driver import EXECUTOR, NO_BRAKE, MachineDriver, file
@@ -27,22 +27,30 @@ MINUTE_MS = 60_000
 PLAIN = """
 operation                LIVE               ORPHANED           DUE                CLAIMED            WAITS              RETRY              PARKED             CLEANED            NONE
 acquire                  live               live               live               BEING_CLEANED      BEING_CLEANED      BEING_CLEANED      BEING_CLEANED      live               live
+acquire_existing         live               live               live               BEING_CLEANED      BEING_CLEANED      BEING_CLEANED      BEING_CLEANED      RESOURCE_NOT_FOUND RESOURCE_NOT_FOUND
 acquire_same_cleanup     live               live               live               BEING_CLEANED      BEING_CLEANED      BEING_CLEANED      BEING_CLEANED      live               live
 acquire_other_cleanup    CLEANUP_CONFLICT   CLEANUP_CONFLICT   CLEANUP_CONFLICT   BEING_CLEANED      BEING_CLEANED      BEING_CLEANED      BEING_CLEANED      live               live
 acquire_same_target      TARGET_IN_USE      TARGET_IN_USE      TARGET_IN_USE      TARGET_IN_USE      TARGET_IN_USE      TARGET_IN_USE      TARGET_IN_USE      cleaned            gone
 acquire_target_below     TARGET_OVERLAPS    TARGET_OVERLAPS    TARGET_OVERLAPS    TARGET_OVERLAPS    TARGET_OVERLAPS    TARGET_OVERLAPS    TARGET_OVERLAPS    cleaned            gone
 renew                    live               LEASE_ENDED        LEASE_ENDED        LEASE_ENDED        LEASE_ENDED        LEASE_ENDED        LEASE_ENDED        LEASE_ENDED        LEASE_NOT_FOUND
 release                  orphaned           orphaned           due                claimed            due                due                dead_letter        cleaned            LEASE_NOT_FOUND
+revoke                   orphaned           orphaned           due                claimed            due                due                dead_letter        cleaned            LEASE_NOT_FOUND
 release_and_keep         gone               LEASE_ENDED        LEASE_ENDED        LEASE_ENDED        LEASE_ENDED        LEASE_ENDED        LEASE_ENDED        LEASE_ENDED        LEASE_NOT_FOUND
 release_holder           orphaned           orphaned           due                claimed            due                due                dead_letter        cleaned            gone
 hold                     live               orphaned           due                HOLD_CONFLICT      due                due                dead_letter        RESOURCE_NOT_FOUND RESOURCE_NOT_FOUND
 unhold                   HOLD_NOT_FOUND     HOLD_NOT_FOUND     HOLD_NOT_FOUND     HOLD_NOT_FOUND     HOLD_NOT_FOUND     HOLD_NOT_FOUND     HOLD_NOT_FOUND     RESOURCE_NOT_FOUND RESOURCE_NOT_FOUND
 claim                    CLEANUP_NOT_DUE    CLEANUP_NOT_DUE    claimed            CLEANUP_NOT_DUE    CLEANUP_NOT_DUE    claimed            CLEANUP_NOT_DUE    RESOURCE_NOT_FOUND RESOURCE_NOT_FOUND
+postpone                 CLEANUP_NOT_DUE    CLEANUP_NOT_DUE    due                CLEANUP_NOT_DUE    CLEANUP_NOT_DUE    due                CLEANUP_NOT_DUE    RESOURCE_NOT_FOUND RESOURCE_NOT_FOUND
 report_done              CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  cleaned            CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT
+report_already_gone      CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  cleaned            CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT
+report_goes_on           CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  due                CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT
+report_accepted          CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  due                CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT
 report_failed            CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  due                CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT
 report_failed_for_good   CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  dead_letter        CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT
 report_not_attempted     CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  due                CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT
 retry                    NOT_DEAD_LETTER    NOT_DEAD_LETTER    NOT_DEAD_LETTER    NOT_DEAD_LETTER    due                due                due                RESOURCE_NOT_FOUND RESOURCE_NOT_FOUND
+retarget                 NOT_DEAD_LETTER    NOT_DEAD_LETTER    NOT_DEAD_LETTER    NOT_DEAD_LETTER    BEING_CLEANED      BEING_CLEANED      BEING_CLEANED      RESOURCE_NOT_FOUND RESOURCE_NOT_FOUND
+end_grace                IN_USE             orphaned           NOT_IN_GRACE       NOT_IN_GRACE       NOT_IN_GRACE       NOT_IN_GRACE       NOT_IN_GRACE       RESOURCE_NOT_FOUND RESOURCE_NOT_FOUND
 discard                  NOT_DEAD_LETTER    NOT_DEAD_LETTER    NOT_DEAD_LETTER    NOT_DEAD_LETTER    NOT_DEAD_LETTER    NOT_DEAD_LETTER    gone               RESOURCE_NOT_FOUND RESOURCE_NOT_FOUND
 forget                   IN_USE             gone               gone               BEING_CLEANED      gone               gone               gone               RESOURCE_NOT_FOUND RESOURCE_NOT_FOUND
 forget_by_force          gone               gone               gone               BEING_CLEANED      gone               gone               gone               RESOURCE_NOT_FOUND RESOURCE_NOT_FOUND
@@ -56,23 +64,31 @@ a_minute_passes          live               due                due              
 HELD = """
 operation                LIVE               ORPHANED           DUE                CLAIMED            WAITS              RETRY              PARKED             CLEANED            NONE
 acquire                  live               live               live               -                  BEING_CLEANED      BEING_CLEANED      BEING_CLEANED      -                  -
+acquire_existing         live               live               live               -                  BEING_CLEANED      BEING_CLEANED      BEING_CLEANED      -                  -
 acquire_same_cleanup     live               live               live               -                  BEING_CLEANED      BEING_CLEANED      BEING_CLEANED      -                  -
 acquire_other_cleanup    CLEANUP_CONFLICT   CLEANUP_CONFLICT   CLEANUP_CONFLICT   -                  BEING_CLEANED      BEING_CLEANED      BEING_CLEANED      -                  -
 acquire_same_target      TARGET_IN_USE      TARGET_IN_USE      TARGET_IN_USE      -                  TARGET_IN_USE      TARGET_IN_USE      TARGET_IN_USE      -                  -
 acquire_target_below     TARGET_OVERLAPS    TARGET_OVERLAPS    TARGET_OVERLAPS    -                  TARGET_OVERLAPS    TARGET_OVERLAPS    TARGET_OVERLAPS    -                  -
 renew                    live               LEASE_ENDED        LEASE_ENDED        -                  LEASE_ENDED        LEASE_ENDED        LEASE_ENDED        -                  -
 release                  orphaned           orphaned           due                -                  due                due                dead_letter        -                  -
-release_and_keep         HOLD_CONFLICT      LEASE_ENDED        LEASE_ENDED        -                  LEASE_ENDED        LEASE_ENDED        LEASE_ENDED        -                  -
+revoke                   orphaned           orphaned           due                -                  due                due                dead_letter        -                  -
+release_and_keep         orphaned           LEASE_ENDED        LEASE_ENDED        -                  LEASE_ENDED        LEASE_ENDED        LEASE_ENDED        -                  -
 release_holder           orphaned           orphaned           due                -                  due                due                dead_letter        -                  -
 hold                     live               orphaned           due                -                  due                due                dead_letter        -                  -
 unhold                   live               orphaned           due                -                  due                due                dead_letter        -                  -
 claim                    CLEANUP_NOT_DUE    CLEANUP_NOT_DUE    HOLD_CONFLICT      -                  CLEANUP_NOT_DUE    HOLD_CONFLICT      CLEANUP_NOT_DUE    -                  -
+postpone                 CLEANUP_NOT_DUE    CLEANUP_NOT_DUE    due                -                  CLEANUP_NOT_DUE    due                CLEANUP_NOT_DUE    -                  -
 report_done              CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  -                  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  -                  -
+report_already_gone      CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  -                  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  -                  -
+report_goes_on           CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  -                  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  -                  -
+report_accepted          CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  -                  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  -                  -
 report_failed            CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  -                  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  -                  -
 report_failed_for_good   CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  -                  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  -                  -
 report_not_attempted     CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  -                  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  -                  -
 retry                    NOT_DEAD_LETTER    NOT_DEAD_LETTER    NOT_DEAD_LETTER    -                  due                due                due                -                  -
-discard                  NOT_DEAD_LETTER    NOT_DEAD_LETTER    NOT_DEAD_LETTER    -                  NOT_DEAD_LETTER    NOT_DEAD_LETTER    gone               -                  -
+retarget                 NOT_DEAD_LETTER    NOT_DEAD_LETTER    NOT_DEAD_LETTER    -                  BEING_CLEANED      BEING_CLEANED      BEING_CLEANED      -                  -
+end_grace                IN_USE             orphaned           NOT_IN_GRACE       -                  NOT_IN_GRACE       NOT_IN_GRACE       NOT_IN_GRACE       -                  -
+discard                  NOT_DEAD_LETTER    NOT_DEAD_LETTER    NOT_DEAD_LETTER    -                  NOT_DEAD_LETTER    NOT_DEAD_LETTER    HOLD_CONFLICT      -                  -
 forget                   HOLD_CONFLICT      HOLD_CONFLICT      HOLD_CONFLICT      -                  HOLD_CONFLICT      HOLD_CONFLICT      HOLD_CONFLICT      -                  -
 forget_by_force          HOLD_CONFLICT      HOLD_CONFLICT      HOLD_CONFLICT      -                  HOLD_CONFLICT      HOLD_CONFLICT      HOLD_CONFLICT      -                  -
 finish_as_done           IN_USE             NOT_DEAD_LETTER    HOLD_CONFLICT      -                  HOLD_CONFLICT      HOLD_CONFLICT      HOLD_CONFLICT      -                  -
@@ -86,7 +102,7 @@ STOPPED = """
 operation                LIVE               ORPHANED           DUE                CLAIMED            WAITS              RETRY              PARKED             CLEANED            NONE
 claim                    CLEANUP_NOT_DUE    CLEANUP_NOT_DUE    CLEANUPS_PAUSED    CLEANUP_NOT_DUE    CLEANUP_NOT_DUE    CLEANUPS_PAUSED    CLEANUP_NOT_DUE    RESOURCE_NOT_FOUND RESOURCE_NOT_FOUND
 """
-"""Paused, in the namespace or everywhere, or braked: nothing but claims is any different."""
+"""A pause changes only claims. So does a brake, and only for a resource that lost a lease by expiry."""
 
 
 def rows(table: str) -> dict[tuple[str, str], str]:
@@ -104,6 +120,7 @@ CASES = [
         "paused": rows(PLAIN) | rows(STOPPED),
         "all paused": rows(PLAIN) | rows(STOPPED),
         "braked": rows(PLAIN) | rows(STOPPED),
+        "braked, but lost no lease": {key: rows(PLAIN)[key] for key in rows(STOPPED)},
     }.items()
     for (operation, column), cell in table.items()
     if cell != "-"
@@ -129,11 +146,14 @@ def state_now(log: MachineDriver) -> str:
     return seen.state.value if isinstance(seen, Resource) else ResourceState.CLEANED.value
 
 
-def bring_about(log: MachineDriver, column: str) -> tuple[str, int]:
+def bring_about(log: MachineDriver, column: str, *, lost_a_lease: bool) -> tuple[str, int]:
     """Bring `r` into a column's state; return ann's lease and the claim's token, as far as there are any."""
     if column == "NONE":
         return "lease-never", 1
     lease = log.lease("r", "ann", 10 * MINUTE_MS, cleanup=file("a"))
+    if lost_a_lease:
+        log.lease("r", "cid", 100)
+        log.outlast(100)
     if column == "LIVE":
         return lease.id, 1
     log.release(lease.id)
@@ -164,9 +184,9 @@ def put_under(log: MachineDriver, condition: str) -> None:
             log.one(log.pausing("default"))
         case "all paused":
             log.one(log.pausing())
-        case "braked":
+        case "braked" | "braked, but lost no lease":
             for number in range(3):
-                log.lease(f"other-{number}", f"other-{number}", 100)
+                log.lease(f"other-{number}", f"other-{number}", 100, renewed=True)
             log.outlast(100)
             assert log.machine.summary().braked == ("default",)
         case _:
@@ -177,24 +197,33 @@ def operations(log: MachineDriver, lease_id: str, token: int) -> dict[str, Opera
     seen = log.machine.resource("default", "r")
     there = isinstance(seen, Resource)
     claiming = log.claiming("r") if there else ClaimCleanup("default", "r", 1, 1, EXECUTOR, 5_000, "")
+    postponing = log.postponing("r") if there else PostponeCleanup("default", "r", 1, 1, "unpaid")
     return {
         "acquire": log.acquiring("r", "bob"),
+        "acquire_existing": log.acquiring("r", "bob", existing=True),
         "acquire_same_cleanup": log.acquiring("r", "bob", cleanup=file("a")),
         "acquire_other_cleanup": log.acquiring("r", "bob", cleanup=file("z")),
         "acquire_same_target": log.acquiring("other", "bob", cleanup=file("a")),
         "acquire_target_below": log.acquiring("other", "bob", cleanup=file("a/b")),
         "renew": log.renewing(lease_id),
         "release": log.releasing(lease_id),
+        "revoke": log.revoking(lease_id),
         "release_and_keep": log.releasing(lease_id, keep=True),
         "release_holder": ReleaseHolder(log.at_ms, "default", "ann", 10),
         "hold": log.holding("r"),
         "unhold": log.unholding("r"),
         "claim": claiming,
+        "postpone": postponing,
         "report_done": log.reporting(token),
+        "report_already_gone": log.reporting(token, ReportResult.ALREADY_GONE),
+        "report_goes_on": log.reporting(token, ReportResult.GOES_ON),
+        "report_accepted": log.reporting(token, ReportResult.ACCEPTED),
         "report_failed": log.reporting(token, ReportResult.FAILED),
         "report_failed_for_good": log.reporting(token, ReportResult.FAILED_FOR_GOOD),
         "report_not_attempted": log.reporting(token, ReportResult.NOT_ATTEMPTED),
         "retry": log.retrying("r"),
+        "retarget": log.retargeting("file:/z"),
+        "end_grace": log.settling(Verdict.NOW),
         "discard": log.discarding("r"),
         "forget": log.forgetting("r"),
         "forget_by_force": log.forgetting("r", force=True),
@@ -213,11 +242,9 @@ def refusal_in(outcome: Outcome) -> Refused | None:
 
 @pytest.mark.parametrize(("condition", "operation", "column", "cell"), CASES)
 def test_each_operation_in_each_state(condition: str, operation: str, column: str, cell: str) -> None:
-    brake = BrakeSettings(holders_min=3) if condition == "braked" else NO_BRAKE
+    brake = BrakeSettings(holders_min=3) if condition.startswith("braked") else NO_BRAKE
     log = MachineDriver().begin(cleanup=CleanupSettings(grace_ms_min=1_000, retry_delay_ms_min=10_000), brake=brake)
-    if operation.startswith(("forget", "finish", "settle")):
-        log.upgrade()
-    lease_id, token = bring_about(log, column)
+    lease_id, token = bring_about(log, column, lost_a_lease=condition == "braked")
     put_under(log, condition)
     assert state_now(log) == STATES[column]
     digest = log.machine.digest()
@@ -243,6 +270,7 @@ operation           ACTIVE    OVERDUE   EXPIRED      RELEASED     SESSION_EXPIRE
 renew               ok        ok        LEASE_ENDED  LEASE_ENDED  LEASE_ENDED      LEASE_ENDED  LEASE_ENDED     LEASE_NOT_FOUND
 renew_longer        ok        ok        LEASE_ENDED  LEASE_ENDED  LEASE_ENDED      LEASE_ENDED  LEASE_ENDED     LEASE_NOT_FOUND
 release             ok        ok        LEASE_ENDED  ok           LEASE_ENDED      LEASE_ENDED  LEASE_ENDED     LEASE_NOT_FOUND
+revoke              ok        ok        LEASE_ENDED  ok           LEASE_ENDED      LEASE_ENDED  LEASE_ENDED     LEASE_NOT_FOUND
 release_and_keep    ok        ok        LEASE_ENDED  LEASE_ENDED  LEASE_ENDED      LEASE_ENDED  LEASE_ENDED     LEASE_NOT_FOUND
 """
 """OVERDUE: not yet swept. DRAINING: its session is over, and it is not yet swept."""
@@ -293,12 +321,13 @@ def test_each_operation_on_each_lease(operation: str, column: str, cell: str) ->
     lease_id = lease_brought_to(log, column)
     seen = log.machine.lease(lease_id, log.at_ms)
     assert (None if seen is None else (seen.state.value, seen.end_reason)) == LOOKS.get(column)
-    words: dict[str, Operation] = {
+    asked: dict[str, Operation] = {
         "renew": log.renewing(lease_id),
         "renew_longer": log.renewing(lease_id, ttl_ms=5_000),
         "release": log.releasing(lease_id),
+        "revoke": log.revoking(lease_id),
         "release_and_keep": log.releasing(lease_id, keep=True),
     }
-    refusal = refusal_in(log.one(words[operation]))
+    refusal = refusal_in(log.one(asked[operation]))
     assert (refusal.reason.value if refusal is not None else "ok") == cell
     integrity.check(log.machine)

@@ -14,9 +14,7 @@ HOUR_MS = 3_600_000
 
 @pytest.fixture
 def log():
-    log = MachineDriver().begin()
-    log.adopt()
-    return log
+    return MachineDriver().begin()
 
 
 def orphan(log, name):
@@ -25,7 +23,7 @@ def orphan(log, name):
 
 def attempt(log, name, result=ReportResult.FAILED, **told):
     log.advance(max(0, log.resource(name).due_ms - log.at_ms))
-    log.one(log.telling(log.claim(name).token, result, name, "no answer", **told))
+    log.one(log.reporting(log.claim(name).token, result, name, "no answer", **told))
 
 
 def exhaust(log, name, result=ReportResult.FAILED, **told):

@@ -5,22 +5,47 @@ import random
 import pytest
 
 from garbagetruck.cluster.machine import indexes
+from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from tests.unit.machine.replicas import Replicas
 from tests.unit.machine.walker import Walker
 
 
-@pytest.mark.parametrize("histories", [8, pytest.param(100, marks=pytest.mark.long)])
-def test_i1_i3_i4_i5_i7_i11_hold_throughout_random_histories(histories, seed, monkeypatch):
+@pytest.fixture(autouse=True)
+def tidy_indexes_constantly(monkeypatch):
     monkeypatch.setattr(indexes, "TIDY_MIN", 0)
     monkeypatch.setattr(indexes, "TIDY_STEP", 1)
+
+
+def walk(walker, steps):
+    """Write random batches, and now and then one of a wrong epoch and one with an old stamp."""
+    for _ in range(steps):
+        walker.step()
+        if walker.rng.random() < 0.02:
+            wrong_epoch = walker.epoch + walker.rng.choice((-1, 1))
+            assert walker.replicas.write(wrong_epoch, walker.at_ms + 5_000, walker.acquire()).refused
+            walker.replicas.write(walker.epoch, walker.at_ms - 700)
+            assert walker.replicas.leader.clock_ms == walker.at_ms
+
+
+@pytest.mark.parametrize("histories", [6, pytest.param(80, marks=pytest.mark.long)])
+def test_i1_i3_i4_i5_i7_i11_hold_throughout_random_histories(histories, seed):
     rng = random.Random(seed)
     for _ in range(histories):
         walker = Walker(Replicas(), rng)
         walker.begin()
-        for _ in range(400):
-            walker.step()
-            if rng.random() < 0.02:
-                wrong_epoch = walker.epoch + rng.choice((-1, 1))
-                assert walker.replicas.write(wrong_epoch, walker.at_ms + 5_000, walker.acquire()).refused
-                walker.replicas.write(walker.epoch, walker.at_ms - 700)
-                assert walker.replicas.leader.clock_ms == walker.at_ms
+        assert walker.replicas.leader.level_used == LEVEL_NEWEST
+        walk(walker, 400)
+
+
+@pytest.mark.parametrize("level", [1, 4, 6])
+@pytest.mark.parametrize("histories", [1, pytest.param(10, marks=pytest.mark.long)])
+def test_i1_i3_i4_i5_i7_i11_hold_across_an_upgrade_from_an_old_level(level, histories, seed):
+    rng = random.Random(seed)
+    for _ in range(histories):
+        walker = Walker(Replicas(), rng)
+        walker.begin(level)
+        walk(walker, rng.randrange(100, 300))
+        assert walker.replicas.leader.level_used <= level
+        walker.upgrade()
+        assert walker.replicas.leader.level_used == LEVEL_NEWEST
+        walk(walker, 200)

@@ -6,11 +6,11 @@ from msgspec.structs import replace
 from garbagetruck.cluster.machine import snapshot
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import Bounds, EventType, ReportResult
-from garbagetruck.cluster.machine.operations import BoundStories, KeepChronicles
+from garbagetruck.cluster.machine.operations import BoundStories
 from garbagetruck.cluster.machine.outcomes import Acknowledged, Reason
 from tests.support import integrity
 from tests.support.integrity import state_of
-from tests.support.machine_driver import MachineDriver, accepted, file, refused
+from tests.support.machine_driver import STORIES_MS, MachineDriver, accepted, file, refused
 
 AGE_MS = 600_000
 TABLES = ("ended_leases", "ended_sessions", "tombstones", "chronicles")
@@ -18,10 +18,7 @@ TABLES = ("ended_leases", "ended_sessions", "tombstones", "chronicles")
 
 @pytest.fixture
 def log() -> MachineDriver:
-    log = MachineDriver().begin()
-    log.upgrade()
-    accepted(log.one(KeepChronicles()), Acknowledged)
-    return log
+    return MachineDriver().begin()
 
 
 def bounding(log: MachineDriver, age_ms: int = AGE_MS, *, first: bool = False) -> BoundStories:
@@ -53,7 +50,9 @@ def test_what_ended_too_long_ago_is_forgotten_and_not_before(log: MachineDriver)
     integrity.check(log.machine)
 
 
-def test_without_a_bound_there_is_none(log: MachineDriver) -> None:
+def test_level_4_has_no_bound() -> None:
+    log = MachineDriver().begin(level=4)
+    refused(log.one(bounding(log)), Reason.FEATURE_NOT_ENABLED)
     cleaned(log)
     log.advance(365 * 86_400_000)
     assert remembered(log) == [1, 1, 1, 1]
@@ -98,17 +97,15 @@ def test_i9_a_lease_is_remembered_until_its_own_ttl_has_run_once_more(log: Machi
     assert len(state_of(log.machine).ended_leases) == 0
 
 
-def test_the_leaders_own_bound_changes_none_that_an_operator_set(log: MachineDriver) -> None:
-    log.one(bounding(log, first=True))
+def test_the_leaders_default_does_not_override_an_operators_bound(log: MachineDriver) -> None:
+    assert log.machine.stories_ms_max == STORIES_MS
+    log.one(bounding(log))
+    log.one(bounding(log, STORIES_MS, first=True))
     assert log.machine.stories_ms_max == AGE_MS
-    log.one(bounding(log, 2 * AGE_MS))
-    log.one(bounding(log, first=True))
-    assert log.machine.stories_ms_max == 2 * AGE_MS
-    assert [each.detail for each in log.events(EventType.STORIES_BOUNDED)] == ["age_ms=600000", "age_ms=1200000"]
+    assert [each.detail for each in log.events(EventType.STORIES_BOUNDED)] == ["age_ms=604800000", "age_ms=600000"]
 
 
-def test_i3_it_waits_for_every_member_and_is_in_digest_and_snapshot(log: MachineDriver) -> None:
-    refused(MachineDriver().begin().one(BoundStories(1_000, "", "", AGE_MS)), Reason.FEATURE_NOT_ENABLED)
+def test_i3_the_bound_is_in_the_digest_and_in_snapshots(log: MachineDriver) -> None:
     digest = log.machine.digest()
     log.one(bounding(log))
     assert log.machine.digest() != digest
@@ -117,14 +114,15 @@ def test_i3_it_waits_for_every_member_and_is_in_digest_and_snapshot(log: Machine
     assert (copy.stories_ms_max, copy.digest()) == (AGE_MS, log.machine.digest())
 
 
-def test_i3_an_ended_lease_shows_when_it_began_only_where_every_member_can_read_that(log: MachineDriver) -> None:
+def test_i3_only_a_lease_that_ends_after_the_upgrade_from_level_4_records_its_start() -> None:
     """Nodes of level 4 have the same digests and snapshots until then."""
+    log = MachineDriver().begin(level=4)
     first = log.lease("r")
     log.advance(500)
     log.release(first.id)
     header, _ = snapshot.read(snapshot.write(state_of(log.machine), 7, log.epoch), 4)
     assert header.format == 4
-    log.one(bounding(log))
+    log.upgrade()
     second = log.lease("r")
     log.advance(700)
     log.release(second.id)

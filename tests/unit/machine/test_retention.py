@@ -13,7 +13,6 @@ from tests.unit.machine.fleets import Fleet
 @pytest.fixture
 def log():
     log = MachineDriver().begin()
-    log.adopt()
     yield log
     integrity.check(log.machine)
 
@@ -49,11 +48,11 @@ def test_a_changed_minimum_counts_for_what_is_registered(log, orphaned, asked, o
     assert is_due_after(log, (days - orphaned) * DAY_MS)
 
 
-def test_a_resource_from_before_the_upgrade_keeps_its_grace():
-    log = MachineDriver().begin()
+def test_a_resource_from_level_6_keeps_its_grace():
+    log = MachineDriver().begin(level=6)
     retain(log, 30)
     orphan(log)
-    log.adopt()
+    log.upgrade()
     retain(log, 1)
     assert is_due_after(log, 30 * DAY_MS)
 
@@ -73,7 +72,7 @@ def test_nothing_is_claimed_while_a_raise_is_on_its_way(log):
 
 def test_a_raise_does_not_stop_a_cleanup_that_has_begun(log):
     orphan(log)
-    log.one(log.telling(log.claim().token, ReportResult.GOES_ON))
+    log.one(log.reporting(log.claim().token, ReportResult.GOES_ON))
     retain(log, 30)
     log.claim()
 
@@ -123,7 +122,6 @@ def test_a_shorter_grace_still_waits_for_a_lease_that_somebody_else_released(log
 def test_the_brakes_are_judged_before_a_thousand_orphans_go_now():
     fleet = Fleet(8, grace_ms=30 * DAY_MS)
     log, names = fleet.log, [f"o{number}" for number in range(1_000)]
-    log.adopt()
     session = log.session("crashed", 100)
     log.many(*(log.acquiring(name, "", session=session.id, cleanup=file(name)) for name in names))
     log.outlast(100)
@@ -139,10 +137,10 @@ def test_the_brakes_are_judged_before_a_thousand_orphans_go_now():
     assert (fleet.seen().engaged, fleet.ready(), log.machine.summary().due) == (True, set(), 1_000)
 
 
-def test_an_upgrade_applies_a_minimum_that_was_raised_before_it():
-    log = MachineDriver().begin()
+def test_an_upgrade_applies_a_minimum_that_was_raised_at_level_6():
+    log = MachineDriver().begin(level=6)
     orphan(log, days=1)
     retain(log, 30)
-    log.adopt()
+    log.upgrade()
     assert log.machine.grace_ms(log.resource()) == 30 * DAY_MS
     assert is_due_after(log, 30 * DAY_MS)

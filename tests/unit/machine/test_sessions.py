@@ -4,7 +4,7 @@ import pytest
 
 from garbagetruck.cluster.machine.leases import UNSWEPT_OTHERS_MAX
 from garbagetruck.cluster.machine.model import Bounds, EventType, LeaseState, NamespaceLimits, ResourceState
-from garbagetruck.cluster.machine.operations import BoundStories, ReleaseHolder, SetBounds
+from garbagetruck.cluster.machine.operations import ReleaseHolder, SetBounds
 from garbagetruck.cluster.machine.outcomes import (
     LeaseGranted,
     LeasesReleased,
@@ -213,10 +213,8 @@ def test_ended_sessions_are_remembered_up_to_a_bound(log: MachineDriver) -> None
 
 
 @pytest.mark.parametrize("ends", ["closed", "expired"])
-def test_a_lease_whose_session_is_over_keeps_nobody_from_keeping_the_resource(log: MachineDriver, ends: str) -> None:
+def test_a_resource_can_be_kept_while_an_ended_sessions_lease_awaits_the_sweep(log: MachineDriver, ends: str) -> None:
     """The last leases are swept some batches later. A caller that accepted a refusal would lose its resource."""
-    log.upgrade()
-    log.one(BoundStories(log.at_ms, "", "ann", 60_000))
     log.bounds(Bounds(expirations_per_batch_max=2))
     session = log.session("bob", ttl_ms=5_000)
     for name in ("s", "t", "u", "v", "r"):
@@ -228,21 +226,21 @@ def test_a_lease_whose_session_is_over_keeps_nobody_from_keeping_the_resource(lo
         log.outlast(5_000)
     assert len(log.resource("r").leases) == 2, "it is not swept yet"
     assert log.release(ann.id, keep=True).released == 1
-    assert log.machine.resource("default", "r") is None
     log.settle()
+    assert log.machine.resource("default", "r") is None, "it is removed with its last lease, and never cleaned"
     assert log.machine.summary().leases == 0
 
 
-def test_of_a_resource_with_many_leases_that_are_over_they_are_swept_before_it_is_kept(log: MachineDriver) -> None:
-    """A batch may keep a thousand resources, and what ends with them in one entry holds up everybody."""
-    log.upgrade()
-    log.one(BoundStories(log.at_ms, "", "ann", 60_000))
+@pytest.mark.parametrize(("unswept", "released"), [(UNSWEPT_OTHERS_MAX, 1), (UNSWEPT_OTHERS_MAX + 10, 0)])
+def test_at_level_6_a_keep_ends_a_bounded_number_of_unswept_leases(unswept: int, released: int) -> None:
+    """Only the last holder may keep a resource there. A batch may keep a thousand, and delays every other call."""
+    log = MachineDriver().begin(level=6)
     log.bounds(Bounds(expirations_per_batch_max=2))
     session = log.session("bob")
-    for _ in range(UNSWEPT_OTHERS_MAX + 10):
+    for _ in range(unswept):
         log.lease("r", "bob", session=session.id)
     ann = log.lease("r", "ann", 60_000)
     log.one(log.closing(session.id))
-    assert log.release(ann.id, keep=True).released == 0
+    assert log.release(ann.id, keep=True).released == released
     log.settle()
     assert log.release(ann.id, keep=True).released == 1

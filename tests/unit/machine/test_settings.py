@@ -15,7 +15,6 @@ from garbagetruck.cluster.machine.model import (
 )
 from garbagetruck.cluster.machine.namespaces import DEFAULT_CLEANUP
 from garbagetruck.cluster.machine.operations import (
-    BoundStories,
     CreateCluster,
     RegisterMember,
     SetBounds,
@@ -124,8 +123,6 @@ def test_the_clusters_pause_says_why(log: MachineDriver) -> None:
 
 def test_i3_an_operators_pause_does_not_hide_why_the_cluster_had_paused(log: MachineDriver) -> None:
     """A script pauses for a migration, and resumes after it: whoever looks in between still sees what it would lift."""
-    log.upgrade()
-    log.one(BoundStories(log.at_ms, "", "ann", 60_000))  # uses level 5
     log.one(replace(log.pausing(), reason="nodes differ"))
     log.one(replace(log.pausing(), reason="a migration"))
     log.one(replace(log.pausing(), reason="a migration"))
@@ -236,24 +233,21 @@ def test_every_setting_has_its_bounds() -> None:
     assert names == operations.SETTINGS
 
 
-def test_i1_a_longer_grace_holds_for_what_was_registered_before_it(log: MachineDriver) -> None:
+def test_i1_a_raised_minimum_grace_protects_existing_resources(log: MachineDriver) -> None:
     """An operator raises it before something risky: what is in use by then is what it is to protect."""
-    log.upgrade()
-    log.one(BoundStories(log.at_ms, "", "ann", 60_000))
     log.settings(cleanup=CleanupSettings(grace_ms_min=500))
     lease = log.lease("r", cleanup=file("a"))
     log.settings(cleanup=CleanupSettings(grace_ms_min=60_000))
     log.release(lease.id)
     log.advance(60_000)
     assert log.resource("r").state is ResourceState.ORPHANED
-    assert log.resource("r").grace_ms == 60_000, "as it is told"
+    assert log.machine.grace_ms(log.resource("r")) == 60_000
     log.advance(1)
     assert log.resource("r").state is ResourceState.DUE
 
 
 def test_the_time_limit_of_a_brake_can_be_set():
     log = MachineDriver().begin()
-    log.adopt()
     log.one(SetNamespaceWith(*astuple(log.setting()), brake_wait_ms_max=5_000))
     assert log.machine.namespace("default").brake_wait_ms_max == 5_000
 
@@ -262,5 +256,5 @@ def test_a_new_cluster_gets_the_newest_defaults():
     log = MachineDriver()
     log.enter_epoch()
     log.one(CreateCluster("cluster-1", 1, (MEMBER,)))
-    log.adopt()
+    log.upgrade()
     assert log.machine.namespace("default").cleanup == DEFAULT_CLEANUP

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from garbagetruck.cluster.machine.features import format_of
 from garbagetruck.cluster.machine.model import EventType, ReportResult, ResourceState, Succession, Tombstone
-from garbagetruck.cluster.machine.operations import KeepChronicles, RegisterMember, Verdict
+from garbagetruck.cluster.machine.operations import Verdict
 from garbagetruck.cluster.machine.outcomes import CleanupReported, Reason, ResourceChanged
 from garbagetruck.cluster.machine.restoring import begin_incarnation
 from tests.support import integrity
@@ -16,10 +16,8 @@ ENDED = (Verdict.DONE, Verdict.ABANDONED)
 
 @pytest.fixture
 def log() -> MachineDriver:
-    """One orphan that is due, `r`, in a cluster that keeps stories."""
+    """One orphan that is due, `r`."""
     log = MachineDriver().begin()
-    log.upgrade()
-    log.one(KeepChronicles())
     log.release(log.lease("r", cleanup=file("a")).id)
     return log
 
@@ -69,12 +67,13 @@ def test_an_attempt_that_succeeds_after_all_ends_it_at_once(log: MachineDriver) 
     assert log.resource("r").state is ResourceState.LIVE, "what was said of the former life is forgotten"
 
 
-def test_i1_a_verdict_is_about_what_was_seen_and_nothing_that_came_since(log: MachineDriver) -> None:
+def test_i1_a_verdict_is_refused_if_the_resource_changed_since_it_was_read(log: MachineDriver) -> None:
     seen = log.resource("r")
     as_seen = log.settling(Verdict.ABANDONED, generation=seen.generation, revision=seen.revision)
     log.one(log.reporting(log.claim("r").token, ReportResult.FAILED_FOR_GOOD))
     refused(log.one(as_seen), Reason.RESOURCE_CHANGED)
     log.one(log.settling(Verdict.DONE))
+    log.outlast(5_000)  # the failed attempt blocks the name until its deadline
     log.release(log.lease("r", cleanup=file("a")).id)
     why = refused(log.one(log.settling(Verdict.DONE, generation=seen.generation)), Reason.RESOURCE_CHANGED)
     assert dict(why.metadata)["generation"] == str(log.resource("r").generation)
@@ -88,8 +87,6 @@ def test_what_is_held_is_not_finished(log: MachineDriver) -> None:
 
 def test_i1_nobody_discards_what_is_held(log: MachineDriver) -> None:
     log.one(log.reporting(log.claim("r").token, ReportResult.FAILED_FOR_GOOD))
-    log.one(log.settling(Verdict.RETRY))  # from here on the cluster uses level 5
-    log.one(log.reporting(log.claim("r").token, ReportResult.FAILED_FOR_GOOD))
     log.one(log.holding("r"))
     refused(log.one(log.discarding("r")), Reason.HOLD_CONFLICT)
     assert log.resource("r").holds
@@ -100,7 +97,6 @@ def test_i9_after_a_restore_what_was_being_attempted_before_is_waited_for(log: M
     log.one(log.settling(Verdict.DONE))
     begin_incarnation(integrity.state_of(log.machine), Succession(2, (MEMBER,), source="a test"))
     log.enter_epoch()
-    log.upgrade()
     assert log.resource("r").state is ResourceState.DEAD_LETTER, "what was said before has to be said again"
     assert refused(log.one(log.settling(Verdict.DONE)), Reason.RESOURCE_BEING_CLEANED).retry_after_ms > 0
     log.one(log.resuming())
@@ -176,31 +172,38 @@ def test_a_verdict_that_waits_survives_a_snapshot(log: MachineDriver) -> None:
     assert log.machine.resource("default", "r") is None
 
 
-@pytest.mark.parametrize("verdict", [Verdict.RETRY, Verdict.DISCARD])
-@pytest.mark.parametrize("adopted_first", [False, True])
-def test_i6_a_verdict_is_one_request_in_its_old_and_new_form(log, verdict, adopted_first):
+def dead_letter_at_level_6() -> MachineDriver:
+    log = MachineDriver().begin(level=6)
+    log.release(log.lease("r", cleanup=file("a")).id)
     log.one(log.reporting(log.claim().token, ReportResult.FAILED_FOR_GOOD))
+    return log
+
+
+@pytest.mark.parametrize("verdict", [Verdict.RETRY, Verdict.DISCARD])
+@pytest.mark.parametrize("upgraded_first", [False, True])
+def test_i6_a_verdict_is_one_request_in_its_old_and_new_form(verdict, upgraded_first):
+    log = dead_letter_at_level_6()
     new = replace(log.settling(verdict, request_id="q"), reason="")
     old = log.machine.loggable(new)
     assert format_of([old]) == 1
-    if adopted_first:
-        log.adopt()
+    if upgraded_first:
+        log.upgrade()
     first = accepted(log.one(log.machine.loggable(new)), ResourceChanged)
-    log.adopt()
+    log.upgrade()
     assert log.machine.loggable(new) == new
     digest = log.machine.digest()
     assert log.many(new, old) == (first, first)
     assert log.machine.digest() == digest
 
 
-def test_i6_a_verdict_from_before_an_upgrade_gets_its_first_answer_afterwards(log):
-    log.one(log.reporting(log.claim().token, ReportResult.FAILED_FOR_GOOD))
+def test_i6_a_verdict_from_before_an_upgrade_gets_its_first_answer_afterwards():
+    log = dead_letter_at_level_6()
     retry = replace(log.settling(Verdict.RETRY, request_id="q"), reason="")
     first = accepted(log.one(retry), ResourceChanged)
-    log.adopt()
+    log.upgrade()
     assert log.one(retry) == first
 
 
-def test_the_verdict_to_discard_waits_until_every_member_reads_it(log):
-    log.one(RegisterMember(replace(MEMBER, feature_level=6)))
+def test_level_6_refuses_the_verdict_to_discard():
+    log = dead_letter_at_level_6()
     refused(log.one(log.settling(Verdict.DISCARD)), Reason.FEATURE_NOT_ENABLED)

@@ -129,7 +129,9 @@ def test_a_retry_that_is_due_behind_a_backlog_makes_no_difference() -> None:
 def test_the_brakes_memory_survives() -> None:
     log = MachineDriver().begin(brake=BrakeSettings(holders_min=3))
     for number in range(3):
-        log.lease(f"r{number}", f"h{number}", ttl_ms=1_000 + 100 * (number == 2), cleanup=file(f"f{number}"))
+        log.lease(
+            f"r{number}", f"h{number}", ttl_ms=1_000 + 100 * (number == 2), cleanup=file(f"f{number}"), renewed=True
+        )
     log.outlast(1_000)
     early = fork(log)
     for one in (log, early):
@@ -147,7 +149,9 @@ def test_the_digest_covers_the_brakes_memory() -> None:
     """Or two nodes could agree until the brake decides otherwise on one of them (I3)."""
     log = MachineDriver().begin(brake=BrakeSettings(holders_min=3))
     for number in range(4):
-        log.lease(f"r{number}", f"h{number}", ttl_ms=1_000 + 100 * (number == 3), cleanup=file(f"f{number}"))
+        log.lease(
+            f"r{number}", f"h{number}", ttl_ms=1_000 + 100 * (number == 3), cleanup=file(f"f{number}"), renewed=True
+        )
     log.outlast(1_000)
     spoils: list[Callable[[State], object]] = [
         lambda state: state.expired_holders["default"].pop("h1"),

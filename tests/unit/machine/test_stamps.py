@@ -93,7 +93,7 @@ def test_i1_i7_orphans_have_all_of_the_fresh_grace_after_a_brake(leading: Leadin
     log = leading.log
     brake = BrakeSettings(enabled=True, holders_min=1, share=0.5)
     log.settings(cleanup=CleanupSettings(grace_ms_min=GRACE_MS), brake=brake)
-    log.lease(ttl_ms=TTL_MS, cleanup=file("a"))
+    log.lease(ttl_ms=TTL_MS, cleanup=file("a"), renewed=True)
     leading.pass_ns(10_000 * NS_PER_MS)
     leading.pass_ns(10_000 * NS_PER_MS)
     log.settings(cleanup=CleanupSettings(grace_ms_min=GRACE_MS), brake=NO_BRAKE)

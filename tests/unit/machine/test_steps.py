@@ -25,7 +25,6 @@ ALL = A, B, C = file("a"), CleanupSpec("sql", (("id", "b"),), "sql:/b"), file("c
 @pytest.fixture
 def log():
     log = MachineDriver().begin()
-    log.adopt()
     yield log
     integrity.check(log.machine)
 
@@ -39,7 +38,7 @@ def orphan(log):
 
 
 def attempt(log, result=ReportResult.DONE, error=""):
-    return log.one(log.telling(log.claim().token, result, error=error))
+    return log.one(log.reporting(log.claim().token, result, error=error))
 
 
 def test_each_step_is_due_at_once_with_all_its_attempts_and_is_recorded(log):
@@ -93,7 +92,7 @@ def test_done_on_a_running_step_skips_no_other(log, reports):
     claim = log.claim()
     log.one(log.settling(Verdict.DONE))
     if reports:
-        log.many(*[log.telling(claim.token, ReportResult.DONE)] * 2)
+        log.many(*[log.reporting(claim.token, ReportResult.DONE)] * 2)
     log.outlast(5_000)
     assert [each.cleanup for each in log.machine.ready(9)] == [B]
 
@@ -102,7 +101,7 @@ def test_abandoned_wins_over_a_step_that_reports_done_and_names_what_is_left(log
     orphan(log)
     claim = log.claim()
     log.one(log.settling(Verdict.ABANDONED))
-    log.one(log.telling(claim.token, ReportResult.DONE))
+    log.one(log.reporting(claim.token, ReportResult.DONE))
     assert log.machine.resource("default", "r") is None
     assert log.events(EventType.RESOURCE_FORGOTTEN)[0].detail.endswith("not cleaned: sql:/b, file:/c")
 
@@ -117,7 +116,7 @@ def test_keeping_keeps_all_of_it(log):
 def test_the_embargo_of_one_step_covers_the_name_and_all_targets(log):
     orphan(log)
     attempt(log)
-    log.one(log.telling(log.one(unfenced(log.claiming(), 20_000)).token, ReportResult.DONE))
+    log.one(log.reporting(log.one(unfenced(log.claiming(), 20_000)).token, ReportResult.DONE))
     attempt(log)
     log.machine = integrity.restored(log.machine)
     refused(log.one(log.acquiring()), Reason.RESOURCE_BEING_CLEANED)
@@ -132,7 +131,7 @@ def test_a_restore_repeats_the_step_that_was_running(log):
     attempt(log)
     claim = log.claim()
     begin_incarnation(integrity.state_of(log.machine), Succession(2, (MEMBER,), "a test"))
-    refused(log.one(log.telling(claim.token, ReportResult.DONE)), Reason.CLAIM_NOT_CURRENT)
+    refused(log.one(log.reporting(claim.token, ReportResult.DONE)), Reason.CLAIM_NOT_CURRENT)
     log.one(log.resuming())
     log.outlast(10_000)
     assert [each.cleanup for each in log.machine.ready(9)] == [B]
@@ -153,11 +152,11 @@ def test_a_dead_letter_stops_the_rest_and_the_notice_names_the_retry_that_helps(
 @pytest.mark.parametrize("by_hand", [False, True])
 def test_each_step_counts_its_attempts_from_one(log, by_hand):
     orphan(log)
-    log.one(log.settling(Verdict.DONE) if by_hand else log.telling(log.claim().token, ReportResult.DONE))
+    log.one(log.settling(Verdict.DONE) if by_hand else log.reporting(log.claim().token, ReportResult.DONE))
     for number, result in (1, ReportResult.FAILED), (2, ReportResult.DONE), (1, ReportResult.ALREADY_GONE):
         log.machine = integrity.restored(log.machine)
         claim = log.claim()
         assert claim.attempt == number
-        log.one(log.telling(claim.token, result))
+        log.one(log.reporting(claim.token, result))
         log.advance(8_000)
     assert [each.attempts for each in log.machine.deletions(bool, 0, 9).items] == [0 if by_hand else 1, 2, 1]

@@ -2,10 +2,8 @@
 
 import pytest
 
-from garbagetruck.cluster.machine import snapshot
 from garbagetruck.cluster.machine import state as chronicle
 from garbagetruck.cluster.machine.features import CHRONICLE_LEVEL
-from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import (
     Bounds,
     BrakeSettings,
@@ -15,21 +13,17 @@ from garbagetruck.cluster.machine.model import (
     Tombstone,
 )
 from garbagetruck.cluster.machine.operations import KeepChronicles
-from garbagetruck.cluster.machine.outcomes import Acknowledged
 from garbagetruck.cluster.machine.queries import Story
 from tests.support import integrity
 from tests.support.integrity import state_of
-from tests.support.machine_driver import NO_BRAKE, MachineDriver, accepted, file
+from tests.support.machine_driver import NO_BRAKE, MachineDriver, file
 
 SETTINGS = CleanupSettings(grace_ms_min=1_000, attempts_max=2, retry_delay_ms_min=1_000, retry_delay_ms_max=8_000)
 
 
 @pytest.fixture
 def log() -> MachineDriver:
-    log = MachineDriver().begin(cleanup=SETTINGS)
-    log.upgrade()
-    accepted(log.one(KeepChronicles()), Acknowledged)
-    return log
+    return MachineDriver().begin(cleanup=SETTINGS)
 
 
 def story(log: MachineDriver, name: str = "r") -> Story:
@@ -92,10 +86,10 @@ class TestObstacles:
 
     def test_a_brake_is_named(self, log: MachineDriver) -> None:
         log.settings(cleanup=SETTINGS, brake=BrakeSettings(holders_min=3))
-        orphan(log)
-        for number in range(3):
-            log.lease(f"other-{number}", f"other-{number}", 100)
+        for holder in ("ann", "bob", "cid"):
+            log.lease("r", holder, 100, cleanup=file("r"), renewed=True)
         log.outlast(100)
+        log.outlast(1_000)
         assert kinds(log) == ["brake"]
 
     def test_what_has_no_cleanup_says_so(self, log: MachineDriver) -> None:
@@ -173,11 +167,11 @@ class TestWhatIsRemembered:
 
 
 class TestLevels:
-    def test_i3_nothing_is_kept_before_the_log_says_that_everybody_can_read_it(self) -> None:
-        log = MachineDriver().begin(cleanup=SETTINGS)
+    def test_i3_chronicles_begin_with_the_entry_that_first_uses_level_4(self) -> None:
+        log = MachineDriver().begin(level=3, cleanup=SETTINGS)
         cleaned(log)
         assert len(state_of(log.machine).chronicles) == 0
-        log.upgrade()
+        log.announce(CHRONICLE_LEVEL)
         cleaned(log, "s")
         assert len(state_of(log.machine).chronicles) == 0, "the level alone says nothing to whoever reads the log"
         log.one(KeepChronicles())
@@ -189,9 +183,7 @@ class TestLevels:
         cleaned(log)
         log.lease("s", cleanup=file("s"))
         log.one(log.holding("s"))
-        header, state = snapshot.read(snapshot.write(state_of(log.machine), 7, log.epoch))
-        assert header.format == CHRONICLE_LEVEL
-        copy = Machine(state)
+        copy = integrity.restored(log.machine)
         assert copy.digest() == log.machine.digest()
         assert copy.story("default", "r", log.at_ms) == story(log)
         assert copy.story("default", "s", log.at_ms) == story(log, "s")

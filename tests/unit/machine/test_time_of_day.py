@@ -3,7 +3,6 @@
 import pytest
 
 from garbagetruck.cluster.machine.model import EventType, Succession
-from garbagetruck.cluster.machine.operations import AdoptLevel
 from garbagetruck.cluster.machine.restoring import begin_incarnation
 from tests.support.integrity import restored, state_of
 from tests.support.machine_driver import MEMBER, MachineDriver
@@ -17,8 +16,6 @@ HOUR_MS = 3_600_000
 def log() -> MachineDriver:
     """It is two at cluster time 1,000."""
     log = MachineDriver().begin()
-    log.upgrade()
-    log.one(AdoptLevel(7))
     log.wall_ms = TWO
     log.many()
     return log

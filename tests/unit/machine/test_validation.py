@@ -5,7 +5,6 @@ import pytest
 from msgspec.structs import replace
 
 from garbagetruck.cluster.machine import codec
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import BrakeSettings, CleanupSpec, FleetSettings
 from garbagetruck.cluster.machine.operations import (
     AcquireLease,
@@ -20,7 +19,6 @@ from garbagetruck.cluster.machine.operations import (
     OpenSession,
     PauseCleanups,
     PlaceHold,
-    RegisterMember,
     ReleaseHolder,
     ReleaseLeases,
     RenewLeases,
@@ -32,11 +30,12 @@ from garbagetruck.cluster.machine.operations import (
     check_operation,
 )
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
-from tests.support.machine_driver import MachineDriver, file, founder, member, refused
+from tests.support.machine_driver import MachineDriver, file, member, refused
 
 SPEC = file("a/b")
 LOG = MachineDriver().begin()
-LOG.one(RegisterMember(replace(founder(1), feature_level=LEVEL_NEWEST)))  # at a level that has all operations
+OLD = MachineDriver().begin(level=6)
+"""Builds the forms of a retry and a discard that a node may still forward during an upgrade."""
 ACQUIRE = LOG.acquiring("r", cleanup=SPEC, labels=(("k", "v"),), request_id="q")
 OPEN = LOG.opening(request_id="q")
 HOLD = LOG.holding()
@@ -68,7 +67,7 @@ def many(count: int) -> tuple[tuple[str, str], ...]:
 
 GOOD: list[ClientOperation] = [
     ACQUIRE,
-    AcquireLeaseWith(*msgspec.structs.astuple(ACQUIRE), renewed=True),
+    LOG.acquiring(renewed=True),
     OPEN,
     HOLD,
     SET,
@@ -80,6 +79,8 @@ GOOD: list[ClientOperation] = [
     LOG.unholding(),
     LOG.retrying(),
     LOG.discarding(),
+    OLD.retrying(),
+    OLD.discarding(),
     LOG.settling(Verdict.DONE),
     LOG.forgetting(),
     LOG.forgetting(generation=1, force=True),
@@ -276,7 +277,7 @@ def test_bad_arguments_are_refused_by_field_at_the_door_and_by_apply(field: str,
     assert LOG.machine.digest() == digest
 
 
-def test_the_table_has_every_operation_that_a_door_takes() -> None:
+def test_the_table_covers_every_client_operation() -> None:
     tried = {type(operation) for operation in GOOD}
     assert all(issubclass(each, tuple(tried)) for each in ClientOperation.__args__)
     assert {AcquireLease, OpenSession, PauseCleanups, PlaceHold, SetNamespace} <= {type(each) for _, each in BAD}

@@ -4,7 +4,7 @@ import random
 
 from msgspec.structs import astuple, replace
 
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.features import LEVEL_NEWEST, LEVELS
 from garbagetruck.cluster.machine.model import (
     Bounds,
     BrakeSettings,
@@ -68,7 +68,7 @@ from garbagetruck.cluster.machine.operations import (
     with_caller,
 )
 from tests.support.integrity import state_of
-from tests.support.machine_driver import founder, member, unfenced
+from tests.support.machine_driver import announcements, founder, leader_defaults, member, unfenced
 from tests.unit.machine.replicas import Replicas
 
 # The bounds are so small that histories meet them all the time.
@@ -105,8 +105,7 @@ WEIGHTS = {
     "release_holder": 1,
     "close_session": 1,
     "claim": 12,
-    "report": 8,
-    "report_attempt": 8,
+    "report": 16,
     "postpone": 5,
     "hold": 2,
     "note_refusal": 2,
@@ -150,17 +149,27 @@ class Walker:
         self.at_ms = 1_000
         self.epoch = 1
         self.drawn = 0
+        self.level = LEVEL_NEWEST
 
-    def begin(self) -> None:
+    def begin(self, level: int = LEVEL_NEWEST) -> None:
+        """Found a cluster whose members read no more than `level`, until `upgrade`."""
+        self.level = level
         braking = self.rng.choice((BRAKE, NO_BRAKE))
         self.write(
             EnterEpoch("n1"),
-            CreateCluster("cluster-1", 3, tuple(founder(number) for number in (1, 2, 3))),
+            CreateCluster("cluster-1", 3, tuple(replace(founder(n), feature_level=level) for n in (1, 2, 3))),
+            *leader_defaults(level, self.at_ms),
             SetBounds(replace(BOUNDS, expirations_per_batch_max=self.rng.choice((1, 2, 100)))),
             *(SetNamespace(self.at_ms, name, "", "op", LIMITS, CLEANUP, braking) for name in ("default", "team")),
         )
-        if self.rng.random() < 0.5:
-            self.write(*(RegisterMember(replace(founder(n), feature_level=LEVEL_NEWEST)) for n in (1, 2, 3)))
+
+    def upgrade(self) -> None:
+        """Raise every member to the newest level. Random operations may use it before the leader adopts it."""
+        self.level = LEVEL_NEWEST
+        self.write(*announcements(self.replicas.leader, self.level))
+        for _ in range(self.rng.choice((0, 5))):
+            self.step()
+        self.write(*announcements(self.replicas.leader, self.level), *leader_defaults(self.level, self.at_ms))
 
     def step(self) -> None:
         """One batch of up to four operations; now and then a new leader, or a machine restored from a snapshot."""
@@ -303,16 +312,16 @@ class Walker:
         return unfenced(asked, self.rng.choice((1, 5_000, 20_000, 20_000, 0)))
 
     def report(self) -> Operation:
+        """Mostly in the form of the level in use. An old form may still be in flight after an upgrade."""
         namespace, name, seen = self.some_resource(ResourceState.CLAIMED)
         token = seen.claim.token if seen is not None and seen.claim is not None else 1
         token -= self.rng.random() < 0.05
-        return ReportCleanup(namespace, name, token, self.rng.choice(OLD_RESULTS), "no such host")
-
-    def report_attempt(self) -> Operation:
-        asked = self.report()
-        assert isinstance(asked, ReportCleanup)
-        of = (asked.namespace, asked.resource, asked.token, self.rng.choice(tuple(ReportResult)), asked.error)
-        return ReportAttempt(*of, self.rng.choice((0, 0, 300, 5_000, 2 * 86_400_000)), self.rng.random() < 0.5)
+        if (self.replicas.leader.level_used >= LEVELS[ReportAttempt]) == (self.rng.random() < 0.1):
+            return ReportCleanup(namespace, name, token, self.rng.choice(OLD_RESULTS), "no such host")
+        result = self.rng.choice((*ReportResult, *OLD_RESULTS))
+        again_in_ms = self.rng.choice((0, 0, 300, 5_000, 2 * 86_400_000))
+        flags = {each: self.rng.random() < 0.3 for each in ("of_target", "last", "untouched", "put_off")}
+        return ReportAttempt(namespace, name, token, result, "no such host", again_in_ms, **flags)
 
     def postpone(self) -> Operation:
         asked = self.claim()
@@ -365,7 +374,7 @@ class Walker:
         return KeepChronicles()
 
     def adopt_level(self) -> Operation:
-        return AdoptLevel(7)
+        return AdoptLevel(LEVEL_NEWEST)
 
     def bound_stories(self) -> Operation:
         return BoundStories(self.at_ms, self.request_id(), "op", STORIES_MS, self.rng.random() < 0.5)
@@ -414,7 +423,7 @@ class Walker:
         record = member(number, version="2", disk_id=self.rng.choice((f"disk-{number}", "other")))
         if self.rng.random() < 0.1:
             record = replace(record, http=member(self.rng.randrange(1, 7)).http)
-        level = self.rng.choice((LEVEL_NEWEST, LEVEL_NEWEST, LEVEL_NEWEST, 4, 3, 2, 1))
+        level = min(self.level, self.rng.choice((LEVEL_NEWEST, LEVEL_NEWEST, LEVEL_NEWEST, 4, 3, 2, 1)))
         return RegisterMember(replace(record, feature_level=level, peer=record.peer if level > 1 else ""))
 
     def settle_member(self) -> Operation:

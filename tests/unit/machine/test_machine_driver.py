@@ -1,0 +1,29 @@
+"""The tests' driver writes what a real leader writes, so that they test the machine that clusters run."""
+
+import pytest
+
+from garbagetruck.cluster.machine.features import LEVEL_NEWEST, LEVEL_OLDEST, format_of
+from garbagetruck.cluster.machine.model import FleetSettings
+from garbagetruck.cluster.machine.operations import Verdict
+from tests.support.machine_driver import STORIES_MS, MachineDriver
+
+
+def test_a_cluster_begins_at_the_newest_level_with_the_leaders_defaults():
+    machine = MachineDriver().begin().machine
+    assert machine.level_used == machine.feature_level == LEVEL_NEWEST
+    assert machine.keeps_chronicles
+    assert machine.stories_ms_max == STORIES_MS
+    assert machine.fleet_brake.settings == FleetSettings()
+
+
+@pytest.mark.parametrize("level", range(LEVEL_OLDEST, LEVEL_NEWEST))
+def test_a_cluster_of_an_old_level_gets_only_operations_that_it_reads(level):
+    log = MachineDriver().begin(level=level)
+    assert log.machine.feature_level == level
+    assert log.machine.not_enabled((log.reporting(1), log.retrying(), log.discarding())) is None
+
+
+def test_the_newest_level_gets_the_newest_forms():
+    log = MachineDriver().begin()
+    assert format_of([log.reporting(1)]) > LEVEL_OLDEST
+    assert (log.retrying().verdict, log.discarding().verdict) == (Verdict.RETRY, Verdict.DISCARD)
