@@ -6,5 +6,5 @@ Three services handle customers' pictures, and none of them ever deletes anythin
 - `processing_service` takes leases of its own, makes a thumbnail, and holds both while the customer works on them;
 - `index_service` keeps a row for each picture in SQLite, and deletes it when the cluster asks it to.
 
-`play` runs them beside a cluster, kills one of them and then the cluster's leader. `verdict` counts what is left.
+`scenario` runs them beside a cluster, and kills one of them and then the leader. `verdict` checks the remaining files.
 """

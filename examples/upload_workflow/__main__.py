@@ -1,8 +1,8 @@
-"""`python -m examples.upload_workflow`: play, judge, print one line.
+"""`python -m examples.upload_workflow` runs the scenario, checks the result and prints it.
 
-The last line on stdout is one JSON object, and the only one. Exit code 0 when every orphan was reclaimed, nothing in
-use is gone and the leader was really killed; 1 with the reason on stderr; 130 when interrupted. Nothing is left behind,
-neither a process nor the folder, unless `--keep` names one.
+The only line on stdout is a JSON object. The exit code is 0 if every orphan was reclaimed, nothing in use was deleted
+and the leader was killed. Otherwise it is 1, with the reason on stderr, or 130 after an interrupt. The demo ends all
+its processes, and removes its folder unless `--keep` names one.
 """
 
 import argparse
@@ -13,8 +13,8 @@ import sys
 import tempfile
 from pathlib import Path
 
-from examples.upload_workflow.backstage import Mishap
-from examples.upload_workflow.play import Play
+from examples.upload_workflow.processes import DemoError
+from examples.upload_workflow.scenario import Scenario
 from examples.upload_workflow.verdict import Verdict, judge
 from garbagetruck.client.errors import GarbageTruckError
 
@@ -26,44 +26,44 @@ EXIT_INTERRUPTED = 130
 
 
 def main() -> int:
-    told = _arguments()
+    arguments = _arguments()
     try:
-        folder = _make_folder(told.keep)
+        folder = _make_folder(arguments.keep)
     except OSError as error:
         print(f"demo: {error}", file=sys.stderr)
         return EXIT_FAILED
     print(_OPENING.format(folder=folder), file=sys.stderr)
     try:
-        return asyncio.run(_perform(folder, told.images))
-    except KeyboardInterrupt:  # before the first process was started: from then on signals end the play
+        return asyncio.run(_run(folder, arguments.images))
+    except KeyboardInterrupt:  # only before the first process starts; later, signals cancel the scenario
         return EXIT_INTERRUPTED
     finally:
-        if told.keep is None:
+        if arguments.keep is None:
             shutil.rmtree(folder)
 
 
-async def _perform(folder: Path, images: int) -> int:
+async def _run(folder: Path, images: int) -> int:
     verdicts: list[Verdict] = []
-    play = asyncio.create_task(Play(folder, images).run(lambda: verdicts.append(judge(folder))))
+    scenario = asyncio.create_task(Scenario(folder, images).run(lambda: verdicts.append(judge(folder))))
     loop = asyncio.get_running_loop()
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        # Once: ending everything is bounded in time, and a second Ctrl-C must not interrupt it.
-        loop.add_signal_handler(number, lambda: play.cancel() if not play.cancelling() else None)
+        # A second Ctrl-C must not interrupt the shutdown, which has a time limit.
+        loop.add_signal_handler(number, lambda: scenario.cancel() if not scenario.cancelling() else None)
     try:
-        await play
+        await scenario
     except asyncio.CancelledError:
-        print("demo: interrupted; everything was ended", file=sys.stderr)
+        print("demo: interrupted; all processes were stopped", file=sys.stderr)
         return EXIT_INTERRUPTED
-    except (Mishap, GarbageTruckError) as failure:
+    except (DemoError, GarbageTruckError) as failure:
         print(f"demo: FAILED: {failure}", file=sys.stderr)
         return EXIT_FAILED
-    return _tell(verdicts[0])
+    return _report(verdicts[0])
 
 
-def _tell(verdict: Verdict) -> int:
+def _report(verdict: Verdict) -> int:
     print(
         f"\nCounted on disk, in the database and in the services' own journals:\n"
-        f"  {verdict.resources:4} things were made\n"
+        f"  {verdict.resources:4} files and rows were created\n"
         f"  {verdict.pairs:4} images had a row; {verdict.pairs_broken} of them or of their rows were left without the other\n"
         f"  {verdict.in_use:4} are in use or permanent; {verdict.in_use_deleted} of those in use were deleted\n"
         f"  {verdict.orphans:4} became orphans; {verdict.reclaimed} of them were reclaimed, half of them"
@@ -90,18 +90,18 @@ def _make_folder(keep: Path | None) -> Path:
 
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m examples.upload_workflow", description="GarbageTruck's demo")
-    parser.add_argument("--keep", type=Path, metavar="DIR", help="play in this folder, and leave it there")
+    parser.add_argument("--keep", type=Path, metavar="DIR", help="run in this folder, and keep it")
     parser.add_argument("--images", type=int, default=IMAGES_DEFAULT, help="how many pictures (%(default)s)")
-    told = parser.parse_args()
-    if not IMAGES_MIN <= told.images <= IMAGES_MAX:
+    arguments = parser.parse_args()
+    if not IMAGES_MIN <= arguments.images <= IMAGES_MAX:
         parser.error(f"--images must be from {IMAGES_MIN} to {IMAGES_MAX}")
-    return told
+    return arguments
 
 
 _OPENING = """\
-GarbageTruck: services lease what they make. What nobody holds any more is cleaned up; what somebody holds never is.
-This demo runs a cluster and an upload workflow, and then kills a service, and the cluster's leader.
-All of it lies in {folder}
+GarbageTruck: services lease the files and rows that they create. Each is deleted only after its last lease has ended.
+This demo runs a cluster and an upload workflow, and then kills a service and the cluster's leader.
+Its folder is {folder}
 """
 
 if __name__ == "__main__":

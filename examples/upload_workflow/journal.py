@@ -1,8 +1,7 @@
-"""What each process writes down of what it did, so that the demo can be judged without asking the cluster.
+"""Each process records its actions in a journal, so that the demo can be checked without asking the cluster.
 
-Duty: one line of JSON for each deed, in one file for each process, written in one system call: a process that is
-killed with SIGKILL loses nothing that it wrote before.
-Moments are seconds of the monotonic clock, which all processes of a machine share.
+An entry is one line of JSON, written in one system call, so SIGKILL loses no earlier entry.
+Times are seconds of the monotonic clock, which all processes of a machine share.
 """
 
 import asyncio
@@ -38,20 +37,20 @@ class Did(StrEnum):
     FINISHED = "finished"
     """There is no more work (with the thing). What is still held is held to the end."""
     WATCHING = "watching"
-    """The watcher: from now on nothing goes unseen."""
+    """Written by the watcher: it sees every deletion from now on."""
     GONE = "gone"
-    """The watcher: the thing was last seen at `until_s`, and at `at_s` it was not there any more."""
+    """Written by the watcher: the thing was last seen at `until_s`, and at `at_s` it was not there any more."""
     KILLED = "killed"
-    """The play: a service was killed with SIGKILL, its name is `thing`."""
+    """Written by the scenario: a service was killed with SIGKILL, its name is `thing`."""
     LEADER_KILLED = "leader_killed"
-    """The play: the leader was killed and is dead; its node's name is `thing`."""
+    """Written by the scenario: the leader was killed and is dead; its node's name is `thing`."""
     ACQUIRED_AGAIN = "acquired_again"
-    """The play: the first lease asked for after the leader's end was acknowledged."""
+    """Written by the scenario: the first acquire after the leader's kill succeeded."""
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One deed."""
+    """One action."""
 
     at_s: float
     did: Did
@@ -77,7 +76,7 @@ class Journal:
         os.close(self._file)
 
     def note(self, did: Did, thing: str = "", *, at_s: float | None = None, until_s: float = 0.0) -> None:
-        """Write a deed down. `at_s`: when it was done, by default now."""
+        """Record an action. `at_s` is its time, by default now."""
         entry = Entry(time.monotonic() if at_s is None else at_s, did, thing, until_s)
         os.write(self._file, json.dumps(asdict(entry)).encode() + b"\n")
 
@@ -98,8 +97,8 @@ def note_life(journal: Journal, session: Session) -> None:
 async def keep_noting_life(journal: Journal, session: Session) -> None:
     """Write down each heartbeat that was acknowledged, at most `HEARTBEAT_CHECK_S` later; raise when one is lost.
 
-    What is not written down before a SIGKILL lets the leases seem to end earlier than they did, and what the cluster
-    did afterwards later than it was. The error is against the cluster.
+    If SIGKILL comes before a heartbeat is recorded, the leases seem to end earlier than they did. The demo then
+    overstates the lateness of their cleanups.
     """
     noted_s = 0.0
     while not session.lost.is_set():

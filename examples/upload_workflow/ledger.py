@@ -1,4 +1,4 @@
-"""What all journals together tell: who held what from when to when.
+"""Combines the journals into a record of which service held which resource, and when.
 
 Duty: read the journals of a folder into stays. It judges nothing, and knows no file and no cluster.
 """
@@ -71,7 +71,7 @@ def read_ledger(folder: Path) -> Ledger:
     return ledger
 
 
-def _enter(ledger: Ledger, who: str, entry: Entry) -> None:  # noqa: C901 - one case for each deed
+def _enter(ledger: Ledger, who: str, entry: Entry) -> None:  # noqa: C901 - one case for each action
     match entry.did:
         case Did.LEASED:
             stay = Stay(who, entry.at_s)

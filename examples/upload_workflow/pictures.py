@@ -10,7 +10,7 @@ from pathlib import Path
 from garbagetruck import Cleanup
 
 SESSION_TTL_S = 10.0
-"""How long a service may be silent until the cluster gives it up for dead."""
+"""How long a service may be silent until its session expires."""
 GRACE_S = 2.0
 """How long a thing is left alone after its last lease."""
 
@@ -27,7 +27,7 @@ class Fate(StrEnum):
     OPEN = "open"
     """Open in the editor: the processing service holds it to the end."""
     PUBLISHED = "published"
-    """Permanent: it is taken off the books, and nobody has to hold it any more."""
+    """Permanent: the cluster stops tracking it, so it needs no lease."""
     DISCARDED = "discarded"
     """Thrown away: nobody holds it any more, so it is garbage."""
 
@@ -66,7 +66,7 @@ def things_of(resource: str) -> list[str]:
 
 
 def cleanups_of(resource: str) -> list[Cleanup]:
-    """One cleanup for each thing. The operator registered both handlers (`backstage.HANDLERS`)."""
+    """One cleanup for each thing. The operator registered both handlers (`processes.HANDLERS`)."""
     return [Cleanup("index" if thing.startswith("rows/") else "pictures", path=thing) for thing in things_of(resource)]
 
 

@@ -1,7 +1,7 @@
 """Makes thumbnails, and holds picture, row and thumbnail while the customer works on them.
 
-It deletes nothing, not even its own thumbnails: it gives its leases back, and what nobody else holds goes away. If it
-is killed, nobody gives anything back, and the same happens when its session has been silent for its TTL.
+It deletes nothing, not even its own thumbnails: it releases its leases, and the cluster deletes each resource whose
+last lease has ended. If the service is killed, its leases end when its session expires.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ from garbagetruck.client import Lease, Session
 from garbagetruck.client.errors import GarbageTruckError
 
 CALL_TIMEOUT_S = 20.0
-"""For calls to the cluster: longer than any election, so that a leader's end is a pause and not an error."""
+"""For calls to the cluster: longer than any election, so that a failover delays a call but does not fail it."""
 EDITING_S = 0.4
 """How long a customer takes to decide."""
 

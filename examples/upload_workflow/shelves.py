@@ -1,4 +1,4 @@
-"""What is really there: files on disk and rows in the database, whatever anybody says.
+"""Lists the files on disk and the rows in the database.
 
 It must not know: the journals, the cluster.
 """
@@ -11,9 +11,9 @@ from pathlib import Path
 from examples.upload_workflow.pictures import DATABASE, FILES
 
 TOMBSTONE = ".garbagetruck-"
-"""What the file handler renames a file to before it unlinks it begins so."""
+"""The file handler renames a file to this prefix before it unlinks it."""
 FENCE = ".garbagetruck-fence-"
-"""Its own lock file, one for each root, begins so, and stays."""
+"""The prefix of the handler's lock file, which stays in each root."""
 
 
 def look(folder: Path) -> set[str]:
@@ -27,7 +27,7 @@ def look(folder: Path) -> set[str]:
 
 
 def leftovers(folder: Path) -> list[str]:
-    """Files that were taken away by name, and not in truth."""
+    """Files that the handler renamed but did not unlink."""
     found = (path.name for path in (folder / FILES).rglob(f"{TOMBSTONE}*"))
     return sorted(name for name in found if not name.startswith(FENCE))
 

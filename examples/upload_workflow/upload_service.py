@@ -27,13 +27,13 @@ from garbagetruck.client import Lease, Session
 
 BETWEEN_PICTURES_S = 0.1
 CALL_TIMEOUT_S = 20.0
-"""For calls to the cluster: longer than any election, so that a leader's end is a pause and not an error."""
+"""For calls to the cluster: longer than any election, so that a failover delays a call but does not fail it."""
 HAND_OVER_S_MAX = 60.0
 HAND_OVER_PAUSE_S = 0.2
 
 
 class UploadService:
-    """Uploads one picture after the other. Everything is lent to it."""
+    """Uploads one picture after the other. The caller owns the journal and both sessions."""
 
     def __init__(self, around: Surroundings, journal: Journal, session: Session, web: aiohttp.ClientSession) -> None:
         self._around = around
@@ -65,7 +65,7 @@ class UploadService:
             answer.raise_for_status()
 
     async def _hand_over(self, number: int) -> None:
-        """Ask the processing service to take the picture, until it has; while there is none, the picture is ours."""
+        """Retry until a processing service takes the picture. This service keeps its lease meanwhile."""
         async with asyncio.timeout(HAND_OVER_S_MAX):
             while True:
                 try:

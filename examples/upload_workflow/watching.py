@@ -1,6 +1,6 @@
-"""The watcher: a process of its own that looks at disk and database, and writes down what goes.
+"""The watcher polls the disk and the database, and records each deletion.
 
-It asks nobody anything, so that what it writes is evidence. It must not know: the cluster.
+It never asks the cluster, so its journal is independent evidence.
 """
 
 import asyncio
@@ -16,7 +16,7 @@ LOOK_EVERY_S = 0.025
 
 
 async def watch(around: Surroundings, journal: Journal) -> None:
-    """Write down each thing that goes, and between which two looks it went; for ever."""
+    """Record each deleted file or row with the times of the polls before and after. Runs until it is killed."""
     there: set[str] = set()
     looked_s = time.monotonic()
     journal.note(Did.WATCHING)

@@ -1,4 +1,4 @@
-"""`make demo`: that it plays to its end and leaves nothing behind, and that its counting would not hide a failure."""
+"""`make demo` finishes and leaves nothing behind, and its counts would not hide a failure."""
 
 import json
 import os
@@ -31,7 +31,7 @@ END_S = 100.0
 """When, in the doctored folders, the last lease on each orphan ended."""
 
 
-# -- a demo that was played -------------------------------------------------------------------------------------------
+# -- real runs of the demo --------------------------------------------------------------------------------------------
 
 
 def start_demo(*arguments: str, scratch: Path) -> subprocess.Popen[str]:
@@ -135,7 +135,7 @@ def folder(tmp_path: Path) -> Path:
         for thing in ("images/0004.png", "rows/0004"):
             journal.note(Did.CREATED, thing)
         journal.note(Did.ALIVE, until_s=END_S)
-    with Journal(tmp_path / JOURNALS / "play.jsonl") as journal:
+    with Journal(tmp_path / JOURNALS / "scenario.jsonl") as journal:
         journal.note(Did.KILLED, "killed")
         journal.note(Did.LEADER_KILLED, "n1", at_s=50.0)
         journal.note(Did.ACQUIRED_AGAIN, "probe", at_s=50.75)
@@ -229,7 +229,7 @@ def test_a_file_that_nobody_leased_fails_it(folder: Path) -> None:
 
 
 def test_a_leader_that_was_not_killed_fails_it(folder: Path) -> None:
-    (folder / JOURNALS / "play.jsonl").unlink()
+    (folder / JOURNALS / "scenario.jsonl").unlink()
     verdict = judge(folder)
     assert not verdict.leader_killed
     assert "no leader was killed" in verdict.reasons

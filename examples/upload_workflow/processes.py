@@ -1,6 +1,5 @@
-"""The processes of the demo: started, killed, and none left behind whatever happens.
+"""Starts and stops the demo's services and its cluster (`garbagetruck up`). Their output goes to `logs/`.
 
-Duty: run commands and a cluster (`garbagetruck up`) in a folder, with their output in `logs/`.
 Invariant: leaving the `async with` ends every process that was started in it, nodes included.
 """
 
@@ -24,17 +23,17 @@ from examples.upload_workflow.pictures import FILES
 from examples.upload_workflow.services import address_of
 
 HANDLERS = """\
-# What an operator gives to `garbagetruck up --handlers`, and to each node's configuration elsewhere.
+# The file for `garbagetruck up --handlers`. In production, these tables go into each node's configuration.
 
 [handlers.pictures]                # files below one folder, and nothing else
 kind = "file"
 roots = ["{store}"]
-attempt_timeout = "3s"             # also how long a new leader waits for what the old one may have begun
+attempt_timeout = "3s"             # a new leader waits this long for its predecessor's attempts
 
 [handlers.index]                   # one request for each row
 kind = "http"
 base_url = "{index}/cleanups"
-allow_addresses = ["127.0.0.1"]    # services here are on this machine; else only public addresses are called
+allow_addresses = ["127.0.0.1"]    # without this, the handler calls only public addresses
 attempt_timeout = "3s"
 headers = {{ Authorization = {{ file = "{secret}" }} }}
 """
@@ -42,20 +41,20 @@ headers = {{ Authorization = {{ file = "{secret}" }} }}
 START_ATTEMPTS_MAX = 3
 NODES = 3
 BASE_PORTS = range(18_000, 31_500, 20)
-"""Below those that the kernel hands out by itself, so that no connection takes one between our look and `up`'s."""
+"""These are below the ephemeral ports, so no outgoing connection takes one before `up` binds it."""
 STOP_S_MAX = 6.0
-"""How long `up` may take to stop its nodes one after the other; then it is told to hurry, then killed."""
+"""How long `up` gets to exit after each signal."""
 END_POLL_S = 0.001
 LOG_TAIL_LINES = 8
 
 
-class Mishap(Exception):
+class DemoError(Exception):
     """The demo cannot go on. The message says why."""
 
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """A node as `cluster.json` names it."""
+    """A node's entry in `cluster.json`."""
 
     id: str
     pid: int
@@ -64,14 +63,14 @@ class Node:
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """What `cluster.json` says."""
+    """The contents of `cluster.json`."""
 
     endpoints: str
     nodes: dict[str, Node]
 
 
-class Backstage:
-    """Processes by name. `async with` ends them."""
+class Processes:
+    """The demo's processes, by name. Leaving the `async with` ends them."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -93,7 +92,7 @@ class Backstage:
         await self._start(name, command, stdout=False)
 
     async def start_cluster(self) -> Cluster:
-        """Run `garbagetruck up` until every node serves. The index has to be there, since its address is configured."""
+        """Run `garbagetruck up` until every node serves. Start the index first: a handler needs its address."""
         handlers = HANDLERS.format(
             store=self._folder / FILES, index=address_of(self._folder, "index"), secret=self._folder / SECRET
         )
@@ -101,7 +100,7 @@ class Backstage:
         handlers_file.write_text(handlers, encoding="utf-8")
         data_dir = self._folder / "cluster"
         program = str(Path(sys.executable).with_name("garbagetruck"))
-        for _ in range(START_ATTEMPTS_MAX):  # somebody else may take a port that was free a moment ago
+        for _ in range(START_ATTEMPTS_MAX):  # another process may take a port that was free a moment ago
             options = {"--data-dir": data_dir, "--base-port": free_base_port(), "--handlers": handlers_file}
             arguments = [str(part) for option in options.items() for part in option]
             up = await self._start("cluster", (program, "up", *arguments), stdout=True)
@@ -111,24 +110,22 @@ class Backstage:
             await up.wait()
             if "in use already" not in self._tail("cluster"):
                 break
-        raise Mishap(f"the cluster did not start:\n{self._tail('cluster')}")
+        raise DemoError(f"the cluster did not start:\n{self._tail('cluster')}")
 
     async def kill(self, name: str) -> None:
-        """SIGKILL, and wait until it is dead."""
+        """Send SIGKILL, and wait until the process has exited."""
         process = self._running.pop(name)
         process.kill()
         await process.wait()
 
     def check(self) -> None:
-        """Raise `Mishap` when a process has ended that should not have."""
+        """Raise `DemoError` if a process has exited unexpectedly."""
         for name, process in self._running.items():
             if process.returncode is not None:
-                raise Mishap(f"{name} ended with exit code {process.returncode}:\n{self._tail(name)}")
+                raise DemoError(f"{name} ended with exit code {process.returncode}:\n{self._tail(name)}")
 
     async def end_all(self) -> None:
-        """End everything. Services are killed, not asked: asked, they would give back what they hold, and the cluster
-        would rightly begin to clean it up.
-        """
+        """End all processes. Services get SIGKILL, because a clean exit would release leases and start cleanups."""
         await asyncio.gather(*self._starts, return_exceptions=True)
         up = self._running.pop("cluster", None)
         for name in list(self._running):
@@ -158,7 +155,7 @@ class Backstage:
                 stdout=PIPE if stdout else log,
                 stderr=log,
                 env=environment,
-                start_new_session=True,  # Ctrl-C is for the demo, which then ends everything in order
+                start_new_session=True,  # only the demo gets Ctrl-C, and ends its processes in order
             )
         self._running[name] = process
         return process
@@ -181,8 +178,8 @@ def is_running(pid: int) -> bool:
 
 
 async def until_ended(*pids: int) -> None:
-    """Return when none of these processes runs any more. They may be anybody's children."""
-    while any(map(is_running, pids)):  # noqa: ASYNC110 - no event tells the end of somebody else's child
+    """Wait until these processes have exited. They need not be children of this one."""
+    while any(map(is_running, pids)):  # noqa: ASYNC110 - only a parent is notified of an exit
         await asyncio.sleep(END_POLL_S)
 
 
@@ -195,14 +192,14 @@ def command_of(pid: int) -> list[str]:
 
 
 def free_base_port() -> int:
-    """A base for `up` whose ports are all free now. Raises `Mishap`."""
+    """A base for `up` whose ports are all free now. Raises `DemoError`."""
     bases = list(BASE_PORTS)
     random.SystemRandom().shuffle(bases)
     for base in bases:
         kinds = (0, 100, 200, 400)
         if all(_is_free(base + kind + node) for kind, node in itertools.product(kinds, range(1, NODES + 1))):
             return base
-    raise Mishap("no free ports on this machine")
+    raise DemoError("no free ports on this machine")
 
 
 def _is_free(port: int) -> bool:
@@ -221,7 +218,7 @@ def _read_cluster(data_dir: Path) -> Cluster:
 
 
 async def _end_up(up: Process) -> None:
-    """Stop `up` as a person would: ask; ask again, whereupon it kills its nodes; kill."""
+    """The first SIGTERM makes `up` stop its nodes, and the second makes it kill them. SIGKILL is the last resort."""
     for number in (signal.SIGTERM, signal.SIGTERM, signal.SIGKILL):
         with contextlib.suppress(ProcessLookupError):
             up.send_signal(number)
@@ -241,7 +238,7 @@ async def _kill_nodes(data_dir: Path) -> None:
 
 
 def _nodes_of(data_dir: Path) -> list[int]:
-    """Processes of this cluster's nodes, known by the configuration that they run with."""
+    """Find this cluster's nodes by the configuration file in their command lines."""
     configurations = {str(path) for path in data_dir.glob("n*.toml")}
     pids = (int(entry.name) for entry in Path("/proc").iterdir() if entry.name.isdecimal())
     return [pid for pid in pids if configurations.intersection(command_of(pid)[-2:])]
