@@ -1,7 +1,6 @@
 """`garbagetruck access`: make a token, check a grants file, and show your own grant."""
 
 import datetime as dt
-import os
 from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated
@@ -12,8 +11,10 @@ from garbagetruck.cli import shapes
 from garbagetruck.cli.calling import call
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.flags import LOCAL, Invocation, Output, command
-from garbagetruck.cli.render import counted, fail, local_time, note, print_one, printable, say
+from garbagetruck.cli.render import fail, local_time, note, print_one, printable, say
 from garbagetruck.cluster.access import grants
+from garbagetruck.files import PRIVATE, create_file
+from garbagetruck.plurals import counted
 
 app = typer.Typer(name="access", help="Make tokens, check grants, and show your own.", no_args_is_help=True)
 
@@ -40,8 +41,7 @@ def token(
     fields = {"token": secret, "proof": grants.token_proof(secret)}
     if save is not None:
         try:
-            with os.fdopen(os.open(save, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
-                file.write(fields.pop("token") + "\n")
+            create_file(save, fields.pop("token") + "\n", mode=PRIVATE)
         except OSError as error:
             fail(f"--save: {save}: {error.strerror}; name a new file in a folder that you may write to")
     if invocation.output.is_structured:

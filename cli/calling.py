@@ -20,10 +20,11 @@ import typer
 
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.flags import DEFAULT_ENDPOINTS, TOKEN_VARIABLE, Invocation
-from garbagetruck.cli.render import Column, Fields, ListPrinter, counted, fail, note
+from garbagetruck.cli.render import Column, Fields, ListPrinter, fail, note
 from garbagetruck.client import Cleanup, Listing, Page, Tls, Truck, World, connect, errors, real_world
 from garbagetruck.client.endpoints import addresses_of
 from garbagetruck.durations import format_duration, format_remaining, reword_duration
+from garbagetruck.plurals import counted
 
 T = TypeVar("T")
 

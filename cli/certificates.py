@@ -19,6 +19,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from garbagetruck.files import PRIVATE, create_file, replacing
+
 TRUST_DOMAIN = "garbagetruck.local"
 NODE_AUTHORITY, API_AUTHORITY = "ca", "api-ca"
 AUTHORITY_DAYS = 3_650
@@ -134,11 +136,9 @@ def renew(folder: Path, name: str, *, now: dt.datetime, days: int) -> dt.datetim
     for extension in old.extensions:
         builder = builder.add_extension(extension.value, extension.critical)
     new = builder.sign(authority.key, hashes.SHA256())
-    unfinished = folder / f"{name}.tmp"
-    unfinished.unlink(missing_ok=True)
-    _write_new(unfinished, new.public_bytes(serialization.Encoding.PEM), 0o644)
-    unfinished.chmod(path.stat().st_mode)
-    unfinished.replace(path)
+    with replacing(path) as file:
+        os.fchmod(file.fileno(), path.stat().st_mode)
+        file.write(new.public_bytes(serialization.Encoding.PEM))
     signer = new if old == authority.certificate else authority.certificate
     return min(new.not_valid_after_utc, signer.not_valid_after_utc)
 
@@ -162,20 +162,12 @@ def _read(folder: Path, name: str) -> Signed:
 
 
 def write(folder: Path, name: str, signed: Signed) -> None:
-    """`NAME.pem` and `NAME.key`. Raises OSError, FileExistsError among them."""
+    """Create `NAME.pem` and `NAME.key`. Raises OSError, which is FileExistsError if either exists."""
     encoded = signed.key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
-    _write_new(folder / f"{name}.key", encoded, 0o600)
-    _write_new(folder / f"{name}.pem", signed.certificate.public_bytes(serialization.Encoding.PEM), 0o644)
-
-
-def _write_new(path: Path, content: bytes, mode: int) -> None:
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, mode)
-    with os.fdopen(descriptor, "wb") as file:
-        file.write(content)
-        file.flush()
-        os.fsync(descriptor)
+    create_file(folder / f"{name}.key", encoded, mode=PRIVATE)
+    create_file(folder / f"{name}.pem", signed.certificate.public_bytes(serialization.Encoding.PEM), mode=0o644)
 
 
 def _builder(

@@ -28,7 +28,6 @@ from garbagetruck.cli.render import (
     Column,
     Fields,
     Progress,
-    counted,
     fail,
     local_time,
     note,
@@ -41,6 +40,7 @@ from garbagetruck.client import CleanupOutcome, Listing, PendingCleanup, Resourc
 from garbagetruck.client.errors import GarbageTruckError
 from garbagetruck.client.world import user_at_host
 from garbagetruck.durations import format_duration, format_remaining
+from garbagetruck.plurals import counted
 
 FILTERS = ("handler", "prefix", "error_contains", "older_than")
 

@@ -32,10 +32,11 @@ from garbagetruck.cli.flags import (
     read_labels,
 )
 from garbagetruck.cli.lease_exec import LeasedCommand
-from garbagetruck.cli.render import Column, counted, fail, note, print_done, print_one, print_rows
+from garbagetruck.cli.render import Column, fail, note, print_done, print_one, print_rows
 from garbagetruck.client import Lease, Listing, SessionRecord, Truck, leases
 from garbagetruck.client.errors import GarbageTruckError, Refused
 from garbagetruck.durations import format_duration, format_remaining
+from garbagetruck.plurals import counted
 
 app = typer.Typer(name="lease", help="Acquire, renew, release and show leases.", no_args_is_help=True)
 

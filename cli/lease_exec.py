@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from garbagetruck.backoff import Backoff
 from garbagetruck.cli import guardian
 from garbagetruck.cli.calling import exit_code
 from garbagetruck.cli.exits import Exit
@@ -215,7 +216,7 @@ class LeasedCommand:
 
     async def _renew(self, lease: Lease) -> None:
         """Keep the lease alive until it is lost. Cancelled when the command has ended."""
-        delay_s, failing = RETRY_DELAY_S_MIN, False
+        backoff, failing = Backoff(RETRY_DELAY_S_MIN, RETRY_DELAY_S_MAX), False
         while not lease.lost.is_set():
             early_s = lease.remaining - lease.ttl * (1 - RENEW_SHARE)
             if early_s > 0:
@@ -231,12 +232,12 @@ class LeasedCommand:
                         f"Warning: the lease could not be renewed and ends in {lease.remaining:.1f} s: {error.message}"
                     )
                 failing = True
-                await asyncio.sleep(min(delay_s, lease.remaining))
-                delay_s = min(delay_s * 2, RETRY_DELAY_S_MAX)
+                await asyncio.sleep(min(backoff.next_s(), lease.remaining))
             else:
                 if failing:
                     note("the lease is renewed again")
-                delay_s, failing = RETRY_DELAY_S_MIN, False
+                backoff.reset()
+                failing = False
 
     async def _release(self, lease: Lease, *, keep_resource: bool) -> int | None:
         """Release the lease. Return an exit code if it had ended, or if the resource could not be kept."""

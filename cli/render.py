@@ -163,10 +163,6 @@ def print_rows(output: Output, rows: Sequence[Fields], columns: Sequence[Column]
     ListPrinter(output, "", columns, name).add(rows)
 
 
-def counted(number: int, noun: str) -> str:
-    return f"{number:,} {noun}{'' if number == 1 else 's'}"
-
-
 def local_time(moment: str | None) -> str:
     """Convert a time from the JSON output to the local zone: `2026-12-23 02:00:11+01:00`. Empty for None."""
     return dt.datetime.fromisoformat(moment).astimezone().isoformat(" ", "seconds") if moment else ""

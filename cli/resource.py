@@ -21,7 +21,7 @@ from garbagetruck.cli.flags import (
     duration,
     read_choices,
 )
-from garbagetruck.cli.render import Column, counted, fail, local_time, note, print_done, print_one, printable, say
+from garbagetruck.cli.render import Column, fail, local_time, note, print_done, print_one, printable, say
 from garbagetruck.client import (
     LeaseSummary,
     Listing,
@@ -34,6 +34,7 @@ from garbagetruck.client import (
 )
 from garbagetruck.client.errors import GarbageTruckError
 from garbagetruck.durations import format_duration
+from garbagetruck.plurals import counted
 
 app = typer.Typer(name="resource", help="Show, hold, forget and import resources.", no_args_is_help=True)
 app.add_typer(resource_import.app)

@@ -22,8 +22,9 @@ from garbagetruck.cli.flags import (
     chooser,
     command,
 )
-from garbagetruck.cli.render import Column, counted, local_time, note, print_line, print_one, print_rows, printable, say
+from garbagetruck.cli.render import Column, local_time, note, print_line, print_one, print_rows, printable, say
 from garbagetruck.client import Event, Truck
+from garbagetruck.plurals import counted
 
 NOTICES_SHOWN_MAX = 20
 """Further notices appear only in the JSON."""

@@ -22,6 +22,7 @@ from typing import Any, Generic, Self, TypeVar
 import grpc
 import grpc.aio
 
+from garbagetruck.backoff import Backoff
 from garbagetruck.client.credentials import Credentials
 from garbagetruck.client.endpoints import Endpoint, Endpoints, Stubs
 from garbagetruck.client.errors import DeadlineExceeded, GarbageTruckError, OutcomeUnknown, RequestTooOld, Unavailable
@@ -183,12 +184,11 @@ LAST_ATTEMPT_S_MIN = 0.1
 """With less time left there is no retry: its answer would come too late, and make a known outcome unknown."""
 
 
-class Backoff:
-    """The retry delays of one call. They double up to a bound; jitter keeps clients from retrying together."""
+class CallBackoff:
+    """The retry delays of one call: a backoff with jitter, unless the server asks for a delay."""
 
     def __init__(self, source: random.Random) -> None:
-        self._random = source
-        self._ceiling_s = RETRY_DELAY_S_MIN
+        self._backoff = Backoff(RETRY_DELAY_S_MIN, RETRY_DELAY_S_MAX, jitter=source)
 
     def next_delay_s(self, retry_after_s: float | None) -> float:
         """Return the seconds to wait before the next attempt.
@@ -196,12 +196,8 @@ class Backoff:
         `retry_after_s` is the delay that the server asked for, if any; jitter only adds to it. A delay of 0 gets the
         usual backoff, because a lagging node sends 0 every time.
         """
-        ceiling = self._ceiling_s
-        self._ceiling_s = min(RETRY_DELAY_S_MAX, 2 * ceiling)
-        jittered = ceiling * self._random.uniform(0.5, 1.0)
-        if not retry_after_s:
-            return jittered
-        return retry_after_s + jittered * 0.1
+        delay_s = self._backoff.next_s()
+        return retry_after_s + delay_s * 0.1 if retry_after_s else delay_s
 
 
 def attempt_s(timeout_s: float, remaining_s: float, endpoints: int) -> float:
@@ -341,7 +337,7 @@ class Connection:
     ) -> Answer[ResponseT]:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
-        backoff = Backoff(self._world.random)
+        backoff = CallBackoff(self._world.random)
         last: GarbageTruckError = DeadlineExceeded(f"no answer within {timeout_s:g} s")
         failures, remaining_s = 0, timeout_s
         while remaining_s > 0:
@@ -441,7 +437,7 @@ class Connection:
         except grpc.aio.AioRpcError as failure:
             error = error_of_call(failure)
             if _is_repeatable(failure):
-                self._move_on(endpoint, error, Backoff(self._world.random), 1)
+                self._move_on(endpoint, error, CallBackoff(self._world.random), 1)
             raise error from failure
         except TimeoutError as silence:
             self._endpoints.failed(endpoint, silent=True)
@@ -502,7 +498,7 @@ class Connection:
             " has answered before: stop that node"
         )
 
-    def _move_on(self, endpoint: Endpoint, error: GarbageTruckError, backoff: Backoff, failures: int) -> float:
+    def _move_on(self, endpoint: Endpoint, error: GarbageTruckError, backoff: CallBackoff, failures: int) -> float:
         """Choose the node for the next attempt. Return the seconds to wait before it."""
         self._endpoints.failed(endpoint, silent=isinstance(error, DeadlineExceeded))
         leader = error.metadata.get("leader")

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 import grpc.aio
 
+from garbagetruck.addresses import PORT_MAX, AddressError, split_address
 from garbagetruck.client.credentials import Credentials
 from garbagetruck.client.world import NANOSECONDS_PER_SECOND, World
 from garbagetruck.v1 import (
@@ -38,7 +39,6 @@ AVOID_FOLLOWER_NS = 60 * NANOSECONDS_PER_SECOND
 RELOAD_NS = NANOSECONDS_PER_SECOND
 """The credentials' files are read again before a call, at most this often."""
 
-PORT_MAX = 65_535
 
 MESSAGE_BYTES_MAX = 64 * 1024 * 1024
 """A page of 1,000 leases with all their labels is larger than gRPC's default of 4 MiB."""
@@ -101,13 +101,18 @@ def addresses_of(endpoints: str | Sequence[str]) -> tuple[str, ...]:
         message = f"{len(addresses)} endpoints given; at most {ENDPOINTS_MAX} are allowed"
         raise ValueError(message)
     for address in addresses:
-        host, separator, port = address.rpartition(":")
-        if not (
-            host and "/" not in host and separator and port.isascii() and port.isdigit() and 0 < int(port) <= PORT_MAX
-        ):
+        if not _is_endpoint(address):
             message = f"bad endpoint {address!r}; expected host:port with a port from 1 to {PORT_MAX}"
             raise ValueError(message)
     return addresses
+
+
+def _is_endpoint(address: str) -> bool:
+    try:
+        host, _ = split_address(address)
+    except AddressError:
+        return False
+    return "/" not in host  # gRPC would read a URL as the name of a resolver
 
 
 class Endpoints:

@@ -17,7 +17,7 @@ from typing import Self
 from typing_extensions import override
 
 from garbagetruck.client.caller import Caller, Openable, on_client_thread
-from garbagetruck.client.connection import Backoff
+from garbagetruck.client.connection import CallBackoff
 from garbagetruck.client.errors import GarbageTruckError, SessionEnded, SessionLost, SessionNotFound
 from garbagetruck.client.lease import CLOCK_CHECK_S_MAX, NO_HEARTBEAT, Lease, Lost
 from garbagetruck.client.leases import Leases, One, lease_id_of
@@ -252,7 +252,7 @@ class Session(Openable):
 
     async def _beat(self) -> bool:
         """Retry the renewal until it succeeds (True) or the session is over (False)."""
-        backoff = Backoff(self._caller.world.random)
+        backoff = CallBackoff(self._caller.world.random)
         while not self._lost.is_set() and self.remaining > 0:
             try:
                 await self._registration.renew(self.remaining)

@@ -11,7 +11,13 @@ from types import TracebackType
 from typing import Self
 
 from garbagetruck.client.caller import Caller, Listing, Openable, Page, consistency, seconds
-from garbagetruck.client.connection import UNKNOWN_INCARNATION, Backoff, Connection, Incarnation, incarnation_of_answer
+from garbagetruck.client.connection import (
+    UNKNOWN_INCARNATION,
+    CallBackoff,
+    Connection,
+    Incarnation,
+    incarnation_of_answer,
+)
 from garbagetruck.client.credentials import Credentials, Tls, Token
 from garbagetruck.client.endpoints import addresses_of
 from garbagetruck.client.errors import DeadlineExceeded, EventsLost, OutcomeUnknown, Unavailable
@@ -183,7 +189,7 @@ class Truck(Leases, Openable):
         )
         failing_since: float | None = None
         incarnation = UNKNOWN_INCARNATION
-        backoff = Backoff(self._caller.world.random)
+        backoff = CallBackoff(self._caller.world.random)
         while True:
             responses = self._caller.connection.stream(
                 lambda stubs: stubs.event.Watch,
@@ -196,7 +202,7 @@ class Truck(Leases, Openable):
                 async with aclosing(responses):
                     async for response in responses:
                         failing_since = None
-                        backoff = Backoff(self._caller.world.random)
+                        backoff = CallBackoff(self._caller.world.random)
                         answering = incarnation_of_answer(response)
                         if answering.follows(incarnation):
                             raise _events_lost_in_restore(incarnation, answering)

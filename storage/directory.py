@@ -23,7 +23,6 @@ import asyncio
 import errno
 import fcntl
 import os
-import secrets
 import struct
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
@@ -39,6 +38,7 @@ from zlib import crc32
 import msgspec
 from typing_extensions import override
 
+from garbagetruck.files import UNFINISHED, replace_file, sync_folder
 from garbagetruck.storage import rules
 from garbagetruck.storage.errors import (
     ArchiveDamaged,
@@ -72,7 +72,6 @@ from garbagetruck.storage.rules import CHECKSUM_BYTES, CONTENT_DIGEST_BYTES, Con
 
 # -- Durable files and the lock ----------------------------------------------------------------------------------------
 
-UNFINISHED = ".tmp"
 RECORD_BYTES_MAX = 16 * 1024 * 1024
 LOCK_TIMEOUT_MS = 5_000
 LOCK_POLL_S = 0.005
@@ -130,24 +129,10 @@ def make_folder(folder: Path) -> None:
     sync_folder(folder.parent)
 
 
-def sync_folder(folder: Path) -> None:
-    fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)
-
-
 def write_record(path: Path, record: object) -> None:
     """Replace the record at `path` atomically. A crash may leave an `UNFINISHED` file beside it."""
     body = msgspec.msgpack.encode(record)
-    beside = path.with_name(f"{path.name}.{secrets.token_hex(4)}{UNFINISHED}")
-    with beside.open("xb") as file:
-        file.write(_MAGIC + body + crc32(body).to_bytes(_CRC_BYTES, "little"))
-        file.flush()
-        os.fsync(file.fileno())
-    beside.rename(path)
-    sync_folder(path.parent)
+    replace_file(path, _MAGIC + body + crc32(body).to_bytes(_CRC_BYTES, "little"), shared_folder=True)
 
 
 def read_record(path: Path, kind: type[RecordT]) -> RecordT | None:

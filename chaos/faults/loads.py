@@ -17,6 +17,7 @@ from typing import Any
 import grpc.aio
 from typing_extensions import override
 
+from garbagetruck.addresses import split_address
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.processes.cluster import Cluster
 from garbagetruck.chaos.workload.caller import failed
@@ -203,12 +204,12 @@ class SilentConnections(Load):
     @override
     async def _call(self, channel: grpc.aio.Channel, number: int) -> None:
         loop, node, kind = asyncio.get_running_loop(), self._nodes[0], self.PORTS[number % len(self.PORTS)]
-        host, _, port = getattr(node.places, kind).rpartition(":")
+        address = split_address(getattr(node.places, kind))
         await asyncio.sleep(number / self._callers)
         while node.alive:  # afterwards the port may be somebody else's
             with socket.socket() as connection, suppress(ConnectionError, TimeoutError):
                 connection.settimeout(0)
-                await loop.sock_connect(connection, (host, int(port)))
+                await loop.sock_connect(connection, address)
                 self._opened[kind] += 1
                 while await loop.sock_recv(connection, 4_096):
                     pass

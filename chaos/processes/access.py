@@ -10,6 +10,7 @@ from typing import Any, cast
 import grpc.aio
 import tomlkit
 
+from garbagetruck.addresses import join_address, split_address
 from garbagetruck.chaos.processes.settings import Settings
 from garbagetruck.cli import certificates
 from garbagetruck.cluster.access.grants import new_token, token_proof
@@ -76,8 +77,8 @@ class Access:
 
 
 def tls_address(api: str) -> str:
-    host, _, port = api.rpartition(":")
-    return f"{host}:{int(port) + PORT_OFFSET}"
+    host, port = split_address(api)
+    return join_address(host, port + PORT_OFFSET)
 
 
 def with_token(channel: grpc.aio.Channel, token: str) -> grpc.aio.Channel:

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from enum import StrEnum
 from itertools import permutations, product
 
+from garbagetruck.addresses import split_address
 from garbagetruck.chaos.processes.proxy import Direction, Wire
 
 HOST = "127.0.0.1"
@@ -31,8 +32,7 @@ class Wires:
         """(dialling node, listening node) pairs."""
         self._wires: dict[tuple[str, str, Kind], Wire] = {}
         for (dialler, listener), kind in product(self.pairs, Kind):
-            host, _, port = listening[listener, kind].rpartition(":")
-            self._wires[dialler, listener, kind] = Wire((host, int(port)))
+            self._wires[dialler, listener, kind] = Wire(split_address(listening[listener, kind]))
 
     async def open(self) -> None:
         """Listen, on ports that the kernel chooses."""

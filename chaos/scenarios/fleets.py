@@ -10,6 +10,7 @@ from pathlib import Path
 import grpc.aio
 from typing_extensions import override
 
+from garbagetruck.addresses import split_address
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.history import History, Outcome
 from garbagetruck.chaos.processes.cluster import Cluster
@@ -164,8 +165,7 @@ async def _fleet(stage: Stage) -> AsyncIterator[_Fleet]:
     async with AsyncExitStack() as stack:
         wires, nodes = [], {}
         for node_id in stage.cluster.apis:
-            host, _, port = stage.cluster.nodes[node_id].api.rpartition(":")
-            wire = Wire((host, int(port)))
+            wire = Wire(split_address(stage.cluster.nodes[node_id].api))
             await wire.open("127.0.0.1", 0)
             stack.push_async_callback(wire.close)
             channel = grpc.aio.insecure_channel(wire.address, options=CHANNEL_OPTIONS)

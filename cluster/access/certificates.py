@@ -3,13 +3,13 @@
 `cryptography` is imported on first use, so that a node without TLS starts sooner.
 """
 
-import os
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
 
 from garbagetruck.cluster.access.grants import certificate_proofs
+from garbagetruck.files import replace_file
 
 CLIENTS_CACHED_MAX = 4_096
 
@@ -83,12 +83,8 @@ def follow_authorities(authorities: bytes, copy: Path) -> None:
             "api_tls.client_authority: it has none of the authorities that clients have used, so they could not renew;"
             f" keep the old one beside the new one, or delete {copy} to lock them out"
         )
-    unfinished = copy.with_suffix(".tmp")
-    with suppress(OSError), unfinished.open("wb") as stream:  # a full disk stops no rotation; the next call tries again
-        stream.write(authorities)
-        stream.flush()
-        os.fsync(stream.fileno())
-        unfinished.replace(copy)
+    with suppress(OSError):  # a full disk stops no rotation; the next call tries again
+        replace_file(copy, authorities)
 
 
 def _signers(pem: bytes) -> set[tuple[object, bytes]]:

@@ -23,6 +23,7 @@ from typing import Protocol
 
 import structlog
 
+from garbagetruck.backoff import Backoff
 from garbagetruck.cluster.raft import wire
 from garbagetruck.cluster.raft.network import Link, Network, Refusals, TcpNetwork, stranger_to_evict
 from garbagetruck.cluster.raft.settings import Identity, Member, RaftSettings, is_address_allowed
@@ -477,24 +478,6 @@ class Connections:
 # -- Dialling ----------------------------------------------------------------------------------------------------------
 
 
-class Backoff:
-    """Delays in ms that double up to a bound. Jitter of up to a half keeps nodes from reconnecting in step."""
-
-    def __init__(self, first_ms: int, longest_ms: int, random: Random) -> None:
-        self._first_ms = first_ms
-        self._longest_ms = longest_ms
-        self._random = random
-        self._next_ms = first_ms
-
-    def next_ms(self) -> float:
-        wait_ms = self._next_ms * (1 - self._random.random() / 2)
-        self._next_ms = min(self._longest_ms, self._next_ms * 2)
-        return wait_ms
-
-    def reset(self) -> None:
-        self._next_ms = self._first_ms
-
-
 class Peering:
     """Listens, and dials every peer that has no connection. Call `start`, and at the end `leave` and `close`.
 
@@ -606,7 +589,8 @@ class Peering:
 
     async def _keep_dialling(self, network: Network, peer: Member) -> None:
         settings = self._settings
-        backoff = Backoff(settings.connection_retry_ms, settings.connection_retry_ms_max, self._random)
+        first_s, longest_s = settings.connection_retry_ms / 1_000, settings.connection_retry_ms_max / 1_000
+        backoff = Backoff(first_s, longest_s, jitter=self._random)
         vacancy = self.connections.vacant[peer.node_id]
         while True:
             await vacancy.wait()
@@ -629,7 +613,7 @@ class Peering:
                 await vacancy.wait()
                 if self.connections.met(peer.node_id):
                     backoff.reset()
-            await asyncio.sleep(backoff.next_ms() / 1_000)
+            await asyncio.sleep(backoff.next_s())
 
     def _unheard_ms(self, peer: Member) -> float:
         """For how long the peer could have dialled this node. A change of its address does not reset that."""

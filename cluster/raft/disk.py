@@ -20,6 +20,8 @@ import os
 from pathlib import Path
 from typing import Protocol
 
+from garbagetruck.files import PRIVATE, sync_folder
+
 _NOT_TAKEN = frozenset({errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP})
 
 
@@ -89,7 +91,7 @@ class RealFile:
     def __init__(self, path: Path, flags: int, *, access: int = os.O_RDWR) -> None:
         self.path = path
         self._takes_dsync = hasattr(os, "RWF_DSYNC")  # conda-forge builds Python without it
-        self._fd = os.open(path, flags | access | os.O_CLOEXEC, 0o600)
+        self._fd = os.open(path, flags | access | os.O_CLOEXEC, PRIVATE)
 
     def size(self) -> int:
         return os.fstat(self._fd).st_size
@@ -166,11 +168,7 @@ class RealDisk:
         path.unlink()
 
     def sync_folder(self, folder: Path) -> None:
-        fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            os.fsync(fd)
-        finally:
-            os.close(fd)
+        sync_folder(folder)
 
     def free_bytes(self, folder: Path) -> int:
         state = os.statvfs(folder)

@@ -30,6 +30,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Self
 
+from garbagetruck.files import PRIVATE, create_file
+
 
 class EmbeddedPostgresError(Exception):
     """The base of this module's errors. The message says what to do."""
@@ -345,7 +347,7 @@ class EmbeddedPostgres:
         begun.mkdir(mode=0o700)
         account.give(begun)
         password = secrets.token_urlsafe(24)
-        _write_private(initial_password, password)
+        create_file(initial_password, password, mode=PRIVATE)
         account.give(initial_password)
         command = account.command(
             self._binaries.initdb, "--pgdata", begun, "--username", USER, "--pwfile", initial_password
@@ -365,7 +367,7 @@ class EmbeddedPostgres:
         if made.returncode != 0:
             raise PostgresNotStarted(f"{self._binaries.initdb}: {made.stderr.strip()[-LOG_TAIL_BYTES:]}")
         self.password_file.unlink(missing_ok=True)
-        _write_private(self.password_file, password)
+        create_file(self.password_file, password, mode=PRIVATE)
         begun.rename(self._data)
 
     # --- running it -------------------------------------------------------------------------------------------------
@@ -465,8 +467,3 @@ def _process_options() -> dict[str, Any]:
     """Arguments for `subprocess`. `PG*` variables are dropped, because they are meant for other servers."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PG")}
     return {"cwd": "/", "env": {**environment, "LC_ALL": "C"}, "stdin": subprocess.DEVNULL}
-
-
-def _write_private(path: Path, text: str) -> None:
-    with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
-        file.write(text)

@@ -31,10 +31,11 @@ from typing import Any
 
 import tomlkit
 
+from garbagetruck.addresses import PORT_MAX, split_address
 from garbagetruck.cluster.node.config.tables import MEMBERS_MAX
-from garbagetruck.cluster.node.identity import DataFolder, IdentityError, replace_durably
+from garbagetruck.cluster.node.identity import DataFolder, IdentityError
+from garbagetruck.files import replace_file
 
-PORT_MAX = 65_535
 HTTP_PORT_OFFSET = 100
 RAFT_PORT_OFFSET = 200
 PEER_PORT_OFFSET = 400
@@ -167,7 +168,7 @@ def prepare(cluster: LocalCluster, options: UpOptions, storage: Mapping[str, obj
         if options.storage == "folder":
             (folder / _STORAGE).mkdir(mode=0o700, exist_ok=True)
         for node in cluster.nodes:
-            replace_durably(node.config, tomlkit.dumps(_config_of(cluster, node, options, storage)))
+            replace_file(node.config, tomlkit.dumps(_config_of(cluster, node, options, storage)))
     except OSError as error:
         raise UpError(f"{folder} cannot be written: {error.strerror}; name another --data-dir") from error
 
@@ -207,7 +208,7 @@ def announce(cluster: LocalCluster, pids: Mapping[str, int]) -> None:
     ]
     content = {"cluster_id": cluster.cluster_id, "supervisor_pid": os.getpid(), "nodes": nodes}
     _write_cluster(cluster, served=True)
-    replace_durably(cluster.folder / _RUNNING, json.dumps(content, indent=1) + "\n")
+    replace_file(cluster.folder / _RUNNING, json.dumps(content, indent=1) + "\n")
 
 
 def check_ports(cluster: LocalCluster) -> None:
@@ -327,7 +328,7 @@ def _absolute(path: Path) -> Path:
 
 def _write_cluster(cluster: LocalCluster, *, served: bool) -> None:
     content = {"id": cluster.cluster_id, "nodes": len(cluster.nodes), "served": served}
-    replace_durably(cluster.folder / _CLUSTER, tomlkit.dumps(content))
+    replace_file(cluster.folder / _CLUSTER, tomlkit.dumps(content))
 
 
 def _remove_earlier(folder: Path) -> None:
@@ -345,11 +346,10 @@ def _remove_earlier(folder: Path) -> None:
 
 
 def _is_free(address: str) -> bool:
-    host, _, port = address.rpartition(":")
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
-            probe.bind((host, int(port)))
+            probe.bind(split_address(address))
         except OSError:
             return False
     return True

@@ -25,6 +25,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TextIO
 
+from garbagetruck.addresses import split_address
+from garbagetruck.backoff import Backoff
 from garbagetruck.cluster.node.config.loading import leaves
 from garbagetruck.cluster.node.local.layout import (
     EMBEDDED,
@@ -292,7 +294,7 @@ class Supervisor:
 
     async def _watch(self, child: _Child) -> None:
         """Report when a node exits. With `restart`, start it again, with a backoff while it keeps failing."""
-        delay_s = RESTART_DELAY_S_MIN
+        backoff = Backoff(RESTART_DELAY_S_MIN, RESTART_DELAY_S_MAX)
         while child.process is not None:
             began_s = asyncio.get_running_loop().time()
             await child.process.wait()
@@ -310,10 +312,10 @@ class Supervisor:
                 )
                 return
             if asyncio.get_running_loop().time() - began_s > RESTART_DELAY_S_MAX:
-                delay_s = RESTART_DELAY_S_MIN
+                backoff.reset()
+            delay_s = backoff.next_s()
             self._report(f"{_how_it_ended(child)}; starting it again in {delay_s:g} s")
             await self._pause(delay_s)
-            delay_s = min(delay_s * 2, RESTART_DELAY_S_MAX)
             await self._start(child, bootstrap=self._needs_bootstrap(child.node))
             if self._announced:
                 announce(self._cluster, self._pids())
@@ -373,10 +375,9 @@ class Supervisor:
 
 async def _why_not_ready(node: LocalNode) -> str:
     """Why the node's `/readyz` does not answer 200; empty if it does."""
-    host, _, port = node.http.rpartition(":")
     try:
         async with asyncio.timeout(PROBE_TIMEOUT_S):
-            reader, writer = await asyncio.open_connection(host, int(port))
+            reader, writer = await asyncio.open_connection(*split_address(node.http))
             try:
                 writer.write(f"GET /readyz HTTP/1.1\r\nHost: {node.http}\r\nConnection: close\r\n\r\n".encode())
                 answer = await reader.read()

@@ -4,8 +4,6 @@ The node may be serving: a snapshot never changes once it has its name, and one 
 """
 
 import asyncio
-import os
-import tempfile
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
@@ -19,11 +17,12 @@ from garbagetruck.cluster.node.machine_snapshots import InspectionInPieces, deco
 from garbagetruck.cluster.node.recovery.errors import NothingToRestore, RecoveryError, SourceDamaged
 from garbagetruck.cluster.node.recovery.restore import opened, section_of
 from garbagetruck.cluster.node.recovery.sources import without_collector
-from garbagetruck.cluster.raft.disk import READ_ONLY_DISK, REAL_DISK
+from garbagetruck.cluster.raft.disk import READ_ONLY_DISK
 from garbagetruck.cluster.raft.errors import SnapshotDamaged, SnapshotUnfit, StorageRefused
 from garbagetruck.cluster.raft.snapshots.format import HEADER_BYTES, SnapshotHeader, decode_header, read_chunks
 from garbagetruck.cluster.raft.snapshots.store import SUFFIX
 from garbagetruck.cluster.raft.storage import Storage as RaftFolder
+from garbagetruck.files import PRIVATE, replacing
 from garbagetruck.storage import errors as storage_errors
 from garbagetruck.storage.protocol import Storage
 from garbagetruck.storage.records import StoredSnapshot, is_name
@@ -113,18 +112,12 @@ def saving(path: Path) -> Iterator[BinaryIO]:
     if path.exists() and not path.is_file():
         raise RecoveryError(f"{path} is not a regular file; name the file to write")
     try:
-        with tempfile.TemporaryDirectory(dir=path.parent, prefix=".snapshot-") as folder:
-            unfinished = Path(folder) / path.name
-            unfinished.touch(0o600)
-            with unfinished.open("wb") as file:
-                yield file
-                file.flush()
-                os.fsync(file.fileno())
-            with closing(READ_ONLY_DISK.open(unfinished)) as written:
+        with replacing(path, mode=PRIVATE, shared_folder=True) as file:
+            yield file
+            file.flush()
+            with closing(READ_ONLY_DISK.open(Path(file.name))) as written:
                 for _ in read_chunks(written, decode_header(path, written.read(HEADER_BYTES, 0))[1]):
                     pass
-            unfinished.replace(path)
-        REAL_DISK.sync_folder(path.parent)
     except StorageRefused as error:
         raise SourceDamaged(
             f"the snapshot is unusable, and was not saved: {_reason(error)}; try another node"

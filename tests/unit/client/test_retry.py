@@ -6,7 +6,7 @@ from garbagetruck.client import connection
 
 
 def test_delays_grow_to_their_bound_and_are_spread() -> None:
-    backoff = connection.Backoff(random.Random(3))
+    backoff = connection.CallBackoff(random.Random(3))
     delays = [backoff.next_delay_s(None) for _ in range(50)]
     assert connection.RETRY_DELAY_S_MIN / 2 <= delays[0] <= connection.RETRY_DELAY_S_MIN
     assert all(delay <= connection.RETRY_DELAY_S_MAX for delay in delays)
@@ -15,13 +15,13 @@ def test_delays_grow_to_their_bound_and_are_spread() -> None:
 
 
 def test_a_delay_is_never_shorter_than_the_server_asked_for() -> None:
-    backoff = connection.Backoff(random.Random(3))
+    backoff = connection.CallBackoff(random.Random(3))
     assert all(2.0 <= backoff.next_delay_s(2.0) <= 2.2 for _ in range(20))
 
 
 def test_who_may_come_back_at_once_again_and_again_comes_ever_more_rarely() -> None:
     """A node that is far behind finds each request too old, and writes each to the log that it has to catch up with."""
-    backoff = connection.Backoff(random.Random(3))
+    backoff = connection.CallBackoff(random.Random(3))
     assert [backoff.next_delay_s(0.0) for _ in range(10)][-1] >= connection.RETRY_DELAY_S_MAX / 2
 
 
@@ -39,7 +39,7 @@ def test_several_endpoints_share_the_time_within_bounds() -> None:
 
 def test_delays_go_on_however_long_an_outage_lasts() -> None:
     """A heartbeat is tried for as long as the TTL lasts, which may be days."""
-    backoff = connection.Backoff(random.Random(1))
+    backoff = connection.CallBackoff(random.Random(1))
     delays_s = [backoff.next_delay_s(None) for _ in range(5_000)]
     assert max(delays_s) <= connection.RETRY_DELAY_S_MAX
     assert min(delays_s[10:]) >= connection.RETRY_DELAY_S_MAX / 2

@@ -3,7 +3,6 @@
 import asyncio
 import errno
 import os
-import random
 import socket
 from collections.abc import AsyncIterator
 from typing import Any
@@ -16,7 +15,6 @@ from typing_extensions import override
 
 from garbagetruck.cluster.raft import network as network_module
 from garbagetruck.cluster.raft import wire
-from garbagetruck.cluster.raft.connections import Backoff
 from garbagetruck.cluster.raft.network import Link, TcpNetwork
 from garbagetruck.cluster.raft.pysyncobj import NoPoller
 from garbagetruck.cluster.raft.settings import APPEND_BATCH_BYTES, PROPOSAL_BYTES_MAX, Member
@@ -264,15 +262,6 @@ class TestConnecting:
         network._handshake_s = 0.01
         with pytest.raises(TimeoutError):
             await network.dial(Member("n1", "n1.example:7301"), Host())
-
-    def test_waits_double_up_to_a_bound_and_differ(self) -> None:
-        backoff = Backoff(100, 1_000, random.Random(1))
-        waits = [backoff.next_ms() for _ in range(8)]
-        for wait_ms, longest_ms in zip(waits, [100, 200, 400, 800, 1_000, 1_000, 1_000, 1_000], strict=True):
-            assert longest_ms / 2 <= wait_ms <= longest_ms
-        assert len(set(waits)) == len(waits)
-        backoff.reset()
-        assert backoff.next_ms() <= 100
 
 
 class TestNoPipe:

@@ -199,5 +199,6 @@ def _failing_at(patched: pytest.MonkeyPatch, failing: int) -> Callable[[], int]:
 
     for name in ("fsync", "fdatasync", "pwrite", "ftruncate"):
         patched.setattr(os, name, guarded(getattr(os, name)))
-    patched.setattr(Path, "rename", guarded(Path.rename))
+    for name in ("rename", "replace"):
+        patched.setattr(Path, name, guarded(getattr(Path, name)))
     return lambda: count
