@@ -100,11 +100,51 @@ class _Mutation(Protocol):
     request_id: str
 
 
+class _PageResponse(Protocol):
+    next_page_token: str
+
+
 MutationT = TypeVar("MutationT", bound=_Mutation)
+MessageT = TypeVar("MessageT", bound=Message)
 RequestT = TypeVar("RequestT")
 ResponseT = TypeVar("ResponseT")
 ItemT = TypeVar("ItemT")
 MethodT = TypeVar("MethodT", bound=Callable[..., Coroutine[Any, Any, Any]])
+
+
+@dataclass(frozen=True, slots=True)
+class Page(Generic[ItemT]):
+    """A part of a list."""
+
+    items: tuple[ItemT, ...]
+    next_page_token: str
+    """The token of the next page; empty on the last page."""
+    record_since_ms: int = 0
+    """Only in the record of deletions: how far back it reaches, in cluster time; 0: it is empty."""
+    record_since_wall_ms: int = 0
+    """The same in milliseconds since 1970; 0: not known."""
+
+
+class Listing(Generic[ItemT]):
+    """A list on the cluster. `async for` goes through all of it, page by page; `page` gets one page."""
+
+    def __init__(self, fetch: Callable[[int, str], Awaitable[Page[ItemT]]], page_size: int) -> None:
+        self._fetch = fetch
+        self._page_size = page_size
+
+    async def page(self, page_token: str = "") -> Page[ItemT]:
+        """Get the page that an earlier page's `next_page_token` names. Without a token, get the first."""
+        return await self._fetch(self._page_size, page_token)
+
+    async def __aiter__(self) -> AsyncIterator[ItemT]:
+        page_token = ""
+        while True:
+            page = await self._fetch(self._page_size, page_token)
+            for item in page.items:
+                yield item
+            page_token = page.next_page_token
+            if not page_token:
+                return
 
 
 @dataclass(slots=True, eq=False)
@@ -156,6 +196,30 @@ class Caller:
         """Build and send a request that changes nothing."""
         request = self.request(make, *args, **kwargs)
         return await self.connection.call(select, request, timeout_s=self.within_s(timeout), mutates=False)
+
+    def listing(
+        self,
+        select: Unary[MessageT, ResponseT],
+        timeout: float | None,
+        request: Callable[[], MessageT],
+        items: Callable[[Answer[ResponseT]], tuple[ItemT, ...]],
+        page_size: int,
+        *,
+        reach: Callable[[ResponseT], tuple[int, int]] = lambda _: (0, 0),
+    ) -> Listing[ItemT]:
+        """Page through a list method. `request` builds the request but for its page size and token.
+
+        It is called for each page, so an invalid filter raises where the list is read. `reach` gives a page's
+        `record_since_ms` and `record_since_wall_ms`.
+        """
+
+        async def fetch(size: int, token: str) -> Page[ItemT]:
+            paged = request()
+            paged.MergeFrom(build_message("", type(paged), page_size=size, page_token=token))
+            answer = await self.connection.call(select, paged, timeout_s=self.within_s(timeout), mutates=False)
+            return Page(items(answer), cast("_PageResponse", answer.message).next_page_token, *reach(answer.message))
+
+        return Listing(fetch, page_size)
 
     def within_s(self, timeout: float | None) -> float:
         return self.timeout_s if timeout is None else seconds(timeout, "timeout")
@@ -238,38 +302,3 @@ def hiding(*names: str) -> Callable[[type[ItemT]], type[ItemT]]:
 
 def consistency(*, stale: bool) -> header_pb2.ReadConsistency.ValueType:
     return header_pb2.READ_CONSISTENCY_STALE if stale else header_pb2.READ_CONSISTENCY_LINEARIZABLE
-
-
-@dataclass(frozen=True, slots=True)
-class Page(Generic[ItemT]):
-    """A part of a list."""
-
-    items: tuple[ItemT, ...]
-    next_page_token: str
-    """Where the next one begins. Empty: this was the last."""
-    record_since_ms: int = 0
-    """Only in the record of deletions: how far back it reaches, in cluster time; 0: it is empty."""
-    record_since_wall_ms: int = 0
-    """The same in milliseconds since 1970; 0: not known."""
-
-
-class Listing(Generic[ItemT]):
-    """A list on the cluster. `async for` goes through all of it, page by page; `page` gets one page."""
-
-    def __init__(self, fetch: Callable[[int, str], Awaitable[Page[ItemT]]], page_size: int) -> None:
-        self._fetch = fetch
-        self._page_size = page_size
-
-    async def page(self, page_token: str = "") -> Page[ItemT]:
-        """Get the page that begins at a token of an earlier one; empty = the first."""
-        return await self._fetch(self._page_size, page_token)
-
-    async def __aiter__(self) -> AsyncIterator[ItemT]:
-        page_token = ""
-        while True:
-            page = await self._fetch(self._page_size, page_token)
-            for item in page.items:
-                yield item
-            page_token = page.next_page_token
-            if not page_token:
-                return

@@ -15,7 +15,6 @@ from weakref import WeakValueDictionary
 from garbagetruck.client.caller import (
     Caller,
     Listing,
-    Page,
     Service,
     build_message,
     consistency,
@@ -288,43 +287,34 @@ class Leases:
         timeout: float | None = None,
     ) -> Listing[Lease]:
         """List the active leases that match every filter given. `timeout` is for each page."""
-
-        async def fetch(size: int, token: str) -> Page[Lease]:
-            answer = await self._caller.read(
-                lambda stubs: stubs.lease.ListLeases,
-                timeout,
+        return self._caller.listing(
+            lambda stubs: stubs.lease.ListLeases,
+            timeout,
+            lambda: self._caller.request(
                 lease_pb2.ListLeasesRequest,
                 consistency=consistency(stale=stale),
-                page_size=size,
-                page_token=token,
                 resource=resource,
                 holder=holder,
                 session_id=session_id,
                 labels=labels,
-            )
-            leases = tuple(self._held.read(lease, answer.sent_ns) for lease in answer.message.leases)
-            return Page(leases, answer.message.next_page_token)
-
-        return Listing(fetch, page_size)
+            ),
+            lambda answer: tuple(self._held.read(lease, answer.sent_ns) for lease in answer.message.leases),
+            page_size,
+        )
 
     def list_holders(
         self, *, holder: str = "", page_size: int = 0, stale: bool = False, timeout: float | None = None
     ) -> Listing[Holder]:
         """List the holders that have active leases. `timeout` is for each page."""
-
-        async def fetch(size: int, token: str) -> Page[Holder]:
-            answer = await self._caller.read(
-                lambda stubs: stubs.lease.ListHolders,
-                timeout,
-                lease_pb2.ListHoldersRequest,
-                consistency=consistency(stale=stale),
-                page_size=size,
-                page_token=token,
-                holder=holder,
-            )
-            return Page(records_of(Holder, answer.message.holders), answer.message.next_page_token)
-
-        return Listing(fetch, page_size)
+        return self._caller.listing(
+            lambda stubs: stubs.lease.ListHolders,
+            timeout,
+            lambda: self._caller.request(
+                lease_pb2.ListHoldersRequest, consistency=consistency(stale=stale), holder=holder
+            ),
+            lambda answer: records_of(Holder, answer.message.holders),
+            page_size,
+        )
 
     # The next three methods are for sessions.
 

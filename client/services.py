@@ -4,7 +4,7 @@ import datetime as dt
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict
 
-from garbagetruck.client.caller import Listing, Page, Service, build_message, consistency, hiding
+from garbagetruck.client.caller import Listing, Service, build_message, consistency, hiding
 from garbagetruck.client.connection import Answer, item_errors
 from garbagetruck.client.errors import GarbageTruckError
 from garbagetruck.client.overview import Brake, CleanupSettings, GrantsCheck, Identity, Limits, Namespace
@@ -78,20 +78,15 @@ class Sessions(Service):
         self, *, holder: str = "", page_size: int = 0, stale: bool = False, timeout: float | None = None
     ) -> Listing[SessionRecord]:
         """List the active sessions, of one holder or of all. `timeout` is for each page."""
-
-        async def fetch(size: int, token: str) -> Page[SessionRecord]:
-            answer = await self._caller.read(
-                lambda stubs: stubs.session.ListSessions,
-                timeout,
-                session_pb2.ListSessionsRequest,
-                consistency=consistency(stale=stale),
-                page_size=size,
-                page_token=token,
-                holder=holder,
-            )
-            return Page(records_of(SessionRecord, answer.message.sessions), answer.message.next_page_token)
-
-        return Listing(fetch, page_size)
+        return self._caller.listing(
+            lambda stubs: stubs.session.ListSessions,
+            timeout,
+            lambda: self._caller.request(
+                session_pb2.ListSessionsRequest, consistency=consistency(stale=stale), holder=holder
+            ),
+            lambda answer: records_of(SessionRecord, answer.message.sessions),
+            page_size,
+        )
 
     async def call_open(
         self, holder: str, ttl: Duration, timeout: float | None
@@ -137,22 +132,19 @@ class Resources(Service):
         timeout: float | None = None,
     ) -> Listing[Resource]:
         """List the resources that match every filter given, the oldest first. `timeout` is for each page."""
-
-        async def fetch(size: int, token: str) -> Page[Resource]:
-            answer = await self._caller.read(
-                lambda stubs: stubs.resource.ListResources,
-                timeout,
+        return self._caller.listing(
+            lambda stubs: stubs.resource.ListResources,
+            timeout,
+            lambda: self._caller.request(
                 resource_pb2.ListResourcesRequest,
                 consistency=consistency(stale=stale),
-                page_size=size,
-                page_token=token,
                 states=map(resource_state_value, states),
                 name_prefix=name_prefix,
                 labels=labels,
-            )
-            return Page(records_of(Resource, answer.message.resources), answer.message.next_page_token)
-
-        return Listing(fetch, page_size)
+            ),
+            lambda answer: records_of(Resource, answer.message.resources),
+            page_size,
+        )
 
     async def hold(self, resource: str, *, reason: str, hold_id: str = "", timeout: float | None = None) -> str:
         """Forbid a resource's cleanup until `unhold`. Returns `hold_id`, which the cluster chooses if it is empty.
@@ -264,16 +256,13 @@ class Cleanups(Service):
         CLEANED alone lists the record of deletions, the oldest first, between `since` and `until` (local time unless
         they have a zone). Old ones are forgotten: each `Page`, and `Truck.status`, says how far back it reaches.
         """
-
-        async def fetch(size: int, token: str) -> Page[PendingCleanup]:
-            answer = await self._caller.read(
-                lambda stubs: stubs.cleanup.ListCleanups,
-                timeout,
+        return self._caller.listing(
+            lambda stubs: stubs.cleanup.ListCleanups,
+            timeout,
+            lambda: self._caller.request(
                 cleanup_pb2.ListCleanupsRequest,
                 all_namespaces=all_namespaces,
                 consistency=consistency(stale=stale),
-                page_size=size,
-                page_token=token,
                 states=map(resource_state_value, states),
                 handler=handler,
                 name_prefix=name_prefix,
@@ -284,11 +273,11 @@ class Cleanups(Service):
                 outcomes=map(cleanup_outcome_value, outcomes),
                 since_wall_ms=_wall_ms(since),
                 until_wall_ms=_wall_ms(until),
-            )
-            reach = answer.message.record_since_ms, answer.message.record_since_wall_ms
-            return Page(records_of(PendingCleanup, answer.message.cleanups), answer.message.next_page_token, *reach)
-
-        return Listing(fetch, page_size)
+            ),
+            lambda answer: records_of(PendingCleanup, answer.message.cleanups),
+            page_size,
+            reach=lambda response: (response.record_since_ms, response.record_since_wall_ms),
+        )
 
     def preview(
         self, *, within: Duration, page_size: int = 0, stale: bool = False, timeout: float | None = None
@@ -297,20 +286,17 @@ class Cleanups(Service):
 
         `blocked_by` names an obstacle that lasts longer than that. `timeout` is for each page.
         """
-
-        async def fetch(size: int, token: str) -> Page[PendingCleanup]:
-            answer = await self._caller.read(
-                lambda stubs: stubs.cleanup.Preview,
-                timeout,
+        return self._caller.listing(
+            lambda stubs: stubs.cleanup.Preview,
+            timeout,
+            lambda: self._caller.request(
                 cleanup_pb2.PreviewRequest,
                 consistency=consistency(stale=stale),
-                page_size=size,
-                page_token=token,
                 within_ms=milliseconds(within, "within_ms"),
-            )
-            return Page(records_of(PendingCleanup, answer.message.cleanups), answer.message.next_page_token)
-
-        return Listing(fetch, page_size)
+            ),
+            lambda answer: records_of(PendingCleanup, answer.message.cleanups),
+            page_size,
+        )
 
     async def retry(
         self, resource: str, *, actor: str = "", retarget: bool = False, timeout: float | None = None
@@ -498,19 +484,15 @@ class Namespaces(Service):
 
     def list(self, *, page_size: int = 0, stale: bool = False, timeout: float | None = None) -> Listing[Namespace]:
         """List all namespaces, ordered by name. `timeout` is for each page."""
-
-        async def fetch(size: int, token: str) -> Page[Namespace]:
-            answer = await self._caller.read(
-                lambda stubs: stubs.namespace.List,
-                timeout,
-                namespace_pb2.NamespaceServiceListRequest,
-                consistency=consistency(stale=stale),
-                page_size=size,
-                page_token=token,
-            )
-            return Page(records_of(Namespace, answer.message.namespaces), answer.message.next_page_token)
-
-        return Listing(fetch, page_size)
+        return self._caller.listing(
+            lambda stubs: stubs.namespace.List,
+            timeout,
+            lambda: self._caller.request(
+                namespace_pb2.NamespaceServiceListRequest, consistency=consistency(stale=stale)
+            ),
+            lambda answer: records_of(Namespace, answer.message.namespaces),
+            page_size,
+        )
 
     async def set(
         self,

@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from dataclasses import dataclass
 
-from garbagetruck.client.caller import Listing, Page, Service
+from garbagetruck.client.caller import Listing, Service
 from garbagetruck.client.errors import OutcomeUnknown
 from garbagetruck.client.translate import record_of, records_of
 from garbagetruck.v1 import cluster_pb2
@@ -102,18 +102,13 @@ class Snapshots(Service):
 
         Raises `StorageAbsent`, `StorageRefused`, `Unavailable`.
         """
-
-        async def fetch(size: int, token: str) -> Page[Snapshot]:
-            answer = await self._caller.read(
-                lambda stubs: stubs.cluster.ListSnapshots,
-                timeout,
-                cluster_pb2.ListSnapshotsRequest,
-                page_size=size,
-                page_token=token,
-            )
-            return Page(records_of(Snapshot, answer.message.snapshots), answer.message.next_page_token)
-
-        return Listing(fetch, page_size)
+        return self._caller.listing(
+            lambda stubs: stubs.cluster.ListSnapshots,
+            timeout,
+            cluster_pb2.ListSnapshotsRequest,
+            lambda answer: records_of(Snapshot, answer.message.snapshots),
+            page_size,
+        )
 
     async def verify(self, snapshot_id: str) -> AsyncGenerator[SnapshotCheck, None]:
         """Have a node read a snapshot back and compare every chunk with what was written. Yields the progress.

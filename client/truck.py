@@ -10,7 +10,7 @@ from contextlib import aclosing
 from types import TracebackType
 from typing import Self
 
-from garbagetruck.client.caller import Caller, Listing, Openable, Page, consistency, seconds
+from garbagetruck.client.caller import Caller, Listing, Openable, consistency, seconds
 from garbagetruck.client.connection import (
     UNKNOWN_INCARNATION,
     CallBackoff,
@@ -146,23 +146,20 @@ class Truck(Leases, Openable):
         timeout: float | None = None,
     ) -> Listing[Event]:
         """List the recent events that match every filter given, the newest first. `timeout` is for each page."""
-
-        async def fetch(size: int, token: str) -> Page[Event]:
-            answer = await self._caller.read(
-                lambda stubs: stubs.event.ListEvents,
-                timeout,
+        return self._caller.listing(
+            lambda stubs: stubs.event.ListEvents,
+            timeout,
+            lambda: self._caller.request(
                 event_pb2.ListEventsRequest,
                 consistency=consistency(stale=stale),
-                page_size=size,
-                page_token=token,
                 all_namespaces=all_namespaces,
                 resource=resource,
                 types=list(map(event_type_value, types)),
                 actor=actor,
-            )
-            return Page(records_of(Event, answer.message.events), answer.message.next_page_token)
-
-        return Listing(fetch, page_size)
+            ),
+            lambda answer: records_of(Event, answer.message.events),
+            page_size,
+        )
 
     async def watch(
         self,
