@@ -230,7 +230,14 @@ def _issue(
     folder: Path, cluster_id: str, *, nodes: list[str], apis: list[str], clients: list[str], days: int
 ) -> Iterator[tuple[str, ...]]:
     """Write each certificate, and yield the lines of configuration that use it."""
-    from garbagetruck.cli.certificates import client_proof, ensure_authority, make_api, make_client, make_node, write
+    from garbagetruck.cluster.access.issuing import (
+        client_proof,
+        ensure_authority,
+        make_api,
+        make_client,
+        make_node,
+        write,
+    )
 
     now = dt.datetime.now(dt.UTC)
     for name in dict.fromkeys(nodes):
@@ -280,10 +287,10 @@ def renew(
     if not names:
         fail(f"{folder} holds no certificate; name the folder of `garbagetruck tls init` with --dir", Exit.NOT_FOUND)
     with certificate_errors():
-        from garbagetruck.cli import certificates
+        from garbagetruck.cluster.access import issuing
 
         for name in (each.removesuffix(".pem") for each in names):
-            until = certificates.renew(folder, name, now=dt.datetime.now(dt.UTC), days=days)
+            until = issuing.renew(folder, name, now=dt.datetime.now(dt.UTC), days=days)
             say(f"{folder / name}.pem is valid until {until:%Y-%m-%d}")
 
 

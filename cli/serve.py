@@ -140,7 +140,7 @@ def up(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     if options.tls:
         check_names(tls_client or ())
         with certificate_errors():
-            from garbagetruck.cli.certificates import ensure_local
+            from garbagetruck.cluster.access.issuing import ensure_local
 
             ensure_local(data_dir / TLS_FOLDER, tls_client or ())
     raise typer.Exit(run(options, new_cluster_id=f"up-{secrets.token_hex(8)}"))

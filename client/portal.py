@@ -27,7 +27,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, Self, TypeVar
 
-from garbagetruck import GRPC_FORK_HANDLERS_OFF
+from garbagetruck.forking import GRPC_FORK_HANDLERS_OFF
 
 T = TypeVar("T")
 S = TypeVar("S")

@@ -9,10 +9,10 @@ The folders `cluster`, `storage`, `cli`, `client`, `chaos` and `v1` beside this 
 and real folders in an installed wheel: see `docs/decisions/0001-import-package-by-symlinks.md`.
 """
 
-import os
-import sys
 from importlib import import_module
 from typing import TYPE_CHECKING
+
+from garbagetruck import forking  # noqa: F401  # it must run before anything imports grpc
 
 if TYPE_CHECKING:
     from garbagetruck.client import (
@@ -91,22 +91,6 @@ __all__ = [
 __version__ = "0.3.0"
 
 _CLIENT_NAMES = frozenset(__all__) - {"__version__"}
-
-
-def _turn_grpc_fork_handlers_off() -> bool:
-    """Return whether they are off. gRPC reads the variable on import, and a value set by the user is kept.
-
-    The handlers restart gRPC's threads in a forked child, where they crash on the parent's calls even if the child
-    never uses gRPC. `os.environ` stays as it is, so that the command of `lease exec` does not inherit the setting.
-    """
-    name = "GRPC_ENABLE_FORK_SUPPORT"
-    if name in os.environ or "grpc" in sys.modules:
-        return os.environ.get(name, "").lower() in {"0", "false", "no"}
-    os.putenv(name, "0")
-    return True
-
-
-GRPC_FORK_HANDLERS_OFF = _turn_grpc_fork_handlers_off()
 
 
 def __getattr__(name: str) -> object:

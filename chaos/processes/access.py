@@ -12,14 +12,13 @@ import tomlkit
 
 from garbagetruck.addresses import join_address, split_address
 from garbagetruck.chaos.processes.settings import Settings
-from garbagetruck.cli import certificates
+from garbagetruck.cluster.access import issuing
 from garbagetruck.cluster.access.grants import new_token, token_proof
+from garbagetruck.cluster.node.local.ports import TLS_PORT_OFFSETS
 
 SERVICE, API = "service", "api"
 """The names of the two certificates. `SERVICE` is also the grant that scenarios disturb."""
 DAY_S = 86_400
-PORT_OFFSET = 350
-"""From a node's plaintext port to the one for client certificates, as `up --tls` has it."""
 
 
 class Access:
@@ -31,9 +30,7 @@ class Access:
         self.admin_token, self.service_token = new_token(), new_token()
 
     def prepare(self) -> None:
-        self._authority = certificates.ensure_authority(
-            self.folder, certificates.API_AUTHORITY, "chaos", dt.datetime.now(dt.UTC)
-        )
+        self._authority = issuing.ensure_authority(self.folder, issuing.API_AUTHORITY, "chaos", dt.datetime.now(dt.UTC))
         for name in (API, SERVICE):
             self.issue(name, DAY_S)
         self.write_grants()
@@ -48,17 +45,17 @@ class Access:
         }
 
     def files(self, name: str) -> dict[str, str]:
-        names = {"authority": f"{certificates.API_AUTHORITY}.pem", "certificate": f"{name}.pem", "key": f"{name}.key"}
+        names = {"authority": f"{issuing.API_AUTHORITY}.pem", "certificate": f"{name}.pem", "key": f"{name}.key"}
         return {kind: str(self.folder / file) for kind, file in names.items()}
 
     def issue(self, name: str, valid_s: float) -> dt.datetime:
         """Replace a certificate and its key, one after the other. Return when it expires."""
         since = dt.datetime.now(dt.UTC) - dt.timedelta(seconds=DAY_S - valid_s)
         if name == API:
-            signed = certificates.make_api(self._authority, ["localhost"], now=since, days=1)
+            signed = issuing.make_api(self._authority, ["localhost"], now=since, days=1)
         else:
-            signed = certificates.make_client(self._authority, name, now=since, days=1)
-        certificates.write(self.folder, "new", signed)
+            signed = issuing.make_client(self._authority, name, now=since, days=1)
+        issuing.write(self.folder, "new", signed)
         for suffix in ("key", "pem"):
             (self.folder / f"new.{suffix}").replace(self.folder / f"{name}.{suffix}")
         return signed.certificate.not_valid_after_utc
@@ -66,7 +63,7 @@ class Access:
     def write_grants(self, **mistakes: str | Sequence[str]) -> None:
         """Replace the grants file. `mistakes` override keys of the service's grant."""
         everything = {"namespaces": ["*"], "cleanups": ["*"]}
-        proofs = [token_proof(self.service_token), certificates.client_proof(SERVICE)]
+        proofs = [token_proof(self.service_token), issuing.client_proof(SERVICE)]
         grants = {
             "chaos": {"role": "admin", "proofs": [token_proof(self.admin_token)], "holders": ["*"], **everything},
             SERVICE: {"role": "client", "proofs": proofs, **everything, **mistakes},
@@ -77,8 +74,9 @@ class Access:
 
 
 def tls_address(api: str) -> str:
+    """The address for client certificates of the node whose plaintext API is at `api`."""
     host, port = split_address(api)
-    return join_address(host, port + PORT_OFFSET)
+    return join_address(host, port + TLS_PORT_OFFSETS["api_certificates"])
 
 
 def with_token(channel: grpc.aio.Channel, token: str) -> grpc.aio.Channel:

@@ -22,9 +22,8 @@ from garbagetruck.chaos.processes.cluster import (
     ClusterFailed,
 )
 from garbagetruck.chaos.processes.orders import command_of
-from garbagetruck.cli.bench.subject import free_base_port
 from garbagetruck.client.endpoints import CHANNEL_OPTIONS, Stubs
-from garbagetruck.cluster.node.local.layout import HTTP_PORT_OFFSET, PEER_PORT_OFFSET, RAFT_PORT_OFFSET
+from garbagetruck.cluster.node.local.ports import HTTP_PORT_OFFSET, PEER_PORT_OFFSET, RAFT_PORT_OFFSET, free_base_port
 from garbagetruck.cluster.node.local.supervisor import node_environment
 from garbagetruck.v1 import cluster_pb2
 

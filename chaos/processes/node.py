@@ -10,9 +10,9 @@ from pathlib import Path
 
 from garbagetruck.chaos.processes.clocks import UnreliableClocks
 from garbagetruck.chaos.processes.disk import UnreliableDisk
+from garbagetruck.chaos.processes.lifetime import end_with_parent
 from garbagetruck.chaos.processes.orders import Orders
 from garbagetruck.chaos.processes.threads import UnreliableThreads
-from garbagetruck.cli.bench.subject import end_with_parent
 from garbagetruck.cluster.node.__main__ import main as run_node
 
 

@@ -32,6 +32,7 @@ from garbagetruck.cli.exits import Exit, interrupted_by_termination
 from garbagetruck.cli.flags import examples_text, positive_duration_ms
 from garbagetruck.cli.render import fail, note, say
 from garbagetruck.client.endpoints import addresses_of
+from garbagetruck.cluster.node.local.ports import NoFreePorts
 
 DURATION_S_DEFAULT = 5.0
 ROUNDS_MAX = 99
@@ -118,7 +119,7 @@ def _run_all(runs: Sequence[Run], endpoints: str | None, rounds: int | None, out
             for run in runs:
                 rows += _in_turns(run, endpoints, rounds)
             note(load_average("at the end"))
-    except BenchError as error:
+    except (BenchError, NoFreePorts) as error:
         fail(error, Exit.UNREACHABLE)
     except grpc.aio.AioRpcError as failure:  # from a preparation; a load only counts its failures
         fail(f"{failure.code().name}: {failure.details()}")

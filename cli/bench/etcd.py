@@ -33,13 +33,8 @@ from garbagetruck.cli.bench.load import (
     milliseconds,
     waiting,
 )
-from garbagetruck.cli.bench.subject import (
-    CALL_TIMEOUT_S,
-    LEASE_TTL_MS,
-    NODES,
-    free_base_port,
-    processor_s,
-)
+from garbagetruck.cli.bench.subject import CALL_TIMEOUT_S, LEASE_TTL_MS, NODES, processor_s
+from garbagetruck.cluster.node.local.ports import free_base_port
 
 FIELDS: Mapping[str, Mapping[str, tuple[int, str]]] = {
     "Header": {"member": (2, "uint64"), "term": (4, "uint64")},
@@ -75,7 +70,7 @@ FILLED_PER_S_MIN = 1_000
 """A lease of etcd cannot be shortened, so the common deadline of a mass expiry is chosen before the filling."""
 COUNT_INTERVAL_S = 0.5
 LAUNCHER = (
-    "import os, signal, sys; from garbagetruck.cli.bench.subject import end_with_parent;"
+    "import os, signal, sys; from garbagetruck.chaos.processes.lifetime import end_with_parent;"
     "end_with_parent(signal.SIGKILL); os.getppid() == int(sys.argv[1]) and os.execve(sys.argv[2], sys.argv[2:], {})"
 )
 """Given its parent's pid and a command, it becomes that command, without variables, and ends with the parent."""
@@ -98,7 +93,7 @@ class Etcd:
     """Three processes, named by their positions, and calls to them."""
 
     def __init__(self, program: str, folder: Path) -> None:
-        self._program, self._folder, self._base = program, folder, free_base_port()
+        self._program, self._folder, self._base = program, folder, free_base_port(NODES)
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self.channels = [grpc.aio.insecure_channel(f"127.0.0.1:{self._base + 1 + n}", OPTIONS) for n in range(NODES)]
         self.leader = 0

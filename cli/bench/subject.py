@@ -5,23 +5,19 @@ figures still include what gRPC costs a Python client.
 """
 
 import contextlib
-import ctypes
 import itertools
 import json
 import os
-import random
 import re
 import secrets
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
 import time
 import tomllib
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -31,6 +27,7 @@ import grpc.aio
 from garbagetruck.cli.bench.load import BenchError
 from garbagetruck.client.endpoints import CHANNEL_OPTIONS, Stubs
 from garbagetruck.cluster.access.grants import new_token, proof_line
+from garbagetruck.cluster.node.local.ports import free_base_port
 from garbagetruck.v1 import cleanup_spec_pb2, cluster_pb2, lease_pb2, namespace_pb2
 
 KIB_PER_MIB = 1_024
@@ -68,18 +65,13 @@ GARBAGETRUCK = (
     sys.executable,
     "-c",
     (
-        "from garbagetruck.cli.bench.subject import end_with_parent; from garbagetruck.cli.main import main;"
-        "end_with_parent(); main()"
+        "from garbagetruck.chaos.processes.lifetime import end_with_parent;"
+        "from garbagetruck.cli.main import main; end_with_parent(); main()"
     ),
 )
 """The command itself, whatever PATH says; it stops when this process is gone, even by `kill -9`."""
-PR_SET_PDEATHSIG = 1
-"""See prctl(2)."""
 GRANT = '[bench]\nrole = "admin"\nnamespaces = ["bench"]\ncleanups = ["file:/"]\n'
 NODES = 3
-BASES = range(18_000, 31_500, 20)
-"""Below the ports that the kernel hands out by itself (32768 and up), so that no connection takes one meanwhile."""
-PORT_OFFSETS = (0, 100, 200, 300, 350, 400)
 STOP_TIMEOUT_S = 60.0
 POLL_S = 0.02
 
@@ -114,12 +106,12 @@ class Throwaway:
         self._up: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
-        """Return when every node serves. Raises `BenchError`."""
+        """Return when every node serves. Raises `BenchError`, `NoFreePorts`."""
         self._folder = Path(tempfile.mkdtemp(prefix="garbagetruck-bench-"))
         if self._storage == "postgres":
             self._folder.chmod(0o711)  # the server may run under another account
         log, data_dir = self._folder / "up.log", self._folder / "cluster"
-        flags = ["--data-dir", data_dir, "--base-port", str(free_base_port()), "--storage", self._storage]
+        flags = ["--data-dir", data_dir, "--base-port", str(free_base_port(NODES)), "--storage", self._storage]
         if self.token:
             (self._folder / "grants.toml").write_text(GRANT + proof_line(self.token), encoding="ascii")
             flags += ["--tls", "--grants", self._folder / "grants.toml"]
@@ -209,33 +201,6 @@ def _spawn(arguments: Sequence[object], log: Path, *, piped: bool = False) -> su
             # Measurements are comparable only with default settings.
             env={name: value for name, value in os.environ.items() if not name.startswith("GARBAGETRUCK_")},
         )
-
-
-def end_with_parent(number: signal.Signals = signal.SIGTERM) -> None:
-    """Have the kernel send this process a signal when the one that started it ends, where the kernel can."""
-    if sys.platform == "linux":
-        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, number)
-
-
-def free_base_port(nodes: int = NODES, among: Sequence[int] = BASES) -> int:
-    """A base for `up --base-port` all of whose ports are free now. Raises `BenchError`."""
-    bases = list(among)
-    random.SystemRandom().shuffle(bases)
-    for base in bases:
-        if _all_free([base + offset + number for offset in PORT_OFFSETS for number in range(1, nodes + 1)]):
-            return base
-    raise BenchError("no free ports on this machine")
-
-
-def _all_free(ports: Sequence[int]) -> bool:
-    with ExitStack() as held:
-        for port in ports:
-            probe = held.enter_context(socket.socket())
-            try:
-                probe.bind(("127.0.0.1", port))
-            except OSError:
-                return False
-    return True
 
 
 def _end(process: subprocess.Popen[bytes]) -> None:

@@ -1,1 +1,1 @@
-"""Who may do what: grants, certificates, and the guard of one node. `api/rights.py` applies them to calls."""
+"""Who may do what: grants, certificates and their issuing, and a node's guard. `api/rights.py` applies them."""

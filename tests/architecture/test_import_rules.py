@@ -3,10 +3,12 @@
 import ast
 import sys
 from functools import cache
+from graphlib import CycleError, TopologicalSorter
 from importlib.metadata import packages_distributions
 from pathlib import Path
 
 import grimp
+import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
@@ -44,6 +46,11 @@ MACHINE_MAY_IMPORT = frozenset(
         "garbagetruck",
     }
 )
+
+CYCLES_ALLOWED = {
+    # For types only: a simulated host starts and ends its node, and the node reports to its host.
+    "garbagetruck.chaos.simulator.raft.node": {"garbagetruck.chaos.simulator.raft.host"},
+}
 
 
 @cache
@@ -84,6 +91,19 @@ def test_the_machine_imports_nothing_of_ours_but_itself() -> None:
         if imported.split(".")[0] == "garbagetruck" and imported not in inside | {"garbagetruck.cluster"}
     }
     assert outside == set()
+
+
+def test_no_modules_import_each_other():
+    """Imports inside functions and for type checkers count, too."""
+    graph = import_graph()
+    imports = {
+        module: graph.find_modules_directly_imported_by(module) - CYCLES_ALLOWED.get(module, set())
+        for module in graph.modules
+    }
+    try:
+        TopologicalSorter(imports).prepare()
+    except CycleError as error:
+        pytest.fail(f"these imports form a cycle: {' -> '.join(reversed(error.args[1]))}")
 
 
 def test_nothing_is_imported_without_its_prefix() -> None:

@@ -12,7 +12,7 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 import garbagetruck
-from garbagetruck.cli.certificates import ensure_local
+from garbagetruck.cluster.access.issuing import ensure_local
 from tests.cluster_fixtures.local import LocalCluster
 from tests.end_to_end.browser import chromium
 from tests.support.console import GRANTS, HOSTILE, TOKENS

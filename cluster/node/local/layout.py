@@ -34,14 +34,16 @@ import tomlkit
 from garbagetruck.addresses import PORT_MAX, split_address
 from garbagetruck.cluster.node.config.tables import MEMBERS_MAX
 from garbagetruck.cluster.node.identity import DataFolder, IdentityError
+from garbagetruck.cluster.node.local.ports import (
+    HOST,
+    HTTP_PORT_OFFSET,
+    PEER_PORT_OFFSET,
+    RAFT_PORT_OFFSET,
+    TLS_PORT_OFFSETS,
+)
 from garbagetruck.files import replace_file
 
-HTTP_PORT_OFFSET = 100
-RAFT_PORT_OFFSET = 200
-PEER_PORT_OFFSET = 400
-TLS_PORT_OFFSETS = {"api_tls": 300, "api_certificates": 350}
 TLS_FOLDER = "tls"
-HOST = "127.0.0.1"
 STORAGES = ("directory", "memory", "postgres", "folder")
 ACCESS_MODES = ("off", "observe", "enforce")
 EMBEDDED = "embedded"

@@ -9,7 +9,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from garbagetruck.cli.certificates import Signed, make_authority, write
+from garbagetruck.cluster.access.issuing import Signed, make_authority, write
 
 HOST = "index.internal"
 DAY = dt.timedelta(days=1)

@@ -8,9 +8,9 @@ import pytest
 from typer.testing import CliRunner
 
 import garbagetruck
-from garbagetruck.cli import certificates
 from garbagetruck.cli.app import app
 from garbagetruck.client.errors import MemoryLow, Unauthenticated
+from garbagetruck.cluster.access import issuing
 from garbagetruck.cluster.node.local.layout import UpOptions, plan, prepare
 from garbagetruck.cluster.node.recovery.errors import SourceDamaged
 from garbagetruck.cluster.node.recovery.snapshots import saving
@@ -39,9 +39,9 @@ async def test_a_node_that_is_short_of_memory_refuses_only_what_begins_something
 
 async def test_i12_time_stands_still_until_an_expired_api_certificate_is_renewed(tmp_path):
     place, folder, grants, now = prepared(tmp_path), tmp_path / "tls", tmp_path / "grants.toml", dt.datetime.now(dt.UTC)
-    grants.write_text(f'[me]\nrole = "admin"\nnamespaces = ["*"]\nproofs = ["{certificates.client_proof("me")}"]')
-    certificates.ensure_local(folder, ["me"])
-    certificates.renew(folder, "api-localhost", now=now - dt.timedelta(days=2), days=1)
+    grants.write_text(f'[me]\nrole = "admin"\nnamespaces = ["*"]\nproofs = ["{issuing.client_proof("me")}"]')
+    issuing.ensure_local(folder, ["me"])
+    issuing.renew(folder, "api-localhost", now=now - dt.timedelta(days=2), days=1)
     options = UpOptions(data_dir=tmp_path, nodes=1, base_port=place.base_port, tls=True, grants=grants)
     prepare(cluster := plan(options, new_cluster_id="tests"), options)
     async with running(place, bootstrap=True) as node:
@@ -49,7 +49,7 @@ async def test_i12_time_stands_still_until_an_expired_api_certificate_is_renewed
         clock, step_ms = node.core.clock, node.settings.clock.step_ms
         await eventually(lambda: clock.leading and clock.uncredited_ms() > 3 * step_ms)
         assert node.status().clock_ms <= step_ms * node.status().term
-        certificates.renew(folder, "api-localhost", now=now, days=1)
+        issuing.renew(folder, "api-localhost", now=now, days=1)
         await eventually(lambda: node.status().clock_ms > step_ms * node.status().term)
         tls = garbagetruck.Tls(folder / "api-ca.pem", folder / "client-me.pem", folder / "client-me.key")
         async with garbagetruck.connect(cluster.nodes[0].tls["api_certificates"], tls=tls, timeout=30) as truck:

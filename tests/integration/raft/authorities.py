@@ -4,7 +4,7 @@ import datetime as dt
 from collections.abc import Callable
 from pathlib import Path
 
-from garbagetruck.cli.certificates import make_authority, make_node, write
+from garbagetruck.cluster.access.issuing import make_authority, make_node, write
 from garbagetruck.cluster.raft.tls import TlsFiles
 
 

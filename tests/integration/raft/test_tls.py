@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.cli.certificates import ensure_authority, make_api, write
+from garbagetruck.cluster.access.issuing import ensure_authority, make_api, write
 from garbagetruck.cluster.raft import wire
 from garbagetruck.cluster.raft.tls import TlsFiles, load
 from garbagetruck.cluster.raft.wire import frame_of

@@ -7,8 +7,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from typer.testing import CliRunner
 
-from garbagetruck.cli import certificates
 from garbagetruck.cli.app import app
+from garbagetruck.cluster.access import issuing
 
 CONFIG = """
 cluster.id = "c"
@@ -38,7 +38,7 @@ def check(flags):
 def test_what_tls_init_makes_passes_without_a_warning_also_after_a_renewal(tmp_path):
     assert check(f"{RAFT} {CLIENTS} {ENFORCE}") == "n1.toml: nothing is wrong\n"
     for name in ("n1", "api-h"):
-        certificates.renew(tmp_path, name, now=NOW - dt.timedelta(days=2), days=1)
+        issuing.renew(tmp_path, name, now=NOW - dt.timedelta(days=2), days=1)
     assert check(f"{RAFT} {CLIENTS} {ENFORCE}").count("has expired") == 2
     assert CliRunner().invoke(app, "tls renew --dir .").stdout.count("is valid until") == 3
     assert CliRunner().invoke(app, "tls renew --dir . ca api-ca").exit_code == 0
@@ -66,9 +66,9 @@ def test_each_mistake_is_named(flags, said):
 
 
 def test_a_certificate_for_servers_only_works_beside_one_for_clients_of_the_same_node(tmp_path):
-    authority = certificates.ensure_authority(tmp_path, "ca", "c", NOW)
-    certificates.write(tmp_path, "server", certificates.make_api(authority, ["n1"], now=NOW, days=90))
-    certificates.write(tmp_path, "other", certificates.make_client(authority, "other", now=NOW, days=90))
+    authority = issuing.ensure_authority(tmp_path, "ca", "c", NOW)
+    issuing.write(tmp_path, "server", issuing.make_api(authority, ["n1"], now=NOW, days=90))
+    issuing.write(tmp_path, "other", issuing.make_client(authority, "other", now=NOW, days=90))
     alone, calling = RAFT.replace("n1", "server"), "--raft-tls-client-certificate {0}.pem --raft-tls-client-key {0}.key"
     assert "raft.tls_client_certificate" in check(alone)
     assert "nothing is wrong" in check(f"{alone} {calling.format('n1')}")
@@ -85,11 +85,11 @@ def test_a_key_with_a_passphrase_is_refused_without_a_question(tmp_path):
 
 
 def test_an_issuing_authority_needs_no_root_and_counts_as_part_of_its_root(tmp_path):
-    root, own = (certificates.ensure_authority(tmp_path, name, "c", NOW) for name in ("api-ca", "ca"))
+    root, own = (issuing.ensure_authority(tmp_path, name, "c", NOW) for name in ("api-ca", "ca"))
     validity = NOW - dt.timedelta(days=1), NOW + dt.timedelta(days=1)
     names = root.certificate.subject, own.certificate.subject
-    issuing = x509.CertificateBuilder(*names, own.key.public_key(), 1, *validity, list(own.certificate.extensions))
-    (tmp_path / "ca.pem").write_bytes(issuing.sign(root.key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
+    builder = x509.CertificateBuilder(*names, own.key.public_key(), 1, *validity, list(own.certificate.extensions))
+    (tmp_path / "ca.pem").write_bytes(builder.sign(root.key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
     assert "nothing is wrong" in check(RAFT)
     swapped = f"{RAFT.replace('ca.pem', 'api-ca.pem')} {API} --api-tls-client-authority ca.pem"
     assert "a client could pass for a node" in check(swapped)

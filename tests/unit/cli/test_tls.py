@@ -9,7 +9,7 @@ from cryptography import x509
 from typer.testing import CliRunner
 
 from garbagetruck.cli.app import app
-from garbagetruck.cli.certificates import TRUST_DOMAIN
+from garbagetruck.cluster.access.issuing import TRUST_DOMAIN
 from garbagetruck.cluster.raft.tls import PeerNames, TlsFiles, load, spiffe_id
 
 

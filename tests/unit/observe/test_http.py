@@ -11,7 +11,7 @@ from itertools import islice
 import pytest
 import uvloop
 
-from garbagetruck.cli.certificates import ensure_local
+from garbagetruck.cluster.access.issuing import ensure_local
 from garbagetruck.cluster.observe import listener
 from tests.unit.observe.site import Site, served
 
