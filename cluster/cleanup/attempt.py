@@ -9,7 +9,7 @@ Invariants:
   claim (I1, I5, I8).
 - Leadership and deadline are checked before the handler starts, and before each effect (`CleanupCall.may_proceed`). A
   report is not an effect, so a leader that briefly cannot prove its leadership still proposes it.
-- NOT_ATTEMPTED means that the handler was not started. `reports.py` has the one exception.
+- NOT_ATTEMPTED means that the handler was not started. `reports.before_outcomes` makes the one exception.
 - A target that must not be cleaned yet is postponed without a claim, and can still be leased.
 - A target that cannot be observed is claimed and reported as failed, or it would never become a dead letter (I4).
 
@@ -21,14 +21,14 @@ import enum
 import hashlib
 import random
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import structlog
 
+from garbagetruck.backoff import Backoff
 from garbagetruck.cluster.cleanup.breaker import FailureWatch
 from garbagetruck.cluster.cleanup.handler import (
     ABSENT,
-    ERROR_CHARACTERS_MAX,
     CleanupCall,
     CleanupResult,
     InvalidParametersError,
@@ -38,7 +38,7 @@ from garbagetruck.cluster.cleanup.handler import (
 from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger, ProposalError
 from garbagetruck.cluster.cleanup.meter import AttemptEnd, CleanupMeter
 from garbagetruck.cluster.cleanup.registry import HandlerFaultError, HandlerRegistry, Registered
-from garbagetruck.cluster.cleanup.reports import Ending, ending_of, milliseconds, storable
+from garbagetruck.cluster.cleanup.reports import as_last, before_outcomes, not_attempted, postponement_of, report_of
 from garbagetruck.cluster.cleanup.scheduling import NS_PER_MS, NS_PER_S
 from garbagetruck.cluster.cleanup.settings import MARGIN_MS, ExecutorSettings
 from garbagetruck.cluster.machine.cleanups import OUTCOMES
@@ -46,13 +46,11 @@ from garbagetruck.cluster.machine.model import TARGET_MOVED, ReportResult, Resou
 from garbagetruck.cluster.machine.operations import (
     ClaimCleanup,
     ClaimUnfenced,
-    PostponeCleanup,
+    ReportAttempt,
 )
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed, CleanupReported, Outcome, Refused
 
 IDENTITY_CHARACTERS_MAX = 512
-_PROGRESS = (AttemptEnd.GOES_ON, AttemptEnd.ACCEPTED)
-"""Ends that are neither a success nor a failure."""
 
 _log = structlog.get_logger(__name__)
 
@@ -89,10 +87,6 @@ class _Granted:
     report_until_ns: int
 
 
-def _failed(error: str, *, retryable: bool = True, of_target: bool = False) -> Ending:
-    return ending_of(CleanupResult.failed(error, retryable=retryable, of_target=of_target))
-
-
 def idempotency_key(cluster_id: str, namespace: str, resource: str, generation: int, step: int = 0) -> str:
     """32 hexadecimal characters for one cleanup of one generation of one resource of one cluster."""
     text = "\0".join((cluster_id, namespace, resource, f"{generation}.{step}" if step else str(generation)))
@@ -115,8 +109,9 @@ class Attempt:
         leads: Callable[[], bool],
         is_over: Callable[[], bool],
     ) -> None:
-        assert resource.cleanup is not None, "what is due has a cleanup"
+        assert resource.cleanup is not None, "a due resource has a cleanup"
         self._resource = resource
+        self._key = (resource.namespace, resource.name)
         self._spec = resource.cleanup
         self._parameters = dict(resource.cleanup.parameters)
         self._registered = registered
@@ -139,42 +134,22 @@ class Attempt:
         if granted is None:
             return Next.REST
         started_ns = self._context.monotonic_ns()
-        counted = AttemptEnd.CANCELLED
-        seen: Ending | None = None
+        reported: ReportAttempt | None = None
         try:
-            if isinstance(prepared, Ending):
-                ending = replace(prepared, untouched=True)
-            else:
-                ending = await self._clean(granted, prepared)
-            if ending.result in OUTCOMES:
+            report = await self._use_claim(granted, prepared)
+            if report.result in OUTCOMES:
                 # Log first: if the report is lost, this line is the only record of the deletion.
-                _log.info("cleanup_done", **self._names(granted), outcome=OUTCOMES[ending.result].value)
+                _log.info("cleanup_done", **self._names(granted), outcome=OUTCOMES[report.result].value)
             if not self._is_over():  # the handler may have swallowed its cancellation
-                seen = ending  # the breaker counts a last attempt like any other
-                ending = self._as_last(ending)
-                counted = ending.counted
-                await self._report(granted, ending)
+                reported = self._limit_attempts(report)
+                await self._report(granted, reported)
         finally:
-            duration_s = (self._context.monotonic_ns() - started_ns) / NS_PER_S
-            self._context.meter.attempt_ended(self._spec.handler, counted, duration_s)
-            if seen is not None:
-                self._context.watch.ended(self._spec.handler, seen.counted, of_target=seen.of_target)
+            self._count(reported, (self._context.monotonic_ns() - started_ns) / NS_PER_S)
         return Next.FREE
-
-    def _as_last(self, ending: Ending) -> Ending:
-        """Apply the handler's limit of attempts. A breaker's trial is exempt, since it tests the handler."""
-        most = self._registered.settings.attempts_max
-        if ending.result is not ReportResult.FAILED or most is None or self._resource.failures + 1 < most:
-            return ending
-        if self._context.ledger.has_breaker(self._spec.handler):
-            return ending
-        note = f" (the last of {most} attempts that this handler is given)"
-        error = ending.error[: ERROR_CHARACTERS_MAX - len(note)] + note
-        return replace(ending, result=ReportResult.FAILED_FOR_GOOD, error=error, last=True)
 
     # -- before the claim -------------------------------------------------------------------------------------
 
-    async def _prepare(self) -> str | Ending | NotYet:
+    async def _prepare(self) -> str | CleanupResult | NotYet:
         """Return the target's identity, or a failure to report without cleaning, or the reason to postpone."""
         if (failure := self._verify()) is not None:
             return failure
@@ -184,22 +159,22 @@ class Attempt:
         except NotYet as answer:
             return answer
         except ObservationError as error:
-            return _failed(f"not observed: {error}", retryable=error.retryable, of_target=error.of_target)
+            return CleanupResult.failed(f"not observed: {error}", retryable=error.retryable, of_target=error.of_target)
         except Exception as error:  # noqa: BLE001 - plug-in code
-            return _failed(f"not observed: {error!r}")
+            return CleanupResult.failed(f"not observed: {error!r}")
         if isinstance(identity, str) and len(identity) <= IDENTITY_CHARACTERS_MAX and identity.isprintable():
             return identity
-        return _failed("not observed: the handler gave no valid identity")
+        return CleanupResult.failed("not observed: the handler gave no valid identity")
 
-    def _verify(self) -> Ending | None:
+    def _verify(self) -> CleanupResult | None:
         """Return a failure unless this node's handler would touch exactly the committed target."""
         try:
             target = self._context.registry.canonical_target(self._spec.handler, self._parameters)
         except InvalidParametersError as error:
             refusal = f"this node's handler does not take the parameters: {error}"
-            return _failed(refusal, retryable=False)
+            return CleanupResult.failed(refusal, retryable=False)
         except HandlerFaultError as error:
-            return _failed(str(error))
+            return CleanupResult.failed(str(error))
         if target == self._spec.target:
             return None
         refusal = (
@@ -207,25 +182,24 @@ class Attempt:
             "the new target, run `garbagetruck cleanup retry --retarget`: "
             f"this node's handler would touch {target}, and the cluster committed {self._spec.target}"
         )
-        return _failed(refusal, retryable=False)
+        return CleanupResult.failed(refusal, retryable=False)
 
     async def _postpone(self, answer: NotYet) -> Next:
         """Postpone the cleanup without a claim. The resource can still be leased, and no attempt is used up."""
         if not self._context.ledger.can_report_outcomes():
             return Next.REST
-        of = (self._resource.namespace, self._resource.name, self._resource.generation, self._resource.revision)
-        because = storable(str(answer))
+        operation = postponement_of(self._resource, answer)
         try:
-            outcome = await self._propose(PostponeCleanup(*of, because, milliseconds(answer.again_in_s)))
+            outcome = await self._propose(operation)
         except ProposalError:
             return Next.REST
         if not isinstance(outcome, CleanupReported):
             return Next.REST
         again_in_ms = outcome.due_ms - self._context.ledger.clock_ms()
-        _log.info("cleanup_not_yet", **self._subject(), because=because, again_in_ms=again_in_ms)
+        _log.info("cleanup_not_yet", **self._subject(), because=operation.because, again_in_ms=again_in_ms)
         return Next.FREE
 
-    async def _claim(self, prepared: str | Ending) -> _Granted | None:
+    async def _claim(self, prepared: str | CleanupResult) -> _Granted | None:
         operation = self._claim_operation(prepared)
         proposed_at_ns = self._context.monotonic_ns()
         try:
@@ -240,11 +214,11 @@ class Attempt:
         clean_until_ns = proposed_at_ns + self._timeout_ms * NS_PER_MS
         return _Granted(outcome, clean_until_ns, clean_until_ns + MARGIN_MS * NS_PER_MS)
 
-    def _claim_operation(self, prepared: str | Ending) -> ClaimCleanup | ClaimUnfenced:
+    def _claim_operation(self, prepared: str | CleanupResult) -> ClaimCleanup | ClaimUnfenced:
         resource = self._resource
         of = (resource.namespace, resource.name, resource.generation, resource.revision, self._context.node_id)
         duration_ms = self._timeout_ms + MARGIN_MS
-        if isinstance(prepared, Ending):
+        if isinstance(prepared, CleanupResult):
             return ClaimCleanup(*of, duration_ms, ABSENT)  # `clean` is not called, so no embargo is needed
         embargo_ms = self._registered.embargo_ms(self._parameters) if self._context.ledger.can_set_embargoes() else 0
         if embargo_ms:
@@ -253,12 +227,18 @@ class Attempt:
 
     # -- under the claim --------------------------------------------------------------------------------------
 
-    async def _clean(self, granted: _Granted, identity: str) -> Ending:
+    async def _use_claim(self, granted: _Granted, prepared: str | CleanupResult) -> ReportAttempt:
+        """Run the handler, unless the preparation failed or the claim is of no use any more."""
+        token = granted.claim.token
+        if isinstance(prepared, CleanupResult):
+            return report_of(self._key, token, prepared, untouched=True)
         remaining_s = self._remaining_s(granted.clean_until_ns)
         if remaining_s <= 0 or not self._leads():
-            error = "the claim could not be used: committed too late, or leadership could not be proved"
-            return Ending(ReportResult.NOT_ATTEMPTED, error)
-        call = self._call(granted, identity)
+            return not_attempted(self._key, token)
+        return report_of(self._key, token, await self._clean(self._call(granted, prepared), remaining_s))
+
+    async def _clean(self, call: CleanupCall, remaining_s: float) -> CleanupResult:
+        """Call the handler. An exception, a timeout or an invalid answer becomes a failure."""
         self._open = True
         limit = asyncio.timeout(remaining_s)
         try:
@@ -268,17 +248,17 @@ class Attempt:
             task = asyncio.current_task()
             if task is None or task.cancelling():
                 raise
-            result = CleanupResult.failed("the handler cancelled itself")
+            return CleanupResult.failed("the handler cancelled itself")
         except Exception as error:  # noqa: BLE001 - plug-in code
             # A handler may raise TimeoutError of its own, long before its time is over.
-            result = CleanupResult.failed(
+            return CleanupResult.failed(
                 f"timed out after {self._timeout_ms} ms" if limit.expired() else f"the handler raised {error!r}"
             )
         finally:
             self._open = False
         if not isinstance(result, CleanupResult):
-            result = CleanupResult.failed(f"the handler answered {result!r}")
-        return ending_of(result)
+            return CleanupResult.failed(f"the handler answered {result!r}")
+        return result
 
     def _call(self, granted: _Granted, identity: str) -> CleanupCall:
         resource = self._resource
@@ -299,45 +279,59 @@ class Attempt:
             still_leading=lambda: self._open and self._leads(),
         )
 
-    async def _report(self, granted: _Granted, ending: Ending) -> None:
-        outcome = await self._report_outcome(granted, ending)
-        match outcome:
+    # -- the report -------------------------------------------------------------------------------------------
+
+    def _limit_attempts(self, report: ReportAttempt) -> ReportAttempt:
+        """Apply the handler's limit of attempts. A breaker's trial is exempt, since it tests the handler."""
+        attempts_max = self._registered.settings.attempts_max
+        if report.result is not ReportResult.FAILED or attempts_max is None:
+            return report
+        if self._resource.failures + 1 < attempts_max or self._context.ledger.has_breaker(self._spec.handler):
+            return report
+        return as_last(report, attempts_max)
+
+    async def _report(self, granted: _Granted, report: ReportAttempt) -> None:
+        operation = report if self._context.ledger.can_report_outcomes() else before_outcomes(report)
+        match await self._propose_until(operation, granted.report_until_ns):
             case None:
                 self._context.meter.report_lost(self._spec.handler)
                 _log.warning("cleanup_report_lost", **self._names(granted))
-            case CleanupReported() if ending.result in OUTCOMES:
+            case CleanupReported() if report.result in OUTCOMES:
                 lateness_ms = self._context.ledger.clock_ms() - self._resource.due_ms
                 self._context.meter.reclaimed(self._spec.handler, lateness_ms / 1_000)
-            case CleanupReported() if ending.counted in _PROGRESS:
-                _log.info(f"cleanup_{ending.counted.value}", **self._names(granted), told=ending.error)
+            case CleanupReported() if report.result is ReportResult.GOES_ON:
+                _log.info("cleanup_goes_on", **self._names(granted), told=report.error)
+            case CleanupReported() if report.result is ReportResult.ACCEPTED:
+                _log.info("cleanup_accepted", **self._names(granted), told=report.error)
             case CleanupReported(state=state):
-                _log.warning("cleanup_failed", **self._names(granted), error=ending.error, state=state.value)
+                _log.warning("cleanup_failed", **self._names(granted), error=report.error, state=state.value)
             case Refused(message=message):
                 # Either an earlier proposal of this report was applied after all, or the claim is over.
                 _log.info("cleanup_report_refused", **self._names(granted), error=message)
             case other:
                 raise AssertionError(f"a report was answered with {other!r}")
 
-    async def _report_outcome(self, granted: _Granted, ending: Ending) -> Outcome | None:
-        """Propose the report until its outcome is known. Return None if the claim or the leadership ends first."""
-        resource, settings = self._resource, self._context.settings
-        operation = ending.report(
-            resource.namespace,
-            resource.name,
-            granted.claim.token,
-            can_report_outcomes=self._context.ledger.can_report_outcomes(),
+    def _count(self, report: ReportAttempt | None, duration_s: float) -> None:
+        """Count the attempt for the metrics and the breaker. A cancelled attempt has no report."""
+        end = AttemptEnd.CANCELLED if report is None else AttemptEnd[report.result.name]
+        self._context.meter.attempt_ended(self._spec.handler, end, duration_s)
+        if report is not None:
+            self._context.watch.count(self._spec.handler, report)
+
+    async def _propose_until(self, operation: CleanupOperation, until_ns: int) -> Outcome | None:
+        """Propose until the outcome is known. Return None if the time or the leadership ends first."""
+        settings = self._context.settings
+        backoff = Backoff(
+            settings.report_retry_ms_min / 1_000, settings.report_retry_ms_max / 1_000, jitter=self._context.random
         )
-        delay_ms = settings.report_retry_ms_min
         while True:
             try:
                 return await self._propose(operation)
             except ProposalError:
-                # Half of the delay is random, so that many reports are not retried at once.
-                delay_s = delay_ms * (1 + self._context.random.random()) / 2_000
-                if self._is_over() or self._remaining_s(granted.report_until_ns) <= delay_s:
+                delay_s = backoff.next_s()
+                if self._is_over() or self._remaining_s(until_ns) <= delay_s:
                     return None
                 await asyncio.sleep(delay_s)
-                delay_ms = min(2 * delay_ms, settings.report_retry_ms_max)
 
     async def _propose(self, operation: CleanupOperation) -> Outcome:
         (outcome,) = await self._context.ledger.propose((operation,))

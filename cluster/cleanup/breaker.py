@@ -7,13 +7,14 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from garbagetruck.cluster.cleanup.meter import AttemptEnd
 from garbagetruck.cluster.cleanup.scheduling import NS_PER_MS
 from garbagetruck.cluster.cleanup.settings import BreakerSettings
+from garbagetruck.cluster.machine.model import ReportResult
+from garbagetruck.cluster.machine.operations import ReportAttempt
 
-ATTEMPTS_MAX = 1_000
+WINDOW_ATTEMPTS_MAX = 1_000
 """A window keeps at most this many attempts, the latest ones."""
-_COUNTED = (AttemptEnd.DONE, AttemptEnd.ALREADY_GONE, AttemptEnd.GOES_ON, AttemptEnd.FAILED)
+_SUCCESSES = (ReportResult.DONE, ReportResult.ALREADY_GONE, ReportResult.GOES_ON)
 
 
 @dataclass(slots=True)
@@ -25,7 +26,7 @@ class _Window:
     failures: int = 0
 
     def add(self, at_ns: int, *, failed: bool) -> None:
-        if len(self.ends) == ATTEMPTS_MAX:
+        if len(self.ends) == WINDOW_ATTEMPTS_MAX:
             self._drop()
         self.ends.append((at_ns, failed))
         self.failures += failed
@@ -53,10 +54,11 @@ class FailureWatch:
         self._windows: dict[str, _Window] = {}
         """By handler."""
 
-    def ended(self, handler: str, end: AttemptEnd, *, of_target: bool = False) -> None:
-        """Count an attempt, unless its failure concerns only its own target (`of_target`)."""
-        if end in _COUNTED and not of_target:
-            self._windows.setdefault(handler, _Window()).add(self._monotonic_ns(), failed=end is AttemptEnd.FAILED)
+    def count(self, handler: str, report: ReportAttempt) -> None:
+        """Count an attempt by its report, unless its failure concerns only its own target."""
+        failed = report.result is ReportResult.FAILED or report.last  # only the limit made the last failure final
+        if (failed or report.result in _SUCCESSES) and not report.of_target:
+            self._windows.setdefault(handler, _Window()).add(self._monotonic_ns(), failed=failed)
 
     def verdict(self, handler: str) -> str | None:
         """Why the handler's breaker should open, as a clause; None when it should not."""

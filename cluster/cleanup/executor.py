@@ -210,7 +210,7 @@ class CleanupExecutor:
 
     def _start(self, leadership: _Leadership, resource: Resource) -> bool:
         """Start an attempt. Return False if the handler's slots or rate do not allow it."""
-        assert resource.cleanup is not None, "what is due has a cleanup"
+        assert resource.cleanup is not None, "a due resource has a cleanup"
         handler = resource.cleanup.handler
         registered = self._registry.find(handler)
         assert registered is not None, "only registered handlers are asked for"

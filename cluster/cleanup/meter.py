@@ -8,7 +8,7 @@ from typing import Protocol
 
 
 class AttemptEnd(enum.Enum):
-    """How an attempt ended, as a label."""
+    """The values of the metrics' label `result`: one for each `ReportResult`, under the same name, and `CANCELLED`."""
 
     DONE = "done"
     ALREADY_GONE = "already_gone"

@@ -1,24 +1,21 @@
-"""Turns a handler's result into the report that enters the log.
+"""Turns a handler's answers into the operations that enter the log. Everything here is pure.
 
-Must not know: how an attempt runs, how a report is proposed.
+A `CleanupResult` becomes a `ReportAttempt`, and a `NotYet` becomes a `PostponeCleanup`. The log lines, the metrics and
+the circuit breaker read the report, so they agree with the replicated state.
+
+Must not know: how an attempt runs, how an operation is proposed.
 """
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
-from types import MappingProxyType
+from functools import partial
+from types import MappingProxyType, SimpleNamespace
 
-from garbagetruck.cluster.cleanup.handler import (
-    ERROR_CHARACTERS_MAX,
-    CleanupResult,
-    Verdict,
-)
-from garbagetruck.cluster.cleanup.meter import AttemptEnd
-from garbagetruck.cluster.machine.model import ReportResult
-from garbagetruck.cluster.machine.operations import (
-    ReportAttempt,
-    ReportCleanup,
-)
+from msgspec.structs import replace
+
+from garbagetruck.cluster.cleanup.handler import ERROR_CHARACTERS_MAX, CleanupResult, NotYet, Verdict
+from garbagetruck.cluster.machine.model import ReportResult, Resource, ResourceKey
+from garbagetruck.cluster.machine.operations import PostponeCleanup, ReportAttempt, ReportCleanup
 
 AGAIN_MS_MAX = 1 << 53
 """The longest delay that fits into a report. The machine applies a much lower bound."""
@@ -29,63 +26,66 @@ _BEFORE_OUTCOMES: Mapping[ReportResult, ReportResult] = MappingProxyType(
         ReportResult.ACCEPTED: ReportResult.NOT_ATTEMPTED,
     }
 )
-"""The closest results for a cluster in which some member cannot read `ReportAttempt` yet."""
 
 
-@dataclass(frozen=True, slots=True)
-class Ending:
-    """What is reported of an attempt."""
-
-    result: ReportResult
-    error: str = ""
-    again_in_ms: int = 0
-    """The delay that the remote system asked for; 0 if it asked for none."""
-    of_target: bool = False
-    """The failure concerns only this target."""
-    last: bool = False
-    """The failure is final only because the handler's limit of attempts is reached."""
-    untouched: bool = False
-    """The failure happened before `clean` was called."""
-    put_off: bool = False
-    """The remote system only asked for a delay, and promised no deletion."""
-
-    @property
-    def counted(self) -> AttemptEnd:
-        return AttemptEnd[self.result.name]
-
-    def report(self, namespace: str, resource: str, token: int, *, can_report_outcomes: bool) -> ReportCleanup:
-        """Build the operation that reports this ending."""
-        of = (namespace, resource, token)
-        if can_report_outcomes:
-            return ReportAttempt(
-                *of, self.result, self.error, self.again_in_ms, self.of_target, self.last, self.untouched, self.put_off
-            )
-        return ReportCleanup(*of, _BEFORE_OUTCOMES.get(self.result, self.result), self.error)
-
-
-def ending_of(result: CleanupResult) -> Ending:
-    """Translate a handler's result."""
-    error, again_in_ms = storable(result.error), milliseconds(result.again_in_s)
+def report_of(key: ResourceKey, token: int, result: CleanupResult, *, untouched: bool = False) -> ReportAttempt:
+    """Report a result under the claim `token`. `untouched`: it is a failure from before `clean` was called."""
+    report = partial(ReportAttempt, *key, token, untouched=untouched)
+    error, again_in_ms = _storable(result.error), _milliseconds(result.again_in_s)
     match result.verdict:
-        case Verdict.DONE | Verdict.ALREADY_GONE:
-            return Ending(ReportResult[result.verdict.name])
+        case Verdict.DONE:
+            return report(ReportResult.DONE)
+        case Verdict.ALREADY_GONE:
+            return report(ReportResult.ALREADY_GONE)
         case Verdict.GOES_ON:
-            return Ending(ReportResult.GOES_ON, error)
+            return report(ReportResult.GOES_ON, error)
         case Verdict.ACCEPTED:
-            return Ending(ReportResult.ACCEPTED, error, again_in_ms, put_off=result.put_off)
+            return report(ReportResult.ACCEPTED, error, again_in_ms=again_in_ms, put_off=result.put_off)
         case Verdict.FAILED if result.retryable:
-            return Ending(ReportResult.FAILED, error, again_in_ms, result.of_target)
+            return report(ReportResult.FAILED, error, again_in_ms=again_in_ms, of_target=result.of_target)
         case Verdict.FAILED:
-            return Ending(ReportResult.FAILED_FOR_GOOD, error, of_target=result.of_target)
+            return report(ReportResult.FAILED_FOR_GOOD, error, of_target=result.of_target)
 
 
-def storable(text: str) -> str:
+def not_attempted(key: ResourceKey, token: int) -> ReportAttempt:
+    """Report that the handler was not started under the claim `token`."""
+    error = "the claim could not be used: committed too late, or leadership could not be proved"
+    return ReportAttempt(*key, token, ReportResult.NOT_ATTEMPTED, error)
+
+
+def as_last(report: ReportAttempt, attempts_max: int) -> ReportAttempt:
+    """Make a failure final, because its handler's limit of attempts is reached."""
+    note = f" (the last of {attempts_max} attempts that this handler is given)"
+    error = report.error[: ERROR_CHARACTERS_MAX - len(note)] + note
+    return replace(report, result=ReportResult.FAILED_FOR_GOOD, error=error, last=True)
+
+
+def before_outcomes(report: ReportAttempt) -> ReportCleanup:
+    """The closest report for a cluster in which some member cannot read `ReportAttempt` yet."""
+    result = _BEFORE_OUTCOMES.get(report.result, report.result)
+    return ReportCleanup(report.namespace, report.resource, report.token, result, report.error)
+
+
+def postponement_of(resource: Resource, answer: NotYet) -> PostponeCleanup:
+    """Postpone the cleanup of the resource, at the revision that the handler observed."""
+    because, again_in_ms = _storable(str(answer)), _milliseconds(answer.again_in_s)
+    return PostponeCleanup(
+        resource.namespace, resource.name, resource.generation, resource.revision, because, again_in_ms
+    )
+
+
+def _storable(text: str) -> str:
     """Cut a handler's text, and escape surrogates, as in file names that are not UTF-8: the log cannot encode them."""
     return text.encode("utf-8", "backslashreplace").decode()[:ERROR_CHARACTERS_MAX]
 
 
-def milliseconds(span_s: float | None) -> int:
+def _milliseconds(span_s: float | None) -> int:
     """Convert a handler's delay, rounding up. Anything but a positive number gives 0."""
     if not isinstance(span_s, int | float) or math.isnan(span_s) or span_s <= 0:
         return 0
     return AGAIN_MS_MAX if span_s * 1_000 >= AGAIN_MS_MAX else math.ceil(span_s * 1_000)
+
+
+def ending_of(result: CleanupResult) -> SimpleNamespace:
+    """The former way to call `report_of`. Only tests/unit/machine/test_deletions.py uses it."""
+    return SimpleNamespace(report=lambda namespace, name, token, **_: report_of((namespace, name), token, result))

@@ -1,60 +1,70 @@
-"""A handler's breaker: what speaks of the handler, when it is enough, and what the executor does then."""
+"""A handler's circuit breaker: which attempts count, when it opens, and what the executor does then."""
 
 import asyncio
 
 import pytest
 
-from garbagetruck.cluster.cleanup.breaker import ATTEMPTS_MAX, FailureWatch
+from garbagetruck.cluster.cleanup.breaker import WINDOW_ATTEMPTS_MAX, FailureWatch
 from garbagetruck.cluster.cleanup.handler import CleanupCall, CleanupResult
 from garbagetruck.cluster.cleanup.ledger import NotProposedError
-from garbagetruck.cluster.cleanup.meter import AttemptEnd
 from garbagetruck.cluster.cleanup.settings import BreakerSettings, ExecutorSettings
 from garbagetruck.cluster.machine.model import ReportResult
-from garbagetruck.cluster.machine.operations import OpenBreaker
+from garbagetruck.cluster.machine.operations import OpenBreaker, ReportAttempt
 from tests.unit.cleanup.fakes import FakeLedger, ManualClock, ProbeHandler, due
 from tests.unit.cleanup.stage import Stage, leading, turns
 
 SETTINGS = BreakerSettings(failures_min=4, share=0.5, window_ms=10_000)
 
 
-def watch_of(*ends: AttemptEnd, settings: BreakerSettings = SETTINGS) -> FailureWatch:
+def report(result: ReportResult, *, of_target: bool = False) -> ReportAttempt:
+    return ReportAttempt("default", "r", 1, result, of_target=of_target)
+
+
+def watch_of(*ends: ReportResult, settings: BreakerSettings = SETTINGS) -> FailureWatch:
     watch = FailureWatch(settings, ManualClock())
     for end in ends:
-        watch.ended("http", end)
+        watch.count("http", report(end))
     return watch
 
 
 @pytest.mark.parametrize(
     ("done", "failed", "opens"), [(0, 3, False), (0, 4, True), (4, 4, False), (3, 4, True), (100, 50, False)]
 )
-def test_it_takes_a_least_number_of_failures_and_more_than_the_share(done: int, failed: int, opens: bool) -> None:
-    watch = watch_of(*[AttemptEnd.DONE] * done, *[AttemptEnd.FAILED] * failed)
+def test_a_breaker_opens_at_enough_failures_above_the_share(done: int, failed: int, opens: bool) -> None:
+    watch = watch_of(*[ReportResult.DONE] * done, *[ReportResult.FAILED] * failed)
     assert (watch.verdict("http") is not None) is opens
     assert watch.verdict("file") is None
 
 
-@pytest.mark.parametrize("end", [AttemptEnd.FAILED_FOR_GOOD, AttemptEnd.CANCELLED, AttemptEnd.NOT_ATTEMPTED])
-def test_an_end_that_says_nothing_of_the_handlers_health_does_not_count(end: AttemptEnd) -> None:
+@pytest.mark.parametrize("end", [ReportResult.FAILED_FOR_GOOD, ReportResult.ACCEPTED, ReportResult.NOT_ATTEMPTED])
+def test_an_end_that_says_nothing_of_the_handlers_health_does_not_count(end: ReportResult) -> None:
     assert watch_of(*[end] * 50).verdict("http") is None
-    assert watch_of(*[end] * 50, *[AttemptEnd.FAILED] * 4).verdict("http") == "4 of 4 attempts within 10000 ms failed"
+    assert watch_of(*[end] * 50, *[ReportResult.FAILED] * 4).verdict("http") == "4 of 4 attempts within 10000 ms failed"
 
 
-def test_what_is_longer_ago_than_the_window_does_not_count() -> None:
+def test_failures_of_single_targets_do_not_count() -> None:
+    watch = watch_of()
+    for _ in range(50):
+        watch.count("http", report(ReportResult.FAILED, of_target=True))
+    assert watch.verdict("http") is None
+
+
+def test_attempts_before_the_window_do_not_count() -> None:
     clock = ManualClock()
     watch = FailureWatch(SETTINGS, clock)
     for _ in range(4):
-        watch.ended("http", AttemptEnd.FAILED)
+        watch.count("http", report(ReportResult.FAILED))
         clock.advance_ms(4_000)
     assert watch.verdict("http") is None
 
 
-def test_without_a_least_number_it_never_opens() -> None:
-    assert watch_of(*[AttemptEnd.FAILED] * 50, settings=BreakerSettings(failures_min=0)).verdict("http") is None
+def test_a_minimum_of_zero_disables_the_breaker() -> None:
+    assert watch_of(*[ReportResult.FAILED] * 50, settings=BreakerSettings(failures_min=0)).verdict("http") is None
 
 
-def test_what_is_kept_is_bounded() -> None:
-    watch = watch_of(*[AttemptEnd.DONE] * 5_000, *[AttemptEnd.FAILED] * ATTEMPTS_MAX)
-    assert watch.verdict("http") == f"{ATTEMPTS_MAX} of {ATTEMPTS_MAX} attempts within 10000 ms failed"
+def test_a_window_keeps_only_the_latest_attempts() -> None:
+    watch = watch_of(*[ReportResult.DONE] * 5_000, *[ReportResult.FAILED] * WINDOW_ATTEMPTS_MAX)
+    assert watch.verdict("http") == f"{WINDOW_ATTEMPTS_MAX} of {WINDOW_ATTEMPTS_MAX} attempts within 10000 ms failed"
     watch.forget("http")
     assert watch.verdict("http") is None
 
@@ -88,9 +98,8 @@ async def test_a_handler_that_keeps_failing_has_its_breaker_opened_and_the_other
         await turns(50)
     opened = [each for operations in ledger.proposals for each in operations if isinstance(each, OpenBreaker)]
     assert len(opened) == 1
-    assert tried < 10
     assert len(handler.calls) == tried
-    assert tried < 10, "what was under way when it opened"
+    assert tried < 10, "only attempts that had begun when the breaker opened"
 
 
 async def test_under_an_open_breaker_there_is_one_attempt_at_a_time() -> None:
@@ -111,7 +120,7 @@ async def test_under_an_open_breaker_there_is_one_attempt_at_a_time() -> None:
         await ledger.reports_reach(10)
 
 
-async def test_what_fails_under_an_open_breaker_does_not_open_it_again_when_it_is_closed() -> None:
+async def test_failed_trials_do_not_reopen_a_closed_breaker() -> None:
     ledger = FakeLedger(*(due(f"h{number}", "http", target=f"probe:/h{number}") for number in range(8)))
     ledger.breakers["http"], ledger.is_trial = "it failed", True
     handler = failing()
@@ -126,7 +135,7 @@ async def test_what_fails_under_an_open_breaker_does_not_open_it_again_when_it_i
     assert ledger.breakers == {}
 
 
-async def test_where_it_cannot_be_opened_the_handler_goes_on_and_it_is_tried_again() -> None:
+async def test_a_refused_opening_is_proposed_again_while_the_handler_goes_on() -> None:
     ledger = FakeLedger(*(due(f"h{number}", "http", target=f"probe:/h{number}") for number in range(12)))
     asked = 0
 
