@@ -38,7 +38,14 @@ from garbagetruck.cluster.cleanup.handler import (
 from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger, ProposalError
 from garbagetruck.cluster.cleanup.meter import AttemptEnd, CleanupMeter
 from garbagetruck.cluster.cleanup.registry import HandlerFaultError, HandlerRegistry, Registered
-from garbagetruck.cluster.cleanup.reports import as_last, before_outcomes, not_attempted, postponement_of, report_of
+from garbagetruck.cluster.cleanup.reports import (
+    as_last,
+    before_outcomes,
+    is_reportable,
+    not_attempted,
+    postponement_of,
+    report_of,
+)
 from garbagetruck.cluster.cleanup.scheduling import NS_PER_MS, NS_PER_S
 from garbagetruck.cluster.cleanup.settings import MARGIN_MS, ExecutorSettings
 from garbagetruck.cluster.machine.cleanups import OUTCOMES
@@ -256,7 +263,7 @@ class Attempt:
             )
         finally:
             self._open = False
-        if not isinstance(result, CleanupResult):
+        if not is_reportable(result):
             return CleanupResult.failed(f"the handler answered {result!r}")
         return result
 

@@ -10,6 +10,7 @@ import math
 from collections.abc import Mapping
 from functools import partial
 from types import MappingProxyType, SimpleNamespace
+from typing import TypeGuard
 
 from msgspec.structs import replace
 
@@ -28,10 +29,17 @@ _BEFORE_OUTCOMES: Mapping[ReportResult, ReportResult] = MappingProxyType(
 )
 
 
+def is_reportable(answer: object) -> TypeGuard[CleanupResult]:
+    """Whether a handler's answer is a valid result. Nothing has checked a plug-in's types before."""
+    return isinstance(answer, CleanupResult) and type(answer.verdict) is Verdict and isinstance(answer.error, str)
+
+
 def report_of(key: ResourceKey, token: int, result: CleanupResult, *, untouched: bool = False) -> ReportAttempt:
     """Report a result under the claim `token`. `untouched`: it is a failure from before `clean` was called."""
     report = partial(ReportAttempt, *key, token, untouched=untouched)
     error, again_in_ms = _storable(result.error), _milliseconds(result.again_in_s)
+    # A plug-in may give any value as a flag. No node could decode a report that carried anything but a bool.
+    of_target, put_off = bool(result.of_target), bool(result.put_off)
     match result.verdict:
         case Verdict.DONE:
             return report(ReportResult.DONE)
@@ -40,11 +48,11 @@ def report_of(key: ResourceKey, token: int, result: CleanupResult, *, untouched:
         case Verdict.GOES_ON:
             return report(ReportResult.GOES_ON, error)
         case Verdict.ACCEPTED:
-            return report(ReportResult.ACCEPTED, error, again_in_ms=again_in_ms, put_off=result.put_off)
+            return report(ReportResult.ACCEPTED, error, again_in_ms=again_in_ms, put_off=put_off)
         case Verdict.FAILED if result.retryable:
-            return report(ReportResult.FAILED, error, again_in_ms=again_in_ms, of_target=result.of_target)
+            return report(ReportResult.FAILED, error, again_in_ms=again_in_ms, of_target=of_target)
         case Verdict.FAILED:
-            return report(ReportResult.FAILED_FOR_GOOD, error, of_target=result.of_target)
+            return report(ReportResult.FAILED_FOR_GOOD, error, of_target=of_target)
 
 
 def not_attempted(key: ResourceKey, token: int) -> ReportAttempt:

@@ -16,9 +16,10 @@ from garbagetruck.cluster.cleanup.handler import (
 from garbagetruck.cluster.cleanup.ledger import CleanupOperation, NotProposedError, ProposalUnknownError
 from garbagetruck.cluster.cleanup.meter import AttemptEnd
 from garbagetruck.cluster.cleanup.settings import MARGIN_MS, ExecutorSettings
-from garbagetruck.cluster.machine.codec import encode_operations
+from garbagetruck.cluster.machine.codec import decode_batch, encode_batch, encode_operations
+from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import ReportResult
-from garbagetruck.cluster.machine.operations import ClaimCleanup, PostponeCleanup, ReportAttempt, ReportCleanup
+from garbagetruck.cluster.machine.operations import Batch, ClaimCleanup, PostponeCleanup, ReportAttempt, ReportCleanup
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
 from tests.unit.cleanup.fakes import FakeLedger, ProbeHandler, due
 from tests.unit.cleanup.stage import Stage, leading, turns
@@ -165,6 +166,31 @@ async def test_whatever_a_handler_raises_is_a_failed_attempt() -> None:
     assert "cancelled itself" in errors["r3"]
     assert "None" in errors["r4"]
     assert {report.result for report in ledger.reports} == {ReportResult.FAILED}
+
+
+@pytest.mark.parametrize(
+    ("result", "reported"),
+    [
+        (CleanupResult.failed("locked", of_target=None), (ReportResult.FAILED, False, False)),
+        (CleanupResult.failed("locked", retryable=0, of_target=1), (ReportResult.FAILED_FOR_GOOD, True, False)),
+        (CleanupResult.accepted("later", put_off="30"), (ReportResult.ACCEPTED, False, True)),
+        (CleanupResult.failed(b"a program's output"), (ReportResult.FAILED, False, False)),
+        (CleanupResult("done"), (ReportResult.FAILED, False, False)),
+    ],
+)
+async def test_a_result_with_wrong_types_gives_a_report_that_nodes_can_read(result, reported) -> None:
+    ledger = FakeLedger(due("r1"))
+    handler = ProbeHandler()
+
+    async def answer(_call: CleanupCall) -> CleanupResult:
+        return result
+
+    handler.on_clean = answer
+    async with leading(Stage(ledger, {"probe": handler})):
+        await ledger.reports_reach(1)
+    entry = encode_batch(Batch(LEVEL_NEWEST, 1, 1, "n1", 1, tuple(ledger.reports)))
+    (report,) = decode_batch(entry).operations
+    assert (report.result, report.of_target, report.put_off) == reported
 
 
 async def test_i4_what_cannot_be_observed_is_claimed_and_reported_as_failed() -> None:
