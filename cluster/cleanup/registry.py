@@ -21,6 +21,7 @@ from typing import Any
 
 import structlog
 
+from garbagetruck.backoff import Backoff
 from garbagetruck.cluster.cleanup.handler import (
     ERROR_CHARACTERS_MAX,
     Handler,
@@ -162,7 +163,7 @@ class HandlerRegistry:
         """Start all handlers in order. Return when each serves or is disabled, or after `START_WAIT_S`."""
         self._disabled.update(dict.fromkeys(self._handlers, "it has not started yet"))
         for registered in self._handlers.values():
-            self._spawn(self._serve(registered, RETRY_S_MIN))
+            self._spawn(self._serve(registered))
         if self._start_tasks:
             await asyncio.wait(self._start_tasks, timeout=START_WAIT_S)
 
@@ -171,8 +172,11 @@ class HandlerRegistry:
         self._start_tasks.add(task)
         task.add_done_callback(self._start_tasks.discard)
 
-    async def _serve(self, registered: Registered, pause_s: float) -> None:
-        """Start the handler if needed, and probe it. If either fails, disable it and try again after `pause_s`."""
+    async def _serve(self, registered: Registered, backoff: Backoff | None = None) -> None:
+        """Start the handler if needed, and probe it. If either fails, disable it and try again later.
+
+        The first try has no `backoff`.
+        """
         name, handler = registered.settings.name, registered.handler
         try:
             if registered not in self._started:
@@ -188,16 +192,16 @@ class HandlerRegistry:
                 self._disabled[name] = reason
                 remedy = "fix the cause; its cleanups wait meanwhile, and it is retried automatically"
                 _log.error("cleanup_handler_disabled", handler=name, reason=reason, remedy=remedy)
-            self._spawn(self._serve_later(registered, pause_s))
+            self._spawn(self._serve_later(registered, backoff or Backoff(RETRY_S_MIN, RETRY_S_MAX)))
         else:
             del self._disabled[name]
             self.on_enabled()
-            if pause_s > RETRY_S_MIN:
+            if backoff is not None:
                 _log.info("cleanup_handler_enabled", handler=name)
 
-    async def _serve_later(self, registered: Registered, pause_s: float) -> None:
-        await asyncio.sleep(pause_s)
-        await self._serve(registered, min(2 * pause_s, RETRY_S_MAX))
+    async def _serve_later(self, registered: Registered, backoff: Backoff) -> None:
+        await asyncio.sleep(backoff.next_s())
+        await self._serve(registered, backoff)
 
     async def stop(self) -> None:
         """Stop the started handlers in reverse order, even if one of them fails to stop."""

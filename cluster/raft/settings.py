@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
+from garbagetruck.addresses import AddressError, split_address
 from garbagetruck.cluster.raft.tls import TlsFiles
 
 APPEND_BATCH_BYTES = 4 * 1024 * 1024
@@ -16,8 +17,6 @@ APPEND_BATCH_BYTES = 4 * 1024 * 1024
 
 PROPOSAL_BYTES_MAX = 1024 * 1024
 """The highest `proposal_bytes_max`. Never lower it below what a journal may already hold."""
-
-PORT_MAX = 65_535
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,27 +186,22 @@ class Member:
     def __post_init__(self) -> None:
         if not self.node_id:
             raise ValueError("node id of a Raft member is empty; give every node a name, such as n1")
-        if not self.host:
-            raise ValueError(f"raft address of {self.node_id}: {self.address!r} is not HOST:PORT")
         try:
             self.host.encode("idna")
+        except AddressError as error:
+            raise ValueError(f"raft address of {self.node_id}: {error}") from error
         except UnicodeError as error:  # a look-up would raise this in place of an OSError
             raise ValueError(f"raft address of {self.node_id}: {self.host!r} is not a valid host name") from error
-        if not 0 < self.port <= PORT_MAX:
-            raise ValueError(f"raft address of {self.node_id}: port {self.port} is not between 1 and {PORT_MAX}")
 
     @property
     def host(self) -> str:
         """An IP address or a name; `localhost` stands for 127.0.0.1."""
-        host = self.address.rpartition(":")[0].removeprefix("[").removesuffix("]")
+        host, _ = split_address(self.address)
         return "127.0.0.1" if host == "localhost" else host
 
     @property
     def port(self) -> int:
-        port = self.address.rpartition(":")[2]
-        if not (port.isascii() and port.isdigit()):
-            raise ValueError(f"raft address of {self.node_id}: {self.address!r} is not HOST:PORT")
-        return int(port)
+        return split_address(self.address)[1]
 
     @property
     def is_loopback(self) -> bool:

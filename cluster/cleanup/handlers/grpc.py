@@ -28,6 +28,7 @@ from google.rpc import error_details_pb2, status_pb2
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from typing_extensions import override
 
+from garbagetruck.addresses import AddressError, split_address
 from garbagetruck.cluster.cleanup.handler import CleanupCall, CleanupResult
 from garbagetruck.cluster.cleanup.handlers import STOPPED, Replaceable, services
 from garbagetruck.cluster.cleanup.handlers.services import AddressRefusedError, Resolve, SecretSource, secrets_in, shown
@@ -39,9 +40,7 @@ from garbagetruck.v1.cleanup_handler_pb2_grpc import CleanupHandlerStub
 # -- Options -----------------------------------------------------------------------------------------------------------
 
 METADATA_MAX = 32
-PORT_MAX = 65_535
 _KEY = re.compile(r"[0-9a-z_.-]{1,128}")  # as gRPC's HTTP/2 protocol says of ASCII metadata
-_ADDRESS = re.compile(r"(?:\[(?P<bracketed>[^\[\]]+)\]|(?P<host>[^:\[\]]+)):(?P<port>[0-9]{1,5})")
 
 
 class GrpcOptions(services.ServiceOptions, frozen=True, kw_only=True):
@@ -59,9 +58,7 @@ class GrpcOptions(services.ServiceOptions, frozen=True, kw_only=True):
     @property
     def host_and_port(self) -> tuple[str, int]:
         """Host and port, for an `address` that was checked."""
-        match = _ADDRESS.fullmatch(self.address)
-        assert match is not None, "it was checked"
-        return match["bracketed"] or match["host"], int(match["port"])
+        return split_address(self.address)
 
 
 def read_grpc_options(handler: str, options: Mapping[str, object]) -> GrpcOptions:
@@ -87,10 +84,14 @@ def read_grpc_options(handler: str, options: Mapping[str, object]) -> GrpcOption
 
 def _check_address(handler: str, options: GrpcOptions) -> None:
     remedy = "write host:port, as in index.internal:8443 or [2001:db8::7]:8443"
-    match = _ADDRESS.fullmatch(options.address)
-    if match is None or not 1 <= int(match["port"]) <= PORT_MAX:
-        raise HandlerSettingsError(handler, "address", "is not an address", remedy)
-    services.check_host(handler, "address", options.host_and_port[0], options.allow_addresses, remedy)
+    refusal = HandlerSettingsError(handler, "address", "is not an address", remedy)
+    try:
+        host, _ = split_address(options.address)
+    except AddressError:
+        raise refusal from None
+    if "[" in host or "]" in host or (":" in host and not options.address.startswith("[")):
+        raise refusal
+    services.check_host(handler, "address", host, options.allow_addresses, remedy)
 
 
 # -- Channels ----------------------------------------------------------------------------------------------------------

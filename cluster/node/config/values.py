@@ -20,6 +20,7 @@ from typing import Any, Generic, TypeVar
 
 from typing_extensions import override
 
+from garbagetruck.addresses import join_address, split_address
 from garbagetruck.durations import DurationError, format_duration, parse_duration_ms
 from garbagetruck.storage.postgres.settings import PostgresSettings
 
@@ -31,6 +32,7 @@ ValueT = TypeVar("ValueT")
 _NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]*[A-Za-z0-9])?", re.ASCII)
 _HOST = re.compile(r"(?!-)[A-Za-z0-9-]{1,63}(?:\.[A-Za-z0-9-]{1,63})*(?<!-)", re.ASCII)
 _WHOLE = re.compile(r"[+-]?[0-9]{1,18}", re.ASCII)
+_PLUS_BEFORE_PORT = re.compile(r":\+(?=[0-9]+\Z)")  # a port may have a sign, like any whole number here
 _SIZE = re.compile(r"([0-9]{1,15}) ?(?:([KMGT])iB?)?", re.ASCII)
 _DECIMAL = re.compile(r"[+-]?[0-9]{1,9}(?:\.[0-9]{1,9})?", re.ASCII)
 
@@ -84,7 +86,7 @@ class Address:
 
     @override
     def __str__(self) -> str:
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        return join_address(self.host, self.port)
 
     @property
     def place(self) -> str:
@@ -103,19 +105,18 @@ class Address:
 def parse_address(text: object) -> Address:
     """Read `host:port` or `[ipv6]:port`. Raises `InvalidValueError`."""
     remedy = "write host:port with a port from 1 to 65535, as in 127.0.0.1:7101 or [::1]:7101"
-    host, separator, port_text = (text if isinstance(text, str) else "").rpartition(":")
-    bracketed = host.startswith("[") and host.endswith("]")
-    if not separator or not _WHOLE.fullmatch(port_text) or not 1 <= int(port_text) <= 65535:  # noqa: PLR2004 - TCP
-        raise InvalidValueError(f"{text!r} is not an address", remedy)
-    if bracketed:
-        host = host[1:-1]
-        try:
+    refusal = InvalidValueError(f"{text!r} is not an address", remedy)
+    if not isinstance(text, str):
+        raise refusal
+    try:
+        host, port = split_address(_PLUS_BEFORE_PORT.sub(":", text))
+        if text.startswith("["):
             ipaddress.IPv6Address(host)
-        except ValueError as error:
-            raise InvalidValueError(f"{text!r} is not an address", remedy) from error
-    elif not _HOST.fullmatch(host):
-        raise InvalidValueError(f"{text!r} is not an address", remedy)
-    return Address(host, int(port_text))
+    except ValueError as error:
+        raise refusal from error
+    if not text.startswith("[") and not _HOST.fullmatch(host):
+        raise refusal
+    return Address(host, port)
 
 
 def as_toml(value: object) -> str:

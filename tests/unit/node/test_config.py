@@ -7,7 +7,7 @@ import pytest
 
 from garbagetruck.cluster.node.config.checks import SettingsError
 from garbagetruck.cluster.node.config.loading import leaves, load_settings
-from garbagetruck.cluster.node.config.values import Secret
+from garbagetruck.cluster.node.config.values import Address, InvalidValueError, Secret, parse_address
 from tests.support.configuration import MINIMAL, load, problems
 
 
@@ -138,6 +138,17 @@ def test_a_member_outside_this_machine_is_refused_while_traffic_is_not_encrypted
 def test_an_api_that_can_be_reached_from_outside_is_warned_of(tmp_path: Path) -> None:
     (warning,) = load(tmp_path, MINIMAL.replace("127.0.0.1:7101", "10.0.0.1:7101")).warnings
     assert "10.0.0.1:7101" in warning
+
+
+@pytest.mark.parametrize(("text", "host"), [("n1:80", "n1"), ("n1:+80", "n1"), ("n1:080", "n1"), ("[::1]:80", "::1")])
+def test_an_address_has_a_host_and_a_port(text: str, host: str) -> None:
+    assert parse_address(text) == Address(host, 80)
+
+
+@pytest.mark.parametrize("text", [80, "n1", ":80", "n1:0", "n1:65536", "::1:80", "[n1]:80", "[::1:80", "a_b:80"])
+def test_a_malformed_address_is_refused(text: object) -> None:
+    with pytest.raises(InvalidValueError, match="is not an address; write host:port"):
+        parse_address(text)
 
 
 def test_a_member_without_an_address_is_refused_with_the_missing_key(tmp_path: Path) -> None:

@@ -22,6 +22,7 @@ import msgspec
 import structlog
 from typing_extensions import override
 
+from garbagetruck.backoff import Backoff
 from garbagetruck.cluster.cleanup.handler import (
     CleanupCall,
     CleanupResult,
@@ -215,15 +216,15 @@ class FileHandler(Handler):
         queue = self._queue(self._removals, place.root, 1 if options.directories else CALLS_PER_HOP_MAX)
         # The last turn may wait behind those of many other directories, and its answer must still come in time.
         reserve_s = call.remaining_s() / 2
-        wait_s = LOCK_RETRY_S_MIN
+        backoff = Backoff(LOCK_RETRY_S_MIN, LOCK_RETRY_S_MAX)
         while self._states[place.root.name] is state:
             try:
                 result = await queue(removal.remove)
             except FenceBusyError as error:
+                wait_s = backoff.next_s()
                 if call.remaining_s() <= wait_s or not call.may_proceed():
                     return removal.interrupted(str(error))
                 await asyncio.sleep(wait_s)
-                wait_s = min(2 * wait_s, LOCK_RETRY_S_MAX)
             else:
                 if result.verdict is not Verdict.GOES_ON or call.remaining_s() <= reserve_s or not call.may_proceed():
                     return result

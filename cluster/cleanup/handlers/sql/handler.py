@@ -24,6 +24,7 @@ from typing import ClassVar
 
 from typing_extensions import override
 
+from garbagetruck.backoff import Backoff
 from garbagetruck.cluster.cleanup.handler import ABSENT, NOT_OBSERVED, CleanupCall, CleanupResult, Handler, NotYet
 from garbagetruck.cluster.cleanup.handlers import STOPPED, AttemptError, changed
 from garbagetruck.cluster.cleanup.handlers.sql.connections import ConflictError, Connections, Transaction
@@ -152,7 +153,7 @@ async def _problems_with(connections: Connections, statement: Statement) -> list
 
 async def _commit(connections: Connections, statement: Statement, call: CleanupCall) -> CleanupResult:
     """Run the transaction, and again after each conflict while there is time. Raises as `_run` does."""
-    conflicts = 0
+    conflicts, backoff = 0, Backoff(CONFLICT_PAUSE_S_MIN, CONFLICT_PAUSE_S_MAX)
     while True:
         try:
             async with connections.transaction(statement.parameters) as transaction:
@@ -160,7 +161,7 @@ async def _commit(connections: Connections, statement: Statement, call: CleanupC
         except ConflictError:
             if conflicts == CONFLICTS_MAX or call.remaining_s() < 2 * CONFLICT_PAUSE_S_MAX:
                 raise
-        await asyncio.sleep(random.uniform(0, min(CONFLICT_PAUSE_S_MIN * 2**conflicts, CONFLICT_PAUSE_S_MAX)))
+        await asyncio.sleep(random.uniform(0, backoff.next_s()))  # the whole range spreads rival transactions best
         conflicts += 1
 
 
