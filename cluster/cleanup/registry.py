@@ -15,7 +15,7 @@ Must not know: claims, slots, the machine beyond its records.
 import asyncio
 import importlib.metadata
 import re
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -218,7 +218,7 @@ class HandlerRegistry:
 
 
 def build_registry(
-    settings: Sequence[HandlerSettings],
+    settings: Iterable[HandlerSettings],
     *,
     run_blocking: RunBlocking,
     environ: Mapping[str, str],
@@ -278,7 +278,7 @@ def _make(
     try:
         factory = built_in.get(settings.kind) or look_up(settings.kind)
         if factory is not None:
-            handler = factory(settings.options, settings.name)
+            handler = factory(settings.revealed(), settings.name)
     except HandlerSettingsError:
         raise
     except Exception as error:  # plug-in code, and its import

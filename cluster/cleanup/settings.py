@@ -7,14 +7,15 @@ Must not know: TOML, environment variables and flags, which `cluster.node` reads
 """
 
 import re
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from typing import TypeVar
 
 import msgspec
 
 from garbagetruck.cluster.cleanup.scheduling import Rate
 from garbagetruck.cluster.machine.model import Bounds
+from garbagetruck.cluster.secret import reveal, secrets_in
 from garbagetruck.durations import DurationError, format_duration, parse_duration_ms
 
 SLOTS_MAX = 1_000
@@ -54,11 +55,9 @@ class HandlerSettings:
     kind: str
     """A built-in kind, or the name of an entry point."""
     options: Mapping[str, object]
-    """The handler's own options, secrets in the clear."""
-    secret_files: Sequence[str] = ()
-    """The files that secrets among them come from."""
-    read_again: Callable[[], Mapping[str, object]] | None = None
-    """Reads the options with what these files hold now. Blocks. Raises `HandlerSettingsError`."""
+    """The handler's own options. Each secret among them is a `Secret`."""
+    read_again: Callable[[], Mapping[str, object]] | None = field(default=None, compare=False, repr=False)
+    """Returns `options` with the secrets read anew from their sources. Blocks. Raises `HandlerSettingsError`."""
     slots_max: int | None = None
     """Attempts of this handler at once; None: an equal share of the executor's slots."""
     attempt_timeout_ms: int | None = None
@@ -72,6 +71,14 @@ class HandlerSettings:
 
     None: `EMBARGO_MS` if the handler cannot fence, else 0.
     """
+
+    def revealed(self) -> dict[str, object]:
+        """The options with secrets in the clear: for the handler alone, never for a log."""
+        return {key: reveal(value) for key, value in self.options.items()}
+
+    def secret_files(self) -> tuple[str, ...]:
+        """The files that the secrets among the options come from."""
+        return tuple(str(each.file) for each in secrets_in(self.options) if each.file is not None)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -118,7 +125,7 @@ def read_options(handler: str, options: Mapping[str, object], into: type[Options
     except msgspec.ValidationError as error:
         match = _PATH.fullmatch(str(error))
         assert match is not None, "the expression takes any text"
-        known = ", ".join(field.encode_name for field in msgspec.structs.fields(into))
+        known = ", ".join(each.encode_name for each in msgspec.structs.fields(into))
         raise HandlerSettingsError(
             handler, match["path"] or "", match["problem"], f"its options are {known}: see docs/handlers.md"
         ) from None

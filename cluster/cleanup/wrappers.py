@@ -254,7 +254,7 @@ def reloading(settings: HandlerSettings, make: Make, run_blocking: RunBlocking) 
     """Make a handler. If it reads files, wrap it so that it reloads on a change. Raises `HandlerSettingsError`."""
     first = make(settings)
     try:
-        files = (*settings.secret_files, *first.watched_files())
+        files = (*settings.secret_files(), *first.watched_files())
     except Exception as error:  # plug-in code
         problem, remedy = f"its watched_files() raised {error!r}", "correct the distribution it comes from"
         raise HandlerSettingsError(settings.name, "", problem, remedy) from error

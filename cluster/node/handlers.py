@@ -12,7 +12,6 @@ Must not know: what a handler does.
 
 import asyncio
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import partial
 from pathlib import Path
 
 import structlog
@@ -43,8 +42,6 @@ from garbagetruck.cluster.node.applier import ApplyListener
 from garbagetruck.cluster.node.commit_queue import CommitQueue
 from garbagetruck.cluster.node.config.checks import Problem
 from garbagetruck.cluster.node.config.settings import NodeSettings
-from garbagetruck.cluster.node.config.tables import HandlerSettings as Registered
-from garbagetruck.cluster.node.config.values import InvalidValueError
 from garbagetruck.cluster.node.leadership import ClusterClock, Leadership, NotLeadingError
 
 _log = structlog.get_logger(__name__)
@@ -89,7 +86,7 @@ def registry_of(
 ) -> HandlerRegistry:
     """Make a node's handlers. `joined`: it is no founder. Performs no I/O. Raises `HandlerSettingsError`."""
     return build_registry(
-        _wanted(settings.handlers),
+        settings.handlers.values(),
         run_blocking=run_blocking,
         environ=environ,
         make_thread=make_thread,
@@ -98,44 +95,16 @@ def registry_of(
 
 
 def check_handlers(
-    handlers: Mapping[str, Registered], *, environ: Mapping[str, str], data_dir: Path | None = None
+    handlers: Mapping[str, HandlerSettings], *, environ: Mapping[str, str], data_dir: Path | None = None
 ) -> tuple[Problem, ...]:
     """All problems with the handlers' options, then with the valid handlers' surroundings. Changes nothing."""
     faults: list[HandlerSettingsError] = []
     registry = build_registry(
-        _wanted(handlers), run_blocking=run_directly, environ=environ, markers=Markers(data_dir), faults=faults
+        handlers.values(), run_blocking=run_directly, environ=environ, markers=Markers(data_dir), faults=faults
     )
     remedy = "correct it, or the handler's table"
     around = [Problem(f"handlers.{name}", problem, remedy) for name, problem in registry.check()]
     return (*map(problem_of, faults), *around)
-
-
-def _wanted(handlers: Mapping[str, Registered]) -> list[HandlerSettings]:
-    return [
-        HandlerSettings(
-            name=each.name,
-            kind=each.kind,
-            options=each.revealed(),
-            secret_files=each.secret_files(),
-            read_again=partial(_read_again, each) if each.read_again else None,
-            slots_max=each.slots_max,
-            attempt_timeout_ms=each.attempt_timeout_ms,
-            attempts_max=each.attempts_max,
-            rate=each.rate,
-            embargo_ms=each.embargo_ms,
-        )
-        for each in handlers.values()
-    ]
-
-
-def _read_again(handler: Registered) -> Mapping[str, object]:
-    """The handler's options with its current secrets. Blocks. Raises `HandlerSettingsError`."""
-    assert handler.read_again is not None, "it was loaded"
-    try:
-        return handler.read_again().revealed()
-    except InvalidValueError as error:
-        option = error.at.removeprefix(f".{handler.name}").removeprefix(".")
-        raise HandlerSettingsError(handler.name, option, error.problem, error.remedy) from error
 
 
 def problem_of(error: HandlerSettingsError) -> Problem:

@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from typing_extensions import override
 
 from garbagetruck.cluster.access.certificates import ApiTls
+from garbagetruck.cluster.cleanup.settings import HandlerSettings
 from garbagetruck.cluster.machine.machine import SKIP_LEVEL
 from garbagetruck.cluster.node.config.settings import NodeSettings, RaftSection, StorageSection, key_of
-from garbagetruck.cluster.node.config.tables import HandlerSettings
 from garbagetruck.cluster.raft.settings import PROPOSAL_BYTES_MAX, TIMING_RULES, RaftSettings, TimingRule
 from garbagetruck.cluster.raft.tls import TlsFiles
 from garbagetruck.durations import format_duration

@@ -24,14 +24,12 @@ from typing import Any, get_args, get_type_hints
 
 from typing_extensions import override
 
+from garbagetruck.cluster.cleanup.settings import HandlerSettings, HandlerSettingsError
 from garbagetruck.cluster.node.config.checks import Problem, SettingsError, check_relations, warn_of
 from garbagetruck.cluster.node.config.settings import NodeSettings, key_of
-from garbagetruck.cluster.node.config.tables import (
-    HANDLERS,
-    HandlerSettings,
-    parse_handler,
-)
-from garbagetruck.cluster.node.config.values import InvalidValueError, Kind, Secret
+from garbagetruck.cluster.node.config.tables import HANDLERS, parse_handler
+from garbagetruck.cluster.node.config.values import InvalidValueError, Kind, within
+from garbagetruck.cluster.secret import Secret
 
 VARIABLE_PREFIX = "GARBAGETRUCK_"
 CLIENT_VARIABLES = ("GARBAGETRUCK_TIMEOUT", "GARBAGETRUCK_TLS_")
@@ -224,10 +222,18 @@ def _parse_handlers(
 
 def _with_secrets(handler: HandlerSettings, environment: Mapping[str, str]) -> HandlerSettings:
     """The handler with its secrets, and a way to read them again. Raises `InvalidValueError`."""
-    options = {
-        key: _resolve(key, value, environment, f".{handler.name}.{key}") for key, value in handler.options.items()
-    }
-    return replace(handler, options=options, read_again=lambda: _with_secrets(handler, environment))
+
+    def read() -> dict[str, object]:
+        return {key: _resolve(key, value, environment, f".{key}") for key, value in handler.options.items()}
+
+    def read_again() -> dict[str, object]:
+        try:
+            return read()
+        except InvalidValueError as error:
+            raise HandlerSettingsError(handler.name, error.at[1:], error.problem, error.remedy) from error
+
+    with within(f".{handler.name}"):
+        return replace(handler, options=read(), read_again=read_again)
 
 
 def _resolve(key: str, value: object, environment: Mapping[str, str], at: str) -> object:

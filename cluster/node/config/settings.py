@@ -16,16 +16,10 @@ from typing import Annotated
 from typing_extensions import override
 
 from garbagetruck.cluster.api.call import ApiLimits
-from garbagetruck.cluster.cleanup.settings import SLOTS_MAX, BreakerSettings, ExecutorSettings
+from garbagetruck.cluster.cleanup.settings import SLOTS_MAX, BreakerSettings, ExecutorSettings, HandlerSettings
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST, LEVEL_OLDEST
 from garbagetruck.cluster.machine.model import INCARNATION_MAX
-from garbagetruck.cluster.node.config.tables import (
-    ATTEMPT_TIMEOUT,
-    HANDLERS,
-    MEMBERS,
-    HandlerSettings,
-    MemberSettings,
-)
+from garbagetruck.cluster.node.config.tables import ATTEMPT_TIMEOUT, HANDLERS, MEMBERS, MemberSettings
 from garbagetruck.cluster.node.config.values import (
     ADDRESS,
     FILE,
@@ -38,7 +32,6 @@ from garbagetruck.cluster.node.config.values import (
     Address,
     InvalidValueError,
     Kind,
-    Secret,
     choice,
     duration,
     list_of,
@@ -47,6 +40,7 @@ from garbagetruck.cluster.node.config.values import (
     whole,
 )
 from garbagetruck.cluster.raft.settings import PROPOSAL_BYTES_MAX, RaftSettings
+from garbagetruck.cluster.secret import Secret
 from garbagetruck.storage.postgres.settings import CONNECTIONS_MAX, PostgresSettings
 
 # These supply defaults only.

@@ -5,9 +5,8 @@ looks like a credential is a `Secret`, and is never shown. Each handler checks i
 """
 
 import re
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
-from pathlib import Path
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from typing import Any
 
 from garbagetruck.cluster.cleanup.scheduling import ATTEMPTS_MAX as RATE_ATTEMPTS_MAX
@@ -17,6 +16,7 @@ from garbagetruck.cluster.cleanup.settings import (
     ATTEMPT_TIMEOUT_MS_MIN,
     ATTEMPTS_MAX,
     SLOTS_MAX,
+    HandlerSettings,
 )
 from garbagetruck.cluster.machine.model import EMBARGO_MS_MAX
 from garbagetruck.cluster.node.config.values import (
@@ -25,7 +25,6 @@ from garbagetruck.cluster.node.config.values import (
     Address,
     InvalidValueError,
     Kind,
-    Secret,
     duration,
     from_json,
     list_of,
@@ -105,64 +104,6 @@ ATTEMPT_TIMEOUT = duration(ATTEMPT_TIMEOUT_MS_MIN, ATTEMPT_TIMEOUT_MS_MAX)
 _HANDLER_REMEDY = 'write one table for each handler, as in [handlers.file] with roots = ["/srv/files"]'
 _PERIODS_MS = {"s": 1_000, "m": 60_000, "h": 3_600_000}
 _RATE = re.compile(r"([1-9][0-9]{0,6})/([smh])")
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HandlerSettings:
-    """One cleanup handler as the operator registered it."""
-
-    name: str
-    """What clients call it."""
-    kind: str
-    """Which handler it is: a built-in one, or the name of an entry point."""
-    slots_max: int | None
-    """Cleanups of this handler at once; None: an equal share of `cleanup.slots`."""
-    attempt_timeout_ms: int | None
-    """How long one of its attempts may take; None: `cleanup.attempt_timeout`."""
-    attempts_max: int | None
-    """Failures until a cleanup is a dead letter, unless the namespace allows fewer; None: the namespace's limit."""
-    rate: Rate | None
-    """How often its attempts may begin; None: whenever there is a slot."""
-    embargo_ms: int | None
-    """How long a cleaned name stays blocked; None: the handler's default."""
-    options: Mapping[str, object]
-    """Everything else in its table. Secrets are `Secret`; `revealed` gives what the handler is built with."""
-    read_again: "Callable[[], HandlerSettings] | None" = field(default=None, compare=False, repr=False)
-    """Reads the secrets again from their sources. Blocks. Raises `InvalidValueError`."""
-
-    def revealed(self) -> dict[str, object]:
-        """The options with secrets in the clear: for the handler alone, never for a log."""
-        return {key: _reveal(value) for key, value in self.options.items()}
-
-    def secret_files(self) -> tuple[str, ...]:
-        """The files that its secrets come from."""
-        return tuple(_files_in(self.options))
-
-
-def _reveal(value: object) -> object:
-    match value:
-        case Secret():
-            return value.value
-        case Mapping():
-            return {key: _reveal(each) for key, each in value.items()}
-        case list() | tuple():
-            return [_reveal(each) for each in value]
-        case _:
-            return value
-
-
-def _files_in(value: object) -> Iterator[str]:
-    match value:
-        case Secret(file=Path() as file):
-            yield str(file)
-        case Mapping():
-            for each in value.values():
-                yield from _files_in(each)
-        case list() | tuple():
-            for each in value:
-                yield from _files_in(each)
-        case _:
-            pass
 
 
 def _parse_rate(raw: object) -> Rate:

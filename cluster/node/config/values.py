@@ -21,10 +21,10 @@ from typing import Any, Generic, TypeVar
 from typing_extensions import override
 
 from garbagetruck.addresses import join_address, split_address
+from garbagetruck.cluster.secret import Secret as Secret  # noqa: PLC0414 - recovery/restore.py imports it from here
 from garbagetruck.durations import DurationError, format_duration, parse_duration_ms
 from garbagetruck.storage.postgres.settings import PostgresSettings
 
-HIDDEN = "********"
 ROUTES_MAX = 64
 HOSTS_MAX = 64
 NAME_LENGTH_MAX = 64
@@ -58,23 +58,6 @@ def within(part: str) -> Iterator[None]:
     except InvalidValueError as error:
         error.at = part + error.at
         raise
-
-
-@dataclass(frozen=True, slots=True)
-class Secret:
-    """Text that is shown nowhere: neither by `config show` nor in a log line nor in a traceback."""
-
-    value: str
-    file: Path | None = None
-    """Where it comes from, if that is a file."""
-
-    @override
-    def __repr__(self) -> str:
-        return f"Secret({HIDDEN})"
-
-    @override
-    def __str__(self) -> str:
-        return HIDDEN
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,6 @@ from garbagetruck.cluster.cleanup.handlers.s3.options import S3Options
 from garbagetruck.cluster.cleanup.handlers.sql.options import SqlOptions, StatementOptions
 from garbagetruck.cluster.cleanup.registry import build_registry
 from garbagetruck.cluster.cleanup.running import run_directly
-from garbagetruck.cluster.cleanup.settings import HandlerSettings
 from garbagetruck.cluster.node.config.tables import LIMITS, parse_handler
 from tests.integration.cleanup.manual import MANUAL, ROOT, blocks
 from tests.unit.cleanup.fakes import ProbeHandler
@@ -56,8 +55,7 @@ def test_every_configuration_and_cleanup_shown_is_taken(page: Path) -> None:
     for block in shown:
         tables = with_secrets("", tomllib.loads(block)["handlers"])
         assert isinstance(tables, dict)
-        parsed = [parse_handler(name, table) for name, table in tables.items()]
-        settings = [HandlerSettings(name=each.name, kind=each.kind, options=each.revealed()) for each in parsed]
+        settings = [parse_handler(name, table) for name, table in tables.items()]
         registry = build_registry(settings, run_blocking=run_directly, environ={}, find_factory=lambda _kind: stand_in)
         for cleanup in [each for each in cleanups if each.handler in tables]:
             assert registry.canonical_target(cleanup.handler, cleanup.parameters)

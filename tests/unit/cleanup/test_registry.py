@@ -5,8 +5,8 @@ import importlib.metadata
 import inspect
 import threading
 from collections.abc import Mapping
-from dataclasses import replace
 from importlib.metadata import EntryPoint, EntryPoints
+from pathlib import Path
 from typing import ClassVar
 
 import pytest
@@ -28,6 +28,7 @@ from garbagetruck.cluster.cleanup.running import run_directly
 from garbagetruck.cluster.cleanup.settings import HandlerSettings, HandlerSettingsError
 from garbagetruck.cluster.cleanup.wrappers import on_own_loop, reloading
 from garbagetruck.cluster.machine.model import CleanupSpec
+from garbagetruck.cluster.secret import Secret
 from tests.support.waiting import eventually
 from tests.unit.cleanup.fakes import ProbeHandler
 
@@ -282,7 +283,7 @@ async def test_a_handler_that_does_not_stop_keeps_no_other_from_it() -> None:
 def test_a_wrapper_passes_all_of_its_methods_on() -> None:
     before = (
         on_own_loop(ProbeHandler(), "probe", threading.Thread),
-        reloading(replace(settings(), secret_files=["/key"]), lambda each: ProbeHandler(each.name), run_directly),
+        reloading(settings(key=Secret("text", Path("/key"))), lambda each: ProbeHandler(each.name), run_directly),
     )
     methods = {name for name, each in vars(Handler).items() if inspect.isfunction(each) and not name.startswith("_")}
     for each in before:

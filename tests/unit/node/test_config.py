@@ -5,9 +5,11 @@ from pathlib import Path
 
 import pytest
 
+from garbagetruck.cluster.cleanup.settings import HandlerSettingsError
 from garbagetruck.cluster.node.config.checks import SettingsError
 from garbagetruck.cluster.node.config.loading import leaves, load_settings
-from garbagetruck.cluster.node.config.values import Address, InvalidValueError, Secret, parse_address
+from garbagetruck.cluster.node.config.values import Address, InvalidValueError, parse_address
+from garbagetruck.cluster.secret import Secret
 from tests.support.configuration import MINIMAL, load, problems
 
 
@@ -229,6 +231,19 @@ def test_a_secret_comes_from_a_file_or_a_variable_and_is_never_shown(tmp_path: P
     assert "hunter2" not in told
     assert "swordfish" not in told
     assert "********" in told
+
+
+def test_a_secret_is_read_again_from_its_file(tmp_path: Path) -> None:
+    token = tmp_path / "token"
+    token.write_text("old")
+    text = MINIMAL + f'[handlers.http]\nheaders = {{ Authorization = {{ file = "{token}" }} }}\n'
+    handler = load(tmp_path, text).settings.handlers["http"]
+    assert handler.secret_files() == (str(token),)
+    token.write_text("new")
+    assert handler.read_again() == {"headers": {"Authorization": Secret("new", token)}}
+    token.unlink()
+    with pytest.raises(HandlerSettingsError, match=r"^handlers\.http\.headers\.Authorization: .* cannot be read"):
+        handler.read_again()
 
 
 @pytest.mark.parametrize(
