@@ -4,10 +4,17 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from tests.unit.api.stand import Stand, stand
 
 
 @pytest.fixture
-async def api() -> AsyncIterator[Stand]:
-    async with stand() as built:
+def feature_level() -> int:
+    """The level of the cluster behind `api`. A test of an old level parametrizes it."""
+    return LEVEL_NEWEST
+
+
+@pytest.fixture
+async def api(feature_level: int) -> AsyncIterator[Stand]:
+    async with stand(level=feature_level) as built:
         yield built

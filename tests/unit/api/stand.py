@@ -29,13 +29,11 @@ from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import CleanupSpec, Member
 from garbagetruck.cluster.machine.operations import (
     BATCH_FORMAT,
-    AdoptLevel,
     Batch,
     ClientOperation,
     CreateCluster,
     EnterEpoch,
     Operation,
-    RegisterMember,
 )
 from garbagetruck.cluster.machine.outcomes import Outcome
 from garbagetruck.cluster.status import NodeRole, NodeStatus
@@ -48,6 +46,7 @@ from garbagetruck.v1 import (
     resource_pb2_grpc,
     session_pb2_grpc,
 )
+from tests.support.machine_driver import announcements, leader_defaults
 from tests.unit.api.outside import Outside
 
 NODES = tuple(
@@ -59,7 +58,7 @@ NODES = tuple(
 class BareGateway:
     """Applies what it is given at once; fails when told to."""
 
-    def __init__(self) -> None:
+    def __init__(self, level: int) -> None:
         self.machine = Machine()
         self.clock_ms = 1_000
         self.failure: OperatingError | None = None
@@ -73,7 +72,8 @@ class BareGateway:
         self._asked = asyncio.Condition()
         self._sequence = itertools.count(1)
         self._applied = asyncio.Condition()
-        self.apply(EnterEpoch("n1"), CreateCluster("c-1", 1, NODES))
+        founders = tuple(replace(node, feature_level=level) for node in NODES)
+        self.apply(EnterEpoch("n1"), CreateCluster("c-1", 1, founders), *leader_defaults(level, self.clock_ms))
 
     def apply(self, *operations: Operation, at_ms: int = 0, unix_ms: int = 0) -> tuple[Outcome, ...]:
         self.clock_ms = max(self.clock_ms, at_ms)
@@ -210,8 +210,8 @@ class MethodTally:
 class Stand:
     """One node's API, and a client's stubs to it."""
 
-    def __init__(self, limits: ApiLimits, access: Access | None = None) -> None:
-        self.gateway = BareGateway()
+    def __init__(self, limits: ApiLimits, access: Access | None, level: int) -> None:
+        self.gateway = BareGateway(level)
         self.peers = Peers()
         self.outside = Outside()
         self.tally = Tally()
@@ -252,9 +252,9 @@ class Stand:
 
 
 def upgrade(api):
-    """Bring the cluster to the newest feature level."""
-    api.gateway.apply(*(RegisterMember(replace(node, feature_level=LEVEL_NEWEST)) for node in NODES))
-    api.gateway.apply(AdoptLevel(LEVEL_NEWEST))
+    """Bring a cluster of an old level to the newest."""
+    gateway = api.gateway
+    gateway.apply(*announcements(gateway.machine, LEVEL_NEWEST), *leader_defaults(LEVEL_NEWEST, gateway.clock_ms))
 
 
 def closed(folder, grants, mode=Mode.ENFORCE, **more) -> Access:
@@ -266,8 +266,10 @@ def closed(folder, grants, mode=Mode.ENFORCE, **more) -> Access:
 
 
 @asynccontextmanager
-async def stand(limits: ApiLimits | None = None, access: Access | None = None) -> AsyncIterator[Stand]:
-    built = Stand(limits or ApiLimits(), access)
+async def stand(
+    limits: ApiLimits | None = None, access: Access | None = None, *, level: int = LEVEL_NEWEST
+) -> AsyncIterator[Stand]:
+    built = Stand(limits or ApiLimits(), access, level)
     port = await built.server.start()
     built.connect(port)
     try:

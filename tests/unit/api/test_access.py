@@ -12,12 +12,13 @@ from garbagetruck.cluster.api.call import ApiLimits
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.server import credentials_of
 from garbagetruck.cluster.errors import NoLeader
+from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import RECENT_MAX, Cleaned, CleanupSpec
 from garbagetruck.cluster.machine.operations import AcquireLease
 from garbagetruck.v1 import cleanup_pb2, lease_pb2, resource_pb2
 from tests.support.waiting import eventually
 from tests.unit.api.callers import BY_ROLE, DENIED, Caller, check_every_method, file, grant, token
-from tests.unit.api.stand import closed, refusal, stand, upgrade
+from tests.unit.api.stand import closed, refusal, stand
 
 DAY_MS = 86_400_000
 RESIZER = grant("resizer", "client", ["default"], resources=["uploads/"], cleanups=["file:/uploads/"])
@@ -25,17 +26,15 @@ OTHERS = grant("root", "admin", cleanups=["*"]) + grant("oncall", "operator", ["
 
 
 @asynccontextmanager
-async def guarded(folder, mode=Mode.ENFORCE, *, upgraded=True):
+async def guarded(folder, mode=Mode.ENFORCE, *, level=LEVEL_NEWEST):
     clock = SimpleNamespace(ms=DAY_MS)
     access = closed(folder, RESIZER + OTHERS, mode, wall_ms=lambda: clock.ms)
-    async with stand(ApiLimits(watch_idle_ms_max=50, timeout_ms=60_000), access) as api:
+    async with stand(ApiLimits(watch_idle_ms_max=50, timeout_ms=60_000), access, level=level) as api:
 
         def regrant(text):
             (folder / "grants.toml").write_text(text)
             access.refresh()
 
-        if upgraded:
-            upgrade(api)
         api.regrant, api.clock = regrant, clock
         api.resizer, api.root, api.oncall, api.nobody = (
             Caller(api.channel, n) for n in ("resizer", "root", "oncall", "")
@@ -255,7 +254,6 @@ async def test_the_last_good_grants_stay_in_force(api, tmp_path, content):
 @pytest.mark.parametrize("ttl_ms", [1_000, DAY_MS])
 async def test_a_node_that_starts_with_empty_grants_refuses_everybody_and_keeps_what_they_renew(tmp_path, ttl_ms):
     async with stand(ApiLimits(timeout_ms=60_000), closed(tmp_path, "")) as api:
-        upgrade(api)
         for name in "alive", "dead":
             cleanup = CleanupSpec("file", (), f"file:/{name}")
             api.gateway.apply(AcquireLease(1_000, "default", "", name, name, "resizer", ttl_ms, "", cleanup))
@@ -295,7 +293,7 @@ async def test_strangers_fill_neither_log(api):
 
 
 async def test_during_an_upgrade_a_refusal_pauses_the_namespace(tmp_path):
-    async with guarded(tmp_path, upgraded=False) as api:
+    async with guarded(tmp_path, level=6) as api:
         theirs = await api.root.acquire("a", cleanup=file("a"))
         with api.untouched():
             assert await api.resizer.reason("Release", lease_id=theirs.id) == "PERMISSION_DENIED"

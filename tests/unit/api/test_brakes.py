@@ -2,18 +2,11 @@
 
 from dataclasses import replace as with_
 
-from msgspec.structs import replace
-
-from garbagetruck.cluster.machine.operations import OpenBreaker, RegisterMember
+from garbagetruck.cluster.machine.operations import OpenBreaker
 from garbagetruck.v1 import cleanup_pb2, cluster_pb2, event_pb2
 from tests.support.orphans import orphan
-from tests.unit.api.stand import NODES, Stand, refusal
+from tests.unit.api.stand import Stand, refusal
 from tests.unit.api.statuses import PRECONDITION
-
-
-def upgrade(api: Stand) -> None:
-    for node in NODES:
-        api.gateway.apply(RegisterMember(replace(node, feature_level=4)))
 
 
 async def shown(api: Stand) -> cluster_pb2.CleanupStatus:
@@ -21,7 +14,6 @@ async def shown(api: Stand) -> cluster_pb2.CleanupStatus:
 
 
 async def test_an_open_breaker_is_shown_and_closed_by_an_operator(api: Stand) -> None:
-    upgrade(api)
     await orphan(api)
     api.gateway.apply(OpenBreaker("file", "12 of 12 attempts failed", 5_000, 60_000))
     (breaker,) = (await shown(api)).breakers
@@ -36,23 +28,20 @@ async def test_an_open_breaker_is_shown_and_closed_by_an_operator(api: Stand) ->
 
 
 async def test_the_fleets_brake_is_set_by_what_is_given(api: Stand) -> None:
-    upgrade(api)
-    assert (await shown(api)).fleet_brake.revision == 0
+    assert (await shown(api)).fleet_brake.revision == 1, "the leader made it"
     first = await api.cleanups.SetFleetBrake(cleanup_pb2.SetFleetBrakeRequest(holders_min=7))
     second = await api.cleanups.SetFleetBrake(cleanup_pb2.SetFleetBrakeRequest(enabled=False))
-    assert (first.revision, second.revision) == (1, 2)
+    assert (first.revision, second.revision) == (2, 3)
     brake = (await shown(api)).fleet_brake
     assert (brake.enabled, brake.holders_min, brake.share, brake.engaged) == (False, 7, 0.5, False)
 
 
 async def test_i6_a_repeated_request_sets_it_once(api: Stand) -> None:
-    upgrade(api)
     request = cleanup_pb2.SetFleetBrakeRequest(request_id="r", share=0.25)
-    assert [(await api.cleanups.SetFleetBrake(request)).revision for _ in range(2)] == [1, 1]
+    assert [(await api.cleanups.SetFleetBrake(request)).revision for _ in range(2)] == [2, 2]
 
 
 async def test_releasing_the_fleets_brake_when_it_is_not_on_is_refused(api: Stand) -> None:
-    upgrade(api)
     request = cleanup_pb2.ResumeRequest(all_namespaces=True, release_brake=True)
     assert (await refusal(api.cleanups.Resume(request))).reason == "NOT_PAUSED"
 

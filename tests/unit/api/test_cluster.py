@@ -2,6 +2,7 @@
 
 import dataclasses
 
+import pytest
 from msgspec.structs import replace
 
 from garbagetruck.cluster.errors import NoLeader
@@ -90,6 +91,7 @@ async def test_i3_the_status_tells_of_digests_that_differ_at_one_index_and_of_no
     assert warnings[2].startswith("n1 and n2 disagree about the state at index 7")
 
 
+@pytest.mark.parametrize("feature_level", [1])
 async def test_members_and_status_tell_the_levels_and_who_holds_the_cluster_back(api: Stand) -> None:
     status = await status_of(api)
     assert (status.feature_level, list(status.warnings)) == (1, []), "one level for all is nothing to warn of"
@@ -103,16 +105,13 @@ async def test_members_and_status_tell_the_levels_and_who_holds_the_cluster_back
     assert list(status.warnings) == ["n2 holds the cluster at feature level 1; n1, n3 can do more"]
 
 
+@pytest.mark.parametrize("feature_level", [2])
 async def test_the_status_names_a_member_that_cannot_read_what_is_used(api: Stand) -> None:
-    for node in NODES:
-        api.gateway.apply(RegisterMember(replace(node, feature_level=2)))
     api.gateway.apply(NoteDigest(32, 1), RegisterMember(replace(NODES[1], feature_level=1)))
     assert list((await status_of(api)).warnings) == ["n2 reads feature level 1 only, and the cluster uses 2"]
 
 
 async def test_i3_the_status_names_the_nodes_whose_digests_differ_until_an_operator_resumes(api: Stand) -> None:
-    for node in NODES:
-        api.gateway.apply(RegisterMember(replace(node, feature_level=2)))
     api.gateway.apply(NoteDigest(32, 1), ReportDigest(32, "n3", 2))
     status = await status_of(api)
     leader = api.gateway.machine.leader

@@ -13,7 +13,7 @@ from garbagetruck.cluster.gateway import Consistency
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.operations import AcquireLease, AcquireLeaseWith, RegisterMember
 from garbagetruck.v1 import cleanup_spec_pb2, header_pb2, lease_pb2, resource_pb2, session_pb2
-from tests.unit.api.stand import NODES, Stand, Told, refusal, upgrade
+from tests.unit.api.stand import NODES, Stand, Told, refusal
 
 FILE = cleanup_spec_pb2.CleanupSpec(handler="file", parameters={"path": "uploads/42"})
 
@@ -45,13 +45,14 @@ async def test_an_acquired_lease_is_told_in_full(api: Stand) -> None:
         applied_index=7,
         clock_ms=1_000,
         incarnation=1,
-        feature_level=1,
+        feature_level=LEVEL_NEWEST,
     )
     resource = (await api.resources.GetResource(resource_pb2.GetResourceRequest(resource="uploads/42"))).resource
     assert resource.target == "file:/uploads/42"
     assert resource.cleanup == FILE
 
 
+@pytest.mark.parametrize("feature_level", [6])
 async def test_that_a_lease_will_be_renewed_is_said_as_soon_as_every_member_can_read_it(api: Stand) -> None:
     item = {"resource": "a", "holder": "h", "ttl_ms": 1_000}
     request = lease_pb2.AcquireRequest(request_id="r-1", renewed=True, **item)
@@ -146,7 +147,8 @@ async def test_all_leases_of_a_holder_are_released_by_name(api: Stand) -> None:
     assert (answer.released, answer.remaining) == (3, 0)
 
 
-async def test_keeping_a_resource_that_others_hold_is_refused(api: Stand) -> None:
+@pytest.mark.parametrize("feature_level", [6])
+async def test_level_6_refuses_to_keep_a_resource_that_others_hold(api: Stand) -> None:
     lease = (await api.leases.Acquire(lease_pb2.AcquireRequest(resource="a", holder="h", ttl_ms=1_000))).lease
     await api.leases.Acquire(lease_pb2.AcquireRequest(resource="a", holder="g", ttl_ms=1_000))
     told = await refusal(api.leases.Release(lease_pb2.ReleaseRequest(lease_id=lease.id, keep_resource=True)))
@@ -290,7 +292,6 @@ def acquire(api, resource, **more):
     ],
 )
 async def test_a_reader_is_told_of_a_resource_with_nearly_the_same_name(api, written, read):
-    upgrade(api)
     assert not (await acquire(api, written, cleanup=FILE)).lease.similar_resource
 
     told = await refusal(acquire(api, read, existing=True))
@@ -302,6 +303,7 @@ async def test_a_reader_is_told_of_a_resource_with_nearly_the_same_name(api, wri
     assert not (await acquire(api, written, existing=True)).lease.similar_resource
 
 
+@pytest.mark.parametrize("feature_level", [6])
 async def test_only_if_it_is_there_is_refused_while_a_member_would_ignore_it(api):
     await acquire(api, "a")
 
@@ -312,7 +314,6 @@ async def test_only_if_it_is_there_is_refused_while_a_member_would_ignore_it(api
 @pytest.mark.parametrize("on_behalf", [True, False])
 @pytest.mark.parametrize("how", ["by id", "by holder", "by session"])
 async def test_i1_a_cleanup_waits_for_the_rest_of_a_lease_that_somebody_else_released(api, how, on_behalf):
-    upgrade(api)
     session = (await api.sessions.OpenSession(session_pb2.OpenSessionRequest(holder="h", ttl_ms=60_000))).session
     lease = (await acquire(api, "a", cleanup=FILE, session_id=session.id, ttl_ms=0)).lease
     other = (await acquire(api, "a", holder="other")).lease

@@ -3,24 +3,15 @@
 from dataclasses import replace
 
 import grpc
-import pytest
-from msgspec.structs import replace as with_
 
 from garbagetruck.cluster.errors import TransferFailed
-from garbagetruck.cluster.machine.operations import RegisterMember, SettleMember
+from garbagetruck.cluster.machine.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.operations import SettleMember
 from garbagetruck.v1 import cluster_pb2
-from tests.unit.api.stand import INVALID, NODES, Stand, refusal
+from tests.unit.api.stand import INVALID, Stand, refusal
 
 NEW = cluster_pb2.Member(id="n4", api="host-4:1", http="host-4:2", raft="127.0.0.1:7304", peer="127.0.0.1:7404")
 REFUSED = grpc.StatusCode.FAILED_PRECONDITION
-
-
-@pytest.fixture
-def api(api: Stand) -> Stand:
-    """All members can read of changes."""
-    for node in NODES:
-        api.gateway.apply(RegisterMember(with_(node, feature_level=2)))
-    return api
 
 
 async def test_a_member_is_added_as_a_learner_and_listed_with_all_that_is_known_of_it(api: Stand) -> None:
@@ -31,7 +22,8 @@ async def test_a_member_is_added_as_a_learner_and_listed_with_all_that_is_known_
     assert added == expected
     listed = (await api.cluster.ListMembers(cluster_pb2.ListMembersRequest())).members
     assert listed[3] == expected
-    assert (listed[0].role, listed[0].version, listed[0].feature_level) == (cluster_pb2.MEMBER_ROLE_VOTER, "0.1.0", 2)
+    assert (listed[0].role, listed[0].version) == (cluster_pb2.MEMBER_ROLE_VOTER, "0.1.0")
+    assert listed[0].feature_level == LEVEL_NEWEST
 
 
 async def test_i6_a_repeated_change_of_membership_is_one(api: Stand) -> None:

@@ -3,6 +3,7 @@
 from collections.abc import AsyncIterator
 
 import grpc
+import pytest
 from google.protobuf.message import Message
 
 from garbagetruck.cluster.errors import NoLeader
@@ -292,10 +293,16 @@ async def test_a_read_without_a_leader_is_unavailable_unless_it_may_be_stale(api
         assert (await call(request)).header.age_ms == 12
 
 
-async def test_several_cleanups_are_shown_in_order_and_their_grace_can_be_ended(api):
+@pytest.mark.parametrize("feature_level", [6])
+async def test_several_cleanups_are_refused_at_level_6_and_accepted_after_the_upgrade(api):
     caller, cleanups = Caller(api.channel, "h"), [file("a"), file("b")]
     assert (await refusal(caller.acquire("a", cleanups=cleanups))).reason == "FEATURE_NOT_ENABLED"
     upgrade(api)
+    assert (await caller.acquire("a", cleanups=cleanups)).resource == "a"
+
+
+async def test_several_cleanups_are_shown_in_order_and_their_grace_can_be_ended(api):
+    caller, cleanups = Caller(api.channel, "h"), [file("a"), file("b")]
     lease = await caller.acquire("a", cleanups=cleanups, grace_ms=3_600_000)
     await caller("Release", lease_id=lease.id)
     await caller("Settle", resource="a", verdict="VERDICT_NOW", reason="why", actor="me")
@@ -318,7 +325,6 @@ async def test_an_item_with_its_own_request_id_can_be_repeated_alone(api):
 
 
 async def test_a_deleted_namespace_frees_its_place_under_the_limit(api):
-    upgrade(api)
     caller = Caller(api.channel)
     assert (await caller("SetLimits", namespaces_max=2)).header.feature_level == api.gateway.machine.level_used
     assert (await caller("GetStatus")).status.bounds.namespaces_max == 2

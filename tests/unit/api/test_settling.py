@@ -2,23 +2,12 @@
 
 from typing import Any
 
-import pytest
-from msgspec.structs import replace
-
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import CleanupSpec, Quarantine
-from garbagetruck.cluster.machine.operations import AcquireLease, RegisterMember, ReleaseLeases
+from garbagetruck.cluster.machine.operations import AcquireLease, ReleaseLeases
 from garbagetruck.v1 import cleanup_pb2, resource_pb2
 from tests.support.orphans import claim, dead_letter, orphan
-from tests.unit.api.stand import NODES, Stand, refusal
+from tests.unit.api.stand import Stand, refusal
 from tests.unit.api.statuses import PRECONDITION
-
-
-@pytest.fixture
-def api(api: Stand) -> Stand:
-    """Of nodes that can all read verdicts."""
-    api.gateway.apply(*(RegisterMember(replace(node, feature_level=LEVEL_NEWEST)) for node in NODES))
-    return api
 
 
 async def dead_letters(api: Stand, **chosen: Any) -> list[cleanup_pb2.Cleanup]:

@@ -1,36 +1,21 @@
 """Explaining, forgetting and previewing, over a real server and a bare machine."""
 
-import pytest
-from msgspec.structs import replace
-
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import CleanupSpec, ReportResult, Resource
 from garbagetruck.cluster.machine.operations import (
     AcquireLease,
-    BoundStories,
     ClaimUnfenced,
-    KeepChronicles,
-    RegisterMember,
     ReleaseLeases,
     ReportCleanup,
 )
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed
 from garbagetruck.v1 import cleanup_pb2, cleanup_spec_pb2, cluster_pb2, lease_pb2, resource_pb2
+from tests.support.machine_driver import STORIES_MS
 from tests.support.orphans import FILE, claim, orphan
-from tests.unit.api.stand import NODES, Stand, refusal
+from tests.unit.api.stand import Stand, refusal
 from tests.unit.api.statuses import NOT_FOUND, PRECONDITION
 
 
-@pytest.fixture
-def api(api: Stand) -> Stand:
-    """Of nodes that can all read stories."""
-    api.gateway.apply(*(RegisterMember(replace(node, feature_level=LEVEL_NEWEST)) for node in NODES))
-    return api
-
-
 async def test_a_resource_is_explained_through_its_life_and_after_it(api: Stand) -> None:
-    api.gateway.apply(KeepChronicles())
-
     async def explained() -> resource_pb2.ExplainResponse:
         return await api.resources.Explain(resource_pb2.ExplainRequest(resource="uploads/42"))
 
@@ -120,7 +105,6 @@ async def test_a_preview_tells_what_is_coming_and_what_is_held_back(api: Stand) 
 
 
 async def test_a_story_tells_renewals_and_lives_of_leases(api: Stand) -> None:
-    api.gateway.apply(KeepChronicles(), BoundStories(api.gateway.clock_ms, "", "", 60_000))
     first = (await api.leases.Acquire(lease_pb2.AcquireRequest(resource="r", holder="ann", ttl_ms=9_000))).lease
     second = (await api.leases.Acquire(lease_pb2.AcquireRequest(resource="r", holder="bob", ttl_ms=9_000))).lease
     began_ms = api.gateway.clock_ms
@@ -156,7 +140,7 @@ async def test_an_operator_sets_for_how_long_stories_are_kept(api: Stand) -> Non
     async def shown() -> int:
         return (await api.cluster.GetStatus(cluster_pb2.GetStatusRequest())).status.bounds.stories_ms_max
 
-    assert await shown() == 0
+    assert await shown() == STORIES_MS
     request = resource_pb2.BoundStoriesRequest(age_ms=86_400_000, request_id="q")
     await api.resources.BoundStories(request)
     await api.resources.BoundStories(request)

@@ -14,9 +14,10 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from garbagetruck.cluster.access.certificates import ApiTls
 from garbagetruck.cluster.access.grants import token_proof
 from garbagetruck.cluster.access.guard import Credentials
+from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from tests.support.waiting import eventually
 from tests.unit.api.callers import Caller, file, grant, token
-from tests.unit.api.stand import closed, refusal, stand, upgrade
+from tests.unit.api.stand import closed, refusal, stand
 
 URI, DNS = x509.UniformResourceIdentifier, x509.DNSName
 WORKER = URI("spiffe://example.org/worker")
@@ -69,8 +70,10 @@ def tls(tmp_path):
 
 
 @pytest.fixture
-async def api(tmp_path, tls):
-    async with stand(access=closed(tmp_path, GRANTS, tls=tls, last_authority=tmp_path / "last.pem")) as built:
+async def api(feature_level, tmp_path, tls):
+    async with stand(
+        access=closed(tmp_path, GRANTS, tls=tls, last_authority=tmp_path / "last.pem"), level=feature_level
+    ) as built:
         yield built
 
 
@@ -108,11 +111,11 @@ async def test_new_connections_get_the_new_certificate_and_old_ones_go_on(api, t
             assert not await call.trailing_metadata(), "the leader's plaintext address is not for callers with TLS"
 
 
-@pytest.mark.parametrize("upgraded", [True, False])
+@pytest.mark.parametrize("feature_level", [LEVEL_NEWEST, 6])
 @pytest.mark.parametrize(("hours", "cleaned"), [(1, 0), (2_000, 1)])
-async def test_a_lease_that_outlasts_its_certificate_is_not_cleaned(api, upgraded, hours, cleaned):
+async def test_a_lease_that_outlasts_its_certificate_is_not_cleaned(api, feature_level, hours, cleaned):
+    upgraded = feature_level == LEVEL_NEWEST
     if upgraded:
-        upgrade(api)
         api.gateway.apply(unix_ms=api.backend.access.wall_ms())
     async with AUTHORITY.channel(api.server.certificates_port, *AUTHORITY.issue(WORKER, hours=hours)) as channel:
         lease = await Caller(channel).acquire("a", holder="worker", ttl_ms=2 * HOUR_MS, cleanup=file("a"))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.unit.api.stand import stand, upgrade
+from tests.unit.api.stand import stand
 
 
 @pytest.fixture(autouse=True)
@@ -14,5 +14,4 @@ def _unreachable_by_default(monkeypatch, closed_port):
 @pytest.fixture
 async def api():
     async with stand() as built:
-        upgrade(built)
         yield built

@@ -9,7 +9,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from garbagetruck.cluster.access.grants import Mode, new_token, proof_line
-from tests.unit.api.stand import closed, stand, upgrade
+from tests.unit.api.stand import closed, stand
 from tests.unit.cli.running import as_printed, fields, output_of
 
 RESIZER, ONCALL = new_token(), new_token()
@@ -30,7 +30,6 @@ async def api(request, tmp_path, monkeypatch):
     (tmp_path / "resizer").write_text(RESIZER)
     (tmp_path / "oncall").write_text(ONCALL)
     async with stand(access=closed(tmp_path, GRANTS, mode=getattr(request, "param", Mode.ENFORCE))) as built:
-        upgrade(built)
         with capture_logs():  # the server would log into the command's output
             yield built
 

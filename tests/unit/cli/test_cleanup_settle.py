@@ -5,21 +5,18 @@ import json
 from collections.abc import Sequence
 
 import pytest
-from msgspec.structs import replace
 from typer.testing import CliRunner, Result
 
 from garbagetruck.cli import cleanup
 from garbagetruck.cli.app import app
 from garbagetruck.cluster.errors import OutcomeUnknown
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
-from garbagetruck.cluster.machine.operations import ClientOperation, RegisterMember
+from garbagetruck.cluster.machine.operations import ClientOperation
 from garbagetruck.cluster.machine.outcomes import Outcome
 from tests.support.orphans import dead_letter, orphan
-from tests.unit.api.stand import NODES, Stand, stand
+from tests.unit.api.stand import Stand, stand
 
 
 async def with_dead_letters(api: Stand, number: int) -> None:
-    api.gateway.apply(*(RegisterMember(replace(node, feature_level=LEVEL_NEWEST)) for node in NODES))
     for each in range(number):
         await orphan(api, f"r/{each}", f"r/{each}")
         dead_letter(api, f"r/{each}")

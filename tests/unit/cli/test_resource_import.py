@@ -21,7 +21,7 @@ from garbagetruck.cli.resource_import import (
 )
 from garbagetruck.client import Cleanup, LeaseRequest, Unavailable, connect
 from garbagetruck.cluster.machine.model import Resource, ResourceState
-from tests.unit.api.stand import stand, upgrade
+from tests.unit.api.stand import stand
 from tests.unit.cli.running import fields
 
 
@@ -276,7 +276,6 @@ def listed(name, **more):
 async def test_a_hold_that_is_refused_or_was_placed_by_the_cluster_costs_no_other_hold():
     holds = [{"id": each, "reason": "why"} for each in ("holder-refused", "x" * 500, "legal")]
     async with stand() as api, connect(f"127.0.0.1:{api.port}", timeout=60) as truck:
-        upgrade(api)
         await import_batch(truck, read(listed("a", holds=holds)), "importer", report := ImportReport())
         assert [each.id for each in (await truck.resources.get("a")).holds] == ["imported-holder-refused", "legal"]
     assert report.refused == 1

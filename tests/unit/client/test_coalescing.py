@@ -8,7 +8,7 @@ import pytest
 import garbagetruck
 from garbagetruck.client import errors
 from garbagetruck.v1 import cluster_pb2, lease_pb2
-from tests.unit.api.stand import stand, upgrade
+from tests.unit.api.stand import stand
 from tests.unit.client.fake_cluster import abort, acquired, hang, lease, refusal, truck_of, unavailable
 
 FILE = "file:path=a"
@@ -49,7 +49,6 @@ async def test_concurrent_calls_share_one_rpc_and_a_lone_call_is_unary(node):
 
 async def test_each_caller_gets_the_error_of_its_own_call_from_the_real_api():
     async with stand() as api, garbagetruck.connect(f"127.0.0.1:{api.port}", timeout=60) as truck:
-        upgrade(api)
         owner = await truck.acquire("a", ttl=60, cleanup=FILE, request_id="first")
         wrong = [
             lambda: truck.acquire("b", ttl=60, cleanup=FILE),

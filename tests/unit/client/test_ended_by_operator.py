@@ -4,15 +4,13 @@ import asyncio
 from collections.abc import AsyncIterator
 
 import pytest
-from msgspec.structs import replace
 
 from garbagetruck.client import Session, Truck, connect
 from garbagetruck.client.errors import LeaseLost
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import Bounds
-from garbagetruck.cluster.machine.operations import RegisterMember, RenewSessions, SetBounds
+from garbagetruck.cluster.machine.operations import RenewSessions, SetBounds
 from tests.support.waiting import eventually
-from tests.unit.api.stand import NODES, Stand, stand
+from tests.unit.api.stand import Stand, stand
 from tests.unit.client.fake_cluster import world
 
 TTL_S = 60.0
@@ -22,7 +20,6 @@ BEAT_S = 21.0
 @pytest.fixture
 async def api() -> AsyncIterator[Stand]:
     async with stand() as api:
-        api.gateway.apply(*(RegisterMember(replace(node, feature_level=LEVEL_NEWEST)) for node in NODES))
         yield api
 
 

@@ -191,6 +191,26 @@ def test_a_resource_with_other_holders_can_be_kept(log: MachineDriver, cleanup: 
     log.lease("r", "dot", cleanup=file("a"))  # its next generation may have a cleanup
 
 
+def test_at_level_6_only_the_last_holder_keeps_a_resource_and_only_without_a_hold() -> None:
+    log = MachineDriver().begin(level=6)
+    ann, bob = log.lease("r", "ann", cleanup=file("a")), log.lease("r", "bob")
+    refused(log.release(ann.id, keep=True).refusals[0][1], Reason.RESOURCE_HAS_OTHER_HOLDERS)
+    log.release(bob.id)
+    log.one(log.holding("r"))
+    refused(log.release(ann.id, keep=True).refusals[0][1], Reason.HOLD_CONFLICT)
+    log.one(log.unholding("r"))
+    assert log.release(ann.id, keep=True).released == 1
+
+
+def test_a_keep_from_level_4_can_be_repeated_after_the_upgrade() -> None:
+    """Level 4 does not record that a lease kept its resource."""
+    log = MachineDriver().begin(level=4)
+    lease = log.lease("r", cleanup=file("a"))
+    log.release(lease.id, keep=True)
+    log.upgrade()
+    assert log.release(lease.id, keep=True).released == 1
+
+
 def test_a_held_resource_can_be_kept(log: MachineDriver) -> None:
     lease = log.lease("r", cleanup=file("a"))
     log.one(log.holding("r"))

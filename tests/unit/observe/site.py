@@ -9,7 +9,7 @@ from yarl import URL
 from garbagetruck.cluster.observe.http import HttpServer
 from garbagetruck.cluster.observe.metrics import NodeMetrics
 from garbagetruck.v1 import lease_pb2
-from tests.unit.api.stand import stand, upgrade
+from tests.unit.api.stand import stand
 from tests.unit.observe.node import a_node
 
 OWN_PAGE = {"Sec-Fetch-Site": "same-origin"}
@@ -81,7 +81,6 @@ class Site:
 @asynccontextmanager
 async def served(access=None, **options):
     async with stand(access=access) as api, aiohttp.ClientSession(cookie_jar=aiohttp.CookieJar(unsafe=True)) as session:
-        upgrade(api)
         site = Site(api, **options)
         site.session, site.port = session, await site.server.start()
         site.url = f"http://127.0.0.1:{site.port}"
