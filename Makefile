@@ -95,7 +95,7 @@ pytest: $(DEVELOPMENT) $(PROGRAMS) $(NODE_PACKAGES) ## every test but the long o
 unit: $(DEVELOPMENT) ## the quick tests only
 	$(BIN)/python -m pytest tests/unit -m "not long"
 
-deploy-check: $(DEVELOPMENT) $(VENV)/.deploy-installed $(DEPLOY_PROGRAMS) ## deployments, their pages, installation
+deploy-check: $(DEVELOPMENT) $(VENV)/.deploy-installed $(DEPLOY_PROGRAMS) ## deployments, installation, every Python
 	$(BIN)/python -m pytest tests/deploy
 
 # ---- Environment -----------------------------------------------------------------------------------------------------

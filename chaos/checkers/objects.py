@@ -21,7 +21,7 @@ from garbagetruck.chaos.history import (
 )
 
 LATENESS_MS_MAX = 10_000
-"""How late an orphan may be deleted without a fault. The goal is one second (p99); the rest is for busy machines."""
+"""How late an orphan may be deleted without a fault. I4 promises one second (p99); the rest is for busy machines."""
 
 _Span = tuple[int, int]
 """From and to, in ns."""
