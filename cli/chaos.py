@@ -38,17 +38,17 @@ UNDECIDED = Exit.UNREACHABLE
 
 
 class Shape(StrEnum):
-    """How to print."""
+    """Output format."""
 
     TABLE = "table"
     JSON = "json"
 
 
-Output = Annotated[Shape, typer.Option("--output", "-o", help="How to print.")]
+Output = Annotated[Shape, typer.Option("--output", "-o", help="Output format.")]
 
 app = typer.Typer(
     name="chaos",
-    help="Hurt a throw-away cluster, and see whether it keeps its promises.",
+    help="Inject faults into a throw-away cluster, and check its invariants.",
     no_args_is_help=True,
     rich_markup_mode=None,
 )
@@ -87,7 +87,7 @@ def simulate(
 ) -> None:
     """Run whole clusters on simulated time, disks and networks, each from one seed.
 
-    Exit code 0: all passed; 1: a violation, told with its seed; 3: none, but in some no fault bit.
+    Exit code 0: all passed; 1: a violation, shown with its seed; 3: none, but for some seed no fault had an effect.
     """
     counts: Counter[str] = Counter()
     violated: list[dict[str, Any]] = []
@@ -153,13 +153,13 @@ def mutants(
     name: Annotated[
         list[str] | None, typer.Argument(metavar="[NAME]...", help="Names from `--list`. Default: all.")
     ] = None,
-    list_: Annotated[bool, typer.Option("--list", help="Say what mutants there are, and run none.")] = False,
+    list_: Annotated[bool, typer.Option("--list", help="List the mutants, and run none.")] = False,
     jobs: Annotated[int, typer.Option(min=1, help="How many processes run at once.")] = 1,
     output: Output = Shape.TABLE,
 ) -> None:
     """Switch the product's guards off, one by one, and see that the simulators notice.
 
-    Exit code 0: all were caught; 1: one survived; 3: none did, but for some nothing was shown. A control without any
+    Exit code 0: all were caught; 1: one survived; 3: none survived, but some are undecided. A control without any
     mutant comes first.
     """
     chosen = _chosen(name or ())
@@ -282,16 +282,16 @@ Clients = Annotated[
         help=f"How many clients work meanwhile, beside one that only takes leases. Default: {CLIENTS}.",
     ),
 ]
-Nodes = Annotated[int | None, typer.Option(min=3, max=9, help="How many nodes. Default: each its own, 3 or 5.")]
+Nodes = Annotated[int | None, typer.Option(min=3, max=9, help="How many nodes. Default: the scenario's, 3 or 5.")]
 Size = Annotated[
     int | None,
-    typer.Option(min=1, max=SIZE_MAX, help="The number that `chaos list` marks with --size. Default: each its own."),
+    typer.Option(min=1, max=SIZE_MAX, help="The number that `chaos list` marks with --size. Default: the scenario's."),
 ]
 
 
 @app.command("list", epilog=examples_text(["garbagetruck chaos list"]))
 def list_scenarios(output: Output = Shape.TABLE) -> None:
-    """Say what scenarios there are."""
+    """List the scenarios."""
     from garbagetruck.chaos.scenarios import SCENARIOS
 
     if output is Shape.JSON:
@@ -316,24 +316,25 @@ def list_scenarios(output: Output = Shape.TABLE) -> None:
 def run(  # noqa: PLR0917  # typer reads flags from parameters
     scenario: Annotated[list[str], typer.Argument(metavar="SCENARIO...", help="Names from `chaos list`.")],
     duration: Annotated[
-        str | None, typer.Option(help="How long, for scenarios that end by time. Default: each its own.")
+        str | None, typer.Option(help="How long, for scenarios that end by time. Default: the scenario's.")
     ] = None,
-    outage: Annotated[str | None, typer.Option(help="How long one fault lasts. Default: each its own.")] = None,
+    outage: Annotated[str | None, typer.Option(help="How long one fault lasts. Default: the scenario's.")] = None,
     times: Annotated[
-        int | None, typer.Option(min=1, help="How often, for scenarios that repeat. Default: each its own.")
+        int | None, typer.Option(min=1, help="How often, for scenarios that repeat. Default: the scenario's.")
     ] = None,
     clients: Clients = None,
     nodes: Nodes = None,
     size: Size = None,
-    seed: Annotated[int | None, typer.Option(help="Of everything that is drawn. Default: a new one.")] = None,
+    seed: Annotated[int | None, typer.Option(help="Seed of all random choices. Default: a new one.")] = None,
     keep: Annotated[
-        Path | None, typer.Option(metavar="DIR", help="Leave histories, reports and, unless passed, the nodes here.")
+        Path | None,
+        typer.Option(metavar="DIR", help="Keep histories and reports here, and the nodes of runs that did not pass."),
     ] = None,
     output: Output = Shape.TABLE,
 ) -> None:
     """Run scenarios, each on a fresh cluster of child processes behind proxies.
 
-    Exit code 0: all passed; 1: a violation; 3: undecided, because a fault did not bite.
+    Exit code 0: all passed; 1: a violation; 3: undecided, because a fault had no effect.
     """
     scenarios = _scenarios(scenario)
     chosen_seed = secrets.randbits(32) if seed is None else seed
