@@ -6,7 +6,6 @@ from typing import Any
 
 from typing_extensions import override
 
-from garbagetruck.chaos.simulator.archiving import ArchiveSettings
 from garbagetruck.chaos.simulator.nodes import node_of
 from garbagetruck.chaos.simulator.raft.faults import Faults, Kind
 from garbagetruck.chaos.simulator.raft.host import DRIFT_PPM_MAX, Host
@@ -22,11 +21,10 @@ JUMPS_MS = (-86_400_000, -3_000, 3_000, 86_400_000)
 class ClusterFaults(Faults):
     """`clients` names the clients that may be cut off."""
 
-    def __init__(self, *, clients: Sequence[str], archiving: ArchiveSettings | None, **options: Any) -> None:
-        more = _MORE if archiving is None else (*_MORE, *_OF_THE_STORAGE)
+    def __init__(self, *, clients: Sequence[str], has_storage: bool, **options: Any) -> None:
+        more = (*_MORE, *_OF_THE_STORAGE) if has_storage else _MORE
         super().__init__(more=more, never_calm=True, **options)
         self._clients = clients
-        self._archiving = archiving
         self._no_majority_since_ns: int | None = None
         self.windows: list[tuple[int, int]] = []
         """(from, to) between which no renewal could be accepted."""
@@ -73,10 +71,8 @@ class ClusterFaults(Faults):
 
     def wall_jump(self, host: Host, last_ms: int) -> None:
         """Set a wrong date, and correct it later."""
-        assert self._archiving is not None, "nobody else looks at the date"
-        ahead = self._archiving.wall_ahead_ms
-        ahead[host.name] = self._random.choice(JUMPS_MS)
-        self._end_after(last_ms, lambda: ahead.pop(host.name, None))
+        host.wall_ahead_ms = self._random.choice(JUMPS_MS)
+        self._end_after(last_ms, partial(setattr, host, "wall_ahead_ms", 0))
 
     def cut_client(self, host: Host, last_ms: int) -> None:
         del host

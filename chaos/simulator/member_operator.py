@@ -5,7 +5,7 @@
 
 from typing_extensions import override
 
-from garbagetruck.chaos.simulator.membership import stranger
+from garbagetruck.chaos.simulator.addresses import new_member
 from garbagetruck.chaos.simulator.nodes import SimulatedNode, node_of
 from garbagetruck.chaos.simulator.raft.host import Host
 from garbagetruck.chaos.simulator.raft.node import RaftNode
@@ -31,7 +31,7 @@ class MemberOperator(Operator):
         host, now_ms, request_id = task.host, node.gateway.entered_ms(), f"{ACTOR}-{task.number}"
         operation: ClientOperation
         if task.wanted:
-            operation = AddMember(now_ms, request_id, ACTOR, stranger(host.name, host.disk_id))
+            operation = AddMember(now_ms, request_id, ACTOR, new_member(host.name, host.disk_id))
         else:
             operation = RemoveMember(now_ms, request_id, ACTOR, host.name)
         try:

@@ -1,85 +1,72 @@
-"""A whole simulated node: the real core, log and peer connections, built as the composition root builds them."""
+"""A whole simulated node: the product's `Node` in a simulated `World`, with taps for the oracles.
 
-import random
+Must not know: which parts a node has, how they are connected, or which tasks they run (`cluster.node.compose` and
+`cluster.node.running`).
+"""
+
+import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from typing_extensions import override
 
-from garbagetruck.chaos.simulator.archiving import ArchiverParts, ArchiveSettings, wall_clock_ms
-from garbagetruck.chaos.simulator.membership import VERSION, NodeMembership
+from garbagetruck.chaos.simulator.addresses import HostBook
 from garbagetruck.chaos.simulator.network import Network
 from garbagetruck.chaos.simulator.raft.host import Host
-from garbagetruck.chaos.simulator.raft.node import Cluster, RaftNode
+from garbagetruck.chaos.simulator.raft.node import CLUSTER_ID, Cluster, RaftNode, SimulatedReplica
 from garbagetruck.chaos.simulator.raft.wires import WireNetwork
+from garbagetruck.chaos.simulator.remote_storage import RemoteStorage
+from garbagetruck.chaos.simulator.settings import TUNING, DrawnSettings
 from garbagetruck.chaos.simulator.store import STORE, ObjectStore, StoreHandler
-from garbagetruck.chaos.simulator.world import Process
-from garbagetruck.cluster.cleanup.executor import CleanupExecutor
+from garbagetruck.chaos.simulator.world import NS_PER_MS, Process
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
-from garbagetruck.cluster.cleanup.settings import BreakerSettings, ExecutorSettings, HandlerSettings
-from garbagetruck.cluster.machine.machine import Applied, Machine
+from garbagetruck.cluster.cleanup.running import run_directly
+from garbagetruck.cluster.cleanup.settings import HandlerSettings
+from garbagetruck.cluster.machine.machine import Applied
 from garbagetruck.cluster.machine.model import Bounds
-from garbagetruck.cluster.machine.operations import CreateCluster, Operation, SetBounds
-from garbagetruck.cluster.node.applier import Applier, ApplyListener
-from garbagetruck.cluster.node.archiving.service import StorageService
-from garbagetruck.cluster.node.commit_queue import CommitQueue, Proposer
-from garbagetruck.cluster.node.config.settings import ClockSection, QueueSection
-from garbagetruck.cluster.node.digests import EVERY_ENTRIES, DigestWatch
-from garbagetruck.cluster.node.handlers import NodeLedger
-from garbagetruck.cluster.node.leadership import BackgroundProposal, ClusterClock, LeaderDefaults, Leadership
-from garbagetruck.cluster.node.machine_snapshots import MachineSnapshots
-from garbagetruck.cluster.node.membership import MembershipDriver
-from garbagetruck.cluster.node.peers.forwarding import Forwarder, ForwardHandler, MessageBounds
-from garbagetruck.cluster.node.peers.mesh import MemberDisks, PeerMesh
+from garbagetruck.cluster.machine.operations import Operation, SetBounds
+from garbagetruck.cluster.node.applier import ApplyListener
+from garbagetruck.cluster.node.identity import NodeIdentity
 from garbagetruck.cluster.node.peers.wire import PEER
-from garbagetruck.cluster.node.submit import NodeGateway
-from garbagetruck.cluster.raft.log import Entry, LogStatus
-from garbagetruck.cluster.raft.settings import Member
-from garbagetruck.cluster.raft.snapshots.format import StateMachine
-from garbagetruck.cluster.status import NodeRole, NodeStatus
+from garbagetruck.cluster.node.running import Node
+from garbagetruck.cluster.node.world import Clocks, Threads, World
+from garbagetruck.cluster.raft.log import Entry, LogListener, LogStatus
+from garbagetruck.storage.memory import MemoryStorage
+
+BEGAN_MS = 1_800_000_000_000
+"""The date at which every run begins."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class NodeEnvironment:
-    """The network, the store, the settings and the oracle's hooks."""
+    """What all nodes of a run share, and the oracle's hooks."""
 
     network: Network
     store: ObjectStore
-    bounds: Bounds
-    clock: ClockSection
-    queue: QueueSection
-    archiving: ArchiveSettings | None
+    storage: MemoryStorage | None
     """The storage outside the nodes, in runs that have one."""
+    calm_from_ms: int
+    """The time from which the storage has no faults."""
+    settings: DrawnSettings
+    bounds: Bounds
     on_proposed: Callable[[bytes], None]
     on_applied: Callable[["SimulatedNode", Applied], None]
     on_restored: Callable[["SimulatedNode"], None]
 
 
-OUTSTANDING_MAX = 256
+class RemovedError(Exception):
+    """The node was removed from the cluster, so its process exits."""
 
 
 class SimulatedNode(RaftNode):
-    """One node, from a start to its exit."""
+    """One node, from a start to its exit. `parts` is the product's node."""
 
     def __init__(self, context: NodeEnvironment, host: Host, cluster: Cluster, number: int) -> None:
         self._context = context
-        self._log_settings = cluster.settings
-        self.monotonic_ns = host.clock.monotonic_ns
-        self.machine = Machine()
-        self.applier = Applier(machine=self.machine, monotonic_ns=self.monotonic_ns, on_fatal=self._fatal)
-        self._membership = NodeMembership(host, self.machine, self.applier)
+        self.is_listening = False
+        """Whether the start is complete, so that a real node's ports would be open."""
         super().__init__(host, cluster, number)
-        self._chance = self._stream("node")
-        self._build_core()
-        self._build_cleaning()
-        self._build_peers(cluster, host)
-        self._build_gateway()
-        self.archive = self._build_archive(host)
-        self.digests.report_through(self.gateway)
-        self._membership.follow(self.replica.set_members, self.mesh.set_members)
-        enrolment, directory = self._membership.enrolment, self._membership.directory
-        first = (self.digests, self.leadership, self.defaults, self.ledger)
-        self.applier.listen(*first, enrolment, directory, self._driver, _ApplyForwarder(self))
+        self._ids = self._stream("ids")
 
     @property
     def process(self) -> Process:
@@ -88,217 +75,112 @@ class SimulatedNode(RaftNode):
 
     def fresh_id(self) -> str:
         """Draw an id, as the API does."""
-        return f"{self.name}-{self._chance.getrandbits(80):020x}"
+        return f"{self.name}-{self._ids.getrandbits(80):020x}"
 
     def target_of(self, parameters: Mapping[str, str]) -> str:
         """Derive a cleanup's canonical target, as the API does."""
-        return self.registry.canonical_target(STORE, parameters)
+        return self.parts.world.handlers.canonical_target(STORE, parameters)
 
-    # --- the parts --------------------------------------------------------------------------------------------------
-
-    @override
-    def _state_machine(self) -> StateMachine:
-        return MachineSnapshots(self.machine, self.applier, self.executor)
+    # --- building -----------------------------------------------------------------------------------------------------
 
     @override
-    def _members(self) -> list[Member]:
-        return self._membership.at_raft()
-
-    def _build_core(self) -> None:
-        context = self._context
-        self.clock = ClusterClock(
-            monotonic_ns=self.monotonic_ns, step_ms=context.clock.step_ms, drift_ppm=context.clock.drift_ppm_max
+    def _build(self) -> SimulatedReplica:
+        host = self._host
+        identity = NodeIdentity(
+            cluster_id=CLUSTER_ID,
+            node_id=host.name,
+            disk_id=host.disk_id,
+            incarnation=1,
+            has_journal=True,
+            joined=host.founders is None,
         )
-        proposer = Proposer(
-            node_id=self.name,
-            log=self.replica,
-            random=self._chance,
-            time_of_day_to_log=lambda at_ms: self.machine.time_of_day_to_log(
-                at_ms, wall_clock_ms(self.main, self.name, context.archiving)
+        self.parts = Node(self._context.settings.of(host.name, host.told), identity, self._world(), TUNING)
+        core, self.gateway = self.parts.core, self.parts.gateway
+        self.machine, self.applier, self.leadership = core.machine, core.applier, core.leadership
+        self.applier.listen(_ApplyTap(self))
+        self.leadership.open_with(self._first_bounds)
+        assert isinstance(core.log, SimulatedReplica)
+        return core.log
+
+    def _world(self) -> World:
+        host, cluster, context = self._host, self._cluster, self._context
+        handler = StoreHandler(world=cluster.world, network=context.network, process=self.main, store=context.store)
+        storage = None
+        if context.storage is not None:
+            chance = self._stream("archive")
+            storage = RemoteStorage(context.storage, context.network, self.main, chance, context.calm_from_ms)
+        return World(
+            clocks=Clocks(host.clock.monotonic_ns, host.clock.monotonic_ns, self._wall_ns),
+            random=self._stream("node"),
+            threads=Threads(
+                make=self._make_thread, run_blocking=run_directly, snapshots=self.executor, storage=self.executor
             ),
-        )
-        self.queue = CommitQueue(
-            proposer=proposer,
-            now_ms=self.clock.now_ms,
-            bounds=context.queue,
-            on_fatal=self._fatal,
-            low_on_space=lambda: self.replica.status.low_on_space,
-            not_enabled=self.machine.not_enabled,
-        )
-        self.leadership = Leadership(
-            node_id=self.name,
-            log=self.replica,
-            machine=self.machine,
-            proposer=proposer,
-            clock=self.clock,
-            queue=self.queue,
-            settings=context.clock,
-            monotonic_ns=self.monotonic_ns,
-            on_fatal=self._fatal,
-        )
-        self.leadership.open_with(self._opening)
-        self.digests = DigestWatch(
-            node_id=self.name,
-            machine=self.machine,
-            applied_index=lambda: self.applier.applied_index,
-            leading=self.leadership,
-            queue=self.queue,
-            monotonic_ns=self.monotonic_ns,
-            on_fatal=self._fatal,
-            noted_after_entries=EVERY_ENTRIES,
-        )
-        self.defaults = LeaderDefaults(
-            machine=self.machine,
-            leading=self.leadership,
-            queue=self.queue,
-            clock=self.clock,
-            proposal=BackgroundProposal(monotonic_ns=self.monotonic_ns, on_fatal=self._fatal),
-        )
-
-    def _build_cleaning(self) -> None:
-        context = self._context
-        handler = StoreHandler(world=self.main.world, network=context.network, process=self.main, store=context.store)
-        self.registry = HandlerRegistry([Registered(HandlerSettings(name=STORE, kind=STORE, options={}), handler)])
-        self.ledger = NodeLedger(
-            machine=self.machine,
-            queue=self.queue,
-            leadership=self.leadership,
-            clock=self.clock,
-            proved_within_ms=self._log_settings.election_timeout_ms_max,
-            held=lambda: self.digests.holds_cleanups or (self.archive is not None and self.archive.holds_cleanups),
-        )
-        self.cleanups = CleanupExecutor(
-            node_id=self.name,
-            ledger=self.ledger,
-            registry=self.registry,
-            settings=ExecutorSettings(
-                slots_max=4,
-                attempt_timeout_ms=1_500,
-                observe_timeout_ms=1_000,
-                rest_ms=50,
-                breaker=BreakerSettings(failures_min=2, window_ms=5_000, pause_ms=200, pause_ms_max=1_000),
-            ),
-            monotonic_ns=self.monotonic_ns,
-            random=self._chance,
-            on_fatal=self._fatal,
-        )
-        self.leadership.observe(self.cleanups)
-
-    def _build_peers(self, cluster: Cluster, host: Host) -> None:
-        """Build the peer mesh and the membership driver."""
-        self.mesh = PeerMesh(
-            identity=self.identity,
-            members=self._membership.at_peer(),
-            disks=MemberDisks(self.machine.members),
-            settings=cluster.settings,
-            outstanding_max=OUTSTANDING_MAX,
-            monotonic_ns=self.monotonic_ns,
-            random=random.Random(self._chance.getrandbits(64)),
-            on_fatal=self._fatal,
-            network=WireNetwork(
+            make_replica=self._make_replica,
+            disk=host.disk,
+            read_only_disk=host.disk,
+            address_book=HostBook(host),
+            raft_network=self._raft_network(),
+            peer_network=WireNetwork(
                 wires=cluster.peer_wires,
                 station=host.peer_station,
                 process=self.main,
                 handshake_s=cluster.settings.handshake_ms_max / 1_000,
-                on_bug=self._fatal,
+                on_bug=self.on_fatal,
                 wire_format=PEER,
             ),
+            connections_max=0,  # clients call the gateway directly
+            storage=storage,
+            handlers=HandlerRegistry([Registered(HandlerSettings(name=STORE, kind=STORE, options={}), handler)]),
+            memory=None,
+            on_fatal=self.on_fatal,
         )
-        self.mesh.run = f"{host.disk_id} {self.number}"
-        self._driver = MembershipDriver(
-            node_id=self.name,
-            log=self.replica,
-            machine=self.machine,
-            queue=self.queue,
-            leadership=self.leadership,
-            peers=self.mesh,
-            on_fatal=self._fatal,
-        )
-        self.leadership.observe(self._driver)
 
-    def _build_gateway(self) -> None:
-        context, addresses = self._context, self._membership.directory.api_addresses
-        bounds = MessageBounds(context.queue.batch_operations_max, context.queue.batch_bytes_max, OUTSTANDING_MAX)
-        forwarder = Forwarder(link=self.mesh, bounds=bounds, on_fatal=self._fatal)
-        handler = ForwardHandler(
-            queue=self.queue,
-            leadership=self.leadership,
-            api_addresses=addresses,
-            on_report=self.digests.hear,
-        )
-        self.gateway = NodeGateway(
-            node_id=self.name,
-            log=self.replica,
-            machine=self.machine,
-            applier=self.applier,
-            queue=self.queue,
-            leadership=self.leadership,
-            forwarder=forwarder,
-            api_addresses=addresses,
-        )
-        self.mesh.serve(handler.handle, self._peer_status, self._membership.known_places)
+    def _wall_ns(self) -> int:
+        return self._cluster.world.now_ns + (BEGAN_MS + self._host.wall_ahead_ms) * NS_PER_MS
 
-    def _peer_status(self) -> NodeStatus:
-        log, role = self.replica.status, NodeRole.LEADER if self.leadership.leading else NodeRole.FOLLOWER
-        applied_index, clock_ms = self.applier.applied_index, self.leadership.clock_ms()
-        return NodeStatus(self.name, role, log.term, applied_index, log.commit_index, VERSION, 0, clock_ms)
+    def _first_bounds(self) -> Sequence[Operation]:
+        """The batch that creates the cluster also sets this run's bounds."""
+        return () if self.machine.cluster_id or self.parts.identity.joined else (SetBounds(self._context.bounds),)
 
-    def _build_archive(self, host: Host) -> StorageService | None:
-        context = self._context
-        keeper = ArchiverParts(
-            host=host,
-            process=self.main,
-            executor=self.executor,
-            network=context.network,
-            chance=self._stream("archive"),
-            machine=self.machine,
-            queue=self.queue,
-            clock=self.clock,
-            leadership=self.leadership,
-            cursor=self.replica.cursor,
-        )
-        return None if context.archiving is None else keeper.service(context.archiving)
-
-    def _opening(self) -> Sequence[Operation]:
-        opening = self._membership.enrolment.opening()
-        if not any(isinstance(each, CreateCluster) for each in opening):
-            return opening
-        return (*opening, SetBounds(self._context.bounds))
+    # --- running ------------------------------------------------------------------------------------------------------
 
     @override
-    async def _start_parts(self) -> None:
-        await self.registry.start()
-        await super()._start_parts()
-        await self.mesh.start()
-        if self.archive is not None:
-            await self.archive.start()
-        self.main.loop.start(self._membership.take_part(self.gateway, self.replica, self.mesh, self._host.exited))
+    async def _start(self) -> None:
+        await self.parts.start()
+        self.is_listening = True
 
-    def _fatal(self, error: BaseException) -> None:
-        super().on_fatal(error)
+    @override
+    async def _serve(self) -> None:
+        """Nobody asks a simulated node to stop, so it serves until the cluster removes it."""
+        note = self._cluster.world.note
+        await self.parts.serve(
+            asyncio.Event(),
+            on_ready=lambda: note(f"{self.name} is ready"),
+            on_stopping=lambda: note(f"{self.name} drains"),
+            on_removed=lambda: note(f"{self.name} is no longer needed"),
+        )
+        self._host.exited(RemovedError())
 
-    # --- callbacks of the log -----------------------------------------------------------------------------------------
+    @override
+    async def hand_over(self) -> None:
+        if self.leadership.leading:
+            await self.leadership.hand_over()
+
+    # --- reports to the oracles ---------------------------------------------------------------------------------------
+
+    @override
+    def _tap(self, listener: LogListener) -> LogListener:
+        return _LogTap(self, listener)
+
+    @override
+    def _proposed(self, payload: bytes, term: int) -> None:
+        super()._proposed(payload, term)
+        self._context.on_proposed(payload)
 
     @override
     def on_restored(self, state: object, index: int) -> None:
+        """The machine's snapshot has no checksum of the log, so the oracle supplies it."""
         super().on_restored((index, self._cluster.oracle.checksum_at(index), ()), index)
-        self.applier.on_restored(state, index)
-
-    @override
-    def on_entries(self, entries: Sequence[Entry], applied_index: int) -> None:
-        super().on_entries(entries, applied_index)
-        self.applier.on_entries(entries, applied_index)
-
-    @override
-    def on_status(self, status: LogStatus) -> None:
-        super().on_status(status)
-        self.applier.on_status(status)
-
-    @override
-    def on_fatal(self, error: BaseException) -> None:
-        self.applier.on_fatal(error)
-
-    # --- callbacks of the applier -------------------------------------------------------------------------------------
 
     def on_applied(self, applied: Applied) -> None:
         self._context.on_applied(self, applied)
@@ -307,43 +189,54 @@ class SimulatedNode(RaftNode):
         self._context.on_restored(self)
 
     def on_progress(self) -> None:
-        if self.digests.holds_cleanups:
-            self.main.world.fail(f"I3: {self.name} took what is one history for two")
-
-    # --- hooks of the simulation --------------------------------------------------------------------------------------
-
-    @override
-    def _proposed(self, payload: bytes, term: int) -> None:
-        super()._proposed(payload, term)
-        self._context.on_proposed(payload)
-
-    @override
-    async def hand_over(self) -> None:
-        if self.leadership.leading:
-            await self.leadership.hand_over()
+        if self.parts.core.digests.holds_cleanups:
+            self.main.world.fail(f"I3: {self.name} reports a divergence, although all states are equal")
 
 
-class _ApplyForwarder(ApplyListener):
-    """Forwards the applier's callbacks to the node."""
+@dataclass(frozen=True, slots=True)
+class _LogTap(LogListener):
+    """Shows the log's callbacks to the simulated node, and then passes them to the product's listener."""
 
-    def __init__(self, node: SimulatedNode) -> None:
-        self._node = node
+    node: SimulatedNode
+    listener: LogListener
 
     @override
-    def on_applied(self, applied: Applied) -> None:
-        self._node.on_applied(applied)
+    def on_restored(self, state: object, index: int) -> None:
+        self.node.on_restored(state, index)
+        self.listener.on_restored(state, index)
 
     @override
-    def on_restored(self) -> None:
-        self._node.on_machine_restored()
-
-    @override
-    def on_progress(self) -> None:
-        self._node.on_progress()
+    def on_entries(self, entries: Sequence[Entry], applied_index: int) -> None:
+        self.node.on_entries(entries, applied_index)
+        self.listener.on_entries(entries, applied_index)
 
     @override
     def on_status(self, status: LogStatus) -> None:
-        """The node gets the status directly from the log."""
+        self.node.on_status(status)
+        self.listener.on_status(status)
+
+    @override
+    def on_fatal(self, error: BaseException) -> None:
+        self.listener.on_fatal(error)  # it reaches the node through `World.on_fatal`
+
+
+@dataclass(frozen=True, slots=True)
+class _ApplyTap(ApplyListener):
+    """Shows the applier's callbacks to the simulated node, after all of the product's listeners."""
+
+    node: SimulatedNode
+
+    @override
+    def on_applied(self, applied: Applied) -> None:
+        self.node.on_applied(applied)
+
+    @override
+    def on_restored(self) -> None:
+        self.node.on_machine_restored()
+
+    @override
+    def on_progress(self) -> None:
+        self.node.on_progress()
 
 
 def node_of(host: Host) -> SimulatedNode | None:

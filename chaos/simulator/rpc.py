@@ -111,8 +111,7 @@ class Port:
                 answered.set_result(answer)
 
         async def work(node: SimulatedNode) -> None:
-            # A real node opens its port only after it has started its handlers.
-            answer = ((), "NoLeader") if node.registry.disabled else await serve(node)
+            answer = await serve(node) if node.is_listening else ((), "NoLeader")
             self.network.send(name, client, lambda: client.loop.call_soon(resolve, answer))
 
         if node is not None:

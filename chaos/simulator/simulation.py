@@ -4,7 +4,6 @@ from collections.abc import Sequence
 
 from garbagetruck.chaos.simulator.administrator import OPERATOR, Administrator
 from garbagetruck.chaos.simulator.archive_check import ArchiveCheck
-from garbagetruck.chaos.simulator.archiving import ArchiveSettings
 from garbagetruck.chaos.simulator.clients import Reader
 from garbagetruck.chaos.simulator.ending import Ending
 from garbagetruck.chaos.simulator.faults import ClusterFaults
@@ -14,12 +13,13 @@ from garbagetruck.chaos.simulator.nodes import NodeEnvironment, SimulatedNode, n
 from garbagetruck.chaos.simulator.oracle import Oracle
 from garbagetruck.chaos.simulator.raft.electorate import VoterView
 from garbagetruck.chaos.simulator.raft.host import DRIFT_PPM_MAX, Host
-from garbagetruck.chaos.simulator.raft.node import Cluster
+from garbagetruck.chaos.simulator.raft.node import CLUSTER_ID, Cluster
 from garbagetruck.chaos.simulator.raft.oracle import RaftOracle
 from garbagetruck.chaos.simulator.raft.wires import Wires
 from garbagetruck.chaos.simulator.result import Result, Verdict
 from garbagetruck.chaos.simulator.rpc import Port
 from garbagetruck.chaos.simulator.services import CLIENTS, SHARES, Services
+from garbagetruck.chaos.simulator.settings import DrawnSettings, draw_settings
 from garbagetruck.chaos.simulator.store import ObjectStore
 from garbagetruck.chaos.simulator.world import NS_PER_MS, NS_PER_S, Process, ProcessClock, World
 from garbagetruck.cluster.machine.codec import decode_batch
@@ -27,10 +27,9 @@ from garbagetruck.cluster.machine.machine import Applied
 from garbagetruck.cluster.machine.model import DEFAULT_NAMESPACE, Bounds, BrakeSettings, EventType, FleetSettings
 from garbagetruck.cluster.machine.operations import EnterEpoch
 from garbagetruck.cluster.node.archiving.archiver import PUT_BACK
-from garbagetruck.cluster.node.config.settings import ClockSection, QueueSection
+from garbagetruck.cluster.node.config.checks import raft_settings
 from garbagetruck.cluster.raft.pysyncobj import virtual_time
-from garbagetruck.cluster.raft.settings import RaftSettings
-from garbagetruck.storage.memory import Vault
+from garbagetruck.storage.memory import MemoryStorage, Vault
 
 THREE, FIVE = ("n1", "n2", "n3"), ("n1", "n2", "n3", "n4", "n5")
 READER = "reader"
@@ -48,7 +47,6 @@ LOOK_MS = (1_500, 4_000)
 HAND_OFF_MS = (0.05, 4.0)
 KILL_AFTER_STEP_MS = (0, 5, 15, 50)
 """From before the step is reported to after the next one is claimed."""
-SEGMENT_BYTES = 64 * 1024
 FOREIGN = ("foreign", "d/foreign", "e-not", "kept/foreign")
 
 
@@ -72,16 +70,18 @@ class Simulation:
         self._brake = self._chance.happens(0.25)
         self._names = self._chance.choice((THREE,) * 4 + (FIVE,))
         self._log_oracle = RaftOracle(self._world.fail, self._look)
-        self._cluster = self._make_cluster(network)
-        self._archiving = self._make_archiving(faults)
-        self._archive_check = None if self._archiving is None else self._make_archive_check(self._archiving)
+        settings = draw_settings(self._world.random("settings"))
+        self._cluster = self._make_cluster(network, settings)
+        has_storage = STORAGE in faults or (not faults and self._world.random("storage").happens(0.4))
+        storage = MemoryStorage(Vault(), CLUSTER_ID) if has_storage else None
+        self._archive_check = None if storage is None else self._make_archive_check(storage)
         self._context = NodeEnvironment(
             network=network,
             store=self._store,
+            storage=storage,
+            calm_from_ms=FAULTS_MS,
+            settings=settings,
             bounds=Bounds(expirations_per_batch_max=self._chance.choice((2, 1_000))),
-            clock=ClockSection(drift_ppm_max=DRIFT_PPM_MAX, tick_ms=self._chance.choice((200, 1_000))),
-            queue=QueueSection(),
-            archiving=self._archiving,
             on_proposed=self._proposed,
             on_applied=self._applied,
             on_restored=self._restored,
@@ -97,7 +97,7 @@ class Simulation:
             oracle=self._log_oracle,
             clients=CLIENTS,
             only=[each for each in faults if each not in NO_KINDS],
-            archiving=self._archiving,
+            has_storage=has_storage,
         )
         by_chance = not faults and self._world.random("members").happens(0.4)
         self._members_change = by_chance or bool({MEMBERS, CORRUPT} & {*faults})
@@ -150,10 +150,9 @@ class Simulation:
 
     # -- the parts --------------------------------------------------------------------------------------------
 
-    def _make_cluster(self, network: Network) -> Cluster:
+    def _make_cluster(self, network: Network, settings: DrawnSettings) -> Cluster:
         wires = Wires(self._world, network)
         wires.tap = self._log_oracle.said
-        heartbeat_ms = self._chance.choice((50, 100, 100))
         return Cluster(
             world=self._world,
             wires=wires,
@@ -161,29 +160,10 @@ class Simulation:
             make_node=lambda host, cluster, number: SimulatedNode(self._context, host, cluster, number),
             oracle=self._log_oracle,
             hand_off_ms=HAND_OFF_MS,
-            settings=RaftSettings(
-                heartbeat_ms=heartbeat_ms,
-                election_timeout_ms_min=5 * heartbeat_ms,
-                election_timeout_ms_max=10 * heartbeat_ms,
-                leader_fallback_ms=5 * heartbeat_ms,
-                segment_bytes=SEGMENT_BYTES,
-                snapshot_entries=self._chance.choice((24, 120, 100_000)),
-            ),
+            settings=raft_settings(settings.of(self._names[0], self._names)),
         )
 
-    def _make_archiving(self, faults: Sequence[str]) -> ArchiveSettings | None:
-        chance = self._world.random("storage")
-        if STORAGE not in faults and (faults or not chance.happens(0.4)):
-            return None
-        return ArchiveSettings(
-            Vault(),
-            interval_s=chance.choice((0.1, 1.0)),
-            snapshot_interval_s=chance.choice((3.0, 8.0, 1_000.0)),
-            backlog_bytes_max=chance.choice((2 * SEGMENT_BYTES, 1 << 30)),
-            calm_from_ms=FAULTS_MS,
-        )
-
-    def _make_archive_check(self, archiving: ArchiveSettings) -> ArchiveCheck:
+    def _make_archive_check(self, storage: MemoryStorage) -> ArchiveCheck:
         log = self._log_oracle
 
         def digest_behind(index: int) -> int | None:
@@ -194,7 +174,7 @@ class Simulation:
             return self.oracle.digest_at(index)
 
         return ArchiveCheck(
-            archiving.storage,
+            storage,
             known=lambda: log.applied_max,
             payload_at=log.payload_at,
             digest_behind=digest_behind,
@@ -207,8 +187,9 @@ class Simulation:
         self._archive_check.look()
         for node in self._nodes():
             # No disk is rolled back here, so a node that reports it has mistaken its own history for another.
-            if node.archive is not None and node.archive.failure.endswith(("see the log", PUT_BACK)):
-                self._world.fail(f"I10: {node.name} cannot archive for a bug: {node.archive.failure}")
+            storage = node.parts.storage
+            if storage is not None and storage.failure.endswith(("see the log", PUT_BACK)):
+                self._world.fail(f"I10: {node.name} cannot archive because of a bug: {storage.failure}")
         self._world.after(self._chance.randint(*LOOK_MS) * NS_PER_MS, self._look_outside)
 
     def _look(self, name: str) -> tuple[int, VoterView | None]:
@@ -289,7 +270,8 @@ class Simulation:
     # -- the end ----------------------------------------------------------------------------------------------
 
     def _judge_end(self) -> None:
-        allowance_ms = 2 * self._context.clock.step_ms + self._context.clock.tick_ms + 50
+        clock = self._context.settings.clock
+        allowance_ms = 2 * clock.step_ms + clock.tick_ms + 50
         for from_ns, to_ns in () if self._members_change else self._faults.windows:
             self.oracle.no_majority(from_ns, to_ns, allowance_ms)
         self._ending.judge()

@@ -14,7 +14,6 @@ Must not know: which node proposed an entry, or which node leads.
 import asyncio
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from types import MappingProxyType
 from typing import Protocol
 from zlib import crc32
 
@@ -28,7 +27,6 @@ from garbagetruck.cluster.node.fatal import EntryNotApplied, EntryTooNew
 from garbagetruck.cluster.node.world import NS_PER_MS, NS_PER_S
 from garbagetruck.cluster.raft.log import Entry, LogListener, LogStatus
 
-NOTHING_SKIPPED: Mapping[int, int] = MappingProxyType({})
 SLICE_NS_MAX = 10 * NS_PER_MS
 """How long entries are applied before the loop gets a turn. One entry's own time comes on top."""
 
@@ -68,8 +66,8 @@ class Applier(LogListener):
         machine: Machine,
         monotonic_ns: Callable[[], int],
         on_fatal: Callable[[BaseException], None],
-        meter: Callable[[float], None] = lambda _seconds: None,
-        skip: Mapping[int, int] = NOTHING_SKIPPED,
+        meter: Callable[[float], None],
+        skip: Mapping[int, int],
     ) -> None:
         self._meter = meter
         self._skip = skip
@@ -90,8 +88,8 @@ class Applier(LogListener):
         self._progress: asyncio.Future[None] | None = None
 
     def listen(self, *listeners: ApplyListener) -> None:
-        """Set the listeners, in calling order, before the log starts."""
-        self._listeners = listeners
+        """Add listeners, in calling order, before the log starts."""
+        self._listeners += listeners
 
     @property
     def applied_index(self) -> int:

@@ -20,7 +20,7 @@ import random
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from operator import attrgetter, call
+from operator import attrgetter
 from typing import TypeVar
 
 from garbagetruck.cluster.errors import (
@@ -117,14 +117,6 @@ Probe = asyncio.Future[None]
 """Waits in line like a renewal, takes no room and leaves no trace in the log."""
 
 
-def _all_enabled(_: Sequence[Operation]) -> Refused | None:
-    return None
-
-
-def _unmetered() -> Callable[[], None]:
-    return lambda: None
-
-
 @dataclass(slots=True)
 class _Batch:
     """A batch that was proposed and is not applied yet."""
@@ -151,11 +143,11 @@ class CommitQueue:
         now_ms: Callable[[], int],
         bounds: QueueSection,
         on_fatal: OnFatal,
-        meter: Callable[[], Callable[[], None]] = _unmetered,
-        low_on_space: Callable[[], frozenset[str]] = frozenset,
-        low_on_memory: Callable[[], frozenset[str]] = frozenset,
-        not_enabled: Callable[[Sequence[Operation]], Refused | None] = _all_enabled,
-        after_rest: Callable[[Callable[[], None]], None] = call,
+        meter: Callable[[], Callable[[], None]],
+        low_on_space: Callable[[], frozenset[str]],
+        low_on_memory: Callable[[], frozenset[str]],
+        not_enabled: Callable[[Sequence[Operation]], Refused | None],
+        after_rest: Callable[[Callable[[], None]], None],
     ) -> None:
         self._after_rest = after_rest
         self._is_resting = False
@@ -592,7 +584,7 @@ class Proposer:
         node_id: str,
         log: ReplicatedLog,
         random: random.Random,
-        time_of_day_to_log: Callable[[int], int] = lambda _at_ms: 0,
+        time_of_day_to_log: Callable[[int], int],
     ) -> None:
         self.id = f"{node_id}-{random.getrandbits(PROPOSER_BITS):016x}"
         self._log = log

@@ -1,12 +1,13 @@
-"""The composition root: builds a node from its settings and identity. It starts and opens nothing.
+"""The composition root: the one place that builds a node's parts and connects them. It starts and opens nothing.
 
-Every part gets its clock, randomness, threads and peers from here, and reports fatal errors to one `on_fatal`.
+The process and the simulator both build their nodes here, and differ only in the `World` that they pass. Every part
+gets its clock, randomness, threads and peers from that, and reports fatal errors to its `on_fatal`.
 
-Must not know: the order of starting and stopping, signals and exit codes (`lifecycle`).
+Must not know: the order of starting and stopping (`running`), signals and exit codes (`lifecycle`).
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 
 import garbagetruck
 from garbagetruck.cluster.access.grants import Mode
@@ -16,6 +17,7 @@ from garbagetruck.cluster.api.server import ApiServer
 from garbagetruck.cluster.cleanup.executor import CleanupExecutor
 from garbagetruck.cluster.cleanup.settings import ExecutorSettings
 from garbagetruck.cluster.machine.machine import Machine
+from garbagetruck.cluster.node.address_book import MemberAddresses
 from garbagetruck.cluster.node.applier import Applier
 from garbagetruck.cluster.node.archiving.archiver import (
     Archiver,
@@ -23,24 +25,15 @@ from garbagetruck.cluster.node.archiving.archiver import (
     SnapshotCopier,
     StorageConfirmation,
 )
-from garbagetruck.cluster.node.archiving.opening import described, open_storage
+from garbagetruck.cluster.node.archiving.opening import described
 from garbagetruck.cluster.node.archiving.service import NodeSnapshots, SnapshotFiles, StorageService
 from garbagetruck.cluster.node.commit_queue import CommitQueue, Proposer
 from garbagetruck.cluster.node.config.checks import api_tls, raft_settings, retention
 from garbagetruck.cluster.node.config.settings import NodeSettings
 from garbagetruck.cluster.node.config.tables import MemberSettings
-from garbagetruck.cluster.node.digests import DigestWatch
-from garbagetruck.cluster.node.directory import (
-    AddressBook,
-    MemberAddresses,
-    MemberDirectory,
-    MemberFinder,
-    SavedAddresses,
-    known_places,
-    members_at,
-)
-from garbagetruck.cluster.node.fatal import Tasks
-from garbagetruck.cluster.node.handlers import NodeLedger, RegistryResolver, registry_of
+from garbagetruck.cluster.node.digests import NOTED_AFTER_ENTRIES, DigestWatch
+from garbagetruck.cluster.node.directory import MemberDirectory, MemberFinder, known_places, members_at
+from garbagetruck.cluster.node.handlers import NodeLedger, RegistryResolver
 from garbagetruck.cluster.node.health import Health, LeadershipLogger, MajorityWatch, NodeStatusBoard
 from garbagetruck.cluster.node.identity import DataFolder, NodeIdentity
 from garbagetruck.cluster.node.leadership import BackgroundProposal, ClusterClock, LeaderDefaults, Leadership
@@ -50,12 +43,10 @@ from garbagetruck.cluster.node.memory import MemoryAlarm
 from garbagetruck.cluster.node.peers.forwarding import Forwarder, ForwardHandler, MessageBounds
 from garbagetruck.cluster.node.peers.mesh import MemberDisks, PeerMesh
 from garbagetruck.cluster.node.submit import NodeGateway
-from garbagetruck.cluster.node.world import NS_PER_MS, NS_PER_S, World, id_source
+from garbagetruck.cluster.node.world import NS_PER_S, World, id_source
 from garbagetruck.cluster.observe.http import HttpServer
 from garbagetruck.cluster.observe.metrics import NodeMetrics
-from garbagetruck.cluster.raft.disk import READ_ONLY_DISK
 from garbagetruck.cluster.raft.log import Role
-from garbagetruck.cluster.raft.replica import Replica
 from garbagetruck.cluster.raft.settings import Identity, Member
 from garbagetruck.cluster.raft.snapshots.format import Snapshots
 from garbagetruck.cluster.raft.storage import Storage as Folder
@@ -67,6 +58,15 @@ FORWARDS_OUTSTANDING_MAX = 4_096
 FORWARD_BYTES_MAX = 2 * 1024 * 1024
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Tuning:
+    """Intervals that no setting changes. The simulator shortens them, so that a run of half a minute reaches them."""
+
+    digest_after_entries: int = NOTED_AFTER_ENTRIES
+    observe_timeout_ms: int = ExecutorSettings().observe_timeout_ms
+    rest_ms: int = ExecutorSettings().rest_ms
+
+
 class Core:
     """The log and the machine, and what decides when this node leads."""
 
@@ -74,21 +74,20 @@ class Core:
         self,
         settings: NodeSettings,
         identity: NodeIdentity,
-        folder: DataFolder,
         world: World,
-        saved: SavedAddresses | None,
+        tuning: Tuning,
         *,
         status: Callable[[], NodeStatus],
         low_on_memory: Callable[[], frozenset[str]],
     ) -> None:
         self._low_on_memory = low_on_memory
-        self.budget = TurnBudget()
+        self.budget = TurnBudget(world.clocks.monotonic_ns)
         self.access = _access(settings, world)
         self.machine = Machine(level=settings.node.feature_level)
         self.metrics = NodeMetrics(status, self.machine)
         self.applier = Applier(
             machine=self.machine,
-            monotonic_ns=world.monotonic_ns,
+            monotonic_ns=world.clocks.monotonic_ns,
             on_fatal=world.on_fatal,
             meter=self.metrics.log.apply_seconds.observe,
             skip={each.index: each.checksum for each in settings.node.skip_entries},
@@ -98,54 +97,58 @@ class Core:
             machine=self.machine,
             applied_index=lambda: self.applier.applied_index,
             configured=[_addresses(each) for each in settings.cluster.members],
-            saved=saved,
-            book=AddressBook(folder.path),
-            run_blocking=world.run_blocking,
+            saved=world.address_book.load(),
+            book=world.address_book,
+            run_blocking=world.threads.run_blocking,
         )
         own = Member(identity.node_id, str(settings.raft_listen))
 
         def at_raft(places: Sequence[MemberAddresses]) -> list[Member]:
             return members_at(own, places, lambda each: each.raft, settings.node.raft_routes, self.directory.disks)
 
-        self.log = Replica(
-            identity=raft_identity(identity),
+        folder = DataFolder(settings.node.data_dir)
+        self.log = world.make_replica(
+            identity=_raft_identity(identity),
             members=at_raft(self.directory.places),
             founders=None if identity.joined else [each.id for each in settings.cluster.members],
             folder=folder.raft,
             settings=raft_settings(settings),
-            thread_factory=world.make_thread,
-            monotonic_ns=world.monotonic_ns,
+            thread_factory=world.threads.make,
+            monotonic_ns=world.clocks.monotonic_ns,
             random=world.random,
             snapshots=Snapshots(
-                MachineSnapshots(self.machine, self.applier, world.snapshot_executor, self.budget.after_rest),
-                world.snapshot_executor,
+                MachineSnapshots(self.machine, self.applier, world.threads.snapshots, self.budget.after_rest),
+                world.threads.snapshots,
             ),
             disk=world.disk,
+            network=world.raft_network,
         )
         self.cursor = self.log.cursor
-        self.snapshots_folder = Folder(folder.raft, READ_ONLY_DISK).snapshots_folder
+        self.snapshots_folder = Folder(folder.raft, world.read_only_disk).snapshots_folder
         self.directory.listen(lambda places: self.log.set_members(at_raft(places)))
         self.enrolment = Enrolment(
             settings=settings, identity=identity, machine=self.machine, version=garbagetruck.__version__
         )
-        self._build_leadership(settings, identity, world)
+        self._build_leadership(settings, identity, world, tuning)
 
-    def _build_leadership(self, settings: NodeSettings, identity: NodeIdentity, world: World) -> None:
+    def _build_leadership(self, settings: NodeSettings, identity: NodeIdentity, world: World, tuning: Tuning) -> None:
         self.clock = ClusterClock(
-            monotonic_ns=world.monotonic_ns, step_ms=settings.clock.step_ms, drift_ppm=settings.clock.drift_ppm_max
+            monotonic_ns=world.clocks.monotonic_ns,
+            step_ms=settings.clock.step_ms,
+            drift_ppm=settings.clock.drift_ppm_max,
         )
         proposer = Proposer(
             node_id=identity.node_id,
             log=self.log,
             random=world.random,
-            time_of_day_to_log=lambda at_ms: self.machine.time_of_day_to_log(at_ms, world.wall_ns() // NS_PER_MS),
+            time_of_day_to_log=lambda at_ms: self.machine.time_of_day_to_log(at_ms, world.clocks.wall_ms()),
         )
         self.queue = CommitQueue(
             proposer=proposer,
             now_ms=self.clock.now_ms,
             bounds=settings.queue,
             on_fatal=world.on_fatal,
-            meter=lambda: _stopwatch(world.monotonic_ns, self.metrics.log.commit_seconds.observe),
+            meter=lambda: _stopwatch(world.clocks.monotonic_ns, self.metrics.log.commit_seconds.observe),
             low_on_space=lambda: self.log.status.low_on_space,
             low_on_memory=self._low_on_memory,
             not_enabled=self.machine.not_enabled,
@@ -160,7 +163,7 @@ class Core:
             queue=self.queue,
             settings=settings.clock,
             clients_can_connect=lambda: self.access.certificate_valid,
-            monotonic_ns=world.monotonic_ns,
+            monotonic_ns=world.clocks.monotonic_ns,
             on_fatal=world.on_fatal,
         )
         self.leadership.open_with(self.enrolment.opening)
@@ -170,52 +173,37 @@ class Core:
             applied_index=lambda: self.applier.applied_index,
             leading=self.leadership,
             queue=self.queue,
-            monotonic_ns=world.monotonic_ns,
+            monotonic_ns=world.clocks.monotonic_ns,
             on_fatal=world.on_fatal,
+            noted_after_entries=tuning.digest_after_entries,
         )
-        proposal = BackgroundProposal(monotonic_ns=world.monotonic_ns, on_fatal=world.on_fatal)
+        proposal = BackgroundProposal(monotonic_ns=world.clocks.monotonic_ns, on_fatal=world.on_fatal)
         self.defaults = LeaderDefaults(
             machine=self.machine, leading=self.leadership, queue=self.queue, clock=self.clock, proposal=proposal
         )
 
 
 class NodeParts:
-    """All parts of a node. `saved` comes from its address book. Raises `HandlerSettingsError`."""
+    """All parts of a node except its ports for clients.
 
-    def __init__(
-        self,
-        settings: NodeSettings,
-        identity: NodeIdentity,
-        folder: DataFolder,
-        world: World,
-        saved: SavedAddresses | None = None,
-    ) -> None:
+    Reads the address book. Raises `IdentityError` if that is damaged, and `ValueError` if the settings contradict it.
+    """
+
+    def __init__(self, settings: NodeSettings, identity: NodeIdentity, world: World, tuning: Tuning) -> None:
         self.settings, self.identity, self.world = settings, identity, world
-        self.tasks = Tasks(world.on_fatal)
         self.core = core = Core(
-            settings, identity, folder, world, saved, status=self.status, low_on_memory=lambda: self.mesh.low_on_memory
+            settings, identity, world, tuning, status=self.status, low_on_memory=lambda: self.mesh.low_on_memory
         )
-        self.storage = storage_service(settings, core, world)
-        self._build_cleaning(settings, identity, core, world)
+        self.storage = _storage_service(settings, core, world)
+        self._build_cleaning(settings, identity, core, world, tuning)
         self._build_peers(settings, identity, core, world)
-        self._build_api(settings, identity, core, world)
-        self.memory = MemoryAlarm(world.memory, core.machine, world.monotonic_ns, self.mesh.announce_memory)
-        address, tls = settings.http_listen, settings.api_tls
-        self.http = HttpServer(
-            address.host,
-            address.port,
-            self.status,
-            core.machine,
-            core.metrics,
-            invoke=self.api.invoke,
-            hosts=(settings.member.http.host, *settings.console.hosts),
-            tls=(tls.certificate, tls.key) if settings.console.tls and tls.certificate and tls.key else None,
-        )
+        self._build_gateway(identity, core)
+        self.memory = MemoryAlarm(world.memory, core.machine, world.clocks.monotonic_ns, self.mesh.announce_memory)
         self.majority_watch = MajorityWatch(
             node_id=identity.node_id,
             status=lambda: core.log.status,
-            data_dir=folder.path,
-            monotonic_ns=world.monotonic_ns,
+            data_dir=settings.node.data_dir,
+            monotonic_ns=world.clocks.monotonic_ns,
         )
         core.leadership.observe(LeadershipLogger(), self.executor, self.membership)
         first = (core.digests, core.leadership, core.defaults, self.ledger)
@@ -243,7 +231,7 @@ class NodeParts:
             leader_id=log.leader or "",
             voters_apart=tuple(sorted(log.voters - log.connected - {node_id})) if leading else (),
             unknown_handlers=tuple(sorted(self.executor.unknown_handlers.items())) if leading else (),
-            disabled_handlers=tuple(sorted(self.registry.disabled.items())),
+            disabled_handlers=tuple(sorted(self.world.handlers.disabled.items())),
             memory_low=self.memory.is_on,
             access=core.access.status(),
             memory_bytes=self.memory.resident_bytes,
@@ -261,14 +249,9 @@ class NodeParts:
             refusals={(kind, cause): count for kind, causes in refusals.items() for cause, count in causes.items()},
         )
 
-    def _build_cleaning(self, settings: NodeSettings, identity: NodeIdentity, core: Core, world: World) -> None:
-        self.registry = registry_of(
-            settings,
-            run_blocking=world.run_blocking,
-            environ=world.environ,
-            make_thread=world.make_thread,
-            joined=identity.joined,
-        )
+    def _build_cleaning(
+        self, settings: NodeSettings, identity: NodeIdentity, core: Core, world: World, tuning: Tuning
+    ) -> None:
         self.ledger = NodeLedger(
             machine=core.machine,
             queue=core.queue,
@@ -280,13 +263,15 @@ class NodeParts:
         self.executor = CleanupExecutor(
             node_id=identity.node_id,
             ledger=self.ledger,
-            registry=self.registry,
+            registry=world.handlers,
             settings=ExecutorSettings(
                 slots_max=settings.cleanup.slots,
                 attempt_timeout_ms=settings.cleanup.attempt_timeout_ms,
+                observe_timeout_ms=tuning.observe_timeout_ms,
+                rest_ms=tuning.rest_ms,
                 breaker=settings.cleanup.breaker,
             ),
-            monotonic_ns=world.boottime_ns,
+            monotonic_ns=world.clocks.boottime_ns,
             random=world.random,
             on_fatal=world.on_fatal,
             meter=core.metrics.cleanups,
@@ -299,14 +284,15 @@ class NodeParts:
             return members_at(own, places, lambda each: each.peer, settings.node.peer_routes, core.directory.disks)
 
         self.mesh = PeerMesh(
-            identity=raft_identity(identity),
+            identity=_raft_identity(identity),
             members=at_peer(core.directory.places),
             disks=MemberDisks(core.machine.members),
             settings=raft_settings(settings),
             outstanding_max=FORWARDS_OUTSTANDING_MAX,
-            monotonic_ns=world.monotonic_ns,
+            monotonic_ns=world.clocks.monotonic_ns,
             random=world.random,
             on_fatal=world.on_fatal,
+            network=world.peer_network,
         )
         core.directory.listen(lambda places: self.mesh.set_members(at_peer(places)))
         self.membership = MembershipDriver(
@@ -326,14 +312,19 @@ class NodeParts:
         )
         bounds = MessageBounds(settings.queue.batch_operations_max, FORWARD_BYTES_MAX, FORWARDS_OUTSTANDING_MAX)
         self.forwarder = Forwarder(link=self.mesh, bounds=bounds, on_fatal=world.on_fatal)
+        files = SnapshotFiles(core.cursor, core.snapshots_folder, world.threads.run_blocking)
+        self.snapshots = NodeSnapshots(
+            node_id=identity.node_id, service=self.storage, peers=self.forwarder, files=files
+        )
         self.forward_handler = ForwardHandler(
             queue=core.queue,
             leadership=core.leadership,
             api_addresses=core.directory.api_addresses,
             on_report=core.digests.hear,
+            take_snapshot=self.snapshots.create_own,
         )
 
-    def _build_api(self, settings: NodeSettings, identity: NodeIdentity, core: Core, world: World) -> None:
+    def _build_gateway(self, identity: NodeIdentity, core: Core) -> None:
         self.gateway = NodeGateway(
             node_id=identity.node_id,
             log=core.log,
@@ -349,25 +340,43 @@ class NodeParts:
         self.health = Health(
             core.log, core.applier, core.enrolment, lambda node: node == identity.node_id or node in self.mesh.connected
         )
-        board = NodeStatusBoard(identity.node_id, self.status, core.machine, self.mesh)
-        self.mesh.serve(self.forward_handler.handle, board.own, lambda: known_places(core.directory.places))
-        files = SnapshotFiles(core.cursor, core.snapshots_folder, world.run_blocking)
-        snapshots = NodeSnapshots(node_id=identity.node_id, service=self.storage, peers=self.forwarder, files=files)
-        self.forward_handler.take_snapshot = snapshots.create_own
-        connections_max = world.connections_max // len(settings.client_listeners)  # gRPC counts each port by itself
-        backend = Backend(
-            gateway=self.gateway,
-            machine=core.machine,
-            cleanups=RegistryResolver(self.registry),
-            peers=board,
-            members=SettingsMemberCheck(settings),
-            snapshots=snapshots,
-            access=core.access,
-            budget=core.budget,
-            draw_id=id_source(world.random),
-            limits=ApiLimits(**asdict(settings.api), connections_max=connections_max),
-        )
-        self.api = ApiServer(str(settings.api_listen), backend, core.metrics.calls, lambda: self.health.ready)
+        self.board = NodeStatusBoard(identity.node_id, self.status, core.machine, self.mesh)
+        self.mesh.serve(self.forward_handler.handle, self.board.own, lambda: known_places(core.directory.places))
+
+
+def api_server(node: NodeParts) -> ApiServer:
+    """Build the node's gRPC server."""
+    settings, core, world = node.settings, node.core, node.world
+    connections_max = world.connections_max // len(settings.client_listeners)  # gRPC counts each port by itself
+    backend = Backend(
+        gateway=node.gateway,
+        machine=core.machine,
+        cleanups=RegistryResolver(world.handlers),
+        peers=node.board,
+        members=SettingsMemberCheck(settings),
+        snapshots=node.snapshots,
+        access=core.access,
+        budget=core.budget,
+        draw_id=id_source(world.random),
+        limits=ApiLimits(**asdict(settings.api), connections_max=connections_max),
+    )
+    return ApiServer(str(settings.api_listen), backend, core.metrics.calls, lambda: node.health.ready)
+
+
+def http_server(node: NodeParts, api: ApiServer) -> HttpServer:
+    """Build the node's server of metrics, health and the console."""
+    settings = node.settings
+    address, tls = settings.http_listen, settings.api_tls
+    return HttpServer(
+        address.host,
+        address.port,
+        node.status,
+        node.core.machine,
+        node.core.metrics,
+        invoke=api.invoke,
+        hosts=(settings.member.http.host, *settings.console.hosts),
+        tls=(tls.certificate, tls.key) if settings.console.tls and tls.certificate and tls.key else None,
+    )
 
 
 def _access(settings: NodeSettings, world: World) -> Access:
@@ -379,7 +388,7 @@ def _access(settings: NodeSettings, world: World) -> Access:
         tls=api_tls(settings),
         other_certificates={key: path for key, path in others.items() if path is not None},
         last_authority=settings.node.data_dir / "client-authority.pem",
-        wall_ms=lambda: world.wall_ns() // NS_PER_MS,
+        wall_ms=world.clocks.wall_ms,
     )
 
 
@@ -393,22 +402,16 @@ def _addresses(member: MemberSettings) -> MemberAddresses:
     return MemberAddresses(member.id, str(member.api), str(member.http), str(member.raft), str(member.peer))
 
 
-def raft_identity(identity: NodeIdentity) -> Identity:
+def _raft_identity(identity: NodeIdentity) -> Identity:
     """The identity in this node's greetings."""
     return Identity(identity.cluster_id, identity.node_id, identity.disk_id, identity.incarnation)
 
 
-def storage_service(settings: NodeSettings, core: Core, world: World) -> StorageService | None:
-    """Build the archiver and the snapshot copier; None without a storage. Raises `StorageNotInstalled`."""
-    section = settings.storage
-    storage = open_storage(section, settings.cluster.id, world.storage_executor, who=settings.node.id)
+def _storage_service(settings: NodeSettings, core: Core, world: World) -> StorageService | None:
+    """Build the archiver and the snapshot copier; None without a storage."""
+    section, storage, cursor, wall_ms = settings.storage, world.storage, core.cursor, world.clocks.wall_ms
     if storage is None:
         return None
-    cursor = core.cursor
-
-    def wall_ms() -> int:
-        return world.wall_ns() // NS_PER_MS
-
     keeper = IncarnationKeeper(
         node_id=settings.node.id,
         machine=core.machine,
@@ -416,18 +419,19 @@ def storage_service(settings: NodeSettings, core: Core, world: World) -> Storage
         storage=storage,
         random=world.random,
         now_ms=core.clock.now_ms,
-        confirmation=StorageConfirmation(section.cleanups_pause_after_ms, world.boottime_ns),
+        confirmation=StorageConfirmation(section.cleanups_pause_after_ms, world.clocks.boottime_ns),
     )
     copier = SnapshotCopier(
         node_id=settings.node.id,
         storage=storage,
         cursor=cursor,
         folder=core.snapshots_folder,
-        executor=world.storage_executor,
+        executor=world.threads.storage,
         retention=retention(section),
         random=world.random,
         wall_ms=wall_ms,
         pause_reason=lambda: keeper.pause_reason,
+        disk=world.read_only_disk,
     )
     archiver = Archiver(
         storage=storage,
@@ -436,7 +440,7 @@ def storage_service(settings: NodeSettings, core: Core, world: World) -> Storage
         copier=copier,
         interval_s=section.archive_interval_ms / 1_000,
         backlog_bytes_max=section.archive_backlog_bytes_max,
-        monotonic_ns=world.monotonic_ns,
+        monotonic_ns=world.clocks.monotonic_ns,
         wall_ms=wall_ms,
     )
     core.leadership.observe(archiver)
@@ -445,5 +449,5 @@ def storage_service(settings: NodeSettings, core: Core, world: World) -> Storage
         described(section),
         snapshot_interval_s=section.snapshot_interval_ms / 1_000,
         random=world.random,
-        monotonic_ns=world.monotonic_ns,
+        monotonic_ns=world.clocks.monotonic_ns,
     )

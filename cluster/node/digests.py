@@ -56,9 +56,9 @@ class DigestWatch(ApplyListener):
         queue: CommitQueue,
         monotonic_ns: Callable[[], int],
         on_fatal: OnFatal,
-        noted_after_entries: int | None = None,
+        noted_after_entries: int,
     ) -> None:
-        """`noted_after_entries` replaces `NOTED_AFTER_ENTRIES` in short simulations."""
+        """`noted_after_entries` is `NOTED_AFTER_ENTRIES`, or less in short simulations."""
         self._noted_after_entries = noted_after_entries
         self._node_id = node_id
         self._machine = machine
@@ -230,7 +230,7 @@ class DigestWatch(ApplyListener):
         if not self._leading.leading or index <= last_index:
             return None
         entries, passed_ns = index - last_index, self._monotonic_ns() - seen_ns
-        if entries < (self._noted_after_entries or NOTED_AFTER_ENTRIES) and passed_ns < NOTED_AFTER_MS * NS_PER_MS:
+        if entries < self._noted_after_entries and passed_ns < NOTED_AFTER_MS * NS_PER_MS:
             return None
         if self._machine.feature_level < features.LEVELS[NoteDigest] or self._majority_is_known():
             return None

@@ -5,7 +5,7 @@ Everything here only reads the node's state, from memory.
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import structlog
@@ -51,7 +51,7 @@ class Health:
     enrolment: Enrolment
     can_reach: Callable[[str], bool]
     """Whether requests can be forwarded to the given node."""
-    draining: bool = False
+    draining: bool = field(default=False, init=False)
 
     @property
     def ready(self) -> bool:

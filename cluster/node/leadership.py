@@ -182,7 +182,7 @@ class Leadership(ApplyListener):
         settings: ClockSection,
         monotonic_ns: Callable[[], int],
         on_fatal: Callable[[BaseException], None],
-        clients_can_connect: Callable[[], bool] = lambda: True,
+        clients_can_connect: Callable[[], bool],
     ) -> None:
         self._clients_can_connect = clients_can_connect
         self._node_id = node_id
@@ -196,7 +196,7 @@ class Leadership(ApplyListener):
         self._silence_ns_max = SILENT_PROBES_MAX * settings.probe_interval_ms * NS_PER_MS
         self._monotonic_ns = monotonic_ns
         self._observers: tuple[LeadershipObserver, ...] = ()
-        self._opening: Callable[[], Sequence[Operation]] = tuple
+        self._openings: list[Callable[[], Sequence[Operation]]] = []
         self._entering: tuple[int, int] | None = None
         """(term, sequence) of the latest `EnterEpoch` that was proposed."""
         self._epoch = 0
@@ -215,8 +215,8 @@ class Leadership(ApplyListener):
         self._observers += observers
 
     def open_with(self, opening: Callable[[], Sequence[Operation]]) -> None:
-        """Set the operations that follow `EnterEpoch` in its batch. Call it before the log starts."""
-        self._opening = opening
+        """Add a source of the operations that follow `EnterEpoch` in its batch. Call it before the log starts."""
+        self._openings.append(opening)
 
     @property
     def leading(self) -> bool:
@@ -353,6 +353,9 @@ class Leadership(ApplyListener):
         self._ticker.plan()
 
     # -- transitions ------------------------------------------------------------------------------------------
+
+    def _opening(self) -> list[Operation]:
+        return [operation for opening in self._openings for operation in opening()]
 
     def _enter(self, term: int) -> None:
         operations = (EnterEpoch(self._node_id), *self._opening())

@@ -7,7 +7,7 @@
   expired or cleaned.
 - All threads come from here: for Raft, snapshots, the storage, handlers' blocking calls, plug-ins and name lookups.
 
-Must not know: what the parts do.
+Must not know: the node's parts (`compose`), or the order in which they start and stop (`running`).
 """
 
 import asyncio
@@ -20,166 +20,32 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from datetime import UTC, datetime
-from functools import cached_property
 from typing import Any, Never, TextIO, TypeVar
 
 import structlog
 
 from garbagetruck.cluster.cleanup.settings import HandlerSettingsError
 from garbagetruck.cluster.node.archiving.opening import StorageNotInstalled
-from garbagetruck.cluster.node.compose import NodeParts
 from garbagetruck.cluster.node.config.loading import LoadedSettings
 from garbagetruck.cluster.node.config.settings import NodeSettings
-from garbagetruck.cluster.node.directory import AddressBook
 from garbagetruck.cluster.node.fatal import CopyServed, EntryNotApplied, EntryTooNew, StateDiverged
 from garbagetruck.cluster.node.handlers import problem_of
 from garbagetruck.cluster.node.identity import DataFolder, IdentityError, NodeIdentity, NodeRemovedError
-from garbagetruck.cluster.node.memory import ProcessMemory, fit_log_into
+from garbagetruck.cluster.node.memory import fit_log_into
 from garbagetruck.cluster.node.preflight import check_authorities
+from garbagetruck.cluster.node.real_world import real_world
+from garbagetruck.cluster.node.running import ServerNode
 from garbagetruck.cluster.node.systemd import Notifier
-from garbagetruck.cluster.node.world import (
-    NS_PER_S,
-    SYSTEM_CLOCKS,
-    Clocks,
-    World,
-    descriptors_for_clients,
-    raise_descriptor_limit,
-)
+from garbagetruck.cluster.node.world import NS_PER_S, SYSTEM_CLOCKS, Clocks, Threads, raise_descriptor_limit
 from garbagetruck.cluster.raft.disk import REAL_DISK, Disk
 from garbagetruck.cluster.raft.errors import DiskFailed, FoundedTwice, RaftError, StorageRefused
 from garbagetruck.cluster.raft.network import ResolvingLoop
 
-# -- Server node -------------------------------------------------------------------------------------------------------
-# Starts a node's parts in order, drains them, and stops them in reverse order.
-
-READY_POLL_S = 0.05
-STORAGE_DRAIN_S = 5.0
-"""How long a draining node copies to the storage. The other nodes have whatever it misses."""
-
 _log = structlog.get_logger(__name__)
-
-
-class ServerNode(NodeParts):
-    """A running node. `start`, then `drain`, then `stop`; `stop` alone is enough, and may be repeated.
-
-    The log replays its entries before the listeners open. Clients can connect from then on, and health shows when the
-    node is ready. Parts stop in the reverse order of their start.
-    """
-
-    @cached_property
-    def _started(self) -> list[Callable[[], Awaitable[None]]]:
-        """How to stop what was started, in the order of starting."""
-        return []
-
-    async def start(self) -> None:
-        """Start everything up to the listeners, and begin to enrol. Raises what opening disk or ports raises."""
-        try:
-            await self._start()
-        except BaseException:
-            await self.stop()
-            raise
-
-    async def _start(self) -> None:
-        core = self.core
-        core.access.load()
-        self.tasks.start(core.access.follow(self.world.run_blocking), "access-files")
-        await self.registry.start()
-        self._started.append(self.registry.stop)
-        try:
-            await core.log.start(core.applier)
-        except OSError as error:
-            where = f"raft at {self.settings.raft_listen}, journal in {self.settings.node.data_dir}"
-            raise OSError(f"{where}: {error}") from error
-        self._started += [core.log.stop, core.digests.stop, core.defaults.stop, core.leadership.stop]
-        if self.storage is not None:
-            await self.storage.start()
-            self._started.append(self.storage.stop)
-        self._started += [self.executor.stop, self.membership.stop]
-        self.tasks.start(self.core.directory.run(), "address-book")
-        try:
-            await self.mesh.start()
-        except OSError as error:
-            raise OSError(f"peers at {self.settings.peer_listen}: {error}") from error
-        self._started += [self.mesh.stop, self.forwarder.stop]
-        await self.http.start()
-        self._started.append(self.http.stop)
-        await self.api.start()
-        self._started.append(self._stop_api)
-        settings = self.settings
-        _log.info(
-            "listening",
-            api=str(settings.api_listen),
-            http=str(settings.http_listen),
-            raft=str(settings.raft_listen),
-            peer=str(settings.peer_listen),
-            access=settings.access.mode,
-            **{key: str(address) for key, address in settings.client_listeners.items() if key != "node.api"},
-        )
-        if all(each.is_loopback for each in settings.client_listeners.values()):
-            _log.info("loopback_only", note="only this machine reaches the API; for others, set [api_tls] and [access]")
-        self.tasks.start(self.api.follow_readiness(), "follow-readiness")
-        self.tasks.start(self.majority_watch.run(), "majority-watch")
-        self.tasks.start(self.finder.run(), "member-finder")
-
-    async def become_ready(self) -> None:
-        """Return when the cluster has this node's record, and the node can answer. Raises `IdentityError`."""
-        await self.core.enrolment.register(self.gateway)
-        self.core.directory.caught_up()
-        self.tasks.start(self.core.enrolment.keep(self.gateway), "member-record")
-        while not self.health.ready:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(READY_POLL_S):
-                    await self.core.leadership.wait_changed()
-        status = self.core.log.status
-        _log.info("ready", leader=status.leader, term=status.term, applied_index=self.core.applier.applied_index)
-
-    async def drain(self) -> None:
-        """Prepare a graceful shutdown in a bounded time: refuse new work, finish cleanups, hand over leadership."""
-        timeout_s = self.settings.node.drain_timeout_ms / 1_000
-        deadline_s = asyncio.get_running_loop().time() + timeout_s
-        _log.info("draining", leading=self.core.leadership.leading)
-        self.health.draining = True
-        self.gateway.drain()
-        await self.api.drain()
-        if not await self.executor.drain(timeout_s):
-            _log.warning("cleanups_cut_off", running=self.executor.running)
-        if self.core.leadership.leading and len(self.core.log.status.voters) > 1:
-            handed_over = await self.core.leadership.hand_over()
-            _log.info("leadership_handed_over" if handed_over else "leadership_not_handed_over")
-        if self.storage is not None:  # after the handover, so that the cluster does not wait for the copy
-            await self.storage.drain(min(timeout_s, STORAGE_DRAIN_S))
-        self.forward_handler.drain()
-        with contextlib.suppress(TimeoutError):  # with an older address book, the next start asks its peers
-            async with asyncio.timeout_at(deadline_s):
-                await self.core.directory.stored.wait()
-
-    async def leave(self) -> None:
-        """Stop everything except the API, which keeps refusing calls. The process must exit next."""
-        await self.api.leave(self.settings.node.drain_timeout_ms / 1_000)
-        self._started.remove(self._stop_api)
-        await self.stop()
-
-    async def stop(self) -> None:
-        """Stop all started parts in reverse order, even if some raise."""
-        await self.tasks.stop()
-        errors: list[Exception] = []
-        while self._started:
-            stop = self._started.pop()
-            try:
-                await stop()
-            except Exception as error:  # noqa: BLE001 - raised again below, together
-                errors.append(error)
-        if errors:
-            raise ExceptionGroup("the node did not stop cleanly", errors)
-
-    async def _stop_api(self) -> None:
-        await self.api.stop(self.settings.node.drain_timeout_ms / 1_000)
-
-
-# -- The process -------------------------------------------------------------------------------------------------------
 
 _LIBRARIES = ("aiohttp", "asyncio", "grpc", "pysyncobj")
 
@@ -204,8 +70,6 @@ WITHOUT_ASSERTIONS = (
     "Python runs without assertions, which end a node that has met a bug before it does harm; start it without `-O`, and"
     " without PYTHONOPTIMIZE in its environment"
 )
-REMOVAL_WAIT_S_MAX = 20.0
-"""How long a removed node waits for its record to go. The leader may be restarting, or may have disconnected it."""
 BLOCKING_THREADS = 256
 """For handlers' file system calls, created on demand. Each root takes at most eight, and keeps them if it hangs."""
 STORAGE_THREADS = 2
@@ -300,42 +164,20 @@ async def _run(
     clocks: Clocks,
 ) -> Never:
     """Serve, drain, and end the process. Raises what keeps the node from serving."""
-    loop = asyncio.get_running_loop()
-    pool = ThreadPoolExecutor(BLOCKING_THREADS, thread_name_prefix="blocking")
-    snapshot_pool = ThreadPoolExecutor(1, thread_name_prefix="snapshots")
-    storage_pool = ThreadPoolExecutor(STORAGE_THREADS, thread_name_prefix="storage")
-
-    def run_blocking(call: Callable[[], ResultT], /) -> asyncio.Future[ResultT]:
-        return loop.run_in_executor(pool, call)
-
-    memory = ProcessMemory(settings.memory.limit)
-    world = World(
-        monotonic_ns=clocks.monotonic_ns,
-        boottime_ns=clocks.boottime_ns,
-        random=random.SystemRandom(),
-        make_thread=_make_thread,
-        run_blocking=run_blocking,
-        snapshot_executor=snapshot_pool,
-        storage_executor=storage_pool,
-        environ=environ,
-        on_fatal=die,
-        disk=disk,
-        wall_ns=clocks.wall_ns,
-        connections_max=descriptors_for_clients(raise_descriptor_limit(), settings.cleanup.slots),
-        memory=memory,
-    )
-    node = _compose(fit_log_into(memory.limit_bytes(), settings), identity, folder, world)
-    for difference in node.core.directory.differences():
-        _log.warning("settings", warning=difference)
-    try:
-        removed = await _start_serve_and_leave(node, folder, Notifier(environ))
-    except BaseException:
-        await node.stop()
-        raise
-    finally:
-        pool.shutdown(wait=False, cancel_futures=True)
-        snapshot_pool.shutdown()
-        storage_pool.shutdown(wait=False, cancel_futures=True)
+    raise_descriptor_limit()
+    with _threads() as threads:
+        with _conflicts_refused():
+            real = real_world(settings, identity, threads=threads, environ=environ, on_fatal=die)
+            assert real.memory is not None, "a process measures its memory"
+            world = replace(real, disk=disk, clocks=clocks)
+            node = ServerNode(fit_log_into(real.memory.limit_bytes(), settings), identity, world)
+        for difference in node.core.directory.differences():
+            _log.warning("settings", warning=difference)
+        try:
+            removed = await _start_and_serve(node, folder, Notifier(environ))
+        except BaseException:
+            await node.stop()
+            raise
     if removed:
         reason = f"node {identity.node_id} was removed from cluster {identity.cluster_id}"
         _log.critical("removed", reason=f"{reason}; nothing is served from {folder.path} any more")
@@ -344,7 +186,37 @@ async def _run(
     _end(EXIT_REMOVED if removed else EXIT_DONE)
 
 
-async def _start_serve_and_leave(node: ServerNode, folder: DataFolder, notifier: Notifier) -> bool:
+@contextlib.contextmanager
+def _threads() -> Iterator[Threads]:
+    """The process's thread pools. At the end only the snapshots' thread is awaited, since the others may hang."""
+    loop = asyncio.get_running_loop()
+    blocking = ThreadPoolExecutor(BLOCKING_THREADS, thread_name_prefix="blocking")
+    snapshots = ThreadPoolExecutor(1, thread_name_prefix="snapshots")
+    storage = ThreadPoolExecutor(STORAGE_THREADS, thread_name_prefix="storage")
+
+    def run_blocking(call: Callable[[], ResultT], /) -> asyncio.Future[ResultT]:
+        return loop.run_in_executor(blocking, call)
+
+    try:
+        yield Threads(make=_make_thread, run_blocking=run_blocking, snapshots=snapshots, storage=storage)
+    finally:
+        blocking.shutdown(wait=False, cancel_futures=True)
+        snapshots.shutdown()
+        storage.shutdown(wait=False, cancel_futures=True)
+
+
+@contextlib.contextmanager
+def _conflicts_refused() -> Iterator[None]:
+    """Turn a part's `ValueError` into a refusal: the settings are valid by themselves, but conflict with the folder."""
+    try:
+        yield
+    except HandlerSettingsError:
+        raise
+    except ValueError as error:
+        raise IdentityError(str(error)) from error
+
+
+async def _start_and_serve(node: ServerNode, folder: DataFolder, notifier: Notifier) -> bool:
     """Returns whether the node was removed."""
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -353,59 +225,18 @@ async def _start_serve_and_leave(node: ServerNode, folder: DataFolder, notifier:
         await node.start()
         folder.note_journal(node.identity)
     node.tasks.start(notifier.ping_watchdog(), "watchdog")
-    removed = await _serve_until(stop, node)
-    notifier.send("STOPPING=1")
-    await node.drain()
-    if removed:
-        await wait_until_unneeded(stop, node.core.enrolment.gone)
-        folder.note_removal(node.identity)
-    await node.leave()
-    return removed
+    return await node.serve(
+        stop,
+        on_ready=_freeze_heap,
+        on_stopping=lambda: notifier.send("STOPPING=1"),
+        on_removed=lambda: folder.note_removal(node.identity),
+    )
 
 
-async def _serve_until(stop: asyncio.Event, node: ServerNode) -> bool:
-    """Wait for a signal or the node's removal, even before it is ready. Returns whether it was removed."""
-    removed = node.core.enrolment.removed
-
-    async def serve_until_stopped() -> None:
-        await node.become_ready()
-        gc.collect()
-        gc.freeze()  # later collections skip all that exists now, since their pauses delay heartbeats
-        await stop.wait()
-
-    serving = asyncio.create_task(serve_until_stopped())
-    await _first_of(serving, stop.wait(), removed.wait())
-    if not (serving.cancelled() or removed.is_set()):
-        serving.result()
-    return removed.is_set()
-
-
-async def wait_until_unneeded(stop: asyncio.Event, gone: asyncio.Event) -> None:
-    """After removal, keep answering Raft until the record is gone, a signal comes, or time runs out.
-
-    Until the removal is sealed, restarted nodes may need this node's vote. The leader drops the record after that.
-    """
-    _log.info("taking_leave", at_most_s=REMOVAL_WAIT_S_MAX)
-    await _first_of(stop.wait(), gone.wait(), asyncio.sleep(REMOVAL_WAIT_S_MAX))
-
-
-async def _first_of(*waits: Awaitable[object]) -> None:
-    tasks = [asyncio.ensure_future(each) for each in waits]
-    try:
-        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-
-
-def _compose(settings: NodeSettings, identity: NodeIdentity, folder: DataFolder, world: World) -> ServerNode:
-    try:
-        return ServerNode(settings, identity, folder, world, AddressBook(folder.path).load())
-    except HandlerSettingsError:
-        raise
-    except ValueError as error:  # the settings are valid by themselves, but conflict with the folder
-        raise IdentityError(str(error)) from error
+def _freeze_heap() -> None:
+    """Let later collections skip all that exists now, since their pauses delay heartbeats."""
+    gc.collect()
+    gc.freeze()
 
 
 def _on_signal(number: signal.Signals, stop: asyncio.Event) -> None:

@@ -10,7 +10,6 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
 from concurrent.futures import Executor
 from contextlib import contextmanager
-from operator import call
 
 from typing_extensions import override
 
@@ -40,7 +39,7 @@ class MachineSnapshots(StateMachine):
         machine: Machine,
         applier: Applier,
         executor: Executor,
-        after_rest: Callable[[Callable[[], None]], None] = call,
+        after_rest: Callable[[Callable[[], None]], None],
     ) -> None:
         """`executor` encodes what was captured. `after_rest` is that of `TurnBudget`."""
         self._after_rest = after_rest

@@ -59,7 +59,7 @@ class NodeGateway(Gateway):
         leadership: Leadership,
         forwarder: Forwarder,
         api_addresses: Mapping[str, str],
-        meter: Callable[[type[Exception], int], None] = lambda _error, _operations: None,
+        meter: Callable[[type[Exception], int], None],
     ) -> None:
         self._meter = meter
         self._node_id = node_id

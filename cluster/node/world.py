@@ -1,19 +1,26 @@
-"""What a node takes from its process: clocks, randomness, threads, environment, file descriptors, and exit.
+"""What a node takes from outside: clocks, randomness, threads, disk, network, storage, handlers, memory and exit.
 
-`lifecycle` builds one `World`, and `compose` hands its fields to the parts.
+`compose` hands the fields of one `World` to the parts. `real_world` builds it for a process, and the simulator builds
+its own. No field has a default, so a new one must be supplied by both.
 """
 
 import random
 import resource
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from concurrent.futures import Executor
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Protocol
 
+from garbagetruck.cluster.cleanup.registry import HandlerRegistry
 from garbagetruck.cluster.cleanup.running import RunBlocking
-from garbagetruck.cluster.raft.disk import REAL_DISK, Disk
+from garbagetruck.cluster.node.address_book import AddressBook
+from garbagetruck.cluster.raft.disk import Disk
+from garbagetruck.cluster.raft.network import Network
+from garbagetruck.cluster.raft.replica import Replica
+from garbagetruck.storage.protocol import Storage
 
 NS_PER_MS = 1_000_000
 NS_PER_S = 1_000_000_000
@@ -29,9 +36,12 @@ class Clocks:
 
     monotonic_ns: Callable[[], int]
     boottime_ns: Callable[[], int]
-    """Monotonic, and counts suspend."""
+    """Monotonic, and counts suspend: for deadlines of effects outside the cluster."""
     wall_ns: Callable[[], int]
     """Since 1970. For people, and for retention by age: nothing in the cluster is decided by it."""
+
+    def wall_ms(self) -> int:
+        return self.wall_ns() // NS_PER_MS
 
 
 SYSTEM_CLOCKS = Clocks(
@@ -55,32 +65,47 @@ class Memory(Protocol):
         """Free all garbage. It takes about a second for a million leases."""
 
 
-@dataclass(frozen=True, slots=True)
-class World:
-    """Everything outside the process's own memory, as far as a node uses it."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Threads:
+    """Where a node runs work beside its main loop. Whoever made the executors shuts them down."""
 
-    monotonic_ns: Callable[[], int]
-    boottime_ns: Callable[[], int]
-    """Monotonic, and counts suspend: for deadlines of effects outside the cluster."""
-    random: random.Random
-    """A `random.SystemRandom`: lease ids are drawn from it."""
-    make_thread: Callable[[Callable[[], None], str], threading.Thread]
+    make: Callable[[Callable[[], None], str], threading.Thread]
+    """Returns an unstarted thread for a function and a name."""
     run_blocking: RunBlocking
-    snapshot_executor: Executor
+    snapshots: Executor
     """Has one thread, which writes, reads and decodes snapshots."""
-    storage_executor: Executor
+    storage: Executor
     """Reads and writes the storage. It may hang for long, so nothing else uses it."""
-    environ: Mapping[str, str]
-    on_fatal: Callable[[BaseException], None]
-    """Ends the process, promptly and with a failure."""
-    disk: Disk = REAL_DISK
-    """Holds the journal and snapshots. Only the caller of `serve` can replace it; no setting does."""
-    wall_ns: Callable[[], int] = SYSTEM_CLOCKS.wall_ns
-    """See `Clocks`."""
-    connections_max: int = CONNECTIONS_MAX
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class World:
+    """Everything outside one node that the node uses. Nothing in it is started or connected yet."""
+
+    clocks: Clocks
+    random: random.Random
+    """In a process, a `random.SystemRandom`: lease ids are drawn from it."""
+    threads: Threads
+    make_replica: Callable[..., Replica]
+    """Takes the arguments of `Replica`. The simulator's subclass runs the Raft thread on a simulated loop."""
+    disk: Disk
+    """Holds the journal and snapshots. No setting replaces it."""
+    read_only_disk: Disk
+    """The same files, for copying snapshots to the storage."""
+    address_book: AddressBook
+    raft_network: Network | None
+    """None stands for TCP, with TLS if the settings name it."""
+    peer_network: Network | None
+    """The same, for the connections between the nodes' main loops."""
+    connections_max: int
     """How many clients may be connected at once: see `descriptors_for_clients`."""
-    memory: Memory | None = None
+    storage: Storage | None
+    """None for a node that keeps no copies outside the nodes."""
+    handlers: HandlerRegistry
+    memory: Memory | None
     """None for a node that shares its process, and so has no memory alarm."""
+    on_fatal: Callable[[BaseException], None]
+    """Ends the node, promptly and with a failure."""
 
 
 # -- Ids of leases, sessions and holds ---------------------------------------------------------------------------------
@@ -107,14 +132,11 @@ def id_source(random: random.Random) -> Callable[[], str]:
 # -- File descriptors --------------------------------------------------------------------------------------------------
 
 
-def raise_descriptor_limit() -> int:
-    """Raise the limit on open files as far as allowed, and return it. Services get only 1,024 by default."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    try:
+def raise_descriptor_limit() -> None:
+    """Raise the limit on open files as far as allowed. Services get only 1,024 by default."""
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with suppress(OSError, ValueError):  # the system may have its own bound below the hard limit
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    except (OSError, ValueError):  # the system may have its own bound below the hard limit
-        return soft
-    return hard
 
 
 def descriptors_for_clients(limit: int, cleanups: int) -> int:

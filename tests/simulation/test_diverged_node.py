@@ -1,11 +1,9 @@
 """When states diverge, cleanups pause and a node that differs from the majority exits (I3)."""
 
-from dataclasses import replace
-
 import pytest
 from typing_extensions import override
 
-from garbagetruck.chaos.simulator import simulation
+from garbagetruck.chaos.simulator import settings, simulation
 from garbagetruck.chaos.simulator.faults import ClusterFaults
 from garbagetruck.chaos.simulator.nodes import SimulatedNode
 from garbagetruck.chaos.simulator.oracle import Oracle
@@ -14,7 +12,6 @@ from garbagetruck.chaos.simulator.world import NS_PER_S
 from garbagetruck.cluster.machine.machine import Applied
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed
 from garbagetruck.cluster.node.digests import DigestWatch
-from garbagetruck.cluster.raft.settings import RaftSettings
 from tests.support.integrity import state_of
 
 WRONG = "n2"
@@ -91,7 +88,7 @@ def spreading(planted: Planted, monkeypatch: pytest.MonkeyPatch) -> Planted:
             take_digest(self, applied)
 
     monkeypatch.setattr(simulation, "THREE", simulation.FIVE)
-    monkeypatch.setattr(simulation, "RaftSettings", lambda **drawn: replace(RaftSettings(**drawn), snapshot_entries=24))
+    monkeypatch.setattr(settings, "SNAPSHOT_ENTRIES", (24,))
     monkeypatch.setattr(simulation, "ClusterFaults", TwoFallBehind)
     monkeypatch.setattr(DigestWatch, "on_applied", take_digest_once_it_has_spread)
     return planted

@@ -2,21 +2,23 @@
 
 import asyncio
 import os
-import random
 import threading
+import time
 from collections.abc import AsyncIterator, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, asynccontextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TypeVar
 
 from garbagetruck.client.truck import Truck
 from garbagetruck.cluster.node.config.loading import load_settings
-from garbagetruck.cluster.node.identity import DataFolder
-from garbagetruck.cluster.node.lifecycle import ServerNode
+from garbagetruck.cluster.node.config.settings import NodeSettings
+from garbagetruck.cluster.node.identity import DataFolder, NodeIdentity
 from garbagetruck.cluster.node.local.layout import UpOptions, plan, prepare
-from garbagetruck.cluster.node.world import Memory, World
+from garbagetruck.cluster.node.real_world import real_world
+from garbagetruck.cluster.node.running import ServerNode
+from garbagetruck.cluster.node.world import Clocks, Memory, Threads
 from tests.cluster_fixtures.ports import free_base_port
 from tests.integration.clock import loop_clock
 
@@ -64,7 +66,7 @@ async def running(
     folder = DataFolder(settings.node.data_dir)
     with folder:
         identity = folder.open(cluster_id="tests", node_id="n1", bootstrap_disk_id=disk_id if bootstrap else None)
-        composed = ServerNode(settings, identity, folder, world(place))
+        composed = node_at(place, settings, identity)
         await composed.start()
         try:
             async with asyncio.timeout(RUN_S_MAX):
@@ -73,22 +75,21 @@ async def running(
             await composed.stop()
 
 
-def world(place: Place) -> World:
+def node_at(place: Place, settings: NodeSettings, identity: NodeIdentity) -> ServerNode:
+    """Build a node that follows the event loop's clock, and records its fatal errors in `place`."""
+
     def run_blocking(call: Callable[[], ResultT], /) -> "asyncio.Future[ResultT]":
         return asyncio.get_running_loop().run_in_executor(None, call)
 
-    return World(
-        monotonic_ns=loop_clock(),
-        boottime_ns=loop_clock(),
-        random=random.SystemRandom(),
-        make_thread=lambda target, name: threading.Thread(target=target, name=name, daemon=True),
+    threads = Threads(
+        make=lambda target, name: threading.Thread(target=target, name=name, daemon=True),
         run_blocking=run_blocking,
-        snapshot_executor=ThreadPoolExecutor(1),
-        storage_executor=ThreadPoolExecutor(1),
-        environ=os.environ,
-        on_fatal=place.died.append,
-        memory=place.memory,
+        snapshots=ThreadPoolExecutor(1),
+        storage=ThreadPoolExecutor(1),
     )
+    real = real_world(settings, identity, threads=threads, environ=os.environ, on_fatal=place.died.append)
+    clocks = Clocks(loop_clock(), loop_clock(), time.time_ns)
+    return ServerNode(settings, identity, replace(real, clocks=clocks, memory=place.memory))
 
 
 def http_handler(base_url: str) -> str:

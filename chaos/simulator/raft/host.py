@@ -53,6 +53,8 @@ class Host:
         self.station = cluster.wires.station(name)
         self.peer_station = cluster.peer_wires.station(name)
         self.clock = self._boot()
+        self.wall_ahead_ms = 0
+        """By how much this machine's date is wrong."""
         self.node: RaftNode | None = None
         self._starts = 0
         self._kill_only = False

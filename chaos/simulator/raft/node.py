@@ -1,7 +1,6 @@
 """One node from a start to its exit: the real `Replica` on two simulated loops, the main one and the Raft thread's.
 
-It is built as the composition root builds it, and reports to the oracle. `chaos.simulator.nodes` adds the parts above
-the log.
+A `RaftNode` is the log alone, and reports to the oracle. `chaos.simulator.nodes` runs a whole node on the same threads.
 """
 
 import asyncio
@@ -41,12 +40,13 @@ from garbagetruck.cluster.raft.journal.writer import JournalWriter
 from garbagetruck.cluster.raft.log import Change, Entry, LogListener, LogStatus, Role
 from garbagetruck.cluster.raft.replica import Replica
 from garbagetruck.cluster.raft.settings import Identity, Member, RaftSettings
-from garbagetruck.cluster.raft.snapshots.format import Snapshots, StateMachine
+from garbagetruck.cluster.raft.snapshots.format import Snapshots
 
 if TYPE_CHECKING:
     from garbagetruck.chaos.simulator.raft.host import Host
 
-FOLDER = Path("/data/raft")
+DATA_DIR = Path("/data")
+FOLDER = DATA_DIR / "raft"
 CLUSTER_ID = "simulated"
 
 
@@ -68,15 +68,25 @@ class Cluster:
 
 
 class SimulatedReplica(Replica):
-    """The real replica, with its Raft thread replaced by the simulated loop `raft`."""
+    """The real replica, with its Raft thread replaced by the simulated loop `raft`. `tap` wraps its listener."""
 
     def __init__(
-        self, raft: NodeThread, hand_off: HandOffDelay, on_proposed: Callable[[bytes, int], None], **options: Any
+        self,
+        raft: NodeThread,
+        hand_off: HandOffDelay,
+        on_proposed: Callable[[bytes, int], None],
+        tap: Callable[[LogListener], LogListener],
+        **options: Any,
     ) -> None:
         super().__init__(**options)
         self._raft = raft
         self._hand_off = hand_off
         self._on_proposed = on_proposed
+        self._tap = tap
+
+    @override
+    async def start(self, listener: LogListener) -> None:
+        await super().start(self._tap(listener))
 
     @override
     def _post(self, callback: Callable[..., None], *arguments: Any) -> None:
@@ -122,7 +132,6 @@ class RaftNode(LogListener):
     def __init__(self, host: "Host", cluster: Cluster, number: int) -> None:
         self.name = host.name
         self.number = number
-        self.identity = Identity(CLUSTER_ID, host.name, host.disk_id)
         self._host = host
         self._cluster = cluster
         world = cluster.world
@@ -137,42 +146,45 @@ class RaftNode(LogListener):
         self._serial = 0
         self._followed: tuple[str, ...] = ()
         self._pending: dict[bytes, int] = {}
-        self.replica = self._make_replica()
-        self.main.loop.start(self._start())
+        self.replica = self._build()
+        self.main.loop.start(self._run())
 
-    def _make_replica(self) -> SimulatedReplica:
-        host, cluster = self._host, self._cluster
-        settings = cluster.settings
-        network = WireNetwork(
-            wires=cluster.wires,
-            station=host.station,
-            process=self.raft,
-            handshake_s=settings.handshake_ms_max / 1_000,
-            on_bug=self._break,
-        )
-        return SimulatedReplica(
-            self.raft,
-            HandOffDelay(self.main, cluster.hand_off_ms, self._stream("hand-off")),
-            self._proposed,
-            identity=self.identity,
+    def _build(self) -> SimulatedReplica:
+        """Build the node, and return its log."""
+        host = self._host
+        return self._make_replica(
+            identity=Identity(CLUSTER_ID, host.name, host.disk_id),
             members=self._members(),
             founders=host.founders,
             folder=FOLDER,
-            settings=settings,
+            settings=self._cluster.settings,
             thread_factory=self._make_thread,
             monotonic_ns=host.clock.monotonic_ns,
             random=self._stream("replica"),
-            snapshots=Snapshots(self._state_machine(), self.executor),
+            snapshots=Snapshots(self.checksums, self.executor),
             disk=host.disk,
-            network=network,
+            network=self._raft_network(),
         )
+
+    def _make_replica(self, **options: Any) -> SimulatedReplica:
+        hand_off = HandOffDelay(self.main, self._cluster.hand_off_ms, self._stream("hand-off"))
+        return SimulatedReplica(self.raft, hand_off, self._proposed, self._tap, **options)
+
+    def _raft_network(self) -> WireNetwork:
+        return WireNetwork(
+            wires=self._cluster.wires,
+            station=self._host.station,
+            process=self.raft,
+            handshake_s=self._cluster.settings.handshake_ms_max / 1_000,
+            on_bug=self._break,
+        )
+
+    def _tap(self, listener: LogListener) -> LogListener:
+        """The log alone needs no tap: this node is its listener."""
+        return listener
 
     def _stream(self, what: str) -> RandomStream:
         return self.main.world.random(f"{what}-{self._host.disk_id.removeprefix('disk-')}-{self.number}")
-
-    def _state_machine(self) -> StateMachine:
-        """What snapshots are taken of."""
-        return self.checksums
 
     def _members(self) -> list[Member]:
         """Return all members that this node knows."""
@@ -189,9 +201,9 @@ class RaftNode(LogListener):
             return as_thread(self.writer)
         return as_thread(StartedLoop(target))
 
-    async def _start(self) -> None:
+    async def _run(self) -> None:
         try:
-            await self._start_parts()
+            await self._start()
         except PowerLoss:
             return
         except StorageRefused as error:
@@ -200,9 +212,13 @@ class RaftNode(LogListener):
             self._host.exited(error)
         else:
             self._host.opened()
+            await self._serve()
 
-    async def _start_parts(self) -> None:
+    async def _start(self) -> None:
         await self.replica.start(self)
+
+    async def _serve(self) -> None:
+        """The log alone has no work of its own."""
 
     # --- callbacks of the log -----------------------------------------------------------------------------------------
 

@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from concurrent.futures import Executor
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 from typing import TypeVar
@@ -35,7 +35,7 @@ from garbagetruck.cluster.node.leadership import LeadershipObserver
 from garbagetruck.cluster.node.machine_snapshots import header_in
 from garbagetruck.cluster.node.world import NS_PER_MS, NS_PER_S
 from garbagetruck.cluster.raft.cursor import CommittedEntry, LogCursor, Run
-from garbagetruck.cluster.raft.disk import READ_ONLY_DISK, Disk, DiskFile
+from garbagetruck.cluster.raft.disk import Disk, DiskFile
 from garbagetruck.cluster.raft.snapshots.format import HEADER_BYTES, SnapshotHeader, decode_header, read_chunks
 from garbagetruck.cluster.raft.snapshots.store import name_of
 from garbagetruck.storage.errors import ArchiveDamaged, Fenced, IncarnationTaken, SnapshotUnknown, StorageError
@@ -69,7 +69,7 @@ class StorageConfirmation:
     that. The clock includes suspend. Runs on the node's main loop; any thread may read `is_overdue`.
     """
 
-    def __init__(self, pause_after_ms: int = 0, boottime_ns: Callable[[], int] = lambda: 0) -> None:
+    def __init__(self, pause_after_ms: int, boottime_ns: Callable[[], int]) -> None:
         """With `pause_after_ms` 0 it is never overdue."""
         self._pause_after_ns = pause_after_ms * NS_PER_MS
         self._boottime_ns = boottime_ns
@@ -113,7 +113,7 @@ class IncarnationKeeper:
     random: Random
     now_ms: Callable[[], int]
     """The leader's cluster time."""
-    confirmation: StorageConfirmation = field(default_factory=StorageConfirmation)
+    confirmation: StorageConfirmation
 
     def __post_init__(self) -> None:
         self._finding = ""
@@ -265,7 +265,7 @@ class SnapshotCopier:
     wall_ms: Callable[[], int]
     pause_reason: Callable[[], str]
     """For `contradicts`."""
-    disk: Disk = READ_ONLY_DISK
+    disk: Disk
 
     def __post_init__(self) -> None:
         self._lock = asyncio.Lock()

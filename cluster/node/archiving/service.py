@@ -10,7 +10,7 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import count
 from pathlib import Path
 from random import Random
@@ -277,7 +277,7 @@ class SnapshotFiles:
     cursor: LogCursor
     folder: Path
     run_blocking: RunBlocking
-    _reading: int = 0
+    _reading: int = field(default=0, init=False)
 
     async def take_and_read(self) -> AsyncGenerator[bytes, None]:
         """Yield a new snapshot's file. Once it is open, later snapshots may delete it without harm."""

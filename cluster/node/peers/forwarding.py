@@ -29,7 +29,6 @@ from garbagetruck.cluster.errors import (
     OperatingError,
     OutcomeUnknown,
     Overloaded,
-    StorageAbsent,
 )
 from garbagetruck.cluster.gateway import PeerUnreachable, SnapshotRecord
 from garbagetruck.cluster.machine.codec import (
@@ -347,10 +346,6 @@ def _expect(kind: type[ResponseT], response: Frame) -> ResponseT:
     return response
 
 
-async def _no_snapshot(_request_id: str, _timeout_s: float) -> SnapshotRecord:
-    raise StorageAbsent("this node keeps no copies outside the nodes")
-
-
 class ForwardHandler:
     """The leader's side. Runs on the node's main loop."""
 
@@ -361,15 +356,18 @@ class ForwardHandler:
         leadership: Leadership,
         api_addresses: Mapping[str, str],
         on_report: Callable[[ReportDigest], None],
+        take_snapshot: Callable[[str, float], Awaitable[SnapshotRecord]],
     ) -> None:
-        """`on_report` is called with each forwarded digest report, before it is in the log."""
+        """`on_report` is called with each forwarded digest report, before it is in the log.
+
+        `take_snapshot` takes a snapshot of this node, given a request id and a timeout in seconds.
+        """
         self._on_report = on_report
         self._queue = queue
         self._leadership = leadership
         self._api_addresses = api_addresses
         self._draining = False
-        self.take_snapshot: Callable[[str, float], Awaitable[SnapshotRecord]] = _no_snapshot
-        """Takes a snapshot of this node, given a request id and a timeout in seconds."""
+        self._take_snapshot = take_snapshot
 
     def drain(self) -> None:
         """Take nothing more; callers try the next leader."""
@@ -381,7 +379,7 @@ class ForwardHandler:
                 raise Draining("the leader is shutting down; nothing was applied")
             if isinstance(request, SnapshotRequest):
                 return SnapshotResponse(
-                    request.id, await self.take_snapshot(request.request_id, self._timeout_s(request))
+                    request.id, await self._take_snapshot(request.request_id, self._timeout_s(request))
                 )
             if self._leadership.leading and not self._leadership.in_touch:
                 raise NoQuorum("no majority answers the leader; nothing was applied")

@@ -96,8 +96,8 @@ class MemberDisks(Disks):
 class PeerMesh(ConnectionListener):
     """Runs on the node's main loop, between `start` and `stop`.
 
-    `members` lists all nodes with their peer addresses, including this one. Raft's `settings` apply here too. `network`
-    replaces TCP in simulations. Beyond `outstanding_max` requests of one peer, it answers `Overloaded`.
+    `members` lists all nodes with their peer addresses, including this one. Raft's `settings` apply here too. Without a
+    `network` it uses TCP. Beyond `outstanding_max` requests of one peer, it answers `Overloaded`.
     """
 
     def __init__(
@@ -111,7 +111,7 @@ class PeerMesh(ConnectionListener):
         monotonic_ns: Callable[[], int],
         random: Random,
         on_fatal: Callable[[BaseException], None],
-        network: Network | None = None,
+        network: Network | None,
     ) -> None:
         self._settings = settings
         self._outstanding_max = outstanding_max
@@ -151,7 +151,7 @@ class PeerMesh(ConnectionListener):
         self,
         handle: Callable[[PeerRequest], Awaitable[PeerResponse]],
         status: Callable[[], NodeStatus],
-        places: Callable[[], tuple[WireAddresses, ...]] = tuple,
+        places: Callable[[], tuple[WireAddresses, ...]],
     ) -> None:
         """Set the sources of this node's responses. Call it before `start`."""
         self._handle, self._status, self._places = handle, status, places

@@ -101,8 +101,9 @@ class Node:
             monotonic_ns=loop_clock(),
             random=random.Random(name),
             on_fatal=self.fatal.append,
+            network=None,
         )
-        self.mesh.serve(self.handler.handle, lambda: STATUS)
+        self.mesh.serve(self.handler.handle, lambda: STATUS, tuple)
         self.forwarder = Forwarder(link=self.mesh, bounds=BOUNDS, on_fatal=self.fatal.append)
 
     async def stop(self) -> None:

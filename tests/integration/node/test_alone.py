@@ -13,11 +13,10 @@ from grpc import aio
 
 from garbagetruck.cluster.node.config.loading import load_settings
 from garbagetruck.cluster.node.identity import DataFolder
-from garbagetruck.cluster.node.lifecycle import ServerNode
 from garbagetruck.cluster.node.local.layout import UpOptions, plan, prepare
 from garbagetruck.v1 import header_pb2, lease_pb2, lease_pb2_grpc, namespace_pb2, namespace_pb2_grpc
 from tests.cluster_fixtures.ports import free_base_port
-from tests.support.one_node import Place, world
+from tests.support.one_node import Place, node_at
 from tests.unit.api.stand import refusal
 
 DEFAULT_TIMEOUT_S = 1.0
@@ -34,7 +33,7 @@ async def alone(tmp_path: Path) -> AsyncIterator[aio.Channel]:
     place = Place(tmp_path, options.base_port)
     with DataFolder(settings.node.data_dir) as folder:
         identity = folder.open(cluster_id="tests", node_id="n1", bootstrap_disk_id="disk-1")
-        node = ServerNode(settings, identity, folder, world(place))
+        node = node_at(place, settings, identity)
         await node.start()
         try:
             async with aio.insecure_channel(str(settings.api_listen)) as channel:

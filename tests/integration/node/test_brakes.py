@@ -9,7 +9,7 @@ import garbagetruck
 from garbagetruck.client.overview import CleanupSettings, CleanupStatus
 from garbagetruck.cluster.machine.model import CleanupSpec, EventType
 from garbagetruck.cluster.machine.operations import AcquireLease, ReleaseLeases
-from garbagetruck.cluster.node.lifecycle import ServerNode
+from garbagetruck.cluster.node.running import ServerNode
 from tests.support.one_node import Place, http_handler, prepared, running
 
 

@@ -5,6 +5,7 @@ import os
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 import aiohttp
@@ -15,15 +16,16 @@ import garbagetruck
 from garbagetruck.client.truck import Truck
 from garbagetruck.cluster.machine.indexes import TimerKind
 from garbagetruck.cluster.machine.model import Lease
-from garbagetruck.cluster.node import digests
+from garbagetruck.cluster.node import digests, running
+from garbagetruck.cluster.node.compose import Tuning
 from garbagetruck.cluster.node.config.loading import load_settings
 from garbagetruck.cluster.node.fatal import StateDiverged
 from garbagetruck.cluster.node.identity import DataFolder
-from garbagetruck.cluster.node.lifecycle import ServerNode
 from garbagetruck.cluster.node.local.layout import UpOptions, plan, prepare
+from garbagetruck.cluster.node.running import ServerNode
 from tests.cluster_fixtures.ports import free_base_port
 from tests.support.integrity import state_of
-from tests.support.one_node import Place, world
+from tests.support.one_node import Place, node_at
 
 NAMES = ("n1", "n2", "n3")
 
@@ -45,7 +47,7 @@ class Trio:
             folder = stack.enter_context(DataFolder(settings.node.data_dir))
             identity = folder.open(cluster_id="tests", node_id=name, bootstrap_disk_id=f"disk-{name}")
             self.places[name] = Place(self.folder, self.base_port)
-            self.nodes[name] = ServerNode(settings, identity, folder, world(self.places[name]))
+            self.nodes[name] = node_at(self.places[name], settings, identity)
             await self.nodes[name].start()
             stack.push_async_callback(self.nodes[name].stop)
         await asyncio.gather(*(node.become_ready() for node in self.nodes.values()))
@@ -77,7 +79,7 @@ class Trio:
 @pytest.fixture
 async def trio(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Trio]:
     assert "GARBAGETRUCK_NODE_FEATURE_LEVEL" not in os.environ
-    monkeypatch.setattr(digests, "NOTED_AFTER_ENTRIES", digests.EVERY_ENTRIES)
+    monkeypatch.setattr(running, "Tuning", partial(Tuning, digest_after_entries=digests.EVERY_ENTRIES))
     async with AsyncExitStack() as stack:
         trio = Trio(tmp_path, free_base_port(3))
         await trio.start(stack)

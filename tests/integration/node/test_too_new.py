@@ -13,7 +13,7 @@ from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.machine.model import EventType
 from garbagetruck.cluster.machine.operations import AcquireLease, KeepChronicles, NoteDigest
 from garbagetruck.cluster.node.fatal import EntryNotApplied, EntryTooNew
-from garbagetruck.cluster.node.lifecycle import ServerNode
+from garbagetruck.cluster.node.running import ServerNode
 from garbagetruck.cluster.raft.errors import SnapshotTooNew
 from tests.support.one_node import Place, prepared, running
 from tests.support.waiting import eventually

@@ -10,7 +10,7 @@ import tomlkit
 
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.queries import LeaseFilter
-from garbagetruck.cluster.node.lifecycle import ServerNode
+from garbagetruck.cluster.node.running import ServerNode
 from garbagetruck.storage.embedded.server import EmbeddedPostgres
 from garbagetruck.storage.postgres.settings import PostgresSettings
 from garbagetruck.storage.postgres.storage import PostgresStorage

@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 import garbagetruck
 from garbagetruck.cli.app import app
 from garbagetruck.client import CleanupSettings, Truck
-from garbagetruck.cluster.node.lifecycle import ServerNode
+from garbagetruck.cluster.node.running import ServerNode
 from garbagetruck.storage.embedded.server import EmbeddedPostgres
 from garbagetruck.storage.protocol import verify_snapshot
 from garbagetruck.storage.records import Incarnation

@@ -17,7 +17,12 @@ from typing_extensions import override
 import garbagetruck
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.state import State
-from garbagetruck.cluster.node.archiving.archiver import Archiver, IncarnationKeeper, SnapshotCopier
+from garbagetruck.cluster.node.archiving.archiver import (
+    Archiver,
+    IncarnationKeeper,
+    SnapshotCopier,
+    StorageConfirmation,
+)
 from garbagetruck.cluster.node.config.loading import load_settings
 from garbagetruck.cluster.node.recovery.restore import Restored, RestoreRequest, restore_from_storage
 from garbagetruck.cluster.node.recovery.sources import Point, StoredSource
@@ -86,6 +91,7 @@ def archiver_of(number: int, storage: Storage, committed: Committed, chance: ran
         storage=storage,
         random=chance,
         now_ms=lambda: 0,
+        confirmation=StorageConfirmation(0, lambda: 0),
     )
     return Archiver(
         storage=storage,

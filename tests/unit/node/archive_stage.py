@@ -145,7 +145,7 @@ def stage(vault: Vault, confirmation: StorageConfirmation | None = None) -> Stag
         storage=storage,
         random=random.Random(1),
         now_ms=lambda: 0,
-        confirmation=confirmation or StorageConfirmation(),
+        confirmation=confirmation or StorageConfirmation(0, lambda: 0),
     )
     archiver = Archiver(
         storage=storage,

@@ -56,6 +56,7 @@ class Node(Rig):
             leadership=self.leadership,
             api_addresses=ADDRESSES,
             on_report=lambda _: None,
+            take_snapshot=lambda *asked: self.take_snapshot(*asked),  # noqa: PLW0108 - a test sets it
         )
         self.gateway = NodeGateway(
             node_id=NODE,
@@ -66,6 +67,7 @@ class Node(Rig):
             leadership=self.leadership,
             forwarder=self.forwarder,
             api_addresses=ADDRESSES,
+            meter=lambda _error, _operations: None,
         )
 
     async def stop(self) -> None:

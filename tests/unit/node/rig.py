@@ -193,17 +193,27 @@ class Rig:
             step_ms=self.clock_settings.step_ms,
             drift_ppm=self.clock_settings.drift_ppm_max,
         )
-        self.proposer = Proposer(node_id=NODE, log=self.log, random=random.Random(7))
+        self.proposer = Proposer(
+            node_id=NODE, log=self.log, random=random.Random(7), time_of_day_to_log=lambda _at_ms: 0
+        )
         self.queue = CommitQueue(
             proposer=self.proposer,
             now_ms=self.clock.now_ms,
             bounds=bounds or QueueSection(),
             on_fatal=self.fatal.append,
+            meter=lambda: lambda: None,
             low_on_space=lambda: self.low_on_space,
+            low_on_memory=frozenset,
             not_enabled=self.machine.not_enabled,
             after_rest=lambda go_on: self.after_rest(go_on),  # noqa: PLW0108 - a test replaces it
         )
-        self.applier = Applier(machine=self.machine, monotonic_ns=self.monotonic, on_fatal=self.fatal.append)
+        self.applier = Applier(
+            machine=self.machine,
+            monotonic_ns=self.monotonic,
+            on_fatal=self.fatal.append,
+            meter=lambda _seconds: None,
+            skip={},
+        )
         self.leadership = Leadership(
             node_id=NODE,
             log=self.log,
@@ -214,6 +224,7 @@ class Rig:
             settings=self.clock_settings,
             monotonic_ns=self.monotonic,
             on_fatal=self.fatal.append,
+            clients_can_connect=lambda: True,
         )
         self.applier.listen(self.leadership)
 

@@ -13,16 +13,8 @@ from msgspec.structs import replace as with_
 from garbagetruck.cluster.gateway import PeerUnreachable
 from garbagetruck.cluster.machine.model import Member
 from garbagetruck.cluster.machine.operations import CreateCluster, Operation, RegisterMember
-from garbagetruck.cluster.node.directory import (
-    BOOK,
-    AddressBook,
-    MemberAddresses,
-    MemberDirectory,
-    MemberFinder,
-    SavedAddresses,
-    known_places,
-    merged,
-)
+from garbagetruck.cluster.node.address_book import BOOK, AddressBook, MemberAddresses, SavedAddresses
+from garbagetruck.cluster.node.directory import MemberDirectory, MemberFinder, known_places, merged
 from garbagetruck.cluster.node.identity import IdentityError
 from garbagetruck.cluster.node.peers.wire import StatusResponse
 from garbagetruck.cluster.raft.log import LogStatus, Role

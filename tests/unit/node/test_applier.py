@@ -13,7 +13,7 @@ from garbagetruck.cluster.machine.codec import encode_batch
 from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.machine.model import EventType
 from garbagetruck.cluster.machine.operations import BATCH_FORMAT, Batch, EnterEpoch, NoteDigest
-from garbagetruck.cluster.node.applier import NOTHING_SKIPPED, SLICE_NS_MAX, Applier
+from garbagetruck.cluster.node.applier import SLICE_NS_MAX, Applier
 from garbagetruck.cluster.node.config.settings import SKIPPED_ENTRIES
 from garbagetruck.cluster.node.fatal import EntryNotApplied, EntryTooNew
 from garbagetruck.cluster.raft.log import Entry, LogStatus, Role
@@ -46,11 +46,17 @@ def status(applied_index: int, leader: str | None = "n2") -> LogStatus:
 
 
 class Rig:
-    def __init__(self, skip: Mapping[int, int] = NOTHING_SKIPPED) -> None:
+    def __init__(self, skip: Mapping[int, int] | None = None) -> None:
         self.monotonic = Monotonic()
         self.machine = SlowMachine(self.monotonic)
         self.fatal: list[BaseException] = []
-        self.applier = Applier(machine=self.machine, monotonic_ns=self.monotonic, on_fatal=self.fatal.append, skip=skip)
+        self.applier = Applier(
+            machine=self.machine,
+            monotonic_ns=self.monotonic,
+            on_fatal=self.fatal.append,
+            meter=lambda _seconds: None,
+            skip=skip or {},
+        )
 
     def entries(self, first: int, last: int) -> None:
         entries = [Entry(index, payload(index)) for index in range(first, last + 1)]

@@ -133,7 +133,7 @@ async def test_once_all_can_read_it_a_node_registers_its_peer_address(node: Node
     await node.lead()
     await node.create()
     enrolling = enrolment(node, tmp_path, cluster_id="c1", disk_id="disk")
-    node.applier.listen(node.leadership, enrolling)
+    node.applier.listen(enrolling)
     await enrolling.register(node.gateway)
     assert node.machine.members()[0].peer == ""
     assert node.machine.feature_level == LEVEL_NEWEST
@@ -159,7 +159,7 @@ async def test_a_record_that_is_refused_later_is_not_registered_again(node: Node
     await node.lead()
     await node.create()
     enrolling = enrolment(node, tmp_path, cluster_id="c1", disk_id="disk")
-    node.applier.listen(node.leadership, enrolling)
+    node.applier.listen(enrolling)
     await enrolling.register(node.gateway)
     keeping = asyncio.create_task(enrolling.keep(node.gateway))
     await committed(node, AddMember(node.machine.clock_ms, "", "op", replace(member(2), http="127.0.0.1:7501")))
@@ -173,7 +173,7 @@ async def test_i2_a_node_ends_when_a_copy_of_its_folder_is_served_elsewhere(node
     await node.lead()
     await node.create()
     places = [enrolment(node, tmp_path / f"{port}", cluster_id="c1", disk_id="disk", base_port=port) for port in PORTS]
-    node.applier.listen(node.leadership, *places)
+    node.applier.listen(*places)
     keeping = []
     for each in places:
         await each.register(node.gateway)
@@ -192,7 +192,7 @@ async def test_a_node_that_was_taken_back_at_another_spelling_of_its_addresses_s
     await node.lead()
     await node.create()
     enrolling = enrolment(node, tmp_path, cluster_id="c1", disk_id="disk")
-    node.applier.listen(node.leadership, enrolling)
+    node.applier.listen(enrolling)
     await enrolling.register(node.gateway)
     keeping = asyncio.create_task(enrolling.keep(node.gateway))
     await committed(node, AddMember(node.machine.clock_ms, "", "op", member(2)))
@@ -219,7 +219,7 @@ async def test_a_record_that_is_gone_tells_its_node_of_its_removal(node: Node, t
     await node.lead()
     await node.create()
     enrolling = enrolment(node, tmp_path, cluster_id="c1", disk_id="disk")
-    node.applier.listen(node.leadership, enrolling)
+    node.applier.listen(enrolling)
     await enrolling.register(node.gateway)
     await committed(node, AddMember(node.machine.clock_ms, "", "op", member(2)))
     await committed(node, RegisterMember(member(2, version="1", disk_id="disk-2")), SettleMember("n2", "voter"))
@@ -239,7 +239,7 @@ async def test_a_learner_that_reads_of_its_former_removal_stays_if_it_was_added_
     await node.create()
     await enrolment(node, tmp_path / "a", cluster_id="c1", disk_id="disk").register(node.gateway)
     enrolling = enrolment(node, tmp_path / "b", cluster_id="c1", disk_id="disk")
-    node.applier.listen(node.leadership, enrolling)
+    node.applier.listen(enrolling)
     await go(node)
     assert enrolling.gone.is_set()
     assert not enrolling.removed.is_set(), "this may be of former days"

@@ -17,7 +17,7 @@ async def rig_with_ledger() -> tuple[Rig, NodeLedger]:
     """A leader of a cluster without grace."""
     rig = Rig()
     ledger = NodeLedger(machine=rig.machine, queue=rig.queue, leadership=rig.leadership, clock=rig.clock)
-    rig.applier.listen(rig.leadership, ledger)
+    rig.applier.listen(ledger)
     await rig.start()
     await rig.lead()
     await rig.create()

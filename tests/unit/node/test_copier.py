@@ -80,6 +80,7 @@ def copier_of(
         random=random.Random(1),
         wall_ms=lambda: 7,
         pause_reason=lambda: pause_reason,
+        disk=READ_ONLY_DISK,
     )
 
 

@@ -11,7 +11,7 @@ from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.operations import Operation, PauseCleanups
 from garbagetruck.cluster.machine.outcomes import Outcome
 from garbagetruck.cluster.machine.state import State
-from garbagetruck.cluster.node.archiving.archiver import IncarnationKeeper
+from garbagetruck.cluster.node.archiving.archiver import IncarnationKeeper, StorageConfirmation
 from garbagetruck.storage.errors import Fenced, IncarnationTaken
 from garbagetruck.storage.memory import MemoryStorage, Vault
 
@@ -36,7 +36,13 @@ def life_of(queue: Queue, number: int = 2) -> IncarnationKeeper:
     state.incarnation, state.incarnation_id = number, "own"
     storage = MemoryStorage(Vault(), "c")
     return IncarnationKeeper(
-        node_id="n1", machine=machine, queue=queue, storage=storage, random=random.Random(1), now_ms=lambda: 0
+        node_id="n1",
+        machine=machine,
+        queue=queue,
+        storage=storage,
+        random=random.Random(1),
+        now_ms=lambda: 0,
+        confirmation=StorageConfirmation(0, lambda: 0),
     )
 
 

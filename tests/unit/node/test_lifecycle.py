@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
-from garbagetruck.cluster.node import lifecycle
+from garbagetruck.cluster.node import lifecycle, running
 from garbagetruck.cluster.node.config.loading import load_settings
 from garbagetruck.cluster.node.local.layout import UpOptions, plan, prepare
 from garbagetruck.cluster.raft.errors import FoundedTwice
@@ -107,7 +107,7 @@ def test_a_node_that_must_end_ends_though_it_was_started_without_an_output() -> 
 async def test_a_removed_node_goes_on_for_raft_until(by: str) -> None:
     """The leader may not have stored the removal yet, and may need this node's vote again."""
     stop, gone = asyncio.Event(), asyncio.Event()
-    leaving = asyncio.create_task(lifecycle.wait_until_unneeded(stop, gone))
+    leaving = asyncio.create_task(running.wait_until_unneeded(stop, gone))
     await turns()
     assert not leaving.done()
     (stop if by == "a signal" else gone).set()
@@ -117,5 +117,5 @@ async def test_a_removed_node_goes_on_for_raft_until(by: str) -> None:
 async def test_a_removed_node_does_not_wait_for_ever_to_hear_that_its_record_is_gone(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(lifecycle, "REMOVAL_WAIT_S_MAX", 0.01)
-    await lifecycle.wait_until_unneeded(asyncio.Event(), asyncio.Event())
+    monkeypatch.setattr(running, "REMOVAL_WAIT_S_MAX", 0.01)
+    await running.wait_until_unneeded(asyncio.Event(), asyncio.Event())

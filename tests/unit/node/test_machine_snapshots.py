@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable, Iterator
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from operator import call
 from typing import ParamSpec, TypeVar
 
 import pytest
@@ -41,7 +42,7 @@ async def snapshots(rig: Rig, executor: Executor, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(machine_snapshots, "PIECE_BYTES", 50)  # so that no piece is a chunk
     await rig.lead()
     await rig.queue.submit([acquire(number) for number in range(100)], timeout_s=20)
-    return MachineSnapshots(rig.machine, rig.applier, executor)
+    return MachineSnapshots(rig.machine, rig.applier, executor, call)
 
 
 async def test_i3_what_is_decoded_is_the_machine_as_it_was_when_it_was_captured(
@@ -87,7 +88,7 @@ async def test_calls_get_a_turn_between_parts_however_fast_they_are_encoded(
     monkeypatch.setattr(machine_snapshots, "PART_ROWS", 10)
     monkeypatch.setattr(MachineCapture, "part", looking)
     counting = asyncio.create_task(count())
-    at_once = MachineSnapshots(rig.machine, rig.applier, AtOnce())
+    at_once = MachineSnapshots(rig.machine, rig.applier, AtOnce(), call)
     assert [piece async for piece in at_once.capture().chunks]
     counting.cancel()
     assert len(looked) > 20
@@ -143,6 +144,6 @@ async def test_what_needs_a_higher_level_is_no_damage(
 ) -> None:
     rig.machine.skip(5, 7)
     pieces = [piece async for piece in snapshots.capture().chunks]
-    lower = MachineSnapshots(Machine(level=1), rig.applier, executor)
+    lower = MachineSnapshots(Machine(level=1), rig.applier, executor, call)
     with pytest.raises(StateTooNew, match="snapshot of format 2, this node reads up to 1; set node"):
         lower.decode(iter(pieces))

@@ -48,7 +48,7 @@ class Stage(Rig):
             on_fatal=self.fatal.append,
         )
         self.leadership.observe(self.driver)
-        self.applier.listen(self.leadership, self.driver)
+        self.applier.listen(self.driver)
 
     async def begin(self) -> None:
         await self.start()

@@ -6,6 +6,7 @@ import pytest
 
 from garbagetruck.cluster.errors import MemberUnreachable, OutcomeUnknown, StorageAbsent, StorageAway
 from garbagetruck.cluster.gateway import SnapshotRecord
+from garbagetruck.cluster.node.archiving.service import NodeSnapshots
 from garbagetruck.cluster.node.peers.wire import PEER, SnapshotRequest, SnapshotResponse
 from tests.unit.node.gateway_rig import Node
 
@@ -41,7 +42,7 @@ class Taking:
 
 
 async def test_whoever_leads_a_peer_is_asked_under_the_callers_request_id(node: Node) -> None:
-    taking = node.handler.take_snapshot = Taking(RECORD)
+    taking = node.take_snapshot = Taking(RECORD)
     node.link.handlers["n2"] = node.handler
     node.log.follow(2, "n3")
     assert await node.forwarder.create_snapshot("n2", "r-1", timeout_s=10) == RECORD
@@ -50,13 +51,14 @@ async def test_whoever_leads_a_peer_is_asked_under_the_callers_request_id(node: 
 
 @pytest.mark.parametrize("met", [StorageAway("nobody answers"), OutcomeUnknown("it goes on")])
 async def test_a_peers_error_is_reported_as_it_is(node: Node, met: Exception) -> None:
-    node.handler.take_snapshot = Taking(met)
+    node.take_snapshot = Taking(met)
     node.link.handlers["n2"] = node.handler
     with pytest.raises(type(met), match=str(met)):
         await node.forwarder.create_snapshot("n2", "", timeout_s=10)
 
 
 async def test_a_peer_that_keeps_nothing_outside_says_so(node: Node) -> None:
+    node.take_snapshot = NodeSnapshots(node_id="n2", service=None, peers=None, files=None).create_own
     node.link.handlers["n2"] = node.handler
     with pytest.raises(StorageAbsent):
         await node.forwarder.create_snapshot("n2", "", timeout_s=10)
@@ -72,7 +74,7 @@ async def test_i11_a_peer_that_was_not_reached_did_nothing_and_of_one_that_is_si
         await asyncio.Event().wait()
         return RECORD
 
-    node.handler.take_snapshot = silent
+    node.take_snapshot = silent
     node.link.handlers["n2"] = node.handler
     with pytest.raises(OutcomeUnknown, match="did not answer"):
         await node.forwarder.create_snapshot("n2", "", timeout_s=0.01)

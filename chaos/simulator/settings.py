@@ -1,0 +1,77 @@
+"""The settings of simulated nodes. Times and sizes are small, so that a run of half a minute reaches their limits."""
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from garbagetruck.chaos.simulator.addresses import member_settings
+from garbagetruck.chaos.simulator.raft.host import DRIFT_PPM_MAX
+from garbagetruck.chaos.simulator.raft.node import CLUSTER_ID, DATA_DIR
+from garbagetruck.chaos.simulator.world import RandomStream
+from garbagetruck.cluster.node.compose import Tuning
+from garbagetruck.cluster.node.config.settings import (
+    CleanupSection,
+    ClockSection,
+    ClusterSection,
+    NodeSection,
+    NodeSettings,
+    RaftSection,
+    StorageSection,
+)
+from garbagetruck.cluster.node.digests import EVERY_ENTRIES
+
+SEGMENT_BYTES = 64 * 1024
+SNAPSHOT_ENTRIES = (24, 120, 100_000)
+TUNING = Tuning(digest_after_entries=EVERY_ENTRIES, observe_timeout_ms=1_000, rest_ms=50)
+CLEANUP = CleanupSection(
+    slots=4,
+    attempt_timeout_ms=1_500,
+    breaker_failures=2,
+    breaker_window_ms=5_000,
+    breaker_pause_ms=200,
+    breaker_pause_ms_max=1_000,
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DrawnSettings:
+    """The sections that differ from run to run, and are the same on all nodes."""
+
+    raft: RaftSection
+    clock: ClockSection
+    storage: StorageSection
+
+    def of(self, name: str, others: Iterable[str]) -> NodeSettings:
+        """Return the settings of the node `name`, whose configuration also names `others`."""
+        return NodeSettings(
+            cluster=ClusterSection(id=CLUSTER_ID, members=tuple(map(member_settings, sorted({name, *others})))),
+            node=NodeSection(id=name, data_dir=DATA_DIR),
+            raft=self.raft,
+            clock=self.clock,
+            cleanup=CLEANUP,
+            storage=self.storage,
+        )
+
+
+def draw_settings(chance: RandomStream) -> DrawnSettings:
+    """Draw the settings of one run. Those of the storage matter only if the run has one."""
+    heartbeat_ms = chance.choice((50, 100, 100))
+    return DrawnSettings(
+        raft=RaftSection(
+            heartbeat_ms=heartbeat_ms,
+            election_timeout_ms_min=5 * heartbeat_ms,
+            election_timeout_ms_max=10 * heartbeat_ms,
+            leader_fallback_ms=5 * heartbeat_ms,
+            segment_bytes=SEGMENT_BYTES,
+            snapshot_entries=chance.choice(SNAPSHOT_ENTRIES),
+        ),
+        clock=ClockSection(drift_ppm_max=DRIFT_PPM_MAX, tick_ms=chance.choice((200, 1_000))),
+        storage=StorageSection(
+            archive_interval_ms=chance.choice((100, 1_000)),
+            archive_backlog_bytes_max=chance.choice((2 * SEGMENT_BYTES, 1 << 30)),
+            snapshot_interval_ms=chance.choice((3_000, 8_000, 1_000_000)),
+            snapshots_min=1,
+            snapshots_max=3,
+            snapshot_age_ms_max=4_000,
+            cleanups_pause_after_ms=chance.choice((0, 0, 5_000)),
+        ),
+    )

@@ -1,0 +1,48 @@
+"""The `World` of a real node: this machine's clocks, disk and TCP, and the storage and handlers of its settings."""
+
+import random
+import resource
+from collections.abc import Mapping
+
+from garbagetruck.cluster.node.address_book import AddressBook
+from garbagetruck.cluster.node.archiving.opening import open_storage
+from garbagetruck.cluster.node.config.settings import NodeSettings
+from garbagetruck.cluster.node.fatal import OnFatal
+from garbagetruck.cluster.node.handlers import registry_of
+from garbagetruck.cluster.node.identity import NodeIdentity
+from garbagetruck.cluster.node.memory import ProcessMemory
+from garbagetruck.cluster.node.world import SYSTEM_CLOCKS, Threads, World, descriptors_for_clients
+from garbagetruck.cluster.raft.disk import READ_ONLY_DISK, REAL_DISK
+from garbagetruck.cluster.raft.replica import Replica
+
+
+def real_world(
+    settings: NodeSettings, identity: NodeIdentity, *, threads: Threads, environ: Mapping[str, str], on_fatal: OnFatal
+) -> World:
+    """Build it without opening anything. Tests and fault injection change single fields with `dataclasses.replace`.
+
+    Raises `StorageNotInstalled` and `HandlerSettingsError`.
+    """
+    descriptors_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return World(
+        clocks=SYSTEM_CLOCKS,
+        random=random.SystemRandom(),
+        threads=threads,
+        make_replica=Replica,
+        disk=REAL_DISK,
+        read_only_disk=READ_ONLY_DISK,
+        address_book=AddressBook(settings.node.data_dir),
+        raft_network=None,
+        peer_network=None,
+        connections_max=descriptors_for_clients(descriptors_max, settings.cleanup.slots),
+        storage=open_storage(settings.storage, settings.cluster.id, threads.storage, who=settings.node.id),
+        handlers=registry_of(
+            settings,
+            run_blocking=threads.run_blocking,
+            environ=environ,
+            make_thread=threads.make,
+            joined=identity.joined,
+        ),
+        memory=ProcessMemory(settings.memory.limit),
+        on_fatal=on_fatal,
+    )

@@ -1,0 +1,229 @@
+"""Runs a node's parts: starts them in order, serves, drains them, and stops them in reverse order.
+
+`Node` is a whole node without ports for clients, as the simulator runs it. `ServerNode` adds gRPC and HTTP.
+
+Must not know: whether it has a process of its own. Signals, logging and exit codes belong to `lifecycle`.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+
+import structlog
+from typing_extensions import override
+
+from garbagetruck.cluster.node.compose import NodeParts, Tuning, api_server, http_server
+from garbagetruck.cluster.node.config.settings import NodeSettings
+from garbagetruck.cluster.node.fatal import Tasks
+from garbagetruck.cluster.node.identity import NodeIdentity
+from garbagetruck.cluster.node.world import World
+
+READY_POLL_S = 0.05
+STORAGE_DRAIN_S = 5.0
+"""How long a draining node copies to the storage. The other nodes have whatever it misses."""
+REMOVAL_WAIT_S_MAX = 20.0
+"""How long a removed node waits for its record to go. The leader may be restarting, or may have disconnected it."""
+
+_log = structlog.get_logger(__name__)
+
+
+class Node(NodeParts):
+    """Call `start`, and then `serve`. Or call `become_ready`, `drain` and `stop`, of which only `stop` is required.
+
+    The log replays its entries before any port opens. Clients can connect from then on, and health shows when the node
+    is ready.
+    """
+
+    def __init__(self, settings: NodeSettings, identity: NodeIdentity, world: World, tuning: Tuning) -> None:
+        super().__init__(settings, identity, world, tuning)
+        self.tasks = Tasks(world.on_fatal)
+        self._started: list[Callable[[], Awaitable[None]]] = []
+        """How to stop what was started, in the order of starting."""
+
+    async def start(self) -> None:
+        """Start all parts, without waiting for other nodes. Raises what opening the disk or a port raises."""
+        try:
+            await self._start()
+        except BaseException:
+            await self.stop()
+            raise
+
+    async def _start(self) -> None:
+        core = self.core
+        core.access.load()
+        self.tasks.start(core.access.follow(self.world.threads.run_blocking), "access-files")
+        await self.world.handlers.start()
+        self._started.append(self.world.handlers.stop)
+        try:
+            await core.log.start(core.applier)
+        except OSError as error:
+            where = f"raft at {self.settings.raft_listen}, journal in {self.settings.node.data_dir}"
+            raise OSError(f"{where}: {error}") from error
+        self._started += [core.log.stop, core.digests.stop, core.defaults.stop, core.leadership.stop]
+        if self.storage is not None:
+            await self.storage.start()
+            self._started.append(self.storage.stop)
+        self._started += [self.executor.stop, self.membership.stop]
+        self.tasks.start(self.core.directory.run(), "address-book")
+        try:
+            await self.mesh.start()
+        except OSError as error:
+            raise OSError(f"peers at {self.settings.peer_listen}: {error}") from error
+        self._started += [self.mesh.stop, self.forwarder.stop]
+        await self._open_ports()
+        self.tasks.start(self.majority_watch.run(), "majority-watch")
+        self.tasks.start(self.finder.run(), "member-finder")
+
+    async def serve(
+        self,
+        stop: asyncio.Event,
+        *,
+        on_ready: Callable[[], None],
+        on_stopping: Callable[[], None],
+        on_removed: Callable[[], None],
+    ) -> bool:
+        """Serve until `stop` is set or the cluster removes this node. Then drain and stop; the process must exit next.
+
+        Returns whether the node was removed. `on_removed` is called once its vote is no longer needed. Raises
+        `IdentityError`.
+        """
+        removed = await self._serve_until(stop, on_ready)
+        on_stopping()
+        await self.drain()
+        if removed:
+            await wait_until_unneeded(stop, self.core.enrolment.gone)
+            on_removed()
+        await self._leave_ports()
+        await self.stop()
+        return removed
+
+    async def _serve_until(self, stop: asyncio.Event, on_ready: Callable[[], None]) -> bool:
+        """Wait for `stop` or the node's removal, even before it is ready. Returns whether it was removed."""
+        removed = self.core.enrolment.removed
+
+        async def serve_until_stopped() -> None:
+            await self.become_ready()
+            on_ready()
+            await stop.wait()
+
+        serving = asyncio.create_task(serve_until_stopped())
+        await _first_of(serving, stop.wait(), removed.wait())
+        if not (serving.cancelled() or removed.is_set()):
+            serving.result()
+        return removed.is_set()
+
+    async def become_ready(self) -> None:
+        """Return when the cluster has this node's record, and the node can answer. Raises `IdentityError`."""
+        await self.core.enrolment.register(self.gateway)
+        self.core.directory.caught_up()
+        self.tasks.start(self.core.enrolment.keep(self.gateway), "member-record")
+        while not self.health.ready:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(READY_POLL_S):
+                    await self.core.leadership.wait_changed()
+        status = self.core.log.status
+        _log.info("ready", leader=status.leader, term=status.term, applied_index=self.core.applier.applied_index)
+
+    async def drain(self) -> None:
+        """Prepare a graceful shutdown in a bounded time: refuse new work, finish cleanups, hand over leadership."""
+        timeout_s = self.settings.node.drain_timeout_ms / 1_000
+        deadline_s = asyncio.get_running_loop().time() + timeout_s
+        _log.info("draining", leading=self.core.leadership.leading)
+        self.health.draining = True
+        self.gateway.drain()
+        await self._drain_ports()
+        if not await self.executor.drain(timeout_s):
+            _log.warning("cleanups_cut_off", running=self.executor.running)
+        if self.core.leadership.leading and len(self.core.log.status.voters) > 1:
+            handed_over = await self.core.leadership.hand_over()
+            _log.info("leadership_handed_over" if handed_over else "leadership_not_handed_over")
+        if self.storage is not None:  # after the handover, so that the cluster does not wait for the copy
+            await self.storage.drain(min(timeout_s, STORAGE_DRAIN_S))
+        self.forward_handler.drain()
+        with contextlib.suppress(TimeoutError):  # with an older address book, the next start asks its peers
+            async with asyncio.timeout_at(deadline_s):
+                await self.core.directory.stored.wait()
+
+    async def stop(self) -> None:
+        """Stop all started parts in reverse order, even if some raise. Idempotent."""
+        await self.tasks.stop()
+        errors: list[Exception] = []
+        while self._started:
+            stop = self._started.pop()
+            try:
+                await stop()
+            except Exception as error:  # noqa: BLE001 - raised again below, together
+                errors.append(error)
+        if errors:
+            raise ExceptionGroup("the node did not stop cleanly", errors)
+
+    # -- Ports for clients, which only `ServerNode` has ----------------------------------------------------------------
+
+    async def _open_ports(self) -> None:
+        """Begin to accept clients."""
+
+    async def _drain_ports(self) -> None:
+        """Refuse new calls, and end streams."""
+
+    async def _leave_ports(self) -> None:
+        """Let running calls end, and keep refusing new ones until the process exits."""
+
+
+class ServerNode(Node):
+    """A node that answers clients over gRPC, and serves metrics, health and the console over HTTP."""
+
+    def __init__(self, settings: NodeSettings, identity: NodeIdentity, world: World) -> None:
+        super().__init__(settings, identity, world, Tuning())
+        self.api = api_server(self)
+        self.http = http_server(self, self.api)
+
+    @override
+    async def _open_ports(self) -> None:
+        await self.http.start()
+        self._started.append(self.http.stop)
+        await self.api.start()
+        self._started.append(self._stop_api)
+        settings = self.settings
+        _log.info(
+            "listening",
+            api=str(settings.api_listen),
+            http=str(settings.http_listen),
+            raft=str(settings.raft_listen),
+            peer=str(settings.peer_listen),
+            access=settings.access.mode,
+            **{key: str(address) for key, address in settings.client_listeners.items() if key != "node.api"},
+        )
+        if all(each.is_loopback for each in settings.client_listeners.values()):
+            _log.info("loopback_only", note="only this machine reaches the API; for others, set [api_tls] and [access]")
+        self.tasks.start(self.api.follow_readiness(), "follow-readiness")
+
+    @override
+    async def _drain_ports(self) -> None:
+        await self.api.drain()
+
+    @override
+    async def _leave_ports(self) -> None:
+        await self.api.leave(self.settings.node.drain_timeout_ms / 1_000)
+        self._started.remove(self._stop_api)
+
+    async def _stop_api(self) -> None:
+        await self.api.stop(self.settings.node.drain_timeout_ms / 1_000)
+
+
+async def wait_until_unneeded(stop: asyncio.Event, gone: asyncio.Event) -> None:
+    """After removal, keep answering Raft until the record is gone, `stop` is set, or time runs out.
+
+    Until the removal is sealed, restarted nodes may need this node's vote. The leader drops the record after that.
+    """
+    _log.info("taking_leave", at_most_s=REMOVAL_WAIT_S_MAX)
+    await _first_of(stop.wait(), gone.wait(), asyncio.sleep(REMOVAL_WAIT_S_MAX))
+
+
+async def _first_of(*waits: Awaitable[object]) -> None:
+    tasks = [asyncio.ensure_future(each) for each in waits]
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
