@@ -20,9 +20,9 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, Self
 
-from garbagetruck.cluster.raft.disk import REAL_DISK
 from garbagetruck.cluster.raft.journal.writer import SUFFIX
 from garbagetruck.cluster.raft.storage import JOURNAL
+from garbagetruck.files import UNFINISHED, replace_file, sync_folder
 
 IDENTITY_FORMAT = 2
 """The newest format. Format 1 is written unless the node has joined or was removed."""
@@ -31,7 +31,7 @@ FIRST_INCARNATION = 1
 SINCE_FORMAT_2 = ("joined", "removed")
 
 _IDENTITY = "node.json"
-_UNFINISHED = "node.json.tmp"
+_UNFINISHED = _IDENTITY + UNFINISHED
 _LOCK = "lock"
 _RAFT = "raft"
 LOST_AND_FOUND = "lost+found"
@@ -152,7 +152,7 @@ class DataFolder:
         try:
             self.raft.mkdir(mode=0o700, exist_ok=True)
             fill(self.raft)
-            REAL_DISK.sync_folder(self.path)
+            sync_folder(self.path)
             self._write(identity)
         finally:
             self.unlock()
@@ -292,8 +292,8 @@ class DataFolder:
                 del fields[name]
         content = json.dumps({"format": file_format, **fields}, indent=1) + "\n"
         try:
-            replace_durably(self.path / _IDENTITY, content)
-            REAL_DISK.sync_folder(self.path.parent)
+            replace_file(self.path / _IDENTITY, content)
+            sync_folder(self.path.parent)
         except OSError as error:
             raise IdentityError(f"{self.path} cannot be written: {error.strerror}; check its space") from error
 
@@ -328,14 +328,3 @@ def _flock(fd: int, kind: int, folder: Path) -> None:
             f"{folder} is served by another process (pid {holder}); stop that one first. On NFS, the lock of a dead"
             " machine stays until the server frees it"
         ) from error
-
-
-def replace_durably(path: Path, content: str) -> None:
-    """Write a small file, so that it is either complete or unchanged after any crash or power loss."""
-    unfinished = path.with_name(f"{path.name}.tmp")
-    with unfinished.open("w", encoding="utf-8") as stream:
-        stream.write(content)
-        stream.flush()
-        os.fsync(stream.fileno())
-    unfinished.rename(path)
-    REAL_DISK.sync_folder(path.parent)

@@ -16,6 +16,7 @@ import structlog
 from msgspec.structs import replace
 from typing_extensions import override
 
+from garbagetruck.backoff import Backoff
 from garbagetruck.cluster.errors import OperatingError, TransferFailed
 from garbagetruck.cluster.gateway import Consistency, MemberCheck, PeerUnreachable
 from garbagetruck.cluster.machine.features import own_level
@@ -71,7 +72,7 @@ class MembershipDriver(LeadershipObserver, ApplyListener):
         self._peers = peers
         self._driving = Tasks(on_fatal)
         self._transfers = Tasks(on_fatal)
-        self._transfer_pause_s = PAUSE_S_MIN
+        self._transfer_pauses = Backoff(PAUSE_S_MIN, TRANSFER_PAUSE_S_MAX)
         self._woken = asyncio.Event()
         self._seen: tuple[object, ...] = ()
         self.waits = ""
@@ -111,25 +112,23 @@ class MembershipDriver(LeadershipObserver, ApplyListener):
     # -- steps ---------------------------------------------------------------------------------------------------------
 
     async def _drive(self, epoch: int) -> None:
-        pause_s = PAUSE_S_MIN
+        pauses = Backoff(PAUSE_S_MIN, PAUSE_S_MAX)
         while True:
             self._woken.clear()
             member = self._changing_member()
             if member is None:
-                self.waits, pause_s = "", PAUSE_S_MIN
+                self.waits = ""
                 await self._woken.wait()
-                continue
-            reason = await self._advance(member, epoch)
-            if not reason:
-                self.waits, pause_s = "", PAUSE_S_MIN
-                continue
-            self.waits = f"{member.id} {'leaves' if member.role is MemberRole.LEAVING else 'joins'}: {reason}"
-            try:
-                async with asyncio.timeout(pause_s):
-                    await self._woken.wait()
-                pause_s = PAUSE_S_MIN
-            except TimeoutError:
-                pause_s = min(2 * pause_s, PAUSE_S_MAX)
+            elif reason := await self._advance(member, epoch):
+                self.waits = f"{member.id} {'leaves' if member.role is MemberRole.LEAVING else 'joins'}: {reason}"
+                try:
+                    async with asyncio.timeout(pauses.next_s()):
+                        await self._woken.wait()
+                except TimeoutError:
+                    continue  # nothing has changed, so the next pause is longer
+            else:
+                self.waits = ""
+            pauses.reset()
 
     def _changing_member(self) -> Member | None:
         """The member that is joining or leaving. The machine allows only one."""
@@ -204,14 +203,13 @@ class MembershipDriver(LeadershipObserver, ApplyListener):
 
     async def _transfer(self) -> None:
         try:
-            await asyncio.sleep(self._transfer_pause_s)
+            await asyncio.sleep(self._transfer_pauses.next_s())
             await self._leadership.transfer("")
-            self._transfer_pause_s = PAUSE_S_MIN
+            self._transfer_pauses.reset()
         except TransferFailed as error:
-            self._transfer_pause_s = min(2 * self._transfer_pause_s, TRANSFER_PAUSE_S_MAX)
             _log.warning("leader_cannot_leave", reason=str(error))
         except OperatingError:
-            self._transfer_pause_s = PAUSE_S_MIN  # another node leads already
+            self._transfer_pauses.reset()  # another node leads already
 
 
 class SettingsMemberCheck(MemberCheck):

@@ -25,6 +25,7 @@ from typing import TypeVar
 import structlog
 from typing_extensions import override
 
+from garbagetruck.backoff import Backoff
 from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.machine.features import LEVELS
 from garbagetruck.cluster.machine.machine import Machine
@@ -435,7 +436,7 @@ class Archiver(LeadershipObserver):
         self.progress = ArchiveProgress()
         self._epoch = 0
         self._changed = asyncio.Event()
-        self._retry_s = RETRY_S_MIN
+        self._retries = Backoff(RETRY_S_MIN, RETRY_S_MAX)
         self._trimmed_ns: int | None = None
 
     @override
@@ -578,7 +579,7 @@ class Archiver(LeadershipObserver):
         if self.progress.failure:
             _log.info("archive_reached", archived_index=self.progress.archived_index)
         self.progress.failure = ""
-        self._retry_s = RETRY_S_MIN
+        self._retries.reset()
 
     async def _failed(self, why: str) -> None:
         if self._epoch and self.keeper.confirmation.is_overdue:
@@ -587,8 +588,7 @@ class Archiver(LeadershipObserver):
             _log.warning("archive_waits", reason=why, archived_index=self.progress.archived_index)
         self.progress.failure = why
         await self._sample_applied()  # so that the lag stays visible during an outage
-        await self._pause(self._retry_s)
-        self._retry_s = min(2 * self._retry_s, RETRY_S_MAX)
+        await self._pause(self._retries.next_s())
 
     async def _sample_applied(self) -> None:
         self.progress.applied((await self.cursor.read(INTEGER_MAX)).applied_index, self.monotonic_ns())
