@@ -65,6 +65,15 @@ def connected():
 
 
 async def connected_with_asyncio():
+    try:
+        await fork_in_a_session()
+    except SystemExit as leaving:
+        if sys.version_info >= (3, 14):  # asyncio itself hangs there when a forked child ends a task of its parent
+            os._exit(leaving.code)
+        raise
+
+
+async def fork_in_a_session():
     async with (
         garbagetruck.connect(ENDPOINTS, timeout=PATIENCE_S) as truck,
         truck.session(holder="parent", ttl=60.0) as session,
@@ -80,7 +89,6 @@ def advised():
     in_forked_child(connect_anew)
     kept = []  # errors and unfinished iterators refer to gRPC's objects
     with client as truck:
-        in_multiprocessing("spawn", connect_anew)
         try:
             truck.get_lease("none")
         except garbagetruck.NotFound as error:
@@ -94,6 +102,10 @@ def advised():
                 oldest = int(error.metadata["oldest_index"])
         kept.append(events)
     in_forked_child(connect_anew)
+    # Last, because on Python 3.12 a child that is forked after a spawn prints a traceback of multiprocessing.
+    with garbagetruck.connect_sync(ENDPOINTS, timeout=PATIENCE_S) as truck:
+        truck.status()
+        in_multiprocessing("spawn", connect_anew)
 
 
 if __name__ == "__main__":
