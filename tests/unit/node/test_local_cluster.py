@@ -22,6 +22,7 @@ from garbagetruck.cluster.node.local.layout import (
     prepare,
 )
 from garbagetruck.cluster.node.local.supervisor import node_environment, up
+from tests.cluster_fixtures.ports import free_base_port
 
 
 def prepared(options: UpOptions, cluster_id: str = "c-1") -> LocalCluster:
@@ -162,10 +163,8 @@ def test_a_port_that_is_taken_is_named(tmp_path: Path) -> None:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
         port = taken.getsockname()[1]
-        cluster = plan(UpOptions(data_dir=tmp_path, nodes=1), new_cluster_id="c-1")
-        node = replace(
-            cluster.nodes[0], **dict.fromkeys(("api", "raft", "peer"), "127.0.0.1:0"), http=f"127.0.0.1:{port}"
-        )
+        cluster = plan(UpOptions(data_dir=tmp_path, nodes=1, base_port=free_base_port(1)), new_cluster_id="c-1")
+        node = replace(cluster.nodes[0], http=f"127.0.0.1:{port}")
         with pytest.raises(UpError, match=rf"127\.0\.0\.1:{port} \(n1's http\).*--base-port"):
             check_ports(replace(cluster, nodes=(node,)))
 
