@@ -276,9 +276,9 @@ REMEDY_OF_REASON = {
     "snapshot list --data-dir looks at what is on a node's disk",
 }
 WITH_DURATION = frozenset({"LEASE_ENDED", "SESSION_ENDED", "RESOURCE_BEING_CLEANED", "REQUEST_ID_REUSED"})
-"""Reasons whose messages count in milliseconds."""
+"""Reasons whose messages count in milliseconds when they come from a leader of version 0.1 or 0.2."""
 WITH_COUNT = frozenset({"RESOURCE_IN_USE", "RESOURCE_HAS_OTHER_HOLDERS"})
-"""Reasons whose messages say `1 lease(s)`. Both kinds are part of the replicated state, and cannot change there."""
+"""Reasons whose messages say `1 lease(s)` in version 0.1."""
 _PLURAL = re.compile(r"(?<=' has )(\d+) ((?:other )?lease)\(s\)")
 _MILLISECONDS = re.compile(r"(?<= )(\d+)(?: ms)?(?=[;,)]| to |$)")
 

@@ -10,17 +10,11 @@ import shlex
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
-from garbagetruck.cluster.machine.model import (
-    KEEP_REFUSED_HOLD,
-    LONG_MS,
-    REFUSED_HOLD,
-    TARGET_MOVED,
-    ResourceState,
-    Tombstone,
-)
-from garbagetruck.cluster.machine.outcomes import counted
+from garbagetruck.cluster.machine import sentences
+from garbagetruck.cluster.machine.model import KEEP_REFUSED_HOLD, LONG_MS, REFUSED_HOLD, ResourceState, Tombstone
 from garbagetruck.cluster.machine.queries import Queries
-from garbagetruck.durations import format_remaining, reword_duration
+from garbagetruck.durations import format_remaining
+from garbagetruck.plurals import counted
 
 LIST = "garbagetruck cleanup list"
 RESUME = "garbagetruck cleanup resume"
@@ -101,7 +95,7 @@ def _brakes(machine: Queries, clock_ms: int) -> Iterator[Notice]:
     for each in machine.namespaces():
         if each.brake_engaged or each.cleanups_not_before_ms > clock_ms:
             ends_ms = machine.brake_ends_ms(each) if each.brake_engaged else each.cleanups_not_before_ms
-            state = f"is engaged: {reword_duration(each.brake_reason)}" if each.brake_engaged else released
+            state = f"is engaged: {sentences.read_brake_reason(each.brake_reason)}" if each.brake_engaged else released
             if each.brake_engaged and ends_ms:
                 state += f"; what lost a lease by expiry waits, for {format_remaining(each.brake_wait_ms_max)} at most"
             text = f"the brake of namespace {each.name} {state}{_ends(ends_ms, clock_ms)}"
@@ -144,7 +138,7 @@ def _unfinished(machine: Queries) -> Iterator[Notice]:
 def _dead_letters(machine: Queries, name: str, number: int) -> Notice:
     advice, flag = "first do what the errors say", "--all"
     oldest = machine.cleanups(name, (ResourceState.DEAD_LETTER,), 0, DEAD_LETTERS_READ_MAX).items
-    if any(each.last_error.startswith(TARGET_MOVED) for each in oldest):  # a plain retry would fail again
+    if any(sentences.read_target_moved(each.last_error) for each in oldest):  # a plain retry would fail again
         advice, flag = "a target has moved, so first check that its data moved with it", "--retarget"
     text = f"namespace {name} has {counted(number, 'dead letter')}; {advice}"
     go_on = f"garbagetruck cleanup retry -n {name} {flag}"

@@ -11,7 +11,7 @@ from garbagetruck.chaos.mutants.strays import let_proposals_stray
 from garbagetruck.chaos.simulator.store import ObjectStore
 from garbagetruck.cluster.cleanup.breaker import FailureWatch
 from garbagetruck.cluster.errors import NotLeader
-from garbagetruck.cluster.machine import brakes, cleanups, leases, lockouts, requests, resources
+from garbagetruck.cluster.machine import brakes, cleanups, leases, lockouts, requests, resources, transitions
 from garbagetruck.cluster.machine.indexes import TargetIndex, TimerKind, Timers
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import RequestKey
@@ -207,7 +207,7 @@ def a_list_runs_out_of_order(patch: Patch) -> None:
         if rest is None or rest.steps is None or rest.steps.done > 1:
             return rest
         first, *later = rest.steps.cleanups
-        return state.revise(rest, cleanup=later[-1], steps=replace(rest.steps, cleanups=(first, *reversed(later))))
+        return transitions.next_step(state, rest, replace(rest.steps, cleanups=(first, *reversed(later))))
 
     patch.setattr(cleanups, "_complete", reordered)
 

@@ -3,7 +3,7 @@
 import asyncio
 from typing import Any
 
-from msgspec.structs import asdict
+from msgspec.structs import replace
 from typing_extensions import override
 
 from garbagetruck.chaos.simulator.clients import Client
@@ -12,7 +12,6 @@ from garbagetruck.chaos.simulator.store import STORE
 from garbagetruck.cluster.machine.model import REFUSED_HOLD, CleanupSpec
 from garbagetruck.cluster.machine.operations import (
     AcquireLease,
-    AcquireLeaseWith,
     NoteRefusal,
     ReleaseLeases,
     RemoveHold,
@@ -82,8 +81,9 @@ class ListClient(Client):
     ) -> AcquireLease:
         keys, grace_ms = self._lists[key]
         later = tuple(CleanupSpec(STORE, (("key", each),), node.target_of({"key": each})) for each in keys)
-        fields = asdict(super()._build_acquire(node, request_id, key, ttl_ms, session_id))
-        return AcquireLeaseWith(**fields | {"grace_ms": grace_ms}, later=later)
+        return replace(
+            super()._build_acquire(node, request_id, key, ttl_ms, session_id), grace_ms=grace_ms, later=later
+        )
 
 
 class DeniedClient(Client):

@@ -14,8 +14,9 @@ from garbagetruck.chaos.simulator.world import NS_PER_MS, Process, World
 from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.gateway import Consistency, ReadView
 from garbagetruck.cluster.machine.model import Resource
-from garbagetruck.cluster.machine.operations import ClientOperation, check_operation
+from garbagetruck.cluster.machine.operations import ClientOperation
 from garbagetruck.cluster.machine.outcomes import Outcome
+from garbagetruck.cluster.machine.validation import check_operation
 
 CALL_S = 1.5
 """The timeout that a client gives a node."""

@@ -19,7 +19,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from garbagetruck.cluster.machine.operations import NAMESPACE_FORM
+from garbagetruck.cluster.machine.validation import NAMESPACE_FORM
 
 READ, LEASE, OPERATE, ADMIN = "read", "lease", "operate", "admin"
 ROLES: Mapping[str, tuple[str, ...]] = {

@@ -16,12 +16,13 @@ from garbagetruck.cluster.access.grants import LEASE, OPERATE, ROLES, Grant, Gra
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.errors import CallError
-from garbagetruck.cluster.api.translate import counted
 from garbagetruck.cluster.errors import NoLeader, Overloaded
 from garbagetruck.cluster.machine.model import Resource
-from garbagetruck.cluster.machine.operations import ITEMS_PER_OPERATION_MAX, NoteRefusal
+from garbagetruck.cluster.machine.operations import NoteRefusal
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
 from garbagetruck.cluster.machine.queries import LeaseFilter
+from garbagetruck.cluster.machine.validation import ITEMS_PER_OPERATION_MAX
+from garbagetruck.plurals import counted
 from garbagetruck.v1 import access_pb2
 
 LEASES_PER_SLICE = 250

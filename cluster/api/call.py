@@ -11,6 +11,8 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
+import msgspec
+
 from garbagetruck.cluster.access.guard import Access
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.feed import EventFeed
@@ -27,17 +29,18 @@ from garbagetruck.cluster.gateway import (
     ReadView,
     SnapshotSource,
 )
-from garbagetruck.cluster.machine.features import EVIDENCE_LEVEL, LEVEL_NEWEST
+from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import DEFAULT_NAMESPACE
-from garbagetruck.cluster.machine.operations import Caller, ClientOperation, check_operation, with_caller
+from garbagetruck.cluster.machine.operations import Caller, ClientOperation, WithCaller
 from garbagetruck.cluster.machine.outcomes import Outcome, Refused
+from garbagetruck.cluster.machine.validation import check_operation
 from garbagetruck.cluster.status import NodeStatus
 from garbagetruck.cluster.turns import TurnBudget
 from garbagetruck.v1 import error_pb2, header_pb2
 
 OutcomeT = TypeVar("OutcomeT", bound=Outcome)
-OperationT = TypeVar("OperationT", bound=ClientOperation)
+OperationT = TypeVar("OperationT", bound=WithCaller)
 
 STALE = header_pb2.READ_CONSISTENCY_STALE
 ITEMS_PER_SLICE = 64
@@ -171,9 +174,11 @@ class Call:
     def with_certificate(self, operation: OperationT) -> OperationT:
         """Add the expiry of the caller's certificate: after it, the caller cannot even connect to be refused."""
         caller = self.rights.caller
-        if not caller.certificate_expires_ms or self.node.machine.level_used < EVIDENCE_LEVEL:
+        if not caller.certificate_expires_ms or not self.node.machine.features.callers:
             return operation
-        return with_caller(operation, Caller(caller.grant.name, expires_unix_ms=caller.certificate_expires_ms))
+        return msgspec.structs.replace(
+            operation, caller=Caller(caller.grant.name, expires_unix_ms=caller.certificate_expires_ms)
+        )
 
     def check(self, operation: ClientOperation) -> None:
         """Refuse arguments that the machine would refuse."""

@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
 from urllib.parse import unquote
 
-from msgspec.structs import asdict
+from msgspec.structs import replace
 
 from garbagetruck.cluster.access.grants import OPERATE
 from garbagetruck.cluster.api import errors, pages, translate
@@ -26,7 +26,6 @@ from garbagetruck.cluster.machine.operations import (
     CloseBreaker,
     PauseCleanups,
     ResumeCleanups,
-    RetargetCleanup,
     SetFleetBrake,
     SettleCleanup,
     Verdict,
@@ -268,7 +267,7 @@ def _pending(call: Call, view: ReadView, resource: Resource) -> cleanup_pb2.Clea
 
 async def _wrong_targets(call: Call, operations: Sequence[SettleCleanup]) -> dict[int, Refused]:
     """Refusals, by position, of new targets that this node does not derive: a caller never chooses a target."""
-    moves = {position: each for position, each in enumerate(operations) if isinstance(each, RetargetCleanup)}
+    moves = {position: each for position, each in enumerate(operations) if each.target is not None}
     if not moves:
         return {}
     machine = (await call.read()).machine
@@ -400,7 +399,7 @@ def _retargeted(operation: SettleCleanup, target: str) -> SettleCleanup:
         return operation
     if operation.verdict is not Verdict.RETRY or not operation.generation:
         raise errors.invalid("new_target", "needs VERDICT_RETRY and the generation that was seen; give both")
-    return RetargetCleanup(**asdict(operation), target=target)
+    return replace(operation, target=target)
 
 
 def _verdict(number: int) -> Verdict:

@@ -23,8 +23,9 @@ from garbagetruck.cluster.machine.features import held_at, holding_back
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.membership import digests_of
 from garbagetruck.cluster.machine.model import DigestNote, Member, MemberRole
-from garbagetruck.cluster.machine.operations import DAY_MS, AddMember, RemoveMember, SetLimits
+from garbagetruck.cluster.machine.operations import AddMember, RemoveMember, SetLimits
 from garbagetruck.cluster.machine.outcomes import Acknowledged, MemberChanged
+from garbagetruck.cluster.machine.validation import DAY_MS
 from garbagetruck.cluster.status import NodeRole, NodeStatus
 from garbagetruck.durations import format_remaining
 from garbagetruck.v1 import access_pb2, cluster_pb2, header_pb2

@@ -40,7 +40,6 @@ from garbagetruck.cluster.errors import (
     TransferFailed,
 )
 from garbagetruck.cluster.machine.outcomes import NO_RETRY, Reason, Refused
-from garbagetruck.durations import reword_duration
 
 DOMAIN = "garbagetruck"
 """`ErrorInfo.domain` of every error of this API."""
@@ -161,9 +160,6 @@ API_ERRORS: Mapping[str, StatusCode] = MappingProxyType(
 )
 """Errors that the API finds by itself, without an operation."""
 
-DURATIONS = {Reason.LEASE_ENDED: 1, Reason.SESSION_ENDED: 1, Reason.REQUEST_ID_REUSED: 1, Reason.REQUEST_TOO_OLD: 2}
-"""How many durations in milliseconds the machine's message ends with. That of an embargo has one, too."""
-
 REASONS_WITH_INCARNATION = frozenset({"LEASE_NOT_FOUND", "LEASE_ENDED", "SESSION_NOT_FOUND", "SESSION_ENDED"})
 """Reasons that carry the cluster's incarnation, because they may mean something else after a restore."""
 
@@ -222,12 +218,9 @@ def trailing_metadata(status: status_pb2.Status, leader: str) -> tuple[tuple[str
 
 def of_refusal(refused: Refused) -> CallError:
     """Translate a refusal of the machine."""
-    message = refused.message
-    for _ in range(DURATIONS.get(refused.reason, "until_ms" in dict(refused.metadata))):
-        message = reword_duration(message)
     return CallError(
         REFUSALS[refused.reason],
-        message,
+        refused.message,
         field=refused.field,
         retry_after_ms=refused.retry_after_ms,
         metadata=refused.metadata,

@@ -9,29 +9,22 @@ from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from garbagetruck.cluster.access.grants import ALL, LEASE, OPERATE, READ
 from garbagetruck.cluster.api import access, errors, pages, translate
 from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, STALE, Call, accepted, require
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import REQUEST_ID_BYTES_MAX, check_text
-from garbagetruck.cluster.machine.features import EVIDENCE_LEVEL
 from garbagetruck.cluster.machine.model import CleanupSpec, EndReason
 from garbagetruck.cluster.machine.operations import (
-    CLEANUPS_MAX,
-    HANDLER_BYTES_MAX,
     AcquireLease,
-    AcquireLeaseWith,
     CloseSession,
     OpenSession,
     ReleaseHolder,
     ReleaseLeases,
     RenewLeases,
     RenewSessions,
-    RevokeHolder,
-    RevokeLeases,
-    RevokeSession,
 )
 from garbagetruck.cluster.machine.outcomes import (
     LeaseGranted,
@@ -46,6 +39,7 @@ from garbagetruck.cluster.machine.outcomes import (
     SessionView,
 )
 from garbagetruck.cluster.machine.queries import LeaseFilter
+from garbagetruck.cluster.machine.validation import CLEANUPS_MAX, HANDLER_BYTES_MAX
 from garbagetruck.v1 import cleanup_spec_pb2, lease_pb2, session_pb2
 
 R = TypeVar("R")
@@ -187,7 +181,7 @@ async def _release(
         return LeasesReleased(0, tuple(denied.items()))
     operation = ReleaseLeases(call.entered_ms, call.namespace, _without(ids, denied), request.keep_resource)
     if _revokes(call, on_behalf=request.on_behalf, foreign=len(foreign) > len(denied)):
-        operation = RevokeLeases(**asdict(operation), actor=call.actor(), reason=reason)
+        operation = replace(operation, on_behalf=True, actor=call.actor(), reason=reason)
     return _with_denied(await call.submit(operation, LeasesReleased), denied)
 
 
@@ -202,7 +196,7 @@ async def _release_holder(call: Call, request: lease_pb2.BatchReleaseRequest) ->
         call.rights.need_reason(request.reason, "end another holder's leases")
     operation = ReleaseHolder(call.entered_ms, call.namespace, request.holder, call.node.limits.items_per_request_max)
     if _revokes(call, on_behalf=request.on_behalf, foreign=foreign):
-        operation = RevokeHolder(**asdict(operation), actor=call.actor(), reason=request.reason)
+        operation = replace(operation, on_behalf=True, actor=call.actor(), reason=request.reason)
     return await call.submit(operation, LeasesReleased)
 
 
@@ -214,7 +208,7 @@ def _need_operator(call: Call, action: str) -> None:
 
 def _revokes(call: Call, *, on_behalf: bool, foreign: bool) -> bool:
     """Whether somebody other than the holder ends the lease, so that its cleanup must wait for the deadline."""
-    return (on_behalf or (foreign and call.rights.enforced)) and call.node.machine.supports_revoking
+    return (on_behalf or (foreign and call.rights.enforced)) and call.node.machine.features.releases_on_behalf
 
 
 def _without(ids: tuple[str, ...], denied: Mapping[int, Refused]) -> tuple[str, ...]:
@@ -338,30 +332,29 @@ def _checked_acquire(
     elif request.HasField("cleanup"):
         cleanup = _cleanup(call, request.cleanup)
     asked = AcquireLease(
-        call.entered_ms,
-        call.namespace,
-        request_id,
-        call.node.draw_id(),
-        request.resource,
-        request.holder,
-        request.ttl_ms,
-        request.session_id,
-        cleanup,
-        request.grace_ms,
-        translate.labels(request.labels),
+        entered_ms=call.entered_ms,
+        namespace=call.namespace,
+        request_id=request_id,
+        lease_id=call.node.draw_id(),
+        resource=request.resource,
+        holder=request.holder,
+        ttl_ms=request.ttl_ms,
+        session_id=request.session_id,
+        cleanup=cleanup,
+        grace_ms=request.grace_ms,
+        labels=translate.labels(request.labels),
+        renewed=request.renewed and not request.session_id,
+        existing=request.existing,
+        later=tuple(later),
     )
-    renewed = request.renewed and not request.session_id
-    if not (renewed or request.existing or later):
-        call.check(asked)
-        return call.with_certificate(asked)
-    extended = AcquireLeaseWith(**asdict(asked), renewed=renewed, existing=request.existing, later=tuple(later))
-    call.check(extended)
+    call.check(asked)
     machine = call.node.machine
-    refusal = None if machine.level_used >= EVIDENCE_LEVEL else machine.not_enabled((extended,))
-    if refusal is not None and (extended.existing or later):
+    refusal = None if machine.features.acquire_options else machine.not_enabled((asked,))
+    if refusal is None:
+        return call.with_certificate(asked)
+    if asked.existing or later:
         raise errors.of_refusal(refusal)
-    # During an upgrade the lease is acquired without the `renewed` flag. Its first renewal shows the same.
-    return call.with_certificate(extended) if refusal is None else asked
+    return replace(asked, renewed=False)  # during an upgrade; the lease's first renewal shows the same
 
 
 def _granted(call: Call, operation: AcquireLease, outcome: Outcome) -> lease_pb2.Lease:
@@ -422,8 +415,8 @@ async def close_session(call: Call, request: session_pb2.CloseSessionRequest) ->
     foreign = bool(await access.foreign(call, (request.session_id,)))
     if foreign:
         _need_operator(call, "close a session of this holder")
-    kind = RevokeSession if _revokes(call, on_behalf=request.on_behalf, foreign=foreign) else CloseSession
-    operation = kind(call.entered_ms, call.namespace, request.session_id)
+    on_behalf = _revokes(call, on_behalf=request.on_behalf, foreign=foreign)
+    operation = CloseSession(call.entered_ms, call.namespace, request.session_id, on_behalf=on_behalf)
     outcome = await call.submit(operation, SessionClosed)
     return session_pb2.CloseSessionResponse(lease_count=outcome.leases_ending)
 
@@ -515,7 +508,7 @@ async def _checked_renewal(call: Call, operation: RenewLeases | RenewSessions, f
     if len(denied) == len(ids):
         return Renewal(None, denied)
     await call.require_namespace()
-    if call.rights.caller.certificate_expires_ms and call.node.machine.level_used < EVIDENCE_LEVEL:
+    if call.rights.caller.certificate_expires_ms and not call.node.machine.features.callers:
         access.note_last_renewal(call, field, ids)
     allowed = replace(operation, **{field: _without(ids, denied)}) if denied else operation
     return Renewal(call.with_certificate(allowed), denied)

@@ -10,7 +10,7 @@ from garbagetruck.cluster.api import errors, pages
 from garbagetruck.cluster.api.call import Call, accepted
 from garbagetruck.cluster.gateway import ReadView
 from garbagetruck.cluster.machine.model import BrakeSettings, CleanupSettings, Namespace, NamespaceLimits
-from garbagetruck.cluster.machine.operations import DeleteNamespace, SetNamespace, SetNamespaceWith
+from garbagetruck.cluster.machine.operations import DeleteNamespace, SetNamespace
 from garbagetruck.cluster.machine.outcomes import Acknowledged
 from garbagetruck.v1 import namespace_pb2
 
@@ -98,20 +98,18 @@ def _message(namespace: Namespace, view: ReadView) -> namespace_pb2.Namespace:
 def set_operation(request: namespace_pb2.NamespaceServiceSetRequest, name: str, entered_ms: int) -> SetNamespace:
     """The operation that sets exactly the fields which the request has."""
     given: list[str] = []
-    operation = SetNamespace(
-        entered_ms,
-        name,
-        request.request_id,
-        "",
-        _given(NamespaceLimits(), "limits", request.limits, given),
-        _given(CleanupSettings(), "cleanup", request.cleanup, given),
-        _given(BrakeSettings(), "brake", request.brake, given),
-        request.revision,
-        tuple(given),
+    return SetNamespace(
+        entered_ms=entered_ms,
+        namespace=name,
+        request_id=request.request_id,
+        actor="",
+        limits=_given(NamespaceLimits(), "limits", request.limits, given),
+        cleanup=_given(CleanupSettings(), "cleanup", request.cleanup, given),
+        brake=_given(BrakeSettings(), "brake", request.brake, given),
+        revision=request.revision,
+        given=tuple(given),
+        brake_wait_ms_max=request.brake.wait_ms_max if request.brake.HasField("wait_ms_max") else None,
     )
-    if not request.brake.HasField("wait_ms_max"):
-        return operation
-    return SetNamespaceWith(**asdict(operation), brake_wait_ms_max=request.brake.wait_ms_max)
 
 
 def _given(blank: R, section: str, message: Message, given: list[str]) -> R:

@@ -17,26 +17,26 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 
 from garbagetruck.cluster.api.errors import CallError, invalid
 from garbagetruck.cluster.api.pages import PAGE_TOKEN_BYTES_MAX
-from garbagetruck.cluster.machine import operations
+from garbagetruck.cluster.machine import validation
 
 REQUEST_ID_BYTES_MAX = 128
 """The longest `request_id` of a request. The machine allows more, for the ids that a batch's items get."""
 BYTES_MAX: Mapping[str, int] = MappingProxyType(
     {
-        "namespace": operations.NAMESPACE_BYTES_MAX,
+        "namespace": validation.NAMESPACE_BYTES_MAX,
         "request_id": REQUEST_ID_BYTES_MAX,
-        "resource": operations.RESOURCE_BYTES_MAX,
-        "name_prefix": operations.RESOURCE_BYTES_MAX,
-        "holder": operations.HOLDER_BYTES_MAX,
-        "lease_id": operations.ID_BYTES_MAX,
-        "lease_ids": operations.ID_BYTES_MAX,
-        "session_id": operations.ID_BYTES_MAX,
-        "session_ids": operations.ID_BYTES_MAX,
-        "hold_id": operations.ID_BYTES_MAX,
-        "snapshot_id": operations.ID_BYTES_MAX,
-        "handler": operations.HANDLER_BYTES_MAX,
-        "reason": operations.REASON_BYTES_MAX,
-        "member_id": operations.MEMBER_ID_BYTES_MAX,
+        "resource": validation.RESOURCE_BYTES_MAX,
+        "name_prefix": validation.RESOURCE_BYTES_MAX,
+        "holder": validation.HOLDER_BYTES_MAX,
+        "lease_id": validation.ID_BYTES_MAX,
+        "lease_ids": validation.ID_BYTES_MAX,
+        "session_id": validation.ID_BYTES_MAX,
+        "session_ids": validation.ID_BYTES_MAX,
+        "hold_id": validation.ID_BYTES_MAX,
+        "snapshot_id": validation.ID_BYTES_MAX,
+        "handler": validation.HANDLER_BYTES_MAX,
+        "reason": validation.REASON_BYTES_MAX,
+        "member_id": validation.MEMBER_ID_BYTES_MAX,
         "page_token": PAGE_TOKEN_BYTES_MAX,
     }
 )
@@ -74,8 +74,8 @@ def text_checks(descriptor: Descriptor) -> Callable[[Message], None]:
                 _check_each(name, values, bytes_max)
         if labels:
             _check_labels(getattr(message, LABELS))
-        if namespace and message.namespace and operations.NAMESPACE_FORM.fullmatch(message.namespace) is None:
-            raise invalid(NAMESPACE, operations.NAMESPACE_FORM_MESSAGE)
+        if namespace and message.namespace and validation.NAMESPACE_FORM.fullmatch(message.namespace) is None:
+            raise invalid(NAMESPACE, validation.NAMESPACE_FORM_MESSAGE)
 
     return check
 
@@ -96,13 +96,13 @@ def _check_each(name: str, values: tuple[str, ...], bytes_max: int) -> None:
 
 
 def _check_labels(labels: Mapping[str, str]) -> None:
-    if len(labels) > operations.LABELS_MAX:
-        raise invalid(LABELS, f"has {len(labels)} entries; at most {operations.LABELS_MAX} are allowed")
+    if len(labels) > validation.LABELS_MAX:
+        raise invalid(LABELS, f"has {len(labels)} entries; at most {validation.LABELS_MAX} are allowed")
     for key, value in labels.items():
         if not key:
             raise invalid(f"{LABELS}.key", "is empty; it needs a value")
-        check_text(f"{LABELS}.key", key, operations.LABEL_KEY_BYTES_MAX)
-        check_text(f"{LABELS}[{key}]", value, operations.LABEL_VALUE_BYTES_MAX)
+        check_text(f"{LABELS}.key", key, validation.LABEL_KEY_BYTES_MAX)
+        check_text(f"{LABELS}[{key}]", value, validation.LABEL_VALUE_BYTES_MAX)
 
 
 # -- Malformed requests ------------------------------------------------------------------------------------------------

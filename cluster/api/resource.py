@@ -1,8 +1,9 @@
 """ResourceService: read and explain, hold, unhold and forget."""
 
-from dataclasses import replace
+import dataclasses
 
 import xxhash
+from msgspec.structs import replace
 
 from garbagetruck.cluster.access.grants import OPERATE
 from garbagetruck.cluster.api import errors, pages, translate
@@ -10,16 +11,8 @@ from garbagetruck.cluster.api.call import Call, require
 from garbagetruck.cluster.api.cleanup import missing_handler
 from garbagetruck.cluster.api.translate import story_message
 from garbagetruck.cluster.gateway import ReadView
-from garbagetruck.cluster.machine.features import EVIDENCE_LEVEL
 from garbagetruck.cluster.machine.model import REFUSAL_HOLDS, TOKEN_LIMIT, Resource, ResourceState
-from garbagetruck.cluster.machine.operations import (
-    BoundStories,
-    Caller,
-    ForgetResource,
-    PlaceHold,
-    RemoveHold,
-    with_caller,
-)
+from garbagetruck.cluster.machine.operations import BoundStories, Caller, ForgetResource, PlaceHold, RemoveHold
 from garbagetruck.cluster.machine.outcomes import Acknowledged, ResourceChanged
 from garbagetruck.cluster.machine.queries import ResourceFilter
 from garbagetruck.v1 import lease_pb2, resource_pb2
@@ -68,8 +61,8 @@ async def hold(call: Call, request: resource_pb2.HoldRequest) -> resource_pb2.Ho
     operation = PlaceHold(
         call.entered_ms, call.namespace, request.request_id, call.actor(), request.resource, hold_id, request.reason
     )
-    if not call.rights.sight.can(OPERATE) and call.node.machine.level_used >= EVIDENCE_LEVEL:
-        operation = with_caller(operation, Caller(call.actor()))  # it gets only a share of the resource's holds
+    if not call.rights.sight.can(OPERATE) and call.node.machine.features.callers:
+        operation = replace(operation, caller=Caller(call.actor()))  # it gets only a share of the resource's holds
     outcome = await call.submit(operation, ResourceChanged)
     return resource_pb2.HoldResponse(hold_id=hold_id, revision=outcome.revision)
 
@@ -84,7 +77,7 @@ async def unhold(call: Call, request: resource_pb2.UnholdRequest) -> resource_pb
             if each.id == request.hold_id and (each.actor != call.actor() or each.id in REFUSAL_HOLDS):
                 call.rights.deny(f'remove the hold "{each.id}"', ("its own holds",))
         if call.rights.enforced:  # the hold may be another by then, so the machine compares again
-            operation = with_caller(operation, Caller(call.actor()))
+            operation = replace(operation, caller=Caller(call.actor()))
     outcome = await call.submit(operation, ResourceChanged)
     return resource_pb2.UnholdResponse(revision=outcome.revision)
 
@@ -123,7 +116,7 @@ async def explain(call: Call, request: resource_pb2.ExplainRequest) -> resource_
     if isinstance(told.record, Resource) and told.record.state in WAITING_STATES:
         missing = missing_handler(call, told.record)
         if missing is not None:
-            told = replace(told, obstacles=(*told.obstacles, missing))
+            told = dataclasses.replace(told, obstacles=(*told.obstacles, missing))
     return story_message(told, view.machine, view.clock_ms)
 
 

@@ -14,11 +14,11 @@ from msgspec.structs import replace
 
 from garbagetruck.cluster.errors import OperatingError, Overloaded
 from garbagetruck.cluster.gateway import Consistency, Gateway
-from garbagetruck.cluster.machine.features import EVIDENCE_LEVEL
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.operations import ITEMS_PER_OPERATION_MAX, NoteRefusal, PauseCleanups
+from garbagetruck.cluster.machine.operations import NoteRefusal, PauseCleanups
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
 from garbagetruck.cluster.machine.queries import LeaseFilter
+from garbagetruck.cluster.machine.validation import ITEMS_PER_OPERATION_MAX
 
 WAITING_IDS_MAX = 200_000
 """Signs that would change nothing, as far as this node knows, may take a tenth of this."""
@@ -76,7 +76,7 @@ class SignsOfLife:
         await self._gateway.read(Consistency.LINEARIZABLE, timeout_s=ROUND_TIMEOUT_S)
         news, entered_ms = list(filter(self._is_news, signs)), self._gateway.entered_ms()
         operations: list[NoteRefusal | PauseCleanups]
-        if self._machine.level_used >= EVIDENCE_LEVEL:
+        if self._machine.features.lockouts:
             operations = [replace(each, entered_ms=entered_ms) for each in self._merged(news)]
         else:
             namespaces = sorted({each.namespace for each in news})
@@ -89,7 +89,7 @@ class SignsOfLife:
         namespace = machine.namespace(sign.namespace)
         if namespace is None:
             return False
-        if machine.level_used >= EVIDENCE_LEVEL:
+        if machine.features.lockouts:
             return machine.refusal_is_news(sign)
         known = any(machine.owners(sign.namespace, sign.lease_ids + sign.session_ids))
         if sign.holder and not known:

@@ -6,6 +6,7 @@ All functions are pure.
 from collections.abc import Iterable, Mapping
 
 from garbagetruck.cluster.api.errors import invalid
+from garbagetruck.cluster.machine import sentences
 from garbagetruck.cluster.machine.model import (
     Answer,
     AnswerKind,
@@ -24,7 +25,8 @@ from garbagetruck.cluster.machine.model import (
 from garbagetruck.cluster.machine.obstacles import Obstacle
 from garbagetruck.cluster.machine.outcomes import LeaseView
 from garbagetruck.cluster.machine.queries import Queries, Story
-from garbagetruck.durations import format_remaining, reword_duration
+from garbagetruck.durations import format_remaining
+from garbagetruck.plurals import counted
 from garbagetruck.v1 import cleanup_pb2, cleanup_spec_pb2, event_pb2, lease_pb2, resource_pb2
 
 # -- Shared fields -----------------------------------------------------------------------------------------------------
@@ -33,10 +35,6 @@ from garbagetruck.v1 import cleanup_pb2, cleanup_spec_pb2, event_pb2, lease_pb2,
 def labels(pairs: Mapping[str, str]) -> Labels:
     """A map of the wire as the machine keeps it: sorted pairs."""
     return tuple(sorted(pairs.items())) if pairs else ()
-
-
-def counted(number: int, noun: str) -> str:
-    return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
 def remaining(remaining_ms: tuple[int, ...]) -> tuple[int, ...]:
@@ -92,7 +90,6 @@ OUTCOMES: Mapping[CleanupOutcome, event_pb2.CleanupOutcome.ValueType] = {
     CleanupOutcome.SETTLED: event_pb2.CLEANUP_OUTCOME_SETTLED,
 }
 TYPES_BY_NUMBER: Mapping[int, EventType] = {number: each for each, number in TYPES.items()}
-WITH_DURATION = frozenset({EventType.CLEANUP_FAILED, EventType.BREAKER_OPENED, EventType.BRAKE_ENGAGED})
 
 
 def event_message(event: Event, machine: Queries) -> event_pb2.Event:
@@ -106,7 +103,7 @@ def event_message(event: Event, machine: Queries) -> event_pb2.Event:
         session_id=event.session_id,
         holder=event.holder,
         fencing_token=event.token,
-        detail=reword_duration(event.detail) if event.type in WITH_DURATION else event.detail,
+        detail=sentences.read_detail(event),
         at_wall_ms=machine.time_of_event(event),
         cleanup_outcome=OUTCOMES[event.outcome],
         target=machine.target_of(event) if event.outcome else "",
@@ -177,9 +174,8 @@ def progress_of(resource: Resource, answer: Answer | None, clock_ms: int | None 
 
 
 def description_of(obstacle: Obstacle) -> str:
-    """For people. Descriptions of other kinds quote a handler or an operator, and stay as they are."""
-    has_duration = obstacle.kind in ("grace", "brake", "restored")
-    return reword_duration(obstacle.description) if has_duration else obstacle.description.removesuffix(": ")
+    """A description may end in a reason that is empty."""
+    return obstacle.description.removesuffix(": ")
 
 
 def resource_message(

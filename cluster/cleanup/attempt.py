@@ -49,13 +49,10 @@ from garbagetruck.cluster.cleanup.reports import (
 from garbagetruck.cluster.cleanup.scheduling import NS_PER_MS, NS_PER_S
 from garbagetruck.cluster.cleanup.settings import MARGIN_MS, ExecutorSettings
 from garbagetruck.cluster.machine.cleanups import OUTCOMES
-from garbagetruck.cluster.machine.model import TARGET_MOVED, ReportResult, Resource
-from garbagetruck.cluster.machine.operations import (
-    ClaimCleanup,
-    ClaimUnfenced,
-    ReportAttempt,
-)
+from garbagetruck.cluster.machine.model import ReportResult, Resource
+from garbagetruck.cluster.machine.operations import ClaimCleanup, ReportCleanup
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed, CleanupReported, Outcome, Refused
+from garbagetruck.cluster.machine.sentences import TARGET_MOVED
 
 IDENTITY_CHARACTERS_MAX = 512
 
@@ -141,7 +138,7 @@ class Attempt:
         if granted is None:
             return Next.REST
         started_ns = self._context.monotonic_ns()
-        reported: ReportAttempt | None = None
+        reported: ReportCleanup | None = None
         try:
             report = await self._use_claim(granted, prepared)
             if report.result in OUTCOMES:
@@ -221,20 +218,18 @@ class Attempt:
         clean_until_ns = proposed_at_ns + self._timeout_ms * NS_PER_MS
         return _Granted(outcome, clean_until_ns, clean_until_ns + MARGIN_MS * NS_PER_MS)
 
-    def _claim_operation(self, prepared: str | CleanupResult) -> ClaimCleanup | ClaimUnfenced:
+    def _claim_operation(self, prepared: str | CleanupResult) -> ClaimCleanup:
         resource = self._resource
         of = (resource.namespace, resource.name, resource.generation, resource.revision, self._context.node_id)
         duration_ms = self._timeout_ms + MARGIN_MS
         if isinstance(prepared, CleanupResult):
             return ClaimCleanup(*of, duration_ms, ABSENT)  # `clean` is not called, so no embargo is needed
         embargo_ms = self._registered.embargo_ms(self._parameters) if self._context.ledger.can_set_embargoes() else 0
-        if embargo_ms:
-            return ClaimUnfenced(*of, duration_ms, prepared, embargo_ms)
-        return ClaimCleanup(*of, duration_ms, prepared)
+        return ClaimCleanup(*of, duration_ms, prepared, embargo_ms or None)
 
     # -- under the claim --------------------------------------------------------------------------------------
 
-    async def _use_claim(self, granted: _Granted, prepared: str | CleanupResult) -> ReportAttempt:
+    async def _use_claim(self, granted: _Granted, prepared: str | CleanupResult) -> ReportCleanup:
         """Run the handler, unless the preparation failed or the claim is of no use any more."""
         token = granted.claim.token
         if isinstance(prepared, CleanupResult):
@@ -288,7 +283,7 @@ class Attempt:
 
     # -- the report -------------------------------------------------------------------------------------------
 
-    def _limit_attempts(self, report: ReportAttempt) -> ReportAttempt:
+    def _limit_attempts(self, report: ReportCleanup) -> ReportCleanup:
         """Apply the handler's limit of attempts. A breaker's trial is exempt, since it tests the handler."""
         attempts_max = self._registered.settings.attempts_max
         if report.result is not ReportResult.FAILED or attempts_max is None:
@@ -297,7 +292,7 @@ class Attempt:
             return report
         return as_last(report, attempts_max)
 
-    async def _report(self, granted: _Granted, report: ReportAttempt) -> None:
+    async def _report(self, granted: _Granted, report: ReportCleanup) -> None:
         operation = report if self._context.ledger.can_report_outcomes() else before_outcomes(report)
         match await self._propose_until(operation, granted.report_until_ns):
             case None:
@@ -318,7 +313,7 @@ class Attempt:
             case other:
                 raise AssertionError(f"a report was answered with {other!r}")
 
-    def _count(self, report: ReportAttempt | None, duration_s: float) -> None:
+    def _count(self, report: ReportCleanup | None, duration_s: float) -> None:
         """Count the attempt for the metrics and the breaker. A cancelled attempt has no report."""
         end = AttemptEnd.CANCELLED if report is None else AttemptEnd[report.result.name]
         self._context.meter.attempt_ended(self._spec.handler, end, duration_s)

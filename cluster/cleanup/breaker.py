@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from garbagetruck.cluster.cleanup.scheduling import NS_PER_MS
 from garbagetruck.cluster.cleanup.settings import BreakerSettings
 from garbagetruck.cluster.machine.model import ReportResult
-from garbagetruck.cluster.machine.operations import ReportAttempt
+from garbagetruck.cluster.machine.operations import ReportCleanup
 
 WINDOW_ATTEMPTS_MAX = 1_000
 """A window keeps at most this many attempts, the latest ones."""
@@ -54,7 +54,7 @@ class FailureWatch:
         self._windows: dict[str, _Window] = {}
         """By handler."""
 
-    def count(self, handler: str, report: ReportAttempt) -> None:
+    def count(self, handler: str, report: ReportCleanup) -> None:
         """Count an attempt by its report, unless its failure concerns only its own target."""
         failed = report.result is ReportResult.FAILED or report.last  # only the limit made the last failure final
         if (failed or report.result in _SUCCESSES) and not report.of_target:

@@ -10,17 +10,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Protocol
 
 from garbagetruck.cluster.machine.model import Resource
-from garbagetruck.cluster.machine.operations import (
-    ClaimCleanup,
-    ClaimUnfenced,
-    OpenBreaker,
-    PostponeCleanup,
-    ReportAttempt,
-    ReportCleanup,
-)
+from garbagetruck.cluster.machine.operations import ClaimCleanup, OpenBreaker, PostponeCleanup, ReportCleanup
 from garbagetruck.cluster.machine.outcomes import Outcome
 
-CleanupOperation = ClaimCleanup | ClaimUnfenced | ReportCleanup | ReportAttempt | PostponeCleanup | OpenBreaker
+CleanupOperation = ClaimCleanup | ReportCleanup | PostponeCleanup | OpenBreaker
 
 
 class ProposalError(Exception):
@@ -54,10 +47,10 @@ class Ledger(Protocol):
         """Whether the handler's breaker is open. If so, `waiting` offers candidates for one trial."""
 
     def can_report_outcomes(self) -> bool:
-        """Whether every member can read `ReportAttempt` and `PostponeCleanup` by now."""
+        """Whether every member can read detailed reports and `PostponeCleanup` by now."""
 
     def can_set_embargoes(self) -> bool:
-        """Whether every member can read `ClaimUnfenced` by now."""
+        """Whether every member can read a claim with an embargo by now."""
 
     async def propose(self, operations: Sequence[CleanupOperation]) -> Sequence[Outcome]:
         """Apply the operations in order, one outcome each, preferably in one batch.

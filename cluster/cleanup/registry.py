@@ -36,7 +36,7 @@ from garbagetruck.cluster.cleanup.running import RunBlocking
 from garbagetruck.cluster.cleanup.settings import EMBARGO_MS, HandlerSettings, HandlerSettingsError
 from garbagetruck.cluster.cleanup.wrappers import MakeThread, on_own_loop, reloading
 from garbagetruck.cluster.machine.model import CleanupSpec
-from garbagetruck.cluster.machine.operations import TARGET_BYTES_MAX, TARGET_SEGMENTS_MAX
+from garbagetruck.cluster.machine.validation import TARGET_BYTES_MAX, TARGET_SEGMENTS_MAX
 
 _log = structlog.get_logger(__name__)
 

@@ -1,6 +1,6 @@
 """Turns a handler's answers into the operations that enter the log. Everything here is pure.
 
-A `CleanupResult` becomes a `ReportAttempt`, and a `NotYet` becomes a `PostponeCleanup`. The log lines, the metrics and
+A `CleanupResult` becomes a `ReportCleanup`, and a `NotYet` becomes a `PostponeCleanup`. The log lines, the metrics and
 the circuit breaker read the report, so they agree with the replicated state.
 
 Must not know: how an attempt runs, how an operation is proposed.
@@ -9,14 +9,14 @@ Must not know: how an attempt runs, how an operation is proposed.
 import math
 from collections.abc import Mapping
 from functools import partial
-from types import MappingProxyType, SimpleNamespace
+from types import MappingProxyType
 from typing import TypeGuard
 
 from msgspec.structs import replace
 
 from garbagetruck.cluster.cleanup.handler import ERROR_CHARACTERS_MAX, CleanupResult, NotYet, Verdict
 from garbagetruck.cluster.machine.model import ReportResult, Resource, ResourceKey
-from garbagetruck.cluster.machine.operations import PostponeCleanup, ReportAttempt, ReportCleanup
+from garbagetruck.cluster.machine.operations import PostponeCleanup, ReportCleanup
 
 AGAIN_MS_MAX = 1 << 53
 """The longest delay that fits into a report. The machine applies a much lower bound."""
@@ -34,9 +34,9 @@ def is_reportable(answer: object) -> TypeGuard[CleanupResult]:
     return isinstance(answer, CleanupResult) and type(answer.verdict) is Verdict and isinstance(answer.error, str)
 
 
-def report_of(key: ResourceKey, token: int, result: CleanupResult, *, untouched: bool = False) -> ReportAttempt:
+def report_of(key: ResourceKey, token: int, result: CleanupResult, *, untouched: bool = False) -> ReportCleanup:
     """Report a result under the claim `token`. `untouched`: it is a failure from before `clean` was called."""
-    report = partial(ReportAttempt, *key, token, untouched=untouched)
+    report = partial(ReportCleanup, *key, token, untouched=untouched)
     error, again_in_ms = _storable(result.error), _milliseconds(result.again_in_s)
     # A plug-in may give any value as a flag. No node could decode a report that carried anything but a bool.
     of_target, put_off = bool(result.of_target), bool(result.put_off)
@@ -55,23 +55,23 @@ def report_of(key: ResourceKey, token: int, result: CleanupResult, *, untouched:
             return report(ReportResult.FAILED_FOR_GOOD, error, of_target=of_target)
 
 
-def not_attempted(key: ResourceKey, token: int) -> ReportAttempt:
+def not_attempted(key: ResourceKey, token: int) -> ReportCleanup:
     """Report that the handler was not started under the claim `token`."""
     error = "the claim could not be used: committed too late, or leadership could not be proved"
-    return ReportAttempt(*key, token, ReportResult.NOT_ATTEMPTED, error)
+    return ReportCleanup(*key, token, ReportResult.NOT_ATTEMPTED, error)
 
 
-def as_last(report: ReportAttempt, attempts_max: int) -> ReportAttempt:
+def as_last(report: ReportCleanup, attempts_max: int) -> ReportCleanup:
     """Make a failure final, because its handler's limit of attempts is reached."""
     note = f" (the last of {attempts_max} attempts that this handler is given)"
     error = report.error[: ERROR_CHARACTERS_MAX - len(note)] + note
     return replace(report, result=ReportResult.FAILED_FOR_GOOD, error=error, last=True)
 
 
-def before_outcomes(report: ReportAttempt) -> ReportCleanup:
-    """The closest report for a cluster in which some member cannot read `ReportAttempt` yet."""
+def before_outcomes(report: ReportCleanup) -> ReportCleanup:
+    """The closest report for a cluster in which some member cannot read a detailed one yet."""
     result = _BEFORE_OUTCOMES.get(report.result, report.result)
-    return ReportCleanup(report.namespace, report.resource, report.token, result, report.error)
+    return ReportCleanup(report.namespace, report.resource, report.token, result, report.error, detailed=False)
 
 
 def postponement_of(resource: Resource, answer: NotYet) -> PostponeCleanup:
@@ -92,8 +92,3 @@ def _milliseconds(span_s: float | None) -> int:
     if not isinstance(span_s, int | float) or math.isnan(span_s) or span_s <= 0:
         return 0
     return AGAIN_MS_MAX if span_s * 1_000 >= AGAIN_MS_MAX else math.ceil(span_s * 1_000)
-
-
-def ending_of(result: CleanupResult) -> SimpleNamespace:
-    """The former way to call `report_of`. Only tests/unit/machine/test_deletions.py uses it."""
-    return SimpleNamespace(report=lambda namespace, name, token, **_: report_of((namespace, name), token, result))

@@ -184,7 +184,7 @@ class _OwnLoop(_Wrapper):
 
 
 async def _probe(plug_in: Handler) -> None:
-    """Call the hook. The first release had none, so a plug-in may use its name for an attribute or another method."""
+    """Call the hook. Version 0.1 had none, so a plug-in may use its name for an attribute or another method."""
     try:
         inspect.signature(plug_in.probe).bind()
     except TypeError:

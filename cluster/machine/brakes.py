@@ -18,7 +18,7 @@ from typing import TypeVar
 import xxhash
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine.features import EVEN_SAMPLE_LEVEL, EVIDENCE_LEVEL, FLEET_RENEWALS_LEVEL
+from garbagetruck.cluster.machine import sentences
 from garbagetruck.cluster.machine.model import (
     BrakeSettings,
     Breaker,
@@ -31,15 +31,11 @@ from garbagetruck.cluster.machine.model import (
     ReportResult,
     Resource,
 )
-from garbagetruck.cluster.machine.operations import (
-    HANDLER_BYTES_MAX,
-    REASON_BYTES_MAX,
-    CloseBreaker,
-    OpenBreaker,
-    SetFleetBrake,
-)
+from garbagetruck.cluster.machine.operations import CloseBreaker, OpenBreaker, SetFleetBrake
 from garbagetruck.cluster.machine.outcomes import Acknowledged, Reason, Refused, over_quota
+from garbagetruck.cluster.machine.sentences import Sentence
 from garbagetruck.cluster.machine.state import State
+from garbagetruck.cluster.machine.validation import HANDLER_BYTES_MAX, REASON_BYTES_MAX
 
 K = TypeVar("K")
 
@@ -53,14 +49,14 @@ AWAITED_MAX = 1_000_000
 
 def is_timer(state: State, lease: Lease) -> bool:
     """Whether the lease's expiry is intended, and so is no missed heartbeat."""
-    if lease.session_id or state.level_used < EVIDENCE_LEVEL:
+    if lease.session_id or not state.features.renewers:
         return False
     return lease.holder not in state.renewers.get(lease.namespace, ())
 
 
 def renewers(state: State, namespace_name: str) -> Container[str] | None:
     """The namespace's holders that are known to renew; None at feature levels that do not record them."""
-    return state.renewers.get(namespace_name, ()) if state.level_used >= EVIDENCE_LEVEL else None
+    return state.renewers.get(namespace_name, ()) if state.features.renewers else None
 
 
 def concerns(state: State, orphan: Resource) -> bool:
@@ -88,7 +84,7 @@ def note_expiry(state: State, namespace_name: str, holder: str) -> None:
 
 
 def _await(state: State, missing: dict[K, None], holder: K) -> None:
-    if len(missing) < AWAITED_MAX or state.level_used < FLEET_RENEWALS_LEVEL:
+    if len(missing) < AWAITED_MAX or not state.features.missing_holders_bound:
         missing[holder] = None
 
 
@@ -103,7 +99,7 @@ def judge(state: State, namespace_name: str) -> None:
 def _engage_if_needed(state: State, scope: str, settings: BrakeSettings | FleetSettings, window_ms: int) -> None:
     """An engaged brake restarts its time limit only after `window_ms`, when the losses are new ones."""
     since_ms = _since_ms(state, scope)
-    if since_ms is not None and (state.level_used < EVIDENCE_LEVEL or state.clock_ms < since_ms + window_ms):
+    if since_ms is not None and (not state.features.brake_time_limits or state.clock_ms < since_ms + window_ms):
         return
     counted = _counted(state, scope)
     for namespace in counted:
@@ -112,7 +108,7 @@ def _engage_if_needed(state: State, scope: str, settings: BrakeSettings | FleetS
     lost = sum(map(len, recent.values()))
     if not lost:
         return
-    holders = state.holders.counts if state.level_used < EVIDENCE_LEVEL else state.renewers_with_leases
+    holders = state.renewers_with_leases if state.features.renewers else state.holders.counts
     with_leases = sum(holders.get(name, 0) for name in recent)
     silent = _silent(state) if scope == FLEET else 0
     if not _too_many(settings, lost + silent, max(lost, with_leases)):
@@ -122,17 +118,17 @@ def _engage_if_needed(state: State, scope: str, settings: BrakeSettings | FleetS
     if not _too_many(settings, lost + silent, known):
         return
     if scope == FLEET:
-        reason = f"of {known} holders in all namespaces {lost} lost leases by expiry, and {silent} more are not heard"
+        reason = sentences.fleet_brake_engaged(lost, known, silent)
         if since_ms is None:  # otherwise `note_expiry` has recorded them
             state.fleet_missing = dict.fromkeys(missing)
     else:
-        reason = f"{lost} of {known} holders lost leases by expiry within {window_ms} ms"
+        reason = sentences.brake_engaged(lost, known, window_ms)
         state.brake_missing.setdefault(scope, dict.fromkeys(recent[scope]))
     _store(state, scope, reason, known)
     state.emit(EventType.FLEET_BRAKE_ENGAGED if scope == FLEET else EventType.BRAKE_ENGAGED, scope, detail=reason)
 
 
-def release(state: State, scope: str, reason: str, *, waits: bool = True, returning: bool = False) -> None:
+def release(state: State, scope: str, reason: Sentence, *, waits: bool = True, returning: bool = False) -> None:
     """Release a brake. With `waits`, holders first get time to adopt their orphans.
 
     `returning`: the first holders are back. The others get the brake's window, however short the grace is.
@@ -145,7 +141,7 @@ def release(state: State, scope: str, reason: str, *, waits: bool = True, return
     else:
         state.brake_missing.pop(scope, None)
     grace_ms = max((each.cleanup.grace_ms_min for each in counted), default=0) if waits else 0
-    if state.level_used >= EVIDENCE_LEVEL:
+    if state.features.brake_time_limits:
         window_ms = max((each.brake.window_ms for each in counted), default=RETURN_MS_MAX) if returning else 0
         grace_ms = min(max(grace_ms, window_ms), RETURN_MS_MAX)
     _store(state, scope, "", 0, cleanups_not_before_ms=state.passed_ms(grace_ms))
@@ -155,7 +151,7 @@ def release(state: State, scope: str, reason: str, *, waits: bool = True, return
 def ends_ms(state: State, scope: str) -> int:
     """When an engaged brake gives up: at the longest limit of the namespaces that it holds. 0: never."""
     since_ms = _since_ms(state, scope)
-    if since_ms is None or state.level_used < EVIDENCE_LEVEL:
+    if since_ms is None or not state.features.brake_time_limits:
         return 0
     held = state.namespaces.values() if scope == FLEET else [state.namespaces[scope]]
     return since_ms + max((each.brake_wait_ms_max for each in held if each.brake.enabled), default=0)
@@ -165,7 +161,7 @@ def give_up(state: State, scope: str) -> None:
     """Release a brake if it has reached its time limit."""
     if 0 < ends_ms(state, scope) <= state.clock_ms:
         missing = state.fleet_missing if scope == FLEET else state.brake_missing[scope]
-        release(state, scope, f"{len(missing)} holders did not come back within its limit", waits=False)
+        release(state, scope, sentences.brake_timed_out(len(missing)), waits=False)
 
 
 def forget_namespace(state: State, name: str) -> None:
@@ -207,9 +203,7 @@ def _store(state: State, scope: str, reason: str, known: int, **more: int) -> No
 
 def listens(state: State, namespace_name: str) -> bool:
     """Whether a brake waits for holders, so that renewals must call `note_return`. Usually they can skip it."""
-    return namespace_name in state.brake_missing or (
-        bool(state.fleet_missing) and state.level_used >= FLEET_RENEWALS_LEVEL
-    )
+    return namespace_name in state.brake_missing or (bool(state.fleet_missing) and state.features.fleet_renewals)
 
 
 def note_return(state: State, namespace_name: str, holder: str) -> None:
@@ -226,7 +220,7 @@ def note_return(state: State, namespace_name: str, holder: str) -> None:
     namespace = state.namespaces[namespace_name]
     known = namespace.brake_known_holders
     if not _too_many(namespace.brake, len(missing), known):
-        release(state, namespace_name, f"holders came back; {len(missing)} of {known} still missing", returning=True)
+        release(state, namespace_name, sentences.holders_returned(len(missing), known), returning=True)
 
 
 def _forget_old(state: State, namespace: Namespace) -> None:
@@ -264,9 +258,9 @@ def set_fleet_brake(state: State, operation: SetFleetBrake) -> Acknowledged:
         return Acknowledged(present.revision)
     revision = 1 if present is None else present.revision + 1
     state.fleet = replace(fleet, settings=replace(fleet.settings, **given), revision=revision)
-    state.emit(EventType.FLEET_BRAKE_SET, holder=operation.actor, detail=f"revision {revision}")
+    state.emit(EventType.FLEET_BRAKE_SET, holder=operation.actor, detail=sentences.revision(revision))
     if state.fleet.engaged and not state.fleet.settings.enabled:
-        release(state, FLEET, f"switched off by {operation.actor or 'an operator'}")
+        release(state, FLEET, sentences.brake_disabled(operation.actor))
     return Acknowledged(revision)
 
 
@@ -292,9 +286,7 @@ def judge_fleet(state: State, *, alarmed: bool) -> None:
     if _too_many(fleet.settings, missing + silent, known):
         state.fleet = replace(fleet, checked_ms=state.clock_ms)
     else:
-        release(
-            state, FLEET, f"holders came back; {missing} of {known} still missing, {silent} not heard", returning=True
-        )
+        release(state, FLEET, sentences.fleet_returned(missing, known, silent), returning=True)
 
 
 def _silent(state: State) -> int:
@@ -319,7 +311,7 @@ def _silent(state: State) -> int:
 def _sampled_sessions(state: State) -> Iterator[str]:
     """Sample evenly: the sessions of one service are opened together, and must not make up the whole sample."""
     sessions = state.sessions
-    if len(sessions) <= SESSIONS_SAMPLED_MAX or state.level_used < EVEN_SAMPLE_LEVEL:
+    if len(sessions) <= SESSIONS_SAMPLED_MAX or not state.features.even_samples:
         return islice(sessions.every(1, 0), SESSIONS_SAMPLED_MAX)
     step = -(-len(sessions) // SESSIONS_SAMPLED_MAX)
     return sessions.every(step, xxhash.xxh3_64_intdigest(state.clock_ms.to_bytes(8, "big")) % step)
@@ -351,7 +343,7 @@ def open_breaker(state: State, operation: OpenBreaker) -> Acknowledged | Refused
     reason = operation.reason.encode()[:REASON_BYTES_MAX].decode("utf-8", "ignore")
     made = Breaker(handler, reason, state.clock_ms, state.passed_ms(pause_ms), pause_ms, pause_ms_max)
     state.breakers.put(handler, made)
-    state.emit(EventType.BREAKER_OPENED, detail=f"handler {handler}: {reason}; a trial in {pause_ms} ms")
+    state.emit(EventType.BREAKER_OPENED, detail=sentences.breaker_opened(handler, reason, pause_ms))
     return Acknowledged()
 
 
@@ -359,9 +351,8 @@ def close_breaker(state: State, operation: CloseBreaker) -> Acknowledged | Refus
     """Close a breaker at an operator's request."""
     if operation.handler not in state.breakers:
         return Refused(Reason.NOT_PAUSED, f"no breaker is open for handler {operation.handler!r}", "handler")
-    _close_breaker(
-        state, operation.handler, f"by {operation.actor or 'an operator'}: {operation.reason}", actor=operation.actor
-    )
+    detail = sentences.breaker_closed(operation.handler, operation.actor, operation.reason)
+    _close_breaker(state, operation.handler, detail, actor=operation.actor)
     return Acknowledged()
 
 
@@ -391,14 +382,14 @@ def end_trial(state: State, claimed: Resource, result: ReportResult, *, of_targe
     """Update the breaker when a claim ends. A lapsed claim is `FAILED`. `of_target`: only this target is at fault."""
     assert claimed.cleanup is not None and claimed.claim is not None, "what is claimed has a cleanup and a claim"
     handler = claimed.cleanup.handler
-    breaker = state.breakers.get(handler)
+    breaker = state.breakers.rows.get(handler)
     if breaker is None or breaker.trial_token != claimed.claim.token:
         return
     if result in WORKED:
-        _close_breaker(state, handler, "the trial was done")
+        _close_breaker(state, handler, sentences.trial_succeeded(handler))
     elif result is ReportResult.FAILED and not of_target:
         # A cleanup that failed before may be at fault itself, and has its own backoff.
-        again = claimed.failures and state.level_used >= EVIDENCE_LEVEL
+        again = claimed.failures and state.features.steady_trials
         pause_ms = breaker.pause_ms if again else min(2 * breaker.pause_ms, breaker.pause_ms_max)
         changed = replace(
             breaker,
@@ -408,13 +399,12 @@ def end_trial(state: State, claimed: Resource, result: ReportResult, *, of_targe
             failed_trials=breaker.failed_trials + 1,
         )
         state.breakers.put(handler, changed)
-        failed = f"handler {handler}: trial {changed.failed_trials} failed; another in {pause_ms} ms"
-        state.emit(EventType.BREAKER_OPENED, detail=failed)
+        state.emit(EventType.BREAKER_OPENED, detail=sentences.trial_failed(handler, changed.failed_trials, pause_ms))
     else:
         # The handler did not run, or its answer concerns this target only.
         state.breakers.put(handler, replace(breaker, trial_token=0))
 
 
-def _close_breaker(state: State, handler: str, why: str, *, actor: str = "") -> None:
+def _close_breaker(state: State, handler: str, detail: Sentence, *, actor: str = "") -> None:
     state.breakers.pop(handler)
-    state.emit(EventType.BREAKER_CLOSED, holder=actor, detail=f"handler {handler}: {why}")
+    state.emit(EventType.BREAKER_CLOSED, holder=actor, detail=detail)

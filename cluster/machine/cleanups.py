@@ -12,8 +12,7 @@ Invariants (I1, I4, I5):
 import xxhash
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import brakes, leases, obstacles, resources
-from garbagetruck.cluster.machine.features import EVIDENCE_LEVEL, GUARDED_DROP_LEVEL
+from garbagetruck.cluster.machine import brakes, leases, obstacles, resources, sentences, transitions
 from garbagetruck.cluster.machine.model import (
     AGAIN_MS_MAX,
     RECENT_MAX,
@@ -31,27 +30,19 @@ from garbagetruck.cluster.machine.model import (
     Tombstone,
 )
 from garbagetruck.cluster.machine.operations import (
-    ERROR_BYTES_MAX,
-    ClaimOperation,
-    ClaimUnfenced,
+    ClaimCleanup,
     ForgetResource,
     PendingVerdict,
     PostponeCleanup,
-    ReportAttempt,
     ReportCleanup,
-    RetargetCleanup,
     SettleCleanup,
     Verdict,
 )
-from garbagetruck.cluster.machine.outcomes import (
-    CleanupClaimed,
-    CleanupReported,
-    Reason,
-    Refused,
-    ResourceChanged,
-    counted,
-)
+from garbagetruck.cluster.machine.outcomes import CleanupClaimed, CleanupReported, Reason, Refused, ResourceChanged
+from garbagetruck.cluster.machine.sentences import Sentence
 from garbagetruck.cluster.machine.state import State
+from garbagetruck.cluster.machine.validation import ERROR_BYTES_MAX
+from garbagetruck.plurals import counted
 
 # -- Claims and reports ------------------------------------------------------------------------------------------------
 
@@ -64,8 +55,9 @@ _PROGRESS = {
 }
 
 
-def claim(state: State, operation: ClaimOperation, *, sweep_behind: bool) -> CleanupClaimed | Refused:
-    resource = state.resources.get((operation.namespace, operation.resource))
+def claim(state: State, operation: ClaimCleanup, *, sweep_behind: bool) -> CleanupClaimed | Refused:
+    key = (operation.namespace, operation.resource)
+    resource = state.resources.get(key)
     if refusal := _may_claim(state, operation, resource, sweep_behind=sweep_behind):
         return refusal
     assert resource is not None, "checked above"
@@ -78,19 +70,24 @@ def claim(state: State, operation: ClaimOperation, *, sweep_behind: bool) -> Cle
         state.clock_ms + operation.duration_ms,
         operation.identity,
     )
-    state.revise(resource, state=ResourceState.CLAIMED, claims=resource.claims + 1, claim=made)
-    if (answer := state.answers.get(resource.key)) and answer.kind is AnswerKind.NOT_YET:
-        state.answers.pop(resource.key)
-    if isinstance(operation, ClaimUnfenced):
+    transitions.claim(state, resource, made)
+    if (answer := state.answers.rows.get(key)) and answer.kind is AnswerKind.NOT_YET:
+        state.answers.pop(key)
+    if operation.embargo_ms is not None:
         resources.extend_embargo(state, resource, made.deadline_ms + 1 + operation.embargo_ms)
     brakes.begin_trial(state, resource.cleanup.handler, made.token)
-    detail = f"attempt {made.attempt} by {made.executor}"
-    state.emit(EventType.CLEANUP_CLAIMED, *resource.key, token=made.token, detail=detail)
+    state.emit(
+        EventType.CLEANUP_CLAIMED,
+        operation.namespace,
+        operation.resource,
+        token=made.token,
+        detail=sentences.attempt(made),
+    )
     return CleanupClaimed(made.token, made.attempt, made.deadline_ms)
 
 
 def _may_claim(
-    state: State, operation: ClaimOperation, resource: Resource | None, *, sweep_behind: bool
+    state: State, operation: ClaimCleanup, resource: Resource | None, *, sweep_behind: bool
 ) -> Refused | None:
     if resource is None:
         return resources.not_found(operation.namespace, operation.resource)
@@ -100,7 +97,6 @@ def _may_claim(
 
 
 def report(state: State, operation: ReportCleanup) -> CleanupReported | Refused:
-    """Apply an attempt's result. From feature level 7 on, the operation is the more detailed `ReportAttempt`."""
     resource = state.resources.get((operation.namespace, operation.resource))
     if resource is None or resource.claim is None or resource.claim.token != operation.token:
         return Refused(
@@ -109,29 +105,27 @@ def report(state: State, operation: ReportCleanup) -> CleanupReported | Refused:
         )
     assert resource.cleanup is not None, "what is claimed has a cleanup"
     made, result = resource.claim, operation.result
-    attempt = operation if isinstance(operation, ReportAttempt) else None
-    of_target = attempt is not None and attempt.of_target
-    brakes.end_trial(state, resource, result, of_target=of_target)
+    brakes.end_trial(state, resource, result, of_target=operation.of_target)
     if result in OUTCOMES:
-        reported = _done(state, resource, made, CleanupOutcome.UNREPORTED if attempt is None else OUTCOMES[result])
+        reported = _done(state, resource, made, OUTCOMES[result] if operation.detailed else CleanupOutcome.UNREPORTED)
         _revive(state, resource.cleanup.handler)
         return reported
-    error = _cut(operation.error)
-    again_in_ms = 0 if attempt is None else _bounded(attempt.again_in_ms)
+    error = sentences.given(_cut(operation.error))
+    again_in_ms = _bounded(operation.again_in_ms)
     if result in _PROGRESS:
-        return _go_on(state, resource, result, error, again_in_ms, begun=attempt is None or not attempt.put_off)
+        return _go_on(state, resource, result, error, again_in_ms, begun=not operation.put_off)
     if resource.key in state.pending_verdicts:
         return _report_under_verdict(state, resource, made, EventType.CLEANUP_FAILED, error)
     if result is ReportResult.NOT_ATTEMPTED:
         changed = _wait_again(state, resource, made, error, failed=False)
         return CleanupReported(changed.state, changed.due_ms)
-    if attempt is None or not attempt.untouched:
+    if not operation.untouched:
         resources.note_late_attempt(state, resource, made)
     if result is ReportResult.FAILED_FOR_GOOD:
-        changed = _park(state, resource, error, resource.failures + 1)
+        changed = _park(state, resource, error)
     else:
         changed = _fail(state, resource, made, error, not_before_ms=state.clock_ms + again_in_ms)
-    if not of_target and (result is ReportResult.FAILED or (attempt is not None and attempt.last)):
+    if not operation.of_target and (result is ReportResult.FAILED or operation.last):
         _await_revival(state, changed)
     return CleanupReported(changed.state, changed.due_ms)
 
@@ -139,16 +133,16 @@ def report(state: State, operation: ReportCleanup) -> CleanupReported | Refused:
 def _await_revival(state: State, resource: Resource) -> None:
     """Mark a new dead letter for one more attempt once its handler works: an outage may have caused the failures."""
     first = resource.state is ResourceState.DEAD_LETTER and resource.revival is Revival.NONE
-    if first and state.level_used >= EVIDENCE_LEVEL:
-        state.replace_resource(replace(resource, revival=Revival.AWAITED), resource)
+    if first and state.features.revivals:
+        transitions.await_revival(state, resource)
 
 
 def _revive(state: State, handler: str) -> None:
     """Make some dead letters of a working handler due again. Each one that is cleaned revives more."""
     for generation in state.awaiting_revival.get(handler, [])[:REVIVED_AT_ONCE_MAX]:
         dead = state.resources.of_generation(generation)
-        state.revise(dead, state=ResourceState.DUE, due_ms=state.clock_ms, revival=Revival.SPENT)
-        state.chronicle(EventType.CLEANUP_RETRIED, dead, "its handler works")
+        transitions.revive(state, dead)
+        state.chronicle(EventType.CLEANUP_RETRIED, dead, sentences.revived())
 
 
 def _go_on(
@@ -165,15 +159,9 @@ def _go_on(
     if resource.key in state.pending_verdicts:
         return _report_under_verdict(state, resource, made, event, because)
     begins, due_ms = _keep_answer(state, resource, kind, because, again_in_ms, begun=begun)
-    changed = state.revise(
-        resource,
-        state=ResourceState.DUE,
-        due_ms=due_ms,
-        failures=0 if kind is AnswerKind.GOES_ON else resource.failures,
-        claim=None,
-        last_error="",
-    )
-    detail = f"attempt {made.attempt}: {because}"
+    failures = 0 if kind is AnswerKind.GOES_ON else resource.failures
+    changed = transitions.retry_later(state, resource, due_ms=due_ms, failures=failures, error=sentences.NOTHING)
+    detail = sentences.reported(made, because)
     if begins:
         state.chronicle(event, resource, detail, token=made.token)
     else:
@@ -188,9 +176,9 @@ def postpone(state: State, operation: PostponeCleanup, resource: Resource) -> Cl
         return Refused(Reason.CLEANUP_NOT_DUE, f"resource {resource.name!r} changed since it was looked at")
     because = _cut(operation.because)
     begins, due_ms = _keep_answer(state, resource, AnswerKind.NOT_YET, because, _bounded(operation.again_in_ms))
-    state.revise(resource, due_ms=due_ms)
+    transitions.postpone(state, resource, due_ms)
     if begins:  # the same answer may repeat for years
-        state.chronicle(EventType.CLEANUP_POSTPONED, resource, because)
+        state.chronicle(EventType.CLEANUP_POSTPONED, resource, sentences.given(because))
     return CleanupReported(ResourceState.DUE, due_ms)
 
 
@@ -227,8 +215,7 @@ def lapse(state: State, resource: Resource) -> None:
     made = resource.claim
     assert made is not None, "only a claim lapses"
     # It counts even under a new leader: a handler that crashes its node each time must end as a dead letter, too.
-    left = "" if made.epoch == state.epoch else ", and no longer leads"
-    error = f"attempt {made.attempt} by {made.executor} did not report before its deadline{left}"
+    error = sentences.lapsed(made, still_leads=made.epoch == state.epoch)
     brakes.end_trial(state, resource, ReportResult.FAILED)
     if pending := state.pending_verdicts.discard(resource.key):
         _carry_out(state, resource, pending)
@@ -244,25 +231,25 @@ def void(state: State, resource: Resource) -> None:
     """
     made = resource.claim
     assert made is not None, "only a claim is voided"
-    error = f"attempt {made.attempt} by {made.executor} was under way when the cluster was restored"
     brakes.end_trial(state, resource, ReportResult.NOT_ATTEMPTED)
     pending = state.pending_verdicts.discard(resource.key)
     if pending is None:
-        _fail(state, resource, made, error, not_before_ms=made.deadline_ms + 1)
-        return
-    said = f"{pending.actor} had said that it is {pending.verdict}, which has to be said again"
-    _park(state, resource, f"{error}; {said}", resource.failures + 1)
+        _fail(state, resource, made, sentences.voided(made), not_before_ms=made.deadline_ms + 1)
+    else:
+        _park(state, resource, sentences.voided_with_verdict(made, pending.actor, pending.verdict))
 
 
 def _done(state: State, resource: Resource, made: Claim, outcome: CleanupOutcome) -> CleanupReported:
     """A missing target counts as deleted if an earlier attempt removed a part of it, or had its delete accepted."""
-    pending = state.pending_verdicts.discard(resource.key)
-    answer = state.answers.get(resource.key)
-    if outcome is not CleanupOutcome.UNREPORTED:
+    key, detail = resource.key, sentences.attempt(made)
+    pending = state.pending_verdicts.discard(key)
+    if outcome:
+        answer = state.answers.rows.get(key)
         outcome = CleanupOutcome.DELETED if answer is not None and answer.begun else outcome
-        _count_outcome(state, resource, outcome)
-    nothing = "nothing was there: " if outcome is CleanupOutcome.ALREADY_GONE else ""
-    rest = _complete(state, resource, outcome, f"{nothing}attempt {made.attempt} by {made.executor}", token=made.token)
+        nothing = outcome is CleanupOutcome.ALREADY_GONE
+        _count_outcome(state, resource, nothing=nothing)
+        detail = sentences.found_nothing(made) if nothing else detail
+    rest = _complete(state, resource, outcome, detail, token=made.token)
     if rest is None:
         return CleanupReported(ResourceState.CLEANED, 0)
     if pending is not None and pending.verdict is Verdict.ABANDONED:
@@ -270,21 +257,20 @@ def _done(state: State, resource: Resource, made: Claim, outcome: CleanupOutcome
     return CleanupReported(rest.state, rest.due_ms)
 
 
-def _count_outcome(state: State, resource: Resource, outcome: CleanupOutcome) -> None:
-    known = state.cleaned.get(resource.namespace) or Cleaned(resource.namespace)
-    nothing = outcome is CleanupOutcome.ALREADY_GONE
-    counted = Cleaned(
+def _count_outcome(state: State, resource: Resource, *, nothing: bool) -> None:
+    known = state.cleaned.rows.get(resource.namespace) or Cleaned(resource.namespace)
+    tally = Cleaned(
         resource.namespace,
         known.deleted + (not nothing),
         known.already_gone + nothing,
         ((known.recent << 1) | nothing) & ((1 << RECENT_MAX) - 1),
         resource.name if nothing else known.example,
     )
-    state.cleaned.put(resource.namespace, counted)
+    state.cleaned.put(resource.namespace, tally)
 
 
 def _complete(
-    state: State, resource: Resource, outcome: CleanupOutcome, detail: str, *, token: int = 0, actor: str = ""
+    state: State, resource: Resource, outcome: CleanupOutcome, detail: Sentence, *, token: int = 0, actor: str = ""
 ) -> Resource | None:
     """Record the current cleanup as done. Return the resource with its next one due, or leave only a tombstone."""
     assert resource.cleanup is not None, "what was cleaned has a cleanup"
@@ -293,79 +279,58 @@ def _complete(
     claims = max(1, resource.claims)  # a part is gone, if only by hand, so it is never leased again
     if steps is not None:
         steps = replace(steps, done=steps.done + 1, claims_before=claims if later else 0)
-        detail = f"{detail} (step {steps.done} of {len(steps.cleanups)})"
+        detail = sentences.with_step(detail, steps.done, len(steps.cleanups))
     kind = EventType.CLEANUP_STEP_DONE if later else EventType.CLEANUP_DONE
     done = state.chronicle(kind, resource, detail, token=token, holder=actor, outcome=outcome)
     tombstone = Tombstone(
-        resource.namespace,
-        resource.name,
-        resource.generation,
-        resource.cleanup,
-        resource.labels,
-        resource.fencing_token,
-        done.token,
-        resource.attempts,
-        state.clock_ms,
-        done.outcome,
-        resource.last_holder,
-        done.index if state.level_used >= EVIDENCE_LEVEL else 0,
-        steps,
+        namespace=resource.namespace,
+        name=resource.name,
+        generation=resource.generation,
+        cleanup=resource.cleanup,
+        labels=resource.labels,
+        fencing_token=resource.fencing_token,
+        claim_token=done.token,
+        attempts=resource.attempts,
+        cleaned_ms=state.clock_ms,
+        outcome=done.outcome,
+        last_holder=resource.last_holder,
+        number=done.index if state.features.deletion_record else 0,
+        steps=steps,
     )
     if tombstone.number:
         state.deletions.keep(tombstone.number, tombstone, state.bounds.tombstones_max)
-    if not later:
-        state.drop_resource(resource)
+    if steps is None or not later:
+        transitions.remove(state, "cleaned", resource)
         state.tombstones.keep(resource.key, tombstone, state.bounds.tombstones_max)
         return None
     state.answers.discard(resource.key)
-    return state.revise(
-        resource,
-        state=ResourceState.DUE,
-        cleanup=later[0],
-        steps=steps,
-        due_ms=state.clock_ms,
-        claims=claims,
-        failures=0,
-        claim=None,
-        last_error="",
-        revival=Revival.NONE,
-    )
+    return transitions.next_step(state, resource, steps)
 
 
 def _report_under_verdict(
     state: State, resource: Resource, made: Claim, kind: EventType, error: str
 ) -> CleanupReported:
     """Record a report under a pending verdict. The claim stays, since the attempt may still take effect."""
-    detail = f"attempt {made.attempt}: {error}; no other follows"
-    state.chronicle(kind, resource, detail, token=made.token)
+    state.chronicle(kind, resource, sentences.reported_under_verdict(made, error), token=made.token)
     return CleanupReported(resource.state, made.deadline_ms + 1)
 
 
-def _fail(state: State, resource: Resource, made: Claim, error: str, *, not_before_ms: int = 0) -> Resource:
+def _fail(state: State, resource: Resource, made: Claim, error: Sentence, *, not_before_ms: int = 0) -> Resource:
     state.answers.discard(resource.key)
-    failures = resource.failures + 1
-    if failures >= state.namespaces[resource.namespace].cleanup.attempts_max:
-        return _park(state, resource, error, failures)
+    if resource.failures + 1 >= state.namespaces[resource.namespace].cleanup.attempts_max:
+        return _park(state, resource, error)
     return _wait_again(state, resource, made, error, failed=True, not_before_ms=not_before_ms)
 
 
 def _wait_again(
-    state: State, resource: Resource, made: Claim, error: str, *, failed: bool, not_before_ms: int = 0
+    state: State, resource: Resource, made: Claim, error: Sentence, *, failed: bool, not_before_ms: int = 0
 ) -> Resource:
     failures = resource.failures + (1 if failed else 0)
     delay_ms = retry_delay_ms(state, resource.namespace, max(1, failures), made.token)
     delay_ms = max(delay_ms, not_before_ms - state.clock_ms)
-    changed = state.revise(
-        resource,
-        state=ResourceState.DUE,
-        due_ms=state.clock_ms + delay_ms,
-        failures=failures,
-        claim=None,
-        last_error=error,
-    )
-    state.chronicle(
-        EventType.CLEANUP_FAILED, resource, f"attempt {made.attempt}: {error}; again in {delay_ms} ms", token=made.token
-    )
+    changed = transitions.retry_later(state, resource, due_ms=state.clock_ms + delay_ms, failures=failures, error=error)
+    detail = sentences.reported_with_retry(made, error, delay_ms)
+    state.chronicle(EventType.CLEANUP_FAILED, resource, detail, token=made.token)
     return changed
 
 
@@ -377,11 +342,9 @@ def retry_delay_ms(state: State, namespace: str, failures: int, token: int) -> i
     return delay_ms // 2 + (delay_ms - delay_ms // 2) * spread // 1_023
 
 
-def _park(state: State, resource: Resource, error: str, failures: int) -> Resource:
+def _park(state: State, resource: Resource, error: Sentence) -> Resource:
     state.answers.discard(resource.key)
-    changed = state.revise(
-        resource, state=ResourceState.DEAD_LETTER, due_ms=0, failures=failures, claim=None, last_error=error
-    )
+    changed = transitions.give_up(state, resource, error)
     state.chronicle(EventType.CLEANUP_DEAD_LETTER, resource, error)
     return changed
 
@@ -398,8 +361,8 @@ def settle(state: State, operation: SettleCleanup, resource: Resource) -> Resour
             "resource",
             metadata=(("generation", str(resource.generation)), ("revision", str(resource.revision))),
         )
-    if isinstance(operation, RetargetCleanup):
-        return _retarget(state, operation, resource)
+    if operation.target is not None:
+        return _retarget(state, operation, resource, operation.target)
     match operation.verdict:
         case Verdict.RETRY:
             return _try_again(state, resource, operation.actor, operation.reason)
@@ -416,31 +379,26 @@ def _discard(state: State, operation: SettleCleanup, resource: Resource) -> Reso
         return _not_dead_letter(resource)
     if refusal := _may_drop(state, resource):
         return refusal
-    state.chronicle(EventType.CLEANUP_DISCARDED, resource, operation.reason, holder=operation.actor)
-    resources.forget(state, resource, f"discarded by {operation.actor or 'an operator'}")
+    state.chronicle(EventType.CLEANUP_DISCARDED, resource, sentences.given(operation.reason), holder=operation.actor)
+    resources.forget(state, resource, sentences.discarded(operation.actor))
     return ResourceChanged(resource.revision + 1, ResourceState.DEAD_LETTER)
 
 
-def _retarget(state: State, operation: RetargetCleanup, resource: Resource) -> ResourceChanged | Refused:
+def _retarget(state: State, operation: SettleCleanup, resource: Resource, target: str) -> ResourceChanged | Refused:
     """Move the cleanup to a new target and retry it, once no attempt can reach the old target."""
     old = resource.cleanup
-    if old is None or old.target == operation.target or not _may_try_again(state, resource):
+    if old is None or old.target == target or not _may_try_again(state, resource):
         return _try_again(state, resource, operation.actor, operation.reason)
     embargo = state.embargoes.get(resource.key)
     late_until_ms = max(resources.late_attempts_end_ms(state, resource), 0 if embargo is None else embargo.until_ms)
     if late_until_ms:
         why = f"an earlier attempt may still reach {old.target!r}; give it another target when that is over"
         return Refused(Reason.RESOURCE_BEING_CLEANED, why, "resource", max(1, late_until_ms - state.clock_ms))
-    if refusal := _may_drop(state, resource) or resources.may_own(state, operation.target):
+    if refusal := _may_drop(state, resource) or resources.may_own(state, target):
         return refusal
-    new, steps = replace(old, target=operation.target), resource.steps
-    if steps is not None:
-        steps = replace(steps, cleanups=(*steps.cleanups[: steps.done], new, *steps.later))
-    moved = replace(resource, cleanup=new, steps=steps)
-    state.replace_resource(moved, resource)
+    moved = transitions.retarget(state, resource, replace(old, target=target))
     state.answers.discard(resource.key)
-    detail = f"at {operation.target} in place of {old.target}: {operation.reason}".removesuffix(": ")
-    return _try_again(state, moved, operation.actor, _cut(detail))
+    return _try_again(state, moved, operation.actor, _cut(sentences.retargeted(old.target, target, operation.reason)))
 
 
 def _may_try_again(state: State, resource: Resource) -> bool:
@@ -452,8 +410,8 @@ def _try_again(state: State, resource: Resource, actor: str, reason: str) -> Res
     """Give a dead letter all its attempts again, or end the wait of a failed or postponed cleanup."""
     if not _may_try_again(state, resource):
         return _not_dead_letter(resource)
-    changed = state.revise(resource, state=ResourceState.DUE, due_ms=state.clock_ms, failures=0, revival=Revival.NONE)
-    state.chronicle(EventType.CLEANUP_RETRIED, resource, reason, holder=actor)
+    changed = transitions.retry_now(state, resource)
+    state.chronicle(EventType.CLEANUP_RETRIED, resource, sentences.given(reason), holder=actor)
     return ResourceChanged(changed.revision, changed.state)
 
 
@@ -478,16 +436,16 @@ def _finish(state: State, operation: SettleCleanup, resource: Resource) -> Resou
         settled = ResourceState.CLEANED if pending.verdict is Verdict.DONE else resource.state
         if resources.late_attempts_end_ms(state, resource):
             settled = ResourceState.CLAIMED
-        detail = f"{pending.verdict}: {pending.reason}"
+        detail = sentences.verdict_given(pending.verdict, pending.reason)
         state.chronicle(EventType.CLEANUP_FINISHED, resource, detail, holder=pending.actor)
         _carry_out(state, resource, pending)
         return ResourceChanged(resource.revision + 1, ResourceState.DUE if resource.key in state.resources else settled)
     key = resource.key
     if state.pending_verdicts.get(key) == pending:
         return ResourceChanged(resource.revision, resource.state)  # a repeated verdict changes nothing
-    changed = state.revise(resource)
+    changed = transitions.await_verdict(state, resource)
     state.pending_verdicts.put(key, pending)
-    detail = f"{pending.verdict}, when attempt {resource.claim.attempt} can land no more: {pending.reason}"
+    detail = sentences.verdict_pending(pending.verdict, pending.reason, resource.claim)
     state.chronicle(EventType.CLEANUP_FINISHED, resource, detail, holder=pending.actor)
     return ResourceChanged(changed.revision, changed.state)
 
@@ -512,7 +470,7 @@ def _may_finish(state: State, resource: Resource) -> Refused | None:
 
 def _may_drop(state: State, resource: Resource) -> Refused | None:
     """Why an operator may not remove this unclaimed resource yet, or None."""
-    return _held(resource) or _attempted_before(state, resource) if state.level_used >= GUARDED_DROP_LEVEL else None
+    return _held(resource) or _attempted_before(state, resource) if state.features.guarded_drops else None
 
 
 def _held(resource: Resource, action: str = "finishing its cleanup") -> Refused | None:
@@ -541,11 +499,11 @@ def _attempted_before(state: State, resource: Resource) -> Refused | None:
 
 
 def _carry_out(state: State, resource: Resource, pending: PendingVerdict) -> None:
-    detail = f"{pending.verdict}, says {pending.actor}: {pending.reason}"
+    detail = sentences.verdict_carried_out(pending.verdict, pending.reason, pending.actor)
     if pending.verdict is Verdict.ABANDONED:
         resources.forget(state, resource, detail, actor=pending.actor)
         return
-    outcome = CleanupOutcome.SETTLED if state.level_used >= EVIDENCE_LEVEL else CleanupOutcome.UNREPORTED
+    outcome = CleanupOutcome.SETTLED if state.features.cleanup_outcomes else CleanupOutcome.UNREPORTED
     resources.cover_late_attempts(state, resource)
     _complete(state, resource, outcome, detail, actor=pending.actor)
 
@@ -565,8 +523,7 @@ def forget(state: State, operation: ForgetResource, resource: Resource) -> Resou
             leases.close(state, lease, over.reason, ended_ms=over.ended_ms)
         else:
             leases.close(state, lease, EndReason.RESOURCE_FORGOTTEN)
-    because = f": {operation.reason}" if operation.reason else ""
-    resources.forget(state, resource, f"by {operation.actor or 'an operator'}{because}", actor=operation.actor)
+    resources.forget(state, resource, sentences.forgotten(operation.actor, operation.reason), actor=operation.actor)
     return ResourceChanged(resource.revision + 1, resource.state)
 
 

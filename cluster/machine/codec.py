@@ -4,22 +4,39 @@ Strict in both directions: unknown tags, wrong types and missing fields are erro
 """
 
 from collections.abc import Sequence
+from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST, format_of
+from garbagetruck.cluster.machine import features, forms
+from garbagetruck.cluster.machine.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.model import Entry
 from garbagetruck.cluster.machine.operations import Batch, CreateCluster, ForwardedOperation, Operation, RegisterMember
 from garbagetruck.cluster.machine.outcomes import Outcome
 
 STAMP_MS_MAX = 1 << 53
 """285,000 years. Below this, no sum of a stamp and a bound exceeds 64 bits."""
 
-WITH_MEMBERS = frozenset({CreateCluster, RegisterMember})
-"""The operations of feature level 1 that hold members."""
+A = TypeVar("A")
 
+
+class _WrittenBatch(Entry, Generic[A], frozen=True):
+    """A `Batch` whose operations are still in their forms."""
+
+    format: int
+    epoch: int
+    at_ms: int
+    proposer: str
+    sequence: int
+    operations: tuple[A, ...]
+    unix_ms: int = 0
+
+
+_Written: Any = forms.arrays_of(Operation)
+_Forwarded: Any = forms.arrays_of(ForwardedOperation)
 _encoder = msgspec.msgpack.Encoder()
-_batch_decoder = msgspec.msgpack.Decoder(Batch)
-_operations_decoder = msgspec.msgpack.Decoder(tuple[ForwardedOperation, ...])
+_batch_decoder = msgspec.msgpack.Decoder(_WrittenBatch[_Written])
+_operations_decoder = msgspec.msgpack.Decoder(tuple[_Forwarded, ...])
 _outcomes_decoder = msgspec.msgpack.Decoder(tuple[Outcome, ...])
 _format_decoder = msgspec.msgpack.Decoder(list[msgspec.Raw])
 
@@ -45,23 +62,19 @@ class FormatTooNew(Exception):
 
 
 def encode_batch(batch: Batch) -> bytes:
-    operations: Sequence[object] = batch.operations
-    if not WITH_MEMBERS.isdisjoint(map(type, operations)):
-        operations = tuple(map(_written, batch.operations))
+    operations = list(map(_written, batch.operations))
     fields = (batch.format, batch.epoch, batch.at_ms, batch.proposer, batch.sequence, operations)
     return _encoder.encode((*fields, batch.unix_ms) if batch.unix_ms else fields)
 
 
-def _written(operation: Operation) -> object:
-    """The operation as it is encoded: a member may omit trailing fields."""
-    tag = operation.__struct_config__.tag
-    match operation:
-        case RegisterMember(member):
-            return [tag, member.written()]
-        case CreateCluster(cluster_id, incarnation, members):
-            return [tag, cluster_id, incarnation, [each.written() for each in members]]
-        case _:
-            return operation
+def _written(operation: Any) -> forms.Values:
+    """The two operations that hold members at level 1 omit a member's unset later fields. `AddMember` never does."""
+    written = forms.write(operation)
+    if type(operation) is RegisterMember:
+        return (*written[:-1], operation.member.written())
+    if type(operation) is CreateCluster:
+        return (*written[:-1], [each.written() for each in operation.members])
+    return written
 
 
 def decode_batch(payload: bytes, level: int = LEVEL_NEWEST) -> Batch:
@@ -78,11 +91,23 @@ def decode_batch(payload: bytes, level: int = LEVEL_NEWEST) -> Batch:
         raise Unreadable(f"not a batch: {error}") from error
     if batch.format > level:
         raise FormatTooNew("batch", batch.format, level)
-    if batch.format < format_of(batch.operations, batch.unix_ms):
+    operations = forms.read(batch.operations)
+    if batch.format < _needed(batch, operations):
         raise Unreadable(f"not a batch: format {batch.format} is below what is in it")
     if not 0 <= batch.at_ms <= STAMP_MS_MAX or not 0 <= batch.unix_ms <= STAMP_MS_MAX:
         raise Unreadable(f"not a batch: its stamp {batch.at_ms} or its time of day {batch.unix_ms} is out of range")
-    return batch
+    return Batch(batch.format, batch.epoch, batch.at_ms, batch.proposer, batch.sequence, operations, batch.unix_ms)
+
+
+def _needed(batch: _WrittenBatch[Entry], operations: Sequence[Operation]) -> int:
+    """`features.format_of`, from the forms where they suffice. That spares a look at each operation."""
+    needed = features.Features.time_of_day.level if batch.unix_ms else features.LEVEL_OLDEST
+    for array in set(map(type, batch.operations)):
+        form = forms.OF_ARRAY[array]
+        if form.kind in features.LEVEL_BY_VALUE:
+            needed = max(needed, features.format_of(operations))
+        needed = max(needed, form.level)
+    return needed
 
 
 def require_readable(payload: bytes, level: int) -> None:
@@ -100,15 +125,13 @@ def _format_of(payload: bytes) -> int | None:
 
 
 def encode_operations(operations: Sequence[Operation]) -> bytes:
-    if WITH_MEMBERS.isdisjoint(map(type, operations)):
-        return _encoder.encode(tuple(operations))
-    return _encoder.encode(tuple(map(_written, operations)))
+    return _encoder.encode(list(map(_written, operations)))
 
 
 def decode_operations(payload: bytes) -> tuple[ForwardedOperation, ...]:
     """Raise `Unreadable` for anything else."""
     try:
-        return _operations_decoder.decode(payload)
+        return forms.read(_operations_decoder.decode(payload))
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise Unreadable(f"not a sequence of operations: {error}") from error
 

@@ -1,5 +1,7 @@
 """Feature levels: what every member must be able to read before the cluster uses it.
 
+This module and `forms` are the only ones that know which level brought what. All others ask `Features` by name.
+
 Invariants:
 - Each member announces its level in its record, and the cluster has the lowest of them. It never falls below a level
   that was used: a member that cannot read it cannot follow anyway, and a new member has not announced its level yet.
@@ -7,51 +9,25 @@ Invariants:
 - Refusals follow from the replicated members alone, so they are the same on every node (I3).
 - A journal replays from its first entry at level 1, so the behaviour of every level has to stay.
 
-To add a feature, put its level in `NAMES` and its operations in `LEVELS`. Software versions play no part here.
+Software versions play no part here.
 """
 
 from collections.abc import Iterable, Mapping
+from functools import lru_cache
 from types import MappingProxyType
-from typing import Any
+from typing import Self, overload
 
+from garbagetruck.cluster.machine import forms
 from garbagetruck.cluster.machine.model import Member, MemberRole
 from garbagetruck.cluster.machine.operations import (
-    BATCH_FORMAT,
-    WITH_CALLER,
-    AddMember,
     AdoptLevel,
-    BoundStories,
-    ClaimUnfenced,
-    CloseBreaker,
-    DeleteNamespace,
-    ForgetResource,
-    KeepChronicles,
-    NameIncarnation,
-    NoteDigest,
-    NoteRefusal,
-    OpenBreaker,
     Operation,
-    PostponeCleanup,
     RegisterMember,
     RemoveMember,
-    ReportAttempt,
-    ReportDigest,
-    RetargetCleanup,
-    RevokeHolder,
-    RevokeLeases,
-    RevokeSession,
-    SetFleetBrake,
-    SetLimits,
-    SetNamespaceWith,
     SettleCleanup,
-    SettleMember,
     Verdict,
 )
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
-
-LEVEL_OLDEST = 1
-LEVEL_NEWEST = BATCH_FORMAT
-"""What this version can read."""
 
 NAMES: Mapping[int, str] = MappingProxyType(
     {
@@ -66,94 +42,147 @@ NAMES: Mapping[int, str] = MappingProxyType(
 )
 """What a level added, for people."""
 
-LEVELS: Mapping[type[Any], int] = MappingProxyType(
-    {
-        AddMember: 2,
-        RemoveMember: 2,
-        SettleMember: 2,
-        NoteDigest: 2,
-        ReportDigest: 2,
-        NameIncarnation: 3,
-        ForgetResource: 4,
-        KeepChronicles: 4,
-        OpenBreaker: 4,
-        CloseBreaker: 4,
-        SetFleetBrake: 4,
-        SettleCleanup: 5,
-        ClaimUnfenced: 5,
-        BoundStories: 5,
-        **dict.fromkeys(WITH_CALLER.values(), 7),
-        NoteRefusal: 7,
-        SetLimits: 7,
-        DeleteNamespace: 7,
-        AdoptLevel: 7,
-        ReportAttempt: 7,
-        PostponeCleanup: 7,
-        RevokeLeases: 7,
-        RevokeHolder: 7,
-        RevokeSession: 7,
-        RetargetCleanup: 7,
-        SetNamespaceWith: 7,
-    }
-)
-"""The operations that need more than the oldest level."""
-
-_OF_MANY_LEVELS = frozenset({AdoptLevel, RegisterMember, SettleCleanup})
-"""Operations whose level depends on what they carry."""
+LEVEL_OLDEST = min(NAMES)
+LEVEL_NEWEST = max(NAMES)
+"""What this version can read."""
 
 
-# The level at which each behaviour begins. The machine compares these with `State.level_used`.
-CHRONICLE_LEVEL = 4
-"""Resources have chronicles."""
-SNAPSHOT_OF_A_PEER_LEVEL = 4
-"""A node can ask another node for a snapshot."""
-GRACE_LEVEL = 5
-"""Raising a namespace's minimum grace also affects existing resources."""
-FLEET_RENEWALS_LEVEL = 5
-"""The fleet's brake counts renewals as returns, and the number of missing holders is bounded."""
-DELAYED_OPERATIONS_LEVEL = 5
-"""A delayed operation cannot undo a later one."""
-LATE_ATTEMPTS_LEVEL = 5
-"""Late attempts are recorded."""
-LEASE_HISTORY_LEVEL = 5
-"""An ended lease records when it began, and whether it kept its resource."""
-KEEP_UNSWEPT_LEVEL = 5
-"""Keeping a resource does not wait until the leases of ended sessions are swept."""
-PAUSE_REASONS_LEVEL = 5
-"""A pause keeps the reason of an earlier pause."""
-EVEN_SAMPLE_LEVEL = 5
-"""The fleet's brake samples sessions of all ages, not only the oldest."""
-GUARDED_DROP_LEVEL = 5
-"""Discarding and forgetting respect holds, and wait for attempts from before a restore."""
-SUCCESSION_LEVEL = 6
-"""A snapshot may consist of an earlier snapshot, later entries and a `Succession`: see `restoring`."""
-EVIDENCE_LEVEL = 7
-"""Cleanups report what they found, and brakes and breakers count only evidence. `AdoptLevel` begins it."""
+class Since:
+    """One feature, and the level at which it begins."""
 
-MEMBER_FIELDS_OF_LEVEL_1 = 7
-"""A member's record with more fields needs level 2: see `Member.written`."""
+    def __init__(self, level: int) -> None:
+        self.level = level
+
+    @overload
+    def __get__(self, features: None, owner: type) -> Self: ...
+    @overload
+    def __get__(self, features: "Features", owner: type) -> bool: ...
+    def __get__(self, features: "Features | None", owner: type) -> Self | bool:
+        return self if features is None else features.level >= self.level
+
+
+class Features:
+    """What one level can do: `at(5).late_attempts` is true, and `Features.late_attempts.level` is 5."""
+
+    def __init__(self, level: int) -> None:
+        self.level = level
+        for name, each in vars(Features).items():
+            if isinstance(each, Since):
+                setattr(self, name, getattr(self, name))  # rules ask on every operation, so store the answers
+
+    full_member_records = Since(2)
+    """A member's record has a peer address and a role, and no two members share an address."""
+    leadership_transfer = Since(2)
+    """A follower can ask the leader to hand over."""
+    digest_notes = Since(2)
+    skipped_entries = Since(2)
+    restores = Since(2)
+
+    incarnation_ids = Since(3)
+
+    chronicles = Since(4)
+    peer_snapshots = Since(4)
+    """A node can ask another node for a snapshot."""
+
+    embargoes = Since(5)
+    """A handler that cannot fence may clean."""
+    late_attempts = Since(5)
+    """The state records until when a failed attempt may take effect."""
+    guarded_drops = Since(5)
+    """Discarding and forgetting respect holds, and wait for attempts from before a restore."""
+    delay_checks = Since(5)
+    """A delayed operation cannot undo a later one."""
+    lease_history = Since(5)
+    """An ended lease records when it began, and whether it kept its resource."""
+    keep_before_sweep = Since(5)
+    """Keeping a resource does not wait until the leases of ended sessions are swept."""
+    grace_at_last_lease = Since(5)
+    """A resource gets the minimum grace that its namespace has when the last lease ends."""
+    earlier_pause_reasons = Since(5)
+    """A pause keeps the reason of an earlier pause."""
+    fleet_renewals = Since(5)
+    """The fleet's brake counts renewals as returns."""
+    missing_holders_bound = Since(5)
+    """A brake records a bounded number of missing holders."""
+    even_samples = Since(5)
+    """The fleet's brake samples sessions of all ages, not only the oldest."""
+
+    successions = Since(6)
+    """A snapshot may consist of an earlier snapshot, later entries and a `Succession`: see `restoring`."""
+
+    adoption = Since(7)
+    """The leader begins each level with `AdoptLevel`."""
+    time_of_day = Since(7)
+    """A batch may carry the time of day."""
+    acquire_options = Since(7)
+    """An acquire may have `renewed`, `existing` and several cleanups."""
+    callers = Since(7)
+    """An operation may carry its `Caller`."""
+    lockouts = Since(7)
+    """A refused holder's resources get a hold: see `lockouts`."""
+    releases_on_behalf = Since(7)
+    lease_ends = Since(7)
+    """A resource records how its leases ended."""
+    keep_while_in_use = Since(7)
+    """A resource can be kept while it has other leases or a hold."""
+    moved_targets = Since(7)
+    """A resource can still be leased when its cleanup's parameters lead to another target."""
+    retiming = Since(7)
+    """A resource does not store its namespace's minimum grace, so a new minimum reaches existing orphans."""
+    cleanup_outcomes = Since(7)
+    """Reports are detailed, and the state records how each cleanup ended."""
+    deletion_record = Since(7)
+    """Tombstones are also listed by number, and stay there when their name is used again."""
+    all_verdicts = Since(7)
+    """`SettleCleanup` may discard or end a grace, and a plain retry or discard needs no short form."""
+    revivals = Since(7)
+    """A dead letter is tried once more when its handler works again."""
+    long_retries = Since(7)
+    """New namespaces retry a cleanup for hours instead of minutes."""
+    steady_trials = Since(7)
+    """A breaker's pause does not grow when the trial was a cleanup that had failed before."""
+    renewers = Since(7)
+    """Brakes count only holders that are known to renew."""
+    brake_time_limits = Since(7)
+    """A brake ends by itself, and the wait after its release is bounded."""
+    settable_limits = Since(7)
+    history_by_weight = Since(7)
+    """The records of what has ended are bounded in bytes."""
+
+
+@lru_cache(maxsize=16)
+def at(level: int) -> Features:
+    return Features(level)
+
+
+# -- The level of an operation -----------------------------------------------------------------------------------------
+
+LEVEL_BY_VALUE = frozenset({AdoptLevel, RegisterMember, SettleCleanup})
+"""The operations that may need more than their form does."""
 
 
 def level_of(operation: Operation) -> int:
     """The level that every member must have before this is applied."""
-    if isinstance(operation, AdoptLevel):
-        return max(operation.level, EVIDENCE_LEVEL)
-    if isinstance(operation, RegisterMember) and len(operation.member.written()) > MEMBER_FIELDS_OF_LEVEL_1:
-        return 2
-    if isinstance(operation, SettleCleanup) and operation.verdict in (Verdict.DISCARD, Verdict.NOW):
-        return EVIDENCE_LEVEL
-    return LEVELS.get(type(operation), LEVEL_OLDEST)
+    level = forms.of(operation).level
+    if type(operation) not in LEVEL_BY_VALUE:
+        return level
+    match operation:
+        case AdoptLevel():
+            return max(level, operation.level)
+        case RegisterMember(member) if len(member.written()) > Member.FIELDS_ALWAYS:
+            return Features.full_member_records.level
+        case SettleCleanup(verdict=Verdict.DISCARD | Verdict.NOW, short=False):
+            return max(level, Features.all_verdicts.level)
+        case _:
+            return level
 
 
 def format_of(operations: Iterable[Operation], unix_ms: int = 0) -> int:
     """The format of a batch: the highest level that its operations and its time of day need."""
-    if unix_ms:
-        return max(EVIDENCE_LEVEL, format_of(operations))
-    types = set(map(type, operations))
-    if not _OF_MANY_LEVELS.isdisjoint(types):
-        return max(map(level_of, operations))
-    newer = LEVELS.keys() & types  # usually empty; this runs for every batch
-    return max((LEVELS[each] for each in newer), default=LEVEL_OLDEST)
+    return max([Features.time_of_day.level if unix_ms else LEVEL_OLDEST, *map(level_of, operations)])
+
+
+# -- The level of the cluster ------------------------------------------------------------------------------------------
 
 
 def own_level(member: Member) -> int:
@@ -161,7 +190,7 @@ def own_level(member: Member) -> int:
     return max(member.feature_level, LEVEL_OLDEST)
 
 
-def _counted(members: Iterable[Member]) -> Iterable[Member]:
+def _voting(members: Iterable[Member]) -> Iterable[Member]:
     """The members whose level counts. A learner does not: it votes only once it has read the whole log."""
     return (each for each in members if each.role is not MemberRole.LEARNER)
 
@@ -171,12 +200,12 @@ def cluster_level(members: Iterable[Member], used: int = LEVEL_OLDEST) -> int:
 
     The oldest while there is no cluster.
     """
-    return max(min((own_level(each) for each in _counted(members)), default=LEVEL_OLDEST), used)
+    return max(min((own_level(each) for each in _voting(members)), default=LEVEL_OLDEST), used)
 
 
 def holding_back(members: Iterable[Member], level: int) -> tuple[str, ...]:
     """Ids of the members below `level`, in the members' order."""
-    return tuple(each.id for each in _counted(members) if own_level(each) < level)
+    return tuple(each.id for each in _voting(members) if own_level(each) < level)
 
 
 def held_at(behind: Iterable[str], level: int) -> str:

@@ -9,6 +9,7 @@ from bisect import bisect_left, bisect_right, insort
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, MutableSequence, Sequence
 from enum import IntEnum
+from functools import lru_cache
 from itertools import islice
 from types import MappingProxyType
 from typing import Any, Generic, NamedTuple, TypeVar
@@ -357,9 +358,13 @@ class Queue(NamedTuple):
     tried: bool
 
 
+_queue = lru_cache(maxsize=256)(Queue)
+"""There are few queues, and finding one takes a third of the time of making it."""
+
+
 def queue_of(resource: Resource) -> Queue:
     assert resource.cleanup is not None, "what is due has a cleanup"
-    return Queue(resource.cleanup.handler, resource.lost_a_lease, resource.attempts > 0)
+    return _queue(resource.cleanup.handler, resource.lost_a_lease, resource.attempts > 0)
 
 
 class ReadyIndex:

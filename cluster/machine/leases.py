@@ -15,13 +15,7 @@ from functools import lru_cache
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import brakes, lockouts, resources
-from garbagetruck.cluster.machine.features import (
-    DELAYED_OPERATIONS_LEVEL,
-    EVIDENCE_LEVEL,
-    KEEP_UNSWEPT_LEVEL,
-    LEASE_HISTORY_LEVEL,
-)
+from garbagetruck.cluster.machine import brakes, lockouts, resources, sentences
 from garbagetruck.cluster.machine.indexes import TimerKind
 from garbagetruck.cluster.machine.model import (
     EXPIRY,
@@ -36,7 +30,6 @@ from garbagetruck.cluster.machine.model import (
 )
 from garbagetruck.cluster.machine.operations import (
     AcquireLease,
-    AcquireLeaseWith,
     Caller,
     CloseSession,
     OpenSession,
@@ -44,10 +37,6 @@ from garbagetruck.cluster.machine.operations import (
     ReleaseLeases,
     RenewLeases,
     RenewSessions,
-    RevokeHolder,
-    RevokeLeases,
-    RevokeSession,
-    caller_of,
 )
 from garbagetruck.cluster.machine.outcomes import (
     LeaseGranted,
@@ -60,10 +49,12 @@ from garbagetruck.cluster.machine.outcomes import (
     SessionOpened,
     SessionsRenewed,
     SessionView,
-    counted,
     over_quota,
 )
+from garbagetruck.cluster.machine.sentences import NOTHING, Sentence
 from garbagetruck.cluster.machine.state import State
+from garbagetruck.durations import format_remaining
+from garbagetruck.plurals import counted
 
 # -- Leases ------------------------------------------------------------------------------------------------------------
 
@@ -74,7 +65,8 @@ gets no such margin, since it is harmless not to shorten a lease.
 RAISE_IT = "or raise the limit with `namespace set`"
 RELEASE_OR_RAISE = f"release leases, {RAISE_IT}"
 RELEASES = (EndReason.RELEASED, EndReason.KEPT)
-_DETAILS = {each: each.value for each in EndReason}
+_ACTIVE, _ACQUIRED = LeaseState.ACTIVE, EventType.LEASE_ACQUIRED
+"""Python 3.11 takes as long to look up an enum's member as to call a function."""
 _shared: Callable[[int], int] = lru_cache(maxsize=16)(int)
 """Lets neighbouring leases share equal integers, which take 32 bytes each."""
 
@@ -83,7 +75,7 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
     if refusal := _may_acquire(state, operation) or resources.may_acquire(state, operation):
         return refusal
     session = state.sessions.get(operation.session_id) if operation.session_id else None
-    caller = caller_of(operation)
+    caller = operation.caller
     if session is not None:
         session = renew_session(state, session, caller)
     elif caller is not None:
@@ -91,23 +83,23 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
     namespace = state.namespaces.rows[operation.namespace].name  # leases share one string
     holder = session.holder if session is not None else state.holders.shared(namespace, operation.holder)
     lease = Lease(
-        operation.lease_id,
-        namespace,
-        operation.resource,
-        holder,
-        state.next_token(),
-        session.ttl_ms if session is not None else _shared(operation.ttl_ms),
-        0 if session is not None else _shared(state.clock_ms + operation.ttl_ms),
-        session.id if session is not None else "",
-        state.clock_ms,
-        operation.labels,
+        id=operation.lease_id,
+        namespace=namespace,
+        resource=operation.resource,
+        holder=holder,
+        token=state.next_token(),
+        ttl_ms=session.ttl_ms if session is not None else _shared(operation.ttl_ms),
+        deadline_ms=0 if session is not None else _shared(state.clock_ms + operation.ttl_ms),
+        session_id=session.id if session is not None else "",
+        created_ms=state.clock_ms,
+        labels=operation.labels,
     )
     resources.attach(state, operation, lease)
     state.add_lease(lease)
-    _emit(state, EventType.LEASE_ACQUIRED, lease)
-    if isinstance(operation, AcquireLeaseWith) and operation.renewed:
+    _emit(state, _ACQUIRED, lease)
+    if operation.renewed:
         state.note_renewer(lease.namespace, lease.holder)
-    brakes.note_return(state, lease.namespace, lease.holder)
+    brakes.note_return(state, namespace, holder)
     return LeaseGranted(view_lease(state, lease, state.clock_ms))
 
 
@@ -152,7 +144,7 @@ def renew(state: State, operation: RenewLeases) -> LeasesRenewed:
     prolonged: dict[str, Lease] = {}
     leases, namespace, clock_ms = state.leases.rows, operation.namespace, state.clock_ms
     braked, renewers = brakes.listens(state, namespace), brakes.renewers(state, namespace)
-    caller, marks = caller_of(operation), state.lockouts.rows
+    caller, marks = operation.caller, state.lockouts.rows
     expires_ms = 0 if caller is None else caller.expires_unix_ms
     latest_ttl_ms, deadline_ms, holder = 0, 0, ""
     for position, lease_id in enumerate(operation.lease_ids):
@@ -189,7 +181,7 @@ def renew(state: State, operation: RenewLeases) -> LeasesRenewed:
 
 def _was_delayed(state: State, operation: RenewLeases | ReleaseHolder, applied_ms: int, doubt_ms: int) -> bool:
     """Whether the operation entered the cluster more than `doubt_ms` before `applied_ms`."""
-    return state.level_used >= DELAYED_OPERATIONS_LEVEL and operation.entered_ms + doubt_ms < applied_ms
+    return state.features.delay_checks and operation.entered_ms + doubt_ms < applied_ms
 
 
 def _renew_with_session(state: State, lease_id: str, namespace: str, caller: Caller | None) -> int | Refused:
@@ -221,12 +213,12 @@ def _release_one(state: State, lease_id: str, operation: ReleaseLeases) -> Refus
             # A repeated release is the same release, as long as it asks no more than the first did.
             return may_repeat_release(state, ended, keep=operation.keep_resource)
         return refuse_ended_lease(state, lease_id, operation.namespace)
-    if operation.keep_resource and state.level_used < EVIDENCE_LEVEL:
+    if operation.keep_resource and not state.features.keep_while_in_use:
         if refusal := may_keep(state, lease):
             return refusal
         for each in _unswept_others(state, lease):
             end_with_session(state, each)
-    kept = operation.keep_resource and state.level_used >= LEASE_HISTORY_LEVEL
+    kept = operation.keep_resource and state.features.lease_history
     _release(state, lease, operation, EndReason.KEPT if kept else EndReason.RELEASED, keep=operation.keep_resource)
     return None
 
@@ -259,11 +251,11 @@ def _release(
     state: State, lease: Lease, operation: ReleaseLeases | ReleaseHolder, reason: EndReason, *, keep: bool = False
 ) -> None:
     """A holder may rely until the deadline on a lease that somebody else releases."""
-    relied_until_ms, note = 0, ""
-    if isinstance(operation, RevokeLeases | RevokeHolder):
+    relied_until_ms, detail = 0, NOTHING
+    if operation.on_behalf:
         relied_until_ms = lease_deadline_ms(state, lease) or 0
-        note = (operation.actor and f" by {operation.actor}") + (operation.reason and f": {operation.reason}")
-    end(state, lease, reason, keep_resource=keep, relied_until_ms=relied_until_ms, note=note)
+        detail = sentences.released_on_behalf(reason, operation.actor, operation.reason)
+    end(state, lease, reason, keep_resource=keep, relied_until_ms=relied_until_ms, detail=detail)
 
 
 def end_with_session(state: State, lease: Lease) -> None:
@@ -281,33 +273,29 @@ def end(
     keep_resource: bool = False,
     ended_ms: int = -1,
     relied_until_ms: int = 0,
-    note: str = "",
+    detail: Sentence = NOTHING,
 ) -> None:
     """End a lease and detach it from its resource. `ended_ms` -1 means now."""
     if state.lockouts.rows and reason in EXPIRY:
         lockouts.hold_if_locked_out(state, lease)
-    close(state, lease, reason, ended_ms=ended_ms, note=note)
+    close(state, lease, reason, ended_ms=ended_ms, detail=detail)
     resources.detach(state, lease, LeaseEnds(lease.holder, reason in EXPIRY, relied_until_ms), keep=keep_resource)
     if reason in EXPIRY and not brakes.is_timer(state, lease):
         brakes.note_expiry(state, lease.namespace, lease.holder)
 
 
-def close(state: State, lease: Lease, reason: EndReason, *, ended_ms: int = -1, note: str = "") -> None:
-    """End a lease, and leave its resource to the caller. `note` follows the reason in the event."""
+def close(state: State, lease: Lease, reason: EndReason, *, ended_ms: int = -1, detail: Sentence = NOTHING) -> None:
+    """End a lease, and leave its resource to the caller. The event's `detail` is by default the reason."""
     state.drop_lease(lease)
     if state.lockouts.rows:
         lockouts.forget_lease(state, lease)
     ended_ms = state.clock_ms if ended_ms < 0 else ended_ms
     state.ended_leases.keep(lease.id, ended_lease(state, lease, reason, ended_ms), state.bounds.ended_leases_max)
-    _emit(
-        state,
-        EventType.LEASE_EXPIRED if reason in EXPIRY else EventType.LEASE_RELEASED,
-        lease,
-        f"{reason}{note}" if note else _DETAILS[reason],
-    )
+    kind = EventType.LEASE_EXPIRED if reason in EXPIRY else EventType.LEASE_RELEASED
+    _emit(state, kind, lease, detail or sentences.END_REASONS[reason])
 
 
-def _emit(state: State, kind: EventType, lease: Lease, detail: str = "") -> None:
+def _emit(state: State, kind: EventType, lease: Lease, detail: Sentence = NOTHING) -> None:
     state.emit(
         kind,
         lease.namespace,
@@ -321,7 +309,7 @@ def _emit(state: State, kind: EventType, lease: Lease, detail: str = "") -> None
 
 
 # -- Releases with `keep_resource` -------------------------------------------------------------------------------------
-# Before feature level 7, only the last holder could keep a resource, and only if it had no hold.
+# Without `Features.keep_while_in_use`, only the last holder can keep a resource, and only if it has no hold.
 
 UNSWEPT_OTHERS_MAX = 32
 """Leases of ended sessions that one keep may end; with more, all are left to the sweep. A batch may keep a thousand
@@ -332,14 +320,14 @@ resources, and its work delays every other call.
 def _unswept_others(state: State, lease: Lease) -> list[Lease]:
     """The resource's other leases whose sessions have ended; empty if it has too many other leases."""
     leases = state.resources[(lease.namespace, lease.resource)].leases
-    if state.level_used < KEEP_UNSWEPT_LEVEL or len(leases) - 1 > UNSWEPT_OTHERS_MAX:
+    if not state.features.keep_before_sweep or len(leases) - 1 > UNSWEPT_OTHERS_MAX:
         return []
     others = [state.leases.rows[each] for each in leases if each != lease.id]
     return [each for each in others if is_over(state, each)]
 
 
 def may_keep(state: State, lease: Lease) -> Refused | None:
-    """Why this lease may not keep its resource before feature level 7, or None."""
+    """Why this lease may not keep its resource without that feature, or None."""
     resource = state.resources[(lease.namespace, lease.resource)]
     others = len(resource.leases) - 1 - len(_unswept_others(state, lease))
     if others:
@@ -395,7 +383,7 @@ def open_session(state: State, operation: OpenSession) -> SessionOpened | Refuse
         state.clock_ms,
     )
     state.add_session(session)
-    lockouts.note_accepted(state, lockouts.session_key(session.id), caller_of(operation))
+    lockouts.note_accepted(state, lockouts.session_key(session.id), operation.caller)
     state.emit(EventType.SESSION_OPENED, session.namespace, session_id=session.id, holder=session.holder)
     if brakes.renewers(state, session.namespace) is not None:
         state.note_renewer(session.namespace, session.holder)
@@ -431,7 +419,7 @@ def renew_session(state: State, session: Session, caller: Caller | None) -> Sess
 def renew_sessions(state: State, operation: RenewSessions) -> SessionsRenewed:
     remaining: list[int] = []
     refusals: list[tuple[int, Refused]] = []
-    namespace, caller = operation.namespace, caller_of(operation)
+    namespace, caller = operation.namespace, operation.caller
     for position, session_id in enumerate(operation.session_ids):
         session = state.sessions.rows.get(session_id)
         if session is None or session.namespace != namespace:
@@ -451,7 +439,7 @@ def close_session(state: State, operation: CloseSession) -> SessionClosed | Refu
             return SessionClosed(0)  # closing is idempotent
         return refuse_ended_session(state, operation.session_id, operation.namespace)
     ending = state.leases_by_session.count(session.id)
-    end_session(state, session, EndReason.RELEASED, session.deadline_ms if isinstance(operation, RevokeSession) else 0)
+    end_session(state, session, EndReason.RELEASED, session.deadline_ms if operation.on_behalf else 0)
     return SessionClosed(ending)
 
 
@@ -470,7 +458,7 @@ def end_session(state: State, session: Session, reason: EndReason, relied_until_
         session.namespace,
         session_id=session.id,
         holder=session.holder,
-        detail=reason.value,
+        detail=sentences.END_REASONS[reason],
     )
 
 
@@ -502,37 +490,37 @@ def view_lease(state: State, lease: Lease, clock_ms: int) -> LeaseView:
     if deadline_ms is None:
         return view_ended_lease(end_of(state, lease))
     return LeaseView(
-        lease.id,
-        lease.namespace,
-        lease.resource,
-        lease.holder,
-        lease.token,
-        lease.ttl_ms,
-        max(0, deadline_ms - clock_ms),
-        lease.session_id,
-        LeaseState.ACTIVE,
-        "",
-        0,
-        lease.labels,
-        lease.created_ms,
-        deadline_ms - lease.ttl_ms,
+        id=lease.id,
+        namespace=lease.namespace,
+        resource=lease.resource,
+        holder=lease.holder,
+        fencing_token=lease.token,
+        ttl_ms=lease.ttl_ms,
+        remaining_ms=max(0, deadline_ms - clock_ms),
+        session_id=lease.session_id,
+        state=_ACTIVE,
+        end_reason="",
+        ended_ms=0,
+        labels=lease.labels,
+        created_ms=lease.created_ms,
+        renewed_ms=deadline_ms - lease.ttl_ms,
     )
 
 
 def ended_lease(state: State, lease: Lease, reason: EndReason, ended_ms: int) -> EndedLease:
     """The record of a lease that ended at `ended_ms`."""
     return EndedLease(
-        lease.id,
-        lease.namespace,
-        lease.resource,
-        lease.holder,
-        lease.token,
-        lease.ttl_ms,
-        lease.session_id,
-        ended_ms,
-        reason,
-        lease.labels,
-        lease.created_ms if state.level_used >= LEASE_HISTORY_LEVEL else 0,
+        id=lease.id,
+        namespace=lease.namespace,
+        resource=lease.resource,
+        holder=lease.holder,
+        token=lease.token,
+        ttl_ms=lease.ttl_ms,
+        session_id=lease.session_id,
+        ended_ms=ended_ms,
+        reason=reason,
+        labels=lease.labels,
+        created_ms=lease.created_ms if state.features.lease_history else 0,
     )
 
 
@@ -545,19 +533,19 @@ def end_of(state: State, lease: Lease) -> EndedLease:
 
 def view_ended_lease(ended: EndedLease) -> LeaseView:
     return LeaseView(
-        ended.id,
-        ended.namespace,
-        ended.resource,
-        ended.holder,
-        ended.token,
-        ended.ttl_ms,
-        0,
-        ended.session_id,
-        LeaseState.EXPIRED if ended.reason in EXPIRY else LeaseState.RELEASED,
-        ended.reason.value,
-        ended.ended_ms,
-        ended.labels,
-        ended.created_ms,
+        id=ended.id,
+        namespace=ended.namespace,
+        resource=ended.resource,
+        holder=ended.holder,
+        fencing_token=ended.token,
+        ttl_ms=ended.ttl_ms,
+        remaining_ms=0,
+        session_id=ended.session_id,
+        state=LeaseState.EXPIRED if ended.reason in EXPIRY else LeaseState.RELEASED,
+        end_reason=ended.reason.value,
+        ended_ms=ended.ended_ms,
+        labels=ended.labels,
+        created_ms=ended.created_ms,
     )
 
 
@@ -571,29 +559,29 @@ def find_lease(state: State, lease_id: str, clock_ms: int) -> LeaseView | None:
 
 def view_session(state: State, session: Session, clock_ms: int) -> SessionView:
     return SessionView(
-        session.id,
-        session.namespace,
-        session.holder,
-        session.ttl_ms,
-        max(0, session.deadline_ms - clock_ms),
-        state.leases_by_session.count(session.id),
-        True,
-        "",
-        0,
+        id=session.id,
+        namespace=session.namespace,
+        holder=session.holder,
+        ttl_ms=session.ttl_ms,
+        remaining_ms=max(0, session.deadline_ms - clock_ms),
+        lease_count=state.leases_by_session.count(session.id),
+        active=True,
+        end_reason="",
+        ended_ms=0,
     )
 
 
 def view_ended_session(state: State, ended: EndedSession) -> SessionView:
     return SessionView(
-        ended.id,
-        ended.namespace,
-        ended.holder,
-        ended.ttl_ms,
-        0,
-        state.leases_by_session.count(ended.id),
-        False,
-        ended.reason.value,
-        ended.ended_ms,
+        id=ended.id,
+        namespace=ended.namespace,
+        holder=ended.holder,
+        ttl_ms=ended.ttl_ms,
+        remaining_ms=0,
+        lease_count=state.leases_by_session.count(ended.id),
+        active=False,
+        end_reason=ended.reason.value,
+        ended_ms=ended.ended_ms,
     )
 
 
@@ -614,10 +602,10 @@ def refuse_ended_lease(state: State, lease_id: str, namespace: str) -> Refused:
             f"no lease {lease_id!r} in namespace {namespace!r}: it never existed here, or ended too long ago",
             "lease_id",
         )
-    ago_ms = state.clock_ms - view.ended_ms
+    ago = format_remaining(state.clock_ms - view.ended_ms)
     return Refused(
         Reason.LEASE_ENDED,
-        f"lease {lease_id!r} on {view.resource!r} ended {ago_ms} ms ago ({view.end_reason}); acquire it again",
+        f"lease {lease_id!r} on {view.resource!r} ended {ago} ago ({view.end_reason}); acquire it again",
         "lease_id",
         metadata=(
             ("ended_ms", str(view.ended_ms)),
@@ -635,9 +623,10 @@ def refuse_ended_session(state: State, session_id: str, namespace: str) -> Refus
             f"no session {session_id!r} in namespace {namespace!r}: it never existed here, or ended too long ago",
             "session_id",
         )
+    ago = format_remaining(state.clock_ms - view.ended_ms)
     return Refused(
         Reason.SESSION_ENDED,
-        f"session {session_id!r} ended {state.clock_ms - view.ended_ms} ms ago ({view.end_reason}); open a new one",
+        f"session {session_id!r} ended {ago} ago ({view.end_reason}); open a new one",
         "session_id",
         metadata=(("ended_ms", str(view.ended_ms)), ("end_reason", view.end_reason)),
     )

@@ -16,6 +16,7 @@ with its lease, its session, or its holder's last lease.
 from collections.abc import Iterator
 from itertools import islice
 
+from garbagetruck.cluster.machine import sentences, transitions
 from garbagetruck.cluster.machine.model import (
     EXPIRY,
     KEEP_REFUSED_HOLD,
@@ -61,7 +62,7 @@ def note_accepted(state: State, key: str, caller: Caller | None) -> None:
 
 
 def note_refusal(state: State, refusal: NoteRefusal) -> Acknowledged:
-    why = _refused(refusal.grant)
+    why = sentences.holder_refused(refusal.grant)
     for key, about in _unmarked(state, refusal):
         state.lockouts.put(key, Lockout(key, 0, state.clock_ms, refusal.grant))
         kind, namespace = EventType.HOLDER_REFUSED, refusal.namespace
@@ -127,10 +128,6 @@ def _refused_since(state: State, key: str, since_ms: int) -> Lockout | None:
     return known if known is not None and known.refused_ms is not None and known.refused_ms >= since_ms else None
 
 
-def _refused(grant: str) -> str:
-    return f"its holder was refused: {f'grant {grant}' if grant else 'no valid credentials'}"
-
-
 # -- Ends of leases and sessions ---------------------------------------------------------------------------------------
 
 
@@ -158,15 +155,16 @@ def hold_if_locked_out(state: State, lease: Lease) -> None:
     if known is None:
         return
     if known.refused_ms is not None:
-        _hold(state, lease, REFUSED_HOLD, _refused(known.grant))
+        _hold(state, lease, REFUSED_HOLD, sentences.holder_refused(known.grant))
     elif not 0 < time_of_moment(state, state.clock_ms) < known.expires_unix_ms - OFF_MS_MAX:  # or it is unknown
-        _hold(state, lease, REFUSED_HOLD, "its holder's certificate expired before the lease did")
+        _hold(state, lease, REFUSED_HOLD, sentences.certificate_expired())
 
 
-def _hold(state: State, lease: Lease | EndedLease, hold_id: str, why: str) -> None:
+def _hold(state: State, lease: Lease | EndedLease, hold_id: str, why: sentences.Sentence) -> None:
     if (resource := _unprotected(state, lease, hold_id)) is not None:
-        state.revise(resource, holds=(*resource.holds, Hold(hold_id, why, lease.holder, state.clock_ms)))
-        state.chronicle(EventType.HOLD_PLACED, resource, f"{hold_id}: {why}", lease_id=lease.id, holder=lease.holder)
+        transitions.change_holds(state, resource, (*resource.holds, Hold(hold_id, why, lease.holder, state.clock_ms)))
+        detail = sentences.hold_placed(hold_id, why)
+        state.chronicle(EventType.HOLD_PLACED, resource, detail, lease_id=lease.id, holder=lease.holder)
 
 
 def _unprotected(state: State, lease: Lease | EndedLease, hold_id: str) -> Resource | None:
@@ -182,5 +180,5 @@ def note_kept(state: State, resource: Resource, holder: str) -> Resource:
     left = tuple(each for each in resource.holds if each.id != KEEP_REFUSED_HOLD)
     if left == resource.holds:
         return resource
-    state.chronicle(EventType.HOLD_REMOVED, resource, f"{KEEP_REFUSED_HOLD}: it is kept now", holder=holder)
-    return state.revise(resource, holds=left)
+    state.chronicle(EventType.HOLD_REMOVED, resource, sentences.kept_after_refusal(), holder=holder)
+    return transitions.change_holds(state, resource, left)

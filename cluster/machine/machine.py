@@ -9,17 +9,18 @@ It knows nothing of Raft, networks, disks or wall clocks.
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from typing import Any, get_args
 
-from msgspec.structs import replace
+import msgspec
 from typing_extensions import override
 
 from garbagetruck.cluster.machine import (
+    adoption,
     brakes,
     cleanups,
     codec,
     features,
+    forms,
     leases,
     lockouts,
     membership,
@@ -27,16 +28,15 @@ from garbagetruck.cluster.machine import (
     operations,
     requests,
     resources,
+    sentences,
     sweep,
+    validation,
 )
 from garbagetruck.cluster.machine.model import (
     DEFAULT_NAMESPACE,
-    EXPIRY,
     EventType,
-    LeaseEnds,
     Namespace,
     Resource,
-    Retiming,
 )
 from garbagetruck.cluster.machine.operations import (
     Batch,
@@ -51,8 +51,7 @@ from garbagetruck.cluster.machine.snapshot import Capture
 from garbagetruck.cluster.machine.state import State, note_time_of_day
 
 
-@dataclass(frozen=True, slots=True)
-class Applied:
+class Applied(msgspec.Struct, frozen=True):
     """The result of one log entry. If `refused` is set, the whole batch was refused and nothing changed."""
 
     proposer: str
@@ -64,8 +63,6 @@ class Applied:
 
 SKIPPED_MAX = 64
 """Skipped entries that the state lists. Older ones show only in the digest."""
-SKIP_LEVEL = 2
-"""The feature level from which the state records skipped entries."""
 
 
 class Machine(Queries):
@@ -91,13 +88,14 @@ class Machine(Queries):
         return Capture(self._state, applied_index, self._state.epoch)
 
     @property
-    def supports_revoking(self) -> bool:
-        """Whether the cluster supports releases on a holder's behalf."""
-        return self.level_used >= features.EVIDENCE_LEVEL
+    def level_to_adopt(self) -> int | None:
+        """The level that a leader begins with `AdoptLevel` now: the highest that all read, unless it is in use."""
+        level = min(self.feature_level, self.level)
+        return level if level > self.level_used and features.at(level).adoption else None
 
-    def loggable(self, verdict: operations.SettleCleanup) -> operations.OfResource:
+    def loggable(self, verdict: operations.SettleCleanup) -> operations.SettleCleanup:
         """A plain retry or discard in the form that every member reads."""
-        return verdict if self.level_used >= features.EVIDENCE_LEVEL else operations.oldest_form(verdict)
+        return verdict if self.features.all_verdicts else forms.shortened(verdict)
 
     def lookalike(self, namespace: str, name: str, token: int = 0) -> str:
         """Another resource's name that is easily confused with `name`, or "".
@@ -125,7 +123,7 @@ class Machine(Queries):
         requests.evict(state)
         sweep.sweep(state)
         # A batch of a format that was used before has nothing in it that a member could not read.
-        apply_one = _apply if batch.format <= state.level_used else _apply_if_enabled
+        apply_one = _apply if batch.format <= state.features.level else _apply_if_enabled
         outcomes = tuple([apply_one(state, operation) for operation in batch.operations])
         return Applied(batch.proposer, batch.sequence, batch.epoch, outcomes)
 
@@ -147,9 +145,9 @@ class Machine(Queries):
         Nothing of it is applied, not even its stamp. The state records the skip.
         """
         state = self._state
-        state.level_used = max(state.level_used, SKIP_LEVEL)
+        state.use_level(features.Features.skipped_entries.level)
         state.skipped = (*state.skipped, (index, checksum))[-SKIPPED_MAX:]
-        detail = f"entry {index}, checksum {checksum:08x}, was skipped by order of an operator"
+        detail = sentences.entry_skipped(index, checksum)
         state.emit(EventType.ENTRY_SKIPPED, detail=detail)
         return Applied("", 0, 0, (), Refused(Reason.INVALID_ARGUMENT, detail))
 
@@ -166,20 +164,17 @@ class Machine(Queries):
 
 def _apply_if_enabled(state: State, operation: Operation) -> Outcome:
     outcome = features.not_enabled(state.members.values(), state.level_used, operation) or _apply(state, operation)
-    level = features.level_of(operation)
-    if not isinstance(outcome, Refused) and level > state.level_used:
-        before, state.level_used = state.level_used, level
-        if before < features.EVIDENCE_LEVEL <= level:
-            _adopt_evidence_level(state)
+    if not isinstance(outcome, Refused):
+        adoption.adopt(state, features.level_of(operation))
     return outcome
 
 
 def _apply(state: State, operation: Any) -> Outcome:
     kind = type(operation)
-    effect = _EFFECT_OF_TYPE[kind]
+    effect = EFFECTS[kind]
     if kind not in _OF_CLIENTS:
         return effect(state, operation)
-    if refusal := operations.check_operation(operation, state.bounds) or requests.too_old(state, operation):
+    if refusal := validation.check_operation(operation, state.bounds) or requests.too_old(state, operation):
         return refusal
     if operation.namespace not in state.namespaces.rows and isinstance(operation, NamespaceOperation):
         return namespaces.unknown(operation.namespace)
@@ -188,7 +183,7 @@ def _apply(state: State, operation: Any) -> Outcome:
     return effect(state, operation)
 
 
-def _claim(state: State, operation: operations.ClaimOperation) -> Outcome:
+def _claim(state: State, operation: operations.ClaimCleanup) -> Outcome:
     if operation.namespace not in state.namespaces:
         return namespaces.unknown(operation.namespace)
     return cleanups.claim(state, operation, sweep_behind=sweep.behind(state))
@@ -203,8 +198,6 @@ def _with_resource(effect: Callable[[State, Any, Resource], Outcome]) -> Callabl
     return apply
 
 
-_settle = _with_resource(cleanups.settle)
-
 EFFECTS: dict[type, Callable[[State, Any], Outcome]] = {
     operations.AcquireLease: leases.acquire,
     operations.RenewLeases: leases.renew,
@@ -217,12 +210,10 @@ EFFECTS: dict[type, Callable[[State, Any], Outcome]] = {
     operations.PlaceHold: _with_resource(resources.place_hold),
     operations.RemoveHold: _with_resource(resources.remove_hold),
     operations.ForgetResource: _with_resource(cleanups.forget),
-    operations.ClaimOperation: _claim,
+    operations.ClaimCleanup: _claim,
     operations.ReportCleanup: cleanups.report,
     operations.PostponeCleanup: _with_resource(cleanups.postpone),
-    operations.SettleCleanup: _settle,
-    operations.RetryCleanup: lambda state, old: _settle(state, operations.as_verdict(old)),
-    operations.DiscardCleanup: lambda state, old: _settle(state, operations.as_verdict(old)),
+    operations.SettleCleanup: _with_resource(cleanups.settle),
     operations.PauseCleanups: namespaces.pause,
     operations.ResumeCleanups: namespaces.resume,
     operations.SetNamespace: namespaces.set_namespace,
@@ -245,45 +236,6 @@ EFFECTS: dict[type, Callable[[State, Any], Outcome]] = {
     operations.KeepChronicles: lambda *_: Acknowledged(),
     operations.AdoptLevel: lambda *_: Acknowledged(),
 }
-"""What each operation and its subclasses do. The last two only raise `State.level_used`."""
+"""What each operation does. The last two only raise the level that is used."""
 _OF_CLIENTS = frozenset(get_args(ClientOperation))
-# An operation without an effect fails here, at import.
-_EFFECT_OF_TYPE = {each: EFFECTS.get(each) or EFFECTS[each.__base__] for each in get_args(Operation)}
-
-
-# -- Adopting feature level 7 ------------------------------------------------------------------------------------------
-# This runs once. An upgrade frees nothing that a brake holds: where a fact was not recorded, the safer one is assumed.
-
-
-def _adopt_evidence_level(state: State) -> None:
-    for session in state.sessions.values():
-        state.note_renewer(session.namespace, session.holder)
-    for lease in state.leases.values():
-        state.note_renewer(lease.namespace, lease.holder)
-    _mark_expired(state)
-    _restart_brakes(state)
-    for name in state.namespaces:  # until now, a raised minimum grace did not reach existing orphans
-        resources.retime(state, Retiming(name))
-    # Only a new cluster gets the new defaults. One that has run before has a bound on stories by now.
-    if not state.stories_ms_max and state.namespaces[DEFAULT_NAMESPACE] == Namespace(DEFAULT_NAMESPACE):
-        state.namespaces.put(DEFAULT_NAMESPACE, Namespace(DEFAULT_NAMESPACE, cleanup=namespaces.DEFAULT_CLEANUP))
-
-
-def _mark_expired(state: State) -> None:
-    """Mark the resources that lost a lease by expiry and still have others. Orphans count as marked anyway."""
-    for ended in state.ended_leases.values():
-        resource = state.resources.get((ended.namespace, ended.resource)) if ended.reason in EXPIRY else None
-        if resource is not None and resource.leases and resource.generation <= ended.token:
-            ends = replace(resource.ends or LeaseEnds(ended.holder), expired=True)
-            state.replace_resource(replace(resource, ends=ends), resource)
-
-
-def _restart_brakes(state: State) -> None:
-    """Start the time limit of engaged brakes now, and cap the wait after a release."""
-    latest_ms = state.passed_ms(brakes.RETURN_MS_MAX)
-    for each in list(state.namespaces.values()):
-        since_ms, wait_ms = state.clock_ms if each.brake_engaged else 0, min(each.cleanups_not_before_ms, latest_ms)
-        state.namespaces.put(each.name, replace(each, brake_since_ms=since_ms, cleanups_not_before_ms=wait_ms))
-    if (fleet := state.fleet) is not None:
-        since_ms, wait_ms = state.clock_ms if fleet.engaged else 0, min(fleet.cleanups_not_before_ms, latest_ms)
-        state.fleet = replace(fleet, since_ms=since_ms, cleanups_not_before_ms=wait_ms)
+assert EFFECTS.keys() == set(get_args(Operation)), "every operation has an effect"

@@ -15,11 +15,9 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import features
+from garbagetruck.cluster.machine import features, sentences
 from garbagetruck.cluster.machine.model import DigestNote, EventType, Member, MemberRole
 from garbagetruck.cluster.machine.operations import (
-    COUNT_MAX,
-    DAY_MS,
     AddMember,
     CreateCluster,
     EnterEpoch,
@@ -34,6 +32,7 @@ from garbagetruck.cluster.machine.operations import (
 from garbagetruck.cluster.machine.outcomes import Acknowledged, MemberChanged, Reason, Refused, over_quota
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.machine.tables import DIGEST_MASK
+from garbagetruck.cluster.machine.validation import COUNT_MAX, DAY_MS
 
 BOUND_MS_MAX = 3_660 * DAY_MS
 _INCARNATION_ID = re.compile(r"[A-Za-z0-9]{1,64}", re.ASCII)
@@ -78,15 +77,15 @@ def register(state: State, operation: RegisterMember) -> Acknowledged | Refused:
             f"member {member.id!r} is known with another data folder; a wiped node must return as a new member",
         )
     # A node of the oldest level takes any address, and all must decide alike (I3).
-    oldest = features.cluster_level(state.members.values(), state.level_used) == features.LEVEL_OLDEST
-    taken = None if oldest else _taken(state, member)
+    readable = features.at(features.cluster_level(state.members.values(), state.level_used))
+    taken = _taken(state, member) if readable.full_member_records else None
     if taken is not None:
         return taken
     # A node does not choose its role. A node of feature level 1 sends no peer address.
     member = replace(member, role=known.role, peer=member.peer or known.peer)
     if known != member:
         state.members.put(member.id, member)
-        state.emit(EventType.MEMBER_CHANGED, detail=f"{member.id} at {member.api}, version {member.version}")
+        state.emit(EventType.MEMBER_CHANGED, detail=sentences.member_registered(member.id, member.api, member.version))
     return Acknowledged()
 
 
@@ -102,7 +101,7 @@ def add(state: State, operation: AddMember) -> MemberChanged | Refused:
         return over_quota("the cluster", "members_max", most, "remove a member first")
     member = replace(wanted, version="", feature_level=0, role=MemberRole.LEARNER)
     state.members.put(member.id, member)
-    state.emit(EventType.MEMBER_CHANGED, holder=operation.actor, detail=f"{member.id} added, at {member.raft}")
+    state.emit(EventType.MEMBER_CHANGED, holder=operation.actor, detail=sentences.member_added(member.id, member.raft))
     return MemberChanged(member)
 
 
@@ -123,7 +122,9 @@ def _take_back(state: State, operation: AddMember, known: Member) -> MemberChang
     addresses = {"api": wanted.api, "http": wanted.http, "raft": wanted.raft, "peer": wanted.peer}
     member = replace(known, role=MemberRole.LEARNER, **addresses)
     state.members.put(member.id, member)
-    state.emit(EventType.MEMBER_CHANGED, holder=operation.actor, detail=f"{member.id} taken back, at {member.raft}")
+    state.emit(
+        EventType.MEMBER_CHANGED, holder=operation.actor, detail=sentences.member_taken_back(member.id, member.raft)
+    )
     return MemberChanged(member)
 
 
@@ -143,7 +144,7 @@ def remove(state: State, operation: RemoveMember) -> MemberChanged | Refused:
         state.members.put(member.id, replace(member, role=MemberRole.LEAVING))
     else:
         state.members.pop(member.id)  # no node ever registered under this id, so Raft cannot know it
-    state.emit(EventType.MEMBER_CHANGED, holder=operation.actor, detail=f"{member.id} removed")
+    state.emit(EventType.MEMBER_CHANGED, holder=operation.actor, detail=sentences.member_removed(member.id))
     return MemberChanged(member)
 
 
@@ -155,13 +156,13 @@ def settle(state: State, operation: SettleMember) -> Acknowledged | Refused:
             return Refused(Reason.MEMBER_UNKNOWN, f"{member.id} was not removed: it is a {member.role}")
         if member is not None:
             state.members.pop(member.id)
-            state.emit(EventType.MEMBER_CHANGED, detail=f"{member.id} is gone")
+            state.emit(EventType.MEMBER_CHANGED, detail=sentences.member_gone(member.id))
         return Acknowledged()
     if member is None or member.role is MemberRole.LEAVING:
         return Refused(Reason.MEMBER_UNKNOWN, f"{operation.member_id!r} is not a member, or is leaving")
     if member.role is MemberRole.LEARNER:
         state.members.put(member.id, replace(member, role=MemberRole.VOTER))
-        state.emit(EventType.MEMBER_CHANGED, detail=f"{member.id} votes")
+        state.emit(EventType.MEMBER_CHANGED, detail=sentences.member_votes(member.id))
     return Acknowledged()
 
 
@@ -208,7 +209,7 @@ def _voters(state: State) -> int:
 
 def enter_epoch(state: State, operation: EnterEpoch) -> Acknowledged:
     state.leader = operation.leader
-    state.emit(EventType.LEADER_CHANGED, detail=f"{operation.leader} in epoch {state.epoch}")
+    state.emit(EventType.LEADER_CHANGED, detail=sentences.leader_changed(operation.leader, state.epoch))
     return Acknowledged()
 
 
@@ -230,8 +231,6 @@ def set_bounds(state: State, operation: SetBounds) -> Acknowledged | Refused:
 NOTES_MAX = 8
 """Digests that are remembered; the oldest goes. A report of an older one is refused."""
 INDEX_MAX = (1 << 63) - 1
-PAUSE_REASON_MAX = 1_024
-"""Characters."""
 
 
 def note_digest(state: State, operation: NoteDigest) -> Acknowledged | Refused:
@@ -256,10 +255,7 @@ def report_digest(state: State, operation: ReportDigest) -> Acknowledged | Refus
     reports = tuple(sorted((dict(noted.reports) | {node_id: digest}).items()))
     state.digest_notes.put(noted.index, replace(noted, reports=reports))
     if digest != noted.digest:
-        detail = (
-            f"digests differ at entry {noted.index}: {noted.noted_by}, which led, has {noted.digest:016x}, "
-            f"{node_id} has {digest:016x}"
-        )
+        detail = sentences.digests_differ(noted, node_id, digest)
         state.emit(EventType.DIGESTS_DIFFER, holder=node_id, detail=detail)
         if not known:
             _pause(state, detail)
@@ -291,12 +287,8 @@ def majority(noted: DigestNote, voters: frozenset[str]) -> int | None:
     return None
 
 
-def pause_reason(detail: str, before: str) -> str:
-    """Why cleanups are paused: the newest reason, and those before it as far as there is room."""
-    return f"{detail}; paused before: {before}"[:PAUSE_REASON_MAX] if before else detail
-
-
 def _pause(state: State, detail: str) -> None:
-    state.cleanups_pause_reason = pause_reason(detail, state.cleanups_pause_reason if state.cleanups_paused else "")
+    reason = sentences.paused(detail, state.cleanups_pause_reason if state.cleanups_paused else "")
+    state.cleanups_pause_reason = reason
     state.cleanups_paused = True
-    state.emit(EventType.CLEANUPS_PAUSED, detail=state.cleanups_pause_reason)
+    state.emit(EventType.CLEANUPS_PAUSED, detail=reason)

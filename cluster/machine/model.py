@@ -37,6 +37,8 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
 
     FIELDS_ALWAYS: ClassVar[int] = 0
     """For a record that gained fields: how many it had at first."""
+    FIELDS_WEIGHED: ClassVar[int] = 0
+    """For a record of the history: how many fields it had when weights began to decide what is evicted."""
 
     def written(self) -> Sequence[object]:
         """The fields for the log, the digest and snapshots.
@@ -44,10 +46,16 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         Trailing added fields are omitted while they have their defaults. A node that does not know them can then read
         the record, and computes the same digest.
         """
-        fields, always = astuple(self), self.FIELDS_ALWAYS
-        if not always:
-            return fields
-        defaults, end = self.__struct_defaults__, len(fields)
+        return self._trimmed(self.FIELDS_ALWAYS) if self.FIELDS_ALWAYS else astuple(self)
+
+    def weighed(self) -> object:
+        """What counts towards its weight. Later fields are omitted likewise, so all nodes evict alike."""
+        weighed = self.FIELDS_WEIGHED
+        return self._trimmed(weighed) if 0 < weighed < len(self.__struct_fields__) else self
+
+    def _trimmed(self, always: int) -> Sequence[object]:
+        fields, defaults = astuple(self), self.__struct_defaults__
+        end = len(fields)
         offset = end - len(defaults)
         while end > always and fields[end - 1] == defaults[end - 1 - offset]:
             end -= 1
@@ -73,6 +81,7 @@ class ResourceState(StrEnum):
 
 # For hot paths: Python 3.11 takes as long to look up an enum's member as to call a function.
 LIVE, ORPHANED, DUE, CLAIMED = ResourceState.LIVE, ResourceState.ORPHANED, ResourceState.DUE, ResourceState.CLAIMED
+DEAD_LETTER = ResourceState.DEAD_LETTER
 
 
 class EndReason(StrEnum):
@@ -99,7 +108,7 @@ class ReportResult(IntEnum):
     NOT_ATTEMPTED = 4
     """No effect was started (unknown handler, leadership lost first): uses up no attempt."""
     ALREADY_GONE = 5
-    """Nothing was there. Only a `ReportAttempt` carries this result and the following ones."""
+    """Nothing was there. Only a detailed report carries this result and the following ones."""
     GOES_ON = 6
     """A part is gone. The cleanup is due again at once, and its failures are reset."""
     ACCEPTED = 7
@@ -136,10 +145,6 @@ class CleanupSpec(Record, frozen=True):
     """Canonical target, `scheme:/segment/segment`, as the handler derived it."""
 
 
-TARGET_MOVED = "the root is another folder now"
-"""How the error of a cleanup begins if its parameters name another target by now."""
-
-
 class Steps(Record, frozen=True):
     """Two or more cleanups of one resource, which run in this order. Feature level 7."""
 
@@ -173,6 +178,7 @@ class EndedLease(Record, frozen=True):
     """The record of an ended lease, from which a late renewal learns when and why it ended."""
 
     FIELDS_ALWAYS: ClassVar[int] = 10
+    FIELDS_WEIGHED: ClassVar[int] = 11
 
     id: str
     namespace: str
@@ -285,15 +291,15 @@ class Resource(Record, frozen=True):
     fencing_token: int
     """Highest lease token issued on this resource."""
     created_ms: int
-    orphaned_ms: int
-    due_ms: int
+    orphaned_ms: int = 0
+    due_ms: int = 0
     """The first stamp at which the cleanup may (next) be claimed; 0 while live."""
-    claims: int
+    claims: int = 0
     """Claims committed so far. From the first on, this generation is never adopted."""
-    failures: int
+    failures: int = 0
     """Attempts that count towards the dead letter: those that failed or did not report in time."""
-    claim: Claim | None
-    last_error: str
+    claim: Claim | None = None
+    last_error: str = ""
     ends: LeaseEnds | None = None
     """None until a lease ends under feature level 7."""
     revival: Revival = Revival.NONE
@@ -303,9 +309,10 @@ class Resource(Record, frozen=True):
 
     @override
     def written(self) -> Sequence[object]:
-        if self.revival or self.grace_ended or self.steps is not None:
+        fields = astuple(self)
+        if fields[_AFTER_ENDS:] != _UNSET_AFTER_ENDS:
             return Record.written(self)
-        return astuple(self)[: self.FIELDS_ALWAYS + (self.ends is not None)]  # the same, in half the time
+        return fields[: self.FIELDS_ALWAYS + (self.ends is not None)]  # the same, in half the time
 
     @property
     def attempts(self) -> int:
@@ -332,6 +339,10 @@ class Resource(Record, frozen=True):
     def last_holder(self) -> str:
         """The holder whose lease ended last; empty when that is not known."""
         return "" if self.ends is None else self.ends.last_holder
+
+
+_AFTER_ENDS = Resource.FIELDS_ALWAYS + 1
+_UNSET_AFTER_ENDS = Resource.__struct_defaults__[_AFTER_ENDS - len(Resource.__struct_fields__) :]
 
 
 class Kept(Record, frozen=True):
@@ -438,6 +449,7 @@ class Tombstone(Record, frozen=True):
     """What is remembered of a cleaned resource."""
 
     FIELDS_ALWAYS: ClassVar[int] = 9
+    FIELDS_WEIGHED: ClassVar[int] = 13
 
     namespace: str
     name: str
@@ -610,6 +622,7 @@ class EventType(StrEnum):
 
 class Event(Record, frozen=True):
     FIELDS_ALWAYS: ClassVar[int] = 10
+    FIELDS_WEIGHED: ClassVar[int] = 11
 
     index: int
     at_ms: int
@@ -640,6 +653,12 @@ class Chronicle(Record, frozen=True):
     def written(self) -> Sequence[object]:
         return [self.namespace, self.name, [each.written() for each in self.events]]
 
+    @override
+    def weighed(self) -> object:
+        if len(Event.__struct_fields__) == Event.FIELDS_WEIGHED:
+            return self
+        return [self.namespace, self.name, [each.weighed() for each in self.events]]
+
 
 class TimeNote(Record, frozen=True):
     """One moment in both cluster time and time of day."""
@@ -657,7 +676,8 @@ class TimeNote(Record, frozen=True):
 class Wire(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Base of all messages between nodes.
 
-    Tags and field order are the wire format: append fields with defaults, never reorder, never reuse a tag.
+    Tags and field order are the wire format: append fields with defaults, never reorder, never reuse a tag. The tags of
+    operations are in `forms`.
     """
 
 
@@ -739,7 +759,7 @@ class Succession(Record, frozen=True):
     source: str
     """For people: what it is restored from."""
     incarnation_id: str = ""
-    """Random. Empty if a reader may lack `IDENTIFIED_LEVEL`; then the first leader with a storage draws one."""
+    """Random. Empty if a reader may lack `Features.incarnation_ids`; then the first leader with a storage draws one."""
     left_out_ttl_ms: int = 0
     """The longest known TTL among the entries that are not restored."""
 

@@ -4,8 +4,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import brakes, membership, resources, sweep
-from garbagetruck.cluster.machine.features import EVIDENCE_LEVEL, PAUSE_REASONS_LEVEL
+from garbagetruck.cluster.machine import brakes, membership, resources, sentences, sweep
 from garbagetruck.cluster.machine.model import (
     DEFAULT_NAMESPACE,
     BrakeSettings,
@@ -21,7 +20,6 @@ from garbagetruck.cluster.machine.operations import (
     ResumeCleanups,
     SetLimits,
     SetNamespace,
-    SetNamespaceWith,
 )
 from garbagetruck.cluster.machine.outcomes import Acknowledged, Reason, Refused, over_quota
 from garbagetruck.cluster.machine.state import State
@@ -29,7 +27,7 @@ from garbagetruck.cluster.machine.state import State
 S = TypeVar("S", NamespaceLimits, CleanupSettings, BrakeSettings)
 
 DEFAULT_CLEANUP = CleanupSettings(attempts_max=100)
-"""The default of new namespaces from feature level 7 on: the attempts spread over five to six hours."""
+"""The default of new namespaces with `Features.long_retries`: the attempts spread over five to six hours."""
 
 
 def unknown(name: str) -> Refused:
@@ -51,7 +49,7 @@ def set_namespace(state: State, operation: SetNamespace) -> Acknowledged | Refus
         if operation.revision:
             return unknown(operation.namespace)
         namespace = Namespace(
-            operation.namespace, 0, cleanup=DEFAULT_CLEANUP if state.level_used >= EVIDENCE_LEVEL else CleanupSettings()
+            operation.namespace, 0, cleanup=DEFAULT_CLEANUP if state.features.long_retries else CleanupSettings()
         )
     elif operation.revision and operation.revision != namespace.revision:
         return Refused(
@@ -70,11 +68,13 @@ def set_namespace(state: State, operation: SetNamespace) -> Acknowledged | Refus
             "cleanup.retry_delay_ms_max",
         )
     state.namespaces.put(changed.name, changed)
-    state.emit(EventType.NAMESPACE_CHANGED, changed.name, holder=operation.actor, detail=f"revision {changed.revision}")
-    if changed.cleanup.grace_ms_min != namespace.cleanup.grace_ms_min and state.level_used >= EVIDENCE_LEVEL:
+    state.emit(
+        EventType.NAMESPACE_CHANGED, changed.name, holder=operation.actor, detail=sentences.revision(changed.revision)
+    )
+    if changed.cleanup.grace_ms_min != namespace.cleanup.grace_ms_min and state.features.retiming:
         resources.retime(state, Retiming(changed.name))
     if changed.brake_engaged and not changed.brake.enabled:
-        brakes.release(state, changed.name, f"switched off by {operation.actor or 'an operator'}")
+        brakes.release(state, changed.name, sentences.brake_disabled(operation.actor))
     return Acknowledged(changed.revision)
 
 
@@ -108,7 +108,7 @@ def delete_namespace(state: State, operation: DeleteNamespace) -> Acknowledged |
 
 def set_limits(state: State, operation: SetLimits) -> Acknowledged:
     if given := operation.given:
-        detail = ", ".join(f"{name}={value}" for name, value in given.items())
+        detail = sentences.settings(given)
         if history_mib := given.pop("history_mib_max", 0):
             sweep.bound_history(state, history_mib)
         state.bounds = replace(state.bounds, **given)
@@ -118,7 +118,7 @@ def set_limits(state: State, operation: SetLimits) -> Acknowledged:
 
 def _with_settings(namespace: Namespace, operation: SetNamespace) -> Namespace:
     """The namespace at its next revision, with the given settings applied."""
-    if isinstance(operation, SetNamespaceWith):
+    if operation.brake_wait_ms_max is not None:
         namespace = replace(namespace, brake_wait_ms_max=operation.brake_wait_ms_max)
     return replace(
         namespace,
@@ -140,23 +140,25 @@ def pause(state: State, operation: PauseCleanups) -> Acknowledged | Refused:
     if not operation.namespace:
         state.cleanups_pause_reason = _pause_reason(state, operation.reason)
         state.cleanups_paused = True
-        state.emit(EventType.CLEANUPS_PAUSED, holder=operation.actor, detail=operation.reason)
+        state.emit(EventType.CLEANUPS_PAUSED, holder=operation.actor, detail=sentences.given(operation.reason))
         return Acknowledged()
     namespace = state.namespaces.get(operation.namespace)
     if namespace is None:
         return unknown(operation.namespace)
     changed = replace(namespace, revision=namespace.revision + 1, paused=True, pause_reason=operation.reason)
     state.namespaces.put(changed.name, changed)
-    state.emit(EventType.CLEANUPS_PAUSED, changed.name, holder=operation.actor, detail=operation.reason)
+    state.emit(
+        EventType.CLEANUPS_PAUSED, changed.name, holder=operation.actor, detail=sentences.given(operation.reason)
+    )
     return Acknowledged(changed.revision)
 
 
 def _pause_reason(state: State, reason: str) -> str:
     """Keep the earlier reason: the cluster may have paused itself, and a resume lifts that pause, too."""
-    before = state.cleanups_pause_reason if state.cleanups_paused and state.level_used >= PAUSE_REASONS_LEVEL else ""
+    before = state.cleanups_pause_reason if state.cleanups_paused and state.features.earlier_pause_reasons else ""
     if reason in before:
         return before
-    return membership.pause_reason(reason, before)
+    return sentences.paused(reason, before)
 
 
 def _resume_cluster(state: State, operation: ResumeCleanups) -> Acknowledged | Refused:
@@ -171,9 +173,9 @@ def _resume_cluster(state: State, operation: ResumeCleanups) -> Acknowledged | R
         if state.quarantine is not None and state.quarantine.until_ms is None:  # its wait counts from the first resume
             state.quarantine = replace(state.quarantine, until_ms=state.passed_ms(state.quarantine.wait_ms))
         membership.clear_differences(state)
-        state.emit(EventType.CLEANUPS_RESUMED, holder=operation.actor, detail=operation.reason)
+        state.emit(EventType.CLEANUPS_RESUMED, holder=operation.actor, detail=sentences.given(operation.reason))
     if braked:
-        brakes.release(state, brakes.FLEET, f"approved by {operation.actor or 'an operator'}: {operation.reason}")
+        brakes.release(state, brakes.FLEET, sentences.brake_approved(operation.actor, operation.reason))
     return Acknowledged()
 
 
@@ -193,7 +195,9 @@ def resume(state: State, operation: ResumeCleanups) -> Acknowledged | Refused:
     changed = replace(namespace, revision=namespace.revision + 1, paused=False, pause_reason="")
     state.namespaces.put(changed.name, changed)
     if namespace.paused:
-        state.emit(EventType.CLEANUPS_RESUMED, changed.name, holder=operation.actor, detail=operation.reason)
+        state.emit(
+            EventType.CLEANUPS_RESUMED, changed.name, holder=operation.actor, detail=sentences.given(operation.reason)
+        )
     if braked:
-        brakes.release(state, changed.name, f"approved by {operation.actor or 'an operator'}: {operation.reason}")
+        brakes.release(state, changed.name, sentences.brake_approved(operation.actor, operation.reason))
     return Acknowledged(changed.revision)

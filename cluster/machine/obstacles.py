@@ -17,10 +17,11 @@ from enum import Enum, auto
 from itertools import chain, takewhile
 from typing import assert_never
 
-from garbagetruck.cluster.machine import brakes, resources
+from garbagetruck.cluster.machine import brakes, resources, sentences
 from garbagetruck.cluster.machine.indexes import Queue
 from garbagetruck.cluster.machine.leases import lease_deadline_ms
 from garbagetruck.cluster.machine.model import (
+    DUE,
     EMBARGO_MS_MAX,
     AnswerKind,
     Claim,
@@ -32,9 +33,11 @@ from garbagetruck.cluster.machine.model import (
     Revival,
     Session,
 )
-from garbagetruck.cluster.machine.operations import ClaimOperation, ClaimUnfenced
-from garbagetruck.cluster.machine.outcomes import Reason, Refused, counted
+from garbagetruck.cluster.machine.operations import ClaimCleanup
+from garbagetruck.cluster.machine.outcomes import Reason, Refused
 from garbagetruck.cluster.machine.state import State
+from garbagetruck.durations import format_remaining
+from garbagetruck.plurals import counted
 
 
 class Stop(Enum):
@@ -88,9 +91,9 @@ def _stops_of(state: State, resource: Resource) -> list[Stop]:
 # -- Claims ------------------------------------------------------------------------------------------------------------
 
 
-def claim_refusal(state: State, operation: ClaimOperation, resource: Resource, *, sweep_behind: bool) -> Refused | None:
+def claim_refusal(state: State, operation: ClaimCleanup, resource: Resource, *, sweep_behind: bool) -> Refused | None:
     """Why this claim is refused, or None."""
-    if resource.state is not ResourceState.DUE or resource.due_ms > state.clock_ms:
+    if resource.state is not DUE or resource.due_ms > state.clock_ms:
         return Refused(Reason.CLEANUP_NOT_DUE, f"resource {resource.name!r} is {resource.state}, not due")
     assert not resource.leases, "what is due has no lease"
     assert resource.cleanup is not None, "what is due has a cleanup"
@@ -103,7 +106,7 @@ def claim_refusal(state: State, operation: ClaimOperation, resource: Resource, *
         return Refused(Reason.SWEEP_BEHIND, "expiries are still being swept", retry_after_ms=0)
     if not 0 < operation.duration_ms <= state.bounds.claim_ms_max:
         return Refused(Reason.INVALID_ARGUMENT, f"duration_ms: must be from 1 to {state.bounds.claim_ms_max}")
-    if isinstance(operation, ClaimUnfenced) and not 0 < operation.embargo_ms <= EMBARGO_MS_MAX:
+    if operation.embargo_ms is not None and not 0 < operation.embargo_ms <= EMBARGO_MS_MAX:
         return Refused(Reason.INVALID_ARGUMENT, f"embargo_ms: must be from 1 to {EMBARGO_MS_MAX}")
     return brakes.breaker_refusal(state, resource.cleanup.handler)
 
@@ -214,7 +217,8 @@ def _describe(state: State, resource: Resource, stop: Stop) -> Obstacle:
             return Obstacle("restored", why, ends_ms)
         case Stop.BRAKE:
             ends_ms = brakes.ends_ms(state, namespace.name)
-            return Obstacle("brake", f"{own} is engaged: {namespace.brake_reason}", until(ends_ms))
+            reason = sentences.read_brake_reason(namespace.brake_reason)
+            return Obstacle("brake", f"{own} is engaged: {reason}", until(ends_ms))
         case Stop.BRAKE_RELEASED:
             return Obstacle("brake", f"{own} {released}", until(namespace.cleanups_not_before_ms))
         case Stop.FLEET_BRAKE:
@@ -242,7 +246,7 @@ def _own_obstacles(state: State, resource: Resource, *, sweep_behind: bool) -> I
                 "lease", f"it is protected by {counted(len(resource.leases), 'lease')}, until renewals stop", last_ms
             )
         case ResourceState.ORPHANED if state.will_be_cleaned(resource):
-            why = f"it is left alone for {state.grace_ms(resource)} ms after its last lease"
+            why = f"it is left alone for {format_remaining(state.grace_ms(resource))} after its last lease"
             yield Obstacle("grace", "an operator ended its grace" if resource.grace_ended else why, resource.due_ms)
         case ResourceState.DUE if resource.due_ms > state.clock_ms:
             yield _waiting(state, resource)

@@ -65,10 +65,6 @@ class Refused(Wire, frozen=True, tag=1):
     metadata: tuple[tuple[str, str], ...] = ()
 
 
-def counted(number: int, noun: str) -> str:
-    return f"{number} {noun}{'' if number == 1 else 's'}"
-
-
 def over_quota(who: str, limit: str, value: int, remedy: str = "") -> Refused:
     message = f"{who} has reached {limit} = {value}{remedy and '; '}{remedy}"
     return Refused(Reason.QUOTA_EXCEEDED, message, metadata=(("limit", limit), ("value", str(value))))

@@ -12,6 +12,7 @@ from itertools import islice
 from typing import Generic, NamedTuple, TypeVar
 
 from garbagetruck.cluster.machine import brakes, features, lockouts, membership, obstacles, sweep
+from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.indexes import Queue
 from garbagetruck.cluster.machine.leases import find_lease, find_session, view_ended_lease, view_lease, view_session
 from garbagetruck.cluster.machine.model import (
@@ -304,9 +305,14 @@ class Queries:
         return features.cluster_level(self._state.members.values(), self._state.level_used)
 
     @property
-    def keeps_chronicles(self) -> bool:
-        """Whether resources' stories are kept by now: see `KeepChronicles`."""
-        return self._state.level_used >= features.CHRONICLE_LEVEL
+    def features(self) -> Features:
+        """What operations do by now. The members may be able to read more."""
+        return self._state.features
+
+    @property
+    def readable(self) -> Features:
+        """What all members can read: the features of `feature_level`."""
+        return features.at(self.feature_level)
 
     @property
     def level_used(self) -> int:
@@ -681,16 +687,16 @@ class Queries:
         state = self._state
         count = state.generations.counts
         return NamespaceUsage(
-            state.lease_tokens.counts.get(name, 0),
-            state.session_tokens.counts.get(name, 0),
-            state.resource_totals.get(name, 0),
-            state.holders.counts.get(name, 0),
-            count.get((name, ResourceState.ORPHANED), 0),
-            count.get((name, ResourceState.DUE), 0),
-            count.get((name, ResourceState.CLAIMED), 0),
-            count.get((name, ResourceState.DEAD_LETTER), 0),
-            len(state.brake_missing.get(name, ())),
-            state.refused_holds[name],
+            leases=state.lease_tokens.counts.get(name, 0),
+            sessions=state.session_tokens.counts.get(name, 0),
+            resources=state.resource_totals.get(name, 0),
+            holders=state.holders.counts.get(name, 0),
+            orphaned=count.get((name, ResourceState.ORPHANED), 0),
+            due=count.get((name, ResourceState.DUE), 0),
+            claimed=count.get((name, ResourceState.CLAIMED), 0),
+            dead_letters=count.get((name, ResourceState.DEAD_LETTER), 0),
+            brake_missing_holders=len(state.brake_missing.get(name, ())),
+            refused_holds=state.refused_holds[name],
         )
 
     def member(self, member_id: str) -> Member | None:
@@ -729,17 +735,17 @@ class Queries:
         state = self._state
         return Summary(
             *self.holdings(),
-            state.cleanups_paused,
-            tuple(each.name for each in self.namespaces() if each.brake_engaged),
-            _oldest_due_ms(state),
-            state.answers.count(AnswerKind.NOT_YET),
-            state.answers.count(AnswerKind.NOT_YET, state.clock_ms - LONG_MS),
-            state.answers.count(AnswerKind.ACCEPTED),
-            state.answers.count(AnswerKind.GOES_ON),
-            sum(each.deleted for each in state.cleaned.values()),
-            sum(each.already_gone for each in state.cleaned.values()),
-            state.held_orphans,
-            state.refused_holds.total(),
+            paused=state.cleanups_paused,
+            braked=tuple(each.name for each in self.namespaces() if each.brake_engaged),
+            oldest_due_ms=_oldest_due_ms(state),
+            postponed=state.answers.count(AnswerKind.NOT_YET),
+            postponed_long=state.answers.count(AnswerKind.NOT_YET, state.clock_ms - LONG_MS),
+            accepted=state.answers.count(AnswerKind.ACCEPTED),
+            goes_on=state.answers.count(AnswerKind.GOES_ON),
+            deleted=sum(each.deleted for each in state.cleaned.values()),
+            already_gone=sum(each.already_gone for each in state.cleaned.values()),
+            held=state.held_orphans,
+            held_refused=state.refused_holds.total(),
         )
 
     def cleaned(self, namespace: str) -> Cleaned:

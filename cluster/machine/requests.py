@@ -10,36 +10,33 @@ from typing import Any
 
 import msgspec
 import xxhash
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import leases
-from garbagetruck.cluster.machine.features import DELAYED_OPERATIONS_LEVEL, EVIDENCE_LEVEL
+from garbagetruck.cluster.machine import forms, leases
 from garbagetruck.cluster.machine.model import RequestKey, RequestRecord
 from garbagetruck.cluster.machine.operations import (
-    WITH_CALLER,
     AcquireLease,
-    AcquireLeaseWith,
     ClientOperation,
     DeleteNamespace,
-    DiscardCleanup,
     ForgetResource,
     Mutation,
     OpenSession,
+    PlaceHold,
     RemoveHold,
     ResumeCleanups,
     SetFleetBrake,
     SetNamespace,
     SettleCleanup,
-    oldest_form,
+    Verdict,
 )
 from garbagetruck.cluster.machine.outcomes import Outcome, Reason, Refused
 from garbagetruck.cluster.machine.state import State
+from garbagetruck.durations import format_remaining
 
 _encode = msgspec.msgpack.Encoder().encode
 _outcome_decoder: msgspec.msgpack.Decoder[Outcome] = msgspec.msgpack.Decoder(Outcome)
 
 Repeatable = AcquireLease | OpenSession | Mutation
-_PLAIN: dict[type, Any] = {extended: plain for plain, extended in WITH_CALLER.items()}
 
 EVICTIONS_PER_BATCH_MAX = 1_500
 """More than a batch adds with the default configuration, so eviction keeps pace. It takes a few milliseconds."""
@@ -51,7 +48,6 @@ UNGUARDING = (
     ResumeCleanups,
     RemoveHold,
     ForgetResource,
-    DiscardCleanup,
     SettleCleanup,
     SetNamespace,
     SetFleetBrake,
@@ -75,10 +71,10 @@ def once(state: State, operation: Repeatable, apply: Callable[[State, Any], Outc
     else:
         caller, kind, made = operation.actor, OUTCOME, ""
     key, payload = (operation.namespace, caller, operation.request_id), payload_hash(operation)
-    if not made and isinstance(operation, SettleCleanup) and state.level_used >= EVIDENCE_LEVEL:
+    if not made and isinstance(operation, SettleCleanup) and state.features.all_verdicts:
         known = state.requests.get(key)
         if known is None or known.payload_hash != payload:  # during an upgrade, attempts may come in either form
-            payload = payload_hash(oldest_form(operation))
+            payload = payload_hash(forms.shortened(operation))
     first = recall(state, key, payload, kind)
     if first is not None:
         return first if isinstance(first, Refused) else _first_answer(state, operation, first)
@@ -102,34 +98,38 @@ def _first_answer(state: State, operation: Repeatable, first: RequestRecord) -> 
 def payload_hash(operation: Repeatable) -> int:
     """Hash the request without the fields that may differ between its attempts.
 
-    `renewed` and `caller` are such fields: not every node sends them.
+    `caller` is such a field, because not every node sends it. So is `renewed`, unless it comes with another option.
     """
-    if isinstance(operation, AcquireLeaseWith) and (operation.existing or operation.later):
-        operation = replace(operation, caller=None)
-    elif (plain := _PLAIN.get(type(operation))) is not None:
-        operation = plain(*astuple(operation)[: len(plain.__struct_fields__)])
     if isinstance(operation, AcquireLease):
-        operation = replace(operation, entered_ms=0, lease_id="")
+        renewed = operation.renewed and (operation.existing or bool(operation.later))
+        operation = replace(operation, entered_ms=0, lease_id="", renewed=renewed, caller=None)
     elif isinstance(operation, OpenSession):
-        operation = replace(operation, entered_ms=0, session_id="")
+        operation = replace(operation, entered_ms=0, session_id="", caller=None)
+    elif isinstance(operation, PlaceHold | RemoveHold):
+        operation = replace(operation, entered_ms=0, caller=None)
     else:
         operation = replace(operation, entered_ms=0)
-    return xxhash.xxh3_64_intdigest(_encode(operation))
+    return xxhash.xxh3_64_intdigest(_encode(forms.write(operation)))
 
 
 def too_old(state: State, operation: ClientOperation) -> Refused | None:
     """Refuse an operation that was delayed for longer than answers are kept, or than its caller waited."""
     age_ms, age_ms_max = state.clock_ms - operation.entered_ms, state.bounds.request_age_ms_max
-    is_late = age_ms > UNGUARDING_AGE_MS_MAX
-    if is_late and isinstance(operation, UNGUARDING) and state.level_used >= DELAYED_OPERATIONS_LEVEL:
+    if age_ms > UNGUARDING_AGE_MS_MAX and state.features.delay_checks and _unguards(operation):
         age_ms_max = min(age_ms_max, UNGUARDING_AGE_MS_MAX)
     if age_ms <= age_ms_max:
         return None
     return Refused(
         Reason.REQUEST_TOO_OLD,
-        f"the operation entered the cluster {age_ms} ms ago; after {age_ms_max} ms it is refused: send it again",
+        f"the operation entered the cluster {format_remaining(age_ms)} ago; after {format_remaining(age_ms_max)} it is "
+        "refused: send it again",
         retry_after_ms=0,
     )
+
+
+def _unguards(operation: ClientOperation) -> bool:
+    is_short_retry = isinstance(operation, SettleCleanup) and operation.short and operation.verdict is Verdict.RETRY
+    return isinstance(operation, UNGUARDING) and not is_short_retry
 
 
 def recall(state: State, key: RequestKey, payload: int, kind: str) -> RequestRecord | Refused | None:
@@ -147,7 +147,7 @@ def recall(state: State, key: RequestKey, payload: int, kind: str) -> RequestRec
         return Refused(
             Reason.REQUEST_ID_REUSED,
             "request_id was used for another request within the last "
-            f"{state.bounds.request_age_ms_max} ms; draw a new one for each operation",
+            f"{format_remaining(state.bounds.request_age_ms_max)}; draw a new one for each operation",
             "request_id",
         )
     return record

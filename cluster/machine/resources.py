@@ -9,8 +9,7 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import lockouts
-from garbagetruck.cluster.machine.features import EVIDENCE_LEVEL, GRACE_LEVEL, LATE_ATTEMPTS_LEVEL
+from garbagetruck.cluster.machine import lockouts, sentences, transitions
 from garbagetruck.cluster.machine.indexes import Overlap, TimerKind
 from garbagetruck.cluster.machine.model import (
     CLAIMED,
@@ -33,28 +32,21 @@ from garbagetruck.cluster.machine.model import (
     Retiming,
     Steps,
 )
-from garbagetruck.cluster.machine.operations import (
-    AcquireLease,
-    AcquireLeaseWith,
-    PlaceHold,
-    RemoveHold,
-    SettleCleanup,
-    caller_of,
-)
-from garbagetruck.cluster.machine.outcomes import Reason, Refused, ResourceChanged, counted, over_quota
+from garbagetruck.cluster.machine.operations import AcquireLease, PlaceHold, RemoveHold, SettleCleanup
+from garbagetruck.cluster.machine.outcomes import Reason, Refused, ResourceChanged, over_quota
 from garbagetruck.cluster.machine.state import State
+from garbagetruck.durations import format_remaining
+from garbagetruck.plurals import counted
 
 BEING_CLEANED_RETRY_MS_MIN = 100
 """The shortest retry delay for a caller that waits for a cleanup to end, even an overdue one."""
-NAMED_TARGET_MAX = 200
-"""Characters of each target in an event that lists several."""
 HOLD_SHARES = 4
 """A client may use one such share of a resource's holds. One share is kept for operators."""
 
 
 def raise_limit(state: State) -> str:
     """The remedy for one of the cluster's limits, once they can be set."""
-    return "raise it with `namespace limits`" if state.level_used >= EVIDENCE_LEVEL else ""
+    return "raise it with `namespace limits`" if state.features.settable_limits else ""
 
 
 def may_acquire(state: State, operation: AcquireLease) -> Refused | None:
@@ -90,7 +82,7 @@ def may_acquire(state: State, operation: AcquireLease) -> Refused | None:
         return _may_take_targets(state, asked)
     # The parameters may be the same, while their root resolves elsewhere by now. The resource keeps its targets.
     moved = [replace(each, target="") for each in asked] == [replace(each, target="") for each in present]
-    if moved and state.level_used >= EVIDENCE_LEVEL:
+    if moved and state.features.moved_targets:
         return _may_take_targets(state, tuple(each for each in asked if each not in present))
     has = ", then ".join(f"{each.handler!r} on {each.target!r}" for each in present)
     same = "one" if resource.steps is None else "list"
@@ -99,18 +91,15 @@ def may_acquire(state: State, operation: AcquireLease) -> Refused | None:
 
 
 def _asked_cleanups(operation: AcquireLease) -> tuple[CleanupSpec, ...]:
-    if operation.cleanup is None:
-        return ()
-    return (operation.cleanup, *operation.later) if isinstance(operation, AcquireLeaseWith) else (operation.cleanup,)
+    return () if operation.cleanup is None else (operation.cleanup, *operation.later)
 
 
 def _may_create(state: State, operation: AcquireLease) -> Refused | None:
-    key = (operation.namespace, operation.resource)
-    if isinstance(operation, AcquireLeaseWith) and operation.existing:
-        return not_found(*key)
+    if operation.existing:
+        return not_found(operation.namespace, operation.resource)
     there = state.resource_totals.get(operation.namespace, 0)
     if state.embargoes.rows:
-        if embargo := _embargo_on_name(state, *key):
+        if embargo := _embargo_on_name(state, operation.namespace, operation.resource):
             return embargo
         there += state.embargoes.outliving(operation.namespace)
     limit = state.namespaces.rows[operation.namespace].limits.resources_max
@@ -185,49 +174,15 @@ def attach(state: State, operation: AcquireLease, lease: Lease) -> None:
     """Put a new lease on its resource: begin a generation, adopt an orphan, or join the other holders."""
     key = (lease.namespace, lease.resource)
     resource = state.resources.get(key)
-    steps = Steps(_asked_cleanups(operation)) if isinstance(operation, AcquireLeaseWith) and operation.later else None
+    steps = Steps(_asked_cleanups(operation)) if operation.later else None
     if resource is None:
         grace_ms = operation.grace_ms
-        if state.level_used < EVIDENCE_LEVEL:
+        if not state.features.retiming:
             grace_ms = max(grace_ms, state.namespaces.rows[lease.namespace].cleanup.grace_ms_min)
-        state.add_resource(
-            Resource(
-                lease.namespace,
-                lease.resource,
-                lease.token,
-                LIVE,
-                1,
-                operation.cleanup,
-                grace_ms,
-                operation.labels,
-                (lease.id,),
-                (),
-                lease.token,
-                state.clock_ms,
-                0,
-                0,
-                0,
-                0,
-                None,
-                "",
-                steps=steps,
-            )
-        )
+        transitions.create(state, lease, operation.cleanup, steps, grace_ms)
         return
-    adopted = resource.state is not LIVE
-    state.revise(
-        resource,
-        state=LIVE,
-        cleanup=resource.cleanup or operation.cleanup,
-        grace_ms=max(resource.grace_ms, operation.grace_ms),
-        leases=(*resource.leases, lease.id),
-        fencing_token=lease.token,
-        orphaned_ms=0,
-        due_ms=0,
-        grace_ended=False,
-        steps=resource.steps or steps,
-    )
-    if adopted:
+    transitions.acquire(state, resource, lease, operation.cleanup, steps, operation.grace_ms)
+    if resource.state is not LIVE:
         state.answers.discard(resource.key)
         state.chronicle(EventType.RESOURCE_ADOPTED, resource, lease_id=lease.id, holder=lease.holder, token=lease.token)
 
@@ -236,20 +191,18 @@ def detach(state: State, lease: Lease, end: LeaseEnds, *, keep: bool) -> None:
     """Take an ended lease off its resource. With the last lease, the resource is orphaned or removed."""
     key = (lease.namespace, lease.resource)
     resource = state.resources[key]
-    if keep and resource.holds and state.level_used >= EVIDENCE_LEVEL:
+    if keep and resource.holds and state.features.lockouts:
         resource = lockouts.note_kept(state, resource, lease.holder)
     is_last = resource.leases == (lease.id,)
     ends = _with_end(state, resource, end)
     if keep and (resource.holds or not is_last):
         _keep(state, resource, lease)
     if not is_last:
-        left = tuple(each for each in resource.leases if each != lease.id)
-        assert len(left) + 1 == len(resource.leases), "a lease stands once on its resource"
-        state.revise(resource, leases=left, ends=ends)
+        transitions.end_lease(state, resource, lease.id, ends)
     elif (keep or key in state.kept.rows) and not resource.holds:
-        forget(state, resource, f"kept by {state.kept[key].holder if key in state.kept.rows else lease.holder}")
+        forget(state, resource, sentences.kept(state.kept[key].holder if key in state.kept.rows else lease.holder))
     elif resource.cleanup is None and not resource.holds:
-        forget(state, resource, "no cleanup is registered")
+        forget(state, resource, sentences.no_cleanup())
     else:
         _orphan(state, resource, ends)
 
@@ -258,7 +211,7 @@ def _with_end(state: State, resource: Resource, end: LeaseEnds) -> LeaseEnds | N
     """Merge the end of one more lease into `resource.ends`."""
     before = resource.ends
     if before is None:  # a release on somebody's behalf may be the first operation of its level
-        return end if state.level_used >= EVIDENCE_LEVEL or end.relied_until_ms else None
+        return end if state.features.lease_ends or end.relied_until_ms else None
     return LeaseEnds(end.last_holder, before.expired or end.expired, max(before.relied_until_ms, end.relied_until_ms))
 
 
@@ -273,35 +226,33 @@ def _keep(state: State, resource: Resource, lease: Lease) -> None:
 
 def _orphan(state: State, resource: Resource, ends: LeaseEnds | None) -> None:
     grace_ms = resource.grace_ms
-    if state.level_used >= GRACE_LEVEL:  # a raised minimum also protects existing resources
+    if state.features.grace_at_last_lease:
         grace_ms = max(grace_ms, state.namespaces.rows[resource.namespace].cleanup.grace_ms_min)
     due_ms = _grace_ends_ms(state.clock_ms, grace_ms, ends)
-    orphan = state.revise(
+    orphan = transitions.end_last_lease(
+        state,
         resource,
-        state=ORPHANED,
-        grace_ms=resource.grace_ms if state.level_used >= EVIDENCE_LEVEL else grace_ms,
-        leases=(),
-        ends=ends,
-        orphaned_ms=state.clock_ms,
+        ends,
+        grace_ms=resource.grace_ms if state.features.retiming else grace_ms,
         due_ms=0 if resource.key in state.kept.rows else due_ms,
     )
-    state.emit(EventType.RESOURCE_ORPHANED, orphan.namespace, orphan.name, detail=f"due_ms={orphan.due_ms}")
+    state.emit(EventType.RESOURCE_ORPHANED, orphan.namespace, orphan.name, detail=sentences.orphaned(orphan.due_ms))
     if orphan.due_ms <= state.clock_ms and state.will_be_cleaned(orphan):
         fall_due(state, orphan)  # otherwise the sweep would seem behind after every release
 
 
 def fall_due(state: State, orphan: Resource) -> None:
     """Make an orphan due at the end of its grace."""
-    state.revise(orphan, state=DUE)
+    transitions.fall_due(state, orphan)
     state.emit(EventType.CLEANUP_DUE, orphan.namespace, orphan.name)
 
 
-def forget(state: State, resource: Resource, why: str, *, actor: str = "") -> None:
+def forget(state: State, resource: Resource, why: sentences.Sentence, *, actor: str = "") -> None:
     """Remove a resource without cleaning it."""
     cover_late_attempts(state, resource)
-    state.drop_resource(resource)
+    transitions.remove(state, "forget", resource)
     if (steps := resource.steps) is not None:
-        why += f"; not cleaned: {', '.join(each.target[:NAMED_TARGET_MAX] for each in steps.cleanups[steps.done :])}"
+        why = sentences.with_uncleaned(why, (each.target for each in steps.cleanups[steps.done :]))
     if resource.cleanup is None:  # such resources are removed routinely
         state.emit(EventType.RESOURCE_FORGOTTEN, *resource.key, holder=actor, detail=why)
     else:
@@ -310,7 +261,7 @@ def forget(state: State, resource: Resource, why: str, *, actor: str = "") -> No
 
 def place_hold(state: State, operation: PlaceHold, resource: Resource) -> ResourceChanged | Refused:
     others = resource.holds
-    if state.level_used >= EVIDENCE_LEVEL:
+    if state.features.lockouts:
         others = tuple(each for each in others if each.id not in REFUSAL_HOLDS)
         if operation.hold_id in REFUSAL_HOLDS:
             return Refused(
@@ -318,7 +269,7 @@ def place_hold(state: State, operation: PlaceHold, resource: Resource) -> Resour
             )
     placed = next((hold for hold in resource.holds if hold.id == operation.hold_id), None)
     if placed is not None:
-        if placed.actor != operation.actor and caller_of(operation) is not None:  # its owner could remove it
+        if placed.actor != operation.actor and operation.caller is not None:  # its owner could remove it
             return Refused(Reason.HOLD_CONFLICT, f"hold {placed.id!r} is somebody else's; choose another id", "hold_id")
         if placed.reason == operation.reason:
             return ResourceChanged(resource.revision, resource.state)  # placing a hold is idempotent
@@ -336,8 +287,10 @@ def place_hold(state: State, operation: PlaceHold, resource: Resource) -> Resour
     if refusal := _no_room_for_hold(state, operation, others):
         return refusal
     hold = Hold(operation.hold_id, operation.reason, operation.actor, state.clock_ms)
-    changed = state.revise(resource, holds=(*resource.holds, hold))
-    state.chronicle(EventType.HOLD_PLACED, resource, f"{hold.id}: {hold.reason}", holder=operation.actor)
+    changed = transitions.change_holds(state, resource, (*resource.holds, hold))
+    state.chronicle(
+        EventType.HOLD_PLACED, resource, sentences.hold_placed(hold.id, hold.reason), holder=operation.actor
+    )
     return ResourceChanged(changed.revision, changed.state)
 
 
@@ -346,7 +299,7 @@ def _no_room_for_hold(state: State, operation: PlaceHold, holds: tuple[Hold, ...
     if len(holds) >= most:
         return over_quota(who, "holds_per_resource_max", most, raise_limit(state))
     share, own = max(1, most // HOLD_SHARES), sum(each.actor == operation.actor for each in holds)
-    if caller_of(operation) is None or (own < share and len(holds) < most - share):
+    if operation.caller is None or (own < share and len(holds) < most - share):
         return None
     rule = f"a client may place {share}, and {share} are kept for operators; remove a hold, or {raise_limit(state)}"
     return over_quota(f"for grant {operation.actor!r}, {who}", "holds_per_resource_max", most, rule)
@@ -359,15 +312,14 @@ def remove_hold(state: State, operation: RemoveHold, resource: Resource) -> Reso
             Reason.HOLD_NOT_FOUND, f"resource {resource.name!r} has no hold {operation.hold_id!r}", "hold_id"
         )
     placed = next(hold for hold in resource.holds if hold.id == operation.hold_id)
-    if (caller := caller_of(operation)) and (placed.actor != operation.actor or placed.id in REFUSAL_HOLDS):
+    if (caller := operation.caller) and (placed.actor != operation.actor or placed.id in REFUSAL_HOLDS):
         why = f'grant "{caller.grant}" may not remove hold "{placed.id}", which it did not place; ask an operator'
         return Refused(Reason.PERMISSION_DENIED, why, "hold_id", metadata=(("grant", caller.grant),))
-    changed = state.revise(resource, holds=left)
-    state.chronicle(EventType.HOLD_REMOVED, resource, operation.hold_id, holder=operation.actor)
+    changed = transitions.change_holds(state, resource, left)
+    state.chronicle(EventType.HOLD_REMOVED, resource, sentences.given(operation.hold_id), holder=operation.actor)
     if not left and changed.state is ORPHANED and not state.will_be_cleaned(changed):
         kept = state.kept.get((changed.namespace, changed.name))
-        why = "no cleanup is registered" if kept is None else f"it was kept by {kept.holder}"
-        forget(state, changed, f"the last hold is gone and {why}")
+        forget(state, changed, sentences.last_hold_gone(None if kept is None else kept.holder))
     return ResourceChanged(changed.revision, changed.state)
 
 
@@ -394,8 +346,8 @@ def end_grace(state: State, operation: SettleCleanup, resource: Resource) -> Res
         why = f"is {resource.state}, so its grace is over; if its cleanup has failed, use `cleanup retry`"
         why = f"resource {resource.name!r} {why if state.will_be_cleaned(resource) else 'has no cleanup, or was kept'}"
         return Refused(Reason.NOT_IN_GRACE, why, "resource", metadata=(("state", resource.state.value),))
-    changed = state.revise(resource, due_ms=_grace_ends_ms(state.clock_ms, 0, resource.ends), grace_ended=True)
-    state.chronicle(EventType.GRACE_ENDED, resource, operation.reason, holder=operation.actor)
+    changed = transitions.end_grace(state, resource, _grace_ends_ms(state.clock_ms, 0, resource.ends))
+    state.chronicle(EventType.GRACE_ENDED, resource, sentences.given(operation.reason), holder=operation.actor)
     return ResourceChanged(changed.revision, changed.state)
 
 
@@ -417,10 +369,10 @@ def _retime_one(state: State, orphan: Resource) -> None:
     due_ms = max(state.clock_ms, _grace_ends_ms(orphan.orphaned_ms, state.grace_ms(orphan), orphan.ends))
     if orphan.state is ORPHANED:
         if due_ms != orphan.due_ms:
-            state.revise(orphan, due_ms=due_ms)
+            transitions.retime(state, orphan, due_ms)
     elif due_ms > state.clock_ms:
         state.answers.discard(orphan.key)
-        state.revise(orphan, state=ORPHANED, due_ms=due_ms)
+        transitions.retime(state, orphan, due_ms)
 
 
 # -- Embargoes (I1, I5) ------------------------------------------------------------------------------------------------
@@ -474,7 +426,7 @@ def _embargoed(state: State, why: str, field: str, until_ms: int) -> Refused:
     left_ms = max(1, until_ms - state.clock_ms)
     return Refused(
         Reason.RESOURCE_BEING_CLEANED,
-        f"{why}: try again in {left_ms} ms, or use another name",
+        f"{why}: try again in {format_remaining(left_ms)}, or use another name",
         field,
         left_ms,
         metadata=(("until_ms", str(until_ms)),),
@@ -492,7 +444,7 @@ def note_late_attempt(state: State, resource: Resource, made: Claim, *, until_ms
     """Record that an attempt may remove the target until its claim's deadline, or `until_ms` if that is later."""
     key: ResourceKey = resource.key
     until_ms = max(made.deadline_ms + 1, until_ms)
-    if state.level_used >= LATE_ATTEMPTS_LEVEL and until_ms > late_attempts_end_ms(state, resource):
+    if state.features.late_attempts and until_ms > late_attempts_end_ms(state, resource):
         state.late_attempts.put(key, LateAttempt(*key, until_ms))
 
 

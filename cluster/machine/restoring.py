@@ -20,9 +20,9 @@ from typing import TypeVar
 from isal import isal_zlib
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import cleanups, obstacles, snapshot
+from garbagetruck.cluster.machine import cleanups, obstacles, sentences, snapshot
 from garbagetruck.cluster.machine.codec import FormatTooNew, Unreadable
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST, SUCCESSION_LEVEL
+from garbagetruck.cluster.machine.features import LEVEL_NEWEST, Features
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import (
     INCARNATION_MAX,
@@ -38,10 +38,6 @@ from garbagetruck.cluster.machine.snapshot import Header, Kind
 from garbagetruck.cluster.machine.state import State, lose_time_of_day
 from garbagetruck.cluster.machine.tables import DeadlineTable
 
-RESTORED_LEVEL = 2
-"""The feature level that a restored state needs."""
-IDENTIFIED_LEVEL = 3
-"""The feature level from which an incarnation may have an id."""
 PROLONGED_AT_ONCE = 10_000
 
 D = TypeVar("D", Lease, Session)
@@ -52,9 +48,7 @@ def begin_incarnation(state: State, succession: Succession) -> None:
     incarnation, incarnation_id = succession.incarnation, succession.incarnation_id
     assert state.incarnation < incarnation <= INCARNATION_MAX, "a restored cluster has a higher incarnation"
     assert succession.members, "somebody begins it"
-    state.level_used = max(state.level_used, RESTORED_LEVEL)
-    if incarnation_id:
-        state.level_used = max(state.level_used, IDENTIFIED_LEVEL)
+    state.use_level((Features.incarnation_ids if incarnation_id else Features.restores).level)
     state.incarnation = incarnation
     state.incarnation_id = incarnation_id
     state.token_counter = 0
@@ -66,7 +60,7 @@ def begin_incarnation(state: State, succession: Succession) -> None:
     for member in succession.members:
         state.members.put(member.id, member)
     lose_time_of_day(state)
-    state.emit(EventType.CLUSTER_RESTORED, detail=f"incarnation {incarnation}, from {succession.source}")
+    state.emit(EventType.CLUSTER_RESTORED, detail=sentences.restored(incarnation, succession.source))
     claimed = _claimed(state)
     obstacles.begin_quarantine(
         state, [each.claim for each in claimed if each.claim is not None], succession.left_out_ttl_ms
@@ -98,12 +92,8 @@ def _restart_ttls(table: DeadlineTable[str, D], ids: Sequence[str], clock_ms: in
 
 def _pause(state: State, source: str) -> None:
     assert state.quarantine is not None, "a restore begins one"
-    reason = (
-        f"restored from {source} as incarnation {state.incarnation}; resume for all namespaces when holders and handlers"
-        f" are back: cleanups begin {state.quarantine.wait_ms} ms after that"
-    )
-    if state.cleanups_paused and state.cleanups_pause_reason:
-        reason += f" (they were paused before: {state.cleanups_pause_reason})"
+    before = state.cleanups_pause_reason if state.cleanups_paused else ""
+    reason = sentences.paused_by_restore(state.incarnation, source, state.quarantine.wait_ms, before)
     state.cleanups_paused = True
     state.cleanups_pause_reason = reason
     state.emit(EventType.CLEANUPS_PAUSED, detail=reason)
@@ -117,7 +107,7 @@ def _pause(state: State, source: str) -> None:
 
 def opening(former: Header, index: int, term: int, succession: Succession) -> bytes:
     """The first chunk, before those of `former`. The state will be the one after the entry at `index`."""
-    header = replace(former, format=SUCCESSION_LEVEL, applied_index=index, term=term, succession=succession)
+    header = replace(former, format=Features.successions.level, applied_index=index, term=term, succession=succession)
     return snapshot.frame(Kind.HEADER, [header])
 
 
@@ -159,11 +149,11 @@ def _read_one(chunks: Iterator[bytes], level: int) -> tuple[State, Succession | 
     machine = Machine(state, level=level)
     for count, chunk in enumerate(chunks):
         kind, rows = snapshot.open_chunk(chunk, level)
-        if kind is Kind.END:
+        if kind == Kind.END:
             snapshot.require_all(rows, count)
             return state, succession
-        if kind is not Kind.LATER_ENTRIES:
-            raise Unreadable(f"{kind.name} chunk found where log entries must follow a snapshot")
+        if kind != Kind.LATER_ENTRIES:
+            raise Unreadable(f"{snapshot.NAMES[kind]} chunk found where log entries must follow a snapshot")
         for entry in rows:
             _apply(machine, entry)
     raise Unreadable("a snapshot is cut short")

@@ -4,7 +4,7 @@ Local files, followers that are behind, and storage all use one format. Each chu
 bytes CRC32 (both big-endian, of the compressed body), then the zlib body, `[kind, rows]` in msgpack. The first chunk is
 the header. The last is the end marker, with the number of chunks before it.
 
-Indexes and timers are not written: they follow from the tables. The number of a `Kind` is never reused, because old
+Indexes and timers are not written: they follow from the tables. A kind's number is never reused, because old
 snapshots contain it. This module does no I/O.
 """
 
@@ -14,8 +14,8 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import IntEnum
 from itertools import accumulate, islice
-from operator import add, attrgetter, ge
-from typing import Any, ClassVar, NamedTuple
+from operator import add, ge
+from typing import Any, NamedTuple
 
 import msgspec
 from isal import isal_zlib
@@ -27,74 +27,37 @@ from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.indexes import TimerKey, TimerKind
 from garbagetruck.cluster.machine.model import (
     HISTORY_MIB_DEFAULT,
-    Answer,
     Bounds,
-    Breaker,
-    Chronicle,
-    Cleaned,
-    DigestNote,
     Embargo,
     EndedLease,
-    EndedSession,
     Event,
     FleetBrake,
     HolderKey,
-    Kept,
-    LateAttempt,
     LaterEntry,
     Lease,
-    Lockout,
-    Member,
-    Namespace,
     Quarantine,
-    RequestKey,
-    RequestRecord,
     Resource,
     ResourceState,
-    Retiming,
     Session,
     Succession,
     TimeNote,
     Tombstone,
 )
-from garbagetruck.cluster.machine.operations import PendingVerdict
 from garbagetruck.cluster.machine.queries import Holdings, Queries
 from garbagetruck.cluster.machine.state import State, digest_of
-from garbagetruck.cluster.machine.tables import DIGEST_MASK
+from garbagetruck.cluster.machine.tables import DIGEST_MASK, Table
 
 
 class Kind(IntEnum):
-    """What a chunk holds. A part of the state has the name of its attribute in `State`."""
+    """What a chunk holds, unless it holds rows of a table. Then its kind is the table's number."""
 
     HEADER = 0
-    MEMBERS = 1
-    NAMESPACES = 2
-    LEASES = 3
-    SESSIONS = 4
-    RESOURCES = 5
-    ENDED_LEASES = 6
-    ENDED_SESSIONS = 7
-    TOMBSTONES = 8
-    REQUESTS = 9
-    DRAINING = 10
     EXPIRED_HOLDERS = 11
     BRAKE_MISSING = 12
     EVENTS = 13
-    DIGEST_NOTES = 14
-    CHRONICLES = 15
-    BREAKERS = 20
     FLEET_MISSING = 21
-    PENDING_VERDICTS = 22
-    LATE_ATTEMPTS = 23
-    KEPT = 24
-    EMBARGOES = 30
     LATER_ENTRIES = 40
     RENEWERS = 50
-    ANSWERS = 80
-    CLEANED = 81
-    DELETIONS = 82
-    LOCKOUTS = 83
-    RETIMINGS = 84
     END = 99
 
 
@@ -131,37 +94,20 @@ SCALARS = frozenset(Header.__struct_fields__) - {"format", "applied_index", "ter
 """The fields that `State` has under the same names."""
 
 Row = Any  # a row's type is its chunk's kind; it is checked when decoded
-ROW_TYPES: dict[Kind, Any] = {
+_TABLES = State().tables()
+NAMES = {each.value: each.name for each in Kind} | {table.number: name.upper() for name, table in _TABLES.items()}
+"""Every kind of chunk."""
+assert len(NAMES) == len(Kind) + len(_TABLES), "each kind of chunk has a number of its own"
+ROW_TYPES: dict[int, Any] = {
     Kind.HEADER: Header,
-    Kind.MEMBERS: Member,
-    Kind.NAMESPACES: Namespace,
-    Kind.LEASES: Lease,
-    Kind.SESSIONS: Session,
-    Kind.RESOURCES: msgspec.Raw,  # stays encoded; `Loader` checks it
-    Kind.ENDED_LEASES: EndedLease,
-    Kind.ENDED_SESSIONS: EndedSession,
-    Kind.TOMBSTONES: Tombstone,
-    Kind.REQUESTS: tuple[RequestKey, RequestRecord],
-    Kind.DRAINING: EndedSession,
     Kind.EXPIRED_HOLDERS: tuple[str, list[tuple[str, int]]],
     Kind.BRAKE_MISSING: tuple[str, list[str]],
     Kind.EVENTS: Event,
-    Kind.DIGEST_NOTES: DigestNote,
-    Kind.CHRONICLES: Chronicle,
-    Kind.BREAKERS: Breaker,
     Kind.FLEET_MISSING: tuple[str, str],
-    Kind.PENDING_VERDICTS: PendingVerdict,
-    Kind.LATE_ATTEMPTS: LateAttempt,
-    Kind.KEPT: Kept,
-    Kind.RENEWERS: tuple[str, list[str]],
-    Kind.EMBARGOES: Embargo,
-    Kind.ANSWERS: Answer,
-    Kind.CLEANED: Cleaned,
     Kind.LATER_ENTRIES: LaterEntry,
-    Kind.DELETIONS: Tombstone,
-    Kind.LOCKOUTS: Lockout,
-    Kind.RETIMINGS: Retiming,
+    Kind.RENEWERS: tuple[str, list[str]],
     Kind.END: int,
+    **{table.number: table.row_type for table in _TABLES.values()},
 }
 
 
@@ -175,14 +121,14 @@ PREFIX = struct.Struct(">II")
 _NotCompressed: type[Exception] = isal_zlib.error  # type: ignore[assignment]  # its types call the class an instance
 _encoder = msgspec.msgpack.Encoder()
 _kind_decoder = msgspec.msgpack.Decoder(tuple[int, msgspec.Raw])
-_row_decoders: dict[Kind, msgspec.msgpack.Decoder[list[Row]]] = {
+_row_decoders: dict[int, msgspec.msgpack.Decoder[list[Row]]] = {
     kind: msgspec.msgpack.Decoder(types.GenericAlias(list, (row_type,))) for kind, row_type in ROW_TYPES.items()
 }
 
 
-def frame(kind: Kind, rows: list[Row]) -> bytes:
+def frame(kind: int, rows: list[Row]) -> bytes:
     plain = _encoder.encode((int(kind), rows))
-    assert len(plain) <= CHUNK_BYTES_MAX, f"{kind!r}: the log would be cut behind a snapshot that nobody can read"
+    assert len(plain) <= CHUNK_BYTES_MAX, f"{NAMES[kind]}: the log would be cut behind a snapshot that nobody can read"
     body = isal_zlib.compress(plain, COMPRESSION_LEVEL)
     return PREFIX.pack(len(body), isal_zlib.crc32(body)) + body
 
@@ -204,7 +150,7 @@ def read_one(chunks: Iterator[bytes], level: int = LEVEL_NEWEST) -> tuple[Header
     tables, count = Loader(state), 1
     for chunk in chunks:
         kind, rows = open_chunk(chunk, level)
-        if kind is Kind.END:
+        if kind == Kind.END:
             require_all(rows, count)
             break
         tables.load(kind, rows)
@@ -231,7 +177,7 @@ def require_digest(state: State, header: Header) -> None:
 def header_in(chunk: bytes, level: int = LEVEL_NEWEST) -> Header:
     """The header, from the first chunk. Raises `Unreadable` and `FormatTooNew`."""
     kind, rows = open_chunk(chunk, level)
-    if kind is not Kind.HEADER:
+    if kind != Kind.HEADER:
         raise Unreadable("a snapshot begins with its header")
     if len(rows) != 1:
         raise Unreadable(f"a snapshot has one header, not {len(rows)}")
@@ -239,7 +185,7 @@ def header_in(chunk: bytes, level: int = LEVEL_NEWEST) -> Header:
     return header
 
 
-def open_chunk(chunk: bytes, level: int) -> tuple[Kind, list[Row]]:
+def open_chunk(chunk: bytes, level: int) -> tuple[int, list[Row]]:
     if len(chunk) < PREFIX.size:
         raise Unreadable("a chunk is shorter than its prefix")
     length, checksum = PREFIX.unpack_from(chunk)
@@ -251,10 +197,11 @@ def open_chunk(chunk: bytes, level: int) -> tuple[Kind, list[Row]]:
         plain = unpacker.decompress(body, CHUNK_BYTES_MAX)
         if unpacker.unconsumed_tail or not unpacker.eof:
             raise Unreadable(f"a chunk is larger than {CHUNK_BYTES_MAX} bytes")
-        number, raw = _kind_decoder.decode(plain)
-        if number == Kind.HEADER:
+        kind, raw = _kind_decoder.decode(plain)
+        if kind == Kind.HEADER:
             _refuse_newer(raw, level)
-        kind = Kind(number)
+        if kind not in NAMES:
+            raise Unreadable(f"a chunk cannot be decoded: there is no kind {kind}")
         return kind, _row_decoders[kind].decode(raw)
     except (_NotCompressed, msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise Unreadable(f"a chunk cannot be decoded: {error}") from error
@@ -275,8 +222,8 @@ def _refuse_newer(raw: msgspec.Raw, level: int) -> None:
 
 RESOURCES_BYTES_MAX = CHUNK_BYTES_MAX // 4
 """Bytes of resources in one part. A few hundred of the largest would exceed `CHUNK_BYTES_MAX`, and be unreadable."""
-HEAVY_ROWS_MAX: Mapping[Kind, int] = {Kind.TOMBSTONES: 250, Kind.DELETIONS: 250, Kind.CHRONICLES: 250}
-"""Rows in one part, for the same reason: each of these takes up to 160 KB."""
+LARGE_ROWS_MAX = 250
+"""Rows in one part of a table that has large ones, for the same reason."""
 HOLDERS_PER_ROW_MAX = 100
 """A network cut can take a million holders from one namespace."""
 
@@ -284,7 +231,7 @@ HOLDERS_PER_ROW_MAX = 100
 class Part(NamedTuple):
     """Some rows of a snapshot. They are immutable, so any thread may encode them."""
 
-    kind: Kind
+    kind: int
     rows: list[Row]
 
     def encoded(self) -> bytes:
@@ -292,23 +239,13 @@ class Part(NamedTuple):
         return frame(self.kind, self.rows)
 
 
-WRITE_ORDER = (
-    *(Kind.MEMBERS, Kind.NAMESPACES, Kind.BREAKERS, Kind.CLEANED, Kind.PENDING_VERDICTS, Kind.LATE_ATTEMPTS),
-    *(Kind.KEPT, Kind.SESSIONS, Kind.LEASES, Kind.RESOURCES),  # the timers of resources depend on what is kept
-    *(Kind.ENDED_LEASES, Kind.ENDED_SESSIONS, Kind.TOMBSTONES, Kind.DELETIONS, Kind.REQUESTS, Kind.DRAINING),
-    *(Kind.DIGEST_NOTES, Kind.CHRONICLES, Kind.EMBARGOES, Kind.ANSWERS, Kind.LOCKOUTS, Kind.RETIMINGS),
-)
-"""All tables. `Loader` relies on their order."""
-WRITTEN_AS_READ = frozenset({Kind.SESSIONS, Kind.LEASES, Kind.RESOURCES, Kind.REQUESTS})
-"""The large tables, whose rows need no `Record.written`."""
-
-
 class Capture:
     """A snapshot of the moment of its creation; one at a time for each state. Take all its parts, or call `end`."""
 
     def __init__(self, state: State, applied_index: int, term: int) -> None:
-        self._tables = [getattr(state, kind.name.lower()) for kind in WRITE_ORDER]
-        self._views = deque((kind, table.view()) for kind, table in zip(WRITE_ORDER, self._tables, strict=True))
+        self._resources = state.resources
+        self._tables = list(state.tables().values())
+        self._views = deque((table, table.view()) for table in self._tables)
         copied = (
             Part(Kind.HEADER, [header_of(state, applied_index, term)]),
             Part(
@@ -352,14 +289,16 @@ class Capture:
         if not self._views:
             self.end()
             return Part(Kind.END, [self._count])
-        kind, view = self._views[0]
-        rows_max = min(rows_max, HEAVY_ROWS_MAX.get(kind, rows_max))
+        table, view = self._views[0]
+        kind = table.number
+        if table.HAS_LARGE_ROWS:
+            rows_max = min(rows_max, LARGE_ROWS_MAX)
         rows = view.read(rows_max)
-        if kind not in WRITTEN_AS_READ:
+        if not table.VIEW_IS_WRITTEN:
             rows = [each.written() for each in rows]
         if len(rows) < rows_max:
             self._views.popleft()
-        if kind is Kind.RESOURCES and sum(map(len, rows)) > RESOURCES_BYTES_MAX:
+        if table is self._resources and sum(map(len, rows)) > RESOURCES_BYTES_MAX:
             first, *others = _split_by_bytes(rows)
             self._small.extend(Part(kind, some) for some in others)
             return Part(kind, first)
@@ -401,22 +340,6 @@ def header_of(state: State, applied_index: int, term: int) -> Header:
 # -- Loading -----------------------------------------------------------------------------------------------------------
 
 
-KEY_OF: dict[Kind, Callable[[Row], object]] = {
-    Kind.NAMESPACES: attrgetter("name"),
-    Kind.DIGEST_NOTES: attrgetter("index"),
-    Kind.BREAKERS: attrgetter("handler"),
-    Kind.CLEANED: attrgetter("namespace"),
-    Kind.RETIMINGS: attrgetter("namespace"),
-    Kind.LOCKOUTS: attrgetter("key"),
-    **dict.fromkeys((Kind.MEMBERS, Kind.ENDED_SESSIONS, Kind.DRAINING), attrgetter("id")),
-    **dict.fromkeys(
-        (Kind.TOMBSTONES, Kind.CHRONICLES, Kind.PENDING_VERDICTS, Kind.LATE_ATTEMPTS, Kind.KEPT, Kind.ANSWERS),
-        attrgetter("namespace", "name"),
-    ),
-}
-"""The tables whose rows are simply put under their keys."""
-
-
 class _OutlineOfCleanup(msgspec.Struct, array_like=True, gc=False):
     handler: msgspec.Raw
     parameters: msgspec.Raw
@@ -434,14 +357,14 @@ class _Outline(msgspec.Struct, array_like=True, gc=False):
     cleanup: _OutlineOfCleanup | None
 
 
-_WITH_STEPS = b"\xdc" + len(Resource.__struct_fields__).to_bytes(2)
-"""How MessagePack begins a resource that has all fields, the last of which is `steps`."""
+_SHORTEST_WITH_STEPS = b"\xdc" + (Resource.__struct_fields__.index("steps") + 1).to_bytes(2)
+"""How MessagePack begins a row that ends with `steps`. A longer row sorts after it, and a shorter one before."""
 _decode_outline = msgspec.msgpack.Decoder(_Outline).decode
 _decode_resource = msgspec.msgpack.Decoder(Resource).decode
 
 
 def load_header(state: State, header: Header) -> None:
-    state.level_used = header.format
+    state.use_level(header.format)
     for name in SCALARS:
         setattr(state, name, getattr(header, name))
 
@@ -454,6 +377,7 @@ class Loader:
 
     def __init__(self, state: State) -> None:
         self.state = state
+        self._tables = {table.number: table for table in state.tables().values()}
         self._texts: dict[str, str] = {}
         """Interned names of namespaces, holders and sessions."""
         self._lease_chunks: deque[tuple[Sequence[int], Sequence[str]]] = deque()
@@ -461,19 +385,34 @@ class Loader:
         A chunk is dropped once the loaded resources have passed it.
         """
 
-    def load(self, kind: Kind, rows: list[Row]) -> None:
+    def load(self, kind: int, rows: list[Row]) -> None:
         """Put one chunk's rows into their table. Raises `Unreadable` for misplaced or inconsistent rows."""
-        if kind not in self._LOADERS and kind not in KEY_OF:
-            raise Unreadable(f"a second {kind.name} chunk")
+        state, table = self.state, self._tables.get(kind)
+        special: dict[int, Callable[[list[Row]], None]] = {
+            state.leases.number: self._load_leases,
+            state.sessions.number: self._load_sessions,
+            state.resources.number: self._load_resources,
+            state.ended_leases.number: self._load_ended_leases,
+            state.deletions.number: self._load_deletions,
+            state.requests.number: state.requests.fill,
+            state.embargoes.number: self._load_embargoes,
+            Kind.EXPIRED_HOLDERS: self._load_expired_holders,
+            Kind.BRAKE_MISSING: self._load_brake_missing,
+            Kind.EVENTS: state.events.extend,
+            Kind.RENEWERS: self._load_renewers,
+            Kind.FLEET_MISSING: lambda missing: state.fleet_missing.update(dict.fromkeys(missing)),
+        }
+        if kind not in special and table is None:
+            raise Unreadable(f"a second {NAMES[kind]} chunk")
         if not rows:
-            raise Unreadable(f"a {kind.name} chunk without rows")
-        if kind in KEY_OF:
-            table, key_of = getattr(self.state, kind.name.lower()), KEY_OF[kind]
+            raise Unreadable(f"a {NAMES[kind]} chunk without rows")
+        if kind not in special:
+            assert isinstance(table, Table), "a table of another class has a loader of its own"
             for row in rows:
-                table.put(key_of(row), row)
+                table.put(table.key_of(row), row)
             return
         try:
-            self._LOADERS[kind](self, rows)
+            special[kind](rows)
         except ValueError as error:
             raise Unreadable(f"a snapshot contradicts itself: {error}") from error
 
@@ -582,21 +521,6 @@ class Loader:
         for name, renewers in rows:
             self.state.renewers.setdefault(name, {}).update(dict.fromkeys(renewers))
 
-    _LOADERS: ClassVar[dict[Kind, Callable[[Any, list[Row]], None]]] = {
-        Kind.LEASES: _load_leases,
-        Kind.SESSIONS: _load_sessions,
-        Kind.RESOURCES: _load_resources,
-        Kind.ENDED_LEASES: _load_ended_leases,
-        Kind.DELETIONS: _load_deletions,
-        Kind.REQUESTS: lambda to, rows: to.state.requests.fill(rows),
-        Kind.EXPIRED_HOLDERS: _load_expired_holders,
-        Kind.BRAKE_MISSING: _load_brake_missing,
-        Kind.EVENTS: lambda to, rows: to.state.events.extend(rows),
-        Kind.EMBARGOES: _load_embargoes,
-        Kind.RENEWERS: _load_renewers,
-        Kind.FLEET_MISSING: lambda to, rows: to.state.fleet_missing.update(dict.fromkeys(rows)),
-    }
-
 
 def _share_times(leases: Sequence[Lease]) -> None:
     """Let neighbouring leases share equal integers, which take 32 bytes each."""
@@ -638,13 +562,13 @@ def _index_leases(state: State, leases: Sequence[Lease]) -> None:
 
 
 def _outlined(rows: list[bytes]) -> tuple[list[_Outline], list[Resource]]:
-    """Decode an outline of every row, and the whole record of each resource that is not live or has steps."""
+    """Decode an outline of every row, and the whole record of each resource that is not live or may have steps."""
     try:
         outlines = [_decode_outline(row) for row in rows]
         others = [
             _decode_resource(row)
             for each, row in zip(outlines, rows, strict=True)
-            if each.state is not ResourceState.LIVE or row.startswith(_WITH_STEPS)
+            if each.state is not ResourceState.LIVE or row >= _SHORTEST_WITH_STEPS
         ]
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise Unreadable(f"a resource cannot be decoded: {error}") from error
@@ -707,8 +631,8 @@ class Inspection:
         self._rest.digest.total = self._sum
         require_digest(self._rest, self.header)
 
-    def _look_into(self, kind: Kind, rows: list[Row]) -> None:
-        if kind is Kind.END:
+    def _look_into(self, kind: int, rows: list[Row]) -> None:
+        if kind == Kind.END:
             require_all(rows, self._seen)
             self._is_over = True
         elif kind in BESIDE_TABLES:

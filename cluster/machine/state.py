@@ -6,15 +6,14 @@ methods decide nothing: `leases`, `resources`, `cleanups` and their neighbours d
 
 from bisect import bisect_left, bisect_right, insort
 from collections import Counter, defaultdict, deque
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from operator import attrgetter
 
 import msgspec
 import xxhash
-from msgspec.structs import replace
 from typing_extensions import override
 
-from garbagetruck.cluster.machine.features import CHRONICLE_LEVEL, EVIDENCE_LEVEL, LEVEL_OLDEST
+from garbagetruck.cluster.machine import features
 from garbagetruck.cluster.machine.indexes import (
     Multimap,
     ReadyIndex,
@@ -65,11 +64,14 @@ from garbagetruck.cluster.machine.model import (
     Tombstone,
 )
 from garbagetruck.cluster.machine.operations import PendingVerdict
+from garbagetruck.cluster.machine.sentences import NOTHING, Sentence
 from garbagetruck.cluster.machine.tables import (
+    BaseTable,
     DeadlineTable,
     DeletionTable,
     DigestSum,
     HistoryTable,
+    LargeHistoryTable,
     RequestTable,
     ResourceTable,
     Table,
@@ -78,12 +80,16 @@ from garbagetruck.cluster.machine.tables import (
 EVENTS_PER_CHRONICLE_MAX = 24
 """The oldest events go first."""
 
+_id: Callable[[object], str] = attrgetter("id")
+_namespace: Callable[[object], str] = attrgetter("namespace")
+_resource_key: Callable[[object], ResourceKey] = attrgetter("namespace", "name")
+
 
 class EmbargoTable(Table[ResourceKey, Embargo]):
     """The embargoes, with indexes of their targets and of the names whose resource is gone."""
 
-    def __init__(self, digest: DigestSum, salt: int) -> None:
-        super().__init__(digest, salt)
+    def __init__(self, digest: DigestSum, number: int) -> None:
+        super().__init__(digest, number, Embargo, _resource_key)
         self.targets = TargetIndex()
         """Holds `until_ms` in place of an owner."""
         self._outliving: dict[str, set[str]] = {}
@@ -107,7 +113,7 @@ class EmbargoTable(Table[ResourceKey, Embargo]):
 
     def outlive(self, namespace: str, name: str) -> None:
         """Record that a resource was removed. Its embargo, if any, stays."""
-        if (namespace, name) in self:
+        if (namespace, name) in self.rows:
             self._outliving.setdefault(namespace, set()).add(name)
 
     def outliving(self, namespace: str) -> int:
@@ -121,8 +127,8 @@ HOUR_MS = 3_600_000
 class AnswerTable(Table[ResourceKey, Answer]):
     """The answers, counted by kind and by the hour in which they began: there may be a million."""
 
-    def __init__(self, digest: DigestSum, salt: int) -> None:
-        super().__init__(digest, salt)
+    def __init__(self, digest: DigestSum, number: int) -> None:
+        super().__init__(digest, number, Answer, _resource_key)
         self._since: dict[tuple[AnswerKind, int], int] = {}
 
     def count(self, kind: AnswerKind, before_ms: int | None = None) -> int:
@@ -187,28 +193,10 @@ class State:
 
     def __init__(self) -> None:
         self.bounds = Bounds()
-        self.level_used = LEVEL_OLDEST
-        """The highest feature level that was ever applied. A reader of this state needs it."""
-
+        self.features = features.at(features.LEVEL_OLDEST)
+        """What the highest feature level that was ever applied can do. A reader of this state needs that level."""
         self.digest = DigestSum()
-        self.members: Table[str, Member] = Table(self.digest, 1)
-        self.namespaces: Table[str, Namespace] = Table(self.digest, 2)
-        self.leases: DeadlineTable[str, Lease] = DeadlineTable(self.digest, 3)
-        self.sessions: DeadlineTable[str, Session] = DeadlineTable(self.digest, 4)
-        self.resources = ResourceTable(self.digest, 5)
-        self.ended_leases: HistoryTable[str, EndedLease] = HistoryTable(self.digest, 6)
-        self.ended_sessions: Table[str, EndedSession] = Table(self.digest, 7)
-        self.tombstones: HistoryTable[ResourceKey, Tombstone] = HistoryTable(self.digest, 8)
-        self.deletions = DeletionTable(self.digest, 82)
-        """The tombstones since feature level 7, also those whose name has been used again."""
-        self.requests = RequestTable(self.digest, 9)
-        self.draining: Table[str, EndedSession] = Table(self.digest, 10)
-        """Sessions that are over, whose leases are still to be ended, a bounded number a batch."""
-        self.digest_notes: Table[int, DigestNote] = Table(self.digest, 11)
-        """By index, rising; the last few."""
-        self.chronicles: HistoryTable[ResourceKey, Chronicle] = HistoryTable(self.digest, 12)
-        """In order of creation; once stories are bounded by age, in order of their last events."""
-        self.embargoes = EmbargoTable(self.digest, 30)
+        self._declare_tables(self.digest)
         self.expired_holders: dict[str, dict[str, int]] = {}
         """Namespace -> holder -> when it last lost a lease by expiry, oldest first: the brake's memory."""
         self.brake_missing: dict[str, dict[str, None]] = {}
@@ -217,21 +205,55 @@ class State:
         """Holders that the fleet's brake waits for while it is engaged."""
         self.renewers: dict[str, dict[str, None]] = {}
         """Namespace -> holders that have had a session, renewed a lease, or said that they will."""
-        self.breakers: Table[str, Breaker] = Table(self.digest, 20)
-        """Handler -> its breaker, while that is open."""
-        self.pending_verdicts: Table[ResourceKey, PendingVerdict] = Table(self.digest, 22)
-        """Pending verdicts on cleanups that are still claimed."""
-        self.late_attempts: Table[ResourceKey, LateAttempt] = Table(self.digest, 23)
-        self.kept: Table[ResourceKey, Kept] = Table(self.digest, 24)
-        """Resources that became permanent, and are leased or held still. Empty before feature level 7."""
-        self.answers = AnswerTable(self.digest, 80)
-        self.cleaned: Table[str, Cleaned] = Table(self.digest, 81)
-        """By namespace."""
-        self.lockouts: Table[str, Lockout] = Table(self.digest, 83)
-        self.retimings: Table[str, Retiming] = Table(self.digest, 84)
-        """By namespace."""
         self.events: deque[Event] = deque()
         self._make_indexes()
+
+    def _declare_tables(self, digest: DigestSum) -> None:
+        """FORMAT: each table with its number, its rows and their key. The digest and snapshots follow from this.
+
+        Snapshots hold the tables in this order, and `snapshot.Loader` relies on it. So add new ones at the end.
+        """
+        self.members = Table(digest, 1, Member, _id)
+        self.namespaces = Table(digest, 2, Namespace, lambda each: each.name)
+        self.breakers = Table(digest, 20, Breaker, lambda each: each.handler)
+        """The open ones."""
+        self.cleaned = Table(digest, 81, Cleaned, _namespace)
+        self.pending_verdicts = Table(digest, 22, PendingVerdict, _resource_key)
+        """Verdicts on cleanups that are still claimed."""
+        self.late_attempts = Table(digest, 23, LateAttempt, _resource_key)
+        self.kept = Table(digest, 24, Kept, _resource_key)
+        """Resources that became permanent, and are still leased or held."""
+        self.sessions = DeadlineTable(digest, 4, Session, _id)
+        self.leases = DeadlineTable(digest, 3, Lease, _id)
+        self.resources = ResourceTable(digest, 5)
+        self.ended_leases = HistoryTable(digest, 6, EndedLease, _id)
+        self.ended_sessions = Table(digest, 7, EndedSession, _id)
+        self.tombstones = LargeHistoryTable(digest, 8, Tombstone, _resource_key)
+        self.deletions = DeletionTable(digest, 82, Tombstone, lambda each: each.number)
+        """The tombstones by number, also those whose name has been used again."""
+        self.requests = RequestTable(digest, 9)
+        self.draining = Table(digest, 10, EndedSession, _id)
+        """Sessions that are over, whose leases are still to be ended, a bounded number a batch."""
+        self.digest_notes = Table(digest, 14, DigestNote, lambda each: each.index, salt=11)
+        """The last few, by rising index."""
+        self.chronicles = LargeHistoryTable(digest, 15, Chronicle, _resource_key, salt=12)
+        """In order of creation; once stories are bounded by age, in order of their last events."""
+        self.embargoes = EmbargoTable(digest, 30)
+        self.answers = AnswerTable(digest, 80)
+        self.lockouts = Table(digest, 83, Lockout, lambda each: each.key)
+        self.retimings = Table(digest, 84, Retiming, _namespace)
+
+    def tables(self) -> dict[str, BaseTable]:
+        """All tables by name, in the order of their declaration."""
+        return {name: each for name, each in vars(self).items() if isinstance(each, BaseTable)}
+
+    @property
+    def level_used(self) -> int:
+        return self.features.level
+
+    def use_level(self, level: int) -> None:
+        """Raise the level that is used. It never falls."""
+        self.features = features.at(max(level, self.level_used))
 
     def _make_indexes(self) -> None:
         self.timers = Timers(self.deadline_of)
@@ -283,7 +305,7 @@ class State:
         session_id: str = "",
         holder: str = "",
         token: int = 0,
-        detail: str = "",
+        detail: Sentence = NOTHING,
         outcome: CleanupOutcome = CleanupOutcome.UNREPORTED,
     ) -> Event:
         index = self.event_index = self.event_index + 1
@@ -300,7 +322,7 @@ class State:
         self,
         kind: EventType,
         resource: Resource,
-        detail: str = "",
+        detail: Sentence = NOTHING,
         *,
         lease_id: str = "",
         holder: str = "",
@@ -310,8 +332,8 @@ class State:
         """Emit an event, and add it to the resource's chronicle once every member can read those."""
         key = (resource.namespace, resource.name)
         event = self.emit(kind, *key, lease_id=lease_id, holder=holder, token=token, detail=detail, outcome=outcome)
-        if self.level_used >= CHRONICLE_LEVEL:
-            known = self.chronicles.discard(key) if self.stories_ms_max else self.chronicles.get(key)
+        if self.features.chronicles:
+            known = self.chronicles.discard(key) if self.stories_ms_max else self.chronicles.rows.get(key)
             events = (*known.events, event)[-EVENTS_PER_CHRONICLE_MAX:] if known is not None else (event,)
             self.chronicles.keep(key, Chronicle(*key, events), self.bounds.tombstones_max)
         return event
@@ -376,8 +398,9 @@ class State:
     def add_resource(self, resource: Resource) -> None:
         key = (resource.namespace, resource.name)
         self.resources.put(key, resource)
-        self.tombstones.discard(key)
-        self.chronicles.discard(key)
+        for of_last_generation in (self.tombstones, self.chronicles):
+            if key in of_last_generation.rows:
+                of_last_generation.pop(key)
         self.index_resource(resource)
         for each in resource.cleanups:
             self.targets.take(each.target, resource.generation)
@@ -398,14 +421,8 @@ class State:
         for each in others:
             self.index_resource(each)
 
-    def revise(self, resource: Resource, **changes: Any) -> Resource:
-        """Store and return the resource's next revision."""
-        changes["revision"] = resource.revision + 1
-        changed = replace(resource, **changes)
-        self.replace_resource(changed, resource)
-        return changed
-
     def replace_resource(self, resource: Resource, old: Resource) -> None:
+        """Only `transitions` adds, replaces and drops resources."""
         key = (resource.namespace, resource.name)
         self.resources.put(key, resource)
         if resource.state is not old.state:
@@ -430,9 +447,11 @@ class State:
     def drop_resource(self, resource: Resource) -> None:
         key = (resource.namespace, resource.name)
         self.resources.pop(key)
-        self.embargoes.outlive(*key)
+        if self.embargoes.rows:
+            self.embargoes.outlive(*key)
         for beside in (self.late_attempts, self.kept, self.answers):
-            beside.discard(key)
+            if key in beside.rows:
+                beside.pop(key)
         self.resource_totals[resource.namespace] -= 1
         self.generations.remove((resource.namespace, resource.state), resource.generation)
         self._unready(resource)
@@ -441,7 +460,7 @@ class State:
 
     def grace_ms(self, resource: Resource) -> int:
         """The grace that counts: what clients asked for, and at least the namespace's present minimum."""
-        if self.level_used < EVIDENCE_LEVEL:
+        if not self.features.retiming:
             return resource.grace_ms
         return max(resource.grace_ms, self.namespaces[resource.namespace].cleanup.grace_ms_min)
 
@@ -529,7 +548,7 @@ def digest_of(state: State) -> int:
         state.bounds,
         [(name, list(recent.items())) for name, recent in state.expired_holders.items() if recent],
         [(name, list(missing)) for name, missing in state.brake_missing.items()],
-        *((state.level_used, state.skipped) if state.level_used > LEVEL_OLDEST else ()),
+        *((state.level_used, state.skipped) if state.level_used > features.LEVEL_OLDEST else ()),
         *(() if state.quarantine is None else (state.quarantine,)),
         *((state.incarnation_id,) if state.incarnation_id else ()),
         *((state.stories_ms_max,) if state.stories_ms_max else ()),
@@ -556,7 +575,7 @@ TIME_NOTES_MAX = 1_000
 
 def needs_time_of_day(state: State, at_ms: int, unix_ms: int) -> bool:
     """Whether a batch with this stamp must carry the time of day, `unix_ms`."""
-    if state.level_used < EVIDENCE_LEVEL or unix_ms <= 0:
+    if not state.features.time_of_day or unix_ms <= 0:
         return False
     known_ms = _extrapolate(state.time_notes[-1], at_ms) if state.time_notes else 0
     return abs(unix_ms - known_ms) > OFF_MS_MAX

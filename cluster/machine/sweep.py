@@ -10,8 +10,7 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import brakes, cleanups, leases, resources
-from garbagetruck.cluster.machine.features import EVIDENCE_LEVEL
+from garbagetruck.cluster.machine import brakes, cleanups, leases, resources, sentences
 from garbagetruck.cluster.machine.indexes import TimerKey, TimerKind
 from garbagetruck.cluster.machine.model import (
     HISTORY_MIB_DEFAULT,
@@ -57,9 +56,11 @@ def sweep(state: State) -> None:
     brakes.judge_fleet(state, alarmed=bool(touched) or fell_due)
     if state.stories_ms_max:
         _forget_old(state)
-    if state.level_used >= EVIDENCE_LEVEL:
+    if state.features.history_by_weight:
         _forget_heavy(state)
-    state.timers.tidy(len(state.leases) + len(state.sessions) + len(state.resources) + len(state.embargoes))
+    state.timers.tidy(
+        len(state.leases.rows) + len(state.sessions.rows) + len(state.resources) + len(state.embargoes.rows)
+    )
 
 
 def _advance(state: State, kind: TimerKind, key: ResourceKey) -> bool:
@@ -76,7 +77,7 @@ def _advance(state: State, kind: TimerKind, key: ResourceKey) -> bool:
 
 def behind(state: State) -> bool:
     """Whether something that is due still waits to be swept."""
-    return len(state.draining) > 0 or _next_change(state) is not None
+    return bool(state.draining.rows) or _next_change(state) is not None
 
 
 def _next_change(state: State) -> tuple[TimerKind, TimerKey] | None:
@@ -130,7 +131,7 @@ def bound_stories(state: State, operation: BoundStories) -> Acknowledged:
     if operation.first and state.stories_ms_max:
         return Acknowledged()
     state.stories_ms_max = operation.age_ms
-    state.emit(EventType.STORIES_BOUNDED, holder=operation.actor, detail=f"age_ms={operation.age_ms}")
+    state.emit(EventType.STORIES_BOUNDED, holder=operation.actor, detail=sentences.stories_bounded(operation.age_ms))
     return Acknowledged()
 
 

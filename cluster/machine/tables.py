@@ -7,12 +7,13 @@ of first insertion, the same on every node and kept by a snapshot.
 import heapq
 import re
 import unicodedata
+from abc import ABC, abstractmethod
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
 from itertools import accumulate, islice, takewhile
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, ClassVar, Generic, Protocol, TypeVar
 
 import msgspec
 import xxhash
@@ -240,13 +241,26 @@ class DigestSum:
         return self.total & DIGEST_MASK
 
 
-class BaseTable:
-    """What all tables share: a part in the digest, and at most one view."""
+class BaseTable(ABC):
+    """What all tables share: their declaration, a part in the digest, and at most one view."""
 
-    def __init__(self, digest: DigestSum, salt: int) -> None:
+    HAS_LARGE_ROWS: ClassVar[bool] = False
+    """A row may take 160 KB, so a snapshot puts fewer of them into a chunk."""
+    VIEW_IS_WRITTEN: ClassVar[bool] = False
+    """A snapshot takes the rows of a view as they are. That spares the large tables `Record.written`."""
+
+    def __init__(self, digest: DigestSum, number: int, row_type: object, *, salt: int | None = None) -> None:
+        """`number` marks the table's chunks in snapshots, and is never reused. By default it salts the digest, too."""
+        self.number = number
+        self.row_type = row_type
+        """What a row of a snapshot is decoded as."""
         self._digest = digest
-        self._salt = salt
+        self._salt = number if salt is None else salt
         self._view: TableView[Any, Any] | None = None
+
+    @abstractmethod
+    def view(self) -> TableView[Any, Any]:
+        """The table as it is now, to be read while it changes."""
 
     def forget_view(self) -> None:
         """End the upkeep that a view costs."""
@@ -261,8 +275,11 @@ class BaseTable:
 class Table(BaseTable, Generic[K, R]):
     """Immutable records by key. Each row has a rising number, after which a list or a view can resume."""
 
-    def __init__(self, digest: DigestSum, salt: int) -> None:
-        super().__init__(digest, salt)
+    def __init__(
+        self, digest: DigestSum, number: int, row_type: type[R], key_of: Callable[[R], K], *, salt: int | None = None
+    ) -> None:
+        super().__init__(digest, number, row_type, salt=salt)
+        self.key_of = key_of
         self.rows: dict[K, R] = {}
         """For reading only, where a method call would cost too much."""
         self._order: CreationOrder[K] = CreationOrder()
@@ -340,6 +357,7 @@ class Table(BaseTable, Generic[K, R]):
         while len(self.rows) > most and (first := self._order.first()):
             self.pop(first[1])
 
+    @override
     def view(self) -> TableView[K, R]:
         return self._open_view(self._order, self.rows.__getitem__)
 
@@ -377,10 +395,14 @@ class HistoryTable(Table[K, R]):
 
 
 def _weight(record: Any) -> int:
-    items = len(record.events if type(record) is Chronicle else getattr(record, "labels", ()))
+    """FORMAT: weights decide what is evicted, so all nodes must agree on them."""
     if type(record) is Tombstone:
-        items += sum(len(each.parameters) for each in (record.steps.cleanups if record.steps else (record.cleanup,)))
-    return ROW_BYTES + len(_encode(record)) + ITEM_BYTES * items
+        items = len(record.labels)
+        for each in record.steps.cleanups if record.steps else (record.cleanup,):
+            items += len(each.parameters)
+    else:
+        items = len(record.events if type(record) is Chronicle else getattr(record, "labels", ()))
+    return ROW_BYTES + len(_encode(record.weighed())) + ITEM_BYTES * items
 
 
 def sampled_bytes(table: Table[Any, Any]) -> int:
@@ -389,7 +411,11 @@ def sampled_bytes(table: Table[Any, Any]) -> int:
     return len(table) * sum(sample) // max(1, len(sample))
 
 
-class DeletionTable(HistoryTable[int, Tombstone]):
+class LargeHistoryTable(HistoryTable[K, R]):
+    HAS_LARGE_ROWS = True
+
+
+class DeletionTable(LargeHistoryTable[int, Tombstone]):
     """Tombstones under their own numbers, which are the same on every node: so a list resumes at any of them."""
 
     @override
@@ -404,6 +430,8 @@ class DeadlineTable(Table[K, D]):
     token, which no two records share. So a prolongation needs to hash three numbers instead of the whole record.
     A row's number is its token.
     """
+
+    VIEW_IS_WRITTEN = True
 
     def fill(self, keys: Sequence[K], tokens: Sequence[int], rows: Sequence[D]) -> None:
         """Bulk `put`, in order of tokens. Raises ValueError for a duplicate."""
@@ -557,8 +585,10 @@ _decode = msgspec.msgpack.Decoder(Resource).decode
 class ResourceTable(BaseTable):
     """Resources by (namespace, name). Returned records are immutable, and the caller may keep them."""
 
-    def __init__(self, digest: DigestSum, salt: int) -> None:
-        super().__init__(digest, salt)
+    VIEW_IS_WRITTEN = True
+
+    def __init__(self, digest: DigestSum, number: int) -> None:
+        super().__init__(digest, number, msgspec.Raw)
         self._generations: dict[str, dict[str, int]] = {}
         """Namespace -> name -> generation."""
         self._names: SortedSets[str, str] = SortedSets()
@@ -704,6 +734,7 @@ class ResourceTable(BaseTable):
         """The (generation, resource) pairs after `generation`, oldest first. Read before anything changes."""
         return ((number, _decode(row)) for number, row in self._rows.after(generation))
 
+    @override
     def view(self) -> TableView[bytes, msgspec.Raw]:
         return self._open_view(self._rows, msgspec.Raw)
 
@@ -792,8 +823,10 @@ class _RequestBlock:
 class RequestTable(BaseTable):
     """Records by key, the oldest first. Returned records are immutable, and the caller may keep them."""
 
-    def __init__(self, digest: DigestSum, salt: int) -> None:
-        super().__init__(digest, salt)
+    VIEW_IS_WRITTEN = True
+
+    def __init__(self, digest: DigestSum, number: int) -> None:
+        super().__init__(digest, number, tuple[RequestKey, RequestRecord])
         self._blocks: list[_RequestBlock] = []
         self._first = 1
         """The number of the oldest row. Numbers have no gaps."""
@@ -877,6 +910,7 @@ class RequestTable(BaseTable):
         if self._first == block.first + BLOCK_ROWS:
             del self._blocks[0]
 
+    @override
     def view(self) -> TableView[int, msgspec.Raw]:
         return self._open_view(self, self._pair)
 

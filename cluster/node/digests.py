@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 import structlog
 from typing_extensions import override
 
-from garbagetruck.cluster.machine import features, membership
+from garbagetruck.cluster.machine import membership
 from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.machine.model import DigestNote
 from garbagetruck.cluster.machine.operations import NoteDigest, ReportDigest
@@ -232,7 +232,7 @@ class DigestWatch(ApplyListener):
         entries, passed_ns = index - last_index, self._monotonic_ns() - seen_ns
         if entries < self._noted_after_entries and passed_ns < NOTED_AFTER_MS * NS_PER_MS:
             return None
-        if self._machine.feature_level < features.LEVELS[NoteDigest] or self._majority_is_known():
+        if not self._machine.readable.digest_notes or self._majority_is_known():
             return None
         return NoteDigest(index, self._ring[index])
 

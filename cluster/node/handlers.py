@@ -33,10 +33,9 @@ from garbagetruck.cluster.cleanup.settings import HandlerSettings, HandlerSettin
 from garbagetruck.cluster.cleanup.wrappers import MakeThread
 from garbagetruck.cluster.errors import OperatingError, OutcomeUnknown
 from garbagetruck.cluster.gateway import CleanupResolver
-from garbagetruck.cluster.machine.features import LEVELS
+from garbagetruck.cluster.machine import features
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import CleanupSpec, Resource
-from garbagetruck.cluster.machine.operations import ClaimUnfenced, ReportAttempt
 from garbagetruck.cluster.machine.outcomes import Outcome
 from garbagetruck.cluster.node.applier import ApplyListener
 from garbagetruck.cluster.node.commit_queue import CommitQueue
@@ -160,11 +159,11 @@ class NodeLedger(Ledger, ApplyListener):
 
     @override
     def can_report_outcomes(self) -> bool:
-        return self._machine.level_used >= LEVELS[ReportAttempt]
+        return self._machine.features.cleanup_outcomes
 
     @override
     def can_set_embargoes(self) -> bool:
-        return min(self._machine.feature_level, self._machine.level) >= LEVELS[ClaimUnfenced]
+        return features.at(min(self._machine.feature_level, self._machine.level)).embargoes
 
     @override
     async def propose(self, operations: Sequence[CleanupOperation]) -> Sequence[Outcome]:

@@ -21,7 +21,6 @@ import structlog
 from typing_extensions import override
 
 from garbagetruck.cluster.errors import NotLeader, OperatingError, TransferFailed
-from garbagetruck.cluster.machine.features import EVIDENCE_LEVEL
 from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.machine.model import FleetSettings
 from garbagetruck.cluster.machine.operations import (
@@ -589,10 +588,10 @@ class LeaderDefaults(ApplyListener):
     def _wanted(self) -> Sequence[Operation]:
         machine = self._machine
         wanted: list[Operation] = []
-        if not machine.keeps_chronicles:
+        if not machine.features.chronicles:
             wanted.append(KeepChronicles())
-        if machine.level_used < EVIDENCE_LEVEL:
-            wanted.append(AdoptLevel(EVIDENCE_LEVEL))
+        if (level := machine.level_to_adopt) is not None:
+            wanted.append(AdoptLevel(level))
         if not machine.stories_ms_max:
             wanted.append(BoundStories(self._clock.now_ms(), "", "", STORIES_MS, first=True))
         if machine.fleet_brake is None and machine.holders >= FleetSettings().holders_min:

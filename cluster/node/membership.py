@@ -19,6 +19,7 @@ from typing_extensions import override
 from garbagetruck.backoff import Backoff
 from garbagetruck.cluster.errors import OperatingError, TransferFailed
 from garbagetruck.cluster.gateway import Consistency, MemberCheck, PeerUnreachable
+from garbagetruck.cluster.machine import features
 from garbagetruck.cluster.machine.features import own_level
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import Member, MemberRole
@@ -252,8 +253,6 @@ REGISTER_TIMEOUT_S = 5.0
 RETRY_S = 0.2
 CHANGES_MAX = 2
 """This many foreign changes of the record in a row prove a second process with this disk id."""
-FULL_RECORDS_LEVEL = 2
-"""From this feature level on, a member's record has its peer address."""
 
 
 class Enrolment(ApplyListener):
@@ -438,7 +437,7 @@ class Enrolment(ApplyListener):
 
     def _full_records_enabled(self) -> bool:
         """Whether all members, including this one, can read full records."""
-        return min(self._machine.feature_level, self.record.feature_level) >= FULL_RECORDS_LEVEL
+        return features.at(min(self._machine.feature_level, self.record.feature_level)).full_member_records
 
 
 def _unregistered(settings: NodeSettings, node_id: str) -> Member:

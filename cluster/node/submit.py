@@ -26,6 +26,7 @@ from garbagetruck.cluster.errors import (
     Starting,
 )
 from garbagetruck.cluster.gateway import Consistency, Gateway, Header, ReadView
+from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.operations import ForwardedOperation
 from garbagetruck.cluster.machine.outcomes import Outcome
@@ -39,8 +40,6 @@ LEADER_WAIT_SHARE = 0.8
 """The share of the caller's time for finding a leader, so that `NoLeader` still arrives in time."""
 LEADER_WAIT_S_MAX = 5.0
 """The longest wait for a leader, however patient the caller."""
-TRANSFER_LEVEL = 2
-"""The feature level from which on nodes ask each other to hand leadership over."""
 RETRY_PAUSE_S = 0.03
 """The pause between attempts. An error may clear without any change that this node would see."""
 
@@ -157,9 +156,10 @@ class NodeGateway(Gateway):
 
     def _check_leader_understands(self, leader_id: str) -> None:
         """A node of a lower level cannot decode a transfer request, and would drop the connection."""
-        if self._machine.feature_level < TRANSFER_LEVEL:
+        if not self._machine.readable.leadership_transfer:
+            needed = Features.leadership_transfer.level
             raise FeatureNotEnabled(
-                f"not every member has feature level {TRANSFER_LEVEL}, so leadership is handed over by the leader only:"
+                f"not every member has feature level {needed}, so leadership is handed over by the leader only:"
                 f" ask {leader_id} itself"
             )
 

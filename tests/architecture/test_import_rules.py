@@ -81,14 +81,15 @@ def test_the_machine_imports_nothing_that_is_not_pure() -> None:
     assert impure == {}
 
 
-def test_the_machine_imports_nothing_of_ours_but_itself() -> None:
+def test_the_machine_imports_nothing_of_ours_but_itself_and_pure_wording() -> None:
     graph = import_graph()
     inside = {"garbagetruck.cluster.machine", *graph.find_descendants("garbagetruck.cluster.machine")}
+    pure = {"garbagetruck.cluster", "garbagetruck.durations", "garbagetruck.plurals"}
     outside = {
         (importer, imported)
         for importer in inside
         for imported in graph.find_modules_directly_imported_by(importer)
-        if imported.split(".")[0] == "garbagetruck" and imported not in inside | {"garbagetruck.cluster"}
+        if imported.split(".")[0] == "garbagetruck" and imported not in inside | pure
     }
     assert outside == set()
 

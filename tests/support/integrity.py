@@ -16,34 +16,6 @@ from garbagetruck.cluster.machine.model import (
     Revival,
 )
 from garbagetruck.cluster.machine.state import State
-from garbagetruck.cluster.machine.tables import DigestSum
-
-TABLES = (
-    "members",
-    "namespaces",
-    "leases",
-    "sessions",
-    "resources",
-    "ended_leases",
-    "ended_sessions",
-    "tombstones",
-    "requests",
-    "draining",
-    "digest_notes",
-    "chronicles",
-)
-SALTS = {name: salt for salt, name in enumerate(TABLES, 1)} | {
-    "breakers": 20,
-    "pending_verdicts": 22,
-    "late_attempts": 23,
-    "kept": 24,
-    "embargoes": 30,
-    "answers": 80,
-    "cleaned": 81,
-    "deletions": 82,
-    "lockouts": 83,
-    "retimings": 84,
-}
 
 
 def state_of(machine: Machine) -> State:
@@ -62,14 +34,13 @@ def check(machine: Machine) -> None:
 
 
 def check_digest(state: State) -> None:
-    total = DigestSum()
-    for name, salt in SALTS.items():
-        table = getattr(state, name)
-        copy = type(table)(total, salt)
+    rebuilt = State()
+    for name, table in state.tables().items():
+        copy = getattr(rebuilt, name)
         for key, record in table.items():
             copy.put(key, record)
         assert getattr(copy, "size_bytes", 0) == getattr(table, "size_bytes", 0)
-    assert total.value == state.digest.value, "the digest does not follow the tables"
+    assert rebuilt.digest.value == state.digest.value, "the digest does not follow the tables"
 
 
 def check_records(state: State) -> None:

@@ -6,10 +6,10 @@ Duty: make a test's history short to read. It must not know: how the machine wor
 from dataclasses import dataclass, field
 from typing import Self, TypeVar
 
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
 from garbagetruck.cluster.machine import codec
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST, LEVELS, format_of, level_of
+from garbagetruck.cluster.machine.features import LEVEL_NEWEST, format_of, level_of
 from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.machine.model import (
     DEFAULT_NAMESPACE,
@@ -29,13 +29,11 @@ from garbagetruck.cluster.machine.model import (
 )
 from garbagetruck.cluster.machine.operations import (
     AcquireLease,
-    AcquireLeaseWith,
     AddMember,
     AdoptLevel,
     Batch,
     BoundStories,
     ClaimCleanup,
-    ClaimUnfenced,
     CloseSession,
     CreateCluster,
     EnterEpoch,
@@ -54,11 +52,8 @@ from garbagetruck.cluster.machine.operations import (
     RemoveMember,
     RenewLeases,
     RenewSessions,
-    ReportAttempt,
     ReportCleanup,
     ResumeCleanups,
-    RetargetCleanup,
-    RevokeLeases,
     SetBounds,
     SetFleetBrake,
     SetNamespace,
@@ -121,10 +116,9 @@ def accepted(outcome: object, kind: type[T]) -> T:
     return outcome
 
 
-def unfenced(asked: ClaimCleanup, embargo_ms: int) -> ClaimUnfenced:
+def unfenced(asked: ClaimCleanup, embargo_ms: int) -> ClaimCleanup:
     """The same claim, of a handler that cannot fence."""
-    of = (asked.namespace, asked.resource, asked.generation, asked.revision, asked.executor)
-    return ClaimUnfenced(*of, asked.duration_ms, asked.identity, embargo_ms)
+    return replace(asked, embargo_ms=embargo_ms)
 
 
 def announcements(machine: Machine, level: int) -> list[Operation]:
@@ -262,7 +256,7 @@ class MachineDriver:
         asked = AcquireLease(
             self.at_ms, self.namespace, request_id, drawn, resource, holder, ttl_ms, session, cleanup, grace_ms, labels
         )
-        return AcquireLeaseWith(*astuple(asked), renewed=renewed, existing=existing) if renewed or existing else asked
+        return replace(asked, renewed=renewed, existing=existing)
 
     def lease(
         self,
@@ -303,7 +297,7 @@ class MachineDriver:
 
     def revoking(self, *lease_ids: str) -> ReleaseLeases:
         """A release by somebody other than the holder."""
-        return RevokeLeases(self.at_ms, self.namespace, lease_ids, actor="operator")
+        return ReleaseLeases(self.at_ms, self.namespace, lease_ids, on_behalf=True, actor="operator")
 
     def release_holder(self, holder: str, limit: int = 1_000) -> LeasesReleased:
         return accepted(self.one(ReleaseHolder(self.at_ms, self.namespace, holder, limit)), LeasesReleased)
@@ -350,8 +344,8 @@ class MachineDriver:
         self, token: int, result: ReportResult = ReportResult.DONE, name: str = "r", error: str = "", **details: int
     ) -> ReportCleanup:
         """A report in the form of the level in use. `details`, such as `again_in_ms`, need level 7."""
-        kind = ReportAttempt if self.machine.level_used >= LEVELS[ReportAttempt] else ReportCleanup
-        return kind(self.namespace, name, token, result, error, **details)
+        detailed = self.machine.features.cleanup_outcomes
+        return ReportCleanup(self.namespace, name, token, result, error, detailed=detailed, **details)
 
     def postponing(self, name: str = "r", because: str = "unpaid", *, again_in_ms: int = 0) -> PostponeCleanup:
         """Of the resource exactly as it is now."""
@@ -374,7 +368,7 @@ class MachineDriver:
         )
 
     def retargeting(self, target: str, name: str = "r") -> SettleCleanup:
-        return RetargetCleanup(*astuple(self.settling(Verdict.RETRY, name)), target=target)
+        return replace(self.settling(Verdict.RETRY, name), target=target)
 
     def pausing(self, namespace: str = "", request_id: str = "") -> PauseCleanups:
         return PauseCleanups(self.at_ms, namespace, request_id, "operator", "look first")

@@ -27,7 +27,7 @@ from typing_extensions import override
 
 from garbagetruck.backoff import Backoff
 from garbagetruck.cluster.errors import OperatingError
-from garbagetruck.cluster.machine.features import LEVELS
+from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.operations import NameIncarnation, PauseCleanups
 from garbagetruck.cluster.machine.snapshot import Header
@@ -148,8 +148,8 @@ class IncarnationKeeper:
         """
         machine = self.machine
         if not machine.incarnation_id:
-            needed = LEVELS[NameIncarnation]
-            if machine.feature_level < needed:
+            if not machine.readable.incarnation_ids:
+                needed = Features.incarnation_ids.level
                 raise IncarnationNotReady(
                     f"every member has to read feature level {needed}, and the cluster is at {machine.feature_level}"
                 )

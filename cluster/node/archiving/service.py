@@ -23,7 +23,7 @@ from garbagetruck.cluster import errors
 from garbagetruck.cluster.cleanup.running import RunBlocking
 from garbagetruck.cluster.errors import FeatureNotEnabled, OutcomeUnknown, Overloaded
 from garbagetruck.cluster.gateway import SnapshotRecord, SnapshotSource, UnknownSnapshot, Verified
-from garbagetruck.cluster.machine.features import SNAPSHOT_OF_A_PEER_LEVEL
+from garbagetruck.cluster.machine import features
 from garbagetruck.cluster.machine.model import Member
 from garbagetruck.cluster.node.archiving.archiver import (
     RETRY_S_MAX,
@@ -319,10 +319,10 @@ class NodeSnapshots(SnapshotSource):
     async def create(self, member: Member | None, request_id: str, *, timeout_s: float) -> SnapshotRecord:
         if member is None:
             return await self.create_own(request_id, timeout_s)
-        if member.feature_level < SNAPSHOT_OF_A_PEER_LEVEL:
+        if not features.at(member.feature_level).peer_snapshots:
             raise FeatureNotEnabled(
                 f"{member.id} reads feature level {member.feature_level}, and can be asked by others from level"
-                f" {SNAPSHOT_OF_A_PEER_LEVEL} on: ask that node itself, at {member.api}"
+                f" {features.Features.peer_snapshots.level} on: ask that node itself, at {member.api}"
             )
         return await self._peers.create_snapshot(member.id, request_id, timeout_s=timeout_s)
 

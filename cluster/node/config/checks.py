@@ -11,7 +11,8 @@ from typing_extensions import override
 
 from garbagetruck.cluster.access.certificates import ApiTls
 from garbagetruck.cluster.cleanup.settings import HandlerSettings
-from garbagetruck.cluster.machine.machine import SKIP_LEVEL
+from garbagetruck.cluster.machine import features
+from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.node.config.settings import NodeSettings, RaftSection, StorageSection, key_of
 from garbagetruck.cluster.raft.settings import PROPOSAL_BYTES_MAX, TIMING_RULES, RaftSettings, TimingRule
 from garbagetruck.cluster.raft.tls import TlsFiles
@@ -69,11 +70,12 @@ def check_relations(settings: NodeSettings) -> Iterator[Problem]:
     yield from _check_clock(settings)
     yield from _check_listening(settings)
     yield from check_storage(settings.storage)
-    if settings.node.skip_entries and settings.node.feature_level < SKIP_LEVEL:
+    if settings.node.skip_entries and not features.at(settings.node.feature_level).skipped_entries:
+        needed = Features.skipped_entries.level
         yield Problem(
             "node.skip_entries",
-            f"a state in which an entry was skipped needs feature level {SKIP_LEVEL}",
-            f"set node.feature_level to {SKIP_LEVEL} or more, on every node",
+            f"a state in which an entry was skipped needs feature level {needed}",
+            f"set node.feature_level to {needed} or more, on every node",
         )
     if settings.queue.batch_operations_max > settings.queue.operations_max:
         yield Problem(

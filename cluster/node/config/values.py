@@ -21,7 +21,7 @@ from typing import Any, Generic, TypeVar
 from typing_extensions import override
 
 from garbagetruck.addresses import join_address, split_address
-from garbagetruck.cluster.secret import Secret as Secret  # noqa: PLC0414 - recovery/restore.py imports it from here
+from garbagetruck.cluster.secret import Secret
 from garbagetruck.durations import DurationError, format_duration, parse_duration_ms
 from garbagetruck.storage.postgres.settings import PostgresSettings
 

@@ -20,16 +20,15 @@ from pathlib import Path
 from random import Random
 from typing import Generic, TypeVar
 
-from garbagetruck.cluster.machine import restoring
-from garbagetruck.cluster.machine.features import SUCCESSION_LEVEL
+from garbagetruck.cluster.machine import features, restoring
+from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.model import INCARNATION_MAX, LaterEntry, Member, Succession
 from garbagetruck.cluster.machine.queries import Holdings, Queries
-from garbagetruck.cluster.machine.restoring import IDENTIFIED_LEVEL, RESTORED_LEVEL, begin_incarnation
+from garbagetruck.cluster.machine.restoring import begin_incarnation
 from garbagetruck.cluster.machine.snapshot import header_of
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.node.archiving.opening import StorageNotInstalled, described, open_storage
 from garbagetruck.cluster.node.config.settings import NodeSettings, StorageSection
-from garbagetruck.cluster.node.config.values import Secret
 from garbagetruck.cluster.node.identity import (
     LOST_AND_FOUND,
     DataFolder,
@@ -67,6 +66,7 @@ from garbagetruck.cluster.raft.errors import DiskFailed, StorageRefused
 from garbagetruck.cluster.raft.snapshots.format import SnapshotHeader
 from garbagetruck.cluster.raft.snapshots.store import SnapshotStore, name_of
 from garbagetruck.cluster.raft.storage import Storage as RaftFolder
+from garbagetruck.cluster.secret import Secret
 from garbagetruck.storage import errors as storage_errors
 from garbagetruck.storage.directory import PREFIX
 from garbagetruck.storage.errors import EntriesMissing
@@ -183,7 +183,7 @@ def restore(
     `data_dir` overrides `node.data_dir`. `incarnation` defaults to the next one. `random` is a `SystemRandom`. Takes as
     long as a start of that node would. Raises RecoveryError.
     """
-    check_level(settings, RESTORED_LEVEL)
+    check_level(settings, Features.restores.level)
     folder = settings.node.data_dir if data_dir is None else data_dir
     refuse_taken(folder, source=source)
     with reading(
@@ -191,7 +191,7 @@ def restore(
     ) as found:
         number = choose_incarnation(incarnation, max(found.identity.incarnation, found.state.incarnation))
         # Without the level, the next incarnation's first leader with a storage draws the id.
-        known = settings.node.feature_level >= IDENTIFIED_LEVEL
+        known = features.at(settings.node.feature_level).incarnation_ids
         new = Incarnation(number, random.randbytes(ID_BYTES).hex() if known else "")
         place = "a snapshot file" if found.is_file else f"the disk of {found.identity.node_id}"
         origin = f"{place} at entry {found.last_index}"
@@ -357,7 +357,7 @@ def restore_from_storage(
 
     Password file, schema and timeouts come from `settings`. `random` and `data_dir` are as in `restore`.
     """
-    check_level(settings, SUCCESSION_LEVEL)
+    check_level(settings, Features.successions.level)
     folder = settings.node.data_dir if data_dir is None else data_dir
     section = section_of(settings.storage, wanted.source)
     refuse_taken(folder, source=section.folder)

@@ -11,17 +11,19 @@ from functools import partial
 from typing import Any, TypeAlias
 
 from garbagetruck.cluster.api.errors import CallError, invalid, of_refusal
+from garbagetruck.cluster.machine import features
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
 from garbagetruck.cluster.observe.console.pages import GLANCE_ROWS_MAX, ROWS_MAX, WAITING, is_silent
-from garbagetruck.cluster.observe.console.rendering import counted, resource_link
+from garbagetruck.cluster.observe.console.rendering import resource_link
 from garbagetruck.cluster.observe.console.visit import HOUR_MS, Visit, sizes
 from garbagetruck.durations import format_remaining
+from garbagetruck.plurals import counted
 from garbagetruck.v1 import cleanup_pb2
 
 PREVIEW_ROWS_MAX = 1_000
 RELEASE_CALLS_MAX = 100
 """One confirmation makes at most this many calls, of 250 leases each by default."""
-ON_BEHALF_LEVEL = 7
+
 ITEM = re.compile(r"([a-z0-9-]+) ([1-9][0-9]{0,16}) ([1-9][0-9]{0,16}) (.+)")
 """A cleanup as it was seen: namespace, generation, revision, resource."""
 
@@ -228,7 +230,7 @@ async def end_leases(visit: Visit) -> Plan:
                 break
         return Result(f"{counted(released, 'lease')} ended", [left] if left else [])
 
-    wait = "what was left of its lease, and " if found.header.feature_level >= ON_BEHALF_LEVEL else ""
+    wait = "what was left of its lease, and " if features.at(found.header.feature_level).releases_on_behalf else ""
     effects = (
         f"This ends {counted(holder.leases, 'lease')}. It was last heard {format_remaining(holder.silent_ms)} ago.",
         f"Each resource that has no other lease and no hold is deleted after {wait}its grace. No brake stops that.",

@@ -11,7 +11,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, urlencode
 
+from garbagetruck.cluster.machine import sentences
 from garbagetruck.durations import format_remaining
+from garbagetruck.plurals import counted
 
 if TYPE_CHECKING:
     from jinja2 import Environment
@@ -38,6 +40,7 @@ def templates() -> "Environment":
     environment.filters.update(
         number="{:,}".format, counted=counted, span=_span, moment=_moment, named=_named, curve=_curve, item=_item
     )
+    environment.filters.update(due_ms=sentences.read_due_ms)
     return environment
 
 
@@ -50,10 +53,6 @@ def resource_link(namespace: str, name: str) -> str:
     if {"", ".", ".."} & set(name.split("/")):  # browsers and proxies would rewrite such a path
         return link(f"/r/{quote(namespace)}", name=name)
     return f"/r/{quote(namespace)}/{quote(name)}"
-
-
-def counted(number: int, noun: str) -> str:
-    return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
 def word(constant: str) -> str:

@@ -6,9 +6,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing_extensions import override
 
 from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger
-from garbagetruck.cluster.machine.features import LEVELS
 from garbagetruck.cluster.machine.model import Resource
-from garbagetruck.cluster.machine.operations import ClaimUnfenced, Operation, ReportAttempt
+from garbagetruck.cluster.machine.operations import Operation
 from garbagetruck.cluster.machine.outcomes import Outcome
 from tests.support.machine_driver import MachineDriver
 
@@ -51,11 +50,11 @@ class MachineLedger(Ledger):
 
     @override
     def can_report_outcomes(self) -> bool:
-        return self.driver.machine.level_used >= LEVELS[ReportAttempt]
+        return self.driver.machine.features.cleanup_outcomes
 
     @override
     def can_set_embargoes(self) -> bool:
-        return self.driver.machine.feature_level >= LEVELS[ClaimUnfenced]
+        return self.driver.machine.readable.embargoes
 
     @override
     async def propose(self, operations: Sequence[CleanupOperation]) -> Sequence[Outcome]:

@@ -6,12 +6,10 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from msgspec.structs import astuple
 
 from garbagetruck.cluster.cleanup.executor import CleanupExecutor
 from garbagetruck.cluster.cleanup.handler import CleanupResult, ObservationError, Verdict
 from garbagetruck.cluster.cleanup.settings import ExecutorSettings
-from garbagetruck.cluster.machine import operations
 from garbagetruck.cluster.machine.model import ResourceState, Tombstone
 from garbagetruck.cluster.node.handlers import check_handlers
 from tests.integration.cleanup.calls import call_of, clean, file_handler, names_in
@@ -95,8 +93,7 @@ async def test_a_lease_from_before_a_swap_and_a_restart_is_cleaned_in_the_new_fo
         await eventually(lambda: log.resource("r").state is ResourceState.DEAD_LETTER)
         assert "garbagetruck cleanup retry --retarget" in log.resource("r").last_error
         assert names_in(tmp_path / "new" / "uploads") == {"42"}
-        retry = astuple(log.settling(operations.Verdict.RETRY))
-        ledger.apply(operations.RetargetCleanup(*retry, registry.canonical_target("file", HERE)))
+        ledger.apply(log.retargeting(registry.canonical_target("file", HERE)))
         ledger.advance(1)
         await eventually(lambda: isinstance(log.machine.resource("default", "r"), Tombstone))
         await executor.stop()

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 import garbagetruck
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST, LEVELS
+from garbagetruck.cluster.machine.features import LEVEL_NEWEST, Features
 from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.machine.model import EventType
-from garbagetruck.cluster.machine.operations import AcquireLease, KeepChronicles, NoteDigest
+from garbagetruck.cluster.machine.operations import AcquireLease, NoteDigest
 from garbagetruck.cluster.node.fatal import EntryNotApplied, EntryTooNew
 from garbagetruck.cluster.node.running import ServerNode
 from garbagetruck.cluster.raft.errors import SnapshotTooNew
@@ -19,7 +19,7 @@ from tests.support.one_node import Place, prepared, running
 from tests.support.waiting import eventually
 
 OLDER = {"feature_level": "1"}
-BEFORE_CHRONICLES = {"feature_level": str(LEVELS[KeepChronicles] - 1)}
+BEFORE_CHRONICLES = {"feature_level": str(Features.chronicles.level - 1)}
 """The highest level of which a leader writes nothing by itself, unless its state gives it cause."""
 
 
@@ -40,7 +40,7 @@ async def test_a_level_can_be_lowered_again_as_long_as_nothing_newer_is_in_the_l
             await node.become_ready()
             levels.append(node.core.machine.feature_level)
             assert [each.feature_level for each in node.core.machine.members()] == levels[-1:]
-    assert levels == [LEVELS[KeepChronicles] - 1, 1, LEVEL_NEWEST]
+    assert levels == [Features.chronicles.level - 1, 1, LEVEL_NEWEST]
     assert place.died == []
 
 
@@ -64,12 +64,12 @@ async def test_a_node_of_level_1_that_meets_an_entry_of_level_2_ends_and_names_i
 async def test_what_a_leader_of_the_newest_level_writes_by_itself_is_too_new_for_the_level_before(place: Place) -> None:
     async with running(place, bootstrap=True) as node:
         await node.become_ready()
-        await eventually(lambda: node.core.machine.keeps_chronicles)
+        await eventually(lambda: node.core.machine.features.chronicles)
     async with running(place, bootstrap=False, node=BEFORE_CHRONICLES):
         await eventually(lambda: bool(place.died))
     assert isinstance(place.died[0], EntryTooNew)
-    assert f"batch of format {max(LEVELS.values())}, this node reads up to 3" in str(place.died[0])
-    assert f"set node.feature_level to {max(LEVELS.values())}" in str(place.died[0])
+    assert f"batch of format {LEVEL_NEWEST}, this node reads up to 3" in str(place.died[0])
+    assert f"set node.feature_level to {LEVEL_NEWEST}" in str(place.died[0])
 
 
 async def test_a_node_of_level_1_refuses_a_snapshot_of_level_2_and_leaves_it_as_it_is(place: Place) -> None:

@@ -27,14 +27,7 @@ from garbagetruck.cluster.machine import codec
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import CleanupSpec, Member
-from garbagetruck.cluster.machine.operations import (
-    BATCH_FORMAT,
-    Batch,
-    ClientOperation,
-    CreateCluster,
-    EnterEpoch,
-    Operation,
-)
+from garbagetruck.cluster.machine.operations import Batch, ClientOperation, CreateCluster, EnterEpoch, Operation
 from garbagetruck.cluster.machine.outcomes import Outcome
 from garbagetruck.cluster.status import NodeRole, NodeStatus
 from garbagetruck.v1 import (
@@ -77,7 +70,7 @@ class BareGateway:
 
     def apply(self, *operations: Operation, at_ms: int = 0, unix_ms: int = 0) -> tuple[Outcome, ...]:
         self.clock_ms = max(self.clock_ms, at_ms)
-        batch = Batch(BATCH_FORMAT, 1, self.clock_ms, "n1", next(self._sequence), operations, unix_ms)
+        batch = Batch(LEVEL_NEWEST, 1, self.clock_ms, "n1", next(self._sequence), operations, unix_ms)
         return self.machine.apply(codec.encode_batch(batch)).outcomes
 
     def header(self) -> Header:

@@ -11,7 +11,7 @@ from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.lease import item_request_id, keep_alive
 from garbagetruck.cluster.gateway import Consistency
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
-from garbagetruck.cluster.machine.operations import AcquireLease, AcquireLeaseWith, RegisterMember
+from garbagetruck.cluster.machine.operations import RegisterMember
 from garbagetruck.v1 import cleanup_spec_pb2, header_pb2, lease_pb2, resource_pb2, session_pb2
 from tests.unit.api.stand import NODES, Stand, Told, refusal
 
@@ -64,8 +64,7 @@ async def test_that_a_lease_will_be_renewed_is_said_as_soon_as_every_member_can_
             items=[lease_pb2.AcquireItem(renewed=True, **item), lease_pb2.AcquireItem(**item)]
         )
     )
-    kinds = [type(each) for each in api.gateway.submitted]
-    assert kinds == [AcquireLease, AcquireLeaseWith, AcquireLeaseWith, AcquireLease]
+    assert [each.renewed for each in api.gateway.submitted] == [False, True, True, False]
 
 
 async def test_i6_an_acquire_repeated_with_its_request_id_gets_the_first_lease(api: Stand) -> None:

@@ -7,12 +7,12 @@ from hypothesis import strategies as st
 
 from garbagetruck.cluster.api.lease import item_request_id
 from garbagetruck.cluster.api.parsing import REQUEST_ID_BYTES_MAX
-from garbagetruck.cluster.machine import operations
+from garbagetruck.cluster.machine import validation
 from garbagetruck.v1 import lease_pb2
 from tests.unit.api.stand import Stand, refusal
 
 IDS = st.text(min_size=1, max_size=REQUEST_ID_BYTES_MAX // 4)
-POSITIONS = st.integers(0, operations.ITEMS_PER_OPERATION_MAX - 1)
+POSITIONS = st.integers(0, validation.ITEMS_PER_OPERATION_MAX - 1)
 
 
 async def take_batch(api: Stand) -> None:
@@ -47,5 +47,5 @@ async def test_i6_an_id_as_long_as_an_items_is_refused_to_callers(api: Stand) ->
 @example("x", 0, "x", 0)
 def test_i6_no_two_items_share_an_id(batch: str, position: int, other: str, another: int) -> None:
     derived = item_request_id(batch, position)
-    assert REQUEST_ID_BYTES_MAX < len(derived.encode()) <= operations.REQUEST_ID_BYTES_MAX
+    assert REQUEST_ID_BYTES_MAX < len(derived.encode()) <= validation.REQUEST_ID_BYTES_MAX
     assert (derived == item_request_id(other, another)) == ((batch, position) == (other, another))

@@ -1,12 +1,7 @@
 """Explaining, forgetting and previewing, over a real server and a bare machine."""
 
 from garbagetruck.cluster.machine.model import CleanupSpec, ReportResult, Resource
-from garbagetruck.cluster.machine.operations import (
-    AcquireLease,
-    ClaimUnfenced,
-    ReleaseLeases,
-    ReportCleanup,
-)
+from garbagetruck.cluster.machine.operations import AcquireLease, ClaimCleanup, ReleaseLeases, ReportCleanup
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed
 from garbagetruck.v1 import cleanup_pb2, cleanup_spec_pb2, cluster_pb2, lease_pb2, resource_pb2
 from tests.support.machine_driver import STORIES_MS
@@ -121,7 +116,7 @@ async def test_a_name_under_embargo_is_refused_with_the_time_and_explained(api: 
     await orphan(api)
     seen = api.gateway.machine.resource("default", "uploads/42")
     assert isinstance(seen, Resource)
-    asked = ClaimUnfenced("default", "uploads/42", seen.generation, seen.revision, "n1", 1_000, "", 59_999)
+    asked = ClaimCleanup("default", "uploads/42", seen.generation, seen.revision, "n1", 1_000, "", 59_999)
     (claimed,) = api.gateway.apply(asked)
     assert isinstance(claimed, CleanupClaimed)
     api.gateway.apply(ReportCleanup("default", "uploads/42", claimed.token, ReportResult.DONE))

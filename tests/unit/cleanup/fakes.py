@@ -12,13 +12,7 @@ from garbagetruck.cluster.cleanup.handler import CleanupCall, CleanupResult, Han
 from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger
 from garbagetruck.cluster.cleanup.meter import AttemptEnd, NullMeter
 from garbagetruck.cluster.machine.model import Claim, CleanupSpec, ReportResult, Resource, ResourceKey, ResourceState
-from garbagetruck.cluster.machine.operations import (
-    ClaimCleanup,
-    ClaimUnfenced,
-    OpenBreaker,
-    PostponeCleanup,
-    ReportCleanup,
-)
+from garbagetruck.cluster.machine.operations import ClaimCleanup, OpenBreaker, PostponeCleanup, ReportCleanup
 from garbagetruck.cluster.machine.outcomes import (
     Acknowledged,
     CleanupClaimed,
@@ -110,9 +104,8 @@ class FakeLedger(Ledger):
         self._work = asyncio.Event()
 
     @property
-    def claims(self) -> list[ClaimCleanup | ClaimUnfenced]:
-        claims = ClaimCleanup | ClaimUnfenced
-        return [each for operations in self.proposals for each in operations if isinstance(each, claims)]
+    def claims(self) -> list[ClaimCleanup]:
+        return [each for operations in self.proposals for each in operations if isinstance(each, ClaimCleanup)]
 
     def results(self) -> dict[str, list[ReportResult]]:
         found: dict[str, list[ReportResult]] = {}
@@ -180,7 +173,7 @@ class FakeLedger(Ledger):
 
     def _apply(self, operation: CleanupOperation) -> Outcome:
         match operation:
-            case ClaimCleanup() | ClaimUnfenced():
+            case ClaimCleanup():
                 key = (operation.namespace, operation.resource)
                 if self.refusals:
                     return self.refusals.popleft()

@@ -9,15 +9,15 @@ from garbagetruck.cluster.cleanup.handler import CleanupCall, CleanupResult
 from garbagetruck.cluster.cleanup.ledger import NotProposedError
 from garbagetruck.cluster.cleanup.settings import BreakerSettings, ExecutorSettings
 from garbagetruck.cluster.machine.model import ReportResult
-from garbagetruck.cluster.machine.operations import OpenBreaker, ReportAttempt
+from garbagetruck.cluster.machine.operations import OpenBreaker, ReportCleanup
 from tests.unit.cleanup.fakes import FakeLedger, ManualClock, ProbeHandler, due
 from tests.unit.cleanup.stage import Stage, leading, turns
 
 SETTINGS = BreakerSettings(failures_min=4, share=0.5, window_ms=10_000)
 
 
-def report(result: ReportResult, *, of_target: bool = False) -> ReportAttempt:
-    return ReportAttempt("default", "r", 1, result, of_target=of_target)
+def report(result: ReportResult, *, of_target: bool = False) -> ReportCleanup:
+    return ReportCleanup("default", "r", 1, result, of_target=of_target)
 
 
 def watch_of(*ends: ReportResult, settings: BreakerSettings = SETTINGS) -> FailureWatch:

@@ -9,7 +9,7 @@ from garbagetruck.cluster.cleanup.registry import Registered, build_registry
 from garbagetruck.cluster.cleanup.running import run_directly
 from garbagetruck.cluster.cleanup.settings import EMBARGO_MS, HandlerSettings
 from garbagetruck.cluster.cleanup.wrappers import on_own_loop
-from garbagetruck.cluster.machine.operations import ClaimCleanup, ClaimUnfenced
+from garbagetruck.cluster.machine.operations import ClaimCleanup
 from tests.unit.cleanup.fakes import FakeLedger, ProbeHandler, due
 from tests.unit.cleanup.stage import Stage, leading
 
@@ -17,7 +17,7 @@ S3 = {"buckets": {"scratch": ["*"]}, "ambient_credentials": True}
 UPLOAD = {"steps": [{"sql": "DELETE FROM uploads"}]}
 
 
-async def claimed(handler: ProbeHandler, *, reads_embargoes: bool = True) -> ClaimCleanup | ClaimUnfenced:
+async def claimed(handler: ProbeHandler, *, reads_embargoes: bool = True) -> ClaimCleanup:
     ledger = FakeLedger(due("r1"))
     ledger.reads_embargoes = reads_embargoes
     async with leading(Stage(ledger, {"probe": handler})):
@@ -27,17 +27,16 @@ async def claimed(handler: ProbeHandler, *, reads_embargoes: bool = True) -> Cla
 
 async def test_i5_a_handler_that_cannot_fence_claims_with_an_embargo() -> None:
     handler = ProbeHandler()
-    assert isinstance(await claimed(handler), ClaimCleanup)
+    assert (await claimed(handler)).embargo_ms is None
     handler.can_fence = False
     claim = await claimed(handler)
-    assert isinstance(claim, ClaimUnfenced)
     assert (claim.embargo_ms, claim.identity) == (EMBARGO_MS, "seen-r1")
 
 
 async def test_i3_it_does_not_before_every_member_can_read_that() -> None:
     handler = ProbeHandler()
     handler.can_fence = False
-    assert isinstance(await claimed(handler, reads_embargoes=False), ClaimCleanup)
+    assert (await claimed(handler, reads_embargoes=False)).embargo_ms is None
 
 
 async def test_an_attempt_that_never_reaches_its_handler_brings_none() -> None:
@@ -48,7 +47,7 @@ async def test_an_attempt_that_never_reaches_its_handler_brings_none() -> None:
         raise ObservationError("no such host")
 
     handler.on_observe = fail
-    assert isinstance(await claimed(handler), ClaimCleanup)
+    assert (await claimed(handler)).embargo_ms is None
     assert handler.calls == []
 
 

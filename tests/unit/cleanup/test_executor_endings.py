@@ -19,7 +19,7 @@ from garbagetruck.cluster.cleanup.settings import MARGIN_MS, ExecutorSettings
 from garbagetruck.cluster.machine.codec import decode_batch, encode_batch, encode_operations
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import ReportResult
-from garbagetruck.cluster.machine.operations import Batch, ClaimCleanup, PostponeCleanup, ReportAttempt, ReportCleanup
+from garbagetruck.cluster.machine.operations import Batch, ClaimCleanup, PostponeCleanup, ReportCleanup
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
 from tests.unit.cleanup.fakes import FakeLedger, ProbeHandler, due
 from tests.unit.cleanup.stage import Stage, leading, turns
@@ -66,7 +66,7 @@ async def test_a_report_tells_when_to_come_again_and_whom_a_failure_is_about() -
     handler.on_clean = answer
     async with leading(Stage(ledger, {"probe": handler})):
         await ledger.reports_reach(1)
-    assert ledger.reports[0] == ReportAttempt("default", "r1", 101, ReportResult.FAILED, "423 Locked", 3_600_500, True)
+    assert ledger.reports[0] == ReportCleanup("default", "r1", 101, ReportResult.FAILED, "423 Locked", 3_600_500, True)
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ from garbagetruck.cluster.machine.operations import (
     OpenBreaker,
     OpenSession,
     PostponeCleanup,
-    ReportAttempt,
+    ReportCleanup,
     SetBounds,
 )
 from garbagetruck.cluster.observe.metrics import NodeMetrics
@@ -30,7 +30,7 @@ HOUR_MS = 3_600_000
 
 
 def report(api, name, result, because="", again_in_ms=0):
-    api.gateway.apply(ReportAttempt("default", name, claim(api, name).token, result, because, again_in_ms))
+    api.gateway.apply(ReportCleanup("default", name, claim(api, name).token, result, because, again_in_ms))
 
 
 async def attempted(api, name, result, because="", again_in_ms=0):

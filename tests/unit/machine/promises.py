@@ -8,10 +8,8 @@ from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import LeaseState, ReportResult, ResourceState
 from garbagetruck.cluster.machine.operations import (
     AcquireLease,
-    ClaimOperation,
-    ClaimUnfenced,
+    ClaimCleanup,
     CloseSession,
-    DiscardCleanup,
     ForgetResource,
     OnResource,
     Operation,
@@ -24,9 +22,6 @@ from garbagetruck.cluster.machine.operations import (
     RenewSessions,
     ReportCleanup,
     ResumeCleanups,
-    RevokeHolder,
-    RevokeLeases,
-    RevokeSession,
     SettleCleanup,
     Verdict,
 )
@@ -104,7 +99,7 @@ class Promises:
                     each for each in views if each and (each.holder, each.end_reason) == (asked.holder, "released")
                 ]
                 self._end(clock_ms, asked, [model.by_lease[each.id] for each in ended if each.ended_ms == clock_ms])
-            case ClaimOperation(), CleanupClaimed():
+            case ClaimCleanup(), CleanupClaimed():
                 self._note_claim(clock_ms, asked, outcome)
             case ReportCleanup(), CleanupReported():
                 self._note_report(asked, outcome)
@@ -152,7 +147,7 @@ class Promises:
                 self.settled.add(key)
             self.finishing.discard(key)
 
-    def _note_claim(self, clock_ms: int, asked: ClaimOperation, claim: CleanupClaimed) -> None:
+    def _note_claim(self, clock_ms: int, asked: ClaimCleanup, claim: CleanupClaimed) -> None:
         key = (asked.namespace, asked.resource)
         self._rises(claim.token)
         for each in self.model.protecting("/".join(key), clock_ms * NS_PER_MS):
@@ -165,7 +160,7 @@ class Promises:
         self._out_of_quarantine(clock_ms)
         self.unreported.add(key)
         self.claimed_until_ms[key] = claim.deadline_ms
-        if isinstance(asked, ClaimUnfenced):
+        if asked.embargo_ms is not None:
             self.embargoed_until_ms[key] = claim.deadline_ms + asked.embargo_ms
 
     def _note_operator(self, clock_ms: int, asked: Operation, outcome: Outcome) -> None:
@@ -184,16 +179,14 @@ class Promises:
                     self.quarantine.resumed_ms = clock_ms
             case SettleCleanup(verdict=Verdict.DONE | Verdict.ABANDONED):
                 (self.finishing if outcome.state is ResourceState.CLAIMED else self.settled).add(key)
-            case DiscardCleanup() | SettleCleanup(verdict=Verdict.DISCARD) | ForgetResource():
+            case SettleCleanup(verdict=Verdict.DISCARD) | ForgetResource():
                 self.settled.add(key)
                 self.holds = {each for each in self.holds if each[0] != key}
                 self._end(clock_ms, asked, self.model.by_key.get("/".join(key), ()))
 
     def _end(self, clock_ms: int, asked: Operation, leases: Iterable[Promise]) -> None:
         for each in leases:
-            if isinstance(asked, RevokeLeases | RevokeHolder | RevokeSession) and not getattr(
-                asked, "keep_resource", False
-            ):
+            if getattr(asked, "on_behalf", False) and not getattr(asked, "keep_resource", False):
                 self.revoked.add(each.lease_id)
             else:
                 each.release(clock_ms * NS_PER_MS)

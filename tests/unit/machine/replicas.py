@@ -12,9 +12,10 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from garbagetruck.cluster.machine import codec
+from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.machine.model import Succession
-from garbagetruck.cluster.machine.operations import BATCH_FORMAT, Batch, Operation
+from garbagetruck.cluster.machine.operations import Batch, Operation
 from garbagetruck.cluster.machine.outcomes import Refused
 from garbagetruck.cluster.machine.restoring import begin_incarnation
 from tests.support import integrity
@@ -40,7 +41,7 @@ class Replicas:
 
     def write(self, epoch: int, at_ms: int, *operations: Operation) -> Applied:
         self.sequence += 1
-        batch = Batch(BATCH_FORMAT, epoch, at_ms, PROPOSER, self.sequence, operations, self.unix_ms)
+        batch = Batch(LEVEL_NEWEST, epoch, at_ms, PROPOSER, self.sequence, operations, self.unix_ms)
         owed, digest = self._owed(), self.leader.digest()
         applied = self._write_bytes(codec.encode_batch(batch))
         if applied.refused is not None:

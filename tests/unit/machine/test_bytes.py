@@ -12,8 +12,9 @@ from msgspec.structs import replace
 
 from garbagetruck.cluster.machine import codec
 from garbagetruck.cluster.machine.codec import FormatTooNew, Unreadable
+from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import ReportResult
-from garbagetruck.cluster.machine.operations import BATCH_FORMAT, Batch, EnterEpoch, Operation
+from garbagetruck.cluster.machine.operations import Batch, EnterEpoch, Operation
 from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason
 from tests.support import integrity
 from tests.support.machine_driver import MachineDriver, accepted, file, refused
@@ -75,7 +76,7 @@ def test_damaged_batches_are_answered(seed: int) -> None:
     log = MachineDriver(machine=walker.replicas.leader)
     for _ in range(700):
         operations = tuple(walker.draft(rng.choice(OPERATIONS)) for _ in range(rng.randrange(1, 3)))
-        batch = Batch(BATCH_FORMAT, walker.epoch, walker.at_ms, "n1", 1, operations)
+        batch = Batch(LEVEL_NEWEST, walker.epoch, walker.at_ms, "n1", 1, operations)
         feed(log, damaged(rng, codec.encode_batch(batch)))
 
 
@@ -118,7 +119,7 @@ def test_every_number_of_every_operation_may_be_absurd(data: st.DataObject, name
     walker = Walker(Replicas(), random.Random(7))
     walker.begin()
     walker.draft("acquire")
-    plain = msgspec.to_builtins(walker.draft(name))
+    plain = as_written(walker.draft(name))
     numbers = list(places_of_numbers(plain))[1:]
     if numbers:
         *way, last = data.draw(st.sampled_from(numbers))
@@ -127,9 +128,13 @@ def test_every_number_of_every_operation_may_be_absurd(data: st.DataObject, name
             inner = inner[place]
         inner[last] = data.draw(st.sampled_from(INTEGERS))
     log = MachineDriver(machine=walker.replicas.leader)
-    following = [msgspec.to_builtins(walker.draft(each)) for each in ("acquire", "open_session", "claim")]
+    following = [as_written(walker.draft(each)) for each in ("acquire", "open_session", "claim")]
     for at_ms in (1_000, data.draw(st.sampled_from(INTEGERS)), 1_000):
-        feed(log, msgspec.msgpack.encode([BATCH_FORMAT, 1, at_ms, "n1", 1, [plain, *following]]))
+        feed(log, msgspec.msgpack.encode([LEVEL_NEWEST, 1, at_ms, "n1", 1, [plain, *following]]))
+
+
+def as_written(operation: Operation) -> list:
+    return msgspec.msgpack.decode(codec.encode_operations([operation]))[0]
 
 
 def places_of_numbers(value: object, way: tuple[int, ...] = ()) -> Iterator[tuple[int, ...]]:
@@ -142,9 +147,9 @@ def places_of_numbers(value: object, way: tuple[int, ...] = ()) -> Iterator[tupl
 
 def test_a_later_format_ends_the_node_rather_than_be_guessed_at() -> None:
     log = busy()
-    good = msgspec.msgpack.decode(codec.encode_batch(Batch(BATCH_FORMAT, 1, 1_000, "n1", 1, (EnterEpoch("n1"),))))
+    good = msgspec.msgpack.decode(codec.encode_batch(Batch(LEVEL_NEWEST, 1, 1_000, "n1", 1, (EnterEpoch("n1"),))))
     digest = log.machine.digest()
-    for later in ([BATCH_FORMAT + 1, *good[1:]], [BATCH_FORMAT + 1, "another", "shape"], [BATCH_FORMAT + 1]):
+    for later in ([LEVEL_NEWEST + 1, *good[1:]], [LEVEL_NEWEST + 1, "another", "shape"], [LEVEL_NEWEST + 1]):
         with pytest.raises(FormatTooNew):
             log.machine.apply(msgspec.msgpack.encode(later))
     assert log.machine.digest() == digest
@@ -161,7 +166,7 @@ def test_a_format_that_never_was_is_no_batch(number: int) -> None:
 def test_a_field_that_this_version_does_not_know_is_no_guess(where: str) -> None:
     """A later version appends fields, and may write them once all nodes know them: to drop one would be divergence."""
     log = busy()
-    plain = msgspec.msgpack.decode(codec.encode_batch(Batch(BATCH_FORMAT, 1, 1_000, "n1", 1, (log.acquiring("new"),))))
+    plain = msgspec.msgpack.decode(codec.encode_batch(Batch(LEVEL_NEWEST, 1, 1_000, "n1", 1, (log.acquiring("new"),))))
     if where == "batch":
         plain.append("more")
     else:
@@ -173,8 +178,8 @@ def test_a_field_that_this_version_does_not_know_is_no_guess(where: str) -> None
 
 def test_an_unknown_operation_spoils_its_batch_alike_on_every_node() -> None:
     log = busy()
-    good = msgspec.to_builtins(log.acquiring("new"))
-    applied = log.machine.apply(msgspec.msgpack.encode([BATCH_FORMAT, 1, 1_000, "n1", 1, [good, [99, "x"]]]))
+    good = as_written(log.acquiring("new"))
+    applied = log.machine.apply(msgspec.msgpack.encode([LEVEL_NEWEST, 1, 1_000, "n1", 1, [good, [99, "x"]]]))
     assert applied.refused is not None
     assert log.machine.resource("default", "new") is None
 

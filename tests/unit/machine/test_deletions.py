@@ -3,7 +3,7 @@
 import pytest
 
 from garbagetruck.cluster.cleanup.handlers.http import result_of
-from garbagetruck.cluster.cleanup.reports import ending_of
+from garbagetruck.cluster.cleanup.reports import report_of
 from garbagetruck.cluster.machine import sweep
 from garbagetruck.cluster.machine.model import Bounds, CleanupOutcome, ReportResult
 from garbagetruck.cluster.machine.operations import BoundStories, SetLimits
@@ -70,8 +70,7 @@ def test_i13_a_service_that_only_asked_for_patience_has_deleted_nothing(statuses
     log.release(log.lease(cleanup=file("r")).id)
 
     for status in statuses:
-        ending = ending_of(result_of(status, b"", again_in_s=1))
-        log.one(ending.report("default", "r", log.claim().token, can_report_outcomes=True))
+        log.one(report_of(("default", "r"), log.claim().token, result_of(status, b"", again_in_s=1)))
         log.outlast(1_000)
 
     assert record(log.machine) == [("h", outcome)]

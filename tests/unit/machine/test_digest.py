@@ -16,7 +16,7 @@ Rows = dict[str, Lease]
 def digest_of(rows: Rows) -> int:
     """The digest of a table that was filled with these rows, and never prolonged."""
     total = DigestSum()
-    table: DeadlineTable[str, Lease] = DeadlineTable(total, 3)
+    table = DeadlineTable(total, 3, Lease, lambda each: each.id)
     for key, row in rows.items():
         table.put(key, row)
     return total.value
@@ -30,7 +30,7 @@ def test_i3_prolonging_gives_the_digest_of_what_comes_out(seed: int) -> None:
     rng = random.Random(seed)
     rows = {f"lease-{number}": lease(number) for number in range(1, 30)}
     total = DigestSum()
-    table: DeadlineTable[str, Lease] = DeadlineTable(total, 3)
+    table = DeadlineTable(total, 3, Lease, lambda each: each.id)
     for key, row in rows.items():
         table.put(key, row)
     for _ in range(200):
@@ -67,8 +67,8 @@ def test_i3_three_deadlines_that_move_against_each_other_make_another_state() ->
 
 def test_i3_a_session_and_a_lease_of_the_same_numbers_do_not_cancel_each_other_out() -> None:
     total = DigestSum()
-    leases: DeadlineTable[str, Lease] = DeadlineTable(total, 3)
-    sessions: DeadlineTable[str, Session] = DeadlineTable(total, 4)
+    leases = DeadlineTable(total, 3, Lease, lambda each: each.id)
+    sessions = DeadlineTable(total, 4, Session, lambda each: each.id)
     leases.put("a", lease(1, 5_000))
     sessions.put("s", Session("s", "default", "ann", 1, 1_000, 5_000, 7))
     before = total.value

@@ -7,7 +7,7 @@ from garbagetruck.cluster.api.translate import summary_of
 from garbagetruck.cluster.machine import snapshot
 from garbagetruck.cluster.machine.codec import FormatTooNew, Unreadable
 from garbagetruck.cluster.machine.model import EMBARGO_MS_MAX, CleanupSettings, NamespaceLimits, ReportResult
-from garbagetruck.cluster.machine.operations import BoundStories, ClaimUnfenced
+from garbagetruck.cluster.machine.operations import BoundStories, ClaimCleanup
 from garbagetruck.cluster.machine.outcomes import (
     CleanupClaimed,
     CleanupReported,
@@ -17,7 +17,6 @@ from garbagetruck.cluster.machine.outcomes import (
     ResourceChanged,
 )
 from garbagetruck.cluster.machine.resources import WITHIN_RETRY_MS
-from garbagetruck.cluster.machine.snapshot import Kind
 from tests.support import integrity
 from tests.support.integrity import state_of
 from tests.support.machine_driver import MachineDriver, accepted, file, refused, unfenced
@@ -32,7 +31,7 @@ def log() -> MachineDriver:
     return MachineDriver().begin(cleanup=SETTINGS)
 
 
-def claiming(log: MachineDriver, name: str = "r", embargo_ms: int = EMBARGO_MS) -> ClaimUnfenced:
+def claiming(log: MachineDriver, name: str = "r", embargo_ms: int = EMBARGO_MS) -> ClaimCleanup:
     return unfenced(log.claiming(name, CLAIM_MS), embargo_ms)
 
 
@@ -168,7 +167,7 @@ def test_two_embargoes_on_one_target_are_damage(log: MachineDriver) -> None:
     cleaned(log)
     state = state_of(log.machine)
     chunks = list(snapshot.write(state, 7, log.epoch))
-    twice = snapshot.frame(Kind.EMBARGOES, [replace(each, name="s") for each in state.embargoes.values()])
+    twice = snapshot.frame(state.embargoes.number, [replace(each, name="s") for each in state.embargoes.values()])
     with pytest.raises(Unreadable, match="two embargoes"):
         snapshot.read([*chunks[:-1], twice, chunks[-1]])
 

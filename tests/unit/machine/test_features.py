@@ -4,12 +4,12 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import codec, features, snapshot
+from garbagetruck.cluster.machine import codec, features, forms, snapshot
 from garbagetruck.cluster.machine.codec import FormatTooNew
+from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import CleanupSettings, Member, ReportResult
 from garbagetruck.cluster.machine.operations import (
-    BATCH_FORMAT,
     AdoptLevel,
     Batch,
     BoundStories,
@@ -19,7 +19,6 @@ from garbagetruck.cluster.machine.operations import (
     NameIncarnation,
     NoteDigest,
     OpenBreaker,
-    Operation,
     RegisterMember,
     SettleMember,
 )
@@ -47,12 +46,9 @@ def cluster(*levels: int, machine: Machine | None = None) -> MachineDriver:
     return log
 
 
-def test_every_operation_above_the_oldest_level_names_one_that_there_is() -> None:
-    operations = set(Operation.__args__)
-    assert set(features.LEVELS) <= operations
-    assert set(features.LEVELS.values()) <= set(features.NAMES)
-    assert set(features.NAMES) == set(range(OLDEST, NEWEST + 1))
-    assert NEWEST == BATCH_FORMAT
+def test_every_form_and_feature_has_a_level_with_a_name() -> None:
+    since = [each for each in vars(Features).values() if isinstance(each, features.Since)]
+    assert {each.level for each in (*forms.FORMS, *since)} == set(features.NAMES) == set(range(OLDEST, NEWEST + 1))
 
 
 @pytest.mark.parametrize(("levels", "level"), [((1, 1, 1), 1), ((2, 2, 1), 1), ((2, 0, 2), 1), ((2, 2, 2), 2)])

@@ -1,17 +1,10 @@
 """Acquires with options, releases on a holder's behalf, keeps, and what an operator does to leased resources."""
 
 import pytest
-from msgspec.structs import astuple
+from msgspec.structs import replace
 
 from garbagetruck.cluster.machine.model import ResourceState
-from garbagetruck.cluster.machine.operations import (
-    AcquireLeaseWith,
-    RetargetCleanup,
-    RevokeHolder,
-    RevokeLeases,
-    RevokeSession,
-    Verdict,
-)
+from garbagetruck.cluster.machine.operations import ReleaseHolder
 from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason, ResourceChanged
 from tests.support.machine_driver import MachineDriver, accepted, file, refused
 
@@ -22,7 +15,7 @@ def log():
 
 
 def test_an_acquire_of_an_existing_resource_creates_none(log):
-    asked = AcquireLeaseWith(*astuple(log.acquiring()), existing=True)
+    asked = replace(log.acquiring(), existing=True)
     refused(log.one(asked), Reason.RESOURCE_NOT_FOUND)
     log.lease()
     accepted(log.one(asked), LeaseGranted)
@@ -30,16 +23,16 @@ def test_an_acquire_of_an_existing_resource_creates_none(log):
 
 def test_i6_attempts_of_one_acquire_may_differ_in_whether_they_announce_renewals(log):
     first = accepted(log.one(log.acquiring(request_id="q")), LeaseGranted)
-    assert log.one(AcquireLeaseWith(*astuple(log.acquiring(request_id="q")), renewed=True)) == first
+    assert log.one(replace(log.acquiring(request_id="q"), renewed=True)) == first
 
 
 @pytest.mark.parametrize("revoked", ["lease", "holder", "session"])
 def test_i1_a_revoked_lease_protects_until_its_deadline(log, revoked):
     lease = log.lease(session=log.session("h", 10_000).id, cleanup=file("a"))
     operations = {
-        "lease": RevokeLeases(log.at_ms, "default", (lease.id,)),
-        "holder": RevokeHolder(log.at_ms, "default", "h", 10),
-        "session": RevokeSession(log.at_ms, "default", lease.session_id),
+        "lease": log.revoking(lease.id),
+        "holder": ReleaseHolder(log.at_ms, "default", "h", 10, on_behalf=True),
+        "session": replace(log.closing(lease.session_id), on_behalf=True),
     }
     log.one(operations[revoked])
     log.advance(10_000)
@@ -62,5 +55,5 @@ def test_forgetting_a_resource_does_not_change_why_an_unswept_lease_ended(log):
 
 def test_i1_a_leased_resource_is_not_retargeted(log):
     log.lease(cleanup=file("a"))
-    refused(log.one(RetargetCleanup(*astuple(log.settling(Verdict.RETRY)), "file:/b")), Reason.NOT_DEAD_LETTER)
+    refused(log.one(log.retargeting("file:/b")), Reason.NOT_DEAD_LETTER)
     assert log.resource().cleanup == file("a")

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from garbagetruck.cluster import notices
 from garbagetruck.cluster.machine.model import REFUSED_HOLD, Bounds
-from garbagetruck.cluster.machine.operations import Caller, NoteRefusal, with_caller
+from garbagetruck.cluster.machine.operations import Caller, NoteRefusal
 from garbagetruck.cluster.machine.outcomes import Acknowledged, Reason, ResourceChanged
 from tests.support import integrity
 from tests.support.machine_driver import MachineDriver, accepted, file, refused
@@ -160,9 +160,9 @@ def test_a_lease_that_outlives_its_callers_certificate_gets_the_hold(log, call, 
     caller = Caller("resizer", expires_unix_ms=NOON_MS + valid_ms)
     session = "" if call in ("acquire", "renew") else log.session().id
     first = caller if call.startswith("acquire") else replace(caller, expires_unix_ms=NOON_MS + 1)
-    lease = log.one(with_caller(log.acquiring(cleanup=file("r"), session=session), first)).lease
+    lease = log.one(replace(log.acquiring(cleanup=file("r"), session=session), caller=first)).lease
     if first is not caller:
-        log.one(with_caller(log.heartbeat(session) if session else log.renewing(lease.id), caller))
+        log.one(replace(log.heartbeat(session) if session else log.renewing(lease.id), caller=caller))
     log.wall_ms += outage_ms
     log.pass_time(TTL_MS + 1)
     assert held_for(log) == held
@@ -170,11 +170,11 @@ def test_a_lease_that_outlives_its_callers_certificate_gets_the_hold(log, call, 
 
 def test_a_request_stays_the_same_when_its_certificate_is_replaced(log):
     for asked in (log.acquiring(request_id="a"), log.opening(request_id="b"), log.holding(request_id="c")):
-        assert log.one(asked) == log.one(with_caller(asked, Caller("resizer", expires_unix_ms=NOON_MS)))
+        assert log.one(asked) == log.one(replace(asked, caller=Caller("resizer", expires_unix_ms=NOON_MS)))
 
 
 def by_client(operation, grant):
-    return with_caller(replace(operation, actor=grant), Caller(grant))
+    return replace(operation, actor=grant, caller=Caller(grant))
 
 
 def test_clients_leave_holds_to_each_other_and_to_operators(log):

@@ -11,7 +11,7 @@ from tests.support.machine_driver import STORIES_MS, MachineDriver
 def test_a_cluster_begins_at_the_newest_level_with_the_leaders_defaults():
     machine = MachineDriver().begin().machine
     assert machine.level_used == machine.feature_level == LEVEL_NEWEST
-    assert machine.keeps_chronicles
+    assert machine.features.chronicles
     assert machine.stories_ms_max == STORIES_MS
     assert machine.fleet_brake.settings == FleetSettings()
 

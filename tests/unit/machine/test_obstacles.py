@@ -2,7 +2,7 @@
 
 import pytest
 
-from garbagetruck.cluster.machine.operations import RevokeLeases
+from garbagetruck.cluster.machine.operations import ReleaseLeases
 from garbagetruck.cluster.machine.outcomes import Reason
 from tests.support.machine_driver import MachineDriver, file, refused
 
@@ -16,7 +16,7 @@ def test_i1_a_revoked_lease_protects_until_its_deadline_has_passed(left_ms):
     log = MachineDriver().begin()
     lease = log.lease("r", cleanup=file("r"))
     log.advance(lease.ttl_ms - left_ms)
-    log.one(RevokeLeases(log.at_ms, "default", (lease.id,)))
+    log.one(ReleaseLeases(log.at_ms, "default", (lease.id,), on_behalf=True))
     log.advance(left_ms)
 
     assert "released" in obstacles(log)

@@ -1,10 +1,10 @@
 """A backend's outage, or a few targets that cannot be deleted, block no other cleanup."""
 
 import pytest
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
 from garbagetruck.cluster.machine.model import ReportResult, ResourceState
-from garbagetruck.cluster.machine.operations import OpenBreaker, RetargetCleanup, Verdict
+from garbagetruck.cluster.machine.operations import OpenBreaker
 from garbagetruck.cluster.machine.outcomes import Reason
 from tests.support.integrity import restored
 from tests.support.machine_driver import MachineDriver, file, refused
@@ -91,7 +91,7 @@ def test_what_fails_again_as_a_trial_does_not_lengthen_the_pause(log):
 
 
 def retargeting(log, target):
-    return RetargetCleanup(*astuple(log.settling(Verdict.RETRY)), file(target).target)
+    return log.retargeting(file(target).target)
 
 
 def test_a_dead_letter_moves_to_a_new_target_that_nobody_else_owns(log):

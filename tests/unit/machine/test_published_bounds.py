@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from garbagetruck import v1
-from garbagetruck.cluster.machine import operations
+from garbagetruck.cluster.machine import validation
 from garbagetruck.cluster.machine.model import Bounds, BrakeSettings, CleanupSettings, Namespace, NamespaceLimits
 from garbagetruck.cluster.machine.namespaces import DEFAULT_CLEANUP
 from garbagetruck.cluster.machine.outcomes import Acknowledged, Reason
@@ -35,10 +35,10 @@ def _one_line(lines: str) -> str:
     return " ".join(line.strip().removeprefix("//").strip() for line in lines.splitlines())
 
 
-@pytest.mark.parametrize("name", sorted(operations.SETTINGS_MIN_MAX))
+@pytest.mark.parametrize("name", sorted(validation.SETTINGS_MIN_MAX))
 def test_a_settings_bounds_and_default_are_published(name: str) -> None:
     section, field = name.split(".")
-    least, most = operations.SETTINGS_MIN_MAX[name]
+    least, most = validation.SETTINGS_MIN_MAX[name]
     told = comment("namespace.proto", SECTIONS[section], field)
     default = getattr(DEFAULTS[section], field)
     if name == "cleanup.attempts_max":
@@ -54,26 +54,26 @@ def test_a_settings_bounds_and_default_are_published(name: str) -> None:
 @pytest.mark.parametrize(
     ("file", "message", "field", "text"),
     [
-        ("lease.proto", "AcquireRequest", "resource", f"1 to {operations.RESOURCE_BYTES_MAX:,} bytes"),
-        ("lease.proto", "AcquireRequest", "holder", f"1 to {operations.HOLDER_BYTES_MAX:,} bytes"),
+        ("lease.proto", "AcquireRequest", "resource", f"1 to {validation.RESOURCE_BYTES_MAX:,} bytes"),
+        ("lease.proto", "AcquireRequest", "holder", f"1 to {validation.HOLDER_BYTES_MAX:,} bytes"),
         ("lease.proto", "AcquireRequest", "ttl_ms", f"(default {Bounds().ttl_ms_max:,}: 30 days)"),
         ("lease.proto", "AcquireRequest", "ttl_ms", f"(default {Bounds().ttl_ms_min:,})"),
-        ("lease.proto", "AcquireRequest", "grace_ms", f"0 to {operations.GRACE_MS_MAX:,} (a year)"),
-        ("lease.proto", "AcquireRequest", "labels", f"at most {operations.LABELS_MAX}"),
-        ("lease.proto", "AcquireRequest", "labels", f"keys 1 to {operations.LABEL_KEY_BYTES_MAX} bytes"),
-        ("lease.proto", "AcquireRequest", "labels", f"values at most {operations.LABEL_VALUE_BYTES_MAX} bytes"),
-        ("lease.proto", "BatchAcquireRequest", "items", f"1 to {operations.ITEMS_PER_OPERATION_MAX:,}"),
-        ("lease.proto", "BatchRenewRequest", "lease_ids", f"1 to {operations.ITEMS_PER_OPERATION_MAX:,}"),
-        ("lease.proto", "BatchRenewRequest", "lease_ids", f"each 1 to {operations.ID_BYTES_MAX} bytes"),
+        ("lease.proto", "AcquireRequest", "grace_ms", f"0 to {validation.GRACE_MS_MAX:,} (a year)"),
+        ("lease.proto", "AcquireRequest", "labels", f"at most {validation.LABELS_MAX}"),
+        ("lease.proto", "AcquireRequest", "labels", f"keys 1 to {validation.LABEL_KEY_BYTES_MAX} bytes"),
+        ("lease.proto", "AcquireRequest", "labels", f"values at most {validation.LABEL_VALUE_BYTES_MAX} bytes"),
+        ("lease.proto", "BatchAcquireRequest", "items", f"1 to {validation.ITEMS_PER_OPERATION_MAX:,}"),
+        ("lease.proto", "BatchRenewRequest", "lease_ids", f"1 to {validation.ITEMS_PER_OPERATION_MAX:,}"),
+        ("lease.proto", "BatchRenewRequest", "lease_ids", f"each 1 to {validation.ID_BYTES_MAX} bytes"),
         ("lease.proto", "BatchReleaseRequest", "holder", f"default {Bounds().expirations_per_batch_max}"),
-        ("session.proto", "OpenSessionRequest", "holder", f"1 to {operations.HOLDER_BYTES_MAX:,} bytes"),
-        ("resource.proto", "HoldRequest", "hold_id", f"at most {operations.ID_BYTES_MAX} bytes"),
-        ("resource.proto", "HoldRequest", "reason", f"at most {operations.REASON_BYTES_MAX:,} bytes"),
-        ("resource.proto", "UnholdRequest", "hold_id", f"1 to {operations.ID_BYTES_MAX} bytes"),
-        ("cleanup_spec.proto", "CleanupSpec", "handler", f"1 to {operations.HANDLER_BYTES_MAX} bytes"),
-        ("cleanup_spec.proto", "CleanupSpec", "parameters", f"At most {operations.PARAMETERS_MAX} entries"),
-        ("cleanup_spec.proto", "CleanupSpec", "parameters", f"at most {operations.PARAMETER_VALUE_BYTES_MAX:,} bytes"),
-        ("cleanup.proto", "Cleanup", "last_error", f"at most {operations.ERROR_BYTES_MAX:,} bytes"),
+        ("session.proto", "OpenSessionRequest", "holder", f"1 to {validation.HOLDER_BYTES_MAX:,} bytes"),
+        ("resource.proto", "HoldRequest", "hold_id", f"at most {validation.ID_BYTES_MAX} bytes"),
+        ("resource.proto", "HoldRequest", "reason", f"at most {validation.REASON_BYTES_MAX:,} bytes"),
+        ("resource.proto", "UnholdRequest", "hold_id", f"1 to {validation.ID_BYTES_MAX} bytes"),
+        ("cleanup_spec.proto", "CleanupSpec", "handler", f"1 to {validation.HANDLER_BYTES_MAX} bytes"),
+        ("cleanup_spec.proto", "CleanupSpec", "parameters", f"At most {validation.PARAMETERS_MAX} entries"),
+        ("cleanup_spec.proto", "CleanupSpec", "parameters", f"at most {validation.PARAMETER_VALUE_BYTES_MAX:,} bytes"),
+        ("cleanup.proto", "Cleanup", "last_error", f"at most {validation.ERROR_BYTES_MAX:,} bytes"),
         ("namespace.proto", "Brake", "share", "above 0 and below 1"),
     ],
 )
@@ -83,11 +83,11 @@ def test_a_bound_is_published_as_it_is(file: str, message: str, field: str, text
 
 def test_a_namespaces_name_has_the_published_form() -> None:
     told = (PROTO / "header.proto").read_text()
-    assert f"`namespace` is 1 to {operations.NAMESPACE_BYTES_MAX} bytes of `[a-z0-9-]`" in told
+    assert f"`namespace` is 1 to {validation.NAMESPACE_BYTES_MAX} bytes of `[a-z0-9-]`" in told
     log = MachineDriver().begin()
-    for good in ("a", "7", "a-b", "x" * operations.NAMESPACE_BYTES_MAX):
+    for good in ("a", "7", "a-b", "x" * validation.NAMESPACE_BYTES_MAX):
         accepted(log.one(log.setting(good)), Acknowledged)
-    for bad in ("-a", "a-", "A", "a_b", "a.b", "ä", "a b", "x" * (operations.NAMESPACE_BYTES_MAX + 1)):
+    for bad in ("-a", "a-", "A", "a_b", "a.b", "ä", "a b", "x" * (validation.NAMESPACE_BYTES_MAX + 1)):
         assert refused(log.one(log.setting(bad)), Reason.INVALID_ARGUMENT).field == "namespace"
         assert log.machine.namespace(bad) is None
 

@@ -3,8 +3,9 @@
 import pytest
 
 from garbagetruck.cluster.machine.model import Bounds, CleanupSettings, EventType, ReportResult
-from garbagetruck.cluster.machine.operations import DAY_MS, RevokeLeases, Verdict
+from garbagetruck.cluster.machine.operations import ReleaseLeases, Verdict
 from garbagetruck.cluster.machine.outcomes import Reason, ResourceChanged
+from garbagetruck.cluster.machine.validation import DAY_MS
 from tests.support import integrity
 from tests.support.machine_driver import MachineDriver, accepted, file, refused
 from tests.unit.machine.fleets import Fleet
@@ -113,7 +114,11 @@ def test_now_leaves_holds_and_pauses_in_force(log):
 @pytest.mark.parametrize("shorten", [lambda log: log.one(log.settling(Verdict.NOW)), lambda log: retain(log, 0)])
 def test_a_shorter_grace_still_waits_for_a_lease_that_somebody_else_released(log, shorten):
     retain(log, 30)
-    log.one(RevokeLeases(log.at_ms, "default", (log.lease(cleanup=file("r")).id,), actor="ann", reason="stuck"))
+    log.one(
+        ReleaseLeases(
+            log.at_ms, "default", (log.lease(cleanup=file("r")).id,), on_behalf=True, actor="ann", reason="stuck"
+        )
+    )
     assert log.events(EventType.LEASE_RELEASED)[0].detail == "released by ann: stuck"
     shorten(log)
     assert is_due_after(log, 10_000)

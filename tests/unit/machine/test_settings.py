@@ -1,9 +1,9 @@
 """What every node applies by is replicated: bounds, namespaces, members, the cluster's own name."""
 
 import pytest
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import operations
+from garbagetruck.cluster.machine import validation
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import (
     Bounds,
@@ -14,12 +14,7 @@ from garbagetruck.cluster.machine.model import (
     ResourceState,
 )
 from garbagetruck.cluster.machine.namespaces import DEFAULT_CLEANUP
-from garbagetruck.cluster.machine.operations import (
-    CreateCluster,
-    RegisterMember,
-    SetBounds,
-    SetNamespaceWith,
-)
+from garbagetruck.cluster.machine.operations import CreateCluster, RegisterMember, SetBounds
 from garbagetruck.cluster.machine.outcomes import Acknowledged, LeaseGranted, Reason
 from tests.support.machine_driver import AT_ONCE, MEMBER, NO_BRAKE, MachineDriver, accepted, file, refused
 
@@ -230,7 +225,7 @@ def test_what_is_given_must_be_a_setting(log: MachineDriver) -> None:
 def test_every_setting_has_its_bounds() -> None:
     sections = {"limits": NamespaceLimits, "cleanup": CleanupSettings, "brake": BrakeSettings}
     names = {f"{section}.{field}" for section, kind in sections.items() for field in kind.__struct_fields__}
-    assert names == operations.SETTINGS
+    assert names == validation.SETTINGS
 
 
 def test_i1_a_raised_minimum_grace_protects_existing_resources(log: MachineDriver) -> None:
@@ -248,7 +243,7 @@ def test_i1_a_raised_minimum_grace_protects_existing_resources(log: MachineDrive
 
 def test_the_time_limit_of_a_brake_can_be_set():
     log = MachineDriver().begin()
-    log.one(SetNamespaceWith(*astuple(log.setting()), brake_wait_ms_max=5_000))
+    log.one(replace(log.setting(), brake_wait_ms_max=5_000))
     assert log.machine.namespace("default").brake_wait_ms_max == 5_000
 
 

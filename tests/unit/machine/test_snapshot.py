@@ -23,6 +23,8 @@ from tests.support.machine_driver import MachineDriver, accepted, file, refused
 from tests.unit.machine.replicas import Replicas
 from tests.unit.machine.walker import Walker
 
+LEASES, RESOURCES = State().leases.number, State().resources.number
+
 
 @pytest.fixture
 def log() -> MachineDriver:
@@ -242,7 +244,7 @@ def test_rows_that_do_not_belong_together_are_refused(
         log.lease(f"r{number}", cleanup=file(f"f{number}"))
     chunks = chunks_of(log.machine)
     kinds = [msgspec.msgpack.decode(zlib.decompress(chunk[snapshot.PREFIX.size :]))[0] for chunk in chunks]
-    for kind in (Kind.LEASES, Kind.RESOURCES):
+    for kind in (LEASES, RESOURCES):
         place = kinds.index(kind)
         spoilt = [*chunks[:place], forged(chunks[place], change), *chunks[place + 1 :]]
         with pytest.raises(Unreadable):
@@ -262,7 +264,7 @@ def test_two_owners_of_one_target_are_damage(log: MachineDriver) -> None:
         log.lease(f"r{number}", cleanup=file(f"f{number}"))
     chunks = chunks_of(log.machine)
     kinds = [msgspec.msgpack.decode(zlib.decompress(chunk[snapshot.PREFIX.size :]))[0] for chunk in chunks]
-    place = kinds.index(Kind.RESOURCES)
+    place = kinds.index(RESOURCES)
 
     def one_target_for_all(rows: list[object]) -> object:
         resources = [msgspec.convert(row, Resource) for row in rows]
@@ -296,4 +298,4 @@ def test_i2_a_chunk_that_nobody_could_read_again_is_not_written(monkeypatch: pyt
     monkeypatch.setattr(snapshot, "CHUNK_BYTES_MAX", 100)
     assert snapshot.frame(Kind.END, [7])
     with pytest.raises(AssertionError, match="nobody can read"):
-        snapshot.frame(Kind.RESOURCES, [b"x" * 100])
+        snapshot.frame(RESOURCES, [b"x" * 100])

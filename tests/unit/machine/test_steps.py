@@ -1,21 +1,14 @@
 """Several cleanups of one resource run in order, and only forward."""
 
 import pytest
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
 from garbagetruck.cluster import notices
-from garbagetruck.cluster.machine.model import (
-    TARGET_MOVED,
-    CleanupSpec,
-    EventType,
-    ReportResult,
-    ResourceState,
-    Steps,
-    Succession,
-)
-from garbagetruck.cluster.machine.operations import AcquireLeaseWith, RetargetCleanup, Verdict
+from garbagetruck.cluster.machine.model import CleanupSpec, EventType, ReportResult, ResourceState, Steps, Succession
+from garbagetruck.cluster.machine.operations import Verdict
 from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason
 from garbagetruck.cluster.machine.restoring import begin_incarnation
+from garbagetruck.cluster.machine.sentences import TARGET_MOVED
 from tests.support import integrity
 from tests.support.machine_driver import MEMBER, MachineDriver, accepted, file, refused, unfenced
 
@@ -30,7 +23,7 @@ def log():
 
 
 def acquire(log, first, *later, **options):
-    return log.one(AcquireLeaseWith(*astuple(log.acquiring(cleanup=first, **options)), later=later))
+    return log.one(replace(log.acquiring(cleanup=first, **options), later=later))
 
 
 def orphan(log):
@@ -145,7 +138,7 @@ def test_a_dead_letter_stops_the_rest_and_the_notice_names_the_retry_that_helps(
     assert not log.machine.has_ready()
     (notice,) = notices.held_back(log.machine, log.at_ms, {}, {})
     assert notice.go_on == f"garbagetruck cleanup retry -n default {flag}"
-    log.one(RetargetCleanup(*astuple(log.settling(Verdict.RETRY)), "file:/new"))
+    log.one(log.retargeting("file:/new"))
     assert [each.target for each in log.resource().cleanups] == ["file:/new", B.target, C.target]
 
 

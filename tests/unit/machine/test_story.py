@@ -3,7 +3,7 @@
 import pytest
 
 from garbagetruck.cluster.machine import state as chronicle
-from garbagetruck.cluster.machine.features import CHRONICLE_LEVEL
+from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.model import (
     Bounds,
     BrakeSettings,
@@ -171,11 +171,11 @@ class TestLevels:
         log = MachineDriver().begin(level=3, cleanup=SETTINGS)
         cleaned(log)
         assert len(state_of(log.machine).chronicles) == 0
-        log.announce(CHRONICLE_LEVEL)
+        log.announce(Features.chronicles.level)
         cleaned(log, "s")
         assert len(state_of(log.machine).chronicles) == 0, "the level alone says nothing to whoever reads the log"
         log.one(KeepChronicles())
-        assert log.machine.keeps_chronicles
+        assert log.machine.features.chronicles
         cleaned(log, "t")
         assert [key[1] for key in state_of(log.machine).chronicles] == ["t"]
 

@@ -11,7 +11,7 @@ from typing_extensions import override
 
 from garbagetruck.cluster.machine import restoring, snapshot
 from garbagetruck.cluster.machine.codec import FormatTooNew, Unreadable
-from garbagetruck.cluster.machine.features import SUCCESSION_LEVEL
+from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.machine.model import LaterEntry, Succession
 from garbagetruck.cluster.machine.obstacles import longest_ttl_ms
@@ -107,8 +107,8 @@ def test_what_an_operator_wants_skipped_is_skipped(log: MachineDriver) -> None:
 
 
 def test_who_reads_less_refuses_it_by_name(log: MachineDriver) -> None:
-    with pytest.raises(FormatTooNew, match=f"snapshot of format {SUCCESSION_LEVEL}, this node reads up to 5"):
-        restoring.read(told(list(snapshot.write(state_of(log.machine), 7, 1)), []), SUCCESSION_LEVEL - 1)
+    with pytest.raises(FormatTooNew, match=f"snapshot of format {Features.successions.level}, this node reads up to 5"):
+        restoring.read(told(list(snapshot.write(state_of(log.machine), 7, 1)), []), Features.successions.level - 1)
 
 
 def test_an_entry_that_cannot_be_applied_is_named(log: MachineDriver, monkeypatch: pytest.MonkeyPatch) -> None:

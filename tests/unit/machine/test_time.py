@@ -4,8 +4,9 @@ import pytest
 from msgspec.structs import replace
 
 from garbagetruck.cluster.machine import codec
+from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import Bounds, CleanupSettings, EventType, ResourceState
-from garbagetruck.cluster.machine.operations import BATCH_FORMAT, Batch, EnterEpoch, Operation
+from garbagetruck.cluster.machine.operations import Batch, EnterEpoch, Operation
 from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason
 from garbagetruck.cluster.machine.queries import LeaseFilter
 from tests.support.machine_driver import MachineDriver, accepted, file, refused
@@ -50,7 +51,7 @@ def test_i7_the_outage_of_an_election_costs_no_lease_its_time(log: MachineDriver
 
 def test_i8_a_batch_of_a_deposed_leader_changes_nothing(log: MachineDriver) -> None:
     log.lease(ttl_ms=1_000)
-    old = Batch(BATCH_FORMAT, log.epoch, log.at_ms + 60_000, "n1", 99, (log.acquiring("r2"),))
+    old = Batch(LEVEL_NEWEST, log.epoch, log.at_ms + 60_000, "n1", 99, (log.acquiring("r2"),))
     log.enter_epoch("n2")
     digest = log.machine.digest()
     applied = log.write_bytes(codec.encode_batch(old))
@@ -191,7 +192,7 @@ def test_a_year_in_one_stamp_is_swept_like_any_other(log: MachineDriver) -> None
 
 @pytest.mark.parametrize("stamp_ms", [-1, -(1 << 63), (1 << 53) + 1, (1 << 64) - 1])
 def test_a_stamp_that_is_out_of_range_is_no_batch(log: MachineDriver, stamp_ms: int) -> None:
-    good = Batch(BATCH_FORMAT, log.epoch, log.at_ms, "n1", 1, (log.acquiring(ttl_ms=1_000),))
+    good = Batch(LEVEL_NEWEST, log.epoch, log.at_ms, "n1", 1, (log.acquiring(ttl_ms=1_000),))
     digest = log.machine.digest()
     applied = log.write_bytes(codec.encode_batch(replace(good, at_ms=stamp_ms)))
     assert applied.refused is not None

@@ -1,6 +1,5 @@
 """The API and `apply` share one validation, and invalid arguments leave no trace."""
 
-import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -8,7 +7,6 @@ from garbagetruck.cluster.machine import codec
 from garbagetruck.cluster.machine.model import BrakeSettings, CleanupSpec, FleetSettings
 from garbagetruck.cluster.machine.operations import (
     AcquireLease,
-    AcquireLeaseWith,
     AddMember,
     BoundStories,
     ClientOperation,
@@ -27,9 +25,9 @@ from garbagetruck.cluster.machine.operations import (
     SetLimits,
     SetNamespace,
     Verdict,
-    check_operation,
 )
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
+from garbagetruck.cluster.machine.validation import check_operation
 from tests.support.machine_driver import MachineDriver, file, member, refused
 
 SPEC = file("a/b")
@@ -58,7 +56,7 @@ def adding(**fields: str) -> AddMember:
 
 
 def followed_by(*later):
-    return AcquireLeaseWith(*msgspec.structs.astuple(ACQUIRE), later=later)
+    return replace(ACQUIRE, later=later)
 
 
 def many(count: int) -> tuple[tuple[str, str], ...]:

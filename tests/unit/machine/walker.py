@@ -2,9 +2,9 @@
 
 import random
 
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST, LEVELS
+from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import (
     Bounds,
     BrakeSettings,
@@ -18,7 +18,6 @@ from garbagetruck.cluster.machine.model import (
 )
 from garbagetruck.cluster.machine.operations import (
     AcquireLease,
-    AcquireLeaseWith,
     AddMember,
     AdoptLevel,
     BoundStories,
@@ -28,7 +27,6 @@ from garbagetruck.cluster.machine.operations import (
     CloseSession,
     CreateCluster,
     DeleteNamespace,
-    DiscardCleanup,
     EnterEpoch,
     ForgetResource,
     KeepChronicles,
@@ -48,24 +46,17 @@ from garbagetruck.cluster.machine.operations import (
     RemoveMember,
     RenewLeases,
     RenewSessions,
-    ReportAttempt,
     ReportCleanup,
     ReportDigest,
     ResumeCleanups,
-    RetargetCleanup,
-    RetryCleanup,
-    RevokeHolder,
-    RevokeLeases,
-    RevokeSession,
     SetBounds,
     SetFleetBrake,
     SetLimits,
     SetNamespace,
-    SetNamespaceWith,
     SettleCleanup,
     SettleMember,
     Verdict,
-    with_caller,
+    WithCaller,
 )
 from tests.support.integrity import state_of
 from tests.support.machine_driver import announcements, founder, leader_defaults, member, unfenced
@@ -185,7 +176,9 @@ class Walker:
 
     def draft(self, name: str) -> Operation:
         made: Operation = getattr(self, name)()
-        return made if self.rng.random() < 0.9 else with_caller(made, Caller("op", expires_unix_ms=self.at_ms + 4_000))
+        if isinstance(made, WithCaller) and self.rng.random() < 0.1:
+            return replace(made, caller=Caller("op", expires_unix_ms=self.at_ms + 4_000))
+        return made
 
     def write(self, *operations: Operation) -> None:
         self.replicas.unix_ms = self.rng.choice((0, self.at_ms + 500, self.at_ms + 500, self.at_ms + 9_000))
@@ -261,7 +254,7 @@ class Walker:
             entered_ms, namespace, self.request_id(), lease_id, name, holder, ttl_ms, session_id, cleanup, grace_ms
         )
         later = tuple(CleanupSpec(each, (), f"{each}:/{name}") for each in ("sql", "s3")[: self.rng.randrange(3)])
-        return self.or_newer(asked, AcquireLeaseWith, self.rng.random() < 0.5, self.rng.random() < 0.2, later)
+        return self.or_newer(asked, renewed=self.rng.random() < 0.5, existing=self.rng.random() < 0.2, later=later)
 
     def note_refusal(self) -> Operation:
         (namespace, ids), holder = self.some_leases(), self.rng.choice(("", "", "ann"))
@@ -273,18 +266,22 @@ class Walker:
     def set_limits(self) -> Operation:
         return SetLimits(self.at_ms, self.request_id(), "op", leases_per_resource_max=self.rng.choice((2, 3)))
 
-    def or_newer(self, asked, kind, *more):
-        return asked if self.rng.random() < 0.7 else kind(*astuple(asked), *more)
+    def or_newer(self, asked, **more):
+        return asked if self.rng.random() < 0.7 else replace(asked, **more)
 
     def renew(self) -> Operation:
         return RenewLeases(self.at_ms, *self.some_leases(), self.rng.choice((0, 0, 100, 4_000)))
 
     def release(self) -> Operation:
-        return self.or_newer(ReleaseLeases(self.at_ms, *self.some_leases(), self.rng.random() < 0.3), RevokeLeases)
+        return self.or_newer(ReleaseLeases(self.at_ms, *self.some_leases(), self.rng.random() < 0.3), on_behalf=True)
 
     def release_holder(self) -> Operation:
-        return self.rng.choice((ReleaseHolder, RevokeHolder))(
-            self.at_ms, self.rng.choice(SPACES), self.rng.choice(HOLDERS), self.rng.choice((1, 2, 100))
+        return ReleaseHolder(
+            self.at_ms,
+            self.rng.choice(SPACES),
+            self.rng.choice(HOLDERS),
+            self.rng.choice((1, 2, 100)),
+            on_behalf=self.rng.random() < 0.5,
         )
 
     def open_session(self) -> Operation:
@@ -297,7 +294,7 @@ class Walker:
 
     def close_session(self) -> Operation:
         session_id, namespace, _ = self.some_session()
-        return self.or_newer(CloseSession(self.at_ms, namespace, session_id), RevokeSession)
+        return self.or_newer(CloseSession(self.at_ms, namespace, session_id), on_behalf=True)
 
     def claim(self) -> Operation:
         namespace, name, seen = self.some_resource(ResourceState.DUE)
@@ -316,12 +313,12 @@ class Walker:
         namespace, name, seen = self.some_resource(ResourceState.CLAIMED)
         token = seen.claim.token if seen is not None and seen.claim is not None else 1
         token -= self.rng.random() < 0.05
-        if (self.replicas.leader.level_used >= LEVELS[ReportAttempt]) == (self.rng.random() < 0.1):
-            return ReportCleanup(namespace, name, token, self.rng.choice(OLD_RESULTS), "no such host")
+        if self.replicas.leader.features.cleanup_outcomes == (self.rng.random() < 0.1):
+            return ReportCleanup(namespace, name, token, self.rng.choice(OLD_RESULTS), "no such host", detailed=False)
         result = self.rng.choice((*ReportResult, *OLD_RESULTS))
         again_in_ms = self.rng.choice((0, 0, 300, 5_000, 2 * 86_400_000))
         flags = {each: self.rng.random() < 0.3 for each in ("of_target", "last", "untouched", "put_off")}
-        return ReportAttempt(namespace, name, token, result, "no such host", again_in_ms, **flags)
+        return ReportCleanup(namespace, name, token, result, "no such host", again_in_ms, **flags)
 
     def postpone(self) -> Operation:
         asked = self.claim()
@@ -346,11 +343,11 @@ class Walker:
 
     def retry(self) -> Operation:
         namespace, name, _ = self.some_resource(ResourceState.DEAD_LETTER, ResourceState.DUE)
-        return RetryCleanup(self.at_ms, namespace, self.request_id(), "op", name)
+        return SettleCleanup(self.at_ms, namespace, self.request_id(), "op", name, Verdict.RETRY, "", short=True)
 
     def discard(self) -> Operation:
         namespace, name, _ = self.some_resource(ResourceState.DEAD_LETTER)
-        return DiscardCleanup(self.at_ms, namespace, self.request_id(), "op", name, "gone")
+        return SettleCleanup(self.at_ms, namespace, self.request_id(), "op", name, Verdict.DISCARD, "gone", short=True)
 
     def forget(self) -> Operation:
         namespace, name, seen = self.some_resource(*ResourceState)
@@ -368,7 +365,7 @@ class Walker:
             verdict = self.rng.choice((verdict, Verdict.NOW))
         asked = SettleCleanup(self.at_ms, namespace, self.request_id(), "op", name, verdict, reason, *seen_as)
         target = f"file:/{self.rng.choice(TARGETS)}"
-        return self.or_newer(asked, RetargetCleanup, target) if verdict is Verdict.RETRY else asked
+        return self.or_newer(asked, target=target) if verdict is Verdict.RETRY else asked
 
     def keep_chronicles(self) -> Operation:
         return KeepChronicles()
@@ -402,7 +399,7 @@ class Walker:
         braking, revision = self.rng.choice((BRAKE, BRAKE, NO_BRAKE)), self.rng.choice((0, 0, 0, 2))
         given = self.rng.choice((None, None, (), ("cleanup.grace_ms_min",), ("brake.enabled", "limits.leases_max")))
         asked = SetNamespace(self.at_ms, name, self.request_id(), "op", LIMITS, cleanup, braking, revision, given)
-        return self.or_newer(asked, SetNamespaceWith, 5_000)
+        return self.or_newer(asked, brake_wait_ms_max=5_000)
 
     def set_bounds(self) -> Operation:
         budget, requests_max = self.rng.choice((1, 2, 100)), self.rng.choice((2, 6))

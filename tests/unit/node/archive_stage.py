@@ -11,9 +11,10 @@ from typing_extensions import override
 
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.namespaces import pause
-from garbagetruck.cluster.machine.operations import Operation, PauseCleanups, check_operation
+from garbagetruck.cluster.machine.operations import Operation, PauseCleanups
 from garbagetruck.cluster.machine.outcomes import Outcome
 from garbagetruck.cluster.machine.state import State
+from garbagetruck.cluster.machine.validation import check_operation
 from garbagetruck.cluster.node.archiving.archiver import (
     ArchiveProgress,
     Archiver,

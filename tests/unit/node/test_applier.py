@@ -10,9 +10,10 @@ import pytest
 from typing_extensions import override
 
 from garbagetruck.cluster.machine.codec import encode_batch
+from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.machine.model import EventType
-from garbagetruck.cluster.machine.operations import BATCH_FORMAT, Batch, EnterEpoch, NoteDigest
+from garbagetruck.cluster.machine.operations import Batch, EnterEpoch, NoteDigest
 from garbagetruck.cluster.node.applier import SLICE_NS_MAX, Applier
 from garbagetruck.cluster.node.config.settings import SKIPPED_ENTRIES
 from garbagetruck.cluster.node.fatal import EntryNotApplied, EntryTooNew
@@ -38,7 +39,7 @@ class SlowMachine(Machine):
 
 
 def payload(sequence: int) -> bytes:
-    return encode_batch(Batch(BATCH_FORMAT, sequence, 0, "other", sequence, (EnterEpoch("n2"),)))
+    return encode_batch(Batch(LEVEL_NEWEST, sequence, 0, "other", sequence, (EnterEpoch("n2"),)))
 
 
 def status(applied_index: int, leader: str | None = "n2") -> LogStatus:

@@ -6,7 +6,8 @@ import pytest
 
 from garbagetruck.cluster.errors import FeatureNotEnabled, NotLeader, NotSealed, OutcomeUnknown, Overloaded, StorageLow
 from garbagetruck.cluster.machine.codec import encode_batch, encode_operations
-from garbagetruck.cluster.machine.operations import BATCH_FORMAT, Batch, EnterEpoch, NoteDigest, RenewLeases
+from garbagetruck.cluster.machine.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.operations import Batch, EnterEpoch, NoteDigest, RenewLeases
 from garbagetruck.cluster.machine.outcomes import LeaseGranted, LeasesRenewed
 from garbagetruck.cluster.node import commit_queue
 from garbagetruck.cluster.node.config.settings import QueueSection
@@ -308,7 +309,7 @@ async def test_a_later_epoch_proves_that_a_sealed_batch_was_not_applied() -> Non
     rig.log.follow(2, "n2")
     await turns()
     assert not task.done()
-    rig.log.commit_foreign(encode_batch(Batch(BATCH_FORMAT, 2, 0, "other", 1, (EnterEpoch("n2"),))))
+    rig.log.commit_foreign(encode_batch(Batch(LEVEL_NEWEST, 2, 0, "other", 1, (EnterEpoch("n2"),))))
     await turns()
     with pytest.raises(NotLeader):
         await task
@@ -334,7 +335,7 @@ async def test_a_batch_of_a_foreign_epoch_changes_nothing() -> None:
     await turns()
     payload = rig.log.proposed[0]
     rig.log.follow(2, "n2")
-    rig.log.commit_foreign(encode_batch(Batch(BATCH_FORMAT, 2, 0, "other", 1, (EnterEpoch("n2"),))))
+    rig.log.commit_foreign(encode_batch(Batch(LEVEL_NEWEST, 2, 0, "other", 1, (EnterEpoch("n2"),))))
     digest = rig.machine.digest()
     rig.log.commit_foreign(payload)
     with pytest.raises(NotLeader):
@@ -348,7 +349,7 @@ async def test_a_predecessors_batch_is_never_taken_for_ones_own(rig: Rig) -> Non
     await rig.lead()
     former = Rig()
     assert former.proposer.id == rig.proposer.id, "the same seed draws the same name"
-    other = encode_batch(Batch(BATCH_FORMAT, 1, 0, "n1-0000000000000000", 2, (renew(["lease-1"]),)))
+    other = encode_batch(Batch(LEVEL_NEWEST, 1, 0, "n1-0000000000000000", 2, (renew(["lease-1"]),)))
     rig.log.automatic = False
     task = submit(rig, 1)
     await turns()

@@ -50,7 +50,7 @@ async def test_i1_i3_disks_that_were_put_back_are_reported_in_the_log_whyever_cl
         await before.until_archived()
     after.log.applied, after.log.history = 40, b" again"
     state = after.state
-    state.level_used = LEVEL_NEWEST
+    state.use_level(LEVEL_NEWEST)
     async with running(after):
         after.archiver.started_leading(1)
         for reason in ("", "we look into it", "é" * 512):

@@ -185,9 +185,10 @@ async def test_no_value_in_a_forwarded_operation_ends_the_leader(node, operation
     await node.queue.submit(
         [RegisterMember(replace(node.machine.members()[0], feature_level=LEVEL_NEWEST))], timeout_s=20
     )
-    for name in operation.__struct_fields__:
+    [written] = msgpack.decode(encode_operations([operation]))
+    for place in range(1, len(written)):
         for value in (-(2**63), 2**64 - 1, "", "\0" * 5_000, (), ("",)):
-            encoded = msgpack.encode([replace(operation, **{name: value})])
+            encoded = msgpack.encode([[*written[:place], value, *written[place + 1 :]]])
             response = await node.handler.handle(SubmitRequest(7, encoded, 20_000))
             assert isinstance(response, OutcomesResponse) or "could not be read" in response.message
     assert not node.fatal

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 from msgspec.structs import replace
 
 from garbagetruck.cluster.errors import NoQuorum
-from garbagetruck.cluster.machine.features import LEVELS
+from garbagetruck.cluster.machine.features import Features, level_of
 from garbagetruck.cluster.machine.model import FleetBrake, FleetSettings
 from garbagetruck.cluster.machine.operations import (
     AcquireLease,
@@ -20,7 +20,7 @@ from garbagetruck.cluster.machine.outcomes import Outcome
 from garbagetruck.cluster.node.leadership import PAUSE_MS, STORIES_MS, BackgroundProposal, LeaderDefaults
 from tests.unit.node.rig import Rig, turns
 
-LEVEL = LEVELS[SetFleetBrake]
+LEVEL = level_of(SetFleetBrake(0, "", "", FleetSettings()))
 
 
 class RecordingQueue:
@@ -83,19 +83,19 @@ def made_by(rig: Rig) -> FleetBrake:
 
 
 async def test_stories_are_kept_from_the_moment_on_when_all_can_read_them() -> None:
-    async with leading(level=LEVELS[KeepChronicles] - 1) as (rig, queue):
+    async with leading(level=Features.chronicles.level - 1) as (rig, queue):
         await hold(rig, 1)
         assert queue.sent == []
         registrations = [RegisterMember(replace(each, feature_level=LEVEL)) for each in rig.machine.members()]
         await rig.queue.submit(registrations, timeout_s=1)
         await turns()
-        assert rig.machine.keeps_chronicles
+        assert rig.machine.features.chronicles
         await hold(rig, 1)
         assert queue.sent == [KeepChronicles()]
 
 
 async def test_an_age_for_stories_comes_with_its_level_and_an_operators_stays() -> None:
-    async with leading(level=LEVELS[BoundStories]) as (rig, _):
+    async with leading(level=level_of(BoundStories(0, "", "", STORIES_MS))) as (rig, _):
         await hold(rig, 1)
         assert rig.machine.stories_ms_max == STORIES_MS
         await rig.queue.submit((BoundStories(0, "", "ann", 30 * STORIES_MS),), timeout_s=1)
@@ -138,7 +138,7 @@ async def test_what_did_not_get_into_the_log_is_tried_again_but_not_at_once() ->
         await turns()
         assert queue.sent == [KeepChronicles()]
         await hold(rig, 1)
-        assert rig.machine.keeps_chronicles
+        assert rig.machine.features.chronicles
         assert rig.fatal == []
 
 

@@ -5,8 +5,9 @@ import asyncio
 import pytest
 
 from garbagetruck.cluster.machine.codec import encode_batch
+from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import LeaseState
-from garbagetruck.cluster.machine.operations import BATCH_FORMAT, Batch, EnterEpoch, RenewLeases
+from garbagetruck.cluster.machine.operations import Batch, EnterEpoch, RenewLeases
 from garbagetruck.cluster.machine.outcomes import LeaseGranted
 from garbagetruck.cluster.node.config.settings import ClockSection
 from tests.unit.node.rig import Rig, acquire, renew, turns
@@ -62,7 +63,7 @@ async def test_a_later_epochs_entry_ends_leading_at_once() -> None:
     rig = Rig(automatic=False)
     await rig.start()
     await rig.lead(3)
-    rig.log.commit_foreign(encode_batch(Batch(BATCH_FORMAT, 4, 0, "other", 1, (EnterEpoch("n2"),))))
+    rig.log.commit_foreign(encode_batch(Batch(LEVEL_NEWEST, 4, 0, "other", 1, (EnterEpoch("n2"),))))
     assert not rig.leadership.leading
     await rig.stop()
 
@@ -163,11 +164,11 @@ async def test_i1_a_leader_stopped_for_longer_than_every_ttl_expires_nothing_ren
     assert lease.state is LeaseState.ACTIVE
     rig.log.follow(2, "n2")
     at_ms = rig.machine.clock_ms
-    rig.log.commit_foreign(encode_batch(Batch(BATCH_FORMAT, 2, at_ms, "n2-x", 1, (EnterEpoch("n2"),))))
+    rig.log.commit_foreign(encode_batch(Batch(LEVEL_NEWEST, 2, at_ms, "n2-x", 1, (EnterEpoch("n2"),))))
     for step in range(1, 20):
         operations = (RenewLeases(at_ms, "default", ("lease-1",)),)
-        rig.log.commit_foreign(encode_batch(Batch(BATCH_FORMAT, 2, at_ms + 1_000 * step, "n2-x", step, operations)))
-        rig.log.commit_foreign(encode_batch(Batch(BATCH_FORMAT, 1, at_ms + 60_000, rig.proposer.id, 100 + step, ())))
+        rig.log.commit_foreign(encode_batch(Batch(LEVEL_NEWEST, 2, at_ms + 1_000 * step, "n2-x", step, operations)))
+        rig.log.commit_foreign(encode_batch(Batch(LEVEL_NEWEST, 1, at_ms + 60_000, rig.proposer.id, 100 + step, ())))
     lease = rig.machine.lease("lease-1", rig.machine.clock_ms)
     assert lease is not None
     assert lease.state is LeaseState.ACTIVE

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 import pytest
 import structlog
 
-from garbagetruck.cluster.node.config.values import Secret
 from garbagetruck.cluster.node.lifecycle import configure_logs
+from garbagetruck.cluster.secret import Secret
 
 
 @pytest.fixture(autouse=True)

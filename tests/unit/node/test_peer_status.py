@@ -1,4 +1,4 @@
-"""A node's status on the wire: nothing is lost, and the first release's layout still holds."""
+"""A node's status on the wire: nothing is lost, and the layout of version 0.1 still holds."""
 
 from dataclasses import replace
 

@@ -7,8 +7,9 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from garbagetruck.cluster.errors import NotSealed
 from garbagetruck.cluster.machine import codec
+from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.operations import BATCH_FORMAT, Batch, EnterEpoch, Operation
+from garbagetruck.cluster.machine.operations import Batch, EnterEpoch, Operation
 from garbagetruck.cluster.observe.metrics import NodeMetrics
 from tests.unit.observe.node import a_node
 
@@ -31,7 +32,7 @@ class World:
     def apply(self, *operations: Operation, at_ms: int = 1_000) -> None:
         self._sequence += 1
         self.facts = a_node(clock_ms=max(self.facts.clock_ms, at_ms), not_ready=self.not_ready)
-        batch = Batch(BATCH_FORMAT, 1, at_ms, "n1", self._sequence, operations)
+        batch = Batch(LEVEL_NEWEST, 1, at_ms, "n1", self._sequence, operations)
         self.metrics.log.on_applied(self.machine.apply(codec.encode_batch(batch)))
         self.metrics.log.on_progress()
 

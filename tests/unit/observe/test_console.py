@@ -9,7 +9,7 @@ import pytest
 from garbagetruck.cluster.access.guard import AccessFacts
 from garbagetruck.cluster.errors import NoLeader, OutcomeUnknown, StorageAway
 from garbagetruck.cluster.machine.model import CleanupSpec, ReportResult, Resource, ResourceState, Tombstone
-from garbagetruck.cluster.machine.operations import AcquireLease, OpenBreaker, ReleaseLeases, ReportAttempt
+from garbagetruck.cluster.machine.operations import AcquireLease, OpenBreaker, ReleaseLeases, ReportCleanup
 from garbagetruck.cluster.observe.console import visit
 from garbagetruck.cluster.observe.console.rendering import templates
 from garbagetruck.v1 import namespace_pb2
@@ -21,7 +21,7 @@ from tests.unit.observe.site import PAGES
 
 
 def report(site, name, result=ReportResult.DONE, because=""):
-    site.api.gateway.apply(ReportAttempt("default", name, claim(site.api, name).token, result, because, 0))
+    site.api.gateway.apply(ReportCleanup("default", name, claim(site.api, name).token, result, because, 0))
 
 
 def fill(site, numbers, holders=1):

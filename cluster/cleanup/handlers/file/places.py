@@ -18,7 +18,7 @@ from dataclasses import dataclass
 
 from garbagetruck.cluster.cleanup.handler import InvalidParametersError
 from garbagetruck.cluster.cleanup.handlers import RESERVED_PREFIX, check_keys
-from garbagetruck.cluster.machine.operations import TARGET_BYTES_MAX, TARGET_SEGMENTS_MAX
+from garbagetruck.cluster.machine.validation import TARGET_BYTES_MAX, TARGET_SEGMENTS_MAX
 
 SCHEME = "file"
 SEGMENT_BYTES_MAX = 255

@@ -151,7 +151,7 @@ def fingerprint(status: os.stat_result, device: int = 0) -> bytes:
     """`FINGERPRINT_BYTES` by which a later attempt recognises what an earlier one has renamed.
 
     Emptying a directory changes its size and mtime, so only its inode counts. Each machine gives a shared disk another
-    device number, so `device` is only for reading the fingerprints of the first release, which included it.
+    device number, so `device` is only for reading the fingerprints of version 0.1, which included it.
     """
     directory = stat.S_ISDIR(status.st_mode)
     parts = (device, status.st_ino, type_of(status)) if directory else (device, *_lasting(status)[1:])

@@ -1,0 +1,161 @@
+"""FORMAT: how each operation is written in the log and between nodes.
+
+The rules know one type for each operation. Its forms are arrays: a tag, then some of its fields. An operation is
+written in the first form that carries all of it, so one that uses nothing new stays readable for older nodes.
+
+A released form never changes, and a tag is never reused. To add a field, append it to the operation with a default, and
+add a form with a new tag and the newest level.
+"""
+
+from collections.abc import Callable, Sequence
+from functools import reduce
+from operator import itemgetter, or_
+from typing import Any, get_args
+
+import msgspec
+from msgspec.structs import astuple
+
+from garbagetruck.cluster.machine import operations as op
+from garbagetruck.cluster.machine.model import Entry
+from garbagetruck.cluster.machine.operations import Operation, Verdict
+
+Values = tuple[Any, ...]
+
+
+class Form:
+    """One way to write an operation: its fields up to `last`, without the `implied` ones.
+
+    The fields after `last` have their defaults, unless they are implied.
+    """
+
+    def __init__(self, tag: int, level: int, kind: type[Entry], last: str | None, **implied: object) -> None:
+        self.tag = tag
+        self.level = level
+        """What a node needs to read it."""
+        self.kind = kind
+        fields = msgspec.structs.fields(kind)
+        names = [each.name for each in fields]
+        end = 0 if last is None else names.index(last) + 1
+        carried = [each for each in fields[:end] if each.name not in implied]
+        self.omitted = {each.name: each.default for each in fields[end:]} | implied
+        """The fields that it does not carry, and the values that they have."""
+        self.array = msgspec.defstruct(kind.__name__, map(_declaration, carried), bases=(Entry,), frozen=True, tag=tag)
+        """The type that checks and decodes it."""
+        self._carried_of = _picker([names.index(each.name) for each in carried])
+        self._omitted_of = _picker([names.index(name) for name in self.omitted])
+        self._omitted_values = tuple(self.omitted.values())
+        order = [*self.array.__struct_fields__, *self.omitted]
+        self._in_order = _picker([order.index(name) for name in names])
+        self.read: Callable[[Entry], Any] = self._read_with_implied if implied else lambda array: kind(*astuple(array))
+        """Makes the operation of a decoded array."""
+
+    def write(self, fields: Values) -> Values | None:
+        """The array for an operation with these fields; None if the form would lose one of them."""
+        return (self.tag, *self._carried_of(fields)) if self._omitted_of(fields) == self._omitted_values else None
+
+    def _read_with_implied(self, array: Entry) -> Any:
+        return self.kind(*self._in_order(astuple(array) + self._omitted_values))
+
+
+def _declaration(field: msgspec.structs.FieldInfo) -> tuple[str, Any] | tuple[str, Any, Any]:
+    return (field.name, field.type) if field.required else (field.name, field.type, field.default)
+
+
+def _picker(places: Sequence[int]) -> Callable[[Values], Values]:
+    """A function that picks these places of a tuple. For fewer than two, `itemgetter` gives a tuple only by a slice."""
+    if len(places) > 1:
+        return itemgetter(*places)
+    return itemgetter(slice(places[0], places[0] + 1) if places else slice(0))
+
+
+FORMS = (
+    # tag, level, operation, last field, implied values
+    Form(1, 1, op.EnterEpoch, "leader"),
+    Form(2, 1, op.CreateCluster, "members"),
+    Form(3, 1, op.RegisterMember, "member"),
+    Form(4, 1, op.SetBounds, "bounds"),
+    Form(5, 2, op.AddMember, "member"),
+    Form(6, 2, op.RemoveMember, "member_id"),
+    Form(7, 2, op.SettleMember, "settled"),
+    Form(8, 2, op.NoteDigest, "digest"),
+    Form(9, 2, op.ReportDigest, "digest"),
+    Form(60, 3, op.NameIncarnation, "id"),
+    Form(61, 4, op.KeepChronicles, None),
+    Form(62, 7, op.AdoptLevel, "level"),
+    # Leases and sessions
+    Form(10, 1, op.AcquireLease, "labels"),
+    Form(14, 7, op.AcquireLease, "caller"),
+    Form(11, 1, op.RenewLeases, "ttl_ms"),
+    Form(93, 7, op.RenewLeases, "caller"),
+    Form(12, 1, op.ReleaseLeases, "keep_resource"),
+    Form(15, 7, op.ReleaseLeases, "reason", on_behalf=True),
+    Form(13, 1, op.ReleaseHolder, "limit"),
+    Form(16, 7, op.ReleaseHolder, "reason", on_behalf=True),
+    Form(20, 1, op.OpenSession, "ttl_ms"),
+    Form(95, 7, op.OpenSession, "caller"),
+    Form(21, 1, op.RenewSessions, "session_ids"),
+    Form(96, 7, op.RenewSessions, "caller"),
+    Form(22, 1, op.CloseSession, "session_id"),
+    Form(23, 7, op.CloseSession, "session_id", on_behalf=True),
+    Form(90, 7, op.NoteRefusal, "keep"),
+    # Resources and cleanups
+    Form(30, 1, op.PlaceHold, "reason"),
+    Form(98, 7, op.PlaceHold, "caller"),
+    Form(31, 1, op.RemoveHold, "hold_id"),
+    Form(99, 7, op.RemoveHold, "caller"),
+    Form(32, 4, op.ForgetResource, "force"),
+    Form(40, 1, op.ClaimCleanup, "identity"),
+    Form(48, 5, op.ClaimCleanup, "embargo_ms"),
+    Form(41, 1, op.ReportCleanup, "error", detailed=False),
+    Form(80, 7, op.ReportCleanup, "put_off"),
+    Form(81, 7, op.PostponeCleanup, "again_in_ms"),
+    Form(42, 1, op.SettleCleanup, "resource", verdict=Verdict.RETRY, reason="", short=True),
+    Form(43, 1, op.SettleCleanup, "reason", verdict=Verdict.DISCARD, short=True),
+    Form(46, 5, op.SettleCleanup, "revision"),
+    Form(84, 7, op.SettleCleanup, "target"),
+    # Pauses, brakes and settings
+    Form(44, 1, op.PauseCleanups, "reason"),
+    Form(45, 1, op.ResumeCleanups, "release_brake"),
+    Form(70, 4, op.OpenBreaker, "pause_ms_max"),
+    Form(71, 4, op.CloseBreaker, "reason"),
+    Form(72, 4, op.SetFleetBrake, "given"),
+    Form(50, 1, op.SetNamespace, "given"),
+    Form(83, 7, op.SetNamespace, "brake_wait_ms_max"),
+    Form(63, 5, op.BoundStories, "first"),
+    Form(91, 7, op.SetLimits, "history_mib_max"),
+    Form(92, 7, op.DeleteNamespace, "actor"),
+)
+
+OF_ARRAY = {each.array: each for each in FORMS}
+_OF_TAG = {each.tag: each for each in FORMS}
+_READERS = {each.array: each.read for each in FORMS}
+_OF_KIND = {kind: [each for each in FORMS if each.kind is kind] for kind in get_args(Operation)}
+
+
+def of(operation: Operation) -> Form:
+    """The form in which an operation is written."""
+    return _OF_TAG[write(operation)[0]]
+
+
+def write(operation: Operation) -> Values:
+    fields = astuple(operation)
+    for form in _OF_KIND[type(operation)]:
+        if array := form.write(fields):
+            return array
+    raise AssertionError(f"no form carries {operation!r}")
+
+
+def read(arrays: Sequence[Entry]) -> tuple[Any, ...]:
+    """The operations of decoded arrays."""
+    return tuple([_READERS[type(each)](each) for each in arrays])
+
+
+def arrays_of(operations: object) -> Any:
+    """The type that decodes any form of a union of operations."""
+    return reduce(or_, (form.array for kind in get_args(operations) for form in _OF_KIND[kind]))
+
+
+def shortened(verdict: op.SettleCleanup) -> op.SettleCleanup:
+    """A plain retry or discard in its short form. Any other verdict is returned as it is."""
+    short = msgspec.structs.replace(verdict, short=True)
+    return short if any(form.write(astuple(short)) for form in _OF_KIND[op.SettleCleanup]) else verdict

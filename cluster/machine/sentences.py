@@ -1,0 +1,297 @@
+"""FORMAT: every sentence that the machine stores in its state. Reword none of them.
+
+Events, errors and reasons count towards the digest, the snapshots and the weight of the history. A node that worded one
+differently would diverge from the others, which pauses all cleanups, and could no longer open its own past. The pinned
+logs in `tests/released` hold every one of them.
+
+Add none either, where it can be avoided: new state stores codes and values, and the API makes the words. Refusals and
+obstacles are not stored, so they are worded where they arise, and may change.
+"""
+
+from collections.abc import Iterable, Mapping
+from typing import NewType
+
+from garbagetruck.cluster.machine.model import KEEP_REFUSED_HOLD, Claim, DigestNote, EndReason, Event, EventType
+from garbagetruck.durations import reword_duration
+
+Sentence = NewType("Sentence", str)
+"""Text that may be stored. Only this module makes one, so the type checker finds text that is worded elsewhere."""
+
+NOTHING = Sentence("")
+NAMED_TARGET_MAX = 200
+"""Characters of each target in a sentence that lists several."""
+PAUSE_REASON_MAX = 1_024
+"""Characters."""
+
+
+def given(text: str) -> Sentence:
+    """Text that came with an operation, such as an operator's reason or a handler's error."""
+    return Sentence(text)
+
+
+def _operator(actor: str) -> str:
+    return actor or "an operator"
+
+
+# -- Leases, resources and holds ---------------------------------------------------------------------------------------
+
+END_REASONS = {each: Sentence(each.value) for each in EndReason}
+
+
+def released_on_behalf(end: EndReason, actor: str, reason: str) -> Sentence:
+    return Sentence(f"{end}{actor and ' by '}{actor}{reason and ': '}{reason}")
+
+
+def orphaned(due_ms: int) -> Sentence:
+    return Sentence(f"due_ms={due_ms}")
+
+
+def kept(holder: str) -> Sentence:
+    return Sentence(f"kept by {holder}")
+
+
+def no_cleanup() -> Sentence:
+    return Sentence("no cleanup is registered")
+
+
+def last_hold_gone(kept_by: str | None) -> Sentence:
+    return Sentence(f"the last hold is gone and {no_cleanup() if kept_by is None else f'it was {kept(kept_by)}'}")
+
+
+def forgotten(actor: str, reason: str) -> Sentence:
+    return Sentence(f"by {_operator(actor)}{reason and ': '}{reason}")
+
+
+def with_uncleaned(why: Sentence, targets: Iterable[str]) -> Sentence:
+    return Sentence(f"{why}; not cleaned: {', '.join(each[:NAMED_TARGET_MAX] for each in targets)}")
+
+
+def hold_placed(hold_id: str, reason: str) -> Sentence:
+    return Sentence(f"{hold_id}: {reason}")
+
+
+def holder_refused(grant: str) -> Sentence:
+    return Sentence(f"its holder was refused: {f'grant {grant}' if grant else 'no valid credentials'}")
+
+
+def certificate_expired() -> Sentence:
+    return Sentence("its holder's certificate expired before the lease did")
+
+
+def kept_after_refusal() -> Sentence:
+    return Sentence(f"{KEEP_REFUSED_HOLD}: it is kept now")
+
+
+# -- Attempts ----------------------------------------------------------------------------------------------------------
+
+
+def attempt(claim: Claim) -> Sentence:
+    return Sentence(f"attempt {claim.attempt} by {claim.executor}")
+
+
+def found_nothing(claim: Claim) -> Sentence:
+    return Sentence(f"nothing was there: {attempt(claim)}")
+
+
+def with_step(detail: Sentence, done: int, steps: int) -> Sentence:
+    return Sentence(f"{detail} (step {done} of {steps})")
+
+
+def reported(claim: Claim, text: str) -> Sentence:
+    return Sentence(f"attempt {claim.attempt}: {text}")
+
+
+def reported_with_retry(claim: Claim, text: str, delay_ms: int) -> Sentence:
+    return Sentence(f"{reported(claim, text)}; again in {delay_ms} ms")
+
+
+def reported_under_verdict(claim: Claim, text: str) -> Sentence:
+    return Sentence(f"{reported(claim, text)}; no other follows")
+
+
+def lapsed(claim: Claim, *, still_leads: bool) -> Sentence:
+    return Sentence(
+        f"{attempt(claim)} did not report before its deadline{'' if still_leads else ', and no longer leads'}"
+    )
+
+
+def voided(claim: Claim) -> Sentence:
+    return Sentence(f"{attempt(claim)} was under way when the cluster was restored")
+
+
+def voided_with_verdict(claim: Claim, actor: str, verdict: str) -> Sentence:
+    return Sentence(f"{voided(claim)}; {actor} had said that it is {verdict}, which has to be said again")
+
+
+def revived() -> Sentence:
+    return Sentence("its handler works")
+
+
+# -- Verdicts ----------------------------------------------------------------------------------------------------------
+
+
+def discarded(actor: str) -> Sentence:
+    return Sentence(f"discarded by {_operator(actor)}")
+
+
+def retargeted(old: str, new: str, reason: str) -> Sentence:
+    return Sentence(f"at {new} in place of {old}: {reason}".removesuffix(": "))
+
+
+def verdict_given(verdict: str, reason: str) -> Sentence:
+    return Sentence(f"{verdict}: {reason}")
+
+
+def verdict_pending(verdict: str, reason: str, claim: Claim) -> Sentence:
+    return Sentence(f"{verdict}, when attempt {claim.attempt} can land no more: {reason}")
+
+
+def verdict_carried_out(verdict: str, reason: str, actor: str) -> Sentence:
+    return Sentence(f"{verdict}, says {actor}: {reason}")
+
+
+# -- Brakes and breakers -----------------------------------------------------------------------------------------------
+
+
+def brake_engaged(lost: int, known: int, window_ms: int) -> Sentence:
+    return Sentence(f"{lost} of {known} holders lost leases by expiry within {window_ms} ms")
+
+
+def fleet_brake_engaged(lost: int, known: int, silent: int) -> Sentence:
+    return Sentence(
+        f"of {known} holders in all namespaces {lost} lost leases by expiry, and {silent} more are not heard"
+    )
+
+
+def holders_returned(missing: int, known: int) -> Sentence:
+    return Sentence(f"holders came back; {missing} of {known} still missing")
+
+
+def fleet_returned(missing: int, known: int, silent: int) -> Sentence:
+    return Sentence(f"{holders_returned(missing, known)}, {silent} not heard")
+
+
+def brake_timed_out(missing: int) -> Sentence:
+    return Sentence(f"{missing} holders did not come back within its limit")
+
+
+def brake_disabled(actor: str) -> Sentence:
+    return Sentence(f"switched off by {_operator(actor)}")
+
+
+def brake_approved(actor: str, reason: str) -> Sentence:
+    return Sentence(f"approved by {_operator(actor)}: {reason}")
+
+
+def breaker_opened(handler: str, reason: str, pause_ms: int) -> Sentence:
+    return Sentence(f"handler {handler}: {reason}; a trial in {pause_ms} ms")
+
+
+def trial_failed(handler: str, failed_trials: int, pause_ms: int) -> Sentence:
+    return Sentence(f"handler {handler}: trial {failed_trials} failed; another in {pause_ms} ms")
+
+
+def trial_succeeded(handler: str) -> Sentence:
+    return Sentence(f"handler {handler}: the trial was done")
+
+
+def breaker_closed(handler: str, actor: str, reason: str) -> Sentence:
+    return Sentence(f"handler {handler}: by {_operator(actor)}: {reason}")
+
+
+# -- Settings, members and restores ------------------------------------------------------------------------------------
+
+
+def revision(number: int) -> Sentence:
+    return Sentence(f"revision {number}")
+
+
+def settings(values: Mapping[str, int]) -> Sentence:
+    return Sentence(", ".join(f"{name}={value}" for name, value in values.items()))
+
+
+def stories_bounded(age_ms: int) -> Sentence:
+    return Sentence(f"age_ms={age_ms}")
+
+
+def paused(reason: str, before: str) -> Sentence:
+    """The newest reason, and the earlier ones as far as there is room."""
+    return Sentence(f"{reason}; paused before: {before}"[:PAUSE_REASON_MAX] if before else reason)
+
+
+def leader_changed(leader: str, epoch: int) -> Sentence:
+    return Sentence(f"{leader} in epoch {epoch}")
+
+
+def member_registered(member_id: str, api: str, version: str) -> Sentence:
+    return Sentence(f"{member_id} at {api}, version {version}")
+
+
+def member_added(member_id: str, raft: str) -> Sentence:
+    return Sentence(f"{member_id} added, at {raft}")
+
+
+def member_taken_back(member_id: str, raft: str) -> Sentence:
+    return Sentence(f"{member_id} taken back, at {raft}")
+
+
+def member_votes(member_id: str) -> Sentence:
+    return Sentence(f"{member_id} votes")
+
+
+def member_removed(member_id: str) -> Sentence:
+    return Sentence(f"{member_id} removed")
+
+
+def member_gone(member_id: str) -> Sentence:
+    return Sentence(f"{member_id} is gone")
+
+
+def digests_differ(noted: DigestNote, node_id: str, digest: int) -> Sentence:
+    return Sentence(
+        f"digests differ at entry {noted.index}: {noted.noted_by}, which led, has {noted.digest:016x}, "
+        f"{node_id} has {digest:016x}"
+    )
+
+
+def entry_skipped(index: int, checksum: int) -> Sentence:
+    return Sentence(f"entry {index}, checksum {checksum:08x}, was skipped by order of an operator")
+
+
+def restored(incarnation: int, source: str) -> Sentence:
+    return Sentence(f"incarnation {incarnation}, from {source}")
+
+
+def paused_by_restore(incarnation: int, source: str, wait_ms: int, before: str) -> Sentence:
+    return Sentence(
+        f"restored from {source} as incarnation {incarnation}; resume for all namespaces when holders and handlers are "
+        f"back: cleanups begin {wait_ms} ms after that{before and f' (they were paused before: {before})'}"
+    )
+
+
+# -- Reading -----------------------------------------------------------------------------------------------------------
+# Some stored facts exist only as text. These are the only functions that look into a sentence.
+
+TARGET_MOVED = "the root is another folder now"
+"""How the executor begins an attempt's error when the cleanup's parameters lead to another target."""
+_WITH_DURATION = frozenset({EventType.CLEANUP_FAILED, EventType.BREAKER_OPENED, EventType.BRAKE_ENGAGED})
+
+
+def read_target_moved(error: str) -> bool:
+    return error.startswith(TARGET_MOVED)
+
+
+def read_due_ms(detail: str) -> int | None:
+    """The argument of `orphaned`; None for any other sentence."""
+    digits = detail.rpartition("=")[2]
+    return int(digits) if digits.isdecimal() and orphaned(int(digits)) == detail else None
+
+
+def read_detail(event: Event) -> str:
+    """An event's detail for people: `20m27s` in place of `1227966 ms`."""
+    return reword_duration(event.detail) if event.type in _WITH_DURATION else event.detail
+
+
+def read_brake_reason(reason: str) -> str:
+    """Likewise, the reason of a namespace's brake."""
+    return reword_duration(reason)

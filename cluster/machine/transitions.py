@@ -1,0 +1,263 @@
+"""The life of a resource: one table of its transitions, and one function for each.
+
+Every change of a resource is made here, and checked against the table. The callers decide whether a change is allowed,
+and refuse it otherwise. So a transition that the table lacks is a bug, and it stops the node.
+
+A change raises the resource's revision, which voids a claim or a verdict that was based on the old one. The three
+functions that do not raise it say so.
+"""
+
+from collections.abc import Mapping
+from typing import Literal
+
+from msgspec.structs import replace
+
+from garbagetruck.cluster.machine.model import (
+    CLAIMED,
+    DEAD_LETTER,
+    DUE,
+    LIVE,
+    ORPHANED,
+    Claim,
+    CleanupSpec,
+    Hold,
+    Lease,
+    LeaseEnds,
+    Resource,
+    ResourceState,
+    Revival,
+    Steps,
+)
+from garbagetruck.cluster.machine.sentences import Sentence
+from garbagetruck.cluster.machine.state import State
+
+Cause = Literal[
+    "acquire",
+    "end_lease",
+    "end_last_lease",
+    "mark_expired",
+    "change_holds",
+    "end_grace",
+    "retime",
+    "fall_due",
+    "postpone",
+    "claim",
+    "await_verdict",
+    "retry_later",
+    "give_up",
+    "await_revival",
+    "revive",
+    "retry_now",
+    "retarget",
+    "next_step",
+    "cleaned",
+    "forget",
+]
+
+GONE = None
+"""The resource is removed. If it was cleaned, a tombstone takes its place."""
+
+TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
+    LIVE: {
+        "acquire": LIVE,
+        "end_lease": LIVE,
+        "end_last_lease": ORPHANED,
+        "mark_expired": LIVE,
+        "change_holds": LIVE,
+        "forget": GONE,
+    },
+    ORPHANED: {
+        "acquire": LIVE,
+        "change_holds": ORPHANED,
+        "end_grace": ORPHANED,
+        "retime": ORPHANED,
+        "fall_due": DUE,
+        "forget": GONE,
+    },
+    DUE: {
+        "acquire": LIVE,  # only before its first claim
+        "change_holds": DUE,
+        "retime": ORPHANED,  # likewise
+        "postpone": DUE,
+        "claim": CLAIMED,
+        "retry_now": DUE,
+        "retarget": DUE,
+        "next_step": DUE,
+        "cleaned": GONE,
+        "forget": GONE,
+    },
+    CLAIMED: {
+        "await_verdict": CLAIMED,
+        "retry_later": DUE,
+        "give_up": DEAD_LETTER,
+        "next_step": DUE,
+        "cleaned": GONE,
+        "forget": GONE,
+    },
+    DEAD_LETTER: {
+        "change_holds": DEAD_LETTER,
+        "await_revival": DEAD_LETTER,
+        "revive": DUE,
+        "retry_now": DUE,
+        "retarget": DEAD_LETTER,
+        "next_step": DUE,
+        "cleaned": GONE,
+        "forget": GONE,
+    },
+}
+"""State -> cause -> next state. A resource begins as `LIVE`."""
+
+
+def _move(state: State, cause: Cause, old: Resource, changed: Resource, *, revisions: int = 1) -> Resource:
+    """Store `changed` in the state that the table names."""
+    to = TRANSITIONS[old.state].get(cause)
+    assert to is not None, f"a resource that is {old.state} has no transition {cause}"
+    changed = replace(changed, state=to, revision=old.revision + revisions)
+    state.replace_resource(changed, old)
+    return changed
+
+
+def remove(state: State, cause: Literal["cleaned", "forget"], resource: Resource) -> None:
+    assert cause in TRANSITIONS[resource.state], f"a resource that is {resource.state} has no transition {cause}"
+    state.drop_resource(resource)
+
+
+# -- Leases and holds --------------------------------------------------------------------------------------------------
+
+
+def create(state: State, lease: Lease, cleanup: CleanupSpec | None, steps: Steps | None, grace_ms: int) -> None:
+    """Begin a generation with its first lease."""
+    resource = Resource(
+        namespace=lease.namespace,
+        name=lease.resource,
+        generation=lease.token,
+        state=LIVE,
+        revision=1,
+        cleanup=cleanup,
+        grace_ms=grace_ms,
+        labels=lease.labels,
+        leases=(lease.id,),
+        holds=(),
+        fencing_token=lease.token,
+        created_ms=state.clock_ms,
+        steps=steps,
+    )
+    state.add_resource(resource)
+
+
+def acquire(
+    state: State, resource: Resource, lease: Lease, cleanup: CleanupSpec | None, steps: Steps | None, grace_ms: int
+) -> None:
+    """Add a lease. The resource keeps the cleanups that it has, and the longer grace."""
+    assert not resource.claims, "a generation is never leased after its first claim"
+    changed = replace(
+        resource,
+        cleanup=resource.cleanup or cleanup,
+        steps=resource.steps or steps,
+        grace_ms=max(resource.grace_ms, grace_ms),
+        leases=(*resource.leases, lease.id),
+        fencing_token=lease.token,
+        orphaned_ms=0,
+        due_ms=0,
+        grace_ended=False,
+    )
+    _move(state, "acquire", resource, changed)
+
+
+def end_lease(state: State, resource: Resource, lease_id: str, ends: LeaseEnds | None) -> None:
+    left = tuple(each for each in resource.leases if each != lease_id)
+    assert 0 < len(left) == len(resource.leases) - 1, "a lease is listed once on its resource, and others remain"
+    _move(state, "end_lease", resource, replace(resource, leases=left, ends=ends))
+
+
+def end_last_lease(state: State, resource: Resource, ends: LeaseEnds | None, *, grace_ms: int, due_ms: int) -> Resource:
+    changed = replace(resource, grace_ms=grace_ms, leases=(), ends=ends, orphaned_ms=state.clock_ms, due_ms=due_ms)
+    return _move(state, "end_last_lease", resource, changed)
+
+
+def mark_expired(state: State, resource: Resource, holder: str) -> None:
+    """Record that a lease expired before the state kept such facts. The revision stays."""
+    ends = replace(resource.ends or LeaseEnds(holder), expired=True)
+    _move(state, "mark_expired", resource, replace(resource, ends=ends), revisions=0)
+
+
+def change_holds(state: State, resource: Resource, holds: tuple[Hold, ...]) -> Resource:
+    return _move(state, "change_holds", resource, replace(resource, holds=holds))
+
+
+# -- Grace -------------------------------------------------------------------------------------------------------------
+
+
+def end_grace(state: State, resource: Resource, due_ms: int) -> Resource:
+    return _move(state, "end_grace", resource, replace(resource, due_ms=due_ms, grace_ended=True))
+
+
+def retime(state: State, resource: Resource, due_ms: int) -> None:
+    assert not resource.claims, "a generation has no grace after its first claim"
+    _move(state, "retime", resource, replace(resource, due_ms=due_ms))
+
+
+def fall_due(state: State, resource: Resource) -> None:
+    _move(state, "fall_due", resource, resource)
+
+
+# -- Attempts ----------------------------------------------------------------------------------------------------------
+
+
+def postpone(state: State, resource: Resource, due_ms: int) -> None:
+    _move(state, "postpone", resource, replace(resource, due_ms=due_ms))
+
+
+def claim(state: State, resource: Resource, made: Claim) -> None:
+    _move(state, "claim", resource, replace(resource, claims=resource.claims + 1, claim=made))
+
+
+def await_verdict(state: State, resource: Resource) -> Resource:
+    return _move(state, "await_verdict", resource, resource)
+
+
+def retry_later(state: State, resource: Resource, *, due_ms: int, failures: int, error: Sentence) -> Resource:
+    changed = replace(resource, due_ms=due_ms, failures=failures, claim=None, last_error=error)
+    return _move(state, "retry_later", resource, changed)
+
+
+def give_up(state: State, resource: Resource, error: Sentence) -> Resource:
+    changed = replace(resource, due_ms=0, failures=resource.failures + 1, claim=None, last_error=error)
+    return _move(state, "give_up", resource, changed)
+
+
+def await_revival(state: State, resource: Resource) -> None:
+    """The revision stays."""
+    _move(state, "await_revival", resource, replace(resource, revival=Revival.AWAITED), revisions=0)
+
+
+def revive(state: State, resource: Resource) -> None:
+    _move(state, "revive", resource, replace(resource, due_ms=state.clock_ms, revival=Revival.SPENT))
+
+
+def retry_now(state: State, resource: Resource) -> Resource:
+    changed = replace(resource, due_ms=state.clock_ms, failures=0, revival=Revival.NONE)
+    return _move(state, "retry_now", resource, changed)
+
+
+def retarget(state: State, resource: Resource, cleanup: CleanupSpec) -> Resource:
+    """Replace the current cleanup. The revision stays."""
+    if (steps := resource.steps) is not None:
+        steps = replace(steps, cleanups=(*steps.cleanups[: steps.done], cleanup, *steps.later))
+    return _move(state, "retarget", resource, replace(resource, cleanup=cleanup, steps=steps), revisions=0)
+
+
+def next_step(state: State, resource: Resource, steps: Steps) -> Resource:
+    """Make the current cleanup of `steps` due, with all its attempts."""
+    changed = replace(
+        resource,
+        cleanup=steps.cleanups[steps.done],
+        steps=steps,
+        due_ms=state.clock_ms,
+        claims=steps.claims_before,
+        failures=0,
+        claim=None,
+        last_error="",
+        revival=Revival.NONE,
+    )
+    return _move(state, "next_step", resource, changed)

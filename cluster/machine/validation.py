@@ -1,0 +1,405 @@
+"""The limits of an operation's arguments, and their check.
+
+The receiving node checks an operation, so that a bad one never enters the log. `apply` checks it again, because a log
+outlives the version that wrote it. So a limit decides what old entries do, and changes only with a new feature.
+Refusals use the field names of the public API.
+"""
+
+import re
+from collections.abc import Callable
+from functools import lru_cache
+from typing import Any
+
+from garbagetruck.cluster.machine.indexes import TargetIndex
+from garbagetruck.cluster.machine.model import (
+    DEFAULT_NAMESPACE,
+    HISTORY_MIB_DEFAULT,
+    TOKEN_LIMIT,
+    Bounds,
+    CleanupSpec,
+    Labels,
+    Member,
+)
+from garbagetruck.cluster.machine.operations import (
+    AcquireLease,
+    AddMember,
+    BoundStories,
+    ClientOperation,
+    CloseBreaker,
+    CloseSession,
+    ForgetResource,
+    Mutation,
+    NoteRefusal,
+    OnCluster,
+    OnResource,
+    OpenSession,
+    PauseCleanups,
+    PlaceHold,
+    ReleaseHolder,
+    ReleaseLeases,
+    RemoveHold,
+    RemoveMember,
+    RenewLeases,
+    RenewSessions,
+    ResumeCleanups,
+    SetFleetBrake,
+    SetLimits,
+    SetNamespace,
+    SettleCleanup,
+    Verdict,
+)
+from garbagetruck.cluster.machine.outcomes import Reason, Refused
+
+NAMESPACE_BYTES_MAX = 63
+RESOURCE_BYTES_MAX = 1_024
+HOLDER_BYTES_MAX = 256
+ID_BYTES_MAX = 64
+REQUEST_ID_BYTES_MAX = 192
+REASON_BYTES_MAX = 1_024
+LABELS_MAX = 32
+LABEL_KEY_BYTES_MAX = 64
+LABEL_VALUE_BYTES_MAX = 256
+HANDLER_BYTES_MAX = 64
+PARAMETERS_MAX = 32
+PARAMETER_KEY_BYTES_MAX = 64
+PARAMETER_VALUE_BYTES_MAX = 4_096
+TARGET_BYTES_MAX = 4_096
+TARGET_SEGMENTS_MAX = 128
+CLEANUPS_MAX = 8
+CLEANUPS_BYTES_MAX = 65_536
+"""The parameters and targets of a list together, so that its records are no larger than those of one cleanup."""
+LIMITS_MAX = {
+    "namespaces_max": 10_000,
+    "leases_per_resource_max": 10_000,
+    "holds_per_resource_max": 1_000,
+    "history_mib_max": 4_096,
+}
+"""The highest values of `SetLimits`. Each change of a resource rewrites the lists of its leases and holds."""
+ITEMS_PER_OPERATION_MAX = 1_000
+COUNT_MAX = 100_000_000
+DAY_MS = 86_400_000
+GRACE_MS_MAX = 365 * DAY_MS
+ERROR_BYTES_MAX = 1_024
+STORIES_MS_MIN = 60_000
+STORIES_MS_MAX = 3_650 * DAY_MS
+BRAKE_HOLDERS_MAX = 1_000_000
+NAMESPACE_FORM = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?")
+NAMESPACE_FORM_MESSAGE = "must be of `[a-z0-9-]`, and begin and end with a letter or a digit"
+MEMBER_ID_BYTES_MAX = 64
+WHOLE_CLUSTER = (PauseCleanups, ResumeCleanups, OnCluster)
+"""Operations whose namespace may be empty."""
+ADDRESS_BYTES_MAX = 261
+"""A host's name has at most 253 bytes; then come a colon and up to five digits, and an IPv6 address has brackets."""
+PORT_MAX = 65_535
+
+
+# Spelt out, since what else is unprintable depends on Python's version of Unicode, and nodes may differ in it.
+_CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
+_SURROGATE = re.compile(r"[\ud800-\udfff]")
+_MEMBER_ID = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]*[A-Za-z0-9])?")
+_ADDRESS = re.compile(r"(?:\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9](?:[A-Za-z0-9.-]*[A-Za-z0-9])?):([0-9]{1,5})")
+_CANONICAL_TARGET = re.compile(r"[a-z0-9+.-]{1,32}:(?:/(?!\.{1,2}(?:/|\Z))[^/]+)+")
+_is_canonical = lru_cache(maxsize=256)(_CANONICAL_TARGET.fullmatch)
+
+
+class _Bad(Exception):
+    """Carries a refusal out of nested checks; never leaves this module."""
+
+    def __init__(self, field: str, message: str) -> None:
+        super().__init__(message)
+        self.refusal = Refused(Reason.INVALID_ARGUMENT, f"{field}: {message}", field)
+
+
+def check_operation(operation: ClientOperation, bounds: Bounds) -> Refused | None:
+    """Refuse an operation with invalid arguments, or return None. Reads no state."""
+    try:
+        _CHECKS.get(type(operation), _check_mutation)(operation, bounds)
+        if operation.namespace != DEFAULT_NAMESPACE:  # the common name needs no check
+            whole_cluster = not operation.namespace and isinstance(operation, WHOLE_CLUSTER)
+            _namespace(operation.namespace, empty=whole_cluster)
+    except _Bad as bad:
+        return bad.refusal
+    return None
+
+
+def _check_renewal(operation: RenewLeases, bounds: Bounds) -> None:
+    _ids("lease_ids", operation.lease_ids)
+    if operation.ttl_ms:
+        _ttl(operation.ttl_ms, bounds)
+
+
+def _check_release(operation: ReleaseLeases, _: Bounds) -> None:
+    _check_revoker(operation)
+    _ids("lease_ids", operation.lease_ids)
+
+
+def _check_holder_release(operation: ReleaseHolder, _: Bounds) -> None:
+    _check_revoker(operation)
+    _text("holder", operation.holder, HOLDER_BYTES_MAX)
+    _number("limit", operation.limit, 1, COUNT_MAX)
+
+
+def _check_opening(operation: OpenSession, bounds: Bounds) -> None:
+    _text("holder", operation.holder, HOLDER_BYTES_MAX)
+    _text("session_id", operation.session_id, ID_BYTES_MAX)
+    _text("request_id", operation.request_id, REQUEST_ID_BYTES_MAX, empty=True)
+    _ttl(operation.ttl_ms, bounds)
+
+
+def _check_heartbeat(operation: RenewSessions, _: Bounds) -> None:
+    _ids("session_ids", operation.session_ids)
+
+
+def _check_closing(operation: CloseSession, _: Bounds) -> None:
+    _text("session_id", operation.session_id, ID_BYTES_MAX)
+
+
+def _check_revoker(operation: ReleaseLeases | ReleaseHolder) -> None:
+    if operation.on_behalf:
+        _text("actor", operation.actor, HOLDER_BYTES_MAX, empty=True)
+        _text("reason", operation.reason, REASON_BYTES_MAX, empty=True)
+
+
+def _check_refusal(operation: NoteRefusal, _: Bounds) -> None:
+    _text("grant", operation.grant, HOLDER_BYTES_MAX, empty=True)
+    _text("holder", operation.holder, HOLDER_BYTES_MAX, empty=True)
+    for field, ids in (("lease_ids", operation.lease_ids), ("session_ids", operation.session_ids)):
+        if ids:
+            _ids(field, ids)
+
+
+def _check_mutation(operation: Mutation, _: Bounds) -> None:
+    _text("request_id", operation.request_id, REQUEST_ID_BYTES_MAX, empty=True)
+    _text("actor", operation.actor, HOLDER_BYTES_MAX, empty=True)
+    if isinstance(operation, OnResource):
+        _text("resource", operation.resource, RESOURCE_BYTES_MAX)
+    _check_arguments(operation)
+    if isinstance(operation, PlaceHold | ForgetResource | PauseCleanups | ResumeCleanups | CloseBreaker):
+        _text("reason", operation.reason, REASON_BYTES_MAX, empty=True)
+
+
+def _check_arguments(operation: Mutation) -> None:
+    match operation:
+        case PlaceHold() | RemoveHold():
+            _text("hold_id", operation.hold_id, ID_BYTES_MAX)
+        case ForgetResource():
+            _number("generation", operation.generation, 0, TOKEN_LIMIT)
+        case SettleCleanup():
+            _check_verdict(operation)
+        case SetNamespace():
+            _check_settings(operation)
+        case AddMember():
+            _check_member(operation.member)
+        case RemoveMember():
+            _text("member_id", operation.member_id, MEMBER_ID_BYTES_MAX)
+        case CloseBreaker():
+            _text("handler", operation.handler, HANDLER_BYTES_MAX)
+        case SetFleetBrake():
+            _check_fleet(operation)
+        case BoundStories():
+            _number("age_ms", operation.age_ms, STORIES_MS_MIN, STORIES_MS_MAX)
+        case SetLimits():
+            for name, value in operation.given.items():
+                _number(name, value, HISTORY_MIB_DEFAULT if name == "history_mib_max" else 1, LIMITS_MAX[name])
+        case _:
+            pass
+
+
+def _check_verdict(operation: SettleCleanup) -> None:
+    _number("generation", operation.generation, 0, TOKEN_LIMIT)
+    _number("revision", operation.revision, 0, TOKEN_LIMIT)
+    # An operator who removes a resource becomes responsible for its target, so actor and reason are required.
+    optional = operation.verdict in (Verdict.RETRY, Verdict.DISCARD)
+    _text("actor", operation.actor, HOLDER_BYTES_MAX, empty=optional or operation.verdict is Verdict.NOW)
+    _text("reason", operation.reason, REASON_BYTES_MAX, empty=optional)
+    if operation.target is not None:
+        _target(operation.target)
+        if operation.verdict is not Verdict.RETRY:
+            raise _Bad("retarget", "goes with a retry only")
+
+
+def _check_member(member: Member) -> None:
+    _text("member.id", member.id, MEMBER_ID_BYTES_MAX)
+    if _MEMBER_ID.fullmatch(member.id) is None:
+        raise _Bad(
+            "member.id", "must be of letters, digits, `.`, `_` and `-`, and begin and end with a letter or a digit"
+        )
+    addresses: dict[str, str] = {}
+    for part in ("api", "http", "raft", "peer"):
+        field, address = f"member.{part}", getattr(member, part)
+        _text(field, address, ADDRESS_BYTES_MAX)
+        found = _ADDRESS.fullmatch(address)
+        if found is None or not 0 < int(found[1]) <= PORT_MAX:
+            raise _Bad(field, f"is {address!r}; it must be host:port with a port from 1 to {PORT_MAX}")
+        other = addresses.setdefault(address, part)
+        if other != part:
+            raise _Bad(field, f"is {address}, as member.{other} is; give each its own port")
+    _text("member.disk_id", member.disk_id, ID_BYTES_MAX, empty=True)
+
+
+def _check_acquire(operation: AcquireLease, bounds: Bounds) -> None:
+    _text("resource", operation.resource, RESOURCE_BYTES_MAX)
+    _text("holder", operation.holder, HOLDER_BYTES_MAX, empty=bool(operation.session_id))
+    _text("lease_id", operation.lease_id, ID_BYTES_MAX)
+    _text("request_id", operation.request_id, REQUEST_ID_BYTES_MAX, empty=True)
+    if operation.session_id:
+        _text("session_id", operation.session_id, ID_BYTES_MAX)
+        if operation.ttl_ms:
+            raise _Bad("ttl_ms", "a lease in a session lives as long as the session; leave ttl_ms out (0)")
+    else:
+        _ttl(operation.ttl_ms, bounds)
+    if operation.grace_ms:
+        _number("grace_ms", operation.grace_ms, 0, GRACE_MS_MAX)
+    if operation.labels:
+        _pairs("labels", operation.labels, LABELS_MAX, LABEL_KEY_BYTES_MAX, LABEL_VALUE_BYTES_MAX)
+    if operation.later:
+        if operation.cleanup is None:
+            raise _Bad("cleanups", "has no first cleanup")
+        _check_cleanups((operation.cleanup, *operation.later))
+    elif operation.cleanup is not None:
+        _check_cleanup(operation.cleanup)
+
+
+_CHECKS: dict[type, Callable[[Any, Bounds], None]] = {
+    AcquireLease: _check_acquire,
+    RenewLeases: _check_renewal,
+    ReleaseLeases: _check_release,
+    ReleaseHolder: _check_holder_release,
+    OpenSession: _check_opening,
+    RenewSessions: _check_heartbeat,
+    CloseSession: _check_closing,
+    NoteRefusal: _check_refusal,
+}
+"""The operations of holders. Every other one is a `Mutation`."""
+
+
+def _check_cleanups(cleanups: tuple[CleanupSpec, ...]) -> None:
+    if len(cleanups) > CLEANUPS_MAX:
+        raise _Bad("cleanups", f"has {len(cleanups)} entries; at most {CLEANUPS_MAX} are allowed")
+    earlier, size = TargetIndex(), 0
+    for position, each in enumerate(cleanups):
+        field = f"cleanups[{position}]"
+        try:
+            _check_cleanup(each)
+        except _Bad as bad:
+            raise _Bad(bad.refusal.field.replace("cleanup", field, 1), str(bad)) from None
+        if earlier.owner(each.target) is not None or earlier.overlap(each.target) is not None:
+            raise _Bad(field, f"its target {each.target!r} overlaps that of an earlier cleanup; name each thing once")
+        earlier.take(each.target, position)
+        size += len("".join((each.target, *map("".join, each.parameters))).encode())
+    if size > CLEANUPS_BYTES_MAX:
+        raise _Bad("cleanups", f"has {size} bytes of parameters and targets; at most {CLEANUPS_BYTES_MAX} are allowed")
+
+
+def _check_cleanup(cleanup: CleanupSpec) -> None:
+    _text("cleanup.handler", cleanup.handler, HANDLER_BYTES_MAX)
+    _pairs("cleanup.parameters", cleanup.parameters, PARAMETERS_MAX, PARAMETER_KEY_BYTES_MAX, PARAMETER_VALUE_BYTES_MAX)
+    _target(cleanup.target)
+
+
+def _target(target: str) -> None:
+    _text("cleanup.target", target, TARGET_BYTES_MAX)
+    if target.count("/") > TARGET_SEGMENTS_MAX:
+        raise _Bad("cleanup.target", f"has more than {TARGET_SEGMENTS_MAX} segments")
+    folder, _, last = target.rpartition("/")  # many targets share a folder, whose check is cached
+    if last in {"", ".", ".."} or not _is_canonical(f"{folder}/x"):
+        # Overlap is decided by segments: an empty or relative one would hide what a target contains.
+        raise _Bad("cleanup.target", "is not canonical: `scheme:/segment/segment`, no segment empty, `.` or `..`")
+
+
+SETTINGS_MIN_MAX = {
+    "limits.leases_max": (0, COUNT_MAX),
+    "limits.leases_per_holder_max": (0, COUNT_MAX),
+    "limits.sessions_max": (0, COUNT_MAX),
+    "limits.resources_max": (0, COUNT_MAX),
+    "cleanup.grace_ms_min": (0, GRACE_MS_MAX),
+    "cleanup.attempts_max": (1, 1_000),
+    "cleanup.retry_delay_ms_min": (10, DAY_MS),
+    "cleanup.retry_delay_ms_max": (10, 7 * DAY_MS),
+    "brake.holders_min": (1, BRAKE_HOLDERS_MAX),
+    "brake.window_ms": (1_000, DAY_MS),
+}
+"""The minimum and maximum of each integer setting of a namespace."""
+SETTINGS = {*SETTINGS_MIN_MAX, "brake.enabled", "brake.share"}
+
+
+def _check_settings(operation: SetNamespace) -> None:
+    """Check each setting alone. `set_namespace` checks their combination with the unchanged ones."""
+    given = SETTINGS if operation.given is None else set(operation.given)
+    if not given <= SETTINGS:
+        raise _Bad("given", f"names no setting: {min(given - SETTINGS)!r}")
+    for name, (least, most) in SETTINGS_MIN_MAX.items():
+        if name in given:
+            section, setting = name.split(".")
+            _number(name, getattr(getattr(operation, section), setting), least, most)
+    if operation.brake_wait_ms_max is not None:
+        _number("brake.wait_ms_max", operation.brake_wait_ms_max, 1_000, GRACE_MS_MAX)
+    if "brake.share" in given and not 0.0 < operation.brake.share < 1.0:
+        raise _Bad("brake.share", f"is {operation.brake.share}; it must be above 0 and below 1")
+
+
+def _check_fleet(operation: SetFleetBrake) -> None:
+    given, known = set(operation.given), set(operation.settings.__struct_fields__)
+    if not given <= known:
+        raise _Bad("given", f"names no setting: {min(given - known)!r}")
+    if "holders_min" in given:
+        _number("holders_min", operation.settings.holders_min, 1, BRAKE_HOLDERS_MAX)
+    if "share" in given and not 0.0 < operation.settings.share < 1.0:
+        raise _Bad("share", f"is {operation.settings.share}; it must be above 0 and below 1")
+
+
+@lru_cache(maxsize=1_024)
+def _namespace(name: str, *, empty: bool) -> None:
+    """`empty` allows the empty name, which means the whole cluster."""
+    _text("namespace", name, NAMESPACE_BYTES_MAX, empty=empty)
+    if name and NAMESPACE_FORM.fullmatch(name) is None:
+        raise _Bad("namespace", NAMESPACE_FORM_MESSAGE)
+
+
+def _ttl(ttl_ms: int, bounds: Bounds) -> None:
+    _number("ttl_ms", ttl_ms, bounds.ttl_ms_min, bounds.ttl_ms_max)
+
+
+def _ids(field: str, ids: tuple[str, ...]) -> None:
+    if not ids:
+        raise _Bad(field, "is empty; name at least one")
+    if len(ids) > ITEMS_PER_OPERATION_MAX:
+        raise _Bad(field, f"has {len(ids)} items; at most {ITEMS_PER_OPERATION_MAX} go into one request")
+    for item in ids:
+        if not 0 < len(item) <= ID_BYTES_MAX:
+            _text(field, item, ID_BYTES_MAX)
+
+
+def _text(field: str, value: str, bytes_max: int, *, empty: bool = False) -> None:
+    if value.isascii() and 0 < len(value) <= bytes_max and value.isprintable():
+        return
+    if not value:
+        if empty:
+            return
+        raise _Bad(field, "is empty; it needs a value")
+    size = len(value.encode("utf-8", "surrogatepass"))
+    if size > bytes_max:
+        raise _Bad(field, f"is {size} bytes long; at most {bytes_max} bytes are allowed")
+    if _SURROGATE.search(value):
+        raise _Bad(field, "is not valid UTF-8")
+    if _CONTROL.search(value):
+        raise _Bad(field, "contains a control character; use printable text")
+
+
+def _number(field: str, value: int, least: int, most: int) -> None:
+    if not least <= value <= most:
+        raise _Bad(field, f"is {value}; it must be from {least} to {most}")
+
+
+def _pairs(field: str, pairs: Labels, most: int, key_max: int, value_max: int) -> None:
+    before: str | None = None
+    if len(pairs) > most:
+        raise _Bad(field, f"has {len(pairs)} entries; at most {most} are allowed")
+    for key, value in pairs:
+        text = key + value
+        if not (0 < len(key) <= key_max and len(value) <= value_max and text.isascii() and text.isprintable()):
+            _text(f"{field}.key", key, key_max)  # only an unusual pair pays for these names
+            _text(f"{field}[{key}]", value, value_max, empty=True)
+        if before is not None and key <= before:
+            raise _Bad(field, "must be sorted by key, each key once")
+        before = key

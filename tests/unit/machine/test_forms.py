@@ -1,0 +1,62 @@
+"""Each operation has one type, and is written in the oldest form that carries it."""
+
+from typing import get_args
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from garbagetruck.cluster.machine import codec, features, forms
+from garbagetruck.cluster.machine.operations import Caller, Operation, Verdict
+from tests.support.machine_driver import MachineDriver, file
+
+LOG = MachineDriver().begin()
+ACQUIRE = LOG.acquiring(cleanup=file("a"))
+RETRY = replace(LOG.settling(Verdict.RETRY), reason="")
+
+
+def test_no_tag_is_used_twice():
+    assert len({each.tag for each in forms.FORMS}) == len(forms.FORMS)
+
+
+@pytest.mark.parametrize("kind", get_args(Operation), ids=lambda each: each.__name__)
+def test_every_field_of_an_operation_has_a_form(kind):
+    own = [each for each in forms.FORMS if each.kind is kind]
+    assert own, f"{kind.__name__} needs a line in forms.FORMS"
+    assert [each.level for each in own] == sorted(each.level for each in own), "the oldest form comes first"
+    for field in msgspec.structs.fields(kind):
+        written = any(each.omitted.get(field.name, object()) != field.default for each in own)
+        assert written, f"no form carries {field.name}: add a form with a new tag to forms.FORMS"
+
+
+@pytest.mark.parametrize(
+    ("operation", "tag", "level"),
+    [
+        (ACQUIRE, 10, 1),
+        (replace(ACQUIRE, renewed=True), 14, 7),
+        (replace(ACQUIRE, caller=Caller("web")), 14, 7),
+        (LOG.releasing("a", keep=True), 12, 1),
+        (LOG.revoking("a"), 15, 7),
+        (RETRY, 46, 5),
+        (forms.shortened(RETRY), 42, 1),
+        (forms.shortened(replace(RETRY, reason="mended")), 46, 5),
+        (forms.shortened(LOG.settling(Verdict.DISCARD)), 43, 1),
+        (forms.shortened(LOG.settling(Verdict.DISCARD, generation=3)), 46, 7),
+        (forms.shortened(replace(RETRY, target="file:/b")), 84, 7),
+    ],
+)
+def test_an_operation_is_written_in_the_oldest_form_that_carries_it(operation, tag, level):
+    written = codec.encode_operations([operation])
+    assert (msgspec.msgpack.decode(written)[0][0], features.level_of(operation)) == (tag, level)
+    assert codec.decode_operations(written) == (operation,)
+
+
+def test_a_form_takes_no_field_of_a_later_one():
+    [written] = msgspec.msgpack.decode(codec.encode_operations([ACQUIRE]))
+    with pytest.raises(codec.Unreadable):
+        codec.decode_operations(msgspec.msgpack.encode([[*written, True]]))
+
+
+def test_a_field_that_no_form_carries_is_never_dropped():
+    with pytest.raises(AssertionError, match="no form carries"):
+        codec.encode_operations([replace(LOG.releasing("a"), actor="ann")])

@@ -1,0 +1,24 @@
+"""The facts that exist only in stored sentences are read back."""
+
+import pytest
+
+from garbagetruck.cluster.machine import sentences
+from garbagetruck.cluster.machine.model import Claim, Event, EventType
+
+
+@pytest.mark.parametrize("due_ms", [0, 17_624])
+def test_an_orphans_due_time_is_read_back(due_ms):
+    assert sentences.read_due_ms(sentences.orphaned(due_ms)) == due_ms
+
+
+@pytest.mark.parametrize("other", ["", "12", "age_ms=12", "due_ms=", "due_ms=soon", "was due_ms=12"])
+def test_no_due_time_is_read_from_other_text(other):
+    assert sentences.read_due_ms(other) is None
+
+
+def test_only_the_machines_own_durations_are_reworded():
+    detail = sentences.reported_with_retry(Claim(9, 2, 1, "n1", 0, ""), "no answer in 5000 ms", 90_000)
+    assert sentences.read_detail(Event(1, 0, EventType.CLEANUP_FAILED, detail=detail)) == (
+        "attempt 2: no answer in 5000 ms; again in 1m30s"
+    )
+    assert sentences.read_detail(Event(1, 0, EventType.HOLD_PLACED, detail=detail)) == detail
