@@ -1,11 +1,17 @@
-"""Today's machine applies each pinned log exactly as the code that wrote it did (I3)."""
+"""Today's machine applies each pinned log exactly as the code that wrote it did (I3), and the logs cover the format."""
+
+import ast
+import inspect
+from functools import cache
 
 import msgspec
 import pytest
 
-from garbagetruck.cluster.machine import codec, snapshot
+from garbagetruck.cluster.machine import codec, forms, sentences, snapshot, sweep, tables
+from garbagetruck.cluster.machine.model import EventType
 from garbagetruck.cluster.machine.state import digest_of
-from tests.released.logs import LOGS, Replay, histories
+from tests.released.logs import LOGS, Replay, histories, write
+from tests.support.machine_driver import MachineDriver, file
 
 WHY = {
     "outcomes": "An operation has another outcome.",
@@ -13,6 +19,7 @@ WHY = {
     "weight": "A record has another weight. Weights decide what is evicted.",
     "digest": "The state differs: a rule, a record's fields or a stored sentence has changed.",
 }
+PIN_IT = 'Pin it in a log: see "Changing the replicated state" in CONTRIBUTING.md.'
 REMEDY = (
     "A node with this change would diverge from the others in a rolling upgrade, and could not replay its own log. "
     'Undo it, or make it a feature of the newest level: see "Changing the replicated state" in CONTRIBUTING.md.'
@@ -55,6 +62,15 @@ def check(path, history):
             raise AssertionError(f"{name_of(path)}, line {step.line}: {why}")
 
 
+@cache
+def short_histories():
+    return [(path, history) for path in LOGS if path.suffix == ".log" for history in histories(path)]
+
+
+def steps(verb):
+    return [step for _, history in short_histories() for step in history if step.verb == verb]
+
+
 def test_each_release_has_pinned_logs():
     releases = {each.parent for each in LOGS[0].parents[2].glob("*/expected.json")}
     assert releases
@@ -67,8 +83,95 @@ def test_i3_a_pinned_log_gives_the_same_digest_after_each_entry(path):
         check(path, history)
 
 
-@pytest.mark.parametrize("path", [each for each in LOGS if each.suffix == ".log"], ids=name_of)
-def test_a_pinned_entry_is_written_in_the_same_bytes(path):
-    for step in (step for history in histories(path) for step in history if step.verb == "apply"):
+def test_a_pinned_entry_is_written_in_the_same_bytes():
+    for step in steps("apply"):
         written = codec.encode_batch(codec.decode_batch(step.payload))
-        assert written == step.payload, f"line {step.line}: an older node could not read today's form of this entry"
+        assert written == step.payload, f"An older node could not read today's form of {step.argument}"
+
+
+def test_a_new_log_is_written_from_a_drivers_history(tmp_path):
+    log, path = MachineDriver().begin(), tmp_path / "next/logs/new.log"
+    log.release(log.lease(cleanup=file("r")).id)
+    write(path, log)
+    [history] = histories(path)
+    assert [step.payload for step in history[:-1]] == log.payloads
+    assert history[-2].results[-1] == f"digest {log.machine.digest():016x}"
+    check(path, history)
+
+
+# -- What the logs cover -----------------------------------------------------------------------------------------------
+
+
+def test_every_form_of_every_operation_is_pinned_at_its_level():
+    lowest = {}
+    for step in steps("apply"):
+        level, *_, operations = msgspec.json.decode(step.argument)[:6]
+        for (tag, *_), outcome in zip(operations, step.results[0].split()[1:], strict=False):
+            if not outcome.isupper():  # a refusal shows nothing of the effect
+                lowest[tag] = min(level, lowest.get(tag, level))
+    for form in forms.FORMS:
+        assert form.tag in lowest, f"No pinned log applies {form.kind.__name__} with tag {form.tag}. {PIN_IT}"
+        assert form.level == lowest[form.tag], f"The level of tag {form.tag} has changed. {REMEDY}"
+
+
+def test_every_table_is_pinned_in_a_snapshot():
+    pinned = {kind for step in steps("snapshot") for kind, _ in chunks_of(step.results)}
+    missing = [name for kind, name in snapshot.NAMES.items() if kind not in pinned | {snapshot.Kind.LATER_ENTRIES}]
+    assert not missing, f"No pinned snapshot has rows of {missing}. {PIN_IT}"
+
+
+def test_every_type_of_event_is_pinned():
+    lines = (each for _, history in short_histories() for step in history for each in step.results)
+    pinned = {msgspec.json.decode(each.removeprefix("event "))[2] for each in lines if each.startswith("event ")}
+    assert set(EventType) <= pinned, PIN_IT
+
+
+def texts_in(function):
+    """The literal texts in a function's syntax, without its docstring and format specifications."""
+    specifications = {each.format_spec for each in ast.walk(function) if isinstance(each, ast.FormattedValue)}
+    left_out = {part for each in specifications if each for part in ast.walk(each)}
+    body = function.body[bool(ast.get_docstring(function)) :]
+    constants = (each for line in body for each in ast.walk(line) if isinstance(each, ast.Constant))
+    return [each for each in constants if isinstance(each.value, str) and each.value and each not in left_out]
+
+
+def first_failure(histories_to_check):
+    for path, history in histories_to_check:
+        try:
+            check(path, history)
+        except AssertionError as failure:
+            return str(failure)
+    return ""
+
+
+WRITERS = [
+    each
+    for each in ast.parse(inspect.getsource(sentences)).body
+    if isinstance(each, ast.FunctionDef) and not each.name.startswith("read_") and texts_in(each)
+]
+
+
+@pytest.mark.parametrize("writer", WRITERS, ids=lambda each: each.name)
+def test_rewording_any_part_of_a_stored_sentence_fails_a_pinned_log(writer, monkeypatch):
+    texts = [each.value for each in texts_in(writer)]
+    likeliest_first = sorted(short_histories(), key=lambda each: -sum(text in str(each[1]) for text in texts))
+    for constant, text in zip(texts_in(writer), texts, strict=True):
+        constant.value, names = f"{text}!", dict(vars(sentences))
+        exec(compile(ast.Module([writer], []), "reworded", "exec"), names)
+        constant.value = text
+        monkeypatch.setattr(sentences, writer.name, names[writer.name])
+        assert "must not be reworded" in first_failure(likeliest_first), f"No log has {text!r}. {PIN_IT}"
+
+
+@pytest.mark.parametrize("name", ["ROW_BYTES", "ITEM_BYTES"])
+def test_changing_a_weight_fails_a_pinned_log(name, monkeypatch):
+    monkeypatch.setattr(tables, name, getattr(tables, name) + 1)
+    assert WHY["weight"] in first_failure(short_histories())
+
+
+def test_the_pinned_logs_evict_from_every_table_that_has_a_weight():
+    [history] = histories(next(each for each in LOGS if each.name == "eviction.log.xz"))
+    weights = {}
+    for _, name, weight in (each.split() for step in history for each in step.results if each.startswith("weight ")):
+        weights.setdefault(name, []).append(int(weight))
+    assert {name for name, each in weights.items() if each != sorted(each)} == set(sweep.HISTORY_BYTES_MAX)
