@@ -12,7 +12,7 @@ breaking:
   use:
     - FILE # the strictest: generated code keeps its names, and no RPC is removed
   except:
-    - FILE_SAME_GO_PACKAGE # the first release had none, so the Go generator refused it
+    - FILE_SAME_GO_PACKAGE # version 0.1 had none, so the Go generator refused it
     - FILE_SAME_JAVA_PACKAGE # the option states what was the default
   ignore:
     - proto/google

@@ -105,7 +105,7 @@ class ResponseHeader(_message.Message):
     not know it yet.
     """
     feature_level: _builtins.int
-    """The feature level that the cluster uses. 0 from a node of the first release, which ignores request fields that it
+    """The feature level that the cluster uses. 0 from a node of version 0.1, which ignores request fields that it
     does not know: look here before you send one that needs a level.
     """
     def __init__(
