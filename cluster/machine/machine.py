@@ -238,4 +238,4 @@ EFFECTS: dict[type, Callable[[State, Any], Outcome]] = {
 }
 """What each operation does. The last two only raise the level that is used."""
 _OF_CLIENTS = frozenset(get_args(ClientOperation))
-assert EFFECTS.keys() == set(get_args(Operation)), "every operation has an effect"
+assert frozenset(EFFECTS) == frozenset(get_args(Operation)), "every operation has an effect"

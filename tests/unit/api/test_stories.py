@@ -32,7 +32,7 @@ async def test_a_resource_is_explained_through_its_life_and_after_it(api: Stand)
     assert (await explained()).summary.endswith("being cleaned by n1 (attempt 1)")
     api.gateway.apply(ReportCleanup("default", "uploads/42", token, ReportResult.DONE))
     told = await explained()
-    assert told.summary == f"cleaned 0s ago by handler 'file' under token {token}, in attempt 1"
+    assert told.summary == f"deleted file:/uploads/42 0s ago by handler 'file' under token {token}, in attempt 1"
     assert told.history[-1].detail == "attempt 1 by n1"
     told_of_other = await refusal(
         api.resources.Explain(resource_pb2.ExplainRequest(resource="uploads/42", generation=1 << 40))
