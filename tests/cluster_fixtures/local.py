@@ -20,6 +20,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Self
 
+import aiohttp
 import grpc.aio
 import psutil
 import tomlkit
@@ -367,6 +368,14 @@ class LocalCluster:
         """Wait until each node has found the cluster healthy."""
         for node_id in self.nodes:
             await self.until_status(node_id, lambda status: len(status.nodes) == self.size and status.healthy)
+
+    async def agreed_index(self, node_id: str) -> int:
+        """The last index at which this node's digest matched the leader's; 0 before the first."""
+        async with aiohttp.ClientSession() as http, http.get(f"http://{self.nodes[node_id].http}/metrics") as answer:
+            lines = (await answer.text()).splitlines()
+        return next(
+            int(float(each.split()[1])) for each in lines if each.startswith("garbagetruck_digest_agreed_index")
+        )
 
     async def digests_by_index(self, *, wanted: int, timeout_s: float = 60.0) -> dict[int, dict[str, bytes]]:
         """What each node's state digest was at each applied index seen, until `wanted` indexes were seen on all."""

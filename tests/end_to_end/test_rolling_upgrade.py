@@ -5,7 +5,6 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-import aiohttp
 import pytest
 
 import garbagetruck
@@ -68,12 +67,6 @@ async def a_follower(cluster: LocalCluster) -> str:
     return next(each for each in cluster.nodes if each != leader)
 
 
-async def agreed_index(cluster: LocalCluster, node_id: str) -> float:
-    async with aiohttp.ClientSession() as http, http.get(f"http://{cluster.nodes[node_id].http}/metrics") as answer:
-        lines = (await answer.text()).splitlines()
-    return next(float(line.rpartition(" ")[2]) for line in lines if line.startswith("garbagetruck_digest_agreed_index"))
-
-
 @pytest.mark.long
 async def test_a_rolling_upgrade_forward_and_back_loses_nothing_and_what_cannot_go_back_says_so(
     cluster: LocalCluster,
@@ -89,13 +82,13 @@ async def test_a_rolling_upgrade_forward_and_back_loses_nothing_and_what_cannot_
         await cluster.until_all_serve()
         for node_id in cluster.nodes:
             assert (await cluster.status(node_id)).feature_level == 1
-            assert await agreed_index(cluster, node_id) == 0, "nothing of level 2 before all have it"
+            assert await cluster.agreed_index(node_id) == 0, "nothing of level 2 before all have it"
             await restart(cluster, node_id, NEWER)
         await cluster.until_all_serve()
         await cluster.until_status("n1", lambda status: status.feature_level == 2)
         follower = await a_follower(cluster)
         async with asyncio.timeout(60):
-            while not await agreed_index(cluster, follower):  # noqa: ASYNC110 - another process counts it
+            while not await cluster.agreed_index(follower):  # noqa: ASYNC110 - another process counts it
                 await asyncio.sleep(0.2)
     finally:
         load.end()

@@ -1,0 +1,135 @@
+"""A rolling upgrade from the last release's own code, and one step back, under load."""
+
+import asyncio
+import itertools
+import subprocess
+from pathlib import Path
+
+import pytest
+
+import garbagetruck
+from tests.cluster_fixtures.local import LocalCluster
+from tests.programs import leave_out
+from tests.support.waiting import eventually
+
+RELEASE, ITS_VERSION = "afb48807", "0.1.0"
+ROOT = Path(__file__).parents[2]
+WRITERS = 4
+DAY_S = 86_400.0
+
+
+@pytest.fixture
+def sources(tmp_path_factory):
+    """The folder of each version's code."""
+    archive = subprocess.run(["git", "archive", RELEASE], cwd=ROOT, capture_output=True, check=False)
+    if archive.returncode:
+        leave_out(f"commit {RELEASE} in git's history")
+    folder = tmp_path_factory.mktemp(RELEASE)
+    subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
+    return {ITS_VERSION: folder, garbagetruck.__version__: ROOT}
+
+
+@pytest.fixture
+def cluster(tmp_path, sources):
+    with LocalCluster(tmp_path, environ={"PYTHONSAFEPATH": "1", "PYTHONPATH": str(sources[ITS_VERSION])}) as cluster:
+        yield cluster
+
+
+class Load:
+    """Writes files, and ends their leases in every way. Any error fails the test."""
+
+    def __init__(self, truck, session, files):
+        self.truck, self.session, self.files = truck, session, files
+        self.staying, self.going = set(), set()
+        self.is_over = False
+        self._numbers = itertools.count()
+
+    async def run(self):
+        ways = (self.in_use, self.in_session, self.kept, self.held, self.released, self.revoked, self.expired)
+        while not self.is_over:
+            number = next(self._numbers)
+            await ways[number % len(ways)](f"file-{number}")
+
+    async def write(self, name, fate, *, ttl=DAY_S):
+        (self.files / name).touch()
+        lease = await self.truck.acquire(name, holder="load", ttl=ttl, cleanup=f"file:path={name}", labels={"a": "b"})
+        fate.add(name)
+        return lease
+
+    async def in_use(self, name):
+        await self.truck.renew((await self.write(name, self.staying)).id)
+
+    async def in_session(self, name):
+        lease = await self.write(name, self.staying)
+        await self.session.acquire(name, existing=True)
+        await self.truck.release(lease.id)
+
+    async def kept(self, name):
+        await self.truck.release((await self.write(name, self.staying)).id, keep_resource=True)
+
+    async def held(self, name):
+        lease = await self.write(name, self.staying)
+        await self.truck.resources.hold(name, reason="audit")
+        await self.truck.release(lease.id)
+
+    async def released(self, name):
+        await self.truck.release((await self.write(name, self.going)).id)
+
+    async def revoked(self, name):
+        await self.truck.release((await self.write(name, self.going, ttl=20.0)).id, on_behalf=True, reason="stuck")
+
+    async def expired(self, name):
+        await self.write(name, self.going, ttl=1.0)
+
+
+async def lead_and_compare(cluster, truck, leader):
+    """Let `leader` lead until both followers have matched a digest of its term."""
+    await truck.transfer_leadership(leader)
+    index = max(each.applied_index for each in (await cluster.status(leader)).nodes)
+    for follower in set(cluster.nodes) - {leader}:
+
+        async def has_agreed(follower=follower):
+            return await cluster.agreed_index(follower) > index
+
+        await eventually(has_agreed, period_s=0.5)
+
+
+async def roll(cluster, truck, sources):
+    old, new = sources
+    versions = dict.fromkeys(cluster.nodes, old)
+    steps = (  # the node, its new version, and who leads in turn afterwards
+        ("n1", new, ["n2", "n1"]),
+        ("n1", old, ["n1"]),
+        ("n1", new, []),
+        ("n2", new, ["n3", "n2"]),
+        ("n3", new, ["n3"]),
+    )
+    for node_id, version, leaders in steps:
+        await cluster.drain(node_id)
+        cluster.serve(node_id, PYTHONPATH=str(sources[version]))
+        versions[node_id] = version
+        await cluster.until_status(node_id, lambda status: {each.id: each.version for each in status.nodes} == versions)
+        await cluster.until_all_serve()
+        for leader in leaders:
+            await lead_and_compare(cluster, truck, leader)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+async def test_i3_both_versions_compute_one_state_and_clean_only_what_is_unused(cluster, sources):
+    await cluster.until_all_serve()
+    async with (
+        garbagetruck.connect(cluster.endpoints, timeout=30) as truck,
+        truck.session(holder="indexer", ttl=60.0) as session,
+    ):
+        load = Load(truck, session, cluster.files)
+        async with asyncio.TaskGroup() as writers:
+            for _ in range(WRITERS):
+                writers.create_task(load.run())
+            await roll(cluster, truck, sources)
+            load.is_over = True
+        await eventually(lambda: not any((cluster.files / each).exists() for each in load.going), period_s=0.5)
+        print(f"{len(load.staying)} files stayed, and {len(load.going)} were deleted")
+        assert load.going
+        assert {each.name for each in cluster.files.glob("file-*")} == load.staying
+    assert all(len(set(each.values())) == 1 for each in (await cluster.digests_by_index(wanted=1)).values())
