@@ -22,3 +22,8 @@ def test_only_the_machines_own_durations_are_reworded():
         "attempt 2: no answer in 5000 ms; again in 1m30s"
     )
     assert sentences.read_detail(Event(1, 0, EventType.HOLD_PLACED, detail=detail)) == detail
+
+
+def test_a_moved_target_is_read_from_the_error_that_version_0_2_stored():
+    assert sentences.read_target_moved("the root is another folder now, or the handler is configured otherwise")
+    assert not sentences.read_target_moved("permission denied")
