@@ -14,7 +14,7 @@ from garbagetruck.cluster.errors import NotLeader
 from garbagetruck.cluster.machine import brakes, cleanups, leases, lockouts, requests, resources, transitions
 from garbagetruck.cluster.machine.indexes import TargetIndex, TimerKind, Timers
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import RequestKey
+from garbagetruck.cluster.machine.model import CLAIMED, RequestKey
 from garbagetruck.cluster.machine.operations import EnterEpoch
 from garbagetruck.cluster.machine.outcomes import LeaseView
 from garbagetruck.cluster.machine.state import State
@@ -172,6 +172,9 @@ def what_is_being_cleaned_is_adopted(patch: Patch) -> None:
 def a_claim_is_not_checked_against_what_changed_since(patch: Patch) -> None:
     """A claim is granted even if the resource changed after the leader chose it."""
     patch.setattr(cleanups, "_may_claim", lambda *_, **__: None)
+    # The table of transitions would stop the node first, and the oracle would go untested.
+    lenient = {state: {**row, "claim": CLAIMED} for state, row in transitions.TRANSITIONS.items()}
+    patch.setattr(transitions, "TRANSITIONS", lenient)
 
 
 @mutant(guard="brake", breaks="I1", catcher=in_cluster("fleet", names="cut off with all others"))
