@@ -115,7 +115,7 @@ class Cleanup(_message.Message):
     "handler_disabled" (the answering node cannot serve it). Empty: nothing but its turn. A preview tells it for all that is not cleaned within its time, "dead_letter" and "finished" (an
     operator gave it up) included.
     Also "not_yet" and "accepted" (see `outcome`), and "released": somebody else released a lease that its holder may
-    still rely on.
+    still rely on. "kept": the target is kept, and the cleanup will pass over it. "contains_kept": as in Obstacle.kind.
     """
     blocked_because: _builtins.str
     """The same in a sentence for people: who holds it back, and why."""

@@ -297,7 +297,7 @@ class CleanupNotice(_message.Message):
     ENDS_WALL_MS_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """"paused", "restored", "fleet_brake", "brake", "breaker", "unknown_handler", "handler_disabled", "dead_letter",
-    "not_yet" or "finds_nothing". Later versions may add words.
+    "not_yet", "contains_kept" or "finds_nothing". Later versions may add words.
     """
     description: _builtins.str
     """What and why, for people."""
@@ -360,6 +360,8 @@ class CleanupStatus(_message.Message):
     NOT_YET_LONG_FIELD_NUMBER: _builtins.int
     RECORD_SINCE_MS_FIELD_NUMBER: _builtins.int
     RECORD_SINCE_WALL_MS_FIELD_NUMBER: _builtins.int
+    KEPT_FIELD_NUMBER: _builtins.int
+    CONTAINS_KEPT_FIELD_NUMBER: _builtins.int
     due: _builtins.int
     """How many resources are DUE."""
     claimed: _builtins.int
@@ -390,6 +392,10 @@ class CleanupStatus(_message.Message):
     """The cluster time of the oldest cleanup in the record of deletions, which is complete from there on. 0: it is empty."""
     record_since_wall_ms: _builtins.int
     """The same by the leader's wall clock, in milliseconds since 1970. 0: not known."""
+    kept: _builtins.int
+    """How many cleanups deleted nothing because their target is kept, or because their handler said to keep it."""
+    contains_kept: _builtins.int
+    """How many orphans are not cleaned because their target contains something that was kept."""
     @_builtins.property
     def braked(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The namespaces whose brake is engaged, by rising name."""
@@ -444,14 +450,58 @@ class CleanupStatus(_message.Message):
         not_yet_long: _builtins.int = ...,
         record_since_ms: _builtins.int = ...,
         record_since_wall_ms: _builtins.int = ...,
+        kept: _builtins.int = ...,
+        contains_kept: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["fleet_brake", b"fleet_brake"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "already_gone", b"already_gone", "braked", b"braked", "breakers", b"breakers", "claimed", b"claimed", "dead_letter", b"dead_letter", "deleted", b"deleted", "due", b"due", "finds_nothing", b"finds_nothing", "fleet_brake", b"fleet_brake", "goes_on", b"goes_on", "held_back", b"held_back", "not_yet", b"not_yet", "not_yet_long", b"not_yet_long", "oldest_overdue_ms", b"oldest_overdue_ms", "pause_reason", b"pause_reason", "paused", b"paused", "paused_namespaces", b"paused_namespaces", "record_since_ms", b"record_since_ms", "record_since_wall_ms", b"record_since_wall_ms", "unknown_handlers", b"unknown_handlers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "already_gone", b"already_gone", "braked", b"braked", "breakers", b"breakers", "claimed", b"claimed", "contains_kept", b"contains_kept", "dead_letter", b"dead_letter", "deleted", b"deleted", "due", b"due", "finds_nothing", b"finds_nothing", "fleet_brake", b"fleet_brake", "goes_on", b"goes_on", "held_back", b"held_back", "kept", b"kept", "not_yet", b"not_yet", "not_yet_long", b"not_yet_long", "oldest_overdue_ms", b"oldest_overdue_ms", "pause_reason", b"pause_reason", "paused", b"paused", "paused_namespaces", b"paused_namespaces", "record_since_ms", b"record_since_ms", "record_since_wall_ms", b"record_since_wall_ms", "unknown_handlers", b"unknown_handlers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CleanupStatus: _TypeAlias = CleanupStatus  # noqa: Y015
+
+@_typing.final
+class KeepStatus(_message.Message):
+    """The cluster's memory of keeps."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REMEMBERED_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    BYTES_FIELD_NUMBER: _builtins.int
+    FORGOTTEN_FIELD_NUMBER: _builtins.int
+    SINCE_MS_FIELD_NUMBER: _builtins.int
+    SINCE_WALL_MS_FIELD_NUMBER: _builtins.int
+    remembered: _builtins.bool
+    """Whether keeps are remembered. If not, a later lease with the same cleanup makes a kept thing temporary again."""
+    count: _builtins.int
+    """How many keeps are remembered. A resource with several targets counts once for each."""
+    bytes: _builtins.int
+    """The bytes that they take on each node, of ClusterBounds.keeps_mib_max."""
+    forgotten: _builtins.int
+    """How many were forgotten because the memory was full."""
+    since_ms: _builtins.int
+    """Every keep after this cluster time is remembered. 0: every keep since the cluster was founded."""
+    since_wall_ms: _builtins.int
+    """The same by the leader's wall clock, in milliseconds since 1970. 0: not known."""
+    def __init__(
+        self,
+        *,
+        remembered: _builtins.bool = ...,
+        count: _builtins.int = ...,
+        bytes: _builtins.int = ...,
+        forgotten: _builtins.int = ...,
+        since_ms: _builtins.int = ...,
+        since_wall_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "count", b"count", "forgotten", b"forgotten", "remembered", b"remembered", "since_ms", b"since_ms", "since_wall_ms", b"since_wall_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KeepStatus: _TypeAlias = KeepStatus  # noqa: Y015
 
 @_typing.final
 class ClusterBounds(_message.Message):
@@ -468,6 +518,7 @@ class ClusterBounds(_message.Message):
     LEASES_PER_RESOURCE_MAX_FIELD_NUMBER: _builtins.int
     HOLDS_PER_RESOURCE_MAX_FIELD_NUMBER: _builtins.int
     HISTORY_MIB_MAX_FIELD_NUMBER: _builtins.int
+    KEEPS_MIB_MAX_FIELD_NUMBER: _builtins.int
     ttl_ms_min: _builtins.int
     """The shortest TTL of leases and sessions, in milliseconds."""
     ttl_ms_max: _builtins.int
@@ -486,6 +537,8 @@ class ClusterBounds(_message.Message):
     """Holds on one resource, at most. Default 16."""
     history_mib_max: _builtins.int
     """MiB on each node for deletions, ended leases and stories. From 64, the default, to 4,096."""
+    keeps_mib_max: _builtins.int
+    """MiB on each node for the memory of keeps. Default 64; 0 in a cluster that was founded before version 0.3."""
     def __init__(
         self,
         *,
@@ -498,10 +551,11 @@ class ClusterBounds(_message.Message):
         leases_per_resource_max: _builtins.int = ...,
         holds_per_resource_max: _builtins.int = ...,
         history_mib_max: _builtins.int = ...,
+        keeps_mib_max: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["events_max", b"events_max", "history_mib_max", b"history_mib_max", "holds_per_resource_max", b"holds_per_resource_max", "leases_per_resource_max", b"leases_per_resource_max", "namespaces_max", b"namespaces_max", "request_age_ms_max", b"request_age_ms_max", "stories_ms_max", b"stories_ms_max", "ttl_ms_max", b"ttl_ms_max", "ttl_ms_min", b"ttl_ms_min"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["events_max", b"events_max", "history_mib_max", b"history_mib_max", "holds_per_resource_max", b"holds_per_resource_max", "keeps_mib_max", b"keeps_mib_max", "leases_per_resource_max", b"leases_per_resource_max", "namespaces_max", b"namespaces_max", "request_age_ms_max", b"request_age_ms_max", "stories_ms_max", b"stories_ms_max", "ttl_ms_max", b"ttl_ms_max", "ttl_ms_min", b"ttl_ms_min"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -527,6 +581,7 @@ class ClusterStatus(_message.Message):
     WARNINGS_FIELD_NUMBER: _builtins.int
     BOUNDS_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
+    KEEPS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """The cluster's id."""
     healthy: _builtins.bool
@@ -557,11 +612,17 @@ class ClusterStatus(_message.Message):
 
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Sentences for people: what is not as it should be. A healthy cluster only warns of expiring credentials."""
+        """Sentences for people: what is not as it should be. A healthy cluster only warns of expiring credentials, and of its
+        memory of keeps.
+        """
 
     @_builtins.property
     def bounds(self) -> Global___ClusterBounds:
         """The bounds that the cluster lives within at present."""
+
+    @_builtins.property
+    def keeps(self) -> Global___KeepStatus:
+        """The memory of keeps."""
 
     def __init__(
         self,
@@ -580,10 +641,11 @@ class ClusterStatus(_message.Message):
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         bounds: Global___ClusterBounds | None = ...,
         feature_level: _builtins.int = ...,
+        keeps: Global___KeepStatus | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["bounds", b"bounds", "cleanup", b"cleanup"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["bounds", b"bounds", "cleanup", b"cleanup", "keeps", b"keeps"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bounds", b"bounds", "cleanup", b"cleanup", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "feature_level", b"feature_level", "healthy", b"healthy", "incarnation", b"incarnation", "leader_id", b"leader_id", "leases", b"leases", "nodes", b"nodes", "resources", b"resources", "sessions", b"sessions", "term", b"term", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bounds", b"bounds", "cleanup", b"cleanup", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "feature_level", b"feature_level", "healthy", b"healthy", "incarnation", b"incarnation", "keeps", b"keeps", "leader_id", b"leader_id", "leases", b"leases", "nodes", b"nodes", "resources", b"resources", "sessions", b"sessions", "term", b"term", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1175,6 +1237,7 @@ class SetLimitsRequest(_message.Message):
     LEASES_PER_RESOURCE_MAX_FIELD_NUMBER: _builtins.int
     HOLDS_PER_RESOURCE_MAX_FIELD_NUMBER: _builtins.int
     HISTORY_MIB_MAX_FIELD_NUMBER: _builtins.int
+    KEEPS_MIB_MAX_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """Makes a repetition harmless; see header.proto."""
     namespaces_max: _builtins.int
@@ -1187,6 +1250,10 @@ class SetLimitsRequest(_message.Message):
     """MiB on each node for deletions, ended leases and stories. From 64, the default, to 4,096.
     Lowering it forgets the oldest of them.
     """
+    keeps_mib_max: _builtins.int
+    """MiB on each node for the memory of keeps, from 0 to 16,384. Lowering it forgets the oldest keeps, and 0 forgets all.
+    Needs version 0.3 on every member.
+    """
     def __init__(
         self,
         *,
@@ -1195,15 +1262,18 @@ class SetLimitsRequest(_message.Message):
         leases_per_resource_max: _builtins.int | None = ...,
         holds_per_resource_max: _builtins.int | None = ...,
         history_mib_max: _builtins.int | None = ...,
+        keeps_mib_max: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_history_mib_max", b"_history_mib_max", "_holds_per_resource_max", b"_holds_per_resource_max", "_leases_per_resource_max", b"_leases_per_resource_max", "_namespaces_max", b"_namespaces_max", "history_mib_max", b"history_mib_max", "holds_per_resource_max", b"holds_per_resource_max", "leases_per_resource_max", b"leases_per_resource_max", "namespaces_max", b"namespaces_max"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_history_mib_max", b"_history_mib_max", "_holds_per_resource_max", b"_holds_per_resource_max", "_keeps_mib_max", b"_keeps_mib_max", "_leases_per_resource_max", b"_leases_per_resource_max", "_namespaces_max", b"_namespaces_max", "history_mib_max", b"history_mib_max", "holds_per_resource_max", b"holds_per_resource_max", "keeps_mib_max", b"keeps_mib_max", "leases_per_resource_max", b"leases_per_resource_max", "namespaces_max", b"namespaces_max"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_history_mib_max", b"_history_mib_max", "_holds_per_resource_max", b"_holds_per_resource_max", "_leases_per_resource_max", b"_leases_per_resource_max", "_namespaces_max", b"_namespaces_max", "history_mib_max", b"history_mib_max", "holds_per_resource_max", b"holds_per_resource_max", "leases_per_resource_max", b"leases_per_resource_max", "namespaces_max", b"namespaces_max", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_history_mib_max", b"_history_mib_max", "_holds_per_resource_max", b"_holds_per_resource_max", "_keeps_mib_max", b"_keeps_mib_max", "_leases_per_resource_max", b"_leases_per_resource_max", "_namespaces_max", b"_namespaces_max", "history_mib_max", b"history_mib_max", "holds_per_resource_max", b"holds_per_resource_max", "keeps_mib_max", b"keeps_mib_max", "leases_per_resource_max", b"leases_per_resource_max", "namespaces_max", b"namespaces_max", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__history_mib_max: _TypeAlias = _typing.Literal["history_mib_max"]  # noqa: Y015
     _WhichOneofArgType__history_mib_max: _TypeAlias = _typing.Literal["_history_mib_max", b"_history_mib_max"]  # noqa: Y015
     _WhichOneofReturnType__holds_per_resource_max: _TypeAlias = _typing.Literal["holds_per_resource_max"]  # noqa: Y015
     _WhichOneofArgType__holds_per_resource_max: _TypeAlias = _typing.Literal["_holds_per_resource_max", b"_holds_per_resource_max"]  # noqa: Y015
+    _WhichOneofReturnType__keeps_mib_max: _TypeAlias = _typing.Literal["keeps_mib_max"]  # noqa: Y015
+    _WhichOneofArgType__keeps_mib_max: _TypeAlias = _typing.Literal["_keeps_mib_max", b"_keeps_mib_max"]  # noqa: Y015
     _WhichOneofReturnType__leases_per_resource_max: _TypeAlias = _typing.Literal["leases_per_resource_max"]  # noqa: Y015
     _WhichOneofArgType__leases_per_resource_max: _TypeAlias = _typing.Literal["_leases_per_resource_max", b"_leases_per_resource_max"]  # noqa: Y015
     _WhichOneofReturnType__namespaces_max: _TypeAlias = _typing.Literal["namespaces_max"]  # noqa: Y015
@@ -1212,6 +1282,8 @@ class SetLimitsRequest(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__history_mib_max) -> _WhichOneofReturnType__history_mib_max | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__holds_per_resource_max) -> _WhichOneofReturnType__holds_per_resource_max | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__keeps_mib_max) -> _WhichOneofReturnType__keeps_mib_max | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__leases_per_resource_max) -> _WhichOneofReturnType__leases_per_resource_max | None: ...
     @_typing.overload

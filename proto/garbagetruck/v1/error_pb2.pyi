@@ -69,7 +69,9 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     the cluster opened it, and it was lost with that. Metadata: `cluster_id`, `incarnation` (whose word this is).
     """
     ERROR_REASON_RESOURCE_NOT_FOUND: _ErrorReason.ValueType  # 15
-    """No resource has this name in this namespace."""
+    """No resource has this name in this namespace. Metadata of an acquire: `state` ("cleaned" if the cluster remembers that
+    it cleaned the name, else "unknown").
+    """
     ERROR_REASON_NAMESPACE_NOT_FOUND: _ErrorReason.ValueType  # 16
     """The namespace does not exist. Metadata: `namespace`."""
     ERROR_REASON_HOLD_NOT_FOUND: _ErrorReason.ValueType  # 17
@@ -255,7 +257,9 @@ ERROR_REASON_SESSION_NOT_FOUND: ErrorReason.ValueType  # 14
 the cluster opened it, and it was lost with that. Metadata: `cluster_id`, `incarnation` (whose word this is).
 """
 ERROR_REASON_RESOURCE_NOT_FOUND: ErrorReason.ValueType  # 15
-"""No resource has this name in this namespace."""
+"""No resource has this name in this namespace. Metadata of an acquire: `state` ("cleaned" if the cluster remembers that
+it cleaned the name, else "unknown").
+"""
 ERROR_REASON_NAMESPACE_NOT_FOUND: ErrorReason.ValueType  # 16
 """The namespace does not exist. Metadata: `namespace`."""
 ERROR_REASON_HOLD_NOT_FOUND: ErrorReason.ValueType  # 17

@@ -45,8 +45,8 @@ class _EventTypeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_EventType.V
     EVENT_TYPE_RESOURCE_ADOPTED: _EventType.ValueType  # 8
     """An orphan was acquired before its cleanup was claimed."""
     EVENT_TYPE_RESOURCE_FORGOTTEN: _EventType.ValueType  # 9
-    """A resource was taken off the books without being cleaned: released with `keep_resource`, forgotten, or without a
-    cleanup.
+    """A resource was removed without being cleaned: it was kept, an operator forgot it, or it had no cleanup. Also when only
+    some of its targets are kept and the others were cleaned: see `step_outcomes`.
     """
     EVENT_TYPE_RESOURCE_KEPT: _EventType.ValueType  # 52
     """A resource became permanent, by a release with `keep_resource`, while others had leases on it, or it was held. RESOURCE_FORGOTTEN
@@ -147,8 +147,8 @@ EVENT_TYPE_RESOURCE_ORPHANED: EventType.ValueType  # 7
 EVENT_TYPE_RESOURCE_ADOPTED: EventType.ValueType  # 8
 """An orphan was acquired before its cleanup was claimed."""
 EVENT_TYPE_RESOURCE_FORGOTTEN: EventType.ValueType  # 9
-"""A resource was taken off the books without being cleaned: released with `keep_resource`, forgotten, or without a
-cleanup.
+"""A resource was removed without being cleaned: it was kept, an operator forgot it, or it had no cleanup. Also when only
+some of its targets are kept and the others were cleaned: see `step_outcomes`.
 """
 EVENT_TYPE_RESOURCE_KEPT: EventType.ValueType  # 52
 """A resource became permanent, by a release with `keep_resource`, while others had leases on it, or it was held. RESOURCE_FORGOTTEN
@@ -250,6 +250,8 @@ class _CleanupOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Cleanu
     """The handler looked, and says that it must not be deleted yet. It is asked again."""
     CLEANUP_OUTCOME_FAILED: _CleanupOutcome.ValueType  # 7
     """The last attempt failed."""
+    CLEANUP_OUTCOME_KEPT: _CleanupOutcome.ValueType  # 8
+    """Its target is kept, so nothing was deleted. Only in `step_outcomes`."""
 
 class CleanupOutcome(_CleanupOutcome, metaclass=_CleanupOutcomeEnumTypeWrapper):
     """How a cleanup ended, or what its handler said last while it is not over. Later versions may add values."""
@@ -270,6 +272,8 @@ CLEANUP_OUTCOME_NOT_YET: CleanupOutcome.ValueType  # 6
 """The handler looked, and says that it must not be deleted yet. It is asked again."""
 CLEANUP_OUTCOME_FAILED: CleanupOutcome.ValueType  # 7
 """The last attempt failed."""
+CLEANUP_OUTCOME_KEPT: CleanupOutcome.ValueType  # 8
+"""Its target is kept, so nothing was deleted. Only in `step_outcomes`."""
 Global___CleanupOutcome: _TypeAlias = CleanupOutcome  # noqa: Y015
 
 @_typing.final
@@ -291,6 +295,7 @@ class Event(_message.Message):
     AT_WALL_MS_FIELD_NUMBER: _builtins.int
     CLEANUP_OUTCOME_FIELD_NUMBER: _builtins.int
     TARGET_FIELD_NUMBER: _builtins.int
+    STEP_OUTCOMES_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """Its number: the first is 1, each is one more than the one before, the same on every node."""
     at_ms: _builtins.int
@@ -314,9 +319,15 @@ class Event(_message.Message):
     at_wall_ms: _builtins.int
     """When, by the wall clock of who led, in milliseconds since 1970. For people only. 0: not known."""
     cleanup_outcome: Global___CleanupOutcome.ValueType
-    """Of CLEANUP_DONE: what was found."""
+    """Of CLEANUP_STEP_DONE: what was found. Of CLEANUP_DONE: DELETED if any of the resource's cleanups deleted something."""
     target: _builtins.str
     """Of CLEANUP_DONE: the target, for as long as the record of deletions has it."""
+    @_builtins.property
+    def step_outcomes(self) -> _containers.RepeatedScalarFieldContainer[Global___CleanupOutcome.ValueType]:
+        """Of CLEANUP_DONE and RESOURCE_FORGOTTEN: how each of the resource's cleanups ended, in their order. Empty if there was
+        only one and it was not kept.
+        """
+
     def __init__(
         self,
         *,
@@ -333,10 +344,11 @@ class Event(_message.Message):
         at_wall_ms: _builtins.int = ...,
         cleanup_outcome: Global___CleanupOutcome.ValueType = ...,
         target: _builtins.str = ...,
+        step_outcomes: _abc.Iterable[Global___CleanupOutcome.ValueType] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_ms", b"at_ms", "at_wall_ms", b"at_wall_ms", "cleanup_outcome", b"cleanup_outcome", "detail", b"detail", "fencing_token", b"fencing_token", "holder", b"holder", "index", b"index", "lease_id", b"lease_id", "namespace", b"namespace", "resource", b"resource", "session_id", b"session_id", "target", b"target", "type", b"type"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_ms", b"at_ms", "at_wall_ms", b"at_wall_ms", "cleanup_outcome", b"cleanup_outcome", "detail", b"detail", "fencing_token", b"fencing_token", "holder", b"holder", "index", b"index", "lease_id", b"lease_id", "namespace", b"namespace", "resource", b"resource", "session_id", b"session_id", "step_outcomes", b"step_outcomes", "target", b"target", "type", b"type"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -94,6 +94,9 @@ class Lease(_message.Message):
     CREATED_WALL_MS_FIELD_NUMBER: _builtins.int
     ENDED_WALL_MS_FIELD_NUMBER: _builtins.int
     SIMILAR_RESOURCE_FIELD_NUMBER: _builtins.int
+    KEPT_FIELD_NUMBER: _builtins.int
+    CONTAINS_KEPT_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unguessable; made by the cluster. 1 to 64 bytes of printable ASCII."""
     namespace: _builtins.str
@@ -130,8 +133,18 @@ class Lease(_message.Message):
     """Likewise `ended_ms`."""
     similar_resource: _builtins.str
     """Only in the answer to an acquire that created its resource: the name of another resource that differs only in case,
-    Unicode form, doubled slashes, or slashes and spaces at its ends. This lease does not protect that one. Empty: none.
+    Unicode form, doubled slashes, "./", or slashes and spaces at its ends. This lease does not protect that one. Empty: none.
     """
+    kept: _builtins.bool
+    """Only in the answer to an acquire: the resource, or one of its targets, was kept. What was kept will not be cleaned.
+    That does not say that it exists: its owner may have removed it.
+    """
+    contains_kept: _builtins.bool
+    """Only in the answer to an acquire: a target of the resource contains something that was kept, so the resource will
+    not be cleaned. See AcquireRequest.unkeep.
+    """
+    generation: _builtins.int
+    """Only in the answer to an acquire: the generation of its resource. 0: the cluster is older than version 0.3."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """What the holder wrote on it."""
@@ -156,10 +169,13 @@ class Lease(_message.Message):
         created_wall_ms: _builtins.int = ...,
         ended_wall_ms: _builtins.int = ...,
         similar_resource: _builtins.str = ...,
+        kept: _builtins.bool = ...,
+        contains_kept: _builtins.bool = ...,
+        generation: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "created_wall_ms", b"created_wall_ms", "end_reason", b"end_reason", "ended_ms", b"ended_ms", "ended_wall_ms", b"ended_wall_ms", "fencing_token", b"fencing_token", "holder", b"holder", "id", b"id", "labels", b"labels", "namespace", b"namespace", "remaining_ms", b"remaining_ms", "renewed_ms", b"renewed_ms", "resource", b"resource", "session_id", b"session_id", "similar_resource", b"similar_resource", "state", b"state", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["contains_kept", b"contains_kept", "created_ms", b"created_ms", "created_wall_ms", b"created_wall_ms", "end_reason", b"end_reason", "ended_ms", b"ended_ms", "ended_wall_ms", b"ended_wall_ms", "fencing_token", b"fencing_token", "generation", b"generation", "holder", b"holder", "id", b"id", "kept", b"kept", "labels", b"labels", "namespace", b"namespace", "remaining_ms", b"remaining_ms", "renewed_ms", b"renewed_ms", "resource", b"resource", "session_id", b"session_id", "similar_resource", b"similar_resource", "state", b"state", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -203,6 +219,9 @@ class AcquireRequest(_message.Message):
     RENEWED_FIELD_NUMBER: _builtins.int
     EXISTING_FIELD_NUMBER: _builtins.int
     CLEANUPS_FIELD_NUMBER: _builtins.int
+    UNKEEP_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    UNIQUE_REQUEST_ID_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace of the lease. Empty = "default"."""
     request_id: _builtins.str
@@ -229,14 +248,30 @@ class AcquireRequest(_message.Message):
     never renewed anything is a timer: many that run out at once engage no brake. Without effect with a session.
     """
     existing: _builtins.bool
-    """Only if the cluster tracks a resource of exactly this name: NOT_FOUND (RESOURCE_NOT_FOUND) otherwise, and nothing is
-    created. For readers, whose lease under a slightly different name would protect nothing. Needs feature level 7.
+    """Only if the cluster tracks a resource of exactly this name, or remembers that it was kept: NOT_FOUND
+    (RESOURCE_NOT_FOUND) otherwise, and nothing is created. For readers, whose lease under a slightly different name would
+    protect nothing. Needs feature level 7.
+    """
+    unkeep: _builtins.bool
+    """Takes back this namespace's keeps of the cleanups' targets, and of everything within them. They are temporary again,
+    and are cleaned after the last lease. Needs a cleanup. FAILED_PRECONDITION (CLEANUP_CONFLICT) if only another
+    namespace kept a target.
+    """
+    generation: _builtins.int
+    """Only if the resource is still in this generation (Lease.generation), and nothing of it can have been deleted: NOT_FOUND
+    (RESOURCE_NOT_FOUND) or FAILED_PRECONDITION (RESOURCE_BEING_CLEANED) otherwise. For a holder that takes its resource
+    back after its lease expired. Not together with `unkeep`. A node older than version 0.3 ignores it, and answers without
+    a generation. 0: any.
+    """
+    unique_request_id: _builtins.bool
+    """The caller uses `request_id` for this call and its repetitions only, however much later. With a session, the lease can
+    then be released without its id: see BatchReleaseRequest.acquire_request_ids.
     """
     @_builtins.property
     def cleanup(self) -> _cleanup_spec_pb2.CleanupSpec:
         """What to do with the resource in the end. The first acquire that names a cleanup sets it for this life of the
-        resource; later ones name none, or the identical one; and none once it became permanent (`Resource.kept_by`). Absent and
-        never set: the resource is forgotten when its last lease ends.
+        resource; later ones name none, or the identical one. Absent and never set: the resource is forgotten when its last
+        lease ends.
         """
 
     @_builtins.property
@@ -264,10 +299,13 @@ class AcquireRequest(_message.Message):
         renewed: _builtins.bool = ...,
         existing: _builtins.bool = ...,
         cleanups: _abc.Iterable[_cleanup_spec_pb2.CleanupSpec] | None = ...,
+        unkeep: _builtins.bool = ...,
+        generation: _builtins.int = ...,
+        unique_request_id: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "grace_ms", b"grace_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "cleanups", b"cleanups", "existing", b"existing", "grace_ms", b"grace_ms", "holder", b"holder", "labels", b"labels", "namespace", b"namespace", "renewed", b"renewed", "request_id", b"request_id", "resource", b"resource", "session_id", b"session_id", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "cleanups", b"cleanups", "existing", b"existing", "generation", b"generation", "grace_ms", b"grace_ms", "holder", b"holder", "labels", b"labels", "namespace", b"namespace", "renewed", b"renewed", "request_id", b"request_id", "resource", b"resource", "session_id", b"session_id", "ttl_ms", b"ttl_ms", "unique_request_id", b"unique_request_id", "unkeep", b"unkeep"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__grace_ms: _TypeAlias = _typing.Literal["grace_ms"]  # noqa: Y015
     _WhichOneofArgType__grace_ms: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms"]  # noqa: Y015
@@ -374,6 +412,9 @@ class AcquireItem(_message.Message):
     EXISTING_FIELD_NUMBER: _builtins.int
     CLEANUPS_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
+    UNKEEP_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    UNIQUE_REQUEST_ID_FIELD_NUMBER: _builtins.int
     resource: _builtins.str
     """The resource's name, 1 to 1,024 bytes."""
     holder: _builtins.str
@@ -390,6 +431,12 @@ class AcquireItem(_message.Message):
     """As in AcquireRequest."""
     request_id: _builtins.str
     """In place of the batch's: the item may then be repeated by itself, or in another batch. Needs feature level 7."""
+    unkeep: _builtins.bool
+    """As in AcquireRequest."""
+    generation: _builtins.int
+    """As in AcquireRequest."""
+    unique_request_id: _builtins.bool
+    """As in AcquireRequest, for the item's own `request_id`."""
     @_builtins.property
     def cleanup(self) -> _cleanup_spec_pb2.CleanupSpec:
         """What to do with the resource in the end."""
@@ -416,10 +463,13 @@ class AcquireItem(_message.Message):
         existing: _builtins.bool = ...,
         cleanups: _abc.Iterable[_cleanup_spec_pb2.CleanupSpec] | None = ...,
         request_id: _builtins.str = ...,
+        unkeep: _builtins.bool = ...,
+        generation: _builtins.int = ...,
+        unique_request_id: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "grace_ms", b"grace_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "cleanups", b"cleanups", "existing", b"existing", "grace_ms", b"grace_ms", "holder", b"holder", "labels", b"labels", "renewed", b"renewed", "request_id", b"request_id", "resource", b"resource", "session_id", b"session_id", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "cleanups", b"cleanups", "existing", b"existing", "generation", b"generation", "grace_ms", b"grace_ms", "holder", b"holder", "labels", b"labels", "renewed", b"renewed", "request_id", b"request_id", "resource", b"resource", "session_id", b"session_id", "ttl_ms", b"ttl_ms", "unique_request_id", b"unique_request_id", "unkeep", b"unkeep"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__grace_ms: _TypeAlias = _typing.Literal["grace_ms"]  # noqa: Y015
     _WhichOneofArgType__grace_ms: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms"]  # noqa: Y015
@@ -663,9 +713,9 @@ class ReleaseRequest(_message.Message):
     lease_id: _builtins.str
     """The lease, 1 to 64 bytes."""
     keep_resource: _builtins.bool
-    """The resource became permanent: never clean it. Others' leases go on; when nobody has it any more, it is off the books. Until then
-    nobody can give it a cleanup again. While a member is of an older version, only the last holder may keep
-    (RESOURCE_HAS_OTHER_HOLDERS), and nobody what is held (HOLD_CONFLICT).
+    """Makes the resource permanent. Other leases on it go on, and it is removed with the last one. The cluster remembers the
+    keep (ClusterStatus.keeps), and cleans none of its targets until an acquire with `unkeep`. While a member is of version
+    0.1, only the last holder may keep (RESOURCE_HAS_OTHER_HOLDERS), and nobody what is held (HOLD_CONFLICT).
     """
     on_behalf: _builtins.bool
     """The caller is not the holder, which may rely on the lease until its deadline. The lease ends now, and the cleanup waits
@@ -714,7 +764,7 @@ Global___ReleaseResponse: _TypeAlias = ReleaseResponse  # noqa: Y015
 
 @_typing.final
 class BatchReleaseRequest(_message.Message):
-    """Leases to give back: exactly one of `lease_ids` and `holder` must be given."""
+    """Leases to give back: exactly one of `lease_ids`, `holder` and `acquire_request_ids` must be given."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -725,6 +775,8 @@ class BatchReleaseRequest(_message.Message):
     KEEP_RESOURCE_FIELD_NUMBER: _builtins.int
     ON_BEHALF_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
+    ACQUIRE_REQUEST_IDS_FIELD_NUMBER: _builtins.int
+    SESSION_ID_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace of all leases. Empty = "default"."""
     request_id: _builtins.str
@@ -739,9 +791,18 @@ class BatchReleaseRequest(_message.Message):
     """As in ReleaseRequest, for each lease."""
     reason: _builtins.str
     """Why another holder's leases are ended, at most 1,024 bytes. Enforced access requires it with `holder`."""
+    session_id: _builtins.str
+    """Only with `acquire_request_ids`: the session of those acquires."""
     @_builtins.property
     def lease_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The leases, at most 1,000, each 1 to 64 bytes."""
+
+    @_builtins.property
+    def acquire_request_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The leases that these acquires made, at most 1,000. Each was sent with `session_id` and `unique_request_id`, and its
+        outcome is unknown. An item fails with LEASE_NOT_FOUND if its acquire has made no lease. A delayed acquire can still
+        make one for ClusterBounds.request_age_ms_max of cluster time, so ask again until that has passed.
+        """
 
     def __init__(
         self,
@@ -753,10 +814,12 @@ class BatchReleaseRequest(_message.Message):
         keep_resource: _builtins.bool = ...,
         on_behalf: _builtins.bool = ...,
         reason: _builtins.str = ...,
+        acquire_request_ids: _abc.Iterable[_builtins.str] | None = ...,
+        session_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["holder", b"holder", "keep_resource", b"keep_resource", "lease_ids", b"lease_ids", "namespace", b"namespace", "on_behalf", b"on_behalf", "reason", b"reason", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire_request_ids", b"acquire_request_ids", "holder", b"holder", "keep_resource", b"keep_resource", "lease_ids", b"lease_ids", "namespace", b"namespace", "on_behalf", b"on_behalf", "reason", b"reason", "request_id", b"request_id", "session_id", b"session_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -784,7 +847,7 @@ class BatchReleaseResponse(_message.Message):
 
     @_builtins.property
     def errors(self) -> _containers.RepeatedCompositeFieldContainer[_error_pb2.ItemError]:
-        """Only the refused ones, by rising index into `lease_ids`. Empty with `holder`."""
+        """Only the refused ones, by rising index into `lease_ids` or `acquire_request_ids`. Empty with `holder`."""
 
     def __init__(
         self,

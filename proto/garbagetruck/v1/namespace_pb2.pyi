@@ -335,6 +335,7 @@ class NamespaceUsage(_message.Message):
     DUE_FIELD_NUMBER: _builtins.int
     CLAIMED_FIELD_NUMBER: _builtins.int
     DEAD_LETTERS_FIELD_NUMBER: _builtins.int
+    KEEPS_FIELD_NUMBER: _builtins.int
     leases: _builtins.int
     """Active leases."""
     sessions: _builtins.int
@@ -351,6 +352,8 @@ class NamespaceUsage(_message.Message):
     """Resources that are CLAIMED."""
     dead_letters: _builtins.int
     """Resources that are DEAD_LETTER."""
+    keeps: _builtins.int
+    """Keeps that the cluster remembers, as in KeepStatus.count."""
     def __init__(
         self,
         *,
@@ -362,10 +365,11 @@ class NamespaceUsage(_message.Message):
         due: _builtins.int = ...,
         claimed: _builtins.int = ...,
         dead_letters: _builtins.int = ...,
+        keeps: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimed", b"claimed", "dead_letters", b"dead_letters", "due", b"due", "holders", b"holders", "leases", b"leases", "orphaned", b"orphaned", "resources", b"resources", "sessions", b"sessions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimed", b"claimed", "dead_letters", b"dead_letters", "due", b"due", "holders", b"holders", "keeps", b"keeps", "leases", b"leases", "orphaned", b"orphaned", "resources", b"resources", "sessions", b"sessions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

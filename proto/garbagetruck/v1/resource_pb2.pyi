@@ -121,6 +121,7 @@ class Resource(_message.Message):
     CLEANUP_OUTCOME_FIELD_NUMBER: _builtins.int
     OUTCOME_DETAIL_FIELD_NUMBER: _builtins.int
     STEPS_FIELD_NUMBER: _builtins.int
+    STEP_OUTCOMES_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace of the resource."""
     name: _builtins.str
@@ -195,6 +196,10 @@ class Resource(_message.Message):
     def steps(self) -> _containers.RepeatedCompositeFieldContainer[_cleanup_spec_pb2.CleanupStep]:
         """All cleanups in order, if there are several; else empty. The other fields describe the one whose turn it is."""
 
+    @_builtins.property
+    def step_outcomes(self) -> _containers.RepeatedScalarFieldContainer[_event_pb2.CleanupOutcome.ValueType]:
+        """How the `steps` that are done ended, in their order."""
+
     def __init__(
         self,
         *,
@@ -226,10 +231,11 @@ class Resource(_message.Message):
         cleanup_outcome: _event_pb2.CleanupOutcome.ValueType = ...,
         outcome_detail: _builtins.str = ...,
         steps: _abc.Iterable[_cleanup_spec_pb2.CleanupStep] | None = ...,
+        step_outcomes: _abc.Iterable[_event_pb2.CleanupOutcome.ValueType] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "cleanup", b"cleanup"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "claim", b"claim", "cleaned_ms", b"cleaned_ms", "cleaned_wall_ms", b"cleaned_wall_ms", "cleanup", b"cleanup", "cleanup_outcome", b"cleanup_outcome", "created_ms", b"created_ms", "created_wall_ms", b"created_wall_ms", "due_ms", b"due_ms", "due_wall_ms", b"due_wall_ms", "fencing_token", b"fencing_token", "generation", b"generation", "grace_ms", b"grace_ms", "holds", b"holds", "kept_by", b"kept_by", "labels", b"labels", "last_error", b"last_error", "lease_count", b"lease_count", "leases", b"leases", "name", b"name", "namespace", b"namespace", "orphaned_ms", b"orphaned_ms", "orphaned_wall_ms", b"orphaned_wall_ms", "outcome_detail", b"outcome_detail", "revision", b"revision", "state", b"state", "steps", b"steps", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "claim", b"claim", "cleaned_ms", b"cleaned_ms", "cleaned_wall_ms", b"cleaned_wall_ms", "cleanup", b"cleanup", "cleanup_outcome", b"cleanup_outcome", "created_ms", b"created_ms", "created_wall_ms", b"created_wall_ms", "due_ms", b"due_ms", "due_wall_ms", b"due_wall_ms", "fencing_token", b"fencing_token", "generation", b"generation", "grace_ms", b"grace_ms", "holds", b"holds", "kept_by", b"kept_by", "labels", b"labels", "last_error", b"last_error", "lease_count", b"lease_count", "leases", b"leases", "name", b"name", "namespace", b"namespace", "orphaned_ms", b"orphaned_ms", "orphaned_wall_ms", b"orphaned_wall_ms", "outcome_detail", b"outcome_detail", "revision", b"revision", "state", b"state", "step_outcomes", b"step_outcomes", "steps", b"steps", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -716,12 +722,18 @@ class ExplainResponse(_message.Message):
     HISTORY_FIELD_NUMBER: _builtins.int
     ENDED_LEASES_FIELD_NUMBER: _builtins.int
     EMBARGO_UNTIL_MS_FIELD_NUMBER: _builtins.int
+    KEPT_FIELD_NUMBER: _builtins.int
+    KEPT_WALL_MS_FIELD_NUMBER: _builtins.int
     summary: _builtins.str
     """One sentence for people."""
     embargo_until_ms: _builtins.int
     """Until when nobody may begin another life of the name, or take the target, though the resource is gone: an attempt to clean
     it may still arrive, and its handler cannot fence. In cluster time. 0: no such attempt.
     """
+    kept: _builtins.bool
+    """The cluster remembers that a resource of this name was kept."""
+    kept_wall_ms: _builtins.int
+    """When it was last kept, to the second, in milliseconds since 1970. For people only. 0: not known."""
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
         """Where the answer comes from."""
@@ -754,10 +766,12 @@ class ExplainResponse(_message.Message):
         history: _abc.Iterable[_event_pb2.Event] | None = ...,
         ended_leases: _abc.Iterable[_lease_pb2.Lease] | None = ...,
         embargo_until_ms: _builtins.int = ...,
+        kept: _builtins.bool = ...,
+        kept_wall_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "resource", b"resource"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["embargo_until_ms", b"embargo_until_ms", "ended_leases", b"ended_leases", "header", b"header", "history", b"history", "obstacles", b"obstacles", "resource", b"resource", "summary", b"summary"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["embargo_until_ms", b"embargo_until_ms", "ended_leases", b"ended_leases", "header", b"header", "history", b"history", "kept", b"kept", "kept_wall_ms", b"kept_wall_ms", "obstacles", b"obstacles", "resource", b"resource", "summary", b"summary"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -827,7 +841,7 @@ class Obstacle(_message.Message):
     "unknown_handler", "handler_disabled", "restored", "sweep", "dead_letter", "kept" (it became permanent), or "straggler": an
     attempt from before the hold has failed, and may land in spite
     of it; "fleet_brake", "breaker", "finished", "not_yet", "accepted" and "released" as in Cleanup.blocked_by.
-    Later versions may add words.
+    "contains_kept": its target contains something that was kept. Later versions may add words.
     """
     description: _builtins.str
     """One sentence for people."""
