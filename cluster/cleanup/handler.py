@@ -77,6 +77,17 @@ class NotYet(Exception):
         self.again_in_s = again_in_s
 
 
+class Keep(Exception):
+    """Raised by `observe` or `clean`: the application has made the resource permanent. This is not a failure.
+
+    None of the resource's cleanups runs, and the cluster remembers the keep. `clean` may raise it only if it has
+    deleted nothing. `because` is stored and shown, so it must not contain a secret.
+    """
+
+    def __init__(self, because: str) -> None:
+        super().__init__(because)
+
+
 class Verdict(enum.Enum):
     """How an attempt ended."""
 
@@ -208,13 +219,21 @@ class Handler(ABC):
         del parameters
         return True
 
+    def may_keep(self, parameters: Mapping[str, str]) -> bool:
+        """Whether `observe` or `clean` may raise `Keep` for these parameters. Must be fast and perform no I/O.
+
+        Such a cleanup must be the first of its resource, and `observe` is asked even if its own target is kept.
+        """
+        del parameters
+        return False
+
     async def observe(self, parameters: Mapping[str, str]) -> str:
         """Return the target's current identity: text that changes when the thing is replaced.
 
         It is `ABSENT` if nothing is there, and at most 512 printable characters. It is committed with the claim and
         passed to `clean`, which compares it. By default nothing is observed, and only the token can fence.
 
-        Raises `ObservationError`, or `NotYet` if the target must be left alone for now.
+        Raises `ObservationError`, `NotYet` if the target must be left alone for now, or `Keep`.
         """
         del parameters
         return NOT_OBSERVED
@@ -223,7 +242,7 @@ class Handler(ABC):
     async def clean(self, call: CleanupCall) -> CleanupResult:
         """Remove the target. Cancelled at its deadline and when leadership is lost; may be repeated at any time.
 
-        Whatever it raises counts as a failed attempt that may be retried.
+        It may raise `Keep`. Anything else that it raises counts as a failed attempt that may be retried.
         """
 
     def check(self) -> Sequence[str]:

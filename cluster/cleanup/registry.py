@@ -159,6 +159,15 @@ class HandlerRegistry:
         target = self.canonical_target(name, parameters)
         return CleanupSpec(name, tuple(sorted(parameters.items())), target)
 
+    def may_keep(self, name: str, parameters: Mapping[str, str]) -> bool:
+        """Whether this cleanup may keep its whole resource. False if the handler is unknown, or cannot answer."""
+        registered = self._handlers.get(name)
+        try:
+            # An older plug-in may use the name for an attribute or another method.
+            return registered is not None and registered.handler.may_keep(parameters) is True
+        except Exception:  # noqa: BLE001 - plug-in code
+            return False
+
     async def start(self) -> None:
         """Start all handlers in order. Return when each serves or is disabled, or after `START_WAIT_S`."""
         self._disabled.update(dict.fromkeys(self._handlers, "it has not started yet"))

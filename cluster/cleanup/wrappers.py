@@ -64,6 +64,10 @@ class _Wrapper(Handler):
     def fences(self, parameters: Mapping[str, str]) -> bool:
         return self._inner.fences(parameters)
 
+    @override
+    def may_keep(self, parameters: Mapping[str, str]) -> bool:
+        return self._inner.may_keep(parameters)
+
 
 # -- A loop for each plug-in -------------------------------------------------------------------------------------------
 

@@ -68,6 +68,10 @@ class SqlHandler(Handler):
         return self._catalogue.find(parameters).is_fenced
 
     @override
+    def may_keep(self, parameters: Mapping[str, str]) -> bool:
+        return self._catalogue.find(parameters).keep_if is not None
+
+    @override
     async def start(self) -> None:
         await self._run_blocking(self._check_password_file)  # report a bad file now, not at the first cleanup
         self._connections = Connections(self._name, self._options)

@@ -61,6 +61,8 @@ class StatementOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, 
     """Which of them say what would be touched, as in `uploads/:id`; by default the statement's name and all of them."""
     observe: str = ""
     """Selects what is to be removed: compared before, and empty afterwards."""
+    keep_if: str = ""
+    """Selects a row if the application has made the resource permanent."""
     unless: str = ""
     """Selects a reason why the cleanup has to wait; without a row it goes ahead."""
     unless_every: str = "5m"
@@ -204,6 +206,8 @@ class Statement:
     observe: SqlText | None
     """Selects what is there to be removed."""
     steps: tuple[Step, ...]
+    keep_if: SqlText | None
+    """Selects a row if the resource is permanent."""
     unless: SqlText | None
     """Selects a reason why the cleanup has to wait."""
     unless_every_s: float
@@ -287,10 +291,11 @@ class _Reader:
                     remedy = "compare a column with :fencing_token, or give `observe`, or say `unfenced = true`"
                     raise self._wrong(f"steps[{at}]", problem, remedy)
         kinds = dict(options.parameters)
+        keep_if = self._sql("keep_if", options.keep_if, _READING, ()) if options.keep_if else None
         unless = self._sql("unless", options.unless, _READING, ()) if options.unless else None
         bounds = UNLESS_EVERY_MS_MIN, UNLESS_EVERY_MS_MAX
         every_ms = read_duration_ms(self.handler, f"statements.{self.name}.unless_every", options.unless_every, *bounds)
-        return Statement(self.name, kinds, self._target_parts(), observe, steps, unless, every_ms / 1_000)
+        return Statement(self.name, kinds, self._target_parts(), observe, steps, keep_if, unless, every_ms / 1_000)
 
     def _step(self, option: str, step: StepOptions) -> Step:
         if not 0 <= step.rows_min <= step.rows_max <= ROWS_MAX:
