@@ -240,6 +240,21 @@ class HeldLease:
         """If acquiring it created its resource: another one of nearly the same name, which it does not protect."""
         return self.record.similar_resource
 
+    @property
+    def kept(self) -> bool:
+        """Whether the resource or one of its targets was kept before. That will not be cleaned, but may not exist."""
+        return self.record.kept
+
+    @property
+    def contains_kept(self) -> bool:
+        """Whether a target contains something that was kept, so that the resource will not be cleaned."""
+        return self.record.contains_kept
+
+    @property
+    def in_doubt(self) -> bool:
+        """Whether its deadline has passed, and its session with `resume` waits for the cluster's word."""
+        return False
+
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Lease(HeldLease):

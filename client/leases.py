@@ -75,6 +75,7 @@ class Leases:
         timeout: float | None = None,
         renewed: bool = False,
         existing: bool = False,
+        unkeep: bool = False,
     ) -> Lease:
         """Take a lease, for `ttl` seconds from now or for as long as a session lives.
 
@@ -83,6 +84,7 @@ class Leases:
         from a timer. `grace`: seconds between the last lease and the cleanup; None uses the namespace's. `existing`:
         for readers; raise `ResourceNotFound` unless the cluster tracks a resource of exactly this name.
         `cleanup`: one, or a list of up to eight that run in order. `holder`: else the session's, or `default_holder`.
+        `unkeep`: take back the keeps of the cleanup's targets, so that they are cleaned after the last lease.
 
         Raises `ResourceBeingCleaned` (with `retry_after_s`), `CleanupConflict`, `TargetInUse`, `TargetOverlaps`,
         `SessionEnded`, `SessionNotFound`, `HolderMismatch`, `QuotaExceeded`, `InvalidArgument`, `NamespaceNotFound`;
@@ -102,6 +104,7 @@ class Leases:
             labels=labels,
             renewed=renewed,
             existing=existing,
+            unkeep=unkeep,
         )
         answer = await self._calls.acquire(item, timeout)
         return self._held.remember(answer.message.lease, answer.first_sent_ns)
@@ -369,6 +372,16 @@ def similar_name_warning(lease: Lease) -> str:
     )
 
 
+def kept_note(lease: Lease) -> str:
+    """What to tell the holder of a lease that is `kept`."""
+    return f"{lease.resource!a} or one of its targets was kept, and what was kept will not be cleaned"
+
+
+def contains_kept_warning(lease: Lease) -> str:
+    """The warning for a lease with `contains_kept`."""
+    return f"{lease.resource!a} will not be cleaned, because its target contains something that was kept"
+
+
 class HeldLeases:
     """The leases acquired here, by id. References are weak, so a lease that the program drops costs nothing.
 
@@ -400,6 +413,10 @@ class HeldLeases:
     def _add(self, lease: Lease, message: lease_pb2.Lease) -> Lease:
         if message.similar_resource:
             logger.warning("%s and existing=True", similar_name_warning(lease))
+        if message.kept:
+            logger.info("%s; to erase it, acquire it with unkeep=True", kept_note(lease))
+        if message.contains_kept:
+            logger.warning("%s; to erase all of it, acquire it with unkeep=True", contains_kept_warning(lease))
         self._leases[lease.id] = lease
         return lease
 

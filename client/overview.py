@@ -71,6 +71,8 @@ class Usage:
     due: int
     claimed: int
     dead_letters: int
+    keeps: int = 0
+    """Keeps that the cluster remembers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -255,6 +257,26 @@ class CleanupStatus:
     record_since_ms: int = 0
     """How far back the record of deletions reaches; 0: it is empty."""
     record_since_wall_ms: int = 0
+    kept: int = 0
+    """A running total of the cleanups that deleted nothing because their target is kept."""
+    contains_kept: int = 0
+    """Orphans that are not cleaned because their target contains something that was kept."""
+
+
+@dataclass(frozen=True, slots=True)
+class KeepStatus:
+    """The cluster's memory of keeps."""
+
+    remembered: bool = False
+    """If not, a later lease with the same cleanup makes a kept thing temporary again."""
+    count: int = 0
+    bytes: int = 0
+    """What they take on each node, of `Bounds.keeps_mib_max`."""
+    forgotten: int = 0
+    """How many were forgotten because the memory was full."""
+    since_ms: int = 0
+    """Every keep after this time is remembered; 0: every keep since the cluster was founded."""
+    since_wall_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -272,6 +294,8 @@ class Bounds:
     leases_per_resource_max: int = 0
     holds_per_resource_max: int = 0
     history_mib_max: int = 0
+    keeps_mib_max: int = 0
+    """0: the cluster does not remember keeps."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -296,6 +320,7 @@ class ClusterStatus:
     """What the cluster uses: the lowest level of its members."""
     age_ms: int
     """How old the counts may be, in milliseconds of real time; above 0 when there is no leader."""
+    keeps: KeepStatus = KeepStatus()
 
 
 class MemberRole(StrEnum):
@@ -346,3 +371,5 @@ class Event:
     """Of "cleanup_done": deleted, already gone, or settled by an operator."""
     target: str = ""
     """Of "cleanup_done", while the record of deletions has it."""
+    step_outcomes: tuple[CleanupOutcome, ...] = ()
+    """Of "cleanup_done" and "resource_forgotten": how each cleanup ended. Empty for a single one that was not kept."""

@@ -103,6 +103,8 @@ class CleanupOutcome(StrEnum):
     """A service accepted the request, and has not carried it out yet."""
     NOT_YET = "not_yet"
     FAILED = "failed"
+    KEPT = "kept"
+    """Its target is kept, so nothing was deleted. Only in `step_outcomes`."""
     UNKNOWN = "unknown"
 
 
@@ -121,6 +123,7 @@ class LeaseRequest:
     existing: bool = False
     request_id: str = ""
     """Lets this item be repeated by itself, or in another batch. Needs feature level 7."""
+    unkeep: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,6 +152,12 @@ class LeaseSummary:
     similar_resource: str = ""
     """Only from an acquire that created its resource: another resource with nearly the same name, which this lease
     does not protect."""
+    kept: bool = False
+    """Only from an acquire, like the next two: the resource or one of its targets was kept, and will not be cleaned."""
+    contains_kept: bool = False
+    """A target contains something that was kept, so the resource will not be cleaned."""
+    generation: int = 0
+    """The generation of its resource; 0 from a cluster that does not report it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -235,6 +244,8 @@ class Resource:
     """The same in a sentence."""
     steps: tuple[CleanupStep, ...] = ()
     """All cleanups in order, if there are several. The other fields describe the one whose turn it is."""
+    step_outcomes: tuple[CleanupOutcome, ...] = ()
+    """How the `steps` that are done ended, in their order."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -254,7 +265,7 @@ class PendingCleanup:
     claim: Claim | None
     blocked_by: str
     """"hold", "paused", "restored", "brake", "fleet_brake", "breaker", "unknown_handler", "handler_disabled",
-    "released", "not_yet" or "accepted"; in a preview also "dead_letter" and "finished".
+    "released", "not_yet", "accepted", "kept" or "contains_kept"; in a preview also "dead_letter" and "finished".
     Empty: nothing but its turn."""
     blocked_because: str
     """The same in a sentence."""

@@ -348,7 +348,7 @@ class Registration:
         # A restored cluster may know the session, and not all of its leases.
         renewed = not incarnation_of_answer(answer.message).follows(self._incarnation)
         lease = self._leases.attach(answer, self.deadline, renewed=renewed)
-        self.members[lease.id] = SessionLease(lease, replace(asked, existing=False) if asked.existing else asked)
+        self.members[lease.id] = SessionLease(lease, replace(asked, existing=False, unkeep=False))
         if not renewed:
             with suppress(GarbageTruckError):  # the next heartbeat does it, or says what is wrong
                 await self.renew(within_s)

@@ -534,9 +534,13 @@ class Namespaces(Service):
         leases_per_resource_max: int | None = None,
         holds_per_resource_max: int | None = None,
         history_mib_max: int | None = None,
+        keeps_mib_max: int | None = None,
         timeout: float | None = None,
     ) -> None:
-        """Change the given limits of the whole cluster. `Truck.status` shows them in `bounds`."""
+        """Change the given limits of the whole cluster. `Truck.status` shows them in `bounds`.
+
+        Lowering `keeps_mib_max` forgets the oldest keeps, and 0 forgets all.
+        """
         await self._caller.mutate(
             lambda stubs: stubs.cluster.SetLimits,
             timeout,
@@ -545,6 +549,7 @@ class Namespaces(Service):
             leases_per_resource_max=leases_per_resource_max,
             holds_per_resource_max=holds_per_resource_max,
             history_mib_max=history_mib_max,
+            keeps_mib_max=keeps_mib_max,
         )
 
 

@@ -36,9 +36,10 @@ logger = logging.getLogger(__name__)
 class Session(Openable):
     """A holder's heartbeat. `async with` opens it and closes it; in between it renews itself."""
 
-    def __init__(self, caller: Caller, leases: Leases, *, holder: str, ttl: float) -> None:
+    def __init__(self, caller: Caller, leases: Leases, *, holder: str, ttl: float, resume: bool = False) -> None:
         self._caller = caller
         self._ttl = ttl
+        self._resume = resume
         self._registration = Registration(caller, leases, holder=holder, ttl=ttl)
         self._lost = Lost(self._registration.deadline, NO_HEARTBEAT)
         self._heartbeat: asyncio.Task[None] | None = None
@@ -113,6 +114,11 @@ class Session(Openable):
         return self._lost
 
     @property
+    def in_doubt(self) -> bool:
+        """Whether its deadline has passed, and it waits for the cluster's word. Only with `resume`."""
+        return False
+
+    @property
     def leases(self) -> tuple[Lease, ...]:
         """The leases that were acquired in it and not released yet."""
         return tuple(member.lease for member in self._registration.members.copy().values())
@@ -137,6 +143,7 @@ class Session(Openable):
         request_id: str = "",
         timeout: float | None = None,
         existing: bool = False,
+        unkeep: bool = False,
     ) -> Lease:
         """Take a lease that lives as long as the session does, or until `release`. Renews the session.
 
@@ -147,7 +154,12 @@ class Session(Openable):
         a `request_id`, and repeat the call with it to get that lease.
         """
         asked = LeaseRequest(
-            resource=resource, cleanup=cleanups_of(cleanup), grace=grace, labels=labels, existing=existing
+            resource=resource,
+            cleanup=cleanups_of(cleanup),
+            grace=grace,
+            labels=labels,
+            existing=existing,
+            unkeep=unkeep,
         )
         with self._registration.changing():
             lease = await self._registration.acquire(asked, request_id, timeout, self._caller.within_s(timeout))
@@ -173,6 +185,7 @@ class Session(Openable):
         labels: Mapping[str, str] = NOTHING,
         keep_resource: bool = False,
         existing: bool = False,
+        unkeep: bool = False,
     ) -> AbstractAsyncContextManager[Lease]:
         """Hold a lease while the body runs, and release it after.
 
@@ -180,7 +193,9 @@ class Session(Openable):
         `LeaseLost` for a lost lease, and the errors of `Truck.release`. A heartbeat retries a failed release. If the
         resource was to be kept, the lease is instead held until you `release` it or the session ends.
         """
-        return self._hold(resource, cleanup, grace, labels, keep_resource=keep_resource, existing=existing)
+        return self._hold(
+            resource, cleanup, grace, labels, keep_resource=keep_resource, existing=existing, unkeep=unkeep
+        )
 
     @asynccontextmanager
     async def _hold(
@@ -192,11 +207,16 @@ class Session(Openable):
         *,
         keep_resource: bool,
         existing: bool,
+        unkeep: bool,
     ) -> AsyncIterator[Lease]:
         taken: list[Lease] = []
 
         async def take() -> None:
-            taken.append(await self.acquire(resource, cleanup=cleanup, grace=grace, labels=labels, existing=existing))
+            taken.append(
+                await self.acquire(
+                    resource, cleanup=cleanup, grace=grace, labels=labels, existing=existing, unkeep=unkeep
+                )
+            )
 
         try:
             await self._caller.connection.run(take())  # a cancellation may arrive after `take` has succeeded

@@ -14,7 +14,7 @@ class Obstacle:
     """The kind of obstacle.
 
     For example "lease", "hold", "grace", "backoff", "claim", "brake", "paused", "restored", "no_cleanup",
-    "dead_letter", "sweep" or "straggler". Later versions of the cluster may add others.
+    "dead_letter", "sweep", "straggler", "kept" or "contains_kept". Later versions of the cluster may add others.
     """
     description: str
     until_ms: int
@@ -38,3 +38,6 @@ class Story:
     """Cluster time of the answer, for computing ages."""
     embargo_until_ms: int
     """Until when the name is blocked although the resource is gone; 0: it is free."""
+    kept: bool = False
+    """The cluster remembers that a resource of this name was kept."""
+    kept_wall_ms: int = 0

@@ -226,6 +226,11 @@ class SyncSession(SyncWrapper[Session]):
         return SyncLost(self.portal, self.wrapped.lost)
 
     @property
+    def in_doubt(self) -> bool:
+        """Whether its deadline has passed, and it waits for the cluster's word. Only with `resume`."""
+        return self.wrapped.in_doubt
+
+    @property
     def leases(self) -> tuple[SyncLease, ...]:
         """The leases that were acquired in it and not released yet."""
         return tuple(_lease(self.portal, lease) for lease in self.wrapped.leases)

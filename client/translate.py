@@ -164,6 +164,8 @@ def _reader(hint: Any, field: FieldDescriptor) -> Callable[[Any], object]:
         if optional:
             values[0] = None
         unknown = kind("unknown")
+        if get_origin(hint) is tuple:
+            return lambda message: tuple(values.get(each, unknown) for each in read(message))
         return lambda message: values.get(read(message), unknown)
     if field.message_type is None:
         return (lambda message: tuple(read(message))) if get_origin(hint) is tuple else read

@@ -66,13 +66,13 @@ class Truck(Leases, Openable):
         """Return a client for another namespace that shares this connection. Do not enter it."""
         return Truck(Caller(self._caller.connection, name, self._caller.timeout_s))
 
-    def session(self, *, holder: str = "", ttl: Duration = 10.0) -> Session:
+    def session(self, *, holder: str = "", ttl: Duration = 10.0, resume: bool = False) -> Session:
         """A heartbeat for any number of leases. Opened by `async with`, which raises what `Sessions.open` raises.
 
         `ttl`: seconds after which the cluster gives the holder up for dead. While it lives, this process may lose
         every node it knows for nearly that long without losing a lease.
         """
-        return Session(self._caller, self, holder=holder, ttl=seconds(ttl, "ttl"))
+        return Session(self._caller, self, holder=holder, ttl=seconds(ttl, "ttl"), resume=resume)
 
     async def status(self, *, timeout: float | None = None) -> ClusterStatus:
         """The cluster at a glance, as the asked node sees it, also when there is no leader."""
