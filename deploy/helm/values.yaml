@@ -2,6 +2,8 @@
 
 # Founds a new cluster on empty volumes. Pass it with --set to the first `helm install`, and never keep it in a file.
 found: false
+# The least grace of the namespace `default`. It counts only at the founding; later, use `garbagetruck namespace set`.
+initialGraceMin: 15m
 
 # 3 or 5. A change also takes `garbagetruck member add` or `member remove`.
 replicas: 3

@@ -129,6 +129,8 @@ def test_a_node_in_the_image_is_founded_deletes_a_file_and_stops(image, tmp_path
             sidecar = dict(instructions("sidecar"))
             assert "your program" in call(*json.loads(sidecar["ENTRYPOINT"]), *json.loads(sidecar["CMD"]))
             call(*entry, "lease", "release", lease.strip())
+            assert json.loads(call(*entry, "namespace", "get", "-o", "json"))["cleanup"]["grace_ms_min"] == 900_000
+            call(*entry, *shlex.split("cleanup now datasets/current --reason trial --yes"))
             until(lambda: not file.exists())
             node.send_signal(signal.Signals[IMAGE["STOPSIGNAL"]])
             assert sandbox.wait(60) == 0

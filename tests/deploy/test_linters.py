@@ -55,6 +55,7 @@ def test_the_chart_either_founds_or_takes_clients(found, tmp_path):
     variables = {each["name"]: each.get("value", "truck-0") for each in container["env"]}
     settings = load_settings(tmp_path / "node.toml", variables).settings
     assert ("--bootstrap" in str(objects)) == settings.api_tls.listen.is_loopback == found
+    assert (settings.cluster.initial_grace_ms_min == 900_000) == found
 
 
 def test_an_upgrade_never_founds():

@@ -24,6 +24,19 @@ SESSION_TTL_S = 10
 TIMER_TTL_S = 3
 
 
+def grace_ms(site, namespace="default"):
+    return json.loads(site.type(f"garbagetruck namespace get {namespace} -o json"))["cleanup"]["grace_ms_min"]
+
+
+@contextmanager
+def changed_grace(site):
+    """The founding has set the grace, and nothing sets it again after an operator has changed it."""
+    assert grace_ms(site) == 900_000
+    site.type("garbagetruck namespace set default --grace-min 1s")
+    yield
+    assert grace_ms(site) == 1_000
+
+
 @contextmanager
 def load(site):
     """Sessions gather leases, and other leases run out. No call may fail, and no file may go before its lease."""
@@ -79,7 +92,9 @@ def test_machines_are_founded_restarted_grown_and_replaced(tmp_path):
         site.prepare(*site.founders)
         site.follow("Make certificates, tokens and the configuration")
         site.follow("Found the cluster, once")
-        with load(site):
+        site.follow("The grace")
+        assert grace_ms(site, "billing") == 900_000
+        with changed_grace(site), load(site):
             for node in site.founders:
                 site.follow("Restart", on=node)
             site.follow("Back up")
@@ -97,7 +112,7 @@ def test_machines_are_founded_restarted_grown_and_replaced(tmp_path):
 def test_compose_is_founded_restarted_and_replaced(tmp_path):
     with closing(Compose(tmp_path)) as site:
         site.follow("Found the cluster, once")
-        with load(site):
+        with changed_grace(site), load(site):
             site.follow("Restart or upgrade")
             with replacing(site, "n3", among=3):
                 site.follow("Replace a node")
@@ -130,7 +145,7 @@ def test_the_chart_is_founded_restarted_grown_and_replaced(tmp_path):
     with closing(Kubernetes(tmp_path)) as site:
         site.follow("Found the cluster, once")
         site.stopped.clear()
-        with load(site), side_container(site):
+        with changed_grace(site), load(site), side_container(site):
             site.follow("Restart or upgrade")
             site.follow("Grow from three to five")
             with replacing(site, "truck-2", among=5):

@@ -54,6 +54,7 @@ or `{ env = "NAME" }`. They are shown nowhere.
 
 What all nodes decide by (namespaces' limits, the brake, retries, bounds of a TTL) is not configured here: it is part of
 the replicated state, and changed with `garbagetruck namespace set`.
+`cluster.initial_grace_min` only gives a new cluster its first value.
 """
 
 

@@ -18,7 +18,8 @@ from typing_extensions import override
 from garbagetruck.cluster.api.call import ApiLimits
 from garbagetruck.cluster.cleanup.settings import SLOTS_MAX, BreakerSettings, ExecutorSettings, HandlerSettings
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST, LEVEL_OLDEST
-from garbagetruck.cluster.machine.model import INCARNATION_MAX
+from garbagetruck.cluster.machine.model import INCARNATION_MAX, CleanupSettings
+from garbagetruck.cluster.machine.validation import GRACE_MS_MAX
 from garbagetruck.cluster.node.config.tables import ATTEMPT_TIMEOUT, HANDLERS, MEMBERS, MemberSettings
 from garbagetruck.cluster.node.config.values import (
     ADDRESS,
@@ -49,6 +50,7 @@ _RAFT = RaftSettings()
 _EXECUTOR = ExecutorSettings()
 _BREAKER = BreakerSettings()
 _POSTGRES = PostgresSettings(dsn="postgresql://")
+_GRACE_MS = CleanupSettings().grace_ms_min
 
 _DAY_MS = 86_400_000
 SKIPPED_MAX = 64
@@ -105,6 +107,9 @@ class ClusterSection:
     """The incarnation that a node with an empty folder joins: 1, or the number that the last restore reported
     (docs/disaster-recovery.md). Afterwards the folder's number counts, and a folder of an earlier incarnation is
     refused."""
+    initial_grace_ms_min: Annotated[int, duration(_GRACE_MS, GRACE_MS_MAX)] = _GRACE_MS
+    """The `--grace-min` of the namespace `default` in a new cluster. It counts only at the founding; afterwards only
+    `garbagetruck namespace set` changes the grace. Other namespaces do not inherit it."""
     members: Annotated[tuple[MemberSettings, ...], MEMBERS]
     """Every node of the cluster, including this one, with the addresses at which the others reach it. The list is used
     to found or join the cluster. Afterwards the cluster's records count (docs/membership.md), and only this node's own

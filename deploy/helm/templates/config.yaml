@@ -27,6 +27,9 @@ data:
 
     [cluster]
     id = "{{ .Release.Name }}"
+    {{- if .Values.found }}
+    initial_grace_min = {{ quote .Values.initialGraceMin }}
+    {{- end }}
     {{- range until (int .Values.replicas) }}
     {{- $id := printf "%s-%d" $.Release.Name . }}
     {{- $host := printf "%s.%s-members.%s.svc.%s" $id $.Release.Name $.Release.Namespace $.Values.clusterDomain }}

@@ -1,0 +1,56 @@
+"""`cluster.initial_grace_min` counts at the founding, and never again."""
+
+import pytest
+
+from garbagetruck.cluster.machine.machine import Machine
+from garbagetruck.cluster.machine.model import CleanupSettings
+from garbagetruck.cluster.node.config.loading import load_settings
+from garbagetruck.cluster.node.identity import NodeIdentity
+from garbagetruck.cluster.node.local.layout import UpOptions, plan, prepare
+from garbagetruck.cluster.node.membership import Enrolment
+from tests.support.machine_driver import MachineDriver
+
+
+@pytest.fixture
+def opening(tmp_path):
+    """What a founder with this grace proposes when it leads before it has replayed its log."""
+    options = UpOptions(data_dir=tmp_path, nodes=1)
+    cluster = plan(options, new_cluster_id="c1")
+    prepare(cluster, options)
+    identity = NodeIdentity(cluster_id="c1", node_id="n1", disk_id="disk", incarnation=1, has_journal=True)
+
+    def of(grace):
+        settings = load_settings(cluster.nodes[0].config, {"GARBAGETRUCK_CLUSTER_INITIAL_GRACE_MIN": grace}).settings
+        return Enrolment(settings=settings, identity=identity, machine=Machine(), version="1").opening()
+
+    return of
+
+
+def founded(operations):
+    log = MachineDriver()
+    log.enter_epoch()
+    log.many(*operations)
+    log.upgrade()
+    return log
+
+
+def cleanup_of(log):
+    return log.machine.namespace("default").cleanup
+
+
+def test_a_new_cluster_has_the_grace_and_the_other_defaults_of_a_new_cluster(opening):
+    assert cleanup_of(founded(opening("15m"))) == CleanupSettings(grace_ms_min=900_000, attempts_max=100)
+
+
+def test_a_restart_does_not_lower_a_raised_grace(opening):
+    log = founded(opening("15m"))
+    log.settings(cleanup=CleanupSettings(grace_ms_min=86_400_000))
+    log.many(*opening("15m"))
+    assert cleanup_of(log).grace_ms_min == 86_400_000
+
+
+def test_a_cluster_that_was_founded_without_it_keeps_its_grace(opening):
+    log = founded(opening("2s"))
+    log.outlast(60_000)
+    log.many(*opening("15m"))
+    assert cleanup_of(log).grace_ms_min == 2_000
