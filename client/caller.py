@@ -21,6 +21,7 @@ from garbagetruck.client.errors import (
     FeatureNotBuilt,
     FeatureNotEnabled,
     OutcomeUnknown,
+    Unauthenticated,
     Unavailable,
     invalid,
 )
@@ -232,9 +233,12 @@ class Caller:
             return within_s
         loop = asyncio.get_running_loop()
         deadline = loop.time() + within_s
-        response = await self._ask_first(
-            lambda stubs: stubs.cluster.ListMembers, within_s, cluster_pb2.ListMembersRequest
-        )
+        try:
+            response = await self._ask_first(
+                lambda stubs: stubs.cluster.ListMembers, within_s, cluster_pb2.ListMembersRequest
+            )
+        except Unauthenticated:  # such a node knows the field, and must see the call as a sign of life (I12)
+            return deadline - loop.time()
         if response.header.feature_level < level:
             message = f"{feature} needs feature level {level}; upgrade every node of the cluster first"
             raise FeatureNotEnabled(message, reason="FEATURE_NOT_ENABLED")

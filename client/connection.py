@@ -25,7 +25,14 @@ import grpc.aio
 from garbagetruck.backoff import Backoff
 from garbagetruck.client.credentials import Credentials
 from garbagetruck.client.endpoints import Endpoint, Endpoints, Stubs
-from garbagetruck.client.errors import DeadlineExceeded, GarbageTruckError, OutcomeUnknown, RequestTooOld, Unavailable
+from garbagetruck.client.errors import (
+    DeadlineExceeded,
+    GarbageTruckError,
+    OutcomeUnknown,
+    RequestTooOld,
+    Unauthenticated,
+    Unavailable,
+)
 from garbagetruck.client.failures import NotConnected, error_of_call, error_of_status, may_have_effect
 from garbagetruck.client.portal import Portal, is_forked, refuse_if_forked
 from garbagetruck.client.world import World
@@ -366,7 +373,7 @@ class Connection:
             if failure is not None and not (stale or _is_repeatable(failure)):
                 if error.reason in ABOUT_ONE_NODE | BY_GRANTS:
                     self._endpoints.failed(endpoint)  # the next call, which may be a heartbeat, asks another
-                raise final_error(error, unknown=unknown) from failure
+                raise final_error(self._explained(error), unknown=unknown) from failure
             last, failures = error, failures + 1
             delay_s = self._move_on(endpoint, error, backoff, failures)
             if delay_s + LAST_ATTEMPT_S_MIN > deadline - loop.time():
@@ -438,7 +445,7 @@ class Connection:
             error = error_of_call(failure)
             if _is_repeatable(failure):
                 self._move_on(endpoint, error, CallBackoff(self._world.random), 1)
-            raise error from failure
+            raise self._explained(error) from failure
         except TimeoutError as silence:
             self._endpoints.failed(endpoint, silent=True)
             message_text = f"{endpoint.address} sent nothing for {within_s:g} s"
@@ -484,6 +491,12 @@ class Connection:
             if _is_repeatable(failure):
                 raise NotConnected(endpoint.address, failure, uses_tls=self._credentials.uses_tls) from failure
         return deadline - loop.time()
+
+    def _explained(self, error: GarbageTruckError) -> GarbageTruckError:
+        """The node cannot know why a call came without its token."""
+        if isinstance(error, Unauthenticated) and (problem := self._credentials.token_problem):
+            return Unauthenticated(f"{problem} ({error.message})", reason=error.reason, metadata=error.metadata)
+        return error
 
     def _note(self, endpoint: Endpoint, response: Any) -> None:
         self.feature_level = response.header.feature_level

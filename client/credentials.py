@@ -1,6 +1,7 @@
 """The client's token and TLS files. Files are read again while it runs, so both can be replaced under a session.
 
-The last good content stays in use while a file is missing or half written. No message contains a token.
+The last good content stays in use while a file is missing or half written. Without any good token, calls go out
+without one: the cluster takes a refused call as a sign of life (I12). No message contains a token.
 """
 
 import logging
@@ -63,7 +64,14 @@ class Credentials:
         self._problems: list[str] = []
         self.metadata: tuple[tuple[str, str], ...] = ()
         """Goes with every call."""
-        self._read_token()
+        self.token_problem = ""
+        """Why calls go without a token although its file was given. Empty: they do not."""
+        try:
+            self._read_token()
+        except ValueError as error:
+            if isinstance(self._token, str) or (self._token.name.startswith(TOKEN_PREFIX) and not self._token.exists()):
+                raise
+            self.token_problem = str(error)
         self._read_tls()
 
     @property
@@ -72,7 +80,12 @@ class Credentials:
 
     @property
     def are_given(self) -> bool:
-        return bool(self.metadata) or self.uses_tls
+        return self.has_token or self.uses_tls
+
+    @property
+    def has_token(self) -> bool:
+        """Whether a token or its file was given. The file may be unusable."""
+        return bool(self._token)
 
     def for_channel(self) -> grpc.ChannelCredentials:
         return grpc.ssl_channel_credentials(*map(self._pem.get, ("authority", "key", "certificate")))
@@ -85,8 +98,8 @@ class Credentials:
                 read()
             except ValueError as error:
                 self._problems.append(str(error))
-                if str(error) not in logged:
-                    logger.warning("%s; the previous content stays in use", error)
+                if str(error) not in (*logged, self.token_problem):
+                    logger.warning("%s; the previous content, if any, stays in use", error)
         return self._pem != before
 
     def _read_token(self) -> None:
@@ -101,7 +114,7 @@ class Credentials:
         token = text.strip().partition("\n")[0].strip()
         if not re.fullmatch(r"[!-~]{1,4096}", token):
             raise ValueError("token: is empty or malformed; use the first line that `garbagetruck access token` prints")
-        self.metadata = (("authorization", f"Bearer {token}"),)
+        self.metadata, self.token_problem = (("authorization", f"Bearer {token}"),), ""
 
     def _read_tls(self) -> None:
         files = self._files or {}

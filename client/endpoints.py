@@ -137,11 +137,13 @@ class Endpoints:
         for address in self._addresses:
             self._add(address)
         if (
-            self._credentials.metadata
+            self._credentials.has_token
             and not self._credentials.uses_tls
             and not all(map(_is_loopback, self._addresses))
         ):
             logger.warning("the token travels unencrypted; use TLS and the nodes' TLS ports")
+        if self._credentials.token_problem:
+            logger.warning("%s; until then calls are sent without a token", self._credentials.token_problem)
         # A random start spreads clients over the nodes.
         self._current = self._world.random.randrange(len(self._endpoints))
 

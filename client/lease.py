@@ -251,6 +251,11 @@ class HeldLease:
         return self.record.contains_kept
 
     @property
+    def generation(self) -> int:
+        """Which life of its resource it was acquired in; 0 if it was only read, or the cluster does not say."""
+        return self.record.generation
+
+    @property
     def in_doubt(self) -> bool:
         """Whether its deadline has passed, and its session with `resume` waits for the cluster's word."""
         return False

@@ -24,7 +24,7 @@ from garbagetruck.client.caller import (
 )
 from garbagetruck.client.coalescing import ACQUIRE, ITEM_FIELDS_LEVEL, RELEASE, RENEW, Acquired, send
 from garbagetruck.client.connection import Answer, final_error, item_errors
-from garbagetruck.client.errors import GarbageTruckError, LeaseEnded, LeaseNotFound, OutcomeUnknown
+from garbagetruck.client.errors import GarbageTruckError, LeaseEnded, LeaseNotFound, OutcomeUnknown, Unauthenticated
 from garbagetruck.client.failures import error_of_status
 from garbagetruck.client.lease import NO_HEARTBEAT, Deadline, Described, HeldLease, Lease, Lost
 from garbagetruck.client.records import (
@@ -37,7 +37,7 @@ from garbagetruck.client.records import (
     LeaseSummary,
 )
 from garbagetruck.client.translate import cleanup_message, cleanups_of, milliseconds, record_of, records_of
-from garbagetruck.client.world import NANOSECONDS_PER_MILLISECOND, NANOSECONDS_PER_SECOND
+from garbagetruck.client.world import NANOSECONDS_PER_MILLISECOND, NANOSECONDS_PER_SECOND, user_at_host
 from garbagetruck.v1 import lease_pb2
 
 One = str | HeldLease
@@ -76,6 +76,7 @@ class Leases:
         renewed: bool = False,
         existing: bool = False,
         unkeep: bool = False,
+        generation: int = 0,
     ) -> Lease:
         """Take a lease, for `ttl` seconds from now or for as long as a session lives.
 
@@ -85,13 +86,15 @@ class Leases:
         for readers; raise `ResourceNotFound` unless the cluster tracks a resource of exactly this name.
         `cleanup`: one, or a list of up to eight that run in order. `holder`: else the session's, or `default_holder`.
         `unkeep`: take back the keeps of the cleanup's targets, so that they are cleaned after the last lease.
+        `generation`: only if the resource is still in this `Lease.generation`, and untouched. Use it with `existing` to
+        take a resource back after an expiry, and compare the answer's: a node of version 0.2 ignores it.
 
         Raises `ResourceBeingCleaned` (with `retry_after_s`), `CleanupConflict`, `TargetInUse`, `TargetOverlaps`,
         `SessionEnded`, `SessionNotFound`, `HolderMismatch`, `QuotaExceeded`, `InvalidArgument`, `NamespaceNotFound`;
         `Unavailable`, `OutcomeUnknown`.
         """
         if not holder and not session_id:
-            holder = await self.default_holder(timeout=timeout)
+            holder = await self._acquiring_holder(timeout)
         item = _item(
             "",
             request_id=request_id,
@@ -105,6 +108,7 @@ class Leases:
             renewed=renewed,
             existing=existing,
             unkeep=unkeep,
+            generation=generation,
         )
         answer = await self._calls.acquire(item, timeout)
         return self._held.remember(answer.message.lease, answer.first_sent_ns)
@@ -119,7 +123,7 @@ class Leases:
         """
         results: list[Lease | GarbageTruckError] = []
         if not all(each.holder or each.session_id for each in requests):
-            holder = await self.default_holder(timeout=timeout)
+            holder = await self._acquiring_holder(timeout)
             requests = [each if each.holder or each.session_id else replace(each, holder=holder) for each in requests]
         for start, items in batches(requests):
             answer = await self._calls.acquire_many(
@@ -332,6 +336,13 @@ class Leases:
     def note_release(self, lease_id: str) -> None:
         """Record that a lease was released."""
         self._held.note_release(lease_id, None)
+
+    async def _acquiring_holder(self, timeout: float | None) -> str:
+        """A caller without a grant still sends its acquire, because the refusal is a sign of life (I12)."""
+        try:
+            return await self.default_holder(timeout=timeout)
+        except Unauthenticated:
+            return user_at_host()
 
     async def _renew_one(self, lease_id: str, ttl: Duration, timeout: float | None) -> float:
         with self._held.noting_loss(lease_id), self._held.renewing(lambda: [lease_id], ttl):

@@ -124,6 +124,7 @@ class LeaseRequest:
     request_id: str = ""
     """Lets this item be repeated by itself, or in another batch. Needs feature level 7."""
     unkeep: bool = False
+    generation: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -233,7 +233,8 @@ def connect(
     `token`: the token, or the `Path` of its file. `tls`: the files, or True for the system's authorities. Both default
     to the command line's variables; `token=""` and `tls=False` ignore those.
 
-    Raises `ValueError` for a malformed endpoint or an unusable file. Connecting itself happens with the first call.
+    Raises `ValueError` for a malformed endpoint or token, or an unusable TLS file. While the token's file is unusable,
+    calls go without a token. Connecting itself happens with the first call.
     """
     if endpoints is None:
         endpoints = os.environ.get("GARBAGETRUCK_ENDPOINTS") or ENDPOINTS_DEFAULT

@@ -9,12 +9,12 @@ from pathlib import Path
 import grpc
 import pytest
 
-from garbagetruck import Cleanup, InvalidArgument, Tls, Unavailable, connect
+from garbagetruck import Cleanup, InvalidArgument, Tls, Unauthenticated, Unavailable, connect
 from garbagetruck.client.world import boottime_ns
 from garbagetruck.v1 import cluster_pb2, lease_pb2, session_pb2
 from tests.support.silent_proxy import behind
 from tests.support.waiting import eventually
-from tests.unit.client.fake_cluster import acquired, nodes, refusal, truck_of, unavailable
+from tests.unit.client.fake_cluster import abort, acquired, nodes, refusal, truck_of, unavailable
 from tests.unit.client.sessions import serve_session
 
 TOKEN = "gtk_planted"
@@ -143,3 +143,28 @@ async def test_i12_a_denied_heartbeat_goes_to_the_next_node_and_a_denied_lease_i
         clock.advance(25)
         await eventually(lambda: len(three[1].requests("RenewSession")) > 1)
         assert not lease.lost.is_set()
+
+
+@pytest.mark.parametrize("content", ["", None], ids=["empty", "missing"])
+async def test_i12_calls_are_sent_although_the_token_file_is_unusable(node, clock, tmp_path, caplog, content):
+    """The cluster takes their refusal as a sign of life. The reads that prepare an acquire are refused, too."""
+
+    async def by_token(request, context):
+        if dict(context.invocation_metadata()).get("authorization") != f"Bearer {TOKEN}":
+            await abort(context, refused)
+        return acquired()
+
+    file, refused = tmp_path / "token", refusal(grpc.StatusCode.UNAUTHENTICATED, "UNAUTHENTICATED")
+    if content is not None:
+        file.write_text(content)
+    node.answer("WhoAmI", refused)
+    node.answer("ListMembers", refused)
+    node.answer("Acquire", by_token)
+    async with truck_of([node], clock, token=file) as truck:
+        with pytest.raises(Unauthenticated, match=r"is empty|cannot read"):
+            await truck.acquire("a", ttl=30, existing=True)
+        assert [each.resource for each in node.requests("Acquire")] == ["a"]
+        assert "without a token" in caplog.text
+        file.write_text(TOKEN)
+        clock.advance(1)
+        assert (await truck.acquire("a", ttl=30)).id == "lease-1"
