@@ -3,6 +3,7 @@
 `cryptography` is imported on first use, so that a node without TLS starts sooner.
 """
 
+import time
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
@@ -12,6 +13,8 @@ from garbagetruck.cluster.access.grants import certificate_proofs
 from garbagetruck.files import replace_file
 
 CLIENTS_CACHED_MAX = 4_096
+HANDSHAKE_AGAIN_S = 60
+"""How often a failed handshake is tried again. The machine may have been too busy."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,6 +26,11 @@ class ApiTls:
     listen: str = ""
     certificates_listen: str = ""
     client_authority: Path | None = None
+
+    @property
+    def serves_api(self) -> bool:
+        """False if only the console uses the certificate."""
+        return bool(self.listen or self.certificates_listen)
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +71,39 @@ def _checked(tls: ApiTls, chain: bytes, key: bytes, authority: bytes | None) -> 
         raise OSError(problem) from None
     if not fits:
         raise OSError(f"api_tls.key: {tls.key} is not the key of {tls.certificate}")
-    return Certificates(chain, key, authority, max(begins), min(ends), authority_ms)
+    found = Certificates(chain, key, authority, max(begins), min(ends), authority_ms)
+    if tls.serves_api and (problem := _why_unusable(found, int(time.monotonic() // HANDSHAKE_AGAIN_S))):
+        raise OSError(
+            f"api_tls.certificate: no client could connect with {tls.certificate} ({problem}); use a certificate for"
+            " servers, with a host name and an RSA, P-256 or P-384 key"
+        )
+    return found
+
+
+@lru_cache(maxsize=1)
+def _why_unusable(found: Certificates, _period: int) -> str:
+    """Why clients that trust the certificate could not connect, apart from its dates; empty if they could."""
+    from cryptography import x509
+    from cryptography.x509.oid import ExtendedKeyUsageOID
+
+    from garbagetruck.cluster.access.handshake import CLIENT_REFUSED, why_handshake_fails
+
+    leaf = x509.load_pem_x509_certificate(found.chain)
+    hosts = [str(each.value) for each in leaf.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)]
+    try:
+        extensions = [each.value for each in leaf.extensions]
+    except (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
+        extensions = []
+    for each in extensions:
+        # The handshake cannot show this: its client trusts the certificate itself, and so does not check the purpose.
+        if isinstance(each, x509.ExtendedKeyUsage) and ExtendedKeyUsageOID.SERVER_AUTH not in each:
+            return "it lacks the extended key usage serverAuth"
+        if isinstance(each, x509.SubjectAlternativeName):
+            addresses = map(str, each.get_values_for_type(x509.IPAddress))
+            hosts = [*each.get_values_for_type(x509.DNSName), *addresses, *hosts]
+    host = next(iter(hosts), "localhost").replace("*", "any")
+    problem = why_handshake_fails(found.chain, found.key, found.client_authority, host)
+    return "" if CLIENT_REFUSED in problem and not found.valid_at(time.time_ns() // 1_000_000) else problem
 
 
 def follow_authorities(authorities: bytes, copy: Path) -> None:

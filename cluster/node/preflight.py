@@ -1,7 +1,7 @@
 """What `config check` examines before a node starts: files, the storage, and the other members.
 
-It reads and connects as the node would, and changes nothing. A certificate is tested by a handshake with itself in
-memory, which fails where a peer's would. Handlers check their own surroundings.
+It reads and connects as the node would, and changes nothing. A certificate is tested by a handshake with itself,
+which fails where a peer's or a client's would. Handlers check their own surroundings.
 """
 
 import asyncio

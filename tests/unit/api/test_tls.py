@@ -2,14 +2,15 @@
 
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from ipaddress import IPv4Address
+from ipaddress import IPv4Address, ip_address
 
 import grpc
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from garbagetruck.cluster.access.certificates import ApiTls
 from garbagetruck.cluster.access.grants import token_proof
@@ -20,6 +21,7 @@ from tests.unit.api.callers import Caller, file, grant, token
 from tests.unit.api.stand import closed, refusal, stand
 
 URI, DNS = x509.UniformResourceIdentifier, x509.DNSName
+LOOPBACK = x509.IPAddress(IPv4Address("127.0.0.1"))
 WORKER = URI("spiffe://example.org/worker")
 GRANTS = grant("worker", "client", proofs=[WORKER.value, "dns:worker"], cleanups=["*"]) + grant("root", "admin")
 HOUR_MS = 3_600_000
@@ -33,24 +35,24 @@ class Authority:
     def renew(self, hours):
         self.pem = self._sign(self._key, "authority", x509.BasicConstraints(ca=True, path_length=0), hours)
 
-    def _sign(self, key, name, extension, hours):
+    def _sign(self, key, name, extension, hours, *more):
         issuer, subject = (x509.Name.from_rfc4514_string(f"CN={each}") for each in ("authority", name))
         valid = (datetime.now(UTC) + timedelta(hours=each) for each in (-2, hours))
         builder = x509.CertificateBuilder(issuer, subject, key.public_key(), x509.random_serial_number(), *valid)
-        return (
-            builder.add_extension(extension, critical=False).sign(self._key, hashes.SHA256()).public_bytes(Encoding.PEM)
-        )
+        for each in extension, *more:
+            builder = builder.add_extension(each, critical=False)
+        return builder.sign(self._key, hashes.SHA256()).public_bytes(Encoding.PEM)
 
-    def issue(self, *names, hours=2_000):
+    def issue(self, *names, hours=2_000, key=None, extensions=()):
         """A key and its certificate, whose common name is "worker"."""
-        key = ec.generate_private_key(ec.SECP256R1())
+        key = key or ec.generate_private_key(ec.SECP256R1())
         extension = x509.SubjectAlternativeName(names) if names else x509.BasicConstraints(ca=False, path_length=None)
         return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()), self._sign(
-            key, "worker", extension, hours
+            key, "worker", extension, hours, *extensions
         )
 
-    def install(self, tls, **more):
-        key, certificate = self.issue(x509.IPAddress(IPv4Address("127.0.0.1")), **more)
+    def install(self, tls, names=(LOOPBACK,), **more):
+        key, certificate = self.issue(*names, **more)
         tls.key.write_bytes(key)
         tls.certificate.write_bytes(certificate)
 
@@ -188,3 +190,34 @@ def test_an_expired_certificate_never_replaces_a_valid_one(tmp_path, tls):
     running.refresh()
     assert running.certificate_valid
     assert not closed(tmp_path, GRANTS, tls=tls).certificate_valid
+
+
+UNUSABLE = {
+    "Ed25519": {"key": ed25519.Ed25519PrivateKey.generate()},
+    "P-521": {"key": ec.generate_private_key(ec.SECP521R1())},
+    "secp256k1": {"key": ec.generate_private_key(ec.SECP256K1())},
+    "for clients": {"extensions": [x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH])]},
+    "expired, too": {"key": ed25519.Ed25519PrivateKey.generate(), "hours": -1},
+}
+
+
+@pytest.mark.parametrize("kind", UNUSABLE)
+async def test_i12_a_certificate_that_fails_every_handshake_is_not_taken(api, tls, tmp_path, kind):
+    AUTHORITY.install(tls, **UNUSABLE[kind])
+    api.backend.access.refresh()
+    async with AUTHORITY.channel(api.server.tls_port) as channel:
+        await Caller(channel, "root")("WhoAmI")
+    assert "no client could connect" in api.backend.access.status().tls_problem
+    with pytest.raises(OSError, match="no client could connect"):
+        closed(tmp_path, GRANTS, tls=tls)
+
+
+def test_usual_keys_and_names_pass_the_handshake_without_a_proxy(tls, tmp_path, monkeypatch):
+    monkeypatch.setenv("grpc_proxy", "http://127.0.0.1:0")
+    for names in [DNS("*.example.org")], [WORKER, DNS("a")], [x509.IPAddress(ip_address("::1"))], [WORKER], []:
+        AUTHORITY.install(tls, names)
+        assert closed(tmp_path, GRANTS, tls=tls).certificate_valid
+    for key in rsa.generate_private_key(65_537, 2_048), ec.generate_private_key(ec.SECP384R1()):
+        AUTHORITY.install(tls, key=key)
+        tls.certificate.write_bytes(tls.certificate.read_bytes() + AUTHORITY.pem)
+        assert closed(tmp_path, GRANTS, tls=tls).certificate_valid

@@ -52,6 +52,7 @@ def test_what_tls_init_makes_passes_without_a_warning_also_after_a_renewal(tmp_p
         (API, "Error: api_tls.client_authority: it is missing"),
         (f"{RAFT} {API} --api-tls-client-authority ca.pem", "a client could pass for a node"),
         (CLIENTS.replace("api-h.key", "n1.key"), "is not the key of"),
+        (CLIENTS.replace("api-h", "client-me"), "no client could connect"),
         (CLIENTS.replace("0.0.0.0:5", "localhost:1"), "is node.api already"),
         ("--console-tls true", "Error: api_tls.certificate: it is missing"),
         ("--access-mode observe", "Error: access.grants: it is missing"),
