@@ -2,6 +2,7 @@
 
 import datetime as dt
 from dataclasses import asdict
+from itertools import islice
 from pathlib import Path
 from typing import Annotated
 
@@ -15,6 +16,8 @@ from garbagetruck.cli.render import fail, local_time, note, print_one, printable
 from garbagetruck.cluster.access import grants
 from garbagetruck.files import PRIVATE, create_file
 from garbagetruck.plurals import counted
+
+WARNINGS_MAX = 100
 
 app = typer.Typer(name="access", help="Make tokens, check grants, and show your own.", no_args_is_help=True)
 
@@ -71,7 +74,10 @@ def check(
         raise typer.BadParameter(f"{file}: {error.strerror}", param_hint="FILE") from error
     except grants.GrantsError as error:
         fail(f"{file}: {error}")
-    fields: shapes.Fields = {"grants": list(parsed.by_name), "digest": parsed.digest}
+    warnings = list(islice(grants.overlaps(parsed), WARNINGS_MAX))
+    for warning in warnings:
+        note(printable(f"Warning: {warning}"))
+    fields: shapes.Fields = {"grants": list(parsed.by_name), "digest": parsed.digest, "warnings": warnings}
     valid = f"{file} is valid: {counted(len(parsed.by_name), 'grant')}, digest {parsed.digest}"
     if not offline:
         try:

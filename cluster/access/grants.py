@@ -12,8 +12,9 @@ import hashlib
 import re
 import secrets
 import tomllib
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
 from datetime import UTC, date, datetime, time
 from enum import StrEnum
 from pathlib import Path
@@ -73,6 +74,8 @@ class Grant:
     cleanups: tuple[str, ...] = ()
     handlers: tuple[str, ...] = ()
     requests_per_second: int = REQUESTS_PER_SECOND
+    longer: tuple["Grant", ...] = field(default=(), repr=False)
+    """The grants that take some of its default holders, as `web-api` does from `web`. They are not in the digest."""
 
     def can(self, verb: str) -> bool:
         return verb in ROLES[self.role]
@@ -88,15 +91,31 @@ class Grant:
     def may_clean(self, target: str) -> bool:
         return ALL in self.cleanups or _within(target, self.cleanups)
 
-    def owns(self, holder: str) -> bool:
-        for each in self.holders:  # noqa: SIM110 - every acquire comes here, and a generator is slower
-            if holder.startswith(each[:-1]) if each[-1] == ALL else holder == each:
-                return True
-        return False
+    def owns(self, namespace: str, holder: str) -> bool:
+        return _matches(holder, self.holders) and not (self.longer and self.yields_to(namespace, holder))
+
+    def yields_to(self, namespace: str, holder: str) -> str:
+        """The longer grant name that has this holder, or ""."""
+        for each in self.longer:
+            named = _matches(holder, _default_holders(each.name))
+            if named and each.enters(namespace) and _matches(holder, each.holders):
+                return each.name
+        return ""
+
+
+def _default_holders(name: str) -> tuple[str, str]:
+    return name, f"{name}-*"
+
+
+def _matches(holder: str, patterns: tuple[str, ...]) -> bool:
+    for each in patterns:  # noqa: SIM110 - every acquire comes here, and a generator is slower
+        if holder.startswith(each[:-1]) if each[-1] == ALL else holder == each:
+            return True
+    return False
 
 
 def _within(name: str, patterns: tuple[str, ...]) -> bool:
-    for each in patterns:  # noqa: SIM110 - as in `Grant.owns`
+    for each in patterns:  # noqa: SIM110 - as in `_matches`
         if name.startswith(each) if each[-1] == "/" else name == each:
             return True
     return False
@@ -142,10 +161,17 @@ def read_grants(path: Path) -> bytes:
 
 def parse_grants(content: bytes) -> Grants:
     """Raises `GrantsError`."""
-    by_name: dict[str, Grant] = {}
+    tables = _tables(content)
+    by_name = {name: _grant(name, table) for name, table in tables.items()}
+    longer: defaultdict[str, list[Grant]] = defaultdict(list)
+    for name, grant in by_name.items():
+        for dash in re.finditer("-", name) if grant.can(LEASE) else ():
+            longer[name[: dash.start()]].append(grant)
     by_proof: dict[str, Proven] = {}
-    for name, table in _tables(content).items():
-        by_name[name] = grant = _grant(name, table)
+    for name, table in tables.items():
+        if "holders" not in table:
+            by_name[name] = replace(by_name[name], longer=tuple(longer[name]))
+        grant = by_name[name]
         for position, entry in enumerate(table["proofs"]):
             place = f"{name}.proofs[{position}]"
             proof, expires_ms = _proof(place, entry)
@@ -155,6 +181,34 @@ def parse_grants(content: bytes) -> Grants:
     if not by_proof:
         raise GrantsError("the file has no grant with a proof, so it would refuse everybody; add one")
     return Grants(by_name, by_proof, hashlib.sha256(ascii(sorted(by_proof.items())).encode()).hexdigest()[:12])
+
+
+def overlaps(grants: Grants) -> Iterator[str]:
+    """A sentence for each two grants that share holder names in a namespace.
+
+    An admin's names may include others': it can end their leases anyway.
+    """
+    leasing = [each for each in grants.by_name.values() if each.can(LEASE)]
+    by_pattern: defaultdict[str, list[Grant]] = defaultdict(list)
+    for grant in leasing:
+        for pattern in () if grant.can(OPERATE) else grant.holders:
+            by_pattern[pattern].append(grant)
+    told: set[frozenset[str]] = set()
+    for grant, pattern in ((each, pattern) for each in leasing for pattern in each.holders):
+        stem = pattern.removesuffix(ALL)
+        including = (pattern, *(stem[:end] + ALL for end in range(len(stem) + 1)))
+        for other in (other for each in including for other in by_pattern.get(each, ())):
+            pair = frozenset((grant.name, other.name))
+            if other is grant or pair in told:
+                continue
+            for namespace in (*grant.namespaces, *other.namespaces):
+                if all(each.enters(namespace) and each.owns(namespace, pattern) for each in (grant, other)):
+                    told.add(pair)
+                    yield (
+                        f'{other.name} and {grant.name} share the holders "{pattern}" in namespace "{namespace}", so'
+                        " each can release the other's leases; give them different `holders` unless you want that"
+                    )
+                    break
 
 
 def _tables(content: bytes) -> dict[str, Any]:
@@ -193,7 +247,7 @@ def _grant(name: str, table: object) -> Grant:
         raise GrantsError(f"{name}.requests_per_second: must be a whole number above 0, without quotes")
     if not isinstance(table["proofs"], list):
         raise GrantsError(f'{name}.proofs: must be a list, as in ["sha256:…"]')
-    lists = {"holders": (name, f"{name}-*"), **{key: _list(name, key, table[key]) for key in _LISTS if key in table}}
+    lists = {"holders": _default_holders(name), **{key: _list(name, key, table[key]) for key in _LISTS if key in table}}
     return Grant(name, role, requests_per_second=rate, **lists)
 
 

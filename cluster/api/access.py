@@ -183,12 +183,21 @@ def _changes(old: Grants, new: Grants) -> Iterator[tuple[str, str]]:
         if before is None or after is None:
             yield name, f"{name} {'is new' if before is None else 'goes'}"
             continue
-        keys = [each.name for each in fields(Grant) if getattr(before, each.name) != getattr(after, each.name)]
+        keys = [each.name for each in fields(Grant) if _setting(before, each.name) != _setting(after, each.name)]
+        keys = list(dict.fromkeys("holders" if each == "longer" else each for each in keys))
         keys += ["proofs"] if old_proofs[name] != new_proofs[name] else []
         lost = len(old_proofs[name].keys() - new_proofs[name].keys())
         if keys:
             losing = f", and loses {counted(lost, 'proof')}" if lost else ""
             yield name, f"{name} changes its {', '.join(keys)}{losing}"
+
+
+def _setting(grant: Grant, key: str) -> object:
+    return (
+        {(each.name, each.namespaces, each.holders) for each in grant.longer}
+        if key == "longer"
+        else getattr(grant, key)
+    )
 
 
 async def _stranded(call: Call, old: Grants, new: Grants) -> tuple[dict[str, Counter[str]], dict[str, set[int]]]:
@@ -200,7 +209,10 @@ async def _stranded(call: Call, old: Grants, new: Grants) -> tuple[dict[str, Cou
         found = {
             proof: grant
             for proof, (grant, expires_ms) in grants.by_proof.items()
-            if grant.enters(namespace) and grant.can(LEASE) and grant.owns(holder) and not 0 < expires_ms <= now_ms
+            if grant.enters(namespace)
+            and grant.can(LEASE)
+            and grant.owns(namespace, holder)
+            and not 0 < expires_ms <= now_ms
         }
         return (grants is old and {proof: each for proof, each in found.items() if not each.can(OPERATE)}) or found
 

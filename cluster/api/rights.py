@@ -47,6 +47,7 @@ class Rights:
         "_counted",
         "_credentials",
         "_method",
+        "_namespace",
         "caller",
         "checked",
         "enforced",
@@ -59,6 +60,7 @@ class Rights:
         self._access, self._credentials, self._method, self.right = access, credentials, method, right
         self.enforced = access.mode is Mode.ENFORCE
         self.checked = self.enforced or access.mode is Mode.OBSERVE
+        self._namespace = DEFAULT_NAMESPACE
         self.identify()
 
     def identify(self) -> None:
@@ -78,6 +80,8 @@ class Rights:
         if not self.checked:
             return
         grant, right = self.grant, self.right
+        if right.scope is Scope.PART:
+            self._namespace = request.namespace or DEFAULT_NAMESPACE
         if self.caller.problem and not (grant.name and self.protects(request)):
             self.refuse(self.caller.problem, "PERMISSION_DENIED" if right.renews else "UNAUTHENTICATED")
         if right.scope is Scope.ANYWHERE:
@@ -104,10 +108,13 @@ class Rights:
 
     def need_holder(self, holder: str) -> None:
         if holder and not self.owns(holder):
-            self.deny(f'use the holder name "{holder}"', self.grant.holders)
+            longer = self.grant.yields_to(self._namespace, holder)
+            whose = f', which belongs to grant "{longer}"' if longer else ""
+            self.deny(f'use the holder name "{holder}"{whose}', self.grant.holders)
 
     def owns(self, holder: str) -> bool:
-        return self.grant.can(LEASE) and self.grant.owns(holder)
+        """Whether the caller may use this name in the request's namespace."""
+        return self.grant.can(LEASE) and self.grant.owns(self._namespace, holder)
 
     def need_reason(self, reason: str, action: str) -> None:
         if self.checked and not reason.strip():
@@ -139,7 +146,7 @@ class Rights:
         sight = self.sight
         if sight is EVERYTHING or sight.covers(namespace, resource):
             return True
-        return bool(holder) and sight.enters(namespace) and self.owns(holder)
+        return bool(holder) and sight.enters(namespace) and sight.can(LEASE) and sight.owns(namespace, holder)
 
     def sees_event(self, event: Event) -> bool:
         return self.sees(event.namespace, event.resource, event.holder if event.lease_id or event.session_id else "")

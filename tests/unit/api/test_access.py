@@ -380,3 +380,31 @@ async def test_a_check_says_whose_leases_another_file_would_strand(api):
         RESIZER + "holders = ['x']\n" + OTHERS: [f"resizer changes its holders: {cost}"],
     }.items():
         assert (await api.root("CheckGrants", content=content.encode())).changes == changes
+
+
+# -- Holder names ------------------------------------------------------------------------------------------------------
+
+
+async def test_the_longest_grant_name_has_a_default_holder(api):
+    await api.root("Set", namespace="other")
+    web, web_api = Caller(api.channel, "web"), Caller(api.channel, "web-api")
+    grants = OTHERS + grant("web", "client", resources=["pages/"]) + grant("web-ui", "viewer")
+    api.regrant(grants + grant("web-api", "client", ["default"]))
+    for holder in "web-api", "web-api-1":
+        theirs = await web_api.acquire("a", holder=holder)
+        assert await web.reason("Release", lease_id=theirs.id) == "PERMISSION_DENIED"
+        assert await web.reason("BatchRelease", holder=holder) == "PERMISSION_DENIED"
+        assert 'grant "web-api"' in (await refusal(web.acquire("pages/1", holder=holder))).message
+    assert not (await web("ListLeases")).leases
+    for holder, namespace in ("web-apis", ""), ("web-ui-1", ""), ("web-api-1", "other"):
+        own = await web.acquire("pages/1", holder=holder, namespace=namespace)
+        await web("Renew", lease_id=own.id, namespace=namespace)
+
+
+async def test_a_check_says_when_a_new_grant_takes_holder_names(api):
+    await upload(api, 1, holder="resizer-big-1")
+    content = RESIZER + OTHERS + grant("resizer-big", "client")
+    assert (await api.root("CheckGrants", content=content.encode())).changes == [
+        "resizer changes its holders: 1 lease of 1 holder cannot be renewed; 1 resource would be held",
+        "resizer-big is new",
+    ]

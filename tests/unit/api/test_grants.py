@@ -4,7 +4,8 @@ from datetime import date
 
 import pytest
 
-from garbagetruck.cluster.access.grants import GrantsError, new_token, parse_grants, proof_line, token_proof
+from garbagetruck.cluster.access.grants import GrantsError, new_token, overlaps, parse_grants, proof_line, token_proof
+from tests.unit.api.callers import grant
 
 TOKEN = new_token()
 GOOD = f'[a]\nrole = "client"\nnamespaces = ["media"]\n{proof_line(TOKEN, date(1970, 1, 2))}\n'
@@ -14,8 +15,8 @@ GOOD = f'[a]\nrole = "client"\nnamespaces = ["media"]\n{proof_line(TOKEN, date(1
 def test_encodings_and_comments_change_nothing(encoding):
     grants = parse_grants(f"# für Bilder\n{GOOD}".replace("\n", "\r\n").encode(encoding))
     assert grants.digest == parse_grants(GOOD.encode()).digest
-    grant, expires_ms = grants.by_proof[token_proof(TOKEN)]
-    assert (expires_ms, grant.covers("media", "x"), grant.may_clean("file:/x")) == (86_400_000, True, False)
+    found, expires_ms = grants.by_proof[token_proof(TOKEN)]
+    assert (expires_ms, found.covers("media", "x"), found.may_clean("file:/x")) == (86_400_000, True, False)
 
 
 MISTAKES = {
@@ -41,3 +42,24 @@ def test_a_mistake_is_named_and_no_secret_is_quoted(told):
         parse_grants(MISTAKES[told].encode())
     assert told in str(raised.value)
     assert TOKEN[4:] not in str(raised.value)
+
+
+def test_the_digest_is_that_of_earlier_releases():
+    assert parse_grants((grant("web", "client") + grant("web-api", "client")).encode()).digest == "b8755e63311d"
+
+
+@pytest.mark.parametrize(
+    ("other", "count"),
+    [
+        (grant("web-api", "client"), 0),
+        (grant("other", "client", holders=["web-1"]), 1),
+        (grant("other", "client", holders=["*"]), 1),
+        (grant("web-api", "client", holders=["web-api-*", "web"]), 1),
+        (grant("other", "admin", holders=["web-1"]), 1),
+        (grant("other", "admin", holders=["*"]), 0),
+        (grant("other", "viewer", holders=["*"]), 0),
+        (grant("other", "client", ["elsewhere"], holders=["*"]), 0),
+    ],
+)
+def test_grants_overlap_where_one_could_release_the_others_leases(other, count):
+    assert len(list(overlaps(parse_grants((grant("web", "client", ["a"]) + other).encode())))) == count

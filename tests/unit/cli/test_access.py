@@ -90,3 +90,12 @@ async def test_status_shows_who_would_be_refused_the_grants_and_expiries(api, tm
     assert f"{digest} (bad file)" in shown
     assert "2999-06-1" in shown
     assert "--token-file oncall --yes" in shown
+
+
+async def test_a_check_warns_of_shared_holder_names(tmp_path):
+    file = tmp_path / "grants.toml"
+    file.write_text(f'{GRANTS}[all]\nrole = "client"\nnamespaces = ["*"]\nholders = ["*"]\nproofs = []')
+    result = await as_printed(f"garbagetruck access check {file} --offline -o json")
+    (warning,) = json.loads(result.stdout)["warnings"]
+    assert warning.startswith('all and resizer share the holders "resizer" in namespace "default"')
+    assert warning in result.stderr
