@@ -117,6 +117,8 @@ class CleanupResult:
     """Whether a failure concerns only this target (locked, under legal hold, read-only). It opens no breaker."""
     put_off: bool = False
     """Whether the remote system only asked for a delay, and promised no deletion."""
+    untouched: bool = False
+    """Whether it is certain that this attempt has removed nothing, and cannot do so later."""
 
     @classmethod
     def done(cls) -> "CleanupResult":
@@ -137,21 +139,39 @@ class CleanupResult:
         return cls(Verdict.GOES_ON, left[:ERROR_CHARACTERS_MAX])
 
     @classmethod
-    def accepted(cls, because: str, *, again_in_s: float | None = None, put_off: bool = False) -> "CleanupResult":
+    def accepted(
+        cls, because: str, *, again_in_s: float | None = None, put_off: bool = False, untouched: bool = False
+    ) -> "CleanupResult":
         """The target may be removed at any time from now on, and is not yet known to be gone.
 
         The resource stays blocked, and `clean` is called again with the same idempotency key, after `again_in_s`
         seconds if given. If nothing is there by then, it counts as deleted; after `put_off` (as for HTTP 429), as
-        already gone.
+        already gone. `untouched` is for a `put_off` before any deletion was requested.
         """
-        return cls(Verdict.ACCEPTED, because[:ERROR_CHARACTERS_MAX], again_in_s=again_in_s, put_off=put_off)
+        return cls(
+            Verdict.ACCEPTED,
+            because[:ERROR_CHARACTERS_MAX],
+            again_in_s=again_in_s,
+            put_off=put_off,
+            untouched=untouched,
+        )
 
     @classmethod
     def failed(
-        cls, error: str, *, retryable: bool = True, again_in_s: float | None = None, of_target: bool = False
+        cls,
+        error: str,
+        *,
+        retryable: bool = True,
+        again_in_s: float | None = None,
+        of_target: bool = False,
+        untouched: bool = False,
     ) -> "CleanupResult":
-        """The target is still there, or nobody knows. `error` must not contain a secret: it is stored and shown."""
-        return cls(Verdict.FAILED, error[:ERROR_CHARACTERS_MAX], retryable, again_in_s, of_target)
+        """The target is still there, or nobody knows. `error` must not contain a secret: it is stored and shown.
+
+        With `untouched` the resource can be leased again, unless an earlier attempt may have removed something. Set it
+        only if that is certain, as after a rollback or a refused connection, and never after a timeout.
+        """
+        return cls(Verdict.FAILED, error[:ERROR_CHARACTERS_MAX], retryable, again_in_s, of_target, untouched=untouched)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -36,10 +36,11 @@ def is_reportable(answer: object) -> TypeGuard[CleanupResult]:
 
 def report_of(key: ResourceKey, token: int, result: CleanupResult, *, untouched: bool = False) -> ReportCleanup:
     """Report a result under the claim `token`. `untouched`: it is a failure from before `clean` was called."""
-    report = partial(ReportCleanup, *key, token, untouched=untouched)
+    report = partial(ReportCleanup, *key, token)
     error, again_in_ms = _storable(result.error), _milliseconds(result.again_in_s)
     # A plug-in may give any value as a flag. No node could decode a report that carried anything but a bool.
     of_target, put_off = bool(result.of_target), bool(result.put_off)
+    untouched = untouched or result.untouched is True
     match result.verdict:
         case Verdict.DONE:
             return report(ReportResult.DONE)
@@ -48,11 +49,13 @@ def report_of(key: ResourceKey, token: int, result: CleanupResult, *, untouched:
         case Verdict.GOES_ON:
             return report(ReportResult.GOES_ON, error)
         case Verdict.ACCEPTED:
-            return report(ReportResult.ACCEPTED, error, again_in_ms=again_in_ms, put_off=put_off)
+            return report(
+                ReportResult.ACCEPTED, error, again_in_ms=again_in_ms, put_off=put_off, untouched=untouched and put_off
+            )
         case Verdict.FAILED if result.retryable:
-            return report(ReportResult.FAILED, error, again_in_ms=again_in_ms, of_target=of_target)
+            return report(ReportResult.FAILED, error, again_in_ms=again_in_ms, of_target=of_target, untouched=untouched)
         case Verdict.FAILED:
-            return report(ReportResult.FAILED_FOR_GOOD, error, of_target=of_target)
+            return report(ReportResult.FAILED_FOR_GOOD, error, of_target=of_target, untouched=untouched)
 
 
 def not_attempted(key: ResourceKey, token: int) -> ReportCleanup:

@@ -137,7 +137,7 @@ class _OwnLoop(_Wrapper):
         try:
             return await self._forward(lambda: self._inner.clean(call))
         except StuckError as error:
-            return error.result()
+            return error.result(untouched=True)
 
     async def _forward(self, work: Callable[[], Awaitable[AnswerT]]) -> AnswerT:
         """Run `work` on the plug-in's loop, and await its result."""

@@ -21,8 +21,8 @@ CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 class AttemptError(ObservationError):
     """Carries a failure out of a handler's nested calls. `observe` lets it pass, and `clean` returns its result."""
 
-    def result(self) -> CleanupResult:
-        return CleanupResult.failed(str(self), retryable=self.retryable, of_target=self.of_target)
+    def result(self, *, untouched: bool = False) -> CleanupResult:
+        return CleanupResult.failed(str(self), retryable=self.retryable, of_target=self.of_target, untouched=untouched)
 
 
 def changed(was: str, now: str) -> AttemptError:

@@ -13,6 +13,7 @@ Must not know: what the service does.
 """
 
 import asyncio
+import contextlib
 import json
 import re
 import time
@@ -184,6 +185,26 @@ async def _healthy(opened: _Channels, metadata: Metadata, within_s: float) -> gr
     return opened.direct if answer.status == health_pb2.HealthCheckResponse.SERVING else opened.channel
 
 
+async def _check_connection(channel: grpc.aio.Channel, metadata: Metadata, within_s: float) -> None:
+    """Raise `AioRpcError` with the reason if the channel fails to connect within this time.
+
+    The status of a call does not tell whether it was sent, so a harmless one obtains the reason.
+    """
+    connecting = (grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.CONNECTING)
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(within_s):
+            while (state := channel.get_state(try_to_connect=True)) in connecting:
+                await channel.wait_for_state_change(state)
+    if state is not grpc.ChannelConnectivity.TRANSIENT_FAILURE:
+        return
+    health: Any = health_pb2_grpc.HealthStub(channel)
+    try:
+        await health.Check(health_pb2.HealthCheckRequest(service=SERVICE), timeout=within_s, metadata=metadata)
+    except grpc.aio.AioRpcError as error:
+        if error.code() is grpc.StatusCode.UNAVAILABLE:
+            raise
+
+
 # -- The handler -------------------------------------------------------------------------------------------------------
 
 _FOR_GOOD = frozenset(
@@ -255,17 +276,19 @@ class GrpcHandler(services.ServiceHandler[GrpcOptions]):
             async with self._resolving:  # a resolver that does not answer is asked once, not by every attempt
                 channels = await self._current_channels()
         except AddressRefusedError as error:
-            return CleanupResult.failed(str(error))
+            return CleanupResult.failed(str(error), untouched=True)
         except OSError as error:
-            return CleanupResult.failed(f"{self._options.address}: {error}")
+            return CleanupResult.failed(f"{self._options.address}: {error}", untouched=True)
+        sent = False
         try:
             async with channels.use() as opened:
                 within_s = min(call.remaining_s() / 2, HEALTH_TIMEOUT_S)
                 channel = await _healthy(opened, self._metadata, within_s) if self._options.health else opened.channel
+                await _check_connection(channel, self._metadata, min(call.remaining_s() / 4, HEALTH_TIMEOUT_S))
                 remaining_s = call.remaining_s()
                 if not call.may_proceed():
-                    return CleanupResult.failed(STOPPED)
-                stub = CleanupHandlerStub(channel)
+                    return CleanupResult.failed(STOPPED, untouched=True)
+                stub, sent = CleanupHandlerStub(channel), True
                 answer = await stub.CleanUp(request, timeout=remaining_s, metadata=self._metadata)
         except grpc.aio.AioRpcError as error:
             code, again_in_s = error.code(), _retry_delay_s(error)
@@ -273,7 +296,11 @@ class GrpcHandler(services.ServiceHandler[GrpcOptions]):
             if code in _PUT_OFF and again_in_s is not None:
                 return CleanupResult.accepted(text, again_in_s=again_in_s, put_off=True)
             return CleanupResult.failed(
-                text, retryable=code not in _FOR_GOOD, again_in_s=again_in_s, of_target=code in _OF_TARGET
+                text,
+                retryable=code not in _FOR_GOOD,
+                again_in_s=again_in_s,
+                of_target=code in _OF_TARGET,
+                untouched=not sent,
             )
         return _result(answer, self._secrets())
 

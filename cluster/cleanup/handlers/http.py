@@ -241,6 +241,7 @@ CONNECT_TIMEOUT_S = 5.0
 """For TCP and TLS together."""
 HEADER_BYTES_MAX = 8_192
 """The limit for an answer's status line, and for each of its headers."""
+_NOT_CONNECTED = (AddressRefusedError, aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
 
 
 class HttpHandler(services.ServiceHandler[HttpOptions]):
@@ -306,7 +307,8 @@ class HttpHandler(services.ServiceHandler[HttpOptions]):
     async def clean(self, call: CleanupCall) -> CleanupResult:
         method, path = self._options.method, _encoded_path(call.parameters)
         if not call.may_proceed():
-            return CleanupResult.failed(STOPPED)
+            return CleanupResult.failed(STOPPED, untouched=True)
+        status = None
         try:
             async with self._request(method, path, call) as response:
                 status, text = response.status, await _text(response)
@@ -319,12 +321,15 @@ class HttpHandler(services.ServiceHandler[HttpOptions]):
                 error = f"{status}, but {_toggle_slash(call.parameters['path'])} is there; name the path as the service does"
                 return CleanupResult.failed(error, retryable=False, of_target=True)
             return result_of(status, text, self._sent_secrets, again_in_s)
-        except TimeoutError:
-            return CleanupResult.failed(f"{method} {self._base}: no answer in time")
-        except AddressRefusedError as error:
-            return CleanupResult.failed(str(error))
-        except (aiohttp.ClientError, OSError) as error:
-            return CleanupResult.failed(f"{method} {self._base}: {type(error).__name__}{shown(str(error))}")
+        except (AddressRefusedError, aiohttp.ClientError, OSError) as error:
+            unsent = status is None and isinstance(error, _NOT_CONNECTED)
+            return CleanupResult.failed(self._describe(error), untouched=unsent)
+
+    def _describe(self, error: Exception) -> str:
+        if isinstance(error, AddressRefusedError):
+            return str(error)
+        said = "no answer in time" if isinstance(error, TimeoutError) else f"{type(error).__name__}{shown(str(error))}"
+        return f"{self._options.method} {self._base}: {said}"
 
     def _request(
         self, method: str, path: str, call: CleanupCall

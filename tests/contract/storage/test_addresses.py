@@ -6,7 +6,7 @@ import secrets
 import socket
 import subprocess
 import sys
-from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 
 import asyncpg
@@ -15,16 +15,15 @@ from typer.testing import CliRunner
 
 from garbagetruck.cli.app import app
 from garbagetruck.cluster.cleanup.handler import CleanupResult
-from garbagetruck.storage.embedded.server import HOST, USER, EmbeddedPostgres, account_for_server
+from garbagetruck.storage.embedded.server import HOST, USER, EmbeddedPostgres
 from garbagetruck.storage.errors import StorageError
 from tests import programs
 from tests.contract.storage.conftest import named_binaries
 from tests.contract.storage.rigs import PostgresRig
 from tests.contract.storage.samples import FIRST, archive, archived, content, entries, header, store
 from tests.integration.cleanup.databases import FENCED, OBSERVE, Database, account, attempt, problems_of
-from tests.integration.ports import reserved_port
+from tests.integration.cleanup.pooler import pooler
 from tests.integration.storage.storing import kept
-from tests.support.waiting import eventually
 
 DROPPED = (
     "search_path, options, statement_timeout, lock_timeout, idle_in_transaction_session_timeout, synchronous_commit,"
@@ -41,39 +40,8 @@ async def database(server):
 
 @pytest.fixture
 def pgbouncer(database, reachable_folder):
-    """Runs one with a single server connection for each user, which all clients share. Gives its port."""
-    program = programs.program("pgbouncer")
-
-    @asynccontextmanager
-    async def running(mode, dropped=""):
-        server, folder = database.server, reachable_folder / secrets.token_hex(4)
-        folder.mkdir()
-        users = {USER: server.password_file.read_text(), f"r{database.schema}": "of-a-reader"}
-        (folder / "users").write_text("".join(f'"{name}" "{password}"\n' for name, password in users.items()))
-        port = reserved_port()
-        (folder / "ini").write_text(
-            f"[databases]\npostgres = host={HOST} port={server.port}\n[pgbouncer]\nlisten_addr = {HOST}\n"
-            f"listen_port = {port}\nunix_socket_dir =\nauth_type = scram-sha-256\nauth_file = {folder}/users\n"
-            f"pool_mode = {mode}\ndefault_pool_size = 1\nignore_startup_parameters = {dropped}\n"
-        )
-        runs_as = account_for_server()
-        for path in (folder, *folder.iterdir()):
-            runs_as.give(path)
-        with (folder / "log").open("w") as log:
-            process = await asyncio.to_thread(subprocess.Popen, runs_as.command(program, folder / "ini"), stderr=log)
-
-        async def is_up():
-            assert process.poll() is None, (folder / "log").read_text()
-            return "process up" in (folder / "log").read_text()
-
-        try:
-            await eventually(is_up)
-            yield port
-        finally:
-            process.kill()
-            process.wait()
-
-    return running
+    programs.program("pgbouncer")
+    return partial(pooler, database, reachable_folder)
 
 
 @pytest.fixture(scope="module")

@@ -48,6 +48,22 @@ class Database:
         found: list[Any] = await self._connection.fetch(statement, *arguments)
         return found
 
+    @asynccontextmanager
+    async def application(self) -> AsyncIterator[Any]:
+        """Another connection to the schema."""
+        password = self.server.password_file.read_text(encoding="utf-8")
+        connection = await asyncpg.connect(
+            self.server.dsn, password=password, server_settings={"search_path": self.schema}
+        )
+        try:
+            yield connection
+        finally:
+            await connection.close()
+
+    async def has_waiter(self) -> bool:
+        """Whether a transaction waits for a lock."""
+        return bool(await self.execute("SELECT FROM pg_locks WHERE NOT granted"))
+
     async def write(self, key: int, token: int, owner: str = "") -> None:
         await self.execute("INSERT INTO uploads VALUES ($1, $2, $3)", key, token, owner)
 

@@ -16,14 +16,16 @@ class HeldWire:
     def __init__(self, host: str, port: int) -> None:
         self._there = (host, port)
         self._word: bytes | None = None
+        self._skip = 0
+        self._clients: list[asyncio.StreamWriter] = []
         self._go_on = asyncio.Event()
         self.held = asyncio.Event()
         """Set when something is held back."""
         self.port = 0
 
-    def hold(self, word: bytes) -> None:
-        """Hold back the next that a client says with this word in it, and what follows on that connection."""
-        self._word = word
+    def hold(self, word: bytes = b"", *, skip: int = 0) -> None:
+        """Let `skip` messages with this word pass. Hold back the next, and what follows on that connection."""
+        self._word, self._skip = word, skip
         self.held.clear()
         self._go_on.clear()
 
@@ -31,6 +33,11 @@ class HeldWire:
         """Pass it on, and everything after it."""
         self._word = None
         self._go_on.set()
+
+    def hang_up_on_clients(self) -> None:
+        """What is held back still reaches the server when it is let go."""
+        for client in self._clients:
+            client.close()
 
     @asynccontextmanager
     async def served(self) -> AsyncIterator["HeldWire"]:
@@ -40,6 +47,7 @@ class HeldWire:
             task = asyncio.current_task()
             assert task is not None
             pumps.add(task)
+            self._clients.append(writer)
             with suppress(OSError):
                 there_reader, there_writer = await asyncio.open_connection(*self._there)
                 try:
@@ -64,9 +72,11 @@ class HeldWire:
         with suppress(OSError):
             while chunk := await reader.read(CHUNK_BYTES):
                 if from_client and self._word is not None and self._word in chunk:
-                    self._word = None
-                    self.held.set()
-                    await self._go_on.wait()
+                    self._skip -= 1
+                    if self._skip < 0:
+                        self._word = None
+                        self.held.set()
+                        await self._go_on.wait()
                 writer.write(chunk)
                 await writer.drain()
         with suppress(OSError, RuntimeError):

@@ -364,7 +364,7 @@ async def test_unless_puts_a_cleanup_off_before_the_claim_and_after_it(database,
             await handler.observe(HERE)
         assert caught.value.again_in_s == 3_600
         assert await handler.clean(claimed) == CleanupResult.accepted(
-            "invoice 7 is unpaid", again_in_s=3_600, put_off=True
+            "invoice 7 is unpaid", again_in_s=3_600, put_off=True, untouched=True
         )
         await database.execute("UPDATE invoices SET no = NULL")
         with pytest.raises(NotYet, match="finds a row"):

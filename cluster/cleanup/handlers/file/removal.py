@@ -65,6 +65,8 @@ _OF_TARGET = frozenset(
         errno.ENAMETOOLONG,
     }
 )
+_REFUSALS = frozenset({errno.EACCES, errno.EPERM, errno.EBUSY, errno.EROFS})
+"""After any other error, a rename on a network file system may have happened."""
 _NO_STAMP = frozenset({errno.ENODATA, errno.EOPNOTSUPP})
 
 
@@ -116,6 +118,8 @@ class Removal:
         self._removed = False
         self._renamed = False
         self._has_tombstone = False
+        self._untouched = True
+        """Whether this attempt has renamed nothing, and has found no tombstone."""
         self._progressed = False
         """Whether this attempt has removed a part of a directory."""
         self._turn_ends_s: float | None = None
@@ -133,14 +137,14 @@ class Removal:
             if self._remove_empty_folders and (self._removed or self._call.attempt > 1):
                 self._remove_parents(folders)
         except AttemptError as error:
-            return error.result()
+            return error.result(untouched=self._untouched)
         except StoppedError:
             return self.interrupted(STOPPED)
         except ForbiddenError as error:
-            return CleanupResult.failed(self._with_remains(str(error)), retryable=False, of_target=True)
+            return self._failed(str(error), retryable=False, of_target=True)
         except OSError as error:
-            problem = self._with_remains(f"{self._place.target}: {error.strerror or error}")
-            return CleanupResult.failed(problem, of_target=is_of_target(error, self._place))
+            problem = f"{self._place.target}: {error.strerror or error}"
+            return self._failed(problem, of_target=is_of_target(error, self._place))
         return CleanupResult.done() if self._removed else CleanupResult.already_gone()
 
     def interrupted(self, reason: str) -> CleanupResult:
@@ -149,7 +153,11 @@ class Removal:
             return CleanupResult.done()
         if self._progressed:
             return CleanupResult.goes_on(self._with_remains("a part of the directory is removed"))
-        return CleanupResult.failed(self._with_remains(reason))
+        return self._failed(reason)
+
+    def _failed(self, problem: str, *, retryable: bool = True, of_target: bool = False) -> CleanupResult:
+        problem = self._with_remains(problem)
+        return CleanupResult.failed(problem, retryable=retryable, of_target=of_target, untouched=self._untouched)
 
     def _with_remains(self, text: str) -> str:
         """Add the path of the remains. It comes first, since long errors are cut."""
@@ -206,6 +214,7 @@ class Removal:
         with contextlib.ExitStack() as kept, self._fence.held() as table:
             noted = table.admit(self._place.target, self._call.fencing_token)
             left = look(parent, self._tombstone)
+            self._untouched &= left is None
             if left is not None and (inode := self._finish(parent, left, noted)) is not None:
                 return inode
             if self._renamed:
@@ -230,8 +239,12 @@ class Removal:
         if not call.may_proceed():
             raise StoppedError
         table.note(self._place.target, fingerprint(status))
-        rename_no_replace(parent, name, self._tombstone)
-        self._renamed = True
+        try:
+            rename_no_replace(parent, name, self._tombstone)
+        except OSError as error:
+            self._untouched &= error.errno in _REFUSALS
+            raise
+        self._renamed, self._untouched = True, False
         moved = look(parent, self._tombstone)
         if moved is None:
             self._removed = True  # it was there, and this attempt took its name

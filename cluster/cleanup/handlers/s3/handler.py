@@ -123,7 +123,7 @@ class _Removal:
         if self.errors:
             return self._refused(progress)
         if more:
-            return CleanupResult.failed(f"{STOPPED}; {progress}")
+            return CleanupResult.failed(f"{STOPPED}; {progress}", untouched=self._untouched)
         had_data = listing.uploads or not all(each.is_marker for each in listing.found)
         return CleanupResult.done() if self.removed and had_data else CleanupResult.already_gone()
 
@@ -137,7 +137,15 @@ class _Removal:
                 message, again_in_s=again_in_s or (AGAIN_S_MIN if self.removed else None), put_off=not self.removed
             )
         retryable = any(error.retryable for _, error in self.errors)
-        return CleanupResult.failed(message, retryable=retryable, again_in_s=again_in_s, of_target=worst.of_target)
+        return CleanupResult.failed(
+            message, retryable=retryable, again_in_s=again_in_s, of_target=worst.of_target, untouched=self._untouched
+        )
+
+    @property
+    def _untouched(self) -> bool:
+        """Whether the store has refused every deletion that was sent. After a 5xx or a timeout nobody knows."""
+        refused = all(error.denied or error.of_target for _, error in self.errors)
+        return refused and not self.removed and not self.missing
 
 
 class S3Handler(Handler):
@@ -210,13 +218,15 @@ class S3Handler(Handler):
         try:
             listing = await self._list(place)
             if listing.identity != call.identity:
-                return changed(call.identity, listing.identity).result()
+                return changed(call.identity, listing.identity).result(untouched=True)
             if listing.found and (unfenced := await self._unfenced(place)) is not None:
-                return CleanupResult.failed(unfenced)
+                return CleanupResult.failed(unfenced, untouched=True)
         except StoreError as error:
             if error.put_off:
-                return CleanupResult.accepted(str(error), again_in_s=error.again_in_s, put_off=True)
-            return CleanupResult.failed(str(error), retryable=error.retryable, again_in_s=error.again_in_s)
+                return CleanupResult.accepted(str(error), again_in_s=error.again_in_s, put_off=True, untouched=True)
+            return CleanupResult.failed(
+                str(error), retryable=error.retryable, again_in_s=error.again_in_s, untouched=True
+            )
         result = await self._remove(place, listing, call)
         if result.verdict is Verdict.GOES_ON:
             portion = (call.idempotency_key, call.identity)

@@ -4,6 +4,9 @@ Every transaction is `REPEATABLE READ`, so all its statements see one snapshot. 
 later, and it fails on rows that are changed later. A leader that is paused for an hour between comparing and deleting
 therefore touches nothing that was written meanwhile (I5).
 
+A table that is rewritten later looks empty in that snapshot ("Caveats" in PostgreSQL's chapter on concurrency). Only
+the server knows which tables a statement reads, so they cannot be locked first: `check_snapshot` detects it afterwards.
+
 No error contains a secret. Must not know: which statements there are. Runs on one event loop.
 """
 
@@ -15,6 +18,7 @@ from typing import Any
 
 import asyncpg
 
+from garbagetruck.cluster.cleanup.handler import Keep, NotYet
 from garbagetruck.cluster.cleanup.handlers import AttemptError
 from garbagetruck.cluster.cleanup.handlers.services import HIDDEN
 from garbagetruck.cluster.cleanup.handlers.sql.options import SqlOptions, read_password
@@ -32,10 +36,24 @@ MESSAGE_CHARACTERS_MAX = 300
 _CONFLICTS = (asyncpg.SerializationError, asyncpg.DeadlockDetectedError)
 _OF_ROWS = (*_CONFLICTS, asyncpg.IntegrityConstraintViolationError, asyncpg.DataError, asyncpg.PLPGSQLError)
 """What particular rows cause: a foreign key, a value, a trigger's RAISE. Other targets can be cleaned meanwhile."""
+_REWRITTEN = """SELECT held.relation::regclass::text
+FROM pg_catalog.pg_locks held LEFT JOIN pg_catalog.pg_class seen ON seen.oid = held.relation
+WHERE held.pid = pg_catalog.pg_backend_pid() AND held.relation >= 16384 AND (
+    NULLIF(seen.relfilenode, 0) IS DISTINCT FROM pg_catalog.pg_relation_filenode(held.relation)
+    OR pg_catalog.quote_ident(seen.relname) <> (pg_catalog.pg_identify_object(seen.tableoid, seen.oid, 0)).name
+) LIMIT 1"""
+"""A relation that this transaction has used, and whose file or name is not the one in its snapshot.
+
+`pg_class` is read in the snapshot, while the functions see the present. Lower ids belong to the system.
+"""
 
 
 class ConflictError(AttemptError):
-    """The server rolled the transaction back because of a concurrent one. It can be repeated."""
+    """The transaction was rolled back because of a concurrent one. It can be repeated."""
+
+
+class CommitUnknownError(AttemptError):
+    """The commit was sent, and may have taken effect. After any other error nothing has changed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +89,11 @@ class Transaction:
         """Plan a statement without running it. That detects missing privileges."""
         explain = await self._connection.prepare(f"EXPLAIN {sql.text}")
         await explain.fetch(*(None for _ in sql.names))
+
+    async def check_snapshot(self) -> None:
+        """Raise `ConflictError` if the statements so far may have missed rows. Their locks prevent a later rewrite."""
+        if (name := await self._connection.fetchval(_REWRITTEN)) is not None:
+            raise ConflictError(f"{name} was rewritten or replaced during the transaction; nothing was changed")
 
     def _convert(self, name: str, inferred: str) -> Convert:
         kind = self._kinds.get(name)
@@ -138,7 +161,7 @@ class Connections:
             connect_timeout_s=parse_duration_ms(options.connect_timeout) / 1_000,
             answer_timeout_s=statement_ms / 1_000 + ANSWER_MARGIN_S,
             writable=True,
-            harmless=_OF_ROWS,
+            harmless=(*_OF_ROWS, AttemptError, Keep, NotYet),
             resets_sessions=True,
             in_transaction={
                 "statement_timeout": str(statement_ms),
@@ -167,14 +190,18 @@ class Connections:
 
         Raises `AttemptError`; what the block raises of its own comes through.
         """
+        committing = False
         try:
             # Where there are more attempts than connections, they wait for each other until their own deadline.
             async with self._pool.transaction(ISOLATION, readonly=readonly) as connection:
                 yield Transaction(connection, kinds)
+                committing = True
         except Exception as error:
             failure = self._failure(error)
             if failure is None:
                 raise
+            if committing and not isinstance(error, _OF_ROWS):  # a deferred constraint answers the commit with these
+                failure = CommitUnknownError(str(failure), retryable=failure.retryable, of_target=failure.of_target)
             raise failure from None  # the cause may contain a secret
 
     def _read_password(self) -> str:

@@ -6,6 +6,8 @@ The database fences (I1, I5):
 - `observe` runs again in the transaction, and must find the identity that the claim committed. All statements see one
   snapshot (connections.py).
 - After a conflict the transaction is repeated from its beginning, so it compares again.
+- `keep_if` is asked first (I14). A confirmation that its snapshot misses either conflicts with the step that deletes
+  the row, so that `keep_if` is asked again, or waits for that step and then finds no row.
 
 Invariants:
 
@@ -19,27 +21,35 @@ Must not know: the driver.
 import asyncio
 import hashlib
 import random
-from collections.abc import Mapping, Sequence
-from typing import ClassVar
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
+from typing import ClassVar, TypeVar
 
 from typing_extensions import override
 
 from garbagetruck.backoff import Backoff
-from garbagetruck.cluster.cleanup.handler import ABSENT, NOT_OBSERVED, CleanupCall, CleanupResult, Handler, NotYet
+from garbagetruck.cluster.cleanup.handler import ABSENT, NOT_OBSERVED, CleanupCall, CleanupResult, Handler, Keep, NotYet
 from garbagetruck.cluster.cleanup.handlers import STOPPED, AttemptError, changed
-from garbagetruck.cluster.cleanup.handlers.sql.connections import ConflictError, Connections, Transaction
+from garbagetruck.cluster.cleanup.handlers.sql.connections import (
+    CommitUnknownError,
+    ConflictError,
+    Connections,
+    Transaction,
+)
 from garbagetruck.cluster.cleanup.handlers.sql.options import SCHEME, Catalogue, SqlOptions, Statement, read_password
-from garbagetruck.cluster.cleanup.handlers.sql.parameters import built_in_values
+from garbagetruck.cluster.cleanup.handlers.sql.parameters import SqlText, built_in_values
 from garbagetruck.cluster.cleanup.running import RunBlocking
 from garbagetruck.cluster.cleanup.settings import HandlerSettingsError
 
 OBSERVED_ROWS_MAX = 1_000
 CHECK_TIMEOUT_S = 20.0
 CONFLICTS_MAX = 50
-"""How often one attempt repeats its transaction after a serialization failure or a deadlock."""
+"""How often one attempt repeats its transaction after a serialization failure, a deadlock or a table's rewrite."""
 CONFLICT_PAUSE_S_MIN = 0.005
 CONFLICT_PAUSE_S_MAX = 0.25
 """The pause before that is random, below a bound that doubles from the first of these to the second."""
+
+AnswerT = TypeVar("AnswerT")
 
 
 class SqlHandler(Handler):
@@ -97,23 +107,21 @@ class SqlHandler(Handler):
     @override
     async def observe(self, parameters: Mapping[str, str]) -> str:
         statement = self._catalogue.find(parameters)
-        if statement.observe is None and statement.unless is None:
+        if not statement.queries:
             return NOT_OBSERVED
         assert self._connections is not None, "the handler was started"
-        values = statement.values(parameters)
-        async with self._connections.transaction(statement.parameters, readonly=True) as transaction:
-            if not (because := await _reason_to_wait(transaction, statement, values)):
-                return await _identity(transaction, statement, values)
-        raise NotYet(because, again_in_s=statement.unless_every_s)
+        return await _transact(self._connections, statement, partial(_observe, statement, statement.values(parameters)))
 
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
         assert self._connections is not None, "the handler was started"
         statement = self._catalogue.find(call.parameters)
         try:
-            return await _commit(self._connections, statement, call)
+            return await _transact(self._connections, statement, partial(_run, statement, call), call)
+        except NotYet as answer:  # the reason came up since the claim
+            return CleanupResult.accepted(str(answer), again_in_s=answer.again_in_s, put_off=True, untouched=True)
         except AttemptError as error:
-            return error.result()
+            return error.result(untouched=not isinstance(error, CommitUnknownError))
 
     def _check_password_file(self) -> None:
         if self._options.password_file:
@@ -140,11 +148,10 @@ class SqlHandler(Handler):
 async def _problems_with(connections: Connections, statement: Statement) -> list[str]:
     """Return the server's error for each text of a statement. Raise errors that concern the whole database."""
     texts = [(f"steps[{at}]", step.sql) for at, step in enumerate(statement.steps)]
-    texts += [("observe", statement.observe)] if statement.observe is not None else []
-    texts += [("unless", statement.unless)] if statement.unless is not None else []
+    texts += statement.queries.items()
     problems = []
-    async with connections.transaction(statement.parameters, readonly=True):
-        pass  # so that an error below is the statement's
+    async with connections.transaction(statement.parameters, readonly=True) as transaction:
+        await transaction.check_snapshot()  # so that an error below is the statement's
     for option, sql in texts:
         try:
             async with connections.transaction(statement.parameters, readonly=True) as transaction:
@@ -155,27 +162,53 @@ async def _problems_with(connections: Connections, statement: Statement) -> list
     return problems
 
 
-async def _commit(connections: Connections, statement: Statement, call: CleanupCall) -> CleanupResult:
-    """Run the transaction, and again after each conflict while there is time. Raises as `_run` does."""
+async def _transact(
+    connections: Connections,
+    statement: Statement,
+    work: Callable[[Transaction], Awaitable[AnswerT]],
+    call: CleanupCall | None = None,
+) -> AnswerT:
+    """Run `work` in a transaction, and again after each conflict while there is time. Read-only without a `call`."""
     conflicts, backoff = 0, Backoff(CONFLICT_PAUSE_S_MIN, CONFLICT_PAUSE_S_MAX)
     while True:
         try:
-            async with connections.transaction(statement.parameters) as transaction:
-                return await _run(transaction, statement, call)
+            async with connections.transaction(statement.parameters, readonly=call is None) as transaction:
+                try:
+                    answer = await work(transaction)
+                except (AttemptError, Keep, NotYet):  # these are conclusions from the snapshot, too
+                    await transaction.check_snapshot()
+                    raise
+                await transaction.check_snapshot()
+                if call is not None:
+                    _proceed(call)
+                return answer
         except ConflictError:
-            if conflicts == CONFLICTS_MAX or call.remaining_s() < 2 * CONFLICT_PAUSE_S_MAX:
+            if conflicts == CONFLICTS_MAX or (call is not None and call.remaining_s() < 2 * CONFLICT_PAUSE_S_MAX):
                 raise
         await asyncio.sleep(random.uniform(0, backoff.next_s()))  # the whole range spreads rival transactions best
         conflicts += 1
 
 
-async def _run(transaction: Transaction, statement: Statement, call: CleanupCall) -> CleanupResult:
-    """All of one attempt but its commit. Raises `AttemptError`, which rolls the transaction back."""
+async def _observe(statement: Statement, values: Mapping[str, str], transaction: Transaction) -> str:
+    """Return the target's identity. Raises `Keep` and `NotYet` where the statement's conditions say so."""
+    if (row := await _first_row(transaction, statement.keep_if, values)) is not None:
+        if row == (False,):  # as from EXISTS or count(*), whose row would keep every resource for ever
+            problem = (
+                f"`keep_if` of {statement.name} answers {row[0]}; put the condition in WHERE, so that it finds no row"
+            )
+            raise AttemptError(problem)
+        raise Keep(_reason_in(row) or f"`keep_if` of {statement.name} finds a row")
+    if (row := await _first_row(transaction, statement.unless, values)) is not None:
+        because = _reason_in(row) or f"`unless` of {statement.name} finds a row"
+        raise NotYet(because, again_in_s=statement.unless_every_s)
+    return await _identity(transaction, statement, values)
+
+
+async def _run(statement: Statement, call: CleanupCall, transaction: Transaction) -> CleanupResult:
+    """All of one attempt but its commit. Whatever it raises rolls the transaction back."""
     given = statement.values(call.parameters)
     values = {**given, **built_in_values(call)}
-    if because := await _reason_to_wait(transaction, statement, given):  # it came up since the claim
-        return CleanupResult.accepted(because, again_in_s=statement.unless_every_s, put_off=True)
-    before = await _identity(transaction, statement, given)
+    before = await _observe(statement, given, transaction)
     if before != call.identity:
         raise changed(call.identity, before)
     parts: list[tuple[str, int]] = []
@@ -196,7 +229,6 @@ async def _run(transaction: Transaction, statement: Statement, call: CleanupCall
             f" not lower than {call.fencing_token}, or a trigger keeps them; nothing was changed"
         )
         raise AttemptError(message, of_target=True)
-    _proceed(call)
     return CleanupResult.done() if _was_there(before, parts) else CleanupResult.already_gone()
 
 
@@ -208,18 +240,18 @@ def _was_there(identity: str, parts: Sequence[tuple[str, int]]) -> bool:
     return any([rows for verb, rows in parts if verb != "INSERT"] or [rows for _, rows in parts])
 
 
-async def _reason_to_wait(transaction: Transaction, statement: Statement, values: Mapping[str, str]) -> str:
-    """The first column of the first row that `unless` finds; empty only when it finds none."""
-    if statement.unless is None:
-        return ""
-    prepared = await transaction.prepare(statement.unless)
-    match await prepared.rows(values, 1):
-        case []:
-            return ""
-        case [(str(reason), *_)] if reason.strip():
-            return " ".join(reason.split())
-        case _:
-            return f"`unless` of {statement.name} finds a row"
+async def _first_row(
+    transaction: Transaction, query: SqlText | None, values: Mapping[str, str]
+) -> tuple[object, ...] | None:
+    if query is None:
+        return None
+    prepared = await transaction.prepare(query)
+    return next(iter(await prepared.rows(values, 1)), None)
+
+
+def _reason_in(row: tuple[object, ...]) -> str:
+    """The text in the first column, on one line; empty if that is no text."""
+    return " ".join(row[0].split()) if row and isinstance(row[0], str) else ""
 
 
 def _proceed(call: CleanupCall) -> None:

@@ -213,6 +213,12 @@ class Statement:
     unless_every_s: float
 
     @property
+    def queries(self) -> dict[str, SqlText]:
+        """The texts that only read, by their options' names."""
+        texts = {"observe": self.observe, "keep_if": self.keep_if, "unless": self.unless}
+        return {option: text for option, text in texts.items() if text is not None}
+
+    @property
     def is_fenced(self) -> bool:
         """Whether it spares re-created rows, by `observe` or by tokens."""
         return self.observe is not None or all(FENCING_TOKEN in step.sql.names for step in self.steps)

@@ -1,0 +1,43 @@
+"""A real PgBouncer in front of a test's database."""
+
+import asyncio
+import secrets
+import subprocess
+from contextlib import asynccontextmanager
+
+from garbagetruck.storage.embedded.server import HOST, USER, account_for_server
+from tests import programs
+from tests.integration.ports import reserved_port
+from tests.support.waiting import eventually
+
+
+@asynccontextmanager
+async def pooler(database, reachable_folder, mode, dropped=""):
+    """Runs one with a single server connection for each user, which all clients share. Gives its port."""
+    program = programs.program("pgbouncer")
+    server, folder = database.server, reachable_folder / secrets.token_hex(4)
+    folder.mkdir()
+    users = {USER: server.password_file.read_text(), f"r{database.schema}": "of-a-reader"}
+    (folder / "users").write_text("".join(f'"{name}" "{password}"\n' for name, password in users.items()))
+    port = reserved_port()
+    (folder / "ini").write_text(
+        f"[databases]\npostgres = host={HOST} port={server.port}\n[pgbouncer]\nlisten_addr = {HOST}\n"
+        f"listen_port = {port}\nunix_socket_dir =\nauth_type = scram-sha-256\nauth_file = {folder}/users\n"
+        f"pool_mode = {mode}\ndefault_pool_size = 1\nignore_startup_parameters = {dropped}\n"
+    )
+    runs_as = account_for_server()
+    for path in (folder, *folder.iterdir()):
+        runs_as.give(path)
+    with (folder / "log").open("w") as log:
+        process = await asyncio.to_thread(subprocess.Popen, runs_as.command(program, folder / "ini"), stderr=log)
+
+    async def is_up():
+        assert process.poll() is None, (folder / "log").read_text()
+        return "process up" in (folder / "log").read_text()
+
+    try:
+        await eventually(is_up)
+        yield port
+    finally:
+        process.kill()
+        process.wait()
