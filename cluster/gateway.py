@@ -97,6 +97,10 @@ class CleanupResolver(Protocol):
         """
         ...
 
+    def may_keep(self, handler: str, parameters: Mapping[str, str]) -> bool:
+        """Whether this cleanup, which `complete` accepted, can decide to keep its resource."""
+        ...
+
     def knows(self, handler: str) -> bool:
         """Whether it is registered on this node."""
         ...

@@ -11,6 +11,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 from garbagetruck.cluster.machine import sentences
+from garbagetruck.cluster.machine.keeps import KEEPS_MIB_DEFAULT
+from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import KEEP_REFUSED_HOLD, LONG_MS, REFUSED_HOLD, ResourceState, Tombstone
 from garbagetruck.cluster.machine.queries import Queries
 from garbagetruck.durations import format_remaining
@@ -19,6 +21,9 @@ from garbagetruck.plurals import counted
 LIST = "garbagetruck cleanup list"
 RESUME = "garbagetruck cleanup resume"
 DEAD_LETTERS_READ_MAX = 8
+SET_KEEPS = "garbagetruck namespace limits --keeps-mib-max"
+KEEPS_WARNING_SHARE = 0.7
+"""The share of their budget at which `status` warns that the oldest keeps will be forgotten."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +68,24 @@ def finds_nothing(machine: Queries) -> Iterator[Notice]:
             f"for example {cleaned.example}{where}; if they name the wrong place, the real data is never deleted"
         )
         yield Notice("finds_nothing", text, f"{LIST} -n {name} --state done --outcome already_gone", namespace=name)
+
+
+def keep_warnings(machine: Machine, clock_ms: int) -> Iterator[str]:
+    """Warn if keeps are not remembered, or soon will not all be. A budget of 0 is an operator's choice."""
+    facts = machine.keeps()
+    if not facts.budget_is_set and machine.level_to_adopt is None:
+        risk = "keeps are not remembered, so a later lease with the same cleanup deletes a kept thing"
+        if machine.features.remembered_keeps:
+            yield f"{risk}; unless a program erases that way, run `{SET_KEEPS} {KEEPS_MIB_DEFAULT}`"
+        else:
+            yield f"{risk}; that needs version 0.3 on every member"
+    elif facts.remembered and facts.bytes >= facts.bytes_max * KEEPS_WARNING_SHARE:
+        mib_max = facts.bytes_max >> 20
+        state = f"is {min(facts.bytes / facts.bytes_max, 1):.0%} full, and then forgets the oldest"
+        if facts.forgotten:
+            reach = format_remaining(max(0, clock_ms - facts.since_ms))
+            state = f"has forgotten {counted(facts.forgotten, 'keep')}, and is complete only for the last {reach}"
+        yield f"the memory of keeps ({mib_max} MiB) {state}; raise it with `{SET_KEEPS} {2 * mib_max}`"
 
 
 def _pauses(machine: Queries, clock_ms: int) -> Iterator[Notice]:
@@ -125,6 +148,12 @@ def _unfinished(machine: Queries) -> Iterator[Notice]:
                 f"garbagetruck resource {verb} -n {name} --hold {REFUSED_HOLD}" for verb in ("list", "unhold")
             )
             yield Notice("holder_refused", text, look, go_on, name)
+        if number := usage.contains_kept:
+            text = (
+                f"namespace {name} has {counted(number, 'orphan')} whose target contains something kept; erase all "
+                "of it with `lease acquire --unkeep`, or give the orphan up with `resource forget`"
+            )
+            yield Notice("contains_kept", text, f"garbagetruck cleanup preview -n {name}", namespace=name)
         if usage.dead_letters:
             yield _dead_letters(machine, name, usage.dead_letters)
     summary = machine.summary()

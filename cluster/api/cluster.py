@@ -242,6 +242,7 @@ def _status(
     add_notices(status.cleanup, view.machine, view.clock_ms, heard.get(where.leader_id))
     status.cleanup.unknown_handlers.extend(unknown_handlers(heard.values()))
     status.warnings.extend(expiry_warnings(heard.values(), call.node.access.wall_ms()))  # the cluster stays healthy
+    status.warnings.extend(notices.keep_warnings(view.machine, view.clock_ms))
     if not call.rights.sees(""):
         _hide_others(status, call.rights.sight)
     return status
@@ -489,6 +490,18 @@ def _fleet_brake(machine: Machine) -> cluster_pb2.FleetBrakeStatus:
     )
 
 
+def _keep_status(machine: Machine) -> cluster_pb2.KeepStatus:
+    facts = machine.keeps()
+    return cluster_pb2.KeepStatus(
+        remembered=facts.remembered,
+        count=facts.count,
+        bytes=facts.bytes,
+        forgotten=facts.forgotten,
+        since_ms=facts.since_ms,
+        since_wall_ms=machine.time_of_day(facts.since_ms) if facts.since_ms else 0,
+    )
+
+
 def add_notices(status: cluster_pb2.CleanupStatus, machine: Machine, clock_ms: int, leader: NodeStatus | None) -> None:
     """Add the cleanup notices. Only the leader cleans, so only its handlers count."""
     unknown, disabled = (leader.unknown_handlers, leader.disabled_handlers) if leader is not None else ((), ())
@@ -503,7 +516,7 @@ def add_notices(status: cluster_pb2.CleanupStatus, machine: Machine, clock_ms: i
 def add_counts(status: cluster_pb2.ClusterStatus, machine: Machine, clock_ms: int) -> None:
     """Add the machine's counts and bounds to a status."""
     summary = machine.summary()
-    bounds = machine.bounds
+    bounds, keeps = machine.bounds, machine.keeps()
     status.leases = summary.leases
     status.sessions = summary.sessions
     status.resources = summary.resources
@@ -519,6 +532,8 @@ def add_counts(status: cluster_pb2.ClusterStatus, machine: Machine, clock_ms: in
             pause_reason=machine.cleanups_pause_reason,
             deleted=summary.deleted,
             already_gone=summary.already_gone,
+            kept=summary.kept,
+            contains_kept=summary.contains_kept,
             goes_on=summary.goes_on,
             accepted=summary.accepted,
             not_yet=summary.postponed,
@@ -539,6 +554,7 @@ def add_counts(status: cluster_pb2.ClusterStatus, machine: Machine, clock_ms: in
             ],
         )
     )
+    status.keeps.CopyFrom(_keep_status(machine))
     status.bounds.CopyFrom(
         cluster_pb2.ClusterBounds(
             ttl_ms_min=bounds.ttl_ms_min,
@@ -547,6 +563,7 @@ def add_counts(status: cluster_pb2.ClusterStatus, machine: Machine, clock_ms: in
             events_max=bounds.events_max,
             stories_ms_max=machine.stories_ms_max,
             history_mib_max=machine.history_mib_max,
+            keeps_mib_max=keeps.bytes_max >> 20,
             namespaces_max=bounds.namespaces_max,
             leases_per_resource_max=bounds.leases_per_resource_max,
             holds_per_resource_max=bounds.holds_per_resource_max,

@@ -5,6 +5,7 @@ translate the outcome. A refusal or an error gets its status in `errors.py`.
 """
 
 import asyncio
+import hashlib
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
@@ -16,6 +17,7 @@ from garbagetruck.cluster.api import access, errors, pages, translate
 from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, STALE, Call, accepted, require
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import REQUEST_ID_BYTES_MAX, check_text
+from garbagetruck.cluster.ids import ID_LENGTH, id_of
 from garbagetruck.cluster.machine.model import CleanupSpec, EndReason
 from garbagetruck.cluster.machine.operations import (
     AcquireLease,
@@ -159,6 +161,8 @@ async def release(call: Call, request: lease_pb2.ReleaseRequest) -> lease_pb2.Re
 async def batch_release(call: Call, request: lease_pb2.BatchReleaseRequest) -> lease_pb2.BatchReleaseResponse:
     if request.holder:
         outcome = await _release_holder(call, request)
+    elif request.acquire_request_ids or request.session_id:
+        outcome = await _release(call, request, _leases_of_acquires(call, request), request.reason)
     else:
         call.check_items("lease_ids", len(request.lease_ids))
         outcome = await _release(call, request, tuple(request.lease_ids), request.reason)
@@ -185,9 +189,29 @@ async def _release(
     return _with_denied(await call.submit(operation, LeasesReleased), denied)
 
 
-async def _release_holder(call: Call, request: lease_pb2.BatchReleaseRequest) -> LeasesReleased:
+def _leases_of_acquires(call: Call, request: lease_pb2.BatchReleaseRequest) -> tuple[str, ...]:
     if request.lease_ids:
-        raise errors.invalid("lease_ids", "is given together with holder; give one of the two")
+        raise errors.invalid("lease_ids", "is given together with acquire_request_ids; give one of the two")
+    if request.keep_resource:
+        raise errors.invalid("keep_resource", "goes with lease_ids only, not with acquire_request_ids")
+    require("session_id", request.session_id)
+    call.check_items("acquire_request_ids", len(request.acquire_request_ids))
+    return tuple(_lease_id_of(request.session_id, each) for each in request.acquire_request_ids)
+
+
+def _lease_id_of(session_id: str, request_id: str) -> str:
+    """The id of the lease that a session's acquire with a unique request id makes. Every node derives the same.
+
+    So a caller that got no answer can release that lease, however much later. Without the session's id it is as
+    unguessable as a drawn one, and nobody can make it equal another id.
+    """
+    return id_of(hashlib.blake2b(f"{session_id}\n{request_id}".encode(), digest_size=ID_LENGTH).digest())
+
+
+async def _release_holder(call: Call, request: lease_pb2.BatchReleaseRequest) -> LeasesReleased:
+    if request.lease_ids or request.acquire_request_ids:
+        field = "lease_ids" if request.lease_ids else "acquire_request_ids"
+        raise errors.invalid(field, "is given together with holder; give one of the two")
     if request.keep_resource:
         raise errors.invalid("keep_resource", "goes with lease_ids only, not with holder")
     foreign = not call.rights.owns(request.holder)
@@ -316,6 +340,10 @@ def _cleanups(call: Call, request: lease_pb2.AcquireRequest | lease_pb2.AcquireI
         raise
     if request.HasField("cleanup"):
         raise errors.invalid("cleanups", "is given together with cleanup; give one of the two")
+    for position, spec in enumerate(request.cleanups[1:], 1):
+        if call.node.cleanups.may_keep(spec.handler, spec.parameters):
+            problem = "can keep the resource (keep_if), but only before anything is deleted; put it first in the list"
+            raise errors.invalid(f"cleanups[{position}]", problem)
     return found
 
 
@@ -331,11 +359,12 @@ def _checked_acquire(
         cleanup, *later = _cleanups(call, request)
     elif request.HasField("cleanup"):
         cleanup = _cleanup(call, request.cleanup)
+    is_resolvable = request.unique_request_id and request.session_id and request.request_id
     asked = AcquireLease(
         entered_ms=call.entered_ms,
         namespace=call.namespace,
         request_id=request_id,
-        lease_id=call.node.draw_id(),
+        lease_id=_lease_id_of(request.session_id, request.request_id) if is_resolvable else call.node.draw_id(),
         resource=request.resource,
         holder=request.holder,
         ttl_ms=request.ttl_ms,
@@ -346,15 +375,24 @@ def _checked_acquire(
         renewed=request.renewed and not request.session_id,
         existing=request.existing,
         later=tuple(later),
+        unkeep=request.unkeep,
+        generation=request.generation,
     )
     call.check(asked)
+    return call.with_certificate(asked) if call.node.machine.features.generations else _for_older_members(call, asked)
+
+
+def _for_older_members(call: Call, asked: AcquireLease) -> AcquireLease:
+    """During an upgrade, drop the options that make no difference yet, and refuse those that do."""
     machine = call.node.machine
-    refusal = None if machine.features.acquire_options else machine.not_enabled((asked,))
+    if not machine.readable.remembered_keeps:
+        asked = replace(asked, unkeep=False)  # no keep is remembered
+    refusal = machine.not_enabled((asked,))
     if refusal is None:
         return call.with_certificate(asked)
-    if asked.existing or later:
+    if asked.existing or asked.later or asked.generation:
         raise errors.of_refusal(refusal)
-    return replace(asked, renewed=False)  # during an upgrade; the lease's first renewal shows the same
+    return replace(asked, renewed=False)  # the lease's first renewal shows the same
 
 
 def _granted(call: Call, operation: AcquireLease, outcome: Outcome) -> lease_pb2.Lease:
@@ -364,13 +402,14 @@ def _granted(call: Call, operation: AcquireLease, outcome: Outcome) -> lease_pb2
         missing, told = outcome.reason is Reason.RESOURCE_NOT_FOUND, dict(outcome.metadata)
         if missing and (other := machine.lookalike(namespace, operation.resource)) and sees(namespace, other):
             message = f"{outcome.message}; did you mean {other!a} in place of {operation.resource!a}?"
-            outcome = replace(outcome, message=message, metadata=(("similar_resource", other),))
+            outcome = replace(outcome, message=message, metadata=(*outcome.metadata, ("similar_resource", other)))
         elif "target" in told and not sees(told.get("owner_namespace", ""), told.get("owner", "")):
             message = f"the cleanup's target {told['target']!r} is, or overlaps, another resource's; choose another"
             outcome = replace(outcome, message=message, metadata=(("target", told["target"]),))
         raise errors.of_refusal(outcome)
     assert isinstance(outcome, LeaseGranted), outcome
     lease = translate.lease_message(outcome.lease)
+    lease.generation, lease.kept, lease.contains_kept = outcome.generation, outcome.kept, outcome.contains_kept
     if (other := machine.lookalike(namespace, operation.resource, lease.fencing_token)) and sees(namespace, other):
         lease.similar_resource = other
     return lease

@@ -90,6 +90,7 @@ def _message(namespace: Namespace, view: ReadView) -> namespace_pb2.Namespace:
             due=usage.due,
             claimed=usage.claimed,
             dead_letters=usage.dead_letters,
+            keeps=usage.keeps,
         ),
         revision=namespace.revision,
     )

@@ -25,6 +25,7 @@ BYTES_MAX: Mapping[str, int] = MappingProxyType(
     {
         "namespace": validation.NAMESPACE_BYTES_MAX,
         "request_id": REQUEST_ID_BYTES_MAX,
+        "acquire_request_ids": REQUEST_ID_BYTES_MAX,
         "resource": validation.RESOURCE_BYTES_MAX,
         "name_prefix": validation.RESOURCE_BYTES_MAX,
         "holder": validation.HOLDER_BYTES_MAX,

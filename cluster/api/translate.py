@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 from garbagetruck.cluster.api.errors import invalid
 from garbagetruck.cluster.machine import sentences
 from garbagetruck.cluster.machine.model import (
+    KEPT,
     Answer,
     AnswerKind,
     Claim,
@@ -18,13 +19,16 @@ from garbagetruck.cluster.machine.model import (
     Hold,
     Labels,
     LeaseState,
+    Outcomes,
     Resource,
     ResourceState,
     Tombstone,
+    overall,
 )
 from garbagetruck.cluster.machine.obstacles import Obstacle
 from garbagetruck.cluster.machine.outcomes import LeaseView
 from garbagetruck.cluster.machine.queries import Queries, Story
+from garbagetruck.cluster.machine.resources import outcomes_so_far
 from garbagetruck.durations import format_remaining
 from garbagetruck.plurals import counted
 from garbagetruck.v1 import cleanup_pb2, cleanup_spec_pb2, event_pb2, lease_pb2, resource_pb2
@@ -88,6 +92,7 @@ OUTCOMES: Mapping[CleanupOutcome, event_pb2.CleanupOutcome.ValueType] = {
     CleanupOutcome.DELETED: event_pb2.CLEANUP_OUTCOME_DELETED,
     CleanupOutcome.ALREADY_GONE: event_pb2.CLEANUP_OUTCOME_ALREADY_GONE,
     CleanupOutcome.SETTLED: event_pb2.CLEANUP_OUTCOME_SETTLED,
+    CleanupOutcome.KEPT: event_pb2.CLEANUP_OUTCOME_KEPT,
 }
 TYPES_BY_NUMBER: Mapping[int, EventType] = {number: each for each, number in TYPES.items()}
 
@@ -107,7 +112,12 @@ def event_message(event: Event, machine: Queries) -> event_pb2.Event:
         at_wall_ms=machine.time_of_event(event),
         cleanup_outcome=OUTCOMES[event.outcome],
         target=machine.target_of(event) if event.outcome else "",
+        step_outcomes=_step_outcomes(event.outcomes),
     )
+
+
+def _step_outcomes(outcomes: Outcomes) -> list[event_pb2.CleanupOutcome.ValueType] | None:
+    return [OUTCOMES[each] for each in outcomes] if outcomes else None
 
 
 def event_types(numbers: Iterable[int]) -> frozenset[EventType]:
@@ -163,6 +173,12 @@ def ending_of(cleaned: Tombstone) -> str:
     return told
 
 
+def _endings_of(cleaned: Tombstone) -> str:
+    """How all of a resource's cleanups ended."""
+    earlier = zip(cleaned.steps.cleanups if cleaned.steps else (), cleaned.outcomes[:-1], strict=False)
+    return "; ".join((*(f"{ENDINGS[outcome]} {each.target}" for each, outcome in earlier), ending_of(cleaned)))
+
+
 def progress_of(resource: Resource, answer: Answer | None, clock_ms: int | None = None) -> str:
     """The handler's last answer as a sentence; empty before any. With `clock_ms`, it names the next attempt."""
     if answer is None and not resource.last_error:
@@ -194,9 +210,10 @@ def resource_message(
             cleaned_ms=resource.cleaned_ms,
             attempts=resource.attempts,
             cleaned_wall_ms=machine.time_of_day(resource.cleaned_ms),
-            cleanup_outcome=outcome_of(resource, machine),
-            outcome_detail=ending_of(resource),
+            cleanup_outcome=OUTCOMES[overall(resource.outcomes or (resource.outcome,))],
+            outcome_detail=_endings_of(resource),
             steps=steps_of(resource),
+            step_outcomes=_step_outcomes(resource.outcomes),
         )
     return resource_pb2.Resource(
         namespace=resource.namespace,
@@ -225,6 +242,7 @@ def resource_message(
         cleanup_outcome=outcome_of(resource, machine),
         outcome_detail=progress_of(resource, machine.answer(resource)),
         steps=steps_of(resource),
+        step_outcomes=_step_outcomes(outcomes_so_far(resource) if resource.outcomes else ()),
     )
 
 
@@ -327,6 +345,8 @@ HOLDERS_NAMED_MAX = 3
 """How many holders the summary names."""
 PROGRESS_OBSTACLES = frozenset({"backoff", "not_yet", "accepted"})
 """Obstacles that only repeat what the handler said last."""
+LASTING_OBSTACLES = frozenset({"kept", "contains_kept", "hold", "paused"})
+"""Obstacles that only a person lifts. The summary names them before a grace or a lease."""
 
 
 def story_message(told: Story, machine: Queries, clock_ms: int) -> resource_pb2.ExplainResponse:
@@ -338,6 +358,8 @@ def story_message(told: Story, machine: Queries, clock_ms: int) -> resource_pb2.
         history=[event_message(each, machine) for each in told.events],
         ended_leases=[lease_message(each, machine) for each in told.ended_leases],
         embargo_until_ms=told.embargo_until_ms,
+        kept=told.kept_ms is not None,
+        kept_wall_ms=0 if told.kept_ms is None else machine.time_of_day(told.kept_ms + 999),
     )
 
 
@@ -352,6 +374,8 @@ def summary_of(told: Story, clock_ms: int, grace_ms: int = 0) -> str:
 
 def _summary_of_end(told: Story, clock_ms: int) -> str:
     match told.record:
+        case None if told.kept_ms is not None or (told.events and KEPT in told.events[-1].outcomes):
+            return _summary_of_keep(told, clock_ms)
         case None if not told.events:
             return "off the books, and nothing more is remembered of it"
         case None:
@@ -367,6 +391,8 @@ def _summary_of_end(told: Story, clock_ms: int) -> str:
             if not cleaned.claim_token:
                 said = [each.detail for each in told.events if each.type is EventType.CLEANUP_DONE]
                 return f"settled by hand {ago} ago ({said[-1] if said else 'by an operator'}); no handler ended it"
+            if cleaned.outcomes:
+                return f"all its cleanups were done {ago} ago: {_endings_of(cleaned)}"
             if cleaned.steps is not None:
                 earlier = ", ".join(each.target for each in cleaned.steps.cleanups[:-1])
                 return f"all its cleanups were done {ago} ago: first {earlier}; then {ending_of(cleaned)}"
@@ -381,14 +407,37 @@ def _summary_of_end(told: Story, clock_ms: int) -> str:
             raise AssertionError(message)
 
 
+def _summary_of_keep(told: Story, clock_ms: int) -> str:
+    """Of a name without a resource, which was kept, or whose last generation met a kept target."""
+    last = told.events[-1] if told.events and KEPT in told.events[-1].outcomes else None
+    ended = "" if last is None else f"{last.detail}, {_span(clock_ms - last.at_ms)} ago"
+    if last is not None and len(set(last.outcomes)) > 1:
+        ended += f" (its cleanups: {', '.join(each.replace('_', ' ') or 'done' for each in last.outcomes)})"
+    if told.kept_ms is None:
+        return f"{ended}; the cluster remembers no keep under this name"
+    return f"{ended or f'kept {_span(clock_ms - told.kept_ms)} ago'}; it is not cleaned until `lease acquire --unkeep`"
+
+
+def _after_last_lease(resource: Resource, told: Story, grace_ms: int) -> str:
+    """What happens to a resource that is in use, as the end of a sentence."""
+    if resource.cleanup is None:
+        return "" if told.kept_ms is None else "; it was kept, so it is not cleaned"
+    if lasting := next((each for each in told.obstacles if each.kind in LASTING_OBSTACLES), None):
+        return f"; after the last one it is not cleaned, because {description_of(lasting)}"
+    when = "as soon as" if resource.grace_ended else f"{_span(grace_ms)} after"
+    ordered = ", by an operator's order" if resource.grace_ended else ""
+    spared = f", except for what is kept: {', '.join(told.kept_targets)}" if told.kept_targets else ""
+    return f"; {when} the last one ends it is cleaned{ordered}{spared}"
+
+
 def _summary_of_resource(resource: Resource, told: Story, clock_ms: int, grace_ms: int) -> str:
     kept = f"; {told.kept_by} made it permanent, so it is never cleaned" if told.kept_by else ""
     if resource.state is ResourceState.LIVE:
         names = list(dict.fromkeys(each.holder for each in told.leases))
         more = ", ..." if len(names) > HOLDERS_NAMED_MAX or len(told.leases) < len(resource.leases) else ""
         holders = ", ".join(names[:HOLDERS_NAMED_MAX]) + more
-        after = f"; {_span(grace_ms)} after the last one ends it is cleaned" if resource.cleanup else ""
-        return f"in use: {counted(len(resource.leases), 'lease')} of {holders}{kept or after}"
+        after = kept or _after_last_lease(resource, told, grace_ms)
+        return f"in use: {counted(len(resource.leases), 'lease')} of {holders}{after}"
     since = f"an orphan for {_span(clock_ms - resource.orphaned_ms)}"
     if kept:
         return since + kept
@@ -400,13 +449,14 @@ def _summary_of_resource(resource: Resource, told: Story, clock_ms: int, grace_m
         return f"{since}, and being cleaned by {resource.claim.executor} (attempt {resource.claim.attempt}){before}"
     if resource.state is ResourceState.DEAD_LETTER:
         return f"{since}; {counted(resource.failures, 'attempt')} to clean it failed, and it waits for an operator"
-    first = next((each for each in told.obstacles if each.kind not in PROGRESS_OBSTACLES), None)
+    found = [each for each in told.obstacles if each.kind not in PROGRESS_OBSTACLES]
+    first = min(found, key=lambda each: each.kind not in LASTING_OBSTACLES, default=None)
     if first is None:
         return f"{since}; {progress or 'its cleanup is due and waits for its turn'}"
     if progress:
         since = f"{since}; {progress_of(resource, told.answer)}"
     until = f", for {_span(first.until_ms - clock_ms)} more" if first.until_ms > clock_ms else ""
-    return f"{since}; not cleaned yet because {description_of(first)}{until}"
+    return f"{since}; not cleaned{'' if first.kind == 'kept' else ' yet'} because {description_of(first)}{until}"
 
 
 def _span(span_ms: int) -> str:

@@ -5,7 +5,7 @@ An upgrade frees nothing that a brake holds: where a fact was not recorded, the 
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import brakes, namespaces, resources, transitions
+from garbagetruck.cluster.machine import brakes, keeps, namespaces, resources, transitions
 from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.model import DEFAULT_NAMESPACE, EXPIRY, Namespace, Retiming
 from garbagetruck.cluster.machine.state import State
@@ -52,10 +52,20 @@ def _retime_orphans(state: State) -> None:
         resources.retime(state, Retiming(name))
 
 
+def _is_new(state: State) -> bool:
+    """Only a new cluster gets new defaults. One that has run before has a bound on stories by now."""
+    return not state.stories_ms_max
+
+
 def _lengthen_retries(state: State) -> None:
-    """Only a new cluster gets the new default. One that has run before has a bound on stories by now."""
-    if not state.stories_ms_max and state.namespaces[DEFAULT_NAMESPACE] == Namespace(DEFAULT_NAMESPACE):
+    if _is_new(state) and state.namespaces[DEFAULT_NAMESPACE] == Namespace(DEFAULT_NAMESPACE):
         state.namespaces.put(DEFAULT_NAMESPACE, Namespace(DEFAULT_NAMESPACE, cleanup=namespaces.DEFAULT_CLEANUP))
+
+
+def _remember_keeps(state: State) -> None:
+    """In a cluster that has run before, a program may erase a kept thing by leasing it again."""
+    if _is_new(state):
+        keeps.set_budget(state, keeps.KEEPS_MIB_DEFAULT)
 
 
 _STEPS = (
@@ -64,4 +74,5 @@ _STEPS = (
     (Features.brake_time_limits, _restart_brakes),
     (Features.retiming, _retime_orphans),
     (Features.long_retries, _lengthen_retries),
+    (Features.remembered_keeps, _remember_keeps),
 )

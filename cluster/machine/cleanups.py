@@ -7,14 +7,16 @@ Invariants (I1, I4, I5):
   until the claim's deadline, unless the executor reports the target gone. Meanwhile it is neither claimed nor leased.
 - Of several cleanups, only the current one is claimed or settled as done. Giving up ends all that are left.
 - A held resource is neither settled nor forgotten: the hold must be removed first.
+- A kept target is never claimed (I14). A resource with a kept step is forgotten in the end, never called cleaned.
 """
 
 import xxhash
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import brakes, leases, obstacles, resources, sentences, transitions
+from garbagetruck.cluster.machine import brakes, keeps, leases, obstacles, resources, sentences, transitions
 from garbagetruck.cluster.machine.model import (
     AGAIN_MS_MAX,
+    KEPT,
     RECENT_MAX,
     Answer,
     AnswerKind,
@@ -22,16 +24,21 @@ from garbagetruck.cluster.machine.model import (
     Cleaned,
     CleanupOutcome,
     EndReason,
+    Event,
     EventType,
+    Outcomes,
     ReportResult,
     Resource,
     ResourceState,
     Revival,
+    Steps,
     Tombstone,
+    overall,
 )
 from garbagetruck.cluster.machine.operations import (
     ClaimCleanup,
     ForgetResource,
+    KeepCleanup,
     PendingVerdict,
     PostponeCleanup,
     ReportCleanup,
@@ -49,6 +56,9 @@ from garbagetruck.plurals import counted
 REVIVED_AT_ONCE_MAX = 8
 """Dead letters that one successful cleanup makes due again."""
 OUTCOMES = {ReportResult.DONE: CleanupOutcome.DELETED, ReportResult.ALREADY_GONE: CleanupOutcome.ALREADY_GONE}
+_DELETED_NOTHING = frozenset({CleanupOutcome.ALREADY_GONE, KEPT})
+_OVER = CleanupReported(ResourceState.CLEANED, 0)
+"""Tells the executor that the resource has no cleanup left."""
 _PROGRESS = {
     ReportResult.GOES_ON: (AnswerKind.GOES_ON, EventType.CLEANUP_GOES_ON),
     ReportResult.ACCEPTED: (AnswerKind.ACCEPTED, EventType.CLEANUP_ACCEPTED),
@@ -112,10 +122,15 @@ def report(state: State, operation: ReportCleanup) -> CleanupReported | Refused:
         return reported
     error = sentences.given(_cut(operation.error))
     again_in_ms = _bounded(operation.again_in_ms)
+    if result is ReportResult.KEEP:
+        state.pending_verdicts.discard(resource.key)  # the attempt has ended, and its handler knows better
+        return _keep_whole(state, resource, error)
     if result in _PROGRESS:
         return _go_on(state, resource, result, error, again_in_ms, begun=not operation.put_off)
     if resource.key in state.pending_verdicts:
         return _report_under_verdict(state, resource, made, EventType.CLEANUP_FAILED, error)
+    if state.features.untouched_claims and _left_untouched(operation):
+        resource = transitions.mark_untouched(state, resource)
     if result is ReportResult.NOT_ATTEMPTED:
         changed = _wait_again(state, resource, made, error, failed=False)
         return CleanupReported(changed.state, changed.due_ms)
@@ -128,6 +143,11 @@ def report(state: State, operation: ReportCleanup) -> CleanupReported | Refused:
     if not operation.of_target and (result is ReportResult.FAILED or operation.last):
         _await_revival(state, changed)
     return CleanupReported(changed.state, changed.due_ms)
+
+
+def _left_untouched(report: ReportCleanup) -> bool:
+    """Without details, NOT_ATTEMPTED also stands for an attempt that has made progress."""
+    return report.untouched or (report.result is ReportResult.NOT_ATTEMPTED and report.detailed)
 
 
 def _await_revival(state: State, resource: Resource) -> None:
@@ -158,7 +178,7 @@ def _go_on(
     resources.note_late_attempt(state, resource, made, until_ms=state.passed_ms(again_in_ms))
     if resource.key in state.pending_verdicts:
         return _report_under_verdict(state, resource, made, event, because)
-    begins, due_ms = _keep_answer(state, resource, kind, because, again_in_ms, begun=begun)
+    begins, due_ms = _store_answer(state, resource, kind, because, again_in_ms, begun=begun)
     failures = 0 if kind is AnswerKind.GOES_ON else resource.failures
     changed = transitions.retry_later(state, resource, due_ms=due_ms, failures=failures, error=sentences.NOTHING)
     detail = sentences.reported(made, because)
@@ -171,18 +191,24 @@ def _go_on(
 
 def postpone(state: State, operation: PostponeCleanup, resource: Resource) -> CleanupReported | Refused:
     """Postpone a cleanup whose handler answered "not yet". Nothing was touched, so the resource can still be leased."""
-    seen = (resource.generation, resource.revision) == (operation.generation, operation.revision)
-    if not seen or resource.state is not ResourceState.DUE or resource.due_ms > state.clock_ms:
-        return Refused(Reason.CLEANUP_NOT_DUE, f"resource {resource.name!r} changed since it was looked at")
+    if refusal := _changed_since(state, operation, resource):
+        return refusal
     because = _cut(operation.because)
-    begins, due_ms = _keep_answer(state, resource, AnswerKind.NOT_YET, because, _bounded(operation.again_in_ms))
+    begins, due_ms = _store_answer(state, resource, AnswerKind.NOT_YET, because, _bounded(operation.again_in_ms))
     transitions.postpone(state, resource, due_ms)
     if begins:  # the same answer may repeat for years
         state.chronicle(EventType.CLEANUP_POSTPONED, resource, sentences.given(because))
     return CleanupReported(ResourceState.DUE, due_ms)
 
 
-def _keep_answer(
+def _changed_since(state: State, operation: PostponeCleanup | KeepCleanup, resource: Resource) -> Refused | None:
+    seen = (resource.generation, resource.revision) == (operation.generation, operation.revision)
+    if seen and resource.state is ResourceState.DUE and resource.due_ms <= state.clock_ms:
+        return None
+    return Refused(Reason.CLEANUP_NOT_DUE, f"resource {resource.name!r} changed since it was looked at")
+
+
+def _store_answer(
     state: State, resource: Resource, kind: AnswerKind, because: str, again_in_ms: int, *, begun: bool = False
 ) -> tuple[bool, int]:
     """Store an answer. Return whether it begins a run of its kind, and when the cleanup is due again.
@@ -246,42 +272,73 @@ def _done(state: State, resource: Resource, made: Claim, outcome: CleanupOutcome
     if outcome:
         answer = state.answers.rows.get(key)
         outcome = CleanupOutcome.DELETED if answer is not None and answer.begun else outcome
-        nothing = outcome is CleanupOutcome.ALREADY_GONE
-        _count_outcome(state, resource, nothing=nothing)
-        detail = sentences.found_nothing(made) if nothing else detail
+        _count(state, resource, outcome)
+        detail = sentences.found_nothing(made) if outcome is CleanupOutcome.ALREADY_GONE else detail
     rest = _complete(state, resource, outcome, detail, token=made.token)
     if rest is None:
-        return CleanupReported(ResourceState.CLEANED, 0)
+        return _OVER
     if pending is not None and pending.verdict is Verdict.ABANDONED:
         _carry_out(state, rest, pending)
     return CleanupReported(rest.state, rest.due_ms)
 
 
-def _count_outcome(state: State, resource: Resource, *, nothing: bool) -> None:
+def _count(state: State, resource: Resource, outcome: CleanupOutcome) -> None:
+    """Count the end of the current cleanup. A resource counts at its first deletion, or else at its end."""
+    if state.features.step_outcomes and resource.steps is not None and outcome is not KEPT:
+        before = resources.outcomes_so_far(resource)
+        found_nothing = not resource.steps.later and overall((*before, outcome)) is CleanupOutcome.ALREADY_GONE
+        if CleanupOutcome.DELETED in before or not (outcome is CleanupOutcome.DELETED or found_nothing):
+            return
     known = state.cleaned.rows.get(resource.namespace) or Cleaned(resource.namespace)
-    tally = Cleaned(
-        resource.namespace,
-        known.deleted + (not nothing),
-        known.already_gone + nothing,
-        ((known.recent << 1) | nothing) & ((1 << RECENT_MAX) - 1),
-        resource.name if nothing else known.example,
-    )
+    nothing = outcome is CleanupOutcome.ALREADY_GONE
+    if outcome is KEPT:
+        tally = replace(known, kept=known.kept + 1)
+    else:
+        tally = replace(
+            known,
+            deleted=known.deleted + (not nothing),
+            already_gone=known.already_gone + nothing,
+            recent=((known.recent << 1) | nothing) & ((1 << RECENT_MAX) - 1),
+            example=resource.name if nothing else known.example,
+        )
     state.cleaned.put(resource.namespace, tally)
 
 
 def _complete(
     state: State, resource: Resource, outcome: CleanupOutcome, detail: Sentence, *, token: int = 0, actor: str = ""
 ) -> Resource | None:
-    """Record the current cleanup as done. Return the resource with its next one due, or leave only a tombstone."""
-    assert resource.cleanup is not None, "what was cleaned has a cleanup"
+    """Record the current cleanup as done. Return the resource with its next one due, or None after its last."""
     steps = resource.steps
     later = () if steps is None else steps.later
     claims = max(1, resource.claims)  # a part is gone, if only by hand, so it is never leased again
+    outcomes: Outcomes = ()
+    if state.features.step_outcomes and (steps is not None or outcome is KEPT):
+        outcomes = (*resources.outcomes_so_far(resource), outcome)
     if steps is not None:
         steps = replace(steps, done=steps.done + 1, claims_before=claims if later else 0)
         detail = sentences.with_step(detail, steps.done, len(steps.cleanups))
-    kind = EventType.CLEANUP_STEP_DONE if later else EventType.CLEANUP_DONE
-    done = state.chronicle(kind, resource, detail, token=token, holder=actor, outcome=outcome)
+    is_cleaned = not later and KEPT not in outcomes
+    if outcome is not KEPT:
+        kind = EventType.CLEANUP_DONE if is_cleaned else EventType.CLEANUP_STEP_DONE
+        ending = outcomes if is_cleaned else ()
+        told = overall(ending) if ending else outcome
+        done = state.chronicle(kind, resource, detail, token=token, holder=actor, outcome=told, outcomes=ending)
+        tombstone = _record_deletion(state, resource, done, outcome, steps, outcomes)
+        if is_cleaned:
+            transitions.remove(state, "cleaned", resource)
+            state.tombstones.keep(resource.key, tombstone, state.bounds.tombstones_max)
+            return None
+    if steps is None or not later:
+        resources.forget(state, resource, sentences.target_kept(), outcomes=outcomes)
+        return None
+    state.answers.discard(resource.key)
+    return transitions.next_step(state, resource, steps, outcomes)
+
+
+def _record_deletion(
+    state: State, resource: Resource, done: Event, outcome: CleanupOutcome, steps: Steps | None, outcomes: Outcomes
+) -> Tombstone:
+    assert resource.cleanup is not None, "what was cleaned has a cleanup"
     tombstone = Tombstone(
         namespace=resource.namespace,
         name=resource.name,
@@ -292,19 +349,15 @@ def _complete(
         claim_token=done.token,
         attempts=resource.attempts,
         cleaned_ms=state.clock_ms,
-        outcome=done.outcome,
+        outcome=outcome,
         last_holder=resource.last_holder,
         number=done.index if state.features.deletion_record else 0,
         steps=steps,
+        outcomes=outcomes,
     )
     if tombstone.number:
         state.deletions.keep(tombstone.number, tombstone, state.bounds.tombstones_max)
-    if steps is None or not later:
-        transitions.remove(state, "cleaned", resource)
-        state.tombstones.keep(resource.key, tombstone, state.bounds.tombstones_max)
-        return None
-    state.answers.discard(resource.key)
-    return transitions.next_step(state, resource, steps)
+    return tombstone
 
 
 def _report_under_verdict(
@@ -347,6 +400,37 @@ def _park(state: State, resource: Resource, error: Sentence) -> Resource:
     changed = transitions.give_up(state, resource, error)
     state.chronicle(EventType.CLEANUP_DEAD_LETTER, resource, error)
     return changed
+
+
+# -- Keeps (I14) -------------------------------------------------------------------------------------------------------
+
+
+def keep(state: State, operation: KeepCleanup, resource: Resource) -> CleanupReported | Refused:
+    """End a due cleanup without a claim, because its target is kept or its handler says so."""
+    if refusal := _changed_since(state, operation, resource) or _held(resource):
+        return refusal
+    assert resource.cleanup is not None, "what is due has a cleanup"
+    if operation.whole:
+        return _keep_whole(state, resource, _cut(operation.because))
+    if not keeps.is_kept(state, resource.cleanup.target):
+        return Refused(Reason.CLEANUP_NOT_DUE, f"the target of {resource.name!r} is not kept")
+    _count(state, resource, KEPT)
+    rest = _complete(state, resource, KEPT, sentences.NOTHING)
+    return _OVER if rest is None else CleanupReported(rest.state, rest.due_ms)
+
+
+def _keep_whole(state: State, resource: Resource, because: str) -> CleanupReported:
+    """Keep the resource, unless a part of it is deleted. Then an operator has to decide about the rest."""
+    assert resource.cleanup is not None, "a handler has answered"
+    answer = state.answers.get(resource.key)
+    if (answer is not None and answer.begun) or not set(resources.outcomes_so_far(resource)) <= _DELETED_NOTHING:
+        return CleanupReported(_park(state, resource, sentences.kept_too_late(because)).state, 0)
+    keeps.remember(state, resource)
+    for _ in resource.cleanups_left:
+        _count(state, resource, KEPT)
+    why = sentences.kept_by_handler(resource.cleanup.handler, because)
+    resources.forget(state, resource, why, outcomes=resources.all_kept(state, resource))
+    return _OVER
 
 
 # -- Operators' verdicts -----------------------------------------------------------------------------------------------
@@ -396,6 +480,9 @@ def _retarget(state: State, operation: SettleCleanup, resource: Resource, target
         return Refused(Reason.RESOURCE_BEING_CLEANED, why, "resource", max(1, late_until_ms - state.clock_ms))
     if refusal := _may_drop(state, resource) or resources.may_own(state, target):
         return refusal
+    if keeps.contains_kept(state, target):
+        why = f"the new target {target!r} contains something that was kept; discard the cleanup instead"
+        return Refused(Reason.CLEANUP_CONFLICT, why, "resource")
     moved = transitions.retarget(state, resource, replace(old, target=target))
     state.answers.discard(resource.key)
     return _try_again(state, moved, operation.actor, _cut(sentences.retargeted(old.target, target, operation.reason)))

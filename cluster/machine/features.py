@@ -18,12 +18,13 @@ from types import MappingProxyType
 from typing import Self, overload
 
 from garbagetruck.cluster.machine import forms
-from garbagetruck.cluster.machine.model import Member, MemberRole
+from garbagetruck.cluster.machine.model import Member, MemberRole, ReportResult
 from garbagetruck.cluster.machine.operations import (
     AdoptLevel,
     Operation,
     RegisterMember,
     RemoveMember,
+    ReportCleanup,
     SettleCleanup,
     Verdict,
 )
@@ -38,6 +39,7 @@ NAMES: Mapping[int, str] = MappingProxyType(
         5: "cleanups that an operator finishes, embargoes on names, and a bound on the age of stories",
         6: "restores that leave it to the node that begins to make the state",
         7: "access checks, lists and outcomes of cleanups, `cleanup now`, limits and the removal of namespaces",
+        8: "the memory of keeps, handlers that keep, and resources that are taken back",
     }
 )
 """What a level added, for people."""
@@ -149,6 +151,17 @@ class Features:
     history_by_weight = Since(7)
     """The records of what has ended are bounded in bytes."""
 
+    remembered_keeps = Since(8)
+    """A keep outlasts its resource, once a budget is set: see `keeps`. A handler may keep a resource."""
+    generations = Since(8)
+    """An acquire may name a generation, and its answer has one."""
+    step_outcomes = Since(8)
+    """The state records how each of a resource's cleanups ended, and judges the resource by all of them."""
+    untouched_claims = Since(8)
+    """A resource can be leased after a claim, if no attempt has deleted anything or still can."""
+    lasting_erasures = Since(8)
+    """A grace that an operator ended stays ended when a reader comes and goes."""
+
 
 @lru_cache(maxsize=16)
 def at(level: int) -> Features:
@@ -157,7 +170,7 @@ def at(level: int) -> Features:
 
 # -- The level of an operation -----------------------------------------------------------------------------------------
 
-LEVEL_BY_VALUE = frozenset({AdoptLevel, RegisterMember, SettleCleanup})
+LEVEL_BY_VALUE = frozenset({AdoptLevel, RegisterMember, ReportCleanup, SettleCleanup})
 """The operations that may need more than their form does."""
 
 
@@ -171,6 +184,8 @@ def level_of(operation: Operation) -> int:
             return max(level, operation.level)
         case RegisterMember(member) if len(member.written()) > Member.FIELDS_ALWAYS:
             return Features.full_member_records.level
+        case ReportCleanup(result=ReportResult.KEEP):
+            return max(level, Features.remembered_keeps.level)
         case SettleCleanup(verdict=Verdict.DISCARD | Verdict.NOW, short=False):
             return max(level, Features.all_verdicts.level)
         case _:

@@ -85,6 +85,7 @@ FORMS = (
     # Leases and sessions
     Form(10, 1, op.AcquireLease, "labels"),
     Form(14, 7, op.AcquireLease, "caller"),
+    Form(17, 8, op.AcquireLease, "generation"),
     Form(11, 1, op.RenewLeases, "ttl_ms"),
     Form(93, 7, op.RenewLeases, "caller"),
     Form(12, 1, op.ReleaseLeases, "keep_resource"),
@@ -109,6 +110,7 @@ FORMS = (
     Form(41, 1, op.ReportCleanup, "error", detailed=False),
     Form(80, 7, op.ReportCleanup, "put_off"),
     Form(81, 7, op.PostponeCleanup, "again_in_ms"),
+    Form(85, 8, op.KeepCleanup, "because"),
     Form(42, 1, op.SettleCleanup, "resource", verdict=Verdict.RETRY, reason="", short=True),
     Form(43, 1, op.SettleCleanup, "reason", verdict=Verdict.DISCARD, short=True),
     Form(46, 5, op.SettleCleanup, "revision"),
@@ -123,6 +125,7 @@ FORMS = (
     Form(83, 7, op.SetNamespace, "brake_wait_ms_max"),
     Form(63, 5, op.BoundStories, "first"),
     Form(91, 7, op.SetLimits, "history_mib_max"),
+    Form(86, 8, op.SetLimits, "keeps_mib_max"),
     Form(92, 7, op.DeleteNamespace, "actor"),
 )
 

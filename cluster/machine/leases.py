@@ -15,7 +15,7 @@ from functools import lru_cache
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import brakes, lockouts, resources, sentences
+from garbagetruck.cluster.machine import brakes, keeps, lockouts, resources, sentences
 from garbagetruck.cluster.machine.indexes import TimerKind
 from garbagetruck.cluster.machine.model import (
     EXPIRY,
@@ -26,6 +26,7 @@ from garbagetruck.cluster.machine.model import (
     Lease,
     LeaseEnds,
     LeaseState,
+    Resource,
     Session,
 )
 from garbagetruck.cluster.machine.operations import (
@@ -94,13 +95,26 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
         created_ms=state.clock_ms,
         labels=operation.labels,
     )
-    resources.attach(state, operation, lease)
+    resource = resources.attach(state, operation, lease)
     state.add_lease(lease)
     _emit(state, _ACQUIRED, lease)
     if operation.renewed:
         state.note_renewer(lease.namespace, lease.holder)
     brakes.note_return(state, namespace, holder)
-    return LeaseGranted(view_lease(state, lease, state.clock_ms))
+    return _granted(state, view_lease(state, lease, state.clock_ms), resource)
+
+
+def _granted(state: State, lease: LeaseView, resource: Resource | None) -> LeaseGranted:
+    """The answer says whether the resource will be cleaned as its holder may expect."""
+    if resource is None or not state.features.generations:
+        return LeaseGranted(lease)
+    kept = resource.key in state.kept.rows
+    if not state.keeps.rows:
+        return LeaseGranted(lease, resource.generation, kept)
+    if resource.cleanup is None:
+        return LeaseGranted(lease, resource.generation, kept or keeps.is_name_kept(state, *resource.key))
+    kept = kept or bool(keeps.kept_targets(state, resource))
+    return LeaseGranted(lease, resource.generation, kept, keeps.surrounds_keeps(state, resource))
 
 
 def _may_acquire(state: State, operation: AcquireLease) -> Refused | None:
@@ -134,7 +148,8 @@ def repeat_acquire(state: State, operation: AcquireLease, lease_id: str, first_m
     if view is None:  # its end is no longer remembered
         asked = (operation.namespace, operation.resource, operation.holder, 0, operation.ttl_ms, operation.session_id)
         view = view_ended_lease(EndedLease(lease_id, *asked, first_ms, EndReason.RELEASED, operation.labels))
-    return LeaseGranted(view)
+    is_active = view.state is _ACTIVE
+    return _granted(state, view, state.resources[operation.namespace, operation.resource] if is_active else None)
 
 
 def renew(state: State, operation: RenewLeases) -> LeasesRenewed:
@@ -356,7 +371,8 @@ def may_repeat_release(state: State, ended: EndedLease, *, keep: bool) -> Refuse
         return None
     return Refused(
         Reason.LEASE_ENDED,
-        f"lease {ended.id!r} was released before, without keep_resource; acquire {ended.resource!r} again to keep it",
+        f"lease {ended.id!r} was released before, without keep_resource; if {ended.resource!r} is not cleaned yet, "
+        "acquire it with `existing` (`lease acquire --existing`), and release that lease with keep_resource",
         "lease_id",
         metadata=(("ended_ms", str(ended.ended_ms)), ("end_reason", ended.reason.value), ("resource", ended.resource)),
     )

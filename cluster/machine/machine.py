@@ -213,6 +213,7 @@ EFFECTS: dict[type, Callable[[State, Any], Outcome]] = {
     operations.ClaimCleanup: _claim,
     operations.ReportCleanup: cleanups.report,
     operations.PostponeCleanup: _with_resource(cleanups.postpone),
+    operations.KeepCleanup: _with_resource(cleanups.keep),
     operations.SettleCleanup: _with_resource(cleanups.settle),
     operations.PauseCleanups: namespaces.pause,
     operations.ResumeCleanups: namespaces.resume,

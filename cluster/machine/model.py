@@ -113,6 +113,8 @@ class ReportResult(IntEnum):
     """A part is gone. The cleanup is due again at once, and its failures are reset."""
     ACCEPTED = 7
     """The backend accepted the delete, and has not carried it out yet: uses up no attempt."""
+    KEEP = 8
+    """The handler deleted nothing, and says that the resource is permanent. Feature level 8."""
 
 
 class CleanupOutcome(StrEnum):
@@ -125,6 +127,28 @@ class CleanupOutcome(StrEnum):
     """Nothing was there when the handler looked."""
     SETTLED = "settled"
     """An operator said that it is gone."""
+    KEPT = "kept"
+    """Its target is kept. Only the outcomes of steps have this value."""
+
+
+KEPT = CleanupOutcome.KEPT
+
+Outcomes = tuple[CleanupOutcome, ...]
+"""How a resource's cleanups ended, in their order. Feature level 8."""
+
+
+def overall(outcomes: Outcomes) -> CleanupOutcome:
+    """A resource's outcome. It was already gone only if all its cleanups found nothing."""
+    return min(outcomes, key=_PRECEDENCE.index)
+
+
+_PRECEDENCE = (
+    CleanupOutcome.DELETED,
+    CleanupOutcome.SETTLED,
+    CleanupOutcome.UNREPORTED,
+    CleanupOutcome.KEPT,
+    CleanupOutcome.ALREADY_GONE,
+)
 
 
 class Revival(IntEnum):
@@ -295,7 +319,7 @@ class Resource(Record, frozen=True):
     due_ms: int = 0
     """The first stamp at which the cleanup may (next) be claimed; 0 while live."""
     claims: int = 0
-    """Claims committed so far. From the first on, this generation is never adopted."""
+    """Claims committed since its last lease."""
     failures: int = 0
     """Attempts that count towards the dead letter: those that failed or did not report in time."""
     claim: Claim | None = None
@@ -306,6 +330,10 @@ class Resource(Record, frozen=True):
     grace_ended: bool = False
     """An operator ended this orphan's grace."""
     steps: Steps | None = None
+    outcomes: Outcomes = ()
+    """Of the steps that are done."""
+    untouched_claims: int = 0
+    """Those of `claims` that have deleted nothing, and never will. Feature level 8."""
 
     @override
     def written(self) -> Sequence[object]:
@@ -325,6 +353,16 @@ class Resource(Record, frozen=True):
         if self.steps is not None:
             return self.steps.cleanups
         return () if self.cleanup is None else (self.cleanup,)
+
+    @property
+    def cleanups_left(self) -> tuple[CleanupSpec, ...]:
+        """The current cleanup, and those after it."""
+        return self.cleanups if self.steps is None else self.steps.cleanups[self.steps.done :]
+
+    @property
+    def is_intact(self) -> bool:
+        """Whether it is certain that no cleanup has touched it, or still can. Only then can it be leased."""
+        return self.claims == self.untouched_claims and (self.steps is None or not self.steps.done)
 
     @property
     def key(self) -> ResourceKey:
@@ -357,6 +395,31 @@ class Kept(Record, frozen=True):
     holder: str
     """The holder that released a lease with `keep_resource`."""
     kept_ms: int
+
+
+class Keeping(Record, frozen=True):
+    """The budget of the memory of keeps, and what it has cost. Feature level 8."""
+
+    mib_max: int
+    since_ms: int = 0
+    """Every keep from this cluster time on is remembered."""
+    forgotten: int = 0
+
+
+class KeepBlock(Record, frozen=True):
+    """Some keeps of one namespace, packed: see `keep_table`. Feature level 8."""
+
+    number: int
+    namespace: str
+    keeps: bytes
+    folders: bytes
+
+
+class Marked(Record, frozen=True):
+    """A resource in a table that only lists resources. Feature level 8."""
+
+    namespace: str
+    name: str
 
 
 EMBARGO_MS_MAX = 30 * 86_400_000
@@ -425,7 +488,12 @@ RECENT_MIN = 3
 
 
 class Cleaned(Record, frozen=True):
-    """How cleanups of one namespace ended since feature level 7, so that a wrong path shows."""
+    """How cleanups of one namespace ended since feature level 7, so that a wrong path shows.
+
+    With `Features.step_outcomes`, a resource counts once, however many cleanups it has.
+    """
+
+    FIELDS_ALWAYS: ClassVar[int] = 5
 
     namespace: str
     deleted: int = 0
@@ -434,6 +502,8 @@ class Cleaned(Record, frozen=True):
     """One bit for each of the latest `RECENT_MAX` cleanups, the newest lowest. Set: nothing was there."""
     example: str = ""
     """The last resource whose target was already gone."""
+    kept: int = 0
+    """Cleanups that deleted nothing because of a keep. Each step counts."""
 
     @property
     def looked_at(self) -> int:
@@ -466,6 +536,8 @@ class Tombstone(Record, frozen=True):
     """Its key in the record of deletions: the index of its event. 0 before feature level 7."""
     steps: Steps | None = None
     """With several cleanups, `cleanup` and `outcome` are those of the last one that is done."""
+    outcomes: Outcomes = ()
+    """With several cleanups, those of all that are done."""
 
 
 class BrakeSettings(Record, frozen=True):
@@ -636,6 +708,8 @@ class Event(Record, frozen=True):
     detail: str = ""
     outcome: CleanupOutcome = CleanupOutcome.UNREPORTED
     """Set for `CLEANUP_DONE` and `CLEANUP_STEP_DONE`."""
+    outcomes: Outcomes = ()
+    """At the end of a resource that was kept, or had several cleanups."""
 
 
 class Chronicle(Record, frozen=True):

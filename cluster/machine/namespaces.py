@@ -4,7 +4,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import brakes, membership, resources, sentences, sweep
+from garbagetruck.cluster.machine import brakes, keeps, membership, resources, sentences, sweep
 from garbagetruck.cluster.machine.model import (
     DEFAULT_NAMESPACE,
     BrakeSettings,
@@ -97,9 +97,17 @@ def delete_namespace(state: State, operation: DeleteNamespace) -> Acknowledged |
             "namespace",
             metadata=(("resources", str(left)), ("sessions", str(sessions))),
         )
+    if kept := state.keeps.counts[name]:
+        return Refused(
+            Reason.NAMESPACE_NOT_EMPTY,
+            f"namespace {name!r} is not empty (keeps: {kept}), and only it can take them back; erase what it kept with "
+            "`lease acquire --unkeep`, or leave the namespace in place",
+            "namespace",
+            metadata=(("resources", "0"), ("sessions", "0"), ("keeps", str(kept))),
+        )
     for table in (state.namespaces, state.cleaned, state.retimings):
         table.discard(name)
-    for counts in (state.resource_totals, state.refused_holds):
+    for counts in (state.resource_totals, state.refused_holds, state.blocked.counts, state.unkeepings.counts):
         counts.pop(name, None)
     brakes.forget_namespace(state, name)
     state.emit(EventType.NAMESPACE_DELETED, name, holder=operation.actor)
@@ -111,6 +119,8 @@ def set_limits(state: State, operation: SetLimits) -> Acknowledged:
         detail = sentences.settings(given)
         if history_mib := given.pop("history_mib_max", 0):
             sweep.bound_history(state, history_mib)
+        if "keeps_mib_max" in given:
+            keeps.set_budget(state, given.pop("keeps_mib_max"))
         state.bounds = replace(state.bounds, **given)
         state.emit(EventType.LIMITS_SET, holder=operation.actor, detail=detail)
     return Acknowledged()

@@ -17,7 +17,7 @@ from enum import Enum, auto
 from itertools import chain, takewhile
 from typing import assert_never
 
-from garbagetruck.cluster.machine import brakes, resources, sentences
+from garbagetruck.cluster.machine import brakes, keeps, resources, sentences
 from garbagetruck.cluster.machine.indexes import Queue
 from garbagetruck.cluster.machine.leases import lease_deadline_ms
 from garbagetruck.cluster.machine.model import (
@@ -99,6 +99,8 @@ def claim_refusal(state: State, operation: ClaimCleanup, resource: Resource, *, 
     assert resource.cleanup is not None, "what is due has a cleanup"
     if resource.holds:
         return Refused(Reason.HOLD_CONFLICT, f"resource {resource.name!r} is held: {resource.holds[0].reason}")
+    if keeps.is_kept(state, resource.cleanup.target) or keeps.contains_kept(state, resource.cleanup.target):
+        return Refused(Reason.CLEANUP_NOT_DUE, f"the target of {resource.name!r} is kept, or contains something kept")
     if stops := _stops_of(state, resource):
         return _refusal(state, state.namespaces[resource.namespace], stops[0])
     if sweep_behind:
@@ -191,6 +193,8 @@ def _imposed(state: State, resource: Resource) -> Iterator[Obstacle]:
     kept = state.kept.get(resource.key)
     if kept is not None:
         yield Obstacle("kept", f"{kept.holder} made it permanent: it is never cleaned")
+    elif state.keeps.rows or state.blocked.rows:
+        yield from _remembered(state, resource)
     for hold in resource.holds:
         by = f" by {hold.actor}" if hold.actor else ""
         yield Obstacle("hold", f"hold {hold.id!r}{by} forbids it: {hold.reason or 'no reason given'}")
@@ -198,6 +202,18 @@ def _imposed(state: State, resource: Resource) -> Iterator[Obstacle]:
         yield _describe(state, resource, stop)
     if resource.cleanup is not None and resource.cleanup.handler in state.breakers:
         yield Obstacle("breaker", f"the breaker of handler {resource.cleanup.handler!r} is open: its attempts fail")
+
+
+def _remembered(state: State, resource: Resource) -> Iterator[Obstacle]:
+    """The obstacles that follow from the memory of keeps. Some kept targets among others are none."""
+    unkeeps = resource.key in state.unkeepings.rows
+    if keeps.surrounds_keeps(state, resource) or (resource.key in state.blocked.rows and not unkeeps):
+        remedy = "erase all of it with `lease acquire --unkeep`, or give it up with `resource forget`"
+        yield Obstacle("contains_kept", f"its target contains something that was kept; {remedy}")
+    elif unkeeps:
+        yield Obstacle("sweep", "the keeps within its target are still being taken back")
+    elif 0 < len(keeps.kept_targets(state, resource)) == len(resource.cleanups_left):
+        yield Obstacle("kept", "its target was kept before, and only `lease acquire --unkeep` takes that back")
 
 
 def _describe(state: State, resource: Resource, stop: Stop) -> Obstacle:
@@ -245,7 +261,7 @@ def _own_obstacles(state: State, resource: Resource, *, sweep_behind: bool) -> I
             yield Obstacle(
                 "lease", f"it is protected by {counted(len(resource.leases), 'lease')}, until renewals stop", last_ms
             )
-        case ResourceState.ORPHANED if state.will_be_cleaned(resource):
+        case ResourceState.ORPHANED if state.will_be_cleaned(resource) and resource.key not in state.blocked.rows:
             why = f"it is left alone for {format_remaining(state.grace_ms(resource))} after its last lease"
             yield Obstacle("grace", "an operator ended its grace" if resource.grace_ended else why, resource.due_ms)
         case ResourceState.DUE if resource.due_ms > state.clock_ms:

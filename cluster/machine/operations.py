@@ -164,6 +164,10 @@ class AcquireLease(Entry, frozen=True):
     later: tuple[CleanupSpec, ...] = ()
     """The cleanups that follow `cleanup`, in order."""
     caller: Caller | None = None
+    unkeep: bool = False
+    """Take back the namespace's keeps of the cleanups' targets, and of everything within them."""
+    generation: int = 0
+    """Refuse unless the resource is in this generation; 0: any."""
 
 
 class RenewLeases(Entry, frozen=True):
@@ -295,7 +299,7 @@ class ReportCleanup(Entry, frozen=True):
     last: bool = False
     """`FAILED_FOR_GOOD` only because the handler's own limit of attempts is reached."""
     untouched: bool = False
-    """A failure before the handler was asked to clean: nothing of it can take effect later."""
+    """A failure that certainly deleted nothing, and of which nothing can take effect later."""
     put_off: bool = False
     """With `ACCEPTED`: the backend only asked to wait, which is no sign that the target exists."""
     detailed: bool = True
@@ -312,6 +316,18 @@ class PostponeCleanup(Entry, frozen=True):
     because: str
     again_in_ms: int = 0
     """The delay that the backend asks for; 0: none. Capped at `AGAIN_MS_MAX`."""
+
+
+class KeepCleanup(Entry, frozen=True):
+    """Proposed in place of a claim: the current cleanup ends without deleting anything."""
+
+    namespace: str
+    resource: str
+    generation: int
+    revision: int
+    whole: bool
+    """The handler said to keep the whole resource. Otherwise the current target is kept already."""
+    because: str = ""
 
 
 class Verdict(StrEnum):
@@ -429,12 +445,13 @@ class BoundStories(OnCluster, frozen=True):
 
 
 class SetLimits(OnCluster, frozen=True):
-    """Change the given limits. One below what is in use takes nothing away, except history."""
+    """Change the given limits. One below what is in use takes nothing away, except history and keeps."""
 
     namespaces_max: int | None = None
     leases_per_resource_max: int | None = None
     holds_per_resource_max: int | None = None
     history_mib_max: int | None = None
+    keeps_mib_max: int | None = None
 
     @property
     def given(self) -> dict[str, int]:
@@ -443,7 +460,7 @@ class SetLimits(OnCluster, frozen=True):
 
 
 class DeleteNamespace(Entry, frozen=True):
-    """Remove a namespace that has no resource and no session."""
+    """Remove a namespace that has no resource, no session and no keep."""
 
     entered_ms: int
     namespace: str
@@ -501,6 +518,7 @@ LeadersOperation = (
     | ClaimCleanup
     | ReportCleanup
     | PostponeCleanup
+    | KeepCleanup
     | OpenBreaker
 )
 """What a leader's node proposes by itself."""

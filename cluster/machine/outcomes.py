@@ -104,7 +104,12 @@ class SessionView(Wire, frozen=True):
 
 
 class LeaseGranted(Wire, frozen=True, tag=10):
+    """The fields after `lease` are unset without `Features.generations`."""
+
     lease: LeaseView
+    generation: int = 0
+    kept: bool = False
+    contains_kept: bool = False
 
 
 class LeasesRenewed(Wire, frozen=True, tag=11):

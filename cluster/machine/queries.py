@@ -11,9 +11,10 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Generic, NamedTuple, TypeVar
 
-from garbagetruck.cluster.machine import brakes, features, lockouts, membership, obstacles, sweep
+from garbagetruck.cluster.machine import brakes, features, keeps, lockouts, membership, obstacles, sweep
 from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.indexes import Queue
+from garbagetruck.cluster.machine.keeps import KeepFacts
 from garbagetruck.cluster.machine.leases import find_lease, find_session, view_ended_lease, view_lease, view_session
 from garbagetruck.cluster.machine.model import (
     LONG_MS,
@@ -87,6 +88,9 @@ class NamespaceUsage:
     brake_missing_holders: int
     refused_holds: int = 0
     """Resources without a lease that are held because their holder was refused."""
+    keeps: int = 0
+    contains_kept: int = 0
+    """Orphans that are not cleaned because a target contains something kept."""
 
 
 class HolderView(NamedTuple):
@@ -138,6 +142,10 @@ class Summary:
     """Resources that have a hold and no lease."""
     held_refused: int = 0
     """Those among them that are held because their holder was refused."""
+    kept: int = 0
+    """The sum of `Cleaned.kept`."""
+    contains_kept: int = 0
+    """As in `NamespaceUsage`."""
 
 
 class EventsGone(Exception):
@@ -241,6 +249,10 @@ class Story:
     """The holder that made it permanent, while it is still leased or held."""
     answer: Answer | None = None
     """The latest answer about a target that is neither gone nor failed."""
+    kept_ms: int | None = None
+    """When the name was kept, if the cluster remembers that."""
+    kept_targets: tuple[str, ...] = ()
+    """The targets that its cleanups will pass over."""
 
 
 def _events_of(state: State, namespace: str, name: str, record: Resource | Tombstone | None) -> tuple[Event, ...]:
@@ -409,12 +421,12 @@ class Queries:
 
     def next_deadline_ms(self) -> int | None:
         """A stamp no later than the first one whose sweep has work; the present clock while one is behind."""
-        if self._state.draining.rows or self._state.retimings.rows:
+        if self._state.draining.rows or self._state.retimings.rows or keeps.has_work(self._state):
             return self._state.clock_ms
         return self._state.timers.earliest_ms()
 
     def sweep_backlog(self) -> bool:
-        return sweep.behind(self._state) or bool(self._state.retimings.rows)
+        return sweep.behind(self._state) or bool(self._state.retimings.rows) or keeps.has_work(self._state)
 
     def digest(self) -> int:
         """64 bits over the whole state; equal on all nodes at equal applied index (I3)."""
@@ -537,6 +549,14 @@ class Queries:
         kept = self._state.kept.get((resource.namespace, resource.name))
         return "" if kept is None else kept.holder
 
+    def is_kept(self, target: str) -> bool:
+        """Whether the cluster remembers a keep of this target."""
+        return keeps.is_kept(self._state, target)
+
+    def keeps(self) -> KeepFacts:
+        """The size and reach of the memory of keeps."""
+        return keeps.facts(self._state)
+
     def answer(self, resource: Resource) -> Answer | None:
         """What its handler said last, if that was neither an end nor a failure."""
         return self._state.answers.get(resource.key)
@@ -544,14 +564,14 @@ class Queries:
     def story(self, namespace: str, name: str, clock_ms: int) -> Story | None:
         """The story of a name's latest generation; None when nothing is known.
 
-        A name under embargo always has a story, even if the embargo outlasts every other record.
+        A name that is kept or under embargo always has a story, even if that outlasts every other record.
         """
         state = self._state
         key = (namespace, name)
         record = state.resources.get(key) or state.tombstones.get(key)
         events = _events_of(state, namespace, name, record)
-        embargo = state.embargoes.get(key)
-        if record is None and not events and embargo is None:
+        embargo, kept_ms = state.embargoes.get(key), keeps.name_kept_ms(state, *key)
+        if record is None and not events and embargo is None and kept_ms is None:
             return None
         ended = deque(
             (each for each in state.ended_leases.values() if each.resource == name and each.namespace == namespace),
@@ -570,6 +590,8 @@ class Queries:
             embargo.until_ms if embargo is not None else 0,
             state.kept[key].holder if key in state.kept else "",
             state.answers.get(key),
+            kept_ms,
+            keeps.kept_targets(state, record) if isinstance(record, Resource) else (),
         )
 
     def held_back(self, resource: Resource, until_ms: int) -> Obstacle | None:
@@ -697,6 +719,8 @@ class Queries:
             dead_letters=count.get((name, ResourceState.DEAD_LETTER), 0),
             brake_missing_holders=len(state.brake_missing.get(name, ())),
             refused_holds=state.refused_holds[name],
+            keeps=state.keeps.counts[name],
+            contains_kept=state.blocked.counts[name],
         )
 
     def member(self, member_id: str) -> Member | None:
@@ -714,7 +738,7 @@ class Queries:
             + max(state.tombstones.size_bytes, state.deletions.size_bytes)  # they share their records
             + ITEM_BYTES * (len(state.requests) + 2 * sum(state.holders.counts.values()))
         )
-        return objects_bytes * 5 // 4  # the allocator rounds up, and leaves gaps
+        return (objects_bytes + state.keeps.size_bytes) * 5 // 4  # the allocator rounds up, and leaves gaps
 
     def holdings(self) -> Holdings:
         state = self._state
@@ -746,6 +770,8 @@ class Queries:
             already_gone=sum(each.already_gone for each in state.cleaned.values()),
             held=state.held_orphans,
             held_refused=state.refused_holds.total(),
+            kept=sum(each.kept for each in state.cleaned.values()),
+            contains_kept=len(state.blocked),
         )
 
     def cleaned(self, namespace: str) -> Cleaned:

@@ -1,7 +1,8 @@
 """Resources: live, orphaned, due; their holds, targets and embargoes. A target has one owner.
 
-After its first claim a generation is never adopted, because an attempt that seemed to fail may still take effect. The
-name is free again once the resource is cleaned or settled. The next generation has a higher token.
+After a claim a generation is not adopted, because an attempt that seemed to fail may still take effect. The exception
+is a resource that every attempt has certainly left intact. The name is free again once the resource is cleaned or
+settled. The next generation has a higher token.
 """
 
 import heapq
@@ -9,15 +10,17 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import lockouts, sentences, transitions
+from garbagetruck.cluster.machine import keeps, lockouts, sentences, transitions
 from garbagetruck.cluster.machine.indexes import Overlap, TimerKind
 from garbagetruck.cluster.machine.model import (
     CLAIMED,
     DUE,
+    KEPT,
     LIVE,
     ORPHANED,
     REFUSAL_HOLDS,
     Claim,
+    CleanupOutcome,
     CleanupSpec,
     Embargo,
     EventType,
@@ -26,11 +29,12 @@ from garbagetruck.cluster.machine.model import (
     LateAttempt,
     Lease,
     LeaseEnds,
+    Marked,
+    Outcomes,
     Resource,
     ResourceKey,
     ResourceState,
     Retiming,
-    Steps,
 )
 from garbagetruck.cluster.machine.operations import AcquireLease, PlaceHold, RemoveHold, SettleCleanup
 from garbagetruck.cluster.machine.outcomes import Reason, Refused, ResourceChanged, over_quota
@@ -53,9 +57,13 @@ def may_acquire(state: State, operation: AcquireLease) -> Refused | None:
     """Why this resource cannot be leased now, or None."""
     key = (operation.namespace, operation.resource)
     resource = state.resources.get(key)
+    if operation.generation and (resource is None or resource.generation != operation.generation):
+        return _not_there(state, operation)
+    if operation.unkeep and (refusal := keeps.may_unkeep(state, operation.namespace, _asked_cleanups(operation))):
+        return refusal
     if resource is None:
         return _may_create(state, operation)
-    if resource.claims:
+    if not resource.is_intact:
         return _being_cleaned(state, resource)
     if len(resource.leases) >= state.bounds.leases_per_resource_max:
         return over_quota(
@@ -64,10 +72,15 @@ def may_acquire(state: State, operation: AcquireLease) -> Refused | None:
             state.bounds.leases_per_resource_max,
             raise_limit(state),
         )
-    if operation.cleanup is None:
-        return None
-    kept = state.kept.get(key)
-    if kept is not None:
+    return None if operation.cleanup is None else _may_name_cleanups(state, operation, resource)
+
+
+def _may_name_cleanups(state: State, operation: AcquireLease, resource: Resource) -> Refused | None:
+    asked, present = _asked_cleanups(operation), resource.cleanups
+    if (kept := state.kept.get(resource.key)) is not None:
+        if operation.unkeep or any(keeps.is_kept(state, each.target) for each in asked):
+            owned = {each.target for each in present}
+            return _may_take_targets(state, tuple(each for each in asked if each.target not in owned))
         return Refused(
             Reason.CLEANUP_CONFLICT,
             f"resource {resource.name!r} became permanent: {kept.holder!r} kept it, so nobody will clean it; lease it without a "
@@ -75,7 +88,6 @@ def may_acquire(state: State, operation: AcquireLease) -> Refused | None:
             "cleanup",
             metadata=(("kept_by", kept.holder),),
         )
-    asked, present = _asked_cleanups(operation), resource.cleanups
     if asked == present:
         return None
     if not present:
@@ -95,8 +107,8 @@ def _asked_cleanups(operation: AcquireLease) -> tuple[CleanupSpec, ...]:
 
 
 def _may_create(state: State, operation: AcquireLease) -> Refused | None:
-    if operation.existing:
-        return not_found(operation.namespace, operation.resource)
+    if operation.existing and not keeps.is_name_kept(state, operation.namespace, operation.resource):
+        return _not_there(state, operation)
     there = state.resource_totals.get(operation.namespace, 0)
     if state.embargoes.rows:
         if embargo := _embargo_on_name(state, operation.namespace, operation.resource):
@@ -106,6 +118,17 @@ def _may_create(state: State, operation: AcquireLease) -> Refused | None:
     if there >= limit:
         return over_quota(f"namespace {operation.namespace!r}", "resources_max", limit, "raise it with `namespace set`")
     return _may_take_targets(state, _asked_cleanups(operation))
+
+
+def _not_there(state: State, operation: AcquireLease) -> Refused:
+    key = (operation.namespace, operation.resource)
+    refusal = not_found(*key)
+    if not state.features.generations:
+        return refusal
+    cleaned = key in state.tombstones.rows
+    which = f" of generation {operation.generation}" if operation.generation else ""
+    message = f"{refusal.message}{which}{': it was cleaned' if cleaned else ''}"
+    return replace(refusal, message=message, metadata=(("state", "cleaned" if cleaned else "unknown"),))
 
 
 def _may_take_targets(state: State, cleanups: tuple[CleanupSpec, ...]) -> Refused | None:
@@ -170,21 +193,37 @@ def _being_cleaned(state: State, resource: Resource) -> Refused:
     )
 
 
-def attach(state: State, operation: AcquireLease, lease: Lease) -> None:
+def attach(state: State, operation: AcquireLease, lease: Lease) -> Resource:
     """Put a new lease on its resource: begin a generation, adopt an orphan, or join the other holders."""
-    key = (lease.namespace, lease.resource)
-    resource = state.resources.get(key)
-    steps = Steps(_asked_cleanups(operation)) if operation.later else None
+    resource = state.resources.get((lease.namespace, lease.resource))
     if resource is None:
         grace_ms = operation.grace_ms
         if not state.features.retiming:
             grace_ms = max(grace_ms, state.namespaces.rows[lease.namespace].cleanup.grace_ms_min)
-        transitions.create(state, lease, operation.cleanup, steps, grace_ms)
-        return
-    transitions.acquire(state, resource, lease, operation.cleanup, steps, operation.grace_ms)
+        attached = transitions.create(state, lease, _asked_cleanups(operation), grace_ms)
+    else:
+        attached = _join(state, operation, resource, lease)
+    if operation.unkeep:
+        keeps.unkeep(state, attached)
+    return attached
+
+
+def _join(state: State, operation: AcquireLease, resource: Resource, lease: Lease) -> Resource:
+    """The first cleanups that a resource is given stay, unless it has been kept since."""
+    key, asked = resource.key, _asked_cleanups(operation)
+    if key in state.kept.rows and (operation.unkeep or not all(keeps.is_kept(state, each.target) for each in asked)):
+        state.kept.pop(key)  # the memory protects the targets that stay kept
+    elif resource.cleanup is not None:
+        asked = ()
+    reads = state.features.lasting_erasures and (operation.existing or operation.cleanup is None)
+    joined = transitions.acquire(state, resource, lease, asked, operation.grace_ms, reads=reads)
     if resource.state is not LIVE:
-        state.answers.discard(resource.key)
+        for table in state.answers, state.blocked:
+            table.discard(key)
+        if resource.claims:
+            state.embargoes.discard(key)  # none of its attempts can arrive late
         state.chronicle(EventType.RESOURCE_ADOPTED, resource, lease_id=lease.id, holder=lease.holder, token=lease.token)
+    return joined
 
 
 def detach(state: State, lease: Lease, end: LeaseEnds, *, keep: bool) -> None:
@@ -195,12 +234,15 @@ def detach(state: State, lease: Lease, end: LeaseEnds, *, keep: bool) -> None:
         resource = lockouts.note_kept(state, resource, lease.holder)
     is_last = resource.leases == (lease.id,)
     ends = _with_end(state, resource, end)
+    if keep:
+        keeps.remember(state, resource)
     if keep and (resource.holds or not is_last):
         _keep(state, resource, lease)
     if not is_last:
         transitions.end_lease(state, resource, lease.id, ends)
     elif (keep or key in state.kept.rows) and not resource.holds:
-        forget(state, resource, sentences.kept(state.kept[key].holder if key in state.kept.rows else lease.holder))
+        why = sentences.kept(state.kept[key].holder if key in state.kept.rows else lease.holder)
+        forget(state, resource, why, outcomes=all_kept(state, resource))
     elif resource.cleanup is None and not resource.holds:
         forget(state, resource, sentences.no_cleanup())
     else:
@@ -228,7 +270,7 @@ def _orphan(state: State, resource: Resource, ends: LeaseEnds | None) -> None:
     grace_ms = resource.grace_ms
     if state.features.grace_at_last_lease:
         grace_ms = max(grace_ms, state.namespaces.rows[resource.namespace].cleanup.grace_ms_min)
-    due_ms = _grace_ends_ms(state.clock_ms, grace_ms, ends)
+    due_ms = _grace_ends_ms(state.clock_ms, 0 if resource.grace_ended else grace_ms, ends)
     orphan = transitions.end_last_lease(
         state,
         resource,
@@ -242,21 +284,38 @@ def _orphan(state: State, resource: Resource, ends: LeaseEnds | None) -> None:
 
 
 def fall_due(state: State, orphan: Resource) -> None:
-    """Make an orphan due at the end of its grace."""
+    """Make an orphan due at the end of its grace, unless its cleanups would delete something kept."""
+    if keeps.blocks(state, orphan):
+        state.blocked.put(orphan.key, Marked(*orphan.key))
+        return
     transitions.fall_due(state, orphan)
     state.emit(EventType.CLEANUP_DUE, orphan.namespace, orphan.name)
 
 
-def forget(state: State, resource: Resource, why: sentences.Sentence, *, actor: str = "") -> None:
-    """Remove a resource without cleaning it."""
+def forget(
+    state: State, resource: Resource, why: sentences.Sentence, *, actor: str = "", outcomes: Outcomes = ()
+) -> None:
+    """Remove a resource without cleaning it, or all of it. `outcomes`: those of all its cleanups, if some are kept."""
     cover_late_attempts(state, resource)
     transitions.remove(state, "forget", resource)
-    if (steps := resource.steps) is not None:
-        why = sentences.with_uncleaned(why, (each.target for each in steps.cleanups[steps.done :]))
+    if resource.steps is not None:
+        kept = [each for each, outcome in zip(resource.cleanups, outcomes, strict=False) if outcome is KEPT]
+        why = sentences.with_uncleaned(why, (each.target for each in kept or resource.cleanups_left))
     if resource.cleanup is None:  # such resources are removed routinely
         state.emit(EventType.RESOURCE_FORGOTTEN, *resource.key, holder=actor, detail=why)
     else:
-        state.chronicle(EventType.RESOURCE_FORGOTTEN, resource, why, holder=actor)
+        state.chronicle(EventType.RESOURCE_FORGOTTEN, resource, why, holder=actor, outcomes=outcomes)
+
+
+def outcomes_so_far(resource: Resource) -> Outcomes:
+    """One outcome for each step that is done, also if it ended before the state recorded them."""
+    done = len(resource.cleanups) - len(resource.cleanups_left)
+    return (CleanupOutcome.UNREPORTED,) * (done - len(resource.outcomes)) + resource.outcomes
+
+
+def all_kept(state: State, resource: Resource) -> Outcomes:
+    """The outcomes of a resource whose remaining cleanups are all kept."""
+    return outcomes_so_far(resource) + (KEPT,) * len(resource.cleanups_left) if state.features.step_outcomes else ()
 
 
 def place_hold(state: State, operation: PlaceHold, resource: Resource) -> ResourceChanged | Refused:
@@ -319,7 +378,8 @@ def remove_hold(state: State, operation: RemoveHold, resource: Resource) -> Reso
     state.chronicle(EventType.HOLD_REMOVED, resource, sentences.given(operation.hold_id), holder=operation.actor)
     if not left and changed.state is ORPHANED and not state.will_be_cleaned(changed):
         kept = state.kept.get((changed.namespace, changed.name))
-        forget(state, changed, sentences.last_hold_gone(None if kept is None else kept.holder))
+        why = sentences.last_hold_gone(None if kept is None else kept.holder)
+        forget(state, changed, why, outcomes=all_kept(state, changed))
     return ResourceChanged(changed.revision, changed.state)
 
 
@@ -345,6 +405,9 @@ def end_grace(state: State, operation: SettleCleanup, resource: Resource) -> Res
     if resource.state is not ORPHANED or not state.will_be_cleaned(resource):
         why = f"is {resource.state}, so its grace is over; if its cleanup has failed, use `cleanup retry`"
         why = f"resource {resource.name!r} {why if state.will_be_cleaned(resource) else 'has no cleanup, or was kept'}"
+        return Refused(Reason.NOT_IN_GRACE, why, "resource", metadata=(("state", resource.state.value),))
+    if keeps.surrounds_keeps(state, resource) or len(keeps.kept_targets(state, resource)) == len(resource.cleanups):
+        why = f"resource {resource.name!r} is kept, or contains something kept; erase it with `lease acquire --unkeep`"
         return Refused(Reason.NOT_IN_GRACE, why, "resource", metadata=(("state", resource.state.value),))
     changed = transitions.end_grace(state, resource, _grace_ends_ms(state.clock_ms, 0, resource.ends))
     state.chronicle(EventType.GRACE_ENDED, resource, sentences.given(operation.reason), holder=operation.actor)

@@ -50,6 +50,18 @@ def kept(holder: str) -> Sentence:
     return Sentence(f"kept by {holder}")
 
 
+def target_kept() -> Sentence:
+    return Sentence("kept before")
+
+
+def kept_by_handler(handler: str, because: str) -> Sentence:
+    return Sentence(f"kept by handler {handler}: {because}")
+
+
+def kept_too_late(because: str) -> Sentence:
+    return Sentence(f"the handler says to keep it, but a part is deleted already: {because}")
+
+
 def no_cleanup() -> Sentence:
     return Sentence("no cleanup is registered")
 

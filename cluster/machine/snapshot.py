@@ -33,6 +33,7 @@ from garbagetruck.cluster.machine.model import (
     Event,
     FleetBrake,
     HolderKey,
+    Keeping,
     LaterEntry,
     Lease,
     Quarantine,
@@ -88,6 +89,7 @@ class Header(msgspec.Struct, frozen=True):
     """If set, another snapshot follows, from which the next incarnation begins: see `restoring`."""
     time_notes: tuple[TimeNote, ...] = ()
     history_mib_max: int = HISTORY_MIB_DEFAULT
+    keeping: Keeping | None = None
 
 
 SCALARS = frozenset(Header.__struct_fields__) - {"format", "applied_index", "term", "digest", "succession"}
@@ -396,6 +398,7 @@ class Loader:
             state.deletions.number: self._load_deletions,
             state.requests.number: state.requests.fill,
             state.embargoes.number: self._load_embargoes,
+            state.keeps.number: state.keeps.fill,
             Kind.EXPIRED_HOLDERS: self._load_expired_holders,
             Kind.BRAKE_MISSING: self._load_brake_missing,
             Kind.EVENTS: state.events.extend,
@@ -422,6 +425,7 @@ class Loader:
             self.state.targets.settle()
             self.state.requests.settle()
             self.state.resources.settle()
+            self.state.keeps.settle()
         except ValueError as error:
             raise Unreadable(f"a snapshot contradicts itself: {error}") from error
 

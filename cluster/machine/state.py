@@ -23,6 +23,7 @@ from garbagetruck.cluster.machine.indexes import (
     TimerKind,
     Timers,
 )
+from garbagetruck.cluster.machine.keep_table import KeepTable
 from garbagetruck.cluster.machine.model import (
     CLAIMED,
     DUE,
@@ -47,12 +48,15 @@ from garbagetruck.cluster.machine.model import (
     EventType,
     FleetBrake,
     HolderKey,
+    Keeping,
     Kept,
     LateAttempt,
     Lease,
     Lockout,
+    Marked,
     Member,
     Namespace,
+    Outcomes,
     Quarantine,
     Resource,
     ResourceKey,
@@ -159,6 +163,24 @@ class AnswerTable(Table[ResourceKey, Answer]):
             del self._since[of]
 
 
+class MarkTable(Table[ResourceKey, Marked]):
+    """Some of the resources, counted by namespace."""
+
+    def __init__(self, digest: DigestSum, number: int) -> None:
+        super().__init__(digest, number, Marked, _resource_key)
+        self.counts: Counter[str] = Counter()
+
+    @override
+    def put(self, key: ResourceKey, record: Marked) -> None:
+        self.counts[record.namespace] += key not in self.rows
+        super().put(key, record)
+
+    @override
+    def pop(self, key: ResourceKey) -> Marked:
+        self.counts[key[0]] -= 1
+        return super().pop(key)
+
+
 IDLE_RENEWERS_MAX = 10_000
 """Holders without a lease that a namespace remembers as renewing, plus one for each with a lease. At the limit, the
 older ones are forgotten until they renew again."""
@@ -190,6 +212,8 @@ class State:
     """(index, checksum) of the last entries that were not applied by order of an operator."""
     time_notes: tuple[TimeNote, ...] = ()
     """By rising cluster time."""
+    keeping: Keeping | None = None
+    """None until a budget for the memory of keeps is set."""
 
     def __init__(self) -> None:
         self.bounds = Bounds()
@@ -242,6 +266,11 @@ class State:
         self.answers = AnswerTable(digest, 80)
         self.lockouts = Table(digest, 83, Lockout, lambda each: each.key)
         self.retimings = Table(digest, 84, Retiming, _namespace)
+        self.keeps = KeepTable(digest, 85)
+        self.unkeepings = MarkTable(digest, 86)
+        """Resources whose acquire took back more keeps than one batch removes."""
+        self.blocked = MarkTable(digest, 87)
+        """Orphans whose grace is over, and that do not fall due: see `keeps.blocks`."""
 
     def tables(self) -> dict[str, BaseTable]:
         """All tables by name, in the order of their declaration."""
@@ -307,11 +336,12 @@ class State:
         token: int = 0,
         detail: Sentence = NOTHING,
         outcome: CleanupOutcome = CleanupOutcome.UNREPORTED,
+        outcomes: Outcomes = (),
     ) -> Event:
         index = self.event_index = self.event_index + 1
-        events = self.events
+        events, at_ms = self.events, self.clock_ms
         event = Event(
-            index, self.clock_ms, kind, namespace, resource, lease_id, session_id, holder, token, detail, outcome
+            index, at_ms, kind, namespace, resource, lease_id, session_id, holder, token, detail, outcome, outcomes
         )
         events.append(event)
         while len(events) > self.bounds.events_max:
@@ -328,10 +358,13 @@ class State:
         holder: str = "",
         token: int = 0,
         outcome: CleanupOutcome = CleanupOutcome.UNREPORTED,
+        outcomes: Outcomes = (),
     ) -> Event:
         """Emit an event, and add it to the resource's chronicle once every member can read those."""
         key = (resource.namespace, resource.name)
-        event = self.emit(kind, *key, lease_id=lease_id, holder=holder, token=token, detail=detail, outcome=outcome)
+        event = self.emit(
+            kind, *key, lease_id=lease_id, holder=holder, token=token, detail=detail, outcome=outcome, outcomes=outcomes
+        )
         if self.features.chronicles:
             known = self.chronicles.discard(key) if self.stories_ms_max else self.chronicles.rows.get(key)
             events = (*known.events, event)[-EVENTS_PER_CHRONICLE_MAX:] if known is not None else (event,)
@@ -449,7 +482,7 @@ class State:
         self.resources.pop(key)
         if self.embargoes.rows:
             self.embargoes.outlive(*key)
-        for beside in (self.late_attempts, self.kept, self.answers):
+        for beside in (self.late_attempts, self.kept, self.answers, self.unkeepings, self.blocked):
             if key in beside.rows:
                 beside.pop(key)
         self.resource_totals[resource.namespace] -= 1
@@ -523,7 +556,7 @@ class State:
         if kind is TimerKind.CLAIM:
             return resource.claim.deadline_ms + 1 if resource.claim is not None else None
         if resource.state is ORPHANED and self.will_be_cleaned(resource):
-            return resource.due_ms
+            return None if key in self.blocked.rows else resource.due_ms
         if resource.state is DUE and resource.due_ms > 0:
             return None if resource.holds or resource in self.ready else resource.due_ms
         return None
@@ -556,6 +589,7 @@ def digest_of(state: State) -> int:
         *((state.time_notes,) if state.time_notes else ()),
         *([(name, list(known)) for name, known in state.renewers.items() if known]),
         *(() if state.fleet is None else (state.fleet, list(state.fleet_missing))),
+        *(() if state.keeping is None else (state.keeping,)),
     )
     return xxhash.xxh3_64_intdigest(msgspec.msgpack.encode(rest))
 

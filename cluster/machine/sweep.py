@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import brakes, cleanups, leases, resources, sentences
+from garbagetruck.cluster.machine import brakes, cleanups, keeps, leases, resources, sentences
 from garbagetruck.cluster.machine.indexes import TimerKey, TimerKind
 from garbagetruck.cluster.machine.model import (
     HISTORY_MIB_DEFAULT,
@@ -35,6 +35,8 @@ def sweep(state: State) -> None:
     fell_due = False
     if state.retimings.rows:
         resources.retime(state, next(state.retimings.values()))
+    if keeps.has_work(state):
+        keeps.sweep(state)
     budget = _drain_sessions(state, state.bounds.expirations_per_batch_max, touched)
     while (due := _next_change(state)) is not None and budget > 0:
         state.timers.take()

@@ -579,6 +579,7 @@ def _whole(number: int, kept: bytes | _RowBlock) -> bytes:
 
 
 _DOUBLED_SLASHES = re.compile(r"(?<!:)//+")
+_DOT_SEGMENTS = re.compile(r"(?<![^/])\./")
 _decode = msgspec.msgpack.Decoder(Resource).decode
 
 
@@ -744,8 +745,10 @@ class ResourceTable(BaseTable):
 
 
 def _folded(name: str) -> str:
-    """Normalise what is easily overlooked: case, Unicode form, doubled slashes, and outer slashes and spaces."""
+    """Normalise what is easily overlooked: case, Unicode form, doubled slashes, `./`, and outer slashes and spaces."""
     name = name.lower() if name.isascii() else unicodedata.normalize("NFKC", name).casefold()
+    if "./" in name:
+        name = _DOT_SEGMENTS.sub("", name)
     if "//" in name:
         name = _DOUBLED_SLASHES.sub("/", name)
     return name.strip("/ ")

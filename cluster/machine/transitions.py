@@ -3,7 +3,7 @@
 Every change of a resource is made here, and checked against the table. The callers decide whether a change is allowed,
 and refuse it otherwise. So a transition that the table lacks is a bug, and it stops the node.
 
-A change raises the resource's revision, which voids a claim or a verdict that was based on the old one. The three
+A change raises the resource's revision, which voids a claim or a verdict that was based on the old one. The
 functions that do not raise it say so.
 """
 
@@ -23,6 +23,7 @@ from garbagetruck.cluster.machine.model import (
     Hold,
     Lease,
     LeaseEnds,
+    Outcomes,
     Resource,
     ResourceState,
     Revival,
@@ -42,6 +43,7 @@ Cause = Literal[
     "fall_due",
     "postpone",
     "claim",
+    "mark_untouched",
     "await_verdict",
     "retry_later",
     "give_up",
@@ -75,11 +77,12 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
         "forget": GONE,
     },
     DUE: {
-        "acquire": LIVE,  # only before its first claim
+        "acquire": LIVE,  # only while it is intact
         "change_holds": DUE,
-        "retime": ORPHANED,  # likewise
+        "retime": ORPHANED,  # only before its first claim
         "postpone": DUE,
         "claim": CLAIMED,
+        "give_up": DEAD_LETTER,
         "retry_now": DUE,
         "retarget": DUE,
         "next_step": DUE,
@@ -87,6 +90,7 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
         "forget": GONE,
     },
     CLAIMED: {
+        "mark_untouched": CLAIMED,
         "await_verdict": CLAIMED,
         "retry_later": DUE,
         "give_up": DEAD_LETTER,
@@ -95,6 +99,7 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
         "forget": GONE,
     },
     DEAD_LETTER: {
+        "acquire": LIVE,  # only while it is intact
         "change_holds": DEAD_LETTER,
         "await_revival": DEAD_LETTER,
         "revive": DUE,
@@ -125,7 +130,7 @@ def remove(state: State, cause: Literal["cleaned", "forget"], resource: Resource
 # -- Leases and holds --------------------------------------------------------------------------------------------------
 
 
-def create(state: State, lease: Lease, cleanup: CleanupSpec | None, steps: Steps | None, grace_ms: int) -> None:
+def create(state: State, lease: Lease, cleanups: tuple[CleanupSpec, ...], grace_ms: int) -> Resource:
     """Begin a generation with its first lease."""
     resource = Resource(
         namespace=lease.namespace,
@@ -133,35 +138,45 @@ def create(state: State, lease: Lease, cleanup: CleanupSpec | None, steps: Steps
         generation=lease.token,
         state=LIVE,
         revision=1,
-        cleanup=cleanup,
+        cleanup=cleanups[0] if cleanups else None,
         grace_ms=grace_ms,
         labels=lease.labels,
         leases=(lease.id,),
         holds=(),
         fencing_token=lease.token,
         created_ms=state.clock_ms,
-        steps=steps,
+        steps=_steps(cleanups),
     )
     state.add_resource(resource)
+    return resource
 
 
 def acquire(
-    state: State, resource: Resource, lease: Lease, cleanup: CleanupSpec | None, steps: Steps | None, grace_ms: int
-) -> None:
-    """Add a lease. The resource keeps the cleanups that it has, and the longer grace."""
-    assert not resource.claims, "a generation is never leased after its first claim"
+    state: State, resource: Resource, lease: Lease, cleanups: tuple[CleanupSpec, ...], grace_ms: int, *, reads: bool
+) -> Resource:
+    """Add a lease. `cleanups`, if any, replace the resource's own. It keeps the longer grace.
+
+    `reads`: the holder only reads, so an operator's order to erase the resource stands.
+    """
+    assert resource.is_intact, "a generation is never leased once a cleanup may have touched it"
     changed = replace(
         resource,
-        cleanup=resource.cleanup or cleanup,
-        steps=resource.steps or steps,
+        cleanup=cleanups[0] if cleanups else resource.cleanup,
+        steps=_steps(cleanups) if cleanups else resource.steps,
         grace_ms=max(resource.grace_ms, grace_ms),
         leases=(*resource.leases, lease.id),
         fencing_token=lease.token,
         orphaned_ms=0,
         due_ms=0,
-        grace_ended=False,
+        grace_ended=resource.grace_ended and reads,
     )
-    _move(state, "acquire", resource, changed)
+    if resource.claims:
+        changed = replace(changed, claims=0, untouched_claims=0, failures=0, last_error="", revival=Revival.NONE)
+    return _move(state, "acquire", resource, changed)
+
+
+def _steps(cleanups: tuple[CleanupSpec, ...]) -> Steps | None:
+    return Steps(cleanups) if len(cleanups) > 1 else None
 
 
 def end_lease(state: State, resource: Resource, lease_id: str, ends: LeaseEnds | None) -> None:
@@ -212,6 +227,12 @@ def claim(state: State, resource: Resource, made: Claim) -> None:
     _move(state, "claim", resource, replace(resource, claims=resource.claims + 1, claim=made))
 
 
+def mark_untouched(state: State, resource: Resource) -> Resource:
+    """Record that the running attempt has deleted nothing, and never will. The revision stays."""
+    changed = replace(resource, untouched_claims=resource.untouched_claims + 1)
+    return _move(state, "mark_untouched", resource, changed, revisions=0)
+
+
 def await_verdict(state: State, resource: Resource) -> Resource:
     return _move(state, "await_verdict", resource, resource)
 
@@ -247,12 +268,13 @@ def retarget(state: State, resource: Resource, cleanup: CleanupSpec) -> Resource
     return _move(state, "retarget", resource, replace(resource, cleanup=cleanup, steps=steps), revisions=0)
 
 
-def next_step(state: State, resource: Resource, steps: Steps) -> Resource:
+def next_step(state: State, resource: Resource, steps: Steps, outcomes: Outcomes) -> Resource:
     """Make the current cleanup of `steps` due, with all its attempts."""
     changed = replace(
         resource,
         cleanup=steps.cleanups[steps.done],
         steps=steps,
+        outcomes=outcomes,
         due_ms=state.clock_ms,
         claims=steps.claims_before,
         failures=0,

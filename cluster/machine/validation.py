@@ -68,13 +68,14 @@ TARGET_SEGMENTS_MAX = 128
 CLEANUPS_MAX = 8
 CLEANUPS_BYTES_MAX = 65_536
 """The parameters and targets of a list together, so that its records are no larger than those of one cleanup."""
-LIMITS_MAX = {
-    "namespaces_max": 10_000,
-    "leases_per_resource_max": 10_000,
-    "holds_per_resource_max": 1_000,
-    "history_mib_max": 4_096,
+LIMITS_MIN_MAX = {
+    "namespaces_max": (1, 10_000),
+    "leases_per_resource_max": (1, 10_000),
+    "holds_per_resource_max": (1, 1_000),
+    "history_mib_max": (HISTORY_MIB_DEFAULT, 4_096),
+    "keeps_mib_max": (0, 16_384),
 }
-"""The highest values of `SetLimits`. Each change of a resource rewrites the lists of its leases and holds."""
+"""The bounds of `SetLimits`. Each change of a resource rewrites the lists of its leases and holds."""
 ITEMS_PER_OPERATION_MAX = 1_000
 COUNT_MAX = 100_000_000
 DAY_MS = 86_400_000
@@ -200,7 +201,7 @@ def _check_arguments(operation: Mutation) -> None:
             _number("age_ms", operation.age_ms, STORIES_MS_MIN, STORIES_MS_MAX)
         case SetLimits():
             for name, value in operation.given.items():
-                _number(name, value, HISTORY_MIB_DEFAULT if name == "history_mib_max" else 1, LIMITS_MAX[name])
+                _number(name, value, *LIMITS_MIN_MAX[name])
         case _:
             pass
 
@@ -258,6 +259,12 @@ def _check_acquire(operation: AcquireLease, bounds: Bounds) -> None:
         _check_cleanups((operation.cleanup, *operation.later))
     elif operation.cleanup is not None:
         _check_cleanup(operation.cleanup)
+    if operation.generation:
+        _number("generation", operation.generation, 0, TOKEN_LIMIT)
+    if operation.unkeep and operation.cleanup is None:
+        raise _Bad("unkeep", "needs the cleanup whose target was kept; name it")
+    if operation.unkeep and operation.generation:
+        raise _Bad("unkeep", "is given together with generation; give one of the two")
 
 
 _CHECKS: dict[type, Callable[[Any, Bounds], None]] = {

@@ -67,6 +67,10 @@ class RegistryResolver(CleanupResolver):
             raise invalid_parameters("", str(error), "ask the operator; nothing was done") from error
 
     @override
+    def may_keep(self, handler: str, parameters: Mapping[str, str]) -> bool:
+        return self._registry.may_keep(handler, parameters)
+
+    @override
     def knows(self, handler: str) -> bool:
         return self._registry.find(handler) is not None
 

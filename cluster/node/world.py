@@ -16,6 +16,7 @@ from typing import Protocol
 
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry
 from garbagetruck.cluster.cleanup.running import RunBlocking
+from garbagetruck.cluster.ids import ID_LENGTH, id_of
 from garbagetruck.cluster.node.address_book import AddressBook
 from garbagetruck.cluster.raft.disk import Disk
 from garbagetruck.cluster.raft.network import Network
@@ -110,11 +111,7 @@ class World:
 
 # -- Ids of leases, sessions and holds ---------------------------------------------------------------------------------
 
-CHARACTERS = "0123456789abcdefghjkmnpqrstvwxyz"
-"""Crockford's base 32: no letters that are taken for digits when read aloud."""
-LENGTH = 26
 IDS_AT_ONCE = 256
-_TO_CHARACTERS = CHARACTERS.encode() * 8
 
 
 def id_source(random: random.Random) -> Callable[[], str]:
@@ -122,9 +119,9 @@ def id_source(random: random.Random) -> Callable[[], str]:
 
     def ids() -> Iterator[str]:
         while True:
-            text = random.randbytes(LENGTH * IDS_AT_ONCE).translate(_TO_CHARACTERS).decode()
-            for start in range(0, len(text), LENGTH):
-                yield text[start : start + LENGTH]
+            text = id_of(random.randbytes(ID_LENGTH * IDS_AT_ONCE))
+            for start in range(0, len(text), ID_LENGTH):
+                yield text[start : start + ID_LENGTH]
 
     return ids().__next__
 

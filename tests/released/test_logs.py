@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from garbagetruck.cluster.machine import codec, forms, sentences, snapshot, sweep, tables
-from garbagetruck.cluster.machine.model import EventType
+from garbagetruck.cluster.machine.model import EventType, KeepBlock
 from garbagetruck.cluster.machine.state import digest_of
 from tests.released.logs import LOGS, Replay, histories, write
 from tests.support.machine_driver import MachineDriver, file
@@ -43,9 +43,14 @@ def chunks_of(results):
     return [msgspec.json.decode(each.removeprefix("chunk ")) for each in results]
 
 
+def with_bytes(kind, rows):
+    """JSON has the bytes of keeps in base64."""
+    return msgspec.convert(rows, list[KeepBlock]) if snapshot.ROW_TYPES[kind] is KeepBlock else rows
+
+
 def check_snapshot(pinned, found, digest):
     """The pinned snapshot opens, and its release could open today's. A header may gain fields."""
-    _, state = snapshot.read(snapshot.frame(kind, rows) for kind, rows in pinned)
+    _, state = snapshot.read(snapshot.frame(kind, with_bytes(kind, rows)) for kind, rows in pinned)
     assert digest_of(state) == digest
     (_, [old_header]), (_, [header]) = pinned[0], found[0]
     assert {name: header[name] for name in old_header} == old_header

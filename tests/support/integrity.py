@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from garbagetruck.cluster.machine import indexes, snapshot, sweep
+from garbagetruck.cluster.machine import indexes, keep_table, snapshot, sweep
 from garbagetruck.cluster.machine.indexes import TimerKey, TimerKind
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import (
@@ -30,6 +30,7 @@ def check(machine: Machine) -> None:
     check_lease_indexes(state)
     check_resource_indexes(state)
     check_timers(state)
+    check_keeps(state)
     check_bounds(state)
 
 
@@ -85,6 +86,30 @@ def check_records(state: State) -> None:
         assert not any(other.startswith(target + "/") for other in targets), "targets overlap"
     highest = (state.incarnation << TOKEN_COUNTER_BITS) + state.token_counter
     assert all(lease.token <= highest for lease in state.leases.values())
+
+
+def check_keeps(state: State) -> None:
+    loaded = State().keeps
+    loaded.fill(list(state.keeps.values()))
+    loaded.settle()
+    assert (loaded.counts, loaded.weights) == (state.keeps.counts, state.keeps.weights)
+    assert _indexed(loaded) == _indexed(state.keeps), "the index does not follow the blocks"
+    for block in state.keeps.values():
+        above, needed = dict(keep_table.FOLDER.iter_unpack(block.folders)), set()
+        for folder in {each.folder for each in keep_table.keeps_in(block)}:
+            while folder != keep_table.NOTHING:
+                needed.add(folder)
+                folder = above[folder]  # noqa: PLW2901
+        assert needed == set(above), "a block lists exactly the folders above its keeps"
+    assert all(state.resources[key].state is ResourceState.ORPHANED for key in state.blocked)
+    assert all(key in state.resources for key in state.unkeepings)
+    for table in state.blocked, state.unkeepings:
+        assert _counted(table.counts) == Counter(namespace for namespace, _ in table)
+
+
+def _indexed(table):
+    pairs = () if table._index is None else filter(None, table._index._buckets)
+    return sorted(each for bucket in pairs for each in keep_table.BlockIndex.PAIR.iter_unpack(bucket))
 
 
 def check_lease_indexes(state: State) -> None:

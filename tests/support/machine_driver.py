@@ -39,6 +39,7 @@ from garbagetruck.cluster.machine.operations import (
     EnterEpoch,
     ForgetResource,
     KeepChronicles,
+    KeepCleanup,
     OfResource,
     OpenSession,
     Operation,
@@ -56,6 +57,7 @@ from garbagetruck.cluster.machine.operations import (
     ResumeCleanups,
     SetBounds,
     SetFleetBrake,
+    SetLimits,
     SetNamespace,
     SettleCleanup,
     Verdict,
@@ -352,6 +354,11 @@ class MachineDriver:
         seen = self.resource(name)
         return PostponeCleanup(self.namespace, name, seen.generation, seen.revision, because, again_in_ms)
 
+    def keeping(self, name: str = "r", *, whole: bool = False, because: str = "") -> KeepCleanup:
+        """Of the resource exactly as it is now."""
+        seen = self.resource(name)
+        return KeepCleanup(self.namespace, name, seen.generation, seen.revision, whole, because)
+
     def retrying(self, name: str = "r", request_id: str = "") -> OfResource:
         """A retry in the form of the level in use."""
         return self.machine.loggable(replace(self.settling(Verdict.RETRY, name, request_id), reason=""))
@@ -418,6 +425,9 @@ class MachineDriver:
         brake: BrakeSettings = NO_BRAKE,
     ) -> None:
         accepted(self.one(self.setting(namespace, limits=limits, cleanup=cleanup, brake=brake)), Acknowledged)
+
+    def budget_keeps(self, mib_max: int) -> None:
+        accepted(self.one(SetLimits(self.at_ms, "", "operator", keeps_mib_max=mib_max)), Acknowledged)
 
     def bounds(self, bounds: Bounds) -> None:
         accepted(self.one(SetBounds(bounds)), Acknowledged)

@@ -733,7 +733,7 @@ class ExplainResponse(_message.Message):
     kept: _builtins.bool
     """The cluster remembers that a resource of this name was kept."""
     kept_wall_ms: _builtins.int
-    """When it was last kept, to the second, in milliseconds since 1970. For people only. 0: not known."""
+    """When it was kept, to the second, in milliseconds since 1970. For people only. 0: not known."""
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
         """Where the answer comes from."""

@@ -11,6 +11,7 @@ from garbagetruck.cluster.machine.operations import (
     ClaimCleanup,
     CloseSession,
     ForgetResource,
+    KeepCleanup,
     OnResource,
     Operation,
     PauseCleanups,
@@ -32,7 +33,6 @@ from garbagetruck.cluster.machine.outcomes import (
     LeaseGranted,
     LeasesReleased,
     LeasesRenewed,
-    LeaseView,
     Outcome,
     ResourceChanged,
     SessionClosed,
@@ -80,8 +80,8 @@ class Promises:
     def note(self, machine: Machine, asked: Operation, outcome: Outcome) -> None:
         clock_ms, model = machine.clock_ms, self.model
         match asked, outcome:
-            case AcquireLease(), LeaseGranted(lease):
-                self._note_grant(clock_ms, asked, lease)
+            case AcquireLease(), LeaseGranted():
+                self._note_grant(clock_ms, asked, outcome)
             case RenewLeases(), LeasesRenewed():
                 self._note_renewal(clock_ms, asked, outcome)
             case RenewSessions(), SessionsRenewed():
@@ -103,16 +103,21 @@ class Promises:
                 self._note_claim(clock_ms, asked, outcome)
             case ReportCleanup(), CleanupReported():
                 self._note_report(asked, outcome)
+            case KeepCleanup(), CleanupReported(state=ResourceState.CLEANED):
+                self.settled.add((asked.namespace, asked.resource))
             case _, Acknowledged() | ResourceChanged():
                 self._note_operator(clock_ms, asked, outcome)
 
-    def _note_grant(self, clock_ms: int, asked: AcquireLease, lease: LeaseView) -> None:
+    def _note_grant(self, clock_ms: int, asked: AcquireLease, granted: LeaseGranted) -> None:
+        lease = granted.lease
         key, now_ns = (lease.namespace, lease.resource), clock_ms * NS_PER_MS
         if lease.id != asked.lease_id:
             assert self.model.by_lease[lease.id].request_id == asked.request_id != "", "I6: another request's lease"
             return
         self._rises(lease.fencing_token)
         self._no_attempt_in_flight(clock_ms, key)
+        if asked.cleanup is not None and granted.generation:  # from here on only the memory of targets protects it
+            self.kept.pop("/".join(key), None)
         assert clock_ms > self.embargoed_until_ms.get(key, 0), "I5: leased under an embargo"
         promise = Promise(
             lease_id=lease.id,
@@ -142,7 +147,7 @@ class Promises:
     def _note_report(self, asked: ReportCleanup, outcome: CleanupReported) -> None:
         key = (asked.namespace, asked.resource)
         self.unreported.discard(key)
-        if asked.result in (ReportResult.DONE, ReportResult.ALREADY_GONE):
+        if asked.result in (ReportResult.DONE, ReportResult.ALREADY_GONE, ReportResult.KEEP):
             if outcome.state is ResourceState.CLEANED or key in self.finishing:
                 self.settled.add(key)
             self.finishing.discard(key)

@@ -180,7 +180,7 @@ def test_a_resource_with_other_holders_can_be_kept(log: MachineDriver, cleanup: 
     assert log.release(uploader.id, keep=True).released == 1
     assert log.release(uploader.id, keep=True).released == 1, "a repeated release is the same release"
     assert log.renew(scanner.id).remaining_ms == (5_000,), "the others' leases go on"
-    why = refused(log.one(log.acquiring("r", "cid", cleanup=file("a"))), Reason.CLEANUP_CONFLICT)
+    why = refused(log.one(log.acquiring("r", "cid", cleanup=file("b"))), Reason.CLEANUP_CONFLICT)
     assert dict(why.metadata) == {"kept_by": "ann"}
     refused(log.one(log.acquiring("other", "cid", cleanup=file("a"))), Reason.TARGET_IN_USE)
     log.machine = integrity.restored(log.machine)

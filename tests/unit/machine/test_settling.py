@@ -42,7 +42,9 @@ def test_i5_what_is_being_attempted_is_finished_when_its_claim_is_over_and_not_b
     assert log.lease("r", "bob", cleanup=file("a")).fencing_token > claim.token
 
 
-@pytest.mark.parametrize("result", set(ReportResult) - {ReportResult.DONE, ReportResult.ALREADY_GONE})
+@pytest.mark.parametrize(
+    "result", set(ReportResult) - {ReportResult.DONE, ReportResult.ALREADY_GONE, ReportResult.KEEP}
+)
 def test_i5_an_attempt_that_failed_frees_no_name_before_its_claim_is_over(
     log: MachineDriver, result: ReportResult
 ) -> None:

@@ -4,13 +4,22 @@ import pytest
 from msgspec.structs import replace
 
 from garbagetruck.cluster import notices
-from garbagetruck.cluster.machine.model import CleanupSpec, EventType, ReportResult, ResourceState, Steps, Succession
+from garbagetruck.cluster.machine.model import (
+    CleanupOutcome,
+    CleanupSpec,
+    EventType,
+    ReportResult,
+    ResourceState,
+    Steps,
+    Succession,
+)
 from garbagetruck.cluster.machine.operations import Verdict
 from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason
 from garbagetruck.cluster.machine.restoring import begin_incarnation
 from garbagetruck.cluster.machine.sentences import TARGET_MOVED
 from tests.support import integrity
 from tests.support.machine_driver import MEMBER, MachineDriver, accepted, file, refused, unfenced
+from tests.unit.machine import lives
 
 ALL = A, B, C = file("a"), CleanupSpec("sql", (("id", "b"),), "sql:/b"), file("c")
 
@@ -153,3 +162,26 @@ def test_each_step_counts_its_attempts_from_one(log, by_hand):
         log.one(log.reporting(claim.token, result))
         log.advance(8_000)
     assert [each.attempts for each in log.machine.deletions(bool, 0, 9).items] == [0 if by_hand else 1, 2, 1]
+
+
+@pytest.mark.parametrize(
+    ("results", "outcome"),
+    [
+        ((ReportResult.DONE, ReportResult.ALREADY_GONE), CleanupOutcome.DELETED),
+        ((ReportResult.ALREADY_GONE, ReportResult.DONE), CleanupOutcome.DELETED),
+        ((ReportResult.DONE, ReportResult.DONE), CleanupOutcome.DELETED),
+        ((ReportResult.ALREADY_GONE, ReportResult.ALREADY_GONE), CleanupOutcome.ALREADY_GONE),
+    ],
+)
+def test_i13_a_resource_is_already_gone_only_if_every_step_found_nothing(results, outcome):
+    log = MachineDriver().begin()
+    for _ in range(3):
+        lives.abandon(log, "r", lives.row(1), file("blob"))
+        for result in results:
+            lives.clean(log, result=result)
+    found_nothing, cleaned = outcome is CleanupOutcome.ALREADY_GONE, log.machine.cleaned("default")
+    assert log.events(EventType.CLEANUP_DONE)[-1].outcome is outcome
+    assert (cleaned.deleted, cleaned.already_gone) == ((0, 3) if found_nothing else (3, 0))
+    assert cleaned.mostly_finds_nothing == found_nothing
+    recorded = [each.outcome is CleanupOutcome.DELETED for each in log.machine.deletions(bool, 0, 2).items]
+    assert recorded == [each is ReportResult.DONE for each in results], "the record tells each target's own outcome"

@@ -18,8 +18,7 @@ def test_the_table_has_every_state_and_every_cause():
 
 def test_i1_only_a_due_resource_is_claimed_and_a_claimed_one_is_never_leased():
     assert [state for state, row in TRANSITIONS.items() if "claim" in row] == [ResourceState.DUE]
-    for state in (ResourceState.CLAIMED, ResourceState.DEAD_LETTER):
-        assert not {ResourceState.LIVE, ResourceState.ORPHANED} & set(TRANSITIONS[state].values())
+    assert not {ResourceState.LIVE, ResourceState.ORPHANED} & set(TRANSITIONS[ResourceState.CLAIMED].values())
 
 
 @pytest.mark.parametrize(

@@ -30,6 +30,7 @@ from garbagetruck.cluster.machine.operations import (
     EnterEpoch,
     ForgetResource,
     KeepChronicles,
+    KeepCleanup,
     NameIncarnation,
     NoteDigest,
     NoteRefusal,
@@ -98,6 +99,7 @@ WEIGHTS = {
     "claim": 12,
     "report": 16,
     "postpone": 5,
+    "keep_cleanup": 6,
     "hold": 2,
     "note_refusal": 2,
     "delete_namespace": 1,
@@ -229,7 +231,7 @@ class Walker:
     # -- operations -------------------------------------------------------------------------------------------
 
     def acquire(self) -> Operation:
-        namespace, name, _ = self.some_resource(*self.rng.choices(tuple(ResourceState), k=2))
+        namespace, name, seen = self.some_resource(*self.rng.choices(tuple(ResourceState), k=2))
         holder, ttl_ms, session_id = self.rng.choice(HOLDERS), self.rng.choice(TTLS_MS), ""
         if self.rng.random() < 0.4:
             session_id, *ours = self.some_session()
@@ -254,6 +256,10 @@ class Walker:
             entered_ms, namespace, self.request_id(), lease_id, name, holder, ttl_ms, session_id, cleanup, grace_ms
         )
         later = tuple(CleanupSpec(each, (), f"{each}:/{name}") for each in ("sql", "s3")[: self.rng.randrange(3)])
+        if self.rng.random() < 0.15:
+            return replace(asked, unkeep=True, later=later)
+        if self.rng.random() < 0.1:
+            return replace(asked, generation=self.rng.choice((seen.generation, 1)) if seen is not None else 1)
         return self.or_newer(asked, renewed=self.rng.random() < 0.5, existing=self.rng.random() < 0.2, later=later)
 
     def note_refusal(self) -> Operation:
@@ -264,7 +270,8 @@ class Walker:
         return DeleteNamespace(self.at_ms, self.rng.choice(("team", "new-1", "new-2")), self.request_id(), "op")
 
     def set_limits(self) -> Operation:
-        return SetLimits(self.at_ms, self.request_id(), "op", leases_per_resource_max=self.rng.choice((2, 3)))
+        asked = SetLimits(self.at_ms, self.request_id(), "op", leases_per_resource_max=self.rng.choice((2, 3)))
+        return self.or_newer(asked, keeps_mib_max=self.rng.choice((0, 1, 1)))
 
     def or_newer(self, asked, **more):
         return asked if self.rng.random() < 0.7 else replace(asked, **more)
@@ -325,6 +332,11 @@ class Walker:
         assert isinstance(asked, ClaimCleanup)
         again_in_ms = self.rng.choice((0, 0, 300, 5_000, 2 * 86_400_000))
         return PostponeCleanup(asked.namespace, asked.resource, asked.generation, asked.revision, "unpaid", again_in_ms)
+
+    def keep_cleanup(self) -> Operation:
+        asked = self.claim()
+        whole = self.rng.random() < 0.2
+        return KeepCleanup(asked.namespace, asked.resource, asked.generation, asked.revision, whole, "confirmed")
 
     def hold(self) -> Operation:
         namespace, name, _ = self.some_resource(*ResourceState)

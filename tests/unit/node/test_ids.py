@@ -2,7 +2,8 @@
 
 import random
 
-from garbagetruck.cluster.node.world import CHARACTERS, LENGTH, id_source
+from garbagetruck.cluster.ids import CHARACTERS, ID_LENGTH
+from garbagetruck.cluster.node.world import id_source
 
 
 def test_ids_of_one_source_differ_and_use_every_character_in_every_place() -> None:
@@ -10,5 +11,5 @@ def test_ids_of_one_source_differ_and_use_every_character_in_every_place() -> No
     ids = {draw() for _ in range(2_000)}
     assert len(ids) == 2_000
     assert {len(drawn) for drawn in ids} == {26}
-    for place in range(LENGTH):
+    for place in range(ID_LENGTH):
         assert {drawn[place] for drawn in ids} == set(CHARACTERS)

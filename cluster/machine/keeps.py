@@ -1,0 +1,226 @@
+"""The memory of keeps: a kept target is not cleaned until its namespace takes the keep back (I14).
+
+Invariants:
+- A keep is never refused, since that would end in a deletion. Beyond the budget, the oldest keeps of the largest
+  namespace are forgotten, and `Keeping.since_ms` says how far the memory still reaches.
+- A keep protects its target from the cleanups of every namespace. Fingerprints that collide protect too much.
+- A keep begins only for a target that its resource owns. So while a resource owns a target, no other keep of that
+  target, or within it, can appear: an orphan that passed `blocks` when it fell due stays clear.
+
+Taking back the keeps within a large folder, and lowering the budget, are spread over the sweeps that follow.
+"""
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from functools import lru_cache
+from hashlib import blake2b
+from itertools import chain
+
+from msgspec.structs import replace
+
+from garbagetruck.cluster.machine.indexes import TimerKind, containers
+from garbagetruck.cluster.machine.keep_table import FINGERPRINT_BYTES, NOTHING, Keep, keeps_in
+from garbagetruck.cluster.machine.model import CleanupSpec, Keeping, Marked, Resource
+from garbagetruck.cluster.machine.outcomes import Reason, Refused
+from garbagetruck.cluster.machine.state import State
+
+KEEPS_MIB_DEFAULT = 64
+UNKEPT_AT_ONCE_MAX = 16
+"""Keeps that an acquire takes back by itself. A batch may have a thousand acquires, so the sweep does the rest."""
+BLOCKS_EVICTED_PER_BATCH_MAX = 8
+
+
+@dataclass(frozen=True, slots=True)
+class KeepFacts:
+    """The fields of `KeepStatus` in cluster.proto, and the budget."""
+
+    remembered: bool = False
+    count: int = 0
+    bytes: int = 0
+    forgotten: int = 0
+    since_ms: int = 0
+    bytes_max: int = 0
+    budget_is_set: bool = False
+    """False in an upgraded cluster, until an operator sets one. It may be 0."""
+
+
+def facts(state: State) -> KeepFacts:
+    keeping, table = state.keeping, state.keeps
+    if keeping is None:
+        return KeepFacts()
+    return KeepFacts(
+        remembered=keeping.mib_max > 0,
+        count=table.counts.total(),
+        bytes=table.size_bytes,
+        forgotten=keeping.forgotten,
+        since_ms=keeping.since_ms,
+        bytes_max=keeping.mib_max << 20,
+        budget_is_set=True,
+    )
+
+
+# -- Fingerprints ------------------------------------------------------------------------------------------------------
+
+NAME, TARGET, FOLDER = b"name", b"target", b"folder"
+
+
+def _fingerprint(cluster_id: str, kind: bytes, text: str) -> bytes:
+    """FORMAT. The cluster's id is the key, so fingerprints of one cluster say nothing about another."""
+    key = cluster_id.encode()[: blake2b.MAX_KEY_SIZE]
+    return blake2b(text.encode(), digest_size=FINGERPRINT_BYTES, key=key, person=kind).digest()
+
+
+@lru_cache(maxsize=64)
+def _folders(cluster_id: str, folder: str) -> tuple[bytes, ...]:
+    """The fingerprints of a folder and of those above it. Consecutive keeps often share them."""
+    return tuple(_fingerprint(cluster_id, FOLDER, each) for each in containers(f"{folder}/"))
+
+
+def _of_name(state: State, namespace: str, name: str) -> bytes:
+    return _fingerprint(state.cluster_id, NAME, f"{namespace}/{name}")
+
+
+# -- Questions ---------------------------------------------------------------------------------------------------------
+
+
+def _remembers(state: State) -> bool:
+    return state.keeping is not None and state.keeping.mib_max > 0
+
+
+def _keepers(state: State, kind: bytes, target: str) -> Iterator[str]:
+    """The namespaces that kept this target, or with `FOLDER` something within it. They may repeat."""
+    if not state.keeps.rows or not _remembers(state):
+        return iter(())
+    return (each.namespace for each in state.keeps.holding(_fingerprint(state.cluster_id, kind, target)))
+
+
+def is_kept(state: State, target: str, *, besides: str = "") -> bool:
+    """Whether the target is kept, by a namespace other than `besides`."""
+    return any(each != besides for each in _keepers(state, TARGET, target))
+
+
+def contains_kept(state: State, target: str, *, besides: str = "") -> bool:
+    """Whether something within the target is kept, by a namespace other than `besides`."""
+    return any(each != besides for each in _keepers(state, FOLDER, target))
+
+
+def name_kept_ms(state: State, namespace: str, name: str) -> int | None:
+    """When a resource of this name was first kept, of the keeps that are remembered; None if there is none."""
+    if not state.keeps.rows or not _remembers(state):
+        return None
+    fingerprint = _of_name(state, namespace, name)
+    found = (each for block in state.keeps.holding(fingerprint) for each in keeps_in(block))
+    return next((each.kept_s * 1_000 for each in found if each.name == fingerprint), None)
+
+
+def is_name_kept(state: State, namespace: str, name: str) -> bool:
+    return _remembers(state) and any(state.keeps.holding(_of_name(state, namespace, name)))
+
+
+def kept_targets(state: State, resource: Resource) -> tuple[str, ...]:
+    """The targets that the resource's remaining cleanups will pass over."""
+    besides = _unkeeper(state, resource)
+    return tuple(each.target for each in resource.cleanups_left if is_kept(state, each.target, besides=besides))
+
+
+def surrounds_keeps(state: State, resource: Resource) -> bool:
+    """Whether one of its targets contains a keep, other than those that it is taking back."""
+    besides = _unkeeper(state, resource)
+    return any(contains_kept(state, each.target, besides=besides) for each in resource.cleanups_left)
+
+
+def _unkeeper(state: State, resource: Resource) -> str:
+    return resource.namespace if resource.key in state.unkeepings.rows else ""
+
+
+def blocks(state: State, orphan: Resource) -> bool:
+    """Whether the orphan must not fall due. No cleanup of a list begins unless all can run."""
+    return bool(state.keeps.rows) and (orphan.key in state.unkeepings.rows or surrounds_keeps(state, orphan))
+
+
+# -- Keeping -----------------------------------------------------------------------------------------------------------
+
+
+def remember(state: State, resource: Resource) -> None:
+    """Remember the resource's name, and the targets of its remaining cleanups."""
+    state.unkeepings.discard(resource.key)
+    if not _remembers(state):
+        return
+    name, kept_s = _of_name(state, *resource.key), state.clock_ms // 1_000
+    if resource.cleanup is None:
+        state.keeps.add(resource.namespace, Keep(name, NOTHING, NOTHING, kept_s), ())
+    for each in resource.cleanups_left:
+        folders = _folders(state.cluster_id, each.target.rpartition("/")[0])
+        target = _fingerprint(state.cluster_id, TARGET, each.target)
+        state.keeps.add(resource.namespace, Keep(name, target, folders[0] if folders else NOTHING, kept_s), folders)
+    _evict(state, 1)
+
+
+def set_budget(state: State, mib_max: int) -> None:
+    keeping = state.keeping or Keeping(0)
+    if not keeping.mib_max:
+        keeping = replace(keeping, since_ms=state.clock_ms if state.token_counter else 0)  # there was no lease yet
+    state.keeping = replace(keeping, mib_max=mib_max)
+
+
+def _is_over_budget(state: State) -> bool:
+    return state.keeping is not None and state.keeps.size_bytes > state.keeping.mib_max << 20
+
+
+def _evict(state: State, blocks_max: int) -> None:
+    table = state.keeps
+    for _ in range(blocks_max):
+        if state.keeping is None or not _is_over_budget(state):
+            return
+        block = table.oldest(max(table.weights, key=lambda name: (table.weights[name], name)))
+        table.evict(block)
+        lost = keeps_in(block)
+        since_ms = max(state.keeping.since_ms, (lost[-1].kept_s + 1) * 1_000)
+        state.keeping = replace(state.keeping, forgotten=state.keeping.forgotten + len(lost), since_ms=since_ms)
+
+
+# -- Taking back -------------------------------------------------------------------------------------------------------
+
+
+def may_unkeep(state: State, namespace: str, cleanups: Iterable[CleanupSpec]) -> Refused | None:
+    """Refuse if only other namespaces keep a target. If this one does too, it may take back its own keep."""
+    for each in cleanups:
+        keepers = chain(_keepers(state, TARGET, each.target), _keepers(state, FOLDER, each.target))
+        if (first := next(keepers, namespace)) != namespace and namespace not in chain((first,), keepers):
+            why = f"the target {each.target!r}, or something within it, was kept in another namespace; unkeep it there"
+            return Refused(Reason.CLEANUP_CONFLICT, why, "unkeep")
+    return None
+
+
+def unkeep(state: State, resource: Resource) -> None:
+    """Take back its namespace's keeps of the resource's targets, and of everything within them."""
+    state.keeps.discard_pair(_of_name(state, *resource.key), NOTHING)
+    if not _take_back(state, resource, UNKEPT_AT_ONCE_MAX):
+        state.unkeepings.put(resource.key, Marked(*resource.key))
+
+
+def _take_back(state: State, resource: Resource, most: int) -> bool:
+    """Return whether none is left."""
+    for each in resource.cleanups:
+        target, folder = (_fingerprint(state.cluster_id, kind, each.target) for kind in (TARGET, FOLDER))
+        most -= state.keeps.discard_within(resource.namespace, target, folder, most)
+        if not most:
+            return False
+    return True
+
+
+def has_work(state: State) -> bool:
+    """Whether `sweep` has something to do."""
+    return bool(state.unkeepings.rows) or _is_over_budget(state)
+
+
+def sweep(state: State) -> None:
+    """Do a bounded part of the evicting and the taking back."""
+    _evict(state, BLOCKS_EVICTED_PER_BATCH_MAX)
+    if (first := state.unkeepings.first()) is None:
+        return
+    resource = state.resources[first[0]]
+    if _take_back(state, resource, state.bounds.expirations_per_batch_max):
+        state.unkeepings.pop(resource.key)
+        if state.blocked.discard(resource.key):
+            state.timers.schedule(resource.due_ms, TimerKind.CLEANUP_DUE, resource.key)
