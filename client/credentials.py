@@ -98,8 +98,10 @@ class Credentials:
                 read()
             except ValueError as error:
                 self._problems.append(str(error))
-                if str(error) not in (*logged, self.token_problem):
-                    logger.warning("%s; the previous content, if any, stays in use", error)
+                if self.token_problem and read == self._read_token:
+                    self.token_problem = str(error)
+                elif str(error) not in logged:
+                    logger.warning("%s; the previous content stays in use", error)
         return self._pem != before
 
     def _read_token(self) -> None:
