@@ -12,6 +12,8 @@ Invariants:
 - NOT_ATTEMPTED means that the handler was not started. `reports.before_outcomes` makes the one exception.
 - A target that must not be cleaned yet is postponed without a claim, and can still be leased.
 - A target that cannot be observed is claimed and reported as failed, or it would never become a dead letter (I4).
+- A kept target is never claimed (I14). Its step is passed over, but only after a handler that may keep the whole
+  resource has answered: the later steps would delete what that handler protects.
 
 Must not know: which resource comes next, how many attempts run.
 """
@@ -32,6 +34,7 @@ from garbagetruck.cluster.cleanup.handler import (
     CleanupCall,
     CleanupResult,
     InvalidParametersError,
+    Keep,
     NotYet,
     ObservationError,
 )
@@ -40,8 +43,11 @@ from garbagetruck.cluster.cleanup.meter import AttemptEnd, CleanupMeter
 from garbagetruck.cluster.cleanup.registry import HandlerFaultError, HandlerRegistry, Registered
 from garbagetruck.cluster.cleanup.reports import (
     as_last,
+    before_keeps,
     before_outcomes,
     is_reportable,
+    keep_of,
+    keep_report_of,
     not_attempted,
     postponement_of,
     report_of,
@@ -49,8 +55,8 @@ from garbagetruck.cluster.cleanup.reports import (
 from garbagetruck.cluster.cleanup.scheduling import NS_PER_MS, NS_PER_S
 from garbagetruck.cluster.cleanup.settings import MARGIN_MS, ExecutorSettings
 from garbagetruck.cluster.machine.cleanups import OUTCOMES
-from garbagetruck.cluster.machine.model import ReportResult, Resource
-from garbagetruck.cluster.machine.operations import ClaimCleanup, ReportCleanup
+from garbagetruck.cluster.machine.model import ReportResult, Resource, ResourceState
+from garbagetruck.cluster.machine.operations import ClaimCleanup, KeepCleanup, ReportCleanup
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed, CleanupReported, Outcome, Refused
 from garbagetruck.cluster.machine.sentences import TARGET_MOVED
 
@@ -134,6 +140,8 @@ class Attempt:
             return Next.REST
         if isinstance(prepared, NotYet):
             return await self._postpone(prepared)
+        if isinstance(prepared, KeepCleanup):
+            return await self._keep(prepared)
         granted = await self._claim(prepared)
         if granted is None:
             return Next.REST
@@ -153,14 +161,29 @@ class Attempt:
 
     # -- before the claim -------------------------------------------------------------------------------------
 
-    async def _prepare(self) -> str | CleanupResult | NotYet:
-        """Return the target's identity, or a failure to report without cleaning, or the reason to postpone."""
+    async def _prepare(self) -> str | CleanupResult | NotYet | KeepCleanup:
+        """Return the target's identity, a failure to report without cleaning, the reason to postpone, or a keep."""
+        ledger = self._context.ledger
+        is_kept = ledger.is_kept(self._spec.target)
+        if is_kept and self._registered.may_keep(self._parameters) is False:
+            return keep_of(self._resource)
+        match await self._observe():
+            case Keep() as answer:
+                return keep_of(self._resource, answer) if ledger.can_keep() else NotYet(before_keeps(answer))
+            case CleanupResult(error=error) if is_kept:
+                return NotYet(f"its target is kept, and its handler cannot say whether to keep the rest: {error}")
+            case str() if is_kept:
+                return keep_of(self._resource)
+            case other:
+                return other
+
+    async def _observe(self) -> str | CleanupResult | NotYet | Keep:
         if (failure := self._verify()) is not None:
             return failure
         try:
             async with asyncio.timeout(self._context.settings.observe_timeout_ms / 1_000):
                 identity: object = await self._registered.handler.observe(self._parameters)
-        except NotYet as answer:
+        except (NotYet, Keep) as answer:
             return answer
         except ObservationError as error:
             return CleanupResult.failed(f"not observed: {error}", retryable=error.retryable, of_target=error.of_target)
@@ -193,15 +216,25 @@ class Attempt:
         if not self._context.ledger.can_report_outcomes():
             return Next.REST
         operation = postponement_of(self._resource, answer)
-        try:
-            outcome = await self._propose(operation)
-        except ProposalError:
-            return Next.REST
-        if not isinstance(outcome, CleanupReported):
+        if (outcome := await self._propose_unclaimed(operation)) is None:
             return Next.REST
         again_in_ms = outcome.due_ms - self._context.ledger.clock_ms()
         _log.info("cleanup_not_yet", **self._subject(), because=operation.because, again_in_ms=again_in_ms)
         return Next.FREE
+
+    async def _keep(self, operation: KeepCleanup) -> Next:
+        if (outcome := await self._propose_unclaimed(operation)) is None:
+            return Next.REST
+        self._log_keep(outcome.state, operation.because, whole=operation.whole)
+        return Next.FREE
+
+    async def _propose_unclaimed(self, operation: CleanupOperation) -> CleanupReported | None:
+        """None if it was refused or its outcome is unknown. The resource is then examined again if it is still due."""
+        try:
+            outcome = await self._propose(operation)
+        except ProposalError:
+            return None
+        return outcome if isinstance(outcome, CleanupReported) else None
 
     async def _claim(self, prepared: str | CleanupResult) -> _Granted | None:
         operation = self._claim_operation(prepared)
@@ -237,15 +270,22 @@ class Attempt:
         remaining_s = self._remaining_s(granted.clean_until_ns)
         if remaining_s <= 0 or not self._leads():
             return not_attempted(self._key, token)
-        return report_of(self._key, token, await self._clean(self._call(granted, prepared), remaining_s))
+        answer = await self._clean(self._call(granted, prepared), remaining_s)
+        if isinstance(answer, Keep):
+            if self._context.ledger.can_keep():
+                return keep_report_of(self._key, token, answer)
+            answer = CleanupResult.accepted(before_keeps(answer), put_off=True, untouched=True)
+        return report_of(self._key, token, answer)
 
-    async def _clean(self, call: CleanupCall, remaining_s: float) -> CleanupResult:
+    async def _clean(self, call: CleanupCall, remaining_s: float) -> CleanupResult | Keep:
         """Call the handler. An exception, a timeout or an invalid answer becomes a failure."""
         self._open = True
         limit = asyncio.timeout(remaining_s)
         try:
             async with limit:
                 result: object = await self._registered.handler.clean(call)
+        except Keep as answer:
+            return answer
         except asyncio.CancelledError:
             task = asyncio.current_task()
             if task is None or task.cancelling():
@@ -301,6 +341,8 @@ class Attempt:
             case CleanupReported() if report.result in OUTCOMES:
                 lateness_ms = self._context.ledger.clock_ms() - self._resource.due_ms
                 self._context.meter.reclaimed(self._spec.handler, lateness_ms / 1_000)
+            case CleanupReported(state=state) if report.result is ReportResult.KEEP:
+                self._log_keep(state, report.error, whole=True)
             case CleanupReported() if report.result is ReportResult.GOES_ON:
                 _log.info("cleanup_goes_on", **self._names(granted), told=report.error)
             case CleanupReported() if report.result is ReportResult.ACCEPTED:
@@ -312,6 +354,12 @@ class Attempt:
                 _log.info("cleanup_report_refused", **self._names(granted), error=message)
             case other:
                 raise AssertionError(f"a report was answered with {other!r}")
+
+    def _log_keep(self, state: ResourceState, because: str, *, whole: bool) -> None:
+        if state is ResourceState.DEAD_LETTER:
+            _log.warning("cleanup_kept_too_late", **self._subject(), because=because, state=state.value)
+        else:
+            _log.info("cleanup_kept", **self._subject(), because=because or None, whole=whole)
 
     def _count(self, report: ReportCleanup | None, duration_s: float) -> None:
         """Count the attempt for the metrics and the breaker. A cancelled attempt has no report."""

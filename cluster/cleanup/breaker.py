@@ -14,7 +14,7 @@ from garbagetruck.cluster.machine.operations import ReportCleanup
 
 WINDOW_ATTEMPTS_MAX = 1_000
 """A window keeps at most this many attempts, the latest ones."""
-_SUCCESSES = (ReportResult.DONE, ReportResult.ALREADY_GONE, ReportResult.GOES_ON)
+_SUCCESSES = (ReportResult.DONE, ReportResult.ALREADY_GONE, ReportResult.GOES_ON, ReportResult.KEEP)
 
 
 @dataclass(slots=True)

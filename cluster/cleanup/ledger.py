@@ -10,10 +10,16 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Protocol
 
 from garbagetruck.cluster.machine.model import Resource
-from garbagetruck.cluster.machine.operations import ClaimCleanup, OpenBreaker, PostponeCleanup, ReportCleanup
+from garbagetruck.cluster.machine.operations import (
+    ClaimCleanup,
+    KeepCleanup,
+    OpenBreaker,
+    PostponeCleanup,
+    ReportCleanup,
+)
 from garbagetruck.cluster.machine.outcomes import Outcome
 
-CleanupOperation = ClaimCleanup | ReportCleanup | PostponeCleanup | OpenBreaker
+CleanupOperation = ClaimCleanup | ReportCleanup | PostponeCleanup | KeepCleanup | OpenBreaker
 
 
 class ProposalError(Exception):
@@ -51,6 +57,12 @@ class Ledger(Protocol):
 
     def can_set_embargoes(self) -> bool:
         """Whether every member can read a claim with an embargo by now."""
+
+    def can_keep(self) -> bool:
+        """Whether every member can read `KeepCleanup` and `ReportResult.KEEP` by now."""
+
+    def is_kept(self, target: str) -> bool:
+        """Whether the cluster remembers a keep of this target. If so, it cannot be claimed."""
 
     async def propose(self, operations: Sequence[CleanupOperation]) -> Sequence[Outcome]:
         """Apply the operations in order, one outcome each, preferably in one batch.

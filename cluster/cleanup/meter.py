@@ -17,6 +17,7 @@ class AttemptEnd(enum.Enum):
     FAILED = "failed"
     FAILED_FOR_GOOD = "failed_for_good"
     NOT_ATTEMPTED = "not_attempted"
+    KEEP = "kept"
     CANCELLED = "cancelled"
     """Leadership was lost, or the node is stopping: nothing was reported."""
 

@@ -102,6 +102,13 @@ class Registered:
         except Exception:  # noqa: BLE001 - plug-in code; assume that it cannot fence
             return EMBARGO_MS
 
+    def may_keep(self, parameters: Mapping[str, str]) -> bool | None:
+        """Whether the handler may raise `Keep`; None if it cannot answer, as for a statement that was removed."""
+        try:
+            return self.handler.may_keep(parameters) is True
+        except Exception:  # noqa: BLE001 - plug-in code; an older one may use the name for something else
+            return None
+
 
 class HandlerRegistry:
     """All handlers of a process. Made without touching anything; `start` opens them, `stop` closes them."""
@@ -162,11 +169,7 @@ class HandlerRegistry:
     def may_keep(self, name: str, parameters: Mapping[str, str]) -> bool:
         """Whether this cleanup may keep its whole resource. False if the handler is unknown, or cannot answer."""
         registered = self._handlers.get(name)
-        try:
-            # An older plug-in may use the name for an attribute or another method.
-            return registered is not None and registered.handler.may_keep(parameters) is True
-        except Exception:  # noqa: BLE001 - plug-in code
-            return False
+        return registered is not None and registered.may_keep(parameters) is True
 
     async def start(self) -> None:
         """Start all handlers in order. Return when each serves or is disabled, or after `START_WAIT_S`."""

@@ -1,7 +1,8 @@
 """Turns a handler's answers into the operations that enter the log. Everything here is pure.
 
-A `CleanupResult` becomes a `ReportCleanup`, and a `NotYet` becomes a `PostponeCleanup`. The log lines, the metrics and
-the circuit breaker read the report, so they agree with the replicated state.
+A `CleanupResult` becomes a `ReportCleanup`, a `NotYet` a `PostponeCleanup`, and a `Keep` before the claim a
+`KeepCleanup`. The log lines, the metrics and the circuit breaker read the report, so they agree with the replicated
+state.
 
 Must not know: how an attempt runs, how an operation is proposed.
 """
@@ -14,9 +15,9 @@ from typing import TypeGuard
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.cleanup.handler import ERROR_CHARACTERS_MAX, CleanupResult, NotYet, Verdict
+from garbagetruck.cluster.cleanup.handler import ERROR_CHARACTERS_MAX, CleanupResult, Keep, NotYet, Verdict
 from garbagetruck.cluster.machine.model import ReportResult, Resource, ResourceKey
-from garbagetruck.cluster.machine.operations import PostponeCleanup, ReportCleanup
+from garbagetruck.cluster.machine.operations import KeepCleanup, PostponeCleanup, ReportCleanup
 
 AGAIN_MS_MAX = 1 << 53
 """The longest delay that fits into a report. The machine applies a much lower bound."""
@@ -83,6 +84,24 @@ def postponement_of(resource: Resource, answer: NotYet) -> PostponeCleanup:
     return PostponeCleanup(
         resource.namespace, resource.name, resource.generation, resource.revision, because, again_in_ms
     )
+
+
+def keep_of(resource: Resource, answer: Keep | None = None) -> KeepCleanup:
+    """Keep the whole resource as its handler answered, or without an answer pass over its current, kept target."""
+    because = "" if answer is None else _storable(str(answer))
+    return KeepCleanup(
+        resource.namespace, resource.name, resource.generation, resource.revision, answer is not None, because
+    )
+
+
+def keep_report_of(key: ResourceKey, token: int, answer: Keep) -> ReportCleanup:
+    """Report a `Keep` under the claim `token`."""
+    return ReportCleanup(*key, token, ReportResult.KEEP, _storable(str(answer)))
+
+
+def before_keeps(answer: Keep) -> str:
+    """Why a cleanup waits while some member cannot read a keep yet."""
+    return f"its handler says to keep it, which needs feature level 8 on every member: {answer}"
 
 
 def _storable(text: str) -> str:

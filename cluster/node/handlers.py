@@ -170,6 +170,14 @@ class NodeLedger(Ledger, ApplyListener):
         return features.at(min(self._machine.feature_level, self._machine.level)).embargoes
 
     @override
+    def can_keep(self) -> bool:
+        return self._machine.features.remembered_keeps
+
+    @override
+    def is_kept(self, target: str) -> bool:
+        return self._machine.is_kept(target)
+
+    @override
     async def propose(self, operations: Sequence[CleanupOperation]) -> Sequence[Outcome]:
         try:
             return await self._queue.submit(operations, timeout_s=PROPOSAL_TIMEOUT_S)

@@ -57,6 +57,14 @@ class MachineLedger(Ledger):
         return self.driver.machine.readable.embargoes
 
     @override
+    def can_keep(self) -> bool:
+        return self.driver.machine.features.remembered_keeps
+
+    @override
+    def is_kept(self, target: str) -> bool:
+        return self.driver.machine.is_kept(target)
+
+    @override
     async def propose(self, operations: Sequence[CleanupOperation]) -> Sequence[Outcome]:
         await asyncio.sleep(0)
         return self.apply(*operations)

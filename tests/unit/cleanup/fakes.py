@@ -160,6 +160,14 @@ class FakeLedger(Ledger):
         return self.reads_embargoes
 
     @override
+    def can_keep(self) -> bool:
+        return False
+
+    @override
+    def is_kept(self, target: str) -> bool:
+        return False
+
+    @override
     async def propose(self, operations: Sequence[CleanupOperation]) -> Sequence[Outcome]:
         self.proposals.append(tuple(operations))
         if self.before_proposal is not None:

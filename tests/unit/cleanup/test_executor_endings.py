@@ -53,7 +53,7 @@ async def test_each_result_has_its_report(result: CleanupResult, reported: Repor
 
 def test_each_reported_result_has_a_metric_label() -> None:
     labels = {each.name: each.name.lower() for each in ReportResult} | {"CANCELLED": "cancelled"}
-    assert {each.name: each.value for each in AttemptEnd} == labels
+    assert {each.name: each.value for each in AttemptEnd} == labels | {"KEEP": "kept"}
 
 
 async def test_a_report_tells_when_to_come_again_and_whom_a_failure_is_about() -> None:
