@@ -346,7 +346,7 @@ HOLDERS_NAMED_MAX = 3
 PROGRESS_OBSTACLES = frozenset({"backoff", "not_yet", "accepted"})
 """Obstacles that only repeat what the handler said last."""
 LASTING_OBSTACLES = frozenset({"kept", "contains_kept", "hold", "paused"})
-"""Obstacles that only a person lifts. The summary names them before a grace or a lease."""
+"""Obstacles that only a person lifts. The summary names them before a grace."""
 
 
 def story_message(told: Story, machine: Queries, clock_ms: int) -> resource_pb2.ExplainResponse:
@@ -422,12 +422,12 @@ def _after_last_lease(resource: Resource, told: Story, grace_ms: int) -> str:
     """What happens to a resource that is in use, as the end of a sentence."""
     if resource.cleanup is None:
         return "" if told.kept_ms is None else "; it was kept, so it is not cleaned"
-    if lasting := next((each for each in told.obstacles if each.kind in LASTING_OBSTACLES), None):
-        return f"; after the last one it is not cleaned, because {description_of(lasting)}"
+    if other := next((each for each in told.obstacles if each.kind not in {"lease", "released"}), None):
+        return f"; after the last one it is not cleaned, because {description_of(other)}"
     when = "as soon as" if resource.grace_ended else f"{_span(grace_ms)} after"
     ordered = ", by an operator's order" if resource.grace_ended else ""
-    spared = f", except for what is kept: {', '.join(told.kept_targets)}" if told.kept_targets else ""
-    return f"; {when} the last one ends it is cleaned{ordered}{spared}"
+    spared = f"; kept: {', '.join(told.kept_targets)}" if told.kept_targets else ""
+    return f"; {when} the last one ends it is {'partly ' if spared else ''}cleaned{ordered}{spared}"
 
 
 def _summary_of_resource(resource: Resource, told: Story, clock_ms: int, grace_ms: int) -> str:

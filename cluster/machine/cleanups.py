@@ -125,12 +125,15 @@ def report(state: State, operation: ReportCleanup) -> CleanupReported | Refused:
     if result is ReportResult.KEEP:
         state.pending_verdicts.discard(resource.key)  # the attempt has ended, and its handler knows better
         return _keep_whole(state, resource, error)
+    untouched = state.features.untouched_claims and _left_untouched(operation)
+    if untouched and resource.key not in state.pending_verdicts:
+        resource = transitions.mark_untouched(state, resource)
     if result in _PROGRESS:
+        if not untouched:
+            resources.note_late_attempt(state, resource, made, until_ms=state.passed_ms(again_in_ms))
         return _go_on(state, resource, result, error, again_in_ms, begun=not operation.put_off)
     if resource.key in state.pending_verdicts:
         return _report_under_verdict(state, resource, made, EventType.CLEANUP_FAILED, error)
-    if state.features.untouched_claims and _left_untouched(operation):
-        resource = transitions.mark_untouched(state, resource)
     if result is ReportResult.NOT_ATTEMPTED:
         changed = _wait_again(state, resource, made, error, failed=False)
         return CleanupReported(changed.state, changed.due_ms)
@@ -146,8 +149,10 @@ def report(state: State, operation: ReportCleanup) -> CleanupReported | Refused:
 
 
 def _left_untouched(report: ReportCleanup) -> bool:
-    """Without details, NOT_ATTEMPTED also stands for an attempt that has made progress."""
-    return report.untouched or (report.result is ReportResult.NOT_ATTEMPTED and report.detailed)
+    if report.result is ReportResult.NOT_ATTEMPTED:
+        return report.detailed  # otherwise it also stands for an attempt that has made progress
+    promises_nothing = report.result is ReportResult.ACCEPTED and report.put_off
+    return report.untouched and (promises_nothing or report.result not in _PROGRESS)
 
 
 def _await_revival(state: State, resource: Resource) -> None:
@@ -175,7 +180,6 @@ def _go_on(
     """
     made, kind, event = resource.claim, *_PROGRESS[result]
     assert made is not None, "only a claim is reported on"
-    resources.note_late_attempt(state, resource, made, until_ms=state.passed_ms(again_in_ms))
     if resource.key in state.pending_verdicts:
         return _report_under_verdict(state, resource, made, event, because)
     begins, due_ms = _store_answer(state, resource, kind, because, again_in_ms, begun=begun)

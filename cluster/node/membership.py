@@ -31,6 +31,7 @@ from garbagetruck.cluster.node.config.checks import allows_remote_members
 from garbagetruck.cluster.node.config.settings import NodeSettings
 from garbagetruck.cluster.node.config.values import InvalidValueError, parse_address
 from garbagetruck.cluster.node.fatal import CopyServed, Tasks
+from garbagetruck.cluster.node.founding import first_settings
 from garbagetruck.cluster.node.identity import IdentityError, NodeIdentity
 from garbagetruck.cluster.node.leadership import Leadership, LeadershipObserver
 from garbagetruck.cluster.node.peers.mesh import PeerMesh
@@ -294,6 +295,7 @@ class Enrolment(ApplyListener):
             own = replace(self.record, peer="")
             members = tuple(own if each == own.id else _unregistered(self._settings, each) for each in ids)
             operations.append(CreateCluster(self._identity.cluster_id, self._identity.incarnation, members))
+            operations += first_settings(self._settings.cluster)
         if not self._recorded():
             operations.append(RegisterMember(self._allowed_record()))
         return operations

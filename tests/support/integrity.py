@@ -125,7 +125,7 @@ def check_lease_indexes(state: State) -> None:
     assert len(state.leases_by_session) == len(sessions)
     _check_sets(state.holders, holders, "")
     marked = {*state.leases, *map("\n".join, holders), *(f"\n{each}" for each in (*state.sessions, *state.draining))}
-    assert set(state.lockouts) <= marked, "a mark outlives what it is about"
+    assert {key for key in state.lockouts if "\n\n" not in key} <= marked, "a mark outlives what it is about"
     known = Counter(key[0] for key in holders if key[1] in state.renewers.get(key[0], ()))
     assert _counted(state.renewers_with_leases) == known
     _check_sets(state.lease_tokens, [(each.namespace, each.token) for each in state.leases.values()], 0)

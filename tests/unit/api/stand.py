@@ -134,6 +134,9 @@ class OnlyFiles:
             raise invalid_parameters("path", "is missing", "name the file")
         return CleanupSpec(handler, tuple(sorted(parameters.items())), f"file:/{parameters['path']}")
 
+    def may_keep(self, handler: str, parameters: Mapping[str, str]) -> bool:
+        return parameters["path"].startswith("decides")
+
     def knows(self, handler: str) -> bool:
         return handler == "file"
 

@@ -91,10 +91,16 @@ async def test_i3_the_status_tells_of_digests_that_differ_at_one_index_and_of_no
     assert warnings[2].startswith("n1 and n2 disagree about the state at index 7")
 
 
+NO_KEEPS = (
+    "keeps are not remembered, so a later lease with the same cleanup deletes a kept thing; that needs version 0.3 on "
+    "every member"
+)
+
+
 @pytest.mark.parametrize("feature_level", [1])
 async def test_members_and_status_tell_the_levels_and_who_holds_the_cluster_back(api: Stand) -> None:
     status = await status_of(api)
-    assert (status.feature_level, list(status.warnings)) == (1, []), "one level for all is nothing to warn of"
+    assert (status.feature_level, list(status.warnings)) == (1, [NO_KEEPS])
     for number in (1, 3):
         api.gateway.apply(RegisterMember(replace(NODES[number - 1], feature_level=2)))
     members = (await api.cluster.ListMembers(cluster_pb2.ListMembersRequest())).members
@@ -102,13 +108,13 @@ async def test_members_and_status_tell_the_levels_and_who_holds_the_cluster_back
     status = await status_of(api)
     assert [node.feature_level for node in status.nodes] == [2, 1, 2]
     assert (status.feature_level, status.healthy) == (1, False)
-    assert list(status.warnings) == ["n2 holds the cluster at feature level 1; n1, n3 can do more"]
+    assert list(status.warnings) == ["n2 holds the cluster at feature level 1; n1, n3 can do more", NO_KEEPS]
 
 
 @pytest.mark.parametrize("feature_level", [2])
 async def test_the_status_names_a_member_that_cannot_read_what_is_used(api: Stand) -> None:
     api.gateway.apply(NoteDigest(32, 1), RegisterMember(replace(NODES[1], feature_level=1)))
-    assert list((await status_of(api)).warnings) == ["n2 reads feature level 1 only, and the cluster uses 2"]
+    assert list((await status_of(api)).warnings) == ["n2 reads feature level 1 only, and the cluster uses 2", NO_KEEPS]
 
 
 async def test_i3_the_status_names_the_nodes_whose_digests_differ_until_an_operator_resumes(api: Stand) -> None:

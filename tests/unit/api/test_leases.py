@@ -36,6 +36,7 @@ async def test_an_acquired_lease_is_told_in_full(api: Stand) -> None:
         labels={"a": "1", "b": "2"},
         created_ms=api.gateway.clock_ms,
         renewed_ms=api.gateway.clock_ms,
+        generation=(1 << 40) + 1,
     )
     assert answer.header == header_pb2.ResponseHeader(
         cluster_id="c-1",

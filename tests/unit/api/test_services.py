@@ -314,7 +314,7 @@ async def test_several_cleanups_are_shown_in_order_and_their_grace_can_be_ended(
     api.gateway.apply(claim)
     token = (await caller("GetCleanup", resource="a")).cleanup.claim.token
     api.gateway.apply(ReportCleanup("default", "a", token, ReportResult.DONE))
-    assert "done 0s ago: first file:/a; then " in (await caller("Explain", resource="a")).summary
+    assert "it is gone: file:/a; deleted file:/b" in (await caller("Explain", resource="a")).summary
     assert "ended 1m30s ago" in (await refusal(caller("Renew", lease_id=lease.id))).message
 
 

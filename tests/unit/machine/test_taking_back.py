@@ -71,6 +71,12 @@ def test_a_resource_that_every_attempt_left_intact_can_be_leased_and_kept(log, a
     assert log.machine.is_kept("file:/blob")
 
 
+def test_a_resource_whose_backend_only_asked_to_wait_can_be_leased(log):
+    abandon(log, "r", row(1))
+    fail(log, ReportResult.ACCEPTED, untouched=True, put_off=True, again_in_ms=DAY_MS)
+    acquire(log, "r")
+
+
 def test_a_resource_that_is_leased_again_gets_all_its_attempts_and_no_embargo(log):
     abandon(log, "r", file("a"))
     claim = log.one(unfenced(log.claiming(), DAY_MS))
@@ -81,7 +87,7 @@ def test_a_resource_that_is_leased_again_gets_all_its_attempts_and_no_embargo(lo
     acquire(log, "r", file("a"))
 
 
-@pytest.mark.parametrize("doubt", ["failed", "lapsed", "running", "progress", "old report", "step done"])
+@pytest.mark.parametrize("doubt", ["failed", "lapsed", "running", "progress", "accepted", "old report", "step done"])
 def test_i1_one_attempt_that_may_have_deleted_keeps_the_resource_closed(log, doubt):
     abandon(log, "r", row(1), file("blob"))
     fail(log, ReportResult.NOT_ATTEMPTED)
@@ -89,6 +95,7 @@ def test_i1_one_attempt_that_may_have_deleted_keeps_the_resource_closed(log, dou
     report = {
         "failed": log.reporting(claim.token, ReportResult.FAILED),
         "progress": log.reporting(claim.token, ReportResult.GOES_ON, untouched=True),
+        "accepted": log.reporting(claim.token, ReportResult.ACCEPTED, untouched=True),
         "old report": replace(log.reporting(claim.token, ReportResult.NOT_ATTEMPTED), detailed=False),
         "step done": log.reporting(claim.token, ReportResult.ALREADY_GONE, untouched=True),
     }.get(doubt)
