@@ -232,6 +232,9 @@ REQUEST_TOO_OLD comes from a node that is catching up and stamps requests with a
 other nodes may not hit. An empty reason comes from the transport or a proxy.
 """
 
+OUT_OF_SERVICE = frozenset({"NOT_LEADER", "NO_LEADER", "NO_QUORUM", "DRAINING", "STARTING", "OUTCOME_UNKNOWN", ""})
+"""Reasons for which a new connection to the same address may help. To a busy cluster it would only add load."""
+
 BY_GRANTS = frozenset({"PERMISSION_DENIED", "UNAUTHENTICATED"})
 """Each node has its own grants file, so another one may accept the next call."""
 
@@ -273,6 +276,8 @@ class Connection:
         self._latest = LatestIncarnation()
         self.feature_level: int | None = None
         """The cluster's, by the latest answer. None before the first one."""
+        self.closers: set[Callable[[], Awaitable[None]]] = set()
+        """What has to end before the connection does: the open sessions."""
 
     async def __aenter__(self) -> Self:
         async def open_endpoints() -> None:
@@ -292,11 +297,21 @@ class Connection:
     ) -> None:
         if self._portal is not None and self._portal.is_open:
             try:
-                await self.run(self._endpoints.close())
+                await self.run(self._close())
             finally:
                 self._portal.__exit__(kind, error, traceback)
         elif self._portal is None and not is_forked():
+            await self._close()
+
+    async def _close(self) -> None:
+        try:
+            await asyncio.gather(*(close() for close in self.closers))
+        finally:
             await self._endpoints.close()
+
+    @property
+    def is_open(self) -> bool:
+        return len(self._endpoints) > 0 and (self._portal is None or self._portal.is_open)
 
     def run(self, work: Awaitable[T]) -> Awaitable[T]:
         """Do something on the client's thread, where it goes on while the program's loop is blocked."""
@@ -461,8 +476,9 @@ class Connection:
         self._note(endpoint, response)
         if is_first:
             return self._endpoints.leads(endpoint) and self._endpoints.follower() is not None
-        if response.header.node_id and not response.header.leader_id and len(self._endpoints) > 1:
+        if response.header.node_id and not response.header.leader_id:
             self._endpoints.failed(endpoint)
+            self._endpoints.unavailable(endpoint)
             return True
         return False
 
@@ -514,6 +530,8 @@ class Connection:
     def _move_on(self, endpoint: Endpoint, error: GarbageTruckError, backoff: CallBackoff, failures: int) -> float:
         """Choose the node for the next attempt. Return the seconds to wait before it."""
         self._endpoints.failed(endpoint, silent=isinstance(error, DeadlineExceeded))
+        if error.reason in OUT_OF_SERVICE:
+            self._endpoints.unavailable(endpoint)
         leader = error.metadata.get("leader")
         if error.reason == "NOT_LEADER" and leader and leader != endpoint.address:
             self._endpoints.prefer(leader)

@@ -1,7 +1,8 @@
 """Keeps one channel for each known node, and selects the node to call.
 
 While open, exactly one endpoint is current. All calls of a connection share it, so a failed node is discovered only
-once. A silent channel is replaced. This module does not classify failures.
+once. A channel that is silent, or unavailable again and again, is replaced: its address may lead elsewhere by now. This
+module does not classify failures.
 """
 
 import logging
@@ -35,6 +36,9 @@ AVOID_NS = 10 * NANOSECONDS_PER_SECOND
 
 AVOID_FOLLOWER_NS = 60 * NANOSECONDS_PER_SECOND
 """The same for watches. It is longer than trying all followers takes, so that a watch ends up at the leader."""
+
+RECONNECT_NS = NANOSECONDS_PER_SECOND // 4
+"""A channel that has been unavailable for this long, times the number of endpoints, is replaced."""
 
 RELOAD_NS = NANOSECONDS_PER_SECOND
 """The credentials' files are read again before a call, at most this often."""
@@ -129,6 +133,8 @@ class Endpoints:
         self._world = world
         self._endpoints: list[Endpoint] = []
         self._failed_ns: dict[str, int] = {}
+        self._unavailable_ns: dict[str, int] = {}
+        """Since when each channel has been unavailable, by address."""
         self._current = 0
 
     def open(self) -> None:
@@ -201,6 +207,8 @@ class Endpoints:
         """Note which node is behind an endpoint, and which one leads."""
         if header.node_id:
             self._node_ids[endpoint.address] = header.node_id
+        if header.leader_id:  # a node that is cut off still answers stale reads
+            self._unavailable_ns.pop(endpoint.address, None)
         if header.leader_id and (header.incarnation, header.term) >= self._term:
             self._term, self._leader_id = (header.incarnation, header.term), header.leader_id
 
@@ -237,6 +245,19 @@ class Endpoints:
             self._endpoints[position] = self._make(endpoint.address)
         if position == self._current:
             self._current = (position + 1) % len(self._endpoints)
+
+    def unavailable(self, endpoint: Endpoint) -> None:
+        """Reconnect if this has happened for a while. A connection that is still being made is kept.
+
+        A balancer would keep the connection at a node that is cut off. A new channel also resolves the name again, and
+        connects without gRPC's backoff.
+        """
+        if endpoint not in self._endpoints or endpoint.channel.get_state() is grpc.ChannelConnectivity.CONNECTING:
+            return
+        now_ns = self._world.boottime_ns()
+        if now_ns - self._unavailable_ns.setdefault(endpoint.address, now_ns) >= RECONNECT_NS * len(self._endpoints):
+            self._unavailable_ns[endpoint.address] = now_ns
+            self._endpoints[self._endpoints.index(endpoint)] = self._make(endpoint.address)
 
     def prefer(self, address: str) -> None:
         """Ask this node next, unless it failed lately. Credentials go only to the endpoints that were given."""

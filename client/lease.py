@@ -31,10 +31,13 @@ NO_HEARTBEAT = (
 class Deadline:
     """When a lease or session expires by the local clock. A session shares it with its leases."""
 
-    __slots__ = ("_boottime_ns", "_moved_ns", "until_ns")
+    __slots__ = ("_boottime_ns", "_moved_ns", "is_final", "is_frozen", "until_ns")
 
-    def __init__(self, boottime_ns: Callable[[], int], until_ns: int) -> None:
+    def __init__(self, boottime_ns: Callable[[], int], until_ns: int, *, is_final: bool = True) -> None:
         self._boottime_ns = boottime_ns
+        self.is_final = is_final
+        """Whether passing it is a loss. Otherwise it is doubt, which a later renewal ends."""
+        self.is_frozen = False
         self._moved_ns = 0
         """When the TTL last changed. A renewal sent earlier may have been applied before or after that change."""
         self.until_ns = until_ns
@@ -52,8 +55,12 @@ class Deadline:
 
     def extend(self, sent_ns: int, remaining_ms: int) -> None:
         """Record an acknowledged renewal. A late answer neither shortens the deadline nor restores an earlier TTL."""
-        if sent_ns >= self._moved_ns:
+        if sent_ns >= self._moved_ns and not self.is_frozen:
             self.until_ns = max(self.until_ns, sent_ns + remaining_ms * NANOSECONDS_PER_MILLISECOND)
+
+    def freeze(self) -> None:
+        """Let no renewal extend it any more: its session is lost, although heartbeats may go on."""
+        self.is_frozen = True
 
     def move(self, sent_ns: int, remaining_ms: int) -> None:
         """Record an acknowledged renewal with another TTL, which may be shorter."""
@@ -67,7 +74,7 @@ class Deadline:
         self._moved_ns = self._boottime_ns()
 
 
-@hiding("set", "give_back")
+@hiding("set", "give_back", "is_in_doubt")
 class Lost:
     """An awaitable flag that is set when a lease or session ends without its holder having ended it.
 
@@ -90,7 +97,9 @@ class Lost:
         """Avoids `is_set`: printing must not turn a late renewal into a loss."""
         if self._reasons:
             return f"lost: {self.reason}"
-        return "released" if self._given_back else f"{self._deadline.remaining_s:.1f} s left"
+        if self._given_back:
+            return "released"
+        return "in doubt" if self.is_in_doubt else f"{self._deadline.remaining_s:.1f} s left"
 
     @property
     def reason(self) -> str:
@@ -102,9 +111,14 @@ class Lost:
         """Whether the holder ended it by itself."""
         return self._given_back
 
+    @property
+    def is_in_doubt(self) -> bool:
+        """Whether a deadline that is not final has passed, and it is neither lost nor released."""
+        return not (self._deadline.is_final or self._deadline.remaining_ns or self._reasons or self._given_back)
+
     def is_set(self) -> bool:
-        """Whether it is lost. A deadline that has passed counts as a loss."""
-        if self._deadline.remaining_ns == 0:
+        """Whether it is lost. A deadline that has passed counts as a loss, except with `resume`."""
+        if self._deadline.is_final and self._deadline.remaining_ns == 0:
             self.set(self._overdue)
         return bool(self._reasons)
 
@@ -128,7 +142,7 @@ class Lost:
         try:
             while not self.is_set():
                 within_s = CLOCK_CHECK_S_MAX
-                if not self._given_back:
+                if self._deadline.is_final and not self._given_back:
                     within_s = min(within_s, self._deadline.remaining_s)
                 with suppress(TimeoutError):
                     async with asyncio.timeout(within_s):
@@ -141,7 +155,7 @@ class Lost:
 
 
 class Described:
-    """A mutable cell for a lease's record, which is replaced when its session registers it anew after a restore.
+    """A mutable cell for a lease's record, which is replaced when its session registers it anew.
 
     A message is converted on first use, since that is a large part of a coalesced call's cost.
     """
@@ -255,11 +269,6 @@ class HeldLease:
         """Which life of its resource it was acquired in; 0 if it was only read, or the cluster does not say."""
         return self.record.generation
 
-    @property
-    def in_doubt(self) -> bool:
-        """Whether its deadline has passed, and its session with `resume` waits for the cluster's word."""
-        return False
-
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Lease(HeldLease):
@@ -267,6 +276,11 @@ class Lease(HeldLease):
 
     lost: Lost
     """Set when it is over without having been released here. `await lease.lost` waits for it."""
+
+    @property
+    def in_doubt(self) -> bool:
+        """Whether its deadline has passed, and its session with `resume` waits for the cluster's word."""
+        return self.lost.is_in_doubt
 
     @override
     def __repr__(self) -> str:

@@ -432,7 +432,7 @@ class HeldLeases:
         return lease
 
     def register_anew(self, lease: Lease, message: lease_pb2.Lease) -> None:
-        """Give a lease that a restore lost the record of its replacement. Its deadline stays."""
+        """Give a lease that a restore or an expiry took the record of its replacement. Its deadline stays."""
         self._leases.pop(lease.id, None)
         lease.described.record = record_of(LeaseSummary, message)
         self._leases[lease.id] = lease
@@ -569,6 +569,19 @@ class LeaseCalls(Service):
             keep_resource=keep_resource,
             on_behalf=on_behalf,
             reason=reason,
+        )
+
+    async def release_acquires(
+        self, session_id: str, request_ids: Sequence[str], timeout: float | None
+    ) -> Answer[lease_pb2.BatchReleaseResponse]:
+        """Release, on behalf of their holder, the leases that these acquires may have made."""
+        return await self._caller.mutate(
+            lambda stubs: stubs.lease.BatchRelease,
+            timeout,
+            lease_pb2.BatchReleaseRequest,
+            session_id=session_id,
+            acquire_request_ids=request_ids,
+            on_behalf=True,
         )
 
 

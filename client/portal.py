@@ -20,7 +20,7 @@ import threading
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from concurrent.futures import CancelledError, Future
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import AbstractAsyncContextManager, closing, suppress
 from contextvars import copy_context
 from functools import partial, wraps
 from pathlib import Path
@@ -154,11 +154,15 @@ class _Job(Generic[T]):
         self.notify = notify
         self.context = copy_context()
 
-    def cancel(self) -> None:
-        """Cancel the task after its first step, so that its `finally` clauses run. Its result is discarded."""
+    def cancel(self, undo: Callable[[T], object] | None = None) -> None:
+        """Cancel the task after its first step, so that its `finally` clauses run. Only `undo` gets its result."""
+
+        def discard(task: asyncio.Future[T]) -> None:
+            if not task.cancelled() and task.exception() is None and undo is not None:
+                undo(task.result())
 
         def cancel() -> None:
-            self.task.add_done_callback(lambda task: task.cancelled() or task.exception())
+            self.task.add_done_callback(discard)
             self.task.cancel()
 
         self.loop.call_soon_threadsafe(self.loop.call_soon, cancel)
@@ -281,15 +285,18 @@ class Portal:
         """Whether the thread can take work. It cannot in a forked child, or while the interpreter shuts down."""
         return self._thread is not None and not sys.is_finalizing() and not is_forked()
 
-    def run(self, awaitable: Awaitable[T]) -> T:
-        """Block until something is done on the client's thread; returns or raises what it does."""
+    def run(self, awaitable: Awaitable[T], undo: Callable[[T], object] | None = None) -> T:
+        """Block until something is done on the client's thread; returns or raises what it does.
+
+        If the caller is interrupted and the work succeeds all the same, that thread calls `undo` with the result.
+        """
         ended: Future[asyncio.Future[T]] = Future()
         job = _Job(awaitable, lambda job: ended.set_result(job.task))
         self._submit([job])
         try:
             task = ended.result()
         except BaseException:
-            job.cancel()
+            job.cancel(undo)
             raise
         if task.cancelled():
             raise CancelledError
@@ -362,26 +369,39 @@ class SyncWrapper(Generic[T]):
 class SyncContext(Generic[T, S]):
     """The synchronous side of an asynchronous context manager."""
 
-    def __init__(self, portal: Portal, context: AbstractAsyncContextManager[T], wrap: Callable[[Portal, T], S]) -> None:
+    def __init__(
+        self,
+        portal: Portal,
+        context: AbstractAsyncContextManager[T],
+        wrap: Callable[[Portal, T], S],
+        undo: Callable[[T], object] | None = None,
+    ) -> None:
+        self._undo = undo
         self._portal = portal
         self._context = context
         self._wrap = wrap
 
     def __enter__(self) -> S:
-        return self._wrap(self._portal, self._portal.run(self._context.__aenter__()))
+        return self._wrap(self._portal, self._portal.run(self._context.__aenter__(), self._undo))
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool | None:
         if is_forked():
             return None
-        return self._portal.run(self._context.__aexit__(kind, error, traceback))
+        leaving = self._context.__aexit__(kind, error, traceback)
+        if self._portal.is_open:
+            return self._portal.run(leaving)
+        with closing(leaving), suppress(StopIteration):  # it may have nothing left to wait for
+            leaving.send(None)
+            raise RuntimeError(NOT_CONNECTED)
+        return None
 
 
 class SyncMethod(Generic[P, S]):
     """A method of a `SyncWrapper`, made from one of the object that it wraps."""
 
-    def __init__(self, method: Callable[..., Any], act: Callable[[Portal, Any], S]) -> None:
+    def __init__(self, method: Callable[..., Any], act: Callable[[SyncWrapper[Any], Any], S]) -> None:
         self._method = method
         self._act = act
         self.__doc__ = method.__doc__
@@ -389,38 +409,48 @@ class SyncMethod(Generic[P, S]):
     def __get__(self, wrapper: SyncWrapper[Any], owner: type[SyncWrapper[Any]]) -> Callable[P, S]:
         @wraps(self._method)
         def bound(*args: P.args, **kwargs: P.kwargs) -> S:
-            return self._act(wrapper.portal, self._method(wrapper.wrapped, *args, **kwargs))
+            return self._act(wrapper, self._method(wrapper.wrapped, *args, **kwargs))
 
         return bound
 
 
 def blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> SyncMethod[P, T]:
     """Make a method that blocks until the asynchronous one is done."""
-    return SyncMethod(method, lambda portal, coroutine: portal.run(coroutine))
+    return SyncMethod(method, lambda wrapper, coroutine: wrapper.portal.run(coroutine))
 
 
 def blocking_as(
-    method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]], wrap: Callable[[Portal, T], S]
+    method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
+    wrap: Callable[[Portal, T], S],
+    undo: Callable[[Any, T], object] = lambda _wrapped, _result: None,
 ) -> SyncMethod[P, S]:
-    """As `blocking`; `wrap` converts the result."""
-    return SyncMethod(method, lambda portal, coroutine: wrap(portal, portal.run(coroutine)))
+    """As `blocking`; `wrap` converts the result. `undo` is a method of the wrapped object, as for `Portal.run`."""
+
+    def act(wrapper: SyncWrapper[Any], coroutine: Awaitable[T]) -> S:
+        return wrap(wrapper.portal, wrapper.portal.run(coroutine, partial(undo, wrapper.wrapped)))
+
+    return SyncMethod(method, act)
 
 
 def plain_as(method: Callable[Concatenate[Any, P], T], wrap: Callable[[Portal, T], S]) -> SyncMethod[P, S]:
     """Make a method from one that needs no `await`; `wrap` converts the result."""
-    return SyncMethod(method, wrap)
+    return SyncMethod(method, lambda wrapper, result: wrap(wrapper.portal, result))
 
 
 def iterating(method: Callable[Concatenate[Any, P], AsyncIterator[T]]) -> SyncMethod[P, Iterator[T]]:
     """Make a method that returns an iterator in place of an asynchronous one."""
-    return SyncMethod(method, lambda portal, iterator: portal.iterate(iterator))
+    return SyncMethod(method, lambda wrapper, iterator: wrapper.portal.iterate(iterator))
 
 
 def entering(
-    method: Callable[Concatenate[Any, P], AbstractAsyncContextManager[T]], wrap: Callable[[Portal, T], S]
+    method: Callable[Concatenate[Any, P], AbstractAsyncContextManager[T]],
+    wrap: Callable[[Portal, T], S],
+    undo: Callable[[Any, T], object],
 ) -> SyncMethod[P, SyncContext[T, S]]:
-    """Make a method that returns a context manager in place of an asynchronous one."""
-    return SyncMethod(method, lambda portal, context: SyncContext(portal, context, wrap))
+    """Make a method that returns a context manager in place of an asynchronous one. `undo`: as for `blocking_as`."""
+    return SyncMethod(
+        method, lambda wrapper, context: SyncContext(wrapper.portal, context, wrap, partial(undo, wrapper.wrapped))
+    )
 
 
 async def _next(iterator: AsyncIterator[T]) -> list[T]:

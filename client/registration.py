@@ -1,171 +1,46 @@
-"""Keeps a session and its leases registered with the cluster, also across a restore (docs/decisions/0024).
+"""Keeps a session and its leases registered with the cluster, across restores and, with `resume`, expiries.
 
-If a restored cluster lacks the session or some leases, they are registered anew: with the same resource, cleanup, grace
-and labels, but a new id and a higher fencing token.
-
-- Only a later incarnation of the same cluster causes that. Otherwise an unknown session or lease has ended.
-- A later incarnation extends the session's deadline only once it knows every lease.
-- A lease that is released, being released, lost, or expired by the local clock is not registered anew.
-- A lease whose resource is being cleaned, was cleaned, or cannot be acquired is lost, with the reason.
-- Interrupted work can be repeated from the beginning.
+- A session is replaced only if a later incarnation of the same cluster lacks it, or if it resumes and has expired.
+  Otherwise an unknown or ended session is over.
+- After a restore or a replacement, the deadline is extended only once the cluster has every lease again (`recovery`).
+- A heartbeat also finds the leases that others ended, and releases those that the program does not use.
 
 `Session` decides when heartbeats are due, and when to give up.
 """
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from garbagetruck.client.caller import Caller
+from garbagetruck.client.coalescing import ITEM_FIELDS_LEVEL, Acquired
 from garbagetruck.client.connection import (
+    ATTEMPT_S_MIN,
     UNKNOWN_INCARNATION,
+    Answer,
     Incarnation,
     incarnation_of_answer,
     incarnation_of_refusal,
     item_errors,
 )
 from garbagetruck.client.errors import (
-    CleanupConflict,
     GarbageTruckError,
     LeaseEnded,
     LeaseNotFound,
-    PermissionDenied,
     Refused,
-    RequestTooOld,
-    ResourceNotFound,
     SessionEnded,
     SessionNotFound,
-    Unauthenticated,
     Unavailable,
 )
-from garbagetruck.client.failures import error_of_status
-from garbagetruck.client.lease import Deadline, Lease
-from garbagetruck.client.leases import BATCH_ITEMS_MAX, LeaseCalls, Leases, batches, item_of
-from garbagetruck.client.records import LeaseRequest, LeaseState, ResourceState
-from garbagetruck.client.services import Resources, Sessions
-from garbagetruck.v1 import lease_pb2
-
-# -- After a restore ---------------------------------------------------------------------------------------------------
-
-READS_AT_ONCE_MAX = 32
-
-NOT_ABOUT_THE_LEASE = (RequestTooOld, SessionEnded, SessionNotFound, PermissionDenied, Unauthenticated)
-"""Refusals that do not concern the lease, so the whole registration is retried."""
-
-logger = logging.getLogger(__name__)
-
-
-@dataclass(slots=True, eq=False)
-class SessionLease:
-    """A lease of a session, with the request that acquired it."""
-
-    lease: Lease
-    asked: LeaseRequest
-    leaving: bool = False
-    """The caller has asked to release it; the outcome may be unknown."""
-    unused: bool = False
-    """The caller will not retry the release, so the heartbeat does."""
-
-
-class Reregistration:
-    """Registers one session anew in a restored cluster. Use it on its connection's loop, one call at a time.
-
-    `deadline` is the session's, and is only read. `take` receives the lease that replaces a member's.
-    """
-
-    def __init__(
-        self, caller: Caller, deadline: Deadline, take: Callable[[SessionLease, lease_pb2.Lease], None]
-    ) -> None:
-        self._take = take
-        self._lease_calls = LeaseCalls(caller)
-        self._resources = Resources(caller)
-        self._deadline = deadline
-        self.registered = 0
-        """How many leases were registered anew so far."""
-
-    async def register(self, members: Iterable[SessionLease], session_id: str) -> None:
-        """Acquire in that session the leases that the cluster does not know. Repeat it after a `GarbageTruckError`."""
-        active = [each for each in members if not each.leaving and not each.lease.lost.is_set()]
-        for start in range(0, len(active), BATCH_ITEMS_MAX):
-            _, unknown = await self.renew(active[start : start + BATCH_ITEMS_MAX])
-            await self._acquire(await self._not_cleaned(unknown), session_id)
-
-    async def renew(self, members: Sequence[SessionLease]) -> tuple[Incarnation, list[SessionLease]]:
-        """Renew at most one batch, and mark the leases that have ended as lost.
-
-        Returns the incarnation that answered, and the members that it does not know.
-        """
-        ids = [each.lease.id for each in members]
-        answer = await self._lease_calls.renew_many(ids, 0.0, self._deadline.remaining_s)
-        unknown: list[SessionLease] = []
-        for item in answer.message.errors:
-            member, error = members[item.index], error_of_status(item.status)
-            if isinstance(error, LeaseNotFound):
-                unknown.append(member)
-            elif isinstance(error, PermissionDenied | Unauthenticated | Unavailable):
-                raise error  # it may be alive, so the check is repeated
-            elif not member.leaving:
-                lose(member, error.message)
-        return incarnation_of_answer(answer.message), unknown
-
-    async def _not_cleaned(self, members: Sequence[SessionLease]) -> list[SessionLease]:
-        """Drop the members whose resource was cleaned: an acquire would start a new generation of it."""
-        left: list[SessionLease] = []
-        for start in range(0, len(members), READS_AT_ONCE_MAX):
-            batch = members[start : start + READS_AT_ONCE_MAX]
-            states = await asyncio.gather(*(self._state(each.lease.resource) for each in batch))
-            for member, state in zip(batch, states, strict=True):
-                if state is ResourceState.CLEANED:
-                    lose(member, "the resource was cleaned before the restored cluster knew of the lease")
-                else:
-                    left.append(member)
-        return left
-
-    async def _state(self, resource: str) -> ResourceState | None:
-        try:
-            return (await self._resources.get(resource, timeout=self._deadline.remaining_s)).state
-        except ResourceNotFound:
-            return None
-
-    async def _acquire(self, members: Sequence[SessionLease], session_id: str) -> None:
-        requests = [replace(each.asked, session_id=session_id) for each in members]
-        failure: GarbageTruckError | None = None
-        for start, items in batches(requests):
-            answer = await self._lease_calls.acquire_many(items, self._deadline.remaining_s)
-            # Record each batch at once, so that it is not acquired again if the next one fails.
-            asked_for = members[start : start + len(items)]
-            for member, result in zip(asked_for, answer.message.results, strict=True):
-                failure = self._answered(member, result) or failure
-        if failure is not None:
-            raise failure
-
-    def _answered(self, member: SessionLease, result: lease_pb2.AcquireResult) -> GarbageTruckError | None:
-        """Record that a lease was acquired anew or is lost. Returns the error if it has to be retried."""
-        if result.HasField("lease"):
-            self._take(member, result.lease)
-            self.registered += 1
-            return None
-        error = error_of_status(result.error)
-        if isinstance(error, CleanupConflict) and "kept_by" in error.metadata:
-            member.asked = replace(member.asked, cleanup=None)  # it became permanent, and can be held without one
-            return error
-        if isinstance(error, Refused) and not isinstance(error, NOT_ABOUT_THE_LEASE):
-            lose(member, f"the restored cluster did not know it, and it could not be acquired again: {error.message}")
-            return None
-        return error
-
-
-def lose(member: SessionLease, reason: str) -> None:
-    """Mark one lease of a living session as lost."""
-    lease = member.lease
-    logger.warning("the lease on %r is lost: %s", lease.resource, reason)
-    lease.described.record = replace(lease.record, state=LeaseState.EXPIRED)
-    lease.lost.set(reason)
-
-
-# -- Registration ------------------------------------------------------------------------------------------------------
+from garbagetruck.client.lease import Deadline
+from garbagetruck.client.leases import BATCH_ITEMS_MAX, LeaseCalls, Leases, item_of
+from garbagetruck.client.members import Member, Wish
+from garbagetruck.client.recovery import SESSION_EXPIRED, Recovery
+from garbagetruck.client.services import Sessions
+from garbagetruck.client.strays import Strays, is_over
+from garbagetruck.v1 import lease_pb2, session_pb2
 
 FIND_ENDED_SHARE = 0.2
 RELEASE_UNUSED_SHARE = 0.1
@@ -173,81 +48,199 @@ RELEASE_UNUSED_SHARE = 0.1
 
 The next heartbeat is due after that.
 """
+OVERDUE_CALL_SHARE = 0.5
+"""The share of the TTL that a call may take past the deadline. The pauses between its attempts are shorter still."""
+
+logger = logging.getLogger(__name__)
 
 
 class Registration:
-    """The id, deadline and leases of one session. Use it only on the loop of its connection."""
+    """The id, deadline and leases of one session. Use it only on the loop of its connection, except for `hurry`."""
 
-    def __init__(self, caller: Caller, leases: Leases, *, holder: str, ttl: float) -> None:
+    def __init__(self, caller: Caller, leases: Leases, *, holder: str, ttl: float, resumes: bool) -> None:
+        self._caller = caller
         self._calls = Sessions(caller)
         self._lease_calls = LeaseCalls(caller)
         self._leases = leases
         self.holder = holder
         self._ttl = ttl
-        self.session_id = ""
-        """Empty before `open`."""
-        self.members: dict[str, SessionLease] = {}
+        self.resumes = resumes
+        self.is_over = False
+        """The cluster has ended the session for good, or nothing renews it any more."""
+        self.members: dict[str, Member] = {}
         """The leases that were not released, by their current ids."""
-        self.deadline = Deadline(caller.world.boottime_ns, 0)
+        self.deadline = Deadline(caller.world.boottime_ns, 0, is_final=not resumes)
         """Shared by the session and all its leases."""
         self.heartbeat_deadline = Deadline(caller.world.boottime_ns, 0)
         """The deadline without acquires. They must not postpone heartbeats, which alone find leases that ended."""
+        self._recovery = self._recovery_into("")
+        self._complete_in = ("", UNKNOWN_INCARNATION)
+        """The session id and the incarnation that last had every lease."""
         self._changes_begun = self._changes_ended = 0
         self._of_others: int | None = 0
         """How many of the session's leases were not acquired here, as of the last check. None: unknown."""
-        self._incarnation = UNKNOWN_INCARNATION
-        self._reregistration = Reregistration(caller, self.deadline, self._take)
+        self._drop_at_ms: int | None = None
+        """The cluster time by which a lost session would have expired, had its blocks not kept it alive."""
         self._lock = asyncio.Lock()
-        self._announced = (0, "")
-        """The count of leases registered anew, and the session id, when they were last announced."""
+        self._unannounced = 0
+        """How many leases were acquired again since the last announcement."""
         self._times_anew = 0
         self._changed = asyncio.Condition()
+
+    @property
+    def session_id(self) -> str:
+        """Empty before `open`."""
+        return self._recovery.session_id
+
+    def call_s(self) -> float:
+        """How long the next call of a heartbeat may take."""
+        return self.deadline.remaining_s or max(ATTEMPT_S_MIN, self._ttl * OVERDUE_CALL_SHARE)
+
+    def hurry(self) -> None:
+        """Make the next heartbeat due now."""
+        self.heartbeat_deadline.until_ns = 0
+
+    # -- The session ---------------------------------------------------------------------------------------------------
 
     async def open(self) -> None:
         """Raises as `Sessions.open`."""
         answer = await self._calls.call_open(self.holder, self._ttl, None)
-        self.session_id = answer.message.session.id
-        self._announced = (0, self.session_id)
-        self._incarnation = incarnation_of_answer(answer.message)
+        self._recovery = self._recovery_into(answer.message.session.id)
+        self._complete_in = (self.session_id, incarnation_of_answer(answer.message))
         self.deadline.extend(answer.first_sent_ns, answer.message.session.remaining_ms)
         self.heartbeat_deadline.extend(answer.first_sent_ns, answer.message.session.remaining_ms)
 
+    def _recovery_into(self, session_id: str) -> Recovery:
+        return Recovery(
+            self._caller, session_id, Strays(self._caller, session_id), self.resumes, self.call_s, self._take
+        )
+
     async def renew(self, within_s: float) -> None:
-        """Renew the session. If a later incarnation answers, register everything there first.
+        """Renew the session. If the cluster lacks the session or its leases, recover them first.
 
         Raises `SessionEnded` or `SessionNotFound` if the session is over. Retry after any other `GarbageTruckError`.
         """
         async with self._lock:
             while True:
+                if self.deadline.is_final and not self.deadline.remaining_ns:
+                    self.deadline.freeze()
                 ended_before = self._changes_ended
                 try:
                     answer = await self._calls.call_renew(self.session_id, within_s)
-                except SessionNotFound as error:
-                    if not incarnation_of_refusal(error).follows(self._incarnation):
-                        raise
-                    opened = await self._calls.call_open(self.holder, self._ttl, self.deadline.remaining_s)
-                    self.session_id = opened.message.session.id
+                except (SessionEnded, SessionNotFound) as error:
+                    await self._replace(error)
                     continue
                 incarnation = incarnation_of_answer(answer.message)
-                if incarnation.follows(self._incarnation):
-                    await self._enter(incarnation)
-                    continue  # that renewal does not cover the leases registered since
-                if self._incarnation is UNKNOWN_INCARNATION:
-                    self._incarnation = incarnation
-                self.deadline.extend(answer.sent_ns, answer.message.remaining_ms)
-                self.heartbeat_deadline.extend(answer.sent_ns, answer.message.remaining_ms)
-                if answer.message.HasField("lease_count"):
-                    with suppress(GarbageTruckError, TimeoutError):  # the next heartbeat looks again
-                        async with asyncio.timeout(self._ttl * FIND_ENDED_SHARE):
-                            await self._find_ended(
-                                answer.message.lease_count, exact=self._changes_begun == ended_before
-                            )
-                with suppress(GarbageTruckError):  # the next heartbeat does it
-                    await self._release_unused()
+                if self._is_complete(self.session_id, incarnation):
+                    break
+                await self._recovery.recover(self.members.values())
+                await self._note_complete(incarnation)  # and renew again, for the leases acquired since
+            self.deadline.extend(answer.sent_ns, answer.message.remaining_ms)
+            self.heartbeat_deadline.extend(answer.sent_ns, answer.message.remaining_ms)
+            await self._tidy(answer.message, exact=self._changes_begun == ended_before)
+
+    def _is_complete(self, session_id: str, incarnation: Incarnation) -> bool:
+        """Whether an answer about that session, from that incarnation, holds for all leases."""
+        return session_id == self._complete_in[0] and not incarnation.follows(self._complete_in[1])
+
+    def _was_restored(self, error: SessionEnded | SessionNotFound) -> bool:
+        return isinstance(error, SessionNotFound) and incarnation_of_refusal(error).follows(self._complete_in[1])
+
+    def _has_expired(self, error: SessionEnded | SessionNotFound) -> bool:
+        if isinstance(error, SessionEnded):
+            return error.metadata.get("end_reason") == "expired"
+        return not self.deadline.remaining_ns and incarnation_of_refusal(error) == self._complete_in[1]  # long ago
+
+    def _may_replace(self, error: SessionEnded | SessionNotFound) -> bool:
+        return self._was_restored(error) or (self.resumes and not self.is_over and self._has_expired(error))
+
+    async def _replace(self, error: SessionEnded | SessionNotFound) -> None:
+        """Open another session in place of the one that was refused, or raise that refusal."""
+        if not self._may_replace(error):
+            raise error
+        if not self._was_restored(error):
+            self.deadline.doubt(0, 0)  # a machine that was paused may not have seen it pass
+        opened = await self._calls.call_open(self.holder, self._ttl, self.call_s())
+        self._recovery = self._recovery_into(opened.message.session.id)
+
+    async def _renew_replaced(self, session_id: str, error: SessionEnded | SessionNotFound, within_s: float) -> None:
+        """After a call in that session was refused: replace the session, unless a heartbeat did. Or raise `error`."""
+        if self.session_id == session_id:
+            if not self._may_replace(error):
+                raise error
+            await self.renew(within_s)
+
+    def _take(self, member: Member, message: lease_pb2.Lease) -> None:
+        self.members.pop(member.lease.id, None)
+        self._leases.register_anew(member.lease, message)
+        self.members[member.lease.id] = member
+        self._unannounced += 1
+
+    async def _note_complete(self, incarnation: Incarnation) -> None:
+        (former_id, former), self._complete_in = self._complete_in, (self.session_id, incarnation)
+        count, self._unannounced = self._unannounced, 0
+        is_anew = count > 0 or former_id != self.session_id
+        if incarnation.follows(former):
+            text = f"in incarnation {incarnation.number} of cluster {incarnation.cluster_id}, which was restored"
+        else:
+            text = f"in place of session {former_id}, which expired"
+        logger.log(
+            logging.WARNING if is_anew else logging.INFO,
+            "session %s goes on %s: %d of %d leases were registered anew",
+            self.session_id,
+            text,
+            count,
+            len(self.members),
+        )
+        if is_anew:
+            self._times_anew += 1
+            async with self._changed:
+                self._changed.notify_all()
+
+    async def registered_anew(self, after: int) -> int:
+        """Return how often something was registered anew, as soon as that is more than `after`."""
+        async with self._changed:
+            await self._changed.wait_for(lambda: self._times_anew > after)
+        return self._times_anew
+
+    async def close(self, within_s: float, *, is_busy: bool) -> None:
+        """Close the session. Cleanups wait for the rest of the TTL if it `is_busy`, or if a lease may still be in use.
+
+        Raises as `Sessions.close`.
+        """
+        waits = is_busy or bool(self._recovery.strays)
+        waits |= any(each.in_block or each.wish is Wish.ABANDON for each in self.members.values())
+        if waits and (self._caller.connection.feature_level or 0) < ITEM_FIELDS_LEVEL:
+            return  # this cluster ignores `on_behalf`, so the session expires instead
+        session_id = self.session_id
+        try:
+            await self._calls.close(session_id, on_behalf=waits)
+        except (SessionEnded, SessionNotFound) as error:
+            if self.resumes and self._has_expired(error):
                 return
+            # Register the leases first, so that their resources are cleaned and not forgotten.
+            await self._renew_replaced(session_id, error, within_s)
+            await self._calls.close(self.session_id, on_behalf=waits)
+
+    # -- What a heartbeat does besides renewing ------------------------------------------------------------------------
+
+    async def _tidy(self, renewal: session_pb2.RenewSessionResponse, *, exact: bool) -> None:
+        """Whatever fails here is left to the next heartbeat."""
+        if renewal.HasField("lease_count"):
+            with suppress(GarbageTruckError, TimeoutError):
+                async with asyncio.timeout(self._ttl * FIND_ENDED_SHARE):
+                    await self._find_ended(renewal.lease_count, exact=exact)
+        strays, within_s = self._recovery.strays, self._ttl * RELEASE_UNUSED_SHARE
+        for member in [each for each in self.members.values() if each.wish is Wish.ABANDON]:
+            strays.lease_ids.append(member.lease.id)
+            del self.members[member.lease.id]
+        with suppress(GarbageTruckError, TimeoutError):
+            async with asyncio.timeout(within_s):
+                await self._release(self._unused(renewal.header.clock_ms), within_s)
+                await strays.release(within_s)
 
     @contextmanager
-    def changing(self) -> Iterator[None]:
+    def _changing(self) -> Iterator[None]:
         """Wrap each acquire and release in this, so that a heartbeat knows when its count may be out of date."""
         self._changes_begun += 1
         try:
@@ -261,116 +254,90 @@ class Registration:
         An operator can end a lease of a living session, by releasing it or by forgetting its resource. The count is
         not `exact` if an acquire or release overlapped the heartbeat: that lease could offset one that has ended.
         """
-        active = self._active()
-        if exact and lease_count - len(active) == self._of_others:
-            return
-        self._of_others = None
-        for start in range(0, len(active), BATCH_ITEMS_MAX):
-            incarnation, unknown = await self._reregistration.renew(active[start : start + BATCH_ITEMS_MAX])
-            for member in unknown:
-                if incarnation == self._incarnation and not member.leaving:
-                    lose(member, "the cluster does not know it any more: it ended a while ago")
-        if exact:
-            # A lagging node counts too few leases. A negative result would hide the next lease that ends.
-            self._of_others = max(0, lease_count - sum(not each.lease.lost.is_set() for each in active))
-
-    def release_later(self, lease: Lease) -> None:
-        """Let a heartbeat release this lease if its release failed. Otherwise the session would keep it for ever."""
-        member = self.members.get(lease.id)
-        if member is not None:
-            member.unused = True
-
-    async def _release_unused(self) -> None:
-        """Release unused leases, and those that were lost locally because a renewal's answer was read too late."""
-        left = [
-            each
-            for each in self.members.values()
-            if each.unused or (each.lease.lost.is_set() and each.lease.state is LeaseState.ACTIVE)
-        ]
-        if not left:
-            return
-        del left[BATCH_ITEMS_MAX:]
-        answer = await self._lease_calls.release_many(
-            [each.lease.id for each in left], self._ttl * RELEASE_UNUSED_SHARE
-        )
-        if incarnation_of_answer(answer.message).follows(self._incarnation):
-            return  # the next heartbeat first registers what this incarnation lacks
-        refused = item_errors(answer)
-        for position, member in enumerate(left):
-            if not isinstance(refused.get(position), LeaseEnded | LeaseNotFound | None):
-                continue
-            self._leases.note_release(member.lease.id)
-            self.members.pop(member.lease.id, None)
-
-    def _active(self) -> list[SessionLease]:
-        """The leases that should be there."""
-        return [
+        active = [
             each
             for each in self.members.values()
             if not (each.leaving or each.lease.lost.is_given_back or each.lease.lost.is_set())
         ]
-
-    async def close(self, within_s: float) -> None:
-        """Raises as `Sessions.close`."""
-        session_id = self.session_id
-        try:
-            await self._calls.close(session_id, on_behalf=False)
-        except SessionNotFound as error:
-            # Register the leases first, so that their resources are cleaned and not forgotten.
-            await self._renew_after_restore(session_id, error, within_s)
-            await self._calls.close(self.session_id, on_behalf=False)
-
-    async def _renew_after_restore(self, session_id: str, error: SessionNotFound, within_s: float) -> None:
-        """Register the session under a new id. Raises `error` unless a restore lost the session."""
-        if self.session_id != session_id:
+        if exact and lease_count - len(active) == self._of_others:
             return
-        if not incarnation_of_refusal(error).follows(self._incarnation):
-            raise error
-        await self.renew(within_s)
+        self._of_others = None
+        await self._recovery.recover(active)
+        if exact:
+            # A lagging node counts too few leases. A negative result would hide the next lease that ends.
+            self._of_others = max(0, lease_count - sum(not each.lease.lost.is_set() for each in active))
 
-    async def acquire(self, asked: LeaseRequest, request_id: str, timeout: float | None, within_s: float) -> Lease:
-        """Take a lease with the session, which it renews. Raises as `Truck.acquire`.
+    def _unused(self, clock_ms: int) -> list[Member]:
+        """The leases whose release failed, and the lost ones without a block.
 
-        `existing` is not sent again after a restore: the cluster may have lost the resource, and a reader that returns
-        before the writer still needs its lease.
+        Those of a lost session stay as long as they would have without heartbeats: their holder may still keep them.
         """
-        session_id = self.session_id
-        try:
-            answer = await self._lease_calls.acquire(
-                item_of(asked, session_id=session_id, request_id=request_id), timeout
-            )
-        except SessionNotFound as error:
-            await self._renew_after_restore(session_id, error, within_s)
-            session_id = self.session_id
-            answer = await self._lease_calls.acquire(
-                item_of(asked, session_id=session_id, request_id=request_id), timeout
-            )
-        # A restored cluster may know the session, and not all of its leases.
-        renewed = not incarnation_of_answer(answer.message).follows(self._incarnation)
-        lease = self._leases.attach(answer, self.deadline, renewed=renewed)
-        self.members[lease.id] = SessionLease(lease, replace(asked, existing=False, unkeep=False))
-        if not renewed:
-            with suppress(GarbageTruckError):  # the next heartbeat does it, or says what is wrong
-                await self.renew(within_s)
-        return lease
+        if self.deadline.is_frozen and self._drop_at_ms is None:
+            self._drop_at_ms = clock_ms + round(self._ttl * 1_000)
+        drops = self._drop_at_ms is None or clock_ms >= self._drop_at_ms
+        return [each for each in self.members.values() if each.wish is Wish.RELEASE or (drops and each.is_dropped)]
 
-    async def release(self, lease_id: str, timeout: float | None, within_s: float, *, keep_resource: bool) -> None:
-        """Release a lease. If a restore lost it, register it first, so that its cleanup is not forgotten.
+    async def _release(self, unused: list[Member], within_s: float) -> None:
+        for start in range(0, len(unused), BATCH_ITEMS_MAX):
+            batch = unused[start : start + BATCH_ITEMS_MAX]
+            answer = await self._lease_calls.release_many([each.lease.id for each in batch], within_s)
+            if not self._is_complete(self.session_id, incarnation_of_answer(answer.message)):
+                return  # the next heartbeat first registers what this incarnation lacks
+            refused = item_errors(answer)
+            for position, member in enumerate(batch):
+                if is_over(refused.get(position)):
+                    self._note_release(member)
+
+    def _note_release(self, member: Member) -> None:
+        self._leases.note_release(member.lease.id)
+        self.members.pop(member.lease.id, None)
+
+    # -- The program's calls -------------------------------------------------------------------------------------------
+
+    async def acquire(self, member: Member, timeout: float | None) -> None:
+        """Give a member its lease, which renews the session. Raises as `Truck.acquire`."""
+        session_id, within_s = self.session_id, self._caller.within_s(timeout)
+        with self._changing():
+            try:
+                answer = await self._send_acquire(member, timeout)
+            except (SessionEnded, SessionNotFound) as error:
+                await self._renew_replaced(session_id, error, within_s)
+                if member.wish is Wish.ABANDON:
+                    raise
+                session_id = self.session_id
+                answer = await self._send_acquire(member, timeout)
+            if answer.message.lease.kept or answer.message.lease.contains_kept:
+                member.asked = replace(member.asked, cleanup=None)  # a restore may lose that keep, too
+            member.incarnation = incarnation_of_answer(answer.message)
+            is_complete = self._is_complete(session_id, member.incarnation)
+            member.lease = self._leases.attach(answer, self.deadline, renewed=is_complete)
+            self.members[member.lease.id] = member
+            if not is_complete:
+                with suppress(GarbageTruckError):  # the next heartbeat does it, or says what is wrong
+                    await self.renew(within_s)
+
+    async def _send_acquire(self, member: Member, timeout: float | None) -> Answer[Acquired]:
+        """A caller that gave a request id may repeat the call, so its lease is no stray."""
+        recovery = self._recovery
+        own_id = "" if member.asked.request_id else self._caller.world.new_request_id()
+        item = item_of(member.asked, session_id=recovery.session_id, request_id=member.asked.request_id or own_id)
+        item.unique_request_id = bool(own_id)
+        with recovery.strays.acquiring(own_id):
+            answer = await self._lease_calls.acquire(item, timeout)
+        if self.resumes and (recovery is not self._recovery or answer.message.lease.end_reason == SESSION_EXPIRED):
+            message = f"session {recovery.session_id} expired before the acquire was answered"
+            raise SessionEnded(message, reason="SESSION_ENDED", metadata={"end_reason": "expired"})
+        return answer
+
+    async def release(self, member: Member, timeout: float | None, *, keep_resource: bool) -> None:
+        """Release a lease. If a restore or an expiry took it, recover it first, so that its cleanup or keep counts.
 
         Raises as `Truck.release`.
         """
-        member = self.members.get(lease_id)
-        if member is None:
-            await self._leases.release(lease_id, keep_resource=keep_resource, timeout=timeout)
-            return
         is_first, member.leaving = not member.leaving, True
         try:
-            try:
-                await self._lease_calls.release(lease_id, timeout, keep_resource=keep_resource)
-            except LeaseNotFound as error:
-                if not (is_first and await self._is_known_anew(member, lease_id, error, within_s)):
-                    raise
-                await self._lease_calls.release(member.lease.id, timeout, keep_resource=keep_resource)
+            with self._changing():
+                await self._send_release(member, timeout, is_first=is_first, keep_resource=keep_resource)
         except (LeaseEnded, LeaseNotFound) as error:
             member.lease.lost.set(error.message)
             raise
@@ -380,50 +347,36 @@ class Registration:
         except Unavailable:
             member.leaving = not is_first  # still held, unless an earlier release had an unknown outcome
             raise
-        self._leases.note_release(member.lease.id)
-        self.members.pop(member.lease.id, None)
+        self._note_release(member)
 
-    async def _is_known_anew(self, member: SessionLease, lease_id: str, error: LeaseNotFound, within_s: float) -> bool:
-        """Whether a restored cluster, which does not know that id, knows the lease under another one now."""
-        incarnation = incarnation_of_refusal(error)
-        member.leaving = False
+    async def _send_release(
+        self, member: Member, timeout: float | None, *, is_first: bool, keep_resource: bool
+    ) -> None:
+        while True:
+            lease_id = member.lease.id
+            try:
+                return await self._lease_calls.release(lease_id, timeout, keep_resource=keep_resource)
+            except (LeaseEnded, LeaseNotFound) as error:
+                if member.lease.id == lease_id and self._may_recover(member, error, is_first=is_first):
+                    await self._recover(member, self._caller.within_s(timeout))
+                if member.lease.id == lease_id:
+                    raise
+
+    def _may_recover(self, member: Member, error: LeaseEnded | LeaseNotFound, *, is_first: bool) -> bool:
+        if self.is_over or member.lease.lost.is_given_back:
+            return False
+        if isinstance(error, LeaseEnded):
+            return self.resumes and error.metadata.get("end_reason") == SESSION_EXPIRED
+        # An earlier release may have been applied, and the resource cleaned.
+        may_be_held = is_first or member.wish is Wish.KEEP
+        return may_be_held and (self.resumes or incarnation_of_refusal(error).follows(member.incarnation))
+
+    async def _recover(self, member: Member, within_s: float) -> None:
+        lease_id, member.leaving = member.lease.id, False
         try:
-            if incarnation.follows(self._incarnation):
-                await self.renew(within_s)
-            elif incarnation == self._incarnation:
-                async with self._lock:  # its release may have been in flight when the others were registered
-                    if self._times_anew and member.lease.id == lease_id:
-                        await self._reregistration.register([member], self.session_id)
+            await self.renew(within_s)
+            async with self._lock:  # its release may have been in flight when the others were recovered
+                if member.lease.id == lease_id:
+                    await self._recovery.recover([member])
         finally:
             member.leaving = True
-        return member.lease.id != lease_id and not member.lease.lost.is_set()
-
-    def _take(self, member: SessionLease, message: lease_pb2.Lease) -> None:
-        self.members.pop(member.lease.id, None)
-        self._leases.register_anew(member.lease, message)
-        self.members[member.lease.id] = member
-
-    async def registered_anew(self, after: int) -> int:
-        """Return how often something was registered anew, as soon as that is more than `after`."""
-        async with self._changed:
-            await self._changed.wait_for(lambda: self._times_anew > after)
-        return self._times_anew
-
-    async def _enter(self, incarnation: Incarnation) -> None:
-        """Register every lease in a later incarnation, which already knows the session."""
-        await self._reregistration.register(self.members.values(), self.session_id)
-        self._incarnation = incarnation
-        before, self._announced = self._announced, (self._reregistration.registered, self.session_id)
-        logger.log(
-            logging.INFO if self._announced == before else logging.WARNING,
-            "session %s goes on in incarnation %d of cluster %s, which was restored: %d of %d leases were registered anew",
-            self.session_id,
-            incarnation.number,
-            incarnation.cluster_id,
-            self._announced[0] - before[0],
-            len(self.members),
-        )
-        if self._announced != before:
-            self._times_anew += 1
-            async with self._changed:
-                self._changed.notify_all()

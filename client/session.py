@@ -1,26 +1,29 @@
-"""A session that renews itself: one heartbeat for any number of leases, across node failures and restores.
+"""A session that renews itself: one heartbeat for any number of leases, across node failures, outages and restores.
 
-- The session is lost only when the cluster says that it has ended, or when its TTL passes on the local clock without an
-  acknowledged renewal. Until then the heartbeat tries every endpoint.
-- When the session is lost, so is every lease in it.
-- The heartbeat runs on the client's thread from entering to leaving. Leaving raises its failure.
+- The session is lost when the cluster says that it has ended. Without `resume` it is also lost when its TTL passes on
+  the local clock without an acknowledged renewal. When the session is lost, so is every lease in it.
+- Doubt is not death (I15): a lost session's heartbeat goes on while a block is open, until the cluster ends it.
+- Closing the session, or its client, first marks the open blocks as lost. Their cleanups wait for the rest of the TTL.
+- The heartbeat runs on the client's thread. Leaving raises its failure.
 - A forked child that leaves a `with` block releases nothing of its parent's.
 """
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import Mapping
+from contextlib import AbstractAsyncContextManager
 from types import TracebackType
 from typing import Self
 
 from typing_extensions import override
 
-from garbagetruck.client.caller import Caller, Openable, on_client_thread
+from garbagetruck.client.caller import Caller, Openable, hiding, on_client_thread
 from garbagetruck.client.connection import CallBackoff
-from garbagetruck.client.errors import GarbageTruckError, SessionEnded, SessionLost, SessionNotFound
+from garbagetruck.client.errors import GarbageTruckError, OutcomeUnknown, SessionEnded, SessionNotFound
+from garbagetruck.client.holdings import Block, Holdings
 from garbagetruck.client.lease import CLOCK_CHECK_S_MAX, NO_HEARTBEAT, Lease, Lost
 from garbagetruck.client.leases import Leases, One, lease_id_of
+from garbagetruck.client.members import Member, Wish
 from garbagetruck.client.portal import is_forked
 from garbagetruck.client.records import NOTHING, CleanupArgument, Duration, LeaseRequest
 from garbagetruck.client.registration import Registration
@@ -29,64 +32,28 @@ from garbagetruck.client.translate import cleanups_of
 BEAT_SHARE_MIN = 0.28
 BEAT_SHARE_MAX = 1 / 3
 """Heartbeats are a random share of the TTL apart, between these two. That leaves time for two more tries."""
+RETRY_SHARE_MAX = 0.1
+"""A failed heartbeat is repeated within this share of the TTL, so that it reaches a recovered cluster in time."""
 
 logger = logging.getLogger(__name__)
 
 
+@hiding("abandon")
 class Session(Openable):
     """A holder's heartbeat. `async with` opens it and closes it; in between it renews itself."""
 
     def __init__(self, caller: Caller, leases: Leases, *, holder: str, ttl: float, resume: bool = False) -> None:
         self._caller = caller
+        self._leases = leases
         self._ttl = ttl
-        self._resume = resume
-        self._registration = Registration(caller, leases, holder=holder, ttl=ttl)
+        self._registration = Registration(caller, leases, holder=holder, ttl=ttl, resumes=resume)
         self._lost = Lost(self._registration.deadline, NO_HEARTBEAT)
+        self._holdings = Holdings(caller, self._registration, self._lost)
         self._heartbeat: asyncio.Task[None] | None = None
 
     @override
     def __repr__(self) -> str:
         return f"<Session {self.id} of {self.holder!r}, {len(self.leases)} leases, {self._lost}>"
-
-    async def __aenter__(self) -> Self:
-        assert self._heartbeat is None, "a session is entered once"
-        try:
-            await self._open()
-        except asyncio.CancelledError:
-            await self._stop_heartbeat()  # the client's thread may have started it just before
-            raise
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        if not is_forked():
-            await self._close(error)
-
-    @on_client_thread
-    async def _open(self) -> None:
-        self._registration.holder = self.holder or await self._caller.default_holder(None)
-        await self._registration.open()
-        self._heartbeat = asyncio.create_task(self._keep_alive(), name=f"heartbeat of session {self.id}")
-
-    @on_client_thread
-    async def _close(self, error: BaseException | None) -> None:
-        lost = self._lost.is_set()
-        self._lost.give_back()
-        for member in self._registration.members.values():
-            member.lease.lost.give_back()
-        try:
-            if not lost:
-                await self._registration.close(self._caller.timeout_s)
-            elif error is None:
-                raise self._loss()
-        except GarbageTruckError as failure:
-            if error is None:
-                raise
-            # What went wrong in the body matters more. The session ends by itself, at the latest after its TTL.
-            error.add_note(f"session {self.id} could not be closed: {failure.message}")
-        finally:
-            await self._stop_heartbeat()
 
     @property
     def id(self) -> str:
@@ -116,23 +83,26 @@ class Session(Openable):
     @property
     def in_doubt(self) -> bool:
         """Whether its deadline has passed, and it waits for the cluster's word. Only with `resume`."""
-        return False
+        return self._lost.is_in_doubt
 
     @property
     def leases(self) -> tuple[Lease, ...]:
         """The leases that were acquired in it and not released yet."""
-        return tuple(member.lease for member in self._registration.members.copy().values())
+        members = self._registration.members.copy().values()
+        return tuple(each.lease for each in members if each.wish is not Wish.ABANDON)
 
     @on_client_thread
     async def registered_anew(self, after: int = 0) -> int:
-        """Wait until restores have had the session registered anew more than `after` times; return the count.
+        """Wait until the session was registered anew more than `after` times; return the count.
 
-        By then the session's `id` may have changed, and each lease that the cluster had lost has a new `id` and
-        `fencing_token`. Use the new token from now on. A lease that could not be acquired again is lost.
+        That happens after a restore, and with `resume` after an expiry. By then the session's `id` may have changed,
+        and each lease that the cluster had lost has a new `id` and `fencing_token`. Use the new token from now on.
+        A lease that could not be acquired again is lost.
         """
         return await self._registration.registered_anew(after)
 
-    @on_client_thread
+    # -- Leases --------------------------------------------------------------------------------------------------------
+
     async def acquire(
         self,
         resource: str,
@@ -150,8 +120,8 @@ class Session(Openable):
         Parameters and errors as `Truck.acquire`, and `SessionLost`. Release it through this session, which otherwise
         remembers it.
 
-        An acquire that was cancelled, or has an unknown outcome, may leave a lease in the session until it closes. Pass
-        a `request_id`, and repeat the call with it to get that lease.
+        If it raises or is cancelled, the session releases the lease that it may have made, and the cleanup waits one
+        TTL. With a `request_id` that lease stays instead: repeat the call to get it.
         """
         asked = LeaseRequest(
             resource=resource,
@@ -160,21 +130,22 @@ class Session(Openable):
             labels=labels,
             existing=existing,
             unkeep=unkeep,
+            request_id=request_id,
         )
-        with self._registration.changing():
-            lease = await self._registration.acquire(asked, request_id, timeout, self._caller.within_s(timeout))
-        if self._lost.is_set():  # the cluster may still know the session, but no heartbeat would keep this lease
-            lease.lost.set(f"its session is lost: {self._lost.reason}")
-            raise self._loss()
-        return lease
+        return await self._holdings.acquire(Member(asked), timeout)
 
     @on_client_thread
     async def release(self, lease: One, *, keep_resource: bool = False, timeout: float | None = None) -> None:
-        """Release a lease of this session. Errors as `Truck.release`."""
-        with self._registration.changing():
-            await self._registration.release(
-                lease_id_of(lease), timeout, self._caller.within_s(timeout), keep_resource=keep_resource
-            )
+        """Release a lease of this session. Errors as `Truck.release`.
+
+        With `resume`, a keep waits for the cluster's answer through any outage, or for `timeout` if that is given. The
+        session goes on sending a keep whose caller has stopped waiting.
+        """
+        member = self._registration.members.get(lease_id_of(lease))
+        if member is None:
+            await self._leases.release(lease_id_of(lease), keep_resource=keep_resource, timeout=timeout)
+        else:
+            await self._holdings.release(member, timeout, keep_resource=keep_resource)
 
     def lease(
         self,
@@ -187,79 +158,133 @@ class Session(Openable):
         existing: bool = False,
         unkeep: bool = False,
     ) -> AbstractAsyncContextManager[Lease]:
-        """Hold a lease while the body runs, and release it after.
+        """Hold a lease while the body runs, and release it after. Heartbeats go on until then, even if it is lost.
 
-        `keep_resource` makes the resource permanent if the body succeeds. Unless the body failed, leaving raises
-        `LeaseLost` for a lost lease, and the errors of `Truck.release`. A heartbeat retries a failed release. If the
-        resource was to be kept, the lease is instead held until you `release` it or the session ends.
+        `keep_resource` makes the resource permanent if the body succeeds and the lease is not lost. Unless the body
+        failed, leaving raises `LeaseLost` for a lost lease, and the errors of `release`. A heartbeat retries a failed
+        release, and with `resume` an outage is then no error. After a failed keep, the lease is instead held until you
+        `release` it or the session ends.
         """
-        return self._hold(
-            resource, cleanup, grace, labels, keep_resource=keep_resource, existing=existing, unkeep=unkeep
+        asked = LeaseRequest(
+            resource=resource,
+            cleanup=cleanups_of(cleanup),
+            grace=grace,
+            labels=labels,
+            existing=existing,
+            unkeep=unkeep,
         )
+        return Block(self._caller, self._holdings, asked, keep_resource=keep_resource)
 
-    @asynccontextmanager
-    async def _hold(
-        self,
-        resource: str,
-        cleanup: CleanupArgument,
-        grace: Duration | None,
-        labels: Mapping[str, str],
-        *,
-        keep_resource: bool,
-        existing: bool,
-        unkeep: bool,
-    ) -> AsyncIterator[Lease]:
-        taken: list[Lease] = []
+    def abandon(self, lease: Lease) -> None:
+        """For the synchronous client: its caller was interrupted before it got this lease."""
+        if (member := self._registration.members.get(lease.id)) is not None:
+            self._holdings.abandon(member)
 
-        async def take() -> None:
-            taken.append(
-                await self.acquire(
-                    resource, cleanup=cleanup, grace=grace, labels=labels, existing=existing, unkeep=unkeep
-                )
-            )
+    # -- Opening and closing -------------------------------------------------------------------------------------------
 
+    async def __aenter__(self) -> Self:
+        assert self._heartbeat is None, "a session is entered once"
         try:
-            await self._caller.connection.run(take())  # a cancellation may arrive after `take` has succeeded
-            yield taken[0]
-        except BaseException as error:
-            if taken and not is_forked():
-                await self._release_after_failure(taken[0], error)
+            await self._open()
+        except asyncio.CancelledError:
+            await self._stop()  # the client's thread may have started the heartbeat just before
             raise
-        if not is_forked():
-            await self._release_after_success(taken[0], keep_resource=keep_resource)
+        return self
 
-    @on_client_thread
-    async def _release_after_failure(self, lease: Lease, error: BaseException) -> None:
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        if is_forked():
+            return
         try:
-            if not lease.lost.is_set():
-                await self.release(lease)
+            if self._caller.connection.is_open:
+                await self._close()
         except GarbageTruckError as failure:
-            error.add_note(f"the lease on {lease.resource!r} could not be released: {failure.message}")
-        finally:
-            self._registration.release_later(lease)
+            if error is None:
+                raise
+            # What went wrong in the body matters more. The session ends by itself, at the latest after its TTL.
+            error.add_note(f"session {self.id} could not be closed: {failure.message}")
+        if error is None and self._lost.is_set():
+            raise self._holdings.loss()
 
     @on_client_thread
-    async def _release_after_success(self, lease: Lease, *, keep_resource: bool) -> None:
-        if lease.lost.is_set():
-            raise lease.loss()
+    async def _open(self) -> None:
+        self._registration.holder = self.holder or await self._caller.default_holder(None)
+        await self._registration.open()
+        closers = self._caller.connection.closers
+        closers.add(self._disconnect)
+        self._heartbeat = asyncio.create_task(self._keep_alive(), name=f"heartbeat of session {self.id}")
+        self._heartbeat.add_done_callback(lambda _: closers.discard(self._disconnect))
+
+    @on_client_thread
+    async def _close(self) -> None:
+        is_lost, is_acquiring = self._check_loss(), self._holdings.is_acquiring
+        self._lost.give_back()
+        for member in self._registration.members.values():
+            if member.leaving or member.wish is Wish.KEEP:
+                continue  # its caller learns the outcome
+            if member.in_block:
+                member.lease.lost.set("its session was closed")
+            else:
+                member.lease.lost.give_back()
         try:
-            await self.release(lease, keep_resource=keep_resource)
+            await self._holdings.finish_keeps()
         finally:
-            if not keep_resource:  # otherwise the lease protects the resource until the caller decides
-                self._registration.release_later(lease)
+            await self._stop()
+        if not is_lost:
+            await self._registration.close(self._caller.timeout_s, is_busy=is_acquiring)
+
+    async def _disconnect(self) -> None:
+        """The client is closing under this session, which is left to expire."""
+        self._lose("its client was closed")
+        try:
+            await self._holdings.finish_keeps()
+        except OutcomeUnknown as error:
+            logger.warning("%s", error.message)
+        finally:
+            await self._stop()
+
+    @on_client_thread
+    async def _stop(self) -> None:
+        self._registration.is_over = True
+        heartbeat = self._heartbeat
+        if heartbeat is None:
+            return
+        heartbeat.cancel()
+        await self._holdings.stop()
+        await asyncio.wait([heartbeat])
+        if not heartbeat.cancelled() and (failure := heartbeat.exception()) is not None:
+            raise failure
+
+    # -- The heartbeat -------------------------------------------------------------------------------------------------
 
     async def _keep_alive(self) -> None:
         try:
-            while not self._lost.is_set():
+            while self._is_needed():
                 await self._pause()
-                if not await self._beat():
-                    break  # a closing session can end without being marked lost
+                await self._beat()
+        except (SessionEnded, SessionNotFound) as error:
+            self._lose(error.message)
         finally:
-            # This also runs after a bug: holders must learn that nothing renews their leases.
-            if not self._lost.is_set():
-                self._lost.set("its heartbeat has stopped")
-            for member in self._registration.members.values():
-                member.lease.lost.set(f"its session is lost: {self._lost.reason}")
+            self._registration.is_over = True
+            if not self._lost.is_given_back:  # also after a bug: holders must learn that nothing renews their leases
+                self._lose("its heartbeat has stopped")
+
+    def _is_needed(self) -> bool:
+        return not self._check_loss() or any(each.is_protected for each in self._registration.members.values())
+
+    def _check_loss(self) -> bool:
+        """Return whether the session is lost. If its deadline has passed, tell its leases."""
+        if self._lost.is_set():
+            self._lose(self._lost.reason)
+        return bool(self._lost.reason)
+
+    def _lose(self, reason: str) -> None:
+        self._lost.set(reason)
+        self._registration.deadline.freeze()
+        for_leases = f"its session is lost: {self._lost.reason or reason}"
+        for member in self._registration.members.values():
+            member.lease.lost.set(for_leases)
 
     async def _pause(self) -> None:
         """Sleep until the next heartbeat is due."""
@@ -270,33 +295,21 @@ class Session(Openable):
             await asyncio.sleep(min(early_s, CLOCK_CHECK_S_MAX))
             early_s = self._registration.heartbeat_deadline.remaining_s - due_s
 
-    async def _beat(self) -> bool:
-        """Retry the renewal until it succeeds (True) or the session is over (False)."""
+    async def _beat(self) -> None:
+        """Retry the renewal until it succeeds or is not needed any more. Raises if the session has ended."""
         backoff = CallBackoff(self._caller.world.random)
-        while not self._lost.is_set() and self.remaining > 0:
+        logged: set[str] = set()
+        while self._is_needed():
             try:
-                await self._registration.renew(self.remaining)
-            except (SessionEnded, SessionNotFound) as error:
-                self._lost.set(error.message)
-                return False
+                await self._registration.renew(self._registration.call_s())
+            except (SessionEnded, SessionNotFound):
+                raise
             except GarbageTruckError as error:
-                logger.warning("session %s: heartbeat failed: %s", self.id, error.message)
-                delay_s = backoff.next_delay_s(error.retry_after_s)
-                await asyncio.sleep(min(delay_s, self.remaining))
+                if error.reason not in logged:  # an outage may last for hours
+                    logged.add(error.reason)
+                    logger.warning("session %s: heartbeat failed: %s", self.id, error.message)
+                await asyncio.sleep(min(backoff.next_delay_s(error.retry_after_s), self._ttl * RETRY_SHARE_MAX))
             else:
-                return True
-        return False
-
-    @on_client_thread
-    async def _stop_heartbeat(self) -> None:
-        heartbeat = self._heartbeat
-        if heartbeat is None:
-            return
-        heartbeat.cancel()
-        await asyncio.wait([heartbeat])
-        if not heartbeat.cancelled() and (failure := heartbeat.exception()) is not None:
-            raise failure
-
-    def _loss(self) -> SessionLost:
-        text = f"session {self.id} is lost: {self._lost.reason}"
-        return SessionLost(text, metadata={"session_id": self.id})
+                if logged:
+                    logger.info("session %s: heartbeats get through again", self.id)
+                return

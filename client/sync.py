@@ -55,7 +55,7 @@ class SyncLost(SyncWrapper[Lost]):
         return self.wrapped.is_given_back
 
     def is_set(self) -> bool:
-        """Whether it is lost. A deadline that has passed counts as a loss."""
+        """Whether it is lost. A deadline that has passed counts as a loss, except with `resume`."""
         return self.wrapped.is_set()
 
     def wait(self, timeout: float | None = None) -> bool:
@@ -69,7 +69,7 @@ class SyncLost(SyncWrapper[Lost]):
                 return False
             return True
 
-        return self.portal.run(wait())
+        return self.is_set() or self.portal.run(wait())
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -80,6 +80,11 @@ class SyncLease(HeldLease):
     """Set when it is over without having been released here."""
     wrapped: Lease
     """A strong reference: the client updates a lease only while one exists."""
+
+    @property
+    def in_doubt(self) -> bool:
+        """Whether its deadline has passed, and its session with `resume` waits for the cluster's word."""
+        return self.wrapped.in_doubt
 
     @override
     def __repr__(self) -> str:
@@ -190,10 +195,10 @@ class SyncSnapshots(SyncWrapper[Snapshots]):
 class SyncSession(SyncWrapper[Session]):
     """A holder's heartbeat, which goes on by itself on the portal's thread."""
 
-    acquire = blocking_as(Session.acquire, _lease)
+    acquire = blocking_as(Session.acquire, _lease, Session.abandon)
     release = blocking(Session.release)
     registered_anew = blocking(Session.registered_anew)
-    lease = entering(Session.lease, _lease)
+    lease = entering(Session.lease, _lease, Session.abandon)
     close = blocking(Session.close)
 
     @override

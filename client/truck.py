@@ -71,6 +71,9 @@ class Truck(Leases, Openable):
 
         `ttl`: seconds after which the cluster gives the holder up for dead. While it lives, this process may lose
         every node it knows for nearly that long without losing a lease.
+        `resume`: for services. Past its deadline the session is `in_doubt`, and only the cluster's word makes a lease
+        lost. After an expiry it opens another session and takes back each resource that is still untouched. A holder
+        that is cut off alone can lose its thing while in doubt.
         """
         return Session(self._caller, self, holder=holder, ttl=seconds(ttl, "ttl"), resume=resume)
 

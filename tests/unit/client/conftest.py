@@ -6,6 +6,7 @@ import pytest
 
 from tests.unit.client.fake_cluster import FakeClock, Node, nodes
 from tests.unit.client.idle_time import count_idle_time_only
+from tests.unit.client.outages import Scene, scene_of
 from tests.unit.client.restorable import TTL_S, Cluster
 
 
@@ -33,6 +34,15 @@ async def three(_idle_time) -> AsyncIterator[list[Node]]:
 async def node(_idle_time) -> AsyncIterator[Node]:
     async with nodes(1) as running:
         yield running[0]
+
+
+@pytest.fixture
+async def scene(clock: FakeClock, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
+    monkeypatch.setattr("garbagetruck.client.connection.CallBackoff.next_delay_s", lambda _, asked_s: asked_s or 0.01)
+    monkeypatch.setattr("garbagetruck.client.session.RETRY_SHARE_MAX", 0.0002)
+    monkeypatch.setattr("garbagetruck.client.holdings.KEEP_RETRY_S_MAX", 0.01)
+    async with scene_of(clock) as built:
+        yield built
 
 
 @pytest.fixture

@@ -10,8 +10,9 @@ from google.protobuf.message import Message
 
 from garbagetruck.client import Cleanup, Session
 from garbagetruck.client.errors import ResourceHasOtherHolders, Unavailable
+from garbagetruck.v1.lease_pb2 import AcquireResponse
 from tests.support.waiting import eventually
-from tests.unit.client.fake_cluster import FakeClock, Node, refusal, truck_of, unavailable
+from tests.unit.client.fake_cluster import FakeClock, Node, lease, refusal, truck_of, unavailable
 from tests.unit.client.restorable import TTL_S, Cluster
 
 
@@ -99,3 +100,30 @@ async def test_i1_leases_that_are_too_much_for_one_message_are_registered_anew(
     assert len(cluster.leases) == 40
     assert not any(lease.lost.is_set() for lease in session.leases)
     assert len(node.requests("BatchAcquire")) == 3
+
+
+async def test_i14_no_keep_is_taken_back_or_lost_by_registering_anew(
+    cluster: Cluster, node: Node, clock: FakeClock, session: Session
+) -> None:
+    """Somebody may have kept the first target since. The keep of the second may be among what the restore lost."""
+    await session.acquire("erased", cleanup="file:path=erased", unkeep=True)
+    node.answer("Acquire", AcquireResponse(header=cluster._header(), lease=lease(resource="kept", kept=True)))
+    await session.acquire("kept", cleanup="file:path=kept")
+    await disaster(cluster, clock, session)
+    (again,) = node.requests("BatchAcquire")
+    assert [(each.unkeep, each.HasField("cleanup")) for each in again.items] == [(False, True), (False, False)]
+
+
+@pytest.mark.parametrize("resume", [False, True])
+async def test_i15_an_open_block_is_registered_anew_after_a_restore_that_outlasts_its_ttl(
+    cluster: Cluster, node: Node, clock: FakeClock, resume: bool
+) -> None:
+    async with truck_of([node], clock) as truck:
+        session = await truck.session(holder="resizer-7", ttl=TTL_S, resume=resume)
+        held = await session.lease("in a block").__aenter__()
+        await session.acquire("without a block")
+        cluster.restore()
+        clock.advance(6 * TTL_S)
+        await session.registered_anew()
+        assert list(cluster.leases.values()) == ["in a block", "without a block"][: 1 + resume]
+        assert held.lost.is_set() is not resume

@@ -93,3 +93,20 @@ async def test_a_call_that_waits_longer_is_not_cut_off(node: Node) -> None:
         may_answer.set()
         assert (await taking).id == "lease-1"
     assert len(node.requests("Acquire")) == 1
+
+
+@pytest.mark.parametrize("reason", ["NO_LEADER", "NO_QUORUM", "DRAINING"])
+async def test_i15_a_session_leaves_a_cut_off_node_that_a_balancer_has_pinned(three: list[Node], reason: str) -> None:
+    serve_session(three[0], TTL_MS)
+    beats = serve_session(three[1], TTL_MS)
+    three[0].answer("RenewSession", unavailable(reason, retry_after_ms=200))
+    async with behind(three[:1]) as ways, truck_through(ways) as truck, truck.session(ttl=TTL_S, holder="h") as session:
+        ways[0]._node = three[1]  # for new connections
+        assert await outlives(session, beats, 1)
+
+
+async def test_a_busy_node_gets_no_new_connection(node: Node) -> None:
+    node.answer("Acquire", *[unavailable("OVERLOADED", retry_after_ms=200)] * 3, acquired())
+    async with behind([node]) as ways, truck_through(ways) as truck:
+        await truck.acquire("a", holder="h", ttl=30)
+        assert ways[0].connections == 1

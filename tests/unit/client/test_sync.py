@@ -39,7 +39,7 @@ WRAPPERS = [
     (Namespaces, SyncNamespaces),
     (Snapshots, SyncSnapshots),
 ]
-NOT_FOR_USERS = {"attach", "register_anew", "note_release", "call_open", "call_renew"}
+NOT_FOR_USERS = {"attach", "register_anew", "note_release", "call_open", "call_renew", "abandon"}
 
 
 @pytest.fixture
@@ -84,7 +84,7 @@ def test_a_lease_reports_the_same_on_both_sides() -> None:
     own = {name for name in vars(Lease) if not name.startswith("_")} - {"guard", "loss"}
     assert own <= {name for name in dir(SyncLease) if not name.startswith("_")}
     assert issubclass(SyncLease, HeldLease)
-    lost = {name for name in dir(Lost) if not name.startswith("_")} - {"set", "give_back"}
+    lost = {name for name in dir(Lost) if not name.startswith("_")} - {"set", "give_back", "is_in_doubt"}
     assert lost <= {name for name in dir(SyncLost) if not name.startswith("_")}
 
 

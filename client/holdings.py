@@ -1,0 +1,245 @@
+"""What a program does in a session: acquires, releases, keeps, and `with` blocks around them (I15).
+
+- An acquire that raises or is cancelled leaves no lease, unless the caller gave a request id and may repeat it.
+- A block keeps its resource only if its body completed and its lease is not lost.
+- A keep outlives the cancellation of its caller. With `resume` it is sent until the cluster answers.
+"""
+
+import asyncio
+import logging
+from collections.abc import Coroutine
+from contextlib import AbstractAsyncContextManager
+from types import TracebackType
+from typing import Any
+
+from typing_extensions import override
+
+from garbagetruck.client.caller import Caller, on_client_thread
+from garbagetruck.client.connection import CallBackoff
+from garbagetruck.client.errors import (
+    DeadlineExceeded,
+    GarbageTruckError,
+    OutcomeUnknown,
+    SessionEnded,
+    SessionLost,
+    Unavailable,
+)
+from garbagetruck.client.lease import Lease, Lost
+from garbagetruck.client.members import Member, Wish
+from garbagetruck.client.portal import is_forked
+from garbagetruck.client.records import LeaseRequest, LeaseState
+from garbagetruck.client.registration import Registration
+
+NO_ANSWER = (Unavailable, OutcomeUnknown, DeadlineExceeded)
+KEEP_RETRY_S_MAX = 1.0
+
+logger = logging.getLogger(__name__)
+
+
+class Holdings:
+    """The program's side of one session. `lost` is the session's."""
+
+    def __init__(self, caller: Caller, registration: Registration, lost: Lost) -> None:
+        self._caller = caller
+        self._registration = registration
+        self._lost = lost
+        self._acquires: set[asyncio.Task[None]] = set()
+        self._keeps: dict[asyncio.Task[None], Member] = {}
+
+    # -- Acquires ------------------------------------------------------------------------------------------------------
+
+    async def acquire(self, member: Member, timeout: float | None) -> Lease:
+        """Raises as `Session.acquire`. Call it on the program's loop, where a cancellation can arrive after success."""
+        try:
+            await self._caller.connection.run(self._acquire(member, timeout))
+        except BaseException:
+            self.abandon(member)
+            raise
+        return member.lease
+
+    def abandon(self, member: Member) -> None:
+        """Have a heartbeat release a lease that the program never got. Any thread may call it."""
+        if not member.asked.request_id:
+            member.in_block, member.wish = False, Wish.ABANDON
+            if hasattr(member, "lease"):
+                self._registration.hurry()
+
+    async def _acquire(self, member: Member, timeout: float | None) -> None:
+        self._require_session()
+        if member.asked.request_id:
+            await self._registration.acquire(member, timeout)
+        else:  # a cancellation lets the call finish, so that its lease can be released by id
+            task = _start(self._send_acquire(member, timeout))
+            self._acquires.add(task)
+            task.add_done_callback(self._acquires.discard)
+            await asyncio.wait([task])
+            if not task.cancelled():  # otherwise the session was closed
+                task.result()
+        self._require_session()
+
+    async def _send_acquire(self, member: Member, timeout: float | None) -> None:
+        try:
+            await self._registration.acquire(member, timeout)
+        except OutcomeUnknown:
+            self._registration.hurry()
+            raise
+        if member.wish is Wish.ABANDON:
+            self._registration.hurry()
+
+    def _require_session(self) -> None:
+        if self._lost.is_set():
+            raise self.loss()
+        if self._lost.is_given_back:
+            message = f"session {self._registration.session_id!r} was closed; open a new one"
+            raise SessionEnded(message, reason="SESSION_ENDED", metadata={"end_reason": "released"})
+
+    def loss(self) -> SessionLost:
+        """Build the exception for the loss of the session."""
+        session_id = self._registration.session_id
+        return SessionLost(f"session {session_id} is lost: {self._lost.reason}", metadata={"session_id": session_id})
+
+    # -- Releases ------------------------------------------------------------------------------------------------------
+
+    async def release(self, member: Member, timeout: float | None, *, keep_resource: bool) -> None:
+        """Raises as `Session.release`."""
+        resumes = self._registration.resumes
+        member.wish = Wish.KEEP if keep_resource and resumes else Wish.HOLD
+        if not keep_resource:
+            await self._registration.release(member, timeout, keep_resource=False)
+            return
+        patience_s = self._caller.within_s(timeout) if resumes and timeout is not None else None
+        task = _start(self._send_keep(member, timeout))
+        self._keeps[task] = member
+        task.add_done_callback(self._keeps.pop)
+        try:
+            await asyncio.wait([task], timeout=patience_s)
+        finally:
+            if not task.done():
+                member.wish = Wish.KEEP  # nobody else would send it again
+        if task.cancelled():
+            raise _not_kept([member])
+        if not task.done():
+            raise OutcomeUnknown(
+                f"the keep of {member.lease.resource!r} is not confirmed yet; the session sends it again"
+            )
+        task.result()
+
+    async def _send_keep(self, member: Member, timeout: float | None) -> None:
+        backoff = CallBackoff(self._caller.world.random)
+        try:
+            while True:
+                try:
+                    return await self._registration.release(member, timeout, keep_resource=True)
+                except NO_ANSWER as error:
+                    if member.wish is Wish.KEEP:
+                        await asyncio.sleep(min(backoff.next_delay_s(error.retry_after_s), KEEP_RETRY_S_MAX))
+                    if member.wish is not Wish.KEEP:  # also if a release without keep has replaced it meanwhile
+                        raise
+        except GarbageTruckError as error:
+            if member.wish is Wish.KEEP:  # its caller may not be waiting any more
+                logger.warning("%r could not be kept: %s", member.lease.resource, error.message)
+            raise
+        finally:
+            if member.wish is Wish.KEEP:
+                member.wish = Wish.HOLD
+
+    @on_client_thread
+    async def leave(self, member: Member, error: BaseException | None, *, keep_resource: bool) -> None:
+        """End a block whose body raised `error`, or completed."""
+        lease, resumes = member.lease, self._registration.resumes
+        was_lost = lease.lost.is_set()
+        keeps = keep_resource and error is None and not was_lost
+        try:
+            await (self.release(member, None, keep_resource=True) if keeps else self._let_go(member))
+        except GarbageTruckError as failure:
+            if error is not None:
+                error.add_note(f"the lease on {lease.resource!r} could not be released: {failure.message}")
+            elif was_lost or (resumes and lease.lost.is_set() and not isinstance(failure, NO_ANSWER)):
+                raise lease.loss() from failure
+            elif keeps or not (resumes and isinstance(failure, NO_ANSWER)):
+                raise
+        finally:
+            member.in_block = False
+        if was_lost and error is None:
+            raise lease.loss()
+
+    async def _let_go(self, member: Member) -> None:
+        """Release a block's lease without keep. If that fails, a heartbeat repeats it."""
+        lease = member.lease
+        if member.wish is Wish.KEEP:  # the body has asked for a keep itself
+            return
+        try:
+            if lease.state is LeaseState.ACTIVE and not (self._registration.is_over or lease.lost.is_given_back):
+                await self._registration.release(member, None, keep_resource=False)
+        finally:
+            member.wish = Wish.RELEASE
+
+    # -- Closing -------------------------------------------------------------------------------------------------------
+
+    @property
+    def is_acquiring(self) -> bool:
+        return bool(self._acquires)
+
+    async def finish_keeps(self) -> None:
+        """Give the keeps that are under way the time of one call. Raises `OutcomeUnknown` if one is left."""
+        if self._keeps:
+            await asyncio.wait(self._keeps, timeout=self._caller.timeout_s)
+        if left := [member for task, member in self._keeps.items() if not task.done()]:
+            for member in left:
+                member.lease.lost.set("its session was closed")
+            raise _not_kept(left)
+
+    async def stop(self) -> None:
+        """Cancel all that is under way."""
+        tasks = [*self._acquires, *self._keeps]
+        for task in tasks:
+            task.cancel()
+        if tasks:
+            await asyncio.wait(tasks)
+
+
+class Block(AbstractAsyncContextManager[Lease]):
+    """Holds a lease while the body of `async with` runs."""
+
+    def __init__(self, caller: Caller, holdings: Holdings, asked: LeaseRequest, *, keep_resource: bool) -> None:
+        self._connection = caller.connection
+        self._holdings = holdings
+        self._member = Member(asked, in_block=True)
+        self._keep_resource = keep_resource
+        self._was_entered = False
+
+    @override
+    async def __aenter__(self) -> Lease:
+        assert not self._was_entered, "a block is entered once"
+        self._was_entered = True
+        lease = await self._holdings.acquire(self._member, None)
+        if lease.lost.is_set():
+            self._holdings.abandon(self._member)
+            raise lease.loss()
+        return lease
+
+    @override
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        if is_forked():
+            return
+        if self._connection.is_open:
+            await self._holdings.leave(self._member, error, keep_resource=self._keep_resource)
+        elif error is None and not self._member.lease.lost.is_given_back:
+            raise self._member.lease.loss()
+
+
+def _start(work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    """Start a task whose caller may stop waiting for it."""
+    task = asyncio.create_task(work)
+    task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
+    return task
+
+
+def _not_kept(members: list[Member]) -> OutcomeUnknown:
+    others = f" and {len(members) - 1} more" if len(members) > 1 else ""
+    return OutcomeUnknown(
+        f"the session was closed before the cluster confirmed the keep of {members[0].lease.resource!r}{others}; "
+        "acquire it again with existing=True before its grace is over, and keep it"
+    )

@@ -1,0 +1,55 @@
+"""The leases of a session, each with what the program wants of it. This module makes no calls."""
+
+from dataclasses import dataclass, field
+from enum import Enum, auto
+
+from garbagetruck.client.connection import UNKNOWN_INCARNATION, Incarnation
+from garbagetruck.client.lease import Lease
+from garbagetruck.client.records import LeaseRequest, LeaseState
+
+
+class Wish(Enum):
+    """What the session has to do with a lease on its own."""
+
+    HOLD = auto()
+    """Nothing: the program holds it, and releases it itself."""
+    KEEP = auto()
+    """Send its keep until the cluster answers."""
+    RELEASE = auto()
+    """Release it. Its block has ended, and the first release failed."""
+    ABANDON = auto()
+    """Release it on behalf of its holder. Its acquire raised or was cancelled, so the program never got it."""
+
+
+@dataclass(slots=True, eq=False)
+class Member:
+    """A lease of a session, from before its acquire until its release."""
+
+    asked: LeaseRequest
+    """Its `request_id` is the caller's own, if there is one."""
+    in_block: bool = False
+    """Its `with` block is open."""
+    wish: Wish = Wish.HOLD
+    leaving: bool = False
+    """A release was sent, and may have been applied."""
+    lease: Lease = field(init=False)
+    """Set when the acquire is answered."""
+    incarnation: Incarnation = UNKNOWN_INCARNATION
+    """The latest one that is known to have the lease."""
+
+    @property
+    def is_protected(self) -> bool:
+        """Whether heartbeats must go on for it even if it is lost (I15)."""
+        return (self.in_block or self.wish is Wish.KEEP) and self.lease.state is LeaseState.ACTIVE
+
+    @property
+    def is_wanted(self) -> bool:
+        """Whether the cluster should have it."""
+        if self.wish is Wish.ABANDON or (self.leaving and self.wish is not Wish.KEEP):
+            return False
+        return self.is_protected or not self.lease.lost.is_set()
+
+    @property
+    def is_dropped(self) -> bool:
+        """Whether the cluster may still have it, although the program has given it up for lost."""
+        return self.lease.lost.is_set() and self.lease.state is LeaseState.ACTIVE and not self.is_protected

@@ -1,0 +1,152 @@
+"""Doubt is not death (I15): what a session without `resume` does past its deadline, and when it is closed."""
+
+import asyncio
+
+import pytest
+
+from garbagetruck import LeaseLost, SessionEnded, SessionLost, Unavailable, connect_sync
+from tests.support.waiting import eventually
+from tests.unit.client.outages import GRACE_S, TTL_S, Gone, hold, scene_of, thing
+
+
+async def test_i15_a_lost_lease_is_protected_until_its_block_ends_and_is_not_kept(scene):
+    session, done = await scene.session(), asyncio.Event()
+    block, lease = await hold(session, "a", done, keep_resource=True)
+    await scene.outage(session)
+    assert (lease.lost.is_set(), session.lost.is_set(), lease.in_doubt) == (True, True, False)
+    scene.recover()
+    await scene.live(session, 7)
+    assert (scene.leased(), lease.remaining) == (["a"], 0)
+    done.set()
+    with pytest.raises(LeaseLost, match="its time is over"):
+        await block
+    assert scene.due(GRACE_S + 1) == ["a"]
+    with pytest.raises(SessionLost):
+        await session.close()
+
+
+async def test_i15_a_lost_lease_without_a_block_ends_when_it_would_have_expired(scene):
+    session = await scene.session()
+    block, _ = await hold(session, "a", asyncio.Event())
+    await session.acquire(**thing("b"))
+    late = await session.acquire(**thing("c"))
+    await scene.outage(session)
+    scene.recover()
+    await scene.live(session, 2)
+    assert scene.leased() == ["a", "b", "c"]
+    await session.release(late, keep_resource=True)
+    await scene.live(session, 3)
+    await eventually(lambda: scene.leased() == ["a"])
+    assert scene.due(GRACE_S + 1) == ["b"]
+    block.cancel()
+    await asyncio.wait([block])
+
+
+async def test_i4_a_lost_session_without_blocks_is_not_renewed_and_sends_no_acquire(scene):
+    session = await scene.session()
+    await session.acquire(**thing("a"))
+    scene.clock.advance(TTL_S)
+    await eventually(lambda: not any(each.get_name().startswith("heartbeat") for each in asyncio.all_tasks()))
+    with scene.api.untouched(), pytest.raises(SessionLost):
+        await session.acquire(**thing("b"))
+
+
+async def test_i15_a_lease_that_only_the_clock_lost_stays_while_its_block_is_open(scene):
+    async with scene.session() as session:
+        done = asyncio.Event()
+        block, lease = await hold(session, "a", done)
+        lease.lost.set("a renewal was read too late")
+        for _ in range(2):
+            scene.clock.advance(TTL_S / 2)
+            await eventually(lambda: session.remaining == TTL_S)
+        assert scene.leased() == ["a"]
+        done.set()
+        with pytest.raises(LeaseLost):
+            await block
+        assert (scene.leased(), session.leases) == ([], ())
+
+
+async def test_the_heartbeat_of_an_open_block_ends_with_the_word_of_the_cluster(scene):
+    session, done = await scene.session(), asyncio.Event()
+    block, _ = await hold(session, "a", done)
+    await scene.cut_off(session)
+    scene.recover()
+    await eventually(lambda: not any(each.get_name().startswith("heartbeat") for each in asyncio.all_tasks()))
+    assert (scene.leased(), scene.calls("OpenSession")) == ([], 1)
+    done.set()
+    with pytest.raises(LeaseLost):
+        await block
+
+
+@pytest.mark.parametrize("resume", [False, True])
+@pytest.mark.parametrize("what", ["session", "truck"])
+async def test_i15_closing_under_a_block_tells_it_and_delays_its_cleanup(scene, what, resume):
+    session, done = await scene.session(resume=resume), asyncio.Event()
+    block, lease = await hold(session, "a", done, keep_resource=True)
+    await (session if what == "session" else scene.truck).close()
+    assert "was closed" in lease.lost.reason
+    with pytest.raises(SessionEnded if what == "session" else SessionLost):
+        await session.acquire("b")
+    await scene.truck.close()
+    done.set()
+    with pytest.raises(LeaseLost, match="was closed"):
+        await block
+    assert scene.due(TTL_S - 1) == []
+    scene.pass_in_cluster(2)
+    assert scene.due(GRACE_S + 1) == ["a"]
+
+
+async def test_closing_without_running_work_delays_no_cleanup(scene):
+    async with scene.session() as session:
+        await session.acquire(**thing("a"))
+    scene.pass_in_cluster(0)
+    assert scene.due(GRACE_S + 1) == ["a"]
+
+
+async def test_i15_a_cluster_that_ignores_on_behalf_lets_a_busy_session_expire(clock):
+    async with scene_of(clock, level=6) as scene:
+        session, done = await scene.session(), asyncio.Event()
+        block, _ = await hold(session, "a", done)
+        await session.close()
+        done.set()
+        with pytest.raises(LeaseLost):
+            await block
+        assert scene.due(TTL_S - 1) == []
+
+
+async def test_i15_a_synchronous_block_learns_that_its_client_was_closed(scene):
+    def program():
+        with (
+            connect_sync(f"127.0.0.1:{scene.api.port}", timeout=30) as truck,
+            truck.session(ttl=TTL_S) as session,
+            session.lease(**thing("a"), keep_resource=True) as lease,
+        ):
+            truck.close()
+            assert lease.lost.wait()
+
+    with pytest.raises(LeaseLost, match="its client was closed"):
+        await asyncio.to_thread(program)
+    assert scene.leased() == ["a"]
+
+
+async def test_i14_a_keep_outlives_the_cancellation_of_its_block(scene):
+    async with scene.session() as session:
+        done = asyncio.Event()
+        block, _ = await hold(session, "a", done, keep_resource=True)
+        scene.gateway.blocked, asked = asyncio.Event(), len(scene.gateway.timeouts_s)
+        done.set()
+        await scene.gateway.asked(asked + 1)
+        block.cancel()
+        await asyncio.wait([block])
+        asyncio.get_running_loop().call_soon(scene.gateway.blocked.set)
+    assert await scene.is_kept("a")
+
+
+async def test_a_keep_that_fails_raises_and_leaves_the_lease_to_the_program(scene):
+    async with scene.session() as session:
+        with pytest.raises(Unavailable):
+            async with session.lease(**thing("a"), keep_resource=True) as lease:
+                scene.gateway.failure = Gone("no leader")
+        scene.recover()
+        await session.release(lease, keep_resource=True)
+    assert await scene.is_kept("a")

@@ -1,0 +1,193 @@
+"""A session with `resume` (I15): only the cluster's word makes a lease lost."""
+
+import asyncio
+
+import pytest
+
+from garbagetruck import LeaseLost, OutcomeUnknown, SessionLost
+from garbagetruck.cluster.machine.operations import AcquireLease, ClaimCleanup, CloseSession, ForgetResource
+from garbagetruck.v1 import lease_pb2, session_pb2
+from tests.support.waiting import eventually
+from tests.unit.client.fake_cluster import acquired, refusal, truck_of
+from tests.unit.client.outages import GRACE_S, TTL_S, hold, scene_of, thing
+from tests.unit.client.restorable import ENDED
+from tests.unit.client.sessions import serve_session
+
+
+def claim(scene, name):
+    scene.pass_in_cluster(GRACE_S + 1)
+    (resource,) = (each for each in scene.machine.ready(100) if each.name == name)
+    what = ("default", name, resource.generation, resource.revision)
+    scene.gateway.apply(ClaimCleanup(*what, "n1", 60_000, resource.cleanup.target))
+    assert scene.machine.resource("default", name).claim
+
+
+async def test_i15_an_outage_is_doubt_and_no_error(scene):
+    async with scene.session(resume=True) as session, session.lease(**thing("a")) as lease, lease.guard():
+        other, before = await session.acquire(**thing("b")), (session.id, lease.id)
+        await scene.outage(session)
+        assert (session.in_doubt, lease.in_doubt, other.in_doubt) == (True, True, True)
+        assert (session.lost.is_set(), lease.lost.is_set()) == (False, False)
+        scene.recover()
+        await eventually(lambda: not lease.in_doubt)
+        assert (session.id, lease.id) == before
+        assert (scene.leased(), lease.remaining) == (["a", "b"], TTL_S)
+
+
+async def test_i15_after_an_expiry_each_resource_is_taken_back_without_cleanup_or_unkeep(scene):
+    async with scene.session(resume=True) as session:
+        lease = await session.acquire(**thing("a"), labels={"k": "v"}, unkeep=True)
+        token, first = lease.fencing_token, session.id
+        await scene.cut_off(session)
+        assert scene.leased() == []
+        scene.recover()
+        assert await session.registered_anew() == 1
+        await eventually(lambda: not session.in_doubt)
+        back = [each for each in scene.gateway.submitted if isinstance(each, AcquireLease)][-1]
+        assert (back.generation, back.existing, back.cleanup, back.unkeep) == (lease.generation, True, None, False)
+        assert (scene.leased(), lease.labels) == (["a"], {"k": "v"})
+        assert lease.fencing_token > token
+        assert lease.session_id == session.id != first
+    scene.pass_in_cluster(0)
+    assert scene.due(GRACE_S + 1) == ["a"]
+
+
+async def test_i1_what_was_claimed_or_made_anew_is_lost_and_the_rest_goes_on(scene):
+    async with scene.session(resume=True) as session:
+        claimed, anew, held = [await session.acquire(**thing(each)) for each in "abc"]
+        await scene.cut_off(session)
+        claim(scene, "a")
+        scene.gateway.apply(ForgetResource(scene.gateway.clock_ms, "default", "", "ann", "b", 0, "gone"))
+        scene.gateway.apply(AcquireLease(scene.gateway.clock_ms, "default", "", "other", "b", "bob", 60_000))
+        scene.recover()
+        await eventually(lambda: not session.in_doubt)
+        assert [each.lost.is_set() for each in (claimed, anew, held)] == [True, True, False]
+        assert (claimed.in_doubt, claimed.remaining) == (False, 0)
+
+
+async def test_i1_a_lease_that_an_operator_released_is_not_taken_back(scene):
+    async with scene.session(resume=True) as session:
+        lease = await session.acquire(**thing("a"))
+        await scene.truck.release_holder(session.holder)
+        await scene.cut_off(session)
+        scene.recover()
+        await session.registered_anew()
+        assert "released" in lease.lost.reason
+        assert scene.leased() == []
+
+
+async def test_i1_an_operators_close_is_final(scene):
+    session = await scene.session(resume=True)
+    lease = await session.acquire(**thing("a"))
+    await scene.outage(session)
+    scene.gateway.apply(CloseSession(scene.gateway.clock_ms, "default", session.id))
+    scene.recover()
+    await lease.lost
+    with pytest.raises(SessionLost):
+        await session.acquire("b")
+    assert scene.calls("OpenSession") == 1
+
+
+@pytest.mark.parametrize("expires", [False, True])
+async def test_i14_a_block_that_completes_in_doubt_waits_for_its_keep(scene, expires):
+    async with scene.session(resume=True) as session:
+        done = asyncio.Event()
+        block, _ = await hold(session, "a", done, keep_resource=True)
+        await (scene.cut_off if expires else scene.outage)(session)
+        done.set()
+        await eventually(lambda: scene.calls("Release") > 2)
+        assert not block.done()
+        scene.recover()
+        await block
+        assert await scene.is_kept("a")
+
+
+async def test_i15_a_keep_and_an_acquire_that_meet_the_expiry_first_resume_the_session(scene):
+    async with scene.session(resume=True) as session:
+        async with session.lease(**thing("a"), keep_resource=True):
+            scene.pass_in_cluster(TTL_S + 1)  # the holder's machine was paused, with its clock
+        assert await scene.is_kept("a")
+        await session.acquire(**thing("b"))
+        scene.pass_in_cluster(TTL_S + 1)
+        await session.acquire(**thing("c"))
+        assert (scene.leased(), await session.registered_anew(1)) == (["b", "c"], 2)
+
+
+@pytest.mark.parametrize("keep_resource", [False, True])
+async def test_i1_a_block_whose_thing_was_claimed_raises(scene, keep_resource):
+    async def work(session):
+        async with session.lease(**thing("a"), keep_resource=keep_resource):
+            scene.pass_in_cluster(TTL_S + 1)
+            claim(scene, "a")
+
+    async with scene.session(resume=True) as session:
+        with pytest.raises(LeaseLost, match="could not be acquired again"):
+            await work(session)
+
+
+async def test_i4_a_block_that_ends_in_an_outage_is_released_later_without_an_error(scene):
+    async with scene.session(resume=True) as session:
+        async with session.lease(**thing("a")):
+            await scene.outage(session)
+        scene.recover()
+        await eventually(lambda: not session.leases)
+        assert scene.leased() == []
+
+
+async def test_i14_a_keep_that_timed_out_in_a_block_is_still_delivered(scene):
+    async def work(session):
+        async with session.lease(**thing("a")) as lease:
+            await scene.outage(session)
+            await session.release(lease, keep_resource=True, timeout=0.05)
+
+    async with scene.session(resume=True) as session:
+        with pytest.raises(OutcomeUnknown, match="sends it again"):
+            await work(session)
+        scene.recover()
+    assert await scene.is_kept("a")
+
+
+async def test_i14_closing_says_which_keep_is_left_and_releases_nothing(scene):
+    scene.truck._caller.timeout_s = 0.2
+    session, done = await scene.session(resume=True), asyncio.Event()
+    block, _ = await hold(session, "a", done, keep_resource=True)
+    await scene.outage(session)
+    done.set()
+    await eventually(lambda: scene.calls("Release"))
+    for ending in (session.close(), block):
+        with pytest.raises(OutcomeUnknown, match="keep of 'a'"):
+            await ending
+    assert scene.calls("CloseSession") == 0
+
+
+async def test_closing_an_expired_session_opens_no_other(scene):
+    async with scene.session(resume=True):
+        scene.pass_in_cluster(TTL_S + 1)
+    assert scene.calls("OpenSession") == 1
+
+
+async def test_i1_an_older_cluster_gives_nothing_back_and_later_acquires_work(clock):
+    async with scene_of(clock, level=7) as scene, scene.session(resume=True) as session:
+        lease = await session.acquire(**thing("a"))
+        scene.pass_in_cluster(TTL_S + 1)
+        await session.acquire(**thing("b"))
+        assert (lease.lost.is_set(), scene.leased()) == (True, ["b"])
+
+
+async def test_i1_a_grant_without_the_generation_is_a_loss_and_is_released(node, clock):
+    """An older node ignores `generation`."""
+    beats = serve_session(node, 60_000)
+    opened = [session_pb2.OpenSessionResponse(session={"id": each, "remaining_ms": 60_000}) for each in "12"]
+    node.answer("OpenSession", *opened)
+    node.answer("Acquire", acquired(session_id="1", generation=7))
+    node.answer("RenewSession", refusal(ENDED, "SESSION_ENDED", metadata={"end_reason": "expired"}), beats)
+    expired = refusal(ENDED, "LEASE_ENDED", metadata={"end_reason": "session_expired"})
+    node.answer("BatchRenew", lease_pb2.BatchRenewResponse(remaining_ms=[0], errors=[{"status": expired}]))
+    node.answer("BatchAcquire", lease_pb2.BatchAcquireResponse(results=[{"lease": acquired(id="blind").lease}]))
+    node.answer("BatchRelease", lease_pb2.BatchReleaseResponse())
+    async with truck_of([node], clock) as truck, truck.session(holder="h", ttl=TTL_S, resume=True) as session:
+        lease = await session.acquire("a")
+        clock.advance(TTL_S)
+        (released,) = await eventually(lambda: node.requests("BatchRelease"))
+        assert (list(released.lease_ids), released.on_behalf) == (["blind"], True)
+        assert (lease.lost.is_set(), lease.id) == (True, "lease-1")

@@ -1,0 +1,147 @@
+"""A session's acquire that raises or is cancelled leaves no lease (I4), and hurries no cleanup (I15)."""
+
+import asyncio
+from concurrent.futures import Future
+
+import grpc
+import pytest
+
+from garbagetruck import OutcomeUnknown, connect, connect_sync
+from garbagetruck.client import strays
+from garbagetruck.cluster.machine.model import Bounds
+from garbagetruck.cluster.machine.operations import AcquireLease
+from tests.support.waiting import eventually
+from tests.unit.client.fake_cluster import refusal, truck_of
+from tests.unit.client.outages import GRACE_S, TTL_S, thing
+from tests.unit.client.sessions import serve_session
+
+
+def swallow_acquires(scene, monkeypatch):
+    """Acquires get no answer from now on. The test applies those in the returned list when it likes."""
+    swallowed, submit = [], scene.gateway.submit
+
+    async def swallow(operations, *, timeout_s):
+        if not isinstance(operations[0], AcquireLease):
+            return await submit(operations, timeout_s=timeout_s)
+        swallowed.extend(operations)
+        return await asyncio.Event().wait()
+
+    monkeypatch.setattr(scene.gateway, "submit", swallow)
+    return swallowed
+
+
+async def heartbeat(scene, session, *, cluster_s=0.0):
+    scene.pass_in_cluster(cluster_s)
+    scene.clock.advance(TTL_S / 2)
+    await eventually(lambda: session.remaining == TTL_S)
+
+
+async def test_i4_a_cancelled_acquire_is_released_and_its_cleanup_waits_one_ttl(scene):
+    async with scene.session() as session:
+        scene.gateway.blocked, asked = asyncio.Event(), len(scene.gateway.timeouts_s)
+        acquiring = asyncio.create_task(session.acquire(**thing("a")))
+        await scene.gateway.asked(asked + 1)
+        acquiring.cancel()
+        await asyncio.wait([acquiring])
+        scene.gateway.blocked.set()
+        await eventually(lambda: scene.calls("BatchRelease"))
+        assert (scene.leased(), session.leases) == ([], ())
+    assert scene.due(TTL_S - 1) == []
+    assert scene.due(GRACE_S + 2) == ["a"]
+
+
+async def test_i4_blocks_that_are_cancelled_at_any_moment_leave_no_lease(scene):
+    """With the client's own thread, a cancellation can also come between the answer and the program."""
+
+    async def work(session, number):
+        async with session.lease(f"r/{number}"):
+            await asyncio.Event().wait()
+
+    async with connect(f"127.0.0.1:{scene.api.port}", timeout=30) as truck, truck.session(ttl=TTL_S) as session:
+        for number in range(100):
+            task = asyncio.create_task(work(session, number))
+            for _ in range(number // 2):
+                await asyncio.sleep(0)
+            if number % 2:
+                await asyncio.sleep(number / 50_000)
+            task.cancel()
+            await asyncio.wait([task])
+        await session.acquire("last")
+        assert scene.calls("Acquire") > 20
+        await eventually(lambda: scene.machine.session(session.id, 0).lease_count == 1)
+
+
+@pytest.mark.parametrize("count", [1, 3], ids=["alone", "coalesced"])
+async def test_i4_an_acquire_of_unknown_outcome_is_released_although_it_lands_late(scene, monkeypatch, count):
+    async with scene.session() as session:
+        swallowed = swallow_acquires(scene, monkeypatch)
+        calls = (session.acquire(**thing(each), timeout=0.3) for each in "abc"[:count])
+        assert {type(each) for each in await asyncio.gather(*calls, return_exceptions=True)} == {OutcomeUnknown}
+        await eventually(lambda: scene.calls("BatchRelease"))
+        assert scene.leased() == [], "resolving makes no lease"
+        scene.gateway.apply(*swallowed)
+        assert len(scene.leased()) == count
+        await heartbeat(scene, session)
+        await eventually(lambda: not scene.leased())
+        assert scene.due(TTL_S - 1) == []
+
+
+@pytest.mark.parametrize("as_block", [False, True])
+async def test_i4_a_synchronous_caller_that_is_interrupted_after_the_answer_leaves_no_lease(
+    scene, monkeypatch, as_block
+):
+    class Interrupted(Future):
+        def result(self, timeout=None):
+            super().result(timeout)
+            raise KeyboardInterrupt
+
+    def program(session):
+        with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):  # noqa: PT012
+            patch.setattr("garbagetruck.client.portal.Future", Interrupted)
+            session.lease("a").__enter__() if as_block else session.acquire("a")
+
+    with connect_sync(f"127.0.0.1:{scene.api.port}", timeout=30) as truck:
+        session = await asyncio.to_thread(truck.session(ttl=TTL_S).open)
+        await asyncio.to_thread(program, session)
+        assert scene.calls("Acquire") == 1
+        await eventually(lambda: not scene.leased())
+
+
+async def test_an_acquire_that_can_land_no_more_is_forgotten(scene, monkeypatch):
+    assert Bounds().request_age_ms_max == strays.REQUEST_AGE_MS_MAX
+    async with scene.session() as session:
+        await session.acquire(**thing("b"))
+        swallow_acquires(scene, monkeypatch)
+        with pytest.raises(OutcomeUnknown):
+            await session.acquire("a", timeout=0.3)
+        await eventually(lambda: scene.calls("BatchRelease"))
+        for _ in range(4):
+            await heartbeat(scene, session, cluster_s=40)
+        assert scene.calls("BatchRelease") == 3
+    scene.pass_in_cluster(0)
+    assert scene.due(GRACE_S + 1) == ["b"], "closing had nothing to wait for"
+
+
+async def test_an_acquire_with_the_callers_id_stays_for_its_repetition(scene, monkeypatch):
+    async with scene.session() as session:
+        with monkeypatch.context() as patch:
+            swallowed = swallow_acquires(scene, patch)
+            with pytest.raises(OutcomeUnknown):
+                await session.acquire("a", request_id="mine", timeout=0.3)
+        scene.gateway.apply(swallowed[0])
+        for _ in range(2):
+            await heartbeat(scene, session)
+        assert (await session.acquire("a", request_id="mine")).id == swallowed[0].lease_id
+        assert scene.leased() == ["a"]
+
+
+async def test_an_older_cluster_is_asked_once_for_an_unknown_acquire(node, clock, caplog):
+    beats = serve_session(node, 60_000)
+    node.answer("Acquire", refusal(grpc.StatusCode.UNKNOWN, "OUTCOME_UNKNOWN"))
+    node.answer("BatchRelease", refusal(grpc.StatusCode.INVALID_ARGUMENT, "INVALID_ARGUMENT"))
+    async with truck_of([node], clock) as truck, truck.session(holder="h", ttl=TTL_S) as session:
+        with pytest.raises(OutcomeUnknown):
+            await session.acquire("a")
+        await eventually(lambda: "until the session ends" in caplog.text)
+        await beats.cause(2, clock)
+    assert len(node.requests("BatchRelease")) == len(node.requests("Acquire")) == 1
