@@ -1,7 +1,8 @@
 """The process between `lease exec` and its command, which keeps the command from outliving its lease.
 
-Duty: start the command, pass signals on, and kill all that it has started as soon as the socket to `lease exec` closes.
-Orders arrive as single bytes. Two numbers go back: the process id (or a negative errno), and then the exit code.
+Duty: start the command and pass signals on. End all that it has started on order, or when the lease's deadline passes
+without a new one. Kill it as soon as the socket to `lease exec` closes.
+Invariant: unless it is dismissed or that socket closes, this process exits only after the last process of the command.
 It must not know anything but the standard library: it runs as a script in a bare interpreter, which starts quickly.
 
 PR_SET_PDEATHSIG alone would spare the children of a shell. A process group alone would spare what leaves it, as
@@ -13,18 +14,23 @@ import ctypes
 import os
 import select
 import signal
+import struct
 import subprocess
 import sys
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from enum import IntEnum, auto
 from pathlib import Path
 
 PASSED_ON = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
-"""Blocked in this process from its start. The number of each is the order to pass it on."""
-TERMINATE_ALL, KILL_ALL, DISMISS = 200, 201, 202
-"""The other orders. `DISMISS`: the command has ended by itself, and what it left in the background may stay."""
-REPORT_BYTES = 4
+"""Blocked in this process from its start."""
+MESSAGE = struct.Struct("!Bq")
+"""An `Order` or a `Report`, and its number."""
+CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+"""Deadlines are on this clock, which all processes share and which counts suspend."""
+CLOCK_CHECK_S_MAX = 1.0
+"""The timeout of `select` does not count suspend."""
 
 NOT_EXECUTABLE = 126
 NOT_FOUND = 127
@@ -39,16 +45,52 @@ IS_FROZEN = bool(getattr(sys, "frozen", False))
 """A frozen program has no interpreter to start. It offers `main` as a hidden command."""
 
 
-def command_line(line: int, argv: Sequence[str]) -> list[str]:
+class Order(IntEnum):
+    """What `lease exec` sends."""
+
+    SIGNAL = auto()
+    """Pass this signal on."""
+    DEADLINE = auto()
+    """The command may run until then."""
+    END = auto()
+    """Send every process SIGTERM, and later SIGKILL."""
+    DISMISS = auto()
+    """The command has exited normally, and what it left in the background may stay."""
+    ABORT = auto()
+    """Kill every process, and exit. The end of the socket means the same."""
+
+
+class Report(IntEnum):
+    """What the guardian sends."""
+
+    STARTED = auto()
+    """With the process id."""
+    FAILED = auto()
+    """With the errno."""
+    EXITED = auto()
+    """With Python's return code, which is negative for a signal."""
+    DUE = auto()
+    """The deadline has passed. A new one counts if it comes within the guardian's patience."""
+    OVERDUE = auto()
+    """None came, so all processes are ended."""
+    KILLED = auto()
+    """SIGTERM was not enough."""
+
+
+def now_ms() -> int:
+    return time.clock_gettime_ns(CLOCK) // 1_000_000
+
+
+def command_line(line: int, deadline_ms: int, patience_ms: int, kill_after_ms: int, argv: Sequence[str]) -> list[str]:
     """Build the command line of a guardian that listens on the socket `line`.
 
     If it is started as the leader of a process group, the command leads one, too. Otherwise the command joins yours.
     """
     program = ("lease", "guardian", "--") if IS_FROZEN else ("-I", "-S", __file__)
-    return [sys.executable, *program, str(line), *argv]
+    return [sys.executable, *program, *map(str, (line, deadline_ms, patience_ms, kill_after_ms)), *argv]
 
 
-def main(line: int, argv: list[str]) -> None:
+def main(line: int, deadline_ms: int, patience_ms: int, kill_after_ms: int, argv: list[str]) -> None:
     """Run the command, and return when nothing is left of it or on `DISMISS`."""
     own_group = os.getpgrp() == os.getpid()
     _prctl(PR_SET_CHILD_SUBREAPER, 1)
@@ -66,49 +108,90 @@ def main(line: int, argv: list[str]) -> None:
             preexec_fn=_prepare,  # noqa: PLW1509  # this process has no threads
         )
     except OSError as error:
-        _report(line, -(error.errno or 1))
+        _report(line, Report.FAILED, error.errno or 1)
         return
     if not own_group:
         os.setsid()  # what kills or stops the terminal's whole job must spare this process
-    _report(line, command.pid)
-    Guardian(line, command.pid, own_group=own_group).serve(child_ended)
+    _report(line, Report.STARTED, command.pid)
+    Guardian(line, command.pid, deadline_ms, patience_ms, kill_after_ms, own_group=own_group).serve(child_ended)
 
 
 class Guardian:
     """Supervises a running command."""
 
-    def __init__(self, line: int, pid: int, *, own_group: bool) -> None:
+    def __init__(
+        self, line: int, pid: int, deadline_ms: int, patience_ms: int, kill_after_ms: int, *, own_group: bool
+    ) -> None:
         self._line = line
         self._pid = pid
         self._own_group = own_group
+        self._patience_ms = patience_ms
+        self._kill_after_ms = kill_after_ms
         self._running = True
+        self._ending = False
+        self._alarm_ms, self._on_alarm = deadline_ms, self._ask
 
     def serve(self, child_ended: int) -> None:
         """Carry out orders. The descriptor `child_ended` becomes readable with each SIGCHLD."""
         while self._reap() or self._signal_command(0):
-            readable, _, _ = select.select([self._line, child_ended], [], [], None if self._running else POLL_S)
+            wait_s = min(max(0, self._alarm_ms - now_ms()) / 1_000, CLOCK_CHECK_S_MAX if self._running else POLL_S)
+            readable, _, _ = select.select([self._line, child_ended], [], [], wait_s)
             if child_ended in readable:
                 os.read(child_ended, select.PIPE_BUF)
-            if self._line not in readable:
-                continue
-            order = self._next_order()
-            if order == DISMISS:
-                return
-            if order == KILL_ALL:
+            if self._line in readable:
+                if not self._obey(*self._next_order()):
+                    return
+            elif now_ms() >= self._alarm_ms:
+                self._on_alarm()
+
+    def _next_order(self) -> tuple[Order, int]:
+        with suppress(ConnectionError):
+            if message := os.read(self._line, MESSAGE.size):
+                order, number = MESSAGE.unpack(message)
+                return Order(order), number
+        return Order.ABORT, 0
+
+    def _obey(self, order: Order, number: int) -> bool:
+        """Returns whether to go on."""
+        match order:
+            case Order.SIGNAL:
+                self._signal_command(number)
+            case Order.ABORT:
                 while self._signal_all(signal.SIGKILL):  # again: one may have forked meanwhile
                     time.sleep(POLL_S)
                     self._reap()
-                return
-            if order == TERMINATE_ALL:
-                self._signal_all(signal.SIGTERM)
-            else:
-                self._signal_command(order)
+                return False
+            case _ if self._ending:
+                pass
+            case Order.DEADLINE:
+                self._alarm_ms, self._on_alarm = number, self._ask
+            case Order.END:
+                self._terminate()
+            case Order.DISMISS:
+                return False
+        return True
 
-    def _next_order(self) -> int:
-        with suppress(ConnectionError):
-            if order := os.read(self._line, 1):
-                return order[0]
-        return KILL_ALL
+    def _ask(self) -> None:
+        _report(self._line, Report.DUE)
+        self._alarm_ms, self._on_alarm = now_ms() + self._patience_ms, self._enforce
+
+    def _enforce(self) -> None:
+        _report(self._line, Report.OVERDUE)
+        self._terminate()
+
+    def _terminate(self) -> None:
+        self._ending = True
+        self._signal_all(signal.SIGTERM)
+        self._alarm_ms, self._on_alarm = now_ms() + self._kill_after_ms, self._begin_killing
+
+    def _begin_killing(self) -> None:
+        _report(self._line, Report.KILLED)
+        self._kill()
+
+    def _kill(self) -> None:
+        """Repeated, since a process may have forked meanwhile. Another user's process is waited for."""
+        pause_s = POLL_S if self._signal_all(signal.SIGKILL) else CLOCK_CHECK_S_MAX
+        self._alarm_ms, self._on_alarm = now_ms() + round(pause_s * 1_000), self._kill
 
     def _reap(self) -> bool:
         """Collect the children that have ended; returns whether any is left."""
@@ -116,7 +199,7 @@ class Guardian:
             while (ended := os.waitpid(-1, os.WNOHANG))[0]:
                 if self._running and ended[0] == self._pid:
                     self._running = False
-                    _report(self._line, shell_code(os.waitstatus_to_exitcode(ended[1])))
+                    _report(self._line, Report.EXITED, os.waitstatus_to_exitcode(ended[1]))
         except ChildProcessError:
             return False
         return True
@@ -172,10 +255,10 @@ def _prctl(option: int, value: int) -> None:
         ctypes.CDLL(None).prctl(option, *map(ctypes.c_ulong, (value, 0, 0, 0)))
 
 
-def _report(line: int, number: int) -> None:
+def _report(line: int, report: Report, number: int = 0) -> None:
     with suppress(ConnectionError):  # the next read finds that `lease exec` is gone
-        os.write(line, number.to_bytes(REPORT_BYTES, signed=True))
+        os.write(line, MESSAGE.pack(report, number))
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]), sys.argv[2:])
+    main(int(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3]), int(sys.argv[4]), sys.argv[5:])

@@ -2,11 +2,12 @@
 
 - The command starts only after the lease is acknowledged.
 - From the first acquire on, every signal either reaches the command or prevents its start.
+- After a signal or a loss, every process of the command is ended, and the lease is held until they are gone (I15).
 - The lease is always released, or the reason is printed.
 
 In the foreground of a terminal the command stays in our process group. The terminal then sends it Ctrl-C, which is not
 sent again. Otherwise the command leads its own group and signals go to that group, so `sh -c "a; b"` does not leave `a`
-behind. Its parent is a `guardian`, which ends all its processes when the lease is lost or this process is killed.
+behind. Its parent is a `guardian`, which also ends its processes when this process is stopped or killed.
 """
 
 import asyncio
@@ -14,76 +15,61 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import AsyncIterator, Awaitable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from garbagetruck.backoff import Backoff
 from garbagetruck.cli import guardian
-from garbagetruck.cli.calling import exit_code
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.flags import CREDENTIALS, ENV_PREFIX, TOKEN_VARIABLE, Invocation
-from garbagetruck.cli.guardian import NOT_EXECUTABLE, NOT_FOUND, PASSED_ON, SIGNAL_BASE
+from garbagetruck.cli.guardian import NOT_EXECUTABLE, NOT_FOUND, PASSED_ON, SIGNAL_BASE, Order, Report
+from garbagetruck.cli.lease_holding import Holding
 from garbagetruck.cli.render import note
 from garbagetruck.client import Lease, Truck
-from garbagetruck.client.errors import GarbageTruckError, LeaseEnded, LeaseNotFound
+from garbagetruck.client.lease import NOT_RENEWED
 from garbagetruck.durations import format_duration
 
 FROM_THE_TERMINAL = (signal.SIGINT, signal.SIGQUIT)
 """A terminal sends these to its whole foreground process group."""
-RENEW_SHARE = 1 / 3
-"""The lease is renewed when this share of its TTL is over, so that there are two more tries."""
-RETRY_DELAY_S_MIN = 0.1
-RETRY_DELAY_S_MAX = 1.0
-SLEEP_S_MAX = 1.0
-"""The loop's timers do not count suspend; what is left of the lease is looked at this often."""
+PATIENCE_MS = 1_000
+"""With `resume`: how long the guardian waits for this process to answer while the lease is in doubt."""
 
 
 class Command:
     """A command that runs under its guardian, and the socket to that."""
 
-    def __init__(self, process: asyncio.subprocess.Process, line: socket.socket, *, in_foreground: bool) -> None:
+    def __init__(self, process: asyncio.subprocess.Process, line: socket.socket) -> None:
         self.guardian = process
         self._line = line
-        self._in_foreground = in_foreground
 
-    def order(self, order: int) -> None:
-        """Send one of the guardian's orders, or the number of a signal to pass on."""
+    def order(self, order: Order, number: int = 0) -> None:
         with suppress(OSError):  # it has ended
-            self._line.send(bytes([order]))
+            self._line.send(guardian.MESSAGE.pack(order, number))
 
-    async def wait(self) -> int:
-        """Return the exit code in a shell's convention. Raises `OSError` if the command could not be started."""
-        pid = await self._report()
-        if pid is not None and pid < 0:
-            raise OSError(-pid, os.strerror(-pid))
-        if (code := await self._report()) is not None:
-            return code
-        if pid is not None:  # somebody killed the guardian
-            guardian.send(pid if self._in_foreground else -pid, signal.SIGKILL)
-        return guardian.shell_code(await self.guardian.wait())
-
-    async def _report(self) -> int | None:
+    async def next_report(self) -> tuple[Report, int] | None:
+        """None: the guardian has exited."""
         with suppress(ConnectionError):
-            if report := await asyncio.get_running_loop().sock_recv(self._line, guardian.REPORT_BYTES):
-                return int.from_bytes(report, signed=True)
+            if message := await asyncio.get_running_loop().sock_recv(self._line, guardian.MESSAGE.size):
+                report, number = guardian.MESSAGE.unpack(message)
+                return Report(report), number
         return None
 
 
 @asynccontextmanager
 async def _started(
-    argv: Sequence[str], environment: Mapping[str, str], *, in_foreground: bool
+    command_line: Callable[[int], Sequence[str]], environment: Mapping[str, str], *, in_foreground: bool
 ) -> AsyncIterator[Command]:
-    """Start a command. Leaving kills all that is left of it, unless the guardian was dismissed."""
+    """Start a guardian, whose command line names its socket. Leaving kills all that it still supervises."""
     ours, theirs = socket.socketpair()
     with ours, theirs:
         ours.setblocking(False)
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, PASSED_ON)  # the guardian inherits it
         try:
             process = await asyncio.create_subprocess_exec(
-                *guardian.command_line(theirs.fileno(), argv),
+                *command_line(theirs.fileno()),
                 env=environment,
                 pass_fds=[theirs.fileno()],
                 process_group=None if in_foreground else 0,
@@ -91,11 +77,11 @@ async def _started(
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         theirs.close()
-        command = Command(process, ours, in_foreground=in_foreground)
+        command = Command(process, ours)
         try:
             yield command
         finally:
-            command.order(guardian.KILL_ALL)
+            command.order(Order.ABORT)
             await process.wait()
 
 
@@ -109,10 +95,12 @@ class LeasedCommand:
     keep_resource: bool
     kill_after_s: float
     pass_credentials: bool = False
+    resume: bool = False
 
     def __post_init__(self) -> None:
         self._in_foreground = _is_in_foreground()
         self._command: Command | None = None
+        self._signals = 0
         self._first_signal: asyncio.Future[signal.Signals] = asyncio.Future()
 
     async def run(self, acquire: Awaitable[Lease]) -> int:
@@ -136,19 +124,23 @@ class LeasedCommand:
                 loop.remove_signal_handler(number)
 
     async def _run_under(self, lease: Lease) -> int:
-        renewing = asyncio.create_task(self._renew(lease))
-        kept = False
+        holding = Holding(self.truck, lease, self.invocation.timeout_s, self.resume)
+        renewing = asyncio.create_task(holding.renew())
+        code = None
         try:
-            code = await self._run_command(lease)
-            kept = self.keep_resource and code == 0
+            code = await self._run_command(holding)
         finally:
             renewing.cancel()
             await asyncio.wait({renewing})
             # Release the lease even after an error or a cancellation.
-            released = await self._release(lease, keep_resource=kept)
+            if self.keep_resource and code == 0:
+                before = self._signals
+                failed = await holding.keep(give_up=lambda: self._signals > before)
+            else:
+                failed = await holding.release()
         if not renewing.cancelled() and (failure := renewing.exception()) is not None:
             raise failure
-        return code if released is None else released
+        return code if failed is None else failed
 
     def _environment(self, lease: Lease) -> dict[str, str]:
         """The variables of guardian and command. Programs log theirs, so they get credentials only on request."""
@@ -167,93 +159,81 @@ class LeasedCommand:
             "GARBAGETRUCK_RESOURCE": lease.resource,
         }
 
-    async def _run_command(self, lease: Lease) -> int:
+    async def _run_command(self, holding: Holding) -> int:
         if self._first_signal.done():
             return SIGNAL_BASE + self._first_signal.result()
+        times = (_deadline_ms(holding.lease), PATIENCE_MS if self.resume else 0, round(self.kill_after_s * 1_000))
         try:
             async with _started(
-                self.argv, self._environment(lease), in_foreground=self._in_foreground
-            ) as self._command:
+                lambda line: guardian.command_line(line, *times, self.argv),
+                self._environment(holding.lease),
+                in_foreground=self._in_foreground,
+            ) as command:
+                self._command = command
                 if self._first_signal.done():
-                    self._command.order(self._first_signal.result())
-                return await self._wait(self._command, lease)
+                    command.order(Order.SIGNAL, self._first_signal.result())
+                holding.on_change = partial(self._tell, command, holding)
+                holding.on_change()
+                code = await self._follow(command, holding)
         except OSError as error:
             note(f"Error: {self.argv[0]} cannot be started: {error.strerror}; the lease is released")
             return NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
-
-    async def _wait(self, command: Command, lease: Lease) -> int:
-        ended = asyncio.create_task(command.wait())
-        lost = asyncio.create_task(lease.lost.wait())
-        await asyncio.wait({ended, lost}, return_when=asyncio.FIRST_COMPLETED)
-        if ended.done():
-            command.order(guardian.DISMISS)
-        else:
-            await self._end(command, lease)
-        lost.cancel()
-        await asyncio.wait({lost})
-        code = await ended
-        if lease.lost.is_set():
-            note(f"Error: the lease on {lease.resource} was lost before the command ended: {lease.lost.reason}")
+        finally:
+            holding.on_change = lambda: None
+        if holding.loss:
+            note(f"Error: the lease on {holding.lease.resource} was lost before the command ended: {holding.loss}")
             return Exit.PRECONDITION
         return code
 
-    async def _end(self, command: Command, lease: Lease) -> None:
-        """Stop the command after the lease is lost: SIGTERM, then SIGKILL."""
-        command.order(guardian.TERMINATE_ALL)
+    def _tell(self, command: Command, holding: Holding) -> None:
+        """Give the guardian the lease's new deadline, or have it end the command."""
+        if not holding.loss:
+            command.order(Order.DEADLINE, _deadline_ms(holding.lease))
+            return
+        command.order(Order.END)
+        holding.on_change = lambda: None
         delay = format_duration(round(self.kill_after_s * 1_000))
-        note(f"the lease on {lease.resource} is lost: {lease.lost.reason}; SIGTERM, and SIGKILL after {delay}")
-        try:
-            await asyncio.wait_for(command.guardian.wait(), self.kill_after_s)
-        except TimeoutError:
-            command.order(guardian.KILL_ALL)
-            note("it did not end; SIGKILL")
+        note(f"the lease on {holding.lease.resource} is lost: {holding.loss}; SIGTERM, and SIGKILL after {delay}")
+
+    async def _follow(self, command: Command, holding: Holding) -> int:
+        """Wait until the guardian has exited, and return the command's exit code in a shell's convention.
+
+        Raises `OSError` if the command could not be started.
+        """
+        pid = returncode = None
+        while report := await command.next_report():
+            match report:
+                case Report.STARTED, number:
+                    pid = number
+                case Report.FAILED, errno:
+                    raise OSError(errno, os.strerror(errno))
+                case Report.EXITED, number:
+                    returncode = number
+                    holding.check_deadline()
+                    is_normal = number >= 0 and not self._signals and not holding.loss
+                    command.order(Order.DISMISS if is_normal else Order.END)
+                case Report.DUE, _:
+                    if self.resume:
+                        command.order(Order.DEADLINE, max(_deadline_ms(holding.lease), guardian.now_ms() + PATIENCE_MS))
+                case Report.OVERDUE, _:
+                    holding.lose(f"{NOT_RENEWED}, and this process was stopped" if self.resume else NOT_RENEWED)
+                case Report.KILLED, _:
+                    note("it did not end; SIGKILL")
+        if returncode is None and pid is not None:  # somebody killed the guardian
+            guardian.send(pid if self._in_foreground else -pid, signal.SIGKILL)
+        return guardian.shell_code(await command.guardian.wait() if returncode is None else returncode)
 
     def _on_signal(self, number: signal.Signals) -> None:
+        self._signals += 1
         if not self._first_signal.done():
             self._first_signal.set_result(number)
         if self._command is not None and not (self._in_foreground and number in FROM_THE_TERMINAL):
-            self._command.order(number)
+            self._command.order(Order.SIGNAL, number)
 
-    async def _renew(self, lease: Lease) -> None:
-        """Keep the lease alive until it is lost. Cancelled when the command has ended."""
-        backoff, failing = Backoff(RETRY_DELAY_S_MIN, RETRY_DELAY_S_MAX), False
-        while not lease.lost.is_set():
-            early_s = lease.remaining - lease.ttl * (1 - RENEW_SHARE)
-            if early_s > 0:
-                await asyncio.sleep(min(early_s, SLEEP_S_MAX))
-                continue
-            try:
-                await self.truck.renew(lease.id, timeout=min(self.invocation.timeout_s, lease.remaining))
-            except (LeaseEnded, LeaseNotFound):
-                return
-            except GarbageTruckError as error:
-                if not failing:
-                    note(
-                        f"Warning: the lease could not be renewed and ends in {lease.remaining:.1f} s: {error.message}"
-                    )
-                failing = True
-                await asyncio.sleep(min(backoff.next_s(), lease.remaining))
-            else:
-                if failing:
-                    note("the lease is renewed again")
-                backoff.reset()
-                failing = False
 
-    async def _release(self, lease: Lease, *, keep_resource: bool) -> int | None:
-        """Release the lease. Return an exit code if it had ended, or if the resource could not be kept."""
-        if lease.lost.is_set():
-            return None
-        try:
-            await self.truck.release(lease.id, keep_resource=keep_resource)
-        except LeaseEnded as error:
-            note(f"Error: the lease on {lease.resource} was lost before it could be released: {error.message}")
-            return Exit.PRECONDITION
-        except GarbageTruckError as error:
-            if keep_resource:
-                note(f"Error: {lease.resource} could not be kept and will be cleaned: {error.message}")
-                return exit_code(error)
-            note(f"Warning: the lease could not be released and ends after its TTL: {error.message}")
-        return None
+def _deadline_ms(lease: Lease) -> int:
+    """On the guardian's clock. That is read first, so a pause in between only makes the deadline earlier."""
+    return guardian.now_ms() + int(lease.remaining * 1_000)
 
 
 def _is_in_foreground() -> bool:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.cli import lease_exec
+from garbagetruck.cli import lease_holding
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.flags import Invocation
 from garbagetruck.cli.lease_exec import LeasedCommand
@@ -22,7 +22,8 @@ from garbagetruck.client.errors import (
 from garbagetruck.client.lease import Deadline, Described
 from tests.support.waiting import eventually
 
-TTL_MS = 600
+TTL_MS = 600_000
+"""On the test's clock. The guardian has the real one, on which it must not pass."""
 IDLE = "while :; do sleep 0.1 & wait; done"
 """In short steps: a shell is late for a signal that arrives just before `wait`, and a new child may miss it."""
 
@@ -37,6 +38,7 @@ class Cluster:
         """`keep_resource` of each release."""
         self.renewal_fails: GarbageTruckError | None = None
         self.release_fails: GarbageTruckError | None = None
+        self.on_release = lambda: None
         self.deadline = Deadline(lambda: self.now_ns, TTL_MS * 1_000_000)
         record = LeaseSummary("lease-1", "default", "job", "h", 77, TTL_MS, TTL_MS, "", LeaseState.ACTIVE, "", 0, {})
         self.lease = Lease(Described(record), self.deadline, Lost(self.deadline))
@@ -60,20 +62,21 @@ class Cluster:
         self.deadline.extend(self.now_ns, TTL_MS)
         return TTL_MS / 1_000
 
-    async def release(self, lease_id: str, *, keep_resource: bool) -> None:
+    async def release(self, lease_id: str, *, keep_resource: bool = False) -> None:
         self.released.append(keep_resource)
+        self.on_release()
         if self.release_fails is not None:
             raise self.release_fails
 
 
 @pytest.fixture
 def cluster(monkeypatch) -> Cluster:
-    monkeypatch.setattr(lease_exec, "SLEEP_S_MAX", 0.01)
+    monkeypatch.setattr(lease_holding, "SLEEP_S_MAX", 0.01)
     return Cluster()
 
 
-async def hold(cluster, *argv, keep_resource=False, kill_after_s=60, acquire=None):
-    leased = LeasedCommand(cluster, Invocation(timeout=5_000), argv, keep_resource, kill_after_s)
+async def hold(cluster, *argv, keep_resource=False, kill_after_s=60, acquire=None, resume=False):
+    leased = LeasedCommand(cluster, Invocation(timeout=5_000), argv, keep_resource, kill_after_s, resume=resume)
     return await leased.run((acquire or cluster.acquire)())
 
 
@@ -203,6 +206,90 @@ def _is_running(pid: int) -> bool:
         return False
 
 
+def lingering(folder):
+    """A shell command that notes SIGTERM in `term`, and ends only when `end` exists."""
+    wait = f"until [ -e {folder}/end ]; do sleep 0.02; done"
+    (folder / "linger").write_text(f"trap ': > {folder}/term' TERM; echo $$ > {folder}/pid; {wait}")
+    return f"sh {folder}/linger"
+
+
+async def pid_in(folder):
+    return int(await eventually(lambda: (folder / "pid").exists() and (folder / "pid").read_text()))
+
+
+@pytest.mark.parametrize("elsewhere", ["setsid", "timeout 100"])
+@pytest.mark.parametrize("signalled", ["wrapper", "command"])
+async def test_i15_after_a_signal_the_lease_is_held_until_every_descendant_is_gone(
+    cluster, tmp_path, elsewhere, signalled
+):
+    script = f"echo $$ > {tmp_path}/command; {elsewhere} {lingering(tmp_path)} & wait"
+    running = asyncio.create_task(hold(cluster, "sh", "-c", script))
+    pid, alive_at_release = await pid_in(tmp_path), []
+    cluster.on_release = lambda: alive_at_release.append(_is_running(pid))
+    try:
+        os.kill(os.getpid() if signalled == "wrapper" else int((tmp_path / "command").read_text()), signal.SIGTERM)
+        await eventually(lambda: (tmp_path / "term").exists() or running.done())
+        assert not running.done()
+        await cluster.next_renewal()
+    finally:
+        (tmp_path / "end").touch()
+    assert await running == 128 + signal.SIGTERM
+    assert alive_at_release == [False]
+
+
+async def test_a_descendant_that_outlasts_a_signal_is_killed(cluster, tmp_path):
+    running = asyncio.create_task(hold(cluster, "sh", "-c", f"setsid {lingering(tmp_path)} & wait", kill_after_s=0.05))
+    pid = await pid_in(tmp_path)
+    os.kill(os.getpid(), signal.SIGTERM)
+    await running
+    stayed = _is_running(pid)
+    (tmp_path / "end").touch()
+    assert not stayed
+
+
+async def test_a_daemon_stays_after_a_normal_exit(cluster, tmp_path):
+    script = f"setsid {lingering(tmp_path)} & until [ -s {tmp_path}/pid ]; do sleep 0.02; done; exit 3"
+    assert await hold(cluster, "sh", "-c", script) == 3
+    stayed = _is_running(await pid_in(tmp_path)) and not (tmp_path / "term").exists()
+    (tmp_path / "end").touch()
+    assert stayed
+
+
+async def test_i15_a_lost_lease_is_renewed_while_its_command_runs_and_is_not_kept(cluster, tmp_path):
+    cluster.renewal_fails = Unavailable("no leader")
+    running = asyncio.create_task(hold(cluster, *lingering(tmp_path).split(), keep_resource=True))
+    await pid_in(tmp_path)
+    try:
+        cluster.now_ns += TTL_MS * 1_000_000
+        await eventually((tmp_path / "term").exists)
+        cluster.renewal_fails = None
+        await eventually(lambda: cluster.lease.remaining > 0, 10)
+    finally:
+        (tmp_path / "end").touch()
+    assert await running == Exit.PRECONDITION
+    assert cluster.released == [False]
+
+
+async def test_i15_with_resume_a_command_outlasts_its_deadline_and_its_keep_waits(cluster, tmp_path):
+    cluster.renewal_fails = cluster.release_fails = Unavailable("no leader")
+    running = asyncio.create_task(hold(cluster, *lingering(tmp_path).split(), keep_resource=True, resume=True))
+    await pid_in(tmp_path)
+    cluster.now_ns += TTL_MS * 6_000_000
+    await eventually(lambda: cluster.renewals >= 2)
+    (tmp_path / "end").touch()
+    await eventually(lambda: len(cluster.released) >= 2)
+    cluster.release_fails = None
+    assert await running == 0
+    assert all(cluster.released)
+    assert not (tmp_path / "term").exists()
+
+
+async def test_a_signal_ends_the_wait_for_a_keep(cluster):
+    cluster.release_fails = Unavailable("no leader")
+    cluster.on_release = lambda: os.kill(os.getpid(), signal.SIGINT)
+    assert await hold(cluster, "true", keep_resource=True, resume=True) == Exit.UNREACHABLE
+
+
 async def test_the_lease_is_renewed_again_and_again_and_survives_a_failed_renewal(cluster, capsys, tmp_path):
     cluster.renewal_fails = Unavailable("no leader")
     running = asyncio.create_task(hold(cluster, "sh", "-c", f"until [ -e {tmp_path}/end ]; do sleep 0.02; done"))
@@ -230,7 +317,7 @@ async def test_a_release_that_fails_is_a_warning_but_a_resource_that_cannot_be_k
     assert "ends after its TTL" in capsys.readouterr().err
     cluster.release_fails = ResourceHasOtherHolders("others hold it, too")
     assert await hold(cluster, "true", keep_resource=True) == Exit.PRECONDITION
-    assert "could not be kept and will be cleaned" in capsys.readouterr().err
+    assert "could not be kept and may be cleaned" in capsys.readouterr().err
 
 
 async def test_a_lease_that_turns_out_to_be_over_at_its_release_was_lost(cluster: Cluster) -> None:
