@@ -6,10 +6,11 @@ A message names the flag in place of the API's field, the problem, and the remed
 import asyncio
 import dataclasses
 import json
+import logging
 import os
 import re
 import sys
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -18,27 +19,34 @@ from typing import Any, TypeVar
 
 import typer
 
+from garbagetruck.cli.advice import advised, completed, quoted
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.flags import DEFAULT_ENDPOINTS, TOKEN_VARIABLE, Invocation
 from garbagetruck.cli.render import Column, Fields, ListPrinter, fail, note
-from garbagetruck.client import Cleanup, Listing, Page, Tls, Truck, World, connect, errors, real_world
+from garbagetruck.client import Cleanup, Listing, Page, Tls, Truck, World, connect, errors, leases, real_world
+from garbagetruck.client.credentials import Credentials
 from garbagetruck.client.endpoints import addresses_of
 from garbagetruck.durations import format_duration, format_remaining, reword_duration
 from garbagetruck.plurals import counted
 
 T = TypeVar("T")
 
+leases.logger.addHandler(logging.NullHandler())  # the commands say the same in the command line's terms
+
 PAGE_ITEMS_MAX = 1_000
 """How many items the API gives in one page."""
 
 
-def call(invocation: Invocation, work: Callable[[Truck], Awaitable[T]]) -> T:
-    """Run `work` with a connected client. A failure ends the process with the matching exit code."""
+def call(invocation: Invocation, work: Callable[[Truck], Awaitable[T]], *, fresh_ids: bool = False) -> T:
+    """Run `work` with a connected client. A failure ends the process with the matching exit code.
+
+    `fresh_ids`: `work` makes different changes, and itself gives --request-id to the one that it is meant for.
+    """
     world = real_world()
-    used_ids: list[str] = []
+    used_ids: deque[str] = deque(maxlen=2)  # only a single id is of use
 
     def request_id() -> str:
-        used_ids.append(invocation.request_id or world.new_request_id())
+        used_ids.append((not fresh_ids and invocation.request_id) or world.new_request_id())
         return used_ids[-1]
 
     connection = client_of(invocation, dataclasses.replace(world, new_request_id=request_id))
@@ -80,12 +88,35 @@ def client_of(invocation: Invocation, world: World | None = None) -> Truck:
             endpoints,
             namespace=invocation.namespace,
             timeout=invocation.timeout_s,
-            token=Path(invocation.token_file) if invocation.token_file else os.environ.get(TOKEN_VARIABLE, ""),
+            token=_token(invocation),
             tls=any(files) and Tls(*files),
             world=world,
         )
     except ValueError as error:
         fail(error, Exit.USAGE)
+
+
+def as_sign_of_life(invocation: Invocation) -> Invocation:
+    """For commands that keep leases alive. They call even if the token is unusable, as when its file is empty.
+
+    The cluster records the refusal, and then holds the caller's resources (I12).
+    """
+    return dataclasses.replace(invocation, is_sign_of_life=True)
+
+
+def _token(invocation: Invocation) -> Path | str:
+    """Raises `ValueError` for an unusable token, unless the call is a sign of life."""
+    token = Path(invocation.token_file) if invocation.token_file else os.environ.get(TOKEN_VARIABLE, "")
+    try:
+        problem = Credentials(token=token, tls=False).token_problem
+    except ValueError as error:
+        if not invocation.is_sign_of_life:
+            raise
+        note(f"Warning: {TOKEN_VARIABLE}: {error}; calls are sent without a token")
+        return ""
+    if problem and not invocation.is_sign_of_life:
+        raise ValueError(problem)
+    return token  # the client warns of a file, and reads it again
 
 
 # -- Lists -------------------------------------------------------------------------------------------------------------
@@ -222,6 +253,7 @@ FLAG_OF_FIELD = {
     "holder": "--holder",
     "holders_min": "--holders-min",
     "holds_per_resource_max": "--holds-per-resource-max",
+    "keeps_mib_max": "--keeps-mib-max",
     "labels": "--label",
     "lease_id": "ID",
     "lease_ids": "ID",
@@ -255,26 +287,25 @@ FLAG_OF_FIELD = {
     "target": "--target",
     "ttl_ms": "--ttl",
     "types": "--type",
+    "unkeep": "--unkeep",
     "within_ms": "--within",
 }
 
 REMEDY_OF_REASON = {
-    "CLEANUP_NOT_FOUND": "garbagetruck resource get shows who holds it",
-    "HOLD_NOT_FOUND": "garbagetruck resource get shows its holds",
-    "LEASE_NOT_FOUND": "garbagetruck lease list shows the existing ones",
-    "MEMBER_NOT_FOUND": "garbagetruck member list shows the existing ones",
-    "NAMESPACE_CHANGED": "read it again with garbagetruck namespace get, and decide again",
-    "NAMESPACE_NOT_EMPTY": "garbagetruck resource list and session list show what is left",
-    "NOT_PAUSED": "garbagetruck status shows what holds cleanups back, in the whole cluster too",
-    "NO_LEADER": "is a majority of the nodes up? Check with garbagetruck status",
-    "PERMISSION_DENIED": "garbagetruck access who shows your grant",
+    "LEASE_NOT_FOUND": "`lease list` shows the existing ones",
+    "MEMBER_NOT_FOUND": "`member list` shows the existing ones",
+    "NOT_PAUSED": "`status` shows what holds cleanups back, in the whole cluster too",
+    "NO_LEADER": "is a majority of the nodes up? Check with `status`",
+    "PERMISSION_DENIED": "`access who` shows your grant",
     "REQUEST_ID_REUSED": "or leave --request-id out",
-    "RESOURCE_NOT_FOUND": "garbagetruck resource list shows the existing ones",
-    "SESSION_NOT_FOUND": "garbagetruck session list shows the existing ones",
-    "SNAPSHOT_NOT_FOUND": "garbagetruck snapshot list shows the existing ones",
-    "STORAGE_ABSENT": "name a storage in its configuration, or try it with garbagetruck up --storage postgres; "
-    "snapshot list --data-dir looks at what is on a node's disk",
+    "RESOURCE_NOT_FOUND": "`resource list` shows the existing ones",
+    "SESSION_NOT_FOUND": "`session list` shows the existing ones",
+    "SNAPSHOT_NOT_FOUND": "`snapshot list` shows the existing ones",
+    "STORAGE_ABSENT": "name a storage in its configuration, or try it with `garbagetruck up --storage postgres`",
 }
+"""The commands are completed as those of the cluster are."""
+REMEDY_OF_RESOURCE = {"CLEANUP_NOT_FOUND": "shows who holds it", "HOLD_NOT_FOUND": "shows its holds"}
+"""What `resource get` shows."""
 WITH_DURATION = frozenset({"LEASE_ENDED", "SESSION_ENDED", "RESOURCE_BEING_CLEANED", "REQUEST_ID_REUSED"})
 """Reasons whose messages count in milliseconds when they come from a leader of version 0.1 or 0.2."""
 WITH_COUNT = frozenset({"RESOURCE_IN_USE", "RESOURCE_HAS_OTHER_HOLDERS"})
@@ -291,6 +322,7 @@ def describe_error(error: errors.GarbageTruckError, invocation: Invocation, requ
     remedy = _remedy(error, invocation, request_id)
     end = (f"; {remedy}" if remedy else "") + (f" [{error.reason}]" if error.reason else "")
     problems = [_of_field(each) for each in error.violations] or [error.message]
+    problems = [with_commands(each, error, invocation) for each in problems]
     if error.reason in WITH_COUNT:
         problems = [_PLURAL.sub(lambda found: counted(int(found[1]), found[2]), each) for each in problems]
     if error.reason in WITH_DURATION:
@@ -300,6 +332,19 @@ def describe_error(error: errors.GarbageTruckError, invocation: Invocation, requ
         hint = f"\n{where}" if invocation.endpoints == DEFAULT_ENDPOINTS else ""
         return f"Error: no node answered at {invocation.endpoints}: {error.message}{hint}"
     return "\n".join(f"Error: {each}" for each in problems) + end
+
+
+def with_commands(message: str, error: errors.GarbageTruckError, invocation: Invocation) -> str:
+    """Give the commands in an error's message the arguments that the cluster leaves out."""
+    namespace = error.metadata.get("namespace", invocation.namespace)
+    if isinstance(error, errors.QuotaExceeded):
+        if raising := _raise_limit(error, invocation):
+            return re.sub(r"`namespace (set|limits)`", lambda _: raising, message)
+    elif "`namespace set`" in message:
+        return message.replace("`namespace set`", advised(invocation, "namespace set", namespace))
+    elif "`cleanup retry`" in message and invocation.resource:
+        return message.replace("`cleanup retry`", advised(invocation, "cleanup retry", invocation.resource))
+    return completed(invocation, message)
 
 
 def _of_field(violation: errors.FieldViolation) -> str:
@@ -325,27 +370,42 @@ def _remedy(error: errors.GarbageTruckError, invocation: Invocation, request_id:
     match error:
         case errors.OutcomeUnknown():
             return (
-                f"repeat the command with --request-id {request_id} to find out"
+                f"repeat the command with --request-id {quoted(request_id)} to find out"
                 if request_id
                 else "check whether it took effect before you repeat it"
             )
         case errors.EventsLost():
             oldest = error.metadata.get("oldest_index", "")
             goes_on = f"--from {oldest}, the oldest one available, or " if oldest else ""
-            return f"events were missed: read the state again (lease list, resource list), then watch {goes_on}without --from"
+            return f"events were missed: read the state again, then watch {goes_on}without --from"
         case errors.DeadlineExceeded():
             return f"are the nodes at {invocation.endpoints} up? Otherwise raise --timeout"
         case errors.QuotaExceeded() if not re.search("namespace (limits|set)", error.message):
-            return _raise_limit(error.metadata.get("limit", ""), invocation.namespace)
+            return (raising := _raise_limit(error, invocation)) and f"{raising} raises the limit"
         case errors.Unauthenticated() | errors.PermissionDenied() if not invocation.proves_identity:
             return f"use --token-file, {TOKEN_VARIABLE} or --tls-certificate"
-    return "" if "garbagetruck " in error.message else REMEDY_OF_REASON.get(error.reason, "")
+    return "" if "garbagetruck " in error.message else _where_to_look(error, invocation)
 
 
-def _raise_limit(limit: str, namespace: str) -> str:
+def _where_to_look(error: errors.GarbageTruckError, invocation: Invocation) -> str:
+    namespace = error.metadata.get("namespace", invocation.namespace)
+    if error.reason == "NAMESPACE_CHANGED":
+        return f"read it again with {advised(invocation, 'namespace get', namespace)}, and decide again"
+    if error.reason == "NAMESPACE_NOT_EMPTY":
+        there = dataclasses.replace(invocation, namespace=namespace)
+        return completed(there, "`resource list` and `session list` show what is left")
+    if error.reason in REMEDY_OF_RESOURCE and invocation.resource:
+        return f"{advised(invocation, 'resource get', invocation.resource)} {REMEDY_OF_RESOURCE[error.reason]}"
+    return completed(invocation, REMEDY_OF_REASON.get(error.reason, ""))
+
+
+def _raise_limit(error: errors.GarbageTruckError, invocation: Invocation) -> str:
+    """The command that raises the limit by half."""
+    limit, value = error.metadata.get("limit", ""), error.metadata.get("value", "")
+    higher = int(value) + 1 + int(value) // 2 if value.isdecimal() else "N"
     if flag := FLAG_OF_FIELD.get(f"limits.{limit}"):
-        return f"garbagetruck namespace set {namespace} {flag} N changes the limit"
-    return f"garbagetruck namespace limits {FLAG_OF_FIELD[limit]} N changes the limit" if limit in FLAG_OF_FIELD else ""
+        return advised(invocation, f"namespace set {flag} {higher}", invocation.namespace)
+    return advised(invocation, f"namespace limits {FLAG_OF_FIELD[limit]} {higher}") if limit in FLAG_OF_FIELD else ""
 
 
 # -- Arguments as the client's types -----------------------------------------------------------------------------------
@@ -378,7 +438,7 @@ def read_cleanups(given: object) -> list[Cleanup]:
         case str():
             return [_cleanup_from_text(given)]
         case {"handler": handler, "parameters": dict(nested), **others}:
-            if strays := [key for key in others if key not in {"target", "done"}]:
+            if strays := [key for key in others if key not in {"target", "done", "outcome"}]:
                 raise typer.BadParameter(
                     f'--cleanup has {strays[0]!r} beside "parameters"; move it inside, or remove it'
                 )
@@ -400,11 +460,13 @@ def _cleanup_from_text(text: str) -> Cleanup:
             f"--cleanup {text!r}: write HANDLER:key=value, as in file:path=uploads/42, or JSON, as in '{CLEANUP_JSON}'"
         )
     if (another := _ANOTHER_PARAMETER.search(value)) is not None:
-        parameters = {key: value[: another.start()], another[1]: value[another.end() :]}
+        two, one = (
+            quoted(json.dumps({"handler": handler, **parameters}, ensure_ascii=False))
+            for parameters in ({key: value[: another.start()], another[1]: value[another.end() :]}, {key: value})
+        )
         raise typer.BadParameter(
-            f"--cleanup {text!r}: {another[1]}= would be a part of {key}; write JSON for more than one: "
-            f"{json.dumps({'handler': handler, **parameters}, ensure_ascii=False)}; or, if {key} is meant to be all of that: "
-            f"{json.dumps({'handler': handler, key: value}, ensure_ascii=False)}"
+            f"--cleanup {text!r}: {another[1]}= would be a part of {key}; write JSON for more than one: {two}; "
+            f"or, if {key} is meant to be all of that: {one}"
         )
     return Cleanup(handler, **{key: value})
 

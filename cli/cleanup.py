@@ -4,12 +4,13 @@ import datetime as dt
 from collections import Counter
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from typing import Annotated, Any
 
 import typer
 
 from garbagetruck.cli import shapes
+from garbagetruck.cli.advice import TO_ERASE, advised, completed, quoted
 from garbagetruck.cli.calling import PAGE_ITEMS_MAX, across_namespaces, call, fetch, print_listing, with_namespace
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.flags import (
@@ -36,8 +37,8 @@ from garbagetruck.cli.render import (
     print_one,
     printable,
 )
-from garbagetruck.client import CleanupOutcome, Listing, PendingCleanup, ResourceState, Truck, Verdict
-from garbagetruck.client.errors import GarbageTruckError
+from garbagetruck.client import CleanupOutcome, Listing, PendingCleanup, Resource, ResourceState, Truck, Verdict
+from garbagetruck.client.errors import GarbageTruckError, Refused
 from garbagetruck.client.world import user_at_host
 from garbagetruck.durations import format_duration, format_remaining
 from garbagetruck.plurals import counted
@@ -79,16 +80,17 @@ WITHIN_DEFAULT = "1h"
 DONE = "done"
 STATES = ["orphaned", "due", "claimed", "dead_letter", DONE]
 ENDINGS = frozenset({CleanupOutcome.DELETED, CleanupOutcome.ALREADY_GONE, CleanupOutcome.SETTLED})
-OUTCOMES = [each.value for each in CleanupOutcome if each is not CleanupOutcome.UNKNOWN]
+OUTCOMES = [each.value for each in CleanupOutcome if each not in {CleanupOutcome.UNKNOWN, CleanupOutcome.KEPT}]
 HANDLER = Column("HANDLER", lambda row: shapes.of_each_step(row, "handler") or row["handler"])
 TARGET = Column("TARGET", lambda row: shapes.of_each_step(row, "target") or row["target"], wide=True)
+OUTCOME = Column("OUTCOME", lambda row: row["outcome_detail"] or row["last_error"])
 COLUMNS = (
     Column("RESOURCE"),
     Column("STATE"),
     HANDLER,
     Column("ATTEMPTS"),
     Column("BLOCKED BY"),
-    Column("OUTCOME", lambda row: row["outcome_detail"] or row["last_error"]),
+    OUTCOME,
     Column("DUE AT", lambda row: local_time(row["due_at"]) or row["due_ms"], wide=True),
     TARGET,
     Column("EXECUTOR", lambda row: row["claim"] and row["claim"]["executor"], wide=True),
@@ -170,7 +172,16 @@ def list_(
     if ResourceState.CLEANED in states:
         _print_record(invocation, listing)
     else:
-        print_listing(invocation, "cleanups", listing, shapes.cleanup, COLUMNS, "resource")
+        print_listing(invocation, "cleanups", listing, shapes.cleanup, _columns(invocation), "resource")
+
+
+def _columns(invocation: Invocation) -> list[Column]:
+    """A handler's error may advise a command, which is meant for the row's namespace."""
+
+    def outcome(row: Fields) -> str:
+        return completed(replace(invocation, namespace=row["namespace"]), str(OUTCOME.value(row) or ""))
+
+    return [each._replace(source=outcome) if each is OUTCOME else each for each in COLUMNS]
 
 
 def _states(texts: list[str], *, of_record: bool) -> list[ResourceState]:
@@ -206,7 +217,7 @@ def _print_record(invocation: Invocation, listing: Callable[[Truck, int], Listin
 def get(invocation: Invocation, resource: Name) -> None:
     """Show the cleanup of one orphan."""
     record = call(invocation, lambda truck: truck.cleanups.get(resource))
-    print_one(invocation.output, shapes.cleanup(record), COLUMNS, "resource")
+    print_one(invocation.output, shapes.cleanup(record), _columns(invocation), "resource")
 
 
 @command(
@@ -433,17 +444,19 @@ class Report:
 def now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", actor: Actor = "") -> None:
     """Clean what nobody leases any more, without the rest of its grace.
 
-    Holds, pauses, brakes, circuit breakers and the waits that protect a holder still count.
+    Holds, pauses, brakes, circuit breakers and the waits that protect a holder still count. What was kept stays:
+    `lease acquire --unkeep` takes a keep back.
     """
     who, is_bulk = actor or user_at_host(), _is_bulk(invocation, resource)
     if not reason.strip() and not invocation.dry_run:
         raise typer.BadParameter("is required to end a grace; say why", param_hint="--reason")
     if is_bulk:
         if invocation.prefix:
-            call(invocation, lambda truck: _warn_of_others(truck, invocation.prefix))
+            call(invocation, lambda truck: _warn_of_others(truck, invocation))
+        note(f"Kept things are not among these, and stay. {TO_ERASE}")
         _settle(invocation, Verdict.NOW, reason, who)
         return
-    seen = call(invocation, lambda truck: truck.resources.get(resource))
+    seen = call(invocation, lambda truck: _read_to_erase(truck, resource))
     targets = ", ".join(each.target for each in seen.steps) or seen.target or resource
     invocation.confirm(printable(f"{targets} will be {EFFECTS[Verdict.NOW]}."))
 
@@ -459,6 +472,14 @@ def now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", actor: 
     print_done(invocation.output, fields, "resource", f"ended the grace of {resource}")
 
 
+async def _read_to_erase(truck: Truck, resource: str) -> Resource:
+    """Whoever erases a kept name must learn that it stays, though the cluster may no longer track it."""
+    with suppress(Refused):  # the read below reports it
+        if (await truck.resources.explain(resource)).kept:
+            note(f"Warning: {resource} was kept, and what was kept stays. {TO_ERASE}")
+    return await truck.resources.get(resource)
+
+
 async def _warn_of_obstacles(truck: Truck, names: Collection[str]) -> None:
     with suppress(GarbageTruckError):  # the grace has ended even if this read fails
         coming = truck.cleanups.preview(within=SOON_S, page_size=PAGE_ITEMS_MAX)
@@ -467,11 +488,17 @@ async def _warn_of_obstacles(truck: Truck, names: Collection[str]) -> None:
             note(f"Warning: {number:,} of them cannot be cleaned yet: {because}")
 
 
-async def _warn_of_others(truck: Truck, prefix: str) -> None:
+def _what_is_left(invocation: Filtered) -> str:
+    return advised(
+        invocation, f"resource list --prefix={quoted(invocation.prefix)}" if invocation.prefix else "resource list"
+    )
+
+
+async def _warn_of_others(truck: Truck, invocation: Filtered) -> None:
     """Whoever erases a prefix must learn that something under it stays."""
     for state, what in ((ResourceState.LIVE, "is still leased"), (ResourceState.DEAD_LETTER, "is a dead letter")):
-        async for each in truck.resources.list(states=[state], name_prefix=prefix, page_size=1):
-            note(f"Warning: {each.name} {what}, and stays; `resource list --prefix` shows all that is left")
+        async for each in truck.resources.list(states=[state], name_prefix=invocation.prefix, page_size=1):
+            note(f"Warning: {each.name} {what}, and stays; {_what_is_left(invocation)} shows all that is left")
             break
 
 
@@ -587,7 +614,8 @@ def finish(  # noqa: PLR0917  # typer reads flags from parameters
     )
     message = f"{resource} is {verdict}"
     if waits:
-        message += ", once the running attempt can have no effect; until then its name is blocked (resource explain)"
+        message += ", once the running attempt can have no effect; until then its name is blocked"
+        message += f" ({advised(invocation, 'resource explain', resource)} shows how long)"
     print_done(invocation.output, {"resource": resource, "verdict": verdict.value, "waits": waits}, "resource", message)
 
 
@@ -646,7 +674,8 @@ def _settle(invocation: Bulk, verdict: Verdict, reason: str, actor: str, *, reta
     _print_report(invocation, report)
     if is_now and report.settled:
         call(invocation, lambda truck: _warn_of_obstacles(truck, {each.resource for each in found}))
-        note("`cleanup list --state done` shows what is deleted, and `resource list` what is left.")
+        done = advised(invocation, "cleanup list --state done")
+        note(f"{done} shows what is deleted, and {_what_is_left(invocation)} what is left.")
     left = report.refused or (report.more and invocation.all and not invocation.limit)
     raise typer.Exit(Exit.REFUSED if left else Exit.DONE)
 

@@ -198,6 +198,10 @@ class Invocation:
     selector: Annotated[
         str, chooser("--selector", "-l", metavar="KEY=VALUE,...", help="Only with all these labels.")
     ] = ""
+    is_sign_of_life: bool = False
+    """Not a flag: see `calling.as_sign_of_life`."""
+    resource: str = ""
+    """Not a flag: the resource that the command names, for the advice in an error message."""
 
     @property
     def timeout_s(self) -> float:
@@ -258,7 +262,9 @@ def command(
 
         @functools.wraps(function)
         def run(**values: Any) -> None:
-            invocation = first.annotation(**{flag: values.pop(flag) for flag in shared})
+            invocation = first.annotation(
+                resource=values.get("resource", ""), **{flag: values.pop(flag) for flag in shared}
+            )
             function(invocation, **values)
 
         run.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]  # read by inspect

@@ -1,7 +1,6 @@
 """`garbagetruck lease` and `session`: acquire, renew, release and show leases; show and close sessions."""
 
 import asyncio
-import logging
 import os
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Any
@@ -9,8 +8,10 @@ from typing import Annotated, Any
 import typer
 
 from garbagetruck.cli import guardian, shapes
+from garbagetruck.cli.advice import TO_ERASE, advised
 from garbagetruck.cli.calling import (
     across_namespaces,
+    as_sign_of_life,
     call,
     describe_error,
     exit_code,
@@ -40,10 +41,7 @@ from garbagetruck.plurals import counted
 
 app = typer.Typer(name="lease", help="Acquire, renew, release and show leases.", no_args_is_help=True)
 
-leases.logger.addHandler(logging.NullHandler())  # `_acquire` says the same in the command line's terms
-
 READS_AT_ONCE_MAX = 32
-SESSION_MAY_MISS_IT = "a session that lives on can notice this too late; `garbagetruck session close` is certain"
 CLEANUP_WAITS = "the holder may not know yet, so a cleanup waits for what was left of its lease (not with --own)"
 
 COLUMNS = (
@@ -83,6 +81,10 @@ Grace = Annotated[int | None, duration(help="Time between the last lease and the
 Existing = Annotated[
     bool, typer.Option("--existing", help="For readers: refuse unless a resource of exactly this name is tracked.")
 ]
+Unkeep = Annotated[
+    bool,
+    typer.Option("--unkeep", help="Take back the keep of what --cleanup names: it is cleaned after the last lease."),
+]
 
 
 @command(
@@ -94,6 +96,7 @@ Existing = Annotated[
         'garbagetruck lease acquire uploads/42 --ttl 5m --holder resizer-7 --cleanup \'{"handler":"file","path":"a"}\'',
         "garbagetruck lease acquire reports/7 --ttl 1h --label team=billing --grace 10m -o json",
         "garbagetruck lease acquire uploads/42 --ttl 30s --holder scanner --existing",
+        "garbagetruck lease acquire invoices/1 --ttl 1s --cleanup file:path=invoices/1.pdf --unkeep",
     ],
 )
 def acquire(  # noqa: PLR0917  # typer reads flags from parameters
@@ -105,23 +108,29 @@ def acquire(  # noqa: PLR0917  # typer reads flags from parameters
     label: Labels = None,
     grace: Grace = None,
     existing: Existing = False,
+    unkeep: Unkeep = False,
 ) -> None:
     """Acquire a lease. It ends after its TTL unless it is renewed.
 
     A lease is not a lock: others can lease the same resource at the same time.
     """
-    wanted = _acquire_arguments(ttl, holder, cleanup, label, grace, existing)
+    wanted = _acquire_arguments(ttl, holder, cleanup, label, grace, existing=existing, unkeep=unkeep)
 
     async def work(truck: Truck) -> shapes.Fields:
-        return shapes.lease(await _acquire(truck, resource, request_id=invocation.request_id, **wanted))
+        return shapes.acquired(await _acquire(truck, resource, request_id=invocation.request_id, **wanted))
 
-    print_one(invocation.output, call(invocation, work), COLUMNS, "id")
+    fields = call(as_sign_of_life(invocation), work)
+    print_one(invocation.output, fields, (*COLUMNS, Column("KEPT")) if fields["kept"] else COLUMNS, "id")
 
 
 async def _acquire(truck: Truck, resource: str, **wanted: Any) -> Lease:
     lease = await truck.acquire(resource, **wanted)
     if lease.similar_resource:
         note(f"Warning: {leases.similar_name_warning(lease)} and --existing")
+    if lease.kept:
+        note(f"Note: {leases.kept_note(lease)}. This does not say that it exists. {TO_ERASE}")
+    if lease.contains_kept:
+        note(f"Warning: {leases.contains_kept_warning(lease)}. {TO_ERASE}")
     return lease
 
 
@@ -131,9 +140,13 @@ def _acquire_arguments(
     cleanup: list[str] | None,
     labels: Sequence[str] | None,
     grace_ms: int | None,
+    *,
     existing: bool,
+    unkeep: bool,
 ) -> Mapping[str, Any]:
     """What the flags of `acquire` and `exec` say, as keywords of the client's `acquire`."""
+    if unkeep and not cleanup:
+        raise typer.BadParameter("needs --cleanup, which names what is no longer kept", param_hint="--unkeep")
     return {
         "holder": holder,
         "ttl": ttl_ms / 1_000,
@@ -141,6 +154,7 @@ def _acquire_arguments(
         "labels": read_labels(labels),
         "grace": None if grace_ms is None else grace_ms / 1_000,
         "existing": existing,
+        "unkeep": unkeep,
     }
 
 
@@ -178,9 +192,9 @@ def renew(
         return list(zip(ids, await truck.renew(ids, ttl=ttl_s), strict=True))
 
     done, refused = [], {}
-    results = call(invocation, work)
+    results = call(as_sign_of_life(invocation), work)
     if not results:
-        fail(f"{holder} has no lease; garbagetruck lease list shows who has", Exit.NOT_FOUND)
+        fail(f"{holder} has no lease; {advised(invocation, 'lease list')} shows who has", Exit.NOT_FOUND)
     for lease_id, result in results:
         if isinstance(result, GarbageTruckError):
             refused[lease_id] = result
@@ -233,8 +247,7 @@ def release(
         fields = {"holder": holder, "released": released}
         print_done(invocation.output, fields, "holder", f"released {counted(released, 'lease')} of {holder}")
         if released and on_behalf:
-            note(CLEANUP_WAITS)
-            note(SESSION_MAY_MISS_IT)
+            _note_waiting(invocation)
         return
     ids = lease_ids or []
 
@@ -248,14 +261,19 @@ def release(
             answers = await truck.release(part, keep_resource=keep_resource, on_behalf=waits, reason=reason)
             errors.update(zip(part, answers, strict=True))
         if not keep_resource and any(errors[each] is None for each in of_others):
-            note(CLEANUP_WAITS)
-            note(SESSION_MAY_MISS_IT)
+            _note_waiting(invocation)
         return [errors[each] for each in ids]
 
-    results = list(zip(ids, call(invocation, work), strict=True))
+    results = list(zip(ids, call(as_sign_of_life(invocation) if keep_resource else invocation, work), strict=True))
     refused = {lease_id: error for lease_id, error in results if error is not None}
     done = [{"id": lease_id, "state": "released"} for lease_id, error in results if error is None]
     _print_each(invocation, done, refused, (COLUMNS[0], COLUMNS[3]))
+
+
+def _note_waiting(invocation: Invocation) -> None:
+    note(CLEANUP_WAITS)
+    sessions = advised(invocation, "session list")
+    note(f"a session that lives on can notice this too late; to be certain, close it ({sessions} shows them)")
 
 
 async def _of_sessions(truck: Truck, ids: Sequence[str]) -> set[str]:
@@ -303,6 +321,7 @@ def list_(
             resource=resource, holder=holder, session_id=session, labels=invocation.labels, page_size=size
         )
 
+    invocation = as_sign_of_life(invocation)  # this list may be for `xargs lease renew`
     print_listing(invocation, "leases", across_namespaces(invocation, listing), shapes.lease, COLUMNS, "id")
 
 
@@ -336,6 +355,7 @@ KILL_AFTER_DEFAULT = "5s"
     examples=[
         "garbagetruck lease exec uploads/42 --ttl 30s --cleanup file:path=uploads/42 -- ./make-thumbnail",
         "garbagetruck lease exec uploads/42 --ttl 30s --existing -- ./scan-for-viruses",
+        "garbagetruck lease exec scratch/7 --ttl 30s --cleanup file:path=scratch/7 --resume -- ./long-job",
         "garbagetruck lease exec builds/7 --ttl 10s --cleanup file:path=7.tar --keep-resource -- ./build 7.tar",
     ],
 )
@@ -349,14 +369,18 @@ def exec_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     label: Labels = None,
     grace: Grace = None,
     existing: Existing = False,
+    unkeep: Unkeep = False,
     keep_resource: Annotated[
         bool, typer.Option("--keep-resource", help="When COMMAND succeeds, keep the resource: it is never cleaned.")
     ] = False,
     kill_after: Annotated[
-        int, duration(help="When the lease is lost: the time between SIGTERM and SIGKILL.")
+        int, duration(help="When COMMAND's processes are ended: the time between SIGTERM and SIGKILL.")
     ] = KILL_AFTER_DEFAULT,  # type: ignore[assignment]  # typer runs the parser over defaults, too
     pass_credentials: Annotated[
         bool, typer.Option("--pass-credentials", help="Let COMMAND call the cluster with your token or certificate.")
+    ] = False,
+    resume: Annotated[
+        bool, typer.Option("--resume", help="Go on through an outage: only the cluster can say that the lease is lost.")
     ] = False,
 ) -> None:
     """Hold a lease while COMMAND runs, and release it after.
@@ -368,17 +392,17 @@ def exec_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     and GARBAGETRUCK_NAMESPACE. The lease is renewed after a third of its TTL. SIGINT, SIGTERM, SIGHUP and SIGQUIT are
     passed on.
 
-    The exit code is COMMAND's, 128 + N when signal N killed it, 126 or 127 when it could not be started. When the
-    lease is lost, COMMAND gets SIGTERM, and SIGKILL after --kill-after; then the exit code is 5. When this process is
-    killed, COMMAND and all that it has started are killed, too.
+    The exit code is COMMAND's, 128 + N when signal N killed it, 126 or 127 when it could not be started, and 5 when the
+    lease was lost. After a loss, or when COMMAND exits after a signal, all that it has started gets SIGTERM, and
+    SIGKILL after --kill-after. The lease is held until they are gone. If this process is killed, they are, too.
     """
-    wanted = _acquire_arguments(ttl, holder, cleanup, label, grace, existing)
+    wanted = _acquire_arguments(ttl, holder, cleanup, label, grace, existing=existing, unkeep=unkeep)
 
     async def work(truck: Truck) -> int:
-        leased = LeasedCommand(truck, invocation, argv, keep_resource, kill_after / 1_000, pass_credentials)
+        leased = LeasedCommand(truck, invocation, argv, keep_resource, kill_after / 1_000, pass_credentials, resume)
         return await leased.run(_acquire(truck, resource, request_id=invocation.request_id, renewed=True, **wanted))
 
-    raise typer.Exit(call(invocation, work))
+    raise typer.Exit(call(as_sign_of_life(invocation), work, fresh_ids=True))
 
 
 if guardian.IS_FROZEN:

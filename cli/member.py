@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from garbagetruck.cli import shapes
+from garbagetruck.cli.advice import advised, completed
 from garbagetruck.cli.calling import call, client_of
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.flags import MUTATION, Invocation, command, duration
@@ -71,9 +72,12 @@ def add(  # noqa: PLR0917  # typer reads flags from parameters
     async def work(truck: Truck) -> Member:
         added = await truck.add_member(member_id, api=api, http=http, raft=raft, peer=peer, disk_id=disk_id)
         back = bool(added.version)  # only a former member has reported a version
-        note(f"{member_id} is " + ("taken back" if back else "let in; start it with `garbagetruck serve --join`"))
+        note(
+            f"{member_id} is "
+            + ("taken back" if back else "let in; start it with `garbagetruck serve --join --config FILE`")
+        )
         if wait:
-            await _wait(truck, member_id, wait_timeout, "joins", "has no vote yet", _votes)
+            await _wait(invocation, truck, member_id, wait_timeout, "joins", "has no vote yet", _votes)
             # If it was removed again meanwhile, print the earlier record.
             added = next((each for each in await truck.members() if each.id == member_id), added)
         return added
@@ -96,7 +100,15 @@ def remove(
         removed = await truck.remove_member(member_id)
         if wait:
             async with _client_of_the_rest(invocation, others) as rest:
-                await _wait(rest, member_id, wait_timeout, "leaves", "is still a member", lambda found: found is None)
+                await _wait(
+                    invocation,
+                    rest,
+                    member_id,
+                    wait_timeout,
+                    "leaves",
+                    "is still a member",
+                    lambda found: found is None,
+                )
         return removed
 
     record = call(invocation, work)
@@ -123,8 +135,14 @@ def _votes(member: Member | None) -> bool:
     return member.role is MemberRole.VOTER
 
 
-async def _wait(
-    truck: Truck, member_id: str, timeout_ms: int, doing: str, undone: str, done: Callable[[Member | None], bool]
+async def _wait(  # noqa: PLR0917  # both callers give all of them
+    invocation: Invocation,
+    truck: Truck,
+    member_id: str,
+    timeout_ms: int,
+    doing: str,
+    undone: str,
+    done: Callable[[Member | None], bool],
 ) -> None:
     """Wait until `done` accepts the member's record, and print each new reason for the delay. Exit on timeout."""
     printed, reached = "", False
@@ -148,7 +166,9 @@ async def _wait(
                 await asyncio.sleep(POLL_S)
     except TimeoutError as error:
         ends = f"{member_id} {undone}" if reached else f"Nobody answers: it is not known whether {member_id} {undone}"
-        note(f"{ends}. The cluster goes on with it; `member list` and `status` show the progress.")
+        note(
+            completed(invocation, f"{ends}. The cluster goes on with it; `member list` and `status` show the progress.")
+        )
         raise typer.Exit(Exit.UNKNOWN) from error
 
 
@@ -162,7 +182,7 @@ def get(invocation: Invocation) -> None:
     """Show which node leads. `leader` alone does the same."""
     status = call(invocation, lambda truck: truck.status())
     if not status.leader_id:
-        fail("there is no leader; garbagetruck status shows which nodes are up", Exit.UNREACHABLE)
+        fail(f"there is no leader; {advised(invocation, 'status')} shows which nodes are up", Exit.UNREACHABLE)
     api = next((each.api for each in status.nodes if each.id == status.leader_id), None)
     fields = {"leader": status.leader_id, "api": api, "term": status.term}
     print_one(invocation.output, fields, (Column("LEADER"), Column("API"), Column("TERM")), "leader")

@@ -1,6 +1,7 @@
 """`garbagetruck namespace ...`: a tenant's quotas, cleanup settings and brake."""
 
 from contextlib import suppress
+from dataclasses import replace
 from typing import Annotated
 
 import typer
@@ -37,6 +38,7 @@ COLUMNS = (
     Column("PAUSED", "cleanups_paused"),
     Column("DUE", lambda row: row["usage"]["due"]),
     Column("DEAD LETTERS", lambda row: row["usage"]["dead_letters"]),
+    Column("KEEPS", lambda row: row["usage"]["keeps"]),
     Column("GRACE", lambda row: format_duration(row["cleanup"]["grace_ms_min"]), wide=True),
     Column("ATTEMPTS MAX", lambda row: row["cleanup"]["attempts_max"], wide=True),
     Column("REVISION", wide=True),
@@ -151,11 +153,11 @@ def _confirm_shorter_retention(invocation: Invocation, name: str, grace_ms: int)
 
 @command(app, "delete", MUTATION, CONFIRMATION, examples=["garbagetruck namespace delete tenant-7 --yes"])
 def delete(invocation: Invocation, name: Annotated[str, typer.Argument(metavar="NAME", help="The namespace.")]) -> None:
-    """Remove a namespace that has no resource and no session."""
+    """Remove a namespace that has no resource, session or keep."""
     if not name:
         raise typer.BadParameter("is empty; name the namespace", param_hint="NAME")
     invocation.confirm(f"The settings of {name} are lost, and its clients can acquire nothing any more.")
-    call(invocation, lambda truck: truck.namespaces.delete(name))
+    call(replace(invocation, namespace=name), lambda truck: truck.namespaces.delete(name))
     print_done(invocation.output, {"namespace": name}, "namespace", f"deleted namespace {name}")
 
 
@@ -163,6 +165,7 @@ def delete(invocation: Invocation, name: Annotated[str, typer.Argument(metavar="
     app,
     "limits",
     MUTATION,
+    CONFIRMATION,
     examples=["garbagetruck namespace limits", "garbagetruck namespace limits --leases-per-resource-max 5000"],
 )
 def limits_(
@@ -173,6 +176,12 @@ def limits_(
     history_mib_max: Annotated[
         int | None, typer.Option(metavar="N", help="MiB on each node for deletions, ended leases and stories.")
     ] = None,
+    keeps_mib_max: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N", min=0, help="MiB on each node for the memory of keeps. Lowering it forgets the oldest."
+        ),
+    ] = None,
 ) -> None:
     """Show the limits of the whole cluster, and change those that are given."""
     wanted = {
@@ -180,14 +189,19 @@ def limits_(
         "leases_per_resource_max": leases_per_resource_max,
         "holds_per_resource_max": holds_per_resource_max,
         "history_mib_max": history_mib_max,
+        "keeps_mib_max": keeps_mib_max,
     }
     given = {name: value for name, value in wanted.items() if value is not None}
-
-    async def work(truck: Truck) -> Fields:
-        bounds = (await truck.status()).bounds
-        if given:
-            await truck.namespaces.set_limits(**given)
-        return {name: getattr(bounds, name) or None for name in wanted} | given
-
+    before = call(invocation, lambda truck: truck.status())
+    if keeps_mib_max is not None and keeps_mib_max * shapes.MIB < before.keeps.bytes:
+        invocation.confirm(
+            f"The memory of keeps falls from {before.bounds.keeps_mib_max} to {keeps_mib_max} MiB, and "
+            f"{'the oldest' if keeps_mib_max else 'all'} of {counted(before.keeps.count, 'keep')} will be forgotten. "
+            "A later lease with the same cleanup then deletes what was kept."
+        )
+    if given:
+        call(invocation, lambda truck: truck.namespaces.set_limits(**given))
+    shown = {name: getattr(before.bounds, name) or None for name in wanted}
+    shown |= {"keeps_mib_max": before.bounds.keeps_mib_max} | given  # 0 is a value of this one
     columns = [Column(name.upper().replace("_", " ")) for name in wanted]
-    print_one(invocation.output, call(invocation, work), columns, "namespaces_max")
+    print_one(invocation.output, shown, columns, "namespaces_max")

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, NoReturn
 
 import typer
 
+from garbagetruck.cli.advice import quoted
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.flags import Output, prints_to_terminal
 
@@ -126,7 +127,7 @@ class ListPrinter:
         elif self._output.is_structured:
             _say_data(self._output, last if self.printed else {self._key: [], **last})
         elif more:
-            note(f"There is more: raise --limit, use --all, or go on with --page-token {more}")
+            note(f"There is more: raise --limit, use --all, or go on with --page-token {quoted(more)}")
         elif not self.printed and self._output is not Output.NAME:
             note(f"No {self._key}.")
 

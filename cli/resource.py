@@ -6,6 +6,7 @@ from typing import Annotated
 import typer
 
 from garbagetruck.cli import resource_import, shapes
+from garbagetruck.cli.advice import TO_ERASE, advised, command_text, completed
 from garbagetruck.cli.calling import PAGE_ITEMS_MAX, across_namespaces, call, print_listing, together
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.flags import (
@@ -129,11 +130,10 @@ def hold(
 
     made, late = call(invocation, work)
     for each in late:
-        note(f"Warning: {each} (resource explain shows until when)")
+        note(f"Warning: {each} ({advised(invocation, 'resource explain', resource)} shows until when)")
     fields = {"resource": resource, "hold_id": made, "reason": reason}
-    print_done(
-        invocation.output, fields, "hold_id", f"held {resource}; undo: garbagetruck resource unhold {resource} {made}"
-    )
+    undo = command_text(invocation, "resource unhold", resource, made)
+    print_done(invocation.output, fields, "hold_id", f"held {resource}; undo: {undo}")
 
 
 @command(
@@ -209,7 +209,7 @@ def explain(invocation: Invocation, resource: Name) -> None:
     """Explain why a resource was, was not, or will be cleaned: leases, obstacles, attempts, operators' actions."""
     story = call(invocation, lambda truck: truck.resources.explain(resource))
     if invocation.output in {Output.TABLE, Output.WIDE}:
-        say("\n".join(map(printable, story_lines(resource, story))))
+        say("\n".join(printable(completed(invocation, line)) for line in story_lines(resource, story)))
     else:
         print_one(invocation.output, story_fields(resource, story), (), "name")
 
@@ -269,6 +269,8 @@ def story_fields(name: str, story: Story) -> shapes.Fields:
         "ended_leases": [_ended(each, story.clock_ms) for each in story.ended_leases],
         "clock_ms": story.clock_ms,
         "embargo_until_ms": story.embargo_until_ms or None,
+        "kept": story.kept,
+        "kept_at": shapes.moment(story.kept_wall_ms),
     }
 
 
@@ -298,13 +300,16 @@ def _ended(lease: LeaseSummary, clock_ms: int) -> shapes.Fields:
 
 def story_lines(name: str, story: Story) -> list[str]:
     lines = [f"{name}: {story.summary}"]
+    if story.kept:
+        when = story.kept_wall_ms and f" on {_local(story.kept_wall_ms)}"
+        lines += ["", f"Kept{when or ''}: what was kept is not cleaned. {TO_ERASE}"]
     resource = story.resource
     if resource is not None:
         is_over = resource.state is ResourceState.CLEANED  # a tombstone has fewer fields
         cleanup = "none" if resource.cleanup is None else f"{resource.cleanup.handler} on {resource.target}"
         steps = [
-            f"  cleanup {number} {each.cleanup.handler} on {each.target}{' (done)' if each.done else ''}"
-            for number, each in enumerate(resource.steps, 1)
+            f"  cleanup {number} {each['handler']} on {each['target']}{shapes.step_end(each)}"
+            for number, each in enumerate(shapes.steps(resource), 1)
         ]
         lines += [
             "",
@@ -328,7 +333,7 @@ def story_lines(name: str, story: Story) -> list[str]:
                 f"  {event.at_ms}",
                 _local(event.at_wall_ms),
                 event.type,
-                event.outcome,
+                shapes.outcomes(event),
                 event.holder,
                 event.detail,
             )

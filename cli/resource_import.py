@@ -2,8 +2,8 @@
 
 - All lines are checked first, so the input is copied to a temporary file. If a line is bad, nothing is sent without
   --skip-bad. JSON lines cost one number of memory each; any other layout is read whole, and its entries count as lines.
-- A leased resource is left alone, so an import can be repeated. An orphan gets a lease; otherwise it would be cleaned
-  right after a successful import.
+- A resource that has its trial lease is left alone, so an import can be repeated. Any other gets one, also an orphan
+  and what others lease; otherwise it could be cleaned right after a successful import.
 - The request id is derived from the lines, so a call repeated within a minute has one effect. A resource that was
   forgotten in between is acquired again.
 - Each line succeeds or is refused by itself, and the report gives the reasons.
@@ -17,23 +17,26 @@ import re
 import shutil
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import asdict, dataclass, field
 from itertools import islice
 from operator import index
 from os.path import commonprefix
 from pathlib import Path
-from typing import IO, Annotated, NamedTuple
+from typing import IO, Annotated, NamedTuple, TypeVar
 
 import typer
 
+from garbagetruck.cli.advice import TO_ERASE
 from garbagetruck.cli.calling import (
     PAGE_ITEMS_MAX,
     STRICT_JSON,
+    as_sign_of_life,
     call,
     read_cleanups,
     together,
+    with_commands,
 )
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.flags import (
@@ -54,12 +57,23 @@ from garbagetruck.client import (
     Lease,
     LeaseRequest,
     LeaseState,
+    LeaseSummary,
+    Listing,
     Resource,
     ResourceState,
     Truck,
+    leases,
 )
-from garbagetruck.client.errors import GarbageTruckError, InvalidArgument, PermissionDenied, Refused, ResourceNotFound
+from garbagetruck.client.errors import (
+    GarbageTruckError,
+    InvalidArgument,
+    PermissionDenied,
+    Refused,
+    ResourceNotFound,
+    Unauthenticated,
+)
 from garbagetruck.durations import DURATION_MS_MAX, DurationError, parse_duration_ms
+from garbagetruck.plurals import counted
 
 app = typer.Typer()
 
@@ -72,6 +86,7 @@ DOCUMENT = re.compile(rb'\s*(\[|\{\s*"(resources|next_page_token)"|\{[^}\n]*\n\s
 NOT_BLANK = re.compile(r"\S")
 SURROGATE = re.compile(r"[\ud800-\udfff]")
 RESOURCE_BYTES_MAX = 1_024
+DOT_FOLDER = re.compile(r"(^|/)(\./)+")
 RENAMED_HOLDS = {"holder-refused": "imported-holder-refused", "keep-refused": "imported-keep-refused"}
 """Only the cluster may place a hold under these ids."""
 FIELDS = ("resource", "cleanup", "ttl", "grace", "labels")
@@ -272,6 +287,11 @@ def _parse_duration(name: str, value: object, default_ms: int | None) -> int | N
         raise InvalidLine(f"{name}: {error}") from error
 
 
+T = TypeVar("T")
+Trials = dict[int, int]
+"""The longest TTL among a resource's trial leases, by the fingerprint of its name and cleanups."""
+
+DENIED = (PermissionDenied, Unauthenticated)
 BATCH_LINES_MAX = 1_000
 BATCHES_AT_ONCE_MAX = 2
 """The next batch is prepared while the cluster applies one."""
@@ -288,6 +308,7 @@ IMPORT_COLUMNS = (
     Column("ALREADY THERE"),
     Column("REFUSED"),
     Column("BAD"),
+    Column("KEPT"),
     Column("NEXT LINE"),
 )
 
@@ -302,19 +323,38 @@ class ImportReport:
     already_there: int = 0
     refused: int = 0
     bad: int = 0
+    kept: int = 0
+    """Imported, but kept before. `contains_kept` and `similar` count the other remarks of an acquire."""
+    contains_kept: int = 0
+    similar: int = 0
     next_line: int | None = None
     """Where to resume an interrupted import."""
     refusals: list[Fields] = field(default_factory=list)
     refusals_left_out: int = 0
+    remarks: dict[str, str] = field(default_factory=dict)
+    """The first example of each, by the name of its count. Only for people."""
+    describe: Callable[[GarbageTruckError], str] = str
 
     def count(self, line: ImportLine, outcome: Lease | GarbageTruckError | None) -> None:
         if isinstance(outcome, GarbageTruckError):
             self.refused += 1
-            self.refuse(line.line, line.resource, outcome.reason, str(outcome))
+            self.refuse(line.line, line.resource, outcome.reason, self.describe(outcome))
         elif outcome is None:
             self.already_there += 1
         else:
             self.imported += 1
+            self._count_remarks(outcome)
+
+    def _count_remarks(self, lease: Lease) -> None:
+        if lease.kept:
+            self.kept += 1
+            self.remarks.setdefault("kept", f"{leases.kept_note(lease)}. {TO_ERASE}")
+        if lease.contains_kept:
+            self.contains_kept += 1
+            self.remarks.setdefault("contains_kept", f"{leases.contains_kept_warning(lease)}. {TO_ERASE}")
+        if lease.similar_resource:
+            self.similar += 1
+            self.remarks.setdefault("similar", leases.similar_name_warning(lease))
 
     def refuse(self, line: int, resource: str | None, reason: str, message: str) -> None:
         if len(self.refusals) < REFUSALS_SHOWN_MAX:
@@ -344,7 +384,7 @@ def import_(  # noqa: PLR0917  # typer reads flags from parameters
     skip_bad: Annotated[bool, typer.Option("--skip-bad", help="Import the good lines though others are bad.")] = False,
 ) -> None:
     """Register what exists already, each with a trial lease. May be repeated."""
-    report = ImportReport()
+    report = ImportReport(describe=lambda error: with_commands(str(error), error, invocation))
     with ExitStack() as stack:
         try:
             lines = stack.enter_context(opened(file))
@@ -369,7 +409,8 @@ def import_(  # noqa: PLR0917  # typer reads flags from parameters
 
 def _check(lines: Iterator[ImportLine | BadLine], from_line: int, report: ImportReport) -> str:
     """Count the lines, and report the bad ones. Returns the prefix that all names share."""
-    last = 0
+    last = dotted = 0
+    example = ""
     prefix: str | None = None
     for each in lines:
         last = each.line
@@ -379,11 +420,20 @@ def _check(lines: Iterator[ImportLine | BadLine], from_line: int, report: Import
         if isinstance(each, BadLine):
             report.bad += 1
             report.refuse(each.line, None, "BAD_LINE", each.problem)
-        elif prefix is None or not each.resource.startswith(prefix):
+            continue
+        if DOT_FOLDER.search(each.resource):
+            dotted, example = dotted + 1, example or each.resource
+        if prefix is None or not each.resource.startswith(prefix):
             prefix = commonprefix([prefix or each.resource, each.resource])  # noqa: RUF071  # these are not paths
     if last < from_line != 1:
         raise typer.BadParameter(
             f"is {from_line}, and the last non-empty line is {last}; nothing was sent", param_hint="--from-line"
+        )
+    if dotted:
+        plain = DOT_FOLDER.sub(r"\1", example)
+        note(
+            f"Warning: {counted(dotted, 'name')} with './', such as {example!r}. A lease on "
+            f"{plain!r} does not protect that resource; use the names that your services use"
         )
     return prefix or ""
 
@@ -399,22 +449,31 @@ def _import(
     wanted = (each for each in lines if isinstance(each, ImportLine) and each.line >= from_line)
 
     unfinished: set[int] = set()
+    denials: list[GarbageTruckError] = []
     progress = Progress()
 
-    async def send(truck: Truck, name: str, leased: set[int] | None) -> None:
+    async def send(truck: Truck, name: str, leased: Trials | None) -> None:
         while batch := list(islice(wanted, BATCH_LINES_MAX)):
             unfinished.add(batch[0].line)
-            await import_batch(truck, batch, name, report, leased)
+            try:
+                await import_batch(truck, batch, name, report, leased)
+            except DENIED as error:  # every batch is sent, since its refusal is a sign of life (I12)
+                denials.append(error)
+                continue
             unfinished.remove(batch[0].line)
             progress.note(f"{report.imported + report.already_there + report.refused:,} of {report.lines:,} lines")
 
     async def work(truck: Truck) -> None:
-        name = holder or await truck.default_holder()
-        leased = await _list_leased(truck, prefix, report.lines)
+        name = holder
+        with suppress(*DENIED):
+            name = holder or await truck.default_holder()
+        leased = await _list_trials(truck, name, prefix, report.lines)
         await together(send(truck, name, leased) for _ in range(BATCHES_AT_ONCE_MAX))
+        if denials:
+            raise denials[0]
 
     try:
-        call(invocation, work)
+        call(as_sign_of_life(invocation), work)
     except typer.Exit:
         report.next_line = min(unfinished, default=from_line)
         _print_report(invocation, report)
@@ -422,32 +481,58 @@ def _import(
         raise
 
 
-async def _list_leased(truck: Truck, prefix: str, lines: int) -> set[int] | None:
-    """The fingerprints of the leased resources under a prefix. None if it is cheaper to look each line up."""
-    listing = truck.resources.list(states=[ResourceState.LIVE], name_prefix=prefix, page_size=PAGE_ITEMS_MAX)
-    leased: set[int] = set()
-    token = ""
-    with suppress(PermissionDenied, InvalidArgument):  # each line is then judged by itself
-        for _ in range(lines // LINES_PER_PAGE):
-            page = await listing.page(token)
-            leased.update(map(_fingerprint, page.items))
-            if not (token := page.next_page_token):
-                return leased
+async def _list_trials(truck: Truck, holder: str, prefix: str, lines: int) -> Trials | None:
+    """The holder's trial leases under a prefix. None if it is cheaper to look each line up."""
+    ttls_ms: dict[int, int] = {}
+    trials: Trials = {}
+
+    def take_lease(lease: Lease) -> None:
+        name = hash(lease.resource)
+        ttls_ms[name] = max(ttls_ms.get(name, 0), _trial_ms(lease.record, holder))
+
+    def take_resource(known: Resource) -> None:
+        trials[_fingerprint(known)] = ttls_ms.get(hash(known.name), 0)
+
+    own = truck.list_leases(holder=holder, page_size=PAGE_ITEMS_MAX)
+    live = truck.resources.list(states=[ResourceState.LIVE], name_prefix=prefix, page_size=PAGE_ITEMS_MAX)
+    pages_max = lines // LINES_PER_PAGE
+    with suppress(*DENIED, InvalidArgument):  # each line is then judged by itself
+        if await _read_all(own, take_lease, pages_max) and (
+            not ttls_ms or await _read_all(live, take_resource, pages_max)
+        ):
+            return trials
     return None
 
 
-async def _look_up_leased(truck: Truck, batch: list[ImportLine]) -> set[int]:
+async def _read_all(listing: Listing[T], take: Callable[[T], None], pages_max: int) -> bool:
+    """False: the list has more pages."""
+    token = ""
+    for _ in range(pages_max):
+        page = await listing.page(token)
+        for each in page.items:
+            take(each)
+        if not (token := page.next_page_token):
+            return True
+    return False
+
+
+async def _look_up_trials(truck: Truck, holder: str, batch: list[ImportLine]) -> Trials:
     gate = asyncio.Semaphore(READS_AT_ONCE_MAX)
-    leased: set[int] = set()
+    trials: Trials = {}
 
     async def look(each: ImportLine) -> None:
         async with gate:
-            with suppress(ResourceNotFound, PermissionDenied, InvalidArgument):  # the acquire reports the last two
-                if (known := await truck.resources.get(each.resource)).state is ResourceState.LIVE:
-                    leased.add(_fingerprint(known))
+            with suppress(ResourceNotFound, *DENIED, InvalidArgument):  # the acquire reports all but the first
+                known = await truck.resources.get(each.resource)
+                trials[_fingerprint(known)] = max((_trial_ms(lease, holder) for lease in known.leases), default=0)
 
     await together(map(look, batch))
-    return leased
+    return trials
+
+
+def _trial_ms(lease: LeaseSummary, holder: str) -> int:
+    """The TTL of a lease that an import by this holder may have taken; else 0."""
+    return lease.ttl_ms if lease.holder == holder and not lease.session_id else 0
 
 
 def _fingerprint(known: Resource) -> int:
@@ -456,15 +541,16 @@ def _fingerprint(known: Resource) -> int:
 
 
 async def import_batch(
-    truck: Truck, batch: list[ImportLine], holder: str, report: ImportReport, leased: set[int] | None = None
+    truck: Truck, batch: list[ImportLine], holder: str, report: ImportReport, leased: Trials | None = None
 ) -> None:
     """Count each line as imported, already there or refused. If a call fails, none of the batch is counted.
 
-    A line is already there if its resource is leased with the same cleanups. Otherwise the cluster decides.
+    A line is already there if its resource has the same cleanups, and a lease of `holder` with at least the line's TTL.
+    Otherwise the cluster decides.
     """
     if leased is None:
-        leased = await _look_up_leased(truck, batch)
-    missing = [each for each in batch if hash((each.resource, *each.cleanups)) not in leased]
+        leased = await _look_up_trials(truck, holder, batch)
+    missing = [each for each in batch if leased.get(hash((each.resource, *each.cleanups)), 0) < max(1, each.ttl_ms)]
     requests = [
         LeaseRequest(
             resource=each.resource,
@@ -501,7 +587,10 @@ async def import_batch(
 def _print_report(invocation: Invocation, report: ImportReport) -> None:
     report.refusals.sort(key=lambda each: each["line"])
     fields = asdict(report)
+    del fields["remarks"], fields["describe"]
     print_one(invocation.output, fields, IMPORT_COLUMNS, "imported")
+    for key, example in report.remarks.items():
+        note(f"{'Note' if key == 'kept' else 'Warning'}: {counted(fields[key], 'line')}, for example: {example}")
     if invocation.output.is_structured:
         return
     for each in report.refusals:

@@ -26,6 +26,7 @@ from garbagetruck.client import (
 )
 
 Fields = dict[str, Any]
+MIB = 1 << 20
 
 
 def moment(wall_ms: int) -> str | None:
@@ -52,6 +53,11 @@ def lease(record: Lease | LeaseSummary) -> Fields:
         "state": record.state.value,
         "labels": dict(record.labels),
     } | ({"similar_resource": similar} if similar else {})
+
+
+def acquired(record: Lease) -> Fields:
+    """Only the answer to an acquire says whether something was kept."""
+    return lease(record) | {"kept": record.kept, "contains_kept": record.contains_kept}
 
 
 def session(record: SessionRecord) -> Fields:
@@ -101,8 +107,26 @@ def resource(record: Resource) -> Fields:
 
 def _steps(record: Resource | PendingCleanup) -> Fields:
     """Only a resource with several cleanups has `steps`."""
-    steps = [_spec(each.cleanup) | {"target": each.target, "done": each.done} for each in record.steps]
-    return {"steps": steps} if steps else {}
+    return {"steps": steps(record)} if record.steps else {}
+
+
+def steps(record: Resource | PendingCleanup) -> list[Fields]:
+    """A step's outcome is null until it is done, and in a list of cleanups."""
+    ended = iter(record.step_outcomes if isinstance(record, Resource) else ())
+    return [
+        _spec(each.cleanup) | {"target": each.target, "done": each.done, "outcome": next(ended, None)}
+        for each in record.steps
+    ]
+
+
+def step_end(step: Mapping[str, Any]) -> str:
+    """Say how a step ended, as in ` (already gone)`. Empty if it has not."""
+    return f" ({(step['outcome'] or 'done').replace('_', ' ')})" if step["done"] else ""
+
+
+def outcomes(record: Event) -> str:
+    """An event's outcome, or those of its steps: `deleted > kept`."""
+    return " > ".join(record.step_outcomes) or record.outcome or ""
 
 
 def _spec(record: Cleanup) -> Fields:
@@ -110,8 +134,8 @@ def _spec(record: Cleanup) -> Fields:
 
 
 def of_each_step(row: Mapping[str, Any], key: str) -> str:
-    """Format the handlers or targets of `steps` for a table: `blobs (done) > orders`. Empty for one cleanup."""
-    return " > ".join(each[key] + (" (done)" if each["done"] else "") for each in row.get("steps", ()))
+    """Format the handlers or targets of `steps` for a table: `blobs (deleted) > orders`. Empty for one cleanup."""
+    return " > ".join(each[key] + step_end(each) for each in row.get("steps", ()))
 
 
 def cleanup(record: PendingCleanup) -> Fields:
@@ -227,12 +251,27 @@ def status(record: ClusterStatus) -> Fields:
             "accepted": record.cleanup.accepted,
             "not_yet": record.cleanup.not_yet,
             "not_yet_long": record.cleanup.not_yet_long,
+            "kept": record.cleanup.kept,
+            "contains_kept": record.cleanup.contains_kept,
             **record_reach(record.cleanup),
         },
+        "keeps": _keeps(record),
         "feature_level": record.feature_level,
         "stories_ms_max": record.bounds.stories_ms_max or None,
         "warnings": list(record.warnings),
         "age_ms": record.age_ms,
+    }
+
+
+def _keeps(record: ClusterStatus) -> Fields:
+    return {
+        "remembered": record.keeps.remembered,
+        "count": record.keeps.count,
+        "bytes": record.keeps.bytes,
+        "bytes_max": record.bounds.keeps_mib_max * MIB,
+        "forgotten": record.keeps.forgotten,
+        "since_ms": record.keeps.since_ms or None,
+        "since_at": moment(record.keeps.since_wall_ms),
     }
 
 
@@ -264,6 +303,6 @@ def member(record: Member) -> Fields:
 
 
 def event(record: Event) -> Fields:
-    fields = {key: value for key, value in asdict(record).items() if value not in ("", 0, None)}
+    fields = {key: value for key, value in asdict(record).items() if value not in ("", 0, None, ())}
     at_wall_ms = fields.pop("at_wall_ms", 0)
     return fields | ({"at": moment(at_wall_ms)} if at_wall_ms else {})

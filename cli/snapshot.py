@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from garbagetruck.cli.advice import quoted
 from garbagetruck.cli.calling import call, fetch
 from garbagetruck.cli.config import load
 from garbagetruck.cli.exits import Exit
@@ -511,7 +512,7 @@ def restore(  # noqa: PLR0917  # typer reads flags from parameters
             restored = restore_from_folder(
                 settings, Path(source), random=secure, data_dir=data_dir, incarnation=incarnation
             )
-    _print_restored(invocation, restored, config)
+    _print_restored(invocation, restored, config, str(settings.member.api))
 
 
 def _point(at: str | None) -> "Point":
@@ -538,8 +539,8 @@ PROTECTION_MISSING = (
 REPORT = (Column("RESTORED", "what"), Column("", "value"))
 
 
-def _print_restored(invocation: Invocation, restored: "Restored[Any]", config: Path) -> None:
-    fields = _restored(restored, config)
+def _print_restored(invocation: Invocation, restored: "Restored[Any]", config: Path, api: str) -> None:
+    fields = _restored(restored, config, api)
     if invocation.output in {"table", "wide"}:
         rows = [{"what": key.replace("_", " "), "value": value} for key, value in _flat(fields)]
         print_rows(invocation.output, rows, REPORT, "what")
@@ -556,7 +557,7 @@ def _flat(fields: Fields) -> list[tuple[str, object]]:
     return [*source, *((key, value) for key, value in plain if key != "may_be_missing")]
 
 
-def _restored(restored: "Restored[Any]", config: Path) -> dict[str, Any]:
+def _restored(restored: "Restored[Any]", config: Path, api: str) -> dict[str, Any]:
     from garbagetruck.cluster.node.recovery.sources import StoredSource
 
     source, identity = restored.source, restored.identity
@@ -580,29 +581,31 @@ def _restored(restored: "Restored[Any]", config: Path) -> dict[str, Any]:
         "entries_beyond_commit": 0 if is_stored else source.entries_beyond_commit,
         "wait_ms": restored.wait_ms,
         "may_be_missing": _missing(restored) + PROTECTION_MISSING,
-        "next": _next(restored, config, later),
+        "next": _next(restored, config, api, later),
     }
 
 
-def _next(restored: "Restored[Any]", config: Path, later: int) -> list[str]:
-    data_dir, wait_ms = str(restored.data_dir), restored.wait_ms
-    serve = f"garbagetruck serve --config {config}, with node.data_dir = {data_dir!r}: it serves alone"
+def _next(restored: "Restored[Any]", config: Path, api: str, later: int) -> list[str]:
+    """The steps that follow, as lines for a shell. `api`: the address of the restored node."""
+    data_dir, wait_ms, there = quoted(str(restored.data_dir)), restored.wait_ms, f"--endpoints {quoted(api)}"
+    serve = f"garbagetruck serve --config {quoted(str(config))} --node-data-dir {data_dir}  # it serves alone"
     wait = (
-        "as long after that as `status` tells"
+        "as long after that as status tells"
         if wait_ms is None
         else f"{format_remaining(wait_ms)} of cluster time after that"
     )
     join = f"serve --join with an empty folder and cluster.incarnation = {restored.incarnation}"
     if later:
         serve += (
-            f". It first applies the log after the snapshot; garbagetruck snapshot verify --data-dir"
-            f" {data_dir} previews the result"
+            ". It first applies the log after the snapshot; "
+            f"`garbagetruck snapshot verify --data-dir {data_dir}` previews the result"
         )
+    looks = "; ".join(f"garbagetruck {each} {there}" for each in ("status", "lease list -A", "cleanup list -A"))
     return [
         serve,
-        "garbagetruck status; lease list; cleanup list: check that it is what you expect",
-        f"garbagetruck cleanup resume --all-namespaces, when holders and handlers are back; cleanups begin {wait}",
-        f"garbagetruck member add, then {join}, for each other node",
+        f"{looks}  # check that it is what you expect",
+        f"garbagetruck cleanup resume --all-namespaces {there}  # when holders and handlers are back; cleanups begin {wait}",
+        f"garbagetruck member add --help  # for each other node: add it, then {join}",
     ]
 
 

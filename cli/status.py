@@ -1,24 +1,21 @@
 """`garbagetruck status` and `watch`: the cluster's health, and its events."""
 
-import os
-import shlex
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import aclosing
+from dataclasses import replace
 from operator import itemgetter
 from typing import Annotated, Any
 
 import typer
 
 from garbagetruck.cli import shapes
+from garbagetruck.cli.advice import command_text, completed
 from garbagetruck.cli.calling import call
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.flags import (
-    CREDENTIALS,
-    ENV_PREFIX,
     Invocation,
     Output,
-    can_ask,
     chooser,
     command,
 )
@@ -51,8 +48,11 @@ ACCESS_COLUMNS = (Column("ACCESS", lambda node: node["access"] and node["access"
 app = typer.Typer()
 
 
-@command(app, "status", examples=["garbagetruck status", "garbagetruck status -o json"])
-def status(invocation: Invocation) -> None:
+@command(app, "status", examples=["garbagetruck status", "garbagetruck status --strict", "garbagetruck status -o json"])
+def status(
+    invocation: Invocation,
+    strict: Annotated[bool, typer.Option("--strict", help="Exit with 1 also while cleanups are held back.")] = False,
+) -> None:
     """Show the cluster at a glance, and what is held back. Exit code 0: healthy, 1: degraded, 3: unreachable."""
     shown = shapes.status(call(invocation, lambda truck: truck.status()))
     for notice in (*shown["cleanup"]["held_back"], *shown["cleanup"]["finds_nothing"]):
@@ -66,34 +66,68 @@ def status(invocation: Invocation) -> None:
             say("\n".join(map(printable, (*_summary(shown), *access))))
         print_rows(invocation.output, shown["nodes"], (*COLUMNS, *(ACCESS_COLUMNS if has_access else ())), "id")
     for warning in shown["warnings"]:
-        note(f"Warning: {warning}")
-    raise typer.Exit(Exit.DONE if shown["healthy"] else Exit.REFUSED)
+        note(f"Warning: {completed(invocation, warning)}")
+    fails = not shown["healthy"] or (strict and _causes(shown["cleanup"]))
+    raise typer.Exit(Exit.REFUSED if fails else Exit.DONE)
 
 
 def _complete_commands(notice: shapes.Fields, invocation: Invocation) -> None:
-    """Add flags to a notice's commands as needed, so that they work where `status` ran."""
-    where = ""
-    for name in ("endpoints", *CREDENTIALS):
-        implied = os.environ.get(f"{ENV_PREFIX}_{name.upper()}") or getattr(Invocation, name)
-        if (value := getattr(invocation, name)) != implied:
-            where += f" --{name.replace('_', '-')} {shlex.quote(value)}"
-    notice["look"] += where
-    if notice["go_on"]:
-        notice["go_on"] += where if can_ask() else f"{where} --yes"
+    """Make a notice's commands work where `status` ran."""
+    there = replace(invocation, namespace=notice["namespace"] or invocation.namespace)
+    notice["description"] = completed(there, notice["description"])
+    for key in ("look", "go_on"):
+        if notice[key]:
+            notice[key] = command_text(there, notice[key].removeprefix("garbagetruck "))
+
+
+def _causes(cleanup: shapes.Fields) -> list[str]:
+    """What holds cleanups back, each kind once. A node that is not upgraded yet sends no notices."""
+    without_notices = {
+        "paused": cleanup["paused"] or cleanup["paused_namespaces"],
+        "fleet_brake": cleanup["fleet_brake"]["engaged"],
+        "brake": cleanup["braked"],
+        "breaker": cleanup["breakers"],
+        "unknown_handler": cleanup["unknown_handlers"],
+        "dead_letter": cleanup["dead_letter"],
+    }
+    kinds = [each["kind"] for each in cleanup["held_back"]] or [
+        kind for kind, holds in without_notices.items() if holds
+    ]
+    return [kind.replace("_", " ") for kind in dict.fromkeys(kinds)]
+
+
+def _headline(shown: shapes.Fields) -> str:
+    health = "healthy" if shown["healthy"] else "degraded"
+    if causes := _causes(shown["cleanup"]):
+        held = f"cleanups are held back ({', '.join(causes)})"
+        health = f"{held}, all nodes are up" if shown["healthy"] else f"degraded, {held}"
+    return f"cluster {shown['cluster_id']}: {health}, leader {shown['leader'] or 'none'}, term {shown['term']}"
 
 
 def _summary(shown: shapes.Fields) -> Iterator[str]:
-    health = "healthy" if shown["healthy"] else "degraded"
     cleanup = shown["cleanup"]
-    yield f"cluster {shown['cluster_id']}: {health}, leader {shown['leader'] or 'none'}, term {shown['term']}"
+    yield _headline(shown)
     yield from _notices("held back", cleanup["held_back"]) if cleanup["held_back"] else _of_older_node(cleanup)
     yield from _notices("finds nothing", cleanup["finds_nothing"])
     yield ", ".join(counted(shown[f"{noun}s"], noun) for noun in ("lease", "session", "resource"))
     dead = counted(cleanup["dead_letter"], "dead letter")
     among = ", ".join(f"{cleanup[key]} {words}" for key, words in UNFINISHED if cleanup[key])
     yield f"cleanups: {cleanup['due']} due, {cleanup['claimed']} claimed, {dead}{among and f'; of these {among}'}"
-    if cleanup["deleted"] or cleanup["already_gone"]:
-        yield f"so far: {cleanup['deleted']} deleted, {cleanup['already_gone']} already gone"
+    if cleanup["deleted"] or cleanup["already_gone"] or cleanup["kept"]:
+        kept = f", {cleanup['kept']} kept" if cleanup["kept"] else ""
+        yield f"so far: {cleanup['deleted']} deleted, {cleanup['already_gone']} already gone{kept}"
+    yield f"keeps: {_memory(shown['keeps'])}"
+
+
+def _memory(keeps: shapes.Fields) -> str:
+    if not keeps["remembered"]:
+        return "not remembered, so a later lease with the same cleanup makes a kept thing temporary again"
+    used = (
+        f"{keeps['count']:,} remembered in {keeps['bytes'] / shapes.MIB:.1f} of {keeps['bytes_max'] // shapes.MIB} MiB"
+    )
+    since = local_time(keeps["since_at"]) or f"cluster time {keeps['since_ms']}"
+    reach = f"all since {since if keeps['since_ms'] else 'the cluster was founded'}"
+    return f"{used}, {reach}" + (f"; {keeps['forgotten']:,} older ones were forgotten" if keeps["forgotten"] else "")
 
 
 def _notices(title: str, notices: list[shapes.Fields]) -> Iterator[str]:
@@ -221,7 +255,7 @@ def _print_event(output: Output, event: Event) -> None:
     fields = shapes.event(event)
     at = local_time(fields.get("at"))
     parts = [f"{event.index:<8}", f"{event.at_ms:>12}ms", *([at] if at else []), f"{event.type:<{TYPE_WIDTH}}", subject]
-    parts += [each for each in (event.outcome, event.target) if each]
+    parts += [each for each in (shapes.outcomes(event), event.target) if each]
     if output is Output.WIDE:
         details = {"lease": event.lease_id, "holder": event.holder, "token": event.fencing_token}
         parts += [f"{name}={value}" for name, value in details.items() if value]

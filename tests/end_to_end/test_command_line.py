@@ -159,7 +159,7 @@ def test_status_is_a_table_or_the_object_of_the_contract(run: Line, cluster: Loc
     assert shown["healthy"] is True
     assert shown["leader"] in cluster.nodes
     assert sorted(each["id"] for each in shown["nodes"]) == ["n1", "n2", "n3"]
-    assert "healthy, leader n" in run.healthy()
+    assert "all nodes are up, leader n" in run.healthy()
     assert run.healthy("-o", "name").split() == ["n1", "n2", "n3"]
 
 

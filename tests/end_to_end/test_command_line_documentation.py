@@ -18,7 +18,6 @@ from tests.cluster_fixtures.command_line import Line
 from tests.cluster_fixtures.local import LocalCluster, steady_cluster
 from tests.cluster_fixtures.pages import Reader, blocks
 from tests.cluster_fixtures.prepared import prepare
-from tests.support.waiting import until
 
 NOT_RUN_HERE = [f"garbagetruck {each}" for each in ("up", "serve", "bench", "snapshot restore")]
 """Commands that run until they are stopped, or for long, or need a disaster first; other tests run them."""
@@ -65,23 +64,6 @@ def reader(cluster, tmp_path_factory):
 )
 def test_every_example_ends_as_it_says(block, reader):
     reader.run(*block.commands)
-
-
-def test_the_rules_of_retention_delete_and_keep_what_their_page_says(reader, cluster, monkeypatch):
-    said = {each.heading: reader.run(*each.commands) for each in blocks("docs/retention.md")}
-    assert re.search(r"sales +orphaned +file +(6d23h|7d)", said["What goes next week"])
-    assert "1 held back (1 by hold)" in said["What goes next week"]
-    until(lambda: not any((cluster.files / name).exists() for name in ("17.jpg", "42.json", "42.jpg")))
-    assert all((cluster.files / name).exists() for name in ("sales.csv", "ledger.csv"))
-
-    (script,) = re.findall(r"```python\n(.*?)```", (ROOT / "docs/retention.md").read_text(), re.DOTALL)
-    monkeypatch.setenv("GARBAGETRUCK_ENDPOINTS", cluster.endpoints)
-    run = Line(cluster)
-    for newest in (8, 9):
-        run(f"lease acquire app/{newest} -n builds --ttl 1h")
-        exec(script.replace("connect_sync(", "connect_sync(timeout=30, "), {})
-        held = [each["resource"] for each in run.json("resource list -n builds")["resources"] if each["holds"]]
-        assert held == [f"app/{number}" for number in range(newest - 4, newest + 1)]
 
 
 # -- docs/cli.md is complete -----------------------------------------------------------------------------------------

@@ -4,13 +4,14 @@ import asyncio
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
 
 from garbagetruck.cli.exits import Exit
 from tests.cluster_fixtures.command_line import AT_A_TERMINAL, GARBAGETRUCK, Line, environment
-from tests.cluster_fixtures.local import LocalCluster
+from tests.cluster_fixtures.local import LocalCluster, has_exited
 from tests.support.waiting import until
 
 
@@ -149,3 +150,75 @@ def test_leadership_goes_where_an_operator_wants_it(cluster: LocalCluster, run: 
     assert run.json(f"leader transfer --to {other}") == {"leader": other}, "it leads already"
     assert Line(cluster, only=other).name("leader transfer") != other
     run("leader transfer --to n9", exits=Exit.NOT_FOUND)
+
+
+@pytest.mark.long
+def test_i15_with_resume_an_expired_lease_is_taken_back_under_another_request_id(
+    cluster: LocalCluster, run: Line, tmp_path: Path
+) -> None:
+    script = f"echo $GARBAGETRUCK_LEASE_ID; until [ -e {tmp_path}/end ]; do sleep 0.1; done"
+    line = "lease exec held/6 --ttl 9s --cleanup file:path=held6 --grace 1h --request-id once --resume --keep-resource"
+    with start(cluster, *line.split(), "--", "sh", "-c", script) as holding:
+        try:
+            first = holding.stdout.readline().strip()
+            run(f"lease renew {first} --ttl 100ms")
+            until(lambda: run.name("lease list --resource held/6") not in {"", first})
+        finally:
+            (tmp_path / "end").touch()
+        assert "held/6 is taken back" in holding.communicate(timeout=60)[1]
+    assert (holding.returncode, run.json("resource explain held/6")["kept"]) == (0, True)
+
+
+@pytest.mark.parametrize("flags", [(), pytest.param(("--resume",), marks=pytest.mark.long)])
+def test_i1_the_guardian_ends_the_command_of_a_stopped_wrapper(cluster: LocalCluster, flags: tuple[str, ...]) -> None:
+    script = "trap '' TERM; setsid sleep 99 & echo $$ $!; wait"
+    line = ("lease", "exec", "held/7", "--ttl", "2s", "--kill-after", "100ms", *flags, "--", "sh", "-c", script)
+    with start(cluster, *line) as holding:
+        pids = [int(each) for each in holding.stdout.readline().split()]
+        holding.send_signal(signal.SIGSTOP)
+        try:
+            assert len(pids) == 2
+            until(lambda: all(map(has_exited, pids)), 20)
+        finally:
+            holding.send_signal(signal.SIGCONT)
+            holding.terminate()
+        assert "was lost before the command ended" in holding.communicate(timeout=60)[1]
+    assert holding.returncode == Exit.PRECONDITION
+
+
+def test_i14_a_retry_that_fails_deletes_nothing_until_the_keep_is_taken_back(cluster: LocalCluster, run: Line) -> None:
+    file = cluster.files / "inv1.pdf"
+    job = "$G lease exec inv/1 --ttl 10s --cleanup file:path=inv1.pdf"
+    ran = shell(cluster, f"{job} --keep-resource -- touch {file}; {job} --keep-resource -- false")
+    assert ran.returncode == 1
+    assert "was kept" in ran.stderr
+    until(lambda: run.json("resource explain inv/1")["resource"] is None)
+    assert file.exists()
+    assert shell(cluster, f"{job} --unkeep -- true").returncode == 0
+    until(lambda: not file.exists())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("flags", [("--resume",), ()], ids=["resume", "default"])
+def test_i15_an_outage_of_six_ttls_deletes_nothing_under_a_running_command(tmp_path: Path, flags) -> None:
+    """The command ignores SIGTERM, so it runs on in either mode."""
+    with LocalCluster(tmp_path / "cluster") as cluster:
+        file, end, run = cluster.files / "work", tmp_path / "end", Line(cluster)
+        script = f"trap '' TERM; touch {file}; until [ -e {end} ]; do sleep 0.1; done; test -e {file}"
+        line = ("lease", "exec", "work", "--ttl", "4s", "--cleanup", "file:path=work", "--kill-after", "5m", *flags)
+        with start(cluster, *line, "--keep-resource", "--", "sh", "-c", script) as holding:
+            try:
+                until(file.exists)
+                for node in cluster.nodes:
+                    cluster.signal(node, signal.SIGKILL)
+                time.sleep(24)  # the outage
+                cluster.mend()
+                back_ms = run.json("status", exits=None)["clock_ms"]
+                until(lambda: run.json("status", exits=None)["clock_ms"] > back_ms + 10_000, period_s=0.5)
+                assert (holding.poll(), file.exists()) == (None, True)
+            finally:
+                end.touch()
+            _, told = holding.communicate(timeout=60)
+        assert holding.returncode == (0 if flags else Exit.PRECONDITION), told
+        assert run.json("resource explain work")["kept"] is bool(flags)
+        until(lambda: file.exists() is bool(flags))

@@ -1,14 +1,18 @@
 """Tokens, certificates and grants on the command line, over a real server."""
 
+import asyncio
 import datetime as dt
 import hashlib
 import json
+import subprocess
 from dataclasses import replace
 
 import pytest
 from structlog.testing import capture_logs
 
+from garbagetruck.cli import resource_import
 from garbagetruck.cluster.access.grants import Mode, new_token, proof_line
+from tests.cluster_fixtures.command_line import GARBAGETRUCK
 from tests.unit.api.stand import closed, stand
 from tests.unit.cli.running import as_printed, fields, output_of
 
@@ -48,6 +52,45 @@ async def test_a_token_comes_with_its_proof_and_is_saved_for_its_owner_alone(tmp
 @pytest.mark.parametrize("line", ["status", "watch", "lease list -A", "access who", "lease renew a", "cleanup pause"])
 async def test_without_a_token_the_exit_code_is_6(api, line):
     assert "--token-file" in await output_of(api, line, 6)
+
+
+@pytest.mark.parametrize(
+    ("line", "method"),
+    [
+        ("lease renew a", "BatchRenew"),
+        ("lease acquire a --ttl 1m", "Acquire"),
+        ("lease exec a --ttl 1m true", "Acquire"),
+        ("lease list --holder resizer", "ListLeases"),
+        ("lease release a --keep-resource", "BatchRelease"),
+        ("resource import lines", "BatchAcquire"),
+    ],
+)
+@pytest.mark.parametrize("token", ["empty", "missing"])
+async def test_i12_a_holder_without_a_usable_token_still_reaches_the_cluster(api, tmp_path, line, method, token):
+    (tmp_path / "empty").touch()
+    (tmp_path / "lines").write_text('{"resource": "a", "cleanup": "file:path=a"}')
+    arguments = [*GARBAGETRUCK, *line.split(), "--token-file", token, "--endpoints", f"127.0.0.1:{api.port}"]
+    if "exec" in line:  # it handles signals, which takes the main thread
+        assert (await asyncio.to_thread(subprocess.run, arguments, check=False)).returncode == 6
+    else:
+        assert "token" in await output_of(api, f"{line} --token-file {token}", 6)
+    assert any(each.endswith(f"/{method}") for each in api.tally.started)
+
+
+async def test_i12_a_refused_import_sends_every_batch(api, tmp_path, monkeypatch):
+    monkeypatch.setattr(resource_import, "BATCH_LINES_MAX", 1)
+    monkeypatch.setenv("GARBAGETRUCK_TOKEN", "two words")
+    (tmp_path / "lines").write_text(
+        json.dumps([{"resource": each, "cleanup": f"file:path={each}"} for each in "abcde"])
+    )
+    assert "--from-line 1" in await output_of(api, "resource import lines", 6)
+    assert sum(each.endswith("/BatchAcquire") for each in api.tally.started) == 5
+
+
+async def test_other_commands_send_nothing_with_an_empty_token_file(api, tmp_path):
+    (tmp_path / "empty").touch()
+    await output_of(api, "cleanup pause --token-file empty", 2)
+    assert api.tally.started == []
 
 
 async def test_the_file_beats_the_variable_and_no_message_shows_a_token(api, monkeypatch):

@@ -15,7 +15,7 @@ def test_a_cleanups_value_runs_to_the_end() -> None:
 @pytest.mark.parametrize("text", ["file:path=a,root=files", "store:bucket=media,key=a", "store:key=a, upload_id=7"])
 def test_a_second_parameter_behind_a_comma_is_no_part_of_the_first(text: str) -> None:
     """It would be a file called `a,root=files`, which nobody has, and the cleanup would find nothing."""
-    with pytest.raises(typer.BadParameter, match=r'write JSON for more than one: \{"handler": "(file|store)"'):
+    with pytest.raises(typer.BadParameter, match=r'write JSON for more than one: .\{"handler": "(file|store)"'):
         read_cleanups(text)
     assert read_cleanups("file:path=a,b=c") == [Cleanup("file", path="a,b=c")]
 

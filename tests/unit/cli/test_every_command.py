@@ -51,6 +51,7 @@ LISTS = {
     "snapshot list",
 }
 DANGEROUS = {
+    "namespace limits",
     "cleanup now",
     "namespace delete",
     "session close",

@@ -227,7 +227,7 @@ def test_nodes_that_do_not_answer_are_named() -> None:
 
 def test_who_lifts_a_pause_that_is_not_here_learns_where_to_look() -> None:
     """As after a restore, when the whole cluster is paused and its namespaces are not."""
-    assert "garbagetruck status shows what holds cleanups back" in described(
+    assert "`garbagetruck status --endpoints a:1,b:2` shows what holds cleanups back" in described(
         errors.PreconditionFailed("cleanups of namespace 'default' are not paused", reason="NOT_PAUSED")
     )
 

@@ -137,7 +137,9 @@ async def test_status_says_below_its_first_line_what_is_held_back_and_its_comman
     await output_of(api, "cleanup pause -n tenant")
     text = await output_of(api, "status")
     first, second, *_ = text.splitlines()
-    assert ": healthy" in first
+    assert ": cleanups are held back (paused, fleet brake, brake, breaker, dead letter), all nodes are up" in first
+    assert (await fields(api, "status"))["healthy"]
+    await output_of(api, "status --strict", 1)
     assert second == "held back: cleanups are paused in the whole cluster: incident-12"
     assert "within 1m" in text
     assert text.count("ends by itself in 23h59m") == 2
@@ -148,7 +150,7 @@ async def test_status_says_below_its_first_line_what_is_held_back_and_its_comman
         assert "file" in (await as_printed(each["look"])).stdout
         await as_printed(each["go_on"])
     api.gateway.apply(at_ms=HOUR_MS)
-    assert "held back" not in await output_of(api, "status")
+    assert ": healthy" in await output_of(api, "status --strict")
     assert len(api.gateway.machine.ready(10)) == 7
 
 

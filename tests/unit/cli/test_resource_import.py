@@ -22,7 +22,7 @@ from garbagetruck.cli.resource_import import (
 from garbagetruck.client import Cleanup, LeaseRequest, Unavailable, connect
 from garbagetruck.cluster.machine.model import Resource, ResourceState
 from tests.unit.api.stand import stand
-from tests.unit.cli.running import fields
+from tests.unit.cli.running import fields, output_of
 
 
 def read(*lines: object) -> list[ImportLine | BadLine]:
@@ -289,3 +289,28 @@ def test_a_step_that_is_done_is_not_imported_to_run_again():
 @pytest.mark.parametrize("more", [{"labels": {"a": "\udcff"}}, {"cleanup": "file:path=\udcff"}, {"grace_ms": 2**70}])
 def test_a_value_that_cannot_be_sent_fails_its_line_and_not_its_batch(more):
     assert list(map(type, read(listed("a", **more), line("😀")))) == [BadLine, ImportLine]
+
+
+@pytest.mark.parametrize("lines_per_page", [1, 100], ids=["listed", "looked up"])
+async def test_i1_only_its_own_trial_lease_spares_a_line(api, tmp_path, monkeypatch, lines_per_page):
+    monkeypatch.setattr(commands, "LINES_PER_PAGE", lines_per_page)
+    before = {"others": "--holder reader --ttl 8d", "short": "--holder me --ttl 10s", "trial": "--holder me --ttl 7d"}
+    for name, flags in before.items():
+        await output_of(api, f"lease acquire {name} {flags} --cleanup file:path={name}")
+    (tmp_path / "lines").write_text(json.dumps(list(map(line, before))))
+    for imported in (2, 0):
+        report = await fields(api, f"resource import {tmp_path}/lines --ttl 7d --holder me")
+        assert (report["imported"], report["already_there"]) == (imported, 3 - imported)
+    own = (await fields(api, "lease list --holder me"))["leases"]
+    assert sorted(each["resource"] for each in own if each["ttl_ms"] > 10_000) == list(before)
+
+
+async def test_names_from_find_get_one_warning(api, tmp_path):
+    (tmp_path / "lines").write_text(
+        json.dumps(
+            [line(name, cleanup=f"file:path={at}") for at, name in enumerate(("./a.jpg", "up/./b.jpg", "c./d", ".e/f"))]
+        )
+    )
+    said = await output_of(api, f"resource import {tmp_path}/lines")
+    assert said.count("Warning") == 1
+    assert "2 names with './', such as './a.jpg'. A lease on 'a.jpg' does not protect" in said

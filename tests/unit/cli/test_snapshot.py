@@ -226,7 +226,7 @@ def test_a_restore_reports_what_it_did_and_what_comes_next(folder: Path, config:
     )
     assert (reported["leases"], reported["resources"], reported["due"], reported["wait_ms"]) == (2, 3, 1, 60_000)
     assert "after entry 41, and n3 never got, is missing" in reported["may_be_missing"]
-    assert [step.split()[1] for step in reported["next"]] == ["serve", "status;", "cleanup", "member"]
+    assert [step.split()[1] for step in reported["next"]] == ["serve", "status", "cleanup", "member"]
     (snapshot,) = json.loads(run("verify", "--data-dir", tmp_path / "new", "-o", "json").stdout)["snapshots"]
     assert (snapshot["index"], snapshot["incarnation"], snapshot["leases"]) == (42, 2, 2)
 

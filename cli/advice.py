@@ -1,0 +1,69 @@
+"""Writes the commands that messages advise, so that they work as printed.
+
+A command carries the namespace, endpoints and credentials of the one that printed it, and is quoted for a shell.
+Without a terminal, one that would ask carries --yes.
+"""
+
+import os
+import re
+import shlex
+from collections.abc import Iterator
+
+from garbagetruck.cli.flags import CREDENTIALS, ENV_PREFIX, Invocation, can_ask
+
+TO_ERASE = "To erase what was kept, acquire it with its --cleanup and --unkeep, and release that lease."
+ASKING = ("resource unhold", "session close", "cleanup resume", "cleanup retry", "cleanup close-breaker")
+"""The advised commands that may ask first."""
+NAMESPACED = ("lease", "session", "resource", "cleanup", "watch")
+NAMED_IN_TEXT = re.compile(
+    r"`(?:garbagetruck )?"
+    r"((?:\w+ list|status|access who|cleanup (?:preview|resume|retry --retarget)|namespace limits|snapshot save)"
+    r"[\w ./=:-]*)`"
+)
+"""A command in one of the cluster's messages. Those that need a resource are only mentioned there."""
+
+
+def command_text(invocation: Invocation, words: str, *arguments: str) -> str:
+    """`words`: the command and its flags, quoted already. `arguments`: the names that it acts on."""
+    flags = " ".join(["garbagetruck", words, *_context(invocation, words)])
+    dashes = ["--"] if any(each.startswith("-") for each in arguments) else []
+    return " ".join([flags, *dashes, *map(quoted, arguments)])
+
+
+def advised(invocation: Invocation, words: str, *arguments: str) -> str:
+    """The same, for use within a sentence."""
+    return f"`{command_text(invocation, words, *arguments)}`"
+
+
+def completed(invocation: Invocation, text: str) -> str:
+    """Complete the commands in a text of the cluster, which does not know how its reader reaches it."""
+    return NAMED_IN_TEXT.sub(lambda found: advised(invocation, found[1]), text)
+
+
+def quoted(word: str) -> str:
+    """Quote for a shell. What a terminal must not get is escaped within `$'…'`."""
+    if word.isprintable():
+        return shlex.quote(word)
+    return "$'" + "".join(map(_escaped, word)) + "'"
+
+
+def _escaped(character: str) -> str:
+    if character.isprintable() and character not in "\\'":
+        return character
+    return "".join(f"\\x{byte:02x}" for byte in character.encode(errors="surrogateescape"))
+
+
+def _context(invocation: Invocation, words: str) -> Iterator[str]:
+    names_its_scope = {"-n", "-A", "--all-namespaces"}.intersection(words.split())
+    is_obvious = invocation.namespace == Invocation.namespace == _implied("namespace")
+    if words.startswith(NAMESPACED) and not names_its_scope and not is_obvious:
+        yield f"-n {quoted(invocation.namespace)}"
+    for name in ("endpoints", *CREDENTIALS):
+        if (value := getattr(invocation, name)) != _implied(name):
+            yield f"--{name.replace('_', '-')} {quoted(value)}"
+    if words.startswith(ASKING) and not can_ask():
+        yield "--yes"
+
+
+def _implied(name: str) -> str:
+    return os.environ.get(f"{ENV_PREFIX}_{name.upper()}") or getattr(Invocation, name)

@@ -1,0 +1,115 @@
+"""Keeps, and the order of `cleanup now`, as the command line shows them over a real server."""
+
+import json
+import shlex
+
+from garbagetruck.cluster.machine.model import ReportResult
+from garbagetruck.cluster.machine.operations import KeepCleanup, ReportCleanup
+from tests.support.orphans import claim
+from tests.unit.cli.running import as_printed, fields, names, output_of
+
+
+async def used(api, name, flags="", release=""):
+    """Lease a resource and release it. Returns the acquire's answer."""
+    lease = await fields(api, f"lease acquire {name} --ttl 1m {flags}")
+    await output_of(api, f"lease release {lease['id']} {release}")
+    return lease
+
+
+async def kept(api, name):
+    await used(api, name, f"--cleanup file:path={name}", "--keep-resource")
+
+
+def later(api):
+    api.gateway.apply(at_ms=api.gateway.clock_ms + 5_000)
+
+
+async def test_i14_an_acquire_says_what_was_kept_until_that_is_taken_back(api):
+    await kept(api, "inv/1")
+    line = "lease acquire inv/1 --ttl 1m --cleanup file:path=inv/1"
+    ran = await as_printed(f"garbagetruck {line} --endpoints 127.0.0.1:{api.port}")
+    assert [row.split()[-1] for row in ran.stdout.splitlines()] == ["KEPT", "yes"]
+    assert "will not be cleaned" in ran.stderr
+    assert (await fields(api, line))["kept"] is True
+    await output_of(api, "lease acquire inv/1 --ttl 1m --unkeep", 2)
+    assert (await fields(api, f"{line} --unkeep"))["kept"] is False
+
+
+async def test_a_cleanup_around_a_keep_gets_a_warning_and_status_names_it(api):
+    await kept(api, "inv/1")
+    assert "Warning: 'inv' will not be" in await output_of(api, "lease acquire inv --ttl 1s --cleanup file:path=inv")
+    later(api)
+    later(api)
+    assert "held back (contains kept)" in await output_of(api, "status --strict", 1)
+    (notice,) = (await fields(api, "status"))["cleanup"]["held_back"]
+    assert "inv" in (await as_printed(notice["look"])).stdout
+
+
+async def test_an_import_counts_what_was_kept(api, tmp_path):
+    for name in ("a", "b", "c/1"):
+        await kept(api, name)
+    (tmp_path / "lines").write_text(json.dumps([{"resource": each, "cleanup": f"file:path={each}"} for each in "abcd"]))
+    ran = await as_printed(f"garbagetruck resource import {tmp_path}/lines -o json --endpoints 127.0.0.1:{api.port}")
+    report = json.loads(ran.stdout)
+    assert (report["imported"], report["kept"], report["contains_kept"]) == (4, 2, 1)
+    assert [each.partition(",")[0] for each in ran.stderr.splitlines()] == ["Note: 2 lines", "Warning: 1 line"]
+
+
+async def test_explain_and_now_say_that_a_kept_thing_stays_and_how_to_erase_it(api):
+    await kept(api, "a")
+    assert (await fields(api, "resource explain a"))["kept"] is True
+    for line, exits in (
+        ("resource explain a", 0),
+        ("cleanup now a --reason r -y", 4),
+        ("cleanup now --all --dry-run", 0),
+    ):
+        assert "--unkeep" in await output_of(api, line, exits)
+
+
+async def test_i13_each_step_shows_its_outcome(api):
+    await kept(api, "blob")
+    await used(api, "copy", "--cleanup file:path=blob --cleanup file:path=row")
+    later(api)
+    seen = api.gateway.machine.resource("default", "copy")
+    api.gateway.apply(KeepCleanup("default", "copy", seen.generation, seen.revision, whole=False))
+    assert "file:/blob (kept) > file:/row" in await output_of(api, "resource get copy -o wide")
+    assert "file:/blob (kept)" in await output_of(api, "resource explain copy")
+    steps = (await fields(api, "resource get copy"))["steps"]
+    assert [each["outcome"] for each in steps] == ["kept", None]
+    await output_of(api, f"lease acquire other --ttl 1ms --cleanup {shlex.quote(json.dumps(steps))}", 1)
+    later(api)
+    api.gateway.apply(ReportCleanup("default", "copy", claim(api, "copy").token, ReportResult.DONE))
+    watch = "watch --from 1 --limit 1 --resource copy --type resource_forgotten"
+    assert "kept > deleted" in await output_of(api, watch)
+    assert (await fields(api, watch))["step_outcomes"] == ["kept", "deleted"]
+    assert "1 kept" in await output_of(api, "status")
+
+
+async def test_the_memory_of_keeps_is_shown_and_is_forgotten_only_on_confirmation(api):
+    await kept(api, "a")
+    assert "keeps: 1 remembered in 0.0 of 64 MiB, all since the cluster was founded" in await output_of(api, "status")
+    assert (await fields(api, "namespace get"))["usage"]["keeps"] == 1
+    assert (await fields(api, "namespace limits --keeps-mib-max 1"))["keeps_mib_max"] == 1
+    assert "will be forgotten" in await output_of(api, "namespace limits --keeps-mib-max 0", 2)
+    assert (await fields(api, "status"))["keeps"]["count"] == 1
+    await output_of(api, "namespace limits --keeps-mib-max 0 --yes")
+    assert (await fields(api, "namespace limits"))["keeps_mib_max"] == 0
+    assert "keeps: not remembered" in await output_of(api, "status")
+
+
+async def test_an_erasure_survives_a_hold_and_a_reader(api):
+    await used(api, "a", "--cleanup file:path=a --grace 30d")
+    await output_of(api, "resource hold a --reason audit --hold-id h")
+    await output_of(api, "cleanup now a --reason erasure --yes")
+    await used(api, "a", "--existing")
+    await output_of(api, "resource unhold a h --yes")
+    later(api)
+    assert await names(api, "cleanup list") == ["a"]
+
+
+async def test_the_headline_of_a_held_resource_promises_no_cleanup(api):
+    await output_of(api, "lease acquire a --ttl 1m --cleanup file:path=a")
+    await output_of(api, "resource hold a --reason audit")
+    headline = (await output_of(api, "resource explain a")).splitlines()[0]
+    assert "ends it is cleaned" not in headline
+    assert "held" in headline or "hold" in headline
