@@ -4,6 +4,7 @@
 // - A mutation that may have been applied is never reported as not applied.
 // - Only the given endpoints are called, so a token goes nowhere else.
 // - Once an incarnation of the cluster has answered, nodes of earlier ones count as unavailable.
+// - An endpoint that is unavailable again and again gets a new connection. Its address may lead to another node by now.
 "use strict";
 
 const { X509Certificate, randomInt, randomUUID } = require("node:crypto");
@@ -15,7 +16,7 @@ const { isDeepStrictEqual } = require("node:util");
 const grpc = require("@grpc/grpc-js");
 const protobuf = require("protobufjs/light");
 const { now } = require("./deadline");
-const { GarbageTruckError, invalid } = require("./error");
+const { GarbageTruckError, invalid, isDenied } = require("./error");
 
 const ATTEMPT_MS_MIN = 200;
 const ATTEMPT_MS_MAX = 2000;
@@ -23,8 +24,11 @@ const LAST_ATTEMPT_MS_MIN = 100; // a later retry would only make a known outcom
 const RETRY_DELAY_MS_MIN = 50;
 const RETRY_DELAY_MS_MAX = 1000;
 const CONNECT_MS_MAX = 5000;
+const RECONNECT_FAILURES_MIN = 2; // in a row
+const RECONNECT_MS_MIN = 100; // between two new connections to one endpoint
 const AVOID_MS = 10_000; // how long an endpoint that failed is not preferred, even as the leader
 const RELOAD_MS = 1000; // the credentials' files are read again before a call, at most this often
+const HEALTH_CHECK = "/grpc.health.v1.Health/Check";
 const CHANNEL_OPTIONS = {
   "grpc.enable_retries": 0,
   "grpc.enable_http_proxy": 0,
@@ -37,6 +41,7 @@ const CHANNEL_OPTIONS = {
 };
 // These refusals come before the request id is looked up, so they say nothing about an earlier attempt.
 const BEFORE_THE_LOG = /^(PERMISSION_DENIED|UNAUTHENTICATED|(MEMORY|STORAGE)_LOW|FEATURE_NOT_ENABLED|UNKNOWN_HANDLER)$/;
+const BUSY = /^(OVERLOADED|REQUEST_TABLE_FULL)$/; // a new connection would only add to the load
 const KINDS = {
   UNAVAILABLE: "unavailable",
   DEADLINE_EXCEEDED: "unavailable",
@@ -78,11 +83,16 @@ function errorOfCall(failure) {
   }
 }
 
-/** Whether a response's header, or a refusal's metadata, is of a later incarnation of the same cluster. */
-function follows(later, earlier) {
+/** Each of the two is a response's header, or a refusal's metadata. */
+function isSameCluster(one, other) {
   const cluster = (each) => each?.clusterId ?? each?.cluster_id;
+  return cluster(one) === cluster(other);
+}
+
+/** Whether `later` is of a later incarnation of the same cluster. */
+function follows(later, earlier) {
   const before = Number(earlier?.incarnation);
-  return cluster(later) === cluster(earlier) && before > 0 && Number(later?.incarnation) > before;
+  return isSameCluster(later, earlier) && before > 0 && Number(later?.incarnation) > before;
 }
 
 function unknownAfter(error) {
@@ -111,6 +121,8 @@ class Endpoint {
   #client;
   #successor;
   #connectingSince;
+  #failures = 0;
+  #resetAt = -Infinity;
 
   constructor(address) {
     this.address = address;
@@ -137,6 +149,7 @@ class Endpoint {
   reset() {
     this.#client?.close();
     this.#client = this.#connectingSince = undefined;
+    this.#resetAt = performance.now();
     this.use(this.#context);
   }
 
@@ -150,7 +163,7 @@ class Endpoint {
     }
     if (!isReady(this.#client)) {
       this.#connectingSince ??= performance.now();
-      const { failure } = await this.send("/grpc.health.v1.Health/Check", Buffer.alloc(0), new grpc.Metadata(), until);
+      const { failure } = await this.send(HEALTH_CHECK, Buffer.alloc(0), new grpc.Metadata(), until);
       if (failure && errorOfCall(failure).kind === "unavailable") {
         const advice = "is the cluster up, and do the port and the option tls agree?";
         throw new GarbageTruckError("unavailable", `cannot connect to ${this.address} (${failure.details}); ${advice}`);
@@ -165,11 +178,20 @@ class Endpoint {
     const same = (each) => each;
     return new Promise((resolve) => {
       client.makeUnaryRequest(path, same, same, bytes, metadata, options, (failure, response) => {
-        const isSilent = failure?.code === grpc.status.DEADLINE_EXCEEDED && this.#connectingSince === undefined;
-        if (isSilent && client === this.#client) this.reset();
+        if (client === this.#client) this.#judge(failure, path === HEALTH_CHECK);
         resolve({ failure, response });
       });
     });
+  }
+
+  /** Replace a connection that is silent or keeps failing. A cut-off node still passes the health check. */
+  #judge(failure, isHealthCheck) {
+    if (failure?.code === grpc.status.DEADLINE_EXCEEDED) {
+      if (this.#connectingSince === undefined) this.reset();
+    } else if (failure?.code === grpc.status.UNAVAILABLE && !BUSY.test(errorOfCall(failure).reason)) {
+      const isRepeated = ++this.#failures >= RECONNECT_FAILURES_MIN;
+      if (isRepeated && performance.now() - this.#resetAt > RECONNECT_MS_MIN) this.reset();
+    } else if (!isHealthCheck) this.#failures = 0;
   }
 }
 
@@ -190,18 +212,28 @@ class Connection {
     this.#warn = warn;
     this.#endpoints = options.endpoints.map((address) => new Endpoint(address));
     this.#current = this.#endpoints[randomInt(this.#endpoints.length)];
-    this.#readToken();
+    try {
+      this.#readToken();
+    } catch (error) {
+      if (!options.tokenFile) throw error;
+      // Calls are sent all the same, because their refusal tells the cluster that the holder is alive.
+      this.#warn(`${error.message}; until then calls are sent without a token`);
+    }
     this.#readTls();
   }
 
-  /** Returns `{ message, sent, firstSent }`: when the answered attempt, and the first that may count, were sent. */
-  async call(name, fields, timeoutMs = this.#options.timeoutMs) {
+  /**
+   * Returns `{ message, sent, firstSent }`: when the answered attempt, and the first that may count, were sent.
+   * `attemptMs` shortens the attempts, and the pauses between them to half of it.
+   */
+  async call(name, fields, timeoutMs = this.#options.timeoutMs, attemptMs = Infinity) {
     const method = api.lookup(`garbagetruck.v1.${name}`);
     const type = method.resolvedRequestType;
     const request = { namespace: this.#options.namespace, ...fields, requestId: fields.requestId || randomUUID() };
     const bytes = type.encode(type.fromObject(request)).finish();
     const count = this.#endpoints.length;
-    const shareMs = Math.min(count > 1 ? ATTEMPT_MS_MAX : Infinity, Math.max(ATTEMPT_MS_MIN, timeoutMs / (count + 1)));
+    const attemptMsMax = Math.min(attemptMs, count > 1 ? ATTEMPT_MS_MAX : Infinity);
+    const shareMs = Math.max(ATTEMPT_MS_MIN, Math.min(attemptMsMax, timeoutMs / (count + 1)));
     const deadline = performance.now() + timeoutMs;
     let uncertain;
     for (let failures = 1; ; failures++) {
@@ -215,15 +247,15 @@ class Connection {
         return { message: await this.#attempt(endpoint, method, bytes, until), sent, firstSent: uncertain ?? sent };
       } catch (error) {
         const isTooOld = error.reason === "REQUEST_TOO_OLD";
-        const isDenied = ["PERMISSION_DENIED", "UNAUTHENTICATED"].includes(error.reason);
-        if (isDenied && endpoint.isOutdated) endpoint.reset();
+        if (isDenied(error) && endpoint.isOutdated) endpoint.reset();
         // Each node has its own grants file, so another one may accept the next call.
-        if (error.kind !== "refused" || isTooOld || isDenied) this.#failed(endpoint);
-        if (!(error.kind === "unavailable" || isTooOld || (isDenied && isOutdated))) {
+        if (error.kind !== "refused" || isTooOld || isDenied(error)) this.#failed(endpoint);
+        if (!(error.kind === "unavailable" || isTooOld || (isDenied(error) && isOutdated))) {
           throw uncertain && BEFORE_THE_LOG.test(error.reason) ? unknownAfter(error) : error;
         }
         if (type.fields.requestId && ["", "OUTCOME_UNKNOWN"].includes(error.reason)) uncertain ??= sent;
-        const delayMs = failures % count ? 0 : Math.max(error.retryAfterMs ?? 0, retryDelayMs(failures / count));
+        const roundDelayMs = Math.min(attemptMs / 2, Math.max(error.retryAfterMs ?? 0, retryDelayMs(failures / count)));
+        const delayMs = failures % count ? 0 : roundDelayMs;
         // After REQUEST_TOO_OLD the cluster may have forgotten the id, and a retry could be applied a second time.
         if ((isTooOld && uncertain) || performance.now() + delayMs + LAST_ATTEMPT_MS_MIN > deadline) {
           throw uncertain ? unknownAfter(error) : error;
@@ -272,7 +304,7 @@ class Connection {
       try {
         reload.call(this);
       } catch (error) {
-        this.#warn(`${error.message}; the previous content stays in use`);
+        this.#warn(`${error.message}; the previous content, if any, stays in use`);
       }
     }
   }
@@ -305,4 +337,4 @@ class Connection {
   }
 }
 
-module.exports = { Connection, errorOf, follows, retryDelayMs };
+module.exports = { Connection, errorOf, follows, isSameCluster, retryDelayMs };

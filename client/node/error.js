@@ -20,4 +20,12 @@ function isOver(error) {
   return /^(LEASE|SESSION)_(ENDED|NOT_FOUND)$/.test(error.reason);
 }
 
-module.exports = { GarbageTruckError, invalid, isOver };
+function isDenied(error) {
+  return ["PERMISSION_DENIED", "UNAUTHENTICATED"].includes(error.reason);
+}
+
+function sessionIsOver() {
+  return new GarbageTruckError("lost", "the session is closed or lost; open another one");
+}
+
+module.exports = { GarbageTruckError, invalid, isDenied, isOver, sessionIsOver };

@@ -8,7 +8,7 @@ const METHODS = {
   Access: ["WhoAmI"],
   Cleanup: ["Settle"],
   Cluster: ["ListMembers"],
-  Lease: ["Acquire", "Renew", "BatchRenew", "Release"],
+  Lease: ["Acquire", "Renew", "BatchRenew", "Release", "BatchRelease"],
   Resource: ["GetResource"],
   Session: ["OpenSession", "RenewSession", "CloseSession"],
 };

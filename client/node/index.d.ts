@@ -17,7 +17,7 @@ export interface CallOptions {
 export interface ConnectOptions extends CallOptions {
   namespace?: string;
   token?: string;
-  /** Like the files of `tls`, it is read again while the client runs. */
+  /** Like the files of `tls`, it is read again while the client runs. If it is unusable, calls go without a token. */
   tokenFile?: string;
   /** Paths of PEM files. Without `authority`, those that Node.js trusts count. */
   tls?: boolean | { authority?: string; certificate?: string; key?: string };
@@ -32,20 +32,36 @@ export interface AcquireOptions extends CallOptions {
   /** Between the last lease and the cleanup. Default: the namespace's. */
   graceMs?: number;
   labels?: Record<string, string>;
-  /** For readers: fail with RESOURCE_NOT_FOUND unless the cluster tracks exactly this name. */
+  /** For readers: fail with RESOURCE_NOT_FOUND unless the cluster tracks exactly this name, or it was kept. */
   existing?: boolean;
+  /** Take back the keeps of the cleanup's targets, so that they are cleaned after the last lease. Needs `cleanup`. */
+  unkeep?: boolean;
   /** Repeating a call with the same id has one effect, and returns the same lease. */
   requestId?: string;
 }
 
+export interface SessionAcquireOptions extends AcquireOptions {
+  /** Aborts the acquire, which rejects with the signal's reason. It does not stop a body that has begun. */
+  signal?: AbortSignal;
+}
+
+export interface SessionOptions {
+  /** Default: `user@host`, or a name that the grant allows. */
+  holder?: string;
+  /** Default 10000. */
+  ttlMs?: number;
+  /** Past the deadline it is `inDoubt`, not lost. After an expiry it goes on, and takes its resources back. */
+  resume?: boolean;
+}
+
 export interface ReleaseOptions extends CallOptions {
-  /** The resource became permanent, and is never cleaned. */
+  /** Make the resource permanent. It is not cleaned until an acquire with `unkeep`. */
   keepResource?: boolean;
 }
 
 export interface Truck extends AsyncDisposable {
-  /** Open a session that renews itself. Defaults: `user@host` or a name that the grant allows; 10000 ms. */
-  session(options?: { holder?: string; ttlMs?: number }): Promise<Session>;
+  /** Open a session that renews itself. */
+  session(options?: SessionOptions): Promise<Session>;
   /** Take a lease without a session. `renewed` announces that you will renew it, so that it is not a timer. */
   acquire(
     resource: string,
@@ -58,7 +74,7 @@ export interface Truck extends AsyncDisposable {
 }
 
 export interface Held {
-  /** It may change after a restore. */
+  /** It may change with the session's events `restored` and `resumed`. */
   readonly id: string;
   readonly namespace: string;
   readonly holder: string;
@@ -67,38 +83,53 @@ export interface Held {
   readonly remainingMs: number;
   /** Whether it ended without having been released or closed here. It is current during synchronous work, too. */
   readonly lost: boolean;
+  /** Only with `resume`: its deadline has passed, and the cluster has not said yet whether it still holds. */
+  readonly inDoubt: boolean;
   /** Aborted when it is lost. Its reason is the error that the event `lost` carries. */
   readonly signal: AbortSignal;
 }
 
 export interface Lease extends Held, EventEmitter<{ lost: [GarbageTruckError] }> {
   readonly resource: string;
-  /** Higher than that of every earlier lease. Stamp what you create with it. It may rise after a restore. */
+  /** Higher than that of every earlier lease. Stamp what you create with it. It rises when `id` changes. */
   readonly fencingToken: number;
   readonly labels: Readonly<Record<string, string>>;
   /** Empty without a session. */
   readonly sessionId: string;
   /** If the lease created its resource: another one of nearly the same name, which it does not protect. */
   readonly similarResource: string;
+  /** The resource, or one of its targets, was kept and will not be cleaned. That does not say that it exists. */
+  readonly kept: boolean;
+  /** A target contains something that was kept, so the resource will not be cleaned. */
+  readonly containsKept: boolean;
   /** For a lease without a session. Returns `remainingMs`. */
   renew(options?: CallOptions): Promise<number>;
-  /** In a session, the heartbeat repeats a release that failed. With `keepResource`, the lease stays instead. */
+  /**
+   * In a session, the heartbeat repeats a release that failed. With `keepResource`, the lease stays instead.
+   * With `resume`, a keep waits for the end of an outage, unless you give `timeoutMs`.
+   */
   release(options?: ReleaseOptions): Promise<void>;
 }
 
-/** It keeps the process alive while it is open. `restored`: it goes on in a restored cluster. */
-export interface Session extends Held, AsyncDisposable, EventEmitter<{ lost: [GarbageTruckError]; restored: [] }> {
+/** `restored`: it goes on in a restored cluster. `resumed`: it had expired, and has taken back what was left. */
+export type SessionEvents = { lost: [GarbageTruckError]; restored: []; resumed: [] };
+
+/** It keeps the process alive while it is open. */
+export interface Session extends Held, AsyncDisposable, EventEmitter<SessionEvents> {
   /** Those that are neither released nor lost. */
   readonly leases: Lease[];
-  /** Take a lease that lives as long as the session, or until it is released. */
-  acquire(resource: string, options?: AcquireOptions): Promise<Lease>;
+  /**
+   * Take a lease that lives as long as the session, or until it is released. If the call rejects, it leaves no lease,
+   * unless you gave a `requestId` to repeat it with.
+   */
+  acquire(resource: string, options?: SessionAcquireOptions): Promise<Lease>;
   /** Hold a lease while `body` runs. `keepResource` applies only if it succeeds. Rejects if the lease was lost. */
   withLease<T>(
     resource: string,
-    options: AcquireOptions & ReleaseOptions,
+    options: SessionAcquireOptions & ReleaseOptions,
     body: (lease: Lease) => T | PromiseLike<T>,
   ): Promise<T>;
-  /** Release all its leases. It does nothing if the session is over. */
+  /** Release all its leases. Those of running bodies are lost, and then the cleanups wait for the rest of the TTL. */
   close(): Promise<void>;
 }
 

@@ -1,5 +1,5 @@
 // The client as a program sees it; index.d.ts documents it. This file checks arguments, hands the work to worker.js,
-// and judges each deadline itself, so a loss is reported even if that thread hangs. A loss is final.
+// and judges each deadline itself, so a loss or a doubt is reported even if that thread hangs. A loss is final.
 "use strict";
 
 const { EventEmitter } = require("node:events");
@@ -7,7 +7,7 @@ const path = require("node:path");
 const { inspect } = require("node:util");
 const { MessageChannel, Worker, receiveMessageOnPort } = require("node:worker_threads");
 const { CLOCK_CHECK_MS_MAX, OVERDUE, remainingMs } = require("./deadline");
-const { GarbageTruckError, invalid, isOver } = require("./error");
+const { GarbageTruckError, invalid, isOver, sessionIsOver } = require("./error");
 
 const ENDPOINTS_DEFAULT = "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103";
 const TIMEOUT_MS_DEFAULT = 5000;
@@ -25,8 +25,12 @@ const CLEANUP = [
   (value) => [value].flat().every((each) => TEXTS[1](each) && each.handler),
 ];
 const TLS = ["true, false, or an object of paths", (value) => FLAG[1](value) || isRecord(value)];
+const SIGNAL = ["an AbortSignal", (value) => value instanceof AbortSignal];
 const CALL = { timeoutMs: DURATION };
-const ACQUIRE = { ...CALL, cleanup: CLEANUP, graceMs: DURATION, labels: TEXTS, existing: FLAG, requestId: TEXT };
+const RESOURCE = { cleanup: CLEANUP, graceMs: DURATION, labels: TEXTS, existing: FLAG, unkeep: FLAG };
+const ACQUIRE = { ...CALL, ...RESOURCE, requestId: TEXT };
+const SESSION_ACQUIRE = { ...ACQUIRE, signal: SIGNAL };
+const SESSION = { holder: TEXT, ttlMs: DURATION, resume: FLAG };
 const RELEASE = { ...CALL, keepResource: FLAG };
 
 function isRecord(value) {
@@ -82,6 +86,8 @@ function settingsOf(given, options) {
 class Thread {
   /** The `State` of each open session and of its leases, by key. */
   states = new Map();
+  /** The promises of the sessions that are closing. */
+  closings = new Set();
   #worker;
   #port;
   #pending = new Map();
@@ -111,6 +117,11 @@ class Thread {
       this.#pending.set(number, { resolve: (result) => resolve(adopt(result)), reject });
       this.#port.ref();
     });
+  }
+
+  /** Send a command whose result does not matter. */
+  post(command, parameters) {
+    this.run(command, parameters).catch(() => {});
   }
 
   /** Take the renewals that arrived while the event loop was blocked. */
@@ -144,20 +155,26 @@ class State {
   abort = new AbortController();
   leases = new Set();
   ended = false;
+  /** Whether a body of `withLease` runs on this lease. */
+  isInBlock = false;
   #timer;
 
-  constructor(owner, thread, { record, deadline, key, session }) {
-    Object.assign(this, { owner, thread, record, deadline, key, session });
+  constructor(owner, thread, { record, deadline, key, session, resume = session?.resume, isInBlock = false }) {
+    Object.assign(this, { owner, thread, record, deadline, key, session, resume, isInBlock });
     if (key) thread.states.set(key, this);
     session?.leases.add(this);
-    if (session?.ended || record.endReason) this.lose("it was over before it was answered");
+    if (record.endReason) this.lose("it was over before it was answered");
   }
 
   get remainingMs() {
     this.thread.catchUp();
     const left = this.session?.remainingMs ?? remainingMs(this.deadline);
-    if (!left) this.lose(OVERDUE);
+    if (!left && !this.resume) this.lose(OVERDUE);
     return this.ended ? 0 : left;
+  }
+
+  get isActive() {
+    return this.remainingMs > 0 || !this.ended;
   }
 
   /** Report the loss when the deadline passes. */
@@ -189,7 +206,7 @@ class State {
     this.abort.abort(error);
     for (const lease of this.leases) lease.lose(`its session is lost: ${why}`);
     this.end();
-    if (!resource) this.thread.run("abandon", [this.key]).catch(() => {});
+    if (!resource) this.thread.post("session", [this.key, "overdue"]);
     setImmediate(() => this.owner.emit("lost", error));
   }
 }
@@ -222,9 +239,14 @@ class Held extends EventEmitter {
     return !this.remainingMs && states.get(this).abort.signal.aborted;
   }
 
+  get inDoubt() {
+    return !this.remainingMs && !states.get(this).ended;
+  }
+
   toJSON() {
-    const { id, resource, holder, fencingToken, remainingMs, lost } = this;
-    return { id, ...(resource && { resource, fencingToken }), holder, remainingMs: Math.floor(remainingMs), lost };
+    const { id, resource, holder, fencingToken, remainingMs, lost, inDoubt } = this;
+    const ofLease = resource && { resource, fencingToken };
+    return { id, ...ofLease, holder, remainingMs: Math.floor(remainingMs), lost, inDoubt };
   }
 
   [inspect.custom]() {
@@ -234,7 +256,8 @@ class Held extends EventEmitter {
 
 class Lease extends Held {
   constructor(thread, known) {
-    super(thread, known, ["resource", "fencingToken", "labels", "sessionId", "similarResource"]);
+    const answered = ["similarResource", "kept", "containsKept"];
+    super(thread, known, ["resource", "fencingToken", "labels", "sessionId", ...answered]);
   }
 
   async renew(options) {
@@ -254,11 +277,11 @@ class Lease extends Held {
       return state.end();
     }
     // If keeping fails, the lease goes on protecting the resource. Otherwise the heartbeat repeats the release.
-    const how = { keepResource, timeoutMs, repeat: !keepResource };
+    const how = { keepResource, timeoutMs };
     try {
       await state.thread.run("session", [state.session.key, "release", state.key, how], () => state.end());
     } finally {
-      if (how.repeat) state.end();
+      if (!keepResource) state.end();
     }
   }
 
@@ -284,36 +307,68 @@ class Session extends Held {
   }
 
   async acquire(resource, options) {
-    const request = acquireRequest(resource, checkOptions(options, ACQUIRE));
+    return this.#acquire(resource, checkOptions(options, SESSION_ACQUIRE), false);
+  }
+
+  /** An aborted acquire rejects at once. Its call goes on, and the lease that nobody waits for is discarded. */
+  async #acquire(resource, { signal, ...options }, isInBlock) {
+    const request = acquireRequest(resource, options);
     const session = states.get(this);
-    const key = session.thread.newKey();
-    const adopt = ({ record }) => new Lease(session.thread, { record, key, session });
-    return session.thread.run("session", [session.key, "acquire", key, request, request.timeoutMs], adopt);
+    const { thread } = session;
+    signal?.throwIfAborted();
+    if (!session.isActive) throw sessionIsOver();
+    const key = thread.newKey();
+    return new Promise((resolve, reject) => {
+      const abort = () => reject(signal.reason);
+      const adopt = ({ record }) => {
+        if (!signal?.aborted && !session.ended) return resolve(new Lease(thread, { record, key, session, isInBlock }));
+        thread.post("session", [session.key, "discard", key]);
+        reject(sessionIsOver());
+      };
+      signal?.addEventListener("abort", abort);
+      const answered = thread.run("session", [session.key, "acquire", key, request, isInBlock], adopt);
+      answered.catch(reject).finally(() => signal?.removeEventListener("abort", abort));
+    });
   }
 
   async withLease(resource, options, body) {
-    const { keepResource, ...others } = checkOptions(options, { ...ACQUIRE, ...RELEASE });
+    const { keepResource, ...others } = checkOptions(options, { ...SESSION_ACQUIRE, ...RELEASE });
     check("body", body, ["a function", (value) => typeof value === "function"]);
-    const lease = await this.acquire(resource, others);
+    const lease = await this.#acquire(resource, others, true);
     const { timeoutMs } = others;
     let result;
     try {
       lease.signal.throwIfAborted();
       result = await body(lease);
+      lease.signal.throwIfAborted();
     } catch (error) {
-      if (lease.remainingMs) await lease.release({ timeoutMs }).catch(() => {}); // the body's error matters more
+      await this.#leave(lease, { timeoutMs }).catch(() => {}); // the body's error matters more
       throw error;
     }
-    lease.signal.throwIfAborted();
-    await lease.release({ keepResource, timeoutMs });
+    if (states.get(lease).ended) await lease.release({ keepResource, timeoutMs }); // the body has released it
+    else await this.#leave(lease, { keepResource, timeoutMs });
     return result;
+  }
+
+  async #leave(lease, how) {
+    const state = states.get(lease);
+    state.isInBlock = false;
+    try {
+      await state.thread.run("session", [state.session.key, "leave", state.key, how], () => state.end());
+    } finally {
+      if (!how.keepResource) state.end();
+    }
   }
 
   async close() {
     const state = states.get(this);
-    if (!state.remainingMs) return;
+    const { thread, key } = state;
+    if (!state.isActive) return this.lost ? thread.post("session", [key, "abandon"]) : undefined;
+    for (const lease of state.leases) if (lease.isInBlock) lease.lose("its session was closed while it was in use");
     state.end();
-    await state.thread.run("session", [state.key, "close"]);
+    const closing = thread.run("session", [key, "close"]);
+    thread.closings.add(closing);
+    await closing.finally(() => thread.closings.delete(closing));
   }
 
   [asyncDispose]() {
@@ -329,9 +384,10 @@ class Truck {
   }
 
   async session(options) {
-    const { holder, ttlMs = SESSION_TTL_MS_DEFAULT } = checkOptions(options, { holder: TEXT, ttlMs: DURATION });
+    const { holder, ttlMs = SESSION_TTL_MS_DEFAULT, resume = false } = checkOptions(options, SESSION);
     const key = this.#thread.newKey();
-    return this.#thread.run("open", [key, { holder, ttlMs }], (known) => new Session(this.#thread, { ...known, key }));
+    const adopt = (known) => new Session(this.#thread, { ...known, key, resume });
+    return this.#thread.run("open", [key, { holder, ttlMs }, resume], adopt);
   }
 
   async acquire(resource, options) {
@@ -350,6 +406,7 @@ class Truck {
   async close() {
     const sessions = [...this.#thread.states.values()].filter((each) => !each.session);
     const results = await Promise.allSettled(sessions.map((each) => each.owner.close()));
+    await Promise.allSettled(this.#thread.closings);
     await this.#thread.stop("the client was closed");
     for (const result of results) if (result.status === "rejected") throw result.reason;
   }

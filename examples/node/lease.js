@@ -26,7 +26,7 @@ async function main() {
     tls: Object.values(tls).some(Boolean) ? tls : undefined,
   });
   try {
-    const session = await truck.session({ ttlMs: 10_000 });
+    const session = await truck.session({ ttlMs: 10_000, resume: true }); // it outlasts an outage of the cluster
     const cleanup = { handler: "file", path: "from-node.txt" };
     await session.withLease("uploads/from-node", { cleanup }, async (lease) => {
       console.log(`${lease.holder} acquired ${lease.resource} under fencing token ${lease.fencingToken}`);

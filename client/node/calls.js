@@ -1,0 +1,77 @@
+// The connection of the client's thread, and the calls that sessions and lone leases have in common.
+"use strict";
+
+const os = require("node:os");
+const { port } = require("node:worker_threads").workerData;
+const { Connection } = require("./connection");
+const { GarbageTruckError, isDenied } = require("./error");
+
+const ITEM_FIELDS_LEVEL = 7; // older nodes silently ignore `existing` and `cleanups`
+const ON_BEHALF_LEVEL = 7; // older nodes silently ignore `onBehalf`, and clean at once
+const BATCH_ITEMS_MAX = 1000;
+
+let connection;
+let hasCredentials;
+let holder;
+
+const tell = (message) => port.postMessage(message);
+const warn = (warning) => tell({ warning });
+const call = (...parameters) => connection.call(...parameters);
+const knowsOnBehalf = () => connection.featureLevel >= ON_BEHALF_LEVEL;
+
+function connect(options) {
+  connection = new Connection(options, warn);
+  hasCredentials = Boolean(options.token || options.tokenFile || options.tls);
+}
+
+function* chunks(items, size = BATCH_ITEMS_MAX) {
+  for (let start = 0; start < items.length; start += size) yield items.slice(start, start + size);
+}
+
+function userName() {
+  try {
+    return os.userInfo().username;
+  } catch {
+    return process.getuid(); // a container's user may have no name
+  }
+}
+
+/** `user@host`, or under a grant a name that it allows. */
+async function defaultHolder() {
+  if (holder) return holder;
+  const name = `${userName()}@${os.hostname()}`;
+  try {
+    const allowed = (hasCredentials && (await call("AccessService.WhoAmI", {})).message.grant?.holders) || [];
+    holder = allowed.find((each) => each.endsWith("*"))?.slice(0, -1).concat(name) ?? allowed[0] ?? name;
+  } catch (error) {
+    if (!isDenied(error)) throw error; // the caller's own call is still sent: its refusal is a sign of life
+  }
+  return holder ?? name;
+}
+
+async function acquire(request, timeoutMs) {
+  if ((request.existing || request.cleanups) && connection.featureLevel < ITEM_FIELDS_LEVEL) {
+    const { message } = await call("ClusterService.ListMembers", {}, timeoutMs).catch((error) => {
+      if (!isDenied(error)) throw error;
+      return {}; // as above; a node that checks credentials also knows these fields
+    });
+    if (message && !(message.header?.featureLevel >= ITEM_FIELDS_LEVEL)) {
+      const feature = request.existing ? "existing" : "a list of cleanups";
+      const text = `${feature} needs feature level ${ITEM_FIELDS_LEVEL}; upgrade every node of the cluster first`;
+      throw new GarbageTruckError("refused", text, { reason: "FEATURE_NOT_ENABLED" });
+    }
+  }
+  if (!request.sessionId) request.holder ||= await defaultHolder();
+  const { message, firstSent } = await call("LeaseService.Acquire", request, timeoutMs);
+  if (!request.generation) warnAbout(message.lease, request);
+  return { record: message.lease, deadline: { sent: firstSent, ms: message.lease.remainingMs } };
+}
+
+function warnAbout({ resource, similarResource, kept, containsKept }, { cleanup, cleanups }) {
+  const [name, similar] = [resource, similarResource].map((each) => JSON.stringify(each));
+  if (similarResource) warn(`the lease made a new resource ${name} and does not protect ${similar}`);
+  if (kept && (cleanup || cleanups)) warn(`${name} was kept, and what was kept is not cleaned; unkeep takes that back`);
+  if (containsKept) warn(`${name} contains something that was kept, so it is not cleaned; unkeep takes that back`);
+}
+
+module.exports = { acquire, call, chunks, connect, defaultHolder, knowsOnBehalf, tell, warn };

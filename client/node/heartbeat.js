@@ -1,0 +1,410 @@
+// Keeps one session and its leases alive. A block is a running body of `withLease`.
+//
+// - Without `resume`, the session is lost at its deadline. Heartbeats still go on while a block is open (I15).
+// - With `resume`, only the cluster ends it. If it has expired, another one takes each resource back.
+// - An acquire that fails or is aborted leaves no lease, unless its caller chose the request id to repeat it (I15).
+// - A new session or a restored cluster extends the deadline only once it knows every lease.
+"use strict";
+
+const { randomUUID } = require("node:crypto");
+const { setTimeout: sleep } = require("node:timers/promises");
+const { acquire, call, chunks, defaultHolder, knowsOnBehalf, tell, warn } = require("./calls");
+const { errorOf, follows, isSameCluster, retryDelayMs } = require("./connection");
+const { CLOCK_CHECK_MS_MAX, OVERDUE, remainingMs } = require("./deadline");
+const { GarbageTruckError, isOver, sessionIsOver } = require("./error");
+const { Strays } = require("./strays");
+
+const BEAT_SHARE_MIN = 0.28; // heartbeats are a random share of the TTL apart, which leaves time for two more tries
+const BEAT_SHARE_MAX = 1 / 3;
+const ATTEMPT_SHARE = 1 / 6; // of the TTL, for one attempt of a heartbeat: there is time to leave a cut-off node
+const CHORE_SHARE = 0.15; // of the TTL, for finding leases that ended, and again for repeating releases
+const CALLS_AT_ONCE_MAX = 32;
+const NOT_ABOUT_THE_LEASE = /^(SESSION_.*|REQUEST_TOO_OLD|PERMISSION_DENIED|UNAUTHENTICATED|(MEMORY|STORAGE)_LOW)$/;
+
+const mayHaveApplied = (error) => ["outcome-unknown", "server-fault"].includes(error.kind);
+
+class Heartbeat {
+  #key;
+  #resume;
+  #record;
+  #deadline;
+  #incarnation;
+  #announcedId;
+  #strays;
+  /**
+   * By key: `{ key, record, request, isBlock, releases, leaving, unused }`. `releases` are those in flight. `leaving`:
+   * a release may have been applied. `unused`: its release failed, and the heartbeat repeats it.
+   */
+  #leases = new Map();
+  #changesBegun = 0;
+  #changesEnded = 0;
+  #mayCountOthers = false;
+  #mayLackLeases = false;
+  #renewing;
+  #wasOverdue = false;
+  #backSinceMs;
+  #isClosing = false;
+  #isStopped = false;
+
+  constructor(key, resume) {
+    [this.#key, this.#resume] = [key, resume];
+  }
+
+  async open(request) {
+    request.holder ||= await defaultHolder();
+    const { message, firstSent } = await call("SessionService.OpenSession", request);
+    this.#use(message.session);
+    [this.#incarnation, this.#announcedId] = [message.header, message.session.id];
+    this.#deadline = { sent: firstSent, ms: message.session.remainingMs };
+    return { record: this.#record, deadline: this.#deadline };
+  }
+
+  #use(record) {
+    this.#record = record;
+    this.#strays = new Strays(record.id, record.ttlMs * BEAT_SHARE_MAX);
+  }
+
+  // -- The program's commands -----------------------------------------------------------------------------------------
+
+  async acquire(key, request, isBlock) {
+    if (this.#isLost || this.#isClosing) throw sessionIsOver();
+    const record = await this.#change(() => this.#acquire(request, request.timeoutMs));
+    if (record.endReason) return { record };
+    this.#leases.set(key, { key, record, request, isBlock, releases: new Set() });
+    this.#mayLackLeases ||= record.sessionId !== this.#record.id; // the answer is older than this session
+    if (this.#resume && (this.#mayLackLeases || !this.#remainingMs)) await this.#renew().catch(() => {});
+    if (!this.#leases.has(key)) throw new GarbageTruckError("lost", "the lease ended before it was answered");
+    return { record: this.#leases.get(key).record };
+  }
+
+  /** The program never got this lease. */
+  discard(key) {
+    const lease = this.#leases.get(key);
+    this.#leases.delete(key);
+    if (lease?.request.requestId) this.#mayCountOthers = true;
+    else if (lease) this.#strays.addLease(lease.record.id);
+  }
+
+  /** With `resume`, a keep waits for the end of an outage, unless it has a timeout of its own. */
+  async release(key, how) {
+    const isPatient = how.keepResource && how.timeoutMs === undefined;
+    for (let failures = 1; ; failures++) {
+      try {
+        return await this.#release(key, how);
+      } catch (error) {
+        if (!isPatient || !this.#outlasts(error) || this.#isClosing) throw error;
+      }
+      await sleep(retryDelayMs(failures));
+    }
+  }
+
+  /** End a block. A release without a keep that fails is left to the heartbeat. */
+  async leave(key, how) {
+    const lease = this.#held(key);
+    try {
+      if (this.#isLost && !this.#remainingMs && !how.keepResource) lease.unused = true; // the cluster is still away
+      else await this.release(key, how);
+    } catch (error) {
+      if (how.keepResource || !this.#outlasts(error)) throw error;
+    } finally {
+      lease.isBlock = false;
+    }
+  }
+
+  /** The program has seen the deadline pass, although an answer may have arrived here in time. */
+  overdue() {
+    this.#wasOverdue = true;
+  }
+
+  /** Stop the heartbeats of a lost session, so that it expires. */
+  abandon() {
+    this.#isStopped = true;
+  }
+
+  /** Releases in flight end first, because one may be a keep. The cleanups wait for the TTL if a block is open. */
+  async close() {
+    this.#isClosing = true;
+    const leases = [...this.#leases.values()];
+    const hadBlock = leases.some((lease) => lease.isBlock && !lease.releases.size);
+    const releases = await Promise.allSettled(leases.flatMap((lease) => [...lease.releases]));
+    this.#isStopped = true;
+    const isInUse = hadBlock || releases.some((each) => each.status === "rejected");
+    if (isInUse && !knowsOnBehalf()) return;
+    const onBehalf = isInUse || this.#strays.size > 0 || this.#changesBegun > this.#changesEnded;
+    try {
+      await this.#change(() => call("SessionService.CloseSession", { sessionId: this.#record.id, onBehalf }));
+    } catch (error) {
+      if (!(this.#resume && isOver(error))) throw error;
+    }
+  }
+
+  #held(key) {
+    if (!this.#leases.has(key)) throw new GarbageTruckError("lost", "the lease has ended already");
+    return this.#leases.get(key);
+  }
+
+  // -- Calls that change the number of leases -------------------------------------------------------------------------
+
+  /** If the call meets a restored cluster or an expired session, register everything anew and repeat it. */
+  async #change(change) {
+    const incarnation = this.#incarnation;
+    this.#changesBegun++;
+    try {
+      return await change().catch(async (error) => {
+        if (!this.#isMendable(error, incarnation)) throw error;
+        this.#mayLackLeases = true;
+        while (this.#mayLackLeases) await this.#renew();
+        return change();
+      });
+    } finally {
+      this.#changesEnded++;
+    }
+  }
+
+  #isMendable(error, incarnation) {
+    return follows(error.metadata, incarnation) || this.#isResumable(error);
+  }
+
+  /** Whether the error is about an expiry, and this session goes on after one. An operator's close is final. */
+  #isResumable({ reason, metadata }) {
+    if (!this.#resume || this.#isStopped) return false;
+    if (reason === "SESSION_NOT_FOUND") return isSameCluster(metadata, this.#incarnation); // it ended long ago
+    return ["expired", "session_expired"].includes(metadata?.end_reason);
+  }
+
+  /** Whether a later attempt may succeed, and this session waits for that. */
+  #outlasts(error) {
+    return this.#resume && (["outcome-unknown", "unavailable"].includes(error.kind) || this.#isResumable(error));
+  }
+
+  async #acquire(request, timeoutMs) {
+    const strays = this.#strays;
+    const [requestId, uniqueRequestId] = [request.requestId || randomUUID(), !request.requestId];
+    try {
+      return (await acquire({ ...request, sessionId: this.#record.id, requestId, uniqueRequestId }, timeoutMs)).record;
+    } catch (error) {
+      if (mayHaveApplied(error) && uniqueRequestId) strays.addAcquire(requestId);
+      this.#mayCountOthers ||= mayHaveApplied(error);
+      throw error;
+    }
+  }
+
+  /** If keeping fails, the lease goes on protecting the resource. Otherwise the heartbeat repeats the release. */
+  async #release(key, { keepResource, timeoutMs }) {
+    const lease = this.#held(key);
+    const releasing = this.#change(() => this.#sendRelease(this.#held(key), keepResource, timeoutMs));
+    lease.releases.add(releasing);
+    try {
+      await releasing;
+      this.#leases.delete(key);
+    } catch (error) {
+      lease.unused ||= !keepResource;
+      if (isOver(error) && !this.#isMendable(error, this.#incarnation)) this.#lose(lease, error.message);
+      throw error;
+    } finally {
+      lease.releases.delete(releasing);
+    }
+  }
+
+  async #sendRelease(lease, keepResource, timeoutMs) {
+    const wasLeaving = lease.leaving;
+    lease.leaving = true;
+    try {
+      await call("LeaseService.Release", { leaseId: lease.record.id, keepResource }, timeoutMs);
+    } catch (error) {
+      lease.leaving = wasLeaving || mayHaveApplied(error);
+      this.#mayCountOthers ||= mayHaveApplied(error);
+      throw error;
+    }
+  }
+
+  // -- Heartbeats -----------------------------------------------------------------------------------------------------
+
+  get #remainingMs() {
+    return remainingMs(this.#deadline);
+  }
+
+  get #isLost() {
+    if (!this.#resume && !this.#wasOverdue && !this.#remainingMs) {
+      this.#wasOverdue = true;
+      tell({ key: this.#key, lost: OVERDUE });
+    }
+    return this.#wasOverdue;
+  }
+
+  get #isNeeded() {
+    return !this.#isStopped && (!this.#isLost || [...this.#leases.values()].some((lease) => lease.isBlock));
+  }
+
+  /** How long a heartbeat's call may take. */
+  get #timeoutMs() {
+    return this.#remainingMs || this.#record.ttlMs * (1 - BEAT_SHARE_MAX);
+  }
+
+  /** Returns when the session is over, or nothing needs it any more. */
+  async keepAlive() {
+    const { ttlMs } = this.#record;
+    let failures = 0;
+    while (this.#isNeeded) {
+      const share = BEAT_SHARE_MIN + Math.random() * (BEAT_SHARE_MAX - BEAT_SHARE_MIN);
+      const earlyMs = this.#remainingMs - ttlMs * (1 - share);
+      if (earlyMs > 0) {
+        await sleep(Math.min(earlyMs, CLOCK_CHECK_MS_MAX));
+        continue;
+      }
+      try {
+        await this.#tidy(await this.#renew());
+        failures = 0;
+      } catch (error) {
+        if (isOver(error) && !this.#isResumable(error)) {
+          this.#isStopped = true;
+          return tell({ key: this.#key, lost: error.message });
+        }
+        warn(`session ${this.#record.id}: heartbeat failed: ${error.message}`);
+        await sleep(Math.min(retryDelayMs(++failures), (ttlMs * ATTEMPT_SHARE) / 2));
+      }
+    }
+  }
+
+  /** Concurrent callers share one renewal. Returns whether the cluster's count shows that no lease has ended. */
+  #renew() {
+    this.#renewing ??= this.#renewOnce().finally(() => (this.#renewing = undefined));
+    return this.#renewing;
+  }
+
+  async #renewOnce() {
+    const endedBefore = this.#changesEnded;
+    let answer;
+    try {
+      answer = await this.#call("SessionService.RenewSession", { sessionId: this.#record.id });
+    } catch (error) {
+      const isRestored = error.reason === "SESSION_NOT_FOUND" && follows(error.metadata, this.#incarnation);
+      if (!isRestored && !this.#isResumable(error)) throw error;
+      this.#use((await this.#call("SessionService.OpenSession", this.#record)).message.session);
+      this.#mayLackLeases = true;
+      return this.#renewOnce();
+    }
+    const { header, leaseCount, remainingMs: ms } = answer.message;
+    if (this.#mayLackLeases || follows(header, this.#incarnation)) {
+      await this.#register(header);
+      return this.#renewOnce();
+    }
+    if (!this.#incarnation?.incarnation) this.#incarnation = header;
+    const deadline = { sent: answer.sent, ms };
+    if (this.#isLost) this.#dropLost(header?.clockMs ?? 0);
+    else tell({ key: this.#key, deadline });
+    this.#deadline = deadline;
+    return leaseCount === this.#leases.size && this.#changesBegun === endedBefore && !this.#mayCountOthers;
+  }
+
+  /** Find the leases that an operator ended, and release what nobody uses. The next heartbeat repeats what fails. */
+  async #tidy(isComplete) {
+    const timeoutMs = this.#record.ttlMs * CHORE_SHARE;
+    this.#strays.release();
+    if (!isComplete) await this.#findMissing(timeoutMs).catch(() => {});
+    const unused = [...this.#leases.values()].filter((lease) => lease.unused).slice(0, CALLS_AT_ONCE_MAX);
+    await Promise.allSettled(unused.map((lease) => this.#release(lease.key, { timeoutMs })));
+  }
+
+  /** Release the lost leases without a block when they would have expired: one TTL after the cluster is back. */
+  #dropLost(clockMs) {
+    this.#backSinceMs ??= clockMs;
+    if (clockMs - this.#backSinceMs < this.#record.ttlMs) return;
+    for (const { key, record, isBlock, releases } of this.#leases.values()) {
+      if (!isBlock && !releases.size && this.#leases.delete(key)) this.#strays.addLease(record.id, { onBehalf: false });
+    }
+  }
+
+  #call(method, request) {
+    return call(method, request, this.#timeoutMs, this.#record.ttlMs * ATTEMPT_SHARE);
+  }
+
+  #lose(lease, lost) {
+    this.#leases.delete(lease.key);
+    tell({ key: lease.key, lost });
+  }
+
+  // -- After an expiry or a restore -----------------------------------------------------------------------------------
+
+  /** Acquire what the cluster with this header lacks. It can be repeated after any failure. */
+  async #register(header) {
+    this.#mayLackLeases = false;
+    try {
+      for (const some of chunks(await this.#findMissing(this.#timeoutMs), CALLS_AT_ONCE_MAX)) {
+        const results = await Promise.allSettled(some.map((acquireAgain) => acquireAgain()));
+        for (const result of results) if (result.status === "rejected") throw result.reason;
+      }
+    } catch (error) {
+      this.#mayLackLeases = true;
+      throw error;
+    }
+    const isRestored = follows(header, this.#incarnation);
+    if (isRestored) this.#incarnation = header;
+    else if (this.#announcedId === this.#record.id) return;
+    this.#announcedId = this.#record.id;
+    tell({ key: this.#key, record: this.#record, event: isRestored ? "restored" : "resumed" });
+  }
+
+  /** Report the leases that have ended. For each one that may go on, return the function that acquires it again. */
+  async #findMissing(timeoutMs) {
+    const until = performance.now() + timeoutMs;
+    const missing = [];
+    for (const some of chunks([...this.#leases.values()].filter((lease) => lease.isBlock || !this.#isLost))) {
+      const leaseIds = some.map((lease) => lease.record.id);
+      const { message } = await call("LeaseService.BatchRenew", { leaseIds }, until - performance.now());
+      for (const { index, status } of message.errors) {
+        const [lease, error] = [some[index], errorOf(status)];
+        if (!isOver(error)) throw error;
+        if (lease.record.id !== leaseIds[index]) continue;
+        const isUnknown = error.reason === "LEASE_NOT_FOUND";
+        const isOfEarlierSession = lease.record.sessionId !== this.#record.id;
+        if (isUnknown && follows(message.header, this.#incarnation)) {
+          if (!lease.leaving) missing.push(() => this.#acquireAnew(lease));
+        } else if (!lease.unused && (this.#isResumable(error) || (this.#resume && isUnknown && isOfEarlierSession))) {
+          missing.push(() => this.#takeBack(lease));
+        } else if (!lease.leaving || lease.unused) this.#lose(lease, error.message);
+      }
+    }
+    return missing;
+  }
+
+  /** The cluster grants this only if nothing of the resource can have been deleted. */
+  async #takeBack(lease) {
+    const { resource, labels, generation } = lease.record;
+    const why = "its session expired, and it could not be taken back";
+    if (!generation) return this.#lose(lease, `${why}: upgrade every node of the cluster first`);
+    await this.#replace(lease, { resource, labels, generation, existing: true }, why);
+  }
+
+  /** A restore lost the lease. It may have lost the resource or its keep, too, and a reader still needs its lease. */
+  async #acquireAnew(lease) {
+    const found = await this.#call("ResourceService.GetResource", lease.request).catch((error) => {
+      if (error.reason !== "RESOURCE_NOT_FOUND") throw error;
+    });
+    const { state, keptBy } = found?.message.resource ?? {};
+    if (state === "RESOURCE_STATE_CLEANED") {
+      return this.#lose(lease, "the resource was cleaned before the restored cluster knew of the lease");
+    }
+    const { resource, labels, graceMs, cleanup, cleanups } = lease.request;
+    const request = { resource, labels, graceMs, ...(!keptBy && !lease.record.kept && { cleanup, cleanups }) };
+    await this.#replace(lease, request, "the restored cluster did not know it, and it could not be acquired again");
+  }
+
+  async #replace(lease, request, why) {
+    let record;
+    try {
+      record = await this.#acquire(request, this.#timeoutMs);
+    } catch (error) {
+      if (error.kind !== "refused" || NOT_ABOUT_THE_LEASE.test(error.reason)) throw error;
+      return this.#lose(lease, `${why}: ${error.message}`);
+    }
+    if (request.generation && record.generation !== request.generation) {
+      this.#lose(lease, `${why}: the node that answered is too old to check that it is the same resource`);
+    }
+    if (!this.#leases.has(lease.key)) return this.#strays.addLease(record.id);
+    Object.assign(lease, { record, leaving: false });
+    tell({ key: lease.key, record });
+  }
+}
+
+module.exports = { Heartbeat };
