@@ -56,7 +56,8 @@ from garbagetruck.cluster.node.local.supervisor import up
 if sys.argv[4]:
     storage = {"kind": "directory", "folder": sys.argv[4]}
     supervisor.database = lambda *_: nullcontext(storage)
-options = UpOptions(data_dir=Path(sys.argv[1]), base_port=int(sys.argv[2]), nodes=int(sys.argv[3]))
+handlers = Path(sys.argv[5]) if sys.argv[5] else None
+options = UpOptions(data_dir=Path(sys.argv[1]), base_port=int(sys.argv[2]), nodes=int(sys.argv[3]), handlers=handlers)
 sys.exit(up(options, new_cluster_id="tests"))
 """
 
@@ -143,12 +144,14 @@ class LocalCluster:
         spare: int = 0,
         environ: Mapping[str, str] = MappingProxyType({}),
         storage: Path | None = None,
+        handlers: Path | None = None,
     ) -> None:
         """`spare`: how many nodes may be added later. `environ` is added to that of the nodes.
-        `storage`: where they keep copies outside of themselves.
+        `storage`: where they keep copies outside of themselves. `handlers`: a file with further handlers.
         """
         self._environ = environ
         self._storage = storage
+        self._handlers = handlers
         self.folder = folder
         self.size = nodes
         self.base_port = free_base_port(nodes + spare)
@@ -179,8 +182,9 @@ class LocalCluster:
 
     def start(self) -> None:
         """Run `up` until it says `ready`; again on the same folder after a `stop`."""
+        arguments = (self.folder, self.base_port, self.size, self._storage or "", self._handlers or "")
         self._supervisor = subprocess.Popen(
-            [sys.executable, "-c", UP, str(self.folder), str(self.base_port), str(self.size), str(self._storage or "")],
+            [sys.executable, "-c", UP, *map(str, arguments)],
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             text=True,

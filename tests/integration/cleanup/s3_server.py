@@ -43,7 +43,8 @@ _PORTS = (
 class S3Server:
     """One server, one node of everything."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, **variables: str) -> None:
+        self._variables = variables
         self._folder = folder
         self._process: subprocess.Popen[bytes] | None = None
         self._ports: dict[str, int] = {}
@@ -79,7 +80,7 @@ class S3Server:
             self._process = subprocess.Popen(
                 command,
                 cwd=self._folder,
-                env=environment | variables,
+                env=environment | variables | self._variables,
                 stdout=log,
                 stderr=log,
                 start_new_session=True,

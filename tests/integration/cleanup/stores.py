@@ -80,14 +80,14 @@ class Bucket:
 
 
 @asynccontextmanager
-async def bucket_of(server: S3Server, *, versioned: bool) -> AsyncIterator[Bucket]:
+async def bucket_of(server: S3Server, *, versioned: bool, name: str = "") -> AsyncIterator[Bucket]:
     """A new bucket of a server. It is left behind: the server's folder goes as a whole."""
     # A server that has just started answers before it can store anything.
     config = AioConfig(s3={"addressing_style": "path"}, proxies={}, retries={"total_max_attempts": 7})
     keys = {"aws_access_key_id": ACCESS_KEY_ID, "aws_secret_access_key": SECRET_ACCESS_KEY}
     context = get_session().create_client("s3", region_name="us-east-1", endpoint_url=server.url, config=config, **keys)
     async with context as client:
-        name = f"b-{secrets.token_hex(6)}"
+        name = name or f"b-{secrets.token_hex(6)}"
         await client.create_bucket(Bucket=name)
         bucket = Bucket(client, server.url, name)
         if versioned:
