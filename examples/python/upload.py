@@ -6,7 +6,8 @@ Usage, with a cluster whose `file` handler owns FOLDER, as `up` sets it up:
     python examples/python/upload.py 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 data/files
 
 It takes a lease *before* it writes each file, so that a crash in between orphans nothing. The first file becomes
-permanent; the second is given back, and the cluster deletes it a few seconds later.
+permanent; the second is given back, and the cluster deletes it a few seconds later. With `resume`, its
+session outlasts an outage of the cluster.
 """
 
 import asyncio
@@ -26,13 +27,13 @@ async def wait_until_cleaned(truck: Truck, resource: str) -> None:
 async def main(endpoints: str, folder: Path) -> None:
     async with (
         garbagetruck.connect(endpoints) as truck,
-        truck.session(holder="uploader", ttl=10.0) as session,
+        truck.session(holder="uploader", ttl=10.0, resume=True) as session,
         asyncio.TaskGroup() as tasks,
     ):
         cleanup = garbagetruck.Cleanup("file", path="permanent.txt")
         async with session.lease("uploads/permanent", cleanup=cleanup, keep_resource=True) as lease:
             (folder / "permanent.txt").write_text(f"made under token {lease.fencing_token}\n")
-        print("uploads/permanent is off the books: it stays")
+        print("uploads/permanent is kept: it stays")
 
         cleaned = tasks.create_task(wait_until_cleaned(truck, "uploads/temporary"))
         cleanup = garbagetruck.Cleanup("file", path="temporary.txt")

@@ -94,7 +94,7 @@ class ProcessingService:
 async def serve_processing(around: Surroundings, journal: Journal) -> None:
     async with (
         garbagetruck.connect(around.endpoints, timeout=CALL_TIMEOUT_S) as truck,
-        truck.session(holder=around.name, ttl=SESSION_TTL_S) as session,
+        truck.session(holder=around.name, ttl=SESSION_TTL_S, resume=True) as session,
         asyncio.TaskGroup() as tasks,
     ):
         tasks.create_task(keep_noting_life(journal, session))

@@ -82,7 +82,7 @@ async def serve_uploads(around: Surroundings, journal: Journal) -> None:
     async with AsyncExitStack() as stack:
         truck = await stack.enter_async_context(garbagetruck.connect(around.endpoints, timeout=CALL_TIMEOUT_S))
         web = await stack.enter_async_context(aiohttp.ClientSession())
-        session = await stack.enter_async_context(truck.session(holder=around.name, ttl=SESSION_TTL_S))
+        session = await stack.enter_async_context(truck.session(holder=around.name, ttl=SESSION_TTL_S, resume=True))
         tasks = await stack.enter_async_context(asyncio.TaskGroup())
         tasks.create_task(keep_noting_life(journal, session))
         service = UploadService(around, journal, session, web)
