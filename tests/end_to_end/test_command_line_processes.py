@@ -186,6 +186,7 @@ def test_i1_the_guardian_ends_the_command_of_a_stopped_wrapper(cluster: LocalClu
     assert holding.returncode == Exit.PRECONDITION
 
 
+@pytest.mark.long
 def test_i14_a_retry_that_fails_deletes_nothing_until_the_keep_is_taken_back(cluster: LocalCluster, run: Line) -> None:
     file = cluster.files / "inv1.pdf"
     job = "$G lease exec inv/1 --ttl 10s --cleanup file:path=inv1.pdf"
