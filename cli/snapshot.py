@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from garbagetruck.cli.advice import quoted
+from garbagetruck.cli.advice import command_text, quoted
 from garbagetruck.cli.calling import call, fetch
 from garbagetruck.cli.config import load
 from garbagetruck.cli.exits import Exit
@@ -587,7 +587,7 @@ def _restored(restored: "Restored[Any]", config: Path, api: str) -> dict[str, An
 
 def _next(restored: "Restored[Any]", config: Path, api: str, later: int) -> list[str]:
     """The steps that follow, as lines for a shell. `api`: the address of the restored node."""
-    data_dir, wait_ms, there = quoted(str(restored.data_dir)), restored.wait_ms, f"--endpoints {quoted(api)}"
+    data_dir, wait_ms, there = quoted(str(restored.data_dir)), restored.wait_ms, Invocation(endpoints=api)
     serve = f"garbagetruck serve --config {quoted(str(config))} --node-data-dir {data_dir}  # it serves alone"
     wait = (
         "as long after that as status tells"
@@ -600,11 +600,12 @@ def _next(restored: "Restored[Any]", config: Path, api: str, later: int) -> list
             ". It first applies the log after the snapshot; "
             f"`garbagetruck snapshot verify --data-dir {data_dir}` previews the result"
         )
-    looks = "; ".join(f"garbagetruck {each} {there}" for each in ("status", "lease list -A", "cleanup list -A"))
+    resume = command_text(there, "cleanup resume --all-namespaces")
+    looks = "; ".join(command_text(there, each) for each in ("status", "lease list -A", "cleanup list -A"))
     return [
         serve,
         f"{looks}  # check that it is what you expect",
-        f"garbagetruck cleanup resume --all-namespaces {there}  # when holders and handlers are back; cleanups begin {wait}",
+        f"{resume}  # when holders and handlers are back; cleanups begin {wait}",
         f"garbagetruck member add --help  # for each other node: add it, then {join}",
     ]
 

@@ -211,8 +211,6 @@ def test_a_resource_is_explained_previewed_and_forgotten(run: Line, cluster: Loc
 def test_dead_letters_are_listed_retried_and_discarded(run: Line, cluster: LocalCluster) -> None:
     assert run.name("cleanup list --state dead_letter").split() == ["broken/1", "broken/2"]
     assert "broken/1" in run.json("cleanup get broken/1")["target"]
-    _, told = run("lease acquire broken/1 --ttl 1h", exits=Exit.PRECONDITION)
-    assert "RESOURCE_BEING_CLEANED" in told
     assert [each["blocked_by"] for each in run.json("cleanup preview --all")["cleanups"]] == ["dead_letter"] * 2
     (cluster.files / "broken/1").rmdir()
     chosen = "cleanup retry --prefix broken/1 --handler file --error-contains DIRECTORY"

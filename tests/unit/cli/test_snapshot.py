@@ -3,6 +3,7 @@
 import asyncio
 import json
 import random
+import shlex
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -227,6 +228,9 @@ def test_a_restore_reports_what_it_did_and_what_comes_next(folder: Path, config:
     assert (reported["leases"], reported["resources"], reported["due"], reported["wait_ms"]) == (2, 3, 1, 60_000)
     assert "after entry 41, and n3 never got, is missing" in reported["may_be_missing"]
     assert [step.split()[1] for step in reported["next"]] == ["serve", "status", "cleanup", "member"]
+    serve, _, resume, _ = (shlex.split(step, comments=True) for step in reported["next"])
+    assert serve[2:] == ["--config", str(config), "--node-data-dir", reported["data_dir"]]
+    assert {"--endpoints", "--yes"} <= set(resume)
     (snapshot,) = json.loads(run("verify", "--data-dir", tmp_path / "new", "-o", "json").stdout)["snapshots"]
     assert (snapshot["index"], snapshot["incarnation"], snapshot["leases"]) == (42, 2, 2)
 
