@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
+from typing import NamedTuple
 
 from garbagetruck.cluster.access.grants import certificate_proofs
 from garbagetruck.files import replace_file
@@ -47,6 +48,18 @@ class Certificates:
 
     def valid_at(self, wall_ms: int) -> bool:
         return self.begins_ms <= wall_ms < self.expires_ms
+
+
+class ClientCertificate(NamedTuple):
+    """What a client's certificate shows."""
+
+    proofs: tuple[str, ...] = ()
+    expires_ms: int = 0
+    """When it or its authority expires."""
+    connects_until_ms: int = 0
+    """The same, unless one of the intermediate authorities that it came with expires sooner."""
+    authority_missing: bool = False
+    """No authority in force is known to vouch for it."""
 
 
 def load_certificates(tls: ApiTls) -> Certificates:
@@ -115,7 +128,7 @@ def follow_authorities(authorities: bytes, copy: Path) -> None:
         before = copy.read_bytes()
         if before == authorities:
             return
-        continues = bool(_signers(before) & _signers(authorities))
+        continues = bool(signers(before) & signers(authorities))
     except (OSError, ValueError):
         continues = True
     if not continues:
@@ -127,24 +140,31 @@ def follow_authorities(authorities: bytes, copy: Path) -> None:
         replace_file(copy, authorities)
 
 
-def _signers(pem: bytes) -> set[tuple[object, bytes]]:
-    """The name and key of each authority, which stay when it is renewed."""
+@lru_cache(maxsize=2)
+def signers(pem: bytes | None) -> frozenset[str]:
+    """The name and key of each authority, which stay when it is renewed. Raises `ValueError`."""
+    if not pem:
+        return frozenset()
     from cryptography import x509
 
-    found = x509.load_pem_x509_certificates(pem)
-    return {(each.subject, x509.SubjectKeyIdentifier.from_public_key(each.public_key()).digest) for each in found}
+    return frozenset(
+        f"{each.subject.rfc4514_string()} {x509.SubjectKeyIdentifier.from_public_key(each.public_key()).digest.hex()}"
+        for each in x509.load_pem_x509_certificates(pem)
+    )
 
 
-def _issuer_expires_ms(pem: bytes, authorities: bytes) -> int:
-    """When the authority that signed a certificate expires; if none did so directly, when the last one does."""
+def _issuer_expires_ms(chain: bytes, authorities: bytes) -> int:
+    """When the last of the authorities expires that signed a certificate of the chain; 0 if none did."""
     from cryptography import exceptions, x509
 
-    issued, ends, of_issuers = x509.load_pem_x509_certificate(pem), [end for _, end in _validity_ms(authorities)], []
-    for each, end in zip(x509.load_pem_x509_certificates(authorities), ends, strict=True):
-        with suppress(ValueError, TypeError, exceptions.InvalidSignature, exceptions.UnsupportedAlgorithm):
-            issued.verify_directly_issued_by(each)
-            of_issuers.append(end)
-    return max(of_issuers or ends)
+    issued, ends = x509.load_pem_x509_certificates(chain), [0]
+    for each, (_, end) in zip(x509.load_pem_x509_certificates(authorities), _validity_ms(authorities), strict=True):
+        for certificate in issued:
+            with suppress(ValueError, TypeError, exceptions.InvalidSignature, exceptions.UnsupportedAlgorithm):
+                if certificate != each:
+                    certificate.verify_directly_issued_by(each)
+                ends.append(end)
+    return max(ends)
 
 
 def expires_ms(pem: bytes) -> int:
@@ -166,17 +186,17 @@ def _validity_ms(pem: bytes) -> list[tuple[int, int]]:
 
 
 @lru_cache(maxsize=CLIENTS_CACHED_MAX)
-def read_client(pem: bytes, authorities: bytes | None) -> tuple[tuple[str, ...], int]:
-    """The proofs in a verified client certificate, and when it or its authority expires. No common name counts."""
+def read_client(chain: bytes, authorities: bytes | None) -> ClientCertificate:
+    """Read a verified client certificate, which its intermediate authorities may follow. No common name counts."""
     from cryptography import x509
 
-    ends_ms = 0
+    found = ClientCertificate()
     try:
-        ends_ms = expires_ms(pem)
-        if authorities:
-            ends_ms = min(ends_ms, _issuer_expires_ms(pem, authorities))
-        names = x509.load_pem_x509_certificate(pem).extensions.get_extension_for_class(x509.SubjectAlternativeName)
+        own_ms, issuer_ms = _validity_ms(chain)[0][1], _issuer_expires_ms(chain, authorities) if authorities else 0
+        ends_ms = min(own_ms, issuer_ms or own_ms)
+        found = ClientCertificate((), ends_ms, min(ends_ms, expires_ms(chain)), authority_missing=not issuer_ms)
+        names = x509.load_pem_x509_certificate(chain).extensions.get_extension_for_class(x509.SubjectAlternativeName)
     except (ValueError, x509.ExtensionNotFound, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
-        return (), ends_ms
+        return found
     uris = names.value.get_values_for_type(x509.UniformResourceIdentifier)
-    return certificate_proofs(uris, names.value.get_values_for_type(x509.DNSName)), ends_ms
+    return found._replace(proofs=certificate_proofs(uris, names.value.get_values_for_type(x509.DNSName)))

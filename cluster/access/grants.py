@@ -248,7 +248,7 @@ def _grant(name: str, table: object) -> Grant:
     if not isinstance(table["proofs"], list):
         raise GrantsError(f'{name}.proofs: must be a list, as in ["sha256:…"]')
     lists = {"holders": _default_holders(name), **{key: _list(name, key, table[key]) for key in _LISTS if key in table}}
-    return Grant(name, role, requests_per_second=rate, **lists)
+    return Grant(name, role, requests_per_second=rate, longer=(), **lists)
 
 
 def _list(name: str, key: str, entries: object) -> tuple[str, ...]:

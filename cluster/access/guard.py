@@ -18,12 +18,16 @@ import structlog
 from garbagetruck.cluster.access.certificates import (
     ApiTls,
     Certificates,
+    ClientCertificate,
     expires_ms,
     follow_authorities,
     load_certificates,
     read_client,
+    signers,
 )
 from garbagetruck.cluster.access.grants import Grant, Grants, GrantsError, Mode, parse_grants, read_grants
+from garbagetruck.cluster.access.history import History
+from garbagetruck.cluster.machine.lockouts import AUTHORITY_MISSING
 
 REFRESH_INTERVAL_S = 1.0
 LOG_INTERVAL_MS = 60_000
@@ -31,7 +35,7 @@ LOG_INTERVAL_MS = 60_000
 LATE_RENEWALS_MS = 86_400_000
 """How long an expired proof still renews."""
 RECENT_MS = 3_600_000
-"""A caller's expiry is reported for this long after its last call."""
+"""A caller's expiry is reported for this long after its last call, and so is the removal of an authority."""
 ROWS_MAX = 200
 """The status has the latest refusals and the nearest expiries."""
 NOBODY = Grant("", "monitor", ())
@@ -44,6 +48,7 @@ class Credentials(NamedTuple):
 
     token_proof: str = ""
     certificate: bytes = b""
+    """The client's, and then those of its intermediate authorities."""
     exposed: bool = False
     """The call crossed a network in plaintext."""
 
@@ -70,6 +75,10 @@ class AccessFacts:
     expiries: tuple[tuple[str, int], ...] = ()
     """(name, expires_wall_ms)"""
     tls_problem: str = ""
+    certificate_invalid: bool = False
+    """The API's certificate has expired, or is not valid yet."""
+    authority_removed: bool = False
+    """A client authority was removed recently."""
 
 
 class Access:
@@ -83,17 +92,21 @@ class Access:
         tls: ApiTls | None = None,
         other_certificates: Mapping[str, Path] | None = None,
         last_authority: Path | None = None,
+        history: Path | None = None,
         wall_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
     ) -> None:
         """`other_certificates`, by name, are only watched for their expiry.
 
-        `last_authority` is where the node keeps a copy of the clients' authorities in force.
+        `last_authority` is where the node keeps a copy of the clients' authorities in force, and `history` where it
+        remembers earlier grants and authorities.
         """
         self.mode, self.tls, self.wall_ms = Mode(mode), tls, wall_ms
         self.looks_at_callers = self.mode is not Mode.OFF or tls is not None
         self.grants = Grants({}, {}, "")
         self.certificates: Certificates | None = None
         self._path, self._last_authority = grants, last_authority
+        self.history = History(history)
+        self._authority_removed_ms = 0
         self._others = other_certificates or {}
         self._lasting: dict[Credentials, Caller] = {}
         """What `identify` answers for the tokens that never expire."""
@@ -108,13 +121,18 @@ class Access:
 
     def load(self) -> None:
         """Raises `OSError` for unusable TLS files. Without grants a node still starts, and records signs of life."""
+        before: frozenset[str] = frozenset()
+        with suppress(OSError, ValueError):
+            if self._last_authority and self.tls and self.tls.client_authority:
+                before = signers(self._last_authority.read_bytes())
+        self.history.load(before)
         if self.tls is not None:
             self._use(load_certificates(self.tls))
         self.refresh()
 
     async def follow(self, run_blocking: Callable[[Callable[[], None]], Awaitable[None]]) -> None:
         """Refresh until cancelled. Returns at once if there are no files."""
-        while self._path or self.tls or self._others:
+        while self._path or self.tls or self._others or self.history.has_authorities:
             await asyncio.sleep(REFRESH_INTERVAL_S)
             await run_blocking(self.refresh)
 
@@ -124,6 +142,9 @@ class Access:
             self._grants_problem = _logged("grants_not_taken", self._take_grants(self._path), self._grants_problem)
         if self.tls is not None:
             self._tls_problem = _logged("api_tls_not_taken", self._take_certificates(self.tls), self._tls_problem)
+        self.history.take_authorities(signers(self.certificates.client_authority if self.certificates else None))
+        self.history.forget_old_grants(self.wall_ms())
+        self.history.save()
         expiries = dict(self._own_expiries)
         for name, path in self._others.items():
             with suppress(OSError, ValueError):  # the part that uses the file reports it
@@ -145,6 +166,7 @@ class Access:
             return f"{path} cannot be read: {error.strerror}"
         except GrantsError as error:
             return f"{path}: {error}"
+        self.history.take_grants(grants, self.wall_ms())
         proofs = grants.by_proof.items()
         self._lasting = {Credentials(proof): Caller(each.grant) for proof, each in proofs if not each.expires_ms}
         self.grants = grants
@@ -175,7 +197,14 @@ class Access:
     @property
     def certificate_valid(self) -> bool:
         """False while clients must reject the API's certificate because of its dates."""
-        return self.certificates is None or self.certificates.valid_at(self.wall_ms())
+        served = self.certificates if self.tls is not None and self.tls.serves_api else None
+        return served is None or served.valid_at(self.wall_ms())
+
+    def note_removal_told(self, authorities: frozenset[str]) -> None:
+        """The cluster knows now that these client authorities were removed."""
+        self.history.note_told(authorities)
+        self._authority_removed_ms = self.wall_ms()
+        _log.warning("client_authority_removed", authorities=sorted(authorities))
 
     # -- Callers -------------------------------------------------------------------------------------------------------
 
@@ -183,10 +212,22 @@ class Access:
         """If a call has both a token and a certificate, the token decides."""
         if known := self._lasting.get(credentials):
             return known
+        proofs, certificate_ms, until_ms, authority_missing = self._certificate(credentials)
+        if authority_missing and (self._authority_removed_ms or self.history.removed_authorities):
+            until_ms = AUTHORITY_MISSING  # its connection is older than the removal, and is its last
+        caller = self._identify(credentials, proofs, certificate_ms)
+        return caller if until_ms == certificate_ms else caller._replace(certificate_expires_ms=until_ms)
+
+    def known_grants(self, credentials: Credentials) -> list[Grant]:
+        """The namespaces and holders that these credentials give, or gave lately."""
+        token = credentials.token_proof
+        return self.history.grants_of((token,) if token else self._certificate(credentials).proofs)
+
+    def _certificate(self, credentials: Credentials) -> ClientCertificate:
         authorities = self.certificates.client_authority if self.certificates else None
-        proofs, certificate_ms = (
-            read_client(credentials.certificate, authorities) if credentials.certificate else ((), 0)
-        )
+        return read_client(credentials.certificate, authorities) if credentials.certificate else ClientCertificate()
+
+    def _identify(self, credentials: Credentials, proofs: tuple[str, ...], certificate_ms: int) -> Caller:
         kind, by_proof = "certificate", self.grants.by_proof
         if credentials.token_proof:
             kind, proofs = "token", (credentials.token_proof,)
@@ -245,6 +286,8 @@ class Access:
             tuple((*key, *counted) for key, counted in self._refusals.items())[-ROWS_MAX:],
             tuple((name, ends_ms) for name, ends_ms in expiries.items() if ends_ms),
             self._tls_problem,
+            certificate_invalid=not self.certificate_valid,
+            authority_removed=self._authority_removed_ms > max(0, since_ms),
         )
 
 

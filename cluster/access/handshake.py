@@ -25,7 +25,8 @@ def why_handshake_fails(chain: bytes, key: bytes, client_authority: bytes | None
         options = [("grpc.ssl_target_name_override", host), ("grpc.enable_http_proxy", 0)]
         try:
             with grpc.secure_channel(f"ipv4:127.0.0.1:{port}", grpc.ssl_channel_credentials(chain), options) as channel:
-                channel.unary_unary("/garbagetruck/Handshake")(b"", timeout=HANDSHAKE_S_MAX)
+                ask: grpc.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/garbagetruck/Handshake")
+                ask(b"", timeout=HANDSHAKE_S_MAX)
         except grpc.RpcError as error:
             if error.code() is not grpc.StatusCode.UNIMPLEMENTED:  # the server has no methods
                 return (error.details() or error.code().name).rpartition(f":{port}: ")[2]

@@ -12,18 +12,23 @@ from dataclasses import fields
 from functools import cache
 from typing import Any
 
-from garbagetruck.cluster.access.grants import LEASE, OPERATE, ROLES, Grant, Grants, GrantsError, parse_grants
+from msgspec.structs import replace
+
+from garbagetruck.cluster.access.grants import ALL, LEASE, OPERATE, ROLES, Grant, Grants, GrantsError, parse_grants
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.errors import CallError
+from garbagetruck.cluster.api.rights import Scope
 from garbagetruck.cluster.errors import NoLeader, Overloaded
+from garbagetruck.cluster.ids import ID_LENGTH
+from garbagetruck.cluster.machine.leases import lease_not_found
 from garbagetruck.cluster.machine.model import Resource
 from garbagetruck.cluster.machine.operations import NoteRefusal
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
 from garbagetruck.cluster.machine.queries import LeaseFilter
-from garbagetruck.cluster.machine.validation import ITEMS_PER_OPERATION_MAX
+from garbagetruck.cluster.machine.validation import HOLDER_BYTES_MAX, ITEMS_PER_OPERATION_MAX, RESOURCE_BYTES_MAX
 from garbagetruck.plurals import counted
-from garbagetruck.v1 import access_pb2
+from garbagetruck.v1 import access_pb2, lease_pb2
 
 LEASES_PER_SLICE = 250
 COMPARISONS_PER_SLICE = 5_000
@@ -34,19 +39,74 @@ CHANGES_MAX = 1_000
 async def authorize(call: Call, request: Any) -> None:
     """Judge a request by its method's row.
 
-    A refused renewal is a sign of life. So is a refused `keep_resource`, whose lease would otherwise end in a cleanup.
+    A refused renewal is a sign of life. So is a refused `keep_resource`, whose lease would otherwise end in a cleanup,
+    and so are the other calls by which a holder stays alive.
     """
     rights = call.rights
     try:
         rights.need_method(request)
-        if rights.right.renews:
+        if rights.right.verbs == (LEASE,):
             rights.need_holder(getattr(request, "holder", ""))
     except CallError:
         if rights.protects(request):
             named = {f"{field}s": _ids(request, field) for field in ("lease_id", "session_id")}
             await recorded(call, sign_of_life(call, holder=getattr(request, "holder", ""), **named))
+        elif rights.right.sustains:
+            signs = (*_signs_by_name(call, request), *_signs_by_grant(call, request))
+            for sign in [call.node.signs.add(each) for each in signs]:
+                await recorded(call, sign)
         raise
     rights.need_rate()
+
+
+def _signs_by_name(call: Call, request: Any) -> Iterator[NoteRefusal]:
+    """What anybody's refused call keeps: the resources that it acquires, or the leases that it lists by name."""
+    if isinstance(request, lease_pb2.AcquireRequest):
+        yield _acquiring(call, (request,))
+    elif isinstance(request, lease_pb2.BatchAcquireRequest):
+        yield _acquiring(call, request.items[:ITEMS_PER_OPERATION_MAX])
+    elif isinstance(request, lease_pb2.ListLeasesRequest):
+        blank = NoteRefusal(0, call.namespace, call.rights.caller.grant.name)
+        if not (call.rights.caller.problem or call.rights.was_known):
+            return  # a grant that never leased only looks
+        if request.session_id:
+            yield replace(blank, session_ids=(request.session_id,))
+        elif request.resource:
+            yield _acquiring(call, (request,))
+        elif request.holder:
+            yield replace(blank, holder=request.holder)
+
+
+def _signs_by_grant(call: Call, request: Any) -> Iterator[NoteRefusal]:
+    """What credentials keep that were valid: the holder that the call names, or else all holders of their grant."""
+    if not call.rights.was_known:
+        return
+    items = request.items[:ITEMS_PER_OPERATION_MAX] if isinstance(request, lease_pb2.BatchAcquireRequest) else [request]
+    holders = dict.fromkeys(getattr(each, "holder", "") for each in items)
+    everywhere = call.rights.right.scope is Scope.ANYWHERE or getattr(request, "all_namespaces", False)
+    for namespace in [each.name for each in call.node.machine.namespaces()] if everywhere else [call.namespace]:
+        for holder in holders:
+            for grant in call.rights.lost_grants(namespace, holder):
+                prefixes = () if holder else tuple(each[:-1] for each in grant.holders if each.endswith(ALL))
+                for name in (holder,) if holder else (each for each in grant.holders if not each.endswith(ALL)):
+                    yield NoteRefusal(0, namespace, grant.name, holder=name, proven=bool(holder))
+                if prefixes:
+                    yield NoteRefusal(0, namespace, grant.name, prefixes=prefixes)
+
+
+def _acquiring(call: Call, items: Sequence[Any]) -> NoteRefusal:
+    """A name that is too long is cut, so that a sign that waits takes little memory."""
+    named = tuple((each.resource[: RESOURCE_BYTES_MAX + 1], each.holder[: HOLDER_BYTES_MAX + 1]) for each in items)
+    return NoteRefusal(0, call.namespace, call.rights.caller.grant.name, resources=named)
+
+
+async def note_denied_acquires(call: Call, items: Sequence[Any], *, others_go_on: bool) -> None:
+    """Record signs of life for acquires that the grant does not allow. Allowed ones neither wait nor fail with that."""
+    if not others_go_on:
+        await recorded(call, call.node.signs.add(_acquiring(call, items)))
+    else:
+        with suppress(Overloaded):
+            call.node.signs.add(_acquiring(call, items))
 
 
 def _ids(request: Any, field: str) -> tuple[str, ...]:
@@ -107,6 +167,18 @@ def denied_releases(call: Call, ids: tuple[str, ...], positions: list[int]) -> d
         return operates and grant.covers(call.namespace, lease.resource if lease is not None else "")
 
     return _denied(call, "release", [position for position in positions if not may_operate(ids[position])])
+
+
+def unknown_leases(call: Call, ids: tuple[str, ...]) -> dict[int, Refused]:
+    """The refusals of the ids that `foreign` has just not found, by position.
+
+    They must not reach the machine: a lease's id can be derived in advance, and its acquire may get there first.
+    """
+    if not call.rights.enforced:
+        return {}
+    holders = call.node.machine.owners(call.namespace, ids)
+    unknown = (at for at, holder in enumerate(holders) if holder is None and len(ids[at]) == ID_LENGTH)
+    return {at: lease_not_found(ids[at], call.namespace) for at in unknown}
 
 
 def _denied(call: Call, action: str, positions: list[int]) -> dict[int, Refused]:

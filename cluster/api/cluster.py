@@ -22,7 +22,7 @@ from garbagetruck.cluster.gateway import PeerUnreachable, ReadView, SnapshotReco
 from garbagetruck.cluster.machine.features import held_at, holding_back
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.membership import digests_of
-from garbagetruck.cluster.machine.model import DigestNote, Member, MemberRole
+from garbagetruck.cluster.machine.model import REFUSED_HOLD, DigestNote, Member, MemberRole
 from garbagetruck.cluster.machine.operations import AddMember, RemoveMember, SetLimits
 from garbagetruck.cluster.machine.outcomes import Acknowledged, MemberChanged
 from garbagetruck.cluster.machine.validation import DAY_MS
@@ -225,6 +225,7 @@ def _status(
     where = call.node.gateway.header()
     warnings = status_warnings(members, heard, where.leader_id)
     warnings.extend(access_warnings(heard.values()))
+    warnings.extend(lockout_warnings(heard.values()))
     warnings.extend(levels(members, view.machine.feature_level))
     warnings.extend(difference(view.machine.open_difference(), heard))
     status = cluster_pb2.ClusterStatus(
@@ -242,6 +243,7 @@ def _status(
     add_notices(status.cleanup, view.machine, view.clock_ms, heard.get(where.leader_id))
     status.cleanup.unknown_handlers.extend(unknown_handlers(heard.values()))
     status.warnings.extend(expiry_warnings(heard.values(), call.node.access.wall_ms()))  # the cluster stays healthy
+    status.warnings.extend(removal_warnings(heard.values()))
     status.warnings.extend(notices.keep_warnings(view.machine, view.clock_ms))
     if not call.rights.sees(""):
         _hide_others(status, call.rights.sight)
@@ -363,6 +365,24 @@ def access_warnings(heard: Iterable[NodeStatus]) -> Iterator[str]:
     if len(set(digests.values())) > 1:
         told = ", ".join(f"{node_id} has {digest}" for node_id, digest in sorted(digests.items()))
         yield f"the grants differ: {told}; give every node the same file"
+
+
+def lockout_warnings(heard: Iterable[NodeStatus]) -> Iterator[str]:
+    for status in heard:
+        if status.access is not None and status.access.certificate_invalid:
+            time = "; cluster time stands still, so no lease expires" if status.role is NodeRole.LEADER else ""
+            yield (
+                f"clients cannot connect to {status.node_id}: its API certificate has expired, or is not valid yet{time};"
+                f" replace it, and what is not renewed afterwards gets the hold {REFUSED_HOLD}"
+            )
+
+
+def removal_warnings(heard: Iterable[NodeStatus]) -> Iterator[str]:
+    if nodes := sorted(each.node_id for each in heard if each.access is not None and each.access.authority_removed):
+        yield (
+            f"an authority of clients was removed ({', '.join(nodes)}); what a client certificate leased, and does not"
+            f" renew now, gets the hold {REFUSED_HOLD}"
+        )
 
 
 def expiry_warnings(heard: Iterable[NodeStatus], now_ms: int) -> Iterator[str]:

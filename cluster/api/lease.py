@@ -59,7 +59,12 @@ USE_SESSION = "use a session of this holder"
 
 
 async def acquire(call: Call, request: lease_pb2.AcquireRequest) -> lease_pb2.AcquireResponse:
-    operation = _checked_acquire(call, request, call.request_id)
+    try:
+        operation = _checked_acquire(call, request, call.request_id)
+    except CallError as error:
+        if _is_denial(error):
+            await access.note_denied_acquires(call, (request,), others_go_on=False)
+        raise
     if request.session_id and call.rights.checked and await access.foreign(call, (request.session_id,)):
         call.rights.deny(USE_SESSION, call.rights.grant.holders)
     await call.require_namespace()
@@ -84,6 +89,7 @@ async def _acquire_each(call: Call, items: Sequence[lease_pb2.AcquireItem]) -> l
     foreign = {sessions[position] for position in await access.foreign(call, sessions)}
     response = lease_pb2.BatchAcquireResponse()
     sent: list[tuple[lease_pb2.AcquireResult, AcquireLease]] = []
+    denied: list[lease_pb2.AcquireItem] = []
     for position, item in enumerate(items):
         if position % ITEMS_PER_SLICE == 0:
             await call.node.budget.wait()
@@ -97,6 +103,9 @@ async def _acquire_each(call: Call, items: Sequence[lease_pb2.AcquireItem]) -> l
             sent.append((result, operation))
         except CallError as error:
             result.error.CopyFrom(error.status())
+            denied += [item] if _is_denial(error) else []
+    if denied:
+        await access.note_denied_acquires(call, denied, others_go_on=bool(sent))
     if sent and not call.request_id and all(operation.request_id for _, operation in sent):
         call.request_id = sent[0][1].request_id  # the batch is safe to repeat, too
     outcomes = await call.commit([operation for _, operation in sent])
@@ -108,6 +117,10 @@ async def _acquire_each(call: Call, items: Sequence[lease_pb2.AcquireItem]) -> l
         except CallError as error:
             result.error.CopyFrom(error.status())
     return response
+
+
+def _is_denial(error: CallError) -> bool:
+    return error.answer.reason == "PERMISSION_DENIED"
 
 
 async def renew(call: Call, request: lease_pb2.RenewRequest) -> lease_pb2.RenewResponse:
@@ -179,23 +192,26 @@ async def _release(
 ) -> LeasesReleased:
     foreign = await access.foreign(call, ids)
     denied = access.denied_releases(call, ids, foreign) if foreign else {}
+    unknown, revokes_foreign = access.unknown_leases(call, ids), len(foreign) > len(denied)
     if request.keep_resource:
         await access.note_denied(call, "lease_ids", ids, denied)
+    denied |= unknown
     if len(denied) == len(ids):
-        return LeasesReleased(0, tuple(denied.items()))
+        await call.require_namespace()
+        return LeasesReleased(0, tuple(sorted(denied.items())))
     operation = ReleaseLeases(call.entered_ms, call.namespace, _without(ids, denied), request.keep_resource)
-    if _revokes(call, on_behalf=request.on_behalf, foreign=len(foreign) > len(denied)):
+    if _revokes(call, on_behalf=request.on_behalf, foreign=revokes_foreign):
         operation = replace(operation, on_behalf=True, actor=call.actor(), reason=reason)
     return _with_denied(await call.submit(operation, LeasesReleased), denied)
 
 
 def _leases_of_acquires(call: Call, request: lease_pb2.BatchReleaseRequest) -> tuple[str, ...]:
+    call.check_items("acquire_request_ids", len(request.acquire_request_ids))
     if request.lease_ids:
         raise errors.invalid("lease_ids", "is given together with acquire_request_ids; give one of the two")
     if request.keep_resource:
         raise errors.invalid("keep_resource", "goes with lease_ids only, not with acquire_request_ids")
     require("session_id", request.session_id)
-    call.check_items("acquire_request_ids", len(request.acquire_request_ids))
     return tuple(_lease_id_of(request.session_id, each) for each in request.acquire_request_ids)
 
 

@@ -37,6 +37,8 @@ class Right(NamedTuple):
     rated: bool = True
     """Whether the call counts towards the grant's rate."""
     renews: bool = False
+    sustains: bool = False
+    """A holder may call it to stay alive without a renewal, or before one: see `access.authorize`."""
 
 
 class Rights:
@@ -74,6 +76,19 @@ class Rights:
     def protects(self, request: Any) -> bool:
         """Whether the request renews or keeps, so that refusing it could get something deleted."""
         return self.right.renews or getattr(request, "keep_resource", False)
+
+    def lost_grants(self, namespace: str, holder: str) -> list[Grant]:
+        """The grants by which the caller could lease here, if it no longer can. `holder` may be empty."""
+        grant = self.grant
+        still = grant.can(LEASE) and grant.enters(namespace) and (not holder or grant.owns(namespace, holder))
+        if still and not self.caller.problem:
+            return []
+        known = self._access.known_grants(self._credentials)
+        return [each for each in known if each.enters(namespace) and (not holder or each.owns(namespace, holder))]
+
+    @property
+    def was_known(self) -> bool:
+        return bool(self._access.known_grants(self._credentials))
 
     def need_method(self, request: Any) -> None:
         """Judge a request by its method's row."""

@@ -41,7 +41,9 @@ Row: TypeAlias = tuple[Callable[[Any, Any], Any], Right]
 PACKAGE = "garbagetruck.v1"
 ANY_GRANT = Right((), Scope.ANYWHERE)
 READS = Right((READ,), Scope.PART)
-LEASES = Right((LEASE,), Scope.PART)
+ASKS_FIRST = Right((), Scope.ANYWHERE, sustains=True)
+LISTS = Right((READ,), Scope.PART, sustains=True)
+LEASES = Right((LEASE,), Scope.PART, sustains=True)
 RENEWS = Right((LEASE,), Scope.PART, rated=False, renews=True)
 RELEASES = Right((LEASE, OPERATE), Scope.PART, rated=False)
 HOLDS = Right((LEASE, OPERATE), Scope.PART)
@@ -56,7 +58,7 @@ METHODS: Mapping[str, Row] = {
     "LeaseService.Release": (lease.release, RELEASES),
     "LeaseService.BatchRelease": (lease.batch_release, RELEASES),
     "LeaseService.GetLease": (lease.get_lease, READS),
-    "LeaseService.ListLeases": (lease.list_leases, READS),
+    "LeaseService.ListLeases": (lease.list_leases, LISTS),
     "LeaseService.KeepAlive": (lease.keep_alive, RENEWS),
     "LeaseService.ListHolders": (lease.list_holders, READS),
     "SessionService.OpenSession": (lease.open_session, LEASES),
@@ -66,7 +68,7 @@ METHODS: Mapping[str, Row] = {
     "SessionService.GetSession": (lease.get_session, READS),
     "SessionService.ListSessions": (lease.list_sessions, READS),
     "ResourceService.GetResource": (resource.get_resource, READS),
-    "ResourceService.ListResources": (resource.list_resources, READS),
+    "ResourceService.ListResources": (resource.list_resources, LISTS),
     "ResourceService.Hold": (resource.hold, HOLDS),
     "ResourceService.Unhold": (resource.unhold, HOLDS),
     "ResourceService.Forget": (resource.forget, OPERATES),
@@ -84,7 +86,7 @@ METHODS: Mapping[str, Row] = {
     "CleanupService.SetFleetBrake": (cleanup.set_fleet_brake, ADMINISTERS_CLUSTER),
     "CleanupService.Preview": (cleanup.preview, READS),
     "ClusterService.GetStatus": (cluster.get_status, ANY_GRANT),
-    "ClusterService.ListMembers": (cluster.list_members, ANY_GRANT),
+    "ClusterService.ListMembers": (cluster.list_members, ASKS_FIRST),
     "ClusterService.AddMember": (cluster.add_member, ADMINISTERS_CLUSTER),
     "ClusterService.RemoveMember": (cluster.remove_member, ADMINISTERS_CLUSTER),
     "ClusterService.TransferLeadership": (cluster.transfer_leadership, OPERATES_CLUSTER),
@@ -93,13 +95,13 @@ METHODS: Mapping[str, Row] = {
     "ClusterService.VerifySnapshot": (cluster.verify_snapshot, OPERATES_CLUSTER),
     "ClusterService.SaveSnapshot": (cluster.save_snapshot, OPERATES_CLUSTER),
     "ClusterService.SetLimits": (cluster.set_limits, ADMINISTERS_CLUSTER),
-    "NamespaceService.List": (namespace.list_namespaces, ANY_GRANT),
+    "NamespaceService.List": (namespace.list_namespaces, ASKS_FIRST),
     "NamespaceService.Get": (namespace.get_namespace, Right((), Scope.PART)),
     "NamespaceService.Set": (namespace.set_namespace, Right((ADMIN,), Scope.NAMESPACE)),
     "NamespaceService.Delete": (namespace.delete_namespace, Right((ADMIN,), Scope.NAMESPACE)),
     "EventService.Watch": (event.watch, READS),
     "EventService.ListEvents": (event.list_events, READS),
-    "AccessService.WhoAmI": (access.who_am_i, ANY_GRANT),
+    "AccessService.WhoAmI": (access.who_am_i, ASKS_FIRST),
     "AccessService.CheckGrants": (access.check_grants, OPERATES_CLUSTER),
 }
 """Each method with the right that it needs. The proto files say what it promises."""
@@ -130,7 +132,7 @@ _log = structlog.get_logger(__name__)
 class ApiServer:
     """One node's server. Call `start` once, then `drain`, then `stop`. The last two are idempotent.
 
-    The owner also runs `follow_readiness` as a task while the server runs.
+    The owner also runs `follow_readiness` and `report_lockouts` as tasks while the server runs.
     """
 
     def __init__(self, address: str, node: Backend, observer: CallObserver, is_ready: Callable[[], bool]) -> None:
@@ -188,6 +190,12 @@ class ApiServer:
         while True:
             await asyncio.sleep(READINESS_INTERVAL_S)
             await self._update_health()
+
+    async def report_lockouts(self) -> None:
+        """Tell the cluster when holders cannot connect to this node. Never returns; cancel it."""
+        while True:
+            await self._node.signs.report_lockouts(self._node.access)
+            await asyncio.sleep(READINESS_INTERVAL_S)
 
     async def drain(self) -> None:
         """Set health to NOT_SERVING, end streams, and refuse new calls."""
@@ -376,7 +384,8 @@ def credentials_of(context: Context) -> Credentials:
         if key == "authorization" and isinstance(value, str) and value[:7].lower() == "bearer ":
             proof = token_proof(value[7:].strip())
     if _has_tls(properties):
-        return Credentials(proof, next(iter(properties.get("x509_pem_cert", ())), b""))
+        chain = (*properties.get("x509_pem_cert", ()), *properties.get("x509_pem_cert_chain", ()))
+        return Credentials(proof, b"".join(chain))
     return Credentials(proof, exposed=not context.peer().startswith(LOOPBACK_PEERS))
 
 

@@ -1,4 +1,4 @@
-"""Commits refused renewals as signs of life, so that a failing check deletes nothing.
+"""Commits refused calls as signs of life, so that a failing check deletes nothing.
 
 Invariants:
 - A sign is committed even if its caller hangs up, and is tried again while there is no leader.
@@ -7,14 +7,17 @@ Invariants:
 
 import asyncio
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any
 
 import structlog
 from msgspec.structs import replace
 
+from garbagetruck.cluster.access.guard import Access
 from garbagetruck.cluster.errors import OperatingError, Overloaded
 from garbagetruck.cluster.gateway import Consistency, Gateway
 from garbagetruck.cluster.machine.machine import Machine
+from garbagetruck.cluster.machine.model import DEFAULT_NAMESPACE, LockoutCause
 from garbagetruck.cluster.machine.operations import NoteRefusal, PauseCleanups
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
 from garbagetruck.cluster.machine.queries import LeaseFilter
@@ -24,9 +27,12 @@ WAITING_IDS_MAX = 200_000
 """Signs that would change nothing, as far as this node knows, may take a tenth of this."""
 HOLDER_WEIGHT = 500
 """Looking up a holder costs about as much as so many ids."""
+RESOURCE_WEIGHT = 2
+"""Likewise for a resource."""
 ROUND_TIMEOUT_S = 3.0
 ROUND_PAUSE_S = 0.02
 PAUSE_REASON = "a holder was refused during an upgrade; check its grant and `cleanup preview` before you resume"
+CANNOT_CONNECT = "holders could not connect during an upgrade; check the certificates and `cleanup preview` first"
 
 _log = structlog.get_logger(__name__)
 
@@ -42,6 +48,8 @@ class SignsOfLife:
 
     def add(self, sign: NoteRefusal) -> asyncio.Event:
         """Returns an event that is set when the sign is in the state. Raises `Overloaded`."""
+        if sign.proven and not self._machine.features.wide_lockouts:
+            sign = replace(sign, proven=False)
         if sign not in self._waiting:
             if self._ids >= WAITING_IDS_MAX or (self._ids >= WAITING_IDS_MAX // 10 and not self._is_news(sign)):
                 raise Overloaded("too many refused renewals wait to be recorded; ask another node, or later")
@@ -50,6 +58,15 @@ class SignsOfLife:
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._run(), name="signs-of-life")
         return self._waiting[sign]
+
+    async def report_lockouts(self, access: Access) -> None:
+        """Commit what keeps holders from connecting to this node now. The node never sees their failed handshakes."""
+        with suppress(Overloaded):  # the next call tries again
+            if removed := access.history.removed_authorities:
+                await self.add(NoteRefusal(0, DEFAULT_NAMESPACE, "", cause=LockoutCause.AUTHORITY_REMOVED)).wait()
+                access.note_removal_told(removed)
+            if not access.certificate_valid:
+                self.add(NoteRefusal(0, DEFAULT_NAMESPACE, "", cause=LockoutCause.API_CERTIFICATE))
 
     async def stop(self) -> None:
         if self._task is not None:
@@ -75,22 +92,28 @@ class SignsOfLife:
         """Returns whether they are settled. Older members cannot read a sign, so the namespace is paused for them."""
         await self._gateway.read(Consistency.LINEARIZABLE, timeout_s=ROUND_TIMEOUT_S)
         news, entered_ms = list(filter(self._is_news, signs)), self._gateway.entered_ms()
-        operations: list[NoteRefusal | PauseCleanups]
-        if self._machine.features.lockouts:
-            operations = [replace(each, entered_ms=entered_ms) for each in self._merged(news)]
-        else:
-            namespaces = sorted({each.namespace for each in news})
-            operations = [PauseCleanups(entered_ms, name, "", "", PAUSE_REASON) for name in namespaces]
+        merged = self._merged([each for each in news if self._is_readable(each)])
+        operations: list[NoteRefusal | PauseCleanups] = [replace(each, entered_ms=entered_ms) for each in merged]
+        paused = sorted({"" if each.cause else each.namespace for each in news if not self._is_readable(each)})
+        operations += [
+            PauseCleanups(entered_ms, name, "", "", PAUSE_REASON if name else CANNOT_CONNECT) for name in paused
+        ]
         outcomes = await self._gateway.submit(operations, timeout_s=ROUND_TIMEOUT_S) if operations else ()
         return not any(isinstance(each, Refused) and each.reason is Reason.REQUEST_TOO_OLD for each in outcomes)
+
+    def _is_readable(self, sign: NoteRefusal) -> bool:
+        features = self._machine.features
+        return features.wide_lockouts if sign.resources or sign.prefixes or sign.cause else features.lockouts
 
     def _is_news(self, sign: NoteRefusal) -> bool:
         machine = self._machine
         namespace = machine.namespace(sign.namespace)
         if namespace is None:
             return False
-        if machine.features.lockouts:
+        if self._is_readable(sign):
             return machine.refusal_is_news(sign)
+        if sign.resources or sign.prefixes or sign.cause:
+            return machine.refusal_is_news(sign) and not (machine.cleanups_paused if sign.cause else namespace.paused)
         known = any(machine.owners(sign.namespace, sign.lease_ids + sign.session_ids))
         if sign.holder and not known:
             page = machine.leases(LeaseFilter(sign.namespace, holder=sign.holder), 0, 1, machine.clock_ms)
@@ -99,11 +122,12 @@ class SignsOfLife:
 
     def _merged(self, signs: list[NoteRefusal]) -> Iterator[NoteRefusal]:
         """The same signs in few operations, without ids that are repeated or change nothing."""
-        groups: dict[tuple[str, str, bool, str], set[str]] = {}
+        groups: dict[tuple[str, str, bool, str], set[Any]] = {}
         for sign in signs:
-            for field in "lease_ids", "session_ids":
+            for field in "lease_ids", "session_ids", "resources":
                 groups.setdefault((sign.namespace, sign.grant, sign.keep, field), set()).update(getattr(sign, field))
-        yield from dict.fromkeys(replace(each, lease_ids=(), session_ids=()) for each in signs if each.holder)
+        wide = (each for each in signs if each.holder or each.prefixes or each.cause)
+        yield from dict.fromkeys(replace(each, lease_ids=(), session_ids=()) for each in wide)
         for (namespace, grant, keep, field), ids in groups.items():
             blank: Any = NoteRefusal(0, namespace, grant, keep=keep)
             new = tuple(each for each in sorted(ids) if self._is_news(replace(blank, **{field: (each,)})))
@@ -112,4 +136,5 @@ class SignsOfLife:
 
 
 def _size(sign: NoteRefusal) -> int:
-    return len(sign.lease_ids) + len(sign.session_ids) + (HOLDER_WEIGHT if sign.holder else 1)
+    named = len(sign.lease_ids) + len(sign.session_ids) + RESOURCE_WEIGHT * len(sign.resources)
+    return named + (HOLDER_WEIGHT if sign.holder or sign.prefixes else 1)

@@ -161,6 +161,8 @@ class Features:
     """A resource can be leased after a claim, if no attempt has deleted anything or still can."""
     lasting_erasures = Since(8)
     """A grace that an operator ended stays ended when a reader comes and goes."""
+    wide_lockouts = Since(8)
+    """A sign of life may be about resources, a grant's holders or all holders, and may come long after an expiry."""
 
 
 @lru_cache(maxsize=16)

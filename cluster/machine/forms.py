@@ -99,6 +99,7 @@ FORMS = (
     Form(22, 1, op.CloseSession, "session_id"),
     Form(23, 7, op.CloseSession, "session_id", on_behalf=True),
     Form(90, 7, op.NoteRefusal, "keep"),
+    Form(94, 8, op.NoteRefusal, "cause"),
     # Resources and cleanups
     Form(30, 1, op.PlaceHold, "reason"),
     Form(98, 7, op.PlaceHold, "caller"),

@@ -613,11 +613,7 @@ def refuse_ended_lease(state: State, lease_id: str, namespace: str) -> Refused:
     """Why a lease cannot be renewed or released: never known, forgotten, or over (then when and why)."""
     view = find_lease(state, lease_id, state.clock_ms)
     if view is None or view.namespace != namespace:
-        return Refused(
-            Reason.LEASE_NOT_FOUND,
-            f"no lease {lease_id!r} in namespace {namespace!r}: it never existed here, or ended too long ago",
-            "lease_id",
-        )
+        return lease_not_found(lease_id, namespace)
     ago = format_remaining(state.clock_ms - view.ended_ms)
     return Refused(
         Reason.LEASE_ENDED,
@@ -629,6 +625,11 @@ def refuse_ended_lease(state: State, lease_id: str, namespace: str) -> Refused:
             ("resource", view.resource),
         ),
     )
+
+
+def lease_not_found(lease_id: str, namespace: str) -> Refused:
+    why = f"no lease {lease_id!r} in namespace {namespace!r}: it never existed here, or ended too long ago"
+    return Refused(Reason.LEASE_NOT_FOUND, why, "lease_id")
 
 
 def refuse_ended_session(state: State, session_id: str, namespace: str) -> Refused:

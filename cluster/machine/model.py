@@ -255,8 +255,17 @@ KEEP_REFUSED_HOLD = "keep-refused"
 REFUSAL_HOLDS = (REFUSED_HOLD, KEEP_REFUSED_HOLD)
 
 
+class LockoutCause(StrEnum):
+    """Why holders could not connect to a node."""
+
+    API_CERTIFICATE = "api_certificate"
+    AUTHORITY_REMOVED = "authority_removed"
+
+
 class Lockout(Record, frozen=True):
     """Evidence that a holder is, or will be, kept from renewing: see `lockouts`. Feature level 7."""
+
+    FIELDS_ALWAYS: ClassVar[int] = 4
 
     key: str
     expires_unix_ms: int = 0
@@ -264,6 +273,8 @@ class Lockout(Record, frozen=True):
     refused_ms: int | None = None
     """When a renewal was refused, if none was accepted since."""
     grant: str = ""
+    cause: LockoutCause | None = None
+    """No call was refused: at `refused_ms`, holders could not connect."""
 
 
 class Retiming(Record, frozen=True):

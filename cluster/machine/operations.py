@@ -17,6 +17,7 @@ from garbagetruck.cluster.machine.model import (
     Entry,
     FleetSettings,
     Labels,
+    LockoutCause,
     Member,
     NamespaceLimits,
     Record,
@@ -233,7 +234,7 @@ class CloseSession(Entry, frozen=True):
 
 
 class NoteRefusal(Entry, frozen=True):
-    """A node refused a renewal, which shows that the holder is alive. Unknown ids are ignored."""
+    """A node refused a call, which shows that the holder is alive. Unknown ids are ignored."""
 
     entered_ms: int
     namespace: str
@@ -245,6 +246,14 @@ class NoteRefusal(Entry, frozen=True):
     """The renewal was for all leases of this holder."""
     keep: bool = False
     """The call was a release of `lease_ids` with `keep_resource`."""
+    resources: tuple[tuple[str, str], ...] = ()
+    """(resource, the end of a holder's name): the call was to acquire them again."""
+    prefixes: tuple[str, ...] = ()
+    """The caller's credentials were valid for all holders that begin so."""
+    proven: bool = False
+    """They were valid for `holder`."""
+    cause: LockoutCause | None = None
+    """No call was refused: holders of any namespace could not connect."""
 
 
 # -- Resources and cleanups --------------------------------------------------------------------------------------------

@@ -90,6 +90,14 @@ def certificate_expired() -> Sentence:
     return Sentence("its holder's certificate expired before the lease did")
 
 
+def api_certificate_invalid() -> Sentence:
+    return Sentence("its holder may have been unable to connect: the API's certificate was out of date")
+
+
+def authority_removed() -> Sentence:
+    return Sentence("its holder may be unable to connect: an authority of client certificates was removed")
+
+
 def kept_after_refusal() -> Sentence:
     return Sentence(f"{KEEP_REFUSED_HOLD}: it is kept now")
 

@@ -167,6 +167,12 @@ def _check_refusal(operation: NoteRefusal, _: Bounds) -> None:
     for field, ids in (("lease_ids", operation.lease_ids), ("session_ids", operation.session_ids)):
         if ids:
             _ids(field, ids)
+    if len(operation.resources) > ITEMS_PER_OPERATION_MAX:
+        raise _Bad(
+            "resources", f"has {len(operation.resources)} entries; at most {ITEMS_PER_OPERATION_MAX} are allowed"
+        )
+    for prefix in operation.prefixes:
+        _text("prefixes", prefix, HOLDER_BYTES_MAX, empty=True)
 
 
 def _check_mutation(operation: Mutation, _: Bounds) -> None:

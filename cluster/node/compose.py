@@ -162,7 +162,7 @@ class Core:
             clock=self.clock,
             queue=self.queue,
             settings=settings.clock,
-            clients_can_connect=lambda: self.access.certificate_valid,
+            clients_can_connect=lambda: self.access.certificate_valid and not self.access.history.removed_authorities,
             monotonic_ns=world.clocks.monotonic_ns,
             on_fatal=world.on_fatal,
         )
@@ -388,6 +388,7 @@ def _access(settings: NodeSettings, world: World) -> Access:
         tls=api_tls(settings),
         other_certificates={key: path for key, path in others.items() if path is not None},
         last_authority=settings.node.data_dir / "client-authority.pem",
+        history=settings.node.data_dir / "access-history.json",
         wall_ms=world.clocks.wall_ms,
     )
 

@@ -166,7 +166,8 @@ class LeadershipObserver(Protocol):
 class Leadership(ApplyListener):
     """Runs on the node's main loop. `on_fatal` ends the node when the probe dies of a bug.
 
-    The clock gets no credit unless `clients_can_connect`, which is false while the API's certificate is invalid (I12).
+    The clock gets no credit unless `clients_can_connect` (I12). That is false while the API's certificate is invalid,
+    and from the removal of a client authority until the log has it.
     """
 
     def __init__(

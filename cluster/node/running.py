@@ -196,6 +196,7 @@ class ServerNode(Node):
         if all(each.is_loopback for each in settings.client_listeners.values()):
             _log.info("loopback_only", note="only this machine reaches the API; for others, set [api_tls] and [access]")
         self.tasks.start(self.api.follow_readiness(), "follow-readiness")
+        self.tasks.start(self.api.report_lockouts(), "report-lockouts")
 
     @override
     async def _drain_ports(self) -> None:

@@ -8,6 +8,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from garbagetruck.cluster.access.grants import Mode, token_proof
+from garbagetruck.cluster.access.guard import Credentials
 from garbagetruck.cluster.api.call import ApiLimits
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.server import credentials_of
@@ -190,6 +191,43 @@ async def test_a_watch_outlives_other_changes_and_ends_with_its_grant(api):
     assert (await refusal(watch)).reason == "UNAUTHENTICATED"
 
 
+async def test_unkeep_needs_the_right_to_the_target_and_names_no_other_keeper(api):
+    await api.root("Set", namespace="secret")
+    for namespace, name, path in ("", "uploads/1", "backups/1"), ("secret", "secret", "uploads/2/secret"):
+        lease = await api.root.acquire(name, cleanup=file(path), namespace=namespace)
+        await api.root("Release", lease_id=lease.id, keep_resource=True, namespace=namespace)
+    for fields, reason in (
+        ({"cleanup": file("backups/1")}, "PERMISSION_DENIED"),
+        ({"cleanups": [file("uploads/1"), file("backups")]}, "PERMISSION_DENIED"),
+        ({}, "INVALID_ARGUMENT"),
+        ({"cleanup": file("uploads/2")}, "CLEANUP_CONFLICT"),
+    ):
+        told = await refusal(api.resizer.acquire("uploads/1", unkeep=True, **fields))
+        assert (told.reason, "secret" in str(told.status)) == (reason, False)
+    await upload(api, 1, unkeep=True)
+    assert (await upload(api, 2)).contains_kept
+    assert cleaned_in_the_end(api) == ["uploads/1"]
+    assert api.gateway.machine.is_kept("file:/backups/1")
+    assert "secret" not in str(await api.resizer("Explain", resource="uploads/2"))
+    assert await api.resizer.reason("Acquire", resource="secret", existing=True) == "PERMISSION_DENIED"
+
+
+async def test_only_its_holder_releases_an_unknown_acquire_even_one_that_is_on_its_way(api):
+    session = (await api.root("OpenSession", holder="root", ttl_ms=60_000)).session
+    resolving = {"session_id": session.id, "acquire_request_ids": ["1"], "on_behalf": True}
+    api.gateway.blocked, asked = asyncio.Event(), len(api.gateway.timeouts_s)
+    fields = {"resource": "a", "session_id": session.id, "request_id": "1", "unique_request_id": True}
+    acquiring = api.root.start("Acquire", **fields)
+    await api.gateway.asked(asked + 1)
+    early = api.resizer.start("BatchRelease", **resolving)
+    await eventually(lambda: early.done() or len(api.gateway.timeouts_s) > asked + 1)
+    api.gateway.blocked.set()
+    await acquiring
+    assert not (await early).released
+    assert [each.status.code for each in (await api.resizer("BatchRelease", **resolving)).errors] == [DENIED]
+    assert (await api.root("BatchRelease", **resolving)).released == 1
+
+
 # -- Signs of life -----------------------------------------------------------------------------------------------------
 
 WRONG = {
@@ -220,6 +258,105 @@ async def test_wrong_grants_delete_only_what_nobody_tried_to_keep(api, wrong):
     api.regrant(WRONG[wrong])
     assert "OK" not in await asyncio.gather(*(api.resizer.reason(method, **fields) for method, fields in attempts))
     assert cleaned_in_the_end(api) == ["uploads/dead"]
+
+
+AGAIN = {"resource": "uploads/1", "holder": "resizer-1", "ttl_ms": 60_000, "cleanup": file("uploads/1")}
+NARROWER = {
+    "resources": grant("resizer", "client", resources=["other/"], cleanups=["*"]),
+    "cleanups": grant("resizer", "client"),
+}
+
+
+async def two_holders(api):
+    await upload(api, 1, holder="resizer-1")
+    await upload(api, 2, holder="resizer")
+    await api.root.acquire("theirs", cleanup=file("theirs"))
+
+
+@pytest.mark.parametrize("wrong", WRONG | NARROWER)
+@pytest.mark.parametrize("batch", [False, True])
+@pytest.mark.parametrize("expired", [False, True])
+async def test_a_refused_acquire_keeps_its_resource(api, wrong, batch, expired):
+    await two_holders(api)
+    if expired:
+        cleaned_in_the_end(api)
+    api.regrant((WRONG | NARROWER)[wrong])
+    await (api.resizer.reason("BatchAcquire", items=[AGAIN]) if batch else api.resizer.reason("Acquire", **AGAIN))
+    assert sorted(cleaned_in_the_end(api)) == ["theirs", "uploads/2"]
+
+
+@pytest.mark.parametrize(
+    ("method", "fields", "by_former_token", "by_stranger"),
+    [
+        ("ListLeases", {}, "12", ""),
+        ("ListLeases", {"labels": {"a": "b"}}, "12", ""),
+        ("ListLeases", {"holder": "resizer-1"}, "1", "1"),
+        ("ListLeases", {"resource": "uploads/1"}, "12", "1"),
+        ("ListLeases", {"namespace": "other"}, "", ""),
+        ("ListResources", {}, "12", ""),
+        ("WhoAmI", {}, "12", ""),
+        ("List", {}, "12", ""),
+        ("ListMembers", {}, "12", ""),
+        ("GetStatus", {}, "", ""),
+        ("OpenSession", {"holder": "resizer-1", "ttl_ms": 60_000}, "1", ""),
+        ("OpenSession", {"holder": "root", "ttl_ms": 60_000}, "", ""),
+        ("Acquire", AGAIN, "1", "1"),
+        ("Acquire", AGAIN | {"resource": "uploads/new"}, "1", ""),
+        ("Acquire", AGAIN | {"holder": "mallory"}, "", ""),
+    ],
+)
+@pytest.mark.parametrize("name", ["resizer", "", "guessed"])
+async def test_a_former_token_keeps_its_grants_leases_and_a_stranger_what_it_names(
+    api, name, method, fields, by_former_token, by_stranger
+):
+    await two_holders(api)
+    api.regrant(OTHERS)
+    assert await Caller(api.channel, name).reason(method, **fields) == "UNAUTHENTICATED"
+    kept = {f"uploads/{each}" for each in (by_former_token if name == "resizer" else by_stranger)}
+    assert set(cleaned_in_the_end(api)) == {"uploads/1", "uploads/2", "theirs"} - kept
+
+
+async def test_a_grant_that_still_leases_keeps_nothing_by_a_mistake_or_in_anothers_namespace(api):
+    await two_holders(api)
+    api.regrant(RESIZER + grant("tenant", "client", ["other"], holders=["*"]) + grant("screen", "monitor"))
+    assert await api.resizer.reason("Acquire", **AGAIN | {"resource": "backups/1"}) == "PERMISSION_DENIED"
+    assert await Caller(api.channel, "tenant").reason("ListLeases") == "PERMISSION_DENIED"
+    assert await Caller(api.channel, "screen").reason("ListLeases", holder="resizer") == "PERMISSION_DENIED"
+    assert len(cleaned_in_the_end(api)) == 3
+
+
+@pytest.mark.parametrize("method", ["RenewSession", "OpenSession"])
+async def test_a_holder_that_is_refused_long_after_its_session_expired_keeps_its_orphans(api, method):
+    session = (await api.resizer("OpenSession", holder="resizer", ttl_ms=60_000)).session
+    await upload(api, 1, session_id=session.id)
+    assert cleaned_in_the_end(api) == ["uploads/1"]
+    api.regrant(OTHERS)
+    fields = {"holder": "resizer"} if method == "OpenSession" else {"session_id": session.id}
+    assert await api.resizer.reason(method, **fields) != "OK"
+    assert not cleaned_in_the_end(api)
+
+
+def test_a_former_token_is_remembered_across_restarts_for_longer_than_any_ttl(tmp_path):
+    def known(grants, day):
+        access = closed(tmp_path, grants, history=tmp_path / "history", wall_ms=lambda: day * DAY_MS)
+        return [each.name for each in access.known_grants(Credentials(token_proof(token("resizer"))))]
+
+    (tmp_path / "history").write_text("damaged")
+    runs = (RESIZER, 1), ("", 100), (OTHERS, 101), (OTHERS, 131), (OTHERS, 133)
+    assert [known(*each) for each in runs] == [["resizer"]] * 4 + [[]]
+    assert "sha256:" not in (tmp_path / "history").read_text()
+
+
+@pytest.mark.parametrize("level", [6, 7])
+@pytest.mark.parametrize(("method", "fields"), [("ListLeases", {}), ("Acquire", AGAIN)])
+async def test_during_an_upgrade_the_other_signs_of_life_pause_the_namespace(tmp_path, level, method, fields):
+    async with guarded(tmp_path, level=level) as api:
+        await upload(api, 1, holder="resizer-1")
+        api.regrant(OTHERS)
+        with api.untouched():
+            await api.nobody.reason("Acquire", **AGAIN | {"resource": "absent"})
+        assert await api.resizer.reason(method, **fields) == "UNAUTHENTICATED"
+        assert api.gateway.machine.namespace("default").paused
 
 
 @pytest.mark.parametrize("wrong", ["gone", "holders"])

@@ -23,20 +23,23 @@ from tests.unit.api.stand import closed, refusal, stand
 URI, DNS = x509.UniformResourceIdentifier, x509.DNSName
 LOOPBACK = x509.IPAddress(IPv4Address("127.0.0.1"))
 WORKER = URI("spiffe://example.org/worker")
-GRANTS = grant("worker", "client", proofs=[WORKER.value, "dns:worker"], cleanups=["*"]) + grant("root", "admin")
+GRANTS = grant("worker", "client", proofs=[WORKER.value, "dns:worker"], cleanups=["*"]) + grant(
+    "root", "admin", cleanups=["*"]
+)
 HOUR_MS = 3_600_000
 
 
 class Authority:
-    def __init__(self, hours=9_000):
-        self._key = ec.generate_private_key(ec.SECP256R1())
+    def __init__(self, hours=9_000, parent=None):
+        self._key, self._parent = ec.generate_private_key(ec.SECP256R1()), parent or self
+        self._name = f"authority {x509.random_serial_number()}"
         self.renew(hours)
 
     def renew(self, hours):
-        self.pem = self._sign(self._key, "authority", x509.BasicConstraints(ca=True, path_length=0), hours)
+        self.pem = self._parent.sign(self._key, self._name, x509.BasicConstraints(ca=True, path_length=1), hours)
 
-    def _sign(self, key, name, extension, hours, *more):
-        issuer, subject = (x509.Name.from_rfc4514_string(f"CN={each}") for each in ("authority", name))
+    def sign(self, key, name, extension, hours, *more):
+        issuer, subject = (x509.Name.from_rfc4514_string(f"CN={each}") for each in (self._name, name))
         valid = (datetime.now(UTC) + timedelta(hours=each) for each in (-2, hours))
         builder = x509.CertificateBuilder(issuer, subject, key.public_key(), x509.random_serial_number(), *valid)
         for each in extension, *more:
@@ -47,7 +50,7 @@ class Authority:
         """A key and its certificate, whose common name is "worker"."""
         key = key or ec.generate_private_key(ec.SECP256R1())
         extension = x509.SubjectAlternativeName(names) if names else x509.BasicConstraints(ca=False, path_length=None)
-        return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()), self._sign(
+        return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()), self.sign(
             key, "worker", extension, hours, *extensions
         )
 
@@ -221,3 +224,74 @@ def test_usual_keys_and_names_pass_the_handshake_without_a_proxy(tls, tmp_path, 
         AUTHORITY.install(tls, key=key)
         tls.certificate.write_bytes(tls.certificate.read_bytes() + AUTHORITY.pem)
         assert closed(tmp_path, GRANTS, tls=tls).certificate_valid
+
+
+def cleaned_after(api, hours):
+    for hour in range(hours, hours + 3):
+        api.gateway.apply(at_ms=hour * HOUR_MS)
+    return [each.name for each in api.gateway.machine.ready(10)]
+
+
+def under_an_intermediate(root, hours=9_000):
+    intermediate = Authority(hours, root)
+    key, certificate = intermediate.issue(WORKER)
+    return key, certificate + intermediate.pem
+
+
+async def test_a_lease_that_outlasts_its_intermediate_authority_is_not_cleaned(api):
+    api.gateway.apply(unix_ms=api.backend.access.wall_ms())
+    async with AUTHORITY.channel(api.server.certificates_port, *under_an_intermediate(AUTHORITY, 1)) as channel:
+        await Caller(channel).acquire("a", holder="worker", ttl_ms=2 * HOUR_MS, cleanup=file("a"))
+    assert not cleaned_after(api, 3)
+
+
+async def test_i12_a_connection_that_outlives_its_authority_is_known_to_be_the_last(api, tls):
+    access, older, port = api.backend.access, Authority(), api.server.certificates_port
+    api.gateway.apply(unix_ms=access.wall_ms())
+    tls.client_authority.write_bytes(AUTHORITY.pem + older.pem)
+    access.refresh()
+    async with (
+        AUTHORITY.channel(port, *under_an_intermediate(older)) as old,
+        AUTHORITY.channel(port, *under_an_intermediate(AUTHORITY)) as new,
+    ):
+        callers = {"old": Caller(old), "silent": Caller(old), "new": Caller(new)}
+        leases = {name: await each.acquire(name, holder="worker", cleanup=file(name)) for name, each in callers.items()}
+        tls.client_authority.write_bytes(AUTHORITY.pem)
+        access.refresh()
+        await api.backend.signs.report_lockouts(access)
+        api.gateway.clock_ms += 1
+        for name in "old", "new":
+            await callers[name]("Renew", lease_id=leases[name].id)
+    assert cleaned_after(api, 1) == ["new"]
+
+
+def test_the_removal_of_an_authority_is_remembered_until_the_cluster_knows_it(tls, tmp_path):
+    def started(**more):
+        return closed(tmp_path, GRANTS, last_authority=tmp_path / "last.pem", history=tmp_path / "history", **more)
+
+    tls.client_authority.write_bytes(AUTHORITY.pem + Authority().pem)
+    assert not started(tls=tls).history.removed_authorities
+    tls.client_authority.write_bytes(AUTHORITY.pem)
+    started(tls=tls)
+    access = started(tls=tls)
+    assert len(access.history.removed_authorities) == 1
+    access.note_removal_told(access.history.removed_authorities)
+    access.refresh()
+    assert not started(tls=tls).history.removed_authorities
+    assert started().history.removed_authorities, "without its port, no client with a certificate connects"
+
+
+@pytest.mark.parametrize("feature_level", [LEVEL_NEWEST, 7])
+async def test_i12_a_follower_reports_its_expired_certificate(api, feature_level):
+    access, root = api.backend.access, Caller(api.channel, "root")
+    await root.acquire("a", cleanup=file("a"), renewed=True)
+    access.wall_ms, api.gateway.submitted = lambda: 2**45, []
+    await api.backend.signs.report_lockouts(access)
+    await eventually(lambda: api.gateway.submitted)
+    assert not cleaned_after(api, 1)
+    assert api.gateway.machine.cleanups_paused == (feature_level < LEVEL_NEWEST)
+    api.peers.statuses["n2"] = replace(api.peers.statuses["n2"], access=access.status())
+    status = (await root("GetStatus")).status
+    assert not status.healthy
+    assert "cannot connect to n2" in status.warnings[0]
+    assert "stands still" not in status.warnings[0]

@@ -4,7 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from garbagetruck.cluster import notices
-from garbagetruck.cluster.machine.model import REFUSED_HOLD, Bounds
+from garbagetruck.cluster.machine.lockouts import AUTHORITY_MISSING, TIMERS_MS_MAX
+from garbagetruck.cluster.machine.model import REFUSED_HOLD, Bounds, LockoutCause
 from garbagetruck.cluster.machine.operations import Caller, NoteRefusal
 from garbagetruck.cluster.machine.outcomes import Acknowledged, Reason, ResourceChanged
 from tests.support import integrity
@@ -26,9 +27,10 @@ def lease(log, request):
     return log.lease(cleanup=file("r"), session="" if request.param == "alone" else log.session().id)
 
 
-@pytest.fixture(params=["lease", "session", "holder"])
+@pytest.fixture(params=["lease", "session", "holder", "prefix", "resource"])
 def refusal(log, lease, request):
-    named = {"holder": "h"} if request.param == "holder" else {"lease_ids": (lease.id,)}
+    by_name = {"holder": {"holder": "h"}, "prefix": {"prefixes": ("h",)}, "resource": {"resources": (("r", "h"),)}}
+    named = by_name.get(request.param, {"lease_ids": (lease.id,)})
     if request.param == "session" and lease.session_id:
         named = {"session_ids": (lease.session_id,)}
     return lambda: NoteRefusal(log.at_ms, "default", "resizer", **named)
@@ -67,16 +69,20 @@ def test_an_accepted_renewal_clears_the_refusal(log, lease, refusal):
 def test_a_release_is_cleaned_whatever_was_refused(log, lease, refusal):
     log.one(refusal())
     log.release(lease.id)
-    log.one(refusal())
+    log.one(replace(refusal(), resources=()))  # an acquire would have adopted the orphan
     log.claim()
 
 
-@pytest.mark.parametrize(("late_ms", "held"), [(0, ["h"]), (60_000, ["h"]), (60_001, [])])
-def test_a_refusal_counts_for_a_minute_after_the_expiry(log, refusal, late_ms, held):
+@pytest.mark.parametrize("late_ms", [0, 60_000, 60_001])
+@pytest.mark.parametrize("proven", [False, True])
+def test_a_holders_name_alone_counts_only_for_a_minute_after_the_expiry(log, refusal, late_ms, proven):
+    by_name_alone = (refusal().holder or refusal().prefixes) and not proven
+    held = [] if by_name_alone and late_ms > 60_000 else ["h"]
     log.outlast(TTL_MS)
     log.advance(late_ms)
-    assert log.machine.refusal_is_news(refusal()) == bool(held)
-    log.many(refusal(), refusal())
+    late = replace(refusal(), proven=proven)
+    assert log.machine.refusal_is_news(late) == bool(held)
+    log.many(late, late)
     assert held_for(log) == held
 
 
@@ -195,3 +201,49 @@ def test_a_client_neither_removes_nor_shares_a_hold_that_it_did_not_place(log):
     refused(log.one(by_client(log.unholding(hold_id=REFUSED_HOLD), "h")), Reason.PERMISSION_DENIED)
     refused(log.one(log.holding(hold_id=REFUSED_HOLD)), Reason.INVALID_ARGUMENT)
     accepted(log.one(by_client(log.unholding(), "ann")), ResourceChanged)
+
+
+@pytest.mark.parametrize("named", [{"prefixes": ("h-",)}, {"resources": (("r", "other"), ("absent", "h"))}])
+def test_a_refusal_marks_no_other_holder(log, lease, named):
+    log.lease("another", holder="h-1")
+    log.one(NoteRefusal(log.at_ms, "default", "", **named))
+    log.outlast(TTL_MS)
+    log.one(NoteRefusal(log.at_ms, "default", "", **named))
+    log.claim()
+
+
+def cannot_connect(log, cause):
+    accepted(log.one(NoteRefusal(log.at_ms, "default", "", cause=cause)), Acknowledged)
+
+
+@pytest.mark.parametrize("came_back", [False, True])
+def test_an_invalid_api_certificate_holds_what_is_not_renewed_afterwards(log, lease, came_back):
+    cannot_connect(log, LockoutCause.API_CERTIFICATE)
+    log.machine = integrity.restored(log.machine)
+    log.advance(1)
+    if came_back:
+        log.renew(lease.id)
+    log.outlast(TTL_MS)
+    assert ["API's certificate" in each.reason for each in log.resource().holds] == ([] if came_back else [True])
+
+
+@pytest.mark.parametrize(("renewed", "held"), [(False, []), (True, ["h"])])
+def test_an_invalid_api_certificate_holds_no_timer_that_ends_much_later(log, renewed, held):
+    log.one(replace(log.acquiring(cleanup=file("r")), ttl_ms=2 * TIMERS_MS_MAX, renewed=renewed))
+    cannot_connect(log, LockoutCause.API_CERTIFICATE)
+    log.outlast(2 * TIMERS_MS_MAX)
+    assert held_for(log) == held
+
+
+@pytest.mark.parametrize(
+    ("before_ms", "after_ms", "held"),
+    [(0, None, False), (2 * NOON_MS, None, True), (2 * NOON_MS, 2 * NOON_MS, False), (0, AUTHORITY_MISSING, True)],
+)
+def test_a_removed_authority_holds_what_a_certificate_renewed_last(log, lease, before_ms, after_ms, held):
+    log.one(replace(log.renewing(lease.id), caller=Caller("resizer", before_ms)))
+    cannot_connect(log, LockoutCause.AUTHORITY_REMOVED)
+    log.advance(1)
+    if after_ms:
+        log.one(replace(log.renewing(lease.id), caller=Caller("resizer", after_ms)))
+    log.outlast(TTL_MS)
+    assert ["authority" in each.reason for each in log.resource().holds] == [True] * held
