@@ -166,6 +166,16 @@ async def test_a_resource_that_a_foreign_key_protects_can_be_leased_and_kept(dat
     assert (leader.machine.is_kept("probe:/blob"), blobs.calls, await database.rows()) == (True, [], {42: 0})
 
 
+async def test_a_resource_that_unless_puts_off_under_the_claim_can_be_leased(database):
+    await database.write(42, 0)
+    unless = "SELECT WHERE current_setting('transaction_read_only') = 'off'"
+    rows = database.made_handler(statements={"upload": database.statement(FENCED, unless=unless)})
+    async with leader_with(rows=rows) as leader:
+        leader.use(UPLOAD)
+        assert await eventually(lambda: leader.meter.ends) == [AttemptEnd.ACCEPTED]
+        accepted(leader.driver.one(leader.acquiring(UPLOAD)), LeaseGranted)
+
+
 async def test_a_service_that_refused_the_connection_blocks_no_lease(closed_port):
     options = {"base_url": f"http://127.0.0.1:{closed_port}", "allow_addresses": LOOPBACK}
     async with leader_with(index=http_handlers(run_directly, {})(options, "index")) as leader:
