@@ -159,6 +159,21 @@ def _of_outcomes(machine: Machine) -> Iterable[Metric]:
     )
 
 
+def _of_keeps(machine: Machine) -> Iterable[Metric]:
+    keeps, summary = machine.keeps(), machine.summary()
+    yield _gauge("keeps", "Keeps that the cluster remembers.", keeps.count)
+    yield _gauge("keeps_used_bytes", "The memory that they take on each node.", keeps.bytes)
+    yield _gauge("keeps_limit_bytes", "The budget for that memory; 0: keeps are not remembered.", keeps.bytes_max)
+    yield _counter("keeps_forgotten", "Keeps that were forgotten because their memory was full.", keeps.forgotten)
+    yield _gauge(
+        "keeps_reach_seconds",
+        "Every keep of this much cluster time is remembered.",
+        (machine.clock_ms - keeps.since_ms) / MS_PER_S if keeps.remembered else 0,
+    )
+    yield _counter("cleanups_kept", "Cleanups that deleted nothing because of a keep.", summary.kept)
+    yield _gauge("cleanups_containing_keeps", "Orphans whose target contains something kept.", summary.contains_kept)
+
+
 def _of_access(access: AccessFacts | None) -> Iterable[Metric]:
     mode, digest = (access.mode, access.grants_digest) if access else ("off", "")
     yield InfoMetricFamily("garbagetruck_access", "The mode and the grants in force.", {"mode": mode, "digest": digest})
@@ -443,6 +458,7 @@ class NodeMetrics(Collector):
         yield from _of_access(status.access)
         yield from _of_state(status, self._machine)
         yield from _of_outcomes(self._machine)
+        yield from _of_keeps(self._machine)
         if status.archive is not None:
             yield from _of_archive(status.archive)
 

@@ -132,6 +132,44 @@ groups:
         annotations:
           summary: "The memory of {{ $labels.instance }} is almost used up: new leases are refused"
           description: "Renewals and releases go on. Release leases, or give the nodes more memory, one by one."
+      - alert: GarbageTruckKeepsFilling
+        expr: max by (job) (garbagetruck_keeps_used_bytes / (garbagetruck_keeps_limit_bytes > 0)) > 0.7
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The memory of keeps of {{ $labels.job }} is {{ $value | humanizePercentage }} full"
+          description: >-
+            When it is full, the oldest keeps are forgotten. `garbagetruck namespace limits` shows the budget; raise it
+            with `--keeps-mib-max`, if every node has the memory.
+      - alert: GarbageTruckKeepsForgotten
+        # Not `increase`: a node that replays its log counts old keeps again.
+        expr: >-
+          max by (job) (garbagetruck_keeps_forgotten_total)
+          > max by (job) (garbagetruck_keeps_forgotten_total offset 30m)
+          and max by (job) (garbagetruck_keeps_limit_bytes) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} forgets keeps, because their memory is full"
+          description: >-
+            A job that is retried can get such a thing deleted. `garbagetruck status` says how far the memory reaches.
+            Raise `--keeps-mib-max` of `garbagetruck namespace limits`.
+      - alert: GarbageTruckKeepsNotRemembered
+        expr: max by (job) (garbagetruck_keeps_limit_bytes) == 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} does not remember keeps: a job that is retried can get a kept thing deleted"
+          description: >-
+            Once every program that erases kept things uses `unkeep`, run
+            `garbagetruck namespace limits --keeps-mib-max 64` (docs/upgrading.md). If you chose 0, remove this rule.
+      - alert: GarbageTruckOrphansContainKeeps
+        expr: max by (job) (garbagetruck_cleanups_containing_keeps) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} orphans of {{ $labels.job }} are not cleaned, because they contain something kept"
+          description: "They wait for an operator. `garbagetruck status` says how to find them."
       - alert: GarbageTruckCleanupsPaused
         expr: max by (job) (garbagetruck_cleanups_paused + garbagetruck_namespaces_paused) > 0
         for: 1d

@@ -64,6 +64,11 @@ def nodes(up):
     }
 
 
+def keeps(limit=100, used=10, forgotten="0+0x60"):
+    series = {"limit_bytes": f"{limit}+0x60", "used_bytes": f"{used}+0x60", "forgotten_total": forgotten}
+    return {f"garbagetruck_keeps_{name}": values for name, values in series.items()}
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("series", "firing"),
@@ -77,6 +82,12 @@ def nodes(up):
         ({"garbagetruck_credential_expiry_timestamp_seconds": "60+0x60"}, ["CredentialExpiresIn7Days"]),
         ({"garbagetruck_access_last_refusal_timestamp_seconds": "0+60x60"}, ["CallersRefused"]),
         ({f'garbagetruck_access_info{{digest="{each}"}}': "1+0x60" for each in "ab"}, ["GrantsDiffer"]),
+        (keeps(used=69), []),
+        (keeps(used=71), ["KeepsFilling"]),
+        (keeps(used=100, forgotten="0+5x60"), ["KeepsFilling", "KeepsForgotten"]),
+        (keeps(forgotten="9+0x29 0 9+0x30"), []),
+        (keeps(limit=0, used=0, forgotten="0+0x29 9+0x30"), ["KeepsNotRemembered"]),
+        ({"garbagetruck_cleanups_containing_keeps": "1+0x60"}, ["OrphansContainKeeps"]),
     ],
 )
 def test_an_outage_fires_its_alerts_and_no_others(tmp_path, series, firing):
