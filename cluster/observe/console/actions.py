@@ -13,7 +13,7 @@ from typing import Any, TypeAlias
 from garbagetruck.cluster.api.errors import CallError, invalid, of_refusal
 from garbagetruck.cluster.machine import features
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
-from garbagetruck.cluster.observe.console.pages import GLANCE_ROWS_MAX, ROWS_MAX, WAITING, is_silent
+from garbagetruck.cluster.observe.console.pages import GLANCE_ROWS_MAX, ROWS_MAX, WAITING, is_sample, is_silent
 from garbagetruck.cluster.observe.console.rendering import resource_link
 from garbagetruck.cluster.observe.console.visit import HOUR_MS, Visit, sizes
 from garbagetruck.durations import format_remaining
@@ -99,12 +99,14 @@ async def resume(visit: Visit, *, release_brake: bool = False) -> Plan:
     orphans = sizes(namespaces, "orphaned", "due")
     found = await visit.gather("CleanupService.Preview", orphans, PREVIEW_ROWS_MAX, within_ms=HOUR_MS)
     # A preview names only the first obstacle, so what has a second one is counted too.
-    doomed = [each for _, each in found.rows if each.state in WAITING and each.blocked_by != "hold"]
+    doomed = [each for _, each in found.rows if each.state in WAITING and not _is_spared(each)]
     effects = [f"Up to {counted(len(doomed), 'resource')} of {where} will be deleted within the hour."]
     if found.more or namespaces.more:
+        scope = f"-n {visit.get('ns')}" if visit.get("ns") else "-A"
         effects[0] = (
             f"This preview covers only a part of {where}: in it, up to {counted(len(doomed), 'resource')} will be "
-            f"deleted within the hour. {sum(orphans.values()):,} have no lease; `garbagetruck cleanup preview` lists all."
+            f"deleted within the hour. {sum(orphans.values()):,} have no lease; "
+            f"`garbagetruck cleanup preview {scope} --within 1h` lists all that will go."
         )
     seen = f"paused ({why or 'no reason given'})" if paused else "not paused"
     if release_brake:
@@ -117,6 +119,11 @@ async def resume(visit: Visit, *, release_brake: bool = False) -> Plan:
     )
     run = _one_call(visit, f"{done} in {where}", "CleanupService.Resume", release_brake=release_brake, **fields)
     return Plan(title, effects, run, "/", seen, doomed, is_dangerous=True)
+
+
+def _is_spared(cleanup: Any) -> bool:
+    """Whether it deletes nothing after a resume. A kept target spares only its own step."""
+    return cleanup.blocked_by in ("hold", "contains_kept") or (cleanup.blocked_by == "kept" and not cleanup.steps)
 
 
 async def close_breaker(visit: Visit) -> Plan:
@@ -193,6 +200,7 @@ async def unhold(visit: Visit) -> Plan:
     effects = [f"Afterwards {counted(found.lease_count, 'lease')} and {counted(others, 'hold')} protect it."]
     if not (others or found.lease_count or found.kept_by):
         effects.append(f"As soon as its grace is over, which may be now, its cleanup deletes {_targets(found)}.")
+        effects.append("What was kept is spared.")
     run = _one_call(visit, "The hold is removed", "ResourceService.Unhold", hold_id=visit.get("hold"), **fields)
     return Plan("Remove the hold", effects, run, back, seen, subject=found.name, is_dangerous=True)
 
@@ -231,9 +239,10 @@ async def end_leases(visit: Visit) -> Plan:
         return Result(f"{counted(released, 'lease')} ended", [left] if left else [])
 
     wait = "what was left of its lease, and " if features.at(found.header.feature_level).releases_on_behalf else ""
+    heard = f"{format_remaining(holder.silent_ms)} ago{' or since' if is_sample(holder) else ''}"
     effects = (
-        f"This ends {counted(holder.leases, 'lease')}. It was last heard {format_remaining(holder.silent_ms)} ago.",
-        f"Each resource that has no other lease and no hold is deleted after {wait}its grace. No brake stops that.",
+        f"This ends {counted(holder.leases, 'lease')}. It was last heard {heard}.",
+        f"Each resource without another lease, a hold or a keep is deleted after {wait}its grace. No brake stops that.",
     )
     seen = f"{counted(holder.leases, 'lease')}, {'silent' if is_silent(holder) else 'not silent'}"
     leases = (await visit.call("LeaseService.ListLeases", page_size=GLANCE_ROWS_MAX, **fields)).leases
@@ -278,7 +287,7 @@ ACTIONS: Mapping[str, Callable[[Visit], Awaitable[Plan]]] = {
         settle,
         cleanup_pb2.VERDICT_NOW,
         "Clean up now",
-        "The grace of {} ends, and deletion begins. Holds, pauses, brakes and breakers still count.",
+        "The grace of {} ends, and deletion begins. Keeps, holds, pauses, brakes and breakers still count.",
     ),
     "hold": hold,
     "unhold": unhold,

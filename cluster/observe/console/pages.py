@@ -7,6 +7,7 @@ from typing import Any, NamedTuple, TypeAlias
 from aiohttp import web
 
 from garbagetruck.cluster.api.errors import CallError, invalid
+from garbagetruck.cluster.machine.queries import HOLDER_SAMPLE_MAX
 from garbagetruck.cluster.observe.console.rendering import link, resource_link, word
 from garbagetruck.cluster.observe.console.visit import HOUR_MS, Listing, Visit, sizes
 from garbagetruck.durations import format_remaining
@@ -30,6 +31,7 @@ NOTICES = {
     "breaker": ("warn", "A handler keeps failing", "close-breaker", "Close the breaker"),
     "holder_refused": ("warn", "Holders were not allowed to renew", "", ""),
     "dead_letter": ("warn", "Some cleanups are stuck", "", ""),
+    "contains_kept": ("warn", "Some orphans stay, because they contain a keep", "", ""),
     "finds_nothing": ("warn", "Cleanups find nothing to delete", "", ""),
     "not_yet": ("note", "Some cleanups are put off", "", ""),
 }
@@ -145,17 +147,20 @@ async def resource(visit: Visit) -> Context:
 
 
 async def search(visit: Visit) -> Context:
-    """Resources by name or by its beginning, and deletions by target. A single exact match leads to its page."""
+    """Resources by name or its beginning, keeps by name, deletions by target. One exact match leads to its page."""
     text, after, namespaces = visit.get("q"), visit.get("after"), await visit.namespaces()
-    exact, deleted, status = [], Listing([]), None
+    exact, kept, deleted, status = [], [], Listing([]), None
     if text and not after:
-        for name, _ in namespaces.rows[:NAMESPACES_SEARCHED_MAX]:
+        for name, each in namespaces.rows[:NAMESPACES_SEARCHED_MAX]:
             if not visit.may("read", name, text):
                 continue
             if known := await visit.find("ResourceService.GetResource", namespace=name, resource=text):
                 exact.append((name, known.resource))
-        if len(exact) == 1 and len(namespaces.rows) <= NAMESPACES_SEARCHED_MAX:
-            raise web.HTTPSeeOther(resource_link(exact[0][0], text))
+            elif each.usage.keeps:
+                story = await visit.find("ResourceService.Explain", namespace=name, resource=text)
+                kept += [(name, story)] if story and story.kept else []
+        if len(exact + kept) == 1 and len(namespaces.rows) <= NAMESPACES_SEARCHED_MAX:
+            raise web.HTTPSeeOther(resource_link((exact + kept)[0][0], text))
         filters: Context = {"states": [resource_pb2.RESOURCE_STATE_CLEANED], "target": text}
         deleted = await _across(visit, "CleanupService.ListCleanups", ROWS_MAX, visit.get("later"), **filters)
         status = (await visit.call("ClusterService.GetStatus")).status.cleanup  # afterwards: the record only moves on
@@ -165,6 +170,7 @@ async def search(visit: Visit) -> Context:
     return {
         "namespaces": namespaces,
         "found": Listing(list(rows.values()), found.more),
+        "kept": kept,
         "deleted": deleted,
         "status": status,
     }
@@ -183,7 +189,8 @@ async def holders(visit: Visit) -> Context:
     return {
         "namespaces": namespaces,
         "found": found,
-        "shown": [(namespace, each, is_silent(each)) for namespace, each in found.rows[:ROWS_MAX]],
+        "shown": [(namespace, each, is_silent(each), is_sample(each)) for namespace, each in found.rows[:ROWS_MAX]],
+        "sample_max": HOLDER_SAMPLE_MAX,
         "leases": leases,
         "expired": expired,
     }
@@ -192,6 +199,11 @@ async def holders(visit: Visit) -> Context:
 def is_silent(holder: Any) -> bool:
     """Whether two thirds of a TTL have passed. Clients renew three times in one."""
     return bool(holder.silent_ms > 2 * holder.remaining_ms)
+
+
+def is_sample(holder: Any) -> bool:
+    """Whether its times come from only some of its leases. The others can be newer, and can expire sooner."""
+    return bool(holder.leases > HOLDER_SAMPLE_MAX)
 
 
 async def cluster(visit: Visit) -> Context:

@@ -14,6 +14,7 @@ from urllib.parse import quote, urlencode
 from garbagetruck.cluster.machine import sentences
 from garbagetruck.durations import format_remaining
 from garbagetruck.plurals import counted
+from garbagetruck.v1 import event_pb2
 
 if TYPE_CHECKING:
     from jinja2 import Environment
@@ -40,7 +41,7 @@ def templates() -> "Environment":
     environment.filters.update(
         number="{:,}".format, counted=counted, span=_span, moment=_moment, named=_named, curve=_curve, item=_item
     )
-    environment.filters.update(due_ms=sentences.read_due_ms)
+    environment.filters.update(due_ms=sentences.read_due_ms, outcome=_outcome)
     return environment
 
 
@@ -69,6 +70,10 @@ def _named(message: Any, field: str) -> str:
     """An enum field in words; empty if it is not set."""
     number = getattr(message, field)
     return word(message.DESCRIPTOR.fields_by_name[field].enum_type.values_by_number[number].name) if number else ""
+
+
+def _outcome(number: event_pb2.CleanupOutcome.ValueType) -> str:
+    return word(event_pb2.CleanupOutcome.Name(number))
 
 
 def _item(seen: Any, name: str) -> str:

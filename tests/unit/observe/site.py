@@ -70,6 +70,7 @@ class Site:
         lease = (await self.api.server.invoke("LeaseService.Acquire", request, token=token)).lease
         if release:
             await self.api.leases.Release(lease_pb2.ReleaseRequest(namespace=lease.namespace, lease_id=lease.id))
+        return lease
 
     def wait(self, span_ms):
         self.api.gateway.apply(at_ms=self.api.gateway.clock_ms + span_ms)

@@ -168,7 +168,7 @@ async def test_a_grace_is_ended_and_the_steps_of_a_list_are_shown(site):
     site.wait(2_001)
     report(site, "upload")
     story = (await site.get("/r/default/upload")).text
-    assert "file:/blob done file:/row next" in story
+    assert "file:/blob deleted file:/row next" in story
     assert "ticket 7" in story
 
 
