@@ -19,6 +19,7 @@ spec:
         - --holder=app-$(POD_UID)
         - --cleanup=file:path=$(POD_UID).tmp
         - --ttl=30s
+        - --resume # goes on through an outage of the cluster
         - --grace=10m # Kubernetes may wait five minutes before it restarts this container
         - --
         - sh
