@@ -1,0 +1,166 @@
+"""Runs the recipes of docs/retention.md against a node, with failures, repetitions and readers in between."""
+
+import re
+
+import pytest
+
+from tests.integration.cleanup.manual import ROOT, blocks
+from tests.integration.cleanup.recipes import desk_at
+from tests.support.waiting import until
+
+PAGE = ROOT / "docs/retention.md"
+(PRUNE,) = blocks(PAGE, "python")
+
+
+@pytest.fixture
+def desk(tmp_path):
+    with desk_at(PAGE, tmp_path) as made:
+        made.run(made.section("Keep 30 days after the last use")[0])
+        yield made
+
+
+def reading(name, namespace="datasets"):
+    return f"garbagetruck lease exec {name} -n {namespace} --existing --ttl 1m -- true"
+
+
+def test_the_rules_delete_and_keep_what_their_page_says(desk):
+    for heading in ("Keep 30 days after the last use", "Keep one thing for the auditors"):
+        desk.run(*desk.section(heading))
+    coming = desk.run(*desk.section("What goes next week"))
+    assert re.search(r"sales +orphaned +file +(6d23h|7d)", coming)
+    assert "1 held back (1 by hold)" in coming
+    desk.run(*desk.section("Things that belong together"), *desk.section("Undo"))
+    until(lambda: desk.left() == {"sales.csv", "ledger.csv"})
+
+
+@pytest.mark.long
+def test_a_lower_grace_deletes_what_the_dry_run_listed_but_nothing_held_or_taken_back(desk):
+    _, use, _, look, lower = desk.section("Keep 30 days after the last use")
+    ledger, hold = desk.section("Keep one thing for the auditors")
+    desk.fail(use)
+    desk.run(ledger, hold, hold, use.replace("sales", "old"), *desk.section("Undo"))
+    desk.settle(after_s=1)
+    listed = desk.run(look.replace("7d", "1s"))
+    assert ("old" in listed.split(), "sales" in listed.split()) == (True, False)
+    desk.run(lower.replace("7d", "1s"))
+    until(lambda: "old.csv" not in desk.left())
+    assert desk.left() == {"sales.csv", "ledger.csv"}
+
+
+@pytest.mark.long
+def test_a_thing_goes_at_its_age_but_not_under_a_reader(desk):
+    (lease,) = desk.section("Delete at a certain age")
+    (desk.files / "export-9.zip").touch()
+    desk.run(lease)
+    with desk.running(reading("exports/9", "default")) as reader:
+        desk.run("garbagetruck lease renew --holder exports --ttl 1s")
+        desk.settle(after_s=2)
+        assert desk.left() == {"export-9.zip"}
+        reader.end()
+    until(lambda: not desk.left())
+
+
+@pytest.fixture
+def builds(desk, monkeypatch):
+    """The page's function `build`, and its loop. The namespace has no grace worth mentioning."""
+    namespace, define, loop = desk.section("Keep the newest five builds")
+    desk.run(namespace.replace("1d", "200ms"))
+    monkeypatch.setenv("GARBAGETRUCK_ENDPOINTS", desk.reader.variables["GARBAGETRUCK_ENDPOINTS"])
+    return define, loop
+
+
+def archives(*numbers):
+    return {f"app-{each}.tar" for each in numbers}
+
+
+def prune(meanwhile=lambda: None):
+    """Run the page's script. `meanwhile` runs after it has read the builds, and before it removes holds."""
+    listing, loop, removal = PRUNE.replace("connect_sync(", "connect_sync(timeout=30, ").partition("    for name in")
+    assert removal
+    exec(f"{listing}    meanwhile()\n{loop}{removal}", {"meanwhile": meanwhile})
+
+
+@pytest.mark.long
+def test_failed_and_running_builds_never_displace_a_good_one(desk, builds):
+    define, _ = builds
+    desk.run("garbagetruck namespace set builds --grace-min 1d", define, "build 1")
+    for number in (1, 2, 3, 4, 5, 6):
+        desk.fail(define, f"build {number}")
+    with desk.running(define, "build 7"):
+        prune()
+        desk.run("garbagetruck namespace set builds --grace-min 200ms")
+        until(lambda: desk.left() == archives(1, 7))
+
+
+@pytest.mark.long
+def test_the_newest_five_stay_when_builds_are_repeated_and_scripts_race(desk, builds):
+    define, loop = builds
+    desk.run("garbagetruck namespace set builds --grace-min 1d", define, "build 10", loop, "build 1")
+    with desk.running(reading("app/2", "builds")) as reader:
+        prune(meanwhile=prune)
+        desk.run("garbagetruck namespace set builds --grace-min 200ms")
+        until(lambda: desk.left() == archives(2, 4, 5, 6, 7, 10))
+        reader.end()
+    until(lambda: desk.left() == archives(4, 5, 6, 7, 10))
+
+
+@pytest.mark.long
+def test_what_is_kept_goes_only_by_unkeep(desk):
+    keep, *read = desk.section("Keep for good")
+    unkeep, now = desk.section("Erase something permanent")
+    desk.run(keep, *read, *desk.section("Erase now"))
+    until(lambda: desk.left() == {"17.png"})
+    desk.run(unkeep.replace(" --unkeep", ""), "garbagetruck namespace set datasets --grace-min 200ms")
+    assert desk.left() == {"17.png"}
+    desk.run(f"{unkeep.replace('-n datasets', '')} # exits 5", "garbagetruck namespace set datasets --grace-min 30d")
+    desk.run(unkeep, unkeep)
+    with desk.running(read[0]) as reader:
+        desk.run(f"{now} # exits 5")
+        reader.end()
+    desk.run(now)
+    until(lambda: not desk.left())
+    desk.run(f"{read[0]} # exits 4")
+
+
+@pytest.mark.long
+def test_an_erasure_leaves_out_what_is_read_and_says_so(desk):
+    write, *erase = desk.section("Erase now")
+    desk.run(write)
+    with desk.running(reading("users/17/photo")) as reader:
+        desk.run(*erase[:-1])
+        assert "users/17/photo" in desk.run(erase[-1])
+        assert desk.left() == {"17.jpg"}
+        reader.end()
+    desk.run(*erase)
+    until(lambda: not desk.left())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("visitor", ["reader", "writer"])
+def test_an_erasure_survives_a_reader_and_is_undone_by_a_writer(desk, visitor):
+    write, *erase = desk.section("Erase now")
+    desk.run(write, "garbagetruck resource hold users/17/photo -n datasets --hold-id case --reason case", *erase)
+    desk.run(reading("users/17/photo") if visitor == "reader" else write)
+    desk.run("garbagetruck resource unhold users/17/photo case -n datasets --yes")
+    until(lambda: desk.left() == (set() if visitor == "reader" else {"17.jpg"}))
+
+
+@pytest.mark.long
+def test_a_later_step_waits_for_a_failed_one(desk):
+    write, _, erase = desk.section("Things that belong together")
+    (desk.files / "42.json").mkdir()  # the handler deletes no folders
+    desk.run(write, erase)
+    until(lambda: "dead_letter" in desk.run("garbagetruck cleanup list -n datasets"))
+    assert desk.left() == {"42.json", "42.jpg"}
+    (desk.files / "42.json").rmdir()
+    desk.run("garbagetruck cleanup retry photos/42 -n datasets")
+    until(lambda: not desk.left())
+
+
+@pytest.mark.long
+def test_a_kept_step_is_passed_over_and_the_others_run(desk):
+    write, _, erase = desk.section("Things that belong together")
+    desk.run("garbagetruck lease exec original --ttl 1m --cleanup file:path=42.jpg --keep-resource -- true")
+    desk.run(write, erase)
+    until(lambda: "photos/42" not in desk.run("garbagetruck resource list -n datasets"))
+    assert desk.left() == {"42.jpg"}
