@@ -65,6 +65,7 @@ class SimulatedWorld(StrEnum):
 
     CLUSTER = "cluster"
     RAFT = "raft"
+    PROGRAMS = "programs"
 
 
 @app.command(
@@ -73,6 +74,7 @@ class SimulatedWorld(StrEnum):
         [
             "garbagetruck chaos simulate --seeds 100",
             "garbagetruck chaos simulate --world raft --seeds 1000 --start 5000 --jobs 4 -o json",
+            "garbagetruck chaos simulate --world programs --seeds 1 --start 17",
         ]
     ),
 )
@@ -81,7 +83,8 @@ def simulate(
     start: Annotated[int, typer.Option(min=0, help="The first seed.")] = 1,
     jobs: Annotated[int, typer.Option(min=1, help="How many processes share them.")] = 1,
     world: Annotated[
-        SimulatedWorld, typer.Option(help="Whole clusters with their clients, or the log alone.")
+        SimulatedWorld,
+        typer.Option(help="Whole clusters with their clients, the log alone, or programs on the Python client."),
     ] = SimulatedWorld.CLUSTER,
     output: Output = Shape.TABLE,
 ) -> None:

@@ -210,7 +210,9 @@ def a_list_runs_out_of_order(patch: Patch) -> None:
         if rest is None or rest.steps is None or rest.steps.done > 1:
             return rest
         first, *later = rest.steps.cleanups
-        return transitions.next_step(state, rest, replace(rest.steps, cleanups=(first, *reversed(later))))
+        return transitions.next_step(
+            state, rest, replace(rest.steps, cleanups=(first, *reversed(later))), rest.outcomes
+        )
 
     patch.setattr(cleanups, "_complete", reordered)
 

@@ -9,7 +9,7 @@ from garbagetruck.chaos.mutants.patch import Patch, patching
 
 Plant = Callable[[Patch], None]
 
-CLUSTER, RAFT = "cluster", "raft"
+CLUSTER, RAFT, PROGRAMS = "cluster", "raft", "programs"
 """The simulated worlds, as `chaos simulate --world` names them."""
 ANY_INVARIANT = r"\bI\d+: "
 """A crash does not match, because it may come from a mutant that no longer fits the product."""
@@ -78,6 +78,10 @@ def mutant(*, guard: str, breaks: str, catcher: Catcher) -> Callable[[Plant], Mu
 
 def in_cluster(*faults: str, names: str = ANY_INVARIANT, seeds: int = SEEDS_MAX) -> Catcher:
     return Catcher(CLUSTER, faults, names, seeds)
+
+
+def in_programs(*kinds: str, names: str) -> Catcher:
+    return Catcher(PROGRAMS, kinds, names)
 
 
 def in_raft(*faults: str, names: str = ANY_INVARIANT, seeds: int = SEEDS_MAX) -> Catcher:

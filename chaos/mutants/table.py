@@ -3,9 +3,14 @@
 from collections.abc import Mapping
 from types import MappingProxyType
 
-from garbagetruck.chaos.mutants import cluster, raft
+from garbagetruck.chaos.mutants import cluster, programs, raft
 from garbagetruck.chaos.mutants.mutant import Mutant
 
 MUTANTS: Mapping[str, Mutant] = MappingProxyType(
-    {each.name: each for module in (cluster, raft) for each in vars(module).values() if isinstance(each, Mutant)}
+    {
+        each.name: each
+        for module in (cluster, raft, programs)
+        for each in vars(module).values()
+        if isinstance(each, Mutant)
+    }
 )

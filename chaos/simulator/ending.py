@@ -72,7 +72,7 @@ class Ending:
         if left:
             self._world.fail(f"I4: {left} were orphaned and not reclaimed; {self._why_not()}")
         if not self._oracle.kept <= set(self._store.objects):
-            self._world.fail(f"I1: kept keys are gone: {sorted(self._oracle.kept - set(self._store.objects))}")
+            self._world.fail(f"I14: kept keys are gone: {sorted(self._oracle.kept - set(self._store.objects))}")
 
     def _is_quiet(self) -> bool:
         nodes = self._nodes()

@@ -172,13 +172,12 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         before = asyncio.events._get_running_loop()  # noqa: SLF001 - a loop is driven by hand here
         asyncio.events._set_running_loop(self)  # noqa: SLF001 - likewise
         try:
-            for task in list(self._tasks.values()):
-                _unwind(task)
+            while self._tasks:  # a task may start others as it unwinds
+                _unwind(self._tasks.pop(next(iter(self._tasks))))
         finally:
             asyncio.events._set_running_loop(before)  # noqa: SLF001 - likewise
         self.ready.clear()
         self._timers.clear()
-        self._tasks.clear()
         self.close()
 
     def _make_task(

@@ -177,7 +177,7 @@ class Oracle:
         if key in self.foreign:
             self.fail(f"I1: {key}, which no resource names, was removed under token {token}")
         if key in self.kept:
-            self.fail(f"I1: {key}, which was taken off the books, was removed under token {token}")
+            self.fail(f"I14: {key}, which was kept, was removed under token {token}")
         for lease in self.model.denied(key):
             self.fail(f"I12: {key} was removed, though the holder of {lease.lease_id} was denied a renewal")
         if earlier := self.order.waiting_for(key):

@@ -1,4 +1,4 @@
-"""Clients whose resources must outlast their leases: by a list's order, a grace, a "not yet", or a denied renewal."""
+"""Clients whose things must outlast their leases: by a list's order, a grace, a "not yet", a denial, or a keep."""
 
 import asyncio
 from typing import Any
@@ -8,6 +8,7 @@ from typing_extensions import override
 
 from garbagetruck.chaos.simulator.clients import Client
 from garbagetruck.chaos.simulator.nodes import SimulatedNode
+from garbagetruck.chaos.simulator.rpc import Reply
 from garbagetruck.chaos.simulator.store import STORE
 from garbagetruck.cluster.machine.model import REFUSED_HOLD, CleanupSpec
 from garbagetruck.cluster.machine.operations import (
@@ -18,7 +19,7 @@ from garbagetruck.cluster.machine.operations import (
     SettleCleanup,
     Verdict,
 )
-from garbagetruck.cluster.machine.outcomes import LeaseView, Reason, Refused
+from garbagetruck.cluster.machine.outcomes import LeaseGranted, LeaseView, Reason, Refused
 
 TTL_MS = 1_000
 LONG_GRACE_MS = 3_600_000
@@ -84,6 +85,73 @@ class ListClient(Client):
         return replace(
             super()._build_acquire(node, request_id, key, ttl_ms, session_id), grace_ms=grace_ms, later=later
         )
+
+
+class KeepingClient(Client):
+    """Lets a lease expire and takes its resource back, keeps it, leases it again, and sometimes erases it."""
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        self._next: dict[str, Any] = {}
+        """The extra fields of the next new acquire."""
+        self._fields: dict[str, dict[str, Any]] = {}
+        """The same by request id, for repetitions."""
+        self._generation = 0
+        """Of the latest grant; 0 while the cluster is below the feature level of keeps."""
+
+    @override
+    async def _work_loop(self) -> None:
+        while not self._stopping:
+            key = f"kept/{self._request_id()}"
+            lease = await self._acquire_with(key)
+            if lease is not None and self._generation and self._write(lease):
+                lease = await self._take_back(key) if self._random.happens(0.5) else lease
+                if lease is not None:
+                    await self._release(lease, keep=True)
+            if key in self._oracle.kept:
+                await self._lease_again(key)
+            await asyncio.sleep(self._random.uniform(0.0, 0.2))
+
+    async def _take_back(self, key: str) -> LeaseView | None:
+        await asyncio.sleep(TTL_MS / 1_000 + self._random.uniform(0.0, 0.7))
+        lease = await self._acquire_with(key, generation=self._generation)
+        if lease is not None and key not in self._store.objects:
+            self._world.fail(f"I15: {key} was taken back after it was removed")
+        return lease
+
+    async def _lease_again(self, key: str) -> None:
+        if (lease := await self._acquire_with(key)) is not None:
+            await self._release(lease, keep=False)
+        if self._random.happens(0.5):
+            await asyncio.sleep(self._random.uniform(0.0, 0.7))
+            self._oracle.kept.remove(key)
+            self._oracle.maybe_kept.add(key)
+            if await self._acquire_with(key, unkeep=True) is not None:
+                self._oracle.maybe_kept.remove(key)
+
+    async def _acquire_with(self, key: str, **fields: Any) -> LeaseView | None:
+        self._next = fields
+        return await self._acquire(key, ttl_ms=TTL_MS)
+
+    @override
+    def _request_id(self) -> str:
+        request_id = super()._request_id()
+        self._fields[request_id] = self._next
+        return request_id
+
+    @override
+    def _build_acquire(
+        self, node: SimulatedNode, request_id: str, key: str, ttl_ms: int, session_id: str
+    ) -> AcquireLease:
+        return replace(super()._build_acquire(node, request_id, key, ttl_ms, session_id), **self._fields[request_id])
+
+    @override
+    def _granted(
+        self, reply: Reply, request_id: str, key: str, first_sent_ns: int, session_id: str
+    ) -> LeaseView | None:
+        (outcome,) = reply.outcomes
+        self._generation = outcome.generation if isinstance(outcome, LeaseGranted) else 0
+        return super()._granted(reply, request_id, key, first_sent_ns, session_id)
 
 
 class DeniedClient(Client):

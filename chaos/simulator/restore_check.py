@@ -2,7 +2,7 @@
 
 The product's code begins the incarnation from a restored state, and its machine runs for the longest TTL. Every lease
 must have its full TTL again. Nothing may be cleaned until an operator resumes cleanups, and the longest TTL has passed
-once more.
+once more. Every keep must still be remembered (I14).
 """
 
 from collections.abc import Callable, Iterator
@@ -27,6 +27,7 @@ class RestoreCheck:
 
     def __init__(self, state: State, succession: Succession, fail: Callable[[str], None]) -> None:
         self._fail = fail
+        self._keeps = Machine(state, level=LEVEL_NEWEST).keeps().count
         begin_incarnation(state, succession)
         self._machine = Machine(state, level=LEVEL_NEWEST)
         self._at_ms = state.clock_ms
@@ -37,6 +38,8 @@ class RestoreCheck:
         """Run the machine, and check it."""
         self._epoch += 1
         self._write(EnterEpoch(FOUNDER.id))
+        if (keeps := self._machine.keeps().count) != self._keeps:
+            self._fail(f"I14: {keeps} of {self._keeps} keeps are remembered after a restore")
         leases = [each for each in self._leases() if each.state is LeaseState.ACTIVE]
         short = [each.id for each in leases if each.remaining_ms != each.ttl_ms and not each.session_id]
         if short:

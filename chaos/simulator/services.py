@@ -1,7 +1,7 @@
 """Creates, starts and stops the clients of a run.
 
-Every run has five or six clients. Some runs add a fleet that is cut off, an importer, a custodian, or an outage of
-the store. In some, a client with lists of cleanups or with denied renewals takes an ordinary one's place.
+Every run has five or six clients. Some runs add a fleet that is cut off, an importer, a custodian, a keeper, or an
+outage of the store. In some, a client with lists of cleanups or with denied renewals takes an ordinary one's place.
 """
 
 from collections.abc import Callable, Sequence
@@ -11,7 +11,7 @@ from garbagetruck.chaos.simulator.clients import FOUND, Client, Importer, Resour
 from garbagetruck.chaos.simulator.fleet import FLEET_BRAKE, GRACE_MS, MEMBERS, OWN_BRAKE, Fleet, Member
 from garbagetruck.chaos.simulator.network import Network
 from garbagetruck.chaos.simulator.oracle import Oracle
-from garbagetruck.chaos.simulator.policy_clients import DeniedClient, ListClient
+from garbagetruck.chaos.simulator.policy_clients import DeniedClient, KeepingClient, ListClient
 from garbagetruck.chaos.simulator.raft.host import DRIFT_PPM_MAX
 from garbagetruck.chaos.simulator.rpc import Port
 from garbagetruck.chaos.simulator.store import ObjectStore, Outage
@@ -20,8 +20,8 @@ from garbagetruck.cluster.machine.model import DEFAULT_NAMESPACE, BrakeSettings,
 
 CLIENTS = ("c1", "c2", "c3", "c4", "c5", "c6")
 FLEET, IMPORTS, CUSTODIAN, OUTAGE = "fleet", "imports", "custodian", "outage"
-LISTS, DENIED = "lists", "denied"
-SHARES = {LISTS: 0.4, DENIED: 0.4, FLEET: 0.3, IMPORTS: 0.3, CUSTODIAN: 0.4, OUTAGE: 0.2}
+LISTS, DENIED, KEEPS = "lists", "denied", "keeps"
+SHARES = {LISTS: 0.4, DENIED: 0.4, KEEPS: 0.6, FLEET: 0.3, IMPORTS: 0.3, CUSTODIAN: 0.4, OUTAGE: 0.2}
 """The share of runs that have each, unless faults are named."""
 BEGIN_NS = 1_200 * NS_PER_MS
 KEYS = ("a", "b", "b/inner", "c", "d/x", "d/y", "e", "f", "g", "h")
@@ -91,6 +91,8 @@ class Services:
             self.clients.append(self._make(Importer, "importer", FOUND))
         if CUSTODIAN in self._kinds:
             self.clients.append(self._make(ResourceOperator, "custodian", KEYS))
+        if KEEPS in self._kinds:
+            self.clients.append(self._make(KeepingClient, "keeper", ()))
         if FLEET in self._kinds:
             self._make_fleet(quit_ms)
         if OUTAGE in self._kinds:

@@ -1,7 +1,7 @@
 """The settings of simulated nodes. Times and sizes are small, so that a run of half a minute reaches their limits."""
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from garbagetruck.chaos.simulator.addresses import member_settings
 from garbagetruck.chaos.simulator.raft.host import DRIFT_PPM_MAX
@@ -9,6 +9,7 @@ from garbagetruck.chaos.simulator.raft.node import CLUSTER_ID, DATA_DIR
 from garbagetruck.chaos.simulator.world import RandomStream
 from garbagetruck.cluster.node.compose import Tuning
 from garbagetruck.cluster.node.config.settings import (
+    AccessSection,
     CleanupSection,
     ClockSection,
     ClusterSection,
@@ -39,6 +40,7 @@ class DrawnSettings:
     raft: RaftSection
     clock: ClockSection
     storage: StorageSection
+    access: AccessSection = field(default_factory=AccessSection)
 
     def of(self, name: str, others: Iterable[str]) -> NodeSettings:
         """Return the settings of the node `name`, whose configuration also names `others`."""
@@ -49,6 +51,7 @@ class DrawnSettings:
             clock=self.clock,
             cleanup=CLEANUP,
             storage=self.storage,
+            access=self.access,
         )
 
 

@@ -5,11 +5,16 @@ from collections.abc import Callable, Mapping, Sequence
 
 import structlog
 
+from garbagetruck.chaos.simulator.programs.simulation import simulate_programs
 from garbagetruck.chaos.simulator.raft.simulation import simulate_raft
 from garbagetruck.chaos.simulator.result import Result
 from garbagetruck.chaos.simulator.simulation import simulate
 
-WORLDS: Mapping[str, Callable[[int, Sequence[str]], Result]] = {"cluster": simulate, "raft": simulate_raft}
+WORLDS: Mapping[str, Callable[[int, Sequence[str]], Result]] = {
+    "cluster": simulate,
+    "raft": simulate_raft,
+    "programs": simulate_programs,
+}
 
 
 def silence_logs() -> None:

@@ -22,6 +22,7 @@ QUICK_MUTANTS = (
     "the-journal-does-not-sync",
     "votes-do-not-wait-for-the-disk",
     "who-is-not-called-does-not-call",
+    "keeps-are-not-remembered",
 )
 """Nearly every seed catches these. `garbagetruck chaos mutants` runs all."""
 

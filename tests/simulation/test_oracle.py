@@ -9,6 +9,7 @@ import pytest
 from garbagetruck.chaos import model
 from garbagetruck.chaos.simulator import oracle as oracle_module
 from garbagetruck.chaos.simulator.oracle import Oracle
+from garbagetruck.chaos.simulator.programs import oracle as programs_oracle
 
 MS = 1_000_000
 
@@ -41,7 +42,7 @@ def rig() -> Rig:
     return Rig()
 
 
-@pytest.mark.parametrize("module", [oracle_module, model])
+@pytest.mark.parametrize("module", [oracle_module, programs_oracle, model])
 def test_the_oracle_shares_no_code_with_the_cluster(module) -> None:
     tree = ast.parse(Path(module.__file__).read_text())
     imported = [node.module for node in ast.walk(tree) if isinstance(node, ast.ImportFrom)]
@@ -205,7 +206,7 @@ def _runs_alone(rig: Rig) -> None:
 
 BREACHES: dict[str, tuple[str, Callable[[Rig], None]]] = {
     "a foreign target is removed": ("I1", _foreign),
-    "a kept target is removed": ("I1", _kept),
+    "a kept target is removed": ("I14", _kept),
     "what is held is removed": ("I1", _spared),
     "a lease is said to be over too early": ("I7", _lease_too_early),
     "a session is said to be over too early": ("I7", _session_too_early),

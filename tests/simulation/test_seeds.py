@@ -1,7 +1,8 @@
-"""Every seed of both worlds keeps the invariants, and repeats byte for byte. `make chaos` runs many more."""
+"""Every seed of each world keeps the invariants, and repeats byte for byte. `make chaos` runs many more."""
 
 import os
 import random
+import re
 import subprocess
 import sys
 import time
@@ -22,7 +23,7 @@ def result_of(world, seed):
 
 
 @pytest.mark.parametrize(("world", "seed"), [(world, seed) for world in SEEDS for seed in SEEDS[world]])
-def test_i1_i2_i3_i4_i5_i6_i7_i8_i11_hold_under_all_faults(world, seed):
+def test_i1_i2_i3_i4_i5_i6_i7_i8_i11_i14_i15_hold_under_all_faults(world, seed):
     result = result_of(world, seed)
     assert result.violations == (), repeat_command(world, seed)
 
@@ -32,7 +33,7 @@ def test_seeds_differ_and_their_faults_bite(world):
     results = [result_of(world, seed) for seed in SEEDS[world]]
     assert len({each.fingerprint for each in results}) == len(results)
     assert sum(each.verdict is Verdict.PASSED for each in results) > len(results) / 2
-    for untouched in (" restored=0 ", " dark=0 ", " terms=1 "):
+    for untouched in (" confirmed=0 ",) if world == "programs" else (" restored=0 ", " dark=0 ", " terms=1 "):
         assert any(untouched not in each.summary for each in results)
 
 
@@ -60,3 +61,7 @@ def test_the_seeds_meet_denied_renewals_and_elections_within_a_list():
     summaries = [result_of("cluster", seed).summary for seed in SEEDS["cluster"]]
     assert any("kill_at_step" in each for each in summaries)
     assert any(" denied=0 " not in each for each in summaries)
+
+
+def test_the_seeds_keep_take_back_and_erase():
+    assert any(re.search(r" keeper=[1-9]\d", result_of("cluster", seed).summary) for seed in SEEDS["cluster"])

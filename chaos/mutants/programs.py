@@ -1,0 +1,93 @@
+"""Mutants that the simulator of programs must catch."""
+
+from dataclasses import replace
+from typing import Any
+
+from garbagetruck.chaos.mutants.mutant import in_programs, mutant
+from garbagetruck.chaos.mutants.patch import Patch
+from garbagetruck.client import recovery
+from garbagetruck.client.holdings import Holdings
+from garbagetruck.client.members import Member
+from garbagetruck.client.session import Session
+from garbagetruck.client.strays import Strays
+from garbagetruck.cluster.machine import keeps, lockouts
+
+DELETED_IN_USE, DELETED_THOUGH_KEPT, LEFT = "I15: .* under a running block", "I14: .* then deleted", "I4: .* gone"
+
+
+@mutant(guard="the memory of keeps", breaks="I14", catcher=in_programs(names=DELETED_THOUGH_KEPT))
+def keeps_are_not_remembered(patch: Patch) -> None:
+    """A retried job that fails deletes what its first run confirmed."""
+    patch.setattr(keeps, "remember", lambda state, resource: None)
+
+
+@mutant(guard="keeps: a folder around one", breaks="I14", catcher=in_programs(names=DELETED_THOUGH_KEPT))
+def a_folder_around_a_keep_is_cleaned(patch: Patch) -> None:
+    """The claim of a folder ignores what was kept within it."""
+    patch.setattr(keeps, "contains_kept", lambda *_, **__: False)
+
+
+@mutant(guard="keeps: unkeep", breaks="I4", catcher=in_programs("upload", "erase", "crash", names=LEFT))
+def a_keep_cannot_be_taken_back(patch: Patch) -> None:
+    """What is erased on purpose stays."""
+    patch.setattr(keeps, "unkeep", lambda state, resource: None)
+
+
+@mutant(guard="client: heartbeats for open blocks", breaks="I15", catcher=in_programs("outage", names=DELETED_IN_USE))
+def heartbeats_stop_at_the_local_deadline(patch: Patch) -> None:
+    """After an outage of the cluster, the files of running blocks are deleted."""
+    patch.setattr(Session, "_is_needed", lambda self: not self._check_loss())
+
+
+@mutant(
+    guard="client: a lost lease stays with its block", breaks="I15", catcher=in_programs("outage", names=DELETED_IN_USE)
+)
+def a_heartbeat_releases_lost_blocks(patch: Patch) -> None:
+    """A heartbeat takes the lost lease of a running block for one that its program has dropped."""
+    patch.setattr(Member, "is_dropped", property(lambda self: self.lease.lost.is_set()))
+
+
+@mutant(guard="client: abandoned acquires", breaks="I4", catcher=in_programs("preview", "cancel", names=LEFT))
+def a_cancelled_acquire_leaves_its_lease(patch: Patch) -> None:
+    """The session renews a lease that its program never got."""
+    patch.setattr(Holdings, "abandon", lambda self, member: None)
+
+
+@mutant(guard="client: unknown acquires", breaks="I4", catcher=in_programs("preview", "cut_off", names=LEFT))
+def a_failed_acquire_leaves_its_lease(patch: Patch) -> None:
+    """An acquire whose answer was lost leaves a lease for as long as its session lives."""
+    patch.setattr(Strays, "add_acquires", lambda self, *request_ids: None)
+
+
+@mutant(guard="client: closing under blocks", breaks="I15", catcher=in_programs("close", names=DELETED_IN_USE))
+def closing_releases_open_blocks_at_once(patch: Patch) -> None:
+    """A close on SIGTERM deletes the files of running blocks, and tells them nothing."""
+    close = Session._close
+
+    async def without_blocks(self: Session) -> None:
+        for member in self._registration.members.values():
+            member.in_block = False
+        await close(self)
+
+    patch.setattr(Session, "_close", without_blocks)
+
+
+@mutant(
+    guard="client: taking back names the generation",
+    breaks="I14",
+    catcher=in_programs("upload", "duplicate", "cut_off", names="I14: .* then confirmed"),
+)
+def taking_back_ignores_the_generation(patch: Patch) -> None:
+    """A program that was cut off leases its resource anew, and confirms a file that was deleted meanwhile."""
+
+    def back(member: Member) -> Any:
+        return replace(member.asked, unkeep=False)
+
+    patch.setattr(recovery, "_back", back)
+
+
+@mutant(guard="a denied heartbeat is a sign of life", breaks="I12", catcher=in_programs("refuse", names=DELETED_IN_USE))
+def a_refused_program_counts_as_dead(patch: Patch) -> None:
+    """While a program's token is refused, the files of its running blocks are deleted."""
+    patch.setattr(lockouts, "hold_if_locked_out", lambda state, lease: None)
+    patch.setattr(lockouts, "_just_expired", lambda state, refusal: ())

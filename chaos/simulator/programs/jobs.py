@@ -1,0 +1,103 @@
+"""What programs do, written as an application would write it. Jobs share a few names at a time, so that they meet."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+
+from garbagetruck.chaos.simulator.programs.program import Program, cleanups
+from garbagetruck.client import GarbageTruckError, LeaseRequest
+
+TRIAL_S = 2.0
+
+
+async def scratch(program: Program) -> None:
+    """Work on a temporary file."""
+    file = program.new_name("scratch")
+    async with program.block(file, [file]) as lease:
+        program.write(file, lease)
+        await program.work(lease)
+
+
+async def preview(program: Program) -> None:
+    """Use a temporary file that other jobs may use, too."""
+    file = program.shared_name("previews")
+    async with program.block(file, [file]) as lease:
+        program.write(file, lease)
+        await program.work(lease)
+
+
+async def upload(program: Program) -> None:
+    """A job from a queue that delivers at least once: it may have succeeded before, or run elsewhere right now."""
+    file = program.shared_name("uploads")
+    async with program.block(file, [file], keep=True) as lease:
+        program.write(file, lease)
+        await program.work(lease)
+
+
+async def duplicate(program: Program) -> None:
+    """Store a document as a row of its own, and a blob that documents with the same content share."""
+    row, blob = program.new_name("rows"), program.shared_name("blobs")
+    async with program.block(row, [row, blob], keep=True) as lease:
+        program.write(row, lease)
+        program.write(blob, lease)
+        await program.work(lease)
+
+
+async def read(program: Program) -> None:
+    """Download an upload, whether it is confirmed or not."""
+    file = program.shared_name("uploads")
+    async with program.block(file, [file], existing=True) as lease:
+        await program.work(lease)
+
+
+async def photo(program: Program) -> None:
+    """Add a photo to an album."""
+    file = program.new_name(program.shared_name("albums"))
+    async with program.block(file, [file], keep=True) as lease:
+        program.write(file, lease)
+        await program.work(lease)
+
+
+async def folder(program: Program) -> None:
+    """Take an album's folder for a temporary one, although it may have photos."""
+    album = program.shared_name("albums")
+    async with program.block(album, [album]) as lease:
+        program.write(program.new_name(album), lease)
+        await program.work(lease)
+
+
+async def erase(program: Program) -> None:
+    """Erase an upload, or a whole album."""
+    thing = program.shared_name(program.chance.choice(("uploads", "albums")))
+    async with program.block(thing, [thing], unkeep=True) as lease:
+        await program.work(lease)
+
+
+async def adopt(program: Program) -> None:
+    """Import what is there for a trial period: a file that nobody tracks, and an upload that may be confirmed."""
+    found = program.new_name("found")
+    program.store.write(found, 0)
+    files = [found, program.shared_name("uploads")]
+    requests = [LeaseRequest(resource=each, cleanup=cleanups([each]), ttl=TRIAL_S) for each in files]
+    lease, _ = await program.truck.acquire_many(requests)
+    if not isinstance(lease, GarbageTruckError):
+        program.oracle.written.add(found)
+
+
+async def cache(program: Program) -> None:
+    """Hold a file without a block. Release it, or just drop it once it is lost."""
+    file = program.new_name("cache")
+    lease = await program.session.acquire(file, cleanup=cleanups([file]))
+    try:
+        program.write(file, lease)
+        await program.work(lease)
+    finally:
+        while not (lease.lost.is_set() or lease.lost.is_given_back):
+            with suppress(GarbageTruckError):
+                await program.session.release(lease)
+            await asyncio.sleep(0.5)
+
+
+JOBS: Mapping[str, Callable[[Program], Awaitable[None]]] = {
+    each.__name__: each for each in (scratch, preview, upload, duplicate, read, photo, folder, erase, adopt, cache)
+}

@@ -1,0 +1,80 @@
+"""The cluster's operator, who uses the real client too: writes the grants, revokes sessions, and reads `status`."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
+
+from garbagetruck.chaos.simulator.programs.program import connect, token_of
+from garbagetruck.chaos.simulator.world import Process
+from garbagetruck.client import Brake, CleanupSettings, GarbageTruckError, Resource, Truck
+from garbagetruck.cluster.access.grants import proof_line
+from garbagetruck.cluster.machine.features import LEVEL_NEWEST
+
+OPERATOR = "operator"
+CLEANUP = CleanupSettings(grace_ms_min=500, attempts_max=1_000, retry_delay_ms_min=20, retry_delay_ms_max=500)
+NOTICES = {"hold": "holder_refused", "contains_kept": "contains_kept"}
+"""The notice of `status` for each reason why a cleanup is blocked. Nobody places holds of their own here."""
+
+
+class Operator:
+    """`grants` is the file that all nodes read."""
+
+    def __init__(self, process: Process, endpoints: Sequence[str], grants: Path) -> None:
+        self._process = process
+        self._endpoints = endpoints
+        self._grants = grants
+        self._lines: dict[str, str] = {}
+        self.named: list[str] = []
+        """The things and folders that `status` named at the last `look`."""
+        self.is_settled = False
+        """Whether it named every resource that was left then."""
+
+    def grant(self, name: str, *, valid: bool = True) -> None:
+        """Write the grant of a program. One that is not valid has the proof of another token."""
+        role = "admin" if name == OPERATOR else "client"
+        holders = 'holders = ["*"]\n' if name == OPERATOR else ""
+        proof = proof_line(token_of(name if valid else f"another-{name}"))
+        self._lines[name] = f'[{name}]\nrole = "{role}"\n{proof}\nnamespaces = ["*"]\ncleanups = ["*"]\n{holders}'
+        self._grants.write_text("".join(self._lines.values()), encoding="utf-8")
+
+    def set_up(self, then: Callable[[], None]) -> None:
+        """Choose a short grace, and turn the brakes off, which would hide wrong deletions."""
+
+        async def configure(truck: Truck) -> None:
+            while (await truck.status()).feature_level < LEVEL_NEWEST:  # noqa: ASYNC110 - the cluster decides
+                await asyncio.sleep(0.1)
+            await truck.namespaces.set(cleanup=CLEANUP, brake=Brake(enabled=False))
+            await truck.cleanups.set_fleet_brake(enabled=False)
+            then()
+
+        self._run(configure)
+
+    def revoke(self, session_id: str) -> None:
+        self._run(lambda truck: truck.sessions.close(session_id))
+
+    def look(self) -> None:
+        """Read `status`, and list what its notices are about."""
+        self._run(self._look)
+
+    async def _look(self, truck: Truck) -> None:
+        kinds = {notice.kind for notice in (await truck.status()).cleanup.held_back}
+        left = [each async for each in truck.cleanups.preview(within="1h")]
+        named = [each.resource for each in left if NOTICES.get(each.blocked_by) in kinds]
+        resources = [each async for each in truck.resources.list()]
+        self.named = [thing for each in resources if each.name in named for thing in _things_of(each)]
+        self.is_settled = len(named) == len(resources)
+
+    def _run(self, command: Callable[[Truck], Awaitable[object]]) -> None:
+        async def run() -> None:
+            try:
+                async with connect(self._process, self._endpoints) as truck:
+                    await command(truck)
+            except GarbageTruckError as error:
+                self._process.world.note(f"a command of the operator fails: {error!r}")
+
+        self._process.loop.start(run())
+
+
+def _things_of(resource: Resource) -> list[str]:
+    cleanups = [resource.cleanup, *(step.cleanup for step in resource.steps)]
+    return [each.parameters["key"] for each in cleanups if each is not None]

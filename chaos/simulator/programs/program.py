@@ -1,0 +1,203 @@
+"""One process of an application. Its workers run jobs in one session, and it tells the oracle what it sees."""
+
+import asyncio
+import itertools
+import math
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager, nullcontext, suppress
+from dataclasses import dataclass
+
+from garbagetruck import client
+from garbagetruck.chaos.simulator.programs.oracle import ApplicationOracle, Block, Intent
+from garbagetruck.chaos.simulator.store import STORE, ObjectStore
+from garbagetruck.chaos.simulator.world import NS_PER_S, Process, ProcessClock, World
+from garbagetruck.client import Cleanup, GarbageTruckError, Lease, LeaseLost, Refused, Session, Truck
+
+TTL_S = 4.0
+WORKERS = 3
+WORK_S = (0.0, 0.01, 0.1, 0.5, 1.0, 2.0, 4 * TTL_S)
+"""How long a block runs. The longest outlasts an outage, and the cleanups after it."""
+PAUSE_S = (0.1, 1.0)
+PATIENCE_S = (0.003, 0.01, 0.3, 2.0)
+"""An impatient job is cancelled within one of these, which may be in its acquire, its block, or its release."""
+FAILS, IMPATIENT, GUARDS = 0.3, 0.25, 0.2
+"""The shares of jobs that fail, that may be cancelled, and that stop when their lease is lost."""
+SHARED_NAMES, NEW_NAME_S = 3, 3
+"""Jobs share so many names of each kind. The oldest is replaced after this time."""
+
+
+class JobFailed(Exception):
+    """A job failed for a reason of its own."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Application:
+    """What all programs share. `bitten` counts the faults that met a running job."""
+
+    world: World
+    store: ObjectStore
+    oracle: ApplicationOracle
+    jobs: Sequence[Callable[["Program"], Awaitable[None]]]
+    cancels: bool
+    quit_ns: int
+    bitten: Counter[str]
+
+
+def cleanups(things: Sequence[str]) -> list[Cleanup]:
+    return [Cleanup(STORE, key=each) for each in things]
+
+
+def token_of(name: str) -> str:
+    return f"token-of-{name}"
+
+
+def connect(process: Process, endpoints: Sequence[str]) -> Truck:
+    """The real client, with the process's clock, and the token of its name."""
+    chance = process.world.random(f"client-{process.name}-{process.world.now_ns}")
+    world = client.World(process.clock.monotonic_ns, chance, lambda: f"{chance.getrandbits(64):016x}")
+    return client.connect(endpoints, world=world, token=token_of(process.name), tls=False)
+
+
+class Program:
+    """One run of a program, from its start to its exit. After `quit_ns` it stays idle, with its session open."""
+
+    truck: Truck
+    session: Session
+
+    def __init__(self, application: Application, name: str, endpoints: Sequence[str], *, resume: bool) -> None:
+        self._application = application
+        self._world = world = application.world
+        self.name, self.endpoints, self.resume = name, endpoints, resume
+        self.store, self.oracle = application.store, application.oracle
+        self.process = Process(world, name, ProcessClock(world, offset_ns=NS_PER_S, drift_ppm=0))
+        self.chance = world.random(f"program-{name}-{world.now_ns}")
+        self.alone_until_ns = -math.inf
+        """Until when it was last cut off alone."""
+        self.ended_sessions: list[Session] = []
+        """Those that were closed or revoked on purpose."""
+        self.is_idle = False
+        self._closing: asyncio.Task[None] | None = None
+        self._numbers = itertools.count(world.now_ns // 1_000_000)
+
+    @property
+    def blocks(self) -> list[Block]:
+        return [each for each in self.oracle.blocks if each.program == self.name]
+
+    def start(self) -> None:
+        self._world.note(f"{self.name} starts with resume={self.resume} at {','.join(self.endpoints)}")
+        self.process.loop.start(self._run())
+
+    def kill(self) -> None:
+        self.process.kill()
+        self.oracle.blocks[:] = [each for each in self.oracle.blocks if each.program != self.name]
+
+    def terminate(self) -> None:
+        """What a handler of SIGTERM does: take no more jobs, and close the session under those that run."""
+        self._closing = self.process.loop.create_task(self._close())
+
+    async def _close(self) -> None:
+        self.ended_sessions.append(self.session)
+        with suppress(GarbageTruckError):
+            await self.session.close()
+
+    async def _run(self) -> None:
+        async with connect(self.process, self.endpoints) as self.truck:
+            while self._closing is None:
+                with suppress(GarbageTruckError):
+                    await self._serve()
+                await asyncio.sleep(self.chance.uniform(*PAUSE_S))
+            await self._closing
+        self.is_idle = True
+
+    async def _serve(self) -> None:
+        """Work in one session. If it is lost, let the running jobs end before the next one is opened."""
+        self.session = await self.truck.session(holder=self.name, ttl=TTL_S, resume=self.resume)
+        self.is_idle = False
+        await asyncio.gather(*(self._work_loop() for _ in range(WORKERS)))
+        if self._closing is None:
+            self.is_idle = True
+            await self.session.lost
+            await self.session.close()
+
+    async def _work_loop(self) -> None:
+        application = self._application
+        while self._closing is None and not self.session.lost.is_set() and self._world.now_ns < application.quit_ns:
+            job = self.chance.choice(application.jobs)
+            is_impatient = application.cancels and self.chance.happens(IMPATIENT)
+            try:
+                async with asyncio.timeout(
+                    self.chance.uniform(0, self.chance.choice(PATIENCE_S)) if is_impatient else None
+                ):
+                    await job(self)
+            except (GarbageTruckError, JobFailed) as error:
+                self._world.note(f"{self.name} {job.__name__} fails: {error!r}")
+            except TimeoutError:
+                self._world.note(f"{self.name} {job.__name__} is cancelled")
+                application.bitten["cancel"] += 1
+            await asyncio.sleep(self.chance.uniform(*PAUSE_S))
+
+    # -- what jobs are made of -----------------------------------------------------------------------------------------
+
+    def new_name(self, folder: str) -> str:
+        return f"{folder}/{self.name}-{next(self._numbers)}"
+
+    def shared_name(self, folder: str) -> str:
+        return f"{folder}/{self._world.now_ns // NS_PER_S // NEW_NAME_S + self.chance.randrange(SHARED_NAMES)}"
+
+    def write(self, thing: str, lease: Lease) -> None:
+        """Write a thing, unless it exists. The store refuses a write that comes after the thing's cleanup."""
+        if thing not in self.store.objects and not self.store.write(thing, lease.fencing_token):
+            raise JobFailed("the store refused the write")
+        self.oracle.written.add(thing)
+
+    async def work(self, lease: Lease) -> None:
+        """Take some time, and perhaps fail. Most jobs never look at their lease."""
+        async with lease.guard() if self.chance.happens(GUARDS) else nullcontext():
+            await asyncio.sleep(self.chance.choice(WORK_S))
+        if self.chance.happens(FAILS):
+            raise JobFailed("bad luck")
+
+    @asynccontextmanager
+    async def block(
+        self, resource: str, things: Sequence[str], *, keep: bool = False, existing: bool = False, unkeep: bool = False
+    ) -> AsyncIterator[Lease]:
+        """`session.lease` with a cleanup for each thing, as the oracle sees it."""
+        world, oracle, session = self._world, self.oracle, self.session
+        intent = Intent(things, world.now_ns)
+        asked_ns, cleanup = world.now_ns, None if existing else cleanups(things)
+        world.note(f"{self.name} asks for {' '.join(things)}: {keep=} {existing=} {unkeep=}")
+        if unkeep:
+            oracle.erasures.append(intent)
+        try:
+            async with session.lease(
+                resource, cleanup=cleanup, keep_resource=keep, existing=existing, unkeep=unkeep
+            ) as lease:
+                if unkeep:
+                    intent.answered_ns = world.now_ns
+                block = Block(self.name, things, lambda: self._is_excused(asked_ns, session, lease))
+                oracle.blocks.append(block)
+                world.note(f"{self.name} enters {resource}")
+                try:
+                    yield lease
+                finally:
+                    world.note(f"{self.name} leaves {resource}")
+                    oracle.blocks.remove(block)
+                if keep:
+                    intent.sent_ns = world.now_ns
+                    oracle.confirmations.append(intent)
+        except LeaseLost:
+            if intent in oracle.confirmations:
+                oracle.confirmations.remove(intent)
+            raise
+        except Refused:
+            if intent in oracle.erasures and intent.answered_ns == math.inf:
+                oracle.erasures.remove(intent)
+            raise
+        if keep:
+            world.note(f"{self.name} has confirmed {resource}")
+            oracle.confirmed(intent, world.now_ns)
+
+    def _is_excused(self, asked_ns: int, session: Session, lease: Lease) -> bool:
+        was_told = session in self.ended_sessions and (lease.lost.is_set() or lease.in_doubt)
+        return was_told or self.alone_until_ns >= asked_ns

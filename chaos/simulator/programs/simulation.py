@@ -1,0 +1,191 @@
+"""One seed of the simulator of programs: start a cluster and an application, inject faults, and judge."""
+
+import logging
+import tempfile
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from unittest import mock
+
+from typing_extensions import override
+
+from garbagetruck.chaos.simulator.network import Network
+from garbagetruck.chaos.simulator.nodes import NodeEnvironment, SimulatedNode
+from garbagetruck.chaos.simulator.programs.channels import BALANCER, Transport
+from garbagetruck.chaos.simulator.programs.faults import CANCEL, FAULTS, ProgramFaults
+from garbagetruck.chaos.simulator.programs.jobs import JOBS
+from garbagetruck.chaos.simulator.programs.operator import OPERATOR, Operator
+from garbagetruck.chaos.simulator.programs.oracle import ApplicationOracle
+from garbagetruck.chaos.simulator.programs.program import Application, Program
+from garbagetruck.chaos.simulator.raft.electorate import VoterView
+from garbagetruck.chaos.simulator.raft.host import Host
+from garbagetruck.chaos.simulator.raft.node import Cluster
+from garbagetruck.chaos.simulator.raft.oracle import RaftOracle
+from garbagetruck.chaos.simulator.raft.wires import Wires
+from garbagetruck.chaos.simulator.result import Result, Verdict
+from garbagetruck.chaos.simulator.settings import draw_settings
+from garbagetruck.chaos.simulator.store import ObjectStore
+from garbagetruck.chaos.simulator.world import NS_PER_S, Process, ProcessClock, World
+from garbagetruck.cluster.machine.model import Bounds
+from garbagetruck.cluster.node.config.checks import raft_settings
+from garbagetruck.cluster.node.config.settings import AccessSection
+from garbagetruck.cluster.raft.pysyncobj import virtual_time
+
+ONE, THREE = ("n1",), ("n1", "n2", "n3")
+PROGRAMS = ("p1", "p2", "p3", "p4")
+"""Every second one resumes its session."""
+QUIT_S = 30
+"""Faults end at this time, and programs begin no more jobs."""
+SETTLE_S_MAX = 40
+"""Longer than the longest job, and than a TTL with the time that cleanups may take."""
+BEHIND_BALANCER = 0.3
+
+
+class ProgramSimulation:
+    """One run; call `run` once. `kinds` names the faults and the jobs to draw from; none of a sort means all of it."""
+
+    def __init__(self, seed: int, kinds: Sequence[str], grants: Path) -> None:
+        if not {*kinds} <= {*FAULTS, *JOBS}:
+            raise ValueError(f"unknown kinds of faults in {', '.join(kinds)}; known are {', '.join([*FAULTS, *JOBS])}")
+        self._world = world = World(seed)
+        self._chance = world.random("setup")
+        self._store = ObjectStore(world, lambda thing, *_: self._oracle.removed(thing))
+        self._oracle = ApplicationOracle(self._store.objects, world.fail)
+        network = Network(world)
+        names = THREE if "cut_node" in kinds else self._chance.choice((ONE, THREE))
+        self._hosts = self._make_hosts(names, network, grants)
+        self._transport = Transport(world, network, self._hosts)
+        process = Process(world, OPERATOR, ProcessClock(world, offset_ns=0, drift_ppm=0))
+        self._operator = Operator(process, self._transport.addresses, grants)
+        faults = [each for each in FAULTS if each in kinds] or FAULTS
+        self._application = Application(
+            world=world,
+            store=self._store,
+            oracle=self._oracle,
+            jobs=[job for name, job in JOBS.items() if name in kinds] or [*JOBS.values()],
+            cancels=CANCEL in faults,
+            quit_ns=QUIT_S * NS_PER_S,
+            bitten=Counter(),
+        )
+        self._programs: dict[str, Program] = {}
+        self._faults = ProgramFaults(
+            application=self._application,
+            network=network,
+            hosts=self._hosts,
+            programs=self._programs,
+            operator=self._operator,
+            kinds=faults,
+        )
+
+    def run(self) -> Result:
+        world = self._world
+        with virtual_time(world.running_s, world.random("pysyncobj")), self._transport.installed(), _logging_to(world):
+            try:
+                for name in (OPERATOR, *PROGRAMS):
+                    self._operator.grant(name)
+                for host in self._hosts:
+                    host.start()
+                self._operator.set_up(then=self._begin)
+                world.run_until(QUIT_S * NS_PER_S)
+                self._settle()
+                return self._result()
+            finally:
+                world.close_all()
+
+    def _make_hosts(self, names: Sequence[str], network: Network, grants: Path) -> list[Host]:
+        world = self._world
+        settings = replace(draw_settings(world.random("settings")), access=AccessSection(mode="enforce", grants=grants))
+        context = NodeEnvironment(
+            network=network,
+            store=self._store,
+            storage=None,
+            calm_from_ms=0,
+            settings=settings,
+            bounds=Bounds(),
+            on_proposed=lambda _payload: None,
+            on_applied=lambda _node, _applied: None,
+            on_restored=lambda _node: None,
+        )
+
+        def look(name: str) -> tuple[int, VoterView | None]:
+            host = cluster.hosts[name]
+            return host.generation, None if host.node is None else host.node.replica.seen
+
+        cluster: Cluster = Cluster(
+            world=world,
+            wires=Wires(world, network),
+            peer_wires=Wires(world, network, "peer-wire"),
+            make_node=lambda host, shared, number: SimulatedNode(context, host, shared, number),
+            oracle=RaftOracle(world.fail, look),
+            settings=raft_settings(settings.of(names[0], names)),
+        )
+        cluster.hosts.update({name: Host(cluster, name, founders=names) for name in names})
+        return list(cluster.hosts.values())
+
+    def _begin(self) -> None:
+        for position, name in enumerate(PROGRAMS):
+            endpoints = [BALANCER] if self._chance.happens(BEHIND_BALANCER) else self._transport.addresses
+            self._programs[name] = Program(self._application, name, endpoints, resume=bool(position % 2))
+            self._programs[name].start()
+        self._faults.start()
+
+    def _settle(self) -> None:
+        """Judge rule 3 while the programs idle, since a forgotten lease would end with them. Then end them, too."""
+        world, operator, programs = self._world, self._operator, self._programs.values()
+        if not self._wait(lambda: all(each.is_idle for each in programs)):
+            world.fail("I15: a job hangs, long after the last fault")
+        if not self._wait(lambda: not self._oracle.left_over(operator.named)):
+            world.fail(f"I4: {', '.join(self._oracle.left_over(operator.named))} should be gone, or named by status")
+        for each in programs:
+            each.terminate()
+        operator.is_settled = False
+        self._wait(lambda: operator.is_settled and not self._store.under_way)
+
+    def _wait(self, is_over: Callable[[], bool]) -> bool:
+        """Let time pass until `is_over`, or until a violation. Returns False after `SETTLE_S_MAX`."""
+        for _ in range(SETTLE_S_MAX):
+            if self._world.failures or is_over():
+                return True
+            self._operator.look()
+            self._world.run_until(self._world.now_ns + NS_PER_S)
+        return False
+
+    def _result(self) -> Result:
+        world, oracle, bitten = self._world, self._oracle, +self._application.bitten
+        confirmed = sum(each.answered_ns <= world.now_ns for each in oracle.confirmations)
+        summary = (
+            f"nodes={len(self._hosts)} written={len(oracle.written)} confirmed={confirmed} removed={oracle.removals}"
+            f" named={len(self._operator.named)} faults={dict(sorted(bitten.items()))}"
+        )
+        world.note(f"end {summary}")
+        passed = Verdict.PASSED if bitten and oracle.removals else Verdict.UNDECIDED
+        verdict = Verdict.VIOLATED if world.failures else passed
+        return Result(world.seed, verdict, tuple(world.failures), tuple(world.history), summary)
+
+
+class _History(logging.Handler):
+    def __init__(self, world: World) -> None:
+        super().__init__()
+        self._world = world
+
+    @override
+    def emit(self, record: logging.LogRecord) -> None:
+        self._world.note(f"a client logs: {record.getMessage()}")
+
+
+@contextmanager
+def _logging_to(world: World) -> Iterator[None]:
+    """Write the clients' warnings into the history."""
+    logger = logging.getLogger("garbagetruck.client")
+    handler = _History(world)
+    handler.setLevel(logging.WARNING)
+    with mock.patch.object(logger, "handlers", [handler]), mock.patch.object(logger, "propagate", new=False):
+        yield
+
+
+def simulate_programs(seed: int, kinds: Sequence[str] = ()) -> Result:
+    """Run one seed. Raises `ValueError` for unknown kinds."""
+    with tempfile.TemporaryDirectory(prefix="garbagetruck-programs-") as folder:
+        return ProgramSimulation(seed, kinds, Path(folder) / "grants.toml").run()

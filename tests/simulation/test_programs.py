@@ -1,0 +1,76 @@
+"""The simulator of programs: its three rules, and that a run counts only if a fault bit."""
+
+import pytest
+
+from garbagetruck.chaos.simulator.programs import simulation
+from garbagetruck.chaos.simulator.programs.faults import ProgramFaults
+from garbagetruck.chaos.simulator.programs.oracle import ApplicationOracle, Block, Intent
+from garbagetruck.chaos.simulator.programs.simulation import simulate_programs
+from garbagetruck.chaos.simulator.result import Verdict
+
+PHOTO = "album/photo"
+
+
+@pytest.fixture
+def violations():
+    return []
+
+
+@pytest.fixture
+def oracle(violations):
+    return ApplicationOracle({PHOTO}, violations.append, written={PHOTO})
+
+
+@pytest.mark.parametrize("is_excused", [False, True])
+def test_i15_a_thing_exists_while_its_block_runs(oracle, violations, is_excused):
+    oracle.blocks.append(Block("p1", [PHOTO], lambda: is_excused))
+    oracle.removed("album/other")
+    oracle.removed(PHOTO)
+    assert violations == ([] if is_excused else [f"I15: {PHOTO} was deleted under a running block of p1"])
+
+
+@pytest.mark.parametrize(
+    ("confirmed", "erased", "must"),
+    [
+        ([], [], "go"),
+        ([(1, 2)], [], "stay"),
+        ([(1,)], [], ""),
+        ([(1, 2)], [(3, 4)], "go"),
+        ([(3, 4)], [(1, 2)], "stay"),
+        ([(1, 3)], [(2, 4)], ""),
+        ([(3, 4)], [(1,)], ""),
+        ([(1,)], [(3, 4)], ""),
+        ([(1, 2), (5, 6)], [(3, 4)], "stay"),
+    ],
+    ids=str,
+)
+def test_i14_the_last_certain_intent_decides(oracle, violations, confirmed, erased, must):
+    oracle.confirmations += [Intent([PHOTO], *times) for times in confirmed]
+    oracle.erasures += [Intent(["album"], *times) for times in erased]
+    assert oracle.left_over(named=()) == ([PHOTO] if must == "go" else [])
+    oracle.removed(PHOTO)
+    assert len(violations) == (must == "stay")
+
+
+def test_i14_a_deleted_thing_cannot_be_confirmed(oracle, violations):
+    oracle.confirmations.append(Intent(["gone"], 1))
+    oracle.confirmed(oracle.confirmations[0], 2)
+    assert violations == ["I14: gone was deleted, and then confirmed"]
+
+
+def test_what_status_names_may_stay(oracle):
+    assert oracle.left_over(named=["album"]) == []
+    assert oracle.left_over(named=["alb"]) == [PHOTO]
+
+
+def test_a_run_in_which_no_fault_bit_is_undecided(monkeypatch):
+    monkeypatch.setattr(simulation, "QUIT_S", 3)
+    monkeypatch.setattr(ProgramFaults, "start", lambda self: None)
+    result = simulate_programs(2, ("scratch", "outage"))
+    assert " removed=0 " not in result.summary
+    assert result.verdict is Verdict.UNDECIDED
+
+
+def test_an_unknown_kind_is_refused():
+    with pytest.raises(ValueError, match=r"known are outage.*upload"):
+        simulate_programs(1, ("cosmic-rays",))
