@@ -9,7 +9,7 @@ knows nothing of resources, budgets or time: see `keeps`.
 
 import struct
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import NamedTuple
 
@@ -65,6 +65,10 @@ class BlockIndex:
         assert start >= 0, "every fingerprint of a block is in the index"
         self._buckets[place] = bucket[:start] + bucket[start + size :]
 
+    def __contains__(self, fingerprint: bytes) -> bool:
+        """False is certain, and the common answer."""
+        return fingerprint[2:6] in self._buckets[fingerprint[0] << 8 | fingerprint[1]]
+
     def numbers(self, fingerprint: bytes) -> Iterator[int]:
         """In the order in which they were added. Later changes do not affect the iterator."""
         bucket, size = self._buckets[fingerprint[0] << 8 | fingerprint[1]], self.PAIR.size
@@ -118,12 +122,12 @@ class KeepTable(Table[int, KeepBlock]):
 
     # -- reading ----------------------------------------------------------------------------------------------
 
-    def holding(self, fingerprint: bytes) -> Iterator[KeepBlock]:
-        """The blocks that have this name, target or folder."""
-        for number in () if self._index is None else self._index.numbers(fingerprint):
-            block = self.rows.get(number)
-            if block is not None and _contains(block, fingerprint):
-                yield block
+    def holding(self, fingerprint: bytes) -> Iterable[KeepBlock]:
+        """The blocks that have this name, target or folder. Every acquire asks, and as a rule gets an empty tuple."""
+        if self._index is None or fingerprint not in self._index:
+            return ()
+        found = map(self.rows.get, self._index.numbers(fingerprint))
+        return (block for block in found if block is not None and _contains(block, fingerprint))
 
     def oldest(self, namespace: str) -> KeepBlock:
         return self.rows[next(iter(self._blocks[namespace]))]
@@ -137,14 +141,15 @@ class KeepTable(Table[int, KeepBlock]):
         block = self.rows[next(reversed(numbers))] if numbers else None
         if block is None or len(block.keeps) == KEEPS_PER_BLOCK_MAX * KEEP.size:
             block = KeepBlock(self._newest_number() + 1, namespace, b"", b"")
-        new = [each for each in (keep.name, keep.target) if each != NOTHING and not _contains(block, each)]
+        index = self._index = self._index or BlockIndex()
+        own = {keep.name, keep.target} - {NOTHING}
+        new = [each for each in own if each not in index or not _contains(block, each)]
         listed = block.folders
         for folder, above in zip(folders, (*folders[1:], NOTHING), strict=False):
             if _find(listed, folder, FOLDER.size) >= 0:
                 break  # so are all above it
             listed += FOLDER.pack(folder, above)
             new.append(folder)
-        index = self._index = self._index or BlockIndex()
         for each in new:
             index.add(each, block.number)
         self.put(block.number, replace(block, keeps=block.keeps + KEEP.pack(*keep), folders=listed))

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from hashlib import blake2b
 from itertools import chain
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -61,23 +62,40 @@ def facts(state: State) -> KeepFacts:
 
 # -- Fingerprints ------------------------------------------------------------------------------------------------------
 
-NAME, TARGET, FOLDER = b"name", b"target", b"folder"
+
+class Target(NamedTuple):
+    """A target's fingerprints."""
+
+    itself: bytes
+    as_folder: bytes
 
 
-def _fingerprint(cluster_id: str, kind: bytes, text: str) -> bytes:
-    """FORMAT. The cluster's id is the key, so fingerprints of one cluster say nothing about another."""
-    key = cluster_id.encode()[: blake2b.MAX_KEY_SIZE]
-    return blake2b(text.encode(), digest_size=FINGERPRINT_BYTES, key=key, person=kind).digest()
+@lru_cache(maxsize=4)
+def _keyed(cluster_id: str) -> blake2b:
+    """FORMAT. The cluster's id is the key, so the fingerprints of one cluster say nothing about another."""
+    return blake2b(digest_size=2 * FINGERPRINT_BYTES, key=cluster_id.encode()[: blake2b.MAX_KEY_SIZE])
+
+
+def _digest(cluster_id: str, text: str) -> bytes:
+    hasher = _keyed(cluster_id).copy()
+    hasher.update(text.encode())
+    return hasher.digest()
+
+
+def _of_target(state: State, target: str) -> Target:
+    digest = _digest(state.cluster_id, target)
+    return Target(digest[:FINGERPRINT_BYTES], digest[FINGERPRINT_BYTES:])
 
 
 @lru_cache(maxsize=64)
 def _folders(cluster_id: str, folder: str) -> tuple[bytes, ...]:
     """The fingerprints of a folder and of those above it. Consecutive keeps often share them."""
-    return tuple(_fingerprint(cluster_id, FOLDER, each) for each in containers(f"{folder}/"))
+    return tuple(_digest(cluster_id, each)[FINGERPRINT_BYTES:] for each in containers(f"{folder}/"))
 
 
 def _of_name(state: State, namespace: str, name: str) -> bytes:
-    return _fingerprint(state.cluster_id, NAME, f"{namespace}/{name}")
+    """No target has a line break."""
+    return _digest(state.cluster_id, f"{namespace}\n{name}")[:FINGERPRINT_BYTES]
 
 
 # -- Questions ---------------------------------------------------------------------------------------------------------
@@ -87,21 +105,30 @@ def _remembers(state: State) -> bool:
     return state.keeping is not None and state.keeping.mib_max > 0
 
 
-def _keepers(state: State, kind: bytes, target: str) -> Iterator[str]:
-    """The namespaces that kept this target, or with `FOLDER` something within it. They may repeat."""
-    if not state.keeps.rows or not _remembers(state):
-        return iter(())
-    return (each.namespace for each in state.keeps.holding(_fingerprint(state.cluster_id, kind, target)))
+def _keepers(state: State, fingerprint: bytes) -> Iterator[str]:
+    """The namespaces that have a keep with this fingerprint. They may repeat."""
+    return (each.namespace for each in (state.keeps.holding(fingerprint) if _remembers(state) else ()))
 
 
 def is_kept(state: State, target: str, *, besides: str = "") -> bool:
     """Whether the target is kept, by a namespace other than `besides`."""
-    return any(each != besides for each in _keepers(state, TARGET, target))
+    return bool(state.keeps.rows) and any(each != besides for each in _keepers(state, _of_target(state, target).itself))
 
 
 def contains_kept(state: State, target: str, *, besides: str = "") -> bool:
     """Whether something within the target is kept, by a namespace other than `besides`."""
-    return any(each != besides for each in _keepers(state, FOLDER, target))
+    keepers = _keepers(state, _of_target(state, target).as_folder) if state.keeps.rows else ()
+    return any(each != besides for each in keepers)
+
+
+def is_clear(state: State, cleanups: Iterable[CleanupSpec]) -> bool:
+    """A quick test for every acquire and orphan. True: no keep is at or within these targets."""
+    holding = state.keeps.holding
+    for each in cleanups if state.keeps.rows else ():
+        digest = _digest(state.cluster_id, each.target)
+        if holding(digest[:FINGERPRINT_BYTES]) or holding(digest[FINGERPRINT_BYTES:]):
+            return False
+    return True
 
 
 def name_kept_ms(state: State, namespace: str, name: str) -> int | None:
@@ -114,7 +141,7 @@ def name_kept_ms(state: State, namespace: str, name: str) -> int | None:
 
 
 def is_name_kept(state: State, namespace: str, name: str) -> bool:
-    return _remembers(state) and any(state.keeps.holding(_of_name(state, namespace, name)))
+    return bool(state.keeps.rows) and any(_keepers(state, _of_name(state, namespace, name)))
 
 
 def kept_targets(state: State, resource: Resource) -> tuple[str, ...]:
@@ -129,13 +156,25 @@ def surrounds_keeps(state: State, resource: Resource) -> bool:
     return any(contains_kept(state, each.target, besides=besides) for each in resource.cleanups_left)
 
 
+def concerning(state: State, resource: Resource) -> tuple[bool, bool]:
+    """What a holder is told: whether the resource or a target is kept, and whether a target contains a keep."""
+    kept = bool(state.kept.rows) and resource.key in state.kept.rows
+    if resource.cleanup is None:
+        return kept or is_name_kept(state, *resource.key), False
+    if is_clear(state, resource.cleanups):
+        return kept, False
+    return kept or bool(kept_targets(state, resource)), surrounds_keeps(state, resource)
+
+
 def _unkeeper(state: State, resource: Resource) -> str:
     return resource.namespace if resource.key in state.unkeepings.rows else ""
 
 
 def blocks(state: State, orphan: Resource) -> bool:
     """Whether the orphan must not fall due. No cleanup of a list begins unless all can run."""
-    return bool(state.keeps.rows) and (orphan.key in state.unkeepings.rows or surrounds_keeps(state, orphan))
+    if is_clear(state, orphan.cleanups):
+        return False
+    return orphan.key in state.unkeepings.rows or surrounds_keeps(state, orphan)
 
 
 # -- Keeping -----------------------------------------------------------------------------------------------------------
@@ -151,7 +190,7 @@ def remember(state: State, resource: Resource) -> None:
         state.keeps.add(resource.namespace, Keep(name, NOTHING, NOTHING, kept_s), ())
     for each in resource.cleanups_left:
         folders = _folders(state.cluster_id, each.target.rpartition("/")[0])
-        target = _fingerprint(state.cluster_id, TARGET, each.target)
+        target = _of_target(state, each.target).itself
         state.keeps.add(resource.namespace, Keep(name, target, folders[0] if folders else NOTHING, kept_s), folders)
     _evict(state, 1)
 
@@ -185,8 +224,8 @@ def _evict(state: State, blocks_max: int) -> None:
 def may_unkeep(state: State, namespace: str, cleanups: Iterable[CleanupSpec]) -> Refused | None:
     """Refuse if only other namespaces keep a target. If this one does too, it may take back its own keep."""
     for each in cleanups:
-        keepers = chain(_keepers(state, TARGET, each.target), _keepers(state, FOLDER, each.target))
-        if (first := next(keepers, namespace)) != namespace and namespace not in chain((first,), keepers):
+        keepers = chain.from_iterable(_keepers(state, fingerprint) for fingerprint in _of_target(state, each.target))
+        if next(keepers, namespace) != namespace and namespace not in keepers:
             why = f"the target {each.target!r}, or something within it, was kept in another namespace; unkeep it there"
             return Refused(Reason.CLEANUP_CONFLICT, why, "unkeep")
     return None
@@ -202,8 +241,7 @@ def unkeep(state: State, resource: Resource) -> None:
 def _take_back(state: State, resource: Resource, most: int) -> bool:
     """Return whether none is left."""
     for each in resource.cleanups:
-        target, folder = (_fingerprint(state.cluster_id, kind, each.target) for kind in (TARGET, FOLDER))
-        most -= state.keeps.discard_within(resource.namespace, target, folder, most)
+        most -= state.keeps.discard_within(resource.namespace, *_of_target(state, each.target), most)
         if not most:
             return False
     return True

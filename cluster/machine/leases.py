@@ -108,13 +108,7 @@ def _granted(state: State, lease: LeaseView, resource: Resource | None) -> Lease
     """The answer says whether the resource will be cleaned as its holder may expect."""
     if resource is None or not state.features.generations:
         return LeaseGranted(lease)
-    kept = resource.key in state.kept.rows
-    if not state.keeps.rows:
-        return LeaseGranted(lease, resource.generation, kept)
-    if resource.cleanup is None:
-        return LeaseGranted(lease, resource.generation, kept or keeps.is_name_kept(state, *resource.key))
-    kept = kept or bool(keeps.kept_targets(state, resource))
-    return LeaseGranted(lease, resource.generation, kept, keeps.surrounds_keeps(state, resource))
+    return LeaseGranted(lease, resource.generation, *keeps.concerning(state, resource))
 
 
 def _may_acquire(state: State, operation: AcquireLease) -> Refused | None:

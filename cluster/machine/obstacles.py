@@ -99,7 +99,8 @@ def claim_refusal(state: State, operation: ClaimCleanup, resource: Resource, *, 
     assert resource.cleanup is not None, "what is due has a cleanup"
     if resource.holds:
         return Refused(Reason.HOLD_CONFLICT, f"resource {resource.name!r} is held: {resource.holds[0].reason}")
-    if keeps.is_kept(state, resource.cleanup.target) or keeps.contains_kept(state, resource.cleanup.target):
+    target = resource.cleanup.target
+    if state.keeps.rows and (keeps.is_kept(state, target) or keeps.contains_kept(state, target)):
         return Refused(Reason.CLEANUP_NOT_DUE, f"the target of {resource.name!r} is kept, or contains something kept")
     if stops := _stops_of(state, resource):
         return _refusal(state, state.namespaces[resource.namespace], stops[0])
