@@ -13,6 +13,7 @@ from typing import Protocol
 import grpc.aio
 
 import garbagetruck
+from garbagetruck.cli.bench import keeps
 from garbagetruck.cli.bench.load import (
     NS_PER_MS,
     NS_PER_S,
@@ -478,7 +479,7 @@ async def copies(subject: Subject, run: Run) -> list[Row]:
         calm = await _until_calm(processes)
         run.note("asking each node for a snapshot, while another client acquires")
         with run.timed() as cost:
-            spans, sizes = zip(*[await _copy(node) for _, node in sorted(subject.nodes.items())], strict=True)
+            spans, sizes = zip(*[await subject.copy_snapshot(each) for each in sorted(subject.nodes)], strict=True)
     row = run.row(probe.samples(spans), len(leases), replace(cost, elapsed_ns=filling.elapsed_ns))
     row |= {
         "copied_ms": [milliseconds(end - begin) for begin, end in spans],
@@ -502,20 +503,6 @@ async def copies(subject: Subject, run: Run) -> list[Row]:
         "restored_and_serving_ms": milliseconds(restored_ns + serving_ns),
     }
     return [row]
-
-
-async def _copy(node: Stubs) -> tuple[Span, int]:
-    """Repeat one request until the snapshot is durable, as `snapshot create` does. Return the span and the bytes."""
-    request, began_ns = cluster_pb2.CreateSnapshotRequest(request_id=new_id()), time.perf_counter_ns()
-    async with waiting(LONG_WAIT_S_MAX, lambda: "a snapshot to be copied"):
-        while True:
-            try:
-                answer = await node.cluster.CreateSnapshot(request, timeout=CALL_TIMEOUT_S)
-                return (began_ns, time.perf_counter_ns()), answer.snapshot.size_bytes
-            except grpc.aio.AioRpcError as failure:
-                if failure.code() not in {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED}:
-                    raise
-            await asyncio.sleep(SLOW_POLL_S)
 
 
 async def _watch_snapshots(processes: Throwaway) -> list[Span]:
@@ -583,4 +570,5 @@ SCENARIOS = {
     "restart": _large(restart, "kill -9 of nodes that have a million leases, to the next answer"),
     "growth": _large(growth, "acquires at the leader, among ever more leases"),
     "copies": _large(copies, "a million leases copied to PostgreSQL, and restored from there", storage="postgres"),
+    "keeps": _large(keeps.measure, "acquires and snapshots among a million keeps, in turns with a cluster without"),
 }

@@ -4,6 +4,7 @@ Calls use the generated gRPC stubs, because the retries of `garbagetruck.client`
 figures still include what gRPC costs a Python client.
 """
 
+import asyncio
 import contextlib
 import itertools
 import json
@@ -24,7 +25,7 @@ from pathlib import Path
 
 import grpc.aio
 
-from garbagetruck.cli.bench.load import BenchError
+from garbagetruck.cli.bench.load import BenchError, Span, waiting
 from garbagetruck.client.endpoints import CHANNEL_OPTIONS, Stubs
 from garbagetruck.cluster.access.grants import new_token, proof_line
 from garbagetruck.cluster.node.local.ports import free_base_port
@@ -144,19 +145,37 @@ class Throwaway:
         """End a node as `kill -9` does."""
         os.kill(self.nodes[node_id].pid, signal.SIGKILL)
 
-    def serve(self, node_id: str) -> None:
+    def serve(self, node_id: str, *flags: str) -> None:
         """Start a node again that was killed, with `garbagetruck serve --config`."""
         node = self.nodes[node_id]
         if node.process is not None:
             node.process.wait(STOP_TIMEOUT_S)
-        node.process = _spawn(["serve", "--config", node.config], node.log)
+        node.process = _spawn(["serve", "--config", node.config, *flags], node.log)
         node.pid = node.process.pid
 
-    def restore(self, node_id: str) -> tuple[int, float, float]:
-        """Restore the killed cluster from PostgreSQL onto one node. Return nanoseconds, processor time and peak MiB."""
+    def require_running(self) -> None:
+        """Raise `BenchError` with the last log line of a node that `serve` started, and that has ended."""
+        for node in self.nodes.values():
+            if node.process is not None and node.process.poll() is not None:
+                raise BenchError(node.log.read_text(encoding="utf-8", errors="replace").strip().rpartition("\n")[2])
+
+    def join(self, node_id: str, *, incarnation: int) -> None:
+        """Start a killed node with an empty folder, as a new member of a restored cluster."""
+        node = self.nodes[node_id]
+        shutil.rmtree(node.data_dir)
+        config = node.config.read_text(encoding="utf-8")
+        node.config.write_text(config.replace("[cluster]", f"[cluster]\nincarnation = {incarnation}"), encoding="utf-8")
+        self.serve(node_id, "--join")
+
+    def restore(self, node_id: str, source: str = "") -> tuple[int, float, float]:
+        """Restore the killed cluster onto one node, by default from PostgreSQL.
+
+        Return nanoseconds, processor time and peak MiB.
+        """
         node = self.nodes[node_id]
         config, folder = node.config.read_text(encoding="utf-8"), node.data_dir.with_name("restored")
-        flags = ["--from", tomllib.loads(config)["storage"]["dsn"], "--data-dir", folder, "--config", node.config]
+        source = source or tomllib.loads(config)["storage"]["dsn"]
+        flags = ["--from", source, "--data-dir", folder, "--config", node.config]
         log, began_ns, peak_mib = node.log.with_suffix(".restore"), time.perf_counter_ns(), 0.0
         process = _spawn(["snapshot", "restore", *flags, "--yes"], log)
         while not (ended := os.wait4(process.pid, os.WNOHANG))[0]:  # wait4 gives this process's own usage
@@ -220,6 +239,7 @@ def _end(process: subprocess.Popen[bytes]) -> None:
 NAMESPACE = "bench"
 CALL_TIMEOUT_S = 10.0
 SETUP_TIMEOUT_S = 30.0
+COPY_TIMEOUT_S = 300.0
 BATCH_ITEMS_MAX = 1_000
 LEASE_TTL_MS = 3_600_000
 """Long enough that nothing ends by itself while it is measured."""
@@ -298,25 +318,44 @@ class Subject:
         group = group or secrets.token_hex(4)
         ids: list[str] = []
         for first in range(0, count, BATCH_ITEMS_MAX):
-            items = []
-            for number in range(first, min(count, first + BATCH_ITEMS_MAX)):
-                name = f"{self.holder}/{group}/{number}"
-                items.append(
-                    lease_pb2.AcquireItem(
-                        resource=name,
-                        holder=f"{self.holder}-{number % holders}" if holders else self.holder,
-                        session_id=sessions[number % len(sessions)] if sessions else "",
-                        ttl_ms=0 if sessions else LEASE_TTL_MS,
-                        cleanup=self._cleanup(name),
-                    )
-                )
-            request = lease_pb2.BatchAcquireRequest(namespace=namespace, request_id=new_id(), items=items)
-            answer = await self.leader.lease.BatchAcquire(request, timeout=SETUP_TIMEOUT_S)
-            for result in answer.results:
-                if result.HasField("error"):
-                    raise BenchError(f"a lease could not be taken: {result.error.message}")
-                ids.append(result.lease.id)
+            numbers = range(first, min(count, first + BATCH_ITEMS_MAX))
+            items = [self._item(f"{self.holder}/{group}/{number}") for number in numbers]
+            for number, item in zip(numbers, items, strict=True):
+                if holders:
+                    item.holder = f"{self.holder}-{number % holders}"
+                if sessions:
+                    item.session_id, item.ttl_ms = sessions[number % len(sessions)], 0
+            ids += await self._acquire_items(namespace, items)
         return ids
+
+    async def acquire_batch(self, names: Sequence[str]) -> None:
+        await self._acquire_items(NAMESPACE, [self._item(name) for name in names])
+
+    def _item(self, name: str) -> lease_pb2.AcquireItem:
+        return lease_pb2.AcquireItem(
+            resource=name, holder=self.holder, ttl_ms=LEASE_TTL_MS, cleanup=self._cleanup(name)
+        )
+
+    async def _acquire_items(self, namespace: str, items: Sequence[lease_pb2.AcquireItem]) -> list[str]:
+        request = lease_pb2.BatchAcquireRequest(namespace=namespace, request_id=new_id(), items=items)
+        answer = await self.leader.lease.BatchAcquire(request, timeout=SETUP_TIMEOUT_S)
+        for result in answer.results:
+            if result.HasField("error"):
+                raise BenchError(f"a lease could not be taken: {result.error.message}")
+        return [result.lease.id for result in answer.results]
+
+    async def copy_snapshot(self, node_id: str) -> tuple[Span, int]:
+        """Repeat one request until the snapshot is durable, as `snapshot create` does. Return its span and bytes."""
+        request, began_ns = cluster_pb2.CreateSnapshotRequest(request_id=new_id()), time.perf_counter_ns()
+        async with waiting(COPY_TIMEOUT_S, lambda: "a snapshot to be copied"):
+            while True:
+                try:
+                    answer = await self.nodes[node_id].cluster.CreateSnapshot(request, timeout=CALL_TIMEOUT_S)
+                    return (began_ns, time.perf_counter_ns()), answer.snapshot.size_bytes
+                except grpc.aio.AioRpcError as failure:
+                    if failure.code() not in {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED}:
+                        raise
+                await asyncio.sleep(POLL_S)
 
     def _cleanup(self, name: str) -> cleanup_spec_pb2.CleanupSpec | None:
         """Only a throw-away cluster gets cleanups: a benchmark must not be able to delete real data."""

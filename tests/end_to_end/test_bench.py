@@ -116,6 +116,18 @@ def test_files_that_fall_due_at_once_are_all_cleaned_and_counted(environment: di
 
 
 @pytest.mark.long
+@pytest.mark.timeout(600)
+def test_keeps_are_measured_in_turns_with_a_cluster_without(environment, tmp_path):
+    flags = ["--scenario", "keeps", "--operations", "3000", "-o", "json"]
+
+    single, batched = json.loads(subprocess.check_output([*COMMAND, *flags], env=environment, timeout=590))
+
+    assert (single["keeps"], single["elections"], single["errors"], batched["errors"]) == (3_000, 0, 0, 0)
+    assert batched["ratio_spread"][0] <= batched["ratio_to_without"] <= batched["ratio_spread"][1]
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("target", ["closed", "etcd"])
 def test_another_target_is_measured_in_turns_with_the_open_cluster(environment, tmp_path, target):
     if target == "etcd" and shutil.which("etcd") is None:

@@ -1,0 +1,167 @@
+"""The scenario `keeps`: two clusters side by side, of which one remembers a million keeps.
+
+Ten million keeps would take an hour through the API. So the machine's own code adds them to a saved snapshot, from
+which the cluster is restored. The cluster without keeps is restored in the same way.
+"""
+
+import asyncio
+import contextlib
+import os
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import grpc.aio
+import msgspec
+
+from garbagetruck.cli.bench.load import BenchError, Call, Probe, Row, Run, in_background, milliseconds, waiting
+from garbagetruck.cli.bench.subject import NAMESPACE, NODES, Subject, Throwaway, connect, new_id, resident_mib
+from garbagetruck.cluster.machine import keeps
+from garbagetruck.cluster.machine.keep_table import KEEP_WEIGHT
+from garbagetruck.cluster.machine.model import CleanupSpec, Resource
+from garbagetruck.cluster.machine.state import State
+from garbagetruck.cluster.node.machine_snapshots import decode_state, pieces
+from garbagetruck.cluster.raft.disk import READ_ONLY_DISK
+from garbagetruck.cluster.raft.snapshots.format import HEADER_BYTES, Framing, decode_header, read_chunks
+from garbagetruck.v1 import cluster_pb2
+
+KEEPS = 1_000_000
+PAIRS = 9
+TURN_S_MAX = 2.0
+"""Short turns, so that a busy moment of the machine hits both clusters."""
+IN_FLIGHT = 64
+BATCH, BATCHES_IN_FLIGHT = 100, 8
+MIB = 1 << 20
+WAIT_S_MAX = 900.0
+POLL_S = 0.2
+
+
+async def measure(without: Subject, run: Run) -> list[Row]:
+    """Operations are keeps. The rows are single and batched acquires among them, against the cluster without."""
+    count, run = run.operations or KEEPS, replace(run, operations=None, duration_s=min(run.duration_s, TURN_S_MAX))
+    async with _second_cluster() as among:
+        run.note(f"restoring one cluster without keeps, and one with {count}")
+        await _restore(without, 0)
+        grown_mib = await _restore(among, count)
+        loaded_mib = among.processes.resident_mib_max() - without.processes.resident_mib_max()
+        facts = {
+            "keeps": count,
+            "bytes_per_keep_grown": round(grown_mib * MIB / count),
+            "bytes_per_keep_loaded": round(loaded_mib * MIB / count),
+            **await _during_snapshots(among, run),
+        }
+        pair = [replace(each, leader_id=await each.leader_now()) for each in (without, among)]
+        run = replace(run, server_cpu_s=among.processor_s)
+        return [
+            await _in_turns(run, pair[0].acquire, pair[1].acquire, IN_FLIGHT, 1) | facts,
+            await _in_turns(run, _batch_call(pair[0]), _batch_call(pair[1]), BATCHES_IN_FLIGHT, BATCH),
+        ]
+
+
+@contextlib.asynccontextmanager
+async def _second_cluster() -> AsyncIterator[Subject]:
+    processes = Throwaway()
+    try:
+        processes.start()  # on this thread, because its processes end with the thread that started them
+        async with connect([node.api for node in processes.nodes.values()], processes) as subject:
+            yield subject
+    finally:
+        processes.stop()
+
+
+def _batch_call(subject: Subject) -> Call:
+    async def call() -> None:
+        await subject.acquire_batch([f"{subject.holder}/{next(subject.numbers)}" for _ in range(BATCH)])
+
+    return call
+
+
+async def _in_turns(run: Run, without: Call, among: Call, in_flight: int, batch: int) -> Row:
+    """The row of the median pair, with the ratio of its rates."""
+    pairs = []
+    for number in range(PAIRS):
+        order = (without, among) if number % 2 else (among, without)
+        rows = {call: await run.measure(call, in_flight, batch=batch) for call in order}
+        rates = [float(str(rows[call]["rate_per_s"])) for call in (among, without)]
+        pairs.append((round(rates[0] / rates[1], 3), number, rows[among]))
+    ratio, _, row = sorted(pairs)[PAIRS // 2]
+    return row | {"batch": batch, "ratio_to_without": ratio, "ratio_spread": [min(pairs)[0], max(pairs)[0]]}
+
+
+async def _during_snapshots(subject: Subject, run: Run) -> Row:
+    run.note("asking each node for a snapshot, while another client acquires")
+    probe, term = Probe(), (await _healthy(subject)).term
+    async with in_background(probe.run(subject.acquire)):
+        spans, sizes = zip(*[await subject.copy_snapshot(node_id) for node_id in sorted(subject.nodes)], strict=True)
+    return {
+        "snapshot_ms_max": milliseconds(max(end - begin for begin, end in spans)),
+        "snapshot_mib": round(sizes[-1] / MIB, 1),
+        "probe_p99_ms_within": probe.samples(spans).percentile_ms(0.99),
+        "probe_max_ms_within": probe.samples(spans).percentile_ms(1),
+        "elections": (await _healthy(subject)).term - term,
+    }
+
+
+async def _restore(subject: Subject, count: int) -> float:
+    """Restore the cluster with so many keeps, and let all its nodes join. Return the MiB that adding the keeps took."""
+    processes, (founder, *others) = subject.processes, sorted(subject.nodes)
+    await subject.acquire()
+    path = processes.files.with_name("keeps.snap")
+    with path.open("wb") as file:
+        async for part in subject.leader.cluster.SaveSnapshot(cluster_pb2.SaveSnapshotRequest()):
+            file.write(part.chunk)
+    members = (await subject.leader.cluster.ListMembers(cluster_pb2.ListMembersRequest())).members
+    for node_id in subject.nodes:
+        processes.kill(node_id)
+    grown_mib = _add_keeps(path, count)
+    processes.restore(founder, str(path))
+    processes.serve(founder)
+    for joined, member in enumerate((each for each in members if each.id in others), 1):
+        await _healthy(subject, joined)
+        places = {part: getattr(member, part) for part in ("id", "api", "http", "raft", "peer")}
+        request = cluster_pb2.AddMemberRequest(request_id=new_id(), member=cluster_pb2.Member(**places))
+        await subject.nodes[founder].cluster.AddMember(request, timeout=WAIT_S_MAX)
+        processes.join(member.id, incarnation=2)
+    if (found := (await _healthy(subject)).keeps.count) != count:
+        raise BenchError(f"the restored cluster has {found} of {count} keeps")
+    return grown_mib
+
+
+async def _healthy(subject: Subject, voters: int = NODES) -> cluster_pb2.ClusterStatus:
+    """Wait until the founder finds so many voters, and all of them well."""
+    cluster = subject.nodes[min(subject.nodes)].cluster
+    async with waiting(WAIT_S_MAX, lambda: f"a healthy cluster of {voters}"):
+        while True:
+            subject.processes.require_running()
+            with contextlib.suppress(grpc.aio.AioRpcError):
+                members = (await cluster.ListMembers(cluster_pb2.ListMembersRequest())).members
+                status = (await cluster.GetStatus(cluster_pb2.GetStatusRequest())).status
+                if status.healthy and [each.role for each in members] == [cluster_pb2.MEMBER_ROLE_VOTER] * voters:
+                    return status
+            await asyncio.sleep(POLL_S)
+
+
+def _add_keeps(path: Path, count: int) -> float:
+    """Rewrite a snapshot with keeps of files beside that of its one resource. Return the MiB that they took."""
+    with contextlib.closing(READ_ONLY_DISK.open(path)) as file:
+        header, chain = decode_header(path, file.read(HEADER_BYTES, 0))
+        state = decode_state(read_chunks(file, chain))
+    keeps.set_budget(state, max(keeps.KEEPS_MIB_DEFAULT, 2 * count * KEEP_WEIGHT // MIB))
+    before_mib = resident_mib(os.getpid()) or 0
+    for resource in _neighbours(state, count):
+        keeps.remember(state, resource)
+    grown_mib = (resident_mib(os.getpid()) or 0) - before_mib
+    framing = Framing(header)
+    with path.open("wb") as output:
+        output.write(framing.page)
+        output.writelines(map(framing.frame, filter(None, pieces(state, header.index, header.term))))
+        output.write(framing.frame(b""))
+    return grown_mib
+
+
+def _neighbours(state: State, count: int) -> Iterator[Resource]:
+    model = next(each for each in state.resources.values() if each.namespace == NAMESPACE)
+    assert model.cleanup is not None, "a throw-away cluster's resources have a cleanup"
+    for number in range(count):
+        cleanup = CleanupSpec("file", (), f"{model.cleanup.target}-kept-{number}")
+        yield msgspec.structs.replace(model, name=f"kept-{number}", cleanup=cleanup)
