@@ -276,8 +276,8 @@ class Connection:
         self._latest = LatestIncarnation()
         self.feature_level: int | None = None
         """The cluster's, by the latest answer. None before the first one."""
-        self.closers: set[Callable[[], Awaitable[None]]] = set()
-        """What has to end before the connection does: the open sessions."""
+        self.closers: set[Callable[[], Awaitable[object]]] = set()
+        """What has to end before the connection does: open sessions, and their releases under way."""
 
     async def __aenter__(self) -> Self:
         async def open_endpoints() -> None:
@@ -308,6 +308,17 @@ class Connection:
             await asyncio.gather(*(close() for close in self.closers))
         finally:
             await self._endpoints.close()
+
+    @contextmanager
+    def staying_open(self) -> Iterator[None]:
+        """Make closing wait for the body, whose calls must have a timeout. Use it inside `run`."""
+        ended = asyncio.Event()
+        self.closers.add(ended.wait)
+        try:
+            yield
+        finally:
+            self.closers.discard(ended.wait)
+            ended.set()
 
     @property
     def is_open(self) -> bool:

@@ -105,7 +105,8 @@ class Holdings:
         resumes = self._registration.resumes
         member.wish = Wish.KEEP if keep_resource and resumes else Wish.HOLD
         if not keep_resource:
-            await self._registration.release(member, timeout, keep_resource=False)
+            with self._caller.connection.staying_open():
+                await self._registration.release(member, timeout, keep_resource=False)
             return
         patience_s = self._caller.within_s(timeout) if resumes and timeout is not None else None
         task = _start(self._send_keep(member, timeout))
@@ -170,7 +171,7 @@ class Holdings:
             return
         try:
             if lease.state is LeaseState.ACTIVE and not (self._registration.is_over or lease.lost.is_given_back):
-                await self._registration.release(member, None, keep_resource=False)
+                await self.release(member, None, keep_resource=False)
         finally:
             member.wish = Wish.RELEASE
 

@@ -340,6 +340,7 @@ class Registration:
                 await self._send_release(member, timeout, is_first=is_first, keep_resource=keep_resource)
         except (LeaseEnded, LeaseNotFound) as error:
             member.lease.lost.set(error.message)
+            self.members.pop(member.lease.id, None)
             raise
         except Refused:
             member.leaving = False  # it is held as before, so a restored cluster has to know it, too

@@ -227,12 +227,13 @@ class Session(Openable):
                 member.lease.lost.set("its session was closed")
             else:
                 member.lease.lost.give_back()
-        try:
-            await self._holdings.finish_keeps()
-        finally:
-            await self._stop()
-        if not is_lost:
-            await self._registration.close(self._caller.timeout_s, is_busy=is_acquiring)
+        with self._caller.connection.staying_open():
+            try:
+                await self._holdings.finish_keeps()
+            finally:
+                await self._stop()
+            if not is_lost:
+                await self._registration.close(self._caller.timeout_s, is_busy=is_acquiring)
 
     async def _disconnect(self) -> None:
         """The client is closing under this session, which is left to expire."""

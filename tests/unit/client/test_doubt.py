@@ -150,3 +150,22 @@ async def test_a_keep_that_fails_raises_and_leaves_the_lease_to_the_program(scen
         scene.recover()
         await session.release(lease, keep_resource=True)
     assert await scene.is_kept("a")
+
+
+@pytest.mark.parametrize("what", ["session", "block"])
+async def test_closing_the_client_lets_a_close_or_release_that_is_under_way_end(scene, what):
+    session, done = await scene.session(), asyncio.Event()
+    block, _ = await hold(session, "a", done)
+    scene.gateway.blocked, asked = asyncio.Event(), len(scene.gateway.timeouts_s)
+    ending = asyncio.create_task(session.close()) if what == "session" else block
+    if what == "block":
+        done.set()
+    await scene.gateway.asked(asked + 1)
+    closing = asyncio.create_task(scene.truck.close())
+    assert not (await asyncio.wait([closing], timeout=0.05))[0]
+    scene.gateway.blocked.set()
+    await asyncio.gather(ending, closing)
+    done.set()
+    await asyncio.gather(block, return_exceptions=True)
+    scene.pass_in_cluster(0)
+    assert scene.leased() == []

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from garbagetruck import LeaseLost, OutcomeUnknown, SessionLost
+from garbagetruck import LeaseEnded, LeaseLost, OutcomeUnknown, SessionLost
 from garbagetruck.cluster.machine.operations import AcquireLease, ClaimCleanup, CloseSession, ForgetResource
 from garbagetruck.v1 import lease_pb2, session_pb2
 from tests.support.waiting import eventually
@@ -74,6 +74,9 @@ async def test_i1_a_lease_that_an_operator_released_is_not_taken_back(scene):
         await session.registered_anew()
         assert "released" in lease.lost.reason
         assert scene.leased() == []
+        with pytest.raises(LeaseEnded):
+            await session.release(lease, keep_resource=True)
+        assert session.leases == ()
 
 
 async def test_i1_an_operators_close_is_final(scene):
