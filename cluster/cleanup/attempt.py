@@ -13,7 +13,8 @@ Invariants:
 - A target that must not be cleaned yet is postponed without a claim, and can still be leased.
 - A target that cannot be observed is claimed and reported as failed, or it would never become a dead letter (I4).
 - A kept target is never claimed (I14). Its step is passed over, but only after a handler that may keep the whole
-  resource has answered: the later steps would delete what that handler protects.
+  resource has answered: the later steps would delete what that handler protects. While that target exists, its answer
+  can still change, so they wait.
 
 Must not know: which resource comes next, how many attempts run.
 """
@@ -31,6 +32,7 @@ from garbagetruck.backoff import Backoff
 from garbagetruck.cluster.cleanup.breaker import FailureWatch
 from garbagetruck.cluster.cleanup.handler import (
     ABSENT,
+    NOT_OBSERVED,
     CleanupCall,
     CleanupResult,
     InvalidParametersError,
@@ -61,6 +63,10 @@ from garbagetruck.cluster.machine.outcomes import CleanupClaimed, CleanupReporte
 from garbagetruck.cluster.machine.sentences import TARGET_MOVED
 
 IDENTITY_CHARACTERS_MAX = 512
+STILL_UNDECIDED = (
+    "its target was kept before, so it is not deleted, and could still be confirmed after the rest is gone; confirm or "
+    "remove it, or lease the resource with --unkeep"
+)
 
 _log = structlog.get_logger(__name__)
 
@@ -172,10 +178,15 @@ class Attempt:
                 return keep_of(self._resource, answer) if ledger.can_keep() else NotYet(before_keeps(answer))
             case CleanupResult(error=error) if is_kept:
                 return NotYet(f"its target is kept, and its handler cannot say whether to keep the rest: {error}")
+            case str(identity) if is_kept and identity not in (ABSENT, NOT_OBSERVED) and self._deletes_later():
+                return NotYet(STILL_UNDECIDED)
             case str() if is_kept:
                 return keep_of(self._resource)
             case other:
                 return other
+
+    def _deletes_later(self) -> bool:
+        return not all(self._context.ledger.is_kept(each.target) for each in self._resource.cleanups_left)
 
     async def _observe(self) -> str | CleanupResult | NotYet | Keep:
         if (failure := self._verify()) is not None:

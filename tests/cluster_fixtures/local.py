@@ -375,11 +375,12 @@ class LocalCluster:
 
     async def agreed_index(self, node_id: str) -> int:
         """The last index at which this node's digest matched the leader's; 0 before the first."""
+        return int(await self.metric(node_id, "garbagetruck_digest_agreed_index"))
+
+    async def metric(self, node_id: str, name: str) -> float:
         async with aiohttp.ClientSession() as http, http.get(f"http://{self.nodes[node_id].http}/metrics") as answer:
             lines = (await answer.text()).splitlines()
-        return next(
-            int(float(each.split()[1])) for each in lines if each.startswith("garbagetruck_digest_agreed_index")
-        )
+        return next(float(each.split()[1]) for each in lines if each.startswith(name))
 
     async def digests_by_index(self, *, wanted: int, timeout_s: float = 60.0) -> dict[int, dict[str, bytes]]:
         """What each node's state digest was at each applied index seen, until `wanted` indexes were seen on all."""

@@ -2,18 +2,15 @@
 
 import asyncio
 import itertools
-import subprocess
-from pathlib import Path
 
 import pytest
 
 import garbagetruck
 from tests.cluster_fixtures.local import LocalCluster
-from tests.programs import leave_out
+from tests.cluster_fixtures.releases import ROOT, code_of
 from tests.support.waiting import eventually
 
 RELEASE, ITS_VERSION = "afb48807", "0.1.0"
-ROOT = Path(__file__).parents[2]
 WRITERS = 4
 DAY_S = 86_400.0
 
@@ -21,12 +18,7 @@ DAY_S = 86_400.0
 @pytest.fixture
 def sources(tmp_path_factory):
     """The folder of each version's code."""
-    archive = subprocess.run(["git", "archive", RELEASE], cwd=ROOT, capture_output=True, check=False)
-    if archive.returncode:
-        leave_out(f"commit {RELEASE} in git's history")
-    folder = tmp_path_factory.mktemp(RELEASE)
-    subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
-    return {ITS_VERSION: folder, garbagetruck.__version__: ROOT}
+    return {ITS_VERSION: code_of(RELEASE, tmp_path_factory.mktemp(RELEASE)), garbagetruck.__version__: ROOT}
 
 
 @pytest.fixture
@@ -114,6 +106,23 @@ async def roll(cluster, truck, sources):
             await lead_and_compare(cluster, truck, leader)
 
 
+async def keeps_wait_for_their_budget(cluster, truck):
+    async def keep_and_lease_again(name):
+        (cluster.files / name).touch()
+        for keep in True, False:
+            lease = await truck.acquire(name, holder="job", ttl=DAY_S, cleanup=f"file:path={name}")
+            await truck.release(lease, keep_resource=keep)
+        return lease.kept
+
+    await cluster.until_status("n3", lambda status: "--keeps-mib-max 64" in "".join(status.warnings))
+    assert not await keep_and_lease_again("erased")
+    await truck.namespaces.set_limits(keeps_mib_max=64)
+    assert await keep_and_lease_again("retried")
+    await cluster.until_status("n3", lambda status: status.cleanup.kept == 1 and not status.warnings)
+    await eventually(lambda: not (cluster.files / "erased").exists())
+    assert (cluster.files / "retried").exists()
+
+
 @pytest.mark.long
 @pytest.mark.timeout(600)
 async def test_i3_both_versions_compute_one_state_and_clean_only_what_is_unused(cluster, sources):
@@ -132,4 +141,5 @@ async def test_i3_both_versions_compute_one_state_and_clean_only_what_is_unused(
         print(f"{len(load.staying)} files stayed, and {len(load.going)} were deleted")
         assert load.going
         assert {each.name for each in cluster.files.glob("file-*")} == load.staying
+        await keeps_wait_for_their_budget(cluster, truck)
     assert all(len(set(each.values())) == 1 for each in (await cluster.digests_by_index(wanted=1)).values())

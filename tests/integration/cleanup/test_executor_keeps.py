@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 from structlog.testing import capture_logs
 
-from garbagetruck.cluster.cleanup.handler import CleanupResult, Keep, NotYet, ObservationError
+from garbagetruck.cluster.cleanup.handler import ABSENT, CleanupResult, Keep, NotYet, ObservationError
 from garbagetruck.cluster.cleanup.handlers.http import http_handlers
 from garbagetruck.cluster.cleanup.meter import AttemptEnd
 from garbagetruck.cluster.cleanup.running import run_directly
@@ -33,6 +33,13 @@ class Keeper(ProbeHandler):
 def raising(error):
     async def answer(_):
         raise error
+
+    return answer
+
+
+def answering(identity):
+    async def answer(_):
+        return identity
 
     return answer
 
@@ -78,12 +85,26 @@ async def test_i14_a_plug_in_keeps_the_whole_resource(rows, blobs, hook, ends):
 
 @pytest.mark.parametrize("keeps", [True, False])
 async def test_i14_a_handler_that_may_keep_is_asked_although_its_target_is_kept(rows, blobs, keeps):
-    rows.on_observe = raising(Keep("confirmed")) if keeps else None
+    rows.on_observe = raising(Keep("confirmed")) if keeps else answering(ABSENT)
     async with leader_with(rows=rows, blobs=blobs) as leader:
         leader.use(ROW, resource="first", keep=True)
         leader.use(ROW, BLOB)
         await leader.until_over()
     assert (rows.calls, len(blobs.calls), leader.machine.is_kept("probe:/blob")) == ([], int(not keeps), keeps)
+
+
+async def test_i1_the_rest_waits_while_a_kept_row_can_still_be_confirmed(rows, blobs):
+    rows.on_observe = answering("a pending row under an id that was kept before")
+    async with leader_with(rows=rows, blobs=blobs) as leader:
+        leader.use(ROW, resource="first", keep=True)
+        with capture_logs() as logs:
+            leader.use(ROW, BLOB)
+            await eventually(lambda: logs)
+        assert events(logs) == ["cleanup_not_yet"]
+        rows.on_observe = raising(Keep("confirmed"))
+        leader.ledger.advance(600_000)
+        await leader.until_over()
+    assert blobs.calls == []
 
 
 @pytest.mark.parametrize("error", [ObservationError("away", retryable=False), RuntimeError("away"), NotYet("away")])
