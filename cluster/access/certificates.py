@@ -119,6 +119,19 @@ def _why_unusable(found: Certificates, _period: int) -> str:
     return "" if CLIENT_REFUSED in problem and not found.valid_at(time.time_ns() // 1_000_000) else problem
 
 
+def is_for_servers_now(chain: bytes) -> bool:
+    """Whether its dates and its purpose let a browser accept it."""
+    from cryptography import x509
+
+    try:
+        leaf, now_ms = x509.load_pem_x509_certificate(chain), time.time_ns() // 1_000_000
+        usages = [each.value for each in leaf.extensions if isinstance(each.value, x509.ExtendedKeyUsage)]
+        in_date = all(begins_ms <= now_ms < ends_ms for begins_ms, ends_ms in _validity_ms(chain))
+    except (ValueError, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
+        return False
+    return in_date and all(x509.ExtendedKeyUsageOID.SERVER_AUTH in each for each in usages)
+
+
 def follow_authorities(authorities: bytes, copy: Path) -> None:
     """Raise `OSError` unless one of the authorities in `copy` stays; then update the copy.
 

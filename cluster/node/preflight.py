@@ -18,13 +18,11 @@ from garbagetruck.cluster.node.config.checks import Problem, api_tls, postgres_s
 from garbagetruck.cluster.node.config.settings import NodeSettings
 from garbagetruck.cluster.node.config.values import Address
 from garbagetruck.cluster.node.world import NS_PER_MS, SYSTEM_CLOCKS
-from garbagetruck.cluster.raft.tls import PeerNames, TlsContexts, explain, load, names_of, vouches_for
+from garbagetruck.cluster.raft.tls import explain, load, names_shown, vouches_for
 
 MEMBER_TIMEOUT_S = 3.0
 
 _MAKE_ONE = "`garbagetruck tls init` makes one"
-_ROUNDS = 2
-"""The rounds of a TLS 1.3 handshake."""
 
 
 def check_surroundings(settings: NodeSettings) -> Iterator[Problem]:
@@ -141,7 +139,7 @@ def _check_certificate(settings: NodeSettings) -> Iterator[Problem]:
     if unreadable:
         return
     try:
-        shown = _names_shown(load(files))
+        shown = names_shown(load(files))
     except ssl.SSLCertVerificationError as error:
         problem = f"raft.tls_authority does not vouch for {' or '.join(certificates.values())}: {explain(error)}"
         yield Problem("raft.tls_certificate", problem, "have it signed anew by the authority of all nodes")
@@ -153,15 +151,3 @@ def _check_certificate(settings: NodeSettings) -> Iterator[Problem]:
             if names is None or not names.speak_for(cluster_id=cluster_id, node_id=node_id):
                 problem = f"{certificate} does not speak for node {node_id} of cluster {cluster_id}"
                 yield Problem(key, problem, f"use one that does: garbagetruck tls init {cluster_id} --node {node_id}")
-
-
-def _names_shown(contexts: TlsContexts) -> tuple[PeerNames | None, PeerNames | None]:
-    """The names that a peer reads when it calls, and when it is called. Raises `ssl.SSLError` where it would refuse."""
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    client = contexts.client.wrap_bio(to_client, to_server)
-    server = contexts.server.wrap_bio(to_server, to_client, server_side=True)
-    for _ in range(_ROUNDS):
-        for side in (client, server):
-            with suppress(ssl.SSLWantReadError):
-                side.do_handshake()
-    return names_of(client), names_of(server)

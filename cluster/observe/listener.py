@@ -21,6 +21,8 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 from typing_extensions import override
 
+from garbagetruck.cluster.access.certificates import is_for_servers_now
+
 CONNECTIONS_MAX = 64
 CONNECTION_S_MAX = 30.0
 """The time for the handshake, one request and its response."""
@@ -45,6 +47,8 @@ class Certificate:
         try:
             version = [(each.st_ino, each.st_size, each.st_ctime_ns) for each in map(Path.stat, self._files)]
             if self._context is None or version != self._version:
+                if self._context is not None and not is_for_servers_now(self._files[0].read_bytes()):
+                    return self._context
                 context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
                 context.load_cert_chain(*self._files, password="")  # without one, OpenSSL would ask on the terminal
                 self._context, self._version = context, version

@@ -17,6 +17,7 @@ Must not know: connections.
 
 import ssl
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Never
@@ -27,6 +28,10 @@ import structlog
 _SPIFFE_PARTS = 3
 _INVALID_PURPOSE = 26
 """OpenSSL's X509_V_ERR_INVALID_PURPOSE."""
+_NOT_YET_VALID = 9
+"""OpenSSL's X509_V_ERR_CERT_NOT_YET_VALID."""
+_ROUNDS = 2
+"""The rounds of a TLS 1.3 handshake."""
 _PRODUCT = "garbagetruck"
 
 _log = structlog.get_logger(__name__)
@@ -85,6 +90,28 @@ def load(files: TlsFiles) -> TlsContexts:
     return TlsContexts(_context(files, ssl.PROTOCOL_TLS_CLIENT), _context(files, ssl.PROTOCOL_TLS_SERVER))
 
 
+def names_shown(contexts: TlsContexts) -> tuple[PeerNames | None, PeerNames | None]:
+    """The names that a peer reads when it calls, and when it is called. Raises `ssl.SSLError` where it would refuse."""
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client = contexts.client.wrap_bio(to_client, to_server)
+    server = contexts.server.wrap_bio(to_server, to_client, server_side=True)
+    for _ in range(_ROUNDS):
+        for side in (client, server):
+            with suppress(ssl.SSLWantReadError):
+                side.do_handshake()
+    return names_of(client), names_of(server)
+
+
+def _proven(contexts: TlsContexts) -> TlsContexts:
+    """Raises `OSError` if peers would refuse the certificate. One that is not valid yet soon will be, and passes."""
+    try:
+        names_shown(contexts)
+    except ssl.SSLError as error:
+        if getattr(error, "verify_code", 0) != _NOT_YET_VALID:
+            raise OSError(f"no peer would accept the certificate: {explain(error)}") from error
+    return contexts
+
+
 class Credentials:
     """Keeps the contexts in step with `files`. Only the constructor raises, as `load` does.
 
@@ -102,7 +129,7 @@ class Credentials:
         if versions != self._read:
             self._read = versions
             try:
-                self._contexts = load(self._files)
+                self._contexts = _proven(load(self._files))
             except OSError as error:
                 _log.warning("tls_files_not_taken", reason=str(error), going_on_with="those that were read before")
             else:

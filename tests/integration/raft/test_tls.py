@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.cluster.access.issuing import ensure_authority, make_api, write
+from garbagetruck.cluster.access.issuing import ensure_authority, make_api, make_node, renew, write
 from garbagetruck.cluster.raft import wire
-from garbagetruck.cluster.raft.tls import TlsFiles, load
+from garbagetruck.cluster.raft.tls import Credentials, TlsFiles, load
 from garbagetruck.cluster.raft.wire import frame_of
 from tests.integration.raft.authorities import certificates
 from tests.integration.raft.replicas import CALM, IDS, Trio, trio
@@ -186,3 +186,19 @@ async def test_certificates_that_were_renewed_on_the_disk_are_taken_without_a_re
         assert b"certificate of another node" in answer, "it was heard"
     finally:
         await nodes.stop("n1")
+
+
+@pytest.mark.parametrize("mistake", ["expired", "for servers only"])
+def test_a_renewed_certificate_that_no_peer_would_accept_is_not_taken(tmp_path: Path, mistake: str) -> None:
+    now = dt.datetime.now(dt.UTC)
+    authority = ensure_authority(tmp_path, "ca", "c", now)
+    write(tmp_path, "n1", make_node(authority, cluster_id="c", node_id="n1", now=now, days=1))
+    credentials = Credentials(TlsFiles(tmp_path / "n1.pem", tmp_path / "n1.key", tmp_path / "ca.pem"))
+    before = credentials.contexts()
+    if mistake == "expired":
+        renew(tmp_path, "n1", now=now - dt.timedelta(days=2), days=1)
+    else:
+        write(tmp_path, "api", make_api(authority, ["n1"], now=now, days=1))
+        for suffix in ("pem", "key"):
+            (tmp_path / f"api.{suffix}").replace(tmp_path / f"n1.{suffix}")
+    assert credentials.contexts() is before

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 
 from garbagetruck.chaos.model import NS_PER_MS, LeaseModel, Lifetime, Promise
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import LeaseState, ReportResult, ResourceState
+from garbagetruck.cluster.machine.model import KEPT, LeaseState, ReportResult, ResourceState
 from garbagetruck.cluster.machine.operations import (
     AcquireLease,
     ClaimCleanup,
@@ -38,6 +38,7 @@ from garbagetruck.cluster.machine.outcomes import (
     SessionClosed,
     SessionsRenewed,
 )
+from garbagetruck.cluster.machine.resources import outcomes_so_far
 
 Key = tuple[str, str]
 
@@ -206,12 +207,13 @@ class Promises:
                 assert machine.lease(each.lease_id, machine.clock_ms).state is LeaseState.ACTIVE, "I7: ended too early"
 
     def check_steps(self, machine: Machine, resources) -> None:
-        """The cleanups before the current one are recorded as done, each once and in order."""
+        """The cleanups before the current one are recorded as done, each once and in order, unless they are kept."""
         for each in resources:
             if each.steps is not None:
                 recorded = machine.deletions(bool, 0, 1_000).items
                 done = [row.cleanup for row in recorded if row.generation == each.generation]
-                expected = list(each.cleanups[: each.steps.done])
+                ended = zip(each.cleanups, outcomes_so_far(each), strict=False)
+                expected = [step for step, outcome in ended if outcome is not KEPT]
                 forgotten = len(expected) - len(done) if 0 < machine.stories_ms_max < machine.clock_ms else 0
                 assert done == expected[forgotten:], "a step was skipped or repeated"
 

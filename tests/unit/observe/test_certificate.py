@@ -1,0 +1,18 @@
+"""The console's certificate is the API's, and is replaced as carefully."""
+
+import datetime as dt
+
+from garbagetruck.cluster.access import issuing
+from garbagetruck.cluster.observe.listener import Certificate
+
+
+def test_the_console_takes_no_certificate_that_the_api_refuses(tmp_path):
+    issuing.ensure_local(tmp_path, ["me"])
+    files = tmp_path / "api-localhost.pem", tmp_path / "api-localhost.key"
+    certificate = Certificate(*files)
+    before = certificate.context()
+    issuing.renew(tmp_path, "api-localhost", now=dt.datetime.now(dt.UTC) - dt.timedelta(days=2), days=1)
+    assert certificate.context() is before
+    for each in files:
+        (tmp_path / f"client-me{each.suffix}").replace(each)
+    assert certificate.context() is before
