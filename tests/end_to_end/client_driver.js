@@ -1,4 +1,4 @@
-// The Node.js side of test_client_contract.py: one JSON line for each command, and one for its result.
+// The Node.js side of client_drivers.py: one JSON line for each command, and one for its result.
 "use strict";
 
 const assert = require("node:assert");
@@ -7,6 +7,7 @@ const readline = require("node:readline");
 const { connect, GarbageTruckError } = require("garbagetruck-cluster");
 
 const held = {};
+const blocks = {};
 let truck;
 
 const commands = {
@@ -15,8 +16,8 @@ const commands = {
     truck = await connect(endpoints, options);
   },
   disconnect: () => truck.close().catch(() => {}),
-  async open(ttlMs) {
-    held.session = await truck.session({ ttlMs });
+  async open(ttlMs, options) {
+    held.session = await truck.session({ ttlMs, ...options });
     return commands.show("session");
   },
   close: () => held.session.close(),
@@ -24,15 +25,30 @@ const commands = {
     held[name] = await (options.ttlMs ? truck : held.session).acquire(name, options);
     return commands.show(name);
   },
-  async hold(name, fails, options) {
-    const failure = new Error();
-    const body = () => (fails ? Promise.reject(failure) : null);
-    await held.session.withLease(name, options, body).catch((error) => assert.equal(error, failure));
+  begin(name, options) {
+    const block = (blocks[name] = { abort: new AbortController() });
+    const ending = new Promise((resolve) => (block.end = resolve));
+    block.entered = new Promise((resolve) => {
+      const body = async (lease) => {
+        resolve((held[name] = lease));
+        if ((await ending) !== "completed") throw await ending;
+        return ending;
+      };
+      const running = held.session.withLease(name, { ...options, signal: block.abort.signal }, body);
+      block.outcome = running.catch((thrown) => (typeof thrown === "string" ? thrown : Promise.reject(thrown)));
+      block.outcome.then(() => resolve(), () => resolve());
+    });
   },
+  entered: async (name) => ((await blocks[name].entered) ? commands.show(name) : blocks[name].outcome),
+  end(name, how) {
+    if (how === "cancelled") blocks[name].abort.abort(how);
+    blocks[name].end(how);
+  },
+  outcome: (name) => blocks[name].outcome,
   renew: (name) => held[name].renew(),
   release: (name, options) => held[name].release(options),
   now: (name) => truck.cleanupNow(name, { reason: "a test" }),
-  show: (name) => held[name].toJSON(),
+  show: (name) => ({ ...held[name].toJSON(), kept: held[name].kept, containsKept: held[name].containsKept }),
   async loss(name) {
     if (!held[name].lost) assert.equal((await once(held[name], "lost"))[0], held[name].signal.reason);
     return held[name].signal.reason.message;

@@ -1,11 +1,20 @@
-"""The Python and the Node.js client behind the same commands. Options have the names that Node.js gives them."""
+"""The Python and the Node.js client behind the same commands. Options have the names that Node.js gives them.
+
+A block is the body of `session.lease` or `withLease`. It runs from `begin` until `end` says how it ends: "completed",
+"failed" or "cancelled". Its `outcome` is that word, or the client's error.
+
+As a script, this file is the Python side of a `ProcessDriver`.
+"""
 
 import asyncio
 import json
 import re
+import subprocess
+import sys
 import time
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
+from types import SimpleNamespace
 
 import garbagetruck
 
@@ -13,6 +22,8 @@ KINDS = {
     garbagetruck.Refused: "refused",
     garbagetruck.Unavailable: "unavailable",
     garbagetruck.OutcomeUnknown: "outcome-unknown",
+    garbagetruck.LeaseLost: "lost",
+    garbagetruck.SessionLost: "lost",
 }
 
 
@@ -20,9 +31,45 @@ class Failed(Exception):
     """An error of either client, as "KIND REASON: message"."""
 
 
-class NodeDriver:
+class Driver:
+    async def enter(self, name, **options):
+        await self("begin", name, **options)
+        return await self("entered", name)
+
+    async def leave(self, name, how="completed"):
+        await self("end", name, how)
+        assert await self("outcome", name) == how
+
+    async def job(self, name, how="completed", **options):
+        lease = await self.enter(name, **options)
+        await self.leave(name, how)
+        return lease
+
+
+class ProcessDriver(Driver):
     def __init__(self, process):
         self._process = process
+
+    @classmethod
+    @asynccontextmanager
+    async def running(cls, *command):
+        """Unless the test kills it, the program must end by itself once it has disconnected."""
+        process = await asyncio.create_subprocess_exec(*command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        driver = cls(process)
+        try:
+            yield driver
+            if process.returncode is None:
+                await driver("disconnect")
+                process.stdin.close()
+                await asyncio.wait_for(process.communicate(), 30)
+                assert process.returncode == 0
+        finally:
+            if process.returncode is None:
+                await driver.kill()
+
+    async def kill(self):
+        self._process.kill()
+        await self._process.communicate()
 
     async def __call__(self, *command, **options):
         self._process.stdin.write(json.dumps([*command, options], default=str).encode() + b"\n")
@@ -32,8 +79,9 @@ class NodeDriver:
         return answer["result"]
 
 
-class PythonDriver:
+class PythonDriver(Driver):
     def __init__(self):
+        self._blocks = {}
         self._held = {}
         self._truck = None
 
@@ -46,7 +94,7 @@ class PythonDriver:
             return await asyncio.wait_for(getattr(self, command)(*parameters, **named), 60)
         except tuple(KINDS) as error:
             kind = next(word for each, word in KINDS.items() if isinstance(error, each))
-            raise Failed(f"{kind} {error.reason}: {error.message}") from error
+            raise Failed(f"{kind} {error.reason if kind != 'lost' else ''}: {error.message}") from error
 
     async def connect(self, endpoints, token_file=None, tls=None, **options):
         await self.disconnect()
@@ -55,13 +103,17 @@ class PythonDriver:
         self._truck = await garbagetruck.connect(endpoints, tls=tls and garbagetruck.Tls(**tls), **options)
 
     async def disconnect(self):
+        tasks = [block.task for block in self._blocks.values()]
         with suppress(KeyError, garbagetruck.GarbageTruckError):
             await self.close()
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
         if self._truck:
             await self._truck.close()
 
-    async def open(self, ttl_ms):
-        self._held["session"] = await self._truck.session(ttl=f"{ttl_ms}ms")
+    async def open(self, ttl_ms, **options):
+        self._held["session"] = await self._truck.session(ttl=f"{ttl_ms}ms", **options)
         return await self.show("session")
 
     async def close(self):
@@ -71,11 +123,36 @@ class PythonDriver:
         self._held[name] = await (self._truck if "ttl" in options else self._held["session"]).acquire(name, **options)
         return await self.show(name)
 
-    async def hold(self, name, fails, **options):
-        with suppress(ZeroDivisionError):
-            async with self._held["session"].lease(name, **options):
-                if fails:
-                    raise ZeroDivisionError
+    async def begin(self, name, **options):
+        loop, session = asyncio.get_running_loop(), self._held["session"]
+        block = self._blocks[name] = SimpleNamespace(entered=loop.create_future(), ending=loop.create_future())
+
+        async def run():
+            with suppress(ZeroDivisionError):
+                async with session.lease(name, **options) as self._held[name]:
+                    block.entered.set_result(None)
+                    if await block.ending == "failed":
+                        raise ZeroDivisionError
+                return "completed"
+            return "failed"
+
+        block.task = asyncio.create_task(run())
+
+    async def entered(self, name):
+        block = self._blocks[name]
+        await asyncio.wait([block.entered, block.task], return_when=asyncio.FIRST_COMPLETED)
+        return await (self.show(name) if block.entered.done() else self.outcome(name))
+
+    async def end(self, name, how):
+        if how == "cancelled":
+            self._blocks[name].task.cancel()
+        else:
+            self._blocks[name].ending.set_result(how)
+
+    async def outcome(self, name):
+        task = self._blocks[name].task
+        await asyncio.wait([task])
+        return "cancelled" if task.cancelled() else task.result()
 
     async def renew(self, name):
         return await self._truck.renew(self._held[name]) * 1_000
@@ -95,6 +172,9 @@ class PythonDriver:
             "fencingToken": getattr(held, "fencing_token", None),
             "remainingMs": held.remaining * 1_000,
             "lost": held.lost.is_set(),
+            "inDoubt": getattr(held, "in_doubt", None),
+            "kept": getattr(held, "kept", None),
+            "containsKept": getattr(held, "contains_kept", None),
         }
 
     async def loss(self, name):
@@ -104,3 +184,18 @@ class PythonDriver:
     async def block(self, ms):
         time.sleep(ms / 1_000)  # noqa: ASYNC251  # blocking is the point
         return await self.show("session")
+
+
+async def serve():
+    driver = PythonDriver()
+    while line := await asyncio.to_thread(sys.stdin.readline):
+        *command, options = json.loads(line)
+        try:
+            answer = {"result": await driver(*command, **options)}
+        except Failed as error:
+            answer = {"error": str(error)}
+        print(json.dumps(answer), flush=True)
+
+
+if __name__ == "__main__":
+    asyncio.run(serve())

@@ -1,7 +1,11 @@
 """Clusters of three real processes: one of its own for each test that asks for it, or one that many tests use in
-turn.
+turn. And programs that use the clients.
 """
 
+import json
+import shutil
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,6 +14,7 @@ import pytest
 import garbagetruck
 from garbagetruck.client import Brake
 from tests.cluster_fixtures.local import LocalCluster, steady_cluster
+from tests.programs import program
 
 
 @pytest.fixture
@@ -37,3 +42,29 @@ def shared(_shared_cluster: LocalCluster) -> LocalCluster:
     """
     _shared_cluster.mend()
     return _shared_cluster
+
+
+@pytest.fixture(scope="package")
+def node_project(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A user's folder, with the published files of the Node.js package and its pinned dependencies."""
+    folder, source = tmp_path_factory.mktemp("node"), Path(__file__).parents[2] / "client/node"
+    package = folder / "node_modules/garbagetruck-cluster"
+    package.mkdir(parents=True)
+    for name in (*json.loads((source / "package.json").read_text())["files"], "package.json", "package-lock.json"):
+        shutil.copy(source / name, package)
+    flags = ("--prefer-offline", "--ignore-scripts", "--no-audit", "--no-fund", "--no-update-notifier")
+    subprocess.run([program("npm"), "ci", *flags], cwd=package, check=True)
+    shutil.copy(Path(__file__).with_name("client_driver.js"), folder)
+    return folder
+
+
+@pytest.fixture
+def command_of(request: pytest.FixtureRequest):
+    """Gives the command of a `ProcessDriver` in "python" or "node"."""
+
+    def command(language):
+        if language == "python":
+            return sys.executable, Path(__file__).with_name("client_drivers.py")
+        return program("node"), request.getfixturevalue("node_project") / "client_driver.js"
+
+    return command

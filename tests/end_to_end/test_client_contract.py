@@ -2,12 +2,14 @@
 
 import asyncio
 import json
+import os
 import shutil
 import signal
 import subprocess
 import sys
 import time
 import uuid
+from contextlib import AsyncExitStack
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -15,15 +17,20 @@ import grpc
 import pytest
 
 import garbagetruck
-from garbagetruck.client import Brake
+from garbagetruck.addresses import split_address
+from garbagetruck.chaos.processes.proxy import Direction, Wire
+from garbagetruck.client import Brake, CleanupSettings
+from garbagetruck.client.errors import ResourceNotFound
 from garbagetruck.cluster.access.grants import new_token, token_proof
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
+from garbagetruck.files import replace_file
+from garbagetruck.v1 import lease_pb2
 from tests.cluster_fixtures.ports import free_base_port
-from tests.end_to_end.client_drivers import Failed, NodeDriver, PythonDriver
+from tests.end_to_end.client_drivers import Failed, ProcessDriver, PythonDriver
 from tests.programs import program
 from tests.support.silent_proxy import Between, behind
 from tests.support.waiting import eventually, until
-from tests.unit.client.fake_cluster import Node, nodes, refusal, unavailable
+from tests.unit.client.fake_cluster import Node, acquired, nodes, refusal, unavailable
 from tests.unit.client.restorable import Cluster
 
 ROOT = Path(__file__).parents[2]
@@ -38,18 +45,6 @@ cleanups = ["*"]
 """
 PATIENT = {"timeoutMs": 30_000}
 HOUR_MS = 3_600_000
-
-
-@pytest.fixture(scope="module")
-def project(tmp_path_factory):
-    """A user's folder, with the published files of the package and its pinned dependencies."""
-    folder, source = tmp_path_factory.mktemp("node"), ROOT / "client/node"
-    (folder / PACKAGE).mkdir(parents=True)
-    for name in (*json.loads((source / "package.json").read_text())["files"], "package.json", "package-lock.json"):
-        shutil.copy(source / name, folder / PACKAGE)
-    flags = ("--prefer-offline", "--ignore-scripts", "--no-audit", "--no-fund", "--no-update-notifier")
-    subprocess.run([program("npm"), "ci", *flags], cwd=folder / PACKAGE, check=True)
-    return folder
 
 
 @pytest.fixture(scope="module")
@@ -70,7 +65,8 @@ def closed(tmp_path_factory):
             assert up.stdout.readline().startswith("ready")
             (node,) = json.loads((data / "cluster.json").read_text())["nodes"]
             with garbagetruck.connect_sync(node["api"], token=TOKEN, timeout=30) as operator:
-                operator.namespaces.set(brake=Brake(enabled=False))
+                operator.namespaces.set(brake=Brake(enabled=False), cleanup=CleanupSettings(grace_ms_min=0))
+                operator.cleanups.set_fleet_brake(enabled=False)
                 until(lambda: operator.status().feature_level == LEVEL_NEWEST)
                 yield SimpleNamespace(**node, data=data, operator=operator, tls={"authority": data / "tls/api-ca.pem"})
         finally:
@@ -84,20 +80,8 @@ async def driver(request):
         yield python
         await python("disconnect")
         return
-    script = shutil.copy(Path(__file__).with_name("client_driver.js"), request.getfixturevalue("project"))
-    process = await asyncio.create_subprocess_exec(
-        program("node"), script, stdin=subprocess.PIPE, stdout=subprocess.PIPE
-    )
-    try:
-        yield NodeDriver(process)
-        await NodeDriver(process)("disconnect")
-        process.stdin.close()
-        await asyncio.wait_for(process.communicate(), 30)
-        assert process.returncode == 0
-    finally:
-        if process.returncode is None:
-            process.kill()
-            await process.wait()
+    async with ProcessDriver.running(*request.getfixturevalue("command_of")("node")) as node:
+        yield node
 
 
 @pytest.fixture
@@ -107,6 +91,20 @@ async def client(driver, closed, closed_port):
     return driver
 
 
+@pytest.fixture
+async def wire(driver, closed):
+    """The driver's only way to the cluster, which a test can block."""
+    way = Wire(split_address(closed.api))
+    await way.open("127.0.0.1", 0)
+    try:
+        await driver("connect", way.address, token=TOKEN, **PATIENT)
+        yield way
+        way.unblock()
+        await driver("disconnect")
+    finally:
+        await way.close()
+
+
 def names(count):
     return [uuid.uuid4().hex for _ in range(count)]
 
@@ -114,6 +112,41 @@ def names(count):
 def file_cleanup(closed, name):
     (closed.data / "files" / name).touch()
     return {"handler": "file", "path": name}
+
+
+def exists(closed, name):
+    return (closed.data / "files" / name).exists()
+
+
+def state_of(closed, name):
+    """None if the cluster does not track the name."""
+    try:
+        return closed.operator.resources.get(name).state
+    except ResourceNotFound:
+        return None
+
+
+def wait_ms(closed, name):
+    """How long the cleanup of an orphan waits."""
+    resource = closed.operator.resources.get(name)
+    assert resource.state == "orphaned"
+    return resource.due_ms - resource.orphaned_ms
+
+
+async def until_state(closed, name, state):
+    await eventually(lambda: state_of(closed, name) == state)
+
+
+async def until_shown(client, name, field, *, value=True):
+    async def is_shown():
+        return (await client("show", name))[field] == value
+
+    await eventually(is_shown)
+
+
+async def cut_off_until_expiry(wire, closed, session):
+    wire.block(*Direction)
+    await eventually(lambda: closed.operator.sessions.get(session["id"]).state == "expired")
 
 
 def certificate_of(closed, name):
@@ -148,10 +181,11 @@ async def test_what_is_released_is_cleaned_and_what_is_kept_stays(client, closed
 
     assert (await client("open", HOUR_MS))["holder"].startswith("tester-")
     for name in (kept, failed):
-        await client("hold", name, name == failed, cleanup=cleanups[name], graceMs=HOUR_MS, keepResource=True)
+        how = "failed" if name == failed else "completed"
+        await client.job(name, how, cleanup=cleanups[name], graceMs=HOUR_MS, keepResource=True)
     await client("acquire", left, cleanup=cleanups[left], graceMs=HOUR_MS)
     with pytest.raises(Failed, match="refused RESOURCE_NOT_FOUND"):
-        await client("acquire", kept, existing=True)
+        await client("acquire", second, existing=True)
     await client("close")
     assert not (await client("show", left))["lost"]
     await eventually(lambda: closed.operator.resources.get(left).state == "orphaned")
@@ -227,7 +261,7 @@ async def test_i9_leases_follow_their_session_into_a_restored_cluster(driver):
         cluster.serve(node)
         await driver("connect", node.address, **PATIENT)
         await driver("open", HOUR_MS)
-        before = await driver("acquire", "held", cleanup={"handler": "file", "path": "held"})
+        before = await driver("acquire", "held", cleanup={"handler": "file", "path": "held"}, unkeep=True)
         for name in ("cleaned", "released"):
             await driver("acquire", name)
         cluster.restore()
@@ -235,6 +269,8 @@ async def test_i9_leases_follow_their_session_into_a_restored_cluster(driver):
         await driver("release", "released")
         assert (list(cluster.leases.values()), cluster.released) == (["held"], ["released"])
         assert [each.cleanup.handler for each in cluster.acquired if each.resource == "held"] == ["file", "file"]
+        sent = [*node.requests("Acquire"), *(item for each in node.requests("BatchAcquire") for item in each.items)]
+        assert [each.unkeep for each in sent if each.resource == "held"] == [True, False]
         assert (await driver("show", "held"))["fencingToken"] > before["fencingToken"]
         assert "was cleaned" in await driver("loss", "cleaned")
         await driver("disconnect")
@@ -281,20 +317,353 @@ async def test_i1_a_session_outlives_the_leader(driver, shared):
     await driver("release", "outlives-the-leader")
 
 
+# -- Keeps -------------------------------------------------------------------------------------------------------------
+
+
+async def test_i14_a_kept_file_outlasts_retries_duplicates_and_readers_until_unkeep(client, closed):
+    upload, duplicate, row = names(3)
+    cleanup = file_cleanup(closed, upload)
+    await client("open", HOUR_MS)
+    assert not (await client.job(upload, cleanup=cleanup, keepResource=True))["kept"]
+    for name, how, options in (
+        (upload, "failed", {"cleanup": cleanup, "keepResource": True}),
+        (duplicate, "completed", {"cleanup": [file_cleanup(closed, row), cleanup]}),
+        (upload, "completed", {"existing": True}),
+    ):
+        assert (await client.job(name, how, **options))["kept"]
+        await until_state(closed, name, None)
+        assert exists(closed, upload)
+    assert not exists(closed, row)
+    assert not (await client.job(upload, cleanup=cleanup, unkeep=True))["kept"]
+    await eventually(lambda: not exists(closed, upload))
+
+
+async def test_i14_a_lease_says_that_its_folder_contains_a_kept_file(client, closed):
+    (folder,) = names(1)
+    (closed.data / "files" / folder).mkdir()
+    await client("open", HOUR_MS)
+    await client.job(f"{folder}/a", cleanup=file_cleanup(closed, f"{folder}/a"), keepResource=True)
+    lease = await client.job(folder, cleanup={"handler": "file", "path": folder}, graceMs=HOUR_MS)
+    assert (lease["kept"], lease["containsKept"]) == (False, True)
+
+
+# -- Acquires that fail, and closes ------------------------------------------------------------------------------------
+
+
+async def test_i15_a_cancelled_block_leaves_no_lease_and_its_cleanup_waits_one_ttl(driver, wire, closed):
+    name, *others = names(31)
+    session = await driver("open", 15_000)
+    wire.block(Direction.BACK)
+    await driver("begin", name, cleanup=file_cleanup(closed, name))
+    await until_state(closed, name, "live")
+    await driver("end", name, "cancelled")
+    wire.unblock()
+    assert await driver("outcome", name) == "cancelled"
+    await until_state(closed, name, "orphaned")
+    assert wait_ms(closed, name) > 5_000
+    for each, earlier in zip(others, [name, *others], strict=False):  # each is cancelled while the next one begins
+        await driver("begin", each)
+        await driver("end", earlier, "cancelled")
+    await driver.leave(others[-1], "cancelled")
+    assert {await driver("outcome", each) for each in others} == {"cancelled"}
+    await eventually(lambda: closed.operator.sessions.get(session["id"]).lease_count == 0)
+    assert not (await driver("show", "session"))["lost"]
+
+
 @pytest.mark.long
-def test_the_javascript_example_runs_with_tls_and_a_token(project, closed, tmp_path):
+async def test_i15_an_acquire_of_unknown_outcome_is_released_unless_its_caller_may_repeat_it(driver, wire, closed):
+    unknown, repeated, unsent = names(3)
+    await driver("open", 15_000)
+    for name, direction, options in (
+        (repeated, Direction.BACK, {"requestId": repeated}),
+        (unsent, Direction.OUT, {}),
+        (unknown, Direction.BACK, {}),
+    ):
+        await driver.job("connects")
+        wire.block(direction)
+        with pytest.raises(Failed, match=r"^outcome-unknown"):
+            await driver("acquire", name, cleanup=file_cleanup(closed, name), timeoutMs=1_000, **options)
+        assert state_of(closed, name) == (None if name == unsent else "live")
+        wire.cut()
+        wire.unblock()
+    await until_state(closed, unknown, "orphaned")
+    assert wait_ms(closed, unknown) > 5_000
+    assert state_of(closed, unsent) is None
+    (lease,) = closed.operator.resources.get(repeated).leases
+    again = await driver("acquire", repeated, cleanup=file_cleanup(closed, repeated), requestId=repeated)
+    assert again["id"] == lease.id
+
+
+@pytest.mark.parametrize("resume", [False, True])
+async def test_i15_a_close_marks_an_open_block_as_lost_and_its_cleanup_waits_for_the_ttl(client, closed, resume):
+    (name,) = names(1)
+    await client("open", HOUR_MS, resume=resume)
+    await client.enter(name, cleanup=file_cleanup(closed, name), keepResource=True)
+    await client("close")
+    assert (await client("show", name))["lost"]
+    with pytest.raises(Failed, match=r"^lost"):
+        await client.leave(name)
+    await until_state(closed, name, "orphaned")
+    assert wait_ms(closed, name) > HOUR_MS / 2
+
+
+async def test_i15_a_close_does_not_overtake_a_keep(driver, wire, closed):
+    (name,) = names(1)
+    await driver("open", HOUR_MS)
+    await driver.enter(name, cleanup=file_cleanup(closed, name), keepResource=True)
+    wire.block(Direction.OUT)
+    await driver("end", name, "completed")
+    await eventually(lambda: wire.conditions[Direction.OUT].held_bytes > len(name))
+    wire.cut()  # so the keep waits for its retry
+    wire.unblock()
+    await driver("close")
+    assert await driver("outcome", name) == "completed"
+    assert (state_of(closed, name), exists(closed, name)) == (None, True)
+
+
+# -- Doubt -------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.long
+async def test_i15_after_an_outage_only_the_open_block_is_protected(client, closed):
+    running, dropped, late = names(3)
+    session = await client("open", 4_000)
+    await client.enter(running, cleanup=file_cleanup(closed, running), keepResource=True)
+    await client("acquire", dropped, cleanup=file_cleanup(closed, dropped))
+    os.kill(closed.pid, signal.SIGSTOP)
+    try:
+        assert "no renewal was acknowledged" in await client("loss", running)
+    finally:
+        os.kill(closed.pid, signal.SIGCONT)
+    back_ms = closed.operator.status().clock_ms
+    with pytest.raises(Failed, match=r"^lost"):
+        await client("acquire", late)
+    await eventually(lambda: not exists(closed, dropped))
+    assert closed.operator.resources.get(dropped).cleaned_ms > back_ms + 2_000  # the rest of its TTL
+    assert (state_of(closed, running), state_of(closed, late)) == ("live", None)
+    with pytest.raises(Failed, match=r"^lost"):
+        await client.leave(running)
+    await eventually(lambda: not exists(closed, running))
+    await eventually(lambda: closed.operator.sessions.get(session["id"]).state != "active")
+
+
+@pytest.mark.long
+async def test_i15_a_session_that_resumes_takes_back_what_is_left(driver, wire, closed):
+    running, confirmed, finished, loose, cleaned, reborn, revoked, later = names(8)
+    session = await driver("open", 4_000, resume=True)
+    before = {}
+    for name in (running, confirmed, finished, cleaned, reborn, revoked):
+        options = {"graceMs": 0 if name in (cleaned, reborn) else HOUR_MS, "keepResource": name != finished}
+        before[name] = await driver.enter(name, cleanup=file_cleanup(closed, name), **options)
+    await driver("acquire", loose, cleanup=file_cleanup(closed, loose), graceMs=HOUR_MS)
+    wire.block(*Direction)
+    closed.operator.release(before[revoked]["id"], on_behalf=True)
+    await cut_off_until_expiry(wire, closed, session)
+    for name in (cleaned, reborn):
+        await until_state(closed, name, "cleaned")
+    closed.operator.acquire(reborn, ttl="1h")
+    for name in ("session", running, cleaned):
+        shown = await driver("show", name)
+        assert (shown["inDoubt"], shown["lost"]) == (True, False)
+    for name in (confirmed, finished):
+        await driver("end", name, "completed")
+    wire.cut()
+    wire.unblock()
+
+    assert [await driver("outcome", name) for name in (confirmed, finished)] == ["completed"] * 2
+    await driver.job(later)
+    await until_shown(driver, running, "inDoubt", value=False)
+    assert (await driver("show", running))["fencingToken"] > before[running]["fencingToken"]
+    for name in (cleaned, reborn, revoked):
+        await driver("loss", name)
+        with pytest.raises(Failed, match=r"^lost"):
+            await driver.leave(name)
+    await until_state(closed, finished, "orphaned")
+    expected = {running: "live", loose: "live", confirmed: None, cleaned: "cleaned", revoked: "orphaned"}
+    assert {name: state_of(closed, name) for name in expected} == expected
+    assert closed.operator.resources.get(reborn).lease_count == 1
+    await driver.leave(running)
+    assert (state_of(closed, running), exists(closed, running), exists(closed, confirmed)) == (None, True, True)
+
+
+async def test_i15_a_block_that_completes_in_doubt_keeps_its_file(driver, wire, closed):
+    (name,) = names(1)
+    await driver("open", 1_000, resume=True)
+    await driver.enter(name, cleanup=file_cleanup(closed, name), graceMs=HOUR_MS, keepResource=True)
+    session = await driver("show", "session")
+    await cut_off_until_expiry(wire, closed, session)
+    await driver("end", name, "completed")
+    wire.cut()
+    wire.unblock()
+    assert await driver("outcome", name) == "completed"
+    assert (await driver.job(name, existing=True))["kept"]
+
+
+@pytest.mark.long
+async def test_i15_a_close_by_an_operator_is_final_also_with_resume(client, closed):
+    name, later = names(2)
+    session = await client("open", 4_000, resume=True)
+    await client.enter(name, cleanup=file_cleanup(closed, name), graceMs=HOUR_MS)
+    closed.operator.sessions.close(session["id"])
+    assert "its session is lost" in await client("loss", name)
+    with pytest.raises(Failed, match=r"^lost"):
+        await client("acquire", later)
+    assert (state_of(closed, name), state_of(closed, later)) == ("orphaned", None)
+
+
+@pytest.mark.long
+async def test_i15_a_node_that_ignores_the_generation_gives_nothing_back(driver):
+    cluster = Cluster(ttl_ms=1_000)
+    async with nodes(1) as (node,):
+        cluster.serve(node)
+        as_a_restorable_cluster = node.script["Acquire"]
+        node.answer("Acquire", acquired(id="first", resource="a", session_id="session-1", generation=5))
+        await driver("connect", node.address, **PATIENT)
+        await driver("open", 1_000, resume=True)
+        await driver("acquire", "a", cleanup={"handler": "file", "path": "a"}, unkeep=True)
+        node.answer("Acquire", *as_a_restorable_cluster)
+        ended = grpc.StatusCode.FAILED_PRECONDITION
+        over = refusal(ended, "LEASE_ENDED", metadata={"end_reason": "session_expired"})
+        node.answer("BatchRenew", lease_pb2.BatchRenewResponse(remaining_ms=[0], errors=[{"status": over}]))
+        expired = refusal(ended, "SESSION_ENDED", metadata={"end_reason": "expired", **cluster.of_incarnation()})
+        node.answer("RenewSession", expired, *node.script["RenewSession"])
+        await driver("loss", "a")
+        await eventually(lambda: cluster.released == ["a"])
+        (back,) = [*node.requests("Acquire")[1:], *(it for each in node.requests("BatchAcquire") for it in each.items)]
+        assert (back.generation, back.existing, back.unkeep, back.HasField("cleanup")) == (5, True, False, False)
+        assert not (await driver("show", "session"))["lost"]
+        await driver("disconnect")
+
+
+async def test_i15_an_address_that_stays_unavailable_gets_a_new_connection(driver):
+    """The first connection leads to a node without a leader, and stays open."""
+    async with nodes(2) as (cut_off, serving):
+        cut_off.answer("Acquire", unavailable("NO_LEADER"))
+        serving.answer("Acquire", acquired())
+        front = Node(cut_off.address)
+        async with behind([front]) as (way,):
+            await driver("connect", way.address, **PATIENT)
+            acquiring = asyncio.create_task(driver("acquire", "a", ttlMs=HOUR_MS))
+            await eventually(lambda: cut_off.calls)
+            front.address = serving.address
+            assert (await acquiring)["id"] == "lease-1"
+            await driver("disconnect")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("resume", [False, True])
+async def test_i15_a_crash_cleans_the_open_block_and_leaves_the_kept_file(command_of, closed, resume):
+    for language in ("python", "node"):
+        kept, running = names(2)
+        async with ProcessDriver.running(*command_of(language)) as crashing:
+            await crashing("connect", closed.api, token=TOKEN, **PATIENT)
+            await crashing("open", 3_000, resume=resume)
+            await crashing.job(kept, cleanup=file_cleanup(closed, kept), keepResource=True)
+            for name in (kept, running):
+                await crashing.enter(name, cleanup=file_cleanup(closed, name), keepResource=True)
+            await crashing.kill()
+        await until_state(closed, running, "cleaned")
+        await until_state(closed, kept, None)
+        assert (exists(closed, kept), exists(closed, running)) == (True, False)
+
+
+# -- Refused credentials -----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.long
+async def test_i12_a_session_that_resumes_outlasts_a_wrong_token(driver, closed, tmp_path):
+    (name,), file = names(1), tmp_path / "token"
+    file.write_text(TOKEN)
+    await driver("connect", closed.api, tokenFile=file, **PATIENT)
+    await driver("open", 4_000, resume=True)
+    await driver.enter(name, cleanup=file_cleanup(closed, name), keepResource=True)
+    file.write_text(new_token())
+    await eventually(lambda: closed.operator.resources.get(name).lease_count == 0)
+    assert (await driver("show", name))["inDoubt"]
+    file.write_text(TOKEN)
+    await until_shown(driver, name, "inDoubt", value=False)
+    await driver.leave(name)
+    assert closed.operator.resources.get(name).kept_by
+    assert exists(closed, name)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("content", ["", None])
+async def test_i12_an_acquire_with_an_unusable_token_file_is_a_sign_of_life(driver, closed, tmp_path, content):
+    (name,), file = names(1), tmp_path / "token"
+    if content is not None:
+        file.write_text(content)
+    await driver("connect", closed.api, tokenFile=file, **PATIENT)
+    cleanup = file_cleanup(closed, name)
+    closed.operator.acquire(name, holder="tester-1", ttl="4s", cleanup=garbagetruck.Cleanup("file", path=name))
+    with pytest.raises(Failed, match=r"^refused UNAUTHENTICATED"):
+        await driver("acquire", name, holder="tester-1", ttlMs=4_000, cleanup=cleanup)
+    await eventually(lambda: closed.operator.resources.get(name).lease_count == 0)
+    assert closed.operator.resources.get(name).holds
+    assert exists(closed, name)
+
+
+# -- The Node.js package -----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.long
+def test_i15_a_node_program_that_closes_twice_under_running_work_ends_cleanly(node_project, closed):
+    """As a handler of SIGTERM does, and then the `finally` of the block that it has stopped."""
+    (name,) = names(1)
+    script = f"""
+        const truck = await require("garbagetruck-cluster").connect("{closed.api}", {{ token: "{TOKEN}" }});
+        const session = await truck.session({{ ttlMs: {HOUR_MS}, resume: true }});
+        let closing;
+        const body = () => void (closing = truck.close());
+        const options = {{ cleanup: {json.dumps(file_cleanup(closed, name))} }};
+        await session.withLease("{name}", options, body).catch((error) => console.log(error.kind));
+        await Promise.all([truck.close(), closing]);
+    """
+    command = [program("node"), "-e", f"(async () => {{ {script} }})()"]
+    assert subprocess.check_output(command, cwd=node_project, text=True) == "lost\n"
+    until(lambda: state_of(closed, name) == "orphaned")
+    assert wait_ms(closed, name) > HOUR_MS / 2
+
+
+@pytest.mark.long
+async def test_i15_the_node_client_resolves_a_name_again(command_of, tmp_path):
+    """A preloaded script resolves every name to the address in a file. The old address still answers."""
+    host, resolver = tmp_path / "host", tmp_path / "resolver.js"
+    answer = f"[{{ address: require('fs').readFileSync('{host}', 'utf8'), family: 4 }}]"
+    resolver.write_text(f"require('dns').promises.lookup = async () => {answer};")
+    async with nodes(2) as (former, present), AsyncExitStack() as stack:
+        former.answer("Acquire", unavailable("DRAINING"))
+        present.answer("Acquire", acquired())
+        port = 0
+        for node, address in ((former, "127.0.0.2"), (present, "127.0.0.3")):
+            way = Wire(split_address(node.address))
+            await way.open(address, port)
+            stack.push_async_callback(way.close)
+            port = split_address(way.address)[1]
+        host.write_text("127.0.0.2")
+        command = ("env", f"NODE_OPTIONS=--require={resolver}", *command_of("node"))
+        driver = await stack.enter_async_context(ProcessDriver.running(*command))
+        await driver("connect", f"localhost:{port}", **PATIENT)
+        acquiring = asyncio.create_task(driver("acquire", "a", ttlMs=HOUR_MS))
+        await eventually(lambda: former.calls)
+        replace_file(host, "127.0.0.3")
+        assert (await acquiring)["id"] == "lease-1"
+
+
+@pytest.mark.long
+def test_the_javascript_example_runs_with_tls_and_a_token(node_project, closed, tmp_path):
     (tmp_path / "token").write_text(TOKEN)
-    script = shutil.copy(ROOT / "examples/node/lease.js", project)
+    script = shutil.copy(ROOT / "examples/node/lease.js", node_project)
     flags = ["--token-file", tmp_path / "token", "--tls-authority", closed.tls["authority"]]
     ran = subprocess.run([program("node"), script, closed.api_tls, *flags], capture_output=True, text=True, check=False)
     assert (ran.returncode, ran.stderr) == (0, "")
     assert ran.stdout.endswith("released\n")
 
 
-def test_the_node_clients_messages_are_those_of_the_api(project):
-    script = shutil.copy(ROOT / "client/node/generate.js", project / PACKAGE)
+def test_the_node_clients_messages_are_those_of_the_api(node_project):
+    script = shutil.copy(ROOT / "client/node/generate.js", node_project / PACKAGE)
     is_fresh = (
         subprocess.check_output([program("node"), script, ROOT / "proto"])
-        == (project / PACKAGE / "api.json").read_bytes()
+        == (node_project / PACKAGE / "api.json").read_bytes()
     )
     assert is_fresh, "run `npm ci && npm run generate` in client/node"
