@@ -181,6 +181,11 @@ def _of_access(access: AccessFacts | None) -> Iterable[Metric]:
         "grants_file_invalid", "Whether the grants file cannot be used.", bool(access and access.grants_problem)
     )
     yield _gauge("api_tls_invalid", "Whether the API's TLS files cannot be used.", bool(access and access.tls_problem))
+    yield _gauge(
+        "api_certificate_invalid",
+        "Whether the API's certificate has expired, or is not valid yet.",
+        bool(access and access.certificate_invalid),
+    )
     refusals = access.refusals if access else ()
     refused = CounterMetricFamily(
         "garbagetruck_access_refused", "Calls that were refused, or would be with enforce.", labels=("grant", "method")

@@ -205,6 +205,12 @@ groups:
         annotations:
           summary: "{{ $labels.job }} keeps {{ $value }} resources because their holders were refused"
           description: "Mend the grant, and remove the holds once the holders are back (docs/security.md)."
+      - alert: GarbageTruckCertificateInvalid
+        expr: garbagetruck_api_certificate_invalid == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "Clients cannot connect to {{ $labels.instance }}: its API certificate is not valid now"
+          description: "Cluster time stands still while it leads. Replace it; no restart is needed (docs/security.md)."
       - alert: GarbageTruckCertificateFilesInvalid
         expr: garbagetruck_api_tls_invalid == 1
         for: 5m

@@ -159,6 +159,9 @@ def test_access_and_memory_are_reported():
     assert world.value("garbagetruck_credential_expiry_timestamp_seconds", name="token") == 8
     assert world.value("garbagetruck_grants_file_invalid") == world.value("garbagetruck_memory_low") == 1
     assert world.value("garbagetruck_api_tls_invalid") == 0
+    assert world.value("garbagetruck_api_certificate_invalid") == 0
+    world.facts = a_node(access=AccessFacts("off", certificate_invalid=True))
+    assert world.value("garbagetruck_api_certificate_invalid") == 1
 
 
 def test_two_nodes_in_one_process_share_no_metric() -> None:
