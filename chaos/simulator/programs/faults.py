@@ -120,16 +120,21 @@ class ProgramFaults:
             host.mend()
 
     def cut_off(self, program: Program) -> Callable[[], None]:
-        """The program alone loses its network, or is stopped."""
+        """The program alone loses its network, gets no answers, or is stopped."""
         program.alone_until_ns = math.inf
-        if self._chance.happens(0.3):
-            program.process.pause()
-        else:
-            self._network.apart.add(program.name)
+        answers = {(host.name, program.name) for host in self._hosts}
+        self._chance.choice(
+            (
+                lambda: self._network.apart.add(program.name),
+                lambda: self._network.conditions.cut.update(answers),
+                program.process.pause,
+            )
+        )()
 
         def end() -> None:
             program.alone_until_ns = self._world.now_ns
             self._network.apart.discard(program.name)
+            self._network.conditions.cut -= answers
             program.process.resume()
 
         return end

@@ -15,6 +15,8 @@ from garbagetruck.chaos.simulator.world import NS_PER_S, Process, ProcessClock, 
 from garbagetruck.client import Cleanup, GarbageTruckError, Lease, LeaseLost, Refused, Session, Truck
 
 TTL_S = 4.0
+TIMEOUTS_S = (0.5, 5.0)
+"""Of calls. With the shorter one, an outcome can stay unknown in a session that lives on."""
 WORKERS = 3
 WORK_S = (0.0, 0.01, 0.1, 0.5, 1.0, 2.0, 4 * TTL_S)
 """How long a block runs. The longest outlasts an outage, and the cleanups after it."""
@@ -52,11 +54,11 @@ def token_of(name: str) -> str:
     return f"token-of-{name}"
 
 
-def connect(process: Process, endpoints: Sequence[str]) -> Truck:
+def connect(process: Process, endpoints: Sequence[str], timeout_s: float = TIMEOUTS_S[-1]) -> Truck:
     """The real client, with the process's clock, and the token of its name."""
     chance = process.world.random(f"client-{process.name}-{process.world.now_ns}")
     world = client.World(process.clock.monotonic_ns, chance, lambda: f"{chance.getrandbits(64):016x}")
-    return client.connect(endpoints, world=world, token=token_of(process.name), tls=False)
+    return client.connect(endpoints, timeout=timeout_s, world=world, token=token_of(process.name), tls=False)
 
 
 class Program:
@@ -102,7 +104,7 @@ class Program:
             await self.session.close()
 
     async def _run(self) -> None:
-        async with connect(self.process, self.endpoints) as self.truck:
+        async with connect(self.process, self.endpoints, self.chance.choice(TIMEOUTS_S)) as self.truck:
             while self._closing is None:
                 with suppress(GarbageTruckError):
                     await self._serve()
