@@ -111,8 +111,8 @@ def _steps(record: Resource | PendingCleanup) -> Fields:
 
 
 def steps(record: Resource | PendingCleanup) -> list[Fields]:
-    """A step's outcome is null until it is done, and in a list of cleanups."""
-    ended = iter(record.step_outcomes if isinstance(record, Resource) else ())
+    """A step's outcome is null until it has ended."""
+    ended = iter(record.step_outcomes)
     return [
         _spec(each.cleanup) | {"target": each.target, "done": each.done, "outcome": next(ended, None)}
         for each in record.steps
@@ -121,7 +121,7 @@ def steps(record: Resource | PendingCleanup) -> list[Fields]:
 
 def step_end(step: Mapping[str, Any]) -> str:
     """Say how a step ended, as in ` (already gone)`. Empty if it has not."""
-    return f" ({(step['outcome'] or 'done').replace('_', ' ')})" if step["done"] else ""
+    return f" ({(step['outcome'] or 'done').replace('_', ' ')})" if step["done"] or step["outcome"] else ""
 
 
 def outcomes(record: Event) -> str:

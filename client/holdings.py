@@ -8,7 +8,7 @@
 import asyncio
 import logging
 from collections.abc import Coroutine
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, AsyncContextDecorator
 from types import TracebackType
 from typing import Any
 
@@ -199,15 +199,19 @@ class Holdings:
             await asyncio.wait(tasks)
 
 
-class Block(AbstractAsyncContextManager[Lease]):
-    """Holds a lease while the body of `async with` runs."""
+class Block(AbstractAsyncContextManager[Lease], AsyncContextDecorator):
+    """Holds a lease while the body of `async with`, or a call of a decorated function, runs."""
 
     def __init__(self, caller: Caller, holdings: Holdings, asked: LeaseRequest, *, keep_resource: bool) -> None:
-        self._connection = caller.connection
+        self._caller = caller
         self._holdings = holdings
         self._member = Member(asked, in_block=True)
         self._keep_resource = keep_resource
         self._was_entered = False
+
+    def _recreate_cm(self) -> "Block":
+        """`AsyncContextDecorator` asks for this before each call."""
+        return Block(self._caller, self._holdings, self._member.asked, keep_resource=self._keep_resource)
 
     @override
     async def __aenter__(self) -> Lease:
@@ -225,7 +229,7 @@ class Block(AbstractAsyncContextManager[Lease]):
     ) -> None:
         if is_forked():
             return
-        if self._connection.is_open:
+        if self._caller.connection.is_open:
             await self._holdings.leave(self._member, error, keep_resource=self._keep_resource)
         elif error is None and not self._member.lease.lost.is_given_back:
             raise self._member.lease.loss()

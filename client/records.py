@@ -246,7 +246,7 @@ class Resource:
     steps: tuple[CleanupStep, ...] = ()
     """All cleanups in order, if there are several. The other fields describe the one whose turn it is."""
     step_outcomes: tuple[CleanupOutcome, ...] = ()
-    """How the `steps` that are done ended, in their order."""
+    """How the `steps` that are done or kept ended, in their order."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -286,6 +286,8 @@ class PendingCleanup:
     """Of a cleanup that failed: where its parameters lead now, if that is not `target`. See `Cleanups.retry`."""
     steps: tuple[CleanupStep, ...] = ()
     """All cleanups in order, if there are several. The other fields describe the one whose turn it is."""
+    step_outcomes: tuple[CleanupOutcome, ...] = ()
+    """As in `Resource`."""
 
 
 class Verdict(StrEnum):

@@ -292,8 +292,9 @@ def _coming(call: Call, view: ReadView, resource: Resource, until_ms: int) -> cl
 
 
 def _obstacle(call: Call, view: ReadView, resource: Resource) -> Obstacle | None:
-    """What keeps a due cleanup from being claimed when its time has come."""
-    if resource.state is not ResourceState.DUE:
+    """What keeps a cleanup from being claimed when its time has come."""
+    is_blocked = resource.state is ResourceState.ORPHANED and 0 < resource.due_ms <= view.machine.clock_ms
+    if resource.state is not ResourceState.DUE and not is_blocked:
         return None
     return _held_back(call, view, resource, max(view.clock_ms, resource.due_ms))
 

@@ -28,7 +28,6 @@ from garbagetruck.cluster.machine.model import (
 from garbagetruck.cluster.machine.obstacles import Obstacle
 from garbagetruck.cluster.machine.outcomes import LeaseView
 from garbagetruck.cluster.machine.queries import Queries, Story
-from garbagetruck.cluster.machine.resources import outcomes_so_far
 from garbagetruck.durations import format_remaining
 from garbagetruck.plurals import counted
 from garbagetruck.v1 import cleanup_pb2, cleanup_spec_pb2, event_pb2, lease_pb2, resource_pb2
@@ -242,7 +241,7 @@ def resource_message(
         cleanup_outcome=outcome_of(resource, machine),
         outcome_detail=progress_of(resource, machine.answer(resource)),
         steps=steps_of(resource),
-        step_outcomes=_step_outcomes(outcomes_so_far(resource) if resource.outcomes else ()),
+        step_outcomes=_step_outcomes(resource.outcomes),
     )
 
 
@@ -272,6 +271,7 @@ def cleanup_message(
         outcome_detail=progress_of(resource, machine.answer(resource), clock_ms),
         last_holder=resource.last_holder,
         steps=steps_of(resource),
+        step_outcomes=_step_outcomes(resource.outcomes),
     )
 
 
@@ -289,6 +289,7 @@ def done_message(cleaned: Tombstone, machine: Queries) -> cleanup_pb2.Cleanup:
         outcome_detail=ending_of(cleaned),
         last_holder=cleaned.last_holder,
         steps=steps_of(cleaned),
+        step_outcomes=_step_outcomes(cleaned.outcomes),
         fencing_token=cleaned.claim_token,
         cleaned_ms=cleaned.cleaned_ms,
         cleaned_wall_ms=machine.time_of_day(cleaned.cleaned_ms),
@@ -305,8 +306,10 @@ def steps_of(record: Resource | Tombstone) -> list[cleanup_spec_pb2.CleanupStep]
     steps = record.steps
     if steps is None:
         return None
+    # A client that does not know `step_outcomes` must not take a kept step for a deleted one.
+    done = set(range(steps.done)) - {position for position, each in enumerate(record.outcomes) if each is KEPT}
     return [
-        cleanup_spec_pb2.CleanupStep(spec=cleanup_spec(each), target=each.target, done=position < steps.done)
+        cleanup_spec_pb2.CleanupStep(spec=cleanup_spec(each), target=each.target, done=position in done)
         for position, each in enumerate(steps.cleanups)
     ]
 

@@ -4,6 +4,7 @@ Each test runs programs of both clients at once, with and without `resume`. Thei
 """
 
 import asyncio
+import datetime as dt
 import signal
 import socket
 import subprocess
@@ -17,6 +18,8 @@ from garbagetruck.chaos.processes.cluster import Cluster
 from garbagetruck.chaos.processes.settings import CALM
 from garbagetruck.chaos.processes.wires import between
 from garbagetruck.client import Brake
+from garbagetruck.cluster.access import issuing
+from tests.cluster_fixtures.local import LocalCluster
 from tests.cluster_fixtures.ports import free_base_port
 from tests.end_to_end.client_drivers import Failed, ProcessDriver
 from tests.programs import program
@@ -105,7 +108,7 @@ class Programs:
 
     @classmethod
     @asynccontextmanager
-    async def running(cls, cluster, command_of, endpoints):
+    async def running(cls, cluster, command_of, endpoints, **options):
         programs = cls(cluster)
         async with AsyncExitStack() as stack:
             for language, mode in product(("python", "node"), ("default", "resume")):
@@ -115,7 +118,8 @@ class Programs:
                 ):
                     group[name] = await stack.enter_async_context(ProcessDriver.running(*command_of(language)))
             everybody = programs.survivors | programs.victims
-            await asyncio.gather(*(driver("connect", endpoints, timeoutMs=30_000) for driver in everybody.values()))
+            options |= {"timeoutMs": 30_000}
+            await asyncio.gather(*(driver("connect", endpoints, **options) for driver in everybody.values()))
             for name, driver in everybody.items():
                 await driver("open", TTL_MS, **({"resume": True} if name.endswith("resume") else {}))
                 await driver.enter(name, cleanup=programs.written(name), keepResource=True)
@@ -227,3 +231,37 @@ async def test_i15_haproxy_pins_the_programs_to_a_node_that_is_cut_off(cluster, 
         await programs.finish()
         assert (await balancer.column("status"))[pinned] == "DOWN"
         assert not (await cluster.status(pinned)).healthy
+
+
+async def test_i15_the_nodes_certificate_expires_and_is_renewed(tmp_path, command_of):
+    tls, now = tmp_path / "tls", dt.datetime.now(dt.UTC)
+    issuing.ensure_local(tls)
+    with LocalCluster(tmp_path / "cluster", nodes=1) as cluster:
+        address = f"127.0.0.1:{cluster.base_port + 301}"
+        settings = {"LISTEN": address, "CERTIFICATE": tls / "api-localhost.pem", "KEY": tls / "api-localhost.key"}
+        environ = {f"GARBAGETRUCK_API_TLS_{name}": str(value) for name, value in settings.items()}
+
+        async def restart():
+            await cluster.drain("n1")
+            cluster.serve("n1", **environ)
+            await cluster.until_status("n1", lambda status: status.leader_id)
+
+        cluster.kill_supervisor()
+        await restart()
+        async with Programs.running(cluster, command_of, address, tls={"authority": tls / "api-ca.pem"}) as programs:
+            issuing.renew(tls, "api-localhost", now=now - dt.timedelta(days=2), days=1)
+            await restart()  # open connections would outlast the certificate
+            await programs.kill_victims()
+            held, programs.victims = set(programs.victims), {}  # they look like holders that gave up connecting
+            await asyncio.sleep(2 * TTL_MS / 1_000)  # the length of the outage
+            assert await programs.shown("inDoubt") == {"python-resume", "node-resume"}
+            issuing.renew(tls, "api-localhost", now=now, days=1)
+
+            async def have_reconnected():
+                return not await programs.shown("inDoubt")
+
+            await eventually(have_reconnected)
+            await programs.until_only_survivors_have_files(*held)
+            for name in held:
+                (cluster.files / name).unlink()
+            assert await programs.finish() == {"python-default", "node-default"}

@@ -103,7 +103,7 @@ async def main(endpoints, last_index):
     async with garbagetruck.connect(endpoints, timeout=30) as truck:
         events = []
         async for event in truck.watch(from_index=1):
-            events.append([event.resource, event.type.name])
+            events.append([event.resource, event.type])
             if event.index >= last_index:
                 break
         listed = [each.name async for each in truck.resources.list()]
@@ -144,11 +144,11 @@ async def test_i13_a_released_client_works_and_reads_no_kept_step_as_deleted(rel
                 json.loads(run(*COMMAND, *command.split(), "-o", "json"))
             if release == "afb48807":
                 done = json.loads(run(*COMMAND, "cleanup", "list", "--state", "done", "-o", "json"))
-                assert [each["target"].rpartition("/")[2] for each in done] == ["row"]
+                assert [each["target"].rpartition("/")[2] for each in done["cleanups"]] == ["row"]
             await truck.resources.forget("folder", reason="a test")
             version, events, *rest = json.loads(run(sys.executable, "-c", OLD_PROGRAM, endpoints, str(last_index)))
             await until_over(truck)
         assert (version, rest) == ("0.1.0", [[], [], True])
-        assert events[-1] == ["duplicate", "RESOURCE_FORGOTTEN"]
-        assert "CLEANUP_DONE" not in {kind for _, kind in events}
+        assert events[-1] == ["duplicate", "resource_forgotten"]
+        assert "cleanup_done" not in {kind for _, kind in events}
         assert blob.exists()

@@ -89,6 +89,11 @@ async def lead_and_compare(cluster, truck, leader):
 async def roll(cluster, truck, sources):
     old, new = sources
     versions = dict.fromkeys(cluster.nodes, old)
+
+    def has_settled(status):
+        others = [each for each in status.warnings if "feature level" not in each and "keeps" not in each]
+        return {each.id: each.version for each in status.nodes} == versions and not others
+
     steps = (  # the node, its new version, and who leads in turn afterwards
         ("n1", new, ["n2", "n1"]),
         ("n1", old, ["n1"]),
@@ -100,8 +105,8 @@ async def roll(cluster, truck, sources):
         await cluster.drain(node_id)
         cluster.serve(node_id, PYTHONPATH=str(sources[version]))
         versions[node_id] = version
-        await cluster.until_status(node_id, lambda status: {each.id: each.version for each in status.nodes} == versions)
-        await cluster.until_all_serve()
+        for each in cluster.nodes:
+            await cluster.until_status(each, has_settled)
         for leader in leaders:
             await lead_and_compare(cluster, truck, leader)
 

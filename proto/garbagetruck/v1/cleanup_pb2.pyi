@@ -91,6 +91,7 @@ class Cleanup(_message.Message):
     CLEANED_WALL_MS_FIELD_NUMBER: _builtins.int
     NEW_TARGET_FIELD_NUMBER: _builtins.int
     STEPS_FIELD_NUMBER: _builtins.int
+    STEP_OUTCOMES_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace of the resource."""
     resource: _builtins.str
@@ -157,6 +158,10 @@ class Cleanup(_message.Message):
     def steps(self) -> _containers.RepeatedCompositeFieldContainer[_cleanup_spec_pb2.CleanupStep]:
         """All cleanups in order, if there are several; else empty. The other fields describe the one whose turn it is."""
 
+    @_builtins.property
+    def step_outcomes(self) -> _containers.RepeatedScalarFieldContainer[_event_pb2.CleanupOutcome.ValueType]:
+        """As in Resource.step_outcomes."""
+
     def __init__(
         self,
         *,
@@ -185,10 +190,11 @@ class Cleanup(_message.Message):
         cleaned_wall_ms: _builtins.int = ...,
         new_target: _builtins.str = ...,
         steps: _abc.Iterable[_cleanup_spec_pb2.CleanupStep] | None = ...,
+        step_outcomes: _abc.Iterable[_event_pb2.CleanupOutcome.ValueType] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "blocked_because", b"blocked_because", "blocked_by", b"blocked_by", "claim", b"claim", "cleaned_ms", b"cleaned_ms", "cleaned_wall_ms", b"cleaned_wall_ms", "due_in_ms", b"due_in_ms", "due_ms", b"due_ms", "due_wall_ms", b"due_wall_ms", "fencing_token", b"fencing_token", "generation", b"generation", "last_error", b"last_error", "last_holder", b"last_holder", "namespace", b"namespace", "new_target", b"new_target", "orphaned_ms", b"orphaned_ms", "orphaned_wall_ms", b"orphaned_wall_ms", "outcome", b"outcome", "outcome_detail", b"outcome_detail", "resource", b"resource", "revision", b"revision", "spec", b"spec", "state", b"state", "steps", b"steps", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "blocked_because", b"blocked_because", "blocked_by", b"blocked_by", "claim", b"claim", "cleaned_ms", b"cleaned_ms", "cleaned_wall_ms", b"cleaned_wall_ms", "due_in_ms", b"due_in_ms", "due_ms", b"due_ms", "due_wall_ms", b"due_wall_ms", "fencing_token", b"fencing_token", "generation", b"generation", "last_error", b"last_error", "last_holder", b"last_holder", "namespace", b"namespace", "new_target", b"new_target", "orphaned_ms", b"orphaned_ms", "orphaned_wall_ms", b"orphaned_wall_ms", "outcome", b"outcome", "outcome_detail", b"outcome_detail", "resource", b"resource", "revision", b"revision", "spec", b"spec", "state", b"state", "step_outcomes", b"step_outcomes", "steps", b"steps", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

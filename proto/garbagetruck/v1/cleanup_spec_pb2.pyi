@@ -83,7 +83,7 @@ class CleanupStep(_message.Message):
     target: _builtins.str
     """Its canonical target."""
     done: _builtins.bool
-    """Whether it is done."""
+    """Whether it is done. A step whose target is kept is passed over, and never done."""
     @_builtins.property
     def spec(self) -> Global___CleanupSpec:
         """What it does."""

@@ -198,7 +198,7 @@ class Resource(_message.Message):
 
     @_builtins.property
     def step_outcomes(self) -> _containers.RepeatedScalarFieldContainer[_event_pb2.CleanupOutcome.ValueType]:
-        """How the `steps` that are done ended, in their order."""
+        """How the `steps` that are done or kept ended, in their order."""
 
     def __init__(
         self,

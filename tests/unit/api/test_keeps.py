@@ -81,6 +81,15 @@ async def test_i13_no_field_of_a_release_calls_a_kept_step_deleted(api):
     assert (counts.deleted, counts.kept) == (1, 1)
 
 
+async def test_i13_a_kept_step_is_not_listed_as_done(api):
+    await use(api, "first", "row", keep=True)
+    await use(api, "r", "row", "blob")
+    end_step(api, "r")
+    [listed] = (await api.cleanups.ListCleanups(cleanup_pb2.ListCleanupsRequest())).cleanups
+    assert [each.done for each in listed.steps] == [False, False]
+    assert list(listed.step_outcomes) == [event_pb2.CLEANUP_OUTCOME_KEPT]
+
+
 async def test_i13_a_resource_whose_last_step_found_nothing_was_deleted(api):
     await use(api, "r", "row", "blob")
     end_step(api, "r", ReportResult.DONE)
@@ -97,7 +106,8 @@ async def test_status_and_preview_name_an_orphan_around_a_keep(api):
     status = await status_of(api)
     assert (status.cleanup.contains_kept, [each.kind for each in status.cleanup.held_back]) == (1, ["contains_kept"])
     [listed] = (await api.cleanups.Preview(cleanup_pb2.PreviewRequest())).cleanups
-    assert listed.blocked_by == "contains_kept"
+    got = await api.cleanups.GetCleanup(cleanup_pb2.GetCleanupRequest(resource="r"))
+    assert listed.blocked_by == got.cleanup.blocked_by == "contains_kept"
     assert "--unkeep" in (await explain(api)).summary
 
 

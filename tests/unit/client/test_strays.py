@@ -145,3 +145,13 @@ async def test_an_older_cluster_is_asked_once_for_an_unknown_acquire(node, clock
         await eventually(lambda: "until the session ends" in caplog.text)
         await beats.cause(2, clock)
     assert len(node.requests("BatchRelease")) == len(node.requests("Acquire")) == 1
+
+
+async def test_a_block_can_decorate_a_function(scene):
+    async with scene.session() as session:
+
+        @session.lease(**thing("a"))
+        async def work():
+            return scene.leased()
+
+        assert [await work(), await work(), scene.leased()] == [["a"], ["a"], []]
