@@ -209,6 +209,7 @@ class Block(AbstractAsyncContextManager[Lease], AsyncContextDecorator):
         self._keep_resource = keep_resource
         self._was_entered = False
 
+    @override
     def _recreate_cm(self) -> "Block":
         """`AsyncContextDecorator` asks for this before each call."""
         return Block(self._caller, self._holdings, self._member.asked, keep_resource=self._keep_resource)

@@ -7,22 +7,14 @@ which the cluster is restored. The cluster without keeps is restored in the same
 import asyncio
 import contextlib
 import os
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from dataclasses import replace
-from pathlib import Path
 
 import grpc.aio
-import msgspec
 
+from garbagetruck.chaos.planted_keeps import plant_keeps
 from garbagetruck.cli.bench.load import BenchError, Call, Probe, Row, Run, in_background, milliseconds, waiting
-from garbagetruck.cli.bench.subject import NAMESPACE, NODES, Subject, Throwaway, connect, new_id, resident_mib
-from garbagetruck.cluster.machine import keeps
-from garbagetruck.cluster.machine.keep_table import KEEP_WEIGHT
-from garbagetruck.cluster.machine.model import CleanupSpec, Resource
-from garbagetruck.cluster.machine.state import State
-from garbagetruck.cluster.node.machine_snapshots import decode_state, pieces
-from garbagetruck.cluster.raft.disk import READ_ONLY_DISK
-from garbagetruck.cluster.raft.snapshots.format import HEADER_BYTES, Framing, decode_header, read_chunks
+from garbagetruck.cli.bench.subject import NODES, Subject, Throwaway, connect, new_id, resident_mib
 from garbagetruck.v1 import cluster_pb2
 
 KEEPS = 1_000_000
@@ -113,7 +105,7 @@ async def _restore(subject: Subject, count: int) -> float:
     members = (await subject.leader.cluster.ListMembers(cluster_pb2.ListMembersRequest())).members
     for node_id in subject.nodes:
         processes.kill(node_id)
-    grown_mib = _add_keeps(path, count)
+    grown_mib = plant_keeps(path, count, lambda: resident_mib(os.getpid()) or 0)
     processes.restore(founder, str(path))
     processes.serve(founder)
     for joined, member in enumerate((each for each in members if each.id in others), 1):
@@ -139,29 +131,3 @@ async def _healthy(subject: Subject, voters: int = NODES) -> cluster_pb2.Cluster
                 if status.healthy and [each.role for each in members] == [cluster_pb2.MEMBER_ROLE_VOTER] * voters:
                     return status
             await asyncio.sleep(POLL_S)
-
-
-def _add_keeps(path: Path, count: int) -> float:
-    """Rewrite a snapshot with keeps of files beside that of its one resource. Return the MiB that they took."""
-    with contextlib.closing(READ_ONLY_DISK.open(path)) as file:
-        header, chain = decode_header(path, file.read(HEADER_BYTES, 0))
-        state = decode_state(read_chunks(file, chain))
-    keeps.set_budget(state, max(keeps.KEEPS_MIB_DEFAULT, 2 * count * KEEP_WEIGHT // MIB))
-    before_mib = resident_mib(os.getpid()) or 0
-    for resource in _neighbours(state, count):
-        keeps.remember(state, resource)
-    grown_mib = (resident_mib(os.getpid()) or 0) - before_mib
-    framing = Framing(header)
-    with path.open("wb") as output:
-        output.write(framing.page)
-        output.writelines(map(framing.frame, filter(None, pieces(state, header.index, header.term))))
-        output.write(framing.frame(b""))
-    return grown_mib
-
-
-def _neighbours(state: State, count: int) -> Iterator[Resource]:
-    model = next(each for each in state.resources.values() if each.namespace == NAMESPACE)
-    assert model.cleanup is not None, "a throw-away cluster's resources have a cleanup"
-    for number in range(count):
-        cleanup = CleanupSpec("file", (), f"{model.cleanup.target}-kept-{number}")
-        yield msgspec.structs.replace(model, name=f"kept-{number}", cleanup=cleanup)

@@ -129,7 +129,7 @@ def is_for_servers_now(chain: bytes) -> bool:
         in_date = all(begins_ms <= now_ms < ends_ms for begins_ms, ends_ms in _validity_ms(chain))
     except (ValueError, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
         return False
-    return in_date and all(x509.ExtendedKeyUsageOID.SERVER_AUTH in each for each in usages)
+    return in_date and all(x509.oid.ExtendedKeyUsageOID.SERVER_AUTH in each for each in usages)
 
 
 def follow_authorities(authorities: bytes, copy: Path) -> None:

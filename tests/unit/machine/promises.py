@@ -69,7 +69,11 @@ class Promises:
     settled: set[Key] = field(default_factory=set)
     """Resources that were rightly removed in this batch."""
     kept: dict[str, int] = field(default_factory=dict)
-    """The highest token that kept each resource. Generations up to it are never cleaned."""
+    """The highest token that kept each resource. Generations up to it are never cleaned, unless `reopened`."""
+    reopened: set[int] = field(default_factory=set)
+    """Generations that an acquire has named cleanups for since their keep. Only the memory of targets protects them."""
+    generations: dict[str, int] = field(default_factory=dict)
+    """By lease id."""
 
     def restored(self, clock_ms: int) -> None:
         """From now on: nothing is claimed before it was resumed, and what was promised has run once more after that."""
@@ -117,8 +121,9 @@ class Promises:
             return
         self._rises(lease.fencing_token)
         self._no_attempt_in_flight(clock_ms, key)
-        if asked.cleanup is not None and granted.generation:  # from here on only the memory of targets protects it
-            self.kept.pop("/".join(key), None)
+        self.generations[lease.id] = granted.generation
+        if asked.cleanup is not None and granted.generation:
+            self.reopened.add(granted.generation)
         assert clock_ms > self.embargoed_until_ms.get(key, 0), "I5: leased under an embargo"
         promise = Promise(
             lease_id=lease.id,
@@ -143,6 +148,7 @@ class Promises:
         if asked.keep_resource:
             for each in ended:
                 self.kept[each.key] = max(each.token, self.kept.get(each.key, 0))
+                self.reopened.discard(self.generations.pop(each.lease_id, 0))  # a repeated keep changes nothing
         self._end(clock_ms, asked, ended)
 
     def _note_report(self, asked: ReportCleanup, outcome: CleanupReported) -> None:
@@ -159,7 +165,8 @@ class Promises:
         for each in self.model.protecting("/".join(key), clock_ms * NS_PER_MS):
             assert each.lease_id in self.revoked, "I1: claimed while an acknowledged lease is unexpired"
             assert each.token < asked.generation, "I1: claimed while a revoked lease is unexpired"
-        assert self.kept.get("/".join(key), 0) < asked.generation, "I1: claimed though it was kept"
+        was_kept = self.kept.get("/".join(key), 0) >= asked.generation
+        assert not was_kept or asked.generation in self.reopened, "I14: claimed though it was kept"
         assert key not in dict(self.holds), "I1: claimed though it is held"
         assert self.paused.isdisjoint(("", asked.namespace)), "I1: claimed during a pause"
         assert key not in self.unreported or clock_ms > self.claimed_until_ms[key], "I5: two claims at once"

@@ -73,7 +73,7 @@ async def test_each_step_shows_whether_it_was_kept_or_deleted(site):
     pass_over(site, "duplicate")
     for path in "/r/default/duplicate", "/search?q=dup":
         assert "file:/blob kept file:/row next" in (await site.get(path)).text
-    assert "file:/blob ended file:/row next" in (await site.get("/cleanups")).text
+    assert "file:/blob kept file:/row next" in (await site.get("/cleanups")).text
     token = claim(site.api, "duplicate").token
     site.api.gateway.apply(ReportCleanup("default", "duplicate", token, ReportResult.DONE, "", 0))
     assert "resource forgotten kept deleted" in (await site.get("/r/default/duplicate")).text
