@@ -25,8 +25,8 @@ from garbagetruck.cluster.cleanup.handler import (
 
 STORE = "store"
 CALL_S_MAX = 1.0
-HANGS, RAISES = 0.03, 0.05
-"""The shares of calls in which the handler hangs, and in which it raises."""
+HANGS, RAISES, DECLINES = 0.03, 0.05, 0.08
+"""The shares of calls in which the handler hangs, raises, and fails with the promise that it touched nothing."""
 PUTS_OFF = 0.05
 """The share of calls that answer "not yet". As many answer that the cleanup goes on or was accepted."""
 
@@ -112,6 +112,8 @@ class StoreHandler(Handler):
             await asyncio.get_running_loop().create_future()
         if mishap < HANGS + RAISES:
             raise OSError("the handler's own trouble")
+        if mishap < HANGS + RAISES + DECLINES:
+            return CleanupResult.failed("the store declines", of_target=True, untouched=True)
         if not call.may_proceed():
             return CleanupResult.failed("the attempt is over")
         self._world.note(f"handler {self._process.name} deletes {call.target} token={call.fencing_token}")
