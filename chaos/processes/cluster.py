@@ -38,8 +38,8 @@ from garbagetruck.v1 import cluster_pb2
 CLUSTER_ID = "chaos"
 LEVEL_VARIABLE = "GARBAGETRUCK_NODE_FEATURE_LEVEL"
 READY_TIMEOUT_S = 90.0
-UPGRADING = "can do more"
-"""The end of the one harmless warning, which says that some nodes are already upgraded."""
+UPGRADING = ("can do more", "keeps are not remembered")
+"""Parts of the harmless warnings of a cluster that is below the newest feature level, or was upgraded to it."""
 STATUS_TIMEOUT_S = 2.0
 STOP_TIMEOUT_S = 60.0
 POLL_S = 0.1
@@ -144,7 +144,7 @@ class Cluster:
         self.folder = folder = folder.resolve()  # the file handler takes no root with `..`
         self.database = Database(folder, CLUSTER_ID) if postgres else None
         self.access = Access(folder / "access") if enforce else None
-        self.expected_warnings = [UPGRADING, "expire"] if enforce else [UPGRADING]
+        self.expected_warnings = [*UPGRADING, "expire"] if enforce else [*UPGRADING]
         """Parts of the warnings that do not make the cluster count as unhealthy."""
         self.nodes: dict[str, Node] = {}
         self.apis: dict[str, Stubs] = {}
