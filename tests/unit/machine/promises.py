@@ -74,6 +74,8 @@ class Promises:
     """Generations that an acquire has named cleanups for since their keep. Only the memory of targets protects them."""
     generations: dict[str, int] = field(default_factory=dict)
     """By lease id."""
+    touching: dict[int, int] = field(default_factory=dict)
+    """Claim's token -> generation, unless its report said that nothing was touched."""
 
     def restored(self, clock_ms: int) -> None:
         """From now on: nothing is claimed before it was resumed, and what was promised has run once more after that."""
@@ -124,6 +126,9 @@ class Promises:
         self.generations[lease.id] = granted.generation
         if asked.cleanup is not None and granted.generation:
             self.reopened.add(granted.generation)
+        if 0 < granted.generation < lease.fencing_token:
+            assert granted.generation not in self.touching.values(), "I1: adopted after an attempt that may delete"
+            self.embargoed_until_ms.pop(key, None)
         assert clock_ms > self.embargoed_until_ms.get(key, 0), "I5: leased under an embargo"
         promise = Promise(
             lease_id=lease.id,
@@ -154,6 +159,8 @@ class Promises:
     def _note_report(self, asked: ReportCleanup, outcome: CleanupReported) -> None:
         key = (asked.namespace, asked.resource)
         self.unreported.discard(key)
+        if asked.untouched or asked.result is ReportResult.NOT_ATTEMPTED:
+            self.touching.pop(asked.token, None)
         if asked.result in (ReportResult.DONE, ReportResult.ALREADY_GONE, ReportResult.KEEP):
             if outcome.state is ResourceState.CLEANED or key in self.finishing:
                 self.settled.add(key)
@@ -172,6 +179,7 @@ class Promises:
         assert key not in self.unreported or clock_ms > self.claimed_until_ms[key], "I5: two claims at once"
         self._out_of_quarantine(clock_ms)
         self.unreported.add(key)
+        self.touching[claim.token] = asked.generation
         self.claimed_until_ms[key] = claim.deadline_ms
         if asked.embargo_ms is not None:
             self.embargoed_until_ms[key] = claim.deadline_ms + asked.embargo_ms
