@@ -8,7 +8,7 @@ knows nothing of resources, budgets or time: see `keeps`.
 """
 
 import struct
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import NamedTuple
@@ -16,7 +16,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 from typing_extensions import override
 
-from garbagetruck.cluster.machine.model import KeepBlock
+from garbagetruck.cluster.machine.model import KeepBlock, Reading, ResourceKey
 from garbagetruck.cluster.machine.tables import DigestSum, Table
 
 FINGERPRINT_BYTES = 8
@@ -31,6 +31,8 @@ KEEP_WEIGHT, FOLDER_WEIGHT, BLOCK_WEIGHT = 52, 26, 400
 """The bytes that each counts towards the budget, index included. They decide what is evicted."""
 REPEATS_SOUGHT_MAX = 8
 """Blocks of a name in which a repeated keep looks for its first entry. Missing it only costs room."""
+TARGETS_READ_MAX = 32
+"""Of a name that was kept with ever new targets, a reader protects so many of the latest."""
 
 
 class Keep(NamedTuple):
@@ -128,6 +130,22 @@ class KeepTable(Table[int, KeepBlock]):
             return ()
         found = map(self.rows.get, self._index.numbers(fingerprint))
         return (block for block in found if block is not None and _contains(block, fingerprint))
+
+    def places_of(self, name: bytes) -> set[bytes]:
+        """The fingerprints of the targets that were kept under a name, and of the folders above them."""
+        starts: deque[tuple[KeepBlock, int]] = deque(maxlen=TARGETS_READ_MAX)
+        for block in deque(self.holding(name), maxlen=TARGETS_READ_MAX):
+            start = -KEEP.size
+            while (start := _find(block.keeps, name, KEEP.size, start + KEEP.size)) >= 0:
+                starts.append((block, start))
+        found = {NOTHING}
+        for block, start in starts:
+            _, target, folder, _ = KEEP.unpack_from(block.keeps, start)
+            found.add(target)
+            while folder not in found:
+                found.add(folder)
+                folder = FOLDER.unpack_from(block.folders, _find(block.folders, folder, FOLDER.size))[1]
+        return found - {NOTHING}
 
     def oldest(self, namespace: str) -> KeepBlock:
         return self.rows[next(iter(self._blocks[namespace]))]
@@ -262,3 +280,26 @@ def _positions_within(block: KeepBlock, target: bytes, folder: bytes) -> list[in
     is_kept_folder = folder in above
     found = enumerate(KEEP.iter_unpack(block.keeps))
     return [at for at, keep in found if keep[1] == target or (is_kept_folder and is_within(keep[2]))]
+
+
+class ReadingTable(Table[ResourceKey, Reading]):
+    """The resources that read kept things, counted by those things' fingerprints."""
+
+    def __init__(self, digest: DigestSum, number: int) -> None:
+        super().__init__(digest, number, Reading, lambda each: (each.namespace, each.name))
+        self.readers: Counter[bytes] = Counter()
+
+    @override
+    def put(self, key: ResourceKey, record: Reading) -> None:
+        self.discard(key)
+        self.readers.update(record.fingerprints)
+        super().put(key, record)
+
+    @override
+    def pop(self, key: ResourceKey) -> Reading:
+        record = super().pop(key)
+        for each in record.fingerprints:
+            self.readers[each] -= 1
+            if not self.readers[each]:
+                del self.readers[each]
+        return record

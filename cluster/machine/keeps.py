@@ -6,6 +6,7 @@ Invariants:
 - A keep protects its target from the cleanups of every namespace. Fingerprints that collide protect too much.
 - A keep begins only for a target that its resource owns. So while a resource owns a target, no other keep of that
   target, or within it, can appear: an orphan that passed `blocks` when it fell due stays clear.
+- A reader of a kept name owns no target, so its keeps are not taken back under another name while it reads (I1).
 
 Taking back the keeps within a large folder, and lowering the budget, are spread over the sweeps that follow.
 """
@@ -21,7 +22,7 @@ from msgspec.structs import replace
 
 from garbagetruck.cluster.machine.indexes import TimerKind, containers
 from garbagetruck.cluster.machine.keep_table import FINGERPRINT_BYTES, NOTHING, Keep, keeps_in
-from garbagetruck.cluster.machine.model import CleanupSpec, Keeping, Marked, Resource
+from garbagetruck.cluster.machine.model import CleanupSpec, Keeping, Marked, Reading, Resource, ResourceKey
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
 from garbagetruck.cluster.machine.state import State
 
@@ -141,7 +142,12 @@ def name_kept_ms(state: State, namespace: str, name: str) -> int | None:
 
 
 def is_name_kept(state: State, namespace: str, name: str) -> bool:
-    return bool(state.keeps.rows) and any(_keepers(state, _of_name(state, namespace, name)))
+    """False as soon as one of its targets is being taken back: a new reader would come too late to protect it."""
+    if not state.keeps.rows or not any(_keepers(state, fingerprint := _of_name(state, namespace, name))):
+        return False
+    going = (each for key in state.unkeepings if key[0] == namespace for each in state.resources[key].cleanups)
+    places = state.keeps.places_of(fingerprint) if state.unkeepings.rows else set()
+    return all(places.isdisjoint(_of_target(state, each.target)) for each in going)
 
 
 def kept_targets(state: State, resource: Resource) -> tuple[str, ...]:
@@ -221,13 +227,25 @@ def _evict(state: State, blocks_max: int) -> None:
 # -- Taking back -------------------------------------------------------------------------------------------------------
 
 
-def may_unkeep(state: State, namespace: str, cleanups: Iterable[CleanupSpec]) -> Refused | None:
-    """Refuse if only other namespaces keep a target. If this one does too, it may take back its own keep."""
+def note_reader(state: State, key: ResourceKey) -> None:
+    """Record that the resource's holders may use what was kept under its name."""
+    if state.keeps.rows and (places := state.keeps.places_of(_of_name(state, *key))):
+        state.readings.put(key, Reading(*key, tuple(sorted(places))))
+
+
+def may_unkeep(state: State, key: ResourceKey, cleanups: Iterable[CleanupSpec]) -> Refused | None:
+    """Refuse if only other namespaces keep a target, or if it is being read under another name."""
+    namespace, own = key[0], state.readings.get(key)
     for each in cleanups:
-        keepers = chain.from_iterable(_keepers(state, fingerprint) for fingerprint in _of_target(state, each.target))
+        fingerprints = _of_target(state, each.target)
+        keepers = chain.from_iterable(_keepers(state, fingerprint) for fingerprint in fingerprints)
         if next(keepers, namespace) != namespace and namespace not in keepers:
             why = f"the target {each.target!r}, or something within it, was kept in another namespace; unkeep it there"
             return Refused(Reason.CLEANUP_CONFLICT, why, "unkeep")
+        if any(state.readings.readers[one] > (own is not None and one in own.fingerprints) for one in fingerprints):
+            why = f"the target {each.target!r}, or something within it, is in use under the name that it was kept with"
+            remedy = "unkeep it when those leases have ended"
+            return Refused(Reason.TARGET_IN_USE, f"{why}; {remedy}", "unkeep", metadata=(("target", each.target),))
     return None
 
 

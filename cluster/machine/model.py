@@ -426,6 +426,15 @@ class KeepBlock(Record, frozen=True):
     folders: bytes
 
 
+class Reading(Record, frozen=True):
+    """A resource under a kept name, whose holders use what was kept although it owns no target. Feature level 8."""
+
+    namespace: str
+    name: str
+    fingerprints: tuple[bytes, ...]
+    """Of the kept targets and of the folders above them, sorted."""
+
+
 class Marked(Record, frozen=True):
     """A resource in a table that only lists resources. Feature level 8."""
 

@@ -59,7 +59,7 @@ def may_acquire(state: State, operation: AcquireLease) -> Refused | None:
     resource = state.resources.get(key)
     if operation.generation and (resource is None or resource.generation != operation.generation):
         return _not_there(state, operation)
-    if operation.unkeep and (refusal := keeps.may_unkeep(state, operation.namespace, _asked_cleanups(operation))):
+    if operation.unkeep and (refusal := keeps.may_unkeep(state, key, _asked_cleanups(operation))):
         return refusal
     if resource is None:
         return _may_create(state, operation)
@@ -205,6 +205,8 @@ def attach(state: State, operation: AcquireLease, lease: Lease) -> Resource:
         attached = _join(state, operation, resource, lease)
     if operation.unkeep:
         keeps.unkeep(state, attached)
+    elif operation.cleanup is None:
+        keeps.note_reader(state, attached.key)
     return attached
 
 
@@ -213,6 +215,7 @@ def _join(state: State, operation: AcquireLease, resource: Resource, lease: Leas
     key, asked = resource.key, _asked_cleanups(operation)
     if key in state.kept.rows and (operation.unkeep or not all(keeps.is_kept(state, each.target) for each in asked)):
         state.kept.pop(key)  # the memory protects the targets that stay kept
+        keeps.note_reader(state, key)
     elif resource.cleanup is not None:
         asked = ()
     reads = state.features.lasting_erasures and (operation.existing or operation.cleanup is None)

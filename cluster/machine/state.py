@@ -23,7 +23,7 @@ from garbagetruck.cluster.machine.indexes import (
     TimerKind,
     Timers,
 )
-from garbagetruck.cluster.machine.keep_table import KeepTable
+from garbagetruck.cluster.machine.keep_table import KeepTable, ReadingTable
 from garbagetruck.cluster.machine.model import (
     CLAIMED,
     DUE,
@@ -271,6 +271,7 @@ class State:
         """Resources whose acquire took back more keeps than one batch removes."""
         self.blocked = MarkTable(digest, 87)
         """Orphans whose grace is over, and that do not fall due: see `keeps.blocks`."""
+        self.readings = ReadingTable(digest, 88)
 
     def tables(self) -> dict[str, BaseTable]:
         """All tables by name, in the order of their declaration."""
@@ -482,7 +483,7 @@ class State:
         self.resources.pop(key)
         if self.embargoes.rows:
             self.embargoes.outlive(*key)
-        for beside in (self.late_attempts, self.kept, self.answers, self.unkeepings, self.blocked):
+        for beside in (self.late_attempts, self.kept, self.answers, self.unkeepings, self.blocked, self.readings):
             if key in beside.rows:
                 beside.pop(key)
         self.resource_totals[resource.namespace] -= 1

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from garbagetruck.cluster.machine import codec, forms, sentences, snapshot, sweep, tables
-from garbagetruck.cluster.machine.model import EventType, KeepBlock
+from garbagetruck.cluster.machine.model import EventType, KeepBlock, Reading
 from garbagetruck.cluster.machine.state import digest_of
 from tests.released.logs import LOGS, Replay, histories, write
 from tests.support.machine_driver import MachineDriver, file
@@ -44,8 +44,9 @@ def chunks_of(results):
 
 
 def with_bytes(kind, rows):
-    """JSON has the bytes of keeps in base64."""
-    return msgspec.convert(rows, list[KeepBlock]) if snapshot.ROW_TYPES[kind] is KeepBlock else rows
+    """JSON has fingerprints in base64."""
+    row_type = snapshot.ROW_TYPES[kind]
+    return msgspec.convert(rows, list[row_type]) if row_type in (KeepBlock, Reading) else rows
 
 
 def check_snapshot(pinned, found, digest):

@@ -102,7 +102,8 @@ def check_keeps(state: State) -> None:
                 folder = above[folder]  # noqa: PLW2901
         assert needed == set(above), "a block lists exactly the folders above its keeps"
     assert all(state.resources[key].state is ResourceState.ORPHANED for key in state.blocked)
-    assert all(key in state.resources for key in state.unkeepings)
+    assert all(key in state.resources for key in (*state.unkeepings, *state.readings))
+    assert state.readings.readers == Counter(one for each in state.readings.values() for one in each.fingerprints)
     for table in state.blocked, state.unkeepings:
         assert _counted(table.counts) == Counter(namespace for namespace, _ in table)
 

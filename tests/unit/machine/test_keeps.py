@@ -211,6 +211,42 @@ def test_i1_unkeep_waits_for_the_readers(log):
     assert clean(log).state is ResourceState.CLEANED
 
 
+@pytest.mark.parametrize("target", ["d/e/a", "d"])
+def test_i1_a_reader_keeps_its_thing_from_being_erased_under_another_name(log, target):
+    keep(log, "r", row(1), file("d/e/a"))
+    keep(log, "unread", file("other"))
+    reader = acquire(log, "r", existing=True)
+    log.machine = restored(log.machine)
+    refused(log.one(acquiring(log, "album", file(target), unkeep=True)), Reason.TARGET_IN_USE)
+    acquire(log, "another", file("other"), unkeep=True)
+    log.release(reader.lease.id)
+    abandon(log, "album", file(target), unkeep=True)
+    assert clean(log, "album").state is ResourceState.CLEANED
+
+
+def test_i1_a_reader_stays_protected_when_a_duplicate_replaces_the_cleanups(log):
+    writer, _ = acquire(log, "r", row(1), file("blob")), acquire(log, "r")
+    log.release(writer.lease.id, keep=True)
+    acquire(log, "r", row(2), file("blob"))
+    refused(log.one(acquiring(log, "other", row(1), unkeep=True)), Reason.TARGET_IN_USE)
+
+
+def test_unkeep_under_a_readers_own_name_is_granted_and_waits_for_it(log):
+    keep(log, "r", file("a"))
+    acquire(log, "r", existing=True)
+    abandon(log, "r", file("a"), unkeep=True)
+    assert log.resource().state is ResourceState.LIVE
+
+
+def test_i1_no_reader_comes_in_while_its_folder_is_taken_back(log):
+    keep_many(log, ["other", *(f"d/{number}" for number in range(900))])
+    unkeep = acquiring(log, "album", file("d"), unkeep=True)
+    _, within, beside = log.many(unkeep, *(acquiring(log, name, existing=True) for name in ("d/899", "other")))
+    assert log.machine.is_kept("file:/d/899")
+    refused(within, Reason.RESOURCE_NOT_FOUND)
+    assert beside.kept
+
+
 def test_unkeep_leaves_the_targets_that_it_does_not_name(log):
     keep(log, "r", row(1), file("a"))
     abandon(log, "r", file("a"), unkeep=True)
