@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 
 from garbagetruck.chaos.simulator.programs.program import Program, cleanups
-from garbagetruck.client import GarbageTruckError, LeaseRequest
+from garbagetruck.client import GarbageTruckError, Lease, LeaseRequest, Session
 
 TRIAL_S = 2.0
 
@@ -87,15 +87,21 @@ async def adopt(program: Program) -> None:
 async def cache(program: Program) -> None:
     """Hold a file without a block. Release it, or just drop it once it is lost."""
     file = program.new_name("cache")
-    lease = await program.session.acquire(file, cleanup=cleanups([file]))
+    session = program.session
+    lease = await session.acquire(file, cleanup=cleanups([file]))
     try:
         program.write(file, lease)
         await program.work(lease)
     finally:
-        while not (lease.lost.is_set() or lease.lost.is_given_back):
-            with suppress(GarbageTruckError):
-                await program.session.release(lease)
-            await asyncio.sleep(0.5)
+        await asyncio.shield(_release(session, lease))
+
+
+async def _release(session: Session, lease: Lease) -> None:
+    """Without a block, nothing else repeats a release that fails or is cancelled."""
+    while not (lease.lost.is_set() or lease.lost.is_given_back):
+        with suppress(GarbageTruckError):
+            await session.release(lease)
+        await asyncio.sleep(0.5)
 
 
 JOBS: Mapping[str, Callable[[Program], Awaitable[None]]] = {
