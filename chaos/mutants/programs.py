@@ -33,6 +33,12 @@ def a_keep_cannot_be_taken_back(patch: Patch) -> None:
     patch.setattr(keeps, "unkeep", lambda state, resource: None)
 
 
+@mutant(guard="keeps: readers", breaks="I15", catcher=in_programs("photo", "view", "erase", names=DELETED_IN_USE))
+def an_erasure_ignores_readers_under_other_names(patch: Patch) -> None:
+    """An album is erased while a block reads one of its photos."""
+    patch.setattr(keeps, "note_reader", lambda state, key: None)
+
+
 @mutant(guard="client: heartbeats for open blocks", breaks="I15", catcher=in_programs("outage", names=DELETED_IN_USE))
 def heartbeats_stop_at_the_local_deadline(patch: Patch) -> None:
     """After an outage of the cluster, the files of running blocks are deleted."""

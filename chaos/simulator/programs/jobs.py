@@ -58,6 +58,15 @@ async def photo(program: Program) -> None:
         await program.work(lease)
 
 
+async def view(program: Program) -> None:
+    """Look at one of an album's photos."""
+    album = program.shared_name("albums")
+    if files := [each for each in program.store.objects if each.startswith(f"{album}/")]:
+        file = program.chance.choice(files)
+        async with program.block(file, [file], existing=True) as lease:
+            await program.work(lease)
+
+
 async def folder(program: Program) -> None:
     """Take an album's folder for a temporary one, although it may have photos."""
     album = program.shared_name("albums")
@@ -105,5 +114,6 @@ async def _release(session: Session, lease: Lease) -> None:
 
 
 JOBS: Mapping[str, Callable[[Program], Awaitable[None]]] = {
-    each.__name__: each for each in (scratch, preview, upload, duplicate, read, photo, folder, erase, adopt, cache)
+    each.__name__: each
+    for each in (scratch, preview, upload, duplicate, read, photo, view, folder, erase, adopt, cache)
 }
