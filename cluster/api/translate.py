@@ -413,12 +413,13 @@ def _summary_of_end(told: Story, clock_ms: int) -> str:
 def _summary_of_keep(told: Story, clock_ms: int) -> str:
     """Of a name without a resource, which was kept, or whose last generation met a kept target."""
     last = told.events[-1] if told.events and KEPT in told.events[-1].outcomes else None
-    ended = "" if last is None else f"{last.detail}, {_span(clock_ms - last.at_ms)} ago"
+    ended = "" if last is None else f"its last use ended {_span(clock_ms - last.at_ms)} ago: {last.detail}"
     if last is not None and len(set(last.outcomes)) > 1:
         ended += f" (its cleanups: {', '.join(each.replace('_', ' ') or 'done' for each in last.outcomes)})"
     if told.kept_ms is None:
         return f"{ended}; the cluster remembers no keep under this name"
-    return f"{ended or f'kept {_span(clock_ms - told.kept_ms)} ago'}; it is not cleaned until `lease acquire --unkeep`"
+    kept = f"kept {_span(clock_ms - told.kept_ms)} ago, and not cleaned until `lease acquire --unkeep`"
+    return f"{kept}; {ended}" if ended else kept
 
 
 def _after_last_lease(resource: Resource, told: Story, grace_ms: int) -> str:

@@ -51,7 +51,7 @@ def kept(holder: str) -> Sentence:
 
 
 def target_kept() -> Sentence:
-    return Sentence("kept before")
+    return Sentence("its target is kept")
 
 
 def kept_by_handler(handler: str, because: str) -> Sentence:

@@ -52,7 +52,7 @@ async def test_a_keep_is_explained_and_a_retry_hears_of_it(api):
     assert not (await use(api, "r", "a", keep=True)).kept
     told = await explain(api)
     assert told.kept
-    assert told.summary == "kept by ann, 0s ago; it is not cleaned until `lease acquire --unkeep`"
+    assert told.summary.endswith("not cleaned until `lease acquire --unkeep`; its last use ended 0s ago: kept by ann")
     assert (await acquire(api, "r", "a")).kept
     assert "it is not cleaned, because its target was kept before" in (await explain(api)).summary
 
@@ -61,7 +61,7 @@ async def test_a_keep_is_explained_when_its_story_is_long_gone(api):
     await use(api, "r", "a", keep=True)
     api.gateway.apply(at_ms=api.gateway.clock_ms + 8 * 86_400_000)
     api.gateway.machine._state.events.clear()
-    assert (await explain(api)).summary == "kept 8d ago; it is not cleaned until `lease acquire --unkeep`"
+    assert (await explain(api)).summary == "kept 8d ago, and not cleaned until `lease acquire --unkeep`"
 
 
 async def test_i13_no_field_of_a_release_calls_a_kept_step_deleted(api):
