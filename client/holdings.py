@@ -75,6 +75,12 @@ class Holdings:
             await asyncio.wait([task])
             if not task.cancelled():  # otherwise the session was closed
                 task.result()
+        if member.asked.unkeep and self._lost.is_given_back:  # a refusal would say that the keep still stands
+            raise OutcomeUnknown(
+                f"the session was closed during the acquire of {member.asked.resource!r}, which may be erased now; "
+                "if it shall stay, acquire it in another session and keep it",
+                reason="OUTCOME_UNKNOWN",
+            )
         self._require_session()
 
     async def _send_acquire(self, member: Member, timeout: float | None) -> None:

@@ -16,7 +16,7 @@ class Wish(Enum):
     KEEP = auto()
     """Send its keep until the cluster answers."""
     RELEASE = auto()
-    """Release it. Its block has ended, and the first release failed."""
+    """Release it. The program is done with it, and the first release failed."""
     ABANDON = auto()
     """Release it on behalf of its holder. Its acquire raised or was cancelled, so the program never got it."""
 

@@ -29,6 +29,7 @@ from garbagetruck.client.errors import (
     GarbageTruckError,
     LeaseEnded,
     LeaseNotFound,
+    OutcomeUnknown,
     Refused,
     SessionEnded,
     SessionNotFound,
@@ -326,6 +327,8 @@ class Registration:
             answer = await self._lease_calls.acquire(item, timeout)
         if self.resumes and (recovery is not self._recovery or answer.message.lease.end_reason == SESSION_EXPIRED):
             message = f"session {recovery.session_id} expired before the acquire was answered"
+            if member.asked.unkeep:  # it was applied, so a refusal of its repetition would mislead
+                raise OutcomeUnknown(f"{message}, and the resource may be erased now", reason="OUTCOME_UNKNOWN")
             raise SessionEnded(message, reason="SESSION_ENDED", metadata={"end_reason": "expired"})
         return answer
 

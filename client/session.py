@@ -19,8 +19,15 @@ from typing_extensions import override
 
 from garbagetruck.client.caller import Caller, Openable, hiding, on_client_thread
 from garbagetruck.client.connection import CallBackoff
-from garbagetruck.client.errors import GarbageTruckError, OutcomeUnknown, SessionEnded, SessionNotFound
-from garbagetruck.client.holdings import Block, Holdings
+from garbagetruck.client.errors import (
+    GarbageTruckError,
+    OutcomeUnknown,
+    PermissionDenied,
+    SessionEnded,
+    SessionNotFound,
+    Unauthenticated,
+)
+from garbagetruck.client.holdings import NO_ANSWER, Block, Holdings
 from garbagetruck.client.lease import CLOCK_CHECK_S_MAX, NO_HEARTBEAT, Lease, Lost
 from garbagetruck.client.leases import Leases, One, lease_id_of
 from garbagetruck.client.members import Member, Wish
@@ -34,6 +41,9 @@ BEAT_SHARE_MAX = 1 / 3
 """Heartbeats are a random share of the TTL apart, between these two. That leaves time for two more tries."""
 RETRY_SHARE_MAX = 0.1
 """A failed heartbeat is repeated within this share of the TTL, so that it reaches a recovered cluster in time."""
+
+REPEATED = (*NO_ANSWER, Unauthenticated, PermissionDenied, asyncio.CancelledError)
+"""After these, a heartbeat repeats a release."""
 
 logger = logging.getLogger(__name__)
 
@@ -134,9 +144,10 @@ class Session(Openable):
         )
         return await self._holdings.acquire(Member(asked), timeout)
 
-    @on_client_thread
     async def release(self, lease: One, *, keep_resource: bool = False, timeout: float | None = None) -> None:
         """Release a lease of this session. Errors as `Truck.release`.
+
+        A heartbeat repeats a release without keep that got no answer, was cancelled, or lacked valid credentials.
 
         With `resume`, a keep waits for the cluster's answer through any outage, or for `timeout` if that is given. The
         session goes on sending a keep whose caller has stopped waiting.
@@ -144,8 +155,13 @@ class Session(Openable):
         member = self._registration.members.get(lease_id_of(lease))
         if member is None:
             await self._leases.release(lease_id_of(lease), keep_resource=keep_resource, timeout=timeout)
-        else:
-            await self._holdings.release(member, timeout, keep_resource=keep_resource)
+            return
+        try:
+            await self._caller.connection.run(self._holdings.release(member, timeout, keep_resource=keep_resource))
+        except REPEATED:  # here, because a cancellation may come before the call has begun
+            if not keep_resource:
+                member.wish = Wish.RELEASE
+            raise
 
     def lease(
         self,

@@ -1,11 +1,9 @@
 """What programs do, written as an application would write it. Jobs share a few names at a time, so that they meet."""
 
-import asyncio
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
 
 from garbagetruck.chaos.simulator.programs.program import Program, cleanups
-from garbagetruck.client import GarbageTruckError, Lease, LeaseRequest, Session
+from garbagetruck.client import GarbageTruckError, LeaseRequest
 
 TRIAL_S = 2.0
 
@@ -102,15 +100,8 @@ async def cache(program: Program) -> None:
         program.write(file, lease)
         await program.work(lease)
     finally:
-        await asyncio.shield(_release(session, lease))
-
-
-async def _release(session: Session, lease: Lease) -> None:
-    """Without a block, nothing else repeats a release that fails or is cancelled."""
-    while not (lease.lost.is_set() or lease.lost.is_given_back):
-        with suppress(GarbageTruckError):
+        if not lease.lost.is_set():
             await session.release(lease)
-        await asyncio.sleep(0.5)
 
 
 JOBS: Mapping[str, Callable[[Program], Awaitable[None]]] = {

@@ -155,3 +155,31 @@ async def test_a_block_can_decorate_a_function(scene):
             return scene.leased()
 
         assert [await work(), await work(), scene.leased()] == [["a"], ["a"], []]
+
+
+@pytest.mark.parametrize("turns", [1, 20])
+async def test_i15_a_cancelled_release_is_repeated_by_a_heartbeat(scene, turns):
+    async with scene.session() as session:
+        lease = await session.acquire(**thing("a"))
+        scene.gateway.blocked = asyncio.Event()
+        releasing = asyncio.create_task(session.release(lease))
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        releasing.cancel()
+        await asyncio.wait([releasing])
+        scene.gateway.blocked.set()
+        await heartbeat(scene, session)
+        await eventually(lambda: not session.leases)
+        assert scene.leased() == []
+
+
+async def test_i11_an_unkeep_that_a_close_interrupts_has_an_unknown_outcome(scene):
+    async with scene.session() as session:
+        scene.gateway.blocked, asked = asyncio.Event(), len(scene.gateway.timeouts_s)
+        acquiring = asyncio.create_task(session.acquire(**thing("a"), unkeep=True))
+        await scene.gateway.asked(asked + 1)
+        closing = asyncio.create_task(session.close())
+        with pytest.raises(OutcomeUnknown, match="may be erased"):
+            await acquiring
+        scene.gateway.blocked.set()
+        await closing
