@@ -6,23 +6,38 @@ which the cluster is restored. The cluster without keeps is restored in the same
 
 import asyncio
 import contextlib
+import math
 import os
+import statistics
 from collections.abc import AsyncIterator
 from dataclasses import replace
 
 import grpc.aio
 
 from garbagetruck.chaos.planted_keeps import plant_keeps
-from garbagetruck.cli.bench.load import BenchError, Call, Probe, Row, Run, in_background, milliseconds, waiting
+from garbagetruck.cli.bench.load import (
+    BenchError,
+    Call,
+    Cost,
+    Probe,
+    Row,
+    Run,
+    Samples,
+    closed_loop,
+    in_background,
+    milliseconds,
+    waiting,
+)
 from garbagetruck.cli.bench.subject import NODES, Subject, Throwaway, connect, new_id, resident_mib
 from garbagetruck.v1 import cluster_pb2
 
+STORAGE = "folder"
 KEEPS = 1_000_000
-PAIRS = 9
-TURN_S_MAX = 2.0
+PAIRS, WARM_UP_PAIRS = 60, 3
+TURN_S = 0.3
 """Short turns, so that a busy moment of the machine hits both clusters."""
 IN_FLIGHT = 64
-BATCH, BATCHES_IN_FLIGHT = 100, 8
+BATCH, BATCHES_IN_FLIGHT = 100, 4
 MIB = 1 << 20
 WAIT_S_MAX = 900.0
 POLL_S = 0.2
@@ -30,7 +45,7 @@ POLL_S = 0.2
 
 async def measure(without: Subject, run: Run) -> list[Row]:
     """Operations are keeps. The rows are single and batched acquires among them, against the cluster without."""
-    count, run = run.operations or KEEPS, replace(run, operations=None, duration_s=min(run.duration_s, TURN_S_MAX))
+    count = run.operations or KEEPS
     async with _second_cluster() as among:
         run.note(f"restoring one cluster without keeps, and one with {count}")
         await _restore(without, 0)
@@ -43,7 +58,6 @@ async def measure(without: Subject, run: Run) -> list[Row]:
             **await _during_snapshots(among, run),
         }
         pair = [replace(each, leader_id=await each.leader_now()) for each in (without, among)]
-        run = replace(run, server_cpu_s=among.processor_s)
         return [
             await _in_turns(run, pair[0].acquire, pair[1].acquire, IN_FLIGHT, 1) | facts,
             await _in_turns(run, _batch_call(pair[0]), _batch_call(pair[1]), BATCHES_IN_FLIGHT, BATCH),
@@ -52,7 +66,7 @@ async def measure(without: Subject, run: Run) -> list[Row]:
 
 @contextlib.asynccontextmanager
 async def _second_cluster() -> AsyncIterator[Subject]:
-    processes = Throwaway()
+    processes = Throwaway(STORAGE)
     try:
         processes.start()  # on this thread, because its processes end with the thread that started them
         async with connect([node.api for node in processes.nodes.values()], processes) as subject:
@@ -69,15 +83,22 @@ def _batch_call(subject: Subject) -> Call:
 
 
 async def _in_turns(run: Run, without: Call, among: Call, in_flight: int, batch: int) -> Row:
-    """The row of the median pair, with the ratio of its rates."""
-    pairs = []
-    for number in range(PAIRS):
-        order = (without, among) if number % 2 else (among, without)
-        rows = {call: await run.measure(call, in_flight, batch=batch) for call in order}
-        rates = [float(str(rows[call]["rate_per_s"])) for call in (among, without)]
-        pairs.append((round(rates[0] / rates[1], 3), number, rows[among]))
-    ratio, _, row = sorted(pairs)[PAIRS // 2]
-    return row | {"batch": batch, "ratio_to_without": ratio, "ratio_spread": [min(pairs)[0], max(pairs)[0]]}
+    """The row of all turns among the keeps, with the median and the quartiles of the pairs' ratios."""
+    own, cost, ratios = Samples(), Cost(), []
+    for number in range(-WARM_UP_PAIRS, PAIRS):
+        rates = {}
+        for call in (without, among) if number % 2 else (among, without):
+            with run.timed() as turn:
+                samples = await closed_loop(call, in_flight, math.inf, TURN_S)
+            rates[call] = len(samples.latencies_ns) / turn.elapsed_ns
+            own.errors += samples.errors
+            if call is among and number >= 0:
+                own.latencies_ns += samples.latencies_ns
+                cost.elapsed_ns += turn.elapsed_ns
+        ratios.append(rates[among] / rates[without])
+    low, median, high = (round(each, 3) for each in statistics.quantiles(ratios[WARM_UP_PAIRS:]))
+    more = {"batch": batch, "ratio_to_without": median, "ratio_quartiles": [low, high]}
+    return run.row(own, len(own.latencies_ns) * batch, cost, in_flight) | more
 
 
 async def _during_snapshots(subject: Subject, run: Run) -> Row:
@@ -95,7 +116,10 @@ async def _during_snapshots(subject: Subject, run: Run) -> Row:
 
 
 async def _restore(subject: Subject, count: int) -> float:
-    """Restore the cluster with so many keeps, and let all its nodes join. Return the MiB that adding the keeps took."""
+    """Restore the cluster with so many keeps, let all its nodes join, and restart them.
+
+    Return the MiB that adding the keeps took.
+    """
     processes, (founder, *others) = subject.processes, sorted(subject.nodes)
     await subject.acquire()
     path = processes.files.with_name("keeps.snap")
@@ -114,6 +138,10 @@ async def _restore(subject: Subject, count: int) -> float:
         request = cluster_pb2.AddMemberRequest(request_id=new_id(), member=cluster_pb2.Member(**places))
         await subject.nodes[founder].cluster.AddMember(request, timeout=WAIT_S_MAX)
         processes.join(member.id, incarnation=2)
+    await _healthy(subject)
+    for node_id in subject.nodes:  # a restore leaves more memory resident than the state takes
+        processes.kill(node_id)
+        processes.serve(node_id)
     if (found := (await _healthy(subject)).keeps.count) != count:
         raise BenchError(f"the restored cluster has {found} of {count} keeps")
     return grown_mib

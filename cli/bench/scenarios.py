@@ -570,5 +570,5 @@ SCENARIOS = {
     "restart": _large(restart, "kill -9 of nodes that have a million leases, to the next answer"),
     "growth": _large(growth, "acquires at the leader, among ever more leases"),
     "copies": _large(copies, "a million leases copied to PostgreSQL, and restored from there", storage="postgres"),
-    "keeps": _large(keeps.measure, "acquires and snapshots among a million keeps, in turns with a cluster without"),
+    "keeps": _large(keeps.measure, "acquires among a million keeps, in turns with none", storage=keeps.STORAGE),
 }

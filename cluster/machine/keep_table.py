@@ -27,7 +27,7 @@ FOLDER = struct.Struct(">8s8s")
 """A folder, and the folder above it."""
 
 KEEPS_PER_BLOCK_MAX = 256
-KEEP_WEIGHT, FOLDER_WEIGHT, BLOCK_WEIGHT = 52, 26, 400
+KEEP_WEIGHT, FOLDER_WEIGHT, BLOCK_WEIGHT = 48, 24, 400
 """The bytes that each counts towards the budget, index included. They decide what is evicted."""
 REPEATS_SOUGHT_MAX = 8
 """Blocks of a name in which a repeated keep looks for its first entry. Missing it only costs room."""
@@ -46,13 +46,13 @@ class Keep(NamedTuple):
 
 
 class BlockIndex:
-    """Fingerprint -> numbers of the blocks that may contain it, in eight bytes for each pair.
+    """Fingerprint -> numbers of the blocks that may contain it, in six bytes for each pair.
 
-    The first two bytes of a fingerprint choose a bucket, which holds the next four beside the number. There is no
-    rehashing, so growth never stalls the node: with ten million keeps a bucket has 2.5 KB.
+    The first two bytes of a fingerprint choose a bucket, which holds the next two beside the number. There is no
+    rehashing, so growth never stalls the node: with ten million keeps a bucket has 1.8 KB.
     """
 
-    PAIR = struct.Struct(">4sI")
+    PAIR = struct.Struct(">2sI")
 
     def __init__(self) -> None:
         self._buckets = [b""] * (1 << 16)
@@ -69,13 +69,13 @@ class BlockIndex:
 
     def __contains__(self, fingerprint: bytes) -> bool:
         """False is certain, and the common answer."""
-        return fingerprint[2:6] in self._buckets[fingerprint[0] << 8 | fingerprint[1]]
+        return fingerprint[2:4] in self._buckets[fingerprint[0] << 8 | fingerprint[1]]
 
     def numbers(self, fingerprint: bytes) -> Iterator[int]:
         """In the order in which they were added. Later changes do not affect the iterator."""
         bucket, size = self._buckets[fingerprint[0] << 8 | fingerprint[1]], self.PAIR.size
         start = -size
-        while (start := _find(bucket, fingerprint[2:6], size, start + size)) >= 0:
+        while (start := _find(bucket, fingerprint[2:4], size, start + size)) >= 0:
             yield self.PAIR.unpack_from(bucket, start)[1]
 
 
@@ -108,7 +108,7 @@ def keeps_in(block: KeepBlock) -> list[Keep]:
 class KeepTable(Table[int, KeepBlock]):
     """The keeps of all namespaces."""
 
-    HAS_LARGE_ROWS = True
+    ROWS_PER_PART_MAX = 32
 
     def __init__(self, digest: DigestSum, number: int) -> None:
         super().__init__(digest, number, KeepBlock, lambda each: each.number)

@@ -224,8 +224,6 @@ def _refuse_newer(raw: msgspec.Raw, level: int) -> None:
 
 RESOURCES_BYTES_MAX = CHUNK_BYTES_MAX // 4
 """Bytes of resources in one part. A few hundred of the largest would exceed `CHUNK_BYTES_MAX`, and be unreadable."""
-LARGE_ROWS_MAX = 250
-"""Rows in one part of a table that has large ones, for the same reason."""
 HOLDERS_PER_ROW_MAX = 100
 """A network cut can take a million holders from one namespace."""
 
@@ -293,8 +291,7 @@ class Capture:
             return Part(Kind.END, [self._count])
         table, view = self._views[0]
         kind = table.number
-        if table.HAS_LARGE_ROWS:
-            rows_max = min(rows_max, LARGE_ROWS_MAX)
+        rows_max = min(rows_max, table.ROWS_PER_PART_MAX or rows_max)
         rows = view.read(rows_max)
         if not table.VIEW_IS_WRITTEN:
             rows = [each.written() for each in rows]

@@ -244,8 +244,8 @@ class DigestSum:
 class BaseTable(ABC):
     """What all tables share: their declaration, a part in the digest, and at most one view."""
 
-    HAS_LARGE_ROWS: ClassVar[bool] = False
-    """A row may take 160 KB, so a snapshot puts fewer of them into a chunk."""
+    ROWS_PER_PART_MAX: ClassVar[int | None] = None
+    """Set where rows are large, so that a snapshot puts fewer of them into a chunk."""
     VIEW_IS_WRITTEN: ClassVar[bool] = False
     """A snapshot takes the rows of a view as they are. That spares the large tables `Record.written`."""
 
@@ -412,7 +412,8 @@ def sampled_bytes(table: Table[Any, Any]) -> int:
 
 
 class LargeHistoryTable(HistoryTable[K, R]):
-    HAS_LARGE_ROWS = True
+    ROWS_PER_PART_MAX = 250
+    """A row may take 160 KB, and a chunk must stay readable."""
 
 
 class DeletionTable(LargeHistoryTable[int, Tombstone]):

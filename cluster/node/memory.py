@@ -127,6 +127,8 @@ class MemoryAlarm(ApplyListener):
         """Free the former state. It has reference cycles, and the collector skips what existed at the start."""
         if self._memory is not None and self._has_state:
             self._memory.collect()
+        elif self._memory is not None:
+            self._memory.trim()  # the buffers of the load
         self._has_state, self._records_max = True, None
 
     @override

@@ -123,7 +123,7 @@ def test_keeps_are_measured_in_turns_with_a_cluster_without(environment, tmp_pat
     single, batched = json.loads(subprocess.check_output([*COMMAND, *flags], env=environment, timeout=590))
 
     assert (single["keeps"], single["elections"], single["errors"], batched["errors"]) == (3_000, 0, 0, 0)
-    assert batched["ratio_spread"][0] <= batched["ratio_to_without"] <= batched["ratio_spread"][1]
+    assert batched["ratio_quartiles"][0] <= batched["ratio_to_without"] <= batched["ratio_quartiles"][1]
     assert list(tmp_path.iterdir()) == []
 
 
