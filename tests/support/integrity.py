@@ -16,6 +16,7 @@ from garbagetruck.cluster.machine.model import (
     Revival,
 )
 from garbagetruck.cluster.machine.state import State
+from garbagetruck.cluster.machine.tables import DigestSum
 
 
 def state_of(machine: Machine) -> State:
@@ -89,11 +90,12 @@ def check_records(state: State) -> None:
 
 
 def check_keeps(state: State) -> None:
-    loaded = State().keeps
+    loaded, index = keep_table.KeepTable(DigestSum(), 0), state.keeps._index
     loaded.fill(list(state.keeps.values()))
-    loaded.settle()
     assert (loaded.counts, loaded.weights) == (state.keeps.counts, state.keeps.weights)
-    assert _indexed(loaded) == _indexed(state.keeps), "the index does not follow the blocks"
+    pairs = [(each, block.number) for block in loaded.values() for each in keep_table._fingerprints(block)]
+    assert all(number in index.numbers(each) for each, number in pairs), "the index lacks a fingerprint"
+    assert index is None or len(b"".join(index._buckets)) == len(pairs) * index.PAIR.size, "the index has too many"
     for block in state.keeps.values():
         above, needed = dict(keep_table.FOLDER.iter_unpack(block.folders)), set()
         for folder in {each.folder for each in keep_table.keeps_in(block)}:
@@ -106,11 +108,6 @@ def check_keeps(state: State) -> None:
     assert state.readings.readers == Counter(one for each in state.readings.values() for one in each.fingerprints)
     for table in state.blocked, state.unkeepings:
         assert _counted(table.counts) == Counter(namespace for namespace, _ in table)
-
-
-def _indexed(table):
-    pairs = () if table._index is None else filter(None, table._index._buckets)
-    return sorted(each for bucket in pairs for each in keep_table.BlockIndex.PAIR.iter_unpack(bucket))
 
 
 def check_lease_indexes(state: State) -> None:
