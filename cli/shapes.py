@@ -111,17 +111,15 @@ def _steps(record: Resource | PendingCleanup) -> Fields:
 
 
 def steps(record: Resource | PendingCleanup) -> list[Fields]:
-    """A step's outcome is null until it has ended."""
-    ended = iter(record.step_outcomes)
-    return [
-        _spec(each.cleanup) | {"target": each.target, "done": each.done, "outcome": next(ended, None)}
-        for each in record.steps
-    ]
+    """A step has an `outcome` only once that is known."""
+    ended = iter({"outcome": each} if each else {} for each in record.step_outcomes)
+    return [_spec(each.cleanup) | {"target": each.target, "done": each.done} | next(ended, {}) for each in record.steps]
 
 
 def step_end(step: Mapping[str, Any]) -> str:
     """Say how a step ended, as in ` (already gone)`. Empty if it has not."""
-    return f" ({(step['outcome'] or 'done').replace('_', ' ')})" if step["done"] or step["outcome"] else ""
+    outcome = step.get("outcome", "done" if step["done"] else "")
+    return outcome and f" ({outcome.replace('_', ' ')})"
 
 
 def outcomes(record: Event) -> str:

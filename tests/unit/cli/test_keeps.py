@@ -75,7 +75,7 @@ async def test_i13_each_step_shows_its_outcome(api):
     assert "file:/blob (kept) > file:/row" in await output_of(api, "resource get copy -o wide")
     assert "file:/blob (kept)" in await output_of(api, "resource explain copy")
     steps = (await fields(api, "resource get copy"))["steps"]
-    assert [each["outcome"] for each in steps] == ["kept", None]
+    assert [each.get("outcome", "absent") for each in steps] == ["kept", "absent"]
     await output_of(api, f"lease acquire other --ttl 1ms --cleanup {shlex.quote(json.dumps(steps))}", 1)
     later(api)
     api.gateway.apply(ReportCleanup("default", "copy", claim(api, "copy").token, ReportResult.DONE))
