@@ -229,6 +229,10 @@ class NamespaceNotEmpty(PreconditionFailed):
     """The namespace still has resources or sessions."""
 
 
+class HostInUse(PreconditionFailed):
+    """A worker on another machine, or with another folder, has the same host id."""
+
+
 class NotInGrace(PreconditionFailed):
     """The resource has no cleanup, or its grace is over."""
 
@@ -318,6 +322,7 @@ BY_REASON: Mapping[str, type[GarbageTruckError]] = MappingProxyType(
         "MEMORY_LOW": MemoryLow,
         "NAMESPACE_NOT_EMPTY": NamespaceNotEmpty,
         "NOT_IN_GRACE": NotInGrace,
+        "HOST_IN_USE": HostInUse,
         "FEATURE_NOT_BUILT": FeatureNotBuilt,
         "EVENT_INDEX_TOO_OLD": EventsLost,
         "UNAUTHENTICATED": Unauthenticated,

@@ -31,6 +31,18 @@ class ArchiveFacts:
     """Whether the storage cannot be used at present."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HandlerFacts:
+    """One of the leader's handlers. The fields are those of `Handler` in cleanup.proto."""
+
+    name: str
+    kind: str
+    waiting: int = 0
+    waiting_for_worker: int = 0
+    worker_count: int = 0
+    absent_host_count: int = 0
+
+
 @dataclass(frozen=True, slots=True)
 class NodeStatus:
     """What a node reports about itself at one moment."""
@@ -66,8 +78,14 @@ class NodeStatus:
     """The node's memory alarm is on."""
     access: AccessFacts | None = None
     """None on a node without grants and certificates."""
+    absent_workers: tuple[tuple[str, int], ...] = ()
+    """On the leader: (handler, waiting cleanups that have no worker) for each handler with any, sorted by name."""
+    handlers_problem: str = ""
+    """Why the node has not taken the latest change of its handlers, as a sentence."""
 
     # The rest is not sent to peers.
+    handlers: tuple[HandlerFacts, ...] = ()
+    """Empty unless the node leads."""
     memory_bytes: int = 0
     """The resident memory of the process."""
     memory_limit_bytes: int = 0

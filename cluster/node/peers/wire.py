@@ -166,6 +166,8 @@ class StatusResponse(msgspec.Struct, frozen=True, array_like=True, tag="so"):
     disabled_handlers: tuple[tuple[str, str], ...] = ()
     memory_low: bool = False
     access: AccessFacts | None = None
+    absent_workers: tuple[tuple[str, int], ...] = ()
+    handlers_problem: str = ""
 
     @classmethod
     def of(cls, request_id: int, status: NodeStatus, places: tuple[WireAddresses, ...], *, is_second: bool) -> Self:

@@ -1034,3 +1034,192 @@ class PreviewResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PreviewResponse: _TypeAlias = PreviewResponse  # noqa: Y015
+
+@_typing.final
+class ListHandlersRequest(_message.Message):
+    """Takes no arguments."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListHandlersRequest: _TypeAlias = ListHandlersRequest  # noqa: Y015
+
+@_typing.final
+class ListHandlersResponse(_message.Message):
+    """The handlers of the leader."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    HANDLERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> _header_pb2.ResponseHeader:
+        """Where the answer comes from."""
+
+    @_builtins.property
+    def handlers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Handler]:
+        """By name. It includes those that cleanups wait for and the leader lacks."""
+
+    def __init__(
+        self,
+        *,
+        header: _header_pb2.ResponseHeader | None = ...,
+        handlers: _abc.Iterable[Global___Handler] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["handlers", b"handlers", "header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListHandlersResponse: _TypeAlias = ListHandlersResponse  # noqa: Y015
+
+@_typing.final
+class Handler(_message.Message):
+    """A handler, as the leader has it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    PER_HOST_FIELD_NUMBER: _builtins.int
+    DISABLED_BECAUSE_FIELD_NUMBER: _builtins.int
+    BREAKER_OPEN_FIELD_NUMBER: _builtins.int
+    WAITING_FIELD_NUMBER: _builtins.int
+    WAITING_FOR_WORKER_FIELD_NUMBER: _builtins.int
+    RUNNING_FIELD_NUMBER: _builtins.int
+    WORKER_COUNT_FIELD_NUMBER: _builtins.int
+    WORKERS_FIELD_NUMBER: _builtins.int
+    ABSENT_HOST_COUNT_FIELD_NUMBER: _builtins.int
+    ABSENT_HOSTS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """What leases call it."""
+    kind: _builtins.str
+    """Such as "file" or "worker". Empty: the leader lacks it."""
+    per_host: _builtins.bool
+    """Whether a lease also gives `host`."""
+    disabled_because: _builtins.str
+    """Why it is disabled. Empty: it is not."""
+    breaker_open: _builtins.bool
+    """Whether its circuit breaker is open."""
+    waiting: _builtins.int
+    """How many of its cleanups are due and not held, whether paused or not."""
+    waiting_for_worker: _builtins.int
+    """How many of those have no worker."""
+    running: _builtins.int
+    """How many attempts run now."""
+    worker_count: _builtins.int
+    """How many workers are connected."""
+    absent_host_count: _builtins.int
+    """How many hosts have waiting cleanups and no worker."""
+    @_builtins.property
+    def workers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Worker]:
+        """The first 1,000 of them, by name."""
+
+    @_builtins.property
+    def absent_hosts(self) -> _containers.RepeatedCompositeFieldContainer[Global___AbsentHost]:
+        """The 100 of them with the most cleanups."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        kind: _builtins.str = ...,
+        per_host: _builtins.bool = ...,
+        disabled_because: _builtins.str = ...,
+        breaker_open: _builtins.bool = ...,
+        waiting: _builtins.int = ...,
+        waiting_for_worker: _builtins.int = ...,
+        running: _builtins.int = ...,
+        worker_count: _builtins.int = ...,
+        workers: _abc.Iterable[Global___Worker] | None = ...,
+        absent_host_count: _builtins.int = ...,
+        absent_hosts: _abc.Iterable[Global___AbsentHost] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_host_count", b"absent_host_count", "absent_hosts", b"absent_hosts", "breaker_open", b"breaker_open", "disabled_because", b"disabled_because", "kind", b"kind", "name", b"name", "per_host", b"per_host", "running", b"running", "waiting", b"waiting", "waiting_for_worker", b"waiting_for_worker", "worker_count", b"worker_count", "workers", b"workers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Handler: _TypeAlias = Handler  # noqa: Y015
+
+@_typing.final
+class Worker(_message.Message):
+    """A connected worker."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    HOST_FIELD_NUMBER: _builtins.int
+    GRANT_FIELD_NUMBER: _builtins.int
+    CONCURRENCY_FIELD_NUMBER: _builtins.int
+    RUNNING_FIELD_NUMBER: _builtins.int
+    FENCES_FIELD_NUMBER: _builtins.int
+    CONTESTED_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """What it calls itself."""
+    host: _builtins.str
+    """The id of its host. Empty: its handler is not `per_host`."""
+    grant: _builtins.str
+    """The grant that it has. Empty: access is not checked."""
+    concurrency: _builtins.int
+    """How many tasks it runs at once."""
+    running: _builtins.int
+    """How many it has now."""
+    fences: _builtins.bool
+    """Whether it fences."""
+    contested: _builtins.bool
+    """Whether another machine uses the same host id. The worker then gets no tasks."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        host: _builtins.str = ...,
+        grant: _builtins.str = ...,
+        concurrency: _builtins.int = ...,
+        running: _builtins.int = ...,
+        fences: _builtins.bool = ...,
+        contested: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["concurrency", b"concurrency", "contested", b"contested", "fences", b"fences", "grant", b"grant", "host", b"host", "name", b"name", "running", b"running"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Worker: _TypeAlias = Worker  # noqa: Y015
+
+@_typing.final
+class AbsentHost(_message.Message):
+    """A host without a worker."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HOST_FIELD_NUMBER: _builtins.int
+    WAITING_FIELD_NUMBER: _builtins.int
+    host: _builtins.str
+    """Its id."""
+    waiting: _builtins.int
+    """How many cleanups wait for it."""
+    def __init__(
+        self,
+        *,
+        host: _builtins.str = ...,
+        waiting: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["host", b"host", "waiting", b"waiting"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AbsentHost: _TypeAlias = AbsentHost  # noqa: Y015

@@ -90,6 +90,11 @@ class CleanupServiceStub:
                 request_serializer=garbagetruck_dot_v1_dot_cleanup__pb2.PreviewRequest.SerializeToString,
                 response_deserializer=garbagetruck_dot_v1_dot_cleanup__pb2.PreviewResponse.FromString,
                 _registered_method=True)
+        self.ListHandlers = channel.unary_unary(
+                '/garbagetruck.v1.CleanupService/ListHandlers',
+                request_serializer=garbagetruck_dot_v1_dot_cleanup__pb2.ListHandlersRequest.SerializeToString,
+                response_deserializer=garbagetruck_dot_v1_dot_cleanup__pb2.ListHandlersResponse.FromString,
+                _registered_method=True)
 
 
 class CleanupServiceServicer:
@@ -205,6 +210,16 @@ class CleanupServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListHandlers(self, request, context):
+        """Lists the leader's handlers with their workers, and what waits for them. A grant for a part of the cluster sees only
+        the name, `kind` and `per_host` of the handlers that it may use.
+
+        Errors: FAILED_PRECONDITION (FEATURE_NOT_ENABLED).
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_CleanupServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -262,6 +277,11 @@ def add_CleanupServiceServicer_to_server(servicer, server):
                     servicer.Preview,
                     request_deserializer=garbagetruck_dot_v1_dot_cleanup__pb2.PreviewRequest.FromString,
                     response_serializer=garbagetruck_dot_v1_dot_cleanup__pb2.PreviewResponse.SerializeToString,
+            ),
+            'ListHandlers': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListHandlers,
+                    request_deserializer=garbagetruck_dot_v1_dot_cleanup__pb2.ListHandlersRequest.FromString,
+                    response_serializer=garbagetruck_dot_v1_dot_cleanup__pb2.ListHandlersResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -562,6 +582,33 @@ class CleanupService:
             '/garbagetruck.v1.CleanupService/Preview',
             garbagetruck_dot_v1_dot_cleanup__pb2.PreviewRequest.SerializeToString,
             garbagetruck_dot_v1_dot_cleanup__pb2.PreviewResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListHandlers(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/garbagetruck.v1.CleanupService/ListHandlers',
+            garbagetruck_dot_v1_dot_cleanup__pb2.ListHandlersRequest.SerializeToString,
+            garbagetruck_dot_v1_dot_cleanup__pb2.ListHandlersResponse.FromString,
             options,
             channel_credentials,
             insecure,

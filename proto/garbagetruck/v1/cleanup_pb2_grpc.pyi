@@ -81,6 +81,12 @@ class CleanupServiceStub:
 
     Errors: INVALID_ARGUMENT (within_ms, page_size, page_token), NOT_FOUND (NAMESPACE_NOT_FOUND).
     """
+    ListHandlers: _aio.UnaryUnaryMultiCallable[_cleanup_pb2.ListHandlersRequest, _cleanup_pb2.ListHandlersResponse]
+    """Lists the leader's handlers with their workers, and what waits for them. A grant for a part of the cluster sees only
+    the name, `kind` and `per_host` of the handlers that it may use.
+
+    Errors: FAILED_PRECONDITION (FEATURE_NOT_ENABLED).
+    """
 
 class CleanupServiceServicer(metaclass=_abc_1.ABCMeta):
     """Shows and steers cleanups. A cleanup has no id of its own: it is keyed by the name of its resource."""
@@ -214,6 +220,18 @@ class CleanupServiceServicer(metaclass=_abc_1.ABCMeta):
         even empty, before the last.
 
         Errors: INVALID_ARGUMENT (within_ms, page_size, page_token), NOT_FOUND (NAMESPACE_NOT_FOUND).
+        """
+
+    @_abc_1.abstractmethod
+    def ListHandlers(
+        self,
+        request: _cleanup_pb2.ListHandlersRequest,
+        context: _aio.ServicerContext[_cleanup_pb2.ListHandlersRequest, _abc.Awaitable[_cleanup_pb2.ListHandlersResponse]],
+    ) -> _abc.Awaitable[_cleanup_pb2.ListHandlersResponse]:
+        """Lists the leader's handlers with their workers, and what waits for them. A grant for a part of the cluster sees only
+        the name, `kind` and `per_host` of the handlers that it may use.
+
+        Errors: FAILED_PRECONDITION (FEATURE_NOT_ENABLED).
         """
 
 def add_CleanupServiceServicer_to_server(servicer: CleanupServiceServicer, server: _aio.Server) -> None: ...

@@ -297,7 +297,7 @@ class CleanupNotice(_message.Message):
     ENDS_WALL_MS_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """"paused", "restored", "fleet_brake", "brake", "breaker", "unknown_handler", "handler_disabled", "dead_letter",
-    "not_yet", "contains_kept" or "finds_nothing". Later versions may add words.
+    "no_worker", "not_yet", "contains_kept" or "finds_nothing". Later versions may add words.
     """
     description: _builtins.str
     """What and why, for people."""

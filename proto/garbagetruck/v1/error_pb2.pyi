@@ -205,6 +205,10 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """FAILED_PRECONDITION: the namespace still has resources or sessions."""
     ERROR_REASON_NOT_IN_GRACE: _ErrorReason.ValueType  # 89
     """FAILED_PRECONDITION: the resource has no cleanup, or its grace is over."""
+    ERROR_REASON_HOST_IN_USE: _ErrorReason.ValueType  # 90
+    """FAILED_PRECONDITION: a worker on another machine, or with another folder, has the same host id. After a reboot, that
+    ends within 15 s.
+    """
 
 class ErrorReason(_ErrorReason, metaclass=_ErrorReasonEnumTypeWrapper):
     """Every value of google.rpc.ErrorInfo.reason that this API uses; on the wire without the prefix `ERROR_REASON_`.
@@ -393,6 +397,10 @@ ERROR_REASON_NAMESPACE_NOT_EMPTY: ErrorReason.ValueType  # 88
 """FAILED_PRECONDITION: the namespace still has resources or sessions."""
 ERROR_REASON_NOT_IN_GRACE: ErrorReason.ValueType  # 89
 """FAILED_PRECONDITION: the resource has no cleanup, or its grace is over."""
+ERROR_REASON_HOST_IN_USE: ErrorReason.ValueType  # 90
+"""FAILED_PRECONDITION: a worker on another machine, or with another folder, has the same host id. After a reboot, that
+ends within 15 s.
+"""
 Global___ErrorReason: _TypeAlias = ErrorReason  # noqa: Y015
 
 @_typing.final

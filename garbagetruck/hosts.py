@@ -1,0 +1,72 @@
+"""The id of a host, as leases and workers name it for a handler with `per_host`.
+
+A host's name may be given to a new machine with an empty disk, whose worker would find every file "already gone". So the
+id is random, and is stored in the root folder that it stands for. The functions block.
+"""
+
+import os
+import re
+import secrets
+import socket
+from contextlib import suppress
+from pathlib import Path
+
+from garbagetruck.files import create_file, sync_folder
+
+HOST_FILE = ".garbagetruck-host"
+HOST_FORM = re.compile(r"[a-z0-9][a-z0-9-]{0,39}-[0-9a-f]{16}")
+"""The name that the machine had when the id was drawn, for people, and 64 random bits."""
+BOOT_ID = "/proc/sys/kernel/random/boot_id"
+_FILE_BYTES_MAX = 256
+
+
+class HostError(ValueError):
+    """A folder gives no host id. The message names the folder and the remedy."""
+
+
+def host_id(root: str | os.PathLike[str]) -> str:
+    """Read the id that a worker has stored in its root. Raises `HostError`."""
+    path = Path(root, HOST_FILE)
+    try:
+        with path.open("rb") as file:
+            found = file.read(_FILE_BYTES_MAX).decode("utf-8-sig", "replace").strip()
+    except FileNotFoundError:
+        remedy = "name the folder that the worker has as its root, and start that worker once"
+        raise HostError(f"{os.fspath(root)} has no host id; {remedy}") from None
+    except OSError as error:
+        raise HostError(f"{path} cannot be read: {error.strerror}; make it readable for this user") from error
+    if not HOST_FORM.fullmatch(found):
+        raise HostError(
+            f"{path} holds no host id; put back the id that `garbagetruck handler list` shows for this host"
+        )
+    return found
+
+
+def ensure_host_id(root: str | os.PathLike[str]) -> str:
+    """Read the id of a root, and draw one first if it has none. For workers. Raises `HostError`."""
+    path = Path(root, HOST_FILE)
+    if not os.path.lexists(path):
+        name = re.sub(r"[^a-z0-9]+", "-", socket.gethostname().partition(".")[0].lower()).strip("-")[:40] or "host"
+        drawn = f"{name}-{secrets.token_hex(8)}"
+        whole = path.with_name(f"{HOST_FILE}-{drawn}")
+        try:
+            create_file(whole, f"{drawn}\n")
+            whole.chmod(0o644)  # applications of other users read it
+            with suppress(FileExistsError):  # another worker was faster
+                os.link(whole, path)
+            whole.unlink()
+            sync_folder(path.parent)
+        except OSError as error:
+            remedy = "create the folder, and let this user write to it"
+            raise HostError(f"no host id can be stored in {os.fspath(root)}: {error.strerror}; {remedy}") from error
+    return host_id(root)
+
+
+def machine_of(root: str | os.PathLike[str]) -> str:
+    """Text that tells a root from a copy with the same id, on this machine or another. Raises `OSError`."""
+    folder = Path(root).stat()
+    try:
+        boot = Path(BOOT_ID).read_text(encoding="ascii").strip()
+    except OSError:
+        boot = socket.gethostname()[:64]
+    return f"{boot}:{folder.st_dev}:{folder.st_ino}"
