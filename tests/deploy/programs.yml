@@ -4,4 +4,7 @@ channels:
   - nodefaults
 dependencies:
   - docker-compose=5.5.1   # only reads the file, and needs no engine
+  - etcd=3.4.16            # of the control plane (control_plane.py)
+  - kubernetes-client=1.34.3
   - kubernetes-helm=4.2.0
+  - kubernetes-server=1.34.3
