@@ -10,6 +10,7 @@ from garbagetruck.client.errors import (
     DeadlineExceeded,
     EventsLost,
     GarbageTruckError,
+    HostInUse,
     InvalidArgument,
     LeaseEnded,
     LeaseLost,
@@ -31,6 +32,7 @@ from garbagetruck.client.errors import (
 )
 from garbagetruck.client.lease import Lease, Lost
 from garbagetruck.client.overview import (
+    AbsentHost,
     AccessStatus,
     Bounds,
     Brake,
@@ -42,6 +44,7 @@ from garbagetruck.client.overview import (
     Expiry,
     Grant,
     GrantsCheck,
+    Handler,
     Identity,
     KeepStatus,
     Limits,
@@ -53,6 +56,7 @@ from garbagetruck.client.overview import (
     Notice,
     Refusals,
     Usage,
+    Worker,
 )
 from garbagetruck.client.records import (
     Claim,
@@ -75,10 +79,13 @@ from garbagetruck.client.session import Session
 from garbagetruck.client.snapshots import Snapshot, SnapshotCheck
 from garbagetruck.client.story import Obstacle, Story
 from garbagetruck.client.sync import SyncLease, SyncSession, SyncTruck, connect_sync
+from garbagetruck.client.tasks import Task
 from garbagetruck.client.truck import Truck, connect
 from garbagetruck.client.world import World, real_world
+from garbagetruck.hosts import HostError, host_id
 
 __all__ = [
+    "AbsentHost",
     "AccessStatus",
     "Bounds",
     "Brake",
@@ -98,8 +105,11 @@ __all__ = [
     "GarbageTruckError",
     "Grant",
     "GrantsCheck",
+    "Handler",
     "Hold",
     "Holder",
+    "HostError",
+    "HostInUse",
     "Identity",
     "InvalidArgument",
     "KeepStatus",
@@ -146,14 +156,17 @@ __all__ = [
     "SyncTruck",
     "TargetInUse",
     "TargetOverlaps",
+    "Task",
     "Tls",
     "Truck",
     "Unauthenticated",
     "Unavailable",
     "Usage",
     "Verdict",
+    "Worker",
     "World",
     "connect",
     "connect_sync",
+    "host_id",
     "real_world",
 ]

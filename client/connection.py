@@ -14,6 +14,7 @@ import asyncio
 import random
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import aclosing, contextmanager
+from copy import copy
 from dataclasses import dataclass
 from traceback import clear_frames
 from types import TracebackType
@@ -268,6 +269,7 @@ class Connection:
         self, addresses: Sequence[str], world: World, credentials: Credentials, *, prefer_leader: bool
     ) -> None:
         refuse_if_forked()
+        self._addresses = addresses
         self._endpoints = Endpoints(addresses, world, credentials)
         self._credentials = credentials
         self._portal = Portal(self._endpoints) if world.own_thread else None
@@ -277,7 +279,11 @@ class Connection:
         self.feature_level: int | None = None
         """The cluster's, by the latest answer. None before the first one."""
         self.closers: set[Callable[[], Awaitable[object]]] = set()
-        """What has to end before the connection does: open sessions, and their releases under way."""
+        """What has to end before the connection does: open sessions, their releases under way, and workers."""
+
+    def sibling(self) -> "Connection":
+        """Make another connection to the same cluster, with its own channels and its own choice of node."""
+        return Connection(self._addresses, self._world, copy(self._credentials), prefer_leader=self._prefer_leader)
 
     async def __aenter__(self) -> Self:
         async def open_endpoints() -> None:
@@ -305,7 +311,7 @@ class Connection:
 
     async def _close(self) -> None:
         try:
-            await asyncio.gather(*(close() for close in self.closers))
+            await asyncio.gather(*(close() for close in self.closers.copy()))
         finally:
             await self._endpoints.close()
 
@@ -410,6 +416,31 @@ class Connection:
         if late is not None and not self._latest.precludes(incarnation_of_answer(late[0])):
             return _answer(*late, attempts)
         raise final_error(last, unknown=mutates and attempts.uncertain_since_ns is not None)
+
+    async def poll(self, select: Unary[RequestT, ResponseT], request: RequestT, *, within_s: float) -> ResponseT:
+        """Make one attempt at a call that the node may hold for nearly `within_s` seconds.
+
+        Any error selects the next node. The caller retries, with a request that is up to date.
+        """
+
+        async def send() -> ResponseT:
+            endpoint = self._endpoints.current
+            try:
+                if not endpoint.is_connected():  # a frozen node must not get all the time
+                    await self._connect(endpoint, min(within_s, ATTEMPT_S_MAX))
+                message = await self._attempt(endpoint, select, request, within_s)
+                error: GarbageTruckError | None = self._error_if_superseded(endpoint, incarnation_of_answer(message))
+                if error is None:
+                    return message
+            except grpc.aio.AioRpcError as failure:
+                error = self._explained(error_of_call(failure))
+            self._move_on(endpoint, error, CallBackoff(self._world.random), 1)
+            if error.reason in BY_GRANTS:
+                self._endpoints.retire(endpoint)
+            raise error
+
+        with _errors_without_channels():
+            return await self.run(send())
 
     async def stream(
         self,

@@ -26,6 +26,7 @@ from garbagetruck.v1 import (
     namespace_pb2_grpc,
     resource_pb2_grpc,
     session_pb2_grpc,
+    worker_pb2_grpc,
 )
 
 ENDPOINTS_MAX = 32
@@ -79,6 +80,7 @@ class Stubs:
         self.namespace = namespace_pb2_grpc.NamespaceServiceStub(channel)
         self.event = event_pb2_grpc.EventServiceStub(channel)
         self.access = access_pb2_grpc.AccessServiceStub(channel)
+        self.worker = worker_pb2_grpc.WorkerServiceStub(channel)
 
 
 @dataclass(frozen=True, slots=True)

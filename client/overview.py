@@ -373,3 +373,50 @@ class Event:
     """Of "cleanup_done", while the record of deletions has it."""
     step_outcomes: tuple[CleanupOutcome, ...] = ()
     """Of "cleanup_done" and "resource_forgotten": how each cleanup ended. Empty for a single one that was not kept."""
+
+
+@dataclass(frozen=True, slots=True)
+class Worker:
+    """A connected worker."""
+
+    name: str
+    host: str
+    """The id of its host. Empty: its handler is not `per_host`."""
+    grant: str
+    """Empty: access is not checked."""
+    concurrency: int
+    running: int
+    fences: bool
+    contested: bool
+    """Whether another machine uses the same host id. The worker then gets no tasks."""
+
+
+@dataclass(frozen=True, slots=True)
+class AbsentHost:
+    """A host that has waiting cleanups and no worker."""
+
+    host: str
+    waiting: int
+
+
+@dataclass(frozen=True, slots=True)
+class Handler:
+    """A handler, as the leader has it."""
+
+    name: str
+    kind: str
+    """Such as "file" or "worker". Empty: the leader lacks it."""
+    per_host: bool
+    disabled_because: str
+    """Empty: it is not disabled."""
+    breaker_open: bool
+    waiting: int
+    """How many of its cleanups are due and not held, whether paused or not."""
+    waiting_for_worker: int
+    running: int
+    worker_count: int
+    workers: tuple[Worker, ...]
+    """The first 1,000, by name."""
+    absent_host_count: int
+    absent_hosts: tuple[AbsentHost, ...]
+    """The 100 with the most cleanups."""

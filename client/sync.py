@@ -15,6 +15,7 @@ from typing_extensions import override
 from garbagetruck.client.caller import Listing, Page, hiding
 from garbagetruck.client.credentials import Tls, Token
 from garbagetruck.client.errors import GarbageTruckError
+from garbagetruck.client.foreground import in_foreground
 from garbagetruck.client.lease import HeldLease, Lease, Lost
 from garbagetruck.client.leases import One
 from garbagetruck.client.portal import (
@@ -272,6 +273,8 @@ class SyncTruck(SyncWrapper[Truck]):
     list_holders = plain_as(Truck.list_holders, _records)
     list_events = plain_as(Truck.list_events, _records)
     session = plain_as(Truck.session, lambda portal, session: SyncSessionContext(portal, session, SyncSession))
+    work = in_foreground(Truck.work)
+    handlers = blocking(Truck.handlers)
     status = blocking(Truck.status)
     members = blocking(Truck.members)
     add_member = blocking(Truck.add_member)

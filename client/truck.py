@@ -5,7 +5,7 @@ A truck opens its connection on entering and closes it on leaving. The result of
 
 import asyncio
 import os
-from collections.abc import AsyncGenerator, Collection, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from contextlib import aclosing
 from types import TracebackType
 from typing import Self
@@ -22,14 +22,16 @@ from garbagetruck.client.credentials import Credentials, Tls, Token
 from garbagetruck.client.endpoints import addresses_of
 from garbagetruck.client.errors import DeadlineExceeded, EventsLost, OutcomeUnknown, Unavailable
 from garbagetruck.client.leases import Leases
-from garbagetruck.client.overview import ClusterStatus, Event, Member
+from garbagetruck.client.overview import ClusterStatus, Event, Handler, Member
 from garbagetruck.client.records import Duration
 from garbagetruck.client.services import Access, Cleanups, Namespaces, Resources, Sessions
 from garbagetruck.client.session import Session
 from garbagetruck.client.snapshots import Snapshots
+from garbagetruck.client.tasks import Function
 from garbagetruck.client.translate import cluster_status, event_type_value, record_of, records_of
+from garbagetruck.client.worker import CONCURRENCY_DEFAULT, Offer, work
 from garbagetruck.client.world import World, real_world
-from garbagetruck.v1 import cluster_pb2, event_pb2
+from garbagetruck.v1 import cleanup_pb2, cluster_pb2, event_pb2
 
 ENDPOINTS_DEFAULT = "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103"
 TIMEOUT_S_DEFAULT = 5.0
@@ -76,6 +78,53 @@ class Truck(Leases, Openable):
         that is cut off alone can lose its thing while in doubt.
         """
         return Session(self._caller, self, holder=holder, ttl=seconds(ttl, "ttl"), resume=resume)
+
+    async def work(
+        self,
+        handler: str,
+        function: Function,
+        *,
+        observe: Function | None = None,
+        concurrency: int = CONCURRENCY_DEFAULT,
+        root: str | os.PathLike[str] | None = None,
+        fences: bool = False,
+        name: str = "",
+        on_ready: Callable[[], object] | None = None,
+    ) -> None:
+        """Run the cleanups of a handler of the kind `worker`, until this is cancelled or the client is closed.
+
+        `function(task)` deletes `task.path`. Returning means deleted, but 0 and False mean that nothing was there. An
+        exception is a failure that is retried; `Task` has the other ends. A synchronous function runs on a thread. An
+        asynchronous one, and an awaitable that a function returns, run on this loop and are cancelled at the deadline.
+        `observe(task)` runs before the claim, and returns the target's id for `task.identity`; None if it is not there.
+        `root`: for a handler with `per_host`, the folder that stores this host's id. `fences`: the function spares a
+        target that was re-created, however late it runs, so no embargo is needed. `name`: for `handlers`; by default
+        the host's name and the process id. `on_ready()` is called once, when the leader has accepted the worker.
+
+        It outlives outages, and lets running functions end before it does. Raises a `Refused` at the first contact,
+        `HostInUse`, and `HostError` if `root` has no usable id or loses it.
+        """
+        offer = Offer(
+            handler=handler,
+            function=function,
+            observe=observe,
+            concurrency=concurrency,
+            root=root,
+            fences=fences,
+            name=name,
+            on_ready=on_ready,
+        )
+        await work(self._caller.connection, offer)
+
+    async def handlers(self, *, timeout: float | None = None) -> tuple[Handler, ...]:
+        """The leader's handlers by name, with their workers and what waits for them.
+
+        A grant for a part of the cluster sees only `name`, `kind` and `per_host` of the handlers that it may use.
+        """
+        answer = await self._caller.read(
+            lambda stubs: stubs.cleanup.ListHandlers, timeout, cleanup_pb2.ListHandlersRequest
+        )
+        return records_of(Handler, answer.message.handlers)
 
     async def status(self, *, timeout: float | None = None) -> ClusterStatus:
         """The cluster at a glance, as the asked node sees it, also when there is no leader."""

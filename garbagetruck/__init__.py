@@ -21,6 +21,8 @@ if TYPE_CHECKING:
         DeadlineExceeded,
         EventsLost,
         GarbageTruckError,
+        HostError,
+        HostInUse,
         InvalidArgument,
         Lease,
         LeaseEnded,
@@ -43,12 +45,14 @@ if TYPE_CHECKING:
         SyncTruck,
         TargetInUse,
         TargetOverlaps,
+        Task,
         Tls,
         Truck,
         Unauthenticated,
         Unavailable,
         connect,
         connect_sync,
+        host_id,
     )
 
 __all__ = [
@@ -57,6 +61,8 @@ __all__ = [
     "DeadlineExceeded",
     "EventsLost",
     "GarbageTruckError",
+    "HostError",
+    "HostInUse",
     "InvalidArgument",
     "Lease",
     "LeaseEnded",
@@ -79,6 +85,7 @@ __all__ = [
     "SyncTruck",
     "TargetInUse",
     "TargetOverlaps",
+    "Task",
     "Tls",
     "Truck",
     "Unauthenticated",
@@ -86,6 +93,7 @@ __all__ = [
     "__version__",
     "connect",
     "connect_sync",
+    "host_id",
 ]
 
 __version__ = "0.3.0"

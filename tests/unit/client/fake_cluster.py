@@ -28,9 +28,20 @@ from garbagetruck.v1 import (
     namespace_pb2,
     resource_pb2,
     session_pb2,
+    worker_pb2,
 )
 
-FILES = (access_pb2, cleanup_pb2, cluster_pb2, event_pb2, lease_pb2, namespace_pb2, resource_pb2, session_pb2)
+FILES = (
+    access_pb2,
+    cleanup_pb2,
+    cluster_pb2,
+    event_pb2,
+    lease_pb2,
+    namespace_pb2,
+    resource_pb2,
+    session_pb2,
+    worker_pb2,
+)
 
 Handler = Callable[[Any, Any], Awaitable[Message]]
 Answer = Any

@@ -1,0 +1,264 @@
+"""A worker's task as the application sees it, and how the application's functions are called for it.
+
+- No function starts after its task's deadline, and an asynchronous one is cancelled then.
+- Only a function that has run to its end can report a deletion.
+- Whatever a function returns or raises becomes an answer that the API accepts.
+
+This module sends nothing: `worker` has the protocol.
+"""
+
+import asyncio
+import inspect
+import logging
+import threading
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
+from contextlib import suppress
+from contextvars import copy_context
+from dataclasses import dataclass, field
+from functools import partial
+from queue import SimpleQueue
+from typing import TypeVar
+from uuid import UUID
+
+from garbagetruck.client.caller import hiding
+from garbagetruck.client.records import Duration
+from garbagetruck.client.translate import milliseconds
+from garbagetruck.v1 import worker_pb2
+from garbagetruck.v1.worker_pb2 import TaskAnswer
+
+T = TypeVar("T")
+
+TEXT_CHARACTERS_MAX = 512
+"""Of an identity, and of a reason. A longer reason is cut."""
+
+logger = logging.getLogger(__name__)
+
+
+@hiding("answer", "clock")
+@dataclass(slots=True, eq=False, kw_only=True)
+class Task:
+    """One thing to delete, or to observe before that.
+
+    The methods after `may_proceed` record how the task ends, in place of what the function returns. The last one that
+    was called counts, unless the function then raises. Any thread may call them.
+    """
+
+    path: str
+    """What to delete, as the lease named it. It may hold any syntax, so pass it on as a value."""
+    namespace: str = ""
+    resource: str = ""
+    generation: int = 0
+    identity: str | None = None
+    """What `observe` returned before the claim; empty if nothing was there. None without `observe`, and within it."""
+    fencing_token: int = 0
+    """The claim's token. Whatever bears a higher one was made later, and must survive. 0 in `observe`."""
+    idempotency_key: str = ""
+    """The same for all attempts at this cleanup. Empty in `observe`, like `attempt` and `cluster_id`."""
+    attempt: int = 0
+    cluster_id: str = ""
+    clock: Callable[[], float] = field(default=lambda: float("inf"), repr=False)
+    """Gives the seconds until the deadline."""
+    answer: TaskAnswer | None = field(default=None, repr=False)
+    """What was recorded."""
+
+    @property
+    def remaining(self) -> float:
+        """The seconds in which a deletion may still start."""
+        return max(0.0, self.clock())
+
+    def may_proceed(self) -> bool:
+        """Whether a deletion may still start. A function that takes long asks before each one."""
+        return self.remaining > 0
+
+    def already_gone(self) -> None:
+        """Nothing was there."""
+        self.answer = _answer(worker_pb2.TASK_OUTCOME_ALREADY_GONE)
+
+    def accepted(self, because: str = "", again_in: Duration = 0) -> None:
+        """The deletion was started and goes on elsewhere. The task comes again, and no attempt is used up."""
+        self.answer = _answer(worker_pb2.TASK_OUTCOME_ACCEPTED, because, again_in)
+
+    def goes_on(self) -> None:
+        """A part is deleted. The task comes again at once, and no attempt is used up."""
+        self.answer = _answer(worker_pb2.TASK_OUTCOME_GOES_ON)
+
+    def not_yet(self, because: str, again_in: Duration = 0) -> None:
+        """The target must not be deleted now, and nothing was touched. The resource can still be leased."""
+        self.answer = _answer(worker_pb2.TASK_OUTCOME_NOT_YET, because, again_in)
+
+    def keep(self, because: str) -> None:
+        """The application has made the resource permanent, and nothing was touched. None of its cleanups runs."""
+        self.answer = _answer(worker_pb2.TASK_OUTCOME_KEEP, because)
+
+    def failed(
+        self,
+        why: str,
+        retry: bool = True,
+        *,
+        again_in: Duration = 0,
+        of_target: bool = False,
+        untouched: bool = False,
+    ) -> None:
+        """The target is still there, or nobody knows. Without `retry` the cleanup becomes a dead letter at once.
+
+        `of_target`: the failure concerns this target alone, so it opens no circuit breaker. `untouched`: it is certain
+        that this attempt has deleted nothing and never will, so the resource can be leased again.
+        """
+        outcome = worker_pb2.TASK_OUTCOME_FAILED if retry else worker_pb2.TASK_OUTCOME_FAILED_PERMANENTLY
+        answer = _answer(outcome, why, again_in)
+        answer.of_target, answer.untouched = of_target, untouched
+        self.answer = answer
+
+
+Function = Callable[[Task], object]
+"""Takes a task, synchronously or asynchronously."""
+
+
+def failure(why: str) -> TaskAnswer:
+    return _answer(worker_pb2.TASK_OUTCOME_FAILED, why)
+
+
+def not_started() -> TaskAnswer:
+    return _answer(worker_pb2.TASK_OUTCOME_NOT_STARTED)
+
+
+def _answer(outcome: worker_pb2.TaskOutcome.ValueType, reason: object = "", again_in: Duration = 0) -> TaskAnswer:
+    text = "".join(each if each.isprintable() else " " for each in str(reason)[:TEXT_CHARACTERS_MAX])
+    return TaskAnswer(outcome=outcome, reason=text.strip(), retry_after_ms=max(0, milliseconds(again_in, "again_in")))
+
+
+# -- Calling a function ------------------------------------------------------------------------------------------------
+
+
+class Threads:
+    """Runs blocking calls on as many threads as there are calls at once, and reuses them. It belongs to one loop.
+
+    `ThreadPoolExecutor` refuses work once the main thread has ended, and a call that hangs keeps the program alive.
+    """
+
+    def __init__(self) -> None:
+        self._calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        self._idle = threading.Semaphore(0)
+        self._count = 0
+
+    async def run(self, call: Callable[[], T]) -> T:
+        ended: Future[T] = Future()
+        if not self._idle.acquire(blocking=False):
+            threading.Thread(target=self._serve, name="garbagetruck-function", daemon=True).start()
+            self._count += 1
+        self._calls.put(partial(self._call, partial(copy_context().run, call), ended))
+        return await asyncio.wrap_future(ended)
+
+    def close(self) -> None:
+        """Let each thread end after its call."""
+        for _ in range(self._count):
+            self._calls.put(None)
+
+    def _serve(self) -> None:
+        while (call := self._calls.get()) is not None:
+            call()
+
+    def _call(self, call: Callable[[], T], ended: Future[T]) -> None:
+        if not ended.set_running_or_notify_cancel():
+            self._idle.release()
+            return
+        try:
+            report = partial(ended.set_result, call())
+        except BaseException as error:  # noqa: BLE001  # the caller gets it
+            report = partial(ended.set_exception, error)
+        self._idle.release()
+        report()
+
+
+class _TooLate(Exception):
+    """The deadline passed before the function could start."""
+
+
+async def observe_with(function: Function, threads: Threads, task: Task) -> TaskAnswer:
+    """Call `observe`, and return its answer."""
+    return await _answer_of(function, threads, task, _observed)
+
+
+async def clean_with(function: Function, threads: Threads, task: Task) -> TaskAnswer:
+    """Call the function that deletes, and return its answer. A function that blocks is awaited past its deadline."""
+    return await _answer_of(function, threads, task, _cleaned)
+
+
+async def _answer_of(
+    function: Function, threads: Threads, task: Task, read: Callable[[Task, object], TaskAnswer]
+) -> TaskAnswer:
+    try:
+        return read(task, await _result(function, threads, task))
+    except _TooLate:
+        return not_started()
+    except (Exception, SystemExit, BaseExceptionGroup, asyncio.CancelledError) as error:
+        if (current := asyncio.current_task()) is not None and current.cancelling():
+            raise
+        logger.warning("the function failed for %r", task.path, exc_info=True)
+        text = ""
+        with suppress(Exception):  # `__str__` is the application's, too
+            text = str(error)
+        return failure(f"{type(error).__name__}: {text}" if text else type(error).__name__)
+
+
+async def _result(function: Function, threads: Threads, task: Task) -> object:
+    def start() -> object:
+        if not task.may_proceed():
+            raise _TooLate
+        try:
+            return function(task)
+        except (StopIteration, KeyboardInterrupt) as error:  # neither may pass through a loop
+            raise RuntimeError(f"the function raised {type(error).__name__}") from error
+
+    result = start() if inspect.iscoroutinefunction(function) else await threads.run(start)
+    while inspect.isawaitable(result) or isinstance(result, Future):
+        result = await _awaited(asyncio.wrap_future(result) if isinstance(result, Future) else result, task)
+    if inspect.isgenerator(result) or inspect.isasyncgen(result):
+        raise TypeError("the function returned a generator, whose body has not run; use `return` in place of `yield`")
+    return result
+
+
+async def _awaited(result: Awaitable[object], task: Task) -> object:
+    if not task.may_proceed() and inspect.iscoroutine(result):
+        result.close()
+        raise TimeoutError("the deadline passed before the function's coroutine could start")
+    try:
+        async with asyncio.timeout(task.remaining) as limit:
+            found = await result
+    except TimeoutError:
+        if not limit.expired():
+            raise
+    if limit.expired():  # also if it swallowed the cancellation: it has not run to its end
+        raise TimeoutError("the function was cancelled at its deadline")
+    return found
+
+
+def _cleaned(task: Task, result: object) -> TaskAnswer:
+    if task.answer is not None:
+        return task.answer
+    found_nothing = isinstance(result, int) and result == 0
+    return _answer(worker_pb2.TASK_OUTCOME_ALREADY_GONE if found_nothing else worker_pb2.TASK_OUTCOME_DONE)
+
+
+def _observed(task: Task, result: object) -> TaskAnswer:
+    if task.answer is None:
+        return TaskAnswer(outcome=worker_pb2.TASK_OUTCOME_OBSERVED, identity=_identity(result))
+    if task.answer.outcome == worker_pb2.TASK_OUTCOME_ALREADY_GONE:
+        return TaskAnswer(outcome=worker_pb2.TASK_OUTCOME_OBSERVED)
+    if task.answer.outcome in {worker_pb2.TASK_OUTCOME_ACCEPTED, worker_pb2.TASK_OUTCOME_GOES_ON}:
+        raise TypeError("observe deletes nothing, so it cannot answer accepted or goes_on; return an identity")
+    return task.answer
+
+
+def _identity(result: object) -> str:
+    if result is None:
+        return ""
+    if isinstance(result, bool) or not isinstance(result, str | bytes | int | UUID):
+        raise TypeError(f"observe returned a {type(result).__name__}; return the target's id as text, or None")
+    text = result.decode("utf-8", "surrogateescape") if isinstance(result, bytes) else str(result)
+    if len(text) > TEXT_CHARACTERS_MAX or not text.isprintable():
+        raise ValueError(
+            f"observe returned no printable text of at most {TEXT_CHARACTERS_MAX} characters; return an id or a hash"
+        )
+    return text

@@ -1,0 +1,183 @@
+"""What a worker's functions return or raise becomes the right answer."""
+
+import asyncio
+import sys
+import threading
+import uuid
+from concurrent.futures import Future
+from contextlib import suppress
+
+import pytest
+
+from garbagetruck import Task
+from garbagetruck.client.tasks import Threads, clean_with, observe_with
+from tests.unit.client.dispatcher import outcome
+
+
+@pytest.fixture
+def threads():
+    made = Threads()
+    yield made
+    made.close()
+
+
+async def later(result):
+    await asyncio.sleep(0)
+    return result
+
+
+async def forgets_to_await(task):
+    return later(0)
+
+
+def settled(result):
+    future = Future()
+    future.set_result(result)
+    return future
+
+
+def generator(task):
+    yield
+
+
+async def asynchronous_generator(task):
+    yield
+
+
+def raising(error):
+    def function(task):
+        raise error
+
+    return function
+
+
+async def exits(task):
+    sys.exit(3)
+
+
+def keeps_and_raises(task):
+    task.keep("paid")
+    raise OSError("lost")
+
+
+class Unprintable(Exception):
+    def __str__(self):
+        raise TypeError
+
+
+@pytest.mark.parametrize(
+    ("function", "expected"),
+    [
+        (lambda task: None, "done"),
+        (lambda task: 1, "done"),
+        (lambda task: "", "done"),
+        (lambda task: 0, "already_gone"),
+        (lambda task: False, "already_gone"),
+        (lambda task: later(1), "done"),
+        (lambda task: later(0), "already_gone"),
+        (lambda task: settled(0), "already_gone"),
+        (forgets_to_await, "already_gone"),
+        (Task.already_gone, "already_gone"),
+        (Task.goes_on, "goes_on"),
+        (Task.accepted, "accepted"),
+        (lambda task: task.not_yet("open") or 1, "not_yet"),
+        (lambda task: task.keep("paid"), "keep"),
+        (lambda task: task.failed("no"), "failed"),
+        (lambda task: task.failed("no", retry=False), "failed_permanently"),
+        (lambda task: task.not_yet("open", again_in="soon"), "failed"),
+        (keeps_and_raises, "failed"),
+        (generator, "failed"),
+        (asynchronous_generator, "failed"),
+        (exits, "failed"),
+        *[
+            (raising(error), "failed")
+            for error in (SystemExit(0), StopIteration(), KeyboardInterrupt(), asyncio.CancelledError(), Unprintable())
+        ],
+    ],
+)
+async def test_how_a_function_ends_decides_the_answer(threads, function, expected):
+    assert outcome(await clean_with(function, threads, Task(path="a"))) == expected
+
+
+async def test_a_failure_carries_its_details(threads):
+    def function(task):
+        task.failed("busy", again_in="2s", of_target=True, untouched=True)
+
+    answer = await clean_with(function, threads, Task(path="a"))
+    assert (answer.reason, answer.retry_after_ms, answer.of_target, answer.untouched) == ("busy", 2_000, True, True)
+
+
+async def test_any_text_of_an_exception_can_be_sent(threads, caplog):
+    answer = await clean_with(raising(OSError("a\udcffb\n\u202e" + "x" * 10_000)), threads, Task(path="a"))
+    assert answer.reason.startswith("OSError: a b  xxx")
+    assert len(answer.reason) == 512
+    assert (answer.of_target, answer.untouched) == (False, False)
+    assert caplog.records[0].exc_info
+    caplog.clear()  # the report of a test cannot hold that text
+
+
+@pytest.mark.parametrize(
+    ("result", "identity"),
+    [(None, ""), ("v1", "v1"), (b"v1", "v1"), (0, "0"), (uuid.UUID(int=0), "00000000-0000-0000-0000-000000000000")],
+)
+async def test_observe_returns_an_identity(threads, result, identity):
+    answer = await observe_with(lambda task: result, threads, Task(path="a"))
+    assert (outcome(answer), answer.identity) == ("observed", identity)
+
+
+@pytest.mark.parametrize("result", [True, (1,), b"\xff", "a\nb", "x" * 513], ids=range(5))
+async def test_an_identity_that_would_not_come_back_alike_is_a_failure(threads, result):
+    answer = await observe_with(lambda task: result, threads, Task(path="a"))
+    assert outcome(answer) == "failed"
+    assert "; return " in answer.reason
+
+
+@pytest.mark.parametrize(
+    ("function", "expected"),
+    [
+        (lambda task: task.not_yet("open"), "not_yet"),
+        (lambda task: task.keep("paid"), "keep"),
+        (Task.already_gone, "observed"),
+        (Task.accepted, "failed"),
+    ],
+)
+async def test_observe_may_end_otherwise(threads, function, expected):
+    assert outcome(await observe_with(function, threads, Task(path="a"))) == expected
+
+
+async def test_the_deadline_is_checked_on_the_functions_thread(threads):
+    called, loop_thread = [], threading.current_thread()
+    task = Task(path="a", clock=lambda: 1.0 if threading.current_thread() is loop_thread else 0.0)
+    assert outcome(await clean_with(called.append, threads, task)) == "not_started"
+    assert not called
+
+
+async def test_a_returned_coroutine_does_not_start_late(threads):
+    left, started = [1.0], []
+
+    async def delete():
+        started.append(True)
+
+    def function(task):
+        left[0] = 0.0
+        return delete()
+
+    assert outcome(await clean_with(function, threads, Task(path="a", clock=lambda: left[0]))) == "failed"
+    assert not started
+
+
+async def test_a_function_that_swallows_its_cancellation_has_not_deleted(threads):
+    async def function(task):
+        with suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+
+    answer = await clean_with(function, threads, Task(path="a", clock=lambda: 0.01))
+    assert (outcome(answer), answer.untouched) == ("failed", False)
+    assert "deadline" in answer.reason
+
+
+async def test_threads_are_reused_and_end(threads):
+    (used,) = {await threads.run(threading.current_thread) for _ in range(20)}
+    threads.close()
+    used.join(60)
+    assert not used.is_alive()
