@@ -14,7 +14,7 @@ from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.crooked_store import crooked_store
 from tests.integration.cleanup.s3_server import ACCESS_KEY_ID, SECRET_ACCESS_KEY, MinioServer
 from tests.integration.cleanup.stores import BELOW, HERE, Bucket, attempt, bucket_of
-from tests.integration.cleanup.vendor_stores import Amazon, Ceph, Google, error
+from tests.integration.cleanup.vendor_stores import Amazon, AmazonWithPolicy, Ceph, Google, error
 from tests.support.waiting import eventually
 
 JOB = [f"tmp/job/{number:02}" for number in range(30)]
@@ -82,13 +82,43 @@ async def test_i4_a_list_of_objects_is_not_taken_for_an_empty_list_of_versions()
             await handler.observe(HERE)
 
 
-@pytest.mark.parametrize(("vendor", "options"), [(Amazon, {}), (Ceph, {"probe_object": True})])
+@pytest.mark.parametrize(
+    ("vendor", "options"), [(Amazon, {}), (Ceph, {"probe_object": True}), (AmazonWithPolicy, {"probe_object": True})]
+)
 async def test_a_store_that_heeds_conditions_is_served_and_the_probe_leaves_nothing(vendor, options):
     store = vendor("tmp/42")
     async with store.served() as bucket, bucket.handler("etag", **options) as handler:
         await handler.probe()
         assert await attempt(handler) == CleanupResult.done()
     assert (store.objects, store.markers) == ({}, set())
+
+
+async def test_a_policy_that_enforces_conditions_needs_the_probe_object():
+    async with AmazonWithPolicy("tmp/42").served() as bucket:
+        await assert_disabled(bucket, "etag", "probe_object = true")
+
+
+async def test_i5_a_policy_that_asks_for_a_condition_does_not_prove_that_it_is_compared():
+    store = AmazonWithPolicy("tmp/42")
+    store.matches = lambda _key, _request: True
+    async with store.served() as bucket, bucket.handler("etag", probe_object=True) as handler:
+        assert "does not heed If-Match" in (await attempt(handler)).error
+    assert set(store.objects) == {"tmp/42"}
+
+
+async def test_a_probe_object_whose_version_may_not_be_deleted_is_deleted_by_its_etag():
+    store = AmazonWithPolicy()
+
+    def write_version(request):
+        if request.method == "PUT":
+            store.write(request.path.removeprefix("/bucket/"))
+            return web.Response(headers={"ETag": '"e"', "x-amz-version-id": "v1"})
+        return error(403, "AccessDenied") if "versionId" in request.query else None
+
+    store.intercept = write_version
+    async with store.served() as bucket, bucket.handler("etag", probe_object=True) as handler:
+        await handler.probe()
+    assert store.objects == {}
 
 
 async def test_i5_minio_ignores_conditions_and_is_not_fenced_by_etag(minio):

@@ -43,7 +43,7 @@ class Amazon:
             return self.delete(key, request)
         if request.method == "PUT":
             self.write(key)
-            return web.Response()
+            return web.Response(headers={"ETag": '"e"'})
         if "versioning" in request.query:
             return web.Response(text="<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>")
         return web.Response(text=NO_UPLOADS if "uploads" in request.query else self.listing(request.query))
@@ -77,6 +77,13 @@ class Amazon:
         else:
             self.markers.add(key)
         return web.Response(status=204, headers={"x-amz-delete-marker": "true", "x-amz-version-id": "m1"})
+
+
+class AmazonWithPolicy(Amazon):
+    """The bucket's policy enforces conditional deletes: it denies each that has no `If-Match`."""
+
+    def delete(self, key, request):
+        return super().delete(key, request) if "If-Match" in request.headers else error(403, "AccessDenied")
 
 
 class Ceph(Amazon):

@@ -63,6 +63,7 @@ _NO_ETAG = f'"{"0" * 32}"'
 """Well-formed, and that of no object."""
 _GOOGLE_ALGORITHM = "GOOG4-HMAC-SHA256"
 _GENERATION = re.compile(rb"<Generation>([1-9][0-9]*)</Generation>")
+_ONLY_CONDITIONAL = "if the bucket's policy enforces conditional deletes, set probe_object = true"
 _NO_VERSION_IDS = (
     'the store lists no version ids, so nothing fences: choose another fence (fence = "gcs" for Google Cloud Storage)'
 )
@@ -257,15 +258,27 @@ class Store:
         """Whether the store is seen to refuse a deletion because of its `If-Match`. Uses keys that no client can name.
 
         For a missing key SeaweedFS answers 412, and AWS 404 where it answers 204 without the condition. Google always
-        answers 404, Ceph and MinIO always 204: there only an object that exists can tell.
+        answers 404, Ceph and MinIO always 204, and a bucket's policy may deny every deletion without a condition. There
+        only an object that exists can tell.
         """
         key = f"{prefix}{RESERVED_PREFIX}probe"
         try:
-            if not await self._delete_probe(bucket, key, IfMatch=_NO_ETAG) and await self._delete_probe(bucket, key):
+            if not await self._delete_probe(bucket, key, IfMatch=_NO_ETAG) and await self._deletes_plainly(bucket, key):
                 return True
         except ChangedError:
             return True
         return self._options.probe_object and await self._spares_probe(bucket, f"{key}-{secrets.token_hex(8)}")
+
+    async def _deletes_plainly(self, bucket: str, key: str) -> bool:
+        """Whether the store agrees to a deletion without a condition."""
+        try:
+            return await self._delete_probe(bucket, key)
+        except StoreError as error:
+            if not (error.denied and error.of_target):
+                raise
+            if not self._options.probe_object:
+                raise replace(error, error=f"{error}; {_ONLY_CONDITIONAL}") from None
+            return False
 
     async def _spares_probe(self, bucket: str, key: str) -> bool:
         """Write an empty object, see whether a deletion with the wrong ETag is refused, and remove the object."""
@@ -276,10 +289,16 @@ class Store:
         except ChangedError:
             return True
         finally:
-            version = {"VersionId": written["VersionId"]} if written.get("VersionId") else {}
-            with contextlib.suppress(StoreError):  # the answer holds even if the empty object has to stay
-                await self._removed("delete_object", Bucket=bucket, Key=key, **version)
+            await self._remove_probe(bucket, key, written)
         return False
+
+    async def _remove_probe(self, bucket: str, key: str, written: Any) -> None:
+        """By its version, else as a cleanup would. The probe's answer holds even if the empty object has to stay."""
+        for argument, field in (("VersionId", "VersionId"), ("IfMatch", "ETag")):
+            if written.get(field):
+                with contextlib.suppress(StoreError):
+                    await self._removed("delete_object", Bucket=bucket, Key=key, **{argument: written[field]})
+                    return
 
     async def _delete_probe(self, bucket: str, key: str, **condition: str) -> bool:
         """Whether the store agrees to this deletion. A deletion marker that it leaves is removed."""
