@@ -260,10 +260,13 @@ def _proceed(call: CleanupCall) -> None:
 
 
 async def _identity(transaction: Transaction, statement: Statement, values: Mapping[str, str]) -> str:
-    """What `observe` finds, as a digest of its rows in whatever order they come."""
+    """What `observe` finds, as a digest of its rows in whatever order they come.
+
+    Its form may change between releases: an attempt compares only what its own process has observed.
+    """
     if statement.observe is None:
         return NOT_OBSERVED
-    prepared = await transaction.prepare(statement.observe)
+    prepared = await transaction.prepare(statement.observe.as_text())
     rows = await prepared.rows(values, OBSERVED_ROWS_MAX + 1)
     if not rows:
         return ABSENT

@@ -15,7 +15,7 @@ import enum
 import re
 import uuid
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime
 from types import MappingProxyType
 
@@ -174,6 +174,11 @@ class SqlText:
     has_changing_parts: bool = False
     """Whether a part of its WITH may change rows, which the server leaves out of the count that it reports."""
 
+    def as_text(self) -> "SqlText":
+        """This query with each row as one text. The driver's Python values lose differences, and some fail."""
+        query = f"SELECT ROW(observed.*)::pg_catalog.text FROM ({self.text}\n) AS observed"  # noqa: S608 - no value
+        return replace(self, text=query)
+
 
 def read_sql(written: str) -> SqlText:
     """Replace each `:name` with `$1`, `$2`, …. Raises `SqlTextError` unless the text is one plain statement."""
@@ -186,7 +191,7 @@ def read_sql(written: str) -> SqlText:
     code: list[str] = []
     """The same without comments, strings and names in quotes."""
     for part, is_code in _parts(written, names):
-        text.append(part)
+        text.append("" if is_code and part == ";" else part)  # so that it can be a subquery
         code.append(part if is_code else " ")
     statement, semicolon, rest = "".join(code).partition(";")
     if semicolon and rest.strip(" \t\r\n;"):
