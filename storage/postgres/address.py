@@ -8,7 +8,7 @@ Must not know: the driver, which is an extra; what the database is used for.
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
-from urllib.parse import SplitResult, parse_qsl, unquote, urlencode, urlsplit, urlunsplit
+from urllib.parse import SplitResult, parse_qsl, quote, unquote, urlencode, urlsplit, urlunsplit
 
 SCHEMES = ("postgres", "postgresql")
 SECRET_PARAMETERS = ("password", "sslpassword", "oauth_client_secret", "scram_client_key", "scram_server_key")
@@ -56,6 +56,8 @@ _UNSUPPORTED = {
 _KNOWN = {*_FOR_DRIVER, *_READ_HERE, *_IGNORED, *_CHOICES, *_UNSUPPORTED}
 
 _SETTING_IN_OPTIONS = re.compile(r"(?<!\S)(?:-c\s*|--)([\w.-]+)=((?:\\.|\S)*)")
+_PLUS_FOR_SPACE = re.compile(r"\+(?=-[-c])|(?<=^-c)\+|(?<=[+ ]-c)\+")
+"""Around a switch in `options`, where URL builders write a plus for the space."""
 _HOST_AND_PORT = re.compile(r"(?:\[([^\]]+)\]|([^:]*))(?::([^:]*))?")
 _NUMBER = re.compile(r"[0-9]{1,9}")
 
@@ -78,12 +80,12 @@ class Address:
         parts = _split(dsn)
         account, at, hosts = parts.netloc.rpartition("@")  # the last: a password may hold one, a host cannot
         user, colon, password = account.partition(":")
-        pairs = parse_qsl(parts.query)
+        pairs = parse_qsl(parts.query.replace("+", "%2B"))  # a URI is no form: a plus is a plus
         given = dict(pairs)
         self.user = unquote(user) or given.get("user")
         self.password = unquote(password) or given.get("password", "" if colon else None)
         self.database = unquote(parts.path[1:]) or given.get("dbname") or given.get("database")
-        shown = urlencode([pair for pair in pairs if pair[0] not in SECRET_PARAMETERS], safe="/")
+        shown = urlencode([pair for pair in pairs if pair[0] not in SECRET_PARAMETERS], safe="/", quote_via=quote)
         self.described = urlunsplit((parts.scheme, f"{user}{at}{hosts}", parts.path, shown, ""))
         """The address for display, without secrets."""
         self.target_session_attrs = given.get("target_session_attrs")
@@ -101,13 +103,29 @@ class Address:
             self.hosts = _hosts(hosts, given)
             self.host_timeout_s = _number("connect_timeout", given.get("connect_timeout", "0"))
             _check(given, is_malformed=self.is_malformed)
+            self._check_agreement(hosts, given)
         except ValueError as error:
             self.problem = f"the address {error}"
+
+    def _check_agreement(self, hosts: str, given: Mapping[str, str]) -> None:
+        """In libpq a parameter overrides the part before the `?`. A wrong guess would clean in another database."""
+        used = {
+            "user": self.user,
+            "password": self.password,
+            "dbname": self.database,
+            "host": ",".join(host.name or "" for host in self.hosts) if hosts else None,
+        }
+        for name, value in used.items():
+            if value and given.get(name, value) != value:
+                raise ValueError(f"has two values of {name}; leave one of them out")
+        ports = {str(host.port) for host in self.hosts if host.port}
+        if hosts and "port" in given and not ports <= set(given["port"].split(",")):
+            raise ValueError("has two values of port; leave one of them out")
 
 
 def _split(dsn: str) -> SplitResult:
     try:
-        parts = urlsplit(dsn)
+        parts = urlsplit(dsn, allow_fragments=False)
     except ValueError:
         # Its own message repeats what was given, with the password.
         raise ValueError("this is no address of a PostgreSQL server") from None
@@ -122,9 +140,7 @@ def _is_cut_within_a_password(parts: SplitResult) -> bool:
     """A `/`, `?` or `#` in a password ends the server's part, so a piece of it would pass for a host or a database."""
     may_hold_one = _KNOWN if "@" in parts.netloc else {"user", "password"}
     asked = () if "@" in parts.netloc and parts.path else parts.query.split("&")
-    return "@" in parts.path + parts.fragment or any(
-        "@" in each and each.partition("=")[0] not in may_hold_one for each in asked
-    )
+    return "@" in parts.path or any("@" in each and each.partition("=")[0] not in may_hold_one for each in asked)
 
 
 def _hosts(written: str, given: Mapping[str, str]) -> tuple[Host, ...]:
@@ -176,7 +192,7 @@ def _implied_tls(given: Mapping[str, str]) -> dict[str, str]:
 
 def _server_settings(given: Mapping[str, str]) -> tuple[dict[str, str], dict[str, str]]:
     """Those for a connection's start, and those for each transaction. Any unknown parameter is a server's setting."""
-    options = given.get("options", "")
+    options = _PLUS_FOR_SPACE.sub(" ", given.get("options", ""))
     settings = {
         name.replace("-", "_").lower(): re.sub(r"\\(.)", r"\1", value)
         for name, value in _SETTING_IN_OPTIONS.findall(options)

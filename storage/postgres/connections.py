@@ -185,7 +185,6 @@ class Connections:
                 "statement_timeout": str(settings.statement_timeout_ms),
                 "lock_timeout": str(settings.lock_timeout_ms),
                 "idle_in_transaction_session_timeout": str(settings.idle_in_transaction_timeout_ms),
-                "synchronous_commit": "on",  # whatever the server's default is: what returns is durable
             },
             writable=False,  # copies may be listed and verified on a standby
             harmless=(StorageRefused,),

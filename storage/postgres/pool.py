@@ -7,6 +7,7 @@ Invariants:
 - Behind a pooler nothing rests on a session: each transaction sets its own settings, and no prepared statement has a
   name. So a pooler may drop start parameters, and may give each transaction another server connection.
 - No wait for the server is without a bound.
+- A commit that returns is durable, whatever `synchronous_commit` says. `remote_apply`, which promises more, stays.
 - A connection whose state is unknown is closed, not used again. The server rolls back what was not committed.
 
 Must not know: what the database is used for. Errors are the driver's and the system's; each user translates them.
@@ -47,7 +48,9 @@ _MISCONFIGURED = (
     asyncpg.InvalidCatalogNameError,
 )
 _INSPECT = """SELECT pg_catalog.pg_is_in_recovery(), pg_catalog.current_setting('transaction_read_only') = 'on',
-    pg_catalog.pg_backend_pid()"""
+    pg_catalog.pg_backend_pid(), pg_catalog.current_setting('default_transaction_isolation') = 'serializable'"""
+_DURABLE = """SELECT pg_catalog.set_config('synchronous_commit', 'on', true)
+    WHERE pg_catalog.current_setting('synchronous_commit') <> 'remote_apply'"""
 _IN_HOME = {"sslrootcert": "root.crt", "sslcrl": "root.crl", "sslcert": "postgresql.crt", "sslkey": "postgresql.key"}
 
 
@@ -85,6 +88,8 @@ class Pool:
         """In the order in which they are tried: one that failed goes to the end, so a silent one costs time once."""
         self._has_pooler = False
         """Whether any connection was found to go through a pooler. From then on all are taken to."""
+        self._is_serializable = False
+        """Whether the newest connection found that to be the default isolation."""
 
     async def open(self) -> None:
         """Connects to nothing yet: a database that is away keeps no node from starting."""
@@ -113,7 +118,8 @@ class Pool:
     ) -> AsyncIterator[Any]:
         """The driver's connection in a transaction, which is committed when the block ends.
 
-        `isolation` is `read_committed` or `repeatable_read`. `wait_s` bounds the wait for a connection.
+        `isolation` is `read_committed` or `repeatable_read`. The latter is raised to serializable where that is the
+        default, since it protects applications only if every writer uses it. `wait_s` bounds the wait for a connection.
         """
         pool = self._pool
         assert pool is not None, "it is open"
@@ -139,9 +145,11 @@ class Pool:
 
     async def _begin(self, connection: Any, isolation: str = "read_committed", *, readonly: bool = False) -> None:
         """In one round trip."""
+        if isolation == "repeatable_read" and self._is_serializable:
+            isolation = "serializable"
         mode = isolation.replace("_", " ") + (" READ ONLY" if readonly else "")
         settings = {**self._address.settings, **self._settings.in_transaction}
-        await connection.execute(f"BEGIN ISOLATION LEVEL {mode}; {_setting(settings, local=True)}")
+        await connection.execute(f"BEGIN ISOLATION LEVEL {mode}; {_setting(settings, local=True)}; {_DURABLE}")
 
     async def _introduce(self, connection: Any) -> None:
         if self._on_connect is not None:
@@ -236,9 +244,10 @@ class Pool:
         """The connection, and whether no pooler is in between. It is closed unless its server is what is wanted."""
         try:
             # The server is asked: what a pooler reports at the log-in may date from before a failover.
-            standby, readonly, pid = await self._inspect(connection)
+            standby, readonly, pid, is_serializable = await self._inspect(connection)
             fits = {"read-write": not readonly, "read-only": readonly, "primary": not standby, "standby": standby}
             if fits.get(wanted, True):
+                self._is_serializable = is_serializable
                 # A pooler reports a made-up process id at the log-in, so that it receives the requests to cancel.
                 is_direct = pid == connection.get_server_pid()
                 await connection.execute(f"ROLLBACK; {_setting(PROBES, local=False) if is_direct else ''}")

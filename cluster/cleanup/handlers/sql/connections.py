@@ -1,8 +1,8 @@
 """Connections to the operator's database: bounded transactions, prepared statements, row counts, and errors.
 
-Every transaction is `REPEATABLE READ`, so all its statements see one snapshot. It does not see rows that are inserted
-later, and it fails on rows that are changed later. A leader that is paused for an hour between comparing and deleting
-therefore touches nothing that was written meanwhile (I5).
+Every transaction is at least `REPEATABLE READ`, so all its statements see one snapshot. It does not see rows that are
+inserted later, and it fails on rows that are changed later. A leader that is paused for an hour between comparing and
+deleting therefore touches nothing that was written meanwhile (I5).
 
 A table that is rewritten later looks empty in that snapshot ("Caveats" in PostgreSQL's chapter on concurrency). Only
 the server knows which tables a statement reads, so they cannot be locked first: `check_snapshot` detects it afterwards.
@@ -168,7 +168,7 @@ class Connections:
                 "lock_timeout": str(parse_duration_ms(options.lock_timeout)),
                 # A paused leader must not hold its locks for long.
                 "idle_in_transaction_session_timeout": str(statement_ms),
-                "synchronous_commit": "on",  # what is reported as cleaned must not come back
+                "extra_float_digits": "1",  # the default; below it, two numbers can be observed as the same text
                 "row_security": "on" if options.row_security else "off",  # off: an error rather than fewer rows
                 "standard_conforming_strings": "on",  # `read_sql` assumes this
             },
