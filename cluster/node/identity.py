@@ -34,6 +34,7 @@ _IDENTITY = "node.json"
 _UNFINISHED = _IDENTITY + UNFINISHED
 _LOCK = "lock"
 _RAFT = "raft"
+_OPEN_API = "api-was-open"
 LOST_AND_FOUND = "lost+found"
 """Exists at the top of every ext file system, and so in a data folder that has its own volume."""
 
@@ -78,9 +79,10 @@ class DataFolder:
     ::
 
         DATA_DIR/
-          node.json   the identity
-          lock        held while a process serves this folder; holds its pid, for people
-          raft/       the replicated log's own files
+          node.json      the identity
+          lock           held while a process serves this folder; holds its pid, for people
+          api-was-open   exists once the API has listened beyond loopback
+          raft/          the replicated log's own files
     """
 
     def __init__(self, path: Path) -> None:
@@ -172,6 +174,21 @@ class DataFolder:
     def note_removal(self, identity: NodeIdentity) -> None:
         """Record this node's removal, so that the folder is never served again."""
         self._write(replace(identity, has_journal=True, removed=True))
+
+    def note_reach(self, *, loopback_only: bool) -> None:
+        """Remember that other machines could reach the API. Raises `IdentityError` if they no longer could.
+
+        Such a node would be ready, so a rollout would close all nodes, and every remote holder's lease would run out.
+        """
+        mark = self.path / _OPEN_API
+        if loopback_only and mark.exists():
+            raise IdentityError(
+                "the API would listen on loopback only, but other machines could reach it before. Their leases would run"
+                " out, and their resources would be deleted. Set api_tls.listen or node.api as before; after a `helm"
+                f" rollback`, go to a later revision. If no holder needs this node from outside, delete {mark}"
+            )
+        if not loopback_only and not mark.exists():
+            self._replace(mark, "")
 
     def unlock(self) -> None:
         """Let another process have the folder. Idempotent."""
@@ -290,9 +307,11 @@ class DataFolder:
         if file_format == 1:
             for name in SINCE_FORMAT_2:
                 del fields[name]
-        content = json.dumps({"format": file_format, **fields}, indent=1) + "\n"
+        self._replace(self.path / _IDENTITY, json.dumps({"format": file_format, **fields}, indent=1) + "\n")
+
+    def _replace(self, file: Path, content: str) -> None:
         try:
-            replace_file(self.path / _IDENTITY, content)
+            replace_file(file, content)
             sync_folder(self.path.parent)
         except OSError as error:
             raise IdentityError(f"{self.path} cannot be written: {error.strerror}; check its space") from error

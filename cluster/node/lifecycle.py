@@ -136,6 +136,7 @@ def serve(
             if init_only:
                 _log.info("initialized", data_dir=str(folder.path))
                 return EXIT_DONE
+            folder.note_reach(loopback_only=all(each.is_loopback for each in settings.client_listeners.values()))
             with asyncio.Runner(loop_factory=lambda: ResolvingLoop(_make_thread)) as runner:
                 runner.run(_run(settings, identity, folder, environ, disk, clocks))
     except HandlerSettingsError as error:

@@ -96,6 +96,13 @@ def test_a_prepared_node_tells_systemd_that_it_listens_lives_and_stops(config):
     assert node.returncode == 0
 
 
+def test_i12_a_node_does_not_shut_its_holders_out(served):
+    DataFolder(served.parent / "n1").note_reach(loopback_only=False)
+    code, told = serve(served)
+    assert code == 1
+    assert "other machines could reach it before" in told
+
+
 def test_a_removed_node_has_an_exit_code_of_its_own(served):
     with DataFolder(served.parent / "n1") as folder:
         folder.note_removal(folder.look())

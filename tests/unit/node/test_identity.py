@@ -283,3 +283,13 @@ def test_a_folder_of_a_node_that_was_removed_is_never_served_again(
         folder.note_removal(identity)
     with pytest.raises(IdentityError, match="node n1 was removed from cluster tests"):
         again(tmp_path)
+
+
+def test_i12_an_open_api_closes_only_on_request(tmp_path: Path) -> None:
+    bootstrap(tmp_path)
+    for loopback_only in (True, True, False, False):
+        DataFolder(tmp_path).note_reach(loopback_only=loopback_only)
+    with pytest.raises(IdentityError, match="loopback only") as refusal:
+        DataFolder(tmp_path).note_reach(loopback_only=True)
+    Path(str(refusal.value).split()[-1]).unlink()
+    DataFolder(tmp_path).note_reach(loopback_only=True)
