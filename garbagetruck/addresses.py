@@ -4,6 +4,7 @@ A host is held without brackets. The caller decides which hosts it accepts, and 
 """
 
 import re
+import socket
 
 PORT_MAX = 65_535
 
@@ -28,3 +29,8 @@ def split_address(address: str) -> tuple[str, int]:
 def join_address(host: str, port: int) -> str:
     """The reverse of `split_address`: an IPv6 host gets its brackets."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def listening_host(host: str) -> str:
+    """The host to bind. `::` means every address, also on a machine without IPv6, as it does for gRPC."""
+    return "0.0.0.0" if host == "::" and not socket.has_dualstack_ipv6() else host  # noqa: S104 - it was asked for

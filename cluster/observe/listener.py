@@ -21,6 +21,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 from typing_extensions import override
 
+from garbagetruck.addresses import listening_host
 from garbagetruck.cluster.access.certificates import is_for_servers_now
 
 CONNECTIONS_MAX = 64
@@ -100,7 +101,7 @@ class Listener:
         if self._certificate is not None:
             self._certificate.context()
         await self._runner.setup()
-        found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        found = await asyncio.get_running_loop().getaddrinfo(listening_host(host), port, type=socket.SOCK_STREAM)
         for family, _, _, _, address in dict.fromkeys(found):
             try:
                 bound = socket.create_server(

@@ -29,6 +29,7 @@ import structlog
 import uvloop
 from typing_extensions import override
 
+from garbagetruck.addresses import listening_host
 from garbagetruck.cluster.raft.journal.writer import ThreadFactory
 from garbagetruck.cluster.raft.settings import Member
 from garbagetruck.cluster.raft.tls import Credentials, PeerNames, explain, names_of
@@ -302,7 +303,8 @@ class TcpNetwork:
 
     async def listen(self, own: Member, owner: LinkOwner) -> None:
         loop = asyncio.get_running_loop()
-        found = await loop.getaddrinfo(own.host, own.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        host = listening_host(own.host)
+        found = await loop.getaddrinfo(host, own.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
         family, _, _, _, address = found[0]
         self._listening = socket.create_server(
             address, family=family, backlog=BACKLOG, dualstack_ipv6=address[0] == "::"
