@@ -12,6 +12,7 @@
 import asyncio
 import codecs
 import hashlib
+import io
 import json
 import re
 import shutil
@@ -27,6 +28,7 @@ from pathlib import Path
 from typing import IO, Annotated, NamedTuple, TypeVar
 
 import typer
+from typing_extensions import Buffer, override
 
 from garbagetruck.cli.advice import TO_ERASE
 from garbagetruck.cli.calling import (
@@ -124,7 +126,7 @@ class InvalidLine(Exception):
 @contextmanager
 def opened(path: str) -> Iterator[IO[bytes]]:
     """The file, or standard input for `-`, as JSON lines that can be read again. Raises OSError and ValueError."""
-    with tempfile.TemporaryFile() as spool:
+    with _spool() as spool:
         with nullcontext(sys.stdin.buffer) if path == "-" else Path(path).open("rb") as file:
             start = file.read(LINE_BYTES_MAX).removeprefix(codecs.BOM_UTF8)
             encoding = json.detect_encoding(start)  # PowerShell redirects output as UTF-16
@@ -137,6 +139,22 @@ def opened(path: str) -> Iterator[IO[bytes]]:
                     raise ValueError(f"is larger than {DOCUMENT_BYTES_MAX >> 20} MiB")
                 spool.writelines(f"{json.dumps(each)}\n".encode() for each in _entries(whole.decode(encoding)))
         yield spool
+
+
+def _spool() -> IO[bytes]:
+    """A temporary file, or memory where no temporary folder is writable, as in a container with a read-only root."""
+    try:
+        return tempfile.TemporaryFile()
+    except OSError:
+        return _MemorySpool()
+
+
+class _MemorySpool(io.BytesIO):
+    @override
+    def write(self, content: Buffer, /) -> int:
+        if self.tell() > DOCUMENT_BYTES_MAX:
+            raise OSError(f"is larger than {DOCUMENT_BYTES_MAX >> 20} MiB; set TMPDIR to a writable folder")
+        return super().write(content)
 
 
 def _entries(text: str) -> Iterator[object]:

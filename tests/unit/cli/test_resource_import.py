@@ -107,6 +107,18 @@ def test_more_lines_than_one_import_takes_are_refused(monkeypatch: pytest.Monkey
     assert "split the import" in getattr(found[2], "problem", "")
 
 
+def test_an_import_needs_no_temporary_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(commands.tempfile, "tempdir", str(tmp_path / "missing"))
+    (tmp_path / "lines").write_text(f"{json.dumps(line('a'))}\n{json.dumps(line('b'))}\n")
+    with commands.opened(str(tmp_path / "lines")) as file:
+        assert list(read_lines(file, 86_400_000, None)) == wanted("a", "b")
+    with (tmp_path / "lines").open("a") as file:
+        file.write("\n" * LINE_BYTES_MAX)
+    monkeypatch.setattr(commands, "DOCUMENT_BYTES_MAX", 10)
+    with pytest.raises(OSError, match="set TMPDIR"), commands.opened(str(tmp_path / "lines")):
+        pass
+
+
 def test_the_request_id_follows_from_what_is_asked_for() -> None:
     assert request_id_of(wanted("a", "b"), "h") == request_id_of(wanted("a", "b"), "h")
     others = {
