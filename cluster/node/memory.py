@@ -91,6 +91,7 @@ class ProcessMemory(Memory):
             for group in (own, *own.parents):
                 if not controllers:
                     yield mount / group / "memory.max"
+                    yield mount / group / "memory.high"  # above it the kernel throttles the process to a standstill
                 elif "memory" in controllers.split(","):
                     yield mount / "memory" / group / "memory.limit_in_bytes"
 

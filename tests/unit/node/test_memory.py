@@ -85,6 +85,8 @@ def lay_out(root, membership, files):
         ("0::/a/b", {"a/b/memory.max": 300 * MIB, "a/memory.max": 350 * MIB}),
         ("0::/a/b", {"a/b/cgroup.controllers": "cpu", "a/memory.max": 300 * MIB}),
         ("0::/a", {"a/memory.max": 300 * MIB, "a/memory.swap.max": 0, "a/b/memory.max": MIB, "c/memory.max": MIB}),
+        ("0::/a/b", {"a/b/memory.max": 350 * MIB, "a/b/memory.high": "max", "a/memory.high": 300 * MIB}),
+        ("0::/a", {"a/memory.max": 300 * MIB, "a/memory.high": 350 * MIB}),
         ("0::/pod.slice:cri:1", {"pod.slice:cri:1/memory.max": 300 * MIB}),
         pytest.param("0::/a/caf\udce9", {"a/memory.max": 300 * MIB}, id="not UTF-8"),
         ("4:memory:/a\n0::/", {"memory/a/memory.limit_in_bytes": 300 * MIB, "memory/memory.limit_in_bytes": 2**63}),
