@@ -22,7 +22,7 @@ from typing_extensions import override
 
 from garbagetruck.cluster.access.guard import AccessFacts
 from garbagetruck.cluster.machine.machine import Applied, Machine
-from garbagetruck.cluster.machine.model import EventType
+from garbagetruck.cluster.machine.model import EventType, MemberRole
 from garbagetruck.cluster.machine.outcomes import Reason
 from garbagetruck.cluster.machine.queries import EventsGone
 from garbagetruck.cluster.status import ArchiveFacts, NodeRole, NodeStatus
@@ -94,6 +94,8 @@ def _of_state(status: NodeStatus, machine: Machine) -> Iterable[Metric]:
     yield _gauge("resources_held", "Resources with a hold and no lease.", summary.held)
     yield _gauge("resources_held_by_refusal", "Those held because their holder was refused.", summary.held_refused)
     yield _gauge("namespaces", "Namespaces.", len(machine.namespaces()))
+    staying = sum(each.role is not MemberRole.LEAVING for each in machine.members())
+    yield _gauge("members", "Voters and learners on record.", staying)
     cleanups = GaugeMetricFamily("garbagetruck_cleanups", "Orphans, by the state of their cleanup.", labels=("state",))
     for state in ("orphaned", "due", "claimed", "dead_letter"):
         cleanups.add_metric((state,), getattr(summary, state))
@@ -136,6 +138,26 @@ def _of_state(status: NodeStatus, machine: Machine) -> Iterable[Metric]:
         "fleet_brake_engaged", "Whether the brake of the whole fleet is engaged.", fleet is not None and fleet.engaged
     )
     yield _gauge("breakers_open", "Handlers whose breaker is open.", len(machine.breakers()))
+
+
+def _of_handlers(status: NodeStatus) -> Iterable[Metric]:
+    yield _gauge(
+        "handlers_file_invalid", "Whether the latest change of the handlers was refused.", bool(status.handlers_problem)
+    )
+    configured = [each for each in status.handlers if each.kind]  # clients chose the other names
+    of_workers = [each for each in configured if each.kind == "worker"]
+    for name, documentation, field, handlers in (
+        ("cleanups_waiting", "cleanups that are due and not held", "waiting", configured),
+        ("cleanups_without_worker", "waiting cleanups that have no worker", "waiting_for_worker", of_workers),
+        ("workers", "connected workers", "worker_count", of_workers),
+        ("absent_hosts", "hosts with waiting cleanups and no worker", "absent_host_count", of_workers),
+    ):
+        family = GaugeMetricFamily(
+            f"garbagetruck_handler_{name}", f"On the leader: {documentation}.", labels=["handler"]
+        )
+        for each in handlers:
+            family.add_metric((each.name,), getattr(each, field))
+        yield family
 
 
 def _of_outcomes(machine: Machine) -> Iterable[Metric]:
@@ -232,6 +254,8 @@ BATCH_BUCKETS = (1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1_024)
 LATENESS_BUCKETS = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 1_800.0)
 ATTEMPT_BUCKETS = (0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1.0, 5.0, 10.0, 30.0, 60.0, 300.0)
 EVENTS_PER_LOOK_MAX = 1_000
+LONG_POLL = ("unary", "garbagetruck.v1.WorkerService", "Poll")
+"""It waits on purpose, so its duration is not recorded: any rule about the latency of unary calls would fire."""
 REASONS = frozenset(reason.value for reason in Reason)
 
 
@@ -251,7 +275,7 @@ class MethodMetrics:
         self._parent = parent
         self._labels = labels
         self._started = parent.calls_started.labels(*labels)
-        self._seconds = parent.call_seconds.labels(*labels)
+        self._seconds = None if labels == LONG_POLL else parent.call_seconds.labels(*labels)
         self._handled: dict[str, Counter] = {}
         """By code; there are seventeen."""
 
@@ -264,7 +288,8 @@ class MethodMetrics:
         if handled is None:
             handled = self._handled[code] = self._parent.calls_handled.labels(*self._labels, code)
         handled.inc()
-        self._seconds.observe(seconds)
+        if self._seconds is not None:
+            self._seconds.observe(seconds)
         self._parent.in_flight.dec()
 
 
@@ -462,6 +487,7 @@ class NodeMetrics(Collector):
         yield from _of_log(status)
         yield from _of_access(status.access)
         yield from _of_state(status, self._machine)
+        yield from _of_handlers(status)
         yield from _of_outcomes(self._machine)
         yield from _of_keeps(self._machine)
         if status.archive is not None:

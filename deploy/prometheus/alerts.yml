@@ -12,6 +12,18 @@ groups:
           summary: "{{ $labels.instance }} does not answer"
           description: >-
             Start it with its own data folder. If that is lost, docs/membership.md says how to replace the node.
+      # Service discovery drops the target of a pod that is gone, so only the other nodes know that it is missing.
+      - alert: GarbageTruckNodeMissing
+        expr: >-
+          max by (job) (garbagetruck_members) - count by (job) (up{job=~".*garbagetruck.*"} or (up and on (job,
+          instance) last_over_time(garbagetruck_ready[1d]))) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} members of {{ $labels.job }} are not among Prometheus's targets"
+          description: >-
+            `garbagetruck status` names the nodes that are down; see why their pods do not run. If all are up, add them
+            to the job.
       - alert: GarbageTruckMajorityDown
         expr: >-
           avg by (job) (up{job=~".*garbagetruck.*"} or (up and on (job, instance)
@@ -23,11 +35,13 @@ groups:
           description: >-
             No lease is taken or renewed, and nothing is deleted. Start the nodes with their own data folders.
       - alert: GarbageTruckNotScraped
-        expr: absent(garbagetruck_ready)
+        expr: >-
+          (group by (job) (last_over_time(garbagetruck_ready[1d])) unless group by (job) (garbagetruck_ready))
+          or on () absent(garbagetruck_ready)
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "Prometheus has metrics of no GarbageTruck node"
+          summary: "Prometheus has metrics of no node of {{ or $labels.job `GarbageTruck` }}"
           description: "Either all nodes are down, or Prometheus has lost its targets."
       - alert: GarbageTruckWithoutLeader
         expr: max by (job) (garbagetruck_server_has_leader) == 0
@@ -106,6 +120,34 @@ groups:
         annotations:
           summary: "{{ $value }} handlers of {{ $labels.instance }} clean nothing while it leads"
           description: "`garbagetruck status` names them and says why. They are tried again by themselves."
+      - alert: GarbageTruckHandlersFileInvalid
+        expr: garbagetruck_handlers_file_invalid == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has refused a change of its handlers"
+          description: >-
+            The last good handlers stay in force only until it restarts. `garbagetruck status` names the error; mend the
+            file, which is read again by itself.
+      - alert: GarbageTruckWorkerAbsent
+        expr: >-
+          max by (job, handler) (garbagetruck_handler_cleanups_without_worker and garbagetruck_handler_workers == 0) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} cleanups of {{ $labels.job }} wait, because {{ $labels.handler }} has no worker"
+          description: >-
+            Start a worker; if one runs, its log says why it cannot connect. After the handler's `absent_max` the
+            cleanups become dead letters.
+      - alert: GarbageTruckHostsAbsent
+        expr: max by (job, handler) (garbagetruck_handler_absent_hosts and garbagetruck_handler_workers > 0) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "Cleanups of {{ $labels.handler }} in {{ $labels.job }} wait for {{ $value }} hosts without a worker"
+          description: >-
+            `garbagetruck handler list` names the hosts; start their workers. The cleanups of a host that is gone for
+            good become dead letters after the handler's `absent_max`; give them up then (docs/stuck-cleanups.md).
       - alert: GarbageTruckDiskAlmostFull
         expr: garbagetruck_storage_low == 1
         labels: {severity: critical}

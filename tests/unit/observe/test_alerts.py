@@ -42,6 +42,12 @@ def test_whatever_the_metrics_page_asks_to_alert_on_has_an_alert():
     assert [name for name in asked if name not in EXPRESSIONS] == []
 
 
+def test_no_rule_and_no_panel_counts_the_polls_of_workers():
+    selectors = re.findall(r"grpc_server_\w+(\{.*?\})?", " ".join([EXPRESSIONS, *QUERIES]))
+    assert selectors
+    assert all('grpc_method!="Poll"' in each for each in selectors)
+
+
 def promtool(*arguments):
     ran = subprocess.run([program("promtool"), *arguments], capture_output=True, text=True, check=False)
     assert ran.returncode == 0, ran.stdout + ran.stderr
@@ -55,13 +61,28 @@ def test_prometheus_accepts_the_manuals_configuration_and_every_query(tmp_path):
     promtool("check", "config", tmp_path / "prometheus.yml")
 
 
-def nodes(up):
-    """Three nodes, of which all but `up` stop after a minute."""
+def nodes(up, *, vanish=False, job="prod", members="3+0x60"):
+    """Three nodes, of which all but `up` stop after a minute. If they vanish, Prometheus loses their targets, too."""
+    series = (
+        ("up", "1+0x60", "1 stale" if vanish else "1 0+0x59"),
+        ("garbagetruck_ready", "1+0x60", "1 stale"),
+        ("garbagetruck_members", members, "3 stale"),
+    )
     return {
-        f'{name}{{job="prod",instance="n{number}"}}': "1+0x60" if number < up else down
+        f'{name}{{job="{job}",instance="n{number}"}}': running if number < up else stopped
         for number in range(3)
-        for name, down in (("up", "1 0+0x59"), ("garbagetruck_ready", "1 stale"))
+        for name, running, stopped in series
     }
+
+
+def replaced_pod():
+    """It comes back under another address after two minutes."""
+    return {f'{name}{{job="prod",instance="new"}}': "_ _ _ 1+0x57" for name in ("up", "garbagetruck_ready")}
+
+
+def carts(leader="n0", **values):
+    labels = f'{{job="prod",instance="{leader}",handler="carts"}}'
+    return {f"garbagetruck_handler_{name}{labels}": each for name, each in values.items()}
 
 
 def keeps(limit=100, used=10, forgotten="0+0x60"):
@@ -78,6 +99,23 @@ def keeps(limit=100, used=10, forgotten="0+0x60"):
         (nodes(up=1), ["NodeDown", "MajorityDown"]),
         (nodes(up=0), ["NodeDown", "MajorityDown", "NotScraped"]),
         ({'up{job="garbagetruck"}': "0+0x60"}, ["NodeDown", "MajorityDown"]),
+        (nodes(up=2, vanish=True), ["NodeMissing"]),
+        (nodes(up=2, vanish=True) | replaced_pod(), []),
+        (nodes(up=2, vanish=True, members="3 2+0x59"), []),
+        (nodes(up=0, vanish=True), ["NotScraped"]),
+        (nodes(up=0, vanish=True) | nodes(up=3, job="staging"), ["NotScraped"]),
+        (carts(workers="0+0x60", cleanups_without_worker="0+0x60"), []),
+        (carts(workers="0+0x60", cleanups_without_worker="5+0x60"), ["WorkerAbsent"]),
+        (carts(workers="0+0x40 1+0x20", cleanups_without_worker="5+0x40 0+0x20"), []),
+        (
+            carts(workers="0+0x39 stale", cleanups_without_worker="5+0x39 stale")
+            | carts("n1", workers="_x40 0+0x20", cleanups_without_worker="_x40 5+0x20"),
+            ["WorkerAbsent"],
+        ),
+        (carts(workers="9+0x60", cleanups_without_worker="5+0x60", absent_hosts="1+0x60"), ["HostsAbsent"]),
+        (carts(workers="9+0x60", cleanups_without_worker="_x30 5+0x30", absent_hosts="0+0x29 1+0x30"), []),
+        (carts(workers="0+0x60", cleanups_without_worker="5+0x60", absent_hosts="1+0x60"), ["WorkerAbsent"]),
+        ({"garbagetruck_handlers_file_invalid": "1+0x60"}, ["HandlersFileInvalid"]),
         ({"garbagetruck_credential_expiry_timestamp_seconds": "2000000+0x60"}, ["CredentialExpiresIn30Days"]),
         ({"garbagetruck_credential_expiry_timestamp_seconds": "60+0x60"}, ["CredentialExpiresIn7Days"]),
         ({"garbagetruck_access_last_refusal_timestamp_seconds": "0+60x60"}, ["CallersRefused"]),
@@ -92,11 +130,37 @@ def keeps(limit=100, used=10, forgotten="0+0x60"):
 )
 def test_an_outage_fires_its_alerts_and_no_others(tmp_path, series, firing):
     expected = [{"labels": f'{{alertname="GarbageTruck{name}"}}', "value": 1} for name in firing]
-    query = 'group by (alertname) (ALERTS{alertstate="firing"})'
+    evaluates(tmp_path, nodes(up=3) | series, 'group by (alertname) (ALERTS{alertstate="firing"})', expected)
+
+
+def evaluates(folder, series, query, expected):
     case = {
         "interval": "1m",
-        "input_series": [{"series": name, "values": values} for name, values in (nodes(up=3) | series).items()],
+        "input_series": [{"series": name, "values": values} for name, values in series.items()],
         "promql_expr_test": [{"expr": query, "eval_time": "45m", "exp_samples": expected}],
     }
-    (tmp_path / "case.yml").write_text(json.dumps({"rule_files": [str(RULES)], "tests": [case]}))
-    promtool("test", "rules", tmp_path / "case.yml")
+    (folder / "case.yml").write_text(json.dumps({"rule_files": [str(RULES)], "tests": [case]}))
+    promtool("test", "rules", folder / "case.yml")
+
+
+def panel(title):
+    (query,) = (target["expr"] for each in BOARD["panels"] if each["title"] == title for target in each["targets"])
+    return query.replace("$job", "prod").replace("$__rate_interval", "5m")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("up", "vanish"), [(3, False), (2, False), (2, True), (0, False)])
+def test_the_board_counts_nodes_that_are_down_or_gone(tmp_path, up, vanish):
+    evaluates(tmp_path, nodes(up, vanish=vanish), panel("Nodes down"), [{"labels": "{}", "value": 3 - up}])
+
+
+@pytest.mark.long
+def test_a_node_is_not_behind_because_it_was_scraped_earlier(tmp_path):
+    """Both apply 100 entries a minute, and n1 was last scraped a minute before n0."""
+    series = {
+        f'garbagetruck_server_proposals_{name}_total{{job="prod",instance="{node}"}}': f"{first}+100x{minutes}"
+        for node, minutes in (("n0", 45), ("n1", 44))
+        for name, first in (("committed", 7 if node == "n0" else 0), ("applied", 0))
+    }
+    expected = [{"labels": f'{{job="prod",instance="{node}"}}', "value": n} for node, n in (("n0", 7), ("n1", 0))]
+    evaluates(tmp_path, series, panel("Entries behind"), expected)

@@ -9,7 +9,7 @@ from garbagetruck.cluster.access.guard import AccessFacts
 from garbagetruck.cluster.machine.model import Bounds, CleanupSpec, EventType
 from garbagetruck.cluster.machine.operations import AcquireLease, PauseCleanups, ReleaseLeases, SetBounds
 from garbagetruck.cluster.observe.metrics import NodeMetrics
-from garbagetruck.cluster.status import NodeRole
+from garbagetruck.cluster.status import HandlerFacts, NodeRole
 from tests.unit.observe.metered_node import World, exercise, names_of
 from tests.unit.observe.node import a_node
 
@@ -147,6 +147,48 @@ def test_calls_are_counted_by_method_and_code() -> None:
     assert world.value("grpc_server_handled_total", **labels, grpc_code="NOT_FOUND") == 1
     assert world.value("grpc_server_handling_seconds_count", **labels) == 2
     assert world.value("garbagetruck_calls_in_flight") == 0
+
+
+def test_a_long_poll_is_counted_but_is_no_slow_call():
+    world = World()
+    labels = {"grpc_type": "unary", "grpc_service": "garbagetruck.v1.WorkerService"}
+    for name in "Poll", "Begin":
+        method = world.metrics.calls.method(labels["grpc_service"], name, "unary")
+        method.started()
+        method.finished("OK", 10.0)
+    assert world.value("grpc_server_handled_total", **labels, grpc_method="Poll", grpc_code="OK") == 1
+    assert world.value("grpc_server_handling_seconds_count", **labels, grpc_method="Poll") is None
+    assert world.value("grpc_server_handling_seconds_count", **labels, grpc_method="Begin") == 1
+
+
+def test_handlers_are_reported_by_name_while_the_node_leads():
+    world = World()
+    handlers = (
+        HandlerFacts(name="carts", kind="worker", waiting=9, waiting_for_worker=5, worker_count=2, absent_host_count=1),
+        HandlerFacts(name="file", kind="file", waiting=3),
+        HandlerFacts(name="not-configured", kind="", waiting=1),
+    )
+
+    def reported():
+        return [each for each in world.text().splitlines() if each.startswith("garbagetruck_handler_")]
+
+    world.facts = a_node(handlers=handlers)
+    assert reported() == [
+        'garbagetruck_handler_cleanups_waiting{handler="carts"} 9.0',
+        'garbagetruck_handler_cleanups_waiting{handler="file"} 3.0',
+        'garbagetruck_handler_cleanups_without_worker{handler="carts"} 5.0',
+        'garbagetruck_handler_workers{handler="carts"} 2.0',
+        'garbagetruck_handler_absent_hosts{handler="carts"} 1.0',
+    ]
+    world.facts = a_node(role=NodeRole.FOLLOWER)
+    assert reported() == []
+
+
+def test_a_refused_handlers_file_is_reported_by_any_node():
+    world = World()
+    assert world.value("garbagetruck_handlers_file_invalid") == 0
+    world.facts = a_node(role=NodeRole.FOLLOWER, handlers_problem="line 3 is no TOML")
+    assert world.value("garbagetruck_handlers_file_invalid") == 1
 
 
 def test_access_and_memory_are_reported():
