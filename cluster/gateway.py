@@ -7,10 +7,12 @@ The API knows only these interfaces, and nothing of handlers, peer connections o
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
-from typing import Protocol
+from typing import Any, Protocol
 
 import msgspec
+from google.protobuf.message import Message
 
+from garbagetruck.cluster.access.grants import Grant
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import CleanupSpec, Member
 from garbagetruck.cluster.machine.operations import ClientOperation
@@ -105,9 +107,34 @@ class CleanupResolver(Protocol):
         """Whether it is registered on this node."""
         ...
 
+    def has_workers(self, handler: str) -> bool:
+        """Whether it is registered on this node with the kind `worker`."""
+        ...
+
     def disabled(self) -> Mapping[str, str]:
         """The handlers of this node that clean nothing now, each with the reason."""
         return {}
+
+
+class WorkerRefused(Exception):
+    """The leader does not take a worker. `reason` is a name of `ErrorReason`, and `problem` includes the remedy."""
+
+    def __init__(self, reason: str, field: str, problem: str) -> None:
+        super().__init__(f"{field}: {problem}")
+        self.reason = reason
+        self.field = field
+        self.problem = problem
+
+
+class WorkerCalls(Protocol):
+    """Access to the leader's workers from any node."""
+
+    async def call(self, request: Message, grant: Grant, *, timeout_s: float) -> Any:
+        """Have the leader answer a checked request of `WorkerService`, or `ListHandlers`, for a caller with `grant`.
+
+        Raises `WorkerRefused` and `OperatingError`. Harmless to repeat.
+        """
+        ...
 
 
 class MemberCheck(Protocol):

@@ -7,7 +7,7 @@ Must not know: the wire, HTML, how the reader reaches the cluster.
 """
 
 import shlex
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
 from garbagetruck.cluster.machine import sentences
@@ -40,7 +40,11 @@ class Notice:
 
 
 def held_back(
-    machine: Queries, clock_ms: int, unknown_handlers: Mapping[str, int], disabled_handlers: Mapping[str, str]
+    machine: Queries,
+    clock_ms: int,
+    unknown_handlers: Mapping[str, int],
+    disabled_handlers: Mapping[str, str],
+    absent_workers: Iterable[tuple[str, int]] = (),
 ) -> Iterator[Notice]:
     """Everything that holds cleanups back, apart from the holds that people place on single resources."""
     yield from _pauses(machine, clock_ms)
@@ -52,6 +56,9 @@ def held_back(
     for handler, reason in disabled_handlers.items():
         text = f"the handler {handler} is disabled: {reason}; it is tried again automatically"
         yield Notice("handler_disabled", text, _list_of(handler), handler=handler)
+    for handler, number in absent_workers:
+        text = f"the handler {handler} has no worker for {counted(number, 'cleanup')}; they go on when one connects"
+        yield Notice("no_worker", text, "garbagetruck handler list", handler=handler)
     yield from _unfinished(machine)
 
 

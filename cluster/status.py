@@ -82,6 +82,8 @@ class NodeStatus:
     """On the leader: (handler, waiting cleanups that have no worker) for each handler with any, sorted by name."""
     handlers_problem: str = ""
     """Why the node has not taken the latest change of its handlers, as a sentence."""
+    handlers_digest: str = ""
+    """Equal on nodes whose handlers have the same names and lead to the same places."""
 
     # The rest is not sent to peers.
     handlers: tuple[HandlerFacts, ...] = ()

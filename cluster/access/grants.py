@@ -20,15 +20,17 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from garbagetruck.cluster.machine.model import worker_prefix
 from garbagetruck.cluster.machine.validation import NAMESPACE_FORM
 
-READ, LEASE, OPERATE, ADMIN = "read", "lease", "operate", "admin"
+READ, LEASE, WORK, OPERATE, ADMIN = "read", "lease", "work", "operate", "admin"
 ROLES: Mapping[str, tuple[str, ...]] = {
     "monitor": (),
     "viewer": (READ,),
     "client": (READ, LEASE),
+    "worker": (WORK,),
     "operator": (READ, OPERATE),
-    "admin": (READ, LEASE, OPERATE, ADMIN),
+    "admin": (READ, LEASE, WORK, OPERATE, ADMIN),
 }
 ALL = "*"
 FILE_BYTES_MAX = 1024 * 1024
@@ -248,6 +250,10 @@ def _grant(name: str, table: object) -> Grant:
     if not isinstance(table["proofs"], list):
         raise GrantsError(f'{name}.proofs: must be a list, as in ["sha256:…"]')
     lists = {"holders": _default_holders(name), **{key: _list(name, key, table[key]) for key in _LISTS if key in table}}
+    if role == "worker" and "cleanups" not in lists:
+        if "handlers" not in lists:
+            raise GrantsError(f'{name}.handlers: is missing; name the handlers that it works for, as in ["carts"]')
+        lists["cleanups"] = tuple(map(worker_prefix, lists["handlers"]))
     return Grant(name, role, requests_per_second=rate, longer=(), **lists)
 
 

@@ -28,6 +28,7 @@ from garbagetruck.cluster.gateway import (
     PeerStatus,
     ReadView,
     SnapshotSource,
+    WorkerCalls,
 )
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.machine import Machine
@@ -109,6 +110,7 @@ class Backend:
     """This node's own state, which may be a moment behind: for hints and feature levels, never for an answer."""
     cleanups: CleanupResolver
     peers: PeerStatus
+    workers: WorkerCalls
     members: MemberCheck
     snapshots: SnapshotSource
     draw_id: Callable[[], str]

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from garbagetruck.cluster.access.grants import OPERATE
 from garbagetruck.cluster.api import errors, pages, translate
+from garbagetruck.cluster.api.absences import Absences, find_absences
 from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, Call, require
 from garbagetruck.cluster.api.lease import item_request_id
 from garbagetruck.cluster.api.translate import OUTCOMES
@@ -31,7 +32,7 @@ from garbagetruck.cluster.machine.operations import (
     Verdict,
 )
 from garbagetruck.cluster.machine.outcomes import Acknowledged, Reason, Refused, ResourceChanged
-from garbagetruck.cluster.machine.queries import Queries, ResourceFilter
+from garbagetruck.cluster.machine.queries import Page, Queries, ResourceFilter
 from garbagetruck.v1 import cleanup_pb2, event_pb2
 
 LISTED_STATES = frozenset({ResourceState.ORPHANED, ResourceState.DUE, ResourceState.CLAIMED, ResourceState.DEAD_LETTER})
@@ -56,13 +57,20 @@ async def list_cleanups(call: Call, request: cleanup_pb2.ListCleanupsRequest) ->
     _check_filters(request, states)
     namespace_or_all(request)
     await call.require_namespace()
+    absences = await find_absences(call)
     view = await call.read_in_turn(request.consistency)
     since_ms = 0
     if ResourceState.CLEANED in states:
         since_ms = view.machine.deletions_since_ms
         cleanups, after = _done_page(call, request, view.machine, after, size)
     else:
-        cleanups, after = _pending_page(call, request, view, states, after, size)
+        found = _pending_page(call, request, view, states, after, size)
+        cleanups, after = pages.fit(
+            found.items,
+            lambda each: _pending(call, view, absences, each),
+            lambda each: each.generation,
+            found.next_after,
+        )
     return cleanup_pb2.ListCleanupsResponse(
         cleanups=cleanups,
         next_page_token=pages.next_page_token(request, after),
@@ -74,6 +82,7 @@ async def list_cleanups(call: Call, request: cleanup_pb2.ListCleanupsRequest) ->
 async def get_cleanup(call: Call, request: cleanup_pb2.GetCleanupRequest) -> cleanup_pb2.GetCleanupResponse:
     require("resource", request.resource)
     await call.require_namespace()
+    absences = await find_absences(call)
     view = await call.read(request.consistency)
     resource = view.machine.resource(call.namespace, request.resource)
     if not isinstance(resource, Resource):
@@ -88,7 +97,7 @@ async def get_cleanup(call: Call, request: cleanup_pb2.GetCleanupRequest) -> cle
         why = "has no cleanup" if resource.cleanup is None else f"is {resource.state}"
         why = f"became permanent: {kept_by!r} kept it" if kept_by else why
         raise errors.of_reason("CLEANUP_NOT_FOUND", f"resource {resource.name!r} {why}", field="resource")
-    return cleanup_pb2.GetCleanupResponse(cleanup=_pending(call, view, resource))
+    return cleanup_pb2.GetCleanupResponse(cleanup=_pending(call, view, absences, resource))
 
 
 async def retry(call: Call, request: cleanup_pb2.RetryRequest) -> cleanup_pb2.RetryResponse:
@@ -219,6 +228,7 @@ async def preview(call: Call, request: cleanup_pb2.PreviewRequest) -> cleanup_pb
     if not 0 <= request.within_ms <= YEAR_MS:
         raise errors.invalid("within_ms", f"is {request.within_ms}; it must be from 0 to {YEAR_MS}, a year")
     await call.require_namespace()
+    absences = await find_absences(call)
     view = await call.read_in_turn(request.consistency)
     machine, until_ms = view.machine, view.clock_ms + request.within_ms
 
@@ -229,7 +239,7 @@ async def preview(call: Call, request: cleanup_pb2.PreviewRequest) -> cleanup_pb
     page = machine.resources(ResourceFilter(call.namespace, states=tuple(LISTED_STATES)), after, size, is_coming)
     cleanups, after = pages.fit(
         page.items,
-        lambda resource: _coming(call, view, resource, until_ms),
+        lambda resource: _coming(view, absences, resource, until_ms),
         lambda resource: resource.generation,
         page.next_after,
     )
@@ -243,7 +253,7 @@ def _pending_page(
     states: frozenset[ResourceState],
     after: int,
     size: int,
-) -> tuple[list[cleanup_pb2.Cleanup], int]:
+) -> Page[Resource]:
     machine, since_ms = view.machine, view.clock_ms - request.orphaned_for_ms
     chosen, error = _chooser(call, request, machine), request.error_contains.casefold()
 
@@ -251,14 +261,13 @@ def _pending_page(
         fits = chosen(resource) and error in resource.last_error.casefold() and resource.orphaned_ms <= since_ms
         return fits and machine.will_be_cleaned(resource)
 
-    page = machine.cleanups(
+    return machine.cleanups(
         namespace_or_all(request) or None, states, after, size, is_listed, request.resource or request.name_prefix
     )
-    return pages.fit(page.items, lambda each: _pending(call, view, each), lambda each: each.generation, page.next_after)
 
 
-def _pending(call: Call, view: ReadView, resource: Resource) -> cleanup_pb2.Cleanup:
-    message = translate.cleanup_message(resource, view.machine, _obstacle(call, view, resource), view.clock_ms)
+def _pending(call: Call, view: ReadView, absences: Absences, resource: Resource) -> cleanup_pb2.Cleanup:
+    message = translate.cleanup_message(resource, view.machine, _obstacle(view, absences, resource), view.clock_ms)
     if resource.cleanup is not None and resource.last_error:
         target = _present_target(call, resource.cleanup)
         message.new_target = "" if target == resource.cleanup.target else target
@@ -281,26 +290,26 @@ async def _wrong_targets(call: Call, operations: Sequence[SettleCleanup]) -> dic
     return refusals
 
 
-def _coming(call: Call, view: ReadView, resource: Resource, until_ms: int) -> cleanup_pb2.Cleanup:
+def _coming(view: ReadView, absences: Absences, resource: Resource, until_ms: int) -> cleanup_pb2.Cleanup:
     """A row of a preview. Temporary obstacles, such as a quarantine, postpone its due time."""
     message = translate.cleanup_message(
-        resource, view.machine, _held_back(call, view, resource, until_ms), view.clock_ms
+        resource, view.machine, _held_back(view, absences, resource, until_ms), view.clock_ms
     )
     postponed_ms = view.machine.postponed_ms(resource, until_ms)
     message.due_in_ms = max(message.due_in_ms, postponed_ms - view.clock_ms)
     return message
 
 
-def _obstacle(call: Call, view: ReadView, resource: Resource) -> Obstacle | None:
+def _obstacle(view: ReadView, absences: Absences, resource: Resource) -> Obstacle | None:
     """What keeps a cleanup from being claimed when its time has come."""
     is_blocked = resource.state is ResourceState.ORPHANED and 0 < resource.due_ms <= view.machine.clock_ms
     if resource.state is not ResourceState.DUE and not is_blocked:
         return None
-    return _held_back(call, view, resource, max(view.clock_ms, resource.due_ms))
+    return _held_back(view, absences, resource, max(view.clock_ms, resource.due_ms))
 
 
-def _held_back(call: Call, view: ReadView, resource: Resource, until_ms: int) -> Obstacle | None:
-    return view.machine.held_back(resource, until_ms) or missing_handler(call, resource)
+def _held_back(view: ReadView, absences: Absences, resource: Resource, until_ms: int) -> Obstacle | None:
+    return view.machine.held_back(resource, until_ms) or absences.obstacle(resource)
 
 
 def namespace_or_all(
@@ -417,16 +426,3 @@ def _present_target(call: Call, cleanup: CleanupSpec) -> str:
         return call.node.cleanups.complete(cleanup.handler, dict(cleanup.parameters)).target
     except errors.CallError:
         return ""
-
-
-def missing_handler(call: Call, resource: Resource) -> Obstacle | None:
-    """The obstacle if the resource's handler is unknown or disabled on this node."""
-    if resource.cleanup is None:
-        return None
-    handler = resource.cleanup.handler
-    if not call.node.cleanups.knows(handler):
-        return Obstacle("unknown_handler", f"this node has no handler {handler!r}: is it configured?")
-    reason = call.node.cleanups.disabled().get(handler)
-    if reason is None:
-        return None
-    return Obstacle("handler_disabled", f"the handler {handler!r} is disabled on this node: {reason}")

@@ -5,7 +5,7 @@ disconnects.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import asdict
 from itertools import islice
@@ -243,6 +243,7 @@ def _status(
     add_notices(status.cleanup, view.machine, view.clock_ms, heard.get(where.leader_id))
     status.cleanup.unknown_handlers.extend(unknown_handlers(heard.values()))
     status.warnings.extend(expiry_warnings(heard.values(), call.node.access.wall_ms()))  # the cluster stays healthy
+    status.warnings.extend(handler_warnings(heard.values()))
     status.warnings.extend(removal_warnings(heard.values()))
     status.warnings.extend(notices.keep_warnings(view.machine, view.clock_ms))
     if not call.rights.sees(""):
@@ -484,6 +485,15 @@ def levels(members: Sequence[Member], level: int) -> list[str]:
     return found
 
 
+def handler_warnings(heard: Collection[NodeStatus]) -> Iterator[str]:
+    """Changes of the handlers that some node has refused, or has not seen."""
+    yield from (f"{each.node_id}: {each.handlers_problem}" for each in heard if each.handlers_problem)
+    digests = {each.node_id: each.handlers_digest for each in heard if each.handlers_digest}
+    if len(set(digests.values())) > 1:
+        told = ", ".join(f"{node_id} has {digest}" for node_id, digest in sorted(digests.items()))
+        yield f"the nodes have different handlers ({told}); give all of them the same [handlers] tables"
+
+
 def unknown_handlers(heard: Iterable[NodeStatus]) -> list[cluster_pb2.WaitingHandler]:
     """The handlers that cleanups wait for and that the leader lacks."""
     return [
@@ -525,8 +535,9 @@ def _keep_status(machine: Machine) -> cluster_pb2.KeepStatus:
 def add_notices(status: cluster_pb2.CleanupStatus, machine: Machine, clock_ms: int, leader: NodeStatus | None) -> None:
     """Add the cleanup notices. Only the leader cleans, so only its handlers count."""
     unknown, disabled = (leader.unknown_handlers, leader.disabled_handlers) if leader is not None else ((), ())
+    absent = leader.absent_workers if leader is not None else ()
     for messages, found in (
-        (status.held_back, notices.held_back(machine, clock_ms, dict(unknown), dict(disabled))),
+        (status.held_back, notices.held_back(machine, clock_ms, dict(unknown), dict(disabled), absent)),
         (status.finds_nothing, notices.finds_nothing(machine)),
     ):
         for each in islice(found, NOTICES_MAX):

@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from garbagetruck.cluster.access.grants import OPERATE
 from garbagetruck.cluster.api import errors, pages, translate
+from garbagetruck.cluster.api.absences import find_absences
 from garbagetruck.cluster.api.call import Call, require
-from garbagetruck.cluster.api.cleanup import missing_handler
 from garbagetruck.cluster.api.translate import story_message
 from garbagetruck.cluster.gateway import ReadView
 from garbagetruck.cluster.machine.model import REFUSAL_HOLDS, TOKEN_LIMIT, Resource, ResourceState
@@ -102,6 +102,7 @@ async def explain(call: Call, request: resource_pb2.ExplainRequest) -> resource_
     if not 0 <= request.generation <= TOKEN_LIMIT:
         raise errors.invalid("generation", f"is {request.generation}; it must be from 0 to {TOKEN_LIMIT}")
     await call.require_namespace()
+    absences = await find_absences(call)
     view = await call.read_in_turn(request.consistency)
     told = view.machine.story(call.namespace, request.resource, view.clock_ms)
     if told is None:
@@ -114,7 +115,7 @@ async def explain(call: Call, request: resource_pb2.ExplainRequest) -> resource_
             field="generation",
         )
     if isinstance(told.record, Resource) and told.record.state in WAITING_STATES:
-        missing = missing_handler(call, told.record)
+        missing = absences.obstacle(told.record)
         if missing is not None:
             told = dataclasses.replace(told, obstacles=(*told.obstacles, missing))
     return story_message(told, view.machine, view.clock_ms)

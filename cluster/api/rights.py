@@ -39,6 +39,8 @@ class Right(NamedTuple):
     renews: bool = False
     sustains: bool = False
     """A holder may call it to stay alive without a renewal, or before one: see `access.authorize`."""
+    waits: bool = False
+    """A long poll. Like a stream, it counts among the streams, and ends at a drain."""
 
 
 class Rights:
@@ -100,6 +102,8 @@ class Rights:
         if self.caller.problem and not (grant.name and self.protects(request)):
             self.refuse(self.caller.problem, "PERMISSION_DENIED" if right.renews else "UNAUTHENTICATED")
         if right.scope is Scope.ANYWHERE:
+            if right.verbs and not grant.can(verb := _verb(right.verbs, grant.role)):
+                self.deny(verb, ROLES[grant.role] or ("see the status",))
             return
         resource, verb = getattr(request, "resource", ""), _verb(right.verbs, grant.role)
         everywhere = right.scope is Scope.CLUSTER or (_may_span(request.__class__) and request.all_namespaces)

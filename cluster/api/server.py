@@ -8,7 +8,7 @@ Invariants:
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from contextlib import aclosing
 from functools import cache, partial
 from operator import methodcaller
@@ -26,9 +26,9 @@ from grpc_reflection.v1alpha import reflection
 from typing_extensions import override
 
 from garbagetruck.cluster.access.certificates import Certificates
-from garbagetruck.cluster.access.grants import ADMIN, LEASE, OPERATE, READ, Mode, token_proof
+from garbagetruck.cluster.access.grants import ADMIN, LEASE, OPERATE, READ, WORK, Mode, token_proof
 from garbagetruck.cluster.access.guard import Access, Credentials
-from garbagetruck.cluster.api import access, cleanup, cluster, errors, event, lease, namespace, resource
+from garbagetruck.cluster.api import access, cleanup, cluster, errors, event, lease, namespace, resource, worker
 from garbagetruck.cluster.api.call import Backend, Call
 from garbagetruck.cluster.api.parsing import reader
 from garbagetruck.cluster.api.rights import Right, Rights, Scope
@@ -50,6 +50,7 @@ HOLDS = Right((LEASE, OPERATE), Scope.PART)
 OPERATES = Right((OPERATE,), Scope.PART)
 OPERATES_CLUSTER = Right((OPERATE,), Scope.CLUSTER)
 ADMINISTERS_CLUSTER = Right((ADMIN,), Scope.CLUSTER)
+WORKS = Right((WORK,), Scope.ANYWHERE, rated=False)
 METHODS: Mapping[str, Row] = {
     "LeaseService.Acquire": (lease.acquire, LEASES),
     "LeaseService.BatchAcquire": (lease.batch_acquire, LEASES),
@@ -85,6 +86,10 @@ METHODS: Mapping[str, Row] = {
     "CleanupService.CloseBreaker": (cleanup.close_breaker, OPERATES_CLUSTER),
     "CleanupService.SetFleetBrake": (cleanup.set_fleet_brake, ADMINISTERS_CLUSTER),
     "CleanupService.Preview": (cleanup.preview, READS),
+    "CleanupService.ListHandlers": (worker.list_handlers, ANY_GRANT),
+    "WorkerService.Poll": (worker.poll, Right((WORK,), Scope.ANYWHERE, waits=True)),
+    "WorkerService.Begin": (worker.begin, WORKS),
+    "WorkerService.Answer": (worker.answer, WORKS),
     "ClusterService.GetStatus": (cluster.get_status, ANY_GRANT),
     "ClusterService.ListMembers": (cluster.list_members, ASKS_FIRST),
     "ClusterService.AddMember": (cluster.add_member, ADMINISTERS_CLUSTER),
@@ -149,7 +154,7 @@ class ApiServer:
         self._renewals: set[Call] = set()
         self._renewal_streams: set[Call] = set()
         self._waiting: set[asyncio.Timeout] = set()
-        """One for each stream that waits for its next response. A drain lets them expire."""
+        """One for each stream or long poll that waits for its next response. A drain lets them expire."""
         self._draining = False
         self._idle = asyncio.Event()
         self.tls_port = self.certificates_port = 0
@@ -277,7 +282,7 @@ class ApiServer:
                 else:
                     if guard.looks_at_callers:
                         call.rights = Rights(guard, credentials_of(context), short_name, right)
-                    running = self._admit(call, right, streams=streams)
+                    running = self._admit(call, right, streams=streams or right.waits)
                     request = received if many else read(received)
                     call.begin(request)
                     if judged_here:
@@ -285,7 +290,8 @@ class ApiServer:
                     if streams:
                         response = await self._stream(call, method(call, request), context)
                     else:
-                        response = self._signed(call, await method(call, request), context)
+                        work = self._until_drained(method(call, request)) if right.waits else method(call, request)
+                        response = self._signed(call, await work, context)
                 code = "OK"
                 return response  # noqa: TRY300 - it belongs with the lines above
             except aio.BaseError:  # a library aborted the call, or the client left
@@ -335,21 +341,23 @@ class ApiServer:
         """
         async with aclosing(responses):
             while not self._draining:
-                drained = asyncio.timeout(None)
-                try:
-                    async with drained:
-                        self._waiting.add(drained)
-                        response = await anext(responses, None)
-                except TimeoutError:
-                    if not drained.expired():
-                        raise
-                    break
-                finally:
-                    self._waiting.discard(drained)
-                if response is None:
+                if (response := await self._until_drained(anext(responses, None))) is None:
                     return
                 await context.write(self._signed(call, response, context))
         raise Draining(DRAINED)
+
+    async def _until_drained(self, work: Awaitable[Any]) -> Any:
+        drained = asyncio.timeout(None)
+        try:
+            async with drained:
+                self._waiting.add(drained)
+                return await work
+        except TimeoutError:
+            if not drained.expired():
+                raise
+            raise Draining(DRAINED) from None
+        finally:
+            self._waiting.discard(drained)
 
     def _signed(self, call: Call, response: Any, context: Context) -> Any:
         """Add the header. After a write, a follower also sends the leader's address as trailing metadata."""

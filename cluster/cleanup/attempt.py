@@ -44,6 +44,7 @@ from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger, Propos
 from garbagetruck.cluster.cleanup.meter import AttemptEnd, CleanupMeter
 from garbagetruck.cluster.cleanup.registry import HandlerFaultError, HandlerRegistry, Registered
 from garbagetruck.cluster.cleanup.reports import (
+    NotStarted,
     as_last,
     before_keeps,
     before_outcomes,
@@ -77,7 +78,7 @@ class Next(enum.Enum):
     FREE = "free"
     """Nothing: the machine decides when it is due again."""
     REST = "rest"
-    """Skip it for a while: its claim failed, and would fail again at once."""
+    """Skip it for a while: its claim failed or its worker is gone, and that would happen again at once."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +143,7 @@ class Attempt:
     async def run(self) -> Next:
         """Run it to its end. Raises nothing but `CancelledError` and bugs."""
         prepared = await self._prepare()
-        if not self._leads():
+        if isinstance(prepared, NotStarted) or not self._leads():
             return Next.REST
         if isinstance(prepared, NotYet):
             return await self._postpone(prepared)
@@ -167,7 +168,7 @@ class Attempt:
 
     # -- before the claim -------------------------------------------------------------------------------------
 
-    async def _prepare(self) -> str | CleanupResult | NotYet | KeepCleanup:
+    async def _prepare(self) -> str | CleanupResult | NotYet | KeepCleanup | NotStarted:
         """Return the target's identity, a failure to report without cleaning, the reason to postpone, or a keep."""
         ledger = self._context.ledger
         is_kept = ledger.is_kept(self._spec.target)
@@ -188,13 +189,13 @@ class Attempt:
     def _deletes_later(self) -> bool:
         return not all(self._context.ledger.is_kept(each.target) for each in self._resource.cleanups_left)
 
-    async def _observe(self) -> str | CleanupResult | NotYet | Keep:
+    async def _observe(self) -> str | CleanupResult | NotYet | Keep | NotStarted:
         if (failure := self._verify()) is not None:
             return failure
         try:
             async with asyncio.timeout(self._context.settings.observe_timeout_ms / 1_000):
                 identity: object = await self._registered.handler.observe(self._parameters)
-        except (NotYet, Keep) as answer:
+        except (NotYet, Keep, NotStarted) as answer:
             return answer
         except ObservationError as error:
             return CleanupResult.failed(f"not observed: {error}", retryable=error.retryable, of_target=error.of_target)
@@ -282,20 +283,22 @@ class Attempt:
         if remaining_s <= 0 or not self._leads():
             return not_attempted(self._key, token)
         answer = await self._clean(self._call(granted, prepared), remaining_s)
+        if isinstance(answer, NotStarted):
+            return not_attempted(self._key, token, answer)
         if isinstance(answer, Keep):
             if self._context.ledger.can_keep():
                 return keep_report_of(self._key, token, answer)
             answer = CleanupResult.accepted(before_keeps(answer), put_off=True, untouched=True)
         return report_of(self._key, token, answer)
 
-    async def _clean(self, call: CleanupCall, remaining_s: float) -> CleanupResult | Keep:
+    async def _clean(self, call: CleanupCall, remaining_s: float) -> CleanupResult | Keep | NotStarted:
         """Call the handler. An exception, a timeout or an invalid answer becomes a failure."""
         self._open = True
         limit = asyncio.timeout(remaining_s)
         try:
             async with limit:
                 result: object = await self._registered.handler.clean(call)
-        except Keep as answer:
+        except (Keep, NotStarted) as answer:
             return answer
         except asyncio.CancelledError:
             task = asyncio.current_task()

@@ -2,7 +2,8 @@
 
 Invariants (I1, I4, I8):
 
-- Attempts never exceed the slots, in total or for one handler, and never start faster than a handler's rate.
+- Attempts never exceed the slots, in total or for one handler, and never start faster than a handler's rate. Those
+  of workers have bounds of their own (`workers/dispatch.py`).
 - A resource has one attempt at a time.
 - The backlog is read only as far as attempts start, so its length costs nothing.
 - A cleanup whose handler is unknown or disabled here is never claimed. An unknown handler is logged once.
@@ -14,18 +15,24 @@ Must not know: what an attempt does, how claims are replicated.
 import asyncio
 import contextlib
 import random
+from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 
 import structlog
 
 from garbagetruck.cluster.cleanup.attempt import Attempt, AttemptContext, Next
 from garbagetruck.cluster.cleanup.breaker import FailureWatch
 from garbagetruck.cluster.cleanup.ledger import Ledger, ProposalError
+from garbagetruck.cluster.cleanup.listing import Listing
 from garbagetruck.cluster.cleanup.meter import CleanupMeter, NullMeter
-from garbagetruck.cluster.cleanup.registry import HandlerRegistry
+from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
 from garbagetruck.cluster.cleanup.scheduling import Rates, Slots, Turns
-from garbagetruck.cluster.cleanup.settings import ExecutorSettings
+from garbagetruck.cluster.cleanup.settings import SLOTS_MAX, ExecutorSettings
+from garbagetruck.cluster.cleanup.workers.dispatch import PATROL_EVERY_S, Dispatcher
+from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
+from garbagetruck.cluster.cleanup.workers.roster import Roster
 from garbagetruck.cluster.machine.model import Resource, ResourceKey
 from garbagetruck.cluster.machine.operations import OpenBreaker
 from garbagetruck.cluster.machine.queries import in_turn
@@ -79,11 +86,19 @@ class CleanupExecutor:
         self._context = AttemptContext(
             node_id, ledger, registry, settings, self._meter, self._watch, monotonic_ns, random
         )
-        limits = {name: each.settings for name in registry.names if (each := registry.find(name)) is not None}
-        self._known = frozenset(registry.names)
-        registry.on_enabled = self._wake
-        self._slots = Slots(settings.slots_max, {name: each.slots_max for name, each in limits.items()})
-        self._rates = Rates({name: each.rate for name, each in limits.items()}, monotonic_ns)
+        self._slots = Slots(settings.slots_max, {})
+        self._rates = Rates({}, monotonic_ns)
+        self._running: Counter[str] = Counter()
+        """Attempts by handler."""
+        self.roster = Roster(registry, self._wake)
+        self._dispatcher = Dispatcher(
+            ledger=ledger,
+            registry=registry,
+            roster=self.roster,
+            observe_timeout_s=settings.observe_timeout_ms / 1_000,
+            monotonic_ns=monotonic_ns,
+        )
+        self.listing = Listing(ledger, registry, self.roster, self._dispatcher, self._running.__getitem__)
         self._turns = Turns()
         self._busy: set[ResourceKey] = set()
         """Resources that have an attempt, or rest after one."""
@@ -91,13 +106,15 @@ class CleanupExecutor:
         self._leadership: _Leadership | None = None
         self._ending: set[asyncio.Task[Next] | asyncio.Task[None]] = set()
         """Cancelled tasks of earlier leaderships that have not ended yet."""
+        registry.on_enabled = self._read_handlers
+        self._read_handlers()
 
     @property
     def unknown_handlers(self) -> Mapping[str, int]:
         """How many cleanups wait for each handler that this node lacks. Empty unless it leads."""
         if self._leadership is None:
             return {}
-        return {name: count for name, count in self._ledger.waiting_counts().items() if name not in self._known}
+        return {name: count for name, count in self._ledger.waiting_counts().items() if not self._registry.find(name)}
 
     @property
     def running(self) -> int:
@@ -111,6 +128,8 @@ class CleanupExecutor:
         self._watch.forget()
         self._spawn(leadership, self._dispatch(leadership))
         self._spawn(leadership, self._listen(leadership))
+        self._spawn(leadership, self._patrol())
+        self.roster.open(f"{epoch:x}-{self._context.monotonic_ns():x}")
 
     def stopped_leading(self, epoch: int) -> None:
         """Stop at once: no effect begins after this call. Does not block or await. Idempotent."""
@@ -119,6 +138,8 @@ class CleanupExecutor:
         if leadership is None:
             return
         leadership.over = True
+        self.roster.close()
+        self._dispatcher.forget()
         tasks: tuple[asyncio.Task[Next] | asyncio.Task[None], ...] = (*leadership.loops, *leadership.attempts)
         for task in tasks:
             task.cancel()
@@ -151,6 +172,25 @@ class CleanupExecutor:
 
     # -- dispatch ---------------------------------------------------------------------------------------------
 
+    def _read_handlers(self) -> None:
+        """Take over the registry's handlers and their limits."""
+        found = {name: each for name in self._registry.names if (each := self._registry.find(name)) is not None}
+        self._slots.set_handlers(
+            {
+                name: each.settings.slots_max
+                for name, each in found.items()
+                if not isinstance(each.handler, WorkerHandler)
+            }
+        )
+        self._rates.set_rates({name: each.settings.rate for name, each in found.items()})
+        self._wake()
+
+    async def _patrol(self) -> None:
+        while True:
+            await asyncio.sleep(PATROL_EVERY_S)
+            if self._dispatcher.patrol():
+                self._wake()
+
     async def _listen(self, leadership: _Leadership) -> None:
         while True:
             if leadership.idle:
@@ -172,28 +212,48 @@ class CleanupExecutor:
         if leadership.over or leadership.draining or not self._ledger.is_leading():
             return
         self._log_unknown_handlers(leadership)
-        if not self._slots.free or len(self._resting) >= self._settings.resting_max:
+        if len(self._resting) >= self._settings.resting_max:
             return
-        handlers = self._turns.handlers(filter(self._may_begin, self._registry.names))
-        started = 0
-        for resource in in_turn(self._waiting(handler) for handler in handlers):
-            started += self._start(leadership, resource)
+        running = len(leadership.attempts)
+        self._fill_workers(leadership)
+        if self._slots.free:
+            self._fill_slots(leadership)
+            leadership.idle = len(leadership.attempts) == running and bool(self._ledger.waiting_counts())
+
+    def _fill_slots(self, leadership: _Leadership) -> None:
+        def waiting(handler: str) -> Iterator[Resource]:
+            return self._choose(handler, self._ledger.waiting(handler), partial(self._slots.has_room, handler))
+
+        handlers = (each for each in self._registry.names if self._slots.has_room(each) and self._may_begin(each))
+        for resource in in_turn(map(waiting, self._turns.handlers(handlers))):
+            assert resource.cleanup is not None, "a due resource has a cleanup"
+            handler = resource.cleanup.handler
+            registered = self._registry.find(handler)
+            assert registered is not None, "only registered handlers are asked for"
+            if self._rates.may(handler) and self._slots.take(handler):
+                self._start(leadership, resource, registered, partial(self._slots.give_back, handler))
             if not self._slots.free:
                 break
-        leadership.idle = not started and bool(self._ledger.waiting_counts())
 
-    def _waiting(self, handler: str) -> Iterator[Resource]:
-        """Yield a handler's due resources that are not busy, while it has room."""
-        found = self._turns.order(handler, self._ledger.waiting(handler), lambda: self._has_room(handler))
+    def _fill_workers(self, leadership: _Leadership) -> None:
+        for handler in self._ledger.waiting_counts():
+            if (registered := self._registry.find(handler)) is not None:
+                for match in self._dispatcher.matches(registered, partial(self._choose, handler)):
+                    self._start(leadership, match.resource, match.registered, match.release)
+
+    def _choose(
+        self, handler: str, waiting: Mapping[str, Iterator[Resource]], has_room: Callable[[], bool]
+    ) -> Iterator[Resource]:
+        """Yield the waiting resources that are not busy, in fair order, while the handler may start more."""
+        found = self._turns.order(handler, waiting, lambda: has_room() and self._may_begin(handler))
         return (each for each in found if (each.namespace, each.name) not in self._busy)
 
-    def _has_room(self, handler: str) -> bool:
-        """An open breaker allows one trial, after all other attempts of the handler have ended."""
-        tried = self._slots.in_use(handler) > 0 and self._ledger.has_breaker(handler)
-        return self._may_begin(handler) and not tried
-
     def _may_begin(self, handler: str) -> bool:
-        return handler not in self._registry.disabled and self._slots.has_room(handler) and self._rates.may(handler)
+        """An open breaker allows one trial, after all other attempts of the handler have ended."""
+        running = self._running[handler]
+        if running >= SLOTS_MAX or (running and self._ledger.has_breaker(handler)):
+            return False
+        return handler not in self._registry.disabled and self._rates.may(handler)
 
     def _log_unknown_handlers(self, leadership: _Leadership) -> None:
         """Log and count, once each, the unregistered handlers that cleanups wait for."""
@@ -208,19 +268,15 @@ class CleanupExecutor:
                 remedy="register it on this node, or let a node lead that has it; no attempt is used up",
             )
 
-    def _start(self, leadership: _Leadership, resource: Resource) -> bool:
-        """Start an attempt. Return False if the handler's slots or rate do not allow it."""
-        assert resource.cleanup is not None, "a due resource has a cleanup"
-        handler = resource.cleanup.handler
-        registered = self._registry.find(handler)
-        assert registered is not None, "only registered handlers are asked for"
-        if not self._rates.may(handler) or not self._slots.take(handler):
-            return False
+    def _start(
+        self, leadership: _Leadership, resource: Resource, registered: Registered, release: Callable[[], None]
+    ) -> None:
+        """Start an attempt for which room was taken. `release` gives that back."""
+        handler, key = registered.settings.name, (resource.namespace, resource.name)
         self._rates.take(handler)
-        key = (resource.namespace, resource.name)
         self._busy.add(key)
         self._turns.began(handler, resource.namespace)
-        self._meter.slots_in_use(handler, self._slots.in_use(handler))
+        self._count(handler, 1)
         attempt = Attempt(
             resource,
             registered,
@@ -230,16 +286,26 @@ class CleanupExecutor:
         )
         task = asyncio.get_running_loop().create_task(attempt.run())
         leadership.attempts.add(task)
-        task.add_done_callback(lambda ended: self._attempt_ended(leadership, key, handler, ended))
-        return True
+        task.add_done_callback(partial(self._attempt_ended, leadership, key, handler, release))
+
+    def _count(self, handler: str, change: int) -> None:
+        self._running[handler] += change
+        self._meter.slots_in_use(handler, self._running[handler])
 
     # -- ends -------------------------------------------------------------------------------------------------
 
-    def _attempt_ended(self, leadership: _Leadership, key: ResourceKey, handler: str, task: asyncio.Task[Next]) -> None:
+    def _attempt_ended(
+        self,
+        leadership: _Leadership,
+        key: ResourceKey,
+        handler: str,
+        release: Callable[[], None],
+        task: asyncio.Task[Next],
+    ) -> None:
         leadership.attempts.discard(task)
-        self._slots.give_back(handler)
+        release()
         self._turns.ended(handler, key[0])
-        self._meter.slots_in_use(handler, self._slots.in_use(handler))
+        self._count(handler, -1)
         rests = not leadership.over and not task.cancelled() and task.exception() is None and task.result() is Next.REST
         if rests:
             rest_s = self._settings.rest_ms / 1_000

@@ -43,8 +43,14 @@ class Ledger(Protocol):
     def waiting_counts(self) -> Mapping[str, int]:
         """How many cleanups wait for a claim, by handler, claimable or not. Does not scan them."""
 
-    def waiting(self, handler: str) -> Mapping[str, Iterator[Resource]]:
-        """A handler's claimable resources by namespace, the longest due first.
+    def waiting_by_host(self, handler: str) -> Mapping[str, int]:
+        """One of `waiting_counts` by `CleanupSpec.host`."""
+
+    def waiting_by_namespace(self, handler: str, host: str) -> Mapping[str, int]:
+        """One of `waiting_by_host` by namespace."""
+
+    def waiting(self, handler: str, host: str = "") -> Mapping[str, Iterator[Resource]]:
+        """The claimable resources of a handler and a host by namespace, the longest due first.
 
         The iterators are lazy, and valid only until the caller yields to the loop.
         """

@@ -34,6 +34,7 @@ from garbagetruck.cluster.cleanup.handlers.s3 import s3_handler
 from garbagetruck.cluster.cleanup.handlers.sql import sql_handlers
 from garbagetruck.cluster.cleanup.running import RunBlocking
 from garbagetruck.cluster.cleanup.settings import EMBARGO_MS, HandlerSettings, HandlerSettingsError
+from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
 from garbagetruck.cluster.cleanup.wrappers import MakeThread, on_own_loop, reloading
 from garbagetruck.cluster.machine.model import CleanupSpec
 from garbagetruck.cluster.machine.validation import TARGET_BYTES_MAX, TARGET_SEGMENTS_MAX
@@ -250,6 +251,7 @@ def build_registry(
         "http": http_handlers(run_blocking, environ),
         "s3": s3_handler,
         "sql": sql_handlers(run_blocking),
+        "worker": WorkerHandler,
     }
     look_up = find_factory or installed_factory
 

@@ -30,6 +30,10 @@ _BEFORE_OUTCOMES: Mapping[ReportResult, ReportResult] = MappingProxyType(
 )
 
 
+class NotStarted(Exception):
+    """Raised in place of an answer: no worker took the task, so nothing was touched. It uses up no attempt."""
+
+
 def is_reportable(answer: object) -> TypeGuard[CleanupResult]:
     """Whether a handler's answer is a valid result. Nothing has checked a plug-in's types before."""
     return isinstance(answer, CleanupResult) and type(answer.verdict) is Verdict and isinstance(answer.error, str)
@@ -59,10 +63,10 @@ def report_of(key: ResourceKey, token: int, result: CleanupResult, *, untouched:
             return report(ReportResult.FAILED_FOR_GOOD, error, of_target=of_target, untouched=untouched)
 
 
-def not_attempted(key: ResourceKey, token: int) -> ReportCleanup:
+def not_attempted(key: ResourceKey, token: int, why: NotStarted | None = None) -> ReportCleanup:
     """Report that the handler was not started under the claim `token`."""
-    error = "the claim could not be used: committed too late, or leadership could not be proved"
-    return ReportCleanup(*key, token, ReportResult.NOT_ATTEMPTED, error)
+    error = why or "the claim could not be used: committed too late, or leadership could not be proved"
+    return ReportCleanup(*key, token, ReportResult.NOT_ATTEMPTED, _storable(str(error)))
 
 
 def as_last(report: ReportCleanup, attempts_max: int) -> ReportCleanup:

@@ -7,6 +7,7 @@ Must not know: what an attempt does.
 """
 
 import heapq
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import TypeVar
@@ -95,13 +96,15 @@ class Slots:
     """
 
     def __init__(self, slots_max: int, handlers_max: Mapping[str, int | None]) -> None:
-        share = max(1, slots_max // max(1, len(handlers_max)))
-        self.free = slots_max
-        self._reserved_max = slots_max // RESERVED_SHARE
-        self._handlers_max = {name: min(slots_max, bound or share) for name, bound in handlers_max.items()}
-        self._in_use = dict.fromkeys(handlers_max, 0)
-        self._idle = len(handlers_max)
-        """How many handlers have no slot in use."""
+        self.free = self._slots_max = slots_max
+        self._in_use: Counter[str] = Counter()
+        """Only the handlers that have a slot in use."""
+        self.set_handlers(handlers_max)
+
+    def set_handlers(self, handlers_max: Mapping[str, int | None]) -> None:
+        """Share the slots anew. Those in use stay so."""
+        share = max(1, self._slots_max // max(1, len(handlers_max)))
+        self._handlers_max = {name: min(self._slots_max, bound or share) for name, bound in handlers_max.items()}
 
     def in_use(self, handler: str) -> int:
         """How many slots a handler occupies."""
@@ -110,15 +113,15 @@ class Slots:
     def has_room(self, handler: str) -> bool:
         """Whether the handler may start one more attempt."""
         used = self._in_use[handler]
-        reserved = min(self._idle, self._reserved_max) if used else 0
-        return self.free > reserved and used < self._handlers_max[handler]
+        idle = max(0, len(self._handlers_max) - len(self._in_use))
+        reserved = min(idle, self._slots_max // RESERVED_SHARE) if used else 0
+        return self.free > reserved and used < self._handlers_max.get(handler, 0)
 
     def take(self, handler: str) -> bool:
         """Occupy a slot; False, and nothing changed, when there is none for this handler."""
         if not self.has_room(handler):
             return False
         self.free -= 1
-        self._idle -= not self._in_use[handler]
         self._in_use[handler] += 1
         return True
 
@@ -127,7 +130,8 @@ class Slots:
         assert self._in_use[handler] > 0, "only what was taken is given back"
         self.free += 1
         self._in_use[handler] -= 1
-        self._idle += not self._in_use[handler]
+        if not self._in_use[handler]:
+            del self._in_use[handler]
 
 
 ATTEMPTS_MAX = 1_000_000
@@ -159,9 +163,15 @@ class Rates:
     """
 
     def __init__(self, rates: Mapping[str, Rate | None], monotonic_ns: Callable[[], int]) -> None:
-        self._rates = {name: rate for name, rate in rates.items() if rate is not None}
         self._monotonic_ns = monotonic_ns
+        self._rates: dict[str, Rate] = {}
         self._full_ns: dict[str, int] = {}
+        self.set_rates(rates)
+
+    def set_rates(self, rates: Mapping[str, Rate | None]) -> None:
+        """A handler whose rate has changed gets a full bucket."""
+        self._full_ns = {name: each for name, each in self._full_ns.items() if rates.get(name) == self._rates[name]}
+        self._rates = {name: rate for name, rate in rates.items() if rate is not None}
 
     def may(self, handler: str) -> bool:
         """Whether an attempt of this handler may begin now."""

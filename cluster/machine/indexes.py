@@ -346,12 +346,12 @@ def _hash(target: str) -> int:
 
 # -- Ready cleanups ----------------------------------------------------------------------------------------------------
 # A cleanup is ready when it is due, not held and not waiting for a retry. Similar ones share a queue, so a backlog that
-# is paused or braked, or whose handler cannot run, costs the others nothing. The index itself ignores pauses and
+# is paused or braked, or whose handler or host is away, costs the others nothing. The index itself ignores pauses and
 # brakes. A queue holds only names, in the order in which they fell due, and is never empty.
 
 
 class Queue(NamedTuple):
-    """What the cleanups of one queue have in common, beside their namespace."""
+    """What the cleanups of one queue have in common, beside their host and namespace."""
 
     handler: str
     lost_a_lease: bool
@@ -368,55 +368,81 @@ def queue_of(resource: Resource) -> Queue:
 
 
 class ReadyIndex:
-    __slots__ = ("_counts", "_queues")
+    """`host` is empty for all cleanups but those that only one host's worker can run."""
+
+    __slots__ = ("_by_host", "_counts", "_queues")
 
     def __init__(self) -> None:
-        self._queues: dict[str, dict[Queue, dict[str, None]]] = {}
-        """Namespace -> queue -> names, the longest due first."""
+        self._queues: dict[str, dict[str, dict[Queue, dict[str, None]]]] = {}
+        """Host -> namespace -> queue -> names, the longest due first."""
         self._counts: dict[str, int] = {}
-        """Handler -> how many there are in all namespaces together."""
+        """Handler -> how many there are in all."""
+        self._by_host: dict[str, dict[str, int]] = {}
+        """Handler -> host -> how many there are in all namespaces together."""
 
     def __contains__(self, resource: Resource) -> bool:
-        return resource.name in self.queues(resource.namespace).get(queue_of(resource), ())
+        return resource.name in self.queues(resource.namespace, _host_of(resource)).get(queue_of(resource), ())
 
     def add(self, resource: Resource) -> None:
-        queue = queue_of(resource)
-        names = self._queues.setdefault(resource.namespace, {}).setdefault(queue, {})
+        queue, host = queue_of(resource), _host_of(resource)
+        names = self._queues.setdefault(host, {}).setdefault(resource.namespace, {}).setdefault(queue, {})
         if resource.name not in names:
             names[resource.name] = None
-            self._counts[queue.handler] = self._counts.get(queue.handler, 0) + 1
+            self._count(queue.handler, host, 1)
 
     def discard(self, resource: Resource) -> None:
-        queues, queue = self._queues.get(resource.namespace, {}), queue_of(resource)
-        if resource.name not in queues.get(queue, ()):
+        queue, host = queue_of(resource), _host_of(resource)
+        if resource.name not in self.queues(resource.namespace, host).get(queue, ()):
             return
+        namespaces = self._queues[host]
+        queues = namespaces[resource.namespace]
         del queues[queue][resource.name]
-        self._counts[queue.handler] -= 1
+        self._count(queue.handler, host, -1)
         if not queues[queue]:
             del queues[queue]
         if not queues:
-            del self._queues[resource.namespace]
-        if not self._counts[queue.handler]:
-            del self._counts[queue.handler]
+            del namespaces[resource.namespace]
+        if not namespaces:
+            del self._queues[host]
 
-    def namespaces(self) -> Iterator[str]:
+    def _count(self, handler: str, host: str, change: int) -> None:
+        by_host = self._by_host.setdefault(handler, {})
+        by_host[host] = by_host.get(host, 0) + change
+        self._counts[handler] = self._counts.get(handler, 0) + change
+        if not by_host[host]:
+            del by_host[host]
+        if not by_host:
+            del self._counts[handler], self._by_host[handler]
+
+    def hosts(self) -> Collection[str]:
+        """The hosts that have a ready cleanup."""
+        return self._queues.keys()
+
+    def namespaces(self, host: str = "") -> Iterator[str]:
         """The namespaces that have a ready cleanup."""
-        return iter(self._queues)
+        return iter(self._queues.get(host, ()))
 
-    def queues(self, namespace: str) -> Mapping[Queue, Collection[str]]:
+    def queues(self, namespace: str, host: str = "") -> Mapping[Queue, Collection[str]]:
         """The names in each queue of a namespace, the longest due first."""
-        return self._queues.get(namespace, {})
+        return self._queues.get(host, {}).get(namespace, {})
 
     def counts(self) -> Mapping[str, int]:
         """How many are ready for each handler that has any, in all namespaces together."""
         return MappingProxyType(self._counts)
 
+    def counts_by_host(self, handler: str) -> Mapping[str, int]:
+        return MappingProxyType(self._by_host.get(handler, {}))
+
     def sort(self, due_ms: Callable[[ResourceKey], int]) -> None:
         """Restore the order by due time after a snapshot was loaded."""
-        for namespace, queues in self._queues.items():
+        for namespace, queues in (each for namespaces in self._queues.values() for each in namespaces.items()):
             for queue, names in queues.items():
                 oldest_first = sorted((due_ms((namespace, name)), name) for name in names)
                 queues[queue] = dict.fromkeys(name for _, name in oldest_first)
+
+
+def _host_of(resource: Resource) -> str:
+    return "" if resource.cleanup is None else resource.cleanup.host
 
 
 # -- Timers ------------------------------------------------------------------------------------------------------------

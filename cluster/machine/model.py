@@ -168,6 +168,22 @@ class CleanupSpec(Record, frozen=True):
     target: str
     """Canonical target, `scheme:/segment/segment`, as the handler derived it."""
 
+    @property
+    def host(self) -> str:
+        """The one host whose worker can run it; empty for all other cleanups."""
+        if not self.target.startswith(WORKER_SCHEME):
+            return ""
+        host = dict(self.parameters).get("host", "")
+        return host if self.target.startswith(worker_prefix(self.handler, host)) else ""
+
+
+WORKER_SCHEME = "worker"
+
+
+def worker_prefix(handler: str, host: str = "") -> str:
+    """How the targets of a worker handler begin, or those of one of its hosts."""
+    return f"{WORKER_SCHEME}:/{handler}/{host}/" if host else f"{WORKER_SCHEME}:/{handler}/"
+
 
 class Steps(Record, frozen=True):
     """Two or more cleanups of one resource, which run in this order. Feature level 7."""

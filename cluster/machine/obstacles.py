@@ -130,19 +130,19 @@ def _refusal(state: State, namespace: Namespace, stop: Stop) -> Refused:
 # -- The leader's choice -----------------------------------------------------------------------------------------------
 
 
-def open_queues(state: State, name: str) -> list[Queue]:
+def open_queues(state: State, name: str, host: str = "") -> list[Queue]:
     """The ready queues of a namespace whose first cleanup no stop holds. The caller checks sweep and breakers."""
-    queues, stops = state.ready.queues(name), _stops_in(state, state.namespaces[name])
+    queues, stops = state.ready.queues(name, host), _stops_in(state, state.namespaces[name])
     if not stops:
         return list(queues)
     if any(each not in _BRAKES for each in stops):
         return []  # no resource has to be decoded
-    return [each for each in queues if next(unstopped(state, name, each), None) is not None]
+    return [each for each in queues if next(unstopped(state, name, each, host), None) is not None]
 
 
-def unstopped(state: State, name: str, queue: Queue) -> Iterator[Resource]:
+def unstopped(state: State, name: str, queue: Queue, host: str = "") -> Iterator[Resource]:
     """A ready queue up to the first cleanup that a stop holds. The cleanups after it fell due later still."""
-    waiting = (state.resources[name, each] for each in state.ready.queues(name)[queue])
+    waiting = (state.resources[name, each] for each in state.ready.queues(name, host)[queue])
     if not _stops_in(state, state.namespaces[name]):
         return waiting
     return takewhile(lambda each: not _stops_of(state, each), waiting)

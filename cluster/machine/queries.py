@@ -207,7 +207,7 @@ def _claimable_namespaces(state: State) -> Iterator[str]:
 
 
 def _oldest_due_ms(state: State) -> int | None:
-    """Since when the oldest claimable cleanup is due. Paused and braked cleanups do not count as late."""
+    """Since when the oldest claimable cleanup is due. Those that are paused, braked or for one host do not count."""
     longest_waiting = (
         next(obstacles.unstopped(state, name, queue))
         for name in state.ready.namespaces()
@@ -220,8 +220,9 @@ def _oldest_due_ms(state: State) -> int | None:
     return max(oldest_ms, state.quarantine.until_ms or 0)
 
 
-def _longest_due_first(state: State, name: str, queues: list[Queue]) -> Iterator[Resource]:
-    return iter(heapq.merge(*(obstacles.unstopped(state, name, each) for each in queues), key=lambda each: each.due_ms))
+def _longest_due_first(state: State, name: str, queues: list[Queue], host: str = "") -> Iterator[Resource]:
+    waiting = (obstacles.unstopped(state, name, each, host) for each in queues)
+    return iter(heapq.merge(*waiting, key=lambda each: each.due_ms))
 
 
 # -- Stories -----------------------------------------------------------------------------------------------------------
@@ -672,15 +673,27 @@ class Queries:
         return list(islice(in_turn(map(of_namespace, _claimable_namespaces(state))), limit))
 
     def has_ready(self) -> bool:
-        """Whether there is anything that may be claimed now. Looks at no more than the namespaces."""
-        return next(_claimable_namespaces(self._state), None) is not None
+        """Whether anything may be claimed now, or waits for a host. Looks at no more than the namespaces."""
+        return any(self._state.ready.hosts()) or next(_claimable_namespaces(self._state), None) is not None
 
     def ready_counts(self) -> Mapping[str, int]:
         """How many cleanups are due, not held and not waiting for a retry, by handler. Paused ones count."""
         return self._state.ready.counts()
 
-    def waiting(self, handler: str) -> dict[str, Iterator[Resource]]:
-        """The handler's claimable cleanups by namespace, the longest due first.
+    def ready_by_host(self, handler: str) -> Mapping[str, int]:
+        """One of `ready_counts` by `CleanupSpec.host`."""
+        return self._state.ready.counts_by_host(handler)
+
+    def ready_by_namespace(self, handler: str, host: str) -> dict[str, int]:
+        """One of `ready_by_host` by namespace."""
+        ready = self._state.ready
+        return {
+            name: sum(len(names) for queue, names in ready.queues(name, host).items() if queue.handler == handler)
+            for name in ready.namespaces(host)
+        }
+
+    def waiting(self, handler: str, host: str = "") -> dict[str, Iterator[Resource]]:
+        """The claimable cleanups of a handler and a `CleanupSpec.host` by namespace, the longest due first.
 
         An open breaker's trial prefers untried cleanups: one that has failed may be at fault itself. The iterators are
         lazy, so read them before the state changes.
@@ -689,13 +702,13 @@ class Queries:
         if not brakes.breaker_allows(state, handler) or sweep.behind(state):
             return {}
         found = {
-            name: [each for each in obstacles.open_queues(state, name) if each.handler == handler]
-            for name in state.ready.namespaces()
+            name: [each for each in obstacles.open_queues(state, name, host) if each.handler == handler]
+            for name in state.ready.namespaces(host)
         }
         if handler in state.breakers:
             untried = {name: [each for each in queues if not each.tried] for name, queues in found.items()}
             found = untried if any(untried.values()) else found
-        return {name: _longest_due_first(state, name, queues) for name, queues in found.items() if queues}
+        return {name: _longest_due_first(state, name, queues, host) for name, queues in found.items() if queues}
 
     # -- namespaces, members, events --------------------------------------------------------------------------
 

@@ -43,6 +43,7 @@ from garbagetruck.cluster.node.memory import MemoryAlarm
 from garbagetruck.cluster.node.peers.forwarding import Forwarder, ForwardHandler, MessageBounds
 from garbagetruck.cluster.node.peers.mesh import MemberDisks, PeerMesh
 from garbagetruck.cluster.node.submit import NodeGateway
+from garbagetruck.cluster.node.worker_calls import RELAYED_MAX, NodeWorkerCalls
 from garbagetruck.cluster.node.world import NS_PER_S, World, id_source
 from garbagetruck.cluster.observe.http import HttpServer
 from garbagetruck.cluster.observe.metrics import NodeMetrics
@@ -215,6 +216,7 @@ class NodeParts:
         log, leading = core.log.status, core.leadership.leading
         role = NodeRole.FOLLOWER if log.role is Role.FOLLOWER else NodeRole.CANDIDATE
         refusals = {"raft": core.log.refusals, "peer": self.mesh.refusals}
+        handlers = self.executor.listing.facts() if leading else ()
         return NodeStatus(
             node_id=node_id,
             role=NodeRole.LEADER if leading else role,
@@ -232,6 +234,8 @@ class NodeParts:
             voters_apart=tuple(sorted(log.voters - log.connected - {node_id})) if leading else (),
             unknown_handlers=tuple(sorted(self.executor.unknown_handlers.items())) if leading else (),
             disabled_handlers=tuple(sorted(self.world.handlers.disabled.items())),
+            absent_workers=tuple((each.name, each.waiting_for_worker) for each in handlers if each.waiting_for_worker),
+            handlers=handlers,
             memory_low=self.memory.is_on,
             access=core.access.status(),
             memory_bytes=self.memory.resident_bytes,
@@ -288,7 +292,7 @@ class NodeParts:
             members=at_peer(core.directory.places),
             disks=MemberDisks(core.machine.members),
             settings=raft_settings(settings),
-            outstanding_max=FORWARDS_OUTSTANDING_MAX,
+            outstanding_max=FORWARDS_OUTSTANDING_MAX + 2 * RELAYED_MAX,  # a Poll and its hang-up
             monotonic_ns=world.clocks.monotonic_ns,
             random=world.random,
             on_fatal=world.on_fatal,
@@ -322,6 +326,7 @@ class NodeParts:
             api_addresses=core.directory.api_addresses,
             on_report=core.digests.hear,
             take_snapshot=self.snapshots.create_own,
+            serve_work=lambda request: self.worker_calls.serve_relayed(request),  # noqa: PLW0108 - built later
         )
 
     def _build_gateway(self, identity: NodeIdentity, core: Core) -> None:
@@ -335,6 +340,14 @@ class NodeParts:
             forwarder=self.forwarder,
             api_addresses=core.directory.api_addresses,
             meter=core.metrics.log.proposal_failed,
+        )
+        self.worker_calls: NodeWorkerCalls = NodeWorkerCalls(
+            node_id=identity.node_id,
+            machine=core.machine,
+            executor=self.executor,
+            leadership=core.leadership,
+            gateway=self.gateway,
+            mesh=self.mesh,
         )
         core.digests.report_through(self.gateway)
         self.health = Health(
@@ -353,6 +366,7 @@ def api_server(node: NodeParts) -> ApiServer:
         machine=core.machine,
         cleanups=RegistryResolver(world.handlers),
         peers=node.board,
+        workers=node.worker_calls,
         members=SettingsMemberCheck(settings),
         snapshots=node.snapshots,
         access=core.access,

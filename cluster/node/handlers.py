@@ -30,6 +30,7 @@ from garbagetruck.cluster.cleanup.registry import (
 )
 from garbagetruck.cluster.cleanup.running import RunBlocking, run_directly
 from garbagetruck.cluster.cleanup.settings import HandlerSettings, HandlerSettingsError
+from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
 from garbagetruck.cluster.cleanup.wrappers import MakeThread
 from garbagetruck.cluster.errors import OperatingError, OutcomeUnknown
 from garbagetruck.cluster.gateway import CleanupResolver
@@ -73,6 +74,12 @@ class RegistryResolver(CleanupResolver):
     @override
     def knows(self, handler: str) -> bool:
         return self._registry.find(handler) is not None
+
+    @override
+    def has_workers(self, handler: str) -> bool:
+        return (registered := self._registry.find(handler)) is not None and isinstance(
+            registered.handler, WorkerHandler
+        )
 
     @override
     def disabled(self) -> Mapping[str, str]:
@@ -154,8 +161,16 @@ class NodeLedger(Ledger, ApplyListener):
         return self._machine.ready_counts()
 
     @override
-    def waiting(self, handler: str) -> Mapping[str, Iterator[Resource]]:
-        return {} if self._held() else self._machine.waiting(handler)
+    def waiting_by_host(self, handler: str) -> Mapping[str, int]:
+        return self._machine.ready_by_host(handler)
+
+    @override
+    def waiting_by_namespace(self, handler: str, host: str) -> Mapping[str, int]:
+        return self._machine.ready_by_namespace(handler, host)
+
+    @override
+    def waiting(self, handler: str, host: str = "") -> Mapping[str, Iterator[Resource]]:
+        return {} if self._held() else self._machine.waiting(handler, host)
 
     @override
     def has_breaker(self, handler: str) -> bool:

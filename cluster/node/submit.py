@@ -11,7 +11,8 @@ Must not know: protobuf, gRPC, or how a batch is made.
 """
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import TypeVar
 
 from typing_extensions import override
 
@@ -42,6 +43,8 @@ LEADER_WAIT_S_MAX = 5.0
 """The longest wait for a leader, however patient the caller."""
 RETRY_PAUSE_S = 0.03
 """The pause between attempts. An error may clear without any change that this node would see."""
+
+AnswerT = TypeVar("AnswerT")
 
 
 class NodeGateway(Gateway):
@@ -99,19 +102,14 @@ class NodeGateway(Gateway):
         if self._draining:
             raise Draining("this node is shutting down; nothing was applied", leader=self._leader_api())
         group = tuple(operations)
-        loop = asyncio.get_running_loop()
-        deadline_s = loop.time() + timeout_s
-        leader_deadline_s = loop.time() + min(timeout_s * LEADER_WAIT_SHARE, LEADER_WAIT_S_MAX)
+
+        def ask(leader_id: str, remaining_s: float) -> Awaitable[Sequence[Outcome]]:
+            if leader_id == self._node_id:
+                return self._queue.submit(group, timeout_s=remaining_s)
+            return self._forwarder.submit(leader_id, group, timeout_s=remaining_s)
+
         try:
-            while True:
-                leader_id = await self._find_leader(leader_deadline_s)
-                remaining_s = deadline_s - loop.time()
-                try:
-                    if leader_id == self._node_id:
-                        return await self._queue.submit(group, timeout_s=remaining_s)
-                    return await self._forwarder.submit(leader_id, group, timeout_s=remaining_s)
-                except (NotLeader, NoLeader, NoQuorum, Draining) as error:
-                    await self._pause(leader_deadline_s, error)
+            return await self.at_leader(ask, timeout_s=timeout_s)
         except OperatingError as error:
             self._meter(type(error), len(group))
             error.leader = error.leader or self._leader_api()
@@ -136,21 +134,29 @@ class NodeGateway(Gateway):
 
     @override
     async def transfer_leadership(self, to: str, *, timeout_s: float) -> str:
-        loop = asyncio.get_running_loop()
-        deadline_s = loop.time() + timeout_s
-        leader_deadline_s = loop.time() + min(timeout_s * LEADER_WAIT_SHARE, LEADER_WAIT_S_MAX)
-        while True:
-            leader_id = await self._find_leader(leader_deadline_s)
+        async def ask(leader_id: str, remaining_s: float) -> str:
             if leader_id == to:
                 return to
             try:
-                async with asyncio.timeout_at(deadline_s):
+                async with asyncio.timeout(remaining_s):
                     if leader_id == self._node_id:
                         return await self._leadership.transfer(to)
                     self._check_leader_understands(leader_id)
                     return await self._forwarder.transfer_leadership(leader_id, to)
             except TimeoutError as error:
                 raise OutcomeUnknown(f"{to or 'another node'} does not lead yet, and may do so soon") from error
+
+        return await self.at_leader(ask, timeout_s=timeout_s)
+
+    async def at_leader(self, ask: Callable[[str, float], Awaitable[AnswerT]], *, timeout_s: float) -> AnswerT:
+        """Call `ask` with the leader's id and the time left, and again if that node turns out not to lead."""
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + timeout_s
+        leader_deadline_s = loop.time() + min(timeout_s * LEADER_WAIT_SHARE, LEADER_WAIT_S_MAX)
+        while True:
+            leader_id = await self._find_leader(leader_deadline_s)
+            try:
+                return await ask(leader_id, deadline_s - loop.time())
             except (NotLeader, NoLeader, NoQuorum, Draining) as error:
                 await self._pause(leader_deadline_s, error)
 

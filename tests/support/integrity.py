@@ -157,13 +157,19 @@ def check_resource_indexes(state: State) -> None:
         {name: count for name in (*state.namespaces, *outliving) if (count := state.embargoes.outliving(name))}
     )
     lists = {
-        (namespace, queue): names
-        for namespace in state.ready.namespaces()
-        for queue, names in state.ready.queues(namespace).items()
+        (host, namespace, queue): names
+        for host in state.ready.hosts()
+        for namespace in state.ready.namespaces(host)
+        for queue, names in state.ready.queues(namespace, host).items()
     }
     assert all(lists.values())
-    ready = {(namespace, name) for (namespace, _), names in lists.items() for name in names}
-    assert Counter(queue.handler for (_, queue), names in lists.items() for _ in names) == state.ready.counts()
+    ready = {(namespace, name) for (_, namespace, _), names in lists.items() for name in names}
+    assert Counter(queue.handler for (_, _, queue), names in lists.items() for _ in names) == state.ready.counts()
+    assert Counter((queue.handler, host) for (host, _, queue), names in lists.items() for _ in names) == {
+        (handler, host): number
+        for handler in state.ready.counts()
+        for host, number in state.ready.counts_by_host(handler).items()
+    }
     claimable = {
         key
         for key, each in state.resources.items()

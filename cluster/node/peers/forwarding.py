@@ -60,6 +60,8 @@ from garbagetruck.cluster.node.peers.wire import (
     SubmitRequest,
     TransferRequest,
     TransferResponse,
+    WorkRequest,
+    WorkResponse,
     error_of,
     failure,
 )
@@ -206,7 +208,7 @@ class Forwarder:
         except PeerUnreachable as error:
             raise NoLeader(f"the leader, {leader_id}, cannot be reached: {error}; nothing was handed over") from error
         try:
-            return _expect(TransferResponse, await response).leader_id
+            return expect(TransferResponse, await response).leader_id
         except PeerUnreachable as error:
             raise OutcomeUnknown(f"{leader_id} was asked to hand over, and did not answer: {error}") from error
 
@@ -219,7 +221,7 @@ class Forwarder:
             raise MemberUnreachable(f"{node_id} cannot be reached from here: {error}; nothing was done") from error
         try:
             async with asyncio.timeout(timeout_s):
-                return _expect(SnapshotResponse, await response).snapshot
+                return expect(SnapshotResponse, await response).snapshot
         except (PeerUnreachable, TimeoutError) as error:
             raise OutcomeUnknown(f"{node_id} was asked for a snapshot, and did not answer: {error}") from error
 
@@ -330,15 +332,16 @@ def _shares(calls: list[_Call], response: Frame) -> Sequence[object]:
     if isinstance(response, FailureResponse):
         return [response] * len(calls)
     if calls[0].kind is ForwardKind.READS:
-        return [_expect(ReadIndexResponse, response)] * len(calls)
-    outcomes = decode_outcomes(_expect(OutcomesResponse, response).outcomes)
+        return [expect(ReadIndexResponse, response)] * len(calls)
+    outcomes = decode_outcomes(expect(OutcomesResponse, response).outcomes)
     offsets = [0, *itertools.accumulate(len(call.operations) for call in calls)]
     if len(outcomes) != offsets[-1]:
         raise Unreadable(f"{len(outcomes)} outcomes for {offsets[-1]} operations")
     return [outcomes[start:end] for start, end in itertools.pairwise(offsets)]
 
 
-def _expect(kind: type[ResponseT], response: Frame) -> ResponseT:
+def expect(kind: type[ResponseT], response: Frame) -> ResponseT:
+    """The response as `kind`. Raises the error that it carries, or `PeerUnreachable`."""
     if isinstance(response, FailureResponse):
         raise error_of(response)
     if not isinstance(response, kind):
@@ -357,6 +360,7 @@ class ForwardHandler:
         api_addresses: Mapping[str, str],
         on_report: Callable[[ReportDigest], None],
         take_snapshot: Callable[[str, float], Awaitable[SnapshotRecord]],
+        serve_work: Callable[[WorkRequest], Awaitable[WorkResponse]],
     ) -> None:
         """`on_report` is called with each forwarded digest report, before it is in the log.
 
@@ -368,6 +372,7 @@ class ForwardHandler:
         self._api_addresses = api_addresses
         self._draining = False
         self._take_snapshot = take_snapshot
+        self._serve_work = serve_work
 
     def drain(self) -> None:
         """Take nothing more; callers try the next leader."""
@@ -383,6 +388,8 @@ class ForwardHandler:
                 )
             if self._leadership.leading and not self._leadership.in_touch:
                 raise NoQuorum("no majority answers the leader; nothing was applied")
+            if isinstance(request, WorkRequest):
+                return await self._serve_work(request)
             if isinstance(request, ReadIndexRequest):
                 confirmed = await self._leadership.confirm()
                 return ReadIndexResponse(request.id, confirmed.commit_index, confirmed.clock_ms, confirmed.term)

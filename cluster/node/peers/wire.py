@@ -13,6 +13,7 @@ from typing import Self
 
 import msgspec
 
+from garbagetruck.cluster.access.grants import Grant
 from garbagetruck.cluster.access.guard import AccessFacts
 from garbagetruck.cluster.api.errors import OPERATING_ERRORS
 from garbagetruck.cluster.errors import OperatingError, OutcomeUnknown
@@ -55,7 +56,18 @@ class SnapshotRequest(msgspec.Struct, frozen=True, array_like=True, tag="snapsho
     """After this time the node answers that the snapshot is still in progress."""
 
 
-PeerRequest = SubmitRequest | ReadIndexRequest | TransferRequest | SnapshotRequest
+class WorkRequest(msgspec.Struct, frozen=True, array_like=True, tag="work"):
+    """A call of a worker, which the sending node has checked. To a leader of feature level 8."""
+
+    id: int
+    method: str
+    body: bytes
+    """The request, as protobuf."""
+    grant: Grant
+    timeout_ms: int = 0
+
+
+PeerRequest = SubmitRequest | ReadIndexRequest | TransferRequest | SnapshotRequest | WorkRequest
 
 
 class OutcomesResponse(msgspec.Struct, frozen=True, array_like=True, tag="outcomes"):
@@ -99,7 +111,17 @@ class SnapshotResponse(msgspec.Struct, frozen=True, array_like=True, tag="snapsh
     snapshot: SnapshotRecord
 
 
-PeerResponse = OutcomesResponse | ReadIndexResponse | TransferResponse | SnapshotResponse | FailureResponse
+class WorkResponse(msgspec.Struct, frozen=True, array_like=True, tag="worked"):
+    """The response as protobuf, or the arguments of a `WorkerRefused`."""
+
+    id: int
+    body: bytes = b""
+    refusal: tuple[str, str, str] | None = None
+
+
+PeerResponse = (
+    OutcomesResponse | ReadIndexResponse | TransferResponse | SnapshotResponse | WorkResponse | FailureResponse
+)
 
 FAILURES: dict[str, type[OperatingError]] = {
     answer.reason: kind for kind, answer in OPERATING_ERRORS.items() if kind is not OperatingError
@@ -168,6 +190,7 @@ class StatusResponse(msgspec.Struct, frozen=True, array_like=True, tag="so"):
     access: AccessFacts | None = None
     absent_workers: tuple[tuple[str, int], ...] = ()
     handlers_problem: str = ""
+    handlers_digest: str = ""
 
     @classmethod
     def of(cls, request_id: int, status: NodeStatus, places: tuple[WireAddresses, ...], *, is_second: bool) -> Self:

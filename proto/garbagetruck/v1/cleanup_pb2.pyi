@@ -115,7 +115,7 @@ class Cleanup(_message.Message):
     it was resumed), "brake", "fleet_brake", "breaker", "unknown_handler" (the answering node does not have it) or
     "handler_disabled" (the answering node cannot serve it). Empty: nothing but its turn. A preview tells it for all that is not cleaned within its time, "dead_letter" and "finished" (an
     operator gave it up) included.
-    Also "not_yet" and "accepted" (see `outcome`), and "released": somebody else released a lease that its holder may
+    Also "no_worker", "not_yet" and "accepted" (see `outcome`), and "released": somebody else released a lease that its holder may
     still rely on. "kept": the target is kept, and the cleanup will pass over it. "contains_kept": as in Obstacle.kind.
     """
     blocked_because: _builtins.str
@@ -1122,7 +1122,7 @@ class Handler(_message.Message):
     """How many hosts have waiting cleanups and no worker."""
     @_builtins.property
     def workers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Worker]:
-        """The first 1,000 of them, by name."""
+        """All of them, by name."""
 
     @_builtins.property
     def absent_hosts(self) -> _containers.RepeatedCompositeFieldContainer[Global___AbsentHost]:
@@ -1165,6 +1165,7 @@ class Worker(_message.Message):
     RUNNING_FIELD_NUMBER: _builtins.int
     FENCES_FIELD_NUMBER: _builtins.int
     CONTESTED_FIELD_NUMBER: _builtins.int
+    NAMESPACES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """What it calls itself."""
     host: _builtins.str
@@ -1179,6 +1180,10 @@ class Worker(_message.Message):
     """Whether it fences."""
     contested: _builtins.bool
     """Whether another machine uses the same host id. The worker then gets no tasks."""
+    @_builtins.property
+    def namespaces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The namespaces of its grant; "*" stands for all."""
+
     def __init__(
         self,
         *,
@@ -1189,10 +1194,11 @@ class Worker(_message.Message):
         running: _builtins.int = ...,
         fences: _builtins.bool = ...,
         contested: _builtins.bool = ...,
+        namespaces: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["concurrency", b"concurrency", "contested", b"contested", "fences", b"fences", "grant", b"grant", "host", b"host", "name", b"name", "running", b"running"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["concurrency", b"concurrency", "contested", b"contested", "fences", b"fences", "grant", b"grant", "host", b"host", "name", b"name", "namespaces", b"namespaces", "running", b"running"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

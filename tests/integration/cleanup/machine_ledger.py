@@ -41,8 +41,16 @@ class MachineLedger(Ledger):
         return self.driver.machine.ready_counts()
 
     @override
-    def waiting(self, handler: str) -> Mapping[str, Iterator[Resource]]:
-        return self.driver.machine.waiting(handler)
+    def waiting_by_host(self, handler: str) -> Mapping[str, int]:
+        return self.driver.machine.ready_by_host(handler)
+
+    @override
+    def waiting_by_namespace(self, handler: str, host: str) -> Mapping[str, int]:
+        return self.driver.machine.ready_by_namespace(handler, host)
+
+    @override
+    def waiting(self, handler: str, host: str = "") -> Mapping[str, Iterator[Resource]]:
+        return self.driver.machine.waiting(handler, host)
 
     @override
     def has_breaker(self, handler: str) -> bool:

@@ -64,10 +64,11 @@ class Caller:
 
 
 RENEWALS = "Renew BatchRenew KeepAlive RenewSession KeepSessionAlive"
-ANYWHERE = "GetStatus ListMembers List WhoAmI"
+ANYWHERE = "GetStatus ListMembers List WhoAmI ListHandlers"
 ALLOWED = {
-    "monitor viewer client operator admin stranger": ANYWHERE,
-    "monitor viewer client operator admin": "Get",
+    "monitor viewer client worker operator admin stranger": ANYWHERE,
+    "monitor viewer client worker operator admin": "Get",
+    "worker admin stranger": "Poll Begin Answer",
     "viewer client operator admin": "GetLease ListLeases ListHolders GetSession ListSessions GetResource ListResources "
     "Explain ListCleanups GetCleanup Preview Watch ListEvents",
     "client admin": f"Acquire BatchAcquire OpenSession {RENEWALS}",
@@ -76,7 +77,7 @@ ALLOWED = {
     "CreateSnapshot ListSnapshots VerifySnapshot SaveSnapshot CheckGrants",
     "admin": "BoundStories SetFleetBrake AddMember RemoveMember SetLimits Set Delete",
 }
-ROLES = ("monitor", "viewer", "client", "operator", "admin")
+ROLES = ("monitor", "viewer", "client", "worker", "operator", "admin")
 BY_ROLE = "".join(grant(role, role, holders=["h"], cleanups=["*"]) for role in ROLES)
 BY_ROLE += grant("stranger", "admin", ["elsewhere"], holders=["*"], cleanups=["*"])
 HARMLESS = {"AddMember": {}, "RemoveMember": {}, "TransferLeadership": {"member_id": "nobody"}}

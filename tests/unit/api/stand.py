@@ -31,6 +31,7 @@ from garbagetruck.cluster.machine.operations import Batch, ClientOperation, Crea
 from garbagetruck.cluster.machine.outcomes import Outcome
 from garbagetruck.cluster.status import NodeRole, NodeStatus
 from garbagetruck.v1 import (
+    cleanup_pb2,
     cleanup_pb2_grpc,
     cluster_pb2_grpc,
     event_pb2_grpc,
@@ -38,6 +39,8 @@ from garbagetruck.v1 import (
     namespace_pb2_grpc,
     resource_pb2_grpc,
     session_pb2_grpc,
+    worker_pb2,
+    worker_pb2_grpc,
 )
 from tests.support.machine_driver import announcements, leader_defaults
 from tests.unit.api.outside import Outside
@@ -121,6 +124,18 @@ class BareGateway:
             await self._applied.wait_for(lambda: self.machine.event_index > event_index)
 
 
+class NoWorkers:
+    """A leader that has neither handlers nor tasks, and records what it is asked."""
+
+    def __init__(self) -> None:
+        self.asked = []
+
+    async def call(self, request, grant, *, timeout_s):
+        self.asked.append((request, grant))
+        module = cleanup_pb2 if isinstance(request, cleanup_pb2.ListHandlersRequest) else worker_pb2
+        return getattr(module, request.DESCRIPTOR.name.replace("Request", "Response"))()
+
+
 class OnlyFiles:
     """Knows one handler, `file`, with one parameter, `path`."""
 
@@ -139,6 +154,9 @@ class OnlyFiles:
 
     def knows(self, handler: str) -> bool:
         return handler == "file"
+
+    def has_workers(self, handler: str) -> bool:
+        return False
 
     def disabled(self) -> Mapping[str, str]:
         return {}
@@ -209,6 +227,7 @@ class Stand:
     def __init__(self, limits: ApiLimits, access: Access | None, level: int) -> None:
         self.gateway = BareGateway(level)
         self.peers = Peers()
+        self.workers = NoWorkers()
         self.outside = Outside()
         self.tally = Tally()
         self.ready = True
@@ -218,6 +237,7 @@ class Stand:
             machine=self.gateway.machine,
             cleanups=OnlyFiles(),
             peers=self.peers,
+            workers=self.workers,
             members=OnlyLoopback(),
             snapshots=self.outside,
             draw_id=lambda: f"{next(numbers):026d}",
@@ -233,6 +253,7 @@ class Stand:
         self.channel = aio.insecure_channel(f"127.0.0.1:{port}", options=(("grpc.enable_retries", 0),))
         self.leases = lease_pb2_grpc.LeaseServiceStub(self.channel)
         self.sessions = session_pb2_grpc.SessionServiceStub(self.channel)
+        self.work = worker_pb2_grpc.WorkerServiceStub(self.channel)
         self.resources = resource_pb2_grpc.ResourceServiceStub(self.channel)
         self.cleanups = cleanup_pb2_grpc.CleanupServiceStub(self.channel)
         self.cluster = cluster_pb2_grpc.ClusterServiceStub(self.channel)

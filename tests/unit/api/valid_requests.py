@@ -15,11 +15,23 @@ from garbagetruck.v1 import (
     namespace_pb2,
     resource_pb2,
     session_pb2,
+    worker_pb2,
 )
 
-MODULES = (lease_pb2, session_pb2, resource_pb2, cleanup_pb2, cluster_pb2, namespace_pb2, event_pb2, access_pb2)
+MODULES = (
+    lease_pb2,
+    session_pb2,
+    resource_pb2,
+    cleanup_pb2,
+    cluster_pb2,
+    namespace_pb2,
+    event_pb2,
+    access_pb2,
+    worker_pb2,
+)
 FILE = cleanup_spec_pb2.CleanupSpec(handler="file", parameters={"path": "a"})
 ACQUIRE: dict[str, Any] = {"resource": "r", "holder": "h", "ttl_ms": 1_000, "cleanup": FILE, "labels": {"k": "v"}}
+WORKER_ID = "0123456789abcdef"
 GOOD: dict[str, dict[str, Any]] = {
     "LeaseService.Acquire": ACQUIRE,
     "LeaseService.BatchAcquire": {"items": [lease_pb2.AcquireItem(**ACQUIRE)]},
@@ -49,6 +61,9 @@ GOOD: dict[str, dict[str, Any]] = {
         "reason": "why",
         "actor": "me",
     },
+    "WorkerService.Poll": {"worker_id": WORKER_ID, "handler": "carts", "name": "w", "concurrency": 1},
+    "WorkerService.Begin": {"worker_id": WORKER_ID, "task_ids": ["x"]},
+    "WorkerService.Answer": {"worker_id": WORKER_ID, "answers": [worker_pb2.TaskAnswer(task_id="x")]},
     "ClusterService.AddMember": {
         "member": cluster_pb2.Member(id="n4", api="[::1]:1", http="[::1]:2", raft="127.0.0.1:3", peer="host:4")
     },

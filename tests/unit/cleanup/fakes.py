@@ -132,7 +132,11 @@ class FakeLedger(Ledger):
         return Counter(each.cleanup.handler for each in self.due.values() if each.cleanup is not None)
 
     @override
-    def waiting(self, handler: str) -> Mapping[str, Iterator[Resource]]:
+    def waiting_by_host(self, handler: str) -> Mapping[str, int]:
+        return {}
+
+    @override
+    def waiting(self, handler: str, host: str = "") -> Mapping[str, Iterator[Resource]]:
         if handler in self.breakers and not self.is_trial:
             return {}
         found: dict[str, list[Resource]] = {}

@@ -57,6 +57,7 @@ class Node(Rig):
             api_addresses=ADDRESSES,
             on_report=lambda _: None,
             take_snapshot=lambda *asked: self.take_snapshot(*asked),  # noqa: PLW0108 - a test sets it
+            serve_work=None,
         )
         self.gateway = NodeGateway(
             node_id=NODE,

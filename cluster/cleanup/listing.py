@@ -1,0 +1,83 @@
+"""Describes the leader's handlers, their workers and what waits for them, for `ListHandlers` and the metrics."""
+
+import heapq
+from collections.abc import Callable
+from dataclasses import asdict, dataclass
+
+from garbagetruck.cluster.cleanup.ledger import Ledger
+from garbagetruck.cluster.cleanup.registry import HandlerRegistry
+from garbagetruck.cluster.cleanup.workers.dispatch import Dispatcher
+from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
+from garbagetruck.cluster.cleanup.workers.roster import Roster, Worker
+from garbagetruck.cluster.status import HandlerFacts
+from garbagetruck.v1 import cleanup_pb2
+
+ABSENT_HOSTS_MAX = 100
+
+
+@dataclass(frozen=True, slots=True)
+class Listing:
+    """Reads the executor's parts on its loop. `running` counts a handler's attempts."""
+
+    ledger: Ledger
+    registry: HandlerRegistry
+    roster: Roster
+    dispatcher: Dispatcher
+    running: Callable[[str], int]
+
+    def facts(self) -> tuple[HandlerFacts, ...]:
+        """Of each handler that is registered or that cleanups wait for, by name."""
+        return tuple(map(self._facts, sorted({*self.registry.names, *self.ledger.waiting_counts()})))
+
+    def response(self) -> cleanup_pb2.ListHandlersResponse:
+        return cleanup_pb2.ListHandlersResponse(handlers=map(self._message, self.facts()))
+
+    def _facts(self, name: str) -> HandlerFacts:
+        registered, waiting = self.registry.find(name), self.ledger.waiting_counts().get(name, 0)
+        kind = "" if registered is None else registered.settings.kind
+        if self._worker_handler(name) is None:
+            return HandlerFacts(name=name, kind=kind, waiting=waiting)
+        present, wanted = self.roster.hosts(name), self.ledger.waiting_by_host(name)
+        return HandlerFacts(
+            name=name,
+            kind=kind,
+            waiting=waiting,
+            waiting_for_worker=self.dispatcher.waiting_for_worker(name),
+            worker_count=sum(map(len, present.values())),
+            absent_host_count=len(wanted) - sum(each in wanted for each in {*present, ""}),
+        )
+
+    def _message(self, facts: HandlerFacts) -> cleanup_pb2.Handler:
+        name = facts.name
+        handler, present = self._worker_handler(name), self.roster.hosts(name)
+        workers = sorted((each for same in present.values() for each in same), key=lambda each: each.offer.name)
+        absent = (each for each in self.ledger.waiting_by_host(name).items() if each[0] and each[0] not in present)
+        return cleanup_pb2.Handler(
+            **asdict(facts),
+            per_host=handler is not None and handler.per_host,
+            disabled_because=self.registry.disabled.get(name, ""),
+            breaker_open=self.ledger.has_breaker(name),
+            running=self.running(name),
+            workers=map(_worker_message, workers),
+            absent_hosts=[
+                cleanup_pb2.AbsentHost(host=host, waiting=waiting)
+                for host, waiting in heapq.nlargest(ABSENT_HOSTS_MAX, absent, key=lambda each: each[1])
+            ],
+        )
+
+    def _worker_handler(self, name: str) -> WorkerHandler | None:
+        registered = self.registry.find(name)
+        return registered.handler if registered is not None and isinstance(registered.handler, WorkerHandler) else None
+
+
+def _worker_message(worker: Worker) -> cleanup_pb2.Worker:
+    return cleanup_pb2.Worker(
+        name=worker.offer.name,
+        host=worker.offer.host,
+        grant=worker.grant.name,
+        namespaces=worker.grant.namespaces,
+        concurrency=worker.offer.concurrency,
+        running=worker.running,
+        fences=worker.offer.fences,
+        contested=worker.is_contested,
+    )

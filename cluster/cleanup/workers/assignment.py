@@ -1,0 +1,171 @@
+"""One attempt at one cleanup, given to one worker. To the attempt it is a handler like any other.
+
+Invariants:
+
+- The worker answers `observe` first, so nothing is claimed for a worker that is not there.
+- The worker that observes also cleans, so whether it fences is known before the claim.
+- Only a begun task can count as deleted (I13). Silence after Begin is a failure, and only once its time is over.
+- A failure on one host says nothing about the others, so it opens no breaker.
+
+Must not know: how tasks reach a worker, how the worker was chosen.
+"""
+
+import asyncio
+from collections.abc import Mapping
+from typing import ClassVar
+
+from typing_extensions import override
+
+from garbagetruck.cluster.cleanup.handler import CleanupCall, CleanupResult, Handler, Keep, NotYet, ObservationError
+from garbagetruck.cluster.cleanup.reports import NotStarted
+from garbagetruck.cluster.cleanup.workers.roster import Roster, Task, Worker
+from garbagetruck.cluster.machine.model import WORKER_SCHEME, Resource
+from garbagetruck.v1 import worker_pb2
+
+BEGIN_WITHIN_S = 5.0
+"""A claim is given back if its worker does not begin in this time, so that the resource can be leased again."""
+WORKER_SHARE = 0.8
+LEADER_SHARE = 0.9
+"""Of the time for observing, the worker gets the first share. Without an answer the leader gives up after the second,
+before the attempt would claim the cleanup and report a failure."""
+EARLIER_S_MAX = 0.1
+"""A task ends this much before its attempt, so that the failure can name the worker."""
+
+
+class StandIn(Handler):
+    """Stands in for the registered handler during one attempt."""
+
+    scheme: ClassVar[str] = WORKER_SCHEME
+
+    def __init__(self, registered: Handler) -> None:
+        self._registered = registered
+
+    @override
+    def canonical_target(self, parameters: Mapping[str, str]) -> str:
+        return self._registered.canonical_target(parameters)
+
+    @override
+    def may_keep(self, parameters: Mapping[str, str]) -> bool:
+        return self._registered.may_keep(parameters)
+
+
+class NoWorker(StandIn):
+    """Postpones or fails a cleanup for which there is no worker, by raising `answer`."""
+
+    def __init__(self, registered: Handler, answer: NotYet | ObservationError) -> None:
+        super().__init__(registered)
+        self._answer = answer
+
+    @override
+    async def observe(self, parameters: Mapping[str, str]) -> str:
+        raise self._answer
+
+    @override
+    async def clean(self, call: CleanupCall) -> CleanupResult:
+        raise AssertionError("nothing was observed")
+
+
+class Assignment(StandIn):
+    """`observe` and `clean` raise `NotStarted` if the worker did not take the task."""
+
+    def __init__(
+        self, registered: Handler, roster: Roster, worker: Worker, resource: Resource, observe_timeout_s: float
+    ) -> None:
+        super().__init__(registered)
+        self._roster = roster
+        self._worker = worker
+        self._resource = resource
+        self._observe_timeout_s = observe_timeout_s
+
+    @override
+    def fences(self, parameters: Mapping[str, str]) -> bool:
+        return self._worker.offer.fences
+
+    @override
+    async def observe(self, parameters: Mapping[str, str]) -> str:
+        task = self._task(worker_pb2.TASK_KIND_OBSERVE, parameters)
+        task.message.timeout_ms = int(self._observe_timeout_s * WORKER_SHARE * 1_000)
+        answer = await self._ask(task, self._observe_timeout_s * LEADER_SHARE)
+        match answer.outcome:
+            case worker_pb2.TASK_OUTCOME_OBSERVED:
+                return answer.identity
+            case worker_pb2.TASK_OUTCOME_NOT_YET:
+                raise NotYet(self._reason(answer), again_in_s=_again_in_s(answer))
+            case _:
+                failure = self._failure(answer)
+                raise ObservationError(failure.error, retryable=failure.retryable, of_target=failure.of_target)
+
+    @override
+    async def clean(self, call: CleanupCall) -> CleanupResult:
+        task = self._task(worker_pb2.TASK_KIND_CLEAN, call.parameters)
+        message = task.message
+        message.identity, message.fencing_token, message.attempt = call.identity, call.fencing_token, call.attempt
+        message.idempotency_key, message.cluster_id = call.idempotency_key, call.cluster_id
+        earlier_s = min(EARLIER_S_MAX, call.remaining_s() / 4)
+        task.remaining_s = lambda: call.remaining_s() - earlier_s if call.may_proceed() else 0.0
+        time_s = call.remaining_s() - earlier_s
+        try:
+            async with asyncio.timeout(time_s):
+                answer = await self._ask(task, min(BEGIN_WITHIN_S, time_s))
+        except TimeoutError:
+            if not task.begun:
+                raise self._not_started() from None
+            return self._failure(worker_pb2.TaskAnswer(reason=f"no answer within {time_s:.1f} s"))
+        return self._result(answer, begun=task.begun)
+
+    def _task(self, kind: worker_pb2.TaskKind.ValueType, parameters: Mapping[str, str]) -> Task:
+        resource = self._resource
+        assert resource.cleanup is not None, "a due resource has a cleanup"
+        message = worker_pb2.Task(
+            kind=kind,
+            path=parameters["path"],
+            namespace=resource.namespace,
+            resource=resource.name,
+            generation=resource.generation,
+        )
+        return Task(message, resource.cleanup.target)
+
+    async def _ask(self, task: Task, begin_within_s: float) -> worker_pb2.TaskAnswer:
+        answer = await self._roster.ask(self._worker, task, begin_within_s=begin_within_s)
+        if answer.outcome == worker_pb2.TASK_OUTCOME_NOT_STARTED:
+            raise self._not_started()
+        if answer.outcome == worker_pb2.TASK_OUTCOME_KEEP:
+            raise Keep(self._reason(answer))
+        return answer
+
+    def _result(self, answer: worker_pb2.TaskAnswer, *, begun: bool) -> CleanupResult:
+        if not begun:
+            return self._failure(worker_pb2.TaskAnswer(reason="it answered a task that it had not begun"))
+        match answer.outcome:
+            case worker_pb2.TASK_OUTCOME_DONE:
+                return CleanupResult.done()
+            case worker_pb2.TASK_OUTCOME_ALREADY_GONE:
+                return CleanupResult.already_gone()
+            case worker_pb2.TASK_OUTCOME_GOES_ON:
+                return CleanupResult.goes_on(self._reason(answer))
+            case worker_pb2.TASK_OUTCOME_ACCEPTED:
+                return CleanupResult.accepted(self._reason(answer), again_in_s=_again_in_s(answer))
+            case worker_pb2.TASK_OUTCOME_NOT_YET:
+                reason = self._reason(answer)
+                return CleanupResult.accepted(reason, again_in_s=_again_in_s(answer), put_off=True, untouched=True)
+            case _:
+                return self._failure(answer)
+
+    def _failure(self, answer: worker_pb2.TaskAnswer) -> CleanupResult:
+        return CleanupResult.failed(
+            self._reason(answer),
+            retryable=answer.outcome != worker_pb2.TASK_OUTCOME_FAILED_PERMANENTLY,
+            again_in_s=_again_in_s(answer),
+            of_target=answer.of_target or bool(self._worker.offer.host),
+            untouched=answer.untouched,
+        )
+
+    def _reason(self, answer: worker_pb2.TaskAnswer) -> str:
+        return f"worker {self._worker.offer.name}: {answer.reason or 'it gave no reason'}"
+
+    def _not_started(self) -> NotStarted:
+        return NotStarted(f"worker {self._worker.offer.name} did not begin the cleanup")
+
+
+def _again_in_s(answer: worker_pb2.TaskAnswer) -> float | None:
+    return answer.retry_after_ms / 1_000 or None

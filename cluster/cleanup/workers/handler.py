@@ -1,0 +1,81 @@
+"""The `worker` handler: its options, and the targets of its cleanups.
+
+Its parameters are `path` and `host` only. Any other could change what is deleted without changing what is owned.
+
+Must not know: which workers are connected.
+"""
+
+from collections.abc import Mapping
+from typing import ClassVar
+
+import msgspec
+from typing_extensions import override
+
+from garbagetruck.cluster.cleanup.handler import CleanupCall, CleanupResult, Handler, InvalidParametersError
+from garbagetruck.cluster.cleanup.handlers import CONTROL, RESERVED_PREFIX, check_keys
+from garbagetruck.cluster.cleanup.settings import read_duration_ms, read_options
+from garbagetruck.cluster.machine.model import WORKER_SCHEME, worker_prefix
+from garbagetruck.hosts import HOST_FORM
+
+PATH_BYTES_MAX = 2_048
+ABSENT_MS_MIN = 1_000
+ABSENT_MS_MAX = 365 * 24 * 3_600_000
+
+
+class WorkerOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """docs/workers.md describes them."""
+
+    per_host: bool = False
+    absent_max: str = "7d"
+    may_keep: bool = False
+
+
+class WorkerHandler(Handler):
+    """It runs no attempt itself: the executor gives each to an `Assignment`. Raises `HandlerSettingsError`."""
+
+    scheme: ClassVar[str] = WORKER_SCHEME
+
+    def __init__(self, options: Mapping[str, object], name: str) -> None:
+        read = read_options(name, options, WorkerOptions)
+        self.per_host = read.per_host
+        self.absent_ms_max = read_duration_ms(name, "absent_max", read.absent_max, ABSENT_MS_MIN, ABSENT_MS_MAX)
+        self._may_keep = read.may_keep
+        self._name = name
+
+    @override
+    def canonical_target(self, parameters: Mapping[str, str]) -> str:
+        if not self.per_host:
+            check_keys(parameters, ("path",), "give `path` alone; `host` needs a handler with `per_host = true`")
+            return worker_prefix(self._name) + _checked_path(parameters)
+        check_keys(parameters, ("path", "host"), "give `path` and `host`")
+        host, path = parameters.get("host", ""), _checked_path(parameters)
+        if not HOST_FORM.fullmatch(host):
+            problem = "is not the id of a host" if host else "is missing"
+            raise InvalidParametersError("host", problem, "give the id that the worker has stored in its root")
+        if f"/{RESERVED_PREFIX}" in f"/{path}":
+            raise InvalidParametersError("path", f"has a name that begins with {RESERVED_PREFIX}", "use another name")
+        return worker_prefix(self._name, host) + path
+
+    @override
+    def may_keep(self, parameters: Mapping[str, str]) -> bool:
+        return self._may_keep
+
+    @override
+    async def clean(self, call: CleanupCall) -> CleanupResult:
+        raise AssertionError("only a worker cleans")
+
+
+def _checked_path(parameters: Mapping[str, str]) -> str:
+    """A path reaches commands as it is, so it must not look like an option, or lead out of a folder."""
+    path = parameters.get("path", "")
+    if not path:
+        raise InvalidParametersError("path", "is missing or empty", "name what to delete, as in carts/42")
+    if path[0] in "/-":
+        raise InvalidParametersError("path", f"begins with `{path[0]}`", "give a relative name, as in carts/42")
+    if found := CONTROL.search(path):
+        raise InvalidParametersError("path", f"contains {found[0]!a}", "use text without control characters")
+    if len(path.encode()) > PATH_BYTES_MAX:
+        raise InvalidParametersError("path", "is too long", f"use at most {PATH_BYTES_MAX} bytes")
+    if any(segment in ("", ".", "..") for segment in path.split("/")):
+        raise InvalidParametersError("path", "has an empty segment, `.` or `..`", "write it plainly, as in carts/42")
+    return path
