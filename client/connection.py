@@ -34,7 +34,7 @@ from garbagetruck.client.errors import (
     Unauthenticated,
     Unavailable,
 )
-from garbagetruck.client.failures import NotConnected, error_of_call, error_of_status, may_have_effect
+from garbagetruck.client.failures import NotConnected, code_of, error_of_call, error_of_status, may_have_effect
 from garbagetruck.client.portal import Portal, is_forked, refuse_if_forked
 from garbagetruck.client.world import World
 
@@ -624,4 +624,4 @@ def item_errors(answer: Answer[Any]) -> dict[int, GarbageTruckError]:
 
 def _is_repeatable(failure: grpc.aio.AioRpcError) -> bool:
     """Whether the same message may be sent again."""
-    return failure.code() in {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED}
+    return code_of(failure) in {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED}

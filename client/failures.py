@@ -17,6 +17,8 @@ DETAILS_KEY = "grpc-status-details-bin"
 DOMAIN = "garbagetruck"
 NEVER_CONNECTED = "failed to connect to all addresses"
 """How gRPC's message begins when a call was never sent. If gRPC changes it, such outcomes count as unknown."""
+BROKEN_STREAM = re.compile("RST_STREAM|^Stream removed")
+"""How gRPC's message reads when a proxy reset the call, as nginx does when it loses the node."""
 
 _CODE_NAMES = {int(code.value[0]): code.name for code in grpc.StatusCode}
 
@@ -42,9 +44,20 @@ class NotConnected(grpc.aio.AioRpcError):
         super().__init__(grpc.StatusCode.UNAVAILABLE, nothing, nothing, message)
 
 
+def code_of(error: grpc.aio.AioRpcError) -> grpc.StatusCode:
+    """The call's status, but UNAVAILABLE for a broken stream.
+
+    gRPC reports a reset as INTERNAL, CANCELLED, RESOURCE_EXHAUSTED or PERMISSION_DENIED, although no node said that.
+    """
+    is_from_node = any(key == DETAILS_KEY for key, _ in error.trailing_metadata() or ())
+    if is_from_node or error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+        return error.code()
+    return grpc.StatusCode.UNAVAILABLE if BROKEN_STREAM.search(error.details() or "") else error.code()
+
+
 def error_of_call(error: grpc.aio.AioRpcError) -> errors.GarbageTruckError:
     """The exception for a call that ended with an error status."""
-    code = int(error.code().value[0])
+    code = int(code_of(error).value[0])
     status = status_pb2.Status(code=code, message=error.details() or error.code().name)
     # gRPC types the trailing metadata of a failed call loosely; a call that failed locally has none.
     for key, value in error.trailing_metadata() or ():

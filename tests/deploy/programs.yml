@@ -8,3 +8,4 @@ dependencies:
   - kubernetes-client=1.34.3
   - kubernetes-helm=4.2.0
   - kubernetes-server=1.34.3
+  - nginx=1.31.1           # a proxy that resets streams

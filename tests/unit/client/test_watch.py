@@ -47,6 +47,27 @@ async def test_a_watch_goes_on_where_it_broke_off(three: list[Node], clock: Fake
     assert [node.requests("Watch")[0].from_index for node in three] == [5, 9, 10]
 
 
+@pytest.mark.parametrize("code", ["INTERNAL", "CANCELLED", "RESOURCE_EXHAUSTED", "PERMISSION_DENIED"])
+async def test_a_watch_that_a_proxy_resets_goes_on(three, clock, code):
+    async def reset(request, context):
+        yield response(5, next_index=6)
+        await context.abort(grpc.StatusCode[code], "Stream removed (RST_STREAM (Received RST_STREAM))")
+
+    three[0].answer("Watch", reset)
+    three[1].answer("Watch", streaming(response(6, next_index=7), then="wait"))
+    async with truck_of(three, clock) as truck, aclosing(truck.watch()) as events:
+        assert [(await anext(events)).index for _ in range(2)] == [5, 6]
+
+
+async def test_a_nodes_refusal_that_quotes_a_reset_is_a_refusal(node, clock):
+    status = refusal(grpc.StatusCode.INVALID_ARGUMENT, "INVALID_ARGUMENT")
+    status.message = "resource: 'RST_STREAM ' ends with a space"
+    node.answer("Watch", status)
+    async with truck_of([node], clock) as truck, aclosing(truck.watch()) as events:
+        with pytest.raises(InvalidArgument):
+            await anext(events)
+
+
 async def test_a_watch_asks_for_what_was_wanted(node: Node, clock: FakeClock) -> None:
     node.answer("Watch", streaming(response(1, next_index=2), then="wait"))
     async with truck_of([node], clock, namespace="media") as truck:
