@@ -11,6 +11,7 @@ import asyncio
 import inspect
 import logging
 import threading
+from asyncio.subprocess import Process
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import suppress
@@ -18,6 +19,7 @@ from contextvars import copy_context
 from dataclasses import dataclass, field
 from functools import partial
 from queue import SimpleQueue
+from subprocess import CompletedProcess, Popen
 from typing import TypeVar
 from uuid import UUID
 
@@ -79,9 +81,9 @@ class Task:
         """The deletion was started and goes on elsewhere. The task comes again, and no attempt is used up."""
         self.answer = _answer(worker_pb2.TASK_OUTCOME_ACCEPTED, because, again_in)
 
-    def goes_on(self) -> None:
+    def goes_on(self, because: str = "") -> None:
         """A part is deleted. The task comes again at once, and no attempt is used up."""
-        self.answer = _answer(worker_pb2.TASK_OUTCOME_GOES_ON)
+        self.answer = _answer(worker_pb2.TASK_OUTCOME_GOES_ON, because)
 
     def not_yet(self, because: str, again_in: Duration = 0) -> None:
         """The target must not be deleted now, and nothing was touched. The resource can still be leased."""
@@ -237,8 +239,22 @@ async def _awaited(result: Awaitable[object], task: Task) -> object:
 def _cleaned(task: Task, result: object) -> TaskAnswer:
     if task.answer is not None:
         return task.answer
+    if not task.may_proceed():  # it may have stopped for that reason
+        return failure("the function returned after its deadline")
+    if problem := _problem_in(result):
+        return failure(problem)
     found_nothing = isinstance(result, int) and result == 0
     return _answer(worker_pb2.TASK_OUTCOME_ALREADY_GONE if found_nothing else worker_pb2.TASK_OUTCOME_DONE)
+
+
+def _problem_in(result: object) -> str:
+    """Recognise the failures that common libraries return and do not raise."""
+    if isinstance(result, CompletedProcess | Popen | Process) and result.returncode != 0:
+        ending = "has not ended" if result.returncode is None else f"exited with {result.returncode}"
+        return f"the function returned a process that {ending}"
+    if any(getattr(result, name, None) is False for name in ("ok", "is_success")):  # requests and aiohttp; httpx
+        return f"the function returned a {type(result).__name__} that is no success"
+    return f"the function returned a {type(result).__name__}" if isinstance(result, BaseException) else ""
 
 
 def _observed(task: Task, result: object) -> TaskAnswer:

@@ -6,6 +6,8 @@ import threading
 import uuid
 from concurrent.futures import Future
 from contextlib import suppress
+from subprocess import CompletedProcess
+from types import SimpleNamespace
 
 import pytest
 
@@ -85,6 +87,12 @@ class Unprintable(Exception):
         (lambda task: task.failed("no"), "failed"),
         (lambda task: task.failed("no", retry=False), "failed_permanently"),
         (lambda task: task.not_yet("open", again_in="soon"), "failed"),
+        (lambda task: CompletedProcess([], 0), "done"),
+        (lambda task: CompletedProcess([], 1), "failed"),
+        (lambda task: SimpleNamespace(ok=True), "done"),
+        (lambda task: SimpleNamespace(ok=False), "failed"),
+        (lambda task: SimpleNamespace(is_success=False), "failed"),
+        (lambda task: OSError("returned"), "failed"),
         (keeps_and_raises, "failed"),
         (generator, "failed"),
         (asynchronous_generator, "failed"),
@@ -150,6 +158,12 @@ async def test_the_deadline_is_checked_on_the_functions_thread(threads):
     task = Task(path="a", clock=lambda: 1.0 if threading.current_thread() is loop_thread else 0.0)
     assert outcome(await clean_with(called.append, threads, task)) == "not_started"
     assert not called
+
+
+async def test_a_function_that_stops_at_its_deadline_has_not_deleted(threads):
+    left = iter([1.0, 0.0, 0.0])
+    answer = await clean_with(Task.may_proceed, threads, Task(path="a", clock=lambda: next(left)))
+    assert (outcome(answer), answer.reason) == ("failed", "the function returned after its deadline")
 
 
 async def test_a_returned_coroutine_does_not_start_late(threads):

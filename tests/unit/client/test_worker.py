@@ -105,7 +105,7 @@ async def test_a_function_that_overruns_stays_held_and_runs_once(leader, truck, 
         assert not function.tasks[0].may_proceed()
         assert task_id not in leader.answers
         function.let_go.set()
-        assert outcome(await leader.answer_to(task_id)) == "done"
+        assert outcome(await leader.answer_to(task_id)) == "failed"
     assert len(function.tasks) == 1
 
 
