@@ -7,4 +7,5 @@ dependencies:
   - buf=1.66.0          # format and lint of the API
   - minio-server=2025.01.20.14.49.07   # an S3 server that answers otherwise than SeaweedFS
   - postgresql=18.6     # for tests, beside the system's
+  - redis-server=8.8.0  # for the examples of workers
   - seaweedfs=4.18      # an S3 server, for tests of the handler `s3`
