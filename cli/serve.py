@@ -63,7 +63,7 @@ Storage = Annotated[
 ]
 Handlers = Annotated[
     Path | None,
-    typer.Option(help="TOML file with further [handlers.NAME] tables; [handlers.file] sets its bounds."),
+    typer.Option(help="TOML file with further [handlers.NAME] tables; running nodes take its changes."),
 ]
 Access = Annotated[str, typer.Option(metavar="off|observe|enforce", help="Default: enforce with --grants, else off.")]
 Tls = Annotated[

@@ -1,11 +1,13 @@
 """The handlers that the operator registered, by the name that clients use.
 
 The registry makes built-in handlers and plug-ins from settings, starts and stops them, and derives canonical targets.
-It disables a handler that cannot run safely, and reloads one when its token, key or certificate file changes.
+It disables a handler that cannot run safely, reloads one when its token, key or certificate file changes, and takes
+the handlers of a changed configuration.
 
 Invariants:
 
-- The set of names is fixed while the process runs.
+- Handlers change all at once or not at all, and a change disables none that served.
+- A replaced handler is stopped after its last call.
 - The form of every target is checked, also that of a plug-in.
 - No handler keeps the node from serving, or another handler from starting.
 
@@ -15,13 +17,16 @@ Must not know: claims, slots, the machine beyond its records.
 import asyncio
 import importlib.metadata
 import re
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Container, Coroutine, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import structlog
 
 from garbagetruck.backoff import Backoff
+from garbagetruck.cluster.cleanup.changes import Change, change_between, digest_of
 from garbagetruck.cluster.cleanup.handler import (
     ERROR_CHARACTERS_MAX,
     Handler,
@@ -35,7 +40,7 @@ from garbagetruck.cluster.cleanup.handlers.sql import sql_handlers
 from garbagetruck.cluster.cleanup.running import RunBlocking
 from garbagetruck.cluster.cleanup.settings import EMBARGO_MS, HandlerSettings, HandlerSettingsError
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
-from garbagetruck.cluster.cleanup.wrappers import MakeThread, on_own_loop, reloading
+from garbagetruck.cluster.cleanup.wrappers import MakeThread, on_own_loop, reloading, retirable, retire
 from garbagetruck.cluster.machine.model import CleanupSpec
 from garbagetruck.cluster.machine.validation import TARGET_BYTES_MAX, TARGET_SEGMENTS_MAX
 
@@ -57,6 +62,9 @@ BEGIN_S_MAX = 30.0
 RETRY_S_MIN = 1.0
 RETRY_S_MAX = 30.0
 """The delay before a disabled handler is tried again doubles from the first of these to the second."""
+
+YIELDING_KINDS = ("worker", "kubernetes")
+"""An installed plug-in of such a name is used in place of the built-in kind: released versions had no such kind."""
 
 _SCHEME = re.compile(r"[a-z][a-z0-9+.-]{0,31}")
 
@@ -93,6 +101,17 @@ class Registered:
 
     settings: HandlerSettings
     handler: Handler
+    built_in: bool = False
+
+    def change_to(self, new: "Registered") -> Change:
+        """What it would mean for recorded cleanups if `new` took over."""
+        if self.built_in != new.built_in:
+            return Change(moved="kind")
+        return change_between(self.settings, new.settings, built_in=self.built_in)
+
+    def is_like(self, other: "Registered | None") -> bool:
+        """Whether the two differ at most in their limits."""
+        return other is not None and self.settings.options == other.settings.options and not self.change_to(other).moved
 
     def embargo_ms(self, parameters: Mapping[str, str]) -> int:
         """How long after its claim an attempt may still delete a re-created target; 0 if it never can."""
@@ -117,14 +136,24 @@ class HandlerRegistry:
     def __init__(self, handlers: Sequence[Registered]) -> None:
         self._handlers = {each.settings.name: each for each in handlers}
         assert len(self._handlers) == len(handlers), "settings come from tables, whose keys are unique"
-        self._started: list[Registered] = []
+        self._started: dict[int, Registered] = {}
+        """By the id of the handler, in the order of starting."""
         self._disabled: dict[str, str] = {}
         self._starting = asyncio.Lock()
         """Handlers start one at a time, because each compares its roots with the others'."""
-        self._start_tasks: set[asyncio.Task[None]] = set()
+        self._tasks: dict[asyncio.Task[None], None] = {}
+        self._start_tasks: dict[str, asyncio.Task[None]] = {}
         """One for each handler that does not serve yet."""
         self.on_enabled: Callable[[], None] = lambda: None
-        """Called when a handler begins to serve."""
+        """Called when a handler begins to serve, and after every change of the handlers."""
+        self.digest = digest_of((each.settings, each.built_in) for each in handlers)
+        """Equal on nodes whose handlers have the same names and places."""
+        self.problem = ""
+        """Why the latest change of the configuration was not taken. Set by whoever follows it."""
+
+    @property
+    def handlers(self) -> tuple[Registered, ...]:
+        return tuple(self._handlers.values())
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -151,7 +180,7 @@ class HandlerRegistry:
         registered = self._handlers.get(name)
         if registered is None:
             raise UnknownHandlerError(name, self.names)
-        if name in self._disabled and registered not in self._started:
+        if name in self._disabled and not self._has_started(registered):
             raise HandlerDisabledError(name, self._disabled[name])
         try:
             target = registered.handler.canonical_target(parameters)
@@ -174,60 +203,146 @@ class HandlerRegistry:
 
     async def start(self) -> None:
         """Start all handlers in order. Return when each serves or is disabled, or after `START_WAIT_S`."""
-        self._disabled.update(dict.fromkeys(self._handlers, "it has not started yet"))
-        for registered in self._handlers.values():
-            self._spawn(self._serve(registered))
+        for name in self._handlers:
+            self._start_in_background(name)
         if self._start_tasks:
-            await asyncio.wait(self._start_tasks, timeout=START_WAIT_S)
+            await asyncio.wait(self._start_tasks.values(), timeout=START_WAIT_S)
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+    def _start_in_background(self, name: str, backoff: Backoff | None = None) -> None:
+        self._disabled.setdefault(name, "it has not started yet")
+        self._start_tasks[name] = self._spawn(self._serve(self._handlers[name], backoff))
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.get_running_loop().create_task(work)
-        self._start_tasks.add(task)
-        task.add_done_callback(self._start_tasks.discard)
+        self._tasks[task] = None
+        task.add_done_callback(self._tasks.pop)
+        return task
 
-    async def _serve(self, registered: Registered, backoff: Backoff | None = None) -> None:
-        """Start the handler if needed, and probe it. If either fails, disable it and try again later.
+    async def _serve(self, registered: Registered, backoff: Backoff | None) -> None:
+        """Begin with the handler. If that fails, disable it and try again later. The first try has no `backoff`."""
+        name = registered.settings.name
+        if backoff is not None:
+            await asyncio.sleep(backoff.next_s())
+        if reason := await self._begin(registered):
+            if self._disabled[name] != reason:
+                self._disabled[name] = reason
+                remedy = "fix the cause; its cleanups wait meanwhile, and it is retried automatically"
+                _log.error("cleanup_handler_disabled", handler=name, reason=reason, remedy=remedy)
+            self._start_in_background(name, backoff or Backoff(RETRY_S_MIN, RETRY_S_MAX))
+        else:
+            del self._disabled[name], self._start_tasks[name]
+            self.on_enabled()
+            if backoff is not None:
+                _log.info("cleanup_handler_enabled", handler=name)
 
-        The first try has no `backoff`.
-        """
-        name, handler = registered.settings.name, registered.handler
+    async def _begin(self, registered: Registered) -> str:
+        """Start the handler if needed, and probe it. Returns why it cannot serve, or else ""."""
+        handler = registered.handler
         try:
-            if registered not in self._started:
+            if not self._has_started(registered):
                 async with self._starting, asyncio.timeout(BEGIN_S_MAX):
                     await handler.start()
-                self._started.append(registered)
+                self._started[id(handler)] = registered
             async with asyncio.timeout(BEGIN_S_MAX):
                 await handler.probe()
         except Exception as error:  # noqa: BLE001 - plug-in code, and the others are to serve
             text = str(error) or ("it took too long" if isinstance(error, TimeoutError) else repr(error))
             reason = text[:ERROR_CHARACTERS_MAX]
-            if self._disabled[name] != reason:
-                self._disabled[name] = reason
-                remedy = "fix the cause; its cleanups wait meanwhile, and it is retried automatically"
-                _log.error("cleanup_handler_disabled", handler=name, reason=reason, remedy=remedy)
-            self._spawn(self._serve_later(registered, backoff or Backoff(RETRY_S_MIN, RETRY_S_MAX)))
         else:
-            del self._disabled[name]
-            self.on_enabled()
-            if backoff is not None:
-                _log.info("cleanup_handler_enabled", handler=name)
+            reason = ""
+        if (task := asyncio.current_task()) is not None and task.cancelling():
+            raise asyncio.CancelledError  # the handler has swallowed it
+        return reason
 
-    async def _serve_later(self, registered: Registered, backoff: Backoff) -> None:
-        await asyncio.sleep(backoff.next_s())
-        await self._serve(registered, backoff)
+    def _has_started(self, registered: Registered) -> bool:
+        return id(registered.handler) in self._started
 
     async def stop(self) -> None:
         """Stop the started handlers in reverse order, even if one of them fails to stop."""
-        while self._start_tasks:
-            for task in self._start_tasks:
+        while self._tasks:
+            for task in self._tasks:
                 task.cancel()
-            await asyncio.wait(self._start_tasks)
-        while self._started:
-            registered = self._started.pop()
-            try:
+            await asyncio.wait(self._tasks)
+        for registered in reversed([*self._started.values()]):
+            await self._stop(registered)
+
+    async def _stop(self, registered: Registered) -> None:
+        try:
+            if self._started.pop(id(registered.handler), None) is not None:
                 await registered.handler.stop()
-            except Exception:  # noqa: BLE001 - plug-in code, and the others must be stopped, too
-                _log.exception("handler_stop_failed", handler=registered.settings.name)
+        except Exception:  # noqa: BLE001 - plug-in code, and the others must be stopped, too
+            _log.exception("handler_stop_failed", handler=registered.settings.name)
+
+    # -- changes while the node runs --------------------------------------------------------------------------
+
+    async def change_to(self, wanted: "HandlerRegistry", check: Callable[[], Awaitable[None]]) -> None:
+        """Take the handlers of `wanted`, which has not been started. One change runs at a time.
+
+        A handler whose options are the same keeps its instance. `check` raises if the change must not be made. It is
+        awaited before anything starts, and again right before the exchange. Raises that, or `HandlerSettingsError` if
+        a handler would work worse than before; nothing has changed then.
+        """
+        renewed = self._to_renew(wanted)
+        await check()
+        successors = [each for name, each in renewed.items() if name in self._handlers]
+        try:
+            reasons = {each.settings.name: await self._begin(each) for each in successors}
+            await check()
+            for each in successors:
+                self._check_successor(each, reasons[each.settings.name])
+        except BaseException:
+            for each in successors:
+                self._spawn(self._stop(each))
+            raise
+        self._exchange(wanted, renewed, serving={name for name, reason in reasons.items() if not reason})
+
+    def _to_renew(self, wanted: "HandlerRegistry") -> dict[str, Registered]:
+        """The handlers that need a new instance. `file` handlers share a table of roots: all of them, or none."""
+        same = {each.settings.name for each in wanted.handlers if each.is_like(self.find(each.settings.name))}
+        changed = (each.settings for each in (*self.handlers, *wanted.handlers) if each.settings.name not in same)
+        together = {"file"} & {each.kind for each in changed}
+        return {
+            each.settings.name: each
+            for each in wanted.handlers
+            if each.settings.name not in same or each.settings.kind in together
+        }
+
+    def _check_successor(self, new: Registered, reason: str) -> None:
+        name = new.settings.name
+        stops_deriving = self._has_started(self._handlers[name]) and not self._has_started(new)
+        if reason and (name not in self._disabled or stops_deriving):
+            raise HandlerSettingsError(name, "", f"it cannot serve: {reason}", "correct that; it is tried again")
+
+    def _exchange(self, wanted: "HandlerRegistry", renewed: Mapping[str, Registered], serving: Container[str]) -> None:
+        before = self._handlers
+        self._handlers = {
+            name: renewed.get(name) or replace(before[name], settings=each.settings)
+            for name, each in zip(wanted.names, wanted.handlers, strict=True)
+        }
+        self.digest = wanted.digest
+        for name, old in before.items():
+            if name in renewed or name not in self._handlers:
+                self._disabled.pop(name, None)
+                if (starting := self._start_tasks.pop(name, None)) is not None:
+                    starting.cancel()
+                self._spawn(self._retire(old, renewed.get(name), starting))
+        for name in renewed:
+            if name not in serving:
+                self._start_in_background(name)
+        self.on_enabled()
+        _log.info(
+            "handlers_taken",
+            added=[name for name in self._handlers if name not in before],
+            changed=[name for name, each in self._handlers.items() if before.get(name, each).settings != each.settings],
+            removed=[name for name in before if name not in self._handlers],
+            digest=self.digest,
+        )
+
+    async def _retire(self, old: Registered, successor: Registered | None, starting: asyncio.Task[None] | None) -> None:
+        if starting is not None:
+            await asyncio.wait([starting])
+        await retire(old.handler, None if successor is None else successor.handler)
+        await self._stop(old)
 
 
 def build_registry(
@@ -255,16 +370,27 @@ def build_registry(
     }
     look_up = find_factory or installed_factory
 
-    def make(each: HandlerSettings) -> Handler:
-        handler = _make(each, built_in, look_up)
-        if make_thread is None or each.kind in built_in:
-            return handler
-        return on_own_loop(handler, each.name, make_thread)
+    def make(first: HandlerSettings, factory: HandlerFactory, each: HandlerSettings) -> Handler:
+        """`each` is `first` with the secrets as they are now."""
+        handler = _make(each, factory)
+        if factory is not built_in.get(each.kind):
+            return handler if make_thread is None else on_own_loop(handler, each.name, make_thread)
+        if option := change_between(first, each, built_in=True).moved:
+            raise HandlerSettingsError(
+                each.name, option, "its file names another place now", "see `garbagetruck status`"
+            )
+        return handler
 
     made: list[Registered] = []
     for each in settings:
         try:
-            made.append(Registered(each, reloading(each, make, run_blocking)))
+            factory = _factory_of(each, built_in, look_up)
+            handler, is_built_in = (
+                reloading(each, partial(make, each, factory), run_blocking),
+                factory is built_in.get(each.kind),
+            )
+            is_worker = isinstance(handler, WorkerHandler)  # the executor knows it by its class
+            made.append(Registered(each, handler if is_worker else retirable(handler), is_built_in))
         except HandlerSettingsError as error:
             if faults is None:
                 raise
@@ -285,22 +411,33 @@ def installed_factory(kind: str) -> HandlerFactory | None:
     return factory
 
 
-def _make(
+def _factory_of(
     settings: HandlerSettings, built_in: Mapping[str, HandlerFactory], look_up: Callable[[str], HandlerFactory | None]
-) -> Handler:
-    handler: object = None
-    try:
-        factory = built_in.get(settings.kind) or look_up(settings.kind)
-        if factory is not None:
-            handler = factory(settings.revealed(), settings.name)
-    except HandlerSettingsError:
-        raise
-    except Exception as error:  # plug-in code, and its import
-        remedy = "correct its options, or the distribution it comes from"
-        raise HandlerSettingsError(settings.name, "", f"it could not be made: {error}", remedy) from error
+) -> HandlerFactory:
+    kind = settings.kind
+    with _as_settings_error(settings.name):
+        plug_in = look_up(kind) if kind not in built_in or kind in YIELDING_KINDS else None
+    factory = plug_in or built_in.get(kind)
     if factory is None:
         remedy = f"use one of {', '.join(built_in)}, or install a distribution that offers it"
-        raise HandlerSettingsError(settings.name, "kind", f"{settings.kind!r} is not known", remedy)
+        raise HandlerSettingsError(settings.name, "kind", f"{kind!r} is not known", remedy)
+    return factory
+
+
+@contextmanager
+def _as_settings_error(name: str) -> Iterator[None]:
+    try:
+        yield
+    except HandlerSettingsError:
+        raise
+    except (Exception, SystemExit) as error:  # plug-in code, and its import
+        remedy = "correct its options, or the distribution it comes from"
+        raise HandlerSettingsError(name, "", f"it could not be made: {error}", remedy) from error
+
+
+def _make(settings: HandlerSettings, factory: HandlerFactory) -> Handler:
+    with _as_settings_error(settings.name):
+        handler: object = factory(settings.revealed(), settings.name)
     if not isinstance(handler, Handler) or not _SCHEME.fullmatch(getattr(handler, "scheme", "")):
         problem = f"its factory made {type(handler).__name__}, which is no Handler with a valid scheme"
         raise HandlerSettingsError(settings.name, "kind", problem, "correct the distribution it comes from")

@@ -1,7 +1,8 @@
-"""Two wrappers around handlers.
+"""Three wrappers around handlers.
 
-`reloading` replaces a handler when a file that it reads changes. `on_own_loop` runs a plug-in on a thread and an event
-loop of its own, so that it can delay only itself; `here` is the node's loop and `there` is the plug-in's.
+`reloading` replaces a handler when a file that it reads changes. `retirable` lets the registry replace one while calls
+run. `on_own_loop` runs a plug-in on a thread and an event loop of its own, so that it can delay only itself; `here` is
+the node's loop and `there` is the plug-in's.
 
 Invariants for plug-ins:
 
@@ -18,7 +19,7 @@ import concurrent.futures
 import contextlib
 import inspect
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, ClassVar, Generic, TypeVar
@@ -250,7 +251,7 @@ CHECK_EVERY_S = 1.0
 
 Make = Callable[[HandlerSettings], Handler]
 """Performs no I/O. Raises `HandlerSettingsError`."""
-_Seen = tuple[tuple[int, int, int] | None, ...]
+FileStates = tuple[tuple[int, int, int] | None, ...]
 """Inode, ctime and size of each file; None for a missing one."""
 
 
@@ -286,7 +287,7 @@ class _Reloading(_Wrapper):
         self._files = tuple(map(Path, files))
         self._make = make
         self._run_blocking = run_blocking
-        self._seen: _Seen | None = None
+        self._seen: FileStates | None = None
         """The state of the files when the current instance was made; None if unknown."""
         self._check_at_s = 0.0
         self._reloading = asyncio.Lock()
@@ -357,15 +358,15 @@ class _Reloading(_Wrapper):
         _log.info("cleanup_handler_renewed", handler=self._settings.name, reason="a file that it reads has changed")
         await old.release()
 
-    async def _remake(self) -> tuple[_Seen, Handler]:
+    async def _remake(self) -> tuple[FileStates, Handler]:
         """A new handler, which has not started, and the files that it is made from. Raises `HandlerSettingsError`."""
         seen = await self._run_blocking(self._state_of_files)  # first, so that no later change is missed
         read_again = self._settings.read_again
         options = self._settings.options if read_again is None else await self._run_blocking(read_again)
         return seen, self._make(replace(self._settings, options=options))
 
-    def _state_of_files(self) -> _Seen:
-        return tuple(map(_state_of, self._files))
+    def _state_of_files(self) -> FileStates:
+        return states_of(self._files)
 
     async def _stop_replaced(self, handler: Handler) -> None:
         try:
@@ -380,9 +381,80 @@ class _Reloading(_Wrapper):
             _log.warning("cleanup_handler_not_renewed", handler=self._settings.name, reason=self._logged, remedy=remedy)
 
 
+def states_of(files: Iterable[Path]) -> FileStates:
+    """Blocks. Follows links, so the swap of a link above a file is a change, as in a Kubernetes ConfigMap."""
+    return tuple(map(_state_of, files))
+
+
 def _state_of(file: Path) -> tuple[int, int, int] | None:
     try:
         found = file.stat()
     except OSError:
         return None
     return found.st_ino, found.st_ctime_ns, found.st_size
+
+
+# -- Replacing a handler when its options change -----------------------------------------------------------------------
+
+
+def retirable(inner: Handler) -> Handler:
+    """The same handler, which `retire` can take out of service."""
+
+    class Retirable(_Retirable):
+        scheme: ClassVar[str] = inner.scheme
+
+    return Retirable(inner)
+
+
+async def retire(handler: Handler, successor: Handler | None) -> None:
+    """Return when the handler's calls have ended. An attempt that has only observed so far cleans with `successor`."""
+    if isinstance(handler, _Retirable):
+        handler.successor = successor
+        await handler.idle.wait()
+
+
+class _Retirable(_Wrapper):
+    """Counts the calls that run. Runs on the node's loop."""
+
+    def __init__(self, inner: Handler) -> None:
+        self._inner = inner
+        self._calls = 0
+        self.successor: Handler | None = None
+        self.idle = asyncio.Event()
+        self.idle.set()
+
+    @override
+    async def start(self) -> None:
+        await self._inner.start()
+
+    @override
+    async def probe(self) -> None:
+        await self._inner.probe()
+
+    @override
+    async def stop(self) -> None:
+        await self._inner.stop()
+
+    @override
+    async def observe(self, parameters: Mapping[str, str]) -> str:
+        with self._current() as handler:
+            return await handler.observe(parameters)
+
+    @override
+    async def clean(self, call: CleanupCall) -> CleanupResult:
+        with self._current() as handler:
+            return await handler.clean(call)
+
+    @contextlib.contextmanager
+    def _current(self) -> Iterator[Handler]:
+        if self.successor is not None:
+            yield self.successor
+            return
+        self._calls += 1
+        self.idle.clear()
+        try:
+            yield self._inner
+        finally:
+            self._calls -= 1
+            if not self._calls:
+                self.idle.set()

@@ -6,7 +6,7 @@ gets its clock, randomness, threads and peers from that, and reports fatal error
 Must not know: the order of starting and stopping (`running`), signals and exit codes (`lifecycle`).
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 
 import garbagetruck
@@ -29,11 +29,12 @@ from garbagetruck.cluster.node.archiving.opening import described
 from garbagetruck.cluster.node.archiving.service import NodeSnapshots, SnapshotFiles, StorageService
 from garbagetruck.cluster.node.commit_queue import CommitQueue, Proposer
 from garbagetruck.cluster.node.config.checks import api_tls, raft_settings, retention
+from garbagetruck.cluster.node.config.loading import LoadedSettings
 from garbagetruck.cluster.node.config.settings import NodeSettings
 from garbagetruck.cluster.node.config.tables import MemberSettings
 from garbagetruck.cluster.node.digests import NOTED_AFTER_ENTRIES, DigestWatch
 from garbagetruck.cluster.node.directory import MemberDirectory, MemberFinder, known_places, members_at
-from garbagetruck.cluster.node.handlers import NodeLedger, RegistryResolver
+from garbagetruck.cluster.node.handlers import NodeLedger, RegistryResolver, registry_of
 from garbagetruck.cluster.node.health import Health, LeadershipLogger, MajorityWatch, NodeStatusBoard
 from garbagetruck.cluster.node.identity import DataFolder, NodeIdentity
 from garbagetruck.cluster.node.leadership import BackgroundProposal, ClusterClock, LeaderDefaults, Leadership
@@ -42,6 +43,7 @@ from garbagetruck.cluster.node.membership import Enrolment, MembershipDriver, Se
 from garbagetruck.cluster.node.memory import MemoryAlarm
 from garbagetruck.cluster.node.peers.forwarding import Forwarder, ForwardHandler, MessageBounds
 from garbagetruck.cluster.node.peers.mesh import MemberDisks, PeerMesh
+from garbagetruck.cluster.node.reloading import HandlerReloader
 from garbagetruck.cluster.node.submit import NodeGateway
 from garbagetruck.cluster.node.worker_calls import RELAYED_MAX, NodeWorkerCalls
 from garbagetruck.cluster.node.world import NS_PER_S, World, id_source
@@ -238,6 +240,8 @@ class NodeParts:
             handlers=handlers,
             memory_low=self.memory.is_on,
             access=core.access.status(),
+            handlers_digest=self.world.handlers.digest,
+            handlers_problem=self.world.handlers.problem,
             memory_bytes=self.memory.resident_bytes,
             memory_limit_bytes=self.memory.limit_bytes,
             cluster_id=self.identity.cluster_id,
@@ -390,6 +394,21 @@ def http_server(node: NodeParts, api: ApiServer) -> HttpServer:
         invoke=api.invoke,
         hosts=(settings.member.http.host, *settings.console.hosts),
         tls=(tls.certificate, tls.key) if settings.console.tls and tls.certificate and tls.key else None,
+    )
+
+
+def handler_reloader(node: NodeParts, loaded: LoadedSettings, environ: Mapping[str, str]) -> HandlerReloader:
+    """Build what follows the handlers in the files of `loaded`."""
+    threads, joined = node.world.threads, node.identity.joined
+    return HandlerReloader(
+        loaded,
+        node.world.handlers,
+        make_registry=lambda settings: registry_of(
+            settings, run_blocking=threads.run_blocking, environ=environ, make_thread=threads.make, joined=joined
+        ),
+        gateway=node.gateway,
+        budget=node.core.budget,
+        run_blocking=threads.run_blocking,
     )
 
 

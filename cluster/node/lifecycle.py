@@ -30,6 +30,7 @@ import structlog
 
 from garbagetruck.cluster.cleanup.settings import HandlerSettingsError
 from garbagetruck.cluster.node.archiving.opening import StorageNotInstalled
+from garbagetruck.cluster.node.compose import handler_reloader
 from garbagetruck.cluster.node.config.loading import LoadedSettings
 from garbagetruck.cluster.node.config.settings import NodeSettings
 from garbagetruck.cluster.node.fatal import CopyServed, EntryNotApplied, EntryTooNew, StateDiverged
@@ -38,6 +39,7 @@ from garbagetruck.cluster.node.identity import DataFolder, IdentityError, NodeId
 from garbagetruck.cluster.node.memory import fit_log_into
 from garbagetruck.cluster.node.preflight import check_authorities
 from garbagetruck.cluster.node.real_world import real_world
+from garbagetruck.cluster.node.reloading import HandlerReloader
 from garbagetruck.cluster.node.running import ServerNode
 from garbagetruck.cluster.node.systemd import Notifier
 from garbagetruck.cluster.node.world import NS_PER_S, SYSTEM_CLOCKS, Clocks, Threads, raise_descriptor_limit
@@ -138,7 +140,7 @@ def serve(
                 return EXIT_DONE
             folder.note_reach(loopback_only=all(each.is_loopback for each in settings.client_listeners.values()))
             with asyncio.Runner(loop_factory=lambda: ResolvingLoop(_make_thread)) as runner:
-                runner.run(_run(settings, identity, folder, environ, disk, clocks))
+                runner.run(_run(loaded, identity, folder, environ, disk, clocks))
     except HandlerSettingsError as error:
         _log.critical("refused", reason=str(problem_of(error)))
     except (IdentityError, StorageNotInstalled, OSError, RaftError) as error:
@@ -157,7 +159,7 @@ def _reason_to_refuse(settings: NodeSettings, *, join: bool) -> str:
 
 
 async def _run(
-    settings: NodeSettings,
+    loaded: LoadedSettings,
     identity: NodeIdentity,
     folder: DataFolder,
     environ: Mapping[str, str],
@@ -165,6 +167,7 @@ async def _run(
     clocks: Clocks,
 ) -> Never:
     """Serve, drain, and end the process. Raises what keeps the node from serving."""
+    settings = loaded.settings
     raise_descriptor_limit()
     with _threads() as threads:
         with _conflicts_refused():
@@ -175,7 +178,7 @@ async def _run(
         for difference in node.core.directory.differences():
             _log.warning("settings", warning=difference)
         try:
-            removed = await _start_and_serve(node, folder, Notifier(environ))
+            removed = await _start_and_serve(node, folder, Notifier(environ), handler_reloader(node, loaded, environ))
         except BaseException:
             await node.stop()
             raise
@@ -217,7 +220,7 @@ def _conflicts_refused() -> Iterator[None]:
         raise IdentityError(str(error)) from error
 
 
-async def _start_and_serve(node: ServerNode, folder: DataFolder, notifier: Notifier) -> bool:
+async def _start_and_serve(node: ServerNode, folder: DataFolder, notifier: Notifier, reloader: HandlerReloader) -> bool:
     """Returns whether the node was removed."""
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -226,6 +229,7 @@ async def _start_and_serve(node: ServerNode, folder: DataFolder, notifier: Notif
         await node.start()
         folder.note_journal(node.identity)
     node.tasks.start(notifier.ping_watchdog(), "watchdog")
+    node.tasks.start(reloader.run(), "handler-files")
     return await node.serve(
         stop,
         on_ready=_freeze_heap,

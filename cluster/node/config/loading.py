@@ -14,10 +14,10 @@ import os
 import re
 import tomllib
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import MISSING, dataclass, fields, replace
-from functools import cache
+from dataclasses import MISSING, dataclass, field, fields, replace
+from functools import cache, partial
 from operator import attrgetter
 from pathlib import Path
 from typing import Any, get_args, get_type_hints
@@ -86,6 +86,10 @@ class LoadedSettings:
     settings: NodeSettings
     origins: Mapping[str, Origin]
     warnings: tuple[str, ...]
+    files: tuple[Path, ...]
+    """The files that can declare handlers. Empty if one of them is a pipe, which cannot be read again."""
+    read_again: Callable[[], "LoadedSettings"] = field(compare=False, repr=False)
+    """Loads the same file with the same variables and flags. Blocks. Raises `SettingsError`."""
 
     def shown(self) -> Iterator[tuple[str, str, Origin]]:
         """Every key with its value as a file would hold it (secrets hidden) and its origin, in the tree's order."""
@@ -121,19 +125,20 @@ def load_settings(
 
     problems = [_unknown(key, origin, known) for key, (_, origin) in raw.items() if key not in known]
     sections: defaultdict[str, dict[str, object]] = defaultdict(dict)
-    handlers: dict[str, HandlerSettings] = {}
-    of_handlers: list[Problem] = []
     for key, leaf in known.items():
         if key not in raw:
             if leaf.default is MISSING:
                 remedy = f"set it in the file, or {leaf.variable}"
                 problems.append(Problem(key, "must be given and has no default", remedy))
-        elif leaf.kind is HANDLERS:
-            handlers = _parse_handlers(*raw[key], environment, of_handlers)
-        else:
+        elif leaf.kind is not HANDLERS:
             (section, name), (value, origin) = leaf.path, raw[key]
             with _collecting(problems, key, origin):
                 sections[section][name] = _absolute(leaf.kind.parse(value), origin)
+    of_handlers: list[Problem] = []
+    further = sections["cleanup"].get("handlers_file")
+    assert further is None or isinstance(further, Path), "it was parsed as one"
+    tables = _handler_tables(*raw.get("handlers", ({}, DEFAULT)), further, of_handlers)
+    handlers = _parse_handlers(tables, environment, of_handlers)
     if problems:
         raise SettingsError((*problems, *of_handlers), handlers)
 
@@ -143,7 +148,32 @@ def load_settings(
     if problems:
         raise SettingsError(tuple(problems), settings.handlers)
     origins = {key: raw[key][1] if key in raw else DEFAULT for key in known}
-    return LoadedSettings(settings, origins, (*_warn_of_variables(environment, known), *warn_of(settings)))
+    warnings = (*_warn_of_variables(environment, known), *warn_of(settings))
+    files = tuple(each for each in (file, further) if each is not None)
+    followed = () if any(each.exists() and not each.is_file() for each in files) else files
+    return LoadedSettings(settings, origins, warnings, followed, partial(load_settings, file, environment, flags))
+
+
+def read_handlers_file(file: Path, *, has_file_handler: bool) -> Mapping[str, Any]:
+    """The tables in a file of further handlers, by name. Raises `SettingsError`."""
+    content = _read_file(file)
+    tables = content.get("handlers", {})
+    if set(content) - {"handlers"} or not isinstance(tables, dict):
+        raise SettingsError((Problem(str(file), "must hold [handlers.NAME] tables and nothing else"),))
+    own = tables.get("file", {}) if has_file_handler else {}
+    if not isinstance(own, dict) or "roots" in own or own.get("kind", "file") != "file":
+        problem = "[handlers.file] is the handler of the cluster's files, so here it takes only limits and options"
+        remedy = "give further roots to a handler of another name, or with `up --file-root`"
+        raise SettingsError((Problem(str(file), problem, remedy),))
+    return tables
+
+
+def with_further_handlers(tables: Mapping[str, Any], further: Mapping[str, Any]) -> dict[str, Any]:
+    """A further table replaces one of the same name, but adds to `file`."""
+    joined = {**tables, **further}
+    if isinstance(tables.get("file"), Mapping):
+        joined["file"] = {**tables["file"], **further.get("file", {})}
+    return joined
 
 
 def _leaves_of(section: type, path: tuple[str, ...]) -> Iterator[Leaf]:
@@ -208,15 +238,32 @@ def _absolute(value: object, origin: Origin) -> object:
     return Path(os.path.abspath(base / value))  # noqa: PTH100 - resolve() reads the disk, follows links
 
 
+def _handler_tables(
+    raw: object, origin: Origin, file: Path | None, problems: list[Problem]
+) -> dict[str, tuple[object, Origin]]:
+    """Each handler's table with its origin, also of those in `file`."""
+    tables: Mapping[str, object] = {}
+    further: Mapping[str, object] = {}
+    with _collecting(problems, "handlers", origin):
+        tables = HANDLERS.parse(raw)
+    if file is not None:
+        try:
+            with _collecting(problems, "handlers", Origin("file", str(file))):
+                further = HANDLERS.parse(read_handlers_file(file, has_file_handler="file" in tables))
+        except SettingsError as error:
+            problems += error.problems
+    joined = with_further_handlers(tables, further)
+    return {name: (table, Origin("file", str(file)) if name in further else origin) for name, table in joined.items()}
+
+
 def _parse_handlers(
-    raw: object, origin: Origin, environment: Mapping[str, str], problems: list[Problem]
+    tables: Mapping[str, tuple[object, Origin]], environment: Mapping[str, str], problems: list[Problem]
 ) -> dict[str, HandlerSettings]:
     """Return the handlers that can be parsed. Add a problem for each of the others."""
     handlers = {}
-    with _collecting(problems, "handlers", origin):
-        for name, table in HANDLERS.parse(raw).items():
-            with _collecting(problems, "handlers", origin):
-                handlers[name] = _with_secrets(parse_handler(name, table), environment)
+    for name, (table, origin) in tables.items():
+        with _collecting(problems, "handlers", origin):
+            handlers[name] = _with_secrets(parse_handler(name, table), environment)
     return handlers
 
 
@@ -241,6 +288,8 @@ def _resolve(key: str, value: object, environment: Mapping[str, str], at: str) -
     remedy = 'write { file = "/run/secrets/NAME" } or { env = "NAME" }'
     match value:
         case {"file": str(path), **rest} if not rest:
+            if "\0" in path:
+                raise InvalidValueError(f"{path!r} is not a path", remedy, at=at)
             return _secret_of_file(Path(path), at)
         case {"env": str(variable), **rest} if not rest:
             if variable not in environment:

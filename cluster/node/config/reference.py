@@ -42,6 +42,9 @@ A node reads a TOML file (`serve --config FILE`), then the environment, then fla
 beats the file, the file beats the default; `garbagetruck config show --origin` shows where each value came from, and
 `garbagetruck config check` says everything that is wrong at once. An unknown key is refused.
 
+A running node takes changes of the [handlers](handlers.md#changing-handlers) in its files. Every other key needs a
+restart, and the node logs `settings_not_taken` when one differs.
+
 `config check` connects to the storage, to what the handlers clean, and to the other members, and changes nothing. A
 member that does not answer is a note and no error, since a cluster is checked before it runs.
 

@@ -236,6 +236,9 @@ class CleanupSection:
     the other handlers get equal shares."""
     attempt_timeout_ms: Annotated[int, ATTEMPT_TIMEOUT] = _EXECUTOR.attempt_timeout_ms
     """How long one attempt may take before it is cancelled and counted as failed. A handler's table may set its own."""
+    handlers_file: Annotated[Path | None, FILE] = None
+    """A TOML file with further `[handlers.NAME]` tables, and nothing else. A table there replaces one of the same name
+    here, except that `[handlers.file]` only adds limits and options to its roots."""
     breaker_failures: Annotated[int, whole(0, 1_000, "attempts")] = _BREAKER.failures_min
     """A handler's circuit breaker opens when at least this many of its attempts failed within the window; 0: never.
     While it is open, only one trial cleanup is claimed after each pause."""
@@ -410,8 +413,9 @@ class NodeSettings:
     log: LogSection = field(default_factory=LogSection)
     handlers: Annotated[Mapping[str, HandlerSettings], HANDLERS] = field(default_factory=dict)
     """The cleanups that clients may name, one table each. `kind` says which handler it is, by default the table's own
-    name; `slots`, `rate`, `burst`, `attempt_timeout`, `attempts` and `embargo` are its own limits; the other keys are
-    the handler's (see docs/handlers.md). Give the same on every node."""
+    name: `worker`, `file`, `s3`, `sql`, `kubernetes`, `http`, `grpc`, or a plug-in's. `slots`, `rate`, `burst`,
+    `attempt_timeout`, `attempts` and `embargo` are its own limits; the other keys are the handler's (see
+    docs/handlers.md). Give the same on every node. A running node takes changes by itself."""
 
     @property
     def member(self) -> MemberSettings:

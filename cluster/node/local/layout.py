@@ -32,6 +32,8 @@ from typing import Any
 import tomlkit
 
 from garbagetruck.addresses import PORT_MAX, split_address
+from garbagetruck.cluster.node.config.checks import SettingsError
+from garbagetruck.cluster.node.config.loading import read_handlers_file, with_further_handlers
 from garbagetruck.cluster.node.config.tables import MEMBERS_MAX
 from garbagetruck.cluster.node.identity import DataFolder, IdentityError
 from garbagetruck.cluster.node.local.ports import (
@@ -55,6 +57,7 @@ _CLUSTER = "cluster.toml"
 _RUNNING = "cluster.json"
 _STORAGE = "storage"
 _FILES, _FILE_HANDLER = "files", "file"
+_OF_THIS_PROCESS = ("/dev/stdin", "/dev/fd/", "/proc/self/")
 
 
 class UpError(Exception):
@@ -160,6 +163,7 @@ def plan(options: UpOptions, *, new_cluster_id: str) -> LocalCluster:
 def prepare(cluster: LocalCluster, options: UpOptions, storage: Mapping[str, object] | None = None) -> None:
     """Write the nodes' configuration files, with `storage` as their `[storage]` table. Raises `UpError`."""
     folder = cluster.folder
+    handlers = _handlers_of(folder, options)
     try:
         if options.fresh:
             _remove_earlier(folder)
@@ -170,7 +174,7 @@ def prepare(cluster: LocalCluster, options: UpOptions, storage: Mapping[str, obj
         if options.storage == "folder":
             (folder / _STORAGE).mkdir(mode=0o700, exist_ok=True)
         for node in cluster.nodes:
-            replace_file(node.config, tomlkit.dumps(_config_of(cluster, node, options, storage)))
+            replace_file(node.config, tomlkit.dumps(_config_of(cluster, node, options, storage, handlers)))
     except OSError as error:
         raise UpError(f"{folder} cannot be written: {error.strerror}; name another --data-dir") from error
 
@@ -261,10 +265,12 @@ def _earlier(folder: Path) -> dict[str, Any] | None:
 
 
 def _config_of(
-    cluster: LocalCluster, node: LocalNode, options: UpOptions, storage: Mapping[str, object] | None
+    cluster: LocalCluster,
+    node: LocalNode,
+    options: UpOptions,
+    storage: Mapping[str, object] | None,
+    handlers: Mapping[str, object],
 ) -> dict[str, Any]:
-    handlers = _more_handlers(options)
-    file = {**handlers.pop(_FILE_HANDLER, {}), "roots": _roots(cluster.folder, options.file_roots)}
     if options.storage == "folder":
         storage = {"kind": "directory", "folder": str(cluster.folder / _STORAGE)}
     config: dict[str, Any] = {
@@ -278,7 +284,7 @@ def _config_of(
         "node": {"id": node.id, "data_dir": str(node.data_dir)},
         "storage": storage or {"kind": options.storage},
         "log": {"format": "json"},
-        "handlers": {**handlers, _FILE_HANDLER: file},
+        **handlers,
     }
     if options.grants is not None:
         config["access"] = {"mode": options.access or "enforce", "grants": str(options.grants.absolute())}
@@ -292,23 +298,18 @@ def _config_of(
     return config
 
 
-def _more_handlers(options: UpOptions) -> dict[str, Any]:
+def _handlers_of(folder: Path, options: UpOptions) -> dict[str, Any]:
+    """The parts of a node's configuration that declare handlers. Nodes follow the user's file themselves."""
+    own = {_FILE_HANDLER: {"roots": _roots(folder, options.file_roots)}}
     if options.handlers is None:
-        return {}
+        return {"handlers": own}
     try:
-        content = tomllib.loads(options.handlers.read_text(encoding="utf-8"))
-    except (OSError, ValueError) as error:
-        raise UpError(f"--handlers {options.handlers} cannot be read: {error}") from error
-    tables = content.get("handlers", {})
-    if set(content) != {"handlers"} or not isinstance(tables, dict):
-        raise UpError(f"--handlers {options.handlers} must hold [handlers.NAME] tables and nothing else")
-    file = tables.get(_FILE_HANDLER, {})
-    if not isinstance(file, dict) or "roots" in file or file.get("kind", _FILE_HANDLER) != _FILE_HANDLER:
-        raise UpError(
-            f"--handlers {options.handlers}: [handlers.file] is the handler of this cluster's files; it may set"
-            " attempt_timeout and slots, and more roots are given with --file-root"
-        )
-    return tables
+        further = read_handlers_file(options.handlers, has_file_handler=True)
+    except SettingsError as error:
+        raise UpError(f"--handlers {error}") from error
+    if not options.handlers.is_file() or str(options.handlers).startswith(_OF_THIS_PROCESS):
+        return {"handlers": with_further_handlers(own, further)}
+    return {"handlers": own, "cleanup": {"handlers_file": str(_absolute(options.handlers))}}
 
 
 def _roots(folder: Path, more: Sequence[Path]) -> dict[str, str]:

@@ -112,6 +112,7 @@ DECIDED_BY_UP = (
     "node.raft",
     "node.peer",
     "storage.",
+    "cleanup.handlers_file",
     "handlers",
 )
 """The keys and key prefixes that `up` sets in the files it writes."""

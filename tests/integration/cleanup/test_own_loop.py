@@ -277,6 +277,6 @@ def test_only_plug_ins_get_a_loop_of_their_own() -> None:
     registry = build_registry(
         settings, run_blocking=run_directly, environ={}, find_factory=lambda _kind: factory, make_thread=make_thread
     )
-    kinds = {name: type(found.handler).__name__ for name in registry.names if (found := registry.find(name))}
+    kinds = {name: type(found.handler._inner).__name__ for name in registry.names if (found := registry.find(name))}
     assert kinds == {"mine": "Plugin", "files": "FileHandler"}
     assert made == [{}]
