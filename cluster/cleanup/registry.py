@@ -398,6 +398,11 @@ def build_registry(
     return HandlerRegistry(made)
 
 
+def is_installed(kind: str) -> bool:
+    """Whether a distribution offers a plug-in under this name. Does not import it."""
+    return bool(importlib.metadata.entry_points(group=ENTRY_POINT_GROUP, name=kind))
+
+
 def installed_factory(kind: str) -> HandlerFactory | None:
     """The factory that an installed distribution offers under this name, if one does. Imports it."""
     found = tuple(importlib.metadata.entry_points(group=ENTRY_POINT_GROUP, name=kind))

@@ -32,6 +32,7 @@ from typing import Any
 import tomlkit
 
 from garbagetruck.addresses import PORT_MAX, split_address
+from garbagetruck.cluster.cleanup.registry import is_installed
 from garbagetruck.cluster.node.config.checks import SettingsError
 from garbagetruck.cluster.node.config.loading import read_handlers_file, with_further_handlers
 from garbagetruck.cluster.node.config.tables import MEMBERS_MAX
@@ -57,6 +58,12 @@ _CLUSTER = "cluster.toml"
 _RUNNING = "cluster.json"
 _STORAGE = "storage"
 _FILES, _FILE_HANDLER = "files", "file"
+_WORKER_HANDLERS = {"worker": {"kind": "worker"}, "host": {"kind": "worker", "per_host": True}}
+_USES = {
+    _FILE_HANDLER: "files below {files}",
+    "worker": "your own function or command",
+    "host": "files on a worker's own disk",
+}
 _OF_THIS_PROCESS = ("/dev/stdin", "/dev/fd/", "/proc/self/")
 
 
@@ -160,10 +167,13 @@ def plan(options: UpOptions, *, new_cluster_id: str) -> LocalCluster:
     return LocalCluster(cluster_id=earlier["id"] if earlier is not None else new_cluster_id, folder=folder, nodes=nodes)
 
 
-def prepare(cluster: LocalCluster, options: UpOptions, storage: Mapping[str, object] | None = None) -> None:
-    """Write the nodes' configuration files, with `storage` as their `[storage]` table. Raises `UpError`."""
+def prepare(cluster: LocalCluster, options: UpOptions, storage: Mapping[str, object] | None = None) -> str:
+    """Write the nodes' configuration files, with `storage` as their `[storage]` table. Raises `UpError`.
+
+    Returns a sentence that names the handlers.
+    """
     folder = cluster.folder
-    handlers = _handlers_of(folder, options)
+    handlers, greeting = _handlers_of(folder, options)
     try:
         if options.fresh:
             _remove_earlier(folder)
@@ -177,6 +187,7 @@ def prepare(cluster: LocalCluster, options: UpOptions, storage: Mapping[str, obj
             replace_file(node.config, tomlkit.dumps(_config_of(cluster, node, options, storage, handlers)))
     except OSError as error:
         raise UpError(f"{folder} cannot be written: {error.strerror}; name another --data-dir") from error
+    return greeting
 
 
 @contextmanager
@@ -298,18 +309,25 @@ def _config_of(
     return config
 
 
-def _handlers_of(folder: Path, options: UpOptions) -> dict[str, Any]:
-    """The parts of a node's configuration that declare handlers. Nodes follow the user's file themselves."""
-    own = {_FILE_HANDLER: {"roots": _roots(folder, options.file_roots)}}
-    if options.handlers is None:
-        return {"handlers": own}
+def _handlers_of(folder: Path, options: UpOptions) -> tuple[dict[str, Any], str]:
+    """The parts of a node's configuration that declare handlers, and a sentence about them.
+
+    Nodes follow the user's file themselves, unless only this process can read it.
+    """
+    own: dict[str, Any] = {_FILE_HANDLER: {"roots": _roots(folder, options.file_roots)}}
+    if not is_installed("worker"):  # a plug-in of that name would get these tables
+        own |= _WORKER_HANDLERS
+    file = options.handlers
     try:
-        further = read_handlers_file(options.handlers, has_file_handler=True)
+        further = {} if file is None else read_handlers_file(file, has_file_handler=True)
     except SettingsError as error:
         raise UpError(f"--handlers {error}") from error
-    if not options.handlers.is_file() or str(options.handlers).startswith(_OF_THIS_PROCESS):
-        return {"handlers": with_further_handlers(own, further)}
-    return {"handlers": own, "cleanup": {"handlers_file": str(_absolute(options.handlers))}}
+    theirs = [name for name in further if name != _FILE_HANDLER]
+    uses = [f"{name} ({_USES[name].format(files=folder / _FILES)})" for name in own if name not in theirs]
+    greeting = f"handlers: {', '.join((*uses, *theirs))}; see `garbagetruck docs handlers`"
+    if file is None or not file.is_file() or str(file).startswith(_OF_THIS_PROCESS):
+        return {"handlers": with_further_handlers(own, further)}, greeting
+    return {"handlers": own, "cleanup": {"handlers_file": str(_absolute(file))}}, greeting
 
 
 def _roots(folder: Path, more: Sequence[Path]) -> dict[str, str]:

@@ -133,13 +133,14 @@ def up(options: UpOptions, *, new_cluster_id: str, out: TextIO | None = None, er
             cluster = plan(options, new_cluster_id=new_cluster_id)
             check_ports(cluster)
             with database(options, cluster.folder) as storage:
-                prepare(cluster, options, storage)
+                greeting = prepare(cluster, options, storage)
                 supervisor = Supervisor(
                     cluster,
                     restart=options.restart,
                     ready_s_max=options.ready_ms_max / 1_000,
                     out=out or sys.stdout,
                     err=err,
+                    greeting=greeting,
                 )
                 return asyncio.run(supervisor.run())
     except UpError as error:
@@ -175,7 +176,8 @@ class _Child:
 class Supervisor:
     """Runs one planned cluster. Call `run` once.
 
-    `ready_s_max` bounds the wait until all nodes serve. `command` returns the command line of a node.
+    `ready_s_max` bounds the wait until all nodes serve. `command` returns the command line of a node. `greeting`
+    goes to `err` before the line `ready`.
     """
 
     def __init__(
@@ -187,9 +189,11 @@ class Supervisor:
         out: TextIO,
         err: TextIO,
         command: Callable[[LocalNode], Sequence[str]] = serve_command,
+        greeting: str = "",
     ) -> None:
         self._cluster = cluster
         self._command = command
+        self._greeting = greeting
         self._restart = restart
         self._ready_s_max = ready_s_max
         self._out = out
@@ -291,6 +295,8 @@ class Supervisor:
             tokens, certificates = (",".join(node.tls[name] for node in nodes) for name in nodes[0].tls)
             files = self._cluster.folder / TLS_FOLDER
             self._report(f"TLS with tokens at {tokens}, with client certificates at {certificates}; files in {files}")
+        if self._greeting:
+            self._report(self._greeting)
         print(line, file=self._out, flush=True)
 
     async def _watch(self, child: _Child) -> None:

@@ -51,6 +51,11 @@ def test_a_cleanup_is_completed_with_its_target_and_sorted_parameters() -> None:
     assert spec == CleanupSpec("probe", (("also", "y"), ("name", "x")), "probe:/x")
 
 
+@pytest.mark.parametrize("kind", ["worker", "kubernetes"])
+def test_plug_in_wins_over_a_kind_that_came_later(kind: str) -> None:
+    assert build(settings(kind=kind), factory=make_probe).canonical_target("probe", {"name": "x"}) == "probe:/x"
+
+
 def test_an_unknown_name_is_refused_and_the_known_ones_are_reported() -> None:
     registry = build(settings("one"), settings("two"), factory=make_probe)
     with pytest.raises(UnknownHandlerError, match="registered are one, two") as caught:

@@ -188,7 +188,38 @@ def test_more_handlers_stand_beside_the_file_handler(tmp_path: Path) -> None:
     more.write_text('[handlers.index]\nkind = "http"\nbase = "http://127.0.0.1:9000"\n')
     cluster = prepared(UpOptions(data_dir=tmp_path / "data", nodes=1, handlers=more))
     handlers = load_settings(cluster.nodes[0].config, {}).settings.handlers
-    assert {name: handler.kind for name, handler in handlers.items()} == {"index": "http", "file": "file"}
+    kinds = {name: handler.kind for name, handler in handlers.items()}
+    assert kinds == {"index": "http", "file": "file", "worker": "worker", "host": "worker"}
+
+
+def test_worker_handlers_are_offered_unless_the_user_has_their_names(tmp_path):
+    more = tmp_path / "more.toml"
+    options = UpOptions(data_dir=tmp_path, nodes=1, handlers=more)
+    for tables, of_host in (("", {"per_host": True}), ('[handlers.host]\nkind = "worker"\n', {})):
+        more.write_text(tables)
+        greeting = prepare(plan(options, new_cluster_id="c"), options)
+        handlers = load_settings(tmp_path / "n1.toml", {}).settings.handlers
+        assert (handlers["worker"].options, handlers["host"].options) == ({}, of_host)
+        assert "worker (your own function" in greeting
+        assert ("host (files" in greeting) is bool(of_host)
+
+
+def test_plug_in_named_worker_gets_no_tables_of_up(tmp_path, monkeypatch):
+    (installed := tmp_path / "mine-1.dist-info").mkdir()
+    (installed / "METADATA").write_text("Name: mine\nVersion: 1\n")
+    (installed / "entry_points.txt").write_text("[garbagetruck.handlers]\nworker = mine:make\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    cluster = prepared(UpOptions(data_dir=tmp_path / "data", nodes=1))
+    assert [*load_settings(cluster.nodes[0].config, {}).settings.handlers] == ["file"]
+
+
+def test_handlers_from_a_pipe_are_copied(tmp_path):
+    reading, writing = os.pipe()
+    os.write(writing, b'[handlers.carts]\nkind = "worker"\n')
+    os.close(writing)
+    cluster = prepared(UpOptions(data_dir=tmp_path, nodes=1, handlers=Path(f"/dev/fd/{reading}")))
+    os.close(reading)
+    assert "carts" in load_settings(cluster.nodes[0].config, {}).settings.handlers
 
 
 def test_the_file_handlers_bounds_can_be_set_and_its_roots_stay(tmp_path: Path) -> None:
