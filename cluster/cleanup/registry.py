@@ -35,6 +35,7 @@ from garbagetruck.cluster.cleanup.handler import (
 from garbagetruck.cluster.cleanup.handlers.file import Markers, file_handlers
 from garbagetruck.cluster.cleanup.handlers.grpc import grpc_handlers
 from garbagetruck.cluster.cleanup.handlers.http import http_handlers
+from garbagetruck.cluster.cleanup.handlers.kubernetes import kubernetes_handlers
 from garbagetruck.cluster.cleanup.handlers.s3 import s3_handler
 from garbagetruck.cluster.cleanup.handlers.sql import sql_handlers
 from garbagetruck.cluster.cleanup.running import RunBlocking
@@ -364,6 +365,7 @@ def build_registry(
         "file": file_handlers(run_blocking, markers),
         "grpc": grpc_handlers(run_blocking, environ),
         "http": http_handlers(run_blocking, environ),
+        "kubernetes": kubernetes_handlers(run_blocking),
         "s3": s3_handler,
         "sql": sql_handlers(run_blocking),
         "worker": WorkerHandler,

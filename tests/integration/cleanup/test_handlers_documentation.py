@@ -12,6 +12,7 @@ from garbagetruck.cluster.cleanup.handler import Handler
 from garbagetruck.cluster.cleanup.handlers.file import FileOptions
 from garbagetruck.cluster.cleanup.handlers.grpc import GrpcOptions
 from garbagetruck.cluster.cleanup.handlers.http import HttpOptions
+from garbagetruck.cluster.cleanup.handlers.kubernetes.options import KubernetesOptions
 from garbagetruck.cluster.cleanup.handlers.s3.options import S3Options
 from garbagetruck.cluster.cleanup.handlers.sql.options import SqlOptions, StatementOptions
 from garbagetruck.cluster.cleanup.registry import build_registry
@@ -25,7 +26,7 @@ PAGES = (
     ROOT / "docs" / "examples" / "handlers" / "README.md",
     ROOT / "docs" / "examples" / "services" / "README.md",
 )
-PARAMETERS = {"path", "root", "bucket", "key", "prefix", "upload_id"}
+PARAMETERS = {"path", "root", "bucket", "key", "prefix", "upload_id", "kind", "namespace", "name", "uid"}
 FENCES = {"version", "gcs", "etag", "none"}
 KEPT = {"dsn": "postgresql://cleaner@localhost/orders"}
 """What is kept in a variable or a file where its form matters; anything else is just a word."""
@@ -67,7 +68,7 @@ def test_every_option_is_described() -> None:
     text = "".join(page.read_text(encoding="utf-8") for page in MANUAL)
     text = re.sub(r"(?s)## Types.*?\n## ", "", text)
     described = set(re.findall(r"^\| `(\w+)` \|", text, re.MULTILINE))
-    records = (FileOptions, HttpOptions, GrpcOptions, SqlOptions, StatementOptions, S3Options)
+    records = (FileOptions, HttpOptions, GrpcOptions, SqlOptions, StatementOptions, S3Options, KubernetesOptions)
     options = {name for record in records for name in record.__struct_fields__}
     assert options | set(LIMITS) <= described
     assert described - options - set(LIMITS) == PARAMETERS | FENCES, "the parameters, and nothing that does not exist"

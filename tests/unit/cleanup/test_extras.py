@@ -6,7 +6,7 @@ import sys
 
 def test_a_registry_does_without_what_the_handlers_of_stores_need() -> None:
     script = (
-        "import sys; sys.modules.update(dict.fromkeys(['asyncpg', 'aiobotocore', 'botocore']))\n"
+        "import sys; sys.modules.update(dict.fromkeys(['asyncpg', 'aiobotocore', 'botocore', 'lightkube', 'httpx2']))\n"
         "from garbagetruck.cluster.cleanup.registry import build_registry\n"
         "from garbagetruck.cluster.cleanup.running import run_directly\n"
         "from garbagetruck.cluster.cleanup.settings import HandlerSettings\n"
