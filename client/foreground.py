@@ -32,12 +32,13 @@ def in_foreground(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, None
 
 
 def _run(coroutine: Coroutine[Any, Any, None]) -> None:
-    """Block until the coroutine ends. An interruption cancels it and waits for its end; a second one does not wait."""
-    stop, ended = Future[None](), Future[None]()
+    """Block until the coroutine ends. Each of the first two interruptions cancels it, and waits for its end."""
+    first, second, ended = Future[None](), Future[None](), Future[None]()
 
     async def main() -> None:
         task = asyncio.create_task(coroutine)
-        asyncio.wrap_future(stop).add_done_callback(lambda _: task.cancel())
+        for interruption in (first, second):
+            asyncio.wrap_future(interruption).add_done_callback(lambda _: task.cancel())
         with suppress(asyncio.CancelledError):
             await task
 
@@ -47,21 +48,22 @@ def _run(coroutine: Coroutine[Any, Any, None]) -> None:
         except BaseException as error:  # noqa: BLE001  # the caller gets it
             ended.set_exception(error)
 
-    def wait() -> None:
-        # Not `Thread.join`: once that is interrupted, some versions of Python take the thread for ended.
-        while not done.wait(WAKE_S_MAX):
-            pass
+    def wait(*interruptions: Future[None]) -> None:
+        try:
+            # Not `Thread.join`: once that is interrupted, some versions of Python take the thread for ended.
+            while not done.wait(WAKE_S_MAX):
+                pass
+        except BaseException:
+            if interruptions:
+                interruptions[0].set_result(None)
+                wait(*interruptions[1:])
+            raise
 
     done = threading.Event()
     ended.add_done_callback(lambda _: done.set())
     with _delayed_sigterm():
         threading.Thread(target=copy_context().run, args=[serve], name="garbagetruck-worker", daemon=True).start()
-        try:
-            wait()
-        except BaseException:
-            stop.set_result(None)
-            wait()
-            raise
+        wait(first, second)
     ended.result()
 
 

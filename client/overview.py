@@ -389,6 +389,8 @@ class Worker:
     fences: bool
     contested: bool
     """Whether another machine uses the same host id. The worker then gets no tasks."""
+    namespaces: tuple[str, ...] = ()
+    """Those of its grant; "*" stands for all."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -416,7 +418,7 @@ class Handler:
     running: int
     worker_count: int
     workers: tuple[Worker, ...]
-    """The first 1,000, by name."""
+    """By name."""
     absent_host_count: int
     absent_hosts: tuple[AbsentHost, ...]
     """The 100 with the most cleanups."""

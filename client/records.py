@@ -266,8 +266,8 @@ class PendingCleanup:
     claim: Claim | None
     blocked_by: str
     """"hold", "paused", "restored", "brake", "fleet_brake", "breaker", "unknown_handler", "handler_disabled",
-    "released", "not_yet", "accepted", "kept" or "contains_kept"; in a preview also "dead_letter" and "finished".
-    Empty: nothing but its turn."""
+    "no_worker", "released", "not_yet", "accepted", "kept" or "contains_kept"; in a preview also "dead_letter" and
+    "finished". Empty: nothing but its turn."""
     blocked_because: str
     """The same in a sentence."""
     revision: int

@@ -225,8 +225,9 @@ async def _awaited(result: Awaitable[object], task: Task) -> object:
     if not task.may_proceed() and inspect.iscoroutine(result):
         result.close()
         raise TimeoutError("the deadline passed before the function's coroutine could start")
+    limit, found = asyncio.timeout(task.remaining), None
     try:
-        async with asyncio.timeout(task.remaining) as limit:
+        async with limit:
             found = await result
     except TimeoutError:
         if not limit.expired():

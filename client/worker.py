@@ -23,7 +23,14 @@ from typing import Generic, TypeVar
 
 from garbagetruck.client.caller import build_message
 from garbagetruck.client.connection import CallBackoff, Connection
-from garbagetruck.client.errors import GarbageTruckError, HostInUse, InvalidArgument, Refused, invalid
+from garbagetruck.client.errors import (
+    FeatureNotEnabled,
+    GarbageTruckError,
+    HostInUse,
+    InvalidArgument,
+    Refused,
+    invalid,
+)
 from garbagetruck.client.portal import NOT_CONNECTED, refuse_if_forked
 from garbagetruck.client.tasks import Function, Task, Threads, clean_with, failure, not_started, observe_with
 from garbagetruck.client.world import NANOSECONDS_PER_MILLISECOND, NANOSECONDS_PER_SECOND
@@ -73,7 +80,7 @@ class Offer:
             raise invalid("function", "cannot be called; give a function that takes a task")
         if self.observe is not None and not callable(self.observe):
             raise invalid("observe", "cannot be called; give a function that takes a task, or None")
-        if not (isinstance(self.concurrency, int) and 1 <= self.concurrency <= CONCURRENCY_MAX):
+        if self.concurrency not in range(1, CONCURRENCY_MAX + 1):
             raise invalid("concurrency", f"is {self.concurrency!r}; write a number from 1 to {CONCURRENCY_MAX}")
 
 
@@ -139,14 +146,14 @@ class _Trouble:
         self._logged: set[str] = set()
 
     def note(self, error: GarbageTruckError, *, was_accepted: bool) -> None:
-        """Raises the error if the worker has to end."""
+        """Raises the error if the worker has to end. A new or upgraded cluster enables the feature soon."""
         now_s = self._now_s()
         self._since_s = now_s if self._since_s is None else self._since_s
         if isinstance(error, HostInUse):
             self._contested_since_s = now_s if self._contested_since_s is None else self._contested_since_s
             if now_s - self._contested_since_s >= HOST_IN_USE_S_MAX:
                 raise error
-        elif isinstance(error, Refused) and not was_accepted:
+        elif isinstance(error, Refused) and not was_accepted and not isinstance(error, FeatureNotEnabled):
             raise error
         kind = type(error).__name__ if isinstance(error, Refused) else ""
         if kind not in self._logged and (kind or now_s - self._since_s >= QUIET_S_MAX):
@@ -279,11 +286,21 @@ class _Worker:
         elif self._offer.observe is None:
             await self._answer(sent, TaskAnswer(outcome=worker_pb2.TASK_OUTCOME_OBSERVED, identity=NOT_OBSERVED))
         else:
-            async with asyncio.TaskGroup() as group:  # it keeps the task held while a function blocks
+            async with asyncio.TaskGroup() as group:
                 looking = group.create_task(observe_with(self._offer.observe, self._threads, task))
                 await asyncio.wait([looking], timeout=task.remaining)
-                late = failure(f"observe took longer than {sent.timeout_ms / 1_000:g} s")
-                await self._answer(sent, looking.result() if looking.done() else late)
+                await (self._answer(sent, looking.result()) if looking.done() else self._overrun(sent, looking))
+
+    async def _overrun(self, sent: worker_pb2.Task, looking: Awaitable[object]) -> None:
+        """Fail a slow `observe`. That frees its slot, so the worker holds an id of its own until the call has ended."""
+        slot = worker_pb2.Task(id=secrets.token_hex(16))
+        self._held[slot.id] = self._held[sent.id]
+        try:
+            await self._answer(sent, failure(f"observe took longer than {sent.timeout_ms / 1_000:g} s"))
+            await looking
+            await self._answer(slot, not_started())
+        finally:
+            del self._held[slot.id]
 
     async def _clean(self, sent: worker_pb2.Task) -> None:
         deadline_ns = None if self._leaving.is_set() else await self._begins.send(sent.id)

@@ -15,6 +15,7 @@ from tests.unit.client.dispatcher import OBSERVE, Dispatcher, outcome, working
 from tests.unit.client.fake_cluster import hang, refusal, truck_of, unavailable, unavailable_for_long
 
 DENIED = refusal(grpc.StatusCode.PERMISSION_DENIED, "PERMISSION_DENIED")
+UPGRADING = refusal(grpc.StatusCode.FAILED_PRECONDITION, "FEATURE_NOT_ENABLED")
 IN_USE = refusal(grpc.StatusCode.FAILED_PRECONDITION, "HOST_IN_USE")
 
 
@@ -109,13 +110,14 @@ async def test_a_function_that_overruns_stays_held_and_runs_once(leader, truck, 
     assert len(function.tasks) == 1
 
 
-async def test_a_slow_observe_fails_in_time_and_stays_held(leader, truck):
+async def test_a_slow_observe_fails_in_time_and_keeps_its_slot(leader, truck):
     observe = Blocking()
     async with working(truck, print, observe=observe):
         answer = await leader.ask(OBSERVE, timeout_ms=20)
         assert (outcome(answer), answer.reason) == ("failed", "observe took longer than 0.02 s")
-        assert await leader.held() == {answer.task_id}
+        (slot,) = await leader.held() - {answer.task_id}  # the leader counts no task that was answered
         observe.let_go.set()
+        await leader.answer_to(slot)
 
 
 async def test_an_answer_is_repeated_until_it_arrives(leader, truck, node):
@@ -176,7 +178,7 @@ async def test_a_second_cancellation_does_not_wait(leader, truck):
 
 
 async def test_a_refusal_at_the_first_contact_is_raised(truck, node):
-    node.answer("Poll", unavailable("STARTING"), DENIED)
+    node.answer("Poll", unavailable("STARTING"), UPGRADING, DENIED)
     async with truck:
         with pytest.raises(PermissionDenied):
             await truck.work("carts", print)
