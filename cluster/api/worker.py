@@ -5,6 +5,7 @@ each task with the grant, too.
 """
 
 import re
+from collections.abc import Iterable
 from typing import Any
 
 from google.protobuf.message import Message
@@ -21,8 +22,8 @@ from garbagetruck.v1 import cleanup_pb2, worker_pb2
 
 CONCURRENCY_MAX = 100
 TEXT_BYTES_MAX = 128
-TASK_ID_BYTES_MAX = 64
 _WORKER_ID = re.compile(r"[0-9a-z]{16,64}")
+_TASK_ID = re.compile(r"[!-~]{1,64}")
 
 
 async def poll(call: Call, request: worker_pb2.PollRequest) -> worker_pb2.PollResponse:
@@ -40,14 +41,15 @@ async def poll(call: Call, request: worker_pb2.PollRequest) -> worker_pb2.PollRe
 
 async def begin(call: Call, request: worker_pb2.BeginRequest) -> worker_pb2.BeginResponse:
     call.check_items("task_ids", len(request.task_ids))
-    _check_ids(request.worker_id, "task_ids", list(request.task_ids))
+    _check_ids(request.worker_id, "task_ids[{}]", request.task_ids)
     response: worker_pb2.BeginResponse = await _ask_leader(call, request)
     return response
 
 
 async def answer(call: Call, request: worker_pb2.AnswerRequest) -> worker_pb2.AnswerResponse:
+    """Only the ids are checked here. Refusing an odd reason would lose the report of a deletion."""
     call.check_items("answers", len(request.answers))
-    _check_ids(request.worker_id, "answers", [each.task_id for each in request.answers])
+    _check_ids(request.worker_id, "answers[{}].task_id", (each.task_id for each in request.answers))
     response: worker_pb2.AnswerResponse = await _ask_leader(call, request)
     return response
 
@@ -71,17 +73,19 @@ async def _ask_leader(call: Call, request: Message) -> Any:
         ) from error
 
 
-def _check_ids(worker_id: str, field: str, task_ids: list[str]) -> None:
+def _check_ids(worker_id: str, field: str, task_ids: Iterable[str]) -> None:
+    """`field` has `{}` in place of a task's position."""
     if not _WORKER_ID.fullmatch(worker_id):
         raise errors.invalid("worker_id", "must be 16 to 64 random characters of 0-9 and a-z")
-    if any(len(each) > TASK_ID_BYTES_MAX for each in task_ids):
-        raise errors.invalid(field, f"has a task id of more than {TASK_ID_BYTES_MAX} bytes; use those that Poll sent")
+    for position, task_id in enumerate(task_ids):
+        if not _TASK_ID.fullmatch(task_id):
+            raise errors.invalid(field.format(position), "is not the id of a task; give one that Poll has sent")
 
 
 def _check_offer(call: Call, request: worker_pb2.PollRequest) -> None:
     if request.held:
         call.check_items("held", len(request.held))
-    _check_ids(request.worker_id, "held", list(request.held))
+    _check_ids(request.worker_id, "held[{}]", request.held)
     require("handler", request.handler)
     require("name", request.name)
     for field, bytes_max in ("handler", HANDLER_BYTES_MAX), ("name", TEXT_BYTES_MAX), ("machine", TEXT_BYTES_MAX):

@@ -52,6 +52,7 @@ from garbagetruck.cluster.cleanup.reports import (
     keep_of,
     keep_report_of,
     not_attempted,
+    of_one_host,
     postponement_of,
     report_of,
 )
@@ -160,7 +161,7 @@ class Attempt:
                 # Log first: if the report is lost, this line is the only record of the deletion.
                 _log.info("cleanup_done", **self._names(granted), outcome=OUTCOMES[report.result].value)
             if not self._is_over():  # the handler may have swallowed its cancellation
-                reported = self._limit_attempts(report)
+                reported = self._limit_attempts(of_one_host(report) if self._spec.host else report)
                 await self._report(granted, reported)
         finally:
             self._count(reported, (self._context.monotonic_ns() - started_ns) / NS_PER_S)

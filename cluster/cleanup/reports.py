@@ -76,6 +76,11 @@ def as_last(report: ReportCleanup, attempts_max: int) -> ReportCleanup:
     return replace(report, result=ReportResult.FAILED_FOR_GOOD, error=error, last=True)
 
 
+def of_one_host(report: ReportCleanup) -> ReportCleanup:
+    """A failure on one host says nothing about the others, so it must not open their handler's breaker."""
+    return replace(report, of_target=True) if report.result is ReportResult.FAILED else report
+
+
 def before_outcomes(report: ReportCleanup) -> ReportCleanup:
     """The closest report for a cluster in which some member cannot read a detailed one yet."""
     result = _BEFORE_OUTCOMES.get(report.result, report.result)

@@ -5,7 +5,6 @@ Invariants:
 - The worker answers `observe` first, so nothing is claimed for a worker that is not there.
 - The worker that observes also cleans, so whether it fences is known before the claim.
 - Only a begun task can count as deleted (I13). Silence after Begin is a failure, and only once its time is over.
-- A failure on one host says nothing about the others, so it opens no breaker.
 
 Must not know: how tasks reach a worker, how the worker was chosen.
 """
@@ -16,7 +15,15 @@ from typing import ClassVar
 
 from typing_extensions import override
 
-from garbagetruck.cluster.cleanup.handler import CleanupCall, CleanupResult, Handler, Keep, NotYet, ObservationError
+from garbagetruck.cluster.cleanup.handler import (
+    ERROR_CHARACTERS_MAX,
+    CleanupCall,
+    CleanupResult,
+    Handler,
+    Keep,
+    NotYet,
+    ObservationError,
+)
 from garbagetruck.cluster.cleanup.reports import NotStarted
 from garbagetruck.cluster.cleanup.workers.roster import Roster, Task, Worker
 from garbagetruck.cluster.machine.model import WORKER_SCHEME, Resource
@@ -156,12 +163,13 @@ class Assignment(StandIn):
             self._reason(answer),
             retryable=answer.outcome != worker_pb2.TASK_OUTCOME_FAILED_PERMANENTLY,
             again_in_s=_again_in_s(answer),
-            of_target=answer.of_target or bool(self._worker.offer.host),
+            of_target=answer.of_target,
             untouched=answer.untouched,
         )
 
     def _reason(self, answer: worker_pb2.TaskAnswer) -> str:
-        return f"worker {self._worker.offer.name}: {answer.reason or 'it gave no reason'}"
+        reason = "".join(each if each.isprintable() else " " for each in answer.reason[:ERROR_CHARACTERS_MAX])
+        return f"worker {self._worker.offer.name}: {reason.strip() or 'it gave no reason'}"
 
     def _not_started(self) -> NotStarted:
         return NotStarted(f"worker {self._worker.offer.name} did not begin the cleanup")

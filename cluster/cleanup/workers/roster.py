@@ -32,7 +32,9 @@ ABSENT_AFTER_S = 3.0
 """A worker without a Poll for this long is absent."""
 CONTESTED_S = 10.0
 """A host gets no tasks for this long after another machine has offered its id."""
-ENDED_MAX = 1_000
+OVERTAKEN_S = 2.0
+"""An Answer can overtake a Poll that still lists its task. A task that is listed later than this really runs on."""
+ENDED_MAX = 10_000
 
 _log = structlog.get_logger(__name__)
 
@@ -73,8 +75,8 @@ class Worker:
     tasks: dict[str, Task] = field(default_factory=dict)
     held: set[str] = field(default_factory=set)
     """The ids that it holds. Those that are not in `tasks` are overdue, or came from an earlier leader."""
-    ended: set[str] = field(default_factory=set)
-    """Ids that it is done with, and may list in one more Poll: an Answer can overtake a Poll."""
+    ended: dict[str, float] = field(default_factory=dict)
+    """Ids that it has just answered, each with the time until which a Poll that lists it counts as overtaken."""
     contested_until_s: float = 0.0
     poll: asyncio.Event | None = None
     """Ends its open Poll."""
@@ -97,6 +99,12 @@ class Worker:
     def is_available(self) -> bool:
         """False while it is contested, or while calls that have overrun their deadlines fill it."""
         return not self.is_contested and bool(self.attempts or self.room)
+
+    def just_ended(self) -> dict[str, float]:
+        now_s = asyncio.get_running_loop().time()
+        while self.ended and self.ended[oldest := next(iter(self.ended))] < now_s:
+            del self.ended[oldest]
+        return self.ended
 
     def end_poll(self) -> None:
         if self.poll is not None:
@@ -172,8 +180,7 @@ class Roster:
             raise WorkerRefused(
                 "INVALID_ARGUMENT", "worker_id", "has another handler or host; draw one for each worker"
             )
-        worker.ended.intersection_update(request.held)
-        worker.held = set(request.held) - worker.ended
+        worker.held = set(request.held).difference(worker.just_ended())
         worker.offer.concurrency, worker.grant = request.concurrency, grant
         self._on_room()
         await self._wait_for_tasks(worker, wait_s)
@@ -219,9 +226,10 @@ class Roster:
         return 0
 
     def _note_ended(self, key: WorkerKey, task_id: str) -> None:
-        if (worker := self._workers.get(key)) is not None and len(worker.ended) < ENDED_MAX:
+        if (worker := self._workers.get(key)) is not None:
             worker.held.discard(task_id)
-            worker.ended.add(task_id)
+            if len(worker.just_ended()) < ENDED_MAX:
+                worker.ended.setdefault(task_id, asyncio.get_running_loop().time() + OVERTAKEN_S)
             if task_id not in worker.tasks:
                 self._on_room()
 

@@ -30,7 +30,7 @@ class Caller:
     def __init__(self, channel, name=""):
         self._channel, self._name = channel, name
 
-    def start(self, name, **fields):
+    def start(self, name, /, **fields):
         method = METHODS[name]
         asked, answer = GetMessageClass(method.input_type), GetMessageClass(method.output_type)
         kind = "_".join("stream" if each else "unary" for each in (method.client_streaming, method.server_streaming))
@@ -41,7 +41,7 @@ class Caller:
             request, metadata=metadata
         )
 
-    async def __call__(self, name, **fields):
+    async def __call__(self, name, /, **fields):
         """The answer, or the first one of a stream."""
         call = self.start(name, **fields)
         try:
@@ -49,7 +49,7 @@ class Caller:
         finally:
             call.cancel()
 
-    async def reason(self, name, **fields):
+    async def reason(self, name, /, **fields):
         """Why the call fails, or "OK". A stream of renewals is denied in its items."""
         try:
             answer = await self(name, **fields)

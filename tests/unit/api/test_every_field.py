@@ -72,6 +72,8 @@ Case = tuple[str, list[str], Any, str]
 
 def cases(descriptor: Descriptor, way: list[str]) -> Iterator[Case]:
     for field in descriptor.fields:
+        if way == ["answers"] and field.name != "task_id":
+            continue  # the leader makes the best of a worker's answer: tests/unit/cleanup/test_workers.py
         path = ".".join([*way, field.name])
         here = [*way, field.name]
         if is_map(field):
@@ -154,7 +156,7 @@ async def test_every_malformed_field_is_refused_with_its_path_and_leaves_no_trac
             expected = path.removeprefix("items.")
         elif way[0] == "items":
             expected = path.replace("items.", "items[0].")
-        expected = expected.replace("cleanups.", "cleanups[0].")
+        expected = expected.replace("cleanups.", "cleanups[0].").replace("answers.", "answers[0].")
         with api.untouched():
             try:
                 told = await ask(api, method, request.SerializeToString())
