@@ -18,6 +18,7 @@ from garbagetruck.cluster.secret import Secret, reveal
 from garbagetruck.storage.postgres.address import Address
 
 _OF_SERVICES = ("tls.authority", "tls.certificate", "tls.key", "compares_tokens", "allow_addresses")
+_OF_VERIFIED_CLUSTERS = ("verify_cluster", "server", "service_account", "kubeconfig", "context")
 HARMLESS: Mapping[str, tuple[str, ...]] = {
     "file": ("directories", "remove_empty_folders"),
     "grpc": (*_OF_SERVICES, "insecure_plaintext", "health"),
@@ -30,7 +31,11 @@ HARMLESS: Mapping[str, tuple[str, ...]] = {
     "worker": ("absent_max", "may_keep"),
 }
 """By built-in kind, the options that say nothing about what is deleted, or where."""
-SHOWN_IN_TARGETS: Mapping[str, tuple[str, ...]] = {"s3": ("buckets",), "sql": ("statements",)}
+SHOWN_IN_TARGETS: Mapping[str, tuple[str, ...]] = {
+    "kubernetes": ("kinds", "namespaces"),
+    "s3": ("buckets",),
+    "sql": ("statements",),
+}
 """Options whose entries may come and go, as long as each recorded cleanup keeps its target. These kinds derive targets
 before they have started."""
 
@@ -80,6 +85,8 @@ def _place(settings: HandlerSettings, *, built_in: bool) -> dict[str, object]:
         place.pop(key, None)
     if kind == "file":
         place = {key: value for key, value in place.items() if not key.startswith("roots")} | _roots(options)
+    elif kind == "kubernetes" and options.get("verify_cluster", True):  # the server itself proves `cluster`
+        place = {key: value for key, value in place.items() if key not in _OF_VERIFIED_CLUSTERS}
     elif kind == "sql":
         place |= _database(options) | _statements(options)
     elif kind in ("http", "grpc"):  # a secret among the headers is a credential; a plain one may choose a tenant

@@ -49,7 +49,7 @@ from garbagetruck.cluster.raft.network import ResolvingLoop
 
 _log = structlog.get_logger(__name__)
 
-_LIBRARIES = ("aiohttp", "asyncio", "grpc", "pysyncobj")
+_LIBRARIES = ("aiohttp", "asyncio", "grpc", "httpcore2", "httpx2", "pysyncobj")
 
 
 EXIT_DONE = 0

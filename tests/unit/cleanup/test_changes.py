@@ -22,6 +22,7 @@ BEFORE = {
     "http": {"base_url": "https://index", "headers": {"Authorization": Secret("one"), "X-Tenant": "a"}},
     "s3": {"buckets": {"one": ["*"]}, "fence": "version", "credentials": {"secret_access_key": Secret("one")}},
     "sql": {"dsn": Secret(DSN, FILE), "statements": {"upload": UPLOAD}},
+    "kubernetes": {"cluster": "one", "context": "a", "namespaces": ["a"], "label": "a=b"},
     "worker": {},
     "mine": {"key": Secret("one", FILE), "timeout": 1},
 }
@@ -56,6 +57,9 @@ def change(kind, changes):
         ("sql", {"dsn": Secret(f"{DSN}&search_path=other", FILE)}, "dsn"),
         ("sql", {"row_security": True}, "row_security"),
         ("sql", {"statements": {"upload": {"steps": [{"sql": "DELETE FROM users"}]}}}, "statements.upload"),
+        ("kubernetes", {"cluster": "two"}, "cluster"),
+        ("kubernetes", {"label": "a=c"}, "label"),
+        ("kubernetes", {"verify_cluster": False, "context": "b"}, "context"),
         ("worker", {"per_host": True}, "per_host"),
         ("mine", {"timeout": 2}, "timeout"),
         ("mine", {"key": Secret("one", Path("/other"))}, "key"),
@@ -73,6 +77,7 @@ def test_another_place_is_a_move(kind, changes, option):
         ("http", {"headers": {"X-Tenant": "a"}, "tls": {"authority": "/ca.pem"}, "signing_secret": Secret("two")}),
         ("s3", {"credentials": {"secret_access_key": Secret("two")}, "answer_timeout": "1s"}),
         ("sql", {"dsn": Secret("postgresql://v2:two@db/orders?sslmode=verify-full"), "lock_timeout": "1s"}),
+        ("kubernetes", {"context": "b"}),
         ("worker", {"absent_max": "1d"}),
         ("mine", {"key": Secret("two", FILE)}),
     ],
@@ -83,7 +88,11 @@ def test_credentials_timeouts_and_further_roots_move_nothing(kind, changes):
 
 @pytest.mark.parametrize(
     ("kind", "option", "value"),
-    [("s3", "buckets", {"two": ["*"]}), ("sql", "statements", {"upload": UPLOAD, "draft": UPLOAD})],
+    [
+        ("kubernetes", "namespaces", ["b"]),
+        ("s3", "buckets", {"two": ["*"]}),
+        ("sql", "statements", {"upload": UPLOAD, "draft": UPLOAD}),
+    ],
 )
 def test_entries_that_come_or_go_need_a_comparison_of_targets(kind, option, value):
     assert change(kind, {option: value}) == Change(to_compare=option)
