@@ -293,7 +293,7 @@ class HandlerRegistry:
                 self._check_successor(each, reasons[each.settings.name])
         except BaseException:
             for each in successors:
-                self._spawn(self._stop(each))
+                _ = self._spawn(self._stop(each))
             raise
         self._exchange(wanted, renewed, serving={name for name, reason in reasons.items() if not reason})
 
@@ -326,7 +326,7 @@ class HandlerRegistry:
                 self._disabled.pop(name, None)
                 if (starting := self._start_tasks.pop(name, None)) is not None:
                     starting.cancel()
-                self._spawn(self._retire(old, renewed.get(name), starting))
+                _ = self._spawn(self._retire(old, renewed.get(name), starting))
         for name in renewed:
             if name not in serving:
                 self._start_in_background(name)

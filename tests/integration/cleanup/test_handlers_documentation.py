@@ -2,20 +2,18 @@
 
 import re
 import tomllib
-from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
 
 from garbagetruck.cli.calling import read_cleanups
-from garbagetruck.cluster.cleanup.handler import Handler
 from garbagetruck.cluster.cleanup.handlers.file import FileOptions
 from garbagetruck.cluster.cleanup.handlers.grpc import GrpcOptions
 from garbagetruck.cluster.cleanup.handlers.http import HttpOptions
 from garbagetruck.cluster.cleanup.handlers.kubernetes.options import KubernetesOptions
 from garbagetruck.cluster.cleanup.handlers.s3.options import S3Options
 from garbagetruck.cluster.cleanup.handlers.sql.options import SqlOptions, StatementOptions
-from garbagetruck.cluster.cleanup.registry import build_registry
+from garbagetruck.cluster.cleanup.registry import YIELDING_KINDS, HandlerFactory, build_registry
 from garbagetruck.cluster.cleanup.running import run_directly
 from garbagetruck.cluster.node.config.tables import LIMITS, parse_handler
 from tests.integration.cleanup.manual import MANUAL, ROOT, blocks
@@ -43,8 +41,8 @@ def with_secrets(key: str, value: object) -> object:
             return value
 
 
-def stand_in(_options: Mapping[str, object], name: str) -> Handler:
-    return ProbeHandler(name)
+def find_stand_in(kind: str) -> HandlerFactory | None:
+    return None if kind in YIELDING_KINDS else lambda _options, name: ProbeHandler(name)
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
@@ -57,7 +55,7 @@ def test_every_configuration_and_cleanup_shown_is_taken(page: Path) -> None:
         tables = with_secrets("", tomllib.loads(block)["handlers"])
         assert isinstance(tables, dict)
         settings = [parse_handler(name, table) for name, table in tables.items()]
-        registry = build_registry(settings, run_blocking=run_directly, environ={}, find_factory=lambda _kind: stand_in)
+        registry = build_registry(settings, run_blocking=run_directly, environ={}, find_factory=find_stand_in)
         for cleanup in [each for each in cleanups if each.handler in tables]:
             assert registry.canonical_target(cleanup.handler, cleanup.parameters)
             cleanups.remove(cleanup)
