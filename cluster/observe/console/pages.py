@@ -22,6 +22,7 @@ HOLDERS_COMPARED_MAX = 1_000
 NAMESPACES_SEARCHED_MAX = 50
 OVERDUE_MS_MAX = 300_000
 STORAGE_WAIT_S = 2.0
+LEADER_WAIT_S = 2.0
 
 NOTICES = {
     "fleet_brake": ("bad", "The fleet's brake holds cleanups back", "release-brake", "Release the brake"),
@@ -29,6 +30,7 @@ NOTICES = {
     "restored": ("warn", "The cluster was restored", "", ""),
     "paused": ("warn", "Cleanups are paused", "resume", "Resume"),
     "breaker": ("warn", "A handler keeps failing", "close-breaker", "Close the breaker"),
+    "no_worker": ("warn", "Cleanups wait for a worker", "", ""),
     "holder_refused": ("warn", "Holders were not allowed to renew", "", ""),
     "dead_letter": ("warn", "Some cleanups are stuck", "", ""),
     "contains_kept": ("warn", "Some orphans stay, because they contain a keep", "", ""),
@@ -36,6 +38,8 @@ NOTICES = {
     "not_yet": ("note", "Some cleanups are put off", "", ""),
 }
 """By `CleanupNotice.kind`: its level, its title, and the action that ends it, with a label."""
+OF_HANDLERS = ("no_worker", "unknown_handler", "handler_disabled")
+"""The notices that the page of handlers explains."""
 LEVELS = ("bad", "warn", "note")
 EVENT_TYPES = {word(name): number for name, number in sorted(event_pb2.EventType.items()) if number}
 
@@ -97,6 +101,8 @@ def cleanup_problems(status: Any) -> list[Problem]:
         level, title, action, label = NOTICES.get(each.kind, ("warn", "Cleanups are held back", "", ""))
         if action and each.go_on:
             way = link(f"/do/{action}", ns=each.namespace, handler=each.handler), f"{label}…"
+        elif each.kind in OF_HANDLERS:
+            way = link("/handlers", name=each.handler), "Look"
         elif each.kind == "finds_nothing":
             way = link("/events", ns=each.namespace, type="cleanup done"), "Look"
         else:
@@ -140,6 +146,38 @@ async def cleanups(visit: Visit) -> Context:
         "totals": totals,
         "problems": [each for each in cleanup_problems(status.cleanup) if "view=stuck" not in each.link],
     }
+
+
+async def handlers(visit: Visit) -> Context:
+    """All handlers with a few of their workers, or the one that `name` chooses with more."""
+    status, name = (await visit.call("ClusterService.GetStatus")).status, visit.get("name")
+    listed, why_not = [], "" if status.leader_id else "there is none now"
+    try:
+        async with asyncio.timeout(LEADER_WAIT_S):
+            if not why_not:
+                listed = (await visit.call("CleanupService.ListHandlers")).handlers
+    except (CallError, TimeoutError) as error:
+        why_not = str(error) or "it did not answer in time"
+    return {
+        "rows": [(each, *_state_of(each)) for each in listed if name in ("", each.name)],
+        "rows_max": ROWS_MAX if name else GLANCE_ROWS_MAX,
+        "sees_all": visit.may("read"),
+        "why_not": why_not,
+        "problems": [each for each in problems(status) if "handler" in each.description],
+    }
+
+
+def _state_of(handler: Any) -> tuple[str, str]:
+    """The worst that is true of a handler, with its level."""
+    states = (
+        (not handler.kind, "not configured", "bad"),
+        (handler.disabled_because, "disabled", "bad"),
+        (any(each.contested for each in handler.workers), "host id used twice", "bad"),
+        (handler.breaker_open, "breaker open", "warn"),
+        (handler.kind == "worker" and not handler.worker_count, "no worker", "warn" if handler.waiting else "note"),
+        (handler.waiting_for_worker, "lacks workers", "warn"),
+    )
+    return next(((state, level) for is_true, state, level in states if is_true), ("ready", "good"))
 
 
 async def resource(visit: Visit) -> Context:

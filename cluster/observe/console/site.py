@@ -47,6 +47,7 @@ PAGES = {
     "/r/{ns}": pages.resource,
     "/r/{ns}/{name:.+}": pages.resource,
     "/search": pages.search,
+    "/handlers": pages.handlers,
     "/holders": pages.holders,
     "/cluster": pages.cluster,
     "/events": pages.events,

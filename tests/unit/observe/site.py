@@ -13,7 +13,7 @@ from tests.unit.api.stand import stand
 from tests.unit.observe.node import a_node
 
 OWN_PAGE = {"Sec-Fetch-Site": "same-origin"}
-PAGES = ("/", "/cleanups", "/holders", "/cluster", "/events", "/search")
+PAGES = ("/", "/cleanups", "/handlers", "/holders", "/cluster", "/events", "/search")
 
 
 class Page(HTMLParser):
