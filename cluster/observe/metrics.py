@@ -141,6 +141,7 @@ def _of_state(status: NodeStatus, machine: Machine) -> Iterable[Metric]:
 
 
 def _of_handlers(status: NodeStatus) -> Iterable[Metric]:
+    yield InfoMetricFamily("garbagetruck_handlers", "The handlers in force.", {"digest": status.handlers_digest})
     yield _gauge(
         "handlers_file_invalid", "Whether the latest change of the handlers was refused.", bool(status.handlers_problem)
     )

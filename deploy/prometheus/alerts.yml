@@ -129,6 +129,13 @@ groups:
           description: >-
             The last good handlers stay in force only until it restarts. `garbagetruck status` names the error; mend the
             file, which is read again by itself.
+      - alert: GarbageTruckHandlersDiffer
+        expr: count by (job) (count by (job, digest) (garbagetruck_handlers_info{digest!=""})) > 1
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The nodes of {{ $labels.job }} have different handlers"
+          description: "What is cleaned depends on the node that leads. Give every node the same handlers."
       - alert: GarbageTruckWorkerAbsent
         expr: >-
           max by (job, handler) (garbagetruck_handler_cleanups_without_worker and garbagetruck_handler_workers == 0) > 0

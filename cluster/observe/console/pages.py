@@ -163,7 +163,7 @@ async def handlers(visit: Visit) -> Context:
         "rows_max": ROWS_MAX if name else GLANCE_ROWS_MAX,
         "sees_all": visit.may("read"),
         "why_not": why_not,
-        "problems": [each for each in problems(status) if "handler" in each.description],
+        "problems": [each for each in problems(status) if not each.link.startswith("/handlers")],
     }
 
 

@@ -116,6 +116,7 @@ def keeps(limit=100, used=10, forgotten="0+0x60"):
         (carts(workers="9+0x60", cleanups_without_worker="_x30 5+0x30", absent_hosts="0+0x29 1+0x30"), []),
         (carts(workers="0+0x60", cleanups_without_worker="5+0x60", absent_hosts="1+0x60"), ["WorkerAbsent"]),
         ({"garbagetruck_handlers_file_invalid": "1+0x60"}, ["HandlersFileInvalid"]),
+        ({f'garbagetruck_handlers_info{{digest="{each}"}}': "1+0x60" for each in "ab"}, ["HandlersDiffer"]),
         ({"garbagetruck_credential_expiry_timestamp_seconds": "2000000+0x60"}, ["CredentialExpiresIn30Days"]),
         ({"garbagetruck_credential_expiry_timestamp_seconds": "60+0x60"}, ["CredentialExpiresIn7Days"]),
         ({"garbagetruck_access_last_refusal_timestamp_seconds": "0+60x60"}, ["CallersRefused"]),

@@ -67,6 +67,13 @@ async def test_the_notice_of_an_absent_worker_leads_to_its_handler(site):
     assert "Absent hosts of scratch" in (await site.follow("/", "/handlers?name=scratch")).text
 
 
+async def test_a_refused_change_is_shown_beside_the_handlers_that_stay(site):
+    site.api.peers.own, site.facts = site.status, {"handlers_problem": "line 3 is no TOML"}
+    leader_has(site, scratch())
+    assert "n1: line 3 is no TOML" in (await site.get("/handlers")).text
+    assert "no handler of this name." in (await site.get("/handlers?name=new")).text
+
+
 @pytest.mark.parametrize(("error", "told"), [(None, "did not answer"), (FeatureNotEnabled("it is old"), "it is old")])
 async def test_a_leader_that_gives_no_list_is_not_taken_to_have_no_handlers(site, monkeypatch, error, told):
     async def answer(*_, **__):
