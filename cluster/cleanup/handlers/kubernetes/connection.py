@@ -111,6 +111,8 @@ class Connection:
                         raise ApiError(f"{server} sent more than {ANSWER_BYTES_MAX} bytes", untouched=False)
         except (httpx2.ConnectError, httpx2.ConnectTimeout, httpx2.PoolTimeout) as error:
             raise ApiError(f"cannot connect to {server}: {str(error) or 'it took too long'}") from None
+        except httpx2.LocalProtocolError:
+            raise ApiError("the token cannot be sent; use one line of printable characters", untouched=False) from None
         except httpx2.HTTPError as error:
             raise ApiError(f"{server} did not answer: {type(error).__name__}", untouched=False) from None
         except (ConfigError, OSError, UnicodeError):

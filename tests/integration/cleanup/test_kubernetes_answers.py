@@ -1,0 +1,170 @@
+"""The `kubernetes` handler behind a proxy that fails, and with bad credentials. tests/deploy has the real server."""
+
+import asyncio
+import json
+from contextlib import asynccontextmanager
+from functools import partial
+
+import psutil
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer as Server
+
+from garbagetruck.cluster.cleanup.handler import NotYet, ObservationError, Verdict
+from garbagetruck.cluster.cleanup.handlers.kubernetes import kubernetes_handlers
+from garbagetruck.cluster.cleanup.running import run_directly
+from tests.integration.cleanup.calls import call_of
+from tests.support.waiting import eventually
+
+TOKEN = "hush-hush-hush"
+POD = {"kind": "Pod", "name": "a"}
+METADATA = {"uid": "u", "resourceVersion": "1", "creationTimestamp": "2026-01-01T00:00:00Z", "labels": {"a": "b"}}
+
+
+def status(code, reason="", **details):
+    body = {"kind": "Status", "reason": reason, "message": f"not with {TOKEN}", "details": details}
+    return partial(web.json_response, body, status=code, headers={"Retry-After": "7"})
+
+
+def page(code, **headers):
+    return partial(web.Response, status=code, text=f"<p>{TOKEN}</p>", headers=headers)
+
+
+def handler_of(folder, cluster, user):
+    written = {
+        "clusters": [{"name": "c", "cluster": cluster}],
+        "users": [{"name": "u", "user": user}],
+        "contexts": [{"name": "tests", "context": {"cluster": "c", "user": "u"}}],
+    }
+    (folder / "kubeconfig").write_text(json.dumps(written))
+    options = {"cluster": "c", "verify_cluster": False, "kinds": ["pods"], "namespaces": ["n"], "label": "a=b"}
+    return kubernetes_handlers(run_directly)(options | {"kubeconfig": f"{folder}/kubeconfig", "context": "tests"}, "k")
+
+
+@asynccontextmanager
+async def served(folder, user=None, **answers):
+    """A started handler, whose server has one pod unless `answers` says otherwise for a method."""
+
+    async def answer(request):
+        if request.headers["Authorization"] != f"Bearer {TOKEN}":
+            return status(401)()
+        if request.path == "/api/v1":
+            return web.json_response({"resources": [{"name": "pods", "namespaced": True}]})
+        if request.method not in answers:
+            return web.json_response({"metadata": METADATA})
+        if answers[request.method] is None:
+            request.transport.close()
+            return web.Response()
+        return answers[request.method]()
+
+    application = web.Application()
+    application.router.add_route("*", "/{path:.*}", answer)
+    async with Server(application) as server:
+        handler = handler_of(folder, {"server": str(server.make_url(""))}, user or {"token": TOKEN})
+        await handler.start()
+        try:
+            yield handler
+        finally:
+            await handler.stop()
+
+
+def plug_in(folder, script):
+    (folder / "login").write_text(f"#!/bin/sh\ncd {folder}\n{script}\n")
+    (folder / "login").chmod(0o700)
+    return {"exec": {"apiVersion": "client.authentication.k8s.io/v1", "command": "./login"}}
+
+
+@pytest.mark.parametrize("method", ["GET", "DELETE"])
+@pytest.mark.parametrize(
+    ("answer", "refused"),
+    [
+        (page(404), False),
+        (page(200), False),
+        (page(403), False),
+        (page(307, Location="/api/v1"), False),
+        (None, False),
+        (status(404, "NotFound"), True),
+        (status(404, "NotFound", name="n", kind="namespaces"), True),
+        (status(401), True),
+        (status(504, "Timeout"), False),
+    ],
+)
+async def test_no_other_answer_counts_as_gone(tmp_path, method, answer, refused):
+    async with served(tmp_path, **{method: answer}) as handler:
+        result = await handler.clean(call_of(handler, POD, identity="u"))
+    assert (result.verdict, result.retryable, result.of_target) == (Verdict.FAILED, True, False)
+    assert result.untouched is (refused or method == "GET")
+    assert TOKEN not in result.error
+
+
+async def test_a_busy_server_puts_the_cleanup_off(tmp_path):
+    async with served(tmp_path, GET=status(429)) as handler:
+        with pytest.raises(NotYet):
+            await handler.observe(POD)
+    async with served(tmp_path, DELETE=status(429)) as handler:
+        result = await handler.clean(call_of(handler, POD, identity="u"))
+    assert (result.verdict, result.put_off, result.untouched, result.again_in_s) == (Verdict.ACCEPTED, True, True, 7)
+
+
+async def test_an_object_that_never_holds_still_fails_alone(tmp_path):
+    async with served(tmp_path, DELETE=status(409, "Conflict")) as handler:
+        result = await handler.clean(call_of(handler, POD, identity="u"))
+    assert (result.verdict, result.retryable, result.of_target, result.untouched) == (Verdict.FAILED, True, True, True)
+
+
+async def test_a_plug_in_runs_once_for_each_token(tmp_path):
+    user = plug_in(tmp_path, 'echo "$KUBERNETES_EXEC_INFO" >> runs; cat token')
+    async with served(tmp_path, user) as handler:
+        (tmp_path / "token").write_text(json.dumps({"status": {"token": "expired"}}))
+        with pytest.raises(ObservationError, match="401"):
+            await handler.observe(POD)
+        (tmp_path / "token").write_text(json.dumps({"status": {"token": TOKEN}}))
+        assert await asyncio.gather(*(handler.observe(POD) for _ in range(5))) == ["u"] * 5
+    assert [json.loads(each)["kind"] for each in (tmp_path / "runs").read_text().splitlines()] == ["ExecCredential"] * 2
+
+
+async def test_a_hanging_plug_in_ends_with_its_call(tmp_path):
+    async with served(tmp_path, plug_in(tmp_path, "echo $$ > new; mv new pid; exec sleep 60")) as handler:
+        observing = asyncio.create_task(handler.observe(POD))
+        await eventually((tmp_path / "pid").exists)
+        observing.cancel()
+        await asyncio.wait([observing])
+    assert not psutil.pid_exists(int((tmp_path / "pid").read_text()))
+
+
+@pytest.mark.parametrize(
+    ("user", "said"),
+    [
+        (f"echo {TOKEN}; echo {TOKEN} >&2; exit 3", "ended with 3"),
+        ({"token": f"{TOKEN}\nsecond line"}, "token"),
+        ({"tokenFile": "missing"}, "token"),
+    ],
+)
+async def test_a_bad_credential_is_named_but_not_shown(tmp_path, user, said):
+    async with served(tmp_path, plug_in(tmp_path, user) if isinstance(user, str) else user) as handler:
+        with pytest.raises(ObservationError, match=said) as caught:
+            await handler.probe()
+    assert TOKEN not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("cluster", "user", "said"),
+    [
+        ({"server": ""}, {}, "has no TLS"),
+        ({"insecure-skip-tls-verify": True}, {}, "insecure-skip-tls-verify"),
+        ({}, {"as": "limited"}, "`as`"),
+        ({}, {"token": [TOKEN]}, "not a complete kubeconfig"),
+        ({"certificate-authority": "missing"}, {}, "No such file"),
+        ({}, {"token": TOKEN}, "cannot connect"),
+    ],
+)
+def test_check_names_what_is_wrong_with_a_kubeconfig(tmp_path, closed_port, cluster, user, said):
+    (problem,) = handler_of(tmp_path, {"server": f"https://127.0.0.1:{closed_port}"} | cluster, user).check()
+    assert said in problem
+    assert TOKEN not in problem
+
+
+def test_a_broken_kubeconfig_is_not_quoted(tmp_path):
+    handler = handler_of(tmp_path, {}, {})
+    (tmp_path / "kubeconfig").write_text(f"token: {TOKEN}: [")
+    assert handler.check() == [f"{tmp_path}/kubeconfig is not a complete kubeconfig; see whether kubectl can use it"]
