@@ -98,3 +98,16 @@ async def test_an_operator_goes_from_the_notice_to_the_absent_host(local, tmp_pa
         shape = await browser.value("[document.documentElement.scrollWidth, document.querySelector('marquee')]")
         assert shape == [360, None]
         assert await browser.send("/se/log", type="browser") == []
+
+
+async def test_a_refused_handlers_file_shows_in_the_metrics_until_it_is_mended(local, tmp_path):
+    async def until_all_report(value):
+        async def holds():
+            return {await local.metric(name, "garbagetruck_handlers_file_invalid") for name in local.nodes} == {value}
+
+        await eventually(holds, period_s=0.2)
+
+    (tmp_path / "handlers.toml").write_text("[handlers")
+    await until_all_report(1)
+    (tmp_path / "handlers.toml").write_text(HANDLERS)
+    await until_all_report(0)
