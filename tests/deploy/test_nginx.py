@@ -63,3 +63,18 @@ async def test_a_watch_goes_on_when_its_node_is_killed(tmp_path):
             await asyncio.to_thread(cluster.signal, "n1", signal.SIGKILL)
             await truck.acquire("after", ttl="1h")
             assert (await anext(events)).resource == "after"
+
+
+async def test_a_worker_goes_on_when_its_node_is_killed(tmp_path):
+    ready, deleted = asyncio.Event(), asyncio.Queue()
+
+    async def delete(task):
+        deleted.put_nowait(task.path)
+
+    with LocalCluster(tmp_path / "cluster") as cluster, nginx(tmp_path, cluster, "n1") as address:
+        async with asyncio.TaskGroup() as group, garbagetruck.connect(address, timeout=30) as truck:
+            group.create_task(truck.work("worker", delete, on_ready=ready.set))
+            await ready.wait()
+            await asyncio.to_thread(cluster.signal, "n1", signal.SIGKILL)
+            await truck.release(await truck.acquire("after", ttl="1h", grace=0, cleanup="worker:path=after"))
+            assert await deleted.get() == "after"
