@@ -1,4 +1,4 @@
-// The client as a program sees it; index.d.ts documents it. This file checks arguments, hands the work to worker.js,
+// The client as a program sees it; index.d.ts documents it. This file checks arguments, hands the work to thread.js,
 // and judges each deadline itself, so a loss or a doubt is reported even if that thread hangs. A loss is final.
 "use strict";
 
@@ -88,7 +88,7 @@ class Thread {
   states = new Map();
   /** The promises of the sessions that are closing. */
   closings = new Set();
-  #worker;
+  #thread;
   #port;
   #pending = new Map();
   #numbers = 0;
@@ -98,10 +98,10 @@ class Thread {
   constructor() {
     const { port1, port2: port } = new MessageChannel();
     this.#port = port1.on("message", (message) => this.#receive(message));
-    // The program's own flags, such as --input-type, do not suit the worker.
+    // The program's own flags, such as --input-type, do not suit the thread.
     const options = { workerData: { port }, transferList: [port], execArgv: [] };
-    this.#worker = new Worker(path.join(__dirname, "worker.js"), options);
-    this.#worker.on("error", (error) => this.stop(`the client's thread failed: ${error.message}`)).unref();
+    this.#thread = new Worker(path.join(__dirname, "thread.js"), options);
+    this.#thread.on("error", (error) => this.stop(`the client's thread failed: ${error.message}`)).unref();
   }
 
   newKey() {
@@ -134,7 +134,7 @@ class Thread {
     for (const { reject } of this.#pending.values()) reject(new GarbageTruckError("outcome-unknown", why));
     this.#pending.clear();
     for (const state of this.states.values()) state.lose(why);
-    await this.#worker.terminate();
+    await this.#thread.terminate();
     this.#port.close();
   }
 
