@@ -42,6 +42,7 @@ const CHANNEL_OPTIONS = {
 // These refusals come before the request id is looked up, so they say nothing about an earlier attempt.
 const BEFORE_THE_LOG = /^(PERMISSION_DENIED|UNAUTHENTICATED|(MEMORY|STORAGE)_LOW|FEATURE_NOT_ENABLED|UNKNOWN_HANDLER)$/;
 const BUSY = /^(OVERLOADED|REQUEST_TABLE_FULL)$/; // a new connection would only add to the load
+const OTHER_RESETS = /^(Bandwidth exhausted|Protocol not secure enough)/; // grpc-js gives these the codes of refusals
 const KINDS = {
   UNAVAILABLE: "unavailable",
   DEADLINE_EXCEEDED: "unavailable",
@@ -69,8 +70,9 @@ function errorOf({ code, message, details = [] }) {
   const info = detail("google.rpc.ErrorInfo");
   const delay = detail("google.rpc.RetryInfo")?.retryDelay;
   const { reason, metadata } = info?.domain === "garbagetruck" ? info : {};
-  // grpc-js reports some broken connections as INTERNAL.
-  const kind = code === grpc.status.INTERNAL && !reason ? "unavailable" : (KINDS[grpc.status[code]] ?? "refused");
+  // grpc-js reports most reset streams and some broken connections as INTERNAL.
+  const isBroken = !reason && (code === grpc.status.INTERNAL || OTHER_RESETS.test(message));
+  const kind = isBroken ? "unavailable" : (KINDS[grpc.status[code]] ?? "refused");
   const retryAfterMs = delay ? delay.seconds * 1000 + delay.nanos / 1e6 : undefined;
   return new GarbageTruckError(kind, message, { reason, metadata, retryAfterMs });
 }
@@ -328,7 +330,8 @@ class Connection {
     let context;
     try {
       if (ca) new X509Certificate(ca);
-      context = tls && createSecureContext({ ca, key, cert });
+      // The authority may be an intermediate one. Node.js before 20.18 ignores this option.
+      context = tls && createSecureContext({ ca, key, cert, allowPartialTrustChain: Boolean(ca) });
     } catch (error) {
       throw invalid("tls", `${error.message}; give PEM files, and a certificate with its key, without a passphrase`);
     }

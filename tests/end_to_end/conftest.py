@@ -14,6 +14,7 @@ import pytest
 import garbagetruck
 from garbagetruck.client import Brake
 from tests.cluster_fixtures.local import LocalCluster, steady_cluster
+from tests.end_to_end.client_drivers import ProcessDriver, PythonDriver
 from tests.programs import program
 
 
@@ -68,3 +69,14 @@ def command_of(request: pytest.FixtureRequest):
         return program("node"), request.getfixturevalue("node_project") / "client_driver.js"
 
     return command
+
+
+@pytest.fixture(params=["python", "node"])
+async def driver(request):
+    if request.param == "python":
+        python = PythonDriver()
+        yield python
+        await python("disconnect")
+        return
+    async with ProcessDriver.running(*request.getfixturevalue("command_of")("node")) as node:
+        yield node

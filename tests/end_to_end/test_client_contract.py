@@ -26,7 +26,7 @@ from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.files import replace_file
 from garbagetruck.v1 import lease_pb2
 from tests.cluster_fixtures.ports import free_base_port
-from tests.end_to_end.client_drivers import Failed, ProcessDriver, PythonDriver
+from tests.end_to_end.client_drivers import Failed, ProcessDriver
 from tests.programs import program
 from tests.support.silent_proxy import Between, behind
 from tests.support.waiting import eventually, until
@@ -71,17 +71,6 @@ def closed(tmp_path_factory):
                 yield SimpleNamespace(**node, data=data, operator=operator, tls={"authority": data / "tls/api-ca.pem"})
         finally:
             up.terminate()
-
-
-@pytest.fixture(params=["python", "node"])
-async def driver(request):
-    if request.param == "python":
-        python = PythonDriver()
-        yield python
-        await python("disconnect")
-        return
-    async with ProcessDriver.running(*request.getfixturevalue("command_of")("node")) as node:
-        yield node
 
 
 @pytest.fixture
