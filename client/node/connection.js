@@ -174,15 +174,18 @@ class Endpoint {
     this.#connectingSince = undefined;
   }
 
-  send(path, bytes, metadata, until) {
+  send(path, bytes, metadata, until, signal) {
     const client = this.#client ?? this.#successor;
     const options = { deadline: Date.now() + until - performance.now() };
     const same = (each) => each;
     return new Promise((resolve) => {
-      client.makeUnaryRequest(path, same, same, bytes, metadata, options, (failure, response) => {
+      const cancel = () => call.cancel();
+      const call = client.makeUnaryRequest(path, same, same, bytes, metadata, options, (failure, response) => {
+        signal?.removeEventListener("abort", cancel);
         if (client === this.#client) this.#judge(failure, path === HEALTH_CHECK);
         resolve({ failure, response });
       });
+      signal?.addEventListener("abort", cancel);
     });
   }
 
@@ -226,9 +229,10 @@ class Connection {
 
   /**
    * Returns `{ message, sent, firstSent }`: when the answered attempt, and the first that may count, were sent.
-   * `attemptMs` shortens the attempts, and the pauses between them to half of it.
+   * `attemptMs` shortens the attempts, and the pauses between them to half of it. `waitMs` is added to each attempt,
+   * for a node that waits before it answers. `signal` cancels the call.
    */
-  async call(name, fields, timeoutMs = this.#options.timeoutMs, attemptMs = Infinity) {
+  async call(name, fields, timeoutMs = this.#options.timeoutMs, { attemptMs = Infinity, waitMs = 0, signal } = {}) {
     const method = api.lookup(`garbagetruck.v1.${name}`);
     const type = method.resolvedRequestType;
     const request = { namespace: this.#options.namespace, ...fields, requestId: fields.requestId || randomUUID() };
@@ -245,9 +249,12 @@ class Connection {
       let sent, isOutdated;
       try {
         await endpoint.connect(until);
+        signal?.throwIfAborted();
         [sent, isOutdated] = [now(), endpoint.isOutdated];
-        return { message: await this.#attempt(endpoint, method, bytes, until), sent, firstSent: uncertain ?? sent };
+        const message = await this.#attempt(endpoint, method, bytes, until + waitMs, signal);
+        return { message, sent, firstSent: uncertain ?? sent };
       } catch (error) {
+        signal?.throwIfAborted();
         const isTooOld = error.reason === "REQUEST_TOO_OLD";
         if (isDenied(error) && endpoint.isOutdated) endpoint.reset();
         // Each node has its own grants file, so another one may accept the next call.
@@ -267,9 +274,9 @@ class Connection {
     }
   }
 
-  async #attempt(endpoint, method, bytes, until) {
+  async #attempt(endpoint, method, bytes, until, signal) {
     const path = `/garbagetruck.v1.${method.parent.name}/${method.name}`;
-    const { failure, response } = await endpoint.send(path, bytes, this.#metadata.clone(), until);
+    const { failure, response } = await endpoint.send(path, bytes, this.#metadata.clone(), until, signal);
     const error = failure && errorOfCall(failure);
     const message = response && decode(method.resolvedResponseType, response);
     const origin = error?.metadata ?? message.header;

@@ -11,6 +11,7 @@ const METHODS = {
   Lease: ["Acquire", "Renew", "BatchRenew", "Release", "BatchRelease"],
   Resource: ["GetResource"],
   Session: ["OpenSession", "RenewSession", "CloseSession"],
+  Worker: ["Poll", "Begin", "Answer"],
 };
 const ERROR_DETAILS = `syntax = "proto3"; package google.rpc;
   message ErrorInfo { string reason = 1; string domain = 2; map<string, string> metadata = 3; }

@@ -316,7 +316,7 @@ class Heartbeat {
   }
 
   #call(method, request) {
-    return call(method, request, this.#timeoutMs, this.#record.ttlMs * ATTEMPT_SHARE);
+    return call(method, request, this.#timeoutMs, { attemptMs: this.#record.ttlMs * ATTEMPT_SHARE });
   }
 
   #lose(lease, lost) {

@@ -8,6 +8,9 @@ import { EventEmitter } from "node:events";
  */
 export function connect(endpoints?: string | readonly string[], options?: ConnectOptions): Promise<Truck>;
 
+/** The id that a worker has stored in its `root`, for the `host` of a cleanup. Throws if the folder has none. */
+export function hostId(root: string): string;
+
 export interface CallOptions {
   /** For all attempts of a call together. Default 5000. */
   timeoutMs?: number;
@@ -69,8 +72,88 @@ export interface Truck extends AsyncDisposable {
   ): Promise<Lease>;
   /** End the grace of an orphan. Holds, pauses, brakes and circuit breakers still count. */
   cleanupNow(resource: string, options: CallOptions & { reason: string; actor?: string }): Promise<void>;
-  /** Close the open sessions, and disconnect. */
+  /**
+   * Run the cleanups of a handler of the kind `worker`, until `signal` is aborted or the client is closed. It then
+   * waits for running functions, until their deadline at most. It outlasts outages, and keeps the process alive. It
+   * rejects if the cluster refuses its first contact, its host id stays in use elsewhere, or `root` loses that id.
+   *
+   * If `clean` returns, the target is deleted; `0` and `false` mean that nothing was there. If it throws, or returns an
+   * error or a response that is not `ok`, it is called again later.
+   */
+  work(handler: string, clean: (task: Task) => unknown, options?: WorkOptions): Promise<void>;
+  /** Close the open sessions, end the workers, and disconnect. */
   close(): Promise<void>;
+}
+
+export type Identity = string | number | bigint | null | undefined;
+
+export interface WorkOptions {
+  /**
+   * Runs before the claim, and changes nothing. It returns an id that changes when the target is replaced, or null if
+   * nothing is there. Or it calls `notYet`, `keep` or `failed`.
+   */
+  observe?: (task: Task) => Identity | void | PromiseLike<Identity | void>;
+  /** How many tasks run at once, at most 100. Default 8. */
+  concurrency?: number;
+  /** For a handler with `per_host`: the folder that stands for this host. The worker stores a host id in it. */
+  root?: string;
+  /** A promise that `clean` spares a re-created target, however late it runs. It lifts the handler's embargo. */
+  fences?: boolean;
+  /** What `garbagetruck handler list` calls it. Default: `hostname/pid`. */
+  name?: string;
+  /** Called once, when the leader has first accepted the worker. */
+  onReady?: () => unknown;
+  /** Ends the worker. The promise then resolves. */
+  signal?: AbortSignal;
+}
+
+/**
+ * One thing to delete, or to observe before that. The methods after `mayProceed` record how it ends, in place of what
+ * the function returns. The last one counts, unless the function then throws. Reasons are stored and shown.
+ */
+export interface Task {
+  /** What to delete, as the lease named it. It may hold any syntax, so pass it on as a value. */
+  readonly path: string;
+  readonly namespace: string;
+  readonly resource: string;
+  readonly generation: number;
+  /** What `observe` returned, as a string; empty if nothing was there. Null if nothing has observed the target. */
+  readonly identity: string | null;
+  /** The claim's token. Whatever bears a higher one was made later, and must survive. 0 in `observe`. */
+  readonly fencingToken: number;
+  /** The same for all attempts at this cleanup. Empty in `observe`, like `clusterId`. */
+  readonly idempotencyKey: string;
+  /** Counted from 1. 0 in `observe`. */
+  readonly attempt: number;
+  readonly clusterId: string;
+  /** The time in which a deletion may still start. */
+  readonly remainingMs: number;
+  /** Aborted at the deadline. A function that goes on keeps its slot until it ends. */
+  readonly signal: AbortSignal;
+  /** Whether a deletion may still start. It is current during synchronous work, too. */
+  mayProceed(): boolean;
+  /** Nothing was there. */
+  alreadyGone(): void;
+  /** The deletion was started and goes on elsewhere. The task comes again, and no attempt is used up. */
+  accepted(because?: string, options?: { againInMs?: number }): void;
+  /** A part is deleted. The task comes again at once, and no attempt is used up. */
+  goesOn(): void;
+  /** The target must not be deleted now, and nothing was touched. The resource can still be leased. */
+  notYet(because: string, options?: { againInMs?: number }): void;
+  /** The application has made the resource permanent, and nothing was touched. None of its cleanups runs. */
+  keep(because: string): void;
+  /** The target is still there, or nobody knows. */
+  failed(why: string, options?: FailureOptions): void;
+}
+
+export interface FailureOptions {
+  /** With false, the cleanup becomes a dead letter at once. */
+  retry?: boolean;
+  againInMs?: number;
+  /** The failure concerns this target alone, so it opens no circuit breaker. */
+  ofTarget?: boolean;
+  /** It is certain that this attempt has deleted nothing and never will, so the resource can be leased again. */
+  untouched?: boolean;
 }
 
 export interface Held {

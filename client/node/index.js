@@ -5,20 +5,22 @@
 const { EventEmitter } = require("node:events");
 const path = require("node:path");
 const { inspect } = require("node:util");
-const { MessageChannel, Worker, receiveMessageOnPort } = require("node:worker_threads");
+const { MessageChannel, Worker: NodeThread, receiveMessageOnPort } = require("node:worker_threads");
+const { DURATION, FLAG, TEXT, check, checkOptions, isRecord } = require("./arguments");
 const { CLOCK_CHECK_MS_MAX, OVERDUE, remainingMs } = require("./deadline");
 const { GarbageTruckError, invalid, isOver, sessionIsOver } = require("./error");
+const { hostId } = require("./host");
+const { Worker } = require("./worker");
 
 const ENDPOINTS_DEFAULT = "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103";
 const TIMEOUT_MS_DEFAULT = 5000;
 const SESSION_TTL_MS_DEFAULT = 10_000;
+const CONCURRENCY_DEFAULT = 8;
+const CONCURRENCY_MAX = 100;
 const asyncDispose = Symbol.asyncDispose ?? Symbol.for("nodejs.asyncDispose");
 
 // -- Arguments --------------------------------------------------------------------------------------------------------
 
-const TEXT = ["a string of valid Unicode", (value) => typeof value === "string" && value.isWellFormed()];
-const FLAG = ["true or false", (value) => typeof value === "boolean"];
-const DURATION = ["a whole number of milliseconds", (value) => Number.isSafeInteger(value) && value >= 0];
 const TEXTS = ["an object of strings", (value) => isRecord(value) && Object.entries(value).flat().every(TEXT[1])];
 const CLEANUP = [
   'like { handler: "file", path: "a" } with strings as values, or a list of such',
@@ -26,30 +28,19 @@ const CLEANUP = [
 ];
 const TLS = ["true, false, or an object of paths", (value) => FLAG[1](value) || isRecord(value)];
 const SIGNAL = ["an AbortSignal", (value) => value instanceof AbortSignal];
+const FUNCTION = ["a function", (value) => typeof value === "function"];
+const CONCURRENCY = [
+  `a number from 1 to ${CONCURRENCY_MAX}`,
+  (value) => Number.isInteger(value) && value >= 1 && value <= CONCURRENCY_MAX,
+];
 const CALL = { timeoutMs: DURATION };
 const RESOURCE = { cleanup: CLEANUP, graceMs: DURATION, labels: TEXTS, existing: FLAG, unkeep: FLAG };
 const ACQUIRE = { ...CALL, ...RESOURCE, requestId: TEXT };
 const SESSION_ACQUIRE = { ...ACQUIRE, signal: SIGNAL };
 const SESSION = { holder: TEXT, ttlMs: DURATION, resume: FLAG };
 const RELEASE = { ...CALL, keepResource: FLAG };
-
-function isRecord(value) {
-  return Object.prototype.toString.call(value) === "[object Object]";
-}
-
-function check(field, value, [expected, isValid]) {
-  if (!isValid(value)) throw invalid(field, `must be ${expected}`);
-  return value;
-}
-
-/** Refuse unknown options: with a misspelt `keepResource`, the resource would be deleted. */
-function checkOptions(options = {}, rules) {
-  for (const [name, value] of Object.entries(check("options", options, ["an object", isRecord]))) {
-    if (!Object.hasOwn(rules, name)) throw invalid(name, `is not an option; use ${Object.keys(rules).join(", ")}`);
-    if (value !== undefined) check(name, value, rules[name]);
-  }
-  return options;
-}
+const OFFER = { concurrency: CONCURRENCY, fences: FLAG, name: TEXT };
+const WORK = { ...OFFER, observe: FUNCTION, onReady: FUNCTION, root: TEXT, signal: SIGNAL };
 
 function acquireRequest(resource, { cleanup = [], ...fields }) {
   const cleanups = [cleanup].flat().map(({ handler, ...parameters }) => ({ handler, parameters }));
@@ -86,7 +77,9 @@ function settingsOf(given, options) {
 class Thread {
   /** The `State` of each open session and of its leases, by key. */
   states = new Map();
-  /** The promises of the sessions that are closing. */
+  /** The workers that have not left, by key. */
+  workers = new Map();
+  /** The promises that a close waits for: of workers, and of the sessions that are closing. */
   closings = new Set();
   #thread;
   #port;
@@ -100,7 +93,7 @@ class Thread {
     this.#port = port1.on("message", (message) => this.#receive(message));
     // The program's own flags, such as --input-type, do not suit the thread.
     const options = { workerData: { port }, transferList: [port], execArgv: [] };
-    this.#thread = new Worker(path.join(__dirname, "thread.js"), options);
+    this.#thread = new NodeThread(path.join(__dirname, "thread.js"), options);
     this.#thread.on("error", (error) => this.stop(`the client's thread failed: ${error.message}`)).unref();
   }
 
@@ -124,6 +117,11 @@ class Thread {
     this.run(command, parameters).catch(() => {});
   }
 
+  beforeClose(promise) {
+    this.closings.add(promise);
+    return promise.finally(() => this.closings.delete(promise));
+  }
+
   /** Take the renewals that arrived while the event loop was blocked. */
   catchUp() {
     for (let next; (next = receiveMessageOnPort(this.#port)); ) this.#receive(next.message);
@@ -143,7 +141,7 @@ class Thread {
     this.#pending.delete(number);
     if (error) call?.reject(error.kind ? new GarbageTruckError(error.kind, error.message, error) : error);
     else call?.resolve(result);
-    this.states.get(key)?.update(change);
+    (this.states.get(key) ?? this.workers.get(key))?.update(change);
     if (warning && warning !== this.#lastWarning) process.emitWarning(warning, "GarbageTruckWarning");
     this.#lastWarning = warning ?? this.#lastWarning;
     if (!this.#pending.size && !this.states.size && !this.#stopped) this.#port.unref();
@@ -333,7 +331,7 @@ class Session extends Held {
 
   async withLease(resource, options, body) {
     const { keepResource, ...others } = checkOptions(options, { ...SESSION_ACQUIRE, ...RELEASE });
-    check("body", body, ["a function", (value) => typeof value === "function"]);
+    check("body", body, FUNCTION);
     const lease = await this.#acquire(resource, others, true);
     const { timeoutMs } = others;
     let result;
@@ -366,9 +364,7 @@ class Session extends Held {
     if (!state.isActive) return this.lost ? thread.post("session", [key, "abandon"]) : undefined;
     for (const lease of state.leases) if (lease.isInBlock) lease.lose("its session was closed while it was in use");
     state.end();
-    const closing = thread.run("session", [key, "close"]);
-    thread.closings.add(closing);
-    await closing.finally(() => thread.closings.delete(closing));
+    await thread.beforeClose(thread.run("session", [key, "close"]));
   }
 
   [asyncDispose]() {
@@ -403,7 +399,15 @@ class Truck {
     await this.#thread.run("call", ["CleanupService.Settle", request, timeoutMs]);
   }
 
+  async work(handler, clean, options) {
+    const { concurrency = CONCURRENCY_DEFAULT, fences, name, signal, ...others } = checkOptions(options, WORK);
+    const offer = { handler: check("handler", handler, TEXT), concurrency, fences, name };
+    const worker = new Worker(this.#thread, { ...others, clean: check("function", clean, FUNCTION) });
+    if (!signal?.aborted) await this.#thread.beforeClose(worker.work(offer, signal));
+  }
+
   async close() {
+    for (const worker of this.#thread.workers.values()) worker.leave();
     const sessions = [...this.#thread.states.values()].filter((each) => !each.session);
     const results = await Promise.allSettled(sessions.map((each) => each.owner.close()));
     await Promise.allSettled(this.#thread.closings);
@@ -428,4 +432,4 @@ async function connect(endpoints, options) {
   return new Truck(thread);
 }
 
-module.exports = { connect, GarbageTruckError };
+module.exports = { connect, GarbageTruckError, hostId };

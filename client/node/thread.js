@@ -1,14 +1,16 @@
 // The client's own thread: it makes the calls and sends the heartbeats, so a blocked event loop loses no session.
 //
-// index.js sends commands, and names each session and lease by a key. This thread reports their changes by that key.
+// index.js sends commands, and names each session, lease and worker by a key. This thread reports by that key.
 "use strict";
 
 const { port } = require("node:worker_threads").workerData;
 const { acquire, call, connect, defaultHolder } = require("./calls");
 const { sessionIsOver } = require("./error");
 const { Heartbeat } = require("./heartbeat");
+const { Poller } = require("./poller");
 
 const sessions = new Map();
+const pollers = new Map();
 
 const COMMANDS = {
   connect,
@@ -26,6 +28,9 @@ const COMMANDS = {
     if (!sessions.has(key)) throw sessionIsOver();
     return sessions.get(key)[method](...parameters);
   },
+  poll: (key, offer) => pollers.set(key, new Poller(key, offer)).get(key).poll(),
+  poller: (key, method, ...parameters) => pollers.get(key)?.[method](...parameters),
+  dropPoller: (key) => pollers.delete(key),
 };
 
 port.on("message", async ({ number, command, parameters }) => {

@@ -2,13 +2,48 @@
 "use strict";
 
 const assert = require("node:assert");
+const { spawnSync } = require("node:child_process");
 const { once } = require("node:events");
 const readline = require("node:readline");
-const { connect, GarbageTruckError } = require("garbagetruck-cluster");
+const { setTimeout: sleep } = require("node:timers/promises");
+const { connect, GarbageTruckError, hostId } = require("garbagetruck-cluster");
 
 const held = {};
 const blocks = {};
 let truck;
+let worker;
+
+const atFirst = (first) => (task, earlier) => void (earlier || first(task));
+const FUNCTIONS = {
+  deleted() {},
+  one: async () => 1,
+  zero: async () => 0,
+  false: () => false,
+  gone: (task) => void task.alreadyGone(),
+  keep: (task) => task.keep("it was confirmed"),
+  permanent: (task) => task.failed("it is\nlocked", { retry: false }),
+  accepted: atFirst((task) => task.accepted("it was asked", { againInMs: 1 })),
+  goes_on: atFirst((task) => task.goesOn()),
+  not_yet: atFirst((task) => task.notYet("it is busy", { againInMs: 1 })),
+  async raises(task) {
+    task.alreadyGone();
+    throw new Error("no connection");
+  },
+  *generator() {},
+  response: () => new Response(null, { status: 500 }),
+  process: () => spawnSync("false"),
+  hangs: () => worker.finished,
+  sleeps: (task) => sleep(3_600_000, null, { signal: task.signal }),
+  stops(task) {
+    while (task.mayProceed()) Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 10);
+  },
+};
+const OBSERVATIONS = {
+  gone: () => null,
+  one: () => 1,
+  keep: (task) => task.keep("it was confirmed"),
+  raises: () => ({ etag: 1 }),
+};
 
 const commands = {
   async connect(endpoints, options) {
@@ -53,6 +88,29 @@ const commands = {
     if (!held[name].lost) assert.equal((await once(held[name], "lost"))[0], held[name].signal.reason);
     return held[name].signal.reason.message;
   },
+  work(handler, { observe, ...options }) {
+    const calls = [];
+    worker = { calls, abort: new AbortController() };
+    worker.finished = new Promise((resolve) => (worker.finish = resolve));
+    const kind = (task) => task.path.split("/")[0];
+    const clean = (task) => {
+      const earlier = calls.some((each) => each.path === task.path);
+      calls.push({ ...task, remainingMs: task.remainingMs });
+      return FUNCTIONS[kind(task)](task, earlier);
+    };
+    if (observe) options.observe = async (task) => (OBSERVATIONS[kind(task)] ?? (() => `id of ${task.path}`))(task);
+    worker.ready = new Promise((onReady) => {
+      worker.ended = truck.work(handler, clean, { ...options, onReady, signal: worker.abort.signal });
+    });
+    worker.ended.catch(() => {}).then(() => (calls.isOver = true));
+  },
+  ready: () => Promise.race([worker.ready, worker.ended]),
+  calls: () => worker.calls,
+  finish: () => worker.finish(),
+  stop: () => worker.abort.abort(),
+  working: () => !worker.calls.isOver,
+  ended: () => worker.ended,
+  host: (root) => hostId(root),
   block(ms) {
     Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, ms);
     return commands.show("session");

@@ -3,6 +3,8 @@
 A block is the body of `session.lease` or `withLease`. It runs from `begin` until `end` says how it ends: "completed",
 "failed" or "cancelled". Its `outcome` is that word, or the client's error.
 
+A worker's function does what the first segment of the task's path names. `hangs` ignores its deadline until `finish`.
+
 As a script, this file is the Python side of a `ProcessDriver`.
 """
 
@@ -11,6 +13,7 @@ import json
 import re
 import subprocess
 import sys
+import threading
 import time
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -25,6 +28,42 @@ KINDS = {
     garbagetruck.LeaseLost: "lost",
     garbagetruck.SessionLost: "lost",
 }
+OBSERVATIONS = {
+    "gone": lambda task: None,
+    "one": lambda task: 1,
+    "keep": lambda task: task.keep("it was confirmed"),
+    "raises": lambda task: {"etag": 1},
+}
+
+
+def functions(finished, *, earlier):
+    async def raises(task):
+        task.already_gone()
+        raise OSError("no connection")
+
+    def stops(task):
+        while task.may_proceed():
+            time.sleep(0.01)
+
+    return {
+        "deleted": lambda task: None,
+        "one": lambda task: asyncio.sleep(0, 1),
+        "zero": lambda task: asyncio.sleep(0, 0),
+        "false": lambda task: False,
+        "gone": lambda task: task.already_gone(),
+        "keep": lambda task: task.keep("it was confirmed"),
+        "permanent": lambda task: task.failed("it is\nlocked", retry=False),
+        "accepted": lambda task: earlier or task.accepted("it was asked", again_in="1ms"),
+        "goes_on": lambda task: earlier or task.goes_on(),
+        "not_yet": lambda task: earlier or task.not_yet("it is busy", again_in="1ms"),
+        "raises": raises,
+        "generator": lambda task: (yield),
+        "response": lambda task: SimpleNamespace(ok=False, status_code=500),
+        "process": lambda task: subprocess.run(["false"], check=False),
+        "hangs": lambda task: finished.wait(),
+        "sleeps": lambda task: asyncio.sleep(3_600),
+        "stops": stops,
+    }
 
 
 class Failed(Exception):
@@ -84,6 +123,7 @@ class PythonDriver(Driver):
         self._blocks = {}
         self._held = {}
         self._truck = None
+        self._worker = None
 
     async def __call__(self, command, *parameters, **options):
         named = {
@@ -95,6 +135,8 @@ class PythonDriver(Driver):
         except tuple(KINDS) as error:
             kind = next(word for each, word in KINDS.items() if isinstance(error, each))
             raise Failed(f"{kind} {error.reason if kind != 'lost' else ''}: {error.message}") from error
+        except garbagetruck.HostError as error:
+            raise Failed(f"refused INVALID_ARGUMENT: root: {error}") from error
 
     async def connect(self, endpoints, token_file=None, tls=None, **options):
         await self.disconnect()
@@ -180,6 +222,49 @@ class PythonDriver(Driver):
     async def loss(self, name):
         await self._held[name].lost
         return self._held[name].lost.reason
+
+    async def work(self, handler, *, observe=False, **options):
+        worker = self._worker = SimpleNamespace(calls=[], finished=threading.Event(), ready=asyncio.Event())
+
+        def clean(task):
+            earlier = any(each["path"] == task.path for each in worker.calls)
+            same = {name: getattr(task, name) for name in ("path", "namespace", "resource", "identity", "attempt")}
+            renamed = {"fencingToken": task.fencing_token, "idempotencyKey": task.idempotency_key}
+            worker.calls.append(same | renamed | {"remainingMs": task.remaining * 1_000})
+            return functions(worker.finished, earlier=earlier)[task.path.split("/")[0]](task)
+
+        def look(task):
+            return OBSERVATIONS.get(task.path.split("/")[0], lambda task: f"id of {task.path}")(task)
+
+        working = self._truck.work(
+            handler, clean, observe=look if observe else None, on_ready=worker.ready.set, **options
+        )
+        worker.task = asyncio.create_task(working)
+        worker.task.add_done_callback(lambda _: worker.ready.set())
+
+    async def ready(self):
+        await self._worker.ready.wait()
+        if self._worker.task.done():
+            await self.ended()
+
+    async def calls(self):
+        return list(self._worker.calls)
+
+    async def finish(self):
+        self._worker.finished.set()
+
+    async def stop(self):
+        self._worker.task.cancel()
+
+    async def working(self):
+        return not self._worker.task.done()
+
+    async def ended(self):
+        await asyncio.wait([self._worker.task])
+        return None if self._worker.task.cancelled() else self._worker.task.result()
+
+    async def host(self, root):
+        return garbagetruck.host_id(root)
 
     async def block(self, ms):
         time.sleep(ms / 1_000)  # noqa: ASYNC251  # blocking is the point

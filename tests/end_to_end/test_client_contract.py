@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -15,6 +16,7 @@ from types import SimpleNamespace
 
 import grpc
 import pytest
+import tomlkit
 
 import garbagetruck
 from garbagetruck.addresses import split_address
@@ -24,24 +26,43 @@ from garbagetruck.client.errors import ResourceNotFound
 from garbagetruck.cluster.access.grants import new_token, token_proof
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.files import replace_file
-from garbagetruck.v1 import lease_pb2
+from garbagetruck.hosts import HOST_FILE, machine_of
+from garbagetruck.v1 import lease_pb2, worker_pb2
+from tests.cluster_fixtures.local import LocalCluster
 from tests.cluster_fixtures.ports import free_base_port
 from tests.end_to_end.client_drivers import Failed, ProcessDriver
 from tests.programs import program
 from tests.support.silent_proxy import Between, behind
 from tests.support.waiting import eventually, until
-from tests.unit.client.fake_cluster import Node, acquired, nodes, refusal, unavailable
+from tests.unit.client.fake_cluster import Node, acquired, hang, nodes, refusal, unavailable
 from tests.unit.client.restorable import Cluster
 
 ROOT = Path(__file__).parents[2]
 PACKAGE = "node_modules/garbagetruck-cluster"
-TOKEN = new_token()
+TOKEN, WORKER_TOKEN = new_token(), new_token()
+HANDLERS = {
+    f"{purpose}-{language}": {"kind": "worker", **options}
+    for language in ("python", "node")
+    for purpose, options in {
+        "plain": {},
+        "failing": {"attempts": 1},
+        "observing": {"attempts": 1},
+        "brief": {"attempts": 1, "attempt_timeout": "2s"},
+        "hosted": {"per_host": True},
+    }.items()
+}
 GRANTS = f"""
 [tester]
 role = "admin"
 proofs = ["{token_proof(TOKEN)}", "spiffe://garbagetruck.local/clients/tester"]
 namespaces = ["*"]
 cleanups = ["*"]
+
+[janitor]
+role = "worker"
+proofs = ["{token_proof(WORKER_TOKEN)}"]
+namespaces = ["*"]
+handlers = {json.dumps(list(HANDLERS))}
 """
 PATIENT = {"timeoutMs": 30_000}
 HOUR_MS = 3_600_000
@@ -51,11 +72,13 @@ HOUR_MS = 3_600_000
 def closed(tmp_path_factory):
     folder = tmp_path_factory.mktemp("closed")
     (folder / "grants.toml").write_text(GRANTS)
+    (folder / "handlers.toml").write_text(tomlkit.dumps({"handlers": HANDLERS}))
     data = folder / "data"
     command = [Path(sys.executable).with_name("garbagetruck"), "up", "--nodes=1", f"--base-port={free_base_port(1)}"]
     flags = [
         f"--data-dir={data}",
         f"--grants={folder}/grants.toml",
+        f"--handlers={folder}/handlers.toml",
         "--tls",
         "--tls-client=tester",
         "--tls-client=stranger",
@@ -590,6 +613,258 @@ async def test_i12_an_acquire_with_an_unusable_token_file_is_a_sign_of_life(driv
     await eventually(lambda: closed.operator.resources.get(name).lease_count == 0)
     assert closed.operator.resources.get(name).holds
     assert exists(closed, name)
+
+
+# -- Workers -----------------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+async def janitor(driver, closed, closed_port, request):
+    """A client with TLS and a worker's grant. `handler(purpose)` names a handler for its language alone."""
+    await driver("connect", f"127.0.0.1:{closed_port},{closed.api_tls}", token=WORKER_TOKEN, tls=closed.tls)
+    driver.handler = lambda purpose: f"{purpose}-{request.node.callspec.params['driver']}"
+    return driver
+
+
+def orphans(operator, handler, *kinds, **parameters):
+    """Make one for each kind of function. Its name is also its path."""
+    made = [f"{kind}/{uuid.uuid4().hex} $(x) 'ö'" for kind in kinds]
+    for name in made:
+        cleanup = garbagetruck.Cleanup(handler, path=name, **parameters)
+        operator.release(operator.acquire(name, holder="tester-1", ttl="1h", cleanup=cleanup, grace=0))
+    return made
+
+
+async def ends_of(operator, made):
+    """Wait for the end of each: its outcome, "kept", or the error of its dead letter."""
+
+    def end(name):
+        try:
+            found = operator.resources.get(name)
+        except ResourceNotFound:
+            return "kept"
+        if found.kept_by:
+            return "kept"
+        return {"cleaned": found.outcome, "dead_letter": found.last_error}.get(found.state)
+
+    return [await eventually(lambda name=name: end(name)) for name in made]
+
+
+async def until_called(driver, count):
+    async def called():
+        return calls if len(calls := await driver("calls")) >= count else None
+
+    return await eventually(called)
+
+
+async def test_i13_a_function_says_how_its_cleanup_ended(janitor, closed):
+    expected = dict.fromkeys(("deleted", "one", "goes_on"), "deleted") | {"keep": "kept"}
+    expected |= dict.fromkeys(("zero", "false", "gone"), "already_gone")
+    made = orphans(closed.operator, janitor.handler("plain"), *expected)
+    await janitor("work", janitor.handler("plain"), concurrency=2)
+    assert await ends_of(closed.operator, made) == list(expected.values())
+    calls = await janitor("calls")
+    assert sorted(each["path"] for each in calls) == sorted([*made, made[2]])
+    for each in calls:
+        assert (each["resource"], each["namespace"], each["identity"]) == (each["path"], "default", None)
+        assert len(each["idempotencyKey"]) == 32
+        assert min(each["fencingToken"], each["attempt"], each["remainingMs"]) > 0
+    await janitor("disconnect")
+    await janitor("ended")
+
+
+@pytest.mark.long
+async def test_i13_a_function_that_puts_off_is_called_again(janitor, closed):
+    made = orphans(closed.operator, janitor.handler("plain"), "accepted", "not_yet")
+    await janitor("work", janitor.handler("plain"))
+    assert await ends_of(closed.operator, made) == ["deleted"] * 2
+    assert sorted(each["path"] for each in await janitor("calls")) == sorted(made * 2)
+
+
+async def test_i13_a_function_that_fails_has_not_deleted(janitor, closed):
+    reasons = {"raises": "no connection", "permanent": "it is locked"}
+    reasons |= dict.fromkeys(("generator", "response", "process"), "the function returned a")
+    made = orphans(closed.operator, janitor.handler("failing"), *reasons)
+    await janitor("work", janitor.handler("failing"), name="janitor-7")
+    for reason, end in zip(reasons.values(), await ends_of(closed.operator, made), strict=True):
+        assert re.search(f"janitor-7.*{reason}", end)
+
+
+@pytest.mark.long
+async def test_the_function_gets_what_observe_saw(janitor, closed):
+    made = orphans(closed.operator, janitor.handler("observing"), "deleted", "one", "gone", "keep", "raises")
+    await janitor("work", janitor.handler("observing"), observe=True)
+    *ends, error = await ends_of(closed.operator, made)
+    assert ends == ["deleted", "deleted", "already_gone", "kept"]
+    assert "observe returned" in error
+    identities = {each["path"]: each["identity"] for each in await janitor("calls")}
+    assert identities == {made[0]: f"id of {made[0]}", made[1]: "1", made[2]: ""}
+
+
+@pytest.mark.long
+async def test_i13_a_function_that_meets_its_deadline_has_not_deleted(janitor, closed):
+    """Each of these frees its slot for the next. One that hangs keeps it, but does not keep the worker from leaving."""
+    handler = janitor.handler("brief")
+    await janitor("work", handler, concurrency=1)
+    for kind in ("sleeps", "stops", "hangs"):
+        (end,) = await ends_of(closed.operator, orphans(closed.operator, handler, kind))
+        assert re.search("no answer|deadline|aborted", end)
+    waiting = orphans(closed.operator, handler, "deleted")
+    (listed,) = (each for each in closed.operator.handlers() if each.name == handler)
+    assert (listed.workers[0].running, listed.waiting, len(await janitor("calls"))) == (1, 1, 3)
+    await janitor("finish")
+    assert await ends_of(closed.operator, waiting) == ["deleted"]
+
+    await janitor("disconnect")
+    await janitor("connect", closed.api, token=WORKER_TOKEN)
+    await janitor("work", handler)
+    orphans(closed.operator, handler, "hangs")
+    await until_called(janitor, 1)
+    await janitor("stop")
+    await janitor("ended")
+    await janitor("finish")
+
+
+@pytest.mark.long
+async def test_a_worker_that_leaves_ends_what_it_began_and_takes_no_more(janitor, closed):
+    handler = janitor.handler("plain")
+    begun = orphans(closed.operator, handler, "hangs")
+    await janitor("work", handler)
+    await until_called(janitor, 1)
+    await janitor("stop")
+    await eventually(lambda: not any(each.workers for each in closed.operator.handlers() if each.name == handler))
+    (later,) = orphans(closed.operator, handler, "deleted")
+    assert await janitor("working")
+    await janitor("finish")
+    await janitor("ended")
+    assert await ends_of(closed.operator, begun) == ["deleted"]
+    assert closed.operator.cleanups.get(later).blocked_by == "no_worker"
+    await janitor("work", handler)
+    assert await ends_of(closed.operator, [later]) == ["deleted"]
+
+
+@pytest.mark.long
+async def test_a_refusal_of_the_first_contact_ends_a_worker(janitor, closed, tmp_path):
+    for handler, options, expected in (
+        ("file", {}, "PERMISSION_DENIED"),
+        (janitor.handler("hosted"), {}, "INVALID_ARGUMENT.*root"),
+        (janitor.handler("plain"), {"root": tmp_path}, "INVALID_ARGUMENT.*per_host"),
+        (janitor.handler("hosted"), {"root": tmp_path / "missing"}, "INVALID_ARGUMENT.*create the folder"),
+        (janitor.handler("plain"), {"concurrency": 0}, ".*concurrency.*1 to 100"),
+    ):
+        await janitor("work", handler, **options)
+        with pytest.raises(Failed, match=f"^refused {expected}"):
+            await janitor("ready")
+    await janitor("connect", closed.api, token=TOKEN)
+    await janitor("work", "misspelt")
+    with pytest.raises(Failed, match=r"^refused UNKNOWN_HANDLER"):
+        await janitor("ready")
+
+
+@pytest.mark.long
+async def test_i13_a_worker_cleans_only_in_the_root_that_has_its_host_id(janitor, closed, tmp_path):
+    handler = janitor.handler("hosted")
+    with pytest.raises(Failed, match="has no host id"):
+        await janitor("host", tmp_path)
+    await janitor("work", handler, root=tmp_path)
+    await janitor("ready")
+    host = await janitor("host", tmp_path)
+    assert host == garbagetruck.host_id(tmp_path)
+    (elsewhere,) = orphans(closed.operator, handler, "deleted", host="other-0123456789abcdef")
+    assert await ends_of(closed.operator, orphans(closed.operator, handler, "deleted", host=host)) == ["deleted"]
+    (tmp_path / HOST_FILE).unlink()
+    (wiped,) = orphans(closed.operator, handler, "gone", host=host)
+    with pytest.raises(Failed, match="has no host id"):
+        await janitor("ended")
+    assert len(await janitor("calls")) == 1
+    assert [state_of(closed, name) for name in (elsewhere, wiped)] == ["due"] * 2
+
+
+@pytest.mark.long
+async def test_a_worker_gives_up_a_host_id_that_stays_in_use(driver, tmp_path):
+    async with nodes(1) as (node,):
+        too_early = refusal(grpc.StatusCode.FAILED_PRECONDITION, "FEATURE_NOT_ENABLED")
+        node.answer("Poll", too_early, refusal(grpc.StatusCode.FAILED_PRECONDITION, "HOST_IN_USE"))
+        await driver("connect", node.address)
+        began_s = time.monotonic()
+        await driver("work", "scratch", root=tmp_path)
+        with pytest.raises(Failed, match=r"^refused HOST_IN_USE"):
+            await driver("ended")
+        assert time.monotonic() - began_s >= 20
+        offers = {(each.host, each.machine) for each in node.requests("Poll")}
+        assert offers == {(garbagetruck.host_id(tmp_path), machine_of(tmp_path))}
+        await driver("disconnect")
+
+
+async def test_i1_no_function_starts_without_a_begin_that_came_in_time(driver):
+    granted_ms = {"refused": 0, "late": 50, "granted": HOUR_MS}
+
+    async def begin(request, context):
+        await asyncio.sleep(0.1)  # the answer takes longer than the time that it grants
+        return worker_pb2.BeginResponse(remaining_ms=[granted_ms[each] for each in request.task_ids])
+
+    tasks = [{"id": each, "kind": "TASK_KIND_CLEAN", "path": f"deleted/{each}"} for each in granted_ms]
+    async with nodes(1) as (node,):
+        node.answer("Poll", worker_pb2.PollResponse(tasks=tasks * 2), hang)
+        node.answer("Begin", begin)
+        node.answer("Answer", refusal(grpc.StatusCode.UNAUTHENTICATED, "UNAUTHENTICATED"), worker_pb2.AnswerResponse())
+        await driver("connect", node.address)
+        await driver("work", "carts")
+
+        def arrived():
+            return {each.task_id: each.outcome for request in node.requests("Answer")[1:] for each in request.answers}
+
+        await eventually(lambda: len(arrived()) == 2)
+        assert arrived() == {"late": worker_pb2.TASK_OUTCOME_NOT_STARTED, "granted": worker_pb2.TASK_OUTCOME_DONE}
+        assert [each["path"] for each in await driver("calls")] == ["deleted/granted"]
+        assert sorted(node.requests("Poll")[1].held) == sorted(granted_ms)
+        node.answer("Poll", worker_pb2.PollResponse())
+        await driver("disconnect")
+        assert [each.concurrency for each in node.requests("Poll")] == [8, 8, 0]
+
+
+@pytest.mark.long
+async def test_a_worker_outlasts_a_wrong_token(janitor, closed, tmp_path):
+    handler, file = janitor.handler("plain"), tmp_path / "token"
+    file.write_text(WORKER_TOKEN)
+    await janitor("connect", closed.api_tls, tokenFile=file, tls=closed.tls)
+    await janitor("work", handler)
+    await janitor("ready")
+    file.write_text(new_token())
+    await eventually(lambda: not any(each.workers for each in closed.operator.handlers() if each.name == handler))
+    made = orphans(closed.operator, handler, "deleted")
+    file.write_text(WORKER_TOKEN)
+    assert await ends_of(closed.operator, made) == ["deleted"]
+
+
+@pytest.fixture
+def three_nodes(tmp_path):
+    (tmp_path / "handlers.toml").write_text('[handlers.carts]\nkind = "worker"\nattempt_timeout = "5s"\n')
+    with (
+        LocalCluster(tmp_path / "cluster", handlers=tmp_path / "handlers.toml") as local,
+        garbagetruck.connect_sync(local.endpoints, timeout=30) as local.operator,
+    ):
+        local.operator.namespaces.set(cleanup=CleanupSettings(grace_ms_min=0))
+        yield local
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP])
+async def test_i4_a_worker_starts_in_an_outage_and_outlasts_a_failover(three_nodes, driver, fault):
+    operator = three_nodes.operator
+    begun = orphans(operator, "carts", "hangs")
+    for node_id in three_nodes.nodes:
+        three_nodes.signal(node_id, signal.SIGKILL)
+    await driver("connect", three_nodes.endpoints)
+    await driver("work", "carts")
+    await asyncio.to_thread(three_nodes.mend)
+    await until_called(driver, 1)
+    three_nodes.signal(await three_nodes.leader(), fault)
+    await driver("finish")
+    made = orphans(operator, "carts", *["deleted"] * 20)
+    assert await ends_of(operator, begun + made) == ["deleted"] * 21
+    await driver("stop")
+    await driver("ended")
 
 
 # -- The Node.js package -----------------------------------------------------------------------------------------------

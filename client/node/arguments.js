@@ -1,0 +1,28 @@
+// Checks what a program passes in. A rule is what is expected, in words, and a function that tests a value.
+"use strict";
+
+const { invalid } = require("./error");
+
+const TEXT = ["a string of valid Unicode", (value) => typeof value === "string" && value.isWellFormed()];
+const FLAG = ["true or false", (value) => typeof value === "boolean"];
+const DURATION = ["a whole number of milliseconds", (value) => Number.isSafeInteger(value) && value >= 0];
+
+function isRecord(value) {
+  return Object.prototype.toString.call(value) === "[object Object]";
+}
+
+function check(field, value, [expected, isValid]) {
+  if (!isValid(value)) throw invalid(field, `must be ${expected}`);
+  return value;
+}
+
+/** Refuse unknown options: with a misspelt `keepResource`, the resource would be deleted. */
+function checkOptions(options = {}, rules) {
+  for (const [name, value] of Object.entries(check("options", options, ["an object", isRecord]))) {
+    if (!Object.hasOwn(rules, name)) throw invalid(name, `is not an option; use ${Object.keys(rules).join(", ")}`);
+    if (value !== undefined) check(name, value, rules[name]);
+  }
+  return options;
+}
+
+module.exports = { DURATION, FLAG, TEXT, check, checkOptions, isRecord };

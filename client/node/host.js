@@ -1,0 +1,84 @@
+// The id of a host, as leases and workers name it for a handler with `per_host`. It agrees with garbagetruck/hosts.py.
+//
+// A host's name may be given to a new machine with an empty disk, whose worker would find every file "already gone". So
+// the id is random, and is stored in the root folder that it stands for. The functions block.
+"use strict";
+
+const { randomBytes } = require("node:crypto");
+const fs = require("node:fs");
+const os = require("node:os");
+const path = require("node:path");
+const { TEXT, check } = require("./arguments");
+const { invalid } = require("./error");
+
+const HOST_FILE = ".garbagetruck-host";
+const HOST_FORM = /^[a-z0-9][a-z0-9-]{0,39}-[0-9a-f]{16}$/;
+const BOOT_ID = "/proc/sys/kernel/random/boot_id";
+const FILE_BYTES_MAX = 256;
+
+function withFile(file, flags, use) {
+  const descriptor = fs.openSync(file, flags);
+  try {
+    return use(descriptor);
+  } finally {
+    fs.closeSync(descriptor);
+  }
+}
+
+function hostId(root) {
+  const file = path.join(check("root", root, TEXT), HOST_FILE);
+  const bytes = Buffer.alloc(FILE_BYTES_MAX);
+  let found;
+  try {
+    found = bytes.toString("utf8", 0, withFile(file, "r", (each) => fs.readSync(each, bytes))).trim();
+  } catch (error) {
+    const remedy = "name the folder that the worker has as its root, and start that worker once";
+    if (error.code === "ENOENT") throw invalid("root", `${root} has no host id; ${remedy}`);
+    throw invalid("root", `${file} cannot be read (${error.code}); make it readable for this user`);
+  }
+  if (HOST_FORM.test(found)) return found;
+  const remedy = "put back the id that `garbagetruck handler list` shows for this host";
+  throw invalid("root", `${file} holds no host id; ${remedy}`);
+}
+
+function storeNewId(root) {
+  const name = os.hostname().split(".")[0].toLowerCase().match(/[a-z0-9]+/g)?.join("-").slice(0, 40) ?? "host";
+  const drawn = `${name}-${randomBytes(8).toString("hex")}`;
+  const whole = path.join(root, `${HOST_FILE}-${drawn}`);
+  withFile(whole, "wx", (file) => {
+    fs.writeFileSync(file, `${drawn}\n`);
+    fs.fchmodSync(file, 0o644); // applications of other users read it
+    fs.fsyncSync(file);
+  });
+  try {
+    fs.linkSync(whole, path.join(root, HOST_FILE));
+  } catch (error) {
+    if (error.code !== "EEXIST") throw error; // otherwise another worker was faster
+  } finally {
+    fs.unlinkSync(whole);
+  }
+  if (process.platform !== "win32") withFile(root, "r", fs.fsyncSync);
+}
+
+/** Read the id of a root, and draw one first if it has none. For workers. */
+function ensureHostId(root) {
+  try {
+    if (!fs.lstatSync(path.join(root, HOST_FILE), { throwIfNoEntry: false })) storeNewId(root);
+  } catch (error) {
+    const remedy = "create the folder, and let this user write to it";
+    throw invalid("root", `no host id can be stored in ${root} (${error.code}); ${remedy}`);
+  }
+  return hostId(root);
+}
+
+/** Text that tells a root from a copy with the same id, on this machine or another. */
+function machineOf(root) {
+  const { dev, ino } = fs.statSync(root, { bigint: true });
+  try {
+    return `${fs.readFileSync(BOOT_ID, "ascii").trim()}:${dev}:${ino}`;
+  } catch {
+    return `${os.hostname().slice(0, 64)}:${dev}:${ino}`;
+  }
+}
+
+module.exports = { ensureHostId, hostId, machineOf };

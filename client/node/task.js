@@ -1,0 +1,148 @@
+// A worker's task as the program sees it, and the answer that follows from the program's function.
+//
+// - No function starts after its task's deadline, and its signal is aborted then.
+// - A function that ends after the deadline may have stopped early, so returning is then no proof of a deletion.
+// - Whatever a function returns or throws becomes an answer that the API accepts.
+"use strict";
+
+const { ChildProcess } = require("node:child_process");
+const { isGeneratorObject } = require("node:util").types;
+const { DURATION, FLAG, checkOptions } = require("./arguments");
+const { CLOCK_CHECK_MS_MAX, remainingMs } = require("./deadline");
+
+const TEXT_CHARACTERS_MAX = 512; // of an identity, and of a reason; a longer reason is cut
+const UNPRINTABLE = /(?! )[\p{C}\p{Z}]/gu;
+const NOT_OBSERVED = "not-observed";
+const AGAIN = { againInMs: DURATION };
+const FAILURE = { ...AGAIN, retry: FLAG, ofTarget: FLAG, untouched: FLAG };
+
+function printable(text) {
+  return text.slice(0, TEXT_CHARACTERS_MAX).replace(UNPRINTABLE, " ");
+}
+
+/** Build a `TaskAnswer` without its id. */
+function answer(outcome, reason = "", { againInMs, ...fields } = {}) {
+  return { ...fields, outcome: `TASK_OUTCOME_${outcome}`, reason: printable(String(reason)), retryAfterMs: againInMs };
+}
+
+/** The methods after `mayProceed` only record, so that it does not matter whether their result is returned. */
+class Task {
+  #deadline;
+  #record;
+
+  constructor(sent, deadline, signal, record) {
+    const { path, namespace, resource, generation, fencingToken, idempotencyKey, attempt, clusterId } = sent;
+    const identity = sent.kind === "TASK_KIND_OBSERVE" || sent.identity === NOT_OBSERVED ? null : sent.identity;
+    Object.assign(this, { path, namespace, resource, generation, identity, fencingToken, idempotencyKey });
+    Object.assign(this, { attempt, clusterId, signal });
+    [this.#deadline, this.#record] = [deadline, record];
+  }
+
+  get remainingMs() {
+    return Math.floor(remainingMs(this.#deadline));
+  }
+
+  mayProceed() {
+    return this.remainingMs > 0;
+  }
+
+  alreadyGone() {
+    this.#record(answer("ALREADY_GONE"));
+  }
+
+  accepted(because, options) {
+    this.#record(answer("ACCEPTED", because, checkOptions(options, AGAIN)));
+  }
+
+  goesOn() {
+    this.#record(answer("GOES_ON"));
+  }
+
+  notYet(because, options) {
+    this.#record(answer("NOT_YET", because, checkOptions(options, AGAIN)));
+  }
+
+  keep(because) {
+    this.#record(answer("KEEP", because));
+  }
+
+  failed(why, options) {
+    const { retry = true, ...others } = checkOptions(options, FAILURE);
+    this.#record(answer(retry ? "FAILED" : "FAILED_PERMANENTLY", why, others));
+  }
+}
+
+/** As `spawn` and `spawnSync` return it. */
+function isFailedProcess(result) {
+  if (result instanceof ChildProcess) return result.exitCode !== 0;
+  return result?.pid !== undefined && result.signal !== undefined && result.status !== 0;
+}
+
+function cleaned(result, recorded, task) {
+  if (recorded) return recorded;
+  if (!task.mayProceed()) throw new Error("the function ended after its deadline");
+  if (result instanceof Error) throw result;
+  if (result?.ok === false) throw new Error(`the function returned a failed response (status ${result.status})`);
+  if (isFailedProcess(result)) throw new Error("the function returned a process that has failed, or has not ended");
+  return answer([0, 0n, false].includes(result) ? "ALREADY_GONE" : "DONE");
+}
+
+function observed(result, recorded) {
+  if (recorded?.outcome === "TASK_OUTCOME_ALREADY_GONE") return answer("OBSERVED");
+  if (["TASK_OUTCOME_ACCEPTED", "TASK_OUTCOME_GOES_ON"].includes(recorded?.outcome)) {
+    throw new TypeError("observe deletes nothing, so it cannot answer accepted or goesOn; return an identity");
+  }
+  if (recorded) return recorded;
+  const identity = typeof result === "bigint" || Number.isSafeInteger(result) ? String(result) : (result ?? "");
+  if (typeof identity !== "string" || identity !== printable(identity)) {
+    const wanted = `printable text of at most ${TEXT_CHARACTERS_MAX} characters`;
+    throw new TypeError(`observe returned no ${wanted}; return the target's id or a hash, or null`);
+  }
+  return answer("OBSERVED", "", { identity });
+}
+
+/** Anything can be thrown, and a failed connection has a code but no message. */
+function describe(thrown) {
+  try {
+    return thrown?.code && !thrown.message ? `${thrown}: ${thrown.code}` : String(thrown);
+  } catch {
+    return "the function threw something that is no error";
+  }
+}
+
+async function answerOf(call, read, sent, deadline, signal) {
+  let recorded;
+  const task = new Task(sent, deadline, signal, (each) => (recorded = each));
+  if (!task.mayProceed()) return answer("NOT_STARTED");
+  try {
+    let result = await call(task);
+    if (Array.isArray(result)) result = await Promise.all(result); // as from `files.map(async …)`
+    if (isGeneratorObject(result)) {
+      throw new TypeError("the function returned a generator, whose body has not run; use return in place of yield");
+    }
+    return read(result, recorded, task);
+  } catch (error) {
+    const text = printable(`the function failed for ${JSON.stringify(sent.path)}: ${describe(error)}`);
+    process.emitWarning(text, { type: "GarbageTruckWarning", detail: error?.stack });
+    return answer("FAILED", describe(error));
+  }
+}
+
+/**
+ * Call a function for a task. `ended` gives its answer whenever it ends, and never rejects. `inTime` gives the same, or
+ * nothing at the deadline.
+ */
+function run(call, sent, deadline) {
+  const abort = new AbortController();
+  let timer;
+  const overdue = new Promise(function watch(resolve) {
+    const leftMs = remainingMs(deadline);
+    if (leftMs) return void (timer = setTimeout(watch, Math.min(leftMs, CLOCK_CHECK_MS_MAX), resolve));
+    abort.abort(new DOMException("the function was aborted at its deadline", "TimeoutError"));
+    setImmediate(resolve); // a function that heeds the signal at once is still in time
+  });
+  const ended = answerOf(call, sent.kind === "TASK_KIND_OBSERVE" ? observed : cleaned, sent, deadline, abort.signal);
+  return { ended, inTime: Promise.race([ended, overdue]).finally(() => clearTimeout(timer)) };
+}
+
+module.exports = { NOT_OBSERVED, answer, run };
