@@ -1,7 +1,7 @@
-"""The process between `lease exec` and its command, which keeps the command from outliving its lease.
+"""The process between `lease exec` or `worker` and a command, which keeps the command from outliving its deadline.
 
-Duty: start the command and pass signals on. End all that it has started on order, or when the lease's deadline passes
-without a new one. Kill it as soon as the socket to `lease exec` closes.
+Duty: start the command and pass signals on. End all that it has started on order, or when the deadline passes
+without a new one. Kill it as soon as the socket to the parent closes.
 Invariant: unless it is dismissed or that socket closes, this process exits only after the last process of the command.
 It must not know anything but the standard library: it runs as a script in a bare interpreter, which starts quickly.
 
@@ -46,7 +46,7 @@ IS_FROZEN = bool(getattr(sys, "frozen", False))
 
 
 class Order(IntEnum):
-    """What `lease exec` sends."""
+    """What the parent sends."""
 
     SIGNAL = auto()
     """Pass this signal on."""
@@ -72,7 +72,7 @@ class Report(IntEnum):
     DUE = auto()
     """The deadline has passed. A new one counts if it comes within the guardian's patience."""
     OVERDUE = auto()
-    """None came, so all processes are ended."""
+    """None came, so all processes are ended, or none was started."""
     KILLED = auto()
     """SIGTERM was not enough."""
 
@@ -101,6 +101,9 @@ def main(line: int, deadline_ms: int, patience_ms: int, kill_after_ms: int, argv
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD])
     if early := signal.sigpending().intersection(PASSED_ON):  # Ctrl-C, before there was a command to get it
         sys.exit(SIGNAL_BASE + min(early))
+    if not patience_ms and now_ms() >= deadline_ms:  # the parent was paused, or this process was slow to start
+        _report(line, Report.OVERDUE)
+        return
     try:
         command = subprocess.Popen(  # noqa: S603  # running the user's command is the purpose
             argv,
@@ -256,7 +259,7 @@ def _prctl(option: int, value: int) -> None:
 
 
 def _report(line: int, report: Report, number: int = 0) -> None:
-    with suppress(ConnectionError):  # the next read finds that `lease exec` is gone
+    with suppress(ConnectionError):  # the next read finds that the parent is gone
         os.write(line, MESSAGE.pack(report, number))
 
 

@@ -13,10 +13,8 @@ behind. Its parent is a `guardian`, which also ends its processes when this proc
 import asyncio
 import os
 import signal
-import socket
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -25,6 +23,7 @@ from typing import Any
 from garbagetruck.cli import guardian
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.flags import CREDENTIALS, ENV_PREFIX, TOKEN_VARIABLE, Invocation
+from garbagetruck.cli.guarded import Command, started, without_credentials
 from garbagetruck.cli.guardian import NOT_EXECUTABLE, NOT_FOUND, PASSED_ON, SIGNAL_BASE, Order, Report
 from garbagetruck.cli.lease_holding import Holding
 from garbagetruck.cli.render import note
@@ -36,53 +35,6 @@ FROM_THE_TERMINAL = (signal.SIGINT, signal.SIGQUIT)
 """A terminal sends these to its whole foreground process group."""
 PATIENCE_MS = 1_000
 """With `resume`: how long the guardian waits for this process to answer while the lease is in doubt."""
-
-
-class Command:
-    """A command that runs under its guardian, and the socket to that."""
-
-    def __init__(self, process: asyncio.subprocess.Process, line: socket.socket) -> None:
-        self.guardian = process
-        self._line = line
-
-    def order(self, order: Order, number: int = 0) -> None:
-        with suppress(OSError):  # it has ended
-            self._line.send(guardian.MESSAGE.pack(order, number))
-
-    async def next_report(self) -> tuple[Report, int] | None:
-        """None: the guardian has exited."""
-        with suppress(ConnectionError):
-            if message := await asyncio.get_running_loop().sock_recv(self._line, guardian.MESSAGE.size):
-                report, number = guardian.MESSAGE.unpack(message)
-                return Report(report), number
-        return None
-
-
-@asynccontextmanager
-async def _started(
-    command_line: Callable[[int], Sequence[str]], environment: Mapping[str, str], *, in_foreground: bool
-) -> AsyncIterator[Command]:
-    """Start a guardian, whose command line names its socket. Leaving kills all that it still supervises."""
-    ours, theirs = socket.socketpair()
-    with ours, theirs:
-        ours.setblocking(False)
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, PASSED_ON)  # the guardian inherits it
-        try:
-            process = await asyncio.create_subprocess_exec(
-                *command_line(theirs.fileno()),
-                env=environment,
-                pass_fds=[theirs.fileno()],
-                process_group=None if in_foreground else 0,
-            )
-        finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-        theirs.close()
-        command = Command(process, ours)
-        try:
-            yield command
-        finally:
-            command.order(Order.ABORT)
-            await process.wait()
 
 
 @dataclass
@@ -145,9 +97,9 @@ class LeasedCommand:
     def _environment(self, lease: Lease) -> dict[str, str]:
         """The variables of guardian and command. Programs log theirs, so they get credentials only on request."""
         files = {f"{ENV_PREFIX}_{name.upper()}": getattr(self.invocation, name) for name in CREDENTIALS}
-        variables = {name: value for name, value in os.environ.items() if name not in files}
-        if self.invocation.token_file or not self.pass_credentials:
-            variables.pop(TOKEN_VARIABLE, None)
+        variables = without_credentials()
+        if self.pass_credentials and not self.invocation.token_file and TOKEN_VARIABLE in os.environ:
+            variables[TOKEN_VARIABLE] = os.environ[TOKEN_VARIABLE]
         for name, file in files.items():
             if file and (self.pass_credentials or name.endswith("AUTHORITY")):
                 variables[name] = str(Path(file).absolute())
@@ -164,7 +116,7 @@ class LeasedCommand:
             return SIGNAL_BASE + self._first_signal.result()
         times = (_deadline_ms(holding.lease), PATIENCE_MS if self.resume else 0, round(self.kill_after_s * 1_000))
         try:
-            async with _started(
+            async with started(
                 lambda line: guardian.command_line(line, *times, self.argv),
                 self._environment(holding.lease),
                 in_foreground=self._in_foreground,
