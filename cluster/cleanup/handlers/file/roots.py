@@ -4,13 +4,13 @@ A folder is refused as a root if:
 
 - its disk is not mounted, or it has lost its marker: every file would seem already gone;
 - its file system caches missing names: a new file could seem already gone;
-- it accepts two spellings of one name: a file would have two targets, and could be deleted while in use.
+- it accepts two spellings of one name: a file would have two targets, and could be deleted while in use;
+- a worker cleans it, or a folder above or below it: likewise.
 
 Must not know: targets, claims.
 """
 
 import contextlib
-import hashlib
 import os
 import re
 import secrets
@@ -21,16 +21,22 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from garbagetruck.cluster.cleanup.handlers import RESERVED_PREFIX
+from garbagetruck.cluster.cleanup.handlers.file.neighbours import (
+    MARKER_PREFIX,
+    conflict,
+    digest_of,
+    hosts_above,
+    marks_below,
+)
 from garbagetruck.cluster.cleanup.handlers.file.places import Root
 from garbagetruck.cluster.cleanup.handlers.file.walk import RootIdentity, closing, identify_root, look
+from garbagetruck.hosts import HOST_FILE
 
 FSTAB = "/etc/fstab"
 MOUNTS = "/proc/self/mountinfo"
 """Needed because `os.path.ismount` does not detect a bind mount within one disk."""
 _ESCAPED = re.compile(r"\\([0-7]{3})")
 _PROBE_PREFIX = f"{RESERVED_PREFIX}probe-"
-MARKER_PREFIX = f"{RESERVED_PREFIX}fence-root-"
-"""Begins like the name of the lock, so that a script which spares the lock spares the marker, too."""
 SEEN_FOLDER = "roots"
 """In a node's data folder: one empty file for each root in which the node has seen the marker."""
 _SAFE_LOOKUPS = frozenset({"lookupcache=pos", "lookupcache=positive", "lookupcache=none"})
@@ -54,7 +60,9 @@ class Markers:
 
     def problem(self, real: str, folder: int) -> str | None:
         """Why the open `folder` cannot be taken for the root at the path `real`. Changes nothing. Raises `OSError`."""
-        digest = _digest(real)
+        if mark := next(hosts_above(real), None):
+            return conflict(real, mark)
+        digest = digest_of(real)
         if look(folder, f"{MARKER_PREFIX}{digest}".encode()) is not None:
             return None
         command = shlex.join(["touch", f"{real}/{MARKER_PREFIX}{digest}"])
@@ -63,11 +71,13 @@ class Markers:
             return f"the root is another folder now: {real} has lost its marker; was it unmounted or replaced? {remedy}"
         if self._joined and _is_empty(real):
             return f"the root {real} is empty, and no other node has left its marker there. {remedy}"
-        return None
+        # Only a new root is searched. A worker that comes later finds the marker above its own root.
+        below = (each for each in marks_below(real, mount_points()) if each.name == HOST_FILE)
+        return next((conflict(real, each) for each in below), None)
 
     def keep(self, real: str, folder: int) -> None:
         """Mark the open `folder` as the root, and record that. If the disk is full, the next call tries again."""
-        digest = _digest(real)
+        digest = digest_of(real)
         self._seen.add(digest)
         with contextlib.suppress(OSError):
             # By descriptor: if the disk was unmounted just now, its path leads to the folder that must not be marked.
@@ -77,10 +87,6 @@ class Markers:
                 self._folder.mkdir(exist_ok=True)
                 _create(self._folder / digest)
                 self._stored.add(digest)
-
-
-def _digest(real: str) -> str:
-    return hashlib.blake2b(os.fsencode(real), digest_size=6).hexdigest()
 
 
 def _is_empty(folder: str) -> bool:
@@ -164,6 +170,11 @@ def _lookup_problem(real: str, device: int) -> str | None:
         f"the root {real} is on NFS that caches missing names, so a new file could pass for already gone; "
         f"mount {point} with the option lookupcache=positive"
     )
+
+
+def mount_points() -> frozenset[str]:
+    """Where something is mounted, as this process sees it."""
+    return frozenset(_mount_points(MOUNTS, 4))
 
 
 def mount_within(directory: str) -> str | None:
