@@ -114,8 +114,9 @@ def who(invocation: Invocation) -> None:
         lines["role"] = f"{grant.role} ({', '.join(grant.verbs) or 'status only'})"
         lines["namespaces"] = ", ".join(grant.namespaces)
         lines["resources"] = ", ".join(grant.resources) or "*"
-        if "lease" in grant.verbs:
+        if {"lease", "work"}.intersection(grant.verbs):
             lines["cleanups"] = ", ".join(grant.cleanups) or "none"
+        if "lease" in grant.verbs:
             lines["holders"] = ", ".join(grant.holders)
         lines["expires"] = local_time(expires_at) or "never"
     say("\n".join(printable(f"{name:<12}{value}") for name, value in lines.items()))

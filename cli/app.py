@@ -29,6 +29,8 @@ COMMANDS = {
     "session": "lease:session_app",
     "resource": "resource:app",
     "cleanup": "cleanup:app",
+    "handler": "handler:app",
+    "worker": "worker:app",
     "namespace": "namespace:app",
     "access": "access:app",
     "member": "member:app",

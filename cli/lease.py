@@ -32,6 +32,7 @@ from garbagetruck.cli.flags import (
     positive_duration_ms,
     read_labels,
 )
+from garbagetruck.cli.hosting import Hosting, Root
 from garbagetruck.cli.lease_exec import LeasedCommand
 from garbagetruck.cli.render import Column, fail, note, print_done, print_one, print_rows
 from garbagetruck.client import Lease, Listing, SessionRecord, Truck, leases
@@ -97,6 +98,7 @@ Unkeep = Annotated[
         "garbagetruck lease acquire reports/7 --ttl 1h --label team=billing --grace 10m -o json",
         "garbagetruck lease acquire uploads/42 --ttl 30s --holder scanner --existing",
         "garbagetruck lease acquire invoices/1 --ttl 1s --cleanup file:path=invoices/1.pdf --unkeep",
+        "garbagetruck lease acquire jobs/7 --ttl 5m --root /var/scratch --cleanup scratch:path=jobs/7",
     ],
 )
 def acquire(  # noqa: PLR0917  # typer reads flags from parameters
@@ -109,12 +111,13 @@ def acquire(  # noqa: PLR0917  # typer reads flags from parameters
     grace: Grace = None,
     existing: Existing = False,
     unkeep: Unkeep = False,
+    root: Root = "",
 ) -> None:
     """Acquire a lease. It ends after its TTL unless it is renewed.
 
     A lease is not a lock: others can lease the same resource at the same time.
     """
-    wanted = _acquire_arguments(ttl, holder, cleanup, label, grace, existing=existing, unkeep=unkeep)
+    wanted = _acquire_arguments(ttl, holder, cleanup, label, grace, existing=existing, unkeep=unkeep, root=root)
 
     async def work(truck: Truck) -> shapes.Fields:
         return shapes.acquired(await _acquire(truck, resource, request_id=invocation.request_id, **wanted))
@@ -123,7 +126,9 @@ def acquire(  # noqa: PLR0917  # typer reads flags from parameters
     print_one(invocation.output, fields, (*COLUMNS, Column("KEPT")) if fields["kept"] else COLUMNS, "id")
 
 
-async def _acquire(truck: Truck, resource: str, **wanted: Any) -> Lease:
+async def _acquire(truck: Truck, resource: str, *, hosting: Hosting, **wanted: Any) -> Lease:
+    if hosting.host:
+        wanted["cleanup"] = (await hosting.asked(truck)).completed(wanted["cleanup"])
     lease = await truck.acquire(resource, **wanted)
     if lease.similar_resource:
         note(f"Warning: {leases.similar_name_warning(lease)} and --existing")
@@ -143,8 +148,9 @@ def _acquire_arguments(
     *,
     existing: bool,
     unkeep: bool,
+    root: str,
 ) -> Mapping[str, Any]:
-    """What the flags of `acquire` and `exec` say, as keywords of the client's `acquire`."""
+    """What the flags of `acquire` and `exec` say, as keywords of `_acquire`."""
     if unkeep and not cleanup:
         raise typer.BadParameter("needs --cleanup, which names what is no longer kept", param_hint="--unkeep")
     return {
@@ -155,6 +161,7 @@ def _acquire_arguments(
         "grace": None if grace_ms is None else grace_ms / 1_000,
         "existing": existing,
         "unkeep": unkeep,
+        "hosting": Hosting.of(root if cleanup else ""),
     }
 
 
@@ -370,6 +377,7 @@ def exec_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     grace: Grace = None,
     existing: Existing = False,
     unkeep: Unkeep = False,
+    root: Root = "",
     keep_resource: Annotated[
         bool, typer.Option("--keep-resource", help="When COMMAND succeeds, keep the resource: it is never cleaned.")
     ] = False,
@@ -396,7 +404,7 @@ def exec_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     lease was lost. After a loss, or when COMMAND exits after a signal, all that it has started gets SIGTERM, and
     SIGKILL after --kill-after. The lease is held until they are gone. If this process is killed, they are, too.
     """
-    wanted = _acquire_arguments(ttl, holder, cleanup, label, grace, existing=existing, unkeep=unkeep)
+    wanted = _acquire_arguments(ttl, holder, cleanup, label, grace, existing=existing, unkeep=unkeep, root=root)
 
     async def work(truck: Truck) -> int:
         leased = LeasedCommand(truck, invocation, argv, keep_resource, kill_after / 1_000, pass_credentials, resume)

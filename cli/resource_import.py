@@ -46,6 +46,7 @@ from garbagetruck.cli.flags import (
     command,
     duration,
 )
+from garbagetruck.cli.hosting import Hosting, Root
 from garbagetruck.cli.render import (
     Column,
     Fields,
@@ -400,9 +401,13 @@ def import_(  # noqa: PLR0917  # typer reads flags from parameters
     grace: Annotated[int | None, duration(help="Time between the last lease and the cleanup.")] = None,
     from_line: Annotated[int, typer.Option(metavar="N", min=1, help="Begin with this line, the first is 1.")] = 1,
     skip_bad: Annotated[bool, typer.Option("--skip-bad", help="Import the good lines though others are bad.")] = False,
+    root: Root = "",
 ) -> None:
     """Register what exists already, each with a trial lease. May be repeated."""
     report = ImportReport(describe=lambda error: with_commands(str(error), error, invocation))
+    hosting = Hosting.of(root)
+    if root:
+        hosting = call(as_sign_of_life(invocation), hosting.asked)
     with ExitStack() as stack:
         try:
             lines = stack.enter_context(opened(file))
@@ -410,7 +415,7 @@ def import_(  # noqa: PLR0917  # typer reads flags from parameters
             raise typer.BadParameter(f"{file}: {error.strerror or error}", param_hint="FILE") from error
         except (ValueError, RecursionError) as error:
             fail(f"{file}: {error}; nothing was sent. Write JSON in UTF-8, best one object a line: {EXAMPLE}")
-        prefix = _check(read_lines(lines, ttl, grace), from_line, report)
+        prefix = _check(_hosted(read_lines(lines, ttl, grace), hosting), from_line, report)
         if not report.lines:
             note("Warning: the input names no resource")
         if report.bad and not skip_bad:
@@ -418,11 +423,22 @@ def import_(  # noqa: PLR0917  # typer reads flags from parameters
             _print_report(invocation, report)
             note("Nothing was sent: correct these lines, or add --skip-bad.")
             raise typer.Exit(Exit.REFUSED)
-        _import(invocation, read_lines(lines, ttl, grace), from_line, prefix, holder, report)
+        _import(invocation, _hosted(read_lines(lines, ttl, grace), hosting), from_line, prefix, holder, report)
     _print_report(invocation, report)
     if any(each["reason"] == "PERMISSION_DENIED" for each in report.refusals):
         raise typer.Exit(Exit.PERMISSION)
     raise typer.Exit(Exit.REFUSED if report.refused or report.bad else Exit.DONE)
+
+
+def _hosted(lines: Iterator[ImportLine | BadLine], hosting: Hosting) -> Iterator[ImportLine | BadLine]:
+    for each in lines:
+        if isinstance(each, BadLine) or not hosting.host:
+            yield each
+            continue
+        try:
+            yield each._replace(cleanups=tuple(hosting.completed(each.cleanups)))
+        except typer.BadParameter as error:
+            yield BadLine(each.line, error.message)
 
 
 def _check(lines: Iterator[ImportLine | BadLine], from_line: int, report: ImportReport) -> str:

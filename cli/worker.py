@@ -1,0 +1,204 @@
+"""`garbagetruck worker`: runs a handler's cleanups here, by a command or by removing files below a root.
+
+A root's host id is checked before each cleanup (by the client), after it, and every second. The worker ends when the id
+is gone, so that its supervisor starts it on whatever folder is there now. The cleanups of the old id wait.
+"""
+
+import asyncio
+import logging
+import os
+import signal
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+from typing_extensions import override
+
+from garbagetruck.cli.calling import call
+from garbagetruck.cli.exits import Exit
+from garbagetruck.cli.flags import Invocation, Output, command
+from garbagetruck.cli.render import fail, note, print_line, printable
+from garbagetruck.cli.worker_command import CommandCleaner, find_program
+from garbagetruck.client import Task, Truck
+from garbagetruck.client.worker import CONCURRENCY_DEFAULT, CONCURRENCY_MAX
+from garbagetruck.hosts import HostError
+from garbagetruck.v1 import worker_pb2
+
+if TYPE_CHECKING:
+    from garbagetruck.cluster.cleanup.handlers.file.host import HostRoot
+
+app = typer.Typer()
+
+ROOT_CHECK_S = 1.0
+OUTCOMES = {
+    worker_pb2.TASK_OUTCOME_ALREADY_GONE: "already_gone",
+    worker_pb2.TASK_OUTCOME_GOES_ON: "goes_on",
+    worker_pb2.TASK_OUTCOME_ACCEPTED: "accepted",
+    worker_pb2.TASK_OUTCOME_NOT_YET: "not_yet",
+    worker_pb2.TASK_OUTCOME_KEEP: "kept",
+}
+"""As `cleanup list` calls them. Every other answer is a failure."""
+OUTCOME_WIDTH = 12
+
+
+@command(
+    app,
+    "worker",
+    examples=[
+        "garbagetruck worker previews -- ./teardown",
+        "garbagetruck worker releases -- sh -c 'helm uninstall --ignore-not-found --wait \"$CLEANUP_PATH\"'",
+        "garbagetruck worker scratch --root /var/scratch",
+    ],
+)
+def worker(  # typer reads flags from parameters
+    invocation: Invocation,
+    context: typer.Context,
+    name: Annotated[str, typer.Argument(metavar="NAME", help="A handler of the kind worker.")],
+    argv: Annotated[
+        list[str] | None, typer.Argument(metavar="[COMMAND]", help="What deletes, with its arguments, behind --.")
+    ] = None,
+    root: Annotated[
+        str | None, typer.Option(metavar="DIR", help="For a handler with per_host: this host's folder.")
+    ] = None,
+    concurrency: Annotated[
+        int, typer.Option(min=1, max=CONCURRENCY_MAX, metavar="N", help="How many cleanups run at once.")
+    ] = CONCURRENCY_DEFAULT,
+) -> None:
+    """Run a handler's cleanups on this machine.
+
+    COMMAND runs once for each cleanup, without a shell, and finds what to delete in CLEANUP_PATH. Its exit code is the
+    answer: 0 deleted, 196 already gone, 197 accepted, 198 not yet, 199 keep. Any other is a failure, and is retried.
+    All its processes are killed at the deadline. With --root it runs in that folder.
+
+    With --root and no COMMAND, the worker removes files and folders below that root, as the handler `file` does.
+
+    SIGTERM and Ctrl-C let the running cleanups end; a second signal kills them.
+    """
+    if not argv and (root is None or "--" in context.meta["typed"][1]):
+        raise typer.BadParameter("name a COMMAND behind --; or give only --root, to remove files below that folder")
+    if root == "":
+        raise typer.BadParameter("is empty; name a folder", param_hint="--root")
+    if getattr(context.get_parameter_source("namespace"), "name", "") == "COMMANDLINE":
+        remedy = "a worker serves every namespace that its grant covers; limit the grant, and leave this flag out"
+        raise typer.BadParameter(remedy, param_hint="--namespace")
+    argv = [find_program(argv[0]), *argv[1:]] if argv else []
+    logger, notes = logging.getLogger("garbagetruck.client.worker"), _Notes()
+    logger.addHandler(notes)
+    try:
+        running = _Running(name, argv, None if root is None else _opened(root, name), concurrency, invocation.output)
+        raise typer.Exit(call(invocation, running.until_signal))
+    except HostError as error:
+        fail(f"--root: {error}")
+    finally:
+        logger.removeHandler(notes)
+
+
+def _opened(folder: str, handler: str) -> "HostRoot":
+    from garbagetruck.cluster.cleanup.handlers.file.host import HostRoot
+
+    root = HostRoot(os.path.realpath(folder), handler)
+    root.open()
+    return root
+
+
+class _Notes(logging.Handler):
+    @override
+    def emit(self, record: logging.LogRecord) -> None:
+        note(printable(record.getMessage()))
+
+
+@dataclass(frozen=True, slots=True)
+class _Running:
+    """A worker from its start to its end. For the main thread, where signals arrive."""
+
+    name: str
+    argv: Sequence[str]
+    root: "HostRoot | None"
+    concurrency: int
+    output: Output
+
+    async def until_signal(self, truck: Truck) -> Exit:
+        loop, received = asyncio.get_running_loop(), list[int]()
+        working = asyncio.create_task(self._work(truck))
+
+        def leave(number: int) -> None:
+            note("killing the running cleanups" if received else "leaving once the running cleanups have ended")
+            received.append(number)
+            working.cancel()
+
+        for number in (signal.SIGTERM, signal.SIGINT):
+            loop.add_signal_handler(number, leave, number)
+        watching = asyncio.create_task(self._watch_root(working))
+        await asyncio.wait([working])
+        watching.cancel()
+        for ended in await asyncio.gather(watching, working, return_exceptions=True):
+            if isinstance(ended, Exception):
+                raise ended
+        return Exit.INTERRUPTED if signal.SIGINT in received else Exit.DONE
+
+    async def _watch_root(self, working: asyncio.Task[None]) -> None:
+        try:
+            while self.root is not None:
+                await asyncio.sleep(ROOT_CHECK_S)
+                await asyncio.to_thread(self.root.verify)
+        except HostError:
+            if not working.cancelling():
+                working.cancel()
+            raise
+
+    async def _work(self, truck: Truck) -> None:
+        root = self.root and self.root.real
+        work = partial(truck.work, self.name, concurrency=self.concurrency, root=root, on_ready=self._on_ready)
+        if self.argv or self.root is None:
+            await work(partial(self._clean, CommandCleaner(self.name, self.argv, root).clean))
+            return
+        from garbagetruck.cli.worker_files import file_cleaner
+
+        async with file_cleaner(self.root, self.name) as files:
+            await work(partial(self._clean, files.clean), observe=partial(self._observe, files.observe), fences=True)
+
+    def _on_ready(self) -> None:
+        if self.root is not None:
+            self.root.claim()
+        where = "" if self.root is None else f" in {self.root.real}, as host {self.root.host}"
+        note(printable(f"ready: the cluster has accepted this worker for {self.name}{where}"))
+
+    async def _observe(self, observe: Callable[[Task], Awaitable[str | None]], task: Task) -> str | None:
+        identity = await observe(task)
+        if task.answer is not None:
+            self._print(task)
+        return identity
+
+    async def _clean(self, clean: Callable[[Task], Awaitable[None]], task: Task) -> None:
+        try:
+            if self.root is not None and (problem := self.root.refusal(task.path)):
+                task.failed(problem, retry=False, of_target=True, untouched=True)
+                return
+            await clean(task)
+            if self.root is not None:  # in a folder that took its place meanwhile, everything is "already gone"
+                await asyncio.to_thread(self.root.verify)
+        except HostError as error:
+            task.failed(str(error))
+        except BaseException as error:
+            task.failed(str(error) or "it was stopped before its end")
+            raise
+        finally:
+            self._print(task)
+
+    def _print(self, task: Task) -> None:
+        outcome = "deleted" if task.answer is None else OUTCOMES.get(task.answer.outcome, "failed")
+        reason = "" if task.answer is None else task.answer.reason
+        fields = {
+            "outcome": outcome,
+            "path": task.path,
+            "namespace": task.namespace,
+            "resource": task.resource,
+            "attempt": task.attempt or None,
+            "reason": reason or None,
+        }
+        line = f"{outcome:<{OUTCOME_WIDTH}}  {task.path}  ({task.namespace}: {task.resource})  {reason}".rstrip()
+        with suppress(typer.Exit):  # cleanups go on when nobody reads this
+            print_line(self.output, fields, line, "resource")

@@ -1,0 +1,81 @@
+"""Runs the nodes' `file` handler on a worker's root, with all its fences."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import structlog
+
+from garbagetruck.client import Task
+from garbagetruck.cluster.cleanup.handler import (
+    CleanupCall,
+    CleanupResult,
+    InvalidParametersError,
+    ObservationError,
+    Verdict,
+)
+from garbagetruck.cluster.cleanup.handlers.file import FileHandler, file_handlers
+from garbagetruck.cluster.cleanup.handlers.file.host import HostRoot
+from garbagetruck.hosts import HostError
+
+
+class FileCleaner:
+    """The two functions of a worker that removes files and folders."""
+
+    def __init__(self, handler: FileHandler) -> None:
+        self._handler = handler
+
+    async def observe(self, task: Task) -> str | None:
+        try:
+            return await self._handler.observe({"path": task.path})
+        except InvalidParametersError as error:
+            task.failed(str(error), retry=False, of_target=True)
+        except ObservationError as error:
+            task.failed(str(error), retry=error.retryable, of_target=error.of_target)
+        return None
+
+    async def clean(self, task: Task) -> None:
+        parameters, ended = {"path": task.path}, asyncio.Event()
+        call = CleanupCall(
+            cluster_id=task.cluster_id,
+            namespace=task.namespace,
+            resource=task.resource,
+            generation=task.generation,
+            parameters=parameters,
+            target=self._handler.canonical_target(parameters),
+            fencing_token=task.fencing_token,
+            idempotency_key=task.idempotency_key,
+            identity=task.identity or "",
+            attempt=task.attempt,
+            remaining_s=lambda: task.remaining,
+            still_leading=lambda: not ended.is_set(),
+        )
+        try:
+            _answer(task, await self._handler.clean(call))
+        finally:
+            ended.set()  # a cancellation does not stop the thread
+
+
+def _answer(task: Task, result: CleanupResult) -> None:
+    if result.verdict is Verdict.ALREADY_GONE:
+        task.already_gone()
+    elif result.verdict is Verdict.GOES_ON:
+        task.goes_on()
+    elif result.verdict is not Verdict.DONE:
+        task.failed(result.error, retry=result.retryable, of_target=result.of_target, untouched=result.untouched)
+
+
+@asynccontextmanager
+async def file_cleaner(root: HostRoot, name: str) -> AsyncIterator[FileCleaner]:
+    """Raises `HostError` if files cannot be removed safely in this root."""
+    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())  # the worker reports a changed root itself
+    handler = file_handlers(asyncio.to_thread, root)({"roots": [root.real], "directories": True}, name)
+    try:
+        try:
+            await handler.start()
+            await handler.probe()
+        except (OSError, ObservationError) as error:
+            raise HostError(str(error)) from error
+        yield FileCleaner(handler)
+    finally:
+        await handler.stop()

@@ -1,0 +1,178 @@
+"""The command of a worker, with real processes and tasks that the test makes."""
+
+import asyncio
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+
+import psutil
+import pytest
+from typer.testing import CliRunner
+
+from garbagetruck.cli import guardian
+from garbagetruck.cli.app import app
+from garbagetruck.cli.worker_command import CommandCleaner
+from garbagetruck.client import Task
+from garbagetruck.v1.worker_pb2 import TaskOutcome
+from tests.cluster_fixtures.local import has_exited
+from tests.support.waiting import eventually
+
+SHORT_S = 0.5
+ESCAPES = "setsid sleep 600 & echo $! > pid.tmp; mv pid.tmp pid"
+
+
+def task_of(path="a/b", seconds=60.0):
+    deadline_s = time.monotonic() + seconds
+    facts = {"generation": 7, "fencing_token": 99, "idempotency_key": "f" * 32, "attempt": 2}
+    return Task(path=path, namespace="n", resource="r", clock=lambda: deadline_s - time.monotonic(), **facts)
+
+
+async def answer_to(script, folder, task=None):
+    task = task or task_of()
+    await CommandCleaner("previews", ["/bin/sh", "-c", script], str(folder)).clean(task)
+    if task.answer is None:
+        return "DONE", ""
+    return TaskOutcome.Name(task.answer.outcome).removeprefix("TASK_OUTCOME_"), task.answer.reason
+
+
+async def escaped(folder):
+    await eventually((folder / "pid").exists)
+    return int((folder / "pid").read_text())
+
+
+async def out_of_time(script, folder):
+    """The answer of a command that has started before its time ran out. A busy machine gets more."""
+    for seconds in (SHORT_S, 5 * SHORT_S, 25 * SHORT_S):
+        answer = await answer_to(script, folder, task_of(seconds=seconds))
+        if (folder / "pid").exists():
+            break
+    assert has_exited(int((folder / "pid").read_text()))
+    return answer
+
+
+async def test_exit_codes_are_answers_and_stderr_is_the_reason(tmp_path):
+    wanted = {
+        "exit 0": ("DONE", ""),
+        "exit 196": ("ALREADY_GONE", ""),
+        "exit 197": ("ACCEPTED", "it says"),
+        "exit 198": ("NOT_YET", "it says"),
+        "exit 199": ("KEEP", "it says"),
+        "exit 1": ("FAILED", "the command exited with 1: it says"),
+        "exit 75": ("FAILED", "the command exited with 75: it says"),
+        "kill -9 $$": ("FAILED", "the command got signal 9: it says"),
+    }
+    answers = await asyncio.gather(*(answer_to(f"printf 'it\\nsays\\n' >&2; {each}", tmp_path) for each in wanted))
+    assert dict(zip(wanted, answers, strict=True)) == wanted
+    assert signal.pthread_sigmask(signal.SIG_BLOCK, []) == set()
+
+
+async def test_the_end_of_much_output_is_the_reason(tmp_path, capfd):
+    outcome, reason = await answer_to("echo out; seq 100000 >&2; printf '\\033end' >&2; exit 3", tmp_path)
+    assert (outcome, reason[-17:]) == ("FAILED", "99999 100000  end")
+    printed = capfd.readouterr()
+    assert (printed.out, printed.err[:8]) == ("", "out\n1\n2\n")
+
+
+async def test_a_path_stays_text_and_credentials_stay_with_the_worker(tmp_path, monkeypatch):
+    for name in ("TOKEN", "TOKEN_FILE", "TLS_KEY", "TLS_CERTIFICATE"):
+        monkeypatch.setenv(f"GARBAGETRUCK_{name}", "the-secret")
+    path = "$(touch a) `touch b`; touch c | ' \" > d * \\ é ${HOME} #"
+    script = "env -0 | grep -zE '^CLEANUP_|the-secre[t]' > variables"
+    assert await answer_to(script, tmp_path, task_of(path)) == ("DONE", "")
+    assert [each.name for each in tmp_path.iterdir()] == ["variables"]
+    variables = (tmp_path / "variables").read_text(encoding="utf-8").split("\0")[:-1]
+    facts = dict(each.removeprefix("CLEANUP_").split("=", 1) for each in variables)
+    assert 0 < int(facts.pop("REMAINING_MS")) <= 58_000
+    assert facts == {
+        "PATH": path,
+        "HANDLER": "previews",
+        "NAMESPACE": "n",
+        "RESOURCE": "r",
+        "GENERATION": "7",
+        "FENCING_TOKEN": "99",
+        "IDEMPOTENCY_KEY": "f" * 32,
+        "ATTEMPT": "2",
+        "ROOT": str(tmp_path),
+    }
+
+
+def test_i1_a_guardian_starts_nothing_after_its_deadline():
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        line = guardian.command_line(theirs.fileno(), guardian.now_ms(), 0, 0, ["true"])
+        subprocess.run(line, pass_fds=[theirs.fileno()], check=True)
+        assert ours.recv(1_000) == guardian.MESSAGE.pack(guardian.Report.OVERDUE, 0)
+
+
+async def test_i13_a_command_that_runs_out_of_time_fails_though_it_exits_with_0(tmp_path):
+    outcome, reason = await out_of_time(f"trap 'exit 0' TERM; {ESCAPES}; wait", tmp_path)
+    assert (outcome, "ran out of time" in reason) == ("FAILED", True)
+
+
+async def test_i1_what_outlives_an_exit_0_is_killed_and_the_attempt_fails(tmp_path):
+    outcome, reason = await out_of_time(f"trap '' TERM; {ESCAPES}", tmp_path)
+    assert (outcome, reason) == ("FAILED", "the command exited with 0, but left processes that had to be killed")
+
+
+async def test_i13_deleted_is_not_said_before_the_background_has_ended(tmp_path):
+    (tmp_path / "thing").touch()
+    script = "(while kill -0 $$ 2>/dev/null; do :; done; sleep 0.1; rm thing) & exit 0"
+    assert await answer_to(script, tmp_path) == ("DONE", "")
+    assert not (tmp_path / "thing").exists()
+
+
+async def test_a_failure_ends_the_background_at_once(tmp_path):
+    answer = await answer_to(f"{ESCAPES}; exit 1", tmp_path, task_of(seconds=500))
+    assert answer == ("FAILED", "the command exited with 1")
+    assert has_exited(await escaped(tmp_path))
+
+
+async def test_cancelling_kills_every_process(tmp_path):
+    running = asyncio.create_task(answer_to(f"{ESCAPES}; wait", tmp_path))
+    pid = await escaped(tmp_path)
+    running.cancel()
+    await asyncio.wait([running])
+    assert has_exited(pid)
+
+
+async def test_a_killed_guardian_is_a_failure_even_after_an_exit_0(tmp_path):
+    running = asyncio.create_task(answer_to("sleep 600 & echo $! > pid.tmp; echo $$ > sh; mv pid.tmp pid", tmp_path))
+    pid, shell = await escaped(tmp_path), int((tmp_path / "sh").read_text())
+    await eventually(lambda: not psutil.pid_exists(shell))
+    adopter = psutil.Process(pid).parent()
+    assert adopter.ppid() == os.getpid()
+    adopter.kill()
+    assert await running == ("FAILED", "the command's guardian process was killed")
+    await eventually(lambda: has_exited(pid))
+
+
+async def test_a_program_that_has_vanished_fails_untouched(tmp_path):
+    task = task_of()
+    await CommandCleaner("previews", [str(tmp_path / "gone")], None).clean(task)
+    assert task.answer.untouched
+    assert task.answer.reason.endswith("cannot be started: No such file or directory")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "reported"),
+    [
+        ([], "name a COMMAND behind --"),
+        (["--root", ".", "--"], "name a COMMAND behind --"),
+        (["--root", ""], "is empty"),
+        (["--", "./missing"], "'./missing' does not exist"),
+        (["--", "./plain"], "chmod +x"),
+        (["--", "plain"], "write ./plain"),
+        (["--", "echo $CLEANUP_PATH"], "no shell reads them"),
+        (["--concurrency", "0", "--", sys.executable], "--concurrency"),
+        (["-n", "staging", "--", sys.executable], "serves every namespace that its grant covers"),
+    ],
+)
+def test_wrong_usage_is_refused_at_the_start(arguments, reported, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "plain").touch()
+    ran = CliRunner().invoke(app, ["worker", "previews", *arguments])
+    assert (ran.exit_code, [each.name for each in tmp_path.iterdir()]) == (2, ["plain"])
+    assert reported in " ".join(ran.stderr.split())
