@@ -174,9 +174,6 @@ class _Running:
 
     async def _clean(self, clean: Callable[[Task], Awaitable[None]], task: Task) -> None:
         try:
-            if self.root is not None and (problem := self.root.refusal(task.path)):
-                task.failed(problem, retry=False, of_target=True, untouched=True)
-                return
             await clean(task)
             if self.root is not None:  # in a folder that took its place meanwhile, everything is "already gone"
                 await asyncio.to_thread(self.root.verify)

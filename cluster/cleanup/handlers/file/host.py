@@ -63,12 +63,6 @@ class HostRoot(Markers):
                 f"handler its own folder, or, if {served!r} has no resources here any more, remove {self._handler_file}"
             )
 
-    def refusal(self, path: str) -> str | None:
-        """Why a lease's path must not be cleaned. It does not block."""
-        if any(segment.startswith(RESERVED_PREFIX) for segment in path.split("/")):
-            return f"names that begin with {RESERVED_PREFIX} are the worker's own; discard this cleanup"
-        return None
-
     def verify(self) -> None:
         """Raise unless the folder at the root's path still has its host id."""
         try:
