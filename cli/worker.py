@@ -23,6 +23,7 @@ from garbagetruck.cli.flags import Invocation, Output, command
 from garbagetruck.cli.render import fail, note, print_line, printable
 from garbagetruck.cli.worker_command import CommandCleaner, find_program
 from garbagetruck.client import Task, Truck
+from garbagetruck.client.errors import InvalidArgument
 from garbagetruck.client.worker import CONCURRENCY_DEFAULT, CONCURRENCY_MAX
 from garbagetruck.hosts import HostError
 from garbagetruck.v1 import worker_pb2
@@ -42,6 +43,8 @@ OUTCOMES = {
 }
 """As `cleanup list` calls them. Every other answer is a failure."""
 OUTCOME_WIDTH = 12
+ARGUMENTS = {"handler": "NAME", "host": "--root"}
+"""By the field of a Poll."""
 
 
 @command(
@@ -135,6 +138,9 @@ class _Running:
         await asyncio.wait([working])
         watching.cancel()
         for ended in await asyncio.gather(watching, working, return_exceptions=True):
+            if isinstance(ended, InvalidArgument) and ended.violations and ended.violations[0].field in ARGUMENTS:
+                field, problem = ended.violations[0].field, ended.violations[0].description
+                fail(f"{ARGUMENTS[field]}: {problem.removeprefix(f'{field}: ')} [{ended.reason}]")
             if isinstance(ended, Exception):
                 raise ended
         return Exit.INTERRUPTED if signal.SIGINT in received else Exit.DONE

@@ -16,7 +16,7 @@ HANDLERS = """
 [handlers.brief]
 kind = "worker"
 attempt_timeout = "3s"
-attempts_max = 1
+attempts = 1
 
 [handlers.disks]
 kind = "worker"
