@@ -321,6 +321,7 @@ class Attempt:
         resource = self._resource
         cluster_id = self._context.ledger.cluster_id()
         step = 0 if resource.steps is None else resource.steps.done
+        overdue_ms = self._context.ledger.clock_ms() - resource.orphaned_ms - resource.grace_ms
         return CleanupCall(
             cluster_id=cluster_id,
             namespace=resource.namespace,
@@ -334,6 +335,8 @@ class Attempt:
             attempt=granted.claim.attempt,
             remaining_s=lambda: self._remaining_s(granted.clean_until_ns),
             still_leading=lambda: self._open and self._leads(),
+            first_identity=resource.first_identity,
+            overdue_s=max(0, overdue_ms) / 1_000,
         )
 
     # -- the report -------------------------------------------------------------------------------------------

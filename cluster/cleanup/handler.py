@@ -200,6 +200,10 @@ class CleanupCall:
     """Seconds until the attempt must have stopped; zero or less when it should have stopped already."""
     still_leading: Callable[[], bool]
     """Whether this node leads and the attempt has not been cancelled."""
+    first_identity: str = ABSENT
+    """The first identity that an earlier attempt at this cleanup found, on any node. `ABSENT`: none found anything."""
+    overdue_s: float = 0.0
+    """At least this long before the call, the last lease and the grace that clients asked for had ended."""
 
     def may_proceed(self) -> bool:
         """Whether an effect may still be started. Ask immediately before each one."""

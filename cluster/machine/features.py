@@ -159,6 +159,8 @@ class Features:
     """The state records how each of a resource's cleanups ended, and judges the resource by all of them."""
     untouched_claims = Since(8)
     """A resource can be leased after a claim, if no attempt has deleted anything or still can."""
+    first_identities = Since(8)
+    """A resource remembers what its cleanup first saw, so that a handler can spare what was re-created since."""
     lasting_erasures = Since(8)
     """A grace that an operator ended stays ended when a reader comes and goes."""
     wide_lockouts = Since(8)

@@ -361,6 +361,8 @@ class Resource(Record, frozen=True):
     """Of the steps that are done."""
     untouched_claims: int = 0
     """Those of `claims` that have deleted nothing, and never will. Feature level 8."""
+    first_identity: str = ""
+    """The first identity that a claim of the current cleanup has committed since the last lease. Feature level 8."""
 
     @override
     def written(self) -> Sequence[object]:

@@ -171,7 +171,9 @@ def acquire(
         grace_ended=resource.grace_ended and reads,
     )
     if resource.claims:
-        changed = replace(changed, claims=0, untouched_claims=0, failures=0, last_error="", revival=Revival.NONE)
+        changed = replace(
+            changed, claims=0, untouched_claims=0, failures=0, last_error="", revival=Revival.NONE, first_identity=""
+        )
     return _move(state, "acquire", resource, changed)
 
 
@@ -224,7 +226,8 @@ def postpone(state: State, resource: Resource, due_ms: int) -> None:
 
 
 def claim(state: State, resource: Resource, made: Claim) -> None:
-    _move(state, "claim", resource, replace(resource, claims=resource.claims + 1, claim=made))
+    first = (resource.first_identity or made.identity) if state.features.first_identities else ""
+    _move(state, "claim", resource, replace(resource, claims=resource.claims + 1, claim=made, first_identity=first))
 
 
 def mark_untouched(state: State, resource: Resource) -> Resource:
@@ -265,7 +268,8 @@ def retarget(state: State, resource: Resource, cleanup: CleanupSpec) -> Resource
     """Replace the current cleanup. The revision stays."""
     if (steps := resource.steps) is not None:
         steps = replace(steps, cleanups=(*steps.cleanups[: steps.done], cleanup, *steps.later))
-    return _move(state, "retarget", resource, replace(resource, cleanup=cleanup, steps=steps), revisions=0)
+    changed = replace(resource, cleanup=cleanup, steps=steps, first_identity="")
+    return _move(state, "retarget", resource, changed, revisions=0)
 
 
 def next_step(state: State, resource: Resource, steps: Steps, outcomes: Outcomes) -> Resource:
@@ -281,5 +285,6 @@ def next_step(state: State, resource: Resource, steps: Steps, outcomes: Outcomes
         claim=None,
         last_error="",
         revival=Revival.NONE,
+        first_identity="",
     )
     return _move(state, "next_step", resource, changed)
