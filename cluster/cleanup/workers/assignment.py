@@ -118,6 +118,10 @@ class Assignment(StandIn):
             if not task.begun:
                 raise self._not_started() from None
             return self._failure(worker_pb2.TaskAnswer(reason=f"no answer within {time_s:.1f} s"))
+        except asyncio.CancelledError:
+            if not task.begun and call.remaining_s() <= 0:  # after a stall, the attempt's own timeout fires, too
+                raise self._not_started() from None
+            raise
         return self._result(answer, begun=task.begun)
 
     def _task(self, kind: worker_pb2.TaskKind.ValueType, parameters: Mapping[str, str]) -> Task:

@@ -135,7 +135,7 @@ class PollRequest(_message.Message):
     @_builtins.property
     def held(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The ids of all tasks that it holds, from whichever leader; at most 1,000. They count towards `concurrency`. A task
-        that was sent and is missing here is sent again.
+        that was sent and is missing here is sent again. A call that runs on after its answer stays here, under any id.
         """
 
     def __init__(

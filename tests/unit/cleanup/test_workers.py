@@ -222,6 +222,16 @@ async def test_task_that_a_polling_worker_ignores_costs_no_attempt(place, claime
     assert place.facts().waiting_for_worker == 1, "a worker that is full of overdue tasks is of no use"
 
 
+async def test_stall_across_the_deadline_costs_an_unbegun_task_no_attempt(place):
+    worker = await place.join()
+    place.orphan()
+    await worker.observe()
+    asyncio.get_running_loop().advance(ATTEMPT_S + 0.5)
+    await place.turns()
+    assert (place.find("p").state, place.find("p").failures) == (ResourceState.DUE, 0)
+    assert can_be_leased(place)
+
+
 async def test_disconnect_after_begin_is_no_failure_until_the_deadline(place):
     worker = await place.join()
     place.orphan()
