@@ -9,14 +9,14 @@ from garbagetruck.cli.advice import advised, quoted
 from garbagetruck.cli.calling import call
 from garbagetruck.cli.flags import Invocation, Output, command
 from garbagetruck.cli.render import Column, Fields, note, print_list, print_rows, say
-from garbagetruck.client import Handler
+from garbagetruck.client import Handler, Truck
+from garbagetruck.cluster.access.grants import ALL, READ
 from garbagetruck.plurals import counted
 
 app = typer.Typer(name="handler", help="Show handlers and their workers.", no_args_is_help=True)
 
 
 def _problem(row: Fields) -> str | None:
-    """None if nothing is known to be wrong: a grant for a part of the cluster sees no counts."""
     if not row["kind"]:
         return "unknown to the leader"
     if row["disabled_because"]:
@@ -45,15 +45,22 @@ WORKER_COLUMNS = (
     Column("GRANT", wide=True),
     Column("PROBLEM", lambda row: "another machine has this host id" if row["contested"] else None),
 )
+PUBLIC = frozenset({"name", "kind", "per_host"})
+"""What every grant sees."""
 ABSENT_COLUMNS = (Column("ABSENT HOST", "host"), Column("HANDLER"), Column("WAITING"))
 
 
 @command(app, "list", examples=["garbagetruck handler list", "garbagetruck handler list -o json"])
 def list_(invocation: Invocation) -> None:
     """List handlers, workers, and what waits."""
-    rows = [_shape(each) for each in call(invocation, lambda truck: truck.handlers())]
-    print_list(invocation.output, "handlers", rows, COLUMNS, "name")
-    if invocation.output in {Output.TABLE, Output.WIDE}:
+    handlers, sees_all = call(invocation, _read)
+    rows: list[Fields] = [
+        {key: value if sees_all or key in PUBLIC else None for key, value in _shape(each).items()} for each in handlers
+    ]
+    print_list(invocation.output, "handlers", rows, COLUMNS if sees_all else COLUMNS[:2], "name")
+    if not sees_all:
+        note("Workers and waiting cleanups are shown only to a grant that may read the whole cluster.")
+    elif invocation.output in {Output.TABLE, Output.WIDE}:
         _print_part(invocation.output, rows, "workers", "worker_count", WORKER_COLUMNS)
         _print_part(invocation.output, rows, "absent_hosts", "absent_host_count", ABSENT_COLUMNS)
         for row in rows:
@@ -61,6 +68,14 @@ def list_(invocation: Invocation) -> None:
                 look = advised(invocation, f"cleanup list -A --handler {quoted(row['name'])}")
                 waiting = counted(row["waiting_for_worker"], "cleanup")
                 note(f"{row['name']} has no worker for {waiting}; start one. {look} shows what waits")
+
+
+async def _read(truck: Truck) -> tuple[Sequence[Handler], bool]:
+    """The handlers, and whether their counts are real. Other callers get zeros, which would look like no worker."""
+    handlers, identity = await truck.handlers(), await truck.access.who()
+    if identity.mode != "enforce" or (grant := identity.grant) is None:
+        return handlers, True
+    return handlers, READ in grant.verbs and ALL in grant.namespaces and not grant.resources
 
 
 def _shape(handler: Handler) -> Fields:

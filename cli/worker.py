@@ -156,7 +156,7 @@ class _Running:
             raise
 
     async def _work(self, truck: Truck) -> None:
-        root = self.root and self.root.real
+        root = None if self.root is None else self.root.real
         work = partial(truck.work, self.name, concurrency=self.concurrency, root=root, on_ready=self._on_ready)
         if self.argv or self.root is None:
             await work(partial(self._clean, CommandCleaner(self.name, self.argv, root).clean))

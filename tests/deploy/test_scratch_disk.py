@@ -146,5 +146,8 @@ def test_the_worker_removes_the_folder_of_an_application_that_has_ended(worker, 
         assert (application.communicate(timeout=PATIENCE_S), application.returncode) == (("rendered\n", ""), 0)
         assert cleaner.stdout.readline().startswith("deleted")
         assert list((scratch / "renders").iterdir()) == []
+        arguments, variables = ["handler", "list", "-o", "json"], of_container(APPLICATION_POD)[1]
+        listed = json.loads(start(arguments, variables).communicate(timeout=PATIENCE_S)[0])["handlers"]
+        assert {each["worker_count"] for each in listed} == {None}, "a part of the cluster sees no false zero"
         cleaner.send_signal(signal.Signals[SERVICE["KillSignal"]])
         assert cleaner.wait(int(SERVICE["TimeoutStopSec"])) == 0

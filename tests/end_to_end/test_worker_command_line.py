@@ -103,11 +103,10 @@ def test_a_command_cleans_what_waited_for_it(run, start, tmp_path):
     assert worker.wait(PATIENCE_S) == 0
 
 
-def test_files_are_removed_on_their_host_and_a_replaced_root_is_never_already_gone(run, start, root):
+def test_files_are_removed_on_their_host(run, start, root):
     worker = start("host", "--root", "scratch", "-o", "json")
     host = host_id(root)
     (root / "jobs/7/deep").mkdir(parents=True)
-    (root / "late").touch()
     orphan(run, "job", "host:path=jobs/7", "--root", str(root))
     until(lambda: outcome(run, "job") == "deleted")
     assert not (root / "jobs/7").exists()
@@ -118,6 +117,12 @@ def test_files_are_removed_on_their_host_and_a_replaced_root_is_never_already_go
     run(f"lease acquire own --ttl 1s --root {root} --cleanup host:path={HOST_FILE}", exits=1)
     assert "serves the handler 'host'" in run(f"worker disks --root {root}", exits=1)[1]
 
+
+@pytest.mark.long
+def test_i13_a_replaced_root_is_never_already_gone(run, start, root):
+    worker = start("host", "--root", "scratch")
+    host = host_id(root)
+    (root / "late").touch()
     lease = run.name(f"lease acquire late --ttl 1m --root {root} --cleanup host:path=late")
     away = root.rename(root.with_name("away"))
     root.mkdir()
