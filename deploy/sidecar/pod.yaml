@@ -7,7 +7,8 @@ spec:
   restartPolicy: Never
   terminationGracePeriodSeconds: 60
   enableServiceLinks: false
-  securityContext: { runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001, fsGroupChangePolicy: OnRootMismatch }
+  # No fsGroup: it would change the group of the uploads.
+  securityContext: { runAsNonRoot: true, runAsUser: 10001, seccompProfile: { type: RuntimeDefault } }
   initContainers:
     - name: lease
       restartPolicy: Always # starts before the program, and stops after it
@@ -50,9 +51,12 @@ spec:
       args: [--scratch, /srv/uploads/$(POD_UID).tmp]
       env:
         - { name: POD_UID, valueFrom: { fieldRef: { fieldPath: metadata.uid } } }
+      securityContext:
+        allowPrivilegeEscalation: false
+        capabilities: { drop: [ALL] }
       volumeMounts:
         - { name: uploads, mountPath: /srv/uploads }
   volumes:
     - { name: lease, emptyDir: {} }
-    - { name: secrets, secret: { secretName: app, defaultMode: 288 } } # 0440
+    - { name: secrets, secret: { secretName: app } }
     - { name: uploads, persistentVolumeClaim: { claimName: uploads } }

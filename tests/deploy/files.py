@@ -9,6 +9,7 @@ from tests.architecture.checkout import ROOT
 from tests.programs import program
 
 DEPLOY = ROOT / "deploy"
+RELEASED_CHART = ROOT / "tests/deploy/released/afb48807"
 UNIT = DEPLOY / "systemd/garbagetruck.service"
 
 
@@ -27,6 +28,10 @@ def instructions(folder):
     """A Dockerfile, as pairs of instruction and argument."""
     text = (DEPLOY / folder / "Dockerfile").read_text().replace("\\\n", "")
     return re.findall(r"^([A-Z]+) (.*)", text, re.MULTILINE)
+
+
+IMAGE = dict(instructions("image"))
+CONFIG = re.search(r"GARBAGETRUCK_SERVE_CONFIG=(\S+)", IMAGE["ENV"])[1]
 
 
 def rendered(*arguments, **options):

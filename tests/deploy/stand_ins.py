@@ -1,4 +1,4 @@
-"""Stand-ins for systemd, Docker and Kubernetes, which follow a page with plain processes.
+"""Stand-ins for systemd and Docker, which follow a page with plain processes.
 
 Commands, variables, mounts, probes, signals and timeouts come from the deployment's files. Each node has a loopback
 address and a folder in place of its machine. A node that ends by itself, or needs SIGKILL, fails the test.
@@ -13,9 +13,7 @@ import signal
 import socket
 import subprocess
 import sys
-import time
-from contextlib import closing, suppress
-from http.client import HTTPConnection
+from contextlib import suppress
 from pathlib import Path
 
 import yaml
@@ -23,13 +21,11 @@ import yaml
 from garbagetruck.durations import parse_duration_ms
 from tests.architecture.checkout import ROOT
 from tests.cluster_fixtures.pages import Reader, blocks
-from tests.deploy.files import instructions, rendered, unit
+from tests.deploy.files import CONFIG, unit
 from tests.support.waiting import until
 
 COMMAND = str(Path(sys.executable).with_name("garbagetruck"))
-IMAGE = dict(instructions("image"))
-CONFIG = re.search(r"GARBAGETRUCK_SERVE_CONFIG=(\S+)", IMAGE["ENV"])[1]
-OWN_PATHS = re.compile(r"(?<!\w)/(etc/garbagetruck|etc/secrets|run/secrets|run/lease|var/lib/garbagetruck)")
+OWN_PATHS = re.compile(r"(?<!\w)/(etc/garbagetruck|run/secrets|var/lib/garbagetruck)")
 
 
 class Site:
@@ -93,7 +89,7 @@ class Site:
             text = re.sub(pattern, replacement.format(net=self.net, folder=self.folder), text)
         if node:
             text = OWN_PATHS.sub(lambda found: str(self.path(node, found[0])), text)
-            text = re.sub(r"(0\.0\.0\.0|127\.0\.0\.1)(?=:)", self.address(node), text)
+            text = re.sub(r"(\[::\]|127\.0\.0\.1)(?=:)", self.address(node), text)
         hosts = re.findall(r"([\w.$-]+):7\d0\d\b", text)
         assert all(host.startswith((self.net, "$")) for host in hosts), f"{hosts} are not all on loopback"
         return text.replace("/srv/uploads", str(self.uploads))
@@ -214,111 +210,3 @@ class Compose(Site):
             return probe.returncode == 0
 
         until(healthy, parse_duration_ms(check["start_period"]) / 1_000, period_s=2)
-
-
-class Kubernetes(Site):
-    page = "docs/deploy/helm.md"
-    founders = ("truck-0", "truck-1", "truck-2")
-    spellings = (
-        (r"truck-(\d|%s|\$1)\.truck-members\.default\.svc(\.cluster\.local)?", r"{net}\1"),
-        ("localhost:", "{net}0:"),
-    )
-
-    def __init__(self, folder):
-        super().__init__(folder)
-        self.uploads.mkdir()
-        self.values, self.volumes, self.spec = [], {}, {}
-
-    def play(self, words, node):
-        match words:
-            case ["helm", verb, release, chart, *flags]:
-                self._apply(verb, release, chart, flags)
-            case ["kubectl", "create", "secret", "generic", name, "--from-file", folder]:
-                self.volumes["secret", name] = {path.name: path.read_text() for path in (self.desk / folder).iterdir()}
-            case ["kubectl", "rollout", "restart", "statefulset/truck"]:
-                self._roll()
-            case ["kubectl", "rollout", "status", "statefulset/truck"]:
-                self._until_available(*self._pods())
-            case ["kubectl", "delete", claim, pod]:
-                node = pod.removeprefix("pod/")
-                assert claim == f"pvc/{self.spec['volumeClaimTemplates'][0]['metadata']['name']}-{node}"
-                shutil.rmtree(self.folder / node)
-                self._start(node)
-            case _:
-                assert words == ["kubectl", "port-forward", "pod/truck-0", "7601", "&"]
-
-    def container(self, node, pod, container):
-        """Start a container of a pod, whose name also serves as its uid."""
-        volumes = {each["name"]: each for each in pod["volumes"]}
-        for mount in container["volumeMounts"]:
-            match volumes.get(mount["name"]):
-                case {"secret": {"secretName": name}}:
-                    files = self.volumes["secret", name]
-                case {"configMap": {"name": name}}:
-                    files = self.volumes["configMap", name]
-                case _:
-                    files = {}
-            self.path(node, mount["mountPath"]).mkdir(parents=True, exist_ok=True)
-            for name, text in files.items():
-                self.put(node, f"{mount['mountPath']}/{name}", text)
-        variables = {"GARBAGETRUCK_SERVE_CONFIG": CONFIG}
-
-        def expand(text):
-            return re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], text)
-
-        for each in container["env"]:
-            variables[each["name"]] = expand(each.get("value", node))
-        return self.launch(node, map(expand, container["args"]), variables)
-
-    def _apply(self, verb, release, chart, flags):
-        kept = self.values if "--reuse-values" in flags else []
-        self.values = kept + [each for each in flags if each not in {"--wait", "--reuse-values"}]
-        upgrade = f"--is-upgrade={verb == 'upgrade'}"
-        objects = rendered(release, chart, "--namespace=default", upgrade, *self.values, cwd=self.desk)
-        before, self.spec = self.spec, objects["StatefulSet", release]["spec"]
-        self.volumes["configMap", release] = objects["ConfigMap", release]["data"]
-        for node in self._pods():
-            if node not in self.processes:
-                self._start(node)
-                if self.spec["podManagementPolicy"] != "Parallel":
-                    self._until_available(node)
-        if before and before["template"] != self.spec["template"]:
-            self._roll()
-        if "--wait" in flags:
-            self._until_available(*self._pods())
-
-    def _pods(self):
-        return [f"truck-{number}" for number in range(self.spec["replicas"])]
-
-    def _start(self, node):
-        pod = self.spec["template"]["spec"]
-        for container in pod.get("initContainers", ()):
-            assert self.container(node, pod, container).wait() == 0
-        self.processes[node] = self.container(node, pod, pod["containers"][0])
-
-    def _roll(self):
-        assert self.spec["updateStrategy"] == {"type": "RollingUpdate"}
-        for node in reversed(self._pods()):
-            self.stop(node, IMAGE["STOPSIGNAL"], self.spec["template"]["spec"]["terminationGracePeriodSeconds"])
-            self._start(node)
-            self._until_available(node)
-            time.sleep(self.spec["minReadySeconds"])
-
-    def _until_available(self, *nodes):
-        (container,) = self.spec["template"]["spec"]["containers"]
-        ports = {each["name"]: each["containerPort"] for each in container["ports"]}
-
-        def passes(node, probe):
-            assert self.processes[node].poll() is None
-            port = ports[probe["httpGet"]["port"]]
-            with closing(HTTPConnection(self.address(node), port, timeout=probe["timeoutSeconds"])) as connection:
-                try:
-                    connection.request("GET", probe["httpGet"]["path"])
-                    return connection.getresponse().status == 200
-                except OSError:
-                    return False
-
-        startup = container["startupProbe"]
-        probes = (startup, container["livenessProbe"], container["readinessProbe"])
-        timeout_s = startup["periodSeconds"] * startup["failureThreshold"]
-        until(lambda: all(passes(node, probe) for node in nodes for probe in probes), timeout_s, period_s=0.2)

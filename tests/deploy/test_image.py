@@ -19,8 +19,7 @@ import pytest
 from garbagetruck import __version__
 from tests.architecture.checkout import ROOT, committed_paths
 from tests.cluster_fixtures.pages import blocks
-from tests.deploy.files import instructions, run, unit
-from tests.deploy.stand_ins import IMAGE
+from tests.deploy.files import IMAGE, instructions, run, unit
 from tests.programs import leave_out, program
 from tests.support.waiting import until
 

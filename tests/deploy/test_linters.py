@@ -5,7 +5,6 @@ import subprocess
 import pytest
 import yaml
 
-from garbagetruck.cluster.node.config.loading import load_settings
 from tests.deploy.files import DEPLOY, UNIT, rendered, run, unit
 from tests.programs import program
 
@@ -15,7 +14,9 @@ CHART = (DEPLOY / "helm", "--set", "image.repository=example")
 EVERY_VALUE = (
     "found=true,replicas=5,secret=s,persistence.storageClass=fast,antiAffinityKey=,nodeSelector.a=b,podAnnotations.a=b,"
     "tolerations[0].key=a,image.pullSecrets[0].name=a,env[0].name=A,env[0].value=b,volumes[0].name=a,"
-    "volumes[0].persistentVolumeClaim.claimName=a,volumeMounts[0].name=a,volumeMounts[0].mountPath=/a"
+    "volumes[0].persistentVolumeClaim.claimName=a,volumeMounts[0].name=a,volumeMounts[0].mountPath=/a,"
+    "tls.nodeSecret=n,tls.apiSecret=a,consoleHosts[0]=a,serviceAccount.create=true,serviceAccount.mountToken=true,"
+    "serviceAccount.annotations.a=b,podSecurityContext.fsGroup=null,minReadySeconds=0"
 )
 
 
@@ -45,22 +46,6 @@ def test_the_chart_makes_valid_objects(values, tmp_path):
     run(program("helm"), "lint", "--strict", *CHART, "--set", values)
     (tmp_path / "all.yaml").write_text(yaml.safe_dump_all(rendered("truck", *CHART, "--set", values).values()))
     validate(tmp_path / "all.yaml")
-
-
-@pytest.mark.parametrize("found", [True, False])
-def test_the_chart_either_founds_or_takes_clients(found, tmp_path):
-    objects = rendered("truck", *CHART, "--set", f"found={found}")
-    (tmp_path / "node.toml").write_text(objects["ConfigMap", "truck"]["data"]["node.toml"])
-    (container,) = objects["StatefulSet", "truck"]["spec"]["template"]["spec"]["containers"]
-    variables = {each["name"]: each.get("value", "truck-0") for each in container["env"]}
-    settings = load_settings(tmp_path / "node.toml", variables).settings
-    assert ("--bootstrap" in str(objects)) == settings.api_tls.listen.is_loopback == found
-    assert (settings.cluster.initial_grace_ms_min == 900_000) == found
-
-
-def test_an_upgrade_never_founds():
-    with pytest.raises(AssertionError, match="first installation only"):
-        rendered("truck", *CHART, "--is-upgrade", "--set", "found=true")
 
 
 def test_the_pod_with_a_side_container_is_valid():

@@ -1,22 +1,37 @@
+{{- $founders := include "garbagetruck.founders" . }}
+{{- $pods := splitList " " (include "garbagetruck.pods" .) }}
+{{- $hosts := concat (list .Release.Name) (.Values.consoleHosts | default list) }}
+{{- $services := list .Release.Name }}
+{{- range $pods }}{{ $services = append $services (printf "%s.%s-members" . $.Release.Name) }}{{ end }}
+{{- range $services }}
+{{- $name := printf "%s.%s" . $.Release.Namespace }}
+{{- $hosts = concat $hosts (list $name (print $name ".svc") (print $name ".svc." $.Values.clusterDomain)) }}
+{{- end }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ .Release.Name }}
   labels: {{- include "garbagetruck.labels" . | nindent 4 }}
 data:
+  founders: {{ quote $founders }}
+  found.py: | {{- .Files.Get "found.py" | nindent 4 }}
   node.toml: |
     [node]
     data_dir = "/var/lib/garbagetruck/node"
     api = "127.0.0.1:7101"
-    http = "0.0.0.0:7201"
-    raft = "0.0.0.0:7301"
-    peer = "0.0.0.0:7501"
+    http = "[::]:7201"
+    raft = "[::]:7301"
+    peer = "[::]:7501"
 
     [api_tls]
-    {{- /* No lease may depend on a cluster whose pods would still found it again. */}}
-    listen = "{{ ternary "127.0.0.1" "0.0.0.0" .Values.found }}:7601"
+    listen = "[::]:7601"
+    {{- if (.Values.tls).apiSecret }}
+    certificate = "/etc/tls/api/tls.crt"
+    key = "/etc/tls/api/tls.key"
+    {{- else }}
     certificate = "/etc/secrets/api-{{ .Release.Name }}.pem"
     key = "/etc/secrets/api-{{ .Release.Name }}.key"
+    {{- end }}
 
     [access]
     mode = "enforce"
@@ -24,14 +39,14 @@ data:
 
     [console]
     tls = true
+    hosts = {{ toJson $hosts }}
 
     [cluster]
     id = "{{ .Release.Name }}"
-    {{- if .Values.found }}
+    {{- if and $founders .Values.initialGraceMin }}
     initial_grace_min = {{ quote .Values.initialGraceMin }}
     {{- end }}
-    {{- range until (int .Values.replicas) }}
-    {{- $id := printf "%s-%d" $.Release.Name . }}
+    {{- range $id := $pods }}
     {{- $host := printf "%s.%s-members.%s.svc.%s" $id $.Release.Name $.Release.Namespace $.Values.clusterDomain }}
 
     [[cluster.members]]

@@ -1,27 +1,39 @@
-{{- if and .Values.found .Release.IsUpgrade }}
-{{- fail "found=true is for the first installation only; upgrade with --set found=false" }}
-{{- end }}
-
 {{- define "garbagetruck.container" -}}
 {{- $repository := required "image.repository is missing; see docs/deploy/image.md" .Values.image.repository -}}
-image: "{{ $repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
-env:
-  - { name: GARBAGETRUCK_NODE_ID, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
-  - { name: GARBAGETRUCK_RAFT_TLS_CERTIFICATE, value: /etc/secrets/$(GARBAGETRUCK_NODE_ID).pem }
-  - { name: GARBAGETRUCK_RAFT_TLS_KEY, value: /etc/secrets/$(GARBAGETRUCK_NODE_ID).key }
-  - { name: GARBAGETRUCK_RAFT_TLS_AUTHORITY, value: /etc/secrets/ca.pem }
-  {{- with .Values.env }}{{ toYaml . | nindent 2 }}{{ end }}
-volumeMounts:
-  - { name: data, mountPath: /var/lib/garbagetruck }
-  - { name: config, mountPath: /etc/garbagetruck, readOnly: true }
-  - { name: secrets, mountPath: /etc/secrets, readOnly: true }
-  {{- with .Values.volumeMounts }}{{ toYaml . | nindent 2 }}{{ end }}
+{{- $tag := include "garbagetruck.text" (list "image.tag" .Values.image.tag) -}}
+image: "{{ $repository }}:{{ $tag | default .Chart.AppVersion }}"
 resources: {{ toJson .Values.resources }}
 securityContext:
   allowPrivilegeEscalation: false
   capabilities: { drop: [ALL] }
   readOnlyRootFilesystem: true
+env:
+  - { name: GARBAGETRUCK_NODE_ID, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+  {{- if (.Values.tls).nodeSecret }}
+  - { name: GARBAGETRUCK_RAFT_TLS_CERTIFICATE, value: /etc/tls/node/tls.crt }
+  - { name: GARBAGETRUCK_RAFT_TLS_KEY, value: /etc/tls/node/tls.key }
+  - { name: GARBAGETRUCK_RAFT_TLS_AUTHORITY, value: /etc/tls/node/ca.crt }
+  {{- else }}
+  - { name: GARBAGETRUCK_RAFT_TLS_CERTIFICATE, value: /etc/secrets/$(GARBAGETRUCK_NODE_ID).pem }
+  - { name: GARBAGETRUCK_RAFT_TLS_KEY, value: /etc/secrets/$(GARBAGETRUCK_NODE_ID).key }
+  - { name: GARBAGETRUCK_RAFT_TLS_AUTHORITY, value: /etc/secrets/ca.pem }
+  {{- end }}
+  {{- with .Values.env }}{{ toYaml . | nindent 2 }}{{ end }}
+volumeMounts:
+  - { name: data, mountPath: /var/lib/garbagetruck }
+  - { name: config, mountPath: /etc/garbagetruck, readOnly: true }
+  - { name: secrets, mountPath: /etc/secrets, readOnly: true }
+  {{- range $use := list "node" "api" }}
+  {{- if get ($.Values.tls | default dict) (print $use "Secret") }}
+  - { name: tls-{{ $use }}, mountPath: /etc/tls/{{ $use }}, readOnly: true }
+  {{- end }}
+  {{- end }}
+  {{- with .Values.volumeMounts }}{{ toYaml . | nindent 2 }}{{ end }}
 {{- end }}
+
+{{- $security := include "garbagetruck.podSecurityContext" . }}
+{{- /* 0440; or 0444, because without an fsGroup the files belong to root. */}}
+{{- $secretMode := ternary 288 292 (hasKey (fromJson $security) "fsGroup") }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -33,32 +45,28 @@ spec:
   # No pod is ready without a majority, so none may wait for another to start.
   podManagementPolicy: Parallel
   updateStrategy: { type: RollingUpdate }
-  minReadySeconds: 5
+  minReadySeconds: {{ dig "minReadySeconds" 35 .Values.AsMap | int }}
   selector:
     matchLabels: {{- include "garbagetruck.labels" . | nindent 6 }}
   template:
     metadata:
       labels: {{- include "garbagetruck.labels" . | nindent 8 }}
       annotations:
-        # A change of `config` restarts the pods. A change of `replicas` does not.
-        checksum/config: {{ sha256sum .Values.config | quote }}
-        {{- with .Values.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
+        # A change of handlers, `replicas` or `found` restarts no pod.
+        checksum/config: {{ include "garbagetruck.readAtStart" . | sha256sum | quote }}
+        {{- range $key, $value := .Values.podAnnotations }}
+        {{ quote $key }}: {{ include "garbagetruck.text" (list (print "podAnnotations." $key) $value) | quote }}
+        {{- end }}
     spec:
       terminationGracePeriodSeconds: 60
       # Their variables could be taken for settings.
       enableServiceLinks: false
-      automountServiceAccountToken: false
-      serviceAccountName: {{ .Values.serviceAccountName }}
+      automountServiceAccountToken: {{ (.Values.serviceAccount).mountToken | default false }}
+      serviceAccountName: {{ include "garbagetruck.account" . | quote }}
       imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
       nodeSelector: {{ toJson .Values.nodeSelector }}
       tolerations: {{ toJson .Values.tolerations }}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
-        fsGroup: 10001
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: { type: RuntimeDefault }
+      securityContext: {{ $security }}
       {{- with .Values.antiAffinityKey }}
       affinity:
         podAntiAffinity:
@@ -67,12 +75,11 @@ spec:
               labelSelector:
                 matchLabels: {{- include "garbagetruck.labels" $ | nindent 18 }}
       {{- end }}
-      {{- if .Values.found }}
       initContainers:
         - name: found
-          args: [serve, --bootstrap, --init-only]
+          command: [python3, /etc/garbagetruck/found.py]
           {{- include "garbagetruck.container" . | nindent 10 }}
-      {{- end }}
+            - { name: founding, mountPath: /run/founding, readOnly: true }
       containers:
         - name: node
           # On an empty volume the node waits for `garbagetruck member add`.
@@ -104,8 +111,24 @@ spec:
             name: {{ .Release.Name }}
         - name: secrets
           secret:
-            secretName: {{ .Values.secret | default .Release.Name }}
-            defaultMode: 288 # 0440
+            secretName: {{ include "garbagetruck.text" (list "secret" .Values.secret) | default .Release.Name | quote }}
+            defaultMode: {{ $secretMode }}
+        {{- range $use := list "node" "api" }}
+        {{- with get ($.Values.tls | default dict) (print $use "Secret") }}
+        - name: tls-{{ $use }}
+          secret:
+            secretName: {{ include "garbagetruck.text" (list (printf "tls.%sSecret" $use) .) | quote }}
+            defaultMode: {{ $secretMode }}
+        {{- end }}
+        {{- end }}
+        - name: founding
+          projected:
+            sources:
+              - serviceAccountToken: { path: token }
+              - configMap: { name: kube-root-ca.crt }
+              - configMap: { name: {{ .Release.Name }}-founders, optional: true }
+              - downwardAPI:
+                  items: [{ path: namespace, fieldRef: { fieldPath: metadata.namespace } }]
         {{- with .Values.volumes }}{{ toYaml . | nindent 8 }}{{ end }}
   volumeClaimTemplates:
     - metadata:
@@ -113,7 +136,7 @@ spec:
       spec:
         accessModes: [ReadWriteOnce]
         {{- with .Values.persistence.storageClass }}
-        storageClassName: {{ . }}
+        storageClassName: {{ include "garbagetruck.text" (list "persistence.storageClass" .) | quote }}
         {{- end }}
         resources:
           requests:

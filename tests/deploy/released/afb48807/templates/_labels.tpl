@@ -1,0 +1,4 @@
+{{- define "garbagetruck.labels" -}}
+app.kubernetes.io/name: garbagetruck
+app.kubernetes.io/instance: {{ .Release.Name }}
+{{- end }}
