@@ -184,7 +184,7 @@ def _measure_self(run: Run, endpoints: str | None) -> list[Row]:
 
     if endpoints is not None:
         return uvloop.run(measure(addresses_of(endpoints), None))
-    throwaway = Throwaway(scenario.storage, closed=run.target == "closed")
+    throwaway = Throwaway(scenario.storage, closed=run.target == "closed", handlers=scenario.handlers)
     try:
         note(f"{name}: starting a throw-away cluster")
         throwaway.start()

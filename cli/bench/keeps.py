@@ -9,7 +9,6 @@ import contextlib
 import math
 import os
 import statistics
-from collections.abc import AsyncIterator
 from dataclasses import replace
 
 import grpc.aio
@@ -28,7 +27,7 @@ from garbagetruck.cli.bench.load import (
     milliseconds,
     waiting,
 )
-from garbagetruck.cli.bench.subject import NODES, Subject, Throwaway, connect, new_id, resident_mib
+from garbagetruck.cli.bench.subject import NODES, Subject, new_id, resident_mib, second_cluster
 from garbagetruck.v1 import cluster_pb2
 
 STORAGE = "folder"
@@ -46,7 +45,7 @@ POLL_S = 0.2
 async def measure(without: Subject, run: Run) -> list[Row]:
     """Operations are keeps. The rows are single and batched acquires among them, against the cluster without."""
     count = run.operations or KEEPS
-    async with _second_cluster() as among:
+    async with second_cluster(STORAGE) as among:
         run.note(f"restoring one cluster without keeps, and one with {count}")
         await _restore(without, 0)
         grown_mib = await _restore(among, count)
@@ -62,17 +61,6 @@ async def measure(without: Subject, run: Run) -> list[Row]:
             await _in_turns(run, pair[0].acquire, pair[1].acquire, IN_FLIGHT, 1) | facts,
             await _in_turns(run, _batch_call(pair[0]), _batch_call(pair[1]), BATCHES_IN_FLIGHT, BATCH),
         ]
-
-
-@contextlib.asynccontextmanager
-async def _second_cluster() -> AsyncIterator[Subject]:
-    processes = Throwaway(STORAGE)
-    try:
-        processes.start()  # on this thread, because its processes end with the thread that started them
-        async with connect([node.api for node in processes.nodes.values()], processes) as subject:
-            yield subject
-    finally:
-        processes.stop()
 
 
 def _batch_call(subject: Subject) -> Call:

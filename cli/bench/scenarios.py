@@ -13,7 +13,7 @@ from typing import Protocol
 import grpc.aio
 
 import garbagetruck
-from garbagetruck.cli.bench import keeps
+from garbagetruck.cli.bench import keeps, workers
 from garbagetruck.cli.bench.load import (
     NS_PER_MS,
     NS_PER_S,
@@ -62,6 +62,7 @@ class Scenario:
     by_name_only: bool = False
     """It takes minutes and gigabytes."""
     storage: str = "directory"
+    handlers: str = ""
 
 
 def _batches(ids: list[str], size: int = BATCH_ITEMS_MAX) -> list[list[str]]:
@@ -571,4 +572,5 @@ SCENARIOS = {
     "growth": _large(growth, "acquires at the leader, among ever more leases"),
     "copies": _large(copies, "a million leases copied to PostgreSQL, and restored from there", storage="postgres"),
     "keeps": _large(keeps.measure, "acquires among a million keeps, in turns with none", storage=keeps.STORAGE),
+    "workers": _large(workers.measure, "idle workers, and orphans of absent hosts", handlers=workers.HANDLERS),
 }

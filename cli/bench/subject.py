@@ -98,10 +98,14 @@ class Throwaway:
     themselves and the temporary folder stays.
     """
 
-    def __init__(self, storage: str = "directory", *, closed: bool = False) -> None:
-        """`storage` is that of `up`; with `postgres` it runs a server of its own. `closed`: with TLS and grants."""
+    def __init__(self, storage: str = "directory", *, closed: bool = False, handlers: str = "") -> None:
+        """`storage` is that of `up`; with `postgres` it runs a server of its own. `closed`: with TLS and grants.
+
+        `handlers` is the TOML of further handlers.
+        """
         self.token = new_token() if closed else ""
         self._storage = storage
+        self._handlers = handlers
         self.nodes: dict[str, LocalNode] = {}
         self._folder: Path | None = None
         self._up: subprocess.Popen[bytes] | None = None
@@ -116,6 +120,9 @@ class Throwaway:
         if self.token:
             (self._folder / "grants.toml").write_text(GRANT + proof_line(self.token), encoding="ascii")
             flags += ["--tls", "--grants", self._folder / "grants.toml"]
+        if self._handlers:
+            (self._folder / "handlers.toml").write_text(self._handlers, encoding="ascii")
+            flags += ["--handlers", self._folder / "handlers.toml"]
         self._up = _spawn(["up", *flags], log, piped=True)
         assert self._up.stdout is not None
         if not self._up.stdout.readline().startswith(b"ready"):
@@ -137,7 +144,7 @@ class Throwaway:
 
     @property
     def files(self) -> Path:
-        """The root of its one handler, `file`. Once it was started."""
+        """The root of its handler, `file`. Once it was started."""
         assert self._folder is not None, "it was started"
         return self._folder / "cluster" / "files"
 
@@ -325,18 +332,18 @@ class Subject:
                     item.holder = f"{self.holder}-{number % holders}"
                 if sessions:
                     item.session_id, item.ttl_ms = sessions[number % len(sessions)], 0
-            ids += await self._acquire_items(namespace, items)
+            ids += await self.acquire_items(namespace, items)
         return ids
 
     async def acquire_batch(self, names: Sequence[str]) -> None:
-        await self._acquire_items(NAMESPACE, [self._item(name) for name in names])
+        await self.acquire_items(NAMESPACE, [self._item(name) for name in names])
 
     def _item(self, name: str) -> lease_pb2.AcquireItem:
         return lease_pb2.AcquireItem(
             resource=name, holder=self.holder, ttl_ms=LEASE_TTL_MS, cleanup=self._cleanup(name)
         )
 
-    async def _acquire_items(self, namespace: str, items: Sequence[lease_pb2.AcquireItem]) -> list[str]:
+    async def acquire_items(self, namespace: str, items: Sequence[lease_pb2.AcquireItem]) -> list[str]:
         request = lease_pb2.BatchAcquireRequest(namespace=namespace, request_id=new_id(), items=items)
         answer = await self.leader.lease.BatchAcquire(request, timeout=SETUP_TIMEOUT_S)
         for result in answer.results:
@@ -405,3 +412,15 @@ async def connect(endpoints: Sequence[str], throwaway: Throwaway | None) -> Asyn
                 request = lease_pb2.BatchReleaseRequest(namespace=NAMESPACE, request_id=new_id(), holder=subject.holder)
                 if not (await subject.leader.lease.BatchRelease(request, timeout=SETUP_TIMEOUT_S)).remaining:
                     break
+
+
+@contextlib.asynccontextmanager
+async def second_cluster(storage: str = "directory", *, handlers: str = "") -> AsyncIterator[Subject]:
+    """Another throw-away cluster, for a scenario that compares two."""
+    processes = Throwaway(storage, handlers=handlers)
+    try:
+        processes.start()  # on this thread, because its processes end with the thread that started them
+        async with connect([node.api for node in processes.nodes.values()], processes) as subject:
+            yield subject
+    finally:
+        processes.stop()

@@ -128,6 +128,21 @@ def test_keeps_are_measured_in_turns_with_a_cluster_without(environment, tmp_pat
 
 
 @pytest.mark.long
+@pytest.mark.timeout(300)
+def test_workers_are_measured_beside_orphans_of_absent_hosts(environment, tmp_path):
+    flags = ["--scenario", "workers", "--operations", "250", "-o", "json"]
+
+    rest, falling, returning = json.loads(subprocess.check_output([*COMMAND, *flags], env=environment, timeout=290))
+
+    assert (rest["workers"], rest["orphans"], rest["absent_hosts"], returning["operations"]) == (3, 250, 3, 100)
+    assert rest["log_entries"] < rest["log_entries_without"] + 25, "an orphan that waits costs no entry"
+    assert rest["leader_cpu_percent"] >= 0
+    for row in (rest, falling, returning):
+        assert 0 < row["p50_ms"] <= row["p99_ms"] <= row["max_ms"]
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("target", ["closed", "etcd"])
 def test_another_target_is_measured_in_turns_with_the_open_cluster(environment, tmp_path, target):
     if target == "etcd" and shutil.which("etcd") is None:

@@ -15,7 +15,7 @@ from garbagetruck.cli.bench.load import NS_PER_MS, NS_PER_S, Cost, Probe, Run, S
 from garbagetruck.cli.bench.scenarios import SCENARIOS
 from garbagetruck.cli.bench.subject import processor_s, resident_mib
 
-BY_NAME_ONLY = ("memory", "restart", "growth", "copies", "keeps")
+BY_NAME_ONLY = ("memory", "restart", "growth", "copies", "keeps", "workers")
 
 
 def test_only_what_harms_nothing_may_run_on_a_given_cluster() -> None:

@@ -1,0 +1,269 @@
+"""The scenario `workers`: what idle workers and the orphans of absent hosts cost the leader, and whom they delay.
+
+Each worker is the Python client's, with a host and a connection of its own. They all run in this process, so that one
+clock times a release and the start of its cleanup. A second cluster has neither workers nor orphans.
+"""
+
+import asyncio
+import itertools
+import math
+import time
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+import grpc.aio
+
+import garbagetruck
+from garbagetruck.cli.bench.load import (
+    NS_PER_MS,
+    NS_PER_S,
+    BenchError,
+    Row,
+    Run,
+    Samples,
+    in_background,
+    milliseconds,
+    waiting,
+)
+from garbagetruck.cli.bench.subject import (
+    BATCH_ITEMS_MAX,
+    LEASE_TTL_MS,
+    NAMESPACE,
+    NODES,
+    SETUP_TIMEOUT_S,
+    Subject,
+    new_id,
+    processor_s,
+    second_cluster,
+)
+from garbagetruck.hosts import ensure_host_id
+from garbagetruck.v1 import cleanup_pb2, cleanup_spec_pb2, cluster_pb2, lease_pb2, namespace_pb2
+
+HANDLER = "scratch"
+HANDLERS = f'[handlers.{HANDLER}]\nkind = "worker"\nper_host = true\n'
+ORPHANS, ORPHANS_PER_HOST = 100_000, 100
+WORKERS, RELEASING_S, REST_S, SHORTENING_S = 200, 20.0, 60.0, 10.0
+"""For `ORPHANS`. A smaller run has less of each, in proportion."""
+HOLDERS, PAUSE_S = 8, 0.2
+ABSENT = "bench-absent"
+"""The namespace of the orphans."""
+WAIT_S_MAX = 300.0
+POLL_S = 0.2
+
+
+@dataclass(slots=True)
+class Hosts:
+    """The hosts whose workers run, and when each path's function started."""
+
+    subject: Subject
+    stack: AsyncExitStack
+    ids: list[str] = field(default_factory=list)
+    started_ns: dict[str, asyncio.Future[int]] = field(default_factory=dict)
+
+    def root(self, name: str) -> Path:
+        folder = self.subject.processes.files.with_name("hosts") / name
+        folder.mkdir(parents=True, exist_ok=True)
+        return folder
+
+    async def start(self, name: str) -> None:
+        """Start a worker at the next node in turn, where it stays."""
+        nodes, root, ready = list(self.subject.processes.nodes.values()), self.root(name), asyncio.Event()
+        client = garbagetruck.connect(nodes[len(self.ids) % NODES].api, prefer_leader=False, token="", tls=False)
+        truck = await self.stack.enter_async_context(client)
+        work = truck.work(HANDLER, self._note, root=root, name=name, on_ready=ready.set)
+        await self.stack.enter_async_context(in_background(work))
+        async with waiting(SETUP_TIMEOUT_S, lambda: f"the worker {name} to be accepted"):
+            await ready.wait()
+        self.ids.append(garbagetruck.host_id(root))
+
+    def start_of(self, path: str) -> asyncio.Future[int]:
+        return self.started_ns.setdefault(path, asyncio.get_running_loop().create_future())
+
+    async def _note(self, task: garbagetruck.Task) -> None:
+        if not (started := self.start_of(task.path)).done():
+            started.set_result(time.perf_counter_ns())
+
+
+async def measure(subject: Subject, run: Run) -> list[Row]:
+    """Percentiles are of the time until a function starts: from a release, or from the start of a returning worker."""
+    count = run.operations or ORPHANS
+    share, term = min(1.0, count / ORPHANS), (await _status(subject)).term
+    async with AsyncExitStack() as stack:
+        twin, hosts = await stack.enter_async_context(second_cluster(handlers=HANDLERS)), Hosts(subject, stack)
+        absent = [ensure_host_id(hosts.root(f"absent-{n}")) for n in range(math.ceil(count / ORPHANS_PER_HOST))]
+        for namespace in (NAMESPACE, ABSENT):
+            await _without_grace(subject, namespace)
+        run.note(f"taking {count} leases of {len(absent)} absent hosts, and starting the workers of others")
+        leases = await _acquire(subject, ABSENT, [(absent[n // ORPHANS_PER_HOST], f"orphan-{n}") for n in range(count)])
+        for number in range(max(NODES, round(WORKERS * share))):
+            await hosts.start(f"present-{number}")
+        falling = await _while_falling_due(hosts, run, leases, max(1.0, SHORTENING_S * share))
+        facts = await _count(hosts, orphans=count, absent_hosts=len(absent))
+        rest = await _at_rest([twin, subject], run, max(1.0, REST_S * share))
+        run.note("releasing leases of the present hosts")
+        with run.timed() as cost:
+            async with _releasing(hosts) as samples:
+                await asyncio.sleep(max(1.0, RELEASING_S * share))
+        resting = run.row(samples, len(samples.latencies_ns), cost, HOLDERS) | _phase("at rest", samples)
+        rows = [resting | facts | rest, falling, await _returning(hosts, run, count)]
+        if (await _status(subject)).term != term:
+            run.note("Warning: there was an election: discard these figures")
+        return rows
+
+
+async def _while_falling_due(hosts: Hosts, run: Run, leases: Sequence[str], shortening_s: float) -> Row:
+    """Let all leases expire at one moment. Releases count from then until all their resources are due.
+
+    Nothing is claimed while expiries are being swept, whatever its handler, so the releases wait for that.
+    """
+    run.note("letting them expire together, while leases of the present hosts are released")
+    subject, deadline_ns = hosts.subject, time.perf_counter_ns() + round((1 + shortening_s) * NS_PER_S)
+    for first in range(0, len(leases), BATCH_ITEMS_MAX):
+        ttl_ms = max(1_000, (deadline_ns - time.perf_counter_ns()) // NS_PER_MS)
+        lease_ids = leases[first : first + BATCH_ITEMS_MAX]
+        request = lease_pb2.BatchRenewRequest(namespace=ABSENT, lease_ids=lease_ids, ttl_ms=ttl_ms)
+        if errors := (await subject.leader.lease.BatchRenew(request, timeout=SETUP_TIMEOUT_S)).errors:
+            raise BenchError(f"a renewal was refused: {errors[0].status.message}")
+    await asyncio.sleep((deadline_ns - time.perf_counter_ns()) / NS_PER_S)
+    with run.timed() as cost:
+        async with _releasing(hosts) as samples:
+            await _until_due(subject, len(leases))
+            due_ms = milliseconds(time.perf_counter_ns() - deadline_ns)
+    return (
+        run.row(samples, len(samples.latencies_ns), cost, HOLDERS)
+        | _phase("falling due", samples)
+        | {"all_due_ms": due_ms}
+    )
+
+
+async def _at_rest(pair: Sequence[Subject], run: Run, rest_s: float) -> Row:
+    """Compare the two leaders over the same time, in which nobody calls them but the workers."""
+    run.note(f"leaving both clusters alone for {rest_s:g} s, after a while")
+    await asyncio.sleep(rest_s / 4)  # for the snapshots that the orphans have caused
+    pair = [replace(each, leader_id=await each.leader_now()) for each in pair]
+    first_indexes = [await _applied_index(each) for each in pair]
+    before_s, began_s = [_leader_s(each) for each in pair], time.perf_counter()
+    await asyncio.sleep(rest_s)
+    after_s, elapsed_s = [_leader_s(each) for each in pair], time.perf_counter() - began_s
+    without, among = (100 * (after - before) / elapsed_s for before, after in zip(before_s, after_s, strict=True))
+    entries = [await _applied_index(each) - first for each, first in zip(pair, first_indexes, strict=True)]
+    return {
+        "rest_s": round(elapsed_s, 1),
+        "leader_cpu_percent": round(among, 2),
+        "leader_cpu_percent_without": round(without, 2),
+        "log_entries": entries[1],
+        "log_entries_without": entries[0],
+    }
+
+
+async def _returning(hosts: Hosts, run: Run, count: int) -> Row:
+    run.note("starting the worker of an absent host")
+    paths = [f"orphan-{number}" for number in range(min(count, ORPHANS_PER_HOST))]
+    with run.timed() as cost:
+        began_ns = time.perf_counter_ns()
+        await hosts.start("absent-0")
+        async with waiting(WAIT_S_MAX, lambda: "the cleanups of a host that has returned"):
+            samples = Samples([await hosts.start_of(path) - began_ns for path in paths])
+    await _until_due(hosts.subject, count - len(paths))
+    if strays := {path for path in hosts.started_ns if path.startswith("orphan-")}.difference(paths):
+        raise BenchError(f"workers were given {len(strays)} cleanups of absent hosts, such as {min(strays)}")
+    return run.row(samples, len(paths), cost) | _phase("a host returns", samples)
+
+
+@asynccontextmanager
+async def _releasing(hosts: Hosts) -> AsyncIterator[Samples]:
+    """Lease and release on each host in turn, in a closed loop with pauses. The last cleanups are waited for."""
+    subject, samples, in_turn, is_over = hosts.subject, Samples(), itertools.cycle(hosts.ids), asyncio.Event()
+
+    async def release_one() -> None:
+        path = f"released-{next(subject.numbers)}"
+        (lease_id,) = await _acquire(subject, NAMESPACE, [(next(in_turn), path)])
+        request = lease_pb2.ReleaseRequest(namespace=NAMESPACE, request_id=new_id(), lease_id=lease_id)
+        sent_ns = time.perf_counter_ns()
+        await subject.leader.lease.Release(request, timeout=SETUP_TIMEOUT_S)
+        samples.latencies_ns.append(await hosts.start_of(path) - sent_ns)
+
+    async def holder(number: int) -> None:
+        await asyncio.sleep(PAUSE_S * number / HOLDERS)
+        while not is_over.is_set():
+            try:
+                await release_one()
+            except grpc.aio.AioRpcError as failure:
+                samples.errors[failure.code().name] += 1
+            await asyncio.sleep(PAUSE_S)
+
+    holding = asyncio.gather(*map(holder, range(HOLDERS)))
+    try:
+        yield samples
+        is_over.set()
+        async with waiting(WAIT_S_MAX, lambda: "the cleanups of present hosts"):
+            await holding
+    finally:
+        holding.cancel()
+        await asyncio.gather(holding, return_exceptions=True)
+
+
+def _phase(name: str, samples: Samples) -> Row:
+    return {"max_ms": samples.percentile_ms(1), "phase": name}
+
+
+async def _count(hosts: Hosts, *, orphans: int, absent_hosts: int) -> Row:
+    """Return the size of the run. Raises `BenchError` unless the leader reports the same."""
+    answer = await hosts.subject.leader.cleanup.ListHandlers(cleanup_pb2.ListHandlersRequest(), timeout=SETUP_TIMEOUT_S)
+    (handler,) = (each for each in answer.handlers if each.name == HANDLER)
+    wanted: Row = {"workers": len(hosts.ids), "orphans": orphans, "absent_hosts": absent_hosts}
+    found = (handler.worker_count, handler.waiting_for_worker, handler.absent_host_count)
+    if found != tuple(wanted.values()):
+        raise BenchError(f"the leader reports {found} in place of {wanted}")
+    return wanted
+
+
+async def _acquire(subject: Subject, namespace: str, places: Sequence[tuple[str, str]]) -> list[str]:
+    """Lease each path on its host, and return the leases' ids."""
+    ids: list[str] = []
+    for first in range(0, len(places), BATCH_ITEMS_MAX):
+        items = [
+            lease_pb2.AcquireItem(
+                resource=path,
+                holder=subject.holder,
+                ttl_ms=LEASE_TTL_MS,
+                cleanup=cleanup_spec_pb2.CleanupSpec(handler=HANDLER, parameters={"host": host, "path": path}),
+            )
+            for host, path in places[first : first + BATCH_ITEMS_MAX]
+        ]
+        ids += await subject.acquire_items(namespace, items)
+    return ids
+
+
+async def _without_grace(subject: Subject, namespace: str) -> None:
+    cleanup = namespace_pb2.CleanupSettings(grace_ms_min=0)
+    request = namespace_pb2.NamespaceServiceSetRequest(namespace=namespace, request_id=new_id(), cleanup=cleanup)
+    await subject.leader.namespace.Set(request, timeout=SETUP_TIMEOUT_S)
+
+
+async def _until_due(subject: Subject, count: int) -> None:
+    """Wait until the orphans' namespace has so many resources, and all are due."""
+    request = namespace_pb2.NamespaceServiceGetRequest(namespace=ABSENT)
+    async with waiting(WAIT_S_MAX, lambda: f"{count} orphans to be due"):
+        while True:
+            await asyncio.sleep(POLL_S)
+            usage = (await subject.leader.namespace.Get(request, timeout=SETUP_TIMEOUT_S)).namespace.usage
+            if usage.due == usage.resources == count:
+                return
+
+
+async def _status(subject: Subject) -> cluster_pb2.ClusterStatus:
+    return (await subject.leader.cluster.GetStatus(cluster_pb2.GetStatusRequest(), timeout=SETUP_TIMEOUT_S)).status
+
+
+async def _applied_index(subject: Subject) -> int:
+    return max(node.applied_index for node in (await _status(subject)).nodes)
+
+
+def _leader_s(subject: Subject) -> float:
+    used_s = processor_s([subject.processes.nodes[subject.leader_id].pid])
+    if used_s is None:
+        raise BenchError("this machine does not report the processor time of processes")
+    return used_s
