@@ -108,6 +108,16 @@ class Left:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Cleaned:
+    """The cluster announced that a cleanup is done. Only the scenarios of workers record this."""
+
+    key: str
+    token: int
+    """That of its claim."""
+    at_ns: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class StatusSample:
     """A node's report of its own status."""
 
@@ -167,10 +177,12 @@ class Finding:
     at_ns: int
 
 
-Record = Attempt | Written | Gone | Left | StatusSample | UsageSample | Disturbance | Standstill | Finding
+Record = Attempt | Written | Gone | Left | Cleaned | StatusSample | UsageSample | Disturbance | Standstill | Finding
 KINDS: dict[type, str] = {StatusSample: "sight", UsageSample: "burden"}
 """The kinds in history.jsonl that are not named after their class."""
-RecordT = TypeVar("RecordT", Attempt, Written, Gone, Left, StatusSample, UsageSample, Disturbance, Standstill, Finding)
+RecordT = TypeVar(
+    "RecordT", Attempt, Written, Gone, Left, Cleaned, StatusSample, UsageSample, Disturbance, Standstill, Finding
+)
 
 
 @dataclass(slots=True)

@@ -23,6 +23,7 @@ CHECKERS: Mapping[str, Callable[[History], Iterable[str]]] = MappingProxyType(
             nodes.one_leader_for_each_term,
             nodes.time_is_fair,
             objects.every_orphan_is_reclaimed,
+            objects.what_is_called_cleaned_is_gone,
             leases.tokens_are_monotonic,
             leases.a_retry_is_one_operation,
             leases.nothing_ends_early,

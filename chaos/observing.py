@@ -1,13 +1,16 @@
-"""Records each node's status and resource usage in the history, and the stalls of this process."""
+"""Records each node's status and resource usage in the history, finished cleanups, and the stalls of this process."""
 
 import asyncio
+import contextlib
 import itertools
 from collections.abc import Callable
 
-from garbagetruck.chaos.history import NS_PER_MS, NS_PER_S, History, Standstill, StatusSample, UsageSample
+import grpc.aio
+
+from garbagetruck.chaos.history import NS_PER_MS, NS_PER_S, Cleaned, History, Standstill, StatusSample, UsageSample
 from garbagetruck.chaos.processes import proc
 from garbagetruck.chaos.processes.cluster import Cluster, Node
-from garbagetruck.v1 import cluster_pb2
+from garbagetruck.v1 import cluster_pb2, event_pb2
 
 LOOK_S = 0.5
 USAGE_EVERY = 2
@@ -34,6 +37,18 @@ async def observe(cluster: Cluster, history: History, now_ns: Callable[[], int])
                 _sample_usage(node, history, now_ns)
         looks += 1
         await asyncio.sleep(LOOK_S)
+
+
+async def record_cleanups(cluster: Cluster, history: History, now_ns: Callable[[], int]) -> None:
+    """Record each cleanup that is announced as done, until cancelled. A broken watch goes on at another node."""
+    request = event_pb2.WatchRequest(all_namespaces=True, types=[event_pb2.EVENT_TYPE_CLEANUP_DONE])
+    for stubs in itertools.cycle(cluster.apis.values()):
+        with contextlib.suppress(grpc.aio.AioRpcError):
+            async for answer in stubs.event.Watch(request):
+                request.from_index = answer.next_index
+                for event in answer.events:
+                    history.add(Cleaned(key=event.resource, token=event.fencing_token, at_ns=now_ns()))
+        await asyncio.sleep(TURN_S)
 
 
 async def notice_standstills(history: History, now_ns: Callable[[], int]) -> None:

@@ -22,6 +22,7 @@ from garbagetruck.chaos.simulator.result import Verdict
 from garbagetruck.chaos.stage import GRACE_MS, FaultUnavailable, Plan, Stage, set_up_namespace
 from garbagetruck.chaos.workload.caller import NAMESPACES, RunContext
 from garbagetruck.chaos.workload.clients import TTLS_MS, Client
+from garbagetruck.chaos.workload.holders import Holder, working
 from garbagetruck.chaos.workload.long_holder import LongHolder
 from garbagetruck.chaos.workload.object_folder import ObjectFolder
 from garbagetruck.chaos.workload.survey import survey
@@ -33,8 +34,6 @@ WARM_UP_TIMEOUT_S = 60.0
 INDEXES_COMPARED_MIN = 3
 REST_TIMEOUT_S = 60.0
 POLL_S = 0.2
-
-Worker = Client | LongHolder
 
 
 async def run_scenario(
@@ -57,13 +56,13 @@ async def run_scenario(
             await set_up_namespace(cluster, namespace)
         async with _watched(cluster, history) as object_folder:
             stage = Stage(cluster=cluster, context=context, object_folder=object_folder, plan=plan, say=say)
-            clients: list[Worker] = [LongHolder("hoarder", plan.seed, context)]
+            clients: list[Holder] = [LongHolder("hoarder", plan.seed, context)]
             clients += (
                 Client(f"c{number}", plan.seed, context, object_folder, namespace=NAMESPACES[number % len(NAMESPACES)])
                 for number in range(1, plan.clients + 1)
             )
             try:
-                async with _working(clients):
+                async with working(clients):
                     await _warm_up(history)
                     await scenario.play(stage)
                 if scenario.ends_serving:
@@ -73,7 +72,7 @@ async def run_scenario(
             except* FaultUnavailable:
                 pass  # the history tells of it: undecided
             except* ClusterFailed as errors:
-                for error in errors.exceptions:
+                for error in _leaves(errors):
                     history.add(Finding(what=f"the run goes on: {error}", holds=False, at_ns=boottime_ns()))
     report = _judged(scenario, plan, history, began_ns, repeat)
     history.write(folder / "history.jsonl")
@@ -82,6 +81,12 @@ async def run_scenario(
         # The data folders of a passed run are not needed.
         await asyncio.to_thread(shutil.rmtree, folder / "cluster", ignore_errors=True)
     return report
+
+
+def _leaves(error: BaseException) -> list[BaseException]:
+    if isinstance(error, BaseExceptionGroup):
+        return [leaf for each in error.exceptions for leaf in _leaves(each)]
+    return [error]
 
 
 def _judged(scenario: Scenario, plan: Plan, history: History, began_ns: int, repeat: str) -> Report:
@@ -119,19 +124,6 @@ async def _watched(cluster: Cluster, history: History) -> AsyncIterator[ObjectFo
     object_folder.close()
 
 
-@asynccontextmanager
-async def _working(clients: Sequence[Worker]) -> AsyncIterator[None]:
-    """Run the clients during the block, then let them finish."""
-    async with asyncio.TaskGroup() as group:
-        for client in clients:
-            group.create_task(client.run(), name=f"chaos-{client.name}")
-        try:
-            yield
-        finally:
-            for client in clients:
-                client.stop()
-
-
 async def _warm_up(history: History) -> None:
     """Wait until the clients have something that a fault could lose. Raises `ClusterFailed`."""
 
@@ -143,7 +135,7 @@ async def _warm_up(history: History) -> None:
 
 
 async def _drain(
-    cluster: Cluster, context: RunContext, clients: Sequence[Worker], object_folder: ObjectFolder, seed: int
+    cluster: Cluster, context: RunContext, clients: Sequence[Holder], object_folder: ObjectFolder, seed: int
 ) -> None:
     """Count what is there, release the rest, and wait for the last orphan, and for nodes that can be compared."""
     await cluster.leader()

@@ -64,6 +64,7 @@ class Stage:
         say: Callable[[str], None],
     ) -> None:
         self.cluster = cluster
+        self.context = context
         self.object_folder = object_folder
         self.plan = plan
         self.random = random.Random(f"{plan.seed}/scenario")
@@ -220,12 +221,14 @@ class Stage:
             raise
 
 
-async def set_up_namespace(cluster: Cluster, namespace: str) -> None:
+async def set_up_namespace(cluster: Cluster, namespace: str, *, attempts_max: int | None = None) -> None:
     """Set a short grace and disable the brake, because many holders end at once here on purpose."""
     request = namespace_pb2.NamespaceServiceSetRequest(
         namespace=namespace,
         request_id=f"chaos-set-up-{namespace}",
-        cleanup=namespace_pb2.CleanupSettings(grace_ms_min=GRACE_MS, retry_delay_ms_max=RETRY_DELAY_MS_MAX),
+        cleanup=namespace_pb2.CleanupSettings(
+            grace_ms_min=GRACE_MS, retry_delay_ms_max=RETRY_DELAY_MS_MAX, attempts_max=attempts_max
+        ),
         brake=namespace_pb2.Brake(enabled=False),
     )
     async with asyncio.timeout(SETUP_TIMEOUT_S):

@@ -1,8 +1,9 @@
-"""Checks of the objects on disk: nothing in use was deleted (I1), and every orphan was deleted in time (I4).
+"""Checks of the objects on disk: what was in use stayed (I1), and orphans went in time (I4) and as announced (I13).
 
 An object disappears between two scans. That is a violation only if it would be one at both ends of that span.
 """
 
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
 from garbagetruck.chaos.checkers.promises import Promises, promises_of
@@ -10,6 +11,7 @@ from garbagetruck.chaos.history import (
     NEVER_NS,
     NS_PER_MS,
     Attempt,
+    Cleaned,
     Disturbance,
     Gone,
     History,
@@ -65,6 +67,21 @@ def every_orphan_is_reclaimed(history: History) -> Iterator[str]:
         if late_ms > LATENESS_MS_MAX:
             what = "is still there" if end is None else "was deleted"
             yield f"I4: {written.key} ({written.object_id}) {what} {late_ms:.0f} ms late, outages not counted"
+
+
+def what_is_called_cleaned_is_gone(history: History) -> Iterator[str]:
+    """I13: after a cleanup was announced as done, no object was seen that a lease before its claim had written."""
+    tokens = {each.lease_id: each.token for each in history.of(Attempt) if each.ok and each.verb is Verb.ACQUIRE}
+    seen_ns = {each.object_id: each.present_ns for each in history.of(Gone)}
+    seen_ns |= {each.object_id: each.at_ns for each in history.of(Left)}
+    by_key = defaultdict(list)
+    for written in history.of(Written):
+        by_key[written.key].append(written)
+    for cleaned in history.of(Cleaned):
+        for written in by_key[cleaned.key]:
+            after_ms = (seen_ns.get(written.object_id, 0) - cleaned.at_ns) / NS_PER_MS
+            if after_ms > 0 and tokens.get(written.lease_id, 0) < cleaned.token:
+                yield f"I13: {written.object_id} was there {after_ms:.0f} ms after it was called cleaned"
 
 
 def kept_keys(history: History) -> set[str]:

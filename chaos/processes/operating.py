@@ -10,7 +10,7 @@ import grpc
 import grpc.aio
 
 from garbagetruck.chaos.processes.cluster import Cluster, ClusterFailed
-from garbagetruck.v1 import cleanup_pb2, cluster_pb2
+from garbagetruck.v1 import cleanup_pb2, cluster_pb2, event_pb2
 
 CALL_TIMEOUT_S = 10.0
 GRANTED_S_MAX = 60.0
@@ -40,6 +40,12 @@ async def resume_cleanups(cluster: Cluster) -> None:
     """Resume the cleanups of the whole cluster."""
     request = cleanup_pb2.ResumeRequest(all_namespaces=True, reason="an operator")
     await _asked(cluster, lambda stubs: stubs.cleanup.Resume, request)
+
+
+async def dead_letters_ever(cluster: Cluster, namespace: str) -> list[event_pb2.Event]:
+    """The events in which cleanups of the namespace became dead letters, as far as they fit on one page."""
+    request = event_pb2.ListEventsRequest(namespace=namespace, types=[event_pb2.EVENT_TYPE_CLEANUP_DEAD_LETTER])
+    return list((await _asked(cluster, lambda stubs: stubs.event.ListEvents, request)).events)
 
 
 async def member(cluster: Cluster, node_id: str) -> cluster_pb2.Member | None:

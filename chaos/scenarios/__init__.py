@@ -21,6 +21,7 @@ from garbagetruck.chaos.scenarios import (
     restores,
     soak,
     threads,
+    workers,
 )
 from garbagetruck.chaos.scenarios.scenario import Scenario
 
@@ -60,6 +61,8 @@ SCENARIOS: Mapping[str, Scenario] = MappingProxyType(
             operators.leader_transfer,
             handlers.stale_handler,
             handlers.kill_mid_cleanup,
+            workers.worker_functions,
+            workers.worker_hosts,
             damages.corrupt_journal,
             damages.corrupt_snapshot,
             masses.mass_expiry_leader_dies,

@@ -200,7 +200,7 @@ class Client:
         self, node: SimulatedNode, request_id: str, key: str, ttl_ms: int, session_id: str
     ) -> AcquireLease:
         """Build the acquire as a node's API does, with a fresh lease id for each attempt."""
-        lease_id, parameters = node.fresh_id(), (("key", key),)
+        lease_id, parameters = node.fresh_id(), (("path", key),)
         self._oracle.attempted(request_id, lease_id)
         return AcquireLease(
             entered_ms=node.gateway.entered_ms(),

@@ -52,6 +52,8 @@ class NodeEnvironment:
     on_proposed: Callable[[bytes], None]
     on_applied: Callable[["SimulatedNode", Applied], None]
     on_restored: Callable[["SimulatedNode"], None]
+    handler: Registered | None = None
+    """Takes the place of the store's own handler."""
 
 
 class RemovedError(Exception):
@@ -130,7 +132,9 @@ class SimulatedNode(RaftNode):
             ),
             connections_max=0,  # clients call the gateway directly
             storage=storage,
-            handlers=HandlerRegistry([Registered(HandlerSettings(name=STORE, kind=STORE, options={}), handler)]),
+            handlers=HandlerRegistry(
+                [context.handler or Registered(HandlerSettings(name=STORE, kind=STORE, options={}), handler)]
+            ),
             memory=None,
             on_fatal=self.on_fatal,
         )

@@ -81,7 +81,7 @@ class ListClient(Client):
         self, node: SimulatedNode, request_id: str, key: str, ttl_ms: int, session_id: str
     ) -> AcquireLease:
         keys, grace_ms = self._lists[key]
-        later = tuple(CleanupSpec(STORE, (("key", each),), node.target_of({"key": each})) for each in keys)
+        later = tuple(CleanupSpec(STORE, (("path", each),), node.target_of({"path": each})) for each in keys)
         return replace(
             super()._build_acquire(node, request_id, key, ttl_ms, session_id), grace_ms=grace_ms, later=later
         )

@@ -89,17 +89,17 @@ class StoreHandler(Handler):
 
     @override
     def canonical_target(self, parameters: Mapping[str, str]) -> str:
-        key = parameters.get("key", "")
-        if set(parameters) != {"key"} or not key:
-            raise InvalidParametersError("key", "is missing", "name the object's key")
+        key = parameters.get("path", "")
+        if set(parameters) != {"path"} or not key:
+            raise InvalidParametersError("path", "is missing", "name the object's key")
         return f"{STORE}:/{key}"
 
     @override
     async def observe(self, parameters: Mapping[str, str]) -> str:
-        answer = await self._ask(lambda: self._store.identity(parameters["key"]))
+        answer = await self._ask(lambda: self._store.identity(parameters["path"]))
         if answer is None:
             raise ObservationError("the store did not answer")
-        if self._random.happens(PUTS_OFF) or parameters["key"] in self._store.not_yet:
+        if self._random.happens(PUTS_OFF) or parameters["path"] in self._store.not_yet:
             raise NotYet("the store says so", again_in_s=0.2)
         return answer
 
@@ -118,7 +118,7 @@ class StoreHandler(Handler):
             return CleanupResult.failed("the attempt is over")
         self._world.note(f"handler {self._process.name} deletes {call.target} token={call.fencing_token}")
         asked_ns = self._world.now_ns
-        answer = await self._ask(lambda: self._store.delete(call.parameters["key"], call.fencing_token, asked_ns))
+        answer = await self._ask(lambda: self._store.delete(call.parameters["path"], call.fencing_token, asked_ns))
         if answer is None:
             return CleanupResult.failed("the store did not answer")
         if answer == "fenced":

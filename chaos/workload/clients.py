@@ -43,19 +43,33 @@ class Held:
     until_ns: int
 
 
+def file_cleanup(key: str) -> cleanup_spec_pb2.CleanupSpec:
+    return cleanup_spec_pb2.CleanupSpec(handler="file", parameters={"path": key})
+
+
 class Client:
     """One holder. Call `run` once; `stop` lets it finish its current habit."""
 
     def __init__(
-        self, name: str, seed: int, context: RunContext, object_folder: ObjectFolder, *, namespace: str = ""
+        self,
+        name: str,
+        seed: int,
+        context: RunContext,
+        object_folder: ObjectFolder,
+        *,
+        namespace: str = "",
+        prefix: str = "",
+        cleanup_of: Callable[[str], cleanup_spec_pb2.CleanupSpec] = file_cleanup,
     ) -> None:
+        """Its keys begin with the namespace, or else with `prefix`. `cleanup_of` must delete from `object_folder`."""
         self.name = name
         self.long_lived: list[Held] = []
         """Leases that last for minutes without renewal."""
         self._context = context
         self._random = random.Random(f"{seed}/{name}")
         self._call = Caller(name, context, self._random, namespace)
-        self._prefix = f"{namespace}-" if namespace else ""
+        self._prefix = f"{namespace}-" if namespace else prefix
+        self._cleanup_of = cleanup_of
         self._object_folder = object_folder
         self._stopping = asyncio.Event()
         self._serial = 0
@@ -178,7 +192,7 @@ class Client:
         return self._prefix + self._random.choice(SHARED_KEYS)
 
     async def _acquire(self, key: str, *, ttl_ms: int, session_id: str = "", renewed: bool = False) -> Held | None:
-        cleanup = cleanup_spec_pb2.CleanupSpec(handler="file", parameters={"path": key})
+        cleanup = self._cleanup_of(key)
 
         async def ask(request_id: str) -> Attempt:
             return await self._call.acquire(

@@ -9,7 +9,7 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache, partial
-from typing import Any, NoReturn
+from typing import Any, NoReturn, Protocol
 from unittest import mock
 
 import grpc
@@ -32,11 +32,20 @@ REFUSED = "failed to connect to all addresses; last error: Connection refused"
 Pairs = Sequence[tuple[str, Any]]
 
 
+class Tap(Protocol):
+    """Sees the calls of one process, and may hold them up."""
+
+    async def sending(self, request: object) -> None: ...
+
+    async def received(self, request: object, response: object) -> None: ...
+
+
 class Transport:
     """The channels of all programs."""
 
     def __init__(self, world: World, network: Network, hosts: Sequence[Host]) -> None:
         self.network = network
+        self.taps: dict[str, Tap] = {}
         self._world = world
         self._hosts = hosts
         self._by_address = {str(member_settings(host.name).api): host for host in hosts}
@@ -91,9 +100,17 @@ class Channel:
     def unary_unary(
         self, path: str, request_serializer: Any = bytes, response_deserializer: Any = bytes, **_: object
     ) -> Callable[..., "UnaryCall"]:
+        async def exchange(request: Any, timeout_s: float, metadata: Pairs) -> tuple[Any, Pairs]:
+            if tap := self._transport.taps.get(self._process.name):
+                await tap.sending(request)
+            answer, trailers = await self._exchange(path, request_serializer(request), timeout_s, metadata)
+            response = response_deserializer(answer)
+            if tap:
+                await tap.received(request, response)
+            return response, trailers
+
         def call(request: Any, *, timeout: float, metadata: Pairs = ()) -> UnaryCall:
-            exchange = partial(self._exchange, path, request_serializer(request), timeout, metadata)
-            return UnaryCall(exchange, response_deserializer)
+            return UnaryCall(partial(exchange, request, timeout, metadata))
 
         return call
 
@@ -163,12 +180,11 @@ class UnaryCall:
     """What the client uses of `grpc.aio.UnaryUnaryCall`."""
 
     exchange: Callable[[], Any]
-    read: Callable[[bytes], Any]
     trailers: Pairs = ()
 
     def __await__(self) -> Generator[Any, None, Any]:
         response, self.trailers = yield from self.exchange().__await__()
-        return self.read(response)
+        return response
 
     async def trailing_metadata(self) -> aio.Metadata:
         return aio.Metadata(*self.trailers)

@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
 from garbagetruck.chaos.simulator.programs.program import connect, token_of
+from garbagetruck.chaos.simulator.store import STORE
 from garbagetruck.chaos.simulator.world import Process
 from garbagetruck.client import Brake, CleanupSettings, GarbageTruckError, Resource, Truck
 from garbagetruck.cluster.access.grants import proof_line
@@ -12,6 +13,12 @@ from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 
 OPERATOR = "operator"
 CLEANUP = CleanupSettings(grace_ms_min=500, attempts_max=1_000, retry_delay_ms_min=20, retry_delay_ms_max=500)
+LIMITS = {
+    "admin": 'cleanups = ["*"]\nholders = ["*"]',
+    "client": 'cleanups = ["*"]',
+    "worker": f'handlers = ["{STORE}"]',
+}
+"""The last lines of a grant, by role."""
 NOTICES = {"hold": "holder_refused", "contains_kept": "contains_kept"}
 """The notice of `status` for each reason why a cleanup is blocked. Nobody places holds of their own here."""
 
@@ -29,12 +36,10 @@ class Operator:
         self.is_settled = False
         """Whether it named every resource that was left then."""
 
-    def grant(self, name: str, *, valid: bool = True) -> None:
+    def grant(self, name: str, role: str = "client", *, valid: bool = True) -> None:
         """Write the grant of a program. One that is not valid has the proof of another token."""
-        role = "admin" if name == OPERATOR else "client"
-        holders = 'holders = ["*"]\n' if name == OPERATOR else ""
         proof = proof_line(token_of(name if valid else f"another-{name}"))
-        self._lines[name] = f'[{name}]\nrole = "{role}"\n{proof}\nnamespaces = ["*"]\ncleanups = ["*"]\n{holders}'
+        self._lines[name] = f'[{name}]\nrole = "{role}"\n{proof}\nnamespaces = ["*"]\n{LIMITS[role]}\n'
         self._grants.write_text("".join(self._lines.values()), encoding="utf-8")
 
     def set_up(self, then: Callable[[], None]) -> None:
@@ -77,4 +82,4 @@ class Operator:
 
 def _things_of(resource: Resource) -> list[str]:
     cleanups = [resource.cleanup, *(step.cleanup for step in resource.steps)]
-    return [each.parameters["key"] for each in cleanups if each is not None]
+    return [each.parameters["path"] for each in cleanups if each is not None]

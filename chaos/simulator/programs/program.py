@@ -47,7 +47,7 @@ class Application:
 
 
 def cleanups(things: Sequence[str]) -> list[Cleanup]:
-    return [Cleanup(STORE, key=each) for each in things]
+    return [Cleanup(STORE, path=each) for each in things]
 
 
 def token_of(name: str) -> str:

@@ -19,6 +19,8 @@ from garbagetruck.chaos.simulator.programs.jobs import JOBS
 from garbagetruck.chaos.simulator.programs.operator import OPERATOR, Operator
 from garbagetruck.chaos.simulator.programs.oracle import ApplicationOracle
 from garbagetruck.chaos.simulator.programs.program import Application, Program
+from garbagetruck.chaos.simulator.programs.worker_oracle import WorkerOracle
+from garbagetruck.chaos.simulator.programs.workers import WORKERS, Workers, worker_handler
 from garbagetruck.chaos.simulator.raft.electorate import VoterView
 from garbagetruck.chaos.simulator.raft.host import Host
 from garbagetruck.chaos.simulator.raft.node import Cluster
@@ -41,18 +43,23 @@ QUIT_S = 30
 SETTLE_S_MAX = 40
 """Longer than the longest job, and than a TTL with the time that cleanups may take."""
 BEHIND_BALANCER = 0.3
+BY_WORKERS, BY_WORKERS_SHARE = "workers", 0.4
+"""The kind with which workers delete in place of the nodes, and its share of the runs for which no kinds are named."""
+KINDS = (*FAULTS, *JOBS, BY_WORKERS)
 
 
 class ProgramSimulation:
     """One run; call `run` once. `kinds` names the faults and the jobs to draw from; none of a sort means all of it."""
 
     def __init__(self, seed: int, kinds: Sequence[str], grants: Path) -> None:
-        if not {*kinds} <= {*FAULTS, *JOBS}:
-            raise ValueError(f"unknown kinds of faults in {', '.join(kinds)}; known are {', '.join([*FAULTS, *JOBS])}")
+        if not {*kinds} <= {*KINDS}:
+            raise ValueError(f"unknown kinds of faults in {', '.join(kinds)}; known are {', '.join(KINDS)}")
         self._world = world = World(seed)
         self._chance = world.random("setup")
         self._store = ObjectStore(world, lambda thing, *_: self._oracle.removed(thing))
         self._oracle = ApplicationOracle(self._store.objects, world.fail)
+        by_workers = BY_WORKERS in kinds or (not kinds and world.random(BY_WORKERS).happens(BY_WORKERS_SHARE))
+        self._worker_oracle = WorkerOracle(self._store.objects, world.fail) if by_workers else None
         network = Network(world)
         names = THREE if "cut_node" in kinds else self._chance.choice((ONE, THREE))
         self._hosts = self._make_hosts(names, network, grants)
@@ -83,8 +90,9 @@ class ProgramSimulation:
         world = self._world
         with virtual_time(world.running_s, world.random("pysyncobj")), self._transport.installed(), _logging_to(world):
             try:
-                for name in (OPERATOR, *PROGRAMS):
-                    self._operator.grant(name)
+                for role, names in (("admin", [OPERATOR]), ("client", PROGRAMS), ("worker", WORKERS)):
+                    for name in names:
+                        self._operator.grant(name, role)
                 for host in self._hosts:
                     host.start()
                 self._operator.set_up(then=self._begin)
@@ -95,7 +103,7 @@ class ProgramSimulation:
                 world.close_all()
 
     def _make_hosts(self, names: Sequence[str], network: Network, grants: Path) -> list[Host]:
-        world = self._world
+        world, oracle = self._world, self._worker_oracle
         settings = replace(draw_settings(world.random("settings")), access=AccessSection(mode="enforce", grants=grants))
         context = NodeEnvironment(
             network=network,
@@ -105,8 +113,9 @@ class ProgramSimulation:
             settings=settings,
             bounds=Bounds(),
             on_proposed=lambda _payload: None,
-            on_applied=lambda _node, _applied: None,
+            on_applied=lambda node, _applied: oracle.applied(node) if oracle else None,
             on_restored=lambda _node: None,
+            handler=worker_handler() if oracle else None,
         )
 
         def look(name: str) -> tuple[int, VoterView | None]:
@@ -130,6 +139,8 @@ class ProgramSimulation:
             self._programs[name] = Program(self._application, name, endpoints, resume=bool(position % 2))
             self._programs[name].start()
         self._faults.start()
+        if self._worker_oracle is not None:
+            Workers(self._application, self._worker_oracle, self._transport, self._hosts).start()
 
     def _settle(self) -> None:
         """Judge rule 3 while the programs idle, since a forgotten lease would end with them. Then end them, too."""

@@ -3,6 +3,7 @@
 from garbagetruck.chaos.history import (
     NS_PER_MS,
     Attempt,
+    Cleaned,
     Disturbance,
     Finding,
     Gone,
@@ -116,6 +117,9 @@ class Story:
 
     def left(self, key: str, at_ms: int) -> None:
         self.history.add(Left(key=key, object_id=f"{key}#1", at_ns=at_ms * NS_PER_MS))
+
+    def cleaned(self, key: str, at_ms: int, *, token: int) -> None:
+        self.history.add(Cleaned(key=key, token=token, at_ns=at_ms * NS_PER_MS))
 
     def seen(self, node: str, index: int, digest: str, *, term: int = 1, role: str = "follower") -> None:
         self._seen(node, index, digest, term, role)

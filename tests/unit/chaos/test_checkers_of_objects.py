@@ -8,6 +8,7 @@ from garbagetruck.chaos.checkers.objects import (
     in_use_is_never_deleted,
     kept_keys,
     lateness_ms,
+    what_is_called_cleaned_is_gone,
 )
 from garbagetruck.chaos.history import Outcome, Verb
 from tests.unit.chaos.telling import Story
@@ -215,3 +216,16 @@ def test_i4_what_was_kept_is_no_orphan(story: Story, outcome: Outcome) -> None:
     story.left("a", 100_000)
     assert orphans(story) == []
     assert kept_keys(story.history) == {"a"}
+
+
+@pytest.mark.parametrize(("present_ms", "claim_token", "violations"), [(90, 2, 0), (110, 2, 1), (110, 1, 0)])
+def test_i13_only_an_object_of_a_later_lease_outlasts_its_cleanup(story, present_ms, claim_token, violations):
+    story.cleaned("a", 100, token=claim_token)
+    story.gone("a", present_ms, 150)
+    assert len(list(what_is_called_cleaned_is_gone(story.history))) == violations
+
+
+def test_i13_what_is_left_was_not_cleaned(story):
+    story.cleaned("a", 100, token=2)
+    story.left("a", 300)
+    assert [*what_is_called_cleaned_is_gone(story.history)] == ["I13: a#1 was there 200 ms after it was called cleaned"]

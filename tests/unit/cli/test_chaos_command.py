@@ -60,7 +60,7 @@ def test_the_documentation_names_every_danger_and_who_is_about_it() -> None:
     told = {
         int(row[1]): set(re.findall(r"`([a-z-]+)`", row[3])) for row in rows if row[1:] and row[1].strip().isdigit()
     }
-    assert list(told) == list(range(1, 31))
+    assert list(told) == list(range(1, 32))
     for each in SCENARIOS.values():
         assert {number for number, names in told.items() if each.name in names} == set(each.covers), each.name
 

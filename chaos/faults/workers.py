@@ -1,0 +1,99 @@
+"""Faults that meet a worker at one step of an attempt. The worker stops itself there, which proves the step."""
+
+import asyncio
+import contextlib
+import signal
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+
+from typing_extensions import override
+
+from garbagetruck.chaos.faults.fault import Fault
+from garbagetruck.chaos.processes.cluster import Cluster
+from garbagetruck.chaos.processes.proxy import Direction
+from garbagetruck.chaos.processes.workers import WorkerProcess
+from garbagetruck.chaos.worker_steps import Mishap, Step
+
+REACHED_S_MAX = 45.0
+LOOK_S = 0.01
+
+
+@dataclass(slots=True)
+class Victim:
+    """A worker, and the path of the attempt in which it is hit. `release` makes that path an orphan."""
+
+    worker: WorkerProcess
+    mishap: Mishap
+    path: str
+    release: Callable[[], Awaitable[None]]
+    has_reached: bool = False
+    was_stopped_to_the_end: bool = False
+
+    @property
+    def proof(self) -> str:
+        match self.mishap:
+            case Mishap.KILLED:
+                return "ended by SIGKILL" * (self.worker.exit_code == -signal.SIGKILL)
+            case Mishap.FROZEN:
+                return "was in state T to the end" * self.was_stopped_to_the_end
+            case Mishap.CUT_OFF:
+                held = sum(each.held_bytes for wire in self.worker.wires for each in wire.conditions.values())
+                return f"had {held} bytes held back" if held else ""
+
+
+class HitWorkers(Fault):
+    """Hits several workers at the same step. A freeze ends after `freeze_s_max`, even before `heal`."""
+
+    def __init__(self, step: Step, victims: Sequence[Victim], *, freeze_s_max: float) -> None:
+        self.name = f"workers are {', '.join(each.mishap for each in victims)} at the step {step}"
+        self._step = step
+        self._victims = victims
+        self._freeze_s_max = freeze_s_max
+        self._timers: list[asyncio.TimerHandle] = []
+
+    @override
+    async def inject(self, cluster: Cluster) -> None:
+        await asyncio.gather(*map(self._hit, self._victims))
+
+    async def _hit(self, victim: Victim) -> None:
+        worker, is_idle = victim.worker, self._step is Step.IDLE
+        worker.orders.give(self._step if is_idle else f"{self._step} {victim.path}")
+        if not is_idle:
+            await victim.release()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(REACHED_S_MAX):
+                while not worker.is_stopped:  # noqa: ASYNC110  # nobody tells us
+                    await asyncio.sleep(LOOK_S)
+        victim.has_reached = worker.orders.take_back() == [self._step]
+        match victim.mishap:
+            case Mishap.KILLED:
+                await worker.kill()
+            case Mishap.FROZEN:
+                self._timers.append(asyncio.get_running_loop().call_later(self._freeze_s_max, self._thaw, victim))
+            case Mishap.CUT_OFF:
+                for wire in worker.wires:
+                    wire.block(*Direction)
+                worker.signal(signal.SIGCONT)
+        if is_idle:
+            await victim.release()
+
+    def _thaw(self, victim: Victim) -> None:
+        victim.was_stopped_to_the_end |= victim.worker.is_stopped
+        victim.worker.signal(signal.SIGCONT)
+
+    @override
+    async def heal(self, cluster: Cluster) -> None:
+        for timer in self._timers:
+            timer.cancel()
+        for victim in self._victims:
+            self._thaw(victim)
+            for wire in victim.worker.wires:
+                wire.unblock()
+
+    @property
+    @override
+    def proof(self) -> str:
+        if not all(each.has_reached and each.proof for each in self._victims):
+            return ""
+        told = ", ".join(f"{each.worker.name} {each.proof}" for each in self._victims)
+        return f"each stopped itself at that step; then {told}"

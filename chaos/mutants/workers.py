@@ -1,0 +1,47 @@
+"""Mutants of workers and of their dispatch. The simulator of programs must catch them."""
+
+from typing import Any
+
+from garbagetruck.chaos.mutants.mutant import in_programs, mutant
+from garbagetruck.chaos.mutants.patch import Patch
+from garbagetruck.client import worker
+from garbagetruck.client.tasks import Task
+from garbagetruck.cluster.cleanup.handler import CleanupResult
+from garbagetruck.cluster.cleanup.workers.assignment import Assignment
+
+AFTER_ITS_CLAIM = in_programs("workers", "scratch", "slow", names="I5: .* after its claim")
+SECOND_NS = 1_000_000_000
+
+
+@mutant(guard="worker: Begin", breaks="I5", catcher=AFTER_ITS_CLAIM)
+def a_worker_deletes_without_permission(patch: Patch) -> None:
+    """A worker that comes back runs a task that Begin has refused, although the name may be in use again."""
+    begin = vars(worker)["_Worker"]._send_begins
+
+    async def granted(self: Any, ids: list[str]) -> list[int]:
+        return [each or self._connection.world.boottime_ns() + SECOND_NS for each in await begin(self, ids)]
+
+    patch.setattr(vars(worker)["_Worker"], "_send_begins", granted)
+
+
+@mutant(guard="worker: the deadline", breaks="I5", catcher=AFTER_ITS_CLAIM)
+def a_worker_ignores_its_deadline(patch: Patch) -> None:
+    """A worker that was frozen after Begin starts its function, however late it is."""
+    patch.setattr(Task, "may_proceed", lambda self: True)
+
+
+@mutant(guard="workers: silence", breaks="I13", catcher=in_programs("workers", "scratch", "slow", names="I13"))
+def a_missing_answer_counts_as_done(patch: Patch) -> None:
+    """What a worker has begun and never answered is called deleted, and is forgotten."""
+    failure = Assignment._failure
+
+    def done_if_silent(self: Assignment, answer: Any) -> CleanupResult:
+        return failure(self, answer) if answer.task_id else CleanupResult.done()
+
+    patch.setattr(Assignment, "_failure", done_if_silent)
+
+
+@mutant(guard="workers: the embargo", breaks="I1", catcher=in_programs("workers", "preview", "slow", names="I1: "))
+def functions_need_no_embargo(patch: Patch) -> None:
+    """A name is leased again at once, and the late delete of an earlier attempt removes the new thing."""
+    patch.setattr(Assignment, "fences", lambda self, parameters: True)

@@ -1,0 +1,86 @@
+"""A worker as a child process, behind a proxy of its own for each node. `worker` is what runs inside it."""
+
+import asyncio
+import contextlib
+import json
+import os
+import signal
+import sys
+from pathlib import Path
+
+from garbagetruck.addresses import split_address
+from garbagetruck.chaos.processes import proc
+from garbagetruck.chaos.processes.cluster import LOG_LINES, POLL_S, READY_TIMEOUT_S, Cluster, ClusterFailed
+from garbagetruck.chaos.processes.orders import Orders
+from garbagetruck.chaos.processes.proxy import Wire
+from garbagetruck.chaos.processes.wires import HOST
+from garbagetruck.chaos.processes.worker import PROXIES, READY
+
+_BEGINNING = "import sys; from garbagetruck.chaos.processes import worker; "
+FUNCTION = _BEGINNING + "worker.run_function(*sys.argv[1:])"
+ON_HOST = _BEGINNING + "from garbagetruck.cli.main import main; worker.run_on_host(main, *sys.argv[1:])"
+"""The two programs that a worker can run."""
+
+
+class WorkerProcess:
+    """Its orders and its log are beside `place`. Call `start` once, and `close` in any case."""
+
+    process: asyncio.subprocess.Process | None = None
+
+    def __init__(self, cluster: Cluster, place: Path) -> None:
+        self.name = place.name
+        self._orders_path, self._log = place.with_suffix(".orders"), place.with_suffix(".log")
+        self.orders = Orders(self._orders_path)
+        self._endpoints = cluster.endpoints
+        self.wires = [Wire(split_address(address)) for address in self._endpoints]
+
+    @property
+    def exit_code(self) -> int | None:
+        return None if self.process is None else self.process.returncode
+
+    @property
+    def is_stopped(self) -> bool:
+        return self.process is not None and proc.state_of(self.process.pid) == proc.STOPPED
+
+    async def start(self, program: str, handler: str, root: Path) -> None:
+        """Return when a leader has accepted it. Raises `ClusterFailed`."""
+        for wire in self.wires:
+            await wire.open(HOST, 0)
+        proxies = {address: wire.address for address, wire in zip(self._endpoints, self.wires, strict=True)}
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("GARBAGETRUCK_")}
+        with self._log.open("ab") as log:
+            self.process = await asyncio.create_subprocess_exec(
+                *(sys.executable, "-c", program, self._orders_path, handler, root),
+                stdin=asyncio.subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+                env=environment | {"GARBAGETRUCK_ENDPOINTS": ",".join(proxies), PROXIES: json.dumps(proxies)},
+            )
+        for _ in range(round(READY_TIMEOUT_S / POLL_S)):
+            if READY in self.orders.effects():
+                return
+            if self.exit_code is not None:
+                break
+            await asyncio.sleep(POLL_S)
+        raise ClusterFailed(f"the worker {self.name} was not accepted: {self.last_words}")
+
+    @property
+    def last_words(self) -> str:
+        return " / ".join(proc.tail_of(self._log, LOG_LINES))
+
+    def signal(self, number: signal.Signals) -> None:
+        """Signal the process, unless it has exited."""
+        if self.process is not None and self.exit_code is None:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self.process.pid, number)
+
+    async def kill(self) -> None:
+        self.signal(signal.SIGKILL)
+        if self.process is not None:
+            await self.process.wait()
+
+    async def close(self) -> None:
+        await self.kill()
+        for wire in self.wires:
+            await wire.close()

@@ -1,0 +1,219 @@
+"""Scenarios of workers that are killed, frozen and cut off at each step of an attempt.
+
+There is one site for each mishap: a folder with holders of its own, and one worker at a time. In each round the worker
+is hit during the cleanup of one file, and a successor starts. The file's name is leased again as soon as the cluster
+allows it, and then the first worker comes back.
+"""
+
+import asyncio
+import itertools
+import signal
+from collections.abc import AsyncIterator, Awaitable, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
+from dataclasses import dataclass
+from functools import partial
+
+from garbagetruck.chaos.checkers.objects import kept_keys
+from garbagetruck.chaos.faults.processes import Kill
+from garbagetruck.chaos.faults.workers import HitWorkers, Victim
+from garbagetruck.chaos.history import NS_PER_MS, Attempt, Cleaned, Outcome
+from garbagetruck.chaos.observing import record_cleanups
+from garbagetruck.chaos.processes import operating
+from garbagetruck.chaos.processes.settings import CALM
+from garbagetruck.chaos.processes.workers import FUNCTION, ON_HOST, WorkerProcess
+from garbagetruck.chaos.scenarios.scenario import scenario
+from garbagetruck.chaos.stage import Stage, set_up_namespace
+from garbagetruck.chaos.worker_steps import BEFORE_BEGIN, Mishap, Step
+from garbagetruck.chaos.workload.caller import Caller
+from garbagetruck.chaos.workload.clients import LONG_TTL_MS, Client
+from garbagetruck.chaos.workload.holders import working
+from garbagetruck.chaos.workload.object_folder import ObjectFolder
+from garbagetruck.hosts import host_id
+from garbagetruck.v1 import cleanup_spec_pb2
+
+ATTEMPT_S, EMBARGO_S = 4, 20
+"""No freeze is longer than the embargo."""
+SOON_S_MAX = 60.0
+LOAD_S = 1.0
+AGAIN_S = 0.2
+HOLDERS = 2
+"""Of each site."""
+ONE_ATTEMPT = "one-attempt"
+"""A namespace in which the first attempt that is used up makes a dead letter."""
+SCRATCH = "scratch"
+TOMBSTONE = ".garbagetruck-" + "[0-9a-f]" * 32
+_WORKER = {"kind": "worker", "attempt_timeout": f"{ATTEMPT_S}s", "embargo": f"{EMBARGO_S}s"}
+FUNCTIONS = {**CALM, "handlers": {mishap.value: _WORKER for mishap in Mishap}}
+HOSTS = {**CALM, "handlers": {SCRATCH: {"kind": "worker", "attempt_timeout": f"{ATTEMPT_S}s", "per_host": True}}}
+
+
+@scenario("worker-functions", covers=(31,), times=2, settings=FUNCTIONS, heavy=True)
+async def worker_functions(stage: Stage) -> None:
+    """Unfenced workers are killed, frozen and cut off at each step; every second time the leader is killed, too."""
+    await play(stage, FUNCTION, tuple(Step))
+
+
+@scenario("worker-hosts", covers=(31,), times=2, settings=HOSTS, heavy=True)
+async def worker_hosts(stage: Stage) -> None:
+    """As worker-functions, with `worker --root` on three hosts, where a name is leased again without an embargo."""
+    await play(stage, ON_HOST, tuple(Step))
+
+
+class Site:
+    """A folder, and the worker that cleans it. Its keys begin with the mishap's name."""
+
+    worker: WorkerProcess
+
+    def __init__(self, stage: Stage, program: str, mishap: Mishap, stack: AsyncExitStack) -> None:
+        self._cluster, self._program, self._stack = stage.cluster, program, stack
+        self.mishap = mishap
+        self.root = stage.cluster.folder / "workers" / mishap
+        self.objects = ObjectFolder(self.root, self.root.parent, stage.context.history, stage.context.now_ns)
+        self._handler = SCRATCH if program == ON_HOST else mishap.value
+        self._numbers = itertools.count(1)
+
+    def cleanup_of(self, key: str) -> cleanup_spec_pb2.CleanupSpec:
+        host = {"host": host_id(self.root)} if self._program == ON_HOST else {}
+        return cleanup_spec_pb2.CleanupSpec(handler=self._handler, parameters={"path": key, **host})
+
+    async def start_worker(self) -> None:
+        self.root.mkdir(parents=True, exist_ok=True)
+        self.worker = WorkerProcess(self._cluster, self.root.with_name(f"{self.mishap}-{next(self._numbers)}"))
+        self._stack.push_async_callback(self.worker.close)
+        await self.worker.start(self._program, self._handler, self.root)
+
+
+@dataclass(slots=True)
+class Probe:
+    """The file whose cleanup a fault meets."""
+
+    site: Site
+    key: str
+    caller: Caller
+    lease_id: str = ""
+    was_asked_for_again: bool = False
+
+    async def write(self) -> None:
+        """Lease it, as soon as the cluster allows that, and write it."""
+        while not (answer := await self._acquire()).ok:
+            self.was_asked_for_again = bool(self.lease_id)
+            await asyncio.sleep(AGAIN_S)
+        until_ns = answer.sent_ns + answer.remaining_ms * NS_PER_MS
+        self.site.objects.put(
+            self.key, client=self.caller.name, lease_id=answer.lease_id, token=answer.token, until_ns=until_ns
+        )
+        self.was_asked_for_again, self.lease_id = bool(self.lease_id), answer.lease_id
+
+    async def write_again(self) -> None:
+        while not self.is_cleaned:  # noqa: ASYNC110  # the history tells nobody
+            await asyncio.sleep(AGAIN_S)
+        await self.write()
+
+    async def release(self) -> None:
+        while (await self.caller.release(self.lease_id)).outcome not in {Outcome.OK, Outcome.REFUSED}:  # noqa: ASYNC110
+            await asyncio.sleep(AGAIN_S)
+
+    @property
+    def is_cleaned(self) -> bool:
+        return any(each.key == self.key for each in self.caller.context.history.of(Cleaned))
+
+    async def _acquire(self) -> Attempt:
+        request_id, cleanup = self.caller.fresh_request_id(), self.site.cleanup_of(self.key)
+        while True:
+            answer = await self.caller.acquire(self.key, request_id, ttl_ms=LONG_TTL_MS, cleanup=cleanup)
+            if answer.outcome in {Outcome.OK, Outcome.REFUSED}:
+                return answer
+            await asyncio.sleep(AGAIN_S)
+
+
+async def play(stage: Stage, program: str, steps: Sequence[Step]) -> None:
+    """Play one round for each step, `plan.times` times. Then every name must have been leased again."""
+    await set_up_namespace(stage.cluster, ONE_ATTEMPT, attempts_max=1)
+    probes: list[Probe] = []
+    overtaken = 0
+    async with _sites(stage, program) as sites, asyncio.TaskGroup() as group:
+        writing = []
+        for number, step in itertools.product(range(1, stage.plan.times + 1), steps):
+            kills_leader = number % 2 == 0
+            # A claim that its leader does not outlive counts as an attempt, whatever the worker did.
+            is_free = step in (BEFORE_BEGIN[:2] if kills_leader else BEFORE_BEGIN)
+            caller = Caller(f"{step}-{number}", stage.context, stage.random, ONE_ATTEMPT if is_free else "")
+            own = [Probe(site, f"{site.mishap}-{caller.name}", caller) for site in sites]
+            await _soon(stage, "files can be leased", *(each.write() for each in own))
+            writing += [group.create_task(each.write_again()) for each in own]
+            overtaken += await _round(stage, step, own, kills_leader=kills_leader)
+            probes += own
+        await _soon(stage, "every name can be leased again", *writing)
+        await _soon(stage, "they can be released", *(each.release() for each in probes))
+    stage.report(workers_hit=len(probes), workers_overtaken=overtaken)
+    if not overtaken:
+        stage.doubt("no successor finished a cleanup while the first worker was away")
+
+
+async def _round(stage: Stage, step: Step, probes: Sequence[Probe], *, kills_leader: bool) -> int:
+    """Return for how many files the cleanup ended, and the name was asked for again, under the fault."""
+    await stage.load(LOAD_S)
+    victims = [Victim(each.site.worker, each.site.mishap, each.key, each.release) for each in probes]
+    leader = await stage.leader()
+    async with stage.under(HitWorkers(step, victims, freeze_s_max=EMBARGO_S)):
+        async with stage.under(Kill([leader])) if kills_leader else nullcontext():
+            await asyncio.gather(*(each.site.start_worker() for each in probes))
+        await stage.within(EMBARGO_S, lambda: all(each.was_asked_for_again for each in probes))
+        overtaken = sum(each.was_asked_for_again for each in probes)
+    is_cleaned = await stage.within(SOON_S_MAX, lambda: all(each.is_cleaned for each in probes))
+    if probes[0].caller.namespace == ONE_ATTEMPT:
+        dead = await operating.dead_letters_ever(stage.cluster, ONE_ATTEMPT)
+        own = [f"{each.resource}: {each.detail}" for each in dead if each.resource in {probe.key for probe in probes}]
+        stage.check(f"a worker that vanishes at the step {step} uses up no attempt; used: {own}", holds=not own)
+    if not is_cleaned:
+        stage.fail(f"I4: {', '.join(each.key for each in probes)} are cleaned within {SOON_S_MAX:g} s")
+    await stage.load(LOAD_S)
+    await asyncio.gather(*(_retire(stage, each.worker) for each in victims if each.mishap is not Mishap.KILLED))
+    return overtaken
+
+
+async def _retire(stage: Stage, worker: WorkerProcess) -> None:
+    """Let a worker finish what it holds, so that only its successor gets the next round's task."""
+    if worker.exit_code is not None:
+        stage.fail(f"the worker {worker.name} outlives its fault: {worker.last_words}")
+    worker.signal(signal.SIGTERM)
+    if not await stage.within(SOON_S_MAX, lambda: worker.exit_code is not None):
+        stage.fail(f"the worker {worker.name} ends within {SOON_S_MAX:g} s of SIGTERM: {worker.last_words}")
+
+
+@asynccontextmanager
+async def _sites(stage: Stage, program: str) -> AsyncIterator[list[Site]]:
+    """Run workers, holders and observers during the block. Afterwards, wait for the last orphans."""
+    context = stage.context
+    async with AsyncExitStack() as stack, asyncio.TaskGroup() as group:
+        sites = [Site(stage, program, mishap, stack) for mishap in Mishap]
+        await asyncio.gather(*(site.start_worker() for site in sites))
+        observers = [record_cleanups(stage.cluster, context.history, context.now_ns)]
+        tasks = [group.create_task(each) for each in (*observers, *(site.objects.watch() for site in sites))]
+        make = partial(Client, seed=stage.plan.seed, context=context)
+        holders = [
+            make(f"{site.mishap}{n}", object_folder=site.objects, prefix=f"{site.mishap}-", cleanup_of=site.cleanup_of)
+            for site, n in itertools.product(sites, range(HOLDERS))
+        ]
+        async with working(holders):
+            yield sites
+        await asyncio.gather(*(each.let_go() for each in holders))
+        kept = kept_keys(context.history)
+        await stage.within(SOON_S_MAX, lambda: all(kept.issuperset(site.objects.keys) for site in sites))
+        await stage.within(SOON_S_MAX, lambda: not _tombstones(sites))
+        stage.check(f"I4: no deletion is left half done: {_tombstones(sites)}", holds=not _tombstones(sites))
+        for task in tasks:
+            task.cancel()
+        for site in sites:
+            site.objects.close()
+
+
+def _tombstones(sites: Sequence[Site]) -> list[str]:
+    return [each.name for site in sites for each in site.root.glob(TOMBSTONE)]
+
+
+async def _soon(stage: Stage, what: str, *work: Awaitable[None]) -> None:
+    try:
+        await asyncio.wait_for(asyncio.gather(*work), SOON_S_MAX)
+    except TimeoutError:
+        stage.fail(f"{what} within {SOON_S_MAX:g} s")

@@ -1,0 +1,43 @@
+"""Short forms of the scenarios of workers. `make chaos` runs them whole."""
+
+from dataclasses import replace
+from functools import partial
+
+import pytest
+
+from garbagetruck.chaos.processes.workers import FUNCTION, ON_HOST
+from garbagetruck.chaos.run import run_scenario
+from garbagetruck.chaos.scenarios import workers
+from garbagetruck.chaos.simulator.result import Verdict
+from garbagetruck.chaos.stage import Plan
+from garbagetruck.chaos.worker_steps import Step
+from tests.cluster_fixtures.local import processes_of
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
+
+
+async def report_of(scenario, program, steps, folder, seed):
+    plan = Plan(seed=seed, duration_s=1.0, outage_s=1.0, times=1, nodes=3, clients=1, size=0)
+    short = replace(scenario, play=partial(workers.play, program=program, steps=steps))
+    report = await run_scenario(short, plan, folder=folder, repeat="again", say=print)
+    print(*report.lines(), sep="\n")
+    assert not processes_of(folder)
+    return report
+
+
+@pytest.mark.parametrize(
+    ("scenario", "program"),
+    [(workers.worker_functions, FUNCTION), (workers.worker_hosts, ON_HOST)],
+    ids=["functions", "hosts"],
+)
+async def test_i1_i4_i13_hold_when_workers_are_hit_around_begin(scenario, program, tmp_path, seed):
+    report = await report_of(scenario, program, (Step.OFFERED, Step.BEGUN), tmp_path, seed)
+    assert report.verdict is Verdict.PASSED
+    assert report.counts["workers_hit"] == 6
+
+
+async def test_i1_without_an_embargo_a_frozen_function_deletes_what_is_in_use(tmp_path, seed):
+    handlers = {name: {**table, "embargo": "0s"} for name, table in workers.FUNCTIONS["handlers"].items()}
+    unguarded = replace(workers.worker_functions, settings={**workers.FUNCTIONS, "handlers": handlers})
+    report = await report_of(unguarded, FUNCTION, (Step.DELETING,), tmp_path, seed)
+    assert any(each.startswith("I1: frozen-deleting-1 ") for each in report.violations)

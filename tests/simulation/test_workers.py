@@ -1,0 +1,51 @@
+"""Simulated workers: faults meet them at every step, and each rule of their oracle can fail."""
+
+import itertools
+
+import pytest
+
+from garbagetruck.chaos.mutants.table import MUTANTS
+from garbagetruck.chaos.mutants.trial import TrialOutcome, simulated_trial
+from garbagetruck.chaos.simulator.programs.simulation import simulate_programs
+from garbagetruck.chaos.simulator.result import Verdict
+from garbagetruck.chaos.worker_steps import Mishap, Step
+from garbagetruck.cluster.cleanup.workers.assignment import Assignment
+
+KINDS = ("workers", "scratch", "preview", "slow")
+SEEDS = range(1, 41)
+
+
+def test_i1_i4_i5_i13_hold_when_workers_are_hit():
+    result = simulate_programs(1, KINDS)
+    assert (result.verdict, result.violations) == (Verdict.PASSED, ())
+    assert sum(" at the step " in line for line in result.history) >= 3
+
+
+@pytest.mark.long
+def test_every_mishap_meets_every_step():
+    missing = {"leader_killed_too", *(f"{mishap}_{step}" for mishap, step in itertools.product(Mishap, Step))}
+    for seed in SEEDS:
+        result = simulate_programs(seed, KINDS)
+        assert result.violations == (), seed
+        if not (missing := {each for each in missing if f"'{each}'" not in result.summary}):
+            break
+    assert not missing
+
+
+@pytest.mark.long
+def test_a_seed_with_workers_repeats():
+    assert simulate_programs(2, KINDS).history == simulate_programs(2, KINDS).history
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", [name for name, each in MUTANTS.items() if "workers" in each.catcher.faults])
+def test_a_mutant_of_workers_is_caught(name):
+    trial = simulated_trial(MUTANTS[name])
+    assert trial.fate is TrialOutcome.CAUGHT, trial.said
+
+
+@pytest.mark.long
+def test_an_attempt_that_is_lost_before_begin_is_noticed(monkeypatch):
+    monkeypatch.setattr(Assignment, "_not_started", lambda self: OSError("it counts"))
+    violations = (each for seed in SEEDS for each in simulate_programs(seed, KINDS).violations)
+    assert "lost an attempt that no worker began" in next(violations)
