@@ -103,24 +103,8 @@ class Address:
             self.hosts = _hosts(hosts, given)
             self.host_timeout_s = _number("connect_timeout", given.get("connect_timeout", "0"))
             _check(given, is_malformed=self.is_malformed)
-            self._check_agreement(hosts, given)
         except ValueError as error:
             self.problem = f"the address {error}"
-
-    def _check_agreement(self, hosts: str, given: Mapping[str, str]) -> None:
-        """In libpq a parameter overrides the part before the `?`. A wrong guess would clean in another database."""
-        used = {
-            "user": self.user,
-            "password": self.password,
-            "dbname": self.database,
-            "host": ",".join(host.name or "" for host in self.hosts) if hosts else None,
-        }
-        for name, value in used.items():
-            if value and given.get(name, value) != value:
-                raise ValueError(f"has two values of {name}; leave one of them out")
-        ports = {str(host.port) for host in self.hosts if host.port}
-        if hosts and "port" in given and not ports <= set(given["port"].split(",")):
-            raise ValueError("has two values of port; leave one of them out")
 
 
 def _split(dsn: str) -> SplitResult:

@@ -101,12 +101,11 @@ def test_the_address_that_is_shown_means_the_same():
     assert Address(address.described).for_driver == address.for_driver == {"sslrootcert": "/a+b c/ca.pem"}
 
 
-@pytest.mark.parametrize("parameter", ["dbname=other", "host=/run", "port=6432", "user=other", "password=other"])
-def test_a_parameter_that_contradicts_the_address_is_refused(parameter):
-    """libpq would follow the parameter. Following either could silently clean in another database."""
-    problem = Address(f"postgresql://u:p@h:5432/d?{parameter}").problem
-    assert f"two values of {parameter.partition('=')[0]};" in problem
-    assert "other" not in problem
+def test_the_part_before_the_parameters_wins():
+    """As in every release. libpq follows the parameters, and that would now clean in another database."""
+    address = Address("postgresql://u:p@h:5432/d?dbname=other&host=/run&user=other&password=other")
+    assert not address.problem
+    assert (address.user, address.password, address.database, address.hosts[0].name) == ("u", "p", "d", "h")
 
 
 def test_a_parameter_may_repeat_or_complete_the_address():
