@@ -132,7 +132,7 @@ def assert_import_runs_in_a_pod(site):
 def assert_handlers_change_without_restart(site):
     site.follow("Change handlers")
     until(lambda: all("handlers_taken" in pod.log.read_text() for pod in site.pods()))
-    site.type("garbagetruck lease acquire cart --holder admin --ttl 1h --cleanup carts:path=1")
+    assert "carts" in site.type("garbagetruck handler list")
     site.type("garbagetruck status")
     assert site.plane.kubectl("get", "statefulset/truck", "--output=jsonpath={.metadata.generation}") == "1"
 
@@ -205,7 +205,7 @@ class ReleasedChart(Kubernetes):
 def assert_abandoned_file_is_deleted(site):
     """It takes longer than a session's TTL, so a session that could not renew has ended by then."""
     (site.uploads / "abandoned").touch()
-    lease = f"abandoned --holder admin --ttl {SESSION_TTL_S + 2}s --cleanup file:path=abandoned"
+    lease = f"abandoned --holder app --token-file app.token --ttl {SESSION_TTL_S + 2}s --cleanup file:path=abandoned"
     site.type(f"garbagetruck lease acquire {lease} --endpoints {site.endpoints}")
     until(lambda: not (site.uploads / "abandoned").exists())
 
