@@ -57,7 +57,9 @@ def held_back(
         text = f"the handler {handler} is disabled: {reason}; it is tried again automatically"
         yield Notice("handler_disabled", text, _list_of(handler), handler=handler)
     for handler, number in absent_workers:
-        text = f"the handler {handler} has no worker for {counted(number, 'cleanup')}; cleaning goes on when one connects"
+        text = (
+            f"the handler {handler} has no worker for {counted(number, 'cleanup')}; cleaning goes on when one connects"
+        )
         yield Notice("no_worker", text, "garbagetruck handler list", handler=handler)
     yield from _unfinished(machine)
 

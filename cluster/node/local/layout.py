@@ -34,7 +34,7 @@ import tomlkit
 from garbagetruck.addresses import PORT_MAX, split_address
 from garbagetruck.cluster.cleanup.registry import is_installed
 from garbagetruck.cluster.node.config.checks import SettingsError
-from garbagetruck.cluster.node.config.loading import read_handlers_file, with_further_handlers
+from garbagetruck.cluster.node.config.loading import CONFIG_BYTES_MAX, read_handlers_file, with_further_handlers
 from garbagetruck.cluster.node.config.tables import MEMBERS_MAX
 from garbagetruck.cluster.node.identity import DataFolder, IdentityError
 from garbagetruck.cluster.node.local.ports import (
@@ -44,7 +44,7 @@ from garbagetruck.cluster.node.local.ports import (
     RAFT_PORT_OFFSET,
     TLS_PORT_OFFSETS,
 )
-from garbagetruck.files import replace_file
+from garbagetruck.files import PRIVATE, replace_file
 
 TLS_FOLDER = "tls"
 STORAGES = ("directory", "memory", "postgres", "folder")
@@ -183,6 +183,7 @@ def prepare(cluster: LocalCluster, options: UpOptions, storage: Mapping[str, obj
         (folder / _FILES).mkdir(exist_ok=True)
         if options.storage == "folder":
             (folder / _STORAGE).mkdir(mode=0o700, exist_ok=True)
+        copy_handlers(folder, options)
         for node in cluster.nodes:
             replace_file(node.config, tomlkit.dumps(_config_of(cluster, node, options, storage, handlers)))
     except OSError as error:
@@ -312,7 +313,7 @@ def _config_of(
 def _handlers_of(folder: Path, options: UpOptions) -> tuple[dict[str, Any], str]:
     """The parts of a node's configuration that declare handlers, and a sentence about them.
 
-    Nodes follow the user's file themselves, unless only this process can read it.
+    Nodes follow a copy of the user's file, unless that can be read only once.
     """
     own: dict[str, Any] = {_FILE_HANDLER: {"roots": _roots(folder, options.file_roots)}}
     if not is_installed("worker"):  # a plug-in of that name would get these tables
@@ -327,7 +328,25 @@ def _handlers_of(folder: Path, options: UpOptions) -> tuple[dict[str, Any], str]
     greeting = f"handlers: {', '.join((*uses, *theirs))}; see `garbagetruck docs handlers`"
     if file is None or not file.is_file() or str(file).startswith(_OF_THIS_PROCESS):
         return {"handlers": with_further_handlers(own, further)}, greeting
-    return {"handlers": own, "cleanup": {"handlers_file": str(_absolute(file))}}, greeting
+    return {"handlers": own, "cleanup": {"handlers_file": str(_copy_of(file, folder))}}, greeting
+
+
+def copy_handlers(folder: Path, options: UpOptions) -> None:
+    """Bring the nodes' copy of `--handlers` up to date. With it they can restart after the file is gone.
+
+    Raises `OSError`.
+    """
+    file = options.handlers
+    if file is not None and file.is_file() and not str(file).startswith(_OF_THIS_PROCESS):
+        with file.open("rb") as stream:
+            content = stream.read(CONFIG_BYTES_MAX + 1)
+        copy = _copy_of(file, folder)
+        if not copy.exists() or copy.read_bytes() != content:
+            replace_file(copy, content, mode=PRIVATE)
+
+
+def _copy_of(file: Path, folder: Path) -> Path:
+    return folder / f"copy-of-{file.name}"
 
 
 def _roots(folder: Path, more: Sequence[Path]) -> dict[str, str]:

@@ -22,6 +22,7 @@ import signal
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import TextIO
 
@@ -39,6 +40,7 @@ from garbagetruck.cluster.node.local.layout import (
     announce,
     check,
     check_ports,
+    copy_handlers,
     exclusive,
     plan,
     prepare,
@@ -96,6 +98,7 @@ def _named(dsn: str, folder: Path) -> Mapping[str, object]:
 
 WAITING_REPORT_S = 10.0
 """How often `up` reports why nodes are not ready yet."""
+REFRESH_S = 0.25
 POLL_S = 0.1
 PROBE_TIMEOUT_S = 2.0
 STOP_TIMEOUT_S = 30.0
@@ -141,6 +144,7 @@ def up(options: UpOptions, *, new_cluster_id: str, out: TextIO | None = None, er
                     out=out or sys.stdout,
                     err=err,
                     greeting=greeting,
+                    refresh=partial(copy_handlers, cluster.folder, options),
                 )
                 return asyncio.run(supervisor.run())
     except UpError as error:
@@ -177,7 +181,7 @@ class Supervisor:
     """Runs one planned cluster. Call `run` once.
 
     `ready_s_max` bounds the wait until all nodes serve. `command` returns the command line of a node. `greeting`
-    goes to `err` before the line `ready`.
+    goes to `err` before the line `ready`. `refresh` is called regularly from then on, and may raise `OSError`.
     """
 
     def __init__(
@@ -190,10 +194,12 @@ class Supervisor:
         err: TextIO,
         command: Callable[[LocalNode], Sequence[str]] = serve_command,
         greeting: str = "",
+        refresh: Callable[[], None] = lambda: None,
     ) -> None:
         self._cluster = cluster
         self._command = command
         self._greeting = greeting
+        self._refresh = refresh
         self._restart = restart
         self._ready_s_max = ready_s_max
         self._out = out
@@ -223,7 +229,10 @@ class Supervisor:
                 return EXIT_FAILED
             if not self._stop.is_set():
                 self._announce()
-                await self._stop.wait()
+            while not self._stop.is_set():
+                with contextlib.suppress(OSError):  # as while an editor replaces the file
+                    self._refresh()
+                await self._pause(REFRESH_S)
             return EXIT_DONE
         finally:
             self._stop.set()

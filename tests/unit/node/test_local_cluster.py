@@ -17,6 +17,7 @@ from garbagetruck.cluster.node.local.layout import (
     UpOptions,
     announce,
     check_ports,
+    copy_handlers,
     exclusive,
     plan,
     prepare,
@@ -211,6 +212,18 @@ def test_plug_in_named_worker_gets_no_tables_of_up(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     cluster = prepared(UpOptions(data_dir=tmp_path / "data", nodes=1))
     assert [*load_settings(cluster.nodes[0].config, {}).settings.handlers] == ["file"]
+
+
+def test_node_can_restart_after_the_handlers_file_is_gone(tmp_path):
+    more = tmp_path / "more.toml"
+    more.write_text("")
+    options = UpOptions(data_dir=tmp_path / "data", nodes=1, handlers=more)
+    cluster = prepared(options)
+    more.write_text('[handlers.carts]\nkind = "worker"\n')
+    copy_handlers(cluster.folder, options)
+    more.unlink()
+    copy_handlers(cluster.folder, options)
+    assert "carts" in load_settings(cluster.nodes[0].config, {}).settings.handlers
 
 
 def test_handlers_from_a_pipe_are_copied(tmp_path):
