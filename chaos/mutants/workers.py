@@ -41,7 +41,7 @@ def a_missing_answer_counts_as_done(patch: Patch) -> None:
     patch.setattr(Assignment, "_failure", done_if_silent)
 
 
-@mutant(guard="workers: the embargo", breaks="I1", catcher=in_programs("workers", "preview", "slow", names="I1: "))
+@mutant(guard="workers: the embargo", breaks="I1", catcher=in_programs("workers", "rerun", "slow", names="I1: "))
 def functions_need_no_embargo(patch: Patch) -> None:
     """A name is leased again at once, and the late delete of an earlier attempt removes the new thing."""
     patch.setattr(Assignment, "fences", lambda self, parameters: True)

@@ -11,7 +11,7 @@ from garbagetruck.chaos.simulator.result import Verdict
 from garbagetruck.chaos.worker_steps import Mishap, Step
 from garbagetruck.cluster.cleanup.workers.assignment import Assignment
 
-KINDS = ("workers", "scratch", "preview", "slow")
+KINDS = ("workers", "scratch", "rerun", "slow")
 SEEDS = range(1, 41)
 
 

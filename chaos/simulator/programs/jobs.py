@@ -1,16 +1,29 @@
 """What programs do, written as an application would write it. Jobs share a few names at a time, so that they meet."""
 
+import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 
 from garbagetruck.chaos.simulator.programs.program import Program, cleanups
 from garbagetruck.client import GarbageTruckError, LeaseRequest
 
 TRIAL_S = 2.0
+RERUN_AFTER_S = (0.5, 4.0)
 
 
 async def scratch(program: Program) -> None:
     """Work on a temporary file."""
     file = program.new_name("scratch")
+    async with program.block(file, [file]) as lease:
+        program.write(file, lease)
+        await program.work(lease)
+
+
+async def rerun(program: Program) -> None:
+    """Use the name of a temporary file again, at about the time of its cleanup."""
+    file = program.new_name("reruns")
+    async with program.block(file, [file]) as lease:
+        program.write(file, lease)
+    await asyncio.sleep(program.chance.uniform(*RERUN_AFTER_S))
     async with program.block(file, [file]) as lease:
         program.write(file, lease)
         await program.work(lease)
@@ -106,5 +119,5 @@ async def cache(program: Program) -> None:
 
 JOBS: Mapping[str, Callable[[Program], Awaitable[None]]] = {
     each.__name__: each
-    for each in (scratch, preview, upload, duplicate, read, photo, view, folder, erase, adopt, cache)
+    for each in (scratch, rerun, preview, upload, duplicate, read, photo, view, folder, erase, adopt, cache)
 }
