@@ -7,6 +7,7 @@ from garbagetruck.chaos.mutants.patch import Patch
 from garbagetruck.client import worker
 from garbagetruck.client.tasks import Task
 from garbagetruck.cluster.cleanup.handler import CleanupResult
+from garbagetruck.cluster.cleanup.registry import Registered
 from garbagetruck.cluster.cleanup.workers.assignment import Assignment
 
 AFTER_ITS_CLAIM = in_programs("workers", "scratch", "slow", names="I5: .* after its claim")
@@ -44,4 +45,4 @@ def a_missing_answer_counts_as_done(patch: Patch) -> None:
 @mutant(guard="workers: the embargo", breaks="I1", catcher=in_programs("workers", "rerun", "slow", names="I1: "))
 def functions_need_no_embargo(patch: Patch) -> None:
     """A name is leased again at once, and the late delete of an earlier attempt removes the new thing."""
-    patch.setattr(Assignment, "fences", lambda self, parameters: True)
+    patch.setattr(Registered, "embargo_ms", lambda self, parameters: 0)
