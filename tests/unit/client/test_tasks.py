@@ -116,10 +116,15 @@ async def test_a_failure_carries_its_details(threads):
 
 
 async def test_any_text_of_an_exception_can_be_sent(threads, caplog):
+    caplog.set_level("ERROR", "garbagetruck.client.tasks")  # pytest cannot pass such a log between its processes
     answer = await clean_with(raising(OSError("a\udcffb\n\u202e" + "x" * 10_000)), threads, Task(path="a"))
     assert answer.reason.startswith("OSError: a b  xxx")
     assert len(answer.reason) == 512
     assert (answer.of_target, answer.untouched) == (False, False)
+
+
+async def test_exception_is_logged_with_its_traceback(threads, caplog):
+    await clean_with(raising(OSError("full")), threads, Task(path="a"))
     assert caplog.records[0].exc_info
     caplog.clear()  # the report of a test cannot hold that text
 
