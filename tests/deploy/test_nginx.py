@@ -7,9 +7,13 @@ import socket
 import subprocess
 from contextlib import aclosing, contextmanager
 
+import pytest
+
 import garbagetruck
 from tests.cluster_fixtures.local import LocalCluster
 from tests.programs import program
+
+pytestmark = [pytest.mark.long, pytest.mark.deploy]
 
 CONFIGURATION = """
 daemon off;

@@ -15,6 +15,7 @@ from garbagetruck.cluster.gateway import WorkerRefused
 from garbagetruck.cluster.machine.model import CleanupOutcome, ResourceState
 from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason
 from garbagetruck.v1 import worker_pb2
+from tests.support.integrity import restored
 from tests.support.machine_driver import refused
 from tests.unit.cleanup.workplace import ATTEMPT_S, HOST_A, HOST_B, workplace
 
@@ -457,3 +458,11 @@ async def test_new_leader_waits_for_workers_before_it_gives_up():
         place.ledger.advance(3_600_000)
         await place.pass_s(10)
         assert (await (await place.join(HOST_A)).clean()).path == "p"
+
+
+async def test_snapshot_keeps_each_hosts_cleanups_apart_and_in_order(place):
+    for path, host in ("z", HOST_A), ("y", HOST_B), ("x", HOST_A):
+        place.orphan(path, host)
+    machine = restored(place.machine)
+    assert [each.name for each in machine.waiting("scratch", HOST_A)["default"]] == ["z", "x"]
+    assert (machine.waiting("scratch"), machine.ready_by_host("scratch")) == ({}, {HOST_A: 2, HOST_B: 1})

@@ -1,0 +1,87 @@
+"""A follower relays a worker's calls to the leader."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from garbagetruck.cluster.api.rights import EVERYTHING
+from garbagetruck.cluster.errors import FeatureNotEnabled, NoLeader
+from garbagetruck.cluster.gateway import WorkerRefused
+from garbagetruck.cluster.node.peers.wire import PEER
+from garbagetruck.cluster.node.worker_calls import NodeWorkerCalls
+from garbagetruck.v1 import worker_pb2
+from tests.support.waiting import eventually
+from tests.unit.cleanup.workplace import workplace
+
+POLL = worker_pb2.PollRequest(worker_id="0123456789abcdef", handler="carts", name="w", concurrency=1)
+
+
+class Follower:
+    """Plays leadership, gateway and mesh. Its messages pass through the peers' encoding."""
+
+    def __init__(self, place):
+        self.place, self.leader_id, self.level, self.sent = place, "n1", 8, []
+        self.changed = asyncio.Event()
+        parts = {"machine": self, "executor": place.executor, "gateway": self, "mesh": self}
+        self.leader = NodeWorkerCalls(node_id="n1", leadership=SimpleNamespace(leading=True), **parts)
+        self.calls = NodeWorkerCalls(node_id="n2", leadership=self, **parts)
+
+    def poll(self, request=POLL):
+        return asyncio.create_task(self.calls.call(request, EVERYTHING, timeout_s=60))
+
+    def member(self, _node_id):
+        return SimpleNamespace(feature_level=self.level)
+
+    async def wait_changed(self):
+        await self.changed.wait()
+
+    async def at_leader(self, ask, *, timeout_s):
+        return await ask(self.leader_id, timeout_s)
+
+    def request(self, _node_id, build):
+        serving = asyncio.create_task(self.leader.serve_relayed(PEER.decode(PEER.encode(build(1)))))
+        self.sent.append(serving)
+        return asyncio.shield(serving)
+
+
+@pytest.fixture
+async def follower():
+    async with workplace() as place:
+        yield (built := Follower(place))
+        for each in built.sent:
+            each.cancel()
+
+
+async def test_relayed_poll_brings_tasks_and_refusals(follower):
+    await follower.poll()
+    follower.place.orphan()
+    assert [each.path for each in (await follower.poll()).tasks] == ["p"]
+    with pytest.raises(WorkerRefused, match="handler: the leader has no handler 'crats'"):
+        await follower.poll(worker_pb2.PollRequest(handler="crats", concurrency=1))
+
+
+async def test_poll_ends_at_the_leader_when_its_caller_hangs_up(follower):
+    await follower.poll()
+    polling = follower.poll()
+    await follower.place.turns()
+    assert not follower.sent[1].done()
+    polling.cancel()
+    await eventually(follower.sent[1].done, 1)
+
+
+async def test_poll_does_not_wait_for_a_deposed_leader(follower):
+    await follower.poll()
+    polling = follower.poll()
+    await follower.place.turns()
+    follower.leader_id = "n3"
+    follower.changed.set()
+    with pytest.raises(NoLeader, match="it no longer leads"):
+        await polling
+
+
+async def test_old_leader_is_sent_nothing_that_it_cannot_read(follower):
+    follower.level = 7
+    with pytest.raises(FeatureNotEnabled, match=r"need version 0\.3 on the leader"):
+        await follower.poll()
+    assert follower.sent == []
