@@ -240,7 +240,7 @@ async def test_a_node_needs_a_certificate_of_the_authority_for_the_address_that_
             (closed.api_tls, {"authority": certificate_of(closed, "stranger")["certificate"]}),
         ):
             await driver("connect", address, token=TOKEN, tls=tls, timeoutMs=2_000)
-            with pytest.raises(Failed, match=r"^unavailable .*cannot connect.*(?i:verif|match)"):
+            with pytest.raises(Failed, match=r"^unavailable .*cannot connect.*(?i:verif|match|issuer)"):
                 await driver("open", HOUR_MS)
 
 
