@@ -6,10 +6,15 @@ Generated code is committed beside its source, so that neither an installation n
 imports read `from garbagetruck.v1 import …`, because `proto/` is the root that the compiler sees; in a checkout the
 link `garbagetruck/v1` makes them true. `--check` generates into a temporary folder and compares: exit 1 names what
 differs.
+
+The generator writes checks that refuse any protobuf or grpcio older than itself, and an old generator has no wheels for
+new Pythons. So the checks are removed. The rest is a serialized descriptor and plain stubs, as generators have written
+them since protobuf 4.25. pyproject.toml states the real floors, and tests/deploy/test_floors.py tries them.
 """
 
 import argparse
 import filecmp
+import re
 import shutil
 import subprocess
 import sys
@@ -21,6 +26,16 @@ import grpc_tools
 PROTO_ROOT = Path(__file__).resolve().parent.parent / "proto"
 PACKAGE = Path("garbagetruck/v1")
 GENERATED_PATTERNS = ("*_pb2.py", "*_pb2.pyi", "*_pb2_grpc.py", "*_pb2_grpc.pyi")
+VERSION_CHECKS = re.compile(
+    r"""
+      ^\#\ Protobuf\ Python\ Version:[^\n]*\n
+    | ^from\ google\.protobuf\ import\ runtime_version[^\n]*\n
+    | ^_runtime_version\.ValidateProtobufRuntimeVersion\(.*?^\)\n
+    | ^import\ warnings\n
+    | ^GRPC_GENERATED_VERSION\ =.*?^\ {4}\)\n
+    """,
+    re.VERBOSE | re.MULTILINE | re.DOTALL,
+)
 
 
 def include_folders() -> list[Path]:
@@ -50,6 +65,9 @@ def generate(output: Path) -> None:
         *(str(source.relative_to(PROTO_ROOT)) for source in sources()),
     ]
     subprocess.run(command, check=True, cwd=PROTO_ROOT)
+    for module in (output / PACKAGE).glob("*.py"):
+        code = VERSION_CHECKS.sub("", module.read_text(encoding="utf-8"))
+        module.write_text(code.rstrip() + "\n", encoding="utf-8")
 
 
 def generated_names(folder: Path) -> set[str]:

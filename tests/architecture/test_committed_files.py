@@ -70,10 +70,10 @@ def test_every_committed_link_leads_somewhere_inside() -> None:
     assert astray == []
 
 
-def test_the_oldest_allowed_grpc_runs_the_generated_code() -> None:
-    generated = (ROOT / "proto/garbagetruck/v1/lease_pb2_grpc.py").read_text()
-    needed = re.search(r"GRPC_GENERATED_VERSION = '(.*)'", generated)[1]
-    assert f"grpcio>={needed}" in project_table()["project"]["dependencies"]
+def test_generated_code_does_not_demand_its_generators_version() -> None:
+    modules = list(ROOT.glob("proto/garbagetruck/v1/*_pb2*.py"))
+    assert modules
+    assert [path.name for path in modules if re.search("GRPC_VERSION|runtime_version", path.read_text())] == []
 
 
 def test_the_index_of_decisions_lists_every_record() -> None:
