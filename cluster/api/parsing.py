@@ -50,6 +50,11 @@ NAMESPACE = "namespace"
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 
+def is_repeated(field: Any) -> bool:
+    """Older protobuf has only `label`, and protobuf 7 only `is_repeated`."""
+    return bool(field.is_repeated if hasattr(field, "is_repeated") else field.label == FieldDescriptor.LABEL_REPEATED)
+
+
 def text_checks(descriptor: Descriptor) -> Callable[[Message], None]:
     """Build the check of a message's top-level strings. It raises `CallError` (INVALID_ARGUMENT)."""
     texts: list[tuple[str, int]] = []
@@ -58,7 +63,7 @@ def text_checks(descriptor: Descriptor) -> Callable[[Message], None]:
     namespace = NAMESPACE in descriptor.fields_by_name
     for field in descriptor.fields:
         if field.type == FieldDescriptor.TYPE_STRING:
-            (lists if field.is_repeated else texts).append((field.name, BYTES_MAX.get(field.name, OTHER_BYTES_MAX)))
+            (lists if is_repeated(field) else texts).append((field.name, BYTES_MAX.get(field.name, OTHER_BYTES_MAX)))
         elif field.name == LABELS:
             labels = True
 
@@ -166,7 +171,7 @@ def _field_not_utf8(descriptor: Descriptor, raw: bytes, nesting: int) -> str:
         field = descriptor.fields_by_number.get(unknown.field_number)
         if field is None or not isinstance(unknown.data, bytes):
             continue
-        name = f"{field.name}[{seen[field.name]}]" if field.is_repeated else field.name
+        name = f"{field.name}[{seen[field.name]}]" if is_repeated(field) else field.name
         seen[field.name] += 1
         if field.type == FieldDescriptor.TYPE_STRING:
             try:
@@ -192,7 +197,7 @@ def _broken_field(descriptor: Descriptor, raw: bytes, nesting: int) -> tuple[str
         (number, kind), begin = (tag[0] >> 3, tag[0] & 7), tag[1]
         field = descriptor.fields_by_number.get(number)
         name = field.name if field is not None else f"field {number}"
-        if field is not None and field.is_repeated:
+        if field is not None and is_repeated(field):
             name, seen[field.name] = f"{name}[{seen[field.name]}]", seen[field.name] + 1
         end = _end(raw, begin, kind)
         if isinstance(end, str):

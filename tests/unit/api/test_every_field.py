@@ -13,6 +13,7 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor, MethodDescri
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
+from garbagetruck.cluster.api.parsing import is_repeated
 from garbagetruck.v1 import lease_pb2
 from tests.unit.api.stand import INVALID, Stand, Told, bad_fields, refusal
 from tests.unit.api.valid_requests import FILE, GOOD, methods
@@ -82,10 +83,10 @@ def cases(descriptor: Descriptor, way: list[str]) -> Iterator[Case]:
                 yield f"{bad} key", here, {text: "v"}, f"{path}.key"
                 yield f"{bad} value", here, {"k": text}, f"{path}[k]"
             yield "empty key", here, {"": "v"}, f"{path}.key"
-        elif field.is_repeated and field.message_type is not None:
+        elif is_repeated(field) and field.message_type is not None:
             yield "too many", here, [GetMessageClass(field.message_type)()] * (ITEMS_MAX + 1), path
             yield from cases(field.message_type, here)
-        elif field.is_repeated:
+        elif is_repeated(field):
             for bad, value in values_of(field).items():
                 yield bad, here, [value], f"{path}[0]"
             if field.type == FieldDescriptor.TYPE_STRING:
@@ -109,7 +110,7 @@ def put(message: Message, way: list[str], value: Any) -> None:
             inner.append(FILE)
         message = inner[0] if hasattr(inner, "__len__") else inner
     field: Any = message.DESCRIPTOR.fields_by_name[name]
-    if is_map(field) or field.is_repeated:
+    if is_map(field) or is_repeated(field):
         message.ClearField(name)
         getattr(message, name).MergeFrom(value) if isinstance(value, Message) else _fill(getattr(message, name), value)
     else:
@@ -197,7 +198,7 @@ async def test_every_text_that_is_not_utf8_is_refused_with_its_path_and_leaves_n
         request = good(method)
         expected = ""
         for step in way:
-            position = f"[{len(getattr(request, step.name)) if step is way[0] else 0}]" if step.is_repeated else ""
+            position = f"[{len(getattr(request, step.name)) if step is way[0] else 0}]" if is_repeated(step) else ""
             expected += f".{step.name}{'' if is_map(step) else position}"
             if is_map(step):
                 break  # people know the map, and not its entries

@@ -10,6 +10,7 @@ from google.protobuf.message import Message
 
 from garbagetruck import client
 from garbagetruck.client import overview, records, translate
+from garbagetruck.cluster.api.parsing import is_repeated
 from garbagetruck.v1 import (
     cleanup_pb2,
     cleanup_spec_pb2,
@@ -46,7 +47,7 @@ def fill(message: Message, numbers: Any) -> None:
     for field in message.DESCRIPTOR.fields:
         if field.message_type is not None and field.message_type.GetOptions().map_entry:
             getattr(message, field.name)[f"key {next(numbers)}"] = f"text {next(numbers)}"
-        elif field.message_type is not None and field.is_repeated:
+        elif field.message_type is not None and is_repeated(field):
             fill(getattr(message, field.name).add(), numbers)
         elif field.message_type is not None:
             fill(getattr(message, field.name), numbers)
@@ -61,7 +62,7 @@ def fill(message: Message, numbers: Any) -> None:
             value = values.get(field.cpp_type, number)
             if field.type == FieldDescriptor.TYPE_BYTES:
                 value = value.encode()
-            if field.is_repeated:
+            if is_repeated(field):
                 getattr(message, field.name).append(value)
             else:
                 setattr(message, field.name, value)
@@ -86,10 +87,10 @@ def wire_leaves(message: Message) -> set[str]:
         if field.message_type is not None and field.message_type.GetOptions().map_entry:
             found |= leaves(dict(value))
         elif field.message_type is not None:
-            for item in value if field.is_repeated else [value]:
+            for item in value if is_repeated(field) else [value]:
                 found |= wire_leaves(item)
         else:
-            found |= leaves(list(value) if field.is_repeated else value)
+            found |= leaves(list(value) if is_repeated(field) else value)
     return found
 
 
