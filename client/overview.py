@@ -176,6 +176,10 @@ class NodeStatus:
     access: AccessStatus | None = None
     storage_low: bool = False
     memory_low: bool = False
+    disk_free_bytes: int = 0
+    """Like the two below, it is 0 if the node did not report it, as before version 0.3."""
+    memory_bytes: int = 0
+    memory_limit_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -84,13 +84,15 @@ class NodeStatus:
     """Why the node has not taken the latest change of its handlers, as a sentence."""
     handlers_digest: str = ""
     """Equal on nodes whose handlers have the same names and lead to the same places."""
+    memory_bytes: int = 0
+    """The resident memory of the process."""
+    memory_limit_bytes: int = 0
+    disk_free_bytes: int = 0
+    """On the journal's disk. Like the two above, it is 0 if the node did not report it."""
 
     # The rest is not sent to peers.
     handlers: tuple[HandlerFacts, ...] = ()
     """Empty unless the node leads."""
-    memory_bytes: int = 0
-    """The resident memory of the process."""
-    memory_limit_bytes: int = 0
     cluster_id: str = ""
     last_index: int = 0
     """The end of this node's own log."""

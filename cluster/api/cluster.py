@@ -340,6 +340,9 @@ def node_message(member: Member, now: NodeStatus | None, last: NodeStatus | None
         access=None if known.access is None else access_message(known.access),
         storage_low=known.storage_low,
         memory_low=known.memory_low,
+        disk_free_bytes=known.disk_free_bytes,
+        memory_bytes=known.memory_bytes,
+        memory_limit_bytes=known.memory_limit_bytes,
     )
 
 

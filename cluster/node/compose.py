@@ -244,6 +244,7 @@ class NodeParts:
             handlers_problem=self.world.handlers.problem,
             memory_bytes=self.memory.resident_bytes,
             memory_limit_bytes=self.memory.limit_bytes,
+            disk_free_bytes=core.log.free_bytes,
             cluster_id=self.identity.cluster_id,
             last_index=log.last_index,
             operations_waiting=core.queue.waiting_operations,

@@ -205,6 +205,11 @@ class Replica:
         return 0 if self._engine is None else self._engine.journal.size_bytes
 
     @property
+    def free_bytes(self) -> int:
+        """The free space on the journal's disk, as of the last second; 0 before the first measurement."""
+        return 0 if self._engine is None else self._engine.journal.writer.free_bytes or 0
+
+    @property
     def cursor(self) -> LogCursor:
         return self
 

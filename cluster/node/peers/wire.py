@@ -191,6 +191,9 @@ class StatusResponse(msgspec.Struct, frozen=True, array_like=True, tag="so"):
     absent_workers: tuple[tuple[str, int], ...] = ()
     handlers_problem: str = ""
     handlers_digest: str = ""
+    memory_bytes: int = 0
+    memory_limit_bytes: int = 0
+    disk_free_bytes: int = 0
 
     @classmethod
     def of(cls, request_id: int, status: NodeStatus, places: tuple[WireAddresses, ...], *, is_second: bool) -> Self:

@@ -101,6 +101,9 @@ class NodeStatus(_message.Message):
     ACCESS_FIELD_NUMBER: _builtins.int
     STORAGE_LOW_FIELD_NUMBER: _builtins.int
     MEMORY_LOW_FIELD_NUMBER: _builtins.int
+    DISK_FREE_BYTES_FIELD_NUMBER: _builtins.int
+    MEMORY_BYTES_FIELD_NUMBER: _builtins.int
+    MEMORY_LIMIT_BYTES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Its id."""
     api: _builtins.str
@@ -127,6 +130,12 @@ class NodeStatus(_message.Message):
     """Its disk is almost full."""
     memory_low: _builtins.bool
     """Its memory is almost used up."""
+    disk_free_bytes: _builtins.int
+    """The free space on the disk of its data folder. 0: not reported, as before version 0.3."""
+    memory_bytes: _builtins.int
+    """The memory that it uses. 0: not reported."""
+    memory_limit_bytes: _builtins.int
+    """The memory that it may use. 0: not reported."""
     @_builtins.property
     def access(self) -> _access_pb2.AccessStatus:
         """Access and certificates on this node. Absent if it has neither."""
@@ -148,10 +157,13 @@ class NodeStatus(_message.Message):
         access: _access_pb2.AccessStatus | None = ...,
         storage_low: _builtins.bool = ...,
         memory_low: _builtins.bool = ...,
+        disk_free_bytes: _builtins.int = ...,
+        memory_bytes: _builtins.int = ...,
+        memory_limit_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "api", b"api", "applied_index", b"applied_index", "clock_ms", b"clock_ms", "commit_index", b"commit_index", "digest", b"digest", "feature_level", b"feature_level", "id", b"id", "memory_low", b"memory_low", "reachable", b"reachable", "role", b"role", "storage_low", b"storage_low", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "api", b"api", "applied_index", b"applied_index", "clock_ms", b"clock_ms", "commit_index", b"commit_index", "digest", b"digest", "disk_free_bytes", b"disk_free_bytes", "feature_level", b"feature_level", "id", b"id", "memory_bytes", b"memory_bytes", "memory_limit_bytes", b"memory_limit_bytes", "memory_low", b"memory_low", "reachable", b"reachable", "role", b"role", "storage_low", b"storage_low", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,17 @@
+"""The console shows the disk and the memory of every member in figures."""
+
+import re
+
+import aiohttp
+
+from tests.support.waiting import eventually
+
+
+async def test_a_node_shows_the_disk_and_memory_of_every_member(shared):
+    async def shows_all():
+        async with http.get("/cluster") as response:
+            page = await response.text()
+        return [len(re.findall(each, page)) for each in (r"[0-9.]+ .iB free", r"MiB of [0-9.]+ .iB</td>")] == [3, 3]
+
+    async with aiohttp.ClientSession(f"http://{shared.nodes['n1'].http}") as http:
+        await eventually(shows_all)
