@@ -6,7 +6,7 @@ from dataclasses import asdict
 
 from garbagetruck.client.caller import Listing, Service, build_message, consistency, hiding
 from garbagetruck.client.connection import Answer, item_errors
-from garbagetruck.client.errors import GarbageTruckError
+from garbagetruck.client.errors import FeatureNotBuilt, GarbageTruckError
 from garbagetruck.client.overview import Brake, CleanupSettings, GrantsCheck, Identity, Limits, Namespace
 from garbagetruck.client.records import (
     NOTHING,
@@ -127,11 +127,23 @@ class Resources(Service):
         states: Collection[ResourceState] = (),
         name_prefix: str = "",
         labels: Mapping[str, str] = NOTHING,
+        search: str = "",
         page_size: int = 0,
         stale: bool = False,
         timeout: float | None = None,
     ) -> Listing[Resource]:
-        """List the resources that match every filter given, the oldest first. `timeout` is for each page."""
+        """List the resources that match every filter given, the oldest first. `timeout` is for each page.
+
+        `search`: only those with this text in their name, in a label (written `key=value`) or in the holder of an
+        active lease, whatever its case. It raises `FeatureNotBuilt` at a node before version 0.3.
+        """
+
+        def resources_of(answer: Answer[resource_pb2.ListResourcesResponse]) -> tuple[Resource, ...]:
+            page = answer.message
+            if search and page.resources and not page.searched:  # the node ignored the field, and listed everything
+                raise FeatureNotBuilt(f"node {page.header.node_id} cannot search; upgrade it to version 0.3")
+            return records_of(Resource, page.resources)
+
         return self._caller.listing(
             lambda stubs: stubs.resource.ListResources,
             timeout,
@@ -141,8 +153,9 @@ class Resources(Service):
                 states=map(resource_state_value, states),
                 name_prefix=name_prefix,
                 labels=labels,
+                search=search,
             ),
-            lambda answer: records_of(Resource, answer.message.resources),
+            resources_of,
             page_size,
         )
 

@@ -9,6 +9,7 @@ from msgspec.structs import asdict, replace
 from garbagetruck.cluster.api import errors, pages
 from garbagetruck.cluster.api.call import Call, accepted
 from garbagetruck.cluster.gateway import ReadView
+from garbagetruck.cluster.machine import sentences
 from garbagetruck.cluster.machine.model import BrakeSettings, CleanupSettings, Namespace, NamespaceLimits
 from garbagetruck.cluster.machine.operations import DeleteNamespace, SetNamespace
 from garbagetruck.cluster.machine.outcomes import Acknowledged
@@ -79,7 +80,7 @@ def _message(namespace: Namespace, view: ReadView) -> namespace_pb2.Namespace:
             since_ms=namespace.brake_since_ms,
             missing_holders=usage.brake_missing_holders,
             holders=namespace.brake_known_holders if namespace.brake_engaged else usage.holders,
-            reason=namespace.brake_reason,
+            reason=sentences.read_brake_reason(namespace.brake_reason),
         ),
         usage=namespace_pb2.NamespaceUsage(
             leases=usage.leases,

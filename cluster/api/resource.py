@@ -44,15 +44,21 @@ async def list_resources(call: Call, request: resource_pb2.ListResourcesRequest)
     view = await call.read_in_turn(request.consistency)
     labels = translate.labels(request.labels)
     wanted = ResourceFilter(call.namespace, prefix=request.name_prefix, labels=labels, states=tuple(states))
-    page = view.machine.resources(wanted, after, size, lambda each: call.rights.sees(each.namespace, each.name))
-    resources, after = pages.fit(
-        page.items,
-        lambda resource: translate.resource_message(resource, view.machine),
-        lambda resource: resource.generation,
-        page.next_after,
-    )
+
+    def is_seen(resource: Resource) -> bool:
+        return call.rights.sees(resource.namespace, resource.name)
+
+    def message_of(resource: Resource) -> resource_pb2.Resource:
+        leases = view.machine.some_leases(resource, request.search, view.clock_ms) if request.with_leases else ()
+        return translate.resource_message(resource, view.machine, [translate.lease_message(each) for each in leases])
+
+    if request.search:
+        page, searched = view.machine.search(wanted, request.search, after, size, is_seen)
+    else:
+        page, searched = view.machine.resources(wanted, after, size, is_seen), 0
+    resources, after = pages.fit(page.items, message_of, lambda resource: resource.generation, page.next_after)
     return resource_pb2.ListResourcesResponse(
-        resources=resources, next_page_token=pages.next_page_token(request, after)
+        resources=resources, next_page_token=pages.next_page_token(request, after), searched=searched
     )
 
 

@@ -5,6 +5,7 @@ Lists are in order of creation and resume after a number (`after`: the token or 
 """
 
 import heapq
+import unicodedata
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -161,6 +162,9 @@ class EventsGone(Exception):
 HOLDER_SAMPLE_MAX = 8
 SCANNED_ROWS_MAX = 2_000
 """Rows that one call scans, so that a list with few matches does not block the loop."""
+PARTS_PER_ROW = 4
+"""A search counts this many leases and labels as one more row."""
+LEASES_LISTED_MAX = 3
 
 K = TypeVar("K")
 
@@ -179,6 +183,11 @@ def page_of(candidates: Iterable[tuple[int, K]], view: Callable[[K], T | None], 
             items.append(item)
         last = number
     return Page(tuple(items), 0)
+
+
+def fold(text: str) -> str:
+    """The form in which a search compares text: without differences of case and of Unicode form."""
+    return text.lower() if text.isascii() else unicodedata.normalize("NFKC", text).casefold()
 
 
 def in_turn(lists: Iterable[Iterator[K]]) -> Iterator[K]:
@@ -608,6 +617,37 @@ class Queries:
             return _has_labels(each.labels, wanted.labels) and matches(each)
 
         return self.cleanups(wanted.namespace, wanted.states or tuple(ResourceState), after, limit, fits, wanted.prefix)
+
+    def search(
+        self, wanted: ResourceFilter, text: str, after: int, limit: int, matches: Callable[[Resource], bool]
+    ) -> tuple[Page[Resource], int]:
+        """Those of `resources` with the text in their name, a label or a holder, and how many were compared."""
+        of_generation, leases = self._state.resources.of_generation, self._state.leases.rows
+        text, states = fold(text), set(wanted.states or ResourceState)
+        found: list[Resource] = []
+        parts_left, compared = SCANNED_ROWS_MAX * PARTS_PER_ROW, 0
+        for generation in self._resource_candidates(wanted.namespace, states, wanted.prefix, after):
+            if parts_left <= 0:
+                return Page(tuple(found), after), compared
+            each = of_generation(generation)
+            parts_left -= PARTS_PER_ROW + len(each.leases) + len(each.labels)
+            fits = each.state in states and each.name.startswith(wanted.prefix)
+            if fits and _has_labels(each.labels, wanted.labels) and matches(each):
+                parts = [each.name, *map("=".join, each.labels), *[leases[key].holder for key in each.leases]]
+                if text in fold("\n".join(parts)):  # the API admits no line end in the text
+                    if len(found) == limit:
+                        return Page(tuple(found), after), compared
+                    found.append(each)
+                compared += 1
+            after = generation
+        return Page(tuple(found), 0), compared
+
+    def some_leases(self, resource: Resource, text: str, clock_ms: int) -> list[LeaseView]:
+        """A few of its leases, those whose holder contains the text first."""
+        state, text = self._state, fold(text)
+        leases = [state.leases.rows[key] for key in resource.leases[: None if text else LEASES_LISTED_MAX]]
+        leases.sort(key=lambda each: text not in fold(each.holder))
+        return [view_lease(state, each, clock_ms) for each in leases[:LEASES_LISTED_MAX]]
 
     def cleanups(
         self,

@@ -4,11 +4,9 @@ import asyncio
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeAlias
 
-from aiohttp import web
-
 from garbagetruck.cluster.api.errors import CallError, invalid
 from garbagetruck.cluster.machine.queries import HOLDER_SAMPLE_MAX
-from garbagetruck.cluster.observe.console.rendering import link, resource_link, word
+from garbagetruck.cluster.observe.console.rendering import link, word
 from garbagetruck.cluster.observe.console.visit import HOUR_MS, Listing, Visit, sizes
 from garbagetruck.durations import format_remaining
 from garbagetruck.v1 import event_pb2, resource_pb2
@@ -19,7 +17,6 @@ ROWS_MAX = 100
 GLANCE_ROWS_MAX = 8
 """Rows of a list that shares its page with others."""
 HOLDERS_COMPARED_MAX = 1_000
-NAMESPACES_SEARCHED_MAX = 50
 OVERDUE_MS_MAX = 300_000
 STORAGE_WAIT_S = 2.0
 LEADER_WAIT_S = 2.0
@@ -95,9 +92,12 @@ def problems(status: Any) -> list[Problem]:
     return sorted(found + cleanup_problems(status.cleanup), key=lambda each: LEVELS.index(each.level))
 
 
-def cleanup_problems(status: Any) -> list[Problem]:
+def cleanup_problems(status: Any, namespace: str = "") -> list[Problem]:
+    """With a namespace, leave out the problems of other namespaces."""
     found = []
     for each in (*status.held_back, *status.finds_nothing):
+        if namespace and each.namespace not in ("", namespace):
+            continue
         level, title, action, label = NOTICES.get(each.kind, ("warn", "Cleanups are held back", "", ""))
         if action and each.go_on:
             way = link(f"/do/{action}", ns=each.namespace, handler=each.handler), f"{label}…"
@@ -182,36 +182,6 @@ def _state_of(handler: Any) -> tuple[str, str]:
 
 async def resource(visit: Visit) -> Context:
     return {"story": await visit.call("ResourceService.Explain", namespace=visit.get("ns"), resource=visit.get("name"))}
-
-
-async def search(visit: Visit) -> Context:
-    """Resources by name or its beginning, keeps by name, deletions by target. One exact match leads to its page."""
-    text, after, namespaces = visit.get("q"), visit.get("after"), await visit.namespaces()
-    exact, kept, deleted, status = [], [], Listing([]), None
-    if text and not after:
-        for name, each in namespaces.rows[:NAMESPACES_SEARCHED_MAX]:
-            if not visit.may("read", name, text):
-                continue
-            if known := await visit.find("ResourceService.GetResource", namespace=name, resource=text):
-                exact.append((name, known.resource))
-            elif each.usage.keeps:
-                story = await visit.find("ResourceService.Explain", namespace=name, resource=text)
-                kept += [(name, story)] if story and story.kept else []
-        if len(exact + kept) == 1 and len(namespaces.rows) <= NAMESPACES_SEARCHED_MAX:
-            raise web.HTTPSeeOther(resource_link((exact + kept)[0][0], text))
-        filters: Context = {"states": [resource_pb2.RESOURCE_STATE_CLEANED], "target": text}
-        deleted = await _across(visit, "CleanupService.ListCleanups", ROWS_MAX, visit.get("later"), **filters)
-        status = (await visit.call("ClusterService.GetStatus")).status.cleanup  # afterwards: the record only moves on
-    tracked = sizes(namespaces, "resources")
-    found = await visit.gather("ResourceService.ListResources", tracked, ROWS_MAX, after, name_prefix=text)
-    rows = {(name, each.name): (name, each) for name, each in (*found.rows, *exact)}
-    return {
-        "namespaces": namespaces,
-        "found": Listing(list(rows.values()), found.more),
-        "kept": kept,
-        "deleted": deleted,
-        "status": status,
-    }
 
 
 async def holders(visit: Visit) -> Context:

@@ -1,18 +1,21 @@
 """Templates, and how they write names, numbers, times and links.
 
 Invariant: users' text stays text. Every value is escaped, and characters that reorder or hide text are shown as codes.
+Only the filter `sentence` rewords anything, and names, labels, holders and targets in their own places never pass it.
 """
 
 import datetime as dt
+import html
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, urlencode
 
 from garbagetruck.cluster.machine import sentences
-from garbagetruck.durations import format_remaining
+from garbagetruck.cluster.machine.queries import fold
+from garbagetruck.durations import format_duration, format_remaining
 from garbagetruck.plurals import counted
 from garbagetruck.v1 import event_pb2
 
@@ -20,7 +23,20 @@ if TYPE_CHECKING:
     from jinja2 import Environment
 
 FOLDER = Path(__file__).parent
-INVISIBLE = re.compile("[\u061c\u200b\u200e\u200f\u2028-\u202e\u2066-\u2069\ufeff]")
+INVISIBLE = re.compile(
+    r"[\x00-\x1f\x7f-\x9f\xad\u061c\u180e\u200b\u200e\u200f\u2028-\u202e\u2060-\u206f\ufeff\ufff9-\ufffb"
+    r"\U000e0000-\U000e007f]"
+)
+WORDING = re.compile(
+    r"""(?<![^\s(])(?:
+        '[^']*' | "[^"]*"  # a quoted name stays as it is
+        | `(?P<code>[^`]+)`
+        | (?P<ms>[0-9]{1,16})[ ]ms
+        | (?P<setting>[a-z_]+)_ms(?P<bound>_min|_max|)=(?P<setting_ms>[0-9]{1,16})
+    )(?![^\s,;:.)])""",
+    re.VERBOSE,
+)
+"""What the API's sentences write for a terminal, or store for ever: commands in backticks, and milliseconds."""
 CURVE_WIDTH, CURVE_HEIGHT = 60, 20
 
 
@@ -42,6 +58,10 @@ def templates() -> "Environment":
         number="{:,}".format, counted=counted, span=_span, moment=_moment, named=_named, curve=_curve, item=_item
     )
     environment.filters.update(due_ms=sentences.read_due_ms, outcome=_outcome)
+    environment.filters.update(labels=_labels, duration=_duration)
+    as_markup = environment.filters["safe"]
+    environment.filters["sentence"] = lambda text: as_markup(_sentence_html(text))
+    environment.filters["marked"] = lambda text, searched: as_markup(_marked_html(text, searched))
     return environment
 
 
@@ -63,7 +83,41 @@ def word(constant: str) -> str:
 
 def _visible(value: object) -> object:
     """Values that a form sends back pass `|e` first, which makes them markup and keeps them exact."""
-    return INVISIBLE.sub(lambda found: f"\\u{ord(found[0]):04x}", value) if type(value) is str else value
+    return INVISIBLE.sub(lambda found: ascii(found[0])[1:-1], value) if type(value) is str else value
+
+
+def _html(text: str) -> str:
+    return html.escape(str(_visible(text)))
+
+
+def _sentence_html(text: str) -> str:
+    """A sentence of the API for a page: commands are set as code, and `60000 ms` becomes `1m`."""
+    shown, end = "", 0
+    for found in WORDING.finditer(text):
+        if found["code"]:
+            part = f"<code>{_html(found['code'])}</code>"
+        elif found["ms"]:
+            part = _duration(int(found["ms"]))
+        elif found["setting"]:
+            part = f"{found['setting']}{found['bound']}={_duration(int(found['setting_ms']))}"
+        else:
+            continue
+        shown += _html(text[end : found.start()]) + part
+        end = found.end()
+    return shown + _html(text[end:])
+
+
+def _marked_html(text: str, searched: str) -> str:
+    """The text, with the first place marked at which it contains what was searched."""
+    found = re.search(re.escape(searched.strip()), text, re.IGNORECASE)
+    if not found or not found[0]:
+        return _html(text)
+    return f"{_html(text[: found.start()])}<mark>{_html(found[0])}</mark>{_html(text[found.end() :])}"
+
+
+def _labels(labels: Mapping[str, str], searched: str) -> list[str]:
+    """Each as key=value, those that contain what was searched first."""
+    return sorted(map("=".join, labels.items()), key=lambda each: (fold(searched.strip()) not in fold(each), each))
 
 
 def _named(message: Any, field: str) -> str:
@@ -82,6 +136,12 @@ def _item(seen: Any, name: str) -> str:
 
 def _span(span_ms: int) -> str:
     return format_remaining(max(0, span_ms))
+
+
+def _duration(duration_ms: int) -> str:
+    """Exact where that is short, as settings are: `1500ms`, `90s`, `36h`. Otherwise as `_span`."""
+    exact = format_duration(duration_ms)
+    return exact if len(exact.rstrip("dhms")) <= (4 if exact.endswith("ms") else 2) else _span(duration_ms)
 
 
 def _moment(wall_ms: int) -> str:

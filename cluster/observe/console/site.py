@@ -24,7 +24,7 @@ from aiohttp.typedefs import Handler
 from grpc import StatusCode
 
 from garbagetruck.cluster.api.errors import CallError, of_reason
-from garbagetruck.cluster.observe.console import pages
+from garbagetruck.cluster.observe.console import browsing, pages
 from garbagetruck.cluster.observe.console.actions import ACTIONS
 from garbagetruck.cluster.observe.console.rendering import FOLDER, templates
 from garbagetruck.cluster.observe.console.visit import Curves, Invoke, Visit
@@ -39,6 +39,8 @@ LOGINS_PER_TOKEN_MAX = 100
 """One more ends that token's oldest login."""
 PAGES_AT_ONCE_MAX = 4
 """Further pages wait, so that renewals do not. Actions never wait for pages."""
+SEARCHES_AT_ONCE_MAX = 2
+"""Searches can take seconds, so they wait in a line of their own."""
 REASON_BYTES_MAX = 1_024
 
 PAGES = {
@@ -46,7 +48,10 @@ PAGES = {
     "/cleanups": pages.cleanups,
     "/r/{ns}": pages.resource,
     "/r/{ns}/{name:.+}": pages.resource,
-    "/search": pages.search,
+    "/resources": browsing.resources,
+    "/search": browsing.resources,
+    "/namespaces": browsing.namespaces,
+    "/namespaces/{ns}": browsing.namespace,
     "/handlers": pages.handlers,
     "/holders": pages.holders,
     "/cluster": pages.cluster,
@@ -97,6 +102,7 @@ class Console:
         self._has_tls = has_tls
         self._logins: dict[str, Login] = {}
         self._rendering = asyncio.Semaphore(PAGES_AT_ONCE_MAX)
+        self._searching = asyncio.Semaphore(SEARCHES_AT_ONCE_MAX)
 
     def routes(self) -> list[web.RouteDef]:
         action = f"/do/{{action:{'|'.join(ACTIONS)}}}"
@@ -129,7 +135,7 @@ class Console:
     def _check(self, request: web.Request) -> None:
         host = _host(request)
         if host not in self._hosts and _address(host) is None:
-            raise web.HTTPMisdirectedRequest(text="This Host is unknown. Add its name to `hosts` in [console].\n")
+            raise web.HTTPMisdirectedRequest(text="This Host is unknown. Add its name to console.hosts.\n")
         if self._has_tls and not request.secure:
             raise web.HTTPSeeOther(f"https://{request.host}{request.rel_url}")
         if request.method == "POST" and not _is_own_page(request):
@@ -137,7 +143,8 @@ class Console:
 
     def _render(self, request: web.Request, visit: Visit, page: str, code: int = 200, /, **shown: Any) -> web.Response:
         shown |= {"page": page, "visit": visit, "node": self._status(), "now_ms": time.time_ns() // 1_000_000}
-        is_live = request.method == "GET" and request.path != "/login" and page != "confirm"
+        is_search = page == "resources" and visit.get("q")  # it costs too much to repeat
+        is_live = request.method == "GET" and request.path != "/login" and page != "confirm" and not is_search
         template = templates().get_template(f"{page}.html")
         text = template.render(shown, is_live=is_live, read_only=_read_only(request, visit))
         return web.Response(status=code, text=text, content_type="text/html", headers=HEADERS)
@@ -146,7 +153,7 @@ class Console:
         self, page: Callable[[Visit], Awaitable[pages.Context]], request: web.Request, visit: Visit
     ) -> web.Response:
         await self._identify(visit)
-        async with self._rendering:
+        async with self._searching if visit.get("q") else self._rendering:
             return self._render(request, visit, page.__name__, **await page(visit))
 
     async def _action(self, request: web.Request, visit: Visit) -> web.Response:

@@ -3,12 +3,14 @@
 Invariants:
 - Every name on a page comes from an API call with the visitor's token, so the console shows and does no more than the
   command line would. Only the curves read the machine; they show counts that every grant may see.
-- A list looks at a bounded number of rows, whatever the size of the state, and knows whether it is complete.
+- A list looks at a bounded number of rows, or for a bounded time, whatever the size of the state. It knows whether it
+  is complete.
 
 Must not know: HTTP and HTML.
 """
 
 import asyncio
+import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -82,6 +84,10 @@ class Listing:
     """(namespace, message)."""
     more: str = ""
     """Where the list goes on, as `Visit.gather` takes it. Empty: this is its end."""
+    is_stopped: bool = False
+    """Whether it ends before it is full, because it may look no further."""
+    searched: int = 0
+    """How many resources a search has compared."""
 
 
 @dataclass(slots=True)
@@ -135,25 +141,37 @@ class Visit:
         return Listing([(each.name, each) for each in found.namespaces], found.next_page_token)
 
     async def gather(
-        self, method: str, sizes: Mapping[str, int], limit: int, after: str = "", **filters: Any
+        self, method: str, sizes: Mapping[str, int], limit: int, after: str = "", for_s: float = 0, **filters: Any
     ) -> Listing:
-        """Up to `limit` rows of a list. `sizes` has the namespaces by rising name, each with its number of rows."""
+        """Up to `limit` rows of a list. `sizes` has the namespaces by rising name, each with its number of rows.
+
+        With `for_s`, it looks for that long, and not at a fixed number of rows.
+        """
         first, _, token = after.partition(":")
         rows: list[tuple[str, Any]] = []
-        looked_at = 0
+        looked_at, searched, until_s = 0, 0, time.monotonic() + for_s
         for name in (name for name, size in sizes.items() if size and name >= first):
             token = token if name == first else ""
             while True:
-                if len(rows) >= limit or looked_at >= LIST_ROWS_MAX:
-                    return Listing(rows, f"{name}:{token}")
-                page = await self.call(method, namespace=name, page_size=limit - len(rows), page_token=token, **filters)
+                is_spent = looked_at and time.monotonic() >= until_s if for_s else looked_at >= LIST_ROWS_MAX
+                if len(rows) >= limit or is_spent:
+                    return Listing(rows, f"{name}:{token}", len(rows) < limit, searched)
+                try:
+                    page = await self.call(
+                        method, namespace=name, page_size=limit - len(rows), page_token=token, **filters
+                    )
+                except CallError as error:
+                    if not looked_at or error.answer.reason not in ("RATE_LIMITED", "OVERLOADED"):
+                        raise
+                    return Listing(rows, f"{name}:{token}", is_stopped=True, searched=searched)
                 items = getattr(page, page.DESCRIPTOR.fields_by_number[2].name)  # every list has them after the header
                 rows += ((name, each) for each in items)
                 token = page.next_page_token
+                searched += getattr(page, "searched", 0)
                 looked_at += SCANNED_ROWS_MAX if token else min(CALL_ROWS + sizes[name], SCANNED_ROWS_MAX)
                 if not token:
                     break
-        return Listing(rows)
+        return Listing(rows, searched=searched)
 
 
 def sizes(namespaces: Listing, *counts: str) -> dict[str, int]:

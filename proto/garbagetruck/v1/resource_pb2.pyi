@@ -402,6 +402,8 @@ class ListResourcesRequest(_message.Message):
     STATES_FIELD_NUMBER: _builtins.int
     NAME_PREFIX_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
+    SEARCH_FIELD_NUMBER: _builtins.int
+    WITH_LEASES_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace of the resources. Empty = "default"."""
     consistency: _header_pb2.ReadConsistency.ValueType
@@ -412,6 +414,12 @@ class ListResourcesRequest(_message.Message):
     """As described in header.proto."""
     name_prefix: _builtins.str
     """Only resources whose name begins with this."""
+    search: _builtins.str
+    """Only resources that have this text in their name, in a label (written "key=value") or in the holder of an active
+    lease. Case and Unicode form are ignored. Check `searched` in each answer: nodes before version 0.3 ignore this field.
+    """
+    with_leases: _builtins.bool
+    """Fill `leases` of each resource with up to three, those whose holder matches `search` first."""
     @_builtins.property
     def states(self) -> _containers.RepeatedScalarFieldContainer[Global___ResourceState.ValueType]:
         """Only resources in one of these states; CLEANED ones are not listed."""
@@ -430,10 +438,12 @@ class ListResourcesRequest(_message.Message):
         states: _abc.Iterable[Global___ResourceState.ValueType] | None = ...,
         name_prefix: _builtins.str = ...,
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        search: _builtins.str = ...,
+        with_leases: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "labels", b"labels", "name_prefix", b"name_prefix", "namespace", b"namespace", "page_size", b"page_size", "page_token", b"page_token", "states", b"states"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "labels", b"labels", "name_prefix", b"name_prefix", "namespace", b"namespace", "page_size", b"page_size", "page_token", b"page_token", "search", b"search", "states", b"states", "with_leases", b"with_leases"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -448,8 +458,11 @@ class ListResourcesResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     RESOURCES_FIELD_NUMBER: _builtins.int
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    SEARCHED_FIELD_NUMBER: _builtins.int
     next_page_token: _builtins.str
     """Where the next page begins. Empty: this was the last."""
+    searched: _builtins.int
+    """How many resources this page compared with `search`. If it is 0 and the page has resources, they were not searched."""
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
         """Where the answer comes from."""
@@ -464,10 +477,11 @@ class ListResourcesResponse(_message.Message):
         header: _header_pb2.ResponseHeader | None = ...,
         resources: _abc.Iterable[Global___Resource] | None = ...,
         next_page_token: _builtins.str = ...,
+        searched: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "next_page_token", b"next_page_token", "resources", b"resources"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "next_page_token", b"next_page_token", "resources", b"resources", "searched", b"searched"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -13,7 +13,10 @@ from tests.unit.api.stand import stand
 from tests.unit.observe.node import a_node
 
 OWN_PAGE = {"Sec-Fetch-Site": "same-origin"}
-PAGES = ("/", "/cleanups", "/handlers", "/holders", "/cluster", "/events", "/search")
+PAGES = (
+    *("/", "/resources", "/cleanups", "/holders", "/namespaces", "/namespaces/default"),
+    *("/handlers", "/cluster", "/events", "/search"),
+)
 
 
 class Page(HTMLParser):

@@ -225,10 +225,12 @@ async def test_a_cut_list_says_so_and_goes_on_through_all_namespaces(site, monke
     fill(site, range(120))
     await site.api.namespaces.Set(namespace_pb2.NamespaceServiceSetRequest(namespace="media"))
     await site.lease("rest", namespace="media")
-    pages = [await site.get("/search?q=r")]
+    pages = [await site.get("/holders?holder=h0"), await site.get("/holders")]
+    assert "only a part" in pages[0].text
+    assert len((await site.get(pages[0].links("later=")[0])).links("/r/")) == 20
     while "only a part" in pages[-1].text:
         pages.append(await site.get(pages[-1].links("after=")[0]))
-    assert [len(each.links("/r/")) for each in pages] == ([100, 20, 1] if rows_max == 1 else [100, 21])
+    assert [len(each.links("/do/end-leases")) for each in pages[1:]] == ([1, 1] if rows_max == 1 else [2])
 
 
 @pytest.mark.parametrize("name", HOSTILE, ids=range(len(HOSTILE)))
@@ -280,7 +282,7 @@ async def test_a_page_takes_under_300_ms_of_processor_time_at_500_000_leases(sit
     assert site.machine.summary().leases == 500_000
     site.api.peers.own = lambda: a_node(digest=site.machine.digest())  # as a real node does for a status
     spent_ms = {}
-    for path in *PAGES, "/r/default/r7", "/search?q=x", "/holders?holder=h7", "/events?actor=x", "/do/resume":
+    for path in *PAGES, "/r/default/r7", "/holders?holder=h7", "/events?actor=x", "/do/resume":
         began_s = time.process_time()
         assert (await site.get(path)).status == 200
         spent_ms[path] = round(1_000 * (time.process_time() - began_s))

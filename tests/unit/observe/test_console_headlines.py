@@ -68,7 +68,7 @@ async def test_the_command_for_a_whole_preview_names_its_scope(site, monkeypatch
     for name in "ab":
         await orphan(site.api, name, name)
     await site.confirm(await site.get(f"/do/pause{scope}"))
-    (command,) = re.findall("`(.*?)`", (await site.get(f"/do/resume{scope}")).text)
+    (command,) = re.findall("<code>(.*?)</code>", (await site.get(f"/do/resume{scope}")).body)
     assert shlex.split(command) == ["garbagetruck", "cleanup", "preview", *flags, "--within", "1h"]
 
 

@@ -1,0 +1,66 @@
+"""The search of ListResources, through the Python client."""
+
+import pytest
+
+import garbagetruck
+from garbagetruck.client.errors import FeatureNotBuilt
+from garbagetruck.client.records import ResourceState
+from garbagetruck.cluster.api import server
+from garbagetruck.cluster.machine import queries
+from garbagetruck.v1 import lease_pb2, resource_pb2
+from tests.unit.api.stand import stand
+
+
+async def lease(api, name, holder="h", **labels):
+    await api.leases.Acquire(lease_pb2.AcquireRequest(resource=name, holder=holder, ttl_ms=60_000, labels=labels))
+
+
+async def found(api, **filters):
+    async with garbagetruck.connect(f"127.0.0.1:{api.port}") as truck:
+        return [each.name async for each in truck.resources.list(**filters)]
+
+
+async def test_a_search_finds_any_part_of_a_name_label_or_holder_in_any_case(api):
+    await lease(api, "uploads/Invoice-7.pdf", "Web-1", Team="billing")
+    await lease(api, "uploads/Invoice-7.pdf", "thumbnailer")
+    await lease(api, "Stra\xdfe/cafe\u0301", "web-2", team="maps")
+    both = invoice, street = ["uploads/Invoice-7.pdf", "Stra\xdfe/cafe\u0301"]
+    expected = {
+        **dict.fromkeys(("VOICE", "ILL", "team=BILL", "bnail", ".p"), (invoice,)),
+        **dict.fromkeys(("STRASSE", "CAF\xc9", "m=m"), (street,)),
+        **dict.fromkeys(("EAM", "wEB-"), tuple(both)),
+        **dict.fromkeys(("pdfteam", "billingweb", "u.l", "%"), ()),
+    }
+    assert {text: tuple(await found(api, search=text, page_size=1)) for text in expected} == expected
+    assert await found(api, search="web", name_prefix="up") == [invoice]
+    assert await found(api, search="web", labels={"team": "maps"}) == [street]
+    assert await found(api, search="web", states=[ResourceState.ORPHANED]) == []
+
+
+async def test_a_page_of_a_search_counts_leases_as_work_and_shows_the_matching_one(api, monkeypatch):
+    monkeypatch.setattr(queries, "SCANNED_ROWS_MAX", 3)
+    for number in range(9):
+        await lease(api, "shared", f"reader-{number}")
+    for name in "abcd":
+        await lease(api, name)
+    request, pages = resource_pb2.ListResourcesRequest(search="reader-8", with_leases=True), []
+    while request.page_token or not pages:
+        pages.append(await api.resources.ListResources(request))
+        request.page_token = pages[-1].next_page_token
+    assert [(each.searched, len(each.resources)) for each in pages] == [(1, 1), (3, 0), (1, 0)]
+    assert [each.holder for each in pages[0].resources[0].leases] == ["reader-8", "reader-0", "reader-1"]
+
+
+async def test_a_node_that_ignores_the_search_is_not_believed(monkeypatch):
+    method, right = server.METHODS["ResourceService.ListResources"]
+
+    async def as_before(call, request):
+        request.ClearField("search")
+        return await method(call, request)
+
+    monkeypatch.setattr(server, "METHODS", {**server.METHODS, "ResourceService.ListResources": (as_before, right)})
+    async with stand() as api:
+        await lease(api, "a")
+        assert await found(api) == ["a"]
+        with pytest.raises(FeatureNotBuilt, match="cannot search"):
+            await found(api, search="b")

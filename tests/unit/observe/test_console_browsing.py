@@ -1,0 +1,137 @@
+"""The console browses and searches resources and namespaces, and words the API's sentences for a page."""
+
+import re
+
+import pytest
+
+from garbagetruck.cluster.machine import queries
+from garbagetruck.cluster.machine.model import ReportResult
+from garbagetruck.cluster.machine.operations import AcquireLease, BoundStories, OpenBreaker, ReportCleanup
+from garbagetruck.cluster.observe.console import browsing
+from garbagetruck.cluster.observe.console.rendering import templates
+from garbagetruck.v1 import namespace_pb2
+from tests.support.console import GRANTS, TOKENS
+from tests.support.orphans import claim, orphan
+from tests.unit.api.stand import closed
+from tests.unit.observe.site import PAGES, served
+
+
+def fill(site, count):
+    site.api.gateway.apply(*(AcquireLease(1_000, "default", "", f"l{n}", f"r{n}", "h", 600_000) for n in range(count)))
+
+
+async def add_namespace(site, name, token="", **settings):
+    request = namespace_pb2.NamespaceServiceSetRequest(namespace=name, **settings)
+    await site.api.server.invoke("NamespaceService.Set", request, token=token)
+
+
+async def all_pages(site, path):
+    pages = [await site.get(path)]
+    while pages[-1].links("after="):
+        pages.append(await site.get(pages[-1].links("after=")[0]))
+    return pages
+
+
+async def test_resources_are_browsed_by_page_namespace_and_state(site, monkeypatch):
+    monkeypatch.setattr(browsing, "GLANCE_S_MAX", 60)
+    fill(site, 120)
+    await add_namespace(site, "media")
+    await site.lease("film", namespace="media", release=True)
+    pages = await all_pages(site, "/resources")
+    assert [len(each.links("/r/")) for each in pages] == [100, 21]
+    assert "All 121 Live 120 Orphaned 1 Due" in pages[0].text
+    assert "not looked at everything" not in pages[0].text
+    for query in "ns=media", "state=orphaned":
+        assert (await site.get(f"/resources?{query}")).links("/r/") == ["/r/media/film"]
+    assert "No resource is in this state in media" in (await site.get("/resources?ns=media&state=live")).text
+    assert (await site.get("/resources?state=x")).status == 400
+
+
+async def test_a_search_spans_namespaces_and_marks_why_each_row_matches(site):
+    await add_namespace(site, "media")
+    await site.lease("acme", "1")
+    await site.lease("b", labels={**dict.fromkeys("abcde", "x"), "tenant": "ACME"})
+    await site.lease("c", holder="web-Acme-1", namespace="media")
+    await site.lease("d")
+    page = await site.get("/resources?q=acme")
+    assert page.links("/r/") == ["/r/default/acme", "/r/default/b", "/r/media/c"], "an exact name hides no other match"
+    assert re.findall("<mark>(.*?)</mark>", page.body) == ["acme", "ACME", "Acme"]
+    assert "data-live" not in page.body
+    assert (await site.get("/resources?q=+tenant%3Dac+")).links("/r/") == ["/r/default/b"]
+
+
+async def test_a_search_that_stops_early_says_so_and_goes_on(site, monkeypatch):
+    monkeypatch.setattr(queries, "SCANNED_ROWS_MAX", 5)
+    monkeypatch.setattr(browsing, "SEARCH_S_MAX", 1e-9)
+    fill(site, 10)
+    first, second, last = await all_pages(site, "/resources?q=R5")
+    assert "has not looked at everything. It stopped after 4 resources, of 10 in all" in first.text
+    assert ("resource matches" in first.text, second.links("/r/")) == (False, ["/r/default/r5"])
+    assert ("No further tracked resource matches" in last.text, "not looked" in last.text) == (True, False)
+
+
+async def test_a_search_keeps_what_it_found_when_its_grant_runs_out_of_calls(tmp_path, monkeypatch):
+    monkeypatch.setattr(queries, "SCANNED_ROWS_MAX", 1)
+    grants = GRANTS.replace('role = "viewer"', 'role = "viewer"\nrequests_per_second = 20')
+    async with served(closed(tmp_path, grants)) as site:
+        fill(site, 500)
+        await site.post("/login", {"token": TOKENS["viewer"]}, allow_redirects=False)
+        page = await site.get("/resources?q=R0&state=live")
+    assert (page.links("/r/"), "has not looked at everything" in page.text) == (["/r/default/r0"], True)
+
+
+async def test_a_search_and_the_namespaces_end_at_the_visitors_grant(tmp_path):
+    async with served(closed(tmp_path, GRANTS)) as site:
+        await add_namespace(site, "secret", TOKENS["admin"])
+        for namespace, name in ("default", "uploads/1"), ("default", "secret/1"), ("secret", "uploads/2"):
+            await site.lease(name, namespace=namespace, holder="web", token=TOKENS["admin"])
+        await site.post("/login", {"token": TOKENS["operator"]})
+        assert (await site.get("/resources?q=WEB")).links("/r/") == ["/r/default/uploads/1"]
+        assert (await site.get("/namespaces")).links("/namespaces/") == ["/namespaces/default"]
+        assert site.status().access.refusals == ()
+        for path in "/namespaces/secret", "/resources?ns=secret&q=web":
+            assert (await site.get(path)).status == 403
+
+
+async def test_a_namespace_shows_its_use_quotas_and_policy(site, monkeypatch):
+    monkeypatch.setattr(browsing, "ROWS_MAX", 1)
+    await add_namespace(site, "media", limits={"resources_max": 1}, cleanup={"grace_ms_min": 129_600_000})
+    await site.lease("film", namespace="media")
+    await site.confirm(await site.follow("/namespaces/default", "/do/pause"))
+    default, media = await all_pages(site, "/namespaces")
+    assert "paused" in default.text
+    assert "media 1 of 1 full 1 of 2,000,000 1 36h 0 waiting" in media.text
+    text = (await site.get("/namespaces/media")).text
+    assert ("at least 36h after" in text, "50% of all" in text, "paused" in text) == (True, True, False)
+    assert (await site.get("/namespaces/default")).links("/do/resume")
+    assert (await site.get("/namespaces/other")).status == 404
+
+
+async def test_no_page_shows_backticks_milliseconds_or_its_own_line_ends(site):
+    await orphan(site.api, "a", "a")
+    error = "timed out after 60000 ms; correct `address`"
+    site.api.gateway.apply(ReportCleanup("default", "a", claim(site.api, "a").token, ReportResult.FAILED, error, 0))
+    site.api.gateway.apply(OpenBreaker("file", "9 of 9 attempts within 60000 ms failed", 5_000, 5_000))
+    site.api.gateway.apply(BoundStories(site.api.gateway.clock_ms, "", "", 86_400_000))
+    site.facts = {"not_ready": ("see `garbagetruck status`",)}
+    paths = (*PAGES, "/r/default/a", "/do/close-breaker?handler=file", "/namespaces/x", "/resources?q=x")
+    texts = {path: (await site.get(path)).text for path in paths}
+    assert "timed out after 1m; correct address" in texts["/r/default/a"]
+    assert {path: re.findall(r"`|[0-9] ms|_ms=|\\n", text) for path, text in texts.items()} == {
+        each: [] for each in paths
+    }
+
+
+@pytest.mark.parametrize(
+    ("sentence", "shown"),
+    [
+        ("run `a <b>`, not (`c`).", "run <code>a &lt;b&gt;</code>, not (<code>c</code>)."),
+        ("within 60000 ms failed; again in 1227966 ms", "within 1m failed; again in 20m27s"),
+        ("age_ms=604800000, grace_ms_min=1500", "age=7d, grace_min=1500ms"),
+        ("no resource 'a `b` 5000 ms'", "no resource &#x27;a `b` 5000 ms&#x27;"),
+        ("file:/a`b`c/5000 ms.wav", "file:/a`b`c/5000 ms.wav"),
+        ("a\n<i>\u202e `\x1b`", r"a\n&lt;i&gt;\u202e <code>\x1b</code>"),
+    ],
+)
+def test_a_sentence_is_worded_for_a_page_and_names_in_it_stay(sentence, shown):
+    assert templates().from_string("{{ text|sentence }}").render(text=sentence) == shown
