@@ -77,8 +77,9 @@ types: $(DEVELOPMENT) ## mypy --strict
 imports: $(DEVELOPMENT) ## import-linter: the machine is pure, imports point down
 	$(BIN)/lint-imports --no-logo --config importlinter.toml
 
-proto: $(DEVELOPMENT) ## generate the API's Python code
+proto: $(DEVELOPMENT) ## generate the API's Python code, and the reasons in docs/errors.md
 	$(BIN)/python tools/generate_proto.py
+	$(BIN)/python tools/generate_errors.py
 
 proto-lint: $(DEVELOPMENT) $(PROGRAMS) ## format and lint of the API, and that it breaks no release
 	$(BIN)/python -m pytest --quiet tests/architecture/test_proto.py

@@ -40,7 +40,7 @@ class AccessServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def CheckGrants(self, request, context):
-        """Says what another grants file would do to the leases that exist. Changes nothing. Errors: INVALID_ARGUMENT.
+        """Reports how another grants file would affect the existing leases. Changes nothing. Errors: INVALID_ARGUMENT.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -7,10 +7,10 @@ from garbagetruck.v1 import cleanup_handler_pb2 as garbagetruck_dot_v1_dot_clean
 
 
 class CleanupHandlerStub:
-    """Removes things that nobody holds any more. The cluster calls it; it is not part of the cluster's own API.
+    """Removes resources whose last lease has ended. The cluster calls it; it is not part of the cluster's own API.
 
-    A service also serves grpc.health.v1.Health: while it answers NOT_SERVING for "garbagetruck.v1.CleanupHandler", it is not
-    called. One that does not implement health, or whose health does not know that name, is taken for healthy.
+    A service also serves grpc.health.v1.Health: while it answers NOT_SERVING for "garbagetruck.v1.CleanupHandler", it is
+    not called. One that does not implement health, or whose health does not know that name, counts as healthy.
     buf:lint:ignore SERVICE_SUFFIX
     """
 
@@ -28,21 +28,21 @@ class CleanupHandlerStub:
 
 
 class CleanupHandlerServicer:
-    """Removes things that nobody holds any more. The cluster calls it; it is not part of the cluster's own API.
+    """Removes resources whose last lease has ended. The cluster calls it; it is not part of the cluster's own API.
 
-    A service also serves grpc.health.v1.Health: while it answers NOT_SERVING for "garbagetruck.v1.CleanupHandler", it is not
-    called. One that does not implement health, or whose health does not know that name, is taken for healthy.
+    A service also serves grpc.health.v1.Health: while it answers NOT_SERVING for "garbagetruck.v1.CleanupHandler", it is
+    not called. One that does not implement health, or whose health does not know that name, counts as healthy.
     buf:lint:ignore SERVICE_SUFFIX
     """
 
     def CleanUp(self, request, context):
         """Removes one thing, or says why not. One call for each attempt; repeated until it is answered with success, with a
-        permanent failure, or the attempts are used up. The call's deadline is the attempt's: what is done later than that may
-        overlap with the next attempt, which bears a higher fencing token.
+        permanent failure, or the attempts are used up. The call's deadline is the attempt's: later work may overlap with
+        the next attempt, which has a higher fencing token.
 
-        Only an answer counts as success. Errors: INVALID_ARGUMENT, NOT_FOUND, ALREADY_EXISTS and OUT_OF_RANGE are permanent
-        failures (say CLEAN_UP_OUTCOME_ALREADY_GONE for what is gone); every other status is a failure that is repeated. The
-        first 200 characters of its message are kept.
+        Only an answer counts as success. Errors: INVALID_ARGUMENT, NOT_FOUND, ALREADY_EXISTS and OUT_OF_RANGE are
+        permanent failures (answer CLEAN_UP_OUTCOME_ALREADY_GONE if the target is gone); every other status is a failure
+        that is repeated. The first 200 characters of its message are kept.
 
         A google.rpc.RetryInfo among the status's details says when to call again. With it, UNAVAILABLE and
         RESOURCE_EXHAUSTED count as CLEAN_UP_OUTCOME_ACCEPTED. FAILED_PRECONDITION and ABORTED count as `of_target`.
@@ -68,10 +68,10 @@ def add_CleanupHandlerServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class CleanupHandler:
-    """Removes things that nobody holds any more. The cluster calls it; it is not part of the cluster's own API.
+    """Removes resources whose last lease has ended. The cluster calls it; it is not part of the cluster's own API.
 
-    A service also serves grpc.health.v1.Health: while it answers NOT_SERVING for "garbagetruck.v1.CleanupHandler", it is not
-    called. One that does not implement health, or whose health does not know that name, is taken for healthy.
+    A service also serves grpc.health.v1.Health: while it answers NOT_SERVING for "garbagetruck.v1.CleanupHandler", it is
+    not called. One that does not implement health, or whose health does not know that name, counts as healthy.
     buf:lint:ignore SERVICE_SUFFIX
     """
 

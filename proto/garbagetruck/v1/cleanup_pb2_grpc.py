@@ -7,7 +7,7 @@ from garbagetruck.v1 import cleanup_pb2 as garbagetruck_dot_v1_dot_cleanup__pb2
 
 
 class CleanupServiceStub:
-    """Shows and steers cleanups. A cleanup has no id of its own: it is keyed by the name of its resource.
+    """Shows and controls cleanups. A cleanup has no id of its own: it is keyed by the name of its resource.
     """
 
     def __init__(self, channel):
@@ -79,11 +79,11 @@ class CleanupServiceStub:
 
 
 class CleanupServiceServicer:
-    """Shows and steers cleanups. A cleanup has no id of its own: it is keyed by the name of its resource.
+    """Shows and controls cleanups. A cleanup has no id of its own: it is keyed by the name of its resource.
     """
 
     def ListCleanups(self, request, context):
-        """Lists cleanups in the order in which their resources' lives began. A page may be short, even empty, before the
+        """Lists cleanups in the order in which their resources were created. A page may be short, even empty, before the
         last. With the state CLEANED it lists the record of deletions, the oldest first; each page tells how far back that
         reaches.
 
@@ -103,7 +103,7 @@ class CleanupServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Retry(self, request, context):
-        """Makes a dead letter due again, with all its attempts before it.
+        """Makes a dead letter due again, and resets its attempts.
 
         Errors: NOT_FOUND (RESOURCE_NOT_FOUND), FAILED_PRECONDITION (NOT_DEAD_LETTER).
         """
@@ -112,7 +112,7 @@ class CleanupServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Discard(self, request, context):
-        """Gives a dead letter up: the resource is taken off the books, what it names stays as it is.
+        """Discards a dead letter: the cluster forgets the resource, and leaves its target as it is.
 
         Errors: NOT_FOUND (RESOURCE_NOT_FOUND), FAILED_PRECONDITION (NOT_DEAD_LETTER, HOLD_CONFLICT,
         RESOURCE_BEING_CLEANED: the cluster was restored, and waits).
@@ -122,8 +122,8 @@ class CleanupServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Settle(self, request, context):
-        """Gives an operator's verdict on one cleanup that is DUE, CLAIMED or a DEAD_LETTER. Nothing is run. While an attempt may
-        still land, DONE and ABANDONED are kept, and count when its claim's deadline has passed.
+        """Gives an operator's verdict on one cleanup that is DUE, CLAIMED or a DEAD_LETTER. Nothing is run. While an attempt
+        may still be running, DONE and ABANDONED take effect only after its claim's deadline.
 
         Errors: NOT_FOUND (RESOURCE_NOT_FOUND), INVALID_ARGUMENT (verdict, reason, actor), FAILED_PRECONDITION
         (RESOURCE_CHANGED, RESOURCE_IN_USE, NOT_DEAD_LETTER: its state allows no such verdict, HOLD_CONFLICT,
@@ -134,18 +134,17 @@ class CleanupServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def BatchSettle(self, request, context):
-        """Gives one verdict on many cleanups, each as it was seen. Each item succeeds or fails by itself.
+        """Gives one verdict on many cleanups. Each item succeeds or fails by itself.
 
-        Errors: INVALID_ARGUMENT (items, verdict, reason, actor), FAILED_PRECONDITION (FEATURE_NOT_ENABLED); of an item: those
-        of Settle.
+        Errors: INVALID_ARGUMENT (items, verdict, reason, actor), FAILED_PRECONDITION (FEATURE_NOT_ENABLED); of an item:
+        those of Settle.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Pause(self, request, context):
-        """Lets no new claim be made, in a namespace or in the whole cluster. Claims that are running go on. Pausing what is
-        paused is no error.
+        """Pauses cleanups in a namespace or in the whole cluster. Running attempts go on. Pausing twice is no error.
 
         Errors: NOT_FOUND (NAMESPACE_NOT_FOUND), INVALID_ARGUMENT (both `namespace` and `all_namespaces`).
         """
@@ -154,7 +153,7 @@ class CleanupServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Resume(self, request, context):
-        """Lets claims be made again.
+        """Resumes cleanups.
 
         Errors: NOT_FOUND (NAMESPACE_NOT_FOUND), FAILED_PRECONDITION (NOT_PAUSED: neither paused nor, with
         `release_brake`, braked), INVALID_ARGUMENT (both `namespace` and `all_namespaces`).
@@ -164,7 +163,7 @@ class CleanupServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def CloseBreaker(self, request, context):
-        """Has a handler's cleanups go on, whatever its breaker has seen.
+        """Closes a handler's circuit breaker, so that its cleanups go on.
 
         Errors: FAILED_PRECONDITION (NOT_PAUSED: it is not open; FEATURE_NOT_ENABLED), INVALID_ARGUMENT (handler, reason).
         """
@@ -173,7 +172,7 @@ class CleanupServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def SetFleetBrake(self, request, context):
-        """Sets what is given of the brake of the whole fleet, and leaves the rest. How it stands: ClusterService.GetStatus.
+        """Changes the given settings of the fleet's brake. ClusterService.GetStatus shows its state.
 
         Errors: INVALID_ARGUMENT (holders_min, share; nothing given), FAILED_PRECONDITION (FEATURE_NOT_ENABLED).
         """
@@ -182,8 +181,8 @@ class CleanupServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Preview(self, request, context):
-        """Tells what is being cleaned, or would be within a time if nothing changed, and what is held back by what. A page may be short,
-        even empty, before the last.
+        """Lists the cleanups that are running, or would run within a given time if nothing changed, each with its obstacle. A
+        page may be short, even empty, before the last.
 
         Errors: INVALID_ARGUMENT (within_ms, page_size, page_token), NOT_FOUND (NAMESPACE_NOT_FOUND).
         """
@@ -192,8 +191,8 @@ class CleanupServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListHandlers(self, request, context):
-        """Lists the leader's handlers with their workers, and what waits for them. A grant for a part of the cluster sees only
-        the name, `kind` and `per_host` of the handlers that it may use.
+        """Lists the leader's handlers with their workers, and the cleanups that wait for them. A grant for a part of the
+        cluster sees only the name, `kind` and `per_host` of the handlers that it may use.
 
         Errors: FAILED_PRECONDITION (FEATURE_NOT_ENABLED).
         """
@@ -273,7 +272,7 @@ def add_CleanupServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class CleanupService:
-    """Shows and steers cleanups. A cleanup has no id of its own: it is keyed by the name of its resource.
+    """Shows and controls cleanups. A cleanup has no id of its own: it is keyed by the name of its resource.
     """
 
     @staticmethod

@@ -20,7 +20,7 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class CleanupSpec(_message.Message):
-    """What shall be done with a resource once nobody holds it any more."""
+    """The cleanup that runs after a resource's last lease has ended."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -52,9 +52,9 @@ class CleanupSpec(_message.Message):
     """
     @_builtins.property
     def parameters(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """What the handler needs to know, for example {"path": "uploads/42"}. At most 32 entries; keys 1 to 64 bytes,
-        values at most 4,096 bytes. Which keys there are is the handler's own; an unknown, missing or malformed one is
-        INVALID_ARGUMENT naming `cleanup.parameters[KEY]`.
+        """The handler's parameters, for example {"path": "uploads/42"}. At most 32 entries; keys 1 to 64 bytes, values at
+        most 4,096 bytes. Each handler defines its keys; an unknown, missing or malformed one is INVALID_ARGUMENT naming
+        `cleanup.parameters[KEY]`.
         """
 
     def __init__(
@@ -83,10 +83,10 @@ class CleanupStep(_message.Message):
     target: _builtins.str
     """Its canonical target."""
     done: _builtins.bool
-    """Whether it is done. A step whose target is kept is passed over, and never done."""
+    """Whether it is done. A step whose target is kept is skipped, and never done."""
     @_builtins.property
     def spec(self) -> Global___CleanupSpec:
-        """What it does."""
+        """Its handler and parameters."""
 
     def __init__(
         self,

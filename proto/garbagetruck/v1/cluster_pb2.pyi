@@ -39,7 +39,7 @@ class _NodeRoleEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_NodeRole.Val
     """It did not answer the node that was asked."""
 
 class NodeRole(_NodeRole, metaclass=_NodeRoleEnumTypeWrapper):
-    """What a node is to Raft."""
+    """A node's role in Raft."""
 
 NODE_ROLE_UNSPECIFIED: NodeRole.ValueType  # 0
 """Never sent."""
@@ -66,10 +66,10 @@ class _MemberRoleEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_MemberRole
     MEMBER_ROLE_LEARNER: _MemberRole.ValueType  # 2
     """It was added: it gets the log, and votes once it has caught up."""
     MEMBER_ROLE_LEAVING: _MemberRole.ValueType  # 3
-    """It was removed: its record goes when it votes no more."""
+    """It was removed: it is listed until it no longer votes."""
 
 class MemberRole(_MemberRole, metaclass=_MemberRoleEnumTypeWrapper):
-    """What a member shall be."""
+    """A member's role."""
 
 MEMBER_ROLE_UNSPECIFIED: MemberRole.ValueType  # 0
 """Never sent."""
@@ -78,7 +78,7 @@ MEMBER_ROLE_VOTER: MemberRole.ValueType  # 1
 MEMBER_ROLE_LEARNER: MemberRole.ValueType  # 2
 """It was added: it gets the log, and votes once it has caught up."""
 MEMBER_ROLE_LEAVING: MemberRole.ValueType  # 3
-"""It was removed: its record goes when it votes no more."""
+"""It was removed: it is listed until it no longer votes."""
 Global___MemberRole: _TypeAlias = MemberRole  # noqa: Y015
 
 @_typing.final
@@ -109,23 +109,23 @@ class NodeStatus(_message.Message):
     api: _builtins.str
     """Where its API listens, "host:port"."""
     role: Global___NodeRole.ValueType
-    """What it is to Raft."""
+    """Its role in Raft."""
     reachable: _builtins.bool
     """Whether it answered. When false, the numbers below are the last that were heard, or 0."""
     applied_index: _builtins.int
-    """The log up to this index is in its state."""
+    """It has applied the log up to this index."""
     commit_index: _builtins.int
-    """The log up to this index is known to it to be on a majority."""
+    """It knows that the log is committed up to this index."""
     term: _builtins.int
     """The term it is in."""
     version: _builtins.str
     """The version of its software."""
     digest: _builtins.bytes
-    """Its state in a few bytes: at equal `applied_index` equal on all nodes, or something is badly wrong."""
+    """The digest of its state. Nodes with the same `applied_index` must have the same digest."""
     clock_ms: _builtins.int
     """Its cluster time, in milliseconds."""
     feature_level: _builtins.int
-    """The feature level that its record names; 0 until it has told so."""
+    """The feature level that it announced. 0: none yet."""
     storage_low: _builtins.bool
     """Its disk is almost full."""
     memory_low: _builtins.bool
@@ -197,8 +197,8 @@ Global___WaitingHandler: _TypeAlias = WaitingHandler  # noqa: Y015
 
 @_typing.final
 class FleetBrakeStatus(_message.Message):
-    """The brake of the whole fleet, as it is set and as it stands. It looks at the holders of all namespaces whose own brake is
-    enabled, and holds those namespaces.
+    """The settings and state of the fleet's brake. It looks at the holders of all namespaces whose own brake is enabled,
+    and holds those namespaces.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -213,15 +213,15 @@ class FleetBrakeStatus(_message.Message):
     HOLDERS_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
     enabled: _builtins.bool
-    """It may engage. False, too, where not every member can read it yet."""
+    """Whether it may engage. Also false while a member is too old for it."""
     holders_min: _builtins.int
-    """It takes at least so many holders that lost leases by expiry, or are not heard any more."""
+    """It engages if at least this many holders have lost leases by expiry or stopped renewing."""
     share: _builtins.float
-    """And more than this share of all."""
+    """They must also be more than this share of all holders."""
     engaged: _builtins.bool
     """Cleanups wait for the holders to come back, or for CleanupService.Resume with `all_namespaces` and `release_brake`."""
     since_ms: _builtins.int
-    """Since when, in cluster time. 0 when not engaged."""
+    """When it engaged, in cluster time. 0 when not engaged."""
     reason: _builtins.str
     """One sentence for people. Empty when not engaged."""
     missing_holders: _builtins.int
@@ -229,7 +229,7 @@ class FleetBrakeStatus(_message.Message):
     holders: _builtins.int
     """How many holders there were when it engaged. 0 when not engaged."""
     revision: _builtins.int
-    """How often it was set. 0: never yet."""
+    """The revision of its settings. 0: they were never set."""
     def __init__(
         self,
         *,
@@ -253,7 +253,7 @@ Global___FleetBrakeStatus: _TypeAlias = FleetBrakeStatus  # noqa: Y015
 
 @_typing.final
 class BreakerStatus(_message.Message):
-    """The open breaker of a handler: none of its cleanups is claimed, but one after each pause, to try."""
+    """The open breaker of a handler: its cleanups wait, except for one trial after each pause."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -268,9 +268,9 @@ class BreakerStatus(_message.Message):
     reason: _builtins.str
     """Why it opened, for people."""
     since_ms: _builtins.int
-    """Since when, in cluster time."""
+    """When it opened, in cluster time."""
     trial_ms: _builtins.int
-    """From when on a trial may be claimed, in cluster time."""
+    """When the next trial may start, in cluster time."""
     trying: _builtins.bool
     """A trial is under way."""
     failed_trials: _builtins.int
@@ -312,7 +312,7 @@ class CleanupNotice(_message.Message):
     "no_worker", "not_yet", "contains_kept" or "finds_nothing". Later versions may add words.
     """
     description: _builtins.str
-    """What and why, for people."""
+    """The problem and its cause, for people."""
     look: _builtins.str
     """The command that lists the cleanups concerned."""
     go_on: _builtins.str
@@ -383,13 +383,13 @@ class CleanupStatus(_message.Message):
     paused: _builtins.bool
     """The whole cluster is paused."""
     oldest_overdue_ms: _builtins.int
-    """How long the most overdue cleanup has been due, in milliseconds of cluster time. 0: none is due. What is paused,
-    braked or held does not count: that is no lateness of the cluster's.
+    """How long the most overdue cleanup has been due, in milliseconds of cluster time. 0: none is due. Cleanups that are
+    paused, braked or held do not count.
     """
     pause_reason: _builtins.str
     """Why the whole cluster is paused. Empty when it is not."""
     deleted: _builtins.int
-    """How many cleanups deleted their target, or found it gone after an earlier attempt. Counted from feature level 7 on."""
+    """How many cleanups deleted their target, or found it gone after an earlier attempt. Version 0.1 did not count them."""
     already_gone: _builtins.int
     """How many found nothing."""
     goes_on: _builtins.int
@@ -418,8 +418,8 @@ class CleanupStatus(_message.Message):
 
     @_builtins.property
     def unknown_handlers(self) -> _containers.RepeatedCompositeFieldContainer[Global___WaitingHandler]:
-        """The handlers that cleanups wait for and that the leader does not have, by rising name. Their cleanups use up no attempt.
-        Empty, too, when the leader does not answer.
+        """The handlers that cleanups wait for and that the leader does not have, by rising name. Their cleanups use up no
+        attempt. Also empty when the leader does not answer.
         """
 
     @_builtins.property
@@ -432,7 +432,7 @@ class CleanupStatus(_message.Message):
 
     @_builtins.property
     def held_back(self) -> _containers.RepeatedCompositeFieldContainer[Global___CleanupNotice]:
-        """What holds cleanups back, apart from holds on single resources; the first 250."""
+        """The obstacles to cleanups, apart from holds on single resources; the first 250."""
 
     @_builtins.property
     def finds_nothing(self) -> _containers.RepeatedCompositeFieldContainer[Global___CleanupNotice]:
@@ -517,7 +517,7 @@ Global___KeepStatus: _TypeAlias = KeepStatus  # noqa: Y015
 
 @_typing.final
 class ClusterBounds(_message.Message):
-    """Replicated bounds that callers meet."""
+    """The cluster's limits."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -540,7 +540,7 @@ class ClusterBounds(_message.Message):
     events_max: _builtins.int
     """How many events are kept for EventService.Watch."""
     stories_ms_max: _builtins.int
-    """How long what is over is remembered, in milliseconds of cluster time. 0: as long as there is room."""
+    """How long the history of resources is kept, in milliseconds of cluster time. 0: as long as there is room."""
     namespaces_max: _builtins.int
     """Namespaces, at most. Default 1,000."""
     leases_per_resource_max: _builtins.int
@@ -548,7 +548,7 @@ class ClusterBounds(_message.Message):
     holds_per_resource_max: _builtins.int
     """Holds on one resource, at most. Default 16."""
     history_mib_max: _builtins.int
-    """MiB on each node for deletions, ended leases and stories. From 64, the default, to 4,096."""
+    """MiB on each node for deletions, ended leases and the history of resources. From 64, the default, to 4,096."""
     keeps_mib_max: _builtins.int
     """MiB on each node for the memory of keeps. Default 64; 0 in a cluster that was founded before version 0.3."""
     def __init__(
@@ -624,13 +624,13 @@ class ClusterStatus(_message.Message):
 
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Sentences for people: what is not as it should be. A healthy cluster only warns of expiring credentials, and of its
-        memory of keeps.
+        """Problems, as sentences for people. A healthy cluster only warns of expiring credentials, and of its memory of
+        keeps.
         """
 
     @_builtins.property
     def bounds(self) -> Global___ClusterBounds:
-        """The bounds that the cluster lives within at present."""
+        """The cluster's present limits."""
 
     @_builtins.property
     def keeps(self) -> Global___KeepStatus:
@@ -690,7 +690,7 @@ class GetStatusResponse(_message.Message):
     STATUS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
-        """Where the answer comes from."""
+        """The response's header."""
 
     @_builtins.property
     def status(self) -> Global___ClusterStatus:
@@ -734,15 +734,15 @@ class Member(_message.Message):
     http: _builtins.str
     """Where its HTTP port listens, "host:port"."""
     disk_id: _builtins.str
-    """The id of the data folder that belongs to it; another folder is refused. Empty: none has come under its name yet."""
+    """The id of the data folder that belongs to it; another folder is refused. Empty: the node has not joined yet."""
     peer: _builtins.str
-    """Where the other nodes bring it what is for the leader, "host:port"."""
+    """Where other nodes forward calls when it leads, "host:port"."""
     role: Global___MemberRole.ValueType
-    """What it shall be. Told by the cluster; left out of requests."""
+    """Its role. Set by the cluster; left out of requests."""
     version: _builtins.str
-    """The version of its software, as it last told. Left out of requests."""
+    """The version of its software, as it last announced. Left out of requests."""
     feature_level: _builtins.int
-    """The feature level that it announced: what it can read. 0 until it has told so; not for callers to set."""
+    """The feature level that it announced. 0: none yet. Left out of requests."""
     def __init__(
         self,
         *,
@@ -796,7 +796,7 @@ class ListMembersResponse(_message.Message):
     MEMBERS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
-        """Where the answer comes from."""
+        """The response's header."""
 
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]:
@@ -856,11 +856,11 @@ class AddMemberResponse(_message.Message):
     MEMBER_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
-        """Where the answer comes from."""
+        """The response's header."""
 
     @_builtins.property
     def member(self) -> Global___Member:
-        """The node's record. A repetition tells how it was then."""
+        """The node's record. A repeated call gets the first answer."""
 
     def __init__(
         self,
@@ -912,7 +912,7 @@ class RemoveMemberResponse(_message.Message):
     MEMBER_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
-        """Where the answer comes from."""
+        """The response's header."""
 
     @_builtins.property
     def member(self) -> Global___Member:
@@ -934,16 +934,16 @@ Global___RemoveMemberResponse: _TypeAlias = RemoveMemberResponse  # noqa: Y015
 
 @_typing.final
 class TransferLeadershipRequest(_message.Message):
-    """Who shall lead."""
+    """The next leader."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     MEMBER_ID_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
-    """Handing over is idempotent and not remembered; an id only tells that the caller will repeat."""
+    """Handing over is idempotent and not remembered; an id only says that the caller will retry."""
     member_id: _builtins.str
-    """The node that shall lead. Empty: whichever other node is most up to date."""
+    """The node's id. Empty: whichever other node is most up to date."""
     def __init__(
         self,
         *,
@@ -960,7 +960,7 @@ Global___TransferLeadershipRequest: _TypeAlias = TransferLeadershipRequest  # no
 
 @_typing.final
 class TransferLeadershipResponse(_message.Message):
-    """Who leads."""
+    """The result of the transfer."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -970,7 +970,7 @@ class TransferLeadershipResponse(_message.Message):
     """The new leader."""
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
-        """Where the answer comes from."""
+        """The response's header."""
 
     def __init__(
         self,
@@ -1061,11 +1061,11 @@ class CreateSnapshotRequest(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     MEMBER_ID_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
-    """The node remembers its last 64 in memory: a repetition there takes no other snapshot. It does on another node, and after
-    a restart, which does no harm; so name the node where that matters. Empty: each call takes one.
+    """A node remembers its last 64 ids, and takes no second snapshot for them. Another node, or a restarted one, does.
+    Set `member_id` if that matters. Empty: each call takes one.
     """
     member_id: _builtins.str
-    """The node whose snapshot it shall be, 1 to 64 bytes. Empty: the one that is asked."""
+    """The node that takes the snapshot, 1 to 64 bytes. Empty: the one that is asked."""
     def __init__(
         self,
         *,
@@ -1090,7 +1090,7 @@ class CreateSnapshotResponse(_message.Message):
     SNAPSHOT_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
-        """Where the answer comes from: the node that was asked."""
+        """The header, from the node that was asked."""
 
     @_builtins.property
     def snapshot(self) -> Global___Snapshot:
@@ -1149,7 +1149,7 @@ class ListSnapshotsResponse(_message.Message):
     """Where the next page begins. Empty: this was the last."""
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
-        """Where the answer comes from."""
+        """The response's header."""
 
     @_builtins.property
     def snapshots(self) -> _containers.RepeatedCompositeFieldContainer[Global___Snapshot]:
@@ -1194,7 +1194,7 @@ Global___VerifySnapshotRequest: _TypeAlias = VerifySnapshotRequest  # noqa: Y015
 
 @_typing.final
 class VerifySnapshotResponse(_message.Message):
-    """How far it was read."""
+    """The progress of the verification."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1205,16 +1205,16 @@ class VerifySnapshotResponse(_message.Message):
     DONE_FIELD_NUMBER: _builtins.int
     DAMAGE_FIELD_NUMBER: _builtins.int
     chunks_verified: _builtins.int
-    """So many of its chunks were read, and are what was written."""
+    """How many chunks were read and found intact."""
     bytes_verified: _builtins.int
-    """As many bytes."""
+    """Their size in bytes."""
     done: _builtins.bool
     """Nothing follows: all of it was read, or damage was found."""
     damage: _builtins.str
-    """What is not as it was written, as a sentence; only with `done`. Empty: all is."""
+    """The damage, as a sentence; only with `done`. Empty: the snapshot is intact."""
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
-        """Where the answer comes from."""
+        """The response's header."""
 
     @_builtins.property
     def snapshot(self) -> Global___Snapshot:
@@ -1259,12 +1259,12 @@ class SetLimitsRequest(_message.Message):
     holds_per_resource_max: _builtins.int
     """Holds on one resource, at most. Default 16."""
     history_mib_max: _builtins.int
-    """MiB on each node for deletions, ended leases and stories. From 64, the default, to 4,096.
-    Lowering it forgets the oldest of them.
+    """MiB on each node for deletions, ended leases and the history of resources. From 64, the default, to 4,096. Lowering
+    it forgets the oldest of them.
     """
     keeps_mib_max: _builtins.int
-    """MiB on each node for the memory of keeps, from 0 to 16,384. Lowering it forgets the oldest keeps, and 0 forgets all.
-    Needs version 0.3 on every member.
+    """MiB on each node for the memory of keeps, from 0 to 16,384. Lowering it forgets the oldest keeps, and 0 forgets
+    all. Needs version 0.3 on every member.
     """
     def __init__(
         self,
@@ -1312,7 +1312,7 @@ class SetLimitsResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
-        """Where the answer comes from."""
+        """The response's header."""
 
     def __init__(
         self,
@@ -1356,7 +1356,7 @@ class SaveSnapshotResponse(_message.Message):
     """The next bytes."""
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
-        """Where the answer comes from."""
+        """The response's header."""
 
     def __init__(
         self,

@@ -7,7 +7,7 @@ from garbagetruck.v1 import cluster_pb2 as garbagetruck_dot_v1_dot_cluster__pb2
 
 
 class ClusterServiceStub:
-    """Shows and steers the cluster.
+    """Shows and controls the cluster.
     """
 
     def __init__(self, channel):
@@ -69,14 +69,14 @@ class ClusterServiceStub:
 
 
 class ClusterServiceServicer:
-    """Shows and steers the cluster.
+    """Shows and controls the cluster.
     """
 
     def GetStatus(self, request, context):
         """The cluster at a glance, as the asked node sees it.
 
-        Never refused for want of a leader: without one the counts are what the node has applied (`header.age_ms`),
-        `healthy` is false and the leader is empty. Answers within a second whatever the other nodes do.
+        It needs no leader: without one the counts come from the node's own state (`header.age_ms`), `healthy` is false and
+        the leader is empty. Answers within a second whatever the other nodes do.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -90,8 +90,8 @@ class ClusterServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def AddMember(self, request, context):
-        """Puts a node on record as a learner: from now on it is let in. Once it has come with a folder of its own
-        (`serve --join`) and caught up with the log, the leader makes it a voter; ListMembers tells.
+        """Adds a node as a learner. Once it has joined (`serve --join`) and caught up with the log, the leader makes it a
+        voter. ListMembers shows its role.
 
         One change of membership at a time: until it votes, or was removed again, another is refused.
 
@@ -103,9 +103,9 @@ class ClusterServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def RemoveMember(self, request, context):
-        """Makes a node leave. It is refused while those that would remain, as far as they answer now, are no majority of
-        themselves. A leader that is removed hands leadership over first. The node's record goes when it votes no more;
-        ListMembers tells. Then its name may be used for another node, and its addresses, too.
+        """Removes a node. It is refused unless a majority of the remaining members is reachable. A leader that is removed
+        hands leadership over first. ListMembers shows the node until it no longer votes. Then another node may use its
+        name and addresses.
 
         Errors: INVALID_ARGUMENT (member_id), NOT_FOUND (MEMBER_NOT_FOUND), FAILED_PRECONDITION
         (MEMBERSHIP_CHANGE_PENDING, LAST_VOTER, QUORUM_AT_RISK).
@@ -115,7 +115,7 @@ class ClusterServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def TransferLeadership(self, request, context):
-        """Hands leadership to another node, and answers when it leads. Done already when that node leads.
+        """Hands leadership to another node, and answers when it leads. It does nothing if that node leads already.
 
         Errors: INVALID_ARGUMENT (member_id), NOT_FOUND (MEMBER_NOT_FOUND), FAILED_PRECONDITION (TRANSFER_FAILED).
         """
@@ -126,8 +126,8 @@ class ClusterServiceServicer:
     def CreateSnapshot(self, request, context):
         """Takes a snapshot of a node now, and copies it to the storage outside the nodes.
 
-        It may take longer than the call has time: then the answer is OUTCOME_UNKNOWN, and the node goes on. A repetition of
-        the same `request_id` joins it, or is told what became of it.
+        It may take longer than the call has time: then the answer is OUTCOME_UNKNOWN, and the node goes on. A repetition
+        of the same `request_id` waits for that snapshot, or gets its result.
 
         Errors: INVALID_ARGUMENT (member_id), NOT_FOUND (MEMBER_NOT_FOUND), FAILED_PRECONDITION (STORAGE_ABSENT,
         STORAGE_REFUSED, FEATURE_NOT_ENABLED), UNAVAILABLE (STORAGE_AWAY, SNAPSHOT_NOT_TAKEN, MEMBER_UNREACHABLE).
@@ -137,10 +137,10 @@ class ClusterServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListSnapshots(self, request, context):
-        """Lists the snapshots of all nodes in the storage, those that go furthest first.
+        """Lists the snapshots of all nodes in the storage, the most advanced first.
 
-        Errors: INVALID_ARGUMENT (page_size, page_token), FAILED_PRECONDITION (STORAGE_ABSENT, STORAGE_REFUSED), UNAVAILABLE
-        (STORAGE_AWAY).
+        Errors: INVALID_ARGUMENT (page_size, page_token), FAILED_PRECONDITION (STORAGE_ABSENT, STORAGE_REFUSED),
+        UNAVAILABLE (STORAGE_AWAY).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -148,7 +148,7 @@ class ClusterServiceServicer:
 
     def VerifySnapshot(self, request, context):
         """Reads a snapshot back from the storage, and compares every chunk, and all of them together, with what was written.
-        What the chunks say is not looked at: whoever reads the storage itself can (`garbagetruck snapshot verify --from`).
+        It does not decode the state; `garbagetruck snapshot verify --from` does.
 
         A response comes for every few chunks; the last one says whether it is whole.
 
@@ -160,8 +160,8 @@ class ClusterServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def SetLimits(self, request, context):
-        """Sets the limits that are given. A limit below what is in use takes nothing away. Needs feature level 7. Errors:
-        INVALID_ARGUMENT.
+        """Sets the limits that are given. A limit below the present use ends no lease or hold. Needs version 0.2 on every
+        member. Errors: INVALID_ARGUMENT.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -237,7 +237,7 @@ def add_ClusterServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ClusterService:
-    """Shows and steers the cluster.
+    """Shows and controls the cluster.
     """
 
     @staticmethod

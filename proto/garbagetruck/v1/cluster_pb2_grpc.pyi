@@ -13,20 +13,20 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class ClusterServiceStub:
-    """Shows and steers the cluster."""
+    """Shows and controls the cluster."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     GetStatus: _aio.UnaryUnaryMultiCallable[_cluster_pb2.GetStatusRequest, _cluster_pb2.GetStatusResponse]
     """The cluster at a glance, as the asked node sees it.
 
-    Never refused for want of a leader: without one the counts are what the node has applied (`header.age_ms`),
-    `healthy` is false and the leader is empty. Answers within a second whatever the other nodes do.
+    It needs no leader: without one the counts come from the node's own state (`header.age_ms`), `healthy` is false and
+    the leader is empty. Answers within a second whatever the other nodes do.
     """
     ListMembers: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ListMembersRequest, _cluster_pb2.ListMembersResponse]
     """Lists the members by rising id."""
     AddMember: _aio.UnaryUnaryMultiCallable[_cluster_pb2.AddMemberRequest, _cluster_pb2.AddMemberResponse]
-    """Puts a node on record as a learner: from now on it is let in. Once it has come with a folder of its own
-    (`serve --join`) and caught up with the log, the leader makes it a voter; ListMembers tells.
+    """Adds a node as a learner. Once it has joined (`serve --join`) and caught up with the log, the leader makes it a
+    voter. ListMembers shows its role.
 
     One change of membership at a time: until it votes, or was removed again, another is refused.
 
@@ -34,36 +34,36 @@ class ClusterServiceStub:
     (MEMBERSHIP_CHANGE_PENDING), RESOURCE_EXHAUSTED (QUOTA_EXCEEDED).
     """
     RemoveMember: _aio.UnaryUnaryMultiCallable[_cluster_pb2.RemoveMemberRequest, _cluster_pb2.RemoveMemberResponse]
-    """Makes a node leave. It is refused while those that would remain, as far as they answer now, are no majority of
-    themselves. A leader that is removed hands leadership over first. The node's record goes when it votes no more;
-    ListMembers tells. Then its name may be used for another node, and its addresses, too.
+    """Removes a node. It is refused unless a majority of the remaining members is reachable. A leader that is removed
+    hands leadership over first. ListMembers shows the node until it no longer votes. Then another node may use its
+    name and addresses.
 
     Errors: INVALID_ARGUMENT (member_id), NOT_FOUND (MEMBER_NOT_FOUND), FAILED_PRECONDITION
     (MEMBERSHIP_CHANGE_PENDING, LAST_VOTER, QUORUM_AT_RISK).
     """
     TransferLeadership: _aio.UnaryUnaryMultiCallable[_cluster_pb2.TransferLeadershipRequest, _cluster_pb2.TransferLeadershipResponse]
-    """Hands leadership to another node, and answers when it leads. Done already when that node leads.
+    """Hands leadership to another node, and answers when it leads. It does nothing if that node leads already.
 
     Errors: INVALID_ARGUMENT (member_id), NOT_FOUND (MEMBER_NOT_FOUND), FAILED_PRECONDITION (TRANSFER_FAILED).
     """
     CreateSnapshot: _aio.UnaryUnaryMultiCallable[_cluster_pb2.CreateSnapshotRequest, _cluster_pb2.CreateSnapshotResponse]
     """Takes a snapshot of a node now, and copies it to the storage outside the nodes.
 
-    It may take longer than the call has time: then the answer is OUTCOME_UNKNOWN, and the node goes on. A repetition of
-    the same `request_id` joins it, or is told what became of it.
+    It may take longer than the call has time: then the answer is OUTCOME_UNKNOWN, and the node goes on. A repetition
+    of the same `request_id` waits for that snapshot, or gets its result.
 
     Errors: INVALID_ARGUMENT (member_id), NOT_FOUND (MEMBER_NOT_FOUND), FAILED_PRECONDITION (STORAGE_ABSENT,
     STORAGE_REFUSED, FEATURE_NOT_ENABLED), UNAVAILABLE (STORAGE_AWAY, SNAPSHOT_NOT_TAKEN, MEMBER_UNREACHABLE).
     """
     ListSnapshots: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ListSnapshotsRequest, _cluster_pb2.ListSnapshotsResponse]
-    """Lists the snapshots of all nodes in the storage, those that go furthest first.
+    """Lists the snapshots of all nodes in the storage, the most advanced first.
 
-    Errors: INVALID_ARGUMENT (page_size, page_token), FAILED_PRECONDITION (STORAGE_ABSENT, STORAGE_REFUSED), UNAVAILABLE
-    (STORAGE_AWAY).
+    Errors: INVALID_ARGUMENT (page_size, page_token), FAILED_PRECONDITION (STORAGE_ABSENT, STORAGE_REFUSED),
+    UNAVAILABLE (STORAGE_AWAY).
     """
     VerifySnapshot: _aio.UnaryStreamMultiCallable[_cluster_pb2.VerifySnapshotRequest, _cluster_pb2.VerifySnapshotResponse]
     """Reads a snapshot back from the storage, and compares every chunk, and all of them together, with what was written.
-    What the chunks say is not looked at: whoever reads the storage itself can (`garbagetruck snapshot verify --from`).
+    It does not decode the state; `garbagetruck snapshot verify --from` does.
 
     A response comes for every few chunks; the last one says whether it is whole.
 
@@ -71,8 +71,8 @@ class ClusterServiceStub:
     STORAGE_REFUSED), UNAVAILABLE (STORAGE_AWAY). They may come after some responses, too.
     """
     SetLimits: _aio.UnaryUnaryMultiCallable[_cluster_pb2.SetLimitsRequest, _cluster_pb2.SetLimitsResponse]
-    """Sets the limits that are given. A limit below what is in use takes nothing away. Needs feature level 7. Errors:
-    INVALID_ARGUMENT.
+    """Sets the limits that are given. A limit below the present use ends no lease or hold. Needs version 0.2 on every
+    member. Errors: INVALID_ARGUMENT.
     """
     SaveSnapshot: _aio.UnaryStreamMultiCallable[_cluster_pb2.SaveSnapshotRequest, _cluster_pb2.SaveSnapshotResponse]
     """Sends a snapshot of the node's state, as a file that `snapshot restore` reads. It needs no storage. Errors:
@@ -80,7 +80,7 @@ class ClusterServiceStub:
     """
 
 class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Shows and steers the cluster."""
+    """Shows and controls the cluster."""
 
     @_abc_1.abstractmethod
     def GetStatus(
@@ -90,8 +90,8 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _abc.Awaitable[_cluster_pb2.GetStatusResponse]:
         """The cluster at a glance, as the asked node sees it.
 
-        Never refused for want of a leader: without one the counts are what the node has applied (`header.age_ms`),
-        `healthy` is false and the leader is empty. Answers within a second whatever the other nodes do.
+        It needs no leader: without one the counts come from the node's own state (`header.age_ms`), `healthy` is false and
+        the leader is empty. Answers within a second whatever the other nodes do.
         """
 
     @_abc_1.abstractmethod
@@ -108,8 +108,8 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.AddMemberRequest,
         context: _aio.ServicerContext[_cluster_pb2.AddMemberRequest, _abc.Awaitable[_cluster_pb2.AddMemberResponse]],
     ) -> _abc.Awaitable[_cluster_pb2.AddMemberResponse]:
-        """Puts a node on record as a learner: from now on it is let in. Once it has come with a folder of its own
-        (`serve --join`) and caught up with the log, the leader makes it a voter; ListMembers tells.
+        """Adds a node as a learner. Once it has joined (`serve --join`) and caught up with the log, the leader makes it a
+        voter. ListMembers shows its role.
 
         One change of membership at a time: until it votes, or was removed again, another is refused.
 
@@ -123,9 +123,9 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.RemoveMemberRequest,
         context: _aio.ServicerContext[_cluster_pb2.RemoveMemberRequest, _abc.Awaitable[_cluster_pb2.RemoveMemberResponse]],
     ) -> _abc.Awaitable[_cluster_pb2.RemoveMemberResponse]:
-        """Makes a node leave. It is refused while those that would remain, as far as they answer now, are no majority of
-        themselves. A leader that is removed hands leadership over first. The node's record goes when it votes no more;
-        ListMembers tells. Then its name may be used for another node, and its addresses, too.
+        """Removes a node. It is refused unless a majority of the remaining members is reachable. A leader that is removed
+        hands leadership over first. ListMembers shows the node until it no longer votes. Then another node may use its
+        name and addresses.
 
         Errors: INVALID_ARGUMENT (member_id), NOT_FOUND (MEMBER_NOT_FOUND), FAILED_PRECONDITION
         (MEMBERSHIP_CHANGE_PENDING, LAST_VOTER, QUORUM_AT_RISK).
@@ -137,7 +137,7 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.TransferLeadershipRequest,
         context: _aio.ServicerContext[_cluster_pb2.TransferLeadershipRequest, _abc.Awaitable[_cluster_pb2.TransferLeadershipResponse]],
     ) -> _abc.Awaitable[_cluster_pb2.TransferLeadershipResponse]:
-        """Hands leadership to another node, and answers when it leads. Done already when that node leads.
+        """Hands leadership to another node, and answers when it leads. It does nothing if that node leads already.
 
         Errors: INVALID_ARGUMENT (member_id), NOT_FOUND (MEMBER_NOT_FOUND), FAILED_PRECONDITION (TRANSFER_FAILED).
         """
@@ -150,8 +150,8 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _abc.Awaitable[_cluster_pb2.CreateSnapshotResponse]:
         """Takes a snapshot of a node now, and copies it to the storage outside the nodes.
 
-        It may take longer than the call has time: then the answer is OUTCOME_UNKNOWN, and the node goes on. A repetition of
-        the same `request_id` joins it, or is told what became of it.
+        It may take longer than the call has time: then the answer is OUTCOME_UNKNOWN, and the node goes on. A repetition
+        of the same `request_id` waits for that snapshot, or gets its result.
 
         Errors: INVALID_ARGUMENT (member_id), NOT_FOUND (MEMBER_NOT_FOUND), FAILED_PRECONDITION (STORAGE_ABSENT,
         STORAGE_REFUSED, FEATURE_NOT_ENABLED), UNAVAILABLE (STORAGE_AWAY, SNAPSHOT_NOT_TAKEN, MEMBER_UNREACHABLE).
@@ -163,10 +163,10 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.ListSnapshotsRequest,
         context: _aio.ServicerContext[_cluster_pb2.ListSnapshotsRequest, _abc.Awaitable[_cluster_pb2.ListSnapshotsResponse]],
     ) -> _abc.Awaitable[_cluster_pb2.ListSnapshotsResponse]:
-        """Lists the snapshots of all nodes in the storage, those that go furthest first.
+        """Lists the snapshots of all nodes in the storage, the most advanced first.
 
-        Errors: INVALID_ARGUMENT (page_size, page_token), FAILED_PRECONDITION (STORAGE_ABSENT, STORAGE_REFUSED), UNAVAILABLE
-        (STORAGE_AWAY).
+        Errors: INVALID_ARGUMENT (page_size, page_token), FAILED_PRECONDITION (STORAGE_ABSENT, STORAGE_REFUSED),
+        UNAVAILABLE (STORAGE_AWAY).
         """
 
     @_abc_1.abstractmethod
@@ -176,7 +176,7 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _aio.ServicerContext[_cluster_pb2.VerifySnapshotRequest, _abc.AsyncIterator[_cluster_pb2.VerifySnapshotResponse]],
     ) -> _abc.AsyncIterator[_cluster_pb2.VerifySnapshotResponse]:
         """Reads a snapshot back from the storage, and compares every chunk, and all of them together, with what was written.
-        What the chunks say is not looked at: whoever reads the storage itself can (`garbagetruck snapshot verify --from`).
+        It does not decode the state; `garbagetruck snapshot verify --from` does.
 
         A response comes for every few chunks; the last one says whether it is whole.
 
@@ -190,8 +190,8 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.SetLimitsRequest,
         context: _aio.ServicerContext[_cluster_pb2.SetLimitsRequest, _abc.Awaitable[_cluster_pb2.SetLimitsResponse]],
     ) -> _abc.Awaitable[_cluster_pb2.SetLimitsResponse]:
-        """Sets the limits that are given. A limit below what is in use takes nothing away. Needs feature level 7. Errors:
-        INVALID_ARGUMENT.
+        """Sets the limits that are given. A limit below the present use ends no lease or hold. Needs version 0.2 on every
+        member. Errors: INVALID_ARGUMENT.
         """
 
     @_abc_1.abstractmethod

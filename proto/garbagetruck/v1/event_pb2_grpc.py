@@ -7,7 +7,7 @@ from garbagetruck.v1 import event_pb2 as garbagetruck_dot_v1_dot_event__pb2
 
 
 class EventServiceStub:
-    """Tells what happens.
+    """Streams and lists events.
     """
 
     def __init__(self, channel):
@@ -29,7 +29,7 @@ class EventServiceStub:
 
 
 class EventServiceServicer:
-    """Tells what happens.
+    """Streams and lists events.
     """
 
     def Watch(self, request, context):
@@ -40,8 +40,8 @@ class EventServiceServicer:
         indexes. They are kept in a ring of bounded size. Writes never wait for a watch, so one that falls behind the
         ring ends with OUT_OF_RANGE.
 
-        A response comes at least every 10 seconds, if only an empty one; a caller that hears nothing for 30 may take the
-        stream for broken.
+        A response comes at least every 10 seconds, if only an empty one; a caller that hears nothing for 30 may treat the
+        stream as broken.
 
         Errors: OUT_OF_RANGE (EVENT_INDEX_TOO_OLD, with `oldest_index`) when `from_index` has left the ring: something
         was missed; read the state anew, then watch from `oldest_index` or from 0. INVALID_ARGUMENT, NOT_FOUND
@@ -80,7 +80,7 @@ def add_EventServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class EventService:
-    """Tells what happens.
+    """Streams and lists events.
     """
 
     @staticmethod

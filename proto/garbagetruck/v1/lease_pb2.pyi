@@ -34,21 +34,21 @@ class _LeaseStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_LeaseState
     LEASE_STATE_ACTIVE: _LeaseState.ValueType  # 1
     """It keeps its resource from being cleaned."""
     LEASE_STATE_EXPIRED: _LeaseState.ValueType  # 2
-    """Its time, or its session's, ran out."""
+    """It expired, or its session did."""
     LEASE_STATE_RELEASED: _LeaseState.ValueType  # 3
-    """It was given back, or its session was closed."""
+    """It was released, or its session was closed."""
 
 class LeaseState(_LeaseState, metaclass=_LeaseStateEnumTypeWrapper):
-    """Whether a lease counts."""
+    """The state of a lease."""
 
 LEASE_STATE_UNSPECIFIED: LeaseState.ValueType  # 0
 """Never sent."""
 LEASE_STATE_ACTIVE: LeaseState.ValueType  # 1
 """It keeps its resource from being cleaned."""
 LEASE_STATE_EXPIRED: LeaseState.ValueType  # 2
-"""Its time, or its session's, ran out."""
+"""It expired, or its session did."""
 LEASE_STATE_RELEASED: LeaseState.ValueType  # 3
-"""It was given back, or its session was closed."""
+"""It was released, or its session was closed."""
 Global___LeaseState: _TypeAlias = LeaseState  # noqa: Y015
 
 @_typing.final
@@ -104,17 +104,17 @@ class Lease(_message.Message):
     resource: _builtins.str
     """The resource's name."""
     holder: _builtins.str
-    """Who holds it."""
+    """Its holder."""
     fencing_token: _builtins.int
-    """Larger than that of every lease and claim made before it, below 2^53. Stamp with it what you make."""
+    """Larger than that of every lease and claim made before it, below 2^53. Store it with the data that you write."""
     ttl_ms: _builtins.int
     """How long it lives after a renewal, in milliseconds: its own TTL, or its session's."""
     remaining_ms: _builtins.int
-    """What was left of that when the answer was made, in milliseconds. 0 when ended."""
+    """The time left when the answer was made, in milliseconds. 0 when ended."""
     session_id: _builtins.str
-    """The session that keeps it. Empty: it stands alone."""
+    """Its session. Empty: it has none."""
     state: Global___LeaseState.ValueType
-    """Whether it counts."""
+    """Its state."""
     end_reason: _builtins.str
     """Why it ended: "expired", "released", "kept" (released with `keep_resource`), "session_expired", "session_closed" or
     "resource_forgotten". Empty while active. Later versions may add words.
@@ -122,22 +122,25 @@ class Lease(_message.Message):
     ended_ms: _builtins.int
     """When it ended, in cluster time. 0 while active."""
     created_ms: _builtins.int
-    """When it was acquired, in cluster time. 0: not remembered any more, as of leases that ended under an older version."""
+    """When it was acquired, in cluster time. 0: not known, as for leases that ended under an older version."""
     renewed_ms: _builtins.int
-    """When it, or its session, was last renewed, in cluster time; when it was acquired, if never; when the cluster was restored,
-    if that was later. `ttl_ms` after that it ends, unless it is renewed again. 0 when ended.
+    """The cluster time of its acquire, its or its session's last renewal, or the last restore, whichever is latest.
+    `ttl_ms` after that it ends, unless it is renewed again. 0 when ended.
     """
     created_wall_ms: _builtins.int
-    """`created_ms` by the wall clock of who led, in milliseconds since 1970. For people only; told by GetLease and Explain. 0: not known."""
+    """`created_ms` by the leader's wall clock, in milliseconds since 1970. For people only; set by GetLease and Explain.
+    0: not known.
+    """
     ended_wall_ms: _builtins.int
     """Likewise `ended_ms`."""
     similar_resource: _builtins.str
     """Only in the answer to an acquire that created its resource: the name of another resource that differs only in case,
-    Unicode form, doubled slashes, "./", or slashes and spaces at its ends. This lease does not protect that one. Empty: none.
+    Unicode form, doubled slashes, "./", or slashes and spaces at its ends. This lease does not protect that one.
+    Empty: none.
     """
     kept: _builtins.bool
-    """Only in the answer to an acquire: the resource, or one of its targets, was kept. What was kept will not be cleaned.
-    That does not say that it exists: its owner may have removed it.
+    """Only in the answer to an acquire: the resource, or one of its targets, was kept. A kept target will not be cleaned.
+    It may not exist: its owner may have removed it.
     """
     contains_kept: _builtins.bool
     """Only in the answer to an acquire: a target of the resource contains something that was kept, so the resource will
@@ -147,7 +150,7 @@ class Lease(_message.Message):
     """Only in the answer to an acquire: the generation of its resource. 0: the cluster is older than version 0.3."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """What the holder wrote on it."""
+        """The labels that the holder gave it."""
 
     def __init__(
         self,
@@ -183,7 +186,7 @@ Global___Lease: _TypeAlias = Lease  # noqa: Y015
 
 @_typing.final
 class AcquireRequest(_message.Message):
-    """A lease to take."""
+    """A lease to acquire."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -229,7 +232,7 @@ class AcquireRequest(_message.Message):
     resource: _builtins.str
     """The resource's name, 1 to 1,024 bytes. Opaque to the cluster."""
     holder: _builtins.str
-    """Who will hold it, 1 to 256 bytes. May be empty with a session: then it is the session's holder; another one is
+    """The holder's name, 1 to 256 bytes. May be empty with a session: then it is the session's holder; another one is
     FAILED_PRECONDITION (HOLDER_MISMATCH).
     """
     ttl_ms: _builtins.int
@@ -237,41 +240,41 @@ class AcquireRequest(_message.Message):
     `ttl_ms_max` (default 2,592,000,000: 30 days). Must be 0 with a session, whose TTL is then the lease's.
     """
     session_id: _builtins.str
-    """The session that shall keep the lease alive; renewed by this call. Empty: the lease stands alone."""
+    """The session that keeps the lease alive. This call renews it. Empty: none."""
     grace_ms: _builtins.int
-    """How long after its last lease the resource is left alone, in milliseconds, 0 to 31,536,000,000 (a year). Raised
-    to the namespace's `grace_ms_min`. Absent: keep the resource's own, or the namespace's minimum for a new one. The
-    longest that any acquire of this life asked for holds.
+    """How long after its last lease the resource is left alone, in milliseconds, 0 to 31,536,000,000 (a year). Raised to
+    the namespace's `grace_ms_min`. Absent: keep the resource's own, or the namespace's minimum for a new one. The
+    longest grace that any acquire of this generation asked for applies.
     """
     renewed: _builtins.bool
-    """The holder will renew it, so that its end by expiry is a missed heartbeat. A lease that stands alone and whose holder has
-    never renewed anything is a timer: many that run out at once engage no brake. Without effect with a session.
+    """The holder will renew the lease, so the brakes count its expiry as a missed heartbeat. Without this, they ignore a
+    lease whose holder has never renewed any. Without effect with a session.
     """
     existing: _builtins.bool
     """Only if the cluster tracks a resource of exactly this name, or remembers that it was kept: NOT_FOUND
-    (RESOURCE_NOT_FOUND) otherwise, and nothing is created. For readers, whose lease under a slightly different name would
-    protect nothing. Needs feature level 7.
+    (RESOURCE_NOT_FOUND) otherwise, and nothing is created. For readers, whose lease under a slightly different name
+    would protect nothing. Needs version 0.2 on every member.
     """
     unkeep: _builtins.bool
-    """Takes back this namespace's keeps of the cleanups' targets, and of everything within them. They are temporary again,
-    and are cleaned after the last lease. Needs a cleanup. FAILED_PRECONDITION (CLEANUP_CONFLICT) if only another
-    namespace kept a target.
+    """Takes back this namespace's keeps of the cleanups' targets, and of everything within them. They are temporary
+    again, and are cleaned after the last lease. Needs a cleanup. FAILED_PRECONDITION (CLEANUP_CONFLICT) if only
+    another namespace kept a target.
     """
     generation: _builtins.int
-    """Only if the resource is still in this generation (Lease.generation), and nothing of it can have been deleted: NOT_FOUND
-    (RESOURCE_NOT_FOUND) or FAILED_PRECONDITION (RESOURCE_BEING_CLEANED) otherwise. For a holder that takes its resource
-    back after its lease expired. Not together with `unkeep`. A node older than version 0.3 ignores it, and answers without
-    a generation. 0: any.
+    """Only if the resource is still in this generation (Lease.generation), and nothing of it can have been deleted:
+    NOT_FOUND (RESOURCE_NOT_FOUND) or FAILED_PRECONDITION (RESOURCE_BEING_CLEANED) otherwise. For a holder that takes
+    its resource back after its lease expired. Not together with `unkeep`. A node older than version 0.3 ignores it,
+    and answers without a generation. 0: any.
     """
     unique_request_id: _builtins.bool
-    """The caller uses `request_id` for this call and its repetitions only, however much later. With a session, the lease can
-    then be released without its id: see BatchReleaseRequest.acquire_request_ids.
+    """The caller uses `request_id` for this call and its repetitions only, however much later. With a session, the lease
+    can then be released without its id: see BatchReleaseRequest.acquire_request_ids.
     """
     @_builtins.property
     def cleanup(self) -> _cleanup_spec_pb2.CleanupSpec:
-        """What to do with the resource in the end. The first acquire that names a cleanup sets it for this life of the
-        resource; later ones name none, or the identical one. Absent and never set: the resource is forgotten when its last
-        lease ends.
+        """The cleanup that runs after the last lease. The first acquire that names a cleanup sets it for this generation of
+        the resource; later ones name none, or the identical one. Absent and never set: the resource is forgotten when its
+        last lease ends.
         """
 
     @_builtins.property
@@ -281,7 +284,7 @@ class AcquireRequest(_message.Message):
     @_builtins.property
     def cleanups(self) -> _containers.RepeatedCompositeFieldContainer[_cleanup_spec_pb2.CleanupSpec]:
         """In place of `cleanup`: up to 8 cleanups, which run in this order. None begins before all earlier ones are done.
-        Needs feature level 7.
+        Needs version 0.2 on every member.
         """
 
     def __init__(
@@ -315,7 +318,7 @@ Global___AcquireRequest: _TypeAlias = AcquireRequest  # noqa: Y015
 
 @_typing.final
 class AcquireResponse(_message.Message):
-    """The lease that was taken."""
+    """The lease that was acquired."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -323,7 +326,7 @@ class AcquireResponse(_message.Message):
     LEASE_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
-        """Where the answer comes from."""
+        """The response's header."""
 
     @_builtins.property
     def lease(self) -> Global___Lease:
@@ -345,7 +348,7 @@ Global___AcquireResponse: _TypeAlias = AcquireResponse  # noqa: Y015
 
 @_typing.final
 class BatchAcquireRequest(_message.Message):
-    """Many leases to take."""
+    """Many leases to acquire."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -358,7 +361,7 @@ class BatchAcquireRequest(_message.Message):
     """Makes a repetition of the whole batch harmless; every item has an outcome of its own under it."""
     @_builtins.property
     def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___AcquireItem]:
-        """The leases to take, 1 to 1,000, applied in this order."""
+        """The leases to acquire, 1 to 1,000, applied in this order."""
 
     def __init__(
         self,
@@ -418,11 +421,11 @@ class AcquireItem(_message.Message):
     resource: _builtins.str
     """The resource's name, 1 to 1,024 bytes."""
     holder: _builtins.str
-    """Who will hold it, 1 to 256 bytes; may be empty with a session."""
+    """The holder's name, 1 to 256 bytes; may be empty with a session."""
     ttl_ms: _builtins.int
     """How long it lives without a renewal, in milliseconds. 0 with a session."""
     session_id: _builtins.str
-    """The session that shall keep it alive. Empty: none."""
+    """The session that keeps it alive. Empty: none."""
     grace_ms: _builtins.int
     """How long after its last lease the resource is left alone, in milliseconds."""
     renewed: _builtins.bool
@@ -430,7 +433,9 @@ class AcquireItem(_message.Message):
     existing: _builtins.bool
     """As in AcquireRequest."""
     request_id: _builtins.str
-    """In place of the batch's: the item may then be repeated by itself, or in another batch. Needs feature level 7."""
+    """In place of the batch's: the item may then be repeated by itself, or in another batch. Needs version 0.2 on every
+    member.
+    """
     unkeep: _builtins.bool
     """As in AcquireRequest."""
     generation: _builtins.int
@@ -439,7 +444,7 @@ class AcquireItem(_message.Message):
     """As in AcquireRequest, for the item's own `request_id`."""
     @_builtins.property
     def cleanup(self) -> _cleanup_spec_pb2.CleanupSpec:
-        """What to do with the resource in the end."""
+        """The cleanup that runs after the last lease."""
 
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
@@ -479,7 +484,7 @@ Global___AcquireItem: _TypeAlias = AcquireItem  # noqa: Y015
 
 @_typing.final
 class BatchAcquireResponse(_message.Message):
-    """What became of a batch of acquires."""
+    """The results of a batch of acquires."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -487,7 +492,7 @@ class BatchAcquireResponse(_message.Message):
     RESULTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
-        """Where the answer comes from."""
+        """The response's header."""
 
     @_builtins.property
     def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___AcquireResult]:
@@ -509,7 +514,7 @@ Global___BatchAcquireResponse: _TypeAlias = BatchAcquireResponse  # noqa: Y015
 
 @_typing.final
 class AcquireResult(_message.Message):
-    """What became of one item."""
+    """The result of one item."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -521,7 +526,7 @@ class AcquireResult(_message.Message):
 
     @_builtins.property
     def error(self) -> _status_pb2.Status:
-        """Why there is none, as Acquire would have said it."""
+        """The error, as Acquire would return it."""
 
     def __init__(
         self,
@@ -552,9 +557,9 @@ class RenewRequest(_message.Message):
     namespace: _builtins.str
     """The namespace of the lease. Empty = "default"."""
     request_id: _builtins.str
-    """Renewals are idempotent and not remembered; an id only tells that the caller will repeat (see OUTCOME_UNKNOWN)."""
+    """Renewals are idempotent and not remembered; an id only says that the caller will retry (see OUTCOME_UNKNOWN)."""
     lease_id: _builtins.str
-    """The lease, 1 to 64 bytes. That of an attached lease renews its session, with all its leases."""
+    """The lease, 1 to 64 bytes. For a lease with a session, this renews the session and all its leases."""
     ttl_ms: _builtins.int
     """A new TTL from now on, in milliseconds, bounded as in AcquireRequest. 0: keep the present one. Without effect on
     a lease that lives with a session.
@@ -584,10 +589,10 @@ class RenewResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     REMAINING_MS_FIELD_NUMBER: _builtins.int
     remaining_ms: _builtins.int
-    """What is left now, in milliseconds: the TTL of the lease, or of its session."""
+    """The time left, in milliseconds: the TTL of the lease, or of its session."""
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
-        """Where the answer comes from."""
+        """The response's header."""
 
     def __init__(
         self,
@@ -651,7 +656,7 @@ Global___BatchRenewRequest: _TypeAlias = BatchRenewRequest  # noqa: Y015
 
 @_typing.final
 class BatchRenewResponse(_message.Message):
-    """What became of a batch of renewals; as small as it can be."""
+    """The results of a batch of renewals."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -664,15 +669,15 @@ class BatchRenewResponse(_message.Message):
     """Only with `holder`: where the next call has to go on. Empty: it has no more."""
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
-        """Where the answer comes from."""
+        """The response's header."""
 
     @_builtins.property
     def remaining_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """One for each id, in the order of the request: what is left, in milliseconds. 0 where the renewal was refused."""
+        """One for each id, in the order of the request: the time left, in milliseconds. 0 where the renewal was refused."""
 
     @_builtins.property
     def errors(self) -> _containers.RepeatedCompositeFieldContainer[_error_pb2.ItemError]:
-        """Only the refused ones, by rising index; as Renew would have said it."""
+        """Only the refused ones, by rising index; as Renew would return them."""
 
     @_builtins.property
     def lease_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -697,7 +702,7 @@ Global___BatchRenewResponse: _TypeAlias = BatchRenewResponse  # noqa: Y015
 
 @_typing.final
 class ReleaseRequest(_message.Message):
-    """A lease to give back."""
+    """A lease to release."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -709,17 +714,18 @@ class ReleaseRequest(_message.Message):
     namespace: _builtins.str
     """The namespace of the lease. Empty = "default"."""
     request_id: _builtins.str
-    """Releases are idempotent and not remembered; an id only tells that the caller will repeat."""
+    """Releases are idempotent and not remembered; an id only says that the caller will retry."""
     lease_id: _builtins.str
     """The lease, 1 to 64 bytes."""
     keep_resource: _builtins.bool
-    """Makes the resource permanent. Other leases on it go on, and it is removed with the last one. The cluster remembers the
-    keep (ClusterStatus.keeps), and cleans none of its targets until an acquire with `unkeep`. While a member is of version
-    0.1, only the last holder may keep (RESOURCE_HAS_OTHER_HOLDERS), and nobody what is held (HOLD_CONFLICT).
+    """Makes the resource permanent. Other leases on it go on, and it is removed with the last one. The cluster remembers
+    the keep (ClusterStatus.keeps), and cleans none of its targets until an acquire with `unkeep`. While a member is of
+    version 0.1, only the last holder may keep (RESOURCE_HAS_OTHER_HOLDERS), and a resource with a hold cannot be kept
+    (HOLD_CONFLICT).
     """
     on_behalf: _builtins.bool
-    """The caller is not the holder, which may rely on the lease until its deadline. The lease ends now, and the cleanup waits
-    as if it had expired then. Needs feature level 7; without effect until every member has it.
+    """The caller is not the holder, which may rely on the lease until its deadline. The lease ends now, and the cleanup
+    waits as if it had expired then. Without effect until every member has version 0.2.
     """
     def __init__(
         self,
@@ -740,14 +746,14 @@ Global___ReleaseRequest: _TypeAlias = ReleaseRequest  # noqa: Y015
 
 @_typing.final
 class ReleaseResponse(_message.Message):
-    """The lease was given back."""
+    """The lease was released."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     HEADER_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
-        """Where the answer comes from."""
+        """The response's header."""
 
     def __init__(
         self,
@@ -764,7 +770,7 @@ Global___ReleaseResponse: _TypeAlias = ReleaseResponse  # noqa: Y015
 
 @_typing.final
 class BatchReleaseRequest(_message.Message):
-    """Leases to give back: exactly one of `lease_ids`, `holder` and `acquire_request_ids` must be given."""
+    """Leases to release: exactly one of `lease_ids`, `holder` and `acquire_request_ids` must be given."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -782,8 +788,8 @@ class BatchReleaseRequest(_message.Message):
     request_id: _builtins.str
     """As in ReleaseRequest."""
     holder: _builtins.str
-    """Give back every lease of this holder, 1 to 256 bytes; as many in one call as the cluster lets expire
-    in one log entry (`expirations_per_batch_max`, default 250), see BatchReleaseResponse.remaining.
+    """Release every lease of this holder, 1 to 256 bytes; as many in one call as the cluster lets expire in one log entry
+    (`expirations_per_batch_max`, default 250), see BatchReleaseResponse.remaining.
     """
     keep_resource: _builtins.bool
     """As in ReleaseRequest, for each of `lease_ids`. INVALID_ARGUMENT together with `holder`."""
@@ -799,9 +805,9 @@ class BatchReleaseRequest(_message.Message):
 
     @_builtins.property
     def acquire_request_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The leases that these acquires made, at most 1,000. Each was sent with `session_id` and `unique_request_id`, and its
-        outcome is unknown. An item fails with LEASE_NOT_FOUND if its acquire has made no lease. A delayed acquire can still
-        make one for ClusterBounds.request_age_ms_max of cluster time, so ask again until that has passed.
+        """The leases that these acquires made, at most 1,000. Each was sent with `session_id` and `unique_request_id`, and
+        its outcome is unknown. An item fails with LEASE_NOT_FOUND if its acquire has made no lease. A delayed acquire can
+        still make one for ClusterBounds.request_age_ms_max of cluster time, so ask again until that has passed.
         """
 
     def __init__(
@@ -827,7 +833,7 @@ Global___BatchReleaseRequest: _TypeAlias = BatchReleaseRequest  # noqa: Y015
 
 @_typing.final
 class BatchReleaseResponse(_message.Message):
-    """What became of a batch of releases."""
+    """The results of a batch of releases."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -836,14 +842,14 @@ class BatchReleaseResponse(_message.Message):
     ERRORS_FIELD_NUMBER: _builtins.int
     REMAINING_FIELD_NUMBER: _builtins.int
     released: _builtins.int
-    """How many leases are over because of this call (or were given back before, when named by id)."""
+    """How many leases this call released. Those named by id also count if they were released before."""
     remaining: _builtins.int
-    """Only with `holder`: how many leases it still has, 0 when all are over that it had when it was asked. Unless 0 call again,
-    with another `request_id`.
+    """Only with `holder`: how many leases the holder still has; 0 once all that it had at the call have ended. If it is
+    not 0, call again with another `request_id`.
     """
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
-        """Where the answer comes from."""
+        """The response's header."""
 
     @_builtins.property
     def errors(self) -> _containers.RepeatedCompositeFieldContainer[_error_pb2.ItemError]:
@@ -905,7 +911,7 @@ class GetLeaseResponse(_message.Message):
     LEASE_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
-        """Where the answer comes from."""
+        """The response's header."""
 
     @_builtins.property
     def lease(self) -> Global___Lease:
@@ -975,7 +981,7 @@ class ListLeasesRequest(_message.Message):
     """Only leases of this session."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """Only leases bearing all of these labels, with these values."""
+        """Only leases with all of these labels, with these values."""
 
     def __init__(
         self,
@@ -1010,7 +1016,7 @@ class ListLeasesResponse(_message.Message):
     """Where the next page begins. Empty: this was the last."""
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
-        """Where the answer comes from."""
+        """The response's header."""
 
     @_builtins.property
     def leases(self) -> _containers.RepeatedCompositeFieldContainer[Global___Lease]:
@@ -1065,7 +1071,7 @@ Global___KeepAliveRequest: _TypeAlias = KeepAliveRequest  # noqa: Y015
 
 @_typing.final
 class KeepAliveResponse(_message.Message):
-    """What became of one request of a stream; as BatchRenewResponse."""
+    """The results of one request of a stream; as BatchRenewResponse."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1074,14 +1080,14 @@ class KeepAliveResponse(_message.Message):
     REMAINING_MS_FIELD_NUMBER: _builtins.int
     ERRORS_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
-    """That of the request."""
+    """The `sequence` of the request."""
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
-        """Where the answer comes from."""
+        """The response's header."""
 
     @_builtins.property
     def remaining_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """One for each id, in the order of the request: what is left, in milliseconds. 0 where the renewal was refused."""
+        """One for each id, in the order of the request: the time left, in milliseconds. 0 where the renewal was refused."""
 
     @_builtins.property
     def errors(self) -> _containers.RepeatedCompositeFieldContainer[_error_pb2.ItemError]:
@@ -1105,7 +1111,7 @@ Global___KeepAliveResponse: _TypeAlias = KeepAliveResponse  # noqa: Y015
 
 @_typing.final
 class Holder(_message.Message):
-    """What one holder has."""
+    """A summary of one holder's leases."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1188,7 +1194,7 @@ class ListHoldersResponse(_message.Message):
     """Where the next page begins. Empty: this was the last."""
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
-        """Where the answer comes from."""
+        """The response's header."""
 
     @_builtins.property
     def holders(self) -> _containers.RepeatedCompositeFieldContainer[Global___Holder]:

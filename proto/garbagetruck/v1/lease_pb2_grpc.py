@@ -7,10 +7,10 @@ from garbagetruck.v1 import lease_pb2 as garbagetruck_dot_v1_dot_lease__pb2
 
 
 class LeaseServiceStub:
-    """Takes, prolongs and gives back leases.
+    """Acquires, renews and releases leases.
 
-    While an acknowledged lease is neither over nor given back, the cleanup of its resource does not start. Any number of
-    holders may lease the same resource.
+    While an acknowledged lease has neither expired nor been released, the cleanup of its resource does not start. Any
+    number of holders may lease the same resource.
     """
 
     def __init__(self, channel):
@@ -72,15 +72,15 @@ class LeaseServiceStub:
 
 
 class LeaseServiceServicer:
-    """Takes, prolongs and gives back leases.
+    """Acquires, renews and releases leases.
 
-    While an acknowledged lease is neither over nor given back, the cleanup of its resource does not start. Any number of
-    holders may lease the same resource.
+    While an acknowledged lease has neither expired nor been released, the cleanup of its resource does not start. Any
+    number of holders may lease the same resource.
     """
 
     def Acquire(self, request, context):
-        """Takes a lease. Makes the resource if it does not exist, adopts it if it is an orphan whose cleanup is not claimed
-        yet.
+        """Acquires a lease. It creates the resource if it does not exist, and adopts it if it is an orphan whose cleanup is
+        not claimed yet.
 
         Errors: INVALID_ARGUMENT (INVALID_ARGUMENT, UNKNOWN_HANDLER, REQUEST_ID_REUSED); NOT_FOUND (NAMESPACE_NOT_FOUND,
         SESSION_NOT_FOUND); FAILED_PRECONDITION (SESSION_ENDED, HOLDER_MISMATCH, RESOURCE_BEING_CLEANED with RetryInfo,
@@ -91,7 +91,7 @@ class LeaseServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def BatchAcquire(self, request, context):
-        """Takes many leases in one call; each item succeeds or fails by itself.
+        """Acquires many leases in one call; each item succeeds or fails by itself.
 
         Errors of the whole call: INVALID_ARGUMENT (no item, too many), NOT_FOUND (NAMESPACE_NOT_FOUND). Everything else
         is an error of its item.
@@ -101,7 +101,7 @@ class LeaseServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Renew(self, request, context):
-        """Begins the lease's time anew. A lease that is overdue but not yet swept is saved by it.
+        """Restarts the lease's TTL. This also saves an overdue lease that the cluster has not ended yet.
 
         Errors: NOT_FOUND (LEASE_NOT_FOUND), FAILED_PRECONDITION (LEASE_ENDED, which tells when and why),
         INVALID_ARGUMENT (INVALID_ARGUMENT).
@@ -111,8 +111,8 @@ class LeaseServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def BatchRenew(self, request, context):
-        """Renews many leases in one call: those named, or all of one holder. Cheap: a thousand ids cost one log entry that they share
-        with others.
+        """Renews many leases in one call: those named, or all of one holder. Cheap: a thousand ids cost one log entry that
+        they share with others.
 
         Errors of the whole call: INVALID_ARGUMENT (neither or both of `lease_ids` and `holder`, too many), NOT_FOUND
         (NAMESPACE_NOT_FOUND). Everything else is an error of its item.
@@ -122,7 +122,7 @@ class LeaseServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Release(self, request, context):
-        """Gives a lease back. Giving back a lease that was given back already is no error.
+        """Releases a lease. Releasing it twice is no error.
 
         Errors: NOT_FOUND (LEASE_NOT_FOUND), FAILED_PRECONDITION (LEASE_ENDED when it had expired).
         """
@@ -131,7 +131,7 @@ class LeaseServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def BatchRelease(self, request, context):
-        """Gives many leases back: those named, or all of one holder.
+        """Releases many leases: those named, or all of one holder.
 
         Errors of the whole call: INVALID_ARGUMENT (neither or both of `lease_ids` and `holder`), NOT_FOUND
         (NAMESPACE_NOT_FOUND). Everything else is an error of its item.
@@ -161,7 +161,7 @@ class LeaseServiceServicer:
     def KeepAlive(self, request_iterator, context):
         """Renews leases for as long as the stream lasts: every request is a BatchRenew and has one response, in order.
 
-        What would fail a BatchRenew as a whole ends the stream with that status; open it again, here or on another node.
+        An error of a whole request ends the stream; open it again, here or on another node.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -237,10 +237,10 @@ def add_LeaseServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class LeaseService:
-    """Takes, prolongs and gives back leases.
+    """Acquires, renews and releases leases.
 
-    While an acknowledged lease is neither over nor given back, the cleanup of its resource does not start. Any number of
-    holders may lease the same resource.
+    While an acknowledged lease has neither expired nor been released, the cleanup of its resource does not start. Any
+    number of holders may lease the same resource.
     """
 
     @staticmethod

@@ -13,47 +13,47 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class LeaseServiceStub:
-    """Takes, prolongs and gives back leases.
+    """Acquires, renews and releases leases.
 
-    While an acknowledged lease is neither over nor given back, the cleanup of its resource does not start. Any number of
-    holders may lease the same resource.
+    While an acknowledged lease has neither expired nor been released, the cleanup of its resource does not start. Any
+    number of holders may lease the same resource.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Acquire: _aio.UnaryUnaryMultiCallable[_lease_pb2.AcquireRequest, _lease_pb2.AcquireResponse]
-    """Takes a lease. Makes the resource if it does not exist, adopts it if it is an orphan whose cleanup is not claimed
-    yet.
+    """Acquires a lease. It creates the resource if it does not exist, and adopts it if it is an orphan whose cleanup is
+    not claimed yet.
 
     Errors: INVALID_ARGUMENT (INVALID_ARGUMENT, UNKNOWN_HANDLER, REQUEST_ID_REUSED); NOT_FOUND (NAMESPACE_NOT_FOUND,
     SESSION_NOT_FOUND); FAILED_PRECONDITION (SESSION_ENDED, HOLDER_MISMATCH, RESOURCE_BEING_CLEANED with RetryInfo,
     CLEANUP_CONFLICT, TARGET_IN_USE, TARGET_OVERLAPS, REQUEST_TOO_OLD); RESOURCE_EXHAUSTED (QUOTA_EXCEEDED).
     """
     BatchAcquire: _aio.UnaryUnaryMultiCallable[_lease_pb2.BatchAcquireRequest, _lease_pb2.BatchAcquireResponse]
-    """Takes many leases in one call; each item succeeds or fails by itself.
+    """Acquires many leases in one call; each item succeeds or fails by itself.
 
     Errors of the whole call: INVALID_ARGUMENT (no item, too many), NOT_FOUND (NAMESPACE_NOT_FOUND). Everything else
     is an error of its item.
     """
     Renew: _aio.UnaryUnaryMultiCallable[_lease_pb2.RenewRequest, _lease_pb2.RenewResponse]
-    """Begins the lease's time anew. A lease that is overdue but not yet swept is saved by it.
+    """Restarts the lease's TTL. This also saves an overdue lease that the cluster has not ended yet.
 
     Errors: NOT_FOUND (LEASE_NOT_FOUND), FAILED_PRECONDITION (LEASE_ENDED, which tells when and why),
     INVALID_ARGUMENT (INVALID_ARGUMENT).
     """
     BatchRenew: _aio.UnaryUnaryMultiCallable[_lease_pb2.BatchRenewRequest, _lease_pb2.BatchRenewResponse]
-    """Renews many leases in one call: those named, or all of one holder. Cheap: a thousand ids cost one log entry that they share
-    with others.
+    """Renews many leases in one call: those named, or all of one holder. Cheap: a thousand ids cost one log entry that
+    they share with others.
 
     Errors of the whole call: INVALID_ARGUMENT (neither or both of `lease_ids` and `holder`, too many), NOT_FOUND
     (NAMESPACE_NOT_FOUND). Everything else is an error of its item.
     """
     Release: _aio.UnaryUnaryMultiCallable[_lease_pb2.ReleaseRequest, _lease_pb2.ReleaseResponse]
-    """Gives a lease back. Giving back a lease that was given back already is no error.
+    """Releases a lease. Releasing it twice is no error.
 
     Errors: NOT_FOUND (LEASE_NOT_FOUND), FAILED_PRECONDITION (LEASE_ENDED when it had expired).
     """
     BatchRelease: _aio.UnaryUnaryMultiCallable[_lease_pb2.BatchReleaseRequest, _lease_pb2.BatchReleaseResponse]
-    """Gives many leases back: those named, or all of one holder.
+    """Releases many leases: those named, or all of one holder.
 
     Errors of the whole call: INVALID_ARGUMENT (neither or both of `lease_ids` and `holder`), NOT_FOUND
     (NAMESPACE_NOT_FOUND). Everything else is an error of its item.
@@ -71,7 +71,7 @@ class LeaseServiceStub:
     KeepAlive: _aio.StreamStreamMultiCallable[_lease_pb2.KeepAliveRequest, _lease_pb2.KeepAliveResponse]
     """Renews leases for as long as the stream lasts: every request is a BatchRenew and has one response, in order.
 
-    What would fail a BatchRenew as a whole ends the stream with that status; open it again, here or on another node.
+    An error of a whole request ends the stream; open it again, here or on another node.
     """
     ListHolders: _aio.UnaryUnaryMultiCallable[_lease_pb2.ListHoldersRequest, _lease_pb2.ListHoldersResponse]
     """Lists the holders that have active leases. Errors: INVALID_ARGUMENT (page_size, page_token), NOT_FOUND
@@ -79,10 +79,10 @@ class LeaseServiceStub:
     """
 
 class LeaseServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Takes, prolongs and gives back leases.
+    """Acquires, renews and releases leases.
 
-    While an acknowledged lease is neither over nor given back, the cleanup of its resource does not start. Any number of
-    holders may lease the same resource.
+    While an acknowledged lease has neither expired nor been released, the cleanup of its resource does not start. Any
+    number of holders may lease the same resource.
     """
 
     @_abc_1.abstractmethod
@@ -91,8 +91,8 @@ class LeaseServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _lease_pb2.AcquireRequest,
         context: _aio.ServicerContext[_lease_pb2.AcquireRequest, _abc.Awaitable[_lease_pb2.AcquireResponse]],
     ) -> _abc.Awaitable[_lease_pb2.AcquireResponse]:
-        """Takes a lease. Makes the resource if it does not exist, adopts it if it is an orphan whose cleanup is not claimed
-        yet.
+        """Acquires a lease. It creates the resource if it does not exist, and adopts it if it is an orphan whose cleanup is
+        not claimed yet.
 
         Errors: INVALID_ARGUMENT (INVALID_ARGUMENT, UNKNOWN_HANDLER, REQUEST_ID_REUSED); NOT_FOUND (NAMESPACE_NOT_FOUND,
         SESSION_NOT_FOUND); FAILED_PRECONDITION (SESSION_ENDED, HOLDER_MISMATCH, RESOURCE_BEING_CLEANED with RetryInfo,
@@ -105,7 +105,7 @@ class LeaseServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _lease_pb2.BatchAcquireRequest,
         context: _aio.ServicerContext[_lease_pb2.BatchAcquireRequest, _abc.Awaitable[_lease_pb2.BatchAcquireResponse]],
     ) -> _abc.Awaitable[_lease_pb2.BatchAcquireResponse]:
-        """Takes many leases in one call; each item succeeds or fails by itself.
+        """Acquires many leases in one call; each item succeeds or fails by itself.
 
         Errors of the whole call: INVALID_ARGUMENT (no item, too many), NOT_FOUND (NAMESPACE_NOT_FOUND). Everything else
         is an error of its item.
@@ -117,7 +117,7 @@ class LeaseServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _lease_pb2.RenewRequest,
         context: _aio.ServicerContext[_lease_pb2.RenewRequest, _abc.Awaitable[_lease_pb2.RenewResponse]],
     ) -> _abc.Awaitable[_lease_pb2.RenewResponse]:
-        """Begins the lease's time anew. A lease that is overdue but not yet swept is saved by it.
+        """Restarts the lease's TTL. This also saves an overdue lease that the cluster has not ended yet.
 
         Errors: NOT_FOUND (LEASE_NOT_FOUND), FAILED_PRECONDITION (LEASE_ENDED, which tells when and why),
         INVALID_ARGUMENT (INVALID_ARGUMENT).
@@ -129,8 +129,8 @@ class LeaseServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _lease_pb2.BatchRenewRequest,
         context: _aio.ServicerContext[_lease_pb2.BatchRenewRequest, _abc.Awaitable[_lease_pb2.BatchRenewResponse]],
     ) -> _abc.Awaitable[_lease_pb2.BatchRenewResponse]:
-        """Renews many leases in one call: those named, or all of one holder. Cheap: a thousand ids cost one log entry that they share
-        with others.
+        """Renews many leases in one call: those named, or all of one holder. Cheap: a thousand ids cost one log entry that
+        they share with others.
 
         Errors of the whole call: INVALID_ARGUMENT (neither or both of `lease_ids` and `holder`, too many), NOT_FOUND
         (NAMESPACE_NOT_FOUND). Everything else is an error of its item.
@@ -142,7 +142,7 @@ class LeaseServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _lease_pb2.ReleaseRequest,
         context: _aio.ServicerContext[_lease_pb2.ReleaseRequest, _abc.Awaitable[_lease_pb2.ReleaseResponse]],
     ) -> _abc.Awaitable[_lease_pb2.ReleaseResponse]:
-        """Gives a lease back. Giving back a lease that was given back already is no error.
+        """Releases a lease. Releasing it twice is no error.
 
         Errors: NOT_FOUND (LEASE_NOT_FOUND), FAILED_PRECONDITION (LEASE_ENDED when it had expired).
         """
@@ -153,7 +153,7 @@ class LeaseServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _lease_pb2.BatchReleaseRequest,
         context: _aio.ServicerContext[_lease_pb2.BatchReleaseRequest, _abc.Awaitable[_lease_pb2.BatchReleaseResponse]],
     ) -> _abc.Awaitable[_lease_pb2.BatchReleaseResponse]:
-        """Gives many leases back: those named, or all of one holder.
+        """Releases many leases: those named, or all of one holder.
 
         Errors of the whole call: INVALID_ARGUMENT (neither or both of `lease_ids` and `holder`), NOT_FOUND
         (NAMESPACE_NOT_FOUND). Everything else is an error of its item.
@@ -189,7 +189,7 @@ class LeaseServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _abc.AsyncIterator[_lease_pb2.KeepAliveResponse]:
         """Renews leases for as long as the stream lasts: every request is a BatchRenew and has one response, in order.
 
-        What would fail a BatchRenew as a whole ends the stream with that status; open it again, here or on another node.
+        An error of a whole request ends the stream; open it again, here or on another node.
         """
 
     @_abc_1.abstractmethod

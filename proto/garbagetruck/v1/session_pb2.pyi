@@ -32,19 +32,19 @@ class _SessionStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_SessionS
     SESSION_STATE_ACTIVE: _SessionState.ValueType  # 1
     """It keeps its leases alive."""
     SESSION_STATE_EXPIRED: _SessionState.ValueType  # 2
-    """Its time ran out."""
+    """It expired."""
     SESSION_STATE_CLOSED: _SessionState.ValueType  # 3
     """It was closed."""
 
 class SessionState(_SessionState, metaclass=_SessionStateEnumTypeWrapper):
-    """Whether a session counts."""
+    """The state of a session."""
 
 SESSION_STATE_UNSPECIFIED: SessionState.ValueType  # 0
 """Never sent."""
 SESSION_STATE_ACTIVE: SessionState.ValueType  # 1
 """It keeps its leases alive."""
 SESSION_STATE_EXPIRED: SessionState.ValueType  # 2
-"""Its time ran out."""
+"""It expired."""
 SESSION_STATE_CLOSED: SessionState.ValueType  # 3
 """It was closed."""
 Global___SessionState: _TypeAlias = SessionState  # noqa: Y015
@@ -69,15 +69,15 @@ class Session(_message.Message):
     namespace: _builtins.str
     """The namespace of the session and of its leases."""
     holder: _builtins.str
-    """Who holds the session and every lease of it."""
+    """The holder of the session and of all its leases."""
     ttl_ms: _builtins.int
     """How long it lives after a renewal, in milliseconds."""
     remaining_ms: _builtins.int
-    """What was left of that when the answer was made, in milliseconds. 0 when ended."""
+    """The time left when the answer was made, in milliseconds. 0 when ended."""
     lease_count: _builtins.int
     """How many active leases it keeps."""
     state: Global___SessionState.ValueType
-    """Whether it counts."""
+    """Its state."""
     end_reason: _builtins.str
     """Why it ended: "expired" or "released" (closed). Empty while active. Later versions may add words."""
     ended_ms: _builtins.int
@@ -118,7 +118,7 @@ class OpenSessionRequest(_message.Message):
     request_id: _builtins.str
     """Makes a repetition harmless; see header.proto."""
     holder: _builtins.str
-    """Who will hold it, 1 to 256 bytes."""
+    """The holder's name, 1 to 256 bytes."""
     ttl_ms: _builtins.int
     """How long it lives without a renewal, in milliseconds: within the cluster's `ttl_ms_min` (default 100) and
     `ttl_ms_max` (default 2,592,000,000: 30 days).
@@ -149,7 +149,7 @@ class OpenSessionResponse(_message.Message):
     SESSION_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
-        """Where the answer comes from."""
+        """The response's header."""
 
     @_builtins.property
     def session(self) -> Global___Session:
@@ -181,7 +181,7 @@ class RenewSessionRequest(_message.Message):
     namespace: _builtins.str
     """The namespace of the session. Empty = "default"."""
     request_id: _builtins.str
-    """Renewals are idempotent and not remembered; an id only tells that the caller will repeat (see OUTCOME_UNKNOWN)."""
+    """Renewals are idempotent and not remembered; an id only says that the caller will retry (see OUTCOME_UNKNOWN)."""
     session_id: _builtins.str
     """The session, 1 to 64 bytes."""
     def __init__(
@@ -209,14 +209,14 @@ class RenewSessionResponse(_message.Message):
     REMAINING_MS_FIELD_NUMBER: _builtins.int
     LEASE_COUNT_FIELD_NUMBER: _builtins.int
     remaining_ms: _builtins.int
-    """What is left now, in milliseconds: its TTL."""
+    """The time left, in milliseconds: its TTL."""
     lease_count: _builtins.int
-    """How many active leases it has, as the answering node knows. Fewer than you hold: others have ended some, as by Forget
-    with `force`; BatchRenew tells which.
+    """How many active leases it has, as the answering node knows. If you hold more, another caller has ended some, for
+    example by Forget with `force`. BatchRenew shows which.
     """
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
-        """Where the answer comes from."""
+        """The response's header."""
 
     def __init__(
         self,
@@ -269,7 +269,7 @@ Global___KeepSessionAliveRequest: _TypeAlias = KeepSessionAliveRequest  # noqa: 
 
 @_typing.final
 class KeepSessionAliveResponse(_message.Message):
-    """What became of one request of a stream."""
+    """The results of one request of a stream."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -278,18 +278,18 @@ class KeepSessionAliveResponse(_message.Message):
     REMAINING_MS_FIELD_NUMBER: _builtins.int
     ERRORS_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
-    """That of the request."""
+    """The `sequence` of the request."""
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
-        """Where the answer comes from."""
+        """The response's header."""
 
     @_builtins.property
     def remaining_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """One for each id, in the order of the request: what is left, in milliseconds. 0 where the renewal was refused."""
+        """One for each id, in the order of the request: the time left, in milliseconds. 0 where the renewal was refused."""
 
     @_builtins.property
     def errors(self) -> _containers.RepeatedCompositeFieldContainer[_error_pb2.ItemError]:
-        """Only the refused ones, by rising index; as RenewSession would have said it."""
+        """Only the refused ones, by rising index; as RenewSession would return them."""
 
     def __init__(
         self,
@@ -320,7 +320,7 @@ class CloseSessionRequest(_message.Message):
     namespace: _builtins.str
     """The namespace of the session. Empty = "default"."""
     request_id: _builtins.str
-    """Closing is idempotent and not remembered; an id only tells that the caller will repeat."""
+    """Closing is idempotent and not remembered; an id only says that the caller will retry."""
     session_id: _builtins.str
     """The session, 1 to 64 bytes."""
     on_behalf: _builtins.bool
@@ -353,7 +353,7 @@ class CloseSessionResponse(_message.Message):
     """How many leases it had; they end with it. 0 when it was closed before."""
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
-        """Where the answer comes from."""
+        """The response's header."""
 
     def __init__(
         self,
@@ -409,7 +409,7 @@ class GetSessionResponse(_message.Message):
     SESSION_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
-        """Where the answer comes from."""
+        """The response's header."""
 
     @_builtins.property
     def session(self) -> Global___Session:
@@ -480,7 +480,7 @@ class ListSessionsResponse(_message.Message):
     """Where the next page begins. Empty: this was the last."""
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
-        """Where the answer comes from."""
+        """The response's header."""
 
     @_builtins.property
     def sessions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Session]:

@@ -69,7 +69,7 @@ class SessionServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def RenewSession(self, request, context):
-        """Begins the session's time anew, and with it that of all its leases.
+        """Restarts the TTL of the session, and so of all its leases.
 
         Errors: NOT_FOUND (SESSION_NOT_FOUND), FAILED_PRECONDITION (SESSION_ENDED, which tells when and why).
         """
@@ -80,14 +80,14 @@ class SessionServiceServicer:
     def KeepSessionAlive(self, request_iterator, context):
         """Renews sessions for as long as the stream lasts: every request has one response, in order.
 
-        What would fail a request as a whole ends the stream with that status; open it again, here or on another node.
+        An error of a whole request ends the stream; open it again, here or on another node.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CloseSession(self, request, context):
-        """Closes a session and gives all its leases back. Closing a closed session is no error.
+        """Closes a session and releases all its leases. Closing a closed session is no error.
 
         Errors: NOT_FOUND (SESSION_NOT_FOUND), FAILED_PRECONDITION (SESSION_ENDED when it had expired).
         """

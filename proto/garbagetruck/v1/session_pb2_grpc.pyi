@@ -27,17 +27,17 @@ class SessionServiceStub:
     FAILED_PRECONDITION (REQUEST_TOO_OLD), RESOURCE_EXHAUSTED (QUOTA_EXCEEDED).
     """
     RenewSession: _aio.UnaryUnaryMultiCallable[_session_pb2.RenewSessionRequest, _session_pb2.RenewSessionResponse]
-    """Begins the session's time anew, and with it that of all its leases.
+    """Restarts the TTL of the session, and so of all its leases.
 
     Errors: NOT_FOUND (SESSION_NOT_FOUND), FAILED_PRECONDITION (SESSION_ENDED, which tells when and why).
     """
     KeepSessionAlive: _aio.StreamStreamMultiCallable[_session_pb2.KeepSessionAliveRequest, _session_pb2.KeepSessionAliveResponse]
     """Renews sessions for as long as the stream lasts: every request has one response, in order.
 
-    What would fail a request as a whole ends the stream with that status; open it again, here or on another node.
+    An error of a whole request ends the stream; open it again, here or on another node.
     """
     CloseSession: _aio.UnaryUnaryMultiCallable[_session_pb2.CloseSessionRequest, _session_pb2.CloseSessionResponse]
-    """Closes a session and gives all its leases back. Closing a closed session is no error.
+    """Closes a session and releases all its leases. Closing a closed session is no error.
 
     Errors: NOT_FOUND (SESSION_NOT_FOUND), FAILED_PRECONDITION (SESSION_ENDED when it had expired).
     """
@@ -77,7 +77,7 @@ class SessionServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _session_pb2.RenewSessionRequest,
         context: _aio.ServicerContext[_session_pb2.RenewSessionRequest, _abc.Awaitable[_session_pb2.RenewSessionResponse]],
     ) -> _abc.Awaitable[_session_pb2.RenewSessionResponse]:
-        """Begins the session's time anew, and with it that of all its leases.
+        """Restarts the TTL of the session, and so of all its leases.
 
         Errors: NOT_FOUND (SESSION_NOT_FOUND), FAILED_PRECONDITION (SESSION_ENDED, which tells when and why).
         """
@@ -90,7 +90,7 @@ class SessionServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _abc.AsyncIterator[_session_pb2.KeepSessionAliveResponse]:
         """Renews sessions for as long as the stream lasts: every request has one response, in order.
 
-        What would fail a request as a whole ends the stream with that status; open it again, here or on another node.
+        An error of a whole request ends the stream; open it again, here or on another node.
         """
 
     @_abc_1.abstractmethod
@@ -99,7 +99,7 @@ class SessionServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _session_pb2.CloseSessionRequest,
         context: _aio.ServicerContext[_session_pb2.CloseSessionRequest, _abc.Awaitable[_session_pb2.CloseSessionResponse]],
     ) -> _abc.Awaitable[_session_pb2.CloseSessionResponse]:
-        """Closes a session and gives all its leases back. Closing a closed session is no error.
+        """Closes a session and releases all its leases. Closing a closed session is no error.
 
         Errors: NOT_FOUND (SESSION_NOT_FOUND), FAILED_PRECONDITION (SESSION_ENDED when it had expired).
         """

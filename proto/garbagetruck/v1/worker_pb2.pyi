@@ -34,7 +34,7 @@ class _TaskKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TaskKind.Val
     """Delete the target, after Begin has granted it."""
 
 class TaskKind(_TaskKind, metaclass=_TaskKindEnumTypeWrapper):
-    """What a task asks for."""
+    """The kind of a task."""
 
 TASK_KIND_UNSPECIFIED: TaskKind.ValueType  # 0
 """Never sent."""
@@ -51,7 +51,7 @@ class _TaskOutcome:
 class _TaskOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TaskOutcome.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     TASK_OUTCOME_UNSPECIFIED: _TaskOutcome.ValueType  # 0
-    """Taken for FAILED, as is a value that the leader does not know, or that does not fit the task's kind."""
+    """Counts as FAILED. So does a value that the leader does not know, or that does not fit the task's kind."""
     TASK_OUTCOME_OBSERVED: _TaskOutcome.ValueType  # 1
     """OBSERVE: `identity` is set."""
     TASK_OUTCOME_DONE: _TaskOutcome.ValueType  # 2
@@ -63,9 +63,9 @@ class _TaskOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TaskOutco
     TASK_OUTCOME_ACCEPTED: _TaskOutcome.ValueType  # 5
     """CLEAN: the deletion was started and goes on elsewhere. The task comes again, and no attempt is used up."""
     TASK_OUTCOME_FAILED: _TaskOutcome.ValueType  # 6
-    """The target is still there, or nobody knows. It is tried again."""
+    """The target may still exist. It is tried again."""
     TASK_OUTCOME_FAILED_PERMANENTLY: _TaskOutcome.ValueType  # 7
-    """No attempt can do better: the cleanup becomes a dead letter."""
+    """No attempt can succeed: the cleanup becomes a dead letter."""
     TASK_OUTCOME_NOT_YET: _TaskOutcome.ValueType  # 8
     """The target must not be deleted now, and nothing was touched. The resource can still be leased."""
     TASK_OUTCOME_KEEP: _TaskOutcome.ValueType  # 9
@@ -77,7 +77,7 @@ class TaskOutcome(_TaskOutcome, metaclass=_TaskOutcomeEnumTypeWrapper):
     """How a task ended."""
 
 TASK_OUTCOME_UNSPECIFIED: TaskOutcome.ValueType  # 0
-"""Taken for FAILED, as is a value that the leader does not know, or that does not fit the task's kind."""
+"""Counts as FAILED. So does a value that the leader does not know, or that does not fit the task's kind."""
 TASK_OUTCOME_OBSERVED: TaskOutcome.ValueType  # 1
 """OBSERVE: `identity` is set."""
 TASK_OUTCOME_DONE: TaskOutcome.ValueType  # 2
@@ -89,9 +89,9 @@ TASK_OUTCOME_GOES_ON: TaskOutcome.ValueType  # 4
 TASK_OUTCOME_ACCEPTED: TaskOutcome.ValueType  # 5
 """CLEAN: the deletion was started and goes on elsewhere. The task comes again, and no attempt is used up."""
 TASK_OUTCOME_FAILED: TaskOutcome.ValueType  # 6
-"""The target is still there, or nobody knows. It is tried again."""
+"""The target may still exist. It is tried again."""
 TASK_OUTCOME_FAILED_PERMANENTLY: TaskOutcome.ValueType  # 7
-"""No attempt can do better: the cleanup becomes a dead letter."""
+"""No attempt can succeed: the cleanup becomes a dead letter."""
 TASK_OUTCOME_NOT_YET: TaskOutcome.ValueType  # 8
 """The target must not be deleted now, and nothing was touched. The resource can still be leased."""
 TASK_OUTCOME_KEEP: TaskOutcome.ValueType  # 9
@@ -102,7 +102,7 @@ Global___TaskOutcome: _TypeAlias = TaskOutcome  # noqa: Y015
 
 @_typing.final
 class PollRequest(_message.Message):
-    """A worker's offer."""
+    """A worker's request for tasks."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -119,7 +119,7 @@ class PollRequest(_message.Message):
     handler: _builtins.str
     """The handler whose cleanups it runs."""
     name: _builtins.str
-    """What people call it, such as "web-3/4711": printable, at most 128 bytes."""
+    """Its name for people, such as "web-3/4711": printable, at most 128 bytes."""
     concurrency: _builtins.int
     """How many tasks it runs at once, at most 100. 0: it is leaving; the Poll ends at once, and begun tasks may still be
     answered.
@@ -168,7 +168,7 @@ class PollResponse(_message.Message):
     TASKS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
-        """Where the answer comes from."""
+        """The response's header."""
 
     @_builtins.property
     def tasks(self) -> _containers.RepeatedCompositeFieldContainer[Global___Task]:
@@ -209,9 +209,9 @@ class Task(_message.Message):
     id: _builtins.str
     """Unique among the tasks of all leaders; at most 64 bytes."""
     kind: Global___TaskKind.ValueType
-    """What to do."""
+    """Its kind."""
     path: _builtins.str
-    """What to delete, as the lease named it: 1 to 2,048 bytes without control characters. It begins with neither `/` nor `-`,
+    """The target, as the lease named it: 1 to 2,048 bytes without control characters. It begins with neither `/` nor `-`,
     and none of its segments is empty, "." or "..".
     """
     namespace: _builtins.str
@@ -219,13 +219,13 @@ class Task(_message.Message):
     resource: _builtins.str
     """The resource's name."""
     generation: _builtins.int
-    """Which life of the resource."""
+    """The resource's generation."""
     timeout_ms: _builtins.int
     """OBSERVE: answer FAILED if looking takes longer than this, in milliseconds."""
     identity: _builtins.str
-    """CLEAN: what the OBSERVE task answered."""
+    """CLEAN: the identity that the OBSERVE task answered."""
     fencing_token: _builtins.int
-    """CLEAN: the claim's token. Whatever bears a higher one was made later, and must survive."""
+    """CLEAN: the claim's token. A target with a higher token was made later, and must not be deleted."""
     idempotency_key: _builtins.str
     """CLEAN: 32 hexadecimal characters, the same for all attempts at this cleanup."""
     attempt: _builtins.int
@@ -294,12 +294,12 @@ class BeginResponse(_message.Message):
     REMAINING_MS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
-        """Where the answer comes from."""
+        """The response's header."""
 
     @_builtins.property
     def remaining_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """For each task, in order: its time in milliseconds, counted from when this request was *sent*, on a clock that counts
-        suspend. No deletion may start after that. 0: refused; the worker drops the task without an answer.
+        """For each task, in order: its time in milliseconds, counted from when this request was *sent*, on a clock that
+        counts suspend. No deletion may start after that. 0: refused; the worker drops the task without an answer.
         """
 
     def __init__(
@@ -330,7 +330,7 @@ class TaskAnswer(_message.Message):
     OF_TARGET_FIELD_NUMBER: _builtins.int
     UNTOUCHED_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
-    """Which task."""
+    """The task's id."""
     outcome: Global___TaskOutcome.ValueType
     """How it ended."""
     identity: _builtins.str
@@ -344,7 +344,9 @@ class TaskAnswer(_message.Message):
     of_target: _builtins.bool
     """With a failure: it concerns this target alone, so it opens no circuit breaker."""
     untouched: _builtins.bool
-    """With a failure: it is certain that this attempt has deleted nothing and never will. The resource can be leased again."""
+    """With a failure: it is certain that this attempt has deleted nothing and never will. The resource can be leased
+    again.
+    """
     def __init__(
         self,
         *,
@@ -401,7 +403,7 @@ class AnswerResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
-        """Where the answer comes from."""
+        """The response's header."""
 
     def __init__(
         self,

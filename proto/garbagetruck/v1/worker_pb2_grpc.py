@@ -7,8 +7,8 @@ from garbagetruck.v1 import worker_pb2 as garbagetruck_dot_v1_dot_worker__pb2
 
 
 class WorkerServiceStub:
-    """The leader decides every cleanup, and gives it to one worker as two tasks: OBSERVE before the claim, and CLEAN under it.
-    Any node takes these calls. Each needs the role `worker`, and is harmless to repeat.
+    """The leader decides every cleanup, and gives it to one worker as two tasks: OBSERVE before the claim, and CLEAN under
+    it. Any node takes these calls. Each needs the role `worker`, and is harmless to repeat.
 
     A worker always keeps one Poll open, also while it is busy. It holds a task from the Poll that brought it until Begin
     refuses it or an Answer for it has succeeded, and it answers every task that it holds.
@@ -40,8 +40,8 @@ class WorkerServiceStub:
 
 
 class WorkerServiceServicer:
-    """The leader decides every cleanup, and gives it to one worker as two tasks: OBSERVE before the claim, and CLEAN under it.
-    Any node takes these calls. Each needs the role `worker`, and is harmless to repeat.
+    """The leader decides every cleanup, and gives it to one worker as two tasks: OBSERVE before the claim, and CLEAN under
+    it. Any node takes these calls. Each needs the role `worker`, and is harmless to repeat.
 
     A worker always keeps one Poll open, also while it is busy. It holds a task from the Poll that brought it until Begin
     refuses it or an Answer for it has succeeded, and it answers every task that it holds.
@@ -50,8 +50,9 @@ class WorkerServiceServicer:
     """
 
     def Poll(self, request, context):
-        """Waits for tasks, for 10 s at most and less than the call's deadline. A leader answers a worker's first Poll at once.
-        A worker that sends no Poll for 3 s after the last one ended is absent, and loses the tasks that it has not begun.
+        """Waits for tasks, for 10 s at most and less than the call's deadline. A leader answers a worker's first Poll at
+        once. A worker that sends no Poll for 3 s after the last one ended is absent, and loses the tasks that it has not
+        begun.
 
         Errors: INVALID_ARGUMENT (UNKNOWN_HANDLER; `handler` is of another kind; `host` is missing or not wanted),
         FAILED_PRECONDITION (HOST_IN_USE).
@@ -101,8 +102,8 @@ def add_WorkerServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class WorkerService:
-    """The leader decides every cleanup, and gives it to one worker as two tasks: OBSERVE before the claim, and CLEAN under it.
-    Any node takes these calls. Each needs the role `worker`, and is harmless to repeat.
+    """The leader decides every cleanup, and gives it to one worker as two tasks: OBSERVE before the claim, and CLEAN under
+    it. Any node takes these calls. Each needs the role `worker`, and is harmless to repeat.
 
     A worker always keeps one Poll open, also while it is busy. It holds a task from the Poll that brought it until Begin
     refuses it or an Answer for it has succeeded, and it answers every task that it holds.

@@ -13,8 +13,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class WorkerServiceStub:
-    """The leader decides every cleanup, and gives it to one worker as two tasks: OBSERVE before the claim, and CLEAN under it.
-    Any node takes these calls. Each needs the role `worker`, and is harmless to repeat.
+    """The leader decides every cleanup, and gives it to one worker as two tasks: OBSERVE before the claim, and CLEAN under
+    it. Any node takes these calls. Each needs the role `worker`, and is harmless to repeat.
 
     A worker always keeps one Poll open, also while it is busy. It holds a task from the Poll that brought it until Begin
     refuses it or an Answer for it has succeeded, and it answers every task that it holds.
@@ -24,8 +24,9 @@ class WorkerServiceStub:
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Poll: _aio.UnaryUnaryMultiCallable[_worker_pb2.PollRequest, _worker_pb2.PollResponse]
-    """Waits for tasks, for 10 s at most and less than the call's deadline. A leader answers a worker's first Poll at once.
-    A worker that sends no Poll for 3 s after the last one ended is absent, and loses the tasks that it has not begun.
+    """Waits for tasks, for 10 s at most and less than the call's deadline. A leader answers a worker's first Poll at
+    once. A worker that sends no Poll for 3 s after the last one ended is absent, and loses the tasks that it has not
+    begun.
 
     Errors: INVALID_ARGUMENT (UNKNOWN_HANDLER; `handler` is of another kind; `host` is missing or not wanted),
     FAILED_PRECONDITION (HOST_IN_USE).
@@ -36,8 +37,8 @@ class WorkerServiceStub:
     """Reports how tasks ended. An answer to a task that is over is ignored."""
 
 class WorkerServiceServicer(metaclass=_abc_1.ABCMeta):
-    """The leader decides every cleanup, and gives it to one worker as two tasks: OBSERVE before the claim, and CLEAN under it.
-    Any node takes these calls. Each needs the role `worker`, and is harmless to repeat.
+    """The leader decides every cleanup, and gives it to one worker as two tasks: OBSERVE before the claim, and CLEAN under
+    it. Any node takes these calls. Each needs the role `worker`, and is harmless to repeat.
 
     A worker always keeps one Poll open, also while it is busy. It holds a task from the Poll that brought it until Begin
     refuses it or an Answer for it has succeeded, and it answers every task that it holds.
@@ -51,8 +52,9 @@ class WorkerServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _worker_pb2.PollRequest,
         context: _aio.ServicerContext[_worker_pb2.PollRequest, _abc.Awaitable[_worker_pb2.PollResponse]],
     ) -> _abc.Awaitable[_worker_pb2.PollResponse]:
-        """Waits for tasks, for 10 s at most and less than the call's deadline. A leader answers a worker's first Poll at once.
-        A worker that sends no Poll for 3 s after the last one ended is absent, and loses the tasks that it has not begun.
+        """Waits for tasks, for 10 s at most and less than the call's deadline. A leader answers a worker's first Poll at
+        once. A worker that sends no Poll for 3 s after the last one ended is absent, and loses the tasks that it has not
+        begun.
 
         Errors: INVALID_ARGUMENT (UNKNOWN_HANDLER; `handler` is of another kind; `host` is missing or not wanted),
         FAILED_PRECONDITION (HOST_IN_USE).

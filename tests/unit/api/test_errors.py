@@ -1,7 +1,6 @@
 """The table of errors is complete, agrees with the published enum and page, and packs what it says."""
 
 from collections.abc import Iterator
-from pathlib import Path
 
 import grpc
 import pytest
@@ -23,9 +22,9 @@ from garbagetruck.cluster.errors import (
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
 from garbagetruck.v1 import error_pb2
 from tests.unit.api.stand import bad_fields
+from tools import generate_errors
 
 PREFIX = "ERROR_REASON_"
-PAGE = Path(__file__).parents[3] / "docs" / "errors.md"
 
 
 def published() -> set[str]:
@@ -66,14 +65,12 @@ def test_a_reason_has_one_code_save_for_the_outcome_that_is_unknown() -> None:
     assert several == {"OUTCOME_UNKNOWN": {grpc.StatusCode.UNKNOWN, grpc.StatusCode.UNAVAILABLE}}
 
 
-def test_every_published_reason_stands_on_the_page_with_its_code() -> None:
-    page = PAGE.read_text(encoding="utf-8")
-    rows = [line for line in page.splitlines() if line.startswith("| `")]
+def test_page_is_fresh_and_lists_every_reason_under_its_code() -> None:
+    page = generate_errors.TARGET.read_text(encoding="utf-8")
+    assert page == generate_errors.render(), "run: make proto"
+    sections = dict(section.split("\n", 1) for section in page.split("\n### ")[1:])
     for reason, codes in answered().items():
-        (row,) = [line for line in rows if line.startswith(f"| `{reason}` |")]
-        for code in codes:
-            assert f"`{code.name}`" in row, row
-    assert {line.split("`")[1] for line in rows} == published()
+        assert {code for code, rows in sections.items() if f"\n| `{reason}` |" in rows} == {each.name for each in codes}
 
 
 LASTING = (OperatingError, StorageLow, MemoryLow, TransferFailed, FeatureNotEnabled, StorageAbsent, StorageRefused)
