@@ -1,25 +1,30 @@
 """Assembles the `garbagetruck` command.
 
 Each command is imported only when it is used, and so are the client and the node: imports are most of the cost of a
-short command.
+short command. The root's help imports none, because it is generated ahead into `root_help`.
 """
 
 import functools
+import gc
 import os
 import re
 from collections import UserDict
+from collections.abc import Callable, Iterable
 from importlib import import_module
 from itertools import pairwise
 from typing import Annotated, Any
 
 import typer
 from typer.core import TyperGroup, TyperOption
+from typer.models import CommandInfo
 from typing_extensions import override
 
 from garbagetruck import __version__
+from garbagetruck.cli.conversion import spare_pydantic
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.flags import COMMON, ENV_PREFIX, examples_text
 from garbagetruck.cli.render import note, say
+from garbagetruck.cli.root_help import ROOT_HELP
 
 COMMANDS = {
     "up": "serve:up_app",
@@ -70,29 +75,57 @@ SYNONYMS = {
 NO_LOCK = "A lease is not a lock: any number of holders can lease one resource at the same time."
 
 
+class LazyCommands(UserDict[str, Any]):
+    """A group's commands, each of which is built at its first use."""
+
+    def __init__(self, names: Iterable[str], build: Callable[[str], Any]) -> None:
+        super().__init__(dict.fromkeys(names))
+        self._build = build
+
+    @override
+    def __getitem__(self, name: str) -> Any:
+        return self.data[name] or self._build(name)
+
+
 @functools.cache
 def _load(name: str) -> Any:
     module, _, attribute = COMMANDS[name].partition(":")
-    parent = typer.Typer(**PLAIN)
-    parent.add_typer(getattr(import_module(f"garbagetruck.cli.{module}"), attribute))
-    loaded = typer.main.get_group(parent).commands[name]
-    for each in loaded.commands.values() if isinstance(loaded, TyperGroup) else [loaded]:
-        for parameter in each.params:
-            if isinstance(parameter, TyperOption):
-                parameter.show_envvar = False  # the root's help gives the rule once
-    return loaded
+    source = getattr(import_module(f"garbagetruck.cli.{module}"), attribute)
+    parts = [source, *(each.typer_instance for each in source.registered_groups)]
+    declared = {each.name: each for part in parts for each in part.registered_commands}
+    commands = LazyCommands(declared, functools.cache(lambda each: _built(declared[each])))
+    if source.info.name != name:
+        return commands[name]
+    group = TyperGroup(name=name, help=source.info.help, no_args_is_help=True, rich_markup_mode=None)
+    group.commands, group.short_help = commands, summary_of(source.info.help)
+    return group
 
 
-class LazyCommands(UserDict[str, Any]):
-    @override
-    def __getitem__(self, name: str) -> Any:
-        return self.data[name] or _load(name)
+def _built(declared: CommandInfo) -> Any:
+    alone = typer.Typer(add_completion=False, **PLAIN)
+    alone.registered_commands.append(declared)
+    command = typer.main.get_command(alone)
+    command.short_help = summary_of(command.help or "")  # typer would cut it to one line
+    for parameter in command.params:
+        if isinstance(parameter, TyperOption):
+            parameter.show_envvar = False  # the root's help gives the rule once
+    return command
+
+
+def summary_of(help_text: str) -> str:
+    """Return the first sentence."""
+    return re.split(r"(?<=\.) ", " ".join(help_text.split()), maxsplit=1)[0]
 
 
 class Root(TyperGroup):
     def __init__(self, **attributes: Any) -> None:
         super().__init__(**attributes)
-        self.commands = LazyCommands({**dict.fromkeys(COMMANDS), **self.commands})
+        own, self.commands = self.commands, LazyCommands(COMMANDS, _load)
+        self.commands.update(own)
+
+    @override
+    def get_help(self, ctx: Any) -> str:
+        return ROOT_HELP.rstrip()
 
     @override
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
@@ -104,6 +137,9 @@ class Root(TyperGroup):
             path.append("get")
         if isinstance(self._find(path), TyperGroup) and "--" not in rest:
             flags = []  # nothing will run: report the missing command, not its flags
+        for depth in range(len(path) + 1):
+            for parameter in self._find(path[:depth]).get_params(ctx):
+                spare_pydantic(parameter)
         ctx.meta["typed"] = path, rest
         return super().parse_args(ctx, [*path, *flags, *rest])
 
@@ -112,7 +148,7 @@ class Root(TyperGroup):
         """Add a hint to the usage errors that newcomers meet."""
         try:
             return super().invoke(ctx)
-        except typer.TyperException as error:
+        except Exception as error:  # the class of usage errors differs between versions of typer
             if hasattr(error, "show") and (hint := self._hint(error, *ctx.meta["typed"])):
                 error.show()
                 note(hint)
@@ -166,7 +202,7 @@ class Root(TyperGroup):
             return NO_LOCK
         meant = [each for verbs, commands in SYNONYMS.items() if verb in verbs.split() for each in commands]
         meant.sort(key=lambda each: each.split()[:1] != path)
-        lines = [f"  garbagetruck {each:<17} {self._find(each.split()).help.splitlines()[0]}" for each in meant[:3]]
+        lines = [f"  garbagetruck {each:<17} {self._find(each.split()).short_help}" for each in meant[:3]]
         return "\n".join(["You may be looking for:", *lines]) if lines else ""
 
 
@@ -210,4 +246,7 @@ def root(
         ),
     ] = False,
 ) -> None:
-    """Make the root a group, although it has one command of its own only."""
+    """Runs when the command has been imported, and turns on the garbage collector that `main` turned off."""
+    if not gc.isenabled():
+        gc.freeze()  # modules live to the end, so no collection needs to visit them, not even the one at exit
+        gc.enable()

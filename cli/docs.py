@@ -12,6 +12,9 @@ from garbagetruck.cli.render import Column, fail, note, print_rows, say
 
 app = typer.Typer()
 
+NODE_CLIENT = "client/node"
+"""It is a part of the package itself, and not of its folder `share`."""
+
 
 def _root() -> Path:
     """The folder that holds docs/, deploy/ and examples/: a part of the installed package, or the checkout."""
@@ -32,6 +35,8 @@ def docs(
     files = [*(root / "docs").glob("*.md"), *(root / "docs").glob("*/*.md")]
     pages = {str(each.relative_to(root / "docs").with_suffix("")): each for each in files}
     places = [root / name] if name.split("/")[0] in {"", "docs", "deploy", "examples", "README.md"} else []
+    if name.rstrip("/") == NODE_CLIENT:
+        places = [Path(__file__).resolve().parents[1] / name]
     found = pages.get(name.removesuffix(".md")) or next(filter(Path.exists, places), None)
     if found is None or not pages:
         near = [each for each in pages if each.endswith(f"/{name}")] or get_close_matches(name, pages, n=1)

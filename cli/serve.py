@@ -110,9 +110,10 @@ def up(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     tls: Tls = False,
     tls_client: TlsClients = None,
 ) -> None:
-    """Start a cluster of several nodes on this machine; Ctrl-C or closing the terminal stops it.
+    """Start a trial cluster on this machine.
 
-    Prints one line that begins with `ready` when every node serves, and writes DIR/cluster.json.
+    Ctrl-C or closing the terminal stops it. It prints one line that begins with `ready` when every node serves,
+    and writes DIR/cluster.json.
     """
     from garbagetruck.cluster.node.local.layout import TLS_FOLDER, UpOptions
     from garbagetruck.cluster.node.local.supervisor import up as run

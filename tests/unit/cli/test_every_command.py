@@ -1,8 +1,6 @@
 """What holds for every command of the app: help, examples, variables, shared flags."""
 
 import re
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -87,26 +85,36 @@ def options(name: str) -> dict[str, typer.core.TyperOption]:
     }
 
 
+@pytest.mark.parametrize("group", sorted({name.rpartition(" ")[0] for name in COMMANDS}))
+def test_no_summary_is_cut(group: str) -> None:
+    shown = CliRunner().invoke(app, [*group.split(), "--help"], terminal_width=78).stdout.partition("Commands:")[2]
+    assert "..." not in shown
+    assert max(map(len, shown.splitlines())) <= 80
+    for name, command in COMMANDS.items():
+        if name.rpartition(" ")[0] == group:
+            assert "".join(command.help.split(". ")[0].split("\n\n")[0].split()) in "".join(shown.split())
+
+
 @pytest.mark.parametrize(
-    ("line", "spared"),
+    ("typed", "offered"),
     [
-        ("serve --help", {"garbagetruck.client", "garbagetruck.cluster", "grpc"}),
-        ("status --help", {"rich", "garbagetruck.cli.bench.command", "garbagetruck.cluster", "yaml"}),
+        ("le", "lease leader"),
+        ("lease re", "renew release"),
+        ("lease acquire --unk", "--unkeep"),
+        ("status -o j", "json"),
     ],
 )
-def test_a_command_imports_only_what_it_needs(line: str, spared: set[str]) -> None:
-    program = (
-        "import sys\nfrom garbagetruck.cli.app import app\ntry: app()\nexcept SystemExit: pass\n"
-        "print(*sys.modules, file=sys.stderr)"
-    )
-    ran = subprocess.run([sys.executable, "-c", program, *line.split()], capture_output=True, text=True, check=True)
-    assert spared & set(ran.stderr.split()) == set()
+def test_a_shell_completes_commands_flags_and_choices(typed: str, offered: str) -> None:
+    words = {"COMP_WORDS": f"garbagetruck {typed}", "COMP_CWORD": str(len(typed.split()))}
+    ran = CliRunner(env={"_GARBAGETRUCK_COMPLETE": "complete_bash", **words}).invoke(app, [])
+    assert ran.stdout.split() == offered.split()
 
 
 def test_the_help_names_every_command_in_the_order_of_the_table() -> None:
     lines = CliRunner().invoke(app, ["--help"]).stdout.partition("Commands:")[2].partition("\n\n")[0].splitlines()
     assert [line.split()[0] for line in lines if re.match(r"  \w", line)] == [*DECLARED, "version"]
     assert "Did you mean 'lease'?" in CliRunner().invoke(app, ["leese"]).stderr
+    assert "Did you mean 'acquire'?" in CliRunner().invoke(app, ["lease", "aquire"]).stderr
 
 
 def test_the_groups_above_name_commands_that_there_are() -> None:

@@ -39,6 +39,7 @@ def run(line, **variables):
         ("docs", 0, "retention"),
         ("docs docs/cli.md#watch", 0, "# The command line"),
         ("docs deploy", 0, "deploy/"),
+        ("docs client/node", 0, "client/node/package.json"),
         ("docs s3", 4, "did you mean handlers/s3?"),
     ],
 )

@@ -1,0 +1,50 @@
+"""The output of `garbagetruck --help`. Made by tools/generate_reference.py; a test keeps it fresh."""
+
+ROOT_HELP = """\
+Usage: garbagetruck [OPTIONS] COMMAND [ARGS]...
+
+  Leases on external resources: what nobody holds any more is cleaned up.
+
+  A lease is not a lock: any number of holders can lease one resource at the
+  same time.
+
+Options:
+  -V, --version         Print the version.
+  --install-completion  Install completion for the current shell.
+  --show-completion     Show completion for the current shell, to copy it or
+                        customize the installation.
+  -h, --help            Show this message and exit.
+
+Commands:
+  up         Start a trial cluster on this machine.
+  serve      Run one node.
+  status     Show the cluster at a glance, and what is held back.
+  lease      Acquire, renew, release and show leases.
+  session    Show and close sessions.
+  resource   Show, hold, forget and import resources.
+  cleanup    Show, start, pause, retry and discard cleanups.
+  handler    Show handlers and their workers.
+  worker     Run a handler's cleanups on this machine.
+  namespace  Show, set and delete namespaces: limits, retention, brake.
+  access     Make tokens, check grants, and show your own.
+  member     List, add and remove the cluster's members.
+  leader     Show the leader, or transfer leadership.
+  snapshot   Take, save, list and verify snapshots, and restore a cluster
+             after a disaster.
+  watch      Print what happens, one event a line, until Ctrl-C (exit code
+             130).
+  bench      Measure a cluster.
+  chaos      Inject faults into a throw-away cluster, and check its
+             invariants.
+  config     Check and show a node's configuration.
+  tls        Make and renew certificates of nodes, the API and clients.
+  docs       Print a page of the manual, or list the pages.
+  version    Print the version.
+
+  Start with `garbagetruck up`. `garbagetruck docs cli` describes all
+  commands, and `garbagetruck docs NAME` prints any docs/NAME.md that a
+  message names.
+
+  Every flag has a variable: GARBAGETRUCK_ENDPOINTS for a shared flag such as
+  --endpoints, GARBAGETRUCK_LEASE_ACQUIRE_TTL for --ttl of `lease acquire`.
+"""
