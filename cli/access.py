@@ -16,6 +16,7 @@ from garbagetruck.cli.render import fail, local_time, note, print_one, printable
 from garbagetruck.cluster.access import grants
 from garbagetruck.files import PRIVATE, create_file
 from garbagetruck.plurals import counted
+from garbagetruck.reading import FileError
 
 WARNINGS_MAX = 100
 
@@ -70,8 +71,10 @@ def check(
     try:
         content = grants.read_grants(file)
         parsed = grants.parse_grants(content)
-    except OSError as error:
-        raise typer.BadParameter(f"{file}: {error.strerror}", param_hint="FILE") from error
+    except FileError as error:
+        if error.is_of_content:
+            fail(error)
+        raise typer.BadParameter(str(error), param_hint="FILE") from error
     except grants.GrantsError as error:
         fail(f"{file}: {error}")
     warnings = list(islice(grants.overlaps(parsed), WARNINGS_MAX))

@@ -8,10 +8,14 @@ import logging
 import os
 import re
 import ssl
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
+from typing import AnyStr
 
 import grpc
+
+from garbagetruck.reading import FileError, pem_path, read_first_line, read_pem
 
 TOKEN_PREFIX = "gtk_"  # noqa: S105  # it is the same in every token
 
@@ -107,32 +111,34 @@ class Credentials:
     def _read_token(self) -> None:
         if not self._token:
             return
-        text = (
-            self._token
-            if isinstance(self._token, str)
-            else _read("token file", self._token).decode("utf-8-sig", "replace")
-        )
         # `access token` prints the proof on a second line.
-        token = text.strip().partition("\n")[0].strip()
+        if isinstance(self._token, str):
+            token = self._token.strip().partition("\n")[0].strip()
+        else:
+            token = _read("token file", read_first_line, self._token)
         if not re.fullmatch(r"[!-~]{1,4096}", token):
-            raise ValueError("token: is empty or malformed; use the first line that `garbagetruck access token` prints")
+            file = "" if isinstance(self._token, str) or TOKEN_PREFIX in str(self._token) else f" in {self._token}"
+            remedy = "use the first line that `garbagetruck access token` prints"
+            raise ValueError(f"token: is empty or malformed{file}; {remedy}")
         self.metadata, self.token_problem = (("authorization", f"Bearer {token}"),), ""
 
     def _read_tls(self) -> None:
         files = self._files or {}
-        pem = {name: _read(f"tls {name}", path) for name, path in files.items()}
+        pem = {name: _read(f"tls {name}", read_pem, path) for name, path in files.items()}
         if pem == self._pem:
             return
         # gRPC accepts any bytes, and then fails every connection without naming the file.
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         try:
             if "authority" in files:
-                context.load_verify_locations(files["authority"])
+                with pem_path(files["authority"]) as authority:
+                    context.load_verify_locations(authority)
         except OSError as error:
             raise ValueError(f"tls authority: {files['authority']} is not a certificate in PEM format") from error
         try:
             if "key" in files:
-                context.load_cert_chain(files["certificate"], files["key"], password=b"")
+                with pem_path(files["certificate"]) as certificate, pem_path(files["key"]) as key:
+                    context.load_cert_chain(certificate, key, password=b"")
         except OSError as error:
             raise ValueError(
                 f"tls: {files['certificate']} and {files['key']} are not a certificate and its key; "
@@ -141,11 +147,11 @@ class Credentials:
         self._pem = pem
 
 
-def _read(what: str, path: Path) -> bytes:
+def _read(what: str, read: Callable[[Path], AnyStr], path: Path) -> AnyStr:
     try:
-        return path.read_bytes()
-    except OSError as error:
-        problem = f"cannot read {path}: {error.strerror}"
+        return read(path)
+    except FileError as error:
+        problem = str(error)
     if TOKEN_PREFIX in problem:
         problem = "the name looks like a token; give the path of a file"
     raise ValueError(f"{what}: {problem}")

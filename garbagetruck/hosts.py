@@ -12,12 +12,12 @@ from contextlib import suppress
 from pathlib import Path
 
 from garbagetruck.files import create_file, sync_folder
+from garbagetruck.reading import SECRET_BYTES_MAX, FileError, decode, read_bytes
 
 HOST_FILE = ".garbagetruck-host"
 HOST_FORM = re.compile(r"[a-z0-9][a-z0-9-]{0,39}-[0-9a-f]{16}")
 """The name that the machine had when the id was drawn, for people, and 64 random bits."""
 BOOT_ID = "/proc/sys/kernel/random/boot_id"
-_FILE_BYTES_MAX = 256
 
 
 class HostError(ValueError):
@@ -28,13 +28,12 @@ def host_id(root: str | os.PathLike[str]) -> str:
     """Read the id that a worker has stored in its root. Raises `HostError`."""
     path = Path(root, HOST_FILE)
     try:
-        with path.open("rb") as file:
-            found = file.read(_FILE_BYTES_MAX).decode("utf-8-sig", "replace").strip()
-    except FileNotFoundError:
-        remedy = "name the folder that the worker has as its root, and start that worker once"
-        raise HostError(f"{os.fspath(root)} has no host id; {remedy}") from None
-    except OSError as error:
-        raise HostError(f"{path} cannot be read: {error.strerror}; make it readable for this user") from error
+        found = decode(read_bytes(path, SECRET_BYTES_MAX), "replace").strip()
+    except FileError as error:
+        if error.is_missing:
+            remedy = "name the folder that the worker has as its root, and start that worker once"
+            raise HostError(f"{os.fspath(root)} has no host id; {remedy}") from None
+        raise HostError(str(error)) from error
     if not HOST_FORM.fullmatch(found):
         raise HostError(
             f"{path} holds no host id; put back the id that `garbagetruck handler list` shows for this host"

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from garbagetruck.cluster.access.grants import certificate_proofs
 from garbagetruck.files import replace_file
+from garbagetruck.reading import read_pem
 
 CLIENTS_CACHED_MAX = 4_096
 HANDSHAKE_AGAIN_S = 60
@@ -64,8 +65,8 @@ class ClientCertificate(NamedTuple):
 
 def load_certificates(tls: ApiTls) -> Certificates:
     """Read and check the files. Raises `OSError` that names the one that cannot be used."""
-    authority = tls.client_authority.read_bytes() if tls.client_authority is not None else None
-    return _checked(tls, tls.certificate.read_bytes(), tls.key.read_bytes(), authority)
+    authority = read_pem(tls.client_authority) if tls.client_authority is not None else None
+    return _checked(tls, read_pem(tls.certificate), read_pem(tls.key), authority)
 
 
 @lru_cache(maxsize=1)

@@ -7,11 +7,9 @@ Invariants:
 Must not know: gRPC, the node, or the time.
 """
 
-import codecs
 import hashlib
 import re
 import secrets
-import tomllib
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
@@ -22,6 +20,7 @@ from typing import Any, NamedTuple
 
 from garbagetruck.cluster.machine.model import worker_prefix
 from garbagetruck.cluster.machine.validation import NAMESPACE_FORM
+from garbagetruck.reading import TOML_BYTES_MAX, TextError, check_size, decode, parse_toml, read_bytes
 
 READ, LEASE, WORK, OPERATE, ADMIN = "read", "lease", "work", "operate", "admin"
 ROLES: Mapping[str, tuple[str, ...]] = {
@@ -33,7 +32,6 @@ ROLES: Mapping[str, tuple[str, ...]] = {
     "admin": (READ, LEASE, WORK, OPERATE, ADMIN),
 }
 ALL = "*"
-FILE_BYTES_MAX = 1024 * 1024
 REQUESTS_PER_SECOND = 5_000
 
 _LISTS = {
@@ -156,9 +154,8 @@ def proof_line(token: str, expires: date | None = None) -> str:
 
 
 def read_grants(path: Path) -> bytes:
-    """Enough of the file for `parse_grants`. Raises `OSError`."""
-    with path.open("rb") as file:
-        return file.read(FILE_BYTES_MAX + 1)
+    """The content for `parse_grants`. Raises `FileError`."""
+    return read_bytes(path, TOML_BYTES_MAX)
 
 
 def parse_grants(content: bytes) -> Grants:
@@ -214,21 +211,15 @@ def overlaps(grants: Grants) -> Iterator[str]:
 
 
 def _tables(content: bytes) -> dict[str, Any]:
-    if len(content) > FILE_BYTES_MAX:
-        raise GrantsError(f"the file is larger than {FILE_BYTES_MAX} bytes; is it the right one?")
     try:
-        is_wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-        text = content.decode("utf-16" if is_wide else "utf-8-sig")
-    except UnicodeDecodeError:
-        raise GrantsError("the file is not UTF-8 text; save it as UTF-8") from None
-    if found := _TOKEN.search(text):
-        line = text.count("\n", 0, found.start()) + 1
-        raise GrantsError(f'line {line} holds a token; write only its proof, "sha256:…", which `access token` prints')
-    try:
-        return tomllib.loads(text)
-    except (ValueError, RecursionError) as error:
-        hint = "; replace its no-break spaces by plain ones" if "\N{NO-BREAK SPACE}" in text else ""
-        raise GrantsError(f"the file is not valid TOML: {error}{hint}") from None
+        check_size(content, TOML_BYTES_MAX)
+        text = decode(content)
+        if not (found := _TOKEN.search(text)):
+            return parse_toml(text)
+    except TextError as error:
+        raise GrantsError(f"the file {error}") from None
+    line = text.count("\n", 0, found.start()) + 1
+    raise GrantsError(f'line {line} holds a token; write only its proof, "sha256:…", which `access token` prints')
 
 
 def _grant(name: str, table: object) -> Grant:

@@ -28,6 +28,7 @@ from garbagetruck.cluster.access.certificates import (
 from garbagetruck.cluster.access.grants import Grant, Grants, GrantsError, Mode, parse_grants, read_grants
 from garbagetruck.cluster.access.history import History
 from garbagetruck.cluster.machine.lockouts import AUTHORITY_MISSING
+from garbagetruck.reading import read_pem
 
 REFRESH_INTERVAL_S = 1.0
 LOG_INTERVAL_MS = 60_000
@@ -148,7 +149,7 @@ class Access:
         expiries = dict(self._own_expiries)
         for name, path in self._others.items():
             with suppress(OSError, ValueError):  # the part that uses the file reports it
-                expiries[name] = expires_ms(path.read_bytes())
+                expiries[name] = expires_ms(read_pem(path))
         if self.certificates is not None:
             expiries["the API's certificate"] = self.certificates.expires_ms
             expiries["the clients' authority"] = self.certificates.authority_expires_ms
@@ -163,7 +164,7 @@ class Access:
             grants = parse_grants(content)
         except OSError as error:
             self._content = None
-            return f"{path} cannot be read: {error.strerror}"
+            return str(error)
         except GrantsError as error:
             return f"{path}: {error}"
         self.history.take_grants(grants, self.wall_ms())

@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKey
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from garbagetruck.files import PRIVATE, create_file, replacing
+from garbagetruck.reading import read_pem
 
 TRUST_DOMAIN = "garbagetruck.local"
 NODE_AUTHORITY, API_AUTHORITY = "ca", "api-ca"
@@ -128,7 +129,7 @@ def renew(folder: Path, name: str, *, now: dt.datetime, days: int) -> dt.datetim
     Its key and names stay, so no reader ever finds a certificate and a key that do not match.
     """
     path = folder / f"{name}.pem"
-    old = x509.load_pem_x509_certificate(path.read_bytes())
+    old = x509.load_pem_x509_certificate(read_pem(path))
     authority = _issuer(folder, old)
     if authority is None:
         raise ValueError(f"no authority in {folder} has signed {path.name}; name only certificates of `tls init`")
@@ -145,9 +146,11 @@ def renew(folder: Path, name: str, *, now: dt.datetime, days: int) -> dt.datetim
 
 def _issuer(folder: Path, certificate: x509.Certificate) -> Signed | None:
     for name in (NODE_AUTHORITY, API_AUTHORITY):
+        if not (path := folder / f"{name}.pem").exists():
+            continue
         try:
-            certificate.verify_directly_issued_by(x509.load_pem_x509_certificate((folder / f"{name}.pem").read_bytes()))
-        except (FileNotFoundError, ValueError, InvalidSignature):
+            certificate.verify_directly_issued_by(x509.load_pem_x509_certificate(read_pem(path)))
+        except (ValueError, InvalidSignature):
             continue
         return _read(folder, name)
     return None
@@ -155,10 +158,10 @@ def _issuer(folder: Path, certificate: x509.Certificate) -> Signed | None:
 
 def _read(folder: Path, name: str) -> Signed:
     certificate, key = folder / f"{name}.pem", folder / f"{name}.key"
-    private = serialization.load_pem_private_key(key.read_bytes(), password=None)
+    private = serialization.load_pem_private_key(read_pem(key), password=None)
     if not isinstance(private, ec.EllipticCurvePrivateKey):
         raise ValueError(f"{key} was not made by this command")  # noqa: TRY004  # a file, not an argument
-    return Signed(x509.load_pem_x509_certificate(certificate.read_bytes()), private)
+    return Signed(x509.load_pem_x509_certificate(read_pem(certificate)), private)
 
 
 def write(folder: Path, name: str, signed: Signed) -> None:

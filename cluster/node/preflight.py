@@ -19,6 +19,7 @@ from garbagetruck.cluster.node.config.settings import NodeSettings
 from garbagetruck.cluster.node.config.values import Address
 from garbagetruck.cluster.node.world import NS_PER_MS, SYSTEM_CLOCKS
 from garbagetruck.cluster.raft.tls import explain, load, names_shown, vouches_for
+from garbagetruck.reading import FileError, read_pem
 
 MEMBER_TIMEOUT_S = 3.0
 
@@ -34,9 +35,8 @@ def check_surroundings(settings: NodeSettings) -> Iterator[Problem]:
     if settings.storage.kind == "postgres":
         try:
             postgres_settings(settings.storage).read_password()
-        except (OSError, ValueError) as error:
-            problem = f"the password cannot be read: {error}"
-            yield Problem("storage.password_file", problem, "correct the path, or who may read it")
+        except FileError as error:
+            yield Problem("storage.password_file", error.what, error.remedy)
             return
     yield from check_access(settings.storage)
 
@@ -53,9 +53,8 @@ def check_grants(path: Path | None) -> Iterator[Problem]:
     try:
         if path is not None:
             parse_grants(read_grants(path))
-    except OSError as error:
-        problem = f"{path} cannot be read: {error.strerror or error}"
-        yield Problem("access.grants", problem, "correct the path, or who may read it")
+    except FileError as error:
+        yield Problem("access.grants", error.what, error.remedy)
     except GrantsError as error:
         yield Problem("access.grants", f"{path}: {error}")
 
@@ -132,10 +131,10 @@ def _check_certificate(settings: NodeSettings) -> Iterator[Problem]:
     unreadable = False
     for key, path in paths.items():
         try:
-            path.open("rb").close()
-        except OSError as error:
+            read_pem(path)
+        except FileError as error:
             unreadable = True
-            yield Problem(key, f"{path} cannot be read: {error.strerror}", f"correct the path; {_MAKE_ONE}")
+            yield Problem(key, error.what, f"{error.remedy}; {_MAKE_ONE}")
     if unreadable:
         return
     try:

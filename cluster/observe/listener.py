@@ -23,6 +23,7 @@ from typing_extensions import override
 
 from garbagetruck.addresses import listening_host
 from garbagetruck.cluster.access.certificates import is_for_servers_now
+from garbagetruck.reading import pem_path, read_pem
 
 CONNECTIONS_MAX = 64
 CONNECTION_S_MAX = 30.0
@@ -48,10 +49,11 @@ class Certificate:
         try:
             version = [(each.st_ino, each.st_size, each.st_ctime_ns) for each in map(Path.stat, self._files)]
             if self._context is None or version != self._version:
-                if self._context is not None and not is_for_servers_now(self._files[0].read_bytes()):
+                if self._context is not None and not is_for_servers_now(read_pem(self._files[0])):
                     return self._context
                 context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-                context.load_cert_chain(*self._files, password="")  # without one, OpenSSL would ask on the terminal
+                with pem_path(self._files[0]) as chain, pem_path(self._files[1]) as key:
+                    context.load_cert_chain(chain, key, password="")  # without one, OpenSSL would ask on the terminal
                 self._context, self._version = context, version
         except OSError as error:  # in the middle of a renewal, the last good pair stays
             if self._context is None:

@@ -25,6 +25,8 @@ from urllib.parse import unquote, urlsplit
 
 import structlog
 
+from garbagetruck.reading import pem_path
+
 _SPIFFE_PARTS = 3
 _INVALID_PURPOSE = 26
 """OpenSSL's X509_V_ERR_INVALID_PURPOSE."""
@@ -163,11 +165,13 @@ def _context(files: TlsFiles, protocol: int) -> ssl.SSLContext:
     elif files.client is not None:
         certificate, key = files.client
     try:
-        context.load_cert_chain(certificate, key, _refuse_passphrase)
+        with pem_path(certificate) as chain, pem_path(key) as private:
+            context.load_cert_chain(chain, private, _refuse_passphrase)
     except OSError as error:
         raise OSError(f"TLS certificate {certificate} with key {key}: {error}") from error
     try:
-        context.load_verify_locations(files.authority)
+        with pem_path(files.authority) as authority:
+            context.load_verify_locations(authority)
     except OSError as error:
         raise OSError(f"TLS authority {files.authority}: {error}") from error
     return context
@@ -192,7 +196,8 @@ def explain(error: ssl.SSLError) -> str:
 
 def vouches_for(authorities: Path, others: Path) -> bool:
     """Whether one of the `authorities` is among the `others`, or has issued one of them. Raises OSError."""
-    ours, theirs = (ssl.create_default_context(cafile=path) for path in (authorities, others))
+    with pem_path(authorities) as first, pem_path(others) as second:
+        ours, theirs = (ssl.create_default_context(cafile=path) for path in (first, second))
     subjects = [each["subject"] for each in ours.get_ca_certs()]
     issuers = [each["issuer"] for each in theirs.get_ca_certs() if each["issuer"] != each["subject"]]
     shared = {*ours.get_ca_certs(binary_form=True)} & {*theirs.get_ca_certs(binary_form=True)}

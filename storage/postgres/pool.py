@@ -28,6 +28,7 @@ from urllib.parse import urlencode
 
 import asyncpg
 
+from garbagetruck.reading import pem_path
 from garbagetruck.storage.postgres.address import TLS_VARIABLES, Address, Host
 
 CLOSE_TIMEOUT_S = 2.0
@@ -352,12 +353,15 @@ def _context(mode: str, given: Mapping[str, str]) -> ssl.SSLContext:
     elif authority == "system":
         context.load_default_certs()
     else:
-        context.load_verify_locations(authority)
+        with pem_path(authority) as path:
+            context.load_verify_locations(path)
     if authority is not None and "sslcrl" in given:
-        context.load_verify_locations(given["sslcrl"])
+        with pem_path(given["sslcrl"]) as path:
+            context.load_verify_locations(path)
         context.verify_flags |= ssl.VERIFY_CRL_CHECK_CHAIN
     if "sslcert" in given:
-        context.load_cert_chain(given["sslcert"], given.get("sslkey"), lambda: given.get("sslpassword", ""))
+        with pem_path(given["sslcert"]) as certificate, pem_path(given.get("sslkey", given["sslcert"])) as key:
+            context.load_cert_chain(certificate, key, lambda: given.get("sslpassword", ""))
     context.minimum_version = ssl.TLSVersion[given.get("ssl_min_protocol_version", "TLSv1.2").replace(".", "_")]
     if "ssl_max_protocol_version" in given:
         context.maximum_version = ssl.TLSVersion[given["ssl_max_protocol_version"].replace(".", "_")]

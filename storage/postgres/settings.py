@@ -7,9 +7,9 @@ import re
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from garbagetruck.reading import read_secret
 from garbagetruck.storage.postgres.address import Address
 
-PASSWORD_BYTES_MAX = 4_096
 CONNECTIONS_MAX = 100
 
 _IDENTIFIER = re.compile(r"[a-z_][a-z0-9_]{0,62}", re.ASCII)
@@ -62,11 +62,5 @@ class PostgresSettings:
         return Address(self.dsn).described
 
     def read_password(self) -> str | None:
-        """From the file, without its line's end; None without a file. Raises OSError and ValueError."""
-        if self.password_file is None:
-            return None
-        with self.password_file.open("rb") as file:
-            content = file.read(PASSWORD_BYTES_MAX + 1)
-        if len(content) > PASSWORD_BYTES_MAX:
-            raise ValueError(f"{self.password_file} is too long to hold a password")
-        return content.decode().rstrip("\r\n")
+        """From the file, without its line's end; None without a file. Raises `FileError`."""
+        return None if self.password_file is None else read_secret(self.password_file)

@@ -18,10 +18,11 @@ import re
 import socket
 import ssl
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import nullcontext
 from datetime import UTC
 from email.utils import parsedate_to_datetime
 from pathlib import Path
-from typing import ClassVar, Generic, TypeVar
+from typing import AnyStr, ClassVar, Generic, TypeVar
 from urllib.parse import SplitResult, urlsplit
 
 import msgspec
@@ -31,6 +32,7 @@ from garbagetruck.cluster.cleanup.handler import Handler, InvalidParametersError
 from garbagetruck.cluster.cleanup.handlers import check_keys
 from garbagetruck.cluster.cleanup.running import RunBlocking
 from garbagetruck.cluster.cleanup.settings import HandlerSettingsError
+from garbagetruck.reading import FileError, pem_path, read_first_line, read_pem
 
 # -- Allowed addresses -------------------------------------------------------------------------------------------------
 
@@ -309,20 +311,16 @@ def fetch_secret(handler: str, option: str, value: str | SecretSource, environ: 
             remedy = "set it for the node's process"
             raise HandlerSettingsError(handler, option, f"the variable {value.env} is not set", remedy)
     else:
-        lines = _read_file(handler, option, value.file, VALUE_BYTES_MAX).decode("latin-1").splitlines()
-        found = lines[0].strip() if lines else ""
+        found = _read_file(handler, option, read_first_line, value.file)
     _check_sendable(handler, option, found)
     return found
 
 
-def _read_file(handler: str, option: str, path: str, bytes_max: int) -> bytes:
-    """Read up to one byte more than `bytes_max`."""
+def _read_file(handler: str, option: str, read: Callable[[str], AnyStr], path: str) -> AnyStr:
     try:
-        with Path(path).open("rb") as file:
-            return file.read(bytes_max + 1)
-    except OSError as error:
-        problem = f"{path} cannot be read: {error.strerror}"
-        raise HandlerSettingsError(handler, option, problem, "put it there, readable for the node") from error
+        return read(path)
+    except FileError as error:
+        raise HandlerSettingsError(handler, option, error.what, error.remedy) from error
 
 
 def _check_sendable(handler: str, option: str, value: str) -> None:
@@ -370,8 +368,6 @@ def path_segments(parameters: Mapping[str, str], *, slash_at_end: bool = False) 
 
 # -- TLS ---------------------------------------------------------------------------------------------------------------
 
-PEM_BYTES_MAX = 1_048_576
-
 
 class TlsOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The table `tls` of a handler."""
@@ -407,13 +403,15 @@ def load_context(handler: str, options: TlsOptions) -> ssl.SSLContext:
     """A context for connecting; reads files. Raises `HandlerSettingsError`."""
     read_pems(handler, options)  # its errors are more precise
     try:
-        context = ssl.create_default_context(cafile=options.authority or None)
+        with pem_path(options.authority) if options.authority else nullcontext() as authority:
+            context = ssl.create_default_context(cafile=authority)
     except (OSError, ValueError) as error:
         raise _unusable(handler, "authority", options.authority) from error
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     if options.certificate:
         try:
-            context.load_cert_chain(options.certificate, options.key, password=_no_password)
+            with pem_path(options.certificate) as certificate, pem_path(options.key) as key:
+                context.load_cert_chain(certificate, key, password=_no_password)
         except (OSError, ValueError) as error:
             raise _unusable(handler, "certificate", options.certificate) from error
     return context
@@ -423,8 +421,8 @@ def read_pems(handler: str, options: TlsOptions) -> dict[str, bytes]:
     """The contents of the configured files, by option. Raises `HandlerSettingsError`."""
     pems = {}
     for name, path in options.files.items():
-        pems[name] = _read_file(handler, f"tls.{name}", path, PEM_BYTES_MAX)
-        if len(pems[name]) > PEM_BYTES_MAX or b"-----BEGIN " not in pems[name]:
+        pems[name] = _read_file(handler, f"tls.{name}", read_pem, path)
+        if b"-----BEGIN " not in pems[name]:
             raise _unusable(handler, name, path)
     return pems
 

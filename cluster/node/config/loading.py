@@ -12,7 +12,6 @@ Invariants:
 import difflib
 import os
 import re
-import tomllib
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -28,14 +27,14 @@ from garbagetruck.cluster.cleanup.settings import HandlerSettings, HandlerSettin
 from garbagetruck.cluster.node.config.checks import Problem, SettingsError, check_relations, warn_of
 from garbagetruck.cluster.node.config.settings import NodeSettings, key_of
 from garbagetruck.cluster.node.config.tables import HANDLERS, parse_handler
-from garbagetruck.cluster.node.config.values import InvalidValueError, Kind, within
+from garbagetruck.cluster.node.config.values import NAME_LENGTH_MAX, InvalidValueError, Kind, within
 from garbagetruck.cluster.secret import Secret
+from garbagetruck.reading import FileError, read_secret, read_toml
 
 VARIABLE_PREFIX = "GARBAGETRUCK_"
 CLIENT_VARIABLES = ("GARBAGETRUCK_TIMEOUT", "GARBAGETRUCK_TLS_")
 """Prefixes of clients' variables that resemble settings."""
-CONFIG_BYTES_MAX = 1_048_576
-SECRET_BYTES_MAX = 65_536
+UNKNOWN_KEYS_SHOWN_MAX = 20
 _CREDENTIAL = re.compile(
     r"(?i)(^|[_.-])(password|passwd|secret|token|credentials?|api_?key|secret_access_key|authorization|dsn)$"
 )
@@ -123,7 +122,7 @@ def load_settings(
     for key, text in (flags or {}).items():
         raw[key] = (text, Origin("flag", known[key].flag if key in known else key))
 
-    problems = [_unknown(key, origin, known) for key, (_, origin) in raw.items() if key not in known]
+    problems = _unknown_keys(raw, known)
     sections: defaultdict[str, dict[str, object]] = defaultdict(dict)
     for key, leaf in known.items():
         if key not in raw:
@@ -188,35 +187,40 @@ def _leaves_of(section: type, path: tuple[str, ...]) -> Iterator[Leaf]:
 
 def _read_file(file: Path) -> dict[str, object]:
     try:
-        with file.open("rb") as stream:
-            content = stream.read(CONFIG_BYTES_MAX + 1)
-        if len(content) > CONFIG_BYTES_MAX:
-            raise SettingsError((Problem(str(file), "the file is over 1 MiB", "name a configuration file"),))
-        return tomllib.loads(content.decode())
-    except OSError as error:
-        remedy = "check the path and its permissions, or write one: garbagetruck config example"
-        raise SettingsError((Problem(str(file), f"cannot be read: {error.strerror}", remedy),)) from error
-    except UnicodeDecodeError as error:
-        raise SettingsError((Problem(str(file), "is not UTF-8 text", "save it as UTF-8"),)) from error
-    except (ValueError, RecursionError) as error:  # also a huge number, or tables nested too deeply
-        raise SettingsError((Problem(str(file), f"is not TOML: {error}", "correct that line"),)) from error
+        return read_toml(file)
+    except FileError as error:
+        remedy = error.remedy + (", or write one: garbagetruck config example" if error.is_missing else "")
+        raise SettingsError((Problem(str(file), error.problem, remedy),)) from error
 
 
 def _flatten(table: Mapping[str, object], known: Mapping[str, Leaf], prefix: str = "") -> Iterator[tuple[str, object]]:
     for name, value in table.items():
         key = f"{prefix}{name}"
-        is_section = any(each.startswith(f"{key}.") for each in known)
-        if key not in known and isinstance(value, Mapping) and (value or is_section):
+        if key not in known and isinstance(value, Mapping) and (value or key in _sections()):
             yield from _flatten(value, known, f"{key}.")
         else:
             yield key, value
+
+
+@cache
+def _sections() -> set[str]:
+    return {leaf.key.partition(".")[0] for leaf in leaves()}
+
+
+def _unknown_keys(raw: Mapping[str, tuple[object, Origin]], known: Mapping[str, Leaf]) -> list[Problem]:
+    unknown = [(key, origin) for key, (_, origin) in raw.items() if key not in known]
+    problems = [_unknown(key, origin, known) for key, origin in unknown[:UNKNOWN_KEYS_SHOWN_MAX]]
+    if more := unknown[UNKNOWN_KEYS_SHOWN_MAX:]:
+        problem = f"has {len(unknown):,} keys that are not settings"
+        problems.append(Problem(more[0][1].where, problem, "check that it is the right file"))
+    return problems
 
 
 def _unknown(key: str, origin: Origin, known: Mapping[str, Leaf]) -> Problem:
     last = key.rpartition(".")[2]
     # Prefer the same name in another section to a name that only looks similar.
     near = [each for each in known if each.rpartition(".")[2] == last][:1]
-    near = near or difflib.get_close_matches(key, known, n=1, cutoff=0.6)
+    near = near or difflib.get_close_matches(key[:NAME_LENGTH_MAX], known, n=1, cutoff=0.6)
     remedy = f"did you mean {near[0]}?" if near else "remove it; `garbagetruck docs configuration` lists every key"
     return Problem(key, f"is not a setting ({origin})", remedy)
 
@@ -307,17 +311,9 @@ def _resolve(key: str, value: object, environment: Mapping[str, str], at: str) -
 
 def _secret_of_file(path: Path, at: str) -> Secret:
     try:
-        with path.open("rb") as stream:
-            content = stream.read(SECRET_BYTES_MAX + 1)
-        if len(content) > SECRET_BYTES_MAX:
-            raise InvalidValueError(f"{path} is too long for a secret", "name the file of the secret", at=at)
-        return Secret(content.decode().rstrip("\r\n"), path)
-    except OSError as error:
-        raise InvalidValueError(
-            f"{path} cannot be read: {error.strerror}", "check the path and its mode", at=at
-        ) from error
-    except UnicodeDecodeError as error:
-        raise InvalidValueError(f"{path} is not UTF-8 text", "store the secret as text", at=at) from error
+        return Secret(read_secret(path), path)
+    except FileError as error:
+        raise InvalidValueError(error.what, error.remedy, at=at) from error
 
 
 def _warn_of_variables(environment: Mapping[str, str], known: Mapping[str, Leaf]) -> Iterator[str]:

@@ -23,6 +23,7 @@ from typing_extensions import override
 from garbagetruck.addresses import join_address, split_address
 from garbagetruck.cluster.secret import Secret
 from garbagetruck.durations import DurationError, format_duration, parse_duration_ms
+from garbagetruck.reading import TextError, check_value
 from garbagetruck.storage.postgres.settings import PostgresSettings
 
 ROUTES_MAX = 64
@@ -266,10 +267,14 @@ def _parse_hosts(raw: object) -> tuple[str, ...]:
 def from_json(raw: object, remedy: str) -> object:
     """Decode a list or table from a variable or a flag. One from a file is already decoded."""
     try:
-        return json.loads(raw) if isinstance(raw, str) else raw
+        value = json.loads(raw) if isinstance(raw, str) else raw
+        check_value(value)
+    except TextError as error:
+        raise InvalidValueError(f"the text {error.problem}", remedy) from error
     except (ValueError, RecursionError) as error:
         remedy = f"in a file {remedy}; elsewhere write the same as JSON"
         raise InvalidValueError("the text is not JSON", remedy) from error
+    return value
 
 
 def list_of(raw: object, rows_max: int, remedy: str) -> Sequence[object]:

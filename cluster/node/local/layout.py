@@ -22,7 +22,6 @@ import json
 import os
 import shutil
 import socket
-import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -34,7 +33,7 @@ import tomlkit
 from garbagetruck.addresses import PORT_MAX, split_address
 from garbagetruck.cluster.cleanup.registry import is_installed
 from garbagetruck.cluster.node.config.checks import SettingsError
-from garbagetruck.cluster.node.config.loading import CONFIG_BYTES_MAX, read_handlers_file, with_further_handlers
+from garbagetruck.cluster.node.config.loading import read_handlers_file, with_further_handlers
 from garbagetruck.cluster.node.config.tables import MEMBERS_MAX
 from garbagetruck.cluster.node.identity import DataFolder, IdentityError
 from garbagetruck.cluster.node.local.ports import (
@@ -45,6 +44,7 @@ from garbagetruck.cluster.node.local.ports import (
     TLS_PORT_OFFSETS,
 )
 from garbagetruck.files import PRIVATE, replace_file
+from garbagetruck.reading import TOML_BYTES_MAX, FileError, read_toml
 
 TLS_FOLDER = "tls"
 STORAGES = ("directory", "memory", "postgres", "folder")
@@ -265,11 +265,11 @@ def _earlier(folder: Path) -> dict[str, Any] | None:
     """What `cluster.toml` says, None when there is no cluster in this folder."""
     path = folder / _CLUSTER
     try:
-        content = tomllib.loads(path.read_text(encoding="utf-8"))
-    except FileNotFoundError:
-        return None
-    except (OSError, ValueError) as error:
-        raise UpError(f"{path} cannot be read ({error}); bring it back, or use --fresh to begin anew") from error
+        content = read_toml(path)
+    except FileError as error:
+        if error.is_missing:
+            return None
+        raise UpError(f"{error.what}; bring it back, or use --fresh to begin anew") from error
     types: dict[str, type] = {"id": str, "nodes": int, "served": bool}
     if set(content) != set(types) or any(type(content[name]) is not kind for name, kind in types.items()):
         raise UpError(f"{path} is not what `up` writes; bring it back, or use --fresh to begin anew")
@@ -339,7 +339,7 @@ def copy_handlers(folder: Path, options: UpOptions) -> None:
     file = options.handlers
     if file is not None and file.is_file() and not str(file).startswith(_OF_THIS_PROCESS):
         with file.open("rb") as stream:
-            content = stream.read(CONFIG_BYTES_MAX + 1)
+            content = stream.read(TOML_BYTES_MAX + 1)  # the nodes report a file that is too large
         copy = _copy_of(file, folder)
         if not copy.exists() or copy.read_bytes() != content:
             replace_file(copy, content, mode=PRIVATE)

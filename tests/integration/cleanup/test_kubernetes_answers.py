@@ -168,3 +168,25 @@ def test_a_broken_kubeconfig_is_not_quoted(tmp_path):
     handler = handler_of(tmp_path, {}, {})
     (tmp_path / "kubeconfig").write_text(f"token: {TOKEN}: [")
     assert handler.check() == [f"{tmp_path}/kubeconfig is not a complete kubeconfig; see whether kubectl can use it"]
+
+
+async def test_token_file_may_be_utf16(tmp_path):
+    (tmp_path / "token").write_text(f"{TOKEN}\r\n", encoding="utf-16")
+    async with served(tmp_path, {"tokenFile": "token"}) as handler:
+        assert await handler.observe(POD)
+
+
+@pytest.mark.parametrize(
+    ("content", "problem"), [("[" * 5_000, "32 levels"), ("[" + "{}," * 60_000, "100,000 keys")], ids=["deep", "long"]
+)
+async def test_kubeconfig_beyond_a_limit_is_refused(tmp_path, content, problem):
+    handler = handler_of(tmp_path, {}, {})
+    (tmp_path / "kubeconfig").write_text(content)
+    with pytest.raises(Exception, match=f"kubeconfig .*{problem}"):
+        await handler.start()
+
+
+async def test_endless_authority_in_a_kubeconfig_is_refused(tmp_path):
+    handler = handler_of(tmp_path, {"server": "https://127.0.0.1", "certificate-authority": "/dev/zero"}, {})
+    with pytest.raises(Exception, match="/dev/zero is larger than"):
+        await handler.start()

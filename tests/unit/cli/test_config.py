@@ -134,11 +134,11 @@ def test_a_number_that_is_too_large_is_reported_with_its_key_and_in_a_line(
 
 
 @pytest.mark.parametrize("value", ["9" * 5_000, "[" * 100_000])
-def test_a_file_that_python_cannot_read_is_not_toml(config: Path, value: str) -> None:
+def test_file_beyond_a_limit_is_refused(config: Path, value: str) -> None:
     config.write_text(f"x = {value}\n{config.read_text()}")
     result = CliRunner().invoke(app, ["config", "check", "--config", str(config)])
     assert result.exit_code == 1
-    assert "n1.toml: is not TOML: " in result.stderr
+    assert "n1.toml: has " in result.stderr
 
 
 @pytest.mark.parametrize(
@@ -247,4 +247,4 @@ def test_a_password_that_cannot_be_read_is_reported(config: Path, closed_port) -
     flags = ["--storage-kind", "postgres", "--storage-dsn", dsn, "--storage-password-file"]
     result = CliRunner().invoke(app, ["config", "check", "--config", str(config), *flags, str(config.parent / "none")])
     assert result.exit_code == 1
-    assert "storage.password_file: the password cannot be read: [Errno 2] No such file" in result.stderr
+    assert "none cannot be read: No such file or directory; check the path" in result.stderr

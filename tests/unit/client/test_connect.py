@@ -161,7 +161,7 @@ async def test_i12_calls_are_sent_although_the_token_file_is_unusable(node, cloc
     node.answer("ListMembers", refused)
     node.answer("Acquire", by_token)
     async with truck_of([node], clock, token=file) as truck:
-        with pytest.raises(Unauthenticated, match=r"is empty|cannot read"):
+        with pytest.raises(Unauthenticated, match=r"is empty|cannot be read"):
             await truck.acquire("a", ttl=30, existing=True)
         assert [each.resource for each in node.requests("Acquire")] == ["a"]
         assert "without a token" in caplog.text

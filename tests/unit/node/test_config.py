@@ -202,7 +202,7 @@ def test_a_missing_unreadable_or_broken_file_says_which_and_why(tmp_path: Path) 
     with pytest.raises(SettingsError, match=r"absent\.toml.*No such file"):
         load_settings(tmp_path / "absent.toml", {})
     assert "not TOML" in problems(tmp_path, "[node\n")[str(tmp_path / "node.toml")]
-    (tmp_path / "binary.toml").write_bytes(b"\xff\xfe")
+    (tmp_path / "binary.toml").write_bytes(b"caf\xe9")
     with pytest.raises(SettingsError, match="UTF-8"):
         load_settings(tmp_path / "binary.toml", {})
 

@@ -1,6 +1,6 @@
 """Authenticated requests to an API server. Only this file imports lightkube, and its HTTP client.
 
-lightkube reads the kubeconfig, sets up TLS and renews tokens from files. Its own `delete` takes no preconditions, so
+lightkube interprets the kubeconfig and sets up TLS. Its own `delete` takes no preconditions, so
 requests are made with the HTTP client that it configures.
 
 Invariants:
@@ -17,12 +17,13 @@ import json
 import os
 import signal
 import time
-from collections.abc import AsyncGenerator, Mapping
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Generator, Mapping
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from email.utils import parsedate_to_datetime
 from pathlib import Path
 from subprocess import DEVNULL, PIPE
+from typing import Any
 
 import httpx2
 import yaml
@@ -35,6 +36,7 @@ from typing_extensions import override
 from garbagetruck.cluster.cleanup.handlers import AttemptError
 from garbagetruck.cluster.cleanup.handlers.kubernetes.options import KubernetesOptions, is_safe_server
 from garbagetruck.cluster.cleanup.handlers.services import retry_after_s, secrets_in
+from garbagetruck.reading import PEM_BYTES_MAX, FileError, blaming, check_bounds, pem_path, read_first_line, read_text
 
 CONNECT_TIMEOUT_S = 5.0
 ANSWER_TIMEOUT_S = 20.0
@@ -79,15 +81,25 @@ class Connection:
         try:
             config = _from_kubeconfig(options) if options.kubeconfig else _from_service_account(options)
             user = config.user or User()
-            if user.token_file:
-                user.token_file = str(config.abs_file(user.token_file))
+            auth = _PlugIn(user.exec, Path(source).parent) if user.exec else user_auth(user)
+            if user.token_file and not user.exec:
+                auth = _TokenFile(config.abs_file(user.token_file))
+            with ExitStack() as pems:
+                context = verify_cluster(
+                    config.cluster,
+                    user,
+                    lambda path: pems.enter_context(pem_path(config.abs_file(path))),
+                    trust_env=False,
+                )
             self._client = httpx2.AsyncClient(
                 base_url=config.cluster.server,
-                verify=verify_cluster(config.cluster, user, config.abs_file, trust_env=False),
-                auth=_PlugIn(user.exec, Path(source).parent) if user.exec else user_auth(user),
+                verify=context,
+                auth=auth,
                 timeout=httpx2.Timeout(ANSWER_TIMEOUT_S, connect=CONNECT_TIMEOUT_S),
                 trust_env=False,
             )
+        except FileError as error:
+            raise ApiError(str(error)) from None
         except OSError as error:
             message = f"{source}, or a file that belongs to it, cannot be used: {error.strerror}; correct it"
             raise ApiError(message) from None
@@ -115,6 +127,8 @@ class Connection:
             raise ApiError("the token cannot be sent; use one line of printable characters", untouched=False) from None
         except httpx2.HTTPError as error:
             raise ApiError(f"{server} did not answer: {type(error).__name__}", untouched=False) from None
+        except FileError as error:
+            raise ApiError(f"the token's file {error}") from None
         except (ConfigError, OSError, UnicodeError):
             raise ApiError("the token's file cannot be read; put it there, readable for the node") from None
         date_s = None
@@ -136,7 +150,7 @@ def _from_service_account(options: KubernetesOptions) -> SingleConfig:
 
 def _from_kubeconfig(options: KubernetesOptions) -> SingleConfig:
     path = options.kubeconfig
-    written = yaml.safe_load(Path(path).read_bytes())
+    written = _read_yaml(path)
     whole = KubeConfig.from_dict(written, fname=path)
     if options.context not in whole.contexts:
         raise ApiError(f"{path} has no context {options.context!r}; name one of {', '.join(whole.contexts)}")
@@ -153,6 +167,32 @@ def _from_kubeconfig(options: KubernetesOptions) -> SingleConfig:
     if not is_safe_server(chosen["cluster"].get("server", "")):  # without one, lightkube would try localhost
         raise ApiError(f"the server in {path} has no TLS, or holds more than an address; write https://HOST[:PORT]")
     return config
+
+
+def _read_yaml(path: str) -> Any:
+    text, depth = read_text(path, PEM_BYTES_MAX), 0
+    with blaming(path):
+        for values, event in enumerate(yaml.parse(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader))):
+            depth += isinstance(event, yaml.CollectionStartEvent) - isinstance(event, yaml.CollectionEndEvent)
+            check_bounds(depth=depth, values=values)
+    return yaml.safe_load(text)
+
+
+class _TokenFile(httpx2.Auth):
+    """Reads a token from its file, and again after a 401, since the kubelet replaces it."""
+
+    def __init__(self, path: str | os.PathLike[str]) -> None:
+        self._path = path
+        self._token = ""
+
+    @override
+    def auth_flow(self, request: httpx2.Request) -> Generator[httpx2.Request, httpx2.Response, None]:
+        self._token = self._token or read_first_line(self._path)
+        request.headers["Authorization"] = f"Bearer {self._token}"
+        if (yield request).status_code == httpx2.codes.UNAUTHORIZED:
+            self._token = read_first_line(self._path)
+            request.headers["Authorization"] = f"Bearer {self._token}"
+            yield request
 
 
 class _PlugIn(httpx2.Auth):

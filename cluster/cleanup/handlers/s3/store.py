@@ -38,6 +38,7 @@ from garbagetruck.cluster.cleanup.handlers.http import is_put_off, send_once
 from garbagetruck.cluster.cleanup.handlers.s3.options import S3Options
 from garbagetruck.cluster.cleanup.handlers.services import retry_after_s
 from garbagetruck.durations import parse_duration_ms
+from garbagetruck.reading import pem_path
 
 CONNECTIONS_MAX = 100
 PAGE_MAX = 512
@@ -159,7 +160,7 @@ class Store:
                 "s3",
                 region_name=options.region,
                 endpoint_url=options.endpoint_url or None,
-                verify=options.tls_authority or True,
+                verify=self._kept.enter_context(pem_path(options.tls_authority)) if options.tls_authority else True,
                 config=config,
                 aws_access_key_id=credentials and credentials.access_key_id,
                 aws_secret_access_key=credentials and credentials.secret_access_key,

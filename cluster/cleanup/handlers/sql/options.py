@@ -12,7 +12,6 @@ Must not know: connections.
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from pathlib import Path
 from urllib.parse import quote
 
 import msgspec
@@ -30,6 +29,7 @@ from garbagetruck.cluster.cleanup.handlers.sql.parameters import (
     spelled,
 )
 from garbagetruck.cluster.cleanup.settings import HandlerSettingsError, read_duration_ms, read_options
+from garbagetruck.reading import FileError, read_secret
 from garbagetruck.storage.postgres.address import Address
 
 CONNECTIONS_MAX = 100
@@ -98,17 +98,13 @@ class SqlOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
 def read_password(handler: str, path: str) -> str:
     """Read a password file, without its line's end. Raises `HandlerSettingsError`."""
     try:
-        with Path(path).open("rb") as file:
-            content = file.read(PASSWORD_BYTES_MAX + 1)
-        password = content.decode().rstrip("\r\n")
-        if password and len(content) <= PASSWORD_BYTES_MAX:
-            return password
-        problem = "is empty, or too long to hold a password"
-    except OSError as error:
-        problem = f"cannot be read: {error.strerror}"
-    except UnicodeDecodeError:
-        problem = "is not UTF-8 text"
-    raise HandlerSettingsError(handler, "password_file", f"{path} {problem}", "put only the password there")
+        password = read_secret(path)
+    except FileError as error:
+        raise HandlerSettingsError(handler, "password_file", error.what, error.remedy) from error
+    if not 0 < len(password.encode()) <= PASSWORD_BYTES_MAX:
+        problem = f"{path} is empty, or too long to hold a password"
+        raise HandlerSettingsError(handler, "password_file", problem, "put only the password there")
+    return password
 
 
 def read_sql_options(handler: str, options: Mapping[str, object]) -> SqlOptions:
