@@ -2,7 +2,9 @@
 
 import asyncio
 import datetime as dt
+import os
 import random
+import re
 from collections.abc import Callable, Iterator
 from contextlib import aclosing, contextmanager
 from pathlib import Path
@@ -26,6 +28,8 @@ if TYPE_CHECKING:
 
 PROGRESS_S = 2.0
 """How often progress is printed."""
+SNAPSHOT_ID = re.compile(r"[0-9a-f]{32}")
+"""The ids that nodes give to snapshots."""
 VERIFIED_SO_FAR = "{snapshot_id}: {chunks_verified} of {chunks} chunks, {bytes_verified:,} of {size_bytes:,} bytes"
 
 app = typer.Typer(
@@ -40,8 +44,8 @@ def _from(verb: str) -> object:
         "--from",
         envvar=f"GARBAGETRUCK_SNAPSHOT_{verb}_FROM",
         metavar="DATA_DIR|FILE|DSN|DIR",
-        help="Read a storage directly (postgresql://... or a folder), a node's data folder, or a file. A password"
-        " is in storage.password_file of --config, or as libpq has it (PGPASSWORD, PGPASSFILE).",
+        help="Read a storage (postgresql://... or a folder), a node's data folder or a file, without a cluster. The"
+        " password comes from storage.password_file of --config, PGPASSWORD or PGPASSFILE.",
     )
 
 
@@ -51,16 +55,14 @@ DataDir = Annotated[
 ]
 Config = Annotated[
     Path | None,
-    typer.Option(
-        "--config", metavar="FILE", help="With --from: a node's configuration, for what is not in the address."
-    ),
+    typer.Option("--config", metavar="FILE", help="With --from: a node's configuration, for the password and schema."),
 ]
 Cluster = Annotated[
     str,
     typer.Option(
         "--cluster",
         metavar="ID",
-        help="With --from: the cluster's id. Default: that of --config, or the only one there is.",
+        help="With --from: the cluster's id. Default: that of --config, or the storage's only cluster.",
     ),
 ]
 
@@ -78,7 +80,7 @@ def create(
         int, duration("--wait-timeout", help="How long to wait at most. The snapshot continues after that.")
     ] = "10m",  # type: ignore[assignment]  # typer parses defaults, too
 ) -> None:
-    """Have a node take a snapshot now, and copy it to the storage outside the nodes; say where it is."""
+    """Take a snapshot now, and copy it to the cluster's storage."""
 
     async def work(truck: Truck) -> Snapshot:
         taking = asyncio.ensure_future(truck.snapshots.create(node, patience=wait_timeout / 1_000))
@@ -98,9 +100,14 @@ def create(
 @command(app, "save", examples=["garbagetruck snapshot save backup.snap"])
 def save(
     invocation: Invocation,
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="It is replaced only by a complete snapshot.")],
+    file: Annotated[
+        Path, typer.Argument(metavar="FILE", help="The file to write. Only a complete snapshot replaces it.")
+    ],
 ) -> None:
-    """Save the cluster's state into a file, which `snapshot restore --from FILE` reads. It needs no storage."""
+    """Save the cluster's state into a file.
+
+    It needs no storage. `snapshot verify FILE` checks the file, and `snapshot restore --from FILE` restores it.
+    """
     from garbagetruck.cluster.node.recovery.snapshots import read_header, saving
 
     async def work(truck: Truck) -> None:
@@ -132,7 +139,7 @@ def list_(
     config: Config = None,
     cluster: Cluster = "",
 ) -> None:
-    """List the snapshots in the storage, the most advanced first, or on a node's disk. Only headers are read."""
+    """List the snapshots in the storage or on a node's disk, the latest first."""
     place = _place(source, data_dir, config, cluster)
     more = ""
     if place is None:
@@ -155,16 +162,21 @@ def list_(
     app,
     "verify",
     examples=[
+        "garbagetruck snapshot verify backup.snap",
         "garbagetruck snapshot verify",
         "garbagetruck snapshot verify 5f0c1d7e9a2b4c6d8e0f1a2b3c4d5e6f",
         "garbagetruck snapshot verify --from postgresql://truck@db/trucks --config n1.toml",
-        "garbagetruck snapshot verify --data-dir 00000000000000104231.snap -o json",
+        "garbagetruck snapshot verify --data-dir /var/lib/garbagetruck -o json",
     ],
 )
 def verify(
     invocation: Invocation,
     snapshot_ids: Annotated[
-        list[str] | None, typer.Argument(metavar="[ID]...", help="Snapshots in the storage. Default: all.")
+        list[str] | None,
+        typer.Argument(
+            metavar="[FILE|ID]...",
+            help="Files of `snapshot save`, or ids of snapshots in the storage. Default: all in the storage.",
+        ),
     ] = None,
     source: Annotated[str, _from("VERIFY")] = "",
     data_dir: Annotated[
@@ -176,21 +188,22 @@ def verify(
 ) -> None:
     """Read snapshots completely, and report damage. The exit code is 1 if there is any.
 
-    A node compares every chunk, and all of them together. With --from or --data-dir, this command also rebuilds the
-    state and compares its digest.
+    For a file, --from or --data-dir, this command checks the checksums and the digest of the state, and needs no
+    cluster. Otherwise a node reads the storage, and checks only the checksums.
     """
     place = _place(source, data_dir, config, cluster)
-    ids = list(snapshot_ids or [])
-    if isinstance(place, Path):
-        if ids:
-            raise typer.BadParameter("ID names a snapshot in the storage; on a node's disk, name the file")
+    names = list(snapshot_ids or [])
+    if paths := _paths(names, place):
         from garbagetruck.cluster.node.recovery.snapshots import verify as read_all
 
-        found = [_disk_row(each) for each in _on_disk(place, read_all)]
+        found = [_disk_row(each) for path in paths for each in _on_disk(path, read_all)]
         print_list(invocation.output, "snapshots", found, DISK_VERIFIED_COLUMNS, "file")
     else:
-        found = _verified_by_a_node(invocation, ids) if place is None else _verified_here(place, ids)
+        assert not isinstance(place, Path)
+        found = _verified_by_a_node(invocation, names) if place is None else _verified_here(place, names)
         print_list(invocation.output, "snapshots", found, STORAGE_VERIFIED_COLUMNS, "snapshot_id")
+    if not found:
+        note("There is no snapshot yet, so nothing was verified.")
     if any(each["damage"] for each in found):
         raise typer.Exit(Exit.REFUSED)
 
@@ -209,8 +222,8 @@ def migrate(
             "--from",
             envvar="GARBAGETRUCK_SNAPSHOT_MIGRATE_FROM",
             metavar="DSN",
-            help="The database, as the role that owns the schema. Its password is in the address, or as libpq has it (PGPASSWORD,"
-            " PGPASSFILE).",
+            help="The database, as the role that owns the schema. The password comes from the address,"
+            " PGPASSWORD or PGPASSFILE.",
         ),
     ],
     config: Annotated[
@@ -218,7 +231,10 @@ def migrate(
         typer.Option("--config", metavar="FILE", help="A node's configuration, for storage.schema and timeouts."),
     ] = None,
 ) -> None:
-    """Create or upgrade the storage's tables in PostgreSQL, if the nodes' own role may not (storage.migrate)."""
+    """Create or upgrade the storage's tables in PostgreSQL.
+
+    You need this only if storage.migrate is off, because the nodes' role may not change tables.
+    """
     from garbagetruck.cluster.node.recovery.snapshots import migrate as bring_up_to_date
 
     section = None if config is None else load(config, []).settings.storage
@@ -226,6 +242,33 @@ def migrate(
         location, schema = bring_up_to_date(source, section)
     fields = {"location": location, "schema": schema}
     print_done(invocation.output, fields, "schema", f"schema {schema} in {location} is up to date")
+
+
+def _paths(names: list[str], place: "StorageLocation | Path | None") -> list[Path]:
+    """The files and data folders to verify. None are meant if `names` are ids of snapshots in a storage."""
+    if isinstance(place, Path):
+        if names:
+            raise typer.BadParameter("ID names a snapshot in the storage; on a node's disk, name the file alone")
+        return [place]
+    if place is not None:
+        if any("/" in each for each in names):
+            raise typer.BadParameter("--from names a storage, whose snapshots have ids; verify a file without --from")
+        return []
+    paths = [each for each in names if _is_path(each)]
+    if not paths:
+        return []
+    from garbagetruck.cluster.node.recovery.restore import is_storage
+
+    if any(map(is_storage, paths)):
+        raise typer.BadParameter("name a storage with --from")
+    if paths != names:
+        raise typer.BadParameter("name either files or ids, not both")
+    return list(map(Path, paths))
+
+
+def _is_path(name: str) -> bool:
+    """A name with a dot or a slash is a path even if it is missing. A file that is named like an id needs `./`."""
+    return not SNAPSHOT_ID.fullmatch(name) and ("." in name or "/" in name or os.path.lexists(name))
 
 
 def _verified_by_a_node(invocation: Invocation, ids: list[str]) -> list[Fields]:
@@ -425,9 +468,8 @@ From = Annotated[
         "--from",
         envvar="GARBAGETRUCK_SNAPSHOT_RESTORE_FROM",
         metavar="DATA_DIR|FILE|DSN|DIR",
-        help="Data folder of a node whose cluster has lost its majority for good, which is only read; a file of"
-        " `snapshot save`; or the storage of the cluster, postgresql://... or a folder."
-        " The password is in storage.password_file of --config.",
+        help="A stopped node's data folder, a file of `snapshot save`, or the storage (postgresql://... or a folder)."
+        " The password comes from storage.password_file of --config.",
     ),
 ]
 NewConfig = Annotated[
@@ -480,9 +522,10 @@ def restore(  # noqa: PLR0917  # typer reads flags from parameters
     at: At = None,
     old_cluster_is_dead: OldClusterIsDead = False,
 ) -> None:
-    """Restore a cluster that has lost a majority of its disks, from one node's disk, a file or its storage.
+    """Restore a cluster that has lost a majority of its disks for good.
 
-    Nothing is deleted by it: cleanups are paused until you resume them, and every lease has its full TTL again.
+    The source is one node's disk, a file or the storage. A restore deletes nothing: cleanups are paused until you
+    resume them, and every lease has its full TTL again.
     """
     settings = load(config, []).settings
     from garbagetruck.cluster.node.recovery.restore import (
@@ -500,8 +543,8 @@ def restore(  # noqa: PLR0917  # typer reads flags from parameters
         )
     wanted = RestoreRequest(source, _point(at), old_cluster_is_dead, incarnation)
     invocation.confirm(
-        f"Cluster {settings.cluster.id} is restored from what {without_password(source)} holds: what is only"
-        " elsewhere is given up, and nodes of its earlier incarnations are shut out for ever."
+        f"Cluster {settings.cluster.id} will be restored from {without_password(source)}. Writes that this source"
+        " lacks are lost, and the old nodes are shut out for ever."
     )
     secure = random.SystemRandom()
     restored: Restored[Any]
@@ -526,14 +569,14 @@ def _point(at: str | None) -> "Point":
     try:
         return Point(wall_ms=int(dt.datetime.fromisoformat(at).astimezone().timestamp() * 1_000))
     except (ValueError, OverflowError) as error:
-        raise typer.BadParameter(f"--at {at}: neither an index nor a time, as in 2026-03-01T12:30:00+00:00") from error
+        raise typer.BadParameter(f"--at {at} is neither an index nor a time like 2026-03-01T12:30:00+00:00") from error
 
 
 # -- The restore's report ----------------------------------------------------------------------------------------------
 
 PROTECTION_MISSING = (
-    " If a missing entry held, kept or forgot a resource, that resource is cleaned when its leases end: hold or"
-    " forget such resources again before cleanups are resumed."
+    " Holds, keeps and forgets may be missing, too, and their resources would be cleaned. Repeat them before you"
+    " resume cleanups."
 )
 """The quarantine does not protect these resources, because no holder renews them."""
 REPORT = (Column("RESTORED", "what"), Column("", "value"))
@@ -589,11 +632,7 @@ def _next(restored: "Restored[Any]", config: Path, api: str, later: int) -> list
     """The steps that follow, as lines for a shell. `api`: the address of the restored node."""
     data_dir, wait_ms, there = quoted(str(restored.data_dir)), restored.wait_ms, Invocation(endpoints=api)
     serve = f"garbagetruck serve --config {quoted(str(config))} --node-data-dir {data_dir}  # it serves alone"
-    wait = (
-        "as long after that as status tells"
-        if wait_ms is None
-        else f"{format_remaining(wait_ms)} of cluster time after that"
-    )
+    wait = "after the wait that status shows" if wait_ms is None else f"{format_remaining(wait_ms)} later"
     join = f"serve --join with an empty folder and cluster.incarnation = {restored.incarnation}"
     if later:
         serve += (
@@ -606,7 +645,7 @@ def _next(restored: "Restored[Any]", config: Path, api: str, later: int) -> list
         serve,
         f"{looks}  # check that it is what you expect",
         f"{resume}  # when holders and handlers are back; cleanups begin {wait}",
-        f"garbagetruck member add --help  # for each other node: add it, then {join}",
+        f"garbagetruck member add --help  # for each other node: {join}, then add it",
     ]
 
 
@@ -652,25 +691,25 @@ def _missing(restored: "Restored[Any]") -> str:
         )
     beyond = source.entries_beyond_commit
     taken = (
-        f" Its log after entry {source.commit_index} was not known there to be committed. It was restored, too, because"
-        " it may have been acknowledged."
+        f" It did not know whether the entries after {source.commit_index} were committed. They were restored, too,"
+        " because they may have been acknowledged."
         if beyond
         else ""
     )
     journal = (
-        " Its journal is gone: so is whatever came behind its snapshot. Is there another folder, or a copy?"
+        " Its journal is gone, so all writes after its snapshot are missing. Use another folder if you have one."
         if source.has_lost_journal
         else ""
     )
     return (
-        f"What the other nodes acknowledged after entry {source.last_index}, and {source.identity.node_id} never got, is"
-        f" missing; it last wrote at {time_of(source.written_s)}.{taken}{journal}"
+        f"Writes after entry {source.last_index} are missing, because {source.identity.node_id} never got them."
+        f" It last wrote at {time_of(source.written_s)}.{taken}{journal}"
     )
 
 
 def _missing_in_storage(source: "StoredSource") -> str:
-    when = "" if source.written_ms is None else f", which was written at {time_of(source.written_ms / 1_000)}"
-    missing = f"What was acknowledged after entry {source.last_index}{when}, is missing"
+    when = "" if source.written_ms is None else f" (written at {time_of(source.written_ms / 1_000)})"
+    missing = f"Writes after entry {source.last_index}{when} are missing."
     if source.last_index < source.archive_last_index:
-        missing += f", as far as the archive has more: it goes on to entry {source.archive_last_index}"
-    return f"{missing}; and whatever was acknowledged and not archived yet: about a second of it, or as much as the lag was."
+        return f"{missing} The archive goes on to entry {source.archive_last_index}."
+    return f"{missing} They were not archived yet: usually less than a second's worth, or as much as the archive's lag."

@@ -95,8 +95,8 @@ def refuse_taken(path: Path, *, source: Path | None) -> None:
         raise RestoreRefused(f"{path} lies within {source}, which is only read; name a folder elsewhere")
     if path.exists() and (not path.is_dir() or any(each.name != LOST_AND_FOUND for each in path.iterdir())):
         raise RestoreRefused(
-            f"{path} is not empty, and nothing is ever written over; name another folder with --data-dir. What a"
-            " restore that was interrupted left behind has no node.json, and can be deleted"
+            f"{path} is not empty, and nothing is ever written over; name another folder with --data-dir. The"
+            " remains of an interrupted restore have no node.json, and can be deleted"
         )
 
 

@@ -185,7 +185,7 @@ def verify_stored(
         found = {each.stored.header.snapshot_id: each for each in await _look(storage, place)}
         unknown = [each for each in snapshot_ids if each not in found]
         if unknown:
-            raise NothingToRestore(f"the storage has no snapshot {', '.join(unknown)}; list those that there are")
+            raise NothingToRestore(f"the storage has no snapshot {', '.join(unknown)}; `snapshot list` shows the ids")
         return [await _verified(storage, found[each], on_step) for each in snapshot_ids or found]
 
     return asyncio.run(_run(place, work))
@@ -198,7 +198,7 @@ def migrate(source: str, section: StorageSection | None) -> tuple[str, str]:
     """
     place = locate(source, replace(section or StorageSection(), password_file=None), "")
     if place.section.kind != "postgres":
-        raise NothingToRestore(f"{source} is no database, and only those have tables: name one, as postgresql://...")
+        raise NothingToRestore(f"{source} is not a database; give an address like postgresql://...")
 
     asyncio.run(_cluster_ids(replace(place.section, migrate=True)))  # the first query migrates the schema
     return described(place.section), place.section.schema

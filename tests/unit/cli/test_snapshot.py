@@ -85,6 +85,38 @@ def test_a_damaged_snapshot_is_shown_with_its_place_and_ends_with_1(folder: Path
     assert (listed["index"], listed["damage"]) == (None, "it ends after 7 bytes")
 
 
+@pytest.mark.parametrize("name", ["production.snapshot", "backup", "./" + "5f" * 16])
+def test_verify_reads_the_file_that_it_is_given(folder: Path, name: str, monkeypatch, closed_port) -> None:
+    monkeypatch.setenv("GARBAGETRUCK_ENDPOINTS", f"127.0.0.1:{closed_port}")
+    monkeypatch.chdir(folder.parent)
+    (original,) = folder.glob("raft/snapshots/*.snap")
+    shutil.copy(original, name)
+    file, disk = json.loads(run("verify", name, folder, "-o", "json").stdout)["snapshots"]
+    assert (file["file"], file["leases"], disk["file"]) == (str(Path(name)), 2, str(original))
+    Path(name).write_bytes(original.read_bytes()[:4_200])
+    run("verify", folder, name, exits=1)
+
+
+def test_verify_tells_files_from_ids(folder: Path, storage: Path, monkeypatch, closed_port) -> None:
+    monkeypatch.setenv("GARBAGETRUCK_ENDPOINTS", f"127.0.0.1:{closed_port}")
+    monkeypatch.chdir(folder.parent)
+    snapshot_id = "5f" * 16
+    Path(snapshot_id).touch()
+    run("verify", snapshot_id, "--timeout", "50ms", exits=3)  # the cluster is asked
+    assert "absent.snap does not exist" in run("verify", "absent.snap", exits=4).stderr
+    assert "name either files or ids" in run("verify", folder, snapshot_id, exits=2).stderr
+    assert "without --from" in run("verify", folder, "--from", storage, exits=2).stderr
+    for address in (storage, f"postgresql://truck:opensesame@127.0.0.1:{closed_port}/trucks"):
+        reported = run("verify", address, exits=2).stderr
+        assert "name a storage with --from" in reported
+        assert "opensesame" not in reported
+
+
+def test_verify_says_when_it_found_no_snapshot(folder: Path) -> None:
+    next(folder.glob("raft/snapshots/*.snap")).unlink()
+    assert "nothing was verified" in run("verify", folder).stderr
+
+
 def test_what_is_no_data_folder_ends_with_4(tmp_path: Path) -> None:
     for verb in ("list", "verify"):
         reported = run(verb, "--data-dir", tmp_path, exits=4).stderr
@@ -226,7 +258,7 @@ def test_a_restore_reports_what_it_did_and_what_comes_next(folder: Path, config:
         7,
     )
     assert (reported["leases"], reported["resources"], reported["due"], reported["wait_ms"]) == (2, 3, 1, 60_000)
-    assert "after entry 41, and n3 never got, is missing" in reported["may_be_missing"]
+    assert "Writes after entry 41 are missing, because n3 never got them" in reported["may_be_missing"]
     assert [step.split()[1] for step in reported["next"]] == ["serve", "status", "cleanup", "member"]
     serve, _, resume, _ = (shlex.split(step, comments=True) for step in reported["next"])
     assert serve[2:] == ["--config", str(config), "--node-data-dir", reported["data_dir"]]
@@ -240,12 +272,12 @@ def test_i2_a_restore_reports_that_only_the_snapshot_was_left(folder: Path, conf
     with DataFolder(folder) as opened:
         opened.note_journal(opened.look())  # as its node did when it began one
     reported = json.loads(run("restore", "--from", folder, *ALONE, config, "--data-dir", folder.parent / "b").stdout)
-    assert "Its journal is gone: so is whatever came behind its snapshot" in reported["may_be_missing"]
+    assert "Its journal is gone, so all writes after its snapshot are missing" in reported["may_be_missing"]
 
 
 def test_i9_a_restore_reports_that_holds_and_what_became_permanent_may_be_missing(folder: Path, config: Path) -> None:
     reported = run("restore", "--from", folder, "--config", config, "--yes").stderr
-    assert "hold or forget such resources again before cleanups are resumed" in reported
+    assert "Holds, keeps and forgets may be missing" in reported
 
 
 def test_a_person_gets_a_table_and_sentences(folder: Path, config: Path, tmp_path: Path) -> None:
