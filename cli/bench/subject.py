@@ -71,6 +71,8 @@ GARBAGETRUCK = (
     ),
 )
 """The command itself, whatever PATH says; it stops when this process is gone, even by `kill -9`."""
+FILES_ONLY = "[handlers.file]\ndirectories = false\n"
+"""The default of a node, which `up` changes."""
 GRANT = '[bench]\nrole = "admin"\nnamespaces = ["bench"]\ncleanups = ["file:/"]\n'
 NODES = 3
 STOP_TIMEOUT_S = 60.0
@@ -120,9 +122,8 @@ class Throwaway:
         if self.token:
             (self._folder / "grants.toml").write_text(GRANT + proof_line(self.token), encoding="ascii")
             flags += ["--tls", "--grants", self._folder / "grants.toml"]
-        if self._handlers:
-            (self._folder / "handlers.toml").write_text(self._handlers, encoding="ascii")
-            flags += ["--handlers", self._folder / "handlers.toml"]
+        (self._folder / "handlers.toml").write_text(FILES_ONLY + self._handlers, encoding="ascii")
+        flags += ["--handlers", self._folder / "handlers.toml"]
         self._up = _spawn(["up", *flags], log, piped=True)
         assert self._up.stdout is not None
         if not self._up.stdout.readline().startswith(b"ready"):

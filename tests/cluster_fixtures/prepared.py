@@ -4,6 +4,7 @@ Duty: dead letters and sessions to find. It must not know: who looks at them, an
 """
 
 import asyncio
+import os
 
 import garbagetruck
 from garbagetruck.client import CleanupSettings, ResourceState, Truck
@@ -14,10 +15,11 @@ GRACE_MS_MIN_DEFAULT = 2_000
 
 
 async def leave_dead_letters(cluster: LocalCluster, truck: Truck, *names: str) -> None:
-    """Resources whose cleanup has failed for good: they name folders, which the `file` handler leaves alone."""
+    """Resources whose cleanup has failed for good: they name pipes, which the `file` handler leaves alone."""
     await truck.namespaces.set(cleanup=CleanupSettings(attempts_max=1, grace_ms_min=0))
     for name in names:
-        (cluster.files / name).mkdir(parents=True)
+        (cluster.files / name).parent.mkdir(parents=True, exist_ok=True)
+        os.mkfifo(cluster.files / name)
         cleanup = garbagetruck.Cleanup("file", path=name)
         lease = await truck.acquire(name, holder="gone", ttl=30.0, cleanup=cleanup)
         await truck.release(lease)

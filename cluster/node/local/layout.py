@@ -316,6 +316,8 @@ def _handlers_of(folder: Path, options: UpOptions) -> tuple[dict[str, Any], str]
     Nodes follow a copy of the user's file, unless that can be read only once.
     """
     own: dict[str, Any] = {_FILE_HANDLER: {"roots": _roots(folder, options.file_roots)}}
+    if _removes_directories(folder, options):
+        own[_FILE_HANDLER]["directories"] = True
     if not is_installed("worker"):  # a plug-in of that name would get these tables
         own |= _WORKER_HANDLERS
     file = options.handlers
@@ -329,6 +331,17 @@ def _handlers_of(folder: Path, options: UpOptions) -> tuple[dict[str, Any], str]
     if file is None or not file.is_file() or str(file).startswith(_OF_THIS_PROCESS):
         return {"handlers": with_further_handlers(own, further)}, greeting
     return {"handlers": own, "cleanup": {"handlers_file": str(_copy_of(file, folder))}}, greeting
+
+
+def _removes_directories(folder: Path, options: UpOptions) -> bool:
+    """Only in the folder that `up` made, and only if this cluster always did: an old dead letter may name a tree."""
+    if options.file_roots:
+        return False
+    try:
+        earlier = read_toml(folder / "n1.toml")
+        return options.fresh or earlier["handlers"][_FILE_HANDLER]["directories"] is True
+    except (FileError, KeyError, TypeError):
+        return options.fresh or not (folder / "n1").exists()
 
 
 def copy_handlers(folder: Path, options: UpOptions) -> None:

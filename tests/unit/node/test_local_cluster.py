@@ -241,7 +241,20 @@ def test_the_file_handlers_bounds_can_be_set_and_its_roots_stay(tmp_path: Path) 
     cluster = prepared(UpOptions(data_dir=tmp_path / "data", nodes=1, handlers=more))
     handler = load_settings(cluster.nodes[0].config, {}).settings.handlers["file"]
     assert (handler.attempt_timeout_ms, handler.slots_max) == (90_000, 3)
-    assert handler.revealed() == {"roots": {"files": str(tmp_path / "data" / "files")}}
+    assert handler.revealed() == {"roots": {"files": str(tmp_path / "data" / "files")}, "directories": True}
+
+
+def test_only_a_cluster_that_began_so_removes_folders(tmp_path: Path) -> None:
+    def removes(**options):
+        cluster = prepared(UpOptions(data_dir=tmp_path / "data", nodes=1, **options))
+        cluster.nodes[0].data_dir.mkdir(exist_ok=True)
+        return load_settings(cluster.nodes[0].config, {}).settings.handlers["file"].options.get("directories", False)
+
+    (tmp_path / "off.toml").write_text("[handlers.file]\ndirectories = false\n")
+    assert [removes(), removes(), removes(handlers=tmp_path / "off.toml")] == [True, True, False]
+    assert not removes(file_roots=(tmp_path,))
+    assert not removes()  # as in a folder of version 0.2
+    assert removes(fresh=True)
 
 
 @pytest.mark.parametrize(

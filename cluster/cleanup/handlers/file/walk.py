@@ -301,7 +301,8 @@ def check_removable(status: os.stat_result, name: bytes, device: int, *, directo
         raise ForbiddenError(mount_refusal(name))
     if stat.S_ISDIR(status.st_mode):
         if not directories:
-            message = f"{_shown(name)} is a directory, and this handler removes files only (option `directories`)"
+            remedy = "to remove directories with all that is in them, set its option `directories` to true, and retry"
+            message = f"{_shown(name)} is a directory, and this handler removes files only; {remedy}"
             raise ForbiddenError(message)
     elif not stat.S_ISREG(status.st_mode):
         raise ForbiddenError(f"{_shown(name)} is a {type_of(status)}; only files and directories are removed")
