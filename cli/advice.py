@@ -11,8 +11,16 @@ from collections.abc import Iterator
 
 from garbagetruck.cli.flags import CREDENTIALS, ENV_PREFIX, Invocation, can_ask
 
-TO_ERASE = "To erase what was kept, acquire it with its --cleanup and --unkeep, and release that lease."
-ASKING = ("resource unhold", "session close", "cleanup resume", "cleanup retry", "cleanup close-breaker")
+TO_ERASE = "`garbagetruck docs retention` shows how to erase what was kept."
+"""For a message about many resources."""
+ERASING = "To erase what was kept, run `lease acquire --unkeep`."
+"""For a message about one resource, which `completed` fills in."""
+UNKNOWN_CLEANUP = "HANDLER:KEY=VALUE"
+"""The cluster remembers a keep, but not the cleanup of what was kept."""
+ASKING = (
+    *("resource forget", "resource unhold", "session close"),
+    *("cleanup resume", "cleanup retry", "cleanup close-breaker"),
+)
 """The advised commands that may ask first."""
 NAMESPACED = ("lease", "session", "resource", "cleanup", "watch")
 NAMED_IN_TEXT = re.compile(
@@ -20,7 +28,9 @@ NAMED_IN_TEXT = re.compile(
     r"((?:\w+ list|status|access who|cleanup (?:preview|resume|retry --retarget)|namespace limits|snapshot save)"
     r"[\w ./=:-]*)`"
 )
-"""A command in one of the cluster's messages. Those that need a resource are only mentioned there."""
+"""A command in one of the cluster's messages."""
+NEEDS_RESOURCE = re.compile(r"`(lease acquire --unkeep|resource forget|cleanup retry)`")
+"""These can be completed only in a message about one resource."""
 
 
 def command_text(invocation: Invocation, words: str, *arguments: str) -> str:
@@ -37,7 +47,19 @@ def advised(invocation: Invocation, words: str, *arguments: str) -> str:
 
 def completed(invocation: Invocation, text: str) -> str:
     """Complete the commands in a text of the cluster, which does not know how its reader reaches it."""
-    return NAMED_IN_TEXT.sub(lambda found: advised(invocation, found[1]), text)
+    text = NAMED_IN_TEXT.sub(lambda found: advised(invocation, found[1]), text)
+    return NEEDS_RESOURCE.sub(lambda found: _for_resource(invocation, found[1]), text) if invocation.resource else text
+
+
+def _for_resource(invocation: Invocation, words: str) -> str:
+    if words == "resource forget":
+        words += " --reason 'given up'"
+    elif words == "lease acquire --unkeep":
+        words += " --ttl 1s" + "".join(f" --cleanup {quoted(each)}" for each in invocation.cleanups)
+        if not invocation.cleanups:
+            with_blank = advised(invocation, f"{words} --cleanup {UNKNOWN_CLEANUP}", invocation.resource)
+            return f"{with_blank} (fill in the cleanup that it had)"
+    return advised(invocation, words, invocation.resource)
 
 
 def quoted(word: str) -> str:

@@ -23,7 +23,21 @@ from garbagetruck.cli.advice import advised, completed, quoted
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.flags import DEFAULT_ENDPOINTS, TOKEN_VARIABLE, Invocation
 from garbagetruck.cli.render import Column, Fields, ListPrinter, fail, note
-from garbagetruck.client import Cleanup, Listing, Page, Tls, Truck, World, connect, errors, leases, real_world
+from garbagetruck.client import (
+    Cleanup,
+    Listing,
+    Page,
+    PendingCleanup,
+    Resource,
+    Tls,
+    Truck,
+    World,
+    connect,
+    errors,
+    leases,
+    real_world,
+)
+from garbagetruck.client.cleanup_text import cleanup_of_text, text_of_cleanup
 from garbagetruck.client.credentials import Credentials
 from garbagetruck.client.endpoints import addresses_of
 from garbagetruck.durations import format_duration, format_remaining, reword_duration
@@ -342,8 +356,6 @@ def with_commands(message: str, error: errors.GarbageTruckError, invocation: Inv
             return re.sub(r"`namespace (set|limits)`", lambda _: raising, message)
     elif "`namespace set`" in message:
         return message.replace("`namespace set`", advised(invocation, "namespace set", namespace))
-    elif "`cleanup retry`" in message and invocation.resource:
-        return message.replace("`cleanup retry`", advised(invocation, "cleanup retry", invocation.resource))
     return completed(invocation, message)
 
 
@@ -428,7 +440,7 @@ STRICT_JSON = json.JSONDecoder(object_pairs_hook=_unique)
 
 
 def read_cleanups(given: object) -> list[Cleanup]:
-    """Read `HANDLER:key=value`, JSON, what `resource get -o json` prints as `cleanup` or `steps`, or a list of such."""
+    """Read the text form, JSON, what `resource get -o json` prints as `cleanup` or `steps`, or a list of such."""
     match given:
         case str() if given.lstrip().startswith(("{", "[")):
             try:
@@ -452,23 +464,43 @@ def read_cleanups(given: object) -> list[Cleanup]:
 
 
 def _cleanup_from_text(text: str) -> Cleanup:
-    """The text carries one parameter, whose value runs to the end."""
-    handler, colon, parameter = text.partition(":")
-    key, equals, value = parameter.partition("=")
-    if not (handler and colon and key and equals):
+    cleanup = cleanup_of_text(text)
+    if cleanup is None or not cleanup.parameters:
         raise typer.BadParameter(
-            f"--cleanup {text!r}: write HANDLER:key=value, as in file:path=uploads/42, or JSON, as in '{CLEANUP_JSON}'"
+            f"--cleanup {text!r}: write HANDLER:key=value, as in file:path=uploads/42; further parameters go before "
+            f"the colon, each once, as in s3,bucket=media:key=uploads/42; or write JSON, as in '{CLEANUP_JSON}'"
         )
-    if (another := _ANOTHER_PARAMETER.search(value)) is not None:
-        two, one = (
-            quoted(json.dumps({"handler": handler, **parameters}, ensure_ascii=False))
-            for parameters in ({key: value[: another.start()], another[1]: value[another.end() :]}, {key: value})
-        )
+    *others, (key, value) = cleanup.parameters.items()
+    parts = _ANOTHER_PARAMETER.split(value)
+    if parts[1:]:
+        meant = dict([*others, (key, parts[0]), *zip(parts[1::2], parts[2::2], strict=True)])
         raise typer.BadParameter(
-            f"--cleanup {text!r}: {another[1]}= would be a part of {key}; write JSON for more than one: {two}; "
-            f"or, if {key} is meant to be all of that: {one}"
+            f"--cleanup {text!r}: {parts[1]}= would be a part of {key}; for more than one parameter write "
+            f"{quoted(cleanup_argument(Cleanup(cleanup.handler, **meant)))}; "
+            f"or, if {key} is meant to be all of that: {quoted(cleanup_argument(cleanup))}"
         )
-    return Cleanup(handler, **{key: value})
+    return cleanup
+
+
+def cleanup_argument(cleanup: Cleanup) -> str:
+    """The value of --cleanup that `read_cleanups` reads as this cleanup."""
+    text = text_of_cleanup(cleanup)
+    if cleanup.parameters and text and not _ANOTHER_PARAMETER.search(text.partition(":")[2]):
+        return text
+    is_flat = "handler" not in cleanup.parameters
+    parameters = dict(cleanup.parameters) if is_flat else {"parameters": dict(cleanup.parameters)}
+    return json.dumps({"handler": cleanup.handler, **parameters}, ensure_ascii=False)
+
+
+def about(invocation: Invocation, resource: str, cleanups: Iterable[Cleanup]) -> Invocation:
+    """Make the advised commands name this resource and its cleanups."""
+    return dataclasses.replace(invocation, resource=resource, cleanups=tuple(map(cleanup_argument, cleanups)))
+
+
+def cleanups_in(record: Resource | PendingCleanup | None) -> list[Cleanup]:
+    if record is None or record.cleanup is None:
+        return []
+    return [each.cleanup for each in record.steps] or [record.cleanup]
 
 
 def _cleanup_from_json(handler: object, parameters: dict[Any, Any]) -> Cleanup:

@@ -2,16 +2,28 @@
 
 import datetime as dt
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from typing import Annotated, Any
 
 import typer
 
 from garbagetruck.cli import shapes
-from garbagetruck.cli.advice import TO_ERASE, advised, completed, quoted
-from garbagetruck.cli.calling import PAGE_ITEMS_MAX, across_namespaces, call, fetch, print_listing, with_namespace
+from garbagetruck.cli.advice import ERASING, TO_ERASE, advised, completed, quoted
+from garbagetruck.cli.calling import (
+    PAGE_ITEMS_MAX,
+    about,
+    across_namespaces,
+    call,
+    cleanups_in,
+    fetch,
+    print_listing,
+    read_cleanups,
+    with_namespace,
+)
+from garbagetruck.cli.events import time_or_cluster_time
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.flags import (
     CONFIRMATION,
@@ -30,7 +42,6 @@ from garbagetruck.cli.render import (
     Fields,
     Progress,
     fail,
-    local_time,
     note,
     print_done,
     print_list,
@@ -84,6 +95,7 @@ OUTCOMES = [each.value for each in CleanupOutcome if each not in {CleanupOutcome
 HANDLER = Column("HANDLER", lambda row: shapes.of_each_step(row, "handler") or row["handler"])
 TARGET = Column("TARGET", lambda row: shapes.of_each_step(row, "target") or row["target"], wide=True)
 OUTCOME = Column("OUTCOME", lambda row: row["outcome_detail"] or row["last_error"])
+BECAUSE = Column("BECAUSE", lambda row: None if row["blocked_by"] == row["outcome"] else row["blocked_because"])
 COLUMNS = (
     Column("RESOURCE"),
     Column("STATE"),
@@ -91,7 +103,7 @@ COLUMNS = (
     Column("ATTEMPTS"),
     Column("BLOCKED BY"),
     OUTCOME,
-    Column("DUE AT", lambda row: local_time(row["due_at"]) or row["due_ms"], wide=True),
+    Column("DUE AT", lambda row: time_or_cluster_time(row["due_at"], row["due_ms"]), wide=True),
     TARGET,
     Column("EXECUTOR", lambda row: row["claim"] and row["claim"]["executor"], wide=True),
 )
@@ -101,20 +113,19 @@ PREVIEW_COLUMNS = (
     HANDLER,
     Column("IN", lambda row: None if row["state"] == "dead_letter" else format_remaining(row["due_in_ms"])),
     Column("HELD BACK BY", "blocked_by"),
-    Column("BECAUSE", lambda row: None if row["blocked_by"] == row["outcome"] else row["blocked_because"]),
+    BECAUSE,
     Column("OUTCOME", lambda row: row["outcome"] if row["state"] == "dead_letter" else row["outcome_detail"]),
     TARGET,
 )
 RECORD_COLUMNS = (
     Column("RESOURCE"),
-    Column("AT", lambda row: local_time(row["cleaned_at"])),
+    Column("AT", lambda row: time_or_cluster_time(row["cleaned_at"], row["cleaned_ms"])),
     Column("OUTCOME"),
     Column("HANDLER"),
     Column("TOKEN", "fencing_token"),
     Column("LAST HOLDER"),
     Column("TARGET"),
     Column("ATTEMPTS", wide=True),
-    Column("CLUSTER TIME", "cleaned_ms", wide=True),
 )
 Name = Annotated[str, typer.Argument(metavar="RESOURCE", help="Name of the resource: cleanups have none of their own.")]
 Reason = Annotated[str, typer.Option(help="The reason, which is recorded.")]
@@ -175,13 +186,16 @@ def list_(
         print_listing(invocation, "cleanups", listing, shapes.cleanup, _columns(invocation), "resource")
 
 
-def _columns(invocation: Invocation) -> list[Column]:
-    """A handler's error may advise a command, which is meant for the row's namespace."""
+def _columns(invocation: Invocation, columns: Sequence[Column] = COLUMNS) -> list[Column]:
+    """An error or an obstacle may advise a command, which is meant for the row's resource."""
 
-    def outcome(row: Fields) -> str:
-        return completed(replace(invocation, namespace=row["namespace"]), str(OUTCOME.value(row) or ""))
+    def advising(column: Column, row: Fields) -> str:
+        if "`" not in (text := str(column.value(row) or "")):
+            return text
+        cleanups = read_cleanups(row.get("steps") or {key: row[key] for key in ("handler", "parameters")})
+        return completed(about(replace(invocation, namespace=row["namespace"]), row["resource"], cleanups), text)
 
-    return [each._replace(source=outcome) if each is OUTCOME else each for each in COLUMNS]
+    return [each._replace(source=partial(advising, each)) if each in (OUTCOME, BECAUSE) else each for each in columns]
 
 
 def _states(texts: list[str], *, of_record: bool) -> list[ResourceState]:
@@ -206,7 +220,7 @@ def _print_record(invocation: Invocation, listing: Callable[[Truck, int], Listin
     )
     if invocation.output.is_structured:
         return
-    since = local_time(reach["record_since_at"]) or f"cluster time {reach['record_since_ms']}"
+    since = time_or_cluster_time(reach["record_since_at"], reach["record_since_ms"])
     extent = f"reaches back to {since}" if reach["record_since_ms"] else "is empty"
     note(f"The record {extent}. Earlier deletions, if there were any, are in the nodes' logs.")
     if not invocation.all_namespaces:
@@ -237,7 +251,7 @@ def preview(
     )
     rows, more = fetch(invocation, listing, shapes.cleanup)
     rows.sort(key=lambda each: each["due_ms"] or 0)
-    columns = with_namespace(PREVIEW_COLUMNS) if invocation.all_namespaces else PREVIEW_COLUMNS
+    columns = _columns(invocation, with_namespace(PREVIEW_COLUMNS) if invocation.all_namespaces else PREVIEW_COLUMNS)
     print_list(invocation.output, "cleanups", rows, columns, "resource", more)
     held = Counter(each["blocked_by"] for each in rows if each["blocked_by"])
     causes = ", ".join(f"{count} by {why}" for why, count in sorted(held.items()))
@@ -456,7 +470,8 @@ def now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", actor: 
         note(f"Kept things are not among these, and stay. {TO_ERASE}")
         _settle(invocation, Verdict.NOW, reason, who)
         return
-    seen = call(invocation, lambda truck: _read_to_erase(truck, resource))
+    seen = call(invocation, lambda truck: _read_to_erase(truck, invocation))
+    advising = about(invocation, resource, cleanups_in(seen))
     targets = ", ".join(each.target for each in seen.steps) or seen.target or resource
     invocation.confirm(printable(f"{targets} will be {EFFECTS[Verdict.NOW]}."))
 
@@ -465,27 +480,31 @@ def now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", actor: 
         with suppress(GarbageTruckError):  # the grace has ended even if this read fails
             for each in (await truck.resources.explain(resource)).obstacles:
                 if each.kind not in MOMENTARY:
-                    note(f"Warning: it is not cleaned yet: {each.description}")
+                    note(f"Warning: it is not cleaned yet: {completed(advising, each.description)}")
 
-    call(invocation, work)
+    call(advising, work)
     fields = {"resource": resource, "verdict": Verdict.NOW.value}
     print_done(invocation.output, fields, "resource", f"ended the grace of {resource}")
 
 
-async def _read_to_erase(truck: Truck, resource: str) -> Resource:
+async def _read_to_erase(truck: Truck, invocation: Invocation) -> Resource:
     """Whoever erases a kept name must learn that it stays, though the cluster may no longer track it."""
+    resource = invocation.resource
     with suppress(Refused):  # the read below reports it
-        if (await truck.resources.explain(resource)).kept:
-            note(f"Warning: {resource} was kept, and what was kept stays. {TO_ERASE}")
+        if (story := await truck.resources.explain(resource)).kept:
+            erase = completed(about(invocation, resource, cleanups_in(story.resource)), ERASING)
+            note(f"Warning: {resource} was kept, and what was kept stays. {erase}")
     return await truck.resources.get(resource)
 
 
-async def _warn_of_obstacles(truck: Truck, names: Collection[str]) -> None:
+async def _warn_of_obstacles(truck: Truck, invocation: Invocation, names: Collection[str]) -> None:
     with suppress(GarbageTruckError):  # the grace has ended even if this read fails
         coming = truck.cleanups.preview(within=SOON_S, page_size=PAGE_ITEMS_MAX)
         held = Counter([each.blocked_because async for each in coming if each.blocked_by and each.resource in names])
         for because, number in held.most_common(REFUSALS_SHOWN_MAX):
             note(f"Warning: {number:,} of them cannot be cleaned yet: {because}")
+        if held:
+            note(f"{advised(invocation, 'cleanup preview')} shows which.")
 
 
 def _what_is_left(invocation: Filtered) -> str:
@@ -673,7 +692,7 @@ def _settle(invocation: Bulk, verdict: Verdict, reason: str, actor: str, *, reta
         raise
     _print_report(invocation, report)
     if is_now and report.settled:
-        call(invocation, lambda truck: _warn_of_obstacles(truck, {each.resource for each in found}))
+        call(invocation, lambda truck: _warn_of_obstacles(truck, invocation, {each.resource for each in found}))
         done = advised(invocation, "cleanup list --state done")
         note(f"{done} shows what is deleted, and {_what_is_left(invocation)} what is left.")
     left = report.refused or (report.more and invocation.all and not invocation.limit)

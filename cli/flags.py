@@ -202,6 +202,8 @@ class Invocation:
     """Not a flag: see `calling.as_sign_of_life`."""
     resource: str = ""
     """Not a flag: the resource that the command names, for the advice in an error message."""
+    cleanups: tuple[str, ...] = ()
+    """Not a flag: that resource's cleanups as values of --cleanup, if they are known. See `calling.about`."""
 
     @property
     def timeout_s(self) -> float:

@@ -8,8 +8,9 @@ from typing import Annotated, Any
 import typer
 
 from garbagetruck.cli import guardian, shapes
-from garbagetruck.cli.advice import TO_ERASE, advised
+from garbagetruck.cli.advice import ERASING, advised, completed
 from garbagetruck.cli.calling import (
+    about,
     across_namespaces,
     as_sign_of_life,
     call,
@@ -120,22 +121,23 @@ def acquire(  # noqa: PLR0917  # typer reads flags from parameters
     wanted = _acquire_arguments(ttl, holder, cleanup, label, grace, existing=existing, unkeep=unkeep, root=root)
 
     async def work(truck: Truck) -> shapes.Fields:
-        return shapes.acquired(await _acquire(truck, resource, request_id=invocation.request_id, **wanted))
+        return shapes.acquired(await _acquire(truck, invocation, resource, **wanted))
 
     fields = call(as_sign_of_life(invocation), work)
     print_one(invocation.output, fields, (*COLUMNS, Column("KEPT")) if fields["kept"] else COLUMNS, "id")
 
 
-async def _acquire(truck: Truck, resource: str, *, hosting: Hosting, **wanted: Any) -> Lease:
+async def _acquire(truck: Truck, invocation: Invocation, resource: str, *, hosting: Hosting, **wanted: Any) -> Lease:
     if hosting.host:
         wanted["cleanup"] = (await hosting.asked(truck)).completed(wanted["cleanup"])
-    lease = await truck.acquire(resource, **wanted)
+    lease = await truck.acquire(resource, request_id=invocation.request_id, **wanted)
+    erase = completed(about(invocation, resource, wanted["cleanup"] or ()), ERASING)
     if lease.similar_resource:
         note(f"Warning: {leases.similar_name_warning(lease)} and --existing")
     if lease.kept:
-        note(f"Note: {leases.kept_note(lease)}. This does not say that it exists. {TO_ERASE}")
+        note(f"Note: {leases.kept_note(lease)}. This does not say that it exists. {erase}")
     if lease.contains_kept:
-        note(f"Warning: {leases.contains_kept_warning(lease)}. {TO_ERASE}")
+        note(f"Warning: {leases.contains_kept_warning(lease)}. {erase}")
     return lease
 
 
@@ -408,7 +410,7 @@ def exec_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
 
     async def work(truck: Truck) -> int:
         leased = LeasedCommand(truck, invocation, argv, keep_resource, kill_after / 1_000, pass_credentials, resume)
-        return await leased.run(_acquire(truck, resource, request_id=invocation.request_id, renewed=True, **wanted))
+        return await leased.run(_acquire(truck, invocation, resource, renewed=True, **wanted))
 
     raise typer.Exit(call(as_sign_of_life(invocation), work, fresh_ids=True))
 

@@ -51,7 +51,7 @@ def _address(what: str) -> object:
     "add",
     MUTATION,
     examples=[
-        "garbagetruck member add n4 --api 10.0.0.4:7101 --http 10.0.0.4:7201 --raft 10.0.0.4:7301 --peer 10.0.0.4:7401"
+        "garbagetruck member add n4 --api 10.0.0.4:7101 --http 10.0.0.4:7201 --raft 10.0.0.4:7301 --peer 10.0.0.4:7501"
     ],
 )
 def add(  # noqa: PLR0917  # typer reads flags from parameters

@@ -5,9 +5,17 @@ from typing import Annotated
 
 import typer
 
-from garbagetruck.cli import resource_import, shapes
-from garbagetruck.cli.advice import TO_ERASE, advised, command_text, completed
-from garbagetruck.cli.calling import PAGE_ITEMS_MAX, across_namespaces, call, print_listing, together
+from garbagetruck.cli import events, resource_import, shapes
+from garbagetruck.cli.advice import ERASING, advised, command_text, completed
+from garbagetruck.cli.calling import (
+    PAGE_ITEMS_MAX,
+    about,
+    across_namespaces,
+    call,
+    cleanups_in,
+    print_listing,
+    together,
+)
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.flags import (
     CONFIRMATION,
@@ -76,6 +84,7 @@ Name = Annotated[str, typer.Argument(metavar="RESOURCE", help="Name of the resou
         "garbagetruck resource list",
         "garbagetruck resource list --state orphaned --state due --prefix uploads/",
         "garbagetruck resource list -l team=billing --all -o name",
+        "garbagetruck resource list --search invoice -A",
     ],
 )
 def list_(
@@ -86,12 +95,18 @@ def list_(
     ] = None,
     prefix: Prefix = "",
     hold: Annotated[str, chooser(metavar="ID", help="Only resources that have this hold.")] = "",
+    search: Annotated[
+        str,
+        chooser(metavar="TEXT", help="Only resources with this text in their name, a label or a holder, in any case."),
+    ] = "",
 ) -> None:
     """List the tracked resources. `cleanup list --state done` lists the cleaned ones."""
     states = [ResourceState(each) for each in read_choices(state, STATES, "state")]
 
     def listing(truck: Truck, size: int) -> Listing[Resource]:
-        found = truck.resources.list(states=states, name_prefix=prefix, labels=invocation.labels, page_size=size)
+        found = truck.resources.list(
+            states=states, name_prefix=prefix, labels=invocation.labels, search=search, page_size=size
+        )
         return _with_hold(found, hold)
 
     print_listing(invocation, "resources", across_namespaces(invocation, listing), shapes.resource, COLUMNS, "resource")
@@ -209,6 +224,7 @@ def explain(invocation: Invocation, resource: Name) -> None:
     """Explain why a resource was, was not, or will be cleaned: leases, obstacles, attempts, operators' actions."""
     story = call(invocation, lambda truck: truck.resources.explain(resource))
     if invocation.output in {Output.TABLE, Output.WIDE}:
+        invocation = about(invocation, resource, cleanups_in(story.resource))
         say("\n".join(printable(completed(invocation, line)) for line in story_lines(resource, story)))
     else:
         print_one(invocation.output, story_fields(resource, story), (), "name")
@@ -302,7 +318,7 @@ def story_lines(name: str, story: Story) -> list[str]:
     lines = [f"{name}: {story.summary}"]
     if story.kept:
         when = story.kept_wall_ms and f" on {_local(story.kept_wall_ms)}"
-        lines += ["", f"Kept{when or ''}: what was kept is not cleaned. {TO_ERASE}"]
+        lines += ["", f"Kept{when or ''}: what was kept is not cleaned. {ERASING}"]
     resource = story.resource
     if resource is not None:
         is_over = resource.state is ResourceState.CLEANED  # a tombstone has fewer fields
@@ -327,17 +343,10 @@ def story_lines(name: str, story: Story) -> list[str]:
         lines += [f"  {_named(each)}  {_describe_end(each, story.clock_ms)}" for each in story.ended_leases]
         lines += [f"  {_named(each)}  {_describe_renewal(each, story.clock_ms)}" for each in held]
     if story.history:
-        lines += ["", "History (cluster time in ms):"]
+        lines += ["", "History:"]
         for event in story.history:
-            parts = (
-                f"  {event.at_ms}",
-                _local(event.at_wall_ms),
-                event.type,
-                shapes.outcomes(event),
-                event.holder,
-                event.detail,
-            )
-            lines.append("  ".join(filter(None, parts)))
+            parts = (events.time_of(event), event.type, shapes.outcomes(event), event.holder, events.detail_of(event))
+            lines.append("  " + "  ".join(filter(None, parts)))
     return lines
 
 

@@ -9,6 +9,7 @@ import typer
 
 from garbagetruck.cli.config import TAKES_SETTINGS, ConfigFile, certificate_errors, check_names, load
 from garbagetruck.cli.flags import duration, examples_text
+from garbagetruck.cli.render import fail
 
 app = typer.Typer()
 
@@ -92,7 +93,7 @@ def up(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     data_dir: Annotated[Path, typer.Option(help="Folder of the cluster.")] = Path("garbagetruck-data"),
     nodes: Annotated[int, typer.Option(help="How many nodes.")] = 3,
     base_port: Annotated[
-        int, typer.Option(help="Node i listens on base+i, base+100+i, base+200+i and base+400+i.")
+        int, typer.Option(help="Node i listens on base+i, base+100+i, base+200+i and base+400+i. 0 chooses free ports.")
     ] = 7_100,
     storage: Storage = "directory",
     postgres: Annotated[
@@ -121,7 +122,7 @@ def up(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     options = UpOptions(
         data_dir=data_dir,
         nodes=nodes,
-        base_port=base_port,
+        base_port=base_port or _free_base_port(nodes),
         storage=storage,
         postgres=postgres,
         fresh=fresh,
@@ -145,3 +146,13 @@ def up(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
 
             ensure_local(data_dir / TLS_FOLDER, tls_client or ())
     raise typer.Exit(run(options, new_cluster_id=f"up-{secrets.token_hex(8)}"))
+
+
+def _free_base_port(nodes: int) -> int:
+    from garbagetruck.cluster.node.config.tables import MEMBERS_MAX
+    from garbagetruck.cluster.node.local.ports import NoFreePorts, free_base_port
+
+    try:
+        return free_base_port(min(max(nodes, 1), MEMBERS_MAX))  # `up` itself refuses a wrong --nodes
+    except NoFreePorts as error:
+        fail(f"--base-port 0: {error}")

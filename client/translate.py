@@ -4,7 +4,6 @@ Each field of a record comes from the message's field of the same name, unless `
 A newer server's message still converts when it has enum values that this version does not know.
 """
 
-import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -18,6 +17,7 @@ from google.protobuf.message import Message
 
 from garbagetruck.client import overview, records
 from garbagetruck.client.caller import build_message, seconds
+from garbagetruck.client.cleanup_text import cleanup_of_text
 from garbagetruck.client.errors import FieldViolation, InvalidArgument, invalid
 from garbagetruck.client.story import Story
 from garbagetruck.v1 import (
@@ -58,14 +58,16 @@ def cleanups_of(given: records.CleanupArgument) -> tuple[records.Cleanup, ...]:
 def _cleanup_of(given: object) -> records.Cleanup:
     if isinstance(given, records.Cleanup):
         return given
-    if isinstance(given, str) and (found := re.fullmatch(r"([^:={\s]+)(?::([^=]+)=(.*))?", given, re.DOTALL)):
-        return records.Cleanup(found[1], **({found[2]: found[3]} if found[2] else {}))
+    if isinstance(given, str) and (found := cleanup_of_text(given)):
+        return found
     if isinstance(given, Mapping) and isinstance(given.get("handler"), str):
         fields = {key: value for key, value in given.items() if key != "handler"}
         is_nested = len(fields) == 1 and isinstance(fields.get("parameters"), Mapping)
         return records.Cleanup(given["handler"], **(fields["parameters"] if is_nested else fields))
     raise invalid(
-        "cleanup", f'cannot read {given!r}; write Cleanup("file", path="a"), "file:path=a", or a list of such'
+        "cleanup",
+        f'cannot read {given!r}; write Cleanup("file", path="a"), "file:path=a", "s3,bucket=media:key=a", '
+        "or a list of such",
     )
 
 

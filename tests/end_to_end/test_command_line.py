@@ -208,12 +208,21 @@ def test_a_resource_is_explained_previewed_and_forgotten(run: Line, cluster: Loc
     run("resource explain nothing", exits=Exit.NOT_FOUND)
 
 
+def test_a_folder_is_cleaned_with_its_content(run: Line, cluster: LocalCluster) -> None:
+    (cluster.files / "job/deep").mkdir(parents=True)
+    (cluster.files / "job/deep/a").touch()
+    run(f"lease release {run.name('lease acquire job --ttl 1m --cleanup file,root=files:path=job')}")
+    run("cleanup now job --reason test --yes")
+    until(lambda: run.json("resource get job")["outcome"] == "deleted")
+    assert not (cluster.files / "job").exists()
+
+
 def test_dead_letters_are_listed_retried_and_discarded(run: Line, cluster: LocalCluster) -> None:
     assert run.name("cleanup list --state dead_letter").split() == ["broken/1", "broken/2"]
     assert "broken/1" in run.json("cleanup get broken/1")["target"]
     assert [each["blocked_by"] for each in run.json("cleanup preview --all")["cleanups"]] == ["dead_letter"] * 2
-    (cluster.files / "broken/1").rmdir()
-    chosen = "cleanup retry --prefix broken/1 --handler file --error-contains DIRECTORY"
+    (cluster.files / "broken/1").unlink()
+    chosen = "cleanup retry --prefix broken/1 --handler file --error-contains DIRECTORIES"
     assert run.name(f"{chosen} --dry-run").split() == ["broken/1"]
     run(chosen, exits=Exit.USAGE)
     run("cleanup retry --yes", exits=Exit.USAGE)

@@ -143,3 +143,38 @@ async def test_now_advises_the_retry_of_this_dead_letter(media):
 async def test_a_handlers_advice_is_for_the_namespace_of_its_cleanup(media, line):
     await dead_letter(media, "a", "it moved; run `garbagetruck cleanup retry --retarget`")
     assert "of namespace media" in await follow_all(await output_of(media, line))
+
+
+async def kept_file(api, path):
+    lease_id = (await run(api, f"lease acquire --ttl 1m --cleanup file:path={path} -o name", "file")).strip()
+    await output_of(api, f"lease release {lease_id} --keep-resource -n media")
+
+
+def command_with(word, said):
+    return next(each for each in re.findall(r"`(garbagetruck [^`]+)`", said) if word in each)
+
+
+@pytest.mark.parametrize("name", NAMES[:2])
+@pytest.mark.parametrize(
+    ("line", "exits"),
+    [("lease acquire --ttl 1m --cleanup file:path=a,b", 0), ("resource explain", 0), ("cleanup now --reason x -y", 5)],
+)
+async def test_the_advised_unkeep_takes_the_keep_back(media, name, line, exits):
+    await kept_file(media, "a,b")
+    acquire = "lease acquire --ttl 1m --cleanup file:path=a,b"
+    await run(media, f"{acquire} --holder first --grace 1h", name)
+    await output_of(media, "lease release --holder first --own -n media")
+    await follow(command_with("--unkeep", await run(media, line, name, exits)))
+    assert "was kept" not in await run(media, acquire, name)
+
+
+@pytest.mark.parametrize("line", ["resource explain 'a folder'", "cleanup preview --within 2h"])
+@pytest.mark.parametrize("remedy", ["--unkeep", "resource forget"])
+async def test_both_remedies_for_a_folder_around_a_keep_work(media, line, remedy):
+    await kept_file(media, "a/b")
+    await run(media, "lease acquire --ttl 1m --cleanup file:path=a --holder first", "a folder")
+    await output_of(media, "lease release --holder first --own -n media")
+    for at_ms in (10_000, 20_000):
+        media.gateway.apply(at_ms=at_ms)
+    await follow(command_with(remedy, await output_of(media, f"{line} -n media")))
+    assert "contains_kept" not in await output_of(media, f"{line} -n media")

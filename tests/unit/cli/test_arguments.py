@@ -1,9 +1,14 @@
 """What people write on the command line, and the words it becomes."""
 
+import re
+import shlex
+
 import pytest
 import typer
+from hypothesis import given
+from hypothesis import strategies as st
 
-from garbagetruck.cli.calling import read_cleanups
+from garbagetruck.cli.calling import cleanup_argument, read_cleanups
 from garbagetruck.cli.flags import read_labels
 from garbagetruck.client import Cleanup
 
@@ -15,9 +20,24 @@ def test_a_cleanups_value_runs_to_the_end() -> None:
 @pytest.mark.parametrize("text", ["file:path=a,root=files", "store:bucket=media,key=a", "store:key=a, upload_id=7"])
 def test_a_second_parameter_behind_a_comma_is_no_part_of_the_first(text: str) -> None:
     """It would be a file called `a,root=files`, which nobody has, and the cleanup would find nothing."""
-    with pytest.raises(typer.BadParameter, match=r'write JSON for more than one: .\{"handler": "(file|store)"'):
+    with pytest.raises(typer.BadParameter, match=r"for more than one parameter write (file|store),") as refusal:
         read_cleanups(text)
+    two, one = (shlex.split(each)[0] for each in re.split("write |; or.*that: ", refusal.value.message)[1:])
+    assert [len(read_cleanups(each)[0].parameters) for each in (two, one)] == [2, 1]
     assert read_cleanups("file:path=a,b=c") == [Cleanup("file", path="a,b=c")]
+
+
+def test_further_parameters_stand_before_the_colon() -> None:
+    assert read_cleanups("s3,bucket=media:key=a,b=c:d") == [Cleanup("s3", bucket="media", key="a,b=c:d")]
+
+
+PIECES = st.lists(st.sampled_from([*"a,:= {'\n", ",root=", "%2C"]), max_size=4).map("".join)
+
+
+@given(st.dictionaries(st.sampled_from(["path", "root", "id", "handler", "parameters", "a=b"]), PIECES, max_size=3))
+def test_an_advised_cleanup_reads_back_the_same(parameters) -> None:
+    cleanup = Cleanup("file", **parameters)
+    assert read_cleanups(cleanup_argument(cleanup)) == [cleanup]
 
 
 def test_a_cleanup_in_json_carries_more_parameters() -> None:

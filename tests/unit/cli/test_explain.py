@@ -1,9 +1,14 @@
 """What `resource explain` says of leases: when they were renewed and will end, or ended and how long they had lived."""
 
+import re
 from dataclasses import replace
 
+import pytest
+
+from garbagetruck.cli.events import detail_of
 from garbagetruck.cli.resource import story_fields, story_lines
-from garbagetruck.client import LeaseState, LeaseSummary, Resource, ResourceState, Story
+from garbagetruck.client import Event, LeaseState, LeaseSummary, Resource, ResourceState, Story
+from tests.unit.cli.running import fields, output_of
 
 CLOCK_MS = 1_000_000
 
@@ -71,3 +76,27 @@ def test_a_span_is_reported_in_the_largest_unit_of_which_it_has_two() -> None:
     ended = tuple(lease("l", ended_ms=CLOCK_MS - span) for span in spans)
     lines = story_lines("r", story((), ended))[-len(spans) :]
     assert [line.split()[-2] for line in lines] == ["0s", "0s", "119s", "2m", "119m", "2h", "47h", "2d"]
+
+
+async def test_people_read_no_milliseconds_and_scripts_do(api):
+    await output_of(api, "lease acquire a --ttl 1m --holder ann --grace 1h --cleanup file:path=a")
+    await output_of(api, "lease release --holder ann --own")
+    assert "resource_orphaned  cleanup due in 1h" in await output_of(api, "resource explain a")
+    assert (await fields(api, "resource explain a"))["history"][-1]["detail"].startswith("due_ms=")
+    for line in ("resource explain a", "resource get a", "cleanup get a", "cleanup preview --within 2h"):
+        assert not re.search(r"_ms|\d ?ms\b|\b36\d{5}\b", await output_of(api, f"{line} -o wide"))
+
+
+@pytest.mark.parametrize(
+    ("kind", "stored", "shown"),
+    [
+        ("resource_orphaned", "due_ms=17624", "cleanup due in 2s"),
+        ("resource_orphaned", "due_ms=15624", "cleanup due at once"),
+        ("resource_orphaned", "due_ms=0", "kept, so no cleanup is due"),
+        ("stories_bounded", "age_ms=2592000000", "history is kept for 30d"),
+        ("limits_set", "namespaces_max=5, keeps_mib_max=1", "namespaces-max 5, keeps-mib-max 1"),
+        ("cleanups_paused", "due_ms=5", "due_ms=5"),
+    ],
+)
+def test_stored_fields_become_words_and_a_users_text_stays(kind, stored, shown):
+    assert detail_of(Event(1, 15_624, kind, detail=stored)) == shown

@@ -58,12 +58,9 @@ async def test_an_import_counts_what_was_kept(api, tmp_path):
 async def test_explain_and_now_say_that_a_kept_thing_stays_and_how_to_erase_it(api):
     await kept(api, "a")
     assert (await fields(api, "resource explain a"))["kept"] is True
-    for line, exits in (
-        ("resource explain a", 0),
-        ("cleanup now a --reason r -y", 4),
-        ("cleanup now --all --dry-run", 0),
-    ):
-        assert "--unkeep" in await output_of(api, line, exits)
+    for line, exits in (("resource explain a", 0), ("cleanup now a --reason r -y", 4)):
+        assert " a` (fill in the cleanup that it had)" in await output_of(api, line, exits)
+    assert "how to erase" in await output_of(api, "cleanup now --all --dry-run")
 
 
 async def test_i13_each_step_shows_its_outcome(api):
