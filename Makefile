@@ -109,7 +109,7 @@ pins: $(DEVELOPMENT) ## resolve pyproject.toml again and write requirements*.txt
 
 clean: ## remove caches and builds
 	rm -rf build dist .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
-	find cluster storage cli client chaos proto tests tools garbagetruck -name __pycache__ -type d -prune -exec rm -rf {} +
+	find cluster storage cli client chaos testing proto tests tools garbagetruck -name __pycache__ -type d -prune -exec rm -rf {} +
 
 distclean: clean ## remove the environment, too
 	rm -rf $(VENV)

@@ -36,7 +36,8 @@ from garbagetruck.client.errors import (
 )
 from garbagetruck.client.failures import NotConnected, code_of, error_of_call, error_of_status, may_have_effect
 from garbagetruck.client.portal import Portal, is_forked, refuse_if_forked
-from garbagetruck.client.world import World
+from garbagetruck.client.under_test import clients_under_test
+from garbagetruck.client.world import Timeout, World
 
 # -- Attempts ----------------------------------------------------------------------------------------------------------
 
@@ -280,6 +281,7 @@ class Connection:
         """The cluster's, by the latest answer. None before the first one."""
         self.closers: set[Callable[[], Awaitable[object]]] = set()
         """What has to end before the connection does: open sessions, their releases under way, and workers."""
+        self.under_test = clients_under_test(addresses) if world.own_thread else None
 
     def sibling(self) -> "Connection":
         """Make another connection to the same cluster, with its own channels and its own choice of node."""
@@ -359,6 +361,9 @@ class Connection:
         """
 
         async def send() -> Answer[ResponseT]:
+            if self.under_test is not None and self.under_test.is_unavailable:
+                outage = Unavailable("the test has made the cluster unavailable; nothing was applied")
+                raise final_error(outage, unknown=mutates and uncertain_ns is not None)
             with _errors_without_channels():
                 async with Attempts[ResponseT](uncertain_ns) as attempts:
                     return await self._retry(select, request, attempts, timeout_s=timeout_s, mutates=mutates)
@@ -529,7 +534,7 @@ class Connection:
     ) -> ResponseT:
         if not endpoint.is_connected():
             within_s = await self._connect(endpoint, within_s)
-        call = select(endpoint.stubs)(request, timeout=within_s, metadata=self._credentials.metadata)
+        call = select(endpoint.stubs)(request, timeout=Timeout(within_s), metadata=self._credentials.metadata)
         message = await call
         self._note(endpoint, message)
         if self._prefer_leader and not self._endpoints.leads(endpoint):
@@ -544,7 +549,7 @@ class Connection:
         deadline = loop.time() + within_s
         check: Any = endpoint.channel.unary_unary("/grpc.health.v1.Health/Check")
         try:
-            await check(b"", timeout=within_s)
+            await check(b"", timeout=Timeout(within_s))
         except grpc.aio.AioRpcError as failure:
             if _is_repeatable(failure):
                 raise NotConnected(endpoint.address, failure, uses_tls=self._credentials.uses_tls) from failure

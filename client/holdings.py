@@ -45,6 +45,8 @@ class Holdings:
         self._lost = lost
         self._acquires: set[asyncio.Task[None]] = set()
         self._keeps: dict[asyncio.Task[None], Member] = {}
+        self.has_crashed = False
+        """Set by `garbagetruck.testing`. Leaving a block then sends nothing, and raises only in place of a keep."""
 
     # -- Acquires ------------------------------------------------------------------------------------------------------
 
@@ -234,7 +236,7 @@ class Block(AbstractAsyncContextManager[Lease], AsyncContextDecorator):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        if is_forked():
+        if is_forked() or (self._holdings.has_crashed and not self._keep_resource):
             return
         if self._caller.connection.is_open:
             await self._holdings.leave(self._member, error, keep_resource=self._keep_resource)

@@ -56,6 +56,8 @@ class Leases:
         self._caller = caller
         self._calls = LeaseCalls(caller)
         self._held = HeldLeases(caller.world.boottime_ns)
+        if caller.connection.under_test is not None:
+            caller.connection.under_test.leases.add(self._held)
 
     async def default_holder(self, *, timeout: float | None = None) -> str:
         """The holder of calls that name none: `user@host`, or under a grant a name that it allows."""
@@ -430,6 +432,12 @@ class HeldLeases:
             logger.warning("%s; to erase all of it, acquire it with unkeep=True", contains_kept_warning(lease))
         self._leases[lease.id] = lease
         return lease
+
+    def skip(self, duration_ms: int) -> None:
+        """For `garbagetruck.testing`: let time pass for the leases without a session."""
+        for reference in self._leases.valuerefs():
+            if (lease := reference()) is not None and not lease.session_id:
+                lease.deadline.skip(duration_ms)
 
     def register_anew(self, lease: Lease, message: lease_pb2.Lease) -> None:
         """Give a lease that a restore or an expiry took the record of its replacement. Its deadline stays."""

@@ -27,6 +27,9 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, Self, TypeVar
 
+from typing_extensions import override
+
+from garbagetruck.client.world import monotonic_s
 from garbagetruck.forking import GRPC_FORK_HANDLERS_OFF
 
 T = TypeVar("T")
@@ -58,6 +61,11 @@ class _Loop(asyncio.SelectorEventLoop):
     def __init__(self) -> None:
         # Not epoll: a forked child would share its registrations, and remove them when it closes its copy.
         super().__init__(getattr(selectors, "PollSelector", selectors.SelectSelector)())
+
+    @override
+    def time(self) -> float:
+        """Heartbeats go on while a test has frozen the program's time."""
+        return monotonic_s()
 
     def call_soon_threadsafe(self, *args: Any, **kwargs: Any) -> Any:  # type: ignore[override, explicit-override]
         """Drop what comes after closing: grpc.aio delivers the end of a cancelled call by way of any other loop."""
@@ -102,8 +110,8 @@ class _Process:
             self.closed_since_fork = False
             if _grpc_is_running():
                 gc.collect()  # gRPC stops when its last object is freed, which may be part of a reference cycle
-            until = time.monotonic() + GRPC_STOP_S_MAX
-            while _grpc_is_running() and time.monotonic() < until:
+            until = monotonic_s() + GRPC_STOP_S_MAX
+            while _grpc_is_running() and monotonic_s() < until:
                 time.sleep(GRPC_STOP_POLL_S)
         self._forks_with_grpc = _grpc_is_running()
 

@@ -48,7 +48,7 @@ REPEATED = (*NO_ANSWER, Unauthenticated, PermissionDenied, asyncio.CancelledErro
 logger = logging.getLogger(__name__)
 
 
-@hiding("abandon")
+@hiding("abandon", "beat_now", "crash", "is_beating", "skip")
 class Session(Openable):
     """A holder's heartbeat. `async with` opens it and closes it; in between it renews itself."""
 
@@ -152,6 +152,8 @@ class Session(Openable):
         With `resume`, a keep waits for the cluster's answer through any outage, or for `timeout` if that is given. The
         session goes on sending a keep whose caller has stopped waiting.
         """
+        if self._holdings.has_crashed:
+            raise self._holdings.loss()
         member = self._registration.members.get(lease_id_of(lease))
         if member is None:
             await self._leases.release(lease_id_of(lease), keep_resource=keep_resource, timeout=timeout)
@@ -210,7 +212,7 @@ class Session(Openable):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        if is_forked():
+        if is_forked() or self._holdings.has_crashed:
             return
         try:
             if self._caller.connection.is_open:
@@ -231,6 +233,8 @@ class Session(Openable):
         closers.add(self._disconnect)
         self._heartbeat = asyncio.create_task(self._keep_alive(), name=f"heartbeat of session {self.id}")
         self._heartbeat.add_done_callback(lambda _: closers.discard(self._disconnect))
+        if (under_test := self._caller.connection.under_test) is not None:
+            under_test.sessions[self] = asyncio.get_running_loop()
 
     @on_client_thread
     async def _close(self) -> None:
@@ -248,8 +252,13 @@ class Session(Openable):
                 await self._holdings.finish_keeps()
             finally:
                 await self._stop()
-            if not is_lost:
-                await self._registration.close(self._caller.timeout_s, is_busy=is_acquiring)
+            try:
+                if not is_lost:
+                    await self._registration.close(self._caller.timeout_s, is_busy=is_acquiring)
+            except NO_ANSWER as error:
+                if not self._registration.resumes:
+                    raise
+                logger.warning("session %s could not be closed, and will expire: %s", self.id, error.message)
 
     async def _disconnect(self) -> None:
         """The client is closing under this session, which is left to expire."""
@@ -272,6 +281,33 @@ class Session(Openable):
         await asyncio.wait([heartbeat])
         if not heartbeat.cancelled() and (failure := heartbeat.exception()) is not None:
             raise failure
+
+    # -- For `garbagetruck.testing`, whose time passes faster than heartbeats come -------------------------------------
+
+    @property
+    def is_beating(self) -> bool:
+        """Whether its heartbeat goes on."""
+        return not self._registration.is_over and self._is_needed()
+
+    def skip(self, duration_ms: int) -> None:
+        """Let time pass without a heartbeat, as in an outage."""
+        self._registration.deadline.skip(duration_ms)
+
+    async def beat_now(self) -> None:
+        """Do what the next heartbeat would do, and wait for the keeps that are being sent again."""
+        try:
+            if self.is_beating:
+                await self._registration.renew(self._caller.timeout_s)
+                await self._holdings.finish_keeps()
+        except (SessionEnded, SessionNotFound) as error:
+            self._lose(error.message)
+            await self._stop()
+
+    async def crash(self) -> None:
+        """Send nothing more, as if the process had been killed."""
+        self._holdings.has_crashed = True
+        self._lose("the test has crashed its holder")
+        await self._stop()
 
     # -- The heartbeat -------------------------------------------------------------------------------------------------
 

@@ -184,7 +184,7 @@ async def observe_with(function: Function, threads: Threads, task: Task) -> Task
 
 async def clean_with(function: Function, threads: Threads, task: Task) -> TaskAnswer:
     """Call the function that deletes, and return its answer. A function that blocks is awaited past its deadline."""
-    return await _answer_of(function, threads, task, _cleaned)
+    return await _answer_of(function, threads, task, cleaned)
 
 
 async def _answer_of(
@@ -197,11 +197,16 @@ async def _answer_of(
     except (Exception, SystemExit, BaseExceptionGroup, asyncio.CancelledError) as error:
         if (current := asyncio.current_task()) is not None and current.cancelling():
             raise
-        logger.warning("the function failed for %r", task.path, exc_info=True)
-        text = ""
-        with suppress(Exception):  # `__str__` is the application's, too
-            text = str(error)
-        return failure(f"{type(error).__name__}: {text}" if text else type(error).__name__)
+        return raised(task, error)
+
+
+def raised(task: Task, error: BaseException) -> TaskAnswer:
+    """Log what a function has raised, and return the failure."""
+    logger.warning("the function failed for %r", task.path, exc_info=error)
+    text = ""
+    with suppress(Exception):  # `__str__` is the application's, too
+        text = str(error)
+    return failure(f"{type(error).__name__}: {text}" if text else type(error).__name__)
 
 
 async def _result(function: Function, threads: Threads, task: Task) -> object:
@@ -216,9 +221,12 @@ async def _result(function: Function, threads: Threads, task: Task) -> object:
     result = start() if inspect.iscoroutinefunction(function) else await threads.run(start)
     while inspect.isawaitable(result) or isinstance(result, Future):
         result = await _awaited(asyncio.wrap_future(result) if isinstance(result, Future) else result, task)
+    return result
+
+
+def _refuse_generator(result: object) -> None:
     if inspect.isgenerator(result) or inspect.isasyncgen(result):
         raise TypeError("the function returned a generator, whose body has not run; use `return` in place of `yield`")
-    return result
 
 
 async def _awaited(result: Awaitable[object], task: Task) -> object:
@@ -237,7 +245,9 @@ async def _awaited(result: Awaitable[object], task: Task) -> object:
     return found
 
 
-def _cleaned(task: Task, result: object) -> TaskAnswer:
+def cleaned(task: Task, result: object) -> TaskAnswer:
+    """The answer to a task whose function has returned `result`. Raises `TypeError` for a generator."""
+    _refuse_generator(result)
     if task.answer is not None:
         return task.answer
     if not task.may_proceed():  # it may have stopped for that reason
@@ -259,6 +269,7 @@ def _problem_in(result: object) -> str:
 
 
 def _observed(task: Task, result: object) -> TaskAnswer:
+    _refuse_generator(result)
     if task.answer is None:
         return TaskAnswer(outcome=worker_pb2.TASK_OUTCOME_OBSERVED, identity=_identity(result))
     if task.answer.outcome == worker_pb2.TASK_OUTCOME_ALREADY_GONE:

@@ -33,6 +33,7 @@ from garbagetruck.client.errors import (
 )
 from garbagetruck.client.portal import NOT_CONNECTED, refuse_if_forked
 from garbagetruck.client.tasks import Function, Task, Threads, clean_with, failure, not_started, observe_with
+from garbagetruck.client.under_test import WorkerUnderTest
 from garbagetruck.client.world import NANOSECONDS_PER_MILLISECOND, NANOSECONDS_PER_SECOND
 from garbagetruck.hosts import HostError, ensure_host_id, host_id, machine_of
 from garbagetruck.v1 import worker_pb2
@@ -90,9 +91,19 @@ async def work(client: Connection, offer: Offer) -> None:
     if not client.is_open:
         raise RuntimeError(NOT_CONNECTED)
     leaving = asyncio.Event()
-    with _closing_first(client, leaving):
+    with _closing_first(client, leaving), _known_to_test(client, offer):
         async with client.sibling() as connection:
             await _Worker(connection, offer, leaving).run()
+
+
+@contextmanager
+def _known_to_test(client: Connection, offer: Offer) -> Iterator[None]:
+    known = [] if client.under_test is None else client.under_test.workers
+    known.append(worker := WorkerUnderTest(offer.handler, offer.root is not None, asyncio.get_running_loop()))
+    try:
+        yield
+    finally:
+        known.remove(worker)
 
 
 @contextmanager

@@ -11,14 +11,20 @@ import platform
 import random
 import secrets
 import socket
+import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache
 from importlib import import_module
 
+from typing_extensions import override
+
 NANOSECONDS_PER_SECOND = 1_000_000_000
 NANOSECONDS_PER_MILLISECOND = 1_000_000
+CLOCK_REALTIME_COARSE = 5
+"""Linux's number for it."""
+COARSE_S_MAX = 0.02
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +49,31 @@ def boottime_ns() -> int:
     if platform.system() == "Darwin":  # there `time.monotonic` stops in sleep, and this clock does not
         return time.clock_gettime_ns(time.CLOCK_MONOTONIC_RAW)
     return time.monotonic_ns()
+
+
+def monotonic_s() -> float:
+    """Read the monotonic clock in a way that freezegun does not replace."""
+    return time.clock_gettime(time.CLOCK_MONOTONIC) if hasattr(time, "clock_gettime") else time.monotonic()
+
+
+class Timeout(float):
+    """A gRPC call's timeout in seconds, which also holds where a test has replaced `time.time`.
+
+    gRPC computes `time.time() + timeout`, and compares that with the system's clock. Under a frozen time every call
+    would be overdue at once, or never.
+    """
+
+    __slots__ = ()
+
+    @override
+    def __radd__(self, now_s: float) -> float:
+        # The coarse clock is the one time of day that neither freezegun nor time-machine replaces.
+        real_s = (
+            now_s
+            if os.name == "nt"
+            else time.clock_gettime(CLOCK_REALTIME_COARSE if sys.platform == "linux" else time.CLOCK_REALTIME)
+        )
+        return (now_s if abs(real_s - now_s) < COARSE_S_MAX else real_s) + float(self)
 
 
 @cache

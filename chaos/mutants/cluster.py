@@ -20,8 +20,9 @@ from garbagetruck.cluster.machine.outcomes import LeaseView
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.node import commit_queue
 from garbagetruck.cluster.node.archiving.service import StorageService
+from garbagetruck.cluster.node.clock import PPM, ClusterClock
 from garbagetruck.cluster.node.commit_queue import CommitQueue
-from garbagetruck.cluster.node.leadership import PPM, ClusterClock, Leadership, Ticker
+from garbagetruck.cluster.node.leadership import Leadership, Ticker
 from garbagetruck.cluster.node.peers.mesh import PeerRuns
 
 TOKEN_STEPS_LOST = 3

@@ -22,10 +22,11 @@ from garbagetruck.chaos.simulator.world import NS_PER_MS, Process
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
 from garbagetruck.cluster.cleanup.running import run_directly
 from garbagetruck.cluster.cleanup.settings import HandlerSettings
-from garbagetruck.cluster.machine.machine import Applied
+from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.machine.model import Bounds
 from garbagetruck.cluster.machine.operations import Operation, SetBounds
 from garbagetruck.cluster.node.applier import ApplyListener
+from garbagetruck.cluster.node.clock import ClusterClock
 from garbagetruck.cluster.node.identity import NodeIdentity
 from garbagetruck.cluster.node.peers.wire import PEER
 from garbagetruck.cluster.node.running import Node
@@ -117,6 +118,8 @@ class SimulatedNode(RaftNode):
             threads=Threads(
                 make=self._make_thread, run_blocking=run_directly, snapshots=self.executor, storage=self.executor
             ),
+            make_clock=ClusterClock,
+            make_machine=Machine,
             make_replica=self._make_replica,
             disk=host.disk,
             read_only_disk=host.disk,

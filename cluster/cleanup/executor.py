@@ -37,6 +37,8 @@ from garbagetruck.cluster.machine.model import Resource, ResourceKey
 from garbagetruck.cluster.machine.operations import OpenBreaker
 from garbagetruck.cluster.machine.queries import in_turn
 
+BUSY_POLL_S = 0.002
+
 _log = structlog.get_logger(__name__)
 
 
@@ -160,6 +162,18 @@ class CleanupExecutor:
             return True
         _, running = await asyncio.wait(leadership.attempts, timeout=timeout_s)
         return not running
+
+    async def run_until_idle(self) -> None:
+        """Start what can start without waiting to be woken, and return when no attempt runs or rests any more."""
+        while (leadership := self._leadership) is not None:
+            self._dispatcher.patrol()
+            self._fill(leadership)
+            if not self._busy and not leadership.opening:
+                return
+            if leadership.attempts:
+                await asyncio.wait(leadership.attempts)
+            else:
+                await asyncio.sleep(BUSY_POLL_S)
 
     async def stop(self) -> None:
         """Stop leading, and wait until everything that ran has ended. Idempotent."""

@@ -1,7 +1,7 @@
 """The composition root: the one place that builds a node's parts and connects them. It starts and opens nothing.
 
-The process and the simulator both build their nodes here, and differ only in the `World` that they pass. Every part
-gets its clock, randomness, threads and peers from that, and reports fatal errors to its `on_fatal`.
+The process, the simulator and `garbagetruck.testing` build their nodes here, and differ only in the `World` that they
+pass. Every part gets its clock, randomness, threads and peers from that, and reports fatal errors to its `on_fatal`.
 
 Must not know: the order of starting and stopping (`running`), signals and exit codes (`lifecycle`).
 """
@@ -16,7 +16,7 @@ from garbagetruck.cluster.api.call import ApiLimits, Backend
 from garbagetruck.cluster.api.server import ApiServer
 from garbagetruck.cluster.cleanup.executor import CleanupExecutor
 from garbagetruck.cluster.cleanup.settings import ExecutorSettings
-from garbagetruck.cluster.machine.machine import Machine
+from garbagetruck.cluster.gateway import WorkerCalls
 from garbagetruck.cluster.node.address_book import MemberAddresses
 from garbagetruck.cluster.node.applier import Applier
 from garbagetruck.cluster.node.archiving.archiver import (
@@ -37,7 +37,7 @@ from garbagetruck.cluster.node.directory import MemberDirectory, MemberFinder, k
 from garbagetruck.cluster.node.handlers import NodeLedger, RegistryResolver, registry_of
 from garbagetruck.cluster.node.health import Health, LeadershipLogger, MajorityWatch, NodeStatusBoard
 from garbagetruck.cluster.node.identity import DataFolder, NodeIdentity
-from garbagetruck.cluster.node.leadership import BackgroundProposal, ClusterClock, LeaderDefaults, Leadership
+from garbagetruck.cluster.node.leadership import BackgroundProposal, LeaderDefaults, Leadership
 from garbagetruck.cluster.node.machine_snapshots import MachineSnapshots
 from garbagetruck.cluster.node.membership import Enrolment, MembershipDriver, SettingsMemberCheck
 from garbagetruck.cluster.node.memory import MemoryAlarm
@@ -86,7 +86,7 @@ class Core:
         self._low_on_memory = low_on_memory
         self.budget = TurnBudget(world.clocks.monotonic_ns)
         self.access = _access(settings, world)
-        self.machine = Machine(level=settings.node.feature_level)
+        self.machine = world.make_machine(level=settings.node.feature_level)
         self.metrics = NodeMetrics(status, self.machine)
         self.applier = Applier(
             machine=self.machine,
@@ -135,7 +135,7 @@ class Core:
         self._build_leadership(settings, identity, world, tuning)
 
     def _build_leadership(self, settings: NodeSettings, identity: NodeIdentity, world: World, tuning: Tuning) -> None:
-        self.clock = ClusterClock(
+        self.clock = world.make_clock(
             monotonic_ns=world.clocks.monotonic_ns,
             step_ms=settings.clock.step_ms,
             drift_ppm=settings.clock.drift_ppm_max,
@@ -331,7 +331,7 @@ class NodeParts:
             api_addresses=core.directory.api_addresses,
             on_report=core.digests.hear,
             take_snapshot=self.snapshots.create_own,
-            serve_work=lambda request: self.worker_calls.serve_relayed(request),  # noqa: PLW0108 - built later
+            serve_work=lambda request: self._own_worker_calls.serve_relayed(request),  # noqa: PLW0108 - built later
         )
 
     def _build_gateway(self, identity: NodeIdentity, core: Core) -> None:
@@ -346,7 +346,7 @@ class NodeParts:
             api_addresses=core.directory.api_addresses,
             meter=core.metrics.log.proposal_failed,
         )
-        self.worker_calls: NodeWorkerCalls = NodeWorkerCalls(
+        self._own_worker_calls: NodeWorkerCalls = NodeWorkerCalls(
             node_id=identity.node_id,
             machine=core.machine,
             executor=self.executor,
@@ -354,6 +354,7 @@ class NodeParts:
             gateway=self.gateway,
             mesh=self.mesh,
         )
+        self.worker_calls: WorkerCalls = self._own_worker_calls
         core.digests.report_through(self.gateway)
         self.health = Health(
             core.log, core.applier, core.enrolment, lambda node: node == identity.node_id or node in self.mesh.connected

@@ -39,10 +39,11 @@ from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import CleanupSpec, Resource
 from garbagetruck.cluster.machine.outcomes import Outcome
 from garbagetruck.cluster.node.applier import ApplyListener
+from garbagetruck.cluster.node.clock import ClusterClock, NotLeadingError
 from garbagetruck.cluster.node.commit_queue import CommitQueue
 from garbagetruck.cluster.node.config.checks import Problem
 from garbagetruck.cluster.node.config.settings import NodeSettings
-from garbagetruck.cluster.node.leadership import ClusterClock, Leadership, NotLeadingError
+from garbagetruck.cluster.node.leadership import Leadership
 
 _log = structlog.get_logger(__name__)
 

@@ -4,8 +4,10 @@ import random
 import resource
 from collections.abc import Mapping
 
+from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.node.address_book import AddressBook
 from garbagetruck.cluster.node.archiving.opening import open_storage
+from garbagetruck.cluster.node.clock import ClusterClock
 from garbagetruck.cluster.node.config.settings import NodeSettings
 from garbagetruck.cluster.node.fatal import OnFatal
 from garbagetruck.cluster.node.handlers import registry_of
@@ -28,6 +30,8 @@ def real_world(
         clocks=SYSTEM_CLOCKS,
         random=random.SystemRandom(),
         threads=threads,
+        make_clock=ClusterClock,
+        make_machine=Machine,
         make_replica=Replica,
         disk=REAL_DISK,
         read_only_disk=READ_ONLY_DISK,

@@ -1,7 +1,7 @@
 """What a node takes from outside: clocks, randomness, threads, disk, network, storage, handlers, memory and exit.
 
-`compose` hands the fields of one `World` to the parts. `real_world` builds it for a process, and the simulator builds
-its own. No field has a default, so a new one must be supplied by both.
+`compose` hands the fields of one `World` to the parts. `real_world` builds it for a process. The simulator and
+`garbagetruck.testing` build their own. No field has a default, so a new one must be supplied by all three.
 """
 
 import random
@@ -17,7 +17,9 @@ from typing import Protocol
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry
 from garbagetruck.cluster.cleanup.running import RunBlocking
 from garbagetruck.cluster.ids import ID_LENGTH, id_of
+from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.node.address_book import AddressBook
+from garbagetruck.cluster.node.clock import ClusterClock
 from garbagetruck.cluster.raft.disk import Disk
 from garbagetruck.cluster.raft.network import Network
 from garbagetruck.cluster.raft.replica import Replica
@@ -87,6 +89,9 @@ class World:
     random: random.Random
     """In a process, a `random.SystemRandom`: lease ids are drawn from it."""
     threads: Threads
+    make_clock: Callable[..., ClusterClock]
+    make_machine: Callable[..., Machine]
+    """These two take the arguments of their classes. Only `garbagetruck.testing` passes subclasses, which skip time."""
     make_replica: Callable[..., Replica]
     """Takes the arguments of `Replica`. The simulator's subclass runs the Raft thread on a simulated loop."""
     disk: Disk

@@ -137,7 +137,9 @@ class Election:
     def ask(self, now: ElectionState, reachable: frozenset[str]) -> PreVote | None:
         """Begin a round and return its request, if the timer has expired and a majority is `reachable`."""
         now_ns = self._monotonic_ns()
-        if now.role is Role.LEADER or not now.term_and_vote_durable or now_ns < self._deadline_ns or not self._serves():
+        founds_alone = self._voters.is_alone and now.term == 0  # no leader can exist that it should wait for
+        is_due = founds_alone or now_ns >= self._deadline_ns
+        if now.role is Role.LEADER or not now.term_and_vote_durable or not is_due or not self._serves():
             return None
         if not self._voters.is_majority(reachable):
             return None

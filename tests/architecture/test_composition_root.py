@@ -19,7 +19,6 @@ SHARED = {
     "ExecutorSettings",
     "Folder",
     "Identity",
-    "Machine",
     "Member",
     "MemberAddresses",
     "Mode",

@@ -147,29 +147,10 @@ class Assignment(StandIn):
     def _result(self, answer: worker_pb2.TaskAnswer, *, begun: bool) -> CleanupResult:
         if not begun:
             return self._failure(worker_pb2.TaskAnswer(reason="it answered a task that it had not begun"))
-        match answer.outcome:
-            case worker_pb2.TASK_OUTCOME_DONE:
-                return CleanupResult.done()
-            case worker_pb2.TASK_OUTCOME_ALREADY_GONE:
-                return CleanupResult.already_gone()
-            case worker_pb2.TASK_OUTCOME_GOES_ON:
-                return CleanupResult.goes_on(self._reason(answer))
-            case worker_pb2.TASK_OUTCOME_ACCEPTED:
-                return CleanupResult.accepted(self._reason(answer), again_in_s=_again_in_s(answer))
-            case worker_pb2.TASK_OUTCOME_NOT_YET:
-                reason = self._reason(answer)
-                return CleanupResult.accepted(reason, again_in_s=_again_in_s(answer), put_off=True, untouched=True)
-            case _:
-                return self._failure(answer)
+        return result_of(answer, self._reason(answer))
 
     def _failure(self, answer: worker_pb2.TaskAnswer) -> CleanupResult:
-        return CleanupResult.failed(
-            self._reason(answer),
-            retryable=answer.outcome != worker_pb2.TASK_OUTCOME_FAILED_PERMANENTLY,
-            again_in_s=_again_in_s(answer),
-            of_target=answer.of_target,
-            untouched=answer.untouched,
-        )
+        return _failed(answer, self._reason(answer))
 
     def _reason(self, answer: worker_pb2.TaskAnswer) -> str:
         reason = "".join(each if each.isprintable() else " " for each in answer.reason[:ERROR_CHARACTERS_MAX])
@@ -177,6 +158,33 @@ class Assignment(StandIn):
 
     def _not_started(self) -> NotStarted:
         return NotStarted(f"worker {self._worker.offer.name} did not begin the cleanup")
+
+
+def result_of(answer: worker_pb2.TaskAnswer, reason: str) -> CleanupResult:
+    """The result of a task that was begun, and not answered with a keep. `reason` replaces the answer's own."""
+    match answer.outcome:
+        case worker_pb2.TASK_OUTCOME_DONE:
+            return CleanupResult.done()
+        case worker_pb2.TASK_OUTCOME_ALREADY_GONE:
+            return CleanupResult.already_gone()
+        case worker_pb2.TASK_OUTCOME_GOES_ON:
+            return CleanupResult.goes_on(reason)
+        case worker_pb2.TASK_OUTCOME_ACCEPTED:
+            return CleanupResult.accepted(reason, again_in_s=_again_in_s(answer))
+        case worker_pb2.TASK_OUTCOME_NOT_YET:
+            return CleanupResult.accepted(reason, again_in_s=_again_in_s(answer), put_off=True, untouched=True)
+        case _:
+            return _failed(answer, reason)
+
+
+def _failed(answer: worker_pb2.TaskAnswer, reason: str) -> CleanupResult:
+    return CleanupResult.failed(
+        reason,
+        retryable=answer.outcome != worker_pb2.TASK_OUTCOME_FAILED_PERMANENTLY,
+        again_in_s=_again_in_s(answer),
+        of_target=answer.of_target,
+        untouched=answer.untouched,
+    )
 
 
 def _again_in_s(answer: worker_pb2.TaskAnswer) -> float | None:

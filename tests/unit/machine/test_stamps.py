@@ -8,7 +8,7 @@ import pytest
 
 from garbagetruck.cluster.machine.model import BrakeSettings, CleanupSettings, ResourceState
 from garbagetruck.cluster.machine.outcomes import Reason
-from garbagetruck.cluster.node.leadership import ClusterClock
+from garbagetruck.cluster.node.clock import ClusterClock
 from garbagetruck.cluster.node.world import NS_PER_MS
 from tests.support.machine_driver import NO_BRAKE, MachineDriver, file, refused
 

@@ -11,9 +11,10 @@ from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import Member
 from garbagetruck.cluster.machine.operations import AcquireLease, Batch, CreateCluster, RenewLeases
 from garbagetruck.cluster.node.applier import Applier
+from garbagetruck.cluster.node.clock import ClusterClock
 from garbagetruck.cluster.node.commit_queue import CommitQueue, Proposer
 from garbagetruck.cluster.node.config.settings import ClockSection, QueueSection
-from garbagetruck.cluster.node.leadership import ClusterClock, Leadership
+from garbagetruck.cluster.node.leadership import Leadership
 from garbagetruck.cluster.node.world import NS_PER_MS
 from garbagetruck.cluster.raft.errors import LogStopped, NotLeader, RaftError
 from garbagetruck.cluster.raft.log import (

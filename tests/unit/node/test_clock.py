@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from garbagetruck.cluster.node.leadership import ClusterClock, NotLeadingError
+from garbagetruck.cluster.node.clock import ClusterClock, NotLeadingError
 from garbagetruck.cluster.node.world import NS_PER_MS
 
 STEP_MS = 250

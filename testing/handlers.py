@@ -1,0 +1,130 @@
+"""The handlers of a test cluster: real ones where the test asks for them, and a stand-in for every other name."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
+from typing import ClassVar
+from urllib.parse import quote
+
+import msgspec
+from typing_extensions import override
+
+from garbagetruck.cluster.cleanup.handler import CleanupCall, CleanupResult, Handler, Keep
+from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
+from garbagetruck.cluster.cleanup.settings import (
+    ATTEMPT_TIMEOUT_MS_MAX,
+    HandlerSettings,
+    HandlerSettingsError,
+    read_options,
+)
+from garbagetruck.cluster.cleanup.workers.assignment import result_of
+from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
+from garbagetruck.cluster.machine.model import WORKER_SCHEME, worker_prefix
+from garbagetruck.testing.messages import FUNCTION, Call
+from garbagetruck.v1 import worker_pb2
+
+RECORDER = "recorder"
+"""The `kind` of a handler that the test has said nothing about."""
+PATH_PARAMETERS = ("path", "key", "prefix")
+
+CallTest = Callable[[Call], Awaitable[bytes]]
+
+
+class Recorder(Handler):
+    """Succeeds, and touches nothing.
+
+    Its target is that of a `worker` handler, so that a function or a worker can take over at any time. As with real
+    handlers, equal parameters name one thing, and a path contains the paths below it.
+    """
+
+    scheme: ClassVar[str] = WORKER_SCHEME
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+
+    @override
+    def canonical_target(self, parameters: Mapping[str, str]) -> str:
+        others = dict(parameters)
+        path = next((others.pop(key) for key in PATH_PARAMETERS if key in others), "")
+        segments = [f"{quote(key, safe='')}={quote(value, safe='')}" for key, value in sorted(others.items())]
+        segments += ["%2E%2E" if each == ".." else each for each in path.split("/") if each not in ("", ".")]
+        return worker_prefix(self.name) + ("/".join(segments) or "=")
+
+    @override
+    async def clean(self, call: CleanupCall) -> CleanupResult:
+        return CleanupResult.done()
+
+
+class FunctionOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    may_keep: bool = False
+
+
+class FunctionHandler(Recorder):
+    """Calls the test's function. Raises `HandlerSettingsError`."""
+
+    def __init__(self, settings: HandlerSettings, call_test: CallTest) -> None:
+        super().__init__(settings.name)
+        self._options = read_options(settings.name, settings.options, FunctionOptions)
+        self._call_test = call_test
+
+    @override
+    def may_keep(self, parameters: Mapping[str, str]) -> bool:
+        return self._options.may_keep
+
+    @override
+    async def clean(self, call: CleanupCall) -> CleanupResult:
+        same = ("namespace", "resource", "generation", "fencing_token", "idempotency_key", "attempt", "cluster_id")
+        fields = {name: getattr(call, name) for name in same}
+        fields |= {"path": call.parameters.get("path", ""), "parameters": dict(call.parameters)}
+        answer = worker_pb2.TaskAnswer.FromString(await self._call_test(Call(self.name, fields)))
+        if answer.outcome == worker_pb2.TASK_OUTCOME_KEEP:
+            raise Keep(answer.reason)
+        return result_of(answer, answer.reason)
+
+
+class AnyHandlers(HandlerRegistry):
+    """A registry that knows every name."""
+
+    def __init__(self) -> None:
+        super().__init__(())
+
+    @override
+    def canonical_target(self, name: str, parameters: Mapping[str, str]) -> str:
+        if name and self.find(name) is None:
+            self._add(Registered(HandlerSettings(name=name, kind=RECORDER, options={}), Recorder(name)))
+        return super().canonical_target(name, parameters)
+
+    def expect_worker(self, name: str, *, per_host: bool) -> None:
+        """Leave a handler to its workers, unless the test has said what it does."""
+        if (known := self.find(name)) is None or known.settings.kind == RECORDER:
+            settings = HandlerSettings(name=name, kind="worker", options={"per_host": per_host})
+            self._add(Registered(settings, WorkerHandler(settings.options, name), built_in=True))
+
+    def _add(self, registered: Registered) -> None:
+        self._handlers[registered.settings.name] = registered
+        self.on_enabled()
+
+    async def take(self, given: list[Registered]) -> None:
+        """Add these handlers, in place of any with their names. Raises `HandlerSettingsError` unless all can serve."""
+
+        async def no_check() -> None:
+            pass
+
+        before = self._handlers.copy()
+        await self.change_to(
+            HandlerRegistry([*(before | {each.settings.name: each for each in given}).values()]), no_check
+        )
+        if self._start_tasks:
+            await asyncio.wait(self._start_tasks.values())
+        for name, reason in dict(self.disabled).items():
+            await self.change_to(
+                HandlerRegistry([each for each in self.handlers if each.settings.name in before]), no_check
+            )
+            raise HandlerSettingsError(name, "", f"it cannot serve: {reason}", "correct that")
+
+
+def function_handler(settings: HandlerSettings, call_test: CallTest) -> Registered:
+    """Its attempts run one at a time, and may stand at a breakpoint."""
+    assert settings.kind == FUNCTION
+    limits = replace(settings, slots_max=1, attempt_timeout_ms=settings.attempt_timeout_ms or ATTEMPT_TIMEOUT_MS_MAX)
+    return Registered(limits, FunctionHandler(settings, call_test))

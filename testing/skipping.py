@@ -1,0 +1,167 @@
+"""Skips a node's time: a clock that moves only when it is told to, and the steps in which `advance` moves it.
+
+- The clock stops at each deadline of the machine, and the executor finishes all that is due before the next step. So
+  things happen in the order, and at the cluster times, at which they would in real time.
+- A month of heartbeats would take minutes. The machine is told instead until when the living sessions are renewed.
+  That is the one change of its state that is not in the log, which this node never reads again.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterator
+
+from msgspec.structs import replace
+from typing_extensions import override
+
+from garbagetruck.cluster.machine.machine import Applied, Machine
+from garbagetruck.cluster.machine.model import EventType, Resource
+from garbagetruck.cluster.node.clock import ClusterClock
+from garbagetruck.cluster.node.compose import NodeParts
+from garbagetruck.cluster.node.world import NS_PER_MS
+from garbagetruck.testing.messages import Attempt
+
+ROUNDING_MS = 10
+"""The machine ends each span a millisecond late. Deadlines this far past the end still count, so that TTL and grace
+together are enough to clean an orphan."""
+WAIT_MS_MIN = 1_000
+"""A due cleanup that a brake, a breaker or a rate holds back has no deadline. The steps then double from this."""
+LAST_LOOK_MS = 60_000
+"""One such step ends this long before the end, because the leader must see twice that a worker is absent."""
+WORKER_S_MAX = 3.0
+"""How long `advance` waits in real time for a worker that is not connected yet."""
+WORKER_POLL_S = 0.005
+
+
+class Time:
+    """How much was skipped, in milliseconds."""
+
+    def __init__(self) -> None:
+        self.skipped_ms = 0
+
+    def added_to(self, clock_ns: Callable[[], int]) -> Callable[[], int]:
+        return lambda: clock_ns() + self.skipped_ms * NS_PER_MS
+
+
+class SkippingClock(ClusterClock):
+    """Shows the skipped time and no other."""
+
+    def __init__(self, time: Time, *, monotonic_ns: Callable[[], int], step_ms: int, drift_ppm: int) -> None:
+        super().__init__(monotonic_ns=monotonic_ns, step_ms=step_ms, drift_ppm=drift_ppm)
+        self._time = time
+
+    @override
+    def now_ms(self) -> int:
+        return self._time.skipped_ms
+
+    @override
+    def out_of_credit(self) -> bool:
+        return True  # so the ticker sets no timer
+
+
+class SkippingMachine(Machine):
+    """Notes what is cleaned. It renews the living sessions while time is skipped, and offers cleanups only then."""
+
+    def __init__(self, time: Time, *, level: int) -> None:
+        super().__init__(level=level)
+        self._time = time
+        self.until_ms: int | None = None
+        """The end of the time that is being skipped."""
+        self.silent: set[str] = set()
+        """The sessions that are not renewed."""
+        self.cleaned_names: list[str] = []
+        self.attempts: list[Attempt] = []
+
+    @override
+    def apply(self, payload: bytes) -> Applied:
+        self.renew_sessions()  # before each entry, because a real heartbeat shortens a deadline again
+        seen = self.event_index
+        applied = super().apply(payload)
+        if self.until_ms is None and self.event_index > seen:
+            self._time.skipped_ms += 1  # so what a test releases first is cleaned first
+        for event in self.events_after(seen, self.event_index - seen):
+            if event.type is EventType.CLEANUP_DONE:
+                self.cleaned_names.append(event.resource)
+            elif event.type is EventType.CLEANUP_CLAIMED:
+                claimed = self.resource(event.namespace, event.resource)
+                if isinstance(claimed, Resource) and (spec := claimed.cleanup) is not None:
+                    self.attempts.append(Attempt(event.namespace, event.resource, spec.handler, dict(spec.parameters)))
+        return applied
+
+    @override
+    def waiting(self, handler: str, host: str = "") -> dict[str, Iterator[Resource]]:
+        return {} if self.until_ms is None else super().waiting(handler, host)
+
+    def renew_sessions(self) -> None:
+        if (until_ms := self.until_ms) is None:
+            return
+        sessions = self._state.sessions
+        short = [each for each in sessions.values() if each.deadline_ms < until_ms + each.ttl_ms]
+        living = [each for each in short if each.id not in self.silent]
+        sessions.prolong({each.id: replace(each, deadline_ms=until_ms + each.ttl_ms) for each in living})
+
+    def holders_of_sessions(self) -> dict[str, str]:
+        """The holder of each living session, by id."""
+        return {each.id: each.holder for each in self._state.sessions.values() if each.id not in self.silent}
+
+    def holders_of_leases(self) -> set[str]:
+        return {each.holder for each in self._state.leases.values()}
+
+    def names_handler(self, name: str) -> bool:
+        return any(spec.handler == name for each in self._state.resources.values() for spec in each.cleanups_left)
+
+
+class Skip:
+    """One `advance`. Runs on the node's main loop."""
+
+    def __init__(self, node: NodeParts, machine: SkippingMachine, time: Time) -> None:
+        self._node = node
+        self._machine = machine
+        self._time = time
+        self._awaited: set[str] = set()
+        """The handlers for whose workers it has waited."""
+
+    async def run(self, duration_ms: int) -> None:
+        machine, time = self._machine, self._time
+        machine.until_ms = end_ms = time.skipped_ms + duration_ms
+        try:
+            wait_ms = WAIT_MS_MIN
+            while True:
+                seen = machine.event_index
+                await self._do_what_is_due()
+                wait_ms = WAIT_MS_MIN if machine.event_index > seen else 2 * wait_ms
+                if (next_ms := self._next_stop_ms(end_ms, wait_ms)) is None:
+                    return
+                time.skipped_ms = next_ms
+        finally:
+            machine.until_ms = None
+
+    def _next_stop_ms(self, end_ms: int, wait_ms: int) -> int | None:
+        now_ms, deadline_ms = self._time.skipped_ms, self._machine.next_deadline_ms()
+        stops = [end_ms]
+        if deadline_ms is not None and deadline_ms <= end_ms + ROUNDING_MS:
+            stops.append(max(deadline_ms, now_ms + 1))
+        if self._machine.ready_counts():
+            stops += [min(now_ms + wait_ms, end_ms), end_ms - LAST_LOOK_MS]
+        return min((each for each in stops if each > now_ms), default=None)
+
+    async def _do_what_is_due(self) -> None:
+        machine, queue = self._machine, self._node.core.queue
+        while True:
+            queue.tick()
+            await queue.probe()
+            if machine.sweep_backlog():
+                continue
+            await self._wait_for_workers()
+            await self._node.executor.run_until_idle()
+            if not machine.sweep_backlog():
+                return
+
+    async def _wait_for_workers(self) -> None:
+        def unattended() -> set[str]:
+            return {each.name for each in self._node.executor.listing.facts() if each.waiting_for_worker}
+
+        if self._machine.ready_counts() and (handlers := unattended() - self._awaited):
+            self._awaited |= handlers
+            loop = asyncio.get_running_loop()
+            until_s = loop.time() + WORKER_S_MAX
+            while handlers & unattended() and loop.time() < until_s:  # noqa: ASYNC110 - the roster has no event
+                await asyncio.sleep(WORKER_POLL_S)

@@ -1,0 +1,1 @@
+"""Tests of `garbagetruck.testing`, written as an application would write its own."""
