@@ -16,7 +16,7 @@ from garbagetruck.cluster.access.grants import ALL, LEASE, OPERATE, READ
 from garbagetruck.cluster.api import access, errors, pages, translate
 from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, STALE, Call, accepted, require
 from garbagetruck.cluster.api.errors import CallError
-from garbagetruck.cluster.api.parsing import REQUEST_ID_BYTES_MAX, check_text
+from garbagetruck.cluster.api.parsing import REQUEST_ID_BYTES_MAX, check_count, check_text
 from garbagetruck.cluster.ids import ID_LENGTH, id_of
 from garbagetruck.cluster.machine.model import CleanupSpec, EndReason
 from garbagetruck.cluster.machine.operations import (
@@ -41,7 +41,7 @@ from garbagetruck.cluster.machine.outcomes import (
     SessionView,
 )
 from garbagetruck.cluster.machine.queries import LeaseFilter
-from garbagetruck.cluster.machine.validation import CLEANUPS_MAX, HANDLER_BYTES_MAX
+from garbagetruck.cluster.machine.validation import CLEANUPS_MAX, HANDLER_BYTES_MAX, LABELS_MAX, PARAMETERS_MAX
 from garbagetruck.v1 import cleanup_spec_pb2, lease_pb2, session_pb2
 
 R = TypeVar("R")
@@ -328,6 +328,7 @@ def _cleanup(call: Call, spec: cleanup_spec_pb2.CleanupSpec) -> CleanupSpec:
         rights.deny(
             f"name a cleanup of the handler {spec.handler[:HANDLER_BYTES_MAX]!r}", grant.cleanups and grant.handlers
         )
+    check_count("cleanup.parameters", spec.parameters, PARAMETERS_MAX)
     try:
         cleanup = call.node.cleanups.complete(spec.handler, spec.parameters)
     except CallError as error:
@@ -343,8 +344,7 @@ def _cleanup(call: Call, spec: cleanup_spec_pb2.CleanupSpec) -> CleanupSpec:
 
 
 def _cleanups(call: Call, request: lease_pb2.AcquireRequest | lease_pb2.AcquireItem) -> list[CleanupSpec]:
-    if len(request.cleanups) > CLEANUPS_MAX:
-        raise errors.invalid("cleanups", f"has {len(request.cleanups)} items; a resource has at most {CLEANUPS_MAX}")
+    check_count("cleanups", request.cleanups, CLEANUPS_MAX)
     found: list[CleanupSpec] = []
     try:
         for spec in request.cleanups:
@@ -369,6 +369,7 @@ def _checked_acquire(
     if call.rights.checked:
         call.rights.need(LEASE, call.namespace, request.resource)
         call.rights.need_holder(request.holder)
+    check_count("labels", request.labels, LABELS_MAX)
     cleanup: CleanupSpec | None = None
     later: Sequence[CleanupSpec] = ()
     if request.cleanups:

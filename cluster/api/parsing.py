@@ -1,19 +1,18 @@
-"""Parses requests, and checks their strings.
+"""Parses requests, counts their lists, and checks their strings.
 
-Every string field of a request is checked, by the descriptor, so that no method can forget it. This covers reads and
-filters, which never become operations. A bad field is named by its path in the request.
+Every list of a request is counted first, and then every string is checked. Both go by the descriptor, so that no method
+can forget it. This covers reads and filters, which never become operations. A bad field is named by its path.
 """
 
 import re
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sized
+from itertools import islice
 from types import MappingProxyType
-from typing import Any, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar, cast
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
-from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import DecodeError, Message
-from google.protobuf.unknown_fields import UnknownFieldSet
 
 from garbagetruck.cluster.api.errors import CallError, invalid
 from garbagetruck.cluster.api.pages import PAGE_TOKEN_BYTES_MAX
@@ -46,6 +45,12 @@ OTHER_BYTES_MAX = 4_096
 """The limit of all other strings."""
 LABELS = "labels"
 NAMESPACE = "namespace"
+ITEMS_MAX = validation.ITEMS_PER_OPERATION_MAX
+"""The limit of every list and map, at any depth."""
+COUNTS_MAX: Mapping[str, int] = MappingProxyType(
+    {LABELS: validation.LABELS_MAX, "parameters": validation.PARAMETERS_MAX, "cleanups": validation.CLEANUPS_MAX}
+)
+"""Lower limits, by field name."""
 
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
@@ -56,9 +61,10 @@ def is_repeated(field: Any) -> bool:
 
 
 def text_checks(descriptor: Descriptor) -> Callable[[Message], None]:
-    """Build the check of a message's top-level strings. It raises `CallError` (INVALID_ARGUMENT)."""
+    """Build the check of a message's top-level lists and strings. It raises `CallError` (INVALID_ARGUMENT)."""
     texts: list[tuple[str, int]] = []
     lists: list[tuple[str, int]] = []
+    counted = [field.name for field in descriptor.fields if is_repeated(field)]
     labels = False
     namespace = NAMESPACE in descriptor.fields_by_name
     for field in descriptor.fields:
@@ -68,6 +74,8 @@ def text_checks(descriptor: Descriptor) -> Callable[[Message], None]:
             labels = True
 
     def check(message: Any) -> None:
+        for name in counted:
+            check_count(name, getattr(message, name), COUNTS_MAX.get(name, ITEMS_MAX))
         for name, bytes_max in texts:
             value = getattr(message, name)
             if len(value) > bytes_max or not (value.isascii() and value.isprintable()):
@@ -86,6 +94,11 @@ def text_checks(descriptor: Descriptor) -> Callable[[Message], None]:
     return check
 
 
+def check_count(path: str, items: Sized, most: int) -> None:
+    if len(items) > most:
+        raise invalid(path, f"has {len(items)} items; at most {most} are allowed")
+
+
 def check_text(path: str, value: str, bytes_max: int) -> None:
     size_bytes = len(value.encode("utf-8", "surrogatepass"))
     if size_bytes > bytes_max:
@@ -102,8 +115,6 @@ def _check_each(name: str, values: tuple[str, ...], bytes_max: int) -> None:
 
 
 def _check_labels(labels: Mapping[str, str]) -> None:
-    if len(labels) > validation.LABELS_MAX:
-        raise invalid(LABELS, f"has {len(labels)} entries; at most {validation.LABELS_MAX} are allowed")
     for key, value in labels.items():
         if not key:
             raise invalid(f"{LABELS}.key", "is empty; it needs a value")
@@ -111,12 +122,14 @@ def _check_labels(labels: Mapping[str, str]) -> None:
         check_text(f"{LABELS}[{key}]", value, validation.LABEL_VALUE_BYTES_MAX)
 
 
-# -- Malformed requests ------------------------------------------------------------------------------------------------
+# -- Requests as bytes -------------------------------------------------------------------------------------------------
 
 M = TypeVar("M", bound=Message)
 
-SEARCHED_BYTES_MAX = 65_536
-"""In a longer message the broken field is not looked for: the search would hold up the main loop."""
+SEARCHED_FIELDS_MAX = 15_000
+"""Only so many fields of a message are looked at in Python, which holds up the main loop. A full batch has fewer."""
+COUNTED_BYTES_MIN = 256 << 10
+"""A shorter message is parsed in a few milliseconds, whatever it holds, and its lists are counted afterwards."""
 VARINT_BYTES_MAX = 10
 CONTINUES = 0x80
 """Set in every byte of a varint except the last."""
@@ -124,6 +137,13 @@ VARINT, FIXED64, DELIMITED, FIXED32 = 0, 1, 2, 5
 """Wire types, as https://protobuf.dev/programming-guides/encoding numbers them; the API uses no others."""
 NESTING_MAX = 8
 """How deep a malformed message is searched; the API nests three deep."""
+
+
+class _Fault(NamedTuple):
+    path: str
+    problem: str
+    remedy: str = "send what the generated code of this API writes"
+    is_count: bool = False
 
 
 def reader(kind: type[M]) -> Callable[[bytes], M]:
@@ -135,6 +155,10 @@ def reader(kind: type[M]) -> Callable[[bytes], M]:
     check = text_checks(descriptor)
 
     def read(raw: bytes) -> M:
+        if len(raw) >= COUNTED_BYTES_MIN:  # parsing millions of empty items would take hundreds of MiB
+            found = _first_fault(descriptor, raw, nested_bytes_min=2 * ITEMS_MAX)
+            if found is not None and found.is_count:
+                raise invalid(found.path, f"{found.problem}; {found.remedy}")
         try:
             message = kind.FromString(raw)
         except DecodeError as error:
@@ -147,69 +171,63 @@ def reader(kind: type[M]) -> Callable[[bytes], M]:
 
 def malformed(descriptor: Descriptor, raw: bytes) -> CallError:
     """The error for bytes that are not a message of this type."""
-    field = _field_not_utf8(descriptor, raw, NESTING_MAX)
-    if field:
-        return invalid(field, "is not valid UTF-8; strings of this API are UTF-8 text")
-    found = _broken_field(descriptor, raw, NESTING_MAX) if len(raw) <= SEARCHED_BYTES_MAX else None
-    field, problem = found or ("", "its bytes do not parse as protobuf")
-    if field:
-        return invalid(field, f"{problem}; send what the generated code of this API writes")
-    return invalid("", f"the request is not a {descriptor.full_name}: {problem}; send what its generated code writes")
+    found = _first_fault(descriptor, raw) or _Fault("", "its bytes do not parse as protobuf")
+    if found.path:
+        return invalid(found.path, f"{found.problem}; {found.remedy}")
+    problem = f"the request is not a {descriptor.full_name}: {found.problem}"
+    return invalid("", f"{problem}; send what its generated code writes")
 
 
-def _field_not_utf8(descriptor: Descriptor, raw: bytes, nesting: int) -> str:
-    """The path of the first string field with bad UTF-8; empty when that is not what is wrong."""
-    shell = Empty()
-    try:
-        shell.ParseFromString(raw)  # Empty has no fields, so it keeps all of them as unchecked bytes
-    except DecodeError:
-        return ""
-    fields = UnknownFieldSet(shell)
-    seen: Counter[str] = Counter()
-    for position in range(len(fields)):
-        unknown = fields[position]
-        field = descriptor.fields_by_number.get(unknown.field_number)
-        if field is None or not isinstance(unknown.data, bytes):
-            continue
-        name = f"{field.name}[{seen[field.name]}]" if is_repeated(field) else field.name
-        seen[field.name] += 1
-        if field.type == FieldDescriptor.TYPE_STRING:
-            try:
-                unknown.data.decode("utf-8")
-            except UnicodeDecodeError:
-                return name
-        elif field.type == FieldDescriptor.TYPE_MESSAGE and field.message_type is not None and nesting:
-            inner = _field_not_utf8(field.message_type, unknown.data, nesting - 1)
-            if inner:
-                # Map entries are messages on the wire, but callers know only the map.
-                return field.name if field.message_type.GetOptions().map_entry else f"{name}.{inner}"
-    return ""
+def _first_fault(descriptor: Descriptor, raw: bytes, nested_bytes_min: int = 0) -> _Fault | None:
+    """Nested messages below `nested_bytes_min` are not searched."""
+    return next(
+        filter(None, islice(_faults(descriptor, raw, nested_bytes_min, NESTING_MAX), SEARCHED_FIELDS_MAX)), None
+    )
 
 
-def _broken_field(descriptor: Descriptor, raw: bytes, nesting: int) -> tuple[str, str] | None:
-    """The path of the first malformed field, and its problem; None if there is none."""
+def _faults(descriptor: Descriptor, raw: bytes, nested_bytes_min: int, nesting: int) -> Iterator[_Fault | None]:
+    """Yield None for each sound field, at any depth, up to the first fault."""
     seen: Counter[str] = Counter()
     at = 0
     while at < len(raw):
         tag = _varint(raw, at)
         if tag is None or tag[0] >> 3 == 0:
-            return "", f"no field begins at byte {at}"
+            yield _Fault("", f"no field begins at byte {at}")
+            return
         (number, kind), begin = (tag[0] >> 3, tag[0] & 7), tag[1]
         field = descriptor.fields_by_number.get(number)
         name = field.name if field is not None else f"field {number}"
         if field is not None and is_repeated(field):
-            name, seen[field.name] = f"{name}[{seen[field.name]}]", seen[field.name] + 1
+            if seen[name] == ITEMS_MAX:
+                remedy = f"at most {COUNTS_MAX.get(name, ITEMS_MAX)} are allowed"
+                yield _Fault(name, f"has more than {ITEMS_MAX} items", remedy, is_count=True)
+            name, seen[field.name] = f"{name}[{seen[name]}]", seen[name] + 1
         end = _end(raw, begin, kind)
         if isinstance(end, str):
-            return name, end
-        if kind == DELIMITED and field is not None and field.message_type is not None and nesting:
-            inner = _broken_field(field.message_type, raw[_content(raw, begin) : end], nesting - 1)
-            if inner is not None:
-                if field.message_type.GetOptions().map_entry:
-                    return field.name, inner[1]  # callers know the map, not its entries
-                return ".".join(filter(None, (name, inner[0]))), inner[1]
+            yield _Fault(name, end)
+            return
+        yield None
+        if kind == DELIMITED and field is not None and end - begin >= nested_bytes_min:
+            content = raw[_content(raw, begin) : end]
+            if field.type == FieldDescriptor.TYPE_STRING and not _is_utf8(content):
+                yield _Fault(name, "is not valid UTF-8", "strings of this API are UTF-8 text")
+            elif field.message_type is not None and nesting:
+                for inner in _faults(field.message_type, content, nested_bytes_min, nesting - 1):
+                    yield inner and inner._replace(path=_path_of(field, name, inner.path))
         at = end
-    return None
+
+
+def _path_of(field: Any, name: str, inner: str) -> str:
+    """Map entries are messages on the wire, but callers know only the map."""
+    return str(field.name) if field.message_type.GetOptions().map_entry else ".".join(filter(None, (name, inner)))
+
+
+def _is_utf8(content: bytes) -> bool:
+    try:
+        content.decode()
+    except UnicodeDecodeError:
+        return False
+    return True
 
 
 def _varint(raw: bytes, at: int) -> tuple[int, int] | None:

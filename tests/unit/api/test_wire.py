@@ -1,12 +1,16 @@
 """A malformed message is refused with the name of the broken field."""
 
 import pytest
+from google.protobuf.message_factory import GetMessageClass
 from hypothesis import given
 from hypothesis import strategies as st
 
 from garbagetruck.cluster.api.errors import CallError
-from garbagetruck.cluster.api.parsing import SEARCHED_BYTES_MAX, reader
+from garbagetruck.cluster.api.parsing import COUNTED_BYTES_MIN, ITEMS_MAX, SEARCHED_FIELDS_MAX, reader
 from garbagetruck.v1 import cleanup_spec_pb2, lease_pb2, resource_pb2
+from tests.unit.api import floods
+from tests.unit.api.callers import grant
+from tests.unit.api.stand import closed, stand
 
 ITEM = lease_pb2.AcquireItem(
     resource="r",
@@ -57,7 +61,7 @@ def test_a_broken_part_is_told_by_its_path(item: bytes, field: str, problem: str
 
 
 def test_a_long_message_is_not_searched() -> None:
-    error = refused(b"\x08\x01" * SEARCHED_BYTES_MAX + b"\x0a\x09r")
+    error = refused(b"\x08\x01" * SEARCHED_FIELDS_MAX + b"\x0a\x09r")
     assert error is not None
     assert (error.field, "do not parse" in error.message) == ("", True)
 
@@ -83,3 +87,29 @@ def test_what_no_field_is_at_fault_for_stands_for_itself() -> None:
     assert told.value.message == (
         "the request is not a garbagetruck.v1.HoldRequest: no field begins at byte 0; send what its generated code writes"
     )
+
+
+@pytest.mark.parametrize("name", floods.FIELDS)
+def test_long_list_is_refused_before_it_is_parsed(name):
+    """Its last byte cannot be parsed. A list of enums is one field on the wire, and costs little to parse."""
+    method, path = floods.FIELDS[name]
+    padding = floods.delimited(1_000, bytes(COUNTED_BYTES_MIN))
+    raw = padding + floods.flood(path, ITEMS_MAX + 1) + (b"" if path[-1].enum_type else b"\xff")
+    with pytest.raises(CallError, match="items; at most") as caught:
+        reader(GetMessageClass(method.input_type))(raw)
+    assert caught.value.field.replace("[0]", "") == name.partition(":")[2]
+
+
+async def test_list_is_counted_before_its_items_and_its_caller_are_checked(tmp_path):
+    async with stand(access=closed(tmp_path, grant("root", "admin"))) as api:
+        for name, (method, path) in floods.FIELDS.items():
+            for caller in ("", "root") if len(path) == 1 else ():
+                with api.untouched():
+                    told = await floods.send(api, method, floods.flood(path, ITEMS_MAX + 1), caller)
+                assert told.message.startswith(f"{path[0].name}: has {ITEMS_MAX + 1} items"), name
+
+
+def test_full_batch_of_large_items_is_read():
+    item = lease_pb2.AcquireItem(resource="r" * 1_000, labels={f"k{at}": "v" * 40 for at in range(32)})
+    batch = lease_pb2.BatchAcquireRequest(items=[item] * ITEMS_MAX)
+    assert READ(batch.SerializeToString()) == batch
