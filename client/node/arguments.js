@@ -6,6 +6,10 @@ const { invalid } = require("./error");
 const TEXT = ["a string of valid Unicode", (value) => typeof value === "string" && value.isWellFormed()];
 const FLAG = ["true or false", (value) => typeof value === "boolean"];
 const DURATION = ["a whole number of milliseconds", (value) => Number.isSafeInteger(value) && value >= 0];
+const TEXTS = ["an object of strings", (value) => isRecord(value) && Object.entries(value).flat().every(TEXT[1])];
+const SIGNAL = ["an AbortSignal", (value) => value instanceof AbortSignal];
+const FUNCTION = ["a function", (value) => typeof value === "function"];
+const CALL = { timeoutMs: DURATION };
 
 function isRecord(value) {
   return Object.prototype.toString.call(value) === "[object Object]";
@@ -25,4 +29,4 @@ function checkOptions(options = {}, rules) {
   return options;
 }
 
-module.exports = { DURATION, FLAG, TEXT, check, checkOptions, isRecord };
+module.exports = { CALL, DURATION, FLAG, FUNCTION, SIGNAL, TEXT, TEXTS, check, checkOptions, isRecord };

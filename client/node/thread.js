@@ -1,6 +1,6 @@
 // The client's own thread: it makes the calls and sends the heartbeats, so a blocked event loop loses no session.
 //
-// index.js sends commands, and names each session, lease and worker by a key. This thread reports by that key.
+// bridge.js sends commands, and names each session, lease and worker by a key. This thread reports by that key.
 "use strict";
 
 const { port } = require("node:worker_threads").workerData;

@@ -1,0 +1,251 @@
+// Leases and sessions as a program sees them. They judge each deadline on the program's thread, so a loss or a doubt is
+// reported even if the client's thread hangs. A loss is final.
+"use strict";
+
+const { EventEmitter } = require("node:events");
+const { inspect } = require("node:util");
+const { CALL, DURATION, FLAG, FUNCTION, SIGNAL, TEXT, TEXTS, check, checkOptions } = require("./arguments");
+const { CLOCK_CHECK_MS_MAX, OVERDUE, remainingMs } = require("./deadline");
+const { GarbageTruckError, isOver, sessionIsOver } = require("./error");
+
+const asyncDispose = Symbol.asyncDispose ?? Symbol.for("nodejs.asyncDispose");
+const CLEANUP = [
+  'like { handler: "file", path: "a" } with strings as values, or a list of such',
+  (value) => [value].flat().every((each) => TEXTS[1](each) && each.handler),
+];
+const RESOURCE = { cleanup: CLEANUP, graceMs: DURATION, labels: TEXTS, existing: FLAG, unkeep: FLAG };
+const ACQUIRE = { ...CALL, ...RESOURCE, requestId: TEXT };
+const SESSION_ACQUIRE = { ...ACQUIRE, signal: SIGNAL };
+const RELEASE = { ...CALL, keepResource: FLAG };
+
+function acquireRequest(resource, { cleanup = [], ...fields }) {
+  const cleanups = [cleanup].flat().map(({ handler, ...parameters }) => ({ handler, parameters }));
+  check("resource", resource, TEXT);
+  return { ...fields, resource, ...(cleanups.length > 1 ? { cleanups } : { cleanup: cleanups[0] }) };
+}
+
+/** What is known of a lease or session. A lease with a `session` shares its deadline. A lone lease has no `key`. */
+class State {
+  abort = new AbortController();
+  leases = new Set();
+  ended = false;
+  /** Whether a body of `withLease` runs on this lease. */
+  isInBlock = false;
+  #timer;
+
+  constructor(owner, thread, { record, deadline, key, session, resume = session?.resume, isInBlock = false }) {
+    Object.assign(this, { owner, thread, record, deadline, key, session, resume, isInBlock });
+    if (key) thread.states.set(key, this);
+    session?.leases.add(this);
+    if (record.endReason) this.lose("it was over before it was answered");
+  }
+
+  get remainingMs() {
+    this.thread.catchUp();
+    const left = this.session?.remainingMs ?? remainingMs(this.deadline);
+    if (!left && !this.resume) this.lose(OVERDUE);
+    return this.ended ? 0 : left;
+  }
+
+  get isActive() {
+    return this.remainingMs > 0 || !this.ended;
+  }
+
+  /** Report the loss when the deadline passes. */
+  watch() {
+    clearTimeout(this.#timer);
+    const left = this.remainingMs;
+    if (left && !this.session) this.#timer = setTimeout(() => this.watch(), Math.min(left, CLOCK_CHECK_MS_MAX)).unref();
+  }
+
+  update({ lost, event, ...fields }) {
+    Object.assign(this, fields);
+    if (lost) this.lose(lost);
+    if (event) setImmediate(() => this.owner.emit(event));
+  }
+
+  end() {
+    this.ended = true;
+    this.thread.states.delete(this.key);
+    this.session?.leases.delete(this);
+    for (const lease of this.leases) lease.end();
+  }
+
+  lose(why) {
+    if (this.ended) return;
+    this.ended = true;
+    const { id, resource } = this.record;
+    const subject = resource ? `the lease on ${JSON.stringify(resource)}` : `session ${id}`;
+    const error = new GarbageTruckError("lost", `${subject} is lost: ${why}`);
+    this.abort.abort(error);
+    for (const lease of this.leases) lease.lose(`its session is lost: ${why}`);
+    this.end();
+    if (!resource) this.thread.post("session", [this.key, "overdue"]);
+    setImmediate(() => this.owner.emit("lost", error));
+  }
+}
+
+// -- The public classes -----------------------------------------------------------------------------------------------
+
+const states = new WeakMap();
+
+class Held extends EventEmitter {
+  constructor(thread, known, fields) {
+    super();
+    const state = new State(this, thread, known);
+    states.set(this, state);
+    for (const name of ["id", "namespace", "holder", "ttlMs", ...fields]) {
+      Object.defineProperty(this, name, { get: () => state.record[name] });
+    }
+    this.once("newListener", () => state.watch());
+  }
+
+  get remainingMs() {
+    return states.get(this).remainingMs;
+  }
+
+  get signal() {
+    states.get(this).watch();
+    return states.get(this).abort.signal;
+  }
+
+  get lost() {
+    return !this.remainingMs && states.get(this).abort.signal.aborted;
+  }
+
+  get inDoubt() {
+    return !this.remainingMs && !states.get(this).ended;
+  }
+
+  toJSON() {
+    const { id, resource, holder, fencingToken, remainingMs, lost, inDoubt } = this;
+    const ofLease = resource && { resource, fencingToken };
+    return { id, ...ofLease, holder, remainingMs: Math.floor(remainingMs), lost, inDoubt };
+  }
+
+  [inspect.custom]() {
+    return `${this.constructor.name} ${inspect(this.toJSON())}`;
+  }
+}
+
+class Lease extends Held {
+  constructor(thread, known) {
+    const answered = ["similarResource", "kept", "containsKept"];
+    super(thread, known, ["resource", "fencingToken", "labels", "sessionId", ...answered]);
+  }
+
+  async renew(options) {
+    const { timeoutMs } = checkOptions(options, CALL);
+    states.get(this).abort.signal.throwIfAborted();
+    const { message, sent } = await this.#call("Renew", {}, timeoutMs);
+    states.get(this).deadline = { sent, ms: message.remainingMs };
+    this.signal.throwIfAborted();
+    return this.remainingMs;
+  }
+
+  async release(options) {
+    const { keepResource, timeoutMs } = checkOptions(options, RELEASE);
+    const state = states.get(this);
+    if (!state.session || state.ended) {
+      await this.#call("Release", { keepResource }, timeoutMs);
+      return state.end();
+    }
+    // If keeping fails, the lease goes on protecting the resource. Otherwise the heartbeat repeats the release.
+    const how = { keepResource, timeoutMs };
+    try {
+      await state.thread.run("session", [state.session.key, "release", state.key, how], () => state.end());
+    } finally {
+      if (!keepResource) state.end();
+    }
+  }
+
+  async #call(method, fields, timeoutMs) {
+    const state = states.get(this);
+    try {
+      return await state.thread.run("call", [`LeaseService.${method}`, { leaseId: this.id, ...fields }, timeoutMs]);
+    } catch (error) {
+      if (isOver(error) && !state.session) state.lose(error.message);
+      throw error;
+    }
+  }
+}
+
+class Session extends Held {
+  constructor(thread, known) {
+    super(thread, known, []);
+    setImmediate(() => states.get(this).watch());
+  }
+
+  get leases() {
+    return [...states.get(this).leases].map((each) => each.owner);
+  }
+
+  async acquire(resource, options) {
+    return this.#acquire(resource, checkOptions(options, SESSION_ACQUIRE), false);
+  }
+
+  /** An aborted acquire rejects at once. Its call goes on, and the lease that nobody waits for is discarded. */
+  async #acquire(resource, { signal, ...options }, isInBlock) {
+    const request = acquireRequest(resource, options);
+    const session = states.get(this);
+    const { thread } = session;
+    signal?.throwIfAborted();
+    if (!session.isActive) throw sessionIsOver();
+    const key = thread.newKey();
+    return new Promise((resolve, reject) => {
+      const abort = () => reject(signal.reason);
+      const adopt = ({ record }) => {
+        if (!signal?.aborted && !session.ended) return resolve(new Lease(thread, { record, key, session, isInBlock }));
+        thread.post("session", [session.key, "discard", key]);
+        reject(sessionIsOver());
+      };
+      signal?.addEventListener("abort", abort);
+      const answered = thread.run("session", [session.key, "acquire", key, request, isInBlock], adopt);
+      answered.catch(reject).finally(() => signal?.removeEventListener("abort", abort));
+    });
+  }
+
+  async withLease(resource, options, body) {
+    const { keepResource, ...others } = checkOptions(options, { ...SESSION_ACQUIRE, ...RELEASE });
+    check("body", body, FUNCTION);
+    const lease = await this.#acquire(resource, others, true);
+    const { timeoutMs } = others;
+    let result;
+    try {
+      lease.signal.throwIfAborted();
+      result = await body(lease);
+      lease.signal.throwIfAborted();
+    } catch (error) {
+      await this.#leave(lease, { timeoutMs }).catch(() => {}); // the body's error matters more
+      throw error;
+    }
+    if (states.get(lease).ended) await lease.release({ keepResource, timeoutMs }); // the body has released it
+    else await this.#leave(lease, { keepResource, timeoutMs });
+    return result;
+  }
+
+  async #leave(lease, how) {
+    const state = states.get(lease);
+    state.isInBlock = false;
+    try {
+      await state.thread.run("session", [state.session.key, "leave", state.key, how], () => state.end());
+    } finally {
+      if (!how.keepResource) state.end();
+    }
+  }
+
+  async close() {
+    const state = states.get(this);
+    const { thread, key } = state;
+    if (!state.isActive) return this.lost ? thread.post("session", [key, "abandon"]) : undefined;
+    for (const lease of state.leases) if (lease.isInBlock) lease.lose("its session was closed while it was in use");
+    state.end();
+    await thread.beforeClose(thread.run("session", [key, "close"]));
+  }
+
+  [asyncDispose]() {
+    return this.close();
+  }
+}
+
+module.exports = { ACQUIRE, Lease, Session, acquireRequest, asyncDispose };

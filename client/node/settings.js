@@ -1,0 +1,35 @@
+// The settings of a connection, from the arguments of `connect` and the command line's variables.
+"use strict";
+
+const path = require("node:path");
+const { CALL, FLAG, TEXT, checkOptions, isRecord } = require("./arguments");
+const { invalid } = require("./error");
+
+const ENDPOINTS_DEFAULT = "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103";
+const TIMEOUT_MS_DEFAULT = 5000;
+const TLS = ["true, false, or an object of paths", (value) => FLAG[1](value) || isRecord(value)];
+
+function settingsOf(given, options) {
+  const rules = { ...CALL, namespace: TEXT, token: TEXT, tokenFile: TEXT, tls: TLS };
+  const variable = (name) => process.env[`GARBAGETRUCK_${name.toUpperCase()}`] || undefined;
+  const files = (find) => ({ authority: find("authority"), certificate: find("certificate"), key: find("key") });
+  const absolute = (file) => file && path.resolve(file);
+  let { namespace, timeoutMs = TIMEOUT_MS_DEFAULT, token, tokenFile, tls } = checkOptions(options, rules);
+  if (given === undefined) namespace ??= variable("namespace");
+  const endpoints = String(given ?? variable("endpoints") ?? ENDPOINTS_DEFAULT).split(",").map((each) => each.trim());
+  if (!endpoints.every((each) => Number(/^[^/\s]+:([1-9]\d*)$/.exec(each)?.[1]) < 2 ** 16)) {
+    throw invalid("endpoints", "must be host:port, or several separated by commas");
+  }
+  if (token === undefined && tokenFile === undefined) [token, tokenFile] = [variable("token"), variable("token_file")];
+  const variables = files((name) => variable(`tls_${name}`));
+  tls ??= Object.values(variables).some(Boolean) && variables;
+  if (isRecord(tls)) checkOptions(tls, { authority: TEXT, certificate: TEXT, key: TEXT });
+  tls &&= files((name) => absolute(tls[name]));
+  const isLoopback = (each) => /^(localhost|\[::1\]|127\.[\d.]+):/.test(each);
+  if ((token || tokenFile) && !tls && !endpoints.every(isLoopback)) {
+    process.emitWarning("the token travels unencrypted; use TLS and the nodes' TLS ports", "GarbageTruckWarning");
+  }
+  return { endpoints, namespace, timeoutMs, token, tokenFile: absolute(tokenFile), tls };
+}
+
+module.exports = { settingsOf };
