@@ -4,6 +4,7 @@
 const path = require("node:path");
 const { MessageChannel, Worker: NodeThread, receiveMessageOnPort } = require("node:worker_threads");
 const { GarbageTruckError } = require("./error");
+const { emitWarning } = require("./text");
 
 /** Keeps the process alive while a call is in flight or a session is open. */
 class Thread {
@@ -74,7 +75,7 @@ class Thread {
     if (error) call?.reject(error.kind ? new GarbageTruckError(error.kind, error.message, error) : error);
     else call?.resolve(result);
     (this.states.get(key) ?? this.workers.get(key))?.update(change);
-    if (warning && warning !== this.#lastWarning) process.emitWarning(warning, "GarbageTruckWarning");
+    if (warning && warning !== this.#lastWarning) emitWarning(warning);
     this.#lastWarning = warning ?? this.#lastWarning;
     if (!this.#pending.size && !this.states.size && !this.#stopped) this.#port.unref();
   }

@@ -5,6 +5,7 @@ const os = require("node:os");
 const { port } = require("node:worker_threads").workerData;
 const { Connection } = require("./connection");
 const { GarbageTruckError, isDenied } = require("./error");
+const { quotedInAscii } = require("./text");
 
 const ITEM_FIELDS_LEVEL = 7; // older nodes silently ignore `existing` and `cleanups`
 const ON_BEHALF_LEVEL = 7; // older nodes silently ignore `onBehalf`, and clean at once
@@ -68,8 +69,11 @@ async function acquire(request, timeoutMs) {
 }
 
 function warnAbout({ resource, similarResource, kept, containsKept }, { cleanup, cleanups }) {
-  const [name, similar] = [resource, similarResource].map((each) => JSON.stringify(each));
-  if (similarResource) warn(`the lease made a new resource ${name} and does not protect ${similar}`);
+  const name = JSON.stringify(resource);
+  if (similarResource) {
+    const [made, similar] = [resource, similarResource].map(quotedInAscii);
+    warn(`the lease made a new resource ${made} and does not protect ${similar}`);
+  }
   if (kept && (cleanup || cleanups)) warn(`${name} was kept, and what was kept is not cleaned; unkeep takes that back`);
   if (containsKept) warn(`${name} contains something that was kept, so it is not cleaned; unkeep takes that back`);
 }

@@ -7,16 +7,15 @@
 // - An endpoint that is unavailable again and again gets a new connection. Its address may lead to another node by now.
 "use strict";
 
-const { X509Certificate, randomInt, randomUUID } = require("node:crypto");
-const fs = require("node:fs");
+const { randomInt, randomUUID } = require("node:crypto");
 const { isIP } = require("node:net");
 const { setTimeout: sleep } = require("node:timers/promises");
-const { checkServerIdentity, createSecureContext } = require("node:tls");
-const { isDeepStrictEqual } = require("node:util");
+const { checkServerIdentity } = require("node:tls");
 const grpc = require("@grpc/grpc-js");
 const protobuf = require("protobufjs/light");
+const { Credentials } = require("./credentials");
 const { now } = require("./deadline");
-const { GarbageTruckError, invalid, isDenied } = require("./error");
+const { GarbageTruckError, isDenied } = require("./error");
 
 const ATTEMPT_MS_MIN = 200;
 const ATTEMPT_MS_MAX = 2000;
@@ -27,7 +26,6 @@ const CONNECT_MS_MAX = 5000;
 const RECONNECT_FAILURES_MIN = 2; // in a row
 const RECONNECT_MS_MIN = 100; // between two new connections to one endpoint
 const AVOID_MS = 10_000; // how long an endpoint that failed is not preferred, even as the leader
-const RELOAD_MS = 1000; // the credentials' files are read again before a call, at most this often
 const HEALTH_CHECK = "/grpc.health.v1.Health/Check";
 const CHANNEL_OPTIONS = {
   "grpc.enable_retries": 0,
@@ -104,15 +102,6 @@ function unknownAfter(error) {
 
 function retryDelayMs(failures) {
   return Math.min(RETRY_DELAY_MS_MAX, RETRY_DELAY_MS_MIN * 2 ** (failures - 1)) * (1 - Math.random() / 2);
-}
-
-function read(field, file) {
-  try {
-    return file ? fs.readFileSync(file) : null;
-  } catch (error) {
-    // The name is left out, because it may be a token or a key that was given in place of a path.
-    throw invalid(field, `cannot read the file (${error.code}); give the path of a readable file`);
-  }
 }
 
 /** One node, as this client reaches it. Closing a channel lets its calls in flight end. */
@@ -204,27 +193,17 @@ class Connection {
   /** The latest incarnation that has answered. */
   #latest;
   #options;
-  #warn;
+  #credentials;
   #endpoints;
   #current;
-  #metadata = new grpc.Metadata();
-  #pem;
-  #reloadedAt = performance.now();
   featureLevel = 0;
 
   constructor(options, warn) {
     this.#options = options;
-    this.#warn = warn;
+    this.#credentials = new Credentials(options, warn);
     this.#endpoints = options.endpoints.map((address) => new Endpoint(address));
     this.#current = this.#endpoints[randomInt(this.#endpoints.length)];
-    try {
-      this.#readToken();
-    } catch (error) {
-      if (!options.tokenFile) throw error;
-      // Calls are sent all the same, because their refusal tells the cluster that the holder is alive.
-      this.#warn(`${error.message}; until then calls are sent without a token`);
-    }
-    this.#readTls();
+    for (const endpoint of this.#endpoints) endpoint.use(this.#credentials.context);
   }
 
   /**
@@ -276,7 +255,7 @@ class Connection {
 
   async #attempt(endpoint, method, bytes, until, signal) {
     const path = `/garbagetruck.v1.${method.parent.name}/${method.name}`;
-    const { failure, response } = await endpoint.send(path, bytes, this.#metadata.clone(), until, signal);
+    const { failure, response } = await endpoint.send(path, bytes, this.#metadata(), until, signal);
     const error = failure && errorOfCall(failure);
     const message = response && decode(method.resolvedResponseType, response);
     const origin = error?.metadata ?? message.header;
@@ -285,6 +264,8 @@ class Connection {
       throw new GarbageTruckError("unavailable", text);
     }
     if (Number(origin?.incarnation) && (!this.#latest || follows(origin, this.#latest))) this.#latest = origin;
+    const { tokenProblem } = this.#credentials;
+    if (error?.reason === "UNAUTHENTICATED" && tokenProblem) error.message = `${tokenProblem} (${error.message})`;
     if (error) throw error;
     const { nodeId = "", leaderId = "", featureLevel = 0 } = message.header ?? {};
     [endpoint.nodeId, this.featureLevel] = [nodeId, featureLevel];
@@ -307,43 +288,15 @@ class Connection {
   }
 
   #reload() {
-    if (performance.now() - this.#reloadedAt < RELOAD_MS) return;
-    this.#reloadedAt = performance.now();
-    for (const reload of [this.#readToken, this.#readTls]) {
-      try {
-        reload.call(this);
-      } catch (error) {
-        this.#warn(`${error.message}; the previous content, if any, stays in use`);
-      }
-    }
+    const { context } = this.#credentials;
+    this.#credentials.reload();
+    if (this.#credentials.context !== context) for (const each of this.#endpoints) each.use(this.#credentials.context);
   }
 
-  #readToken() {
-    const given = read("tokenFile", this.#options.tokenFile) ?? this.#options.token;
-    if (!given) return;
-    const token = String(given).trim().split("\n")[0].trim();
-    if (!/^[!-~]{1,4096}$/.test(token)) {
-      throw invalid("token", "is empty or malformed; use the first line that `garbagetruck access token` prints");
-    }
-    this.#metadata.set("authorization", `Bearer ${token}`);
-  }
-
-  #readTls() {
-    const { tls } = this.#options;
-    const pem = ["authority", "key", "certificate"].map((name) => read(`tls.${name}`, tls[name]));
-    if (isDeepStrictEqual(pem, this.#pem)) return;
-    const [ca, key, cert] = pem;
-    if (!key !== !cert) throw invalid("tls", "a client certificate needs both certificate and key");
-    let context;
-    try {
-      if (ca) new X509Certificate(ca);
-      // The authority may be an intermediate one. Node.js before 20.18 ignores this option.
-      context = tls && createSecureContext({ ca, key, cert, allowPartialTrustChain: Boolean(ca) });
-    } catch (error) {
-      throw invalid("tls", `${error.message}; give PEM files, and a certificate with its key, without a passphrase`);
-    }
-    this.#pem = pem;
-    for (const endpoint of this.#endpoints) endpoint.use(context);
+  #metadata() {
+    const metadata = new grpc.Metadata();
+    if (this.#credentials.token) metadata.set("authorization", `Bearer ${this.#credentials.token}`);
+    return metadata;
   }
 }
 

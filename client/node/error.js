@@ -1,11 +1,13 @@
 // The client's one error class. index.d.ts describes its fields.
 "use strict";
 
+const { escaped } = require("./text");
+
 class GarbageTruckError extends Error {
   name = "GarbageTruckError";
 
   constructor(kind, message, { reason = "", metadata = {}, retryAfterMs } = {}) {
-    super(message);
+    super(escaped(message));
     Object.assign(this, { kind, reason, metadata, retryAfterMs });
   }
 }

@@ -10,35 +10,29 @@ const os = require("node:os");
 const path = require("node:path");
 const { TEXT, check } = require("./arguments");
 const { invalid } = require("./error");
+const { readText, withFile } = require("./files");
 
 const HOST_FILE = ".garbagetruck-host";
 const HOST_FORM = /^[a-z0-9][a-z0-9-]{0,39}-[0-9a-f]{16}$/;
 const BOOT_ID = "/proc/sys/kernel/random/boot_id";
 const FILE_BYTES_MAX = 256;
 
-function withFile(file, flags, use) {
-  const descriptor = fs.openSync(file, flags);
-  try {
-    return use(descriptor);
-  } finally {
-    fs.closeSync(descriptor);
-  }
-}
-
 function hostId(root) {
   const file = path.join(check("root", root, TEXT), HOST_FILE);
-  const bytes = Buffer.alloc(FILE_BYTES_MAX);
-  let found;
+  let problem = "holds no host id";
+  let remedy = "put back the id that `garbagetruck handler list` shows for this host";
   try {
-    found = bytes.toString("utf8", 0, withFile(file, "r", (each) => fs.readSync(each, bytes))).trim();
+    const found = readText(file, FILE_BYTES_MAX).trim();
+    if (HOST_FORM.test(found)) return found;
   } catch (error) {
-    const remedy = "name the folder that the worker has as its root, and start that worker once";
-    if (error.code === "ENOENT") throw invalid("root", `${root} has no host id; ${remedy}`);
-    throw invalid("root", `${file} cannot be read (${error.code}); make it readable for this user`);
+    if (error.code === "ENOENT") {
+      remedy = "name the folder that the worker has as its root, and start that worker once";
+      throw invalid("root", `${root} has no host id; ${remedy}`);
+    }
+    if (error.code) [problem, remedy] = [error.message, "make it a file that this user can read"];
+    else problem += `: it ${error.message}`;
   }
-  if (HOST_FORM.test(found)) return found;
-  const remedy = "put back the id that `garbagetruck handler list` shows for this host";
-  throw invalid("root", `${file} holds no host id; ${remedy}`);
+  throw invalid("root", `${file} ${problem}; ${remedy}`);
 }
 
 function storeNewId(root) {

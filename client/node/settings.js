@@ -4,6 +4,7 @@
 const path = require("node:path");
 const { CALL, FLAG, TEXT, checkOptions, isRecord } = require("./arguments");
 const { invalid } = require("./error");
+const { emitWarning } = require("./text");
 
 const ENDPOINTS_DEFAULT = "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103";
 const TIMEOUT_MS_DEFAULT = 5000;
@@ -27,7 +28,7 @@ function settingsOf(given, options) {
   tls &&= files((name) => absolute(tls[name]));
   const isLoopback = (each) => /^(localhost|\[::1\]|127\.[\d.]+):/.test(each);
   if ((token || tokenFile) && !tls && !endpoints.every(isLoopback)) {
-    process.emitWarning("the token travels unencrypted; use TLS and the nodes' TLS ports", "GarbageTruckWarning");
+    emitWarning("the token travels unencrypted; use TLS and the nodes' TLS ports");
   }
   return { endpoints, namespace, timeoutMs, token, tokenFile: absolute(tokenFile), tls };
 }

@@ -9,9 +9,9 @@ const { ChildProcess } = require("node:child_process");
 const { isGeneratorObject } = require("node:util").types;
 const { DURATION, FLAG, checkOptions } = require("./arguments");
 const { CLOCK_CHECK_MS_MAX, remainingMs } = require("./deadline");
+const { UNPRINTABLE, emitWarning } = require("./text");
 
 const TEXT_CHARACTERS_MAX = 512; // of an identity, and of a reason; a longer reason is cut
-const UNPRINTABLE = /(?! )[\p{C}\p{Z}]/gu;
 const NOT_OBSERVED = "not-observed";
 const AGAIN = { againInMs: DURATION };
 const FAILURE = { ...AGAIN, retry: FLAG, ofTarget: FLAG, untouched: FLAG };
@@ -122,8 +122,8 @@ async function answerOf(call, read, sent, deadline, signal) {
     }
     return read(result, recorded, task);
   } catch (error) {
-    const text = printable(`the function failed for ${JSON.stringify(sent.path)}: ${describe(error)}`);
-    process.emitWarning(text, { type: "GarbageTruckWarning", detail: error?.stack });
+    const why = describe(error).slice(0, TEXT_CHARACTERS_MAX);
+    emitWarning(`the function failed for ${JSON.stringify(sent.path)}: ${why}`, error);
     return answer("FAILED", describe(error));
   }
 }

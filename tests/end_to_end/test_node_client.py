@@ -1,0 +1,152 @@
+"""What only the Node.js client has to get right, against scripted nodes: its files, its warnings and its iterators."""
+
+import asyncio
+import datetime as dt
+import json
+import os
+import subprocess
+
+import grpc
+import pytest
+
+from garbagetruck.cluster.access.issuing import make_api, make_authority, write
+from garbagetruck.hosts import HOST_FILE
+from garbagetruck.v1 import worker_pb2
+from tests.programs import program
+from tests.unit.client.fake_cluster import Node, _Scripted, acquired, hang, nodes, refusal
+
+HOST = "web-1-0123456789abcdef"
+PRELUDE = """
+    const { connect, hostId } = require("garbagetruck-cluster");
+    const given = JSON.parse(process.argv[1]);
+    const LEASE = { ttlMs: 60000, holder: "tester", timeoutMs: 30000 };
+    const say = (each) => console.log(JSON.stringify(each));
+"""
+SAVED_AS = {
+    "bom": lambda text: text.encode("utf-8-sig"),
+    "crlf": lambda text: text.replace("\n", "\r\n").encode(),
+    "cr": lambda text: text.replace("\n", "\r").encode(),
+    "powershell": lambda text: text.replace("\n", "\r\n").encode("utf-16"),
+    "big-endian": lambda text: f"\ufeff{text}".encode("utf-16-be"),
+    "no-bom": lambda text: text.encode("utf-16-le"),
+}
+
+
+@pytest.fixture
+def script(node_project):
+    """Runs a program, which must end by itself. Returns what it said, and its standard error."""
+
+    async def run(body, **given):
+        command = [program("node"), "-e", f"{PRELUDE} (async () => {{ {body} }})()", json.dumps(given, default=str)]
+        ran = await asyncio.to_thread(subprocess.run, command, cwd=node_project, capture_output=True, timeout=60)
+        assert ran.returncode == 0, ran.stderr.decode()
+        return [json.loads(line) for line in ran.stdout.splitlines()], ran.stderr.decode()
+
+    return run
+
+
+# -- Files -------------------------------------------------------------------------------------------------------------
+
+
+async def test_files_are_read_however_they_were_saved(script, tmp_path):
+    now = dt.datetime.now(dt.UTC)
+    authority = make_authority("tests", now=now, days=1)
+    write(tmp_path, "authority", authority)
+    write(tmp_path, "api", make_api(authority, ["localhost"], now=now, days=1))
+    texts = {name: (tmp_path / name).read_text() for name in ("authority.pem", "api.pem", "api.key")}
+    for form, encode in SAVED_AS.items():
+        (tmp_path / form).mkdir()
+        for name, text in (texts | {"token": "gtk_secret\nproof\n", HOST_FILE: f"{HOST}\n"}).items():
+            (tmp_path / form / name).write_bytes(encode(text))
+
+    async def echo_token(request, context):
+        return acquired(holder=dict(context.invocation_metadata()).get("authorization"))
+
+    node = Node()
+    node.answer("Acquire", echo_token)
+    server = grpc.aio.server(handlers=[_Scripted(node)])
+    pair = (texts["api.key"].encode(), texts["api.pem"].encode())
+    port = server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([pair]))
+    await server.start()
+    body = """await Promise.all(given.folders.map(async (folder) => {
+        const tls = { authority: `${folder}/authority.pem`, certificate: `${folder}/api.pem`, key: `${folder}/api.key` };
+        const truck = await connect(given.address, { tls, tokenFile: `${folder}/token` });
+        say([(await truck.acquire("a", LEASE)).holder, hostId(folder)]);
+    }))"""
+    try:
+        said = await script(body, address=f"127.0.0.1:{port}", folders=[tmp_path / form for form in SAVED_AS])
+    finally:
+        await server.stop(None)
+    assert said == ([["Bearer gtk_secret", HOST]] * len(SAVED_AS), "")
+
+
+@pytest.mark.parametrize(
+    "kind", ["endless", *(pytest.param(each, marks=pytest.mark.long) for each in ("huge", "pipe", "folder"))]
+)
+async def test_an_unusable_file_is_refused_with_its_cause(script, tmp_path, kind):
+    """The limit on memory makes a reader without bounds fail, before it harms the machine."""
+    file = tmp_path / HOST_FILE
+    make, cause = {
+        "endless": (lambda: file.symlink_to("/dev/zero"), "is larger than"),
+        "huge": (lambda: (file.touch(), os.truncate(file, 2**40)), "is larger than"),
+        "pipe": (lambda: os.mkfifo(file), "is empty"),
+        "folder": (file.mkdir, "is a folder"),
+    }[kind]
+    make()
+    body = """
+        setInterval(() => process.memoryUsage.rss() > 2 ** 29 && process.kill(process.pid, "SIGKILL"), 10).unref();
+        const failure = (call) => call().then(() => "accepted", (error) => `${error.reason} ${error.message}`);
+        say(await failure(async () => hostId(given.root)));
+        say(await failure(() => connect(given.address, { tls: { authority: given.file } })));
+        const truck = await connect(given.address, { tokenFile: given.file });
+        say(await failure(() => truck.acquire("a", LEASE)));
+    """
+    async with nodes(1) as (node,):
+        node.answer("Acquire", refusal(grpc.StatusCode.UNAUTHENTICATED, "UNAUTHENTICATED"))
+        said, warnings = await script(body, address=node.address, root=tmp_path, file=file)
+    starts = ("INVALID_ARGUMENT root: ", "INVALID_ARGUMENT tls.authority: ", "UNAUTHENTICATED tokenFile: ")
+    for message, start in zip(said, starts, strict=True):
+        assert message.startswith(start)
+        assert cause in message
+    assert cause in warnings
+
+
+@pytest.mark.long
+async def test_a_token_may_come_slowly_through_a_pipe(script, tmp_path):
+    async def echo_token(request, context):
+        return acquired(holder=dict(context.invocation_metadata()).get("authorization"))
+
+    os.mkfifo(tmp_path / "token")
+    body = """
+        const pipe = require("fs").openSync(given.file, "r+");
+        setTimeout(() => (require("fs").writeSync(pipe, "gtk_secret"), require("fs").closeSync(pipe)), 3000);
+        say((await (await connect(given.address, { tokenFile: given.file })).acquire("a", LEASE)).holder);
+    """
+    async with nodes(1) as (node,):
+        node.answer("Acquire", echo_token)
+        assert (await script(body, address=node.address, file=tmp_path / "token"))[0] == ["Bearer gtk_secret"]
+
+
+# -- Warnings ----------------------------------------------------------------------------------------------------------
+
+
+async def test_names_are_escaped_in_warnings_and_errors(script):
+    name = "a\nFORGED\u202e\x1b\x85\u2028z"
+    task = {"id": "1", "kind": worker_pb2.TASK_KIND_OBSERVE, "path": name, "timeout_ms": 60_000}
+    body = """
+        const truck = await connect(given.address);
+        await truck.acquire(given.name, { ...LEASE, cleanup: { handler: "file", path: "a" } });
+        await truck.acquire(given.name, LEASE).catch((error) => console.error(error.message));
+        await truck.acquire("a", { [given.name]: 1 }).catch((error) => console.error(error.message));
+        const observe = (task) => (truck.close(), require("fs").statSync(task.path));
+        await truck.work("carts", () => {}, { observe });
+    """
+    async with nodes(1) as (node,):
+        warned = acquired(resource=name, similar_resource="\u00e9", kept=True, contains_kept=True)
+        node.answer("Acquire", warned, refusal(grpc.StatusCode.FAILED_PRECONDITION, name))
+        node.answer("Poll", worker_pb2.PollResponse(tasks=[task]), hang)
+        node.answer("Answer", worker_pb2.AnswerResponse())
+        _, warnings = await script(body, address=node.address, name=name)
+    assert warnings.count("FORGED") == warnings.count(r"a\nFORGED\u202e\u001b\u0085\u2028z") == 7
+    assert r'does not protect "\u00e9"' in warnings, "two forms of one letter look alike"
+    assert "\n    at " in warnings
