@@ -5,7 +5,8 @@ const { invalid } = require("./error");
 
 const TEXT = ["a string of valid Unicode", (value) => typeof value === "string" && value.isWellFormed()];
 const FLAG = ["true or false", (value) => typeof value === "boolean"];
-const DURATION = ["a whole number of milliseconds", (value) => Number.isSafeInteger(value) && value >= 0];
+const COUNT = ["a whole number", (value) => Number.isSafeInteger(value) && value >= 0];
+const DURATION = ["a whole number of milliseconds", COUNT[1]];
 const TEXTS = ["an object of strings", (value) => isRecord(value) && Object.entries(value).flat().every(TEXT[1])];
 const SIGNAL = ["an AbortSignal", (value) => value instanceof AbortSignal];
 const FUNCTION = ["a function", (value) => typeof value === "function"];
@@ -29,4 +30,4 @@ function checkOptions(options = {}, rules) {
   return options;
 }
 
-module.exports = { CALL, DURATION, FLAG, FUNCTION, SIGNAL, TEXT, TEXTS, check, checkOptions, isRecord };
+module.exports = { CALL, COUNT, DURATION, FLAG, FUNCTION, SIGNAL, TEXT, TEXTS, check, checkOptions, isRecord };

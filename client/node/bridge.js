@@ -6,12 +6,36 @@ const { MessageChannel, Worker: NodeThread, receiveMessageOnPort } = require("no
 const { GarbageTruckError } = require("./error");
 const { emitWarning } = require("./text");
 
+/** Objects by id. It keeps none of them from being collected, so a lease that the program drops costs nothing. */
+class WeakIndex {
+  #references = new Map();
+  #collected = new FinalizationRegistry(([id, reference]) => {
+    this.#references.get(id).delete(reference);
+    if (!this.#references.get(id).size) this.#references.delete(id);
+  });
+
+  add(id, object) {
+    const reference = new WeakRef(object);
+    this.#references.set(id, (this.#references.get(id) ?? new Set()).add(reference));
+    this.#collected.register(object, [id, reference]);
+  }
+
+  /** A repeated acquire makes a second object with the same id. */
+  all(id) {
+    return [...(this.#references.get(id) ?? [])].flatMap((each) => each.deref() ?? []);
+  }
+}
+
 /** Keeps the process alive while a call is in flight or a session is open. */
 class Thread {
   /** The `State` of each open session and of its leases, by key. */
   states = new Map();
   /** The workers that have not left, by key. */
   workers = new Map();
+  /** The function that stops each open watch. */
+  watches = new Set();
+  /** The `State` of each lease that was acquired here. */
+  leases = new WeakIndex();
   /** The promises that a close waits for: of workers, and of the sessions that are closing. */
   closings = new Set();
   #thread;

@@ -1,9 +1,10 @@
-// The connection of the client's thread, and the calls that sessions and lone leases have in common.
+// The connection of the client's thread, and the calls that need more than sending.
 "use strict";
 
 const os = require("node:os");
 const { port } = require("node:worker_threads").workerData;
-const { Connection } = require("./connection");
+const { methodOf, recordOf, requestOf } = require("./api");
+const { Connection, errorOf, finalError } = require("./connection");
 const { GarbageTruckError, isDenied } = require("./error");
 const { quotedInAscii } = require("./text");
 
@@ -18,6 +19,7 @@ let holder;
 const tell = (message) => port.postMessage(message);
 const warn = (warning) => tell({ warning });
 const call = (...parameters) => connection.call(...parameters);
+const stream = (...parameters) => connection.stream(...parameters);
 const knowsOnBehalf = () => connection.featureLevel >= ON_BEHALF_LEVEL;
 
 function connect(options) {
@@ -78,4 +80,19 @@ function warnAbout({ resource, similarResource, kept, containsKept }, { cleanup,
   if (containsKept) warn(`${name} contains something that was kept, so it is not cleaned; unkeep takes that back`);
 }
 
-module.exports = { acquire, call, chunks, connect, defaultHolder, knowsOnBehalf, tell, warn };
+/** Only the batch has the field `reason`. */
+async function release({ leaseId, reason, ...how }, timeoutMs) {
+  if (!reason) return void (await call("LeaseService.Release", { leaseId, ...how }, timeoutMs));
+  const request = { leaseIds: [leaseId], reason, ...how };
+  const { message, sent, firstSent } = await call("LeaseService.BatchRelease", request, timeoutMs);
+  if (message.errors.length) throw finalError(errorOf(message.errors[0].status), firstSent !== sent);
+}
+
+/** Returns the response as a record. */
+async function read(name, filter, timeoutMs) {
+  const { resolvedRequestType, resolvedResponseType } = methodOf(name);
+  const { message } = await call(name, requestOf(resolvedRequestType, filter), timeoutMs);
+  return recordOf(resolvedResponseType, message);
+}
+
+module.exports = { acquire, call, chunks, connect, defaultHolder, knowsOnBehalf, read, release, stream, tell, warn };

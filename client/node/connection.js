@@ -12,7 +12,7 @@ const { isIP } = require("node:net");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { checkServerIdentity } = require("node:tls");
 const grpc = require("@grpc/grpc-js");
-const protobuf = require("protobufjs/light");
+const { api, decode, encode, methodOf } = require("./api");
 const { Credentials } = require("./credentials");
 const { now } = require("./deadline");
 const { GarbageTruckError, isDenied } = require("./error");
@@ -50,14 +50,8 @@ const KINDS = {
   DATA_LOSS: "server-fault",
 };
 
-const api = new protobuf.Root();
-for (const [name, types] of require("./api.json")) api.define(name, types);
-api.resolveAll();
-
-/** Fencing tokens and times stay below 2^53, so numbers hold them exactly. */
-function decode(type, bytes) {
-  return type.toObject(type.decode(bytes), { longs: Number, enums: String, defaults: true });
-}
+const same = (each) => each;
+const pathOf = (method) => `/garbagetruck.v1.${method.parent.name}/${method.name}`;
 
 /** Turn a `google.rpc.Status` into an error. */
 function errorOf({ code, message, details = [] }) {
@@ -100,6 +94,12 @@ function unknownAfter(error) {
   return new GarbageTruckError("outcome-unknown", text, { reason: "OUTCOME_UNKNOWN" });
 }
 
+/** The error of a call, or of its item, whose earlier attempt may have been applied if `wasUncertain`. */
+function finalError(error, wasUncertain) {
+  const isUnknown = error.reason === "OUTCOME_UNKNOWN" || (wasUncertain && BEFORE_THE_LOG.test(error.reason));
+  return isUnknown ? unknownAfter(error) : error;
+}
+
 function retryDelayMs(failures) {
   return Math.min(RETRY_DELAY_MS_MAX, RETRY_DELAY_MS_MIN * 2 ** (failures - 1)) * (1 - Math.random() / 2);
 }
@@ -132,6 +132,10 @@ class Endpoint {
     this.#successor = new grpc.Client(this.address, credentials, { ...CHANNEL_OPTIONS, ...name });
   }
 
+  get isAvoided() {
+    return performance.now() - this.failedAt <= AVOID_MS;
+  }
+
   get isOutdated() {
     return Boolean(this.#successor);
   }
@@ -145,7 +149,7 @@ class Endpoint {
   }
 
   /** Connect with a health check, because gRPC does not say whether a failed call was sent. */
-  async connect(until) {
+  async connect(until, signal) {
     const isReady = (client) => client?.getChannel().getConnectivityState(true) === grpc.connectivityState.READY;
     if (!isReady(this.#client) && performance.now() - this.#connectingSince > CONNECT_MS_MAX) this.reset();
     if (this.#successor && (isReady(this.#successor) || !isReady(this.#client))) {
@@ -154,7 +158,7 @@ class Endpoint {
     }
     if (!isReady(this.#client)) {
       this.#connectingSince ??= performance.now();
-      const { failure } = await this.send(HEALTH_CHECK, Buffer.alloc(0), new grpc.Metadata(), until);
+      const { failure } = await this.send(HEALTH_CHECK, Buffer.alloc(0), new grpc.Metadata(), until, signal);
       if (failure && errorOfCall(failure).kind === "unavailable") {
         const advice = "is the cluster up, and do the port and the option tls agree?";
         throw new GarbageTruckError("unavailable", `cannot connect to ${this.address} (${failure.details}); ${advice}`);
@@ -166,7 +170,6 @@ class Endpoint {
   send(path, bytes, metadata, until, signal) {
     const client = this.#client ?? this.#successor;
     const options = { deadline: Date.now() + until - performance.now() };
-    const same = (each) => each;
     return new Promise((resolve) => {
       const cancel = () => call.cancel();
       const call = client.makeUnaryRequest(path, same, same, bytes, metadata, options, (failure, response) => {
@@ -176,6 +179,32 @@ class Endpoint {
       });
       signal?.addEventListener("abort", cancel);
     });
+  }
+
+  /** Yields each `{ response }`, and then the `{ failure }` that ended the stream. Only waiting counts as silence. */
+  async *stream(path, bytes, metadata, { firstMsMax, silenceMsMax, signal }) {
+    const client = this.#client ?? this.#successor;
+    const call = client.makeServerStreamRequest(path, same, same, bytes, metadata).on("error", () => {});
+    const cancel = () => call.cancel();
+    const giveUp = () => call.destroy({ code: grpc.status.DEADLINE_EXCEEDED, details: `${this.address} is silent` });
+    let failure = { code: grpc.status.UNAVAILABLE, details: `${this.address} ended the stream` };
+    let timer = setTimeout(giveUp, firstMsMax);
+    signal.addEventListener("abort", cancel);
+    try {
+      for await (const response of call) {
+        clearTimeout(timer);
+        yield { response };
+        timer = setTimeout(giveUp, silenceMsMax);
+      }
+    } catch (error) {
+      failure = error;
+    } finally {
+      clearTimeout(timer);
+      signal.removeEventListener("abort", cancel);
+      cancel();
+    }
+    if (client === this.#client) this.#judge(failure, false);
+    yield { failure };
   }
 
   /** Replace a connection that is silent or keeps failing. A cut-off node still passes the health check. */
@@ -212,10 +241,10 @@ class Connection {
    * for a node that waits before it answers. `signal` cancels the call.
    */
   async call(name, fields, timeoutMs = this.#options.timeoutMs, { attemptMs = Infinity, waitMs = 0, signal } = {}) {
-    const method = api.lookup(`garbagetruck.v1.${name}`);
+    const method = methodOf(name);
     const type = method.resolvedRequestType;
     const request = { namespace: this.#options.namespace, ...fields, requestId: fields.requestId || randomUUID() };
-    const bytes = type.encode(type.fromObject(request)).finish();
+    const bytes = encode(type, request);
     const count = this.#endpoints.length;
     const attemptMsMax = Math.min(attemptMs, count > 1 ? ATTEMPT_MS_MAX : Infinity);
     const shareMs = Math.max(ATTEMPT_MS_MIN, Math.min(attemptMsMax, timeoutMs / (count + 1)));
@@ -230,8 +259,8 @@ class Connection {
         await endpoint.connect(until);
         signal?.throwIfAborted();
         [sent, isOutdated] = [now(), endpoint.isOutdated];
-        const message = await this.#attempt(endpoint, method, bytes, until + waitMs, signal);
-        return { message, sent, firstSent: uncertain ?? sent };
+        const answer = await endpoint.send(pathOf(method), bytes, this.#metadata(), until + waitMs, signal);
+        return { message: this.#messageOf(endpoint, method, answer), sent, firstSent: uncertain ?? sent };
       } catch (error) {
         signal?.throwIfAborted();
         const isTooOld = error.reason === "REQUEST_TOO_OLD";
@@ -239,7 +268,7 @@ class Connection {
         // Each node has its own grants file, so another one may accept the next call.
         if (error.kind !== "refused" || isTooOld || isDenied(error)) this.#failed(endpoint);
         if (!(error.kind === "unavailable" || isTooOld || (isDenied(error) && isOutdated))) {
-          throw uncertain && BEFORE_THE_LOG.test(error.reason) ? unknownAfter(error) : error;
+          throw finalError(error, uncertain);
         }
         if (type.fields.requestId && ["", "OUTCOME_UNKNOWN"].includes(error.reason)) uncertain ??= sent;
         const roundDelayMs = Math.min(attemptMs / 2, Math.max(error.retryAfterMs ?? 0, retryDelayMs(failures / count)));
@@ -253,9 +282,39 @@ class Connection {
     }
   }
 
-  async #attempt(endpoint, method, bytes, until, signal) {
-    const path = `/garbagetruck.v1.${method.parent.name}/${method.name}`;
-    const { failure, response } = await endpoint.send(path, bytes, this.#metadata(), until, signal);
+  /**
+   * Yields the messages of one stream, and throws the error that ends it. The caller may then open another, which goes
+   * to another node. A known follower is preferred, to spare the leader. `how` is as for `Endpoint.stream`.
+   */
+  async *stream(name, fields, how) {
+    const method = methodOf(name);
+    const bytes = encode(method.resolvedRequestType, { namespace: this.#options.namespace, ...fields });
+    const isFollower = (each) => each.nodeId && each !== this.#current && !each.isAvoided;
+    const endpoint = this.#endpoints.find(isFollower) ?? this.#current;
+    let isFirst = true;
+    this.#reload();
+    try {
+      await endpoint.connect(performance.now() + ATTEMPT_MS_MAX, how.signal);
+      how.signal.throwIfAborted();
+      for await (const answer of endpoint.stream(pathOf(method), bytes, this.#metadata(), how)) {
+        const message = this.#messageOf(endpoint, method, answer);
+        yield message;
+        if (!isFirst && message.header?.nodeId && !message.header.leaderId) {
+          endpoint.reset(); // it may be cut off, and a balancer may know a better node
+          throw new GarbageTruckError("unavailable", `${endpoint.address} knows no leader`);
+        }
+        isFirst = false;
+      }
+    } catch (error) {
+      if (how.signal.aborted) return;
+      if (isDenied(error) && endpoint.isOutdated) endpoint.reset();
+      if (error.kind !== "refused" || isDenied(error)) this.#failed(endpoint);
+      throw error;
+    }
+  }
+
+  /** Decode an answer, or throw its error, and note what it says about the cluster. */
+  #messageOf(endpoint, method, { failure, response }) {
     const error = failure && errorOfCall(failure);
     const message = response && decode(method.resolvedResponseType, response);
     const origin = error?.metadata ?? message.header;
@@ -276,7 +335,7 @@ class Connection {
   /** Ask the leader next. Until its endpoint is known, try those that have not answered yet. */
   #seek(leaderId) {
     const wanted = this.#endpoints.some((each) => each.nodeId === leaderId) ? leaderId : "";
-    const isUsable = (each) => each.nodeId === wanted && performance.now() - each.failedAt > AVOID_MS;
+    const isUsable = (each) => each.nodeId === wanted && !each.isAvoided;
     this.#current = this.#endpoints.find(isUsable) ?? this.#current;
   }
 
@@ -300,4 +359,4 @@ class Connection {
   }
 }
 
-module.exports = { Connection, errorOf, follows, isSameCluster, retryDelayMs };
+module.exports = { Connection, errorOf, finalError, follows, isSameCluster, retryDelayMs };

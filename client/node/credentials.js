@@ -13,7 +13,7 @@ const { readText } = require("./files");
 
 const RELOAD_MS = 1000; // the files are read again before a call, at most this often
 const TOKEN_FILE_BYTES_MAX = 64 * 1024;
-const PEM_FILE_BYTES_MAX = 4 * 1024 * 1024;
+const PEM_FILE_BYTES_MAX = 16 * 1024 * 1024;
 const TOKEN_REMEDY = "use the first line that `garbagetruck access token` prints";
 
 class Credentials {

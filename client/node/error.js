@@ -1,4 +1,4 @@
-// The client's one error class. index.d.ts describes its fields.
+// The client's errors. index.d.ts describes their fields.
 "use strict";
 
 const { escaped } = require("./text");
@@ -9,6 +9,15 @@ class GarbageTruckError extends Error {
   constructor(kind, message, { reason = "", metadata = {}, retryAfterMs } = {}) {
     super(escaped(message));
     Object.assign(this, { kind, reason, metadata, retryAfterMs });
+  }
+}
+
+class EventsLost extends GarbageTruckError {
+  static reason = "EVENT_INDEX_TOO_OLD";
+  name = "EventsLost";
+
+  constructor(message, metadata) {
+    super("refused", message, { reason: EventsLost.reason, metadata });
   }
 }
 
@@ -26,8 +35,12 @@ function isDenied(error) {
   return ["PERMISSION_DENIED", "UNAUTHENTICATED"].includes(error.reason);
 }
 
+function mayHaveApplied(error) {
+  return ["outcome-unknown", "server-fault"].includes(error.kind);
+}
+
 function sessionIsOver() {
   return new GarbageTruckError("lost", "the session is closed or lost; open another one");
 }
 
-module.exports = { GarbageTruckError, invalid, isDenied, isOver, sessionIsOver };
+module.exports = { EventsLost, GarbageTruckError, invalid, isDenied, isOver, mayHaveApplied, sessionIsOver };

@@ -3,6 +3,7 @@
 
 const fs = require("node:fs");
 
+const CHUNK_BYTES = 4000;
 const PIPE_POLL_MS = 10;
 const PROBLEMS = {
   ENOENT: "does not exist",
@@ -20,18 +21,20 @@ function withFile(file, flags, use) {
   }
 }
 
-/** Returns the part of `bytes` that was filled. */
-function fill(descriptor, bytes, waitsForPipe) {
-  let size = 0;
-  for (let count = -1; count && size < bytes.length; ) {
+/** Read to the end, or until there are more than `bytesMax`. */
+function readBytes(descriptor, bytesMax, waitsForPipe) {
+  const chunks = [];
+  for (let size = 0, count = -1; count && size <= bytesMax; ) {
+    const chunk = Buffer.allocUnsafe(CHUNK_BYTES);
     try {
-      size += count = fs.readSync(descriptor, bytes.subarray(size));
+      size += count = fs.readSync(descriptor, chunk);
+      chunks.push(chunk.subarray(0, count));
     } catch (error) {
       if (error.code !== "EAGAIN" || !waitsForPipe) throw error;
       Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, PIPE_POLL_MS);
     }
   }
-  return bytes.subarray(0, size);
+  return Buffer.concat(chunks);
 }
 
 /** These files begin with an ASCII character, so a zero byte shows UTF-16 even without a byte order mark. */
@@ -50,7 +53,7 @@ function readText(file, bytesMax, { waitsForPipe = false } = {}) {
   const flags = fs.constants.O_RDONLY | fs.constants.O_NONBLOCK; // or a pipe without a writer would block for ever
   let bytes;
   try {
-    bytes = withFile(file, flags, (each) => fill(each, Buffer.allocUnsafe(bytesMax + 1), waitsForPipe));
+    bytes = withFile(file, flags, (each) => readBytes(each, bytesMax, waitsForPipe));
   } catch ({ code }) {
     throw Object.assign(new Error(PROBLEMS[code] ?? `cannot be read (${code})`), { code });
   }

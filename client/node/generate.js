@@ -6,11 +6,13 @@ const protobuf = require("protobufjs");
 
 const METHODS = {
   Access: ["WhoAmI"],
-  Cleanup: ["Settle"],
+  Cleanup: ["Settle", "ListCleanups"],
   Cluster: ["ListMembers"],
-  Lease: ["Acquire", "Renew", "BatchRenew", "Release", "BatchRelease"],
-  Resource: ["GetResource"],
-  Session: ["OpenSession", "RenewSession", "CloseSession"],
+  Event: ["Watch", "ListEvents"],
+  Lease: ["Acquire", "Renew", "BatchRenew", "Release", "BatchRelease", "GetLease", "ListLeases", "ListHolders"],
+  Namespace: ["List"],
+  Resource: ["GetResource", "ListResources", "Explain"],
+  Session: ["OpenSession", "RenewSession", "CloseSession", "ListSessions"],
   Worker: ["Poll", "Begin", "Answer"],
 };
 const ERROR_DETAILS = `syntax = "proto3"; package google.rpc;

@@ -11,7 +11,7 @@ const { setTimeout: sleep } = require("node:timers/promises");
 const { acquire, call, chunks, defaultHolder, knowsOnBehalf, tell, warn } = require("./calls");
 const { errorOf, follows, isSameCluster, retryDelayMs } = require("./connection");
 const { CLOCK_CHECK_MS_MAX, OVERDUE, remainingMs } = require("./deadline");
-const { GarbageTruckError, isOver, sessionIsOver } = require("./error");
+const { GarbageTruckError, isOver, mayHaveApplied, sessionIsOver } = require("./error");
 const { Strays } = require("./strays");
 
 const BEAT_SHARE_MIN = 0.28; // heartbeats are a random share of the TTL apart, which leaves time for two more tries
@@ -20,8 +20,6 @@ const ATTEMPT_SHARE = 1 / 6; // of the TTL, for one attempt of a heartbeat: ther
 const CHORE_SHARE = 0.15; // of the TTL, for finding leases that ended, and again for repeating releases
 const CALLS_AT_ONCE_MAX = 32;
 const NOT_ABOUT_THE_LEASE = /^(SESSION_.*|REQUEST_TOO_OLD|PERMISSION_DENIED|UNAUTHENTICATED|(MEMORY|STORAGE)_LOW)$/;
-
-const mayHaveApplied = (error) => ["outcome-unknown", "server-fault"].includes(error.kind);
 
 class Heartbeat {
   #key;

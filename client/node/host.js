@@ -15,7 +15,7 @@ const { readText, withFile } = require("./files");
 const HOST_FILE = ".garbagetruck-host";
 const HOST_FORM = /^[a-z0-9][a-z0-9-]{0,39}-[0-9a-f]{16}$/;
 const BOOT_ID = "/proc/sys/kernel/random/boot_id";
-const FILE_BYTES_MAX = 256;
+const FILE_BYTES_MAX = 64 * 1024;
 
 function hostId(root) {
   const file = path.join(check("root", root, TEXT), HOST_FILE);

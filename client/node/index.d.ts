@@ -1,6 +1,10 @@
 // The GarbageTruck client for Node.js. Durations are whole milliseconds. Unknown options are refused.
 /// <reference types="node" />
 import { EventEmitter } from "node:events";
+import type { Cleanup, CleanupOutcome, CleanupRecord, EventRecord, EventType, HolderRecord, Labels } from "./records";
+import type { LeaseRecord, NamespaceRecord, ResourceRecord, ResourceState, SessionRecord, Story } from "./records";
+
+export * from "./records";
 
 /**
  * Start a client for `"host:port,host:port"`. Connecting itself happens with the first call. Without `endpoints` it
@@ -25,9 +29,6 @@ export interface ConnectOptions extends CallOptions {
   /** Paths of PEM files. Without `authority`, those that Node.js trusts count. */
   tls?: boolean | { authority?: string; certificate?: string; key?: string };
 }
-
-/** A handler and its parameters, as in `{ handler: "file", path: "uploads/42" }`. */
-export type Cleanup = { handler: string } & Record<string, string>;
 
 export interface AcquireOptions extends CallOptions {
   /** One cleanup, or up to eight that run in this order. */
@@ -62,6 +63,69 @@ export interface ReleaseOptions extends CallOptions {
   keepResource?: boolean;
 }
 
+export interface ReleaseByIdOptions extends ReleaseOptions {
+  /** Its holder may still be at work: the lease ends now, and the cleanup waits for the time that it had left. */
+  onBehalf?: boolean;
+  /** Why another holder's lease is ended, for `explain`. */
+  reason?: string;
+}
+
+export interface RenewOptions extends CallOptions {
+  /** A new TTL from now on, which may be shorter. It has no effect on the lease of a session. */
+  ttlMs?: number;
+}
+
+export interface ReadOptions extends CallOptions {
+  /** Take what the asked node has. That needs no leader, and may be out of date. */
+  stale?: boolean;
+}
+
+/** A list has what matches every filter. An empty filter matches all. `timeoutMs` is for each page. */
+export interface ListOptions extends ReadOptions {
+  /** How many are fetched at a time, at most 1000. Default 100. */
+  pageSize?: number;
+}
+
+export interface CleanupFilter {
+  allNamespaces?: boolean;
+  /** Default: "due", "claimed" and "dead_letter". "cleaned" must stand alone. */
+  states?: readonly ResourceState[];
+  outcomes?: readonly CleanupOutcome[];
+  handler?: string;
+  resource?: string;
+  namePrefix?: string;
+  /** The target contains this text, or is a folder or prefix above it. */
+  target?: string;
+  errorContains?: string;
+  /** The last lease ended at least this long ago. */
+  orphanedForMs?: number;
+  /** With "cleaned": the earliest and the latest moment, as `Date.now()` counts. */
+  sinceWallMs?: number;
+  untilWallMs?: number;
+}
+
+export interface EventFilter {
+  /** The events of every namespace, and of the cluster itself. */
+  allNamespaces?: boolean;
+  resource?: string;
+  types?: readonly EventType[];
+}
+
+export interface WatchOptions extends EventFilter {
+  /** The first event wanted: one more than the `index` of the last that you handled. Default: from `ready` on. */
+  fromIndex?: number;
+  /** After so long without an answer from any node, the loop throws. Default 60000; it may be `Infinity`. */
+  patienceMs?: number;
+  /** Ends the watch. The loop then throws the signal's reason. */
+  signal?: AbortSignal;
+}
+
+/** Leaving its loop ends it. It keeps the process alive only while the program waits for an event. */
+export interface Watch extends AsyncIterableIterator<EventRecord> {
+  /** Resolves when the watch has begun. Await it before you cause the events that you are waiting for. */
+  readonly ready: Promise<void>;
+}
+
 export interface Truck extends AsyncDisposable {
   /** Open a session that renews itself. */
   session(options?: SessionOptions): Promise<Session>;
@@ -70,6 +134,41 @@ export interface Truck extends AsyncDisposable {
     resource: string,
     options: AcquireOptions & { ttlMs: number; holder?: string; renewed?: boolean },
   ): Promise<Lease>;
+  /**
+   * Renew a lease, also one that another process has acquired. Returns the milliseconds left. The lease of a session
+   * renews that whole session. Rejects with LEASE_ENDED or LEASE_NOT_FOUND.
+   */
+  renew(lease: string | Lease, options?: RenewOptions): Promise<number>;
+  /**
+   * Release a lease, also one that another process has acquired. A second release is no error. Rejects with
+   * LEASE_ENDED if it had expired, or LEASE_NOT_FOUND.
+   */
+  release(lease: string | Lease, options?: ReleaseByIdOptions): Promise<void>;
+  /** Read a lease, also for some time after it ended. Rejects with LEASE_NOT_FOUND. */
+  getLease(lease: string | Lease, options?: ReadOptions): Promise<LeaseRecord>;
+  /** Read a resource with its leases and holds. Rejects with RESOURCE_NOT_FOUND, also once it is kept and unleased. */
+  getResource(resource: string, options?: ReadOptions): Promise<ResourceRecord>;
+  /** Why a resource was, was not, or will be cleaned. Rejects with RESOURCE_NOT_FOUND if nothing is known of it. */
+  explain(resource: string, options?: ReadOptions): Promise<Story>;
+  /** The active leases. */
+  listLeases(
+    options?: ListOptions & { resource?: string; holder?: string; sessionId?: string; labels?: Labels },
+  ): AsyncIterableIterator<LeaseRecord>;
+  /** The resources that are not cleaned, the oldest first. Their `leases` are empty. */
+  listResources(
+    options?: ListOptions & { states?: readonly ResourceState[]; namePrefix?: string; labels?: Labels },
+  ): AsyncIterableIterator<ResourceRecord>;
+  /** The cleanups that wait or run, the oldest resource first. With `states: ["cleaned"]`, the recent deletions. */
+  listCleanups(options?: ListOptions & CleanupFilter): AsyncIterableIterator<CleanupRecord>;
+  /** The active sessions. */
+  listSessions(options?: ListOptions & { holder?: string }): AsyncIterableIterator<SessionRecord>;
+  /** The holders that have active leases. */
+  listHolders(options?: ListOptions & { holder?: string }): AsyncIterableIterator<HolderRecord>;
+  /** The recent events, the newest first. `actor` is a holder or an operator. */
+  listEvents(options?: ListOptions & EventFilter & { actor?: string }): AsyncIterableIterator<EventRecord>;
+  listNamespaces(options?: ListOptions): AsyncIterableIterator<NamespaceRecord>;
+  /** Follow the events, across failures of nodes. It misses and repeats none, or throws `EventsLost`. */
+  watch(options?: WatchOptions): Watch;
   /** End the grace of an orphan. Holds, pauses, brakes and circuit breakers still count. */
   cleanupNow(resource: string, options: CallOptions & { reason: string; actor?: string }): Promise<void>;
   /**
@@ -81,7 +180,7 @@ export interface Truck extends AsyncDisposable {
    * error or a response that is not `ok`, it is called again later.
    */
   work(handler: string, clean: (task: Task) => unknown, options?: WorkOptions): Promise<void>;
-  /** Close the open sessions, end the workers, and disconnect. */
+  /** Close the open sessions, end the workers and the watches, and disconnect. */
   close(): Promise<void>;
 }
 
@@ -186,7 +285,7 @@ export interface Lease extends Held, EventEmitter<{ lost: [GarbageTruckError] }>
   /** A target contains something that was kept, so the resource will not be cleaned. */
   readonly containsKept: boolean;
   /** For a lease without a session. Returns `remainingMs`. */
-  renew(options?: CallOptions): Promise<number>;
+  renew(options?: RenewOptions): Promise<number>;
   /**
    * In a session, the heartbeat repeats a release that failed. With `keepResource`, the lease stays instead.
    * With `resume`, a keep waits for the end of an outage, unless you give `timeoutMs`.
@@ -217,7 +316,7 @@ export interface Session extends Held, AsyncDisposable, EventEmitter<SessionEven
 }
 
 export class GarbageTruckError extends Error {
-  private constructor();
+  protected constructor();
   /** "refused" and "unavailable" changed nothing. After "outcome-unknown" the call may have been applied. */
   readonly kind: "refused" | "unavailable" | "outcome-unknown" | "lost" | "server-fault";
   /** The API's reason, such as "LEASE_ENDED". Empty if there is none. */
@@ -225,4 +324,10 @@ export class GarbageTruckError extends Error {
   readonly metadata: Readonly<Record<string, string>>;
   /** When another attempt makes sense, if the cluster said so. */
   readonly retryAfterMs?: number;
+}
+
+/** The next events are too old, or the cluster was restored. Start a new watch, then read the state anew. */
+export class EventsLost extends GarbageTruckError {
+  private constructor();
+  readonly reason: "EVENT_INDEX_TOO_OLD";
 }

@@ -3,9 +3,11 @@
 
 const { CALL, DURATION, FLAG, FUNCTION, SIGNAL, TEXT, check, checkOptions } = require("./arguments");
 const { Thread } = require("./bridge");
-const { GarbageTruckError } = require("./error");
+const { EventsLost, GarbageTruckError } = require("./error");
 const { hostId } = require("./host");
-const { ACQUIRE, Lease, Session, acquireRequest, asyncDispose } = require("./leases");
+const { ACQUIRE, RELEASE, RENEW, Lease, Session } = require("./leases");
+const { acquireRequest, asyncDispose, idOf, release, renew } = require("./leases");
+const { Watch, get, list } = require("./reads");
 const { settingsOf } = require("./settings");
 const { Worker } = require("./worker");
 
@@ -40,6 +42,59 @@ class Truck {
     return new Lease(this.#thread, await this.#thread.run("acquire", [request, request.timeoutMs]));
   }
 
+  async renew(lease, options) {
+    return renew(this.#thread, idOf(lease), checkOptions(options, RENEW));
+  }
+
+  async release(lease, options) {
+    await release(this.#thread, idOf(lease), checkOptions(options, { ...RELEASE, onBehalf: FLAG, reason: TEXT }));
+  }
+
+  async getLease(lease, options) {
+    return (await get(this.#thread, "LeaseService.GetLease", "leaseId", idOf(lease), options)).lease;
+  }
+
+  async getResource(resource, options) {
+    return (await get(this.#thread, "ResourceService.GetResource", "resource", resource, options)).resource;
+  }
+
+  async explain(resource, options) {
+    const { header, ...story } = await get(this.#thread, "ResourceService.Explain", "resource", resource, options);
+    return { ...story, clockMs: header.clockMs };
+  }
+
+  listLeases(options) {
+    return list(this.#thread, "leases", options);
+  }
+
+  listResources(options) {
+    return list(this.#thread, "resources", options);
+  }
+
+  listCleanups(options) {
+    return list(this.#thread, "cleanups", options);
+  }
+
+  listSessions(options) {
+    return list(this.#thread, "sessions", options);
+  }
+
+  listHolders(options) {
+    return list(this.#thread, "holders", options);
+  }
+
+  listEvents(options) {
+    return list(this.#thread, "events", options);
+  }
+
+  listNamespaces(options) {
+    return list(this.#thread, "namespaces", options);
+  }
+
+  watch(options) {
+    return new Watch(this.#thread, options);
+  }
+
   async cleanupNow(resource, options) {
     const { reason, actor, timeoutMs } = checkOptions(options, { ...CALL, reason: TEXT, actor: TEXT });
     const request = { resource: check("resource", resource, TEXT), verdict: "VERDICT_NOW", reason };
@@ -55,6 +110,7 @@ class Truck {
   }
 
   async close() {
+    for (const stop of this.#thread.watches) stop();
     for (const worker of this.#thread.workers.values()) worker.leave();
     const sessions = [...this.#thread.states.values()].filter((each) => !each.session);
     const results = await Promise.allSettled(sessions.map((each) => each.owner.close()));
@@ -80,4 +136,4 @@ async function connect(endpoints, options) {
   return new Truck(thread);
 }
 
-module.exports = { connect, GarbageTruckError, hostId };
+module.exports = { connect, EventsLost, GarbageTruckError, hostId };

@@ -5,8 +5,8 @@
 const { EventEmitter } = require("node:events");
 const { inspect } = require("node:util");
 const { CALL, DURATION, FLAG, FUNCTION, SIGNAL, TEXT, TEXTS, check, checkOptions } = require("./arguments");
-const { CLOCK_CHECK_MS_MAX, OVERDUE, remainingMs } = require("./deadline");
-const { GarbageTruckError, isOver, sessionIsOver } = require("./error");
+const { CLOCK_CHECK_MS_MAX, OVERDUE, now, remainingMs } = require("./deadline");
+const { GarbageTruckError, isOver, mayHaveApplied, sessionIsOver } = require("./error");
 
 const asyncDispose = Symbol.asyncDispose ?? Symbol.for("nodejs.asyncDispose");
 const CLEANUP = [
@@ -16,6 +16,7 @@ const CLEANUP = [
 const RESOURCE = { cleanup: CLEANUP, graceMs: DURATION, labels: TEXTS, existing: FLAG, unkeep: FLAG };
 const ACQUIRE = { ...CALL, ...RESOURCE, requestId: TEXT };
 const SESSION_ACQUIRE = { ...ACQUIRE, signal: SIGNAL };
+const RENEW = { ...CALL, ttlMs: DURATION };
 const RELEASE = { ...CALL, keepResource: FLAG };
 
 function acquireRequest(resource, { cleanup = [], ...fields }) {
@@ -32,11 +33,13 @@ class State {
   /** Whether a body of `withLease` runs on this lease. */
   isInBlock = false;
   #timer;
+  #ttlChangedMs = -Infinity;
 
   constructor(owner, thread, { record, deadline, key, session, resume = session?.resume, isInBlock = false }) {
     Object.assign(this, { owner, thread, record, deadline, key, session, resume, isInBlock });
     if (key) thread.states.set(key, this);
     session?.leases.add(this);
+    if (record.resource) thread.leases.add(record.id, this);
     if (record.endReason) this.lose("it was over before it was answered");
   }
 
@@ -60,8 +63,18 @@ class State {
 
   update({ lost, event, ...fields }) {
     Object.assign(this, fields);
+    if (fields.record?.resource) this.thread.leases.add(fields.record.id, this);
     if (lost) this.lose(lost);
     if (event) setImmediate(() => this.owner.emit(event));
+  }
+
+  /** Note a lone lease's renewal. If it is uncertain, or overlapped a change of the TTL, it extends nothing. */
+  renewed(deadline, { ttlMs, isCertain = true }) {
+    const isLatest = isCertain && deadline.sent.monotonicMs >= this.#ttlChangedMs;
+    if (isLatest || (ttlMs && remainingMs(deadline) < remainingMs(this.deadline))) this.deadline = deadline;
+    if (ttlMs) this.#ttlChangedMs = now().monotonicMs;
+    if (ttlMs && isCertain) this.record.ttlMs = ttlMs;
+    this.watch();
   }
 
   end() {
@@ -135,10 +148,9 @@ class Lease extends Held {
   }
 
   async renew(options) {
-    const { timeoutMs } = checkOptions(options, CALL);
+    const how = checkOptions(options, RENEW);
     states.get(this).abort.signal.throwIfAborted();
-    const { message, sent } = await this.#call("Renew", {}, timeoutMs);
-    states.get(this).deadline = { sent, ms: message.remainingMs };
+    await renew(states.get(this).thread, this.id, how);
     this.signal.throwIfAborted();
     return this.remainingMs;
   }
@@ -146,26 +158,13 @@ class Lease extends Held {
   async release(options) {
     const { keepResource, timeoutMs } = checkOptions(options, RELEASE);
     const state = states.get(this);
-    if (!state.session || state.ended) {
-      await this.#call("Release", { keepResource }, timeoutMs);
-      return state.end();
-    }
+    if (!state.session || state.ended) return release(state.thread, this.id, { keepResource, timeoutMs });
     // If keeping fails, the lease goes on protecting the resource. Otherwise the heartbeat repeats the release.
     const how = { keepResource, timeoutMs };
     try {
       await state.thread.run("session", [state.session.key, "release", state.key, how], () => state.end());
     } finally {
       if (!keepResource) state.end();
-    }
-  }
-
-  async #call(method, fields, timeoutMs) {
-    const state = states.get(this);
-    try {
-      return await state.thread.run("call", [`LeaseService.${method}`, { leaseId: this.id, ...fields }, timeoutMs]);
-    } catch (error) {
-      if (isOver(error) && !state.session) state.lose(error.message);
-      throw error;
     }
   }
 }
@@ -248,4 +247,48 @@ class Session extends Held {
   }
 }
 
-module.exports = { ACQUIRE, Lease, Session, acquireRequest, asyncDispose };
+// -- By id ------------------------------------------------------------------------------------------------------------
+
+function idOf(lease) {
+  return lease instanceof Lease ? lease.id : check("lease", lease, ["a lease, or its id as a string", TEXT[1]]);
+}
+
+/** The leases of this client that have the id now. */
+function heldAs(thread, id) {
+  return thread.leases.all(id).filter((state) => state.record.id === id && !state.ended);
+}
+
+/** The end of a lease in a session is for the heartbeat to judge, because the session may resume. */
+const heldAloneAs = (thread, id) => heldAs(thread, id).filter((state) => !state.session);
+
+function noteLoss(thread, id, error) {
+  if (isOver(error)) for (const state of heldAloneAs(thread, id)) state.lose(error.message);
+  throw error;
+}
+
+/** Returns what is left of the lease, counted from when the call was sent. */
+async function renew(thread, leaseId, { ttlMs, timeoutMs }) {
+  const begun = now();
+  const note = (deadline, how) => heldAloneAs(thread, leaseId).forEach((state) => state.renewed(deadline, how));
+  const renewing = thread.run("call", ["LeaseService.Renew", { leaseId, ttlMs }, timeoutMs]);
+  const { message, sent } = await renewing.catch((error) => {
+    if (ttlMs && mayHaveApplied(error)) note({ sent: begun, ms: ttlMs }, { ttlMs, isCertain: false });
+    noteLoss(thread, leaseId, error);
+  });
+  const deadline = { sent, ms: message.remainingMs };
+  note(deadline, { ttlMs });
+  return remainingMs(deadline);
+}
+
+/** A session releases its own leases. A release `onBehalf` is a loss for the code that holds the lease. */
+async function release(thread, leaseId, { timeoutMs, ...how }) {
+  const member = !how.onBehalf && heldAs(thread, leaseId).find((state) => state.session);
+  if (member) await member.owner.release({ keepResource: how.keepResource, timeoutMs });
+  else await thread.run("release", [{ leaseId, ...how }, timeoutMs]).catch((error) => noteLoss(thread, leaseId, error));
+  for (const state of heldAs(thread, leaseId)) {
+    if (how.onBehalf) state.lose("it was released on behalf of its holder");
+    else state.end();
+  }
+}
+
+module.exports = { ACQUIRE, RELEASE, RENEW, Lease, Session, acquireRequest, asyncDispose, idOf, release, renew };

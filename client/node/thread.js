@@ -1,21 +1,25 @@
 // The client's own thread: it makes the calls and sends the heartbeats, so a blocked event loop loses no session.
 //
-// bridge.js sends commands, and names each session, lease and worker by a key. This thread reports by that key.
+// bridge.js sends commands, and names each session, lease, worker and watch by a key. This thread reports by that key.
 "use strict";
 
 const { port } = require("node:worker_threads").workerData;
-const { acquire, call, connect, defaultHolder } = require("./calls");
+const { acquire, call, connect, defaultHolder, read, release } = require("./calls");
 const { sessionIsOver } = require("./error");
 const { Heartbeat } = require("./heartbeat");
 const { Poller } = require("./poller");
+const { Watcher } = require("./watcher");
 
 const sessions = new Map();
 const pollers = new Map();
+const watchers = new Map();
 
 const COMMANDS = {
   connect,
   call,
   acquire,
+  release,
+  read,
   defaultHolder,
   async open(key, request, resume) {
     const heartbeat = new Heartbeat(key, resume);
@@ -31,6 +35,9 @@ const COMMANDS = {
   poll: (key, offer) => pollers.set(key, new Poller(key, offer)).get(key).poll(),
   poller: (key, method, ...parameters) => pollers.get(key)?.[method](...parameters),
   dropPoller: (key) => pollers.delete(key),
+  watch: (key, filter, patienceMs) => watchers.set(key, new Watcher(filter, patienceMs)).get(key).next(),
+  nextEvents: (key) => watchers.get(key).next(),
+  stopWatch: (key) => watchers.get(key).stop().finally(() => watchers.delete(key)),
 };
 
 port.on("message", async ({ number, command, parameters }) => {

@@ -6,12 +6,13 @@ const { spawnSync } = require("node:child_process");
 const { once } = require("node:events");
 const readline = require("node:readline");
 const { setTimeout: sleep } = require("node:timers/promises");
-const { connect, GarbageTruckError, hostId } = require("garbagetruck-cluster");
+const { connect, EventsLost, GarbageTruckError, hostId } = require("garbagetruck-cluster");
 
 const held = {};
 const blocks = {};
 let truck;
 let worker;
+let watch;
 
 const atFirst = (first) => (task, earlier) => void (earlier || first(task));
 const FUNCTIONS = {
@@ -82,6 +83,25 @@ const commands = {
   outcome: (name) => blocks[name].outcome,
   renew: (name) => held[name].renew(),
   release: (name, options) => held[name].release(options),
+  renew_id: (id, options) => truck.renew(id, options),
+  release_id: (id, options) => truck.release(id, options),
+  get_lease: (id, options) => truck.getLease(id, options),
+  get_resource: (name, options) => truck.getResource(name, options),
+  explain: (name, options) => truck.explain(name, options),
+  async listed(items, options) {
+    const found = [];
+    for await (const each of truck[`list${items[0].toUpperCase()}${items.slice(1)}`](options)) found.push(each);
+    return found;
+  },
+  watch(options) {
+    watch = { seen: [] };
+    watch.ended = (async () => {
+      for await (const event of truck.watch(options)) watch.seen.push(event);
+    })();
+    watch.ended.catch(() => {});
+  },
+  seen: () => watch.seen,
+  watch_ended: () => watch.ended,
   now: (name) => truck.cleanupNow(name, { reason: "a test" }),
   show: (name) => ({ ...held[name].toJSON(), kept: held[name].kept, containsKept: held[name].containsKept }),
   async loss(name) {
@@ -123,6 +143,7 @@ readline.createInterface(process.stdin).on("line", async (line) => {
     console.log(JSON.stringify({ result: (await commands[command](...parameters)) ?? null }));
   } catch (error) {
     if (!(error instanceof GarbageTruckError)) throw error;
-    console.log(JSON.stringify({ error: `${error.kind} ${error.reason}: ${error.message}` }));
+    const reason = error instanceof EventsLost ? "EventsLost" : error.reason;
+    console.log(JSON.stringify({ error: `${error.kind} ${reason}: ${error.message}` }));
   }
 });

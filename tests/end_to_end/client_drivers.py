@@ -9,18 +9,23 @@ As a script, this file is the Python side of a `ProcessDriver`.
 """
 
 import asyncio
+import dataclasses
 import json
 import re
 import subprocess
 import sys
 import threading
 import time
+from collections.abc import Mapping
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from types import SimpleNamespace
 
 import garbagetruck
+from garbagetruck.client import ResourceState
+from garbagetruck.client.errors import EventsLost
 
+ANSWER_BYTES_MAX = 1 << 24
 KINDS = {
     garbagetruck.Refused: "refused",
     garbagetruck.Unavailable: "unavailable",
@@ -66,6 +71,20 @@ def functions(finished, *, earlier):
     }
 
 
+def plain(value):
+    """A record with the names that Node.js gives its fields."""
+    if isinstance(value, garbagetruck.Cleanup):
+        return {"handler": value.handler, **value.parameters}
+    if isinstance(value, garbagetruck.Lease):
+        return plain(value.record)
+    if dataclasses.is_dataclass(value):
+        names = [each.name for each in dataclasses.fields(value)]
+        return {re.sub("_(.)", lambda found: found[1].upper(), name): plain(getattr(value, name)) for name in names}
+    if isinstance(value, list | tuple):
+        return list(map(plain, value))
+    return dict(value) if isinstance(value, Mapping) else value
+
+
 class Failed(Exception):
     """An error of either client, as "KIND REASON: message"."""
 
@@ -93,7 +112,9 @@ class ProcessDriver(Driver):
     @asynccontextmanager
     async def running(cls, *command):
         """Unless the test kills it, the program must end by itself once it has disconnected."""
-        process = await asyncio.create_subprocess_exec(*command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        process = await asyncio.create_subprocess_exec(
+            *command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, limit=ANSWER_BYTES_MAX
+        )
         driver = cls(process)
         try:
             yield driver
@@ -123,6 +144,7 @@ class PythonDriver(Driver):
         self._blocks = {}
         self._held = {}
         self._truck = None
+        self._watch = None
         self._worker = None
 
     async def __call__(self, command, *parameters, **options):
@@ -134,7 +156,8 @@ class PythonDriver(Driver):
             return await asyncio.wait_for(getattr(self, command)(*parameters, **named), 60)
         except tuple(KINDS) as error:
             kind = next(word for each, word in KINDS.items() if isinstance(error, each))
-            raise Failed(f"{kind} {error.reason if kind != 'lost' else ''}: {error.message}") from error
+            reason = "EventsLost" if isinstance(error, EventsLost) else error.reason if kind != "lost" else ""
+            raise Failed(f"{kind} {reason}: {error.message}") from error
         except garbagetruck.HostError as error:
             raise Failed(f"refused INVALID_ARGUMENT: root: {error}") from error
 
@@ -145,7 +168,7 @@ class PythonDriver(Driver):
         self._truck = await garbagetruck.connect(endpoints, tls=tls and garbagetruck.Tls(**tls), **options)
 
     async def disconnect(self):
-        tasks = [block.task for block in self._blocks.values()]
+        tasks = [block.task for block in (*self._blocks.values(), self._watch) if block]
         with suppress(KeyError, garbagetruck.GarbageTruckError):
             await self.close()
         for task in tasks:
@@ -202,6 +225,41 @@ class PythonDriver(Driver):
     async def release(self, name, **options):
         lease = self._held[name]
         await (self._held["session"] if lease.session_id else self._truck).release(lease, **options)
+
+    async def renew_id(self, lease_id, **options):
+        return await self._truck.renew(lease_id, **options) * 1_000
+
+    async def release_id(self, lease_id, **options):
+        await self._truck.release(lease_id, **options)
+
+    async def get_lease(self, lease_id, **options):
+        return plain(await self._truck.get_lease(lease_id, **options))
+
+    async def get_resource(self, name, **options):
+        return plain(await self._truck.resources.get(name, **options))
+
+    async def explain(self, name, **options):
+        return plain(await self._truck.resources.explain(name, **options))
+
+    async def listed(self, items, **options):
+        if "states" in options:
+            options["states"] = list(map(ResourceState, options["states"]))
+        listing = getattr(self._truck, f"list_{items}", None) or getattr(self._truck, items).list
+        return [plain(each) async for each in listing(**options)]
+
+    async def watch(self, patience="60000ms", **options):
+        async def follow(seen):
+            async for event in self._truck.watch(patience=int(patience.removesuffix("ms")) / 1_000, **options):
+                seen.append(plain(event))
+
+        seen = []
+        self._watch = SimpleNamespace(seen=seen, task=asyncio.create_task(follow(seen)))
+
+    async def seen(self):
+        return list(self._watch.seen)
+
+    async def watch_ended(self):
+        await self._watch.task
 
     async def now(self, name):
         await self._truck.cleanups.now(name, reason="a test")

@@ -27,10 +27,10 @@ from garbagetruck.cluster.access.grants import new_token, token_proof
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.files import replace_file
 from garbagetruck.hosts import HOST_FILE, machine_of
-from garbagetruck.v1 import lease_pb2, worker_pb2
+from garbagetruck.v1 import event_pb2, lease_pb2, worker_pb2
 from tests.cluster_fixtures.local import LocalCluster
 from tests.cluster_fixtures.ports import free_base_port
-from tests.end_to_end.client_drivers import Failed, ProcessDriver
+from tests.end_to_end.client_drivers import Failed, ProcessDriver, plain
 from tests.programs import program
 from tests.support.silent_proxy import Between, behind
 from tests.support.waiting import eventually, until
@@ -613,6 +613,257 @@ async def test_i12_an_acquire_with_an_unusable_token_file_is_a_sign_of_life(driv
     await eventually(lambda: closed.operator.resources.get(name).lease_count == 0)
     assert closed.operator.resources.get(name).holds
     assert exists(closed, name)
+
+
+# -- Leases by id ------------------------------------------------------------------------------------------------------
+
+
+async def test_a_lease_of_another_process_is_renewed_and_released_by_its_id(client, closed):
+    released, kept, revoked = made = names(3)
+    ids = {
+        name: closed.operator.acquire(name, ttl="1h", grace="1m", cleanup=file_cleanup(closed, name)).id
+        for name in made
+    }
+    assert HOUR_MS / 2 < await client("renew_id", ids[revoked]) < HOUR_MS
+    assert HOUR_MS < await client("renew_id", ids[revoked], ttlMs=2 * HOUR_MS) < 2 * HOUR_MS
+    for _ in range(2):
+        await client("release_id", ids[released])
+    await client("release_id", ids[kept], keepResource=True)
+    await client("release_id", ids[revoked], onBehalf=True, reason="its job was cancelled")
+    assert wait_ms(closed, released) < 2 * 60_000
+    assert wait_ms(closed, revoked) > HOUR_MS
+    assert "its job was cancelled" in str(closed.operator.resources.explain(revoked).history)
+    assert closed.operator.resources.explain(kept).kept
+    with pytest.raises(Failed, match="refused LEASE_ENDED"):
+        await client("renew_id", ids[released])
+    for command, options in (("renew_id", {}), ("release_id", {}), ("release_id", {"reason": "why"})):
+        with pytest.raises(Failed, match="refused LEASE_NOT_FOUND"):
+            await client(command, "unknown", **options)
+
+
+async def test_i1_a_call_by_id_tells_the_code_that_holds_the_lease(client, closed):
+    lone, ended, member, revoked = names(4)
+    await client("open", HOUR_MS)
+    ids = {name: (await client("acquire", name, ttlMs=HOUR_MS))["id"] for name in (lone, ended)}
+    ids |= {name: (await client("acquire", name))["id"] for name in (member, revoked)}
+    await client("renew_id", ids[lone], ttlMs=60_000)
+    assert 0 < (await client("show", lone))["remainingMs"] < 60_000
+    for name in (lone, member):
+        await client("release_id", ids[name])
+        assert not (await client("show", name))["lost"]
+        assert state_of(closed, name) is None
+    await client("release_id", ids[revoked], onBehalf=True)
+    assert "on behalf" in await client("loss", revoked)
+    closed.operator.release(ids[ended])
+    with pytest.raises(Failed, match="refused LEASE_ENDED"):
+        await client("renew_id", ids[ended])
+    assert (await client("show", ended))["lost"]
+
+
+@pytest.mark.long
+async def test_i6_a_call_by_id_is_repeated_under_one_request_id(driver):
+    async with nodes(1) as (node,):
+        await driver("connect", node.address, **PATIENT)
+        node.answer("Renew", unavailable("OUTCOME_UNKNOWN"), lease_pb2.RenewResponse(remaining_ms=HOUR_MS))
+        node.answer("Release", unavailable("OUTCOME_UNKNOWN"), lease_pb2.ReleaseResponse())
+        await driver("renew_id", "lease-1")
+        await driver("release_id", "lease-1", keepResource=True)
+        for method in ("Renew", "Release"):
+            first, second = node.requests(method)
+            assert first.request_id
+            assert first == second
+        await driver("disconnect")
+
+
+@pytest.mark.long
+async def test_i1_a_shorter_ttl_of_unknown_outcome_shortens_the_deadline(driver):
+    async with nodes(1) as (node,):
+        await driver("connect", node.address, **PATIENT)
+        node.answer("Acquire", acquired(remaining_ms=HOUR_MS))
+        node.answer("Renew", unavailable("OUTCOME_UNKNOWN", retry_after_ms=HOUR_MS), hang)
+        await driver("acquire", "a", ttlMs=HOUR_MS)
+        with pytest.raises(Failed, match=r"^outcome-unknown"):
+            await driver("renew_id", "lease-1", ttlMs=60_000, timeoutMs=500)
+        assert (await driver("show", "a"))["remainingMs"] < 60_000
+        await driver("disconnect")
+
+
+# -- Reads -------------------------------------------------------------------------------------------------------------
+
+
+def picked(record, *fields):
+    return [record[each] for each in fields]
+
+
+async def test_a_resource_is_read_and_explained_through_its_life(client, closed):
+    name, second = names(2)
+    cleanups, labels = [file_cleanup(closed, name), file_cleanup(closed, second)], {"größe": "1"}
+    lease = closed.operator.acquire(name, ttl="1h", grace="1h", cleanup=cleanups, labels=labels)
+    read = await client("get_lease", lease.id)
+    assert picked(read, "state", "fencingToken", "labels") == ["active", lease.fencing_token, labels]
+    live = await client("get_resource", name)
+    assert picked(live, "state", "cleanup", "claim", "outcome") == ["live", cleanups[0], None, None]
+    assert [each["cleanup"] for each in live["steps"]] == cleanups
+    assert [each["id"] for each in live["leases"]] == [lease.id]
+    closed.operator.release(lease)
+    assert picked(await client("get_lease", lease.id, stale=True), "state", "endReason") == ["released", "released"]
+    story = await client("explain", name)
+    assert [each["kind"] for each in story["obstacles"]] == ["grace"]
+    assert 0 < story["resource"]["dueMs"] - story["clockMs"] <= HOUR_MS
+    assert [each["type"] for each in story["history"]] == ["lease_acquired", "lease_released", "resource_orphaned"]
+    await client("now", name)
+    await until_state(closed, name, "cleaned")
+    assert picked(await client("get_resource", name), "outcome", "stepOutcomes") == ["deleted", ["deleted"] * 2]
+    deletions = await client("listed", "cleanups", states=["cleaned"], resource=name)
+    assert [picked(each, "resource", "state", "outcome") for each in deletions] == [[name, "cleaned", "deleted"]] * 2
+    for command, reason in (("get_lease", "LEASE"), ("get_resource", "RESOURCE"), ("explain", "RESOURCE")):
+        with pytest.raises(Failed, match=f"refused {reason}_NOT_FOUND"):
+            await client(command, second)
+
+
+async def test_a_list_has_every_page_of_what_matches(client, closed):
+    async def listed(items, field, **filters):
+        return [each[field] for each in await client("listed", items, pageSize=2, **filters)]
+
+    holder = f"tester-{uuid.uuid4().hex}"
+    made = [f"{holder}/{number}" for number in range(5)]
+    session = closed.operator.sessions.open(holder=holder, ttl="1h")
+    for name in made:
+        closed.operator.acquire(name, session_id=session.id, labels={"last": str(name == made[-1])})
+    assert await listed("leases", "resource", holder=holder) == made
+    assert await listed("leases", "resource", sessionId=session.id, labels={"last": "False"}) == made[:-1]
+    assert await listed("resources", "name", namePrefix=holder, states=["live"]) == made
+    assert await listed("resources", "name", namePrefix=holder, states=["dead_letter"]) == []
+    assert await listed("events", "resource", actor=holder, types=["lease_acquired"], allNamespaces=True) == made[::-1]
+    assert await listed("sessions", "leaseCount", holder=holder) == [5]
+    assert await listed("holders", "leases", holder=holder) == [5]
+    assert "default" in await listed("namespaces", "name")
+    with pytest.raises(Failed, match=r"^refused .*'?expird.*lease_expired"):
+        await listed("events", "type", types=["expird"])
+
+
+# -- Watches -----------------------------------------------------------------------------------------------------------
+
+
+def next_index(operator):
+    return next(iter(operator.list_events(all_namespaces=True))).index + 1
+
+
+async def until_seen(driver, count):
+    async def has_enough():
+        return len(await driver("seen")) >= count
+
+    await eventually(has_enough)
+    return await driver("seen")
+
+
+def responses(*batches, then=None):
+    """A scripted stream of events by index. It stays open, or is aborted with the code `then`."""
+
+    async def stream(request, context):
+        for header, indexes in batches:
+            events = [{"index": index, "type": event_pb2.EVENT_TYPE_LEASE_ACQUIRED} for index in indexes]
+            yield event_pb2.WatchResponse(header=header, events=events, next_index=indexes[-1] + 1)
+        await (context.abort(then) if then else hang(request, context))
+
+    return stream
+
+
+async def test_a_watch_yields_the_events_that_match(client, closed):
+    name, other = names(2)
+    first = next_index(closed.operator)
+    lease = closed.operator.acquire(name, ttl="1h")
+    await client("watch", fromIndex=first, resource=name, types=["lease_acquired", "lease_released"])
+    await until_seen(client, 1)
+    closed.operator.acquire(other, ttl="1h")
+    closed.operator.release(lease)
+    seen = [picked(each, "type", "leaseId", "outcome") for each in await until_seen(client, 2)]
+    assert seen == [["lease_acquired", lease.id, None], ["lease_released", lease.id, None]]
+
+
+@pytest.mark.long
+async def test_a_watch_misses_and_repeats_nothing_while_each_node_is_killed(driver, shared):
+    prefix = uuid.uuid4().hex
+    async with garbagetruck.connect(shared.endpoints, timeout=30) as operator:
+        lease = await operator.acquire(prefix, ttl="1h")
+        first = (await operator.resources.explain(prefix)).history[0].index
+        await driver("connect", shared.endpoints)
+        await driver("watch", fromIndex=first, allNamespaces=True)
+
+        async def write():
+            while True:
+                await operator.release(await operator.acquire(prefix, ttl="1h"))
+                await asyncio.sleep(0.02)
+
+        writing = asyncio.create_task(write())
+        for node_id in shared.nodes:  # one of them serves the watch
+            await until_seen(driver, len(await driver("seen")) + 10)
+            shared.signal(node_id, signal.SIGKILL)
+            await until_seen(driver, len(await driver("seen")) + 10)
+            await asyncio.to_thread(shared.mend)
+        writing.cancel()
+        await asyncio.wait([writing])
+        await operator.release(lease)
+        happened = [plain(each) async for each in operator.list_events(all_namespaces=True) if each.index >= first]
+    seen = (await until_seen(driver, len(happened)))[: len(happened)]
+    assert [each["index"] for each in seen] == list(range(first, first + len(happened)))
+    assert [picked(each, "type", "leaseId") for each in seen] == [
+        picked(each, "type", "leaseId") for each in reversed(happened)
+    ]
+
+
+@pytest.mark.long
+async def test_a_watch_that_is_too_late_has_lost_events(client, closed):
+    first = next_index(closed.operator)
+    for _ in range(4):  # three events each, and the cluster remembers 10,000
+        made = [garbagetruck.LeaseRequest(resource=name, ttl="1h") for name in names(1_000)]
+        closed.operator.release(closed.operator.acquire_many(made))
+    await client("watch", fromIndex=first)
+    with pytest.raises(Failed, match=r"^refused EventsLost"):
+        await client("watch_ended")
+    assert await client("seen") == []
+
+
+@pytest.mark.long
+async def test_i9_a_watch_resumes_until_the_cluster_is_restored(driver):
+    before, after = ({"cluster_id": "c", "incarnation": number} for number in (1, 2))
+    broken = grpc.StatusCode.UNAVAILABLE
+    async with nodes(1) as (node,):
+        streams = responses((before, [7]), then=broken), responses((before, [8]), (after, [9]))
+        node.answer("Watch", *streams)
+        await driver("connect", node.address)
+        await driver("watch", fromIndex=7)
+        with pytest.raises(Failed, match=r"^refused EventsLost.*restored"):
+            await driver("watch_ended")
+        assert [each["index"] for each in await driver("seen")] == [7, 8]
+        await driver("disconnect")
+
+
+@pytest.mark.long
+async def test_a_watch_leaves_a_node_that_knows_no_leader(driver):
+    alone = {"node_id": "n1"}
+    async with nodes(1) as (node,):
+        node.answer("Watch", responses((alone, [1]), (alone, [2])), responses((alone, [3])))
+        await driver("connect", node.address)
+        await driver("watch")
+        await until_seen(driver, 3)
+        assert [each.from_index for each in node.requests("Watch")] == [0, 3]
+        await driver("disconnect")
+
+
+@pytest.mark.long
+async def test_a_watch_leaves_a_silent_node_and_gives_up_without_any(driver):
+    async def silent(request, context):
+        yield await hang(request, context)
+
+    async with nodes(1) as (node,):
+        node.answer("Watch", silent, responses(({}, [1])))
+        await driver("connect", node.address)
+        await driver("watch", patienceMs=2_000)
+        await until_seen(driver, 1)
+        await node.stop()
+        with pytest.raises(Failed, match=r"^unavailable"):
+            await driver("watch_ended")
 
 
 # -- Workers -----------------------------------------------------------------------------------------------------------

@@ -3,6 +3,7 @@
 import asyncio
 import datetime as dt
 from contextlib import asynccontextmanager, closing, suppress
+from functools import partial
 
 import grpc
 import pytest
@@ -12,8 +13,10 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from garbagetruck.addresses import split_address
 from garbagetruck.cluster.access.issuing import Signed, make_api, write
+from garbagetruck.v1 import event_pb2
 from tests.end_to_end.client_drivers import Failed
-from tests.unit.client.fake_cluster import Node, _Scripted, acquired, nodes
+from tests.support.waiting import eventually
+from tests.unit.client.fake_cluster import Node, _Scripted, acquired, hang, nodes
 
 LEASE = {"ttlMs": 3_600_000, "holder": "tester"}
 NOW = dt.datetime.now(dt.UTC)
@@ -25,7 +28,7 @@ RESETS = {"NO_ERROR": 0, "PROTOCOL_ERROR": 1, "INTERNAL_ERROR": 2, "REFUSED_STRE
 
 @asynccontextmanager
 async def resetting(node, codes):
-    """A proxy that puts RST_STREAM in the place of a granted lease, once with each of `codes`, which it uses up."""
+    """A proxy that puts RST_STREAM in the place of a message with "lease-1". Each time it uses up one of `codes`."""
     serving = []
 
     async def carry_requests(reader, writer):
@@ -68,6 +71,34 @@ async def test_i6_a_call_that_a_proxy_resets_is_repeated(driver):
             assert (await driver("acquire", name, **LEASE))["id"] == "lease-1"
             first, second = node.requests("Acquire")
             assert first.request_id == second.request_id
+        await driver("disconnect")
+
+
+@pytest.mark.long
+async def test_a_watch_that_a_proxy_resets_goes_on(driver):
+    """Each stream brings one event, and is reset in place of the next once the first has arrived."""
+
+    async def has_seen(count):
+        return len(await driver("seen")) >= count
+
+    async def stream(request, context):
+        index = request.from_index
+        yield event_pb2.WatchResponse(events=[{"index": index}], next_index=index + 1)
+        await arrived[index].wait()
+        if codes:
+            yield event_pb2.WatchResponse(events=[{"index": index + 1, "lease_id": "lease-1"}], next_index=index + 2)
+        await hang(request, context)
+
+    codes = list(RESETS.values())
+    arrived = {index: asyncio.Event() for index in range(1, len(codes) + 2)}
+    async with nodes(1) as (node,), resetting(node, codes) as address:
+        node.answer("Watch", stream)
+        await driver("connect", address)
+        await driver("watch", fromIndex=1)
+        for index, event in arrived.items():
+            await eventually(partial(has_seen, index))
+            event.set()
+        assert ([each["index"] for each in await driver("seen")], codes) == (list(arrived), [])
         await driver("disconnect")
 
 

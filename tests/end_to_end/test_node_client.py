@@ -1,4 +1,4 @@
-"""What only the Node.js client has to get right, against scripted nodes: its files, its warnings and its iterators."""
+"""What only the Node.js client has to get right, against scripted nodes: its files, warnings, records and watches."""
 
 import asyncio
 import datetime as dt
@@ -11,9 +11,9 @@ import pytest
 
 from garbagetruck.cluster.access.issuing import make_api, make_authority, write
 from garbagetruck.hosts import HOST_FILE
-from garbagetruck.v1 import worker_pb2
+from garbagetruck.v1 import event_pb2, lease_pb2, resource_pb2, worker_pb2
 from tests.programs import program
-from tests.unit.client.fake_cluster import Node, _Scripted, acquired, hang, nodes, refusal
+from tests.unit.client.fake_cluster import Node, _Scripted, abort, acquired, hang, nodes, refusal
 
 HOST = "web-1-0123456789abcdef"
 PRELUDE = """
@@ -150,3 +150,98 @@ async def test_names_are_escaped_in_warnings_and_errors(script):
     assert warnings.count("FORGED") == warnings.count(r"a\nFORGED\u202e\u001b\u0085\u2028z") == 7
     assert r'does not protect "\u00e9"' in warnings, "two forms of one letter look alike"
     assert "\n    at " in warnings
+
+
+# -- Records and watches -----------------------------------------------------------------------------------------------
+
+
+async def test_records_have_numbers_words_and_nulls(script):
+    largest = 2**53 - 1
+    lease = {"state": 99, "fencing_token": largest, "labels": {"__proto__": "a"}}
+    resource = {"state": resource_pb2.RESOURCE_STATE_DEAD_LETTER, "leases": [lease], "step_outcomes": [2, 99]}
+    body = """
+        const truck = await connect(given.address);
+        for await (const each of truck.listResources()) say(each);
+        say(await truck.explain("a"));
+        for (const id of [undefined, 7, ["a"]]) await truck.release(id).catch((error) => say(error.message));
+    """
+    async with nodes(1) as (node,):
+        pages = {"next_page_token": "after an empty page"}, {"resources": [resource]}
+        node.answer("ListResources", *(resource_pb2.ListResourcesResponse(**each) for each in pages))
+        node.answer("Explain", resource_pb2.ExplainResponse(header={"clock_ms": largest}))
+        (found, story, *refusals), _ = await script(body, address=node.address)
+    absent = dict.fromkeys(("cleanup", "claim", "outcome", "dueMs", "cleanedWallMs"))
+    words = {"state": "dead_letter", "stepOutcomes": ["already_gone", "unknown"]}
+    assert found.items() >= (absent | words | {"holds": [], "labels": {}, "lastError": "", "graceMs": 0}).items()
+    (read,) = found["leases"]
+    assert read.items() >= {"state": "unknown", "fencingToken": largest, "labels": lease["labels"]}.items()
+    assert "kept" not in read, "only an acquire knows"
+    assert story.items() >= {"resource": None, "embargoUntilMs": None, "clockMs": largest}.items()
+    assert refusals == ["lease: must be a lease, or its id as a string"] * 3
+
+
+async def test_each_end_of_a_watch_closes_its_stream_and_lets_the_process_exit(script):
+    body = """
+        const truck = await connect(given.address);
+        const closed = () => truck.renew("returns when no stream is open", { timeoutMs: 30000 });
+        const loop = async (events, body) => {
+            for await (const event of events) if (say(event.index) ?? body()) break;
+        };
+        await loop(truck.watch(), () => true).then(closed);
+        for (const soon of [(abort) => abort(), (abort) => void setTimeout(abort)]) {
+            const stopping = new AbortController();
+            const abort = () => stopping.abort("aborted");
+            await loop(truck.watch({ signal: stopping.signal }), () => soon(abort)).catch(say).then(closed);
+        }
+        await loop(truck.watch({ signal: AbortSignal.abort("early") })).catch(say);
+        const waiting = truck.watch();
+        await loop(waiting, () => void setTimeout(() => waiting.return())).then(closed);
+        const other = await connect(given.address);
+        await loop(other.watch(), () => void setTimeout(() => other.close())).then(closed);
+        await truck.watch().ready;
+        say("end");
+    """
+    none_open = asyncio.Event()
+
+    async def stream(request, context):
+        none_open.clear()
+        context.add_done_callback(lambda _: none_open.set())
+        yield event_pb2.WatchResponse(events=[{"index": 1}, {"index": 2}], next_index=3)
+        await hang(request, context)
+
+    async def when_closed(request, context):
+        await none_open.wait()
+        return lease_pb2.RenewResponse()
+
+    async with nodes(1) as (node,):
+        node.answer("Watch", stream)
+        node.answer("Renew", when_closed)
+        said = await script(body, address=node.address)
+    assert said == ([1, 1, "aborted", 1, 2, "aborted", "early", 1, 2, 1, 2, "end"], "")
+
+
+@pytest.mark.long
+async def test_a_watch_outlasts_a_replaced_token_but_not_a_replaced_cluster(script):
+    def stream(cluster_id, index):
+        async def answer(request, context):
+            header = {"cluster_id": cluster_id, "incarnation": 1}
+            yield event_pb2.WatchResponse(header=header, events=[{"index": index}], next_index=index + 1)
+            await abort(context, denied)
+
+        return answer
+
+    body = """
+        const truck = await connect(given.address);
+        for (const _ of "12") {
+            try {
+                for await (const event of truck.watch()) say(event.index);
+            } catch (error) {
+                say([error.name, error.reason]);
+            }
+        }
+    """
+    denied = refusal(grpc.StatusCode.UNAUTHENTICATED, "UNAUTHENTICATED")
+    async with nodes(1) as (node,):
+        node.answer("Watch", stream("a", 1), stream("a", 2), stream("b", 3), stream("b", 4), denied)
+        said, _ = await script(body, address=node.address)
+    assert said == [1, 2, ["EventsLost", "EVENT_INDEX_TOO_OLD"], 4, ["GarbageTruckError", "UNAUTHENTICATED"]]

@@ -1,0 +1,183 @@
+// What the gets, lists and watches of the client return: plain objects that JSON can hold, and that never change.
+//
+// - Numbers are exact. A text that does not apply is empty, and a record or a moment that is absent is null.
+// - A value that a newer cluster has added to one of the unions below comes as "unknown".
+
+/** Milliseconds of cluster time, which stands still during an outage. Compare it only with its like. */
+export type ClusterTime = number;
+/** Milliseconds since 1970 by the leader's clock, for `new Date(…)`. It is for display, and null if unknown. */
+export type WallTime = number | null;
+export type Labels = Record<string, string>;
+/** A handler and its parameters, as in `{ handler: "file", path: "uploads/42" }`. */
+export type Cleanup = { handler: string } & Record<string, string>;
+
+export type LeaseState = "active" | "expired" | "released" | "unknown";
+export type SessionState = "active" | "expired" | "closed" | "unknown";
+export type ResourceState = "live" | "orphaned" | "due" | "claimed" | "cleaned" | "dead_letter" | "unknown";
+export type CleanupOutcome =
+  | "deleted" | "already_gone" | "settled" | "goes_on" | "accepted" | "not_yet" | "failed" | "kept" | "unknown";
+export type EventType =
+  | "lease_acquired" | "lease_released" | "lease_expired" | "session_opened" | "session_closed" | "session_expired"
+  | "resource_orphaned" | "resource_adopted" | "resource_forgotten" | "resource_kept" | "hold_placed" | "hold_removed"
+  | "cleanup_due" | "cleanup_claimed" | "cleanup_done" | "cleanup_failed" | "cleanup_goes_on" | "cleanup_accepted"
+  | "cleanup_postponed" | "cleanup_dead_letter" | "cleanup_retried" | "cleanup_discarded" | "cleanup_finished"
+  | "cleanups_paused" | "cleanups_resumed" | "brake_engaged" | "brake_released" | "namespace_changed"
+  | "leader_changed" | "member_changed" | "cluster_restored" | "digests_differ" | "entry_skipped" | "fleet_brake_set"
+  | "fleet_brake_engaged" | "fleet_brake_released" | "breaker_opened" | "breaker_closed" | "stories_bounded"
+  | "grace_ended" | "cleanup_step_done" | "namespace_deleted" | "limits_set" | "holder_refused" | "unknown";
+
+export interface LeaseRecord {
+  id: string;
+  namespace: string;
+  resource: string;
+  holder: string;
+  fencingToken: number;
+  ttlMs: number;
+  /** What was left when the cluster answered. Rely on a renewal's answer, never on this. */
+  remainingMs: number;
+  sessionId: string;
+  state: LeaseState;
+  /** Such as "expired", "released", "kept", "session_expired" or "session_closed". */
+  endReason: string;
+  labels: Labels;
+  createdMs: ClusterTime;
+  renewedMs: ClusterTime | null;
+  endedMs: ClusterTime | null;
+  /** Only `getLease` and `explain` give these two. */
+  createdWallMs: WallTime;
+  endedWallMs: WallTime;
+}
+
+/** With several cleanups, `cleanup`, `target` and `outcome` describe the one whose turn it is. */
+export interface CleanupProgress {
+  namespace: string;
+  /** It is higher each time that the name is used anew. */
+  generation: number;
+  state: ResourceState;
+  cleanup: Cleanup | null;
+  /** What the cleanup touches, in its handler's canonical form. */
+  target: string;
+  /** Null until it has been tried. */
+  outcome: CleanupOutcome | null;
+  outcomeDetail: string;
+  /** All cleanups in order, if there are several. */
+  steps: { cleanup: Cleanup; target: string; done: boolean }[];
+  stepOutcomes: CleanupOutcome[];
+  attempts: number;
+  lastError: string;
+  /** The attempt that may be running. */
+  claim: { token: number; deadlineMs: ClusterTime; attempt: number; executor: string } | null;
+  fencingToken: number;
+  revision: number;
+  orphanedMs: ClusterTime | null;
+  dueMs: ClusterTime | null;
+  cleanedMs: ClusterTime | null;
+  orphanedWallMs: WallTime;
+  dueWallMs: WallTime;
+  cleanedWallMs: WallTime;
+}
+
+export interface ResourceRecord extends CleanupProgress {
+  name: string;
+  graceMs: number;
+  labels: Labels;
+  /** The active ones, at most 1000. Lists have only `leaseCount`. */
+  leases: LeaseRecord[];
+  leaseCount: number;
+  holds: { id: string; reason: string; actor: string; createdMs: ClusterTime }[];
+  /** The holder that made it permanent while others had leases on it. */
+  keptBy: string;
+  createdMs: ClusterTime;
+  createdWallMs: WallTime;
+}
+
+export interface CleanupRecord extends CleanupProgress {
+  resource: string;
+  /** What holds it back, such as "hold", "paused", "brake" or "no_worker"; and the same in a sentence. */
+  blockedBy: string;
+  blockedBecause: string;
+  dueInMs: number;
+  lastHolder: string;
+  /** After a failure: where its parameters lead now, if that is not `target`. */
+  newTarget: string;
+}
+
+export interface Story {
+  /** Null if the cluster no longer tracks it; `history` shows why. */
+  resource: ResourceRecord | null;
+  /** One sentence for people. */
+  summary: string;
+  /** What keeps it from being cleaned now. `kind` is such as "lease", "grace" or "hold". */
+  obstacles: { kind: string; description: string; untilMs: ClusterTime | null }[];
+  /** The oldest first. */
+  history: EventRecord[];
+  endedLeases: LeaseRecord[];
+  /** Until when the name cannot be leased although the resource is gone. */
+  embargoUntilMs: ClusterTime | null;
+  /** The cluster remembers that a resource of this name was kept. */
+  kept: boolean;
+  keptWallMs: WallTime;
+  /** When the cluster answered. */
+  clockMs: ClusterTime;
+}
+
+export interface EventRecord {
+  /** It rises with each event, and is the same on every node. */
+  index: number;
+  type: EventType;
+  atMs: ClusterTime;
+  atWallMs: WallTime;
+  namespace: string;
+  resource: string;
+  leaseId: string;
+  sessionId: string;
+  holder: string;
+  /** Of the lease or the claim; otherwise 0. */
+  fencingToken: number;
+  detail: string;
+  /** Of "cleanup_done" and "cleanup_step_done". */
+  outcome: CleanupOutcome | null;
+  stepOutcomes: CleanupOutcome[];
+  target: string;
+}
+
+export interface SessionRecord {
+  id: string;
+  namespace: string;
+  holder: string;
+  ttlMs: number;
+  remainingMs: number;
+  leaseCount: number;
+  state: SessionState;
+  endReason: string;
+  endedMs: ClusterTime | null;
+}
+
+export interface HolderRecord {
+  name: string;
+  /** How many it has. */
+  leases: number;
+  /** The time since it last acquired or renewed, and until its first lease expires, judged by a sample. */
+  silentMs: number;
+  remainingMs: number;
+}
+
+export interface NamespaceRecord {
+  name: string;
+  limits: { leasesMax: number; leasesPerHolderMax: number; resourcesMax: number; sessionsMax: number };
+  cleanup: { graceMsMin: number; attemptsMax: number; retryDelayMsMin: number; retryDelayMsMax: number };
+  pause: { paused: boolean; allNamespaces: boolean; reason: string };
+  brake: { enabled: boolean; holdersMin: number; share: number; windowMs: number; waitMsMax: number | null };
+  brakeState: {
+    engaged: boolean;
+    sinceMs: ClusterTime | null;
+    missingHolders: number;
+    holders: number;
+    reason: string;
+  };
+  usage: Record<
+    "leases" | "sessions" | "resources" | "holders" | "orphaned" | "due" | "claimed" | "deadLetters" | "keeps",
+    number
+  >;
+  revision: number;
+}
