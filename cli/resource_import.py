@@ -1,7 +1,6 @@
 """`garbagetruck resource import`: register existing things, each under a trial lease.
 
-- All lines are checked first, so the input is copied to a temporary file. If a line is bad, nothing is sent without
-  --skip-bad. JSON lines cost one number of memory each; any other layout is read whole, and its entries count as lines.
+- All lines are checked first, here and then by a node. If one is bad, nothing is sent without --skip-bad.
 - A resource that has its trial lease is left alone, so an import can be repeated. Any other gets one, also an orphan
   and what others lease; otherwise it could be cleaned right after a successful import.
 - The request id is derived from the lines, so a call repeated within a minute has one effect. A resource that was
@@ -10,33 +9,24 @@
 """
 
 import asyncio
-import codecs
 import hashlib
-import io
 import json
 import re
-import shutil
-import sys
-import tempfile
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import ExitStack, suppress
 from dataclasses import asdict, dataclass, field
+from functools import partial
 from itertools import islice
-from operator import index
 from os.path import commonprefix
-from pathlib import Path
-from typing import IO, Annotated, NamedTuple, TypeVar
+from typing import Annotated, NoReturn, TypeVar
 
 import typer
-from typing_extensions import Buffer, override
 
 from garbagetruck.cli.advice import TO_ERASE
 from garbagetruck.cli.calling import (
     PAGE_ITEMS_MAX,
-    STRICT_JSON,
     as_sign_of_life,
     call,
-    read_cleanups,
     together,
     with_commands,
 )
@@ -47,6 +37,8 @@ from garbagetruck.cli.flags import (
     duration,
 )
 from garbagetruck.cli.hosting import Hosting, Root
+from garbagetruck.cli.import_input import LINES_MAX, SPLIT, opened
+from garbagetruck.cli.import_lines import BadLine, ImportLine, read_lines
 from garbagetruck.cli.render import (
     Column,
     Fields,
@@ -56,7 +48,6 @@ from garbagetruck.cli.render import (
     print_one,
 )
 from garbagetruck.client import (
-    Cleanup,
     Lease,
     LeaseRequest,
     LeaseState,
@@ -68,6 +59,7 @@ from garbagetruck.client import (
     leases,
 )
 from garbagetruck.client.errors import (
+    FeatureNotBuilt,
     GarbageTruckError,
     InvalidArgument,
     PermissionDenied,
@@ -75,237 +67,12 @@ from garbagetruck.client.errors import (
     ResourceNotFound,
     Unauthenticated,
 )
-from garbagetruck.durations import DURATION_MS_MAX, DurationError, parse_duration_ms
 from garbagetruck.plurals import counted
+from garbagetruck.reading import TextError
 
 app = typer.Typer()
 
-LINES_MAX = 1_000_000
-"""A larger import has to be split."""
-LINE_BYTES_MAX = 1 << 20
-DOCUMENT_BYTES_MAX = 256 << 20
-DOCUMENT = re.compile(rb'\s*(\[|\{\s*"(resources|next_page_token)"|\{[^}\n]*\n\s*"|\{.*\r\{)')
-"""Matches the start of JSON that is not one object a line."""
-NOT_BLANK = re.compile(r"\S")
-SURROGATE = re.compile(r"[\ud800-\udfff]")
-RESOURCE_BYTES_MAX = 1_024
 DOT_FOLDER = re.compile(r"(^|/)(\./)+")
-RENAMED_HOLDS = {"holder-refused": "imported-holder-refused", "keep-refused": "imported-keep-refused"}
-"""Only the cluster may place a hold under these ids."""
-FIELDS = ("resource", "cleanup", "ttl", "grace", "labels")
-EXAMPLE = '{"resource": "uploads/42", "cleanup": "file:path=uploads/42"}'
-
-
-class ImportLine(NamedTuple):
-    """What one line asks for."""
-
-    line: int
-    """From 1."""
-    resource: str
-    cleanups: tuple[Cleanup, ...]
-    ttl_ms: int
-    grace_ms: int | None
-    labels: Mapping[str, str]
-    holds: tuple[tuple[str, str], ...] = ()
-    """Id and reason of each."""
-    namespace: str = ""
-    """Where it was listed."""
-
-
-@dataclass(frozen=True, slots=True)
-class BadLine:
-    """An invalid line."""
-
-    line: int
-    problem: str
-
-
-class InvalidLine(Exception):
-    """The message gives the problem and the remedy."""
-
-
-@contextmanager
-def opened(path: str) -> Iterator[IO[bytes]]:
-    """The file, or standard input for `-`, as JSON lines that can be read again. Raises OSError and ValueError."""
-    with _spool() as spool:
-        with nullcontext(sys.stdin.buffer) if path == "-" else Path(path).open("rb") as file:
-            start = file.read(LINE_BYTES_MAX).removeprefix(codecs.BOM_UTF8)
-            encoding = json.detect_encoding(start)  # PowerShell redirects output as UTF-16
-            if encoding == "utf-8" and not DOCUMENT.match(start):
-                spool.write(start)
-                shutil.copyfileobj(file, spool)
-            else:
-                whole = start + file.read(DOCUMENT_BYTES_MAX - len(start))
-                if file.read(1):
-                    raise ValueError(f"is larger than {DOCUMENT_BYTES_MAX >> 20} MiB")
-                spool.writelines(f"{json.dumps(each)}\n".encode() for each in _entries(whole.decode(encoding)))
-        yield spool
-
-
-def _spool() -> IO[bytes]:
-    """A temporary file, or memory where no temporary folder is writable, as in a container with a read-only root."""
-    try:
-        return tempfile.TemporaryFile()
-    except OSError:
-        return _MemorySpool()
-
-
-class _MemorySpool(io.BytesIO):
-    @override
-    def write(self, content: Buffer, /) -> int:
-        if self.tell() > DOCUMENT_BYTES_MAX:
-            raise OSError(f"is larger than {DOCUMENT_BYTES_MAX >> 20} MiB; set TMPDIR to a writable folder")
-        return super().write(content)
-
-
-def _entries(text: str) -> Iterator[object]:
-    """Read JSON values in any layout: arrays, the output of `resource list -o json`, and single objects."""
-    end = 0
-    while following := NOT_BLANK.search(text, end):
-        value, end = STRICT_JSON.raw_decode(text, following.start())
-        if isinstance(value, dict) and "resources" in value:
-            if value.get("next_page_token"):
-                note("Warning: this is only a part of a list; `resource list --all` prints all of it")
-            value = value["resources"]
-        yield from value if isinstance(value, list) else [value]
-
-
-def read_lines(file: IO[bytes], ttl_ms: int, grace_ms: int | None) -> Iterator[ImportLine | BadLine]:
-    """Every line that is not empty, from the beginning of the file, in its order."""
-    file.seek(0)
-    seen: dict[int, int] = {}
-    namespace = ""
-    for number, raw in enumerate(_raw_lines(file), 1):
-        if number > LINES_MAX:
-            yield BadLine(number, f"is one too many; split the import into parts of at most {LINES_MAX:,} lines")
-            return
-        if not raw.strip() and len(raw) <= LINE_BYTES_MAX:
-            continue
-        try:
-            wanted = _parse_line(number, raw, ttl_ms, grace_ms)
-        except InvalidLine as error:
-            yield BadLine(number, str(error))
-            continue
-        namespace = namespace or wanted.namespace
-        if wanted.namespace and wanted.namespace != namespace:
-            yield BadLine(number, f"is of namespace {wanted.namespace!r}, not {namespace!r}; import one at a time")
-            continue
-        earlier = seen.setdefault(hash(wanted.resource), number)
-        if earlier == number:
-            yield wanted
-        else:
-            yield BadLine(number, f"names {wanted.resource!r}, as line {earlier} does; name each resource once")
-
-
-def request_id_of(wanted: list[ImportLine], holder: str) -> str:
-    """A request id for these lines: the same whenever the same is asked for."""
-    asked = [
-        [
-            each.resource,
-            [(cleanup.handler, sorted(cleanup.parameters.items())) for cleanup in each.cleanups],
-            each.ttl_ms,
-            each.grace_ms,
-            sorted(each.labels.items()),
-        ]
-        for each in wanted
-    ]
-    return "import-" + hashlib.blake2b(json.dumps([holder, asked]).encode(), digest_size=20).hexdigest()
-
-
-def _raw_lines(file: IO[bytes]) -> Iterator[bytes]:
-    """Yield each line. An overlong line is cut to one byte beyond the limit."""
-    while raw := file.readline(LINE_BYTES_MAX + 1):
-        rest = raw
-        while len(rest) > LINE_BYTES_MAX and not rest.endswith(b"\n"):
-            rest = file.readline(LINE_BYTES_MAX + 1)
-        yield raw
-
-
-def _parse_line(number: int, raw: bytes, ttl_ms: int, grace_ms: int | None) -> ImportLine:
-    if len(raw) > LINE_BYTES_MAX:
-        raise InvalidLine(f"is longer than {LINE_BYTES_MAX} bytes; write one object a line")
-    if raw.startswith((b"RESOURCE ", b"resources:")):
-        raise InvalidLine("begins a table or YAML; use `resource list -o json`")
-    try:
-        fields = STRICT_JSON.decode(raw.removeprefix(codecs.BOM_UTF8).decode())
-    except (ValueError, RecursionError) as error:
-        why = f"{error.msg} at {error.doc[error.pos :][:20]!r}" if isinstance(error, json.JSONDecodeError) else error
-        raise InvalidLine(f"is not JSON ({why}); write one object a line, as in {EXAMPLE}") from error
-    if not isinstance(fields, dict):
-        raise InvalidLine(f"is not an object; write one a line, as in {EXAMPLE}")
-    is_listed = fields.keys() >= {"state", "generation"}
-    if not is_listed and (unknown := [key for key in fields if key not in FIELDS]):
-        raise InvalidLine(f"has {unknown[0]!r}, which is unknown; there are {', '.join(FIELDS)}")
-    labels = fields.get("labels") or {}
-    if not isinstance(labels, dict) or not all(isinstance(each, str) for each in labels.values()):
-        raise InvalidLine(f"labels are {json.dumps(labels)}; write an object of strings")
-    line = ImportLine(
-        number,
-        _parse_resource(fields.get("resource")),
-        () if is_listed else _parse_cleanups(fields.get("cleanup")),
-        _parse_duration("ttl", fields.get("ttl"), ttl_ms) or 0,
-        _parse_duration("grace", fields.get("grace"), grace_ms),
-        labels,
-    )
-    if b"\\u" in raw and SURROGATE.search(json.dumps(fields, ensure_ascii=False)):
-        raise InvalidLine("is not valid Unicode; remove the lone surrogates")
-    return _as_listed(line, fields) if is_listed else line
-
-
-def _as_listed(line: ImportLine, fields: Fields) -> ImportLine:
-    """Complete a line from what `resource list` and `get` print. The resource keeps its grace and its holds."""
-    if fields["state"] == ResourceState.CLEANED:
-        raise InvalidLine("was cleaned, so its target may be somebody else's by now; leave it out")
-    try:
-        cleanup = fields.get("cleanup")
-        if fields.get("steps"):  # the target of a step that is done may be somebody else's, too
-            cleanup = [each for each in fields["steps"] if not each["done"]]
-        if (grace_ms := index(fields.get("grace_ms", 0))) > DURATION_MS_MAX:
-            raise InvalidLine(f"grace_ms is {grace_ms}; write at most {DURATION_MS_MAX}")
-        return line._replace(
-            cleanups=() if cleanup is None or fields.get("kept_by") else _parse_cleanups(cleanup),
-            grace_ms=max(grace_ms, line.grace_ms or 0),
-            holds=tuple(
-                (RENAMED_HOLDS.get(each["id"], each["id"]), each["reason"]) for each in fields.get("holds", ())
-            ),
-            namespace=fields.get("namespace", ""),
-        )
-    except (KeyError, TypeError) as error:
-        raise InvalidLine("steps, holds or grace_ms are malformed; copy them from `resource get -o json`") from error
-
-
-def _parse_resource(value: object) -> str:
-    if not isinstance(value, str) or not value:
-        raise InvalidLine(f"resource is {json.dumps(value)}; write the resource's name")
-    try:
-        size = len(value.encode())
-    except UnicodeEncodeError as error:
-        raise InvalidLine("resource is not valid Unicode; remove the lone surrogates") from error
-    if size > RESOURCE_BYTES_MAX:
-        raise InvalidLine(f"resource is {size} bytes long; at most {RESOURCE_BYTES_MAX} bytes are allowed")
-    return value
-
-
-def _parse_cleanups(value: object) -> tuple[Cleanup, ...]:
-    if value is None:
-        raise InvalidLine("has no cleanup, so nothing would ever be done; name one, as in file:path=uploads/42")
-    try:
-        return tuple(read_cleanups(value))
-    except typer.BadParameter as error:
-        raise InvalidLine(error.message.removeprefix("--")) from error
-
-
-def _parse_duration(name: str, value: object, default_ms: int | None) -> int | None:
-    if value is None:
-        return default_ms
-    if not isinstance(value, str):
-        raise InvalidLine(f"{name} is {json.dumps(value)}; write a number and a unit, as in 30m")
-    try:
-        return parse_duration_ms(value)
-    except DurationError as error:
-        raise InvalidLine(f"{name}: {error}") from error
-
-
 T = TypeVar("T")
 Trials = dict[int, int]
 """The longest TTL among a resource's trial leases, by the fingerprint of its name and cleanups."""
@@ -320,6 +87,8 @@ READS_AT_ONCE_MAX = 64
 """Resources that are looked up at the same time, before their batch is sent."""
 REFUSALS_SHOWN_MAX = 1_000
 """The report only counts further refusals."""
+CAUSES_SHOWN_MAX = 10
+"""Different problems that people are shown if nothing was sent."""
 
 IMPORT_COLUMNS = (
     Column("LINES"),
@@ -352,6 +121,8 @@ class ImportReport:
     refusals_left_out: int = 0
     remarks: dict[str, str] = field(default_factory=dict)
     """The first example of each, by the name of its count. Only for people."""
+    causes: dict[str, int] = field(default_factory=dict)
+    """How many lines were refused with each of the messages in `refusals`. Only for people."""
     describe: Callable[[GarbageTruckError], str] = str
 
     def count(self, line: ImportLine, outcome: Lease | GarbageTruckError | None) -> None:
@@ -378,8 +149,11 @@ class ImportReport:
     def refuse(self, line: int, resource: str | None, reason: str, message: str) -> None:
         if len(self.refusals) < REFUSALS_SHOWN_MAX:
             self.refusals.append({"line": line, "resource": resource, "reason": reason, "message": message})
+            self.causes.setdefault(message, 0)
         else:
             self.refusals_left_out += 1
+        if message in self.causes:
+            self.causes[message] += 1
 
 
 @command(
@@ -410,24 +184,51 @@ def import_(  # noqa: PLR0917  # typer reads flags from parameters
         hosting = call(as_sign_of_life(invocation), hosting.asked)
     with ExitStack() as stack:
         try:
-            lines = stack.enter_context(opened(file))
+            spool, is_cut = stack.enter_context(opened(file))
         except OSError as error:
             raise typer.BadParameter(f"{file}: {error.strerror or error}", param_hint="FILE") from error
-        except (ValueError, RecursionError) as error:
-            fail(f"{file}: {error}; nothing was sent. Write JSON in UTF-8, best one object a line: {EXAMPLE}")
-        prefix = _check(_hosted(read_lines(lines, ttl, grace), hosting), from_line, report)
+        except TextError as error:
+            _refuse_input(invocation, file, error)
+        if is_cut and not skip_bad:
+            _refuse_input(invocation, file, TextError(f"has more than {LINES_MAX:,} lines", SPLIT))
+
+        def lines() -> Iterator[ImportLine | BadLine]:
+            return _hosted(read_lines(spool, ttl, grace), hosting)
+
+        prefix = _check(lines(), from_line, report)
         if not report.lines:
             note("Warning: the input names no resource")
-        if report.bad and not skip_bad:
+        if not skip_bad and not report.bad:
+            _run(
+                invocation,
+                report,
+                lambda: from_line,
+                partial(_check_with_node, _wanted(lines(), from_line), holder, report),
+            )
+        if not skip_bad and (report.bad or report.refused):
             report.next_line = from_line
-            _print_report(invocation, report)
+            _print_report(invocation, report, was_sent=False)
             note("Nothing was sent: correct these lines, or add --skip-bad.")
             raise typer.Exit(Exit.REFUSED)
-        _import(invocation, _hosted(read_lines(lines, ttl, grace), hosting), from_line, prefix, holder, report)
+        _import(invocation, lines(), from_line, prefix, holder, report)
     _print_report(invocation, report)
     if any(each["reason"] == "PERMISSION_DENIED" for each in report.refusals):
         raise typer.Exit(Exit.PERMISSION)
     raise typer.Exit(Exit.REFUSED if report.refused or report.bad else Exit.DONE)
+
+
+def _refuse_input(invocation: Invocation, file: str, error: TextError) -> NoReturn:
+    """Scripts get a report, in which the whole input counts as one bad line."""
+    problem = f"{'the input' if file == '-' else file} {error.problem}, so nothing was sent; {error.remedy}"
+    if invocation.output.is_structured:
+        report = ImportReport(lines=1, bad=1, next_line=1)
+        report.refuse(1, None, "BAD_LINE", problem)
+        _print_report(invocation, report)
+    fail(problem)
+
+
+def _wanted(lines: Iterator[ImportLine | BadLine], from_line: int) -> Iterator[ImportLine]:
+    return (each for each in lines if isinstance(each, ImportLine) and each.line >= from_line)
 
 
 def _hosted(lines: Iterator[ImportLine | BadLine], hosting: Hosting) -> Iterator[ImportLine | BadLine]:
@@ -472,6 +273,42 @@ def _check(lines: Iterator[ImportLine | BadLine], from_line: int, report: Import
     return prefix or ""
 
 
+async def _check_with_node(wanted: Iterator[ImportLine], holder: str, report: ImportReport, truck: Truck) -> None:
+    """Report the lines that a node would refuse in any state, as for their handler, path, labels or TTL.
+
+    A line that is not permitted is sent all the same, since its refusal is a sign of life (I12).
+    """
+    progress = Progress()
+
+    async def check() -> None:
+        while batch := list(islice(wanted, BATCH_LINES_MAX)):
+            errors = await truck.check_acquires([_request_of(each, holder) for each in batch])
+            for line, error in zip(batch, errors, strict=True):
+                if error is not None and not isinstance(error, DENIED):
+                    report.count(line, error)
+            progress.note(f"checked up to line {batch[-1].line:,}")
+
+    try:
+        await together(check() for _ in range(BATCHES_AT_ONCE_MAX))
+    except FeatureNotBuilt:
+        note("Warning: the node is older than 0.3, so it checks each line only when it imports it")
+    except DENIED:
+        return
+
+
+def _run(
+    invocation: Invocation, report: ImportReport, next_line: Callable[[], int], work: Callable[[Truck], Awaitable[None]]
+) -> None:
+    """If the work fails, print the report and where to go on."""
+    try:
+        call(as_sign_of_life(invocation), work)
+    except typer.Exit:
+        report.next_line = next_line()
+        _print_report(invocation, report)
+        note(f"Not all was done: run it again, or go on with --from-line {report.next_line}.")
+        raise
+
+
 def _import(
     invocation: Invocation,
     lines: Iterator[ImportLine | BadLine],
@@ -480,8 +317,7 @@ def _import(
     holder: str,
     report: ImportReport,
 ) -> None:
-    wanted = (each for each in lines if isinstance(each, ImportLine) and each.line >= from_line)
-
+    wanted = _wanted(lines, from_line)
     unfinished: set[int] = set()
     denials: list[GarbageTruckError] = []
     progress = Progress()
@@ -506,13 +342,7 @@ def _import(
         if denials:
             raise denials[0]
 
-    try:
-        call(as_sign_of_life(invocation), work)
-    except typer.Exit:
-        report.next_line = min(unfinished, default=from_line)
-        _print_report(invocation, report)
-        note(f"Not all was done: run it again, or go on with --from-line {report.next_line}.")
-        raise
+    _run(invocation, report, lambda: min(unfinished, default=from_line), work)
 
 
 async def _list_trials(truck: Truck, holder: str, prefix: str, lines: int) -> Trials | None:
@@ -574,6 +404,32 @@ def _fingerprint(known: Resource) -> int:
     return hash((known.name, *cleanups))
 
 
+def request_id_of(wanted: list[ImportLine], holder: str) -> str:
+    """A request id for these lines: the same whenever the same is asked for."""
+    asked = [
+        [
+            each.resource,
+            [(cleanup.handler, sorted(cleanup.parameters.items())) for cleanup in each.cleanups],
+            each.ttl_ms,
+            each.grace_ms,
+            sorted(each.labels.items()),
+        ]
+        for each in wanted
+    ]
+    return "import-" + hashlib.blake2b(json.dumps([holder, asked]).encode(), digest_size=20).hexdigest()
+
+
+def _request_of(line: ImportLine, holder: str) -> LeaseRequest:
+    return LeaseRequest(
+        resource=line.resource,
+        holder=holder,
+        ttl=line.ttl_ms / 1_000,
+        cleanup=line.cleanups,
+        grace=None if line.grace_ms is None else line.grace_ms / 1_000,
+        labels=line.labels,
+    )
+
+
 async def import_batch(
     truck: Truck, batch: list[ImportLine], holder: str, report: ImportReport, leased: Trials | None = None
 ) -> None:
@@ -585,17 +441,7 @@ async def import_batch(
     if leased is None:
         leased = await _look_up_trials(truck, holder, batch)
     missing = [each for each in batch if leased.get(hash((each.resource, *each.cleanups)), 0) < max(1, each.ttl_ms)]
-    requests = [
-        LeaseRequest(
-            resource=each.resource,
-            holder=holder,
-            ttl=each.ttl_ms / 1_000,
-            cleanup=each.cleanups,
-            grace=None if each.grace_ms is None else each.grace_ms / 1_000,
-            labels=each.labels,
-        )
-        for each in missing
-    ]
+    requests = [_request_of(each, holder) for each in missing]
     answers = await truck.acquire_many(requests, request_id=request_id_of(missing, holder)) if missing else []
     # An ended lease is the stored answer to an earlier import, so the resource needs a new one.
     old = [
@@ -618,17 +464,22 @@ async def import_batch(
         report.count(each, outcomes.get(each.line))
 
 
-def _print_report(invocation: Invocation, report: ImportReport) -> None:
+def _print_report(invocation: Invocation, report: ImportReport, *, was_sent: bool = True) -> None:
     report.refusals.sort(key=lambda each: each["line"])
     fields = asdict(report)
-    del fields["remarks"], fields["describe"]
+    del fields["remarks"], fields["causes"], fields["describe"]
     print_one(invocation.output, fields, IMPORT_COLUMNS, "imported")
     for key, example in report.remarks.items():
         note(f"{'Note' if key == 'kept' else 'Warning'}: {counted(fields[key], 'line')}, for example: {example}")
     if invocation.output.is_structured:
         return
+    left, causes = report.bad + report.refused, dict(report.causes)
     for each in report.refusals:
-        named = f" ({each['resource']})" if each["resource"] else ""
-        note(f"line {each['line']}{named}: {each['message']}")
-    if fields["refusals_left_out"]:
-        note(f"and {fields['refusals_left_out']:,} more")
+        lines = 1 if was_sent else causes.pop(each["message"], 0)
+        if lines and len(report.causes) - len(causes) <= CAUSES_SHOWN_MAX:
+            named = f" ({each['resource']})" if each["resource"] else ""
+            alike = f" and {lines - 1:,} more" if lines > 1 else ""
+            note(f"line {each['line']}{named}{alike}: {each['message']}")
+            left -= lines
+    if left:
+        note(f"and {left:,} more")

@@ -124,10 +124,7 @@ class Leases:
         `request_id`: makes a repetition of the whole call, with the same requests, harmless; drawn when empty.
         """
         results: list[Lease | GarbageTruckError] = []
-        if not all(each.holder or each.session_id for each in requests):
-            holder = await self._acquiring_holder(timeout)
-            requests = [each if each.holder or each.session_id else replace(each, holder=holder) for each in requests]
-        for start, items in batches(requests):
+        for start, items in batches(await self._with_holders(requests, timeout)):
             answer = await self._calls.acquire_many(
                 items,
                 timeout,
@@ -140,6 +137,23 @@ class Leases:
                 for result in answer.message.results
             )
         return results
+
+    @on_client_thread
+    async def check_acquires(
+        self, requests: Sequence[LeaseRequest], *, timeout: float | None = None
+    ) -> list[GarbageTruckError | None]:
+        """Check the arguments and rights for `acquire_many`, and acquire nothing. Returns each error, or None.
+
+        Conflicts with other resources and full quotas are not found. A node older than 0.3 raises `FeatureNotBuilt`.
+        """
+        errors: list[GarbageTruckError | None] = [None] * len(requests)
+        for start, items in batches(await self._with_holders(requests, timeout)):
+            answer = await self._caller.read(
+                lambda stubs: stubs.lease.CheckAcquires, timeout, lease_pb2.CheckAcquiresRequest, items=items
+            )
+            for each in answer.message.errors:
+                errors[start + each.index] = error_of_status(each.status)
+        return errors
 
     @overload
     async def renew(self, leases: One, *, ttl: Duration = 0.0, timeout: float | None = None) -> float: ...
@@ -338,6 +352,12 @@ class Leases:
     def note_release(self, lease_id: str) -> None:
         """Record that a lease was released."""
         self._held.note_release(lease_id, None)
+
+    async def _with_holders(self, requests: Sequence[LeaseRequest], timeout: float | None) -> Sequence[LeaseRequest]:
+        if all(each.holder or each.session_id for each in requests):
+            return requests
+        holder = await self._acquiring_holder(timeout)
+        return [each if each.holder or each.session_id else replace(each, holder=holder) for each in requests]
 
     async def _acquiring_holder(self, timeout: float | None) -> str:
         """A caller without a grant still sends its acquire, because the refusal is a sign of life (I12)."""

@@ -265,6 +265,7 @@ class SyncTruck(SyncWrapper[Truck]):
 
     acquire = blocking_as(Truck.acquire, _lease)
     acquire_many = blocking_as(Truck.acquire_many, _leases_or_errors)
+    check_acquires = blocking(Truck.check_acquires)
     default_holder = blocking(Truck.default_holder)
     renew_holder = blocking(Truck.renew_holder)
     release_holder = blocking(Truck.release_holder)

@@ -95,9 +95,7 @@ async def _acquire_each(call: Call, items: Sequence[lease_pb2.AcquireItem]) -> l
             await call.node.budget.wait()
         result = response.results.add()
         try:
-            if request_id := item.request_id:
-                check_text("request_id", request_id, REQUEST_ID_BYTES_MAX)
-            operation = _checked_acquire(call, item, request_id or item_request_id(call.request_id, position))
+            operation = _checked_item(call, item, position)
             if operation.session_id in foreign:
                 call.rights.deny(USE_SESSION, call.rights.grant.holders)
             sent.append((result, operation))
@@ -117,6 +115,27 @@ async def _acquire_each(call: Call, items: Sequence[lease_pb2.AcquireItem]) -> l
         except CallError as error:
             result.error.CopyFrom(error.status())
     return response
+
+
+async def check_acquires(call: Call, request: lease_pb2.CheckAcquiresRequest) -> lease_pb2.CheckAcquiresResponse:
+    call.check_items("items", len(request.items))
+    await call.require_namespace()
+    response = lease_pb2.CheckAcquiresResponse()
+    async with call.node.batches.taken(len(request.items), call.timeout_s / 2):
+        for position, item in enumerate(request.items):
+            if position % ITEMS_PER_SLICE == 0:
+                await call.node.budget.wait()
+            try:
+                _checked_item(call, item, position)
+            except CallError as error:
+                response.errors.add(index=position, status=error.status())
+    return response
+
+
+def _checked_item(call: Call, item: lease_pb2.AcquireItem, position: int) -> AcquireLease:
+    if request_id := item.request_id:
+        check_text("request_id", request_id, REQUEST_ID_BYTES_MAX)
+    return _checked_acquire(call, item, request_id or item_request_id(call.request_id, position))
 
 
 def _is_denial(error: CallError) -> bool:

@@ -54,6 +54,7 @@ WORKS = Right((WORK,), Scope.ANYWHERE, rated=False)
 METHODS: Mapping[str, Row] = {
     "LeaseService.Acquire": (lease.acquire, LEASES),
     "LeaseService.BatchAcquire": (lease.batch_acquire, LEASES),
+    "LeaseService.CheckAcquires": (lease.check_acquires, Right((LEASE,), Scope.PART)),
     "LeaseService.Renew": (lease.renew, RENEWS),
     "LeaseService.BatchRenew": (lease.batch_renew, RENEWS),
     "LeaseService.Release": (lease.release, RELEASES),

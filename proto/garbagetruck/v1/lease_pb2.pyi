@@ -483,6 +483,64 @@ class AcquireItem(_message.Message):
 Global___AcquireItem: _TypeAlias = AcquireItem  # noqa: Y015
 
 @_typing.final
+class CheckAcquiresRequest(_message.Message):
+    """Many acquires to check."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    ITEMS_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    """The namespace of all items. Empty = "default"."""
+    @_builtins.property
+    def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___AcquireItem]:
+        """The acquires, 1 to 1,000."""
+
+    def __init__(
+        self,
+        *,
+        namespace: _builtins.str = ...,
+        items: _abc.Iterable[Global___AcquireItem] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["items", b"items", "namespace", b"namespace"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckAcquiresRequest: _TypeAlias = CheckAcquiresRequest  # noqa: Y015
+
+@_typing.final
+class CheckAcquiresResponse(_message.Message):
+    """The result of a check."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    ERRORS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> _header_pb2.ResponseHeader:
+        """The node that answered."""
+
+    @_builtins.property
+    def errors(self) -> _containers.RepeatedCompositeFieldContainer[_error_pb2.ItemError]:
+        """The items that BatchAcquire would refuse, by rising index."""
+
+    def __init__(
+        self,
+        *,
+        header: _header_pb2.ResponseHeader | None = ...,
+        errors: _abc.Iterable[_error_pb2.ItemError] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["errors", b"errors", "header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckAcquiresResponse: _TypeAlias = CheckAcquiresResponse  # noqa: Y015
+
+@_typing.final
 class BatchAcquireResponse(_message.Message):
     """The results of a batch of acquires."""
 

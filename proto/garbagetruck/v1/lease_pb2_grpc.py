@@ -29,6 +29,11 @@ class LeaseServiceStub:
                 request_serializer=garbagetruck_dot_v1_dot_lease__pb2.BatchAcquireRequest.SerializeToString,
                 response_deserializer=garbagetruck_dot_v1_dot_lease__pb2.BatchAcquireResponse.FromString,
                 _registered_method=True)
+        self.CheckAcquires = channel.unary_unary(
+                '/garbagetruck.v1.LeaseService/CheckAcquires',
+                request_serializer=garbagetruck_dot_v1_dot_lease__pb2.CheckAcquiresRequest.SerializeToString,
+                response_deserializer=garbagetruck_dot_v1_dot_lease__pb2.CheckAcquiresResponse.FromString,
+                _registered_method=True)
         self.Renew = channel.unary_unary(
                 '/garbagetruck.v1.LeaseService/Renew',
                 request_serializer=garbagetruck_dot_v1_dot_lease__pb2.RenewRequest.SerializeToString,
@@ -95,6 +100,16 @@ class LeaseServiceServicer:
 
         Errors of the whole call: INVALID_ARGUMENT (no item, too many), NOT_FOUND (NAMESPACE_NOT_FOUND). Everything else
         is an error of its item.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CheckAcquires(self, request, context):
+        """Checks the items of a batch, and acquires nothing. It finds invalid fields, unknown handlers, parameters that a
+        handler refuses, and missing rights. It does not find conflicts with other resources, or full quotas.
+
+        Errors of the whole call: as for BatchAcquire. A node older than 0.3 answers UNIMPLEMENTED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -187,6 +202,11 @@ def add_LeaseServiceServicer_to_server(servicer, server):
                     servicer.BatchAcquire,
                     request_deserializer=garbagetruck_dot_v1_dot_lease__pb2.BatchAcquireRequest.FromString,
                     response_serializer=garbagetruck_dot_v1_dot_lease__pb2.BatchAcquireResponse.SerializeToString,
+            ),
+            'CheckAcquires': grpc.unary_unary_rpc_method_handler(
+                    servicer.CheckAcquires,
+                    request_deserializer=garbagetruck_dot_v1_dot_lease__pb2.CheckAcquiresRequest.FromString,
+                    response_serializer=garbagetruck_dot_v1_dot_lease__pb2.CheckAcquiresResponse.SerializeToString,
             ),
             'Renew': grpc.unary_unary_rpc_method_handler(
                     servicer.Renew,
@@ -287,6 +307,33 @@ class LeaseService:
             '/garbagetruck.v1.LeaseService/BatchAcquire',
             garbagetruck_dot_v1_dot_lease__pb2.BatchAcquireRequest.SerializeToString,
             garbagetruck_dot_v1_dot_lease__pb2.BatchAcquireResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CheckAcquires(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/garbagetruck.v1.LeaseService/CheckAcquires',
+            garbagetruck_dot_v1_dot_lease__pb2.CheckAcquiresRequest.SerializeToString,
+            garbagetruck_dot_v1_dot_lease__pb2.CheckAcquiresResponse.FromString,
             options,
             channel_credentials,
             insecure,

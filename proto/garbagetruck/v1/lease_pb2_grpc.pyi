@@ -34,6 +34,12 @@ class LeaseServiceStub:
     Errors of the whole call: INVALID_ARGUMENT (no item, too many), NOT_FOUND (NAMESPACE_NOT_FOUND). Everything else
     is an error of its item.
     """
+    CheckAcquires: _aio.UnaryUnaryMultiCallable[_lease_pb2.CheckAcquiresRequest, _lease_pb2.CheckAcquiresResponse]
+    """Checks the items of a batch, and acquires nothing. It finds invalid fields, unknown handlers, parameters that a
+    handler refuses, and missing rights. It does not find conflicts with other resources, or full quotas.
+
+    Errors of the whole call: as for BatchAcquire. A node older than 0.3 answers UNIMPLEMENTED.
+    """
     Renew: _aio.UnaryUnaryMultiCallable[_lease_pb2.RenewRequest, _lease_pb2.RenewResponse]
     """Restarts the lease's TTL. This also saves an overdue lease that the cluster has not ended yet.
 
@@ -109,6 +115,18 @@ class LeaseServiceServicer(metaclass=_abc_1.ABCMeta):
 
         Errors of the whole call: INVALID_ARGUMENT (no item, too many), NOT_FOUND (NAMESPACE_NOT_FOUND). Everything else
         is an error of its item.
+        """
+
+    @_abc_1.abstractmethod
+    def CheckAcquires(
+        self,
+        request: _lease_pb2.CheckAcquiresRequest,
+        context: _aio.ServicerContext[_lease_pb2.CheckAcquiresRequest, _abc.Awaitable[_lease_pb2.CheckAcquiresResponse]],
+    ) -> _abc.Awaitable[_lease_pb2.CheckAcquiresResponse]:
+        """Checks the items of a batch, and acquires nothing. It finds invalid fields, unknown handlers, parameters that a
+        handler refuses, and missing rights. It does not find conflicts with other resources, or full quotas.
+
+        Errors of the whole call: as for BatchAcquire. A node older than 0.3 answers UNIMPLEMENTED.
         """
 
     @_abc_1.abstractmethod

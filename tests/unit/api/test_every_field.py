@@ -125,6 +125,9 @@ def good(method: MethodDescriptor) -> Message:
     return GetMessageClass(method.input_type)(**copy.deepcopy(GOOD.get(_name(method), {})))
 
 
+BY_ITEM = ("BatchAcquire", "CheckAcquires")
+
+
 async def ask(api: Stand, method: MethodDescriptor, raw: bytes) -> Any:
     """Call the method with these bytes, and return the error that it ends with, or the answer to a batch."""
     path = f"/{method.containing_service.full_name}/{method.name}"
@@ -139,7 +142,7 @@ async def ask(api: Stand, method: MethodDescriptor, raw: bytes) -> Any:
         return await refusal(api.channel.unary_stream(path, bytes, answer)(raw, timeout=30))
     call = api.channel.unary_unary(path, bytes, answer)(raw)
     try:
-        return await call if method.name == "BatchAcquire" else await refusal(call)
+        return await call if method.name in BY_ITEM else await refusal(call)
     except grpc.aio.AioRpcError as error:
         return Told(error)
 
@@ -153,7 +156,7 @@ async def test_every_malformed_field_is_refused_with_its_path_and_leaves_no_trac
         request = good(method)
         put(request, way, value)
         expected = path
-        if method.name == "BatchAcquire" and way[0] == "items" and len(way) > 1:
+        if method.name in BY_ITEM and way[0] == "items" and len(way) > 1:
             expected = path.removeprefix("items.")
         elif way[0] == "items":
             expected = path.replace("items.", "items[0].")
@@ -166,6 +169,8 @@ async def test_every_malformed_field_is_refused_with_its_path_and_leaves_no_trac
                 continue
         if isinstance(told, lease_pb2.BatchAcquireResponse):
             fields, code = bad_fields(told.results[0].error), told.results[0].error.code
+        elif isinstance(told, lease_pb2.CheckAcquiresResponse):
+            fields, code = bad_fields(told.errors[0].status), told.errors[0].status.code
         else:
             fields, code = told.bad_fields, told.code.value[0]
         if ".parameters" in expected:  # its handler says which

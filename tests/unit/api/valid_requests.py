@@ -35,6 +35,7 @@ WORKER_ID = "0123456789abcdef"
 GOOD: dict[str, dict[str, Any]] = {
     "LeaseService.Acquire": ACQUIRE,
     "LeaseService.BatchAcquire": {"items": [lease_pb2.AcquireItem(**ACQUIRE)]},
+    "LeaseService.CheckAcquires": {"items": [lease_pb2.AcquireItem(**ACQUIRE)]},
     "LeaseService.Renew": {"lease_id": "x"},
     "LeaseService.BatchRenew": {"lease_ids": ["x"]},
     "LeaseService.Release": {"lease_id": "x"},

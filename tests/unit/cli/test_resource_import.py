@@ -3,24 +3,23 @@
 import asyncio
 import io
 import json
+from itertools import chain, repeat
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from typer.testing import CliRunner
 
+from garbagetruck.cli import import_input, import_lines
 from garbagetruck.cli import resource_import as commands
 from garbagetruck.cli.app import app
-from garbagetruck.cli.resource_import import (
-    LINE_BYTES_MAX,
-    BadLine,
-    ImportLine,
-    ImportReport,
-    import_batch,
-    read_lines,
-    request_id_of,
-)
+from garbagetruck.cli.import_input import LINE_BYTES_MAX, opened
+from garbagetruck.cli.import_lines import BadLine, ImportLine, read_lines
+from garbagetruck.cli.resource_import import ImportReport, import_batch, request_id_of
 from garbagetruck.client import Cleanup, LeaseRequest, Unavailable, connect
+from garbagetruck.cluster.api import server
 from garbagetruck.cluster.machine.model import Resource, ResourceState
+from garbagetruck.reading import TextError
 from tests.unit.api.stand import stand
 from tests.unit.cli.running import fields, output_of
 
@@ -64,7 +63,7 @@ def test_a_line_says_what_it_wants_and_takes_the_rest_from_the_flags() -> None:
         (b"[" * 50_000, "is not JSON"),
         (b"# uploads", "at '# uploads"),
         (b'{"resource": "a", "cleanup": "file:path=a", "cleanup": "file:path=b"}', "'cleanup' is given twice"),
-        (b"RESOURCE  STATE", "use `resource list -o json`"),
+        (b'{"labels": ' + b"[" * 40 + b"]" * 40 + b"}", "nested more than 32 levels"),
         (b"7", "is not an object"),
         (b'{"resource": "\\ud800", "cleanup": "file:path=a"}', "not valid Unicode"),
         (b" " * LINE_BYTES_MAX + b" {}", "is longer than 1048576 bytes"),
@@ -101,21 +100,21 @@ def test_a_resource_that_is_named_twice_is_reported_where_it_was_first() -> None
 
 
 def test_more_lines_than_one_import_takes_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(commands, "LINES_MAX", 2)
+    monkeypatch.setattr(import_lines, "LINES_MAX", 2)
     found = read(line("a"), line("b"), line("c"), line("d"))
     assert [isinstance(each, BadLine) for each in found] == [False, False, True]
     assert "split the import" in getattr(found[2], "problem", "")
 
 
 def test_an_import_needs_no_temporary_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(commands.tempfile, "tempdir", str(tmp_path / "missing"))
+    monkeypatch.setattr(import_input.tempfile, "tempdir", str(tmp_path / "missing"))
     (tmp_path / "lines").write_text(f"{json.dumps(line('a'))}\n{json.dumps(line('b'))}\n")
-    with commands.opened(str(tmp_path / "lines")) as file:
+    with opened(str(tmp_path / "lines")) as (file, _):
         assert list(read_lines(file, 86_400_000, None)) == wanted("a", "b")
     with (tmp_path / "lines").open("a") as file:
         file.write("\n" * LINE_BYTES_MAX)
-    monkeypatch.setattr(commands, "DOCUMENT_BYTES_MAX", 10)
-    with pytest.raises(OSError, match="set TMPDIR"), commands.opened(str(tmp_path / "lines")):
+    monkeypatch.setattr(import_input, "MEMORY_BYTES_MAX", 10)
+    with pytest.raises(OSError, match="set TMPDIR"), opened(str(tmp_path / "lines")):
         pass
 
 
@@ -256,7 +255,7 @@ TWO = [line("ä"), line("b")]
 )
 def test_every_layout_and_encoding_reads_the_same(tmp_path, text, encoding):
     (tmp_path / "file").write_text(text, encoding=encoding)
-    with commands.opened(str(tmp_path / "file")) as file:
+    with opened(str(tmp_path / "file")) as (file, _):
         assert list(read_lines(file, 86_400_000, None)) == wanted("ä", "b")
 
 
@@ -277,7 +276,9 @@ def test_an_import_resumes_at_the_first_unfinished_batch_though_a_later_one_fail
 
     monkeypatch.setattr(commands, "BATCH_LINES_MAX", 1)
     monkeypatch.setattr(commands, "import_batch", second_hangs_and_third_fails)
-    ran = CliRunner().invoke(app, ["resource", "import", "-", "-o", "json"], json.dumps(list(map(line, "abcd"))))
+    ran = CliRunner().invoke(
+        app, ["resource", "import", "-", "-o", "json", "--skip-bad"], json.dumps(list(map(line, "abcd")))
+    )
     assert (ran.exit_code, json.loads(ran.stdout)["next_line"]) == (3, 2)
 
 
@@ -326,3 +327,132 @@ async def test_names_from_find_get_one_warning(api, tmp_path):
     said = await output_of(api, f"resource import {tmp_path}/lines")
     assert said.count("Warning") == 1
     assert "2 names with './', such as './a.jpg'. A lease on 'a.jpg' does not protect" in said
+
+
+# -- input that is wrong as a whole -------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("flags", [[], ["--skip-bad"]])
+@pytest.mark.parametrize(
+    ("content", "cause"),
+    [
+        (b"resource,cleanup\n" + b"a,file:path=a\n" * 2_000, "looks like CSV"),
+        ('Uploads\r\n"resource";"cleanup"\r\n'.encode("utf-16"), "looks like CSV"),
+        (b"a.jpg\nb.jpg\n", "is not a list of JSON objects"),
+        (b'["a.jpg", "b.jpg"]', "is not a list of JSON objects"),
+        (b'{"name": "a"}\n' * 2_000, 'no object with the key "resource"'),
+        (b"RESOURCE  STATE\n", "use `resource list -o json`"),
+        (b"PK\x03\x04\x14\x00", "spreadsheet"),
+        (b"\x1f\x8b\x08\x00", "zcat"),
+        (b"[" * 50_000, "nested more than"),
+        (b'[\n{"resource": "a"}\n{"resource": "b"}]', "not JSON in line 3 (Expecting ',' or ']')"),
+        (b'[\n{"resource": "a"},\n]', "not JSON in line 3"),
+        (b'{"resources": [{"resource": "a"}', "not JSON in line 1"),
+        (b'{\n"resource": "a",\n"resource": "b"}', "'resource' is given twice"),
+        (b'[{"resource": "caf\xe9"}]', "save it as UTF-8"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_other_format_gets_one_message(content, cause, flags):
+    ran = CliRunner().invoke(app, ["resource", "import", "-", *flags], content)
+    assert (ran.exit_code, ran.stdout) == (1, "")
+    (message,) = ran.stderr.splitlines()
+    assert cause in message
+    assert "nothing was sent" in message
+
+
+def test_other_format_gives_scripts_a_report():
+    ran = CliRunner().invoke(app, ["resource", "import", "-", "-o", "json"], "a,b\n")
+    assert [each["reason"] for each in json.loads(ran.stdout)["refusals"]] == ["BAD_LINE"]
+
+
+def endless(monkeypatch, start, unit):
+    size = import_input.PIECE_BYTES
+    pieces = chain([start.ljust(size)], repeat((unit * (size // len(unit))).ljust(size)))
+    monkeypatch.setattr("sys.stdin", SimpleNamespace(buffer=SimpleNamespace(read=lambda _: next(pieces))))
+
+
+@pytest.mark.parametrize(
+    ("start", "unit", "problem"),
+    [
+        (b"y", b"y\n", "not a list of JSON objects"),
+        (b"\n", b"\n", "not a list of JSON objects"),
+        (b"[", b"{},", 'no object with the key "resource"'),
+        (b"[[", b"{},", "an entry of more than 1 MiB"),
+        (b"[", b" ", "an entry of more than 1 MiB"),
+        (b'[{"resource": "', b"a", "an entry of more than 1 MiB"),
+        (b'{"resource": "', b"a", "a line of more than 64 MiB"),
+    ],
+)
+def test_endless_input_is_refused(monkeypatch, start, unit, problem):
+    endless(monkeypatch, start, unit)
+    with pytest.raises(TextError, match=problem), opened("-"):
+        pass
+
+
+def test_endless_zeros_are_refused():
+    with pytest.raises(TextError, match="is not text"), opened("/dev/zero"):
+        pass
+
+
+def test_endless_lines_are_cut(monkeypatch):
+    endless(monkeypatch, b"{}\n", b'{"resource": "a"}\n')
+    with opened("-") as found:
+        assert found.is_cut
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+def test_document_is_read_across_pieces(tmp_path, monkeypatch, encoding):
+    monkeypatch.setattr(import_input, "PIECE_BYTES", 101)
+    monkeypatch.setattr(import_input, "LINE_BYTES_MAX", 200)
+    names = [f"😀ä{number}" for number in range(300)]
+    listing = {"resources": list(map(line, names)), "next_page_token": ""}
+    (tmp_path / "file").write_text(json.dumps(listing, indent=1, ensure_ascii=False), encoding=encoding)
+    with opened(str(tmp_path / "file")) as (file, _):
+        assert list(read_lines(file, 86_400_000, None)) == wanted(*names)
+
+
+# -- the node's check ---------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("more", "reason"),
+    [
+        ({"cleanup": "ftp:path=b"}, "UNKNOWN_HANDLER"),
+        ({"cleanup": "file:name=b"}, "INVALID_ARGUMENT"),
+        ({"ttl": "3000d"}, "INVALID_ARGUMENT"),
+        ({"grace": "3000d"}, "INVALID_ARGUMENT"),
+        ({"labels": {"k": "v" * 300}}, "INVALID_ARGUMENT"),
+        ({"resource": "a\nb"}, "INVALID_ARGUMENT"),
+    ],
+)
+async def test_nothing_is_sent_when_the_node_would_refuse_a_line(api, tmp_path, monkeypatch, more, reason):
+    monkeypatch.setattr(commands, "BATCH_LINES_MAX", 1)
+    (tmp_path / "lines").write_text(json.dumps([line("a"), line("b", **more)]))
+    with api.untouched():
+        report = json.loads((await output_of(api, f"resource import {tmp_path}/lines -o json", 1)).splitlines()[0])
+    assert [(each["line"], each["reason"]) for each in report["refusals"]] == [(2, reason)]
+    report = json.loads(
+        (await output_of(api, f"resource import {tmp_path}/lines -o json --skip-bad", 1)).splitlines()[0]
+    )
+    assert (report["imported"], report["refused"]) == (1, 1)
+
+
+async def test_lines_with_one_cause_get_one_message(api, tmp_path):
+    (tmp_path / "lines").write_text(json.dumps([line(f"r{at}", cleanup="ftp:path=a") for at in range(1_200)]))
+    said = await output_of(api, f"resource import {tmp_path}/lines", 1)
+    assert "line 1 (r0) and 1,199 more: " in said
+    assert len(said.splitlines()) < 6
+
+
+def test_only_the_first_causes_are_shown():
+    ran = CliRunner().invoke(app, ["resource", "import", "-"], json.dumps([line("a", ttl=at) for at in range(50)]))
+    assert ran.stderr.splitlines()[commands.CAUSES_SHOWN_MAX :][0] == "and 40 more"
+
+
+async def test_older_node_imports_without_the_check(tmp_path, monkeypatch):
+    monkeypatch.delitem(server.METHODS, "LeaseService.CheckAcquires")
+    (tmp_path / "lines").write_text(json.dumps(line("a")))
+    async with stand() as api:
+        assert "older than 0.3" in await output_of(api, f"resource import {tmp_path}/lines")
+        assert api.gateway.machine.summary().leases == 1
