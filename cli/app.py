@@ -10,6 +10,7 @@ import os
 import re
 from collections import UserDict
 from collections.abc import Callable, Iterable
+from enum import Enum
 from importlib import import_module
 from itertools import pairwise
 from typing import Annotated, Any
@@ -109,6 +110,8 @@ def _built(declared: CommandInfo) -> Any:
     for parameter in command.params:
         if isinstance(parameter, TyperOption):
             parameter.show_envvar = False  # the root's help gives the rule once
+            if not (parameter.metavar or parameter.is_flag or isinstance(parameter.default, Enum)):
+                parameter.metavar = max(parameter.opts, key=len).rpartition("-")[2].upper()  # in place of `<str>`
     return command
 
 
@@ -209,9 +212,16 @@ class Root(TyperGroup):
 app = typer.Typer(
     cls=Root,
     name="garbagetruck",
-    help="Leases on external resources: what nobody holds any more is cleaned up.\n\n" + NO_LOCK,
-    epilog="Start with `garbagetruck up`. `garbagetruck docs cli` describes all commands, "
-    "and `garbagetruck docs NAME` prints any docs/NAME.md that a message names.\n\n"
+    help="GarbageTruck deletes files, rows and other resources when their last lease is gone.\n\n" + NO_LOCK,
+    epilog=examples_text(
+        [
+            "garbagetruck up",
+            "garbagetruck lease acquire a --ttl 30s --cleanup file:path=a.txt",
+            "garbagetruck resource explain a",
+            "garbagetruck docs cli",
+        ]
+    )
+    + "\n\n"
     "Every flag has a variable: GARBAGETRUCK_ENDPOINTS for a shared flag such as --endpoints, "
     "GARBAGETRUCK_LEASE_ACQUIRE_TTL for --ttl of `lease acquire`.",
     no_args_is_help=True,

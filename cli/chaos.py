@@ -48,7 +48,7 @@ Output = Annotated[Shape, typer.Option("--output", "-o", help="Output format.")]
 
 app = typer.Typer(
     name="chaos",
-    help="Inject faults into a throw-away cluster, and check its invariants.",
+    help="Inject faults into test clusters, and check the invariants.",
     no_args_is_help=True,
     rich_markup_mode=None,
 )
@@ -88,9 +88,10 @@ def simulate(
     ] = SimulatedWorld.CLUSTER,
     output: Output = Shape.TABLE,
 ) -> None:
-    """Run whole clusters on simulated time, disks and networks, each from one seed.
+    """Run clusters on simulated time, disks and networks.
 
-    Exit code 0: all passed; 1: a violation, shown with its seed; 3: none, but for some seed no fault had an effect.
+    Each seed gives one run. Exit code 0: all passed; 1: a violation, shown with its seed; 3: undecided, because no
+    fault had an effect in some run.
     """
     counts: Counter[str] = Counter()
     violated: list[dict[str, Any]] = []
@@ -160,10 +161,10 @@ def mutants(
     jobs: Annotated[int, typer.Option(min=1, help="How many processes run at once.")] = 1,
     output: Output = Shape.TABLE,
 ) -> None:
-    """Switch the product's guards off, one by one, and see that the simulators notice.
+    """Check that the simulators notice disabled safeguards.
 
-    Exit code 0: all were caught; 1: one survived; 3: none survived, but some are undecided. A control without any
-    mutant comes first.
+    A control run without any mutant comes first. Exit code 0: all mutants were caught; 1: one survived; 3: some are
+    undecided.
     """
     chosen = _chosen(name or ())
     if list_:
@@ -317,7 +318,7 @@ def list_scenarios(output: Output = Shape.TABLE) -> None:
     ),
 )
 def run(  # noqa: PLR0917  # typer reads flags from parameters
-    scenario: Annotated[list[str], typer.Argument(metavar="SCENARIO...", help="Names from `chaos list`.")],
+    scenario: Annotated[list[str], typer.Argument(metavar="SCENARIO", help="Names from `chaos list`.")],
     duration: Annotated[
         str | None, typer.Option(help="How long, for scenarios that end by time. Default: the scenario's.")
     ] = None,
@@ -335,9 +336,10 @@ def run(  # noqa: PLR0917  # typer reads flags from parameters
     ] = None,
     output: Output = Shape.TABLE,
 ) -> None:
-    """Run scenarios, each on a fresh cluster of child processes behind proxies.
+    """Run fault scenarios on real processes.
 
-    Exit code 0: all passed; 1: a violation; 3: undecided, because a fault had no effect.
+    Each scenario gets a fresh cluster. Exit code 0: all passed; 1: a violation; 3: undecided, because a fault had no
+    effect.
     """
     scenarios = _scenarios(scenario)
     chosen_seed = secrets.randbits(32) if seed is None else seed

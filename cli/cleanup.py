@@ -64,9 +64,11 @@ class Filtered(Invocation):
     handler: Annotated[str, chooser(help="Only cleanups by this handler.")] = ""
     prefix: Annotated[str, chooser(help="Only resources whose names have this prefix.")] = ""
     error_contains: Annotated[
-        str, chooser(metavar="TEXT", help="Only those whose last error contains this text, ignoring case.")
+        str, chooser(metavar="TEXT", help="Only if the last error contains this text, in any case.")
     ] = ""
-    older_than: Annotated[int, duration("--older-than", help="Only resources orphaned at least this long ago.")] = "0s"  # type: ignore[assignment]  # typer parses defaults, too
+    older_than: Annotated[
+        int, duration("--older-than", help="Only if the last lease ended at least this long ago.")
+    ] = "0s"  # type: ignore[assignment]  # typer parses defaults, too
 
     def listing(
         self, truck: Truck, states: Collection[ResourceState], page_size: int, **filters: Any
@@ -85,7 +87,7 @@ class Filtered(Invocation):
 
 # -- Commands ----------------------------------------------------------------------------------------------------------
 
-app = typer.Typer(name="cleanup", help="Show, start, pause, retry and discard cleanups.", no_args_is_help=True)
+app = typer.Typer(name="cleanup", help="Show, pause, retry and discard cleanups.", no_args_is_help=True)
 
 WITHIN_DEFAULT = "1h"
 DONE = "done"
@@ -127,7 +129,7 @@ RECORD_COLUMNS = (
     Column("TARGET"),
     Column("ATTEMPTS", wide=True),
 )
-Name = Annotated[str, typer.Argument(metavar="RESOURCE", help="Name of the resource: cleanups have none of their own.")]
+Name = Annotated[str, typer.Argument(metavar="RESOURCE", help="Name of the resource.")]
 Reason = Annotated[str, typer.Option(help="The reason, which is recorded.")]
 EveryNamespace = Annotated[bool, typer.Option("--all-namespaces", "-A", help="In the whole cluster.")]
 
@@ -156,16 +158,22 @@ def list_(
     *,
     outcome: Annotated[
         list[str] | None,
-        typer.Option("--outcome", metavar="OUTCOME", help=f"Only these; may be repeated: {', '.join(OUTCOMES)}."),
+        typer.Option(
+            "--outcome", metavar="OUTCOME", help=f"Only with this outcome; may be repeated: {', '.join(OUTCOMES)}."
+        ),
     ] = None,
-    resource: Annotated[str, chooser(help="Only of the resource with this name.")] = "",
-    target: Annotated[str, chooser(help="Only those whose target contains this text, or is a folder above it.")] = "",
+    resource: Annotated[str, chooser(help="Only cleanups of this resource.")] = "",
+    target: Annotated[str, chooser(help="Only if the target contains this text, or is a folder above it.")] = "",
     since: Annotated[
-        int | None, moment("--since", help="Only what was done since: 2h, 02:00, 'yesterday 23:00'.")
+        int | None,
+        moment("--since", help="Only cleanups done since then: 2h, 02:00, 'yesterday 23:00', 2026-12-23T01:00Z."),
     ] = None,
-    until: Annotated[int | None, moment("--until", help="Only what was done until then.")] = None,
+    until: Annotated[int | None, moment("--until", help="Only cleanups done until then.")] = None,
 ) -> None:
-    """List what is to be cleaned, is being cleaned, or could not be; with --state done, what was cleaned lately."""
+    """List pending cleanups, or the finished ones.
+
+    --state done lists the record of deletions, the oldest first. --since and --until imply it.
+    """
     outcomes = [CleanupOutcome(each) for each in read_choices(outcome, OUTCOMES, "outcome")]
     states = _states(state or [], of_record=bool(since or until or ENDINGS.intersection(outcomes)))
     if since and until and since > until:
@@ -229,7 +237,7 @@ def _print_record(invocation: Invocation, listing: Callable[[Truck, int], Listin
 
 @command(app, "get", examples=["garbagetruck cleanup get uploads/42 -o json"])
 def get(invocation: Invocation, resource: Name) -> None:
-    """Show the cleanup of one orphan."""
+    """Show the pending cleanup of one resource."""
     record = call(invocation, lambda truck: truck.cleanups.get(resource))
     print_one(invocation.output, shapes.cleanup(record), _columns(invocation), "resource")
 
@@ -245,7 +253,10 @@ def preview(
     invocation: Invocation,
     within: Annotated[int, duration("--within", help="How far to look ahead.")] = WITHIN_DEFAULT,  # type: ignore[assignment]
 ) -> None:
-    """Show what is being cleaned, what would be within a time if nothing changed, and what is held back."""
+    """Show the coming cleanups, and what holds them back.
+
+    It assumes that nothing changes meanwhile.
+    """
     listing = across_namespaces(
         invocation, lambda truck, size: truck.cleanups.preview(within=within / 1_000, page_size=size)
     )
@@ -269,7 +280,10 @@ def preview(
     ],
 )
 def pause(invocation: Invocation, all_namespaces: EveryNamespace = False, reason: Reason = "") -> None:
-    """Start no more cleanups, in the namespace or in the whole cluster. Running ones continue."""
+    """Start no more cleanups until `cleanup resume`.
+
+    It applies to the namespace, or with -A to the whole cluster. Running cleanups continue.
+    """
     call(invocation, lambda truck: truck.cleanups.pause(all_namespaces=all_namespaces, reason=reason))
     where, fields = _where(invocation, all_namespaces, paused=True)
     print_done(invocation.output, fields, "namespace", f"cleanups are paused {where}")
@@ -291,11 +305,16 @@ def resume(
     invocation: Invocation,
     all_namespaces: EveryNamespace = False,
     release_brake: Annotated[
-        bool, typer.Option("--release-brake", help="Release the brake, too: the namespace's, or the whole fleet's.")
+        bool,
+        typer.Option("--release-brake", help="Also release the namespace's brake, or with -A the cluster-wide one."),
     ] = False,
     reason: Reason = "",
 ) -> None:
-    """Let cleanups begin again. Asks first for the whole cluster, and for the brake."""
+    """End a pause, or release a brake.
+
+    With -A it lifts every pause of the whole cluster, also one that a restore or a fault began, so read `status` first.
+    It asks for confirmation with -A or --release-brake.
+    """
     if all_namespaces and release_brake:
         invocation.confirm("Everything that the brake of the whole fleet holds back will be deleted.")
     elif release_brake:
@@ -319,10 +338,13 @@ def resume(
 )
 def close_breaker(
     invocation: Invocation,
-    handler: Annotated[str, typer.Argument(metavar="HANDLER", help="The handler whose cleanups go on.")],
+    handler: Annotated[str, typer.Argument(metavar="HANDLER", help="Name of the handler.")],
     reason: Reason = "",
 ) -> None:
-    """Close a handler's circuit breaker in the whole cluster, without waiting for a successful trial."""
+    """Let a handler's cleanups run again after failures.
+
+    It closes the handler's circuit breaker in the whole cluster, without waiting for a successful trial.
+    """
     invocation.confirm(f"Cleanups of {handler} are tried again, all of them, and each failure counts.")
     call(invocation, lambda truck: truck.cleanups.close_breaker(handler, reason=reason))
     print_done(invocation.output, {"handler": handler}, "handler", f"cleanups of {handler} go on")
@@ -340,13 +362,18 @@ def fleet_brake(
     enabled: Annotated[
         bool | None, typer.Option("--enabled/--disabled", help="Stop all cleanups when holders everywhere go silent.")
     ] = None,
-    holders_min: Annotated[int | None, typer.Option(metavar="N", help="Fewest silent holders to engage it.")] = None,
+    holders_min: Annotated[
+        int | None, typer.Option(metavar="N", help="At least so many holders must be silent.")
+    ] = None,
     share: Annotated[
         float | None,
         typer.Option(metavar="SHARE", help="More than this share of all holders must be silent, as in 0.5."),
     ] = None,
 ) -> None:
-    """Change the given settings of the fleet's brake. `status` shows them."""
+    """Change the settings of the cluster-wide brake.
+
+    `status -o json` shows them.
+    """
     if enabled is None and holders_min is None and share is None:
         raise typer.BadParameter("nothing is given; set at least one of --enabled, --disabled, --holders-min, --share")
     if enabled is False:
@@ -386,9 +413,10 @@ SOON_S = 5
 OLD_STAYS = "Whatever lies at the old target stays, and nobody will clean it."
 
 MaybeName = Annotated[str, typer.Argument(metavar="[RESOURCE]", help="One resource; or choose several by flags.")]
-Actor = Annotated[str, typer.Option(help="Who is recorded as responsible. Default: user@host.")]
+Actor = Annotated[str, typer.Option(help="The name to record with the reason. Default: user@host.")]
 Retarget = Annotated[
-    bool, typer.Option("--retarget", help="Derive the target again, as after a root moved. Alone: all that moved.")
+    bool,
+    typer.Option("--retarget", help="After a root moved: clean at the new place. Without RESOURCE: all that moved."),
 ]
 BULK = (*FILTERS, "all", "limit", "dry_run")
 
@@ -404,7 +432,7 @@ class Bulk(Filtered):
             metavar="N",
             min=1,
             max=CHOSEN_MAX,
-            help=f"The most to act on. Default: {CHOSEN_DEFAULT}, with --all {CHOSEN_MAX}.",
+            help=f"Act on at most N. Default: {CHOSEN_DEFAULT}, with --all {CHOSEN_MAX}.",
         ),
     ] = None
     dry_run: Annotated[bool, typer.Option("--dry-run", help="List the matches, and change nothing.")] = False
@@ -456,10 +484,10 @@ class Report:
     ],
 )
 def now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", actor: Actor = "") -> None:
-    """Clean what nobody leases any more, without the rest of its grace.
+    """Clean an unleased resource without waiting for its grace.
 
-    Holds, pauses, brakes, circuit breakers and the waits that protect a holder still count. What was kept stays:
-    `lease acquire --unkeep` takes a keep back.
+    Holds, pauses, brakes, circuit breakers and the waits that protect a holder still apply, and a kept resource stays.
+    A new lease delays the cleanup. If that lease names the cleanup and lacks --existing, the grace applies again.
     """
     who, is_bulk = actor or user_at_host(), _is_bulk(invocation, resource)
     if not reason.strip() and not invocation.dry_run:
@@ -537,7 +565,10 @@ async def _warn_of_others(truck: Truck, invocation: Filtered) -> None:
 def retry(
     invocation: Bulk, resource: MaybeName = "", reason: Reason = "", actor: Actor = "", retarget: Retarget = False
 ) -> None:
-    """Make a dead letter, or all that the flags choose, due again with its attempts reset."""
+    """Retry cleanups that have failed.
+
+    A dead letter is a cleanup that used up its attempts. It becomes due again, and gets all its attempts back.
+    """
     who = actor or user_at_host()
     if _is_bulk(invocation, resource, retarget=retarget):
         _settle(invocation, Verdict.RETRY, reason, who, retarget=retarget)
@@ -588,7 +619,10 @@ def _describe_move(move: Fields) -> str:
     ],
 )
 def discard(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", actor: Actor = "") -> None:
-    """Abandon a dead letter, or all that the flags choose: the target stays, and the resource is forgotten."""
+    """Give up dead letters, and leave their targets.
+
+    The resource is forgotten, and is never cleaned. One that has a hold is refused.
+    """
     who = actor or user_at_host()
     if _is_bulk(invocation, resource):
         if not reason and not invocation.dry_run:
@@ -616,10 +650,13 @@ def finish(  # noqa: PLR0917  # typer reads flags from parameters
     reason: Reason,
     done: Annotated[bool, typer.Option("--done", help="The target was removed by hand.")] = False,
     abandoned: Annotated[bool, typer.Option("--abandoned", help="The target stays, and is never cleaned.")] = False,
-    generation: Annotated[int, typer.Option(min=0, help="Only this generation. 0: the current one.")] = 0,
+    generation: Annotated[int, typer.Option(min=0, help="Only if the resource has this generation. 0: any.")] = 0,
     actor: Actor = "",
 ) -> None:
-    """Declare a stuck cleanup done or abandoned. No handler runs, now or later."""
+    """Declare a stuck cleanup done or abandoned.
+
+    No handler runs, now or later. The name stays blocked while a running attempt can still take effect.
+    """
     if done == abandoned:
         raise typer.BadParameter("say what became of it: --done when it is gone, or --abandoned when it stays")
     verdict = Verdict.DONE if done else Verdict.ABANDONED

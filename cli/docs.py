@@ -28,7 +28,7 @@ def _root() -> Path:
 )
 def docs(
     page: Annotated[str, typer.Argument(metavar="PAGE", help="A page, or a file of deploy/ or examples/.")] = "",
-    path: Annotated[bool, typer.Option("--path", help="Print where it is, instead of its content.")] = False,
+    path: Annotated[bool, typer.Option("--path", help="Print its path instead of its content.")] = False,
 ) -> None:
     """Print a page of the manual, or list the pages."""
     root, name = _root(), page.partition("#")[0]

@@ -26,7 +26,8 @@ def detail_of(event: Event) -> str:
             return f"history is kept for {format_duration(int(found[1]))}"
         case "limits_set", _:
             return event.detail.replace("_", "-").replace("=", " ")
-    return event.detail
+        case _:
+            return event.detail
 
 
 def _due(due_ms: int, at_ms: int) -> str:

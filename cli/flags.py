@@ -150,7 +150,10 @@ class Invocation:
     endpoints: Annotated[
         str,
         typer.Option(
-            envvar=f"{ENV_PREFIX}_ENDPOINTS", metavar="HOST:PORT,...", help="Nodes to ask; one that answers is enough."
+            envvar=f"{ENV_PREFIX}_ENDPOINTS",
+            metavar="HOST:PORT,...",
+            show_default=False,
+            help="Nodes to ask; one that answers is enough. Default: those of `up`, 127.0.0.1:7101 to 7103.",
         ),
     ] = DEFAULT_ENDPOINTS
     namespace: Annotated[
@@ -168,13 +171,13 @@ class Invocation:
             help="How long a call may take, retries included.",
         ),
     ] = DEFAULT_TIMEOUT  # type: ignore[assignment]  # typer parses defaults, too
-    token_file: Annotated[str, _credential("TOKEN_FILE", "Your token. Or set GARBAGETRUCK_TOKEN.")] = ""
+    token_file: Annotated[str, _credential("TOKEN_FILE", "File with your token. Or set GARBAGETRUCK_TOKEN.")] = ""
     tls_authority: Annotated[str, _credential("TLS_AUTHORITY", "Use TLS, and trust this authority.")] = ""
     tls_certificate: Annotated[str, _credential("TLS_CERTIFICATE", "Your client certificate.")] = ""
-    tls_key: Annotated[str, _credential("TLS_KEY", "Its private key.")] = ""
+    tls_key: Annotated[str, _credential("TLS_KEY", "The private key of your certificate.")] = ""
     all_namespaces: Annotated[bool, typer.Option("--all-namespaces", "-A", help="In every namespace.")] = False
     request_id: Annotated[
-        str, typer.Option(metavar="UUID", help="A call repeated under its id has one effect. Default: a fresh one.")
+        str, typer.Option(metavar="UUID", help="Repeat a change with the same id, and it takes effect only once.")
     ] = ""
     yes: Annotated[
         bool, typer.Option("--yes", "-y", help="Do not ask for confirmation. Required without a terminal.")
@@ -185,10 +188,10 @@ class Invocation:
             min=1,
             max=1000000,
             metavar="N",
-            help=f"How many at most. Default: {DEFAULT_LIMIT} at a terminal; all of them in a pipe or a file.",
+            help=f"List at most N. Default: {DEFAULT_LIMIT} at a terminal, otherwise all.",
         ),
     ] = None
-    all: Annotated[bool, typer.Option("--all", help="List all of them.")] = False
+    all: Annotated[bool, typer.Option("--all", help="List all, also at a terminal.")] = False
     page_token: Annotated[
         str, typer.Option(metavar="TOKEN", help="Continue where an earlier list ended (next_page_token).")
     ] = ""

@@ -52,7 +52,7 @@ ABSENT_COLUMNS = (Column("ABSENT HOST", "host"), Column("HANDLER"), Column("WAIT
 
 @command(app, "list", examples=["garbagetruck handler list", "garbagetruck handler list -o json"])
 def list_(invocation: Invocation) -> None:
-    """List handlers, workers, and what waits."""
+    """List handlers, their workers and their waiting cleanups."""
     handlers, sees_all = call(invocation, _read)
     rows: list[Fields] = [
         {key: value if sees_all or key in PUBLIC else None for key, value in _shape(each).items()} for each in handlers

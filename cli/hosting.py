@@ -11,7 +11,10 @@ from garbagetruck.client.errors import PermissionDenied, Unauthenticated
 from garbagetruck.hosts import HostError, host_id
 
 Root = Annotated[
-    str, typer.Option(metavar="DIR", help="For a handler with per_host: its worker's root on this host. Gives `host`.")
+    str,
+    typer.Option(
+        metavar="DIR", help="For a per_host handler: this host's folder. Its id becomes the cleanup's `host`."
+    ),
 ]
 
 

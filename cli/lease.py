@@ -69,23 +69,24 @@ def _unsplit(context: typer.Context, value: list[str] | None) -> list[str] | Non
 
 Resource = Annotated[str, typer.Argument(metavar="RESOURCE", help="Name of the resource.")]
 Ttl = Annotated[int, duration(help="How long the lease lives without a renewal, as in 30s.")]
-Holder = Annotated[str, typer.Option(help="Who holds it. Default: user@host, or a name that your grant allows.")]
+Holder = Annotated[str, typer.Option(help="The holder's name. Default: user@host, or a name that your grant allows.")]
 CleanupText = Annotated[
     list[str] | None,
     typer.Option(
-        metavar="HANDLER:KEY=VALUE|JSON",
+        metavar="CLEANUP",
         callback=_unsplit,
-        help="What to do once nobody holds the resource. Up to 8, which run in this order.",
+        help="How to delete the resource: HANDLER:KEY=VALUE, as in file:path=a/b. More parameters go before the colon, "
+        "as in s3,bucket=media:key=a/b. JSON works, too. Repeat it for up to 8 cleanups, which run in order.",
     ),
 ]
 Labels = Annotated[list[str] | None, typer.Option(metavar="KEY=VALUE", help="A label; may be repeated.")]
-Grace = Annotated[int | None, duration(help="Time between the last lease and the cleanup.")]
+Grace = Annotated[int | None, duration(help="Wait so long after the last lease. Default: the namespace's grace.")]
 Existing = Annotated[
-    bool, typer.Option("--existing", help="For readers: refuse unless a resource of exactly this name is tracked.")
+    bool, typer.Option("--existing", help="For readers: exit with 4 unless exactly this name is tracked or kept.")
 ]
 Unkeep = Annotated[
     bool,
-    typer.Option("--unkeep", help="Take back the keep of what --cleanup names: it is cleaned after the last lease."),
+    typer.Option("--unkeep", help="Undo an earlier keep: the target of --cleanup, with all in it, is cleaned again."),
 ]
 
 
@@ -95,7 +96,7 @@ Unkeep = Annotated[
     MUTATION,
     examples=[
         "garbagetruck lease acquire uploads/42 --ttl 30s --cleanup file:path=uploads/42",
-        'garbagetruck lease acquire uploads/42 --ttl 5m --holder resizer-7 --cleanup \'{"handler":"file","path":"a"}\'',
+        "garbagetruck lease acquire uploads/42 --ttl 5m --cleanup s3,bucket=media:key=uploads/42",
         "garbagetruck lease acquire reports/7 --ttl 1h --label team=billing --grace 10m -o json",
         "garbagetruck lease acquire uploads/42 --ttl 30s --holder scanner --existing",
         "garbagetruck lease acquire invoices/1 --ttl 1s --cleanup file:path=invoices/1.pdf --unkeep",
@@ -114,9 +115,10 @@ def acquire(  # noqa: PLR0917  # typer reads flags from parameters
     unkeep: Unkeep = False,
     root: Root = "",
 ) -> None:
-    """Acquire a lease. It ends after its TTL unless it is renewed.
+    """Lease a resource, so that it is not cleaned.
 
-    A lease is not a lock: others can lease the same resource at the same time.
+    The lease ends after its TTL unless you renew it. Acquire it before you create the thing, so that a crash leaves
+    nothing behind. A lease is not a lock: others can lease the same resource at the same time.
     """
     wanted = _acquire_arguments(ttl, holder, cleanup, label, grace, existing=existing, unkeep=unkeep, root=root)
 
@@ -186,11 +188,14 @@ def renew(
         typer.Option(
             parser=positive_duration_ms,
             metavar="DURATION",
-            help="Another TTL from now on. Default: each lease keeps its own.",
+            help="A new TTL. Default: each lease keeps its own.",
         ),
     ] = None,
 ) -> None:
-    """Renew leases. Each is renewed or refused by itself."""
+    """Renew leases for another TTL.
+
+    Each lease is renewed or refused separately. The first refusal gives the exit code.
+    """
     if bool(lease_ids) == bool(holder):
         raise typer.BadParameter("name lease ids, or --holder, and not both")
     ids, ttl_s = lease_ids or [], 0.0 if ttl is None else ttl / 1_000
@@ -234,15 +239,18 @@ def release(
         bool | None,
         typer.Option(
             "--on-behalf/--own",
-            help="On behalf of the holder, the cleanup waits for what was left of the lease. "
-            "Default: on behalf with --holder or --reason and for leases of a session, otherwise your own.",
+            help="With --on-behalf the holder may not know yet, so the cleanup waits for the rest of the TTL. "
+            "It is the default with --holder or --reason, and for leases of a session.",
         ),
     ] = None,
     reason: Annotated[
-        str, typer.Option(help="Why you end another holder's leases. --holder needs it where access is enforced.")
+        str, typer.Option(help="Why you end another holder's leases. --holder needs it if access is enforced.")
     ] = "",
 ) -> None:
-    """Release leases. After its last lease a resource is cleaned, unless it is kept."""
+    """Release leases, or keep their resources for good.
+
+    A resource is cleaned after its last lease, unless a holder released it with --keep-resource.
+    """
     if bool(lease_ids) == bool(holder):
         raise typer.BadParameter("name lease ids, or --holder, and not both")
     if holder and keep_resource:
@@ -301,7 +309,7 @@ async def _of_sessions(truck: Truck, ids: Sequence[str]) -> set[str]:
 
 @command(app, "get", examples=["garbagetruck lease get ID -o json"])
 def get(invocation: Invocation, lease_id: Annotated[str, typer.Argument(metavar="ID", help="The lease.")]) -> None:
-    """Show one lease, also some time after its end."""
+    """Show one lease, also for some time after its end."""
 
     async def work(truck: Truck) -> shapes.Fields:
         return shapes.lease(await truck.get_lease(lease_id))
@@ -371,7 +379,7 @@ KILL_AFTER_DEFAULT = "5s"
 def exec_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     invocation: Invocation,
     resource: Resource,
-    argv: Annotated[list[str], typer.Argument(metavar="COMMAND", help="What to run, with its arguments, behind --.")],
+    argv: Annotated[list[str], typer.Argument(metavar="COMMAND", help="The program and its arguments, after --.")],
     ttl: Ttl,
     holder: Holder = "",
     cleanup: CleanupText = None,
@@ -384,27 +392,26 @@ def exec_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
         bool, typer.Option("--keep-resource", help="When COMMAND succeeds, keep the resource: it is never cleaned.")
     ] = False,
     kill_after: Annotated[
-        int, duration(help="When COMMAND's processes are ended: the time between SIGTERM and SIGKILL.")
+        int, duration(help="Time between SIGTERM and SIGKILL. Choose a longer --grace.")
     ] = KILL_AFTER_DEFAULT,  # type: ignore[assignment]  # typer runs the parser over defaults, too
     pass_credentials: Annotated[
         bool, typer.Option("--pass-credentials", help="Let COMMAND call the cluster with your token or certificate.")
     ] = False,
     resume: Annotated[
-        bool, typer.Option("--resume", help="Go on through an outage: only the cluster can say that the lease is lost.")
+        bool, typer.Option("--resume", help="Let COMMAND run on during an outage of the cluster.")
     ] = False,
 ) -> None:
-    """Hold a lease while COMMAND runs, and release it after.
+    """Hold a lease while COMMAND runs, and then release it.
 
-    A lease is not a lock: it keeps the resource from being cleaned, and does not keep a second COMMAND from running.
+    COMMAND starts only once the lease is held. Its environment has GARBAGETRUCK_LEASE_ID, GARBAGETRUCK_FENCING_TOKEN,
+    GARBAGETRUCK_RESOURCE, GARBAGETRUCK_ENDPOINTS and GARBAGETRUCK_NAMESPACE. The lease is renewed after each third of
+    its TTL. A lease is not a lock: a second COMMAND can run at the same time.
 
-    COMMAND is started once the lease is held, and never when it is refused. It finds the lease in its environment:
-    GARBAGETRUCK_LEASE_ID, GARBAGETRUCK_FENCING_TOKEN, GARBAGETRUCK_RESOURCE; and the cluster in GARBAGETRUCK_ENDPOINTS
-    and GARBAGETRUCK_NAMESPACE. The lease is renewed after a third of its TTL. SIGINT, SIGTERM, SIGHUP and SIGQUIT are
-    passed on.
+    SIGINT, SIGTERM, SIGHUP and SIGQUIT are passed on. If the lease is lost, or COMMAND exits after a signal, all its
+    processes get SIGTERM and later SIGKILL. They are also killed if this process is.
 
-    The exit code is COMMAND's, 128 + N when signal N killed it, 126 or 127 when it could not be started, and 5 when the
-    lease was lost. After a loss, or when COMMAND exits after a signal, all that it has started gets SIGTERM, and
-    SIGKILL after --kill-after. The lease is held until they are gone. If this process is killed, they are, too.
+    The exit code is COMMAND's; 128 + N if signal N killed it; 126 or 127 if it could not be started; 5 if the lease was
+    lost, or the keep failed.
     """
     wanted = _acquire_arguments(ttl, holder, cleanup, label, grace, existing=existing, unkeep=unkeep, root=root)
 
@@ -446,7 +453,10 @@ SessionId = Annotated[str, typer.Argument(metavar="ID", help="The session.")]
 def list_sessions(
     invocation: Invocation, holder: Annotated[str, chooser(help="Only sessions of this holder.")] = ""
 ) -> None:
-    """List active sessions."""
+    """List active sessions.
+
+    A session is a program's heartbeat, which renews all its leases at once.
+    """
 
     def listing(truck: Truck, size: int) -> Listing[SessionRecord]:
         return truck.sessions.list(holder=holder, page_size=size)
@@ -456,7 +466,7 @@ def list_sessions(
 
 @command(session_app, "get", examples=["garbagetruck session get ID -o json"])
 def get_session(invocation: Invocation, session_id: SessionId) -> None:
-    """Show one session, also some time after its end."""
+    """Show one session, also for some time after its end."""
     record = call(invocation, lambda truck: truck.sessions.get(session_id))
     print_one(invocation.output, shapes.session(record), SESSION_COLUMNS, "id")
 
@@ -467,12 +477,13 @@ def close_session(
     session_id: SessionId,
     on_behalf: Annotated[
         bool,
-        typer.Option(
-            "--on-behalf/--own", help="On behalf of the holder, cleanups wait for what was left of the session."
-        ),
+        typer.Option("--on-behalf/--own", help="With --on-behalf, cleanups wait for the rest of the session's TTL."),
     ] = True,
 ) -> None:
-    """Close a session and release all its leases. A holder that is still alive loses them."""
+    """Close a session, and release all its leases.
+
+    A holder that is still running loses them.
+    """
     invocation.confirm(f"All leases of session {session_id} end, and what nobody else holds will be cleaned.")
     released = call(invocation, lambda truck: truck.sessions.close(session_id, on_behalf=on_behalf))
     fields = {"id": session_id, "released": released}

@@ -16,7 +16,7 @@ FAILED, INTERRUPTED = 1, 130
 """As in `Exit`, which is not imported yet."""
 UNWRITABLE = frozenset({errno.ENOSPC, errno.EIO, errno.EBADF, errno.EDQUOT})
 """How standard output fails when help is printed to it; for everything else see `render.say`."""
-FIXED_ANSWERS = {
+FIXED_ANSWERS: dict[tuple[str, ...], str] = {
     **dict.fromkeys([("version",), ("--version",), ("-V",)], f"{__version__}\n"),
     **dict.fromkeys([("help",), ("--help",), ("-h",)], ROOT_HELP),
 }

@@ -31,8 +31,8 @@ COLUMNS = (
     Column("DISK", "disk_id", wide=True),
 )
 Id = Annotated[str, typer.Argument(metavar="ID", help="The node's id.")]
-Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until it is done, and show what it waits for.")]
-WaitTimeout = Annotated[int, duration("--wait-timeout", help="How long to wait at most. The change continues.")]
+Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the change is done, and show the progress.")]
+WaitTimeout = Annotated[int, duration("--wait-timeout", help="Then exit with 7. The change continues.")]
 
 
 @command(app, "list", examples=["garbagetruck member list", "garbagetruck member list -o json"])
@@ -42,8 +42,8 @@ def list_(invocation: Invocation) -> None:
     print_list(invocation.output, "members", [shapes.member(each) for each in members], COLUMNS, "id")
 
 
-def _address(what: str) -> object:
-    return typer.Option(metavar="HOST:PORT", help=f"{what} Give the address that others use.")
+def _address(text: str) -> object:
+    return typer.Option(metavar="HOST:PORT", help=text)
 
 
 @command(
@@ -57,17 +57,21 @@ def _address(what: str) -> object:
 def add(  # noqa: PLR0917  # typer reads flags from parameters
     invocation: Invocation,
     member_id: Id,
-    api: Annotated[str, _address("Where its gRPC API listens.")],
-    http: Annotated[str, _address("Where its metrics and health listen.")],
-    raft: Annotated[str, _address("Where its Raft listens.")],
-    peer: Annotated[str, _address("Where it receives calls that other nodes forward.")],
+    api: Annotated[str, _address("Its gRPC API.")],
+    http: Annotated[str, _address("Its console, metrics and health checks.")],
+    raft: Annotated[str, _address("Its Raft port.")],
+    peer: Annotated[str, _address("Its port for calls that other nodes forward.")],
     disk_id: Annotated[
         str, typer.Option(metavar="ID", help="Accept only this data folder. Cancels its node's pending removal.")
     ] = "",
     wait: Wait = True,
     wait_timeout: WaitTimeout = "10m",  # type: ignore[assignment]  # typer parses defaults, too
 ) -> None:
-    """Add a node. Start it with `serve --join`; it becomes a voter when it has caught up with the log."""
+    """Add a node to the cluster.
+
+    Start the node with `serve --join`. It gets a vote when it has caught up. Give the four addresses as the other nodes
+    and the clients reach them.
+    """
 
     async def work(truck: Truck) -> Member:
         added = await truck.add_member(member_id, api=api, http=http, raft=raft, peer=peer, disk_id=disk_id)
@@ -93,7 +97,10 @@ def remove(
     wait: Wait = True,
     wait_timeout: WaitTimeout = "10m",  # type: ignore[assignment]  # typer parses defaults, too
 ) -> None:
-    """Remove a node, which then stops. Refused if the other reachable voters would not be a majority."""
+    """Remove a node from the cluster, dead or alive.
+
+    The node then stops. This is refused if the other reachable voters would not be a majority.
+    """
 
     async def work(truck: Truck) -> Member:
         others = [each.api for each in await truck.members() if each.id != member_id] if wait else []
@@ -197,6 +204,9 @@ def transfer(
         str, typer.Option("--to", metavar="NODE", help="The new leader. Default: the most up-to-date node.")
     ] = "",
 ) -> None:
-    """Transfer leadership to another node, and print the new leader. No acknowledged write is lost."""
+    """Hand leadership to another node.
+
+    It prints the new leader. No acknowledged write is lost.
+    """
     leader_id = call(invocation, lambda truck: truck.transfer_leadership(to))
     print_done(invocation.output, {"leader": leader_id}, "leader", f"{leader_id} leads")

@@ -14,13 +14,15 @@ from garbagetruck.client import Brake, CleanupSettings, Limits, Listing, Namespa
 from garbagetruck.durations import format_duration
 from garbagetruck.plurals import counted
 
-app = typer.Typer(
-    name="namespace", help="Show, set and delete namespaces: limits, retention, brake.", no_args_is_help=True
-)
+app = typer.Typer(name="namespace", help="Create namespaces, and set their limits and retention.", no_args_is_help=True)
 
 
 def _used(limit: str, used: str) -> Column:
     return Column(used.upper(), lambda row: f"{row['usage'][used]}/{row['limits'][limit]}")
+
+
+def _count(text: str) -> object:
+    return typer.Option(metavar="N", help=text)
 
 
 def _brake(row: Fields) -> object:
@@ -44,8 +46,8 @@ COLUMNS = (
     Column("REVISION", wide=True),
     Column("WHY", lambda row: row["pause_reason"] or row["brake_state"]["reason"], wide=True),
 )
+Share = Annotated[float | None, typer.Option(help="More than this share of all holders must be silent, as in 0.5.")]
 Name = Annotated[str, typer.Argument(metavar="NAME", help="The namespace. Default: that of --namespace.")]
-Count = Annotated[int | None, typer.Option(metavar="N", help="How many at most.")]
 
 
 @command(app, "list", PAGING, examples=["garbagetruck namespace list -o wide"])
@@ -60,7 +62,7 @@ def list_(invocation: Invocation) -> None:
 
 @command(app, "get", examples=["garbagetruck namespace get default -o yaml"])
 def get(invocation: Invocation, name: Name = "") -> None:
-    """Show one namespace: its limits, settings, pause, brake and usage."""
+    """Show a namespace's limits, settings and usage."""
     record = call(invocation, lambda truck: truck.namespaces.get(name))
     print_one(invocation.output, shapes.namespace(record), COLUMNS, "namespace")
 
@@ -79,31 +81,29 @@ def get(invocation: Invocation, name: Name = "") -> None:
 def set_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     invocation: Invocation,
     name: Name = "",
-    leases_max: Count = None,
-    leases_per_holder_max: Count = None,
-    resources_max: Count = None,
-    sessions_max: Count = None,
-    grace_min: Annotated[int | None, duration(help="Retention: least time from last lease to cleanup.")] = None,
-    attempts_max: Annotated[int | None, typer.Option(metavar="N", help="Attempts before a dead letter.")] = None,
+    leases_max: Annotated[int | None, _count("The most leases in the namespace.")] = None,
+    leases_per_holder_max: Annotated[int | None, _count("The most leases of one holder.")] = None,
+    resources_max: Annotated[int | None, _count("The most resources in the namespace.")] = None,
+    sessions_max: Annotated[int | None, _count("The most sessions in the namespace.")] = None,
+    grace_min: Annotated[int | None, duration(help="Retention: the least grace, also of existing orphans.")] = None,
+    attempts_max: Annotated[int | None, _count("Failed attempts before a cleanup is given up.")] = None,
     retry_delay_min: Annotated[int | None, duration(help="Delay before the second attempt; it doubles.")] = None,
     retry_delay_max: Annotated[int | None, duration(help="Longest delay between attempts.")] = None,
     brake: Annotated[
         bool | None, typer.Option("--brake/--no-brake", help="Stop cleanups when many holders go silent at once.")
     ] = None,
-    brake_holders_min: Annotated[
-        int | None, typer.Option(metavar="N", help="Fewest silent holders to engage it.")
-    ] = None,
-    brake_share: Annotated[
-        float | None,
-        typer.Option(metavar="SHARE", help="More than this share of all holders must be silent, as in 0.5."),
-    ] = None,
-    brake_window: Annotated[int | None, duration(help="The time within which they must go silent.")] = None,
-    brake_wait_max: Annotated[int | None, duration(help="How long it waits for holders to come back.")] = None,
+    brake_holders_min: Annotated[int | None, _count("At least so many holders must be silent.")] = None,
+    brake_share: Share = None,
+    brake_window: Annotated[int | None, duration(help="The holders must go silent within this time.")] = None,
+    brake_wait_max: Annotated[int | None, duration(help="How long the brake waits for the holders.")] = None,
     revision: Annotated[
         int, typer.Option(metavar="N", min=0, help="Only if the namespace is at this revision. 0: at any.")
     ] = 0,
 ) -> None:
-    """Change the given settings, and create the namespace if it does not exist."""
+    """Create a namespace, or change its settings.
+
+    Settings that you leave out stay. A limit below the current usage refuses new leases, and ends none.
+    """
     if brake is False:
         invocation.confirm(
             f"Without its brake, {name or invocation.namespace} deletes what is in use after a network cut."
@@ -170,20 +170,18 @@ def delete(invocation: Invocation, name: Annotated[str, typer.Argument(metavar="
 )
 def limits_(
     invocation: Invocation,
-    namespaces_max: Count = None,
-    leases_per_resource_max: Count = None,
-    holds_per_resource_max: Count = None,
+    namespaces_max: Annotated[int | None, _count("Default 1,000; at most 10,000.")] = None,
+    leases_per_resource_max: Annotated[int | None, _count("Default 1,000; at most 10,000.")] = None,
+    holds_per_resource_max: Annotated[int | None, _count("Default 16; at most 1,000.")] = None,
     history_mib_max: Annotated[
-        int | None, typer.Option(metavar="N", help="MiB on each node for deletions, ended leases and stories.")
+        int | None, _count("MiB of each node's memory for history. Default 64; at most 4,096.")
     ] = None,
     keeps_mib_max: Annotated[
         int | None,
-        typer.Option(
-            metavar="N", min=0, help="MiB on each node for the memory of keeps. Lowering it forgets the oldest."
-        ),
+        typer.Option(metavar="N", min=0, help="MiB of each node's memory for keeps. Default 64; at most 16,384."),
     ] = None,
 ) -> None:
-    """Show the limits of the whole cluster, and change those that are given."""
+    """Show or change the limits of the whole cluster."""
     wanted = {
         "namespaces_max": namespaces_max,
         "leases_per_resource_max": leases_per_resource_max,

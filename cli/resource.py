@@ -45,7 +45,7 @@ from garbagetruck.client.errors import GarbageTruckError
 from garbagetruck.durations import format_duration
 from garbagetruck.plurals import counted
 
-app = typer.Typer(name="resource", help="Show, hold, forget and import resources.", no_args_is_help=True)
+app = typer.Typer(name="resource", help="Show, explain, hold, forget and import resources.", no_args_is_help=True)
 app.add_typer(resource_import.app)
 
 UNHOLDS_AT_ONCE_MAX = 32
@@ -100,7 +100,10 @@ def list_(
         chooser(metavar="TEXT", help="Only resources with this text in their name, a label or a holder, in any case."),
     ] = "",
 ) -> None:
-    """List the tracked resources. `cleanup list --state done` lists the cleaned ones."""
+    """List the tracked resources.
+
+    `cleanup list --state done` lists the cleaned ones.
+    """
     states = [ResourceState(each) for each in read_choices(state, STATES, "state")]
 
     def listing(truck: Truck, size: int) -> Listing[Resource]:
@@ -114,7 +117,10 @@ def list_(
 
 @command(app, "get", examples=["garbagetruck resource get uploads/42 -o yaml"])
 def get(invocation: Invocation, resource: Name) -> None:
-    """Show one resource, with its leases and holds in JSON and YAML."""
+    """Show one resource.
+
+    JSON and YAML also show its leases and holds.
+    """
     record = call(invocation, lambda truck: truck.resources.get(resource))
     print_one(invocation.output, shapes.resource(record), COLUMNS, "resource")
 
@@ -132,9 +138,14 @@ def hold(
     invocation: Invocation,
     resource: Name,
     reason: Annotated[str, typer.Option(help="The reason, which is shown with the hold.")],
-    hold_id: Annotated[str, typer.Option(metavar="ID", help="Its id. Default: made by the cluster.")] = "",
+    hold_id: Annotated[
+        str, typer.Option(metavar="ID", help="An id for the hold. Default: the cluster makes one.")
+    ] = "",
 ) -> None:
-    """Forbid the cleanup of a resource, whatever its leases say, until `unhold`. Prints the hold's id."""
+    """Forbid a resource's cleanup until `resource unhold`.
+
+    It prints the hold's id. A hold is refused while a cleanup attempt runs.
+    """
 
     async def work(truck: Truck) -> tuple[str, list[str]]:
         made = await truck.resources.hold(resource, reason=reason, hold_id=hold_id)
@@ -164,11 +175,14 @@ def hold(
 def unhold(
     invocation: Invocation,
     resource: Name = "",
-    hold_id: Annotated[str, typer.Argument(metavar="HOLD_ID", help="The hold; resource get shows them.")] = "",
+    hold_id: Annotated[str, typer.Argument(metavar="HOLD_ID", help="The hold's id, as `resource get` shows it.")] = "",
     hold: Annotated[str, chooser(metavar="ID", help="Instead: remove this hold from every resource that has it.")] = "",
     prefix: Prefix = "",
 ) -> None:
-    """Remove a hold. A resource that nobody holds any more is cleaned as if there had been none."""
+    """Remove a hold.
+
+    If the resource has no lease and no other hold, its cleanup may begin at once.
+    """
     if hold and not (resource or hold_id or invocation.request_id):
         _unhold_many(invocation, hold, prefix)
         return
@@ -221,7 +235,10 @@ def _with_hold(listing: Listing[Resource], hold_id: str) -> Listing[Resource]:
     examples=["garbagetruck resource explain uploads/42", "garbagetruck resource explain uploads/42 -o json"],
 )
 def explain(invocation: Invocation, resource: Name) -> None:
-    """Explain why a resource was, was not, or will be cleaned: leases, obstacles, attempts, operators' actions."""
+    """Explain why a resource was or was not cleaned.
+
+    It shows leases, obstacles, attempts, keeps and operators' actions, also for some time after the cleanup.
+    """
     story = call(invocation, lambda truck: truck.resources.explain(resource))
     if invocation.output in {Output.TABLE, Output.WIDE}:
         invocation = about(invocation, resource, cleanups_in(story.resource))
@@ -244,20 +261,25 @@ def forget(
     invocation: Invocation,
     resource: Name,
     reason: Annotated[str, typer.Option(help="The reason, which is recorded.")],
-    generation: Annotated[int, typer.Option(min=0, help="Only this generation. 0: the current one.")] = 0,
-    force: Annotated[bool, typer.Option("--force", help="Also while it is leased: the leases end.")] = False,
+    generation: Annotated[int, typer.Option(min=0, help="Only if the resource has this generation. 0: any.")] = 0,
+    force: Annotated[bool, typer.Option("--force", help="Forget it even if it is leased. Its leases end.")] = False,
 ) -> None:
-    """Stop tracking a resource. Its target is never cleaned, and is yours to look after."""
+    """Stop tracking a resource, without cleaning it.
+
+    The thing itself stays. A resource that has a hold, or is being cleaned, is refused.
+    """
     invocation.confirm(f"The cluster forgets {resource}, and nobody will ever clean it.")
     call(invocation, lambda truck: truck.resources.forget(resource, reason=reason, generation=generation, force=force))
     print_done(invocation.output, {"resource": resource}, "resource", f"forgot {resource}")
 
 
 @command(app, "stories", MUTATION, CONFIRMATION, examples=["garbagetruck resource stories --keep 30d --yes"])
-def stories(
-    invocation: Invocation, keep: Annotated[int, duration(help="From a minute to ten years, in cluster time.")]
-) -> None:
-    """Set how long the cluster remembers ended leases, cleaned resources and failures."""
+def stories(invocation: Invocation, keep: Annotated[int, duration(help="From a minute to ten years.")]) -> None:
+    """Set how long the cluster keeps its history.
+
+    This covers ended leases, cleaned resources and failures in all namespaces. The default is 7 days. A busy cluster
+    forgets sooner, unless you raise `namespace limits --history-mib-max`.
+    """
     age = format_duration(keep)
     invocation.confirm(f"What ended more than {age} ago is forgotten, in all namespaces.")
     call(invocation, lambda truck: truck.resources.bound_stories(keep / 1_000))

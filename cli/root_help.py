@@ -3,7 +3,8 @@
 ROOT_HELP = """\
 Usage: garbagetruck [OPTIONS] COMMAND [ARGS]...
 
-  Leases on external resources: what nobody holds any more is cleaned up.
+  GarbageTruck deletes files, rows and other resources when their last lease
+  is gone.
 
   A lease is not a lock: any number of holders can lease one resource at the
   same time.
@@ -17,15 +18,15 @@ Options:
 
 Commands:
   up         Start a trial cluster on this machine.
-  serve      Run one node.
+  serve      Run one node of a cluster.
   status     Show the cluster at a glance, and what is held back.
   lease      Acquire, renew, release and show leases.
   session    Show and close sessions.
-  resource   Show, hold, forget and import resources.
-  cleanup    Show, start, pause, retry and discard cleanups.
+  resource   Show, explain, hold, forget and import resources.
+  cleanup    Show, pause, retry and discard cleanups.
   handler    Show handlers and their workers.
   worker     Run a handler's cleanups on this machine.
-  namespace  Show, set and delete namespaces: limits, retention, brake.
+  namespace  Create namespaces, and set their limits and retention.
   access     Make tokens, check grants, and show your own.
   member     List, add and remove the cluster's members.
   leader     Show the leader, or transfer leadership.
@@ -34,16 +35,17 @@ Commands:
   watch      Print what happens, one event a line, until Ctrl-C (exit code
              130).
   bench      Measure a cluster.
-  chaos      Inject faults into a throw-away cluster, and check its
-             invariants.
+  chaos      Inject faults into test clusters, and check the invariants.
   config     Check and show a node's configuration.
   tls        Make and renew certificates of nodes, the API and clients.
   docs       Print a page of the manual, or list the pages.
   version    Print the version.
 
-  Start with `garbagetruck up`. `garbagetruck docs cli` describes all
-  commands, and `garbagetruck docs NAME` prints any docs/NAME.md that a
-  message names.
+  Examples:
+    garbagetruck up
+    garbagetruck lease acquire a --ttl 30s --cleanup file:path=a.txt
+    garbagetruck resource explain a
+    garbagetruck docs cli
 
   Every flag has a variable: GARBAGETRUCK_ENDPOINTS for a shared flag such as
   --endpoints, GARBAGETRUCK_LEASE_ACQUIRE_TTL for --ttl of `lease acquire`.

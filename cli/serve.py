@@ -29,16 +29,16 @@ def serve(
     context: typer.Context,
     config: ConfigFile,
     bootstrap: Annotated[
-        bool, typer.Option("--bootstrap", help="Make an empty folder a node of a new cluster.")
+        bool, typer.Option("--bootstrap", help="Found a new cluster in an empty data folder.")
     ] = False,
-    join: Annotated[
-        bool, typer.Option("--join", help="Make an empty folder a new node of an existing cluster.")
-    ] = False,
+    join: Annotated[bool, typer.Option("--join", help="Join an existing cluster with an empty data folder.")] = False,
     init_only: Annotated[
-        bool, typer.Option("--init-only", help="With --bootstrap or --join: only prepare the folder. May be repeated.")
+        bool, typer.Option("--init-only", help="With --bootstrap or --join: only prepare the folder. Safe to repeat.")
     ] = False,
 ) -> None:
-    """Run one node. SIGTERM drains it and hands leadership over.
+    """Run one node of a cluster.
+
+    An empty data folder needs --bootstrap or --join. SIGTERM hands leadership over, and stops the node.
 
     Every setting of `garbagetruck docs configuration` is a flag, too: --raft-heartbeat 50ms for raft.heartbeat.
     """
@@ -58,18 +58,27 @@ READY_TIMEOUT_DEFAULT = "10m"
 
 Storage = Annotated[
     str,
-    typer.Option(
-        help="Where nodes keep copies of everything: postgres, or folder (DIR/storage). directory, memory: no copies."
-    ),
+    typer.Option(help="Where backups go: postgres, or folder (DIR/storage). With directory or memory there are none."),
+]
+BasePort = Annotated[
+    int,
+    typer.Option(help="Node i has its API on PORT+i, and also uses PORT+100+i, +200+i and +400+i. 0: free ports."),
+]
+FileRoots = Annotated[
+    list[Path] | None,
+    typer.Option(metavar="DIR", help="Another root for `file`, which then removes no folders. May be repeated."),
+]
+Postgres = Annotated[
+    str, typer.Option(metavar="embedded|DSN", help="The server for --storage postgres. Default: an embedded one.")
 ]
 Handlers = Annotated[
     Path | None,
-    typer.Option(help="TOML file with further [handlers.NAME] tables; running nodes take its changes."),
+    typer.Option(metavar="FILE", help="TOML file with more [handlers.NAME] tables. The nodes follow its changes."),
 ]
 Access = Annotated[str, typer.Option(metavar="off|observe|enforce", help="Default: enforce with --grants, else off.")]
 Tls = Annotated[
     bool,
-    typer.Option("--tls", help="Also listen with TLS: on base+300+i, and for client certificates on base+350+i."),
+    typer.Option("--tls", help="Also listen with TLS on PORT+300+i, and for client certificates on PORT+350+i."),
 ]
 TlsClients = Annotated[
     list[str] | None, typer.Option(metavar="NAME", help="Make DIR/tls/client-NAME.pem and .key. Implies --tls.")
@@ -92,29 +101,30 @@ up_app = typer.Typer()
 def up(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     data_dir: Annotated[Path, typer.Option(help="Folder of the cluster.")] = Path("garbagetruck-data"),
     nodes: Annotated[int, typer.Option(help="How many nodes.")] = 3,
-    base_port: Annotated[
-        int, typer.Option(help="Node i listens on base+i, base+100+i, base+200+i and base+400+i. 0 chooses free ports.")
-    ] = 7_100,
+    base_port: BasePort = 7_100,
     storage: Storage = "directory",
-    postgres: Annotated[
-        str, typer.Option(metavar="embedded|DSN", help="The server for --storage postgres. Default: an embedded one.")
-    ] = "",
-    fresh: Annotated[bool, typer.Option("--fresh", help="Begin with an empty cluster.")] = False,
-    restart: Annotated[bool, typer.Option("--restart", help="Start a node again that ended by itself.")] = False,
+    postgres: Postgres = "",
+    fresh: Annotated[bool, typer.Option("--fresh", help="Begin with an empty cluster. DIR/files stays.")] = False,
+    restart: Annotated[bool, typer.Option("--restart", help="Restart a node that exits.")] = False,
     ready_timeout: Annotated[
-        int, duration("--ready-timeout", help="How long the nodes may take until all of them serve.")
+        int, duration("--ready-timeout", help="How long the nodes may take to start.")
     ] = READY_TIMEOUT_DEFAULT,  # type: ignore[assignment]
-    file_root: Annotated[list[Path] | None, typer.Option(help="Further root of the file handler.")] = None,
+    file_root: FileRoots = None,
     handlers: Handlers = None,
-    grants: Annotated[Path | None, typer.Option(metavar="FILE", help="Who may do what; changes apply at once.")] = None,
+    grants: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="A grants file. Changes to it apply at once.")
+    ] = None,
     access: Access = "",
     tls: Tls = False,
     tls_client: TlsClients = None,
 ) -> None:
     """Start a trial cluster on this machine.
 
-    Ctrl-C or closing the terminal stops it. It prints one line that begins with `ready` when every node serves,
-    and writes DIR/cluster.json.
+    When every node serves, it prints a line that begins with `ready`, and writes DIR/cluster.json. Ctrl-C or closing
+    the terminal stops the cluster, and the next `up` continues with its data.
+
+    It has three handlers: `file` for files and folders below DIR/files, `worker` for your own function or command, and
+    `host` for files on a worker's disk.
     """
     from garbagetruck.cluster.node.local.layout import TLS_FOLDER, UpOptions
     from garbagetruck.cluster.node.local.supervisor import up as run

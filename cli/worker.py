@@ -59,24 +59,24 @@ ARGUMENTS = {"handler": "NAME", "host": "--root"}
 def worker(  # typer reads flags from parameters
     invocation: Invocation,
     context: typer.Context,
-    name: Annotated[str, typer.Argument(metavar="NAME", help="A handler of the kind worker.")],
+    name: Annotated[str, typer.Argument(metavar="NAME", help='Name of a handler with kind = "worker".')],
     argv: Annotated[
-        list[str] | None, typer.Argument(metavar="[COMMAND]", help="What deletes, with its arguments, behind --.")
+        list[str] | None,
+        typer.Argument(metavar="[COMMAND]", help="The program that deletes, and its arguments, after --."),
     ] = None,
-    root: Annotated[
-        str | None, typer.Option(metavar="DIR", help="For a handler with per_host: this host's folder.")
-    ] = None,
+    root: Annotated[str | None, typer.Option(metavar="DIR", help="For a per_host handler: this host's folder.")] = None,
     concurrency: Annotated[
         int, typer.Option(min=1, max=CONCURRENCY_MAX, metavar="N", help="How many cleanups run at once.")
     ] = CONCURRENCY_DEFAULT,
 ) -> None:
     """Run a handler's cleanups on this machine.
 
-    COMMAND runs once for each cleanup, without a shell, and finds what to delete in CLEANUP_PATH. Its exit code is the
-    answer: 0 deleted, 196 already gone, 197 accepted, 198 not yet, 199 keep. Any other is a failure, and is retried.
-    All its processes are killed at the deadline. With --root it runs in that folder.
+    COMMAND runs once for each cleanup, without a shell, and deletes $CLEANUP_PATH. Its exit code is the answer: 0
+    deleted, 196 already gone, 197 accepted, 198 not yet, 199 keep. Any other code is a failure, and is retried. All its
+    processes are killed at the attempt's deadline.
 
-    With --root and no COMMAND, the worker removes files and folders below that root, as the handler `file` does.
+    With --root, COMMAND runs in that folder. Without COMMAND, the worker itself removes files and folders below that
+    root.
 
     SIGTERM and Ctrl-C let the running cleanups end; a second signal kills them.
     """

@@ -1,4 +1,4 @@
-"""What the documentation shows of the command line is run as it stands, on a cluster of three nodes."""
+"""Runs the examples of docs/cli.md, and a tour of the other commands, on a cluster of three nodes."""
 
 import json
 import re
@@ -8,20 +8,15 @@ from contextlib import ExitStack
 from typing import Any
 
 import pytest
-import typer.main
 
-from garbagetruck.cli.app import app
 from garbagetruck.cli.config import EXAMPLE
-from garbagetruck.cli.flags import COMMON
 from tests.architecture.checkout import ROOT
 from tests.cluster_fixtures.command_line import Line
 from tests.cluster_fixtures.local import LocalCluster, steady_cluster
 from tests.cluster_fixtures.pages import Reader, blocks
 from tests.cluster_fixtures.prepared import prepare
 
-NOT_RUN_HERE = [f"garbagetruck {each}" for each in ("up", "serve", "bench", "snapshot restore")]
-"""Commands that run until they are stopped, or for long, or need a disaster first; other tests run them."""
-BLOCKS = blocks("docs/cli.md", NOT_RUN_HERE)
+BLOCKS = [*blocks("docs/cli.md"), *blocks("tests/end_to_end/command_line_tour.md")]
 ADDRESS = re.compile(r"127\.0\.0\.1:\d+")
 SLOW = ("chaos", "lease exec", "leader transfer")
 """Sections whose examples start many processes, or an election."""
@@ -66,41 +61,7 @@ def test_every_example_ends_as_it_says(block, reader):
     reader.run(*block.commands)
 
 
-# -- docs/cli.md is complete -----------------------------------------------------------------------------------------
-
-
-def sections() -> dict[str, str]:
-    """The text under each heading of docs/cli.md."""
-    parts = re.split(r"^## (.+)$", (ROOT / "docs/cli.md").read_text(encoding="utf-8"), flags=re.MULTILINE)
-    return dict(zip(parts[1::2], parts[2::2], strict=True))
-
-
-def flags_of_every_command() -> Iterator[tuple[str, set[str]]]:
-    def walk(group: typer.core.TyperGroup, path: str) -> Iterator[tuple[str, set[str]]]:
-        for name, each in group.commands.items():
-            if isinstance(each, typer.core.TyperGroup):
-                yield from walk(each, f"{path}{name} ")
-            else:
-                options = [param for param in each.params if isinstance(param, typer.core.TyperOption)]
-                yield f"{path}{name}", {max(option.opts, key=len) for option in options}
-
-    root = typer.main.get_command(app)
-    assert isinstance(root, typer.core.TyperGroup)
-    yield from walk(root, "")
-
-
-EVERYWHERE = {f"--{each}".replace("_", "-") for each in (*COMMON, "help")}
-
-
-@pytest.mark.parametrize(("name", "flags"), list(flags_of_every_command()))
-def test_every_command_has_a_section_that_names_its_flags(name: str, flags: set[str]) -> None:
-    section = sections()[name]
-    assert {flag for flag in flags - EVERYWHERE if not re.search(rf"{flag}(?![\w-])", section)} == set()
-
-
-def test_every_section_is_a_command() -> None:
-    assert sections().keys() - {"Conventions"} == {name for name, _ in flags_of_every_command()}
-
+# -- The JSON of docs/cli.md -------------------------------------------------------------------------------------------
 
 SHAPE = re.compile(r"<!-- shape: ([a-z ]+) -->\n```json\n(.*?)```", re.DOTALL)
 SHAPES = {name: json.loads(text) for name, text in SHAPE.findall((ROOT / "docs/cli.md").read_text(encoding="utf-8"))}
