@@ -54,7 +54,16 @@ export interface SessionOptions {
   holder?: string;
   /** Default 10000. */
   ttlMs?: number;
-  /** Past the deadline it is `inDoubt`, not lost. After an expiry it goes on, and takes its resources back. */
+  /**
+   * For services. Past the deadline, the session and its leases are `inDoubt` until a heartbeat is answered. After an
+   * expiry it opens another session, takes each resource back, and emits `resumed`. A resource whose cleanup has begun,
+   * or that has no cleanup, is lost. A `withLease` that completes in doubt still sends its keep.
+   *
+   * Without it, all is lost at the deadline, and a `withLease` rejects with "lost" and keeps nothing. Heartbeats go on
+   * while such a body runs, and the other leases end one TTL after the cluster is back.
+   *
+   * Either way, a lease or session that an operator has ended is lost.
+   */
   resume?: boolean;
 }
 
@@ -127,7 +136,7 @@ export interface Watch extends AsyncIterableIterator<EventRecord> {
 }
 
 export interface Truck extends AsyncDisposable {
-  /** Open a session that renews itself. */
+  /** Open a session that renews itself after about a third of its TTL. */
   session(options?: SessionOptions): Promise<Session>;
   /** Take a lease without a session. `renewed` announces that you will renew it, so that it is not a timer. */
   acquire(
@@ -176,8 +185,9 @@ export interface Truck extends AsyncDisposable {
    * waits for running functions, until their deadline at most. It outlasts outages, and keeps the process alive. It
    * rejects if the cluster refuses its first contact, its host id stays in use elsewhere, or `root` loses that id.
    *
-   * If `clean` returns, the target is deleted; `0` and `false` mean that nothing was there. If it throws, or returns an
-   * error or a response that is not `ok`, it is called again later.
+   * If `clean` returns before its deadline, the target is deleted; `0` and `false` mean that nothing was there. It is
+   * called again later if it throws or overruns, or returns an error, a generator, a response that is not `ok`, or a
+   * process that has not exited with 0.
    */
   work(handler: string, clean: (task: Task) => unknown, options?: WorkOptions): Promise<void>;
   /** Close the open sessions, end the workers and the watches, and disconnect. */
@@ -192,7 +202,7 @@ export interface WorkOptions {
    * nothing is there. Or it calls `notYet`, `keep` or `failed`.
    */
   observe?: (task: Task) => Identity | void | PromiseLike<Identity | void>;
-  /** How many tasks run at once, at most 100. Default 8. */
+  /** How many tasks run at once, at most 100. Default 8. Give a synchronous function 1: it blocks the others. */
   concurrency?: number;
   /** For a handler with `per_host`: the folder that stands for this host. The worker stores a host id in it. */
   root?: string;
@@ -302,7 +312,7 @@ export interface Session extends Held, AsyncDisposable, EventEmitter<SessionEven
   readonly leases: Lease[];
   /**
    * Take a lease that lives as long as the session, or until it is released. If the call rejects, it leaves no lease,
-   * unless you gave a `requestId` to repeat it with.
+   * unless you gave a `requestId` to repeat it with. If it had taken effect, the cleanup waits one TTL.
    */
   acquire(resource: string, options?: SessionAcquireOptions): Promise<Lease>;
   /** Hold a lease while `body` runs. `keepResource` applies only if it succeeds. Rejects if the lease was lost. */
@@ -311,7 +321,10 @@ export interface Session extends Held, AsyncDisposable, EventEmitter<SessionEven
     options: SessionAcquireOptions & ReleaseOptions,
     body: (lease: Lease) => T | PromiseLike<T>,
   ): Promise<T>;
-  /** Release all its leases. Those of running bodies are lost, and then the cleanups wait for the rest of the TTL. */
+  /**
+   * Release all its leases. Those of running bodies are lost, and then the cleanups wait for the rest of the TTL. A
+   * keep that is on its way is sent first.
+   */
   close(): Promise<void>;
 }
 

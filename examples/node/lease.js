@@ -1,8 +1,10 @@
 // Holds a lease in a session for a second. docs/node.md describes the client.
 //
-//   garbagetruck up                                      (in one terminal)
-//   cd examples/node && npm install --install-links
-//   node lease.js 127.0.0.1:7101
+// Start `garbagetruck up` in another terminal. Then, in this folder or a copy of it:
+//
+//   npm pack "$(garbagetruck docs client/node --path)"
+//   npm install ./garbagetruck-cluster-0.3.0.tgz
+//   node lease.js
 //
 // With TLS and a token, against `garbagetruck up --data-dir DIR --tls --grants FILE`:
 //

@@ -6,7 +6,6 @@ import json
 import os
 import re
 import secrets
-import shutil
 import subprocess
 from contextlib import asynccontextmanager, closing, suppress
 from types import SimpleNamespace
@@ -15,9 +14,9 @@ import pytest
 
 import garbagetruck
 from garbagetruck.client import CleanupSettings
-from tests.architecture.checkout import ROOT
 from tests.cluster_fixtures.local import LocalCluster
 from tests.deploy.files import run
+from tests.deploy.npm import install_example
 from tests.programs import program
 from tests.support.waiting import eventually
 
@@ -32,11 +31,7 @@ KEY = base64.b64encode(secrets.token_bytes(64)).decode()
 
 @pytest.fixture(scope="module")
 def example(tmp_path_factory):
-    checkout = tmp_path_factory.mktemp("checkout")
-    for folder in (EXAMPLE, "client/node"):
-        shutil.copytree(ROOT / folder, checkout / folder, ignore=shutil.ignore_patterns("node_modules"))
-    run(program("npm"), "install", "--install-links", *NPM_FLAGS, cwd=checkout / EXAMPLE)
-    return checkout / EXAMPLE
+    return install_example(EXAMPLE, "worker.js", tmp_path_factory.mktemp("example"))
 
 
 @pytest.fixture(scope="module")
