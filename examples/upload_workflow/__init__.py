@@ -1,10 +1,8 @@
-"""The upload workflow of the GarbageTruck paper, with real processes and real files: `make demo`.
+"""An upload workflow of three services, on real files: `make demo`. See docs/demo.md.
 
-Three services handle customers' pictures, and none of them ever deletes anything:
+- `upload_service` leases a picture, stores it, has it indexed, and hands it over.
+- `processing_service` takes its own leases, makes a thumbnail, and holds both while the customer edits.
+- `index_service` keeps a row for each picture in SQLite, and deletes it when the cluster asks.
 
-- `upload_service` leases a picture before it writes it, has it indexed, and hands it over;
-- `processing_service` takes leases of its own, makes a thumbnail, and holds both while the customer works on them;
-- `index_service` keeps a row for each picture in SQLite, and deletes it when the cluster asks it to.
-
-`scenario` runs them beside a cluster, and kills one of them and then the leader. `verdict` checks the remaining files.
+The services know nothing of `harness`, which runs them, kills one, and checks the files from outside.
 """

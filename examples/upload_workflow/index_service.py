@@ -1,27 +1,22 @@
-"""Keeps a row for each picture in SQLite, and deletes rows when the cluster asks it to.
+"""Keeps a row for each picture in SQLite, and deletes a row when the cluster's `http` handler asks.
 
-It holds no leases: whoever has a row written holds one. What it must get right is `DELETE`, which may come twice, or
-hours late from a leader that was stopped and deposed (docs/handlers.md, "What it can fence"):
+It holds no leases. The cluster's `DELETE` may come twice, or hours late from a deposed leader, so:
 
-- only the cluster may ask, and shows so with a secret;
-- a row bears the fencing token of the lease that it was written under, and is deleted only under a *higher* token.
-  Comparison and deletion are one transaction;
+- only a caller with the secret may delete;
+- each row stores the fencing token of its writer's lease, and only a higher token deletes it;
 - a repeated idempotency key gets the first answer.
+
+Settings: PORT, DATABASE (its file) and SECRET_FILE.
 """
 
-import asyncio
 import hmac
+import os
 import sqlite3
 from contextlib import closing
 from pathlib import Path
 
 from aiohttp import web
 
-from examples.upload_workflow.journal import Journal
-from examples.upload_workflow.pictures import DATABASE
-from examples.upload_workflow.services import Surroundings, run, serve
-
-SECRET = "index.secret"  # noqa: S105 - the name of a file
 BUSY_TIMEOUT_S = 5.0
 
 SCHEMA = """
@@ -40,13 +35,13 @@ class IndexService:
 
     def application(self) -> web.Application:
         application = web.Application()
-        application.router.add_put("/rows/{number}", self.write)
-        application.router.add_delete("/cleanups/rows/{number}", self.delete)
+        application.router.add_put("/rows/{picture}", self.write)
+        application.router.add_delete("/cleanups/rows/{picture}", self.delete)
         return application
 
     async def write(self, request: web.Request) -> web.Response:
-        """Write a row under its writer's lease; one that was written under a higher token stays."""
-        name, content = f"rows/{request.match_info['number']}", await request.json()
+        """Write a row, unless it was written with a higher token."""
+        name, content = f"rows/{request.match_info['picture']}", await request.json()
         with self._database:
             written = self._database.execute(
                 "INSERT INTO rows VALUES (:name, :image, :fencing_token) ON CONFLICT (name) DO UPDATE"
@@ -65,7 +60,7 @@ class IndexService:
             token = int(request.headers["GarbageTruck-Fencing-Token"])
         except (KeyError, ValueError):
             return web.Response(status=400, text="an idempotency key and a fencing token are needed")
-        return self._delete(f"rows/{request.match_info['number']}", key, token)
+        return self._delete(f"rows/{request.match_info['picture']}", key, token)
 
     def _delete(self, name: str, key: str, token: int) -> web.Response:
         with self._database as database:
@@ -76,23 +71,18 @@ class IndexService:
                 database.execute("INSERT INTO deletions VALUES (?)", (key,))
                 return web.Response(status=204)
             if database.execute("SELECT 1 FROM rows WHERE name = ?", (name,)).fetchone():
-                return web.Response(status=412, text=f"{name} was written under a token that is not below {token}")
+                return web.Response(status=412, text=f"{name} was written with a token of {token} or higher")
         return web.Response(status=404)
 
 
 def open_database(path: Path) -> sqlite3.Connection:
-    """Open the index, and make it if there is none. The caller closes it."""
+    """Open the index, and create it if it is missing. The caller closes it."""
     database = sqlite3.connect(path, timeout=BUSY_TIMEOUT_S)
     database.executescript(SCHEMA)
     return database
 
 
-async def serve_index(around: Surroundings, journal: Journal) -> None:  # noqa: ARG001 - holds nothing, so notes nothing
-    secret = (around.folder / SECRET).read_text(encoding="utf-8").strip()
-    with closing(open_database(around.folder / DATABASE)) as database:
-        await serve(IndexService(database, secret).application(), around.folder, "index")
-        await asyncio.Event().wait()
-
-
 if __name__ == "__main__":
-    run(serve_index)
+    with closing(open_database(Path(os.environ["DATABASE"]))) as index:
+        service = IndexService(index, Path(os.environ["SECRET_FILE"]).read_text(encoding="utf-8").strip())
+        web.run_app(service.application(), host="127.0.0.1", port=int(os.environ["PORT"]))

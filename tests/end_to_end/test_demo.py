@@ -10,15 +10,18 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import closing
 from pathlib import Path
 
+import msgspec
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestClient, TestServer
 
+from examples.upload_workflow.harness.customers import SIDE_PIXELS, paint
+from examples.upload_workflow.harness.observations import DATABASE, STORE, Observations, Picture
+from examples.upload_workflow.harness.scenario import OBSERVATIONS
+from examples.upload_workflow.harness.verdict import judge
 from examples.upload_workflow.index_service import IndexService, open_database
-from examples.upload_workflow.journal import Did, Journal
-from examples.upload_workflow.pictures import DATABASE, FILES, GRACE_S, JOURNALS, Fate, fate_of
-from examples.upload_workflow.png import SHRINK, SIDE, decode, paint, shrink
-from examples.upload_workflow.verdict import judge, unreclaimed
+from examples.upload_workflow.pictures import GRACE_S, image, row
+from examples.upload_workflow.png import SHRINK, decode, shrink
 from tests.cluster_fixtures.local import processes_of
 
 Index = TestClient[web.Request, web.Application]
@@ -28,7 +31,7 @@ IMAGES = 24
 DEMO_S_MAX = 110.0
 SECRET = "Bearer test"
 END_S = 100.0
-"""When, in the doctored folders, the last lease on each orphan ended."""
+"""When the last lease on each orphan ended, in the made-up observations."""
 
 
 # -- real runs of the demo --------------------------------------------------------------------------------------------
@@ -46,9 +49,7 @@ def start_demo(*arguments: str, scratch: Path) -> subprocess.Popen[str]:
     )
 
 
-def test_i1_i4_the_demo_reclaims_every_orphan_and_nothing_in_use_and_its_folder_cannot_be_doctored(
-    tmp_path: Path,
-) -> None:
+def test_i1_i4_demo_reclaims_every_orphan_and_nothing_in_use(tmp_path: Path) -> None:
     folder = tmp_path / "kept"
     demo = start_demo("--keep", str(folder), scratch=tmp_path / "scratch")
     out, told = demo.communicate(timeout=DEMO_S_MAX)
@@ -67,26 +68,32 @@ def test_i1_i4_the_demo_reclaims_every_orphan_and_nothing_in_use_and_its_folder_
         "failover_ms",
         "reclaim_lateness_ms_p99",
     }
-    drafts = sum(fate_of(number) is Fate.DRAFT for number in range(IMAGES))
-    # Image, row and thumbnail of each, no thumbnail of a draft, nor of what was begun just before the kill.
-    assert 60 <= said["resources"] <= 3 * IMAGES - drafts
+    assert said["resources"] == 3 * IMAGES - IMAGES // 8, "image, row and thumbnail; a draft has no thumbnail"
     assert said["orphans"] == said["reclaimed"] > 0
     assert said["in_use"] == said["resources"] - said["orphans"] > 0
     assert said["in_use_deleted"] == 0
     assert said["leader_killed"] is True
-    assert judge(folder).line() == line, "whoever counts again counts the same"
-    assert judge(folder).pairs == IMAGES
+    seen = msgspec.json.decode((folder / OBSERVATIONS).read_bytes(), type=Observations)
+    assert judge(seen, folder).line() == line
+    assert judge(seen, folder).pairs == IMAGES
 
-    draft = folder / FILES / "images" / "0000.png"
+
+def read_until(demo: subprocess.Popen[str], words: str) -> None:
+    assert any(words in line for line in demo.stderr)
+
+
+@pytest.mark.long
+def test_i1_demo_fails_if_a_file_in_use_disappears(tmp_path: Path) -> None:
+    demo = start_demo("--keep", str(tmp_path / "kept"), scratch=tmp_path / "scratch")
+    read_until(demo, "is done")
+    with closing(sqlite3.connect(tmp_path / "kept" / DATABASE)) as database:
+        (first,) = database.execute("SELECT image FROM rows ORDER BY rowid").fetchone()
+    draft = tmp_path / "kept" / STORE / first
     draft.unlink()
-    doctored = judge(folder)
-    assert doctored.in_use_deleted == 1
-    assert doctored.reasons[0] == "images/0000.png is in use, and was deleted"
-    discarded = next(number for number in range(IMAGES) if fate_of(number) is Fate.DISCARDED)
-    (folder / FILES / "images" / f"{discarded:04d}.png").write_bytes(b"back")
-    doctored = judge(folder)
-    assert doctored.reclaimed == doctored.orphans - 1
-    assert "1 orphans are still there" in doctored.reasons
+    out, told = demo.communicate(timeout=DEMO_S_MAX)
+    assert demo.returncode == 1
+    assert json.loads(out)["in_use_deleted"] == 1
+    assert f"images/{draft.name} is in use, and was deleted" in told
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
@@ -94,174 +101,142 @@ def test_i1_i4_the_demo_reclaims_every_orphan_and_nothing_in_use_and_its_folder_
 def test_an_interrupted_demo_leaves_neither_process_nor_folder(tmp_path: Path, number: signal.Signals) -> None:
     scratch = tmp_path / "scratch"
     demo = start_demo(scratch=scratch)
-    assert demo.stderr is not None
-    for line in demo.stderr:
-        print(line, end="")
-        if "makes thumbnails" in line:
-            break
-    assert len(processes_of(scratch)) >= 7, "three nodes, their supervisor, index, watcher, upload"
+    read_until(demo, "makes thumbnails")
+    assert len(processes_of(scratch)) >= 4, "three nodes and their supervisor"
+    started = Path(f"/proc/{demo.pid}/task/{demo.pid}/children").read_text().split()
+    assert len(started) == 4, "the supervisor and three services"
     demo.send_signal(number)
-    demo.send_signal(number)  # an impatient second one must not interrupt the clearing up
+    demo.send_signal(number)  # a second signal must not interrupt the shutdown
     out, told = demo.communicate(timeout=DEMO_S_MAX)
     print(told)
     assert (demo.returncode, out) == (130, "")
     assert processes_of(scratch) == []
+    assert not any(Path("/proc", pid).exists() for pid in started)
     assert list(scratch.iterdir()) == []
 
 
-# -- folders that were made up ----------------------------------------------------------------------------------------
+# -- the verdict on made-up observations ------------------------------------------------------------------------------
+
+DUE_S = END_S + GRACE_S
+
+
+def put(folder: Path, name: str) -> None:
+    (folder / STORE / "images").mkdir(parents=True, exist_ok=True)
+    (folder / STORE / image(name)).write_bytes(b"a picture")
+    with closing(open_database(folder / DATABASE)) as database, database:
+        database.execute("INSERT INTO rows VALUES (?, ?, 1)", (row(name), image(name)))
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
-    """A demo that went well: one published, one held and one discarded image, one row and one image of a killed
-    service.
-    """
-    for thing in ("images/0001.png", "images/0002.png"):
-        path = tmp_path / FILES / thing
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_bytes(b"a picture")
-    open_database(tmp_path / DATABASE).close()
-    with Journal(tmp_path / JOURNALS / "upload.jsonl") as journal:
-        for thing in ("images/0001.png", "images/0002.png", "images/0003.png"):
-            journal.note(Did.LEASED, thing, at_s=1.0)
-            journal.note(Did.CREATED, thing)
-        journal.note(Did.KEEPING, "images/0001.png")
-        journal.note(Did.KEPT, "images/0001.png")
-        journal.note(Did.GIVING_BACK, "images/0003.png", at_s=END_S)
-        journal.note(Did.GAVE_BACK, "images/0003.png")
-    with Journal(tmp_path / JOURNALS / "killed.jsonl") as journal:
-        journal.note(Did.LEASED, "images/0004.png", at_s=1.0)
-        for thing in ("images/0004.png", "rows/0004"):
-            journal.note(Did.CREATED, thing)
-        journal.note(Did.ALIVE, until_s=END_S)
-    with Journal(tmp_path / JOURNALS / "scenario.jsonl") as journal:
-        journal.note(Did.KILLED, "killed")
-        journal.note(Did.LEADER_KILLED, "n1", at_s=50.0)
-        journal.note(Did.ACQUIRED_AGAIN, "probe", at_s=50.75)
-    for position, thing in enumerate(("images/0003.png", "rows/0004", "images/0004.png")):
-        note_gone(tmp_path, thing, END_S + GRACE_S + 0.1 * (position + 1))
-    return tmp_path
+def seen(tmp_path: Path) -> Observations:
+    """A run that went well. The files and rows that stay are in `tmp_path`."""
+    put(tmp_path, "published")
+    put(tmp_path, "draft")
+    states = {
+        "published": {"holder": "killed", "publishing": True, "published": True},
+        "draft": {},
+        "discarded": {"discarded_s": END_S},
+        "abandoned": {"holder": "killed"},
+    }
+    pictures = [Picture(name, [row(name), image(name)], **state) for name, state in states.items()]
+    orphans = [thing for picture in pictures[2:] for thing in picture.things]
+    deleted_s = {thing: DUE_S + 0.1 * position for position, thing in enumerate(orphans)}
+    return Observations(pictures, killed={"killed": END_S}, deleted_s=deleted_s, failover_ms=750)
 
 
-def note_gone(folder: Path, thing: str, at_s: float) -> None:
-    with Journal(folder / JOURNALS / "watcher.jsonl") as journal:
-        journal.note(Did.GONE, thing, at_s=at_s, until_s=at_s - 0.025)
-
-
-def put_row_back(folder: Path) -> None:
-    with closing(sqlite3.connect(folder / DATABASE)) as database, database:
-        database.execute("INSERT INTO rows VALUES ('rows/0004', 'images/0004.png', 1)")
-
-
-def test_an_image_that_went_before_its_row_fails_it(folder: Path) -> None:
-    (folder / JOURNALS / "watcher.jsonl").unlink()
-    for position, thing in enumerate(("images/0003.png", "images/0004.png", "rows/0004")):
-        note_gone(folder, thing, END_S + GRACE_S + position)
-    assert judge(folder).reasons == ["images/0004.png was deleted while rows/0004 still named it"]
-
-
-def test_a_folder_in_which_all_went_well_passes(folder: Path) -> None:
-    verdict = judge(folder)
+def test_good_run_passes(seen: Observations, tmp_path: Path) -> None:
+    verdict = judge(seen, tmp_path)
     assert verdict.reasons == []
     assert json.loads(verdict.line()) == {
-        "resources": 5,
-        "orphans": 3,
-        "reclaimed": 3,
-        "in_use": 2,
+        "resources": 8,
+        "orphans": 4,
+        "reclaimed": 4,
+        "in_use": 4,
         "in_use_deleted": 0,
         "leader_killed": True,
         "failover_ms": 750,
         "reclaim_lateness_ms_p99": 300,
     }
-    assert round(verdict.resolution_ms) == 25
 
 
-@pytest.mark.parametrize("thing", ["images/0001.png", "images/0002.png"])
-def test_i1_a_missing_file_that_is_permanent_or_held_fails_it(folder: Path, thing: str) -> None:
-    (folder / FILES / thing).unlink()
-    verdict = judge(folder)
+@pytest.mark.parametrize("name", ["published", "draft"])
+def test_i1_missing_file_in_use_fails(seen: Observations, tmp_path: Path, name: str) -> None:
+    (tmp_path / STORE / image(name)).unlink()
+    verdict = judge(seen, tmp_path)
     assert verdict.in_use_deleted == 1
-    assert f"{thing} is in use, and was deleted" in verdict.reasons
+    assert verdict.reasons == [
+        f"{image(name)} is in use, and was deleted",
+        f"only one of {image(name)} and {row(name)} is left",
+    ]
 
 
-def test_i1_a_file_in_use_that_went_and_came_back_fails_it(folder: Path) -> None:
-    note_gone(folder, "images/0002.png", 60.0)
-    assert judge(folder).in_use_deleted == 1
+@pytest.mark.parametrize(
+    ("thing", "deleted_s", "in_use_deleted", "reason"),
+    [
+        ("rows/draft", 60.0, 1, "rows/draft is in use, and was deleted"),
+        ("rows/discarded", END_S - 0.5, 1, "rows/discarded was deleted 500 ms before its last lease ended"),
+        ("rows/abandoned", END_S - 0.5, 1, "rows/abandoned was deleted 500 ms before its last lease ended"),
+        ("rows/abandoned", DUE_S - 0.5, 0, "rows/abandoned was deleted 500 ms before its grace was over"),
+        ("rows/abandoned", DUE_S + 1, 0, "images/abandoned.png was deleted while rows/abandoned still named it"),
+    ],
+)
+def test_i1_deletion_at_the_wrong_time_fails(
+    seen: Observations, tmp_path: Path, thing: str, deleted_s: float, in_use_deleted: int, reason: str
+) -> None:
+    seen.deleted_s[thing] = deleted_s
+    verdict = judge(seen, tmp_path)
+    assert (verdict.in_use_deleted, verdict.reasons) == (in_use_deleted, [reason])
 
 
-def test_i1_an_orphan_that_went_before_its_last_lease_ended_fails_it(folder: Path) -> None:
-    (folder / JOURNALS / "watcher.jsonl").unlink()
-    note_gone(folder, "images/0003.png", END_S - 0.5)
-    note_gone(folder, "images/0004.png", END_S - 0.5)
-    note_gone(folder, "rows/0004", END_S + GRACE_S)
-    assert judge(folder).in_use_deleted == 2
+def test_i4_remaining_orphan_fails(seen: Observations, tmp_path: Path) -> None:
+    put(tmp_path, "abandoned")
+    verdict = judge(seen, tmp_path)
+    assert (verdict.orphans, verdict.reclaimed, verdict.reasons) == (4, 2, ["2 orphans are still there"])
 
 
-def test_an_orphan_that_went_within_its_grace_fails_it(folder: Path) -> None:
-    (folder / JOURNALS / "watcher.jsonl").unlink()
-    for thing in ("images/0003.png", "images/0004.png", "rows/0004"):
-        note_gone(folder, thing, END_S + GRACE_S - 0.5)
-    verdict = judge(folder)
-    assert verdict.in_use_deleted == 0
-    assert len([reason for reason in verdict.reasons if "before its grace was over" in reason]) == 3
+def test_file_that_was_only_renamed_fails(seen: Observations, tmp_path: Path) -> None:
+    (tmp_path / STORE / "images" / ".garbagetruck-1234").write_bytes(b"a tombstone")
+    (tmp_path / STORE / ".garbagetruck-fence-1234").write_bytes(b"the handler's lock")
+    assert judge(seen, tmp_path).reasons == [".garbagetruck-1234 was renamed but not deleted"]
 
 
-def test_i4_a_file_or_row_that_stayed_fails_it(folder: Path) -> None:
-    (folder / FILES / "images" / "0004.png").write_bytes(b"still there")
-    assert "only one of images/0004.png and rows/0004 is left" in judge(folder).reasons
-    put_row_back(folder)
-    assert unreclaimed(folder) == {"images/0004.png", "rows/0004"}
-    verdict = judge(folder)
-    assert (verdict.orphans, verdict.reclaimed) == (3, 1)
-    assert "2 orphans are still there" in verdict.reasons
+def test_unknown_file_fails(seen: Observations, tmp_path: Path) -> None:
+    (tmp_path / STORE / "images" / "stray.png").write_bytes(b"")
+    assert judge(seen, tmp_path).reasons == ["no customer created images/stray.png"]
 
 
-def test_a_file_that_was_only_renamed_is_not_reclaimed(folder: Path) -> None:
-    (folder / FILES / "images" / ".garbagetruck-1234").write_bytes(b"a tombstone")
-    (folder / FILES / ".garbagetruck-fence-1234").write_bytes(b"the handler's lock")
-    assert judge(folder).reasons == ["removed by name only: .garbagetruck-1234"]
+def test_faults_that_did_not_bite_fail(seen: Observations, tmp_path: Path) -> None:
+    seen.pictures.pop()
+    seen.failover_ms = None
+    assert judge(seen, tmp_path).reasons == ["no killed service left an orphan", "no leader was killed"]
 
 
-def test_a_file_that_nobody_leased_fails_it(folder: Path) -> None:
-    (folder / FILES / "images" / "0009.png").write_bytes(b"whose")
-    assert "images/0009.png was made without a lease" in judge(folder).reasons
-
-
-def test_a_leader_that_was_not_killed_fails_it(folder: Path) -> None:
-    (folder / JOURNALS / "scenario.jsonl").unlink()
-    verdict = judge(folder)
-    assert not verdict.leader_killed
-    assert "no leader was killed" in verdict.reasons
-
-
-@pytest.mark.parametrize("there", [True, False])
-def test_what_a_killed_service_was_about_to_keep_may_be_there_or_not(folder: Path, *, there: bool) -> None:
-    with Journal(folder / JOURNALS / "killed.jsonl") as journal:
-        journal.note(Did.KEEPING, "images/0004.png")
-    if there:
-        (folder / FILES / "images" / "0004.png").write_bytes(b"kept after all")
-        put_row_back(folder)
-        journals = folder / JOURNALS / "watcher.jsonl"
-        lines = [line for line in journals.read_text().splitlines() if "/0004" not in line]
-        journals.write_text("".join(f"{line}\n" for line in lines))
-    verdict = judge(folder)
-    assert verdict.reasons == []
-    assert verdict.in_use == (4 if there else 2)
+@pytest.mark.parametrize("kept", [True, False])
+def test_interrupted_publishing_may_keep_or_not(seen: Observations, tmp_path: Path, *, kept: bool) -> None:
+    things = [row("unsure"), image("unsure")]
+    seen.pictures.append(Picture("unsure", things, "killed", publishing=True, interrupted=True))
+    if kept:
+        put(tmp_path, "unsure")
+    else:
+        seen.deleted_s |= dict.fromkeys(things, DUE_S)
+    verdict = judge(seen, tmp_path)
+    assert (verdict.reasons, verdict.in_use) == ([], 6 if kept else 4)
 
 
 # -- the services' own parts ------------------------------------------------------------------------------------------
 
 
-def test_a_thumbnail_is_made_of_the_pictures_own_bytes() -> None:
-    picture = paint(7)
-    assert picture == paint(7) != paint(8)
-    small = decode(shrink(picture))
-    assert (len(small), len(small[0])) == (SIDE // SHRINK, SIDE // SHRINK)
-    assert shrink(picture) != shrink(paint(8))
-    for broken in (picture[:-30], b"text", picture.replace(b"IDAT", b"XXXX")):
-        with pytest.raises(ValueError, match="not a"):
-            decode(broken)
+def test_services_import_nothing_from_the_harness() -> None:
+    sources = [path for path in (ROOT / "examples/upload_workflow").glob("*.py") if not path.name.startswith("_")]
+    assert sources
+    assert [path.name for path in sources if "harness" in path.read_text()] == []
+
+
+def test_thumbnail_is_made_from_the_picture() -> None:
+    small = decode(shrink(paint(7)))
+    assert (len(small), len(small[0])) == (SIDE_PIXELS // SHRINK, 3 * SIDE_PIXELS // SHRINK)
+    assert small[1][3:6] == decode(paint(7))[SHRINK][3 * SHRINK :][:3]
+    assert shrink(paint(7)) != shrink(paint(8))
 
 
 @pytest.fixture
@@ -302,7 +277,7 @@ async def test_i5_a_late_delete_of_a_deposed_leader_is_refused(
     assert rows(database) == []
 
 
-async def test_i6_a_repeated_delete_gets_the_first_answer_and_touches_nothing_new(
+async def test_i6_repeated_delete_gets_the_first_answer(
     index: Index,
     database: sqlite3.Connection,
 ) -> None:
