@@ -1,1 +1,1 @@
-"""The disaster-recovery runbook, executed: `make disaster`."""
+"""`make disaster` runs the steps of docs/disaster-recovery.md."""

@@ -1,7 +1,6 @@
-"""What services did until the disaster, written down by themselves: each lease, and when it was acknowledged.
+"""Acquires leases until the disaster, and records when each was acknowledged.
 
-Most of them are gone after it. Those with a session live on, and have to find themselves in the restored cluster
-without being told. Must not know: what became of the cluster.
+Some leases belong to sessions, which stay open. Nobody tells them of the restore, so they must continue by themselves.
 """
 
 import asyncio
@@ -18,12 +17,12 @@ from garbagetruck.client.errors import GarbageTruckError
 
 WORKERS = 16
 FILES_EVERY = 20
-"""One lease in so many is on a file, so that there is something to delete."""
+"""Every 20th lease is on a file, so that a wrong deletion would show."""
 TTL_S = 300.0
 SESSION_EVERY = 8
-"""One lease in so many is in a session."""
+"""Every 8th lease is in a session."""
 SESSION_LEASES = 10
-"""After so many there is another session: so some of them are of the last second."""
+"""A new session is opened after this many leases, so that the restore misses some sessions entirely."""
 SESSION_TTL_S = 90.0
 """Longer than the restore takes."""
 CALL_TIMEOUT_S = 30.0
@@ -31,7 +30,7 @@ CALL_TIMEOUT_S = 30.0
 
 @dataclass(frozen=True, slots=True)
 class Service:
-    """One that lives on: its session, and what it held when the disaster came, by the id that each lease had."""
+    """A service that survives the disaster: its session, and its leases by their original ids."""
 
     session: Session
     held: dict[str, Lease]
@@ -39,9 +38,7 @@ class Service:
 
 @dataclass(slots=True)
 class Load:
-    """Acquires `rate_per_s` leases a second until it is stopped, or nobody answers. `async with` it: its sessions are
-    open for as long.
-    """
+    """Acquires `rate_per_s` leases per second. Its sessions stay open until the `async with` ends."""
 
     endpoints: str
     files: Path
@@ -65,7 +62,7 @@ class Load:
         await self._open.__aexit__(kind, error, traceback)
 
     async def run(self) -> None:
-        """Until it is cancelled."""
+        """Acquire leases until cancelled."""
         async with asyncio.TaskGroup() as group:
             for _ in range(WORKERS):
                 group.create_task(self._work())
@@ -80,7 +77,7 @@ class Load:
             await self._acquire(self._number)
 
     async def _acquire(self, number: int) -> None:
-        assert self._truck is not None, "it was entered"
+        assert self._truck is not None, "use `async with`"
         name = f"upload-{number}"
         cleanup = None
         if number % FILES_EVERY == 0:
@@ -95,21 +92,21 @@ class Load:
             else:
                 lease = await self._truck.acquire(name, holder="service", ttl=TTL_S, cleanup=cleanup)
         except GarbageTruckError:
-            return  # refused, or unknown: nobody was promised anything
+            return  # the lease was not acknowledged, so it may be lost
         self.acknowledged[lease.id] = time.monotonic()
         if cleanup is not None:
             self.in_use.append(self.files / name)
 
     async def _service(self) -> Service:
-        """One with room for a lease."""
-        assert self._truck is not None, "it was entered"
+        """Return a service that has room for another lease."""
+        assert self._truck is not None, "use `async with`"
         async with self._opening:
             if not self.services or len(self.services[-1].held) >= SESSION_LEASES:
                 session = self._truck.session(holder=f"service-{len(self.services)}", ttl=SESSION_TTL_S)
                 self.services.append(Service(await self._open.enter_async_context(session), {}))
             return self.services[-1]
 
-    async def carry_on(self) -> None:
-        """Have each service go on with its work, as if nothing had happened: it takes one more lease in its session."""
+    async def resume_work(self) -> None:
+        """Let each service acquire one more lease in its session, as if nothing had happened."""
         for number, service in enumerate(self.services):
             await service.session.acquire(f"after-{number}", timeout=CALL_TIMEOUT_S)

@@ -1,6 +1,6 @@
 """A worker that deletes Redis keys. Usage: python redis_key.py HANDLER REDIS_URL
 
-Nothing tells a key from a later one of the same name, so give each key a name that is never used again.
+The worker cannot tell a key from a later one of the same name, so never reuse a name.
 """
 
 import asyncio
@@ -13,7 +13,7 @@ from redis.asyncio import Redis
 import garbagetruck
 
 PREFIX = "carts:"
-"""A lease can name any path, so the worker decides which keys are its own."""
+"""A lease can name any path, so this prefix limits which keys the worker deletes."""
 
 
 async def main(handler: str, url: str) -> None:

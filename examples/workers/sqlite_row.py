@@ -2,8 +2,8 @@
 
     CREATE TABLE drafts (id INTEGER PRIMARY KEY AUTOINCREMENT, name TEXT UNIQUE, body TEXT)
 
-A lease names a draft by `name`, which may be used again. With AUTOINCREMENT an id never is, so a late DELETE spares a
-newer draft of the same name. That is a fence, and the name needs no embargo.
+A lease names a draft by `name`, which may be reused. AUTOINCREMENT never reuses an id, so a late DELETE by id spares a
+newer draft of the same name. The name therefore needs no embargo.
 """
 
 import sqlite3
@@ -25,7 +25,7 @@ def main(handler: str, path: Path) -> None:
         return row and row[0]
 
     def delete(task: garbagetruck.Task) -> int:
-        with connect() as database, database:  # the second commits
+        with connect() as database, database:  # `with database` commits
             return database.execute("DELETE FROM drafts WHERE id = ?", [task.identity]).rowcount
 
     with garbagetruck.connect_sync() as truck:

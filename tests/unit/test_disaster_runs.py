@@ -1,6 +1,6 @@
-"""What several runs of `python -m examples.disaster` say together."""
+"""The summary of several runs of `python -m examples.disaster`."""
 
-from examples.disaster.__main__ import holds, summary
+from examples.disaster.__main__ import passed, summary
 
 
 def verdict(lost: int, lost_after_ms: int, *, carried_on: int = 5) -> dict[str, int]:
@@ -14,9 +14,9 @@ def verdict(lost: int, lost_after_ms: int, *, carried_on: int = 5) -> dict[str, 
     }
 
 
-def test_several_disasters_tell_the_median_and_the_worst_of_what_was_lost() -> None:
+def test_summary_gives_median_and_worst_loss() -> None:
     verdicts = [verdict(0, 0), verdict(90, 1_200), verdict(20, 250)]
-    assert [holds(each) for each in verdicts] == [True, False, True]
+    assert [passed(each) for each in verdicts] == [True, False, True]
     assert summary(verdicts) == {
         "runs": 3,
         "held": 2,
@@ -28,5 +28,5 @@ def test_several_disasters_tell_the_median_and_the_worst_of_what_was_lost() -> N
     }
 
 
-def test_a_service_that_did_not_carry_on_is_a_disaster_that_cost_too_much() -> None:
-    assert not holds(verdict(0, 0, carried_on=4))
+def test_run_fails_if_a_session_did_not_continue() -> None:
+    assert not passed(verdict(0, 0, carried_on=4))
