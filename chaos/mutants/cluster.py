@@ -52,7 +52,7 @@ def the_drift_is_not_subtracted(patch: Patch) -> None:
 
 @mutant(guard="clock: it goes on from the log's", breaks="I7", catcher=in_cluster("kill", names="I7"))
 def a_new_leader_adds_a_little_time(patch: Patch) -> None:
-    """A new leader begins two seconds after the last stamp, for what it believes the election took."""
+    """A new leader adds two seconds to cluster time for the election."""
     original = ClusterClock.lead
     patch.setattr(ClusterClock, "lead", lambda self, clock_ms: original(self, clock_ms + 2_000))
 
@@ -63,7 +63,7 @@ def a_new_leader_adds_a_little_time(patch: Patch) -> None:
     catcher=in_cluster("slow_disks", names="I7"),
 )
 def the_probe_does_not_go_through_the_queue(patch: Patch) -> None:
-    """Time is credited by a majority's echo alone, though the queue would have taken no renewal."""
+    """Cluster time advances although the commit queue could accept no renewal."""
 
     async def probe(self: CommitQueue) -> None: ...
 
@@ -98,7 +98,7 @@ def nothing_ticks(patch: Patch) -> None:
 
 @mutant(guard="hazard 15: lead when one's own entry is applied", breaks="I3", catcher=in_cluster("kill"))
 def a_vote_is_taken_for_leadership(patch: Patch) -> None:
-    """A majority's vote is enough to lead, before what the predecessors committed is applied."""
+    """An elected node leads before it has applied its predecessors' entries."""
 
     def enter(self: Leadership, term: int) -> None:
         operations = (EnterEpoch(self._node_id), *self._opening())
@@ -113,7 +113,7 @@ def a_vote_is_taken_for_leadership(patch: Patch) -> None:
 
 @mutant(guard="apply: a batch counts in its own epoch", breaks="I8", catcher=in_cluster("stall", names="I7"))
 def any_epoch_may_enter(patch: Patch) -> None:
-    """What a deposed leader had in flight is applied behind its successor's entries."""
+    """A deposed leader's last batches are applied after its successor's entries."""
     let_proposals_stray(patch)
     patch.setattr(Machine, "_may_enter", lambda self, batch: True)
 
@@ -155,7 +155,7 @@ def tokens_repeat_themselves(patch: Patch) -> None:
 
 @mutant(guard="targets: none contains another", breaks="I1", catcher=in_cluster(names="I1"))
 def targets_may_overlap(patch: Patch) -> None:
-    """The cleanup of a folder deletes what another resource in use has in it."""
+    """The cleanup of a folder deletes a file that another resource uses."""
     patch.setattr(TargetIndex, "overlap", lambda self, target: None)
 
 
@@ -180,7 +180,7 @@ def a_claim_is_not_checked_against_what_changed_since(patch: Patch) -> None:
 
 @mutant(guard="brake", breaks="I1", catcher=in_cluster("fleet", names="cut off with all others"))
 def the_brake_never_engages(patch: Patch) -> None:
-    """When all holders are cut off at once, all that they have is cleaned."""
+    """When all holders are cut off at once, all their resources are cleaned."""
     patch.setattr(brakes, "judge", lambda state, namespace_name: None)
 
 
@@ -196,7 +196,7 @@ def the_fleet_has_no_brake(patch: Patch) -> None:
     catcher=in_cluster("fleet", "clock_rate", names="cut off with all others"),
 )
 def late_holders_get_only_the_grace(patch: Patch) -> None:
-    """When the first holders release a brake, those that return a little later lose what they had."""
+    """When the first holders release a brake, those that return a little later lose their resources."""
     release = brakes.release
     patch.setattr(brakes, "release", lambda *given, waits=True, returning=False: release(*given, waits=waits))
 
@@ -232,7 +232,7 @@ def a_handler_fails_as_often_as_it_likes(patch: Patch) -> None:
 
 @mutant(guard="fencing at the object store", breaks="I5", catcher=in_cluster("pause", "kill"))
 def the_store_does_not_fence(patch: Patch) -> None:
-    """A store deletes what bears a higher token than the claim."""
+    """A store deletes an object whose token is higher than the claim's."""
 
     def delete(self: ObjectStore, key: str, token: int, asked_ns: int) -> str:
         found = [each for each in self.objects if each == key or each.startswith(f"{key}/")]
@@ -259,7 +259,7 @@ def a_current_incarnation_holds_its_cleanups(patch: Patch) -> None:
     catcher=in_cluster(names="CopyServed"),
 )
 def whoever_asks_again_is_taken_for_a_copy(patch: Patch) -> None:
-    """Healthy nodes take themselves for copies, and exit one after the other."""
+    """Healthy nodes conclude that they are copies of other nodes, and exit."""
     heard = set[str]()
 
     def is_second(_: PeerRuns, disk_id: str, run: str) -> bool:

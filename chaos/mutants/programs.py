@@ -23,13 +23,13 @@ def keeps_are_not_remembered(patch: Patch) -> None:
 
 @mutant(guard="keeps: a folder around one", breaks="I14", catcher=in_programs(names=DELETED_THOUGH_KEPT))
 def a_folder_around_a_keep_is_cleaned(patch: Patch) -> None:
-    """The claim of a folder ignores what was kept within it."""
+    """A folder is cleaned although a file in it was kept."""
     patch.setattr(keeps, "contains_kept", lambda *_, **__: False)
 
 
 @mutant(guard="keeps: unkeep", breaks="I4", catcher=in_programs("upload", "erase", "crash", names=LEFT))
 def a_keep_cannot_be_taken_back(patch: Patch) -> None:
-    """What is erased on purpose stays."""
+    """A kept file stays although it was erased with `unkeep`."""
     patch.setattr(keeps, "unkeep", lambda state, resource: None)
 
 
@@ -49,7 +49,7 @@ def heartbeats_stop_at_the_local_deadline(patch: Patch) -> None:
     guard="client: a lost lease stays with its block", breaks="I15", catcher=in_programs("outage", names=DELETED_IN_USE)
 )
 def a_heartbeat_releases_lost_blocks(patch: Patch) -> None:
-    """A heartbeat takes the lost lease of a running block for one that its program has dropped."""
+    """A heartbeat releases the lost lease of a block that is still running."""
     patch.setattr(Member, "is_dropped", property(lambda self: self.lease.lost.is_set()))
 
 

@@ -30,7 +30,7 @@ FEW_BYTES = 512
     catcher=in_raft("slow", "reset", "lossy", "power_of_many", names="I2|I3|LogDiverged"),
 )
 def a_follower_takes_messages_as_they_come(patch: Patch) -> None:
-    """A leader repeats itself, and a follower drops what a repeated message does not have."""
+    """A follower drops the entries that a repeated message lacks."""
     patch.setattr(transport, "fit", lambda message, _log: Fitted(message))
     patch.setattr(SentEntries, "strip", lambda _self, message: message)
 
@@ -41,7 +41,7 @@ def a_follower_takes_messages_as_they_come(patch: Patch) -> None:
     catcher=in_raft("power_of_slow"),
 )
 def acknowledgements_do_not_wait_for_the_disk(patch: Patch) -> None:
-    """A follower acknowledges what a loss of power takes from it."""
+    """A follower acknowledges entries before they are on its disk."""
     patch.setattr(GuardedTransport, "_acknowledge", GuardedTransport.say)
 
 
@@ -51,7 +51,7 @@ def acknowledgements_do_not_wait_for_the_disk(patch: Patch) -> None:
     catcher=in_raft("power_of_slow", names="I3"),
 )
 def a_leader_counts_what_its_own_disk_has_not(patch: Patch) -> None:
-    """A leader is one of the majority for entries that it has not written yet."""
+    """A leader counts itself in the majority for entries that it has not written yet."""
     patch.setattr(Journal, "durable_index", property(lambda self: self.last_index))
 
 
@@ -67,7 +67,7 @@ def votes_do_not_wait_for_the_disk(patch: Patch) -> None:
 
 @mutant(guard="hazard 11: entries are never cut up", breaks="I4", catcher=in_raft(names="I4"))
 def entries_are_cut_up(patch: Patch) -> None:
-    """Proposals may be larger than what pysyncobj sends in one piece. The parts cannot travel, so the log stalls."""
+    """A proposal is larger than one message of pysyncobj, so the log stalls."""
     original = pysyncobj.from_stock
     patch.setattr(pysyncobj, "from_stock", lambda sent, term: None if "transmission" in sent else original(sent, term))
     patch.add(pysyncobj._Commands, "dumps", itemgetter(0))
@@ -127,7 +127,7 @@ def a_restart_goes_back_behind_the_last_changes(patch: Patch) -> None:
     catcher=in_raft("power_of_many", "power", names="damaged"),
 )
 def the_journal_does_not_sync(patch: Patch) -> None:
-    """What is reported durable is in the kernel's memory only."""
+    """Entries are reported as durable while they are only in the kernel's memory."""
     original = SimulatedFile._sync
 
     def sync(self: SimulatedFile, operation: str) -> None:
@@ -143,7 +143,7 @@ def the_journal_does_not_sync(patch: Patch) -> None:
     catcher=in_raft("disk_error", "power", "power_of_many", names="damaged"),
 )
 def what_a_failed_sync_left_in_memory_is_believed(patch: Patch) -> None:
-    """The node starts again on the same machine, finds what was never durable, and only then power is lost."""
+    """A restarted node trusts entries that were never synced, and then loses power."""
 
     def cut(found: Any, end: Any, *_: Any) -> None:
         found.file.truncate(end.offset)

@@ -33,7 +33,7 @@ def a_worker_ignores_its_deadline(patch: Patch) -> None:
 
 @mutant(guard="workers: silence", breaks="I13", catcher=in_programs("workers", "scratch", "slow", names="I13"))
 def a_missing_answer_counts_as_done(patch: Patch) -> None:
-    """What a worker has begun and never answered is called deleted, and is forgotten."""
+    """A cleanup that a worker began and never answered is recorded as deleted."""
     failure = Assignment._failure
 
     def done_if_silent(self: Assignment, answer: Any) -> CleanupResult:

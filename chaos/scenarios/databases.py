@@ -42,7 +42,7 @@ async def postgres_stopped(stage: Stage) -> None:
 
 @scenario("postgres-slow", covers=(22,), times=1, outage_s=OUTAGE_S, postgres=True)
 async def postgres_slow(stage: Stage) -> None:
-    """Every statement takes 500 ms longer: acquires take as long, the term stays, and the archive keeps up, later."""
+    """Every statement takes 500 ms longer: latency and term stay, and the archive lags but keeps up."""
     for _ in range(stage.plan.times):
         await _in_nobodys_way(stage, DatabaseSlow(SLOW_S), lag_s_min=SLOW_S, warned=False)
 

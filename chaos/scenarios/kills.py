@@ -21,7 +21,7 @@ async def kill_all(stage: Stage) -> None:
 
 @scenario("kill-staggered", covers=(3,), times=3)
 async def kill_staggered(stage: Stage) -> None:
-    """Kill -9 of one node after the other, in any order, until none is left: every acknowledged lease is there."""
+    """All nodes are killed one after the other, in any order: every acknowledged lease survives."""
     for _ in range(stage.plan.times):
         await stage.load(LOAD_S)
         order = stage.random.sample(stage.cluster.ids, k=len(stage.cluster.ids))
@@ -31,7 +31,7 @@ async def kill_staggered(stage: Stage) -> None:
 
 @scenario("kill-leader", covers=(3,), times=5)
 async def kill_leader(stage: Stage) -> None:
-    """Kill -9 of the leader under load, again and again: another one leads, and nothing acknowledged is lost."""
+    """The leader is killed repeatedly under load: another node leads, and nothing acknowledged is lost."""
     for _ in range(stage.plan.times):
         await stage.load(LOAD_S)
         killed, term = await stage.leader(), await stage.term()

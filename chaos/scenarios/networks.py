@@ -35,7 +35,7 @@ async def one_way(stage: Stage) -> None:
 
 @scenario("bridge", covers=(15,), times=2, outage_s=8.0, nodes=5)
 async def bridge(stage: Stage) -> None:
-    """Of five nodes one connects two halves that do not hear each other; first the leader, then a follower."""
+    """Of five nodes, only one reaches both halves: first the leader, then a follower."""
     for _ in range(stage.plan.times):
         for who in (stage.leader, stage.follower):
             await stage.during(bridged(await who()), stage.plan.outage_s)
@@ -65,7 +65,7 @@ async def slow_network(stage: Stage) -> None:
 
 @scenario("cut-connections", duration_s=20.0)
 async def cut_connections(stage: Stage) -> None:
-    """All connections between nodes are cut, with what is under way on them, every second or so."""
+    """All connections between nodes are cut about every second, and their messages are lost."""
     clock = asyncio.get_running_loop().time
     until_s = clock() + stage.plan.duration_s
     while clock() < until_s:

@@ -35,7 +35,7 @@ async def drain_leader(stage: Stage) -> None:
 
 @scenario("wiped-follower", covers=(10, 17))
 async def wiped_follower(stage: Stage) -> None:
-    """A follower loses its disk: started as before it refuses, and the others go on."""
+    """A follower loses its disk: it refuses to start, and the others go on."""
     await stage.load(LOAD_S)
     fault = Wipe([await stage.follower()])
     async with stage.under(fault, recovers=False):
@@ -45,7 +45,7 @@ async def wiped_follower(stage: Stage) -> None:
 
 @scenario("wiped-majority", covers=(10,), outage_s=5.0, ends_serving=False)
 async def wiped_majority(stage: Stage) -> None:
-    """A majority loses its disks: those refuse to start, and what is left acknowledges nothing."""
+    """A majority loses its disks: those nodes refuse to start, and the rest acknowledge nothing."""
     await stage.load(LOAD_S)
     survivor = await stage.follower()
     fault = Wipe([node_id for node_id in stage.cluster.ids if node_id != survivor])

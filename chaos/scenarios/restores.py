@@ -41,7 +41,7 @@ async def mistaken_loss(stage: Stage) -> None:
 
 @scenario("mistaken-loss-cut-off", covers=(19, 22), postgres=True, ends_serving=False)
 async def mistaken_loss_cut_off(stage: Stage) -> None:
-    """The same while the old cluster cannot reach PostgreSQL: it pauses once it can, before moved leases expire."""
+    """As mistaken-loss, but the old cluster is cut off from PostgreSQL: it pauses before moved leases expire."""
     await _restored_beside(stage, LONGER_MS, cut_off=True)
 
 
