@@ -10,6 +10,7 @@ from collections import Counter, defaultdict
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 
 import asyncpg
 import pytest
@@ -203,3 +204,20 @@ async def test_i14_a_kept_upload_is_erased_as_documented(world):
     for number in (1, 2):
         await documented("erase")(world.truck, world.database, number)
     assert await world.settled() == ({3: "kept"}, {3})
+
+
+async def test_i4_interrupted_erasure_is_all_or_nothing(world):
+    await world.deliver([await world.plan(1), await world.plan(2)])
+    assert await world.settled() == (dict.fromkeys((1, 2), "kept"), {1, 2})
+
+    async def die_before_update(*_):
+        raise InterruptedError
+
+    async def die_after_update(*arguments):
+        await world.database.execute(*arguments)
+        raise InterruptedError
+
+    for number, execute in ((1, die_before_update), (2, die_after_update)):
+        with pytest.raises(InterruptedError):
+            await documented("erase")(world.truck, SimpleNamespace(execute=execute), number, ttl="3s")
+    assert await world.settled() == ({1: "kept"}, {1})

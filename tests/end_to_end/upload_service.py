@@ -29,7 +29,7 @@ GRACE_S = 2.0
 def documented(name):
     """A function of the page."""
     names = {"suppress": contextlib.suppress} | {each: getattr(garbagetruck, each) for each in garbagetruck.__all__}
-    exec("".join(blocks(PAGE, "python")[1:]), names)
+    exec("".join(blocks(PAGE, "python")), names)
     return names[name]
 
 

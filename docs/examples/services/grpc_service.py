@@ -1,8 +1,7 @@
-"""A service that deletes rows when the handler `grpc` asks for it: an example of `garbagetruck.v1.CleanupHandler`.
+"""An example service that deletes rows when the `grpc` handler asks.
 
-Duty: serve the call, and health beside it.
-Invariant: a row goes only by a call that bears a higher token than the row does.
-It must not know: anything of GarbageTruck but `cleanup_handler.proto`. Any language that gRPC has can do the same.
+It serves `garbagetruck.v1.CleanupHandler` and gRPC's health check. Only a call with a higher token than the row's
+deletes the row. It needs nothing from GarbageTruck except `cleanup_handler.proto`, so any language can do the same.
 
     python grpc_service.py rows.db --port 8081
     python grpc_service.py rows.db --port 8443 --certificate service.pem --key service.key --authority nodes.pem
@@ -30,7 +29,7 @@ STOP_S_MAX = 5.0
 
 
 class RowCleanups(wire_grpc.CleanupHandlerServicer):
-    """Deletes rows of one database, which is made if it is not there."""
+    """Deletes rows from one database, and creates the database if it is missing."""
 
     def __init__(self, database: str) -> None:
         self._database = database
@@ -49,32 +48,32 @@ class RowCleanups(wire_grpc.CleanupHandlerServicer):
 
     def _delete(self, path: str, token: int) -> wire.CleanUpResponse:
         with closing(sqlite3.connect(self._database)) as connection, connection:
-            # One statement compares and deletes: nothing can come between.
+            # One statement compares and deletes, so no write can come in between.
             if connection.execute("DELETE FROM rows WHERE path = ? AND fencing_token < ?", (path, token)).rowcount:
                 return wire.CleanUpResponse(outcome=wire.CLEAN_UP_OUTCOME_DONE)
             row = connection.execute("SELECT fencing_token FROM rows WHERE path = ?", (path,)).fetchone()
         if row is None:
             return wire.CleanUpResponse(outcome=wire.CLEAN_UP_OUTCOME_ALREADY_GONE)
-        reason = f"the row bears token {row[0]}, the call only {token}"
+        reason = f"the row's token {row[0]} is not below {token}"
         return wire.CleanUpResponse(outcome=wire.CLEAN_UP_OUTCOME_RETRY_LATER, reason=reason)
 
 
 async def start(
     database: str, address: str, credentials: grpc.ServerCredentials | None = None
 ) -> tuple[grpc.aio.Server, int]:
-    """A server that serves, and its port."""
+    """Start the server, and return it with its port."""
     server = grpc.aio.server(options=[("grpc.max_receive_message_length", MESSAGE_BYTES_MAX)])
     wire_grpc.add_CleanupHandlerServicer_to_server(RowCleanups(database), server)
-    told = health.HealthServicer()
-    await told.set(SERVICE, health_pb2.HealthCheckResponse.SERVING)
-    health_pb2_grpc.add_HealthServicer_to_server(told, server)
+    health_service = health.HealthServicer()
+    await health_service.set(SERVICE, health_pb2.HealthCheckResponse.SERVING)
+    health_pb2_grpc.add_HealthServicer_to_server(health_service, server)
     port = server.add_secure_port(address, credentials) if credentials else server.add_insecure_port(address)
     await server.start()
     return server, port
 
 
 def mutual_tls(certificate: Path, key: Path, authority: Path) -> grpc.ServerCredentials:
-    """Only who shows a certificate of `authority` may call: the nodes of the cluster."""
+    """Accept only callers with a certificate from `authority`, which should be the cluster's nodes."""
     pair = (key.read_bytes(), certificate.read_bytes())
     return grpc.ssl_server_credentials([pair], authority.read_bytes(), require_client_auth=True)
 
@@ -85,9 +84,11 @@ async def main() -> None:
     parser.add_argument("--port", type=int, default=8081)
     for name in ("--certificate", "--key", "--authority"):
         parser.add_argument(name, type=Path)
-    given = parser.parse_args()
-    credentials = mutual_tls(given.certificate, given.key, given.authority) if given.certificate else None
-    server, port = await start(given.database, f"127.0.0.1:{given.port}", credentials)
+    arguments = parser.parse_args()
+    credentials = (
+        mutual_tls(arguments.certificate, arguments.key, arguments.authority) if arguments.certificate else None
+    )
+    server, port = await start(arguments.database, f"127.0.0.1:{arguments.port}", credentials)
     print(f"listening on 127.0.0.1:{port}")
     try:
         await server.wait_for_termination()

@@ -1,8 +1,7 @@
-"""A service that deletes rows when the handler `http` asks for it: an example of what such a service has to get right.
+"""An example service that deletes rows when the `http` handler asks.
 
-Duty: `PUT /rows/PATH` writes a row under a lease's fencing token, as this service's own clients do; `DELETE
-/cleanups/PATH` is what the cluster calls. Invariant: a row goes only by a signed call that bears a higher token than
-the row does. It must not know: anything of GarbageTruck but what arrives over HTTP.
+Your application calls `PUT /rows/PATH` with its lease's fencing token, and the cluster calls `DELETE /cleanups/PATH`.
+Only a signed request with a higher token deletes the row. The service needs no GarbageTruck library.
 
     SIGNING_SECRET=… python http_service.py rows.db --port 8080
 """
@@ -33,7 +32,7 @@ AGE_S_MAX = 300
 
 
 def verify(secret: bytes, now_s: float, method: str, path: str, headers: Mapping[str, str], body: bytes) -> bool:
-    """Whether a node of the cluster sent this, and not long ago. `path` is as it arrived, still encoded."""
+    """Check that a node of the cluster sent this request recently. `path` is as it arrived, still encoded."""
     timestamp = headers.get("GarbageTruck-Timestamp", "")
     if not re.fullmatch("[0-9]{1,12}", timestamp) or abs(now_s - int(timestamp)) > AGE_S_MAX:
         return False
@@ -43,14 +42,14 @@ def verify(secret: bytes, now_s: float, method: str, path: str, headers: Mapping
 
 
 def application(database: str, secret: bytes, wall_s: Callable[[], float] = time.time) -> web.Application:
-    """The service over one database, which is made if it is not there."""
+    """Build the service, and create its database if it is missing."""
     with closing(sqlite3.connect(database)) as connection, connection:
         connection.execute("CREATE TABLE IF NOT EXISTS rows (path TEXT PRIMARY KEY, fencing_token INTEGER NOT NULL)")
 
     async def write(request: web.Request) -> web.Response:
         row = (request.match_info["path"], int(request.headers["Fencing-Token"]))
         with closing(sqlite3.connect(database)) as connection, connection:
-            # Never lower: a late writer, whose lease is over, would open the row to a late call.
+            # A late writer must not lower the token, or a late request could delete the row.
             connection.execute(
                 "INSERT INTO rows VALUES (?, ?)"
                 " ON CONFLICT (path) DO UPDATE SET fencing_token = max(fencing_token, excluded.fencing_token)",
@@ -63,27 +62,27 @@ def application(database: str, secret: bytes, wall_s: Callable[[], float] = time
             return web.Response(status=401, text="the signature is missing, wrong or too old")
         path, token = request.match_info["path"], int(request.headers["GarbageTruck-Fencing-Token"])
         with closing(sqlite3.connect(database)) as connection, connection:
-            # One statement compares and deletes: nothing can come between.
+            # One statement compares and deletes, so no write can come in between.
             if connection.execute("DELETE FROM rows WHERE path = ? AND fencing_token < ?", (path, token)).rowcount:
                 return web.Response(status=204)
             row = connection.execute("SELECT fencing_token FROM rows WHERE path = ?", (path,)).fetchone()
         if row is None:
             return web.Response(status=404, text="there is no such row")
-        return web.Response(status=412, text=f"the row bears token {row[0]}, the call only {token}")
+        return web.Response(status=412, text=f"the row's token {row[0]} is not below {token}")
 
-    served = web.Application()
-    served.router.add_put("/rows/{path:.+}", write)
-    served.router.add_delete("/cleanups/{path:.+}", clean_up)
-    return served
+    app = web.Application()
+    app.router.add_put("/rows/{path:.+}", write)
+    app.router.add_delete("/cleanups/{path:.+}", clean_up)
+    return app
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Delete rows when a cluster asks for it over HTTP.")
     parser.add_argument("database")
     parser.add_argument("--port", type=int, default=8080)
-    given = parser.parse_args()
+    arguments = parser.parse_args()
     secret = os.environ["SIGNING_SECRET"].encode()
-    web.run_app(application(given.database, secret), host="127.0.0.1", port=given.port)
+    web.run_app(application(arguments.database, secret), host="127.0.0.1", port=arguments.port)
 
 
 if __name__ == "__main__":

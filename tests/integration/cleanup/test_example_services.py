@@ -107,7 +107,7 @@ async def test_i5_the_late_call_of_a_stopped_leader_deletes_nothing_that_was_mad
         write(database, "rows/42", 80)  # under a new lease
         result = await handler.clean(stopped)
     assert (result.verdict, result.retryable) == (Verdict.FAILED, True)
-    assert "the row bears token 80, the call only 60" in result.error
+    assert "the row's token 80 is not below 60" in result.error
     assert rows(database) == {"rows/42": 80}
 
 

@@ -1,9 +1,11 @@
 """What docs/handlers.md and the examples' READMEs show is what the handlers take."""
 
+import json
 import re
 import tomllib
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from garbagetruck.cli.calling import read_cleanups
@@ -15,6 +17,7 @@ from garbagetruck.cluster.cleanup.handlers.s3.options import S3Options
 from garbagetruck.cluster.cleanup.handlers.sql.options import SqlOptions, StatementOptions
 from garbagetruck.cluster.cleanup.registry import YIELDING_KINDS, HandlerFactory, build_registry
 from garbagetruck.cluster.cleanup.running import run_directly
+from garbagetruck.cluster.cleanup.workers.handler import WorkerOptions
 from garbagetruck.cluster.node.config.tables import LIMITS, parse_handler
 from tests.integration.cleanup.manual import MANUAL, ROOT, blocks
 from tests.unit.cleanup.fakes import ProbeHandler
@@ -24,8 +27,15 @@ PAGES = (
     ROOT / "docs" / "examples" / "handlers" / "README.md",
     ROOT / "docs" / "examples" / "services" / "README.md",
 )
-PARAMETERS = {"path", "root", "bucket", "key", "prefix", "upload_id", "kind", "namespace", "name", "uid"}
-FENCES = {"version", "gcs", "etag", "none"}
+OPTIONS = {
+    "handlers/file.md": [FileOptions],
+    "handlers/grpc.md": [GrpcOptions],
+    "handlers/http.md": [HttpOptions],
+    "handlers/kubernetes.md": [KubernetesOptions],
+    "handlers/s3.md": [S3Options],
+    "handlers/sql.md": [SqlOptions, StatementOptions],
+    "workers.md": [WorkerOptions],
+}
 KEPT = {"dsn": "postgresql://cleaner@localhost/orders"}
 """What is kept in a variable or a file where its form matters; anything else is just a word."""
 
@@ -62,11 +72,27 @@ def test_every_configuration_and_cleanup_shown_is_taken(page: Path) -> None:
     assert not cleanups
 
 
-def test_every_option_is_described() -> None:
-    text = "".join(page.read_text(encoding="utf-8") for page in MANUAL)
-    text = re.sub(r"(?s)## Types.*?\n## ", "", text)
-    described = set(re.findall(r"^\| `(\w+)` \|", text, re.MULTILINE))
-    records = (FileOptions, HttpOptions, GrpcOptions, SqlOptions, StatementOptions, S3Options, KubernetesOptions)
-    options = {name for record in records for name in record.__struct_fields__}
-    assert options | set(LIMITS) <= described
-    assert described - options - set(LIMITS) == PARAMETERS | FENCES, "the parameters, and nothing that does not exist"
+def table_rows(page: str, first_column: str) -> dict[str, str]:
+    """The second column of each row, by name, of the page's tables that begin with this column."""
+    tables = re.findall(rf"(?m)^\| {first_column} \|.*\n((?:\|.*\n)+)", (ROOT / "docs" / page).read_text("utf-8"))
+    return dict(re.findall(r"(?m)^\| `(\w+)` \| ([^|]*) \|", "".join(tables)))
+
+
+@pytest.mark.parametrize("page", OPTIONS)
+def test_option_tables_match_the_code(page: str) -> None:
+    shown = table_rows(page, "option")
+    fields = [field for record in OPTIONS[page] for field in msgspec.structs.fields(record)]
+    assert shown.keys() == {field.name for field in fields}
+    for field in fields:
+        if field.required:
+            assert shown[field.name] == "required", field.name
+        elif isinstance(field.default, int | str) and field.default != "":
+            assert shown[field.name] == f"`{json.dumps(field.default)}`".replace('"', ""), field.name
+        else:
+            assert "`" not in shown[field.name], f"{field.name} has no literal default"
+
+
+def test_limits_table_matches_the_code() -> None:
+    shown = table_rows("handlers.md", "limit")
+    assert shown.keys() == LIMITS.keys()
+    assert [name for name, limit in LIMITS.items() if limit.bounds not in {"", shown[name]}] == []

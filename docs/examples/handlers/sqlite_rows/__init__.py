@@ -1,11 +1,7 @@
-"""Deletes rows of an SQLite table, fenced by a token in each row: an example of a handler of one's own.
+"""An example plug-in that deletes one row of an SQLite table for each cleanup.
 
-Duty: one row for each cleanup, in a table and by a column that the operator names; a client names the key alone.
-The writer of a row puts its lease's fencing token into `token_column`. The statement that deletes compares it with the
-claim's: so a delete that comes too late, from a leader that was stopped for an hour, finds a higher token and does
-nothing, whoever wins the race to the database.
-
-It must not know: anything of GarbageTruck but the interface.
+The operator names the table and its columns, and a lease gives only the row's key. The row's writer stores its lease's
+fencing token in `token_column`. The `DELETE` compares it with the claim's token, so a late one spares a newer row.
 """
 
 import asyncio
@@ -36,28 +32,27 @@ T = TypeVar("T")
 
 
 class SqliteRowsHandler(Handler):
-    """One table of one database. The names were checked by `make`, since SQL takes no names as parameters."""
+    """Cleans one table. `make` has checked the names, because SQL cannot take them as parameters."""
 
     scheme: ClassVar[str] = "sqlite"
 
     def __init__(self, database: str, table: str, key_column: str, token_column: str) -> None:
         self._database = database
         self._table = table
-        # `042` equals 42 in a column of numbers, and `A` equals `a` in one without case: one row would have two
-        # targets. So the
-        # key has to be spelled as the row is; the first comparison is there for the index.
+        # A column may treat `042` as 42, or `A` as `a`, which would give one row two targets. So the key must match
+        # the row's exact spelling. The first comparison lets SQLite use the index.
         same = f'"{key_column}" = ?1 AND CAST("{key_column}" AS TEXT) = ?1 COLLATE BINARY'
         self._select = f'SELECT "{token_column}" FROM "{table}" WHERE {same}'  # noqa: S608 - checked names
         self._delete = f'DELETE FROM "{table}" WHERE {same} AND "{token_column}" < ?2'  # noqa: S608 - likewise
 
     @override
     def check(self) -> tuple[str, ...]:
-        missing = f"there is no database {self._database}; create it with its table, or mount what holds it"
+        missing = f"there is no database {self._database}; create it with its table, or mount its disk"
         return () if Path(self._database).is_file() else (missing,)
 
     @override
     def canonical_target(self, parameters: Mapping[str, str]) -> str:
-        # Encoded, so that a slash in a key makes no second segment: `a` would otherwise contain `a/b`.
+        # The key is encoded, because the target of `a` would otherwise contain that of `a/b`.
         return f"sqlite:{self._database}/{self._table}/{quote(_key(parameters), safe='')}"
 
     @override
@@ -74,15 +69,15 @@ class SqliteRowsHandler(Handler):
         key = _key(call.parameters)
 
         def delete(connection: sqlite3.Connection) -> CleanupResult:
-            if not call.may_proceed():  # asked in the thread, as late as can be
-                return CleanupResult.failed("out of time, or this node leads no more")
+            if not call.may_proceed():  # ask in this thread, just before deleting
+                return CleanupResult.failed("the attempt has timed out, or this node is no longer the leader")
             with connection:
                 if connection.execute(self._delete, (key, call.fencing_token)).rowcount:
                     return CleanupResult.done()
                 row = connection.execute(self._select, (key,)).fetchone()
             if row is None:
                 return CleanupResult.already_gone()
-            return CleanupResult.failed(f"the row bears token {row[0]}, the claim only {call.fencing_token}")
+            return CleanupResult.failed(f"the row's token {row[0]} is not below {call.fencing_token}")
 
         try:
             return await self._run(delete)
@@ -93,14 +88,14 @@ class SqliteRowsHandler(Handler):
         return await asyncio.to_thread(self._with_connection, work)
 
     def _with_connection(self, work: Callable[[sqlite3.Connection], T]) -> T:
-        # Never created by us: an empty database would make everything look gone.
+        # Never create the database, because every row would seem to be gone from an empty one.
         address = f"file:{quote(self._database)}?mode=rw"
         with closing(sqlite3.connect(address, uri=True, timeout=BUSY_TIMEOUT_S)) as connection:
             return work(connection)
 
 
 def make(options: Mapping[str, object], name: str) -> SqliteRowsHandler:
-    """What the entry point names. Performs no I/O. Raises `ValueError`, which the operator is shown."""
+    """The entry point. It does no I/O, and raises `ValueError` with a message for the operator."""
     if set(options) != set(OPTIONS):
         message = f"{name} needs exactly the options {', '.join(OPTIONS)}"
         raise ValueError(message)
@@ -118,7 +113,7 @@ def make(options: Mapping[str, object], name: str) -> SqliteRowsHandler:
 
 def _key(parameters: Mapping[str, str]) -> str:
     if set(parameters) != {"id"}:
-        raise InvalidParametersError("", "has another key than `id`, or none", "give `id` alone")
+        raise InvalidParametersError("", "must be exactly one, named `id`", "give only `id`")
     key = parameters["id"]
     if not key.isprintable() or not 1 <= len(key.encode()) <= KEY_BYTES_MAX:
         remedy = f"use 1 to {KEY_BYTES_MAX} bytes of printable text"
