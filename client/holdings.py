@@ -189,10 +189,13 @@ class Holdings:
     def is_acquiring(self) -> bool:
         return bool(self._acquires)
 
+    async def wait_for_keeps(self, within_s: float) -> None:
+        if self._keeps:
+            await asyncio.wait(self._keeps, timeout=within_s)
+
     async def finish_keeps(self) -> None:
         """Give the keeps that are under way the time of one call. Raises `OutcomeUnknown` if one is left."""
-        if self._keeps:
-            await asyncio.wait(self._keeps, timeout=self._caller.timeout_s)
+        await self.wait_for_keeps(self._caller.timeout_s)
         if left := [member for task, member in self._keeps.items() if not task.done()]:
             for member in left:
                 member.lease.lost.set("its session was closed")

@@ -293,12 +293,12 @@ class Session(Openable):
         """Let time pass without a heartbeat, as in an outage."""
         self._registration.deadline.skip(duration_ms)
 
-    async def beat_now(self) -> None:
+    async def beat_now(self, within_s: float) -> None:
         """Do what the next heartbeat would do, and wait for the keeps that are being sent again."""
         try:
             if self.is_beating:
-                await self._registration.renew(self._caller.timeout_s)
-                await self._holdings.finish_keeps()
+                await self._registration.renew(within_s)
+                await self._holdings.wait_for_keeps(within_s)
         except (SessionEnded, SessionNotFound) as error:
             self._lose(error.message)
             await self._stop()

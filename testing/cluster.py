@@ -24,6 +24,7 @@ from garbagetruck.testing.messages import Attempt, ClusterError
 from garbagetruck.testing.process import HOST, NodeProcess, reserve_port
 
 ADVANCE_MS_MAX = 100 * 365 * 86_400_000
+BEAT_S_MAX = 30.0
 CREDENTIAL_VARIABLES = ("TOKEN", "TOKEN_FILE", "TLS_AUTHORITY", "TLS_CERTIFICATE", "TLS_KEY")
 """After `GARBAGETRUCK_`. They are meant for another cluster."""
 
@@ -114,8 +115,8 @@ class Cluster:
         duration_ms, clients = milliseconds(duration, "duration"), self._clients
         if not 0 <= duration_ms <= ADVANCE_MS_MAX:
             raise invalid("duration", f"is {duration!r}; time only goes forward, by at most 100 years")
+        self._require_idle()
         with self._asking:
-            self._require_idle()
             for each in clients.leases.copy():
                 each.skip(duration_ms)
             if clients.is_unavailable:  # cluster time stands still, and only the clients' deadlines pass
@@ -138,9 +139,8 @@ class Cluster:
         They send nothing more. Leaving their `with` blocks is no error, except for a block that would have kept its
         resource. Sessions that the holder opens later are not affected, as after a restart.
         """
+        self._ask(messages.Crash(holder))
         self._on_sessions(lambda each: each.crash(), holder)
-        if not self._is_advancing:
-            self._ask(messages.Crash(holder))
 
     @contextmanager
     def unavailable(self) -> Iterator[None]:
@@ -162,7 +162,7 @@ class Cluster:
         self._beat()
 
     def _beat(self) -> None:
-        self._on_sessions(lambda each: each.beat_now())
+        self._on_sessions(lambda each: each.beat_now(BEAT_S_MAX))
 
     def _on_sessions(
         self, act: Callable[[SessionUnderTest], Coroutine[Any, Any, None]], holder: str | None = None
@@ -223,12 +223,12 @@ class Cluster:
         if self._entered is None or self._process is None or not self._process.is_running:
             raise ClusterError("the test cluster does not run; use it within its test, or its `with` block")
         if self._is_advancing:
-            raise ClusterError("a handler's function cannot do this, because `advance` has not returned yet")
+            raise ClusterError("`advance` has not returned yet; do this before or after it")
         return self._process
 
     def _ask(self, request: messages.Request, answer: Callable[[messages.Call], bytes] | None = None) -> None:
+        process = self._require_idle()  # before the lock: `advance` may hold it, and wait for this thread's loop
         with self._asking:
-            process = self._require_idle()
             self._is_advancing = answer is not None
             try:
                 self._take(process.ask(request, answer))
