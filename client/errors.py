@@ -41,7 +41,7 @@ class GarbageTruckError(Exception):
         """One sentence for people."""
         self.reason = reason
         """An `ErrorReason` of error.proto, such as "LEASE_ENDED". Empty if the client made this error."""
-        self.metadata = metadata
+        self.metadata: Mapping[str, str] = dict(metadata)  # a plain one, so that the error can be pickled
         """What the server added, for example the endpoint of the leader."""
         self.retry_after_s = retry_after_s
         """Seconds after which the server thinks that another attempt makes sense. None: it did not say."""

@@ -29,6 +29,7 @@ from garbagetruck.client.session import Session
 from garbagetruck.client.snapshots import Snapshots
 from garbagetruck.client.tasks import Function
 from garbagetruck.client.translate import cluster_status, event_type_value, record_of, records_of
+from garbagetruck.client.under_test import WHILE_IMPORTING
 from garbagetruck.client.worker import CONCURRENCY_DEFAULT, Offer, work
 from garbagetruck.client.world import World, real_world
 from garbagetruck.v1 import cleanup_pb2, cluster_pb2, event_pb2
@@ -290,6 +291,8 @@ def connect(
     """
     if endpoints is None:
         endpoints = os.environ.get("GARBAGETRUCK_ENDPOINTS") or ENDPOINTS_DEFAULT
+        if WHILE_IMPORTING:
+            endpoints, token, tls = WHILE_IMPORTING[0](), "", False
         namespace = namespace or os.environ.get("GARBAGETRUCK_NAMESPACE", "")
     credentials = Credentials(token=token, tls=tls)
     connection = Connection(addresses_of(endpoints), world or real_world(), credentials, prefer_leader=prefer_leader)

@@ -4,7 +4,7 @@ A client registers here only if it calls such a cluster. In any other program `B
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 from weakref import WeakSet
@@ -55,6 +55,11 @@ class ClientsUnderTest:
 
 
 BY_ENDPOINT: dict[str, ClientsUnderTest] = {}
+WHILE_IMPORTING: list[Callable[[], str]] = []
+"""While pytest imports the tests: what starts the fixture's cluster, and returns its endpoint.
+
+An application that connects as it is imported must not reach a real cluster in place of that one.
+"""
 
 
 def clients_under_test(addresses: Sequence[str]) -> ClientsUnderTest | None:

@@ -99,7 +99,8 @@ def keep_warnings(machine: Machine, clock_ms: int) -> Iterator[str]:
 
 def _pauses(machine: Queries, clock_ms: int) -> Iterator[Notice]:
     if machine.cleanups_paused:
-        text = f"cleanups are paused in the whole cluster: {machine.cleanups_pause_reason or 'no reason given'}"
+        reason = sentences.read_pause_reason(machine.cleanups_pause_reason)
+        text = f"cleanups are paused in the whole cluster: {reason or 'no reason given'}"
         yield Notice("paused", text, f"{LIST} -A", f"{RESUME} -A")
     left_ms = machine.quarantine_left_ms
     if left_ms is not None:

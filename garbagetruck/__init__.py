@@ -5,8 +5,8 @@ Invariant: importing this package imports neither grpc nor the client; the names
 use (PEP 562), so that the pure parts, such as `garbagetruck.cluster.machine`, can be imported alone.
 It must not know: anything of the cluster.
 
-The folders `cluster`, `storage`, `cli`, `client`, `chaos` and `v1` beside this file are symbolic links in a checkout
-and real folders in an installed wheel: see `docs/decisions/0001-import-package-by-symlinks.md`.
+The folders `cluster`, `storage`, `cli`, `client`, `chaos`, `testing` and `v1` beside this file are symbolic links in a
+checkout and real folders in an installed wheel: see `docs/decisions/0001-import-package-by-symlinks.md`.
 """
 
 from importlib import import_module

@@ -8,10 +8,24 @@ No node that `serve` or `up` starts imports this package, so nothing can move it
 PYTEST_DONT_REWRITE: pytest would otherwise warn if a `conftest.py` has imported `Cluster` before it names the plug-in.
 """
 
-from garbagetruck.testing.cluster import Cluster
-from garbagetruck.testing.functions import Task
+from importlib import import_module
+from typing import TYPE_CHECKING
+
 from garbagetruck.testing.messages import Attempt, ClusterError
+
+if TYPE_CHECKING:
+    from garbagetruck.testing.cluster import Cluster
+    from garbagetruck.testing.functions import Task
 
 __all__ = ["Attempt", "Cluster", "ClusterError", "Task"]
 
 pytest_plugins = ["garbagetruck.testing.fixtures"]
+
+_MODULES = {"Cluster": "cluster", "Task": "functions"}
+
+
+def __getattr__(name: str) -> object:
+    """These import the client, which the node's process does not need."""
+    if name not in _MODULES:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)

@@ -177,10 +177,6 @@ class Cluster:
     def __enter__(self) -> Self:
         if self._entered is not None:
             raise ClusterError("the test cluster is in use already")
-        if self._port is None:
-            self._port = reserve_port()
-            self._process = NodeProcess(self._port.getsockname()[1])
-            BY_ENDPOINT[self.endpoints] = self._clients
         with ExitStack() as stack:
             if not self._stays:
                 stack.callback(self.close)
@@ -196,6 +192,12 @@ class Cluster:
         if entered is not None:
             entered.close()
 
+    def start(self) -> str:
+        """Start the node ahead of the first `with` block, unless it runs. Returns `endpoints`."""
+        if self._process is None:
+            self._reset()
+        return self.endpoints
+
     def close(self) -> None:
         """Stop the node. Idempotent."""
         if self._port is not None and self._process is not None:
@@ -205,7 +207,10 @@ class Cluster:
         self._port = self._process = None
 
     def _reset(self) -> None:
-        assert self._process is not None
+        if self._port is None or self._process is None:
+            self._port = reserve_port()
+            self._process = NodeProcess(self._port.getsockname()[1])
+            BY_ENDPOINT[self.endpoints] = self._clients
         self._functions, self._cleaned, self._attempts = {}, [], []
         self._clients.is_unavailable = False
         for session in self._clients.sessions.copy():

@@ -1,22 +1,27 @@
-"""The fixtures for pytest. Each process of pytest-xdist has a cluster of its own."""
+"""The plug-in for pytest. Each process of pytest-xdist has a cluster of its own."""
 
 from collections.abc import Iterator
 
 import pytest
 
+from garbagetruck.client.under_test import WHILE_IMPORTING
 from garbagetruck.testing.cluster import Cluster
 
+SHARED = Cluster(stays=True)
+"""Its node starts when it is first needed."""
 
-@pytest.fixture(scope="session")
-def _garbagetruck_shared() -> Iterator[Cluster]:
-    """Starts no node, and sets no variable, until it is entered."""
-    cluster = Cluster(stays=True)
-    yield cluster
-    cluster.close()
+
+def pytest_configure(config: pytest.Config) -> None:
+    WHILE_IMPORTING[:] = [SHARED.start]
+    config.add_cleanup(SHARED.close)
+
+
+def pytest_collection_finish() -> None:
+    WHILE_IMPORTING.clear()
 
 
 @pytest.fixture
-def garbagetruck_cluster(_garbagetruck_shared: Cluster) -> Iterator[Cluster]:
+def garbagetruck_cluster() -> Iterator[Cluster]:
     """An empty GarbageTruck cluster, whose time passes only by `advance`. `garbagetruck.connect()` finds it."""
-    with _garbagetruck_shared as cluster:
+    with SHARED as cluster:
         yield cluster

@@ -98,6 +98,11 @@ class SkippingMachine(Machine):
         living = [each for each in short if each.id not in self.silent]
         sessions.prolong({each.id: replace(each, deadline_ms=until_ms + each.ttl_ms) for each in living})
 
+    def first_deadline_ms(self, until_ms: int) -> int | None:
+        """As `next_deadline_ms`, without the obsolete timers up to `until_ms`, each of which would cost a step."""
+        self._state.timers.next_due(until_ms)
+        return self.next_deadline_ms()
+
     def holders_of_sessions(self) -> dict[str, str]:
         """The holder of each living session, by id."""
         return {each.id: each.holder for each in self._state.sessions.values() if each.id not in self.silent}
@@ -135,7 +140,7 @@ class Skip:
             machine.until_ms = None
 
     def _next_stop_ms(self, end_ms: int, wait_ms: int) -> int | None:
-        now_ms, deadline_ms = self._time.skipped_ms, self._machine.next_deadline_ms()
+        now_ms, deadline_ms = self._time.skipped_ms, self._machine.first_deadline_ms(end_ms + ROUNDING_MS)
         stops = [end_ms]
         if deadline_ms is not None and deadline_ms <= end_ms + ROUNDING_MS:
             stops.append(max(deadline_ms, now_ms + 1))

@@ -20,7 +20,7 @@ import re
 from collections.abc import Awaitable, Callable, Container, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import structlog
@@ -34,7 +34,6 @@ from garbagetruck.cluster.cleanup.handler import (
 )
 from garbagetruck.cluster.cleanup.handlers.file import Markers, file_handlers
 from garbagetruck.cluster.cleanup.handlers.grpc import grpc_handlers
-from garbagetruck.cluster.cleanup.handlers.http import http_handlers
 from garbagetruck.cluster.cleanup.handlers.kubernetes import kubernetes_handlers
 from garbagetruck.cluster.cleanup.handlers.s3 import s3_handler
 from garbagetruck.cluster.cleanup.handlers.sql import sql_handlers
@@ -364,7 +363,7 @@ def build_registry(
     built_in: dict[str, HandlerFactory] = {
         "file": file_handlers(run_blocking, markers),
         "grpc": grpc_handlers(run_blocking, environ),
-        "http": http_handlers(run_blocking, environ),
+        "http": _http_handlers(run_blocking, environ),
         "kubernetes": kubernetes_handlers(run_blocking),
         "s3": s3_handler,
         "sql": sql_handlers(run_blocking),
@@ -398,6 +397,18 @@ def build_registry(
                 raise
             faults.append(error)
     return HandlerRegistry(made)
+
+
+def _http_handlers(run_blocking: RunBlocking, environ: Mapping[str, str]) -> HandlerFactory:
+    """Imports aiohttp only for a node that has such a handler: a test cluster starts that much sooner."""
+
+    @cache
+    def factory() -> HandlerFactory:
+        from garbagetruck.cluster.cleanup.handlers.http import http_handlers
+
+        return http_handlers(run_blocking, environ)
+
+    return lambda options, name: factory()(options, name)  # noqa: PLW0108 - not called before it is needed
 
 
 def is_installed(kind: str) -> bool:

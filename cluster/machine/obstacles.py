@@ -117,7 +117,9 @@ def claim_refusal(state: State, operation: ClaimCleanup, resource: Resource, *, 
 def _refusal(state: State, namespace: Namespace, stop: Stop) -> Refused:
     if stop is Stop.QUARANTINE:
         left_ms = quarantine_left_ms(state) or 0
-        why = f"the cluster was restored: for {left_ms} ms more it waits for holders that it may not know of any more"
+        why = (
+            f"the cluster was restored, and waits {format_remaining(left_ms)} more for holders that it may not know of"
+        )
         return Refused(Reason.CLEANUPS_PAUSED, why, retry_after_ms=left_ms)
     if stop is Stop.RETIMING:
         return Refused(Reason.SWEEP_BEHIND, _RETIMING, retry_after_ms=0)
@@ -225,7 +227,8 @@ def _describe(state: State, resource: Resource, stop: Stop) -> Obstacle:
     own, released = f"the brake of namespace {namespace.name!r}", "was released, and holders may still come back"
     match stop:
         case Stop.CLUSTER_PAUSE:
-            return Obstacle("paused", f"cleanups of the whole cluster are paused: {state.cleanups_pause_reason}")
+            reason = sentences.read_pause_reason(state.cleanups_pause_reason)
+            return Obstacle("paused", f"cleanups of the whole cluster are paused: {reason}")
         case Stop.NAMESPACE_PAUSE:
             return Obstacle("paused", f"cleanups of namespace {namespace.name!r} are paused: {namespace.pause_reason}")
         case Stop.QUARANTINE:

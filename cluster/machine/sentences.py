@@ -309,7 +309,15 @@ def read_due_ms(detail: str) -> int | None:
 
 def read_detail(event: Event) -> str:
     """An event's detail for people: `20m27s` in place of `1227966 ms`."""
+    if event.type is EventType.CLEANUPS_PAUSED:
+        return read_pause_reason(event.detail)
     return reword_duration(event.detail) if event.type in _WITH_DURATION else event.detail
+
+
+def read_pause_reason(reason: str) -> str:
+    """Likewise, the reason of a pause that a restore made. An operator's own words stay."""
+    before, mark, after = reason.partition(" ms after that")
+    return reword_duration(before + mark) + after if mark and "cleanups begin" in before else reason
 
 
 def read_brake_reason(reason: str) -> str:

@@ -8,6 +8,7 @@ Must not know: the order of starting and stopping (`running`), signals and exit 
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
+from typing import TYPE_CHECKING
 
 import garbagetruck
 from garbagetruck.cluster.access.grants import Mode
@@ -47,7 +48,6 @@ from garbagetruck.cluster.node.reloading import HandlerReloader
 from garbagetruck.cluster.node.submit import NodeGateway
 from garbagetruck.cluster.node.worker_calls import RELAYED_MAX, NodeWorkerCalls
 from garbagetruck.cluster.node.world import NS_PER_S, World, id_source
-from garbagetruck.cluster.observe.http import HttpServer
 from garbagetruck.cluster.observe.metrics import NodeMetrics
 from garbagetruck.cluster.raft.log import Role
 from garbagetruck.cluster.raft.settings import Identity, Member
@@ -55,6 +55,9 @@ from garbagetruck.cluster.raft.snapshots.format import Snapshots
 from garbagetruck.cluster.raft.storage import Storage as Folder
 from garbagetruck.cluster.status import NodeRole, NodeStatus
 from garbagetruck.cluster.turns import TurnBudget
+
+if TYPE_CHECKING:
+    from garbagetruck.cluster.observe.http import HttpServer
 
 FORWARDS_OUTSTANDING_MAX = 4_096
 """Requests in flight between two nodes. More are refused with `Overloaded`."""
@@ -383,8 +386,10 @@ def api_server(node: NodeParts) -> ApiServer:
     return ApiServer(str(settings.api_listen), backend, core.metrics.calls, lambda: node.health.ready)
 
 
-def http_server(node: NodeParts, api: ApiServer) -> HttpServer:
-    """Build the node's server of metrics, health and the console."""
+def http_server(node: NodeParts, api: ApiServer) -> "HttpServer":
+    """Build the node's server of metrics, health and the console. A test cluster has none, and saves the import."""
+    from garbagetruck.cluster.observe.http import HttpServer
+
     settings = node.settings
     address, tls = settings.http_listen, settings.api_tls
     return HttpServer(

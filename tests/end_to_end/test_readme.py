@@ -10,7 +10,7 @@ from tests.support.waiting import until
 def test_both_examples_make_a_file_that_disappears(shared, tmp_path):
     (block,) = blocks("README.md", skip=["make "])
     create, watch, explain = block.commands
-    program, _ = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(encoding="utf-8"), re.DOTALL)
+    program, *_ = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(encoding="utf-8"), re.DOTALL)
     files = [shared.files / "hello.txt", shared.files / "draft.txt"]
     reader = Reader.of(shared, tmp_path, GARBAGETRUCK_NAMESPACE="readme")
     reader.replace |= {"--ttl 10s": "--ttl 1s", "connect_sync()": "connect_sync(timeout=30)"}

@@ -3,7 +3,13 @@
 import pytest
 
 import garbagetruck
-from garbagetruck.testing.fixtures import _garbagetruck_shared, garbagetruck_cluster  # noqa: F401 - fixtures
+from garbagetruck.testing.fixtures import SHARED, garbagetruck_cluster  # noqa: F401 - a fixture
+
+
+@pytest.fixture(scope="package", autouse=True)
+def _stop_node():
+    yield
+    SHARED.close()
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from tests.architecture.checkout import ROOT
 def functions_of(page):
     blocks = re.findall(r"```python\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
     names = {}
-    exec("\n".join(["import garbagetruck", *(each for each in blocks if "def test_" in each)]), names)  # noqa: S102
+    exec("\n".join(["import garbagetruck", *(each for each in blocks if "def test_" in each)]), names)
     found = [pytest.param(each, id=f"{page}-{name}") for name, each in names.items() if name.startswith("test_")]
     assert found, page
     return found

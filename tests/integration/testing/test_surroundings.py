@@ -10,17 +10,18 @@ import pytest
 
 import garbagetruck
 from garbagetruck.testing import Cluster, ClusterError
+from garbagetruck.testing.fixtures import SHARED
 from tests.support.waiting import until
 
 
-def test_each_test_begins_empty_and_a_global_session_goes_on(_garbagetruck_shared):  # noqa: PT019 - used as a value
-    with _garbagetruck_shared as cluster:
+def test_each_test_begins_empty_and_a_global_session_goes_on():
+    with SHARED as cluster:
         truck = garbagetruck.connect_sync().open()
         session = truck.session().open()
         cluster.handle("blobs", lambda task: task.failed("no"))
         truck.namespaces.set("other")
         truck.release(truck.acquire("a", ttl=5, cleanup="blobs:path=a"), keep_resource=True)
-    with _garbagetruck_shared as cluster:
+    with SHARED as cluster:
         with session.lease("a", cleanup="blobs:path=a"):
             cluster.advance("1h")
         cluster.advance("2s")
@@ -30,12 +31,12 @@ def test_each_test_begins_empty_and_a_global_session_goes_on(_garbagetruck_share
         cluster.advance("1s")
 
 
-def test_variables_of_another_cluster_are_set_aside(_garbagetruck_shared, monkeypatch):  # noqa: PT019 - likewise
+def test_variables_of_another_cluster_are_set_aside(monkeypatch):
     monkeypatch.setenv("GARBAGETRUCK_ENDPOINTS", "127.0.0.1:1")
     monkeypatch.setenv("GARBAGETRUCK_TLS_AUTHORITY", "/no/such/file")
     monkeypatch.setenv("GARBAGETRUCK_CLEANUP_SLOTS", "none")
     before = dict(os.environ)
-    with _garbagetruck_shared as cluster, garbagetruck.connect_sync() as truck:
+    with SHARED as cluster, garbagetruck.connect_sync() as truck:
         cluster.handle("blobs", print)
         assert truck.acquire("a", ttl=5).resource == "a"
     assert dict(os.environ) == before
@@ -114,11 +115,31 @@ def test_job(garbagetruck_cluster, number):
 """
 
 
-def test_plug_in_under_xdist_with_forks(tmp_path):
+GLOBAL_SESSION = """
+import pytest, garbagetruck
+
+session = garbagetruck.connect_sync().open().session().open()
+
+
+@pytest.mark.parametrize("name", "ab")
+def test_block(garbagetruck_cluster, name):
+    with session.lease(name, cleanup="blobs:path=a"):
+        garbagetruck_cluster.advance("1h")
+        assert garbagetruck_cluster.cleaned == []
+    garbagetruck_cluster.advance("2s")
+    assert garbagetruck_cluster.cleaned == [name]
+"""
+
+
+@pytest.mark.parametrize(
+    ("suite", "flags", "passed"), [(SUITE, ["-n2"], 4), (GLOBAL_SESSION, [], 2)], ids=["xdist", "import"]
+)
+def test_plug_in(tmp_path, monkeypatch, suite, flags, passed):
+    monkeypatch.setenv("GARBAGETRUCK_ENDPOINTS", "127.0.0.1:1")
     conftest = 'from garbagetruck.testing import Cluster\npytest_plugins = ["garbagetruck.testing"]\n'
     (tmp_path / "conftest.py").write_text(conftest)
-    (tmp_path / "test_jobs.py").write_text(SUITE)
+    (tmp_path / "test_jobs.py").write_text(suite)
     plug_ins = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_PLUGINS": "xdist.plugin"}
-    command = [sys.executable, "-m", "pytest", "-n2", "-Werror::pytest.PytestWarning"]
+    command = [sys.executable, "-m", "pytest", *flags, "-Werror::pytest.PytestWarning"]
     ran = subprocess.run(command, cwd=tmp_path, env=os.environ | plug_ins, capture_output=True, text=True, check=False)
-    assert " 4 passed" in ran.stdout, ran.stdout + ran.stderr
+    assert f" {passed} passed" in ran.stdout, ran.stdout + ran.stderr

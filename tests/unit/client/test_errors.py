@@ -1,9 +1,12 @@
 """The table of errors is complete, and details survive the wire."""
 
+import pickle
+
 import grpc
 import pytest
 from google.rpc import status_pb2
 
+import garbagetruck
 from garbagetruck.client import errors
 from garbagetruck.client.failures import error_of_status
 from garbagetruck.v1 import error_pb2
@@ -67,3 +70,9 @@ def test_refusals_are_told_apart_from_what_may_have_happened() -> None:
     for kind in errors.BY_REASON.values():
         kinds = [issubclass(kind, root) for root in (errors.Refused, errors.Unavailable, errors.OutcomeUnknown)]
         assert sum(kinds) == 1 or kind is errors.ServerFault
+
+
+@pytest.mark.parametrize("kind", [garbagetruck.Unavailable, garbagetruck.DeadlineExceeded, garbagetruck.LeaseLost])
+def test_error_crosses_to_another_process(kind):
+    copy = pickle.loads(pickle.dumps(kind("no leader", reason="NO_LEADER")))
+    assert (type(copy), copy.message, copy.reason, copy.metadata) == (kind, "no leader", "NO_LEADER", {})

@@ -17,6 +17,8 @@ from garbagetruck.cluster.machine.model import (
 from garbagetruck.cluster.machine.operations import EnterEpoch, ResumeCleanups
 from garbagetruck.cluster.machine.outcomes import Acknowledged, CleanupClaimed, LeaseGranted, Reason, ResourceChanged
 from garbagetruck.cluster.machine.restoring import begin_incarnation
+from garbagetruck.cluster.machine.sentences import read_pause_reason
+from garbagetruck.durations import format_remaining
 from tests.support import integrity
 from tests.support.integrity import restored, state_of
 from tests.support.machine_driver import INCARNATION, MachineDriver, accepted, file, refused
@@ -102,6 +104,8 @@ def test_its_members_are_the_founding_ones_and_its_events_record_it(log: Machine
     reason = log.machine.cleanups_pause_reason
     assert "restored from the disk of n1 as incarnation 2; resume for all namespaces" in reason
     assert f"{LONGEST_TTL_MS} ms after that" in reason
+    assert f"begin {format_remaining(LONGEST_TTL_MS)} after that" in read_pause_reason(reason)
+    assert read_pause_reason("wait 5000 ms") == "wait 5000 ms"
 
 
 def test_a_pause_from_before_is_still_reported(log: MachineDriver) -> None:
