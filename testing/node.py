@@ -145,7 +145,7 @@ class TestNode(Node):
         self.machine.silent |= request.silent_sessions
         for name, per_host in request.workers.items():
             self._handlers.expect_worker(name, per_host=per_host)
-        await Skip(self, self.machine, self._time).run(request.duration_ms)
+        await Skip(self, self.machine, self._time, request.workers).run(request.duration_ms)
 
     def crash(self, holder: str | None) -> None:
         """Raises `ClusterError` if there is nobody to crash: that test would prove nothing."""

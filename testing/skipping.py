@@ -7,7 +7,7 @@
 """
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 
 from msgspec.structs import replace
 from typing_extensions import override
@@ -17,7 +17,7 @@ from garbagetruck.cluster.machine.model import EventType, Resource
 from garbagetruck.cluster.node.clock import ClusterClock
 from garbagetruck.cluster.node.compose import NodeParts
 from garbagetruck.cluster.node.world import NS_PER_MS
-from garbagetruck.testing.messages import Attempt
+from garbagetruck.testing.messages import Attempt, ClusterError
 
 ROUNDING_MS = 10
 """The machine ends each span a millisecond late. Deadlines this far past the end still count, so that TTL and grace
@@ -26,8 +26,9 @@ WAIT_MS_MIN = 1_000
 """A due cleanup that a brake, a breaker or a rate holds back has no deadline. The steps then double from this."""
 LAST_LOOK_MS = 60_000
 """One such step ends this long before the end, because the leader must see twice that a worker is absent."""
+OWN_WORKER_S_MAX = 20.0
 WORKER_S_MAX = 3.0
-"""How long `advance` waits in real time for a worker that is not connected yet."""
+"""How long `advance` waits in real time for a worker to connect: one of the test's process, and any other."""
 WORKER_POLL_S = 0.005
 
 
@@ -115,9 +116,10 @@ class SkippingMachine(Machine):
 
 
 class Skip:
-    """One `advance`. Runs on the node's main loop."""
+    """One `advance`, on the node's main loop. `own_workers` names the handlers that the test's process serves."""
 
-    def __init__(self, node: NodeParts, machine: SkippingMachine, time: Time) -> None:
+    def __init__(self, node: NodeParts, machine: SkippingMachine, time: Time, own_workers: Collection[str]) -> None:
+        self._own_workers = own_workers
         self._node = node
         self._machine = machine
         self._time = time
@@ -161,12 +163,28 @@ class Skip:
                 return
 
     async def _wait_for_workers(self) -> None:
-        def unattended() -> set[str]:
-            return {each.name for each in self._node.executor.listing.facts() if each.waiting_for_worker}
+        executor, waiting = self._node.executor, self._machine.ready_counts()
 
-        if self._machine.ready_counts() and (handlers := unattended() - self._awaited):
+        def unattended() -> set[str]:
+            return {each.name for each in executor.listing.facts() if each.waiting_for_worker}
+
+        def unconnected() -> list[str]:
+            return [each for each in self._own_workers if each in waiting and not executor.roster.hosts(each)]
+
+        if not await _becomes_true(lambda: not unconnected(), OWN_WORKER_S_MAX):
+            raise ClusterError(
+                f"the worker for {unconnected()[0]!r} does not connect; its event loop may be blocked, or frozen "
+                "without `real_asyncio=True`"
+            )
+        if waiting and (handlers := unattended() - self._awaited):
             self._awaited |= handlers
-            loop = asyncio.get_running_loop()
-            until_s = loop.time() + WORKER_S_MAX
-            while handlers & unattended() and loop.time() < until_s:  # noqa: ASYNC110 - the roster has no event
-                await asyncio.sleep(WORKER_POLL_S)
+            await _becomes_true(lambda: not handlers & unattended(), WORKER_S_MAX)
+
+
+async def _becomes_true(condition: Callable[[], bool], within_s: float) -> bool:
+    """Polls, because the roster announces no arrivals."""
+    loop = asyncio.get_running_loop()
+    until_s = loop.time() + within_s
+    while not condition() and loop.time() < until_s:  # noqa: ASYNC110
+        await asyncio.sleep(WORKER_POLL_S)
+    return condition()

@@ -179,3 +179,15 @@ def test_absent_worker_makes_a_dead_letter(cluster, truck):
     lease(truck, "a", cleanup="carts:path=a")
     cluster.advance("8d")
     assert truck.resources.get("a").state == "dead_letter"
+
+
+async def test_worker_is_awaited_after_an_outage(cluster):
+    deleted = []
+    async with garbagetruck.connect() as truck:
+        await truck.acquire("a", ttl=5, cleanup="carts:path=cart:1")
+        with cluster.unavailable():
+            worker = asyncio.create_task(truck.work("carts", lambda task: deleted.append(task.path)))
+            await cluster.advance_async("1h")
+        await cluster.advance_async("1h")
+        assert deleted == ["cart:1"]
+    await worker
