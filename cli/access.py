@@ -12,10 +12,11 @@ from garbagetruck.cli import shapes
 from garbagetruck.cli.calling import call
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.flags import LOCAL, Invocation, Output, command
-from garbagetruck.cli.render import fail, local_time, note, print_one, printable, say
+from garbagetruck.cli.render import fail, local_time, note, print_one, say
 from garbagetruck.cluster.access import grants
 from garbagetruck.files import PRIVATE, create_file
 from garbagetruck.plurals import counted
+from garbagetruck.printing import printable
 from garbagetruck.reading import FileError
 
 WARNINGS_MAX = 100
@@ -53,7 +54,7 @@ def token(
     else:
         say("\n".join(fields.values()))
     if date or invocation.output in {Output.TABLE, Output.WIDE}:
-        note(f"Keep the token secret. Its grant in the grants file needs this line:\n{grants.proof_line(secret, date)}")
+        note("Keep the token secret. Its grant in the grants file needs this line:", grants.proof_line(secret, date))
 
 
 @command(
@@ -79,7 +80,7 @@ def check(
         fail(f"{file}: {error}")
     warnings = list(islice(grants.overlaps(parsed), WARNINGS_MAX))
     for warning in warnings:
-        note(printable(f"Warning: {warning}"))
+        note(f"Warning: {warning}")
     fields: shapes.Fields = {"grants": list(parsed.by_name), "digest": parsed.digest, "warnings": warnings}
     valid = f"{file} is valid: {counted(len(parsed.by_name), 'grant')}, digest {parsed.digest}"
     if not offline:

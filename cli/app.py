@@ -9,7 +9,8 @@ import gc
 import os
 import re
 from collections import UserDict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from enum import Enum
 from importlib import import_module
 from itertools import pairwise
@@ -26,6 +27,7 @@ from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.flags import COMMON, ENV_PREFIX, examples_text
 from garbagetruck.cli.render import note, say
 from garbagetruck.cli.root_help import ROOT_HELP
+from garbagetruck.printing import printable
 
 COMMANDS = {
     "up": "serve:up_app",
@@ -120,6 +122,17 @@ def summary_of(help_text: str) -> str:
     return re.split(r"(?<=\.) ", " ".join(help_text.split()), maxsplit=1)[0]
 
 
+@contextmanager
+def _printable_errors() -> Iterator[None]:
+    """Typer prints usage errors itself, with the arguments in them. It raises a group's help as one, too."""
+    try:
+        yield
+    except Exception as error:
+        if hasattr(error, "show") and hasattr(error, "message") and type(error).__name__ != "NoArgsIsHelpError":
+            error.message = printable(error.message)
+        raise
+
+
 class Root(TyperGroup):
     def __init__(self, **attributes: Any) -> None:
         super().__init__(**attributes)
@@ -144,17 +157,19 @@ class Root(TyperGroup):
             for parameter in self._find(path[:depth]).get_params(ctx):
                 spare_pydantic(parameter)
         ctx.meta["typed"] = path, rest
-        return super().parse_args(ctx, [*path, *flags, *rest])
+        with _printable_errors():
+            return super().parse_args(ctx, [*path, *flags, *rest])
 
     @override
     def invoke(self, ctx: Any) -> Any:
         """Add a hint to the usage errors that newcomers meet."""
         try:
-            return super().invoke(ctx)
+            with _printable_errors():
+                return super().invoke(ctx)
         except Exception as error:  # the class of usage errors differs between versions of typer
             if hasattr(error, "show") and (hint := self._hint(error, *ctx.meta["typed"])):
                 error.show()
-                note(hint)
+                note(*hint.splitlines())
                 raise typer.Exit(Exit.USAGE) from error
             raise
 

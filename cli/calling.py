@@ -72,7 +72,7 @@ def call(invocation: Invocation, work: Callable[[Truck], Awaitable[T]], *, fresh
     try:
         return asyncio.run(connected())
     except errors.GarbageTruckError as error:
-        note(describe_error(error, invocation, invocation.request_id or (used_ids[0] if len(used_ids) == 1 else "")))
+        note(*describe_error(error, invocation, invocation.request_id or (used_ids[0] if len(used_ids) == 1 else "")))
         raise typer.Exit(exit_code(error)) from error
     except KeyboardInterrupt as interrupt:
         raise typer.Exit(Exit.INTERRUPTED) from interrupt
@@ -328,7 +328,7 @@ _PLURAL = re.compile(r"(?<=' has )(\d+) ((?:other )?lease)\(s\)")
 _MILLISECONDS = re.compile(r"(?<= )(\d+)(?: ms)?(?=[;,)]| to |$)")
 
 
-def describe_error(error: errors.GarbageTruckError, invocation: Invocation, request_id: str) -> str:
+def describe_error(error: errors.GarbageTruckError, invocation: Invocation, request_id: str) -> list[str]:
     """Describe a failed call, in one line for each problem.
 
     `request_id`: the one that the call was made with; empty when it changed nothing.
@@ -343,9 +343,10 @@ def describe_error(error: errors.GarbageTruckError, invocation: Invocation, requ
         problems = list(map(reword_duration, problems))
     if isinstance(error, errors.Unavailable) and not error.reason:
         where = "`garbagetruck up` starts a cluster on this machine, and --endpoints names another one."
-        hint = f"\n{where}" if invocation.endpoints == DEFAULT_ENDPOINTS else ""
-        return f"Error: no node answered at {invocation.endpoints}: {error.message}{hint}"
-    return "\n".join(f"Error: {each}" for each in problems) + end
+        hint = [where] if invocation.endpoints == DEFAULT_ENDPOINTS else []
+        return [f"Error: no node answered at {invocation.endpoints}: {error.message}", *hint]
+    problems[-1] += end
+    return [f"Error: {each}" for each in problems]
 
 
 def with_commands(message: str, error: errors.GarbageTruckError, invocation: Invocation) -> str:

@@ -46,13 +46,13 @@ from garbagetruck.cli.render import (
     print_done,
     print_list,
     print_one,
-    printable,
 )
 from garbagetruck.client import CleanupOutcome, Listing, PendingCleanup, Resource, ResourceState, Truck, Verdict
 from garbagetruck.client.errors import GarbageTruckError, Refused
 from garbagetruck.client.world import user_at_host
 from garbagetruck.durations import format_duration, format_remaining
 from garbagetruck.plurals import counted
+from garbagetruck.printing import printable
 
 FILTERS = ("handler", "prefix", "error_contains", "older_than")
 
@@ -759,7 +759,7 @@ def _print_report(invocation: Invocation, report: Report) -> None:
     if invocation.output.is_structured:
         return
     if report.retargeted:
-        note("\n".join([*map(_describe_move, report.retargeted), OLD_STAYS]))
+        note(*map(_describe_move, report.retargeted), OLD_STAYS)
     for each in report.refusals:
         note(f"{each['resource']}: {each['message']}")
     if report.refused > len(report.refusals):

@@ -126,7 +126,7 @@ def load(config: Path, arguments: list[str]) -> "LoadedSettings":
     try:
         return load_settings(config, os.environ, _setting_flags(arguments))
     except SettingsError as error:
-        note("\n".join(f"Error: {problem}" for problem in error.problems))
+        note(*(f"Error: {problem}" for problem in error.problems))
         raise typer.Exit(Exit.REFUSED) from error
 
 
@@ -256,7 +256,7 @@ def _issue(
         yield (
             f"# in the configuration of the node at {hosts[0]}; clients trust {folder}/api-ca.pem",
             "[api_tls]",
-            'listen = "0.0.0.0:7401"',
+            'listen = "0.0.0.0:7401"  # any free port; the manual and the deployments use 7601',
             f'certificate = "{folder / name}.pem"',
             f'key = "{folder / name}.key"',
             '# certificates_listen = "0.0.0.0:7451"',

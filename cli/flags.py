@@ -21,6 +21,7 @@ import typer
 
 from garbagetruck.cli.exits import Exit
 from garbagetruck.durations import DurationError, parse_duration_ms
+from garbagetruck.printing import printable
 
 DEFAULT_ENDPOINTS = "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103"
 """The first three nodes of `garbagetruck up`."""
@@ -237,7 +238,7 @@ class Invocation:
                 f"{danger} There is no terminal to confirm on: add --yes if that is meant", param_hint="--yes"
             )
         try:
-            typer.confirm(f"{danger} Go on?", abort=True, err=True)
+            typer.confirm(f"{printable(danger)} Go on?", abort=True, err=True)
         except typer.Abort as error:
             if isinstance(error.__context__, KeyboardInterrupt):
                 typer.echo(err=True)

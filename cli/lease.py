@@ -357,7 +357,7 @@ def _print_each(
     else:
         print_rows(invocation.output, done, columns, "id")
     for error in refused.values():
-        note(describe_error(error, invocation, ""))
+        note(*describe_error(error, invocation, ""))
     if refused:
         raise typer.Exit(exit_code(next(iter(refused.values()))))
 

@@ -17,6 +17,7 @@ import typer
 from garbagetruck.cli.advice import quoted
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.flags import Output, prints_to_terminal
+from garbagetruck.printing import printable
 
 Fields = Mapping[str, Any]
 GAP = "  "
@@ -53,10 +54,10 @@ def fail(problem: object, code: Exit = Exit.REFUSED) -> NoReturn:
     raise typer.Exit(code)
 
 
-def note(message: str) -> None:
-    """Print a message to stderr, and ignore a failure to do so."""
+def note(*lines: str) -> None:
+    """Print to stderr, and ignore a failure to do so. A newline within a line is escaped."""
     try:
-        print(printable(message, keep="\n"), file=sys.stderr, flush=True)  # noqa: T201  # a command line prints
+        print("\n".join(map(printable, lines)), file=sys.stderr, flush=True)  # noqa: T201  # a command line prints
     except OSError:
         return
 
@@ -167,15 +168,6 @@ def print_rows(output: Output, rows: Sequence[Fields], columns: Sequence[Column]
 def local_time(moment: str | None) -> str:
     """Convert a time from the JSON output to the local zone: `2026-12-23 02:00:11+01:00`. Empty for None."""
     return dt.datetime.fromisoformat(moment).astimezone().isoformat(" ", "seconds") if moment else ""
-
-
-def printable(text: str, *, keep: str = "") -> str:
-    """Replace unprintable characters with Python's escape sequences."""
-    if text.isprintable():
-        return text
-    return "".join(
-        each if each.isprintable() or each in keep else each.encode("unicode_escape").decode() for each in text
-    )
 
 
 def _width(cell: str) -> int:

@@ -30,7 +30,7 @@ from garbagetruck.cli.flags import (
     duration,
     read_choices,
 )
-from garbagetruck.cli.render import Column, fail, local_time, note, print_done, print_one, printable, say
+from garbagetruck.cli.render import Column, fail, local_time, note, print_done, print_one, say
 from garbagetruck.client import (
     LeaseSummary,
     Listing,
@@ -44,6 +44,7 @@ from garbagetruck.client import (
 from garbagetruck.client.errors import GarbageTruckError
 from garbagetruck.durations import format_duration
 from garbagetruck.plurals import counted
+from garbagetruck.printing import printable
 
 app = typer.Typer(name="resource", help="Show, explain, hold, forget and import resources.", no_args_is_help=True)
 app.add_typer(resource_import.app)

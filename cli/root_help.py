@@ -32,8 +32,7 @@ Commands:
   leader     Show the leader, or transfer leadership.
   snapshot   Take, save, list and verify snapshots, and restore a cluster
              after a disaster.
-  watch      Print what happens, one event a line, until Ctrl-C (exit code
-             130).
+  watch      Print events as they happen, one a line.
   bench      Measure a cluster.
   chaos      Inject faults into test clusters, and check the invariants.
   config     Check and show a node's configuration.

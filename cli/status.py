@@ -9,7 +9,7 @@ from typing import Annotated, Any
 
 import typer
 
-from garbagetruck.cli import shapes
+from garbagetruck.cli import events, shapes
 from garbagetruck.cli.advice import command_text, completed
 from garbagetruck.cli.calling import call
 from garbagetruck.cli.exits import Exit
@@ -19,9 +19,10 @@ from garbagetruck.cli.flags import (
     chooser,
     command,
 )
-from garbagetruck.cli.render import Column, local_time, note, print_line, print_one, print_rows, printable, say
+from garbagetruck.cli.render import Column, local_time, note, print_line, print_one, print_rows, say
 from garbagetruck.client import Event, Truck
 from garbagetruck.plurals import counted
+from garbagetruck.printing import printable
 
 NOTICES_SHOWN_MAX = 20
 """Further notices appear only in the JSON."""
@@ -125,7 +126,7 @@ def _memory(keeps: shapes.Fields) -> str:
     used = (
         f"{keeps['count']:,} remembered in {keeps['bytes'] / shapes.MIB:.1f} of {keeps['bytes_max'] // shapes.MIB} MiB"
     )
-    since = local_time(keeps["since_at"]) or f"cluster time {keeps['since_ms']}"
+    since = events.time_or_cluster_time(keeps["since_at"], keeps["since_ms"])
     reach = f"all since {since if keeps['since_ms'] else 'the cluster was founded'}"
     return f"{used}, {reach}" + (f"; {keeps['forgotten']:,} older ones were forgotten" if keeps["forgotten"] else "")
 
@@ -226,7 +227,9 @@ def watch(
     ] = False,
     limit: Annotated[int | None, typer.Option(min=1, metavar="N", help="Stop after N events. Default: never.")] = None,
 ) -> None:
-    """Print what happens, one event a line, until Ctrl-C (exit code 130).
+    """Print events as they happen, one a line.
+
+    It runs until Ctrl-C (exit code 130).
 
     Each line begins with the event's index. To continue an earlier watch, set --from to its last index plus one.
     Events that are too old are gone; then the exit code is 1, and the message names the oldest one available.
@@ -236,12 +239,12 @@ def watch(
     async def work(truck: Truck) -> None:
         # Fail within --timeout if no node answers. After that, wait through failovers.
         await truck.status()
-        events = truck.watch(
+        stream = truck.watch(
             from_index=from_, all_namespaces=all_namespaces, resource=resource, types=tuple(type_ or ())
         )
         printed = 0
-        async with aclosing(events):
-            async for event in events:
+        async with aclosing(stream):
+            async for event in stream:
                 _print_event(invocation.output, event)
                 printed += 1
                 if printed == limit:
@@ -253,12 +256,11 @@ def watch(
 def _print_event(output: Output, event: Event) -> None:
     subject = event.resource or event.session_id or event.namespace or "-"
     fields = shapes.event(event)
-    at = local_time(fields.get("at"))
-    parts = [f"{event.index:<8}", f"{event.at_ms:>12}ms", *([at] if at else []), f"{event.type:<{TYPE_WIDTH}}", subject]
+    parts = [f"{event.index:<8}", events.time_of(event), f"{event.type:<{TYPE_WIDTH}}", subject]
     parts += [each for each in (shapes.outcomes(event), event.target) if each]
     if output is Output.WIDE:
         details = {"lease": event.lease_id, "holder": event.holder, "token": event.fencing_token}
         parts += [f"{name}={value}" for name, value in details.items() if value]
-    if event.detail:
-        parts.append(f"({event.detail})")
+    if detail := events.detail_of(event):
+        parts.append(f"({detail})")
     print_line(output, fields, "  ".join(parts), "index")

@@ -20,7 +20,7 @@ from typing_extensions import override
 from garbagetruck.cli.calling import call
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.flags import Invocation, Output, command
-from garbagetruck.cli.render import fail, note, print_line, printable
+from garbagetruck.cli.render import fail, note, print_line
 from garbagetruck.cli.worker_command import CommandCleaner, find_program
 from garbagetruck.client import Task, Truck
 from garbagetruck.client.errors import InvalidArgument
@@ -110,7 +110,7 @@ def _opened(folder: str, handler: str) -> "HostRoot":
 class _Notes(logging.Handler):
     @override
     def emit(self, record: logging.LogRecord) -> None:
-        note(printable(record.getMessage()))
+        note(record.getMessage())
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,7 +170,7 @@ class _Running:
         if self.root is not None:
             self.root.claim()
         where = "" if self.root is None else f" in {self.root.real}, as host {self.root.host}"
-        note(printable(f"ready: the cluster has accepted this worker for {self.name}{where}"))
+        note(f"ready: the cluster has accepted this worker for {self.name}{where}")
 
     async def _observe(self, observe: Callable[[Task], Awaitable[str | None]], task: Task) -> str | None:
         identity = await observe(task)

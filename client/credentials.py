@@ -4,7 +4,6 @@ The last good content stays in use while a file is missing or half written. With
 without one: the cluster takes a refused call as a sign of life (I12). No message contains a token.
 """
 
-import logging
 import os
 import re
 import ssl
@@ -15,6 +14,7 @@ from typing import AnyStr
 
 import grpc
 
+from garbagetruck.client.logs import logger_of
 from garbagetruck.reading import FileError, pem_path, read_first_line, read_pem
 
 TOKEN_PREFIX = "gtk_"  # noqa: S105  # it is the same in every token
@@ -22,7 +22,7 @@ TOKEN_PREFIX = "gtk_"  # noqa: S105  # it is the same in every token
 Token = str | os.PathLike[str]
 """The token itself, or the `Path` of a file that holds it."""
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 
 @dataclass(frozen=True, slots=True)

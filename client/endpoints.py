@@ -5,7 +5,6 @@ once. A channel that is silent, or unavailable again and again, is replaced: its
 module does not classify failures.
 """
 
-import logging
 import os
 import re
 from collections.abc import Sequence
@@ -15,6 +14,7 @@ import grpc.aio
 
 from garbagetruck.addresses import PORT_MAX, AddressError, split_address
 from garbagetruck.client.credentials import Credentials
+from garbagetruck.client.logs import logger_of
 from garbagetruck.client.world import NANOSECONDS_PER_SECOND, World
 from garbagetruck.v1 import (
     access_pb2_grpc,
@@ -65,7 +65,7 @@ CHANNEL_OPTIONS = (
     ("grpc.use_local_subchannel_pool", 1),
 )
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 
 class Stubs:

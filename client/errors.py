@@ -13,6 +13,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
 
+from garbagetruck.printing import printable
+
 
 @dataclass(frozen=True, slots=True)
 class FieldViolation:
@@ -36,9 +38,9 @@ class GarbageTruckError(Exception):
         retry_after_s: float | None = None,
         violations: tuple[FieldViolation, ...] = (),
     ) -> None:
-        super().__init__(message)
-        self.message = message
-        """One sentence for people."""
+        self.message = printable(message)
+        """One sentence for people, with unprintable characters escaped. `metadata` has the true values."""
+        super().__init__(self.message)
         self.reason = reason
         """An `ErrorReason` of error.proto, such as "LEASE_ENDED". Empty if the client made this error."""
         self.metadata: Mapping[str, str] = dict(metadata)  # a plain one, so that the error can be pickled

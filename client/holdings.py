@@ -6,7 +6,6 @@
 """
 
 import asyncio
-import logging
 from collections.abc import Coroutine
 from contextlib import AbstractAsyncContextManager, AsyncContextDecorator
 from types import TracebackType
@@ -25,6 +24,7 @@ from garbagetruck.client.errors import (
     Unavailable,
 )
 from garbagetruck.client.lease import Lease, Lost
+from garbagetruck.client.logs import logger_of
 from garbagetruck.client.members import Member, Wish
 from garbagetruck.client.portal import is_forked
 from garbagetruck.client.records import LeaseRequest, LeaseState
@@ -33,7 +33,7 @@ from garbagetruck.client.registration import Registration
 NO_ANSWER = (Unavailable, OutcomeUnknown, DeadlineExceeded)
 KEEP_RETRY_S_MAX = 1.0
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 
 class Holdings:

@@ -5,7 +5,6 @@ objects that were acquired here from the answer to each mutation, never from a r
 """
 
 import asyncio
-import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -27,6 +26,7 @@ from garbagetruck.client.connection import Answer, final_error, item_errors
 from garbagetruck.client.errors import GarbageTruckError, LeaseEnded, LeaseNotFound, OutcomeUnknown, Unauthenticated
 from garbagetruck.client.failures import error_of_status
 from garbagetruck.client.lease import NO_HEARTBEAT, Deadline, Described, HeldLease, Lease, Lost
+from garbagetruck.client.logs import logger_of
 from garbagetruck.client.records import (
     NOTHING,
     CleanupArgument,
@@ -45,7 +45,7 @@ Many = list[str] | list[Lease] | list[One] | tuple[One, ...]
 """Several leases, by themselves or by id. (A `Sequence` would let a single string pass for many.)"""
 
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 
 @hiding("attach", "register_anew", "note_release")

@@ -12,7 +12,6 @@ This module knows nothing of leases, sessions or calls.
 import asyncio
 import ctypes
 import gc
-import logging
 import os
 import selectors
 import sys
@@ -29,6 +28,7 @@ from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, Self, TypeVar
 
 from typing_extensions import override
 
+from garbagetruck.client.logs import logger_of
 from garbagetruck.client.world import monotonic_s
 from garbagetruck.forking import GRPC_FORK_HANDLERS_OFF
 
@@ -52,7 +52,7 @@ GRPC_STOP_S_MAX = 2.0
 GRPC_STOP_POLL_S = 0.005
 GRPC_THREAD_NAMES = (b"event_engine", b"lifeguard", b"grpc_global_tim", b"grpc_shutdown")
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 
 class _Loop(asyncio.SelectorEventLoop):

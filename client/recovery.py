@@ -9,7 +9,6 @@
 """
 
 import asyncio
-import logging
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 
@@ -32,6 +31,7 @@ from garbagetruck.client.errors import (
 )
 from garbagetruck.client.failures import error_of_status
 from garbagetruck.client.leases import BATCH_ITEMS_MAX, LeaseCalls, batches
+from garbagetruck.client.logs import logger_of
 from garbagetruck.client.members import Member, Wish
 from garbagetruck.client.records import LeaseRequest, LeaseState, ResourceState
 from garbagetruck.client.services import Resources
@@ -46,7 +46,7 @@ NOT_ABOUT_THE_LEASE = (RequestTooOld, SessionEnded, SessionNotFound, PermissionD
 SESSION_EXPIRED = "session_expired"
 """The `end_reason` of a lease whose session expired."""
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 
 @dataclass(frozen=True, slots=True)

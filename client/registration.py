@@ -37,6 +37,7 @@ from garbagetruck.client.errors import (
 )
 from garbagetruck.client.lease import Deadline
 from garbagetruck.client.leases import BATCH_ITEMS_MAX, LeaseCalls, Leases, item_of
+from garbagetruck.client.logs import logger_of
 from garbagetruck.client.members import Member, Wish
 from garbagetruck.client.recovery import SESSION_EXPIRED, Recovery
 from garbagetruck.client.services import Sessions
@@ -52,7 +53,7 @@ The next heartbeat is due after that.
 OVERDUE_CALL_SHARE = 0.5
 """The share of the TTL that a call may take past the deadline. The pauses between its attempts are shorter still."""
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 
 class Registration:

@@ -9,7 +9,6 @@
 """
 
 import asyncio
-import logging
 from collections.abc import Mapping
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
@@ -30,6 +29,7 @@ from garbagetruck.client.errors import (
 from garbagetruck.client.holdings import NO_ANSWER, Block, Holdings
 from garbagetruck.client.lease import CLOCK_CHECK_S_MAX, NO_HEARTBEAT, Lease, Lost
 from garbagetruck.client.leases import Leases, One, lease_id_of
+from garbagetruck.client.logs import logger_of
 from garbagetruck.client.members import Member, Wish
 from garbagetruck.client.portal import is_forked
 from garbagetruck.client.records import NOTHING, CleanupArgument, Duration, LeaseRequest
@@ -45,7 +45,7 @@ RETRY_SHARE_MAX = 0.1
 REPEATED = (*NO_ANSWER, Unauthenticated, PermissionDenied, asyncio.CancelledError)
 """After these, a heartbeat repeats a release."""
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 
 @hiding("abandon", "beat_now", "crash", "is_beating", "skip")

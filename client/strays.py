@@ -4,7 +4,6 @@
 - An acquire of unknown outcome is released by its request id, which never creates a lease.
 """
 
-import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -19,11 +18,12 @@ from garbagetruck.client.errors import (
     Unavailable,
 )
 from garbagetruck.client.leases import BATCH_ITEMS_MAX, LeaseCalls
+from garbagetruck.client.logs import logger_of
 
 REQUEST_AGE_MS_MAX = 60_000
 """`ClusterBounds.request_age_ms_max`: for so long, in cluster time, a delayed acquire can still make a lease."""
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 
 class Strays:

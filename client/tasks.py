@@ -9,7 +9,6 @@ This module sends nothing: `worker` has the protocol.
 
 import asyncio
 import inspect
-import logging
 import threading
 from asyncio.subprocess import Process
 from collections.abc import Awaitable, Callable
@@ -24,6 +23,7 @@ from typing import TypeVar
 from uuid import UUID
 
 from garbagetruck.client.caller import hiding
+from garbagetruck.client.logs import logger_of
 from garbagetruck.client.records import Duration
 from garbagetruck.client.translate import milliseconds
 from garbagetruck.v1 import worker_pb2
@@ -34,7 +34,7 @@ T = TypeVar("T")
 TEXT_CHARACTERS_MAX = 512
 """Of an identity, and of a reason. A longer reason is cut."""
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 
 @hiding("answer", "clock")

@@ -9,7 +9,6 @@ It runs on the loop that calls `work`. `tasks` calls the application's functions
 """
 
 import asyncio
-import logging
 import os
 import secrets
 import socket
@@ -31,6 +30,7 @@ from garbagetruck.client.errors import (
     Refused,
     invalid,
 )
+from garbagetruck.client.logs import logger_of
 from garbagetruck.client.portal import NOT_CONNECTED, refuse_if_forked
 from garbagetruck.client.tasks import Function, Task, Threads, clean_with, failure, not_started, observe_with
 from garbagetruck.client.under_test import WorkerUnderTest
@@ -60,7 +60,7 @@ HOST_IN_USE_S_MAX = 20.0
 QUIET_S_MAX = 3.0
 """A shorter outage, such as a failover, is not logged."""
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -64,17 +64,18 @@ def held_back(
     yield from _unfinished(machine)
 
 
-def finds_nothing(machine: Queries) -> Iterator[Notice]:
-    """The namespaces in which most of the latest cleanups found nothing to delete."""
+def finds_nothing(machine: Queries, *, with_names: bool) -> Iterator[Notice]:
+    """The namespaces in which most of the latest cleanups found nothing to delete. Only these name a resource."""
     for name in (each.name for each in machine.namespaces()):
         cleaned = machine.cleaned(name)
         if not cleaned.mostly_finds_nothing:
             continue
         example = machine.resource(name, cleaned.example)
         where = f" at {example.cleanup.target}" if isinstance(example, Tombstone) and not example.steps else ""
+        named = f", for example {cleaned.example}{where}" if with_names else ""
         text = (
-            f"{cleaned.recent.bit_count()} of the last {cleaned.looked_at} cleanups of namespace {name} found nothing, "
-            f"for example {cleaned.example}{where}; if they name the wrong place, the real data is never deleted"
+            f"{cleaned.recent.bit_count()} of the last {cleaned.looked_at} cleanups of namespace {name} found nothing"
+            f"{named}; if they name the wrong place, the real data is never deleted"
         )
         yield Notice("finds_nothing", text, f"{LIST} -n {name} --state done --outcome already_gone", namespace=name)
 
@@ -160,8 +161,8 @@ def _unfinished(machine: Queries) -> Iterator[Notice]:
             yield Notice("holder_refused", text, look, go_on, name)
         if number := usage.contains_kept:
             text = (
-                f"namespace {name} has {counted(number, 'orphan')} whose target contains something kept; erase all "
-                "of it with `lease acquire --unkeep`, or give the orphan up with `resource forget`"
+                f"namespace {name} has {counted(number, 'orphan')} whose target contains something kept; the "
+                "preview shows how to erase each, or give it up"
             )
             yield Notice("contains_kept", text, f"garbagetruck cleanup preview -n {name}", namespace=name)
         if usage.dead_letters:

@@ -115,12 +115,13 @@ def _run_all(runs: Sequence[Run], endpoints: str | None, rounds: int | None, out
     rows: list[Row] = []
     try:
         with interrupted_by_termination():
-            note("\n".join(conditions("at the beginning")))
+            note(*conditions("at the beginning"))
             for run in runs:
                 rows += _in_turns(run, endpoints, rounds)
             note(load_average("at the end"))
     except (BenchError, NoFreePorts) as error:
-        fail(error, Exit.UNREACHABLE)
+        note(*f"Error: {error}".splitlines())  # it may be a node's log
+        raise typer.Exit(Exit.UNREACHABLE) from error
     except grpc.aio.AioRpcError as failure:  # from a preparation; a load only counts its failures
         fail(f"{failure.code().name}: {failure.details()}")
     except KeyboardInterrupt as interrupt:

@@ -11,7 +11,7 @@ from dataclasses import asdict
 from itertools import islice
 
 from garbagetruck.cluster import notices
-from garbagetruck.cluster.access.grants import Grant
+from garbagetruck.cluster.access.grants import READ, Grant
 from garbagetruck.cluster.access.guard import AccessFacts
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import STALE, Call, accepted, require
@@ -240,7 +240,7 @@ def _status(
         feature_level=view.machine.feature_level,
     )
     add_counts(status, view.machine, view.clock_ms)
-    add_notices(status.cleanup, view.machine, view.clock_ms, heard.get(where.leader_id))
+    add_notices(status.cleanup, view, heard.get(where.leader_id), call.rights.sight)
     status.cleanup.unknown_handlers.extend(unknown_handlers(heard.values()))
     status.warnings.extend(expiry_warnings(heard.values(), call.node.access.wall_ms()))  # the cluster stays healthy
     status.warnings.extend(handler_warnings(heard.values()))
@@ -535,13 +535,14 @@ def _keep_status(machine: Machine) -> cluster_pb2.KeepStatus:
     )
 
 
-def add_notices(status: cluster_pb2.CleanupStatus, machine: Machine, clock_ms: int, leader: NodeStatus | None) -> None:
+def add_notices(status: cluster_pb2.CleanupStatus, view: ReadView, leader: NodeStatus | None, sight: Grant) -> None:
     """Add the cleanup notices. Only the leader cleans, so only its handlers count."""
+    machine, clock_ms = view.machine, view.clock_ms
     unknown, disabled = (leader.unknown_handlers, leader.disabled_handlers) if leader is not None else ((), ())
     absent = leader.absent_workers if leader is not None else ()
     for messages, found in (
         (status.held_back, notices.held_back(machine, clock_ms, dict(unknown), dict(disabled), absent)),
-        (status.finds_nothing, notices.finds_nothing(machine)),
+        (status.finds_nothing, notices.finds_nothing(machine, with_names=sight.can(READ))),
     ):
         for each in islice(found, NOTICES_MAX):
             messages.add(**asdict(each), ends_wall_ms=machine.time_of_day(each.ends_ms))

@@ -20,6 +20,8 @@ import signal
 import sys
 import threading
 import time
+import traceback
+from collections import UserString
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -46,6 +48,7 @@ from garbagetruck.cluster.node.world import NS_PER_S, SYSTEM_CLOCKS, Clocks, Thr
 from garbagetruck.cluster.raft.disk import REAL_DISK, Disk
 from garbagetruck.cluster.raft.errors import DiskFailed, FoundedTwice, RaftError, StorageRefused
 from garbagetruck.cluster.raft.network import ResolvingLoop
+from garbagetruck.printing import printable
 
 _log = structlog.get_logger(__name__)
 
@@ -329,7 +332,7 @@ def configure_logs(
     if as_json:
         rendering += [structlog.processors.format_exc_info, structlog.processors.JSONRenderer(default=str)]
     else:
-        rendering += [structlog.dev.ConsoleRenderer(colors=target.isatty())]
+        rendering += [_escape, structlog.dev.ConsoleRenderer(colors=target.isatty(), exception_formatter=_traceback)]
     structlog.configure(
         processors=[
             structlog.stdlib.filter_by_level,
@@ -347,3 +350,17 @@ def configure_logs(
     root.setLevel(level.upper())
     for name in _LIBRARIES:
         logging.getLogger(name).setLevel(max(logging.WARNING, root.level))
+
+
+def _escape(_logger: Any, _method: str, event: structlog.typing.EventDict) -> structlog.typing.EventDict:
+    """For the console; JSON escapes by itself. The console shows the `repr` of a value that is not a `str`."""
+    for key, value in event.items():
+        if isinstance(value, str) and not value.isprintable():
+            event[key] = printable(value) if key == "event" else UserString(value)
+    return event
+
+
+def _traceback(target: TextIO, exc_info: structlog.typing.ExcInfo) -> None:
+    """Every line is indented, so that no part of an exception's message can pass for a line of the log."""
+    lines = "".join(traceback.format_exception(*exc_info)).rstrip("\n").split("\n")
+    target.writelines(f"\n    {printable(line)}" for line in lines)

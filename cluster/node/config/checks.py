@@ -17,6 +17,7 @@ from garbagetruck.cluster.node.config.settings import NodeSettings, RaftSection,
 from garbagetruck.cluster.raft.settings import PROPOSAL_BYTES_MAX, TIMING_RULES, RaftSettings, TimingRule
 from garbagetruck.cluster.raft.tls import TlsFiles
 from garbagetruck.durations import format_duration
+from garbagetruck.printing import printable
 from garbagetruck.storage.postgres.settings import PostgresSettings
 from garbagetruck.storage.records import Retention
 
@@ -40,7 +41,7 @@ class Problem:
 
     @override
     def __str__(self) -> str:
-        return f"{self.key}: {self.problem}{'; ' if self.remedy else ''}{self.remedy}"
+        return printable(f"{self.key}: {self.problem}{'; ' if self.remedy else ''}{self.remedy}")
 
 
 class SettingsError(Exception):

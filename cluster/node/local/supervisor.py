@@ -46,6 +46,7 @@ from garbagetruck.cluster.node.local.layout import (
     prepare,
     was_removed,
 )
+from garbagetruck.printing import printable
 from garbagetruck.storage.embedded.server import EmbeddedPostgres, EmbeddedPostgresError, find_binaries, version_of
 from garbagetruck.storage.postgres.settings import PostgresSettings
 
@@ -148,7 +149,7 @@ def up(options: UpOptions, *, new_cluster_id: str, out: TextIO | None = None, er
                 )
                 return asyncio.run(supervisor.run())
     except UpError as error:
-        print(f"up: {error}", file=err)
+        print(_for_terminal(str(error)), file=err)
         return EXIT_USAGE if isinstance(error, UpUsageError) else EXIT_FAILED
 
 
@@ -386,7 +387,12 @@ class Supervisor:
 
     def _report(self, text: str) -> None:
         with contextlib.suppress(OSError):  # the terminal may be closed, and the nodes must still be stopped
-            print(f"up: {text}", file=self._err, flush=True)
+            print(_for_terminal(text), file=self._err, flush=True)
+
+
+def _for_terminal(text: str) -> str:
+    """The text may have several lines, such as the end of a node's log."""
+    return "up: " + "\n".join(map(printable, text.split("\n")))
 
 
 async def _why_not_ready(node: LocalNode) -> str:

@@ -145,7 +145,7 @@ INVOCATION = Invocation(endpoints="a:1,b:2")
 
 
 def described(error: errors.GarbageTruckError, request_id: str = "") -> str:
-    return describe_error(error, INVOCATION, request_id)
+    return "\n".join(describe_error(error, INVOCATION, request_id))
 
 
 @pytest.mark.parametrize(

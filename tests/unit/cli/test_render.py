@@ -7,7 +7,8 @@ import pytest
 import yaml
 
 from garbagetruck.cli.flags import Output
-from garbagetruck.cli.render import Column, note, print_done, print_line, print_list, print_one, printable
+from garbagetruck.cli.render import Column, note, print_done, print_line, print_list, print_one
+from garbagetruck.printing import printable
 
 COLUMNS = (
     Column("NAME", lambda row: row["name"]),
@@ -69,6 +70,7 @@ def test_a_name_cannot_command_a_terminal(capsys: pytest.CaptureFixture[str]) ->
     note(str(evil["name"]))
     reported = capsys.readouterr()
     assert "\x1b" not in reported.out + reported.err
+    assert reported.err == "x\\x1b[2J\\ny\n"
     assert reported.out.splitlines()[1].startswith(r"x\x1b[2J\ny")
     assert printable("größe/图") == "größe/图"
 

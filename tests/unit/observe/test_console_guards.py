@@ -7,9 +7,13 @@ import aiohttp.web
 import pytest
 
 from garbagetruck.cluster.access.grants import Mode
+from garbagetruck.cluster.machine.model import ReportResult
+from garbagetruck.cluster.machine.operations import ReportCleanup
 from garbagetruck.cluster.observe.console import site as console
 from garbagetruck.cluster.observe.console.actions import ACTIONS
+from garbagetruck.v1 import cluster_pb2, lease_pb2
 from tests.support.console import GRANTS, TOKENS
+from tests.support.orphans import claim
 from tests.unit.api.stand import closed
 from tests.unit.observe.site import OWN_PAGE, PAGES, served
 
@@ -134,3 +138,25 @@ async def test_observing_shows_who_would_be_refused_and_lets_no_stranger_act(tmp
         come_from_the_network(monkeypatch)
         assert "LeaseService.Acquire" in (await site.get("/")).text.partition("Who would be refused")[2]
         assert (await site.get("/do/pause")).status == 403
+
+
+async def test_monitor_sees_no_name_of_a_resource(guarded):
+    api, admin = guarded.api, TOKENS["admin"]
+    for name in ("secret/a", "secret/b", "secret/c", "secret/dead"):
+        lease = await guarded.lease(name, token=admin)
+        await api.server.invoke("LeaseService.Release", lease_pb2.ReleaseRequest(lease_id=lease.id), token=admin)
+        guarded.wait(2_001)
+        result = ReportResult.FAILED_FOR_GOOD if "dead" in name else ReportResult.ALREADY_GONE
+        api.gateway.apply(ReportCleanup("default", name, claim(api, name).token, result, f"no {name}"))
+
+    async def status(role):
+        return str(
+            await api.server.invoke("ClusterService.GetStatus", cluster_pb2.GetStatusRequest(), token=TOKENS[role])
+        )
+
+    assert "secret/c" in await status("viewer")
+    assert "cleanups of namespace default found nothing; if" in await status("monitor")
+    assert "secret/" not in await status("monitor")
+    await log_in(guarded, "monitor")
+    for path in (*PAGES, "/search?q=secret", "/metrics", "/readyz"):
+        assert "secret/" not in (await guarded.get(path)).body, path
