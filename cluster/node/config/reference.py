@@ -1,92 +1,74 @@
-"""Generates the example file and docs/configuration.md from the settings, so that they cannot disagree with the code.
-
-The example file loads without changes.
-"""
+"""Generates docs/configuration.md from the settings, so that it cannot disagree with the code."""
 
 import ast
 import inspect
-import textwrap
 from collections.abc import Iterator
 from dataclasses import MISSING, fields
 from functools import cache
 from itertools import groupby, pairwise
 
+from garbagetruck import reading
 from garbagetruck.cluster.node.config.loading import Leaf, leaves
 from garbagetruck.cluster.node.config.settings import NodeSettings
 
 _SECTIONS = {each.name: each.type for each in fields(NodeSettings) if isinstance(each.type, type)}
-_EXAMPLES = {"cluster.id": "production", "node.id": "n1", "node.data_dir": "/var/lib/garbagetruck"}
-"""Values for the settings that have no default."""
-_PLACEHOLDERS = {"address": "ADDRESS", "path": "PATH", "size": "SIZE"}
-
-_EXAMPLE_MEMBER = """\
-[[cluster.members]]
-id = "n{0}"
-api = "127.0.0.1:710{0}"
-http = "127.0.0.1:720{0}"
-raft = "127.0.0.1:730{0}"
-peer = "127.0.0.1:750{0}"
-"""
-
-_EXAMPLE_HANDLERS = """\
-[handlers.file]
-roots = ["/srv/files"]
-"""
 
 _PREAMBLE = """\
 # Configuration
 
-<!-- Made by tools/generate_reference.py from cluster/node/config/settings.py; a test keeps it fresh. -->
+<!-- Made by tools/generate_reference.py from cluster/node/config; a test keeps it fresh. -->
 
-A node reads a TOML file (`serve --config FILE`), then the environment, then flags. A flag beats a variable, a variable
-beats the file, the file beats the default; `garbagetruck config show --origin` shows where each value came from, and
-`garbagetruck config check` says everything that is wrong at once. An unknown key is refused.
+A node reads its settings from a TOML file. Write an example, edit it, and check it:
 
-A running node takes changes of the [handlers](handlers.md#changing-handlers) in its files. Every other key needs a
-restart, and the node logs `settings_not_taken` when one differs.
+```console
+$ garbagetruck config example > n1.toml
+$ garbagetruck config check --config n1.toml
+$ garbagetruck config show --config n1.toml --origin   # every value, and where it came from
+```
 
-`config check` connects to the storage, to what the handlers clean, and to the other members, and changes nothing. A
-member that does not answer is a note and no error, since a cluster is checked before it runs.
+Only `cluster.id`, `cluster.members`, `node.id` and `node.data_dir` are required. [Production](production.md) starts
+three nodes with such files. `config check` lists every problem at once. It connects to the storage, the handlers'
+systems and the other members, and changes nothing.
 
-The variable of a key is its name in capitals behind `GARBAGETRUCK_`, with `_` for `.`: `raft.heartbeat` is
-`GARBAGETRUCK_RAFT_HEARTBEAT`. Its flag is `--raft-heartbeat`. Members and handlers are written as JSON there. Durations
-carry their unit: `1500ms`, `30s`, `5m`, `2h`, `7d`. A relative path in a file starts at that file's folder.
+A flag overrides a variable, and a variable overrides the file:
 
-Keep secrets out of the configuration: wherever a handler's option needs one, write `{ file = "/run/secrets/NAME" }`
-or `{ env = "NAME" }`. They are shown nowhere.
+| in the file | as a variable | as a flag |
+|---|---|---|
+| `heartbeat = "50ms"` under `[raft]` | `GARBAGETRUCK_RAFT_HEARTBEAT=50ms` | `--raft-heartbeat 50ms` |
 
-What all nodes decide by (namespaces' limits, the brake, retries, bounds of a TTL) is not configured here: it is part of
-the replicated state, and changed with `garbagetruck namespace set`.
-`cluster.initial_grace_min` only gives a new cluster its first value.
+- Durations have a unit: `1500ms`, `30s`, `5m`, `2h`, `7d`. In a variable or flag, write lists and tables as JSON.
+- A relative path in the tables below starts at the file's folder. Give the paths in a handler's table in full.
+- Give a handler's secret as `{ file = "/run/secrets/NAME" }` or `{ env = "NAME" }`. No output or log shows it.
+- A running node takes changed [handlers](handlers.md#changing-handlers), grants and certificates. Any other change
+  needs a restart, and the node logs `settings_not_taken`.
+- Quotas, brakes, retries and the bounds of a TTL belong to the whole cluster. Change them with
+  `garbagetruck namespace set` and `garbagetruck namespace limits`.
 """
 
+_FILES = f"""\
+## Files and limits
 
-def render_example() -> str:
-    """A complete configuration file with every default, ready to be edited."""
-    parts = ["# A node of a GarbageTruck cluster. docs/configuration.md describes each key.", ""]
-    section = ""
-    for leaf in leaves():
-        head, _, last = leaf.key.rpartition(".")
-        if head != section and head:
-            section = head
-            parts += [f"[{section}]"]
-        parts += textwrap.wrap(_meaning(leaf), 118, initial_indent="# ", subsequent_indent="# ")
-        if leaf.key == "cluster.members":
-            parts += ["", *map(_EXAMPLE_MEMBER.format, (1, 2, 3))]
-        elif leaf.key == "handlers":
-            parts += [_EXAMPLE_HANDLERS]
-        elif leaf.default is MISSING:
-            parts += [f'{last} = "{_EXAMPLES[leaf.key]}"', ""]
-        elif leaf.default is None:
-            parts += [f'# {last} = "{_PLACEHOLDERS[leaf.kind.takes]}"', ""]
-        else:
-            parts += [f"# {last} = {leaf.kind.show(leaf.default)}", ""]
-    return "\n".join(parts)
+Nodes, the command line and the Python client read text as UTF-8 or UTF-16, with or without a byte order mark, and with
+Unix or Windows line ends.
+
+| file | limit |
+|---|---|
+| configuration, handlers, grants | {reading.TOML_BYTES_MAX >> 20} MiB, and {reading.KEY_PARTS_MAX} parts in a dotted key |
+| certificates, keys, a kubeconfig | {reading.PEM_BYTES_MAX >> 20} MiB |
+| tokens, passwords, other secrets | {reading.SECRET_BYTES_MAX >> 10} KiB |
+| any TOML file or kubeconfig | {reading.VALUES_MAX:,} keys and values, nested up to {reading.DEPTH_MAX} deep |
+| the input of `resource import` | 1,000,000 entries of up to 1 MiB each, and 2 GiB in all |
+
+Without a writable temporary folder, an import takes up to 256 MiB.
+
+A pipe works in place of a file, as in `--token-file <(pass show truck)`. A named pipe is refused if no program opens it
+for writing within {reading.WRITER_WAIT_MS} ms; only `resource import` waits longer.
+"""
 
 
 def render_reference() -> str:
     """docs/configuration.md."""
-    return "\n".join([_PREAMBLE, *_sections(), "## Example", "", "```toml", render_example().rstrip(), "```", ""])
+    return "\n".join([_PREAMBLE, *_sections(), _FILES])
 
 
 def _sections() -> Iterator[str]:

@@ -102,7 +102,7 @@ class ClusterSection:
     """The cluster that the node belongs to: the same on every node."""
 
     id: Annotated[str, NAME]
-    """Name of the cluster, chosen once: a data folder and a peer of another cluster are refused."""
+    """The cluster's name. It never changes: a node refuses data folders and peers with another one."""
     incarnation: Annotated[int, whole(1, INCARNATION_MAX)] = 1
     """The incarnation that a node with an empty folder joins: 1, or the number that the last restore reported
     (docs/disaster-recovery.md). Afterwards the folder's number counts, and a folder of an earlier incarnation is
@@ -121,7 +121,7 @@ class NodeSection:
     """This node."""
 
     id: Annotated[str, NAME]
-    """Which of `cluster.members` this node is."""
+    """This node's `id` in `cluster.members`."""
     data_dir: Annotated[Path, FOLDER]
     """Folder of the identity, the journal and the snapshots. It belongs to one node for ever: never copy or share
     it."""
@@ -142,9 +142,8 @@ class NodeSection:
     drain_timeout_ms: Annotated[int, duration(0, 600_000)] = 10_000
     """How long a stopping node waits for running cleanups and open calls, each, before it ends them."""
     feature_level: Annotated[int, whole(LEVEL_OLDEST, LEVEL_NEWEST)] = LEVEL_NEWEST
-    """The feature level that this node announces and reads; newer entries and snapshots are refused. Lower it to roll
-    out a version without its features, then raise it node by node. The cluster uses the lowest level of its members. It
-    can be lowered again as long as nothing newer is in the log."""
+    """Lower it to roll out a version without its new features, which keeps a way back. Then raise it node by node; see
+    docs/upgrading.md."""
     skip_entries: Annotated[tuple[SkippedEntry, ...], SKIPPED_ENTRIES] = ()
     """Log entries that crash every node. They are not applied, and an event records that. The last line of a crashed
     node gives the text to use. It must be the same on all nodes; see docs/consensus.md."""
@@ -152,7 +151,7 @@ class NodeSection:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RaftSection:
-    """Replication. The same on every node."""
+    """Replication. Give every node the same timeouts."""
 
     heartbeat_ms: Annotated[int, duration(10, 5_000)] = _RAFT.heartbeat_ms
     """How often the leader sends a heartbeat to its followers."""
@@ -181,8 +180,7 @@ class RaftSection:
     """Once the last snapshot is this old, or up to twice as old, an eighth of `snapshot_entries` or
     `snapshot_log_bytes` triggers the next. So a node that is idle after a burst restarts quickly."""
     tls_certificate: Annotated[Path | None, FILE] = None
-    """PEM file of this node's certificate, for the connections between nodes: Raft's, and the peers'. See
-    docs/consensus.md."""
+    """PEM file of this node's certificate, for the connections between nodes: see docs/security.md."""
     tls_key: Annotated[Path | None, FILE] = None
     """PEM file of its key."""
     tls_authority: Annotated[Path | None, FILE] = None
@@ -201,9 +199,9 @@ class ClockSection:
     """Cluster time, as this node keeps it while it leads."""
 
     step_ms: Annotated[int, duration(10, 10_000)] = 250
-    """The most cluster time that one credit can grant. It bounds how much a stalled leader can over-count."""
+    """The most that cluster time advances in one step. A stalled leader over-counts by at most this much."""
     probe_interval_ms: Annotated[int, duration(5, 5_000)] = 100
-    """How often the leader proves to itself that renewals get through. At most half of `clock.step`, and of
+    """How often the leader checks that a renewal could be committed. At most half of `clock.step`, and of
     `raft.election_timeout_max`."""
     tick_ms: Annotated[int, duration(50, 10_000)] = 1_000
     """How often an idle leader writes the time to the log when no deadline is near."""
@@ -218,7 +216,7 @@ class QueueSection:
     operations_max: Annotated[int, whole(100, 1_000_000, "operations")] = 20_000
     """Operations that may wait; more are refused with `UNAVAILABLE`, and may be sent again."""
     renewals_reserved: Annotated[float, share(0.05, 0.9)] = 0.25
-    """Part of that room which only renewals may take, so that load does not end leases."""
+    """The share of `queue.operations_max` that only renewals may use, so that load does not end leases."""
     batch_operations_max: Annotated[int, whole(1, 10_000, "operations")] = 1_000
     """Operations in one entry of the log."""
     batch_bytes_max: Annotated[int, whole(65_536, PROPOSAL_BYTES_MAX, "bytes")] = 1_048_576
@@ -229,11 +227,10 @@ class QueueSection:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CleanupSection:
-    """The executor, which runs on the leader."""
+    """How the leader runs cleanups."""
 
     slots: Annotated[int, whole(1, SLOTS_MAX, "cleanups")] = _EXECUTOR.slots_max
-    """Cleanups that run at once. A claim is only proposed for a free slot. A handler's table may set its own `slots`;
-    the other handlers get equal shares."""
+    """Cleanups that run at once. A handler's table may set its own `slots`; the other handlers get equal shares."""
     attempt_timeout_ms: Annotated[int, ATTEMPT_TIMEOUT] = _EXECUTOR.attempt_timeout_ms
     """How long one attempt may take before it is cancelled and counted as failed. A handler's table may set its own."""
     handlers_file: Annotated[Path | None, FILE] = None
@@ -268,13 +265,13 @@ class ApiSection:
     """Limits of the gRPC API."""
 
     message_bytes_max: Annotated[int, whole(65_536, 16_777_216, "bytes")] = _API.message_bytes_max
-    """Largest request taken; larger ones are refused with `RESOURCE_EXHAUSTED`."""
+    """The largest request; larger ones are refused with `RESOURCE_EXHAUSTED`."""
     calls_max: Annotated[int, whole(1, 100_000, "calls")] = _API.calls_max
     """Calls answered at once, not counting renewals; more are refused with `UNAVAILABLE`, and may be sent again."""
     streams_max: Annotated[int, whole(1, 1_000_000, "streams")] = _API.streams_max
     """Watches open at once, and as many keep-alive streams; more are refused with `UNAVAILABLE`."""
     timeout_ms: Annotated[int, duration(100, 300_000)] = _API.timeout_ms
-    """Deadline of a call that brings none of its own."""
+    """The deadline of a call that sets none."""
     timeout_ms_max: Annotated[int, duration(100, 300_000)] = _API.timeout_ms_max
     """A call's own deadline is cut to this."""
 
@@ -386,7 +383,7 @@ class StorageSection:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LogSection:
-    """What the process writes to standard error."""
+    """The node's log, on standard error."""
 
     level: Annotated[str, choice("debug", "info", "warning", "error")] = "info"
     """The least severe line that is written."""

@@ -1,33 +1,28 @@
-"""The documents made from the settings: complete, fresh, and the example loads."""
+"""The page that is made from the settings is complete and fresh."""
 
+import tomllib
+from dataclasses import MISSING
 from pathlib import Path
 
+from garbagetruck.cli import import_input
+from garbagetruck.cli.config import EXAMPLE
 from garbagetruck.cluster.node.config.loading import leaves, load_settings
-from garbagetruck.cluster.node.config.reference import render_example, render_reference
+from garbagetruck.cluster.node.config.reference import render_reference
 
 DOCUMENT = Path(__file__).parents[3] / "docs" / "configuration.md"
 
 
-def test_the_example_loads_unchanged(tmp_path: Path) -> None:
-    file = tmp_path / "node.toml"
-    file.write_text(render_example())
-    assert load_settings(file, {}).settings.handlers["file"].revealed() == {"roots": ["/srv/files"]}
+def test_every_default_may_be_written_as_it_is_shown(tmp_path: Path) -> None:
+    (file := tmp_path / "node.toml").write_text(EXAMPLE)
+    shown = (leaf for leaf in leaves() if leaf.default not in (None, MISSING))
+    flags = {leaf.key: tomllib.loads(f"x = {leaf.kind.show(leaf.default)}")["x"] for leaf in shown}
+    assert load_settings(file, {}, flags).settings == load_settings(file, {}).settings
 
 
-def test_every_default_of_the_example_is_the_default_and_is_within_its_bounds(tmp_path: Path) -> None:
-    file = tmp_path / "node.toml"
-    file.write_text(render_example())
-    commented = tmp_path / "commented.toml"
-    lines = render_example().splitlines()
-    commented.write_text(
-        "\n".join(
-            line.removeprefix("# ")
-            if line.startswith("# ") and " = " in line and not line.endswith(('ADDRESS"', 'PATH"', 'SIZE"'))
-            else line
-            for line in lines
-        )
-    )
-    assert load_settings(commented, {}).settings == load_settings(file, {}).settings
+def test_the_page_states_the_limits_of_an_import() -> None:
+    entries = f"{import_input.LINES_MAX:,} entries of up to {import_input.LINE_BYTES_MAX >> 20} MiB each"
+    assert f"{entries}, and {import_input.INPUT_BYTES_MAX >> 30} GiB in all" in render_reference()
+    assert f"an import takes up to {import_input.MEMORY_BYTES_MAX >> 20} MiB" in render_reference()
 
 
 def test_every_setting_has_its_own_variable() -> None:
