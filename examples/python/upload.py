@@ -1,13 +1,12 @@
-"""A service that writes files and deletes none: what it gives back is cleaned up by the cluster.
+"""Writes two files under leases. It keeps one, and the cluster deletes the other.
 
 Usage, with a cluster whose `file` handler owns FOLDER, as `up` sets it up:
 
     garbagetruck up --data-dir data
     python examples/python/upload.py 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 data/files
 
-It takes a lease *before* it writes each file, so that a crash in between orphans nothing. The first file becomes
-permanent; the second is given back, and the cluster deletes it a few seconds later. With `resume`, its
-session outlasts an outage of the cluster.
+It takes a lease *before* it writes each file, so that a crash leaves nothing behind. With `resume`, its session
+outlasts an outage of the cluster.
 """
 
 import asyncio
@@ -15,8 +14,7 @@ import sys
 from pathlib import Path
 
 import garbagetruck
-from garbagetruck.client import Truck
-from garbagetruck.client.errors import GarbageTruckError
+from garbagetruck import GarbageTruckError, Truck
 
 
 async def wait_until_cleaned(truck: Truck, resource: str) -> None:
@@ -39,7 +37,7 @@ async def main(endpoints: str, folder: Path) -> None:
         cleanup = garbagetruck.Cleanup("file", path="temporary.txt")
         async with session.lease("uploads/temporary", cleanup=cleanup) as lease:
             (folder / "temporary.txt").write_text(f"made under token {lease.fencing_token}\n")
-            print(f"uploads/temporary is mine, for {lease.remaining:.1f} s at least")
+            print(f"uploads/temporary is leased for {lease.remaining:.1f} s at least")
         print(f"uploads/temporary is {(await truck.resources.get('uploads/temporary')).state}")
 
         await cleaned
