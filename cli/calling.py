@@ -335,7 +335,7 @@ def describe_error(error: errors.GarbageTruckError, invocation: Invocation, requ
     """
     remedy = _remedy(error, invocation, request_id)
     end = (f"; {remedy}" if remedy else "") + (f" [{error.reason}]" if error.reason else "")
-    problems = [_of_field(each) for each in error.violations] or [error.message]
+    problems = [describe_field(each) for each in error.violations] or [error.message]
     problems = [with_commands(each, error, invocation) for each in problems]
     if error.reason in WITH_COUNT:
         problems = [_PLURAL.sub(lambda found: counted(int(found[1]), found[2]), each) for each in problems]
@@ -360,7 +360,7 @@ def with_commands(message: str, error: errors.GarbageTruckError, invocation: Inv
     return completed(invocation, message)
 
 
-def _of_field(violation: errors.FieldViolation) -> str:
+def describe_field(violation: errors.FieldViolation) -> str:
     description = violation.description.removeprefix(f"{violation.field}: ")
     if found := re.fullmatch(r"cleanups?(?:\[(\d+)\])?(?:\.handler|\.parameters\[(.*)\])?", violation.field, re.DOTALL):
         which = f" number {int(found[1]) + 1}" if found[1] else ""

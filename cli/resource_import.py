@@ -27,6 +27,7 @@ from garbagetruck.cli.calling import (
     PAGE_ITEMS_MAX,
     as_sign_of_life,
     call,
+    describe_field,
     together,
     with_commands,
 )
@@ -178,7 +179,7 @@ def import_(  # noqa: PLR0917  # typer reads flags from parameters
     root: Root = "",
 ) -> None:
     """Register what exists already, each with a trial lease. May be repeated."""
-    report = ImportReport(describe=lambda error: with_commands(str(error), error, invocation))
+    report = ImportReport(describe=partial(_describe, invocation))
     hosting = Hosting.of(root)
     if root:
         hosting = call(as_sign_of_life(invocation), hosting.asked)
@@ -215,6 +216,12 @@ def import_(  # noqa: PLR0917  # typer reads flags from parameters
     if any(each["reason"] == "PERMISSION_DENIED" for each in report.refusals):
         raise typer.Exit(Exit.PERMISSION)
     raise typer.Exit(Exit.REFUSED if report.refused or report.bad else Exit.DONE)
+
+
+def _describe(invocation: Invocation, error: GarbageTruckError) -> str:
+    """A line's keys are named like the flags."""
+    problems = [describe_field(each).removeprefix("--") for each in error.violations] or [error.message]
+    return with_commands("; ".join(problems), error, invocation)
 
 
 def _refuse_input(invocation: Invocation, file: str, error: TextError) -> NoReturn:

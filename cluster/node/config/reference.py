@@ -41,8 +41,8 @@ A flag overrides a variable, and a variable overrides the file:
 - Give a handler's secret as `{ file = "/run/secrets/NAME" }` or `{ env = "NAME" }`. No output or log shows it.
 - A running node takes changed [handlers](handlers.md#changing-handlers), grants and certificates. Any other change
   needs a restart, and the node logs `settings_not_taken`.
-- Quotas, brakes, retries and the bounds of a TTL belong to the whole cluster. Change them with
-  `garbagetruck namespace set` and `garbagetruck namespace limits`.
+- Quotas, brakes and retries are stored in the cluster. Change them with `garbagetruck namespace set` and
+  `garbagetruck namespace limits`.
 """
 
 _FILES = f"""\

@@ -438,6 +438,13 @@ async def test_nothing_is_sent_when_the_node_would_refuse_a_line(api, tmp_path, 
     assert (report["imported"], report["refused"]) == (1, 1)
 
 
+async def test_ttl_beyond_its_bound_is_told_as_a_duration(api, tmp_path):
+    (tmp_path / "lines").write_text(json.dumps(line("a")))
+    assert "(a): ttl: is 900d; it must be from" in await output_of(
+        api, f"resource import {tmp_path}/lines --ttl 900d", 1
+    )
+
+
 async def test_lines_with_one_cause_get_one_message(api, tmp_path):
     (tmp_path / "lines").write_text(json.dumps([line(f"r{at}", cleanup="ftp:path=a") for at in range(1_200)]))
     said = await output_of(api, f"resource import {tmp_path}/lines", 1)
