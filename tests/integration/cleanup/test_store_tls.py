@@ -84,8 +84,9 @@ async def test_an_object_store_is_verified_by_the_named_authority_or_else_the_sy
         return web.Response(status=204)
 
     bucket = Bucket(None, "", "bucket")
+    (folder / "windows.pem").write_text((folder / "ca.pem").read_text(), encoding="utf-16")
     async with crooked_store(agree, context) as (url, asked):
-        async with bucket.handler("none", endpoint_url=url, tls_authority=str(folder / "ca.pem")) as handler:
+        async with bucket.handler("none", endpoint_url=url, tls_authority=str(folder / "windows.pem")) as handler:
             call = call_of(handler, {"key": "tmp/42"}, identity=await handler.observe({"key": "tmp/42"}))
             assert await handler.clean(call) == CleanupResult.done()
         asked.clear()
