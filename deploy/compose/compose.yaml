@@ -1,4 +1,4 @@
-# Three nodes on one host. docs/deploy/compose.md makes the secrets and founds the cluster.
+# Three nodes on one host. docs/deploy/compose.md shows how to make the secrets and found the cluster.
 name: garbagetruck
 
 x-node: &node

@@ -1,6 +1,6 @@
-"""The init container of a member: it makes an empty volume a founder's folder, at most once for each pod's name.
+"""The init container of a member: it bootstraps an empty volume, at most once for each pod's name.
 
-The ConfigMap RELEASE-founders records who has done so. The pods write it, and Helm does not own it, so no rollback or
+The ConfigMap RELEASE-founders lists these founders. The pods write it, and Helm does not own it, so no rollback or
 reinstallation resets it. A node starts only after its record is written. So a founder without a record has never voted.
 
 It uses only the standard library and `serve --init-only`, so that it works with the image of any version.

@@ -1,11 +1,11 @@
-# docs/deploy/helm.md goes through the installation.
+# docs/deploy/helm.md shows how to install this chart.
 
 # Founds a new cluster on empty volumes, once. Pass it with --set to `helm install`, and keep it out of your files.
 found: false
-# The least grace of the namespace `default`. It counts only at the founding; later, use `garbagetruck namespace set`.
+# The minimum grace of the namespace `default`. It counts only at the founding; later, use `garbagetruck namespace set`.
 initialGraceMin: 15m
 
-# 3 or 5. A change also takes `garbagetruck member add` or `member remove`.
+# 3 or 5. After a change, run `garbagetruck member add` or `member remove`.
 replicas: 3
 
 image:
@@ -23,7 +23,7 @@ tls:
   nodeSecret: ""
   apiSecret: ""
 
-# Further DNS names of the console, such as that of an Ingress. It knows those of the Services and the pods.
+# More DNS names for the console, such as that of an Ingress. The names of the Services and pods work already.
 consoleHosts: []
 
 # TOML tables that are appended to the configuration, such as [handlers.s3] or [storage]. The chart writes [node],
@@ -63,7 +63,7 @@ resources:
   requests: { cpu: "1", memory: 3Gi }
   limits: { memory: 3Gi }
 
-# No two pods run where this label has the same value. "" allows it, for a trial on one machine.
+# Pods run on machines that differ in this label. "" lets them share a machine, for a trial.
 antiAffinityKey: kubernetes.io/hostname
 nodeSelector: {}
 tolerations: []

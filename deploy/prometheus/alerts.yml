@@ -1,9 +1,9 @@
-# Alerts for Prometheus: name this file under `rule_files`. What the metrics mean is in docs/metrics.md.
-# `by (job)` stands for "by cluster": scrape each cluster as a job of its own.
+# Alerts for Prometheus: name this file under `rule_files`. docs/metrics.md describes the metrics.
+# The rules group by job, so scrape each cluster as a job of its own.
 groups:
   - name: garbagetruck
     rules:
-      # A node that is down has no metrics. It is known by its job's name, or for a day by the metrics that it had.
+      # A node that is down has no metrics. The rule finds it by its job's name, or by its metrics of the last day.
       - alert: GarbageTruckNodeDown
         expr: (up{job=~".*garbagetruck.*"} or (up and on (job, instance) last_over_time(garbagetruck_ready[1d]))) == 0
         for: 2m
@@ -62,27 +62,27 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Nodes of {{ $labels.job }} do not agree on the state, and clean nothing"
-          description: docs/consensus.md, "Digests", tells what to do before cleanups are resumed.
+          description: docs/consensus.md, "Digests", says what to do before you resume cleanups.
       - alert: GarbageTruckOrphansNotReclaimed
         expr: max by (job) (garbagetruck_oldest_overdue_cleanup_seconds) > 300
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }} has cleanups that have been due for {{ $value | humanizeDuration }}"
-          description: "`garbagetruck cleanup preview` tells what they wait for."
+          description: "`garbagetruck cleanup preview` says what they wait for."
       - alert: GarbageTruckDeadLetters
         expr: max by (job) (garbagetruck_cleanups{state="dead_letter"}) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }} gave {{ $value }} cleanups up: they wait for an operator"
-          description: docs/stuck-cleanups.md is the way through them.
+          summary: "{{ $labels.job }} has {{ $value }} dead letters: they wait for an operator"
+          description: docs/stuck-cleanups.md says how to retry or settle them.
       - alert: GarbageTruckFleetNotHeard
         expr: max by (job) (garbagetruck_fleet_brake_engaged) == 1
         labels: {severity: critical}
         annotations:
-          summary: "Most holders of {{ $labels.job }} are not heard any more; what they held is not cleaned"
-          description: If their network is cut, wait. If they are gone for good, docs/brakes.md tells how to approve.
+          summary: "Most holders of {{ $labels.job }} went silent; their resources are not cleaned"
+          description: If their network is cut, wait. If they are gone for good, release the brake (docs/brakes.md).
       - alert: GarbageTruckBrakeEngaged
         expr: max by (job) (garbagetruck_brakes_engaged) > 0
         for: 5m
@@ -105,7 +105,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} handlers of {{ $labels.job }} fail, and are tried one cleanup at a time"
-          description: "`garbagetruck status` names them; docs/brakes.md tells more."
+          description: "`garbagetruck status` names them. See docs/brakes.md."
       - alert: GarbageTruckHandlerMissing
         expr: max by (job) (garbagetruck_cleanups_of_unknown_handlers) > 0
         for: 5m
@@ -135,7 +135,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The nodes of {{ $labels.job }} have different handlers"
-          description: "What is cleaned depends on the node that leads. Give every node the same handlers."
+          description: "Cleanups depend on which node leads. Give every node the same handlers."
       - alert: GarbageTruckWorkerAbsent
         expr: >-
           max by (job, handler) (garbagetruck_handler_cleanups_without_worker and garbagetruck_handler_workers == 0) > 0
@@ -159,14 +159,14 @@ groups:
         expr: garbagetruck_storage_low == 1
         labels: {severity: critical}
         annotations:
-          summary: "The disk of {{ $labels.instance }} is almost full: the cluster begins no lease"
-          description: Renewals and releases go on. Free some space; nothing has to be started again.
+          summary: "The disk of {{ $labels.instance }} is almost full: new leases are refused"
+          description: Renewals and releases go on. Free some space; no restart is needed.
       - alert: GarbageTruckArchiveLags
         expr: max by (job) (garbagetruck_snapshot_archive_lag_seconds) > 10
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The storage of {{ $labels.job }} is {{ $value | humanizeDuration }} behind: so much would be lost with every disk"
+          summary: "The storage of {{ $labels.job }} is {{ $value | humanizeDuration }} behind: a restore would lack these writes"
           description: Nodes serve without it, and catch up by themselves. `garbagetruck status` says why it cannot be used.
       - alert: GarbageTruckMemoryFilling
         expr: garbagetruck_memory_used_bytes / (garbagetruck_memory_limit_bytes > 0) > 0.4
@@ -174,7 +174,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its memory"
-          description: "New leases are refused at about half. The console's page Holders shows who has most."
+          description: "New leases are refused at about half. The console's page Holders shows the holders with the most leases."
       - alert: GarbageTruckMemoryAlmostFull
         expr: garbagetruck_memory_low == 1
         labels: {severity: critical}

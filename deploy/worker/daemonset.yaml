@@ -1,4 +1,4 @@
-# One worker on each host removes what was leased in its /var/scratch. See docs/deploy/scratch-disk.md.
+# One worker on each host cleans the leased files in its /var/scratch. See docs/deploy/scratch-disk.md.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -10,13 +10,13 @@ spec:
     metadata:
       labels: { app.kubernetes.io/name: scratch-worker }
     spec:
-      tolerations: [{ operator: Exists }] # wherever an application may run, and while a host is short of disk
+      tolerations: [{ operator: Exists }] # run on every host, even one that is short of disk
       terminationGracePeriodSeconds: 45 # above the handler's attempt_timeout, plus 10 s
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
-        runAsUser: 10001 # the owner of /var/scratch and of what the applications write there
+        runAsUser: 10001 # the owner of /var/scratch and of the applications' files
         runAsGroup: 10001
         fsGroup: 10001 # for the Secret; it changes nothing in a hostPath
         seccompProfile: { type: RuntimeDefault }

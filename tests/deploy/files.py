@@ -20,6 +20,12 @@ def run(*command, **options):
     return done.stdout
 
 
+def readme_program():
+    """The README's program that opens a session."""
+    programs = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
+    return next(each for each in programs if "import garbagetruck" in each and ".session(" in each)
+
+
 def unit():
     return dict(re.findall(r"^(\w+)=(.*)", UNIT.read_text(), re.MULTILINE))
 

@@ -11,6 +11,7 @@ import shlex
 import shutil
 import signal
 import socket
+import stat
 import subprocess
 import sys
 from contextlib import suppress
@@ -44,7 +45,7 @@ class Site:
         self.endpoints = ",".join(f"{self.address(node)}:7601" for node in self.founders)
         self.reader = Reader(self.desk, self.endpoints)
         self.processes, self.definitions, self.stopped = {}, [], []
-        self.unread = {block.heading for block in blocks(self.page)}
+        self._followed = set()
 
     def close(self):
         for node in list(self.processes):
@@ -52,17 +53,30 @@ class Site:
         for log in sorted(self.folder.glob("*.log")):
             print(log.name, log.read_text()[-2_000:])
 
-    def follow(self, heading, on=None):
-        """Run the blocks of a section. A block that begins with `# on n1, n2` runs on those machines, or on `on`."""
-        lines = (ROOT / self.page).read_text().splitlines()
-        section = [block for block in blocks(self.page) if block.heading == heading]
-        assert section, f"{self.page} has no commands under {heading}"
-        self.unread.discard(heading)
+    def follow(self, heading, *, page=None, part=slice(None), **renamed):
+        """Run a section's blocks, or a `part` of them. One that begins with `# on n1, n2` runs on those machines.
+
+        `n1="n2"` repeats the steps for another node.
+        """
+
+        def rename(text):
+            return re.sub(r"\bn\d\b", lambda found: renamed.get(found[0], found[0]), text)
+
+        page = page or self.page
+        lines = (ROOT / page).read_text().splitlines()
+        section = [block for block in blocks(page) if block.heading == heading][part]
+        assert section, f"{page} has no commands under {heading}"
+        self._followed |= {block.place for block in section}
+        output = ""
         for block in section:
             machines = re.fullmatch("# on (.*)", lines[int(block.place.split(":")[1])])
-            for node in (on or machines[1]).split(", ") if machines else [None]:
-                for command in block.commands:
-                    self.type(command, node)
+            for node in rename(machines[1]).split(", ") if machines else [None]:
+                output += "".join(self.type(rename(command), node) for command in block.commands)
+        return output
+
+    def unread(self, page=None):
+        """The headings of the page's blocks that were not run."""
+        return {block.heading for block in blocks(page or self.page) if block.place not in self._followed}
 
     def type(self, command, node=None):
         print("$", command)
@@ -70,7 +84,7 @@ class Site:
             self.definitions.append(self.local(command))
         elif re.match("(systemctl|docker|helm|kubectl) ", command):
             self.play(shlex.split(command), node)
-        elif not re.match("(sudo )?chown ", command):
+        elif not command.startswith("sudo chown "):
             return self.reader.run(*([] if node else self.definitions), self.local(command, node))
         return ""
 
@@ -89,7 +103,7 @@ class Site:
             text = re.sub(pattern, replacement.format(net=self.net, folder=self.folder), text)
         if node:
             text = OWN_PATHS.sub(lambda found: str(self.path(node, found[0])), text)
-            text = re.sub(r"(\[::\]|127\.0\.0\.1)(?=:)", self.address(node), text)
+            text = re.sub(r"(\[::\]|(?<!@)127\.0\.0\.1)(?=:)", self.address(node), text)
         hosts = re.findall(r"([\w.$-]+):7\d0\d\b", text)
         assert all(host.startswith((self.net, "$")) for host in hosts), f"{hosts} are not all on loopback"
         return text.replace("/srv/uploads", str(self.uploads))
@@ -124,34 +138,61 @@ class Site:
 
 
 class Systemd(Site):
+    """All processes have the test's user. The sticky bit marks a file that `chown` gave to the node's user."""
+
     page = "docs/production.md"
     spellings = (
+        (r"cluster\.toml > node\.toml", "cluster.toml | sed -f {folder}/$node/local.sed > node.toml"),
+        (r"ssh root@\$node\.example\.com 'cd (.*)'", r"(cd {folder}/$node\1)"),
         (r"root@\$node\.example\.com:", "{folder}/$node"),
         (r"\$node\.example\.com", "{net}${{node#n}}"),
         (r"n(\d)\.example\.com", r"{net}\1"),
         (r"\bscp ", "cp "),
-        (r"runuser -u \w+ -- ", ""),
+        (r"\bchown -h garbagetruck: ", "chmod +t "),
+        (r"runuser -u \w+ -- |-o garbagetruck -g garbagetruck ", ""),
     )
 
+    def __init__(self, folder, database):
+        super().__init__(folder)
+        self.spellings += ((r"garbagetruck@db\.example\.com", database),)
+        self.uploads.mkdir()
+        (self._preparation,) = (each.commands for each in blocks(self.page) if each.heading == "Prepare each machine")
+
     def prepare(self, *nodes):
-        """Make new machines. test_image.py runs this section's real commands."""
-        self.unread.discard("Prepare each machine")
-        self.uploads.mkdir(exist_ok=True)
+        """Make new machines, with the page's folders. test_image.py runs all commands of that section."""
+        (folders,) = (each for each in self._preparation if each.startswith("install -d"))
         for node in nodes:
             shutil.rmtree(self.folder / node, ignore_errors=True)
-            self.path(node, CONFIG).parent.mkdir(parents=True)
+            self.reader.run(self.local(folders, node))
+            (self.folder / node / "local.sed").write_text(
+                f"s#n\\([0-9]\\)\\.example\\.com#{self.net}\\1#\n"
+                f"s#\\(\\[::\\]\\|127\\.0\\.0\\.1\\):7\\([0-9]01\\)\\b#{self.address(node)}:7\\2#\n"
+                f"s#/var/lib/garbagetruck\\|/etc/garbagetruck#{self.folder / node}&#\n"
+                f"s#/srv/uploads#{self.uploads}#\n"
+            )
 
     def type(self, command, node=None):
-        if node:
-            self.put(node, CONFIG, self.path(node, CONFIG).read_text())
+        if command.startswith("/opt/garbagetruck/bin/pip "):
+            assert command in self._preparation
+            return ""
+        if node and not command.startswith("chown "):
+            config = self.path(node, CONFIG)
+            assert set(re.findall(r'"(\S+):7\d01"', config.read_text())) <= {self.net + each for each in "12345"}
+            files = [each for each in config.parent.iterdir() if each.is_file()]
+            assert [each for each in files if not each.stat().st_mode & stat.S_ISVTX] == [], "root owns these"
         return super().type(command, node)
 
     def play(self, words, node):
-        service = unit()
-        if words[1:] == ["restart", "garbagetruck"]:
+        service, (_, *verb, name) = unit(), words
+        assert name == "garbagetruck"
+        if verb in (["stop"], ["restart"]):
             self.stop(node, service["KillSignal"], int(service["TimeoutStopSec"]))
         else:
-            assert words[1:] == ["enable", "--now", "garbagetruck"]
+            assert verb in (["start"], ["enable", "--now"])
+        if verb != ["stop"]:
+            self._start(node, service)
+
+    def _start(self, node, service):
         name = secrets.token_hex()
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notices:
             notices.bind(f"\0{name}")

@@ -2,13 +2,15 @@
 
 import json
 import re
+import tomllib
+from fnmatch import fnmatchcase
 
 import pytest
 
 from garbagetruck import __version__
 from garbagetruck.cluster.node.config.loading import load_settings
 from tests.architecture.checkout import ROOT, committed_texts
-from tests.deploy.files import DEPLOY, unit
+from tests.deploy.files import DEPLOY, readme_program, unit
 
 
 def test_every_deployment_names_the_current_version():
@@ -32,3 +34,13 @@ def test_a_configuration_is_valid_and_closed_and_leaves_time_to_drain(folder):
     assert loaded.settings.api_listen.is_loopback
     assert loaded.settings.api_tls.listen is None or loaded.settings.access.mode == "enforce"
     assert int(unit()["TimeoutStopSec"]) > 2 * loaded.settings.node.drain_timeout_ms / 1_000 + 10
+
+
+@pytest.mark.parametrize("page", ["production.md", "deploy/compose.md", "deploy/helm.md"])
+def test_the_grant_allows_the_holder_of_the_readme(page):
+    (grants,) = re.findall(
+        r"cat > grants.toml <<EOF\n(.*?)^EOF", (ROOT / "docs" / page).read_text(), re.DOTALL | re.MULTILINE
+    )
+    patterns = tomllib.loads(grants)["app"].get("holders", [])
+    holders = re.findall(r'holder="(.*?)"', readme_program())
+    assert [holder for holder in holders if not any(fnmatchcase(holder, each) for each in patterns)] == []

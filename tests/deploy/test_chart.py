@@ -13,7 +13,7 @@ from http.client import HTTPSConnection
 import pytest
 
 from tests.deploy.control_plane import ControlPlane
-from tests.deploy.files import DEPLOY, RELEASED_CHART, run
+from tests.deploy.files import RELEASED_CHART, run
 from tests.deploy.holders import SESSION_TTL_S, changed_grace, load, replacing
 from tests.deploy.kubelet import IPV4, IPV6, Kubelet, isolated, make_network
 from tests.deploy.stand_ins import Site
@@ -102,8 +102,7 @@ def side_container(site):
     def leases():
         return site.type(f"garbagetruck lease list --holder app-{pod.metadata['uid']} -o name 2>/dev/null").split()
 
-    site.type("kubectl create secret generic app --from-file app.token --from-file tls/api-ca.pem")
-    site.type(f"kubectl apply --filename {DEPLOY}/sidecar/pod.yaml")
+    site.follow("As a side container", page="docs/deploy/sidecar.md")
     pod = until(lambda: site.kubelet.pod("render"))
     until(lambda: pod.ready_s)
     (lease,) = leases()
@@ -166,9 +165,10 @@ def test_the_page_works_and_nothing_founds_twice(tmp_path):
             with rolling(site):
                 site.follow("Roll back")
             site.follow("Grow from three to five")
+            site.type("helm upgrade truck ./chart --values truck.yaml")  # a later change keeps all five
             with replacing(site, "truck-2", among=5):
                 site.follow("Replace a node")
-        assert site.unread == set()
+        assert site.unread() == set()
         site.type("helm rollback truck 1")
         assert_lost_volumes_found_nothing(site)
 

@@ -62,9 +62,8 @@ def test_the_objects_are_valid(version):
 @pytest.mark.timeout(300)
 def test_kubernetes_takes_the_objects_and_only_the_host_path_is_not_restricted(tmp_path):
     (tmp_path / "tls").mkdir()
-    (tmp_path / "deploy").symlink_to(DEPLOY)
-    for name in ("tls/api-ca.pem", "scratch-worker.token", "render.token"):
-        (tmp_path / name).write_text("unused")
+    (tmp_path / "tls/api-ca.pem").write_text("unused")
+    Reader(tmp_path, "").run(*COMMANDS["Prepare the cluster"])
     with ControlPlane(tmp_path / "kubernetes") as plane:
         plane.kubectl("label", "namespace", "default", "pod-security.kubernetes.io/warn=restricted")
         plane.kubectl(
@@ -146,6 +145,9 @@ def test_the_worker_removes_the_folder_of_an_application_that_has_ended(worker, 
         assert (application.communicate(timeout=PATIENCE_S), application.returncode) == (("rendered\n", ""), 0)
         assert cleaner.stdout.readline().startswith("deleted")
         assert list((scratch / "renders").iterdir()) == []
+        reader = Reader(desk, endpoints, {"/var/scratch": str(scratch)}, GARBAGETRUCK_TLS_AUTHORITY="api-ca.pem")
+        reader.run(*COMMANDS["Lease on a host"])
+        assert cleaner.stdout.readline().startswith("deleted")
         arguments, variables = ["handler", "list", "-o", "json"], of_container(APPLICATION_POD)[1]
         listed = json.loads(start(arguments, variables).communicate(timeout=PATIENCE_S)[0])["handlers"]
         assert {each["worker_count"] for each in listed} == {None}, "a part of the cluster sees no false zero"

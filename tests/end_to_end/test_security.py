@@ -1,7 +1,11 @@
-"""The six steps of docs/security.md on a living cluster, and what must hold once it is closed."""
+"""docs/security.md: its trial, its steps on a living cluster, and what must hold once that is closed."""
 
 import asyncio
+import os
 import re
+import shutil
+import subprocess
+import sys
 import tomllib
 
 import aiohttp
@@ -14,23 +18,45 @@ from garbagetruck.cluster.access.grants import token_proof
 from tests.architecture.checkout import ROOT
 from tests.cluster_fixtures.local import LocalCluster
 from tests.cluster_fixtures.pages import Reader, blocks
+from tests.cluster_fixtures.ports import free_base_port
 from tests.support.waiting import eventually
 from tests.unit.api.callers import BY_ROLE, Caller, check_every_method, file
 
 PAGE = "docs/security.md"
 
 
+def commands(heading):
+    return [each.commands for each in blocks(PAGE) if each.heading == heading]
+
+
+@pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.long)])
+def test_the_trial_refuses_one_lease_and_cleans_the_other(tmp_path, nodes):
+    (write_grants, up), second_terminal = commands("Try it")
+    base = free_base_port(nodes)
+    reader = Reader(tmp_path, "", {"localhost:7401": f"localhost:{base + 301}"})
+    reader.run(write_grants)
+    variables = os.environ | {"GARBAGETRUCK_UP_BASE_PORT": str(base), "GARBAGETRUCK_UP_NODES": str(nodes)}
+    command = [f"{sys.prefix}/bin/garbagetruck", *up.split()[1:]]
+    with subprocess.Popen(command, cwd=tmp_path, env=variables, stdout=subprocess.PIPE, text=True) as cluster:
+        try:
+            assert cluster.stdout.readline().startswith("ready")
+            seen = reader.run(*second_terminal)
+        finally:
+            cluster.terminate()
+    assert re.search(r"^(Error: .*)…", (ROOT / PAGE).read_text(), re.MULTILINE)[1] in seen
+    assert "42.jpg': No such file" in seen
+
+
 def ports(cluster, host, number):
-    return {f"{host}:{7101 + each}": f"127.0.0.1:{cluster.base_port + each + number}" for each in (300, 350)}
+    return {f"{host}:{7301 + each}": f"127.0.0.1:{cluster.base_port + each + number}" for each in (300, 350)}
 
 
 async def reconfigure(cluster, folder, settings):
     for number, node in enumerate(cluster.nodes.values(), start=1):
         text, config = settings, tomllib.loads(node.config.read_text())
-        for old, new in {"/etc/garbagetruck": str(folder), **ports(cluster, "0.0.0.0", number)}.items():
+        for old, new in ports(cluster, "0.0.0.0", number).items():
             text = text.replace(old, new)
-        for section, keys in tomllib.loads(text).items():
-            config.setdefault(section, {}).update(keys)
+        config |= tomllib.loads(text)
         node.config.write_text(tomlkit.dumps(config))
         await cluster.drain(node.id)
         cluster.serve(node.id)
@@ -40,22 +66,25 @@ async def reconfigure(cluster, folder, settings):
 
 async def close(cluster, folder):
     """Follow the page. Returns what a reader saw."""
-    certificates, grants, move, wait, enforced = (each.commands for each in blocks(PAGE))
-    observe, enforce = re.findall(r"```toml\n(.*?)```", (ROOT / PAGE).read_text(), re.DOTALL)
-    reader = Reader(folder, "", {"/srv/files": str(cluster.files), **ports(cluster, "truck.example.org", 1)})
+    make, move, wait = commands("Close an open cluster")
+    (observe,) = re.findall(r"```toml\n(.*?)```", (ROOT / PAGE).read_text(), re.DOTALL)
+    reader = Reader(folder, "", {"/srv/uploads": str(cluster.files)})
+    for number in (1, 2, 3):
+        reader.replace |= ports(cluster, f"n{number}.example.com", min(number, cluster.size))
     async with garbagetruck.connect(cluster.endpoints, timeout=60) as old:
         lease = await old.acquire("uploads/old", holder="resizer", ttl=3_600)
-        seen = await asyncio.to_thread(reader.run, *certificates, *grants)
+        seen = await asyncio.to_thread(reader.run, *make)
+        for name in re.findall(r'"(.*\.(?:pem|key|toml))"', observe):
+            shutil.copy(folder / name if name == "grants.toml" else folder / "tls" / name, cluster.folder)
         await reconfigure(cluster, folder, observe)
         await old.renew(lease.id)
     seen += await asyncio.to_thread(reader.run, *move, *wait)
     assert re.search(r"would be refused.*Renew", seen)
-    await reconfigure(cluster, folder, enforce)
+    await reconfigure(cluster, folder, observe.replace('"observe"', '"enforce"'))
     renew = f"garbagetruck lease renew {lease.id} --token-file resizer.token"
+    refused = f"garbagetruck lease renew {lease.id}  # exits 6"
     looks = [f"garbagetruck {each} --token-file ann.token" for each in ("status -o json", "snapshot save saved")]
-    seen += await asyncio.to_thread(reader.run, move[0], *enforced, renew, *looks)
-    assert 'grant "resizer" may not lease "backups/7"' in seen
-    return seen
+    return seen + await asyncio.to_thread(reader.run, *move, refused, renew, *looks)
 
 
 async def check_node(node):
@@ -91,15 +120,16 @@ def cluster(request, tmp_path):
 
 
 @pytest.mark.timeout(300)
-async def test_an_open_cluster_is_closed_in_six_steps_and_keeps_no_secret(cluster, tmp_path):
+async def test_an_open_cluster_is_closed_and_keeps_no_secret(cluster, tmp_path):
     seen = await close(cluster, tmp_path)
     (tmp_path / "new.toml").write_text(BY_ROLE)
-    (tmp_path / "new.toml").rename(tmp_path / "grants.toml")
+    (tmp_path / "new.toml").rename(cluster.folder / "grants.toml")
     shown = "".join([await check_node(node) for node in cluster.nodes.values()])
     for node in cluster.nodes.values():
         await cluster.drain(node.id)
 
     kept = [tmp_path / "saved", *(each for each in cluster.folder.rglob("*") if each.is_file())]
+    kept = [each for each in kept if each.suffix != ".key"]  # the operator put the API's key there
     written = shown.encode() + b"".join(each.read_bytes() for each in kept)
     tokens = [each.read_text().strip() for each in tmp_path.glob("*.token")]
     keys = [each.read_text().splitlines()[2] for each in tmp_path.glob("tls/*.key")]

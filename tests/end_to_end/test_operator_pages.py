@@ -1,0 +1,55 @@
+"""The commands of docs/brakes.md and docs/stuck-cleanups.md work on a cluster that has those troubles."""
+
+import json
+
+import pytest
+
+from tests.cluster_fixtures.local import LocalCluster
+from tests.cluster_fixtures.pages import Reader, blocks
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+
+
+@pytest.fixture
+def reader(tmp_path, closed_port):
+    """A reader at one node, whose handler `http` reaches nothing."""
+    handlers = tmp_path / "handlers.toml"
+    handlers.write_text(f'[handlers.http]\nbase_url = "http://127.0.0.1:{closed_port}/"\nallow_addresses = ["127.0.0.1"]\n')
+    with LocalCluster(tmp_path / "cluster", nodes=1, handlers=handlers) as cluster:
+        yield Reader.of(cluster, tmp_path)
+
+
+def listed(reader):
+    return json.loads(reader.run("garbagetruck cleanup list -o json 2> /dev/null"))["cleanups"]
+
+
+def test_dead_letters_are_explained_retried_and_finished(reader):
+    def both_are_dead():
+        return [each["state"] for each in listed(reader)] == ["dead_letter"] * 2
+
+    look, retry, finish = (each.commands for each in blocks("docs/stuck-cleanups.md"))
+    reader.run("garbagetruck namespace set default --attempts-max 1")
+    for name in ("uploads/42", "uploads/43"):
+        reader.run(f"garbagetruck lease acquire {name} --ttl 1s --grace 0s --cleanup http:path={name}")
+    until(both_are_dead)
+    assert "Cannot connect" in reader.run(*look)
+    assert "uploads/43" in reader.run(*retry)
+    until(both_are_dead)
+    reader.run(*finish)
+    until(lambda: not listed(reader))
+
+
+def test_a_brake_is_released_and_adjusted(reader):
+    release, *others = (each.commands for each in blocks("docs/brakes.md"))
+    reader.run("garbagetruck cleanup pause")
+    for number in range(3):
+        acquire = f"garbagetruck lease acquire r{number} --holder h{number} --ttl 5s --cleanup file:path=r{number}"
+        reader.run(f"garbagetruck lease renew $({acquire} -o name)")
+    until(lambda: len(listed(reader)) == 3)
+    reader.run("garbagetruck cleanup resume")
+    until(lambda: {each["blocked_by"] for each in listed(reader)} == {"brake"})
+    assert "r2" in reader.run(*release)
+    until(lambda: not listed(reader))
+    for commands in others:
+        reader.run(*commands)
