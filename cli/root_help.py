@@ -30,8 +30,7 @@ Commands:
   access     Make tokens, check grants, and show your own.
   member     List, add and remove the cluster's members.
   leader     Show the leader, or transfer leadership.
-  snapshot   Take, save, list and verify snapshots, and restore a cluster
-             after a disaster.
+  snapshot   Back up the cluster, and restore it after a disaster.
   watch      Print events as they happen, one a line.
   bench      Measure a cluster.
   chaos      Inject faults into test clusters, and check the invariants.

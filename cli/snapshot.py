@@ -34,7 +34,7 @@ VERIFIED_SO_FAR = "{snapshot_id}: {chunks_verified} of {chunks} chunks, {bytes_v
 
 app = typer.Typer(
     name="snapshot",
-    help="Take, save, list and verify snapshots, and restore a cluster after a disaster.",
+    help="Back up the cluster, and restore it after a disaster.",
     no_args_is_help=True,
 )
 
@@ -80,7 +80,7 @@ def create(
         int, duration("--wait-timeout", help="How long to wait at most. The snapshot continues after that.")
     ] = "10m",  # type: ignore[assignment]  # typer parses defaults, too
 ) -> None:
-    """Take a snapshot now, and copy it to the cluster's storage."""
+    """Take a snapshot now, and copy it to the storage."""
 
     async def work(truck: Truck) -> Snapshot:
         taking = asyncio.ensure_future(truck.snapshots.create(node, patience=wait_timeout / 1_000))
@@ -139,7 +139,7 @@ def list_(
     config: Config = None,
     cluster: Cluster = "",
 ) -> None:
-    """List the snapshots in the storage or on a node's disk, the latest first."""
+    """List the snapshots in the storage or on a disk. The latest comes first."""
     place = _place(source, data_dir, config, cluster)
     more = ""
     if place is None:
@@ -522,7 +522,7 @@ def restore(  # noqa: PLR0917  # typer reads flags from parameters
     at: At = None,
     old_cluster_is_dead: OldClusterIsDead = False,
 ) -> None:
-    """Restore a cluster that has lost a majority of its disks for good.
+    """Restore a cluster that has lost most of its disks.
 
     The source is one node's disk, a file or the storage. A restore deletes nothing: cleanups are paused until you
     resume them, and every lease has its full TTL again.
@@ -597,7 +597,8 @@ def _print_restored(invocation: Invocation, restored: "Restored[Any]", config: P
 def _flat(fields: Fields) -> list[tuple[str, object]]:
     plain = [(key, value) for key, value in fields.items() if not isinstance(value, dict | list)]
     source = [(f"from_{key}", value) for key, value in fields["source"].items()]
-    return [*source, *((key, value) for key, value in plain if key != "may_be_missing")]
+    wait = None if fields["wait_ms"] is None else format_remaining(fields["wait_ms"])
+    return [*source, *(each for each in plain if each[0] not in {"may_be_missing", "wait_ms"}), ("wait", wait)]
 
 
 def _restored(restored: "Restored[Any]", config: Path, api: str) -> dict[str, Any]:

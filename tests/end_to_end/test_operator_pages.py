@@ -15,13 +15,15 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 def reader(tmp_path, closed_port):
     """A reader at one node, whose handler `http` reaches nothing."""
     handlers = tmp_path / "handlers.toml"
-    handlers.write_text(f'[handlers.http]\nbase_url = "http://127.0.0.1:{closed_port}/"\nallow_addresses = ["127.0.0.1"]\n')
+    handlers.write_text(
+        f'[handlers.http]\nbase_url = "http://127.0.0.1:{closed_port}/"\nallow_addresses = ["127.0.0.1"]\n'
+    )
     with LocalCluster(tmp_path / "cluster", nodes=1, handlers=handlers) as cluster:
         yield Reader.of(cluster, tmp_path)
 
 
 def listed(reader):
-    return json.loads(reader.run("garbagetruck cleanup list -o json 2> /dev/null"))["cleanups"]
+    return json.loads(reader.run("garbagetruck cleanup list -A -o json 2> /dev/null"))["cleanups"]
 
 
 def test_dead_letters_are_explained_retried_and_finished(reader):
@@ -40,16 +42,30 @@ def test_dead_letters_are_explained_retried_and_finished(reader):
     until(lambda: not listed(reader))
 
 
-def test_a_brake_is_released_and_adjusted(reader):
-    release, *others = (each.commands for each in blocks("docs/brakes.md"))
-    reader.run("garbagetruck cleanup pause")
-    for number in range(3):
-        acquire = f"garbagetruck lease acquire r{number} --holder h{number} --ttl 5s --cleanup file:path=r{number}"
-        reader.run(f"garbagetruck lease renew $({acquire} -o name)")
-    until(lambda: len(listed(reader)) == 3)
-    reader.run("garbagetruck cleanup resume")
-    until(lambda: {each["blocked_by"] for each in listed(reader)} == {"brake"})
+def lose_holders(reader, namespaces, obstacle):
+    """In each of the namespaces a holder that renews goes silent. Waits until `obstacle` holds all their orphans."""
+    reader.run("garbagetruck cleanup pause --all-namespaces")
+    for number, namespace in enumerate(namespaces):
+        flags = f"-n {namespace} --holder h{number} --ttl 10s --cleanup file:path=r{number} -o name"
+        renew = f"garbagetruck lease renew -n {namespace} $(garbagetruck lease acquire r{number} {flags})"
+        reader.run(f"garbagetruck namespace set {namespace}", renew)
+    until(lambda: len(listed(reader)) == len(namespaces))
+    reader.run("garbagetruck cleanup resume --all-namespaces --yes")
+    until(lambda: {each["blocked_by"] for each in listed(reader)} == {obstacle})
+
+
+def test_both_brakes_are_released_and_a_breaker_is_closed(reader):
+    release, adjust, (adjust_fleet, release_fleet), close = (each.commands for each in blocks("docs/brakes.md"))
+    lose_holders(reader, ["default"] * 3, "brake")
     assert "r2" in reader.run(*release)
     until(lambda: not listed(reader))
-    for commands in others:
-        reader.run(*commands)
+
+    reader.run(*adjust, adjust_fleet)
+    lose_holders(reader, [f"team-{number}" for number in range(10)], "fleet_brake")
+    reader.run(release_fleet)
+    until(lambda: not listed(reader))
+
+    for number in range(20):
+        reader.run(f"garbagetruck lease acquire s{number} --ttl 1s --grace 0s --cleanup http:path=s{number}")
+    until(lambda: "breaker" in {each["blocked_by"] for each in listed(reader)})
+    reader.run(*close)

@@ -285,6 +285,7 @@ def test_a_person_gets_a_table_and_sentences(folder: Path, config: Path, tmp_pat
     result = run("restore", "--from", folder, "--config", config, "--data-dir", other, "--incarnation", 9, "--yes")
     assert [line.split()[-1] for line in result.stdout.splitlines() if line.startswith("incarnation")] == ["9"]
     assert "1. garbagetruck serve --config" in result.stderr
+    assert result.stdout.splitlines()[-1].split() == ["wait", "1m"]
     assert "3. garbagetruck cleanup resume --all-namespaces" in result.stderr
     assert not (tmp_path / "new").exists()
 
