@@ -1,5 +1,6 @@
 """Runs the recipes of docs/retention.md against a node, with failures, repetitions and readers in between."""
 
+import os
 import re
 
 import pytest
@@ -148,11 +149,11 @@ def test_an_erasure_survives_a_reader_and_is_undone_by_a_writer(desk, visitor):
 @pytest.mark.long
 def test_a_later_step_waits_for_a_failed_one(desk):
     write, _, erase = desk.section("Things that belong together")
-    (desk.files / "42.json").mkdir()  # the handler deletes no folders
+    os.mkfifo(desk.files / "42.json")  # the handler deletes no pipes
     desk.run(write, erase)
     until(lambda: "dead_letter" in desk.run("garbagetruck cleanup list -n datasets"))
     assert desk.left() == {"42.json", "42.jpg"}
-    (desk.files / "42.json").rmdir()
+    (desk.files / "42.json").unlink()
     desk.run("garbagetruck cleanup retry photos/42 -n datasets")
     until(lambda: not desk.left())
 
