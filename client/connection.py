@@ -37,7 +37,7 @@ from garbagetruck.client.errors import (
 from garbagetruck.client.failures import NotConnected, code_of, error_of_call, error_of_status, may_have_effect
 from garbagetruck.client.portal import Portal, is_forked, refuse_if_forked
 from garbagetruck.client.under_test import clients_under_test
-from garbagetruck.client.world import Timeout, World
+from garbagetruck.client.world import World, grpc_timeout
 
 # -- Attempts ----------------------------------------------------------------------------------------------------------
 
@@ -534,7 +534,7 @@ class Connection:
     ) -> ResponseT:
         if not endpoint.is_connected():
             within_s = await self._connect(endpoint, within_s)
-        call = select(endpoint.stubs)(request, timeout=Timeout(within_s), metadata=self._credentials.metadata)
+        call = select(endpoint.stubs)(request, timeout=grpc_timeout(within_s), metadata=self._credentials.metadata)
         message = await call
         self._note(endpoint, message)
         if self._prefer_leader and not self._endpoints.leads(endpoint):
@@ -549,7 +549,7 @@ class Connection:
         deadline = loop.time() + within_s
         check: Any = endpoint.channel.unary_unary("/grpc.health.v1.Health/Check")
         try:
-            await check(b"", timeout=Timeout(within_s))
+            await check(b"", timeout=grpc_timeout(within_s))
         except grpc.aio.AioRpcError as failure:
             if _is_repeatable(failure):
                 raise NotConnected(endpoint.address, failure, uses_tls=self._credentials.uses_tls) from failure

@@ -24,7 +24,7 @@ NANOSECONDS_PER_SECOND = 1_000_000_000
 NANOSECONDS_PER_MILLISECOND = 1_000_000
 CLOCK_REALTIME_COARSE = 5
 """Linux's number for it."""
-COARSE_S_MAX = 0.02
+COARSE_S_MAX = 0.05
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,24 +56,29 @@ def monotonic_s() -> float:
     return time.clock_gettime(time.CLOCK_MONOTONIC) if hasattr(time, "clock_gettime") else time.monotonic()
 
 
-class Timeout(float):
-    """A gRPC call's timeout in seconds, which also holds where a test has replaced `time.time`.
+def grpc_timeout(within_s: float) -> float:
+    """A call's timeout in seconds, which also holds where a test has replaced `time.time`.
 
     gRPC computes `time.time() + timeout`, and compares that with the system's clock. Under a frozen time every call
     would be overdue at once, or never.
     """
+    is_replaced = os.name != "nt" and abs(time.time() - _real_time_s()) > COARSE_S_MAX
+    return _FromRealTime(within_s) if is_replaced else within_s
+
+
+class _FromRealTime(float):
+    """Ignores what it is added to. A corrected number would be wrong where freezegun is told to leave gRPC alone."""
 
     __slots__ = ()
 
     @override
     def __radd__(self, now_s: float) -> float:
-        # The coarse clock is the one time of day that neither freezegun nor time-machine replaces.
-        real_s = (
-            now_s
-            if os.name == "nt"
-            else time.clock_gettime(CLOCK_REALTIME_COARSE if sys.platform == "linux" else time.CLOCK_REALTIME)
-        )
-        return (now_s if abs(real_s - now_s) < COARSE_S_MAX else real_s) + float(self)
+        return _real_time_s() + float(self)
+
+
+def _real_time_s() -> float:
+    """The coarse clock is the one time of day that neither freezegun nor time-machine replaces."""
+    return time.clock_gettime(CLOCK_REALTIME_COARSE if sys.platform == "linux" else time.CLOCK_REALTIME)
 
 
 @cache
