@@ -239,7 +239,7 @@ async def end_leases(visit: Visit) -> Plan:
         return Result(f"{counted(released, 'lease')} ended", [left] if left else [])
 
     wait = "what was left of its lease, and " if features.at(found.header.feature_level).releases_on_behalf else ""
-    heard = f"{format_remaining(holder.silent_ms)} ago{' or since' if is_sample(holder) else ''}"
+    heard = f"{'at most ' if is_sample(holder) else ''}{format_remaining(holder.silent_ms)} ago"
     effects = (
         f"This ends {counted(holder.leases, 'lease')}. It was last heard {heard}.",
         f"Each resource without another lease, a hold or a keep is deleted after {wait}its grace. No brake stops that.",

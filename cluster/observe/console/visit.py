@@ -145,7 +145,7 @@ class Visit:
     ) -> Listing:
         """Up to `limit` rows of a list. `sizes` has the namespaces by rising name, each with its number of rows.
 
-        With `for_s`, it looks for that long, and not at a fixed number of rows.
+        It looks at `LIST_ROWS_MAX` rows, or for `for_s` seconds if that is more.
         """
         first, _, token = after.partition(":")
         rows: list[tuple[str, Any]] = []
@@ -153,7 +153,7 @@ class Visit:
         for name in (name for name, size in sizes.items() if size and name >= first):
             token = token if name == first else ""
             while True:
-                is_spent = looked_at and time.monotonic() >= until_s if for_s else looked_at >= LIST_ROWS_MAX
+                is_spent = looked_at >= LIST_ROWS_MAX and time.monotonic() >= until_s
                 if len(rows) >= limit or is_spent:
                     return Listing(rows, f"{name}:{token}", len(rows) < limit, searched)
                 try:

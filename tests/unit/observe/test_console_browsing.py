@@ -7,7 +7,7 @@ import pytest
 from garbagetruck.cluster.machine import queries
 from garbagetruck.cluster.machine.model import ReportResult
 from garbagetruck.cluster.machine.operations import AcquireLease, BoundStories, OpenBreaker, ReportCleanup
-from garbagetruck.cluster.observe.console import browsing
+from garbagetruck.cluster.observe.console import browsing, visit
 from garbagetruck.cluster.observe.console.rendering import templates
 from garbagetruck.v1 import namespace_pb2
 from tests.support.console import GRANTS, TOKENS
@@ -32,8 +32,7 @@ async def all_pages(site, path):
     return pages
 
 
-async def test_resources_are_browsed_by_page_namespace_and_state(site, monkeypatch):
-    monkeypatch.setattr(browsing, "GLANCE_S_MAX", 60)
+async def test_resources_are_browsed_by_page_namespace_and_state(site):
     fill(site, 120)
     await add_namespace(site, "media")
     await site.lease("film", namespace="media", release=True)
@@ -62,7 +61,8 @@ async def test_a_search_spans_namespaces_and_marks_why_each_row_matches(site):
 
 async def test_a_search_that_stops_early_says_so_and_goes_on(site, monkeypatch):
     monkeypatch.setattr(queries, "SCANNED_ROWS_MAX", 5)
-    monkeypatch.setattr(browsing, "SEARCH_S_MAX", 1e-9)
+    monkeypatch.setattr(browsing, "SEARCH_S_MAX", 0)
+    monkeypatch.setattr(visit, "LIST_ROWS_MAX", 1)
     fill(site, 10)
     first, second, last = await all_pages(site, "/resources?q=R5")
     assert "has not looked at everything. It stopped after 4 resources, of 10 in all" in first.text
@@ -72,7 +72,7 @@ async def test_a_search_that_stops_early_says_so_and_goes_on(site, monkeypatch):
 
 async def test_a_search_keeps_what_it_found_when_its_grant_runs_out_of_calls(tmp_path, monkeypatch):
     monkeypatch.setattr(queries, "SCANNED_ROWS_MAX", 1)
-    grants = GRANTS.replace('role = "viewer"', 'role = "viewer"\nrequests_per_second = 20')
+    grants = GRANTS.replace('role = "viewer"', 'role = "viewer"\nrequests_per_second = 10')
     async with served(closed(tmp_path, grants)) as site:
         fill(site, 500)
         await site.post("/login", {"token": TOKENS["viewer"]}, allow_redirects=False)

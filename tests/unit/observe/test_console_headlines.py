@@ -58,8 +58,8 @@ async def test_times_from_a_sample_of_leases_are_shown_as_bounds(site):
     site.wait(60_000)
     assert "1m ago in 26m End" in (await site.get("/holders")).text
     await site.lease("short", ttl_ms=660_000)
-    assert "1m ago or since in 26m or sooner" in (await site.get("/holders")).text
-    assert "last heard 1m ago or since" in (await site.follow("/holders", "/do/end-leases")).text
+    assert "at most 1m ago in 26m or sooner" in (await site.get("/holders")).text
+    assert "last heard at most 1m ago" in (await site.follow("/holders", "/do/end-leases")).text
 
 
 @pytest.mark.parametrize(("scope", "flags"), [("", ["-A"]), ("?ns=default", ["-n", "default"])])
