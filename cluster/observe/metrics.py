@@ -1,6 +1,6 @@
 """A node's Prometheus metrics. Events are counted as they happen; state is looked up at each scrape.
 
-docs/metrics.md lists the names, and a test compares them. Names that end as etcd's do mean the same as there.
+tools/generate_metrics.py writes docs/metrics.md from the help texts. Names that end as etcd's mean the same.
 
 Invariants: names follow Prometheus's conventions (base units, `_total`). Every label has a bounded set of values, so no
 id, namespace or resource is one. Nothing here blocks or raises.
@@ -11,6 +11,7 @@ The callers declare the interfaces that are implemented here: `CallObserver`, `C
 import enum
 import functools
 from collections.abc import Callable, Iterable
+from itertools import chain
 from typing import Protocol
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
@@ -33,14 +34,17 @@ MS_PER_S = 1_000
 
 
 def _of_node(status: NodeStatus) -> Iterable[Metric]:
-    yield InfoMetricFamily("garbagetruck_build", "What this node runs.", {"version": status.version})
+    yield InfoMetricFamily(
+        "garbagetruck_build", "Always 1, with this node's version as a label.", {"version": status.version}
+    )
     yield _gauge("server_has_leader", "Whether a leader is known.", bool(status.leader_id))
     yield _gauge("server_is_leader", "Whether this node leads.", status.role is NodeRole.LEADER)
-    yield _gauge("ready", "Whether this node can answer clients.", not status.not_ready)
+    yield _gauge("ready", "Whether this node can answer clients; /readyz says why not.", not status.not_ready)
     yield _gauge("peers_connected", "Peers with a live Raft connection.", status.peers_connected)
     refused = CounterMetricFamily(
         "garbagetruck_peers_refused",
-        "What was refused from the network on connections between nodes, by cause.",
+        "Refusals on connections between nodes, by connection (raft, peer) and cause. A few are normal during "
+        "elections and changes of members. The log names the peer.",
         labels=("connection", "cause"),
     )
     for labels, number in sorted(status.refusals.items()):
@@ -48,16 +52,23 @@ def _of_node(status: NodeStatus) -> Iterable[Metric]:
     yield refused
     yield _gauge(
         "storage_low",
-        "Whether the disk has less free space than it should, so that no lease is begun.",
+        "Whether this node's disk has less free than raft.free_bytes_alarm. Then the cluster begins no lease or "
+        "session.",
         status.storage_low,
     )
-    yield _gauge("memory_low", "Whether memory is almost used up, so that no lease is begun.", status.memory_low)
+    yield _gauge(
+        "memory_low", "Whether this node's memory is almost used up, so that new leases are refused.", status.memory_low
+    )
     yield _gauge("memory_used_bytes", "The memory that counts against the limit.", status.memory_bytes)
-    yield _gauge("memory_limit_bytes", "The memory that this node may use.", status.memory_limit_bytes)
+    yield _gauge(
+        "memory_limit_bytes",
+        "The lowest of memory.limit, the cgroup's memory.max and memory.high, and the machine's memory.",
+        status.memory_limit_bytes,
+    )
     yield _gauge("feature_level", "The feature level that this node reads.", status.feature_level)
     yield _gauge(
         "digest_agreed_index",
-        "The last index at which this node's digest matched another's.",
+        "The last index at which this node's digest matched the leader's. It does not advance on the leader.",
         status.digest_agreed_index,
     )
     yield _counter(
@@ -75,13 +86,15 @@ def _of_log(status: NodeStatus) -> Iterable[Metric]:
         status.commit_index,
     )
     yield _counter(
-        "server_proposals_applied", "The highest index of the log that this node has applied.", status.applied_index
+        "server_proposals_applied",
+        "The highest index applied here. If it falls ever further behind the committed one, the node cannot keep up.",
+        status.applied_index,
     )
-    yield _gauge("server_proposals_pending", "Operations that wait here to be sealed.", status.operations_waiting)
+    yield _gauge("server_proposals_pending", "Operations that wait here to enter a batch.", status.operations_waiting)
     yield _gauge("batches_in_flight", "Batches proposed here and not yet applied.", status.batches_in_flight)
     yield _counter(
         "cluster_clock_seconds",
-        "Cluster time: it stands still while no renewal could be accepted.",
+        "Cluster time. Its rate is 1, and falls while no renewal could be accepted.",
         status.clock_ms / MS_PER_S,
     )
 
@@ -92,24 +105,33 @@ def _of_state(status: NodeStatus, machine: Machine) -> Iterable[Metric]:
     yield _gauge("sessions", "Active sessions.", summary.sessions)
     yield _gauge("resources", "Resources that are not cleaned.", summary.resources)
     yield _gauge("resources_held", "Resources with a hold and no lease.", summary.held)
-    yield _gauge("resources_held_by_refusal", "Those held because their holder was refused.", summary.held_refused)
+    yield _gauge(
+        "resources_held_by_refusal",
+        "Resources that are held because their holder was refused, or could not connect.",
+        summary.held_refused,
+    )
     yield _gauge("namespaces", "Namespaces.", len(machine.namespaces()))
     staying = sum(each.role is not MemberRole.LEAVING for each in machine.members())
     yield _gauge("members", "Voters and learners on record.", staying)
-    cleanups = GaugeMetricFamily("garbagetruck_cleanups", "Orphans, by the state of their cleanup.", labels=("state",))
+    cleanups = GaugeMetricFamily(
+        "garbagetruck_cleanups",
+        "Orphans, by state: orphaned (in their grace), due, claimed, dead_letter.",
+        labels=("state",),
+    )
     for state in ("orphaned", "due", "claimed", "dead_letter"):
         cleanups.add_metric((state,), getattr(summary, state))
     yield cleanups
     overdue_ms = status.clock_ms - summary.oldest_due_ms if summary.oldest_due_ms is not None else 0
     yield _gauge(
         "oldest_overdue_cleanup_seconds",
-        "How long the oldest cleanup that may be claimed has been due, in cluster time; 0 when none is.",
+        "How long the oldest cleanup has been due. It leaves out those that wait for a pause, a brake or a "
+        "restore, and those of per_host handlers.",
         max(0, overdue_ms) / MS_PER_S,
     )
     yield _gauge("cleanups_paused", "Whether the whole cluster's cleanups are paused.", summary.paused)
     yield _gauge(
         "namespaces_paused",
-        "Namespaces whose cleanups are paused by themselves.",
+        "Namespaces that are paused individually.",
         sum(namespace.paused for namespace in machine.namespaces()),
     )
     yield _gauge(
@@ -122,16 +144,6 @@ def _of_state(status: NodeStatus, machine: Machine) -> Iterable[Metric]:
         "Whether nodes reported different states and no operator has resumed cleanups since.",
         machine.open_difference() is not None,
     )
-    yield _gauge(
-        "cleanups_of_unknown_handlers",
-        "On the leader: due cleanups whose handler it does not have.",
-        sum(waiting for _, waiting in status.unknown_handlers),
-    )
-    yield _gauge(
-        "cleanup_handlers_disabled",
-        "Handlers that clean nothing on this node, since they did not start or cannot serve safely.",
-        len(status.disabled_handlers),
-    )
     yield _gauge("brakes_engaged", "Namespaces whose brake is engaged.", len(summary.braked))
     fleet = machine.fleet_brake
     yield _gauge(
@@ -141,20 +153,36 @@ def _of_state(status: NodeStatus, machine: Machine) -> Iterable[Metric]:
 
 
 def _of_handlers(status: NodeStatus) -> Iterable[Metric]:
-    yield InfoMetricFamily("garbagetruck_handlers", "The handlers in force.", {"digest": status.handlers_digest})
+    yield InfoMetricFamily(
+        "garbagetruck_handlers",
+        "Always 1, with a digest of this node's handlers as a label.",
+        {"digest": status.handlers_digest},
+    )
     yield _gauge(
-        "handlers_file_invalid", "Whether the latest change of the handlers was refused.", bool(status.handlers_problem)
+        "handlers_file_invalid",
+        "Whether this node refused the latest change of its handlers, and keeps the former ones.",
+        bool(status.handlers_problem),
+    )
+    yield _gauge(
+        "cleanups_of_unknown_handlers",
+        "On the leader: due cleanups whose handler it does not have. They use up no attempt.",
+        sum(waiting for _, waiting in status.unknown_handlers),
+    )
+    yield _gauge(
+        "cleanup_handlers_disabled",
+        "Handlers that clean nothing on this node, since they did not start or cannot serve safely.",
+        len(status.disabled_handlers),
     )
     configured = [each for each in status.handlers if each.kind]  # clients chose the other names
     of_workers = [each for each in configured if each.kind == "worker"]
     for name, documentation, field, handlers in (
-        ("cleanups_waiting", "cleanups that are due and not held", "waiting", configured),
+        ("cleanups_waiting", "cleanups that are due and not held, paused or not", "waiting", configured),
         ("cleanups_without_worker", "waiting cleanups that have no worker", "waiting_for_worker", of_workers),
         ("workers", "connected workers", "worker_count", of_workers),
         ("absent_hosts", "hosts with waiting cleanups and no worker", "absent_host_count", of_workers),
     ):
         family = GaugeMetricFamily(
-            f"garbagetruck_handler_{name}", f"On the leader: {documentation}.", labels=["handler"]
+            f"garbagetruck_handler_{name}", f"On the leader, by handler: {documentation}.", labels=["handler"]
         )
         for each in handlers:
             family.add_metric((each.name,), getattr(each, field))
@@ -163,45 +191,67 @@ def _of_handlers(status: NodeStatus) -> Iterable[Metric]:
 
 def _of_outcomes(machine: Machine) -> Iterable[Metric]:
     summary = machine.summary()
-    done = CounterMetricFamily("garbagetruck_cleanups_done", "Cleanups that a handler ended.", labels=("outcome",))
+    done = CounterMetricFamily(
+        "garbagetruck_cleanups_done",
+        "Cleanups that a handler ended, by outcome: deleted, already_gone.",
+        labels=("outcome",),
+    )
     done.add_metric(("deleted",), summary.deleted)
     done.add_metric(("already_gone",), summary.already_gone)
     yield done
     unfinished = GaugeMetricFamily(
-        "garbagetruck_cleanups_unfinished", "Cleanups that neither ended nor failed.", labels=("outcome",)
+        "garbagetruck_cleanups_unfinished",
+        "Cleanups that neither ended nor failed, by outcome: goes_on, accepted, not_yet.",
+        labels=("outcome",),
     )
     unfinished.add_metric(("goes_on",), summary.goes_on)
     unfinished.add_metric(("accepted",), summary.accepted)
     unfinished.add_metric(("not_yet",), summary.postponed)
     yield unfinished
-    yield _gauge("cleanups_not_yet_long", "Cleanups put off for more than a week.", summary.postponed_long)
+    yield _gauge(
+        "cleanups_not_yet_long", "Cleanups that their handler has put off for more than a week.", summary.postponed_long
+    )
     yield _gauge(
         "namespaces_finding_nothing",
-        "Namespaces in which most of the latest cleanups found nothing to delete.",
+        "Namespaces in which most of the last 50 cleanups, and at least 3, found nothing to delete.",
         sum(machine.cleaned(each.name).mostly_finds_nothing for each in machine.namespaces()),
     )
 
 
 def _of_keeps(machine: Machine) -> Iterable[Metric]:
     keeps, summary = machine.keeps(), machine.summary()
-    yield _gauge("keeps", "Keeps that the cluster remembers.", keeps.count)
-    yield _gauge("keeps_used_bytes", "The memory that they take on each node.", keeps.bytes)
-    yield _gauge("keeps_limit_bytes", "The budget for that memory; 0: keeps are not remembered.", keeps.bytes_max)
+    yield _gauge(
+        "keeps", "Keeps that the cluster remembers. A resource counts once for each of its targets.", keeps.count
+    )
+    yield _gauge("keeps_used_bytes", "The memory that keeps take on each node.", keeps.bytes)
+    yield _gauge(
+        "keeps_limit_bytes",
+        "The budget of keeps (namespace limits --keeps-mib-max). 0: keeps are not remembered.",
+        keeps.bytes_max,
+    )
     yield _counter("keeps_forgotten", "Keeps that were forgotten because their memory was full.", keeps.forgotten)
     yield _gauge(
         "keeps_reach_seconds",
         "Every keep of this much cluster time is remembered.",
         (machine.clock_ms - keeps.since_ms) / MS_PER_S if keeps.remembered else 0,
     )
-    yield _counter("cleanups_kept", "Cleanups that deleted nothing because of a keep.", summary.kept)
+    yield _counter(
+        "cleanups_kept", "Cleanups that deleted nothing because of a keep. They do not count as done.", summary.kept
+    )
     yield _gauge("cleanups_containing_keeps", "Orphans whose target contains something kept.", summary.contains_kept)
 
 
 def _of_access(access: AccessFacts | None) -> Iterable[Metric]:
     mode, digest = (access.mode, access.grants_digest) if access else ("off", "")
-    yield InfoMetricFamily("garbagetruck_access", "The mode and the grants in force.", {"mode": mode, "digest": digest})
+    yield InfoMetricFamily(
+        "garbagetruck_access",
+        "Always 1, with the mode and a digest of the grants as labels.",
+        {"mode": mode, "digest": digest},
+    )
     yield _gauge(
-        "grants_file_invalid", "Whether the grants file cannot be used.", bool(access and access.grants_problem)
+        "grants_file_invalid",
+        "Whether the grants file is unreadable, empty or wrong.",
+        bool(access and access.grants_problem),
     )
     yield _gauge("api_tls_invalid", "Whether the API's TLS files cannot be used.", bool(access and access.tls_problem))
     yield _gauge(
@@ -211,15 +261,19 @@ def _of_access(access: AccessFacts | None) -> Iterable[Metric]:
     )
     refusals = access.refusals if access else ()
     refused = CounterMetricFamily(
-        "garbagetruck_access_refused", "Calls that were refused, or would be with enforce.", labels=("grant", "method")
+        "garbagetruck_access_refused",
+        "Calls that were refused, or would be with enforce, by grant (empty: none was proved) and method.",
+        labels=("grant", "method"),
     )
     for grant, method, count, _ in refusals:
         refused.add_metric((grant, method), count)
     yield refused
     last_ms = max((each[-1] for each in refusals), default=0)
-    yield _gauge("access_last_refusal_timestamp_seconds", "When that happened last; 0: never.", last_ms / MS_PER_S)
+    yield _gauge("access_last_refusal_timestamp_seconds", "When a call was last refused; 0: never.", last_ms / MS_PER_S)
     expiries = GaugeMetricFamily(
-        "garbagetruck_credential_expiry_timestamp_seconds", "When a certificate or token expires.", labels=("name",)
+        "garbagetruck_credential_expiry_timestamp_seconds",
+        "When this node's certificates and the credentials of recent callers expire, by name.",
+        labels=("name",),
     )
     earliest = dict(sorted(access.expiries, reverse=True)) if access else {}
     for name, expires_ms in earliest.items():
@@ -230,7 +284,7 @@ def _of_access(access: AccessFacts | None) -> Iterable[Metric]:
 def _of_archive(archive: ArchiveFacts) -> Iterable[Metric]:
     yield _gauge(
         "snapshot_archive_lag_seconds",
-        "How long the first entry of the log that is not archived has been applied here.",
+        "The age of the oldest applied entry that is not archived. Losing every disk would lose about this much.",
         archive.lag_s,
     )
     yield _gauge("snapshot_archived_index", "The end of the archive, as last heard.", archive.archived_index)
@@ -299,18 +353,27 @@ class CallMetrics:
 
     def __init__(self, registry: CollectorRegistry) -> None:
         method = ("grpc_type", "grpc_service", "grpc_method")
-        self.calls_started = Counter("grpc_server_started", "Calls begun.", method, registry=registry)
+        self.calls_started = Counter(
+            "grpc_server_started", "Calls begun, by grpc_type, grpc_service and grpc_method.", method, registry=registry
+        )
         self.calls_handled = Counter(
-            "grpc_server_handled", "Calls ended, by status code.", (*method, "grpc_code"), registry=registry
+            "grpc_server_handled",
+            "Calls ended, by grpc_type, grpc_service, grpc_method and grpc_code.",
+            (*method, "grpc_code"),
+            registry=registry,
         )
         self.call_seconds = Histogram(
             "grpc_server_handling_seconds",
-            "How long calls took; streams, from their opening to their end.",
+            "How long calls and whole streams took. A worker's Poll waits on purpose, and is left out.",
             method,
             buckets=CALL_BUCKETS,
             registry=registry,
         )
-        self.in_flight = Gauge("garbagetruck_calls_in_flight", "Calls and streams being served.", registry=registry)
+        self.in_flight = Gauge(
+            "garbagetruck_calls_in_flight",
+            "Calls and streams being served. Each worker keeps one open.",
+            registry=registry,
+        )
 
     def method(self, service: str, method: str, kind: str) -> MethodMetrics:
         return MethodMetrics(self, (kind, service, method))
@@ -321,39 +384,46 @@ class CleanupMetrics:
 
     def __init__(self, registry: CollectorRegistry) -> None:
         self._slots = Gauge(
-            "garbagetruck_cleanup_slots_in_use", "Attempts running here.", ("handler",), registry=registry
+            "garbagetruck_cleanup_slots_in_use",
+            "Attempts that are running, by handler.",
+            ("handler",),
+            registry=registry,
         )
         self._claims_refused = Counter(
             "garbagetruck_cleanup_claims_refused",
-            "Claims that this node proposed and that were refused, or not applied.",
+            "Claims that were refused, by handler and reason (ERROR: not committed). A few are normal.",
             ("handler", "reason"),
             registry=registry,
         )
         self._attempts = Counter(
-            "garbagetruck_cleanup_attempts", "Attempts ended here.", ("handler", "result"), registry=registry
+            "garbagetruck_cleanup_attempts",
+            "Attempts that ended, by handler and result: done, already_gone, goes_on, accepted, kept, failed, "
+            "failed_for_good, not_attempted, cancelled.",
+            ("handler", "result"),
+            registry=registry,
         )
         self._attempt_seconds = Histogram(
             "garbagetruck_cleanup_attempt_seconds",
-            "How long handlers took.",
+            "How long attempts took, by handler.",
             ("handler",),
             buckets=ATTEMPT_BUCKETS,
             registry=registry,
         )
         self._lateness = Histogram(
             "garbagetruck_reclaim_lateness_seconds",
-            "How long after they were due cleanups were done, in cluster time; counted by the leader that did them.",
+            "The time from when a cleanup was due until it was done, in cluster time.",
             buckets=LATENESS_BUCKETS,
             registry=registry,
         )
         self._reports_lost = Counter(
             "garbagetruck_cleanup_reports_lost",
-            "Attempts whose result was not reported before their claim ended; they are repeated.",
+            "Attempts that were not reported before their claim ended, by handler. They are repeated.",
             ("handler",),
             registry=registry,
         )
         self._handlers_unknown = Counter(
             "garbagetruck_cleanup_handlers_unknown",
-            "Handlers that cleanups wait for and this node does not have, once for each time of leading.",
+            "Handlers that cleanups wait for and this node lacks, counted once each time that it leads.",
             registry=registry,
         )
 
@@ -393,23 +463,25 @@ class LogMetrics:
         self._leader: str | None = None
         self._events_seen: int | None = None
         self._leader_changes = Counter(
-            "garbagetruck_server_leader_changes_seen", "Changes of leader.", registry=registry
+            "garbagetruck_server_leader_changes_seen", "Changes of leader that this node has seen.", registry=registry
         )
         self._proposals_failed = Counter(
             "garbagetruck_server_proposals_failed",
-            "Operations that were not applied, or whose outcome is unknown.",
+            "Operations that were not applied, or whose outcome is unknown, by reason.",
             ("reason",),
             registry=registry,
         )
         self._operations = Counter(
-            "garbagetruck_operations_applied", "Operations that this node has applied.", registry=registry
+            "garbagetruck_operations_applied",
+            "Operations that this node has applied, those of a replay included.",
+            registry=registry,
         )
         self._batch = Histogram(
             "garbagetruck_batch_operations", "Operations in an applied batch.", buckets=BATCH_BUCKETS, registry=registry
         )
         self.commit_seconds = Histogram(
             "garbagetruck_commit_latency_seconds",
-            "From the sealing of a batch to its being applied, on the leader.",
+            "On the leader: how long a batch took to reach the disks of a majority and be applied.",
             buckets=COMMIT_BUCKETS,
             registry=registry,
         )
@@ -420,7 +492,10 @@ class LogMetrics:
             registry=registry,
         )
         events = Counter(
-            "garbagetruck_events", "What happened to leases, resources and cleanups.", ("type",), registry=registry
+            "garbagetruck_events",
+            "Events since this node caught up, by type: lease_acquired, cleanup_done and the others that watch shows.",
+            ("type",),
+            registry=registry,
         )
         self._events = {each: events.labels(each.value) for each in EventType}
 
@@ -471,28 +546,33 @@ class NodeMetrics(Collector):
     def __init__(self, status: Callable[[], NodeStatus], machine: Machine) -> None:
         self._status = status
         self._machine = machine
-        self._registry = registry = CollectorRegistry(auto_describe=True)
-        self.calls = CallMetrics(registry)
-        self.cleanups = CleanupMetrics(registry)
-        self.log = LogMetrics(registry, status, machine)
-        ProcessCollector(registry=registry)
-        GCCollector(registry=registry)
+        self._counted = {each: CollectorRegistry(auto_describe=True) for each in ("api", "cleanups", "log", "process")}
+        self.calls = CallMetrics(self._counted["api"])
+        self.cleanups = CleanupMetrics(self._counted["cleanups"])
+        self.log = LogMetrics(self._counted["log"], status, machine)
+        ProcessCollector(registry=self._counted["process"])
+        GCCollector(registry=self._counted["process"])
+
+    def topics(self) -> dict[str, Iterable[Metric]]:
+        """All metrics, by their section of the manual."""
+        status, machine, counted = self._status(), self._machine, self._counted
+        return {
+            "state": chain(_of_state(status, machine), _of_outcomes(machine)),
+            "keeps": _of_keeps(machine),
+            "cleanups": counted["cleanups"].collect(),
+            "handlers": _of_handlers(status),
+            "node": chain(_of_node(status), _of_log(status), counted["log"].collect()),
+            "archive": () if status.archive is None else _of_archive(status.archive),
+            "access": _of_access(status.access),
+            "api": counted["api"].collect(),
+            "process": counted["process"].collect(),
+        }
 
     @override
     def collect(self) -> Iterable[Metric]:
-        for metric in self._registry.collect():  # nobody reads the `_created` series, and they double the output
+        for metric in chain(*self.topics().values()):  # nobody reads the `_created` series, and they double the output
             metric.samples = [sample for sample in metric.samples if sample.name != f"{metric.name}_created"]
             yield metric
-        status = self._status()
-        yield from _of_node(status)
-        yield from _of_log(status)
-        yield from _of_access(status.access)
-        yield from _of_state(status, self._machine)
-        yield from _of_handlers(status)
-        yield from _of_outcomes(self._machine)
-        yield from _of_keeps(self._machine)
-        if status.archive is not None:
-            yield from _of_archive(status.archive)
 
 
 class GoCodes(Collector):

@@ -1,4 +1,4 @@
-"""The console's search on a real node with many resources. `SEARCHED_RESOURCES=1000000 pytest -s` measures a million."""
+"""The console's search on a real node with many resources. With `-s` the test prints its measurements."""
 
 import asyncio
 import os

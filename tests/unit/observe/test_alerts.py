@@ -35,13 +35,6 @@ def test_every_alert_says_what_to_do_and_is_in_the_manual_with_its_severity():
         assert alert["alert"].replace("GarbageTruck", mark) in MONITORING
 
 
-def test_whatever_the_metrics_page_asks_to_alert_on_has_an_alert():
-    page = (ROOT / "docs" / "metrics.md").read_text(encoding="utf-8")
-    asked = re.findall(r"^\| `(\w+)` \|.*\bAlert (?:on|above)", page, re.MULTILINE)
-    assert len(asked) > 5
-    assert [name for name in asked if name not in EXPRESSIONS] == []
-
-
 def test_no_rule_and_no_panel_counts_the_polls_of_workers():
     selectors = re.findall(r"grpc_server_\w+(\{.*?\})?", " ".join([EXPRESSIONS, *QUERIES]))
     assert selectors
