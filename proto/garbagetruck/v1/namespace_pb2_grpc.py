@@ -61,9 +61,8 @@ class NamespaceServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Set(self, request, context):
-        """Sets what is given and leaves the rest; makes the namespace if it does not exist. Two calls that set different
-        things at the same time both have what they set. A limit below what is in use refuses what comes, and takes nothing
-        away.
+        """Changes the given settings, and creates the namespace if it does not exist. Concurrent calls that change different
+        settings both take effect. A limit below the present use refuses new requests, and ends nothing.
 
         Errors: INVALID_ARGUMENT (INVALID_ARGUMENT, REQUEST_ID_REUSED), FAILED_PRECONDITION (NAMESPACE_CHANGED),
         RESOURCE_EXHAUSTED (QUOTA_EXCEEDED: too many namespaces).
@@ -73,7 +72,7 @@ class NamespaceServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Delete(self, request, context):
-        """Removes a namespace that has no resource and no session. Needs feature level 7. Errors: INVALID_ARGUMENT
+        """Removes a namespace that has no resource and no session. Needs version 0.2 on every node. Errors: INVALID_ARGUMENT
         ("default"), NOT_FOUND (NAMESPACE_NOT_FOUND), FAILED_PRECONDITION (NAMESPACE_NOT_EMPTY).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

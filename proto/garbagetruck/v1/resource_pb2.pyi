@@ -47,7 +47,7 @@ class _ResourceStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Resourc
     """Its cleanup used up its attempts and waits for CleanupService.Retry or Discard. No acquire."""
 
 class ResourceState(_ResourceState, metaclass=_ResourceStateEnumTypeWrapper):
-    """Where a resource is on its way."""
+    """The state of a resource."""
 
 RESOURCE_STATE_UNSPECIFIED: ResourceState.ValueType  # 0
 """Never sent."""
@@ -69,7 +69,7 @@ Global___ResourceState: _TypeAlias = ResourceState  # noqa: Y015
 
 @_typing.final
 class Resource(_message.Message):
-    """An external thing under the cluster's care."""
+    """An external thing that the cluster tracks."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -127,9 +127,9 @@ class Resource(_message.Message):
     name: _builtins.str
     """Its name, 1 to 1,024 bytes."""
     generation: _builtins.int
-    """Which life of this name: the fencing token of the acquire that began it."""
+    """Tells apart resources that had the same name: the fencing token of the acquire that created this one."""
     state: Global___ResourceState.ValueType
-    """Where it is on its way."""
+    """Its state."""
     target: _builtins.str
     """What the cleanup would touch, in the handler's canonical form "scheme:/segment/segment". Empty without a cleanup.
     No other resource of the cluster has the same target, one above or one below.
@@ -141,7 +141,7 @@ class Resource(_message.Message):
     lease_count: _builtins.int
     """How many active leases it has."""
     created_ms: _builtins.int
-    """When this life began, in cluster time."""
+    """When it was created, in cluster time."""
     orphaned_ms: _builtins.int
     """When its last lease ended, in cluster time. 0 while live."""
     due_ms: _builtins.int
@@ -155,7 +155,7 @@ class Resource(_message.Message):
     revision: _builtins.int
     """Grows with every change of the resource."""
     created_wall_ms: _builtins.int
-    """`created_ms` by the wall clock of who led, in milliseconds since 1970. For people only. 0: not known."""
+    """`created_ms` by the leader's wall clock, in milliseconds since 1970. For people only. 0: not known."""
     orphaned_wall_ms: _builtins.int
     """Likewise `orphaned_ms`."""
     due_wall_ms: _builtins.int
@@ -163,30 +163,30 @@ class Resource(_message.Message):
     cleaned_wall_ms: _builtins.int
     """Likewise `cleaned_ms`."""
     kept_by: _builtins.str
-    """Who made it permanent, by a release with `keep_resource`: it is never cleaned, and is off the books when nobody has a lease or a
-    hold on it any more. Empty: nobody.
+    """The holder that made it permanent, by a release with `keep_resource`. It is never cleaned, and is no longer tracked
+    once it has no lease and no hold. Empty: nobody.
     """
     cleanup_outcome: _event_pb2.CleanupOutcome.ValueType
-    """What its cleanup has come to so far."""
+    """The outcome of its cleanup so far."""
     outcome_detail: _builtins.str
     """The same in a sentence for people. Empty: it was not tried yet."""
     @_builtins.property
     def cleanup(self) -> _cleanup_spec_pb2.CleanupSpec:
-        """What will be done with it. Absent: nothing, it will only be forgotten."""
+        """Its cleanup. Absent: it has none, and is forgotten after its last lease."""
 
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """The labels of the acquire that began this life."""
+        """The labels of the acquire that created it."""
 
     @_builtins.property
     def leases(self) -> _containers.RepeatedCompositeFieldContainer[_lease_pb2.Lease]:
         """Its active leases, by rising fencing token, at most 1,000, and fewer when they would not fit gRPC's 4 MiB. Filled
-        by GetResource only; see `lease_count`.
+        by GetResource; Explain and ListResources give fewer. See `lease_count`.
         """
 
     @_builtins.property
     def holds(self) -> _containers.RepeatedCompositeFieldContainer[Global___Hold]:
-        """What forbids its cleanup."""
+        """The holds, each of which forbids its cleanup."""
 
     @_builtins.property
     def claim(self) -> Global___Claim:
@@ -290,7 +290,7 @@ class Hold(_message.Message):
     reason: _builtins.str
     """Why, for people, at most 1,024 bytes."""
     actor: _builtins.str
-    """Who, as authenticated. Empty while authentication is off."""
+    """The grant that placed it. Empty while authentication is off."""
     created_ms: _builtins.int
     """When it was placed, in cluster time."""
     def __init__(
@@ -469,7 +469,7 @@ class ListResourcesResponse(_message.Message):
 
     @_builtins.property
     def resources(self) -> _containers.RepeatedCompositeFieldContainer[Global___Resource]:
-        """The resources of this page, without their leases."""
+        """The resources of this page. They have leases only if `with_leases` asked for them."""
 
     def __init__(
         self,
@@ -561,7 +561,7 @@ Global___HoldResponse: _TypeAlias = HoldResponse  # noqa: Y015
 
 @_typing.final
 class UnholdRequest(_message.Message):
-    """A hold to take away."""
+    """A hold to remove."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -595,7 +595,7 @@ Global___UnholdRequest: _TypeAlias = UnholdRequest  # noqa: Y015
 
 @_typing.final
 class UnholdResponse(_message.Message):
-    """The hold was taken away."""
+    """The hold was removed."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -623,7 +623,7 @@ Global___UnholdResponse: _TypeAlias = UnholdResponse  # noqa: Y015
 
 @_typing.final
 class ForgetRequest(_message.Message):
-    """A resource to take off the books."""
+    """A resource to forget."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -640,12 +640,12 @@ class ForgetRequest(_message.Message):
     resource: _builtins.str
     """The resource's name, 1 to 1,024 bytes."""
     generation: _builtins.int
-    """Only this life of it. 0: whichever is present."""
+    """Only this generation of it. 0: whichever is present."""
     reason: _builtins.str
     """Why, for the audit trail, at most 1,024 bytes."""
     force: _builtins.bool
-    """Also while it is leased: its holders are told at their next renewal; those who renew a session, by
-    RenewSessionResponse.lease_count. False: that is refused.
+    """Forget it even if it has leases. Their holders learn of it at their next renewal; for a session, from
+    RenewSessionResponse.lease_count.
     """
     def __init__(
         self,
@@ -667,7 +667,7 @@ Global___ForgetRequest: _TypeAlias = ForgetRequest  # noqa: Y015
 
 @_typing.final
 class ForgetResponse(_message.Message):
-    """The resource was taken off the books."""
+    """The resource is no longer tracked."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -706,7 +706,7 @@ class ExplainRequest(_message.Message):
     resource: _builtins.str
     """The resource's name, 1 to 1,024 bytes."""
     generation: _builtins.int
-    """Which life of it: only the latest is remembered. 0: whichever that is."""
+    """Which generation: only the latest is remembered. 0: whichever that is."""
     def __init__(
         self,
         *,
@@ -725,7 +725,7 @@ Global___ExplainRequest: _TypeAlias = ExplainRequest  # noqa: Y015
 
 @_typing.final
 class ExplainResponse(_message.Message):
-    """Why a resource is where it is."""
+    """Why a resource is in its state."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -741,8 +741,8 @@ class ExplainResponse(_message.Message):
     summary: _builtins.str
     """One sentence for people."""
     embargo_until_ms: _builtins.int
-    """Until when nobody may begin another life of the name, or take the target, though the resource is gone: an attempt to clean
-    it may still arrive, and its handler cannot fence. In cluster time. 0: no such attempt.
+    """Until when nobody may lease the name or its target again, because an earlier attempt may still delete it, and its
+    handler cannot fence. In cluster time. 0: no such attempt.
     """
     kept: _builtins.bool
     """The cluster remembers that a resource of this name was kept."""
@@ -754,7 +754,7 @@ class ExplainResponse(_message.Message):
 
     @_builtins.property
     def resource(self) -> Global___Resource:
-        """The resource, holds and its latest leases included, 50 at most. Absent: it is off the books, and `history` tells why."""
+        """The resource, holds and its latest leases included, 50 at most. Absent: it is not tracked, and `history` says why."""
 
     @_builtins.property
     def obstacles(self) -> _containers.RepeatedCompositeFieldContainer[Global___Obstacle]:
@@ -762,13 +762,13 @@ class ExplainResponse(_message.Message):
 
     @_builtins.property
     def history(self) -> _containers.RepeatedCompositeFieldContainer[_event_pb2.Event]:
-        """What happened to it in this life, by rising index, as far back as events are remembered, 200 at most; of failures,
-        and of who intervened, the last 24 for much longer.
+        """The remembered events of this generation, by rising index, 200 at most. The last 24 failures and operators'
+        decisions are remembered for much longer than other events.
         """
 
     @_builtins.property
     def ended_leases(self) -> _containers.RepeatedCompositeFieldContainer[_lease_pb2.Lease]:
-        """The leases of this life that ended, the latest last, as far back as ended leases are remembered, 50 at most."""
+        """The leases of this generation that ended, the latest last, as far back as ended leases are remembered, 50 at most."""
 
     def __init__(
         self,
@@ -852,15 +852,15 @@ class Obstacle(_message.Message):
     UNTIL_MS_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """What it is: "lease", "hold", "grace", "backoff", "claim", "brake", "paused", "policy", "no_cleanup",
-    "unknown_handler", "handler_disabled", "restored", "sweep", "dead_letter", "kept" (it became permanent), or "straggler": an
-    attempt from before the hold has failed, and may land in spite
-    of it; "fleet_brake", "breaker", "finished", "not_yet", "accepted" and "released" as in Cleanup.blocked_by.
+    "unknown_handler", "handler_disabled", "restored", "sweep", "dead_letter", "kept" (it became permanent), or
+    "straggler" (an attempt from before the hold has failed, and may still delete the target);
+    "fleet_brake", "breaker", "finished", "not_yet", "accepted" and "released" as in Cleanup.blocked_by.
     "contains_kept": its target contains something that was kept. Later versions may add words.
     """
     description: _builtins.str
     """One sentence for people."""
     until_ms: _builtins.int
-    """When it falls away by itself, in cluster time. 0: not by itself."""
+    """When it ends by itself, in cluster time. 0: not by itself."""
     def __init__(
         self,
         *,

@@ -7,7 +7,7 @@ from garbagetruck.v1 import resource_pb2 as garbagetruck_dot_v1_dot_resource__pb
 
 
 class ResourceServiceStub:
-    """Reads resources and overrules their fate.
+    """Reads, searches, holds and forgets resources.
 
     Resources are made by LeaseService.Acquire; there is no call to create one.
     """
@@ -56,7 +56,7 @@ class ResourceServiceStub:
 
 
 class ResourceServiceServicer:
-    """Reads resources and overrules their fate.
+    """Reads, searches, holds and forgets resources.
 
     Resources are made by LeaseService.Acquire; there is no call to create one.
     """
@@ -71,7 +71,8 @@ class ResourceServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListResources(self, request, context):
-        """Lists resources in the order in which their lives began. A page may be short, even empty, before the last.
+        """Lists or searches resources, the oldest first. Each call looks at a bounded number of them, so a page may be short,
+        even empty, before the last.
 
         Errors: INVALID_ARGUMENT (page_size, page_token, states), NOT_FOUND (NAMESPACE_NOT_FOUND).
         """
@@ -90,7 +91,7 @@ class ResourceServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Unhold(self, request, context):
-        """Takes a hold away. When it was the last and the resource is an orphan, its cleanup is due as before.
+        """Removes a hold. An orphan without holds is cleaned as if it had never had one.
 
         Errors: NOT_FOUND (RESOURCE_NOT_FOUND, HOLD_NOT_FOUND).
         """
@@ -99,7 +100,7 @@ class ResourceServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Forget(self, request, context):
-        """Takes a resource off the books without cleaning it, now or ever. With `force` also one that is leased: its leases
+        """Stops tracking a resource, and never cleans it. With `force` it may have leases: they
         end with the reason "resource_forgotten".
 
         Errors: NOT_FOUND (RESOURCE_NOT_FOUND), FAILED_PRECONDITION (RESOURCE_IN_USE, RESOURCE_BEING_CLEANED, HOLD_CONFLICT),
@@ -110,18 +111,18 @@ class ResourceServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Explain(self, request, context):
-        """Tells from replicated state why a resource was, was not, or will be cleaned. What went wrong with it and who
-        intervened is remembered for as many resources as tombstones are, the latest.
+        """Says why a resource was, was not, or will be cleaned. The cluster remembers failures and operators' decisions for
+        as many resources as it remembers cleaned ones.
 
-        Errors: NOT_FOUND (RESOURCE_NOT_FOUND: nothing is known of the name, or of that life of it).
+        Errors: NOT_FOUND (RESOURCE_NOT_FOUND: nothing is known of the name, or of that generation).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def BoundStories(self, request, context):
-        """Sets for how long stories are kept, in the whole cluster: cleaned resources, ended leases and sessions, and what went wrong.
-        What is on the books keeps its own. Without this call it is 7 days; how it is set tells ClusterService.GetStatus.
+        """Sets how long the cluster remembers cleaned resources, ended leases and sessions, and failures. A tracked resource
+        keeps its story. The default is 7 days, and ClusterService.GetStatus shows the setting.
 
         Errors: INVALID_ARGUMENT (age_ms), UNAVAILABLE (FEATURE_NOT_ENABLED: some member cannot read it yet).
         """
@@ -176,7 +177,7 @@ def add_ResourceServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ResourceService:
-    """Reads resources and overrules their fate.
+    """Reads, searches, holds and forgets resources.
 
     Resources are made by LeaseService.Acquire; there is no call to create one.
     """

@@ -13,7 +13,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class ResourceServiceStub:
-    """Reads resources and overrules their fate.
+    """Reads, searches, holds and forgets resources.
 
     Resources are made by LeaseService.Acquire; there is no call to create one.
     """
@@ -25,7 +25,8 @@ class ResourceServiceStub:
     Errors: NOT_FOUND (RESOURCE_NOT_FOUND, NAMESPACE_NOT_FOUND).
     """
     ListResources: _aio.UnaryUnaryMultiCallable[_resource_pb2.ListResourcesRequest, _resource_pb2.ListResourcesResponse]
-    """Lists resources in the order in which their lives began. A page may be short, even empty, before the last.
+    """Lists or searches resources, the oldest first. Each call looks at a bounded number of them, so a page may be short,
+    even empty, before the last.
 
     Errors: INVALID_ARGUMENT (page_size, page_token, states), NOT_FOUND (NAMESPACE_NOT_FOUND).
     """
@@ -36,32 +37,32 @@ class ResourceServiceStub:
     RESOURCE_EXHAUSTED (QUOTA_EXCEEDED: 16 holds on one resource).
     """
     Unhold: _aio.UnaryUnaryMultiCallable[_resource_pb2.UnholdRequest, _resource_pb2.UnholdResponse]
-    """Takes a hold away. When it was the last and the resource is an orphan, its cleanup is due as before.
+    """Removes a hold. An orphan without holds is cleaned as if it had never had one.
 
     Errors: NOT_FOUND (RESOURCE_NOT_FOUND, HOLD_NOT_FOUND).
     """
     Forget: _aio.UnaryUnaryMultiCallable[_resource_pb2.ForgetRequest, _resource_pb2.ForgetResponse]
-    """Takes a resource off the books without cleaning it, now or ever. With `force` also one that is leased: its leases
+    """Stops tracking a resource, and never cleans it. With `force` it may have leases: they
     end with the reason "resource_forgotten".
 
     Errors: NOT_FOUND (RESOURCE_NOT_FOUND), FAILED_PRECONDITION (RESOURCE_IN_USE, RESOURCE_BEING_CLEANED, HOLD_CONFLICT),
     UNAVAILABLE (FEATURE_NOT_ENABLED: some member cannot read it yet).
     """
     Explain: _aio.UnaryUnaryMultiCallable[_resource_pb2.ExplainRequest, _resource_pb2.ExplainResponse]
-    """Tells from replicated state why a resource was, was not, or will be cleaned. What went wrong with it and who
-    intervened is remembered for as many resources as tombstones are, the latest.
+    """Says why a resource was, was not, or will be cleaned. The cluster remembers failures and operators' decisions for
+    as many resources as it remembers cleaned ones.
 
-    Errors: NOT_FOUND (RESOURCE_NOT_FOUND: nothing is known of the name, or of that life of it).
+    Errors: NOT_FOUND (RESOURCE_NOT_FOUND: nothing is known of the name, or of that generation).
     """
     BoundStories: _aio.UnaryUnaryMultiCallable[_resource_pb2.BoundStoriesRequest, _resource_pb2.BoundStoriesResponse]
-    """Sets for how long stories are kept, in the whole cluster: cleaned resources, ended leases and sessions, and what went wrong.
-    What is on the books keeps its own. Without this call it is 7 days; how it is set tells ClusterService.GetStatus.
+    """Sets how long the cluster remembers cleaned resources, ended leases and sessions, and failures. A tracked resource
+    keeps its story. The default is 7 days, and ClusterService.GetStatus shows the setting.
 
     Errors: INVALID_ARGUMENT (age_ms), UNAVAILABLE (FEATURE_NOT_ENABLED: some member cannot read it yet).
     """
 
 class ResourceServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Reads resources and overrules their fate.
+    """Reads, searches, holds and forgets resources.
 
     Resources are made by LeaseService.Acquire; there is no call to create one.
     """
@@ -83,7 +84,8 @@ class ResourceServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _resource_pb2.ListResourcesRequest,
         context: _aio.ServicerContext[_resource_pb2.ListResourcesRequest, _abc.Awaitable[_resource_pb2.ListResourcesResponse]],
     ) -> _abc.Awaitable[_resource_pb2.ListResourcesResponse]:
-        """Lists resources in the order in which their lives began. A page may be short, even empty, before the last.
+        """Lists or searches resources, the oldest first. Each call looks at a bounded number of them, so a page may be short,
+        even empty, before the last.
 
         Errors: INVALID_ARGUMENT (page_size, page_token, states), NOT_FOUND (NAMESPACE_NOT_FOUND).
         """
@@ -106,7 +108,7 @@ class ResourceServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _resource_pb2.UnholdRequest,
         context: _aio.ServicerContext[_resource_pb2.UnholdRequest, _abc.Awaitable[_resource_pb2.UnholdResponse]],
     ) -> _abc.Awaitable[_resource_pb2.UnholdResponse]:
-        """Takes a hold away. When it was the last and the resource is an orphan, its cleanup is due as before.
+        """Removes a hold. An orphan without holds is cleaned as if it had never had one.
 
         Errors: NOT_FOUND (RESOURCE_NOT_FOUND, HOLD_NOT_FOUND).
         """
@@ -117,7 +119,7 @@ class ResourceServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _resource_pb2.ForgetRequest,
         context: _aio.ServicerContext[_resource_pb2.ForgetRequest, _abc.Awaitable[_resource_pb2.ForgetResponse]],
     ) -> _abc.Awaitable[_resource_pb2.ForgetResponse]:
-        """Takes a resource off the books without cleaning it, now or ever. With `force` also one that is leased: its leases
+        """Stops tracking a resource, and never cleans it. With `force` it may have leases: they
         end with the reason "resource_forgotten".
 
         Errors: NOT_FOUND (RESOURCE_NOT_FOUND), FAILED_PRECONDITION (RESOURCE_IN_USE, RESOURCE_BEING_CLEANED, HOLD_CONFLICT),
@@ -130,10 +132,10 @@ class ResourceServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _resource_pb2.ExplainRequest,
         context: _aio.ServicerContext[_resource_pb2.ExplainRequest, _abc.Awaitable[_resource_pb2.ExplainResponse]],
     ) -> _abc.Awaitable[_resource_pb2.ExplainResponse]:
-        """Tells from replicated state why a resource was, was not, or will be cleaned. What went wrong with it and who
-        intervened is remembered for as many resources as tombstones are, the latest.
+        """Says why a resource was, was not, or will be cleaned. The cluster remembers failures and operators' decisions for
+        as many resources as it remembers cleaned ones.
 
-        Errors: NOT_FOUND (RESOURCE_NOT_FOUND: nothing is known of the name, or of that life of it).
+        Errors: NOT_FOUND (RESOURCE_NOT_FOUND: nothing is known of the name, or of that generation).
         """
 
     @_abc_1.abstractmethod
@@ -142,8 +144,8 @@ class ResourceServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _resource_pb2.BoundStoriesRequest,
         context: _aio.ServicerContext[_resource_pb2.BoundStoriesRequest, _abc.Awaitable[_resource_pb2.BoundStoriesResponse]],
     ) -> _abc.Awaitable[_resource_pb2.BoundStoriesResponse]:
-        """Sets for how long stories are kept, in the whole cluster: cleaned resources, ended leases and sessions, and what went wrong.
-        What is on the books keeps its own. Without this call it is 7 days; how it is set tells ClusterService.GetStatus.
+        """Sets how long the cluster remembers cleaned resources, ended leases and sessions, and failures. A tracked resource
+        keeps its story. The default is 7 days, and ClusterService.GetStatus shows the setting.
 
         Errors: INVALID_ARGUMENT (age_ms), UNAVAILABLE (FEATURE_NOT_ENABLED: some member cannot read it yet).
         """
