@@ -52,7 +52,7 @@ async def resources(visit: Visit) -> Context:
         )
         rows = {(name, each.name): (name, each) for name, each in (*exact, *found.rows)}
         found.rows[:] = rows.values()
-    shown = await _deletions(visit) if is_first or visit.get("later") else {"deleted": None}
+    shown: Context = await _deletions(visit) if is_first or visit.get("later") else {"deleted": None}
     if found and len(exact + kept) == 1 and not found.more and len(namespaces.rows) <= NAMESPACES_ASKED_MAX:
         only = (exact + kept)[0][0], text
         others = {(each.namespace, each.resource) for _, each in shown["deleted"].rows}
@@ -62,7 +62,7 @@ async def resources(visit: Visit) -> Context:
         "namespaces": namespaces,
         "totals": {each: sum(numbers.values()) for each, numbers in counts.items()},
         "found": found,
-        "kept": kept if is_first else None,
+        "kept": kept if is_first and (kept or not exact) else None,  # a tracked name's own page tells of its keep
         "asked_max": NAMESPACES_ASKED_MAX,
     }
 

@@ -55,7 +55,7 @@ async def test_a_search_spans_namespaces_and_marks_why_each_row_matches(site):
     page = await site.get("/resources?q=acme")
     assert page.links("/r/") == ["/r/default/acme", "/r/default/b", "/r/media/c"], "an exact name hides no other match"
     assert re.findall("<mark>(.*?)</mark>", page.body) == ["acme", "ACME", "Acme"]
-    assert "data-live" not in page.body
+    assert ("data-live" in page.body, "Kept, with" in page.text) == (False, False)
     assert (await site.get("/resources?q=+tenant%3Dac+")).links("/r/") == ["/r/default/b"]
 
 
