@@ -10,9 +10,9 @@ from garbagetruck.cluster.machine.model import Bounds, CleanupSpec, EventType
 from garbagetruck.cluster.machine.operations import AcquireLease, PauseCleanups, ReleaseLeases, SetBounds
 from garbagetruck.cluster.observe.metrics import NodeMetrics
 from garbagetruck.cluster.status import HandlerFacts, NodeRole
+from tests.unit.observe import metrics_page
 from tests.unit.observe.metered_node import World, exercise, names_of
 from tests.unit.observe.node import a_node
-from tools import generate_metrics
 
 PAGE = Path(__file__).parents[3] / "docs" / "metrics.md"
 FILE = CleanupSpec("file", (("path", "a"),), "file:/a")
@@ -29,7 +29,7 @@ def test_every_metric_is_documented_and_nothing_else_is() -> None:
     exercise(world)
     listed = set(re.findall(r"^\| `((?:garbagetruck|grpc)_[a-z_]+)`", PAGE.read_text(encoding="utf-8"), re.MULTILINE))
     assert listed == names_of(world)
-    assert PAGE.read_text(encoding="utf-8") == generate_metrics.render(), "run: python tools/generate_metrics.py"
+    assert PAGE.read_text(encoding="utf-8") == metrics_page.render(), metrics_page.__doc__
 
 
 def test_names_follow_the_conventions() -> None:
