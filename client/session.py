@@ -60,6 +60,7 @@ class Session(Openable):
         self._lost = Lost(self._registration.deadline, NO_HEARTBEAT)
         self._holdings = Holdings(caller, self._registration, self._lost)
         self._heartbeat: asyncio.Task[None] | None = None
+        self._is_closing = False
 
     @override
     def __repr__(self) -> str:
@@ -214,6 +215,7 @@ class Session(Openable):
     ) -> None:
         if is_forked() or self._holdings.has_crashed:
             return
+        self._is_closing = True
         try:
             if self._caller.connection.is_open:
                 await self._close()
@@ -222,6 +224,8 @@ class Session(Openable):
                 raise
             # What went wrong in the body matters more. The session ends by itself, at the latest after its TTL.
             error.add_note(f"session {self.id} could not be closed: {failure.message}")
+        finally:
+            self._is_closing = False
         if error is None and self._lost.is_set():
             raise self._holdings.loss()
 
@@ -286,8 +290,8 @@ class Session(Openable):
 
     @property
     def is_beating(self) -> bool:
-        """Whether its heartbeat goes on."""
-        return not self._registration.is_over and self._is_needed()
+        """Whether its heartbeat goes on, or its close is under way."""
+        return (not self._registration.is_over and self._is_needed()) or self._is_closing
 
     def skip(self, duration_ms: int) -> None:
         """Let time pass without a heartbeat, as in an outage."""
@@ -296,7 +300,7 @@ class Session(Openable):
     async def beat_now(self, within_s: float) -> None:
         """Do what the next heartbeat would do, and wait for the keeps that are being sent again."""
         try:
-            if self.is_beating:
+            if self.is_beating and not self._is_closing:
                 await self._registration.renew(within_s)
                 await self._holdings.wait_for_keeps(within_s)
         except (SessionEnded, SessionNotFound) as error:

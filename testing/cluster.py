@@ -10,6 +10,7 @@ import os
 import socket
 import threading
 from collections.abc import Callable, Coroutine, Iterator
+from concurrent.futures import wait
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Self
@@ -25,6 +26,7 @@ from garbagetruck.testing.process import HOST, NodeProcess, reserve_port
 
 ADVANCE_MS_MAX = 100 * 365 * 86_400_000
 BEAT_S_MAX = 30.0
+CLOSED_POLL_S = 0.05
 CREDENTIAL_VARIABLES = ("TOKEN", "TOKEN_FILE", "TLS_AUTHORITY", "TLS_CERTIFICATE", "TLS_KEY")
 """After `GARBAGETRUCK_`. They are meant for another cluster."""
 
@@ -167,10 +169,16 @@ class Cluster:
     def _on_sessions(
         self, act: Callable[[SessionUnderTest], Coroutine[Any, Any, None]], holder: str | None = None
     ) -> None:
-        sessions = self._clients.sessions.copy().items()
-        chosen = [(each, loop) for each, loop in sessions if each.is_beating and holder in (None, each.holder)]
-        for ended in [asyncio.run_coroutine_threadsafe(act(each), loop) for each, loop in chosen]:
-            ended.result()
+        """Another thread may close a session or its client meanwhile. That is no error, and ends the wait."""
+        for session, loop in self._clients.sessions.copy().items():
+            if session.is_beating and holder in (None, session.holder):
+                ended = asyncio.run_coroutine_threadsafe(work := act(session), loop)
+                while not ended.done() and not loop.is_closed():
+                    wait([ended], CLOSED_POLL_S)
+                if not ended.done():
+                    work.close()
+                elif session.is_beating and not ended.cancelled():
+                    ended.result()
 
     # -- Starting and stopping -----------------------------------------------------------------------------------------
 

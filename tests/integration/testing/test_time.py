@@ -4,6 +4,7 @@ import asyncio
 import subprocess
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
 import pytest
@@ -191,3 +192,18 @@ async def test_worker_is_awaited_after_an_outage(cluster):
         await cluster.advance_async("1h")
         assert deleted == ["cart:1"]
     await worker
+
+
+def test_clients_come_and_go_during_advance(cluster):
+    def job(name):
+        with garbagetruck.connect_sync() as truck, truck.session() as session:
+            session.acquire(name, cleanup=f"blobs:path={name}")
+
+    names = [f"job-{number:02}" for number in range(40)]
+    with ThreadPoolExecutor(1) as thread:
+        jobs = [thread.submit(job, name) for name in names]
+        while not jobs[-1].done():
+            cluster.advance("1h")
+    assert [each.result() for each in jobs] == [None] * len(names)
+    cluster.advance("1h")
+    assert cluster.cleaned == names
