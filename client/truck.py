@@ -20,7 +20,7 @@ from garbagetruck.client.connection import (
 )
 from garbagetruck.client.credentials import Credentials, Tls, Token
 from garbagetruck.client.endpoints import addresses_of
-from garbagetruck.client.errors import DeadlineExceeded, EventsLost, OutcomeUnknown, Unavailable
+from garbagetruck.client.errors import DeadlineExceeded, EventsLost, OutcomeUnknown, Unauthenticated, Unavailable
 from garbagetruck.client.leases import Leases
 from garbagetruck.client.overview import ClusterStatus, Event, Handler, Member
 from garbagetruck.client.records import Duration
@@ -248,18 +248,21 @@ class Truck(Leases, Openable):
                 silence_s_max=SILENCE_S_MAX,
                 at_follower=True,
             )
+            was_accepted = False
             try:
                 async with aclosing(responses):
                     async for response in responses:
-                        failing_since = None
+                        failing_since, was_accepted = None, True
                         backoff = CallBackoff(self._caller.world.random)
                         answering = incarnation_of_answer(response)
-                        if answering.follows(incarnation):
-                            raise _events_lost_in_restore(incarnation, answering)
+                        _require_same_events(incarnation, answering)
                         incarnation = answering if answering.number else incarnation
                         for event in response.events:
                             yield record_of(Event, event)
                         request.from_index = response.next_index
+            except Unauthenticated:
+                if not was_accepted:  # otherwise its token was rotated, and the next stream has the new one
+                    raise
             except (Unavailable, OutcomeUnknown, DeadlineExceeded) as error:
                 failing_since = loop.time() if failing_since is None else failing_since
                 delay_s = backoff.next_delay_s(error.retry_after_s)
@@ -299,9 +302,13 @@ def connect(
     return Truck(Caller(connection, namespace, seconds(timeout, "timeout")))
 
 
-def _events_lost_in_restore(former: Incarnation, incarnation: Incarnation) -> EventsLost:
-    """A restored cluster counts on from the restored state, so it reuses indexes for other events."""
-    return EventsLost(
-        f"the cluster was restored as incarnation {incarnation.number}, and events of incarnation {former.number} are not"
-        " in it; read the state anew, then watch from there"
-    )
+def _require_same_events(former: Incarnation, incarnation: Incarnation) -> None:
+    """Raises `EventsLost`: a restored cluster, or another one, uses the same indexes for other events."""
+    remedy = "read the state anew, then watch from there"
+    if incarnation.follows(former):
+        raise EventsLost(
+            f"the cluster was restored as incarnation {incarnation.number}, and events of incarnation {former.number} "
+            f"are not in it; {remedy}"
+        )
+    if former.number and incarnation.number and incarnation.cluster_id != former.cluster_id:
+        raise EventsLost(f"another cluster, {incarnation.cluster_id}, answers now; {remedy}")

@@ -8,7 +8,7 @@ from typing import Any
 import grpc
 import pytest
 
-from garbagetruck.client.errors import EventsLost, InvalidArgument, Unavailable
+from garbagetruck.client.errors import EventsLost, InvalidArgument, Unauthenticated, Unavailable
 from garbagetruck.v1 import event_pb2
 from tests.unit.client.fake_cluster import FakeClock, Node, refusal, truck_of, unavailable
 
@@ -141,6 +141,33 @@ async def test_a_watch_does_not_go_on_in_a_restored_cluster_as_if_nothing_had_ha
     async with truck_of([node], clock) as truck, asyncio.timeout(10.0), aclosing(truck.watch(from_index=6)) as events:
         assert (await anext(events)).index == 6
         with pytest.raises(EventsLost, match="restored as incarnation 2"):
+            await anext(events)
+
+
+async def test_watch_reports_another_cluster_at_its_address(node, clock):
+    other = of_incarnation(1, next_index=7)
+    other.header.cluster_id = "c-2"
+    node.answer("Watch", streaming(of_incarnation(1, 6, next_index=7), then="fail"), streaming(other, then="wait"))
+    async with truck_of([node], clock) as truck, asyncio.timeout(10.0), aclosing(truck.watch(from_index=6)) as events:
+        await anext(events)
+        with pytest.raises(EventsLost, match="another cluster"):
+            await anext(events)
+
+
+async def test_watch_connects_again_when_its_token_is_withdrawn(node, clock):
+    def until_refused(*responses):
+        async def stream(_request, context):
+            for each in responses:
+                yield each
+            await context.abort(grpc.StatusCode.UNAUTHENTICATED, "no known token")
+
+        return stream
+
+    streams = [until_refused(response(6, next_index=7)), until_refused(response(7, next_index=8)), until_refused()]
+    node.answer("Watch", *streams)
+    async with truck_of([node], clock) as truck, asyncio.timeout(10.0), aclosing(truck.watch(from_index=6)) as events:
+        assert [(await anext(events)).index for _ in range(2)] == [6, 7]
+        with pytest.raises(Unauthenticated):
             await anext(events)
 
 
