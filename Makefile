@@ -21,7 +21,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .PHONY: help demo test up bench chaos disaster format format-check lint types imports proto proto-lint generated \
-	pytest unit deploy-check dist pins clean distclean
+	reference pytest unit deploy-check dist pins clean distclean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -80,6 +80,12 @@ imports: $(DEVELOPMENT) ## import-linter: the machine is pure, imports point dow
 proto: $(DEVELOPMENT) ## generate the API's Python code, and the reasons in docs/errors.md
 	$(BIN)/python tools/generate_proto.py
 	$(BIN)/python tools/generate_errors.py
+
+reference: $(DEVELOPMENT) ## generate the manual's tables of commands, settings, errors, metrics and chaos
+	$(BIN)/python tools/generate_reference.py
+	$(BIN)/python tools/generate_errors.py
+	$(BIN)/python tools/generate_chaos_lists.py
+	$(BIN)/python -m tests.unit.observe.metrics_page
 
 proto-lint: $(DEVELOPMENT) $(PROGRAMS) ## format and lint of the API, and that it breaks no release
 	$(BIN)/python -m pytest --quiet tests/architecture/test_proto.py
