@@ -169,16 +169,9 @@ class Cluster:
     def _on_sessions(
         self, act: Callable[[SessionUnderTest], Coroutine[Any, Any, None]], holder: str | None = None
     ) -> None:
-        """Another thread may close a session or its client meanwhile. That is no error, and ends the wait."""
         for session, loop in self._clients.sessions.copy().items():
             if session.is_beating and holder in (None, session.holder):
-                ended = asyncio.run_coroutine_threadsafe(work := act(session), loop)
-                while not ended.done() and not loop.is_closed():
-                    wait([ended], CLOSED_POLL_S)
-                if not ended.done():
-                    work.close()
-                elif session.is_beating and not ended.cancelled():
-                    ended.result()
+                _run_for(session, act(session), loop)
 
     # -- Starting and stopping -----------------------------------------------------------------------------------------
 
@@ -253,6 +246,17 @@ class Cluster:
         self._attempts += done.attempts
         if done.problem:
             raise ClusterError(done.problem)
+
+
+def _run_for(session: SessionUnderTest, work: Coroutine[Any, Any, None], loop: asyncio.AbstractEventLoop) -> None:
+    """Another thread may close the session or its client meanwhile. That is no error, and ends the wait."""
+    ended = asyncio.run_coroutine_threadsafe(work, loop)
+    while not ended.done() and not loop.is_closed():
+        wait([ended], CLOSED_POLL_S)
+    if not ended.done():
+        work.close()
+    elif session.is_beating and not ended.cancelled():
+        ended.result()
 
 
 @contextmanager
