@@ -151,6 +151,7 @@ def list_(
     state: Annotated[
         list[str] | None,
         typer.Option(
+            "--state",
             metavar="STATE",
             help=f"Only in this state; may be repeated: {', '.join(STATES)}. Default: all but orphaned and done.",
         ),
@@ -367,7 +368,7 @@ def fleet_brake(
     ] = None,
     share: Annotated[
         float | None,
-        typer.Option(metavar="SHARE", help="More than this share of all holders must be silent, as in 0.5."),
+        typer.Option("--share", metavar="SHARE", help="More than this share of all holders must be silent, as in 0.5."),
     ] = None,
 ) -> None:
     """Change the settings of the cluster-wide brake.

@@ -92,7 +92,7 @@ def list_(
     invocation: Invocation,
     state: Annotated[
         list[str] | None,
-        typer.Option(metavar="STATE", help=f"Only in this state; may be repeated: {', '.join(STATES)}."),
+        typer.Option("--state", metavar="STATE", help=f"Only in this state; may be repeated: {', '.join(STATES)}."),
     ] = None,
     prefix: Prefix = "",
     hold: Annotated[str, chooser(metavar="ID", help="Only resources that have this hold.")] = "",

@@ -83,6 +83,7 @@ def bench(
     duration: Annotated[
         int | None,
         typer.Option(
+            "--duration",
             parser=positive_duration_ms,
             metavar="DURATION",
             help=f"How long each row is measured. Default: {DURATION_S_DEFAULT:g}s.",

@@ -1,19 +1,31 @@
 """The ways of docs/install.md work outside the checkout, with dependencies from the package index."""
 
+import json
 import os
 import re
-import sys
+import shutil
 
 import pytest
+from packaging.utils import canonicalize_name
 
 from tests.architecture.checkout import ROOT
+from tests.cluster_fixtures.first_run import assert_leased_file_is_deleted, up_with_tls
 from tests.cluster_fixtures.pages import blocks
+from tests.deploy.environments import build_wheel, stand_in_wheel, versions, virtual_environment
 from tests.deploy.files import run
 from tests.programs import program
 
 pytestmark = [pytest.mark.long, pytest.mark.deploy, pytest.mark.timeout(900)]
 
 PAGE = "docs/install.md"
+ACQUIRE = """
+import garbagetruck, garbagetruck.testing
+with garbagetruck.testing.Cluster() as cluster, garbagetruck.connect_sync() as truck:
+    truck.acquire("a", ttl="1m", cleanup="blobs:path=a")
+    cluster.advance("2m")
+    assert cluster.cleaned == ["a"]
+"""
+NEIGHBOURS = "import boto3, dbt_common.events.types, opentelemetry.exporter.otlp.proto.grpc.trace_exporter"
 
 
 def commands(heading):
@@ -21,21 +33,98 @@ def commands(heading):
     return "\n".join(block.commands)
 
 
-@pytest.mark.parametrize("source", ["a wheel", "git"])
-def test_it_is_installed_with_its_manual(source, tmp_path):
-    install = re.search(rf"\| {source}.*`(pip install .*)`", (ROOT / PAGE).read_text())[1]
-    run(sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", tmp_path / "dist", cwd=ROOT)
-    run(sys.executable, "-m", "venv", tmp_path / "new")
-    repository = f"file://localhost{ROOT}@{run('git', 'rev-parse', 'HEAD', cwd=ROOT).strip()}"
-    script = (
-        ". new/bin/activate",
-        f"{install} --no-compile",
-        "python -c 'import garbagetruck.cluster.node.lifecycle'",  # a node needs no extra
-        commands("What comes with it"),
-    )
-    output = run("bash", "-ec", "\n".join(script), cwd=tmp_path, env=os.environ | {"REPOSITORY": repository})
+def repository():
+    return f"file://localhost{ROOT}@{run('git', 'rev-parse', 'HEAD', cwd=ROOT).strip()}"
+
+
+def install(source, folder):
+    """Install the package into `folder/new`, with the page's command for this source."""
+    command = re.search(rf"\| {source}.*`(pip install .*)`", (ROOT / PAGE).read_text())[1]
+    build_wheel(folder)
+    virtual_environment(folder / "new")
+    shell(f"REPOSITORY={repository()}; {command} --no-compile", folder)
+
+
+def shell(script, folder):
+    """Run commands in the environment `folder/new`, which does not see the checkout."""
+    variables = {name: value for name, value in os.environ.items() if name not in {"PYTHONPATH", "TEST_DATABASE_URL"}}
+    return run("bash", "-ec", f". new/bin/activate\n{script}", cwd=folder, env=variables)
+
+
+@pytest.fixture(scope="module", params=["a wheel", "git"])
+def installed(request, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("installed")
+    install(request.param, folder)
+    yield folder
+    shutil.rmtree(folder)
+
+
+def test_it_is_installed_with_its_manual(installed):
+    shell("python -c 'import garbagetruck.cluster.node.lifecycle'", installed)  # a node needs no extra
+    output = shell(commands("What comes with it"), installed)
     assert "# Run it in production" in output
-    assert output.splitlines()[-1].startswith(str(tmp_path / "new"))
+    assert output.splitlines()[-1].startswith(str(installed / "new"))
+
+
+def test_copied_example_passes_its_tests_without_extras(installed):
+    alone = shell(commands("Start from the example"), installed)
+    parallel = shell("pip install --quiet pytest-xdist; cd uploads; pytest --numprocesses 2", installed)
+    for output in (alone, parallel):
+        assert re.fullmatch(r"=+ \d+ passed in .* =+", output.splitlines()[-1]), output
+    assert "2 workers" in parallel
+    assert not {"aiobotocore", "asyncpg"} & versions(installed / "new/bin/python").keys()
+
+
+@pytest.mark.parametrize("opentelemetry", ["", "==1.39.*"], ids=["newest", "1.39"])
+@pytest.mark.parametrize("source", ["a wheel", "git"])
+def test_it_resolves_beside_boto3_dbt_and_opentelemetry(source, opentelemetry, tmp_path):
+    python = virtual_environment(tmp_path / "new")
+    # The real package is a script that downloads a binary from GitHub, so it needs more than a package index.
+    parser = stand_in_wheel(tmp_path, "dbt-core-experimental-parser", "2.999")
+    exporter = [f"opentelemetry-{name}{opentelemetry}" for name in ("sdk", "exporter-otlp-proto-grpc")]
+    neighbours = [parser, "boto3", "dbt-core", *exporter]
+    report = json.loads(run(python, "-m", "pip", "install", "--quiet", "--dry-run", "--report=-", *neighbours))
+    alone = {canonicalize_name(each["metadata"]["name"]): each["metadata"]["version"] for each in report["install"]}
+
+    ours = build_wheel(tmp_path) if source == "a wheel" else f"garbagetruck-cluster @ git+{repository()}"
+    run(python, "-m", "pip", "install", "--no-compile", ours, *neighbours)
+
+    run(python, "-m", "pip", "check")
+    theirs = {name: version for name, version in alone.items() if name.startswith(("boto", "dbt", "opentelemetry"))}
+    together = versions(python)
+    assert {name: together.get(name) for name in theirs} == theirs, "pip went back to older versions"
+    run(python, "-c", NEIGHBOURS + ACQUIRE, cwd=tmp_path)
+    shutil.rmtree(tmp_path / "new")
+
+
+def test_newest_dependencies_run_without_warnings(tmp_path):
+    python = virtual_environment(tmp_path / "new")
+    run(python, "-m", "pip", "install", "--no-compile", build_wheel(tmp_path))
+    command = [
+        "env",
+        f"--chdir={tmp_path}",
+        "PYTHONWARNINGS=default::DeprecationWarning",
+        python.parent / "garbagetruck",
+    ]
+    with up_with_tls(command, tmp_path / "cluster", nodes=1) as cluster:
+        assert_leased_file_is_deleted(command, tmp_path / "cluster", cluster)
+    run(python, "-W", "error", "-c", ACQUIRE, cwd=tmp_path)
+
+
+def test_old_plug_in_replaces_the_package_unless_installed_without_dependencies(tmp_path):
+    install("a wheel", tmp_path)
+    # A local stand-in for the unrelated package. From here on, pip sees no index.
+    stand_in_wheel(tmp_path, "garbagetruck", "999", files={"garbagetruck/__init__.py": ""})
+    plug_in = stand_in_wheel(tmp_path, "plug-in", "1", requires="garbagetruck")
+    offline = f"export PIP_CONFIG_FILE=/dev/null PIP_NO_INDEX=1 PIP_FIND_LINKS={tmp_path}\n"
+    page = "\n".join(command for block in blocks("docs/upgrading.md") for command in block.commands)
+    safely, *repair = page.replace("./my-plug-in", str(plug_in)).splitlines()
+    works = "python -c 'from garbagetruck import connect' && garbagetruck version"
+
+    shell(f"{offline}{safely}\n{works}", tmp_path)
+    shell(f"{offline}pip install {plug_in}\nif {works}; then exit 1; fi", tmp_path)
+    shell(offline + "\n".join([*repair, works]), tmp_path)
+    assert "garbagetruck" not in versions(tmp_path / "new/bin/python")
 
 
 def test_the_generators_of_go_and_java_take_the_api(tmp_path):

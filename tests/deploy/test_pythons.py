@@ -3,15 +3,14 @@
 import re
 import shutil
 import subprocess
-import sys
 from contextlib import ExitStack
 
 import pytest
 
 from tests.architecture.checkout import ROOT, project_table
 from tests.cluster_fixtures.first_run import assert_leased_file_is_deleted, up_with_tls
+from tests.deploy.environments import build_wheel, conda_python
 from tests.deploy.files import run
-from tests.programs import leave_out
 
 pytestmark = [pytest.mark.long, pytest.mark.deploy, pytest.mark.timeout(900)]
 
@@ -21,13 +20,9 @@ VERSIONS = re.findall(r"Python :: (3\.\d+)", "\n".join(project_table()["project"
 @pytest.fixture(params=VERSIONS)
 def command(request, tmp_path):
     """The `garbagetruck` of a new installation, which prints Python's deprecation warnings."""
-    conda = next(filter(None, map(shutil.which, ("micromamba", "mamba", "conda"))), None) or leave_out("micromamba")
     prefix = tmp_path / "python"
-    channel = "--override-channels", "--channel", "conda-forge"
-    run(conda, "create", "--yes", "--quiet", "--prefix", prefix, *channel, f"python={request.param}", "pip")
-    run(sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", tmp_path / "dist", cwd=ROOT)
-    pip = prefix / "bin/python", "-m", "pip"
-    run(*pip, "install", "--no-deps", "--requirement", ROOT / "requirements.txt", *tmp_path.glob("dist/*.whl"))
+    pip = conda_python(request.param, prefix), "-m", "pip"
+    run(*pip, "install", "--no-deps", "--requirement", ROOT / "requirements.txt", build_wheel(tmp_path))
     run(*pip, "check")  # the pins are complete for this version, too
     yield ["env", f"--chdir={tmp_path}", "PYTHONWARNINGS=default::DeprecationWarning", prefix / "bin/garbagetruck"]
     shutil.rmtree(prefix)

@@ -302,7 +302,7 @@ class Told:
     def __init__(self, error: aio.AioRpcError) -> None:
         self.code = error.code()
         self.message = error.details() or ""
-        self.trailing: dict[str, Any] = dict(error.trailing_metadata())
+        self.trailing: dict[str, Any] = dict(tuple(error.trailing_metadata()))
         status = rpc_status.from_call(error)  # type: ignore[arg-type]  # AioRpcError has what it reads
         self.status: status_pb2.Status = status if status is not None else status_pb2.Status()
         self.info = error_details_pb2.ErrorInfo()

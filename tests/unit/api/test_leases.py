@@ -221,11 +221,11 @@ async def test_a_follower_serves_and_tells_where_the_leader_is(api: Stand) -> No
     api.gateway.leader_id = "n2"
     call = api.leases.Acquire(lease_pb2.AcquireRequest(resource="a", holder="h", ttl_ms=1_000))
     await call
-    assert dict(await call.trailing_metadata())["garbagetruck-leader"] == "127.0.0.1:7102"
+    assert dict(tuple(await call.trailing_metadata()))["garbagetruck-leader"] == "127.0.0.1:7102"
     api.gateway.leader_id = "n1"
     call = api.leases.Acquire(lease_pb2.AcquireRequest(resource="b", holder="h", ttl_ms=1_000))
     await call
-    assert "garbagetruck-leader" not in dict(await call.trailing_metadata())
+    assert "garbagetruck-leader" not in dict(tuple(await call.trailing_metadata()))
 
 
 async def test_a_keep_alive_stream_answers_every_request_in_order(api: Stand) -> None:

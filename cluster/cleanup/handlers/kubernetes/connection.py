@@ -31,6 +31,7 @@ from lightkube.config.client_adapter import user_auth, verify_cluster
 from lightkube.config.kubeconfig import KubeConfig, SingleConfig
 from lightkube.config.models import Cluster, User, UserExec
 from lightkube.exceptions import ConfigError
+from msgspec import MsgspecError
 from typing_extensions import override
 
 from garbagetruck.cluster.cleanup.handlers import AttemptError
@@ -103,7 +104,7 @@ class Connection:
         except OSError as error:
             message = f"{source}, or a file that belongs to it, cannot be used: {error.strerror}; correct it"
             raise ApiError(message) from None
-        except (yaml.YAMLError, ConfigError, ValueError, LookupError, TypeError, AttributeError):
+        except (yaml.YAMLError, MsgspecError, ConfigError, ValueError, LookupError, TypeError, AttributeError):
             raise ApiError(f"{source} is not a complete kubeconfig; see whether kubectl can use it") from None
 
     async def close(self) -> None:

@@ -1,0 +1,102 @@
+"""The product works on the oldest Python with exactly the lowest versions that pyproject.toml allows."""
+
+import os
+import re
+import shutil
+import sys
+from itertools import chain
+
+import pytest
+from packaging.requirements import Requirement
+from packaging.version import Version
+
+from tests.architecture.checkout import ROOT, project_table
+from tests.cluster_fixtures.first_run import assert_leased_file_is_deleted, up_with_tls
+from tests.deploy.environments import conda_python, versions, virtual_environment
+from tests.deploy.files import run
+
+pytestmark = [pytest.mark.long, pytest.mark.deploy, pytest.mark.timeout(1800)]
+
+PROJECT = project_table()["project"]
+TEST_TOOLS = re.compile("freezegun|grpcio-status|hypothesis|psutil|pytest")
+SUITES = {
+    "formats": "released unit/storage integration/raft/test_snapshots.py",
+    "api-and-console": "unit/api unit/observe",
+    "command-line": "unit/cli/test_every_command.py unit/cli/test_exits.py unit/cli/test_config.py"
+    " unit/cli/test_render.py unit/cli/test_bench.py unit/cli/test_tls.py",
+    "clients": "unit/client end_to_end/test_three_nodes.py end_to_end/test_security.py",
+    "handlers": "integration/cleanup/test_grpc_handler.py integration/cleanup/test_http_handler.py"
+    " integration/cleanup/test_kubernetes_answers.py integration/cleanup/test_s3_answers.py"
+    " integration/cleanup/test_s3_handler.py integration/cleanup/test_sql_handler.py",
+    "fixture": "integration/testing",
+}
+NEED_NEWER_LIBRARIES = (
+    "test_usual_keys_and_names_pass",  # old gRPC ignores the common name of a certificate that also has a URI
+    "test_every_flag_and_argument_says_what_it_is",  # old typer with click 8.5 drops the help of arguments
+    "(test_every_command and equal)",  # typer's own words for a number that is too large: "less than or equal to"
+)
+APPLICATION_TEST = """
+import garbagetruck
+
+def test_expiry(garbagetruck_cluster):
+    with garbagetruck.connect_sync() as truck:
+        truck.acquire("a", ttl="1m", cleanup="s3:bucket=b,key=a")
+    garbagetruck_cluster.advance("2m")
+    assert garbagetruck_cluster.cleaned == ["a"]
+"""
+
+
+def floors():
+    """The lowest version of each dependency, those of the extras included."""
+    requirements = map(Requirement, chain(PROJECT["dependencies"], *PROJECT["optional-dependencies"].values()))
+    return {
+        requirement.name: next(Version(each.version) for each in requirement.specifier if each.operator in {">=", "=="})
+        for requirement in requirements
+    }
+
+
+@pytest.fixture(scope="module")
+def python(tmp_path_factory):
+    """Indirect dependencies are as new as the floors allow, as in an application that pins only some packages."""
+    folder, oldest = tmp_path_factory.mktemp("floors") / "python", PROJECT["requires-python"].removeprefix(">=")
+    found = virtual_environment(folder) if sys.version.startswith(f"{oldest}.") else conda_python(oldest, folder)
+    pins = [f"{name}=={version}" for name, version in floors().items()]
+    tools = [each for each in project_table()["dependency-groups"]["dev"] if TEST_TOOLS.match(each)]
+    run(found, "-m", "pip", "install", "--no-compile", "--editable", ROOT, *pins, *tools)
+    yield found
+    shutil.rmtree(folder)
+
+
+def test_exactly_the_floors_are_installed(python):
+    run(python, "-m", "pip", "check")
+    installed = versions(python)
+    assert {name: Version(installed[name]) for name in floors()} == floors()
+
+
+def test_cluster_cleans_over_tls(python, tmp_path):
+    command = [python.parent / "garbagetruck"]
+    with up_with_tls(command, tmp_path / "cluster", nodes=3) as cluster:
+        assert_leased_file_is_deleted(command, tmp_path / "cluster", cluster)
+
+
+@pytest.mark.parametrize("suite", SUITES)
+def test_suite_passes(python, suite, tmp_path):
+    chosen = ["-m", "not long", "-k", " and ".join(f"not {each}" for each in NEED_NEWER_LIBRARIES)]
+    chosen += [f"tests/{each}" for each in SUITES[suite].split()]
+    # Old libraries use deprecated parts of newer ones.
+    options = ["-q", "-W", "ignore::DeprecationWarning", "-p", "no:cacheprovider", f"--basetemp={tmp_path}"]
+    path = os.pathsep.join([f"{sys.prefix}/programs/bin", *os.get_exec_path()])
+    print(run(python, "-m", "pytest", *options, *chosen, cwd=ROOT, env=os.environ | {"PATH": path}))
+
+
+def test_fixture_works_with_the_oldest_pytest_that_the_manual_names(python, tmp_path):
+    oldest = re.search(r"pytest (\d[\d.]*\d)", (ROOT / "docs/install.md").read_text())[1]
+    run(python, "-m", "pip", "install", "--target", tmp_path / "old", f"pytest=={oldest}")
+    application = tmp_path / "application"
+    application.mkdir()
+    (application / "conftest.py").write_text('pytest_plugins = ["garbagetruck.testing"]\n')
+    (application / "test_application.py").write_text(APPLICATION_TEST)
+    variables = os.environ | {"PYTHONPATH": str(tmp_path / "old"), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    output = run(python, "-m", "pytest", cwd=application, env=variables)
+    assert f"pytest-{oldest}" in output
+    assert "1 passed" in output
