@@ -43,11 +43,11 @@ async def escaped(folder):
     return int((folder / "pid").read_text())
 
 
-async def out_of_time(script, folder):
-    """The answer of a command that has started before its time ran out. A busy machine gets more."""
+async def out_of_time(script, folder, *, exits=False):
+    """The answer of a command that has started, or also exited, before its time ran out. A busy machine gets more."""
     for seconds in (SHORT_S, 5 * SHORT_S, 25 * SHORT_S):
         answer = await answer_to(script, folder, task_of(seconds=seconds))
-        if (folder / "pid").exists():
+        if (folder / "pid").exists() and not (exits and "ran out of time" in answer[1]):
             break
     assert has_exited(int((folder / "pid").read_text()))
     return answer
@@ -113,7 +113,7 @@ async def test_i13_a_command_that_runs_out_of_time_fails_though_it_exits_with_0(
 
 
 async def test_i1_what_outlives_an_exit_0_is_killed_and_the_attempt_fails(tmp_path):
-    outcome, reason = await out_of_time(f"trap '' TERM; {ESCAPES}", tmp_path)
+    outcome, reason = await out_of_time(f"trap '' TERM; {ESCAPES}", tmp_path, exits=True)
     assert (outcome, reason) == ("FAILED", "the command exited with 0, but left processes that had to be killed")
 
 

@@ -115,9 +115,9 @@ async def test_an_acquire_that_can_land_no_more_is_forgotten(scene, monkeypatch)
         with pytest.raises(OutcomeUnknown):
             await session.acquire("a", timeout=0.3)
         await eventually(lambda: scene.calls("BatchRelease"))
-        for _ in range(4):
+        for releases in (2, 3, 3, 3):
             await heartbeat(scene, session, cluster_s=40)
-        assert scene.calls("BatchRelease") == 3
+            await eventually(lambda expected=releases: scene.calls("BatchRelease") == expected)
     scene.pass_in_cluster(0)
     assert scene.due(GRACE_S + 1) == ["b"], "closing had nothing to wait for"
 
