@@ -79,6 +79,13 @@ def test_cluster_cleans_over_tls(python, tmp_path):
         assert_leased_file_is_deleted(command, tmp_path / "cluster", cluster)
 
 
+def test_bench_draws_its_chart(python, tmp_path):
+    rows = [{"scenario": "growth", "target": "self", "leases": 1_000, "rate_per_s": 500.0}]
+    script = f"from garbagetruck.cli.bench.command import draw_growth; draw_growth({rows}, 'growth.png')"
+    run(python, "-c", script, cwd=tmp_path)
+    assert (tmp_path / "growth.png").read_bytes().startswith(b"\x89PNG")
+
+
 @pytest.mark.parametrize("suite", SUITES)
 def test_suite_passes(python, suite, tmp_path):
     chosen = ["-m", "not long", "-k", " and ".join(f"not {each}" for each in NEED_NEWER_LIBRARIES)]
