@@ -67,7 +67,7 @@ async def test_i4_blocks_that_are_cancelled_at_any_moment_leave_no_lease(scene):
             task.cancel()
             await asyncio.wait([task])
         await session.acquire("last")
-        assert scene.calls("Acquire") > 20
+        assert sum(each.type == "lease_acquired" for each in scene.machine.events_after(0, 1_000)) > 20
         await eventually(lambda: scene.machine.session(session.id, 0).lease_count == 1)
 
 
