@@ -1,6 +1,7 @@
 """The node's process: `python -m garbagetruck.testing.server PIPE PORT`. It serves the test's requests in turn."""
 
 import asyncio
+import gc
 import itertools
 import os
 import shutil
@@ -12,6 +13,8 @@ import traceback
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, NoReturn, assert_never
+
+import uvloop
 
 from garbagetruck.cluster.cleanup.settings import HandlerSettingsError
 from garbagetruck.cluster.node.config.checks import SettingsError
@@ -35,7 +38,7 @@ class Server:
 
     async def run(self) -> NoReturn:
         loop = asyncio.get_running_loop()
-        signal.signal(signal.SIGTERM, lambda *_: self.end())
+        loop.add_signal_handler(signal.SIGTERM, self.end)
         threading.Thread(target=self._receive, args=(loop,), daemon=True).start()
         while True:
             request, problem = await self._received.get(), ""
@@ -112,7 +115,8 @@ def main() -> None:
         except Exception as error:  # noqa: BLE001 - it is printed, and the test is told by the end of the process
             server.end(error)
 
-    asyncio.run(run())
+    gc.freeze()  # a full collection of all that was imported would take longer than a test
+    uvloop.run(run())
 
 
 if __name__ == "__main__":
