@@ -320,7 +320,6 @@ class Attempt:
     def _call(self, granted: _Granted, identity: str) -> CleanupCall:
         resource = self._resource
         cluster_id = self._context.ledger.cluster_id()
-        step = 0 if resource.steps is None else resource.steps.done
         overdue_ms = self._context.ledger.clock_ms() - resource.orphaned_ms - resource.grace_ms
         return CleanupCall(
             cluster_id=cluster_id,
@@ -330,13 +329,14 @@ class Attempt:
             parameters=self._parameters,
             target=self._spec.target,
             fencing_token=granted.claim.token,
-            idempotency_key=idempotency_key(cluster_id, resource.namespace, resource.name, resource.generation, step),
+            idempotency_key=idempotency_key(cluster_id, *resource.key, resource.generation, resource.step),
             identity=identity,
             attempt=granted.claim.attempt,
             remaining_s=lambda: self._remaining_s(granted.clean_until_ns),
             still_leading=lambda: self._open and self._leads(),
             first_identity=resource.first_identity,
             overdue_s=max(0, overdue_ms) / 1_000,
+            erase=resource.grace_ended,
         )
 
     # -- the report -------------------------------------------------------------------------------------------

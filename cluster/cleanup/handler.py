@@ -119,11 +119,21 @@ class CleanupResult:
     """Whether the remote system only asked for a delay, and promised no deletion."""
     untouched: bool = False
     """Whether it is certain that this attempt has removed nothing, and cannot do so later."""
+    trash_until_s: float | None = None
+    """When the removed target is purged from the handler's trash, in seconds since 1970; None if it is in none."""
 
     @classmethod
     def done(cls) -> "CleanupResult":
         """This attempt removed the target."""
         return cls(Verdict.DONE)
+
+    @classmethod
+    def trashed(cls, until_s: float) -> "CleanupResult":
+        """The target is in the handler's trash, by this attempt or an earlier one, until `until_s` seconds since 1970.
+
+        The cluster only tells that time. The handler must purge the trash itself, and bypass it for `call.erase`.
+        """
+        return cls(Verdict.DONE, trash_until_s=until_s)
 
     @classmethod
     def already_gone(cls) -> "CleanupResult":
@@ -204,6 +214,8 @@ class CleanupCall:
     """The first identity that an earlier attempt at this cleanup found, on any node. `ABSENT`: none found anything."""
     overdue_s: float = 0.0
     """At least this long before the call, the last lease and the grace that clients asked for had ended."""
+    erase: bool = False
+    """Whether an operator ran `cleanup now`. A handler with a trash then deletes for good."""
 
     def may_proceed(self) -> bool:
         """Whether an effect may still be started. Ask immediately before each one."""

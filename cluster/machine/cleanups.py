@@ -13,7 +13,8 @@ Invariants (I1, I4, I5):
 import xxhash
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import brakes, keeps, leases, obstacles, resources, sentences, transitions
+from garbagetruck.cluster.machine import brakes, endings, keeps, leases, obstacles, resources, sentences, transitions
+from garbagetruck.cluster.machine.endings import End
 from garbagetruck.cluster.machine.model import (
     AGAIN_MS_MAX,
     KEPT,
@@ -312,6 +313,7 @@ def _complete(
     state: State, resource: Resource, outcome: CleanupOutcome, detail: Sentence, *, token: int = 0, actor: str = ""
 ) -> Resource | None:
     """Record the current cleanup as done. Return the resource with its next one due, or None after its last."""
+    state.endings.append(endings.of_current(resource, state.clock_ms, End.of(outcome), actor=actor))
     steps = resource.steps
     later = () if steps is None else steps.later
     claims = max(1, resource.claims)  # a part is gone, if only by hand, so it is never leased again
@@ -433,7 +435,7 @@ def _keep_whole(state: State, resource: Resource, because: str) -> CleanupReport
     for _ in resource.cleanups_left:
         _count(state, resource, KEPT)
     why = sentences.kept_by_handler(resource.cleanup.handler, because)
-    resources.forget(state, resource, why, outcomes=resources.all_kept(state, resource))
+    resources.forget_kept(state, resource, why)
     return _OVER
 
 
@@ -468,6 +470,7 @@ def _discard(state: State, operation: SettleCleanup, resource: Resource) -> Reso
     if refusal := _may_drop(state, resource):
         return refusal
     state.chronicle(EventType.CLEANUP_DISCARDED, resource, sentences.given(operation.reason), holder=operation.actor)
+    resources.note_abandoned(state, resource, operation.actor)
     resources.forget(state, resource, sentences.discarded(operation.actor))
     return ResourceChanged(resource.revision + 1, ResourceState.DEAD_LETTER)
 
@@ -592,6 +595,7 @@ def _attempted_before(state: State, resource: Resource) -> Refused | None:
 def _carry_out(state: State, resource: Resource, pending: PendingVerdict) -> None:
     detail = sentences.verdict_carried_out(pending.verdict, pending.reason, pending.actor)
     if pending.verdict is Verdict.ABANDONED:
+        resources.note_abandoned(state, resource, pending.actor)
         resources.forget(state, resource, detail, actor=pending.actor)
         return
     outcome = CleanupOutcome.SETTLED if state.features.cleanup_outcomes else CleanupOutcome.UNREPORTED
@@ -608,6 +612,8 @@ def _carry_out(state: State, resource: Resource, pending: PendingVerdict) -> Non
 def forget(state: State, operation: ForgetResource, resource: Resource) -> ResourceChanged | Refused:
     if refusal := _may_forget(state, operation, resource):
         return refusal
+    holder = state.leases[resource.leases[-1]].holder if resource.leases else ""
+    resources.note_abandoned(state, resource, operation.actor, holder=holder)
     for lease in [state.leases[lease_id] for lease_id in resource.leases]:
         if leases.is_over(state, lease):
             over = leases.end_of(state, lease)

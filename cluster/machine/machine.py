@@ -32,6 +32,7 @@ from garbagetruck.cluster.machine import (
     sweep,
     validation,
 )
+from garbagetruck.cluster.machine.endings import Ending
 from garbagetruck.cluster.machine.model import (
     DEFAULT_NAMESPACE,
     EventType,
@@ -59,6 +60,7 @@ class Applied(msgspec.Struct, frozen=True):
     epoch: int
     outcomes: tuple[Outcome, ...]
     refused: Refused | None = None
+    endings: tuple[Ending, ...] = ()
 
 
 SKIPPED_MAX = 64
@@ -125,7 +127,8 @@ class Machine(Queries):
         # A batch of a format that was used before has nothing in it that a member could not read.
         apply_one = _apply if batch.format <= state.features.level else _apply_if_enabled
         outcomes = tuple([apply_one(state, operation) for operation in batch.operations])
-        return Applied(batch.proposer, batch.sequence, batch.epoch, outcomes)
+        endings, state.endings = tuple(state.endings), []
+        return Applied(batch.proposer, batch.sequence, batch.epoch, outcomes, endings=endings)
 
     @override
     def not_enabled(self, operations: Sequence[Operation]) -> Refused | None:

@@ -377,6 +377,11 @@ class Resource(Record, frozen=True):
         return self.claims if self.steps is None else self.claims - self.steps.claims_before
 
     @property
+    def step(self) -> int:
+        """Which of its cleanups is the current one, from 0."""
+        return 0 if self.steps is None else self.steps.done
+
+    @property
     def cleanups(self) -> tuple[CleanupSpec, ...]:
         """All its cleanups, also those that are done. It owns all their targets."""
         if self.steps is not None:

@@ -10,7 +10,8 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import keeps, lockouts, sentences, transitions
+from garbagetruck.cluster.machine import endings, keeps, lockouts, sentences, transitions
+from garbagetruck.cluster.machine.endings import End
 from garbagetruck.cluster.machine.indexes import Overlap, TimerKind
 from garbagetruck.cluster.machine.model import (
     CLAIMED,
@@ -245,7 +246,7 @@ def detach(state: State, lease: Lease, end: LeaseEnds, *, keep: bool) -> None:
         transitions.end_lease(state, resource, lease.id, ends)
     elif (keep or key in state.kept.rows) and not resource.holds:
         why = sentences.kept(state.kept[key].holder if key in state.kept.rows else lease.holder)
-        forget(state, resource, why, outcomes=all_kept(state, resource))
+        forget_kept(state, resource, why, holder=lease.holder)
     elif resource.cleanup is None and not resource.holds:
         forget(state, resource, sentences.no_cleanup())
     else:
@@ -310,15 +311,23 @@ def forget(
         state.chronicle(EventType.RESOURCE_FORGOTTEN, resource, why, holder=actor, outcomes=outcomes)
 
 
+def forget_kept(state: State, resource: Resource, why: sentences.Sentence, *, holder: str = "") -> None:
+    """Remove a resource whose remaining cleanups are all kept. `holder`: one whose lease is ending with it."""
+    state.endings += endings.of_rest(resource, state.clock_ms, End.KEPT, holder=holder)
+    outcomes = outcomes_so_far(resource) + (KEPT,) * len(resource.cleanups_left)
+    forget(state, resource, why, outcomes=outcomes if state.features.step_outcomes else ())
+
+
+def note_abandoned(state: State, resource: Resource, actor: str, *, holder: str = "") -> None:
+    """Record that an operator gives up the resource's remaining cleanups. Those of a kept resource end as kept."""
+    outcome = End.KEPT if resource.key in state.kept.rows else End.ABANDONED
+    state.endings += endings.of_rest(resource, state.clock_ms, outcome, holder=holder, actor=actor)
+
+
 def outcomes_so_far(resource: Resource) -> Outcomes:
     """One outcome for each step that is done, also if it ended before the state recorded them."""
     done = len(resource.cleanups) - len(resource.cleanups_left)
     return (CleanupOutcome.UNREPORTED,) * (done - len(resource.outcomes)) + resource.outcomes
-
-
-def all_kept(state: State, resource: Resource) -> Outcomes:
-    """The outcomes of a resource whose remaining cleanups are all kept."""
-    return outcomes_so_far(resource) + (KEPT,) * len(resource.cleanups_left) if state.features.step_outcomes else ()
 
 
 def place_hold(state: State, operation: PlaceHold, resource: Resource) -> ResourceChanged | Refused:
@@ -382,7 +391,7 @@ def remove_hold(state: State, operation: RemoveHold, resource: Resource) -> Reso
     if not left and changed.state is ORPHANED and not state.will_be_cleaned(changed):
         kept = state.kept.get((changed.namespace, changed.name))
         why = sentences.last_hold_gone(None if kept is None else kept.holder)
-        forget(state, changed, why, outcomes=all_kept(state, changed))
+        forget_kept(state, changed, why)
     return ResourceChanged(changed.revision, changed.state)
 
 

@@ -14,6 +14,7 @@ import xxhash
 from typing_extensions import override
 
 from garbagetruck.cluster.machine import features
+from garbagetruck.cluster.machine.endings import Ending
 from garbagetruck.cluster.machine.indexes import (
     Multimap,
     ReadyIndex,
@@ -230,6 +231,8 @@ class State:
         self.renewers: dict[str, dict[str, None]] = {}
         """Namespace -> holders that have had a session, renewed a lease, or said that they will."""
         self.events: deque[Event] = deque()
+        self.endings: list[Ending] = []
+        """Of the entry that is being applied. They leave with its result, and are never stored."""
         self._make_indexes()
 
     def _declare_tables(self, digest: DigestSum) -> None:
