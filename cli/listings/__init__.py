@@ -1,0 +1,13 @@
+"""Reads the listings that people have, for `scan` and `resource import`. docs/listings.md describes the formats.
+
+A misread reference makes a used file look like garbage. So a file that can be read in two ways is refused, with the
+flag that decides it.
+
+Must not know: the cluster, or what a listing is used for.
+"""
+
+from garbagetruck.cli.listings.formats import ColumnFlag, Format, FormatFlag, read_rows
+from garbagetruck.cli.listings.rows import Row
+from garbagetruck.cli.listings.template import Pattern, Template
+
+__all__ = ["ColumnFlag", "Format", "FormatFlag", "Pattern", "Row", "Template", "read_rows"]

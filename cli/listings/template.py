@@ -1,0 +1,102 @@
+"""Makes cleanups and names from rows. A template is parsed before it is filled, so a row's text is never syntax."""
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Self
+
+import typer
+
+from garbagetruck.cli.calling import read_cleanups
+from garbagetruck.cli.listings.rows import Row
+from garbagetruck.client import Cleanup
+from garbagetruck.reading import TextError
+
+NAME_WORDS = frozenset({"path", "key", "name"})
+"""Each of them stands for the row's name."""
+
+_TOKEN = re.compile(r"(\{\{|\}\}|\{[^{}]+\}|[{}])")
+
+
+@dataclass(frozen=True, slots=True)
+class Pattern:
+    """A text with placeholders, such as `uploads/{name}`."""
+
+    texts: tuple[str, ...]
+    """What stands before, between and after the placeholders."""
+    words: tuple[str, ...]
+    """The placeholders, in lower case."""
+
+    @classmethod
+    def parse(cls, text: str, flag: str) -> Self:
+        """Raises `typer.BadParameter`."""
+        texts, words = [""], []
+        for part in _TOKEN.split(text):
+            if part in {"{", "}"}:
+                problem = f"{text!r} has a lone {part}; write a placeholder as in {{path}}, and a brace itself twice"
+                raise typer.BadParameter(problem, param_hint=flag)
+            if part in {"{{", "}}"}:
+                texts[-1] += part[0]
+            elif part.startswith("{"):
+                words.append(part[1:-1].strip().lower())
+                texts.append("")
+            else:
+                texts[-1] += part
+        return cls(tuple(texts), tuple(words))
+
+    def fill(self, row: Row) -> str:
+        """Raises `TextError` if the row has no value for a placeholder: the rest could name a whole folder."""
+        filled = self.texts[0]
+        for at, word in enumerate(self.words, 1):
+            if not (value := row.name if word in NAME_WORDS else row.fields.get(word)):
+                known = ", ".join(f"{{{each}}}" for each in dict.fromkeys(["name", *row.fields]) if each != word)
+                remedy = "fill it in, or remove that line" if word in row.fields else f"use {known}"
+                raise TextError(f"has no value for {{{word}}} in line {row.line}", remedy)
+            filled += value + self.texts[at]
+        return filled
+
+
+@dataclass(frozen=True, slots=True)
+class Template:
+    """One cleanup with placeholders, such as `file:path={path}`."""
+
+    handler: str
+    parameters: dict[str, Pattern]
+
+    @classmethod
+    def parse(cls, text: str) -> Self:
+        """Read a --cleanup that names one cleanup. Raises `typer.BadParameter`."""
+        first, *others = cls.parse_all([text])
+        if others:
+            raise typer.BadParameter("names several cleanups; name one", param_hint="--cleanup")
+        return first
+
+    @classmethod
+    def parse_all(cls, texts: Sequence[str]) -> list[Self]:
+        """Read a repeated --cleanup, in any form that `lease acquire` takes. Raises `typer.BadParameter`."""
+        templates = [
+            cls(each.handler, {key: Pattern.parse(value, "--cleanup") for key, value in each.parameters.items()})
+            for each in read_cleanups(list(texts))
+        ]
+        if not all(each.words for each in templates):
+            problem = "has no placeholder, so it is the same for all things; write it as in 'file:path={path}'"
+            raise typer.BadParameter(problem, param_hint="--cleanup")
+        return templates
+
+    @property
+    def words(self) -> set[str]:
+        return {word for pattern in self.parameters.values() for word in pattern.words}
+
+    def values(self, row: Row) -> dict[str, str]:
+        """The parameters of the row's cleanup. Raises `TextError`."""
+        values = {key: pattern.fill(row) for key, pattern in self.parameters.items()}
+        if "bucket" in values and (listed := row.fields.get("bucket")) and listed != values["bucket"]:
+            raise TextError(
+                f"names the bucket {listed!r} in line {row.line}, but --cleanup names {values['bucket']!r}",
+                "write bucket={bucket} there",
+            )
+        return values
+
+    def fill(self, row: Row) -> Cleanup:
+        """Raises `TextError`."""
+        return Cleanup(self.handler, **self.values(row))
