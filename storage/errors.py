@@ -77,6 +77,13 @@ class SnapshotTaken(StorageRefused):
         super().__init__(f"snapshot {snapshot_id} was begun before; ids are used once")
 
 
+class HistoryMoved(StorageRefused):
+    """Another append came first, perhaps the writer's own whose answer was lost. Read the extent again."""
+
+    def __init__(self) -> None:
+        super().__init__("the history is no longer at the position that the writer saw")
+
+
 class StillWriting(StorageRefused):
     """The cluster wrote while it was watched. It is alive, and must not be restored elsewhere."""
 

@@ -4,19 +4,28 @@ No call awaits between a check and a change, so each call is atomic. The data en
 loop.
 """
 
+from bisect import bisect_left, insort
 from collections import defaultdict
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, field
 
 from typing_extensions import override
 
-from garbagetruck.storage import rules
+from garbagetruck.storage import history, rules
 from garbagetruck.storage.errors import (
     ArchiveDamaged,
     SnapshotTaken,
     SnapshotUnknown,
 )
-from garbagetruck.storage.protocol import ArchiveStorage, IncarnationStorage, SnapshotSink, SnapshotStorage, Storage
+from garbagetruck.storage.history import PAGE_ROWS_MAX, Cursor, Extent, Gap, HistoryRow, Page, Position, Search
+from garbagetruck.storage.protocol import (
+    ArchiveStorage,
+    HistoryStorage,
+    IncarnationStorage,
+    SnapshotSink,
+    SnapshotStorage,
+    Storage,
+)
 from garbagetruck.storage.records import (
     Activity,
     ArchivedEntry,
@@ -59,6 +68,10 @@ class KeptCluster:
     incarnations: dict[int, Reservation] = field(default_factory=dict)
     snapshots: dict[str, KeptSnapshot] = field(default_factory=dict)
     archives: defaultdict[int, KeptArchive] = field(default_factory=lambda: defaultdict(KeptArchive))
+    extent: Extent | None = None
+    rows: list[tuple[Cursor, HistoryRow]] = field(default_factory=list)
+    """The history, ascending by time and number."""
+    rows_written: int = 0
     writes: int = 0
     written_at_ms: int | None = None
 
@@ -233,6 +246,49 @@ class MemoryArchive(ArchiveStorage):
         return list(own.spans)
 
 
+class MemoryHistory(HistoryStorage):
+    def __init__(self, cluster: KeptCluster) -> None:
+        self._cluster = cluster
+
+    @override
+    async def extent(self) -> Extent | None:
+        return self._cluster.extent
+
+    @override
+    async def append(
+        self,
+        incarnation: Incarnation,
+        seen: Position | None,
+        reached: Position,
+        rows: Sequence[HistoryRow],
+        gap: Gap | None = None,
+    ) -> Extent:
+        cluster = self._cluster
+        cluster.require(incarnation)
+        cluster.extent = history.appended(cluster.extent, incarnation, seen, reached, rows, gap)
+        for row in map(history.storable_row, rows):
+            cluster.rows_written += 1
+            insort(cluster.rows, ((row.at_ms, cluster.rows_written), row))
+        return cluster.extent
+
+    @override
+    async def search(self, search: Search, after: Cursor | None = None, rows_max: int = PAGE_ROWS_MAX) -> Page:
+        search, rows = history.storable_search(search), self._cluster.rows
+        end = len(rows) if after is None else bisect_left(rows, (after,))
+        start = max(0, end - min(rows_max, PAGE_ROWS_MAX))
+        found = [(cursor, row) for cursor, row in reversed(rows[start:end]) if search.matches(row)]
+        return Page(found, rows[start][0] if start else None)
+
+    @override
+    async def expire(self, incarnation: Incarnation, before_ms: int) -> bool:
+        cluster = self._cluster
+        cluster.require(incarnation)
+        if cluster.extent is not None:
+            cluster.extent = history.expired(cluster.extent, before_ms)
+            del cluster.rows[: bisect_left(cluster.rows, ((min(before_ms, cluster.extent.begins_at_ms), 0),))]
+        return False
+
+
 class MemoryIncarnations(IncarnationStorage):
     def __init__(self, cluster: KeptCluster) -> None:
         self._cluster = cluster
@@ -262,6 +318,7 @@ class MemoryStorage(Storage):
         cluster = vault.clusters[cluster_id]
         self.snapshots = MemorySnapshots(cluster)
         self.archive = MemoryArchive(cluster)
+        self.history = MemoryHistory(cluster)
         self.incarnations = MemoryIncarnations(cluster)
 
     @override

@@ -21,6 +21,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Protocol, Self
 
 from garbagetruck.storage.errors import StillWriting
+from garbagetruck.storage.history import PAGE_ROWS_MAX, Cursor, Extent, Gap, HistoryRow, Page, Position, Search
 from garbagetruck.storage.records import (
     Activity,
     ArchivedEntry,
@@ -131,6 +132,44 @@ class ArchiveStorage(Protocol):
         """
 
 
+class HistoryStorage(Protocol):
+    """How each cleanup ended, through all incarnations. Any node may write, and each row is there once.
+
+    The history has its own locks, connections and threads, so that it never holds up snapshots or the archive. Its
+    writes do not count as `activity`.
+    """
+
+    async def extent(self) -> Extent | None:
+        """Where the history begins, how far it reaches, and its gaps; None before the first append.
+
+        Ask before a search: the search then finds every row up to this position.
+        """
+
+    async def append(
+        self,
+        incarnation: Incarnation,
+        seen: Position | None,
+        reached: Position,
+        rows: Sequence[HistoryRow],
+        gap: Gap | None = None,
+    ) -> Extent:
+        """Add the rows and the gap, and move the position from `seen` to `reached`, all atomically.
+
+        Raises Fenced, and HistoryMoved unless the position is still `seen`. So it is safe to repeat a call that failed.
+        The first append has `seen=None`, and the history begins at the earliest time in it. The writer bounds the
+        rows: about a thousand keep a call short.
+        """
+
+    async def search(self, search: Search, after: Cursor | None = None, rows_max: int = PAGE_ROWS_MAX) -> Page:
+        """Find up to `rows_max` rows, the latest first. The work is bounded, so go on until `next_after` is None."""
+
+    async def expire(self, incarnation: Incarnation, before_ms: int) -> bool:
+        """Delete some of the rows before `before_ms`, and return whether more are left. Raises Fenced.
+
+        The history then begins later. A folder deletes only whole UTC days.
+        """
+
+
 class IncarnationStorage(Protocol):
     """The incarnations of one cluster."""
 
@@ -145,7 +184,7 @@ class IncarnationStorage(Protocol):
         """All reserved, ascending. A cluster that finds a higher one than its own pauses its cleanups (I10)."""
 
     async def activity(self) -> Activity:
-        """Return a mark that changes with every write. See `watch`."""
+        """Return a mark that changes with every write, except those of the history. See `watch`."""
 
 
 class Storage(Protocol):
@@ -154,6 +193,7 @@ class Storage(Protocol):
     cluster_id: str
     snapshots: SnapshotStorage
     archive: ArchiveStorage
+    history: HistoryStorage
     incarnations: IncarnationStorage
 
     async def cluster_ids(self) -> Sequence[str]:
