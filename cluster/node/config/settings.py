@@ -370,6 +370,9 @@ class StorageSection:
     snapshot_age_ms_max: Annotated[int, duration(0, 3_650 * _DAY_MS)] = 2 * _DAY_MS
     """Between these two counts, older snapshots are deleted. The archive goes back to the oldest snapshot, and a
     cluster can be restored to any moment since then."""
+    history_retention_ms: Annotated[int, duration(0, 36_500 * _DAY_MS)] = 90 * _DAY_MS
+    """How long the history keeps the outcome of each cleanup. Lowering it deletes the older rows. With `0s` nothing is
+    recorded, and the rows that exist stay. The same on every node."""
     cleanups_pause_after_ms: Annotated[int, duration(0, _DAY_MS)] = 0
     """`0s`: an outage of the storage delays nothing. Any other value, at least `5s`, stops the leader from starting
     cleanups while none of its writes has succeeded for this long, because the cluster may have been restored elsewhere
