@@ -81,6 +81,7 @@ from garbagetruck.client.session import Session
 from garbagetruck.client.snapshots import Snapshot, SnapshotCheck
 from garbagetruck.client.story import Obstacle, Story
 from garbagetruck.client.sync import SyncLease, SyncSession, SyncTruck, connect_sync
+from garbagetruck.client.targets import Inspection, Standing, TargetStanding
 from garbagetruck.client.tasks import Task
 from garbagetruck.client.truck import Truck, connect
 from garbagetruck.client.world import World, real_world
@@ -113,6 +114,7 @@ __all__ = [
     "HostError",
     "HostInUse",
     "Identity",
+    "Inspection",
     "InvalidArgument",
     "KeepStatus",
     "Lease",
@@ -154,12 +156,14 @@ __all__ = [
     "SessionState",
     "Snapshot",
     "SnapshotCheck",
+    "Standing",
     "Story",
     "SyncLease",
     "SyncSession",
     "SyncTruck",
     "TargetInUse",
     "TargetOverlaps",
+    "TargetStanding",
     "Task",
     "Tls",
     "Truck",

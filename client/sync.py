@@ -276,6 +276,7 @@ class SyncTruck(SyncWrapper[Truck]):
     session = plain_as(Truck.session, lambda portal, session: SyncSessionContext(portal, session, SyncSession))
     work = in_foreground(Truck.work)
     handlers = blocking(Truck.handlers)
+    inspect_targets = blocking(Truck.inspect_targets)
     status = blocking(Truck.status)
     members = blocking(Truck.members)
     add_member = blocking(Truck.add_member)

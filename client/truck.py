@@ -23,10 +23,11 @@ from garbagetruck.client.endpoints import addresses_of
 from garbagetruck.client.errors import DeadlineExceeded, EventsLost, OutcomeUnknown, Unauthenticated, Unavailable
 from garbagetruck.client.leases import Leases
 from garbagetruck.client.overview import ClusterStatus, Event, Handler, Member
-from garbagetruck.client.records import Duration
+from garbagetruck.client.records import Cleanup, Duration
 from garbagetruck.client.services import Access, Cleanups, Namespaces, Resources, Sessions
 from garbagetruck.client.session import Session
 from garbagetruck.client.snapshots import Snapshots
+from garbagetruck.client.targets import Inspection, inspect_targets
 from garbagetruck.client.tasks import Function
 from garbagetruck.client.translate import cluster_status, event_type_value, record_of, records_of
 from garbagetruck.client.under_test import WHILE_IMPORTING
@@ -126,6 +127,16 @@ class Truck(Leases, Openable):
             lambda stubs: stubs.cleanup.ListHandlers, timeout, cleanup_pb2.ListHandlersRequest
         )
         return records_of(Handler, answer.message.handlers)
+
+    async def inspect_targets(
+        self, cleanups: Sequence[Cleanup], *, names_only: bool = False, timeout: float | None = None
+    ) -> Inspection:
+        """Say what each cleanup would delete, and whether any namespace tracks or keeps that. Changes nothing.
+
+        `names_only`: only derive the canonical targets. `timeout` is for each thousand. Raises `PermissionDenied` for
+        a target outside the grant, `InvalidArgument` for an unknown handler, and `FeatureNotBuilt` before version 0.3.
+        """
+        return await inspect_targets(self._caller, cleanups, timeout, names_only=names_only)
 
     async def status(self, *, timeout: float | None = None) -> ClusterStatus:
         """The cluster at a glance, as the asked node sees it, also when there is no leader."""

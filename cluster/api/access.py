@@ -18,17 +18,23 @@ from garbagetruck.cluster.access.grants import ALL, LEASE, OPERATE, ROLES, Grant
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.errors import CallError
+from garbagetruck.cluster.api.parsing import check_count
 from garbagetruck.cluster.api.rights import Scope
 from garbagetruck.cluster.errors import NoLeader, Overloaded
 from garbagetruck.cluster.ids import ID_LENGTH
 from garbagetruck.cluster.machine.leases import lease_not_found
-from garbagetruck.cluster.machine.model import Resource
+from garbagetruck.cluster.machine.model import CleanupSpec, Resource
 from garbagetruck.cluster.machine.operations import NoteRefusal
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
 from garbagetruck.cluster.machine.queries import LeaseFilter
-from garbagetruck.cluster.machine.validation import HOLDER_BYTES_MAX, ITEMS_PER_OPERATION_MAX, RESOURCE_BYTES_MAX
+from garbagetruck.cluster.machine.validation import (
+    HOLDER_BYTES_MAX,
+    ITEMS_PER_OPERATION_MAX,
+    PARAMETERS_MAX,
+    RESOURCE_BYTES_MAX,
+)
 from garbagetruck.plurals import counted
-from garbagetruck.v1 import access_pb2, lease_pb2
+from garbagetruck.v1 import access_pb2, cleanup_spec_pb2, lease_pb2
 
 LEASES_PER_SLICE = 250
 COMPARISONS_PER_SLICE = 5_000
@@ -127,6 +133,21 @@ async def recorded(call: Call, sign: asyncio.Event) -> None:
             await sign.wait()
     except TimeoutError:
         raise NoLeader("no leader recorded the call in time; ask another node") from None
+
+
+def completed(call: Call, spec: cleanup_spec_pb2.CleanupSpec) -> CleanupSpec:
+    """The cleanup with its canonical target. An error tells only what the caller may know of the handlers."""
+    handler, parameters = spec.handler, spec.parameters
+    check_count("cleanup.parameters", parameters, PARAMETERS_MAX)
+    try:
+        return call.node.cleanups.complete(handler, {key: parameters[key] for key in parameters})
+    except CallError as error:
+        sight, unknown = call.rights.sight, error.answer.reason == "UNKNOWN_HANDLER"
+        if (unknown or not sight.handlers) and (ALL not in sight.cleanups or sight.handlers):
+            # The message may list other handlers, or the roots and buckets of a handler that is not the caller's.
+            problem = "is not registered" if unknown else "does not accept it"
+            error.message = f"{error.field or 'cleanup'}: the handler {handler!r} {problem}; ask the operator"
+        raise
 
 
 async def foreign(call: Call, ids: Sequence[str]) -> list[int]:

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.access.grants import ALL, LEASE, OPERATE, READ
+from garbagetruck.cluster.access.grants import LEASE, OPERATE, READ
 from garbagetruck.cluster.api import access, errors, pages, translate
 from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, STALE, Call, accepted, require
 from garbagetruck.cluster.api.errors import CallError
@@ -41,7 +41,7 @@ from garbagetruck.cluster.machine.outcomes import (
     SessionView,
 )
 from garbagetruck.cluster.machine.queries import LeaseFilter
-from garbagetruck.cluster.machine.validation import CLEANUPS_MAX, HANDLER_BYTES_MAX, LABELS_MAX, PARAMETERS_MAX
+from garbagetruck.cluster.machine.validation import CLEANUPS_MAX, HANDLER_BYTES_MAX, LABELS_MAX
 from garbagetruck.v1 import cleanup_spec_pb2, lease_pb2, session_pb2
 
 R = TypeVar("R")
@@ -347,16 +347,7 @@ def _cleanup(call: Call, spec: cleanup_spec_pb2.CleanupSpec) -> CleanupSpec:
         rights.deny(
             f"name a cleanup of the handler {spec.handler[:HANDLER_BYTES_MAX]!r}", grant.cleanups and grant.handlers
         )
-    check_count("cleanup.parameters", spec.parameters, PARAMETERS_MAX)
-    try:
-        cleanup = call.node.cleanups.complete(spec.handler, spec.parameters)
-    except CallError as error:
-        sight, unknown = rights.sight, error.answer.reason == "UNKNOWN_HANDLER"
-        if (unknown or not sight.handlers) and (ALL not in sight.cleanups or sight.handlers):
-            # The message may list other handlers, or the roots and buckets of a handler that is not the caller's.
-            problem = "is not registered" if unknown else "does not accept it"
-            error.message = f"{error.field or 'cleanup'}: the handler {spec.handler!r} {problem}; ask the operator"
-        raise
+    cleanup = access.completed(call, spec)
     if not grant.may_clean(cleanup.target):
         rights.deny(f'have "{cleanup.target}" deleted', grant.cleanups)
     return cleanup

@@ -28,7 +28,18 @@ from typing_extensions import override
 from garbagetruck.cluster.access.certificates import Certificates
 from garbagetruck.cluster.access.grants import ADMIN, LEASE, OPERATE, READ, WORK, Mode, token_proof
 from garbagetruck.cluster.access.guard import Access, Credentials
-from garbagetruck.cluster.api import access, cleanup, cluster, errors, event, lease, namespace, resource, worker
+from garbagetruck.cluster.api import (
+    access,
+    cleanup,
+    cluster,
+    errors,
+    event,
+    lease,
+    namespace,
+    resource,
+    targets,
+    worker,
+)
 from garbagetruck.cluster.api.call import Backend, Call
 from garbagetruck.cluster.api.parsing import reader
 from garbagetruck.cluster.api.rights import Right, Rights, Scope
@@ -76,6 +87,7 @@ METHODS: Mapping[str, Row] = {
     "ResourceService.Forget": (resource.forget, OPERATES),
     "ResourceService.Explain": (resource.explain, READS),
     "ResourceService.BoundStories": (resource.bound_stories, ADMINISTERS_CLUSTER),
+    "ResourceService.InspectTargets": (targets.inspect_targets, Right((READ,), Scope.ANYWHERE)),
     "CleanupService.ListCleanups": (cleanup.list_cleanups, READS),
     "CleanupService.GetCleanup": (cleanup.get_cleanup, READS),
     "CleanupService.Retry": (cleanup.retry, OPERATES),

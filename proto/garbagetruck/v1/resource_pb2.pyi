@@ -67,6 +67,38 @@ RESOURCE_STATE_DEAD_LETTER: ResourceState.ValueType  # 6
 """Its cleanup used up its attempts and waits for CleanupService.Retry or Discard. No acquire."""
 Global___ResourceState: _TypeAlias = ResourceState  # noqa: Y015
 
+class _Standing:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _StandingEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Standing.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    STANDING_UNSPECIFIED: _Standing.ValueType  # 0
+    """Not looked up, because of `names_only`."""
+    STANDING_UNTRACKED: _Standing.ValueType  # 1
+    """The cluster knows nothing of it. It may well be in use."""
+    STANDING_TRACKED: _Standing.ValueType  # 2
+    """A resource owns it, a folder above it, or something within it."""
+    STANDING_KEPT: _Standing.ValueType  # 3
+    """The cluster remembers a keep of it, of a folder above it, or of something within it."""
+    STANDING_INVALID: _Standing.ValueType  # 4
+    """An acquire would refuse the cleanup's parameters, so there is no target."""
+
+class Standing(_Standing, metaclass=_StandingEnumTypeWrapper):
+    """What the cluster knows of a target. The first that fits applies, in the order INVALID, TRACKED, KEPT, UNTRACKED."""
+
+STANDING_UNSPECIFIED: Standing.ValueType  # 0
+"""Not looked up, because of `names_only`."""
+STANDING_UNTRACKED: Standing.ValueType  # 1
+"""The cluster knows nothing of it. It may well be in use."""
+STANDING_TRACKED: Standing.ValueType  # 2
+"""A resource owns it, a folder above it, or something within it."""
+STANDING_KEPT: Standing.ValueType  # 3
+"""The cluster remembers a keep of it, of a folder above it, or of something within it."""
+STANDING_INVALID: Standing.ValueType  # 4
+"""An acquire would refuse the cleanup's parameters, so there is no target."""
+Global___Standing: _TypeAlias = Standing  # noqa: Y015
+
 @_typing.final
 class Resource(_message.Message):
     """An external thing that the cluster tracks."""
@@ -840,6 +872,90 @@ class BoundStoriesResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___BoundStoriesResponse: _TypeAlias = BoundStoriesResponse  # noqa: Y015
+
+@_typing.final
+class InspectTargetsRequest(_message.Message):
+    """Which targets to look up."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ITEMS_FIELD_NUMBER: _builtins.int
+    NAMES_ONLY_FIELD_NUMBER: _builtins.int
+    names_only: _builtins.bool
+    """Only derive the canonical targets. They need not lie within the grant's `cleanups`."""
+    @_builtins.property
+    def items(self) -> _containers.RepeatedCompositeFieldContainer[_cleanup_spec_pb2.CleanupSpec]:
+        """1 to 1,000 cleanups. None of them is run or recorded."""
+
+    def __init__(
+        self,
+        *,
+        items: _abc.Iterable[_cleanup_spec_pb2.CleanupSpec] | None = ...,
+        names_only: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["items", b"items", "names_only", b"names_only"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___InspectTargetsRequest: _TypeAlias = InspectTargetsRequest  # noqa: Y015
+
+@_typing.final
+class InspectTargetsResponse(_message.Message):
+    """Three lists of one length, in the order of the request. They end early, after one item at least, if they would not
+    fit gRPC's 4 MiB: ask again for the rest.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    TARGETS_FIELD_NUMBER: _builtins.int
+    STANDINGS_FIELD_NUMBER: _builtins.int
+    PROBLEMS_FIELD_NUMBER: _builtins.int
+    KEEPS_REMEMBERED_FIELD_NUMBER: _builtins.int
+    KEEPS_SINCE_MS_FIELD_NUMBER: _builtins.int
+    KEEPS_SINCE_WALL_MS_FIELD_NUMBER: _builtins.int
+    keeps_remembered: _builtins.bool
+    """Whether keeps are remembered. If not, a kept target is UNTRACKED."""
+    keeps_since_ms: _builtins.int
+    """A target that was kept before this cluster time may be UNTRACKED. 0: no keep was ever forgotten."""
+    keeps_since_wall_ms: _builtins.int
+    """The same by the leader's wall clock, in milliseconds since 1970. 0: not known."""
+    @_builtins.property
+    def header(self) -> _header_pb2.ResponseHeader:
+        """Where the answer comes from."""
+
+    @_builtins.property
+    def targets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Each canonical target. Empty where the standing is INVALID."""
+
+    @_builtins.property
+    def standings(self) -> _containers.RepeatedScalarFieldContainer[Global___Standing.ValueType]:
+        """Each standing."""
+
+    @_builtins.property
+    def problems(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Why the standing is INVALID, for people; else empty."""
+
+    def __init__(
+        self,
+        *,
+        header: _header_pb2.ResponseHeader | None = ...,
+        targets: _abc.Iterable[_builtins.str] | None = ...,
+        standings: _abc.Iterable[Global___Standing.ValueType] | None = ...,
+        problems: _abc.Iterable[_builtins.str] | None = ...,
+        keeps_remembered: _builtins.bool = ...,
+        keeps_since_ms: _builtins.int = ...,
+        keeps_since_wall_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "keeps_remembered", b"keeps_remembered", "keeps_since_ms", b"keeps_since_ms", "keeps_since_wall_ms", b"keeps_since_wall_ms", "problems", b"problems", "standings", b"standings", "targets", b"targets"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___InspectTargetsResponse: _TypeAlias = InspectTargetsResponse  # noqa: Y015
 
 @_typing.final
 class Obstacle(_message.Message):

@@ -53,6 +53,11 @@ class ResourceServiceStub:
                 request_serializer=garbagetruck_dot_v1_dot_resource__pb2.BoundStoriesRequest.SerializeToString,
                 response_deserializer=garbagetruck_dot_v1_dot_resource__pb2.BoundStoriesResponse.FromString,
                 _registered_method=True)
+        self.InspectTargets = channel.unary_unary(
+                '/garbagetruck.v1.ResourceService/InspectTargets',
+                request_serializer=garbagetruck_dot_v1_dot_resource__pb2.InspectTargetsRequest.SerializeToString,
+                response_deserializer=garbagetruck_dot_v1_dot_resource__pb2.InspectTargetsResponse.FromString,
+                _registered_method=True)
 
 
 class ResourceServiceServicer:
@@ -130,6 +135,18 @@ class ResourceServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def InspectTargets(self, request, context):
+        """Says whether the cluster tracks or keeps what each of these cleanups would delete, in any namespace. It changes
+        nothing, and names no resource. Each standing was true at some moment of the call.
+
+        The caller's grant needs each target in its `cleanups`, unless it may read the whole cluster.
+
+        Errors: INVALID_ARGUMENT (items, UNKNOWN_HANDLER), UNAVAILABLE (HANDLER_DISABLED), PERMISSION_DENIED.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ResourceServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -167,6 +184,11 @@ def add_ResourceServiceServicer_to_server(servicer, server):
                     servicer.BoundStories,
                     request_deserializer=garbagetruck_dot_v1_dot_resource__pb2.BoundStoriesRequest.FromString,
                     response_serializer=garbagetruck_dot_v1_dot_resource__pb2.BoundStoriesResponse.SerializeToString,
+            ),
+            'InspectTargets': grpc.unary_unary_rpc_method_handler(
+                    servicer.InspectTargets,
+                    request_deserializer=garbagetruck_dot_v1_dot_resource__pb2.InspectTargetsRequest.FromString,
+                    response_serializer=garbagetruck_dot_v1_dot_resource__pb2.InspectTargetsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -361,6 +383,33 @@ class ResourceService:
             '/garbagetruck.v1.ResourceService/BoundStories',
             garbagetruck_dot_v1_dot_resource__pb2.BoundStoriesRequest.SerializeToString,
             garbagetruck_dot_v1_dot_resource__pb2.BoundStoriesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def InspectTargets(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/garbagetruck.v1.ResourceService/InspectTargets',
+            garbagetruck_dot_v1_dot_resource__pb2.InspectTargetsRequest.SerializeToString,
+            garbagetruck_dot_v1_dot_resource__pb2.InspectTargetsResponse.FromString,
             options,
             channel_credentials,
             insecure,

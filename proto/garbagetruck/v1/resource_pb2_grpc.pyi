@@ -60,6 +60,14 @@ class ResourceServiceStub:
 
     Errors: INVALID_ARGUMENT (age_ms), UNAVAILABLE (FEATURE_NOT_ENABLED: some member cannot read it yet).
     """
+    InspectTargets: _aio.UnaryUnaryMultiCallable[_resource_pb2.InspectTargetsRequest, _resource_pb2.InspectTargetsResponse]
+    """Says whether the cluster tracks or keeps what each of these cleanups would delete, in any namespace. It changes
+    nothing, and names no resource. Each standing was true at some moment of the call.
+
+    The caller's grant needs each target in its `cleanups`, unless it may read the whole cluster.
+
+    Errors: INVALID_ARGUMENT (items, UNKNOWN_HANDLER), UNAVAILABLE (HANDLER_DISABLED), PERMISSION_DENIED.
+    """
 
 class ResourceServiceServicer(metaclass=_abc_1.ABCMeta):
     """Reads, searches, holds and forgets resources.
@@ -148,6 +156,20 @@ class ResourceServiceServicer(metaclass=_abc_1.ABCMeta):
         keeps its story. The default is 7 days, and ClusterService.GetStatus shows the setting.
 
         Errors: INVALID_ARGUMENT (age_ms), UNAVAILABLE (FEATURE_NOT_ENABLED: some member cannot read it yet).
+        """
+
+    @_abc_1.abstractmethod
+    def InspectTargets(
+        self,
+        request: _resource_pb2.InspectTargetsRequest,
+        context: _aio.ServicerContext[_resource_pb2.InspectTargetsRequest, _abc.Awaitable[_resource_pb2.InspectTargetsResponse]],
+    ) -> _abc.Awaitable[_resource_pb2.InspectTargetsResponse]:
+        """Says whether the cluster tracks or keeps what each of these cleanups would delete, in any namespace. It changes
+        nothing, and names no resource. Each standing was true at some moment of the call.
+
+        The caller's grant needs each target in its `cleanups`, unless it may read the whole cluster.
+
+        Errors: INVALID_ARGUMENT (items, UNKNOWN_HANDLER), UNAVAILABLE (HANDLER_DISABLED), PERMISSION_DENIED.
         """
 
 def add_ResourceServiceServicer_to_server(servicer: ResourceServiceServicer, server: _aio.Server) -> None: ...

@@ -71,6 +71,7 @@ ALLOWED = {
     "worker admin stranger": "Poll Begin Answer",
     "viewer client operator admin": "GetLease ListLeases ListHolders GetSession ListSessions GetResource ListResources "
     "Explain ListCleanups GetCleanup Preview Watch ListEvents",
+    "viewer client operator admin stranger": "InspectTargets",
     "client admin": f"Acquire BatchAcquire CheckAcquires OpenSession {RENEWALS}",
     "client operator admin": "Release BatchRelease CloseSession Hold Unhold",
     "operator admin": "Forget Retry Discard Settle BatchSettle Pause Resume CloseBreaker TransferLeadership "

@@ -90,7 +90,7 @@ def test_every_mutation_takes_a_request_id_and_every_list_a_page() -> None:
                 assert fields["page_size"].type == FieldDescriptor.TYPE_INT32
                 assert "page_token" in fields
             elif service.name != "WorkerService" and not method.name.startswith(
-                ("Get", "List", "Keep", "Watch", "Explain", "Preview", "Verify", "Save", "Who", "Check")
+                ("Get", "List", "Keep", "Watch", "Explain", "Preview", "Verify", "Save", "Who", "Check", "Inspect")
             ):
                 assert "request_id" in fields, method.full_name
 

@@ -153,6 +153,8 @@ async def test_every_malformed_field_is_refused_with_its_path_and_leaves_no_trac
 ) -> None:
     wrong: list[str] = []
     for bad, way, value, path in cases(method.input_type, []):
+        if method.name == "InspectTargets" and len(way) > 1:
+            continue  # bad parameters are a standing, and no error: test_targets.py
         request = good(method)
         put(request, way, value)
         expected = path

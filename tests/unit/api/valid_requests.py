@@ -52,6 +52,7 @@ GOOD: dict[str, dict[str, Any]] = {
     "ResourceService.Unhold": {"resource": "r", "hold_id": "x"},
     "ResourceService.Forget": {"resource": "r", "reason": "why"},
     "ResourceService.Explain": {"resource": "r"},
+    "ResourceService.InspectTargets": {"items": [FILE]},
     "CleanupService.GetCleanup": {"resource": "r"},
     "CleanupService.Retry": {"resource": "r"},
     "CleanupService.Discard": {"resource": "r"},
