@@ -122,7 +122,7 @@ PREVIEW_COLUMNS = (
 RECORD_COLUMNS = (
     Column("RESOURCE"),
     Column("AT", lambda row: time_or_cluster_time(row["cleaned_at"], row["cleaned_ms"])),
-    Column("OUTCOME"),
+    Column("OUTCOME", lambda row: shapes.in_trash(row) or row["outcome"]),
     Column("HANDLER"),
     Column("TOKEN", "fencing_token"),
     Column("LAST HOLDER"),
@@ -404,10 +404,11 @@ REFUSALS_SHOWN_MAX = 100
 CHANGED = frozenset({"RESOURCE_CHANGED", "RESOURCE_NOT_FOUND"})
 """These refusals mean a concurrent change, and are not failures."""
 EFFECTS = {
-    Verdict.NOW: "cleaned without the rest of the grace",
+    Verdict.NOW: "cleaned without the rest of the grace, and without a trash",
     Verdict.RETRY: "due again, with all attempts",
     Verdict.ABANDONED: "forgotten, and never cleaned",
 }
+TO_PURGE = "`garbagetruck trash purge` erases it there."
 MOMENTARY = frozenset({"grace", "sweep", "claim"})
 """Obstacles that are normal right after `now`."""
 SOON_S = 5
@@ -487,6 +488,8 @@ class Report:
 def now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", actor: Actor = "") -> None:
     """Clean an unleased resource without waiting for its grace.
 
+    It bypasses a handler's trash, so it cannot be undone. `trash purge` erases what is in a trash already.
+
     Holds, pauses, brakes, circuit breakers and the waits that protect a holder still apply, and a kept resource stays.
     A new lease delays the cleanup. If that lease names the cleanup and lacks --existing, the grace applies again.
     """
@@ -494,8 +497,7 @@ def now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", actor: 
     if not reason.strip() and not invocation.dry_run:
         raise typer.BadParameter("is required to end a grace; say why", param_hint="--reason")
     if is_bulk:
-        if invocation.prefix:
-            call(invocation, lambda truck: _warn_of_others(truck, invocation))
+        call(invocation, lambda truck: _warn_of_others(truck, invocation))
         note(f"Kept things are not among these, and stay. {TO_ERASE}")
         _settle(invocation, Verdict.NOW, reason, who)
         return
@@ -520,7 +522,10 @@ async def _read_to_erase(truck: Truck, invocation: Invocation) -> Resource:
     """Whoever erases a kept name must learn that it stays, though the cluster may no longer track it."""
     resource = invocation.resource
     with suppress(Refused):  # the read below reports it
-        if (story := await truck.resources.explain(resource)).kept:
+        story = await truck.resources.explain(resource)
+        if story.resource and story.resource.trash_until_wall_ms:
+            note(f"Warning: {resource} is {shapes.in_trash(shapes.resource(story.resource))}. {TO_PURGE}")
+        if story.kept:
             erase = completed(about(invocation, resource, cleanups_in(story.resource)), ERASING)
             note(f"Warning: {resource} was kept, and what was kept stays. {erase}")
     return await truck.resources.get(resource)
@@ -543,7 +548,12 @@ def _what_is_left(invocation: Filtered) -> str:
 
 
 async def _warn_of_others(truck: Truck, invocation: Filtered) -> None:
-    """Whoever erases a prefix must learn that something under it stays."""
+    """Whoever erases many things must learn that some stay."""
+    with suppress(GarbageTruckError):
+        if (await truck.status()).cleanup.trashed:
+            note(f"Warning: what was cleaned earlier may still be in a trash. {TO_PURGE}")
+    if not invocation.prefix:
+        return
     for state, what in ((ResourceState.LIVE, "is still leased"), (ResourceState.DEAD_LETTER, "is a dead letter")):
         async for each in truck.resources.list(states=[state], name_prefix=invocation.prefix, page_size=1):
             note(f"Warning: {each.name} {what}, and stays; {_what_is_left(invocation)} shows all that is left")

@@ -63,7 +63,7 @@ COLUMNS = (
         "CLEANUP", lambda row: row["cleanup"] and (shapes.of_each_step(row, "handler") or row["cleanup"]["handler"])
     ),
     Column("ATTEMPTS"),
-    Column("OUTCOME"),
+    Column("OUTCOME", lambda row: row["outcome"] if "steps" in row else shapes.in_trash(row) or row["outcome"]),
     Column("TOKEN", "fencing_token", wide=True),
     Column("GRACE", lambda row: format_duration(row["grace_ms"]), wide=True),
     Column("KEPT BY", wide=True),

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any
 
+from garbagetruck.cli.render import local_time
 from garbagetruck.client import (
     AccessStatus,
     Cleanup,
@@ -74,35 +75,49 @@ def session(record: SessionRecord) -> Fields:
 
 
 def resource(record: Resource) -> Fields:
-    return {
-        "resource": record.name,
-        "namespace": record.namespace,
-        "state": record.state.value,
-        "leases": [lease(each) for each in record.leases],
-        "lease_count": record.lease_count,
-        "holds": [asdict(hold) for hold in record.holds],
-        "fencing_token": record.fencing_token,
-        "generation": record.generation,
-        "revision": record.revision,
-        "cleanup": record.cleanup and _spec(record.cleanup),
-        "target": record.target or None,
-        "grace_ms": record.grace_ms,
-        "labels": dict(record.labels),
-        "created_ms": record.created_ms,
-        "orphaned_ms": record.orphaned_ms or None,
-        "due_ms": record.due_ms or None,
-        "cleaned_ms": record.cleaned_ms or None,
-        "created_at": moment(record.created_wall_ms),
-        "orphaned_at": moment(record.orphaned_wall_ms),
-        "due_at": moment(record.due_wall_ms),
-        "cleaned_at": moment(record.cleaned_wall_ms),
-        "attempts": record.attempts,
-        "last_error": record.last_error or None,
-        "claim": None if record.claim is None else asdict(record.claim),
-        "kept_by": record.kept_by or None,
-        "outcome": record.outcome,
-        "outcome_detail": record.outcome_detail or None,
-    } | _steps(record)
+    return (
+        {
+            "resource": record.name,
+            "namespace": record.namespace,
+            "state": record.state.value,
+            "leases": [lease(each) for each in record.leases],
+            "lease_count": record.lease_count,
+            "holds": [asdict(hold) for hold in record.holds],
+            "fencing_token": record.fencing_token,
+            "generation": record.generation,
+            "revision": record.revision,
+            "cleanup": record.cleanup and _spec(record.cleanup),
+            "target": record.target or None,
+            "grace_ms": record.grace_ms,
+            "labels": dict(record.labels),
+            "created_ms": record.created_ms,
+            "orphaned_ms": record.orphaned_ms or None,
+            "due_ms": record.due_ms or None,
+            "cleaned_ms": record.cleaned_ms or None,
+            "created_at": moment(record.created_wall_ms),
+            "orphaned_at": moment(record.orphaned_wall_ms),
+            "due_at": moment(record.due_wall_ms),
+            "cleaned_at": moment(record.cleaned_wall_ms),
+            "attempts": record.attempts,
+            "last_error": record.last_error or None,
+            "claim": None if record.claim is None else asdict(record.claim),
+            "kept_by": record.kept_by or None,
+            "outcome": record.outcome,
+            "outcome_detail": record.outcome_detail or None,
+        }
+        | _steps(record)
+        | _trash(record.trash_until_wall_ms)
+    )
+
+
+def _trash(until_wall_ms: int) -> Fields:
+    """Only what went into a trash has `trash_until_at`."""
+    return {"trash_until_at": moment(until_wall_ms)} if until_wall_ms else {}
+
+
+def in_trash(row: Mapping[str, Any]) -> str:
+    """Say until when the row's target is in a trash. Empty if it is in none."""
+    return f"in the trash until {local_time(row['trash_until_at'])}" if row.get("trash_until_at") else ""
 
 
 def _steps(record: Resource | PendingCleanup) -> Fields:
@@ -113,18 +128,25 @@ def _steps(record: Resource | PendingCleanup) -> Fields:
 def steps(record: Resource | PendingCleanup) -> list[Fields]:
     """A step has an `outcome` only once that is known."""
     ended = iter({"outcome": each} if each else {} for each in record.step_outcomes)
-    return [_spec(each.cleanup) | {"target": each.target, "done": each.done} | next(ended, {}) for each in record.steps]
+    return [
+        _spec(each.cleanup)
+        | {"target": each.target, "done": each.done}
+        | next(ended, {})
+        | _trash(each.trash_until_wall_ms)
+        for each in record.steps
+    ]
 
 
 def step_end(step: Mapping[str, Any]) -> str:
     """Say how a step ended, as in ` (already gone)`. Empty if it has not."""
     outcome = step.get("outcome", "done" if step["done"] else "")
-    return outcome and f" ({outcome.replace('_', ' ')})"
+    return outcome and f" ({in_trash(step) or outcome.replace('_', ' ')})"
 
 
 def outcomes(record: Event) -> str:
     """An event's outcome, or those of its steps: `deleted > kept`."""
-    return " > ".join(record.step_outcomes) or record.outcome or ""
+    trash = in_trash(_trash(record.trash_until_wall_ms))
+    return ", ".join(filter(None, (" > ".join(record.step_outcomes), trash))) or record.outcome or ""
 
 
 def _spec(record: Cleanup) -> Fields:
@@ -180,7 +202,7 @@ def done(record: PendingCleanup) -> Fields:
         "fencing_token": record.fencing_token or None,
         "cleaned_ms": record.cleaned_ms,
         "cleaned_at": moment(record.cleaned_wall_ms),
-    }
+    } | _trash(record.trash_until_wall_ms)
 
 
 def record_reach(record: CleanupStatus | Page[PendingCleanup]) -> Fields:
@@ -250,6 +272,7 @@ def status(record: ClusterStatus) -> Fields:
             "not_yet": record.cleanup.not_yet,
             "not_yet_long": record.cleanup.not_yet_long,
             "kept": record.cleanup.kept,
+            "trashed": record.cleanup.trashed,
             "contains_kept": record.cleanup.contains_kept,
             **record_reach(record.cleanup),
         },
@@ -303,4 +326,5 @@ def member(record: Member) -> Fields:
 def event(record: Event) -> Fields:
     fields = {key: value for key, value in asdict(record).items() if value not in ("", 0, None, ())}
     at_wall_ms = fields.pop("at_wall_ms", 0)
+    fields |= _trash(fields.pop("trash_until_wall_ms", 0))
     return fields | ({"at": moment(at_wall_ms)} if at_wall_ms else {})

@@ -116,7 +116,8 @@ def _summary(shown: shapes.Fields) -> Iterator[str]:
     yield f"cleanups: {cleanup['due']} due, {cleanup['claimed']} claimed, {dead}{among and f'; of these {among}'}"
     if cleanup["deleted"] or cleanup["already_gone"] or cleanup["kept"]:
         kept = f", {cleanup['kept']} kept" if cleanup["kept"] else ""
-        yield f"so far: {cleanup['deleted']} deleted, {cleanup['already_gone']} already gone{kept}"
+        trashed = f" ({cleanup['trashed']} into a trash)" if cleanup["trashed"] else ""
+        yield f"so far: {cleanup['deleted']} deleted{trashed}, {cleanup['already_gone']} already gone{kept}"
     yield f"keeps: {_memory(shown['keeps'])}"
 
 

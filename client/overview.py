@@ -265,6 +265,8 @@ class CleanupStatus:
     """A running total of the cleanups that deleted nothing because their target is kept."""
     contains_kept: int = 0
     """Orphans that are not cleaned because their target contains something that was kept."""
+    trashed: int = 0
+    """A running total of the cleanups that moved their target into a trash. `deleted` includes them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -377,6 +379,8 @@ class Event:
     """Of "cleanup_done", while the record of deletions has it."""
     step_outcomes: tuple[CleanupOutcome, ...] = ()
     """Of "cleanup_done" and "resource_forgotten": how each cleanup ended. Empty for a single one that was not kept."""
+    trash_until_wall_ms: int = 0
+    """Of the end of a cleanup or of a resource: until when its target is in the handler's trash. 0: it is in none."""
 
 
 @dataclass(frozen=True, slots=True)

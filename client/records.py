@@ -56,6 +56,8 @@ class CleanupStep:
     cleanup: Cleanup
     target: str
     done: bool
+    trash_until_wall_ms: int = 0
+    """As in `Resource`."""
 
 
 class LeaseState(StrEnum):
@@ -247,6 +249,8 @@ class Resource:
     """All cleanups in order, if there are several. The other fields describe the one whose turn it is."""
     step_outcomes: tuple[CleanupOutcome, ...] = ()
     """How the `steps` that are done or kept ended, in their order."""
+    trash_until_wall_ms: int = 0
+    """Until when its target is in the handler's trash; of several, the latest. 0: nothing went into a trash."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -288,6 +292,8 @@ class PendingCleanup:
     """All cleanups in order, if there are several. The other fields describe the one whose turn it is."""
     step_outcomes: tuple[CleanupOutcome, ...] = ()
     """As in `Resource`."""
+    trash_until_wall_ms: int = 0
+    """Of what is cleaned: until when `target` is in the handler's trash. 0: it went into none."""
 
 
 class Verdict(StrEnum):

@@ -59,6 +59,8 @@ class Task:
     """The same for all attempts at this cleanup. Empty in `observe`, like `attempt` and `cluster_id`."""
     attempt: int = 0
     cluster_id: str = ""
+    erase: bool = False
+    """Whether an operator ran `cleanup now`. A function that has a trash must bypass it."""
     clock: Callable[[], float] = field(default=lambda: float("inf"), repr=False)
     """Gives the seconds until the deadline."""
     answer: TaskAnswer | None = field(default=None, repr=False)
@@ -76,6 +78,10 @@ class Task:
     def already_gone(self) -> None:
         """Nothing was there."""
         self.answer = _answer(worker_pb2.TASK_OUTCOME_ALREADY_GONE)
+
+    def trashed(self, until_s: float) -> None:
+        """The target is in the function's own trash until `until_s` seconds since 1970. Reports will say so."""
+        self.answer = TaskAnswer(outcome=worker_pb2.TASK_OUTCOME_DONE, trash_until_wall_ms=round(until_s * 1_000))
 
     def accepted(self, because: str = "", again_in: Duration = 0) -> None:
         """The deletion was started and goes on elsewhere. The task comes again, and no attempt is used up."""
@@ -274,8 +280,12 @@ def _observed(task: Task, result: object) -> TaskAnswer:
         return TaskAnswer(outcome=worker_pb2.TASK_OUTCOME_OBSERVED, identity=_identity(result))
     if task.answer.outcome == worker_pb2.TASK_OUTCOME_ALREADY_GONE:
         return TaskAnswer(outcome=worker_pb2.TASK_OUTCOME_OBSERVED)
-    if task.answer.outcome in {worker_pb2.TASK_OUTCOME_ACCEPTED, worker_pb2.TASK_OUTCOME_GOES_ON}:
-        raise TypeError("observe deletes nothing, so it cannot answer accepted or goes_on; return an identity")
+    if task.answer.outcome in {
+        worker_pb2.TASK_OUTCOME_ACCEPTED,
+        worker_pb2.TASK_OUTCOME_GOES_ON,
+        worker_pb2.TASK_OUTCOME_DONE,
+    }:
+        raise TypeError("observe deletes nothing, so it cannot answer trashed, accepted or goes_on; return an identity")
     return task.answer
 
 

@@ -347,6 +347,7 @@ class _Worker:
             idempotency_key=sent.idempotency_key,
             attempt=sent.attempt,
             cluster_id=sent.cluster_id,
+            erase=sent.erase,
             clock=partial(self._left_s, deadline_ns),
         )
 

@@ -75,7 +75,7 @@ class FunctionHandler(Recorder):
     async def clean(self, call: CleanupCall) -> CleanupResult:
         same = ("namespace", "resource", "generation", "fencing_token", "idempotency_key", "attempt", "cluster_id")
         fields = {name: getattr(call, name) for name in same}
-        fields |= {"path": call.parameters.get("path", ""), "parameters": dict(call.parameters)}
+        fields |= {"path": call.parameters.get("path", ""), "parameters": dict(call.parameters), "erase": call.erase}
         answer = worker_pb2.TaskAnswer.FromString(await self._call_test(Call(self.name, fields)))
         if answer.outcome == worker_pb2.TASK_OUTCOME_KEEP:
             raise Keep(answer.reason)

@@ -235,6 +235,8 @@ export interface Task {
   /** Counted from 1. 0 in `observe`. */
   readonly attempt: number;
   readonly clusterId: string;
+  /** Whether an operator ran `cleanup now`. A function that has a trash must bypass it. */
+  readonly erase: boolean;
   /** The time in which a deletion may still start. */
   readonly remainingMs: number;
   /** Aborted at the deadline. A function that goes on keeps its slot until it ends. */
@@ -243,6 +245,8 @@ export interface Task {
   mayProceed(): boolean;
   /** Nothing was there. */
   alreadyGone(): void;
+  /** The target is in the function's own trash until then. Reports will say so. */
+  trashed(until: Date): void;
   /** The deletion was started and goes on elsewhere. The task comes again, and no attempt is used up. */
   accepted(because?: string, options?: { againInMs?: number }): void;
   /** A part is deleted. The task comes again at once, and no attempt is used up. */

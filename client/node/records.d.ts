@@ -61,8 +61,10 @@ export interface CleanupProgress {
   outcome: CleanupOutcome | null;
   outcomeDetail: string;
   /** All cleanups in order, if there are several. */
-  steps: { cleanup: Cleanup; target: string; done: boolean }[];
+  steps: { cleanup: Cleanup; target: string; done: boolean; trashUntilWallMs: WallTime }[];
   stepOutcomes: CleanupOutcome[];
+  /** Until when its target is in the handler's trash. */
+  trashUntilWallMs: WallTime;
   attempts: number;
   lastError: string;
   /** The attempt that may be running. */
@@ -138,6 +140,7 @@ export interface EventRecord {
   /** Of "cleanup_done" and "cleanup_step_done". */
   outcome: CleanupOutcome | null;
   stepOutcomes: CleanupOutcome[];
+  trashUntilWallMs: WallTime;
   target: string;
 }
 

@@ -34,7 +34,7 @@ class Task {
     const { path, namespace, resource, generation, fencingToken, idempotencyKey, attempt, clusterId } = sent;
     const identity = sent.kind === "TASK_KIND_OBSERVE" || sent.identity === NOT_OBSERVED ? null : sent.identity;
     Object.assign(this, { path, namespace, resource, generation, identity, fencingToken, idempotencyKey });
-    Object.assign(this, { attempt, clusterId, signal });
+    Object.assign(this, { attempt, clusterId, erase: Boolean(sent.erase), signal });
     [this.#deadline, this.#record] = [deadline, record];
   }
 
@@ -48,6 +48,11 @@ class Task {
 
   alreadyGone() {
     this.#record(answer("ALREADY_GONE"));
+  }
+
+  trashed(until) {
+    if (!(until instanceof Date && until.getTime() > 0)) throw new TypeError("trashed takes a Date: when it is purged");
+    this.#record(answer("DONE", "", { trashUntilWallMs: until.getTime() }));
   }
 
   accepted(because, options) {
@@ -89,8 +94,8 @@ function cleaned(result, recorded, task) {
 
 function observed(result, recorded) {
   if (recorded?.outcome === "TASK_OUTCOME_ALREADY_GONE") return answer("OBSERVED");
-  if (["TASK_OUTCOME_ACCEPTED", "TASK_OUTCOME_GOES_ON"].includes(recorded?.outcome)) {
-    throw new TypeError("observe deletes nothing, so it cannot answer accepted or goesOn; return an identity");
+  if (["TASK_OUTCOME_DONE", "TASK_OUTCOME_ACCEPTED", "TASK_OUTCOME_GOES_ON"].includes(recorded?.outcome)) {
+    throw new TypeError("observe deletes nothing, so it cannot answer trashed, accepted or goesOn; return an identity");
   }
   if (recorded) return recorded;
   const identity = typeof result === "bigint" || Number.isSafeInteger(result) ? String(result) : (result ?? "");

@@ -568,6 +568,7 @@ def add_counts(status: cluster_pb2.ClusterStatus, machine: Machine, clock_ms: in
             deleted=summary.deleted,
             already_gone=summary.already_gone,
             kept=summary.kept,
+            trashed=summary.trashed,
             contains_kept=summary.contains_kept,
             goes_on=summary.goes_on,
             accepted=summary.accepted,

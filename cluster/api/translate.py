@@ -3,7 +3,8 @@
 All functions are pure.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain, repeat
 
 from garbagetruck.cluster.api.errors import invalid
 from garbagetruck.cluster.machine import sentences
@@ -28,7 +29,7 @@ from garbagetruck.cluster.machine.model import (
 from garbagetruck.cluster.machine.obstacles import Obstacle
 from garbagetruck.cluster.machine.outcomes import LeaseView
 from garbagetruck.cluster.machine.queries import Queries, Story
-from garbagetruck.durations import format_remaining
+from garbagetruck.durations import format_moment, format_remaining
 from garbagetruck.plurals import counted
 from garbagetruck.v1 import cleanup_pb2, cleanup_spec_pb2, event_pb2, lease_pb2, resource_pb2
 
@@ -112,6 +113,7 @@ def event_message(event: Event, machine: Queries) -> event_pb2.Event:
         cleanup_outcome=OUTCOMES[event.outcome],
         target=machine.target_of(event) if event.outcome else "",
         step_outcomes=_step_outcomes(event.outcomes),
+        trash_until_wall_ms=event.trash_until_ms,
     )
 
 
@@ -166,7 +168,7 @@ def outcome_of(resource: Resource | Tombstone, machine: Queries) -> event_pb2.Cl
 def ending_of(cleaned: Tombstone) -> str:
     """How a cleanup ended, in a sentence that names its target."""
     outcome = cleaned.outcome if cleaned.claim_token else CleanupOutcome.SETTLED
-    told = f"{ENDINGS[outcome]} {cleaned.cleanup.target}"
+    told = _ending(outcome, cleaned.cleanup.target, _own_trash_until_ms(cleaned))
     if outcome is CleanupOutcome.ALREADY_GONE and cleaned.attempts > 1:
         return f"{told} (an earlier attempt may have deleted it)"
     return told
@@ -174,8 +176,28 @@ def ending_of(cleaned: Tombstone) -> str:
 
 def _endings_of(cleaned: Tombstone) -> str:
     """How all of a resource's cleanups ended."""
-    earlier = zip(cleaned.steps.cleanups if cleaned.steps else (), cleaned.outcomes[:-1], strict=False)
-    return "; ".join((*(f"{ENDINGS[outcome]} {each.target}" for each, outcome in earlier), ending_of(cleaned)))
+    earlier = zip(
+        cleaned.steps.cleanups if cleaned.steps else (), cleaned.outcomes[:-1], _trash_times(cleaned), strict=False
+    )
+    told = (_ending(outcome, each.target, until_ms) for each, outcome, until_ms in earlier)
+    return "; ".join((*told, ending_of(cleaned)))
+
+
+def _ending(outcome: CleanupOutcome, target: str, trash_until_ms: int) -> str:
+    return f"{_in_trash(trash_until_ms)}: {target}" if trash_until_ms else f"{ENDINGS[outcome]} {target}"
+
+
+def _in_trash(until_ms: int) -> str:
+    return f"in the trash until {format_moment(until_ms)}"
+
+
+def _trash_times(record: Resource | Tombstone) -> Iterator[int]:
+    """One for each cleanup, and then zeros without end."""
+    return chain(record.trash, repeat(0))
+
+
+def _own_trash_until_ms(cleaned: Tombstone) -> int:
+    return cleaned.trash[-1] if cleaned.trash else 0
 
 
 def progress_of(resource: Resource, answer: Answer | None, clock_ms: int | None = None) -> str:
@@ -213,6 +235,7 @@ def resource_message(
             outcome_detail=_endings_of(resource),
             steps=steps_of(resource),
             step_outcomes=_step_outcomes(resource.outcomes),
+            trash_until_wall_ms=max(resource.trash, default=0),
         )
     return resource_pb2.Resource(
         namespace=resource.namespace,
@@ -242,6 +265,7 @@ def resource_message(
         outcome_detail=progress_of(resource, machine.answer(resource)),
         steps=steps_of(resource),
         step_outcomes=_step_outcomes(resource.outcomes),
+        trash_until_wall_ms=max(resource.trash, default=0),
     )
 
 
@@ -291,6 +315,7 @@ def done_message(cleaned: Tombstone, machine: Queries) -> cleanup_pb2.Cleanup:
         steps=steps_of(cleaned),
         step_outcomes=_step_outcomes(cleaned.outcomes),
         fencing_token=cleaned.claim_token,
+        trash_until_wall_ms=_own_trash_until_ms(cleaned),
         cleaned_ms=cleaned.cleaned_ms,
         cleaned_wall_ms=machine.time_of_day(cleaned.cleaned_ms),
     )
@@ -309,8 +334,10 @@ def steps_of(record: Resource | Tombstone) -> list[cleanup_spec_pb2.CleanupStep]
     # A client that does not know `step_outcomes` must not take a kept step for a deleted one.
     done = set(range(steps.done)) - {position for position, each in enumerate(record.outcomes) if each is KEPT}
     return [
-        cleanup_spec_pb2.CleanupStep(spec=cleanup_spec(each), target=each.target, done=position in done)
-        for position, each in enumerate(steps.cleanups)
+        cleanup_spec_pb2.CleanupStep(
+            spec=cleanup_spec(each), target=each.target, done=position in done, trash_until_wall_ms=until_ms
+        )
+        for position, (each, until_ms) in enumerate(zip(steps.cleanups, _trash_times(record), strict=False))
     ]
 
 
@@ -372,7 +399,9 @@ def summary_of(told: Story, clock_ms: int, grace_ms: int = 0) -> str:
         return _summary_of_resource(told.record, told, clock_ms, grace_ms)
     left_ms = told.embargo_until_ms - clock_ms
     kept = f"; nobody may use the name for {_span(left_ms)} more: an attempt to clean it may still arrive"
-    return _summary_of_end(told, clock_ms) + (kept if left_ms > 0 else "")
+    until_ms = told.events[-1].trash_until_ms if told.record is None and told.events else 0
+    trash = f"; what was removed is {_in_trash(until_ms)}" if until_ms else ""
+    return _summary_of_end(told, clock_ms) + trash + (kept if left_ms > 0 else "")
 
 
 def _summary_of_end(told: Story, clock_ms: int) -> str:
@@ -401,7 +430,7 @@ def _summary_of_end(told: Story, clock_ms: int) -> str:
                 return f"all its cleanups were done {ago} ago: first {earlier}; then {ending_of(cleaned)}"
             by = f"by handler {cleaned.cleanup.handler!r} under token {cleaned.claim_token}"
             what = {
-                CleanupOutcome.DELETED: ending_of(cleaned),
+                CleanupOutcome.DELETED: ending_of(cleaned) + ("; moved there" if cleaned.trash else ""),
                 CleanupOutcome.ALREADY_GONE: f"{ending_of(cleaned)}; looked for",
             }.get(cleaned.outcome, "cleaned")
             return f"{what} {ago} ago {by}, in attempt {cleaned.attempts}"

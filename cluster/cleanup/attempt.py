@@ -48,6 +48,7 @@ from garbagetruck.cluster.cleanup.reports import (
     as_last,
     before_keeps,
     before_outcomes,
+    before_trash,
     is_reportable,
     keep_of,
     keep_report_of,
@@ -63,6 +64,7 @@ from garbagetruck.cluster.machine.model import ReportResult, Resource, ResourceS
 from garbagetruck.cluster.machine.operations import ClaimCleanup, KeepCleanup, ReportCleanup
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed, CleanupReported, Outcome, Refused
 from garbagetruck.cluster.machine.sentences import TARGET_MOVED
+from garbagetruck.durations import format_moment
 
 IDENTITY_CHARACTERS_MAX = 512
 STILL_UNDECIDED = (
@@ -159,7 +161,8 @@ class Attempt:
             report = await self._use_claim(granted, prepared)
             if report.result in OUTCOMES:
                 # Log first: if the report is lost, this line is the only record of the deletion.
-                _log.info("cleanup_done", **self._names(granted), outcome=OUTCOMES[report.result].value)
+                trash = {"in_trash_until": format_moment(report.trash_until_ms)} if report.trash_until_ms else {}
+                _log.info("cleanup_done", **self._names(granted), outcome=OUTCOMES[report.result].value, **trash)
             if not self._is_over():  # the handler may have swallowed its cancellation
                 reported = self._limit_attempts(of_one_host(report) if self._spec.host else report)
                 await self._report(granted, reported)
@@ -352,6 +355,8 @@ class Attempt:
 
     async def _report(self, granted: _Granted, report: ReportCleanup) -> None:
         operation = report if self._context.ledger.can_report_outcomes() else before_outcomes(report)
+        if operation.trash_until_ms and not self._context.ledger.can_report_trash():
+            operation = before_trash(operation)
         match await self._propose_until(operation, granted.report_until_ns):
             case None:
                 self._context.meter.report_lost(self._spec.handler)

@@ -67,6 +67,9 @@ class Ledger(Protocol):
     def can_keep(self) -> bool:
         """Whether every member can read `KeepCleanup` and `ReportResult.KEEP` by now."""
 
+    def can_report_trash(self) -> bool:
+        """Whether every member can read `ReportCleanup.trash_until_ms` by now."""
+
     def is_kept(self, target: str) -> bool:
         """Whether the cluster remembers a keep of this target. If so, it cannot be claimed."""
 

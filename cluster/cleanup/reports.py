@@ -48,7 +48,7 @@ def report_of(key: ResourceKey, token: int, result: CleanupResult, *, untouched:
     untouched = untouched or result.untouched is True
     match result.verdict:
         case Verdict.DONE:
-            return report(ReportResult.DONE)
+            return report(ReportResult.DONE, trash_until_ms=_milliseconds(result.trash_until_s))
         case Verdict.ALREADY_GONE:
             return report(ReportResult.ALREADY_GONE)
         case Verdict.GOES_ON:
@@ -87,6 +87,11 @@ def before_outcomes(report: ReportCleanup) -> ReportCleanup:
     return ReportCleanup(report.namespace, report.resource, report.token, result, report.error, detailed=False)
 
 
+def before_trash(report: ReportCleanup) -> ReportCleanup:
+    """Likewise, while some member cannot read of a trash. Only the leader's log line tells of it then."""
+    return replace(report, trash_until_ms=0)
+
+
 def postponement_of(resource: Resource, answer: NotYet) -> PostponeCleanup:
     """Postpone the cleanup of the resource, at the revision that the handler observed."""
     because, again_in_ms = _storable(str(answer)), _milliseconds(answer.again_in_s)
@@ -119,7 +124,7 @@ def _storable(text: str) -> str:
 
 
 def _milliseconds(span_s: float | None) -> int:
-    """Convert a handler's delay, rounding up. Anything but a positive number gives 0."""
+    """Convert a handler's delay or time, rounding up. Anything but a positive number gives 0."""
     if not isinstance(span_s, int | float) or math.isnan(span_s) or span_s <= 0:
         return 0
     return AGAIN_MS_MAX if span_s * 1_000 >= AGAIN_MS_MAX else math.ceil(span_s * 1_000)

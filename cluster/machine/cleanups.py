@@ -19,6 +19,7 @@ from garbagetruck.cluster.machine.model import (
     AGAIN_MS_MAX,
     KEPT,
     RECENT_MAX,
+    TRASH_UNTIL_MS_MAX,
     Answer,
     AnswerKind,
     Claim,
@@ -34,6 +35,7 @@ from garbagetruck.cluster.machine.model import (
     Revival,
     Steps,
     Tombstone,
+    TrashTimes,
     overall,
 )
 from garbagetruck.cluster.machine.operations import (
@@ -118,7 +120,9 @@ def report(state: State, operation: ReportCleanup) -> CleanupReported | Refused:
     made, result = resource.claim, operation.result
     brakes.end_trial(state, resource, result, of_target=operation.of_target)
     if result in OUTCOMES:
-        reported = _done(state, resource, made, OUTCOMES[result] if operation.detailed else CleanupOutcome.UNREPORTED)
+        outcome = OUTCOMES[result] if operation.detailed else CleanupOutcome.UNREPORTED
+        until_ms = min(max(0, operation.trash_until_ms), TRASH_UNTIL_MS_MAX) if result is ReportResult.DONE else 0
+        reported = _done(state, resource, made, outcome, until_ms)
         _revive(state, resource.cleanup.handler)
         return reported
     error = sentences.given(_cut(operation.error))
@@ -270,7 +274,9 @@ def void(state: State, resource: Resource) -> None:
         _park(state, resource, sentences.voided_with_verdict(made, pending.actor, pending.verdict))
 
 
-def _done(state: State, resource: Resource, made: Claim, outcome: CleanupOutcome) -> CleanupReported:
+def _done(
+    state: State, resource: Resource, made: Claim, outcome: CleanupOutcome, trash_until_ms: int
+) -> CleanupReported:
     """A missing target counts as deleted if an earlier attempt removed a part of it, or had its delete accepted."""
     key, detail = resource.key, sentences.attempt(made)
     pending = state.pending_verdicts.discard(key)
@@ -279,7 +285,10 @@ def _done(state: State, resource: Resource, made: Claim, outcome: CleanupOutcome
         outcome = CleanupOutcome.DELETED if answer is not None and answer.begun else outcome
         _count(state, resource, outcome)
         detail = sentences.found_nothing(made) if outcome is CleanupOutcome.ALREADY_GONE else detail
-    rest = _complete(state, resource, outcome, detail, token=made.token)
+    if trash_until_ms:
+        known = state.cleaned.rows.get(resource.namespace) or Cleaned(resource.namespace)
+        state.cleaned.put(resource.namespace, replace(known, trashed=known.trashed + 1))
+    rest = _complete(state, resource, outcome, detail, token=made.token, trash_until_ms=trash_until_ms)
     if rest is None:
         return _OVER
     if pending is not None and pending.verdict is Verdict.ABANDONED:
@@ -310,10 +319,20 @@ def _count(state: State, resource: Resource, outcome: CleanupOutcome) -> None:
 
 
 def _complete(
-    state: State, resource: Resource, outcome: CleanupOutcome, detail: Sentence, *, token: int = 0, actor: str = ""
+    state: State,
+    resource: Resource,
+    outcome: CleanupOutcome,
+    detail: Sentence,
+    *,
+    token: int = 0,
+    actor: str = "",
+    trash_until_ms: int = 0,
 ) -> Resource | None:
     """Record the current cleanup as done. Return the resource with its next one due, or None after its last."""
-    state.endings.append(endings.of_current(resource, state.clock_ms, End.of(outcome), actor=actor))
+    state.endings.append(
+        endings.of_current(resource, state.clock_ms, End.of(outcome), actor=actor, trash_until_ms=trash_until_ms)
+    )
+    trash = (*(resource.trash or (0,) * resource.step), trash_until_ms) if resource.trash or trash_until_ms else ()
     steps = resource.steps
     later = () if steps is None else steps.later
     claims = max(1, resource.claims)  # a part is gone, if only by hand, so it is never leased again
@@ -328,21 +347,31 @@ def _complete(
         kind = EventType.CLEANUP_DONE if is_cleaned else EventType.CLEANUP_STEP_DONE
         ending = outcomes if is_cleaned else ()
         told = overall(ending) if ending else outcome
-        done = state.chronicle(kind, resource, detail, token=token, holder=actor, outcome=told, outcomes=ending)
-        tombstone = _record_deletion(state, resource, done, outcome, steps, outcomes)
+        until_ms = max(trash, default=0) if is_cleaned else trash_until_ms
+        done = state.chronicle(
+            kind, resource, detail, token=token, holder=actor, outcome=told, outcomes=ending, trash_until_ms=until_ms
+        )
+        tombstone = _record_deletion(state, resource, done, outcome, steps=steps, outcomes=outcomes, trash=trash)
         if is_cleaned:
             transitions.remove(state, "cleaned", resource)
             state.tombstones.keep(resource.key, tombstone, state.bounds.tombstones_max)
             return None
     if steps is None or not later:
-        resources.forget(state, resource, sentences.target_kept(), outcomes=outcomes)
+        resources.forget(state, resource, sentences.target_kept(), outcomes=outcomes, trash=trash)
         return None
     state.answers.discard(resource.key)
-    return transitions.next_step(state, resource, steps, outcomes)
+    return transitions.next_step(state, resource, steps, outcomes, trash)
 
 
 def _record_deletion(
-    state: State, resource: Resource, done: Event, outcome: CleanupOutcome, steps: Steps | None, outcomes: Outcomes
+    state: State,
+    resource: Resource,
+    done: Event,
+    outcome: CleanupOutcome,
+    *,
+    steps: Steps | None,
+    outcomes: Outcomes,
+    trash: TrashTimes,
 ) -> Tombstone:
     assert resource.cleanup is not None, "what was cleaned has a cleanup"
     tombstone = Tombstone(
@@ -360,6 +389,7 @@ def _record_deletion(
         number=done.index if state.features.deletion_record else 0,
         steps=steps,
         outcomes=outcomes,
+        trash=trash,
     )
     if tombstone.number:
         state.deletions.keep(tombstone.number, tombstone, state.bounds.tombstones_max)

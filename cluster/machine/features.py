@@ -165,6 +165,8 @@ class Features:
     """A grace that an operator ended stays ended when a reader comes and goes."""
     wide_lockouts = Since(8)
     """A sign of life may be about resources, a grant's holders or all holders, and may come long after an expiry."""
+    trash_reports = Since(8)
+    """A report may say until when the target is in a trash. The state only repeats that time."""
     relayed_workers = Since(8)
     """A leader reads the calls of workers that a follower relays. Nothing of them is in the state."""
 

@@ -110,6 +110,7 @@ FORMS = (
     Form(48, 5, op.ClaimCleanup, "embargo_ms"),
     Form(41, 1, op.ReportCleanup, "error", detailed=False),
     Form(80, 7, op.ReportCleanup, "put_off"),
+    Form(87, 8, op.ReportCleanup, "trash_until_ms", detailed=True),
     Form(81, 7, op.PostponeCleanup, "again_in_ms"),
     Form(85, 8, op.KeepCleanup, "because"),
     Form(42, 1, op.SettleCleanup, "resource", verdict=Verdict.RETRY, reason="", short=True),

@@ -136,6 +136,14 @@ KEPT = CleanupOutcome.KEPT
 Outcomes = tuple[CleanupOutcome, ...]
 """How a resource's cleanups ended, in their order. Feature level 8."""
 
+TrashTimes = tuple[int, ...]
+"""For each cleanup that is done: until when its target is in the handler's trash, in milliseconds since 1970, or 0.
+
+Empty if none is in a trash. Feature level 8.
+"""
+TRASH_UNTIL_MS_MAX = 253_402_214_400_000
+"""The last day of the year 9999."""
+
 
 def overall(outcomes: Outcomes) -> CleanupOutcome:
     """A resource's outcome. It was already gone only if all its cleanups found nothing."""
@@ -363,6 +371,7 @@ class Resource(Record, frozen=True):
     """Those of `claims` that have deleted nothing, and never will. Feature level 8."""
     first_identity: str = ""
     """The first identity that a claim of the current cleanup has committed since the last lease. Feature level 8."""
+    trash: TrashTimes = ()
 
     @override
     def written(self) -> Sequence[object]:
@@ -547,6 +556,8 @@ class Cleaned(Record, frozen=True):
     """The last resource whose target was already gone."""
     kept: int = 0
     """Cleanups that deleted nothing because of a keep. Each step counts."""
+    trashed: int = 0
+    """Cleanups that moved their target into a trash. Each step counts."""
 
     @property
     def looked_at(self) -> int:
@@ -581,6 +592,7 @@ class Tombstone(Record, frozen=True):
     """With several cleanups, `cleanup` and `outcome` are those of the last one that is done."""
     outcomes: Outcomes = ()
     """With several cleanups, those of all that are done."""
+    trash: TrashTimes = ()
 
 
 class BrakeSettings(Record, frozen=True):
@@ -753,6 +765,8 @@ class Event(Record, frozen=True):
     """Set for `CLEANUP_DONE` and `CLEANUP_STEP_DONE`."""
     outcomes: Outcomes = ()
     """At the end of a resource that was kept, or had several cleanups."""
+    trash_until_ms: int = 0
+    """Of a step, or the latest of a resource that ends: see `TrashTimes`."""
 
 
 class Chronicle(Record, frozen=True):

@@ -313,6 +313,8 @@ class ReportCleanup(Entry, frozen=True):
     """With `ACCEPTED`: the backend only asked to wait, which is no sign that the target exists."""
     detailed: bool = True
     """False without `Features.cleanup_outcomes`. Then `DONE` may mean already gone, and no field follows `error`."""
+    trash_until_ms: int = 0
+    """With `DONE`: the handler has the target in its trash until then, in milliseconds since 1970."""
 
 
 class PostponeCleanup(Entry, frozen=True):

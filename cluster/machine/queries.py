@@ -147,6 +147,7 @@ class Summary:
     """Those among them that are held because their holder was refused."""
     kept: int = 0
     """The sum of `Cleaned.kept`."""
+    trashed: int = 0
     contains_kept: int = 0
     """As in `NamespaceUsage`."""
 
@@ -830,6 +831,7 @@ class Queries:
             held=state.held_orphans,
             held_refused=state.refused_holds.total(),
             kept=sum(each.kept for each in state.cleaned.values()),
+            trashed=sum(each.trashed for each in state.cleaned.values()),
             contains_kept=len(state.blocked),
         )
 

@@ -36,6 +36,7 @@ from garbagetruck.cluster.machine.model import (
     ResourceKey,
     ResourceState,
     Retiming,
+    TrashTimes,
 )
 from garbagetruck.cluster.machine.operations import AcquireLease, PlaceHold, RemoveHold, SettleCleanup
 from garbagetruck.cluster.machine.outcomes import Reason, Refused, ResourceChanged, over_quota
@@ -297,9 +298,18 @@ def fall_due(state: State, orphan: Resource) -> None:
 
 
 def forget(
-    state: State, resource: Resource, why: sentences.Sentence, *, actor: str = "", outcomes: Outcomes = ()
+    state: State,
+    resource: Resource,
+    why: sentences.Sentence,
+    *,
+    actor: str = "",
+    outcomes: Outcomes = (),
+    trash: TrashTimes = (),
 ) -> None:
-    """Remove a resource without cleaning it, or all of it. `outcomes`: those of all its cleanups, if some are kept."""
+    """Remove a resource without cleaning it, or all of it.
+
+    `outcomes`: those of all its cleanups, if some are kept. `trash`: likewise, if it is more than the resource has.
+    """
     cover_late_attempts(state, resource)
     transitions.remove(state, "forget", resource)
     if resource.steps is not None:
@@ -308,7 +318,10 @@ def forget(
     if resource.cleanup is None:  # such resources are removed routinely
         state.emit(EventType.RESOURCE_FORGOTTEN, *resource.key, holder=actor, detail=why)
     else:
-        state.chronicle(EventType.RESOURCE_FORGOTTEN, resource, why, holder=actor, outcomes=outcomes)
+        until_ms = max(trash or resource.trash, default=0)
+        state.chronicle(
+            EventType.RESOURCE_FORGOTTEN, resource, why, holder=actor, outcomes=outcomes, trash_until_ms=until_ms
+        )
 
 
 def forget_kept(state: State, resource: Resource, why: sentences.Sentence, *, holder: str = "") -> None:

@@ -11,6 +11,7 @@ from operator import attrgetter
 
 import msgspec
 import xxhash
+from msgspec.structs import replace
 from typing_extensions import override
 
 from garbagetruck.cluster.machine import features
@@ -363,12 +364,15 @@ class State:
         token: int = 0,
         outcome: CleanupOutcome = CleanupOutcome.UNREPORTED,
         outcomes: Outcomes = (),
+        trash_until_ms: int = 0,
     ) -> Event:
         """Emit an event, and add it to the resource's chronicle once every member can read those."""
         key = (resource.namespace, resource.name)
         event = self.emit(
             kind, *key, lease_id=lease_id, holder=holder, token=token, detail=detail, outcome=outcome, outcomes=outcomes
         )
+        if trash_until_ms:
+            event = self.events[-1] = replace(event, trash_until_ms=trash_until_ms)
         if self.features.chronicles:
             known = self.chronicles.discard(key) if self.stories_ms_max else self.chronicles.rows.get(key)
             events = (*known.events, event)[-EVENTS_PER_CHRONICLE_MAX:] if known is not None else (event,)

@@ -28,6 +28,7 @@ from garbagetruck.cluster.machine.model import (
     ResourceState,
     Revival,
     Steps,
+    TrashTimes,
 )
 from garbagetruck.cluster.machine.sentences import Sentence
 from garbagetruck.cluster.machine.state import State
@@ -272,13 +273,14 @@ def retarget(state: State, resource: Resource, cleanup: CleanupSpec) -> Resource
     return _move(state, "retarget", resource, changed, revisions=0)
 
 
-def next_step(state: State, resource: Resource, steps: Steps, outcomes: Outcomes) -> Resource:
+def next_step(state: State, resource: Resource, steps: Steps, outcomes: Outcomes, trash: TrashTimes) -> Resource:
     """Make the current cleanup of `steps` due, with all its attempts."""
     changed = replace(
         resource,
         cleanup=steps.cleanups[steps.done],
         steps=steps,
         outcomes=outcomes,
+        trash=trash,
         due_ms=state.clock_ms,
         claims=steps.claims_before,
         failures=0,

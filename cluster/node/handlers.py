@@ -186,6 +186,10 @@ class NodeLedger(Ledger, ApplyListener):
         return features.at(min(self._machine.feature_level, self._machine.level)).embargoes
 
     @override
+    def can_report_trash(self) -> bool:
+        return self._machine.features.trash_reports
+
+    @override
     def can_keep(self) -> bool:
         return self._machine.features.remembered_keeps
 

@@ -107,7 +107,7 @@ class Assignment(StandIn):
         task = self._task(worker_pb2.TASK_KIND_CLEAN, call.parameters)
         message = task.message
         message.identity, message.fencing_token, message.attempt = call.identity, call.fencing_token, call.attempt
-        message.idempotency_key, message.cluster_id = call.idempotency_key, call.cluster_id
+        message.idempotency_key, message.cluster_id, message.erase = call.idempotency_key, call.cluster_id, call.erase
         earlier_s = min(EARLIER_S_MAX, call.remaining_s() / 4)
         task.remaining_s = lambda: call.remaining_s() - earlier_s if call.may_proceed() else 0.0
         time_s = call.remaining_s() - earlier_s
@@ -163,6 +163,8 @@ class Assignment(StandIn):
 def result_of(answer: worker_pb2.TaskAnswer, reason: str) -> CleanupResult:
     """The result of a task that was begun, and not answered with a keep. `reason` replaces the answer's own."""
     match answer.outcome:
+        case worker_pb2.TASK_OUTCOME_DONE if answer.trash_until_wall_ms:
+            return CleanupResult.trashed(answer.trash_until_wall_ms / 1_000)
         case worker_pb2.TASK_OUTCOME_DONE:
             return CleanupResult.done()
         case worker_pb2.TASK_OUTCOME_ALREADY_GONE:

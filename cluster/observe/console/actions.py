@@ -287,7 +287,7 @@ ACTIONS: Mapping[str, Callable[[Visit], Awaitable[Plan]]] = {
         settle,
         cleanup_pb2.VERDICT_NOW,
         "Clean up now",
-        "The grace of {} ends, and deletion begins. Keeps, holds, pauses, brakes and breakers still count.",
+        "The grace of {} ends, and deletion begins, without a trash. Keeps, holds, pauses, brakes and breakers still count.",
     ),
     "hold": hold,
     "unhold": unhold,

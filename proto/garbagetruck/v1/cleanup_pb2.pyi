@@ -92,6 +92,7 @@ class Cleanup(_message.Message):
     NEW_TARGET_FIELD_NUMBER: _builtins.int
     STEPS_FIELD_NUMBER: _builtins.int
     STEP_OUTCOMES_FIELD_NUMBER: _builtins.int
+    TRASH_UNTIL_WALL_MS_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace of the resource."""
     resource: _builtins.str
@@ -147,6 +148,8 @@ class Cleanup(_message.Message):
     """Of a cleanup that failed: the target that the answering node derives from `spec` now, if that is not `target`, as
     after a file root was moved. Set by GetCleanup and ListCleanups. See SettleItem.new_target.
     """
+    trash_until_wall_ms: _builtins.int
+    """Of a cleanup that is done: as in Resource.trash_until_wall_ms, for this `target` alone."""
     @_builtins.property
     def spec(self) -> _cleanup_spec_pb2.CleanupSpec:
         """Its handler and parameters."""
@@ -192,10 +195,11 @@ class Cleanup(_message.Message):
         new_target: _builtins.str = ...,
         steps: _abc.Iterable[_cleanup_spec_pb2.CleanupStep] | None = ...,
         step_outcomes: _abc.Iterable[_event_pb2.CleanupOutcome.ValueType] | None = ...,
+        trash_until_wall_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "blocked_because", b"blocked_because", "blocked_by", b"blocked_by", "claim", b"claim", "cleaned_ms", b"cleaned_ms", "cleaned_wall_ms", b"cleaned_wall_ms", "due_in_ms", b"due_in_ms", "due_ms", b"due_ms", "due_wall_ms", b"due_wall_ms", "fencing_token", b"fencing_token", "generation", b"generation", "last_error", b"last_error", "last_holder", b"last_holder", "namespace", b"namespace", "new_target", b"new_target", "orphaned_ms", b"orphaned_ms", "orphaned_wall_ms", b"orphaned_wall_ms", "outcome", b"outcome", "outcome_detail", b"outcome_detail", "resource", b"resource", "revision", b"revision", "spec", b"spec", "state", b"state", "step_outcomes", b"step_outcomes", "steps", b"steps", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "blocked_because", b"blocked_because", "blocked_by", b"blocked_by", "claim", b"claim", "cleaned_ms", b"cleaned_ms", "cleaned_wall_ms", b"cleaned_wall_ms", "due_in_ms", b"due_in_ms", "due_ms", b"due_ms", "due_wall_ms", b"due_wall_ms", "fencing_token", b"fencing_token", "generation", b"generation", "last_error", b"last_error", "last_holder", b"last_holder", "namespace", b"namespace", "new_target", b"new_target", "orphaned_ms", b"orphaned_ms", "orphaned_wall_ms", b"orphaned_wall_ms", "outcome", b"outcome", "outcome_detail", b"outcome_detail", "resource", b"resource", "revision", b"revision", "spec", b"spec", "state", b"state", "step_outcomes", b"step_outcomes", "steps", b"steps", "target", b"target", "trash_until_wall_ms", b"trash_until_wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

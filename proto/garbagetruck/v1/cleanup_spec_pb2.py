@@ -14,7 +14,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\"garbagetruck/v1/cleanup_spec.proto\x12\x0fgarbagetruck.v1\"\x93\x01\n\x0b\x43leanupSpec\x12\x0f\n\x07handler\x18\x01 \x01(\t\x12@\n\nparameters\x18\x02 \x03(\x0b\x32,.garbagetruck.v1.CleanupSpec.ParametersEntry\x1a\x31\n\x0fParametersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"W\n\x0b\x43leanupStep\x12*\n\x04spec\x18\x01 \x01(\x0b\x32\x1c.garbagetruck.v1.CleanupSpec\x12\x0e\n\x06target\x18\x02 \x01(\t\x12\x0c\n\x04\x64one\x18\x03 \x01(\x08\x42\x31\n\x0fgarbagetruck.v1Z\x1egarbagetruck/v1;garbagetruckv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\"garbagetruck/v1/cleanup_spec.proto\x12\x0fgarbagetruck.v1\"\x93\x01\n\x0b\x43leanupSpec\x12\x0f\n\x07handler\x18\x01 \x01(\t\x12@\n\nparameters\x18\x02 \x03(\x0b\x32,.garbagetruck.v1.CleanupSpec.ParametersEntry\x1a\x31\n\x0fParametersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"t\n\x0b\x43leanupStep\x12*\n\x04spec\x18\x01 \x01(\x0b\x32\x1c.garbagetruck.v1.CleanupSpec\x12\x0e\n\x06target\x18\x02 \x01(\t\x12\x0c\n\x04\x64one\x18\x03 \x01(\x08\x12\x1b\n\x13trash_until_wall_ms\x18\x04 \x01(\x03\x42\x31\n\x0fgarbagetruck.v1Z\x1egarbagetruck/v1;garbagetruckv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -29,5 +29,5 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CLEANUPSPEC_PARAMETERSENTRY']._serialized_start=154
   _globals['_CLEANUPSPEC_PARAMETERSENTRY']._serialized_end=203
   _globals['_CLEANUPSTEP']._serialized_start=205
-  _globals['_CLEANUPSTEP']._serialized_end=292
+  _globals['_CLEANUPSTEP']._serialized_end=321
 # @@protoc_insertion_point(module_scope)

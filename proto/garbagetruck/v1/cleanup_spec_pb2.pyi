@@ -80,10 +80,13 @@ class CleanupStep(_message.Message):
     SPEC_FIELD_NUMBER: _builtins.int
     TARGET_FIELD_NUMBER: _builtins.int
     DONE_FIELD_NUMBER: _builtins.int
+    TRASH_UNTIL_WALL_MS_FIELD_NUMBER: _builtins.int
     target: _builtins.str
     """Its canonical target."""
     done: _builtins.bool
     """Whether it is done. A step whose target is kept is skipped, and never done."""
+    trash_until_wall_ms: _builtins.int
+    """Its target is in the handler's trash until then, in milliseconds since 1970. 0: it went into no trash."""
     @_builtins.property
     def spec(self) -> Global___CleanupSpec:
         """Its handler and parameters."""
@@ -94,10 +97,11 @@ class CleanupStep(_message.Message):
         spec: Global___CleanupSpec | None = ...,
         target: _builtins.str = ...,
         done: _builtins.bool = ...,
+        trash_until_wall_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["done", b"done", "spec", b"spec", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["done", b"done", "spec", b"spec", "target", b"target", "trash_until_wall_ms", b"trash_until_wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -374,6 +374,7 @@ class CleanupStatus(_message.Message):
     RECORD_SINCE_WALL_MS_FIELD_NUMBER: _builtins.int
     KEPT_FIELD_NUMBER: _builtins.int
     CONTAINS_KEPT_FIELD_NUMBER: _builtins.int
+    TRASHED_FIELD_NUMBER: _builtins.int
     due: _builtins.int
     """How many resources are DUE."""
     claimed: _builtins.int
@@ -408,6 +409,8 @@ class CleanupStatus(_message.Message):
     """How many cleanups deleted nothing because their target is kept, or because their handler said to keep it."""
     contains_kept: _builtins.int
     """How many orphans are not cleaned because their target contains something that was kept."""
+    trashed: _builtins.int
+    """How many cleanups moved their target into a trash. `deleted` includes them."""
     @_builtins.property
     def braked(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The namespaces whose brake is engaged, by rising name."""
@@ -464,10 +467,11 @@ class CleanupStatus(_message.Message):
         record_since_wall_ms: _builtins.int = ...,
         kept: _builtins.int = ...,
         contains_kept: _builtins.int = ...,
+        trashed: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["fleet_brake", b"fleet_brake"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "already_gone", b"already_gone", "braked", b"braked", "breakers", b"breakers", "claimed", b"claimed", "contains_kept", b"contains_kept", "dead_letter", b"dead_letter", "deleted", b"deleted", "due", b"due", "finds_nothing", b"finds_nothing", "fleet_brake", b"fleet_brake", "goes_on", b"goes_on", "held_back", b"held_back", "kept", b"kept", "not_yet", b"not_yet", "not_yet_long", b"not_yet_long", "oldest_overdue_ms", b"oldest_overdue_ms", "pause_reason", b"pause_reason", "paused", b"paused", "paused_namespaces", b"paused_namespaces", "record_since_ms", b"record_since_ms", "record_since_wall_ms", b"record_since_wall_ms", "unknown_handlers", b"unknown_handlers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "already_gone", b"already_gone", "braked", b"braked", "breakers", b"breakers", "claimed", b"claimed", "contains_kept", b"contains_kept", "dead_letter", b"dead_letter", "deleted", b"deleted", "due", b"due", "finds_nothing", b"finds_nothing", "fleet_brake", b"fleet_brake", "goes_on", b"goes_on", "held_back", b"held_back", "kept", b"kept", "not_yet", b"not_yet", "not_yet_long", b"not_yet_long", "oldest_overdue_ms", b"oldest_overdue_ms", "pause_reason", b"pause_reason", "paused", b"paused", "paused_namespaces", b"paused_namespaces", "record_since_ms", b"record_since_ms", "record_since_wall_ms", b"record_since_wall_ms", "trashed", b"trashed", "unknown_handlers", b"unknown_handlers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

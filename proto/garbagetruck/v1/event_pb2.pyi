@@ -243,7 +243,7 @@ class _CleanupOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Cleanu
     to record which.
     """
     CLEANUP_OUTCOME_DELETED: _CleanupOutcome.ValueType  # 1
-    """A handler removed it."""
+    """A handler removed it. With `trash_until_wall_ms`, it can be restored until then."""
     CLEANUP_OUTCOME_ALREADY_GONE: _CleanupOutcome.ValueType  # 2
     """Nothing was there when the handler looked. In the first attempt: it was gone before, or its name is mistyped."""
     CLEANUP_OUTCOME_SETTLED: _CleanupOutcome.ValueType  # 3
@@ -267,7 +267,7 @@ CLEANUP_OUTCOME_UNSPECIFIED: CleanupOutcome.ValueType  # 0
 to record which.
 """
 CLEANUP_OUTCOME_DELETED: CleanupOutcome.ValueType  # 1
-"""A handler removed it."""
+"""A handler removed it. With `trash_until_wall_ms`, it can be restored until then."""
 CLEANUP_OUTCOME_ALREADY_GONE: CleanupOutcome.ValueType  # 2
 """Nothing was there when the handler looked. In the first attempt: it was gone before, or its name is mistyped."""
 CLEANUP_OUTCOME_SETTLED: CleanupOutcome.ValueType  # 3
@@ -304,6 +304,7 @@ class Event(_message.Message):
     CLEANUP_OUTCOME_FIELD_NUMBER: _builtins.int
     TARGET_FIELD_NUMBER: _builtins.int
     STEP_OUTCOMES_FIELD_NUMBER: _builtins.int
+    TRASH_UNTIL_WALL_MS_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """Its number: the first is 1, each is one more than the one before, the same on every node."""
     at_ms: _builtins.int
@@ -332,6 +333,8 @@ class Event(_message.Message):
     """
     target: _builtins.str
     """Of CLEANUP_DONE: the target, for as long as the record of deletions has it."""
+    trash_until_wall_ms: _builtins.int
+    """Of CLEANUP_STEP_DONE, CLEANUP_DONE and RESOURCE_FORGOTTEN: as in Resource.trash_until_wall_ms."""
     @_builtins.property
     def step_outcomes(self) -> _containers.RepeatedScalarFieldContainer[Global___CleanupOutcome.ValueType]:
         """Of CLEANUP_DONE and RESOURCE_FORGOTTEN: how each of the resource's cleanups ended, in their order. Empty if there
@@ -355,10 +358,11 @@ class Event(_message.Message):
         cleanup_outcome: Global___CleanupOutcome.ValueType = ...,
         target: _builtins.str = ...,
         step_outcomes: _abc.Iterable[Global___CleanupOutcome.ValueType] | None = ...,
+        trash_until_wall_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_ms", b"at_ms", "at_wall_ms", b"at_wall_ms", "cleanup_outcome", b"cleanup_outcome", "detail", b"detail", "fencing_token", b"fencing_token", "holder", b"holder", "index", b"index", "lease_id", b"lease_id", "namespace", b"namespace", "resource", b"resource", "session_id", b"session_id", "step_outcomes", b"step_outcomes", "target", b"target", "type", b"type"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_ms", b"at_ms", "at_wall_ms", b"at_wall_ms", "cleanup_outcome", b"cleanup_outcome", "detail", b"detail", "fencing_token", b"fencing_token", "holder", b"holder", "index", b"index", "lease_id", b"lease_id", "namespace", b"namespace", "resource", b"resource", "session_id", b"session_id", "step_outcomes", b"step_outcomes", "target", b"target", "trash_until_wall_ms", b"trash_until_wall_ms", "type", b"type"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

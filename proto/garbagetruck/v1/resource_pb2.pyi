@@ -154,6 +154,7 @@ class Resource(_message.Message):
     OUTCOME_DETAIL_FIELD_NUMBER: _builtins.int
     STEPS_FIELD_NUMBER: _builtins.int
     STEP_OUTCOMES_FIELD_NUMBER: _builtins.int
+    TRASH_UNTIL_WALL_MS_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace of the resource."""
     name: _builtins.str
@@ -202,6 +203,10 @@ class Resource(_message.Message):
     """The outcome of its cleanup so far."""
     outcome_detail: _builtins.str
     """The same in a sentence for people. Empty: it was not tried yet."""
+    trash_until_wall_ms: _builtins.int
+    """Its target is in the handler's trash until then, in milliseconds since 1970, unless somebody has restored or purged
+    it. Of several `steps`, the latest. 0: nothing went into a trash.
+    """
     @_builtins.property
     def cleanup(self) -> _cleanup_spec_pb2.CleanupSpec:
         """Its cleanup. Absent: it has none, and is forgotten after its last lease."""
@@ -264,10 +269,11 @@ class Resource(_message.Message):
         outcome_detail: _builtins.str = ...,
         steps: _abc.Iterable[_cleanup_spec_pb2.CleanupStep] | None = ...,
         step_outcomes: _abc.Iterable[_event_pb2.CleanupOutcome.ValueType] | None = ...,
+        trash_until_wall_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "cleanup", b"cleanup"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "claim", b"claim", "cleaned_ms", b"cleaned_ms", "cleaned_wall_ms", b"cleaned_wall_ms", "cleanup", b"cleanup", "cleanup_outcome", b"cleanup_outcome", "created_ms", b"created_ms", "created_wall_ms", b"created_wall_ms", "due_ms", b"due_ms", "due_wall_ms", b"due_wall_ms", "fencing_token", b"fencing_token", "generation", b"generation", "grace_ms", b"grace_ms", "holds", b"holds", "kept_by", b"kept_by", "labels", b"labels", "last_error", b"last_error", "lease_count", b"lease_count", "leases", b"leases", "name", b"name", "namespace", b"namespace", "orphaned_ms", b"orphaned_ms", "orphaned_wall_ms", b"orphaned_wall_ms", "outcome_detail", b"outcome_detail", "revision", b"revision", "state", b"state", "step_outcomes", b"step_outcomes", "steps", b"steps", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "claim", b"claim", "cleaned_ms", b"cleaned_ms", "cleaned_wall_ms", b"cleaned_wall_ms", "cleanup", b"cleanup", "cleanup_outcome", b"cleanup_outcome", "created_ms", b"created_ms", "created_wall_ms", b"created_wall_ms", "due_ms", b"due_ms", "due_wall_ms", b"due_wall_ms", "fencing_token", b"fencing_token", "generation", b"generation", "grace_ms", b"grace_ms", "holds", b"holds", "kept_by", b"kept_by", "labels", b"labels", "last_error", b"last_error", "lease_count", b"lease_count", "leases", b"leases", "name", b"name", "namespace", b"namespace", "orphaned_ms", b"orphaned_ms", "orphaned_wall_ms", b"orphaned_wall_ms", "outcome_detail", b"outcome_detail", "revision", b"revision", "state", b"state", "step_outcomes", b"step_outcomes", "steps", b"steps", "target", b"target", "trash_until_wall_ms", b"trash_until_wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

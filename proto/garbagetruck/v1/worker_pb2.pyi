@@ -206,6 +206,7 @@ class Task(_message.Message):
     IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    ERASE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique among the tasks of all leaders; at most 64 bytes."""
     kind: Global___TaskKind.ValueType
@@ -232,6 +233,8 @@ class Task(_message.Message):
     """CLEAN: which attempt, counted from 1."""
     cluster_id: _builtins.str
     """CLEAN: the cluster. Tokens of different clusters cannot be compared."""
+    erase: _builtins.bool
+    """CLEAN: an operator ran `cleanup now`. A worker that has a trash must bypass it."""
     def __init__(
         self,
         *,
@@ -247,10 +250,11 @@ class Task(_message.Message):
         idempotency_key: _builtins.str = ...,
         attempt: _builtins.int = ...,
         cluster_id: _builtins.str = ...,
+        erase: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "cluster_id", b"cluster_id", "fencing_token", b"fencing_token", "generation", b"generation", "id", b"id", "idempotency_key", b"idempotency_key", "identity", b"identity", "kind", b"kind", "namespace", b"namespace", "path", b"path", "resource", b"resource", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "cluster_id", b"cluster_id", "erase", b"erase", "fencing_token", b"fencing_token", "generation", b"generation", "id", b"id", "idempotency_key", b"idempotency_key", "identity", b"identity", "kind", b"kind", "namespace", b"namespace", "path", b"path", "resource", b"resource", "timeout_ms", b"timeout_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -329,6 +333,7 @@ class TaskAnswer(_message.Message):
     RETRY_AFTER_MS_FIELD_NUMBER: _builtins.int
     OF_TARGET_FIELD_NUMBER: _builtins.int
     UNTOUCHED_FIELD_NUMBER: _builtins.int
+    TRASH_UNTIL_WALL_MS_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     """The task's id."""
     outcome: Global___TaskOutcome.ValueType
@@ -347,6 +352,8 @@ class TaskAnswer(_message.Message):
     """With a failure: it is certain that this attempt has deleted nothing and never will. The resource can be leased
     again.
     """
+    trash_until_wall_ms: _builtins.int
+    """With DONE: the target is in the worker's trash until then, in milliseconds since 1970. The worker purges it."""
     def __init__(
         self,
         *,
@@ -357,10 +364,11 @@ class TaskAnswer(_message.Message):
         retry_after_ms: _builtins.int = ...,
         of_target: _builtins.bool = ...,
         untouched: _builtins.bool = ...,
+        trash_until_wall_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["identity", b"identity", "of_target", b"of_target", "outcome", b"outcome", "reason", b"reason", "retry_after_ms", b"retry_after_ms", "task_id", b"task_id", "untouched", b"untouched"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["identity", b"identity", "of_target", b"of_target", "outcome", b"outcome", "reason", b"reason", "retry_after_ms", b"retry_after_ms", "task_id", b"task_id", "trash_until_wall_ms", b"trash_until_wall_ms", "untouched", b"untouched"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

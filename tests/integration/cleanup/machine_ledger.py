@@ -65,6 +65,10 @@ class MachineLedger(Ledger):
         return self.driver.machine.readable.embargoes
 
     @override
+    def can_report_trash(self) -> bool:
+        return self.driver.machine.features.trash_reports
+
+    @override
     def can_keep(self) -> bool:
         return self.driver.machine.features.remembered_keeps
 

@@ -164,6 +164,10 @@ class FakeLedger(Ledger):
         return self.reads_embargoes
 
     @override
+    def can_report_trash(self) -> bool:
+        return False
+
+    @override
     def can_keep(self) -> bool:
         return False
 

@@ -5,7 +5,7 @@
 - The `late` machines were loaded from a snapshot along the way, and agree from then on (I3).
 """
 
-from collections import deque
+from collections import Counter, deque
 from dataclasses import dataclass, field
 
 from msgspec.structs import replace
@@ -38,6 +38,8 @@ class Replicas:
     sequence: int = 0
     unix_ms: int = 0
     """The time of day in the next batches. It must end nothing (I7)."""
+    ended: Counter[int] = field(default_factory=Counter)
+    """How many endings each generation has had."""
 
     def write(self, epoch: int, at_ms: int, *operations: Operation) -> Applied:
         self.sequence += 1
@@ -49,6 +51,7 @@ class Replicas:
             return applied
         assert (applied.proposer, applied.sequence, applied.epoch) == (PROPOSER, self.sequence, epoch)
         self._note_promises(batch, applied, owed)
+        self._check_endings(applied, owed)
         self._apply_accepted(batch, applied)
         integrity.check(self.leader)
         return applied
@@ -90,6 +93,14 @@ class Replicas:
         self.promises.check_leases(self.leader)
         self.promises.check_steps(self.leader, integrity.state_of(self.leader).resources.values())
         self.promises.check_owed(owed, self._owed())
+
+    def _check_endings(self, applied: Applied, owed: dict[Key, int]) -> None:
+        for each in applied.endings:
+            assert each.step == self.ended[each.generation], "each cleanup ends once, in order"
+            self.ended[each.generation] += 1
+        steps = {each.generation: each.step for each in integrity.state_of(self.leader).resources.values()}
+        assert all(self.ended[generation] == step for generation, step in steps.items())
+        assert all(self.ended[each] for each in owed.values() if each not in steps), "a resource left without an ending"
 
     def _owed(self) -> dict[Key, int]:
         resources = integrity.state_of(self.leader).resources

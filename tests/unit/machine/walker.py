@@ -325,7 +325,12 @@ class Walker:
         result = self.rng.choice((*ReportResult, *OLD_RESULTS))
         again_in_ms = self.rng.choice((0, 0, 300, 5_000, 2 * 86_400_000))
         flags = {each: self.rng.random() < 0.3 for each in ("of_target", "last", "untouched", "put_off")}
-        return ReportCleanup(namespace, name, token, result, "no such host", again_in_ms, **flags)
+        until_ms = (
+            self.rng.choice((0, 0, 0, 1_800_000_000_000, 1 << 53, -1)) * self.replicas.leader.features.trash_reports
+        )
+        return ReportCleanup(
+            namespace, name, token, result, "no such host", again_in_ms, **flags, trash_until_ms=until_ms
+        )
 
     def postpone(self) -> Operation:
         asked = self.claim()
