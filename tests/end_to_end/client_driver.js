@@ -25,6 +25,7 @@ const FUNCTIONS = {
   permanent: (task) => task.failed("it is\nlocked", { retry: false }),
   accepted: atFirst((task) => task.accepted("it was asked", { againInMs: 1 })),
   goes_on: atFirst((task) => task.goesOn()),
+  trashed: (task) => task.erase || task.trashed(new Date(1_800_000_000_500)),
   not_yet: atFirst((task) => task.notYet("it is busy", { againInMs: 1 })),
   async raises(task) {
     task.alreadyGone();

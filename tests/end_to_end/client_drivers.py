@@ -60,6 +60,7 @@ def functions(finished, *, earlier):
         "permanent": lambda task: task.failed("it is\nlocked", retry=False),
         "accepted": lambda task: earlier or task.accepted("it was asked", again_in="1ms"),
         "goes_on": lambda task: earlier or task.goes_on(),
+        "trashed": lambda task: task.erase or task.trashed(1_800_000_000.5),
         "not_yet": lambda task: earlier or task.not_yet("it is busy", again_in="1ms"),
         "raises": raises,
         "generator": lambda task: (yield),

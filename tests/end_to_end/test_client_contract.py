@@ -924,6 +924,17 @@ async def test_i13_a_function_says_how_its_cleanup_ended(janitor, closed):
     await janitor("ended")
 
 
+async def test_i13_a_function_tells_of_its_trash_and_learns_of_an_erasure(janitor, closed):
+    operator, handler = closed.operator, janitor.handler("plain")
+    (trashed,), erased = orphans(operator, handler, "trashed"), f"trashed/{uuid.uuid4().hex}"
+    cleanup = garbagetruck.Cleanup(handler, path=erased)
+    operator.release(operator.acquire(erased, holder="tester-1", ttl="1h", cleanup=cleanup, grace="1h"))
+    operator.cleanups.now(erased, reason="erasure")
+    await janitor("work", handler)
+    assert await ends_of(operator, [trashed, erased]) == ["deleted"] * 2
+    assert [operator.resources.get(each).trash_until_wall_ms for each in (trashed, erased)] == [1_800_000_000_500, 0]
+
+
 @pytest.mark.long
 async def test_i13_a_function_that_puts_off_is_called_again(janitor, closed):
     made = orphans(closed.operator, janitor.handler("plain"), "accepted", "not_yet")

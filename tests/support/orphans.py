@@ -31,3 +31,9 @@ def claim(api: Stand, resource: str = "uploads/42") -> CleanupClaimed:
 def dead_letter(api: Stand, resource: str = "uploads/42") -> None:
     token = claim(api, resource).token
     api.gateway.apply(ReportCleanup("default", resource, token, ReportResult.FAILED_FOR_GOOD, "disk on fire"))
+
+
+async def trashed(api: Stand, resource: str, until_ms: int) -> None:
+    await orphan(api, resource, resource)
+    token = claim(api, resource).token
+    api.gateway.apply(ReportCleanup("default", resource, token, ReportResult.DONE, trash_until_ms=until_ms))

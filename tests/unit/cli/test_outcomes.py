@@ -21,7 +21,7 @@ from garbagetruck.cluster.machine.operations import (
 )
 from garbagetruck.cluster.observe.metrics import NodeMetrics
 from garbagetruck.v1 import cleanup_pb2, resource_pb2
-from tests.support.orphans import claim, dead_letter, orphan
+from tests.support.orphans import claim, dead_letter, orphan, trashed
 from tests.unit.api.stand import OnlyFiles
 from tests.unit.cli.running import as_printed, fields, names, output_of
 from tests.unit.observe.node import a_node
@@ -65,6 +65,22 @@ async def test_what_was_deleted_is_distinguished_from_what_was_not_there(api, re
         assert outcome in await output_of(api, line)
     assert (await fields(api, "status"))["cleanup"][outcome] == 1
     assert f'garbagetruck_cleanups_done_total{{outcome="{outcome}"}} 1.0' in scraped(api)
+
+
+async def test_i13_every_report_tells_of_the_trash(api):
+    await trashed(api, "reel.txt", 1_800_000_000_000)
+    assert "in the trash until 2027-01-15" in await output_of(api, "cleanup get reel.txt", exits=4)
+    watch, record = "watch --from 1 --limit 1 --type cleanup_done", "cleanup list --state done"
+    for line in ("resource explain reel.txt", "resource get reel.txt", watch, record):
+        assert "in the trash until 2027-01-1" in await output_of(api, line)
+        assert '"2027-01-15T08:00:00+00:00"' in json.dumps(await fields(api, line))
+    assert "1 deleted (1 into a trash)" in await output_of(api, "status")
+
+
+@pytest.mark.parametrize(("chosen", "exits"), [("reel.txt", 4), ("--prefix reel", 0)])
+async def test_erasure_warns_of_what_is_in_the_trash_already(api, chosen, exits):
+    await trashed(api, "reel.txt", 1_800_000_000_000)
+    assert "trash purge" in await output_of(api, f"cleanup now {chosen} --reason erasure --yes", exits=exits)
 
 
 async def test_nothing_there_after_a_failed_attempt_may_have_been_deleted_by_it(api):

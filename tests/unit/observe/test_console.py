@@ -14,7 +14,7 @@ from garbagetruck.cluster.observe.console import visit
 from garbagetruck.cluster.observe.console.rendering import templates
 from garbagetruck.v1 import namespace_pb2
 from tests.support.console import HOSTILE, MARKUP
-from tests.support.orphans import claim, dead_letter, orphan
+from tests.support.orphans import claim, dead_letter, orphan, trashed
 from tests.support.waiting import eventually
 from tests.unit.observe.node import a_node
 from tests.unit.observe.site import PAGES
@@ -288,3 +288,9 @@ async def test_a_page_takes_under_300_ms_of_processor_time_at_500_000_leases(sit
         spent_ms[path] = round(1_000 * (time.process_time() - began_s))
     print(spent_ms)
     assert max(spent_ms.values()) < 300
+
+
+async def test_i13_pages_tell_of_the_trash(site):
+    await trashed(site.api, "reel.txt", 1_800_000_000_000)
+    for path in ("/r/default/reel.txt", "/events", "/resources?q=reel"):
+        assert "in the trash until 2027-01-15 08:00:00" in (await site.get(path)).text, path
