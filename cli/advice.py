@@ -29,7 +29,7 @@ NAMED_IN_TEXT = re.compile(
     r"[\w ./=:-]*)`"
 )
 """A command in one of the cluster's messages."""
-NEEDS_RESOURCE = re.compile(r"`(lease acquire --unkeep|resource forget|cleanup retry)`")
+NEEDS_RESOURCE = re.compile(r"`(lease acquire --unkeep|resource forget|cleanup retry|cleanup history)`")
 """These can be completed only in a message about one resource."""
 
 

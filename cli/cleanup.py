@@ -10,7 +10,7 @@ from typing import Annotated, Any
 
 import typer
 
-from garbagetruck.cli import shapes
+from garbagetruck.cli import history, shapes
 from garbagetruck.cli.advice import ERASING, TO_ERASE, advised, completed, quoted
 from garbagetruck.cli.calling import (
     PAGE_ITEMS_MAX,
@@ -88,6 +88,7 @@ class Filtered(Invocation):
 # -- Commands ----------------------------------------------------------------------------------------------------------
 
 app = typer.Typer(name="cleanup", help="Show, pause, retry and discard cleanups.", no_args_is_help=True)
+app.add_typer(history.app)
 
 WITHIN_DEFAULT = "1h"
 DONE = "done"
@@ -231,7 +232,10 @@ def _print_record(invocation: Invocation, listing: Callable[[Truck, int], Listin
         return
     since = time_or_cluster_time(reach["record_since_at"], reach["record_since_ms"])
     extent = f"reaches back to {since}" if reach["record_since_ms"] else "is empty"
-    note(f"The record {extent}. Earlier deletions, if there were any, are in the nodes' logs.")
+    further = advised(invocation, "cleanup history -A" if invocation.all_namespaces else "cleanup history")
+    note(
+        f"The record {extent}.", f"With a storage, {further} finds earlier deletions; without one, the nodes' logs do."
+    )
     if not invocation.all_namespaces:
         note(f"Only namespace {invocation.namespace} was searched; -A searches all.")
 

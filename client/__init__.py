@@ -32,6 +32,7 @@ from garbagetruck.client.errors import (
     Unauthenticated,
     Unavailable,
 )
+from garbagetruck.client.history import History, HistoryGap, HistoryOutcome, HistoryRow
 from garbagetruck.client.lease import Lease, Lost
 from garbagetruck.client.overview import (
     AbsentHost,
@@ -109,6 +110,10 @@ __all__ = [
     "Grant",
     "GrantsCheck",
     "Handler",
+    "History",
+    "HistoryGap",
+    "HistoryOutcome",
+    "HistoryRow",
     "Hold",
     "Holder",
     "HostError",

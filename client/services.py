@@ -2,11 +2,12 @@
 
 import datetime as dt
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 
 from garbagetruck.client.caller import Listing, Service, build_message, consistency, hiding
 from garbagetruck.client.connection import Answer, item_errors
-from garbagetruck.client.errors import FeatureNotBuilt, GarbageTruckError
+from garbagetruck.client.errors import FeatureNotBuilt, GarbageTruckError, invalid
+from garbagetruck.client.history import History, HistoryOutcome, HistoryRow
 from garbagetruck.client.overview import Brake, CleanupSettings, GrantsCheck, Identity, Limits, Namespace
 from garbagetruck.client.records import (
     NOTHING,
@@ -28,7 +29,9 @@ from garbagetruck.client.translate import (
     verdict_value,
 )
 from garbagetruck.client.world import user_at_host
-from garbagetruck.v1 import access_pb2, cleanup_pb2, cluster_pb2, namespace_pb2, resource_pb2, session_pb2
+from garbagetruck.v1 import access_pb2, cleanup_pb2, cluster_pb2, history_pb2, namespace_pb2, resource_pb2, session_pb2
+
+PAGE_ROWS_MAX = 1_000
 
 
 @hiding("call_open", "call_renew")
@@ -291,6 +294,55 @@ class Cleanups(Service):
             page_size,
             reach=lambda response: (response.record_since_ms, response.record_since_wall_ms),
         )
+
+    async def history(  # one keyword for each filter
+        self,
+        resource: str = "",
+        *,
+        name_prefix: str = "",
+        target: str = "",
+        outcomes: Collection[HistoryOutcome] = (),
+        since: dt.datetime | None = None,
+        until: dt.datetime | None = None,
+        all_namespaces: bool = False,
+        limit: int | None = None,
+        page_token: str = "",
+        timeout: float | None = None,
+    ) -> History:
+        """Search the storage's record of how cleanups ended, the latest first. The filters are those of `list`.
+
+        It reads every match, or `limit` of them; `page_token` continues such a search. `timeout` is for each call.
+        Raises `PreconditionFailed` without a storage, and `FeatureNotBuilt` at a node before version 0.3.
+        """
+        if limit is not None and limit < 1:
+            raise invalid("limit", f"is {limit}; give at least 1, or None for every match")
+        rows: list[HistoryRow] = []
+        try:
+            wanted = [history_pb2.HistoryOutcome.Value(f"HISTORY_OUTCOME_{each.upper()}") for each in outcomes]
+        except ValueError as error:
+            raise invalid("outcomes", f"is {outcomes!r}; give a list of HistoryOutcome") from error
+        while True:
+            try:
+                answer = await self._caller.read(
+                    lambda stubs: stubs.cleanup.ListHistory,
+                    timeout,
+                    history_pb2.ListHistoryRequest,
+                    all_namespaces=all_namespaces,
+                    resource=resource,
+                    name_prefix=name_prefix,
+                    target=target,
+                    outcomes=wanted,
+                    since_wall_ms=_wall_ms(since),
+                    until_wall_ms=_wall_ms(until),
+                    page_size=PAGE_ROWS_MAX if limit is None else min(PAGE_ROWS_MAX, limit - len(rows)),
+                    page_token=page_token,
+                )
+            except FeatureNotBuilt as error:
+                raise FeatureNotBuilt("the node has no history; upgrade it to version 0.3, or ask another") from error
+            page = record_of(History, answer.message)
+            rows += page.rows
+            if not (page_token := page.next_page_token) or len(rows) == limit:
+                return replace(page, rows=tuple(rows))
 
     def preview(
         self, *, within: Duration, page_size: int = 0, stale: bool = False, timeout: float | None = None

@@ -154,6 +154,7 @@ class SyncCleanups(SyncWrapper[Cleanups]):
 
     get = blocking(Cleanups.get)
     list = plain_as(Cleanups.list, _records)
+    history = blocking(Cleanups.history)
     preview = plain_as(Cleanups.preview, _records)
     retry = blocking(Cleanups.retry)
     discard = blocking(Cleanups.discard)

@@ -4,7 +4,7 @@ The API knows only these interfaces, and nothing of handlers, peer connections o
 `Gateway` in `node/submit.py`; tests implement it over a bare machine. Everything runs on the node's main loop.
 """
 
-from collections.abc import AsyncGenerator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Protocol
@@ -18,6 +18,7 @@ from garbagetruck.cluster.machine.model import CleanupSpec, Member
 from garbagetruck.cluster.machine.operations import ClientOperation
 from garbagetruck.cluster.machine.outcomes import Outcome
 from garbagetruck.cluster.status import NodeStatus
+from garbagetruck.v1 import history_pb2
 
 # -- The gateway -------------------------------------------------------------------------------------------------------
 
@@ -253,4 +254,24 @@ class SnapshotSource(Protocol):
 
         Raises `UnknownSnapshot`, and `Overloaded` while others are read.
         """
+        ...
+
+
+# -- The history -------------------------------------------------------------------------------------------------------
+
+HistoryCursor = tuple[int, int]
+"""The place after which a search goes on. Only the storage knows its meaning."""
+
+
+class HistorySource(Protocol):
+    """A node's access to the history in its storage. Each method raises `StorageAway` and `StorageRefused`."""
+
+    async def coverage(self, wanted: history_pb2.ListHistoryRequest) -> history_pb2.ListHistoryResponse:
+        """A response without rows: both ends of the history, and the gaps in the wanted period."""
+        ...
+
+    async def search(
+        self, wanted: history_pb2.ListHistoryRequest, after: HistoryCursor | None, rows_max: int
+    ) -> tuple[Iterable[tuple[HistoryCursor, history_pb2.HistoryRow]], HistoryCursor | None]:
+        """Matching rows, the latest first, and where to go on; None at the end. An empty namespace matches all."""
         ...

@@ -24,6 +24,7 @@ from garbagetruck.cluster.gateway import (
     Consistency,
     Gateway,
     Header,
+    HistorySource,
     MemberCheck,
     PeerStatus,
     ReadView,
@@ -113,6 +114,8 @@ class Backend:
     workers: WorkerCalls
     members: MemberCheck
     snapshots: SnapshotSource
+    history: HistorySource | None = None
+    """None: the node has no storage."""
     draw_id: Callable[[], str]
     """26 unguessable characters, 128 bits or more."""
     limits: ApiLimits

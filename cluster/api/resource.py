@@ -113,7 +113,9 @@ async def explain(call: Call, request: resource_pb2.ExplainRequest) -> resource_
     told = view.machine.story(call.namespace, request.resource, view.clock_ms)
     if told is None:
         what = f"nothing is known of a resource {request.resource!r} in namespace {call.namespace!r}"
-        raise errors.of_reason("RESOURCE_NOT_FOUND", f"{what}: it never existed, or is long gone", field="resource")
+        why = "it never existed, or is long gone"
+        further = "" if call.node.history is None else "; `cleanup history` reaches further back"
+        raise errors.of_reason("RESOURCE_NOT_FOUND", f"{what}: {why}{further}", field="resource")
     if told.record is not None and request.generation not in (0, told.record.generation):
         raise errors.of_reason(
             "RESOURCE_NOT_FOUND",

@@ -26,6 +26,7 @@ from garbagetruck.cluster.node.archiving.archiver import (
     SnapshotCopier,
     StorageConfirmation,
 )
+from garbagetruck.cluster.node.archiving.history_reader import HistoryReader
 from garbagetruck.cluster.node.archiving.opening import described
 from garbagetruck.cluster.node.archiving.service import NodeSnapshots, SnapshotFiles, StorageService
 from garbagetruck.cluster.node.commit_queue import CommitQueue, Proposer
@@ -378,6 +379,7 @@ def api_server(node: NodeParts) -> ApiServer:
         workers=node.worker_calls,
         members=SettingsMemberCheck(settings),
         snapshots=node.snapshots,
+        history=None if node.storage is None else HistoryReader(node.storage.opened_history),
         access=core.access,
         budget=core.budget,
         draw_id=id_source(world.random),

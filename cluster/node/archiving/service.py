@@ -45,6 +45,7 @@ from garbagetruck.storage.errors import (
     StorageRefused,
     StorageUnreachable,
 )
+from garbagetruck.storage.protocol import HistoryStorage
 from garbagetruck.storage.records import StoredSnapshot
 
 # -- Snapshots on demand -----------------------------------------------------------------------------------------------
@@ -193,6 +194,12 @@ class StorageService:
         async with aclosing(self._archiver.storage.snapshots.read(snapshot_id)) as chunks:  # type: ignore[type-var]  # a generator
             async for chunk in chunks:
                 yield chunk
+
+    def opened_history(self) -> HistoryStorage:
+        """The history, for searches. Raises StorageError."""
+        if not self._open:
+            raise StorageUnreachable("the storage has not been reached yet")
+        return self._archiver.storage.history
 
     @property
     def holds_cleanups(self) -> bool:

@@ -3,6 +3,7 @@
 import grpc
 
 from garbagetruck.v1 import cleanup_pb2 as garbagetruck_dot_v1_dot_cleanup__pb2
+from garbagetruck.v1 import history_pb2 as garbagetruck_dot_v1_dot_history__pb2
 
 
 
@@ -20,6 +21,11 @@ class CleanupServiceStub:
                 '/garbagetruck.v1.CleanupService/ListCleanups',
                 request_serializer=garbagetruck_dot_v1_dot_cleanup__pb2.ListCleanupsRequest.SerializeToString,
                 response_deserializer=garbagetruck_dot_v1_dot_cleanup__pb2.ListCleanupsResponse.FromString,
+                _registered_method=True)
+        self.ListHistory = channel.unary_unary(
+                '/garbagetruck.v1.CleanupService/ListHistory',
+                request_serializer=garbagetruck_dot_v1_dot_history__pb2.ListHistoryRequest.SerializeToString,
+                response_deserializer=garbagetruck_dot_v1_dot_history__pb2.ListHistoryResponse.FromString,
                 _registered_method=True)
         self.GetCleanup = channel.unary_unary(
                 '/garbagetruck.v1.CleanupService/GetCleanup',
@@ -88,6 +94,17 @@ class CleanupServiceServicer:
         reaches.
 
         Errors: INVALID_ARGUMENT (page_size, page_token, a filter), NOT_FOUND (NAMESPACE_NOT_FOUND).
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListHistory(self, request, context):
+        """Lists how cleanups ended, the latest first. The answering node reads its storage, which reaches further back than
+        the record of deletions, and needs no leader. A page may be short, even empty, before the last.
+
+        Errors: INVALID_ARGUMENT (page_size, page_token, a filter), NOT_FOUND (NAMESPACE_NOT_FOUND), FAILED_PRECONDITION
+        (STORAGE_ABSENT, STORAGE_REFUSED), UNAVAILABLE (STORAGE_AWAY).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -208,6 +225,11 @@ def add_CleanupServiceServicer_to_server(servicer, server):
                     request_deserializer=garbagetruck_dot_v1_dot_cleanup__pb2.ListCleanupsRequest.FromString,
                     response_serializer=garbagetruck_dot_v1_dot_cleanup__pb2.ListCleanupsResponse.SerializeToString,
             ),
+            'ListHistory': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListHistory,
+                    request_deserializer=garbagetruck_dot_v1_dot_history__pb2.ListHistoryRequest.FromString,
+                    response_serializer=garbagetruck_dot_v1_dot_history__pb2.ListHistoryResponse.SerializeToString,
+            ),
             'GetCleanup': grpc.unary_unary_rpc_method_handler(
                     servicer.GetCleanup,
                     request_deserializer=garbagetruck_dot_v1_dot_cleanup__pb2.GetCleanupRequest.FromString,
@@ -292,6 +314,33 @@ class CleanupService:
             '/garbagetruck.v1.CleanupService/ListCleanups',
             garbagetruck_dot_v1_dot_cleanup__pb2.ListCleanupsRequest.SerializeToString,
             garbagetruck_dot_v1_dot_cleanup__pb2.ListCleanupsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListHistory(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/garbagetruck.v1.CleanupService/ListHistory',
+            garbagetruck_dot_v1_dot_history__pb2.ListHistoryRequest.SerializeToString,
+            garbagetruck_dot_v1_dot_history__pb2.ListHistoryResponse.FromString,
             options,
             channel_credentials,
             insecure,

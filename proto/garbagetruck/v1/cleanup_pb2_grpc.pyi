@@ -5,6 +5,7 @@ Cleanups of resources whose last lease has ended."""
 
 from collections import abc as _abc
 from garbagetruck.v1 import cleanup_pb2 as _cleanup_pb2
+from garbagetruck.v1 import history_pb2 as _history_pb2
 from grpc import aio as _aio
 import abc as _abc_1
 
@@ -22,6 +23,13 @@ class CleanupServiceStub:
     reaches.
 
     Errors: INVALID_ARGUMENT (page_size, page_token, a filter), NOT_FOUND (NAMESPACE_NOT_FOUND).
+    """
+    ListHistory: _aio.UnaryUnaryMultiCallable[_history_pb2.ListHistoryRequest, _history_pb2.ListHistoryResponse]
+    """Lists how cleanups ended, the latest first. The answering node reads its storage, which reaches further back than
+    the record of deletions, and needs no leader. A page may be short, even empty, before the last.
+
+    Errors: INVALID_ARGUMENT (page_size, page_token, a filter), NOT_FOUND (NAMESPACE_NOT_FOUND), FAILED_PRECONDITION
+    (STORAGE_ABSENT, STORAGE_REFUSED), UNAVAILABLE (STORAGE_AWAY).
     """
     GetCleanup: _aio.UnaryUnaryMultiCallable[_cleanup_pb2.GetCleanupRequest, _cleanup_pb2.GetCleanupResponse]
     """Reads the cleanup of one resource.
@@ -101,6 +109,19 @@ class CleanupServiceServicer(metaclass=_abc_1.ABCMeta):
         reaches.
 
         Errors: INVALID_ARGUMENT (page_size, page_token, a filter), NOT_FOUND (NAMESPACE_NOT_FOUND).
+        """
+
+    @_abc_1.abstractmethod
+    def ListHistory(
+        self,
+        request: _history_pb2.ListHistoryRequest,
+        context: _aio.ServicerContext[_history_pb2.ListHistoryRequest, _abc.Awaitable[_history_pb2.ListHistoryResponse]],
+    ) -> _abc.Awaitable[_history_pb2.ListHistoryResponse]:
+        """Lists how cleanups ended, the latest first. The answering node reads its storage, which reaches further back than
+        the record of deletions, and needs no leader. A page may be short, even empty, before the last.
+
+        Errors: INVALID_ARGUMENT (page_size, page_token, a filter), NOT_FOUND (NAMESPACE_NOT_FOUND), FAILED_PRECONDITION
+        (STORAGE_ABSENT, STORAGE_REFUSED), UNAVAILABLE (STORAGE_AWAY).
         """
 
     @_abc_1.abstractmethod

@@ -70,7 +70,7 @@ ALLOWED = {
     "monitor viewer client worker operator admin": "Get",
     "worker admin stranger": "Poll Begin Answer",
     "viewer client operator admin": "GetLease ListLeases ListHolders GetSession ListSessions GetResource ListResources "
-    "Explain ListCleanups GetCleanup Preview Watch ListEvents",
+    "Explain ListCleanups ListHistory GetCleanup Preview Watch ListEvents",
     "viewer client operator admin stranger": "InspectTargets",
     "client admin": f"Acquire BatchAcquire CheckAcquires OpenSession {RENEWALS}",
     "client operator admin": "Release BatchRelease CloseSession Hold Unhold",

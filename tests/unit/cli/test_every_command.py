@@ -44,6 +44,7 @@ LISTS = {
     "session list",
     "resource list",
     "cleanup list",
+    "cleanup history",
     "cleanup preview",
     "namespace list",
     "snapshot list",

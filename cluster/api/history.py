@@ -1,0 +1,101 @@
+"""CleanupService.ListHistory: search the storage's record of how cleanups ended.
+
+Invariant: the last page tells a period in which every matching cleanup was listed, and the gaps in it. The history
+grows at one end and expires at the other, so its end is read before the first search, and its start after the last.
+"""
+
+import asyncio
+import re
+
+from garbagetruck.cluster.api import errors, pages
+from garbagetruck.cluster.api.call import Call
+from garbagetruck.cluster.errors import StorageAbsent, StorageAway
+from garbagetruck.cluster.gateway import HistoryCursor
+from garbagetruck.cluster.machine.model import DEFAULT_NAMESPACE
+from garbagetruck.v1 import history_pb2
+
+WALL_MS_MAX = 2**53
+MAYBE_UNREPORTED = frozenset({history_pb2.HISTORY_OUTCOME_DELETED, history_pb2.HISTORY_OUTCOME_ALREADY_GONE})
+NO_STORAGE = (
+    "the history is kept in a storage, and this node has none; `garbagetruck cleanup list --state done` shows recent"
+    " deletions without one, and `up --storage folder` or [storage] in the configuration sets one up"
+)
+_PLACE = re.compile(r"([0-9]{1,16}) (-?[0-9]{1,19}) (-?[0-9]{1,19})")
+"""What a page token holds: the history's end at the first page, and the storage's cursor."""
+
+
+async def list_history(call: Call, request: history_pb2.ListHistoryRequest) -> history_pb2.ListHistoryResponse:
+    size = pages.page_size(request.page_size)
+    until_ms, after = _place(request)
+    wanted = _checked(request)
+    if (history := call.node.history) is None:
+        raise StorageAbsent(NO_STORAGE)
+    await _require_namespace(call)
+    try:
+        async with asyncio.timeout(call.timeout_s):
+            if after is None:
+                until_ms = (await history.coverage(wanted)).history_until_wall_ms
+            found, next_after = await history.search(wanted, after, size)
+            response = await history.coverage(wanted)
+    except TimeoutError:
+        raise StorageAway("the storage did not answer in time; ask again, with a longer timeout") from None
+    await call.node.budget.wait("lists")
+    seen = [(cursor, row) for cursor, row in found if call.rights.sees(row.namespace, row.resource)]
+    rows, _ = pages.fit(seen, lambda each: each[1], lambda _: 0, 0)
+    if len(rows) < len(seen):
+        next_after = seen[len(rows) - 1][0]
+    response.rows.extend(rows)
+    response.history_until_wall_ms = until_ms
+    response.history_since_wall_ms = min(response.history_since_wall_ms, until_ms)  # it may have begun meanwhile
+    response.limited_by_grant = not call.rights.sees(wanted.namespace, wanted.resource)
+    if next_after is not None:
+        response.next_page_token = pages.next_page_token(_timeless(request), "{} {} {}".format(until_ms, *next_after))
+    return response
+
+
+def _checked(request: history_pb2.ListHistoryRequest) -> history_pb2.ListHistoryRequest:
+    """The filters as the storage applies them. One that cannot match is refused: it would read as "not deleted"."""
+    if request.all_namespaces and request.namespace:
+        raise errors.invalid("namespace", "is given together with all_namespaces; give one of the two")
+    for field in ("since_wall_ms", "until_wall_ms"):
+        if not 0 <= getattr(request, field) <= WALL_MS_MAX:
+            raise errors.invalid(field, f"is {getattr(request, field)}; it must be from 0 to {WALL_MS_MAX}")
+    if 0 < request.until_wall_ms < request.since_wall_ms:
+        raise errors.invalid("since_wall_ms", "is later than until_wall_ms; swap them")
+    for position, number in enumerate(request.outcomes):
+        if not number or number not in history_pb2.HistoryOutcome.values():
+            raise errors.invalid(f"outcomes[{position}]", f"is {number}, which is no outcome that this version knows")
+    wanted = _copy(request)
+    if not request.all_namespaces:
+        wanted.namespace = request.namespace or DEFAULT_NAMESPACE
+    if MAYBE_UNREPORTED.intersection(request.outcomes):
+        wanted.outcomes.append(history_pb2.HISTORY_OUTCOME_UNREPORTED)
+    return wanted
+
+
+async def _require_namespace(call: Call) -> None:
+    """A mistyped namespace must not give an empty list. The history outlives a namespace, though."""
+    try:
+        await call.require_namespace()
+    except errors.CallError:
+        message = f"no namespace {call.namespace!r}; if it was deleted, search the history of all namespaces"
+        raise errors.of_reason("NAMESPACE_NOT_FOUND", message, field="namespace", namespace=call.namespace) from None
+
+
+def _place(request: history_pb2.ListHistoryRequest) -> tuple[int, HistoryCursor | None]:
+    if not request.page_token:
+        return 0, None
+    if not (place := _PLACE.fullmatch(pages.page_after_name(_timeless(request), request.page_token))):
+        raise errors.invalid("page_token", pages.NOT_OURS)
+    return int(place[1]), (int(place[2]), int(place[3]))
+
+
+def _timeless(request: history_pb2.ListHistoryRequest) -> history_pb2.ListHistoryRequest:
+    """A token is not bound to the period, since a bound such as "two hours ago" moves between two commands."""
+    filters = _copy(request)
+    filters.since_wall_ms = filters.until_wall_ms = 0
+    return filters
+
+
+def _copy(request: history_pb2.ListHistoryRequest) -> history_pb2.ListHistoryRequest:
+    return history_pb2.ListHistoryRequest.FromString(request.SerializeToString())

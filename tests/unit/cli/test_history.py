@@ -1,0 +1,166 @@
+"""`cleanup history` and its client method, over a history in memory."""
+
+import asyncio
+import re
+import time
+
+import pytest
+
+import garbagetruck
+from garbagetruck.client import HistoryOutcome
+from garbagetruck.cluster.api import server
+from garbagetruck.storage.errors import StorageDamaged
+from garbagetruck.storage.history import Gap
+from tests.support.history import NOON_MS, Recorded, row
+from tests.unit.api.stand import stand
+from tests.unit.cli.running import as_printed, fields, names, output_of
+
+YEAR_MS = 365 * 86_400_000
+
+
+@pytest.fixture
+def recorded(api, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setenv("TZ", "UTC")
+        time.tzset()
+        yield Recorded(api)
+    time.tzset()
+
+
+async def test_json_has_rows_and_coverage(api, recorded):
+    settled = row("a", 5, outcome="settled", step=1, last_holder="h", labels={"k": "v"}, actor="me")
+    await recorded.add(settled, gap=Gap(NOON_MS + 1_000, NOON_MS + 2_000, "lost"))
+    assert await fields(api, "cleanup history") == {
+        "cleanups": [
+            {
+                "resource": "a",
+                "namespace": "default",
+                "at": "2020-01-01T12:00:00.005+00:00",
+                "outcome": "settled",
+                "handler": "file",
+                "target": "file:/files/a",
+                "generation": 1,
+                "step": 1,
+                "last_holder": "h",
+                "labels": {"k": "v"},
+                "actor": "me",
+                "trash_until_at": None,
+            }
+        ],
+        "next_page_token": "",
+        "history_since_at": "2020-01-01T12:00:00.005+00:00",
+        "history_until_at": "2020-01-01T12:01:00.000+00:00",
+        "gaps": [
+            {"since_at": "2020-01-01T12:00:01.000+00:00", "until_at": "2020-01-01T12:00:02.000+00:00", "reason": "lost"}
+        ],
+        "limited_by_grant": False,
+    }
+
+
+async def test_filters(api, recorded):
+    await recorded.add(row("a"), row("ab", 10_000, outcome="kept"), row("dir", 20_000), row("x", namespace="gone"))
+    for flags, expected in {
+        "": ["dir", "ab", "a"],
+        "a": ["a"],
+        "--prefix a": ["ab", "a"],
+        "--target /files/dir/within.txt": ["dir"],
+        "--outcome kept": ["ab"],
+        "--since 2020-01-01T12:00:10 --until 2020-01-01T12:00:19": ["ab"],
+        "-A x": ["x"],
+    }.items():
+        assert await names(api, f"cleanup history {flags}") == expected, flags
+
+
+@pytest.mark.parametrize("output", ["table", "name"])
+async def test_no_match_still_tells_the_coverage(api, recorded, output):
+    await recorded.add(row("a", 500), until_ms=60_500, gap=Gap(NOON_MS + 1_500, NOON_MS + 2_500, "lost"))
+    said = await output_of(api, f"cleanup history --target dir/b -o {output}")
+    assert "reaches from 2020-01-01 12:00:01+00:00 to 2020-01-01 12:01:00+00:00" in said
+    assert "may lack cleanups from 2020-01-01 12:00:01+00:00 to 2020-01-01 12:00:03+00:00: lost" in said
+    assert "Only namespace default" in said
+    assert "only by the whole path" in said
+
+
+@pytest.mark.usefixtures("recorded")
+async def test_empty_history_claims_nothing(api):
+    assert "does not tell what was deleted" in await output_of(api, "cleanup history a")
+    found = await fields(api, "cleanup history a")
+    assert (found["history_since_at"], found["history_until_at"]) == (None, None)
+
+
+async def test_i13_trash_is_told(api, recorded):
+    await recorded.add(row("old", trash_until_ms=NOON_MS + 1_000), row("new", trash_until_ms=NOON_MS + 500 * YEAR_MS))
+    assert re.search(r"\nnew .*  in the trash until 2519-", said := await output_of(api, "cleanup history"))
+    assert re.search(r"\nold .*  deleted; was in the trash until 2020-01-01 12:00:01", said)
+
+
+async def test_search_goes_through_empty_pages(api, recorded):
+    await recorded.add(row("wanted"), *(row(f"r{number}", 1) for number in range(1_100)))
+    assert await names(api, "cleanup history wanted") == ["wanted"]
+    assert len(set(await names(api, "cleanup history"))) == 1_101
+
+
+async def test_token_outlasts_a_relative_time(api, recorded):
+    await recorded.add(row("a"), row("b", 1))
+    first = await fields(api, "cleanup history --since 15000d --limit 1")
+    assert await names(api, f"cleanup history --since 15000d --page-token {first['next_page_token']}") == ["a"]
+
+
+async def test_broken_off_list_says_so(api, recorded, monkeypatch):
+    await recorded.add(*(row(f"r{number}") for number in range(1_001)))
+    search = recorded.history.search
+
+    async def only_first_page(wanted, after, rows_max):
+        if after is not None:
+            raise StorageDamaged("bad line")
+        return await search(wanted, after, rows_max)
+
+    monkeypatch.setattr(recorded.history, "search", only_first_page)
+    said = await output_of(api, "cleanup history -o json", exits=5)
+    assert "broke off after 1,000 rows" in said
+    assert "history_since_at" not in said
+
+
+@pytest.mark.parametrize(
+    ("flags", "exits", "said"),
+    [
+        ("''", 2, "is empty"),
+        ("--since 1h --until 2h", 2, "swap them"),
+        ("--outcome gone", 2, "choose from deleted"),
+        ("-n typo", 4, "if it was deleted"),
+    ],
+)
+@pytest.mark.usefixtures("recorded")
+async def test_mistake_is_no_empty_list(api, flags, exits, said):
+    assert said in await output_of(api, f"cleanup history {flags}", exits)
+
+
+async def test_without_a_storage_the_error_says_how_to_get_one(api):
+    assert "up --storage folder" in await output_of(api, "cleanup history", exits=5)
+
+
+async def test_older_node_is_named_as_the_cause(monkeypatch):
+    monkeypatch.delitem(server.METHODS, "CleanupService.ListHistory")
+    async with stand() as api:
+        assert "upgrade it to version 0.3" in await output_of(api, "cleanup history", exits=1)
+
+
+async def test_client_reads_every_match(api, recorded):
+    await recorded.add(row("a"), row("b", 1), row("c", 2, outcome="kept"))
+
+    def use():
+        with garbagetruck.connect_sync(f"127.0.0.1:{api.port}", timeout=30) as truck:
+            for wrong in ({"limit": 0}, {"outcomes": "deleted"}):
+                with pytest.raises(garbagetruck.InvalidArgument):
+                    truck.cleanups.history(**wrong)
+            return truck.cleanups.history(outcomes=[HistoryOutcome.DELETED])
+
+    found = await asyncio.to_thread(use)
+    assert ([each.resource for each in found.rows], found.next_page_token) == (["b", "a"], "")
+
+
+async def test_commands_with_a_short_memory_point_here(api, recorded):
+    await recorded.add(row("long ago"))
+    for line, exits in [("resource explain 'long ago'", 4), ("cleanup list --state done -A", 0)]:
+        advice = re.search(r"`(garbagetruck cleanup history [^`]*)`", await output_of(api, line, exits))[1]
+        assert "file:/files/long ago" in (await as_printed(advice)).stdout
