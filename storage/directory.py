@@ -7,6 +7,7 @@
       incarnations/00000000000000000002     one file for each reserved incarnation
       snapshots/ID.snap                     complete; ID.part is still being written, and is never read
       archive/00000000000000000002/         segment files, and `head`, which says what in them is archived
+      history/                              see `directory_history`
 
 Invariants:
 
@@ -20,14 +21,11 @@ Threads: callers are on the event loop. Everything that touches a file runs on t
 """
 
 import asyncio
-import errno
-import fcntl
 import os
 import struct
-import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import Executor
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import islice
@@ -40,6 +38,8 @@ from typing_extensions import override
 
 from garbagetruck.files import UNFINISHED, replace_file, sync_folder
 from garbagetruck.storage import rules
+from garbagetruck.storage.directory_files import locked, make_folder, storage_errors, write_all
+from garbagetruck.storage.directory_history import DirectoryHistory
 from garbagetruck.storage.errors import (
     ArchiveDamaged,
     EntriesMissing,
@@ -48,10 +48,6 @@ from garbagetruck.storage.errors import (
     SnapshotUnknown,
     StorageDamaged,
     StorageError,
-    StorageFull,
-    StorageMisconfigured,
-    StorageTimedOut,
-    StorageUnreachable,
 )
 from garbagetruck.storage.protocol import ArchiveStorage, IncarnationStorage, SnapshotSink, SnapshotStorage, Storage
 from garbagetruck.storage.records import (
@@ -70,63 +66,14 @@ from garbagetruck.storage.records import (
 )
 from garbagetruck.storage.rules import CHECKSUM_BYTES, CONTENT_DIGEST_BYTES, ContentDigest, entry_checksum
 
-# -- Durable files and the lock ----------------------------------------------------------------------------------------
+# -- Records -----------------------------------------------------------------------------------------------------------
 
 RECORD_BYTES_MAX = 16 * 1024 * 1024
-LOCK_TIMEOUT_MS = 5_000
-LOCK_POLL_S = 0.005
 
 _MAGIC = b"\xf3GTsto1\n"
 _CRC_BYTES = 4
 
 RecordT = TypeVar("RecordT")
-
-
-@contextmanager
-def _storage_errors(doing: str, path: Path) -> Iterator[None]:
-    """Translate OSError into StorageFailed."""
-    try:
-        yield
-    except OSError as error:
-        said = f"{doing} {path}: {error.strerror or error}"
-        if error.errno in (errno.ENOSPC, errno.EDQUOT):
-            raise StorageFull(said) from error
-        if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR, errno.EEXIST):
-            raise StorageMisconfigured(said) from error
-        raise StorageUnreachable(said) from error
-
-
-@contextmanager
-def locked(folder: Path) -> Iterator[None]:
-    """Lock the folder against all other threads and processes of this machine. Raises StorageTimedOut."""
-    make_folder(folder)
-    fd = os.open(folder / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    try:
-        deadline_s = time.monotonic() + LOCK_TIMEOUT_MS / 1_000
-        while not _try_lock(fd):
-            if time.monotonic() > deadline_s:
-                raise StorageTimedOut(f"{folder} was locked by another writer for {LOCK_TIMEOUT_MS / 1_000:g} s")
-            time.sleep(LOCK_POLL_S)
-        yield
-    finally:
-        os.close(fd)
-
-
-def _try_lock(fd: int) -> bool:
-    try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True
-
-
-def make_folder(folder: Path) -> None:
-    """Create the folder and its missing parents durably."""
-    if folder.is_dir():
-        return
-    make_folder(folder.parent)
-    folder.mkdir(mode=0o700, exist_ok=True)
-    sync_folder(folder.parent)
 
 
 def write_record(path: Path, record: object) -> None:
@@ -171,7 +118,7 @@ class ClusterFolder:
         """Run a blocking job on the executor. Raises StorageFailed. A cancelled call's outcome is unknown."""
 
         def guarded() -> R:
-            with _storage_errors(doing, self.folder), locked(self.folder) if lock else nullcontext():
+            with storage_errors(doing, self.folder), locked(self.folder) if lock else nullcontext():
                 return job()
 
         return await asyncio.get_running_loop().run_in_executor(self._executor, guarded)
@@ -496,20 +443,13 @@ def append(folder: Path, incarnation: int, head: Head, entries: Sequence[Archive
         if os.fstat(fd).st_size < offset:
             raise ArchiveDamaged(incarnation, first - 1, f"{path} is shorter than it was")
         os.ftruncate(fd, offset)
-        _write_all(fd, content, offset)
+        write_all(fd, content, offset)
         os.fdatasync(fd)
     finally:
         os.close(fd)
     if not offset:
         sync_folder(folder)
     return (*before, segment)
-
-
-def _write_all(fd: int, content: bytes, offset: int) -> None:
-    left = memoryview(content)
-    while left:
-        written = os.pwrite(fd, left, offset)
-        left, offset = left[written:], offset + written
 
 
 def read(folder: Path, incarnation: int, segments: Sequence[Segment], index: int, last: int) -> Iterator[ArchivedEntry]:
@@ -638,7 +578,7 @@ class DirectoryArchive(ArchiveStorage):
 
 
 class DirectoryStorage(Storage):
-    """One cluster's storage in `root`. `executor` runs all blocking calls, and the caller shuts it down."""
+    """One cluster's storage in `root`. `executor` runs the blocking calls, and the caller shuts it down."""
 
     def __init__(self, root: Path, cluster_id: str, executor: Executor) -> None:
         assert is_name(cluster_id)
@@ -646,7 +586,12 @@ class DirectoryStorage(Storage):
         self.cluster = ClusterFolder(root / f"{PREFIX}{cluster_id}", executor)
         self.snapshots = DirectorySnapshots(self.cluster)
         self.archive = DirectoryArchive(self.cluster)
+        self.history = self._history = DirectoryHistory(self.cluster.folder / "history", self.cluster.require)
         self.incarnations = DirectoryIncarnations(self.cluster)
+
+    @override
+    async def __aexit__(self, *_: object) -> None:
+        self._history.close()
 
     @override
     @_on_executor("listing clusters in")

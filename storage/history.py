@@ -3,6 +3,7 @@
 Everything is pure. Times are times of day, in milliseconds since 1970, and a period includes both of its ends.
 """
 
+import datetime as dt
 import re
 import unicodedata
 from collections.abc import Mapping, Sequence
@@ -97,8 +98,11 @@ class Search:
             and self.name in ("", row.resource)
             and row.resource.startswith(self.name_prefix)
             and (not self.outcomes or row.outcome in self.outcomes)
-            and (not self.target or touches(plain(row.target), self.plain_target))
+            and self.matches_target(row.target)
         )
+
+    def matches_target(self, target: str) -> bool:
+        return not self.target or touches(plain(target), self.plain_target)
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,6 +122,8 @@ class Page:
 # -- Texts and times ---------------------------------------------------------------------------------------------------
 
 _UNSTORABLE = re.compile("[\x00\ud800-\udfff]")
+_EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
+_MILLISECOND = dt.timedelta(milliseconds=1)
 
 
 def storable(text: str) -> str:
@@ -127,6 +133,14 @@ def storable(text: str) -> str:
 
 def storable_ms(at_ms: int) -> int:
     return min(max(at_ms, 0), TIME_MS_MAX)
+
+
+def moment(at_ms: int) -> dt.datetime:
+    return _EPOCH + at_ms * _MILLISECOND
+
+
+def milliseconds(at: dt.datetime) -> int:
+    return (at - _EPOCH) // _MILLISECOND
 
 
 def storable_row(row: HistoryRow) -> HistoryRow:

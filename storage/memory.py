@@ -40,6 +40,8 @@ from garbagetruck.storage.records import (
 )
 from garbagetruck.storage.rules import ContentDigest, entry_checksum
 
+EXPIRE_ROWS_MAX = 5_000
+
 
 @dataclass(slots=True)
 class KeptSnapshot:
@@ -285,7 +287,9 @@ class MemoryHistory(HistoryStorage):
         cluster.require(incarnation)
         if cluster.extent is not None:
             cluster.extent = history.expired(cluster.extent, before_ms)
-            del cluster.rows[: bisect_left(cluster.rows, ((min(before_ms, cluster.extent.begins_at_ms), 0),))]
+            old = bisect_left(cluster.rows, ((min(before_ms, cluster.extent.begins_at_ms), 0),))
+            del cluster.rows[: min(old, EXPIRE_ROWS_MAX)]
+            return old > EXPIRE_ROWS_MAX
         return False
 
 

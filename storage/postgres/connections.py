@@ -14,7 +14,7 @@ import asyncio
 import re
 import ssl
 import zlib
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import cache
@@ -112,9 +112,9 @@ def queries() -> dict[str, str]:
 
 
 @cache
-def migrations() -> tuple[tuple[int, str, str], ...]:
+def migrations(folder: str = "migrations") -> tuple[tuple[int, str, str], ...]:
     """Version, name and text of each, ascending from 1 without a gap."""
-    found = sorted((file.name, file.read_text(encoding="utf-8")) for file in (_SQL / "migrations").iterdir())
+    found = sorted((file.name, file.read_text(encoding="utf-8")) for file in (_SQL / folder).iterdir())
     numbered = tuple((int(name.partition("_")[0]), name.removesuffix(".sql"), text) for name, text in found)
     assert [version for version, _, _ in numbered] == list(range(1, len(numbered) + 1))
     return numbered
@@ -126,6 +126,8 @@ TRANSACTION_STATEMENTS_MAX = 10
 """A transaction is given up after as long as this many statements may take."""
 ISOLATION = "read_committed"
 """Overrides the database's default: after waiting for a lock, a writer must see what was committed meanwhile."""
+
+Record = tuple[object, ...]
 
 
 @dataclass
@@ -151,7 +153,7 @@ class Session:
         status: str = await self.connection.execute(queries()[name], *arguments)
         return int(status.rpartition(" ")[2])
 
-    async def copy(self, table: str, columns: tuple[str, ...], records: list[tuple[object, ...]]) -> None:
+    async def copy(self, table: str, columns: tuple[str, ...], records: list[Record] | AsyncIterable[Record]) -> None:
         """Insert many rows, with COPY in its binary format."""
         await self.connection.copy_records_to_table(table, records=records, columns=columns)
 
@@ -250,6 +252,7 @@ class Connections:
 # -- Schema ------------------------------------------------------------------------------------------------------------
 
 KNOWN_VERSION = len(migrations())
+TABLES = ("clusters", "incarnations", "snapshots", "snapshot_chunks", "archive_spans", "archive_entries")
 LOCK_KEY_HIGH = 0x6774_7363
 """The upper half of the advisory lock's key, so that other programs in the database have other ones."""
 
@@ -276,7 +279,7 @@ class Schema:
         name = self._settings.schema
         if await session.value("server_is_read_only"):
             raise StorageMisconfigured("the server is a standby, or read-only for this role; name the primary")
-        if lacking := await session.value("schema_privileges_lacking", name):
+        if lacking := await session.value("schema_privileges_lacking", name, TABLES):
             raise StorageMisconfigured(f"the role lacks {lacking} in schema {name}; grant it (docs/storage.md)")
         found = await self._version(session)
         if found >= KNOWN_VERSION or not self._settings.migrate:
@@ -291,7 +294,7 @@ class Schema:
 
     async def _version(self, session: Session) -> int:
         """0 without a schema."""
-        if not await session.value("schema_exists", self._settings.schema):
+        if not await session.value("table_exists", self._settings.schema, "schema_migrations"):
             return 0
         version: int = await session.value("schema_version")
         return version

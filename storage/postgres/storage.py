@@ -12,9 +12,10 @@ Invariants:
 - A snapshot is complete once it has its content digest, which is set in the transaction of its last chunks.
 """
 
+import asyncio
 from collections import defaultdict
-from collections.abc import AsyncIterator, Sequence
-from dataclasses import dataclass
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from dataclasses import dataclass, replace
 from typing import Any, Self
 
 from typing_extensions import override
@@ -28,6 +29,7 @@ from garbagetruck.storage.errors import (
     StorageError,
 )
 from garbagetruck.storage.postgres.connections import Connections, Schema, Session
+from garbagetruck.storage.postgres.history import HistorySchema, PostgresHistory
 from garbagetruck.storage.postgres.settings import PostgresSettings
 from garbagetruck.storage.protocol import ArchiveStorage, IncarnationStorage, SnapshotSink, SnapshotStorage, Storage
 from garbagetruck.storage.records import (
@@ -405,6 +407,7 @@ class PostgresStorage(Storage):
         self.connections = Connections(settings, Schema(settings).prepare)
         self.snapshots = PostgresSnapshots(self.connections, cluster_id)
         self.archive = PostgresArchive(self.connections, cluster_id)
+        self.history = self._history = PostgresHistory(settings, cluster_id)
         self.incarnations = PostgresIncarnations(self.connections, cluster_id)
 
     @override
@@ -415,19 +418,34 @@ class PostgresStorage(Storage):
     @override
     async def __aenter__(self) -> Self:
         await self.connections.open()
+        await self._history.connections.open()
         return self
 
     @override
     async def __aexit__(self, *_: object) -> None:
-        await self.connections.close()
+        await asyncio.gather(self.connections.close(), self._history.connections.close())
 
 
 async def check(settings: PostgresSettings) -> None:
     """Connect as a node does, and change nothing. Raises StorageFailed where a node could not write its copies."""
-    connections = Connections(settings, Schema(settings).check)
+    await _prepare(settings, Schema(settings).check, "checking the storage")
+
+
+async def check_history(settings: PostgresSettings) -> None:
+    """Like `check`, for the history alone. A node that fails this check still writes its copies."""
+    await _prepare(settings, HistorySchema(settings).check, "checking the history")
+
+
+async def migrate(settings: PostgresSettings) -> None:
+    """Create or upgrade all tables, whatever `settings.migrate` says. Raises StorageFailed."""
+    await _prepare(settings, HistorySchema(replace(settings, migrate=True)).prepare, "migrating the tables")
+
+
+async def _prepare(settings: PostgresSettings, prepare: Callable[[Session], Awaitable[None]], doing: str) -> None:
+    connections = Connections(settings, prepare)
     await connections.open()
     try:
-        async with connections.transaction("checking the storage"):
-            pass  # the schema is checked before the first transaction
+        async with connections.transaction(doing):
+            pass  # `prepare` runs before the first transaction
     finally:
         await connections.close()

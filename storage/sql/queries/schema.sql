@@ -1,9 +1,9 @@
 -- name: schema_lock
 SELECT pg_advisory_xact_lock($1)
 
--- name: schema_exists
+-- name: table_exists
 -- Not by to_regclass: in a transaction that has asked before, it does not see what others have made since.
-SELECT EXISTS (SELECT FROM pg_catalog.pg_tables WHERE schemaname = $1 AND tablename = 'schema_migrations')
+SELECT EXISTS (SELECT FROM pg_catalog.pg_tables WHERE schemaname = $1 AND tablename = $2)
 
 -- name: schema_version
 SELECT coalesce(max(version), 0) FROM schema_migrations
@@ -25,7 +25,7 @@ SELECT CASE WHEN NOT has_schema_privilege(space.oid, 'USAGE') THEN 'USAGE' ELSE 
     SELECT string_agg(DISTINCT privilege, ', ')
     FROM pg_catalog.pg_class, unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) AS privilege
     WHERE relnamespace = space.oid
-      AND relname IN ('clusters', 'incarnations', 'snapshots', 'snapshot_chunks', 'archive_spans', 'archive_entries')
+      AND relname = ANY ($2::text[])
       AND NOT has_table_privilege(pg_class.oid, privilege)
 ) END
 FROM pg_catalog.pg_namespace AS space WHERE nspname = $1

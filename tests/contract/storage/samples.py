@@ -4,6 +4,7 @@ import secrets
 from collections.abc import AsyncIterator, Sequence
 from typing import Any, TypeVar
 
+from garbagetruck.storage.history import Extent, Gap, HistoryRow, Position, Search
 from garbagetruck.storage.protocol import Storage
 from garbagetruck.storage.records import ArchivedEntry, Incarnation, SnapshotHeader, Span, StoredSnapshot, Writer
 
@@ -13,6 +14,9 @@ FIRST = Incarnation(1, "first")
 SECOND = Incarnation(2, "second")
 LEADER = Writer(FIRST, 3)
 SUCCESSOR = Writer(FIRST, 4)
+DAY_MS = 86_400_000
+NOON_MS = 1_773_489_600_000
+"""Of 14 March 2026, in UTC."""
 
 
 def header(index: int = 10, **changes: Any) -> SnapshotHeader:
@@ -65,3 +69,28 @@ async def content(storage: Storage, snapshot_id: str) -> list[bytes]:
 
 async def archived(storage: Storage, first: int, last: int | None = None, incarnation: int = 1) -> list[ArchivedEntry]:
     return [entry async for entry in storage.archive.read(incarnation, first, last)]
+
+
+def ended(resource: str, after_noon_ms: int = 0, **changes: Any) -> HistoryRow:
+    given: dict[str, Any] = {"namespace": "default", "generation": 1, "step": 0, "handler": "file"}
+    given |= {"target": f"file:/data/{resource}", "outcome": "deleted"}
+    return HistoryRow(at_ms=NOON_MS + after_noon_ms, resource=resource, **(given | changes))
+
+
+async def record(storage: Storage, *rows: HistoryRow, gap: Gap | None = None) -> Extent:
+    """Append to the history, as the endings of the next log entry."""
+    extent = await storage.history.extent()
+    seen = extent and extent.position
+    reached = Position(1, seen.index + 1 if seen else 1, rows[-1].at_ms)
+    return await storage.history.append(FIRST, seen, reached, rows, gap)
+
+
+async def found(storage: Storage, rows_max: int = 1_000, **filters: Any) -> list[HistoryRow]:
+    """The rows of all pages."""
+    rows, after = [], None
+    while True:
+        page = await storage.history.search(Search(**filters), after, rows_max)
+        assert len(page.rows) <= rows_max
+        rows += page.rows
+        if (after := page.next_after) is None:
+            return rows

@@ -248,7 +248,7 @@ async def test_of_many_that_make_the_schema_at_once_one_does(fresh: PostgresRig)
 
 
 async def test_every_named_statement_can_be_prepared(postgres_rig: PostgresRig) -> None:
-    async with postgres_rig.open() as storage, storage.connections.transaction("preparing") as session:
+    async with postgres_rig.open() as storage, storage.history.connections.transaction("preparing") as session:
         for name, text in queries().items():
             try:
                 await session.connection.prepare(text)

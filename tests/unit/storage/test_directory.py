@@ -9,8 +9,9 @@ from typing import Any
 
 import pytest
 
-from garbagetruck.storage import directory
-from garbagetruck.storage.directory import DirectoryStorage, locked
+from garbagetruck.storage import directory, directory_files
+from garbagetruck.storage.directory import DirectoryStorage
+from garbagetruck.storage.directory_files import locked
 from garbagetruck.storage.errors import (
     ArchiveDamaged,
     StorageDamaged,
@@ -118,7 +119,7 @@ async def test_files_are_begun_anew_when_large_and_deleted_when_trimmed(
 
 
 async def test_the_wait_for_the_lock_is_bounded(storage, monkeypatch):
-    monkeypatch.setattr(directory, "LOCK_TIMEOUT_MS", 20)
+    monkeypatch.setattr(directory_files, "LOCK_TIMEOUT_MS", 20)
     await begun(storage)
     with locked(storage.cluster.folder), pytest.raises(StorageTimedOut):
         await storage.archive.append(LEADER, entries(5, 6))

@@ -1,0 +1,69 @@
+"""The lock, the durable writes and the errors that all parts of a storage in a folder share. Every function blocks."""
+
+import errno
+import fcntl
+import os
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from garbagetruck.files import sync_folder
+from garbagetruck.storage.errors import StorageFull, StorageMisconfigured, StorageTimedOut, StorageUnreachable
+
+LOCK_TIMEOUT_MS = 5_000
+LOCK_POLL_S = 0.005
+
+
+@contextmanager
+def storage_errors(doing: str, path: Path) -> Iterator[None]:
+    """Translate OSError into StorageFailed."""
+    try:
+        yield
+    except OSError as error:
+        said = f"{doing} {path}: {error.strerror or error}"
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            raise StorageFull(said) from error
+        if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR, errno.EEXIST):
+            raise StorageMisconfigured(said) from error
+        raise StorageUnreachable(said) from error
+
+
+@contextmanager
+def locked(folder: Path) -> Iterator[None]:
+    """Lock the folder against all other threads and processes of this machine. Raises StorageTimedOut."""
+    make_folder(folder)
+    fd = os.open(folder / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    try:
+        deadline_s = time.monotonic() + LOCK_TIMEOUT_MS / 1_000
+        while not _try_lock(fd):
+            if time.monotonic() > deadline_s:
+                raise StorageTimedOut(f"{folder} was locked by another writer for {LOCK_TIMEOUT_MS / 1_000:g} s")
+            time.sleep(LOCK_POLL_S)
+        yield
+    finally:
+        os.close(fd)
+
+
+def _try_lock(fd: int) -> bool:
+    try:
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+def make_folder(folder: Path) -> None:
+    """Create the folder and its missing parents durably."""
+    if folder.is_dir():
+        return
+    make_folder(folder.parent)
+    folder.mkdir(mode=0o700, exist_ok=True)
+    sync_folder(folder.parent)
+
+
+def write_all(fd: int, content: bytes, offset: int) -> None:
+    left = memoryview(content)
+    while left:
+        written = os.pwrite(fd, left, offset)
+        left, offset = left[written:], offset + written

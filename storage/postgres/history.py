@@ -1,0 +1,254 @@
+"""The history in PostgreSQL: a table of rows that people can query, and its extent and gaps beside it.
+
+Invariants:
+
+- Writers exclude each other by the lock of the cluster's extent, and check the fence after they have it. Rows, gaps and
+  extent change in one transaction.
+- Snapshots and the archive share no connection and no lock with the history, and need none of its tables.
+- One page of a search reads a bounded number of rows, and searches leave one connection to the writer.
+"""
+
+import asyncio
+import zlib
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import replace
+from typing import Any
+
+import msgspec
+from typing_extensions import override
+
+from garbagetruck.storage import history, rules
+from garbagetruck.storage.errors import HistoryMoved, SchemaTooNew, StorageMisconfigured
+from garbagetruck.storage.history import (
+    PAGE_ROWS_MAX,
+    TIME_MS_MAX,
+    Cursor,
+    Extent,
+    Gap,
+    HistoryRow,
+    Page,
+    Position,
+    Search,
+    milliseconds,
+    moment,
+)
+from garbagetruck.storage.postgres.connections import LOCK_KEY_HIGH, Connections, Record, Schema, Session, migrations
+from garbagetruck.storage.postgres.settings import PostgresSettings
+from garbagetruck.storage.protocol import HistoryStorage
+from garbagetruck.storage.records import INTEGER_MAX, Incarnation
+
+CONNECTIONS = 2
+"""One serves searches, and the other everything else."""
+SLICE_ROWS_MAX = 200_000
+"""One page of a search looks at this many rows, in the order of time."""
+NAMED_ROWS_MAX = 10_000
+"""If fewer rows than this have the name or the prefix, a search reads only those."""
+EXPIRE_ROWS_MAX = 5_000
+"""Rows that one transaction deletes: for that long, nothing can be appended."""
+ROWS_PER_TURN = 100
+"""After encoding this many rows, an append lets the event loop serve others."""
+
+TABLES = ("history", "history_extents", "history_gaps")
+
+_COLUMNS = (
+    *("cluster_id", "number", "ended_at", "namespace", "resource", "generation", "step", "handler", "target"),
+    *("outcome", "last_holder", "labels", "actor", "trash_until", "plain_target"),
+)
+_GAP_COLUMNS = ("cluster_id", "number", "from_at", "to_at", "reason")
+_AFTER_ALL_NAMES = "\U0010ffff" * 256
+"""No name sorts after this text, since a name has at most 1,024 bytes."""
+
+
+class PostgresHistory(HistoryStorage):
+    """The owner opens and closes `connections`."""
+
+    def __init__(self, settings: PostgresSettings, cluster_id: str) -> None:
+        self.connections = Connections(replace(settings, connections_max=CONNECTIONS), HistorySchema(settings).prepare)
+        self._cluster_id = cluster_id
+        self._searching = asyncio.Lock()
+
+    @override
+    async def extent(self) -> Extent | None:
+        async with self.connections.transaction("looking at the history") as session:
+            return await self._extent(session)
+
+    @override
+    async def append(
+        self,
+        incarnation: Incarnation,
+        seen: Position | None,
+        reached: Position,
+        rows: Sequence[HistoryRow],
+        gap: Gap | None = None,
+    ) -> Extent:
+        async with self.connections.transaction("adding to the history") as session:
+            before, rows_written = await self._lock(session, incarnation)
+            extent = history.appended(before, incarnation, seen, reached, rows, gap)
+            await self._store(session, before, extent, rows_written + len(rows))
+            if rows:
+                await session.copy("history", _COLUMNS, self._records(rows, rows_written))
+        return extent
+
+    @override
+    async def search(self, search: Search, after: Cursor | None = None, rows_max: int = PAGE_ROWS_MAX) -> Page:
+        search, rows_max = history.storable_search(search), min(rows_max, PAGE_ROWS_MAX)
+        if search.name and not search.name.startswith(search.name_prefix):
+            return Page([], None)
+        names = (search.name,) * 2 if search.name else (search.name_prefix, search.name_prefix + _AFTER_ALL_NAMES)
+        at_ms, number = min(after or (TIME_MS_MAX, INTEGER_MAX), (search.until_ms, INTEGER_MAX))
+        below = self._cluster_id, moment(history.storable_ms(at_ms)), min(max(number, 0), INTEGER_MAX)
+        since = moment(search.since_ms)
+        async with self._searching, self.connections.transaction("searching the history") as session:
+            await session.rows("history_by_indexes")
+            by_name, end = False, None
+            if names[0]:
+                by_name = await session.value("history_count_named", *names, NAMED_ROWS_MAX) < NAMED_ROWS_MAX
+            if not by_name:
+                end = await session.row("history_slice_end", *below, since, SLICE_ROWS_MAX - 1)
+            filters = search.namespace, list(search.outcomes), search.plain_target
+            rows = await session.rows(
+                "history_search", *below, *(end or (since, 0)), by_name, *names, *filters, rows_max
+            )
+        last = rows[-1] if len(rows) == rows_max else end
+        return Page([(_cursor(row), _row(row)) for row in rows], None if last is None else _cursor(last))
+
+    @override
+    async def expire(self, incarnation: Incarnation, before_ms: int) -> bool:
+        async with self.connections.transaction("expiring the history") as session:
+            before, rows_written = await self._lock(session, incarnation)
+            if before is None:
+                return False
+            extent = history.expired(before, before_ms)
+            await self._store(session, before, extent, rows_written)
+            await session.rows("history_by_indexes")
+            below = moment(history.storable_ms(min(before_ms, extent.begins_at_ms)))
+            return await session.change("history_expire", self._cluster_id, below, EXPIRE_ROWS_MAX) == EXPIRE_ROWS_MAX
+
+    async def _lock(self, session: Session, incarnation: Incarnation) -> tuple[Extent | None, int]:
+        """Exclude other writers, and return the extent and the number of the last row. Raises Fenced."""
+        rows_written = await session.value("history_lock", self._cluster_id)
+        fence = await session.row("incarnation_fence", self._cluster_id, incarnation.number)
+        rules.require_incarnation(incarnation, fence["reserved_id"], fence["highest"])
+        return (None, 0) if rows_written is None else (await self._extent(session), rows_written)
+
+    async def _extent(self, session: Session) -> Extent | None:
+        rows = await session.rows("history_extent", self._cluster_id)
+        if not rows:
+            return None
+        first = rows[0]
+        return Extent(
+            milliseconds(first["begins_at"]),
+            Position(first["incarnation"], first["index"], milliseconds(first["reaches_at"])),
+            tuple(
+                Gap(milliseconds(row["from_at"]), milliseconds(row["to_at"]), row["reason"])
+                for row in rows
+                if row["from_at"] is not None
+            ),
+        )
+
+    async def _store(self, session: Session, before: Extent | None, extent: Extent, rows_written: int) -> None:
+        """Raises HistoryMoved if another first append came first: before it, there is no row to lock."""
+        cluster_id, position = self._cluster_id, extent.position
+        values = moment(extent.begins_at_ms), moment(position.at_ms), position.incarnation, position.index, rows_written
+        statement = "history_extent_insert" if before is None else "history_extent_update"
+        if not await session.change(statement, cluster_id, *values):
+            raise HistoryMoved
+        if before is None or before.gaps != extent.gaps:
+            await session.change("history_gaps_delete", cluster_id)
+            gaps: list[Record] = [
+                (cluster_id, number, moment(gap.from_ms), moment(gap.to_ms), gap.reason)
+                for number, gap in enumerate(extent.gaps, start=1)
+            ]
+            await session.copy("history_gaps", _GAP_COLUMNS, gaps)
+
+    async def _records(self, rows: Sequence[HistoryRow], rows_written: int) -> AsyncIterator[Record]:
+        for number, row in enumerate(map(history.storable_row, rows), start=rows_written + 1):
+            if number % ROWS_PER_TURN == 0:
+                await asyncio.sleep(0)
+            plain = history.plain(row.target)
+            yield (
+                self._cluster_id,
+                number,
+                moment(row.at_ms),
+                row.namespace,
+                row.resource,
+                row.generation,
+                row.step,
+                row.handler,
+                row.target,
+                row.outcome,
+                row.last_holder,
+                msgspec.json.encode(dict(row.labels)).decode(),
+                row.actor,
+                moment(row.trash_until_ms) if row.trash_until_ms else None,
+                None if plain == row.target else plain,
+            )
+
+
+def _cursor(row: Any) -> Cursor:
+    return milliseconds(row["ended_at"]), row["number"]
+
+
+def _row(row: Any) -> HistoryRow:
+    return HistoryRow(
+        at_ms=milliseconds(row["ended_at"]),
+        namespace=row["namespace"],
+        resource=row["resource"],
+        generation=row["generation"],
+        step=row["step"],
+        handler=row["handler"],
+        target=row["target"],
+        outcome=row["outcome"],
+        last_holder=row["last_holder"],
+        labels=msgspec.json.decode(row["labels"]),
+        actor=row["actor"],
+        trash_until_ms=0 if row["trash_until"] is None else milliseconds(row["trash_until"]),
+    )
+
+
+# -- Schema ------------------------------------------------------------------------------------------------------------
+
+MIGRATIONS = migrations("history_migrations")
+ENCODINGS = ("UTF8", "SQL_ASCII")
+"""A database with another encoding cannot hold every name."""
+
+
+class HistorySchema:
+    """The history's tables. They lie in the storage's schema, but have their own count of versions."""
+
+    def __init__(self, settings: PostgresSettings) -> None:
+        self._settings = settings
+
+    async def prepare(self, session: Session) -> None:
+        """Migrate the storage's tables and then these, if the settings allow it. Raises StorageMisconfigured."""
+        await Schema(self._settings).prepare(session)
+        if await self._lacking(session):
+            await session.value(
+                "schema_lock", LOCK_KEY_HIGH << 32 | zlib.crc32(f"{self._settings.schema}.history".encode())
+            )
+            for version, name, text in await self._lacking(session):  # another may have migrated while we waited
+                await session.script(text)
+                await session.change("history_migrated", version, name)
+
+    async def check(self, session: Session) -> None:
+        """Raises StorageMisconfigured unless a node could write the history here. Changes nothing."""
+        name = self._settings.schema
+        if lacking := await session.value("schema_privileges_lacking", name, TABLES):
+            problem = f"the role lacks {lacking} on the history's tables in schema {name}"
+            raise StorageMisconfigured(f"{problem}; grant it (docs/storage.md)")
+        await self._lacking(session)
+
+    async def _lacking(self, session: Session) -> Sequence[tuple[int, str, str]]:
+        """The migrations that have to run. Raises StorageMisconfigured if they may not, or the tables are unfit."""
+        name, found = self._settings.schema, 0
+        if (encoding := await session.value("server_encoding")) not in ENCODINGS:
+            raise StorageMisconfigured(f"the database's encoding is {encoding}; the history needs a database in UTF8")
+        if await session.value("table_exists", name, "history_migrations"):
+            found = await session.value("history_version")
+        if found > len(MIGRATIONS):
+            raise SchemaTooNew(found, len(MIGRATIONS))
+        if found < len(MIGRATIONS) and not (self._settings.migrate and await session.value("schema_may_create", name)):
+            why = "the role may not create them" if self._settings.migrate else "storage.migrate is off"
+            problem = f"the history's tables in schema {name} are {'outdated' if found else 'missing'}, and {why}"
+            raise StorageMisconfigured(f"{problem}; let the schema's owner run `garbagetruck snapshot migrate`")
+        return MIGRATIONS[found:]
