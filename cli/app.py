@@ -39,6 +39,7 @@ COMMANDS = {
     "cleanup": "cleanup:app",
     "handler": "handler:app",
     "worker": "worker:app",
+    "trash": "trash:app",
     "namespace": "namespace:app",
     "access": "access:app",
     "member": "member:app",
@@ -72,6 +73,7 @@ SYNONYMS = {
     ),
     "list ls": ("lease list", "resource list", "cleanup list", "session list", "namespace list", "member list"),
     "exec run": ("lease exec", "cleanup now"),
+    "undo undelete recover": ("trash restore", "trash list"),
     "whoami login auth": ("access who", "access token"),
 }
 """The verbs of other tools, and the commands that they may mean. They are only hints: a guess could delete."""

@@ -26,6 +26,7 @@ Commands:
   cleanup    Show, pause, retry and discard cleanups.
   handler    Show handlers and their workers.
   worker     Run a handler's cleanups on this machine.
+  trash      List, restore and purge the files in a root's trash.
   namespace  Create namespaces, and set their limits and retention.
   access     Make tokens, check grants, and show your own.
   member     List, add and remove the cluster's members.

@@ -17,14 +17,16 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from typing_extensions import override
 
+from garbagetruck.cli import shapes
 from garbagetruck.cli.calling import call
 from garbagetruck.cli.exits import Exit
-from garbagetruck.cli.flags import Invocation, Output, command
+from garbagetruck.cli.flags import Invocation, Output, command, duration
 from garbagetruck.cli.render import fail, note, print_line
 from garbagetruck.cli.worker_command import CommandCleaner, find_program
 from garbagetruck.client import Task, Truck
 from garbagetruck.client.errors import InvalidArgument
 from garbagetruck.client.worker import CONCURRENCY_DEFAULT, CONCURRENCY_MAX
+from garbagetruck.durations import format_duration
 from garbagetruck.hosts import HostError
 from garbagetruck.v1 import worker_pb2
 
@@ -35,6 +37,7 @@ app = typer.Typer()
 
 ROOT_CHECK_S = 1.0
 OUTCOMES = {
+    worker_pb2.TASK_OUTCOME_DONE: "deleted",
     worker_pb2.TASK_OUTCOME_ALREADY_GONE: "already_gone",
     worker_pb2.TASK_OUTCOME_GOES_ON: "goes_on",
     worker_pb2.TASK_OUTCOME_ACCEPTED: "accepted",
@@ -53,7 +56,7 @@ ARGUMENTS = {"handler": "NAME", "host": "--root"}
     examples=[
         "garbagetruck worker previews -- ./teardown",
         "garbagetruck worker releases -- sh -c 'helm uninstall --ignore-not-found --wait \"$CLEANUP_PATH\"'",
-        "garbagetruck worker scratch --root /var/scratch",
+        "garbagetruck worker scratch --root /var/scratch --trash 7d",
     ],
 )
 def worker(  # typer reads flags from parameters
@@ -64,7 +67,11 @@ def worker(  # typer reads flags from parameters
         list[str] | None,
         typer.Argument(metavar="[COMMAND]", help="The program that deletes, and its arguments, after --."),
     ] = None,
+    *,
     root: Annotated[str | None, typer.Option(metavar="DIR", help="For a per_host handler: this host's folder.")] = None,
+    trash: Annotated[
+        int | None, duration(help="Without COMMAND: keep what is removed in the root's trash for this long.")
+    ] = None,
     concurrency: Annotated[
         int, typer.Option(min=1, max=CONCURRENCY_MAX, metavar="N", help="How many cleanups run at once.")
     ] = CONCURRENCY_DEFAULT,
@@ -84,6 +91,8 @@ def worker(  # typer reads flags from parameters
         raise typer.BadParameter("name a COMMAND behind --; or give only --root, to remove files below that folder")
     if root == "":
         raise typer.BadParameter("is empty; name a folder", param_hint="--root")
+    if trash:
+        _check_trash(trash, has_command=bool(argv))
     if getattr(context.get_parameter_source("namespace"), "name", "") == "COMMANDLINE":
         remedy = "a worker serves every namespace that its grant covers; limit the grant, and leave this flag out"
         raise typer.BadParameter(remedy, param_hint="--namespace")
@@ -91,12 +100,24 @@ def worker(  # typer reads flags from parameters
     logger, notes = logging.getLogger("garbagetruck.client.worker"), _Notes()
     logger.addHandler(notes)
     try:
-        running = _Running(name, argv, None if root is None else _opened(root, name), concurrency, invocation.output)
+        opened = None if root is None else _opened(root, name)
+        running = _Running(name, argv, opened, concurrency, invocation.output, trash or 0)
         raise typer.Exit(call(invocation, running.until_signal))
     except HostError as error:
         fail(f"--root: {error}")
     finally:
         logger.removeHandler(notes)
+
+
+def _check_trash(trash_ms: int, *, has_command: bool) -> None:
+    if has_command:
+        problem = "cannot bring back what COMMAND deletes; leave COMMAND out, and the worker removes the files itself"
+        raise typer.BadParameter(problem, param_hint="--trash")
+    from garbagetruck.cluster.cleanup.handlers.file.handler import TRASH_MS_MAX, TRASH_MS_MIN
+
+    if not TRASH_MS_MIN <= trash_ms <= TRASH_MS_MAX:
+        bounds = f"{format_duration(TRASH_MS_MIN)} to {format_duration(TRASH_MS_MAX)}"
+        raise typer.BadParameter(f"is out of bounds; write a duration from {bounds}", param_hint="--trash")
 
 
 def _opened(folder: str, handler: str) -> "HostRoot":
@@ -122,6 +143,7 @@ class _Running:
     root: "HostRoot | None"
     concurrency: int
     output: Output
+    trash_ms: int = 0
 
     async def until_signal(self, truck: Truck) -> Exit:
         loop, received = asyncio.get_running_loop(), list[int]()
@@ -163,7 +185,7 @@ class _Running:
             return
         from garbagetruck.cli.worker_files import file_cleaner
 
-        async with file_cleaner(self.root, self.name) as files:
+        async with file_cleaner(self.root, self.name, self.trash_ms) as files:
             await work(partial(self._clean, files.clean), observe=partial(self._observe, files.observe), fences=True)
 
     def _on_ready(self) -> None:
@@ -194,7 +216,7 @@ class _Running:
     def _print(self, task: Task) -> None:
         outcome = "deleted" if task.answer is None else OUTCOMES.get(task.answer.outcome, "failed")
         reason = "" if task.answer is None else task.answer.reason
-        fields = {
+        fields: dict[str, object] = {
             "outcome": outcome,
             "path": task.path,
             "namespace": task.namespace,
@@ -202,6 +224,9 @@ class _Running:
             "attempt": task.attempt or None,
             "reason": reason or None,
         }
+        if task.answer is not None and task.answer.trash_until_wall_ms:
+            fields["trash_until_at"] = shapes.moment(task.answer.trash_until_wall_ms)
+            outcome, reason = "trashed", shapes.in_trash(fields)
         line = f"{outcome:<{OUTCOME_WIDTH}}  {task.path}  ({task.namespace}: {task.resource})  {reason}".rstrip()
         with suppress(typer.Exit):  # cleanups go on when nobody reads this
             print_line(self.output, fields, line, "resource")

@@ -5,17 +5,22 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import structlog
+from structlog.typing import EventDict
 
+from garbagetruck.cli.render import note
 from garbagetruck.client import Task
 from garbagetruck.cluster.cleanup.handler import (
     CleanupCall,
     CleanupResult,
     InvalidParametersError,
+    Keep,
     ObservationError,
     Verdict,
 )
 from garbagetruck.cluster.cleanup.handlers.file import FileHandler, file_handlers
+from garbagetruck.cluster.cleanup.handlers.file.handler import PURGE_FAILED
 from garbagetruck.cluster.cleanup.handlers.file.host import HostRoot
+from garbagetruck.durations import format_duration
 from garbagetruck.hosts import HostError
 
 
@@ -49,9 +54,12 @@ class FileCleaner:
             attempt=task.attempt,
             remaining_s=lambda: task.remaining,
             still_leading=lambda: not ended.is_set(),
+            erase=task.erase,
         )
         try:
             _answer(task, await self._handler.clean(call))
+        except Keep as keep:
+            task.keep(str(keep))
         finally:
             ended.set()  # a cancellation does not stop the thread
 
@@ -61,15 +69,25 @@ def _answer(task: Task, result: CleanupResult) -> None:
         task.already_gone()
     elif result.verdict is Verdict.GOES_ON:
         task.goes_on()
+    elif result.trash_until_s is not None:
+        task.trashed(result.trash_until_s)
     elif result.verdict is not Verdict.DONE:
         task.failed(result.error, retry=result.retryable, of_target=result.of_target, untouched=result.untouched)
 
 
+def _note_purge_failure(_logger: object, _level: str, event: EventDict) -> str:
+    """The handler's other log lines are dropped: the worker reports a changed root itself."""
+    if event["event"] == PURGE_FAILED:
+        note(f"the trash cannot be purged: {event['problem']}")
+    return ""
+
+
 @asynccontextmanager
-async def file_cleaner(root: HostRoot, name: str) -> AsyncIterator[FileCleaner]:
+async def file_cleaner(root: HostRoot, name: str, trash_ms: int = 0) -> AsyncIterator[FileCleaner]:
     """Raises `HostError` if files cannot be removed safely in this root."""
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())  # the worker reports a changed root itself
-    handler = file_handlers(asyncio.to_thread, root)({"roots": [root.real], "directories": True}, name)
+    structlog.configure(processors=[_note_purge_failure], logger_factory=structlog.ReturnLoggerFactory())
+    options = {"roots": [root.real], "directories": True, "trash": format_duration(trash_ms)}
+    handler = file_handlers(asyncio.to_thread, root)(options, name)
     try:
         try:
             await handler.start()

@@ -20,7 +20,7 @@ from garbagetruck.storage.postgres.address import Address
 _OF_SERVICES = ("tls.authority", "tls.certificate", "tls.key", "compares_tokens", "allow_addresses")
 _OF_VERIFIED_CLUSTERS = ("verify_cluster", "server", "service_account", "kubeconfig", "context")
 HARMLESS: Mapping[str, tuple[str, ...]] = {
-    "file": ("directories", "remove_empty_folders"),
+    "file": ("directories", "remove_empty_folders", "trash"),
     "grpc": (*_OF_SERVICES, "insecure_plaintext", "health"),
     "http": (*_OF_SERVICES, "signing_secret", "answer_header"),
     "s3": (
@@ -63,9 +63,18 @@ def change_between(old: HandlerSettings, new: HandlerSettings, *, built_in: bool
 
 
 def digest_of(handlers: Iterable[tuple[HandlerSettings, bool]]) -> str:
-    """Equal on nodes whose handlers have the same names and places. Each comes with whether it is built in."""
-    places = [(each.name, each.kind, sorted(_place(each, built_in=built_in).items())) for each, built_in in handlers]
+    """Equal on nodes whose handlers have the same names, places and trash. Each comes with whether it is built in."""
+    places = [
+        (each.name, each.kind, sorted((_place(each, built_in=built_in) | _trash(each)).items()))
+        for each, built_in in handlers
+    ]
     return hashlib.sha256(ascii(sorted(places)).encode()).hexdigest()[:12]  # a `Secret` does not show its value
+
+
+def _trash(settings: HandlerSettings) -> dict[str, object]:
+    """It may change at any time, but a node that lacks it would delete for good as soon as it leads."""
+    period = settings.options.get("trash")
+    return {"trash": period} if settings.kind == "file" and period else {}
 
 
 def _may_come_or_go(kind: str, option: str, was: Mapping[str, object], now: Mapping[str, object]) -> bool:

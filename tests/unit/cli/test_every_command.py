@@ -65,7 +65,7 @@ DANGEROUS = {
     "cleanup retry",
     "namespace set",
 }
-OFFLINE = {"snapshot migrate", "snapshot restore"}
+OFFLINE = {"snapshot migrate", "snapshot restore", "trash list", "trash restore", "trash purge"}
 """Commands that look at this machine's own files, or at a storage."""
 LOCAL = (
     OFFLINE

@@ -26,6 +26,7 @@ import errno
 import fcntl
 import hashlib
 import os
+import re
 import struct
 import threading
 from collections.abc import Iterator
@@ -39,6 +40,8 @@ BUCKETS = 8_192
 ENTRIES_PER_BUCKET = 5
 LOCAL_WAIT_S_MAX = 1.0
 """How long an attempt waits for another of the same process: far longer than a few file system calls take."""
+
+LOCK_NAME = re.compile(rf"{re.escape(RESERVED_PREFIX)}fence-[0-9a-f]{{12}}")
 
 _MAGIC = b"garbagetruck fence 1\n".ljust(64, b"\0")
 _TABLE_AT = 4_096

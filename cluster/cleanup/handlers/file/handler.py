@@ -33,6 +33,7 @@ from garbagetruck.cluster.cleanup.handler import (
 )
 from garbagetruck.cluster.cleanup.handlers.file.fence import Fence, FenceBusyError
 from garbagetruck.cluster.cleanup.handlers.file.places import SCHEME, Place, Root, locate
+from garbagetruck.cluster.cleanup.handlers.file.purging import CLOCK_EVERY_S, Purger
 from garbagetruck.cluster.cleanup.handlers.file.removal import Removal, is_of_target, observe
 from garbagetruck.cluster.cleanup.handlers.file.roots import (
     Markers,
@@ -42,14 +43,21 @@ from garbagetruck.cluster.cleanup.handlers.file.roots import (
     problem_with,
     spelling_problem,
 )
+from garbagetruck.cluster.cleanup.handlers.file.trash import trash_problem
 from garbagetruck.cluster.cleanup.handlers.file.walk import Folders, RootChangedError, RootIdentity
 from garbagetruck.cluster.cleanup.running import CALLS_PER_HOP_MAX, GatheredCalls, ResultT, RunBlocking
-from garbagetruck.cluster.cleanup.settings import HandlerSettingsError, read_options
+from garbagetruck.cluster.cleanup.settings import HandlerSettingsError, read_duration_ms, read_options
+from garbagetruck.durations import DurationError, parse_duration_ms
+from garbagetruck.printing import printable
 
 ROOTS_MAX = 64
+TRASH_MS_MIN = 1_000
+TRASH_MS_MAX = 3_650 * 86_400_000
 LOCK_RETRY_S_MIN = 0.01
 LOCK_RETRY_S_MAX = 0.25
 STOP_S_MAX = 2.0
+FIRST_PURGE_S = 1.0
+PURGE_FAILED = "trash_not_purged"
 REFRESH_EVERY_S = 0.1
 """How often every node resolves its roots again. That happens in the background: deriving a target may do no I/O."""
 REFRESHES_PER_S_MAX = 40
@@ -70,6 +78,8 @@ class FileOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
     """Whether a target may be a directory, which is removed with all that is in it."""
     remove_empty_folders: bool = False
     """Whether the folders that a cleanup leaves empty are removed, too, up to the root."""
+    trash: str = ""
+    """How long removed things stay in their root's trash, as in `7d`. Empty or zero: they are deleted at once."""
 
 
 class RootTable:
@@ -117,12 +127,15 @@ class FileHandler(Handler):
         table: RootTable,
         *,
         options: FileOptions,
+        trash_ms: int,
         markers: Markers,
         run_blocking: RunBlocking,
     ) -> None:
         self._name = name
         self._table = table
         self._options = options
+        self._trash_ms = trash_ms
+        self._purgers = {root.name: Purger(trash_ms) for root in roots}
         self._markers = markers
         self._run_blocking = run_blocking
         self._roots = tuple(roots)
@@ -137,7 +150,9 @@ class FileHandler(Handler):
 
     @override
     def check(self) -> Sequence[str]:
-        return [problem for root in self._roots if (problem := check_root(root.configured, self._markers))]
+        problems = [check_root(root.configured, self._markers) for root in self._roots]
+        problems += [trash_problem(root.configured) for root in self._roots if self._trash_ms]
+        return [problem for problem in problems if problem]
 
     @override
     def canonical_target(self, parameters: Mapping[str, str]) -> str:
@@ -147,7 +162,9 @@ class FileHandler(Handler):
     async def start(self) -> None:
         for state in await self._run_blocking(self._examine_all):
             self._adopt(state)
-        self._watchers += [asyncio.create_task(self._watch(name)) for name in self._states]
+        self._watchers += [
+            asyncio.create_task(run(name)) for name in self._states for run in (self._watch, self._purge)
+        ]
 
     @override
     async def probe(self) -> None:
@@ -209,6 +226,7 @@ class FileHandler(Handler):
             device,
             fence,
             call,
+            self._purgers[place.root.name],
             directories=options.directories,
             remove_empty_folders=options.remove_empty_folders,
         )
@@ -243,6 +261,23 @@ class FileHandler(Handler):
         if key not in self._fences:
             self._fences[key] = Fence(root.real, cluster_id)
         return self._fences[key]
+
+    async def _purge(self, name: str) -> None:
+        """Purge a root's trash, also when the option is off: the trash may be older than that setting."""
+        pause_s, logged = FIRST_PURGE_S, ""
+        while True:
+            await asyncio.sleep(pause_s)
+            state, purger, pause_s = self._states[name], self._purgers[name], CLOCK_EVERY_S
+            if state.identity is None:
+                continue
+            try:
+                pause_s = await self._run_blocking(partial(_take_turn, purger, Folders(state.root, state.identity)))
+                problem = purger.problem
+            except Exception as error:  # noqa: BLE001 - the next turn may work
+                problem = str(error)
+            if problem and problem != logged:
+                logged = problem
+                _log.warning(PURGE_FAILED, handler=self._name, root=name, problem=printable(problem))
 
     # -- following the roots ----------------------------------------------------------------------------------
 
@@ -291,6 +326,7 @@ class FileHandler(Handler):
         self._roots = tuple(each.root for each in self._states.values())
         self._observations.pop(name, None)
         self._removals.pop(name, None)
+        self._purgers[name] = Purger(self._trash_ms)
         try:
             self._enter_usable_roots()
         except HandlerSettingsError as error:
@@ -308,6 +344,11 @@ class FileHandler(Handler):
             async with asyncio.timeout(STOP_S_MAX):
                 for fence in fences:
                     await self._run_blocking(fence.close)
+
+
+def _take_turn(purger: Purger, folders: Folders) -> float:
+    with folders:
+        return purger.turn(folders.root())
 
 
 def _check_target(place: Place, committed: str) -> None:
@@ -330,10 +371,20 @@ def file_handlers(
     def make(options: Mapping[str, object], name: str) -> FileHandler:
         read = read_options(name, options, FileOptions)
         roots = _read_roots(name, read.roots)
+        trash_ms = _read_trash_ms(name, read.trash)
         configured.enter(name, [root.configured for root in roots])
-        return FileHandler(name, roots, real, options=read, markers=shared, run_blocking=run_blocking)
+        return FileHandler(
+            name, roots, real, options=read, trash_ms=trash_ms, markers=shared, run_blocking=run_blocking
+        )
 
     return make
+
+
+def _read_trash_ms(handler: str, written: str) -> int:
+    with contextlib.suppress(DurationError):
+        if not written or parse_duration_ms(written) == 0:
+            return 0
+    return read_duration_ms(handler, "trash", written, TRASH_MS_MIN, TRASH_MS_MAX)
 
 
 def _read_roots(handler: str, given: list[str] | dict[str, str]) -> tuple[Root, ...]:

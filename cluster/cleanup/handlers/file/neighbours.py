@@ -15,6 +15,7 @@ from itertools import islice
 from pathlib import Path
 
 from garbagetruck.cluster.cleanup.handlers import RESERVED_PREFIX
+from garbagetruck.cluster.cleanup.handlers.file.trash import TRASH
 from garbagetruck.hosts import HOST_FILE
 
 MARKER_PREFIX = f"{RESERVED_PREFIX}fence-root-"
@@ -52,7 +53,7 @@ def marks_below(real: str, mount_points: Collection[str]) -> Iterator[Path]:
             if folder != real and entry.name.startswith(MARKER_PREFIX):
                 yield Path(entry)
             with contextlib.suppress(OSError):
-                if entry.path not in mount_points and entry.is_dir(follow_symlinks=False):
+                if entry.name != TRASH and entry.path not in mount_points and entry.is_dir(follow_symlinks=False):
                     folders.append(entry.path)
 
 

@@ -16,6 +16,9 @@ Under the root's lock (fence.py), and with every name taken relative to the fold
    after `TURN_S_MAX` with *goes on*, and the next turn or attempt continues at step 2.
 6. Where the operator asks for it, the folders that are empty now are removed, up to the root.
 
+With a trash (trash.py), step 4 moves the thing there, and step 5 is left to the purge. Step 2 always looks there, too,
+whatever the option says now: what an earlier attempt moved is still in the trash, and what was restored is kept.
+
 The tombstone's name is made of the idempotency key: the same for all attempts at one generation, and for nothing else.
 The descriptor of the removed file is closed after the lock is given back, so that freeing a huge one holds nobody up.
 
@@ -28,12 +31,25 @@ import errno
 import os
 import stat
 from pathlib import Path
+from typing import NoReturn
 
-from garbagetruck.cluster.cleanup.handler import ABSENT, CleanupCall, CleanupResult
+from garbagetruck.cluster.cleanup.handler import ABSENT, CleanupCall, CleanupResult, Keep
 from garbagetruck.cluster.cleanup.handlers import RESERVED_PREFIX, STOPPED, AttemptError, changed
 from garbagetruck.cluster.cleanup.handlers.file.fence import Fence, FenceTable, FenceUnusableError, OvertakenError
 from garbagetruck.cluster.cleanup.handlers.file.places import Place
+from garbagetruck.cluster.cleanup.handlers.file.purging import Purger, wall_ms
 from garbagetruck.cluster.cleanup.handlers.file.roots import mount_within
+from garbagetruck.cluster.cleanup.handlers.file.trash import (
+    PURGING,
+    RESTORED,
+    Note,
+    Shard,
+    UntrustedTrashError,
+    has_note,
+    move,
+    opened_trash,
+    thing_name,
+)
 from garbagetruck.cluster.cleanup.handlers.file.walk import (
     Folders,
     ForbiddenError,
@@ -67,6 +83,7 @@ _OF_TARGET = frozenset(
 )
 _REFUSALS = frozenset({errno.EACCES, errno.EPERM, errno.EBUSY, errno.EROFS})
 """After any other error, a rename on a network file system may have happened."""
+_NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT})
 _NO_STAMP = frozenset({errno.ENODATA, errno.EOPNOTSUPP})
 
 
@@ -88,7 +105,7 @@ def observe(place: Place, folders: Folders, device: int, *, directories: bool) -
 
 def is_of_target(error: OSError, place: Place) -> bool:
     """Whether an error concerns this one thing, and not its whole root or disk. Blocks."""
-    if error.errno not in _OF_TARGET or isinstance(error, FenceUnusableError):
+    if error.errno not in _OF_TARGET or isinstance(error, FenceUnusableError | UntrustedTrashError):
         return False
     return os.access(place.root.real, os.W_OK | os.X_OK)
 
@@ -102,6 +119,7 @@ class Removal:
         device: int,
         fence: Fence,
         call: CleanupCall,
+        purger: Purger,
         *,
         directories: bool,
         remove_empty_folders: bool,
@@ -115,6 +133,12 @@ class Removal:
         self._directories = directories
         self._tombstone = f"{RESERVED_PREFIX}{call.idempotency_key}".encode()
         self._path = b"/".join((os.fsencode(place.root.real), *place.parents, place.name))
+        self._clock = purger.clock
+        self._trash_ms = 0 if call.erase else purger.period_ms
+        self._until_ms = 0
+        """Until when the thing is in the trash, if it is there."""
+        self._to_erase = ""
+        """Its name in the trash, if it must not stay there."""
         self._removed = False
         self._renamed = False
         self._has_tombstone = False
@@ -126,7 +150,7 @@ class Removal:
         """The attempt's remaining time at which this turn ends. Set by its first removal: each turn makes progress."""
 
     def remove(self, folders: Folders) -> CleanupResult:
-        """Take one turn. Raises `FenceBusyError` and `RootChangedError`; everything else is in the result."""
+        """Take one turn. Raises `FenceBusyError`, `RootChangedError` and `Keep`; everything else is in the result."""
         self._turn_ends_s = None
         try:
             self._remove(folders)
@@ -145,12 +169,15 @@ class Removal:
         except OSError as error:
             problem = f"{self._place.target}: {error.strerror or error}"
             return self._failed(problem, of_target=is_of_target(error, self._place))
-        return CleanupResult.done() if self._removed else CleanupResult.already_gone()
+        return self._succeeded() if self._removed else CleanupResult.already_gone()
+
+    def _succeeded(self) -> CleanupResult:
+        return CleanupResult.trashed(self._until_ms / 1_000) if self._until_ms else CleanupResult.done()
 
     def interrupted(self, reason: str) -> CleanupResult:
         """The result of an attempt that cannot continue now: a failure only if it has removed nothing."""
         if self._removed and self._renamed and not self._has_tombstone:
-            return CleanupResult.done()
+            return self._succeeded()
         if self._progressed:
             return CleanupResult.goes_on(self._with_remains("a part of the directory is removed"))
         return self._failed(reason)
@@ -171,10 +198,13 @@ class Removal:
         if parent is None:
             with self._fence.held() as table:
                 table.admit(self._place.target, self._call.fencing_token)
-            return
-        self._check_mounts(parent)
-        while (inode := self._step(parent, fresh=folders.fresh)) is not None:
-            empty_tree(parent, self._tombstone, inode, self._device, self._has_turn, self._note_progress)
+                self._is_in_trash(folders, None)
+        else:
+            self._check_mounts(parent)
+            while (inode := self._step(folders, parent)) is not None:
+                empty_tree(parent, self._tombstone, inode, self._device, self._has_turn, self._note_progress)
+        if self._to_erase:
+            self._erase(folders.root())
 
     def _has_turn(self) -> bool:
         return self._call.may_proceed() and (self._turn_ends_s is None or self._call.remaining_s() > self._turn_ends_s)
@@ -206,7 +236,7 @@ class Removal:
                     with contextlib.suppress(FileNotFoundError):
                         os.rmdir(parents[depth], dir_fd=above)
 
-    def _step(self, parent: int, *, fresh: bool) -> int | None:
+    def _step(self, folders: Folders, parent: int) -> int | None:
         """Do the steps that need the lock. Return the inode of the directory to empty next, or None when finished.
 
         A folder that is not `fresh` may have moved. A file in it is then left alone: it may be in use at its new path.
@@ -217,18 +247,18 @@ class Removal:
             self._untouched &= left is None
             if left is not None and (inode := self._finish(parent, left, noted)) is not None:
                 return inode
-            if self._renamed:
+            if self._renamed or self._is_in_trash(folders, parent):
                 return None
             try:
                 descriptor = os.open(self._place.name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
             except FileNotFoundError:
                 return None
             kept.callback(os.close, descriptor)  # after the lock is released, since this frees the file's blocks
-            if not fresh and _path_of(descriptor) != self._path:
+            if not folders.fresh and _path_of(descriptor) != self._path:
                 return None
-            return self._take(parent, descriptor, table)
+            return self._take(folders.root(), parent, descriptor, table)
 
-    def _take(self, parent: int, descriptor: int, table: FenceTable) -> int | None:
+    def _take(self, root: int, parent: int, descriptor: int, table: FenceTable) -> int | None:
         """Compare, rename, compare, and remove what the descriptor was opened on."""
         call, name = self._call, self._place.name
         status = os.fstat(descriptor)
@@ -238,6 +268,9 @@ class Removal:
         _check_stamp(descriptor, call.fencing_token)
         if not call.may_proceed():
             raise StoppedError
+        if self._trash_ms:
+            self._move_to_trash(root, parent, status)
+            return None
         table.note(self._place.target, fingerprint(status))
         try:
             rename_no_replace(parent, name, self._tombstone)
@@ -283,6 +316,88 @@ class Removal:
         except FileExistsError:
             message = f"{reason}; its name is taken again, so it was left as {self._tombstone.decode()} beside it"
             raise AttemptError(message, retryable=False, of_target=True) from None
+        raise AttemptError(f"{reason}; it was put back", of_target=True)
+
+    # -- the trash --------------------------------------------------------------------------------------------
+
+    def _move_to_trash(self, root: int, parent: int, status: os.stat_result) -> None:
+        """Move the thing, and compare again. If it cannot be moved, it stays."""
+        key, note = self._call.idempotency_key, None
+        try:
+            with opened_trash(root, create=True) as trash, trash.shard(key, create=True) as shard, shard.locked():
+                if not self._call.may_proceed():
+                    raise StoppedError
+                note = self._note(parent, status, self._clock.now_ms(trash))
+                moved = shard.put(key, note, parent, self._place.name)
+                self._renamed, self._untouched = True, False
+                if moved is not None and not is_same_after_rename(status, moved):
+                    self._take_back(shard, note, parent, "it was replaced while it was being removed")
+        except OSError as error:
+            self._untouched &= note is None or error.errno in _REFUSALS | _NO_ROOM | {errno.EXDEV}
+            if self._renamed or isinstance(error, UntrustedTrashError):
+                raise
+            remedy = "; `garbagetruck trash purge` makes room" if error.errno in _NO_ROOM else ""
+            raise OSError(error.errno, f"it cannot be moved to the trash: {error.strerror}{remedy}") from error
+        self._removed, self._until_ms = True, note.until_ms
+
+    def _note(self, parent: int, status: os.stat_result, running_ms: int) -> Note:
+        call, segments, now_ms = self._call, self._place.segments, wall_ms()
+        above = [os.stat("../" * up + ".", dir_fd=parent) for up in reversed(range(len(segments) - 1))]
+        return Note(
+            path="/".join(segments),
+            namespace=call.namespace,
+            resource=call.resource,
+            token=call.fencing_token,
+            trashed_ms=now_ms,
+            until_ms=now_ms + self._trash_ms,
+            due_ms=running_ms + self._trash_ms,
+            fingerprint=fingerprint(status),
+            parents=tuple((stat.S_IMODE(each.st_mode), each.st_uid, each.st_gid) for each in above),
+        )
+
+    def _is_in_trash(self, folders: Folders, parent: int | None) -> bool:
+        """Whether an earlier attempt moved the thing to the trash. Raises `Keep` if it has been restored since."""
+        key = self._call.idempotency_key
+        if not has_note(folders.root(), key):
+            return False
+        if not folders.fresh:
+            return True  # `remove` comes again with a fresh folder, into which a wrong thing can be put back
+        with opened_trash(folders.root()) as trash, trash.shard(key) as shard, shard.locked():
+            note = shard.note(key)
+            if note is not None and (found := shard.look(thing_name(key, note))) is not None:
+                self._untouched = False
+                if parent is not None and fingerprint(found) != note.fingerprint:
+                    self._take_back(shard, note, parent, "an interrupted attempt had moved something else")
+                if self._call.erase:
+                    self._to_erase = thing_name(key, note)
+                else:
+                    self._removed, self._until_ms = True, note.until_ms
+            elif shard.look(f"{key}.{PURGING}") is not None:
+                self._untouched, self._to_erase = False, f"{key}.{PURGING}"
+            elif shard.look(f"{key}.{RESTORED}") is not None:
+                raise Keep("it was restored from the trash")
+            else:
+                return False
+        return True
+
+    def _erase(self, root: int) -> None:
+        name, self._to_erase = self._to_erase, ""
+        if not self._call.may_proceed():
+            raise StoppedError
+        with opened_trash(root) as trash, trash.shard(name) as shard:
+            if not shard.purge(name, self._has_turn, self._note_progress):
+                raise AttemptError("it has just been restored from the trash, or purged", of_target=True)
+        self._removed = True
+
+    def _take_back(self, shard: Shard, note: Note, parent: int, reason: str) -> NoReturn:
+        """Undo the move of something that must not be removed."""
+        key = self._call.idempotency_key
+        try:
+            move(shard.descriptor, thing_name(key, note).encode(), parent, self._place.name, by_link=True)
+        except FileExistsError:
+            message = f"{reason}; its name is taken again, so it was left in the trash: restore it before it is purged"
+            raise AttemptError(message, retryable=False, of_target=True) from None
+        shard.drop_note(key)
         raise AttemptError(f"{reason}; it was put back", of_target=True)
 
 

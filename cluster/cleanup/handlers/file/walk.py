@@ -63,21 +63,30 @@ def _renameat2() -> Callable[..., int] | None:
     return call
 
 
-def rename_no_replace(directory: int, old: bytes, new: bytes) -> None:
-    """Rename within one directory; raise `FileExistsError` when `new` exists, `FileNotFoundError` when `old` does not.
+def rename_no_replace(
+    directory: int, old: bytes, new: bytes, *, into: int | None = None, by_link: bool = False
+) -> None:
+    """Rename; raise `FileExistsError` when `new` exists, `FileNotFoundError` when `old` does not.
 
-    `directory` is a descriptor; both are names without a slash.
+    `directory` is a descriptor, and so is `into`, if `new` lies in another one. Both names have no slash. `by_link`
+    says that nobody else can replace `old`. The fallback may then link and unlink it, which overwrites nothing.
     """
+    into = directory if into is None else into
     call = _renameat2()
     if call is not None:
-        if call(directory, old, directory, new, _RENAME_NOREPLACE) == 0:
+        if call(directory, old, into, new, _RENAME_NOREPLACE) == 0:
             return
         number = ctypes.get_errno()
         if number not in _UNSUPPORTED:
             raise OSError(number, os.strerror(number), old, None, new)
-    if look(directory, new) is not None:
+    if by_link:
+        with contextlib.suppress(PermissionError):  # a folder, or a file system without hard links
+            os.link(old, new, src_dir_fd=directory, dst_dir_fd=into, follow_symlinks=False)
+            os.unlink(old, dir_fd=directory)
+            return
+    if look(into, new) is not None:
         raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), old, None, new)
-    os.rename(old, new, src_dir_fd=directory, dst_dir_fd=directory)
+    os.rename(old, new, src_dir_fd=directory, dst_dir_fd=into)
 
 
 @functools.cache
@@ -205,13 +214,14 @@ class Folders:
     so a caller that does not find its file there looks again in a `fresh` one.
     """
 
-    __slots__ = ("_descriptor", "_expected", "_parents", "_root", "fresh")
+    __slots__ = ("_descriptor", "_expected", "_parents", "_root", "_top", "fresh")
 
     def __init__(self, root: Root, expected: RootIdentity) -> None:
         self._root = root
         self._expected = expected
         self._parents: tuple[bytes, ...] | None = None
         self._descriptor: int | None = None
+        self._top: int | None = None
         self.fresh = False
         """Whether the last call of `opened` opened its folder, and did not use the cache."""
 
@@ -229,36 +239,49 @@ class Folders:
         self.fresh = self._descriptor is None or parents != self._parents
         if self.fresh:
             self.forget()
-            self._descriptor = _open_folder(self._root, self._expected, parents)
+            self._descriptor = _open_folder(self.root(), self._expected[0], parents)
             self._parents = parents
         return self._descriptor
 
+    def root(self) -> int:
+        """The root itself. Valid as long as the folder that `opened` returned. Raises `RootChangedError`, `OSError`."""
+        if self._top is None:
+            self._top = _open_root(self._root, self._expected)
+        return self._top
+
     def forget(self) -> None:
         """Close the cached folder."""
-        descriptor, self._descriptor = self._descriptor, None
-        if descriptor is not None:
-            os.close(descriptor)
+        descriptors, self._descriptor, self._top = {self._descriptor, self._top}, None, None
+        for descriptor in descriptors:
+            if descriptor is not None:
+                os.close(descriptor)
 
 
-def _open_folder(root: Root, expected: RootIdentity, parents: tuple[bytes, ...]) -> int | None:
-    """Open the folder one name at a time. The caller closes the descriptor."""
-    descriptor: int | None
+def _open_root(root: Root, expected: RootIdentity) -> int:
     try:
         descriptor = os.open(root.real, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     except OSError as error:
         raise RootChangedError(f"the root {root.real} cannot be opened: {error.strerror}") from error
     try:
         _check_root(descriptor, root, expected)
-        for name in parents:
-            below = _step(descriptor, name, expected[0])
-            os.close(descriptor)
-            descriptor = below
-            if descriptor is None:
-                break
     except BaseException:
-        if descriptor is not None:
-            os.close(descriptor)
+        os.close(descriptor)
         raise
+    return descriptor
+
+
+def _open_folder(root: int, device: int, parents: tuple[bytes, ...]) -> int | None:
+    """Open the folder one name at a time. Without `parents` it is `root` itself."""
+    descriptor = root
+    for name in parents:
+        try:
+            below = step(descriptor, name, device)
+        finally:
+            if descriptor != root:
+                os.close(descriptor)
+        if below is None:
+            return None
+        descriptor = below
     return descriptor
 
 
@@ -267,7 +290,8 @@ def _check_root(descriptor: int, root: Root, expected: RootIdentity) -> None:
         raise RootChangedError(f"the root is another folder now: {root.configured} has just changed")
 
 
-def _step(directory: int, name: bytes, device: int) -> int | None:
+def step(directory: int, name: bytes, device: int) -> int | None:
+    """Open a folder to walk on; None when there is none. Raises `ForbiddenError` for a link or a mount point."""
     try:
         below = open_directory(directory, name)
     except FileNotFoundError:
@@ -432,7 +456,7 @@ class _Emptying:
 
 
 def _entered(directory: int, name: bytes, device: int) -> contextlib.AbstractContextManager[int]:
-    descriptor = _step(directory, name, device)
+    descriptor = step(directory, name, device)
     if descriptor is None:
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
     return closing(descriptor)
