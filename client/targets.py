@@ -2,12 +2,13 @@
 
 from collections.abc import Sequence
 from enum import StrEnum
+from itertools import compress
 from typing import NamedTuple
 
 from garbagetruck.client.caller import Caller
-from garbagetruck.client.errors import FeatureNotBuilt, InvalidArgument, ServerFault
-from garbagetruck.client.records import Cleanup
-from garbagetruck.client.translate import cleanup_message
+from garbagetruck.client.errors import FeatureNotBuilt, ServerFault
+from garbagetruck.client.records import Cleanup, OneCleanup
+from garbagetruck.client.translate import cleanup_message, cleanups_of
 from garbagetruck.v1 import resource_pb2
 
 ITEMS_PER_REQUEST_MAX = 1_000
@@ -51,18 +52,17 @@ class Inspection(list[TargetStanding]):
 
 
 _STANDINGS = {resource_pb2.Standing.Value(f"STANDING_{each.name}"): each for each in Standing}
+_NOT_TEXT = TargetStanding("", Standing.INVALID, "cleanup.parameters: is not valid UTF-8; use names that are")
 
 
 async def inspect_targets(
-    caller: Caller, cleanups: Sequence[Cleanup], timeout: float | None, *, names_only: bool
+    caller: Caller, given: Sequence[OneCleanup], timeout: float | None, *, names_only: bool
 ) -> Inspection:
-    found = Inspection()
-    while len(found) < len(cleanups):
-        try:
-            request = _request(cleanups[len(found) : len(found) + ITEMS_PER_REQUEST_MAX], names_only=names_only)
-        except InvalidArgument as error:
-            found.append(TargetStanding("", Standing.INVALID, error.message))
-            continue
+    cleanups, found = cleanups_of(given), Inspection()
+    is_text = [_is_text(each) for each in cleanups]
+    sent = list(compress(cleanups, is_text))
+    while len(found) < len(sent):
+        request = _request(sent[len(found) : len(found) + ITEMS_PER_REQUEST_MAX], names_only=names_only)
         try:
             answer = await caller.connection.call(
                 lambda stubs: stubs.resource.InspectTargets, request, timeout_s=caller.within_s(timeout), mutates=False
@@ -71,25 +71,36 @@ async def inspect_targets(
             message = "the node cannot inspect targets; upgrade every node to version 0.3"
             raise FeatureNotBuilt(message, reason=error.reason) from error
         _add(found, answer.message)
+    answers = iter(found.copy())
+    found[:] = [next(answers) if was_sent else _NOT_TEXT for was_sent in is_text]
     return found
 
 
+def _is_text(cleanup: Cleanup) -> bool:
+    """False for a file's name with odd bytes, which protobuf cannot send."""
+    try:
+        "".join(cleanup.parameters.values()).encode()
+    except UnicodeEncodeError:
+        return False
+    except TypeError:
+        pass  # a mistake of the program, which `_request` raises
+    return True
+
+
 def _request(cleanups: Sequence[Cleanup], *, names_only: bool) -> resource_pb2.InspectTargetsRequest:
-    """A request for as many of the first cleanups as can be sent. Raises `InvalidArgument` if the first cannot."""
+    """A request for as many of the first cleanups as fit. Raises `InvalidArgument`."""
     request = resource_pb2.InspectTargetsRequest(names_only=names_only)
-    specs = request.items
-    for position, each in enumerate(cleanups):
+    items = request.items
+    for each in cleanups:
         try:
-            parameters = specs.add(handler=each.handler).parameters
+            parameters = items.add(handler=each.handler).parameters
             for key, value in each.parameters.items():
                 parameters[key] = value
         except (TypeError, ValueError):
-            del specs[position:]
-            if not position:
-                specs.append(cleanup_message(each))  # it raises, and names the fault
-            break
-    while len(specs) > 1 and request.ByteSize() > REQUEST_BYTES_MAX:
-        del specs[len(specs) // 2 :]
+            cleanup_message(each)  # it is slower, and names the fault
+            raise
+    while len(items) > 1 and request.ByteSize() > REQUEST_BYTES_MAX:
+        del items[len(items) // 2 :]
     return request
 
 

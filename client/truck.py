@@ -23,7 +23,7 @@ from garbagetruck.client.endpoints import addresses_of
 from garbagetruck.client.errors import DeadlineExceeded, EventsLost, OutcomeUnknown, Unauthenticated, Unavailable
 from garbagetruck.client.leases import Leases
 from garbagetruck.client.overview import ClusterStatus, Event, Handler, Member
-from garbagetruck.client.records import Cleanup, Duration
+from garbagetruck.client.records import Duration, OneCleanup
 from garbagetruck.client.services import Access, Cleanups, Namespaces, Resources, Sessions
 from garbagetruck.client.session import Session
 from garbagetruck.client.snapshots import Snapshots
@@ -129,7 +129,7 @@ class Truck(Leases, Openable):
         return records_of(Handler, answer.message.handlers)
 
     async def inspect_targets(
-        self, cleanups: Sequence[Cleanup], *, names_only: bool = False, timeout: float | None = None
+        self, cleanups: Sequence[OneCleanup], *, names_only: bool = False, timeout: float | None = None
     ) -> Inspection:
         """Say what each cleanup would delete, and whether any namespace tracks or keeps that. Changes nothing.
 
