@@ -40,6 +40,7 @@ COMMANDS = {
     "handler": "handler:app",
     "worker": "worker:app",
     "trash": "trash:app",
+    "scan": "scan.command:app",
     "namespace": "namespace:app",
     "access": "access:app",
     "member": "member:app",

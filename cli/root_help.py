@@ -27,6 +27,7 @@ Commands:
   handler    Show handlers and their workers.
   worker     Run a handler's cleanups on this machine.
   trash      List, restore and purge the files in a root's trash.
+  scan       Report which things of a store nothing explains.
   namespace  Create namespaces, and set their limits and retention.
   access     Make tokens, check grants, and show your own.
   member     List, add and remove the cluster's members.

@@ -1,0 +1,176 @@
+"""The steps of a scan: the store with the cluster, then the references, then the store again.
+
+That order makes it exact while an application works. A writer leases, writes, commits its reference, and then keeps or
+releases. So if a listed thing has no lease afterwards, its reference is in every list that is read later still.
+"""
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from dataclasses import replace
+from itertools import islice
+from typing import TypeVar
+
+from garbagetruck.cli.hosting import Hosting
+from garbagetruck.cli.listings import Pattern, Row, Template
+from garbagetruck.cli.listings.template import NAME_WORDS
+from garbagetruck.cli.scan.inventory import EVERYTHING, OUTSIDE, Inventory, Kind, Thing
+from garbagetruck.cli.scan.stores import Listing, ScanError, Skipped, Store
+from garbagetruck.client import Inspection, Standing, TargetStanding, Truck
+
+T = TypeVar("T")
+Advance = Callable[[int], None]
+"""Is told how many more rows are done."""
+
+PAGE_ROWS_MAX = 1_000
+KINDS = {Standing.TRACKED: Kind.TRACKED, Standing.KEPT: Kind.KEPT}
+
+
+class Comparison:
+    """Its steps fill `inventory`, in their order here. They raise `ScanError`, and `TextError` from a template."""
+
+    def __init__(self, store: Store, template: Template, name: Pattern, inventory: Inventory) -> None:
+        self.store, self.inventory = store, inventory
+        self._template, self._name = template, name
+        self._needs_fields = not NAME_WORDS.issuperset([*template.words, *name.words])
+        self.base = ""
+        """How all targets of the store begin, if that can be told."""
+        self.example: tuple[str, str] | None = None
+        """The first thing's name and target."""
+        self.keeps = Inspection()
+        """The last answer, which says how far the memory of keeps reaches."""
+        self._refusal = ""
+
+    async def read_store(self, truck: Truck, advance: Advance) -> None:
+        await self._name_host(truck)
+        async for page in _pages(self.store.rows()):
+            rows = [each for each in page if isinstance(each, Row)]
+            for each in page:
+                if isinstance(each, Skipped):
+                    self.inventory.skip(*each)
+            if rows:
+                self.keeps = await truck.inspect_targets(list(map(self._template.fill, rows)))
+                for row, found in zip(rows, self.keeps, strict=True):
+                    self._add(row, found)
+            advance(len(page))
+        if self.example is None:
+            await self._probe(truck)
+        if isinstance(self.store, Listing):
+            self.inventory.skip_folders()
+
+    async def _name_host(self, truck: Truck) -> None:
+        template, hosting = self._template, await Hosting(self.store.host).asked(truck)
+        if hosting.per_host.get(template.handler):
+            self._template = replace(template, parameters={"host": Pattern((hosting.host,), ()), **template.parameters})
+
+    def _add(self, row: Row, found: TargetStanding) -> None:
+        if found.standing is Standing.INVALID:
+            self.inventory.skip(row.name, found.problem, row.size)
+            self._refusal = self._refusal or f"{row.name!r}: {found.problem}"
+            return
+        if self.example is None:
+            self.example = (row.name, found.target)
+            self._find_base(row, found.target)
+        key = self._key_of_thing(row, found.target)
+        kind = KINDS.get(found.standing, self.inventory.kind_by_age(row.modified_s))
+        line = self._line(row) if self._needs_fields and kind is Kind.UNEXPLAINED else b""
+        self.inventory.add(key, Thing(row.name, row.size, kind, import_line=line))
+
+    async def _probe(self, truck: Truck) -> None:
+        """No thing has a target. A made-up one tells an empty store from a wrong --cleanup."""
+        if not self._needs_fields:
+            row = Row(0, f"{self.store.prefix}example")
+            self.keeps = await truck.inspect_targets([self._template.fill(row)])
+            if target := self.keeps[0].target:
+                self._find_base(row, target)
+                return
+        if self._refusal:
+            raise ScanError(f"the handler refuses --cleanup for every thing, such as {self._refusal}")
+
+    def _find_base(self, row: Row, target: str) -> None:
+        if self.store.can_judge(target):
+            self.base = target.removesuffix(self.store.key_of(row.name))
+            if remedy := self.store.mismatch(self.base):
+                raise _another_thing(row, target, remedy)
+            self._key_of_thing(row, target)
+
+    def _key_of_thing(self, row: Row, target: str) -> str:
+        if self.base:
+            key = self.store.key_of(row.name)
+            if target != self.base + key or not self.base.endswith("/"):
+                raise _another_thing(row, target, "write nothing around the placeholder")
+            return row.name if key == row.name else key  # one string for both saves memory
+        if target.startswith("s3:") and (bucket := row.fields.get("bucket")) and target.split("/")[2] != bucket:
+            raise _another_thing(row, target, "add bucket={bucket} to --cleanup")
+        return target
+
+    async def read_references(self, rows: Iterator[Row], truck: Truck, advance: Advance) -> None:
+        takes_folders = "prefix" in self._template.parameters
+        async for page in _pages(rows):
+            asked = page if takes_folders else map(_without_slash, page)
+            answers = await truck.inspect_targets(list(map(self._template.fill, asked)), names_only=True)
+            for row, found in zip(page, answers, strict=True):
+                if found.standing is not Standing.INVALID:
+                    self.inventory.refer(self._key_of_reference(found.target), row.name)
+                elif row.name.startswith(self.store.prefix):
+                    self.inventory.refuse(row.name, found.problem)
+                else:  # a handler may be limited to the scanned prefix
+                    self.inventory.refer(f"{OUTSIDE}{row.name}", row.name)
+            advance(len(page))
+
+    def _key_of_reference(self, target: str) -> str:
+        if target.startswith(self.base):
+            return target.removeprefix(self.base)
+        return EVERYTHING if self.base.startswith(f"{target}/") else f"{OUTSIDE}{target}"
+
+    def conclude(self) -> None:
+        inventory, store = self.inventory, self.store
+        inventory.cover(store.behind_links(inventory.unmatched) if self.base else ())
+        if isinstance(store, Listing):
+            inventory.cover_upwards()
+        else:
+            self._look_again()
+        for key, written in inventory.unmatched.items():
+            if self._scanned_name(key, written) is not None:
+                inventory.missing.add(written)
+
+    def _scanned_name(self, key: str, written: str) -> str | None:
+        """The name of a reference in the store. None if it lies outside the scanned part."""
+        name = self.store.name_of(key) if self.base else written
+        is_inside = not self.base or not (key == EVERYTHING or key.startswith(OUTSIDE))
+        return name if is_inside and name.startswith(self.store.prefix) else None
+
+    def _look_again(self) -> None:
+        """Since the listing, things were uploaded, written again, and cleaned."""
+        inventory = self.inventory
+        keys = {thing.name: key for key, thing in inventory.unexplained()}
+        for key, written in inventory.unmatched.items():
+            if (name := self._scanned_name(key, written)) is not None:
+                keys[name] = key
+        for name, modified_s in self.store.look_again(list(keys)):
+            if (key := keys.pop(name, None)) is not None:
+                inventory.seen_again(key, modified_s)
+        for key in keys.values():
+            inventory.things.pop(key, None)
+
+    def import_lines(self) -> Iterable[bytes]:
+        return (each.import_line or self._line(Row(0, each.name)) for _, each in self.inventory.unexplained())
+
+    def _line(self, row: Row) -> bytes:
+        cleanup = {"handler": self._template.handler, "parameters": self._template.values(row)}
+        return json.dumps({"resource": self._name.fill(row), "cleanup": cleanup}).encode() + b"\n"
+
+
+async def _pages(rows: Iterator[T]) -> AsyncIterator[list[T]]:
+    """Reads on a thread, so that the client's connection is served and Ctrl-C arrives."""
+    while page := await asyncio.to_thread(list, islice(rows, PAGE_ROWS_MAX)):
+        yield page
+
+
+def _without_slash(row: Row) -> Row:
+    """`jobs/7/` refers to a folder, and most handlers spell that `jobs/7`."""
+    return row._replace(name=row.name.rstrip("/") or "/") if row.name.endswith("/") else row
+
+
+def _another_thing(row: Row, target: str, remedy: str) -> ScanError:
+    return ScanError(f"--cleanup turns {row.name!r} into {target}, which is not the scanned thing; {remedy}")

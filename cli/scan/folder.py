@@ -1,0 +1,146 @@
+"""A folder as a store. The walk follows no symbolic link and enters no other device, as the `file` handler does not."""
+
+import functools
+import os
+import stat
+from collections.abc import Collection, Iterator
+from pathlib import Path
+
+from typing_extensions import override
+
+from garbagetruck.cli.advice import quoted
+from garbagetruck.cli.listings import Row
+from garbagetruck.cli.scan.inventory import EVERYTHING, OUTSIDE, RESERVED_PREFIX, folders_above
+from garbagetruck.cli.scan.stores import ScanError, Skipped, Store
+from garbagetruck.cluster.cleanup.handlers.file.neighbours import MARKER_PREFIX, digest_of, hosts_above, markers_above
+from garbagetruck.hosts import host_id
+
+FOLDERS_CACHED_MAX = 10_000
+
+
+class Folder(Store):
+    """Names are relative to it. Raises `ScanError` and `HostError`."""
+
+    def __init__(self, path: str, prefix: str) -> None:
+        self.real, self.prefix = os.path.realpath(path), prefix
+        self._start = self.real.rstrip("/") + "/"
+        self.host = next((host_id(each.parent) for each in hosts_above(self.real)), "")
+        self._links: list[str] = []
+        self._real_folder = functools.lru_cache(FOLDERS_CACHED_MAX)(os.path.realpath)
+
+    @override
+    def rows(self) -> Iterator[Row | Skipped]:
+        folders = [""]
+        while folders:
+            folder = folders.pop()
+            try:
+                device = os.stat(self._start + folder).st_dev  # noqa: PTH116  # paths are too slow for millions
+                with os.scandir(self._start + folder) as entries:
+                    for entry in entries:
+                        if found := self._examine(entry, folder + entry.name, device, folders):
+                            yield found
+            except OSError as error:
+                if not folder:
+                    raise ScanError(
+                        f"--folder {self.real}: {error.strerror}; name a folder that you may read"
+                    ) from error
+                if not isinstance(error, FileNotFoundError):
+                    yield Skipped(folder, error.strerror or "unreadable")
+
+    def _examine(self, entry: os.DirEntry[str], name: str, device: int, folders: list[str]) -> Row | Skipped | None:
+        is_chosen = name.startswith(self.prefix)
+        if entry.name.startswith(RESERVED_PREFIX) or not (is_chosen or self.prefix.startswith(f"{name}/")):
+            return None
+        try:
+            status = entry.stat(follow_symlinks=False)
+        except FileNotFoundError:
+            return None
+        except OSError as error:
+            return Skipped(name, error.strerror or "unreadable")
+        if stat.S_ISREG(status.st_mode):
+            return Row(0, name, status.st_size, status.st_mtime) if is_chosen else None
+        if stat.S_ISLNK(status.st_mode):
+            self._links.append(name)
+            return Skipped(name, "a symbolic link")
+        if not stat.S_ISDIR(status.st_mode):
+            return Skipped(name, "a special file")
+        if status.st_dev != device:
+            return Skipped(f"{name}/", "a mount point")
+        folders.append(f"{name}/")
+        return None
+
+    # -- whether targets are these files ---------------------------------------------------------------------------
+
+    @override
+    def can_judge(self, target: str) -> bool:
+        return target.startswith("file:") or (bool(self.host) and target.startswith("worker:"))
+
+    @override
+    def mismatch(self, base: str) -> str:
+        is_worker = base.startswith("worker:")
+        if self._is_hosted_at(base) if is_worker else (base == f"file:{self._start}" or self._is_marked_as(base)):
+            return ""
+        mark = next(hosts_above(self.real) if is_worker else markers_above(self.real), None)
+        if mark is None:
+            return "name the handler's root as --folder; no node has marked a root at or above this one"
+        if mark.parent == Path(self.real):
+            other = "its handler" if is_worker else "its handler and root, as in HANDLER,root=NAME:path={path}"
+            return f"let --cleanup name {other}, with nothing around the placeholder"
+        part = f"{Path(self.real).relative_to(mark.parent)}/"
+        return (
+            f"if the references are relative to the root, write --folder {quoted(str(mark.parent))} --prefix "
+            f"{quoted(part + self.prefix)}; if they are relative to this folder, write path={part}{{path}} in --cleanup"
+        )
+
+    @override
+    def doubt(self, base: str) -> str:
+        if not base:
+            return f"the handler is no `file` handler or worker of {self.real}, so its targets may be other things"
+        if base.startswith("file:") and not self._is_marked_as(base):
+            return f"no node has left its marker in {self.real} or above it, so the nodes may see another disk there"
+        return ""
+
+    def _is_hosted_at(self, base: str) -> bool:
+        root = next(hosts_above(self.real)).parent
+        return base.split("/")[2:] == [self.host, *Path(self.real).relative_to(root).parts, ""]
+
+    def _is_marked_as(self, base: str) -> bool:
+        """A marker tells under which path the nodes have a root, which may be mounted elsewhere here."""
+        here, there = Path(self.real), Path(base.removeprefix("file:"))
+        while not os.path.lexists(here / f"{MARKER_PREFIX}{digest_of(str(there))}"):
+            if not here.name or here.name != there.name:
+                return False
+            here, there = here.parent, there.parent
+        return True
+
+    # -- after the references ----------------------------------------------------------------------------------------
+
+    @override
+    def behind_links(self, names: Collection[str]) -> set[str]:
+        inside = (name for name in names if not name.startswith(OUTSIDE))
+        found = {real for name in inside if (real := self._resolved(name)) is not None and real != name}
+        links = set(self._links)
+        while used := {link for link in links if any(each in names or each in found for each in folders_above(link))}:
+            found |= {real for real in map(self._resolved, used) if real is not None}
+            links -= used
+        return found
+
+    def _resolved(self, name: str) -> str | None:
+        """None if it leads out of the folder."""
+        folder, _, last = (self._start + name).rpartition("/")
+        real = f"{self._real_folder(folder or '/').rstrip('/')}/{last}"
+        if os.path.islink(real):  # noqa: PTH114  # as above
+            real = os.path.realpath(real)
+        if self._start.startswith(real.rstrip("/") + "/"):
+            return EVERYTHING
+        return real.removeprefix(self._start) if real.startswith(self._start) else None
+
+    @override
+    def look_again(self, names: Collection[str]) -> Iterator[tuple[str, float | None]]:
+        for name in names:
+            try:
+                yield name, os.lstat(self._start + name).st_mtime
+            except (FileNotFoundError, NotADirectoryError):
+                continue
+            except OSError:  # it may exist
+                yield name, None

@@ -1,0 +1,110 @@
+"""Opens the files of a scan, and runs the command that prints the references. Everything here raises `ScanError`.
+
+A pipe is copied to a temporary file first, so that its writer, often a database, does not wait for the scan.
+"""
+
+import os
+import shutil
+import stat
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from itertools import chain, islice
+from typing import IO
+
+from garbagetruck.cli.listings import Format, Row, read_rows
+from garbagetruck.cli.scan.stores import ScanError
+from garbagetruck.reading import TextError
+
+
+@dataclass(frozen=True, slots=True)
+class Reading:
+    """How one input is read."""
+
+    title: str
+    """Its name in messages."""
+    format: Format | None
+    column: str | None
+    flags: str = "--"
+    """How its flags for format and column begin."""
+
+    def error(self, error: TextError) -> ScanError:
+        remedy = error.remedy.replace("--format", f"{self.flags}format").replace("--column", f"{self.flags}column")
+        return ScanError(f"{self.title} {error.problem}; {remedy}")
+
+    def rows(self, file: IO[bytes]) -> Iterator[Row]:
+        """Reads the first row at once, so that a wrong format is refused before a long scan."""
+        rows = self._rows(file)
+        return chain(list(islice(rows, 1)), rows)
+
+    def _rows(self, file: IO[bytes]) -> Iterator[Row]:
+        try:
+            yield from read_rows(file, format=self.format, column=self.column)
+        except TextError as error:
+            raise self.error(error) from error
+        except OSError as error:
+            raise ScanError(f"{self.title} cannot be read: {error.strerror or error}") from error
+
+
+class Input:
+    """A file, a pipe, or `-`, which stays open as long as `stack`."""
+
+    def __init__(self, path: str, stack: ExitStack) -> None:
+        try:
+            self._given = sys.stdin.buffer if path == "-" else stack.enter_context(open(path, "rb"))  # noqa: PTH123, SIM115
+        except OSError as error:
+            raise ScanError(f"{path}: {error.strerror}; name a file that you may read") from error
+        self._path, self._status = path, self._examine()
+        self.modified_s = self._status.st_mtime if self._status else None
+        """None for a pipe."""
+        self.file: IO[bytes] = self._given if self._status else stack.enter_context(_spooled(self._given))
+
+    def _examine(self) -> os.stat_result | None:
+        try:
+            status = os.fstat(self._given.fileno())
+        except OSError:
+            return None
+        return status if stat.S_ISREG(status.st_mode) else None
+
+    def check_unchanged(self) -> None:
+        """An export that is still running looks like a short list."""
+        before, now = self._status, self._examine()
+        if before and now and (before.st_size, before.st_mtime_ns) != (now.st_size, now.st_mtime_ns):
+            raise ScanError(f"{self._path} changed during the scan; scan again when it is complete")
+
+
+def check_program(argv: Sequence[str]) -> None:
+    if shutil.which(argv[0]) is None:
+        raise ScanError(f"{argv[0]!r} is not a program; after --, name a command that prints the references")
+
+
+@contextmanager
+def output_of(argv: Sequence[str]) -> Iterator[IO[bytes]]:
+    """All that a command has printed, once it has succeeded."""
+    with ExitStack() as stack:
+        try:
+            process = stack.enter_context(subprocess.Popen(argv, stdout=subprocess.PIPE))  # noqa: S603  # the user's own
+        except OSError as error:
+            raise ScanError(f"{argv[0]} cannot be started: {error.strerror}") from error
+        stack.callback(process.terminate)
+        assert process.stdout is not None
+        file = stack.enter_context(_spooled(process.stdout))
+        if code := process.wait():
+            how = f"exit code {code}" if code > 0 else f"signal {-code}"
+            raise ScanError(f"{argv[0]} ended with {how}, so its references may be incomplete; mend it, and scan again")
+        yield file
+
+
+def _spooled(pipe: IO[bytes]) -> IO[bytes]:
+    try:
+        with ExitStack() as stack:
+            file = stack.enter_context(tempfile.TemporaryFile())
+            shutil.copyfileobj(pipe, file)
+            file.seek(0)
+            stack.pop_all()
+    except OSError as error:
+        raise ScanError(f"a pipe cannot be saved: {error.strerror}; set TMPDIR to a folder with room") from error
+    return file

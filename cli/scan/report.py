@@ -1,0 +1,92 @@
+"""Shows what a scan has found: counts, bytes and samples of each class, in all and by prefix."""
+
+from collections import defaultdict
+from collections.abc import Collection, Mapping
+from dataclasses import asdict
+from os.path import commonprefix
+
+from garbagetruck.cli.flags import Output
+from garbagetruck.cli.render import Column, Fields, print_one, print_rows, say
+from garbagetruck.cli.scan.inventory import Inventory, Kind, Tally, Thing
+
+CLASSES = {each: each.name.lower() for each in Kind}
+PREFIXES_MAX = 10_000
+"""Further prefixes are counted together."""
+PREFIXES_SHOWN_MAX = 20
+"""In a table. Those with the most unexplained bytes come first."""
+SAMPLES_SHOWN_MAX = 3
+OTHERS = "(others)"
+UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB")
+
+
+def size_text(size: float) -> str:
+    power = min(max(int(size).bit_length() - 1, 0) // 10, len(UNITS) - 1)
+    return f"{size / 1_024**power:.{1 if power else 0}f} {UNITS[power]}"
+
+
+def fields_of(inventory: Inventory) -> dict[str, object]:
+    totals = {each: Tally() for each in Kind}
+    for thing in inventory.things.values():
+        totals[thing.kind].add(thing.name, thing.size)
+    return {
+        **{CLASSES[kind]: asdict(tally) for kind, tally in totals.items()},
+        "missing": asdict(inventory.missing),
+        "skipped": asdict(inventory.skipped),
+        "prefixes": _by_prefix(inventory.things.values()),
+        "unknown_sizes": sum(each.size is None for each in inventory.things.values()),
+        "references": {
+            "count": inventory.references,
+            "outside": len(inventory.unmatched) - inventory.missing.count,
+            "refused": len(inventory.refused),
+        },
+    }
+
+
+def _by_prefix(things: Collection[Thing]) -> list[Fields]:
+    """Groups by the first folder in which names differ."""
+    ends = [extreme((each.name for each in things), default="") for extreme in (min, max)]
+    shared = commonprefix(ends).rfind("/") + 1  # noqa: RUF071  # these are not paths
+    groups: dict[str, dict[Kind, Tally]] = {}
+    for thing in things:
+        prefix = thing.name[: thing.name.find("/", shared) + 1 or shared]
+        if prefix not in groups:
+            prefix = prefix if len(groups) < PREFIXES_MAX else OTHERS
+            groups.setdefault(prefix, defaultdict(Tally))
+        groups[prefix][thing.kind].add(thing.name, thing.size)
+    ranked = sorted(groups, key=lambda x: (-groups[x][Kind.UNEXPLAINED].bytes, -groups[x][Kind.UNEXPLAINED].count, x))
+    return [{"prefix": each, **{name: asdict(groups[each][kind]) for kind, name in CLASSES.items()}} for each in ranked]
+
+
+def print_report(output: Output, fields: Fields) -> None:
+    if output.is_structured:
+        print_one(output, fields, (), "")
+        return
+    names = [*CLASSES.values(), "missing", *(["skipped"] if fields["skipped"]["count"] else [])]
+    columns = (
+        Column("CLASS"),
+        Column("COUNT", lambda row: f"{row['count']:,}"),
+        Column("SIZE", lambda row: size_text(row["bytes"]) if row["bytes"] else None),
+        Column(
+            "SAMPLES", lambda row: ", ".join(row["samples"][: None if output is Output.WIDE else SAMPLES_SHOWN_MAX])
+        ),
+    )
+    print_rows(output, [{"class": name, **fields[name]} for name in names], columns, "")
+    if len(prefixes := fields["prefixes"]) > 1:
+        by_prefix = [
+            Column("PREFIX", lambda row: row["prefix"] or "(top)"),
+            *map(_amount_column, CLASSES.values()),
+            Column("SAMPLE", lambda row: next(iter(row["unexplained"]["samples"]), None)),
+        ]
+        say("")
+        print_rows(output, prefixes[:PREFIXES_SHOWN_MAX], by_prefix, "")
+        if len(prefixes) > PREFIXES_SHOWN_MAX:
+            say(f"and {len(prefixes) - PREFIXES_SHOWN_MAX:,} more, which -o json shows")
+
+
+def _amount_column(name: str) -> Column:
+    return Column(name.upper(), lambda row: _amount(row[name]))
+
+
+def _amount(tally: Mapping[str, int]) -> str:
+    size = f" ({size_text(tally['bytes'])})" if tally["bytes"] else ""
+    return f"{tally['count']:,}{size}" if tally["count"] else ""

@@ -1,0 +1,1 @@
+"""`scan` against a real node."""
