@@ -1,15 +1,14 @@
 """What each line of an import asks for, or why it is bad. Memory grows by one number a line.
 
-Must not know: the input's format and encoding (`import_input`), or the cluster.
+Must not know: the input's format and encoding (`listings`), or the cluster.
 """
 
 import codecs
 import json
-import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from operator import index
-from typing import IO, NamedTuple
+from typing import IO, NamedTuple, Self
 
 import typer
 
@@ -17,7 +16,10 @@ from garbagetruck.cli.calling import (
     STRICT_JSON,
     read_cleanups,
 )
-from garbagetruck.cli.import_input import EXAMPLE, LINE_BYTES_MAX, LINES_MAX, SPLIT
+from garbagetruck.cli.listings import Format, Pattern, Row, Template, read_rows
+from garbagetruck.cli.listings.spool import EXAMPLE, LINES_MAX, SPLIT
+from garbagetruck.cli.listings.template import NAME_WORDS
+from garbagetruck.cli.listings.text import LINE_BYTES_MAX, SURROGATE
 from garbagetruck.cli.render import (
     Fields,
 )
@@ -28,11 +30,12 @@ from garbagetruck.client import (
 from garbagetruck.durations import DURATION_MS_MAX, DurationError, parse_duration_ms
 from garbagetruck.reading import DEPTH_MAX, TextError, check_value
 
-SURROGATE = re.compile(r"[\ud800-\udfff]")
 RESOURCE_BYTES_MAX = 1_024
 RENAMED_HOLDS = {"holder-refused": "imported-holder-refused", "keep-refused": "imported-keep-refused"}
 """Only the cluster may place a hold under these ids."""
 FIELDS = ("resource", "cleanup", "ttl", "grace", "labels")
+OWN_TERMS = ("cleanup", "ttl", "grace", "holds")
+"""A template would override these columns, and the thing could be cleaned earlier than its row says."""
 
 
 class ImportLine(NamedTuple):
@@ -61,6 +64,53 @@ class BadLine:
 
 class InvalidLine(Exception):
     """The message gives the problem and the remedy."""
+
+
+@dataclass(frozen=True, slots=True)
+class Templates:
+    """The flags that make the lines of an import from a listing."""
+
+    cleanups: Sequence[Template]
+    name: Pattern | None
+    """None: the resource has the row's name."""
+    format: Format | None
+    column: str | None
+
+    @classmethod
+    def of(cls, cleanups: list[str] | None, name: str | None, form: Format | None, column: str | None) -> Self | None:
+        """None without --cleanup. Raises `typer.BadParameter`."""
+        if not cleanups:
+            for flag, value in {"--name": name, "--format": form, "--column": column}.items():
+                if value is not None:
+                    problem = "is for listings, which need a template; add one, as in --cleanup 'file:path={path}'"
+                    raise typer.BadParameter(problem, param_hint=flag)
+            return None
+        pattern = None if name is None else Pattern.parse(name, "--name")
+        if pattern and not pattern.words:
+            raise typer.BadParameter("has no placeholder; write it as in 'uploads/{name}'", param_hint="--name")
+        return cls(Template.parse_all(cleanups), pattern, form, column)
+
+    def as_lines(self, file: IO[bytes]) -> Iterator[bytes]:
+        """Each row as JSON, in the line that it has in the listing. Raises `TextError`."""
+        words = NAME_WORDS & {word for each in [self.name, *self.cleanups] if each for word in each.words}
+        last = 0
+        for row in read_rows(file, format=self.format, column=self.column):
+            _check_columns(row, words)
+            cleanups = [{"handler": each.handler, "parameters": each.values(row)} for each in self.cleanups]
+            line = json.dumps({"resource": self.name.fill(row) if self.name else row.name, "cleanup": cleanups})
+            yield b"\n" * (row.line - last - 1) + f"{line}\n".encode()
+            last = row.line
+
+
+def _check_columns(row: Row, name_words: frozenset[str]) -> None:
+    for title in OWN_TERMS:
+        if title in row.fields:
+            remedy = f"remove that column, or leave --cleanup out and write lines as in {EXAMPLE}"
+            raise TextError(f"has a {title!r} of its own in line {row.line}, which --cleanup would ignore", remedy)
+    for word in name_words:
+        if row.fields.get(word, row.name) != row.name:
+            problem = f"has a column {word!r}, but {{{word}}} stands for the name, {row.name!r} in line {row.line}"
+            raise TextError(problem, f"add --column {word}, or give that column another title")
 
 
 def read_lines(file: IO[bytes], ttl_ms: int, grace_ms: int | None) -> Iterator[ImportLine | BadLine]:

@@ -38,8 +38,9 @@ from garbagetruck.cli.flags import (
     duration,
 )
 from garbagetruck.cli.hosting import Hosting, Root
-from garbagetruck.cli.import_input import LINES_MAX, SPLIT, opened
-from garbagetruck.cli.import_lines import BadLine, ImportLine, read_lines
+from garbagetruck.cli.import_lines import BadLine, ImportLine, Templates, read_lines
+from garbagetruck.cli.listings import ColumnFlag, FormatFlag
+from garbagetruck.cli.listings.spool import LINES_MAX, SPLIT, opened
 from garbagetruck.cli.render import (
     Column,
     Fields,
@@ -100,6 +101,14 @@ IMPORT_COLUMNS = (
     Column("KEPT"),
     Column("NEXT LINE"),
 )
+
+CleanupTemplates = Annotated[
+    list[str] | None,
+    typer.Option(metavar="TEMPLATE", help="Each row's cleanup, as in 'file:path={path}'; may be repeated."),
+]
+NameTemplate = Annotated[
+    str | None, typer.Option(metavar="TEMPLATE", help="Each row's resource, as in 'uploads/{name}'. Default: its name.")
+]
 
 
 @dataclass
@@ -164,13 +173,16 @@ class ImportReport:
         "garbagetruck resource import uploads.jsonl",
         "garbagetruck resource import uploads.jsonl --ttl 7d --holder migration --skip-bad -o json",
         "list-uploads | garbagetruck resource import -",
+        "garbagetruck resource import uploads.csv --cleanup 'file:path={path}' --name 'uploads/{id}'",
     ],
 )
-def import_(  # noqa: PLR0917  # typer reads flags from parameters
+def import_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     invocation: Invocation,
-    file: Annotated[
-        str, typer.Argument(metavar="FILE", help="JSON lines, a JSON array, or `resource list -o json`; `-` is stdin.")
-    ],
+    file: Annotated[str, typer.Argument(metavar="FILE", help="JSON, or with --cleanup any listing; `-` is stdin.")],
+    cleanup: CleanupTemplates = None,
+    name: NameTemplate = None,
+    format_: FormatFlag = None,
+    column: ColumnFlag = None,
     ttl: Annotated[int, duration(help="How long each trial lease lives: till then nothing is cleaned.")] = "1d",  # type: ignore[assignment]  # typer parses it
     holder: Annotated[str, typer.Option(help="Who holds the trial leases. Default: as for `lease acquire`.")] = "",
     grace: Annotated[int | None, duration(help="Time between the last lease and the cleanup.")] = None,
@@ -180,12 +192,13 @@ def import_(  # noqa: PLR0917  # typer reads flags from parameters
 ) -> None:
     """Register what exists already, each with a trial lease. May be repeated."""
     report = ImportReport(describe=partial(_describe, invocation))
+    templates = Templates.of(cleanup, name, format_, column)
     hosting = Hosting.of(root)
     if root:
         hosting = call(as_sign_of_life(invocation), hosting.asked)
     with ExitStack() as stack:
         try:
-            spool, is_cut = stack.enter_context(opened(file))
+            spool, is_cut = stack.enter_context(opened(file, templates.as_lines if templates else None))
         except OSError as error:
             raise typer.BadParameter(f"{file}: {error.strerror or error}", param_hint="FILE") from error
         except TextError as error:

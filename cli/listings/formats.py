@@ -1,13 +1,18 @@
 """Finds out the format of a listing, and reads it."""
 
+import re
 from collections.abc import Iterator
 from enum import StrEnum
-from typing import IO, Annotated
+from itertools import chain
+from pathlib import Path
+from typing import IO, Annotated, TypeGuard, assert_never
 
 import typer
 
+from garbagetruck.cli.listings import documents, s3, tables
 from garbagetruck.cli.listings.rows import Row
-from garbagetruck.reading import TextError, decode
+from garbagetruck.cli.listings.text import Text, split
+from garbagetruck.reading import TextError
 
 
 class Format(StrEnum):
@@ -27,10 +32,113 @@ ColumnFlag = Annotated[
 ]
 
 
+_ONE_A_LINE = "write one name a line"
+_UNREAD = (
+    (r"PK\x03\x04|\udcd0\udccf\x11", "is a spreadsheet or an archive", "save it as CSV, or unpack it"),
+    (r"PAR1[\0-\x1f]|ORC[\0-\x08\n\x11].*[\0-\x08]", "is Parquet or ORC", "export it as CSV"),
+    (r"BZh\d1AY|\udcfd7zXZ|\(\udcb5/\udcfd", "is compressed, but not with gzip", "unpack it"),
+    (r"(?s)\0{8}|SQLite format|(?=.*\0)(.*?[\x01-\x08\x0e-\x1a]){8}", "is not text", "check that it is the right file"),
+    (r"\s*<[?!a-zA-Z].*>", "is XML or HTML", _ONE_A_LINE),
+    (r"(total \S+\s+)?[-dl]([-r][-w][-xsStT]){3}\S? ", "is the output of `ls -l`", "use `find . -type f`"),
+    (r"\.:\r?\n", "is the output of `ls -R`", "use `find . -type f`"),
+    (r"(---\r?\n)?(\w+:\r?\n *)?- \S.*\r?\n *(- |\w+: )", "is YAML or a list with dashes", _ONE_A_LINE),
+    (r"(.*\n){0,2}(-\[ RECORD |[+|][ :]?--|.{0,2}───)", "is a drawn table", "export it as CSV"),
+    (r"RESOURCE  +[A-Z]", "is a table for people", "print it with `-o name`"),
+)
+"""How other formats begin, each with its problem and remedy."""
+_UNREAD_START_MAX = 2_000
+_DOUBTS = (
+    (r"\s.*|.*\s", "begins or ends with a space", "remove the spaces (psql adds none with -At)"),
+    (r"""".*"|'.*'""", "is in quotes", "add --format json, or --format csv --column 1, to drop double quotes"),
+    (r"\\N|.*\\[\\nrt0-3].*", "has an escape", "write it without escapes (COPY needs the option csv)"),
+    (r'\d([.,]\d+)?E\+\d+|=".*"', "was changed by a spreadsheet", "export it again, with that column as text"),
+    (r".*[\r\ufffd].*", "has a stray line end or a lost character", "export it again as UTF-8"),
+    (r"\(\d+ rows?\)", "is psql's count of rows", "use `psql -At`, or add --column with the first line's title"),
+)
+"""Names that were probably changed on their way into the file, each with its problem and remedy."""
+_DOUBT = re.compile("|".join(form for form, _, _ in _DOUBTS), re.DOTALL)
+_PLAIN = re.compile(r"[\w./-]*")
+
+
 def read_rows(file: IO[bytes], *, format: Format | None = None, column: str | None = None) -> Iterator[Row]:  # noqa: A002  # the flag's name
-    """Each row that names something. Raises `TextError`, also after some rows: act on none before the last."""
-    if column or format not in {None, Format.LINES, Format.NUL}:
-        raise TextError("is not a list of names", "write one name a line")
-    content = file.read()
-    names = content.decode(errors="surrogateescape").split("\0") if b"\0" in content else decode(content).split("\n")
-    return (Row(line, name) for line, name in enumerate(names, 1) if name)
+    """Each row that names something, in bounded memory.
+
+    Raises `OSError` and `TextError`, also after some rows: act on none of them before the last.
+    """
+    text = Text.of(file, is_utf8=format == Format.NUL)
+    found = Format(format) if format else _detect(text, column)
+    if column and found not in {Format.CSV, Format.PSQL, Format.JSON} and column.lower() != "key":
+        raise TextError(f"has the format {found}, which has no column {column!r}", "leave --column out")
+    rows = _read(text, found, column, file)
+    yield from _undoubted(rows, found) if not format and found in {Format.LINES, Format.CSV} else rows
+
+
+def _detect(text: Text, column: str | None) -> Format:
+    for form, problem, remedy in _UNREAD:
+        if re.match(form, text.start[:_UNREAD_START_MAX]):
+            raise TextError(problem, f"{remedy}; or name its format with --format")
+    if "\0" in text.start:
+        return Format.NUL
+    if documents.JSON_START.match(text.start):
+        return Format.JSON
+    if s3.LS_START.match(text.start.lstrip("\r\n")):
+        return Format.S3_LS
+    head = text.head()
+    if tables.is_psql(head):
+        return Format.PSQL
+    if tables.find_header(head, column):
+        return Format.CSV
+    if s3.is_inventory(text):
+        return Format.S3_INVENTORY
+    return Format.CSV if column or tables.common_delimiters(head) else Format.LINES
+
+
+def _read(text: Text, found: Format, column: str | None, file: IO[bytes]) -> Iterator[Row]:
+    match found:
+        case Format.LINES:
+            names = (each.removesuffix("\r") for each in text.lines())
+            return (Row(line, name) for line, name in enumerate(names, 1) if name.strip())
+        case Format.NUL:
+            return _read_nul(text)
+        case Format.CSV:
+            return tables.read_csv(text, column)
+        case Format.PSQL:
+            return tables.read_psql(text, column)
+        case Format.JSON:
+            name = getattr(file, "name", None)
+            return documents.read_json(text, column, Path(name) if _is_file(name) else None)
+        case Format.S3_LS:
+            return s3.read_ls(text)
+        case Format.S3_INVENTORY:
+            return s3.read_inventory(text)
+        case _:
+            assert_never(found)
+
+
+def _is_file(name: object) -> TypeGuard[str]:
+    return isinstance(name, str) and Path(name).is_file()
+
+
+def _read_nul(text: Text) -> Iterator[Row]:
+    """A line end after the last NUL is no name. After other text, it shows that lines and NULs are mixed."""
+    line, name = 0, ""
+    for line, following in enumerate(split(chain(text.pieces, ["."]), "\0")):
+        if name:
+            yield Row(line, name)
+        name = following
+    name = name[:-1]  # the dot makes a last part in any case
+    if name.endswith("\n") and name.strip():
+        raise TextError("ends with a line end instead of NUL", "end each name with NUL, or each with a line end")
+    if name.strip():
+        yield Row(line + 1, name)
+
+
+def _undoubted(rows: Iterator[Row], found: Format) -> Iterator[Row]:
+    for row in rows:
+        if not _PLAIN.fullmatch(row.name) and _DOUBT.fullmatch(row.name):
+            _, problem, remedy = next(each for each in _DOUBTS if re.fullmatch(each[0], row.name, re.DOTALL))
+            raise TextError(
+                f"has {row.name[:80]!r} in line {row.line}, which {problem}",
+                f"{remedy}; or add --format {found} if that is the exact name",
+            )
+        yield row

@@ -10,11 +10,14 @@ from types import SimpleNamespace
 import pytest
 from typer.testing import CliRunner
 
-from garbagetruck.cli import import_input, import_lines
+from garbagetruck.cli import import_lines
 from garbagetruck.cli import resource_import as commands
 from garbagetruck.cli.app import app
-from garbagetruck.cli.import_input import LINE_BYTES_MAX, opened
 from garbagetruck.cli.import_lines import BadLine, ImportLine, read_lines
+from garbagetruck.cli.listings import documents, spool
+from garbagetruck.cli.listings import text as pieces
+from garbagetruck.cli.listings.spool import opened
+from garbagetruck.cli.listings.text import LINE_BYTES_MAX
 from garbagetruck.cli.resource_import import ImportReport, import_batch, request_id_of
 from garbagetruck.client import Cleanup, LeaseRequest, Unavailable, connect
 from garbagetruck.cluster.api import server
@@ -107,13 +110,13 @@ def test_more_lines_than_one_import_takes_are_refused(monkeypatch: pytest.Monkey
 
 
 def test_an_import_needs_no_temporary_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(import_input.tempfile, "tempdir", str(tmp_path / "missing"))
+    monkeypatch.setattr(spool.tempfile, "tempdir", str(tmp_path / "missing"))
     (tmp_path / "lines").write_text(f"{json.dumps(line('a'))}\n{json.dumps(line('b'))}\n")
     with opened(str(tmp_path / "lines")) as (file, _):
         assert list(read_lines(file, 86_400_000, None)) == wanted("a", "b")
     with (tmp_path / "lines").open("a") as file:
         file.write("\n" * LINE_BYTES_MAX)
-    monkeypatch.setattr(import_input, "MEMORY_BYTES_MAX", 10)
+    monkeypatch.setattr(spool, "MEMORY_BYTES_MAX", 10)
     with pytest.raises(OSError, match="set TMPDIR"), opened(str(tmp_path / "lines")):
         pass
 
@@ -343,7 +346,7 @@ async def test_names_from_find_get_one_warning(api, tmp_path):
         (b'{"name": "a"}\n' * 2_000, 'no object with the key "resource"'),
         (b"RESOURCE  STATE\n", "use `resource list -o json`"),
         (b"PK\x03\x04\x14\x00", "spreadsheet"),
-        (b"\x1f\x8b\x08\x00", "zcat"),
+        (b"\x1f\x8b\x08\x00", "cut off"),
         (b"[" * 50_000, "nested more than"),
         (b'[\n{"resource": "a"}\n{"resource": "b"}]', "not JSON in line 3 (Expecting ',' or ']')"),
         (b'[\n{"resource": "a"},\n]', "not JSON in line 3"),
@@ -367,9 +370,9 @@ def test_other_format_gives_scripts_a_report():
 
 
 def endless(monkeypatch, start, unit):
-    size = import_input.PIECE_BYTES
-    pieces = chain([start.ljust(size)], repeat((unit * (size // len(unit))).ljust(size)))
-    monkeypatch.setattr("sys.stdin", SimpleNamespace(buffer=SimpleNamespace(read=lambda _: next(pieces))))
+    size = pieces.PIECE_BYTES
+    parts = chain([start.ljust(size)], repeat((unit * (size // len(unit))).ljust(size)))
+    monkeypatch.setattr("sys.stdin", SimpleNamespace(buffer=SimpleNamespace(read=lambda _: next(parts))))
 
 
 @pytest.mark.parametrize(
@@ -403,8 +406,8 @@ def test_endless_lines_are_cut(monkeypatch):
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
 def test_document_is_read_across_pieces(tmp_path, monkeypatch, encoding):
-    monkeypatch.setattr(import_input, "PIECE_BYTES", 101)
-    monkeypatch.setattr(import_input, "LINE_BYTES_MAX", 200)
+    monkeypatch.setattr(pieces, "PIECE_BYTES", 101)
+    monkeypatch.setattr(documents, "LINE_BYTES_MAX", 200)
     names = [f"😀ä{number}" for number in range(300)]
     listing = {"resources": list(map(line, names)), "next_page_token": ""}
     (tmp_path / "file").write_text(json.dumps(listing, indent=1, ensure_ascii=False), encoding=encoding)

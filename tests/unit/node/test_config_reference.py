@@ -4,8 +4,8 @@ import tomllib
 from dataclasses import MISSING
 from pathlib import Path
 
-from garbagetruck.cli import import_input
 from garbagetruck.cli.config import EXAMPLE
+from garbagetruck.cli.listings import spool, text
 from garbagetruck.cluster.node.config.loading import leaves, load_settings
 from garbagetruck.cluster.node.config.reference import render_reference
 
@@ -20,9 +20,9 @@ def test_every_default_may_be_written_as_it_is_shown(tmp_path: Path) -> None:
 
 
 def test_the_page_states_the_limits_of_an_import() -> None:
-    entries = f"{import_input.LINES_MAX:,} entries of up to {import_input.LINE_BYTES_MAX >> 20} MiB each"
-    assert f"{entries}, and {import_input.INPUT_BYTES_MAX >> 30} GiB in all" in render_reference()
-    assert f"an import takes up to {import_input.MEMORY_BYTES_MAX >> 20} MiB" in render_reference()
+    entries = f"{spool.LINES_MAX:,} entries of up to {text.LINE_BYTES_MAX >> 20} MiB each"
+    assert f"{entries}, and {spool.INPUT_BYTES_MAX >> 30} GiB in all" in render_reference()
+    assert f"an import takes up to {spool.MEMORY_BYTES_MAX >> 20} MiB" in render_reference()
 
 
 def test_every_setting_has_its_own_variable() -> None:
