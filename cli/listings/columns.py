@@ -68,7 +68,7 @@ def shown(titles: Sequence[str]) -> str:
 
 def size_of(text: str) -> int | None:
     """Only plain digits count: 1.234 has two meanings."""
-    text = text.strip()
+    text = text.strip().removesuffix(".0")
     return int(text) if text.isdecimal() and len(text) <= SIZE_DIGITS_MAX else None
 
 

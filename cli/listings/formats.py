@@ -53,6 +53,7 @@ _DOUBTS = (
     (r"\\N|.*\\[\\nrt0-3].*", "has an escape", "write it without escapes (COPY needs the option csv)"),
     (r'\d([.,]\d+)?E\+\d+|=".*"', "was changed by a spreadsheet", "export it again, with that column as text"),
     (r".*[\r\ufffd].*", "has a stray line end or a lost character", "export it again as UTF-8"),
+    (r'[\[{]+\s*".*|```.*|[\d-]{10} [\d:]{8}  +\d+ .*', "is of another format", "remove the text around the listing"),
     (r"\(\d+ rows?\)", "is psql's count of rows", "use `psql -At`, or add --column with the first line's title"),
 )
 """Names that were probably changed on their way into the file, each with its problem and remedy."""

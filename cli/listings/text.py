@@ -119,7 +119,9 @@ def _unpacked(pieces: Iterator[bytes]) -> Iterator[bytes]:
 def _encoding(start: bytes) -> str:
     """Short names that end with NUL look like UTF-16 without a byte order mark, but have no line end in it."""
     encoding = encoding_of(start)
-    if encoding.endswith(("-le", "-be")) and not re.search(r'[\r\n]|^\s*[\[{]\s*["{\]]', start.decode(encoding, "ignore")):
+    if encoding.endswith(("-le", "-be")) and not re.search(
+        r'[\r\n]|^\s*[\[{]\s*["{\]]', start.decode(encoding, "ignore")
+    ):
         return "utf-8"
     return encoding
 

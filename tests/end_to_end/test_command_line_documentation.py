@@ -16,7 +16,7 @@ from tests.cluster_fixtures.local import LocalCluster, steady_cluster
 from tests.cluster_fixtures.pages import Reader, blocks
 from tests.cluster_fixtures.prepared import prepare
 
-BLOCKS = [*blocks("docs/cli.md"), *blocks("tests/end_to_end/command_line_tour.md")]
+BLOCKS = [*blocks("docs/cli.md"), *blocks("docs/listings.md"), *blocks("tests/end_to_end/command_line_tour.md")]
 ADDRESS = re.compile(r"127\.0\.0\.1:\d+")
 SLOW = ("chaos", "lease exec", "leader transfer")
 """Sections whose examples start many processes, or an election."""

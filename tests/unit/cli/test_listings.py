@@ -125,6 +125,8 @@ def test_names_are_exact(content, flags, expected):
         (" a.jpg\n", {}, "space.*-At.*--format lines"),
         ('a\n"b,c"\n', {}, "line 2, which is in quotes"),
         ("a\\\\b\n", {}, "escape"),
+        ('// today\n[{"path":"a"}]\n', {}, "line 2, which is of another format"),
+        ("$ aws s3 ls\n2026-01-02 03:04:05          7 a\n", {}, "of another format"),
         ("a\nb\rc\n", {}, "stray line end"),
         ("avatar\na\n(1 row)\n", {}, "psql's count"),
         ("path\na\nb\n(1 row)\n", {}, "line break"),
@@ -166,7 +168,7 @@ def test_doubt_is_refused_with_its_cause(content, flags, message):
     ("size", "time", "expected"),
     [
         ("7", TIME, (7, TIME_S)),
-        ("0", "2026-01-02 04:04:05+01", (0, TIME_S)),
+        ("0.0", "2026-01-02 04:04:05+01", (0, TIME_S)),
         ("", f"{TIME_S:.0f}", (None, TIME_S)),
         ("1.234", f"{TIME_S:.0f}000", (None, TIME_S)),
         ("-1", "01/02/2026", (None, None)),
