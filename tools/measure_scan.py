@@ -38,9 +38,11 @@ def plant(root: Path, files: int, endpoints: str) -> None:
         for start in range(0, files, len(CLASSES) * 500):
             numbers = range(start, min(files, start + len(CLASSES) * 500))
             names = [name_of(each) for each in numbers if CLASSES[each % len(CLASSES)] in {"tracked", "kept"}]
-            requests = [garbagetruck.LeaseRequest(resource=each, ttl="1d", cleanup=f"file:path={each}") for each in names]
+            requests = [
+                garbagetruck.LeaseRequest(resource=each, ttl="1d", cleanup=f"file:path={each}") for each in names
+            ]
             for lease in truck.acquire_many(requests)[1::2]:
-                assert isinstance(lease, garbagetruck.Lease), lease
+                assert isinstance(lease, garbagetruck.SyncLease), lease
                 truck.release(lease.id, keep_resource=True)
 
 
@@ -54,7 +56,10 @@ def scan(root: Path, files: int, endpoints: str, spelling: str) -> tuple[dict[st
     flags = ["--folder", str(root), "--cleanup", "file:path={path}", "--references", str(used), "-o", "json"]
     flags += ["--endpoints", endpoints, "--timeout", "60s", "--import-file", str(root.with_name("garbage.jsonl"))]
     began_s, peak_mib = time.monotonic(), 0.0
-    with report.open("wb") as output, subprocess.Popen([*GARBAGETRUCK, "scan", *flags], stdout=output) as process:  # our own command
+    with (
+        report.open("wb") as output,
+        subprocess.Popen([*GARBAGETRUCK, "scan", *flags], stdout=output) as process,
+    ):  # our own command
         while process.poll() is None:
             peak_mib = resident_mib(process.pid, peak=True) or peak_mib
             time.sleep(POLL_S)

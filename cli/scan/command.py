@@ -5,7 +5,7 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -17,8 +17,8 @@ from garbagetruck.cli.advice import advised
 from garbagetruck.cli.calling import call
 from garbagetruck.cli.exits import Exit, interrupted_by_termination
 from garbagetruck.cli.flags import Invocation, Output, chooser, command, duration
-from garbagetruck.cli.import_lines import LINES_MAX
 from garbagetruck.cli.listings import Format, Pattern, Row, Template
+from garbagetruck.cli.listings.spool import LINES_MAX
 from garbagetruck.cli.render import fail, local_time, note
 from garbagetruck.cli.scan import guards, inputs, report
 from garbagetruck.cli.scan.bucket import open_bucket
@@ -60,7 +60,8 @@ class References:
 )
 def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     invocation: Invocation,
-    cleanup: Annotated[str, typer.Option(metavar="TEMPLATE", help="A thing's cleanup, as in 'file:path={path}'.")],
+    context: typer.Context,
+    cleanup: Annotated[list[str], typer.Option(metavar="TEMPLATE", help="A thing's cleanup: 'file:path={path}'.")],
     argv: Annotated[
         list[str] | None, typer.Argument(metavar="[COMMAND]", help="A program that prints the references, after --.")
     ] = None,
@@ -68,7 +69,9 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     bucket: Annotated[str, chooser(metavar="s3://B/PREFIX", help="Scan these objects. Names are whole keys.")] = "",
     listing: Annotated[str, chooser(metavar="FILE", help="Scan what this file lists; `-` is stdin.")] = "",
     prefix: Annotated[str, chooser(help="Of a folder or listing, scan only the names that begin with this.")] = "",
-    references: Annotated[str, typer.Option(metavar="FILE", help="The names that are in use; `-` is stdin.")] = "",
+    references: Annotated[
+        list[str] | None, typer.Option(metavar="FILE", help="The names in use; `-` is stdin. May be repeated.")
+    ] = None,
     older_than: Annotated[int, duration(help="Things that changed within this time are young.")] = "3d",  # type: ignore[assignment]  # typer parses it
     import_file: Annotated[str, typer.Option(metavar="FILE", help="Write the unexplained for `resource import`.")] = "",
     name: Annotated[str, typer.Option(metavar="TEMPLATE", help="A resource's name in the import file.")] = "{name}",
@@ -76,7 +79,7 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
         list[Doubt] | None, typer.Option(help="Write the import file despite this; may be repeated.")
     ] = None,
     format: Annotated[Format | None, typer.Option(help="The references' format, if it is ambiguous.")] = None,  # noqa: A002  # the flag
-    column: Annotated[str | None, typer.Option(metavar="NAME", help="The references' column with the names.")] = None,
+    column: Annotated[list[str] | None, typer.Option(metavar="NAME", help="The references' column of names.")] = None,
     listing_format: Annotated[Format | None, typer.Option(help="The listing's format, if it is ambiguous.")] = None,
     listing_column: Annotated[str | None, typer.Option(metavar="NAME", help="The listing's column of names.")] = None,
     endpoint_url: Annotated[str, typer.Option(metavar="URL", help="The bucket's store, if it is not AWS.")] = "",
@@ -86,15 +89,17 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     Each thing is tracked or kept by the cluster, referenced by your application, young, or else unexplained. References
     that match nothing are missing. `garbagetruck docs scan` has the rest.
     """
-    started_s = time.time()
-    template, pattern = Template.parse(cleanup), Pattern.parse(name, "--name")
-    _check_flags(invocation, pattern, [folder, bucket, listing], references, argv)
+    started_s, references = time.time(), references or []
+    _check_flags(invocation, [folder, bucket, listing], references, cleanup, column or [])
+    template, pattern = Template.parse(cleanup[0]), _name_pattern(name)
+    if argv and "--" not in context.meta["typed"][1]:
+        raise typer.BadParameter(f"{argv[0]!r} belongs to no flag; write a command after --")
     if import_file:
-        _check_import_file(import_file, [references, listing], has_references=bool(references or argv))
+        _check_import_file(import_file, [*references, listing], has_references=bool(references or argv))
     with interrupted_by_termination(), _ending_on_failure(), ExitStack() as stack:
-        used = _open_references(references, argv or (), Reading(_title(references), format, column), stack)
-        if used and used.file and used.file.modified_s is not None:
-            started_s = min(started_s, used.file.modified_s)
+        reading = Reading("the command's output", format, column[0] if column else None)
+        used = list(_open_references(references, argv or (), reading, stack))
+        started_s = min([started_s, *(x.file.modified_s for x in used if x.file and x.file.modified_s is not None)])
         listed = Reading(_title(listing), listing_format, listing_column, "--listing-")
         store: Store
         if bucket:
@@ -104,24 +109,32 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
         comparison = Comparison(store, template, pattern, Inventory(started_s - older_than / 1_000))
         with _naming(listed if listing else Reading("the store", None, None)), _progress("things") as advance:
             call(invocation, partial(comparison.read_store, advance=advance))
-        if used:
-            _read_references(invocation, comparison, used, stack)
+        for each in used:
+            _read_references(invocation, comparison, each, stack)
         with _progress("second look"):
             comparison.conclude()
         _finish(invocation, comparison, used, import_file, allow or ())
 
 
-def _check_flags(invocation: Invocation, name: Pattern, stores: list[str], references: str, argv: object) -> None:
+def _check_flags(
+    invocation: Invocation, stores: list[str], references: list[str], cleanups: list[str], columns: list[str]
+) -> None:
     if sum(map(bool, stores)) != 1:
         raise typer.BadParameter("name one store, with --folder, --bucket or --listing")
-    if references and argv:
-        raise typer.BadParameter("--references and a command are two lists; give one that has all references")
-    if references == "-" == stores[-1]:
-        raise typer.BadParameter("--listing and --references cannot both be stdin; save one of them in a file")
-    if not name.words:
-        raise typer.BadParameter("has no placeholder; write it as in 'uploads/{name}'", param_hint="--name")
+    if [*references, stores[-1]].count("-") > 1:
+        raise typer.BadParameter("only one list can come from stdin; save the others in files")
+    if cleanups[1:]:
+        raise typer.BadParameter("is given twice; name the cleanup of the scanned things alone", param_hint="--cleanup")
+    if columns[1:]:
+        raise typer.BadParameter("is given twice; put all references into one column", param_hint="--column")
     if invocation.output is Output.NAME:
         raise typer.BadParameter("a report has no names; use --import-file, or -o json", param_hint="--output")
+
+
+def _name_pattern(text: str) -> Pattern:
+    if not (pattern := Pattern.parse(text, "--name")).words:
+        raise typer.BadParameter("has no placeholder; write it as in 'uploads/{name}'", param_hint="--name")
+    return pattern
 
 
 def _check_import_file(file: str, read: list[str], *, has_references: bool) -> None:
@@ -140,17 +153,16 @@ def _check_import_file(file: str, read: list[str], *, has_references: bool) -> N
 
 
 def _title(path: str) -> str:
-    return "standard input" if path == "-" else path or "the command's output"
+    return "standard input" if path == "-" else path
 
 
-def _open_references(path: str, argv: Sequence[str], reading: Reading, stack: ExitStack) -> References | None:
+def _open_references(paths: list[str], argv: Sequence[str], reading: Reading, stack: ExitStack) -> Iterator[References]:
+    for path in paths:
+        file, titled = Input(path, stack), replace(reading, title=_title(path))
+        yield References(titled, file, titled.rows(file.file))
     if argv:
         inputs.check_program(argv)
-        return References(reading, argv=argv)
-    if not path:
-        return None
-    file = Input(path, stack)
-    return References(reading, file, reading.rows(file.file))
+        yield References(reading, argv=argv)
 
 
 def _open_bucket(address: str, prefix: str, endpoint_url: str, stack: ExitStack) -> Store:
@@ -161,8 +173,11 @@ def _open_bucket(address: str, prefix: str, endpoint_url: str, stack: ExitStack)
 
 def _read_references(invocation: Invocation, comparison: Comparison, used: References, stack: ExitStack) -> None:
     rows = used.rows or used.reading.rows(stack.enter_context(inputs.output_of(used.argv)))
+    before = comparison.inventory.references
     with _naming(used.reading), _progress("references") as advance:
         call(invocation, partial(comparison.read_references, rows, advance=advance))
+    if comparison.inventory.references == before:
+        comparison.inventory.empty_lists.append(used.reading.title)
     if used.file:
         used.file.check_unchanged()
 
@@ -201,7 +216,7 @@ def _progress(title: str) -> Iterator[Advance]:
 
 
 def _finish(
-    invocation: Invocation, comparison: Comparison, used: References | None, file: str, allowed: Sequence[Doubt]
+    invocation: Invocation, comparison: Comparison, used: list[References], file: str, allowed: Sequence[Doubt]
 ) -> None:
     doubts = guards.doubts(comparison.inventory) if used else {}
     if problem := comparison.store.doubt(comparison.base):
@@ -219,15 +234,16 @@ def _finish(
     _write_import_file(invocation, comparison, file)
 
 
-def _remarks(comparison: Comparison, used: References | None) -> Iterator[str]:
+def _remarks(comparison: Comparison, used: list[References]) -> Iterator[str]:
     inventory, keeps = comparison.inventory, comparison.keeps
     if comparison.example is None:
         yield "Note: the scan found no things; check the store's name and the prefix"
-    elif isinstance(comparison.store, Listing):
-        yield "Note: a listing does not say where it was made. Check that {!r} is {}".format(*comparison.example)
-    if used is None:
+    elif origin := comparison.store.origin:
+        name, target = comparison.example
+        yield f"Note: check that {name!r} of {origin} is the same thing as {target}"
+    if not used:
         yield f"Note: without references, unexplained things may well be in use; {GIVE_REFERENCES}"
-    elif used.file and used.file.modified_s is None:
+    elif any(each.file and each.file.modified_s is None for each in used):
         yield "Note: a pipe does not tell whether its writer failed half-way; a command after -- is checked"
     if inventory.refused:
         example = f"{next(iter(inventory.refused))!r}: {inventory.refusal}"

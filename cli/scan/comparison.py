@@ -12,10 +12,11 @@ from itertools import islice
 from typing import TypeVar
 
 from garbagetruck.cli.hosting import Hosting
+from garbagetruck.cli.import_lines import RESOURCE_BYTES_MAX
 from garbagetruck.cli.listings import Pattern, Row, Template
 from garbagetruck.cli.listings.template import NAME_WORDS
 from garbagetruck.cli.scan.inventory import EVERYTHING, OUTSIDE, Inventory, Kind, Thing
-from garbagetruck.cli.scan.stores import Listing, ScanError, Skipped, Store
+from garbagetruck.cli.scan.stores import LINK, Listing, ScanError, Skipped, Store
 from garbagetruck.client import Inspection, Standing, TargetStanding, Truck
 
 T = TypeVar("T")
@@ -40,14 +41,14 @@ class Comparison:
         self.keeps = Inspection()
         """The last answer, which says how far the memory of keeps reaches."""
         self._refusal = ""
+        self._known_links: list[str] = []
+        """The links that the cluster tracks or keeps. They count as references to what they lead to."""
 
     async def read_store(self, truck: Truck, advance: Advance) -> None:
         await self._name_host(truck)
         async for page in _pages(self.store.rows()):
             rows = [each for each in page if isinstance(each, Row)]
-            for each in page:
-                if isinstance(each, Skipped):
-                    self.inventory.skip(*each)
+            await self._skip(truck, [each for each in page if isinstance(each, Skipped)])
             if rows:
                 self.keeps = await truck.inspect_targets(list(map(self._template.fill, rows)))
                 for row, found in zip(rows, self.keeps, strict=True):
@@ -63,6 +64,13 @@ class Comparison:
         if hosting.per_host.get(template.handler):
             self._template = replace(template, parameters={"host": Pattern((hosting.host,), ()), **template.parameters})
 
+    async def _skip(self, truck: Truck, skipped: list[Skipped]) -> None:
+        for each in skipped:
+            self.inventory.skip(*each)
+        links = [Row(0, each.name) for each in skipped if each.why == LINK]
+        answers = await truck.inspect_targets(list(map(self._template.fill, links)))
+        self._known_links += [row.name for row, found in zip(links, answers, strict=True) if found.standing in KINDS]
+
     def _add(self, row: Row, found: TargetStanding) -> None:
         if found.standing is Standing.INVALID:
             self.inventory.skip(row.name, found.problem, row.size)
@@ -73,6 +81,9 @@ class Comparison:
             self._find_base(row, found.target)
         key = self._key_of_thing(row, found.target)
         kind = KINDS.get(found.standing, self.inventory.kind_by_age(row.modified_s))
+        if kind is Kind.UNEXPLAINED and len(self._name.fill(row).encode(errors="replace")) > RESOURCE_BYTES_MAX:
+            self.inventory.skip(row.name, "too long for a resource's name", row.size)
+            return
         line = self._line(row) if self._needs_fields and kind is Kind.UNEXPLAINED else b""
         self.inventory.add(key, Thing(row.name, row.size, kind, import_line=line))
 
@@ -125,7 +136,7 @@ class Comparison:
 
     def conclude(self) -> None:
         inventory, store = self.inventory, self.store
-        inventory.cover(store.behind_links(inventory.unmatched) if self.base else ())
+        inventory.cover(store.behind_links({*inventory.unmatched, *self._known_links}) if self.base else ())
         if isinstance(store, Listing):
             inventory.cover_upwards()
         else:
@@ -148,8 +159,8 @@ class Comparison:
             if (name := self._scanned_name(key, written)) is not None:
                 keys[name] = key
         for name, modified_s in self.store.look_again(list(keys)):
-            if (key := keys.pop(name, None)) is not None:
-                inventory.seen_again(key, modified_s)
+            if name in keys:
+                inventory.seen_again(keys.pop(name), modified_s)
         for key in keys.values():
             inventory.things.pop(key, None)
 

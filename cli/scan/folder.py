@@ -11,7 +11,7 @@ from typing_extensions import override
 from garbagetruck.cli.advice import quoted
 from garbagetruck.cli.listings import Row
 from garbagetruck.cli.scan.inventory import EVERYTHING, OUTSIDE, RESERVED_PREFIX, folders_above
-from garbagetruck.cli.scan.stores import ScanError, Skipped, Store
+from garbagetruck.cli.scan.stores import LINK, ScanError, Skipped, Store
 from garbagetruck.cluster.cleanup.handlers.file.neighbours import MARKER_PREFIX, digest_of, hosts_above, markers_above
 from garbagetruck.hosts import host_id
 
@@ -61,7 +61,7 @@ class Folder(Store):
             return Row(0, name, status.st_size, status.st_mtime) if is_chosen else None
         if stat.S_ISLNK(status.st_mode):
             self._links.append(name)
-            return Skipped(name, "a symbolic link")
+            return Skipped(name, LINK)
         if not stat.S_ISDIR(status.st_mode):
             return Skipped(name, "a special file")
         if status.st_dev != device:

@@ -1,5 +1,6 @@
 """Finds the signs that things in use could pass for unexplained. Each of them prevents the import file. Pure."""
 
+import posixpath
 import unicodedata
 from collections.abc import Callable, Iterable, Iterator
 from enum import StrEnum
@@ -27,9 +28,9 @@ def doubts(inventory: Inventory) -> dict[Doubt, str]:
     """What speaks against the references, with a sentence for each."""
     found = {}
     unexplained, things = sum(1 for _ in inventory.unexplained()), len(inventory.things)
-    if not inventory.references:
-        found[Doubt.EMPTY] = "the list of references is empty; did its query fail?"
-    elif things and (problem := _unmatched(inventory)):
+    if inventory.empty_lists:
+        found[Doubt.EMPTY] = f"{inventory.empty_lists[0]} has no references; did its query fail?"
+    if things and inventory.references and (problem := _unmatched(inventory)):
         found[Doubt.UNMATCHED] = problem
     if unexplained and (pair := _lookalike(inventory)):
         found[Doubt.LOOKALIKE] = (
@@ -93,6 +94,6 @@ def _ends(path: str) -> Iterator[str]:
 
 
 def _plain(name: str) -> str:
-    """Without what two spellings differ in: case, Unicode form, a URL's escapes and query, quotes and blanks."""
+    """Without what two spellings differ in: case, Unicode form, a URL's escapes and query, dots, quotes, blanks."""
     name = unquote(name.partition("?")[0]).replace("\\", "/").replace("+", " ").strip("\"' \t/")
-    return unicodedata.normalize("NFC", name.casefold())
+    return unicodedata.normalize("NFC", posixpath.normpath(name).casefold())

@@ -56,7 +56,7 @@ class Input:
         try:
             self._given = sys.stdin.buffer if path == "-" else stack.enter_context(open(path, "rb"))  # noqa: PTH123, SIM115
         except OSError as error:
-            raise ScanError(f"{path}: {error.strerror}; name a file that you may read") from error
+            raise ScanError(f"{path!r}: {error.strerror}; name a file that you may read") from error
         self._path, self._status = path, self._examine()
         self.modified_s = self._status.st_mtime if self._status else None
         """None for a pipe."""

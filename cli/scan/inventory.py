@@ -77,6 +77,8 @@ class Inventory:
         self.skipped = Tally()
         """Things that no cleanup can name."""
         self.references = 0
+        self.empty_lists: list[str] = []
+        """The names of the lists of references that have none."""
         self.matched = 0
         """How many different references name something that exists."""
         self.unmatched: dict[str, str] = {}

@@ -17,6 +17,7 @@ LOOKUPS_MAX = 100
 class Objects(Store):
     def __init__(self, bucket: Bucket) -> None:
         self._bucket, self.prefix = bucket, bucket.prefix
+        self.origin = f"the store {bucket.endpoint}"
 
     @override
     def rows(self) -> Iterator[Row]:

@@ -10,6 +10,8 @@ from typing_extensions import override
 from garbagetruck.cli.listings import Row
 from garbagetruck.cli.scan.inventory import is_ours
 
+LINK = "a symbolic link"
+"""One reason to skip something."""
 UNCHANGED = -math.inf
 """The time of a thing that is only known to exist still."""
 
@@ -30,6 +32,8 @@ class Store:
 
     prefix = ""
     """Only names that begin with it are scanned."""
+    origin = ""
+    """Where the names come from, if no target can show that they are its things."""
     host = ""
     """The id of the worker's root that holds the store."""
 
@@ -66,6 +70,8 @@ class Store:
 
 
 class Listing(Store):
+    origin = "the listing"
+
     def __init__(self, rows: Iterable[Row], prefix: str) -> None:
         self._rows, self.prefix = rows, prefix
 

@@ -88,6 +88,30 @@ def test_reference_protects_what_links_lead_to(site):
     assert "missing" not in found
 
 
+def test_leased_link_protects_what_it_leads_to(site):
+    site.plant("v1/a", "blob", "job/a", "lost")
+    (site.root / "latest").symlink_to("v1")
+    (site.root / "job/input").symlink_to("../blob")
+    site.truck.acquire("a", ttl="1h", cleanup="file:path=latest/a")
+    site.keep("job")
+    found = site.classes("")
+    assert (found["referenced"], found["unexplained"]) == (["blob", "v1/a"], ["lost"])
+
+
+def test_all_lists_of_references_count(site):
+    site.plant(*"abcd")
+    site.refer("a")
+    Path("more").write_text("b\n")
+    assert site.classes("--references used --references more -- echo c")["unexplained"] == ["d"]
+    Path("more").write_text("")
+    assert "more has no references" in site.scan(f"{IMPORTING} --references more -- echo c", exits=5).stderr
+
+
+def test_name_too_long_for_an_import_is_skipped(site):
+    site.plant("/".join(["x" * 250] * 5))
+    assert site.classes("")["skipped"][0].endswith("too long for a resource's name")
+
+
 def test_prefix_bounds_things_and_missing(site):
     site.plant("a/b/1", "a/b/2", "a/bc", "a/c/1", "d")
     site.refer("a/b/1", "a/b/absent", "a/c/absent", f"{site.root.parent}/other/x")
@@ -143,6 +167,7 @@ TEN = [f"p/{each}.jpg" for each in range(10)]
         ([*TEN, "https://cdn.example/p/A%20b.jpg?v=2"], ["lookalike"]),
         ([*TEN, "a b.jpg"], ["lookalike"]),
         ([*TEN, "P/"], ["lookalike"]),
+        ([*TEN, "p/q/../a b.jpg"], ["lookalike"]),
         ([*TEN, *TEN, *TEN, "x", "y"], ["unmatched"]),
     ],
 )
@@ -171,7 +196,10 @@ def test_references_all_outside_are_a_doubt(site):
         ("--references used --import-file used", 2, "is an input"),
         ("--references used --import-file root", 2, "no regular file"),
         ("--references used --import-file absent/garbage", 2, "cannot be written"),
-        ("--references used -- true", 2, "two lists"),
+        ("--references used true", 2, "belongs to no flag"),
+        ("--references - --references -", 2, "only one list"),
+        ("--references used --column a --column b", 2, "given twice"),
+        ("--cleanup file:path={path}.bak", 2, "given twice"),
         ("--listing used", 2, "name one store"),
         ("--name x", 2, "no placeholder"),
         ("-o name", 2, "no names"),
@@ -303,7 +331,7 @@ def test_listed_folder_with_used_content_is_safe(site):
 def test_unknown_age_is_young(site):
     ran = site.scan("", store="--listing -", stdin="a\n")
     assert json.loads(ran.stdout)["young"]["count"] == json.loads(ran.stdout)["unknown_sizes"] == 1
-    assert f"Check that 'a' is file:{site.root}/a" in ran.stderr
+    assert f"check that 'a' of the listing is the same thing as file:{site.root}/a" in ran.stderr
 
 
 def test_fields_of_a_listing_reach_the_import_file(site):
