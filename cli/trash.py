@@ -44,7 +44,7 @@ Prefix = Annotated[str, chooser("--prefix", help="Only paths that begin with thi
 Since = Annotated[int | None, moment("--since", help="Only what was trashed at or after this time: 2h, 02:00, a date.")]
 Until = Annotated[int | None, moment("--until", help="Only what was trashed at or before this time.")]
 Everything = Annotated[bool, typer.Option("--all", help="Everything in the trash.")]
-DryRun = Annotated[bool, typer.Option("--dry-run", help="List what was chosen, and change nothing.")]
+DryRun = Annotated[bool, typer.Option("--dry-run", help="List what would be done, and change nothing.")]
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,14 +132,12 @@ def restore(
     selection.require_filter(everything=all)
     with _opened(root) as trash:
         found = _find(trash, selection)
-        whole_last = sorted(found.entries, key=lambda each: not each.is_purging)
-        newest = {each.path or each.name: each for each in whole_last}
-        # A folder sorts before its content, and must come back first: its content would create it.
-        chosen = [newest[path] for path in sorted(newest)]
-        done, failed = (chosen, []) if dry_run else _each(trash, chosen, trash.restore, "restored")
+        newest = _newest(found)
+        act = trash.check_restorable if dry_run else trash.restore
+        done, failed = _each(trash, newest.entries, act, "restorable" if dry_run else "restored")
         versions = Counter(each.path for each in found.entries if each.path)
         _note_all(_version(each, versions[each.path]) for each in done if versions[each.path] > 1)
-        code = _report(invocation.output, trash, found, done, failed, "Would restore" if dry_run else "Restored")
+        code = _report(invocation.output, trash, newest, done, failed, "Would restore" if dry_run else "Restored")
         raise typer.Exit(code or (Exit.DONE if done else Exit.NOT_FOUND))
 
 
@@ -212,6 +210,8 @@ def _find(trash: RootTrash, selection: Selection) -> Found:
         if (named or not paths) and (f"{entry.path}/" if is_folder else entry.path).startswith(prefix):
             found.entries.append(entry)
             matched.update(named)
+        elif entry.note is None:
+            note(f"An entry has lost its path, so only a time or --all chooses it: {trash.location(entry)}")
         elif is_folder:
             within = [each for each in below.get(entry.path, ()) if _holds(trash, entry, each)]
             if (named or not paths) and prefix.startswith(f"{entry.path}/") and _holds_prefix(trash, entry, prefix):
@@ -221,6 +221,20 @@ def _find(trash: RootTrash, selection: Selection) -> Found:
     found.entries.sort(key=lambda each: (each.trashed_ms, each.note.token if each.note else 0))
     found.missing = [each for each in paths if each not in matched]
     return found
+
+
+def _newest(found: Found) -> Found:
+    """Leave one version of each path. It may be the one within a trashed folder."""
+    whole_last = sorted(found.entries, key=lambda each: not each.is_purging)
+    newest = {each.path or each.name: each for each in whole_last}
+    enclosed = [
+        (path, folder)
+        for path, folder in found.enclosed
+        if path not in newest or newest[path].trashed_ms < folder.trashed_ms
+    ]
+    # A folder sorts before its content, and must come back first: its content would create it.
+    paths = sorted(newest.keys() - {path for path, _ in enclosed})
+    return Found([newest[path] for path in paths], found.missing, enclosed)
 
 
 def _relative_prefix(trash: RootTrash, prefix: str) -> str:

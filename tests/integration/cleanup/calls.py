@@ -55,7 +55,7 @@ async def clean(
 
 
 @asynccontextmanager
-async def file_handler(root: Path, **options: bool) -> AsyncIterator[FileHandler]:
+async def file_handler(root: Path, **options: object) -> AsyncIterator[FileHandler]:
     """A started `file` handler; each stands for a process of its own, with its own descriptors and locks."""
     handler = file_handlers(run_directly)({"roots": [str(root)], **options}, "file")
     await handler.start()

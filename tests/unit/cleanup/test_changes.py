@@ -117,3 +117,9 @@ def test_digest_shows_places_and_no_credentials():
         return digest_of([(settings("sql", **changes), True)])
 
     assert digest() == digest(dsn=Secret(DSN.replace("one", "two"))) != digest(dsn=Secret(DSN.replace("db", "other")))
+
+
+def test_a_trash_may_change_and_shows_in_the_digest():
+    without, with_trash = settings("file"), settings("file", trash="7d")
+    assert change_between(without, with_trash, built_in=True) == Change()
+    assert digest_of([(without, True)]) != digest_of([(with_trash, True)])

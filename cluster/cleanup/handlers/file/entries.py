@@ -101,18 +101,22 @@ class RootTrash:
                 with self._trash.shard(name) as shard:
                     yield from _entries_of(shard)
 
+    def check_restorable(self, entry: Entry) -> None:
+        """Raise what `restore` would raise for a damaged entry or an occupied path. Changes nothing."""
+        known, parents, name = self._place(entry)
+        with _explained(), self._folder(parents, known, None) as parent:
+            if parent is not None and look(parent, name) is not None:
+                raise FileExistsError
+
     def restore(self, entry: Entry) -> None:
         """Move a thing back to its path, and create the folders above it that are missing."""
         assert self._trash is not None, "an entry comes from a trash"
-        if entry.note is None:
-            raise TrashError("its note is damaged, so its path is unknown")
-        if entry.is_purging:
-            raise TrashError("it is partly purged")
-        *parents, name = (each.encode() for each in self.relative(entry.path).split("/"))
+        known, parents, name = self._place(entry)
         with _explained(), self._trash.shard(entry.key) as shard, shard.locked():
             if shard.look(entry.name) is None:
                 raise TrashError("it has just been purged or restored")
-            with self._folder(parents, entry.note, entry.key) as parent:
+            with self._folder(parents, known, f"{RESERVED_PREFIX}new-{entry.key}".encode()) as parent:
+                assert parent is not None, "missing folders were created"
                 if look(parent, name) is not None:
                     raise FileExistsError
                 # The mark comes first: a retry of the cleanup must never find the thing at its path without it.
@@ -128,14 +132,28 @@ class RootTrash:
             if not was_purged and shard.look(f"{entry.key}.{RESTORED}") is not None:
                 raise TrashError("it has just been restored")
 
+    def _place(self, entry: Entry) -> tuple[Note, list[bytes], bytes]:
+        if entry.note is None:
+            raise TrashError("its note is damaged, so its path is unknown")
+        if entry.is_purging:
+            raise TrashError("it is partly purged")
+        *parents, name = (each.encode() for each in self.relative(entry.path).split("/"))
+        if len(parents) != len(entry.note.parents):
+            raise TrashError("its note is damaged")
+        return entry.note, parents, name
+
     @contextlib.contextmanager
-    def _folder(self, names: list[bytes], note: Note, key: str) -> Iterator[int]:
+    def _folder(self, names: list[bytes], note: Note, unfinished: bytes | None) -> Iterator[int | None]:
+        """Open a folder. A missing one is created under the name `unfinished`; without that name it gives None."""
         device = device_of(os.fstat(self._descriptor))
         with contextlib.ExitStack() as opened:
             folder = self._descriptor
             for name, access in zip(names, note.parents, strict=True):
                 if look(folder, name) is None:
-                    _create_folder(folder, name, f"{RESERVED_PREFIX}new-{key}".encode(), *access)
+                    if unfinished is None:
+                        yield None
+                        return
+                    _create_folder(folder, name, unfinished, *access)
                 if (below := step(folder, name, device)) is None:
                     raise TrashError(f"{name.decode()!r} on the way is not a folder; move it away, and repeat this")
                 folder = opened.enter_context(closing(below))
@@ -180,10 +198,7 @@ def _entries_of(shard: Shard) -> Iterator[Entry]:
         name, note = found[0], shard.note(found["key"])
         if (status := shard.look(name)) is None:
             continue
-        if note is not None and (
-            len(note.parents) != note.path.count("/")
-            or (found["part"] != PURGING and name != thing_name(found["key"], note))
-        ):
+        if note is not None and found["part"] != PURGING and name != thing_name(found["key"], note):
             note = None
         trashed_ms = status.st_ctime_ns // 1_000_000 if note is None else note.trashed_ms
         yield Entry(name, note, trashed_ms, None if stat.S_ISDIR(status.st_mode) else status.st_size)

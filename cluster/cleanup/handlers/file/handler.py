@@ -273,6 +273,8 @@ class FileHandler(Handler):
             try:
                 pause_s = await self._run_blocking(partial(_take_turn, purger, Folders(state.root, state.identity)))
                 problem = purger.problem
+            except RootChangedError:
+                continue  # `_watch` reports it
             except Exception as error:  # noqa: BLE001 - the next turn may work
                 problem = str(error)
             if problem and problem != logged:

@@ -1,0 +1,526 @@
+"""The `file` handler with a trash: moving, retries, fences and the purge."""
+
+import asyncio
+import contextlib
+import errno
+import os
+import shutil
+import stat
+import tempfile
+import threading
+import time
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import structlog
+
+from garbagetruck.cluster.cleanup.handler import CleanupResult, Keep, Verdict
+from garbagetruck.cluster.cleanup.handlers.file import file_handlers, purging, removal, trash, walk
+from garbagetruck.cluster.cleanup.handlers.file import handler as handler_module
+from garbagetruck.cluster.cleanup.handlers.file.entries import TrashError, root_trash
+from garbagetruck.cluster.cleanup.handlers.file.purging import Purger
+from garbagetruck.cluster.cleanup.running import run_directly
+from garbagetruck.cluster.cleanup.settings import HandlerSettingsError
+from tests.integration.cleanup.calls import call_of, clean, descriptors_in, file_handler
+from tests.support.trash import in_trash, throw_away, traces, trash_command, write
+
+DAY_MS = 86_400_000
+NODE, STRANGER = 61_001, 61_002
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as other users")
+
+
+@pytest.fixture
+def root(tmp_path):
+    (tmp_path / "root").mkdir()
+    return tmp_path / "root"
+
+
+@pytest.fixture
+async def leader(root):
+    async with file_handler(root, trash="7d", directories=True, remove_empty_folders=True) as handler:
+        yield handler
+
+
+class Crash(BaseException):
+    """The end of a process."""
+
+
+@contextlib.contextmanager
+def crash_after(steps):
+    """Allow so many changes to the file system. All later ones fail, also those that would tidy up."""
+    left = [steps]
+
+    def counted(function):
+        def call(*arguments, **named):
+            left[0] -= 1
+            if left[0] < 0:
+                raise Crash
+            return function(*arguments, **named)
+
+        return call
+
+    with pytest.MonkeyPatch.context() as patch, contextlib.suppress(Crash):
+        for name in ("mkdir", "rmdir", "symlink", "unlink", "fchmod"):
+            patch.setattr(os, name, counted(getattr(os, name)))
+        rename = counted(walk._renameat2())
+        patch.setattr(walk, "_renameat2", lambda: rename)
+        yield left
+
+
+def attempt_directly(root, call, *, trash_ms=7 * DAY_MS):
+    """One attempt without an event loop, which would not survive a `Crash`."""
+    place = removal.Place(walk.Root("root", str(root), str(root)), tuple(call.parameters["path"].split("/")))
+    fence, identity = removal.Fence(str(root), call.cluster_id), walk.identify_root(str(root))
+    with contextlib.closing(fence), walk.Folders(place.root, identity) as folders:
+        options = {"directories": True, "remove_empty_folders": True}
+        return removal.Removal(place, identity[0], fence, call, Purger(trash_ms), **options).remove(folders)
+
+
+async def call_for(handler, path, **changes):
+    identity = await handler.observe({"path": path})
+    return replace(call_of(handler, {"path": path}, identity=identity), **changes)
+
+
+# -- Moving ------------------------------------------------------------------------------------------------------------
+
+
+async def test_a_thing_moves_to_a_private_trash_for_the_period(root, leader):
+    write(root, "a/b/42")
+    result = await clean(leader, "a/b/42")
+    assert result.verdict is Verdict.DONE
+    assert result.trash_until_s == pytest.approx(time.time() + 7 * 86_400, abs=60)
+    assert not (root / "a").exists()
+    assert in_trash(root) == ["a/b/42"]
+    assert stat.S_IMODE((root / trash.TRASH).stat().st_mode) == 0o700
+    assert descriptors_in(root) == 1, "only the root's lock stays open"
+
+
+@pytest.mark.parametrize("options", [{}, {"trash": "0s"}])
+async def test_the_trash_is_off_by_default(root, options):
+    write(root, "42")
+    async with file_handler(root, **options) as handler:
+        assert await clean(handler, "42") == CleanupResult.done()
+    assert not (root / trash.TRASH).exists()
+
+
+@pytest.mark.parametrize("period", ["7", "a week", "10ms", "4000d", 7, True])
+def test_a_wrong_period_is_refused(period):
+    with pytest.raises(HandlerSettingsError) as raised:
+        file_handlers(run_directly)({"roots": ["/srv/a"], "trash": period}, "file")
+    assert raised.value.option == "trash"
+
+
+async def test_nothing_at_the_path_is_already_gone(root, leader):
+    assert await clean(leader, "42") == CleanupResult.already_gone()
+    assert traces(root) == []
+
+
+@pytest.mark.parametrize("number", [errno.ENOSPC, errno.EXDEV])
+async def test_a_thing_that_cannot_be_moved_stays(root, leader, monkeypatch, number):
+    def refuse(*_arguments, **_named):
+        raise OSError(number, os.strerror(number))
+
+    target = write(root, "42")
+    monkeypatch.setattr(trash, "rename_no_replace", refuse)
+    result = await clean(leader, "42")
+    assert (result.verdict, result.retryable, result.untouched) == (Verdict.FAILED, True, True)
+    assert ("trash purge" in result.error) == (number == errno.ENOSPC)
+    assert target.exists()
+    assert traces(root) == []
+
+
+async def test_a_path_too_long_for_a_link_gets_a_synced_note(root, leader, monkeypatch):
+    def refuse(*_arguments, **_named):
+        raise OSError(errno.ENAMETOOLONG, "as on XFS")
+
+    write(root, "42")
+    synced = []
+    monkeypatch.setattr(os, "symlink", refuse)
+    monkeypatch.setattr(os, "fsync", lambda _file: synced.append((root / "42").exists()))
+    await clean(leader, "42")
+    assert synced == [True]
+    assert in_trash(root) == ["42"]
+
+
+async def test_an_erasure_bypasses_the_trash(root, leader):
+    write(root, "42")
+    assert await leader.clean(await call_for(leader, "42", erase=True)) == CleanupResult.done()
+    assert not (root / "42").exists()
+    assert traces(root) == []
+
+
+# -- Fences ------------------------------------------------------------------------------------------------------------
+
+
+async def test_i5_an_overtaken_attempt_moves_nothing(root, leader):
+    await clean(leader, "42", token=200)
+    target = write(root, "42")
+    assert "overtaken" in (await clean(leader, "42", token=100)).error
+    assert target.exists()
+
+
+async def test_i1_a_changed_or_stamped_file_is_not_moved(root, leader):
+    target = write(root, "42")
+    assert "changed" in (await leader.clean(await call_for(leader, "42", identity="another"))).error
+    os.setxattr(target, removal.STAMP, b"500")
+    assert "bears token" in (await clean(leader, "42")).error
+    assert target.exists()
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+async def test_i1_a_file_replaced_just_before_the_move_is_put_back(root, leader, monkeypatch, crashes):
+    target, move = write(root, "42"), trash.move
+
+    def replace_and_move(*arguments):
+        write(root, "other", "not leased").replace(target)
+        move(*arguments)
+        if crashes:
+            raise Crash
+
+    call = await call_for(leader, "42")
+    with monkeypatch.context() as patch, contextlib.suppress(Crash):
+        patch.setattr(trash, "move", replace_and_move)
+        result = attempt_directly(root, call)
+    if crashes:
+        assert not target.exists()
+        result = await clean(leader, "42", token=101, attempt=2)
+    assert "put back" in result.error
+    assert target.read_text() == "not leased"
+    assert traces(root) == []
+
+
+@pytest.mark.parametrize("plant", ["link", "file", pytest.param("folder", marks=needs_root)])
+async def test_a_planted_trash_is_not_used(root, leader, tmp_path, plant):
+    planted, target = root / trash.TRASH, write(root, "42")
+    if plant == "link":
+        planted.symlink_to(tmp_path)
+    elif plant == "file":
+        planted.touch()
+    else:
+        planted.mkdir()
+        os.chown(planted, STRANGER, STRANGER)
+    result = await clean(leader, "42")
+    assert (result.verdict, result.untouched, result.of_target) == (Verdict.FAILED, True, False)
+    assert target.exists()
+    for message in (result.error, *leader.check(), trash_command(root, "restore", "--all", exits=1)[1]):
+        assert "is not used as a trash" in message
+    assert len(leader.check()) == 1
+    async with file_handler(root) as without_trash:
+        assert await clean(without_trash, "42", token=101) == CleanupResult.done()
+
+
+async def test_a_trash_that_was_opened_to_others_is_closed_again(root):
+    await throw_away(root, "a")
+    (root / trash.TRASH).chmod(0o2770)
+    await throw_away(root, "b")
+    assert stat.S_IMODE((root / trash.TRASH).stat().st_mode) == 0o700
+
+
+# -- Retries -----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("options", [{"trash": "1h"}, {}])
+@pytest.mark.parametrize("path", ["42", "a/42"])
+async def test_i13_a_retry_reports_the_first_promise(root, leader, options, path):
+    write(root, path)
+    first = await clean(leader, path)
+    async with file_handler(root, **options) as successor:
+        assert await clean(successor, path, token=101, attempt=2) == first
+
+
+async def test_a_retry_spares_a_new_file_at_the_path(root, leader):
+    write(root, "42")
+    first = await clean(leader, "42")
+    write(root, "42", "new")
+    assert await clean(leader, "42", token=101, attempt=2) == first
+    assert (root / "42").read_text() == "new"
+
+
+@pytest.mark.parametrize("erase", [False, True])
+async def test_a_retry_keeps_what_was_restored(root, leader, erase):
+    write(root, "a/42")
+    await clean(leader, "a/42")
+    trash_command(root, "restore", "a/42")
+    with pytest.raises(Keep, match="restored"):
+        await leader.clean(await call_for(leader, "a/42", fencing_token=101, erase=erase))
+    assert (root / "a/42").exists()
+    assert (await clean(leader, "a/42", token=102, generation=8)).trash_until_s, "a new lease is cleaned again"
+
+
+@pytest.mark.parametrize("path", ["a/b/42", "a/b"])
+async def test_an_erasure_purges_what_an_earlier_attempt_moved(root, leader, path):
+    write(root, "a/b/42")
+    await clean(leader, path)
+    assert await leader.clean(await call_for(leader, path, fencing_token=101, erase=True)) == CleanupResult.done()
+    assert traces(root) == []
+
+
+async def test_a_crash_at_any_step_of_the_move_loses_nothing(root, leader):
+    for steps in range(20):
+        shutil.rmtree(root / trash.TRASH, ignore_errors=True)
+        target = write(root, "a/42")
+        call = await call_for(leader, "a/42")
+        with crash_after(steps) as left:
+            attempt_directly(root, call)
+        assert in_trash(root) == ([] if target.exists() else ["a/42"])
+        assert (await clean(leader, "a/42", attempt=2)).trash_until_s
+        assert (in_trash(root), target.parent.exists()) == (["a/42"], False)
+        if left[0] >= 0:
+            break
+    assert 4 < steps < 19
+
+
+async def test_a_crash_at_any_step_of_a_restore_loses_nothing(root, leader):
+    for steps in range(20):
+        write(root, "a/b/42").parent.chmod(0o751)
+        await clean(leader, "a/b/42", generation=steps)
+        with root_trash(str(root)) as opened, crash_after(steps) as left:
+            opened.restore(*opened.entries())
+        if left[0] < 0:
+            assert (await clean(leader, "a/b/42", generation=steps)).trash_until_s
+            trash_command(root, "restore", "--all")
+        with pytest.raises(Keep):
+            await clean(leader, "a/b/42", generation=steps)
+        assert stat.S_IMODE((root / "a/b").stat().st_mode) == 0o751
+        assert list(root.rglob(".garbagetruck-new-*")) == []
+        if left[0] >= 0:
+            break
+    assert 4 < steps < 19
+
+
+# -- Purging -----------------------------------------------------------------------------------------------------------
+
+
+class Clocks:
+    def __init__(self, monkeypatch):
+        self.wall_ms, self.monotonic_ms = time.time_ns() // 1_000_000, 0
+        monkeypatch.setattr(purging, "monotonic_ms", lambda: self.monotonic_ms)
+        for module in (purging, removal):
+            monkeypatch.setattr(module, "wall_ms", lambda: self.wall_ms)
+
+    def advance(self, days):
+        self.wall_ms += round(days * DAY_MS)
+        self.monotonic_ms += round(days * DAY_MS)
+
+
+@pytest.fixture
+def clocks(monkeypatch):
+    return Clocks(monkeypatch)
+
+
+def turn(purger, root):
+    with walk.closing(os.open(root, os.O_PATH)) as descriptor:
+        return purger.turn(descriptor)
+
+
+def run(purger, root):
+    """Finish a pass, and return what is left."""
+    while turn(purger, root) == purging.TURN_S_MAX:
+        pass
+    return in_trash(root)
+
+
+def started(root, period_ms=0):
+    turn(purger := Purger(period_ms), root)
+    return purger
+
+
+@pytest.mark.parametrize("period_ms", [0, 1_000, 30 * DAY_MS])
+async def test_an_entry_is_purged_at_its_own_time(root, clocks, period_ms):
+    write(root, "folder/below/42")
+    await throw_away(root, "file", "folder")
+    await throw_away(root, "later", trash="8d")
+    purger = started(root, period_ms)
+    clocks.advance(6.99)
+    assert run(purger, root) == ["file", "folder", "later"]
+    clocks.advance(0.02)
+    assert run(purger, root) == ["later"]
+    clocks.advance(1)
+    run(purger, root)
+    assert traces(root) == []
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_a_clock_that_jumps_ahead_purges_nothing_early(root, clocks, restarts):
+    await throw_away(root, "42")
+    purger = started(root)
+    clocks.advance(3)
+    run(purger, root)
+    clocks.wall_ms += 365 * DAY_MS
+    if restarts:
+        clocks.monotonic_ms = 99 * DAY_MS  # another machine's
+        purger = started(root)
+    clocks.advance(3.9)
+    assert run(purger, root) == ["42"]
+    clocks.advance(0.2)
+    assert run(purger, root) == []
+
+
+async def test_a_slow_clock_at_the_move_does_not_shorten_the_period(root, clocks):
+    clocks.wall_ms -= 30 * DAY_MS
+    await throw_away(root, "42")
+    clocks.wall_ms += 30 * DAY_MS
+    assert run(Purger(0), root) == ["42"]
+
+
+async def test_the_promised_time_holds_if_the_running_clock_is_ahead(root, clocks):
+    await throw_away(root, "42")
+    purger = started(root)
+    clocks.monotonic_ms += 8 * DAY_MS
+    assert run(purger, root) == ["42"]
+
+
+async def test_several_nodes_do_not_speed_the_clock_up(root, clocks):
+    await throw_away(root, "42")
+    purgers = [started(root) for _ in range(3)]
+    for _ in range(6):
+        clocks.advance(1)
+        clocks.wall_ms += 9 * DAY_MS
+        assert [run(each, root) for each in purgers] == [["42"]] * 3
+
+
+async def test_the_mark_of_a_restore_outlives_the_period(root, clocks):
+    await throw_away(root, "42")
+    trash_command(root, "restore", "42")
+    purger = started(root)
+    clocks.advance(36)
+    run(purger, root)
+    assert len(traces(root)) == 1
+    clocks.advance(2)
+    run(purger, root)
+    assert traces(root) == []
+    assert (root / "42").exists()
+
+
+async def test_a_purge_that_crashes_at_any_step_is_finished_and_never_restored(root, clocks):
+    for steps in range(20):
+        write(root, "folder/a"), write(root, "folder/b/c")
+        await throw_away(root, "folder")
+        purger = started(root)
+        clocks.advance(8)
+        with crash_after(steps) as left:
+            run(purger, root)
+        if steps:
+            trash_command(root, "restore", "--all", exits=1 if in_trash(root) else 4)
+            assert not (root / "folder").exists()
+        run(Purger(0), root)
+        assert traces(root) == []
+        if left[0] >= 0:
+            break
+    assert 4 < steps < 19
+
+
+async def test_a_large_folder_is_purged_in_turns(root, clocks, monkeypatch):
+    for number in range(30):
+        write(root, f"folder/{number}")
+    await throw_away(root, "folder")
+    purger, unlink, now_s = started(root), os.unlink, [0.0]
+
+    def slowly(*arguments, **named):
+        now_s[0] += purging.TURN_S_MAX / 9.5
+        unlink(*arguments, **named)
+
+    clocks.advance(8)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "unlink", slowly)
+        patch.setattr(time, "monotonic", lambda: now_s[0])
+        turn(purger, root)
+    assert len(list(root.glob(f"{trash.TRASH}/*/*.purging/*"))) == 20
+    assert run(purger, root) == []
+
+
+async def test_a_restore_beside_two_purges_gets_a_whole_folder_or_none(root, clocks):
+    names = [f"folder-{number}" for number in range(30)]
+    for name in names:
+        write(root, f"{name}/a"), write(root, f"{name}/b/c")
+    await throw_away(root, *names)
+    purgers, restored = [started(root), started(root)], []
+    threads = [threading.Thread(target=run, args=(each, root)) for each in purgers]
+    clocks.advance(8)
+    with root_trash(str(root)) as opened:
+        first, *middle, _ = opened.entries()
+        opened.restore(first)
+        for thread in threads:
+            thread.start()
+        for entry in middle:
+            with contextlib.suppress(TrashError):
+                opened.restore(entry)
+                restored.append(entry.path)
+    for thread in threads:
+        thread.join()
+    assert {each.name for each in root.glob("folder-*")} == {first.path, *restored}
+    assert all((each / "a").exists() and (each / "b/c").exists() for each in root.glob("folder-*"))
+    assert run(Purger(0), root) == []
+
+
+async def test_a_handler_without_the_option_purges_and_logs_failures(root, clocks, monkeypatch):
+    def refuse(*_arguments):
+        raise OSError(errno.EACCES, "cannot remove 'a': Permission denied")
+
+    write(root, "folder/a")
+    await throw_away(root, "42", "folder")
+    purger = started(root)
+    clocks.advance(8)
+    with walk.closing(os.open(root, os.O_PATH)) as descriptor, trash.opened_trash(descriptor) as opened:
+        purger.clock.synchronize(opened)
+    monkeypatch.setattr(handler_module, "FIRST_PURGE_S", 0)
+    monkeypatch.setattr(trash, "empty_tree", refuse)
+    with structlog.testing.capture_logs() as lines:
+        async with file_handler(root), asyncio.timeout(30):
+            while not lines or "42" in in_trash(root):  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+    assert (lines[0]["event"], "Permission denied" in lines[0]["problem"]) == ("trash_not_purged", True)
+    assert trash_command(root, "list")[0]["entries"][0]["partly_purged"]
+
+
+# -- Users -------------------------------------------------------------------------------------------------------------
+
+
+@contextlib.contextmanager
+def as_user(user):
+    os.seteuid(user)
+    try:
+        yield
+    finally:
+        os.seteuid(0)
+
+
+@pytest.fixture
+def public_root():
+    """Other users cannot reach `tmp_path`."""
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder).chmod(0o777)
+        yield Path(folder)
+
+
+@needs_root
+async def test_root_restores_owners_and_leaves_the_trash_to_the_node(public_root):
+    root = public_root
+    target = write(root, "a/42")
+    for each, mode in ((target, 0o640), (target.parent, 0o2777)):
+        os.chown(each, STRANGER, STRANGER)
+        each.chmod(mode)
+    with as_user(NODE):
+        await throw_away(root, "a/42", remove_empty_folders=True)
+    with as_user(STRANGER), pytest.raises(TrashError, match="as that user, or as root"):
+        in_trash(root)
+    assert not target.parent.exists()
+    trash_command(root, "restore", "a")
+    found = [each.stat() for each in (target, target.parent)]
+    assert [(each.st_uid, each.st_gid, stat.S_IMODE(each.st_mode)) for each in found] == [
+        (STRANGER, STRANGER, 0o640),
+        (STRANGER, STRANGER, 0o2777),
+    ]
+    assert {each.lstat().st_uid for each in (root / trash.TRASH).rglob("*")} == {NODE}
+
+
+@needs_root
+async def test_a_read_only_folder_moves_both_ways(public_root):
+    root = public_root
+    with as_user(NODE):
+        write(root, "cache/a").parent.chmod(0o555)
+        await throw_away(root, "cache")
+        with root_trash(str(root)) as opened:
+            opened.restore(*opened.entries())
+    assert stat.S_IMODE((root / "cache").stat().st_mode) == 0o555
