@@ -1,15 +1,16 @@
-"""Lists a bucket's prefix for `scan`. It only ever lists, so `s3:ListBucket` is the one right that it needs.
+"""Lists a bucket's prefix for `scan`. `s3:ListBucket` is the one right that it needs.
 
 It finds credentials, region and endpoint as AWS's own tools do, and repeats requests as they do. The `s3` handler's
 client does neither, because it deletes. The functions block, and end the command if the store fails.
 
-Invariant: a listing is whole, or an error. An answer that is no listing never passes for an empty one.
+Invariant: a listing is whole, or an error or a warning says otherwise. An answer that is no listing never passes for
+an empty one.
 """
 
 import datetime as dt
 import re
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from http import HTTPStatus
 from importlib.util import find_spec
 from types import MappingProxyType
@@ -20,7 +21,7 @@ import typer
 
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.listings.rows import Row
-from garbagetruck.cli.render import fail
+from garbagetruck.cli.render import fail, note
 from garbagetruck.cluster.cleanup.handlers import RESERVED_PREFIX
 
 PAGE_KEYS_MAX = 1_000
@@ -43,6 +44,7 @@ class Bucket:
         self.prefix = prefix
         """Empty, or it ends with a slash."""
         self.endpoint: str = client.meta.endpoint_url
+        self._has_answered = False
 
     def rows(self) -> Iterator[Row]:
         """Each object by its whole key, without folder markers and the handler's own objects."""
@@ -52,19 +54,22 @@ class Bucket:
             if f"/{RESERVED_PREFIX}" not in f"/{key}" and not (size == 0 and key.endswith(MARKER_ENDINGS)):
                 yield Row(line, key, size, each.get("LastModified"), fields)
 
+    def look(self, key: str) -> Row | None:
+        """This object as it is now, or else the first below `key/`. It takes one or two requests."""
+        first, folder = self._first(key), f"{key.removesuffix('/')}/"
+        return first if first is None or first.name == key or first.name.startswith(folder) else self._first(folder)
+
     def exists(self, key: str) -> bool:
-        """Whether the store has this object now, or anything below `key/`. It takes one or two requests."""
-        first = self._first(key)
-        folder = f"{key.removesuffix('/')}/"
-        return bool(first) and (first == key or first.startswith(folder) or bool(self._first(folder)))
+        return self.look(key) is not None
 
     def is_target_of(self, key: str, target: str) -> bool:
         """Whether a canonical target names this object. It cannot tell apart two stores with one bucket name."""
         scheme, _store, *segments = [*map(unquote, target.split("/")), ""]
         return scheme == "s3:" and segments == [self.name, *key.split("/"), ""]
 
-    def _first(self, prefix: str) -> str:
-        return next((each["Key"] for each in self._objects(prefix, 1)), "")
+    def _first(self, prefix: str) -> Row | None:
+        found = (Row(1, each["Key"], each.get("Size"), each.get("LastModified")) for each in self._objects(prefix, 1))
+        return next(found, None)
 
     def _objects(self, prefix: str, page_keys: int) -> Iterator[dict[str, Any]]:
         following: dict[str, str] = {}
@@ -76,12 +81,26 @@ class Bucket:
                 self._distrust("its answer is no listing of a bucket")
             if not all(each.get("Key") and each["Key"].startswith(prefix) for each in objects):
                 self._distrust(f"it listed keys that do not begin with {prefix!r}")
+            if not self._has_answered:
+                self._has_answered = True
+                self._warn_of_early_end(page["ResponseMetadata"]["HTTPHeaders"].get("server", ""))
             yield from objects
             if not page.get("IsTruncated"):
                 return
             if not token or token in following.values():
                 self._distrust("its listing breaks off before the end")
             following = {"ContinuationToken": token}
+
+    def _warn_of_early_end(self, server: str) -> None:
+        """SeaweedFS (4.18) counts deletion markers towards a page, and then calls a short page the last."""
+        from botocore.exceptions import BotoCoreError, ClientError
+
+        if not server.startswith("SeaweedFS"):
+            return
+        with suppress(BotoCoreError, ClientError):
+            if not self._client.get_bucket_versioning(Bucket=self.name).get("Status"):
+                return
+        note("Warning: SeaweedFS may end the listing of a versioned bucket early, so the counts may be too low.")
 
     def _distrust(self, problem: str) -> NoReturn:
         fail(f"--bucket: cannot list at {self.endpoint}: {problem}; {_ENDPOINT}", Exit.REFUSED)

@@ -55,14 +55,14 @@ def _completed(call: Call, spec: cleanup_spec_pb2.CleanupSpec) -> CleanupSpec | 
     if call.rights.checked:
         _need_handler(call.rights, spec.handler)
     try:
-        cleanup: CleanupSpec = access.completed(call, spec)
+        cleanup = access.completed(call, spec)
         for key, value in cleanup.parameters:
             if len(value) > PARAMETER_VALUE_BYTES_MAX or not (value.isascii() and value.isprintable()):
                 check_text(f"cleanup.parameters[{key}]", value, PARAMETER_VALUE_BYTES_MAX)
     except CallError as error:
         if not error.field.startswith("cleanup.parameters"):
             raise
-        return error.status().message
+        return str(error.status().message)
     return cleanup
 
 

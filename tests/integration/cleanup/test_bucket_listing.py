@@ -38,6 +38,12 @@ def server(request):
 
 
 @pytest.fixture
+async def store(server):
+    async with bucket_of(server, versioned=isinstance(server, MinioServer)) as bucket:
+        yield bucket
+
+
+@pytest.fixture
 async def plain(minio):
     async with bucket_of(minio, versioned=False) as bucket:
         yield bucket
@@ -54,26 +60,39 @@ async def failure(capsys, address, url):
     return ended.value.exit_code, " ".join(capsys.readouterr().err.split())
 
 
-async def test_lists_current_objects_over_pages(server, monkeypatch):
+async def test_lists_current_objects_over_pages(store, monkeypatch, capsys):
     monkeypatch.setattr(listing, "PAGE_KEYS_MAX", 2)
-    async with bucket_of(server, versioned=True) as store:
-        for key in (*ODD, ODD[0], "up/gone", "up-old/1", "other", "up/.garbagetruck-probe-1"):
-            await store.write(key, key.encode())
-        for key in ("up/folder/", "up/spark_$folder$", "up/empty"):
-            await store.write(key, b"")
-        await store.client.delete_object(Bucket=store.name, Key="up/gone")
-        await store.begin_upload("up/unfinished")
+    for key in (*ODD, ODD[0], "up/gone", "up-old/1", "other", "up/.garbagetruck-probe-1"):
+        await store.write(key, key.encode())
+    for key in ("up/folder/", "up/spark_$folder$", "up/empty"):
+        await store.write(key, b"")
+    await store.client.delete_object(Bucket=store.name, Key="up/gone")
+    await store.begin_upload("up/unfinished")
 
-    with open_bucket(f"s3://{store.name}/up", endpoint_url=server.url) as bucket:
+    with open_bucket(f"s3://{store.name}/up", endpoint_url=store.url) as bucket:
         found = list(bucket.rows())
         there = [*ODD, "up/job-4", "up/deep", "up/deep/", "other"]
         asked = [*there, "up/gone", "up/job", "up/unfinished", "up/a b", "up/empty/"]
-        assert [key for key in asked if bucket.exists(key)] == there
+        assert [key for key in asked if bucket.look(key)] == there
+        assert bucket.look(ODD[0])[1:4] in [row[1:4] for row in found]
 
     assert sorted((row.name, row.size) for row in found) == sorted(
         [("up/empty", 0), *((k, len(k.encode())) for k in ODD)]
     )
     assert all(abs(row.modified_s - time.time()) < 120 and row.fields == {"bucket": store.name} for row in found)
+    assert not capsys.readouterr().err
+
+
+@pytest.mark.long
+async def test_warns_where_the_store_ends_listings_early(versioned, monkeypatch, capsys):
+    monkeypatch.setattr(listing, "PAGE_KEYS_MAX", 5)
+    for number in range(25):
+        await versioned.write(f"up/{number:02}")
+    for number in range(2, 14):
+        await versioned.client.delete_object(Bucket=versioned.name, Key=f"up/{number:02}")
+
+    assert len(rows(f"s3://{versioned.name}/up", versioned.url)) < 13, "SeaweedFS is mended: remove the warning"
+    assert capsys.readouterr().err.count("counts may be too low") == 1
 
 
 async def test_follows_the_aws_profile(plain, monkeypatch, tmp_path):
