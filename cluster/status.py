@@ -32,6 +32,18 @@ class ArchiveFacts:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class HistoryFacts:
+    """The history of cleanups, as this node knows it."""
+
+    lag_s: float = 0.0
+    """How long the first entry that the history does not cover has been applied here; 0 without one."""
+    backlog_bytes: int = 0
+    gaps: int = 0
+    last_gap_end_ms: int = 0
+    """Since 1970; 0 without a gap."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class HandlerFacts:
     """One of the leader's handlers. The fields are those of `Handler` in cleanup.proto."""
 
@@ -89,6 +101,8 @@ class NodeStatus:
     memory_limit_bytes: int = 0
     disk_free_bytes: int = 0
     """On the journal's disk. Like the two above, it is 0 if the node did not report it."""
+    history_warnings: tuple[str, ...] = ()
+    """On the leader: that the history lags, or has a recent gap, as sentences."""
 
     # The rest is not sent to peers.
     handlers: tuple[HandlerFacts, ...] = ()
@@ -111,5 +125,7 @@ class NodeStatus:
     """Why this node is not ready to answer clients, as sentences; empty when it is."""
     archive: ArchiveFacts | None = None
     """None without a storage."""
+    history: HistoryFacts | None = None
+    """None if this node records none."""
     refusals: Mapping[tuple[str, str], int] = field(default_factory=dict)
     """Refusals on connections between nodes, by (kind of connection, cause). The causes are few and fixed."""

@@ -7,6 +7,7 @@ committed log (I3), even if a deposed leader wrote it. Long after the last fault
 
 from collections.abc import AsyncIterator, Callable
 
+from garbagetruck.chaos.simulator.history_check import HistoryCheck
 from garbagetruck.chaos.simulator.remote_storage import at_once
 from garbagetruck.chaos.simulator.restore_check import FOUNDER, RestoreCheck
 from garbagetruck.cluster.machine import restoring
@@ -47,6 +48,7 @@ class ArchiveCheck:
         self._fail = fail
         self._compared: dict[int, int] = {}
         """By incarnation: entries up to there were compared."""
+        self.history = HistoryCheck(storage.history, fail)
         self.restores = 0
         self.archived_index = 0
 
@@ -67,9 +69,9 @@ class ArchiveCheck:
         RestoreCheck(state, succession, self._fail).judge()
 
     def has_all_up_to(self, index: int) -> bool:
-        """Whether all entries up to there are archived."""
+        """Whether all entries up to there are archived, and covered by the history."""
         self._compare_entries()
-        return self.archived_index >= index
+        return min(self.archived_index, self.history.recorded_index) >= index
 
     def judge_end(self, known: int) -> None:
         """Check the storage long after the last fault. Entries up to `known` were applied a while ago."""

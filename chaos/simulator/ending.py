@@ -68,6 +68,7 @@ class Ending:
         self._log.judge_end(applied, self._applied_before(LAG_S))
         if self._archive_check is not None:
             self._archive_check.judge_end(self._applied_before(ARCHIVE_LAG_S))
+            self._archive_check.history.judge_end(self._applied_before(ARCHIVE_LAG_S))
         left = self._oracle.orphans(sorted(self._store.objects))
         if left:
             self._world.fail(f"I4: {left} were orphaned and not reclaimed; {self._why_not()}")

@@ -14,8 +14,16 @@ from typing_extensions import override
 from garbagetruck.chaos.simulator.network import Network
 from garbagetruck.chaos.simulator.world import NS_PER_MS, Process, RandomStream
 from garbagetruck.storage.errors import StorageError, StorageTimedOut, StorageUnreachable
+from garbagetruck.storage.history import PAGE_ROWS_MAX, Cursor, Extent, Gap, HistoryRow, Page, Position, Search
 from garbagetruck.storage.memory import MemoryStorage
-from garbagetruck.storage.protocol import ArchiveStorage, IncarnationStorage, SnapshotSink, SnapshotStorage, Storage
+from garbagetruck.storage.protocol import (
+    ArchiveStorage,
+    HistoryStorage,
+    IncarnationStorage,
+    SnapshotSink,
+    SnapshotStorage,
+    Storage,
+)
 from garbagetruck.storage.records import (
     Activity,
     ArchivedEntry,
@@ -170,6 +178,35 @@ class RemoteArchive(ArchiveStorage):
         return await self._way.go(lambda: self._archive.trim(writer, below_index))
 
 
+class RemoteHistory(HistoryStorage):
+    def __init__(self, way: StorageLink, history: HistoryStorage) -> None:
+        self._way = way
+        self._history = history
+
+    @override
+    async def extent(self) -> Extent | None:
+        return await self._way.go(self._history.extent)
+
+    @override
+    async def append(
+        self,
+        incarnation: Incarnation,
+        seen: Position | None,
+        reached: Position,
+        rows: Sequence[HistoryRow],
+        gap: Gap | None = None,
+    ) -> Extent:
+        return await self._way.go(lambda: self._history.append(incarnation, seen, reached, rows, gap))
+
+    @override
+    async def search(self, search: Search, after: Cursor | None = None, rows_max: int = PAGE_ROWS_MAX) -> Page:
+        return await self._way.go(lambda: self._history.search(search, after, rows_max))
+
+    @override
+    async def expire(self, incarnation: Incarnation, before_ms: int) -> bool:
+        return await self._way.go(lambda: self._history.expire(incarnation, before_ms))
+
+
 class RemoteIncarnations(IncarnationStorage):
     def __init__(self, way: StorageLink, incarnations: IncarnationStorage) -> None:
         self._way = way
@@ -200,6 +237,7 @@ class RemoteStorage(Storage):
         self.cluster_id = storage.cluster_id
         self.snapshots = RemoteSnapshots(way, storage.snapshots)
         self.archive = RemoteArchive(way, storage.archive)
+        self.history = RemoteHistory(way, storage.history)
         self.incarnations = RemoteIncarnations(way, storage.incarnations)
 
     @override

@@ -22,7 +22,7 @@ from garbagetruck.cluster.node.digests import EVERY_ENTRIES
 
 SEGMENT_BYTES = 64 * 1024
 SNAPSHOT_ENTRIES = (24, 120, 100_000)
-TUNING = Tuning(digest_after_entries=EVERY_ENTRIES, observe_timeout_ms=1_000, rest_ms=50)
+TUNING = Tuning(digest_after_entries=EVERY_ENTRIES, observe_timeout_ms=1_000, rest_ms=50, history_gap_wait_s=3.0)
 CLEANUP = CleanupSection(
     slots=4,
     attempt_timeout_ms=1_500,

@@ -190,6 +190,8 @@ class Simulation:
             storage = node.parts.storage
             if storage is not None and storage.failure.endswith(("see the log", PUT_BACK)):
                 self._world.fail(f"I10: {node.name} cannot archive because of a bug: {storage.failure}")
+            if storage is not None and storage.recorder and storage.recorder.progress.failure.endswith("see the log"):
+                self._world.fail(f"I10: {node.name} cannot record because of a bug")
         self._world.after(self._chance.randint(*LOOK_MS) * NS_PER_MS, self._look_outside)
 
     def _look(self, name: str) -> tuple[int, VoterView | None]:
@@ -247,6 +249,8 @@ class Simulation:
         if index <= self._heard_index:
             return
         self._heard_index = index
+        if self._archive_check is not None:
+            self._archive_check.history.applied(index, applied.endings, machine)
         payload = self._log_oracle.payload_at(index)
         assert payload is not None
         batch = decode_batch(payload)

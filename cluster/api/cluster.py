@@ -246,6 +246,7 @@ def _status(
     status.warnings.extend(handler_warnings(heard.values()))
     status.warnings.extend(removal_warnings(heard.values()))
     status.warnings.extend(notices.keep_warnings(view.machine, view.clock_ms))
+    status.warnings.extend(f"{each.node_id}: {text}" for each in heard.values() for text in each.history_warnings)
     if not call.rights.sees(""):
         _hide_others(status, call.rights.sight)
     return status

@@ -28,11 +28,12 @@ from garbagetruck.cluster.node.archiving.archiver import (
 )
 from garbagetruck.cluster.node.archiving.history_reader import HistoryReader
 from garbagetruck.cluster.node.archiving.opening import described
+from garbagetruck.cluster.node.archiving.recorder import GAP_WAIT_S, Recorder
 from garbagetruck.cluster.node.archiving.service import NodeSnapshots, SnapshotFiles, StorageService
 from garbagetruck.cluster.node.commit_queue import CommitQueue, Proposer
 from garbagetruck.cluster.node.config.checks import api_tls, raft_settings, retention
 from garbagetruck.cluster.node.config.loading import LoadedSettings
-from garbagetruck.cluster.node.config.settings import NodeSettings
+from garbagetruck.cluster.node.config.settings import NodeSettings, StorageSection
 from garbagetruck.cluster.node.config.tables import MemberSettings
 from garbagetruck.cluster.node.digests import NOTED_AFTER_ENTRIES, DigestWatch
 from garbagetruck.cluster.node.directory import MemberDirectory, MemberFinder, known_places, members_at
@@ -56,6 +57,7 @@ from garbagetruck.cluster.raft.snapshots.format import Snapshots
 from garbagetruck.cluster.raft.storage import Storage as Folder
 from garbagetruck.cluster.status import NodeRole, NodeStatus
 from garbagetruck.cluster.turns import TurnBudget
+from garbagetruck.storage.protocol import Storage
 
 if TYPE_CHECKING:
     from garbagetruck.cluster.observe.http import HttpServer
@@ -63,6 +65,8 @@ if TYPE_CHECKING:
 FORWARDS_OUTSTANDING_MAX = 4_096
 """Requests in flight between two nodes. More are refused with `Overloaded`."""
 FORWARD_BYTES_MAX = 2 * 1024 * 1024
+HISTORY_BACKLOG_SHARE = 1 / 8
+"""The history's backlog may take this share of `storage.archive_backlog_bytes_max`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -72,6 +76,7 @@ class Tuning:
     digest_after_entries: int = NOTED_AFTER_ENTRIES
     observe_timeout_ms: int = ExecutorSettings().observe_timeout_ms
     rest_ms: int = ExecutorSettings().rest_ms
+    history_gap_wait_s: float = GAP_WAIT_S
 
 
 class Core:
@@ -201,7 +206,7 @@ class NodeParts:
         self.core = core = Core(
             settings, identity, world, tuning, status=self.status, low_on_memory=lambda: self.mesh.low_on_memory
         )
-        self.storage = _storage_service(settings, core, world)
+        self.storage = _storage_service(settings, core, world, tuning)
         self._build_cleaning(settings, identity, core, world, tuning)
         self._build_peers(settings, identity, core, world)
         self._build_gateway(identity, core)
@@ -223,6 +228,7 @@ class NodeParts:
         role = NodeRole.FOLLOWER if log.role is Role.FOLLOWER else NodeRole.CANDIDATE
         refusals = {"raft": core.log.refusals, "peer": self.mesh.refusals}
         handlers = self.executor.listing.facts() if leading else ()
+        recorder = None if storage is None else storage.recorder
         return NodeStatus(
             node_id=node_id,
             role=NodeRole.LEADER if leading else role,
@@ -249,6 +255,7 @@ class NodeParts:
             memory_bytes=self.memory.resident_bytes,
             memory_limit_bytes=self.memory.limit_bytes,
             disk_free_bytes=core.log.free_bytes,
+            history_warnings=tuple(recorder.warnings()) if leading and recorder is not None else (),
             cluster_id=self.identity.cluster_id,
             last_index=log.last_index,
             operations_waiting=core.queue.waiting_operations,
@@ -259,6 +266,7 @@ class NodeParts:
             digest_differences=core.digests.differences,
             not_ready=self.health.reasons_not_ready(),
             archive=None if storage is None else storage.facts(),
+            history=None if recorder is None else recorder.facts(),
             refusals={(kind, cause): count for kind, causes in refusals.items() for cause, count in causes.items()},
         )
 
@@ -450,8 +458,8 @@ def _raft_identity(identity: NodeIdentity) -> Identity:
     return Identity(identity.cluster_id, identity.node_id, identity.disk_id, identity.incarnation)
 
 
-def _storage_service(settings: NodeSettings, core: Core, world: World) -> StorageService | None:
-    """Build the archiver and the snapshot copier; None without a storage."""
+def _storage_service(settings: NodeSettings, core: Core, world: World, tuning: Tuning) -> StorageService | None:
+    """Build the archiver, the snapshot copier and the recorder; None without a storage."""
     section, storage, cursor, wall_ms = settings.storage, world.storage, core.cursor, world.clocks.wall_ms
     if storage is None:
         return None
@@ -490,7 +498,29 @@ def _storage_service(settings: NodeSettings, core: Core, world: World) -> Storag
     return StorageService(
         archiver,
         described(section),
+        recorder=_recorder(section, storage, core, world, tuning),
         snapshot_interval_s=section.snapshot_interval_ms / 1_000,
         random=world.random,
         monotonic_ns=world.clocks.monotonic_ns,
     )
+
+
+def _recorder(section: StorageSection, storage: Storage, core: Core, world: World, tuning: Tuning) -> Recorder | None:
+    """Build the writer of the history; None if that is off."""
+    if not section.history_retention_ms:
+        return None
+    recorder = Recorder(
+        storage=storage,
+        machine=core.machine,
+        applied_index=lambda: core.applier.applied_index,
+        is_leading=lambda: core.leadership.leading,
+        knows_leader=lambda: core.log.status.leader is not None,
+        interval_s=section.archive_interval_ms / 1_000,
+        gap_wait_s=tuning.history_gap_wait_s,
+        retention_ms=section.history_retention_ms,
+        backlog_bytes_max=int(section.archive_backlog_bytes_max * HISTORY_BACKLOG_SHARE),
+        monotonic_ns=world.clocks.monotonic_ns,
+        wall_ms=world.clocks.wall_ms,
+    )
+    core.applier.listen(recorder)
+    return recorder

@@ -26,7 +26,7 @@ from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.machine.model import EventType, MemberRole
 from garbagetruck.cluster.machine.outcomes import Reason
 from garbagetruck.cluster.machine.queries import EventsGone
-from garbagetruck.cluster.status import ArchiveFacts, NodeRole, NodeStatus
+from garbagetruck.cluster.status import ArchiveFacts, HistoryFacts, NodeRole, NodeStatus
 
 # -- Looked up at each scrape ------------------------------------------------------------------------------------------
 
@@ -289,6 +289,19 @@ def _of_archive(archive: ArchiveFacts) -> Iterable[Metric]:
     )
     yield _gauge("snapshot_archived_index", "The end of the archive, as last heard.", archive.archived_index)
     yield _gauge("snapshot_archive_failing", "Whether the storage failed at the last attempt.", archive.failing)
+
+
+def _of_history(history: HistoryFacts) -> Iterable[Metric]:
+    yield _gauge(
+        "history_lag_seconds", "The age of the oldest applied entry that the history does not cover.", history.lag_s
+    )
+    yield _gauge("history_backlog_bytes", "The memory of outcomes that wait for the history.", history.backlog_bytes)
+    yield _gauge("history_gaps", "The periods of which the history may lack rows.", history.gaps)
+    yield _gauge(
+        "history_last_gap_timestamp_seconds",
+        "When the latest gap of the history ended; 0 without one.",
+        history.last_gap_end_ms / MS_PER_S,
+    )
 
 
 def _counter(name: str, documentation: str, value: float) -> CounterMetricFamily:
@@ -563,6 +576,7 @@ class NodeMetrics(Collector):
             "handlers": _of_handlers(status),
             "node": chain(_of_node(status), _of_log(status), counted["log"].collect()),
             "archive": () if status.archive is None else _of_archive(status.archive),
+            "history": () if status.history is None else _of_history(status.history),
             "access": _of_access(status.access),
             "api": counted["api"].collect(),
             "process": counted["process"].collect(),

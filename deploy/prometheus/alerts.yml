@@ -168,6 +168,22 @@ groups:
         annotations:
           summary: "The storage of {{ $labels.job }} is {{ $value | humanizeDuration }} behind: a restore would lack these writes"
           description: Nodes serve without it, and catch up by themselves. `garbagetruck status` says why it cannot be used.
+      - alert: GarbageTruckHistoryLags
+        expr: max by (job) (garbagetruck_history_lag_seconds and garbagetruck_server_is_leader == 1) > 300
+        labels: {severity: warning}
+        annotations:
+          summary: "The history of cleanups of {{ $labels.job }} is {{ $value | humanizeDuration }} behind"
+          description: >-
+            `garbagetruck status` says why. The nodes catch up by themselves, but keep the outcomes only in memory:
+            leave at least one of them running, or the history gets a gap.
+      - alert: GarbageTruckHistoryHasGap
+        expr: time() - max by (job) (garbagetruck_history_last_gap_timestamp_seconds > 0) < 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "The history of cleanups of {{ $labels.job }} has a gap that ended {{ $value | humanizeDuration }} ago"
+          description: >-
+            Things that were deleted in that period may have no row. `garbagetruck cleanup history -A` says when and
+            why. This alert ends a day after the gap.
       - alert: GarbageTruckMemoryFilling
         expr: garbagetruck_memory_used_bytes / (garbagetruck_memory_limit_bytes > 0) > 0.4
         for: 15m

@@ -1,14 +1,14 @@
 """Runs a node's storage, and serves its snapshots to the API and to peers.
 
-`StorageService` opens the storage, runs the archiver, copies snapshots on a schedule, and drains at shutdown.
-`NodeSnapshots` is what the API and the peers call.
+`StorageService` opens the storage, runs the archiver and the recorder, copies snapshots on a schedule, and drains at
+shutdown. `NodeSnapshots` is what the API and the peers call.
 
 Invariant: the storage never keeps a node from starting, serving or stopping. Every wait is bounded.
 """
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import aclosing, contextmanager
 from dataclasses import dataclass, field, replace
 from itertools import count
@@ -31,6 +31,7 @@ from garbagetruck.cluster.node.archiving.archiver import (
     Archiver,
     NothingToCopy,
 )
+from garbagetruck.cluster.node.archiving.recorder import Recorder
 from garbagetruck.cluster.raft.cursor import LogCursor
 from garbagetruck.cluster.raft.errors import RaftError
 from garbagetruck.cluster.raft.snapshots.store import name_of
@@ -117,6 +118,8 @@ SPREAD = 0.25
 FIRST_S_MAX = 60.0
 """The first copy of a node comes within this, or within its interval if that is shorter."""
 STOP_S_MAX = 5.0
+FLUSH_S_MAX = 2.0
+"""How long a draining node writes to the history."""
 
 _log = structlog.get_logger(__name__)
 
@@ -129,11 +132,14 @@ class StorageService:
         archiver: Archiver,
         location: str,
         *,
+        recorder: Recorder | None,
         snapshot_interval_s: float,
         random: Random,
         monotonic_ns: Callable[[], int],
     ) -> None:
         self._archiver = archiver
+        self.recorder = recorder
+        """None if the history is off."""
         self.location = location
         """Where the storage is, for display."""
         self._snapshot_interval_s = snapshot_interval_s
@@ -157,15 +163,20 @@ class StorageService:
             await asyncio.wait(tasks, timeout=STOP_S_MAX)
 
     async def drain(self, timeout_s: float) -> None:
-        """Copy a fresh snapshot and wait until the log is archived. Give up after `timeout_s`."""
+        """Copy a fresh snapshot and wait until the log is archived, for up to `timeout_s`. Then flush the history."""
         if not self._open:
             return
-        task = asyncio.get_running_loop().create_task(self._copy_and_catch_up(), name="storage-drain")
+        await self._within(timeout_s, self._copy_and_catch_up(), "not_archived_at_the_end")
+        if self.recorder is not None:  # after the snapshot, since the next start finds only the endings after that
+            await self._within(min(timeout_s, FLUSH_S_MAX), self.recorder.flush(), "not_recorded_at_the_end")
+
+    async def _within(self, timeout_s: float, work: Coroutine[Any, Any, None], event_if_late: str) -> None:
+        task = asyncio.get_running_loop().create_task(work, name="storage-drain")
         self._tasks.append(task)
         await asyncio.wait({task}, timeout=timeout_s)
         if not task.done():
             task.cancel()  # not awaited: a hanging storage may delay the cancellation, too
-            _log.warning("not_archived_at_the_end", reason=f"it took longer than {timeout_s:g} s")
+            _log.warning(event_if_late, reason=f"it took longer than {timeout_s:g} s")
 
     async def _copy_and_catch_up(self) -> None:
         try:
@@ -239,6 +250,8 @@ class StorageService:
                     self._open = True
                     async with asyncio.TaskGroup() as group:
                         group.create_task(self._archiver.run(), name="archiver")
+                        if self.recorder is not None:
+                            group.create_task(self.recorder.run(), name="recorder")
                         group.create_task(self._copy_on_schedule(), name="snapshot-copier")
             except (StorageError, OSError, ValueError) as error:
                 self._archiver.progress.failure = f"the storage cannot be opened: {error}"

@@ -358,7 +358,8 @@ class StorageSection:
     about this long."""
     archive_backlog_bytes_max: Annotated[int, whole(1_048_576, 1_099_511_627_776, "bytes")] = 536_870_912
     """Unarchived entries are kept, on disk and in memory, until the journal is this large. Beyond that they are
-    dropped, and a snapshot covers the gap once the storage is back. At most 1/8 of `memory.limit` counts."""
+    dropped, and a snapshot covers the gap once the storage is back. At most 1/8 of `memory.limit` counts. Outcomes that
+    wait for the history may take another eighth of this."""
     snapshot_interval_ms: Annotated[int, duration(1_000, 7 * _DAY_MS)] = 600_000
     """How often each node copies a snapshot. Each interval is up to a quarter shorter, so that nodes do not all copy at
     once."""

@@ -194,6 +194,7 @@ class StatusResponse(msgspec.Struct, frozen=True, array_like=True, tag="so"):
     memory_bytes: int = 0
     memory_limit_bytes: int = 0
     disk_free_bytes: int = 0
+    history_warnings: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, request_id: int, status: NodeStatus, places: tuple[WireAddresses, ...], *, is_second: bool) -> Self:

@@ -628,8 +628,8 @@ class ClusterStatus(_message.Message):
 
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Problems, as sentences for people. A healthy cluster only warns of expiring credentials, and of its memory of
-        keeps.
+        """Problems, as sentences for people. A healthy cluster only warns of expiring credentials, of its memory of
+        keeps, and of its history of cleanups.
         """
 
     @_builtins.property

@@ -26,6 +26,7 @@ STATUS = NodeStatus(
     unknown_handlers=(("s3", 7),),
     disabled_handlers=(("file", "no disk"),),
     memory_low=True,
+    history_warnings=("h",),
     access=AccessFacts("observe", "d", "p", (("grant", "method", 1, 2),), (("raft.tls_certificate", 3),), "t"),
 )
 FIRST_RELEASE = msgspec.msgpack.encode(
@@ -46,7 +47,9 @@ def test_a_status_arrives_as_it_was_sent() -> None:
 
 
 def test_the_status_of_the_first_release_is_read() -> None:
-    assert received(FIRST_RELEASE) == replace(STATUS, disabled_handlers=(), memory_low=False, access=None)
+    assert received(FIRST_RELEASE) == replace(
+        STATUS, disabled_handlers=(), memory_low=False, access=None, history_warnings=()
+    )
 
 
 def test_the_first_release_finds_its_fields_at_their_positions() -> None:

@@ -61,7 +61,12 @@ class Keeper:
 async def served(copier: Copier, archiver: Archiver) -> AsyncIterator[StorageService]:
     archiver.storage, archiver.keeper, archiver.copier = MemoryStorage(Vault(), "c"), Keeper(), copier
     service = StorageService(
-        archiver, "in memory", snapshot_interval_s=3_600.0, random=random.Random(1), monotonic_ns=time.monotonic_ns
+        archiver,
+        "in memory",
+        recorder=None,
+        snapshot_interval_s=3_600.0,
+        random=random.Random(1),
+        monotonic_ns=time.monotonic_ns,
     )
     await service.start()
     await turns()  # its task opens the storage

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from garbagetruck.cluster.status import ArchiveFacts, NodeRole, NodeStatus
+from garbagetruck.cluster.status import ArchiveFacts, HistoryFacts, NodeRole, NodeStatus
 
 LEADER_OF_THREE = NodeStatus(
     node_id="n1",
@@ -24,6 +24,7 @@ LEADER_OF_THREE = NodeStatus(
     digest_differences=0,
     not_ready=(),
     archive=ArchiveFacts(archived_index=39, lag_s=0.25),
+    history=HistoryFacts(lag_s=0.5, backlog_bytes=48),
 )
 
 

@@ -78,6 +78,15 @@ def carts(leader="n0", **values):
     return {f"garbagetruck_handler_{name}{labels}": each for name, each in values.items()}
 
 
+def history(lag="0+0x60", leads=1, gap="0+0x60"):
+    series = {
+        "history_lag_seconds": lag,
+        "server_is_leader": f"{leads}+0x60",
+        "history_last_gap_timestamp_seconds": gap,
+    }
+    return {f'garbagetruck_{name}{{job="prod",instance="n0"}}': values for name, values in series.items()}
+
+
 def keeps(limit=100, used=10, forgotten="0+0x60"):
     series = {"limit_bytes": f"{limit}+0x60", "used_bytes": f"{used}+0x60", "forgotten_total": forgotten}
     return {f"garbagetruck_keeps_{name}": values for name, values in series.items()}
@@ -119,6 +128,10 @@ def keeps(limit=100, used=10, forgotten="0+0x60"):
         (keeps(used=100, forgotten="0+5x60"), ["KeepsFilling", "KeepsForgotten"]),
         (keeps(forgotten="9+0x29 0 9+0x30"), []),
         (keeps(limit=0, used=0, forgotten="0+0x29 9+0x30"), ["KeepsNotRemembered"]),
+        (history(lag="400+0x60", leads=1), ["HistoryLags"]),
+        (history(lag="400+0x60", leads=0), []),
+        (history(gap="0+0x29 1800+0x30"), ["HistoryHasGap"]),
+        (history(), []),
         ({"garbagetruck_cleanups_containing_keeps": "1+0x60"}, ["OrphansContainKeeps"]),
     ],
 )
