@@ -181,7 +181,7 @@ def import_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     file: Annotated[str, typer.Argument(metavar="FILE", help="JSON, or with --cleanup any listing; `-` is stdin.")],
     cleanup: CleanupTemplates = None,
     name: NameTemplate = None,
-    format_: FormatFlag = None,
+    format: FormatFlag = None,  # noqa: A002  # it names the flag's variable
     column: ColumnFlag = None,
     ttl: Annotated[int, duration(help="How long each trial lease lives: till then nothing is cleaned.")] = "1d",  # type: ignore[assignment]  # typer parses it
     holder: Annotated[str, typer.Option(help="Who holds the trial leases. Default: as for `lease acquire`.")] = "",
@@ -192,7 +192,7 @@ def import_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
 ) -> None:
     """Register what exists already, each with a trial lease. May be repeated."""
     report = ImportReport(describe=partial(_describe, invocation))
-    templates = Templates.of(cleanup, name, format_, column)
+    templates = Templates.of(cleanup, name, format, column)
     hosting = Hosting.of(root)
     if root:
         hosting = call(as_sign_of_life(invocation), hosting.asked)

@@ -12,7 +12,7 @@ from garbagetruck.cli.listings.rows import Row
 from garbagetruck.cli.listings.text import LINE_BYTES_MAX, Text
 from garbagetruck.reading import DEPTH_MAX, TextError
 
-JSON_START = re.compile(r'\s*(\{\s*["}]|\[\s*(["{\[]|(\d+|null)\s*,|\d*\s*\]\s*$|$))')
+JSON_START = re.compile(r'\s*(null\s*$|\{\s*["}]|\[\s*(["{\[]|(\d+|null)\s*,|\d*\s*\]\s*$|$))')
 SHORT_LINE_MAX = 4_096
 """An object on a shorter line is parsed in one step."""
 

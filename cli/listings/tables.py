@@ -23,7 +23,9 @@ _ONE_COLUMN = "\0"
 _VALUE = re.compile(r"\s*\d+\s*$|.*\w(\.\w{2,4}\s*$|/\w)")
 """A number or a path is no column's title."""
 _RULE = re.compile(r"-{3,}(\+-{3,})*")
-_FOOTER = re.compile(r"\((\d{1,18}) ([^\W\d]+)\)")
+_FOOTER = re.compile(r"\((\d{1,18}) [^\W\d]+\)")
+"""psql's count of rows, in any language."""
+_COUNT = re.compile(r"\((\d{1,18}) rows?\)")
 _AFTER_TABLE = re.compile(r"\s*|Time: .*|COMMIT|ROLLBACK")
 
 
@@ -81,7 +83,7 @@ def records(text: Text, layout: Layout) -> Iterator[tuple[int, list[str]]]:
     """Each record from the header on, with the number of its first line."""
     csv.field_size_limit(LINE_BYTES_MAX)
     skipped = layout.header_at or 0
-    lines = (f"{each}\n" for each in islice(text.lines(), skipped, None))
+    lines = _csv_lines(islice(text.lines(), skipped, None), layout.delimiter)
     reader = csv.reader(lines, delimiter=layout.delimiter, skipinitialspace=layout.has_spaces, strict=True)
     line = skipped + 1
     try:
@@ -89,8 +91,18 @@ def records(text: Text, layout: Layout) -> Iterator[tuple[int, list[str]]]:
             yield line, cells
             line = skipped + reader.line_num + 1
     except csv.Error as error:
-        why = str(error).partition(" - ")[0].replace(repr(_ONE_COLUMN), "line end").replace("'\0'", "line end")
+        why = str(error).partition(" - ")[0].replace(f"'{_ONE_COLUMN}'", "line end")
         raise TextError(f"is not CSV in line {line} ({why})", "check the quotes there") from None
+
+
+def _csv_lines(lines: Iterator[str], delimiter: str) -> Iterator[str]:
+    """`psql -A` quotes nothing, so its quotes belong to the values. Only its last line tells it from CSV."""
+    has_quotes, opening = False, f'{delimiter}"'
+    for line in lines:
+        has_quotes = has_quotes or line.startswith('"') or opening in line
+        if has_quotes and line.startswith("(") and _COUNT.fullmatch(line.rstrip()):
+            raise TextError("has quotes that may belong to its values, and psql's count of rows", USE_CSV)
+        yield f"{line}\n"
 
 
 def is_psql(head: Sequence[str]) -> bool:
@@ -130,7 +142,7 @@ def _aligned_rows(lines: Iterator[tuple[int, str]], columns: Columns, rule: str)
         name = cells[columns.name]
         is_padded = columns.name < width - 1 or len(line) >= len(rule)  # psql pads all but the last column
         has_spaces = (name.startswith("  ") and not name.strip().isdecimal()) or (name[-1:] == " " and not is_padded)
-        if name.strip() and (has_spaces or "\\" in name):
+        if name.strip() and (has_spaces or "  " in name.strip() or "\\" in name):  # a tab is shown as spaces
             raise TextError(f"has spaces or escapes that may belong to the name in line {number}", USE_CSV)
         if name.strip(" "):
             yield columns.row(number, [each.strip(" ") for each in cells])
@@ -177,7 +189,7 @@ def _body(
             continue
         if has_ended:
             raise _goes_on(line)
-        if len(cells) == 1 and (footer := _FOOTER.fullmatch(cells[0])) and footer[2] in {"row", "rows"}:
+        if len(cells) == 1 and (footer := _COUNT.fullmatch(cells[0])):
             _check_count(footer, count)
             has_ended = True
             continue

@@ -75,6 +75,7 @@ def test_every_format_gives_the_same_names(layout):
     [
         ("", {}, []),
         ("id,path\n", {}, []),
+        ("null\n", {}, []),
         (" path \n------\n(0 rows)\n", {}, []),
         ('{\n"RequestCharged": null,\n"Prefix": ""\n}', {}, []),
         ("a\0b\0", {}, ["a", "b"]),
