@@ -143,7 +143,7 @@ def _aligned_rows(lines: Iterator[tuple[int, str]], columns: Columns, rule: str)
         is_padded = columns.name < width - 1 or len(line) >= len(rule)  # psql pads all but the last column
         has_spaces = (name.startswith("  ") and not name.strip().isdecimal()) or (name[-1:] == " " and not is_padded)
         if name.strip() and (has_spaces or "  " in name.strip() or "\\" in name):  # a tab is shown as spaces
-            raise TextError(f"has spaces or escapes that may belong to the name in line {number}", USE_CSV)
+            raise TextError(f"has a name with spaces, an escape or a line break in line {number}", USE_CSV)
         if name.strip(" "):
             yield columns.row(number, [each.strip(" ") for each in cells])
     raise TextError("does not end with psql's count of rows, so it may be cut off", USE_CSV)
