@@ -6,7 +6,6 @@ checks bounds and names its own key or flag.
 
 import re
 import reprlib
-import time
 
 DURATION_MS_MAX = 2**53
 """A longer duration is a typing error, and JSON readers would round it."""
@@ -63,11 +62,6 @@ def format_remaining(duration_ms: int) -> str:
     (unit, size_ms), (next_unit, next_size_ms) = units[largest : largest + 2]
     rest = duration_ms % size_ms // next_size_ms
     return f"{duration_ms // size_ms}{unit}" + (f"{rest}{next_unit}" if rest and next_unit != "ms" else "")
-
-
-def format_moment(wall_ms: int) -> str:
-    """Milliseconds since 1970 as `2026-12-24T18:00:00Z`."""
-    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(wall_ms // 1_000))
 
 
 def reword_duration(sentence: str) -> str:

@@ -1,4 +1,6 @@
-"""Escapes users' text for terminals and logs, where it must not begin a line, move the cursor or reverse the rest."""
+"""Prints times, and users' text, which must not begin a line, move the cursor or reverse the rest."""
+
+import time
 
 
 def printable(text: str) -> str:
@@ -6,3 +8,8 @@ def printable(text: str) -> str:
     if text.isprintable():
         return text
     return "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
+
+
+def format_moment(wall_ms: int) -> str:
+    """Milliseconds since 1970 as `2026-12-24T18:00:00Z`."""
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(wall_ms // 1_000))

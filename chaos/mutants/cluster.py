@@ -212,7 +212,7 @@ def a_list_runs_out_of_order(patch: Patch) -> None:
             return rest
         first, *later = rest.steps.cleanups
         return transitions.next_step(
-            state, rest, replace(rest.steps, cleanups=(first, *reversed(later))), rest.outcomes
+            state, rest, replace(rest.steps, cleanups=(first, *reversed(later))), rest.outcomes, rest.trash
         )
 
     patch.setattr(cleanups, "_complete", reordered)

@@ -29,8 +29,9 @@ from garbagetruck.cluster.machine.model import (
 from garbagetruck.cluster.machine.obstacles import Obstacle
 from garbagetruck.cluster.machine.outcomes import LeaseView
 from garbagetruck.cluster.machine.queries import Queries, Story
-from garbagetruck.durations import format_moment, format_remaining
+from garbagetruck.durations import format_remaining
 from garbagetruck.plurals import counted
+from garbagetruck.printing import format_moment
 from garbagetruck.v1 import cleanup_pb2, cleanup_spec_pb2, event_pb2, lease_pb2, resource_pb2
 
 # -- Shared fields -----------------------------------------------------------------------------------------------------

@@ -64,7 +64,7 @@ from garbagetruck.cluster.machine.model import ReportResult, Resource, ResourceS
 from garbagetruck.cluster.machine.operations import ClaimCleanup, KeepCleanup, ReportCleanup
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed, CleanupReported, Outcome, Refused
 from garbagetruck.cluster.machine.sentences import TARGET_MOVED
-from garbagetruck.durations import format_moment
+from garbagetruck.printing import format_moment
 
 IDENTITY_CHARACTERS_MAX = 512
 STILL_UNDECIDED = (
