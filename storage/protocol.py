@@ -135,7 +135,7 @@ class ArchiveStorage(Protocol):
 class HistoryStorage(Protocol):
     """How each cleanup ended, through all incarnations. Any node may write, and each row is there once.
 
-    The history has its own locks, connections and threads, so that it never holds up snapshots or the archive. Its
+    It never holds up snapshots or the archive: it has its own locks, and leaves them threads and connections. Its
     writes do not count as `activity`. A reservation does not wait for a running append, which may therefore still
     succeed, but never after an append of the new incarnation.
     """

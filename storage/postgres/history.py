@@ -4,14 +4,15 @@ Invariants:
 
 - Writers exclude each other by the lock of the cluster's extent, and check the fence after they have it. Rows, gaps and
   extent change in one transaction.
-- Snapshots and the archive share no connection and no lock with the history, and need none of its tables.
-- One page of a search reads a bounded number of rows, and searches leave one connection to the writer.
+- Snapshots and the archive share no lock with the history, and need none of its tables. The history never takes more
+  than half of the connections.
+- One page of a search reads a bounded number of rows, and searches take turns, so that the writer gets its own.
 """
 
 import asyncio
 import zlib
 from collections.abc import AsyncIterator, Sequence
-from dataclasses import replace
+from contextlib import asynccontextmanager
 from typing import Any
 
 import msgspec
@@ -32,13 +33,11 @@ from garbagetruck.storage.history import (
     milliseconds,
     moment,
 )
-from garbagetruck.storage.postgres.connections import LOCK_KEY_HIGH, Connections, Record, Schema, Session, migrations
+from garbagetruck.storage.postgres.connections import LOCK_KEY_HIGH, Connections, Record, Session, migrations
 from garbagetruck.storage.postgres.settings import PostgresSettings
 from garbagetruck.storage.protocol import HistoryStorage
 from garbagetruck.storage.records import INTEGER_MAX, Incarnation
 
-CONNECTIONS = 2
-"""One serves searches, and the other everything else."""
 SLICE_ROWS_MAX = 200_000
 """One page of a search looks at this many rows, in the order of time."""
 NAMED_ROWS_MAX = 10_000
@@ -60,16 +59,16 @@ _AFTER_ALL_NAMES = "\U0010ffff" * 256
 
 
 class PostgresHistory(HistoryStorage):
-    """The owner opens and closes `connections`."""
-
-    def __init__(self, settings: PostgresSettings, cluster_id: str) -> None:
-        self.connections = Connections(replace(settings, connections_max=CONNECTIONS), HistorySchema(settings).prepare)
+    def __init__(self, connections: Connections, settings: PostgresSettings, cluster_id: str) -> None:
+        self._connections = connections
+        self._share = asyncio.Semaphore(max(1, settings.connections_max // 2))
+        self._schema = HistorySchema(settings)
         self._cluster_id = cluster_id
         self._searching = asyncio.Lock()
 
     @override
     async def extent(self) -> Extent | None:
-        async with self.connections.transaction("looking at the history") as session:
+        async with self._transaction("looking at the history") as session:
             return await self._extent(session)
 
     @override
@@ -81,7 +80,7 @@ class PostgresHistory(HistoryStorage):
         rows: Sequence[HistoryRow],
         gap: Gap | None = None,
     ) -> Extent:
-        async with self.connections.transaction("adding to the history") as session:
+        async with self._transaction("adding to the history") as session:
             before, rows_written = await self._lock(session, incarnation)
             extent = history.appended(before, incarnation, seen, reached, rows, gap)
             await self._store(session, before, extent, rows_written + len(rows))
@@ -96,25 +95,25 @@ class PostgresHistory(HistoryStorage):
             return Page([], None)
         names = (search.name,) * 2 if search.name else (search.name_prefix, search.name_prefix + _AFTER_ALL_NAMES)
         at_ms, number = min(after or (TIME_MS_MAX, INTEGER_MAX), (search.until_ms, INTEGER_MAX))
-        below = self._cluster_id, moment(history.storable_ms(at_ms)), min(max(number, 0), INTEGER_MAX)
-        since = moment(search.since_ms)
-        async with self._searching, self.connections.transaction("searching the history") as session:
+        below = moment(history.storable_ms(at_ms)), min(max(number, 0), INTEGER_MAX)
+        next_slice = self._cluster_id, *below, moment(search.since_ms), SLICE_ROWS_MAX
+        filters = *names, search.namespace, list(search.outcomes), search.plain_target
+        async with self._searching, self._transaction("searching the history") as session:
             await session.rows("history_by_indexes")
-            by_name, end = False, None
-            if names[0]:
-                by_name = await session.value("history_count_named", *names, NAMED_ROWS_MAX) < NAMED_ROWS_MAX
-            if not by_name:
-                end = await session.row("history_slice_end", *below, since, SLICE_ROWS_MAX - 1)
-            filters = search.namespace, list(search.outcomes), search.plain_target
-            rows = await session.rows(
-                "history_search", *below, *(end or (since, 0)), by_name, *names, *filters, rows_max
-            )
-        last = rows[-1] if len(rows) == rows_max else end
-        return Page([(_cursor(row), _row(row)) for row in rows], None if last is None else _cursor(last))
+            named = await session.value("history_count_named", *names, NAMED_ROWS_MAX) if names[0] else NAMED_ROWS_MAX
+            by_name = named < NAMED_ROWS_MAX
+            rows = await session.rows("history_search", *next_slice, by_name, *filters, rows_max)
+            if len(rows) == rows_max:
+                last = rows[-1]
+            else:
+                last = None if by_name else await session.row("history_slice_end", *next_slice)
+        next_after = None if last is None else _cursor(last)
+        # Rows that arrived between the two statements make the slice end sooner. The next page has the rest.
+        return Page([(_cursor(row), _row(row)) for row in rows if _cursor(row) >= (next_after or (0, 0))], next_after)
 
     @override
     async def expire(self, incarnation: Incarnation, before_ms: int) -> bool:
-        async with self.connections.transaction("expiring the history") as session:
+        async with self._transaction("expiring the history") as session:
             before, rows_written = await self._lock(session, incarnation)
             if before is None:
                 return False
@@ -123,6 +122,19 @@ class PostgresHistory(HistoryStorage):
             await session.rows("history_by_indexes")
             below = moment(history.storable_ms(min(before_ms, extent.begins_at_ms)))
             return await session.change("history_expire", self._cluster_id, below, EXPIRE_ROWS_MAX) == EXPIRE_ROWS_MAX
+
+    @asynccontextmanager
+    async def _transaction(self, doing: str) -> AsyncIterator[Session]:
+        """A transaction in which the history's tables are up to date. Raises StorageFailed."""
+        async with self._share, self._connections.transaction(doing) as session:
+            try:
+                await self._schema.prepare(session)
+            except StorageMisconfigured as error:
+                unfit = error  # raised in the transaction, it would close a connection that the archive uses, too
+            else:
+                yield session
+                return
+        raise unfit
 
     async def _lock(self, session: Session, incarnation: Incarnation) -> tuple[Extent | None, int]:
         """Exclude other writers, and return the extent and the number of the last row. Raises Fenced."""
@@ -220,8 +232,7 @@ class HistorySchema:
         self._settings = settings
 
     async def prepare(self, session: Session) -> None:
-        """Migrate the storage's tables and then these, if the settings allow it. Raises StorageMisconfigured."""
-        await Schema(self._settings).prepare(session)
+        """Migrate the tables, if the settings allow it. The schema exists. Raises StorageMisconfigured."""
         if await self._lacking(session):
             await session.value(
                 "schema_lock", LOCK_KEY_HIGH << 32 | zlib.crc32(f"{self._settings.schema}.history".encode())

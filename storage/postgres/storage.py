@@ -12,7 +12,6 @@ Invariants:
 - A snapshot is complete once it has its content digest, which is set in the transaction of its last chunks.
 """
 
-import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
@@ -407,7 +406,7 @@ class PostgresStorage(Storage):
         self.connections = Connections(settings, Schema(settings).prepare)
         self.snapshots = PostgresSnapshots(self.connections, cluster_id)
         self.archive = PostgresArchive(self.connections, cluster_id)
-        self.history = self._history = PostgresHistory(settings, cluster_id)
+        self.history = PostgresHistory(self.connections, settings, cluster_id)
         self.incarnations = PostgresIncarnations(self.connections, cluster_id)
 
     @override
@@ -418,12 +417,11 @@ class PostgresStorage(Storage):
     @override
     async def __aenter__(self) -> Self:
         await self.connections.open()
-        await self._history.connections.open()
         return self
 
     @override
     async def __aexit__(self, *_: object) -> None:
-        await asyncio.gather(self.connections.close(), self._history.connections.close())
+        await self.connections.close()
 
 
 async def check(settings: PostgresSettings) -> None:
@@ -438,7 +436,8 @@ async def check_history(settings: PostgresSettings) -> None:
 
 async def migrate(settings: PostgresSettings) -> None:
     """Create or upgrade all tables, whatever `settings.migrate` says. Raises StorageFailed."""
-    await _prepare(settings, HistorySchema(replace(settings, migrate=True)).prepare, "migrating the tables")
+    async with PostgresStorage(replace(settings, migrate=True), "any") as storage:
+        await storage.history.extent()  # the first query migrates the tables that it needs
 
 
 async def _prepare(settings: PostgresSettings, prepare: Callable[[Session], Awaitable[None]], doing: str) -> None:

@@ -47,30 +47,32 @@ SELECT count(*) FROM (SELECT FROM history WHERE resource BETWEEN $1 AND $2 LIMIT
 SELECT ended_at, number FROM history
 WHERE cluster_id = $1 AND (ended_at, number) < ($2, $3) AND ended_at >= $4
 ORDER BY ended_at DESC, number DESC
-OFFSET $5 LIMIT 1
+OFFSET $5::bigint - 1 LIMIT 1
 
 -- name: history_search
--- Exactly one branch runs. $6 chooses whether it reads the rows of some names, or those between two keys. OFFSET and
--- the concatenation keep the planner from choosing the other index. The test of the target is `history.touches`.
+-- $6 chooses the branch: all rows of a few names, or the next slice in the order of time. OFFSET keeps the planner from
+-- reading the names by the other index. The test of the target is `history.touches`.
 SELECT candidates.* FROM (
     (
-        SELECT * FROM (SELECT * FROM history WHERE resource BETWEEN $7 AND $8 OFFSET 0) AS named
-        WHERE $6 AND cluster_id = $1 AND (ended_at, number) < ($2, $3) AND (ended_at, number) >= ($4, $5)
+        SELECT * FROM (SELECT * FROM history WHERE $6 AND resource BETWEEN $7 AND $8 OFFSET 0) AS named
+        WHERE cluster_id = $1 AND (ended_at, number) < ($2, $3) AND ended_at >= $4
         ORDER BY ended_at DESC, number DESC
     )
     UNION ALL
     (
         SELECT * FROM history
-        WHERE NOT $6 AND cluster_id = $1 AND (ended_at, number) < ($2, $3) AND (ended_at, number) >= ($4, $5)
-          AND ($7 = '' OR resource || '' BETWEEN $7 AND $8)
+        WHERE NOT $6 AND cluster_id = $1 AND (ended_at, number) < ($2, $3) AND ended_at >= $4
         ORDER BY ended_at DESC, number DESC
+        LIMIT $5
     )
 ) AS candidates, LATERAL (SELECT coalesce(plain_target, target) COLLATE "C" AS plain) AS spelled
-WHERE $9 IN ('', namespace)
+WHERE resource BETWEEN $7 AND $8
+  AND $9 IN ('', namespace)
   AND (cardinality($10::text[]) = 0 OR outcome = ANY ($10))
-  AND (strpos(plain, $11) > 0 OR (strpos($11, '/') > 0 AND (
-      starts_with($11, plain || '/')
+  AND (
+      strpos(plain, $11) > 0
+      OR starts_with($11, plain || '/')
       OR starts_with($11, substr(plain, strpos(plain || ':', ':') + 1) || '/')
-  )))
+  )
 ORDER BY ended_at DESC, number DESC
 LIMIT $12

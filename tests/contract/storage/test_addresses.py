@@ -20,7 +20,18 @@ from garbagetruck.storage.errors import StorageError
 from tests import programs
 from tests.contract.storage.conftest import named_binaries
 from tests.contract.storage.rigs import PostgresRig
-from tests.contract.storage.samples import FIRST, archive, archived, content, entries, header, store
+from tests.contract.storage.samples import (
+    FIRST,
+    archive,
+    archived,
+    content,
+    ended,
+    entries,
+    found,
+    header,
+    record,
+    store,
+)
 from tests.integration.cleanup.databases import FENCED, OBSERVE, Database, account, attempt, problems_of
 from tests.integration.cleanup.pooler import pooler
 from tests.integration.storage.storing import kept
@@ -64,6 +75,8 @@ async def stores(database, dsn, *, connect_ms=20_000, password_file=True):
         await storage.incarnations.reserve(FIRST, by="n1")
         await archive(storage, 4)
         assert await archived(storage, 1) == entries(1, 4)
+        await record(storage, ended("a"))
+        assert await found(storage, name="a") == [ended("a")]
 
 
 async def deletes(database, dsn, *, connect_ms=20_000, password_file=True):

@@ -2,10 +2,9 @@
 
 import errno
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -21,6 +20,7 @@ from garbagetruck.storage.errors import (
     StorageTimedOut,
 )
 from garbagetruck.storage.records import ArchivedEntry, Incarnation, SnapshotHeader, Span, Writer
+from tests.support.disk_faults import failing_at
 
 FIRST = Incarnation(1, "first")
 LEADER = Writer(FIRST, 3)
@@ -160,7 +160,7 @@ async def test_a_disk_that_fails_at_any_operation_leaves_what_was_or_what_was_to
         await begun(storage)
         survived = False
         with monkeypatch.context() as patched:
-            failures = _failing_at(patched, failing)
+            failures = failing_at(patched, failing)
             try:
                 await storage.archive.append(LEADER, entries(5, 6))
                 sink = await storage.snapshots.begin(header(4))
@@ -182,24 +182,3 @@ async def test_a_disk_that_fails_at_any_operation_leaves_what_was_or_what_was_to
             assert failures() <= failing, "there was nothing left to fail"
             return
     raise AssertionError("it never came to the end")
-
-
-def _failing_at(patched: pytest.MonkeyPatch, failing: int) -> Callable[[], int]:
-    """Have the operation of that number fail; how many there were."""
-    count = 0
-
-    def guarded(real: Callable[..., Any]) -> Callable[..., Any]:
-        def operation(*arguments: Any) -> Any:
-            nonlocal count
-            count += 1
-            if count - 1 == failing:
-                raise OSError(errno.EIO, "Input/output error")
-            return real(*arguments)
-
-        return operation
-
-    for name in ("fsync", "fdatasync", "pwrite", "ftruncate"):
-        patched.setattr(os, name, guarded(getattr(os, name)))
-    for name in ("rename", "replace"):
-        patched.setattr(Path, name, guarded(getattr(Path, name)))
-    return lambda: count

@@ -1,0 +1,188 @@
+"""The history in PostgreSQL: its own migrations, its faults, and earlier releases beside it."""
+
+import asyncio
+import os
+import secrets
+import subprocess
+import sys
+
+import pytest
+
+from garbagetruck.storage.embedded.server import USER
+from garbagetruck.storage.errors import SchemaTooNew, StorageFailed, StorageMisconfigured
+from garbagetruck.storage.history import Position
+from garbagetruck.storage.postgres import history as postgres_history
+from garbagetruck.storage.postgres.connections import Session
+from garbagetruck.storage.postgres.storage import check, check_history, migrate
+from tests.cluster_fixtures.releases import code_of
+from tests.contract.storage.processes import kill
+from tests.contract.storage.rigs import DirectoryRig, PostgresRig
+from tests.contract.storage.samples import FIRST, NOON_MS, archive, archived, ended, found, header, record, store
+from tests.support.waiting import eventually
+
+
+@pytest.fixture
+async def older(server):
+    """A storage as earlier releases leave it: without the history's tables."""
+    rig = PostgresRig(server, schema=f"older_{secrets.token_hex(4)}")
+    async with rig.open() as storage:
+        await storage.incarnations.reserve(FIRST, by="n1")
+    assert await rig.execute("SELECT FROM pg_tables WHERE schemaname = $1 AND tablename = 'history'", rig.schema) == []
+    return rig
+
+
+async def test_nodes_add_the_tables_once(older):
+    async with older.open() as one, older.open() as two, older.open() as three:
+        assert await asyncio.gather(*(each.history.extent() for each in (one, two, three))) == [None] * 3
+    assert [row["version"] for row in await older.execute("SELECT version FROM schema_migrations")] == [1]
+
+
+@pytest.mark.parametrize(("may_migrate", "why"), [(False, "storage.migrate is off"), (True, "may not create")])
+async def test_without_its_tables_only_the_history_waits(older, may_migrate, why):
+    role = older.schema
+    grant = f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA {role} TO {role}"
+    for statement in (f"CREATE ROLE {role} LOGIN PASSWORD 'w0rd'", f"GRANT USAGE ON SCHEMA {role} TO {role}", grant):
+        await older.execute(statement)
+    as_node = {"dsn": older.server.dsn.replace(f"//{USER}@", f"//{role}:w0rd@"), "migrate": may_migrate}
+    async with older.open(**as_node) as storage:
+        for call in (storage.history.extent, lambda: check_history(older.settings(**as_node))):
+            with pytest.raises(StorageMisconfigured, match=f"{why}.*snapshot migrate"):
+                await call()
+        await archive(storage, 4)
+        await store(storage, header(4))
+        await migrate(older.settings(migrate=False))
+        await check(older.settings(**as_node))
+        with pytest.raises(StorageMisconfigured, match=r"lacks .* on the history's tables"):
+            await check_history(older.settings(**as_node))
+        await older.execute(grant)
+        await check_history(older.settings(**as_node))
+        await record(storage, ended("a"))
+        assert await found(storage) == [ended("a")], "no restart is needed"
+
+
+async def test_later_tables_stop_only_the_history(older):
+    await migrate(older.settings())
+    await older.execute("INSERT INTO history_migrations (version, name) VALUES (99, 'of the future')")
+    async with older.open() as storage:
+        with pytest.raises(SchemaTooNew):
+            await record(storage, ended("a"))
+        assert (await archive(storage, 4)).last_index == 4
+
+
+@pytest.mark.long
+async def test_a_database_in_latin1_stops_only_the_history(postgres_rig):
+    name = f"latin_{secrets.token_hex(4)}"
+    await postgres_rig.execute(f"CREATE DATABASE {name} ENCODING 'LATIN1' TEMPLATE template0")
+    dsn = postgres_rig.server.dsn.replace("/postgres?", f"/{name}?")
+    async with postgres_rig.open(dsn=dsn, password_file=postgres_rig.server.password_file) as storage:
+        await storage.incarnations.reserve(FIRST, by="n1")
+        with pytest.raises(StorageMisconfigured, match="LATIN1"):
+            await record(storage, ended("名"))
+
+
+async def test_a_locked_history_does_not_hold_up_the_archive(older):
+    async with older.open(connections_max=4) as storage, older.open() as blocker:
+        await record(storage, ended("a"))
+        async with blocker.connections.transaction("locking") as session:
+            await session.script("LOCK history")
+            writes = [storage.history.expire(FIRST, 0) for _ in range(5)]
+            waiting = asyncio.gather(*(found(storage, name="a") for _ in range(5)), *writes)
+
+            async def both_wait():
+                return len(await older.execute("SELECT FROM pg_stat_activity WHERE wait_event_type = 'Lock'")) == 2
+
+            await eventually(both_wait)
+            await archive(storage, 4)
+            await store(storage, header(4))
+            assert not waiting.done()
+        assert (await waiting)[:5] == [[ended("a")]] * 5
+
+
+async def test_rows_that_arrive_during_a_page_repeat_no_row(older, monkeypatch):
+    monkeypatch.setattr(postgres_history, "SLICE_ROWS_MAX", 3)
+    rows, arriving, read_row = [ended("a", number) for number in range(5)], [ended("b", 9)], Session.row
+
+    async def after_an_append(session, name, *arguments):
+        if name == "history_slice_end" and arriving:
+            await record(storage, arriving.pop())
+        return await read_row(session, name, *arguments)
+
+    async with older.open() as storage:
+        await record(storage, *rows)
+        monkeypatch.setattr(Session, "row", after_an_append)
+        assert (await found(storage), arriving) == (rows[::-1], [])
+
+
+@pytest.mark.long
+async def test_a_server_killed_in_an_append_keeps_all_acknowledged_rows_and_no_others(older):
+    class KillingRows(list):
+        def __iter__(self):
+            for number, row in enumerate(super().__iter__()):
+                if number == len(self) - 1:
+                    kill(older.server)
+                yield row
+
+    rows = [ended(str(number), 1) for number in range(5_000)]
+    async with older.open() as storage:
+        extent = await record(storage, ended("a"))
+        with pytest.raises(StorageFailed):
+            await storage.history.append(FIRST, extent.position, Position(1, 9, NOON_MS), KillingRows(rows))
+        older.server.start()
+        assert (await storage.history.extent(), await found(storage)) == (extent, [ended("a")])
+
+
+# --- earlier releases -------------------------------------------------------------------------------------------------
+
+OLD_NODE = """
+import asyncio, sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+try:
+    from garbagetruck.storage.directory import DirectoryStorage
+except ImportError:
+    from garbagetruck.storage.directory.storage import DirectoryStorage
+from garbagetruck.storage.postgres.settings import PostgresSettings
+from garbagetruck.storage.postgres.storage import PostgresStorage
+from tests.contract.storage.samples import FIRST, LEADER, entries, header, store
+
+async def main(cluster_id, place, schema=None, password_file=None):
+    if schema:
+        settings = PostgresSettings(dsn=place, schema=schema, password_file=Path(password_file))
+        storage = PostgresStorage(settings, cluster_id)
+    else:
+        storage = DirectoryStorage(Path(place), cluster_id, ThreadPoolExecutor(1))
+    assert not hasattr(storage, "history")
+    async with storage:
+        await storage.incarnations.reserve(FIRST, by="old")
+        span = await storage.archive.resume(LEADER) or await storage.archive.begin_span(LEADER, 1)
+        await storage.archive.append(LEADER, entries(span.next_index, span.next_index + 3))
+        await store(storage, header(span.next_index))
+        await storage.archive.trim(LEADER, span.next_index)
+        await storage.incarnations.activity()
+        assert cluster_id in await storage.cluster_ids()
+
+asyncio.run(main(*sys.argv[1:]))
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("release", ["28842f1", "afb48807"])
+@pytest.mark.parametrize("kind", ["directory", "postgres"])
+async def test_an_earlier_release_goes_on_beside_the_history(request, tmp_path_factory, executor, release, kind):
+    code, root = code_of(release, tmp_path_factory.mktemp(release)), tmp_path_factory.mktemp("storage")
+    if kind == "postgres":
+        rig = PostgresRig(request.getfixturevalue("server"), schema=f"old_{secrets.token_hex(4)}")
+        place = [rig.cluster_id(), rig.server.dsn, rig.schema, rig.server.password_file]
+    else:
+        rig, place = DirectoryRig(root, executor), ["c-1", root]
+
+    async def run_old_node():
+        command, environ = [sys.executable, "-c", OLD_NODE, *place], os.environ | {"PYTHONPATH": str(code)}
+        await asyncio.to_thread(subprocess.run, command, cwd=code, env=environ, check=True)
+
+    await run_old_node()
+    async with rig.open() as storage:
+        await record(storage, ended("a"))
+        await run_old_node()
+        assert [entry.index for entry in await archived(storage, 6)] == [6, 7, 8]
+        assert await found(storage) == [ended("a")]
