@@ -14,7 +14,7 @@ Invariants:
 
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, Self
 
 from typing_extensions import override
@@ -426,21 +426,15 @@ class PostgresStorage(Storage):
 
 async def check(settings: PostgresSettings) -> None:
     """Connect as a node does, and change nothing. Raises StorageFailed where a node could not write its copies."""
-    await _prepare(settings, Schema(settings).check, "checking the storage")
+    await _check(settings, Schema(settings).check, "checking the storage")
 
 
 async def check_history(settings: PostgresSettings) -> None:
     """Like `check`, for the history alone. A node that fails this check still writes its copies."""
-    await _prepare(settings, HistorySchema(settings).check, "checking the history")
+    await _check(settings, HistorySchema(settings).check, "checking the history")
 
 
-async def migrate(settings: PostgresSettings) -> None:
-    """Create or upgrade all tables, whatever `settings.migrate` says. Raises StorageFailed."""
-    async with PostgresStorage(replace(settings, migrate=True), "any") as storage:
-        await storage.history.extent()  # the first query migrates the tables that it needs
-
-
-async def _prepare(settings: PostgresSettings, prepare: Callable[[Session], Awaitable[None]], doing: str) -> None:
+async def _check(settings: PostgresSettings, prepare: Callable[[Session], Awaitable[None]], doing: str) -> None:
     connections = Connections(settings, prepare)
     await connections.open()
     try:

@@ -139,6 +139,11 @@ class PostgresRig(Rig):
     def open(self, cluster_id: str = "c-1", **changes: Any) -> PostgresStorage:
         return PostgresStorage(self.settings(**changes), self.cluster_id(cluster_id))
 
+    async def migrate(self) -> None:
+        """Create all tables."""
+        async with self.open() as storage:
+            await storage.history.extent()
+
     async def execute(self, statement: str, *arguments: object) -> list[Any]:
         """As the superuser, past the storage."""
         password = self.server.password_file.read_text(encoding="utf-8")

@@ -19,7 +19,7 @@ from garbagetruck.storage.errors import (
 from garbagetruck.storage.postgres import connections as schemas
 from garbagetruck.storage.postgres.connections import migrations, queries
 from garbagetruck.storage.postgres.settings import PostgresSettings
-from garbagetruck.storage.postgres.storage import PostgresStorage, migrate
+from garbagetruck.storage.postgres.storage import PostgresStorage
 from tests.contract.storage.rigs import PostgresRig
 from tests.contract.storage.samples import FIRST
 from tests.support.waiting import eventually
@@ -248,7 +248,7 @@ async def test_of_many_that_make_the_schema_at_once_one_does(fresh: PostgresRig)
 
 
 async def test_every_named_statement_can_be_prepared(postgres_rig: PostgresRig) -> None:
-    await migrate(postgres_rig.settings())
+    await postgres_rig.migrate()
     async with postgres_rig.open() as storage, storage.connections.transaction("preparing") as session:
         for name, text in queries().items():
             try:

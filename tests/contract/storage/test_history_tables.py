@@ -13,7 +13,7 @@ from garbagetruck.storage.errors import SchemaTooNew, StorageFailed, StorageMisc
 from garbagetruck.storage.history import Position
 from garbagetruck.storage.postgres import history as postgres_history
 from garbagetruck.storage.postgres.connections import Session
-from garbagetruck.storage.postgres.storage import check, check_history, migrate
+from garbagetruck.storage.postgres.storage import check, check_history
 from tests.cluster_fixtures.releases import code_of
 from tests.contract.storage.processes import kill
 from tests.contract.storage.rigs import DirectoryRig, PostgresRig
@@ -50,7 +50,7 @@ async def test_without_its_tables_only_the_history_waits(older, may_migrate, why
                 await call()
         await archive(storage, 4)
         await store(storage, header(4))
-        await migrate(older.settings(migrate=False))
+        await older.migrate()
         await check(older.settings(**as_node))
         with pytest.raises(StorageMisconfigured, match=r"lacks .* on the history's tables"):
             await check_history(older.settings(**as_node))
@@ -61,7 +61,7 @@ async def test_without_its_tables_only_the_history_waits(older, may_migrate, why
 
 
 async def test_later_tables_stop_only_the_history(older):
-    await migrate(older.settings())
+    await older.migrate()
     await older.execute("INSERT INTO history_migrations (version, name) VALUES (99, 'of the future')")
     async with older.open() as storage:
         with pytest.raises(SchemaTooNew):
