@@ -3,6 +3,7 @@
 Invariant: every answer says which time it covers, so that "nothing found" is never taken for "not deleted".
 """
 
+import asyncio
 import datetime as dt
 import sys
 import time
@@ -12,6 +13,7 @@ from typing import Annotated, Any
 import typer
 
 from garbagetruck.cli import shapes
+from garbagetruck.cli.advice import advised
 from garbagetruck.cli.calling import PAGE_ITEMS_MAX, call, with_namespace
 from garbagetruck.cli.flags import EVERYWHERE, PAGING, Invocation, chooser, command, moment, read_choices
 from garbagetruck.cli.render import Column, Fields, ListPrinter, local_time, note
@@ -21,6 +23,8 @@ from garbagetruck.plurals import counted
 
 app = typer.Typer()
 
+QUIET_S_MAX = 3.0
+"""A search that has printed nothing for this long says that it goes on."""
 OUTCOMES = [each.value for each in HistoryOutcome if each is not HistoryOutcome.UNKNOWN]
 COLUMNS = (
     Column("RESOURCE"),
@@ -87,15 +91,20 @@ def history(
     )
     printer.finish(found.next_page_token, **_coverage_fields(found))
     if not invocation.output.is_structured:
-        note(*_coverage_lines(found), *_hints(invocation, "" if printer.printed else target))
+        note(*_coverage_lines(invocation, found), *_hints(invocation, target, has_rows=bool(printer.printed)))
 
 
 def _print_rows(invocation: Invocation, printer: ListPrinter, **filters: Any) -> History:
     """Print the rows while they arrive, and return the last answer."""
     limit = invocation.rows_max or sys.maxsize
 
+    def tell_if_quiet() -> None:
+        if not printer.printed:
+            note("Still searching; --since shortens a search.")
+
     async def work(truck: Truck) -> History:
         token = invocation.page_token
+        asyncio.get_running_loop().call_later(QUIET_S_MAX, tell_if_quiet)
         while True:
             size = min(PAGE_ITEMS_MAX, limit - printer.printed)
             found = await truck.cleanups.history(
@@ -149,11 +158,11 @@ def _outcome(row: Fields) -> str:
     return ("deleted; was " if is_over else "") + shapes.in_trash(row)
 
 
-def _coverage_lines(found: History) -> Iterator[str]:
+def _coverage_lines(invocation: Invocation, found: History) -> Iterator[str]:
     """Times are rounded so that the history claims no more than it covers."""
     if not found.history_since_wall_ms:
         yield "The history has recorded nothing yet, so it does not tell what was deleted."
-        yield "If that lasts, storage.history_retention is 0, or `garbagetruck status` names the cause."
+        yield f"If that lasts, storage.history_retention is 0, or {advised(invocation, 'status')} names the cause."
         return
     since, until = _rounded_up(found.history_since_wall_ms), _rounded_down(found.history_until_wall_ms)
     yield f"The history reaches from {since} to {until}. It says nothing of other times."
@@ -164,10 +173,13 @@ def _coverage_lines(found: History) -> Iterator[str]:
         yield "Resources that your grant does not cover were left out."
 
 
-def _hints(invocation: Invocation, missed_target: str) -> Iterator[str]:
+def _hints(invocation: Invocation, target: str, *, has_rows: bool) -> Iterator[str]:
     if not invocation.all_namespaces:
         yield f"Only namespace {invocation.namespace} was searched; -A searches all."
-    if missed_target and not missed_target.startswith("/") and ":" not in missed_target:
+    if not has_rows:
+        pending = advised(invocation, "cleanup list -A" if invocation.all_namespaces else "cleanup list")
+        yield f"A cleanup that has deleted only a part has not ended; {pending} shows those."
+    if target and not target.startswith("/") and ":" not in target:
         yield "If a folder above it was deleted, --target finds that only by the whole path."
 
 

@@ -3,10 +3,13 @@
 import asyncio
 import re
 import time
+from pathlib import Path
 
 import pytest
 
 import garbagetruck
+from garbagetruck.cli import history
+from garbagetruck.cli.flags import moment_ms
 from garbagetruck.client import HistoryOutcome
 from garbagetruck.cluster.api import server
 from garbagetruck.storage.errors import StorageDamaged
@@ -79,6 +82,7 @@ async def test_no_match_still_tells_the_coverage(api, recorded, output):
     assert "may lack cleanups from 2020-01-01 12:00:01+00:00 to 2020-01-01 12:00:03+00:00: lost" in said
     assert "Only namespace default" in said
     assert "only by the whole path" in said
+    assert "has deleted only a part" in said
 
 
 @pytest.mark.usefixtures("recorded")
@@ -164,3 +168,26 @@ async def test_commands_with_a_short_memory_point_here(api, recorded):
     for line, exits in [("resource explain 'long ago'", 4), ("cleanup list --state done -A", 0)]:
         advice = re.search(r"`(garbagetruck cleanup history [^`]*)`", await output_of(api, line, exits))[1]
         assert "file:/files/long ago" in (await as_printed(advice)).stdout
+
+
+async def test_long_search_says_that_it_goes_on(api, recorded, monkeypatch):
+    monkeypatch.setattr(history, "QUIET_S_MAX", 0)
+    await recorded.add(row("a"))
+    assert "Still searching" in await output_of(api, "cleanup history")
+
+
+async def test_page_shows_what_happens(api, recorded, capsys):
+    page = (Path(__file__).parents[3] / "docs" / "history.md").read_text()
+    line, shown = re.search(r"```console\n\$ garbagetruck (.*?)\n(.*?)```", page, re.DOTALL).groups()
+    at, since, until, *gap = map(moment_ms, re.findall(r"20\d\d-\S+ [\d:+]+\d", shown))
+    deleted = row("reels/7", at - NOON_MS, target="file:/srv/files/reels/7", last_holder="cutter-2")
+    restored = Gap(*gap, "the cluster was restored")
+    await recorded.add(row("first", since - NOON_MS), deleted, until_ms=until - NOON_MS, gap=restored)
+    assert await output_of(api, line.replace("30d", "2026-11-26")) == shown
+
+    def run_example():
+        with garbagetruck.connect_sync(f"127.0.0.1:{api.port}", timeout=30) as truck:
+            exec(re.search(r"```python\n(.*?)```", page, re.DOTALL)[1], {"truck": truck})
+
+    await asyncio.to_thread(run_example)
+    assert f"{at} deleted file:/srv/files/reels/7" in capsys.readouterr().out
