@@ -5,6 +5,7 @@ Skipped, with the reason, where nothing can be mounted: that takes root, and a c
 
 # ruff: noqa: ASYNC240 - the loop has nothing else to do while a test looks at its files, or mounts
 
+import contextlib
 import os
 import shutil
 import subprocess
@@ -18,6 +19,7 @@ from garbagetruck.cluster.cleanup.handlers.file import FileHandler, file_handler
 from garbagetruck.cluster.cleanup.running import run_directly
 from tests.integration.cleanup.calls import call_of, clean, file_handler, names_in
 from tests.support.file_roots import node
+from tests.support.trash import in_trash, throw_away, trash_command, write
 from tests.support.waiting import eventually
 
 HERE = {"path": "uploads/42"}
@@ -31,9 +33,9 @@ class Mounts:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
 
-    def memory(self, point: Path) -> None:
+    def memory(self, point: Path, options: str = "size=16m") -> None:
         """Another device."""
-        self._mount("-t", "tmpfs", "-o", "size=16m", "tmpfs", str(point))
+        self._mount("-t", "tmpfs", "-o", options, "tmpfs", str(point))
 
     def bind(self, source: Path, point: Path) -> None:
         """Another place of the same device, whose number does not tell."""
@@ -247,3 +249,19 @@ async def test_i13_a_node_that_restarts_without_its_disk_cleans_nothing_until_it
         mounts.bind(disk, root)
         await eventually(lambda: not registry.disabled)
         assert await clean(registry.find("file").handler, "42") == CleanupResult.done()
+
+
+async def test_on_a_full_disk_nothing_is_deleted_instead_and_the_trash_can_be_used(root: Path, mounts: Mounts) -> None:
+    mounts.memory(root, "size=4m,nr_inodes=100")
+    write(root, "folder/file"), write(root, "stays")
+    await throw_away(root, "wanted", "old", "folder")
+    with contextlib.suppress(OSError):
+        for number in range(100):
+            (root / f"filler-{number}").write_bytes(b"x" * 20_000)
+    async with file_handler(root, trash="7d") as handler:
+        assert "No space left" in (await clean(handler, "stays")).error
+        assert (root / "stays").exists()
+        trash_command(root, "restore", "wanted")
+        trash_command(root, "purge", "--all", "--yes")
+        assert (await clean(handler, "stays", token=101)).trash_until_s
+    assert (in_trash(root), (root / "wanted").exists()) == (["stays"], True)

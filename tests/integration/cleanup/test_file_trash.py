@@ -15,13 +15,17 @@ from pathlib import Path
 import pytest
 import structlog
 
+from garbagetruck.cli.worker_files import file_cleaner
+from garbagetruck.client import Task
 from garbagetruck.cluster.cleanup.handler import CleanupResult, Keep, Verdict
 from garbagetruck.cluster.cleanup.handlers.file import file_handlers, purging, removal, trash, walk
 from garbagetruck.cluster.cleanup.handlers.file import handler as handler_module
 from garbagetruck.cluster.cleanup.handlers.file.entries import TrashError, root_trash
+from garbagetruck.cluster.cleanup.handlers.file.host import HostRoot
 from garbagetruck.cluster.cleanup.handlers.file.purging import Purger
 from garbagetruck.cluster.cleanup.running import run_directly
 from garbagetruck.cluster.cleanup.settings import HandlerSettingsError
+from garbagetruck.v1 import worker_pb2
 from tests.integration.cleanup.calls import call_of, clean, descriptors_in, file_handler
 from tests.support.trash import in_trash, throw_away, traces, trash_command, write
 
@@ -472,6 +476,27 @@ async def test_a_handler_without_the_option_purges_and_logs_failures(root, clock
                 await asyncio.sleep(0.01)
     assert (lines[0]["event"], "Permission denied" in lines[0]["problem"]) == ("trash_not_purged", True)
     assert trash_command(root, "list")[0]["entries"][0]["partly_purged"]
+
+
+# -- Workers -----------------------------------------------------------------------------------------------------------
+
+
+async def test_a_worker_answers_trashed_kept_and_erased(root, monkeypatch):
+    async def answer(generation, **fields):
+        task = Task("42", idempotency_key=f"{generation:032x}", clock=lambda: 30.0, **fields)
+        task.identity = await cleaner.observe(task)
+        await cleaner.clean(task)
+        return task.answer
+
+    monkeypatch.setattr(structlog, "configure", lambda **_settings: None)
+    (host := HostRoot(str(root), "scratch")).open()
+    write(root, "42")
+    async with file_cleaner(host, "scratch", DAY_MS) as cleaner:
+        assert (await answer(1)).trash_until_wall_ms == pytest.approx(time.time() * 1_000 + DAY_MS, abs=60_000)
+        trash_command(root, "restore", "42")
+        assert (await answer(1)).outcome == worker_pb2.TASK_OUTCOME_KEEP
+        assert await answer(2, erase=True) is None
+    assert (in_trash(root), (root / "42").exists()) == ([], False)
 
 
 # -- Users -------------------------------------------------------------------------------------------------------------

@@ -336,7 +336,7 @@ class Removal:
             self._untouched &= note is None or error.errno in _REFUSALS | _NO_ROOM | {errno.EXDEV}
             if self._renamed or isinstance(error, UntrustedTrashError):
                 raise
-            remedy = "; `garbagetruck trash purge` makes room" if error.errno in _NO_ROOM else ""
+            remedy = "; run `garbagetruck trash purge`, or turn the trash off" if error.errno in _NO_ROOM else ""
             raise OSError(error.errno, f"it cannot be moved to the trash: {error.strerror}{remedy}") from error
         self._removed, self._until_ms = True, note.until_ms
 
