@@ -56,6 +56,10 @@ class Selection:
     since_ms: int | None
     until_ms: int | None
 
+    def __post_init__(self) -> None:
+        if self.since_ms is not None and self.until_ms is not None and self.since_ms > self.until_ms + 999:
+            raise typer.BadParameter("is later than --until; swap them", param_hint="--since")
+
     def in_period(self, entry: Entry) -> bool:
         if self.until_ms is not None:
             # Lists show whole seconds, and a time that was copied from there must choose its entry.
@@ -133,8 +137,7 @@ def restore(
     with _opened(root) as trash:
         found = _find(trash, selection)
         newest = _newest(found)
-        act = trash.check_restorable if dry_run else trash.restore
-        done, failed = _each(trash, newest.entries, act, "restorable" if dry_run else "restored")
+        done, failed = _restore(trash, newest.entries, dry_run=dry_run)
         versions = Counter(each.path for each in found.entries if each.path)
         _note_all(_version(each, versions[each.path]) for each in done if versions[each.path] > 1)
         code = _report(invocation.output, trash, newest, done, failed, "Would restore" if dry_run else "Restored")
@@ -169,6 +172,8 @@ def purge(
     selection = Selection(paths or (), prefix, since, until)
     selection.require_filter(everything=all)
     with _opened(root) as trash:
+        if not trash.exists and not trash.is_marked():  # an erasure must not pass on a wrong path or a missing disk
+            fail(f"{root} is not a root: no node or worker has marked it; check the path, and mount its disk")
         found = _find(trash, selection)
         if found.entries and not dry_run:
             invocation.confirm(f"This deletes {_amount(found.entries)} from the trash of {trash.root.real} for good.")
@@ -195,8 +200,8 @@ def _opened(root: str) -> Iterator[RootTrash]:
 
 def _find(trash: RootTrash, selection: Selection) -> Found:
     try:
-        paths = dict.fromkeys(trash.relative(each) for each in selection.paths)
-        prefix = _relative_prefix(trash, selection.prefix)
+        paths = dict.fromkeys(trash.relative(_without_scheme(each)) for each in selection.paths)
+        prefix = _relative_prefix(trash, _without_scheme(selection.prefix))
     except TrashError as error:
         raise typer.BadParameter(str(error)) from error
     below: dict[str, list[str]] = {}
@@ -235,6 +240,35 @@ def _newest(found: Found) -> Found:
     # A folder sorts before its content, and must come back first: its content would create it.
     paths = sorted(newest.keys() - {path for path, _ in enclosed})
     return Found([newest[path] for path in paths], found.missing, enclosed)
+
+
+def _restore(trash: RootTrash, entries: Sequence[Entry], *, dry_run: bool) -> tuple[list[Entry], list[Fields]]:
+    """Restore entries in order. A folder among them may bring its own version of a later one."""
+    folders = {each.path: each for each in entries if each.size is None and not each.is_purging}
+    wanted, rivals, back = list[Entry](), dict[str, list[Entry]](), set[str]()
+    for entry in entries:
+        above = [folders[each] for each in _upwards(entry.path)[1:] if each in folders]
+        rivals[entry.name] = [each for each in above if _holds(trash, each, entry.path)]
+        if newer := next((each for each in rivals[entry.name] if each.trashed_ms > entry.trashed_ms), None):
+            note(f"{entry.path}: the folder {newer.path} has a newer version, so this one stays in the trash")
+        else:
+            wanted.append(entry)
+
+    def restore_one(entry: Entry) -> None:
+        if older := next((each for each in rivals[entry.name] if each.name in back), None):
+            raise TrashError(f"the folder {older.path} brings an older version of it; move that away, and repeat this")
+        (trash.check_restorable if dry_run else trash.restore)(entry)
+        back.add(entry.name)
+
+    return _each(trash, wanted, restore_one, "restorable" if dry_run else "restored")
+
+
+def _without_scheme(text: str) -> str:
+    """Accept a target that was copied from a report."""
+    if text.startswith("worker:/"):
+        path = text.split("/", 3)[-1]
+        raise TrashError(f"{text!r} is a target; on its host, give the path below the root, as in {path!r}")
+    return text.removeprefix("file:") if text.startswith("file:/") else text
 
 
 def _relative_prefix(trash: RootTrash, prefix: str) -> str:

@@ -483,7 +483,7 @@ async def test_a_handler_without_the_option_purges_and_logs_failures(root, clock
 
 async def test_a_worker_answers_trashed_kept_and_erased(root, monkeypatch):
     async def answer(generation, **fields):
-        task = Task("42", idempotency_key=f"{generation:032x}", clock=lambda: 30.0, **fields)
+        task = Task(path="42", idempotency_key=f"{generation:032x}", clock=lambda: 30.0, **fields)
         task.identity = await cleaner.observe(task)
         await cleaner.clean(task)
         return task.answer

@@ -189,3 +189,36 @@ def test_a_worker_refuses_a_trash_that_it_cannot_keep(words, root, monkeypatch):
     monkeypatch.chdir(root)
     ran = CliRunner().invoke(app, ["worker", "scratch", *words.split()])
     assert (ran.exit_code, "--trash" in ran.stderr) == (2, True)
+
+
+@pytest.mark.parametrize("flags", [[], ["--dry-run"]])
+async def test_versions_within_a_restored_folder_are_told_apart(root, at, flags):
+    at(0)
+    await throw_away(root, "a/older")
+    at(1)
+    write(root, "a/older", "with the folder"), write(root, "a/newer")
+    await throw_away(root, "a")
+    at(2)
+    await throw_away(root, "a/newer", remove_empty_folders=True)
+    answer, said = trash_command(root, "restore", "--all", *flags, exits=1)
+    assert [each["path"] for each in answer["entries"]] == ["a"]
+    assert [each["path"] for each in answer["failed"]] == ["a/newer"]
+    assert "the folder a brings an older version" in answer["failed"][0]["error"]
+    assert "a/older: the folder a has a newer version" in said
+
+
+async def test_a_target_from_a_report_names_its_path(root):
+    await throw_away(root, "a/1")
+    assert paths(trash_command(root, "list", "--prefix", f"file:{root}/a/")) == ["a/1"]
+    assert "'a/1'" in trash_command(root, "restore", "worker:/scratch/host-1/a/1", exits=2)[1]
+    assert paths(trash_command(root, "restore", f"file:{root}/a/1")) == ["a/1"]
+
+
+def test_a_purge_of_a_folder_that_is_no_root_fails(root):
+    assert "is not a root" in trash_command(root, "purge", "--all", "--yes", exits=1)[1]
+    (root / ".garbagetruck-host").touch()
+    trash_command(root, "purge", "--all", "--yes")
+
+
+def test_swapped_times_are_refused(root):
+    assert "swap them" in trash_command(root, "list", "--since", "1h", "--until", "2h", exits=2)[1]

@@ -88,6 +88,11 @@ class RootTrash:
             problem = error.problem.replace("the handler's roots", f"the root {self.root.configured}")
             raise TrashError(f"{path!r} {problem}; {error.remedy}") from error
 
+    def is_marked(self) -> bool:
+        """Whether a node or worker has ever used the folder as a root."""
+        with _explained(f"{self.root.configured}: "), os.scandir(self.root.real) as entries:
+            return any(each.name.startswith(RESERVED_PREFIX) for each in entries)
+
     def location(self, entry: Entry) -> str:
         """Where the thing is now."""
         return f"{self.root.real}/{TRASH}/{entry.name[:2]}/{entry.name}"
