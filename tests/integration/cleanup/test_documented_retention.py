@@ -137,6 +137,26 @@ def test_an_erasure_leaves_out_what_is_read_and_says_so(desk):
 
 
 @pytest.mark.long
+def test_an_erasure_leaves_nothing_in_the_trash(tmp_path):
+    with desk_at(PAGE, tmp_path, '[handlers.file]\ntrash = "7d"\n') as desk:
+
+        def trashed():
+            return desk.run("garbagetruck trash list --root garbagetruck-data/files -o name").split()
+
+        write, *erase = desk.section("Erase now")
+        look, purge = desk.section("What an erasure leaves")
+        desk.run("garbagetruck namespace set datasets --grace-min 200ms", write, write.replace("17", "170"))
+        until(lambda: "photo" not in desk.run("garbagetruck resource list -n datasets"))
+        desk.run("garbagetruck namespace set datasets --grace-min 30d", write)
+        assert "trash purge" in desk.run(*erase)
+        until(lambda: not (desk.files / "17.jpg").exists())
+        assert trashed() == ["17.jpg", "170.jpg"], "only the earlier version"
+        assert "users/17/photo" in desk.run(look)
+        desk.run(purge)
+        assert trashed() == ["170.jpg"]
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("visitor", ["reader", "writer"])
 def test_an_erasure_survives_a_reader_and_is_undone_by_a_writer(desk, visitor):
     write, *erase = desk.section("Erase now")

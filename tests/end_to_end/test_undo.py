@@ -1,0 +1,194 @@
+"""Files that were deleted by mistake come back: as docs/undo.md says, and after a kill amid the deletions."""
+
+import asyncio
+import json
+import os
+import subprocess
+from contextlib import ExitStack, contextmanager
+from random import Random
+
+import pytest
+
+import garbagetruck
+from tests.cluster_fixtures.command_line import GARBAGETRUCK, Line, environment
+from tests.cluster_fixtures.local import STEADY, LocalCluster, has_exited
+from tests.cluster_fixtures.pages import Reader, blocks
+from tests.programs import program
+from tests.support.waiting import until
+
+HANDLERS = """
+[handlers.uploads]
+kind = "file"
+roots = ["{root}"]
+remove_empty_folders = true
+trash = "7d"
+attempt_timeout = "1s"
+"""
+WORKER_HANDLERS = """
+[handlers.uploads]
+kind = "worker"
+per_host = true
+attempt_timeout = "5s"
+"""
+KILLER = """
+import itertools, os, pathlib, signal
+from garbagetruck.cluster.cleanup.handlers.file import trash
+
+move, moves, folder = trash.move, itertools.count(1), pathlib.Path(__file__).parent
+
+def move_and_kill(*arguments, **options):
+    move(*arguments, **options)
+    if next(moves) == {moves} and (folder / "victim").exists():
+        victim = int((folder / "victim").read_text() or os.getpid())
+        (folder / "victim").unlink()
+        (folder / "killed").symlink_to(str(victim))
+        os.kill(victim, signal.SIGKILL)
+
+trash.move = move_and_kill
+"""
+"""A `sitecustomize` that kills once, between a move into the trash and its report. An empty `victim` means itself."""
+NAMES = ("plain.jpg", "with space.txt", "größe, final:1", "-dash", ".hidden")
+PATIENCE_S = 600
+LARGE = (pytest.mark.long, pytest.mark.timeout(2 * PATIENCE_S))
+
+
+def plant(root, count, random):
+    """Write files of various sizes, modes and times. Returns their paths."""
+    paths = [f"{number % 7}/{number % 50}/{number} {random.choice(NAMES)}" for number in range(count)]
+    for path in paths:
+        file = root / path
+        file.parent.mkdir(mode=random.choice((0o700, 0o750, 0o755)), parents=True, exist_ok=True)
+        file.write_bytes(random.randbytes(random.choice((0, 1, 100, 5_000))))
+        file.chmod(random.choice((0o400, 0o600, 0o644, 0o755)))
+        os.utime(file, ns=(random.randrange(10**18), random.randrange(10**18)))
+    return paths
+
+
+def contents(root):
+    """The mode of each folder, and mode, owner, time and bytes of each file."""
+    found = {}
+    for path in (each for top in root.glob("[!.]*") for each in (top, *top.rglob("*"))):
+        status = path.stat()
+        of_file = (status.st_uid, status.st_mtime_ns, path.read_bytes()) if path.is_file() else ()
+        found[str(path.relative_to(root))] = (status.st_mode, *of_file)
+    return found
+
+
+@contextmanager
+def worker(cluster, root, variables):
+    command = [*GARBAGETRUCK, "worker", "uploads", "--root", root, "--trash", "7d"]
+    log = root.with_name("worker.log")
+    with (
+        log.open("w") as out,
+        subprocess.Popen(
+            command, env=environment(cluster) | variables, stdout=subprocess.DEVNULL, stderr=out
+        ) as process,
+    ):
+        try:
+            until(lambda: "ready" in log.read_text())
+            yield process
+        finally:
+            process.terminate()
+
+
+def import_by_mistake(run, root, paths, *flags):
+    """Nobody leases the files before their trial leases end. Cleanups are paused, so that all become due together."""
+    lines = [{"resource": path, "cleanup": {"handler": "uploads", "parameters": {"path": path}}} for path in paths]
+    listing = root.with_name("listing.jsonl")
+    listing.write_text("\n".join(map(json.dumps, lines)))
+    run("namespace set default --grace-min 0s")
+    run("cleanup pause --reason test")
+    run("resource import --ttl 1s --grace 0s", str(listing), *flags)
+
+
+@pytest.mark.parametrize(
+    ("count", "cleaner", "victim"),
+    [
+        (50, "nodes", "leader"),
+        pytest.param(10_000, "nodes", "leader", marks=LARGE),
+        pytest.param(10_000, "worker", "leader", marks=LARGE),
+        pytest.param(1_000, "worker", "worker", marks=LARGE),
+    ],
+)
+def test_files_come_back_after_a_kill(tmp_path, seed, count, cleaner, victim):
+    root, killer, handlers = tmp_path / "uploads", tmp_path / "killer", tmp_path / "handlers.toml"
+    paths = plant(root, count, Random(seed))
+    before = contents(root)
+    handlers.write_text((HANDLERS if cleaner == "nodes" else WORKER_HANDLERS).format(root=root))
+    killer.mkdir()
+    (killer / "sitecustomize.py").write_text(KILLER.format(moves=count // 3))
+    armed = {"PYTHONPATH": str(killer)}
+    environ = armed if cleaner == "nodes" else STEADY  # the worker is told beforehand which node leads
+
+    with ExitStack() as stack:
+        cluster = stack.enter_context(LocalCluster(tmp_path / "cluster", environ=environ, handlers=handlers))
+        truck = stack.enter_context(garbagetruck.connect_sync(cluster.endpoints, timeout=60))
+        run = Line(cluster)
+        working = stack.enter_context(worker(cluster, root, armed)) if cleaner == "worker" else None
+        import_by_mistake(run, root, paths, *(("--root", str(root)) if working else ()))
+        leader = cluster.nodes[asyncio.run(cluster.leader())]
+        (killer / "victim").write_text(str(leader.pid) if working and victim == "leader" else "")
+        run("cleanup resume")
+
+        until((killer / "killed").is_symlink, PATIENCE_S, period_s=0.01)
+        killed = int((killer / "killed").readlink().name)
+        until(lambda: has_exited(killed), period_s=0.01)
+        assert 0 < sum((root / path).exists() for path in paths) < count, "the kill came in the middle"
+        if victim == "worker":
+            assert killed == working.pid
+            stack.enter_context(worker(cluster, root, {}))
+        else:
+            assert killed in [node.pid for node in cluster.nodes.values()]
+
+        until(lambda: not any(truck.resources.list(page_size=1)), PATIENCE_S, period_s=0.2)
+        done = run.json("cleanup list --state done --all")["cleanups"]
+        assert sorted(each["resource"] for each in done) == sorted(paths)
+        assert [each for each in done if each["outcome"] != "deleted" or "trash_until_at" not in each] == []
+        assert not any((root / path).exists() for path in paths)
+
+    restore = [*GARBAGETRUCK, "trash", "restore", "--root", root, "--since", "1h"]
+    subprocess.run(restore, check=True, stdout=subprocess.DEVNULL)
+    assert contents(root) == before
+    assert run.json("trash list", "--root", str(root))["entries"] == []
+
+
+@pytest.mark.long
+def test_the_page_leads_from_a_wrong_release_back_to_tracked_files(tmp_path):
+    def follow(heading, part=slice(None)):
+        section = [block for block in blocks("docs/undo.md") if block.heading == heading][part]
+        return reader.run(*(each for block in section for each in block.commands))
+
+    def tracked():
+        return {each.name: each.state.value for each in truck.resources.list()}
+
+    def release(names):
+        for name in names:
+            cleanup = garbagetruck.Cleanup("file", path=name.removeprefix("uploads/"))
+            truck.release(truck.acquire(name, holder="app", ttl="1h", grace=0, cleanup=cleanup))
+
+    program("jq")
+    handlers = tmp_path / "handlers.toml"
+    handlers.write_text('[handlers.file]\ntrash = "7d"\n')
+    with (
+        LocalCluster(tmp_path / "cluster", nodes=1, handlers=handlers, storage=tmp_path / "storage") as cluster,
+        garbagetruck.connect_sync(cluster.endpoints, timeout=60) as truck,
+    ):
+        reader = Reader(tmp_path, cluster.endpoints, {"/srv/uploads": str(cluster.files)})
+        names = [f"uploads/{path}" for path in plant(cluster.files, 20, Random(1))]
+        before, gone, endangered = contents(cluster.files), names[:15], names[15:]
+        reader.run("garbagetruck namespace set default --grace-min 0s")
+        release(gone)
+        until(lambda: len(truck.cleanups.history().rows) == len(gone))
+
+        assert follow("Stop, and look").count("in the trash until") == len(gone)
+        release(endangered)
+        follow("Protect the rest")
+        assert tracked() == dict.fromkeys(endangered, "live")
+        follow("Files")
+        assert contents(cluster.files) == before
+        follow("Track again", slice(1))
+        assert tracked() == dict.fromkeys(names, "live")
+        release(names)  # as services do: their cleanups must agree with the imported ones
+        follow("Track again", slice(1, None))
+        assert tracked() == {}
+        assert contents(cluster.files) == before
