@@ -58,6 +58,8 @@ def load(site):
             done.set()
         working.result()
         until(lambda: not any(path.exists() for path in timers))
+        trashed = site.type(f"garbagetruck trash list --root {site.uploads} -o name").split()
+        assert not site.has_trash or {path.name for path in timers} <= set(trashed)
         assert all(path.exists() and not lease.lost.is_set() for path, lease in held)
         assert {lease.id for _, lease in held} <= {lease.id for lease in truck.list_leases()}
         print(f"{len(held)} leases were kept, and {len(timers)} ran out on time")

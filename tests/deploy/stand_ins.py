@@ -34,6 +34,7 @@ class Site:
 
     page: str
     founders = ("n1", "n2", "n3")
+    has_trash = True
     spellings: tuple
     """Patterns with their replacements. A node's address is `{net}` and the last digit of its name."""
 

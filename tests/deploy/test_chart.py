@@ -190,13 +190,14 @@ class ReleasedChart(Kubernetes):
     """Founds with the released chart, in its two steps."""
 
     pod_net = IPV4
+    has_trash = False
 
     def play(self, words, node):
         if words[1] != "install":
             return super().play(words, node)
         os.chown(self.uploads, 33, 10001)
         (self.desk / "truck.yaml").write_text(
-            re.sub("(serviceAccount|podSecurityContext):.*\n", "", (self.desk / "truck.yaml").read_text())
+            re.sub("(serviceAccount:|podSecurityContext:|  trash =).*\n", "", (self.desk / "truck.yaml").read_text())
         )
         super().play([each.replace("./chart", str(RELEASED_CHART)) for each in words], node)
         return self.type(f"helm upgrade truck {RELEASED_CHART} --reuse-values --set found=false --wait")

@@ -82,6 +82,7 @@ def test_machines_are_founded_restarted_grown_and_replaced(machines):
             site.prepare("n3")
             site.follow("Replace a machine")
         site.follow("", page=MEMBERS)
+    assert "timer-0" in site.follow("Undo")
     assert (site.stopped, site.unread()) == (["n1", "n2", "n3", "n1"], {"Prepare each machine"})
     site.follow("Removing a node", page=MEMBERS)
     assert str(site.processes["n5"].wait(60)) in unit()["RestartPreventExitStatus"].split()
