@@ -59,9 +59,6 @@ class Bucket:
         first, folder = self._first(key), f"{key.removesuffix('/')}/"
         return first if first is None or first.name == key or first.name.startswith(folder) else self._first(folder)
 
-    def exists(self, key: str) -> bool:
-        return self.look(key) is not None
-
     def is_target_of(self, key: str, target: str) -> bool:
         """Whether a canonical target names this object. It cannot tell apart two stores with one bucket name."""
         scheme, _store, *segments = [*map(unquote, target.split("/")), ""]

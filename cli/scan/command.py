@@ -219,6 +219,8 @@ def _finish(
     invocation: Invocation, comparison: Comparison, used: list[References], file: str, allowed: Sequence[Doubt]
 ) -> None:
     doubts = guards.doubts(comparison.inventory) if used else {}
+    if any(each.file and each.file.modified_s is None for each in used):
+        doubts[Doubt.PIPE] = "a pipe does not tell whether its writer failed half-way; write the command after --"
     if problem := comparison.store.doubt(comparison.base):
         doubts[Doubt.UNVERIFIED] = problem
     fields = report.fields_of(comparison.inventory) | {"doubts": {each.value: text for each, text in doubts.items()}}
@@ -243,8 +245,6 @@ def _remarks(comparison: Comparison, used: list[References]) -> Iterator[str]:
         yield f"Note: check that {name!r} of {origin} is the same thing as {target}"
     if not used:
         yield f"Note: without references, unexplained things may well be in use; {GIVE_REFERENCES}"
-    elif any(each.file and each.file.modified_s is None for each in used):
-        yield "Note: a pipe does not tell whether its writer failed half-way; a command after -- is checked"
     if inventory.refused:
         example = f"{next(iter(inventory.refused))!r}: {inventory.refusal}"
         yield f"Warning: the handler refuses {counted(len(inventory.refused), 'reference')}, such as {example}"

@@ -136,7 +136,7 @@ class Comparison:
 
     def conclude(self) -> None:
         inventory, store = self.inventory, self.store
-        inventory.cover(store.behind_links({*inventory.unmatched, *self._known_links}) if self.base else ())
+        inventory.cover(store.behind_links(inventory.unmatched, self._known_links) if self.base else ())
         if isinstance(store, Listing):
             inventory.cover_upwards()
         else:
@@ -154,15 +154,18 @@ class Comparison:
     def _look_again(self) -> None:
         """Since the listing, things were uploaded, written again, and cleaned."""
         inventory = self.inventory
-        keys = {thing.name: key for key, thing in inventory.unexplained()}
-        for key, written in inventory.unmatched.items():
-            if (name := self._scanned_name(key, written)) is not None:
-                keys[name] = key
-        for name, modified_s in self.store.look_again(list(keys)):
-            if name in keys:
-                inventory.seen_again(keys.pop(name), modified_s)
-        for key in keys.values():
-            inventory.things.pop(key, None)
+        suspects = iter([*(key for key, _ in inventory.unexplained()), *inventory.unmatched])
+        while some := list(islice(suspects, self.store.names_per_look_max)):
+            keys = {name: key for key in some if (name := self._name_in_store(key)) is not None}
+            for name, modified_s in self.store.look_again(list(keys)):
+                if name in keys:
+                    inventory.seen_again(keys.pop(name), modified_s)
+            for key in keys.values():
+                inventory.things.pop(key, None)
+
+    def _name_in_store(self, key: str) -> str | None:
+        thing = self.inventory.things.get(key)
+        return thing.name if thing else self._scanned_name(key, self.inventory.unmatched[key])
 
     def import_lines(self) -> Iterable[bytes]:
         return (each.import_line or self._line(Row(0, each.name)) for _, each in self.inventory.unexplained())

@@ -3,7 +3,10 @@
 import functools
 import os
 import stat
+import time
 from collections.abc import Collection, Iterator
+from contextlib import suppress
+from itertools import chain
 from pathlib import Path
 
 from typing_extensions import override
@@ -25,7 +28,10 @@ class Folder(Store):
         self.real, self.prefix = os.path.realpath(path), prefix
         self._start = self.real.rstrip("/") + "/"
         self.host = next((host_id(each.parent) for each in hosts_above(self.real)), "")
+        self._started_s = time.time()
         self._links: list[str] = []
+        self._outer_links: list[str] = []
+        """Those outside the prefix. The cluster is not asked about them, so each may be in use."""
         self._real_folder = functools.lru_cache(FOLDERS_CACHED_MAX)(os.path.realpath)
 
     @override
@@ -44,12 +50,25 @@ class Folder(Store):
                     raise ScanError(
                         f"--folder {self.real}: {error.strerror}; name a folder that you may read"
                     ) from error
-                if not isinstance(error, FileNotFoundError):
+                if self._is_scanned(folder) and not isinstance(error, FileNotFoundError):
                     yield Skipped(folder, error.strerror or "unreadable")
 
+    def _is_scanned(self, name: str) -> bool:
+        return name.startswith(self.prefix) or self.prefix.startswith(name.removesuffix("/") + "/")
+
+    def _pass_by(self, entry: os.DirEntry[str], name: str, device: int, folders: list[str]) -> None:
+        """Outside the prefix only links matter, which may lead into it."""
+        with suppress(OSError):
+            if entry.is_symlink():
+                self._outer_links.append(name)
+            elif entry.is_dir() and entry.stat().st_dev == device:
+                folders.append(f"{name}/")
+
     def _examine(self, entry: os.DirEntry[str], name: str, device: int, folders: list[str]) -> Row | Skipped | None:
-        is_chosen = name.startswith(self.prefix)
-        if entry.name.startswith(RESERVED_PREFIX) or not (is_chosen or self.prefix.startswith(f"{name}/")):
+        if entry.name.startswith(RESERVED_PREFIX):
+            return None
+        if not self._is_scanned(name):
+            self._pass_by(entry, name, device, folders)
             return None
         try:
             status = entry.stat(follow_symlinks=False)
@@ -58,7 +77,7 @@ class Folder(Store):
         except OSError as error:
             return Skipped(name, error.strerror or "unreadable")
         if stat.S_ISREG(status.st_mode):
-            return Row(0, name, status.st_size, status.st_mtime) if is_chosen else None
+            return Row(0, name, status.st_size, status.st_mtime) if name.startswith(self.prefix) else None
         if stat.S_ISLNK(status.st_mode):
             self._links.append(name)
             return Skipped(name, LINK)
@@ -116,13 +135,13 @@ class Folder(Store):
     # -- after the references ----------------------------------------------------------------------------------------
 
     @override
-    def behind_links(self, names: Collection[str]) -> set[str]:
-        inside = (name for name in names if not name.startswith(OUTSIDE))
+    def behind_links(self, names: Collection[str], links: Collection[str]) -> set[str]:
+        inside = (name for name in chain(names, links, self._outer_links) if not name.startswith(OUTSIDE))
         found = {real for name in inside if (real := self._resolved(name)) is not None and real != name}
-        links = set(self._links)
-        while used := {link for link in links if any(each in names or each in found for each in folders_above(link))}:
+        left = set(self._links)
+        while used := {link for link in left if any(each in names or each in found for each in folders_above(link))}:
             found |= {real for real in map(self._resolved, used) if real is not None}
-            links -= used
+            left -= used
         return found
 
     def _resolved(self, name: str) -> str | None:
@@ -139,7 +158,9 @@ class Folder(Store):
     def look_again(self, names: Collection[str]) -> Iterator[tuple[str, float | None]]:
         for name in names:
             try:
-                yield name, os.lstat(self._start + name).st_mtime
+                status = os.lstat(self._start + name)
+                # A file that was moved here since the scan began has an old time of modification.
+                yield name, None if status.st_ctime > self._started_s else status.st_mtime
             except (FileNotFoundError, NotADirectoryError):
                 continue
             except OSError:  # it may exist

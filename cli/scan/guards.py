@@ -1,6 +1,7 @@
 """Finds the signs that things in use could pass for unexplained. Each of them prevents the import file. Pure."""
 
 import posixpath
+import re
 import unicodedata
 from collections.abc import Callable, Iterable, Iterator
 from enum import StrEnum
@@ -12,6 +13,8 @@ from garbagetruck.plurals import counted
 
 UNMATCHED_SHARE_MAX = 0.1
 UNEXPLAINED_SHARE_MAX = 0.5
+SEPARATORS = re.compile(r"""[,;|#\t{}\[\]()<>"']""")
+"""What stands around a name in an array, a row of several columns, or markup."""
 
 
 class Doubt(StrEnum):
@@ -21,6 +24,7 @@ class Doubt(StrEnum):
     UNMATCHED = "unmatched"
     LOOKALIKE = "lookalike"
     MAJORITY = "majority"
+    PIPE = "pipe"
     UNVERIFIED = "unverified"
 
 
@@ -69,9 +73,9 @@ def _lookalike(inventory: Inventory) -> tuple[str, str] | None:
 
     if not inventory.unmatched and not inventory.refused:
         return None
-    if pair := _first_alike(references(), _ends, names):
+    if pair := _first_alike(references(), _names_within, names):
         return pair
-    pair = _first_alike(names(), lambda name: chain(_ends(name), folders_above(name)), references)
+    pair = _first_alike(names(), _ends_and_folders, references)
     return pair and (pair[1], pair[0])
 
 
@@ -81,10 +85,20 @@ def _first_alike(
     """One of `texts` and one of `others` that is a part of it. Hashes stand in for the latter, to save memory."""
     hashes = {hash(_plain(each)) for each in others()}
     for text in texts:
-        for part in parts_of(_plain(text)):
+        for part in parts_of(text):
             if part and hash(part) in hashes and (other := next((x for x in others() if _plain(x) == part), None)):
                 return text, other
     return None
+
+
+def _names_within(reference: str) -> Iterator[str]:
+    for piece in dict.fromkeys([reference, *SEPARATORS.split(reference)]):
+        yield from _ends(_plain(piece))
+
+
+def _ends_and_folders(name: str) -> Iterator[str]:
+    plain = _plain(name)
+    return chain(_ends(plain), folders_above(plain))
 
 
 def _ends(path: str) -> Iterator[str]:

@@ -114,7 +114,7 @@ class Inventory:
         if written.endswith("/"):  # in a bucket, `a` and `a/b` can both exist
             self._covering.add(key)
         if thing is None:
-            self.unmatched[written if written == key else key] = written
+            self.unmatched[written if written == key else key] = written  # one string for both saves memory
 
     def refuse(self, written: str, why: str) -> None:
         self.references += 1

@@ -1,5 +1,6 @@
 """A bucket's prefix as a store. Names are whole keys."""
 
+import sys
 from collections.abc import Collection, Iterator
 from urllib.parse import quote, unquote
 
@@ -15,6 +16,8 @@ LOOKUPS_MAX = 100
 
 
 class Objects(Store):
+    names_per_look_max = sys.maxsize
+
     def __init__(self, bucket: Bucket) -> None:
         self._bucket, self.prefix = bucket, bucket.prefix
         self.origin = f"the store {bucket.endpoint}"
@@ -48,7 +51,9 @@ class Objects(Store):
     @override
     def look_again(self, names: Collection[str]) -> Iterator[tuple[str, float | None]]:
         if len(names) <= LOOKUPS_MAX:
-            yield from ((name, UNCHANGED) for name in names if self._bucket.exists(name))
+            for name in names:
+                if row := self._bucket.look(name):
+                    yield name, row.modified_s if row.name == name else UNCHANGED
             return
         for row in self._bucket.rows():
             yield row.name, row.modified_s

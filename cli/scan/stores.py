@@ -34,6 +34,8 @@ class Store:
     """Only names that begin with it are scanned."""
     origin = ""
     """Where the names come from, if no target can show that they are its things."""
+    names_per_look_max = 10_000
+    """How many names `look_again` gets at once."""
     host = ""
     """The id of the worker's root that holds the store."""
 
@@ -60,8 +62,8 @@ class Store:
         """Why it is not certain that the targets are the scanned things. `base` is empty if it cannot judge."""
         return ""
 
-    def behind_links(self, names: Collection[str]) -> set[str]:
-        """What these names reach through symbolic links."""
+    def behind_links(self, names: Collection[str], links: Collection[str]) -> set[str]:
+        """What the references `names`, and `links` that are in use, reach through symbolic links."""
         return set()
 
     def look_again(self, names: Collection[str]) -> Iterator[tuple[str, float | None]]:

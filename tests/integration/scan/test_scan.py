@@ -98,6 +98,23 @@ def test_leased_link_protects_what_it_leads_to(site):
     assert (found["referenced"], found["unexplained"]) == (["blob", "v1/a"], ["lost"])
 
 
+def test_link_outside_the_prefix_protects(site):
+    site.plant("blobs/linked", "blobs/lost", "current/a")
+    (site.root / "current/link").symlink_to("../blobs/linked")
+    assert site.classes("--prefix blobs/") == {"referenced": ["blobs/linked"], "unexplained": ["blobs/lost"]}
+
+
+def test_old_file_moved_in_during_the_scan_is_young(site):
+    """The pause outlasts a tick of the clock that stamps files."""
+    site.plant("a", "b", "../old")
+    assert site.classes("-- sh -c 'echo a; sleep 0.02; mv old root/b'") == {"referenced": ["a"], "young": ["b"]}
+
+
+def test_pipe_is_a_doubt(site):
+    site.plant("a", "b")
+    assert site.scan("--references - --import-file garbage", 5, stdin="a\n").stderr.endswith("add --allow pipe\n")
+
+
 def test_all_lists_of_references_count(site):
     site.plant(*"abcd")
     site.refer("a")
@@ -167,6 +184,8 @@ TEN = [f"p/{each}.jpg" for each in range(10)]
         ([*TEN, "https://cdn.example/p/A%20b.jpg?v=2"], ["lookalike"]),
         ([*TEN, "a b.jpg"], ["lookalike"]),
         ([*TEN, "P/"], ["lookalike"]),
+        ([*TEN, "p/1.jpg|p/a b.jpg#top"], ["lookalike"]),
+        ([*TEN, '{p/1.jpg,"p/a b.jpg"}'], ["lookalike"]),
         ([*TEN, "p/q/../a b.jpg"], ["lookalike"]),
         ([*TEN, *TEN, *TEN, "x", "y"], ["unmatched"]),
     ],
