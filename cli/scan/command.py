@@ -19,6 +19,7 @@ from garbagetruck.cli.exits import Exit, interrupted_by_termination
 from garbagetruck.cli.flags import Invocation, Output, chooser, command, duration
 from garbagetruck.cli.listings import Format, Pattern, Row, Template
 from garbagetruck.cli.listings.spool import LINES_MAX
+from garbagetruck.cli.listings.template import NAME_WORDS
 from garbagetruck.cli.render import fail, local_time, note
 from garbagetruck.cli.scan import guards, inputs, report
 from garbagetruck.cli.scan.bucket import open_bucket
@@ -92,6 +93,8 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     started_s, references = time.time(), references or []
     _check_flags(invocation, [folder, bucket, listing], references, cleanup, column or [])
     template, pattern = Template.parse(cleanup[0]), _name_pattern(name)
+    if not listing and (words := {*template.words, *pattern.words} - NAME_WORDS - ({"bucket"} if bucket else set())):
+        raise typer.BadParameter(f"only a listing has columns such as {{{min(words)}}}; write {{name}}")
     if argv and "--" not in context.meta["typed"][1]:
         raise typer.BadParameter(f"{argv[0]!r} belongs to no flag; write a command after --")
     if import_file:
@@ -107,7 +110,7 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
         else:
             store = Folder(folder, prefix) if folder else Listing(listed.rows(Input(listing, stack).file), prefix)
         comparison = Comparison(store, template, pattern, Inventory(started_s - older_than / 1_000))
-        with _naming(listed if listing else Reading("the store", None, None)), _progress("things") as advance:
+        with _naming(listed), _progress("things") as advance:
             call(invocation, partial(comparison.read_store, advance=advance))
         for each in used:
             _read_references(invocation, comparison, each, stack)

@@ -3,6 +3,7 @@
 import functools
 import os
 import stat
+import sys
 import time
 from collections.abc import Collection, Iterator
 from contextlib import suppress
@@ -25,6 +26,8 @@ class Folder(Store):
     """Names are relative to it. Raises `ScanError` and `HostError`."""
 
     def __init__(self, path: str, prefix: str) -> None:
+        if sys.getfilesystemencoding() != "utf-8":
+            raise ScanError("this locale does not read the names of files as UTF-8; set PYTHONUTF8=1")
         self.real, self.prefix = os.path.realpath(path), prefix
         self._start = self.real.rstrip("/") + "/"
         self.host = next((host_id(each.parent) for each in hosts_above(self.real)), "")

@@ -5,8 +5,11 @@ import json
 import os
 import shutil
 import sys
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -169,6 +172,37 @@ def test_references_are_read_after_the_cluster(site):
     assert site.classes("--references -", stdin="used\n")["unexplained"] == ["upload"]
 
 
+@pytest.mark.long
+def test_exact_while_uploads_go_on(site):
+    """Age and the memory of keeps are out of play, so only the order of reading protects the uploads."""
+    site.run("namespace limits --keeps-mib-max 0 --yes")
+    site.plant(*(f"lost/{each}" for each in range(3_000)))
+    site.refer()
+    done, uploaded = threading.Event(), []
+
+    def upload():
+        while not done.is_set():
+            name = f"new/{len(uploaded)}"
+            lease = site.truck.acquire(name, ttl="1h", cleanup=f"file:path={name}")
+            site.plant(name)
+            uploaded.append(name)
+            with Path("used").open("a") as file:
+                file.write(f"{name}\n")
+            site.truck.release(lease.id, keep_resource=True)
+
+    with ThreadPoolExecutor(1) as pool:
+        uploading = pool.submit(upload)
+        try:
+            for _ in range(5):
+                before = len(uploaded)
+                fields = json.loads(site.scan("-- cat used").stdout)
+                assert len(uploaded) > before
+                assert [fields[each]["count"] for each in ("unexplained", "missing")] == [3_000, 0]
+        finally:
+            done.set()
+        uploading.result()
+
+
 # -- Guards ------------------------------------------------------------------------------------------------------------
 
 TEN = [f"p/{each}.jpg" for each in range(10)]
@@ -221,6 +255,7 @@ def test_references_all_outside_are_a_doubt(site):
         ("--cleanup file:path={path}.bak", 2, "given twice"),
         ("--listing used", 2, "name one store"),
         ("--name x", 2, "no placeholder"),
+        ("--name {id}", 2, "only a listing has columns"),
         ("-o name", 2, "no names"),
         ("--references absent", 1, "No such file"),
         ("-- absent-program", 1, "not a program"),
@@ -235,6 +270,11 @@ def test_bad_input_gives_no_report(site, flags, exits, said):
     assert said in " ".join(ran.stderr.split())
     assert not ran.stdout
     assert not Path("garbage").exists()
+
+
+def test_other_locale_is_refused(site, monkeypatch):
+    monkeypatch.setattr(folder, "sys", SimpleNamespace(getfilesystemencoding=lambda: "iso8859-1"))
+    assert "PYTHONUTF8=1" in site.scan("", exits=1).stderr
 
 
 def test_growing_references_are_refused(site, monkeypatch):
