@@ -47,14 +47,14 @@ STEADY_RAFT = {
 STEADY = {f"GARBAGETRUCK_RAFT_{key.upper()}": value for key, value in STEADY_RAFT.items()}
 
 UP = """
+import json
 import sys
 from contextlib import nullcontext
 from pathlib import Path
 from garbagetruck.cluster.node.local import supervisor
 from garbagetruck.cluster.node.local.layout import UpOptions
 from garbagetruck.cluster.node.local.supervisor import up
-if sys.argv[4]:
-    storage = {"kind": "directory", "folder": sys.argv[4]}
+if storage := json.loads(sys.argv[4]):
     supervisor.database = lambda *_: nullcontext(storage)
 handlers = Path(sys.argv[5]) if sys.argv[5] else None
 options = UpOptions(data_dir=Path(sys.argv[1]), base_port=int(sys.argv[2]), nodes=int(sys.argv[3]), handlers=handlers)
@@ -143,14 +143,14 @@ class LocalCluster:
         nodes: int = 3,
         spare: int = 0,
         environ: Mapping[str, str] = MappingProxyType({}),
-        storage: Path | None = None,
+        storage: Path | Mapping[str, str] | None = None,
         handlers: Path | None = None,
     ) -> None:
         """`spare`: how many nodes may be added later. `environ` is added to that of the nodes.
-        `storage`: where they keep copies outside of themselves. `handlers`: a file with further handlers.
+        `storage`: a folder for their copies, or their table `[storage]`. `handlers`: a file with further handlers.
         """
         self._environ = environ
-        self._storage = storage
+        self._storage = {"kind": "directory", "folder": str(storage)} if isinstance(storage, Path) else storage
         self._handlers = handlers
         self.folder = folder
         self.size = nodes
@@ -182,7 +182,7 @@ class LocalCluster:
 
     def start(self) -> None:
         """Run `up` until it says `ready`; again on the same folder after a `stop`."""
-        arguments = (self.folder, self.base_port, self.size, self._storage or "", self._handlers or "")
+        arguments = (self.folder, self.base_port, self.size, json.dumps(self._storage), self._handlers or "")
         self._supervisor = subprocess.Popen(
             [sys.executable, "-c", UP, *map(str, arguments)],
             stdout=subprocess.PIPE,

@@ -34,24 +34,20 @@ def server():
 
 
 @pytest.fixture
-def environ(server):
-    return {
-        "GARBAGETRUCK_STORAGE_KIND": "postgres",
-        "GARBAGETRUCK_STORAGE_DSN": server.dsn,
-        "GARBAGETRUCK_STORAGE_PASSWORD_FILE": str(server.password_file),
-    }
+def storage(server):
+    return {"kind": "postgres", "dsn": server.dsn, "password_file": str(server.password_file)}
 
 
 @pytest.fixture
-def cluster(tmp_path, environ):
-    with LocalCluster(tmp_path / "cluster", environ=environ) as cluster:
+def cluster(tmp_path, storage):
+    with LocalCluster(tmp_path / "cluster", storage=storage) as cluster:
         yield cluster
 
 
 @pytest.fixture
-def old_cluster(tmp_path, tmp_path_factory, environ):
+def old_cluster(tmp_path, tmp_path_factory, storage):
     release = {"PYTHONSAFEPATH": "1", "PYTHONPATH": str(code_of("afb48807", tmp_path_factory.mktemp("release")))}
-    with LocalCluster(tmp_path / "cluster", environ=environ | release) as cluster:
+    with LocalCluster(tmp_path / "cluster", environ=release, storage=storage) as cluster:
         yield cluster
 
 
@@ -75,7 +71,9 @@ class Load:
             part = names[first : first + AT_ONCE]
             for name in part:
                 (self.cluster.files / name).touch()
-            requests = [LeaseRequest(name, holder="job", ttl=1.0, cleanup=f"file:path={name}") for name in part]
+            requests = [
+                LeaseRequest(resource=name, holder="job", ttl=1.0, cleanup=f"file:path={name}") for name in part
+            ]
             assert not [each for each in await self.truck.acquire_many(requests) if isinstance(each, Exception)]
         await eventually(lambda: not (self.cluster.files / names[0]).exists(), PATIENCE_S, period_s=0.002)
         return names
@@ -153,7 +151,7 @@ async def test_i13_deletions_that_no_node_remembers_are_within_a_gap(cluster, se
         await asyncio.to_thread(server.stop)
         since_ms = time.time_ns() // 1_000_000 + 1_000  # the leases last that long
         await load.delete(100)
-        until_ms = time.time_ns() // 1_000_000
+        until_ms = time.time_ns() // 1_000_000 - 1_000  # the time of day of a cluster may be that far off
         for node in cluster.nodes.values():  # each takes a snapshot, and does not apply those entries again
             await cluster.until_status(node.id, lambda status: not status.resources)
             async with garbagetruck.connect(node.api, timeout=60) as one:
