@@ -71,6 +71,7 @@ data_dir = "n1"
 )
 def check(context: typer.Context, config: ConfigFile) -> None:
     """Report every problem in a configuration. Takes the flags of `serve`."""
+    from garbagetruck.cluster.node.archiving.opening import history_warnings
     from garbagetruck.cluster.node.config.checks import SettingsError
     from garbagetruck.cluster.node.config.loading import load_settings
     from garbagetruck.cluster.node.handlers import check_handlers
@@ -89,6 +90,8 @@ def check(context: typer.Context, config: ConfigFile) -> None:
         for silent in silent_members(loaded.settings):
             note(f"Note: {silent}")
         problems += check_surroundings(loaded.settings)
+        for warning in () if problems else history_warnings(loaded.settings.storage):
+            note(f"Warning: {warning}")
     problems += check_handlers(handlers, environ=os.environ, data_dir=data_dir)
     for problem in problems:
         note(f"Error: {problem}")

@@ -57,6 +57,17 @@ def check_access(section: StorageSection) -> Iterator[Problem]:
             yield Problem("storage.folder", f"{nearest} is no folder that this user can write to", "name one that is")
 
 
+def history_warnings(section: StorageSection) -> Iterator[str]:
+    """What would keep a node from writing the history, where `check_access` finds nothing. Connects, and blocks."""
+    if section.kind == "postgres" and section.history_retention_ms:
+        from garbagetruck.storage.postgres.storage import check_history
+
+        try:
+            asyncio.run(check_history(postgres_settings(section, application_name="garbagetruck config check")))
+        except StorageError as error:
+            yield f"storage: {error}. Until then no history is written; snapshots and the archive are not affected"
+
+
 def described(section: StorageSection) -> str:
     """Where copies go, for people; without a password."""
     if section.kind == "postgres":

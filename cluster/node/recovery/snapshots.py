@@ -200,7 +200,11 @@ def migrate(source: str, section: StorageSection | None) -> tuple[str, str]:
     if place.section.kind != "postgres":
         raise NothingToRestore(f"{source} is not a database; give an address like postgresql://...")
 
-    asyncio.run(_cluster_ids(replace(place.section, migrate=True)))  # the first query migrates the schema
+    async def first_query() -> None:
+        async with opened(replace(place.section, migrate=True), NO_CLUSTER) as storage:
+            await storage.history.extent()  # it needs all tables, and so migrates them
+
+    asyncio.run(first_query())
     return described(place.section), place.section.schema
 
 

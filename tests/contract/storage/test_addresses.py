@@ -277,3 +277,14 @@ async def test_config_check_asks_for_schema_and_privileges_and_changes_nothing(d
         assert "lacks DELETE" in (await checked(tmp_path, database, schema=database.schema, **role)).stderr
         await database.execute(f"GRANT DELETE {tables}")
         assert (await checked(tmp_path, database, schema=database.schema, **role)).exit_code == 0
+
+
+async def test_config_check_only_warns_of_missing_history_tables(database, tmp_path):
+    rig, storage = PostgresRig(database.server, database.schema), {"schema": database.schema, "migrate": False}
+    async with rig.open() as older:
+        await older.cluster_ids()
+    result = await checked(tmp_path, database, **storage)
+    assert (result.exit_code, "Warning: storage: the history's tables" in result.stderr) == (0, True)
+    assert "history's" not in (await checked(tmp_path, database, history_retention="0s", **storage)).stderr
+    await rig.migrate()
+    assert "history's" not in (await checked(tmp_path, database, **storage)).stderr

@@ -16,7 +16,19 @@ from garbagetruck.storage.postgres.storage import PostgresStorage
 from garbagetruck.storage.records import Retention, Span
 from tests.architecture.checkout import ROOT
 from tests.contract.storage.rigs import PostgresRig
-from tests.contract.storage.samples import FIRST, LEADER, archive, archived, content, entries, header, store
+from tests.contract.storage.samples import (
+    FIRST,
+    LEADER,
+    archive,
+    archived,
+    content,
+    ended,
+    entries,
+    found,
+    header,
+    record,
+    store,
+)
 
 
 class Roles:
@@ -80,6 +92,8 @@ async def test_the_writer_does_everything_that_a_node_does(roles: Roles) -> None
         await storage.snapshots.prune(FIRST, Retention(count_min=1, count_max=1, age_ms_max=0), 0)
         assert await archived(storage, 6) == entries(6, 9)
         assert await storage.snapshots.delete(stored.header.snapshot_id)
+        await record(storage, ended("a"))
+        await storage.history.expire(FIRST, 0)
 
 
 async def test_the_writer_changes_no_table_and_no_version(roles: Roles) -> None:
@@ -88,6 +102,7 @@ async def test_the_writer_changes_no_table_and_no_version(roles: Roles) -> None:
             "DROP TABLE archive_entries",
             "ALTER TABLE clusters ADD COLUMN mine text",
             "CREATE TABLE mine ()",
+            "INSERT INTO history_migrations (version, name) VALUES (99, 'mine')",
             "INSERT INTO schema_migrations (version, name) VALUES (99, 'mine')",
         ):
             with pytest.raises(StorageMisconfigured):
@@ -100,11 +115,13 @@ async def test_the_reader_reads_and_writes_nothing(roles: Roles) -> None:
         await storage.incarnations.reserve(FIRST, by="n1")
         await archive(storage, 4)
         stored = await store(storage, header(4))
+        await record(storage, ended("a"))
     async with roles.open("reader") as reader:
         assert await reader.snapshots.whole() == [stored]
         assert len(await content(reader, stored.header.snapshot_id)) == 5
         assert await archived(reader, 1) == entries(1, 4)
         assert await reader.archive.spans(1) == [Span(1, 4, 3)]
+        assert await found(reader) == [ended("a")]
         await reader.incarnations.activity()
         with pytest.raises(StorageMisconfigured):
             await reader.snapshots.delete(stored.header.snapshot_id)
