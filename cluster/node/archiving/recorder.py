@@ -84,6 +84,8 @@ class Recorder(ApplyListener):
         self._stalled_ns: int | None = None
         """Since when the position has stood still although the storage works."""
         self._expired_ns: int | None = None
+        self._logged: tuple[str, Position | None] = "", None
+        """The last failure in the log. A follower's reads may succeed between its failing writes."""
 
     # -- collecting -------------------------------------------------------------------------------------------
 
@@ -192,7 +194,8 @@ class Recorder(ApplyListener):
             self._stalled_ns = self.monotonic_ns()
 
     def _failed(self, why: str, *, is_news: bool) -> None:
-        if is_news and why != self.progress.failure:
+        if is_news and (why, self._position) != self._logged:
+            self._logged = why, self._position
             _log.warning("history_waits", reason=why)
         self.progress.failure = why
         self._stalled_ns = None

@@ -344,7 +344,7 @@ class StorageSection:
     migrate: Annotated[bool, SWITCH] = _POSTGRES.migrate
     """Bring an older schema up to date, which needs the role that owns it."""
     connections_max: Annotated[int, whole(2, CONNECTIONS_MAX, "connections")] = _POSTGRES.connections_max
-    """Connections of this node at once."""
+    """Connections of this node at once. The history takes at most half."""
     connect_timeout_ms: Annotated[int, duration(100, 60_000)] = _POSTGRES.connect_timeout_ms
     """For TCP, TLS and log-in together, over all hosts."""
     lock_timeout_ms: Annotated[int, duration(100, 600_000)] = _POSTGRES.lock_timeout_ms

@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from structlog.testing import capture_logs
 
 from garbagetruck.chaos.simulator.remote_storage import at_once
 from garbagetruck.cluster.machine.machine import Machine
@@ -252,6 +253,14 @@ async def test_a_full_backlog_stays_bounded_and_leaves_a_gap():
     assert "abcdefghij".endswith("".join(cluster.names))
     assert gap.to_ms > cluster.rows[0].at_ms - 10, "it covers the last row that is missing"
     assert leader.recorder.facts().lag_s == 0
+
+
+async def test_a_lasting_failure_is_logged_once(cluster):
+    follower = Node(cluster)
+    follower.fail(StorageFull("full"))
+    with capture_logs() as lines:
+        await cluster.run(LONG_S, follower)
+    assert [line["event"] for line in lines] == ["history_waits"]
 
 
 async def test_a_storage_that_went_back_leaves_a_gap(cluster):
