@@ -96,6 +96,15 @@ async def test_everything_below_a_prefix_goes_and_nothing_beside_it(
     assert await bucket.keys() == {"tmp/job-2/1", "tmp/jobs", "other"}
 
 
+async def test_i13_deletion_markers_hide_no_object_of_a_prefix(versioned: Bucket) -> None:
+    for number in range(25):
+        await versioned.write(f"tmp/job/{number:02}")
+    async with versioned.handler("none", objects_max=4) as handler:
+        verdicts = [(await attempt(handler, BELOW)).verdict for _ in range(8)]
+    assert verdicts == [Verdict.GOES_ON] * 6 + [Verdict.DONE, Verdict.ALREADY_GONE]
+    assert {key for key, _ in await versioned.versions()} == {f"tmp/job/{number:02}" for number in range(25)}
+
+
 async def test_one_attempt_removes_a_bounded_number_and_the_next_goes_on(plain: Bucket) -> None:
     for number in range(7):
         await plain.write(f"tmp/job/{number}")

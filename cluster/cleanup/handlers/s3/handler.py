@@ -244,7 +244,7 @@ class S3Handler(Handler):
         by_version = self._options.fence == "version"
         if by_version:
             limit = max(limit, 2)  # the latest version is listed first, and has to be deleted last
-        list_keys = store.versions if by_version else store.objects
+        list_keys = store.versions if by_version else store.objects_below if place.is_prefix else store.objects
         # Keys that merely begin with this one come after it in the list.
         found, more_objects = await list_keys(place.bucket, place.key, limit if by_version or place.is_prefix else 1)
         unfinished = store.uploads_below if place.is_prefix else store.uploads

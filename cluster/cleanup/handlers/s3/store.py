@@ -130,6 +130,7 @@ class Store:
         self._client: Any = None
         self._ambient = _AmbientCredentials(options.region)
         self._lists_by_prefix: set[str] = set()
+        self._is_seaweedfs = False
         """Buckets that were seen to list unfinished uploads by the beginning of their keys."""
 
     async def open(self) -> None:
@@ -186,10 +187,30 @@ class Store:
         """List objects with this prefix in key order. Also return whether there are more than `limit`."""
 
         def read(page: Any) -> list[Found]:
+            self._is_seaweedfs = page["ResponseMetadata"]["HTTPHeaders"].get("server", "").startswith("SeaweedFS")
             found = [_object(each) for each in page.get("Contents", ())]
             return _with_generations(found, page["Generations"]) if self._options.fence == "gcs" else found
 
         return await self._listed("list_objects_v2", read, limit, Bucket=bucket, Prefix=prefix)
+
+    async def objects_below(self, bucket: str, prefix: str, limit: int) -> tuple[list[Found], bool]:
+        """As `objects`, also on SeaweedFS 4.18: it counts deletion markers towards a page, and ends at a short one."""
+        found, more = await self.objects(bucket, prefix, limit)
+        if more or not self._is_seaweedfs or not await self._may_have_markers(bucket):
+            return found, more
+
+        def read(page: Any) -> list[Found]:
+            return [_object(each) for each in page.get("Versions", ()) if each.get("IsLatest")]
+
+        return await self._listed("list_object_versions", read, limit, Bucket=bucket, Prefix=prefix)
+
+    async def _may_have_markers(self, bucket: str) -> bool:
+        try:
+            return bool(await self._versioning(bucket))
+        except StoreError as error:
+            if error.denied:  # only the fence by version needs this right
+                return False
+            raise
 
     async def versions(self, bucket: str, prefix: str, limit: int) -> tuple[list[Found], bool]:
         """All versions of such objects, deletion markers included, and whether there are more than `limit`."""
@@ -251,9 +272,12 @@ class Store:
 
     async def has_versions(self, bucket: str) -> bool:
         """Whether everything that is written now gets a version id of its own."""
+        return await self._versioning(bucket) == "Enabled"
+
+    async def _versioning(self, bucket: str) -> str:
         async with self._translating_errors("get_bucket_versioning"):
             answer = await self._client.get_bucket_versioning(Bucket=bucket)
-        return bool(answer.get("Status") == "Enabled")
+        return str(answer.get("Status", ""))
 
     async def heeds_conditions(self, bucket: str, prefix: str) -> bool:
         """Whether the store is seen to refuse a deletion because of its `If-Match`. Uses keys that no client can name.
