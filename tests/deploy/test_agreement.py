@@ -31,7 +31,8 @@ def test_a_configuration_is_valid_and_closed_and_leaves_time_to_drain(folder):
     loaded = load_settings(DEPLOY / folder / "node.toml", {"GARBAGETRUCK_NODE_ID": "n1"}, flags)
     assert loaded.warnings == ()
     assert loaded.settings.cluster.initial_grace_ms_min == 900_000
-    assert tomllib.loads((DEPLOY / folder / "node.toml").read_text())["handlers"]["file"]["trash"] == "7d"
+    trash = tomllib.loads((DEPLOY / folder / "node.toml").read_text())["handlers"]["file"].get("trash")
+    assert trash == (None if folder == "image" else "7d"), "an image's default must not change under its users"
     assert loaded.settings.api_listen.is_loopback
     assert loaded.settings.api_tls.listen is None or loaded.settings.access.mode == "enforce"
     assert int(unit()["TimeoutStopSec"]) > 2 * loaded.settings.node.drain_timeout_ms / 1_000 + 10
