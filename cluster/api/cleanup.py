@@ -1,9 +1,7 @@
 """CleanupService: list and preview cleanups, and apply operators' decisions."""
 
-import unicodedata
 from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
-from urllib.parse import unquote
 
 from msgspec.structs import replace
 
@@ -33,6 +31,7 @@ from garbagetruck.cluster.machine.operations import (
 )
 from garbagetruck.cluster.machine.outcomes import Acknowledged, Reason, Refused, ResourceChanged
 from garbagetruck.cluster.machine.queries import Page, Queries, ResourceFilter
+from garbagetruck.storage.history import plain, touches
 from garbagetruck.v1 import cleanup_pb2, event_pb2
 
 LISTED_STATES = frozenset({ResourceState.ORPHANED, ResourceState.DUE, ResourceState.CLAIMED, ResourceState.DEAD_LETTER})
@@ -372,7 +371,7 @@ def _chooser(
 ) -> Callable[[Resource | Tombstone], bool]:
     """The filters that apply to cleanups in every state."""
     namespace, name, prefix, handler = namespace_or_all(request), request.resource, request.name_prefix, request.handler
-    target, outcomes = _plain(request.target), frozenset(request.outcomes)
+    target, outcomes = plain(request.target), frozenset(request.outcomes)
 
     def chosen(each: Resource | Tombstone) -> bool:
         return (
@@ -382,7 +381,7 @@ def _chooser(
             and each.name.startswith(prefix)
             and call.rights.sees(each.namespace, each.name)
             and handler in ("", each.cleanup.handler)
-            and (not target or any(_touches(_plain(step.target), target) for step in _searched(each)))
+            and (not target or any(touches(plain(step.target), target) for step in _searched(each)))
             and (not outcomes or translate.outcome_of(each, machine) in outcomes)
         )
 
@@ -392,16 +391,6 @@ def _chooser(
 def _searched(record: Resource | Tombstone) -> Sequence[CleanupSpec]:
     """In the record of deletions, each of several cleanups has its own row."""
     return record.cleanups if isinstance(record, Resource) else (record.cleanup,)
-
-
-def _plain(target: str) -> str:
-    """One spelling of a target, for a search: people type neither percent signs nor a particular Unicode form."""
-    return unicodedata.normalize("NFC", unquote(target))
-
-
-def _touches(target: str, wanted: str) -> bool:
-    """A search for a file also finds the cleanup of a folder above it."""
-    return wanted in target or wanted.startswith((f"{target}/", f"{target.partition(':')[2]}/"))
 
 
 def _retargeted(operation: SettleCleanup, target: str) -> SettleCleanup:
