@@ -5,14 +5,13 @@ Everything is pure. Times are times of day, in milliseconds since 1970, and a pe
 
 import datetime as dt
 import re
-import unicodedata
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from urllib.parse import unquote
 
 from garbagetruck.storage.errors import HistoryMoved
 from garbagetruck.storage.records import Incarnation
+from garbagetruck.targets import searchable, touches
 
 GAPS_MAX = 256
 """Beyond this, the two oldest gaps become one, which also covers the time between them."""
@@ -179,13 +178,8 @@ def storable_search(search: Search) -> Search:
 
 
 def plain(target: str) -> str:
-    """One spelling of a target, for a search: people type neither percent signs nor a particular Unicode form."""
-    return storable(unicodedata.normalize("NFC", unquote(target)))
-
-
-def touches(target: str, wanted: str) -> bool:
-    """A search for a file also finds the cleanup of a folder above it. Both texts are `plain`."""
-    return wanted in target or wanted.startswith((f"{target}/", f"{target.partition(':')[2]}/"))
+    """The spelling in which targets are compared."""
+    return storable(searchable(target))
 
 
 # -- Changing the extent -----------------------------------------------------------------------------------------------

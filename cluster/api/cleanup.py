@@ -31,7 +31,7 @@ from garbagetruck.cluster.machine.operations import (
 )
 from garbagetruck.cluster.machine.outcomes import Acknowledged, Reason, Refused, ResourceChanged
 from garbagetruck.cluster.machine.queries import Page, Queries, ResourceFilter
-from garbagetruck.storage.history import plain, touches
+from garbagetruck.targets import searchable, touches
 from garbagetruck.v1 import cleanup_pb2, event_pb2
 
 LISTED_STATES = frozenset({ResourceState.ORPHANED, ResourceState.DUE, ResourceState.CLAIMED, ResourceState.DEAD_LETTER})
@@ -371,7 +371,7 @@ def _chooser(
 ) -> Callable[[Resource | Tombstone], bool]:
     """The filters that apply to cleanups in every state."""
     namespace, name, prefix, handler = namespace_or_all(request), request.resource, request.name_prefix, request.handler
-    target, outcomes = plain(request.target), frozenset(request.outcomes)
+    target, outcomes = searchable(request.target), frozenset(request.outcomes)
 
     def chosen(each: Resource | Tombstone) -> bool:
         return (
@@ -381,7 +381,7 @@ def _chooser(
             and each.name.startswith(prefix)
             and call.rights.sees(each.namespace, each.name)
             and handler in ("", each.cleanup.handler)
-            and (not target or any(touches(plain(step.target), target) for step in _searched(each)))
+            and (not target or any(touches(searchable(step.target), target) for step in _searched(each)))
             and (not outcomes or translate.outcome_of(each, machine) in outcomes)
         )
 
