@@ -118,9 +118,10 @@ class Comparison:
     async def read_references(self, rows: Iterator[Row], truck: Truck, advance: Advance) -> None:
         takes_folders = "prefix" in self._template.parameters
         async for page in _pages(rows):
-            asked = page if takes_folders else map(_without_slash, page)
+            rows_left = [each for each in page if not self._refer_by_spelling(each)]
+            asked = rows_left if takes_folders else map(_without_slash, rows_left)
             answers = await truck.inspect_targets(list(map(self._template.fill, asked)), names_only=True)
-            for row, found in zip(page, answers, strict=True):
+            for row, found in zip(rows_left, answers, strict=True):
                 if found.standing is not Standing.INVALID:
                     self.inventory.refer(self._key_of_reference(found.target), row.name)
                 elif row.name.startswith(self.store.prefix):
@@ -128,6 +129,17 @@ class Comparison:
                 else:  # a handler may be limited to the scanned prefix
                     self.inventory.refer(f"{OUTSIDE}{row.name}", row.name)
             advance(len(page))
+
+    def _refer_by_spelling(self, row: Row) -> bool:
+        """Most references are spelled exactly like a thing. They have its target, so no node need be asked."""
+        is_plain = row.name.isprintable() and not row.name.endswith("/") and "bucket" not in row.fields
+        if not (is_plain and self.base) or self._needs_fields:
+            return False
+        thing = self.inventory.things.get(key := self.store.key_of(row.name))
+        if thing is None or thing.name != row.name:
+            return False
+        self.inventory.refer(key, row.name)
+        return True
 
     def _key_of_reference(self, target: str) -> str:
         if target.startswith(self.base):
