@@ -118,9 +118,9 @@ async def kill_leader(cluster, load):
     leader = await cluster.leader()
     cluster.signal(leader, signal.SIGKILL)
     load.assert_under_way()
-    await cluster.leader(not_=leader)
+    elected_ms = (await cluster.status(await cluster.leader(not_=leader))).clock_ms
     cluster.serve(leader)
-    await cluster.until_status(leader, lambda status: all(each.reachable for each in status.nodes))
+    await cluster.until_status(leader, lambda status: status.clock_ms >= elected_ms)
 
 
 @pytest.mark.parametrize("count", [4_000, 100_000])
