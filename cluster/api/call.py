@@ -35,7 +35,7 @@ from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import DEFAULT_NAMESPACE
 from garbagetruck.cluster.machine.operations import Caller, ClientOperation, WithCaller
-from garbagetruck.cluster.machine.outcomes import Outcome, Refused
+from garbagetruck.cluster.machine.outcomes import Outcome, Reason, Refused
 from garbagetruck.cluster.machine.validation import check_operation
 from garbagetruck.cluster.status import NodeStatus
 from garbagetruck.cluster.turns import TurnBudget
@@ -222,6 +222,14 @@ class Call:
         """Commit operations that have passed `check`. Returns one outcome for each, refusals included."""
         self.wrote = True
         return await self.node.gateway.submit(operations, timeout_s=self.timeout_s) if operations else ()
+
+    async def commit_items(self, operations: Sequence[ClientOperation]) -> Sequence[Outcome]:
+        """As `commit`, for a batch. If this node lags too far for every item, the call fails, so clients move on."""
+        outcomes = await self.commit(operations)
+        too_old = [each for each in outcomes if isinstance(each, Refused) and each.reason is Reason.REQUEST_TOO_OLD]
+        if too_old and len(too_old) == len(outcomes):
+            raise errors.of_refusal(too_old[0])
+        return outcomes
 
     async def read(self, consistency: int = header_pb2.READ_CONSISTENCY_LINEARIZABLE) -> ReadView:
         """A view to answer from, before the next await."""

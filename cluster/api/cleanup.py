@@ -174,7 +174,7 @@ async def batch_settle(call: Call, request: cleanup_pb2.BatchSettleRequest) -> c
             refusals[position] = Refused(Reason.PERMISSION_DENIED, error.message)
     sent = {position: each for position, each in enumerate(operations) if position not in refusals}
     if sent:
-        outcomes = await call.commit(list(sent.values()))
+        outcomes = await call.commit_items(list(sent.values()))
         refusals |= {at: each for at, each in zip(sent, outcomes, strict=True) if isinstance(each, Refused)}
     return cleanup_pb2.BatchSettleResponse(
         settled=len(operations) - len(refusals), errors=await call.item_errors(sorted(refusals.items()))

@@ -106,7 +106,7 @@ async def _acquire_each(call: Call, items: Sequence[lease_pb2.AcquireItem]) -> l
         await access.note_denied_acquires(call, denied, others_go_on=bool(sent))
     if sent and not call.request_id and all(operation.request_id for _, operation in sent):
         call.request_id = sent[0][1].request_id  # the batch is safe to repeat, too
-    outcomes = await call.commit([operation for _, operation in sent])
+    outcomes = await call.commit_items([operation for _, operation in sent])
     for position, (result, operation) in enumerate(sent):
         if position % ITEMS_PER_SLICE == 0:
             await call.node.budget.wait()

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from garbagetruck.cluster.api.lease import item_request_id
 from garbagetruck.cluster.api.parsing import REQUEST_ID_BYTES_MAX
 from garbagetruck.cluster.machine import validation
-from garbagetruck.v1 import lease_pb2
+from garbagetruck.v1 import cleanup_pb2, lease_pb2
 from tests.unit.api.stand import Stand, refusal
 
 IDS = st.text(min_size=1, max_size=REQUEST_ID_BYTES_MAX // 4)
@@ -49,3 +49,14 @@ def test_i6_no_two_items_share_an_id(batch: str, position: int, other: str, anot
     derived = item_request_id(batch, position)
     assert REQUEST_ID_BYTES_MAX < len(derived.encode()) <= validation.REQUEST_ID_BYTES_MAX
     assert (derived == item_request_id(other, another)) == ((batch, position) == (other, another))
+
+
+async def test_batch_through_a_lagging_node_is_refused_as_a_whole(api: Stand, monkeypatch) -> None:
+    """Clients ask another node only after an error of the call."""
+    api.gateway.apply(at_ms=200_000)
+    monkeypatch.setattr(api.gateway, "entered_ms", lambda: 1_000)
+    items = [lease_pb2.AcquireItem(resource=name, holder="h", ttl_ms=1_000) for name in "ab"]
+    told = await refusal(api.leases.BatchAcquire(lease_pb2.BatchAcquireRequest(request_id="x", items=items)))
+    assert told.reason == "REQUEST_TOO_OLD"
+    settling = cleanup_pb2.BatchSettleRequest(verdict=cleanup_pb2.VERDICT_RETRY, items=[{"resource": "a"}])
+    assert (await refusal(api.cleanups.BatchSettle(settling))).reason == "REQUEST_TOO_OLD"
