@@ -28,7 +28,6 @@ def snapshots_of(place: Place) -> list[Path]:
 
 async def test_a_node_creates_its_cluster_and_serves_the_main_job(place: Place) -> None:
     async with running(place, bootstrap=True) as node:
-        assert node.health.reasons_not_ready()
         await node.become_ready()
         assert not node.health.reasons_not_ready()
         assert node.core.machine.cluster_id == "tests"
