@@ -153,6 +153,31 @@ def test_files_come_back_after_a_kill(tmp_path, seed, count, cleaner, victim):
 
 
 @pytest.mark.long
+def test_i1_retry_after_a_failover_spares_a_restored_file(tmp_path, seed):
+    root, killer, handlers = tmp_path / "uploads", tmp_path / "killer", tmp_path / "handlers.toml"
+    paths = plant(root, 1, Random(seed))
+    before = contents(root)
+    handlers.write_text(HANDLERS.format(root=root).replace('"1s"', '"15s"'))  # the restore comes before the retry
+    killer.mkdir()
+    (killer / "sitecustomize.py").write_text(KILLER.format(moves=1))
+    (killer / "victim").write_text("")
+
+    with (
+        LocalCluster(tmp_path / "cluster", environ={"PYTHONPATH": str(killer)}, handlers=handlers) as cluster,
+        garbagetruck.connect_sync(cluster.endpoints, timeout=60) as truck,
+    ):
+        run = Line(cluster)
+        import_by_mistake(run, root, paths)
+        truck.cleanups.resume()
+        until((killer / "killed").is_symlink, PATIENCE_S, period_s=0.01)
+        run("trash restore --all --root", str(root))
+        assert truck.resources.get(paths[0]).state == "claimed", "its report was lost"
+        until(lambda: not any(truck.resources.list()), PATIENCE_S, period_s=0.2)
+        assert truck.resources.explain(paths[0]).kept
+    assert contents(root) == before
+
+
+@pytest.mark.long
 def test_the_page_leads_from_a_wrong_release_back_to_tracked_files(tmp_path):
     def follow(heading, part=slice(None)):
         section = [block for block in blocks("docs/undo.md") if block.heading == heading][part]
