@@ -9,6 +9,8 @@ import os
 import platform
 import shutil
 import signal
+import subprocess
+import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -39,6 +41,8 @@ ROUNDS_MAX = 99
 ROUNDS_IN_TURNS = 3
 CHART = "growth.png"
 OPERATIONS_MAX = 1_000_000_000
+TARGETS = ("self", "etcd", "closed")
+"""Any other target is the path of another version."""
 
 
 class Shape(StrEnum):
@@ -68,7 +72,11 @@ def bench(
         typer.Option(metavar="NAME", help=f"One of {', '.join(SCENARIOS)}; may be repeated. Default: the first ten."),
     ] = None,
     target: Annotated[
-        str, typer.Option(help="self; or in turns with it etcd (from the PATH), or closed (TLS and enforced grants).")
+        str,
+        typer.Option(
+            help="self; or in turns with it etcd (from the PATH), closed (TLS and enforced grants), "
+            "or the path of another version: its Python, or a checkout with a .venv."
+        ),
     ] = "self",
     rounds: Annotated[
         int | None,
@@ -137,8 +145,6 @@ def choose(names: list[str], target: str, endpoints: str | None) -> list[str]:
     """Return the named scenarios in order, each once; by default the short ones."""
     if target == "etcd" and shutil.which("etcd") is None:
         raise typer.BadParameter("--target etcd needs the program `etcd` on the PATH; install it")
-    if target not in ("self", "etcd", "closed"):
-        raise typer.BadParameter(f"--target {target!r} is not known; choose self, etcd or closed")
     if unknown := [name for name in names if name not in SCENARIOS]:
         raise typer.BadParameter(f"there is no scenario {', '.join(unknown)}; there are {', '.join(SCENARIOS)}")
     allowed = [name for name, each in SCENARIOS.items() if endpoints is None or not each.throwaway_only]
@@ -151,16 +157,45 @@ def choose(names: list[str], target: str, endpoints: str | None) -> list[str]:
             addresses_of(endpoints)
         except ValueError as error:
             raise typer.BadParameter(str(error)) from error
+    if target not in TARGETS:
+        other = _version_of(target)
+        if newer := [name for name in names if SCENARIOS[name].version_min > other]:
+            raise typer.BadParameter(
+                f"{target} has version {'.'.join(map(str, other))}, which cannot run {', '.join(newer)}"
+            )
     return list(dict.fromkeys(names)) or [name for name in allowed if not SCENARIOS[name].by_name_only]
+
+
+def _python_of(target: str) -> str:
+    """Return the Python that runs a target's nodes. Links are not resolved, since that would leave its environment."""
+    if target in TARGETS:
+        return sys.executable
+    path = Path(target).absolute()
+    return str(path / ".venv" / "bin" / "python" if path.is_dir() else path)
+
+
+def _version_of(target: str) -> tuple[int, ...]:
+    """Return the major and minor version of another installation."""
+    python = _python_of(target)
+    if not Path(python).is_file():
+        raise typer.BadParameter(
+            f"--target {target!r} is not known; choose {', '.join(TARGETS)}, a Python, or a checkout with a .venv"
+        )
+    try:
+        command = [python, "-c", "import garbagetruck; print(garbagetruck.__version__)"]
+        said = subprocess.check_output(command, cwd="/", stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL)  # noqa: S603  # the user's own
+        return tuple(map(int, said.split(b".")[:2]))
+    except (OSError, ValueError, subprocess.CalledProcessError) as error:
+        raise typer.BadParameter(f"{python} cannot import garbagetruck; install it there") from error
 
 
 def _in_turns(run: Run, endpoints: str | None, rounds: int | None) -> list[Row]:
     """Measure one target after the other in each round, so that a busy moment of the machine hits both."""
     measured = []
     for _ in range(rounds or (1 if run.target == "self" else ROUNDS_IN_TURNS)):
-        rows = _measure_self(replace(run, target="self"), endpoints)
-        if run.target == "closed" and not SCENARIOS[run.scenario].throwaway_only:
-            rows += _measure_self(run, None)
+        rows = _measure_nodes(replace(run, target="self"), endpoints)
+        if run.target not in TARGETS or (run.target == "closed" and not SCENARIOS[run.scenario].throwaway_only):
+            rows += _measure_nodes(run, None)
         if run.target == "etcd" and run.scenario in etcd.SCENARIOS:
             rows += uvloop.run(_measure_etcd(run))
         measured.append(rows)
@@ -173,7 +208,7 @@ async def _measure_etcd(run: Run) -> list[Row]:
         return await etcd.SCENARIOS[run.scenario](cluster, replace(run, server_cpu_s=cluster.processor_s))
 
 
-def _measure_self(run: Run, endpoints: str | None) -> list[Row]:
+def _measure_nodes(run: Run, endpoints: str | None) -> list[Row]:
     name, scenario = run.scenario, SCENARIOS[run.scenario]
 
     async def measure(addresses: Sequence[str], throwaway: Throwaway | None) -> list[Row]:
@@ -186,7 +221,9 @@ def _measure_self(run: Run, endpoints: str | None) -> list[Row]:
 
     if endpoints is not None:
         return uvloop.run(measure(addresses_of(endpoints), None))
-    throwaway = Throwaway(scenario.storage, closed=run.target == "closed", handlers=scenario.handlers)
+    throwaway = Throwaway(
+        scenario.storage, closed=run.target == "closed", handlers=scenario.handlers, python=_python_of(run.target)
+    )
     try:
         note(f"{name}: starting a throw-away cluster")
         throwaway.start()

@@ -33,7 +33,7 @@ from garbagetruck.cli.bench.load import (
     milliseconds,
     waiting,
 )
-from garbagetruck.cli.bench.subject import CALL_TIMEOUT_S, LEASE_TTL_MS, NODES, processor_s
+from garbagetruck.cli.bench.subject import CALL_TIMEOUT_S, LEASE_TTL_MS, LONG_WAIT_S_MAX, NODES, processor_s
 from garbagetruck.cluster.node.local.ports import free_base_port
 
 FIELDS: Mapping[str, Mapping[str, tuple[int, str]]] = {
@@ -239,7 +239,7 @@ async def mass_expiry(etcd: Etcd, run: Run) -> list[Row]:
         raise BenchError("etcd's leases began to expire before all were granted; try again on a quiet machine")
     await asyncio.sleep(deadline_s - time.perf_counter())
     with run.timed() as cost:
-        async with waiting(scenarios.LONG_WAIT_S_MAX, lambda: "etcd's keys to go"):
+        async with waiting(LONG_WAIT_S_MAX, lambda: "etcd's keys to go"):
             every_key = partial(etcd.call, etcd.leader, "KV/Range", key=b"bench/", range_end=b"bench0", count_only=True)
             while (await every_key()).count:  # noqa: ASYNC110
                 await asyncio.sleep(COUNT_INTERVAL_S)

@@ -45,7 +45,7 @@ POLL_S = 0.2
 async def measure(without: Subject, run: Run) -> list[Row]:
     """Operations are keeps. The rows are single and batched acquires among them, against the cluster without."""
     count = run.operations or KEEPS
-    async with second_cluster(STORAGE) as among:
+    async with second_cluster(without) as among:
         run.note(f"restoring one cluster without keeps, and one with {count}")
         await _restore(without, 0)
         grown_mib = await _restore(among, count)

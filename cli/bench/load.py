@@ -7,6 +7,7 @@ An unmeasured figure is None, never 0. Failures are counted apart from the sampl
 
 import asyncio
 import contextlib
+import itertools
 import math
 import statistics
 import time
@@ -161,6 +162,35 @@ class Probe:
 
         latencies_ns = [answered - sent for sent, answered in self.calls if counts(sent, answered)]
         return Samples(latencies_ns, Counter(kind for sent, kind in self.failures if counts(sent, sent)))
+
+
+@contextlib.asynccontextmanager
+async def paced(call: Callable[[], Awaitable[object]], rate_per_s: float) -> AsyncIterator[Samples]:
+    """Make calls at a steady rate while the block lasts, and then wait for the last answers.
+
+    No call waits for another, and each latency counts from when the call was due. So a stall is seen in full.
+    """
+    samples, under_way = Samples(), list[asyncio.Task[None]]()
+
+    async def send(due_ns: int) -> None:
+        try:
+            await call()
+            samples.latencies_ns.append(time.perf_counter_ns() - due_ns)
+        except grpc.aio.AioRpcError as failure:
+            samples.errors[failure.code().name] += 1
+
+    async def pace() -> None:
+        for due_ns in itertools.count(time.perf_counter_ns(), round(NS_PER_S / rate_per_s)):
+            await asyncio.sleep((due_ns - time.perf_counter_ns()) / NS_PER_S)
+            under_way.append(asyncio.create_task(send(due_ns)))
+
+    try:
+        async with in_background(pace()):
+            yield samples
+        await asyncio.gather(*under_way)
+    finally:
+        for task in under_way:
+            task.cancel()
 
 
 @contextlib.asynccontextmanager

@@ -2,10 +2,9 @@
 
 import asyncio
 import itertools
-import secrets
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Protocol
@@ -13,7 +12,7 @@ from typing import Protocol
 import grpc.aio
 
 import garbagetruck
-from garbagetruck.cli.bench import keeps, workers
+from garbagetruck.cli.bench import cleanups, keeps, workers
 from garbagetruck.cli.bench.load import (
     NS_PER_MS,
     NS_PER_S,
@@ -31,26 +30,28 @@ from garbagetruck.cli.bench.load import (
     waiting,
 )
 from garbagetruck.cli.bench.subject import (
-    BATCH_ITEMS_MAX,
     CALL_TIMEOUT_S,
     LEASE_TTL_MS,
+    LONG_WAIT_S_MAX,
     NAMESPACE,
     NODES,
     SETUP_TIMEOUT_S,
     Subject,
     Throwaway,
+    batches,
     new_id,
     processor_s,
+    read_locally,
+    until_usage,
 )
 from garbagetruck.client.endpoints import Stubs
-from garbagetruck.v1 import cleanup_pb2, cluster_pb2, header_pb2, lease_pb2, namespace_pb2, session_pb2
+from garbagetruck.v1 import cluster_pb2, lease_pb2, namespace_pb2, session_pb2
 
 Measure = Callable[[Subject, Run], Awaitable[list[Row]]]
 
 POLL_S = 0.01
 SLOW_POLL_S = 0.05
 WAIT_S_MAX = 60.0
-LONG_WAIT_S_MAX = 300.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,13 +61,11 @@ class Scenario:
     throwaway_only: bool = False
     """It harms the cluster, so it never runs against --endpoints."""
     by_name_only: bool = False
-    """It takes minutes and gigabytes."""
+    """It takes minutes and gigabytes, or needs another program."""
     storage: str = "directory"
     handlers: str = ""
-
-
-def _batches(ids: list[str], size: int = BATCH_ITEMS_MAX) -> list[list[str]]:
-    return [ids[first : first + size] for first in range(0, len(ids), size)]
+    version_min: tuple[int, ...] = ()
+    """The first version that has what it needs."""
 
 
 # -- Single calls ------------------------------------------------------------------------------------------------------
@@ -96,8 +95,7 @@ async def acquire_follower(subject: Subject, run: Run) -> list[Row]:
 
 async def acquire_client(subject: Subject, run: Run) -> list[Row]:
     """Through the Python client, which sends concurrent calls as batches. Its retries count as latency."""
-    endpoints = ",".join(node.api for node in subject.processes.nodes.values())
-    async with garbagetruck.connect(endpoints, namespace=NAMESPACE) as truck:
+    async with garbagetruck.connect(subject.processes.endpoints, namespace=NAMESPACE) as truck:
 
         async def call() -> None:
             name = f"{subject.holder}/{next(subject.numbers)}"
@@ -123,13 +121,13 @@ async def renew_batch(subject: Subject, run: Run) -> list[Row]:
     """Operations are leases; percentiles are of calls."""
     leases = await subject.acquire_many(POOL)
 
-    async def call(batches: Iterator[tuple[int, list[str]]]) -> int:
-        number, lease_ids = next(batches)
+    async def call(parts: Iterator[tuple[int, Sequence[str]]]) -> int:
+        number, lease_ids = next(parts)
         request = lease_pb2.BatchRenewRequest(namespace=NAMESPACE, request_id=f"renew-{number}", lease_ids=lease_ids)
         return len((await subject.leader.lease.BatchRenew(request, timeout=CALL_TIMEOUT_S)).errors)
 
     return [
-        await run.measure(partial(call, enumerate(itertools.cycle(_batches(leases, size)))), level, batch=size)
+        await run.measure(partial(call, enumerate(itertools.cycle(batches(leases, size)))), level, batch=size)
         | {"batch": size}
         for size, level in BATCHES
     ]
@@ -202,7 +200,7 @@ async def _expire(subject: Subject, run: Run, namespace: str, count: int, holder
     probe, nodes = Probe(), list(subject.nodes.values())
     sent_ns: list[int] = []
 
-    async def shorten(lease_ids: list[str]) -> None:
+    async def shorten(lease_ids: Sequence[str]) -> None:
         request = lease_pb2.BatchRenewRequest(namespace=namespace, lease_ids=lease_ids, ttl_ms=EXPIRY_TTL_MS)
         sent_ns.append(time.perf_counter_ns())
         if errors := (await subject.leader.lease.BatchRenew(request, timeout=SETUP_TIMEOUT_S)).errors:
@@ -210,10 +208,10 @@ async def _expire(subject: Subject, run: Run, namespace: str, count: int, holder
 
     async with in_background(probe.run(subject.acquire)):
         with run.timed() as cost:
-            await asyncio.gather(*map(shorten, _batches(leases)))
+            await asyncio.gather(*map(shorten, batches(leases)))
             deadline_ns = max(sent_ns) + EXPIRY_TTL_MS * NS_PER_MS  # the earliest time at which the last lease may end
             await asyncio.sleep((deadline_ns - time.perf_counter_ns()) / NS_PER_S - POLL_BEFORE_S)
-            ended_ns = await _until_usage(nodes, namespace, "leases", 0, POLL_S)
+            ended_ns = await until_usage(nodes, namespace, "leases", 0, poll_s=POLL_S)
             probed_until_ns = max(ended_ns, deadline_ns + PROBED_NS)
             await asyncio.sleep(max(0, probed_until_ns - time.perf_counter_ns()) / NS_PER_S)
         samples = probe.samples([(deadline_ns, probed_until_ns)])
@@ -222,71 +220,17 @@ async def _expire(subject: Subject, run: Run, namespace: str, count: int, holder
             "ended_ms": milliseconds(ended_ns - deadline_ns),
             "deadlines_spread_ms": milliseconds(max(sent_ns) - min(sent_ns)),
         }
-        if (await _read_locally(subject.leader, namespace)).brake_state.engaged:
+        if (await read_locally(subject.leader, namespace)).brake_state.engaged:
             row["brake"] = "engaged"
         else:
             run.note("waiting until everything is cleaned")
-            cleaned_ns = await _until_usage(nodes, namespace, "resources", 0, poll_s=0.1)
+            cleaned_ns = await until_usage(nodes, namespace, "resources", 0, poll_s=0.1)
             row["cleaned_ms"] = milliseconds(cleaned_ns - deadline_ns)
     return row | {
         "probe_operations": len(samples.latencies_ns),
         "probe_p99_ms": row["p99_ms"],
         "probe_max_ms": samples.percentile_ms(1),
     }
-
-
-async def cleanup(subject: Subject, run: Run) -> list[Row]:
-    """Operations are cleanups of files, which fall due during a pause; percentiles are the probe's.
-
-    The time runs from the resume until the leader has none of the resources. Releases do not engage the brake.
-    """
-    count, namespace, leader = run.operations or ENDING_LEASES, "bench-cleanup", subject.leader
-    run.note(f"making {count} files and their leases")
-    folder = subject.processes.files / subject.holder / secrets.token_hex(4)
-    folder.mkdir(parents=True)
-    for number in range(count):
-        (folder / str(number)).write_bytes(b"garbage\n")
-    leases = await subject.acquire_many(count, namespace=namespace, group=folder.name)
-    pause = cleanup_pb2.PauseRequest(namespace=namespace, request_id=new_id(), reason="bench")
-    await leader.cleanup.Pause(pause, timeout=SETUP_TIMEOUT_S)
-    for lease_ids in _batches(leases):
-        request = lease_pb2.BatchReleaseRequest(namespace=namespace, request_id=new_id(), lease_ids=lease_ids)
-        await leader.lease.BatchRelease(request, timeout=SETUP_TIMEOUT_S)
-    await _until_usage([leader], namespace, "due", count)
-
-    probe = Probe()
-    async with in_background(probe.run(subject.acquire)):
-        with run.timed() as cost:
-            resume = cleanup_pb2.ResumeRequest(namespace=namespace, request_id=new_id(), reason="bench")
-            await leader.cleanup.Resume(resume, timeout=SETUP_TIMEOUT_S)
-            await _until_usage([leader], namespace, "resources", 0)
-    if left := list(folder.glob("*")):
-        raise BenchError(f"the cluster reports everything as cleaned, but {len(left)} files still exist")
-    samples = probe.samples([], within=False)
-    more = {
-        "cleaned_ms": milliseconds(cost.elapsed_ns),
-        "probe_operations": len(samples.latencies_ns),
-        "probe_max_ms": samples.percentile_ms(1),
-    }
-    return [run.row(samples, count, cost) | more]
-
-
-async def _until_usage(nodes: list[Stubs], namespace: str, counter: str, wanted: int, poll_s: float = 0.02) -> int:
-    """Wait until a counter of the namespace's usage has this value on every node, and return the time."""
-
-    async def poll(node: Stubs) -> None:
-        async with waiting(LONG_WAIT_S_MAX, lambda: f"{namespace} to have {wanted} {counter}"):
-            while getattr((await _read_locally(node, namespace)).usage, counter) != wanted:  # noqa: ASYNC110
-                await asyncio.sleep(poll_s)
-
-    await asyncio.gather(*map(poll, nodes))
-    return time.perf_counter_ns()
-
-
-async def _read_locally(node: Stubs, namespace: str) -> namespace_pb2.Namespace:
-    stale = header_pb2.READ_CONSISTENCY_STALE
-    request = namespace_pb2.NamespaceServiceGetRequest(namespace=namespace, consistency=stale)
-    return (await node.namespace.Get(request, timeout=CALL_TIMEOUT_S)).namespace
 
 
 # -- Failover ----------------------------------------------------------------------------------------------------------
@@ -412,11 +356,11 @@ async def memory(subject: Subject, run: Run) -> list[Row]:
     """Operations are the leases taken; percentiles cover all calls of the probe."""
     empty_mib = subject.processes.resident_mib_max()
     leases, cost = await _fill(subject, run)
-    filled_mib, batches, probe = subject.processes.resident_mib_max(), _batches(leases), Probe()
+    filled_mib, parts, probe = subject.processes.resident_mib_max(), batches(leases), Probe()
 
     async def renewer(number: int) -> None:
         due_s = time.perf_counter()
-        for lease_ids in itertools.cycle(batches[number::RENEWERS]):
+        for lease_ids in itertools.cycle(parts[number::RENEWERS]):
             request = lease_pb2.BatchRenewRequest(namespace=BULK_NAMESPACE, lease_ids=lease_ids)
             await subject.leader.lease.BatchRenew(request, timeout=SETUP_TIMEOUT_S)
             due_s = max(due_s + RENEWERS * len(lease_ids) / RENEWALS_PER_S, time.perf_counter())
@@ -565,12 +509,22 @@ SCENARIOS = {
     "session-heartbeat": Scenario(session_heartbeat, "sessions of a hundred leases each, on streams"),
     "release": Scenario(release, "one lease a call, at the leader"),
     "mass-expiry": _harmful(mass_expiry, "ten thousand leases end together, while another client acquires"),
-    "cleanup": _harmful(cleanup, "ten thousand files fall due at once, while another client acquires"),
+    "cleanup": _harmful(cleanups.files, "ten thousand files fall due at once, while another client acquires"),
     "failover": _harmful(failover, "kill -9 of the leader, to the next success"),
     "memory": _large(memory, "a million leases, and snapshots of them while another client acquires"),
     "restart": _large(restart, "kill -9 of nodes that have a million leases, to the next answer"),
     "growth": _large(growth, "acquires at the leader, among ever more leases"),
     "copies": _large(copies, "a million leases copied to PostgreSQL, and restored from there", storage="postgres"),
-    "keeps": _large(keeps.measure, "acquires among a million keeps, in turns with none", storage=keeps.STORAGE),
-    "workers": _large(workers.measure, "idle workers, and orphans of absent hosts", handlers=workers.HANDLERS),
+    "keeps": _large(
+        keeps.measure, "acquires among a million keeps, in turns with none", storage=keeps.STORAGE, version_min=(0, 3)
+    ),
+    "workers": _large(
+        workers.measure, "idle workers, and orphans of absent hosts", handlers=workers.HANDLERS, version_min=(0, 3)
+    ),
+    "cleanup-worker": _large(
+        cleanups.through_worker,
+        "ten thousand cleanups through one worker that does nothing",
+        handlers=cleanups.WORKER_HANDLERS,
+        version_min=(0, 3),
+    ),
 }

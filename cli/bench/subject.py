@@ -25,11 +25,12 @@ from pathlib import Path
 
 import grpc.aio
 
+from garbagetruck.chaos.processes.lifetime import PR_SET_PDEATHSIG
 from garbagetruck.cli.bench.load import BenchError, Span, waiting
 from garbagetruck.client.endpoints import CHANNEL_OPTIONS, Stubs
 from garbagetruck.cluster.access.grants import new_token, proof_line
 from garbagetruck.cluster.node.local.ports import free_base_port
-from garbagetruck.v1 import cleanup_spec_pb2, cluster_pb2, lease_pb2, namespace_pb2
+from garbagetruck.v1 import cleanup_spec_pb2, cluster_pb2, header_pb2, lease_pb2, namespace_pb2
 
 KIB_PER_MIB = 1_024
 
@@ -44,13 +45,13 @@ def resident_mib(pid: int, *, peak: bool = False) -> float | None:
     return round(int(found[1]) / KIB_PER_MIB, 1) if found else None
 
 
-def processor_s(pids: Iterable[int]) -> float | None:
-    """Return the user and system time of those processes that still exist. None without /proc."""
+def processor_s(pids: Iterable[int], *, since_s: float | None = None) -> float | None:
+    """Return the user and system time of the processes that still exist, less `since_s`. None without /proc."""
     if not Path("/proc/self/stat").exists():
         return None
     # A process's name may contain spaces and parentheses, so fields are counted from the last parenthesis.
     ticks = [_read_proc(pid, "stat").rpartition(")")[2].split()[_FIELDS_BEFORE_UTIME:][:2] for pid in pids]
-    return round(sum(map(int, itertools.chain(*ticks))) / os.sysconf("SC_CLK_TCK"), 2)
+    return round(sum(map(int, itertools.chain(*ticks))) / os.sysconf("SC_CLK_TCK") - (since_s or 0), 2)
 
 
 def _read_proc(pid: int, name: str) -> str:
@@ -62,15 +63,13 @@ def _read_proc(pid: int, name: str) -> str:
 
 # -- A throw-away cluster ----------------------------------------------------------------------------------------------
 
-GARBAGETRUCK = (
-    sys.executable,
-    "-c",
-    (
-        "from garbagetruck.chaos.processes.lifetime import end_with_parent;"
-        "from garbagetruck.cli.main import main; end_with_parent(); main()"
-    ),
+ENDS_WITH_PARENT = (
+    f"import ctypes, sys; sys.platform == 'linux' and ctypes.CDLL(None).prctl({PR_SET_PDEATHSIG}, {signal.SIGTERM:d})\n"
 )
-"""The command itself, whatever PATH says; it stops when this process is gone, even by `kill -9`."""
+"""Begins a program that stops when this process is gone, even by `kill -9`. It needs nothing of any one version."""
+MAIN = "from garbagetruck.cli.main import main; main()"
+GARBAGETRUCK = (sys.executable, "-c", ENDS_WITH_PARENT + MAIN)
+"""The command itself, whatever PATH says."""
 FILES_ONLY = "[handlers.file]\ndirectories = false\n"
 """The default of a node, which `up` changes."""
 GRANT = '[bench]\nrole = "admin"\nnamespaces = ["bench"]\ncleanups = ["file:/"]\n'
@@ -100,14 +99,17 @@ class Throwaway:
     themselves and the temporary folder stays.
     """
 
-    def __init__(self, storage: str = "directory", *, closed: bool = False, handlers: str = "") -> None:
+    def __init__(
+        self, storage: str = "directory", *, closed: bool = False, handlers: str = "", python: str = sys.executable
+    ) -> None:
         """`storage` is that of `up`; with `postgres` it runs a server of its own. `closed`: with TLS and grants.
 
-        `handlers` is the TOML of further handlers.
+        `handlers` is the TOML of further handlers. `python` runs the nodes, with its own version of them.
         """
         self.token = new_token() if closed else ""
         self._storage = storage
         self._handlers = handlers
+        self._python = python
         self.nodes: dict[str, LocalNode] = {}
         self._folder: Path | None = None
         self._up: subprocess.Popen[bytes] | None = None
@@ -124,14 +126,30 @@ class Throwaway:
             flags += ["--tls", "--grants", self._folder / "grants.toml"]
         (self._folder / "handlers.toml").write_text(FILES_ONLY + self._handlers, encoding="ascii")
         flags += ["--handlers", self._folder / "handlers.toml"]
-        self._up = _spawn(["up", *flags], log, piped=True)
-        assert self._up.stdout is not None
-        if not self._up.stdout.readline().startswith(b"ready"):
-            self._up.wait(STOP_TIMEOUT_S)
-            raise BenchError(log.read_text(encoding="utf-8", errors="replace").strip())
+        self._up = self._spawn(MAIN, ["up", *flags], log, piped=True)
+        _until_ready(self._up, log)
         for node in json.loads((data_dir / "cluster.json").read_bytes())["nodes"]:
             paths = Path(node["data_dir"]), Path(node["config"]), Path(node["log"])
             self.nodes[node["id"]] = LocalNode(node["api_tls" if self.token else "api"], *paths, node["pid"])
+
+    def twin(self) -> "Throwaway":
+        """Return another cluster with the same settings, which is not started yet."""
+        return Throwaway(self._storage, handlers=self._handlers, python=self._python)
+
+    @property
+    def endpoints(self) -> str:
+        return ",".join(node.api for node in self.nodes.values())
+
+    @contextlib.contextmanager
+    def running(self, program: str, *arguments: object) -> Iterator[int]:
+        """Run the text of a program on the nodes' Python. Yield its pid when it has printed `ready`."""
+        log = self.files.with_name("program.log")
+        with self._spawn(program, arguments, log, piped=True) as process:
+            try:
+                _until_ready(process, log)
+                yield process.pid
+            finally:
+                _end(process)
 
     def resident_mib_max(self, *, peak: bool = False) -> float:
         largest = max(resident_mib(node.pid, peak=peak) or 0 for node in self.nodes.values())
@@ -158,7 +176,7 @@ class Throwaway:
         node = self.nodes[node_id]
         if node.process is not None:
             node.process.wait(STOP_TIMEOUT_S)
-        node.process = _spawn(["serve", "--config", node.config, *flags], node.log)
+        node.process = self._spawn(MAIN, ["serve", "--config", node.config, *flags], node.log)
         node.pid = node.process.pid
 
     def require_running(self) -> None:
@@ -185,7 +203,7 @@ class Throwaway:
         source = source or tomllib.loads(config)["storage"]["dsn"]
         flags = ["--from", source, "--data-dir", folder, "--config", node.config]
         log, began_ns, peak_mib = node.log.with_suffix(".restore"), time.perf_counter_ns(), 0.0
-        process = _spawn(["snapshot", "restore", *flags, "--yes"], log)
+        process = self._spawn(MAIN, ["snapshot", "restore", *flags, "--yes"], log)
         while not (ended := os.wait4(process.pid, os.WNOHANG))[0]:  # wait4 gives this process's own usage
             # Keep the last reading: the first ones still show the parent's memory.
             peak_mib = resident_mib(process.pid, peak=True) or peak_mib
@@ -216,18 +234,28 @@ class Throwaway:
             if self._folder is not None:
                 shutil.rmtree(self._folder, ignore_errors=True)
 
+    def _spawn(
+        self, program: str, arguments: Sequence[object], log: Path, *, piped: bool = False
+    ) -> subprocess.Popen[bytes]:
+        with log.open("ab") as output:
+            return subprocess.Popen(  # noqa: S603  # our own program, with our own arguments
+                [self._python, "-c", ENDS_WITH_PARENT + program, *map(str, arguments)],
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE if piped else output,
+                stderr=output,
+                cwd=self._folder,  # in a checkout, any Python would import that checkout's version
+                start_new_session=True,  # Ctrl-C must not reach it: `stop` ends it after the load has ended
+                # Measurements are comparable only with default settings.
+                env={name: value for name, value in os.environ.items() if not name.startswith("GARBAGETRUCK_")},
+            )
 
-def _spawn(arguments: Sequence[object], log: Path, *, piped: bool = False) -> subprocess.Popen[bytes]:
-    with log.open("ab") as output:
-        return subprocess.Popen(  # noqa: S603  # our own command, with our own arguments
-            [*GARBAGETRUCK, *map(str, arguments)],
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE if piped else output,
-            stderr=output,
-            start_new_session=True,  # Ctrl-C must not reach it: `stop` ends it after the load has ended
-            # Measurements are comparable only with default settings.
-            env={name: value for name, value in os.environ.items() if not name.startswith("GARBAGETRUCK_")},
-        )
+
+def _until_ready(process: subprocess.Popen[bytes], log: Path) -> None:
+    """Wait for the line `ready`. Raises `BenchError` with the log of a process that ends instead."""
+    assert process.stdout is not None
+    if not process.stdout.readline().startswith(b"ready"):
+        process.wait(STOP_TIMEOUT_S)
+        raise BenchError(log.read_text(encoding="utf-8", errors="replace").strip())
 
 
 def _end(process: subprocess.Popen[bytes]) -> None:
@@ -247,7 +275,7 @@ def _end(process: subprocess.Popen[bytes]) -> None:
 NAMESPACE = "bench"
 CALL_TIMEOUT_S = 10.0
 SETUP_TIMEOUT_S = 30.0
-COPY_TIMEOUT_S = 300.0
+LONG_WAIT_S_MAX = 300.0
 BATCH_ITEMS_MAX = 1_000
 LEASE_TTL_MS = 3_600_000
 """Long enough that nothing ends by itself while it is measured."""
@@ -316,7 +344,14 @@ class Subject:
         )
 
     async def acquire_many(
-        self, count: int, *, namespace: str = NAMESPACE, holders: int = 0, sessions: Sequence[str] = (), group: str = ""
+        self,
+        count: int,
+        *,
+        namespace: str = NAMESPACE,
+        holders: int = 0,
+        sessions: Sequence[str] = (),
+        group: str = "",
+        handler: str = "file",
     ) -> list[str]:
         """Take leases on new resources in batches, spread over `holders` or `sessions`. Return their ids.
 
@@ -327,7 +362,7 @@ class Subject:
         ids: list[str] = []
         for first in range(0, count, BATCH_ITEMS_MAX):
             numbers = range(first, min(count, first + BATCH_ITEMS_MAX))
-            items = [self._item(f"{self.holder}/{group}/{number}") for number in numbers]
+            items = [self._item(f"{self.holder}/{group}/{number}", handler) for number in numbers]
             for number, item in zip(numbers, items, strict=True):
                 if holders:
                     item.holder = f"{self.holder}-{number % holders}"
@@ -339,9 +374,9 @@ class Subject:
     async def acquire_batch(self, names: Sequence[str]) -> None:
         await self.acquire_items(NAMESPACE, [self._item(name) for name in names])
 
-    def _item(self, name: str) -> lease_pb2.AcquireItem:
+    def _item(self, name: str, handler: str = "file") -> lease_pb2.AcquireItem:
         return lease_pb2.AcquireItem(
-            resource=name, holder=self.holder, ttl_ms=LEASE_TTL_MS, cleanup=self._cleanup(name)
+            resource=name, holder=self.holder, ttl_ms=LEASE_TTL_MS, cleanup=self._cleanup(name, handler)
         )
 
     async def acquire_items(self, namespace: str, items: Sequence[lease_pb2.AcquireItem]) -> list[str]:
@@ -355,7 +390,7 @@ class Subject:
     async def copy_snapshot(self, node_id: str) -> tuple[Span, int]:
         """Repeat one request until the snapshot is durable, as `snapshot create` does. Return its span and bytes."""
         request, began_ns = cluster_pb2.CreateSnapshotRequest(request_id=new_id()), time.perf_counter_ns()
-        async with waiting(COPY_TIMEOUT_S, lambda: "a snapshot to be copied"):
+        async with waiting(LONG_WAIT_S_MAX, lambda: "a snapshot to be copied"):
             while True:
                 try:
                     answer = await self.nodes[node_id].cluster.CreateSnapshot(request, timeout=CALL_TIMEOUT_S)
@@ -365,15 +400,45 @@ class Subject:
                         raise
                 await asyncio.sleep(POLL_S)
 
-    def _cleanup(self, name: str) -> cleanup_spec_pb2.CleanupSpec | None:
+    def _cleanup(self, name: str, handler: str = "file") -> cleanup_spec_pb2.CleanupSpec | None:
         """Only a throw-away cluster gets cleanups: a benchmark must not be able to delete real data."""
         if self.throwaway is None:
             return None
-        return cleanup_spec_pb2.CleanupSpec(handler="file", parameters={"path": name})
+        return cleanup_spec_pb2.CleanupSpec(handler=handler, parameters={"path": name})
 
 
 def new_id() -> str:
     return secrets.token_hex(16)
+
+
+def batches(ids: Sequence[str], size: int = BATCH_ITEMS_MAX) -> list[Sequence[str]]:
+    return [ids[first : first + size] for first in range(0, len(ids), size)]
+
+
+async def until_usage(
+    nodes: list[Stubs],
+    namespace: str,
+    counter: str,
+    wanted: int,
+    *,
+    poll_s: float = POLL_S,
+    wait_s: float = LONG_WAIT_S_MAX,
+) -> int:
+    """Wait until a counter of the namespace's usage has this value on every node, and return the time."""
+
+    async def poll(node: Stubs) -> None:
+        async with waiting(wait_s, lambda: f"{namespace} to have {wanted} {counter}"):
+            while getattr((await read_locally(node, namespace)).usage, counter) != wanted:  # noqa: ASYNC110
+                await asyncio.sleep(poll_s)
+
+    await asyncio.gather(*map(poll, nodes))
+    return time.perf_counter_ns()
+
+
+async def read_locally(node: Stubs, namespace: str) -> namespace_pb2.Namespace:
+    stale = header_pb2.READ_CONSISTENCY_STALE
+    request = namespace_pb2.NamespaceServiceGetRequest(namespace=namespace, consistency=stale)
+    return (await node.namespace.Get(request, timeout=CALL_TIMEOUT_S)).namespace
 
 
 async def _stubs(stack: contextlib.AsyncExitStack, endpoint: str, throwaway: Throwaway | None) -> Stubs:
@@ -416,9 +481,9 @@ async def connect(endpoints: Sequence[str], throwaway: Throwaway | None) -> Asyn
 
 
 @contextlib.asynccontextmanager
-async def second_cluster(storage: str = "directory", *, handlers: str = "") -> AsyncIterator[Subject]:
-    """Another throw-away cluster, for a scenario that compares two."""
-    processes = Throwaway(storage, handlers=handlers)
+async def second_cluster(first: Subject) -> AsyncIterator[Subject]:
+    """Another throw-away cluster like the first, for a scenario that compares two."""
+    processes = first.processes.twin()
     try:
         processes.start()  # on this thread, because its processes end with the thread that started them
         async with connect([node.api for node in processes.nodes.values()], processes) as subject:

@@ -91,7 +91,7 @@ async def measure(subject: Subject, run: Run) -> list[Row]:
     count = run.operations or ORPHANS
     share, term = min(1.0, count / ORPHANS), (await _status(subject)).term
     async with AsyncExitStack() as stack:
-        twin, hosts = await stack.enter_async_context(second_cluster(handlers=HANDLERS)), Hosts(subject, stack)
+        twin, hosts = await stack.enter_async_context(second_cluster(subject)), Hosts(subject, stack)
         absent = [ensure_host_id(hosts.root(f"absent-{n}")) for n in range(math.ceil(count / ORPHANS_PER_HOST))]
         for namespace in (NAMESPACE, ABSENT):
             await _without_grace(subject, namespace)

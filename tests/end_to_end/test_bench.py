@@ -112,7 +112,33 @@ def test_files_that_fall_due_at_once_are_all_cleaned_and_counted(environment: di
     assert (row["scenario"], row["in_flight"], row["operations"], row["errors"]) == ("cleanup", 1, 200, 0)
     assert row["cleaned_ms"] > 0
     assert row["probe_operations"] > 0
+    assert 0 < row["renewal_p99_ms"] <= row["renewal_max_ms"]
     assert not list(tmp_path.glob("garbagetruck-bench-*"))
+
+
+@pytest.mark.long
+def test_cleanups_are_measured_through_a_worker_of_each_kind(environment, tmp_path):
+    flags = ["--scenario", "cleanup-worker", "--operations", "50", "-o", "json"]
+
+    rows = json.loads(subprocess.check_output([*COMMAND, *flags], env=environment, timeout=110))
+
+    assert [(row["function"], row["operations"], row["errors"]) for row in rows] == [("async", 50, 0), ("sync", 50, 0)]
+    assert all(row["renewal_max_ms"] > 0 and row["worker_cpu_s"] >= 0 for row in rows)
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.long
+def test_the_nodes_of_another_version_run_on_its_python_outside_this_checkout(environment, tmp_path_factory):
+    python = tmp_path_factory.mktemp("other") / "python"
+    python.write_text(f'#!/bin/sh\necho "$3 $PWD" >> "$0.calls"\nexec "{sys.executable}" "$@"\n')
+    python.chmod(0o700)
+    flags = ["--target", python, "--scenario", "acquire", "--operations", "20", "--rounds", "1", "-o", "json"]
+
+    rows = json.loads(subprocess.check_output([*COMMAND, *flags], env=environment, timeout=110))
+
+    assert [row["target"] for row in rows] == ["self", "self", str(python), str(python)]
+    _, started = python.with_suffix(".calls").read_text().splitlines()
+    assert started.startswith(f"up {environment['TMPDIR']}/garbagetruck-bench-")
 
 
 @pytest.mark.long

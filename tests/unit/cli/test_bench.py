@@ -6,16 +6,17 @@ import os
 
 import grpc
 import pytest
+import typer
 from typer.testing import CliRunner
 
 from garbagetruck.cli.app import app
 from garbagetruck.cli.bench import load
 from garbagetruck.cli.bench.command import choose, table
-from garbagetruck.cli.bench.load import NS_PER_MS, NS_PER_S, Cost, Probe, Run, Samples, in_background, median_row
+from garbagetruck.cli.bench.load import NS_PER_MS, NS_PER_S, Cost, Probe, Run, Samples, in_background, median_row, paced
 from garbagetruck.cli.bench.scenarios import SCENARIOS
 from garbagetruck.cli.bench.subject import processor_s, resident_mib
 
-BY_NAME_ONLY = ("memory", "restart", "growth", "copies", "keeps", "workers")
+BY_NAME_ONLY = ("memory", "restart", "growth", "copies", "keeps", "workers", "cleanup-worker")
 
 
 def test_only_what_harms_nothing_may_run_on_a_given_cluster() -> None:
@@ -64,6 +65,29 @@ def test_scenarios_run_once_each_in_the_given_order_and_the_short_ones_by_defaul
         "cleanup",
         "failover",
     ]
+
+
+def checkout(folder, script):
+    python = folder / ".venv" / "bin" / "python"
+    python.parent.mkdir(parents=True)
+    python.write_text(f"#!/bin/sh\n{script}\n")
+    python.chmod(0o700)
+    return python
+
+
+def test_another_version_is_refused_the_scenarios_that_it_cannot_run(tmp_path):
+    python = checkout(tmp_path, "echo 0.2.0")
+
+    assert choose(["cleanup"], str(tmp_path), None) == choose(["cleanup"], str(python), None) == ["cleanup"]
+    with pytest.raises(typer.BadParameter, match=r"has version 0\.2, which cannot run cleanup-worker, keeps$"):
+        choose(["cleanup", "cleanup-worker", "keeps"], str(tmp_path), None)
+
+
+def test_a_target_without_an_installation_is_refused(tmp_path):
+    with pytest.raises(typer.BadParameter, match=r"a checkout with a \.venv"):
+        choose([], str(tmp_path), None)
+    with pytest.raises(typer.BadParameter, match="cannot import garbagetruck"):
+        choose([], str(checkout(tmp_path, "exit 1")), None)
 
 
 def test_the_endpoints_variable_of_other_commands_is_ignored():
@@ -121,6 +145,23 @@ async def test_a_bug_in_a_load_or_in_the_background_is_raised():
     with pytest.raises(LookupError):
         async with in_background(asyncio.Event().wait(), broken()):
             await asyncio.sleep(0)
+
+
+async def test_paced_calls_go_on_during_a_stall_and_all_are_waited_for():
+    sent, stalled, answering = [], asyncio.Event(), asyncio.Event()
+
+    async def call():
+        sent.append(1)
+        if len(sent) == 5:
+            stalled.set()
+            raise grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata())
+        await answering.wait()
+
+    async with paced(call, 1_000) as samples:
+        await stalled.wait()
+        answering.set()
+
+    assert (len(samples.latencies_ns), samples.errors) == (len(sent) - 1, {"UNAVAILABLE": 1})
 
 
 def test_a_probes_call_counts_within_the_spans_that_it_overlaps():

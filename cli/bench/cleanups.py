@@ -1,0 +1,132 @@
+"""The scenarios in which cleanups fall due during a pause, and then all run.
+
+The time runs from the resume until the leader has none of the resources. Releases do not engage the brake. Meanwhile a
+lease is renewed at a steady pace, to show what the cleanups cost the holders that are still alive.
+"""
+
+import secrets
+from collections.abc import Sequence
+from functools import partial
+
+from garbagetruck.cli.bench.load import (
+    BenchError,
+    Cost,
+    Probe,
+    Row,
+    Run,
+    Samples,
+    in_background,
+    milliseconds,
+    paced,
+)
+from garbagetruck.cli.bench.subject import (
+    CALL_TIMEOUT_S,
+    LONG_WAIT_S_MAX,
+    NAMESPACE,
+    SETUP_TIMEOUT_S,
+    Subject,
+    batches,
+    new_id,
+    processor_s,
+    until_usage,
+)
+from garbagetruck.v1 import cleanup_pb2, lease_pb2
+
+CLEANUPS = 10_000
+CLEANED = "bench-cleanup"
+"""The namespace of the resources."""
+RENEWALS_PER_S = 20
+DELETED_PER_S_MIN = 50
+"""The wait for the end grows with the number of things, so that only a slower cluster runs out of time."""
+WORKER_HANDLER = "idle"
+WORKER_HANDLERS = f'[handlers.{WORKER_HANDLER}]\nkind = "worker"\n'
+WORKERS = {
+    "async": """
+import asyncio, sys, garbagetruck
+
+async def nothing(task):
+    pass
+
+async def main():
+    async with garbagetruck.connect(sys.argv[1]) as truck:
+        await truck.work(sys.argv[2], nothing, on_ready=lambda: print("ready", flush=True))
+
+asyncio.run(main())
+""",
+    "sync": """
+import sys, garbagetruck
+
+with garbagetruck.connect_sync(sys.argv[1]) as truck:
+    truck.work(sys.argv[2], lambda task: None, on_ready=lambda: print("ready", flush=True))
+""",
+}
+"""Programs, by the kind of their function. They are text, because another checkout's Python may have to run them."""
+
+
+async def files(subject: Subject, run: Run) -> list[Row]:
+    """Operations are cleanups of files; percentiles are the probe's."""
+    count = run.operations or CLEANUPS
+    run.note(f"making {count} files and their leases")
+    folder = subject.processes.files / subject.holder / secrets.token_hex(4)
+    folder.mkdir(parents=True)
+    for number in range(count):
+        (folder / str(number)).write_bytes(b"garbage\n")
+    await make_due(subject, await subject.acquire_many(count, namespace=CLEANED, group=folder.name))
+    row = await _clean_beside_probe(subject, run, count)
+    if left := list(folder.glob("*")):
+        raise BenchError(f"the cluster reports everything as cleaned, but {len(left)} files still exist")
+    return [row]
+
+
+async def through_worker(subject: Subject, run: Run) -> list[Row]:
+    """Operations are cleanups; percentiles are the probe's. Each row has one worker, in a process of its own."""
+    count, rows = run.operations or CLEANUPS, []
+    for function, program in WORKERS.items():
+        run.note(f"taking {count} leases for a worker whose function is {function}")
+        with subject.processes.running(program, subject.processes.endpoints, WORKER_HANDLER) as pid:
+            await make_due(subject, await subject.acquire_many(count, namespace=CLEANED, handler=WORKER_HANDLER))
+            worker_s = processor_s([pid])
+            row = await _clean_beside_probe(subject, run, count)
+            rows.append(row | {"function": function, "worker_cpu_s": processor_s([pid], since_s=worker_s)})
+    return rows
+
+
+async def make_due(subject: Subject, leases: Sequence[str]) -> None:
+    """Pause cleanups, release the leases, and wait until the resource of each is due."""
+    pause = cleanup_pb2.PauseRequest(namespace=CLEANED, request_id=new_id(), reason="bench")
+    await subject.leader.cleanup.Pause(pause, timeout=SETUP_TIMEOUT_S)
+    for lease_ids in batches(leases):
+        request = lease_pb2.BatchReleaseRequest(namespace=CLEANED, request_id=new_id(), lease_ids=lease_ids)
+        await subject.leader.lease.BatchRelease(request, timeout=SETUP_TIMEOUT_S)
+    await until_usage([subject.leader], CLEANED, "due", len(leases))
+
+
+async def clean(subject: Subject, run: Run, things: int) -> tuple[Cost, Samples]:
+    """Resume cleanups, and wait until all are done. Return their cost, and the renewals meanwhile."""
+    (lease_id,), leader = await subject.acquire_many(1), subject.leader
+    renewal = lease_pb2.RenewRequest(namespace=NAMESPACE, lease_id=lease_id)
+    resume = cleanup_pb2.ResumeRequest(namespace=CLEANED, request_id=new_id(), reason="bench")
+    run.note("resuming cleanups")
+    async with paced(partial(leader.lease.Renew, renewal, timeout=CALL_TIMEOUT_S), RENEWALS_PER_S) as renewals:
+        with run.timed() as cost:
+            await leader.cleanup.Resume(resume, timeout=SETUP_TIMEOUT_S)
+            await until_usage([leader], CLEANED, "resources", 0, wait_s=LONG_WAIT_S_MAX + things / DELETED_PER_S_MIN)
+    return cost, renewals
+
+
+def renewal_figures(renewals: Samples) -> Row:
+    return {"renewal_p99_ms": renewals.percentile_ms(0.99), "renewal_max_ms": renewals.percentile_ms(1)}
+
+
+async def _clean_beside_probe(subject: Subject, run: Run, count: int) -> Row:
+    probe = Probe()
+    async with in_background(probe.run(subject.acquire)):
+        cost, renewals = await clean(subject, run, count)
+    samples = probe.samples([], within=False)
+    samples.errors += renewals.errors
+    more = {
+        "cleaned_ms": milliseconds(cost.elapsed_ns),
+        "probe_operations": len(samples.latencies_ns),
+        "probe_max_ms": samples.percentile_ms(1),
+    }
+    return run.row(samples, count, cost) | more | renewal_figures(renewals)
