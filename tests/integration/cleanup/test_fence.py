@@ -25,10 +25,10 @@ def the_fence(root: Path) -> Path:
 
 def test_i5_a_lower_token_is_refused_and_an_equal_one_is_a_retry(root: Path) -> None:
     one, other = Fence(str(root), "c"), Fence(str(root), "c")
-    with one.held() as table:
+    with one as table:
         assert table.admit("file:/x", 10) is None
         table.note("file:/x", b"12345678")
-    with other.held() as table:
+    with other as table:
         assert table.admit("file:/x", 10) == b"12345678"
         with pytest.raises(OvertakenError):
             table.admit("file:/x", 9)
@@ -41,7 +41,7 @@ def test_i5_a_lower_token_is_refused_and_an_equal_one_is_a_retry(root: Path) -> 
 def test_i5_a_full_bucket_forgets_the_oldest_and_stays_safe(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fence, "BUCKETS", 1)
     one = Fence(str(root), "c")
-    with one.held() as table:
+    with one as table:
         for token in range(1, fence.ENTRIES_PER_BUCKET + 3):
             table.admit(f"file:/{token}", token)
         for forgotten in (1, 2):
@@ -57,7 +57,7 @@ def test_i5_a_full_bucket_forgets_the_oldest_and_stays_safe(root: Path, monkeypa
 def test_the_table_agrees_with_a_plain_dictionary(root: Path, seed: int) -> None:
     draw = random.Random(seed)
     one, seen = Fence(str(root), "c"), dict[str, int]()
-    with one.held() as table:
+    with one as table:
         for _ in range(5_000):
             target, token = f"file:/{draw.randrange(2_000)}", draw.randrange(1, 1 << 53)
             overtaken = token < seen.get(target, 0)
@@ -73,47 +73,47 @@ def test_the_table_agrees_with_a_plain_dictionary(root: Path, seed: int) -> None
 
 def test_a_lock_is_one_across_descriptors_and_ends_with_them(root: Path) -> None:
     one, other = Fence(str(root), "c"), Fence(str(root), "c")
-    with one.held():
-        with pytest.raises(FenceBusyError, match="another process"), other.held():
+    with one:
+        with pytest.raises(FenceBusyError, match="another process"), other:
             pass
-        with Fence(str(root), "another cluster").held():
+        with Fence(str(root), "another cluster"):
             pass
-    with other.held():
+    with other:
         pass
     other.close()
-    with pytest.raises(FenceBusyError, match="stopped"), other.held():
+    with pytest.raises(FenceBusyError, match="stopped"), other:
         pass
     one.close()
 
 
 def test_a_fence_emptied_by_a_loss_of_power_begins_again_and_a_foreign_one_is_refused(root: Path) -> None:
     one = Fence(str(root), "c")
-    with one.held():
+    with one:
         pass
     one.close()
     size = the_fence(root).stat().st_size
     the_fence(root).write_bytes(bytes(size))
     other = Fence(str(root), "c")
-    with other.held() as table:
+    with other as table:
         table.admit("file:/x", 1)
     other.close()
     the_fence(root).write_bytes(b"garbagetruck fence 2\n")
     foreign = Fence(str(root), "c")
     for _ in range(2):
-        with pytest.raises(FenceUnusableError), foreign.held():
+        with pytest.raises(FenceUnusableError), foreign:
             pass
     foreign.close()
 
 
 def test_a_link_in_the_fences_place_is_not_followed(root: Path, tmp_path: Path) -> None:
     one = Fence(str(root), "c")
-    with one.held():
+    with one:
         pass
     one.close()
     path = the_fence(root)
     path.unlink()
     path.symlink_to(tmp_path / "elsewhere")
-    with pytest.raises(OSError, match="symbolic links"), Fence(str(root), "c").held():
+    with pytest.raises(OSError, match="symbolic links"), Fence(str(root), "c"):
         pass
     assert not (tmp_path / "elsewhere").exists()
 
@@ -121,14 +121,14 @@ def test_a_link_in_the_fences_place_is_not_followed(root: Path, tmp_path: Path) 
 def test_i4_a_lock_is_given_back_where_its_file_cannot_be_looked_at(root: Path) -> None:
     """Or all other nodes would wait for this one, which may never come back."""
     one = Fence(str(root), "c")
-    with one.held():
+    with one:
         pass
     moved = root.rename(root.with_name("moved"))
     root.write_text("no folder")
-    with pytest.raises(NotADirectoryError), one.held():
+    with pytest.raises(NotADirectoryError), one:
         raise AssertionError
     other = Fence(str(moved), "c")
-    with other.held():
+    with other:
         pass
     one.close()
     other.close()

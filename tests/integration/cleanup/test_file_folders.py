@@ -39,7 +39,7 @@ def test_i4_what_is_not_in_a_folder_that_was_opened_before_is_looked_for_in_the_
     device, _ = identity = identify_root(str(root))
 
     def look(name: int) -> str:
-        place = Place(Root("root", str(root), str(root)), ("uploads", str(name)))
+        place = Place(Root("root", str(root), str(root)), f"uploads/{name}")
         return observe(place, folders, device, directories=False)
 
     with Folders(Root("root", str(root), str(root)), identity) as folders:
@@ -117,3 +117,11 @@ async def _clean_all(handler: FileHandler, numbers: range) -> None:
         for place, identity in zip(places, seen, strict=True)
     ]
     assert await asyncio.gather(*map(handler.clean, calls)) == [CleanupResult.done()] * len(calls)
+
+
+async def test_files_share_a_walk_where_directories_are_allowed_too(root, monkeypatch):
+    walks, opened = list[bytes](), walk.open_directory
+    monkeypatch.setattr(walk, "open_directory", lambda above, name: walks.append(name) or opened(above, name))
+    async with file_handler(root, directories=True) as handler:
+        await _clean_all(handler, range(FILES))
+    assert walks == [b"uploads"] * 2

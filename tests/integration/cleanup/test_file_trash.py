@@ -74,7 +74,7 @@ def crash_after(steps):
 
 def attempt_directly(root, call, *, trash_ms=7 * DAY_MS):
     """One attempt without an event loop, which would not survive a `Crash`."""
-    place = removal.Place(walk.Root("root", str(root), str(root)), tuple(call.parameters["path"].split("/")))
+    place = removal.Place(walk.Root("root", str(root), str(root)), call.parameters["path"])
     fence, identity = removal.Fence(str(root), call.cluster_id), walk.identify_root(str(root))
     with contextlib.closing(fence), walk.Folders(place.root, identity) as folders:
         options = {"directories": True, "remove_empty_folders": True}

@@ -81,7 +81,7 @@ def test_i1_no_text_leads_out_of_its_root(path: str) -> None:
     except InvalidParametersError:
         return
     assert place.target.startswith("file:/mnt/disk1/uploads/")
-    assert not {"", ".", ".."} & set(place.segments)
-    assert all("/" not in segment and "\0" not in segment for segment in place.segments)
-    assert locate({"path": "/".join(place.segments)}, ROOTS) == place, "canonical is canonical"
-    assert locate({"path": place.target.removeprefix("file:")}, ROOTS) == place, "and an address of itself"
+    assert not {"", ".", ".."} & set(place.path.split("/"))
+    assert "\0" not in place.path
+    assert locate({"path": place.path}, ROOTS).target == place.target, "canonical is canonical"
+    assert locate({"path": place.target.removeprefix("file:")}, ROOTS).path == place.path, "and an address of itself"

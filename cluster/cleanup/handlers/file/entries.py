@@ -83,7 +83,7 @@ class RootTrash:
     def relative(self, path: str) -> str:
         """A path as notes spell it. It is relative to the root, or absolute."""
         try:
-            return "/".join(locate({"path": path}, [self.root]).segments)
+            return locate({"path": path}, [self.root]).path
         except InvalidParametersError as error:
             problem = error.problem.replace("the handler's roots", f"the root {self.root.configured}")
             raise TrashError(f"{path!r} {problem}; {error.remedy}") from error

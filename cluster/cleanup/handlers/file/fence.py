@@ -21,7 +21,6 @@ Each cluster has its own table: tokens of different clusters cannot be compared,
 Must not know: how things are removed.
 """
 
-import contextlib
 import errno
 import fcntl
 import hashlib
@@ -29,9 +28,7 @@ import os
 import re
 import struct
 import threading
-from collections.abc import Iterator
-from dataclasses import dataclass
-from pathlib import Path
+from typing import Any
 
 from garbagetruck.cluster.cleanup.handlers import RESERVED_PREFIX, AttemptError
 from garbagetruck.cluster.cleanup.handlers.file.walk import FINGERPRINT_BYTES
@@ -64,83 +61,73 @@ class OvertakenError(AttemptError):
         super().__init__(f"claim {token} was overtaken: token {seen} has been seen", of_target=True)
 
 
-@dataclass(slots=True)
-class _Entry:
-    key: int
-    token: int
-    fingerprint: bytes
-
-
-@dataclass(slots=True)
-class _Bucket:
-    offset: int
-    floor: int
-    entries: list[_Entry]
-
-
 class FenceTable:
-    """The tokens of a root, to be used while its lock is held."""
+    """The tokens of a root, to be used while its lock is held.
+
+    An admitted token is written by the next `note`, `store` or `admit`, and at the latest before the lock is released.
+    Nobody can read it sooner, and so token and fingerprint take one write.
+    """
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
-        self._admitted: tuple[str, _Bucket, _Entry] | None = None
+        self._target: str | None = None
+        """What was admitted last."""
+        self._offset = 0
+        self._bucket: list[Any] = []
+        """The target's bucket: the floor, then key, token and fingerprint of each entry. An unused entry is zero."""
+        self._entry = 0
+        """The index of the target's key in the bucket."""
+        self._changed = False
 
     def admit(self, target: str, token: int) -> bytes | None:
         """Record `token` for `target`, and return the fingerprint that an earlier attempt noted, if any.
 
         Raises `OvertakenError` if a higher token was, or may have been, recorded for it.
         """
+        self.store()
         key = int.from_bytes(hashlib.blake2b(target.encode(), digest_size=8).digest(), "little") or 1
-        bucket = self._read(key)
-        entry = next((each for each in bucket.entries if each.key == key), None)
-        seen = bucket.floor if entry is None else entry.token
+        offset = _TABLE_AT + (key % BUCKETS) * _BUCKET.size
+        bucket = [*_BUCKET.unpack(os.pread(self._descriptor, _BUCKET.size, offset).ljust(_BUCKET.size, b"\0"))]
+        keys, tokens = bucket[1::3], bucket[2::3]
+        if key in keys:
+            entry = 1 + 3 * keys.index(key)
+            seen, noted = bucket[entry + 1 : entry + 3]
+        else:
+            lowest = min(tokens)  # an unused entry, or else the one to evict
+            entry = 1 + 3 * tokens.index(lowest)
+            seen, noted = bucket[0], _NOTHING
+            bucket[0] = max(seen, lowest)
         if token < seen:
             raise OvertakenError(token, seen)
-        if entry is None:
-            entry = _Entry(key, token, _NOTHING)
-            if len(bucket.entries) == ENTRIES_PER_BUCKET:
-                oldest = min(bucket.entries, key=lambda each: each.token)
-                bucket.entries.remove(oldest)
-                bucket.floor = max(bucket.floor, oldest.token)
-            bucket.entries.append(entry)
-            self._write(bucket)
-        elif token > entry.token:
-            entry.token = token
-            self._write(bucket)
-        self._admitted = (target, bucket, entry)
-        return entry.fingerprint if entry.fingerprint != _NOTHING else None
+        self._changed = token > seen or key not in keys
+        bucket[entry : entry + 3] = key, token, noted
+        self._target, self._offset, self._bucket, self._entry = target, offset, bucket, entry
+        return None if noted == _NOTHING else noted
 
     def note(self, target: str, fingerprint: bytes) -> None:
         """Remember what is about to be renamed, for the attempt that finds it renamed."""
-        assert self._admitted is not None, "a target is noted after it was admitted, under the same lock"
-        admitted, bucket, entry = self._admitted
-        assert admitted == target, "what was admitted last is noted"
-        entry.fingerprint = fingerprint
-        self._write(bucket)
+        assert self._target == target, "a target is noted after it was admitted, under the same lock"
+        self._bucket[self._entry + 2] = fingerprint
+        self._changed = True
+        self.store()
 
-    def _read(self, key: int) -> _Bucket:
-        offset = _TABLE_AT + (key % BUCKETS) * _BUCKET.size
-        raw = os.pread(self._descriptor, _BUCKET.size, offset).ljust(_BUCKET.size, b"\0")
-        floor, *fields = _BUCKET.unpack(raw)
-        entries = [_Entry(*fields[at : at + 3]) for at in range(0, len(fields), 3) if fields[at] != 0]
-        return _Bucket(offset, floor, entries)
-
-    def _write(self, bucket: _Bucket) -> None:
-        fields: list[int | bytes] = [bucket.floor]
-        for entry in bucket.entries:
-            fields += (entry.key, entry.token, entry.fingerprint)
-        fields += (0, 0, _NOTHING) * (ENTRIES_PER_BUCKET - len(bucket.entries))
-        written = os.pwrite(self._descriptor, _BUCKET.pack(*fields), bucket.offset)
-        if written != _BUCKET.size:
-            raise OSError(errno.ENOSPC, "the fence's table could not be written in full")
+    def store(self) -> None:
+        """Write the admitted token now. An attempt does so, or calls `note`, before its first effect."""
+        if self._changed:
+            self._changed = False
+            if os.pwrite(self._descriptor, _BUCKET.pack(*self._bucket), self._offset) != _BUCKET.size:
+                raise OSError(errno.ENOSPC, "the fence's table could not be written in full")
 
 
 class Fence:
-    """One root's lock and table, for one cluster. Used from any thread; made without touching the disk."""
+    """One root's lock and table, for one cluster. Used from any thread; made without touching the disk.
+
+    `with` holds the lock, for a few file system calls. It raises `FenceBusyError`, `FenceUnusableError`, `OSError`.
+    """
 
     def __init__(self, root: str, cluster_id: str) -> None:
         name = hashlib.blake2b(cluster_id.encode(), digest_size=6).hexdigest()
-        self._path = Path(root, f"{RESERVED_PREFIX}fence-{name}")
+        self._path = f"{root}/{RESERVED_PREFIX}fence-{name}"
         self._mutex = threading.Lock()
         self._descriptor = -1
         self._file = (0, 0)
@@ -148,23 +135,30 @@ class Fence:
         self._checked = False
         """Whether the format has been checked since the file was opened. Nobody rewrites a valid header."""
         self._closed = False
+        self._table = FenceTable(-1)
 
-    @contextlib.contextmanager
-    def held(self) -> Iterator[FenceTable]:
-        """Hold the lock for a few file system calls. Raises `FenceBusyError`, `FenceUnusableError`, `OSError`."""
+    def __enter__(self) -> FenceTable:
         if not self._mutex.acquire(timeout=LOCAL_WAIT_S_MAX):
             raise FenceBusyError("another attempt of this process holds the lock of the root")
         try:
             self._lock()
+        except BaseException:
+            self._mutex.release()
+            raise
+        self._table = FenceTable(self._descriptor)
+        return self._table
+
+    def __exit__(self, *_: object) -> None:
+        try:
             try:
-                yield FenceTable(self._descriptor)
+                self._table.store()
             finally:
                 fcntl.flock(self._descriptor, fcntl.LOCK_UN)
         finally:
             self._mutex.release()
 
     def close(self) -> None:
-        """Wait until no thread of this process holds the lock, and close. `held` raises from then on."""
+        """Wait until no thread of this process holds the lock, and close. `with` raises from then on."""
         with self._mutex:
             self._closed = True
             self._drop()
@@ -209,7 +203,7 @@ class Fence:
 
     def _is_current(self) -> bool:
         try:
-            named = self._path.lstat()
+            named = os.lstat(self._path)
         except FileNotFoundError:
             return False
         return self._file == (named.st_dev, named.st_ino)

@@ -146,7 +146,8 @@ class FileHandler(Handler):
         """By the root's name and the cluster's id."""
         self._observations: dict[str, GatheredCalls[Folders]] = {}
         self._removals: dict[str, GatheredCalls[Folders]] = {}
-        """Queues to threads, by root. Observations have their own, or they would time out behind a large directory."""
+        self._emptyings: dict[str, GatheredCalls[Folders]] = {}
+        """Queues to threads, by root. Emptying a directory takes a whole turn, so it shares its hop with nothing."""
 
     @override
     def check(self) -> Sequence[str]:
@@ -230,15 +231,15 @@ class FileHandler(Handler):
             directories=options.directories,
             remove_empty_folders=options.remove_empty_folders,
         )
-        # Emptying a directory takes a whole turn; what else is done here takes microseconds.
-        queue = self._queue(self._removals, place.root, 1 if options.directories else CALLS_PER_HOP_MAX)
         # The last turn may wait behind those of many other directories, and its answer must still come in time.
         reserve_s = call.remaining_s() / 2
-        backoff = Backoff(LOCK_RETRY_S_MIN, LOCK_RETRY_S_MAX)
+        backoff = None
         while self._states[place.root.name] is state:
+            queues, calls_per_hop = (self._removals, CALLS_PER_HOP_MAX) if removal.is_short() else (self._emptyings, 1)
             try:
-                result = await queue(removal.remove)
+                result = await self._queue(queues, place.root, calls_per_hop)(removal.remove)
             except FenceBusyError as error:
+                backoff = backoff or Backoff(LOCK_RETRY_S_MIN, LOCK_RETRY_S_MAX)
                 wait_s = backoff.next_s()
                 if call.remaining_s() <= wait_s or not call.may_proceed():
                     return removal.interrupted(str(error))
@@ -328,6 +329,7 @@ class FileHandler(Handler):
         self._roots = tuple(each.root for each in self._states.values())
         self._observations.pop(name, None)
         self._removals.pop(name, None)
+        self._emptyings.pop(name, None)
         self._purgers[name] = Purger(self._trash_ms)
         try:
             self._enter_usable_roots()
@@ -355,7 +357,7 @@ def _take_turn(purger: Purger, folders: Folders) -> float:
 
 def _check_target(place: Place, committed: str) -> None:
     if place.target != committed:
-        former = committed.removeprefix(f"{SCHEME}:").removesuffix(f"/{'/'.join(place.segments)}")
+        former = committed.removeprefix(f"{SCHEME}:").removesuffix(f"/{place.path}")
         message = (
             f"the root is another folder now: it was {former} when this was leased, and is {place.root.real}; "
             "to clean the same path in the new folder, run `garbagetruck cleanup retry --retarget`"

@@ -37,28 +37,21 @@ class Root:
     """The same with all symbolic links resolved, as they were when the handler last looked."""
 
 
-@dataclass(frozen=True, slots=True)
 class Place:
-    """A path below a root."""
+    """A path below a root. It is never changed."""
 
-    root: Root
-    segments: tuple[str, ...]
-    """At least one."""
+    __slots__ = ("name", "parents", "path", "root", "target")
 
-    @property
-    def target(self) -> str:
+    def __init__(self, root: Root, path: str) -> None:
+        self.root = root
+        self.path = path
+        """Relative to the root: at least one segment, with one slash between two."""
+        self.target = f"{SCHEME}:{root.real}/{path}"
         """The canonical target."""
-        return f"{SCHEME}:{self.root.real}/{'/'.join(self.segments)}"
-
-    @property
-    def parents(self) -> tuple[bytes, ...]:
+        self.parents = path.encode().split(b"/")
         """The names of the folders to walk through, from the root."""
-        return tuple(segment.encode() for segment in self.segments[:-1])
-
-    @property
-    def name(self) -> bytes:
+        self.name = self.parents.pop()
         """The last name."""
-        return self.segments[-1].encode()
 
 
 def locate(parameters: Mapping[str, str], roots: Sequence[Root]) -> Place:
@@ -71,14 +64,10 @@ def locate(parameters: Mapping[str, str], roots: Sequence[Root]) -> Place:
     path = parameters.get("path", "")
     if not path:
         raise InvalidParametersError("path", "is missing or empty", "name a file below the root, as in uploads/42")
-    if _ASCII_CONTROL.search(path):
-        raise InvalidParametersError("path", "contains a control character", "use printable text")
-    try:
-        path.encode()
-    except UnicodeEncodeError:
-        raise InvalidParametersError("path", "is not valid UTF-8", "use names that are valid UTF-8") from None
+    if not path.isprintable():
+        _check_characters(path)
     root, relative = _choose(path, parameters.get("root"), roots)
-    place = Place(root, _segments(relative))
+    place = Place(root, _normal(relative))
     target = place.target
     if len(target.encode()) > TARGET_BYTES_MAX or target.count("/") > TARGET_SEGMENTS_MAX:
         raise InvalidParametersError(
@@ -87,26 +76,39 @@ def locate(parameters: Mapping[str, str], roots: Sequence[Root]) -> Place:
     return place
 
 
+def _check_characters(path: str) -> None:
+    if _ASCII_CONTROL.search(path):
+        raise InvalidParametersError("path", "contains a control character", "use printable text")
+    try:
+        path.encode()
+    except UnicodeEncodeError:
+        raise InvalidParametersError("path", "is not valid UTF-8", "use names that are valid UTF-8") from None
+
+
 def _choose(path: str, wanted: str | None, roots: Sequence[Root]) -> tuple[Root, str]:
-    named = [root for root in roots if wanted in (None, root.name)]
+    named = roots if wanted is None else [root for root in roots if root.name == wanted]
     if not named:
         known = ", ".join(root.name for root in roots)
         raise InvalidParametersError("root", "is not a root of this handler", f"name one of {known}, or none")
     if not path.startswith("/"):
         return named[0], path
     # Collapse slashes, so that `//srv/files/x` equals `/srv/files/x`. Dots stay: a prefix with one matches no root.
-    plain = "/" + "/".join(segment for segment in path.split("/") if segment)
+    plain = "/" + "/".join(filter(None, path.split("/")))
     for root in named:
         for prefix in (root.configured, root.real):
             if plain == prefix or plain.startswith(f"{prefix}/"):
-                return root, plain[len(prefix) :]
+                return root, plain[len(prefix) + 1 :]
     raise InvalidParametersError(
         "path", "lies outside the handler's roots", "name a path below a root, or a relative one"
     )
 
 
-def _segments(relative: str) -> tuple[str, ...]:
-    segments = tuple(segment for segment in relative.split("/") if segment not in ("", "."))
+def _normal(relative: str) -> str:
+    """Drop the segments that are empty or `.`, and check the others."""
+    enclosed = f"/{relative}/"
+    if "//" not in enclosed and "/." not in enclosed and len(relative.encode()) <= SEGMENT_BYTES_MAX:
+        return relative  # no segment is empty, begins with a dot, or is too long
+    segments = [segment for segment in relative.split("/") if segment not in ("", ".")]
     if not segments:
         raise InvalidParametersError("path", "names the root itself", "name something below it")
     for segment in segments:
@@ -120,4 +122,4 @@ def _segments(relative: str) -> tuple[str, ...]:
             raise InvalidParametersError(
                 "path", "contains a name that is too long", f"use {SEGMENT_BYTES_MAX} bytes at most"
             )
-    return segments
+    return "/".join(segments)

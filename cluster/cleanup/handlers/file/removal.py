@@ -58,9 +58,11 @@ from garbagetruck.cluster.cleanup.handlers.file.walk import (
     empty_tree,
     fingerprint,
     identity,
+    is_of_file,
     is_same_after_rename,
     look,
     mount_refusal,
+    path_of,
     rename_no_replace,
 )
 
@@ -85,6 +87,7 @@ _REFUSALS = frozenset({errno.EACCES, errno.EPERM, errno.EBUSY, errno.EROFS})
 """After any other error, a rename on a network file system may have happened."""
 _NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT})
 _NO_STAMP = frozenset({errno.ENODATA, errno.EOPNOTSUPP})
+_DONE = CleanupResult.done()
 
 
 def observe(place: Place, folders: Folders, device: int, *, directories: bool) -> str:
@@ -132,7 +135,7 @@ class Removal:
         self._call = call
         self._directories = directories
         self._tombstone = f"{RESERVED_PREFIX}{call.idempotency_key}".encode()
-        self._path = b"/".join((os.fsencode(place.root.real), *place.parents, place.name))
+        self._path = f"{place.root.real}/{place.path}"
         self._clock = purger.clock
         self._trash_ms = 0 if call.erase else purger.period_ms
         self._until_ms = 0
@@ -148,6 +151,12 @@ class Removal:
         """Whether this attempt has removed a part of a directory."""
         self._turn_ends_s: float | None = None
         """The attempt's remaining time at which this turn ends. Set by its first removal: each turn makes progress."""
+
+    def is_short(self) -> bool:
+        """Whether the next turn is expected to take a few calls, and not to empty a directory."""
+        call = self._call
+        expects_no_directory = is_of_file(call.identity) or (call.identity == ABSENT and call.attempt == 1)
+        return not self._directories or (expects_no_directory and not self._progressed)
 
     def remove(self, folders: Folders) -> CleanupResult:
         """Take one turn. Raises `FenceBusyError`, `RootChangedError` and `Keep`; everything else is in the result."""
@@ -172,7 +181,7 @@ class Removal:
         return self._succeeded() if self._removed else CleanupResult.already_gone()
 
     def _succeeded(self) -> CleanupResult:
-        return CleanupResult.trashed(self._until_ms / 1_000) if self._until_ms else CleanupResult.done()
+        return CleanupResult.trashed(self._until_ms / 1_000) if self._until_ms else _DONE
 
     def interrupted(self, reason: str) -> CleanupResult:
         """The result of an attempt that cannot continue now: a failure only if it has removed nothing."""
@@ -190,15 +199,15 @@ class Removal:
         """Add the path of the remains. It comes first, since long errors are cut."""
         if not self._has_tombstone:
             return text
-        tombstone = Path(self._place.root.real, *self._place.segments[:-1], self._tombstone.decode())
+        tombstone = Path(self._path).with_name(self._tombstone.decode())
         return f"what is left is at {tombstone}; {text}"
 
     def _remove(self, folders: Folders) -> None:
         parent = folders.opened(self._place.parents)
         if parent is None:
-            with self._fence.held() as table:
+            with self._fence as table:
                 table.admit(self._place.target, self._call.fencing_token)
-                self._is_in_trash(folders, None)
+                self._is_in_trash(folders, None, table)
         else:
             self._check_mounts(parent)
             while (inode := self._step(folders, parent)) is not None:
@@ -217,8 +226,9 @@ class Removal:
 
     def _check_mounts(self, parent: int) -> None:
         """Refuse a directory that holds a mount point before anything of it is gone, whatever its size."""
-        status = look(parent, self._place.name) if self._directories else None
-        if status is not None and stat.S_ISDIR(status.st_mode) and (point := mount_within(os.fsdecode(self._path))):
+        # If a file was observed, a directory in its place fails the comparison.
+        status = look(parent, self._place.name) if self._directories and not is_of_file(self._call.identity) else None
+        if status is not None and stat.S_ISDIR(status.st_mode) and (point := mount_within(self._path)):
             raise ForbiddenError(mount_refusal(os.fsencode(point)))
 
     def _remove_parents(self, folders: Folders) -> None:
@@ -228,8 +238,9 @@ class Removal:
         overtaken attempt from removing a folder that was leased since.
         """
         parents = self._place.parents
-        with contextlib.suppress(OSError, ForbiddenError, OvertakenError), self._fence.held() as table:
+        with contextlib.suppress(OSError, ForbiddenError, OvertakenError), self._fence as table:
             table.admit(self._place.target, self._call.fencing_token)
+            table.store()
             for depth in reversed(range(len(parents))):
                 above = folders.opened(parents[:depth])
                 if above is not None and self._call.may_proceed():
@@ -241,22 +252,27 @@ class Removal:
 
         A folder that is not `fresh` may have moved. A file in it is then left alone: it may be in use at its new path.
         """
-        with contextlib.ExitStack() as kept, self._fence.held() as table:
-            noted = table.admit(self._place.target, self._call.fencing_token)
-            left = look(parent, self._tombstone)
-            self._untouched &= left is None
-            if left is not None and (inode := self._finish(parent, left, noted)) is not None:
-                return inode
-            if self._renamed or self._is_in_trash(folders, parent):
-                return None
-            try:
-                descriptor = os.open(self._place.name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
-            except FileNotFoundError:
-                return None
-            kept.callback(os.close, descriptor)  # after the lock is released, since this frees the file's blocks
-            if not folders.fresh and _path_of(descriptor) != self._path:
-                return None
-            return self._take(folders.root(), parent, descriptor, table)
+        descriptor = None
+        try:
+            with self._fence as table:
+                noted = table.admit(self._place.target, self._call.fencing_token)
+                if (left := look(parent, self._tombstone)) is not None:
+                    self._untouched = False
+                    table.store()
+                    if (inode := self._finish(parent, left, noted)) is not None:
+                        return inode
+                if self._renamed or self._is_in_trash(folders, parent, table):
+                    return None
+                try:
+                    descriptor = os.open(self._place.name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
+                except FileNotFoundError:
+                    return None
+                if not folders.fresh and path_of(descriptor) != self._path:
+                    return None
+                return self._take(folders.root(), parent, descriptor, table)
+        finally:
+            if descriptor is not None:
+                os.close(descriptor)  # after the lock is released, since this frees the file's blocks
 
     def _take(self, root: int, parent: int, descriptor: int, table: FenceTable) -> int | None:
         """Compare, rename, compare, and remove what the descriptor was opened on."""
@@ -269,6 +285,7 @@ class Removal:
         if not call.may_proceed():
             raise StoppedError
         if self._trash_ms:
+            table.store()
             self._move_to_trash(root, parent, status)
             return None
         table.note(self._place.target, fingerprint(status))
@@ -341,10 +358,10 @@ class Removal:
         self._removed, self._until_ms = True, note.until_ms
 
     def _note(self, parent: int, status: os.stat_result, running_ms: int) -> Note:
-        call, segments, now_ms = self._call, self._place.segments, wall_ms()
-        above = [os.stat("../" * up + ".", dir_fd=parent) for up in reversed(range(len(segments) - 1))]
+        call, now_ms = self._call, wall_ms()
+        above = [os.stat("../" * up + ".", dir_fd=parent) for up in reversed(range(len(self._place.parents)))]
         return Note(
-            path="/".join(segments),
+            path=self._place.path,
             namespace=call.namespace,
             resource=call.resource,
             token=call.fencing_token,
@@ -355,13 +372,14 @@ class Removal:
             parents=tuple((stat.S_IMODE(each.st_mode), each.st_uid, each.st_gid) for each in above),
         )
 
-    def _is_in_trash(self, folders: Folders, parent: int | None) -> bool:
+    def _is_in_trash(self, folders: Folders, parent: int | None, table: FenceTable) -> bool:
         """Whether an earlier attempt moved the thing to the trash. Raises `Keep` if it has been restored since."""
         key = self._call.idempotency_key
         if not has_note(folders.root(), key):
             return False
         if not folders.fresh:
             return True  # `remove` comes again with a fresh folder, into which a wrong thing can be put back
+        table.store()
         with opened_trash(folders.root()) as trash, trash.shard(key) as shard, shard.locked():
             note = shard.note(key)
             if note is not None and (found := shard.look(thing_name(key, note))) is not None:
@@ -399,11 +417,6 @@ class Removal:
             raise AttemptError(message, retryable=False, of_target=True) from None
         shard.drop_note(key)
         raise AttemptError(f"{reason}; it was put back", of_target=True)
-
-
-def _path_of(descriptor: int) -> bytes:
-    """Ask the kernel for the current path of an open file."""
-    return os.fsencode(Path(f"/proc/self/fd/{descriptor}").readlink())
 
 
 def _check_stamp(descriptor: int, token: int) -> None:

@@ -84,7 +84,7 @@ def has_note(root: int, key: str) -> bool:
     """Whether the trash may know this key. It takes no lock: a note is only renamed in the order of these looks."""
     path = f"{TRASH}/{key[:2]}/{key}"
     try:
-        return any(look(root, name.encode()) is not None for name in (path, f"{path}.{RESTORED}"))
+        return look(root, path.encode()) is not None or look(root, f"{path}.{RESTORED}".encode()) is not None
     except OSError as error:
         if error.errno in (errno.ENOTDIR, errno.ELOOP, errno.EACCES):  # it is not ours, and never held the key
             return False

@@ -151,6 +151,11 @@ def identity(status: os.stat_result) -> str:
     )
 
 
+def is_of_file(identity: str) -> bool:
+    """Whether an identity is that of a regular file."""
+    return identity.endswith(":file")
+
+
 def is_same_after_rename(before: os.stat_result, after: os.stat_result) -> bool:
     """Whether a rename moved the expected file. Ignores ctime, which a rename changes."""
     return _lasting(before) == _lasting(after)
@@ -219,7 +224,7 @@ class Folders:
     def __init__(self, root: Root, expected: RootIdentity) -> None:
         self._root = root
         self._expected = expected
-        self._parents: tuple[bytes, ...] | None = None
+        self._parents: list[bytes] = []
         self._descriptor: int | None = None
         self._top: int | None = None
         self.fresh = False
@@ -231,7 +236,7 @@ class Folders:
     def __exit__(self, *_: object) -> None:
         self.forget()
 
-    def opened(self, parents: tuple[bytes, ...]) -> int | None:
+    def opened(self, parents: list[bytes]) -> int | None:
         """The folder below the root that `parents` lead to; None when it does not exist. Valid until the next call.
 
         Raises `RootChangedError`, `ForbiddenError`, `OSError`.
@@ -270,7 +275,7 @@ def _open_root(root: Root, expected: RootIdentity) -> int:
     return descriptor
 
 
-def _open_folder(root: int, device: int, parents: tuple[bytes, ...]) -> int | None:
+def _open_folder(root: int, device: int, parents: list[bytes]) -> int | None:
     """Open the folder one name at a time. Without `parents` it is `root` itself."""
     descriptor = root
     for name in parents:
@@ -286,8 +291,15 @@ def _open_folder(root: int, device: int, parents: tuple[bytes, ...]) -> int | No
 
 
 def _check_root(descriptor: int, root: Root, expected: RootIdentity) -> None:
-    if identify_root(descriptor) != expected or os.path.realpath(root.configured) != root.real:
+    # The kernel's path has no link in it. If it is the configured one, that need not be resolved name by name.
+    resolved = root.configured == root.real and path_of(descriptor) == root.real
+    if identify_root(descriptor) != expected or not (resolved or os.path.realpath(root.configured) == root.real):
         raise RootChangedError(f"the root is another folder now: {root.configured} has just changed")
+
+
+def path_of(descriptor: int) -> str:
+    """Ask the kernel for the current path of an open file."""
+    return os.readlink(f"/proc/self/fd/{descriptor}")  # noqa: PTH115 - a Path costs more than the call
 
 
 def step(directory: int, name: bytes, device: int) -> int | None:
