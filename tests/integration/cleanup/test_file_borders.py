@@ -56,6 +56,16 @@ async def test_i1_symbolic_links_are_refused_wherever_they_are(
     assert (root / path).exists()
 
 
+@pytest.mark.parametrize("path", ["link/deep/42", "uploads/link/42"])
+async def test_i1_a_link_within_the_root_is_refused_on_a_longer_way_too(handler, root, path):
+    (root / "uploads" / "deep").mkdir()
+    (root / "uploads" / "deep" / "42").touch()
+    (root / "link").symlink_to("uploads")
+    (root / "uploads" / "link").symlink_to("deep")
+    with pytest.raises(ObservationError, match="'link' on the way is a symbolic link"):
+        await handler.observe({"path": path})
+
+
 async def test_i1_a_folder_swapped_for_a_link_between_observing_and_cleaning_leads_nowhere(
     handler: FileHandler, root: Path, target: Path, tmp_path: Path
 ) -> None:

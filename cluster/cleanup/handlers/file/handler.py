@@ -31,6 +31,7 @@ from garbagetruck.cluster.cleanup.handler import (
     ObservationError,
     Verdict,
 )
+from garbagetruck.cluster.cleanup.handlers.file.batch import Batch
 from garbagetruck.cluster.cleanup.handlers.file.fence import Fence, FenceBusyError
 from garbagetruck.cluster.cleanup.handlers.file.places import SCHEME, Place, Root, locate
 from garbagetruck.cluster.cleanup.handlers.file.purging import CLOCK_EVERY_S, Purger
@@ -144,9 +145,9 @@ class FileHandler(Handler):
         self._watchers: list[asyncio.Task[None]] = []
         self._fences: dict[tuple[str, str], Fence] = {}
         """By the root's name and the cluster's id."""
-        self._observations: dict[str, GatheredCalls[Folders]] = {}
-        self._removals: dict[str, GatheredCalls[Folders]] = {}
-        self._emptyings: dict[str, GatheredCalls[Folders]] = {}
+        self._observations: dict[str, GatheredCalls[Batch]] = {}
+        self._removals: dict[str, GatheredCalls[Batch]] = {}
+        self._emptyings: dict[str, GatheredCalls[Batch]] = {}
         """Queues to threads, by root. Emptying a directory takes a whole turn, so it shares its hop with nothing."""
 
     @override
@@ -206,16 +207,16 @@ class FileHandler(Handler):
             await self._refresh(place.root.name)
         return await act(locate(parameters, self._roots))
 
-    async def _observe(self, place: Place) -> str:
+    def _observe(self, place: Place) -> Awaitable[str]:
         device, _ = self._identity(place.root.name)
 
-        def look(folders: Folders) -> str:
+        def look(batch: Batch) -> str:
             try:
-                return observe(place, folders, device, directories=self._options.directories)
+                return observe(place, batch.folders, device, directories=self._options.directories)
             except OSError as error:
                 raise ObservationError(f"{place.target}: {error}", of_target=is_of_target(error, place)) from error
 
-        return await self._queue(self._observations, place.root, CALLS_PER_HOP_MAX)(look)
+        return self._queue(self._observations, place.root, CALLS_PER_HOP_MAX)(look)
 
     async def _clean(self, call: CleanupCall, place: Place) -> CleanupResult:
         _check_target(place, call.target)
@@ -249,12 +250,10 @@ class FileHandler(Handler):
                     return result
         return removal.interrupted(f"the root {place.root.configured} changed during the attempt")
 
-    def _queue(
-        self, queues: dict[str, GatheredCalls[Folders]], root: Root, calls_per_hop: int
-    ) -> GatheredCalls[Folders]:
+    def _queue(self, queues: dict[str, GatheredCalls[Batch]], root: Root, calls_per_hop: int) -> GatheredCalls[Batch]:
         if root.name not in queues:
-            folders = partial(Folders, root, self._identity(root.name))
-            queues[root.name] = GatheredCalls(self._run_blocking, folders, calls_per_hop)
+            identity = self._identity(root.name)
+            queues[root.name] = GatheredCalls(self._run_blocking, lambda: Batch(Folders(root, identity)), calls_per_hop)
         return queues[root.name]
 
     def _fence(self, root: Root, cluster_id: str) -> Fence:

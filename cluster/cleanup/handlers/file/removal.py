@@ -21,6 +21,7 @@ whatever the option says now: what an earlier attempt moved is still in the tras
 
 The tombstone's name is made of the idempotency key: the same for all attempts at one generation, and for nothing else.
 The descriptor of the removed file is closed after the lock is given back, so that freeing a huge one holds nobody up.
+An attempt that has removed a small file leaves the lock to the next one of its batch (batch.py). Any other releases it.
 
 `may_proceed` is asked before the rename and before each removal. All of this blocks, and runs wherever blocking calls
 may run. Must not know: the event loop, what a claim is.
@@ -35,6 +36,7 @@ from typing import NoReturn
 
 from garbagetruck.cluster.cleanup.handler import ABSENT, CleanupCall, CleanupResult, Keep
 from garbagetruck.cluster.cleanup.handlers import RESERVED_PREFIX, STOPPED, AttemptError, changed
+from garbagetruck.cluster.cleanup.handlers.file.batch import Batch
 from garbagetruck.cluster.cleanup.handlers.file.fence import Fence, FenceTable, FenceUnusableError, OvertakenError
 from garbagetruck.cluster.cleanup.handlers.file.places import Place
 from garbagetruck.cluster.cleanup.handlers.file.purging import Purger, wall_ms
@@ -71,6 +73,8 @@ STAMP = "user.garbagetruck.fencing_token"
 
 TURN_S_MAX = 0.5
 """How long a directory is emptied before other removals get the thread; at most a quarter of the attempt's time."""
+SMALL_BYTES_MAX = 1 << 20
+"""A larger file is freed within its own attempt, and not during a later one of its batch."""
 _OF_TARGET = frozenset(
     {
         errno.EACCES,
@@ -142,6 +146,7 @@ class Removal:
         """Until when the thing is in the trash, if it is there."""
         self._to_erase = ""
         """Its name in the trash, if it must not stay there."""
+        self._is_small_file = False
         self._removed = False
         self._renamed = False
         self._has_tombstone = False
@@ -158,17 +163,11 @@ class Removal:
         expects_no_directory = is_of_file(call.identity) or (call.identity == ABSENT and call.attempt == 1)
         return not self._directories or (expects_no_directory and not self._progressed)
 
-    def remove(self, folders: Folders) -> CleanupResult:
+    def remove(self, batch: Batch) -> CleanupResult:
         """Take one turn. Raises `FenceBusyError`, `RootChangedError` and `Keep`; everything else is in the result."""
         self._turn_ends_s = None
         try:
-            self._remove(folders)
-            if not self._removed and not folders.fresh:
-                folders.forget()
-                self._remove(folders)
-            # An earlier attempt may have been interrupted between the thing and its folders.
-            if self._remove_empty_folders and (self._removed or self._call.attempt > 1):
-                self._remove_parents(folders)
+            self._take_turn(batch)
         except AttemptError as error:
             return error.result(untouched=self._untouched)
         except StoppedError:
@@ -202,18 +201,38 @@ class Removal:
         tombstone = Path(self._path).with_name(self._tombstone.decode())
         return f"what is left is at {tombstone}; {text}"
 
-    def _remove(self, folders: Folders) -> None:
-        parent = folders.opened(self._place.parents)
+    def _take_turn(self, batch: Batch) -> None:
+        try:
+            if self._call.identity == ABSENT:
+                batch.forget()  # only a fresh folder can tell that nothing is there
+            self._remove(batch)
+            if not self._removed and not batch.folders.fresh:
+                batch.forget()
+                self._remove(batch)
+        finally:
+            if self._remove_empty_folders or not (self._removed and self._is_small_file):
+                batch.release()
+        # An earlier attempt may have been interrupted between the thing and its folders.
+        if self._remove_empty_folders and (self._removed or self._call.attempt > 1):
+            self._remove_parents(batch.folders)
+
+    def _remove(self, batch: Batch) -> None:
+        parent = batch.opened(self._place.parents)
         if parent is None:
-            with self._fence as table:
-                table.admit(self._place.target, self._call.fencing_token)
-                self._is_in_trash(folders, None, table)
+            table = batch.lock(self._fence)
+            table.admit(self._place.target, self._call.fencing_token)
+            self._is_in_trash(batch, None, table)
         else:
-            self._check_mounts(parent)
-            while (inode := self._step(folders, parent)) is not None:
+            # If a file was observed, a directory in its place fails the comparison.
+            if self._directories and not is_of_file(self._call.identity):
+                batch.release()
+                self._check_mounts(parent)
+            while (inode := self._step(batch, parent)) is not None:
+                batch.release()
                 empty_tree(parent, self._tombstone, inode, self._device, self._has_turn, self._note_progress)
         if self._to_erase:
-            self._erase(folders.root())
+            batch.release()
+            self._erase(batch.folders.root())
 
     def _has_turn(self) -> bool:
         return self._call.may_proceed() and (self._turn_ends_s is None or self._call.remaining_s() > self._turn_ends_s)
@@ -226,8 +245,7 @@ class Removal:
 
     def _check_mounts(self, parent: int) -> None:
         """Refuse a directory that holds a mount point before anything of it is gone, whatever its size."""
-        # If a file was observed, a directory in its place fails the comparison.
-        status = look(parent, self._place.name) if self._directories and not is_of_file(self._call.identity) else None
+        status = look(parent, self._place.name)
         if status is not None and stat.S_ISDIR(status.st_mode) and (point := mount_within(self._path)):
             raise ForbiddenError(mount_refusal(os.fsencode(point)))
 
@@ -247,34 +265,30 @@ class Removal:
                     with contextlib.suppress(FileNotFoundError):
                         os.rmdir(parents[depth], dir_fd=above)
 
-    def _step(self, folders: Folders, parent: int) -> int | None:
+    def _step(self, batch: Batch, parent: int) -> int | None:
         """Do the steps that need the lock. Return the inode of the directory to empty next, or None when finished.
 
         A folder that is not `fresh` may have moved. A file in it is then left alone: it may be in use at its new path.
         """
-        descriptor = None
+        table = batch.lock(self._fence)
+        noted = table.admit(self._place.target, self._call.fencing_token)
+        if (left := look(parent, self._tombstone)) is not None:
+            self._untouched = False
+            table.store()
+            if (inode := self._finish(parent, left, noted)) is not None:
+                return inode
+        if self._renamed or self._is_in_trash(batch, parent, table):
+            return None
         try:
-            with self._fence as table:
-                noted = table.admit(self._place.target, self._call.fencing_token)
-                if (left := look(parent, self._tombstone)) is not None:
-                    self._untouched = False
-                    table.store()
-                    if (inode := self._finish(parent, left, noted)) is not None:
-                        return inode
-                if self._renamed or self._is_in_trash(folders, parent, table):
-                    return None
-                try:
-                    descriptor = os.open(self._place.name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
-                except FileNotFoundError:
-                    return None
-                if not folders.fresh and path_of(descriptor) != self._path:
-                    return None
-                return self._take(folders.root(), parent, descriptor, table)
-        finally:
-            if descriptor is not None:
-                os.close(descriptor)  # after the lock is released, since this frees the file's blocks
+            descriptor = os.open(self._place.name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
+        except FileNotFoundError:
+            return None
+        batch.close_later(descriptor)
+        if not batch.folders.fresh and path_of(descriptor) != self._path:
+            return None
+        return self._take(batch, parent, descriptor, table)
 
-    def _take(self, root: int, parent: int, descriptor: int, table: FenceTable) -> int | None:
+    def _take(self, batch: Batch, parent: int, descriptor: int, table: FenceTable) -> int | None:
         """Compare, rename, compare, and remove what the descriptor was opened on."""
         call, name = self._call, self._place.name
         status = os.fstat(descriptor)
@@ -284,9 +298,10 @@ class Removal:
         _check_stamp(descriptor, call.fencing_token)
         if not call.may_proceed():
             raise StoppedError
+        self._is_small_file = stat.S_ISREG(status.st_mode) and status.st_size <= SMALL_BYTES_MAX
         if self._trash_ms:
             table.store()
-            self._move_to_trash(root, parent, status)
+            self._move_to_trash(batch, parent, status)
             return None
         table.note(self._place.target, fingerprint(status))
         try:
@@ -337,11 +352,12 @@ class Removal:
 
     # -- the trash --------------------------------------------------------------------------------------------
 
-    def _move_to_trash(self, root: int, parent: int, status: os.stat_result) -> None:
+    def _move_to_trash(self, batch: Batch, parent: int, status: os.stat_result) -> None:
         """Move the thing, and compare again. If it cannot be moved, it stays."""
         key, note = self._call.idempotency_key, None
         try:
-            with opened_trash(root, create=True) as trash, trash.shard(key, create=True) as shard, shard.locked():
+            trash = batch.trash()
+            with trash.shard(key, create=True) as shard, shard.locked():
                 if not self._call.may_proceed():
                     raise StoppedError
                 note = self._note(parent, status, self._clock.now_ms(trash))
@@ -372,10 +388,10 @@ class Removal:
             parents=tuple((stat.S_IMODE(each.st_mode), each.st_uid, each.st_gid) for each in above),
         )
 
-    def _is_in_trash(self, folders: Folders, parent: int | None, table: FenceTable) -> bool:
+    def _is_in_trash(self, batch: Batch, parent: int | None, table: FenceTable) -> bool:
         """Whether an earlier attempt moved the thing to the trash. Raises `Keep` if it has been restored since."""
-        key = self._call.idempotency_key
-        if not has_note(folders.root(), key):
+        key, folders = self._call.idempotency_key, batch.folders
+        if not batch.has_trash() or not has_note(folders.root(), key):
             return False
         if not folders.fresh:
             return True  # `remove` comes again with a fresh folder, into which a wrong thing can be put back

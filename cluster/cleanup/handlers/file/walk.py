@@ -17,8 +17,10 @@ import functools
 import hashlib
 import os
 import stat
+import struct
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from operator import attrgetter
 from pathlib import Path
 from typing import Self
 
@@ -44,12 +46,8 @@ _UNSUPPORTED = frozenset({errno.ENOSYS, errno.EINVAL, errno.EOPNOTSUPP})
 
 _AT_FDCWD = -100
 _DIRECTORY_FLAGS = os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
-
-
-class _OpenHow(ctypes.Structure):
-    """`struct open_how` of openat2(2)."""
-
-    _fields_ = (("flags", ctypes.c_uint64), ("mode", ctypes.c_uint64), ("resolve", ctypes.c_uint64))
+_OPEN_HOW = struct.Struct("=QQQ")
+"""`struct open_how` of openat2(2): flags, mode and resolve."""
 
 
 @functools.cache
@@ -100,8 +98,8 @@ def has_openat2() -> bool:
 
 
 def _openat2(directory: int, name: bytes, flags: int) -> int:
-    how = _OpenHow(flags, 0, _RESOLVE_NO_XDEV | _RESOLVE_NO_MAGICLINKS | _RESOLVE_NO_SYMLINKS | _RESOLVE_BENEATH)
-    descriptor: int = _libc().syscall(_SYSCALL_OPENAT2, directory, name, ctypes.byref(how), ctypes.sizeof(how))
+    how = _OPEN_HOW.pack(flags, 0, _RESOLVE_NO_XDEV | _RESOLVE_NO_MAGICLINKS | _RESOLVE_NO_SYMLINKS | _RESOLVE_BENEATH)
+    descriptor: int = _libc().syscall(_SYSCALL_OPENAT2, directory, name, how, len(how))
     return descriptor
 
 
@@ -125,6 +123,7 @@ def open_directory(directory: int, name: bytes, *, to_list: bool = False) -> int
 # -- Identities and fingerprints ---------------------------------------------------------------------------------------
 
 FINGERPRINT_BYTES = 8
+_LASTING = attrgetter("st_dev", "st_ino", "st_size", "st_mtime_ns")
 _TYPES = {
     stat.S_IFREG: "file",
     stat.S_IFDIR: "directory",
@@ -158,7 +157,7 @@ def is_of_file(identity: str) -> bool:
 
 def is_same_after_rename(before: os.stat_result, after: os.stat_result) -> bool:
     """Whether a rename moved the expected file. Ignores ctime, which a rename changes."""
-    return _lasting(before) == _lasting(after)
+    return _LASTING(before) == _LASTING(after) and stat.S_IFMT(before.st_mode) == stat.S_IFMT(after.st_mode)
 
 
 def fingerprint(status: os.stat_result, device: int = 0) -> bytes:
@@ -167,13 +166,9 @@ def fingerprint(status: os.stat_result, device: int = 0) -> bytes:
     Emptying a directory changes its size and mtime, so only its inode counts. Each machine gives a shared disk another
     device number, so `device` is only for reading the fingerprints of version 0.1, which included it.
     """
-    directory = stat.S_ISDIR(status.st_mode)
-    parts = (device, status.st_ino, type_of(status)) if directory else (device, *_lasting(status)[1:])
-    return hashlib.blake2b(repr(parts).encode(), digest_size=FINGERPRINT_BYTES).digest()
-
-
-def _lasting(status: os.stat_result) -> tuple[int, int, int, int, str]:
-    return (status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, type_of(status))
+    content = "" if stat.S_ISDIR(status.st_mode) else f"{status.st_size}, {status.st_mtime_ns}, "
+    text = f"({device}, {status.st_ino}, {content}'{type_of(status)}')"  # other versions read it: it must not change
+    return hashlib.blake2b(text.encode(), digest_size=FINGERPRINT_BYTES).digest()
 
 
 # -- Opening and emptying folders --------------------------------------------------------------------------------------
@@ -236,12 +231,16 @@ class Folders:
     def __exit__(self, *_: object) -> None:
         self.forget()
 
+    def has_open(self, parents: list[bytes]) -> bool:
+        """Whether `opened` would use the cache."""
+        return self._descriptor is not None and parents == self._parents
+
     def opened(self, parents: list[bytes]) -> int | None:
         """The folder below the root that `parents` lead to; None when it does not exist. Valid until the next call.
 
         Raises `RootChangedError`, `ForbiddenError`, `OSError`.
         """
-        self.fresh = self._descriptor is None or parents != self._parents
+        self.fresh = not self.has_open(parents)
         if self.fresh:
             self.forget()
             self._descriptor = _open_folder(self.root(), self._expected[0], parents)
@@ -276,7 +275,12 @@ def _open_root(root: Root, expected: RootIdentity) -> int:
 
 
 def _open_folder(root: int, device: int, parents: list[bytes]) -> int | None:
-    """Open the folder one name at a time. Without `parents` it is `root` itself."""
+    """Without `parents` it is `root` itself."""
+    if len(parents) > 1 and has_openat2():
+        # The kernel refuses links and mount points anywhere on the way. If it does, the walk below finds out which.
+        with contextlib.suppress(OSError, ForbiddenError):
+            if (folder := step(root, b"/".join(parents), device)) is not None:
+                return folder
     descriptor = root
     for name in parents:
         try:

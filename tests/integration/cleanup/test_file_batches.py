@@ -1,0 +1,116 @@
+"""Small files share a hold of the root's lock, and nothing slow happens under it."""
+
+import asyncio
+import fcntl
+import hashlib
+import os
+from collections import Counter
+
+import pytest
+
+from garbagetruck.cluster.cleanup.handler import CleanupResult
+from garbagetruck.cluster.cleanup.handlers.file import batch, removal, walk
+from tests.integration.cleanup.calls import call_of, clean, descriptors_in, file_handler, names_in
+
+
+@pytest.fixture
+def root(tmp_path, monkeypatch):
+    monkeypatch.setattr(batch, "HOLD_S_MAX", 3_600)
+    return tmp_path
+
+
+async def calls_for(handler, root, paths):
+    for path in paths:
+        (root / path).parent.mkdir(parents=True, exist_ok=True)
+        (root / path).touch()
+    seen = [await handler.observe({"path": path}) for path in paths]
+    return [
+        call_of(handler, {"path": path}, identity=identity, resource=path)
+        for path, identity in zip(paths, seen, strict=True)
+    ]
+
+
+def watch(monkeypatch, module, name, before):
+    function = getattr(module, name)
+
+    def watched(*arguments, **named):
+        before(*arguments)
+        return function(*arguments, **named)
+
+    monkeypatch.setattr(module, name, watched)
+
+
+def the_fence(root):
+    (found,) = root.glob(".garbagetruck-fence-[0-9a-f]*")
+    return found
+
+
+def is_locked(root):
+    with the_fence(root).open("rb") as other:
+        try:
+            fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+    return False
+
+
+@pytest.mark.parametrize(("limit", "value", "holds"), [("FILES_PER_HOLD_MAX", 5, 2), ("HOLD_S_MAX", 0, 10)])
+async def test_files_share_a_hold_within_its_limits_and_take_one_write_each(root, monkeypatch, limit, value, holds):
+    monkeypatch.setattr(batch, limit, value)
+    async with file_handler(root) as handler:
+        await clean(handler, "none")
+        calls, made = await calls_for(handler, root, [str(number) for number in range(10)]), Counter()
+        watch(monkeypatch, fcntl, "flock", lambda _file, how: made.update([how]))
+        watch(monkeypatch, os, "pwrite", lambda *_: made.update(["write"]))
+        assert await asyncio.gather(*map(handler.clean, calls)) == [CleanupResult.done()] * 10
+        assert made == {fcntl.LOCK_EX | fcntl.LOCK_NB: holds, fcntl.LOCK_UN: holds, "write": 10}
+        assert descriptors_in(root) == 1, "only the lock's file stays open"
+        assert not is_locked(root)
+
+
+async def test_i4_the_lock_is_held_for_renames_and_not_to_open_empty_or_free(root, monkeypatch):
+    (root / "a" / "tree" / "part").mkdir(parents=True)
+    async with file_handler(root, directories=True) as handler:
+        await clean(handler, "none")
+        calls, seen = await calls_for(handler, root, ["a/1", "a/2", "a/tree", "a/3", "b/1"]), set()
+        monkeypatch.setattr(removal.Removal, "is_short", lambda _self: True)
+        slow = ((walk, "open_directory"), (removal, "mount_within"), (removal, "empty_tree"), (os, "close"))
+        for module, name in (*slow, (removal, "rename_no_replace")):
+            watch(monkeypatch, module, name, lambda *_, name=name: seen.add((name, is_locked(root))))
+        assert await asyncio.gather(*map(handler.clean, calls)) == [CleanupResult.done()] * 5
+        assert seen == {("rename_no_replace", True), *((name, False) for _, name in slow)}
+
+
+async def test_a_large_file_is_freed_before_the_next_one_is_begun(root, monkeypatch):
+    with (root / "large").open("wb") as file:
+        file.truncate(removal.SMALL_BYTES_MAX + 1)
+    async with file_handler(root) as handler:
+        calls, open_at_rename = await calls_for(handler, root, ["large", "1", "2"]), []
+        watch(monkeypatch, removal, "rename_no_replace", lambda *_: open_at_rename.append(descriptors_in(root)))
+        await asyncio.gather(*map(handler.clean, calls))
+    assert [each - open_at_rename[0] for each in open_at_rename] == [0, 0, 1]
+
+
+async def test_i5_each_file_of_a_hold_has_its_own_token_and_cluster(root):
+    async with file_handler(root) as leader, file_handler(root) as deposed:
+        assert await clean(leader, "2", token=200) == CleanupResult.already_gone()
+        first, overtaken, third = await calls_for(deposed, root, ["1", "2", "3"])
+        foreign = call_of(deposed, {"path": "2"}, identity=overtaken.identity, cluster_id="cluster-2")
+        results = await asyncio.gather(*map(deposed.clean, (first, overtaken, third, foreign)))
+    assert "overtaken: token 200" in results.pop(1).error
+    assert results == [CleanupResult.done()] * 3
+    assert names_in(root) == set()
+
+
+async def test_i13_a_trash_that_is_made_during_a_hold_is_looked_into(root):
+    async with file_handler(root, trash="7d") as handler:
+        (call,) = await calls_for(handler, root, ["1"])
+        first, retry = await asyncio.gather(handler.clean(call), handler.clean(call))
+    assert first.trash_until_s is not None
+    assert retry == first
+
+
+@pytest.mark.parametrize(("mode", "parts"), [(0o100644, (5, 7, 11, 13, "file")), (0o040755, (5, 7, "directory"))])
+def test_a_fingerprint_is_what_released_versions_note(mode, parts):
+    status = os.stat_result((mode, 7, 3, 1, 0, 0, 11, 0, 0, 0), {"st_mtime_ns": 13})
+    assert walk.fingerprint(status, 5) == hashlib.blake2b(repr(parts).encode(), digest_size=8).digest()
