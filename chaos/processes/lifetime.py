@@ -1,14 +1,26 @@
 """Keeps the processes of a throw-away cluster from outliving the chaos run or benchmark that started them."""
 
 import ctypes
+import os
 import signal
 import sys
+from collections.abc import Mapping, Sequence
 
 PR_SET_PDEATHSIG = 1
 """See prctl(2)."""
+LAUNCHER = (
+    "import os, signal, sys; from garbagetruck.chaos.processes.lifetime import end_with_parent;"
+    "end_with_parent(signal.SIGKILL); os.getppid() == int(sys.argv[1]) and os.execvpe('env', sys.argv[2:], {})"
+)
 
 
 def end_with_parent(number: signal.Signals = signal.SIGTERM) -> None:
     """Have Linux send this process a signal when its parent ends. On other systems, do nothing."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, number)
+
+
+def killed_with_parent(command: Sequence[str], variables: Mapping[str, object]) -> list[str]:
+    """Wrap another program's command, so that it has only these variables, and is killed when this process ends."""
+    assignments = [f"{name}={value}" for name, value in variables.items()]
+    return [sys.executable, "-c", LAUNCHER, str(os.getpid()), "env", *assignments, *command]

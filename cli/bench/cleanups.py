@@ -5,9 +5,11 @@ lease is renewed at a steady pace, to show what the cleanups cost the holders th
 """
 
 import secrets
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
 
+from garbagetruck.cli.bench import minio
 from garbagetruck.cli.bench.load import (
     BenchError,
     Cost,
@@ -21,6 +23,7 @@ from garbagetruck.cli.bench.load import (
 )
 from garbagetruck.cli.bench.subject import (
     CALL_TIMEOUT_S,
+    LEASE_TTL_MS,
     LONG_WAIT_S_MAX,
     NAMESPACE,
     SETUP_TIMEOUT_S,
@@ -28,11 +31,13 @@ from garbagetruck.cli.bench.subject import (
     batches,
     new_id,
     processor_s,
+    running,
     until_usage,
 )
-from garbagetruck.v1 import cleanup_pb2, lease_pb2
+from garbagetruck.v1 import cleanup_pb2, cleanup_spec_pb2, lease_pb2
 
 CLEANUPS = 10_000
+OBJECTS, PREFIX = 100_000, "garbage/"
 CLEANED = "bench-cleanup"
 """The namespace of the resources."""
 RENEWALS_PER_S = 20
@@ -71,7 +76,7 @@ async def files(subject: Subject, run: Run) -> list[Row]:
     folder.mkdir(parents=True)
     for number in range(count):
         (folder / str(number)).write_bytes(b"garbage\n")
-    await make_due(subject, await subject.acquire_many(count, namespace=CLEANED, group=folder.name))
+    await _make_due(subject, await subject.acquire_many(count, namespace=CLEANED, group=folder.name))
     row = await _clean_beside_probe(subject, run, count)
     if left := list(folder.glob("*")):
         raise BenchError(f"the cluster reports everything as cleaned, but {len(left)} files still exist")
@@ -80,18 +85,46 @@ async def files(subject: Subject, run: Run) -> list[Row]:
 
 async def through_worker(subject: Subject, run: Run) -> list[Row]:
     """Operations are cleanups; percentiles are the probe's. Each row has one worker, in a process of its own."""
-    count, rows = run.operations or CLEANUPS, []
+    count, cluster, rows = run.operations or CLEANUPS, subject.processes, []
+    log = cluster.files.with_name("worker.log")
     for function, program in WORKERS.items():
         run.note(f"taking {count} leases for a worker whose function is {function}")
-        with subject.processes.running(program, subject.processes.endpoints, WORKER_HANDLER) as pid:
-            await make_due(subject, await subject.acquire_many(count, namespace=CLEANED, handler=WORKER_HANDLER))
+        with running(cluster.python, program, [cluster.endpoints, WORKER_HANDLER], log) as (pid, _):
+            await _make_due(subject, await subject.acquire_many(count, namespace=CLEANED, handler=WORKER_HANDLER))
             worker_s = processor_s([pid])
             row = await _clean_beside_probe(subject, run, count)
             rows.append(row | {"function": function, "worker_cpu_s": processor_s([pid], since_s=worker_s)})
     return rows
 
 
-async def make_due(subject: Subject, leases: Sequence[str]) -> None:
+async def prefix(subject: Subject, run: Run) -> list[Row]:
+    """Operations are objects, all of one cleanup; percentiles are the renewals'. A probe would starve the store."""
+    count, store = run.operations or OBJECTS, subject.processes.minio
+    assert store is not None, "the scenario asks for it"
+    run.note(f"making {count} objects and one lease")
+    store.fill(PREFIX, count)
+    cleanup = cleanup_spec_pb2.CleanupSpec(handler=minio.HANDLER, parameters={"prefix": PREFIX})
+    item = lease_pb2.AcquireItem(resource="objects", holder=subject.holder, ttl_ms=LEASE_TTL_MS, cleanup=cleanup)
+    await subject.make_namespace(CLEANED)
+    await _make_due(subject, await subject.acquire_items(CLEANED, [item]))
+    store_s = processor_s([store.pid])
+    cost, renewals = await _clean(subject, run, count)
+    more = {"cleaned_ms": milliseconds(cost.elapsed_ns), "store_cpu_s": processor_s([store.pid], since_s=store_s)}
+    if not store.is_empty():
+        raise BenchError("the cluster reports the prefix as cleaned, but objects still exist")
+    return [run.row(renewals, count, cost) | more | renewal_figures(renewals)]
+
+
+@asynccontextmanager
+async def renewing(subject: Subject) -> AsyncIterator[Samples]:
+    """Renew a lease of its own at a steady pace while the block lasts."""
+    (lease_id,) = await subject.acquire_many(1)
+    request = lease_pb2.RenewRequest(namespace=NAMESPACE, lease_id=lease_id)
+    async with paced(partial(subject.leader.lease.Renew, request, timeout=CALL_TIMEOUT_S), RENEWALS_PER_S) as renewals:
+        yield renewals
+
+
+async def _make_due(subject: Subject, leases: Sequence[str]) -> None:
     """Pause cleanups, release the leases, and wait until the resource of each is due."""
     pause = cleanup_pb2.PauseRequest(namespace=CLEANED, request_id=new_id(), reason="bench")
     await subject.leader.cleanup.Pause(pause, timeout=SETUP_TIMEOUT_S)
@@ -101,13 +134,12 @@ async def make_due(subject: Subject, leases: Sequence[str]) -> None:
     await until_usage([subject.leader], CLEANED, "due", len(leases))
 
 
-async def clean(subject: Subject, run: Run, things: int) -> tuple[Cost, Samples]:
+async def _clean(subject: Subject, run: Run, things: int) -> tuple[Cost, Samples]:
     """Resume cleanups, and wait until all are done. Return their cost, and the renewals meanwhile."""
-    (lease_id,), leader = await subject.acquire_many(1), subject.leader
-    renewal = lease_pb2.RenewRequest(namespace=NAMESPACE, lease_id=lease_id)
+    leader = subject.leader
     resume = cleanup_pb2.ResumeRequest(namespace=CLEANED, request_id=new_id(), reason="bench")
     run.note("resuming cleanups")
-    async with paced(partial(leader.lease.Renew, renewal, timeout=CALL_TIMEOUT_S), RENEWALS_PER_S) as renewals:
+    async with renewing(subject) as renewals:
         with run.timed() as cost:
             await leader.cleanup.Resume(resume, timeout=SETUP_TIMEOUT_S)
             await until_usage([leader], CLEANED, "resources", 0, wait_s=LONG_WAIT_S_MAX + things / DELETED_PER_S_MIN)
@@ -121,7 +153,7 @@ def renewal_figures(renewals: Samples) -> Row:
 async def _clean_beside_probe(subject: Subject, run: Run, count: int) -> Row:
     probe = Probe()
     async with in_background(probe.run(subject.acquire)):
-        cost, renewals = await clean(subject, run, count)
+        cost, renewals = await _clean(subject, run, count)
     samples = probe.samples([], within=False)
     samples.errors += renewals.errors
     more = {

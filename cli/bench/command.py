@@ -41,7 +41,7 @@ ROUNDS_MAX = 99
 ROUNDS_IN_TURNS = 3
 CHART = "growth.png"
 OPERATIONS_MAX = 1_000_000_000
-TARGETS = ("self", "etcd", "closed")
+TARGETS = ("self", "etcd", "postgres", "closed")
 """Any other target is the path of another version."""
 
 
@@ -61,6 +61,7 @@ app = typer.Typer()
         [
             "garbagetruck bench",
             "garbagetruck bench --scenario acquire --scenario renew-batch --duration 10s -o json",
+            "garbagetruck bench --scenario lifecycle --target postgres",
             "garbagetruck bench --scenario acquire --endpoints 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103",
         ]
     ),
@@ -74,8 +75,8 @@ def bench(
     target: Annotated[
         str,
         typer.Option(
-            help="self; or in turns with it etcd (from the PATH), closed (TLS and enforced grants), "
-            "or the path of another version: its Python, or a checkout with a .venv."
+            help="self; or in turns with it etcd (from the PATH), postgres (a table and a reaper, for lifecycle), closed"
+            " (TLS and enforced grants), or the path of another version: its Python, or a checkout with a .venv."
         ),
     ] = "self",
     rounds: Annotated[
@@ -143,8 +144,8 @@ def _run_all(runs: Sequence[Run], endpoints: str | None, rounds: int | None, out
 
 def choose(names: list[str], target: str, endpoints: str | None) -> list[str]:
     """Return the named scenarios in order, each once; by default the short ones."""
-    if target == "etcd" and shutil.which("etcd") is None:
-        raise typer.BadParameter("--target etcd needs the program `etcd` on the PATH; install it")
+    if target == "postgres":
+        names = names or ["lifecycle"]
     if unknown := [name for name in names if name not in SCENARIOS]:
         raise typer.BadParameter(f"there is no scenario {', '.join(unknown)}; there are {', '.join(SCENARIOS)}")
     allowed = [name for name, each in SCENARIOS.items() if endpoints is None or not each.throwaway_only]
@@ -157,13 +158,28 @@ def choose(names: list[str], target: str, endpoints: str | None) -> list[str]:
             addresses_of(endpoints)
         except ValueError as error:
             raise typer.BadParameter(str(error)) from error
+    _require_means(names, target)
+    return list(dict.fromkeys(names)) or [name for name in allowed if not SCENARIOS[name].by_name_only]
+
+
+def _require_means(names: Sequence[str], target: str) -> None:
+    """Refuse at once what would fail for want of a program, a package or a feature."""
+    if target == "etcd" and shutil.which("etcd") is None:
+        raise typer.BadParameter("--target etcd needs the program `etcd` on the PATH; install it")
+    if target == "postgres" and set(names) != {"lifecycle"}:
+        raise typer.BadParameter("--target postgres runs only the scenario lifecycle")
+    if target == "postgres" and find_spec("asyncpg") is None:
+        raise typer.BadParameter("--target postgres needs the extra `postgres`; run `pip install asyncpg`")
+    if any(SCENARIOS[name].minio for name in names) and not (shutil.which("minio") and find_spec("aiobotocore")):
+        raise typer.BadParameter(
+            "cleanup-prefix needs the program `minio` on the PATH, and the extra `s3`; install them"
+        )
     if target not in TARGETS:
         other = _version_of(target)
         if newer := [name for name in names if SCENARIOS[name].version_min > other]:
             raise typer.BadParameter(
                 f"{target} has version {'.'.join(map(str, other))}, which cannot run {', '.join(newer)}"
             )
-    return list(dict.fromkeys(names)) or [name for name in allowed if not SCENARIOS[name].by_name_only]
 
 
 def _python_of(target: str) -> str:
@@ -198,6 +214,8 @@ def _in_turns(run: Run, endpoints: str | None, rounds: int | None) -> list[Row]:
             rows += _measure_nodes(run, None)
         if run.target == "etcd" and run.scenario in etcd.SCENARIOS:
             rows += uvloop.run(_measure_etcd(run))
+        if run.target == "postgres":
+            rows += uvloop.run(import_module("garbagetruck.cli.bench.postgres").measure(run))  # it needs an extra
         measured.append(rows)
     return [median_row(same) for same in zip(*measured, strict=True)]
 
@@ -222,7 +240,11 @@ def _measure_nodes(run: Run, endpoints: str | None) -> list[Row]:
     if endpoints is not None:
         return uvloop.run(measure(addresses_of(endpoints), None))
     throwaway = Throwaway(
-        scenario.storage, closed=run.target == "closed", handlers=scenario.handlers, python=_python_of(run.target)
+        scenario.storage,
+        closed=run.target == "closed",
+        handlers=scenario.handlers,
+        minio=scenario.minio,
+        python=_python_of(run.target),
     )
     try:
         note(f"{name}: starting a throw-away cluster")

@@ -7,10 +7,8 @@ import asyncio
 import contextlib
 import itertools
 import math
-import os
 import shutil
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
@@ -21,6 +19,7 @@ from typing import Any
 import grpc.aio
 from google.protobuf import descriptor_pb2, message_factory
 
+from garbagetruck.chaos.processes.lifetime import killed_with_parent
 from garbagetruck.cli.bench import scenarios
 from garbagetruck.cli.bench.load import (
     BenchError,
@@ -69,11 +68,6 @@ FILL_IN_FLIGHT = 256
 FILLED_PER_S_MIN = 1_000
 """A lease of etcd cannot be shortened, so the common deadline of a mass expiry is chosen before the filling."""
 COUNT_INTERVAL_S = 0.5
-LAUNCHER = (
-    "import os, signal, sys; from garbagetruck.chaos.processes.lifetime import end_with_parent;"
-    "end_with_parent(signal.SIGKILL); os.getppid() == int(sys.argv[1]) and os.execve(sys.argv[2], sys.argv[2:], {})"
-)
-"""Given its parent's pid and a command, it becomes that command, without variables, and ends with the parent."""
 
 
 @cache
@@ -121,7 +115,7 @@ class Etcd:
         }
         command = [self._program, *(f"--{flag}={value}" for flag, value in flags.items())]
         self.processes[name] = subprocess.Popen(  # noqa: S603 - the program on the user's PATH
-            [sys.executable, "-c", LAUNCHER, str(os.getpid()), *command],
+            killed_with_parent(command, {}),
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
         )

@@ -7,12 +7,12 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Protocol
+from typing import Any, Protocol
 
 import grpc.aio
 
 import garbagetruck
-from garbagetruck.cli.bench import cleanups, keeps, workers
+from garbagetruck.cli.bench import cleanups, keeps, lifecycle, workers
 from garbagetruck.cli.bench.load import (
     NS_PER_MS,
     NS_PER_S,
@@ -45,7 +45,7 @@ from garbagetruck.cli.bench.subject import (
     until_usage,
 )
 from garbagetruck.client.endpoints import Stubs
-from garbagetruck.v1 import cluster_pb2, lease_pb2, namespace_pb2, session_pb2
+from garbagetruck.v1 import cluster_pb2, lease_pb2, namespace_pb2, resource_pb2, session_pb2
 
 Measure = Callable[[Subject, Run], Awaitable[list[Row]]]
 
@@ -64,6 +64,7 @@ class Scenario:
     """It takes minutes and gigabytes, or needs another program."""
     storage: str = "directory"
     handlers: str = ""
+    minio: bool = False
     version_min: tuple[int, ...] = ()
     """The first version that has what it needs."""
 
@@ -340,6 +341,8 @@ CALM_NS = 10 * NS_PER_S
 GROWTH = (1_000, 100_000, 250_000, 500_000)
 """Leases that there are already when `growth` measures."""
 GROWTH_IN_FLIGHT = 64
+LISTED = 100_000
+PAGE_SIZES = (100, 1_000)
 RENEWERS = 2
 RENEWALS_PER_S = 20_000
 """The total of all renewers. It stays below saturation, so that queueing is not measured."""
@@ -410,6 +413,31 @@ async def growth(subject: Subject, run: Run) -> list[Row]:
         await subject.acquire_many(leases - before, namespace=BULK_NAMESPACE)
         await _until_calm(subject.processes, NS_PER_S)  # the filling causes snapshots
         rows.append(await run.measure(subject.acquire, GROWTH_IN_FLIGHT) | {"leases": leases})
+    return rows
+
+
+async def pages(subject: Subject, run: Run) -> list[Row]:
+    """Operations are listed items; percentiles are of pages, which one caller reads from the first to the last."""
+    count, leader, rows = run.operations or LISTED, subject.leader, []
+    await _fill(subject, replace(run, operations=count))
+    await _until_calm(subject.processes, NS_PER_S)
+    lists: dict[str, tuple[Any, Any]] = {
+        "leases": (leader.lease.ListLeases, lease_pb2.ListLeasesRequest),
+        "resources": (leader.resource.ListResources, resource_pb2.ListResourcesRequest),
+    }
+    for (kind, (method, request)), size in itertools.product(lists.items(), PAGE_SIZES):
+        samples, listed, token = Samples(), 0, ""
+        with run.timed() as cost:
+            while token or not samples.latencies_ns:
+                sent_ns = time.perf_counter_ns()
+                page = await method(
+                    request(namespace=BULK_NAMESPACE, page_size=size, page_token=token), timeout=CALL_TIMEOUT_S
+                )
+                samples.latencies_ns.append(time.perf_counter_ns() - sent_ns)
+                listed, token = listed + len(getattr(page, kind)), page.next_page_token
+        if listed != count:
+            raise BenchError(f"{listed} of {count} {kind} were listed")
+        rows.append(run.row(samples, count, cost) | {"listed": kind, "page_size": size})
     return rows
 
 
@@ -527,4 +555,7 @@ SCENARIOS = {
         handlers=cleanups.WORKER_HANDLERS,
         version_min=(0, 3),
     ),
+    "cleanup-prefix": _large(cleanups.prefix, "a hundred thousand objects below one prefix on MinIO", minio=True),
+    "lifecycle": _large(lifecycle.measure, "files are leased, created and forgotten, until the last is gone"),
+    "list": _large(pages, "every page of a hundred thousand leases, and of their resources"),
 }

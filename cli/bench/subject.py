@@ -27,6 +27,7 @@ import grpc.aio
 
 from garbagetruck.chaos.processes.lifetime import PR_SET_PDEATHSIG
 from garbagetruck.cli.bench.load import BenchError, Span, waiting
+from garbagetruck.cli.bench.minio import Minio
 from garbagetruck.client.endpoints import CHANNEL_OPTIONS, Stubs
 from garbagetruck.cluster.access.grants import new_token, proof_line
 from garbagetruck.cluster.node.local.ports import free_base_port
@@ -49,9 +50,22 @@ def processor_s(pids: Iterable[int], *, since_s: float | None = None) -> float |
     """Return the user and system time of the processes that still exist, less `since_s`. None without /proc."""
     if not Path("/proc/self/stat").exists():
         return None
-    # A process's name may contain spaces and parentheses, so fields are counted from the last parenthesis.
-    ticks = [_read_proc(pid, "stat").rpartition(")")[2].split()[_FIELDS_BEFORE_UTIME:][:2] for pid in pids]
+    ticks = [_stat(pid)[_FIELDS_BEFORE_UTIME:][:2] for pid in pids]
     return round(sum(map(int, itertools.chain(*ticks))) / os.sysconf("SC_CLK_TCK") - (since_s or 0), 2)
+
+
+def with_descendants(pid: int) -> list[int]:
+    parents = {int(each.name): _stat(int(each.name))[1:2] for each in Path("/proc").glob("[0-9]*")}
+    family, generation = list[int](), [pid]
+    while generation:
+        family += generation
+        generation = [child for child, parent in parents.items() if parent and int(parent[0]) in generation]
+    return family
+
+
+def _stat(pid: int) -> list[str]:
+    """Return the fields after a process's name, which may itself contain spaces and parentheses."""
+    return _read_proc(pid, "stat").rpartition(")")[2].split()
 
 
 def _read_proc(pid: int, name: str) -> str:
@@ -100,16 +114,25 @@ class Throwaway:
     """
 
     def __init__(
-        self, storage: str = "directory", *, closed: bool = False, handlers: str = "", python: str = sys.executable
+        self,
+        storage: str = "directory",
+        *,
+        closed: bool = False,
+        handlers: str = "",
+        minio: bool = False,
+        python: str = sys.executable,
     ) -> None:
         """`storage` is that of `up`; with `postgres` it runs a server of its own. `closed`: with TLS and grants.
 
-        `handlers` is the TOML of further handlers. `python` runs the nodes, with its own version of them.
+        `handlers` is the TOML of further handlers. `minio`: it also runs a MinIO, and has a handler for it. `python`
+        runs the nodes, with its own version of them.
         """
         self.token = new_token() if closed else ""
         self._storage = storage
         self._handlers = handlers
-        self._python = python
+        self._with_minio = minio
+        self.minio: Minio | None = None
+        self.python = python
         self.nodes: dict[str, LocalNode] = {}
         self._folder: Path | None = None
         self._up: subprocess.Popen[bytes] | None = None
@@ -119,14 +142,19 @@ class Throwaway:
         self._folder = Path(tempfile.mkdtemp(prefix="garbagetruck-bench-"))
         if self._storage == "postgres":
             self._folder.chmod(0o711)  # the server may run under another account
+        handlers = FILES_ONLY + self._handlers
+        if self._with_minio:
+            self.minio = Minio(self._folder / "minio")
+            self.minio.start()
+            handlers += self.minio.handlers
         log, data_dir = self._folder / "up.log", self._folder / "cluster"
         flags = ["--data-dir", data_dir, "--base-port", str(free_base_port(NODES)), "--storage", self._storage]
         if self.token:
             (self._folder / "grants.toml").write_text(GRANT + proof_line(self.token), encoding="ascii")
             flags += ["--tls", "--grants", self._folder / "grants.toml"]
-        (self._folder / "handlers.toml").write_text(FILES_ONLY + self._handlers, encoding="ascii")
+        (self._folder / "handlers.toml").write_text(handlers, encoding="utf-8")
         flags += ["--handlers", self._folder / "handlers.toml"]
-        self._up = self._spawn(MAIN, ["up", *flags], log, piped=True)
+        self._up = _spawn(self.python, MAIN, ["up", *flags], log, piped=True)
         _until_ready(self._up, log)
         for node in json.loads((data_dir / "cluster.json").read_bytes())["nodes"]:
             paths = Path(node["data_dir"]), Path(node["config"]), Path(node["log"])
@@ -134,22 +162,11 @@ class Throwaway:
 
     def twin(self) -> "Throwaway":
         """Return another cluster with the same settings, which is not started yet."""
-        return Throwaway(self._storage, handlers=self._handlers, python=self._python)
+        return Throwaway(self._storage, handlers=self._handlers, minio=self._with_minio, python=self.python)
 
     @property
     def endpoints(self) -> str:
         return ",".join(node.api for node in self.nodes.values())
-
-    @contextlib.contextmanager
-    def running(self, program: str, *arguments: object) -> Iterator[int]:
-        """Run the text of a program on the nodes' Python. Yield its pid when it has printed `ready`."""
-        log = self.files.with_name("program.log")
-        with self._spawn(program, arguments, log, piped=True) as process:
-            try:
-                _until_ready(process, log)
-                yield process.pid
-            finally:
-                _end(process)
 
     def resident_mib_max(self, *, peak: bool = False) -> float:
         largest = max(resident_mib(node.pid, peak=peak) or 0 for node in self.nodes.values())
@@ -176,7 +193,7 @@ class Throwaway:
         node = self.nodes[node_id]
         if node.process is not None:
             node.process.wait(STOP_TIMEOUT_S)
-        node.process = self._spawn(MAIN, ["serve", "--config", node.config, *flags], node.log)
+        node.process = _spawn(self.python, MAIN, ["serve", "--config", node.config, *flags], node.log)
         node.pid = node.process.pid
 
     def require_running(self) -> None:
@@ -203,7 +220,7 @@ class Throwaway:
         source = source or tomllib.loads(config)["storage"]["dsn"]
         flags = ["--from", source, "--data-dir", folder, "--config", node.config]
         log, began_ns, peak_mib = node.log.with_suffix(".restore"), time.perf_counter_ns(), 0.0
-        process = self._spawn(MAIN, ["snapshot", "restore", *flags, "--yes"], log)
+        process = _spawn(self.python, MAIN, ["snapshot", "restore", *flags, "--yes"], log)
         while not (ended := os.wait4(process.pid, os.WNOHANG))[0]:  # wait4 gives this process's own usage
             # Keep the last reading: the first ones still show the parent's memory.
             peak_mib = resident_mib(process.pid, peak=True) or peak_mib
@@ -231,31 +248,46 @@ class Throwaway:
                     with contextlib.suppress(OSError):
                         os.kill(node.pid, signal.SIGKILL)
         finally:
+            if self.minio is not None:
+                self.minio.stop()
             if self._folder is not None:
                 shutil.rmtree(self._folder, ignore_errors=True)
 
-    def _spawn(
-        self, program: str, arguments: Sequence[object], log: Path, *, piped: bool = False
-    ) -> subprocess.Popen[bytes]:
-        with log.open("ab") as output:
-            return subprocess.Popen(  # noqa: S603  # our own program, with our own arguments
-                [self._python, "-c", ENDS_WITH_PARENT + program, *map(str, arguments)],
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.PIPE if piped else output,
-                stderr=output,
-                cwd=self._folder,  # in a checkout, any Python would import that checkout's version
-                start_new_session=True,  # Ctrl-C must not reach it: `stop` ends it after the load has ended
-                # Measurements are comparable only with default settings.
-                env={name: value for name, value in os.environ.items() if not name.startswith("GARBAGETRUCK_")},
-            )
+
+@contextlib.contextmanager
+def running(python: str, program: str, arguments: Sequence[object], log: Path) -> Iterator[tuple[int, str]]:
+    """Run the text of a program while the block lasts. Yield its pid, and what it has printed after `ready`."""
+    with _spawn(python, program, arguments, log, piped=True) as process:
+        try:
+            yield process.pid, _until_ready(process, log)
+        finally:
+            _end(process)
 
 
-def _until_ready(process: subprocess.Popen[bytes], log: Path) -> None:
-    """Wait for the line `ready`. Raises `BenchError` with the log of a process that ends instead."""
+def _spawn(
+    python: str, program: str, arguments: Sequence[object], log: Path, *, piped: bool = False
+) -> subprocess.Popen[bytes]:
+    # Measurements are comparable only with default settings.
+    variables = {name: value for name, value in os.environ.items() if not name.startswith("GARBAGETRUCK_")}
+    with log.open("ab") as output:
+        return subprocess.Popen(  # noqa: S603  # our own program, with our own arguments
+            [python, "-c", ENDS_WITH_PARENT + program, *map(str, arguments)],
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE if piped else output,
+            stderr=output,
+            cwd="/",  # in a checkout, any Python would import that checkout's version
+            start_new_session=True,  # Ctrl-C must not reach it: it is ended after the load has ended
+            env=variables | {"AWS_EC2_METADATA_DISABLED": "true"},
+        )
+
+
+def _until_ready(process: subprocess.Popen[bytes], log: Path) -> str:
+    """Return the rest of the line `ready`. Raises `BenchError` with the log of a process that ends instead."""
     assert process.stdout is not None
-    if not process.stdout.readline().startswith(b"ready"):
+    if not (line := os.fsdecode(process.stdout.readline())).startswith("ready"):
         process.wait(STOP_TIMEOUT_S)
         raise BenchError(log.read_text(encoding="utf-8", errors="replace").strip())
+    return line.removeprefix("ready").strip()
 
 
 def _end(process: subprocess.Popen[bytes]) -> None:

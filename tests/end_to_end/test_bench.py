@@ -6,12 +6,15 @@ import shutil
 import signal
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
 import psutil
 import pytest
 
+from garbagetruck.cli.bench.minio import Minio
+from tests import programs
 from tests.cluster_fixtures.local import STEADY, processes_of
 
 COMMAND = (sys.executable, "-c", "from garbagetruck.cli.main import main; main()", "bench")
@@ -35,7 +38,7 @@ def environment(tmp_path: Path, tmp_path_factory) -> Iterator[dict[str, str]]:
     # An election would count as errors. The bench passes no settings on, so each interpreter sets them at its start.
     site = tmp_path_factory.mktemp("site")
     (site / "sitecustomize.py").write_text(f"import os; os.environ.update({STEADY})")
-    yield {**os.environ, "TMPDIR": str(tmp_path), "PYTHONPATH": str(site)}
+    yield {**os.environ, "TMPDIR": str(tmp_path), "PYTHONPATH": str(site), "AWS_EC2_METADATA_DISABLED": "true"}
     left = processes_of(tmp_path)
     for process in left:
         process.kill()
@@ -128,9 +131,61 @@ def test_cleanups_are_measured_through_a_worker_of_each_kind(environment, tmp_pa
 
 
 @pytest.mark.long
+def test_every_object_below_a_prefix_is_cleaned_on_a_minio_of_its_own(environment, tmp_path):
+    environment["PATH"] = f"{Path(programs.program('minio')).parent}:{environment['PATH']}"
+    flags = ["--scenario", "cleanup-prefix", "--operations", "30", "-o", "json"]
+
+    (row,) = json.loads(subprocess.check_output([*COMMAND, *flags], env=environment, timeout=110))
+
+    assert (row["operations"], row["errors"]) == (30, 0)
+    assert row["renewal_max_ms"] > 0
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.long
+def test_a_filled_minio_is_not_taken_for_empty(tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", str(Path(programs.program("minio")).parent), prepend=":")
+    store = Minio(tmp_path / "minio")
+    try:
+        store.start()
+        assert store.is_empty()
+        store.fill("garbage/", 3)
+        assert not store.is_empty()
+    finally:
+        store.stop()
+
+
+@pytest.mark.long
+def test_whole_lives_are_measured_in_turns_with_a_table_and_a_reaper(environment):
+    environment["PATH"] = f"{programs.postgres().folder}:{environment['PATH']}"
+    flags = ["--target", "postgres", "--operations", "100", "--rounds", "1", "-o", "json"]
+
+    with tempfile.TemporaryDirectory() as name:  # the server's account may not enter pytest's folders
+        (folder := Path(name)).chmod(0o711)
+        rows = json.loads(subprocess.check_output([*COMMAND, *flags], env=environment | {"TMPDIR": name}, timeout=110))
+        assert (list(folder.iterdir()), processes_of(folder)) == ([], [])
+
+    assert [(row["target"], row["load"], row["operations"] + row["errors"]) for row in rows] == [
+        (target, *load) for target in ("self", "postgres") for load in (("steady", 5), ("full", 100))
+    ]
+    assert all(0 <= row["late_p50_ms"] <= row["late_p99_ms"] and row["cpu_ms_per_life"] > 0 for row in rows)
+
+
+@pytest.mark.long
+def test_every_page_of_leases_and_resources_is_read(environment):
+    flags = ["--scenario", "list", "--operations", "250", "-o", "json"]
+
+    rows = json.loads(subprocess.check_output([*COMMAND, *flags], env=environment, timeout=110))
+
+    assert [(row["listed"], row["page_size"], row["operations"]) for row in rows] == [
+        (kind, size, 250) for kind in ("leases", "resources") for size in (100, 1_000)
+    ]
+
+
+@pytest.mark.long
 def test_the_nodes_of_another_version_run_on_its_python_outside_this_checkout(environment, tmp_path_factory):
     python = tmp_path_factory.mktemp("other") / "python"
-    python.write_text(f'#!/bin/sh\necho "$3 $PWD" >> "$0.calls"\nexec "{sys.executable}" "$@"\n')
+    python.write_text(f'#!/bin/sh\necho "$3 in $PWD" >> "$0.calls"\nexec "{sys.executable}" "$@"\n')
     python.chmod(0o700)
     flags = ["--target", python, "--scenario", "acquire", "--operations", "20", "--rounds", "1", "-o", "json"]
 
@@ -138,7 +193,7 @@ def test_the_nodes_of_another_version_run_on_its_python_outside_this_checkout(en
 
     assert [row["target"] for row in rows] == ["self", "self", str(python), str(python)]
     _, started = python.with_suffix(".calls").read_text().splitlines()
-    assert started.startswith(f"up {environment['TMPDIR']}/garbagetruck-bench-")
+    assert started == "up in /"
 
 
 @pytest.mark.long

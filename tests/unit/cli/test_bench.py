@@ -2,7 +2,9 @@
 
 import asyncio
 import itertools
+import math
 import os
+import subprocess
 
 import grpc
 import pytest
@@ -10,13 +12,24 @@ import typer
 from typer.testing import CliRunner
 
 from garbagetruck.cli.app import app
-from garbagetruck.cli.bench import load
+from garbagetruck.cli.bench import lifecycle, load
 from garbagetruck.cli.bench.command import choose, table
 from garbagetruck.cli.bench.load import NS_PER_MS, NS_PER_S, Cost, Probe, Run, Samples, in_background, median_row, paced
 from garbagetruck.cli.bench.scenarios import SCENARIOS
-from garbagetruck.cli.bench.subject import processor_s, resident_mib
+from garbagetruck.cli.bench.subject import processor_s, resident_mib, with_descendants
 
-BY_NAME_ONLY = ("memory", "restart", "growth", "copies", "keeps", "workers", "cleanup-worker")
+BY_NAME_ONLY = (
+    "memory",
+    "restart",
+    "growth",
+    "copies",
+    "keeps",
+    "workers",
+    "cleanup-worker",
+    "cleanup-prefix",
+    "lifecycle",
+    "list",
+)
 
 
 def test_only_what_harms_nothing_may_run_on_a_given_cluster() -> None:
@@ -34,6 +47,9 @@ def test_only_what_harms_nothing_may_run_on_a_given_cluster() -> None:
     [
         (["--scenario", "aquire"], "aquire; there are acquire, acquire-follower"),
         (["--target", "etcd"], "needs the program `etcd`"),
+        (["--target", "postgres", "--scenario", "acquire"], "only the scenario lifecycle"),
+        (["--target", "postgres", "--endpoints", "CLOSED"], "throw-away"),
+        (["--scenario", "cleanup-prefix"], "needs the program `minio`"),
         (["--target", "consul"], "choose self"),
         (["--operations", "0"], "--operations"),
         (["--operations", "5", "--duration", "5s"], "not both"),
@@ -213,6 +229,55 @@ def test_processor_time_is_that_of_the_processes_that_are_there() -> None:
     before, own, after = os.times(), processor_s([os.getpid()]), os.times()
     assert before.user + before.system - 0.1 <= own <= after.user + after.system + 0.1
     assert processor_s([2**22 + 1]) == 0.0
+
+
+def test_a_process_is_found_with_its_children_and_theirs():
+    script = "sh -c 'echo $$; read line'; :"
+    with subprocess.Popen(["sh", "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+        grandchild = int(child.stdout.readline())
+
+        assert with_descendants(child.pid) == [child.pid, grandchild]
+        assert {os.getpid(), child.pid, grandchild} <= set(with_descendants(os.getpid()))
+
+
+def test_a_file_is_late_from_its_deadline_until_it_is_seen_gone(tmp_path):
+    watch = lifecycle.Watch()
+    for deadline_ns in (10, 20, 50):
+        (path := tmp_path / str(deadline_ns)).touch()
+        watch.coming.append((deadline_ns, path))
+
+    watch.look(25)
+    (tmp_path / "20").unlink()
+    watch.look(27)
+    (tmp_path / "10").unlink()
+    watch.look(40)
+
+    assert (watch.lateness.latencies_ns, watch.overdue_max, watch.overdue, len(watch.coming)) == ([7, 30], 2, [], 1)
+
+
+async def test_lives_end_with_the_last_file_even_if_it_is_not_watched(tmp_path, monkeypatch):
+    monkeypatch.setattr(lifecycle, "KEPT_NS", 0)
+    monkeypatch.setattr(lifecycle, "WATCHED_MAX", 1)
+    paths = asyncio.Queue()
+
+    async def reap():
+        while True:
+            path = tmp_path / await paths.get()
+            await asyncio.sleep(2 * lifecycle.POLL_S)
+            path.unlink()
+
+    async with in_background(reap()):
+        row = await lifecycle.live(run(), paths.put, tmp_path, 3, math.inf)
+
+    assert (row["operations"], row["errors"], list((tmp_path / "full").iterdir())) == (3, 0, [])
+
+
+async def test_no_file_is_created_under_a_lease_that_is_over(tmp_path, monkeypatch):
+    monkeypatch.setattr(lifecycle, "TTL_S", -1)
+
+    row = await lifecycle.live(run(), asyncio.Queue().put, tmp_path, 3, math.inf)
+
+    assert (row["operations"], row["errors"]) == (0, 3)
 
 
 def test_rounds_become_medians_with_their_spread_and_lose_no_error():

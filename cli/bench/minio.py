@@ -1,0 +1,109 @@
+"""A throw-away MinIO on loopback, with one versioned bucket, for the scenario `cleanup-prefix`. Its methods block."""
+
+import contextlib
+import http.client
+import json
+import os
+import secrets
+import shutil
+import subprocess
+import time
+from http import HTTPStatus
+from pathlib import Path
+
+from garbagetruck.chaos.processes.lifetime import killed_with_parent
+from garbagetruck.cli.bench.load import BenchError
+from garbagetruck.cluster.node.local.ports import free_base_port
+
+HANDLER, BUCKET, USER = "blobs", "bench", "bench"
+VERSIONING = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
+TIMEOUT_S = 60.0
+POLL_S = 0.05
+
+
+class Minio:
+    def __init__(self, folder: Path) -> None:
+        self._folder, self._bucket = folder, folder / "data" / BUCKET
+        self._address, self._password = f"127.0.0.1:{free_base_port(1) + 1}", secrets.token_hex(16)
+        self._process: subprocess.Popen[bytes] | None = None
+
+    @property
+    def pid(self) -> int:
+        assert self._process is not None, "it was started"
+        return self._process.pid
+
+    @property
+    def handlers(self) -> str:
+        """The TOML of a handler for the bucket, with only the options that have no default."""
+        user, password = (json.dumps(str(self._folder / name), ensure_ascii=False) for name in ("user", "password"))
+        return (
+            f'[handlers.{HANDLER}]\nkind = "s3"\nendpoint_url = "http://{self._address}"\nfence = "version"\n'
+            f'buckets = {{ {BUCKET} = ["*"] }}\n'
+            f"credentials = {{ access_key_id = {{ file = {user} }}, secret_access_key = {{ file = {password} }} }}\n"
+        )
+
+    def start(self) -> None:
+        """Return when the bucket exists. Raises `BenchError`."""
+        self._folder.mkdir(mode=0o700)
+        (self._folder / "user").write_text(USER, encoding="ascii")
+        (self._folder / "password").write_text(self._password, encoding="ascii")
+        variables = {
+            "HOME": self._folder,
+            "MINIO_ROOT_USER_FILE": self._folder / "user",
+            "MINIO_ROOT_PASSWORD_FILE": self._folder / "password",
+            "MINIO_UPDATE": "off",
+            "MINIO_CALLHOME_ENABLE": "off",
+            "MINIO_BROWSER": "off",
+        }
+        command = [shutil.which("minio") or "minio", "server", f"--address={self._address}", str(self._bucket.parent)]
+        with (self._folder / "log").open("wb") as log:
+            self._process = subprocess.Popen(  # noqa: S603  # the program on the user's PATH
+                killed_with_parent(command, variables), stdout=log, stderr=log, start_new_session=True
+            )
+        deadline_s = time.monotonic() + TIMEOUT_S
+        while not self._is_ready():
+            if self._process.poll() is not None or time.monotonic() > deadline_s:
+                raise BenchError(f"MinIO did not start: {(self._folder / 'log').read_text(errors='replace').strip()}")
+            time.sleep(POLL_S)
+        self._request("PUT", f"/{BUCKET}")
+        self._request("PUT", f"/{BUCKET}?versioning=", VERSIONING)
+
+    def stop(self) -> None:
+        if self._process is not None:
+            self._process.kill()
+            self._process.wait()
+
+    def fill(self, prefix: str, count: int) -> None:
+        """Upload one small object, and copy the file in which MinIO keeps it. Uploading each would take minutes."""
+        self._request("PUT", f"/{BUCKET}/{prefix}0", b"garbage\n")
+        stored = (self._bucket / prefix / "0" / "xl.meta").read_bytes()
+        for number in range(1, count):
+            (folder := self._bucket / f"{prefix}{number}").mkdir()
+            (folder / "xl.meta").write_bytes(stored)
+
+    def is_empty(self) -> bool:
+        """Whether the bucket lists no version of anything, and has none on its disk."""
+        listed = self._request("GET", f"/{BUCKET}?versions=")
+        return b"<Key>" not in listed and not any(files for _, _, files in os.walk(self._bucket))
+
+    def _is_ready(self) -> bool:
+        with contextlib.suppress(BenchError):
+            return bool(self._request("GET", "/"))
+        return False
+
+    def _request(self, method: str, path: str, body: bytes = b"") -> bytes:
+        """Only the signing is botocore's: its client would also read the user's own AWS settings."""
+        from botocore import auth, awsrequest, credentials  # it comes with the extra `s3`
+
+        request = awsrequest.AWSRequest(method, f"http://{self._address}{path}", data=body)
+        auth.S3SigV4Auth(credentials.Credentials(USER, self._password), "s3", "us-east-1").add_auth(request)
+        try:
+            with contextlib.closing(http.client.HTTPConnection(self._address, timeout=TIMEOUT_S)) as connection:
+                connection.request(method, path, body, dict(request.headers))
+                answer = connection.getresponse()
+                content = answer.read()
+        except (OSError, http.client.HTTPException) as error:
+            raise BenchError(f"MinIO does not answer {method} {path}: {error}") from error
+        if answer.status != HTTPStatus.OK:
+            raise BenchError(f"MinIO answers {method} {path} with {answer.status}: {content.decode(errors='replace')}")
+        return content
