@@ -17,6 +17,7 @@ from garbagetruck.cluster.machine import brakes, endings, keeps, leases, obstacl
 from garbagetruck.cluster.machine.endings import End
 from garbagetruck.cluster.machine.model import (
     AGAIN_MS_MAX,
+    ALREADY_GONE,
     KEPT,
     RECENT_MAX,
     TRASH_UNTIL_MS_MAX,
@@ -51,6 +52,7 @@ from garbagetruck.cluster.machine.operations import (
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed, CleanupReported, Reason, Refused, ResourceChanged
 from garbagetruck.cluster.machine.sentences import Sentence
 from garbagetruck.cluster.machine.state import State
+from garbagetruck.cluster.machine.tables import weigh
 from garbagetruck.cluster.machine.validation import ERROR_BYTES_MAX
 from garbagetruck.plurals import counted
 
@@ -88,7 +90,8 @@ def claim(state: State, operation: ClaimCleanup, *, sweep_behind: bool) -> Clean
         state.answers.pop(key)
     if operation.embargo_ms is not None:
         resources.extend_embargo(state, resource, made.deadline_ms + 1 + operation.embargo_ms)
-    brakes.begin_trial(state, resource.cleanup.handler, made.token)
+    if state.breakers.rows:
+        brakes.begin_trial(state, resource.cleanup.handler, made.token)
     state.emit(
         EventType.CLEANUP_CLAIMED,
         operation.namespace,
@@ -120,11 +123,7 @@ def report(state: State, operation: ReportCleanup) -> CleanupReported | Refused:
     made, result = resource.claim, operation.result
     brakes.end_trial(state, resource, result, of_target=operation.of_target)
     if result in OUTCOMES:
-        outcome = OUTCOMES[result] if operation.detailed else CleanupOutcome.UNREPORTED
-        until_ms = min(max(0, operation.trash_until_ms), TRASH_UNTIL_MS_MAX) if result is ReportResult.DONE else 0
-        reported = _done(state, resource, made, outcome, until_ms)
-        _revive(state, resource.cleanup.handler)
-        return reported
+        return _report_gone(state, operation, resource, made)
     error = sentences.given(_cut(operation.error))
     again_in_ms = _bounded(operation.again_in_ms)
     if result is ReportResult.KEEP:
@@ -151,6 +150,16 @@ def report(state: State, operation: ReportCleanup) -> CleanupReported | Refused:
     if not operation.of_target and (result is ReportResult.FAILED or operation.last):
         _await_revival(state, changed)
     return CleanupReported(changed.state, changed.due_ms)
+
+
+def _report_gone(state: State, operation: ReportCleanup, resource: Resource, made: Claim) -> CleanupReported:
+    outcome = OUTCOMES[operation.result] if operation.detailed else CleanupOutcome.UNREPORTED
+    is_trashed = operation.trash_until_ms > 0 and operation.result is ReportResult.DONE
+    until_ms = min(operation.trash_until_ms, TRASH_UNTIL_MS_MAX) if is_trashed else 0
+    reported = _done(state, resource, made, outcome, until_ms)
+    if state.awaiting_revival and resource.cleanup is not None:
+        _revive(state, resource.cleanup.handler)
+    return reported
 
 
 def _left_untouched(report: ReportCleanup) -> bool:
@@ -279,12 +288,12 @@ def _done(
 ) -> CleanupReported:
     """A missing target counts as deleted if an earlier attempt removed a part of it, or had its delete accepted."""
     key, detail = resource.key, sentences.attempt(made)
-    pending = state.pending_verdicts.discard(key)
+    pending = state.pending_verdicts.discard(key) if state.pending_verdicts.rows else None
     if outcome:
         answer = state.answers.rows.get(key)
         outcome = CleanupOutcome.DELETED if answer is not None and answer.begun else outcome
         _count(state, resource, outcome)
-        detail = sentences.found_nothing(made) if outcome is CleanupOutcome.ALREADY_GONE else detail
+        detail = sentences.found_nothing(made) if outcome is ALREADY_GONE else detail
     if trash_until_ms:
         known = state.cleaned.rows.get(resource.namespace) or Cleaned(resource.namespace)
         state.cleaned.put(resource.namespace, replace(known, trashed=known.trashed + 1))
@@ -304,7 +313,7 @@ def _count(state: State, resource: Resource, outcome: CleanupOutcome) -> None:
         if CleanupOutcome.DELETED in before or not (outcome is CleanupOutcome.DELETED or found_nothing):
             return
     known = state.cleaned.rows.get(resource.namespace) or Cleaned(resource.namespace)
-    nothing = outcome is CleanupOutcome.ALREADY_GONE
+    nothing = outcome is ALREADY_GONE
     if outcome is KEPT:
         tally = replace(known, kept=known.kept + 1)
     else:
@@ -335,11 +344,11 @@ def _complete(
     trash = (*(resource.trash or (0,) * resource.step), trash_until_ms) if resource.trash or trash_until_ms else ()
     steps = resource.steps
     later = () if steps is None else steps.later
-    claims = max(1, resource.claims)  # a part is gone, if only by hand, so it is never leased again
     outcomes: Outcomes = ()
     if state.features.step_outcomes and (steps is not None or outcome is KEPT):
         outcomes = (*resources.outcomes_so_far(resource), outcome)
     if steps is not None:
+        claims = max(1, resource.claims)  # a part is gone, if only by hand, so it is never leased again
         steps = replace(steps, done=steps.done + 1, claims_before=claims if later else 0)
         detail = sentences.with_step(detail, steps.done, len(steps.cleanups))
     is_cleaned = not later and KEPT not in outcomes
@@ -347,14 +356,17 @@ def _complete(
         kind = EventType.CLEANUP_DONE if is_cleaned else EventType.CLEANUP_STEP_DONE
         ending = outcomes if is_cleaned else ()
         told = overall(ending) if ending else outcome
-        until_ms = max(trash, default=0) if is_cleaned else trash_until_ms
+        until_ms = max(trash) if is_cleaned and trash else trash_until_ms
         done = state.chronicle(
             kind, resource, detail, token=token, holder=actor, outcome=told, outcomes=ending, trash_until_ms=until_ms
         )
-        tombstone = _record_deletion(state, resource, done, outcome, steps=steps, outcomes=outcomes, trash=trash)
+        tombstone = _tombstone(state, resource, done, outcome, steps=steps, outcomes=outcomes, trash=trash)
+        weighed, most = weigh(tombstone), state.bounds.tombstones_max
+        if tombstone.number:
+            state.deletions.keep(tombstone.number, tombstone, most, weighed)
         if is_cleaned:
             transitions.remove(state, "cleaned", resource)
-            state.tombstones.keep(resource.key, tombstone, state.bounds.tombstones_max)
+            state.tombstones.keep(resource.key, tombstone, most, weighed)
             return None
     if steps is None or not later:
         resources.forget(state, resource, sentences.target_kept(), outcomes=outcomes, trash=trash)
@@ -363,7 +375,7 @@ def _complete(
     return transitions.next_step(state, resource, steps, outcomes, trash)
 
 
-def _record_deletion(
+def _tombstone(
     state: State,
     resource: Resource,
     done: Event,
@@ -374,7 +386,7 @@ def _record_deletion(
     trash: TrashTimes,
 ) -> Tombstone:
     assert resource.cleanup is not None, "what was cleaned has a cleanup"
-    tombstone = Tombstone(
+    return Tombstone(
         namespace=resource.namespace,
         name=resource.name,
         generation=resource.generation,
@@ -391,9 +403,6 @@ def _record_deletion(
         outcomes=outcomes,
         trash=trash,
     )
-    if tombstone.number:
-        state.deletions.keep(tombstone.number, tombstone, state.bounds.tombstones_max)
-    return tombstone
 
 
 def _report_under_verdict(

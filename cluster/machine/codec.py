@@ -105,7 +105,7 @@ def _needed(batch: _WrittenBatch[Entry], operations: Sequence[Operation]) -> int
     for array in set(map(type, batch.operations)):
         form = forms.OF_ARRAY[array]
         if form.kind in features.LEVEL_BY_VALUE:
-            needed = max(needed, features.format_of(operations))
+            needed = max(needed, *[features.level_of_values(each) for each in operations if type(each) is form.kind])
         needed = max(needed, form.level)
     return needed
 

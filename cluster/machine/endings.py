@@ -58,7 +58,8 @@ def of_current(resource: Resource, at_ms: int, outcome: End, *, actor: str = "",
     assert resource.cleanup is not None, "only a cleanup ends"
     return Ending(
         at_ms,
-        *resource.key,
+        resource.namespace,
+        resource.name,
         resource.generation,
         resource.step,
         resource.cleanup.handler,

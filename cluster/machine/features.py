@@ -185,19 +185,22 @@ LEVEL_BY_VALUE = frozenset({AdoptLevel, RegisterMember, ReportCleanup, SettleCle
 def level_of(operation: Operation) -> int:
     """The level that every member must have before this is applied."""
     level = forms.of(operation).level
-    if type(operation) not in LEVEL_BY_VALUE:
-        return level
+    return max(level, level_of_values(operation)) if type(operation) in LEVEL_BY_VALUE else level
+
+
+def level_of_values(operation: Operation) -> int:
+    """The level that an operation's values need, whatever its form."""
     match operation:
+        case ReportCleanup():
+            return Features.remembered_keeps.level if operation.result is ReportResult.KEEP else LEVEL_OLDEST
         case AdoptLevel():
-            return max(level, operation.level)
+            return operation.level
         case RegisterMember(member) if len(member.written()) > Member.FIELDS_ALWAYS:
             return Features.full_member_records.level
-        case ReportCleanup(result=ReportResult.KEEP):
-            return max(level, Features.remembered_keeps.level)
         case SettleCleanup(verdict=Verdict.DISCARD | Verdict.NOW, short=False):
-            return max(level, Features.all_verdicts.level)
+            return Features.all_verdicts.level
         case _:
-            return level
+            return LEVEL_OLDEST
 
 
 def format_of(operations: Iterable[Operation], unix_ms: int = 0) -> int:

@@ -6,7 +6,7 @@ An index is derived from the tables. It is in no snapshot and no digest, and is 
 import heapq
 from array import array
 from bisect import bisect_left, bisect_right, insort
-from collections import Counter, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, MutableSequence, Sequence
 from enum import IntEnum
 from functools import lru_cache
@@ -373,8 +373,11 @@ class ReadyIndex:
     __slots__ = ("_by_host", "_counts", "_queues")
 
     def __init__(self) -> None:
-        self._queues: dict[str, dict[str, dict[Queue, dict[str, None]]]] = {}
-        """Host -> namespace -> queue -> names, the longest due first."""
+        self._queues: dict[str, dict[str, dict[Queue, OrderedDict[str, None]]]] = {}
+        """Host -> namespace -> queue -> names, the longest due first.
+
+        A plain dictionary would step over all removed names to find its first one.
+        """
         self._counts: dict[str, int] = {}
         """Handler -> how many there are in all."""
         self._by_host: dict[str, dict[str, int]] = {}
@@ -385,20 +388,24 @@ class ReadyIndex:
 
     def add(self, resource: Resource) -> None:
         queue, host = queue_of(resource), _host_of(resource)
-        names = self._queues.setdefault(host, {}).setdefault(resource.namespace, {}).setdefault(queue, {})
+        queues = self._queues.setdefault(host, {}).setdefault(resource.namespace, {})
+        if (names := queues.get(queue)) is None:
+            names = queues[queue] = OrderedDict()
         if resource.name not in names:
             names[resource.name] = None
             self._count(queue.handler, host, 1)
 
     def discard(self, resource: Resource) -> None:
         queue, host = queue_of(resource), _host_of(resource)
-        if resource.name not in self.queues(resource.namespace, host).get(queue, ()):
+        try:
+            namespaces = self._queues[host]
+            queues = namespaces[resource.namespace]
+            names = queues[queue]
+            del names[resource.name]
+        except KeyError:
             return
-        namespaces = self._queues[host]
-        queues = namespaces[resource.namespace]
-        del queues[queue][resource.name]
         self._count(queue.handler, host, -1)
-        if not queues[queue]:
+        if not names:
             del queues[queue]
         if not queues:
             del namespaces[resource.namespace]
@@ -438,7 +445,7 @@ class ReadyIndex:
         for namespace, queues in (each for namespaces in self._queues.values() for each in namespaces.items()):
             for queue, names in queues.items():
                 oldest_first = sorted((due_ms((namespace, name)), name) for name in names)
-                queues[queue] = dict.fromkeys(name for _, name in oldest_first)
+                queues[queue] = OrderedDict.fromkeys(name for _, name in oldest_first)
 
 
 def _host_of(resource: Resource) -> str:

@@ -187,7 +187,7 @@ def _apply(state: State, operation: Any) -> Outcome:
 
 
 def _claim(state: State, operation: operations.ClaimCleanup) -> Outcome:
-    if operation.namespace not in state.namespaces:
+    if operation.namespace not in state.namespaces.rows:
         return namespaces.unknown(operation.namespace)
     return cleanups.claim(state, operation, sweep_behind=sweep.behind(state))
 

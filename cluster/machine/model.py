@@ -46,19 +46,12 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         Trailing added fields are omitted while they have their defaults. A node that does not know them can then read
         the record, and computes the same digest.
         """
-        return self._trimmed(self.FIELDS_ALWAYS) if self.FIELDS_ALWAYS else astuple(self)
-
-    def weighed(self) -> object:
-        """What counts towards its weight. Later fields are omitted likewise, so all nodes evict alike."""
-        weighed = self.FIELDS_WEIGHED
-        return self._trimmed(weighed) if 0 < weighed < len(self.__struct_fields__) else self
-
-    def _trimmed(self, always: int) -> Sequence[object]:
-        fields, defaults = astuple(self), self.__struct_defaults__
-        end = len(fields)
-        offset = end - len(defaults)
-        while end > always and fields[end - 1] == defaults[end - 1 - offset]:
-            end -= 1
+        fields, always = astuple(self), self.FIELDS_ALWAYS
+        if not always:
+            return fields
+        defaults, end, last = self.__struct_defaults__, len(fields), -1
+        while end > always and fields[last] == defaults[last]:
+            end, last = end - 1, last - 1
         return fields[:end]
 
 
@@ -131,7 +124,7 @@ class CleanupOutcome(StrEnum):
     """Its target is kept. Only the outcomes of steps have this value."""
 
 
-KEPT = CleanupOutcome.KEPT
+KEPT, ALREADY_GONE = CleanupOutcome.KEPT, CleanupOutcome.ALREADY_GONE
 
 Outcomes = tuple[CleanupOutcome, ...]
 """How a resource's cleanups ended, in their order. Feature level 8."""
@@ -783,12 +776,6 @@ class Chronicle(Record, frozen=True):
     @override
     def written(self) -> Sequence[object]:
         return [self.namespace, self.name, [each.written() for each in self.events]]
-
-    @override
-    def weighed(self) -> object:
-        if len(Event.__struct_fields__) == Event.FIELDS_WEIGHED:
-            return self
-        return [self.namespace, self.name, [each.weighed() for each in self.events]]
 
 
 class TimeNote(Record, frozen=True):

@@ -82,7 +82,7 @@ def _stops_in(state: State, namespace: Namespace) -> list[Stop]:
 
 def _stops_of(state: State, resource: Resource) -> list[Stop]:
     """The stops of its namespace that hold this resource."""
-    stops = _stops_in(state, state.namespaces[resource.namespace])
+    stops = _stops_in(state, state.namespaces.rows[resource.namespace])
     if not stops or brakes.concerns(state, resource):
         return stops
     return [each for each in stops if each not in _BRAKES]
@@ -111,7 +111,7 @@ def claim_refusal(state: State, operation: ClaimCleanup, resource: Resource, *, 
         return Refused(Reason.INVALID_ARGUMENT, f"duration_ms: must be from 1 to {state.bounds.claim_ms_max}")
     if operation.embargo_ms is not None and not 0 < operation.embargo_ms <= EMBARGO_MS_MAX:
         return Refused(Reason.INVALID_ARGUMENT, f"embargo_ms: must be from 1 to {EMBARGO_MS_MAX}")
-    return brakes.breaker_refusal(state, resource.cleanup.handler)
+    return brakes.breaker_refusal(state, resource.cleanup.handler) if state.breakers.rows else None
 
 
 def _refusal(state: State, namespace: Namespace, stop: Stop) -> Refused:

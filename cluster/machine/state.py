@@ -81,10 +81,15 @@ from garbagetruck.cluster.machine.tables import (
     RequestTable,
     ResourceTable,
     Table,
+    TallyTable,
 )
 
 EVENTS_PER_CHRONICLE_MAX = 24
 """The oldest events go first."""
+
+# Python 3.11 takes as long to look up an enum's member as to call a function.
+_LEASE, _CLEANUP_DUE, _CLAIM, _EMBARGO = TimerKind.LEASE, TimerKind.CLEANUP_DUE, TimerKind.CLAIM, TimerKind.EMBARGO
+_AWAITED = Revival.AWAITED
 
 _id: Callable[[object], str] = attrgetter("id")
 _namespace: Callable[[object], str] = attrgetter("namespace")
@@ -245,7 +250,7 @@ class State:
         self.namespaces = Table(digest, 2, Namespace, lambda each: each.name)
         self.breakers = Table(digest, 20, Breaker, lambda each: each.handler)
         """The open ones."""
-        self.cleaned = Table(digest, 81, Cleaned, _namespace)
+        self.cleaned = TallyTable(digest, 81, Cleaned, _namespace)
         self.pending_verdicts = Table(digest, 22, PendingVerdict, _resource_key)
         """Verdicts on cleanups that are still claimed."""
         self.late_attempts = Table(digest, 23, LateAttempt, _resource_key)
@@ -367,16 +372,24 @@ class State:
         trash_until_ms: int = 0,
     ) -> Event:
         """Emit an event, and add it to the resource's chronicle once every member can read those."""
-        key = (resource.namespace, resource.name)
+        key = namespace, name = resource.namespace, resource.name
         event = self.emit(
-            kind, *key, lease_id=lease_id, holder=holder, token=token, detail=detail, outcome=outcome, outcomes=outcomes
+            kind,
+            namespace,
+            name,
+            lease_id=lease_id,
+            holder=holder,
+            token=token,
+            detail=detail,
+            outcome=outcome,
+            outcomes=outcomes,
         )
         if trash_until_ms:
             event = self.events[-1] = replace(event, trash_until_ms=trash_until_ms)
         if self.features.chronicles:
             known = self.chronicles.discard(key) if self.stories_ms_max else self.chronicles.rows.get(key)
             events = (*known.events, event)[-EVENTS_PER_CHRONICLE_MAX:] if known is not None else (event,)
-            self.chronicles.keep(key, Chronicle(*key, events), self.bounds.tombstones_max)
+            self.chronicles.keep(key, Chronicle(namespace, name, events), self.bounds.tombstones_max)
         return event
 
     # -- leases -----------------------------------------------------------------------------------------------
@@ -390,7 +403,7 @@ class State:
         if lease.session_id:
             self.leases_by_session.add(lease.session_id, lease.id)
         else:
-            self.timers.schedule(lease.deadline_ms + 1, TimerKind.LEASE, lease.id)
+            self.timers.schedule(lease.deadline_ms + 1, _LEASE, lease.id)
 
     def count_holder(self, namespace: str, holder: str, change: int) -> None:
         """Count a holder's first lease (+1), or the end of its last one (-1)."""
@@ -491,7 +504,7 @@ class State:
         if self.embargoes.rows:
             self.embargoes.outlive(*key)
         for beside in (self.late_attempts, self.kept, self.answers, self.unkeepings, self.blocked, self.readings):
-            if key in beside.rows:
+            if beside.rows and key in beside.rows:
                 beside.pop(key)
         self.resource_totals[resource.namespace] -= 1
         self.generations.remove((resource.namespace, resource.state), resource.generation)
@@ -523,7 +536,7 @@ class State:
             self._count_held(resource, -1)
         if resource.state is DUE:
             self.ready.discard(resource)
-        elif resource.revival is Revival.AWAITED and resource.cleanup is not None:
+        elif resource.revival is _AWAITED and resource.cleanup is not None:
             awaiting = self.awaiting_revival[resource.cleanup.handler]
             del awaiting[bisect_left(awaiting, resource.generation)]
 
@@ -533,13 +546,13 @@ class State:
         key = (resource.namespace, resource.name)
         if resource.state is CLAIMED:
             assert resource.claim is not None, "a claimed resource has its claim"
-            self.timers.schedule(resource.claim.deadline_ms + 1, TimerKind.CLAIM, key)
+            self.timers.schedule(resource.claim.deadline_ms + 1, _CLAIM, key)
         elif resource.state in (ORPHANED, DUE) and self.will_be_cleaned(resource):
             if resource.state is DUE and resource.due_ms <= self.clock_ms:
                 self.make_ready(resource)
             else:
-                self.timers.schedule(resource.due_ms, TimerKind.CLEANUP_DUE, key)
-        elif resource.revival is Revival.AWAITED and resource.cleanup is not None:
+                self.timers.schedule(resource.due_ms, _CLEANUP_DUE, key)
+        elif resource.revival is _AWAITED and resource.cleanup is not None:
             insort(self.awaiting_revival.setdefault(resource.cleanup.handler, []), resource.generation)
 
     # -- timers -----------------------------------------------------------------------------------------------
@@ -550,18 +563,18 @@ class State:
         A lease, session or claim is over once the clock has *passed* its deadline, see `State.passed_ms`.
         """
         if isinstance(key, str):
-            if kind is TimerKind.LEASE:
+            if kind is _LEASE:
                 lease = self.leases.rows.get(key)
                 return lease.deadline_ms + 1 if lease is not None and not lease.session_id else None
             session = self.sessions.get(key)
             return session.deadline_ms + 1 if session is not None else None
-        if kind is TimerKind.EMBARGO:
+        if kind is _EMBARGO:
             embargo = self.embargoes.get(key)
             return embargo.until_ms if embargo is not None else None
         resource = self.resources.get(key)
         if resource is None:
             return None
-        if kind is TimerKind.CLAIM:
+        if kind is _CLAIM:
             return resource.claim.deadline_ms + 1 if resource.claim is not None else None
         if resource.state is ORPHANED and self.will_be_cleaned(resource):
             return None if key in self.blocked.rows else resource.due_ms

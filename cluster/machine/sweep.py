@@ -155,10 +155,8 @@ def _bytes_max(state: State, table_name: str) -> int:
 def _forget_heavy(state: State) -> None:
     for name in HISTORY_BYTES_MAX:
         table: HistoryTable[Any, Any] = getattr(state, name)
-        bytes_max, left = _bytes_max(state, name), HEAVY_PER_BATCH_MAX
-        while table.size_bytes > bytes_max and left and (first := table.first()):
-            table.pop(first[0])
-            left -= 1
+        if table.size_bytes > (bytes_max := _bytes_max(state, name)):
+            table.shrink(bytes_max, HEAVY_PER_BATCH_MAX)
 
 
 def _forget_old(state: State) -> None:

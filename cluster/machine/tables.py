@@ -11,7 +11,7 @@ from abc import ABC, abstractmethod
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence
-from functools import lru_cache
+from functools import cache, lru_cache
 from itertools import accumulate, islice, takewhile
 from typing import Any, ClassVar, Generic, Protocol, TypeVar
 
@@ -24,6 +24,7 @@ from typing_extensions import override
 from garbagetruck.cluster.machine.indexes import HashedNumbers, SortedSets
 from garbagetruck.cluster.machine.model import (
     Chronicle,
+    Event,
     Lease,
     Record,
     RequestKey,
@@ -96,11 +97,20 @@ class CreationOrder(Generic[K]):
     def remove(self, number: int) -> K:
         """Remove and return the key under this number."""
         block, position = self._place(number)
-        del self._numbers[block][position]
+        numbers = self._numbers[block]
+        del numbers[position]
         key = self._keys[block].pop(position)
-        if len(self._numbers[block]) <= BLOCK_KEYS_MAX // 4:
+        if len(numbers) <= BLOCK_KEYS_MAX // 4:
             self._shrink(block)
         return key
+
+    def remove_oldest(self, count: int) -> None:
+        """Remove this many keys, which must be there."""
+        while count and count >= len(self._keys[0]):
+            count -= len(self._keys[0])
+            del self._firsts[0], self._numbers[0], self._keys[0]
+        if count:
+            del self._numbers[0][:count], self._keys[0][:count]
 
     def _place(self, number: int) -> tuple[int, int]:
         """Block and position."""
@@ -222,7 +232,8 @@ class TableView(Generic[K, Row]):
 R = TypeVar("R", bound=Record)
 D = TypeVar("D", Lease, Session)
 
-DIGEST_MASK = (1 << 64) - 1
+HASH_BITS = 64
+DIGEST_MASK = (1 << HASH_BITS) - 1
 
 _encode = msgspec.msgpack.Encoder().encode
 _hash_bytes = xxhash.xxh3_64_intdigest
@@ -231,13 +242,17 @@ _hash_bytes = xxhash.xxh3_64_intdigest
 class DigestSum:
     """Sum of all record hashes modulo 2**64: order-free, so it can follow every change in constant time."""
 
-    __slots__ = ("total",)
+    __slots__ = ("lagging", "total")
 
     def __init__(self) -> None:
         self.total = 0
+        self.lagging: set[TallyTable[Any, Any] | ResourceTable] = set()
+        """The tables whose latest changes `total` may lack."""
 
     @property
     def value(self) -> int:
+        while self.lagging:
+            self.lagging.pop().catch_up()
         return self.total & DIGEST_MASK
 
 
@@ -369,45 +384,143 @@ class Table(BaseTable, Generic[K, R]):
         return _hash_bytes(_encode(record.written()), self._salt)
 
 
+class TallyTable(Table[K, R]):
+    """Counters, of which one changes with nearly every operation. A row is hashed only when the digest is read."""
+
+    def __init__(self, digest: DigestSum, number: int, row_type: type[R], key_of: Callable[[R], K]) -> None:
+        super().__init__(digest, number, row_type, key_of)
+        self._counted: dict[K, R] = {}
+        """The changed rows, as the digest still has them."""
+
+    @override
+    def put(self, key: K, record: R) -> None:
+        old = self.rows.get(key)
+        if old is None:
+            super().put(key, record)
+            return
+        if self._view is not None:
+            self._view.keep(self._numbers[key], old)
+        self._counted.setdefault(key, old)
+        self._digest.lagging.add(self)
+        self.rows[key] = record
+
+    @override
+    def pop(self, key: K) -> R:
+        self.catch_up()
+        return super().pop(key)
+
+    def catch_up(self) -> None:
+        """Bring the digest up to date."""
+        while self._counted:
+            key, old = self._counted.popitem()
+            self._digest.total += self._hash(self.rows[key]) - self._hash(old)
+
+
 ROW_BYTES = 400
 """What the objects and index entries of one record take beside its text."""
 ITEM_BYTES = 170
 """What the objects of one label, parameter or event take beside their text."""
 SAMPLED_ROWS = 200
+WEIGHT_BITS = 32
+WEIGHT_MASK = (1 << WEIGHT_BITS) - 1
 
 
 class HistoryTable(Table[K, R]):
-    """Records of what has ended, with an estimate of their memory that is the same on every node."""
+    """Records of what has ended, with an estimate of their memory that is the same on every node.
+
+    A full table loses a row for each new one. So that a row need not be encoded again then, its entry in `_numbers`
+    also has its weight and its hash. They share one integer, which takes 110 bytes less than a tuple.
+    """
 
     size_bytes = 0
 
     @override
     def put(self, key: K, record: R) -> None:
-        old = self.rows.get(key)
-        self.size_bytes += _weight(record) - (0 if old is None else _weight(old))
-        Table.put(self, key, record)
+        row, weight = weigh(record)
+        self._put(key, record, row, weight)
+
+    @override
+    def keep(self, key: K, record: R, most: int, weighed: tuple[bytes, int] | None = None) -> None:
+        """`weighed`: the result of `weigh`, for a record that goes into two tables."""
+        row, weight = weighed or weigh(record)
+        self._put(key, record, row, weight)
+        while len(self.rows) > most and (first := self._order.first()):
+            self.pop(first[1])
+
+    def _put(self, key: K, record: R, row: bytes, weight: int) -> None:
+        hashed = _hash_bytes(row, self._salt)
+        if key in self.rows:
+            number = self._uncount(key)
+            if self._view is not None:
+                self._view.keep(number, self.rows[key])
+        else:
+            self._order.append(number := self._number(key, record), key)
+        self.rows[key] = record
+        self._numbers[key] = (number << WEIGHT_BITS | weight) << HASH_BITS | hashed
+        self.size_bytes += weight
+        self._digest.total += hashed
 
     @override
     def pop(self, key: K) -> R:
-        record = Table.pop(self, key)
-        self.size_bytes -= _weight(record)
+        record, number = self.rows.pop(key), self._uncount(key)
+        if self._view is not None:
+            self._view.keep_gone(number, record)
+        self._order.remove(number)
         return record
 
+    def shrink(self, bytes_max: int, rows_max: int) -> None:
+        """Drop the oldest rows, at most `rows_max`, until the rest weigh no more than `bytes_max`."""
+        dropped = 0
+        for number, key in self._order.after(0):
+            if self.size_bytes <= bytes_max or dropped == rows_max:
+                break
+            record = self.rows.pop(key)
+            self._uncount(key)
+            if self._view is not None:
+                self._view.keep_gone(number, record)
+            dropped += 1
+        self._order.remove_oldest(dropped)
 
-def _weight(record: Any) -> int:
-    """FORMAT: weights decide what is evicted, so all nodes must agree on them."""
-    if type(record) is Tombstone:
-        items = len(record.labels)
+    @override
+    def _number(self, key: K, record: R) -> int:
+        """The number of a new row."""
+        return self._order.last() + 1
+
+    def _uncount(self, key: K) -> int:
+        """Take a row out of the size and the digest, and return its number."""
+        entry = self._numbers.pop(key)
+        self._digest.total -= entry & DIGEST_MASK
+        entry >>= HASH_BITS
+        self.size_bytes -= entry & WEIGHT_MASK
+        return entry >> WEIGHT_BITS
+
+
+def weigh(record: Any) -> tuple[bytes, int]:
+    """A record's row, and its weight. FORMAT: weights decide what is evicted, so all nodes must agree on them."""
+    kind: type = type(record)
+    fields = record.written()
+    row = _encode(fields)
+    weight = ROW_BYTES + len(row)
+    if kind is Chronicle:
+        for event in fields[-1]:
+            weight += ITEM_BYTES + _unwritten_bytes(Event, len(event))
+        return row, weight
+    items = len(getattr(record, "labels", ()))
+    if kind is Tombstone:
         for each in record.steps.cleanups if record.steps else (record.cleanup,):
             items += len(each.parameters)
-    else:
-        items = len(record.events if type(record) is Chronicle else getattr(record, "labels", ()))
-    return ROW_BYTES + len(_encode(record.weighed())) + ITEM_BYTES * items
+    return row, weight + _unwritten_bytes(kind, len(fields)) + ITEM_BYTES * items
+
+
+@cache
+def _unwritten_bytes(kind: type[Record], written: int) -> int:
+    """The size of the fields that are weighed although they are not written, since they have their defaults."""
+    return sum(len(_encode(each.default)) for each in msgspec.structs.fields(kind)[written : kind.FIELDS_WEIGHED])
 
 
 def sampled_bytes(table: Table[Any, Any]) -> int:
     """An estimate of a table's memory, from evenly spread rows."""
-    sample = [_weight(table.rows[key]) for key in table.every(len(table) // SAMPLED_ROWS | 1, 0)]
+    sample = [weigh(table.rows[key])[1] for key in table.every(len(table) // SAMPLED_ROWS | 1, 0)]
     return len(table) * sum(sample) // max(1, len(sample))
 
 
@@ -585,7 +698,10 @@ _decode = msgspec.msgpack.Decoder(Resource).decode
 
 
 class ResourceTable(BaseTable):
-    """Resources by (namespace, name). Returned records are immutable, and the caller may keep them."""
+    """Resources by (namespace, name). Returned records are immutable, and the caller may keep them.
+
+    Most claimed resources are gone a moment later. So their rows are written only when rows or the digest are read.
+    """
 
     VIEW_IS_WRITTEN = True
 
@@ -602,7 +718,9 @@ class ResourceTable(BaseTable):
         self.size_bytes = 0
         """An estimate of the table's memory."""
         self._latest: tuple[ResourceKey, Resource | None, bytes] = (("", ""), None, b"")
-        """What was read or written last, with its row: one operation looks at the same resource several times."""
+        """What was read or put last, with its stored row: one operation looks at the same resource several times."""
+        self._unwritten: dict[ResourceKey, tuple[ResourceKey, Resource, bytes]] = {}
+        """Likewise for the claimed resources whose stored row is out of date. Empty while there is a view."""
 
     def __len__(self) -> int:
         return self._length
@@ -615,16 +733,15 @@ class ResourceTable(BaseTable):
         return (key for key, _ in self.items())
 
     def get(self, key: ResourceKey) -> Resource | None:
-        latest = self._latest
-        if latest[0] == key:
-            return latest[1]
-        generation = self._generation(key)
-        if generation is None:
-            self._latest = (key, None, b"")
-            return None
-        resource = _decode(row := self._rows.at(generation))
-        self._latest = (key, resource, row)
-        return resource
+        if self._latest[0] != key:
+            if self._unwritten and (unwritten := self._unwritten.get(key)):
+                self._latest = unwritten
+            elif (named := self._generations.get(key[0])) and (generation := named.get(key[1])) is not None:
+                row = self._rows.at(generation)
+                self._latest = (key, _decode(row), row)
+            else:
+                self._latest = (key, None, b"")
+        return self._latest[1]
 
     def __getitem__(self, key: ResourceKey) -> Resource:
         resource = self.get(key)
@@ -634,6 +751,7 @@ class ResourceTable(BaseTable):
 
     def of_generation(self, generation: int) -> Resource:
         """The resource of this generation, which must exist."""
+        self.catch_up()
         return _decode(self._rows.at(generation))
 
     def with_prefix(self, namespace: str, prefix: str, most: int) -> list[int] | None:
@@ -664,26 +782,42 @@ class ResourceTable(BaseTable):
         return (((each.namespace, each.name), each) for _, each in self.after(0))
 
     def put(self, key: ResourceKey, resource: Resource) -> None:
-        row, before = _encode(resource.written()), self.get(key)
-        change = _hash_bytes(row, self._salt)
-        if before is None:
-            namespace, name = key
-            self._generations.setdefault(namespace, {})[name] = resource.generation
-            self._rows.append(resource.generation, name, row)
-            self._names.add(namespace, name)
-            self._length += 1
-            self.size_bytes += ROW_BYTES + len(row)
-            if (folded := _folded(name)) != name:
-                self._lookalikes.add(_hash_name(namespace, folded), resource.generation)
+        if self.get(key) is None:
+            self._add(key, resource)
+        elif resource.claim is not None and self._view is None:
+            self._latest = self._unwritten[key] = (key, resource, self._latest[2])
+            self._digest.lagging.add(self)
         else:
-            generation, old = before.generation, self._latest[2]
-            change -= _hash_bytes(old, self._salt)
-            if self._view is not None:
-                self._view.keep(generation, msgspec.Raw(old))
-            self._rows.replace(generation, resource.name, row)
-            self.size_bytes += len(row) - len(old)
-        self._digest.total += change
+            if self._unwritten:
+                self._unwritten.pop(key, None)
+            self._write(key, resource, self._latest[2])
+
+    def _add(self, key: ResourceKey, resource: Resource) -> None:
+        (namespace, name), row = key, _encode(resource.written())
+        self._generations.setdefault(namespace, {})[name] = resource.generation
+        self._rows.append(resource.generation, name, row)
+        self._names.add(namespace, name)
+        self._length += 1
+        self.size_bytes += ROW_BYTES + len(row)
+        if (folded := _folded(name)) != name:
+            self._lookalikes.add(_hash_name(namespace, folded), resource.generation)
+        self._digest.total += _hash_bytes(row, self._salt)
         self._latest = (key, resource, row)
+
+    def _write(self, key: ResourceKey, resource: Resource, old: bytes) -> None:
+        """Replace the stored row `old`."""
+        row = _encode(resource.written())
+        if self._view is not None:
+            self._view.keep(resource.generation, msgspec.Raw(old))
+        self._rows.replace(resource.generation, resource.name, row)
+        self.size_bytes += len(row) - len(old)
+        self._digest.total += _hash_bytes(row, self._salt) - _hash_bytes(old, self._salt)
+        self._latest = (key, resource, row)
+
+    def catch_up(self) -> None:
+        """Bring the rows and the digest up to date."""
+        while self._unwritten:
+            self._write(*self._unwritten.popitem()[1])
 
     def fill(self, keys: Sequence[ResourceKey], generations: Sequence[int], rows: Sequence[bytes]) -> None:
         """Bulk `put` of encoded resources, in order of generations. Raises ValueError for a duplicate."""
@@ -711,6 +845,8 @@ class ResourceTable(BaseTable):
     def pop(self, key: ResourceKey) -> Resource:
         resource = self[key]
         generation = resource.generation
+        if self._unwritten:
+            self._unwritten.pop(key, None)
         namespace, name = key
         named = self._generations[namespace]
         del named[name]
@@ -734,10 +870,12 @@ class ResourceTable(BaseTable):
 
     def after(self, generation: int) -> Iterator[tuple[int, Resource]]:
         """The (generation, resource) pairs after `generation`, oldest first. Read before anything changes."""
+        self.catch_up()
         return ((number, _decode(row)) for number, row in self._rows.after(generation))
 
     @override
     def view(self) -> TableView[bytes, msgspec.Raw]:
+        self.catch_up()
         return self._open_view(self._rows, msgspec.Raw)
 
     def _generation(self, key: ResourceKey) -> int | None:

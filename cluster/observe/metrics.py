@@ -8,6 +8,7 @@ id, namespace or resource is one. Nothing here blocks or raises.
 The callers declare the interfaces that are implemented here: `CallObserver`, `CleanupMeter` and `ApplyListener`.
 """
 
+import collections
 import enum
 import functools
 from collections.abc import Callable, Iterable
@@ -538,8 +539,8 @@ class LogMetrics:
             except EventsGone as gone:
                 self._events_seen = gone.oldest_index - 1
                 continue
-            for event in events:
-                self._events[event.type].inc()
+            for kind, count in collections.Counter([each.type for each in events]).items():
+                self._events[kind].inc(count)
             self._events_seen = events[-1].index
 
     def on_status(self, status: KnowsLeader) -> None:

@@ -25,6 +25,10 @@ def test_it_lists_what_is_there_after_any_number(leaving: str, seed: int) -> Non
             gone = {"oldest": numbers[0], "newest": numbers[-1], "any": rng.choice(numbers)}[leaving]
             keys.remove(gone)
             del known[gone]
+        elif rng.random() < 0.03:
+            count = rng.randint(0, len(known))
+            keys.remove_oldest(count)
+            known = dict(list(known.items())[count:])
         elif rng.random() < 0.1:
             added = {number + step: f"k{number + step}" for step in range(1, rng.randrange(2, 30))}
             keys.extend(list(added), list(added.values()))

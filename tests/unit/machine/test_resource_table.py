@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from garbagetruck.cluster.machine import tables
-from garbagetruck.cluster.machine.model import CleanupSpec, Resource, ResourceState
+from garbagetruck.cluster.machine.model import Claim, CleanupSpec, Resource, ResourceState
 from garbagetruck.cluster.machine.tables import DigestSum, ResourceTable
 
 RESOURCE = Resource(
@@ -87,3 +87,36 @@ def test_a_name_that_its_cleanup_repeats_is_kept_once() -> None:
     assert packed.count(name.encode()) == 1
     assert len(packed) < len(row) - len(name)
     assert tables._whole(1, packed) == row
+
+
+READS = {
+    "by name": lambda table, _: table[RESOURCE.key],
+    "by generation": lambda table, _: table.of_generation(1),
+    "in a list": lambda table, _: next(table.values()),
+    "in a view": lambda table, _: msgspec.msgpack.decode(table.view().read(1)[0], type=Resource),
+    "in the digest": lambda _, digest: digest.value,
+}
+
+
+@pytest.mark.parametrize("read", READS.values(), ids=READS)
+@pytest.mark.parametrize("is_claimed_still", [True, False])
+def test_a_claimed_resource_is_read_as_it_was_put(read, is_claimed_still: bool) -> None:
+    claimed = replace(RESOURCE, claim=Claim(2, 1, 1, "n1", 5_000, ""))
+    last = replace(claimed if is_claimed_still else RESOURCE, revision=3)
+    digests = DigestSum(), DigestSum()
+    changed, direct = (ResourceTable(each, 5) for each in digests)
+    for each in (RESOURCE, claimed, last):
+        changed.put(RESOURCE.key, each)
+        assert changed.get(("default", "other")) is None  # so that it must be read anew
+    direct.put(RESOURCE.key, last)
+    assert read(changed, digests[0]) == read(direct, digests[1])
+    changed.pop(RESOURCE.key)
+    assert (digests[0].value, changed.size_bytes, changed.get(RESOURCE.key)) == (0, 0, None)
+
+
+def test_a_view_does_not_see_a_later_claim() -> None:
+    table = ResourceTable(DigestSum(), 5)
+    table.put(RESOURCE.key, RESOURCE)
+    view = table.view()
+    table.put(RESOURCE.key, replace(RESOURCE, claim=Claim(2, 1, 1, "n1", 5_000, "")))
+    assert [msgspec.msgpack.decode(each, type=Resource) for each in view.read(2)] == [RESOURCE]
