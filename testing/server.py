@@ -18,7 +18,7 @@ import uvloop
 
 from garbagetruck.cluster.cleanup.settings import HandlerSettingsError
 from garbagetruck.cluster.node.config.checks import SettingsError
-from garbagetruck.cluster.node.lifecycle import configure_logs
+from garbagetruck.cluster.node.logs import configure_logs
 from garbagetruck.testing import messages
 from garbagetruck.testing.messages import ClusterError
 from garbagetruck.testing.node import NODE_ID, TestNode

@@ -13,20 +13,15 @@ Must not know: the node's parts (`compose`), or the order in which they start an
 import asyncio
 import contextlib
 import gc
-import logging
 import os
 import random
 import signal
 import sys
 import threading
-import time
-import traceback
-from collections import UserString
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from datetime import UTC, datetime
-from typing import Any, Never, TextIO, TypeVar
+from typing import Never, TypeVar
 
 import structlog
 
@@ -38,21 +33,19 @@ from garbagetruck.cluster.node.config.settings import NodeSettings
 from garbagetruck.cluster.node.fatal import CopyServed, EntryNotApplied, EntryTooNew, StateDiverged
 from garbagetruck.cluster.node.handlers import problem_of
 from garbagetruck.cluster.node.identity import DataFolder, IdentityError, NodeIdentity, NodeRemovedError
+from garbagetruck.cluster.node.logs import configure_logs
 from garbagetruck.cluster.node.memory import fit_log_into
 from garbagetruck.cluster.node.preflight import check_authorities
 from garbagetruck.cluster.node.real_world import real_world
 from garbagetruck.cluster.node.reloading import HandlerReloader
 from garbagetruck.cluster.node.running import ServerNode
 from garbagetruck.cluster.node.systemd import Notifier
-from garbagetruck.cluster.node.world import NS_PER_S, SYSTEM_CLOCKS, Clocks, Threads, raise_descriptor_limit
+from garbagetruck.cluster.node.world import SYSTEM_CLOCKS, Clocks, Threads, raise_descriptor_limit
 from garbagetruck.cluster.raft.disk import REAL_DISK, Disk
 from garbagetruck.cluster.raft.errors import DiskFailed, FoundedTwice, RaftError, StorageRefused
 from garbagetruck.cluster.raft.network import ResolvingLoop
-from garbagetruck.printing import printable
 
 _log = structlog.get_logger(__name__)
-
-_LIBRARIES = ("aiohttp", "asyncio", "grpc", "httpcore2", "httpx2", "pysyncobj")
 
 
 EXIT_DONE = 0
@@ -297,70 +290,3 @@ def _exit_if_stuck(code: int) -> Iterator[None]:
 
 def _make_thread(target: Callable[[], None], name: str) -> threading.Thread:
     return threading.Thread(target=target, name=name, daemon=True)
-
-
-def configure_logs(
-    *,
-    level: str,
-    log_format: str,
-    node_id: str,
-    stream: TextIO | None = None,
-    wall_ns: Callable[[], int] = time.time_ns,
-) -> None:
-    """Set up structlog and standard logging in one format, with the node's id in every line.
-
-    `log_format` is auto, json or console. `stream` defaults to standard error. `wall_ns` gives the timestamps, since
-    1970. Libraries log from `warning` up. A `Secret` renders as asterisks.
-    """
-    target = sys.stderr if stream is None else stream
-    as_json = log_format == "json" or (log_format == "auto" and not target.isatty())
-
-    def add_node_and_time(_logger: Any, _method: str, event: structlog.typing.EventDict) -> structlog.typing.EventDict:
-        # Not a context variable: the Raft thread's lines need it, too, and contexts do not cross threads.
-        event["node"] = node_id
-        moment = datetime.fromtimestamp(wall_ns() / NS_PER_S, tz=UTC)
-        event["timestamp"] = moment.isoformat(timespec="microseconds").replace("+00:00", "Z")
-        return event
-
-    shared: list[structlog.typing.Processor] = [
-        structlog.stdlib.add_log_level,
-        structlog.stdlib.add_logger_name,
-        structlog.stdlib.PositionalArgumentsFormatter(),
-        add_node_and_time,
-    ]
-    rendering: list[structlog.typing.Processor] = [structlog.stdlib.ProcessorFormatter.remove_processors_meta]
-    if as_json:
-        rendering += [structlog.processors.format_exc_info, structlog.processors.JSONRenderer(default=str)]
-    else:
-        rendering += [_escape, structlog.dev.ConsoleRenderer(colors=target.isatty(), exception_formatter=_traceback)]
-    structlog.configure(
-        processors=[
-            structlog.stdlib.filter_by_level,
-            *shared,
-            structlog.stdlib.ProcessorFormatter.wrap_for_formatter,
-        ],
-        logger_factory=structlog.stdlib.LoggerFactory(),
-        wrapper_class=structlog.stdlib.BoundLogger,
-        cache_logger_on_first_use=True,
-    )
-    handler = logging.StreamHandler(target)
-    handler.setFormatter(structlog.stdlib.ProcessorFormatter(foreign_pre_chain=shared, processors=rendering))
-    root = logging.getLogger()
-    root.handlers[:] = [handler]
-    root.setLevel(level.upper())
-    for name in _LIBRARIES:
-        logging.getLogger(name).setLevel(max(logging.WARNING, root.level))
-
-
-def _escape(_logger: Any, _method: str, event: structlog.typing.EventDict) -> structlog.typing.EventDict:
-    """For the console; JSON escapes by itself. The console shows the `repr` of a value that is not a `str`."""
-    for key, value in event.items():
-        if isinstance(value, str) and not value.isprintable():
-            event[key] = printable(value) if key == "event" else UserString(value)
-    return event
-
-
-def _traceback(target: TextIO, exc_info: structlog.typing.ExcInfo) -> None:
-    """Every line is indented, so that no part of an exception's message can pass for a line of the log."""
-    lines = "".join(traceback.format_exception(*exc_info)).rstrip("\n").split("\n")
-    target.writelines(f"\n    {printable(line)}" for line in lines)

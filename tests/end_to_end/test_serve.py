@@ -200,7 +200,7 @@ def test_what_a_node_cannot_survive_ends_it_with_a_code_and_one_last_line(error:
         "from garbagetruck.cluster.machine.codec import FormatTooNew\n"
         "from garbagetruck.cluster.node.fatal import EntryNotApplied, EntryTooNew, StateDiverged\n"
         "from garbagetruck.cluster.node.lifecycle import die\n"
-        "from garbagetruck.cluster.node.lifecycle import configure_logs\n"
+        "from garbagetruck.cluster.node.logs import configure_logs\n"
         "from garbagetruck.cluster.raft.errors import SnapshotTooNew\n"
         "configure_logs(level='critical', log_format='json', node_id='n1')\n"
         f"die({error})"

@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 
 from garbagetruck.cli.app import app
 from garbagetruck.client import InvalidArgument, connect
-from garbagetruck.cluster.node.lifecycle import configure_logs
+from garbagetruck.cluster.node.logs import configure_logs
 from tests.unit.api.stand import stand
 from tests.unit.cli.running import fields, output_of
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 import structlog
 
-from garbagetruck.cluster.node.lifecycle import configure_logs
+from garbagetruck.cluster.node.logs import configure_logs
 from garbagetruck.cluster.secret import Secret
 
 
@@ -56,3 +56,22 @@ def test_an_exception_is_reported_whole_and_a_secret_not_at_all() -> None:
     (line,) = lines(stream)
     assert "ValueError: invalid literal" in str(line["exception"])
     assert "hunter2" not in stream.getvalue()
+
+
+def test_a_line_that_cannot_be_written_is_lost_alone() -> None:
+    class FullOnce(io.StringIO):
+        full = True
+
+        def write(self, text):
+            was_full, self.full = self.full, False
+            if was_full:
+                raise OSError("no space left")
+            return super().write(text)
+
+    stream = FullOnce()
+    configure_logs(level="info", log_format="json", node_id="n1", stream=stream, wall_ns=lambda: 86_400_000_012_345)
+    structlog.get_logger("t").info("lost")
+    structlog.get_logger("t").info("written")
+    assert [(each["event"], each["timestamp"]) for each in lines(stream)] == [
+        ("written", "1970-01-02T00:00:00.000012Z")
+    ]
