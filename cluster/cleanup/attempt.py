@@ -40,8 +40,9 @@ from garbagetruck.cluster.cleanup.handler import (
     NotYet,
     ObservationError,
 )
-from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger, ProposalError
+from garbagetruck.cluster.cleanup.ledger import Ledger, ProposalError
 from garbagetruck.cluster.cleanup.meter import AttemptEnd, CleanupMeter
+from garbagetruck.cluster.cleanup.proposals import AttemptOperation, Proposals
 from garbagetruck.cluster.cleanup.registry import HandlerFaultError, HandlerRegistry, Registered
 from garbagetruck.cluster.cleanup.reports import (
     NotStarted,
@@ -78,6 +79,8 @@ _log = structlog.get_logger(__name__)
 class Next(enum.Enum):
     """What the executor does with the resource after the attempt."""
 
+    CLEANED = "cleaned"
+    """Nothing: its target is gone."""
     FREE = "free"
     """Nothing: the machine decides when it is due again."""
     REST = "rest"
@@ -86,10 +89,14 @@ class Next(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class AttemptContext:
-    """What all attempts of an executor share."""
+    """What all attempts of one leadership share."""
 
     node_id: str
     ledger: Ledger
+    proposals: Proposals
+    leads: Callable[[], bool]
+    """Whether the leadership continues, and the ledger can prove that. May be called from any thread."""
+    is_over: Callable[[], bool]
     registry: HandlerRegistry
     settings: ExecutorSettings
     meter: CleanupMeter
@@ -114,21 +121,9 @@ def idempotency_key(cluster_id: str, namespace: str, resource: str, generation: 
 
 
 class Attempt:
-    """One attempt; `run` is called once.
+    """One attempt; `run` is called once."""
 
-    `is_over` returns whether the attempt's leadership has ended. `leads` returns whether it continues and the ledger
-    can prove that. Both may be called from any thread.
-    """
-
-    def __init__(
-        self,
-        resource: Resource,
-        registered: Registered,
-        context: AttemptContext,
-        *,
-        leads: Callable[[], bool],
-        is_over: Callable[[], bool],
-    ) -> None:
+    def __init__(self, resource: Resource, registered: Registered, context: AttemptContext) -> None:
         assert resource.cleanup is not None, "a due resource has a cleanup"
         self._resource = resource
         self._key = (resource.namespace, resource.name)
@@ -136,8 +131,6 @@ class Attempt:
         self._parameters = dict(resource.cleanup.parameters)
         self._registered = registered
         self._context = context
-        self._leads = leads
-        self._is_over = is_over
         self._open = False
         """Whether the handler may start effects: from its start until it has answered, timed out or been cancelled."""
         timeout_ms = registered.settings.attempt_timeout_ms
@@ -146,7 +139,7 @@ class Attempt:
     async def run(self) -> Next:
         """Run it to its end. Raises nothing but `CancelledError` and bugs."""
         prepared = await self._prepare()
-        if isinstance(prepared, NotStarted) or not self._leads():
+        if isinstance(prepared, NotStarted) or not self._context.leads():
             return Next.REST
         if isinstance(prepared, NotYet):
             return await self._postpone(prepared)
@@ -163,12 +156,12 @@ class Attempt:
                 # Log first: if the report is lost, this line is the only record of the deletion.
                 trash = {"in_trash_until": format_moment(report.trash_until_ms)} if report.trash_until_ms else {}
                 _log.info("cleanup_done", **self._names(granted), outcome=OUTCOMES[report.result].value, **trash)
-            if not self._is_over():  # the handler may have swallowed its cancellation
+            if not self._context.is_over():  # the handler may have swallowed its cancellation
                 reported = self._limit_attempts(of_one_host(report) if self._spec.host else report)
                 await self._report(granted, reported)
         finally:
             self._count(reported, (self._context.monotonic_ns() - started_ns) / NS_PER_S)
-        return Next.FREE
+        return Next.CLEANED if report.result in OUTCOMES else Next.FREE
 
     # -- before the claim -------------------------------------------------------------------------------------
 
@@ -244,10 +237,10 @@ class Attempt:
         self._log_keep(outcome.state, operation.because, whole=operation.whole)
         return Next.FREE
 
-    async def _propose_unclaimed(self, operation: CleanupOperation) -> CleanupReported | None:
+    async def _propose_unclaimed(self, operation: AttemptOperation) -> CleanupReported | None:
         """None if it was refused or its outcome is unknown. The resource is then examined again if it is still due."""
         try:
-            outcome = await self._propose(operation)
+            outcome = await self._context.proposals.propose(operation)
         except ProposalError:
             return None
         return outcome if isinstance(outcome, CleanupReported) else None
@@ -256,7 +249,7 @@ class Attempt:
         operation = self._claim_operation(prepared)
         proposed_at_ns = self._context.monotonic_ns()
         try:
-            outcome = await self._propose(operation)
+            outcome = await self._context.proposals.propose(operation)
         except ProposalError as error:
             self._context.meter.claim_refused(self._spec.handler, type(error).__name__)
             return None
@@ -284,7 +277,7 @@ class Attempt:
         if isinstance(prepared, CleanupResult):
             return report_of(self._key, token, prepared, untouched=True)
         remaining_s = self._remaining_s(granted.clean_until_ns)
-        if remaining_s <= 0 or not self._leads():
+        if remaining_s <= 0 or not self._context.leads():
             return not_attempted(self._key, token)
         answer = await self._clean(self._call(granted, prepared), remaining_s)
         if isinstance(answer, NotStarted):
@@ -336,7 +329,7 @@ class Attempt:
             identity=identity,
             attempt=granted.claim.attempt,
             remaining_s=lambda: self._remaining_s(granted.clean_until_ns),
-            still_leading=lambda: self._open and self._leads(),
+            still_leading=lambda: self._open and self._context.leads(),
             first_identity=resource.first_identity,
             overdue_s=max(0, overdue_ms) / 1_000,
             erase=resource.grace_ended,
@@ -391,24 +384,23 @@ class Attempt:
         if report is not None:
             self._context.watch.count(self._spec.handler, report)
 
-    async def _propose_until(self, operation: CleanupOperation, until_ns: int) -> Outcome | None:
+    async def _propose_until(self, operation: AttemptOperation, until_ns: int) -> Outcome | None:
         """Propose until the outcome is known. Return None if the time or the leadership ends first."""
-        settings = self._context.settings
-        backoff = Backoff(
-            settings.report_retry_ms_min / 1_000, settings.report_retry_ms_max / 1_000, jitter=self._context.random
-        )
+        backoff = None
         while True:
             try:
-                return await self._propose(operation)
+                return await self._context.proposals.propose(operation)
             except ProposalError:
+                backoff = backoff or self._backoff()
                 delay_s = backoff.next_s()
-                if self._is_over() or self._remaining_s(until_ns) <= delay_s:
+                if self._context.is_over() or self._remaining_s(until_ns) <= delay_s:
                     return None
                 await asyncio.sleep(delay_s)
 
-    async def _propose(self, operation: CleanupOperation) -> Outcome:
-        (outcome,) = await self._context.ledger.propose((operation,))
-        return outcome
+    def _backoff(self) -> Backoff:
+        settings = self._context.settings
+        least_s, most_s = settings.report_retry_ms_min / 1_000, settings.report_retry_ms_max / 1_000
+        return Backoff(least_s, most_s, jitter=self._context.random)
 
     def _remaining_s(self, until_ns: int) -> float:
         return (until_ns - self._context.monotonic_ns()) / NS_PER_S

@@ -3,7 +3,8 @@
 Invariants (I1, I4, I8):
 
 - Attempts never exceed the slots, in total or for one handler, and never start faster than a handler's rate. Those
-  of workers have bounds of their own (`workers/dispatch.py`).
+  of workers have bounds of their own (`workers/dispatch.py`). Where no slots are configured, a `file` handler gains one
+  more attempt at once with each quick deletion, and loses them all with any other end, or when it is idle.
 - A resource has one attempt at a time.
 - The backlog is read only as far as attempts start, so its length costs nothing.
 - A cleanup whose handler is unknown or disabled here is never claimed. An unknown handler is logged once.
@@ -27,8 +28,9 @@ from garbagetruck.cluster.cleanup.breaker import FailureWatch
 from garbagetruck.cluster.cleanup.ledger import Ledger, ProposalError
 from garbagetruck.cluster.cleanup.listing import Listing
 from garbagetruck.cluster.cleanup.meter import CleanupMeter, NullMeter
+from garbagetruck.cluster.cleanup.proposals import Proposals
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
-from garbagetruck.cluster.cleanup.scheduling import Rates, Slots, Turns
+from garbagetruck.cluster.cleanup.scheduling import NS_PER_S, Rates, Slots, Turns
 from garbagetruck.cluster.cleanup.settings import SLOTS_MAX, ExecutorSettings
 from garbagetruck.cluster.cleanup.workers.dispatch import PATROL_EVERY_S, Dispatcher
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
@@ -38,6 +40,8 @@ from garbagetruck.cluster.machine.operations import OpenBreaker
 from garbagetruck.cluster.machine.queries import in_turn
 
 BUSY_POLL_S = 0.002
+QUICK_NS = NS_PER_S
+"""A quick attempt takes less than this from its start to its report."""
 
 _log = structlog.get_logger(__name__)
 
@@ -47,6 +51,7 @@ class _Leadership:
     """The executor's state for one epoch in which this node leads."""
 
     epoch: int
+    context: AttemptContext = field(init=False)
     over: bool = False
     draining: bool = False
     wake: asyncio.Event = field(default_factory=asyncio.Event)
@@ -85,13 +90,16 @@ class CleanupExecutor:
         self._on_fatal = on_fatal
         self._meter = meter or NullMeter()
         self._watch = FailureWatch(settings.breaker, monotonic_ns)
-        self._context = AttemptContext(
-            node_id, ledger, registry, settings, self._meter, self._watch, monotonic_ns, random
-        )
+        self._node_id = node_id
+        self._monotonic_ns = monotonic_ns
+        self._random = random
         self._slots = Slots(settings.slots_max, {})
         self._rates = Rates({}, monotonic_ns)
         self._running: Counter[str] = Counter()
         """Attempts by handler."""
+        self._unmetered: set[str] = set()
+        self._gathering: list[str] = []
+        """The handlers that gather their calls, and so gain by larger batches than their slots allow."""
         self.roster = Roster(registry, self._wake)
         self._dispatcher = Dispatcher(
             ledger=ledger,
@@ -127,11 +135,24 @@ class CleanupExecutor:
         """Claim and clean from now on. Does not block or await."""
         assert self._leadership is None, "one leadership at a time"
         leadership = self._leadership = _Leadership(epoch)
+        leadership.context = AttemptContext(
+            node_id=self._node_id,
+            ledger=self._ledger,
+            proposals=Proposals(self._ledger, partial(self._spawn, leadership)),
+            leads=lambda: not leadership.over and self._ledger.is_leading(),
+            is_over=lambda: leadership.over,
+            registry=self._registry,
+            settings=self._settings,
+            meter=self._meter,
+            watch=self._watch,
+            monotonic_ns=self._monotonic_ns,
+            random=self._random,
+        )
         self._watch.forget()
         self._spawn(leadership, self._dispatch(leadership))
         self._spawn(leadership, self._listen(leadership))
         self._spawn(leadership, self._patrol())
-        self.roster.open(f"{epoch:x}-{self._context.monotonic_ns():x}")
+        self.roster.open(f"{epoch:x}-{self._monotonic_ns():x}")
 
     def stopped_leading(self, epoch: int) -> None:
         """Stop at once: no effect begins after this call. Does not block or await. Idempotent."""
@@ -197,6 +218,11 @@ class CleanupExecutor:
             }
         )
         self._rates.set_rates({name: each.settings.rate for name, each in found.items()})
+        self._gathering = [
+            name
+            for name, each in found.items()
+            if each.built_in and each.settings.kind == "file" and each.settings.slots_max is None
+        ]
         self._wake()
 
     async def _patrol(self) -> None:
@@ -230,9 +256,12 @@ class CleanupExecutor:
             return
         running = len(leadership.attempts)
         self._fill_workers(leadership)
-        if self._slots.free:
+        if self._slots.free or any(map(self._slots.has_room, self._gathering)):
             self._fill_slots(leadership)
             leadership.idle = len(leadership.attempts) == running and bool(self._ledger.waiting_counts())
+        for handler in self._gathering:
+            if not self._running[handler]:
+                self._slots.narrow(handler)
 
     def _fill_slots(self, leadership: _Leadership) -> None:
         def waiting(handler: str) -> Iterator[Resource]:
@@ -246,8 +275,6 @@ class CleanupExecutor:
             assert registered is not None, "only registered handlers are asked for"
             if self._rates.may(handler) and self._slots.take(handler):
                 self._start(leadership, resource, registered, partial(self._slots.give_back, handler))
-            if not self._slots.free:
-                break
 
     def _fill_workers(self, leadership: _Leadership) -> None:
         for handler in self._ledger.waiting_counts():
@@ -291,19 +318,19 @@ class CleanupExecutor:
         self._busy.add(key)
         self._turns.began(handler, resource.namespace)
         self._count(handler, 1)
-        attempt = Attempt(
-            resource,
-            registered,
-            self._context,
-            leads=lambda: not leadership.over and self._ledger.is_leading(),
-            is_over=lambda: leadership.over,
-        )
-        task = asyncio.get_running_loop().create_task(attempt.run())
+        task = asyncio.get_running_loop().create_task(Attempt(resource, registered, leadership.context).run())
         leadership.attempts.add(task)
-        task.add_done_callback(partial(self._attempt_ended, leadership, key, handler, release))
+        task.add_done_callback(partial(self._attempt_ended, leadership, key, handler, release, self._monotonic_ns()))
 
     def _count(self, handler: str, change: int) -> None:
+        """The gauge is set once for a whole batch."""
         self._running[handler] += change
+        if handler not in self._unmetered:
+            self._unmetered.add(handler)
+            asyncio.get_running_loop().call_soon(self._set_gauge, handler)
+
+    def _set_gauge(self, handler: str) -> None:
+        self._unmetered.remove(handler)
         self._meter.slots_in_use(handler, self._running[handler])
 
     # -- ends -------------------------------------------------------------------------------------------------
@@ -314,14 +341,19 @@ class CleanupExecutor:
         key: ResourceKey,
         handler: str,
         release: Callable[[], None],
+        started_ns: int,
         task: asyncio.Task[Next],
     ) -> None:
         leadership.attempts.discard(task)
         release()
         self._turns.ended(handler, key[0])
         self._count(handler, -1)
-        rests = not leadership.over and not task.cancelled() and task.exception() is None and task.result() is Next.REST
-        if rests:
+        then = None if task.cancelled() or task.exception() is not None else task.result()
+        if then is Next.CLEANED and handler in self._gathering and self._monotonic_ns() - started_ns < QUICK_NS:
+            self._slots.widen(handler, self._settings.file_attempts_max)
+        else:
+            self._slots.narrow(handler)
+        if then is Next.REST and not leadership.over:
             rest_s = self._settings.rest_ms / 1_000
             self._resting[key] = asyncio.get_running_loop().call_later(rest_s, self._rested, key)
         else:

@@ -5,21 +5,23 @@ The composition root provides a `RunBlocking`: a thread pool in a node, a direct
 """
 
 import asyncio
-import time
 from collections import deque
-from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, suppress
+from functools import partial
+from itertools import chain
 from typing import Any, Generic, Protocol, TypeVar
 
 ResultT = TypeVar("ResultT")
 SharedT = TypeVar("SharedT")
 _Waiting = tuple[Callable[[SharedT], Any], asyncio.Future[Any]]
 
-CALLS_PER_HOP_MAX = 64
-"""The default number of slots. Calls that share a hop return together, so their reports share one log entry."""
+CALLS_PER_HOP_MAX = 256
+"""A whole batch of cleanups. Calls that share a hop return together, so their reports share one log entry."""
 HOPS_MAX = 4
-HOP_S_MAX = 0.5
-"""After this long a hop begins no further call."""
+CHECK_EVERY_S = 0.1
+CALLS_PER_CHECK_MIN = 10
+"""A hop that ends fewer calls between two checks is slow."""
 
 
 class RunBlocking(Protocol):
@@ -39,8 +41,9 @@ async def run_directly(call: Callable[[], ResultT]) -> ResultT:
 class GatheredCalls(Generic[SharedT]):
     """Runs short blocking calls in sequence, up to `calls_per_hop` in a hop, with `HOPS_MAX` hops at once.
 
-    For a call of a few hundred microseconds, a hop of its own would cost more than the call. A slow call delays the
-    others in its hop until it ends; they then move to smaller hops. If all calls are slow, each gets its own hop.
+    For a call of a hundred microseconds, a hop of its own would cost more than the call, and a second thread would only
+    compete for the interpreter. So a further hop starts only if it is full, or if those that run are slow. A slow hop
+    keeps just the call that it is in: those before it get their answers, and those after it go to another hop.
 
     Each call receives the value of the context manager `shared`, which is entered once for each hop, in its thread. An
     instance can be made without a loop, and is used on one loop.
@@ -55,10 +58,8 @@ class GatheredCalls(Generic[SharedT]):
         self._run_blocking = run_blocking
         self._shared = shared
         self._calls_per_hop = calls_per_hop
-        self._fit = calls_per_hop
-        """How many calls fit into a hop's time, estimated from the last hop."""
         self._waiting: deque[_Waiting[SharedT]] = deque()
-        self._hops: set[asyncio.Task[None]] = set()
+        self._hops: dict[_Hop[SharedT], asyncio.Task[None]] = {}
         self._pump_scheduled = False
 
     async def __call__(self, call: Callable[[SharedT], ResultT], /) -> ResultT:
@@ -73,46 +74,82 @@ class GatheredCalls(Generic[SharedT]):
     def _pump(self) -> None:
         self._pump_scheduled = False
         while self._waiting and len(self._hops) < HOPS_MAX:
-            taken = [self._waiting.popleft() for _ in range(min(len(self._waiting), self._fit))]
-            hop = asyncio.get_running_loop().create_task(self._hop(taken))
-            self._hops.add(hop)
-            hop.add_done_callback(self._hop_ended)
+            if len(self._waiting) < self._calls_per_hop and not all(hop.is_slow for hop in self._hops):
+                return
+            hop = _Hop(self._waiting.popleft() for _ in range(min(len(self._waiting), self._calls_per_hop)))
+            task = self._hops[hop] = asyncio.get_running_loop().create_task(self._run(hop))
+            task.add_done_callback(partial(self._ended, hop))
 
-    async def _hop(self, taken: "list[_Waiting[SharedT]]") -> None:
+    async def _run(self, hop: "_Hop[SharedT]") -> None:
+        running = asyncio.ensure_future(self._run_blocking(partial(hop.run, self._shared)))
         try:
-            answers = await self._run_blocking(lambda: self._answers(taken))
+            while not (await asyncio.wait([running], timeout=CHECK_EVERY_S))[0]:
+                if hop.hand_out() < CALLS_PER_CHECK_MIN:
+                    hop.is_slow = True
+                    self._waiting.extendleft(hop.take_back())
+                    self._pump()
+            running.result()
         except BaseException as failure:
-            for _, future in taken:
-                if not future.done():
-                    future.set_exception(RuntimeError(f"blocking calls cannot be run: {failure!r}"))
+            running.cancel()
+            hop.fail(RuntimeError(f"blocking calls cannot be run: {failure!r}"))
             raise
-        left = taken[len(answers) :]
-        self._fit = len(answers) if left else min(2 * self._fit, self._calls_per_hop)
-        self._waiting.extendleft(reversed(left))
-        for (_, future), (result, error) in zip(taken, answers, strict=False):
+        hop.hand_out()
+
+    def _ended(self, hop: "_Hop[SharedT]", task: asyncio.Task[None]) -> None:
+        del self._hops[hop]
+        if not task.cancelled():
+            task.exception()  # mark it as retrieved: every waiter has received it
+        self._pump()
+
+
+class _Hop(Generic[SharedT]):
+    """The calls of one hop. `run` is for its thread, and the rest for the loop. They share only deques."""
+
+    def __init__(self, calls: Iterable[_Waiting[SharedT]]) -> None:
+        self.is_slow = False
+        self._later = deque(calls)
+        self._first = self._later.popleft()
+        """It is never taken back, so that each hop makes progress, however long it waits for a thread."""
+        self._futures = dict.fromkeys(future for _, future in (self._first, *self._later))
+        self._answers: deque[tuple[asyncio.Future[Any], Any, Exception | None]] = deque()
+
+    def run(self, enter: Callable[[], AbstractContextManager[SharedT]]) -> None:
+        with enter() as shared:
+            for call, future in chain([self._first], _drain(self._later.popleft)):
+                try:
+                    if not future.done():  # cancelled meanwhile
+                        self._answers.append((future, call(shared), None))
+                except Exception as error:  # noqa: BLE001 - it goes to this call's caller, and must not end the hop
+                    self._answers.append((future, None, error))
+
+    def take_back(self) -> list[_Waiting[SharedT]]:
+        """Remove the calls that have not begun, and return them, the last one first."""
+        calls = list(_drain(self._later.pop))
+        for _, future in calls:
+            del self._futures[future]
+        return calls
+
+    def hand_out(self) -> int:
+        """Give out the answers so far, and return their number."""
+        answers = list(_drain(self._answers.popleft))
+        for future, result, error in answers:
             if future.done():
                 pass  # cancelled meanwhile
             elif error is not None:
                 future.set_exception(error)
             else:
                 future.set_result(result)
+        return len(answers)
 
-    def _hop_ended(self, hop: asyncio.Task[None]) -> None:
-        self._hops.discard(hop)
-        if not hop.cancelled():
-            hop.exception()  # mark it as retrieved: every waiter has received it
-        self._pump()
+    def fail(self, error: Exception) -> None:
+        self.hand_out()
+        for future in self._futures:
+            if not future.done():
+                future.set_exception(error)
 
-    def _answers(self, taken: "list[_Waiting[SharedT]]") -> list[tuple[Any, Exception | None]]:
-        """Run the first call, and further ones until the hop's time is over."""
-        answers: list[tuple[Any, Exception | None]] = []
-        until_s = time.monotonic() + HOP_S_MAX
-        with self._shared() as shared:
-            for call, future in taken:
-                try:
-                    answers.append((None if future.done() else call(shared), None))  # done: cancelled meanwhile
-                except Exception as error:  # noqa: BLE001 - it goes to this call's caller, and must not end the hop
-                    answers.append((None, error))
-                if time.monotonic() >= until_s:
-                    break
-        return answers
+
+def _drain(pop: Callable[[], ResultT]) -> Iterator[ResultT]:
+    """Pop from a deque until it is empty. Another thread may do the same meanwhile."""
+    with suppress(IndexError):
+        while True:
+            yield pop()

@@ -93,18 +93,32 @@ class Slots:
 
     `handlers_max` holds each handler's bound, or None for an equal share (at least 1). If the bounds add up to more
     than `slots_max`, one slot is reserved for each idle handler, up to a quarter of all slots.
+
+    `widen` lets a handler run attempts beyond its bound. Those occupy no slot, so they take nothing from the others.
     """
 
     def __init__(self, slots_max: int, handlers_max: Mapping[str, int | None]) -> None:
         self.free = self._slots_max = slots_max
         self._in_use: Counter[str] = Counter()
         """Only the handlers that have a slot in use."""
+        self._extra: Counter[str] = Counter()
+        self._extra_max: Counter[str] = Counter()
         self.set_handlers(handlers_max)
 
     def set_handlers(self, handlers_max: Mapping[str, int | None]) -> None:
         """Share the slots anew. Those in use stay so."""
         share = max(1, self._slots_max // max(1, len(handlers_max)))
         self._handlers_max = {name: min(self._slots_max, bound or share) for name, bound in handlers_max.items()}
+        self._extra_max.clear()
+
+    def widen(self, handler: str, attempts_max: int) -> None:
+        """Allow the handler one more attempt at once, up to `attempts_max` in all."""
+        if self._handlers_max.get(handler, attempts_max) + self._extra_max[handler] < attempts_max:
+            self._extra_max[handler] += 1
+
+    def narrow(self, handler: str) -> None:
+        """Allow it only its slots again."""
+        self._extra_max.pop(handler, None)
 
     def in_use(self, handler: str) -> int:
         """How many slots a handler occupies."""
@@ -112,21 +126,31 @@ class Slots:
 
     def has_room(self, handler: str) -> bool:
         """Whether the handler may start one more attempt."""
+        return self._extra[handler] < self._extra_max[handler] or self._has_slot(handler)
+
+    def _has_slot(self, handler: str) -> bool:
         used = self._in_use[handler]
+        if used >= self._handlers_max.get(handler, 0):
+            return False
         idle = max(0, len(self._handlers_max) - len(self._in_use))
-        reserved = min(idle, self._slots_max // RESERVED_SHARE) if used else 0
-        return self.free > reserved and used < self._handlers_max.get(handler, 0)
+        return self.free > (min(idle, self._slots_max // RESERVED_SHARE) if used else 0)
 
     def take(self, handler: str) -> bool:
-        """Occupy a slot; False, and nothing changed, when there is none for this handler."""
-        if not self.has_room(handler):
+        """Make room for an attempt; False, and nothing changed, when there is none for this handler."""
+        if self._extra[handler] < self._extra_max[handler]:
+            self._extra[handler] += 1
+        elif self._has_slot(handler):
+            self.free -= 1
+            self._in_use[handler] += 1
+        else:
             return False
-        self.free -= 1
-        self._in_use[handler] += 1
         return True
 
     def give_back(self, handler: str) -> None:
-        """Free a slot that was taken."""
+        """Free the room that was taken."""
+        if self._extra[handler]:
+            self._extra[handler] -= 1
+            return
         assert self._in_use[handler] > 0, "only what was taken is given back"
         self.free += 1
         self._in_use[handler] -= 1

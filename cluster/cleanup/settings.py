@@ -19,6 +19,8 @@ from garbagetruck.cluster.secret import reveal, secrets_in
 from garbagetruck.durations import DurationError, format_duration, parse_duration_ms
 
 SLOTS_MAX = 1_000
+BATCH_MAX = 256
+"""Cleanups in one proposal. The commit queue would cut a larger one in parts."""
 ATTEMPT_TIMEOUT_MS_MIN = 100
 ATTEMPT_TIMEOUT_MS_MAX = 600_000
 TIMEOUT_MS_MIN = 10
@@ -101,6 +103,8 @@ class ExecutorSettings:
 
     slots_max: int = 64
     """Attempts at once, over all handlers."""
+    file_attempts_max: int = 0
+    """A `file` handler without a bound of its own may run this many while they are quick, whatever `slots_max` is."""
     attempt_timeout_ms: int = 30_000
     """How long an attempt may take, from the proposal of its claim, unless its handler has its own."""
     observe_timeout_ms: int = 10_000

@@ -16,7 +16,7 @@ from garbagetruck.cluster.access.guard import Access
 from garbagetruck.cluster.api.call import ApiLimits, Backend
 from garbagetruck.cluster.api.server import ApiServer
 from garbagetruck.cluster.cleanup.executor import CleanupExecutor
-from garbagetruck.cluster.cleanup.settings import ExecutorSettings
+from garbagetruck.cluster.cleanup.settings import BATCH_MAX, ExecutorSettings
 from garbagetruck.cluster.gateway import WorkerCalls
 from garbagetruck.cluster.node.address_book import MemberAddresses
 from garbagetruck.cluster.node.applier import Applier
@@ -286,7 +286,8 @@ class NodeParts:
             ledger=self.ledger,
             registry=world.handlers,
             settings=ExecutorSettings(
-                slots_max=settings.cleanup.slots,
+                slots_max=settings.cleanup.slots_max,
+                file_attempts_max=0 if settings.cleanup.slots else BATCH_MAX,
                 attempt_timeout_ms=settings.cleanup.attempt_timeout_ms,
                 observe_timeout_ms=tuning.observe_timeout_ms,
                 rest_ms=tuning.rest_ms,

@@ -38,7 +38,7 @@ def real_world(
         address_book=AddressBook(settings.node.data_dir),
         raft_network=None,
         peer_network=None,
-        connections_max=descriptors_for_clients(descriptors_max, settings.cleanup.slots),
+        connections_max=descriptors_for_clients(descriptors_max, settings.cleanup.slots_max),
         storage=open_storage(settings.storage, settings.cluster.id, threads.storage, who=settings.node.id),
         handlers=registry_of(
             settings,

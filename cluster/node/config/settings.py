@@ -229,8 +229,9 @@ class QueueSection:
 class CleanupSection:
     """How the leader runs cleanups."""
 
-    slots: Annotated[int, whole(1, SLOTS_MAX, "cleanups")] = _EXECUTOR.slots_max
-    """Cleanups that run at once. A handler's table may set its own `slots`; the other handlers get equal shares."""
+    slots: Annotated[int | None, whole(1, SLOTS_MAX, "cleanups")] = None
+    """Cleanups that run at once. A handler's table may set its own `slots`; the other handlers get equal shares. Unset,
+    there are 64, and a `file` handler without `slots` runs up to 256 while its deletions are quick."""
     attempt_timeout_ms: Annotated[int, ATTEMPT_TIMEOUT] = _EXECUTOR.attempt_timeout_ms
     """How long one attempt may take before it is cancelled and counted as failed. A handler's table may set its own."""
     handlers_file: Annotated[Path | None, FILE] = None
@@ -248,6 +249,10 @@ class CleanupSection:
     fails."""
     breaker_pause_ms_max: Annotated[int, duration(100, _DAY_MS)] = _BREAKER.pause_ms_max
     """The longest pause between two trials."""
+
+    @property
+    def slots_max(self) -> int:
+        return self.slots or _EXECUTOR.slots_max
 
     @property
     def breaker(self) -> BreakerSettings:

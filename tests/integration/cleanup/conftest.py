@@ -76,7 +76,7 @@ def shared_botocore_models():
 @pytest.fixture(autouse=True)
 def patient_limits(monkeypatch):
     """These short limits count real time, or wait for another thread. A test of one of them sets it again."""
-    monkeypatch.setattr(running, "HOP_S_MAX", 30.0)
+    monkeypatch.setattr(running, "CHECK_EVERY_S", 30.0)
     monkeypatch.setattr(wrappers, "STOP_S_MAX", 30.0)
     monkeypatch.setattr(services, "CHECK_TIMEOUT_S", 30.0)
     monkeypatch.setattr(grpc, "HEALTH_TIMEOUT_S", 30.0)

@@ -27,11 +27,16 @@ class Stage:
     clock: ManualClock = field(default_factory=ManualClock)
     meter: CountingMeter = field(default_factory=CountingMeter)
     errors: list[BaseException] = field(default_factory=list)
+    kind: str = "probe"
+    """Any other counts as built in."""
     registry: HandlerRegistry = field(init=False)
     """Of the last executor; not started."""
 
     def executor(self, monotonic_ns: Callable[[], int] | None = None) -> CleanupExecutor:
-        registered = [Registered(self._settings_of(name), handler) for name, handler in self.handlers.items()]
+        registered = [
+            Registered(self._settings_of(name), handler, built_in=self.kind != "probe")
+            for name, handler in self.handlers.items()
+        ]
         self.registry = HandlerRegistry(registered)
         return CleanupExecutor(
             node_id="n1",
@@ -47,7 +52,7 @@ class Stage:
     def _settings_of(self, name: str) -> HandlerSettings:
         return HandlerSettings(
             name=name,
-            kind="probe",
+            kind=self.kind,
             options={},
             slots_max=self.slots.get(name),
             attempts_max=self.attempts.get(name),

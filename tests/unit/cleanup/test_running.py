@@ -2,25 +2,20 @@
 
 import asyncio
 import contextlib
+import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from types import SimpleNamespace
 from typing import TypeVar
 
 import pytest
 
 from garbagetruck.cluster.cleanup import running
-from garbagetruck.cluster.cleanup.running import CALLS_PER_HOP_MAX, HOP_S_MAX, HOPS_MAX, GatheredCalls, run_directly
+from garbagetruck.cluster.cleanup.running import CALLS_PER_HOP_MAX, HOPS_MAX, GatheredCalls, run_directly
+from tests.integration.cleanup.held_calls import HeldCalls
+from tests.unit.cleanup.stage import turns
 
 T = TypeVar("T")
-
-
-@pytest.fixture(autouse=True)
-def clock(monkeypatch):
-    """A hop ends after some time, which passes only when a test says so."""
-    clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s)
-    monkeypatch.setattr(running, "time", clock)
-    return clock
 
 
 def fail(_: None) -> None:
@@ -40,7 +35,8 @@ async def test_each_call_gets_its_own_result_or_exception() -> None:
     assert isinstance(answers[1], OSError)
 
 
-async def test_calls_that_wait_together_go_together_up_to_the_bounds() -> None:
+async def test_calls_that_wait_together_go_together_up_to_the_bounds(monkeypatch) -> None:
+    monkeypatch.setattr(running, "CHECK_EVERY_S", 60)
     hops: list[int] = []
     in_flight = in_flight_max = 0
 
@@ -49,15 +45,20 @@ async def test_calls_that_wait_together_go_together_up_to_the_bounds() -> None:
         in_flight += 1
         in_flight_max = max(in_flight_max, in_flight)
         await asyncio.sleep(0.001)
-        answers = call()
-        assert isinstance(answers, list)
-        hops.append(len(answers))
         in_flight -= 1
-        return answers
+        return call()
 
-    gathered = GatheredCalls(count, contextlib.nullcontext)
+    def shared():
+        hops.append(0)
+        return contextlib.nullcontext()
+
+    def counted(of, _):
+        hops[-1] += 1
+        return of
+
+    gathered = GatheredCalls(count, shared)
     count_of_calls = 10 * CALLS_PER_HOP_MAX
-    assert await asyncio.gather(*(gathered(partial(number, each)) for each in range(count_of_calls))) == list(
+    assert await asyncio.gather(*(gathered(partial(counted, each)) for each in range(count_of_calls))) == list(
         range(count_of_calls)
     )
     assert hops == [CALLS_PER_HOP_MAX] * 10
@@ -110,24 +111,50 @@ async def test_calls_of_one_hop_share_what_is_entered_before_the_first_and_left_
     assert steps == ["entered", "called", "called", "left"] * 2
 
 
-async def test_a_call_that_takes_long_holds_up_the_others_until_it_ends_and_no_longer(clock) -> None:
-    hops = list[list[int]]()
+@pytest.fixture
+async def in_threads(monkeypatch):
+    """Real threads, and an event on which a call may hang."""
+    monkeypatch.setattr(running, "CHECK_EVERY_S", 0.005)
+    goes_on = threading.Event()
+    with ThreadPoolExecutor(HOPS_MAX) as pool:
+        yield partial(asyncio.get_running_loop().run_in_executor, pool), goes_on
+        goes_on.set()
 
-    @contextlib.contextmanager
-    def shared() -> Iterator[list[int]]:
-        hops.append([])
-        yield hops[-1]
 
-    def take(long_s: float, name: int, hop: list[int]) -> int:
-        clock.now_s += long_s
-        hop.append(name)
+@pytest.mark.parametrize("hanging", [[0], [20], [39], [3, 4, 30]])
+async def test_calls_that_hang_hold_neither_those_before_them_nor_those_after(in_threads, hanging) -> None:
+    run_blocking, goes_on = in_threads
+    ran = []
+
+    def call(name, _):
+        ran.append(name)
+        assert name not in hanging or goes_on.wait(60)
         return name
 
-    gathered = GatheredCalls(run_directly, shared, calls_per_hop=8)
-    durations_s = [0.0, 0.0, HOP_S_MAX] + [0.0] * 9
-    calls = (gathered(partial(take, each_s, name)) for name, each_s in enumerate(durations_s))
-    assert await asyncio.gather(*calls) == list(range(12))
-    assert hops == [[0, 1, 2], [8, 9, 10, 11], [3, 4, 5, 6, 7]]
-    hops.clear()
-    assert await asyncio.gather(*(gathered(partial(take, HOP_S_MAX, name)) for name in range(12))) == list(range(12))
-    assert [len(hop) for hop in hops[-4:]] == [1] * 4, "where all take long, each has one of its own soon"
+    gathered = GatheredCalls(run_blocking, contextlib.nullcontext)
+    tasks = [asyncio.create_task(gathered(partial(call, name))) for name in range(40)]
+    others = [name for name in range(40) if name not in hanging]
+    assert await asyncio.gather(*(tasks[name] for name in others)) == others
+    assert await gathered(partial(number, 40)) == 40, "nor one that comes later"
+    assert not any(tasks[name].done() for name in hanging)
+    goes_on.set()
+    assert await asyncio.gather(*tasks) == list(range(40))
+    assert sorted(ran) == list(range(40)), "each ran once"
+
+
+async def test_calls_that_come_during_a_hop_share_the_next(monkeypatch) -> None:
+    monkeypatch.setattr(running, "CHECK_EVERY_S", 60)
+    held, hops = HeldCalls(), []
+
+    def shared():
+        hops.append([])
+        return contextlib.nullcontext(hops[-1])
+
+    gathered, tasks = GatheredCalls(held, shared), []
+    held.hold()
+    for name in range(4):
+        tasks.append(asyncio.create_task(gathered(partial(lambda name, hop: hop.append(name), name))))
+        await turns()
+    held.let_go()
+    await asyncio.gather(*tasks)
+    assert hops == [[0], [1, 2, 3]]

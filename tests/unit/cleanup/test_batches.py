@@ -1,0 +1,159 @@
+"""Cleanups travel together from due to reported, and each keeps its own token, outcome and error."""
+
+import asyncio
+
+import pytest
+
+from garbagetruck.cluster.cleanup.handler import CleanupResult, NotYet
+from garbagetruck.cluster.cleanup.ledger import NotProposedError
+from garbagetruck.cluster.cleanup.settings import BATCH_MAX, BreakerSettings, ExecutorSettings
+from garbagetruck.cluster.machine.model import ReportResult
+from garbagetruck.cluster.machine.operations import ClaimCleanup, ReportCleanup
+from garbagetruck.cluster.machine.outcomes import Reason, Refused
+from tests.unit.cleanup.fakes import FakeLedger, ProbeHandler, due
+from tests.unit.cleanup.stage import Stage, leading, turns
+
+WIDENING = ExecutorSettings(slots_max=8, file_attempts_max=32, breaker=BreakerSettings(failures_min=0))
+
+
+def backlog(count, **more):
+    return [due(str(number), **more) for number in range(count)]
+
+
+def sizes(ledger, kind):
+    return [len(each) for each in ledger.proposals if isinstance(each[0], kind)]
+
+
+async def cleaned(stage):
+    count = len(stage.ledger.due)
+    async with leading(stage):
+        await stage.ledger.reports_reach(count)
+    return stage.ledger
+
+
+async def test_cleanups_that_are_due_together_share_their_proposals():
+    ledger = await cleaned(Stage(FakeLedger(*backlog(150))))
+    assert sizes(ledger, ClaimCleanup) == sizes(ledger, ReportCleanup) == [64, 64, 22]
+
+
+async def test_a_proposal_is_bounded_and_of_one_namespace():
+    resources = backlog(BATCH_MAX + 1) + backlog(3, namespace="other")
+    ledger = await cleaned(Stage(FakeLedger(*resources), settings=ExecutorSettings(slots_max=1_000)))
+    assert sorted(sizes(ledger, ClaimCleanup)) == [1, 3, BATCH_MAX]
+    assert all(len({each.namespace for each in proposal}) == 1 for proposal in ledger.proposals)
+
+
+async def test_a_lone_cleanup_waits_for_no_timer():
+    stage = Stage(FakeLedger(due("lone")))
+    async with leading(stage):
+        await turns()
+        assert stage.ledger.results() == {"lone": [ReportResult.DONE]}
+
+
+async def test_i13_each_cleanup_of_a_batch_has_its_own_token_outcome_and_error():
+    async def observe(parameters):
+        if parameters["name"] == "1":
+            raise NotYet("it is busy")
+        return parameters["name"]
+
+    async def clean(call):
+        if call.resource == "2":
+            raise OSError("it is locked")
+        return CleanupResult.already_gone() if call.resource == "3" else CleanupResult.done()
+
+    handler, ledger = ProbeHandler(), FakeLedger(*backlog(5))
+    handler.on_observe, handler.on_clean = observe, clean
+    ledger.refusals.append(Refused(Reason.CLAIM_NOT_CURRENT, "it was leased again"))
+    async with leading(Stage(ledger, {"probe": handler}, ExecutorSettings(rest_ms=60_000))):
+        await ledger.reports_reach(3)
+    assert [len(each) for each in ledger.proposals] == [5, 3]
+    assert [each.resource for each in ledger.postponed] == ["1"]
+    assert [(each.resource, each.identity, each.fencing_token) for each in handler.calls] == [
+        ("2", "2", 101),
+        ("3", "3", 102),
+        ("4", "4", 103),
+    ]
+    assert [(each.token, each.result, each.error) for each in ledger.reports] == [
+        (101, ReportResult.FAILED, "the handler raised OSError('it is locked')"),
+        (102, ReportResult.ALREADY_GONE, ""),
+        (103, ReportResult.DONE, ""),
+    ]
+
+
+@pytest.mark.parametrize("step", ["observe", "clean"])
+async def test_i4_a_cleanup_that_hangs_does_not_hold_its_batch(step):
+    goes_on, handler, ledger = asyncio.Event(), ProbeHandler(), FakeLedger(*backlog(200))
+
+    async def answer(name, result):
+        if name == "7":
+            await goes_on.wait()
+        return result
+
+    if step == "observe":
+        handler.on_observe = lambda parameters: answer(parameters["name"], "seen")
+    else:
+        handler.on_clean = lambda call: answer(call.resource, CleanupResult.done())
+    async with leading(Stage(ledger, {"probe": handler})):
+        await ledger.reports_reach(199)
+        assert "7" not in ledger.results()
+        goes_on.set()
+        await ledger.reports_reach(200)
+    assert sizes(ledger, ReportCleanup) == [63, 63, 63, 10, 1]
+
+
+async def test_the_reports_of_a_failed_proposal_are_all_proposed_again():
+    async def fail_the_second(_operations):
+        if len(ledger.proposals) == 2:
+            raise NotProposedError
+
+    ledger = FakeLedger(*backlog(10))
+    ledger.before_proposal = fail_the_second
+    await cleaned(Stage(ledger, settings=ExecutorSettings(report_retry_ms_min=1)))
+    assert ledger.results() == {str(number): [ReportResult.DONE] for number in range(10)}
+    assert len(ledger.claims) == 10
+
+
+async def test_i8_gathered_claims_are_not_proposed_once_leadership_is_lost():
+    async def observe(parameters):
+        if parameters["name"] == "9":
+            executor.stopped_leading(1)
+        return "seen"
+
+    handler, ledger = ProbeHandler(), FakeLedger(*backlog(10))
+    handler.on_observe = observe
+    async with leading(Stage(ledger, {"probe": handler})) as executor:
+        await turns()
+        assert ledger.looked == 10
+    assert ledger.proposals == []
+
+
+async def test_batches_of_files_grow_while_they_are_quick_and_begin_small_after_a_rest():
+    stage = Stage(FakeLedger(*backlog(120)), settings=WIDENING, kind="file")
+    async with leading(stage):
+        await stage.ledger.reports_reach(120)
+        await turns()
+        stage.ledger.add(*backlog(24))
+        await stage.ledger.reports_reach(144)
+    assert sizes(stage.ledger, ClaimCleanup) == [8, 16, 32, 32, 32, 8, 16]
+
+
+@pytest.mark.parametrize("turn", ["slow", "failing"])
+async def test_batches_of_files_shrink_to_the_slots_at_once(turn):
+    async def clean(call):
+        if int(call.resource) >= 24 and turn == "failing":
+            return CleanupResult.failed("the disk is read-only")
+        stage.clock.advance_ms(0 if int(call.resource) < 24 else 200)
+        return CleanupResult.done()
+
+    handler = ProbeHandler()
+    handler.on_clean = clean
+    stage = Stage(FakeLedger(*backlog(72)), {"probe": handler}, WIDENING, kind="file")
+    assert sizes(await cleaned(stage), ClaimCleanup) == [8, 16, 32, 8, 8]
+
+
+@pytest.mark.parametrize(
+    "bounded", [{"kind": "file", "slots": {"probe": 8}}, {"kind": "http"}, {"kind": "probe"}], ids=str
+)
+async def test_configured_slots_and_other_kinds_are_never_exceeded(bounded):
+    ledger = await cleaned(Stage(FakeLedger(*backlog(40)), settings=WIDENING, **bounded))
+    assert sizes(ledger, ClaimCleanup) == [8] * 5
