@@ -365,7 +365,8 @@ class Connection:
                 outage = Unavailable("the test has made the cluster unavailable; nothing was applied")
                 raise final_error(outage, unknown=mutates and uncertain_ns is not None)
             with _errors_without_channels():
-                async with Attempts[ResponseT](uncertain_ns) as attempts:
+                attempts: Attempts[ResponseT]
+                async with Attempts(uncertain_ns) as attempts:
                     return await self._retry(select, request, attempts, timeout_s=timeout_s, mutates=mutates)
 
         return await self.run(send())
@@ -382,7 +383,7 @@ class Connection:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
         backoff = CallBackoff(self._world.random)
-        last: GarbageTruckError = DeadlineExceeded(f"no answer within {timeout_s:g} s")
+        last: GarbageTruckError | None = None
         failures, remaining_s = 0, timeout_s
         while remaining_s > 0:
             endpoint = self._endpoints.current
@@ -420,6 +421,7 @@ class Connection:
         late = await attempts.rest(deadline - loop.time())
         if late is not None and not self._latest.precludes(incarnation_of_answer(late[0])):
             return _answer(*late, attempts)
+        last = last or DeadlineExceeded(f"no answer within {timeout_s:g} s")
         raise final_error(last, unknown=mutates and attempts.uncertain_since_ns is not None)
 
     async def poll(self, select: Unary[RequestT, ResponseT], request: RequestT, *, within_s: float) -> ResponseT:

@@ -6,10 +6,8 @@
 """
 
 import asyncio
-from collections.abc import Coroutine
 from contextlib import AbstractAsyncContextManager, AsyncContextDecorator
 from types import TracebackType
-from typing import Any
 
 from typing_extensions import override
 
@@ -43,7 +41,8 @@ class Holdings:
         self._caller = caller
         self._registration = registration
         self._lost = lost
-        self._acquires: set[asyncio.Task[None]] = set()
+        self._acquires: dict[asyncio.Task[None], asyncio.Event] = {}
+        """Each with the event of its end. Waiting for that costs a third of `asyncio.wait`."""
         self._keeps: dict[asyncio.Task[None], Member] = {}
         self.has_crashed = False
         """Set by `garbagetruck.testing`. Leaving a block then sends nothing, and raises only in place of a keep."""
@@ -71,10 +70,10 @@ class Holdings:
         if member.asked.request_id:
             await self._registration.acquire(member, timeout)
         else:  # a cancellation lets the call finish, so that its lease can be released by id
-            task = _start(self._send_acquire(member, timeout))
-            self._acquires.add(task)
-            task.add_done_callback(self._acquires.discard)
-            await asyncio.wait([task])
+            task = asyncio.create_task(self._send_acquire(member, timeout))
+            ended = self._acquires[task] = asyncio.Event()
+            task.add_done_callback(self._end_acquire)
+            await ended.wait()
             if not task.cancelled():  # otherwise the session was closed
                 task.result()
         if member.asked.unkeep and self._lost.is_given_back:  # a refusal would say that the keep still stands
@@ -93,6 +92,10 @@ class Holdings:
             raise
         if member.wish is Wish.ABANDON:
             self._registration.hurry()
+
+    def _end_acquire(self, task: asyncio.Task[None]) -> None:
+        _read_failure(task)
+        self._acquires.pop(task).set()
 
     def _require_session(self) -> None:
         if self._lost.is_set():
@@ -117,8 +120,9 @@ class Holdings:
                 await self._registration.release(member, timeout, keep_resource=False)
             return
         patience_s = self._caller.within_s(timeout) if resumes and timeout is not None else None
-        task = _start(self._send_keep(member, timeout))
+        task = asyncio.create_task(self._send_keep(member, timeout))
         self._keeps[task] = member
+        task.add_done_callback(_read_failure)
         task.add_done_callback(self._keeps.pop)
         try:
             await asyncio.wait([task], timeout=patience_s)
@@ -247,11 +251,10 @@ class Block(AbstractAsyncContextManager[Lease], AsyncContextDecorator):
             raise self._member.lease.loss()
 
 
-def _start(work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-    """Start a task whose caller may stop waiting for it."""
-    task = asyncio.create_task(work)
-    task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
-    return task
+def _read_failure(task: asyncio.Task[None]) -> None:
+    """Its caller may have stopped waiting, and asyncio would log a failure that nobody has read."""
+    if not task.cancelled():
+        task.exception()
 
 
 def _not_kept(members: list[Member]) -> OutcomeUnknown:

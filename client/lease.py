@@ -168,11 +168,13 @@ class Described:
 
     def __init__(self, record: LeaseSummary | lease_pb2.Lease) -> None:
         self.id = record.id
-        self.is_active = record.state in (lease_pb2.LEASE_STATE_ACTIVE, LeaseState.ACTIVE)
         self._decoded: LeaseSummary | None
-        self._decoded, self._encoded = (
-            (record, b"") if isinstance(record, LeaseSummary) else (None, record.SerializeToString())
-        )
+        if isinstance(record, LeaseSummary):
+            self.is_active = record.state is LeaseState.ACTIVE
+            self._decoded, self._encoded = record, b""
+        else:
+            self.is_active = record.state == lease_pb2.LEASE_STATE_ACTIVE
+            self._decoded, self._encoded = None, record.SerializeToString()
         self._replaced: LeaseSummary | None = None  # kept apart, so that a thread that is decoding cannot undo it
 
     @property

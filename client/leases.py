@@ -36,7 +36,7 @@ from garbagetruck.client.records import (
     LeaseState,
     LeaseSummary,
 )
-from garbagetruck.client.translate import cleanup_message, cleanups_of, milliseconds, record_of, records_of
+from garbagetruck.client.translate import cleanups_of, milliseconds, record_of, records_of, write_cleanup
 from garbagetruck.client.world import NANOSECONDS_PER_MILLISECOND, NANOSECONDS_PER_SECOND, user_at_host
 from garbagetruck.v1 import lease_pb2
 
@@ -99,13 +99,13 @@ class Leases:
             holder = await self._acquiring_holder(timeout)
         item = _item(
             "",
+            ttl,
+            cleanup,
+            grace,
             request_id=request_id,
             resource=resource,
             holder=holder,
-            ttl=ttl,
             session_id=session_id,
-            cleanup=cleanup,
-            grace=grace,
             labels=labels,
             renewed=renewed,
             existing=existing,
@@ -629,23 +629,42 @@ def batches(requests: Sequence[LeaseRequest]) -> Iterator[tuple[int, list[lease_
         yield start, batch
 
 
-def item_of(request: LeaseRequest, at: str = "", **changes: str) -> lease_pb2.AcquireItem:
-    return _item(at, **{name: getattr(request, name) for name in request.__slots__} | changes)
+def item_of(asked: LeaseRequest, at: str = "") -> lease_pb2.AcquireItem:
+    return _item(
+        at,
+        asked.ttl,
+        asked.cleanup,
+        asked.grace,
+        request_id=asked.request_id,
+        resource=asked.resource,
+        holder=asked.holder,
+        session_id=asked.session_id,
+        labels=asked.labels,
+        renewed=asked.renewed,
+        existing=asked.existing,
+        unkeep=asked.unkeep,
+        generation=asked.generation,
+    )
 
 
 def _item(
-    at: str, *, ttl: Duration, cleanup: CleanupArgument, grace: Duration | None, **fields: Any
+    at: str, ttl: Duration, cleanup: CleanupArgument, grace: Duration | None, **fields: Any
 ) -> lease_pb2.AcquireItem:
-    given = {name: value for name, value in fields.items() if value}  # each field takes time
+    """Assigns the fields that are set, which takes half the time of passing them to the constructor."""
+    item = lease_pb2.AcquireItem()
     cleanups = cleanups_of(cleanup)
-    if len(cleanups) == 1:
-        given["cleanup"] = cleanup_message(cleanups[0])
-    elif cleanups:
-        given["cleanups"] = list(map(cleanup_message, cleanups))
+    for each in cleanups:
+        write_cleanup(each, item.cleanup if len(cleanups) == 1 else item.cleanups.add())
     if grace is not None:
-        given["grace_ms"] = milliseconds(grace, "grace_ms")
-    given["ttl_ms"] = milliseconds(ttl, "ttl_ms")
-    return build_message(at, lease_pb2.AcquireItem, **given)
+        item.grace_ms = milliseconds(grace, "grace_ms")
+    item.ttl_ms = milliseconds(ttl, "ttl_ms")
+    for name, value in fields.items():
+        if value:
+            try:
+                setattr(item, name, value)
+            except (AttributeError, TypeError, ValueError):  # a map cannot be assigned, and a fault has to be named
+                item.MergeFrom(build_message(at, lease_pb2.AcquireItem, **{name: value}))
+    return item
 
 
 def _newer_field(item: lease_pb2.AcquireItem) -> str:

@@ -218,9 +218,11 @@ class _Bridge:
             self._wake(jobs, str(error))
 
     def _notify(self, job: _Job[Any]) -> None:
-        if not self._ended:
-            job.loop.call_soon(self._send_back)
         self._ended.append(job)
+        if len(self._waiters) == 1:  # no other job can end in this turn
+            self._send_back()
+        elif len(self._ended) == 1:
+            job.loop.call_soon(self._send_back)
 
     def _send_back(self) -> None:
         jobs, self._ended = self._ended, []

@@ -321,9 +321,11 @@ class Registration:
     async def _send_acquire(self, member: Member, timeout: float | None) -> Answer[Acquired]:
         """A caller that gave a request id may repeat the call, so its lease is no stray."""
         recovery = self._recovery
-        own_id = "" if member.asked.request_id else self._caller.world.new_request_id()
-        item = item_of(member.asked, session_id=recovery.session_id, request_id=member.asked.request_id or own_id)
-        item.unique_request_id = bool(own_id)
+        item, own_id = item_of(member.asked), ""
+        item.session_id = recovery.session_id
+        if not member.asked.request_id:
+            item.request_id = own_id = self._caller.world.new_request_id()
+            item.unique_request_id = True
         with recovery.strays.acquiring(own_id):
             answer = await self._lease_calls.acquire(item, timeout)
         if self.resumes and (recovery is not self._recovery or answer.message.lease.end_reason == SESSION_EXPIRED):

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from garbagetruck.client.caller import Caller
 from garbagetruck.client.errors import FeatureNotBuilt, ServerFault
 from garbagetruck.client.records import Cleanup, OneCleanup
-from garbagetruck.client.translate import cleanup_message, cleanups_of
+from garbagetruck.client.translate import cleanups_of, write_cleanup
 from garbagetruck.v1 import resource_pb2
 
 ITEMS_PER_REQUEST_MAX = 1_000
@@ -92,13 +92,7 @@ def _request(cleanups: Sequence[Cleanup], *, names_only: bool) -> resource_pb2.I
     request = resource_pb2.InspectTargetsRequest(names_only=names_only)
     items = request.items
     for each in cleanups:
-        try:
-            parameters = items.add(handler=each.handler).parameters
-            for key, value in each.parameters.items():
-                parameters[key] = value
-        except (TypeError, ValueError):
-            cleanup_message(each)  # it is slower, and names the fault
-            raise
+        write_cleanup(each, items.add())
     while len(items) > 1 and request.ByteSize() > REQUEST_BYTES_MAX:
         del items[len(items) // 2 :]
     return request
