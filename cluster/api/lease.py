@@ -18,7 +18,7 @@ from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, STALE, Call, accepted
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import REQUEST_ID_BYTES_MAX, check_count, check_text
 from garbagetruck.cluster.ids import ID_LENGTH, id_of
-from garbagetruck.cluster.machine.model import CleanupSpec, EndReason
+from garbagetruck.cluster.machine.model import CleanupSpec, EndReason, Labels
 from garbagetruck.cluster.machine.operations import (
     AcquireLease,
     CloseSession,
@@ -379,7 +379,10 @@ def _checked_acquire(
     if call.rights.checked:
         call.rights.need(LEASE, call.namespace, request.resource)
         call.rights.need_holder(request.holder)
-    check_count("labels", request.labels, LABELS_MAX)
+    labels: Labels = ()
+    if request.labels:
+        check_count("labels", request.labels, LABELS_MAX)
+        labels = translate.labels(request.labels)
     cleanup: CleanupSpec | None = None
     later: Sequence[CleanupSpec] = ()
     if request.cleanups:
@@ -398,7 +401,7 @@ def _checked_acquire(
         session_id=request.session_id,
         cleanup=cleanup,
         grace_ms=request.grace_ms,
-        labels=translate.labels(request.labels),
+        labels=labels,
         renewed=request.renewed and not request.session_id,
         existing=request.existing,
         later=tuple(later),

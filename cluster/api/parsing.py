@@ -77,8 +77,7 @@ def text_checks(descriptor: Descriptor) -> Callable[[Message], None]:
         for name in counted:
             check_count(name, getattr(message, name), COUNTS_MAX.get(name, ITEMS_MAX))
         for name, bytes_max in texts:
-            value = getattr(message, name)
-            if len(value) > bytes_max or not (value.isascii() and value.isprintable()):
+            if value := getattr(message, name):
                 check_text(name, value, bytes_max)
         for name, bytes_max in lists:
             values = tuple(getattr(message, name))
@@ -86,8 +85,8 @@ def text_checks(descriptor: Descriptor) -> Callable[[Message], None]:
             sound = together.isascii() and together.isprintable() and "" not in values
             if not sound or max(map(len, values), default=0) > bytes_max:
                 _check_each(name, values, bytes_max)
-        if labels:
-            _check_labels(getattr(message, LABELS))
+        if labels and message.labels:
+            _check_labels(message.labels)
         if namespace and message.namespace and validation.NAMESPACE_FORM.fullmatch(message.namespace) is None:
             raise invalid(NAMESPACE, validation.NAMESPACE_FORM_MESSAGE)
 
@@ -100,6 +99,8 @@ def check_count(path: str, items: Sized, most: int) -> None:
 
 
 def check_text(path: str, value: str, bytes_max: int) -> None:
+    if len(value) <= bytes_max and value.isascii() and value.isprintable():
+        return
     size_bytes = len(value.encode("utf-8", "surrogatepass"))
     if size_bytes > bytes_max:
         raise invalid(path, f"is {size_bytes} bytes long; at most {bytes_max} bytes are allowed")

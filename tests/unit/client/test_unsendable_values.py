@@ -65,6 +65,7 @@ async def test_text_that_no_message_can_hold_is_reported_with_its_field(node: No
             ("resource", truck.acquire("\udcff", holder="h", ttl=1.0)),
             ("labels", truck.acquire("r", holder="h", ttl=1.0, labels={"a": "\ud800"})),
             ("cleanup.parameters", truck.acquire("r", holder="h", ttl=1.0, cleanup=broken)),
+            ("cleanup.parameters", truck.acquire("r", holder="h", ttl=1.0, cleanup=["file:path=a", broken])),
             ("items[1].resource", truck.acquire_many([LeaseRequest(resource="r"), LeaseRequest(resource="\udcff")])),
             ("lease_ids", truck.renew(["a", "\udcff"])),
         ):
