@@ -305,6 +305,7 @@ class Exchange:
                     voters=self._voters,
                 )
                 if consensus.role is Role.LEADER:
+                    transport.hurry_notices()  # a follower's read waits for this commit index
                     self._probe(self._round, transport)
             case Transfer(to):
                 able = transport.connected & self._voters.others

@@ -581,6 +581,7 @@ class Engine:
 
     def _on_timer(self) -> None:
         self._loop.call_later(self._settings.tick_ms / 1_000, self._on_timer)
+        self.transport.on_timer()
         self.turn()
 
     def turn(self) -> None:

@@ -56,6 +56,9 @@ from garbagetruck.cluster.raft.wire import AppendEntries, Frame, NextIndex
 ENTRIES_MAX = 4_096
 """The entries in one message. More are split, so that each message fits a frame."""
 
+PROMPT_COMMITS_MAX = 16
+"""Followers learn of so many commits in a row at once. More, with no pause as long as a heartbeat, count as load."""
+
 _COUNTED_ANSWERS = (
     NextIndex,
     wire.Vote,
@@ -229,8 +232,10 @@ class GuardedTransport(StockTransport):
         self._fitted: Fitted | None = None
         self._suppress_answer = False
         """Set while a message only raises the commit index. Its answer is dropped; the next heartbeat gets one."""
-        self._without_entries: dict[str, AppendEntries] = {}
-        """Messages to send at the end of this tick, unless a message with entries replaces them."""
+        self._notices: dict[str, AppendEntries] = {}
+        """Heartbeats and new commit indexes that wait to be sent. A message with entries replaces its peer's."""
+        self._are_notices_due = False
+        self._noticed_index = self._index_at_timer = self._commits_in_a_row = 0
         self._paused: set[str] = set()
         """The peers that are withdrawn from pysyncobj until their write buffer has drained."""
         self._awaiting_disk: set[str] = set()
@@ -260,9 +265,33 @@ class GuardedTransport(StockTransport):
             consensus.stand()
         else:
             consensus.doTick(0.0)
-        # Heartbeats and the commit index go last, so that clients are answered first.
-        postponed, self._without_entries = self._without_entries, {}
-        for peer_id, message in postponed.items():
+        self._send_notices()  # last, so that clients are answered first
+
+    # -- Notices: messages without entries -----------------------------------------------------------------------------
+
+    def hurry_notices(self) -> None:
+        """Send the waiting notices at the end of the next tick. A read at a follower needs them."""
+        self._are_notices_due = True
+
+    def on_timer(self) -> None:
+        """Call it every `tick_ms`, before the tick. Notices are due once no entry was appended for that long."""
+        last_index = self._consensus.journal.last_index
+        if last_index == self._index_at_timer:
+            self.hurry_notices()
+        self._index_at_timer = last_index
+
+    def _send_notices(self) -> None:
+        """Under load a notice waits until it is due, since the next entry usually carries the commit index sooner."""
+        consensus = self._consensus
+        are_due, self._are_notices_due = self._are_notices_due, False
+        may_wait = self._commits_in_a_row >= PROMPT_COMMITS_MAX and consensus.role is Role.LEADER
+        if not self._notices or (may_wait and not are_due):
+            return
+        is_heartbeat = consensus.commit_index == self._noticed_index
+        self._commits_in_a_row = 0 if is_heartbeat else self._commits_in_a_row + 1
+        self._noticed_index = consensus.commit_index
+        notices, self._notices = self._notices, {}
+        for peer_id, message in notices.items():
             self._send_entries(peer_id, message)
 
     # -- Sending -------------------------------------------------------------------------------------------------------
@@ -277,11 +306,11 @@ class GuardedTransport(StockTransport):
                 if starts_at_snapshot_placeholder(message):
                     self.snapshot_due(node_id)
                     return False
-                self._without_entries.pop(node_id, None)
+                self._notices.pop(node_id, None)
                 if message.entries:
                     self._send_entries(node_id, message)
                 else:
-                    self._without_entries[node_id] = message
+                    self._notices[node_id] = message
             case NextIndex(success=False):
                 self.send_when_durable(
                     node_id, rewind_to_match(message, self._consensus.journal, self._consensus.commit_index)
@@ -414,6 +443,7 @@ class GuardedTransport(StockTransport):
         self.withdraw(connection.peer_id)
         self.election.disconnected(connection.peer_id)
         self._sent.pop(connection.peer_id, None)
+        self._notices.pop(connection.peer_id, None)
         self.snapshots.ended(connection.peer_id)
         self._on_work()
 
@@ -432,6 +462,8 @@ class GuardedTransport(StockTransport):
             case wire.Probe():
                 if message.term == consensus.term and consensus.leader == peer_id:
                     self.say(peer_id, wire.Echo(message.term, message.sequence, consensus.journal.is_space_low))
+                    if consensus.commit_index > consensus.applied_index:
+                        self._on_work()  # the read may be this node's
             case wire.Echo():
                 self.on_echo(peer_id, message)
                 self._on_work()
@@ -455,7 +487,9 @@ class GuardedTransport(StockTransport):
         finally:
             self._fitted, self._suppress_answer = None, False
         self.election.heard(peer_id)
-        if consensus.commit_index > consensus.applied_index or (term, leader) != (consensus.term, consensus.leader):
+        # While entries keep coming, the timer's turn applies them together, which costs far less for each.
+        applies_now = not message.entries and consensus.commit_index > consensus.applied_index
+        if applies_now or (term, leader) != (consensus.term, consensus.leader):
             self._on_work()
 
     def _on_next_index(self, peer_id: str, message: NextIndex) -> None:

@@ -48,6 +48,10 @@ class FakeTransport:
         self.connected = frozenset({"n2", "n3"})
         self.election = SimpleNamespace(hears=lambda leader: leader != "n1")
         self.probes: list[tuple[str, wire.Probe]] = []
+        self.are_notices_due = False
+
+    def hurry_notices(self) -> None:
+        self.are_notices_due = True
 
     def say(self, node_id: str, probe: wire.Probe) -> None:
         self.probes.append((node_id, probe))

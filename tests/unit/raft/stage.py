@@ -187,8 +187,9 @@ class StageNode:
         return sent
 
     def tick(self) -> None:
-        """A turn of the engine."""
+        """A turn of the engine, as on its timer."""
         if self._guarded:
+            self.guard.on_timer()
             self.guard.tick()
         else:
             self.consensus.doTick(0.0)

@@ -9,6 +9,7 @@ from garbagetruck.cluster.raft import wire
 from garbagetruck.cluster.raft.exchange import Propose
 from garbagetruck.cluster.raft.replica import Engine
 from garbagetruck.cluster.raft.storage import Storage
+from garbagetruck.cluster.raft.transport import PROMPT_COMMITS_MAX
 from tests.unit.raft.snapshots.follower import FOLDER, IDENTITY, MEMBERS, SETTINGS, Later
 from tests.unit.raft.stage import Stage, StageNode, appending
 
@@ -39,6 +40,17 @@ def appended(node: StageNode, peer_id: str) -> list[tuple[int, int]]:
     return [(len(each.entries), each.commit_index) for each in sent]
 
 
+def commit_quickly(leader: StageNode, count: int) -> list[tuple[int, int]]:
+    """Commit entries one after another, between two turns of the timer. Returns what `n2` was sent."""
+    for _ in range(count):
+        leader.between = lambda: leader.consensus.propose(b"b")
+        leader.guard.tick()
+        leader.between = lambda: None
+        acknowledge(leader, "n2")
+        leader.guard.tick()
+    return appended(leader, "n2")
+
+
 class TestALeader:
     def test_runs_a_turn_for_a_majority_and_not_for_a_node_that_comes_later(self, leader: StageNode) -> None:
         acknowledge(leader, "n2")
@@ -64,8 +76,51 @@ class TestALeader:
         leader.propose(b"b")
         assert appended(leader, "n2") == appended(leader, "n3") == [(1, last_index)]
 
+    def test_under_load_tells_it_alone_only_when_no_entry_follows(self, leader: StageNode) -> None:
+        sent = commit_quickly(leader, 3 * PROMPT_COMMITS_MAX)
+        assert 0 < sum(not entries for entries, _ in sent) <= PROMPT_COMMITS_MAX
+        assert sent[-1] == (1, leader.consensus.commit_index - 1)
+        leader.tick()
+        assert appended(leader, "n2") == []
+        leader.tick()
+        assert appended(leader, "n2") == [(0, leader.consensus.commit_index)]
+
+    def test_after_load_sends_its_heartbeat_and_tells_commits_at_once_again(
+        self, stage: Stage, leader: StageNode
+    ) -> None:
+        commit_quickly(leader, 3 * PROMPT_COMMITS_MAX)
+        leader.tick()
+        leader.tick()
+        leader.sent("n2")
+        stage.clock.now_ns += (SETTINGS.heartbeat_ms + 1) * 1_000_000
+        leader.tick()
+        assert appended(leader, "n2") == [(0, leader.consensus.commit_index)]
+        assert commit_quickly(leader, 1)[-1] == (0, leader.consensus.commit_index)
+
+    def test_under_load_tells_it_at_once_for_a_read(self, leader: StageNode) -> None:
+        commit_quickly(leader, 3 * PROMPT_COMMITS_MAX)
+        leader.between = leader.guard.hurry_notices
+        leader.guard.tick()
+        assert appended(leader, "n2") == [(0, leader.consensus.commit_index)]
+
+    def test_keeps_no_notice_back_once_it_is_deposed(self, leader: StageNode) -> None:
+        commit_quickly(leader, 3 * PROMPT_COMMITS_MAX)
+        leader.hear("n3", wire.TermNotice(leader.consensus.term + 1))
+        leader.guard.tick()
+        assert appended(leader, "n2") == [(0, leader.consensus.commit_index)]
+
 
 class TestAFollower:
+    def test_leaves_applying_to_its_timer_while_entries_come_unless_there_is_a_read(self, stage: Stage) -> None:
+        node = stage.node("n1")
+        node.hear("n2", appending(1, 1, 0, [1]))
+        node.tick()
+        node.news = 0
+        node.hear("n2", appending(1, 2, 1, [1], commit_index=2))
+        assert (node.news, node.consensus.commit_index) == (0, 2)
+        node.hear("n2", wire.Probe(1, 1))
+        assert node.news == 1
+
     def test_runs_a_turn_when_there_is_something_to_apply(self, stage: Stage) -> None:
         node = stage.node("n1")
         node.hear("n2", appending(1, 1, 0, [1]))

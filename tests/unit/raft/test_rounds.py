@@ -30,6 +30,12 @@ class TestRounds:
         bench.exchange.on_echo("n2", wire.Echo(4, 1))
         assert bench.step() == []
 
+    def test_a_round_tells_the_followers_the_commit_index_that_their_reads_wait_for(self, bench: Bench) -> None:
+        bench.step()
+        assert not bench.transport.are_notices_due
+        bench.step(Confirm(1))
+        assert bench.transport.are_notices_due
+
     def test_i8_a_leader_that_was_deposed_meanwhile_confirms_nothing(self, bench: Bench) -> None:
         bench.step(Confirm(1))
         bench.exchange.on_echo("n3", wire.Echo(4, 1))
