@@ -81,6 +81,8 @@ GATHER_TRIAL_BATCHES = 16
 """A few callers would only wait for each other. So gathering ends after a few smaller batches in a row, and is then
 tried once in so many batches whose calls overlap.
 """
+WORTH_AN_ENTRY = 16
+"""A call with so many operations waits for no company, and nobody waits for company after it."""
 
 
 class Submission:
@@ -219,6 +221,8 @@ class CommitQueue:
             raise FeatureNotEnabled(f"{refusal.message}; nothing was applied")
         loop = asyncio.get_running_loop()
         submission = self._room.admit(tuple(operations), loop.create_future())
+        if len(operations) >= WORTH_AN_ENTRY:
+            self._stop_gathering()
         self._schedule_pump()
         timer = loop.call_later(timeout_s, self._expire, submission, timeout_s)
         try:
@@ -347,6 +351,13 @@ class CommitQueue:
         if _items(operations) > SLICE_ITEMS // 2:
             self._full_sequence = sequence
         self._stop_gathering()
+        self._gather_after(parts)
+
+    def _gather_after(self, parts: list[Part]) -> None:
+        """Keep the next batch open if the one just sealed suggests that many single calls will come."""
+        if any(len(part.operations) >= WORTH_AN_ENTRY for part in parts):
+            self._overlaps = 0
+            return
         self._overlaps += len(parts) > 1 or len(self._in_flight) > 1
         self._small_batches = 0 if len(parts) >= GATHERED_MIN else self._small_batches + 1
         if self._small_batches < SMALL_BATCHES_MAX or self._overlaps >= GATHER_TRIAL_BATCHES:

@@ -69,7 +69,7 @@ WITHOUT_ASSERTIONS = (
     " without PYTHONOPTIMIZE in its environment"
 )
 BLOCKING_THREADS = 256
-"""For handlers' file system calls, created on demand. Each root takes at most eight, and keeps them if it hangs."""
+"""For handlers' file system calls, created on demand. Each root takes at most twelve, and keeps them if it hangs."""
 STORAGE_THREADS = 2
 EXIT_FLUSH_S_MAX = 2.0
 """How long an exiting process waits to write its log. The pipe may be full, and its reader stopped."""

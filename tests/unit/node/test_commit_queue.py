@@ -161,6 +161,27 @@ async def test_under_load_a_batch_gathers_callers_until_it_is_full(rig, monkeypa
     assert [len(each.operations) for each in rig.log.batches() if each.operations][-4:] == [1, 2, 8, 256]
 
 
+async def test_a_call_of_many_operations_ends_the_gathering(rig, monkeypatch) -> None:
+    monkeypatch.setattr(commit_queue, "GATHER_STEP_S", 60)
+    await rig.lead()
+    await asyncio.gather(*(submit(rig, -number) for number in range(8)))
+
+    await asyncio.gather(submit(rig, 1), submit(rig, *range(2, 18)))
+    await submit(rig, 18)
+
+    assert [len(each.operations) for each in rig.log.batches() if each.operations][-3:] == [8, 17, 1]
+
+
+async def test_a_lone_caller_beside_calls_of_many_operations_waits_for_nobody(rig, monkeypatch) -> None:
+    monkeypatch.setattr(commit_queue, "GATHER_STEP_S", 60)
+    await rig.lead()
+    for first in range(0, 100 * (commit_queue.GATHER_TRIAL_BATCHES + 1), 100):
+        await asyncio.gather(submit(rig, first), submit(rig, *range(first + 1, first + 17)))
+        await submit(rig, first + 17)
+
+    assert [len(each.operations) for each in rig.log.batches() if each.operations][-2:] == [17, 1]
+
+
 async def test_bulk_work_rests_between_full_batches_only_where_there_are_heartbeats(rig):
     resting = []
     rig.after_rest = resting.append
