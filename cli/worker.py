@@ -36,6 +36,8 @@ if TYPE_CHECKING:
 app = typer.Typer()
 
 ROOT_CHECK_S = 1.0
+FILES_AT_ONCE = CONCURRENCY_MAX
+"""The default concurrency without a command. These cleanups share a few threads."""
 OUTCOMES = {
     worker_pb2.TASK_OUTCOME_DONE: "deleted",
     worker_pb2.TASK_OUTCOME_ALREADY_GONE: "already_gone",
@@ -48,6 +50,8 @@ OUTCOMES = {
 OUTCOME_WIDTH = 12
 ARGUMENTS = {"handler": "NAME", "host": "--root"}
 """By the field of a Poll."""
+
+Check = Callable[[], Awaitable[HostError | None]]
 
 
 @command(
@@ -73,8 +77,14 @@ def worker(  # typer reads flags from parameters
         int | None, duration(help="Without COMMAND: keep what is removed in the root's trash for this long.")
     ] = None,
     concurrency: Annotated[
-        int, typer.Option(min=1, max=CONCURRENCY_MAX, metavar="N", help="How many cleanups run at once.")
-    ] = CONCURRENCY_DEFAULT,
+        int | None,
+        typer.Option(
+            min=1,
+            max=CONCURRENCY_MAX,
+            metavar="N",
+            help=f"How many cleanups run at once. Default: {CONCURRENCY_DEFAULT}, and {FILES_AT_ONCE} without COMMAND.",
+        ),
+    ] = None,
 ) -> None:
     """Run a handler's cleanups on this machine.
 
@@ -97,6 +107,7 @@ def worker(  # typer reads flags from parameters
         remedy = "a worker serves every namespace that its grant covers; limit the grant, and leave this flag out"
         raise typer.BadParameter(remedy, param_hint="--namespace")
     argv = [find_program(argv[0]), *argv[1:]] if argv else []
+    concurrency = concurrency or (CONCURRENCY_DEFAULT if argv else FILES_AT_ONCE)
     logger, notes = logging.getLogger("garbagetruck.client.worker"), _Notes()
     logger.addHandler(notes)
     try:
@@ -180,13 +191,17 @@ class _Running:
     async def _work(self, truck: Truck) -> None:
         root = None if self.root is None else self.root.real
         work = partial(truck.work, self.name, concurrency=self.concurrency, root=root, on_ready=self._on_ready)
-        if self.argv or self.root is None:
-            await work(partial(self._clean, CommandCleaner(self.name, self.argv, root).clean))
+        if self.root is None:
+            await work(partial(self._clean, None, CommandCleaner(self.name, self.argv, None).clean))
             return
-        from garbagetruck.cli.worker_files import file_cleaner
+        from garbagetruck.cli.worker_files import file_cleaner, root_check
 
+        clean = partial(self._clean, root_check(self.root))
+        if self.argv:
+            await work(partial(clean, CommandCleaner(self.name, self.argv, root).clean))
+            return
         async with file_cleaner(self.root, self.name, self.trash_ms) as files:
-            await work(partial(self._clean, files.clean), observe=partial(self._observe, files.observe), fences=True)
+            await work(partial(clean, files.clean), observe=partial(self._observe, files.observe), fences=True)
 
     def _on_ready(self) -> None:
         if self.root is not None:
@@ -200,11 +215,12 @@ class _Running:
             self._print(task)
         return identity
 
-    async def _clean(self, clean: Callable[[Task], Awaitable[None]], task: Task) -> None:
+    async def _clean(self, check_root: Check | None, clean: Callable[[Task], Awaitable[None]], task: Task) -> None:
         try:
             await clean(task)
-            if self.root is not None:  # in a folder that took its place meanwhile, everything is "already gone"
-                await asyncio.to_thread(self.root.verify)
+            # In a folder that took the root's place meanwhile, everything is "already gone".
+            if check_root is not None and (problem := await check_root()):
+                task.failed(str(problem))
         except HostError as error:
             task.failed(str(error))
         except BaseException as error:

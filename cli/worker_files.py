@@ -1,8 +1,9 @@
 """Runs the nodes' `file` handler on a worker's root, with all its fences."""
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, nullcontext
+from functools import partial
 
 import structlog
 from structlog.typing import EventDict
@@ -20,6 +21,7 @@ from garbagetruck.cluster.cleanup.handler import (
 from garbagetruck.cluster.cleanup.handlers.file import FileHandler, file_handlers
 from garbagetruck.cluster.cleanup.handlers.file.handler import PURGE_FAILED
 from garbagetruck.cluster.cleanup.handlers.file.host import HostRoot
+from garbagetruck.cluster.cleanup.running import GatheredCalls
 from garbagetruck.durations import format_duration
 from garbagetruck.hosts import HostError
 
@@ -73,6 +75,20 @@ def _answer(task: Task, result: CleanupResult) -> None:
         task.trashed(result.trash_until_s)
     elif result.verdict is not Verdict.DONE:
         task.failed(result.error, retry=result.retryable, of_target=result.of_target, untouched=result.untouched)
+
+
+def root_check(root: HostRoot) -> Callable[[], Awaitable[HostError | None]]:
+    """Return a function that verifies the root. Cleanups that end together share one reading of its id."""
+
+    def problem() -> HostError | None:
+        try:
+            root.verify()
+        except HostError as error:
+            return error
+        return None
+
+    checks = GatheredCalls(asyncio.to_thread, lambda: nullcontext(problem()))
+    return partial(checks, lambda found: found)
 
 
 def _note_purge_failure(_logger: object, _level: str, event: EventDict) -> str:

@@ -11,6 +11,7 @@ import asyncio
 import inspect
 import threading
 from asyncio.subprocess import Process
+from collections import deque
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import suppress
@@ -19,7 +20,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from queue import SimpleQueue
 from subprocess import CompletedProcess, Popen
-from typing import TypeVar
+from typing import Any, TypeVar
 from uuid import UUID
 
 from garbagetruck.client.caller import hiding
@@ -30,6 +31,7 @@ from garbagetruck.v1 import worker_pb2
 from garbagetruck.v1.worker_pb2 import TaskAnswer
 
 T = TypeVar("T")
+_Call = tuple[Callable[[], object], asyncio.Future[Any]]
 
 TEXT_CHARACTERS_MAX = 512
 """Of an identity, and of a reason. A longer reason is cut."""
@@ -146,17 +148,20 @@ class Threads:
     """
 
     def __init__(self) -> None:
-        self._calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
-        self._idle = threading.Semaphore(0)
-        self._count = 0
+        self._calls: SimpleQueue[_Call | None] = SimpleQueue()
+        self._ended: deque[tuple[asyncio.Future[Any], Any, BaseException | None]] = deque()
+        self._is_waking = False
+        """Whether the loop is about to read `_ended`. Calls that end together wake it once."""
+        self._count = self._busy = 0
 
     async def run(self, call: Callable[[], T]) -> T:
-        ended: Future[T] = Future()
-        if not self._idle.acquire(blocking=False):
+        ended: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        if self._busy == self._count:
             threading.Thread(target=self._serve, name="garbagetruck-function", daemon=True).start()
             self._count += 1
-        self._calls.put(partial(self._call, partial(copy_context().run, call), ended))
-        return await asyncio.wrap_future(ended)
+        self._busy += 1
+        self._calls.put((partial(copy_context().run, call), ended))
+        return await ended
 
     def close(self) -> None:
         """Let each thread end after its call."""
@@ -165,18 +170,29 @@ class Threads:
 
     def _serve(self) -> None:
         while (call := self._calls.get()) is not None:
-            call()
+            self._call(*call)
 
-    def _call(self, call: Callable[[], T], ended: Future[T]) -> None:
-        if not ended.set_running_or_notify_cancel():
-            self._idle.release()
-            return
+    def _call(self, call: Callable[[], object], ended: asyncio.Future[Any]) -> None:
         try:
-            report = partial(ended.set_result, call())
+            self._ended.append((ended, None if ended.cancelled() else call(), None))
         except BaseException as error:  # noqa: BLE001  # the caller gets it
-            report = partial(ended.set_exception, error)
-        self._idle.release()
-        report()
+            self._ended.append((ended, None, error))
+        if not self._is_waking:
+            self._is_waking = True
+            with suppress(RuntimeError):  # the loop was closed
+                ended.get_loop().call_soon_threadsafe(self._report)
+
+    def _report(self) -> None:
+        self._is_waking = False
+        while self._ended:
+            ended, result, error = self._ended.popleft()
+            self._busy -= 1
+            if ended.cancelled():
+                pass
+            elif error is None:
+                ended.set_result(result)
+            else:
+                ended.set_exception(error)
 
 
 class _TooLate(Exception):
@@ -261,7 +277,7 @@ def cleaned(task: Task, result: object) -> TaskAnswer:
     if problem := _problem_in(result):
         return failure(problem)
     found_nothing = isinstance(result, int) and result == 0
-    return _answer(worker_pb2.TASK_OUTCOME_ALREADY_GONE if found_nothing else worker_pb2.TASK_OUTCOME_DONE)
+    return TaskAnswer(outcome=worker_pb2.TASK_OUTCOME_ALREADY_GONE if found_nothing else worker_pb2.TASK_OUTCOME_DONE)
 
 
 def _problem_in(result: object) -> str:

@@ -1,6 +1,7 @@
 """The worker's side of worker.proto: it polls for tasks, asks to begin them, and answers them.
 
 - A CLEAN task runs only after Begin has granted it, and its time counts from when that Begin was sent.
+- At most `concurrency` functions run at once. A task that gets no slot soon is given back as not started.
 - A task is in `held` from its Poll until its function has ended and its answer has arrived.
 - One Poll is always open, on connections of the worker's own: a long Poll that fails says little about a node, and
   must not move the heartbeats of the same client.
@@ -12,6 +13,7 @@ import asyncio
 import os
 import secrets
 import socket
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
@@ -47,6 +49,7 @@ CONCURRENCY_MAX = 100
 BATCH_TASKS_MAX = 1_000
 NAME_BYTES_MAX = 128
 NOT_OBSERVED = "not-observed"
+NANOSECONDS_PER_MICROSECOND = 1_000
 
 POLL_S_MAX = 12.0
 """A node answers a Poll within 10 s. After this long it is taken for frozen, and the next one is asked."""
@@ -59,6 +62,9 @@ HOST_IN_USE_S_MAX = 20.0
 """After a reboot, the host's former worker times out within this."""
 QUIET_S_MAX = 3.0
 """A shorter outage, such as a failover, is not logged."""
+WAIT_S_MAX = 0.5
+WAIT_SHARE_MAX = 0.25
+"""A task waits for a slot no longer than that, and no longer than this share of its time."""
 
 logger = logger_of(__name__)
 
@@ -146,6 +152,45 @@ class _Batches(Generic[ItemT, ResultT]):
                     waiter.set_result(result)
 
 
+class _Slots:
+    """Bounds the functions that run at once. Tasks get their slots in order.
+
+    When the first in line has waited too long, the worker is slower than the leader thought, and all are turned away.
+    """
+
+    def __init__(self, count: int) -> None:
+        self._free = count
+        self._waiting: deque[tuple[float, asyncio.Future[bool]]] = deque()
+        self._timer: asyncio.TimerHandle | None = None
+
+    async def take(self, within_s: float) -> bool:
+        if self._free:
+            self._free -= 1
+            return True
+        loop = asyncio.get_running_loop()
+        taken: asyncio.Future[bool] = loop.create_future()
+        self._waiting.append((loop.time() + within_s, taken))
+        if self._timer is None:
+            self._watch()
+        return await taken
+
+    def give_back(self) -> None:
+        while self._waiting:
+            if not (taken := self._waiting.popleft()[1]).done():
+                taken.set_result(True)
+                return
+        self._free += 1
+
+    def _watch(self) -> None:
+        loop, self._timer = asyncio.get_running_loop(), None
+        if self._waiting and (until_s := self._waiting[0][0]) > loop.time():
+            self._timer = loop.call_at(until_s, self._watch)
+            return
+        while self._waiting:
+            if not (taken := self._waiting.popleft()[1]).done():
+                taken.set_result(False)
+
+
 class _Trouble:
     """Polls that fail in a row. It decides when they end the worker, and logs each kind of failure once."""
 
@@ -188,13 +233,15 @@ class _Worker:
         self._threads = Threads()
         self._begins = _Batches(self._send_begins)
         self._answers = _Batches(self._send_answers)
+        self._root_checks = _Batches(self._check_root)
+        self._slots = _Slots(offer.concurrency)
         self._held: dict[str, asyncio.Task[None]] = {}
         self._last_deadline_ns = 0
         self._error: BaseException | None = None
 
     async def run(self) -> None:
         polling = self._start(self._poll_for_ever())
-        services = [polling, self._start(self._begins.run()), self._start(self._answers.run())]
+        services = [polling, *(self._start(each.run()) for each in (self._begins, self._answers, self._root_checks))]
         try:
             try:
                 await self._leaving.wait()
@@ -269,10 +316,11 @@ class _Worker:
             handler=self._offer.handler,
             name=self._offer.name or f"{socket.gethostname()}/{os.getpid()}"[-NAME_BYTES_MAX:],
             concurrency=concurrency,
-            held=self._held,
+            held=list(self._held)[-BATCH_TASKS_MAX:],
             host=self._host,
             machine=self._machine,
             fences=self._offer.fences,
+            observes_nothing=self._offer.observe is None,
         )
         return await self._connection.poll(lambda stubs: stubs.worker.Poll, request, within_s=within_s)
 
@@ -292,18 +340,17 @@ class _Worker:
     async def _observe(self, sent: worker_pb2.Task) -> None:
         deadline_ns = self._connection.world.boottime_ns() + sent.timeout_ms * NANOSECONDS_PER_MILLISECOND
         task = self._task(sent, None, deadline_ns)
-        if not await self._may_start():
-            await self._answer(sent, not_started())
-        elif self._offer.observe is None:
-            await self._answer(sent, TaskAnswer(outcome=worker_pb2.TASK_OUTCOME_OBSERVED, identity=NOT_OBSERVED))
+        if self._offer.observe is None:
+            observed = TaskAnswer(outcome=worker_pb2.TASK_OUTCOME_OBSERVED, identity=NOT_OBSERVED)
+            await self._answer(sent, observed if await self._may_start() else not_started())
         else:
             async with asyncio.TaskGroup() as group:
-                looking = group.create_task(observe_with(self._offer.observe, self._threads, task))
+                looking = group.create_task(self._in_slot(observe_with, self._offer.observe, task))
                 await asyncio.wait([looking], timeout=task.remaining)
                 await (self._answer(sent, looking.result()) if looking.done() else self._overrun(sent, looking))
 
     async def _overrun(self, sent: worker_pb2.Task, looking: Awaitable[object]) -> None:
-        """Fail a slow `observe`. That frees its slot, so the worker holds an id of its own until the call has ended."""
+        """Fail a slow `observe`. The call keeps its slot, so the worker holds an id of its own until it has ended."""
         slot = worker_pb2.Task(id=secrets.token_hex(16))
         self._held[slot.id] = self._held[sent.id]
         try:
@@ -317,23 +364,40 @@ class _Worker:
         deadline_ns = None if self._leaving.is_set() else await self._begins.send(sent.id)
         if deadline_ns == 0:
             return
-        if deadline_ns is None or not await self._may_start():
+        if deadline_ns is None:
             await self._answer(sent, not_started())
             return
         task = self._task(sent, None if self._offer.observe is None else sent.identity, deadline_ns)
-        await self._answer(sent, await clean_with(self._offer.function, self._threads, task))
+        await self._answer(sent, await self._in_slot(clean_with, self._offer.function, task))
+
+    async def _in_slot(
+        self, call: Callable[[Function, Threads, Task], Awaitable[TaskAnswer]], function: Function, task: Task
+    ) -> TaskAnswer:
+        if not await self._slots.take(min(WAIT_S_MAX, task.remaining * WAIT_SHARE_MAX)):
+            return not_started()
+        now_ns = self._connection.world.boottime_ns
+        taken_ns = now_ns()
+        try:
+            answer = await call(function, self._threads, task) if await self._may_start() else not_started()
+        finally:
+            self._slots.give_back()
+        answer.duration_us = (now_ns() - taken_ns) // NANOSECONDS_PER_MICROSECOND + 1
+        return answer
 
     async def _may_start(self) -> bool:
-        """In a root that was unmounted or wiped, every target would be "already gone". The worker ends instead."""
         if self._root is not None:
-            try:
-                found = await self._threads.run(partial(host_id, self._root))
-            except HostError as error:
-                self._end_with(error)
-            else:
-                if found != self._host:
-                    self._end_with(HostError(f"{self._root} has another host id now; start the worker again"))
+            await self._root_checks.send(None)
         return not self._leaving.is_set()
+
+    async def _check_root(self, waiting: list[None]) -> list[None]:
+        """In a root that was unmounted or wiped, every target would be "already gone". The worker ends instead."""
+        assert self._root is not None, "only a root is checked"
+        try:
+            if await self._threads.run(partial(host_id, self._root)) != self._host:
+                self._end_with(HostError(f"{self._root} has another host id now; start the worker again"))
+        except HostError as error:
+            self._end_with(error)
+        return waiting
 
     def _task(self, sent: worker_pb2.Task, identity: str | None, deadline_ns: int) -> Task:
         self._last_deadline_ns = max(self._last_deadline_ns, deadline_ns)

@@ -138,7 +138,8 @@ class Poller {
   }
 
   #poll(fields, timeoutMs, how) {
-    return this.#call("Poll", { ...this.#offer, held: [...this.#held], ...fields }, timeoutMs, how);
+    const held = [...this.#held].slice(-BATCH_TASKS_MAX);
+    return this.#call("Poll", { ...this.#offer, held, ...fields }, timeoutMs, how);
   }
 
   // The failures of Begin and Answer give no warning, because a Poll meets the same.

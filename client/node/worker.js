@@ -1,14 +1,50 @@
 // One call of `truck.work`, on the program's thread: it runs the tasks that poller.js brings.
 //
 // - Begin is asked for from here, so a blocked event loop begins nothing.
+// - At most `concurrency` functions run at once. A task that gets no slot soon is given back as not started.
 // - A function that overruns its deadline keeps its task held, and so its slot. Leaving does not wait for it.
 "use strict";
 
 const path = require("node:path");
 const { setImmediate: nextTurn } = require("node:timers/promises");
+const { remainingMs } = require("./deadline");
 const { invalid } = require("./error");
 const { ensureHostId, hostId, machineOf } = require("./host");
 const { NOT_OBSERVED, answer, run } = require("./task");
+
+const WAIT_MS_MAX = 500; // a task waits for a slot no longer than this,
+const WAIT_SHARE_MAX = 0.25; // and no longer than this share of its time
+
+/** Gives out slots in order. When the first in line has waited too long, all who wait are turned away. */
+class Slots {
+  #free;
+  #waiting = [];
+  #timer;
+
+  constructor(count) {
+    this.#free = count;
+  }
+
+  /** Returns whether it got one. */
+  async take(withinMs) {
+    if (this.#free) return Boolean(this.#free--);
+    return new Promise((resolve) => {
+      if (this.#waiting.push({ untilMs: performance.now() + withinMs, resolve }) === 1) this.#watch();
+    });
+  }
+
+  giveBack() {
+    if (this.#waiting.length) this.#waiting.shift().resolve(true);
+    else this.#free++;
+    if (!this.#waiting.length) clearTimeout(this.#timer);
+  }
+
+  #watch() {
+    const leftMs = this.#waiting[0].untilMs - performance.now();
+    if (leftMs > 0) this.#timer = setTimeout(() => this.#watch(), leftMs);
+    else for (const { resolve } of this.#waiting.splice(0)) resolve(false);
+  }
+}
 
 class Worker {
   #thread;
@@ -18,6 +54,7 @@ class Worker {
   #onReady;
   #root;
   #host;
+  #slots;
   #holding = new Set();
   #isLeaving = false;
   #errors = [];
@@ -32,10 +69,13 @@ class Worker {
   async work(offer, signal) {
     this.#host = this.#root && ensureHostId(this.#root);
     const place = this.#root && { host: this.#host, machine: machineOf(this.#root) };
+    const observesNothing = !this.#observe;
+    this.#slots = new Slots(offer.concurrency);
     const leave = () => this.leave();
     signal?.addEventListener("abort", leave);
     this.#thread.workers.set(this.#key, this);
-    await this.#thread.run("poll", [this.#key, { ...offer, ...place }]).catch((error) => this.#fail(error));
+    const polling = this.#thread.run("poll", [this.#key, { ...offer, ...place, observesNothing }]);
+    await polling.catch((error) => this.#fail(error));
     await Promise.all(this.#holding);
     this.#thread.post("dropPoller", [this.#key]);
     this.#thread.workers.delete(this.#key);
@@ -74,23 +114,37 @@ class Worker {
   }
 
   async #look(sent, deadline) {
-    if (!this.#mayStart()) return this.#send("end", sent.id, answer("NOT_STARTED"));
-    if (await this.#run(this.#observe ?? (() => NOT_OBSERVED), sent, deadline)) return;
+    if (!this.#observe) {
+      const observed = answer("OBSERVED", "", { identity: NOT_OBSERVED });
+      return this.#send("end", sent.id, this.#mayStart() ? observed : answer("NOT_STARTED"));
+    }
+    if (await this.#run(this.#observe, sent, deadline)) return;
     await this.#send("answer", sent.id, answer("FAILED", `observe took longer than ${sent.timeoutMs / 1000} s`));
   }
 
   async #delete(sent) {
     const deadline = this.#isLeaving ? undefined : await this.#send("begin", sent.id);
     if (deadline?.ms === 0) return;
-    await nextTurn(); // if the function before this one was synchronous, its answer goes out first
-    if (!deadline || !this.#mayStart()) return this.#send("end", sent.id, answer("NOT_STARTED"));
+    if (!deadline) return this.#send("end", sent.id, answer("NOT_STARTED"));
     await this.#run(this.#clean, this.#observe ? sent : { ...sent, identity: null }, deadline);
   }
 
-  /** Returns whether the function has ended by its deadline. */
+  /** Run a function in a slot, and answer. Returns false if it has not ended by its deadline. */
   async #run(call, sent, deadline) {
+    const hasSlot = await this.#slots.take(Math.min(WAIT_MS_MAX, remainingMs(deadline) * WAIT_SHARE_MAX));
+    const takenMs = performance.now();
+    await nextTurn(); // if the function before this one was synchronous, its answer goes out first
+    if (!hasSlot || !this.#mayStart()) {
+      if (hasSlot) this.#slots.giveBack();
+      await this.#send("end", sent.id, answer("NOT_STARTED"));
+      return true;
+    }
     const { ended, inTime } = run(call, sent, deadline);
-    const answered = ended.then((result) => this.#send("end", sent.id, result)).catch(() => {});
+    const answered = ended.then((result) => {
+      this.#slots.giveBack();
+      const durationUs = Math.floor((performance.now() - takenMs) * 1000) + 1;
+      return this.#send("end", sent.id, { ...result, durationUs }).catch(() => {});
+    });
     if (!(await inTime)) return false;
     await answered;
     return true;

@@ -1085,6 +1085,35 @@ async def test_i1_no_function_starts_without_a_begin_that_came_in_time(driver):
         assert [each.concurrency for each in node.requests("Poll")] == [8, 8, 0]
 
 
+async def test_i13_tasks_that_get_no_slot_are_given_back_as_not_started(driver):
+    kinds = ("deleted", "one", "hangs", "zero", "gone")
+    tasks = [{"id": each, "kind": "TASK_KIND_CLEAN", "path": f"{each}/1"} for each in kinds]
+
+    async def begin(request, context):
+        return worker_pb2.BeginResponse(remaining_ms=[HOUR_MS] * len(request.task_ids))
+
+    async with nodes(1) as (node,):
+        node.answer("Poll", worker_pb2.PollResponse(tasks=tasks), hang)
+        node.answer("Begin", begin)
+        node.answer("Answer", worker_pb2.AnswerResponse())
+        await driver("connect", node.address)
+        await driver("work", "carts", concurrency=1)
+
+        def arrived():
+            answers = (each for request in node.requests("Answer") for each in request.answers)
+            return {each.task_id: (each.outcome, each.duration_us > 0) for each in answers}
+
+        await eventually(lambda: len(arrived()) == 4)
+        done, given_back = (worker_pb2.TASK_OUTCOME_DONE, True), (worker_pb2.TASK_OUTCOME_NOT_STARTED, False)
+        assert arrived() == {"deleted": done, "one": done, "zero": given_back, "gone": given_back}
+        await driver("finish")
+        await eventually(lambda: len(arrived()) == 5)
+        assert [each["path"] for each in await driver("calls")] == ["deleted/1", "one/1", "hangs/1"]
+        assert node.requests("Poll")[0].observes_nothing
+        node.answer("Poll", worker_pb2.PollResponse())
+        await driver("disconnect")
+
+
 @pytest.mark.long
 async def test_a_worker_outlasts_a_wrong_token(janitor, closed, tmp_path):
     handler, file = janitor.handler("plain"), tmp_path / "token"

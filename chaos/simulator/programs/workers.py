@@ -21,7 +21,8 @@ from garbagetruck.cluster.cleanup.registry import Registered
 from garbagetruck.cluster.cleanup.settings import HandlerSettings
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
 
-WORKERS = ("w1", "w2")
+WORKERS = {"w1": 1, "w2": 2}
+"""The concurrency of each. It is so low that they are sent tasks ahead."""
 EMBARGO_S = 5
 LATE, RAISES, KILLS_LEADER = 0.1, 0.05, 0.2
 """The shares of deletes that arrive late, of functions that raise, and of faults that kill the leader, too."""
@@ -121,7 +122,7 @@ class Worker:
     async def _run(self) -> None:
         endpoints = self._workers.chance.choice(([BALANCER], self._workers.transport.addresses))
         async with connect(self.process, endpoints) as truck:
-            await truck.work(STORE, self._delete, name=self.process.name)
+            await truck.work(STORE, self._delete, name=self.process.name, concurrency=WORKERS[self.process.name])
 
     async def sending(self, request: object) -> None:
         await self._reach_all(self.reader.sending(request))

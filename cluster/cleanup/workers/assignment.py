@@ -2,7 +2,8 @@
 
 Invariants:
 
-- The worker answers `observe` first, so nothing is claimed for a worker that is not there.
+- The worker answers `observe` first, so nothing is claimed for a worker that is not there. One that observes nothing is
+  not asked while it is sent attempts ahead, since it has then just finished others.
 - The worker that observes also cleans, so whether it fences is known before the claim.
 - Only a begun task can count as deleted (I13). Silence after Begin is a failure, and only once its time is over.
 
@@ -17,12 +18,14 @@ from typing_extensions import override
 
 from garbagetruck.cluster.cleanup.handler import (
     ERROR_CHARACTERS_MAX,
+    NOT_OBSERVED,
     CleanupCall,
     CleanupResult,
     Handler,
     Keep,
     NotYet,
     ObservationError,
+    Verdict,
 )
 from garbagetruck.cluster.cleanup.reports import NotStarted
 from garbagetruck.cluster.cleanup.workers.roster import Roster, Task, Worker
@@ -83,6 +86,7 @@ class Assignment(StandIn):
         self._worker = worker
         self._resource = resource
         self._observe_timeout_s = observe_timeout_s
+        self._busy_us = 0
 
     @override
     def fences(self, parameters: Mapping[str, str]) -> bool:
@@ -90,15 +94,21 @@ class Assignment(StandIn):
 
     @override
     async def observe(self, parameters: Mapping[str, str]) -> str:
+        worker = self._worker
+        if worker.offer.observes_nothing and worker.free < 0 and worker.ahead:
+            return NOT_OBSERVED
         task = self._task(worker_pb2.TASK_KIND_OBSERVE, parameters)
         task.message.timeout_ms = int(self._observe_timeout_s * WORKER_SHARE * 1_000)
-        answer = await self._ask(task, self._observe_timeout_s * LEADER_SHARE)
+        time_s = self._observe_timeout_s * LEADER_SHARE
+        answer = await self._ask(task, time_s, time_s)
+        assert answer is not None, "observing is never begun"
         match answer.outcome:
             case worker_pb2.TASK_OUTCOME_OBSERVED:
                 return answer.identity
             case worker_pb2.TASK_OUTCOME_NOT_YET:
                 raise NotYet(self._reason(answer), again_in_s=_again_in_s(answer))
             case _:
+                worker.pace.failed()
                 failure = self._failure(answer)
                 raise ObservationError(failure.error, retryable=failure.retryable, of_target=failure.of_target)
 
@@ -112,17 +122,20 @@ class Assignment(StandIn):
         task.remaining_s = lambda: call.remaining_s() - earlier_s if call.may_proceed() else 0.0
         time_s = call.remaining_s() - earlier_s
         try:
-            async with asyncio.timeout(time_s):
-                answer = await self._ask(task, min(BEGIN_WITHIN_S, time_s))
-        except TimeoutError:
-            if not task.begun:
-                raise self._not_started() from None
-            return self._failure(worker_pb2.TaskAnswer(reason=f"no answer within {time_s:.1f} s"))
+            answer = await self._ask(task, min(BEGIN_WITHIN_S, time_s), time_s)
         except asyncio.CancelledError:
             if not task.begun and call.remaining_s() <= 0:  # after a stall, the attempt's own timeout fires, too
                 raise self._not_started() from None
             raise
-        return self._result(answer, begun=task.begun)
+        if answer is None:
+            result = self._failure(worker_pb2.TaskAnswer(reason=f"no answer within {time_s:.1f} s"))
+        else:
+            result = self._result(answer, begun=task.begun)
+        if result.verdict is Verdict.FAILED:
+            self._worker.pace.failed()
+        else:
+            self._worker.pace.finished(self._busy_us / 1_000_000, asyncio.get_running_loop().time())
+        return result
 
     def _task(self, kind: worker_pb2.TaskKind.ValueType, parameters: Mapping[str, str]) -> Task:
         resource = self._resource
@@ -136,9 +149,14 @@ class Assignment(StandIn):
         )
         return Task(message, resource.cleanup.target)
 
-    async def _ask(self, task: Task, begin_within_s: float) -> worker_pb2.TaskAnswer:
-        answer = await self._roster.ask(self._worker, task, begin_within_s=begin_within_s)
+    async def _ask(self, task: Task, begin_within_s: float, answer_within_s: float) -> worker_pb2.TaskAnswer | None:
+        worker = self._worker
+        answer = await self._roster.ask(worker, task, begin_within_s=begin_within_s, answer_within_s=answer_within_s)
+        if answer is None:
+            return None
+        self._busy_us += answer.duration_us
         if answer.outcome == worker_pb2.TASK_OUTCOME_NOT_STARTED:
+            worker.pace.not_started()
             raise self._not_started()
         if answer.outcome == worker_pb2.TASK_OUTCOME_KEEP:
             raise Keep(self._reason(answer))

@@ -3,8 +3,9 @@
 Invariants:
 
 - A cleanup without a worker is not read, claimed or postponed. It costs nothing, and its resource can be leased.
-- Attempts are bounded by their workers' concurrency, and use none of the executor's slots. So a host that hangs delays
-  no other.
+- Attempts are bounded by their workers' concurrency and pace, and use none of the executor's slots. They are sent ahead
+  only while half of the handler's room is free, and no worker could start them at once. So a worker or a host that
+  hangs delays no other.
 - A cleanup that has been due for `absent_max` without a worker becomes a dead letter (I4).
 
 Must not know: what an attempt does, what a task is.
@@ -77,6 +78,7 @@ class Dispatcher:
         self._monotonic_ns = monotonic_ns
         self._running: Counter[tuple[str, str]] = Counter()
         """Attempts that have a worker, by handler and host."""
+        self._of_handler: Counter[str] = Counter()
         self._without_worker = 0
         self._unexamined: list[tuple[str, str]] = []
         """The handlers and hosts that are left of this round of patrols."""
@@ -131,22 +133,28 @@ class Dispatcher:
     def _for_workers(self, registered: Registered, host: str, choose: Choose) -> Iterator[Match]:
         name, workers = registered.settings.name, self._roster.hosts(registered.settings.name)[host]
         slots_max = registered.settings.slots_max or SLOTS_MAX
+        available = [each for each in workers if each.is_available]
+        ahead = {each: each.ahead for each in available}
 
-        def has_room(namespace: str) -> bool:
-            return any(each.room and each.grant.enters(namespace) for each in workers)
+        def takes_more(worker: Worker) -> bool:
+            if (free := worker.free) > 0:
+                return True
+            is_half_free = 2 * self._running[name, host] < slots_max and 2 * self._of_handler[name] < SLOTS_MAX
+            return is_half_free and free + ahead[worker] > 0
 
         def more() -> bool:
-            return self._running[name, host] < slots_max and any(each.room for each in workers)
+            return self._running[name, host] < slots_max and any(map(takes_more, available))
 
         def while_room(namespace: str, waiting: Iterator[Resource]) -> Iterator[Resource]:
-            return itertools.takewhile(lambda _: has_room(namespace), waiting)
+            entering = [each for each in available if each.grant.enters(namespace)]
+            return itertools.takewhile(lambda _: any(map(takes_more, entering)), waiting)
 
         if not more():
             return
         lines = {key: while_room(key, each) for key, each in self._ledger.waiting(name, host).items()}
         for resource in choose(lines, more):
-            covering = [each for each in workers if each.is_available and _covers(each, resource)]
-            if worker := max((each for each in covering if each.room), key=_readiness, default=None):
+            covering = [each for each in available if _covers(each, resource)]
+            if worker := max(filter(takes_more, covering), key=_readiness, default=None):
                 yield self._assign(registered, worker, resource)
             elif not covering and self._without_worker < WITHOUT_WORKER_MAX:
                 yield self._without(registered, resource, NotYet(NOT_COVERED))
@@ -162,6 +170,7 @@ class Dispatcher:
     def _count(self, worker: Worker, change: int) -> None:
         key = (worker.offer.handler, worker.offer.host)
         worker.attempts += change
+        self._of_handler[worker.offer.handler] += change
         self._running[key] += change
         if not self._running[key]:
             del self._running[key]
@@ -216,6 +225,7 @@ def _covers(worker: Worker, resource: Resource) -> bool:
     return worker.grant.covers(resource.namespace, resource.name) and worker.grant.may_clean(resource.cleanup.target)
 
 
-def _readiness(worker: Worker) -> tuple[bool, int]:
-    """A worker between two Polls may just have died."""
-    return worker.poll is not None, worker.room
+def _readiness(worker: Worker) -> tuple[bool, bool, int]:
+    """Starting at once is better than waiting. A worker between two Polls may just have died."""
+    free = worker.free
+    return free > 0, worker.poll is not None, free

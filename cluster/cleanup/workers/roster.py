@@ -14,7 +14,8 @@ Must not know: claims, which cleanup comes next.
 
 import asyncio
 import itertools
-from collections.abc import Callable, Mapping
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 import structlog
@@ -22,6 +23,7 @@ import structlog
 from garbagetruck.cluster.access.grants import Grant
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
+from garbagetruck.cluster.cleanup.workers.pace import Pace
 from garbagetruck.cluster.errors import NotLeader, Overloaded
 from garbagetruck.cluster.gateway import WorkerRefused
 from garbagetruck.hosts import HOST_FILE
@@ -51,7 +53,8 @@ class Task:
     remaining_s: Callable[[], float] = lambda: 0.0
     """How long it may still take effect."""
     begun: bool = False
-    answer: asyncio.Future[worker_pb2.TaskAnswer] = field(default_factory=asyncio.Future)
+    answer: asyncio.Future[worker_pb2.TaskAnswer | None] = field(default_factory=asyncio.Future)
+    timer: asyncio.TimerHandle | None = None
 
     def is_covered_by(self, grant: Grant) -> bool:
         return grant.covers(self.message.namespace, self.message.resource) and grant.may_clean(self.target)
@@ -60,6 +63,16 @@ class Task:
         """End it as not started, unless it has begun."""
         if not self.begun and not self.answer.done():
             self.answer.set_result(worker_pb2.TaskAnswer(outcome=worker_pb2.TASK_OUTCOME_NOT_STARTED))
+
+    def time_out(self, answer_by_s: float) -> None:
+        """The time to begin is over. A task that has begun ends without an answer at `answer_by_s`."""
+        self.withdraw()
+        if not self.answer.done():
+            self.timer = asyncio.get_running_loop().call_at(answer_by_s, self._give_up)
+
+    def _give_up(self) -> None:
+        if not self.answer.done():
+            self.answer.set_result(None)
 
 
 @dataclass(slots=True, eq=False)
@@ -74,45 +87,64 @@ class Worker:
     """How many attempts are assigned to it."""
     tasks: dict[str, Task] = field(default_factory=dict)
     held: set[str] = field(default_factory=set)
-    """The ids that it holds. Those that are not in `tasks` are overdue, or came from an earlier leader."""
-    ended: dict[str, float] = field(default_factory=dict)
+    """The ids that it holds."""
+    strays: set[str] = field(default_factory=set)
+    """Those of them that are not in `tasks`: they are overdue, or came from an earlier leader."""
+    ended: OrderedDict[str, float] = field(default_factory=OrderedDict)
     """Ids that it has just answered, each with the time until which a Poll that lists it counts as overtaken."""
+    pace: Pace = field(default_factory=Pace)
     contested_until_s: float = 0.0
     poll: asyncio.Event | None = None
     """Ends its open Poll."""
     absence: asyncio.TimerHandle | None = None
 
     @property
+    def free(self) -> int:
+        """How many more attempts it could start at once. Negative while some have to wait."""
+        return self.offer.concurrency - self.attempts - len(self.strays)
+
+    @property
     def running(self) -> int:
-        return self.attempts + len(self.held.difference(self.tasks))
+        return self.attempts + len(self.strays)
+
+    @property
+    def ahead(self) -> int:
+        """How many attempts may wait at the worker."""
+        return self.pace.ahead(self.offer.concurrency, asyncio.get_running_loop().time())
 
     @property
     def is_contested(self) -> bool:
         return self.contested_until_s > asyncio.get_running_loop().time()
 
     @property
-    def room(self) -> int:
-        """How many more attempts it can take."""
-        return 0 if self.is_contested else max(0, self.offer.concurrency - self.running)
-
-    @property
     def is_available(self) -> bool:
         """False while it is contested, or while calls that have overrun their deadlines fill it."""
-        return not self.is_contested and bool(self.attempts or self.room)
+        return not self.is_contested and (self.attempts > 0 or self.free > 0)
 
-    def just_ended(self) -> dict[str, float]:
+    def note_held(self, task_ids: Iterable[str]) -> None:
+        self._forget_ended(asyncio.get_running_loop().time())
+        self.held = {each for each in task_ids if each not in self.ended}
+        self.strays = self.held.difference(self.tasks)
+
+    def note_ended(self, task_ids: Sequence[str]) -> None:
         now_s = asyncio.get_running_loop().time()
-        while self.ended and self.ended[oldest := next(iter(self.ended))] < now_s:
-            del self.ended[oldest]
-        return self.ended
+        self.held.difference_update(task_ids)
+        self.strays.difference_update(task_ids)
+        for each in task_ids:
+            self.ended.setdefault(each, now_s + OVERTAKEN_S)
+        self._forget_ended(now_s)
+
+    def _forget_ended(self, now_s: float) -> None:
+        while self.ended and (len(self.ended) > ENDED_MAX or next(iter(self.ended.values())) < now_s):
+            self.ended.popitem(last=False)
 
     def end_poll(self) -> None:
         if self.poll is not None:
             self.poll.set()
 
     def unsent(self) -> list[worker_pb2.Task]:
-        waiting = (each for each in self.tasks.values() if not each.begun and not each.answer.done())
-        return [each.message for each in waiting if each.message.id not in self.held and each.is_covered_by(self.grant)]
+        waiting = (task for task_id, task in self.tasks.items() if task_id not in self.held and not task.begun)
+        return [each.message for each in waiting if not each.answer.done() and each.is_covered_by(self.grant)]
 
 
 class Roster:
@@ -150,18 +182,26 @@ class Roster:
         hosts = self._by_host[worker.offer.handler]
         hosts[worker.offer.host] = hosts.pop(worker.offer.host)
 
-    async def ask(self, worker: Worker, task: Task, *, begin_within_s: float) -> worker_pb2.TaskAnswer:
-        """Send a task, and wait for its answer. It is withdrawn unless it is begun or answered in time."""
+    async def ask(
+        self, worker: Worker, task: Task, *, begin_within_s: float, answer_within_s: float
+    ) -> worker_pb2.TaskAnswer | None:
+        """Send a task, and wait for its answer. It is withdrawn unless it is begun or answered in time.
+
+        Return None if it was begun, and not answered in time.
+        """
+        loop = asyncio.get_running_loop()
         task_id = task.message.id = f"{self._id_prefix}-{next(self._numbers)}"
         worker.tasks[task_id] = self._tasks[worker.key, task_id] = task
         present = self._workers.get(worker.key) is worker
-        timer = asyncio.get_running_loop().call_later(begin_within_s if present else 0, task.withdraw)
+        task.timer = loop.call_later(begin_within_s if present else 0, task.time_out, loop.time() + answer_within_s)
         worker.end_poll()
         try:
             return await task.answer
         finally:
-            timer.cancel()
+            task.timer.cancel()
             del worker.tasks[task_id], self._tasks[worker.key, task_id]
+            if task_id in worker.held:
+                worker.strays.add(task_id)
 
     # -- the workers' calls -----------------------------------------------------------------------------------
 
@@ -180,7 +220,7 @@ class Roster:
             raise WorkerRefused(
                 "INVALID_ARGUMENT", "worker_id", "has another handler or host; draw one for each worker"
             )
-        worker.held = set(request.held).difference(worker.just_ended())
+        worker.note_held(request.held)
         worker.offer.concurrency, worker.grant = request.concurrency, grant
         self._on_room()
         await self._wait_for_tasks(worker, wait_s)
@@ -195,7 +235,11 @@ class Roster:
     def begin(self, request: worker_pb2.BeginRequest, grant: Grant) -> worker_pb2.BeginResponse:
         self._require_open()
         key = (grant.name, request.worker_id)
-        return worker_pb2.BeginResponse(remaining_ms=[self._begin(key, each, grant) for each in request.task_ids])
+        worker = self._workers.get(key)
+        may_begin = worker is not None and not worker.is_contested
+        remaining_ms = [_begin(self._find(key, each, grant), may_begin=may_begin) for each in request.task_ids]
+        self._note_ended(key, [each for each, left in zip(request.task_ids, remaining_ms, strict=True) if not left])
+        return worker_pb2.BeginResponse(remaining_ms=remaining_ms)
 
     def answer(self, request: worker_pb2.AnswerRequest, grant: Grant) -> worker_pb2.AnswerResponse:
         self._require_open()
@@ -203,7 +247,7 @@ class Roster:
         for answer in request.answers:
             if (task := self._find(key, answer.task_id, grant)) is not None:
                 task.answer.set_result(answer)
-            self._note_ended(key, answer.task_id)
+        self._note_ended(key, [each.task_id for each in request.answers])
         return worker_pb2.AnswerResponse()
 
     def _require_open(self) -> None:
@@ -214,24 +258,11 @@ class Roster:
         task = self._tasks.get((key, task_id))
         return task if task is not None and not task.answer.done() and task.is_covered_by(grant) else None
 
-    def _begin(self, key: WorkerKey, task_id: str, grant: Grant) -> int:
-        task, worker = self._find(key, task_id, grant), self._workers.get(key)
-        if task is not None:
-            remaining_ms = int(task.remaining_s() * 1_000)
-            if remaining_ms > 0 and worker is not None and not worker.is_contested:
-                task.begun = True
-                return remaining_ms
-            task.withdraw()
-        self._note_ended(key, task_id)
-        return 0
-
-    def _note_ended(self, key: WorkerKey, task_id: str) -> None:
+    def _note_ended(self, key: WorkerKey, task_ids: Sequence[str]) -> None:
         if (worker := self._workers.get(key)) is not None:
-            worker.held.discard(task_id)
-            if len(worker.just_ended()) < ENDED_MAX:
-                worker.ended.setdefault(task_id, asyncio.get_running_loop().time() + OVERTAKEN_S)
-            if task_id not in worker.tasks:
+            if not worker.strays.isdisjoint(task_ids):
                 self._on_room()
+            worker.note_ended(task_ids)
 
     # -- coming and going -------------------------------------------------------------------------------------
 
@@ -300,6 +331,17 @@ class Roster:
             task.withdraw()
         if why:
             _log.info("worker_absent", **_names(offer), because=why)
+
+
+def _begin(task: Task | None, *, may_begin: bool) -> int:
+    """Return the milliseconds that are granted, or 0."""
+    if task is None:
+        return 0
+    if may_begin and (remaining_ms := int(task.remaining_s() * 1_000)) > 0:
+        task.begun = True
+        return remaining_ms
+    task.withdraw()
+    return 0
 
 
 def _names(offer: worker_pb2.PollRequest) -> dict[str, object]:

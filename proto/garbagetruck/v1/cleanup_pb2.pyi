@@ -1185,7 +1185,7 @@ class Worker(_message.Message):
     concurrency: _builtins.int
     """How many tasks it runs at once."""
     running: _builtins.int
-    """How many it has now."""
+    """How many it has now, with those that wait at the worker."""
     fences: _builtins.bool
     """Whether it fences."""
     contested: _builtins.bool

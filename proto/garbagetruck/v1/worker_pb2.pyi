@@ -71,7 +71,7 @@ class _TaskOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TaskOutco
     TASK_OUTCOME_KEEP: _TaskOutcome.ValueType  # 9
     """The application has made the resource permanent, and nothing was touched. None of its cleanups runs."""
     TASK_OUTCOME_NOT_STARTED: _TaskOutcome.ValueType  # 10
-    """The worker did not start the task and never will: its time was over, or the worker is leaving."""
+    """The worker did not start the task and never will: its time was over, it waited too long, or the worker is leaving."""
 
 class TaskOutcome(_TaskOutcome, metaclass=_TaskOutcomeEnumTypeWrapper):
     """How a task ended."""
@@ -97,7 +97,7 @@ TASK_OUTCOME_NOT_YET: TaskOutcome.ValueType  # 8
 TASK_OUTCOME_KEEP: TaskOutcome.ValueType  # 9
 """The application has made the resource permanent, and nothing was touched. None of its cleanups runs."""
 TASK_OUTCOME_NOT_STARTED: TaskOutcome.ValueType  # 10
-"""The worker did not start the task and never will: its time was over, or the worker is leaving."""
+"""The worker did not start the task and never will: its time was over, it waited too long, or the worker is leaving."""
 Global___TaskOutcome: _TypeAlias = TaskOutcome  # noqa: Y015
 
 @_typing.final
@@ -114,6 +114,7 @@ class PollRequest(_message.Message):
     HOST_FIELD_NUMBER: _builtins.int
     MACHINE_FIELD_NUMBER: _builtins.int
     FENCES_FIELD_NUMBER: _builtins.int
+    OBSERVES_NOTHING_FIELD_NUMBER: _builtins.int
     worker_id: _builtins.str
     """Drawn at random when the worker starts: 16 to 64 of `[0-9a-z]`."""
     handler: _builtins.str
@@ -132,10 +133,12 @@ class PollRequest(_message.Message):
     """
     fences: _builtins.bool
     """Whether its cleanups spare a target that was re-created, however late they run. Otherwise the embargo applies."""
+    observes_nothing: _builtins.bool
+    """Whether it answers every OBSERVE task with "not-observed". Most are then left out while it is sent tasks ahead."""
     @_builtins.property
     def held(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The ids of all tasks that it holds, from whichever leader; at most 1,000. They count towards `concurrency`. A task
-        that was sent and is missing here is sent again. A call that runs on after its answer stays here, under any id.
+        """The ids of all tasks that it holds, from whichever leader; at most 1,000. They count as its load. A task that was
+        sent and is missing here is sent again. A call that runs on after its answer stays here, under any id.
         """
 
     def __init__(
@@ -149,10 +152,11 @@ class PollRequest(_message.Message):
         host: _builtins.str = ...,
         machine: _builtins.str = ...,
         fences: _builtins.bool = ...,
+        observes_nothing: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["concurrency", b"concurrency", "fences", b"fences", "handler", b"handler", "held", b"held", "host", b"host", "machine", b"machine", "name", b"name", "worker_id", b"worker_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["concurrency", b"concurrency", "fences", b"fences", "handler", b"handler", "held", b"held", "host", b"host", "machine", b"machine", "name", b"name", "observes_nothing", b"observes_nothing", "worker_id", b"worker_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -334,6 +338,7 @@ class TaskAnswer(_message.Message):
     OF_TARGET_FIELD_NUMBER: _builtins.int
     UNTOUCHED_FIELD_NUMBER: _builtins.int
     TRASH_UNTIL_WALL_MS_FIELD_NUMBER: _builtins.int
+    DURATION_US_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     """The task's id."""
     outcome: Global___TaskOutcome.ValueType
@@ -354,6 +359,8 @@ class TaskAnswer(_message.Message):
     """
     trash_until_wall_ms: _builtins.int
     """With DONE: the target is in the worker's trash until then, in milliseconds since 1970. The worker purges it."""
+    duration_us: _builtins.int
+    """For how long the task took up one unit of `concurrency`, in microseconds, rounded up. 0: the worker does not say."""
     def __init__(
         self,
         *,
@@ -365,10 +372,11 @@ class TaskAnswer(_message.Message):
         of_target: _builtins.bool = ...,
         untouched: _builtins.bool = ...,
         trash_until_wall_ms: _builtins.int = ...,
+        duration_us: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["identity", b"identity", "of_target", b"of_target", "outcome", b"outcome", "reason", b"reason", "retry_after_ms", b"retry_after_ms", "task_id", b"task_id", "trash_until_wall_ms", b"trash_until_wall_ms", "untouched", b"untouched"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["duration_us", b"duration_us", "identity", b"identity", "of_target", b"of_target", "outcome", b"outcome", "reason", b"reason", "retry_after_ms", b"retry_after_ms", "task_id", b"task_id", "trash_until_wall_ms", b"trash_until_wall_ms", "untouched", b"untouched"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

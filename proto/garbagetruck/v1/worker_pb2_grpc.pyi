@@ -19,6 +19,10 @@ class WorkerServiceStub:
     A worker always keeps one Poll open, also while it is busy. It holds a task from the Poll that brought it until Begin
     refuses it or an Answer for it has succeeded, and it answers every task that it holds.
 
+    A worker that sets `duration_us` in its answers, and is quick, is sent up to 500 tasks more than its `concurrency`.
+    They wait at the worker, which may begin them meanwhile. It answers NOT_STARTED for those that have waited for half a
+    second, and then gets no more than its `concurrency` again.
+
     Errors of each: PERMISSION_DENIED, INVALID_ARGUMENT, FAILED_PRECONDITION (FEATURE_NOT_ENABLED), UNAVAILABLE.
     """
 
@@ -42,6 +46,10 @@ class WorkerServiceServicer(metaclass=_abc_1.ABCMeta):
 
     A worker always keeps one Poll open, also while it is busy. It holds a task from the Poll that brought it until Begin
     refuses it or an Answer for it has succeeded, and it answers every task that it holds.
+
+    A worker that sets `duration_us` in its answers, and is quick, is sent up to 500 tasks more than its `concurrency`.
+    They wait at the worker, which may begin them meanwhile. It answers NOT_STARTED for those that have waited for half a
+    second, and then gets no more than its `concurrency` again.
 
     Errors of each: PERMISSION_DENIED, INVALID_ARGUMENT, FAILED_PRECONDITION (FEATURE_NOT_ENABLED), UNAVAILABLE.
     """

@@ -9,6 +9,7 @@ from garbagetruck.cluster.cleanup.handler import InvalidParametersError
 from garbagetruck.cluster.cleanup.scheduling import Rate
 from garbagetruck.cluster.cleanup.settings import HandlerSettingsError
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
+from garbagetruck.cluster.cleanup.workers.pace import VALID_S
 from garbagetruck.cluster.cleanup.workers.roster import ABSENT_AFTER_S, CONTESTED_S, OVERTAKEN_S
 from garbagetruck.cluster.errors import NotLeader
 from garbagetruck.cluster.gateway import WorkerRefused
@@ -282,6 +283,88 @@ async def test_i8_lost_leadership_ends_polls_and_tasks(place):
         await polling
     place.executor.started_leading(2)
     assert worker.begin(task) == 0
+
+
+# -- Sending ahead -----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("duration_us", "observe_us", "sizes"),
+    [
+        (100, 0, [2, 4, 8, 16]),
+        (90_000, 0, [2, 4, 6, 6]),
+        (300_000, 0, [2, 2, 2, 2]),
+        (100, 300_000, [2, 2, 2, 2]),
+        (0, 0, [2, 2, 2, 2]),
+    ],
+)
+async def test_worker_gets_as_much_ahead_as_it_has_proved_quick(place, duration_us, observe_us, sizes):
+    worker = await place.join(concurrency=2)
+    worker.observe_us = observe_us
+    place.orphans(30)
+    assert await worker.rounds(4, duration_us=duration_us) == sizes
+    assert worker.observed == sum(sizes)
+
+
+@pytest.mark.parametrize("outcome", ["FAILED", "NOT_STARTED"])
+async def test_worker_that_fails_or_gives_back_gets_nothing_ahead(place, outcome):
+    worker = await place.join(HOST_A)
+    place.orphans(30, HOST_A)
+    assert await worker.rounds(3) == [1, 2, 4]
+    assert await worker.rounds(2, outcome) == [8, 1]
+
+
+async def test_observing_nothing_is_left_out_only_for_a_worker_that_has_just_answered(place):
+    worker = await place.join(observes_nothing=True)
+    place.orphans(15)
+    await worker.rounds(2)
+    worker.observed = 0
+    assert (await worker.rounds(2), worker.observed) == ([4, 8], 0)
+    await place.pass_s(VALID_S + 0.5)
+    place.orphans(5, prefix="later")
+    await place.turns()
+    assert (await worker.take()).kind == worker_pb2.TASK_KIND_OBSERVE
+    assert not any(place.find(f"later{number}").claims for number in range(5))
+
+
+async def test_worker_that_vanishes_costs_what_it_had_ahead_no_attempt(place):
+    worker = await place.join(observes_nothing=True)
+    place.orphans(15)
+    await worker.rounds(3)
+    ahead = await worker.batch()
+    await place.pass_s(ABSENT_AFTER_S + 0.5)
+    assert [(place.find(each.path).claims, place.find(each.path).failures) for each in ahead] == [(1, 0)] * 8
+    assert all(can_be_leased(place, each.path) for each in ahead)
+
+
+async def test_nothing_is_sent_ahead_while_another_worker_is_idle(place):
+    quick = await place.join()
+    place.orphans(7)
+    await quick.rounds(3)
+    idle = await place.join(concurrency=4)
+    place.orphans(6, prefix="more")
+    assert (len(await quick.batch()), len(await idle.batch())) == (2, 4)
+
+
+async def test_what_is_sent_ahead_leaves_half_of_the_slots_to_others():
+    async with workplace(slots_max=8) as place:
+        quick = await place.join()
+        place.orphans(30)
+        assert await quick.rounds(4) == [1, 2, 4, 4]
+        assert len(await quick.batch()) == 4
+        assert len(await (await place.join(concurrency=8)).batch()) == 4
+
+
+async def test_quick_host_leaves_half_of_the_handlers_attempts_to_other_hosts(place, monkeypatch):
+    monkeypatch.setattr("garbagetruck.cluster.cleanup.workers.dispatch.SLOTS_MAX", 8)
+    first, second = await place.join(HOST_A), await place.join(HOST_B)
+    place.orphans(3, HOST_B, "b")
+    await second.rounds(2)
+    place.orphans(20, HOST_A, "a")
+    await first.rounds(2)
+    assert len(await first.batch()) == 4
+    place.orphans(3, HOST_B, "more")
+    assert len(await second.batch()) == 1
 
 
 # -- Grants ------------------------------------------------------------------------------------------------------------

@@ -31,13 +31,18 @@ class Workplace(Leader):
         """The resource is named like its path."""
         self.use(("scratch", {"path": path, "host": host}) if host else ("carts", {"path": path}), resource=path)
 
+    def orphans(self, count, host="", prefix=""):
+        for number in range(count):
+            self.orphan(f"{prefix}{number}", host)
+
     async def join(self, host="", grant=EVERYTHING, **offer):
         worker = Hand(self.executor.roster, grant, host, offer)
         await worker.poll()
         worker.held = []  # whatever came is sent again
         return worker
 
-    async def turns(self):
+    @staticmethod
+    async def turns():
         """Let everything happen that needs no time."""
         for _ in range(30):
             await asyncio.sleep(0)
@@ -58,6 +63,7 @@ class Hand:
 
     def __init__(self, roster, grant, host, offer):
         self.roster, self.grant, self.held = roster, grant, []
+        self.observed = self.observe_us = 0
         self.id = f"{next(_numbers):016d}"
         place = {"handler": "scratch", "host": host, "machine": "m"} if host else {"handler": "carts"}
         self.offer = {"worker_id": self.id, "name": "w", "concurrency": 1} | place | offer
@@ -101,6 +107,30 @@ class Hand:
         assert self.begin(task) > 0
         self.answer(task, outcome, **more)
         return task
+
+    async def batch(self):
+        """Observe whatever comes, and return all that comes to be cleaned."""
+        cleaning = []
+        while True:
+            await Workplace.turns()
+            if not (tasks := await self.poll(0)):
+                return cleaning
+            for task in tasks:
+                if task.kind == worker_pb2.TASK_KIND_CLEAN:
+                    cleaning.append(task)
+                else:
+                    self.observed += 1
+                    self.answer(task, "OBSERVED", duration_us=self.observe_us)
+
+    async def rounds(self, count, outcome="DONE", duration_us=100):
+        """Clean that many batches, and return their sizes."""
+        sizes = []
+        for _ in range(count):
+            sizes.append(len(tasks := await self.batch()))
+            for task in tasks:
+                assert self.begin(task) > 0
+                self.answer(task, outcome, duration_us=duration_us)
+        return sizes
 
 
 @asynccontextmanager

@@ -137,6 +137,51 @@ async def test_tasks_that_come_together_share_their_calls(leader, truck, node):
     assert (len(node.requests("Begin")), len(node.requests("Answer"))) == (1, 1)
 
 
+async def test_tasks_that_are_sent_ahead_wait_for_a_slot(leader, truck, node, clock, monkeypatch):
+    monkeypatch.setattr("garbagetruck.client.worker.WAIT_S_MAX", 60)
+    running, counts = set(), []
+
+    async def function(task):
+        running.add(task)
+        counts.append(len(running))
+        await asyncio.sleep(0)
+        clock.advance(0.001)
+        running.remove(task)
+
+    async with working(truck, function, concurrency=3):
+        answers = [await leader.answer_to(each) for each in [leader.send() for _ in range(50)]]
+    assert ({outcome(each) for each in answers}, max(counts), len(node.requests("Begin"))) == ({"done"}, 3, 1)
+    assert all(1_000 <= each.duration_us < 10_000 for each in answers), "the wait for the slot does not count"
+
+
+async def test_a_function_that_hangs_holds_only_its_own_slot(leader, truck, monkeypatch):
+    monkeypatch.setattr("garbagetruck.client.worker.WAIT_S_MAX", 60)
+    hanging = Blocking()
+    async with working(truck, lambda task: task.path == "hangs" and hanging(task), concurrency=2):
+        _, *others = [leader.send(path=path) for path in ("hangs", *"abcdefgh")]
+        assert [outcome(await leader.answer_to(each)) for each in others] == ["already_gone"] * 8
+        hanging.let_go.set()
+
+
+async def test_a_task_does_not_spend_its_time_waiting_for_a_slot(leader, truck, monkeypatch):
+    monkeypatch.setattr("garbagetruck.client.worker.WAIT_S_MAX", 600)
+    function, leader.remaining_ms = Blocking(), 100
+    async with working(truck, function, concurrency=1):
+        _, waiting = leader.send(), leader.send()
+        assert outcome(await leader.answer_to(waiting)) == "not_started"
+        function.let_go.set()
+    assert len(function.tasks) == 1
+
+
+async def test_tasks_that_start_together_share_a_check_of_the_root(leader, truck, tmp_path, monkeypatch):
+    checks = []
+    monkeypatch.setattr("garbagetruck.client.worker.host_id", lambda root: checks.append(root) or host_id(root))
+    async with working(truck, lambda task: 1, root=tmp_path):
+        for task_id in [leader.send() for _ in range(8)]:
+            assert outcome(await leader.answer_to(task_id)) == "done"
+    assert len(checks) == 1
+
+
 @pytest.mark.parametrize("how", ["cancel", "close"])
 async def test_leaving_lets_a_running_function_end(leader, truck, node, how):
     function, granted = Blocking(), asyncio.Event()
