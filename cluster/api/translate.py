@@ -1,6 +1,7 @@
 """Translates between the API's messages and the machine's operations, outcomes and records.
 
-All functions are pure.
+All functions are pure. The messages of long lists are filled field by field, and only where there is a value: protobuf
+takes as long for an empty field, and longer for a keyword argument.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -58,29 +59,27 @@ LEASE_STATES: Mapping[LeaseState, lease_pb2.LeaseState.ValueType] = {
 
 def lease_message(view: LeaseView, machine: Queries | None = None) -> lease_pb2.Lease:
     """With `machine`, the message includes wall-clock times."""
-    time_of_day = machine.time_of_day if machine is not None else _no_time
-    return lease_pb2.Lease(
-        id=view.id,
-        namespace=view.namespace,
-        resource=view.resource,
-        holder=view.holder,
-        fencing_token=view.fencing_token,
-        ttl_ms=view.ttl_ms,
-        remaining_ms=view.remaining_ms,
-        session_id=view.session_id,
-        state=LEASE_STATES[view.state],
-        end_reason=view.end_reason,
-        ended_ms=view.ended_ms,
-        labels=dict(view.labels) if view.labels else None,
-        created_ms=view.created_ms,
-        renewed_ms=view.renewed_ms,
-        created_wall_ms=time_of_day(view.created_ms),
-        ended_wall_ms=time_of_day(view.ended_ms),
-    )
-
-
-def _no_time(_at_ms: int) -> int:
-    return 0
+    message = lease_pb2.Lease()
+    message.id = view.id
+    message.namespace = view.namespace
+    message.resource = view.resource
+    message.holder = view.holder
+    message.fencing_token = view.fencing_token
+    message.ttl_ms = view.ttl_ms
+    message.remaining_ms = view.remaining_ms
+    message.state = LEASE_STATES[view.state]
+    message.created_ms = view.created_ms
+    message.renewed_ms = view.renewed_ms
+    if view.session_id:
+        message.session_id = view.session_id
+    if view.end_reason:
+        message.end_reason, message.ended_ms = view.end_reason, view.ended_ms
+    if view.labels:
+        message.labels.update(dict(view.labels))
+    if machine is not None:
+        message.created_wall_ms = machine.time_of_day(view.created_ms)
+        message.ended_wall_ms = machine.time_of_day(view.ended_ms)
+    return message
 
 
 # -- Events ------------------------------------------------------------------------------------------------------------
@@ -238,94 +237,107 @@ def resource_message(
             step_outcomes=_step_outcomes(resource.outcomes),
             trash_until_wall_ms=max(resource.trash, default=0),
         )
-    return resource_pb2.Resource(
-        namespace=resource.namespace,
-        name=resource.name,
-        generation=resource.generation,
-        state=RESOURCE_STATES[resource.state],
-        cleanup=cleanup_spec(resource.cleanup),
-        target=resource.cleanup.target if resource.cleanup is not None else "",
-        fencing_token=max(resource.fencing_token, resource.claim.token if resource.claim is not None else 0),
-        grace_ms=machine.grace_ms(resource),
-        labels=_map(resource.labels),
-        leases=leases,
-        lease_count=len(resource.leases),
-        holds=[hold_message(hold) for hold in resource.holds],
-        created_ms=resource.created_ms,
-        orphaned_ms=resource.orphaned_ms,
-        due_ms=resource.due_ms,
-        attempts=resource.attempts,
-        last_error=resource.last_error,
-        revision=resource.revision,
-        claim=claim_message(resource.claim),
-        created_wall_ms=machine.time_of_day(resource.created_ms),
-        orphaned_wall_ms=machine.time_of_day(resource.orphaned_ms),
-        due_wall_ms=machine.time_of_day(resource.due_ms),
-        kept_by=machine.kept_by(resource),
-        cleanup_outcome=outcome_of(resource, machine),
-        outcome_detail=progress_of(resource, machine.answer(resource)),
-        steps=steps_of(resource),
-        step_outcomes=_step_outcomes(resource.outcomes),
-        trash_until_wall_ms=max(resource.trash, default=0),
-    )
+    message = resource_pb2.Resource()
+    _write_shared(message, resource, machine)
+    message.name = resource.name
+    message.fencing_token = resource.fencing_token
+    message.grace_ms = machine.grace_ms(resource)
+    message.lease_count = len(resource.leases)
+    message.created_ms, message.created_wall_ms = resource.created_ms, machine.time_of_day(resource.created_ms)
+    if resource.cleanup is not None:
+        _write_spec(message.cleanup, resource.cleanup)
+    if resource.claim is not None:
+        message.fencing_token = max(resource.fencing_token, resource.claim.token)
+    if resource.labels:
+        message.labels.update(dict(resource.labels))
+    if leases:
+        message.leases.extend(leases)
+    if resource.holds:
+        message.holds.extend(map(hold_message, resource.holds))
+    if kept_by := machine.kept_by(resource):
+        message.kept_by = kept_by
+    if (answer := machine.answer(resource)) or resource.last_error:
+        message.cleanup_outcome, message.outcome_detail = outcome_of(resource, machine), progress_of(resource, answer)
+    if resource.trash:
+        message.trash_until_wall_ms = max(resource.trash)
+    return message
 
 
 def cleanup_message(
     resource: Resource, machine: Queries, obstacle: Obstacle | None, clock_ms: int
 ) -> cleanup_pb2.Cleanup:
     """The cleanup of an orphan. `obstacle`: what keeps it from being cleaned, None for nothing."""
-    return cleanup_pb2.Cleanup(
-        namespace=resource.namespace,
-        resource=resource.name,
-        generation=resource.generation,
-        state=RESOURCE_STATES[resource.state],
-        spec=cleanup_spec(resource.cleanup),
-        target=resource.cleanup.target if resource.cleanup is not None else "",
-        orphaned_ms=resource.orphaned_ms,
-        due_ms=resource.due_ms,
-        attempts=resource.attempts,
-        last_error=resource.last_error,
-        claim=claim_message(resource.claim),
-        blocked_by=obstacle.kind if obstacle is not None else "",
-        blocked_because=description_of(obstacle) if obstacle is not None else "",
-        revision=resource.revision,
-        due_in_ms=max(0, resource.due_ms - clock_ms),
-        orphaned_wall_ms=machine.time_of_day(resource.orphaned_ms),
-        due_wall_ms=machine.time_of_day(resource.due_ms),
-        outcome=outcome_of(resource, machine),
-        outcome_detail=progress_of(resource, machine.answer(resource), clock_ms),
-        last_holder=resource.last_holder,
-        steps=steps_of(resource),
-        step_outcomes=_step_outcomes(resource.outcomes),
-    )
+    message = cleanup_pb2.Cleanup()
+    _write_shared(message, resource, machine)
+    message.resource = resource.name
+    message.due_in_ms = max(0, resource.due_ms - clock_ms)
+    message.last_holder = resource.last_holder
+    if resource.cleanup is not None:
+        _write_spec(message.spec, resource.cleanup)
+    if obstacle is not None:
+        message.blocked_by, message.blocked_because = obstacle.kind, description_of(obstacle)
+    if (answer := machine.answer(resource)) or resource.last_error:
+        message.outcome, message.outcome_detail = outcome_of(resource, machine), progress_of(resource, answer, clock_ms)
+    return message
+
+
+def _write_shared(message: resource_pb2.Resource | cleanup_pb2.Cleanup, resource: Resource, machine: Queries) -> None:
+    """Set the fields that both messages have."""
+    message.namespace = resource.namespace
+    message.generation = resource.generation
+    message.state = RESOURCE_STATES[resource.state]
+    message.revision = resource.revision
+    if resource.cleanup is not None:
+        message.target = resource.cleanup.target
+    if resource.orphaned_ms:
+        message.orphaned_ms, message.orphaned_wall_ms = resource.orphaned_ms, machine.time_of_day(resource.orphaned_ms)
+    if resource.due_ms:
+        message.due_ms, message.due_wall_ms = resource.due_ms, machine.time_of_day(resource.due_ms)
+    if resource.claims:
+        message.attempts = resource.attempts
+    if resource.last_error:
+        message.last_error = resource.last_error
+    if resource.claim is not None:
+        message.claim.CopyFrom(claim_message(resource.claim))
+    _write_steps(message, resource)
+
+
+def _write_steps(message: resource_pb2.Resource | cleanup_pb2.Cleanup, record: Resource | Tombstone) -> None:
+    if record.steps is not None:
+        message.steps.extend(steps_of(record) or ())
+    if record.outcomes:
+        message.step_outcomes.extend(OUTCOMES[each] for each in record.outcomes)
 
 
 def done_message(cleaned: Tombstone, machine: Queries) -> cleanup_pb2.Cleanup:
     """A row of the record of deletions."""
-    return cleanup_pb2.Cleanup(
-        namespace=cleaned.namespace,
-        resource=cleaned.name,
-        generation=cleaned.generation,
-        state=resource_pb2.RESOURCE_STATE_CLEANED,
-        spec=cleanup_spec(cleaned.cleanup),
-        target=cleaned.cleanup.target,
-        attempts=cleaned.attempts,
-        outcome=outcome_of(cleaned, machine),
-        outcome_detail=ending_of(cleaned),
-        last_holder=cleaned.last_holder,
-        steps=steps_of(cleaned),
-        step_outcomes=_step_outcomes(cleaned.outcomes),
-        fencing_token=cleaned.claim_token,
-        trash_until_wall_ms=_own_trash_until_ms(cleaned),
-        cleaned_ms=cleaned.cleaned_ms,
-        cleaned_wall_ms=machine.time_of_day(cleaned.cleaned_ms),
-    )
+    message = cleanup_pb2.Cleanup()
+    message.namespace = cleaned.namespace
+    message.resource = cleaned.name
+    message.generation = cleaned.generation
+    message.state = resource_pb2.RESOURCE_STATE_CLEANED
+    message.target = cleaned.cleanup.target
+    message.attempts = cleaned.attempts
+    message.outcome, message.outcome_detail = OUTCOMES[cleaned.outcome], ending_of(cleaned)
+    message.last_holder = cleaned.last_holder
+    message.fencing_token = cleaned.claim_token
+    message.trash_until_wall_ms = _own_trash_until_ms(cleaned)
+    message.cleaned_ms, message.cleaned_wall_ms = cleaned.cleaned_ms, machine.time_of_day(cleaned.cleaned_ms)
+    _write_spec(message.spec, cleaned.cleanup)
+    _write_steps(message, cleaned)
+    return message
 
 
-def cleanup_spec(spec: CleanupSpec | None) -> cleanup_spec_pb2.CleanupSpec | None:
-    if spec is None:
-        return None
-    return cleanup_spec_pb2.CleanupSpec(handler=spec.handler, parameters=_map(spec.parameters))
+def cleanup_spec(spec: CleanupSpec) -> cleanup_spec_pb2.CleanupSpec:
+    message = cleanup_spec_pb2.CleanupSpec()
+    _write_spec(message, spec)
+    return message
+
+
+def _write_spec(message: cleanup_spec_pb2.CleanupSpec, spec: CleanupSpec) -> None:
+    message.handler = spec.handler
+    for key, value in spec.parameters:
+        message.parameters[key] = value
 
 
 def steps_of(record: Resource | Tombstone) -> list[cleanup_spec_pb2.CleanupStep] | None:
@@ -342,9 +354,7 @@ def steps_of(record: Resource | Tombstone) -> list[cleanup_spec_pb2.CleanupStep]
     ]
 
 
-def claim_message(claim: Claim | None) -> resource_pb2.Claim | None:
-    if claim is None:
-        return None
+def claim_message(claim: Claim) -> resource_pb2.Claim:
     return resource_pb2.Claim(
         token=claim.token, deadline_ms=claim.deadline_ms, attempt=claim.attempt, executor=claim.executor
     )

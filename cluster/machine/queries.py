@@ -454,13 +454,15 @@ class Queries:
     def leases(
         self, wanted: LeaseFilter, after: int, limit: int, clock_ms: int, matches: Callable[[Lease], bool] = bool
     ) -> Page[LeaseView]:
+        labels = frozenset(wanted.labels)
+
         def view(lease: Lease) -> LeaseView | None:
             fits = (
-                lease.namespace == wanted.namespace
+                (not labels or labels.issubset(lease.labels))
+                and lease.namespace == wanted.namespace
                 and wanted.resource in ("", lease.resource)
                 and wanted.holder in ("", lease.holder)
                 and wanted.session_id in ("", lease.session_id)
-                and _has_labels(lease.labels, wanted.labels)
                 and matches(lease)
             )
             return view_lease(self._state, lease, clock_ms) if fits else None
@@ -479,7 +481,7 @@ class Queries:
         elif wanted.holder and state.leases_by_holder.count(holder) <= SCANNED_ROWS_MAX:
             ids = state.leases_by_holder.values(holder)
         else:
-            return ((token, state.leases.at(token)) for token in state.lease_tokens.after(wanted.namespace, after))
+            return state.leases.at_each(state.lease_tokens.after(wanted.namespace, after))
         return ((each.token, each) for each in map(state.leases.rows.__getitem__, ids) if each.token > after)
 
     def holders_of(
@@ -534,14 +536,12 @@ class Queries:
         clock_ms: int,
         matches: Callable[[Session], bool] = bool,
     ) -> Page[SessionView]:
-        def view(token: int) -> SessionView | None:
-            session = self._state.sessions.at(token)
+        def view(session: Session) -> SessionView | None:
             fits = holder in ("", session.holder) and matches(session)
             return view_session(self._state, session, clock_ms) if fits else None
 
-        return page_of(
-            ((each, each) for each in self._state.session_tokens.after(namespace, after)), view, after, limit
-        )
+        tokens = self._state.session_tokens.after(namespace, after)
+        return page_of(self._state.sessions.at_each(tokens), view, after, limit)
 
     # -- resources and cleanups -------------------------------------------------------------------------------
 
@@ -620,10 +620,8 @@ class Queries:
     def resources(
         self, wanted: ResourceFilter, after: int, limit: int, matches: Callable[[Resource], bool] = lambda _: True
     ) -> Page[Resource]:
-        def fits(each: Resource) -> bool:
-            return _has_labels(each.labels, wanted.labels) and matches(each)
-
-        return self.cleanups(wanted.namespace, wanted.states or tuple(ResourceState), after, limit, fits, wanted.prefix)
+        states = wanted.states or tuple(ResourceState)
+        return self.cleanups(wanted.namespace, states, after, limit, matches, wanted.prefix, labels=wanted.labels)
 
     def search(
         self, wanted: ResourceFilter, text: str, after: int, limit: int, matches: Callable[[Resource], bool]
@@ -664,16 +662,19 @@ class Queries:
         limit: int,
         matches: Callable[[Resource], bool] = bool,
         prefix: str = "",
+        *,
+        labels: Labels = (),
     ) -> Page[Resource]:
         """Resources in `states`, by default due, claimed or a dead letter; `namespace` None means all."""
         wanted = set(states or CLEANUP_STATES)
 
-        def view(generation: int) -> Resource | None:
-            each = self._state.resources.of_generation(generation)
-            return each if each.state in wanted and each.name.startswith(prefix) and matches(each) else None
+        def view(each: Resource | None) -> Resource | None:
+            if each is None or each.state not in wanted or not each.name.startswith(prefix):
+                return None
+            return each if _has_labels(each.labels, labels) and matches(each) else None
 
         candidates = self._resource_candidates(namespace, wanted, prefix, after)
-        return page_of(((each, each) for each in candidates), view, after, limit)
+        return page_of(self._state.resources.of_generations(candidates, prefix, labels), view, after, limit)
 
     def _resource_candidates(
         self, namespace: str | None, states: Collection[ResourceState], prefix: str, after: int

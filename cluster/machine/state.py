@@ -91,6 +91,7 @@ EVENTS_PER_CHRONICLE_MAX = 24
 _LEASE, _CLEANUP_DUE, _CLAIM, _EMBARGO = TimerKind.LEASE, TimerKind.CLEANUP_DUE, TimerKind.CLAIM, TimerKind.EMBARGO
 _AWAITED = Revival.AWAITED
 
+_at_ms: Callable[[object], int] = attrgetter("at_ms")
 _id: Callable[[object], str] = attrgetter("id")
 _namespace: Callable[[object], str] = attrgetter("namespace")
 _resource_key: Callable[[object], ResourceKey] = attrgetter("namespace", "name")
@@ -660,7 +661,7 @@ def time_of_event(state: State, event: Event) -> int:
 
 def time_of_moment(state: State, at_ms: int) -> int:
     """A moment of cluster time, past or to come, in milliseconds since 1970; 0: not known."""
-    place = bisect_right(state.time_notes, at_ms, key=lambda each: each.at_ms)
+    place = bisect_right(state.time_notes, at_ms, key=_at_ms)
     return _extrapolate(state.time_notes[place - 1], at_ms) if place else 0
 
 

@@ -10,7 +10,7 @@ import unicodedata
 from abc import ABC, abstractmethod
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache, lru_cache
 from itertools import accumulate, islice, takewhile
 from typing import Any, ClassVar, Generic, Protocol, TypeVar
@@ -25,6 +25,7 @@ from garbagetruck.cluster.machine.indexes import HashedNumbers, SortedSets
 from garbagetruck.cluster.machine.model import (
     Chronicle,
     Event,
+    Labels,
     Lease,
     Record,
     RequestKey,
@@ -86,6 +87,18 @@ class CreationOrder(Generic[K]):
         """What was created under this number, which must be there."""
         block, position = self._place(number)
         return self._keys[block][position]
+
+    def at_each(self, wanted: Iterable[int]) -> Iterator[tuple[int, K]]:
+        """`at` for each of these numbers, with the number. A neighbour of the one before needs no search."""
+        numbers: Sequence[int] = ()
+        keys: list[K] = []
+        position = 0
+        for number in wanted:
+            position += 1
+            if position >= len(numbers) or numbers[position] != number:
+                block, position = self._place(number)
+                numbers, keys = self._numbers[block], self._keys[block]
+            yield number, keys[position]
 
     def replace(self, number: int, key: K) -> K:
         """Replace the key under an existing number, and return the old key."""
@@ -353,9 +366,10 @@ class Table(BaseTable, Generic[K, R]):
         """Numbers and keys of what was inserted after `number`, oldest first. Read before anything changes."""
         return self._order.after(number)
 
-    def at(self, number: int) -> R:
-        """The row with this number, which must exist."""
-        return self.rows[self._order.at(number)]
+    def at_each(self, numbers: Iterable[int]) -> Iterator[tuple[int, R]]:
+        """These numbers, each with its row, which must exist. Read before anything changes."""
+        rows = self.rows
+        return ((number, rows[key]) for number, key in self._order.at_each(numbers))
 
     def every(self, step: int, start: int) -> Iterator[K]:
         """Every `step`-th key from position `start`, which is below `step`. Read before anything changes."""
@@ -643,6 +657,10 @@ class ResourceRows:
         """The row under this number, which must be there."""
         return _whole(number, self._order.at(number))
 
+    def at_each(self, numbers: Iterable[int]) -> Iterator[tuple[int, bytes]]:
+        """These numbers, each with its row. Read before anything changes."""
+        return ((each, _whole(each, kept)) for each, kept in self._order.at_each(numbers))
+
     def replace(self, number: int, name: str, row: bytes) -> None:
         """Replace the row under an existing number."""
         if type(old := self._order.replace(number, _packed(name, row))) is _RowBlock:
@@ -753,6 +771,17 @@ class ResourceTable(BaseTable):
         """The resource of this generation, which must exist."""
         self.catch_up()
         return _decode(self._rows.at(generation))
+
+    def of_generations(
+        self, generations: Iterable[int], prefix: str = "", labels: Labels = ()
+    ) -> Iterator[tuple[int, Resource | None]]:
+        """These generations, each with its resource. Read before anything changes.
+
+        None stands for one whose row shows, without being decoded, that it does not match the prefix and labels.
+        """
+        self.catch_up()
+        part = _encode(labels[0]) if labels else prefix.encode()
+        return ((each, _decode(row) if part in row else None) for each, row in self._rows.at_each(generations))
 
     def with_prefix(self, namespace: str, prefix: str, most: int) -> list[int] | None:
         """The generations whose names begin with `prefix`, in no order; None if there are more than `most`."""
