@@ -6,8 +6,10 @@ Everything is pure. Times are times of day, in milliseconds since 1970, and a pe
 import datetime as dt
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from functools import cached_property
+from dataclasses import dataclass, replace
+from functools import cached_property, lru_cache
+
+import msgspec
 
 from garbagetruck.storage.errors import HistoryMoved
 from garbagetruck.storage.records import Incarnation
@@ -23,8 +25,7 @@ Cursor = tuple[int, int]
 """The place where a search goes on. Only the backend knows its meaning, and it accepts any pair of numbers."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HistoryRow:
+class HistoryRow(msgspec.Struct, frozen=True, kw_only=True):
     """The end of one cleanup of a resource. A NUL in a text is stored as U+FFFD, since PostgreSQL has no NUL."""
 
     at_ms: int
@@ -36,7 +37,7 @@ class HistoryRow:
     target: str
     outcome: str
     last_holder: str = ""
-    labels: Mapping[str, str] = field(default_factory=dict)
+    labels: Mapping[str, str] = msgspec.field(default_factory=dict)
     actor: str = ""
     trash_until_ms: int = 0
     """0 unless the thing was moved into a trash."""
@@ -134,6 +135,7 @@ def storable_ms(at_ms: int) -> int:
     return min(max(at_ms, 0), TIME_MS_MAX)
 
 
+@lru_cache(maxsize=16)  # the rows of one log entry share their time
 def moment(at_ms: int) -> dt.datetime:
     return _EPOCH + at_ms * _MILLISECOND
 
@@ -149,7 +151,7 @@ def storable_row(row: HistoryRow) -> HistoryRow:
     if is_printable and 0 <= row.at_ms <= TIME_MS_MAX and 0 <= row.trash_until_ms <= TIME_MS_MAX:
         return row
     namespace, resource, handler, target, outcome, last_holder, actor = map(storable, texts)
-    return replace(
+    return msgspec.structs.replace(
         row,
         at_ms=storable_ms(row.at_ms),
         namespace=namespace,

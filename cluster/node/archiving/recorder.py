@@ -165,7 +165,8 @@ class Recorder(ApplyListener):
         # The history begins with its first append, so that one ends as early as it can.
         last, endings = self._backlog.run(None if seen is None else RUN_BYTES_MAX)
         reached = Position(incarnation.number, last.entry, self._time_of(last.clock_ms))
-        rows = [_row(each, self._time_of(each.at_ms)) for each in endings]
+        times_ms = {at_ms: self._time_of(at_ms) for at_ms in {each.at_ms for each in endings}}
+        rows = [_row(each, times_ms[each.at_ms]) for each in endings]
         self._note(await self.storage.history.append(incarnation, seen, reached, rows, gap))
         self._written = reached
         if gap is not None:

@@ -2,9 +2,9 @@
 
 import asyncio
 import random
-from dataclasses import replace
 
 import pytest
+from msgspec.structs import replace
 
 from garbagetruck.storage import directory_history, history, memory
 from garbagetruck.storage.errors import Fenced, HistoryMoved
