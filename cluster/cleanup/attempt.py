@@ -30,6 +30,7 @@ import structlog
 
 from garbagetruck.backoff import Backoff
 from garbagetruck.cluster.cleanup.breaker import FailureWatch
+from garbagetruck.cluster.cleanup.deadlines import Deadlines, Limit
 from garbagetruck.cluster.cleanup.handler import (
     ABSENT,
     NOT_OBSERVED,
@@ -94,6 +95,7 @@ class AttemptContext:
     node_id: str
     ledger: Ledger
     proposals: Proposals
+    deadlines: Deadlines
     leads: Callable[[], bool]
     """Whether the leadership continues, and the ledger can prove that. May be called from any thread."""
     is_over: Callable[[], bool]
@@ -172,13 +174,15 @@ class Attempt:
         if is_kept and self._registered.may_keep(self._parameters) is False:
             return keep_of(self._resource)
         match await self._observe():
+            case str(identity) if not is_kept:
+                return identity
             case Keep() as answer:
                 return keep_of(self._resource, answer) if ledger.can_keep() else NotYet(before_keeps(answer))
             case CleanupResult(error=error) if is_kept:
                 return NotYet(f"its target is kept, and its handler cannot say whether to keep the rest: {error}")
-            case str(identity) if is_kept and identity not in (ABSENT, NOT_OBSERVED) and self._deletes_later():
+            case str(identity) if identity not in (ABSENT, NOT_OBSERVED) and self._deletes_later():
                 return NotYet(STILL_UNDECIDED)
-            case str() if is_kept:
+            case str():
                 return keep_of(self._resource)
             case other:
                 return other
@@ -190,7 +194,7 @@ class Attempt:
         if (failure := self._verify()) is not None:
             return failure
         try:
-            async with asyncio.timeout(self._context.settings.observe_timeout_ms / 1_000):
+            with Limit(self._context.deadlines, self._context.settings.observe_timeout_ms / 1_000):
                 identity: object = await self._registered.handler.observe(self._parameters)
         except (NotYet, Keep, NotStarted) as answer:
             return answer
@@ -266,8 +270,9 @@ class Attempt:
         duration_ms = self._timeout_ms + MARGIN_MS
         if isinstance(prepared, CleanupResult):
             return ClaimCleanup(*of, duration_ms, ABSENT)  # `clean` is not called, so no embargo is needed
-        embargo_ms = self._registered.embargo_ms(self._parameters) if self._context.ledger.can_set_embargoes() else 0
-        return ClaimCleanup(*of, duration_ms, prepared, embargo_ms or None)
+        if (embargo_ms := self._registered.embargo_ms(self._parameters)) and self._context.ledger.can_set_embargoes():
+            return ClaimCleanup(*of, duration_ms, prepared, embargo_ms)
+        return ClaimCleanup(*of, duration_ms, prepared)
 
     # -- under the claim --------------------------------------------------------------------------------------
 
@@ -291,9 +296,9 @@ class Attempt:
     async def _clean(self, call: CleanupCall, remaining_s: float) -> CleanupResult | Keep | NotStarted:
         """Call the handler. An exception, a timeout or an invalid answer becomes a failure."""
         self._open = True
-        limit = asyncio.timeout(remaining_s)
+        limit = Limit(self._context.deadlines, remaining_s)
         try:
-            async with limit:
+            with limit:
                 result: object = await self._registered.handler.clean(call)
         except (Keep, NotStarted) as answer:
             return answer
@@ -305,7 +310,7 @@ class Attempt:
         except Exception as error:  # noqa: BLE001 - plug-in code
             # A handler may raise TimeoutError of its own, long before its time is over.
             return CleanupResult.failed(
-                f"timed out after {self._timeout_ms} ms" if limit.expired() else f"the handler raised {error!r}"
+                f"timed out after {self._timeout_ms} ms" if limit.expired else f"the handler raised {error!r}"
             )
         finally:
             self._open = False

@@ -25,6 +25,7 @@ import structlog
 
 from garbagetruck.cluster.cleanup.attempt import Attempt, AttemptContext, Next
 from garbagetruck.cluster.cleanup.breaker import FailureWatch
+from garbagetruck.cluster.cleanup.deadlines import Deadlines
 from garbagetruck.cluster.cleanup.ledger import Ledger, ProposalError
 from garbagetruck.cluster.cleanup.listing import Listing
 from garbagetruck.cluster.cleanup.meter import CleanupMeter, NullMeter
@@ -139,6 +140,7 @@ class CleanupExecutor:
             node_id=self._node_id,
             ledger=self._ledger,
             proposals=Proposals(self._ledger, partial(self._spawn, leadership)),
+            deadlines=Deadlines(),
             leads=lambda: not leadership.over and self._ledger.is_leading(),
             is_over=lambda: leadership.over,
             registry=self._registry,
@@ -256,7 +258,7 @@ class CleanupExecutor:
             return
         running = len(leadership.attempts)
         self._fill_workers(leadership)
-        if self._slots.free or any(map(self._slots.has_room, self._gathering)):
+        if self._slots.free:
             self._fill_slots(leadership)
             leadership.idle = len(leadership.attempts) == running and bool(self._ledger.waiting_counts())
         for handler in self._gathering:
@@ -267,7 +269,8 @@ class CleanupExecutor:
         def waiting(handler: str) -> Iterator[Resource]:
             return self._choose(handler, self._ledger.waiting(handler), partial(self._slots.has_room, handler))
 
-        handlers = (each for each in self._registry.names if self._slots.has_room(each) and self._may_begin(each))
+        # Even a widened handler needs a free slot to go on. So the parts of a split batch start together again.
+        handlers = (each for each in self._registry.names if self._slots.has_slot(each) and self._may_begin(each))
         for resource in in_turn(map(waiting, self._turns.handlers(handlers))):
             assert resource.cleanup is not None, "a due resource has a cleanup"
             handler = resource.cleanup.handler

@@ -67,6 +67,7 @@ YIELDING_KINDS = ("worker", "kubernetes")
 """An installed plug-in of such a name is used in place of the built-in kind: released versions had no such kind."""
 
 _SCHEME = re.compile(r"[a-z][a-z0-9+.-]{0,31}")
+_NO_SEGMENTS = frozenset({"", ".", ".."})
 
 
 class UnknownHandlerError(LookupError):
@@ -473,7 +474,7 @@ def _check_form(name: str, handler: Handler, target: str) -> None:
     scheme, separator, path = target.partition(":/")
     if scheme != handler.scheme or not separator:
         raise HandlerFaultError(name, f"its target {target!r} does not begin with {handler.scheme}:/")
-    if any(segment in ("", ".", "..") for segment in path.split("/")):
+    if not _NO_SEGMENTS.isdisjoint(path.split("/")):
         raise HandlerFaultError(name, f"its target {target!r} has an empty segment, `.` or `..`")
     if len(target.encode("utf-8", "surrogatepass")) > TARGET_BYTES_MAX or target.count("/") > TARGET_SEGMENTS_MAX:
         remedy = f"name something shorter: {TARGET_BYTES_MAX} bytes and {TARGET_SEGMENTS_MAX} segments at most"

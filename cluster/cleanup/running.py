@@ -5,6 +5,7 @@ The composition root provides a `RunBlocking`: a thread pool in a node, a direct
 """
 
 import asyncio
+import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, suppress
@@ -19,6 +20,12 @@ _Waiting = tuple[Callable[[SharedT], Any], asyncio.Future[Any]]
 CALLS_PER_HOP_MAX = 256
 """A whole batch of cleanups. Calls that share a hop return together, so their reports share one log entry."""
 HOPS_MAX = 4
+STAND_BACK_S = 0.0002
+"""For each call of a hop, the loop waits up to this long before it does anything else.
+
+Every system call of the hop gives up the interpreter. A busy loop would take it each time, and keep it for
+milliseconds: deleting would then be slowest when most is being leased.
+"""
 CHECK_EVERY_S = 0.1
 CALLS_PER_CHECK_MIN = 10
 """A hop that ends fewer calls between two checks is slow."""
@@ -42,8 +49,9 @@ class GatheredCalls(Generic[SharedT]):
     """Runs short blocking calls in sequence, up to `calls_per_hop` in a hop, with `HOPS_MAX` hops at once.
 
     For a call of a hundred microseconds, a hop of its own would cost more than the call, and a second thread would only
-    compete for the interpreter. So a further hop starts only if it is full, or if those that run are slow. A slow hop
-    keeps just the call that it is in: those before it get their answers, and those after it go to another hop.
+    compete for the interpreter. So a further hop starts only if those that run are slow. A slow hop keeps just the call
+    that it is in: those before it get their answers, and those after it go to another hop. With one call for each hop,
+    calls count as slow from the start.
 
     Each call receives the value of the context manager `shared`, which is entered once for each hop, in its thread. An
     instance can be made without a loop, and is used on one loop.
@@ -74,15 +82,20 @@ class GatheredCalls(Generic[SharedT]):
     def _pump(self) -> None:
         self._pump_scheduled = False
         while self._waiting and len(self._hops) < HOPS_MAX:
-            if len(self._waiting) < self._calls_per_hop and not all(hop.is_slow for hop in self._hops):
+            if not all(hop.is_slow for hop in self._hops):
                 return
             hop = _Hop(self._waiting.popleft() for _ in range(min(len(self._waiting), self._calls_per_hop)))
+            hop.is_slow = self._calls_per_hop == 1
             task = self._hops[hop] = asyncio.get_running_loop().create_task(self._run(hop))
             task.add_done_callback(partial(self._ended, hop))
 
     async def _run(self, hop: "_Hop[SharedT]") -> None:
-        running = asyncio.ensure_future(self._run_blocking(partial(hop.run, self._shared)))
+        running: asyncio.Future[None] | None = None
         try:
+            trip = self._run_blocking(partial(hop.run, self._shared))
+            running = asyncio.ensure_future(trip)
+            if running is trip and len(self._hops) == 1:  # it was a future, so a thread has it already
+                hop.ended.wait(hop.size * STAND_BACK_S)
             while not (await asyncio.wait([running], timeout=CHECK_EVERY_S))[0]:
                 if hop.hand_out() < CALLS_PER_CHECK_MIN:
                     hop.is_slow = True
@@ -90,7 +103,8 @@ class GatheredCalls(Generic[SharedT]):
                     self._pump()
             running.result()
         except BaseException as failure:
-            running.cancel()
+            if running is not None:
+                running.cancel()
             hop.fail(RuntimeError(f"blocking calls cannot be run: {failure!r}"))
             raise
         hop.hand_out()
@@ -108,6 +122,8 @@ class _Hop(Generic[SharedT]):
     def __init__(self, calls: Iterable[_Waiting[SharedT]]) -> None:
         self.is_slow = False
         self._later = deque(calls)
+        self.size = len(self._later)
+        self.ended = threading.Event()
         self._first = self._later.popleft()
         """It is never taken back, so that each hop makes progress, however long it waits for a thread."""
         self._futures = dict.fromkeys(future for _, future in (self._first, *self._later))
@@ -121,6 +137,7 @@ class _Hop(Generic[SharedT]):
                         self._answers.append((future, call(shared), None))
                 except Exception as error:  # noqa: BLE001 - it goes to this call's caller, and must not end the hop
                     self._answers.append((future, None, error))
+        self.ended.set()
 
     def take_back(self) -> list[_Waiting[SharedT]]:
         """Remove the calls that have not begun, and return them, the last one first."""

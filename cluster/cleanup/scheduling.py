@@ -112,8 +112,8 @@ class Slots:
         self._extra_max.clear()
 
     def widen(self, handler: str, attempts_max: int) -> None:
-        """Allow the handler one more attempt at once, up to `attempts_max` in all."""
-        if self._handlers_max.get(handler, attempts_max) + self._extra_max[handler] < attempts_max:
+        """Allow the handler one more attempt at once, up to `attempts_max` less what other handlers have gained."""
+        if self._handlers_max.get(handler, attempts_max) + sum(self._extra_max.values()) < attempts_max:
             self._extra_max[handler] += 1
 
     def narrow(self, handler: str) -> None:
@@ -124,24 +124,25 @@ class Slots:
         """How many slots a handler occupies."""
         return self._in_use[handler]
 
-    def has_room(self, handler: str) -> bool:
-        """Whether the handler may start one more attempt."""
-        return self._extra[handler] < self._extra_max[handler] or self._has_slot(handler)
-
-    def _has_slot(self, handler: str) -> bool:
+    def has_slot(self, handler: str) -> bool:
+        """Whether a slot is free for the handler."""
         used = self._in_use[handler]
         if used >= self._handlers_max.get(handler, 0):
             return False
         idle = max(0, len(self._handlers_max) - len(self._in_use))
         return self.free > (min(idle, self._slots_max // RESERVED_SHARE) if used else 0)
 
+    def has_room(self, handler: str) -> bool:
+        """Whether the handler may start one more attempt, in a slot or beyond."""
+        return self._extra[handler] < self._extra_max[handler] or self.has_slot(handler)
+
     def take(self, handler: str) -> bool:
         """Make room for an attempt; False, and nothing changed, when there is none for this handler."""
-        if self._extra[handler] < self._extra_max[handler]:
-            self._extra[handler] += 1
-        elif self._has_slot(handler):
+        if self.has_slot(handler):
             self.free -= 1
             self._in_use[handler] += 1
+        elif self._extra[handler] < self._extra_max[handler]:
+            self._extra[handler] += 1
         else:
             return False
         return True

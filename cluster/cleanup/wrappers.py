@@ -19,7 +19,7 @@ import concurrent.futures
 import contextlib
 import inspect
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, ClassVar, Generic, TypeVar
@@ -410,7 +410,7 @@ async def retire(handler: Handler, successor: Handler | None) -> None:
     """Return when the handler's calls have ended. An attempt that has only observed so far cleans with `successor`."""
     if isinstance(handler, _Retirable):
         handler.successor = successor
-        await handler.idle.wait()
+        await handler.calls.ended.wait()
 
 
 class _Retirable(_Wrapper):
@@ -418,10 +418,8 @@ class _Retirable(_Wrapper):
 
     def __init__(self, inner: Handler) -> None:
         self._inner = inner
-        self._calls = 0
+        self.calls = _Calls()
         self.successor: Handler | None = None
-        self.idle = asyncio.Event()
-        self.idle.set()
 
     @override
     async def start(self) -> None:
@@ -437,24 +435,32 @@ class _Retirable(_Wrapper):
 
     @override
     async def observe(self, parameters: Mapping[str, str]) -> str:
-        with self._current() as handler:
-            return await handler.observe(parameters)
+        if self.successor is not None:
+            return await self.successor.observe(parameters)
+        with self.calls:
+            return await self._inner.observe(parameters)
 
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
-        with self._current() as handler:
-            return await handler.clean(call)
-
-    @contextlib.contextmanager
-    def _current(self) -> Iterator[Handler]:
         if self.successor is not None:
-            yield self.successor
-            return
-        self._calls += 1
-        self.idle.clear()
-        try:
-            yield self._inner
-        finally:
-            self._calls -= 1
-            if not self._calls:
-                self.idle.set()
+            return await self.successor.clean(call)
+        with self.calls:
+            return await self._inner.clean(call)
+
+
+class _Calls:
+    """Counts the `with` blocks that run."""
+
+    def __init__(self) -> None:
+        self._count = 0
+        self.ended = asyncio.Event()
+        self.ended.set()
+
+    def __enter__(self) -> None:
+        self._count += 1
+        self.ended.clear()
+
+    def __exit__(self, *_: object) -> None:
+        self._count -= 1
+        if not self._count:
+            self.ended.set()

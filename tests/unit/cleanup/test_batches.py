@@ -137,6 +137,25 @@ async def test_batches_of_files_grow_while_they_are_quick_and_begin_small_after_
     assert sizes(stage.ledger, ClaimCleanup) == [8, 16, 32, 32, 32, 8, 16]
 
 
+async def test_a_batch_of_files_that_has_split_becomes_whole_again():
+    goes_on = asyncio.Event()
+
+    async def clean(call):
+        if 24 <= int(call.resource) < 36:
+            await goes_on.wait()
+        return CleanupResult.done()
+
+    handler = ProbeHandler()
+    handler.on_clean = clean
+    stage = Stage(FakeLedger(*backlog(120)), {"probe": handler}, WIDENING, kind="file")
+    async with leading(stage):
+        await stage.ledger.reports_reach(44)
+        await turns()
+        goes_on.set()
+        await stage.ledger.reports_reach(120)
+    assert sizes(stage.ledger, ReportCleanup) == [8, 16, 20, 12, 32, 32]
+
+
 @pytest.mark.parametrize("turn", ["slow", "failing"])
 async def test_batches_of_files_shrink_to_the_slots_at_once(turn):
     async def clean(call):

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import threading
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -35,7 +36,8 @@ async def test_each_call_gets_its_own_result_or_exception() -> None:
     assert isinstance(answers[1], OSError)
 
 
-async def test_calls_that_wait_together_go_together_up_to_the_bounds(monkeypatch) -> None:
+@pytest.mark.parametrize(("calls_per_hop", "at_once"), [(CALLS_PER_HOP_MAX, 1), (1, HOPS_MAX)])
+async def test_calls_that_wait_together_go_together_up_to_the_bounds(monkeypatch, calls_per_hop, at_once) -> None:
     monkeypatch.setattr(running, "CHECK_EVERY_S", 60)
     hops: list[int] = []
     in_flight = in_flight_max = 0
@@ -56,13 +58,13 @@ async def test_calls_that_wait_together_go_together_up_to_the_bounds(monkeypatch
         hops[-1] += 1
         return of
 
-    gathered = GatheredCalls(count, shared)
-    count_of_calls = 10 * CALLS_PER_HOP_MAX
+    gathered = GatheredCalls(count, shared, calls_per_hop)
+    count_of_calls = 10 * calls_per_hop
     assert await asyncio.gather(*(gathered(partial(counted, each)) for each in range(count_of_calls))) == list(
         range(count_of_calls)
     )
-    assert hops == [CALLS_PER_HOP_MAX] * 10
-    assert in_flight_max == HOPS_MAX
+    assert hops == [calls_per_hop] * 10
+    assert in_flight_max == at_once
 
 
 async def test_what_was_cancelled_before_its_turn_is_not_run() -> None:
@@ -84,10 +86,8 @@ async def test_what_was_cancelled_before_its_turn_is_not_run() -> None:
 
 
 async def test_a_pool_that_is_shut_down_fails_the_calls_and_not_the_loop() -> None:
-    async def closed(call: Callable[[], T]) -> T:
-        raise RuntimeError("cannot schedule new futures after shutdown")
-
-    gathered = GatheredCalls(closed, contextlib.nullcontext)
+    (pool := ThreadPoolExecutor(1)).shutdown()
+    gathered = GatheredCalls(partial(asyncio.get_running_loop().run_in_executor, pool), contextlib.nullcontext)
     with pytest.raises(RuntimeError, match="cannot be run"):
         await gathered(partial(number, 1))
 
@@ -140,6 +140,20 @@ async def test_calls_that_hang_hold_neither_those_before_them_nor_those_after(in
     goes_on.set()
     assert await asyncio.gather(*tasks) == list(range(40))
     assert sorted(ran) == list(range(40)), "each ran once"
+
+
+async def test_the_loop_stands_back_while_a_hop_runs(in_threads, monkeypatch) -> None:
+    monkeypatch.setattr(running, "STAND_BACK_S", 60)
+    loop, steps = asyncio.get_running_loop(), []
+
+    def call(_):
+        loop.call_soon_threadsafe(steps.append, "loop")
+        time.sleep(0.001)  # a system call, during which the loop could take its turn
+        steps.append("call")
+
+    gathered = GatheredCalls(in_threads[0], contextlib.nullcontext)
+    await asyncio.gather(*(gathered(call) for _ in range(5)))
+    assert steps == ["call"] * 5 + ["loop"] * 5
 
 
 async def test_calls_that_come_during_a_hop_share_the_next(monkeypatch) -> None:

@@ -52,3 +52,14 @@ def test_bounds_that_add_up_to_more_leave_a_slot_to_each_handler_that_has_none()
 def test_no_more_than_a_quarter_of_the_slots_is_kept_for_handlers_that_have_none() -> None:
     slots = Slots(8, {"busy": 8} | {f"idle{number}": None for number in range(20)})
     assert sum(slots.take("busy") for _ in range(20)) == 6
+
+
+def test_widened_handlers_share_one_bound_and_take_no_slots() -> None:
+    slots = Slots(6, {"a": None, "b": None, "c": None})
+    for name in "ab" * 20:
+        slots.widen(name, 10)
+    assert [sum(slots.take(name) for _ in range(20)) for name in "abc"] == [6, 6, 2]
+    slots.narrow("a")
+    for _ in range(6):
+        slots.give_back("a")
+    assert sum(slots.take("a") for _ in range(20)) == 2
