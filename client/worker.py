@@ -62,6 +62,8 @@ HOST_IN_USE_S_MAX = 20.0
 """After a reboot, the host's former worker times out within this."""
 QUIET_S_MAX = 3.0
 """A shorter outage, such as a failover, is not logged."""
+GATHER_S = 0.02
+"""Answers gather for this long while tasks wait for a slot. Each batch costs the cluster two log entries."""
 WAIT_S_MAX = 0.5
 WAIT_SHARE_MAX = 0.25
 """A task waits for a slot no longer than that, and no longer than this share of its time."""
@@ -132,10 +134,16 @@ def _closing_first(client: Connection, leaving: asyncio.Event) -> Iterator[None]
 
 
 class _Batches(Generic[ItemT, ResultT]):
-    """Sends an item at once, or with all others that come while a call is under way."""
+    """Sends an item at once, or with all others that come while a call is under way.
 
-    def __init__(self, send: Callable[[list[ItemT]], Awaitable[list[ResultT]]]) -> None:
+    While `more_follow` is true, the first item waits `GATHER_S` for them.
+    """
+
+    def __init__(
+        self, send: Callable[[list[ItemT]], Awaitable[list[ResultT]]], more_follow: Callable[[], bool] = lambda: False
+    ) -> None:
         self._send = send
+        self._more_follow = more_follow
         self._waiting: asyncio.Queue[tuple[ItemT, asyncio.Future[ResultT]]] = asyncio.Queue()
 
     async def send(self, item: ItemT) -> ResultT:
@@ -146,6 +154,8 @@ class _Batches(Generic[ItemT, ResultT]):
     async def run(self) -> None:
         while True:
             batch = [await self._waiting.get()]
+            if self._more_follow():
+                await asyncio.sleep(GATHER_S)
             batch += [self._waiting.get_nowait() for _ in range(min(self._waiting.qsize(), BATCH_TASKS_MAX - 1))]
             for (_, waiter), result in zip(batch, await self._send([item for item, _ in batch]), strict=True):
                 if not waiter.done():
@@ -180,6 +190,9 @@ class _Slots:
                 taken.set_result(True)
                 return
         self._free += 1
+
+    def are_awaited(self) -> bool:
+        return bool(self._waiting)
 
     def _watch(self) -> None:
         loop, self._timer = asyncio.get_running_loop(), None
@@ -232,9 +245,9 @@ class _Worker:
         self._host = self._machine = ""
         self._threads = Threads()
         self._begins = _Batches(self._send_begins)
-        self._answers = _Batches(self._send_answers)
-        self._root_checks = _Batches(self._check_root)
         self._slots = _Slots(offer.concurrency)
+        self._answers = _Batches(self._send_answers, self._slots.are_awaited)
+        self._root_checks = _Batches(self._check_root)
         self._held: dict[str, asyncio.Task[None]] = {}
         self._last_deadline_ns = 0
         self._error: BaseException | None = None

@@ -13,6 +13,7 @@ const { retryDelayMs } = require("./connection");
 const { now } = require("./deadline");
 
 const BATCH_TASKS_MAX = 1000;
+const GATHER_MS = 20; // while tasks wait for a slot; each batch of answers costs the cluster two log entries
 const NAME_BYTES_MAX = 128;
 const CALL_MS_MAX = 5000; // on all nodes together
 const POLL_WAIT_MS_MAX = 10_000; // how long a node may wait for tasks
@@ -20,13 +21,17 @@ const LAST_POLL_MS_MAX = 1000;
 const HOST_IN_USE_MS_MAX = 20_000; // after a reboot, the host's former worker times out within this
 const QUIET_MS_MAX = 3000; // a shorter outage, such as a failover, gives no warning
 
-/** Sends an item at once, or with all others that come while a call is under way. `send` must not reject. */
+/**
+ * Sends an item at once, or with all others that come while a call is under way. `send` must not reject. While
+ * `moreFollow` is true of the number that wait, they gather for `GATHER_MS`.
+ */
 class Batches {
   #send;
+  #moreFollow;
   #waiting = [];
 
-  constructor(send) {
-    this.#send = send;
+  constructor(send, moreFollow = () => false) {
+    [this.#send, this.#moreFollow] = [send, moreFollow];
   }
 
   add(item) {
@@ -37,7 +42,7 @@ class Batches {
 
   async #flush() {
     while (this.#waiting.length) {
-      await nextTurn();
+      await (this.#moreFollow(this.#waiting.length) ? sleep(GATHER_MS) : nextTurn());
       const results = await this.#send(this.#waiting.slice(0, BATCH_TASKS_MAX).map((each) => each.item));
       this.#waiting.splice(0, results.length).forEach(({ resolve }, index) => resolve(results[index]));
     }
@@ -84,7 +89,10 @@ class Poller {
   #held = new Set();
   #leaving = new AbortController();
   #begins = new Batches((taskIds) => this.#sendBegins(taskIds));
-  #answers = new Batches((answers) => this.#sendAnswers(answers));
+  #answers = new Batches(
+    (answers) => this.#sendAnswers(answers),
+    (answered) => this.#held.size - answered > this.#offer.concurrency,
+  );
 
   constructor(key, offer) {
     this.#key = key;

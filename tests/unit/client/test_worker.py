@@ -154,6 +154,27 @@ async def test_tasks_that_are_sent_ahead_wait_for_a_slot(leader, truck, node, cl
     assert all(1_000 <= each.duration_us < 10_000 for each in answers), "the wait for the slot does not count"
 
 
+async def test_answers_gather_only_while_tasks_wait_for_a_slot(leader, truck, node, monkeypatch):
+    ended = []
+
+    async def function(task):
+        await asyncio.sleep(0)
+        ended.append(task)
+
+    monkeypatch.setattr("garbagetruck.client.worker.GATHER_S", 600)
+    monkeypatch.setattr("garbagetruck.client.worker.WAIT_S_MAX", 600)
+    async with working(truck, function, concurrency=1) as worker:
+        assert outcome(await leader.ask()) == "done"
+        sent = {leader.send() for _ in range(5)}
+        await eventually(lambda: len(ended) == 6)
+        assert await leader.held() == sent
+        assert len(node.requests("Answer")) == 1
+        worker.cancel()
+        await eventually(lambda: leader.polls[-1].concurrency == 0)
+        worker.cancel()
+        await asyncio.wait([worker])
+
+
 async def test_a_function_that_hangs_holds_only_its_own_slot(leader, truck, monkeypatch):
     monkeypatch.setattr("garbagetruck.client.worker.WAIT_S_MAX", 60)
     hanging = Blocking()
