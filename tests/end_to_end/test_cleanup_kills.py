@@ -40,7 +40,7 @@ DOOMED_NODE = textwrap.dedent(
 
     point = sys.argv.pop(1)
     rename, change, report = removal.rename_no_replace, Prepared.change, Attempt._report
-    delete = Store.delete_version
+    delete = Store.delete
 
     def die():
         os.kill(os.getpid(), signal.SIGKILL)
@@ -68,7 +68,7 @@ DOOMED_NODE = textwrap.dedent(
         Attempt._clean = die_before
     elif point == "in the handler":
         removal.rename_no_replace, Prepared.change = rename_and_die, change_and_die
-        Store.delete_version = delete_and_die
+        Store.delete = delete_and_die
     elif point == "after the handler":
         Attempt._report = die_before
     elif point == "after the record":

@@ -33,7 +33,7 @@ async def crooked_store(
         return await answer(request)
 
     application = web.Application()
-    application.router.add_route("*", "/{anything:.*}", take)
+    application.router.add_route("*", "/{anything:(?s:.*)}", take)
     runner = web.AppRunner(application, shutdown_timeout=0.1)
     await runner.setup()
     await web.TCPSite(runner, "127.0.0.1", 0, ssl_context=tls).start()

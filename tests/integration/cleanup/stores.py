@@ -11,6 +11,7 @@ from aiobotocore.session import get_session
 from garbagetruck.cluster.cleanup.handler import CleanupResult
 from garbagetruck.cluster.cleanup.handlers.s3 import s3_handler
 from garbagetruck.cluster.cleanup.handlers.s3.handler import S3Handler
+from garbagetruck.cluster.cleanup.handlers.s3.store import Store
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.s3_server import ACCESS_KEY_ID, SECRET_ACCESS_KEY, S3Server
 
@@ -23,6 +24,18 @@ async def attempt(handler: S3Handler, parameters: Mapping[str, str] = HERE, *, t
     """Observe and clean, as one attempt does."""
     identity = await handler.observe(parameters)
     return await handler.clean(call_of(handler, parameters, token=token, identity=identity))
+
+
+def note_single_deletions(monkeypatch) -> list[str]:
+    """The keys that get a request of their own from now on."""
+    keys, delete = [], Store.delete
+
+    async def noting(store, bucket, found):
+        keys.append(found.key)
+        return await delete(store, bucket, found)
+
+    monkeypatch.setattr(Store, "delete", noting)
+    return keys
 
 
 class Bucket:

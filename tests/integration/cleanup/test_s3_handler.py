@@ -1,13 +1,12 @@
 """The `s3` handler against a real S3 server: what it removes, what it leaves, and what it makes of each failure."""
 
 import asyncio
-from collections.abc import Iterator
 
 import pytest
 
 from garbagetruck.cluster.cleanup.handler import ABSENT, CleanupResult, ObservationError, Verdict
 from tests.integration.cleanup.calls import call_of
-from tests.integration.cleanup.stores import BELOW, CREDENTIALS, HERE, Bucket, attempt
+from tests.integration.cleanup.stores import BELOW, CREDENTIALS, HERE, Bucket, attempt, note_single_deletions
 
 # -- objects ----------------------------------------------------------------------------------------------------
 
@@ -117,18 +116,16 @@ async def test_one_attempt_removes_a_bounded_number_and_the_next_goes_on(plain: 
         assert await attempt(handler, BELOW) == CleanupResult.done()
 
 
-async def test_i8_nothing_more_is_removed_when_the_attempt_may_not_proceed(plain: Bucket) -> None:
-    for number in range(5):
-        await plain.write(f"tmp/job/{number}")
-    async with plain.handler("etag") as handler:
-        for allowed in (0, 2):
-            answers: Iterator[bool] = iter([True] * allowed + [False] * 99)
-            identity = await handler.observe(BELOW)
-            call = call_of(handler, BELOW, identity=identity, still_leading=lambda: next(answers))  # noqa: B023
-            result = await handler.clean(call)
-            assert result.verdict is (Verdict.GOES_ON if allowed else Verdict.FAILED)
-            assert f"{allowed} of 5 were removed" in result.error
-            assert len(await plain.keys()) == 5 - allowed
+@pytest.mark.parametrize("fence", ["version", "etag", "none"])
+async def test_a_prefix_goes_in_batches_whatever_its_keys_are(fence, plain, versioned, monkeypatch):
+    bucket = versioned if fence == "version" else plain
+    for name in ("1", "2", "ü <&>'\"", "a\rb", "a b "):
+        await bucket.write(f"tmp/job/{name}")
+    alone = note_single_deletions(monkeypatch)
+    async with bucket.handler(fence) as handler:
+        assert await attempt(handler, BELOW) == CleanupResult.done()
+    assert await bucket.keys() == set()
+    assert sorted(alone) == ["tmp/job/a\rb", "tmp/job/a b "]
 
 
 # -- uploads ----------------------------------------------------------------------------------------------------

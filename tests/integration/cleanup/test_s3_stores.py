@@ -8,12 +8,13 @@ import pytest
 from aiohttp import web
 
 from garbagetruck.cluster.cleanup.handler import CleanupResult, NotYet, ObservationError, Verdict
+from garbagetruck.cluster.cleanup.handlers.s3.store import Store
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
 from garbagetruck.cluster.cleanup.settings import HandlerSettings
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.crooked_store import crooked_store
 from tests.integration.cleanup.s3_server import ACCESS_KEY_ID, SECRET_ACCESS_KEY, MinioServer
-from tests.integration.cleanup.stores import BELOW, HERE, Bucket, attempt, bucket_of
+from tests.integration.cleanup.stores import BELOW, HERE, Bucket, attempt, bucket_of, note_single_deletions
 from tests.integration.cleanup.vendor_stores import Amazon, AmazonWithPolicy, Ceph, Google, error
 from tests.support.waiting import eventually
 
@@ -176,6 +177,35 @@ async def test_a_locked_object_counts_against_its_target_and_the_rest_of_the_pre
     assert JOB[0] in last.error
     assert await bucket.keys() == {JOB[0]}
     assert await bucket.read(JOB[0]) == b"new", "the locked version stays hidden"
+
+
+@pytest.mark.parametrize("store", ["minio", "versioned"])
+async def test_versions_and_markers_go_in_batches(store, minio, versioned, monkeypatch):
+    bucket = minio if store == "minio" else versioned
+    for key in JOB[:2] * 2:
+        await bucket.write(key)
+    await bucket.client.delete_object(Bucket=bucket.name, Key=JOB[0])
+    alone = note_single_deletions(monkeypatch)
+    async with bucket.handler("version") as handler:
+        assert await attempt(handler, BELOW) == CleanupResult.done()
+    assert (await bucket.versions(), alone) == ([], [])
+
+
+@pytest.mark.parametrize(("store", "fence"), [("minio", "version"), ("versioned", "version"), ("plain", "etag")])
+async def test_i5_a_batch_spares_what_is_written_just_before_it(store, fence, minio, versioned, plain, monkeypatch):
+    bucket, delete_batch = {"minio": minio, "versioned": versioned, "plain": plain}[store], Store.delete_batch
+
+    async def overtaken(*arguments):
+        await bucket.write(JOB[0], b"made anew")
+        return await delete_batch(*arguments)
+
+    monkeypatch.setattr(Store, "delete_batch", overtaken)
+    for key in JOB[:2]:
+        await bucket.write(key)
+    async with bucket.handler(fence) as handler:
+        await attempt(handler, BELOW)
+    assert await bucket.keys() == {JOB[0]}
+    assert await bucket.read(JOB[0]) == b"made anew"
 
 
 @pytest.mark.parametrize("objects_max", [1, 2])

@@ -1,10 +1,14 @@
 """Stand-ins for object stores that cannot run here. Each has one bucket, and answers as its vendor does."""
 
+import base64
 import hashlib
 import hmac
 import itertools
 import re
 from contextlib import asynccontextmanager
+from urllib.parse import quote
+from xml.etree import ElementTree as ET
+from xml.sax.saxutils import escape
 
 from aiohttp import web
 
@@ -41,12 +45,17 @@ class Amazon:
             return answer
         if request.method == "DELETE":
             return self.delete(key, request)
+        if request.method == "POST":
+            return await self.delete_batch(request)
         if request.method == "PUT":
             self.write(key)
             return web.Response(headers={"ETag": '"e"'})
         if "versioning" in request.query:
             return web.Response(text="<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>")
         return web.Response(text=NO_UPLOADS if "uploads" in request.query else self.listing(request.query))
+
+    async def delete_batch(self, _request):
+        return error(501, "NotImplemented")
 
     def listing(self, query):
         tag = "Version" if "versions" in query else "Contents"
@@ -77,6 +86,60 @@ class Amazon:
         else:
             self.markers.add(key)
         return web.Response(status=204, headers={"x-amz-delete-marker": "true", "x-amz-version-id": "m1"})
+
+
+class Batching(Amazon):
+    """It takes `DeleteObjects`, only with `Content-MD5`. Objects have the version `new`, and those in `older` two."""
+
+    def __init__(self, *keys):
+        super().__init__(*keys)
+        self.older = set()
+        self.ignored = set()
+        """The conditions that a batch ignores."""
+        self.batches = []
+        """The keys of each batch, without probes."""
+        self.refusals = {}
+        """By key, the error code that a batch lists for it; with None, the answer omits it."""
+
+    def listing(self, query):
+        listed = super().listing(query)
+        keys = [key for key in self.older if key.startswith(query["prefix"]) and "versions" in query]
+        older = "".join(f"<Version>{Amazon.entry(self, key)}<VersionId>old</VersionId></Version>" for key in keys)
+        return listed.replace("</ListBucketResult>", f"{older}<EncodingType>url</EncodingType></ListBucketResult>")
+
+    def entry(self, key):
+        return f"{super().entry(quote(key))}<VersionId>new</VersionId><IsLatest>true</IsLatest>"
+
+    def delete(self, key, request):
+        if request.query.get("versionId") == "old":
+            self.older.discard(key)
+            return web.Response(status=204)
+        return super().delete(key, request)
+
+    async def delete_batch(self, request):
+        body = await request.read()
+        digest = base64.b64encode(hashlib.md5(body, usedforsecurity=False).digest()).decode()
+        if request.headers.get("Content-MD5") != digest or any("checksum" in name for name in request.headers):
+            return error(400, "InvalidRequest")
+        named = [{field.tag.rpartition("}")[2]: field.text for field in each} for each in ET.fromstring(body)]
+        if "-probe" not in named[0]["Key"]:
+            self.batches.append([each["Key"] for each in named])
+        entries = [self.delete_named({name: each[name] for name in each.keys() - self.ignored}) for each in named]
+        return web.Response(text=f"<DeleteResult>{''.join(reversed(entries))}</DeleteResult>")
+
+    def delete_named(self, named):
+        key, version_id = named["Key"], named.get("VersionId")
+        fields = f"<Key>{escape(key)}</Key>" + (f"<VersionId>{version_id}</VersionId>" if version_id else "")
+        if key in self.refusals:
+            return f"<Error>{fields}<Code>{self.refusals[key]}</Code></Error>" if self.refusals[key] else ""
+        if "ETag" in named and (key not in self.objects or named["ETag"] != '"e"'):
+            return f"<Error>{fields}<Code>{'PreconditionFailed' if key in self.objects else 'NoSuchKey'}</Code></Error>"
+        if version_id == "old":
+            self.older.discard(key)
+        elif self.objects.pop(key, None) is None and not version_id:
+            self.markers.add(key)
+            fields += "<DeleteMarker>true</DeleteMarker><DeleteMarkerVersionId>m1</DeleteMarkerVersionId>"
+        return f"<Deleted>{fields}</Deleted>"
 
 
 class AmazonWithPolicy(Amazon):

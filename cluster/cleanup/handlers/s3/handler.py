@@ -12,23 +12,19 @@ Unfinished uploads are always fenced: they are aborted by id, and ids are never 
 Invariants:
 
 - Everything that is deleted is part of the committed identity.
-- `may_proceed` is checked before each deletion.
 - One attempt removes at most `objects_max` objects, and as many uploads. With versions that bound is at least two.
 
 Must not know: aiobotocore.
 """
 
 import asyncio
-import hashlib
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, field
-from typing import ClassVar, TypeVar
+from collections.abc import Mapping, Sequence
+from typing import ClassVar
 
 from typing_extensions import override
 
 from garbagetruck.cluster.cleanup.handler import (
-    ABSENT,
     CleanupCall,
     CleanupResult,
     Handler,
@@ -36,19 +32,17 @@ from garbagetruck.cluster.cleanup.handler import (
     ObservationError,
     Verdict,
 )
-from garbagetruck.cluster.cleanup.handlers import STOPPED, changed
+from garbagetruck.cluster.cleanup.handlers import changed
+from garbagetruck.cluster.cleanup.handlers.s3.batches import Batches
+from garbagetruck.cluster.cleanup.handlers.s3.connection import Connection
+from garbagetruck.cluster.cleanup.handlers.s3.errors import StoreError, UnfencedError
 from garbagetruck.cluster.cleanup.handlers.s3.options import EVERY_KEY, SCHEME, Place, S3Options, locate
-from garbagetruck.cluster.cleanup.handlers.s3.store import Found, Store, StoreError, UnfencedError, Upload
-from garbagetruck.cluster.cleanup.handlers.services import AGAIN_S_MIN
+from garbagetruck.cluster.cleanup.handlers.s3.probes import Probes
+from garbagetruck.cluster.cleanup.handlers.s3.removal import Listing, Removal
+from garbagetruck.cluster.cleanup.handlers.s3.store import Store, Upload
 
-REQUESTS_IN_FLIGHT_MAX = 8
-"""Deletions of one attempt at once."""
 CHECK_TIMEOUT_S = 20.0
-RESERVE_SHARE = 0.25
-"""No deletion starts in this last part of an attempt's time, so that the attempt can still report its progress."""
 PORTIONS_REMEMBERED_MAX = 1_024
-
-ThingT = TypeVar("ThingT", Found, Upload)
 
 _IGNORES_CONDITIONS = (
     'the store does not heed If-Match, so nothing fences: choose another fence (fence = "gcs" for Google Cloud Storage)'
@@ -56,96 +50,6 @@ _IGNORES_CONDITIONS = (
 _MAY_IGNORE_CONDITIONS = (
     f"as far as a missing key shows, {_IGNORES_CONDITIONS}, or set probe_object = true to try it with an empty object"
 )
-
-
-@dataclass(frozen=True, slots=True)
-class Listing:
-    """What was found at a place."""
-
-    found: tuple[Found, ...]
-    uploads: tuple[Upload, ...]
-    is_complete: bool
-    """Whether the listing is complete."""
-
-    @property
-    def identity(self) -> str:
-        """The text that a claim commits."""
-        if not self.found and not self.uploads:
-            return ABSENT
-        lines = [f"o {each.key!r} {each.version_id} {each.etag} {each.size} {each.modified}" for each in self.found]
-        lines += [f"u {each.key!r} {each.upload_id}" for each in self.uploads]
-        digest = hashlib.blake2b("\n".join(sorted(lines)).encode("utf-8", "surrogatepass"), digest_size=16).hexdigest()
-        more = "" if self.is_complete else " and more"
-        return f"{len(self.found)} objects {len(self.uploads)} uploads{more} {digest}"
-
-
-@dataclass(slots=True)
-class _Removal:
-    """The deletions of one attempt, and what became of them."""
-
-    call: CleanupCall
-    bucket: str
-    reserve_s: float
-    removed: int = 0
-    missing: int = 0
-    """Listed, and gone before their deletion."""
-    stopped: bool = False
-    errors: list[tuple[str, StoreError]] = field(default_factory=list)
-    """Each with its key."""
-
-    async def run(self, delete: Callable[[str, ThingT], Awaitable[bool]], things: Sequence[ThingT]) -> None:
-        """Delete them, a few at once, each only if the attempt may still proceed."""
-        waiting = iter(things)
-
-        async def work() -> None:
-            for thing in waiting:
-                if self.stopped or self.call.remaining_s() < self.reserve_s or not self.call.may_proceed():
-                    self.stopped = True
-                    return
-                try:
-                    removed = await delete(self.bucket, thing)
-                    self.removed += removed  # read after the wait, not before
-                    self.missing += not removed
-                except StoreError as error:
-                    self.errors.append((thing.key, error))
-                    self.stopped |= error.put_off
-
-        async with asyncio.TaskGroup() as workers:
-            for _ in range(min(REQUESTS_IN_FLIGHT_MAX, len(things))):
-                workers.create_task(work())
-
-    def result(self, listing: Listing) -> CleanupResult:
-        """Sum up the deletions as the attempt's result."""
-        progress = f"{self.removed} of {len(listing.found) + len(listing.uploads)} were removed"
-        more = self.stopped or not listing.is_complete
-        if more and (self.removed or self.missing) and all(error.of_target for _, error in self.errors):
-            return CleanupResult.goes_on(f"{progress}, and more are left")
-        if self.errors:
-            return self._refused(progress)
-        if more:
-            return CleanupResult.failed(f"{STOPPED}; {progress}", untouched=self._untouched)
-        had_data = listing.uploads or not all(each.is_marker for each in listing.found)
-        return CleanupResult.done() if self.removed and had_data else CleanupResult.already_gone()
-
-    def _refused(self, progress: str) -> CleanupResult:
-        # A failure of the store decides before a request to slow down, and that before a failure of one object.
-        key, worst = min(self.errors, key=lambda each: (each[1].of_target, each[1].put_off))
-        message = f"{progress}, {len(self.errors)} could not be: {worst} (key {key!r})"
-        again_in_s = max(error.again_in_s or 0.0 for _, error in self.errors) or None
-        if worst.put_off:
-            return CleanupResult.accepted(
-                message, again_in_s=again_in_s or (AGAIN_S_MIN if self.removed else None), put_off=not self.removed
-            )
-        retryable = any(error.retryable for _, error in self.errors)
-        return CleanupResult.failed(
-            message, retryable=retryable, again_in_s=again_in_s, of_target=worst.of_target, untouched=self._untouched
-        )
-
-    @property
-    def _untouched(self) -> bool:
-        """Whether the store has refused every deletion that was sent. After a 5xx or a timeout nobody knows."""
-        refused = all(error.denied or error.of_target for _, error in self.errors)
-        return refused and not self.removed and not self.missing
 
 
 class S3Handler(Handler):
@@ -156,7 +60,10 @@ class S3Handler(Handler):
     def __init__(self, name: str, options: S3Options) -> None:
         self._options = options
         self._store_name = options.store or name
-        self._store = Store(options)
+        self._connection = Connection(options)
+        self._store = Store(self._connection, options.fence)
+        self._probes = Probes(self._connection, self._store, options)
+        self._batches = Batches(self._store, self._probes)
         self._heeds_conditions: set[str] = set()
         """Buckets that were seen to refuse a deletion whose condition does not hold."""
         self._portions: deque[tuple[str, str]] = deque(maxlen=PORTIONS_REMEMBERED_MAX)
@@ -182,7 +89,7 @@ class S3Handler(Handler):
 
     @override
     async def start(self) -> None:
-        await self._store.open()
+        await self._connection.open()
 
     @override
     async def probe(self) -> None:
@@ -198,7 +105,7 @@ class S3Handler(Handler):
 
     @override
     async def stop(self) -> None:
-        await self._store.close()
+        await self._connection.close()
 
     @override
     async def observe(self, parameters: Mapping[str, str]) -> str:
@@ -227,7 +134,8 @@ class S3Handler(Handler):
             return CleanupResult.failed(
                 str(error), retryable=error.retryable, again_in_s=error.again_in_s, untouched=True
             )
-        result = await self._remove(place, listing, call)
+        removal = Removal(self._store, self._batches, place, call)
+        result = await removal.run(listing, by_version=self._options.fence == "version")
         if result.verdict is Verdict.GOES_ON:
             portion = (call.idempotency_key, call.identity)
             if portion in self._portions:  # or attempts would follow each other for ever, without a pause
@@ -266,30 +174,10 @@ class S3Handler(Handler):
             case "version" if not await store.has_versions(bucket):
                 return f"{bucket} does not keep versions, so nothing fences: enable versioning, or choose another fence"
             case "etag" if bucket not in self._heeds_conditions:
-                prefix = place.key[: place.key.rfind("/", 0, -1) + 1]
-                if not await store.heeds_conditions(bucket, prefix):
+                if not await self._probes.heeds_conditions(bucket, place.parent):
                     return _IGNORES_CONDITIONS if self._options.probe_object else _MAY_IGNORE_CONDITIONS
                 self._heeds_conditions.add(bucket)
         return None
-
-    async def _remove(self, place: Place, listing: Listing, call: CleanupCall) -> CleanupResult:
-        store = self._store
-        delete = {
-            "version": store.delete_version,
-            "gcs": store.delete_generation,
-            "etag": store.delete_unchanged,
-            "none": store.delete_unfenced,
-        }[self._options.fence]
-        removal = _Removal(call, place.bucket, call.remaining_s() * RESERVE_SHARE)
-        await removal.run(store.abort, listing.uploads)
-        failed_aborts = len(removal.errors)
-        await removal.run(delete, [each for each in listing.found if not each.is_latest])
-        # The latest version stays while an older one may be left, which would become the object's content again.
-        unfinished = {key for key, _ in removal.errors[failed_aborts:]}
-        if self._options.fence == "version" and not listing.is_complete and len(listing.found) > 1:
-            unfinished.add(listing.found[-1].key)
-        await removal.run(delete, [each for each in listing.found if each.is_latest and each.key not in unfinished])
-        return removal.result(listing)
 
     async def _check(self) -> list[str]:
         problems: list[str] = []

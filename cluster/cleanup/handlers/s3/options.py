@@ -177,6 +177,11 @@ class Place:
     def is_prefix(self) -> bool:
         return self.key.endswith("/")
 
+    @property
+    def parent(self) -> str:
+        """The prefix one segment above. It is one of the operator's prefixes, or lies below one."""
+        return self.key[: self.key.rfind("/", 0, -1) + 1]
+
     def target(self, store: str) -> str:
         """The canonical target. An object and what lies below its name as if it were a folder overlap."""
         segments = [quote(each, safe="") for each in self.key.rstrip("/").split("/")]

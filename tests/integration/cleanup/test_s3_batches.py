@@ -1,0 +1,294 @@
+"""Where the `s3` handler uses `DeleteObjects`, how it reads the answer, and what attempts that share one keep apart."""
+
+import asyncio
+
+import pytest
+from aiohttp import web
+
+from garbagetruck.cluster.cleanup.handler import CleanupResult, Verdict
+from garbagetruck.cluster.cleanup.handlers.s3 import batches, removal, store
+from garbagetruck.cluster.cleanup.handlers.s3.store import Found, Store
+from tests.integration.cleanup.calls import call_of
+from tests.integration.cleanup.crooked_store import LISTED, crooked_store
+from tests.integration.cleanup.stores import BELOW, Bucket, attempt
+from tests.integration.cleanup.vendor_stores import Batching, Google, error
+
+JOB = [f"tmp/job/{number}" for number in range(4)]
+DONE = CleanupResult.done()
+
+
+@pytest.fixture(autouse=True)
+def patient_sharing(monkeypatch):
+    for module in (batches, store):
+        monkeypatch.setattr(module, "SHARED_WAIT_S", 30.0)
+
+
+def deleted_alone(vendor):
+    return sorted(
+        each.removeprefix("DELETE /bucket/") for each in vendor.asked if each.startswith("DELETE /bucket/tmp/j")
+    )
+
+
+def answering(method, status, code):
+    return lambda request: error(status, code) if request.method == method else None
+
+
+async def cleaned(vendor, fence="version", **options):
+    async with vendor.served() as bucket, bucket.handler(fence, **options) as handler:
+        return await attempt(handler, BELOW)
+
+
+# -- where batches are used -------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("fence", ["version", "etag", "none"])
+async def test_objects_go_in_bounded_batches_and_the_probe_leaves_nothing(fence):
+    vendor = Batching(*(f"tmp/job/{number}" for number in range(300)))
+    assert await cleaned(vendor, fence) == DONE
+    assert sorted(map(len, vendor.batches)) == [50, 125, 125]
+    assert (vendor.objects, vendor.markers, deleted_alone(vendor)) == ({}, set(), [])
+
+
+@pytest.mark.parametrize(
+    ("fence", "ignored", "options"),
+    [("version", "VersionId", {}), ("etag", "ETag", {}), ("etag", "ETag", {"probe_object": True})],
+)
+async def test_i5_a_store_that_ignores_the_fence_in_a_batch_gets_none(fence, ignored, options):
+    vendor = Batching(*JOB)
+    vendor.ignored = {ignored}
+    assert await cleaned(vendor, fence, **options) == DONE
+    assert (vendor.batches, vendor.objects, vendor.markers) == ([], {}, set())
+
+
+async def test_i5_google_gets_no_batch():
+    google = Google(*JOB)
+    assert await cleaned(google, "gcs") == DONE
+    assert "POST /bucket" not in google.asked
+
+
+@pytest.mark.parametrize("fence", ["version", "none"])
+async def test_a_store_that_refuses_batches_is_asked_once_and_again_after_a_pause(fence, monkeypatch):
+    vendor = Batching()
+    vendor.intercept = answering("POST", 403, "AccessDenied")
+    async with vendor.served() as bucket, bucket.handler(fence) as handler:
+        for pause_s, posts in ((0.0, 1), (1_000.0, 2), (1_000.0, 2)):
+            monkeypatch.setattr(batches, "PAUSE_S", pause_s)
+            vendor.objects = dict.fromkeys(JOB, 1)
+            assert await attempt(handler, BELOW) == DONE
+            assert (vendor.objects, vendor.asked.count("POST /bucket")) == ({}, posts)
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["a\rb", "a\nb", "a\x00", "a\x85b", "a\ufffe", "a\udc80", "a ", "a/", "a//b", "../a", "./a", "a\\b", "%41", "a+b"],
+)
+def test_i1_a_key_that_could_be_read_as_another_fits_no_batch(name):
+    assert not batches.fits_batch(Found(f"tmp/{name}", '"e"', 1, ""))
+
+
+def test_i5_only_an_object_with_something_to_compare_fits_a_batch():
+    assert batches.fits_batch(Found("tmp/.a/ü <&>..b", '"e"', 1, ""))
+    assert not batches.fits_batch(Found("tmp/a", "", 1, ""))
+
+
+async def test_a_full_page_is_a_portion_and_needs_no_second_page(monkeypatch):
+    monkeypatch.setattr(store, "PAGE_MAX", 1)
+    more = "<IsTruncated>true</IsTruncated><NextContinuationToken>t</NextContinuationToken></ListBucketResult>"
+    async with (
+        crooked_store(None, listed=LISTED.replace("</ListBucketResult>", more)) as (url, asked),
+        Bucket(None, url, "bucket").handler("none", objects_max=1, uploads=False) as handler,
+    ):
+        assert "1 objects 0 uploads and more" in await handler.observe({"prefix": "tmp/"})
+    assert len(asked) == 1
+
+
+# -- the answer -------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("code", ["AccessDenied", "InternalError", None])
+async def test_i13_a_key_that_a_batch_refuses_or_omits_is_not_called_deleted(code):
+    vendor = Batching(*JOB)
+    vendor.refusals, vendor.intercept = {JOB[1]: code}, answering("DELETE", 403, "AccessDenied")
+    result = await cleaned(vendor)
+    assert (result.verdict, result.of_target, result.untouched) == (Verdict.FAILED, True, False)
+    assert "3 of 4 were removed, 1 could not be" in result.error
+    assert deleted_alone(vendor) == list(vendor.objects) == [JOB[1]]
+
+
+async def test_i13_what_is_no_answer_for_each_key_deletes_nothing_and_only_a_refusal_is_untouched(monkeypatch):
+    monkeypatch.setattr(batches, "PAUSE_S", 0.0)
+    both = "".join(f"<Deleted><Key>{key}</Key></Deleted><Error><Key>{key}</Key></Error>" for key in JOB)
+    denied = "".join(f"<Error><Key>{key}</Key><Code>AccessDenied</Code></Error>" for key in JOB)
+    answers = [
+        (web.Response(text=f"<DeleteResult>{denied}</DeleteResult>"), True),
+        (error(403, "AccessDenied"), True),
+        (error(501, "NotImplemented"), True),
+        (error(500, "InternalError"), False),
+        (error(200, "InternalError"), False),
+        (error(404, "NoSuchKey"), False),
+        (web.Response(status=204), False),
+        (web.Response(text="<html><body>Blocked"), False),
+        (web.Response(text=f"<DeleteResult>{both}</DeleteResult>"), False),
+    ]
+    vendor = Batching(*JOB)
+    async with vendor.served() as bucket, bucket.handler("none") as handler:
+        for answer, untouched in answers:
+            by_method = {"POST": answer, "DELETE": error(403, "AccessDenied")}
+            vendor.intercept = lambda request, by_method=by_method: by_method.get(request.method)
+            result = await attempt(handler, BELOW)
+            assert (result.verdict, result.retryable, result.untouched) == (Verdict.FAILED, True, untouched), (
+                answer.text
+            )
+            assert "0 of 4 were removed" in result.error
+
+
+async def test_i13_what_a_batch_finds_missing_is_already_gone():
+    vendor = Batching(*JOB)
+    vendor.refusals = dict.fromkeys(JOB, "NoSuchVersion")
+    assert await cleaned(vendor) == CleanupResult.already_gone()
+
+
+async def test_i13_what_a_batch_deleted_without_an_answer_is_not_already_gone():
+    vendor = Batching(*JOB)
+
+    def lose_answer(request):
+        if request.method == "POST":
+            vendor.objects.clear()
+        return {"POST": error(500, "InternalError"), "DELETE": error(404, "NoSuchKey")}.get(request.method)
+
+    vendor.intercept = lose_answer
+    assert await cleaned(vendor, "none") == DONE
+
+
+async def test_the_latest_version_stays_while_an_older_one_is_not_confirmed():
+    vendor = Batching(*JOB)
+    vendor.older, vendor.refusals = set(JOB), {JOB[0]: None}
+    vendor.intercept = lambda request: error(500, "InternalError") if request.path.endswith(JOB[0]) else None
+    assert (await cleaned(vendor)).verdict is Verdict.FAILED
+    assert (list(vendor.objects), vendor.older) == ([JOB[0]], {JOB[0]})
+    assert deleted_alone(vendor).count(JOB[0]) == 1
+
+
+@pytest.mark.parametrize("fence", ["version", "none"])
+async def test_a_batch_or_probe_that_is_told_to_slow_down_is_put_off_and_batches_go_on(fence):
+    vendor = Batching(*JOB)
+    vendor.intercept = answering("POST", 503, "SlowDown")
+    async with vendor.served() as bucket, bucket.handler(fence) as handler:
+        result = await attempt(handler, BELOW)
+        assert (result.verdict, result.put_off) == (Verdict.ACCEPTED, True)
+        vendor.intercept, vendor.refusals = lambda _request: None, {JOB[0]: "SlowDown"}
+        result = await attempt(handler, BELOW)
+        assert (result.verdict, result.put_off) == (Verdict.ACCEPTED, False)
+    assert (list(vendor.objects), deleted_alone(vendor)) == ([JOB[0]], [])
+
+
+@pytest.mark.parametrize(("posts", "left"), [(0, 8), (1, 8), (2, 4)])
+async def test_i8_no_request_follows_when_the_attempt_may_not_proceed(posts, left):
+    """The probe is the first of these requests."""
+    vendor = Batching(*JOB)
+    vendor.older = set(JOB)
+    async with vendor.served() as bucket, bucket.handler("version") as handler:
+        identity = await handler.observe(BELOW)
+        call = call_of(
+            handler, BELOW, identity=identity, still_leading=lambda: vendor.asked.count("POST /bucket") < posts
+        )
+        result = await handler.clean(call)
+    assert (result.verdict, result.untouched) == ((Verdict.FAILED, True) if left == 8 else (Verdict.GOES_ON, False))
+    assert (len(vendor.objects) + len(vendor.older), vendor.asked.count("POST /bucket")) == (left, posts)
+
+
+async def test_i8_single_deletions_end_when_the_attempt_may_not_proceed(monkeypatch):
+    monkeypatch.setattr(removal, "REQUESTS_IN_FLIGHT_MAX", 1)
+    google = Google(*JOB)
+    async with google.served() as bucket, bucket.handler("gcs") as handler:
+        identity = await handler.observe(BELOW)
+        call = call_of(handler, BELOW, identity=identity, still_leading=lambda: len(google.objects) > 2)
+        assert "2 of 4 were removed" in (await handler.clean(call)).error
+    assert len(google.objects) == 2
+
+
+# -- attempts that share a batch --------------------------------------------------------------------------------
+
+
+async def start_together(handler, monkeypatch, deposed=lambda _key: False):
+    """One attempt for each key of the job. Their lists end in the same turn of the loop."""
+    calls = [
+        call_of(
+            handler,
+            {"key": key},
+            identity=await handler.observe({"key": key}),
+            still_leading=lambda key=key: not deposed(key),
+        )
+        for key in JOB
+    ]
+    listed, uploads = asyncio.Barrier(len(JOB)), Store.uploads
+
+    async def in_step(*arguments):
+        found = await uploads(*arguments)
+        await listed.wait()
+        return found
+
+    monkeypatch.setattr(Store, "uploads", in_step)
+    return [asyncio.create_task(handler.clean(call)) for call in calls]
+
+
+async def test_a_lone_object_needs_neither_probe_nor_batch():
+    vendor = Batching(JOB[0])
+    assert await cleaned(vendor) == DONE
+    assert [each for each in vendor.asked if not each.startswith("GET")] == [f"DELETE /bucket/{JOB[0]}"]
+
+
+async def test_i8_attempts_share_a_batch_and_each_has_its_own_check_and_outcome(monkeypatch):
+    vendor = Batching(*JOB)
+    vendor.refusals = {JOB[1]: "AccessDenied", JOB[2]: "NoSuchVersion"}
+    vendor.intercept = answering("DELETE", 403, "AccessDenied")
+
+    def deposed_during_the_probe(key):
+        return key == JOB[3] and "POST /bucket" in vendor.asked
+
+    async with vendor.served() as bucket, bucket.handler("version") as handler:
+        results = await asyncio.gather(*await start_together(handler, monkeypatch, deposed_during_the_probe))
+    assert [sorted(each) for each in vendor.batches] == [JOB[:3]]
+    assert [(each.verdict, each.of_target, each.untouched) for each in results] == [
+        (Verdict.DONE, False, False),
+        (Verdict.FAILED, True, True),
+        (Verdict.ALREADY_GONE, False, False),
+        (Verdict.FAILED, False, True),
+    ]
+
+
+@pytest.mark.parametrize("hanging", ["delete_batch", "_ask_versioning"])
+async def test_a_shared_request_that_hangs_holds_no_other_attempt(hanging, monkeypatch):
+    vendor, hangs, request = Batching(*JOB), asyncio.Event(), getattr(Store, hanging)
+
+    async def hang_once(*arguments):
+        if not hangs.is_set():
+            hangs.set()
+            await asyncio.Event().wait()
+        return await request(*arguments)
+
+    monkeypatch.setattr(Store, hanging, hang_once)
+    for module in (batches, store):
+        monkeypatch.setattr(module, "SHARED_WAIT_S", 0.05)
+    async with vendor.served() as bucket, bucket.handler("none" if hanging == "delete_batch" else "version") as handler:
+        tasks = await start_together(handler, monkeypatch)
+        ending = asyncio.as_completed(tasks, timeout=10)
+        assert [await next(ending) for _ in JOB[1:]] == [DONE] * 3
+        assert hangs.is_set()
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, *ending, return_exceptions=True)
+
+
+async def test_the_others_go_on_when_the_attempt_that_sends_their_batch_is_cancelled(monkeypatch):
+    vendor = Batching(*JOB)
+
+    async def cancel_sender(_store, _bucket, batch):
+        tasks[JOB.index(batch[0].key)].cancel()
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(Store, "delete_batch", cancel_sender)
+    async with vendor.served() as bucket, bucket.handler("version") as handler:
+        tasks = await start_together(handler, monkeypatch)
+        results = await asyncio.gather(*tasks, return_exceptions=True)
+    assert (results.count(DONE), len(vendor.objects)) == (3, 1)
