@@ -165,6 +165,8 @@ def surrounds_keeps(state: State, resource: Resource) -> bool:
 def concerning(state: State, resource: Resource) -> tuple[bool, bool]:
     """What a holder is told: whether the resource or a target is kept, and whether a target contains a keep."""
     kept = bool(state.kept.rows) and resource.key in state.kept.rows
+    if not state.keeps.rows:
+        return kept, False
     if resource.cleanup is None:
         return kept or is_name_kept(state, *resource.key), False
     if is_clear(state, resource.cleanups):
@@ -178,7 +180,7 @@ def _unkeeper(state: State, resource: Resource) -> str:
 
 def blocks(state: State, orphan: Resource) -> bool:
     """Whether the orphan must not fall due. No cleanup of a list begins unless all can run."""
-    if is_clear(state, orphan.cleanups):
+    if not state.keeps.rows or is_clear(state, orphan.cleanups):
         return False
     return orphan.key in state.unkeepings.rows or surrounds_keeps(state, orphan)
 

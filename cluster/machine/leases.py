@@ -66,8 +66,9 @@ gets no such margin, since it is harmless not to shorten a lease.
 RAISE_IT = "or raise the limit with `namespace set`"
 RELEASE_OR_RAISE = f"release leases, {RAISE_IT}"
 RELEASES = (EndReason.RELEASED, EndReason.KEPT)
-_ACTIVE, _ACQUIRED = LeaseState.ACTIVE, EventType.LEASE_ACQUIRED
-"""Python 3.11 takes as long to look up an enum's member as to call a function."""
+# Python 3.11 takes as long to look up an enum's member as to call a function.
+_ACTIVE = LeaseState.ACTIVE
+_ACQUIRED, _EXPIRED, _RELEASED = EventType.LEASE_ACQUIRED, EventType.LEASE_EXPIRED, EventType.LEASE_RELEASED
 _shared: Callable[[int], int] = lru_cache(maxsize=16)(int)
 """Lets neighbouring leases share equal integers, which take 32 bytes each."""
 
@@ -108,7 +109,8 @@ def _granted(state: State, lease: LeaseView, resource: Resource | None) -> Lease
     """The answer says whether the resource will be cleaned as its holder may expect."""
     if resource is None or not state.features.generations:
         return LeaseGranted(lease)
-    return LeaseGranted(lease, resource.generation, *keeps.concerning(state, resource))
+    kept, contains_kept = keeps.concerning(state, resource)
+    return LeaseGranted(lease, resource.generation, kept, contains_kept)
 
 
 def _may_acquire(state: State, operation: AcquireLease) -> Refused | None:
@@ -215,8 +217,8 @@ def release(state: State, operation: ReleaseLeases) -> LeasesReleased:
 
 
 def _release_one(state: State, lease_id: str, operation: ReleaseLeases) -> Refused | None:
-    lease = state.leases.get(lease_id)
-    if lease is None or lease.namespace != operation.namespace or is_over(state, lease):
+    lease = state.leases.rows.get(lease_id)
+    if lease is None or lease.namespace != operation.namespace or (lease.session_id and is_over(state, lease)):
         ended = state.ended_leases.get(lease_id)
         if ended is not None and ended.namespace == operation.namespace and ended.reason in RELEASES:
             # A repeated release is the same release, as long as it asks no more than the first did.
@@ -300,7 +302,7 @@ def close(state: State, lease: Lease, reason: EndReason, *, ended_ms: int = -1, 
         lockouts.forget_lease(state, lease)
     ended_ms = state.clock_ms if ended_ms < 0 else ended_ms
     state.ended_leases.keep(lease.id, ended_lease(state, lease, reason, ended_ms), state.bounds.ended_leases_max)
-    kind = EventType.LEASE_EXPIRED if reason in EXPIRY else EventType.LEASE_RELEASED
+    kind = _EXPIRED if reason in EXPIRY else _RELEASED
     _emit(state, kind, lease, detail or sentences.END_REASONS[reason])
 
 

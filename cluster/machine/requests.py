@@ -160,8 +160,4 @@ def remember(state: State, key: RequestKey, payload: int, subject: str) -> None:
 
 def evict(state: State) -> None:
     """Forget answers past their age, oldest first, a bounded number at a time."""
-    requests, oldest_kept_ms = state.requests, state.clock_ms - state.bounds.request_age_ms_max
-    for _ in range(EVICTIONS_PER_BATCH_MAX):
-        if requests.oldest_ms >= oldest_kept_ms:
-            return
-        requests.pop_oldest()
+    state.requests.evict(state.clock_ms - state.bounds.request_age_ms_max, EVICTIONS_PER_BATCH_MAX)

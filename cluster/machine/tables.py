@@ -976,19 +976,14 @@ class _RequestBlock:
     def _seal(self) -> None:
         self._rows, self.is_full = isal_zlib.compress(self._rows, 1), True
 
-    def key(self, number: int) -> bytes:
-        return self._part(2 * (number - self.first))
-
-    def record(self, number: int) -> bytes:
-        return self._part(2 * (number - self.first) + 1)
-
-    def pair(self, number: int) -> bytes:
-        """The encoded key followed by its record."""
-        return self._part(2 * (number - self.first), 2)
-
-    def _part(self, place: int, many: int = 1) -> bytes:
-        start, end = self._ends[place], self._ends[place + many]
-        return _decompressed(self._rows)[start:end] if isinstance(self._rows, bytes) else bytes(self._rows[start:end])
+    def row(self, number: int) -> tuple[bytes, bytes]:
+        """The encoded key and record."""
+        place = 2 * (number - self.first)
+        start, middle, end = self._ends[place : place + 3]
+        if isinstance(self._rows, bytearray):
+            return bytes(self._rows[start:middle]), bytes(self._rows[middle:end])
+        rows = _decompressed(self._rows)
+        return rows[start:middle], rows[middle:end]
 
 
 class RequestTable(BaseTable):
@@ -1066,20 +1061,24 @@ class RequestTable(BaseTable):
                 raise ValueError("a request appears twice")
             self._others[encoded_key] = other
 
-    def pop_oldest(self) -> None:
-        """Forget the oldest, which must be there."""
-        number = self._first
-        block = self._blocks[0]
-        encoded_key = block.key(number)
-        if self._view is not None:
-            self._view.keep_gone(number, self._pair(number))
+    def evict(self, before_ms: int, most: int) -> None:
+        """Forget the oldest rows, at most `most`, up to the first one that was not recorded before `before_ms`."""
+        if self.oldest_ms >= before_ms:
+            return
         self._oldest_ms = None
-        self._digest.total -= _hash_bytes(block.record(number), self._salt)
-        if self._others.pop(encoded_key, None) is None:
-            self._numbers.remove(_hash_bytes(encoded_key))
-        self._first += 1
-        if self._first == block.first + BLOCK_ROWS:
-            del self._blocks[0]
+        for number in range(self._first, min(self._first + most, self._last + 1)):
+            block = self._blocks[0]
+            encoded_key, encoded = block.row(number)
+            if _decode_record(encoded).recorded_ms >= before_ms:
+                return
+            if self._view is not None:
+                self._view.keep_gone(number, self._pair(number))
+            self._digest.total -= _hash_bytes(encoded, self._salt)
+            if self._others.pop(encoded_key, None) is None:
+                self._numbers.remove(_hash_bytes(encoded_key))
+            self._first += 1
+            if self._first == block.first + BLOCK_ROWS:
+                del self._blocks[0]
 
     @override
     def view(self) -> TableView[int, msgspec.Raw]:
@@ -1099,16 +1098,17 @@ class RequestTable(BaseTable):
             return number
         return self._others.get(encoded_key) if self._others else None
 
-    def _block(self, number: int) -> _RequestBlock:
-        """The block that holds this row. All blocks but the last are full."""
-        return self._blocks[(number - self._blocks[0].first) // BLOCK_ROWS]
+    def _row(self, number: int) -> tuple[bytes, bytes]:
+        """All blocks but the last are full, so the number tells the block."""
+        return self._blocks[(number - self._blocks[0].first) // BLOCK_ROWS].row(number)
 
     def _key(self, number: int) -> bytes:
-        return self._block(number).key(number)
+        return self._row(number)[0]
 
     def _record(self, number: int) -> RequestRecord:
-        return _decode_record(self._block(number).record(number))
+        return _decode_record(self._row(number)[1])
 
     def _pair(self, number: int) -> msgspec.Raw:
         """A key and its record, as a snapshot has them."""
-        return msgspec.Raw(PAIR + self._block(number).pair(number))
+        encoded_key, encoded = self._row(number)
+        return msgspec.Raw(PAIR + encoded_key + encoded)

@@ -45,6 +45,8 @@ def test_it_lists_what_is_there_after_any_number(leaving: str, seed: int) -> Non
             assert keys.at(there) == known[there]
         after = rng.randrange(number + 2)
         assert list(keys.after(after)) == [entry for entry in known.items() if entry[0] > after]
+        some = [entry for entry in known.items() if rng.random() < 0.7]
+        assert list(keys.at_each(each for each, _ in some)) == some
         step = rng.randrange(1, 20)
         start = rng.randrange(step)
         assert list(keys.every(step, start)) == list(known.values())[start::step]

@@ -91,6 +91,16 @@ def test_sessions_and_resources_are_listed_likewise(log: MachineDriver) -> None:
     assert [each.name for each in due] == ["b3"]
 
 
+def test_a_label_elsewhere_in_a_resource_is_no_match(log: MachineDriver) -> None:
+    labels = (("path", "a"), ("team", "x"))
+    log.lease("as a parameter", cleanup=file("a"), labels=labels[1:])
+    log.lease("only the first", labels=labels[:1])
+    log.lease("both", labels=labels)
+    log.lease("none")
+    page = log.machine.resources(ResourceFilter("default", labels=labels), 0, 10)
+    assert [each.name for each in page.items] == ["both"]
+
+
 def test_cleanups_take_turns_between_namespaces(log: MachineDriver) -> None:
     for namespace, count in (("default", 5), ("team", 2), ("club", 1)):
         log.namespace = namespace

@@ -45,7 +45,7 @@ def test_i6_it_finds_what_it_has_and_nothing_else(table: RequestTable, seed: int
         if known and rng.random() < 0.5:
             oldest = next(iter(known))
             assert table.oldest_ms == known.pop(oldest).recorded_ms
-            table.pop_oldest()
+            table.evict(NEVER_MS, 1)
         elif key in known:
             with pytest.raises(ValueError, match="twice"):
                 table.put(key, record)
@@ -64,11 +64,11 @@ def test_a_view_is_of_its_moment_whatever_leaves_and_comes(table: RequestTable) 
     for number in range(30):
         table.put(key_of(number), RequestRecord(number, number, "lease:x"))
     for _ in range(5):
-        table.pop_oldest()
+        table.evict(NEVER_MS, 1)
     then, view = list(table.items()), table.view()
     read = view.read(3)
     for number in range(30, 50):
-        table.pop_oldest()
+        table.evict(NEVER_MS, 1)
         table.put(key_of(number), RequestRecord(number, number, "lease:x"))
         read += view.read(2)
     assert [msgspec.msgpack.decode(row, type=tuple[RequestKey, RequestRecord]) for row in read] == then
@@ -78,7 +78,7 @@ def test_a_view_is_of_its_moment_whatever_leaves_and_comes(table: RequestTable) 
 def test_an_empty_one_has_no_oldest(table: RequestTable) -> None:
     assert table.oldest_ms == NEVER_MS
     table.put(key_of(1), RequestRecord(1, 1, "lease:x"))
-    table.pop_oldest()
+    table.evict(NEVER_MS, 1)
     assert (table.oldest_ms, len(table), list(table.items())) == (NEVER_MS, 0, [])
 
 
@@ -92,7 +92,7 @@ def test_one_that_was_filled_is_as_one_that_was_put_to(table: RequestTable) -> N
     filled.settle()
     for number in range(60, 80):
         for each in (table, filled):
-            each.pop_oldest()
+            each.evict(NEVER_MS, 1)
             each.put(key_of(number), RequestRecord(number, number, "lease:x"))
         assert list(filled.items()) == list(table.items())
         assert all(filled.get(key_of(known)) == table.get(key_of(known)) for known in range(80))
