@@ -14,6 +14,7 @@ import asyncio
 import hashlib
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import TypeVar
 
 from garbagetruck.cluster.cleanup.handler import ABSENT, CleanupCall, CleanupResult
@@ -34,7 +35,7 @@ BATCH_SHARE = 0.4
 ThingT = TypeVar("ThingT")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Listing:
     """What was found at a place."""
 
@@ -43,7 +44,7 @@ class Listing:
     is_complete: bool
     """Whether the listing is complete."""
 
-    @property
+    @cached_property
     def identity(self) -> str:
         """The text that a claim commits."""
         if not self.found and not self.uploads:
