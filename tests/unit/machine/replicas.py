@@ -26,6 +26,8 @@ FOUNDER = replace(MEMBER, feature_level=2)
 """Of an incarnation that a restore began."""
 LATE_ONES_MAX = 3
 PROPOSER = "n1"
+TWIN_READ_EVERY = 16
+"""Reading a digest makes the tables catch up. A node does that only now and then, and so does the twin."""
 
 
 @dataclass
@@ -73,7 +75,8 @@ class Replicas:
         applied = self.leader.apply(payload)
         for other in (self.twin, *self.late):
             assert other.apply(payload) == applied, "I3: the same entry, another outcome"
-            assert other.digest() == self.leader.digest(), "I3: the same history, another state"
+            if other is not self.twin or not self.sequence % TWIN_READ_EVERY:
+                assert other.digest() == self.leader.digest(), "I3: the same history, another state"
             assert other.sweep_backlog() == self.leader.sweep_backlog()
         return applied
 
