@@ -49,6 +49,13 @@ async def test_objects_go_in_bounded_batches_and_the_probe_leaves_nothing(fence)
     assert (vendor.objects, vendor.markers, deleted_alone(vendor)) == ({}, set(), [])
 
 
+def test_all_attempts_together_send_few_batches_at_once_and_each_at_least_one():
+    sending = batches.Batches(None, None)
+    for _ in range(2):
+        with sending.room(0), sending.room(8) as first, sending.room(8) as second, sending.room(8) as third:
+            assert (first, second, third) == (8, 2, 1)
+
+
 @pytest.mark.parametrize(
     ("fence", "ignored", "options"),
     [("version", "VersionId", {}), ("etag", "ETag", {}), ("etag", "ETag", {"probe_object": True})],

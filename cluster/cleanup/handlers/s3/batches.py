@@ -15,7 +15,8 @@ import math
 import re
 import time
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from garbagetruck.cluster.cleanup.handlers.s3.errors import StoreError
@@ -25,6 +26,8 @@ from garbagetruck.cluster.cleanup.handlers.s3.store import SHARED_WAIT_S, Found,
 
 OBJECTS_MAX = 125
 """In one batch. Stores take 1,000, but may delete them one after another, so several small batches are faster."""
+FURTHER_BATCHES_MAX = 8
+"""Under way at once, over all attempts, besides one of each. More would only queue in the store, and time out."""
 PAUSE_S = 60.0
 
 _AMBIGUOUS = re.compile(r"(?:^|/)\.{0,2}(?:/|$)|^ | $|[%+\\]")
@@ -70,6 +73,17 @@ class Batches:
         self._store = store
         self._probes = probes
         self._buckets: defaultdict[str, _Bucket] = defaultdict(_Bucket)
+        self._further_free = FURTHER_BATCHES_MAX
+
+    @contextmanager
+    def room(self, wanted: int) -> Iterator[int]:
+        """Reserve room for an attempt's batches, without waiting. Give how many it may send at once: at least one."""
+        further = min(max(wanted - 1, 0), self._further_free)
+        self._further_free -= further
+        try:
+            yield 1 + further
+        finally:
+            self._further_free += further
 
     async def delete(
         self, place: Place, objects: Sequence[Found], may_proceed: Callable[[], bool], timeout_s: float

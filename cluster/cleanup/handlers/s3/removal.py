@@ -29,7 +29,7 @@ REQUESTS_IN_FLIGHT_MAX = 8
 """Of one attempt."""
 RESERVE_SHARE = 0.25
 """No deletion starts in this last part of an attempt's time, so that the attempt can still report its progress."""
-BATCH_SHARE = 0.4
+BATCH_SHARE = 0.6
 """A batch may take this part of the time that is left, so that single deletions can follow."""
 
 ThingT = TypeVar("ThingT")
@@ -76,7 +76,7 @@ class Removal:
 
     async def run(self, listing: Listing, *, by_version: bool) -> CleanupResult:
         """Remove what is listed."""
-        await self._for_each(listing.uploads, self._abort)
+        await self._for_each(listing.uploads, self._abort, REQUESTS_IN_FLIGHT_MAX)
         failed_aborts = len(self._errors)
         await self._delete([each for each in listing.found if not each.is_latest])
         # The latest version stays while an older one may be left, which would become the object's content again.
@@ -102,8 +102,10 @@ class Removal:
                     self._in_doubt.add(found)
 
         batches = [fitting[start : start + OBJECTS_MAX] for start in range(0, len(fitting), OBJECTS_MAX)]
-        await self._for_each(batches, delete_batch)
-        await self._for_each([each for each in objects if each not in settled], self._delete_alone)
+        with self._batches.room(min(len(batches), REQUESTS_IN_FLIGHT_MAX)) as at_once:
+            await self._for_each(batches, delete_batch, at_once)
+        left = [each for each in objects if each not in settled]
+        await self._for_each(left, self._delete_alone, REQUESTS_IN_FLIGHT_MAX)
 
     async def _delete_alone(self, found: Found) -> None:
         try:
@@ -119,8 +121,10 @@ class Removal:
         except StoreError as error:
             self._count(upload.key, error)
 
-    async def _for_each(self, things: Sequence[ThingT], request: Callable[[ThingT], Awaitable[None]]) -> None:
-        """Make a few requests at once, each only if the attempt may still proceed."""
+    async def _for_each(
+        self, things: Sequence[ThingT], request: Callable[[ThingT], Awaitable[None]], at_once: int
+    ) -> None:
+        """Make a request for each thing, but only while the attempt may still proceed."""
         waiting = iter(things)
 
         async def work() -> None:
@@ -130,7 +134,7 @@ class Removal:
                 await request(thing)
 
         async with asyncio.TaskGroup() as workers:
-            for _ in range(min(REQUESTS_IN_FLIGHT_MAX, len(things))):
+            for _ in range(min(at_once, len(things))):
                 workers.create_task(work())
 
     def _may_proceed(self) -> bool:
