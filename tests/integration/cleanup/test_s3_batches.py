@@ -160,11 +160,10 @@ async def test_i13_what_is_no_answer_for_each_key_deletes_nothing_and_only_a_ref
         (web.Response(text="<html><body>Blocked"), False),
         (web.Response(text=f"<DeleteResult>{both}</DeleteResult>"), False),
     ]
-    vendor = Batching(*JOB)
+    vendor, deny = Batching(*JOB), answering("DELETE", 403, "AccessDenied")
     async with vendor.served() as bucket, bucket.handler("none") as handler:
         for answer, untouched in answers:
-            by_method = {"POST": answer, "DELETE": error(403, "AccessDenied")}
-            vendor.intercept = lambda request, by_method=by_method: by_method.get(request.method)
+            vendor.intercept = lambda request, answer=answer: answer if request.method == "POST" else deny(request)
             result = await attempt(handler, BELOW)
             assert (result.verdict, result.retryable, result.untouched) == (Verdict.FAILED, True, untouched), (
                 answer.text
