@@ -1,14 +1,9 @@
-"""One attempt at one cleanup: observe, claim, clean, report.
+"""One attempt at one cleanup: what each answer and outcome means for it. `pipeline.py` does the waiting.
 
 Invariants:
 
 - The target is derived again from handler and parameters, and must equal the committed one. Otherwise a handler that is
   configured differently than at the acquire would touch something that no resource owns.
-- The deadline counts from *proposing* the claim, on a local clock that counts suspend. The claim lasts `MARGIN_MS`
-  longer, and counts from its stamp, which is never earlier. So this attempt has stopped before the next leader may
-  claim (I1, I5, I8).
-- Leadership and deadline are checked before the handler starts, and before each effect (`CleanupCall.may_proceed`). A
-  report is not an effect, so a leader that briefly cannot prove its leadership still proposes it.
 - NOT_ATTEMPTED means that the handler was not started. `reports.before_outcomes` makes the one exception.
 - A target that must not be cleaned yet is postponed without a claim, and can still be leased.
 - A target that cannot be observed is claimed and reported as failed, or it would never become a dead letter (I4).
@@ -16,21 +11,18 @@ Invariants:
   resource has answered: the later steps would delete what that handler protects. While that target exists, its answer
   can still change, so they wait.
 
-Must not know: which resource comes next, how many attempts run.
+Must not know: the other attempts of its batch, the event loop.
 """
 
 import asyncio
 import enum
 import hashlib
-import random
 from collections.abc import Callable
 from dataclasses import dataclass
 
 import structlog
 
-from garbagetruck.backoff import Backoff
 from garbagetruck.cluster.cleanup.breaker import FailureWatch
-from garbagetruck.cluster.cleanup.deadlines import Deadlines, Limit
 from garbagetruck.cluster.cleanup.handler import (
     ABSENT,
     NOT_OBSERVED,
@@ -41,11 +33,11 @@ from garbagetruck.cluster.cleanup.handler import (
     NotYet,
     ObservationError,
 )
-from garbagetruck.cluster.cleanup.ledger import Ledger, ProposalError
+from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger
 from garbagetruck.cluster.cleanup.meter import AttemptEnd, CleanupMeter
-from garbagetruck.cluster.cleanup.proposals import AttemptOperation, Proposals
 from garbagetruck.cluster.cleanup.registry import HandlerFaultError, HandlerRegistry, Registered
 from garbagetruck.cluster.cleanup.reports import (
+    NOT_USED,
     NotStarted,
     as_last,
     before_keeps,
@@ -63,7 +55,7 @@ from garbagetruck.cluster.cleanup.scheduling import NS_PER_MS, NS_PER_S
 from garbagetruck.cluster.cleanup.settings import MARGIN_MS, ExecutorSettings
 from garbagetruck.cluster.machine.cleanups import OUTCOMES
 from garbagetruck.cluster.machine.model import ReportResult, Resource, ResourceState
-from garbagetruck.cluster.machine.operations import ClaimCleanup, KeepCleanup, ReportCleanup
+from garbagetruck.cluster.machine.operations import ClaimCleanup, KeepCleanup, PostponeCleanup, ReportCleanup
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed, CleanupReported, Outcome, Refused
 from garbagetruck.cluster.machine.sentences import TARGET_MOVED
 from garbagetruck.printing import format_moment
@@ -73,6 +65,9 @@ STILL_UNDECIDED = (
     "its target was kept before, so it is not deleted, and could still be confirmed after the rest is gone; confirm or "
     "remove it, or lease the resource with --unkeep"
 )
+TIMED_OUT = TimeoutError()
+"""In place of an answer that did not come in time. A handler may raise a `TimeoutError` of its own much sooner."""
+_ENDS = {result: AttemptEnd[result.name] for result in ReportResult}
 
 _log = structlog.get_logger(__name__)
 
@@ -88,14 +83,12 @@ class Next(enum.Enum):
     """Skip it for a while: its claim failed or its worker is gone, and that would happen again at once."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class AttemptContext:
     """What all attempts of one leadership share."""
 
     node_id: str
     ledger: Ledger
-    proposals: Proposals
-    deadlines: Deadlines
     leads: Callable[[], bool]
     """Whether the leadership continues, and the ledger can prove that. May be called from any thread."""
     is_over: Callable[[], bool]
@@ -104,16 +97,6 @@ class AttemptContext:
     meter: CleanupMeter
     watch: FailureWatch
     monotonic_ns: Callable[[], int]
-    random: random.Random
-
-
-@dataclass(frozen=True, slots=True)
-class _Granted:
-    """A committed claim, with its deadlines on the monotonic clock."""
-
-    claim: CleanupClaimed
-    clean_until_ns: int
-    report_until_ns: int
 
 
 def idempotency_key(cluster_id: str, namespace: str, resource: str, generation: int, step: int = 0) -> str:
@@ -123,93 +106,85 @@ def idempotency_key(cluster_id: str, namespace: str, resource: str, generation: 
 
 
 class Attempt:
-    """One attempt; `run` is called once."""
+    """Its public methods stand in the order of their use. `end` is called once, wherever it ends."""
+
+    operation: CleanupOperation
+    """What to propose next."""
 
     def __init__(self, resource: Resource, registered: Registered, context: AttemptContext) -> None:
         assert resource.cleanup is not None, "a due resource has a cleanup"
+        self.handler = registered.handler
+        self.parameters = dict(resource.cleanup.parameters)
+        self.line = (resource.namespace, id(registered.settings))
+        """Equal for attempts that may share a batch. The commit queue lets namespaces take turns."""
+        self.timeout_ms = registered.settings.attempt_timeout_ms or context.settings.attempt_timeout_ms
+        self.report_until_ns = 0
         self._resource = resource
         self._key = (resource.namespace, resource.name)
         self._spec = resource.cleanup
-        self._parameters = dict(resource.cleanup.parameters)
         self._registered = registered
         self._context = context
+        self._is_kept = False
+        self._found: str | CleanupResult = ABSENT
+        """The target's identity, or a failure to report without cleaning."""
+        self._claim: CleanupClaimed | None = None
+        self._claimed_ns = 0
         self._open = False
         """Whether the handler may start effects: from its start until it has answered, timed out or been cancelled."""
-        timeout_ms = registered.settings.attempt_timeout_ms
-        self._timeout_ms = context.settings.attempt_timeout_ms if timeout_ms is None else timeout_ms
-
-    async def run(self) -> Next:
-        """Run it to its end. Raises nothing but `CancelledError` and bugs."""
-        prepared = await self._prepare()
-        if isinstance(prepared, NotStarted) or not self._context.leads():
-            return Next.REST
-        if isinstance(prepared, NotYet):
-            return await self._postpone(prepared)
-        if isinstance(prepared, KeepCleanup):
-            return await self._keep(prepared)
-        granted = await self._claim(prepared)
-        if granted is None:
-            return Next.REST
-        started_ns = self._context.monotonic_ns()
-        reported: ReportCleanup | None = None
-        try:
-            report = await self._use_claim(granted, prepared)
-            if report.result in OUTCOMES:
-                # Log first: if the report is lost, this line is the only record of the deletion.
-                trash = {"in_trash_until": format_moment(report.trash_until_ms)} if report.trash_until_ms else {}
-                _log.info("cleanup_done", **self._names(granted), outcome=OUTCOMES[report.result].value, **trash)
-            if not self._context.is_over():  # the handler may have swallowed its cancellation
-                reported = self._limit_attempts(of_one_host(report) if self._spec.host else report)
-                await self._report(granted, reported)
-        finally:
-            self._count(reported, (self._context.monotonic_ns() - started_ns) / NS_PER_S)
-        return Next.CLEANED if report.result in OUTCOMES else Next.FREE
+        self._report: ReportCleanup | None = None
 
     # -- before the claim -------------------------------------------------------------------------------------
 
-    async def _prepare(self) -> str | CleanupResult | NotYet | KeepCleanup | NotStarted:
-        """Return the target's identity, a failure to report without cleaning, the reason to postpone, or a keep."""
+    def needs_observing(self) -> bool:
+        """If not, `operation` is set."""
+        self._is_kept = self._context.ledger.is_kept(self._spec.target)
+        if self._is_kept and self._registered.may_keep(self.parameters) is False:
+            self.operation = keep_of(self._resource)
+        elif (failure := self._verify()) is not None:
+            self._decide(failure)
+        else:
+            return True
+        return False
+
+    def take_observation(self, identity: object, error: BaseException | None) -> bool:
+        """Set `operation` from the answer to `observe`. Return False if there is nothing to propose."""
         ledger = self._context.ledger
-        is_kept = ledger.is_kept(self._spec.target)
-        if is_kept and self._registered.may_keep(self._parameters) is False:
-            return keep_of(self._resource)
-        match await self._observe():
-            case str(identity) if not is_kept:
-                return identity
-            case Keep() as answer:
-                return keep_of(self._resource, answer) if ledger.can_keep() else NotYet(before_keeps(answer))
-            case CleanupResult(error=error) if is_kept:
-                return NotYet(f"its target is kept, and its handler cannot say whether to keep the rest: {error}")
-            case str(identity) if identity not in (ABSENT, NOT_OBSERVED) and self._deletes_later():
-                return NotYet(STILL_UNDECIDED)
-            case str():
-                return keep_of(self._resource)
-            case other:
-                return other
+        match error:
+            case None if isinstance(identity, str) and _is_valid(identity):
+                self._decide(identity)
+            case None:
+                self._decide(CleanupResult.failed("not observed: the handler gave no valid identity"))
+            case NotStarted():
+                return False
+            case Keep() if ledger.can_keep():
+                self.operation = keep_of(self._resource, error)
+            case Keep() | NotYet():
+                self._postpone(error if isinstance(error, NotYet) else NotYet(before_keeps(error)))
+                return ledger.can_report_outcomes()
+            case ObservationError(retryable=retryable, of_target=of_target):
+                self._decide(CleanupResult.failed(f"not observed: {error}", retryable=retryable, of_target=of_target))
+            case _:
+                self._decide(CleanupResult.failed(f"not observed: {error!r}"))
+        return True
+
+    def _decide(self, found: str | CleanupResult) -> None:
+        if not self._is_kept:
+            self._found, self.operation = found, self._claim_of(found)
+        elif isinstance(found, CleanupResult):
+            because = f"its target is kept, and its handler cannot say whether to keep the rest: {found.error}"
+            self._postpone(NotYet(because))
+        elif found not in (ABSENT, NOT_OBSERVED) and self._deletes_later():
+            self._postpone(NotYet(STILL_UNDECIDED))
+        else:
+            self.operation = keep_of(self._resource)
 
     def _deletes_later(self) -> bool:
         return not all(self._context.ledger.is_kept(each.target) for each in self._resource.cleanups_left)
 
-    async def _observe(self) -> str | CleanupResult | NotYet | Keep | NotStarted:
-        if (failure := self._verify()) is not None:
-            return failure
-        try:
-            with Limit(self._context.deadlines, self._context.settings.observe_timeout_ms / 1_000):
-                identity: object = await self._registered.handler.observe(self._parameters)
-        except (NotYet, Keep, NotStarted) as answer:
-            return answer
-        except ObservationError as error:
-            return CleanupResult.failed(f"not observed: {error}", retryable=error.retryable, of_target=error.of_target)
-        except Exception as error:  # noqa: BLE001 - plug-in code
-            return CleanupResult.failed(f"not observed: {error!r}")
-        if isinstance(identity, str) and len(identity) <= IDENTITY_CHARACTERS_MAX and identity.isprintable():
-            return identity
-        return CleanupResult.failed("not observed: the handler gave no valid identity")
-
     def _verify(self) -> CleanupResult | None:
         """Return a failure unless this node's handler would touch exactly the committed target."""
         try:
-            target = self._context.registry.canonical_target(self._spec.handler, self._parameters)
+            target = self._context.registry.canonical_target(self._spec.handler, self.parameters)
         except InvalidParametersError as error:
             refusal = f"this node's handler does not take the parameters: {error}"
             return CleanupResult.failed(refusal, retryable=False)
@@ -224,123 +199,127 @@ class Attempt:
         )
         return CleanupResult.failed(refusal, retryable=False)
 
-    async def _postpone(self, answer: NotYet) -> Next:
-        """Postpone the cleanup without a claim. The resource can still be leased, and no attempt is used up."""
-        if not self._context.ledger.can_report_outcomes():
-            return Next.REST
-        operation = postponement_of(self._resource, answer)
-        if (outcome := await self._propose_unclaimed(operation)) is None:
-            return Next.REST
-        again_in_ms = outcome.due_ms - self._context.ledger.clock_ms()
-        _log.info("cleanup_not_yet", **self._subject(), because=operation.because, again_in_ms=again_in_ms)
-        return Next.FREE
+    def _postpone(self, answer: NotYet) -> None:
+        """Without a claim, the resource can still be leased, and no attempt is used up."""
+        self.operation = postponement_of(self._resource, answer)
 
-    async def _keep(self, operation: KeepCleanup) -> Next:
-        if (outcome := await self._propose_unclaimed(operation)) is None:
-            return Next.REST
-        self._log_keep(outcome.state, operation.because, whole=operation.whole)
-        return Next.FREE
-
-    async def _propose_unclaimed(self, operation: AttemptOperation) -> CleanupReported | None:
-        """None if it was refused or its outcome is unknown. The resource is then examined again if it is still due."""
-        try:
-            outcome = await self._context.proposals.propose(operation)
-        except ProposalError:
-            return None
-        return outcome if isinstance(outcome, CleanupReported) else None
-
-    async def _claim(self, prepared: str | CleanupResult) -> _Granted | None:
-        operation = self._claim_operation(prepared)
-        proposed_at_ns = self._context.monotonic_ns()
-        try:
-            outcome = await self._context.proposals.propose(operation)
-        except ProposalError as error:
-            self._context.meter.claim_refused(self._spec.handler, type(error).__name__)
-            return None
-        if isinstance(outcome, Refused):
-            self._context.meter.claim_refused(self._spec.handler, outcome.reason)
-            return None
-        assert isinstance(outcome, CleanupClaimed), f"a claim was answered with {outcome!r}"
-        clean_until_ns = proposed_at_ns + self._timeout_ms * NS_PER_MS
-        return _Granted(outcome, clean_until_ns, clean_until_ns + MARGIN_MS * NS_PER_MS)
-
-    def _claim_operation(self, prepared: str | CleanupResult) -> ClaimCleanup:
+    def _claim_of(self, found: str | CleanupResult) -> ClaimCleanup:
         resource = self._resource
         of = (resource.namespace, resource.name, resource.generation, resource.revision, self._context.node_id)
-        duration_ms = self._timeout_ms + MARGIN_MS
-        if isinstance(prepared, CleanupResult):
+        duration_ms = self.timeout_ms + MARGIN_MS
+        if not isinstance(found, str):
             return ClaimCleanup(*of, duration_ms, ABSENT)  # `clean` is not called, so no embargo is needed
-        if (embargo_ms := self._registered.embargo_ms(self._parameters)) and self._context.ledger.can_set_embargoes():
-            return ClaimCleanup(*of, duration_ms, prepared, embargo_ms)
-        return ClaimCleanup(*of, duration_ms, prepared)
+        if (embargo_ms := self._registered.embargo_ms(self.parameters)) and self._context.ledger.can_set_embargoes():
+            return ClaimCleanup(*of, duration_ms, found, embargo_ms)
+        return ClaimCleanup(*of, duration_ms, found)
+
+    def not_claimed(self, reason: str) -> None:
+        """`operation` was refused, or its outcome is unknown. The resource is examined again if it is still due."""
+        if isinstance(self.operation, ClaimCleanup):
+            self._context.meter.claim_refused(self._spec.handler, reason)
+
+    def take_outcome(self, outcome: Outcome, clean_until_ns: int) -> Next | None:
+        """Return None if it is a claim. Otherwise the attempt is over."""
+        if isinstance(outcome, CleanupClaimed):
+            self._claim, self._claimed_ns = outcome, self._context.monotonic_ns()
+            self.report_until_ns = clean_until_ns + MARGIN_MS * NS_PER_MS
+            return None
+        match self.operation, outcome:
+            case _, Refused(reason=reason):
+                self.not_claimed(reason)
+                return Next.REST
+            case PostponeCleanup(because=because), CleanupReported(due_ms=due_ms):
+                again_in_ms = due_ms - self._context.ledger.clock_ms()
+                _log.info("cleanup_not_yet", **self._subject(), because=because, again_in_ms=again_in_ms)
+            case KeepCleanup(because=because, whole=whole), CleanupReported(state=state):
+                self._log_keep(state, because, whole=whole)
+            case _:
+                raise AssertionError(f"{self.operation!r} was answered with {outcome!r}")
+        return Next.FREE
 
     # -- under the claim --------------------------------------------------------------------------------------
 
-    async def _use_claim(self, granted: _Granted, prepared: str | CleanupResult) -> ReportCleanup:
-        """Run the handler, unless the preparation failed or the claim is of no use any more."""
-        token = granted.claim.token
-        if isinstance(prepared, CleanupResult):
-            return report_of(self._key, token, prepared, untouched=True)
-        remaining_s = self._remaining_s(granted.clean_until_ns)
-        if remaining_s <= 0 or not self._context.leads():
-            return not_attempted(self._key, token)
-        answer = await self._clean(self._call(granted, prepared), remaining_s)
-        if isinstance(answer, NotStarted):
-            return not_attempted(self._key, token, answer)
-        if isinstance(answer, Keep):
-            if self._context.ledger.can_keep():
-                return keep_report_of(self._key, token, answer)
-            answer = CleanupResult.accepted(before_keeps(answer), put_off=True, untouched=True)
-        return report_of(self._key, token, answer)
+    @property
+    def _granted(self) -> CleanupClaimed:
+        assert self._claim is not None, "it is claimed"
+        return self._claim
 
-    async def _clean(self, call: CleanupCall, remaining_s: float) -> CleanupResult | Keep | NotStarted:
-        """Call the handler. An exception, a timeout or an invalid answer becomes a failure."""
-        self._open = True
-        limit = Limit(self._context.deadlines, remaining_s)
-        try:
-            with limit:
-                result: object = await self._registered.handler.clean(call)
-        except (Keep, NotStarted) as answer:
-            return answer
-        except asyncio.CancelledError:
-            task = asyncio.current_task()
-            if task is None or task.cancelling():
-                raise
-            return CleanupResult.failed("the handler cancelled itself")
-        except Exception as error:  # noqa: BLE001 - plug-in code
-            # A handler may raise TimeoutError of its own, long before its time is over.
-            return CleanupResult.failed(
-                f"timed out after {self._timeout_ms} ms" if limit.expired else f"the handler raised {error!r}"
-            )
-        finally:
-            self._open = False
-        if not is_reportable(result):
-            return CleanupResult.failed(f"the handler answered {result!r}")
-        return result
+    def needs_cleaning(self, *, is_in_time: bool) -> bool:
+        """If not, `operation` is its report: the observation has failed, or the claim is of no use any more."""
+        if not isinstance(self._found, str):
+            self._set_report(report_of(self._key, self._granted.token, self._found, untouched=True))
+        elif not is_in_time:
+            self._set_report(not_attempted(self._key, self._granted.token, NOT_USED))
+        else:
+            self._open = True
+        return self._open
 
-    def _call(self, granted: _Granted, identity: str) -> CleanupCall:
-        resource = self._resource
-        cluster_id = self._context.ledger.cluster_id()
-        overdue_ms = self._context.ledger.clock_ms() - resource.orphaned_ms - resource.grace_ms
+    def call(self, cluster_id: str, clock_ms: int, remaining_s: Callable[[], float]) -> CleanupCall:
+        resource, claim = self._resource, self._granted
+        assert isinstance(self._found, str), "it needs cleaning"
         return CleanupCall(
             cluster_id=cluster_id,
             namespace=resource.namespace,
             resource=resource.name,
             generation=resource.generation,
-            parameters=self._parameters,
+            parameters=self.parameters,
             target=self._spec.target,
-            fencing_token=granted.claim.token,
-            idempotency_key=idempotency_key(cluster_id, *resource.key, resource.generation, resource.step),
-            identity=identity,
-            attempt=granted.claim.attempt,
-            remaining_s=lambda: self._remaining_s(granted.clean_until_ns),
-            still_leading=lambda: self._open and self._context.leads(),
+            fencing_token=claim.token,
+            idempotency_key=idempotency_key(cluster_id, *self._key, resource.generation, resource.step),
+            identity=self._found,
+            attempt=claim.attempt,
+            remaining_s=remaining_s,
+            still_leading=self._still_leading,
             first_identity=resource.first_identity,
-            overdue_s=max(0, overdue_ms) / 1_000,
+            overdue_s=max(0, clock_ms - resource.orphaned_ms - resource.grace_ms) / 1_000,
             erase=resource.grace_ended,
         )
 
+    def _still_leading(self) -> bool:
+        return self._open and self._context.leads()
+
+    def take_result(self, result: object, error: BaseException | None) -> None:
+        """Set `operation` to the report of the answer to `clean`."""
+        self._open = False
+        key, token = self._key, self._granted.token
+        if error is None and is_reportable(result):
+            self._set_report(report_of(key, token, result))
+        elif isinstance(error, NotStarted):
+            self._set_report(not_attempted(key, token, str(error)))
+        elif not isinstance(error, Keep):
+            self._set_report(report_of(key, token, CleanupResult.failed(self._fault(result, error))))
+        elif self._context.ledger.can_keep():
+            self._set_report(keep_report_of(key, token, error))
+        else:
+            waits = CleanupResult.accepted(before_keeps(error), put_off=True, untouched=True)
+            self._set_report(report_of(key, token, waits))
+
+    def _fault(self, result: object, error: BaseException | None) -> str:
+        match error:
+            case None:
+                return f"the handler answered {result!r}"
+            case _ if error is TIMED_OUT:
+                return f"timed out after {self.timeout_ms} ms"
+            case asyncio.CancelledError():
+                return "the handler cancelled itself"
+            case _:
+                return f"the handler raised {error!r}"
+
     # -- the report -------------------------------------------------------------------------------------------
+
+    def _set_report(self, report: ReportCleanup) -> None:
+        if (outcome := OUTCOMES.get(report.result)) is not None:
+            # Log first: if the report is lost, this line is the only record of the deletion.
+            trash = {"in_trash_until": format_moment(report.trash_until_ms)} if report.trash_until_ms else {}
+            _log.info("cleanup_done", **self._names(), outcome=outcome.value, **trash)
+        else:
+            report = self._limit_attempts(of_one_host(report) if self._spec.host else report)
+        if self._context.is_over():  # the handler has swallowed its cancellation
+            return
+        self._report, ledger = report, self._context.ledger
+        readable = report if ledger.can_report_outcomes() else before_outcomes(report)
+        is_early = readable.trash_until_ms and not ledger.can_report_trash()
+        self.operation = before_trash(readable) if is_early else readable
 
     def _limit_attempts(self, report: ReportCleanup) -> ReportCleanup:
         """Apply the handler's limit of attempts. A breaker's trial is exempt, since it tests the handler."""
@@ -351,30 +330,44 @@ class Attempt:
             return report
         return as_last(report, attempts_max)
 
-    async def _report(self, granted: _Granted, report: ReportCleanup) -> None:
-        operation = report if self._context.ledger.can_report_outcomes() else before_outcomes(report)
-        if operation.trash_until_ms and not self._context.ledger.can_report_trash():
-            operation = before_trash(operation)
-        match await self._propose_until(operation, granted.report_until_ns):
-            case None:
-                self._context.meter.report_lost(self._spec.handler)
-                _log.warning("cleanup_report_lost", **self._names(granted))
+    def take_receipt(self, outcome: Outcome | None, clock_ms: int) -> Next:
+        """Log and count the outcome of the report, which came at `clock_ms`. None: it did not come in time."""
+        report = self._report
+        assert report is not None, "it was proposed"
+        match outcome:
             case CleanupReported() if report.result in OUTCOMES:
-                lateness_ms = self._context.ledger.clock_ms() - self._resource.due_ms
-                self._context.meter.reclaimed(self._spec.handler, lateness_ms / 1_000)
+                self._context.meter.reclaimed(self._spec.handler, (clock_ms - self._resource.due_ms) / 1_000)
+                return Next.CLEANED
             case CleanupReported(state=state) if report.result is ReportResult.KEEP:
                 self._log_keep(state, report.error, whole=True)
             case CleanupReported() if report.result is ReportResult.GOES_ON:
-                _log.info("cleanup_goes_on", **self._names(granted), told=report.error)
+                _log.info("cleanup_goes_on", **self._names(), told=report.error)
             case CleanupReported() if report.result is ReportResult.ACCEPTED:
-                _log.info("cleanup_accepted", **self._names(granted), told=report.error)
+                _log.info("cleanup_accepted", **self._names(), told=report.error)
+            case CleanupReported() if report.result is ReportResult.NOT_ATTEMPTED:
+                _log.info("cleanup_not_attempted", **self._names(), told=report.error)
             case CleanupReported(state=state):
-                _log.warning("cleanup_failed", **self._names(granted), error=report.error, state=state.value)
+                _log.warning("cleanup_failed", **self._names(), error=report.error, state=state.value)
             case Refused(message=message):
                 # Either an earlier proposal of this report was applied after all, or the claim is over.
-                _log.info("cleanup_report_refused", **self._names(granted), error=message)
+                _log.info("cleanup_report_refused", **self._names(), error=message)
+            case None:
+                self._context.meter.report_lost(self._spec.handler)
+                _log.warning("cleanup_report_lost", **self._names())
             case other:
                 raise AssertionError(f"a report was answered with {other!r}")
+        return Next.FREE
+
+    def end(self) -> None:
+        """Count a claimed attempt for the metrics and the breaker. One that was cancelled has no report."""
+        self._open = False
+        if self._claim is None:
+            return
+        context, report = self._context, self._report
+        end = AttemptEnd.CANCELLED if report is None else _ENDS[report.result]
+        context.meter.attempt_ended(self._spec.handler, end, (context.monotonic_ns() - self._claimed_ns) / NS_PER_S)
+        if report is not None:
+            context.watch.count(self._spec.handler, report)
 
     def _log_keep(self, state: ResourceState, because: str, *, whole: bool) -> None:
         if state is ResourceState.DEAD_LETTER:
@@ -382,36 +375,9 @@ class Attempt:
         else:
             _log.info("cleanup_kept", **self._subject(), because=because or None, whole=whole)
 
-    def _count(self, report: ReportCleanup | None, duration_s: float) -> None:
-        """Count the attempt for the metrics and the breaker. A cancelled attempt has no report."""
-        end = AttemptEnd.CANCELLED if report is None else AttemptEnd[report.result.name]
-        self._context.meter.attempt_ended(self._spec.handler, end, duration_s)
-        if report is not None:
-            self._context.watch.count(self._spec.handler, report)
-
-    async def _propose_until(self, operation: AttemptOperation, until_ns: int) -> Outcome | None:
-        """Propose until the outcome is known. Return None if the time or the leadership ends first."""
-        backoff = None
-        while True:
-            try:
-                return await self._context.proposals.propose(operation)
-            except ProposalError:
-                backoff = backoff or self._backoff()
-                delay_s = backoff.next_s()
-                if self._context.is_over() or self._remaining_s(until_ns) <= delay_s:
-                    return None
-                await asyncio.sleep(delay_s)
-
-    def _backoff(self) -> Backoff:
-        settings = self._context.settings
-        least_s, most_s = settings.report_retry_ms_min / 1_000, settings.report_retry_ms_max / 1_000
-        return Backoff(least_s, most_s, jitter=self._context.random)
-
-    def _remaining_s(self, until_ns: int) -> float:
-        return (until_ns - self._context.monotonic_ns()) / NS_PER_S
-
-    def _names(self, granted: _Granted) -> dict[str, object]:
-        return {**self._subject(), "token": granted.claim.token, "attempt": granted.claim.attempt}
+    def _names(self) -> dict[str, object]:
+        claim = self._granted
+        return {**self._subject(), "token": claim.token, "attempt": claim.attempt}
 
     def _subject(self) -> dict[str, object]:
         return {
@@ -421,3 +387,7 @@ class Attempt:
             "handler": self._spec.handler,
             "last_holder": self._resource.last_holder,
         }
+
+
+def _is_valid(identity: str) -> bool:
+    return len(identity) <= IDENTITY_CHARACTERS_MAX and identity.isprintable()

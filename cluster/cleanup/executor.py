@@ -20,16 +20,16 @@ from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
+from typing import NamedTuple
 
 import structlog
 
 from garbagetruck.cluster.cleanup.attempt import Attempt, AttemptContext, Next
 from garbagetruck.cluster.cleanup.breaker import FailureWatch
-from garbagetruck.cluster.cleanup.deadlines import Deadlines
 from garbagetruck.cluster.cleanup.ledger import Ledger, ProposalError
 from garbagetruck.cluster.cleanup.listing import Listing
 from garbagetruck.cluster.cleanup.meter import CleanupMeter, NullMeter
-from garbagetruck.cluster.cleanup.proposals import Proposals
+from garbagetruck.cluster.cleanup.pipeline import Pipeline
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
 from garbagetruck.cluster.cleanup.scheduling import NS_PER_S, Rates, Slots, Turns
 from garbagetruck.cluster.cleanup.settings import SLOTS_MAX, ExecutorSettings
@@ -53,6 +53,7 @@ class _Leadership:
 
     epoch: int
     context: AttemptContext = field(init=False)
+    pipeline: Pipeline = field(init=False)
     over: bool = False
     draining: bool = False
     wake: asyncio.Event = field(default_factory=asyncio.Event)
@@ -63,7 +64,17 @@ class _Leadership:
     loops: set[asyncio.Task[None]] = field(default_factory=set)
     opening: set[str] = field(default_factory=set)
     """Handlers whose breakers are being opened."""
-    attempts: set[asyncio.Task[Next]] = field(default_factory=set)
+    batches: set[asyncio.Task[None]] = field(default_factory=set)
+    """The pipeline's tasks. Each attempt is in one of them."""
+
+
+class _Started(NamedTuple):
+    """What is needed at the end of an attempt."""
+
+    key: ResourceKey
+    handler: str
+    release: Callable[[], None]
+    at_ns: int
 
 
 class CleanupExecutor:
@@ -98,7 +109,9 @@ class CleanupExecutor:
         self._rates = Rates({}, monotonic_ns)
         self._running: Counter[str] = Counter()
         """Attempts by handler."""
-        self._unmetered: set[str] = set()
+        self._started: dict[Attempt, _Started] = {}
+        self._changed: set[str] = set()
+        """The handlers whose attempts have started or ended in this turn of the loop."""
         self._gathering: list[str] = []
         """The handlers that gather their calls, and so gain by larger batches than their slots allow."""
         self.roster = Roster(registry, self._wake)
@@ -115,7 +128,7 @@ class CleanupExecutor:
         """Resources that have an attempt, or rest after one."""
         self._resting: dict[ResourceKey, asyncio.TimerHandle] = {}
         self._leadership: _Leadership | None = None
-        self._ending: set[asyncio.Task[Next] | asyncio.Task[None]] = set()
+        self._ending: set[asyncio.Task[None]] = set()
         """Cancelled tasks of earlier leaderships that have not ended yet."""
         registry.on_enabled = self._read_handlers
         self._read_handlers()
@@ -130,7 +143,7 @@ class CleanupExecutor:
     @property
     def running(self) -> int:
         """How many attempts run now, those being cancelled included."""
-        return len(self._ending) + (len(self._leadership.attempts) if self._leadership is not None else 0)
+        return len(self._started)
 
     def started_leading(self, epoch: int) -> None:
         """Claim and clean from now on. Does not block or await."""
@@ -139,8 +152,6 @@ class CleanupExecutor:
         leadership.context = AttemptContext(
             node_id=self._node_id,
             ledger=self._ledger,
-            proposals=Proposals(self._ledger, partial(self._spawn, leadership)),
-            deadlines=Deadlines(),
             leads=lambda: not leadership.over and self._ledger.is_leading(),
             is_over=lambda: leadership.over,
             registry=self._registry,
@@ -148,12 +159,17 @@ class CleanupExecutor:
             meter=self._meter,
             watch=self._watch,
             monotonic_ns=self._monotonic_ns,
+        )
+        leadership.pipeline = Pipeline(
+            leadership.context,
             random=self._random,
+            spawn=partial(self._spawn, leadership.batches),
+            on_end=partial(self._attempt_ended, leadership),
         )
         self._watch.forget()
-        self._spawn(leadership, self._dispatch(leadership))
-        self._spawn(leadership, self._listen(leadership))
-        self._spawn(leadership, self._patrol())
+        _ = self._spawn(leadership.loops, self._dispatch(leadership))
+        _ = self._spawn(leadership.loops, self._listen(leadership))
+        _ = self._spawn(leadership.loops, self._patrol())
         self.roster.open(f"{epoch:x}-{self._monotonic_ns():x}")
 
     def stopped_leading(self, epoch: int) -> None:
@@ -165,8 +181,7 @@ class CleanupExecutor:
         leadership.over = True
         self.roster.close()
         self._dispatcher.forget()
-        tasks: tuple[asyncio.Task[Next] | asyncio.Task[None], ...] = (*leadership.loops, *leadership.attempts)
-        for task in tasks:
+        for task in (*leadership.loops, *leadership.batches):
             task.cancel()
             self._ending.add(task)
             task.add_done_callback(self._ending.discard)
@@ -181,10 +196,11 @@ class CleanupExecutor:
         if leadership is None:
             return True
         leadership.draining = True
-        if not leadership.attempts:
-            return True
-        _, running = await asyncio.wait(leadership.attempts, timeout=timeout_s)
-        return not running
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while leadership.batches:
+                    await asyncio.wait(leadership.batches)
+        return not leadership.batches
 
     async def run_until_idle(self) -> None:
         """Start what can start without waiting to be woken, and return when no attempt runs or rests any more."""
@@ -193,8 +209,8 @@ class CleanupExecutor:
             self._fill(leadership)
             if not self._busy and not leadership.opening:
                 return
-            if leadership.attempts:
-                await asyncio.wait(leadership.attempts)
+            if leadership.batches:
+                await asyncio.wait(leadership.batches)
             else:
                 await asyncio.sleep(BUSY_POLL_S)
 
@@ -205,7 +221,7 @@ class CleanupExecutor:
         if self._ending:
             _, running = await asyncio.wait(self._ending, timeout=self._settings.cancel_ms_max / 1_000)
             if running:
-                _log.error("cleanup_attempts_ignore_cancellation", attempts=len(running))
+                _log.error("cleanup_attempts_ignore_cancellation", attempts=self.running)
 
     # -- dispatch ---------------------------------------------------------------------------------------------
 
@@ -256,11 +272,11 @@ class CleanupExecutor:
         self._log_unknown_handlers(leadership)
         if len(self._resting) >= self._settings.resting_max:
             return
-        running = len(leadership.attempts)
+        running = self.running
         self._fill_workers(leadership)
         if self._slots.free:
             self._fill_slots(leadership)
-            leadership.idle = len(leadership.attempts) == running and bool(self._ledger.waiting_counts())
+            leadership.idle = self.running == running and bool(self._ledger.waiting_counts())
         for handler in self._gathering:
             if not self._running[handler]:
                 self._slots.narrow(handler)
@@ -321,37 +337,28 @@ class CleanupExecutor:
         self._busy.add(key)
         self._turns.began(handler, resource.namespace)
         self._count(handler, 1)
-        task = asyncio.get_running_loop().create_task(Attempt(resource, registered, leadership.context).run())
-        leadership.attempts.add(task)
-        task.add_done_callback(partial(self._attempt_ended, leadership, key, handler, release, self._monotonic_ns()))
+        attempt = Attempt(resource, registered, leadership.context)
+        self._started[attempt] = _Started(key, handler, release, self._monotonic_ns())
+        leadership.pipeline.start(attempt)
 
     def _count(self, handler: str, change: int) -> None:
-        """The gauge is set once for a whole batch."""
         self._running[handler] += change
-        if handler not in self._unmetered:
-            self._unmetered.add(handler)
-            asyncio.get_running_loop().call_soon(self._set_gauge, handler)
+        if handler not in self._changed:
+            self._changed.add(handler)
+            asyncio.get_running_loop().call_soon(self._after_batch, handler)
 
-    def _set_gauge(self, handler: str) -> None:
-        self._unmetered.remove(handler)
+    def _after_batch(self, handler: str) -> None:
+        self._changed.remove(handler)
         self._meter.slots_in_use(handler, self._running[handler])
+        self._check_breaker(handler)
 
     # -- ends -------------------------------------------------------------------------------------------------
 
-    def _attempt_ended(
-        self,
-        leadership: _Leadership,
-        key: ResourceKey,
-        handler: str,
-        release: Callable[[], None],
-        started_ns: int,
-        task: asyncio.Task[Next],
-    ) -> None:
-        leadership.attempts.discard(task)
+    def _attempt_ended(self, leadership: _Leadership, attempt: Attempt, then: Next) -> None:
+        key, handler, release, started_ns = self._started.pop(attempt)
         release()
         self._turns.ended(handler, key[0])
         self._count(handler, -1)
-        then = None if task.cancelled() or task.exception() is not None else task.result()
         if then is Next.CLEANED and handler in self._gathering and self._monotonic_ns() - started_ns < QUICK_NS:
             self._slots.widen(handler, self._settings.file_attempts_max)
         else:
@@ -361,8 +368,6 @@ class CleanupExecutor:
             self._resting[key] = asyncio.get_running_loop().call_later(rest_s, self._rested, key)
         else:
             self._busy.discard(key)
-        self._fail_on_bug(task)
-        self._check_breaker(handler)
         self._wake()
 
     def _check_breaker(self, handler: str) -> None:
@@ -374,13 +379,14 @@ class CleanupExecutor:
         if leadership is None or why is None or handler in leadership.opening:
             return
         leadership.opening.add(handler)
-        self._spawn(leadership, self._open_breaker(leadership, handler, why))
+        _ = self._spawn(leadership.loops, self._open_breaker(leadership, handler, why))
 
-    def _spawn(self, leadership: _Leadership, work: Coroutine[None, None, None]) -> None:
+    def _spawn(self, tasks: set[asyncio.Task[None]], work: Coroutine[None, None, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(work)
-        leadership.loops.add(task)
-        task.add_done_callback(leadership.loops.discard)
+        tasks.add(task)
+        task.add_done_callback(tasks.discard)
         task.add_done_callback(self._fail_on_bug)
+        return task
 
     async def _open_breaker(self, leadership: _Leadership, handler: str, why: str) -> None:
         settings = self._settings.breaker
@@ -404,8 +410,8 @@ class CleanupExecutor:
         if self._leadership is not None:
             self._leadership.wake.set()
 
-    def _fail_on_bug(self, task: asyncio.Task[Next] | asyncio.Task[None]) -> None:
-        """An attempt or a loop that raised is a bug: stop everything, and let the node end."""
+    def _fail_on_bug(self, task: asyncio.Task[None]) -> None:
+        """A batch or a loop that raised is a bug: stop everything, and let the node end."""
         if not task.cancelled() and (error := task.exception()) is not None:
             if self._leadership is not None:
                 self.stopped_leading(self._leadership.epoch)

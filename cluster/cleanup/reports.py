@@ -21,6 +21,7 @@ from garbagetruck.cluster.machine.operations import KeepCleanup, PostponeCleanup
 
 AGAIN_MS_MAX = 1 << 53
 """The longest delay that fits into a report. The machine applies a much lower bound."""
+NOT_USED = "the claim could not be used: committed too late, or leadership could not be proved"
 _BEFORE_OUTCOMES: Mapping[ReportResult, ReportResult] = MappingProxyType(
     {
         ReportResult.ALREADY_GONE: ReportResult.DONE,
@@ -31,7 +32,7 @@ _BEFORE_OUTCOMES: Mapping[ReportResult, ReportResult] = MappingProxyType(
 
 
 class NotStarted(Exception):
-    """Raised in place of an answer: no worker took the task, so nothing was touched. It uses up no attempt."""
+    """Raised in place of an answer: the work did not begin, so nothing was touched. It uses up no attempt."""
 
 
 def is_reportable(answer: object) -> TypeGuard[CleanupResult]:
@@ -41,14 +42,14 @@ def is_reportable(answer: object) -> TypeGuard[CleanupResult]:
 
 def report_of(key: ResourceKey, token: int, result: CleanupResult, *, untouched: bool = False) -> ReportCleanup:
     """Report a result under the claim `token`. `untouched`: it is a failure from before `clean` was called."""
+    if result.verdict is Verdict.DONE:
+        return ReportCleanup(*key, token, ReportResult.DONE, trash_until_ms=_milliseconds(result.trash_until_s))
     report = partial(ReportCleanup, *key, token)
     error, again_in_ms = _storable(result.error), _milliseconds(result.again_in_s)
     # A plug-in may give any value as a flag. No node could decode a report that carried anything but a bool.
     of_target, put_off = bool(result.of_target), bool(result.put_off)
     untouched = untouched or result.untouched is True
     match result.verdict:
-        case Verdict.DONE:
-            return report(ReportResult.DONE, trash_until_ms=_milliseconds(result.trash_until_s))
         case Verdict.ALREADY_GONE:
             return report(ReportResult.ALREADY_GONE)
         case Verdict.GOES_ON:
@@ -63,10 +64,9 @@ def report_of(key: ResourceKey, token: int, result: CleanupResult, *, untouched:
             return report(ReportResult.FAILED_FOR_GOOD, error, of_target=of_target, untouched=untouched)
 
 
-def not_attempted(key: ResourceKey, token: int, why: NotStarted | None = None) -> ReportCleanup:
+def not_attempted(key: ResourceKey, token: int, why: str) -> ReportCleanup:
     """Report that the handler was not started under the claim `token`."""
-    error = why or "the claim could not be used: committed too late, or leadership could not be proved"
-    return ReportCleanup(*key, token, ReportResult.NOT_ATTEMPTED, _storable(str(error)))
+    return ReportCleanup(*key, token, ReportResult.NOT_ATTEMPTED, _storable(why))
 
 
 def as_last(report: ReportCleanup, attempts_max: int) -> ReportCleanup:

@@ -11,11 +11,12 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, suppress
 from functools import partial
 from itertools import chain
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Generic, Protocol, Self, TypeVar, cast
 
 ResultT = TypeVar("ResultT")
 SharedT = TypeVar("SharedT")
-_Waiting = tuple[Callable[[SharedT], Any], asyncio.Future[Any]]
+_Waiting = tuple[Callable[[SharedT], Any], "Inbox", int]
+_Answer = tuple[int, Any, Exception | None]
 
 CALLS_PER_HOP_MAX = 256
 """A whole batch of cleanups. Calls that share a hop return together, so their reports share one log entry."""
@@ -45,6 +46,38 @@ async def run_directly(call: Callable[[], ResultT]) -> ResultT:
     return call()
 
 
+class Inbox:
+    """Receives the answers to gathered calls: each call's number, and what it returned or else raised.
+
+    It is used in a `with` block. Calls that have not begun by its end are not run.
+    """
+
+    def __init__(self) -> None:
+        self.is_open = True
+        self.expected = 0
+        self._answers: list[_Answer] = []
+        self._arrived = asyncio.Event()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.is_open = False
+
+    def put(self, answer: _Answer) -> None:
+        if not self._answers:
+            self._arrived.set()
+        self._answers.append(answer)
+
+    async def take(self) -> list[_Answer]:
+        """Wait for at least one answer."""
+        await self._arrived.wait()
+        self._arrived.clear()
+        answers, self._answers = self._answers, []
+        self.expected -= len(answers)
+        return answers
+
+
 class GatheredCalls(Generic[SharedT]):
     """Runs short blocking calls in sequence, up to `calls_per_hop` in a hop, with `HOPS_MAX` hops at once.
 
@@ -71,13 +104,20 @@ class GatheredCalls(Generic[SharedT]):
         self._pump_scheduled = False
 
     async def __call__(self, call: Callable[[SharedT], ResultT], /) -> ResultT:
-        loop = asyncio.get_running_loop()
-        future: asyncio.Future[ResultT] = loop.create_future()
-        self._waiting.append((call, future))
+        with Inbox() as inbox:
+            self.add(call, inbox, 0)
+            ((_, result, error),) = await inbox.take()
+        if error is not None:
+            raise error
+        return cast("ResultT", result)
+
+    def add(self, call: Callable[[SharedT], object], inbox: Inbox, number: int) -> None:
+        """Run the call soon, and put its answer into the inbox."""
+        inbox.expected += 1
+        self._waiting.append((call, inbox, number))
         if not self._pump_scheduled:
             self._pump_scheduled = True
-            loop.call_soon(self._pump)
-        return await future
+            asyncio.get_running_loop().call_soon(self._pump)
 
     def _pump(self) -> None:
         self._pump_scheduled = False
@@ -95,7 +135,7 @@ class GatheredCalls(Generic[SharedT]):
             trip = self._run_blocking(partial(hop.run, self._shared))
             running = asyncio.ensure_future(trip)
             if running is trip and len(self._hops) == 1:  # it was a future, so a thread has it already
-                hop.ended.wait(hop.size * STAND_BACK_S)
+                hop.ended.wait(len(hop.unanswered) * STAND_BACK_S)
             while not (await asyncio.wait([running], timeout=CHECK_EVERY_S))[0]:
                 if hop.hand_out() < CALLS_PER_CHECK_MIN:
                     hop.is_slow = True
@@ -121,48 +161,39 @@ class _Hop(Generic[SharedT]):
 
     def __init__(self, calls: Iterable[_Waiting[SharedT]]) -> None:
         self.is_slow = False
-        self._later = deque(calls)
-        self.size = len(self._later)
         self.ended = threading.Event()
+        self.unanswered = deque(calls)
+        """The loop's own list of the calls, in their order."""
+        self._later = self.unanswered.copy()
         self._first = self._later.popleft()
         """It is never taken back, so that each hop makes progress, however long it waits for a thread."""
-        self._futures = dict.fromkeys(future for _, future in (self._first, *self._later))
-        self._answers: deque[tuple[asyncio.Future[Any], Any, Exception | None]] = deque()
+        self._answers: deque[_Answer] = deque()
 
     def run(self, enter: Callable[[], AbstractContextManager[SharedT]]) -> None:
         with enter() as shared:
-            for call, future in chain([self._first], _drain(self._later.popleft)):
+            for call, inbox, number in chain([self._first], _drain(self._later.popleft)):
                 try:
-                    if not future.done():  # cancelled meanwhile
-                        self._answers.append((future, call(shared), None))
+                    self._answers.append((number, call(shared) if inbox.is_open else None, None))
                 except Exception as error:  # noqa: BLE001 - it goes to this call's caller, and must not end the hop
-                    self._answers.append((future, None, error))
+                    self._answers.append((number, None, error))
         self.ended.set()
 
     def take_back(self) -> list[_Waiting[SharedT]]:
         """Remove the calls that have not begun, and return them, the last one first."""
-        calls = list(_drain(self._later.pop))
-        for _, future in calls:
-            del self._futures[future]
-        return calls
+        return [self.unanswered.pop() for _ in _drain(self._later.pop)]
 
     def hand_out(self) -> int:
         """Give out the answers so far, and return their number."""
         answers = list(_drain(self._answers.popleft))
-        for future, result, error in answers:
-            if future.done():
-                pass  # cancelled meanwhile
-            elif error is not None:
-                future.set_exception(error)
-            else:
-                future.set_result(result)
+        for answer in answers:
+            self.unanswered.popleft()[1].put(answer)
         return len(answers)
 
     def fail(self, error: Exception) -> None:
         self.hand_out()
-        for future in self._futures:
-            if not future.done():
-                future.set_exception(error)
+        self._later.clear()
+        for _, inbox, number in self.unanswered:
+            inbox.put((number, None, error))
 
 
 def _drain(pop: Callable[[], ResultT]) -> Iterator[ResultT]:

@@ -19,7 +19,7 @@ import concurrent.futures
 import contextlib
 import inspect
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, ClassVar, Generic, TypeVar
@@ -27,6 +27,7 @@ from typing import Any, ClassVar, Generic, TypeVar
 import structlog
 from typing_extensions import override
 
+from garbagetruck.cluster.cleanup.calling import Answer, BatchHandler, clean_all, observe_all
 from garbagetruck.cluster.cleanup.handler import CleanupCall, CleanupResult, Handler
 from garbagetruck.cluster.cleanup.handlers import AttemptError, Replaceable
 from garbagetruck.cluster.cleanup.running import RunBlocking
@@ -410,16 +411,18 @@ async def retire(handler: Handler, successor: Handler | None) -> None:
     """Return when the handler's calls have ended. An attempt that has only observed so far cleans with `successor`."""
     if isinstance(handler, _Retirable):
         handler.successor = successor
-        await handler.calls.ended.wait()
+        await handler.idle.wait()
 
 
-class _Retirable(_Wrapper):
+class _Retirable(_Wrapper, BatchHandler):
     """Counts the calls that run. Runs on the node's loop."""
 
     def __init__(self, inner: Handler) -> None:
         self._inner = inner
-        self.calls = _Calls()
+        self._calls = 0
         self.successor: Handler | None = None
+        self.idle = asyncio.Event()
+        self.idle.set()
 
     @override
     async def start(self) -> None:
@@ -435,32 +438,34 @@ class _Retirable(_Wrapper):
 
     @override
     async def observe(self, parameters: Mapping[str, str]) -> str:
-        if self.successor is not None:
-            return await self.successor.observe(parameters)
-        with self.calls:
-            return await self._inner.observe(parameters)
+        with self._current() as handler:
+            return await handler.observe(parameters)
 
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
+        with self._current() as handler:
+            return await handler.clean(call)
+
+    @override
+    async def observe_all(self, parameters: Sequence[Mapping[str, str]], answer: Answer) -> None:
+        with self._current() as handler:
+            await observe_all([handler] * len(parameters), parameters, answer)
+
+    @override
+    async def clean_all(self, calls: Sequence[CleanupCall], answer: Answer) -> None:
+        with self._current() as handler:
+            await clean_all([handler] * len(calls), calls, answer)
+
+    @contextlib.contextmanager
+    def _current(self) -> Iterator[Handler]:
         if self.successor is not None:
-            return await self.successor.clean(call)
-        with self.calls:
-            return await self._inner.clean(call)
-
-
-class _Calls:
-    """Counts the `with` blocks that run."""
-
-    def __init__(self) -> None:
-        self._count = 0
-        self.ended = asyncio.Event()
-        self.ended.set()
-
-    def __enter__(self) -> None:
-        self._count += 1
-        self.ended.clear()
-
-    def __exit__(self, *_: object) -> None:
-        self._count -= 1
-        if not self._count:
-            self.ended.set()
+            yield self.successor
+            return
+        self._calls += 1
+        self.idle.clear()
+        try:
+            yield self._inner
+        finally:
+            self._calls -= 1
+            if not self._calls:
+                self.idle.set()

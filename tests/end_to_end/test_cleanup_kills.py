@@ -33,13 +33,14 @@ DOOMED_NODE = textwrap.dedent(
     """
     import os, signal, sys
     from garbagetruck.cluster.cleanup.attempt import Attempt
+    from garbagetruck.cluster.cleanup.pipeline import Pipeline
     from garbagetruck.cluster.cleanup.handlers.file import removal
     from garbagetruck.cluster.cleanup.handlers.s3.store import Store
     from garbagetruck.cluster.cleanup.handlers.sql.connections import Prepared
     from garbagetruck.cluster.node.__main__ import main
 
     point = sys.argv.pop(1)
-    rename, change, report = removal.rename_no_replace, Prepared.change, Attempt._report
+    rename, change, report = removal.rename_no_replace, Prepared.change, Pipeline._report
     delete = Store.delete
 
     def die():
@@ -65,17 +66,17 @@ DOOMED_NODE = textwrap.dedent(
         die()
 
     if point == "after the claim":
-        Attempt._clean = die_before
+        Pipeline._clean = die_before
     elif point == "in the handler":
         removal.rename_no_replace, Prepared.change = rename_and_die, change_and_die
         Store.delete = delete_and_die
     elif point == "after the handler":
-        Attempt._report = die_before
+        Pipeline._report = die_before
     elif point == "after the record":
-        Attempt._report = report_and_die
+        Pipeline._report = report_and_die
     elif point == "before the second step":
-        run = Attempt.run
-        Attempt.run = lambda self: die() if self._resource.steps.done else run(self)
+        run = Attempt.needs_observing
+        Attempt.needs_observing = lambda self: die() if self._resource.steps.done else run(self)
     sys.exit(main())
     """
 )

@@ -178,14 +178,14 @@ async def test_i1_during_a_claim_the_resource_cannot_be_acquired(
     registered = registry.find("file")
     assert registered is not None
     entered, release = asyncio.Event(), asyncio.Event()
-    really_clean = registered.handler.clean
+    really_clean = registered.handler.clean_all
 
-    async def clean_later(call: object) -> object:
+    async def clean_later(calls, answer):
         entered.set()
         await release.wait()
-        return await really_clean(call)  # type: ignore[arg-type]
+        await really_clean(calls, answer)
 
-    monkeypatch.setattr(registered.handler, "clean", clean_later)
+    monkeypatch.setattr(registered.handler, "clean_all", clean_later)
     ledger.apply(ledger.driver.releasing(lease))
     ledger.advance(1)
     await asyncio.wait_for(entered.wait(), 10)

@@ -1,6 +1,7 @@
 """Small files share a hold of the root's lock, and nothing slow happens under it."""
 
 import asyncio
+import dataclasses
 import fcntl
 import hashlib
 import os
@@ -8,7 +9,7 @@ from collections import Counter
 
 import pytest
 
-from garbagetruck.cluster.cleanup.handler import CleanupResult
+from garbagetruck.cluster.cleanup.handler import CleanupResult, InvalidParametersError
 from garbagetruck.cluster.cleanup.handlers.file import batch, removal, walk
 from tests.integration.cleanup.calls import call_of, clean, descriptors_in, file_handler, names_in
 
@@ -114,3 +115,60 @@ async def test_i13_a_trash_that_is_made_during_a_hold_is_looked_into(root):
 def test_a_fingerprint_is_what_released_versions_note(mode, parts):
     status = os.stat_result((mode, 7, 3, 1, 0, 0, 11, 0, 0, 0), {"st_mtime_ns": 13})
     assert walk.fingerprint(status, 5) == hashlib.blake2b(repr(parts).encode(), digest_size=8).digest()
+
+
+async def answers_of(ask, items):
+    answers = []
+    await ask(items, lambda position, result, error: answers.append((position, result if error is None else error)))
+    assert sorted(position for position, _ in answers) == list(range(len(items))), "each is answered once"
+    return [answer for _, answer in sorted(answers, key=lambda each: each[0])]
+
+
+async def test_i13_each_item_of_a_batch_gets_the_answer_that_it_would_get_alone(root):
+    (root / "folder" / "below").mkdir(parents=True)
+    (root / "link").symlink_to("folder")
+    async with file_handler(root, directories=True) as handler:
+        await calls_for(handler, root, ["first", "replaced", "last"])
+        paths = ["first", "missing", "replaced", "folder", "last", "link/below", "../outside"]
+        *seen, through_link, outside = await answers_of(handler.observe_all, [{"path": each} for each in paths])
+        assert seen == [await handler.observe({"path": each}) for each in paths[:5]]
+        assert isinstance(through_link, walk.ForbiddenError)
+        assert isinstance(outside, InvalidParametersError)
+        (root / "replaced").write_text("in use again")
+        calls = [
+            call_of(handler, {"path": path}, identity=identity, resource=path)
+            for path, identity in zip(paths, seen, strict=False)
+        ]
+        elsewhere = dataclasses.replace(calls[0], target="file:/elsewhere/first")
+        results = await answers_of(handler.clean_all, [elsewhere, *calls])
+    verdicts = [each.verdict.value for each in results]
+    assert verdicts == ["failed", "done", "already_gone", "failed", "done", "done"]
+    assert "the root is another folder now" in results[0].error
+    assert "changed since it was observed" in results[3].error
+    assert set(names_in(root)) == {"link", "replaced"}
+
+
+async def test_a_batch_waits_for_a_busy_lock_within_its_attempts(root, monkeypatch):
+    async with file_handler(root) as handler:
+        await clean(handler, "none")
+        calls, tries = await calls_for(handler, root, ["a", "b"]), []
+        with the_fence(root).open("rb") as other:
+            fcntl.flock(other, fcntl.LOCK_EX)
+            watch(monkeypatch, fcntl, "flock", lambda *_: tries.append(1) or (len(tries) == 5 and other.close()))
+            assert await answers_of(handler.clean_all, calls) == [CleanupResult.done()] * 2
+    assert len(tries) > 5
+    assert not names_in(root)
+
+
+async def test_i1_a_batch_removes_nothing_in_a_root_that_has_just_changed(root):
+    for name in ("old", "new"):
+        (root / name).mkdir()
+    (root / "current").symlink_to("old")
+    (root / "new" / "a").touch()
+    async with file_handler(root / "current") as handler:
+        calls = await calls_for(handler, root / "current", ["a", "b"])
+        (root / "current").unlink()
+        (root / "current").symlink_to("new")
+        results = await answers_of(handler.clean_all, calls)
+    assert all("the root is another folder now" in each.error for each in results)
+    assert (set(names_in(root / "old")), set(names_in(root / "new"))) == ({"a", "b"}, {"a"})

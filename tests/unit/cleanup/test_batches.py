@@ -1,6 +1,7 @@
 """Cleanups travel together from due to reported, and each keeps its own token, outcome and error."""
 
 import asyncio
+import contextlib
 
 import pytest
 
@@ -99,6 +100,57 @@ async def test_i4_a_cleanup_that_hangs_does_not_hold_its_batch(step):
         goes_on.set()
         await ledger.reports_reach(200)
     assert sizes(ledger, ReportCleanup) == [63, 63, 63, 10, 1]
+
+
+async def test_i4_a_call_that_ignores_its_timeout_does_not_hold_the_others_that_timed_out():
+    goes_on, handler, ledger = asyncio.Event(), ProbeHandler(), FakeLedger(*backlog(3))
+
+    async def clean(call):
+        with contextlib.suppress(*([asyncio.CancelledError] if call.resource == "1" else [])):
+            await asyncio.Event().wait()
+        await goes_on.wait()
+        return CleanupResult.done()
+
+    handler.on_clean = clean
+    async with leading(Stage(ledger, {"probe": handler}, ExecutorSettings(attempt_timeout_ms=20))):
+        await ledger.reports_reach(2)
+        goes_on.set()
+        await ledger.reports_reach(3)
+    assert [(each.resource, each.error) for each in ledger.reports] == [
+        ("0", "timed out after 20 ms"),
+        ("2", "timed out after 20 ms"),
+        ("1", ""),
+    ]
+
+
+async def test_i8_no_call_of_a_batch_starts_once_leadership_is_lost():
+    async def clean(call):
+        if call.resource == "2":
+            executor.stopped_leading(1)
+        return CleanupResult.done()
+
+    handler, ledger = ProbeHandler(), FakeLedger(*backlog(10))
+    handler.on_clean = clean
+    async with leading(Stage(ledger, {"probe": handler})) as executor:
+        await turns()
+    assert [each.resource for each in handler.calls] == ["0", "1", "2"]
+    assert ledger.reports == []
+
+
+@pytest.mark.parametrize("after_turns", range(14))
+async def test_every_slot_comes_back_whenever_leadership_is_lost(after_turns):
+    stage = Stage(FakeLedger(*backlog(64)))
+    async with leading(stage) as executor:
+        await turns(after_turns)
+        executor.stopped_leading(1)
+        await turns()
+        assert executor.running == 0
+        stage.ledger.due.clear()
+        stage.ledger.add(*backlog(64, namespace="next"))
+        executor.started_leading(2)
+        await turns()
+    assert sizes(stage.ledger, ReportCleanup)[-1] == 64
+    assert stage.ledger.reports[-1].namespace == "next"
 
 
 async def test_the_reports_of_a_failed_proposal_are_all_proposed_again():

@@ -23,10 +23,10 @@ import structlog
 from typing_extensions import override
 
 from garbagetruck.backoff import Backoff
+from garbagetruck.cluster.cleanup.calling import Answer, BatchHandler, ask
 from garbagetruck.cluster.cleanup.handler import (
     CleanupCall,
     CleanupResult,
-    Handler,
     InvalidParametersError,
     ObservationError,
     Verdict,
@@ -46,7 +46,7 @@ from garbagetruck.cluster.cleanup.handlers.file.roots import (
 )
 from garbagetruck.cluster.cleanup.handlers.file.trash import trash_problem
 from garbagetruck.cluster.cleanup.handlers.file.walk import Folders, RootChangedError, RootIdentity
-from garbagetruck.cluster.cleanup.running import CALLS_PER_HOP_MAX, GatheredCalls, ResultT, RunBlocking
+from garbagetruck.cluster.cleanup.running import CALLS_PER_HOP_MAX, GatheredCalls, Inbox, ResultT, RunBlocking
 from garbagetruck.cluster.cleanup.settings import HandlerSettingsError, read_duration_ms, read_options
 from garbagetruck.durations import DurationError, parse_duration_ms
 from garbagetruck.printing import printable
@@ -63,6 +63,8 @@ REFRESH_EVERY_S = 0.1
 """How often every node resolves its roots again. That happens in the background: deriving a target may do no I/O."""
 REFRESHES_PER_S_MAX = 40
 """For all roots of a handler together. With many roots, each is looked up less often."""
+_PASSING = (FenceBusyError, RootChangedError)
+"""After these, a removal tries again within its attempt."""
 
 _log = structlog.get_logger(__name__)
 
@@ -116,7 +118,7 @@ class RootTable:
         self._identities = entered
 
 
-class FileHandler(Handler):
+class FileHandler(BatchHandler):
     """Removes files, and directories where allowed, below the operator's roots."""
 
     scheme: ClassVar[str] = SCHEME
@@ -196,6 +198,58 @@ class FileHandler(Handler):
         except RootChangedError as error:
             return CleanupResult.failed(str(error), retryable=error.retryable, of_target=error.of_target)
 
+    @override
+    async def observe_all(self, parameters: Sequence[Mapping[str, str]], answer: Answer) -> None:
+        """Whatever does not end with one look is left to `observe`."""
+        async with asyncio.TaskGroup() as tasks:
+            with Inbox() as inbox:
+                for position, each in enumerate(parameters):
+                    try:
+                        place = locate(each, self._roots)
+                        self._observations_of(place.root).add(self._looking_at(place), inbox, position)
+                    except (InvalidParametersError, RootChangedError):
+                        tasks.create_task(ask(partial(self.observe, each), position, answer))
+                while inbox.expected:
+                    for position, identity, error in await inbox.take():
+                        if isinstance(error, RootChangedError):
+                            tasks.create_task(ask(partial(self.observe, parameters[position]), position, answer))
+                        else:
+                            answer(position, identity, error)
+
+    @override
+    async def clean_all(self, calls: Sequence[CleanupCall], answer: Answer) -> None:
+        """Whatever does not end with one short turn goes on in a task of its own."""
+        states, removals = self._states.copy(), dict[int, Removal]()
+        async with asyncio.TaskGroup() as tasks:
+            with Inbox() as inbox:
+                for position, call in enumerate(calls):
+                    if (removal := self._short_removal(call)) is None:
+                        tasks.create_task(ask(partial(self.clean, call), position, answer))
+                    else:
+                        removals[position] = removal
+                        self._removals_of(removal).add(removal.remove, inbox, position)
+                while inbox.expected:
+                    for position, result, error in await inbox.take():
+                        if result.verdict is Verdict.GOES_ON if error is None else isinstance(error, _PASSING):
+                            removal = removals[position]
+                            go_on = partial(self._go_on, removal, states[removal.place.root.name])
+                            tasks.create_task(ask(go_on, position, answer))
+                        else:
+                            answer(position, result, error)
+
+    def _short_removal(self, call: CleanupCall) -> Removal | None:
+        try:
+            removal = self._removal(call, locate(call.parameters, self._roots))
+        except (InvalidParametersError, RootChangedError):
+            return None
+        return removal if removal.is_short() else None
+
+    async def _go_on(self, removal: Removal, state: RootState) -> CleanupResult:
+        try:
+            return await self._take_turns(removal, state)
+        except RootChangedError:
+            return await self.clean(removal.call)
+
     async def _at_current_place(
         self, parameters: Mapping[str, str], act: Callable[[Place], Awaitable[ResultT]]
     ) -> ResultT:
@@ -208,6 +262,9 @@ class FileHandler(Handler):
         return await act(locate(parameters, self._roots))
 
     def _observe(self, place: Place) -> Awaitable[str]:
+        return self._observations_of(place.root)(self._looking_at(place))
+
+    def _looking_at(self, place: Place) -> Callable[[Batch], str]:
         device, _ = self._identity(place.root.name)
 
         def look(batch: Batch) -> str:
@@ -216,31 +273,34 @@ class FileHandler(Handler):
             except OSError as error:
                 raise ObservationError(f"{place.target}: {error}", of_target=is_of_target(error, place)) from error
 
-        return self._queue(self._observations, place.root, CALLS_PER_HOP_MAX)(look)
+        return look
 
-    async def _clean(self, call: CleanupCall, place: Place) -> CleanupResult:
+    def _clean(self, call: CleanupCall, place: Place) -> Awaitable[CleanupResult]:
+        return self._take_turns(self._removal(call, place), self._states[place.root.name])
+
+    def _removal(self, call: CleanupCall, place: Place) -> Removal:
         _check_target(place, call.target)
-        state, options = self._states[place.root.name], self._options
         device, _ = self._identity(place.root.name)
-        fence = self._fence(place.root, call.cluster_id)
-        removal = Removal(
+        return Removal(
             place,
             device,
-            fence,
+            self._fence(place.root, call.cluster_id),
             call,
             self._purgers[place.root.name],
-            directories=options.directories,
-            remove_empty_folders=options.remove_empty_folders,
+            directories=self._options.directories,
+            remove_empty_folders=self._options.remove_empty_folders,
         )
+
+    async def _take_turns(self, removal: Removal, state: RootState) -> CleanupResult:
+        """`state` is that of its root when it began."""
+        call, root = removal.call, removal.place.root
         # The last turn may wait behind those of many other directories, and its answer must still come in time.
         reserve_s = call.remaining_s() / 2
-        backoff = None
-        while self._states[place.root.name] is state:
-            queues, calls_per_hop = (self._removals, CALLS_PER_HOP_MAX) if removal.is_short() else (self._emptyings, 1)
+        backoff = Backoff(LOCK_RETRY_S_MIN, LOCK_RETRY_S_MAX)
+        while self._states[root.name] is state:
             try:
-                result = await self._queue(queues, place.root, calls_per_hop)(removal.remove)
+                result = await self._removals_of(removal)(removal.remove)
             except FenceBusyError as error:
-                backoff = backoff or Backoff(LOCK_RETRY_S_MIN, LOCK_RETRY_S_MAX)
                 wait_s = backoff.next_s()
                 if call.remaining_s() <= wait_s or not call.may_proceed():
                     return removal.interrupted(str(error))
@@ -248,7 +308,15 @@ class FileHandler(Handler):
             else:
                 if result.verdict is not Verdict.GOES_ON or call.remaining_s() <= reserve_s or not call.may_proceed():
                     return result
-        return removal.interrupted(f"the root {place.root.configured} changed during the attempt")
+        return removal.interrupted(f"the root {root.configured} changed during the attempt")
+
+    def _observations_of(self, root: Root) -> GatheredCalls[Batch]:
+        return self._queue(self._observations, root, CALLS_PER_HOP_MAX)
+
+    def _removals_of(self, removal: Removal) -> GatheredCalls[Batch]:
+        if removal.is_short():
+            return self._queue(self._removals, removal.place.root, CALLS_PER_HOP_MAX)
+        return self._queue(self._emptyings, removal.place.root, 1)
 
     def _queue(self, queues: dict[str, GatheredCalls[Batch]], root: Root, calls_per_hop: int) -> GatheredCalls[Batch]:
         if root.name not in queues:

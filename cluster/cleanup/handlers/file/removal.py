@@ -133,10 +133,10 @@ class Removal:
     ) -> None:
         """`device` is that of the place's root."""
         self._remove_empty_folders = remove_empty_folders
-        self._place = place
+        self.place = place
         self._device = device
         self._fence = fence
-        self._call = call
+        self.call = call
         self._directories = directories
         self._tombstone = f"{RESERVED_PREFIX}{call.idempotency_key}".encode()
         self._path = f"{place.root.real}/{place.path}"
@@ -159,7 +159,7 @@ class Removal:
 
     def is_short(self) -> bool:
         """Whether the next turn is expected to take a few calls, and not to empty a directory."""
-        call = self._call
+        call = self.call
         expects_no_directory = is_of_file(call.identity) or (call.identity == ABSENT and call.attempt == 1)
         return not self._directories or (expects_no_directory and not self._progressed)
 
@@ -175,8 +175,8 @@ class Removal:
         except ForbiddenError as error:
             return self._failed(str(error), retryable=False, of_target=True)
         except OSError as error:
-            problem = f"{self._place.target}: {error.strerror or error}"
-            return self._failed(problem, of_target=is_of_target(error, self._place))
+            problem = f"{self.place.target}: {error.strerror or error}"
+            return self._failed(problem, of_target=is_of_target(error, self.place))
         return self._succeeded() if self._removed else CleanupResult.already_gone()
 
     def _succeeded(self) -> CleanupResult:
@@ -203,7 +203,7 @@ class Removal:
 
     def _take_turn(self, batch: Batch) -> None:
         try:
-            if self._call.identity == ABSENT:
+            if self.call.identity == ABSENT:
                 batch.forget()  # only a fresh folder can tell that nothing is there
             self._remove(batch)
             if not self._removed and not batch.folders.fresh:
@@ -213,18 +213,18 @@ class Removal:
             if self._remove_empty_folders or not (self._removed and self._is_small_file):
                 batch.release()
         # An earlier attempt may have been interrupted between the thing and its folders.
-        if self._remove_empty_folders and (self._removed or self._call.attempt > 1):
+        if self._remove_empty_folders and (self._removed or self.call.attempt > 1):
             self._remove_parents(batch.folders)
 
     def _remove(self, batch: Batch) -> None:
-        parent = batch.opened(self._place.parents)
+        parent = batch.opened(self.place.parents)
         if parent is None:
             table = batch.lock(self._fence)
-            table.admit(self._place.target, self._call.fencing_token)
+            table.admit(self.place.target, self.call.fencing_token)
             self._is_in_trash(batch, None, table)
         else:
             # If a file was observed, a directory in its place fails the comparison.
-            if self._directories and not is_of_file(self._call.identity):
+            if self._directories and not is_of_file(self.call.identity):
                 batch.release()
                 self._check_mounts(parent)
             while (inode := self._step(batch, parent)) is not None:
@@ -235,17 +235,17 @@ class Removal:
             self._erase(batch.folders.root())
 
     def _has_turn(self) -> bool:
-        return self._call.may_proceed() and (self._turn_ends_s is None or self._call.remaining_s() > self._turn_ends_s)
+        return self.call.may_proceed() and (self._turn_ends_s is None or self.call.remaining_s() > self._turn_ends_s)
 
     def _note_progress(self) -> None:
         if self._turn_ends_s is None:
-            remaining_s = self._call.remaining_s()
+            remaining_s = self.call.remaining_s()
             self._turn_ends_s = remaining_s - min(TURN_S_MAX, remaining_s / 4)
             self._progressed = True
 
     def _check_mounts(self, parent: int) -> None:
         """Refuse a directory that holds a mount point before anything of it is gone, whatever its size."""
-        status = look(parent, self._place.name)
+        status = look(parent, self.place.name)
         if status is not None and stat.S_ISDIR(status.st_mode) and (point := mount_within(self._path)):
             raise ForbiddenError(mount_refusal(os.fsencode(point)))
 
@@ -255,13 +255,13 @@ class Removal:
         No resource owns one of them during this claim, since targets do not overlap. The lock and the token keep an
         overtaken attempt from removing a folder that was leased since.
         """
-        parents = self._place.parents
+        parents = self.place.parents
         with contextlib.suppress(OSError, ForbiddenError, OvertakenError), self._fence as table:
-            table.admit(self._place.target, self._call.fencing_token)
+            table.admit(self.place.target, self.call.fencing_token)
             table.store()
             for depth in reversed(range(len(parents))):
                 above = folders.opened(parents[:depth])
-                if above is not None and self._call.may_proceed():
+                if above is not None and self.call.may_proceed():
                     with contextlib.suppress(FileNotFoundError):
                         os.rmdir(parents[depth], dir_fd=above)
 
@@ -271,7 +271,7 @@ class Removal:
         A folder that is not `fresh` may have moved. A file in it is then left alone: it may be in use at its new path.
         """
         table = batch.lock(self._fence)
-        noted = table.admit(self._place.target, self._call.fencing_token)
+        noted = table.admit(self.place.target, self.call.fencing_token)
         if (left := look(parent, self._tombstone)) is not None:
             self._untouched = False
             table.store()
@@ -280,7 +280,7 @@ class Removal:
         if self._renamed or self._is_in_trash(batch, parent, table):
             return None
         try:
-            descriptor = os.open(self._place.name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
+            descriptor = os.open(self.place.name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
         except FileNotFoundError:
             return None
         batch.close_later(descriptor)
@@ -290,7 +290,7 @@ class Removal:
 
     def _take(self, batch: Batch, parent: int, descriptor: int, table: FenceTable) -> int | None:
         """Compare, rename, compare, and remove what the descriptor was opened on."""
-        call, name = self._call, self._place.name
+        call, name = self.call, self.place.name
         status = os.fstat(descriptor)
         check_removable(status, name, self._device, directories=self._directories)
         if identity(status) != call.identity:
@@ -303,7 +303,7 @@ class Removal:
             table.store()
             self._move_to_trash(batch, parent, status)
             return None
-        table.note(self._place.target, fingerprint(status))
+        table.note(self.place.target, fingerprint(status))
         try:
             rename_no_replace(parent, name, self._tombstone)
         except OSError as error:
@@ -326,7 +326,7 @@ class Removal:
 
     def _dispose(self, parent: int, status: os.stat_result) -> int | None:
         self._has_tombstone = True
-        if not self._call.may_proceed():
+        if not self.call.may_proceed():
             raise StoppedError
         if not stat.S_ISDIR(status.st_mode):
             os.unlink(self._tombstone, dir_fd=parent)
@@ -344,7 +344,7 @@ class Removal:
     def _put_back(self, parent: int, reason: str) -> None:
         """Undo the rename of something that must not be removed. Always raises."""
         try:
-            rename_no_replace(parent, self._tombstone, self._place.name)
+            rename_no_replace(parent, self._tombstone, self.place.name)
         except FileExistsError:
             message = f"{reason}; its name is taken again, so it was left as {self._tombstone.decode()} beside it"
             raise AttemptError(message, retryable=False, of_target=True) from None
@@ -354,14 +354,14 @@ class Removal:
 
     def _move_to_trash(self, batch: Batch, parent: int, status: os.stat_result) -> None:
         """Move the thing, and compare again. If it cannot be moved, it stays."""
-        key, note = self._call.idempotency_key, None
+        key, note = self.call.idempotency_key, None
         try:
             trash = batch.trash()
             with trash.shard(key, create=True) as shard, shard.locked():
-                if not self._call.may_proceed():
+                if not self.call.may_proceed():
                     raise StoppedError
                 note = self._note(parent, status, self._clock.now_ms(trash))
-                moved = shard.put(key, note, parent, self._place.name)
+                moved = shard.put(key, note, parent, self.place.name)
                 self._renamed, self._untouched = True, False
                 if moved is not None and not is_same_after_rename(status, moved):
                     self._take_back(shard, note, parent, "it was replaced while it was being removed")
@@ -374,10 +374,10 @@ class Removal:
         self._removed, self._until_ms = True, note.until_ms
 
     def _note(self, parent: int, status: os.stat_result, running_ms: int) -> Note:
-        call, now_ms = self._call, wall_ms()
-        above = [os.stat("../" * up + ".", dir_fd=parent) for up in reversed(range(len(self._place.parents)))]
+        call, now_ms = self.call, wall_ms()
+        above = [os.stat("../" * up + ".", dir_fd=parent) for up in reversed(range(len(self.place.parents)))]
         return Note(
-            path=self._place.path,
+            path=self.place.path,
             namespace=call.namespace,
             resource=call.resource,
             token=call.fencing_token,
@@ -390,7 +390,7 @@ class Removal:
 
     def _is_in_trash(self, batch: Batch, parent: int | None, table: FenceTable) -> bool:
         """Whether an earlier attempt moved the thing to the trash. Raises `Keep` if it has been restored since."""
-        key, folders = self._call.idempotency_key, batch.folders
+        key, folders = self.call.idempotency_key, batch.folders
         if not batch.has_trash() or not has_note(folders.root(), key):
             return False
         if not folders.fresh:
@@ -402,7 +402,7 @@ class Removal:
                 self._untouched = False
                 if parent is not None and fingerprint(found) != note.fingerprint:
                     self._take_back(shard, note, parent, "an interrupted attempt had moved something else")
-                if self._call.erase:
+                if self.call.erase:
                     self._to_erase = thing_name(key, note)
                 else:
                     self._removed, self._until_ms = True, note.until_ms
@@ -416,7 +416,7 @@ class Removal:
 
     def _erase(self, root: int) -> None:
         name, self._to_erase = self._to_erase, ""
-        if not self._call.may_proceed():
+        if not self.call.may_proceed():
             raise StoppedError
         with opened_trash(root) as trash, trash.shard(name) as shard:
             if not shard.purge(name, self._has_turn, self._note_progress):
@@ -425,9 +425,9 @@ class Removal:
 
     def _take_back(self, shard: Shard, note: Note, parent: int, reason: str) -> NoReturn:
         """Undo the move of something that must not be removed."""
-        key = self._call.idempotency_key
+        key = self.call.idempotency_key
         try:
-            move(shard.descriptor, thing_name(key, note).encode(), parent, self._place.name, by_link=True)
+            move(shard.descriptor, thing_name(key, note).encode(), parent, self.place.name, by_link=True)
         except FileExistsError:
             message = f"{reason}; its name is taken again, so it was left in the trash: restore it before it is purged"
             raise AttemptError(message, retryable=False, of_target=True) from None

@@ -1,0 +1,68 @@
+"""Asks handlers about a batch of cleanups, and passes each answer on as soon as it is known.
+
+An ordinary `Handler` gets one call for each cleanup, each in a task of its own. A `BatchHandler` gets the whole batch.
+Either way, a call that hangs delays no other answer.
+
+Must not know: what is done with an answer.
+"""
+
+import asyncio
+from abc import abstractmethod
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
+
+from garbagetruck.cluster.cleanup.handler import CleanupCall, CleanupResult, Handler
+from garbagetruck.cluster.cleanup.reports import NOT_USED, NotStarted
+
+Answer = Callable[[int, object, BaseException | None], None]
+"""Takes a cleanup's position in its batch, and what its call returned or else raised."""
+
+
+class BatchHandler(Handler):
+    """A built-in handler for which a task would cost more than a cleanup.
+
+    Its two methods mean `observe` and `clean` for each item. They answer each once, unless they are cancelled, and
+    raise nothing.
+    """
+
+    @abstractmethod
+    async def observe_all(self, parameters: Sequence[Mapping[str, str]], answer: Answer) -> None: ...
+
+    @abstractmethod
+    async def clean_all(self, calls: Sequence[CleanupCall], answer: Answer) -> None: ...
+
+
+async def observe_all(handlers: Sequence[Handler], parameters: Sequence[Mapping[str, str]], answer: Answer) -> None:
+    """Each cleanup has its handler. Only those of workers differ within a batch."""
+    if isinstance(handlers[0], BatchHandler):
+        await handlers[0].observe_all(parameters, answer)
+        return
+    async with asyncio.TaskGroup() as tasks:
+        for position, (handler, each) in enumerate(zip(handlers, parameters, strict=True)):
+            tasks.create_task(ask(partial(handler.observe, each), position, answer))
+
+
+async def clean_all(handlers: Sequence[Handler], calls: Sequence[CleanupCall], answer: Answer) -> None:
+    """As `observe_all`."""
+    if isinstance(handlers[0], BatchHandler):
+        await handlers[0].clean_all(calls, answer)
+        return
+    async with asyncio.TaskGroup() as tasks:
+        for position, (handler, call) in enumerate(zip(handlers, calls, strict=True)):
+            tasks.create_task(ask(partial(_clean, handler, call), position, answer))
+
+
+async def _clean(handler: Handler, call: CleanupCall) -> CleanupResult:
+    if not call.may_proceed():  # other tasks have run since this one was made
+        raise NotStarted(NOT_USED)
+    return await handler.clean(call)
+
+
+async def ask(call: Callable[[], Awaitable[object]], position: int, answer: Answer) -> None:
+    """The task of one call. A cancellation is an answer, too: another call of the batch may ignore its own."""
+    try:
+        result = await call()
+    except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - plug-in code
+        answer(position, None, error)
+    else:
+        answer(position, result, None)
