@@ -109,29 +109,6 @@ async def test_a_full_page_is_a_portion_and_needs_no_second_page(monkeypatch):
     assert len(asked) == 1
 
 
-@pytest.mark.parametrize(("fence", "lists"), [("version", [2, 1, 2]), ("etag", [2, 2, 2]), ("none", [2, 2, 2])])
-async def test_only_a_fenced_portion_between_the_first_and_the_last_is_listed_once(fence, lists):
-    vendor, prefixes = Batching(*(f"tmp/job/{number}" for number in range(7))), []
-    vendor.intercept = lambda request: prefixes.append(request.query.get("prefix"))
-    async with vendor.served() as bucket, bucket.handler(fence, objects_max=3, uploads=False) as handler:
-        for count in lists:
-            prefixes.clear()
-            result = await attempt(handler, BELOW)
-            assert prefixes.count("tmp/job/") == count
-    assert (result, vendor.objects) == (DONE, {})
-
-
-async def test_i1_a_portion_that_was_not_claimed_is_not_deleted():
-    vendor = Batching(*(f"tmp/job/{number}" for number in range(1, 9)))
-    async with vendor.served() as bucket, bucket.handler("version", objects_max=3) as handler:
-        await attempt(handler, BELOW)
-        call = call_of(handler, BELOW, identity=await handler.observe(BELOW))
-        vendor.write("tmp/job/0")
-        await handler.observe(BELOW)
-        assert "changed since it was observed" in (await handler.clean(call)).error
-    assert len(vendor.objects) == 7
-
-
 # -- the answer -------------------------------------------------------------------------------------------------
 
 

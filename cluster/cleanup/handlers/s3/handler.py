@@ -43,8 +43,6 @@ from garbagetruck.cluster.cleanup.handlers.s3.store import Store, Upload
 
 CHECK_TIMEOUT_S = 20.0
 PORTIONS_REMEMBERED_MAX = 1_024
-LISTINGS_KEPT_MAX = 32
-"""Between `observe` and `clean`. Beyond this the oldest is dropped, and listed again."""
 
 _IGNORES_CONDITIONS = (
     'the store does not heed If-Match, so nothing fences: choose another fence (fence = "gcs" for Google Cloud Storage)'
@@ -70,8 +68,6 @@ class S3Handler(Handler):
         """Buckets that were seen to refuse a deletion whose condition does not hold."""
         self._portions: deque[tuple[str, str]] = deque(maxlen=PORTIONS_REMEMBERED_MAX)
         """Idempotency key and identity of the latest attempts that went on."""
-        self._observed: dict[Place, Listing] = {}
-        """Portions that were observed, and are not their place's last."""
 
     @override
     def check(self) -> Sequence[str]:
@@ -115,24 +111,19 @@ class S3Handler(Handler):
     async def observe(self, parameters: Mapping[str, str]) -> str:
         place = locate(parameters, self._options.buckets)
         try:
-            listing = await self._list(place)
+            return (await self._list(place)).identity
         except StoreError as error:
             if error.put_off:
                 raise NotYet(str(error), again_in_s=error.again_in_s) from error
             first_prefix = self._options.buckets[place.bucket][0]
             of_target = error.denied and await self._problem_with(place.bucket, first_prefix) is None
             raise ObservationError(str(error), retryable=error.retryable, of_target=of_target) from error
-        if not listing.is_complete and self.fences(parameters):
-            self._observed[place] = listing
-            if len(self._observed) > LISTINGS_KEPT_MAX:
-                del self._observed[next(iter(self._observed))]
-        return listing.identity
 
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
         place = locate(call.parameters, self._options.buckets)
         try:
-            listing = self._middle_portion(place, call) or await self._list(place)
+            listing = await self._list(place)
             if listing.identity != call.identity:
                 return changed(call.identity, listing.identity).result(untouched=True)
             if listing.found and (unfenced := await self._unfenced(place)) is not None:
@@ -151,17 +142,6 @@ class S3Handler(Handler):
                 return CleanupResult.failed("the store still lists all that it agreed to delete", of_target=True)
             self._portions.append(portion)
         return result
-
-    def _middle_portion(self, place: Place, call: CleanupCall) -> Listing | None:
-        """The claimed listing, if a second list could decide nothing.
-
-        Before the first portion a change spares the whole target, and before the last it keeps the target from being
-        called deleted. In between, the fence spares what was written since, and a later portion lists it.
-        """
-        listing = self._observed.pop(place, None)
-        if listing is None or listing.identity != call.identity:
-            return None
-        return listing if any(key == call.idempotency_key for key, _ in self._portions) else None
 
     async def _list(self, place: Place) -> Listing:
         """List the objects and uploads at a place, up to `objects_max` of each. Raises `StoreError`."""

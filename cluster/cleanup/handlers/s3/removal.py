@@ -14,7 +14,6 @@ import asyncio
 import hashlib
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from functools import cached_property
 from typing import TypeVar
 
 from garbagetruck.cluster.cleanup.handler import ABSENT, CleanupCall, CleanupResult
@@ -35,7 +34,7 @@ BATCH_SHARE = 0.6
 ThingT = TypeVar("ThingT")
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class Listing:
     """What was found at a place."""
 
@@ -44,7 +43,7 @@ class Listing:
     is_complete: bool
     """Whether the listing is complete."""
 
-    @cached_property
+    @property
     def identity(self) -> str:
         """The text that a claim commits."""
         if not self.found and not self.uploads:
