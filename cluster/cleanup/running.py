@@ -86,8 +86,9 @@ class GatheredCalls(Generic[SharedT]):
     that it is in: those before it get their answers, and those after it go to another hop. With one call for each hop,
     calls count as slow from the start.
 
-    Each call receives the value of the context manager `shared`, which is entered once for each hop, in its thread. An
-    instance can be made without a loop, and is used on one loop.
+    Each call receives the value of the context manager `shared`, which is entered once for each hop, in its thread.
+    `afterwards` gets that value last, while the answers of a quick hop are already in use. An instance can be made
+    without a loop, and is used on one loop.
     """
 
     def __init__(
@@ -95,7 +96,9 @@ class GatheredCalls(Generic[SharedT]):
         run_blocking: RunBlocking,
         shared: Callable[[], AbstractContextManager[SharedT]],
         calls_per_hop: int = CALLS_PER_HOP_MAX,
+        afterwards: Callable[[SharedT], None] = lambda _: None,
     ) -> None:
+        self._afterwards = afterwards
         self._run_blocking = run_blocking
         self._shared = shared
         self._calls_per_hop = calls_per_hop
@@ -132,10 +135,12 @@ class GatheredCalls(Generic[SharedT]):
     async def _run(self, hop: "_Hop[SharedT]") -> None:
         running: asyncio.Future[None] | None = None
         try:
-            trip = self._run_blocking(partial(hop.run, self._shared))
+            trip = self._run_blocking(partial(hop.run, self._shared, self._afterwards))
             running = asyncio.ensure_future(trip)
             if running is trip and len(self._hops) == 1:  # it was a future, so a thread has it already
                 hop.ended.wait(len(hop.unanswered) * STAND_BACK_S)
+                if hop.ended.is_set():
+                    hop.hand_out()
             while not (await asyncio.wait([running], timeout=CHECK_EVERY_S))[0]:
                 if hop.hand_out() < CALLS_PER_CHECK_MIN:
                     hop.is_slow = True
@@ -169,7 +174,7 @@ class _Hop(Generic[SharedT]):
         """It is never taken back, so that each hop makes progress, however long it waits for a thread."""
         self._answers: deque[_Answer] = deque()
 
-    def run(self, enter: Callable[[], AbstractContextManager[SharedT]]) -> None:
+    def run(self, enter: Callable[[], AbstractContextManager[SharedT]], afterwards: Callable[[SharedT], None]) -> None:
         with enter() as shared:
             for call, inbox, number in chain([self._first], _drain(self._later.popleft)):
                 try:
@@ -177,6 +182,7 @@ class _Hop(Generic[SharedT]):
                 except Exception as error:  # noqa: BLE001 - it goes to this call's caller, and must not end the hop
                     self._answers.append((number, None, error))
         self.ended.set()
+        afterwards(shared)
 
     def take_back(self) -> list[_Waiting[SharedT]]:
         """Remove the calls that have not begun, and return them, the last one first."""

@@ -1,10 +1,11 @@
-"""Small files share a hold of the root's lock, and nothing slow happens under it."""
+"""Files share a hold of the root's lock, and nothing slow happens under it."""
 
 import asyncio
 import dataclasses
 import fcntl
 import hashlib
 import os
+import socket
 from collections import Counter
 
 import pytest
@@ -82,14 +83,34 @@ async def test_i4_the_lock_is_held_for_renames_and_not_to_open_empty_or_free(roo
         assert seen == {("rename_no_replace", True), *((name, False) for _, name in slow)}
 
 
-async def test_a_large_file_is_freed_before_the_next_one_is_begun(root, monkeypatch):
-    with (root / "large").open("wb") as file:
-        file.truncate(removal.SMALL_BYTES_MAX + 1)
+async def test_removed_files_are_freed_together_after_the_last_one_and_outside_the_lock(root, monkeypatch):
+    def take_from_the_queue(self):
+        assert not is_locked(root)
+        while len(queued) < 5:
+            queued.extend(socket.recv_fds(self._sockets[1], 1, 5)[1])
+        sockets.extend(self._sockets)
+
+    monkeypatch.setattr(batch, "FILES_PER_HOLD_MAX", 2)
     async with file_handler(root) as handler:
-        calls, open_at_rename = await calls_for(handler, root, ["large", "1", "2"]), []
-        watch(monkeypatch, removal, "rename_no_replace", lambda *_: open_at_rename.append(descriptors_in(root)))
-        await asyncio.gather(*map(handler.clean, calls))
-    assert [each - open_at_rename[0] for each in open_at_rename] == [0, 0, 1]
+        calls, queued, sockets = await calls_for(handler, root, list("abcde")), [], []
+        watch(monkeypatch, batch.Batch, "free", take_from_the_queue)
+        assert await answers_of(handler.clean_all, calls) == [CleanupResult.done()] * 5
+    assert [os.fstat(each).st_nlink for each in queued] == [0] * 5
+    assert [each.fileno() for each in sockets] == [-1, -1]
+    for each in queued:
+        os.close(each)
+
+
+async def test_files_are_freed_where_descriptors_cannot_be_queued(root, monkeypatch):
+    def refuse(*_):
+        refusals.append(1)
+        raise BlockingIOError
+
+    monkeypatch.setattr(socket, "send_fds", refuse)
+    async with file_handler(root) as handler:
+        calls, refusals = await calls_for(handler, root, ["a", "b"]), []
+        assert await answers_of(handler.clean_all, calls) == [CleanupResult.done()] * 2
+        assert (descriptors_in(root), refusals) == (1, [1])
 
 
 async def test_i5_each_file_of_a_hold_has_its_own_token_and_cluster(root):

@@ -76,7 +76,9 @@ def attempt_directly(root, call, *, trash_ms=7 * DAY_MS):
     """One attempt without an event loop, which would not survive a `Crash`."""
     place = removal.Place(walk.Root("root", str(root), str(root)), call.parameters["path"])
     fence, identity = removal.Fence(str(root), call.cluster_id), walk.identify_root(str(root))
-    with contextlib.closing(fence), removal.Batch(walk.Folders(place.root, identity)) as batch:
+    batch = removal.Batch(walk.Folders(place.root, identity))
+    with contextlib.ExitStack() as stack, contextlib.closing(fence), batch:
+        stack.callback(batch.free)
         options = {"directories": True, "remove_empty_folders": True}
         return removal.Removal(place, identity[0], fence, call, Purger(trash_ms), **options).remove(batch)
 

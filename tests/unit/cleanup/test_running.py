@@ -156,6 +156,14 @@ async def test_the_loop_stands_back_while_a_hop_runs(in_threads, monkeypatch) ->
     assert steps == ["call"] * 5 + ["loop"] * 5
 
 
+@pytest.mark.parametrize("stand_back_s", [0, 60])
+async def test_what_hangs_after_a_hop_holds_neither_its_answers_nor_later_calls(in_threads, monkeypatch, stand_back_s):
+    monkeypatch.setattr(running, "STAND_BACK_S", stand_back_s)
+    run_blocking, goes_on = in_threads
+    gathered = GatheredCalls(run_blocking, contextlib.nullcontext, afterwards=lambda _: goes_on.wait(600))
+    assert [await gathered(partial(number, each)) for each in range(2)] == [0, 1]
+
+
 async def test_calls_that_come_during_a_hop_share_the_next(monkeypatch) -> None:
     monkeypatch.setattr(running, "CHECK_EVERY_S", 60)
     held, hops = HeldCalls(), []

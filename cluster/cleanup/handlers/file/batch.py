@@ -1,12 +1,12 @@
 """What consecutive removals in one thread share: the open folder, the root's lock, and the open trash.
 
-Each system call gives up the interpreter, and may have to wait to get it back. So small files in one folder are
+Each system call gives up the interpreter, and may have to wait to get it back. So the files in one folder are
 removed under one hold of the lock, and what cannot change during a hold is looked up once.
 
 Invariants:
 
 - The lock is held only for calls that a lone removal makes under it, too. It is released before a folder is opened or
-  closed, and the descriptors of removed files are closed after it.
+  closed, and removed files are freed after it.
 - No removal begins under a hold that is older than `HOLD_S_MAX`. So others soon get their turn, and a process that was
   paused between two files checks again that the lock's file is still in place.
 
@@ -15,6 +15,7 @@ All of this blocks. Must not know: the steps of a removal.
 
 import contextlib
 import os
+import socket
 import time
 from typing import Self
 
@@ -28,7 +29,7 @@ FILES_PER_HOLD_MAX = 32
 
 
 class Batch:
-    """Used by one thread, as a context manager. Its methods raise what `Folders` and `Fence` raise."""
+    """Used by one thread, as a context manager that `free` follows. Raises what `Folders` and `Fence` raise."""
 
     def __init__(self, folders: Folders) -> None:
         self.folders = folders
@@ -38,6 +39,7 @@ class Batch:
         self._hold = contextlib.ExitStack()
         self._hold_ends_s = 0.0
         self._descriptors: list[int] = []
+        self._sockets: tuple[socket.socket, ...] = ()
         self._has_trash: bool | None = None
         self._trash: Trash | None = None
 
@@ -77,8 +79,21 @@ class Batch:
         try:
             self._hold.close()
         finally:
-            while self._descriptors:
-                os.close(self._descriptors.pop())
+            if self._descriptors:
+                self._put_aside()
+
+    def _put_aside(self) -> None:
+        """Close the descriptors, but keep their files in a socket's queue, so that one call can free them all."""
+        with contextlib.suppress(OSError):  # then closing frees them, one by one
+            self._sockets = self._sockets or socket.socketpair(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+            socket.send_fds(self._sockets[0], [b"."], self._descriptors)
+        while self._descriptors:
+            os.close(self._descriptors.pop())
+
+    def free(self) -> None:
+        """Free the blocks of the removed files. That may wait for the disk, and does not need the interpreter."""
+        for each in self._sockets:
+            each.close()
 
     def close_later(self, descriptor: int) -> None:
         """Close a descriptor after the hold. The last one of a removed file frees its blocks, which can take long."""

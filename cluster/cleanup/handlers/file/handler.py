@@ -321,7 +321,9 @@ class FileHandler(BatchHandler):
     def _queue(self, queues: dict[str, GatheredCalls[Batch]], root: Root, calls_per_hop: int) -> GatheredCalls[Batch]:
         if root.name not in queues:
             identity = self._identity(root.name)
-            queues[root.name] = GatheredCalls(self._run_blocking, lambda: Batch(Folders(root, identity)), calls_per_hop)
+            queues[root.name] = GatheredCalls(
+                self._run_blocking, lambda: Batch(Folders(root, identity)), calls_per_hop, Batch.free
+            )
         return queues[root.name]
 
     def _fence(self, root: Root, cluster_id: str) -> Fence:

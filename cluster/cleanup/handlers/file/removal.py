@@ -20,8 +20,8 @@ With a trash (trash.py), step 4 moves the thing there, and step 5 is left to the
 whatever the option says now: what an earlier attempt moved is still in the trash, and what was restored is kept.
 
 The tombstone's name is made of the idempotency key: the same for all attempts at one generation, and for nothing else.
-The descriptor of the removed file is closed after the lock is given back, so that freeing a huge one holds nobody up.
-An attempt that has removed a small file leaves the lock to the next one of its batch (batch.py). Any other releases it.
+The blocks of a removed file are freed after the lock is given back, so that a huge one holds nobody up.
+An attempt that has removed a file leaves the lock to the next one of its batch (batch.py). Any other releases it.
 
 `may_proceed` is asked before the rename and before each removal. All of this blocks, and runs wherever blocking calls
 may run. Must not know: the event loop, what a claim is.
@@ -73,8 +73,6 @@ STAMP = "user.garbagetruck.fencing_token"
 
 TURN_S_MAX = 0.5
 """How long a directory is emptied before other removals get the thread; at most a quarter of the attempt's time."""
-SMALL_BYTES_MAX = 1 << 20
-"""A larger file is freed within its own attempt, and not during a later one of its batch."""
 _OF_TARGET = frozenset(
     {
         errno.EACCES,
@@ -146,7 +144,7 @@ class Removal:
         """Until when the thing is in the trash, if it is there."""
         self._to_erase = ""
         """Its name in the trash, if it must not stay there."""
-        self._is_small_file = False
+        self._is_file = False
         self._removed = False
         self._renamed = False
         self._has_tombstone = False
@@ -210,7 +208,7 @@ class Removal:
                 batch.forget()
                 self._remove(batch)
         finally:
-            if self._remove_empty_folders or not (self._removed and self._is_small_file):
+            if self._remove_empty_folders or not (self._removed and self._is_file):
                 batch.release()
         # An earlier attempt may have been interrupted between the thing and its folders.
         if self._remove_empty_folders and (self._removed or self.call.attempt > 1):
@@ -298,7 +296,7 @@ class Removal:
         _check_stamp(descriptor, call.fencing_token)
         if not call.may_proceed():
             raise StoppedError
-        self._is_small_file = stat.S_ISREG(status.st_mode) and status.st_size <= SMALL_BYTES_MAX
+        self._is_file = stat.S_ISREG(status.st_mode)
         if self._trash_ms:
             table.store()
             self._move_to_trash(batch, parent, status)
