@@ -21,6 +21,8 @@ ARCHIVE_LAG_S = 10
 """The longest archive lag without faults: the archiver's longest backoff, plus the work after it."""
 LAG_S = 1
 """The longest lag of a node without faults."""
+CLIENTS_END_S = 60
+"""A stopped client finishes its habit. It may still take a lease much later, if it keeps calling removed nodes."""
 LOOK_BACK_S = 3
 """A run may end once entries of this age are archived. Newer ones may always exist, because nodes log the time."""
 
@@ -49,12 +51,16 @@ class Ending:
         self._applied: list[int] = []
         """The highest applied index at each second."""
 
-    def wait(self, clients: Sequence[Client], end_ms: int) -> None:
-        """Let time pass until nothing is left to happen, and not beyond `end_ms`."""
-        world, end_s = self._world, end_ms // 1_000
-        for second in range(world.now_ns // NS_PER_S + 1, end_s + 1):
-            if all(client.has_ended for client in clients) and self._is_quiet():
+    def wait(self, clients: Sequence[Client], within_s: int) -> None:
+        """Let time pass until nothing is left to happen, and for at most `within_s` after the last client has ended."""
+        world = self._world
+        second = stopped_s = ended_s = world.now_ns // NS_PER_S
+        while second < ended_s + within_s:
+            if not all(client.has_ended for client in clients):
+                ended_s = min(second, stopped_s + CLIENTS_END_S)
+            elif self._is_quiet():
                 return
+            second += 1
             world.run_until(second * NS_PER_S)
             self._applied.append(self._log.applied_max)
 

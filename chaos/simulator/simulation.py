@@ -37,8 +37,8 @@ FAULTS_MS = 16_000
 """Faults end at this time."""
 QUIT_MS = 19_000
 """Clients stop at this time."""
-END_MS = QUIT_MS + 5_000 + 14_000
-"""The deadline: after the longest TTL, and the time that cleanups may take (I4)."""
+END_WITHIN_S = 5 + 14
+"""From the last client's end to the deadline: the longest TTL, and the time that cleanups may take (I4)."""
 MEMBERS, CORRUPT, STORAGE = "members", "corrupt", "storage"
 NO_KINDS = (MEMBERS, CORRUPT, STORAGE, *SHARES)
 """Names that are accepted as faults, but are not scheduled as episodes."""
@@ -143,7 +143,7 @@ class Simulation:
             self._member_operator.schedule(FAULTS_MS)
         world.after(LOOK_MS[1] * NS_PER_MS, self._look_outside)
         world.run_until(QUIT_MS * NS_PER_MS)
-        self._ending.wait(self._services.clients, END_MS)
+        self._ending.wait(self._services.clients, END_WITHIN_S)
         if not world.failures:
             self._judge_end()
         return self._result()

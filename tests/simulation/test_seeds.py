@@ -1,5 +1,6 @@
 """Every seed of each world keeps the invariants, and repeats byte for byte. `make chaos` runs many more."""
 
+import asyncio
 import os
 import random
 import re
@@ -12,6 +13,7 @@ import pysyncobj.syncobj
 import pytest
 from pysyncobj.node import Node
 
+from garbagetruck.chaos.simulator.clients import Client
 from garbagetruck.chaos.simulator.result import Verdict
 from garbagetruck.chaos.simulator.worlds import WORLDS, repeat_command
 from tests.simulation.seeds import SEEDS
@@ -65,3 +67,19 @@ def test_the_seeds_meet_denied_renewals_and_elections_within_a_list():
 
 def test_the_seeds_keep_take_back_and_erase():
     assert any(re.search(r" keeper=[1-9]\d", result_of("cluster", seed).summary) for seed in SEEDS["cluster"])
+
+
+@pytest.mark.long
+def test_a_lease_that_a_slow_client_takes_long_after_its_stop_gets_its_time(monkeypatch):
+    """Every client's last habit waits for half a minute, as when its calls go to nodes that were removed."""
+    work = Client._work_loop
+
+    async def end_late(self):
+        await work(self)
+        await asyncio.sleep(30)
+        await self._hold_one()
+
+    monkeypatch.setattr(Client, "_work_loop", end_late)
+    result = WORLDS["cluster"](1, ())
+    assert result.violations == ()
+    assert any(" store write " in line and float(line.split()[0]) > 49_000 for line in result.history)
