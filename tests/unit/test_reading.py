@@ -176,9 +176,8 @@ def test_token_from_a_pipe_can_be_read_again():
 def test_named_pipe_may_give_new_content(tmp_path, monkeypatch):
     monkeypatch.setattr(reading, "WRITER_WAIT_MS", 10_000)
     os.mkfifo(pipe := tmp_path / "pipe")
-    for token in ("first", "second"):
-        writer = threading.Thread(target=pipe.write_text, args=(token,))
-        writer.start()
-        while reading.read_first_line(pipe) != token:
-            assert token == "second"
-        writer.join()
+    # A pipe drops its content when its last reader closes it.
+    with os.fdopen(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)):
+        for token in ("first", "second"):
+            pipe.write_text(token)
+            assert reading.read_first_line(pipe) == token

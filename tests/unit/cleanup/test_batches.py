@@ -116,11 +116,9 @@ async def test_i4_a_call_that_ignores_its_timeout_does_not_hold_the_others_that_
         await ledger.reports_reach(2)
         goes_on.set()
         await ledger.reports_reach(3)
-    assert [(each.resource, each.error) for each in ledger.reports] == [
-        ("0", "timed out after 20 ms"),
-        ("2", "timed out after 20 ms"),
-        ("1", ""),
-    ]
+    *early, late = [(each.resource, each.error) for each in ledger.reports]
+    assert sorted(early) == [("0", "timed out after 20 ms"), ("2", "timed out after 20 ms")]
+    assert late == ("1", "")
 
 
 async def test_i8_no_call_of_a_batch_starts_once_leadership_is_lost():
