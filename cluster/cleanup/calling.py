@@ -8,7 +8,8 @@ Must not know: what is done with an answer.
 
 import asyncio
 from abc import abstractmethod
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
 
 from garbagetruck.cluster.cleanup.handler import CleanupCall, CleanupResult, Handler
@@ -16,6 +17,7 @@ from garbagetruck.cluster.cleanup.reports import NOT_USED, NotStarted
 
 Answer = Callable[[int, object, BaseException | None], None]
 """Takes a cleanup's position in its batch, and what its call returned or else raised."""
+Call = Callable[[], Awaitable[object]]
 
 
 class BatchHandler(Handler):
@@ -37,9 +39,9 @@ async def observe_all(handlers: Sequence[Handler], parameters: Sequence[Mapping[
     if isinstance(handlers[0], BatchHandler):
         await handlers[0].observe_all(parameters, answer)
         return
-    async with asyncio.TaskGroup() as tasks:
+    async with separate_calls(answer) as start:
         for position, (handler, each) in enumerate(zip(handlers, parameters, strict=True)):
-            tasks.create_task(ask(partial(handler.observe, each), position, answer))
+            start(position, partial(handler.observe, each))
 
 
 async def clean_all(handlers: Sequence[Handler], calls: Sequence[CleanupCall], answer: Answer) -> None:
@@ -47,9 +49,9 @@ async def clean_all(handlers: Sequence[Handler], calls: Sequence[CleanupCall], a
     if isinstance(handlers[0], BatchHandler):
         await handlers[0].clean_all(calls, answer)
         return
-    async with asyncio.TaskGroup() as tasks:
+    async with separate_calls(answer) as start:
         for position, (handler, call) in enumerate(zip(handlers, calls, strict=True)):
-            tasks.create_task(ask(partial(_clean, handler, call), position, answer))
+            start(position, partial(_clean, handler, call))
 
 
 async def _clean(handler: Handler, call: CleanupCall) -> CleanupResult:
@@ -58,7 +60,22 @@ async def _clean(handler: Handler, call: CleanupCall) -> CleanupResult:
     return await handler.clean(call)
 
 
-async def ask(call: Callable[[], Awaitable[object]], position: int, answer: Answer) -> None:
+@asynccontextmanager
+async def separate_calls(answer: Answer) -> AsyncIterator[Callable[[int, Call], None]]:
+    """Yield a function that starts a position's call in a task of its own. The block ends when all have ended."""
+    tasks: list[asyncio.Task[None]] = []
+    async with asyncio.TaskGroup() as group:
+        try:
+            yield lambda position, call: tasks.append(group.create_task(_ask(call, position, answer)))
+            if tasks:
+                await asyncio.wait(tasks)
+        except asyncio.CancelledError:
+            for task in tasks:  # so that they are reported in order; the group would go by their addresses in memory
+                task.cancel()
+            raise
+
+
+async def _ask(call: Call, position: int, answer: Answer) -> None:
     """The task of one call. A cancellation is an answer, too: another call of the batch may ignore its own."""
     try:
         result = await call()

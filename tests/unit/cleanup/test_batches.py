@@ -117,8 +117,16 @@ async def test_i4_a_call_that_ignores_its_timeout_does_not_hold_the_others_that_
         goes_on.set()
         await ledger.reports_reach(3)
     *early, late = [(each.resource, each.error) for each in ledger.reports]
-    assert sorted(early) == [("0", "timed out after 20 ms"), ("2", "timed out after 20 ms")]
+    assert early == [("0", "timed out after 20 ms"), ("2", "timed out after 20 ms")]
     assert late == ("1", "")
+
+
+async def test_calls_that_time_out_together_are_reported_in_their_order():
+    handler, ledger = ProbeHandler(), FakeLedger(*backlog(32))
+    handler.on_clean = lambda _call: asyncio.Event().wait()
+    async with leading(Stage(ledger, {"probe": handler}, ExecutorSettings(attempt_timeout_ms=200))):
+        await ledger.reports_reach(32)
+    assert [each.resource for each in ledger.reports] == [each.resource for each in handler.calls]
 
 
 async def test_i8_no_call_of_a_batch_starts_once_leadership_is_lost():

@@ -23,7 +23,7 @@ import structlog
 from typing_extensions import override
 
 from garbagetruck.backoff import Backoff
-from garbagetruck.cluster.cleanup.calling import Answer, BatchHandler, ask
+from garbagetruck.cluster.cleanup.calling import Answer, BatchHandler, separate_calls
 from garbagetruck.cluster.cleanup.handler import (
     CleanupCall,
     CleanupResult,
@@ -201,18 +201,18 @@ class FileHandler(BatchHandler):
     @override
     async def observe_all(self, parameters: Sequence[Mapping[str, str]], answer: Answer) -> None:
         """Whatever does not end with one look is left to `observe`."""
-        async with asyncio.TaskGroup() as tasks:
+        async with separate_calls(answer) as start:
             with Inbox() as inbox:
                 for position, each in enumerate(parameters):
                     try:
                         place = locate(each, self._roots)
                         self._observations_of(place.root).add(self._looking_at(place), inbox, position)
                     except (InvalidParametersError, RootChangedError):
-                        tasks.create_task(ask(partial(self.observe, each), position, answer))
+                        start(position, partial(self.observe, each))
                 while inbox.expected:
                     for position, identity, error in await inbox.take():
                         if isinstance(error, RootChangedError):
-                            tasks.create_task(ask(partial(self.observe, parameters[position]), position, answer))
+                            start(position, partial(self.observe, parameters[position]))
                         else:
                             answer(position, identity, error)
 
@@ -220,11 +220,11 @@ class FileHandler(BatchHandler):
     async def clean_all(self, calls: Sequence[CleanupCall], answer: Answer) -> None:
         """Whatever does not end with one short turn goes on in a task of its own."""
         states, removals = self._states.copy(), dict[int, Removal]()
-        async with asyncio.TaskGroup() as tasks:
+        async with separate_calls(answer) as start:
             with Inbox() as inbox:
                 for position, call in enumerate(calls):
                     if (removal := self._short_removal(call)) is None:
-                        tasks.create_task(ask(partial(self.clean, call), position, answer))
+                        start(position, partial(self.clean, call))
                     else:
                         removals[position] = removal
                         self._removals_of(removal).add(removal.remove, inbox, position)
@@ -233,7 +233,7 @@ class FileHandler(BatchHandler):
                         if result.verdict is Verdict.GOES_ON if error is None else isinstance(error, _PASSING):
                             removal = removals[position]
                             go_on = partial(self._go_on, removal, states[removal.place.root.name])
-                            tasks.create_task(ask(go_on, position, answer))
+                            start(position, go_on)
                         else:
                             answer(position, result, error)
 
