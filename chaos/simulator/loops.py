@@ -5,6 +5,7 @@ Nothing runs outside `turn`. Tasks and futures have stable hashes, so sets of th
 
 import asyncio
 import asyncio.events
+import contextlib
 import heapq
 import itertools
 import math
@@ -209,11 +210,6 @@ def _unwind(task: "asyncio.Task[Any]") -> None:
     while isinstance(inner := getattr(chain[-1], "cr_await", None), Coroutine):
         chain.append(inner)
     for coroutine in reversed(chain):  # the innermost first: each may wait again for something as it ends
-        for _ in range(UNWINDINGS_MAX):
-            try:
-                coroutine.close()
-            except RuntimeError:
-                continue
-            except BaseException:  # noqa: BLE001  # what an ended world does to those in it is nobody's concern
-                break
-            break
+        with contextlib.suppress(BaseException):  # what an ended world does to those in it is nobody's concern
+            for _ in range(UNWINDINGS_MAX):
+                coroutine.throw(GeneratorExit())  # `close` would not reach an asynchronous generator
