@@ -60,10 +60,7 @@ class HitWorkers(Fault):
         worker.orders.give(self._step if is_idle else f"{self._step} {victim.path}")
         if not is_idle:
             await victim.release()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(REACHED_S_MAX):
-                while not worker.is_stopped:  # noqa: ASYNC110  # nobody tells us
-                    await asyncio.sleep(LOOK_S)
+        await _until(lambda: worker.is_stopped)
         victim.has_reached = worker.orders.take_back() == [self._step]
         match victim.mishap:
             case Mishap.KILLED:
@@ -83,6 +80,8 @@ class HitWorkers(Fault):
 
     @override
     async def heal(self, cluster: Cluster) -> None:
+        # An idle worker whose node has died sends nothing for a while.
+        await _until(lambda: all(each.proof for each in self._victims if each.mishap is Mishap.CUT_OFF))
         for timer in self._timers:
             timer.cancel()
         for victim in self._victims:
@@ -97,3 +96,11 @@ class HitWorkers(Fault):
             return ""
         told = ", ".join(f"{each.worker.name} {each.proof}" for each in self._victims)
         return f"each stopped itself at that step; then {told}"
+
+
+async def _until(holds: Callable[[], bool]) -> None:
+    """Give up after `REACHED_S_MAX`, which leaves the fault without its proof."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(REACHED_S_MAX):
+            while not holds():  # noqa: ASYNC110  # nobody tells us
+                await asyncio.sleep(LOOK_S)
