@@ -1,11 +1,29 @@
-"""Tests that start clusters rely on sharing one worker; a test runner that ignores groups does so without a word."""
+"""What running the tests in several workers relies on."""
 
 import os
+import subprocess
+import sys
 
 import pytest
+
+from tests.architecture.checkout import ROOT
 
 
 @pytest.mark.xdist_group("distribution")
 @pytest.mark.skipif("PYTEST_XDIST_WORKER" not in os.environ, reason="needs the workers of `make test`")
 def test_the_test_runner_honours_groups(request: pytest.FixtureRequest) -> None:
+    """Tests that start clusters share one worker; a test runner that ignores groups does so without a word."""
     assert request.node.nodeid.endswith("@distribution")
+
+
+def test_every_collection_finds_the_same_tests() -> None:
+    """Each worker collects for itself, and none runs if two disagree: no test's name may hold the time or chance."""
+
+    def collect(hash_seed: str) -> list[str]:
+        command = [sys.executable, "-m", "pytest", "--collect-only", "--quiet", "-p", "no:cacheprovider"]
+        output = subprocess.check_output(command, cwd=ROOT, env=os.environ | {"PYTHONHASHSEED": hash_seed}, text=True)
+        return [line for line in output.splitlines() if line.startswith("tests/")]
+
+    first, second = collect("1"), collect("2")
+    assert first
+    assert [name for name, again in zip(first, second, strict=True) if name != again] == []

@@ -99,7 +99,7 @@ def test_every_format_gives_the_same_names(layout):
         ('"media","a+b"\n', {"format": "s3-inventory"}, ["a b"]),
         ('"a"\n"b"\n', {"format": "json"}, ["a", "b"]),
         ("[1, 2]", {}, ["1", "2"]),
-        (gzip.compress(b"a\n") + gzip.compress(b"b\n"), {}, ["a", "b"]),
+        (gzip.compress(b"a\n", mtime=0) + gzip.compress(b"b\n", mtime=0), {}, ["a", "b"]),
     ],
 )
 def test_names_are_exact(content, flags, expected):
@@ -154,8 +154,8 @@ def test_names_are_exact(content, flags, expected):
         ("a\0b\0", {"format": "lines"}, "--format nul"),
         ("a\0", {"column": "2"}, "leave --column out"),
         (b"a\ncaf\xe9\n", {}, r"not UTF-8 text \(line 2\)"),
-        (gzip.compress(b"a\nb\n")[:-4], {}, "cut off"),
-        (gzip.compress(b"a\n") + b"b\n", {}, "damaged"),
+        (gzip.compress(b"a\nb\n", mtime=0)[:-4], {}, "cut off"),
+        (gzip.compress(b"a\n", mtime=0) + b"b\n", {}, "damaged"),
         (b"PK\x03\x04\x14\0", {}, "spreadsheet"),
         (bytes(100), {}, "not text"),
     ],
