@@ -18,7 +18,7 @@ from garbagetruck.cli.app import app
 from tests.released.records import database, machine_of_node, node_with, state_of, states_of_copy
 from tests.support.one_node import prepared, running, until_cleaned
 
-LEVELS_USED = {"28842f1": 5, "afb48807": 7}
+LEVELS_USED = {"28842f1": 5, "afb48807": 7, "9c829873": 8}
 """The highest feature level in each record's log. Level 6 adds only restores, which no record has."""
 RECORDS = sorted(path.parent for path in Path(__file__).parent.glob("*/node.tgz"))
 assert {record.name for record in RECORDS} == LEVELS_USED.keys()
@@ -64,6 +64,12 @@ async def test_a_released_copy_has_the_same_states_and_is_restored(record, copy,
     restored = await asyncio.to_thread(CliRunner().invoke, app, [*line, "--config", str(place.folder / "n1.toml")])
     assert restored.exit_code == 0, restored.output
     await serves(place, then["tokens"])
+
+
+def test_released_copy_verifies(record, tmp_path):
+    unpack(record / "copies.tgz", tmp_path)
+    verified = CliRunner().invoke(app, ["snapshot", "verify", "--from", str(tmp_path / "copies")])
+    assert verified.exit_code == 0, verified.output
 
 
 async def test_a_released_nodes_folder_has_the_same_state_and_is_served(record, tmp_path):
