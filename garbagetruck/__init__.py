@@ -100,7 +100,7 @@ __all__ = [
     "host_id",
 ]
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 
 _CLIENT_NAMES = frozenset(__all__) - {"__version__"}
 

@@ -3,7 +3,7 @@
 // Start `garbagetruck up` in another terminal. Then, in this folder or a copy of it:
 //
 //   npm pack "$(garbagetruck docs client/node --path)"
-//   npm install ./garbagetruck-cluster-0.3.0.tgz
+//   npm install ./garbagetruck-cluster-0.4.0.tgz
 //   node lease.js
 //
 // With TLS and a token, against `garbagetruck up --data-dir DIR --tls --grants FILE`:

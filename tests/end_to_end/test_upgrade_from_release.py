@@ -1,4 +1,4 @@
-"""A rolling upgrade from the last release's own code, and one step back, under load."""
+"""A rolling upgrade from a release's own code, and one step back, under load."""
 
 import asyncio
 import itertools
@@ -10,20 +10,22 @@ from tests.cluster_fixtures.local import LocalCluster
 from tests.cluster_fixtures.releases import ROOT, code_of
 from tests.support.waiting import eventually
 
-RELEASE, ITS_VERSION = "afb48807", "0.1.0"
+VERSIONS = {"afb48807": "0.1.0", "9c829873": "0.3.0"}
 WRITERS = 4
 DAY_S = 86_400.0
 
 
-@pytest.fixture
-def sources(tmp_path_factory):
-    """The folder of each version's code."""
-    return {ITS_VERSION: code_of(RELEASE, tmp_path_factory.mktemp(RELEASE)), garbagetruck.__version__: ROOT}
+@pytest.fixture(params=VERSIONS)
+def sources(request, tmp_path_factory):
+    """The folder of each version's code, the release's first."""
+    release = request.param
+    return {VERSIONS[release]: code_of(release, tmp_path_factory.mktemp(release)), garbagetruck.__version__: ROOT}
 
 
 @pytest.fixture
 def cluster(tmp_path, sources):
-    with LocalCluster(tmp_path, environ={"PYTHONSAFEPATH": "1", "PYTHONPATH": str(sources[ITS_VERSION])}) as cluster:
+    released, _ = sources.values()
+    with LocalCluster(tmp_path, environ={"PYTHONSAFEPATH": "1", "PYTHONPATH": str(released)}) as cluster:
         yield cluster
 
 
@@ -146,5 +148,6 @@ async def test_i3_both_versions_compute_one_state_and_clean_only_what_is_unused(
         print(f"{len(load.staying)} files stayed, and {len(load.going)} were deleted")
         assert load.going
         assert {each.name for each in cluster.files.glob("file-*")} == load.staying
-        await keeps_wait_for_their_budget(cluster, truck)
+        if "0.1.0" in sources:
+            await keeps_wait_for_their_budget(cluster, truck)
     assert all(len(set(each.values())) == 1 for each in (await cluster.digests_by_index(wanted=1)).values())

@@ -6,7 +6,7 @@
 // In this folder or a copy of it:
 //
 //   npm pack "$(garbagetruck docs client/node --path)"
-//   npm install ./garbagetruck-cluster-0.3.0.tgz
+//   npm install ./garbagetruck-cluster-0.4.0.tgz
 //   AZURE_STORAGE_CONNECTION_STRING=… node worker.js CONTAINER
 //
 // A lease names its blob with `--cleanup blobs:path=NAME`. The worker finds the cluster as the command line does, by
