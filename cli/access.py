@@ -8,16 +8,16 @@ from typing import Annotated
 
 import typer
 
+from garbagetruck.base.files import PRIVATE, create_file
+from garbagetruck.base.plurals import counted
+from garbagetruck.base.printing import printable
+from garbagetruck.base.reading import FileError
 from garbagetruck.cli import shapes
 from garbagetruck.cli.calling import call
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.flags import LOCAL, Invocation, Output, command
 from garbagetruck.cli.render import fail, local_time, note, print_one, say
 from garbagetruck.cluster.access import grants
-from garbagetruck.files import PRIVATE, create_file
-from garbagetruck.plurals import counted
-from garbagetruck.printing import printable
-from garbagetruck.reading import FileError
 
 WARNINGS_MAX = 100
 

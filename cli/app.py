@@ -22,12 +22,12 @@ from typer.models import CommandInfo
 from typing_extensions import override
 
 from garbagetruck import __version__
+from garbagetruck.base.printing import printable
 from garbagetruck.cli.conversion import spare_pydantic
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.flags import COMMON, ENV_PREFIX, examples_text
 from garbagetruck.cli.render import note, say
 from garbagetruck.cli.root_help import ROOT_HELP
-from garbagetruck.printing import printable
 
 COMMANDS = {
     "up": "serve:up_app",

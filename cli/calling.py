@@ -19,6 +19,8 @@ from typing import Any, TypeVar
 
 import typer
 
+from garbagetruck.base.durations import format_duration, format_remaining, reword_duration
+from garbagetruck.base.plurals import counted
 from garbagetruck.cli.advice import advised, completed, quoted
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.flags import DEFAULT_ENDPOINTS, TOKEN_VARIABLE, Invocation
@@ -40,8 +42,6 @@ from garbagetruck.client import (
 from garbagetruck.client.cleanup_text import cleanup_of_text, text_of_cleanup
 from garbagetruck.client.credentials import Credentials
 from garbagetruck.client.endpoints import addresses_of
-from garbagetruck.durations import format_duration, format_remaining, reword_duration
-from garbagetruck.plurals import counted
 
 T = TypeVar("T")
 

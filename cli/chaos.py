@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from garbagetruck.base.durations import DurationError, parse_duration_ms
 from garbagetruck.cli.exits import Exit, interrupted_by_termination
 from garbagetruck.cli.flags import examples_text
 from garbagetruck.cli.render import note, say
-from garbagetruck.durations import DurationError, parse_duration_ms
 
 if TYPE_CHECKING:
     from garbagetruck.chaos.mutants.mutant import Mutant

@@ -10,6 +10,9 @@ from typing import Annotated, Any
 
 import typer
 
+from garbagetruck.base.durations import format_duration, format_remaining
+from garbagetruck.base.plurals import counted
+from garbagetruck.base.printing import printable
 from garbagetruck.cli import history, shapes
 from garbagetruck.cli.advice import ERASING, TO_ERASE, advised, completed, quoted
 from garbagetruck.cli.calling import (
@@ -50,9 +53,6 @@ from garbagetruck.cli.render import (
 from garbagetruck.client import CleanupOutcome, Listing, PendingCleanup, Resource, ResourceState, Truck, Verdict
 from garbagetruck.client.errors import GarbageTruckError, Refused
 from garbagetruck.client.world import user_at_host
-from garbagetruck.durations import format_duration, format_remaining
-from garbagetruck.plurals import counted
-from garbagetruck.printing import printable
 
 FILTERS = ("handler", "prefix", "error_contains", "older_than")
 

@@ -2,10 +2,10 @@
 
 import re
 
+from garbagetruck.base.durations import format_duration, format_remaining
 from garbagetruck.cli import shapes
 from garbagetruck.cli.render import local_time
 from garbagetruck.client import Event
-from garbagetruck.durations import format_duration, format_remaining
 
 
 def time_of(event: Event) -> str:

@@ -19,9 +19,9 @@ from typing import Annotated, Any
 
 import typer
 
+from garbagetruck.base.durations import DurationError, parse_duration_ms
+from garbagetruck.base.printing import printable
 from garbagetruck.cli.exits import Exit
-from garbagetruck.durations import DurationError, parse_duration_ms
-from garbagetruck.printing import printable
 
 DEFAULT_ENDPOINTS = "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103"
 """The first three nodes of `garbagetruck up`."""

@@ -5,13 +5,13 @@ from dataclasses import asdict
 
 import typer
 
+from garbagetruck.base.plurals import counted
 from garbagetruck.cli.advice import advised, quoted
 from garbagetruck.cli.calling import call
 from garbagetruck.cli.flags import Invocation, Output, command
 from garbagetruck.cli.render import Column, Fields, note, print_list, print_rows, say
 from garbagetruck.client import Handler, Truck
 from garbagetruck.cluster.access.grants import ALL, READ
-from garbagetruck.plurals import counted
 
 app = typer.Typer(name="handler", help="Show handlers and their workers.", no_args_is_help=True)
 

@@ -12,6 +12,7 @@ from typing import Annotated, Any
 
 import typer
 
+from garbagetruck.base.plurals import counted
 from garbagetruck.cli import shapes
 from garbagetruck.cli.advice import advised
 from garbagetruck.cli.calling import PAGE_ITEMS_MAX, call, with_namespace
@@ -19,7 +20,6 @@ from garbagetruck.cli.flags import EVERYWHERE, PAGING, Invocation, chooser, comm
 from garbagetruck.cli.render import Column, Fields, ListPrinter, local_time, note
 from garbagetruck.client import History, HistoryOutcome, HistoryRow, Truck
 from garbagetruck.client.errors import GarbageTruckError
-from garbagetruck.plurals import counted
 
 app = typer.Typer()
 

@@ -6,9 +6,9 @@ from typing import Annotated, Self
 
 import typer
 
+from garbagetruck.base.hosts import HostError, host_id
 from garbagetruck.client import Cleanup, Truck
 from garbagetruck.client.errors import PermissionDenied, Unauthenticated
-from garbagetruck.hosts import HostError, host_id
 
 Root = Annotated[
     str,

@@ -12,6 +12,8 @@ from typing import IO, NamedTuple, Self
 
 import typer
 
+from garbagetruck.base.durations import DURATION_MS_MAX, DurationError, parse_duration_ms
+from garbagetruck.base.reading import DEPTH_MAX, TextError, check_value
 from garbagetruck.cli.calling import (
     STRICT_JSON,
     read_cleanups,
@@ -27,8 +29,6 @@ from garbagetruck.client import (
     Cleanup,
     ResourceState,
 )
-from garbagetruck.durations import DURATION_MS_MAX, DurationError, parse_duration_ms
-from garbagetruck.reading import DEPTH_MAX, TextError, check_value
 
 RESOURCE_BYTES_MAX = 1_024
 RENAMED_HOLDS = {"holder-refused": "imported-holder-refused", "keep-refused": "imported-keep-refused"}

@@ -7,6 +7,8 @@ from typing import Annotated, Any
 
 import typer
 
+from garbagetruck.base.durations import format_duration, format_remaining
+from garbagetruck.base.plurals import counted
 from garbagetruck.cli import guardian, shapes
 from garbagetruck.cli.advice import ERASING, advised, completed
 from garbagetruck.cli.calling import (
@@ -38,8 +40,6 @@ from garbagetruck.cli.lease_exec import LeasedCommand
 from garbagetruck.cli.render import Column, fail, note, print_done, print_one, print_rows
 from garbagetruck.client import Lease, Listing, SessionRecord, Truck, leases
 from garbagetruck.client.errors import GarbageTruckError, Refused
-from garbagetruck.durations import format_duration, format_remaining
-from garbagetruck.plurals import counted
 
 app = typer.Typer(name="lease", help="Acquire, renew, release and show leases.", no_args_is_help=True)
 

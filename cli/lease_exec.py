@@ -20,6 +20,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from garbagetruck.base.durations import format_duration
 from garbagetruck.cli import guardian
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.flags import CREDENTIALS, ENV_PREFIX, TOKEN_VARIABLE, Invocation
@@ -29,7 +30,6 @@ from garbagetruck.cli.lease_holding import Holding
 from garbagetruck.cli.render import note
 from garbagetruck.client import Lease, Truck
 from garbagetruck.client.lease import NOT_RENEWED
-from garbagetruck.durations import format_duration
 
 FROM_THE_TERMINAL = (signal.SIGINT, signal.SIGQUIT)
 """A terminal sends these to its whole foreground process group."""

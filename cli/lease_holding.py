@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from garbagetruck.backoff import Backoff
+from garbagetruck.base.backoff import Backoff
 from garbagetruck.cli.calling import exit_code
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.render import note

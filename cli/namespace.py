@@ -6,13 +6,13 @@ from typing import Annotated
 
 import typer
 
+from garbagetruck.base.durations import format_duration
+from garbagetruck.base.plurals import counted
 from garbagetruck.cli import shapes
 from garbagetruck.cli.calling import call, print_listing
 from garbagetruck.cli.flags import CONFIRMATION, MUTATION, PAGING, Invocation, can_ask, command, duration
 from garbagetruck.cli.render import Column, Fields, print_done, print_one
 from garbagetruck.client import Brake, CleanupSettings, Limits, Listing, Namespace, NotFound, Truck
-from garbagetruck.durations import format_duration
-from garbagetruck.plurals import counted
 
 app = typer.Typer(name="namespace", help="Create namespaces, and set their limits and retention.", no_args_is_help=True)
 

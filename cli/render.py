@@ -14,10 +14,10 @@ from typing import Any, NamedTuple, NoReturn
 
 import typer
 
+from garbagetruck.base.printing import printable
 from garbagetruck.cli.advice import quoted
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.flags import Output, prints_to_terminal
-from garbagetruck.printing import printable
 
 Fields = Mapping[str, Any]
 GAP = "  "

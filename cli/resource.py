@@ -5,6 +5,9 @@ from typing import Annotated
 
 import typer
 
+from garbagetruck.base.durations import format_duration
+from garbagetruck.base.plurals import counted
+from garbagetruck.base.printing import printable
 from garbagetruck.cli import events, resource_import, shapes
 from garbagetruck.cli.advice import ERASING, advised, command_text, completed
 from garbagetruck.cli.calling import (
@@ -42,9 +45,6 @@ from garbagetruck.client import (
     Truck,
 )
 from garbagetruck.client.errors import GarbageTruckError
-from garbagetruck.durations import format_duration
-from garbagetruck.plurals import counted
-from garbagetruck.printing import printable
 
 app = typer.Typer(name="resource", help="Show, explain, hold, forget and import resources.", no_args_is_help=True)
 app.add_typer(resource_import.app)

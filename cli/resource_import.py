@@ -22,6 +22,8 @@ from typing import Annotated, NoReturn, TypeVar
 
 import typer
 
+from garbagetruck.base.plurals import counted
+from garbagetruck.base.reading import TextError
 from garbagetruck.cli.advice import TO_ERASE
 from garbagetruck.cli.calling import (
     PAGE_ITEMS_MAX,
@@ -69,8 +71,6 @@ from garbagetruck.client.errors import (
     ResourceNotFound,
     Unauthenticated,
 )
-from garbagetruck.plurals import counted
-from garbagetruck.reading import TextError
 
 app = typer.Typer()
 

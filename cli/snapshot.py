@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from garbagetruck.base.durations import format_remaining
 from garbagetruck.cli.advice import command_text, quoted
 from garbagetruck.cli.calling import call, fetch
 from garbagetruck.cli.config import load
@@ -19,7 +20,6 @@ from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.flags import CONFIRMATION, LOCAL, MUTATION, PAGING, Invocation, command, duration
 from garbagetruck.cli.render import Column, Fields, Progress, fail, note, print_done, print_list, print_rows
 from garbagetruck.client import Snapshot, SnapshotCheck, Truck
-from garbagetruck.durations import format_remaining
 
 if TYPE_CHECKING:
     from garbagetruck.cluster.node.recovery.restore import Restored

@@ -9,6 +9,8 @@ from typing import Annotated, Any
 
 import typer
 
+from garbagetruck.base.plurals import counted
+from garbagetruck.base.printing import printable
 from garbagetruck.cli import events, shapes
 from garbagetruck.cli.advice import command_text, completed
 from garbagetruck.cli.calling import call
@@ -21,8 +23,6 @@ from garbagetruck.cli.flags import (
 )
 from garbagetruck.cli.render import Column, local_time, note, print_line, print_one, print_rows, say
 from garbagetruck.client import Event, Truck
-from garbagetruck.plurals import counted
-from garbagetruck.printing import printable
 
 NOTICES_SHOWN_MAX = 20
 """Further notices appear only in the JSON."""

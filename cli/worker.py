@@ -17,6 +17,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from typing_extensions import override
 
+from garbagetruck.base.durations import format_duration
+from garbagetruck.base.hosts import HostError
 from garbagetruck.cli import shapes
 from garbagetruck.cli.calling import call
 from garbagetruck.cli.exits import Exit
@@ -26,8 +28,6 @@ from garbagetruck.cli.worker_command import CommandCleaner, find_program
 from garbagetruck.client import Task, Truck
 from garbagetruck.client.errors import InvalidArgument
 from garbagetruck.client.worker import CONCURRENCY_DEFAULT, CONCURRENCY_MAX
-from garbagetruck.durations import format_duration
-from garbagetruck.hosts import HostError
 from garbagetruck.v1 import worker_pb2
 
 if TYPE_CHECKING:

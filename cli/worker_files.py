@@ -8,6 +8,8 @@ from functools import partial
 import structlog
 from structlog.typing import EventDict
 
+from garbagetruck.base.durations import format_duration
+from garbagetruck.base.hosts import HostError
 from garbagetruck.cli.render import note
 from garbagetruck.client import Task
 from garbagetruck.cluster.cleanup.handler import (
@@ -22,8 +24,6 @@ from garbagetruck.cluster.cleanup.handlers.file import FileHandler, file_handler
 from garbagetruck.cluster.cleanup.handlers.file.handler import PURGE_FAILED
 from garbagetruck.cluster.cleanup.handlers.file.host import HostRoot
 from garbagetruck.cluster.cleanup.running import GatheredCalls
-from garbagetruck.durations import format_duration
-from garbagetruck.hosts import HostError
 
 
 class FileCleaner:

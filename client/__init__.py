@@ -3,6 +3,7 @@
 Users may rely on the names that this module exports.
 """
 
+from garbagetruck.base.hosts import HostError, host_id
 from garbagetruck.client.caller import Listing, Page
 from garbagetruck.client.credentials import Tls
 from garbagetruck.client.errors import (
@@ -86,7 +87,6 @@ from garbagetruck.client.targets import Inspection, Standing, TargetStanding
 from garbagetruck.client.tasks import Task
 from garbagetruck.client.truck import Truck, connect
 from garbagetruck.client.world import World, real_world
-from garbagetruck.hosts import HostError, host_id
 
 __all__ = [
     "AbsentHost",

@@ -15,6 +15,7 @@ from typing import Any, Generic, ParamSpec, Protocol, Self, TypeVar, cast
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
+from garbagetruck.base.durations import DurationError, parse_duration_ms
 from garbagetruck.client.connection import Answer, Connection, Unary
 from garbagetruck.client.errors import (
     DeadlineExceeded,
@@ -27,7 +28,6 @@ from garbagetruck.client.errors import (
 )
 from garbagetruck.client.portal import refuse_if_forked
 from garbagetruck.client.world import World, user_at_host
-from garbagetruck.durations import DurationError, parse_duration_ms
 from garbagetruck.v1 import access_pb2, cluster_pb2, header_pb2
 
 P = ParamSpec("P")

@@ -23,7 +23,7 @@ from typing import Any, Generic, Self, TypeVar
 import grpc
 import grpc.aio
 
-from garbagetruck.backoff import Backoff
+from garbagetruck.base.backoff import Backoff
 from garbagetruck.client.credentials import Credentials
 from garbagetruck.client.endpoints import Endpoint, Endpoints, Stubs
 from garbagetruck.client.errors import (

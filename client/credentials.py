@@ -14,8 +14,8 @@ from typing import AnyStr
 
 import grpc
 
+from garbagetruck.base.reading import FileError, pem_path, read_first_line, read_pem
 from garbagetruck.client.logs import logger_of
-from garbagetruck.reading import FileError, pem_path, read_first_line, read_pem
 
 TOKEN_PREFIX = "gtk_"  # noqa: S105  # it is the same in every token
 

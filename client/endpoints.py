@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 import grpc.aio
 
-from garbagetruck.addresses import PORT_MAX, AddressError, split_address
+from garbagetruck.base.addresses import PORT_MAX, AddressError, split_address
 from garbagetruck.client.credentials import Credentials
 from garbagetruck.client.logs import logger_of
 from garbagetruck.client.world import NANOSECONDS_PER_SECOND, World

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
 
-from garbagetruck.printing import printable
+from garbagetruck.base.printing import printable
 
 
 @dataclass(frozen=True, slots=True)

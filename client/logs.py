@@ -2,7 +2,7 @@
 
 import logging
 
-from garbagetruck.printing import printable
+from garbagetruck.base.printing import printable
 
 
 def logger_of(module: str) -> logging.Logger:

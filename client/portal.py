@@ -28,9 +28,9 @@ from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, Self, TypeVar
 
 from typing_extensions import override
 
+from garbagetruck.base.forking import GRPC_FORK_HANDLERS_OFF
 from garbagetruck.client.logs import logger_of
 from garbagetruck.client.world import monotonic_s
-from garbagetruck.forking import GRPC_FORK_HANDLERS_OFF
 
 T = TypeVar("T")
 S = TypeVar("S")

@@ -22,6 +22,7 @@ from functools import partial
 from pathlib import Path
 from typing import Generic, TypeVar
 
+from garbagetruck.base.hosts import HostError, ensure_host_id, host_id, machine_of
 from garbagetruck.client.caller import build_message
 from garbagetruck.client.connection import CallBackoff, Connection
 from garbagetruck.client.errors import (
@@ -37,7 +38,6 @@ from garbagetruck.client.portal import NOT_CONNECTED, refuse_if_forked
 from garbagetruck.client.tasks import Function, Task, Threads, clean_with, failure, not_started, observe_with
 from garbagetruck.client.under_test import WorkerUnderTest
 from garbagetruck.client.world import NANOSECONDS_PER_MILLISECOND, NANOSECONDS_PER_SECOND
-from garbagetruck.hosts import HostError, ensure_host_id, host_id, machine_of
 from garbagetruck.v1 import worker_pb2
 from garbagetruck.v1.worker_pb2 import TaskAnswer
 

@@ -10,13 +10,13 @@ import shlex
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
+from garbagetruck.base.durations import format_remaining
+from garbagetruck.base.plurals import counted
 from garbagetruck.cluster.machine import sentences
 from garbagetruck.cluster.machine.keeps import KEEPS_MIB_DEFAULT
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import KEEP_REFUSED_HOLD, LONG_MS, REFUSED_HOLD, ResourceState, Tombstone
 from garbagetruck.cluster.machine.queries import Queries
-from garbagetruck.durations import format_remaining
-from garbagetruck.plurals import counted
 
 LIST = "garbagetruck cleanup list"
 RESUME = "garbagetruck cleanup resume"

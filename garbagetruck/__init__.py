@@ -10,9 +10,11 @@ checkout and real folders in an installed wheel: see `docs/decisions/0001-import
 """
 
 from importlib import import_module
-from typing import TYPE_CHECKING
 
-from garbagetruck import forking  # noqa: F401  # it must run before anything imports grpc
+from garbagetruck import moved  # noqa: F401  # it keeps old import paths working
+from garbagetruck.base import forking  # noqa: F401  # it must run before anything imports grpc
+
+TYPE_CHECKING = False  # importing `typing` would take a fifth of `garbagetruck --help`
 
 if TYPE_CHECKING:
     from garbagetruck.client import (

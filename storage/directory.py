@@ -36,7 +36,7 @@ from zlib import crc32
 import msgspec
 from typing_extensions import override
 
-from garbagetruck.files import UNFINISHED, replace_file, sync_folder
+from garbagetruck.base.files import UNFINISHED, replace_file, sync_folder
 from garbagetruck.storage import rules
 from garbagetruck.storage.directory_files import locked, make_folder, storage_errors, write_all
 from garbagetruck.storage.directory_history import DirectoryHistory

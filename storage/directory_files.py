@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from garbagetruck.files import sync_folder
+from garbagetruck.base.files import sync_folder
 from garbagetruck.storage.errors import StorageFull, StorageMisconfigured, StorageTimedOut, StorageUnreachable
 
 LOCK_TIMEOUT_MS = 5_000

@@ -32,7 +32,7 @@ from typing import Annotated, TypeVar
 import msgspec
 from typing_extensions import override
 
-from garbagetruck.files import PRIVATE, replace_file
+from garbagetruck.base.files import PRIVATE, replace_file
 from garbagetruck.storage import history
 from garbagetruck.storage.directory_files import locked, storage_errors, write_all
 from garbagetruck.storage.errors import StorageDamaged

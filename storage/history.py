@@ -11,9 +11,9 @@ from functools import cached_property, lru_cache
 
 import msgspec
 
+from garbagetruck.base.targets import searchable, touches
 from garbagetruck.storage.errors import HistoryMoved
 from garbagetruck.storage.records import Incarnation
-from garbagetruck.targets import searchable, touches
 
 GAPS_MAX = 256
 """Beyond this, the two oldest gaps become one, which also covers the time between them."""

@@ -17,7 +17,7 @@ from typing import Any
 import grpc.aio
 from typing_extensions import override
 
-from garbagetruck.addresses import split_address
+from garbagetruck.base.addresses import split_address
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.processes.cluster import Cluster
 from garbagetruck.chaos.workload.caller import failed

@@ -10,7 +10,7 @@ from typing import Any, cast
 import grpc.aio
 import tomlkit
 
-from garbagetruck.addresses import join_address, split_address
+from garbagetruck.base.addresses import join_address, split_address
 from garbagetruck.chaos.processes.settings import Settings
 from garbagetruck.cluster.access import issuing
 from garbagetruck.cluster.access.grants import new_token, token_proof

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from enum import StrEnum
 from itertools import permutations, product
 
-from garbagetruck.addresses import split_address
+from garbagetruck.base.addresses import split_address
 from garbagetruck.chaos.processes.proxy import Direction, Wire
 
 HOST = "127.0.0.1"

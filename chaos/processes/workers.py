@@ -8,7 +8,7 @@ import signal
 import sys
 from pathlib import Path
 
-from garbagetruck.addresses import split_address
+from garbagetruck.base.addresses import split_address
 from garbagetruck.chaos.processes import proc
 from garbagetruck.chaos.processes.cluster import LOG_LINES, POLL_S, READY_TIMEOUT_S, Cluster, ClusterFailed
 from garbagetruck.chaos.processes.orders import Orders

@@ -10,7 +10,7 @@ from pathlib import Path
 import grpc.aio
 from typing_extensions import override
 
-from garbagetruck.addresses import split_address
+from garbagetruck.base.addresses import split_address
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.history import History, Outcome
 from garbagetruck.chaos.processes.cluster import Cluster

@@ -13,6 +13,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 
+from garbagetruck.base.hosts import host_id
 from garbagetruck.chaos.checkers.objects import kept_keys
 from garbagetruck.chaos.faults.processes import Kill
 from garbagetruck.chaos.faults.workers import HitWorkers, Victim
@@ -28,7 +29,6 @@ from garbagetruck.chaos.workload.caller import Caller
 from garbagetruck.chaos.workload.clients import LONG_TTL_MS, Client
 from garbagetruck.chaos.workload.holders import working
 from garbagetruck.chaos.workload.object_folder import ObjectFolder
-from garbagetruck.hosts import host_id
 from garbagetruck.v1 import cleanup_spec_pb2
 
 ATTEMPT_S, EMBARGO_S = 4, 20

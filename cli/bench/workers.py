@@ -16,6 +16,7 @@ from pathlib import Path
 import grpc.aio
 
 import garbagetruck
+from garbagetruck.base.hosts import ensure_host_id
 from garbagetruck.cli.bench.load import (
     NS_PER_MS,
     NS_PER_S,
@@ -38,7 +39,6 @@ from garbagetruck.cli.bench.subject import (
     processor_s,
     second_cluster,
 )
-from garbagetruck.hosts import ensure_host_id
 from garbagetruck.v1 import cleanup_pb2, cleanup_spec_pb2, cluster_pb2, lease_pb2, namespace_pb2
 
 HANDLER = "scratch"

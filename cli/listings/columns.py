@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Self
 
+from garbagetruck.base.reading import TextError
 from garbagetruck.cli.listings.rows import Row
-from garbagetruck.reading import TextError
 
 TITLES_SHOWN_MAX = 12
 SIZE_DIGITS_MAX = 18

@@ -5,12 +5,12 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+from garbagetruck.base.reading import DEPTH_MAX, TextError
 from garbagetruck.cli.calling import STRICT_JSON
 from garbagetruck.cli.listings import s3
 from garbagetruck.cli.listings.columns import Columns
 from garbagetruck.cli.listings.rows import Row
 from garbagetruck.cli.listings.text import LINE_BYTES_MAX, Text
-from garbagetruck.reading import DEPTH_MAX, TextError
 
 JSON_START = re.compile(r'\s*(null\s*$|\{\s*["}]|\[\s*(["{\[]|(\d+|null)\s*,|\d*\s*\]\s*$|$))')
 SHORT_LINE_MAX = 4_096

@@ -9,10 +9,10 @@ from typing import IO, Annotated, TypeGuard, assert_never
 
 import typer
 
+from garbagetruck.base.reading import TextError
 from garbagetruck.cli.listings import documents, s3, tables
 from garbagetruck.cli.listings.rows import Row
 from garbagetruck.cli.listings.text import Text, split
-from garbagetruck.reading import TextError
 
 
 class Format(StrEnum):

@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import unquote_plus
 
+from garbagetruck.base.reading import TextError
 from garbagetruck.cli.listings.columns import size_of, time_of
 from garbagetruck.cli.listings.rows import Row
 from garbagetruck.cli.listings.tables import Layout, records
 from garbagetruck.cli.listings.text import Text
-from garbagetruck.reading import TextError
 
 LS_START = re.compile(
     r"\s*(?: {8}PRE .*/\r?$|Total Objects: \d)|\d{4}-\d\d-\d\d \d\d:\d\d:\d\d +\d[\d.]* ", re.MULTILINE

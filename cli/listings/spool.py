@@ -18,10 +18,10 @@ from typing import IO, NamedTuple
 
 from typing_extensions import Buffer, override
 
+from garbagetruck.base.reading import TextError
 from garbagetruck.cli.listings.documents import Document
 from garbagetruck.cli.listings.text import Text
 from garbagetruck.cli.render import note
-from garbagetruck.reading import TextError
 
 LINES_MAX = 1_000_000
 """A larger import has to be split."""

@@ -6,12 +6,12 @@ from collections.abc import Iterator, Sequence
 from itertools import islice, pairwise
 from typing import NamedTuple
 
+from garbagetruck.base.plurals import counted
+from garbagetruck.base.reading import TextError
 from garbagetruck.cli.listings.columns import Columns, holds_names, shown
 from garbagetruck.cli.listings.rows import Row
 from garbagetruck.cli.listings.text import LINE_BYTES_MAX, Text
 from garbagetruck.cli.render import note
-from garbagetruck.plurals import counted
-from garbagetruck.reading import TextError
 
 DELIMITERS = ",;\t|"
 TITLE_LINES_MAX = 20

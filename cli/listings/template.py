@@ -7,10 +7,10 @@ from typing import Self
 
 import typer
 
+from garbagetruck.base.reading import TextError
 from garbagetruck.cli.calling import read_cleanups
 from garbagetruck.cli.listings.rows import Row
 from garbagetruck.client import Cleanup
-from garbagetruck.reading import TextError
 
 NAME_WORDS = frozenset({"path", "key", "name"})
 """Each of them stands for the row's name."""

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import IO, Self
 
-from garbagetruck.reading import TextError, encoding_of
+from garbagetruck.base.reading import TextError, encoding_of
 
 PIECE_BYTES = 256 << 10
 LINE_BYTES_MAX = 1 << 20

@@ -13,6 +13,10 @@ from typing import Annotated
 
 import typer
 
+from garbagetruck.base.files import replacing
+from garbagetruck.base.hosts import HostError
+from garbagetruck.base.plurals import counted
+from garbagetruck.base.reading import TextError
 from garbagetruck.cli.advice import advised
 from garbagetruck.cli.calling import call
 from garbagetruck.cli.exits import Exit, interrupted_by_termination
@@ -31,10 +35,6 @@ from garbagetruck.cli.scan.inventory import Inventory
 from garbagetruck.cli.scan.objects import Objects
 from garbagetruck.cli.scan.stores import Listing, ScanError, Store
 from garbagetruck.cli.shapes import moment
-from garbagetruck.files import replacing
-from garbagetruck.hosts import HostError
-from garbagetruck.plurals import counted
-from garbagetruck.reading import TextError
 
 app = typer.Typer()
 

@@ -8,8 +8,8 @@ from enum import StrEnum
 from itertools import chain
 from urllib.parse import unquote
 
+from garbagetruck.base.plurals import counted
 from garbagetruck.cli.scan.inventory import Inventory, folders_above
-from garbagetruck.plurals import counted
 
 UNMATCHED_SHARE_MAX = 0.1
 UNEXPLAINED_SHARE_MAX = 0.5

@@ -15,9 +15,9 @@ from dataclasses import dataclass
 from itertools import chain, islice
 from typing import IO
 
+from garbagetruck.base.reading import TextError
 from garbagetruck.cli.listings import Format, Row, read_rows
 from garbagetruck.cli.scan.stores import ScanError
-from garbagetruck.reading import TextError
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ from enum import IntEnum
 
 import msgspec
 
-from garbagetruck.printing import printable
+from garbagetruck.base.printing import printable
 
 SAMPLES_MAX = 5
 RESERVED_PREFIX = ".garbagetruck-"

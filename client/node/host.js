@@ -1,4 +1,5 @@
-// The id of a host, as leases and workers name it for a handler with `per_host`. It agrees with garbagetruck/hosts.py.
+// The id of a host, as leases and workers name it for a handler with `per_host`.
+// It agrees with garbagetruck/base/hosts.py.
 //
 // A host's name may be given to a new machine with an empty disk, whose worker would find every file "already gone". So
 // the id is random, and is stored in the root folder that it stands for. The functions block.

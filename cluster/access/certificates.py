@@ -10,9 +10,9 @@ from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
 
+from garbagetruck.base.files import replace_file
+from garbagetruck.base.reading import read_pem
 from garbagetruck.cluster.access.grants import certificate_proofs
-from garbagetruck.files import replace_file
-from garbagetruck.reading import read_pem
 
 CLIENTS_CACHED_MAX = 4_096
 HANDSHAKE_AGAIN_S = 60

@@ -18,9 +18,9 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from garbagetruck.base.reading import TOML_BYTES_MAX, TextError, check_size, decode, parse_toml, read_bytes
 from garbagetruck.cluster.machine.model import worker_prefix
 from garbagetruck.cluster.machine.validation import NAMESPACE_FORM
-from garbagetruck.reading import TOML_BYTES_MAX, TextError, check_size, decode, parse_toml, read_bytes
 
 READ, LEASE, WORK, OPERATE, ADMIN = "read", "lease", "work", "operate", "admin"
 ROLES: Mapping[str, tuple[str, ...]] = {

@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 import structlog
 
+from garbagetruck.base.reading import read_pem
 from garbagetruck.cluster.access.certificates import (
     ApiTls,
     Certificates,
@@ -28,7 +29,6 @@ from garbagetruck.cluster.access.certificates import (
 from garbagetruck.cluster.access.grants import Grant, Grants, GrantsError, Mode, parse_grants, read_grants
 from garbagetruck.cluster.access.history import History
 from garbagetruck.cluster.machine.lockouts import AUTHORITY_MISSING
-from garbagetruck.reading import read_pem
 
 REFRESH_INTERVAL_S = 1.0
 LOG_INTERVAL_MS = 60_000

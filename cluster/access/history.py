@@ -13,8 +13,8 @@ from pathlib import Path
 import msgspec
 import structlog
 
+from garbagetruck.base.files import PRIVATE, replace_file
 from garbagetruck.cluster.access.grants import LEASE, Grant, Grants
-from garbagetruck.files import PRIVATE, replace_file
 
 FORMER_MS = 31 * 86_400_000
 """How long a grant is remembered after it has changed: longer than the longest TTL."""

@@ -19,8 +19,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from garbagetruck.files import PRIVATE, create_file, replacing
-from garbagetruck.reading import read_pem
+from garbagetruck.base.files import PRIVATE, create_file, replacing
+from garbagetruck.base.reading import read_pem
 
 TRUST_DOMAIN = "garbagetruck.local"
 NODE_AUTHORITY, API_AUTHORITY = "ca", "api-ca"

@@ -14,6 +14,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from garbagetruck.base.plurals import counted
 from garbagetruck.cluster.access.grants import ALL, LEASE, OPERATE, ROLES, Grant, Grants, GrantsError, parse_grants
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import Call
@@ -33,7 +34,6 @@ from garbagetruck.cluster.machine.validation import (
     PARAMETERS_MAX,
     RESOURCE_BYTES_MAX,
 )
-from garbagetruck.plurals import counted
 from garbagetruck.v1 import access_pb2, cleanup_spec_pb2, lease_pb2
 
 LEASES_PER_SLICE = 250

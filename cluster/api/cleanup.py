@@ -5,6 +5,7 @@ from types import MappingProxyType
 
 from msgspec.structs import replace
 
+from garbagetruck.base.targets import searchable, touches
 from garbagetruck.cluster.access.grants import OPERATE
 from garbagetruck.cluster.api import errors, pages, translate
 from garbagetruck.cluster.api.absences import Absences, find_absences
@@ -31,7 +32,6 @@ from garbagetruck.cluster.machine.operations import (
 )
 from garbagetruck.cluster.machine.outcomes import Acknowledged, Reason, Refused, ResourceChanged
 from garbagetruck.cluster.machine.queries import Page, Queries, ResourceFilter
-from garbagetruck.targets import searchable, touches
 from garbagetruck.v1 import cleanup_pb2, event_pb2
 
 LISTED_STATES = frozenset({ResourceState.ORPHANED, ResourceState.DUE, ResourceState.CLAIMED, ResourceState.DEAD_LETTER})

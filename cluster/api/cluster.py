@@ -10,6 +10,7 @@ from contextlib import aclosing
 from dataclasses import asdict
 from itertools import islice
 
+from garbagetruck.base.durations import format_remaining
 from garbagetruck.cluster import notices
 from garbagetruck.cluster.access.grants import READ, Grant
 from garbagetruck.cluster.access.guard import AccessFacts
@@ -27,7 +28,6 @@ from garbagetruck.cluster.machine.operations import AddMember, RemoveMember, Set
 from garbagetruck.cluster.machine.outcomes import Acknowledged, MemberChanged
 from garbagetruck.cluster.machine.validation import DAY_MS
 from garbagetruck.cluster.status import NodeRole, NodeStatus
-from garbagetruck.durations import format_remaining
 from garbagetruck.v1 import access_pb2, cluster_pb2, header_pb2
 
 PEER_TIMEOUT_S = 0.5

@@ -7,6 +7,9 @@ takes as long for an empty field, and longer for a keyword argument.
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain, repeat
 
+from garbagetruck.base.durations import format_remaining
+from garbagetruck.base.plurals import counted
+from garbagetruck.base.printing import format_moment
 from garbagetruck.cluster.api.errors import invalid
 from garbagetruck.cluster.machine import sentences
 from garbagetruck.cluster.machine.model import (
@@ -30,9 +33,6 @@ from garbagetruck.cluster.machine.model import (
 from garbagetruck.cluster.machine.obstacles import Obstacle
 from garbagetruck.cluster.machine.outcomes import LeaseView
 from garbagetruck.cluster.machine.queries import Queries, Story
-from garbagetruck.durations import format_remaining
-from garbagetruck.plurals import counted
-from garbagetruck.printing import format_moment
 from garbagetruck.v1 import cleanup_pb2, cleanup_spec_pb2, event_pb2, lease_pb2, resource_pb2
 
 # -- Shared fields -----------------------------------------------------------------------------------------------------

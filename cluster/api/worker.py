@@ -10,6 +10,7 @@ from typing import Any
 
 from google.protobuf.message import Message
 
+from garbagetruck.base.hosts import HOST_FORM
 from garbagetruck.cluster.access.grants import READ
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import Call, require
@@ -17,7 +18,6 @@ from garbagetruck.cluster.gateway import WorkerRefused
 from garbagetruck.cluster.machine.model import worker_prefix
 from garbagetruck.cluster.machine.outcomes import NO_RETRY
 from garbagetruck.cluster.machine.validation import HANDLER_BYTES_MAX
-from garbagetruck.hosts import HOST_FORM
 from garbagetruck.v1 import cleanup_pb2, worker_pb2
 
 CONCURRENCY_MAX = 100

@@ -22,6 +22,7 @@ from dataclasses import dataclass
 
 import structlog
 
+from garbagetruck.base.printing import format_moment
 from garbagetruck.cluster.cleanup.breaker import FailureWatch
 from garbagetruck.cluster.cleanup.handler import (
     ABSENT,
@@ -58,7 +59,6 @@ from garbagetruck.cluster.machine.model import ReportResult, Resource, ResourceS
 from garbagetruck.cluster.machine.operations import ClaimCleanup, KeepCleanup, PostponeCleanup, ReportCleanup
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed, CleanupReported, Outcome, Refused
 from garbagetruck.cluster.machine.sentences import TARGET_MOVED
-from garbagetruck.printing import format_moment
 
 IDENTITY_CHARACTERS_MAX = 512
 STILL_UNDECIDED = (

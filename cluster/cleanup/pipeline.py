@@ -22,7 +22,7 @@ import random
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 
-from garbagetruck.backoff import Backoff
+from garbagetruck.base.backoff import Backoff
 from garbagetruck.cluster.cleanup.attempt import TIMED_OUT, Attempt, AttemptContext, Next
 from garbagetruck.cluster.cleanup.calling import Answer, clean_all, observe_all
 from garbagetruck.cluster.cleanup.ledger import ProposalError

@@ -25,7 +25,7 @@ from typing import Any
 
 import structlog
 
-from garbagetruck.backoff import Backoff
+from garbagetruck.base.backoff import Backoff
 from garbagetruck.cluster.cleanup.changes import Change, change_between, digest_of
 from garbagetruck.cluster.cleanup.handler import (
     ERROR_CHARACTERS_MAX,

@@ -13,10 +13,10 @@ from typing import TypeVar
 
 import msgspec
 
+from garbagetruck.base.durations import DurationError, format_duration, parse_duration_ms
 from garbagetruck.cluster.cleanup.scheduling import Rate
 from garbagetruck.cluster.machine.model import Bounds
 from garbagetruck.cluster.secret import reveal, secrets_in
-from garbagetruck.durations import DurationError, format_duration, parse_duration_ms
 
 SLOTS_MAX = 1_000
 BATCH_MAX = 256

@@ -13,6 +13,7 @@ Invariants (I1, I4, I5):
 import xxhash
 from msgspec.structs import replace
 
+from garbagetruck.base.plurals import counted
 from garbagetruck.cluster.machine import brakes, endings, keeps, leases, obstacles, resources, sentences, transitions
 from garbagetruck.cluster.machine.endings import End
 from garbagetruck.cluster.machine.model import (
@@ -54,7 +55,6 @@ from garbagetruck.cluster.machine.sentences import Sentence
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.machine.tables import weigh
 from garbagetruck.cluster.machine.validation import ERROR_BYTES_MAX
-from garbagetruck.plurals import counted
 
 # -- Claims and reports ------------------------------------------------------------------------------------------------
 

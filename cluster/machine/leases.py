@@ -15,6 +15,8 @@ from functools import lru_cache
 
 from msgspec.structs import replace
 
+from garbagetruck.base.durations import format_remaining
+from garbagetruck.base.plurals import counted
 from garbagetruck.cluster.machine import brakes, keeps, lockouts, resources, sentences
 from garbagetruck.cluster.machine.indexes import TimerKind
 from garbagetruck.cluster.machine.model import (
@@ -54,8 +56,6 @@ from garbagetruck.cluster.machine.outcomes import (
 )
 from garbagetruck.cluster.machine.sentences import NOTHING, Sentence
 from garbagetruck.cluster.machine.state import State
-from garbagetruck.durations import format_remaining
-from garbagetruck.plurals import counted
 
 # -- Leases ------------------------------------------------------------------------------------------------------------
 

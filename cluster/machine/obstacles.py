@@ -17,6 +17,8 @@ from enum import Enum, auto
 from itertools import chain, takewhile
 from typing import assert_never
 
+from garbagetruck.base.durations import format_remaining
+from garbagetruck.base.plurals import counted
 from garbagetruck.cluster.machine import brakes, keeps, resources, sentences
 from garbagetruck.cluster.machine.indexes import Queue
 from garbagetruck.cluster.machine.leases import lease_deadline_ms
@@ -36,8 +38,6 @@ from garbagetruck.cluster.machine.model import (
 from garbagetruck.cluster.machine.operations import ClaimCleanup
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
 from garbagetruck.cluster.machine.state import State
-from garbagetruck.durations import format_remaining
-from garbagetruck.plurals import counted
 
 
 class Stop(Enum):

@@ -12,6 +12,7 @@ import msgspec
 import xxhash
 from msgspec.structs import replace
 
+from garbagetruck.base.durations import format_remaining
 from garbagetruck.cluster.machine import forms, leases
 from garbagetruck.cluster.machine.model import RequestKey, RequestRecord
 from garbagetruck.cluster.machine.operations import (
@@ -31,7 +32,6 @@ from garbagetruck.cluster.machine.operations import (
 )
 from garbagetruck.cluster.machine.outcomes import Outcome, Reason, Refused
 from garbagetruck.cluster.machine.state import State
-from garbagetruck.durations import format_remaining
 
 _encode = msgspec.msgpack.Encoder().encode
 _outcome_decoder: msgspec.msgpack.Decoder[Outcome] = msgspec.msgpack.Decoder(Outcome)

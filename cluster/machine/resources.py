@@ -10,6 +10,8 @@ from itertools import islice
 
 from msgspec.structs import replace
 
+from garbagetruck.base.durations import format_remaining
+from garbagetruck.base.plurals import counted
 from garbagetruck.cluster.machine import endings, keeps, lockouts, sentences, transitions
 from garbagetruck.cluster.machine.endings import End
 from garbagetruck.cluster.machine.indexes import Overlap, TimerKind
@@ -41,8 +43,6 @@ from garbagetruck.cluster.machine.model import (
 from garbagetruck.cluster.machine.operations import AcquireLease, PlaceHold, RemoveHold, SettleCleanup
 from garbagetruck.cluster.machine.outcomes import Reason, Refused, ResourceChanged, over_quota
 from garbagetruck.cluster.machine.state import State
-from garbagetruck.durations import format_remaining
-from garbagetruck.plurals import counted
 
 BEING_CLEANED_RETRY_MS_MIN = 100
 """The shortest retry delay for a caller that waits for a cleanup to end, even an overdue one."""

@@ -11,8 +11,8 @@ obstacles are not stored, so they are worded where they arise, and may change.
 from collections.abc import Iterable, Mapping
 from typing import NewType
 
+from garbagetruck.base.durations import reword_duration
 from garbagetruck.cluster.machine.model import KEEP_REFUSED_HOLD, Claim, DigestNote, EndReason, Event, EventType
-from garbagetruck.durations import reword_duration
 
 Sentence = NewType("Sentence", str)
 """Text that may be stored. Only this module makes one, so the type checker finds text that is worded elsewhere."""

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import msgspec
 
+from garbagetruck.base.files import replace_file
 from garbagetruck.cluster.node.identity import IdentityError
 from garbagetruck.cluster.raft.errors import DiskFailed
-from garbagetruck.files import replace_file
 
 BOOK_FORMAT = 1
 BOOK_BYTES_MAX = 1024 * 1024

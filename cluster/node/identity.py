@@ -20,9 +20,9 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, Self
 
+from garbagetruck.base.files import UNFINISHED, replace_file, sync_folder
 from garbagetruck.cluster.raft.journal.writer import SUFFIX
 from garbagetruck.cluster.raft.storage import JOURNAL
-from garbagetruck.files import UNFINISHED, replace_file, sync_folder
 
 IDENTITY_FORMAT = 2
 """The newest format. Format 1 is written unless the node has joined or was removed."""

@@ -20,8 +20,8 @@ from typing import Any, TextIO
 import structlog
 from structlog.typing import EventDict, Processor
 
+from garbagetruck.base.printing import printable
 from garbagetruck.cluster.node.world import NS_PER_S
-from garbagetruck.printing import printable
 
 _LIBRARIES = ("aiohttp", "asyncio", "grpc", "httpcore2", "httpx2", "pysyncobj")
 

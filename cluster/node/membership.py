@@ -16,7 +16,7 @@ import structlog
 from msgspec.structs import replace
 from typing_extensions import override
 
-from garbagetruck.backoff import Backoff
+from garbagetruck.base.backoff import Backoff
 from garbagetruck.cluster.errors import OperatingError, TransferFailed
 from garbagetruck.cluster.gateway import Consistency, MemberCheck, PeerUnreachable
 from garbagetruck.cluster.machine import features

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from garbagetruck.base.reading import FileError, read_pem
 from garbagetruck.cluster.access.certificates import load_certificates
 from garbagetruck.cluster.access.grants import GrantsError, parse_grants, read_grants
 from garbagetruck.cluster.cleanup.handlers.sql.options import warnings_of
@@ -19,7 +20,6 @@ from garbagetruck.cluster.node.config.settings import NodeSettings
 from garbagetruck.cluster.node.config.values import Address
 from garbagetruck.cluster.node.world import NS_PER_MS, SYSTEM_CLOCKS
 from garbagetruck.cluster.raft.tls import explain, load, names_shown, vouches_for
-from garbagetruck.reading import FileError, read_pem
 
 MEMBER_TIMEOUT_S = 3.0
 

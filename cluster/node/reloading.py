@@ -20,7 +20,7 @@ from pathlib import Path
 
 import structlog
 
-from garbagetruck.backoff import Backoff
+from garbagetruck.base.backoff import Backoff
 from garbagetruck.cluster.cleanup.changes import Change
 from garbagetruck.cluster.cleanup.handler import ERROR_CHARACTERS_MAX, InvalidParametersError
 from garbagetruck.cluster.cleanup.registry import RETRY_S_MAX, RETRY_S_MIN, HandlerRegistry, Registered

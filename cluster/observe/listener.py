@@ -21,9 +21,9 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 from typing_extensions import override
 
-from garbagetruck.addresses import listening_host
+from garbagetruck.base.addresses import listening_host
+from garbagetruck.base.reading import pem_path, read_pem
 from garbagetruck.cluster.access.certificates import is_for_servers_now
-from garbagetruck.reading import pem_path, read_pem
 
 CONNECTIONS_MAX = 64
 CONNECTION_S_MAX = 30.0

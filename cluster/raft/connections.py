@@ -23,7 +23,7 @@ from typing import Protocol
 
 import structlog
 
-from garbagetruck.backoff import Backoff
+from garbagetruck.base.backoff import Backoff
 from garbagetruck.cluster.raft import wire
 from garbagetruck.cluster.raft.network import Link, Network, Refusals, TcpNetwork, stranger_to_evict
 from garbagetruck.cluster.raft.settings import Identity, Member, RaftSettings, is_address_allowed

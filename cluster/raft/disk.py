@@ -20,7 +20,7 @@ import os
 from pathlib import Path
 from typing import Protocol
 
-from garbagetruck.files import PRIVATE, sync_folder
+from garbagetruck.base.files import PRIVATE, sync_folder
 
 _NOT_TAKEN = frozenset({errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP})
 

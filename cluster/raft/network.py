@@ -29,7 +29,7 @@ import structlog
 import uvloop
 from typing_extensions import override
 
-from garbagetruck.addresses import listening_host
+from garbagetruck.base.addresses import listening_host
 from garbagetruck.cluster.raft.journal.writer import ThreadFactory
 from garbagetruck.cluster.raft.settings import Member
 from garbagetruck.cluster.raft.tls import Credentials, PeerNames, explain, names_of

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
-from garbagetruck.addresses import AddressError, split_address
+from garbagetruck.base.addresses import AddressError, split_address
 from garbagetruck.cluster.raft.tls import TlsFiles
 
 APPEND_BATCH_BYTES = 4 * 1024 * 1024

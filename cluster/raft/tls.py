@@ -25,7 +25,7 @@ from urllib.parse import unquote, urlsplit
 
 import structlog
 
-from garbagetruck.reading import pem_path
+from garbagetruck.base.reading import pem_path
 
 _SPIFFE_PARTS = 3
 _INVALID_PURPOSE = 26

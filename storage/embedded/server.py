@@ -30,7 +30,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Self
 
-from garbagetruck.files import PRIVATE, create_file
+from garbagetruck.base.files import PRIVATE, create_file
 
 
 class EmbeddedPostgresError(Exception):

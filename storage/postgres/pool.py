@@ -28,7 +28,7 @@ from urllib.parse import urlencode
 
 import asyncpg
 
-from garbagetruck.reading import pem_path
+from garbagetruck.base.reading import pem_path
 from garbagetruck.storage.postgres.address import TLS_VARIABLES, Address, Host
 
 CLOSE_TIMEOUT_S = 2.0

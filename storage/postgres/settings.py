@@ -7,7 +7,7 @@ import re
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from garbagetruck.reading import read_secret
+from garbagetruck.base.reading import read_secret
 from garbagetruck.storage.postgres.address import Address
 
 CONNECTIONS_MAX = 100

@@ -84,7 +84,7 @@ def test_the_machine_imports_nothing_that_is_not_pure() -> None:
 def test_the_machine_imports_nothing_of_ours_but_itself_and_pure_wording() -> None:
     graph = import_graph()
     inside = {"garbagetruck.cluster.machine", *graph.find_descendants("garbagetruck.cluster.machine")}
-    pure = {"garbagetruck.cluster", "garbagetruck.durations", "garbagetruck.plurals"}
+    pure = {"garbagetruck.cluster", "garbagetruck.base.durations", "garbagetruck.base.plurals"}
     outside = {
         (importer, imported)
         for importer in inside

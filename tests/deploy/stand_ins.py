@@ -19,7 +19,7 @@ from pathlib import Path
 
 import yaml
 
-from garbagetruck.durations import parse_duration_ms
+from garbagetruck.base.durations import parse_duration_ms
 from tests.architecture.checkout import ROOT
 from tests.cluster_fixtures.pages import Reader, blocks
 from tests.deploy.files import CONFIG, unit

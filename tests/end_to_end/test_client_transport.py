@@ -11,7 +11,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from garbagetruck.addresses import split_address
+from garbagetruck.base.addresses import split_address
 from garbagetruck.cluster.access.issuing import Signed, make_api, write
 from garbagetruck.v1 import event_pb2
 from tests.end_to_end.client_drivers import Failed

@@ -9,8 +9,8 @@ import subprocess
 import grpc
 import pytest
 
+from garbagetruck.base.hosts import HOST_FILE
 from garbagetruck.cluster.access.issuing import make_api, make_authority, write
-from garbagetruck.hosts import HOST_FILE
 from garbagetruck.v1 import event_pb2, lease_pb2, resource_pb2, worker_pb2
 from tests.programs import program
 from tests.unit.client.fake_cluster import Node, _Scripted, abort, acquired, hang, nodes, refusal

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from garbagetruck.hosts import HOST_FILE, ensure_host_id, host_id
+from garbagetruck.base.hosts import HOST_FILE, ensure_host_id, host_id
 from tests.cluster_fixtures.command_line import GARBAGETRUCK, Line, environment
 from tests.cluster_fixtures.local import LocalCluster, has_exited
 from tests.support.waiting import until

@@ -5,8 +5,8 @@ import subprocess
 
 import pytest
 
+from garbagetruck.base.reading import TextError
 from garbagetruck.cli.listings import read_rows
-from garbagetruck.reading import TextError
 from tests.programs import program
 from tests.support.applications import postgres_url
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from garbagetruck.addresses import AddressError, join_address, split_address
+from garbagetruck.base.addresses import AddressError, join_address, split_address
 
 
 @pytest.mark.parametrize(

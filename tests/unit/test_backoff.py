@@ -2,7 +2,7 @@
 
 from random import Random
 
-from garbagetruck.backoff import Backoff
+from garbagetruck.base.backoff import Backoff
 
 
 def test_delays_double_up_to_the_longest():

@@ -4,7 +4,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from garbagetruck.durations import DURATION_MS_MAX, DurationError, format_duration, format_remaining, parse_duration_ms
+from garbagetruck.base.durations import (
+    DURATION_MS_MAX,
+    DurationError,
+    format_duration,
+    format_remaining,
+    parse_duration_ms,
+)
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.files import PRIVATE, create_file, replace_file, replacing
+from garbagetruck.base.files import PRIVATE, create_file, replace_file, replacing
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from garbagetruck.hosts import HOST_FILE, HOST_FORM, HostError, ensure_host_id, host_id, machine_of
+from garbagetruck.base.hosts import HOST_FILE, HOST_FORM, HostError, ensure_host_id, host_id, machine_of
 
 ID = "web-3-0123456789abcdef"
 
@@ -78,7 +78,7 @@ def test_a_copy_of_a_root_is_another_machine(tmp_path):
 
 
 def test_another_boot_is_another_machine(tmp_path, monkeypatch):
-    monkeypatch.setattr("garbagetruck.hosts.BOOT_ID", tmp_path / "boot")
+    monkeypatch.setattr("garbagetruck.base.hosts.BOOT_ID", tmp_path / "boot")
     without = machine_of(tmp_path)
     (tmp_path / "boot").write_text("1\n")
     first = machine_of(tmp_path)

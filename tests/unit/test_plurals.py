@@ -2,7 +2,7 @@
 
 import pytest
 
-from garbagetruck.plurals import counted
+from garbagetruck.base.plurals import counted
 
 
 @pytest.mark.parametrize(("number", "text"), [(0, "0 leases"), (1, "1 lease"), (2, "2 leases"), (1001, "1,001 leases")])

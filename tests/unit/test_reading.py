@@ -9,7 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck import reading
+from garbagetruck.base import reading
+from garbagetruck.base.hosts import HOST_FILE, host_id
+from garbagetruck.base.reading import FileError
 from garbagetruck.client.credentials import Credentials, Tls
 from garbagetruck.cluster.access import issuing
 from garbagetruck.cluster.access.certificates import ApiTls, load_certificates
@@ -20,8 +22,6 @@ from garbagetruck.cluster.node.config.checks import SettingsError
 from garbagetruck.cluster.node.config.loading import UNKNOWN_KEYS_SHOWN_MAX, load_settings, read_handlers_file
 from garbagetruck.cluster.observe.listener import Certificate
 from garbagetruck.cluster.raft import tls
-from garbagetruck.hosts import HOST_FILE, host_id
-from garbagetruck.reading import FileError
 from garbagetruck.storage.postgres.settings import PostgresSettings
 
 ENCODINGS = ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-16-le", "utf-32"]

@@ -29,7 +29,7 @@ from google.rpc import error_details_pb2, status_pb2
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from typing_extensions import override
 
-from garbagetruck.addresses import AddressError, split_address
+from garbagetruck.base.addresses import AddressError, split_address
 from garbagetruck.cluster.cleanup.handler import CleanupCall, CleanupResult
 from garbagetruck.cluster.cleanup.handlers import STOPPED, Replaceable, services
 from garbagetruck.cluster.cleanup.handlers.services import AddressRefusedError, Resolve, SecretSource, secrets_in, shown

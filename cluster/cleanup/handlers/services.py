@@ -28,11 +28,11 @@ from urllib.parse import SplitResult, urlsplit
 import msgspec
 from typing_extensions import override
 
+from garbagetruck.base.reading import FileError, pem_path, read_first_line, read_pem
 from garbagetruck.cluster.cleanup.handler import Handler, InvalidParametersError
 from garbagetruck.cluster.cleanup.handlers import check_keys
 from garbagetruck.cluster.cleanup.running import RunBlocking
 from garbagetruck.cluster.cleanup.settings import HandlerSettingsError
-from garbagetruck.reading import FileError, pem_path, read_first_line, read_pem
 
 # -- Allowed addresses -------------------------------------------------------------------------------------------------
 

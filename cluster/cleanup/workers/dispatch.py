@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
+from garbagetruck.base.durations import format_duration
 from garbagetruck.cluster.cleanup.handler import NotYet, ObservationError
 from garbagetruck.cluster.cleanup.ledger import Ledger
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
@@ -27,7 +28,6 @@ from garbagetruck.cluster.cleanup.workers.assignment import Assignment, NoWorker
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
 from garbagetruck.cluster.cleanup.workers.roster import Roster, Worker
 from garbagetruck.cluster.machine.model import Resource
-from garbagetruck.durations import format_duration
 
 PATROL_EVERY_S = 1.0
 PATROL_HOSTS_MAX = 100

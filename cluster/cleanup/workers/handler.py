@@ -11,11 +11,11 @@ from typing import ClassVar
 import msgspec
 from typing_extensions import override
 
+from garbagetruck.base.hosts import HOST_FORM
 from garbagetruck.cluster.cleanup.handler import CleanupCall, CleanupResult, Handler, InvalidParametersError
 from garbagetruck.cluster.cleanup.handlers import CONTROL, RESERVED_PREFIX, check_keys
 from garbagetruck.cluster.cleanup.settings import read_duration_ms, read_options
 from garbagetruck.cluster.machine.model import WORKER_SCHEME, worker_prefix
-from garbagetruck.hosts import HOST_FORM
 
 PATH_BYTES_MAX = 2_048
 ABSENT_MS_MIN = 1_000

@@ -25,7 +25,7 @@ from typing import TypeVar
 import structlog
 from typing_extensions import override
 
-from garbagetruck.backoff import Backoff
+from garbagetruck.base.backoff import Backoff
 from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.machine import Machine

@@ -18,7 +18,8 @@ from dataclasses import dataclass
 import structlog
 from typing_extensions import override
 
-from garbagetruck.backoff import Backoff
+from garbagetruck.base.backoff import Backoff
+from garbagetruck.base.durations import format_remaining
 from garbagetruck.cluster.machine.endings import Ending
 from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.node.applier import ApplyListener
@@ -26,7 +27,6 @@ from garbagetruck.cluster.node.archiving.archiver import ArchiveProgress
 from garbagetruck.cluster.node.archiving.backlog import Backlog, Mark
 from garbagetruck.cluster.node.world import NS_PER_S
 from garbagetruck.cluster.status import HistoryFacts
-from garbagetruck.durations import format_remaining
 from garbagetruck.storage.errors import Fenced, HistoryMoved, StorageError
 from garbagetruck.storage.history import Extent, Gap, HistoryRow, Position, storable_ms
 from garbagetruck.storage.protocol import Storage

@@ -9,6 +9,8 @@ from dataclasses import dataclass
 
 from typing_extensions import override
 
+from garbagetruck.base.durations import format_duration
+from garbagetruck.base.printing import printable
 from garbagetruck.cluster.access.certificates import ApiTls
 from garbagetruck.cluster.cleanup.settings import HandlerSettings
 from garbagetruck.cluster.machine import features
@@ -16,8 +18,6 @@ from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.node.config.settings import NodeSettings, RaftSection, StorageSection, key_of
 from garbagetruck.cluster.raft.settings import PROPOSAL_BYTES_MAX, TIMING_RULES, RaftSettings, TimingRule
 from garbagetruck.cluster.raft.tls import TlsFiles
-from garbagetruck.durations import format_duration
-from garbagetruck.printing import printable
 from garbagetruck.storage.postgres.settings import PostgresSettings
 from garbagetruck.storage.records import Retention
 

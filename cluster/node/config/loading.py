@@ -23,13 +23,13 @@ from typing import Any, get_args, get_type_hints
 
 from typing_extensions import override
 
+from garbagetruck.base.reading import FileError, read_secret, read_toml
 from garbagetruck.cluster.cleanup.settings import HandlerSettings, HandlerSettingsError
 from garbagetruck.cluster.node.config.checks import Problem, SettingsError, check_relations, warn_of
 from garbagetruck.cluster.node.config.settings import NodeSettings, key_of
 from garbagetruck.cluster.node.config.tables import HANDLERS, parse_handler
 from garbagetruck.cluster.node.config.values import NAME_LENGTH_MAX, InvalidValueError, Kind, within
 from garbagetruck.cluster.secret import Secret
-from garbagetruck.reading import FileError, read_secret, read_toml
 
 VARIABLE_PREFIX = "GARBAGETRUCK_"
 CLIENT_VARIABLES = ("GARBAGETRUCK_TIMEOUT", "GARBAGETRUCK_TLS_")

@@ -7,7 +7,7 @@ from dataclasses import MISSING, fields
 from functools import cache
 from itertools import groupby, pairwise
 
-from garbagetruck import reading
+from garbagetruck.base import reading
 from garbagetruck.cluster.node.config.loading import Leaf, leaves
 from garbagetruck.cluster.node.config.settings import NodeSettings
 

@@ -20,10 +20,10 @@ from typing import Any, Generic, TypeVar
 
 from typing_extensions import override
 
-from garbagetruck.addresses import join_address, split_address
+from garbagetruck.base.addresses import join_address, split_address
+from garbagetruck.base.durations import DurationError, format_duration, parse_duration_ms
+from garbagetruck.base.reading import TextError, check_value
 from garbagetruck.cluster.secret import Secret
-from garbagetruck.durations import DurationError, format_duration, parse_duration_ms
-from garbagetruck.reading import TextError, check_value
 from garbagetruck.storage.postgres.settings import PostgresSettings
 
 ROUTES_MAX = 64

@@ -30,7 +30,9 @@ from typing import Any
 
 import tomlkit
 
-from garbagetruck.addresses import PORT_MAX, split_address
+from garbagetruck.base.addresses import PORT_MAX, split_address
+from garbagetruck.base.files import PRIVATE, replace_file
+from garbagetruck.base.reading import TOML_BYTES_MAX, FileError, read_toml
 from garbagetruck.cluster.cleanup.registry import is_installed
 from garbagetruck.cluster.node.config.checks import SettingsError
 from garbagetruck.cluster.node.config.loading import read_handlers_file, with_further_handlers
@@ -43,8 +45,6 @@ from garbagetruck.cluster.node.local.ports import (
     RAFT_PORT_OFFSET,
     TLS_PORT_OFFSETS,
 )
-from garbagetruck.files import PRIVATE, replace_file
-from garbagetruck.reading import TOML_BYTES_MAX, FileError, read_toml
 
 TLS_FOLDER = "tls"
 STORAGES = ("directory", "memory", "postgres", "folder")

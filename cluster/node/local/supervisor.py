@@ -26,8 +26,9 @@ from functools import partial
 from pathlib import Path
 from typing import TextIO
 
-from garbagetruck.addresses import split_address
-from garbagetruck.backoff import Backoff
+from garbagetruck.base.addresses import split_address
+from garbagetruck.base.backoff import Backoff
+from garbagetruck.base.printing import printable
 from garbagetruck.cluster.node.config.loading import leaves
 from garbagetruck.cluster.node.local.layout import (
     EMBEDDED,
@@ -46,7 +47,6 @@ from garbagetruck.cluster.node.local.layout import (
     prepare,
     was_removed,
 )
-from garbagetruck.printing import printable
 from garbagetruck.storage.embedded.server import EmbeddedPostgres, EmbeddedPostgresError, find_binaries, version_of
 from garbagetruck.storage.postgres.settings import PostgresSettings
 

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import BinaryIO, TypeVar
 
+from garbagetruck.base.files import PRIVATE, replacing
 from garbagetruck.cluster.machine.queries import Queries
 from garbagetruck.cluster.node.archiving.opening import described
 from garbagetruck.cluster.node.config.settings import StorageSection
@@ -22,7 +23,6 @@ from garbagetruck.cluster.raft.errors import SnapshotDamaged, SnapshotUnfit, Sto
 from garbagetruck.cluster.raft.snapshots.format import HEADER_BYTES, SnapshotHeader, decode_header, read_chunks
 from garbagetruck.cluster.raft.snapshots.store import SUFFIX
 from garbagetruck.cluster.raft.storage import Storage as RaftFolder
-from garbagetruck.files import PRIVATE, replacing
 from garbagetruck.storage import errors as storage_errors
 from garbagetruck.storage.protocol import Storage
 from garbagetruck.storage.records import StoredSnapshot, is_name

@@ -4,11 +4,11 @@ import asyncio
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeAlias
 
+from garbagetruck.base.durations import format_remaining
 from garbagetruck.cluster.api.errors import CallError, invalid
 from garbagetruck.cluster.machine.queries import HOLDER_SAMPLE_MAX
 from garbagetruck.cluster.observe.console.rendering import link, word
 from garbagetruck.cluster.observe.console.visit import HOUR_MS, Listing, Visit, sizes
-from garbagetruck.durations import format_remaining
 from garbagetruck.v1 import event_pb2, resource_pb2
 
 Context: TypeAlias = dict[str, Any]

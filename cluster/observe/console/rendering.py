@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, urlencode
 
+from garbagetruck.base.durations import format_duration, format_remaining
+from garbagetruck.base.plurals import counted
 from garbagetruck.cluster.machine import sentences
 from garbagetruck.cluster.machine.queries import fold
-from garbagetruck.durations import format_duration, format_remaining
-from garbagetruck.plurals import counted
 from garbagetruck.v1 import event_pb2
 
 if TYPE_CHECKING:

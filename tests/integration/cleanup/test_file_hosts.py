@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 import structlog
 
+from garbagetruck.base.hosts import HOST_FILE, HostError
 from garbagetruck.cli.worker_files import file_cleaner
 from garbagetruck.client import Task
 from garbagetruck.cluster.cleanup.handlers.file import neighbours
 from garbagetruck.cluster.cleanup.handlers.file.host import HANDLER_FILE, HostRoot
 from garbagetruck.cluster.cleanup.handlers.file.removal import STAMP
 from garbagetruck.cluster.node.handlers import check_handlers
-from garbagetruck.hosts import HOST_FILE, HostError
 from garbagetruck.v1.worker_pb2 import TaskOutcome
 from tests.integration.cleanup.calls import wait_for_a_new_timestamp
 from tests.support.file_roots import node, settings_of

@@ -8,9 +8,9 @@ import pytest
 from botocore.exceptions import ClientError
 from yarl import URL
 
+from garbagetruck.base.durations import parse_duration_ms
 from garbagetruck.cluster.cleanup.meter import AttemptEnd
 from garbagetruck.cluster.machine.model import ResourceState
-from garbagetruck.durations import parse_duration_ms
 from tests.integration.cleanup.manual import ROOT, blocks
 from tests.integration.cleanup.one_leader import leader_with
 from tests.integration.cleanup.s3_server import MinioServer

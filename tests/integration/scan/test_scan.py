@@ -13,8 +13,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from garbagetruck.base.hosts import ensure_host_id
 from garbagetruck.cli.scan import command, comparison, folder
-from garbagetruck.hosts import ensure_host_id
 from tests.cluster_fixtures.pages import Reader, blocks
 
 IMPORTING = "--references used --import-file garbage"

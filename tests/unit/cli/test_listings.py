@@ -14,10 +14,10 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
+from garbagetruck.base.reading import TextError
 from garbagetruck.cli.app import app
 from garbagetruck.cli.listings import Format, Row, Template, read_rows, text
 from garbagetruck.client import Cleanup, connect
-from garbagetruck.reading import TextError
 from tests.unit.cli.running import fields
 
 NAMES = ["a.jpg", "ä b+c%20.png", "d,e;f|{g}:h=😀.txt"]

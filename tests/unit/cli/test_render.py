@@ -6,9 +6,9 @@ import sys
 import pytest
 import yaml
 
+from garbagetruck.base.printing import printable
 from garbagetruck.cli.flags import Output
 from garbagetruck.cli.render import Column, note, print_done, print_line, print_list, print_one
-from garbagetruck.printing import printable
 
 COLUMNS = (
     Column("NAME", lambda row: row["name"]),

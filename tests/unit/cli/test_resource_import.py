@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 from typer.testing import CliRunner
 
+from garbagetruck.base.reading import TextError
 from garbagetruck.cli import import_lines
 from garbagetruck.cli import resource_import as commands
 from garbagetruck.cli.app import app
@@ -22,7 +23,6 @@ from garbagetruck.cli.resource_import import ImportReport, import_batch, request
 from garbagetruck.client import Cleanup, LeaseRequest, Unavailable, connect
 from garbagetruck.cluster.api import server
 from garbagetruck.cluster.machine.model import Resource, ResourceState
-from garbagetruck.reading import TextError
 from tests.unit.api.stand import stand
 from tests.unit.cli.running import fields, output_of
 

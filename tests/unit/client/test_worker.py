@@ -7,8 +7,8 @@ import grpc
 import pytest
 
 from garbagetruck import HostError, HostInUse, InvalidArgument, PermissionDenied, connect, host_id
+from garbagetruck.base.hosts import HOST_FILE
 from garbagetruck.client import AbsentHost
-from garbagetruck.hosts import HOST_FILE
 from garbagetruck.v1 import cleanup_pb2, cluster_pb2, worker_pb2
 from tests.support.waiting import eventually
 from tests.unit.client.dispatcher import OBSERVE, Dispatcher, outcome, working

@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from garbagetruck.base.durations import format_remaining
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import (
     INCARNATION_MAX,
@@ -18,7 +19,6 @@ from garbagetruck.cluster.machine.operations import EnterEpoch, ResumeCleanups
 from garbagetruck.cluster.machine.outcomes import Acknowledged, CleanupClaimed, LeaseGranted, Reason, ResourceChanged
 from garbagetruck.cluster.machine.restoring import begin_incarnation
 from garbagetruck.cluster.machine.sentences import read_pause_reason
-from garbagetruck.durations import format_remaining
 from tests.support import integrity
 from tests.support.integrity import restored, state_of
 from tests.support.machine_driver import INCARNATION, MachineDriver, accepted, file, refused

@@ -22,7 +22,9 @@ import msgspec
 import structlog
 from typing_extensions import override
 
-from garbagetruck.backoff import Backoff
+from garbagetruck.base.backoff import Backoff
+from garbagetruck.base.durations import DurationError, parse_duration_ms
+from garbagetruck.base.printing import printable
 from garbagetruck.cluster.cleanup.calling import Answer, BatchHandler, separate_calls
 from garbagetruck.cluster.cleanup.handler import (
     CleanupCall,
@@ -48,8 +50,6 @@ from garbagetruck.cluster.cleanup.handlers.file.trash import trash_problem
 from garbagetruck.cluster.cleanup.handlers.file.walk import Folders, RootChangedError, RootIdentity
 from garbagetruck.cluster.cleanup.running import CALLS_PER_HOP_MAX, GatheredCalls, Inbox, ResultT, RunBlocking
 from garbagetruck.cluster.cleanup.settings import HandlerSettingsError, read_duration_ms, read_options
-from garbagetruck.durations import DurationError, parse_duration_ms
-from garbagetruck.printing import printable
 
 ROOTS_MAX = 64
 TRASH_MS_MIN = 1_000

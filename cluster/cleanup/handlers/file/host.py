@@ -10,10 +10,10 @@ from pathlib import Path
 
 from typing_extensions import override
 
+from garbagetruck.base.hosts import HostError, ensure_host_id, host_id
 from garbagetruck.cluster.cleanup.handlers import RESERVED_PREFIX
 from garbagetruck.cluster.cleanup.handlers.file.neighbours import conflict, hosts_above, markers_above, marks_below
 from garbagetruck.cluster.cleanup.handlers.file.roots import Markers, mount_points, problem_with
-from garbagetruck.hosts import HostError, ensure_host_id, host_id
 
 HANDLER_FILE = f"{RESERVED_PREFIX}handler"
 _FILE_CHARACTERS_MAX = 256

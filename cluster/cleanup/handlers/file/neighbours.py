@@ -14,9 +14,9 @@ from collections.abc import Collection, Iterator
 from itertools import islice
 from pathlib import Path
 
+from garbagetruck.base.hosts import HOST_FILE
 from garbagetruck.cluster.cleanup.handlers import RESERVED_PREFIX
 from garbagetruck.cluster.cleanup.handlers.file.trash import TRASH
-from garbagetruck.hosts import HOST_FILE
 
 MARKER_PREFIX = f"{RESERVED_PREFIX}fence-root-"
 """Begins like the name of the lock, so that a script which spares the lock spares the marker, too."""

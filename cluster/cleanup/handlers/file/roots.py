@@ -20,6 +20,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from garbagetruck.base.hosts import HOST_FILE
 from garbagetruck.cluster.cleanup.handlers import RESERVED_PREFIX
 from garbagetruck.cluster.cleanup.handlers.file.neighbours import (
     MARKER_PREFIX,
@@ -30,7 +31,6 @@ from garbagetruck.cluster.cleanup.handlers.file.neighbours import (
 )
 from garbagetruck.cluster.cleanup.handlers.file.places import Root
 from garbagetruck.cluster.cleanup.handlers.file.walk import RootIdentity, closing, identify_root, look
-from garbagetruck.hosts import HOST_FILE
 
 FSTAB = "/etc/fstab"
 MOUNTS = "/proc/self/mountinfo"

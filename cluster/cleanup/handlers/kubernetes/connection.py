@@ -34,10 +34,18 @@ from lightkube.exceptions import ConfigError
 from msgspec import MsgspecError
 from typing_extensions import override
 
+from garbagetruck.base.reading import (
+    PEM_BYTES_MAX,
+    FileError,
+    blaming,
+    check_bounds,
+    pem_path,
+    read_first_line,
+    read_text,
+)
 from garbagetruck.cluster.cleanup.handlers import AttemptError
 from garbagetruck.cluster.cleanup.handlers.kubernetes.options import KubernetesOptions, is_safe_server
 from garbagetruck.cluster.cleanup.handlers.services import retry_after_s, secrets_in
-from garbagetruck.reading import PEM_BYTES_MAX, FileError, blaming, check_bounds, pem_path, read_first_line, read_text
 
 CONNECT_TIMEOUT_S = 5.0
 ANSWER_TIMEOUT_S = 20.0

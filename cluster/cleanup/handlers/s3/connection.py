@@ -29,12 +29,12 @@ from botocore.exceptions import BotoCoreError, ClientError, NoCredentialsError
 from botocore.parsers import ResponseParserError
 from typing_extensions import override
 
+from garbagetruck.base.durations import parse_duration_ms
+from garbagetruck.base.reading import pem_path
 from garbagetruck.cluster.cleanup.handlers.http import send_once
 from garbagetruck.cluster.cleanup.handlers.s3.errors import NO_VERSION_IDS, StoreError, UnfencedError, one_line, refusal
 from garbagetruck.cluster.cleanup.handlers.s3.google import use_generations
 from garbagetruck.cluster.cleanup.handlers.s3.options import S3Options
-from garbagetruck.durations import parse_duration_ms
-from garbagetruck.reading import pem_path
 
 CONNECTIONS_MAX = 100
 CREDENTIALS_PAUSE_S = 1.0

@@ -18,13 +18,13 @@ from typing import Any
 
 import asyncpg
 
+from garbagetruck.base.durations import parse_duration_ms
 from garbagetruck.cluster.cleanup.handler import Keep, NotYet
 from garbagetruck.cluster.cleanup.handlers import AttemptError
 from garbagetruck.cluster.cleanup.handlers.services import HIDDEN
 from garbagetruck.cluster.cleanup.handlers.sql.options import SqlOptions, read_password
 from garbagetruck.cluster.cleanup.handlers.sql.parameters import ACCEPTED, BUILT_IN, Convert, ParameterKind, SqlText
 from garbagetruck.cluster.cleanup.settings import HandlerSettingsError
-from garbagetruck.durations import parse_duration_ms
 from garbagetruck.storage.postgres.address import Address
 from garbagetruck.storage.postgres.pool import Pool, PoolSettings
 

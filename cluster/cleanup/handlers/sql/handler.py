@@ -27,7 +27,7 @@ from typing import ClassVar, TypeVar
 
 from typing_extensions import override
 
-from garbagetruck.backoff import Backoff
+from garbagetruck.base.backoff import Backoff
 from garbagetruck.cluster.cleanup.handler import ABSENT, NOT_OBSERVED, CleanupCall, CleanupResult, Handler, Keep, NotYet
 from garbagetruck.cluster.cleanup.handlers import STOPPED, AttemptError, changed
 from garbagetruck.cluster.cleanup.handlers.sql.connections import (

@@ -17,6 +17,7 @@ from urllib.parse import quote
 import msgspec
 from typing_extensions import override
 
+from garbagetruck.base.reading import FileError, read_secret
 from garbagetruck.cluster.cleanup.handler import InvalidParametersError
 from garbagetruck.cluster.cleanup.handlers import PLAIN_NAME, check_plain_name
 from garbagetruck.cluster.cleanup.handlers.services import is_loopback
@@ -29,7 +30,6 @@ from garbagetruck.cluster.cleanup.handlers.sql.parameters import (
     spelled,
 )
 from garbagetruck.cluster.cleanup.settings import HandlerSettingsError, read_duration_ms, read_options
-from garbagetruck.reading import FileError, read_secret
 from garbagetruck.storage.postgres.address import Address
 
 CONNECTIONS_MAX = 100

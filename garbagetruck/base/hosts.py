@@ -11,8 +11,8 @@ import socket
 from contextlib import suppress
 from pathlib import Path
 
-from garbagetruck.files import create_file, sync_folder
-from garbagetruck.reading import SECRET_BYTES_MAX, FileError, decode, read_bytes
+from garbagetruck.base.files import create_file, sync_folder
+from garbagetruck.base.reading import SECRET_BYTES_MAX, FileError, decode, read_bytes
 
 HOST_FILE = ".garbagetruck-host"
 HOST_FORM = re.compile(r"[a-z0-9][a-z0-9-]{0,39}-[0-9a-f]{16}")

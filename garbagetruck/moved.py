@@ -1,0 +1,47 @@
+"""Keeps the import paths of earlier versions working. An old path gives the same module object as the new one."""
+
+import sys
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+
+PACKAGE = "garbagetruck."
+MOVED = {
+    "addresses": "base.addresses",
+    "backoff": "base.backoff",
+    "durations": "base.durations",
+    "files": "base.files",
+    "forking": "base.forking",
+    "hosts": "base.hosts",
+    "plurals": "base.plurals",
+    "printing": "base.printing",
+    "reading": "base.reading",
+    "targets": "base.targets",
+}
+"""Old and new paths below `PACKAGE`. A package takes its modules along, and one of them may then have moved again."""
+
+
+def new_path(path: str) -> str | None:
+    """Apply the row of the module itself, or else of the nearest package above it."""
+    old = path.removeprefix(PACKAGE) if path.startswith(PACKAGE) else ""
+    while old and old not in MOVED:
+        old = old.rpartition(".")[0]
+    return PACKAGE + MOVED[old] + path.removeprefix(PACKAGE + old) if old else None
+
+
+class MovedModules:
+    """A finder and loader. It comes first in `sys.meta_path`: the others would load a second copy of a module."""
+
+    def find_spec(self, path: str, *_: object) -> ModuleSpec | None:
+        if (new := new_path(path)) is None or import_module("importlib.util").find_spec(new) is None:
+            return None
+        return ModuleSpec(path, self, loader_state=new)  # type: ignore[arg-type]  # `importlib.abc` is slow to import
+
+    def create_module(self, _spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        sys.modules[module.__name__] = import_module(vars(module)["__spec__"].loader_state)
+
+
+sys.meta_path.insert(0, MovedModules())  # type: ignore[arg-type]  # it takes the arguments that it ignores together
