@@ -9,9 +9,9 @@ from msgspec.structs import replace
 from garbagetruck.cluster.machine import keeps
 from garbagetruck.cluster.machine.keep_table import KEEP_WEIGHT
 from garbagetruck.cluster.machine.model import CleanupSpec
-from garbagetruck.cluster.node.machine_snapshots import decode_state, pieces
 from garbagetruck.cluster.raft.disk import READ_ONLY_DISK
 from garbagetruck.cluster.raft.snapshots.format import HEADER_BYTES, Framing, decode_header, read_chunks
+from garbagetruck.cluster.replication.machine_snapshots import decode_state, pieces
 
 
 def plant_keeps(path: Path, count: int, resident_mib: Callable[[], float]) -> float:

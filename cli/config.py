@@ -15,8 +15,8 @@ from garbagetruck.cli.flags import examples_text
 from garbagetruck.cli.render import fail, note, say
 
 if TYPE_CHECKING:
-    from garbagetruck.cluster.node.config.checks import Problem
-    from garbagetruck.cluster.node.config.loading import LoadedSettings
+    from garbagetruck.cluster.config.checks import Problem
+    from garbagetruck.cluster.config.loading import LoadedSettings
 
 app = typer.Typer(name="config", help="Check and show a node's configuration.", no_args_is_help=True)
 ConfigFile = Annotated[
@@ -71,10 +71,10 @@ data_dir = "n1"
 )
 def check(context: typer.Context, config: ConfigFile) -> None:
     """Report every problem in a configuration. Takes the flags of `serve`."""
-    from garbagetruck.cluster.node.archiving.opening import history_warnings
-    from garbagetruck.cluster.node.config.checks import SettingsError
-    from garbagetruck.cluster.node.config.loading import load_settings
-    from garbagetruck.cluster.node.handlers import check_handlers
+    from garbagetruck.cluster.backup.archiving.opening import history_warnings
+    from garbagetruck.cluster.cleanup.adapters import check_handlers
+    from garbagetruck.cluster.config.checks import SettingsError
+    from garbagetruck.cluster.config.loading import load_settings
     from garbagetruck.cluster.node.preflight import check_surroundings, handler_warnings, silent_members
 
     problems: list[Problem] = []
@@ -123,8 +123,8 @@ def example() -> None:
 
 def load(config: Path, arguments: list[str]) -> "LoadedSettings":
     """Load the settings from file, environment and flags. If they are invalid, print every problem and exit."""
-    from garbagetruck.cluster.node.config.checks import SettingsError
-    from garbagetruck.cluster.node.config.loading import load_settings
+    from garbagetruck.cluster.config.checks import SettingsError
+    from garbagetruck.cluster.config.loading import load_settings
 
     try:
         return load_settings(config, os.environ, _setting_flags(arguments))
@@ -135,7 +135,7 @@ def load(config: Path, arguments: list[str]) -> "LoadedSettings":
 
 def _setting_flags(arguments: list[str]) -> dict[str, str]:
     """`--raft-heartbeat 50ms` and `--raft-heartbeat=50ms`, by the key of the setting."""
-    from garbagetruck.cluster.node.config.loading import leaves
+    from garbagetruck.cluster.config.loading import leaves
 
     keys = {leaf.flag: leaf.key for leaf in leaves()}
     flags: dict[str, str] = {}

@@ -126,8 +126,8 @@ def up(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     It has three handlers: `file` for files and folders below DIR/files, `worker` for your own function or command, and
     `host` for files on a worker's disk.
     """
-    from garbagetruck.cluster.node.local.layout import TLS_FOLDER, UpOptions
-    from garbagetruck.cluster.node.local.supervisor import up as run
+    from garbagetruck.cluster.local.layout import TLS_FOLDER, UpOptions
+    from garbagetruck.cluster.local.supervisor import up as run
 
     options = UpOptions(
         data_dir=data_dir,
@@ -159,8 +159,8 @@ def up(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
 
 
 def _free_base_port(nodes: int) -> int:
-    from garbagetruck.cluster.node.config.tables import MEMBERS_MAX
-    from garbagetruck.cluster.node.local.ports import NoFreePorts, free_base_port
+    from garbagetruck.cluster.config.tables import MEMBERS_MAX
+    from garbagetruck.cluster.local.ports import NoFreePorts, free_base_port
 
     try:
         return free_base_port(min(max(nodes, 1), MEMBERS_MAX))  # `up` itself refuses a wrong --nodes

@@ -22,9 +22,9 @@ from garbagetruck.cli.render import Column, Fields, Progress, fail, note, print_
 from garbagetruck.client import Snapshot, SnapshotCheck, Truck
 
 if TYPE_CHECKING:
-    from garbagetruck.cluster.node.recovery.restore import Restored
-    from garbagetruck.cluster.node.recovery.snapshots import LocalSnapshot, OutsideSnapshot, StorageLocation
-    from garbagetruck.cluster.node.recovery.sources import Point, Source, StoredSource
+    from garbagetruck.cluster.backup.recovery.restore import Restored
+    from garbagetruck.cluster.backup.recovery.snapshots import LocalSnapshot, OutsideSnapshot, StorageLocation
+    from garbagetruck.cluster.backup.recovery.sources import Point, Source, StoredSource
 
 PROGRESS_S = 2.0
 """How often progress is printed."""
@@ -108,7 +108,7 @@ def save(
 
     It needs no storage. `snapshot verify FILE` checks the file, and `snapshot restore --from FILE` restores it.
     """
-    from garbagetruck.cluster.node.recovery.snapshots import read_header, saving
+    from garbagetruck.cluster.backup.recovery.snapshots import read_header, saving
 
     async def work(truck: Truck) -> None:
         async with aclosing(truck.snapshots.save()) as chunks:
@@ -145,13 +145,13 @@ def list_(
     if place is None:
         found, more = fetch(invocation, lambda truck, size: truck.snapshots.list(page_size=size), _api_row)
     elif isinstance(place, Path):
-        from garbagetruck.cluster.node.recovery.snapshots import read_header
+        from garbagetruck.cluster.backup.recovery.snapshots import read_header
 
         local = [_disk_row(each) for each in _on_disk(place, read_header)]
         print_list(invocation.output, "snapshots", local[: invocation.rows_max], DISK_COLUMNS, "file")
         return
     else:
-        from garbagetruck.cluster.node.recovery.snapshots import list_stored
+        from garbagetruck.cluster.backup.recovery.snapshots import list_stored
 
         with _exit_on_error():
             found = [_storage_row(each) for each in list_stored(place)][: invocation.rows_max]
@@ -194,7 +194,7 @@ def verify(
     place = _place(source, data_dir, config, cluster)
     names = list(snapshot_ids or [])
     if paths := _paths(names, place):
-        from garbagetruck.cluster.node.recovery.snapshots import verify as read_all
+        from garbagetruck.cluster.backup.recovery.snapshots import verify as read_all
 
         found = [_disk_row(each) for path in paths for each in _on_disk(path, read_all)]
         print_list(invocation.output, "snapshots", found, DISK_VERIFIED_COLUMNS, "file")
@@ -235,7 +235,7 @@ def migrate(
 
     You need this only if storage.migrate is off, because the nodes' role may not change tables.
     """
-    from garbagetruck.cluster.node.recovery.snapshots import migrate as bring_up_to_date
+    from garbagetruck.cluster.backup.recovery.snapshots import migrate as bring_up_to_date
 
     section = None if config is None else load(config, []).settings.storage
     with _exit_on_error():
@@ -257,7 +257,7 @@ def _paths(names: list[str], place: "StorageLocation | Path | None") -> list[Pat
     paths = [each for each in names if _is_path(each)]
     if not paths:
         return []
-    from garbagetruck.cluster.node.recovery.restore import is_storage
+    from garbagetruck.cluster.backup.recovery.restore import is_storage
 
     if any(map(is_storage, paths)):
         raise typer.BadParameter("name a storage with --from")
@@ -290,7 +290,7 @@ def _verified_by_a_node(invocation: Invocation, ids: list[str]) -> list[Fields]:
 
 
 def _verified_here(place: "StorageLocation", ids: list[str]) -> list[Fields]:
-    from garbagetruck.cluster.node.recovery.snapshots import verify_stored as read_all
+    from garbagetruck.cluster.backup.recovery.snapshots import verify_stored as read_all
 
     def row(step: "OutsideSnapshot") -> Fields:
         return _verified_row(_storage_row(step), step, step.leases, step.resources)
@@ -310,8 +310,8 @@ def _place(source: str, data_dir: Path | None, config: Path | None, cluster: str
         )
     if not source:
         return data_dir
-    from garbagetruck.cluster.node.recovery.restore import is_storage
-    from garbagetruck.cluster.node.recovery.snapshots import locate
+    from garbagetruck.cluster.backup.recovery.restore import is_storage
+    from garbagetruck.cluster.backup.recovery.snapshots import locate
 
     if not is_storage(source):
         return Path(source)
@@ -322,7 +322,7 @@ def _place(source: str, data_dir: Path | None, config: Path | None, cluster: str
 
 
 def _on_disk(place: Path, read: "Callable[[Path], LocalSnapshot | None]") -> "list[LocalSnapshot]":
-    from garbagetruck.cluster.node.recovery.snapshots import find
+    from garbagetruck.cluster.backup.recovery.snapshots import find
 
     with _exit_on_error():
         return [seen for path in find(place) if (seen := read(path)) is not None]
@@ -331,7 +331,7 @@ def _on_disk(place: Path, read: "Callable[[Path], LocalSnapshot | None]") -> "li
 @contextmanager
 def _exit_on_error() -> Iterator[None]:
     """Turn an error of a disk or a storage into a message and an exit code."""
-    from garbagetruck.cluster.node.recovery import errors
+    from garbagetruck.cluster.backup.recovery import errors
 
     try:
         yield
@@ -528,13 +528,13 @@ def restore(  # noqa: PLR0917  # typer reads flags from parameters
     resume them, and every lease has its full TTL again.
     """
     settings = load(config, []).settings
-    from garbagetruck.cluster.node.recovery.restore import (
+    from garbagetruck.cluster.backup.recovery.restore import (
         RestoreRequest,
         is_storage,
         restore_from_storage,
         without_password,
     )
-    from garbagetruck.cluster.node.recovery.restore import restore as restore_from_folder
+    from garbagetruck.cluster.backup.recovery.restore import restore as restore_from_folder
 
     stored = is_storage(source)
     if not stored and (at is not None or old_cluster_is_dead):
@@ -560,7 +560,7 @@ def restore(  # noqa: PLR0917  # typer reads flags from parameters
 
 def _point(at: str | None) -> "Point":
     """An index, or a moment; a moment without a zone is that of this machine."""
-    from garbagetruck.cluster.node.recovery.sources import Point
+    from garbagetruck.cluster.backup.recovery.sources import Point
 
     if at is None:
         return Point()
@@ -602,7 +602,7 @@ def _flat(fields: Fields) -> list[tuple[str, object]]:
 
 
 def _restored(restored: "Restored[Any]", config: Path, api: str) -> dict[str, Any]:
-    from garbagetruck.cluster.node.recovery.sources import StoredSource
+    from garbagetruck.cluster.backup.recovery.sources import StoredSource
 
     source, identity = restored.source, restored.identity
     is_stored = isinstance(source, StoredSource)
@@ -651,7 +651,7 @@ def _next(restored: "Restored[Any]", config: Path, api: str, later: int) -> list
 
 
 def _source(source: "Source | StoredSource") -> dict[str, Any]:
-    from garbagetruck.cluster.node.recovery.sources import Source
+    from garbagetruck.cluster.backup.recovery.sources import Source
 
     common = {"last_index": source.last_index, "term": source.term}
     if isinstance(source, Source):
@@ -680,7 +680,7 @@ def _source(source: "Source | StoredSource") -> dict[str, Any]:
 
 
 def _missing(restored: "Restored[Any]") -> str:
-    from garbagetruck.cluster.node.recovery.sources import StoredSource
+    from garbagetruck.cluster.backup.recovery.sources import StoredSource
 
     source = restored.source
     if isinstance(source, StoredSource):

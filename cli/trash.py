@@ -18,7 +18,7 @@ from garbagetruck.cli import shapes
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.flags import CONFIRMATION, LOCAL, Invocation, Output, chooser, command, moment
 from garbagetruck.cli.render import Column, Fields, ListPrinter, Progress, fail, local_time, note
-from garbagetruck.cluster.cleanup.handlers.file.entries import Entry, RootTrash, TrashError, root_above, root_trash
+from garbagetruck.cluster.handlers.file.entries import Entry, RootTrash, TrashError, root_above, root_trash
 
 app = typer.Typer(name="trash", help="List, restore and purge the files in a root's trash.", no_args_is_help=True)
 

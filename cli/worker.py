@@ -31,7 +31,7 @@ from garbagetruck.client.worker import CONCURRENCY_DEFAULT, CONCURRENCY_MAX
 from garbagetruck.v1 import worker_pb2
 
 if TYPE_CHECKING:
-    from garbagetruck.cluster.cleanup.handlers.file.host import HostRoot
+    from garbagetruck.cluster.handlers.file.host import HostRoot
 
 app = typer.Typer()
 
@@ -124,7 +124,7 @@ def _check_trash(trash_ms: int, *, has_command: bool) -> None:
     if has_command:
         problem = "cannot bring back what COMMAND deletes; leave COMMAND out, and the worker removes the files itself"
         raise typer.BadParameter(problem, param_hint="--trash")
-    from garbagetruck.cluster.cleanup.handlers.file.handler import TRASH_MS_MAX, TRASH_MS_MIN
+    from garbagetruck.cluster.handlers.file.handler import TRASH_MS_MAX, TRASH_MS_MIN
 
     if not TRASH_MS_MIN <= trash_ms <= TRASH_MS_MAX:
         bounds = f"{format_duration(TRASH_MS_MIN)} to {format_duration(TRASH_MS_MAX)}"
@@ -132,7 +132,7 @@ def _check_trash(trash_ms: int, *, has_command: bool) -> None:
 
 
 def _opened(folder: str, handler: str) -> "HostRoot":
-    from garbagetruck.cluster.cleanup.handlers.file.host import HostRoot
+    from garbagetruck.cluster.handlers.file.host import HostRoot
 
     root = HostRoot(os.path.realpath(folder), handler)
     root.open()

@@ -12,7 +12,11 @@ from garbagetruck.base.durations import format_duration
 from garbagetruck.base.hosts import HostError
 from garbagetruck.cli.render import note
 from garbagetruck.client import Task
-from garbagetruck.cluster.cleanup.handler import (
+from garbagetruck.cluster.handlers.blocking import GatheredCalls
+from garbagetruck.cluster.handlers.file import FileHandler, file_handlers
+from garbagetruck.cluster.handlers.file.handler import PURGE_FAILED
+from garbagetruck.cluster.handlers.file.host import HostRoot
+from garbagetruck.cluster.handlers.interface import (
     CleanupCall,
     CleanupResult,
     InvalidParametersError,
@@ -20,10 +24,6 @@ from garbagetruck.cluster.cleanup.handler import (
     ObservationError,
     Verdict,
 )
-from garbagetruck.cluster.cleanup.handlers.file import FileHandler, file_handlers
-from garbagetruck.cluster.cleanup.handlers.file.handler import PURGE_FAILED
-from garbagetruck.cluster.cleanup.handlers.file.host import HostRoot
-from garbagetruck.cluster.cleanup.running import GatheredCalls
 
 
 class FileCleaner:

@@ -1,7 +1,7 @@
 """The interfaces between a node and its API: the gateway to the machine, and smaller ones.
 
 The API knows only these interfaces, and nothing of handlers, peer connections or Prometheus. The node implements
-`Gateway` in `node/submit.py`; tests implement it over a bare machine. Everything runs on the node's main loop.
+`Gateway` in `replication/submit.py`; tests implement it over a bare machine. Everything runs on the node's main loop.
 """
 
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence

@@ -9,16 +9,16 @@ from urllib.parse import quote
 import msgspec
 from typing_extensions import override
 
-from garbagetruck.cluster.cleanup.handler import CleanupCall, CleanupResult, Handler, Keep
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
-from garbagetruck.cluster.cleanup.settings import (
+from garbagetruck.cluster.cleanup.workers.assignment import result_of
+from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
+from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler, Keep
+from garbagetruck.cluster.handlers.settings import (
     ATTEMPT_TIMEOUT_MS_MAX,
     HandlerSettings,
     HandlerSettingsError,
     read_options,
 )
-from garbagetruck.cluster.cleanup.workers.assignment import result_of
-from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
 from garbagetruck.cluster.machine.model import WORKER_SCHEME, worker_prefix
 from garbagetruck.testing.messages import FUNCTION, Call
 from garbagetruck.v1 import worker_pb2

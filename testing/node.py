@@ -17,16 +17,16 @@ from typing_extensions import override
 
 from garbagetruck.cluster.access.grants import Grant
 from garbagetruck.cluster.api.server import ApiServer
-from garbagetruck.cluster.cleanup.handlers.file import Markers
 from garbagetruck.cluster.cleanup.registry import build_registry
+from garbagetruck.cluster.config.loading import leaves, load_settings, read_handlers_file
+from garbagetruck.cluster.config.settings import NodeSettings
 from garbagetruck.cluster.gateway import WorkerCalls
+from garbagetruck.cluster.handlers.file import Markers
 from garbagetruck.cluster.machine.model import INCARNATION_MAX, FleetSettings
 from garbagetruck.cluster.machine.operations import SetFleetBrake
-from garbagetruck.cluster.node.address_book import AddressBook
+from garbagetruck.cluster.members.address_book import AddressBook
+from garbagetruck.cluster.members.identity import NodeIdentity
 from garbagetruck.cluster.node.compose import Tuning, api_server
-from garbagetruck.cluster.node.config.loading import leaves, load_settings, read_handlers_file
-from garbagetruck.cluster.node.config.settings import NodeSettings
-from garbagetruck.cluster.node.identity import NodeIdentity
 from garbagetruck.cluster.node.running import Node
 from garbagetruck.cluster.node.world import CONNECTIONS_MAX, Clocks, Threads, World
 from garbagetruck.cluster.raft.disk import READ_ONLY_DISK

@@ -16,8 +16,8 @@ from typing import Any, NoReturn, assert_never
 
 import uvloop
 
-from garbagetruck.cluster.cleanup.settings import HandlerSettingsError
-from garbagetruck.cluster.node.config.checks import SettingsError
+from garbagetruck.cluster.config.checks import SettingsError
+from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.node.logs import configure_logs
 from garbagetruck.testing import messages
 from garbagetruck.testing.messages import ClusterError

@@ -12,11 +12,11 @@ from collections.abc import Callable, Collection, Iterator
 from msgspec.structs import replace
 from typing_extensions import override
 
+from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.machine.model import EventType, Resource
-from garbagetruck.cluster.node.clock import ClusterClock
 from garbagetruck.cluster.node.compose import NodeParts
-from garbagetruck.cluster.node.world import NS_PER_MS
+from garbagetruck.cluster.replication.clock import ClusterClock
 from garbagetruck.testing.messages import Attempt, ClusterError
 
 ROUNDING_MS = 10

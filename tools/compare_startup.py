@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from statistics import median
 
-from garbagetruck.cluster.node.local.ports import free_base_port
+from garbagetruck.cluster.local.ports import free_base_port
 
 HERE = Path(__file__).resolve().parent.parent
 PROGRAM = [sys.executable, "-c", "import re; from garbagetruck.cli.main import main; main()"]

@@ -12,7 +12,7 @@ from typer.core import TyperGroup, TyperOption
 
 from garbagetruck.cli.app import app
 from garbagetruck.cli.flags import COMMON, Invocation
-from garbagetruck.cluster.node.config.reference import render_reference
+from garbagetruck.cluster.config.reference import render_reference
 
 ROOT = Path(__file__).parent.parent
 HELP_WIDTH = 78

@@ -9,6 +9,7 @@ from garbagetruck.chaos.mutants.mutant import in_cluster, mutant
 from garbagetruck.chaos.mutants.patch import Patch
 from garbagetruck.chaos.mutants.strays import let_proposals_stray
 from garbagetruck.chaos.simulator.store import ObjectStore
+from garbagetruck.cluster.backup.archiving.service import StorageService
 from garbagetruck.cluster.cleanup.breaker import FailureWatch
 from garbagetruck.cluster.errors import NotLeader
 from garbagetruck.cluster.machine import brakes, cleanups, leases, lockouts, requests, resources, transitions
@@ -18,12 +19,11 @@ from garbagetruck.cluster.machine.model import CLAIMED, RequestKey
 from garbagetruck.cluster.machine.operations import EnterEpoch
 from garbagetruck.cluster.machine.outcomes import LeaseView
 from garbagetruck.cluster.machine.state import State
-from garbagetruck.cluster.node import commit_queue
-from garbagetruck.cluster.node.archiving.service import StorageService
-from garbagetruck.cluster.node.clock import PPM, ClusterClock
-from garbagetruck.cluster.node.commit_queue import CommitQueue
-from garbagetruck.cluster.node.leadership import Leadership, Ticker
-from garbagetruck.cluster.node.peers.mesh import PeerRuns
+from garbagetruck.cluster.replication import commit_queue
+from garbagetruck.cluster.replication.clock import PPM, ClusterClock
+from garbagetruck.cluster.replication.commit_queue import CommitQueue
+from garbagetruck.cluster.replication.leadership import Leadership, Ticker
+from garbagetruck.cluster.replication.peers.mesh import PeerRuns
 
 TOKEN_STEPS_LOST = 3
 

@@ -6,9 +6,9 @@ from garbagetruck.chaos.mutants.mutant import in_programs, mutant
 from garbagetruck.chaos.mutants.patch import Patch
 from garbagetruck.client import worker
 from garbagetruck.client.tasks import Task
-from garbagetruck.cluster.cleanup.handler import CleanupResult
 from garbagetruck.cluster.cleanup.registry import Registered
 from garbagetruck.cluster.cleanup.workers.assignment import Assignment
+from garbagetruck.cluster.handlers.interface import CleanupResult
 
 AFTER_ITS_CLAIM = in_programs("workers", "scratch", "slow", names="I5: .* after its claim")
 SECOND_NS = 1_000_000_000

@@ -14,7 +14,7 @@ from garbagetruck.base.addresses import join_address, split_address
 from garbagetruck.chaos.processes.settings import Settings
 from garbagetruck.cluster.access import issuing
 from garbagetruck.cluster.access.grants import new_token, token_proof
-from garbagetruck.cluster.node.local.ports import TLS_PORT_OFFSETS
+from garbagetruck.cluster.local.ports import TLS_PORT_OFFSETS
 
 SERVICE, API = "service", "api"
 """The names of the two certificates. `SERVICE` is also the grant that scenarios disturb."""

@@ -30,9 +30,9 @@ from garbagetruck.chaos.processes.settings import Settings, reconfigure
 from garbagetruck.chaos.processes.vault import Vault
 from garbagetruck.chaos.processes.wires import Kind
 from garbagetruck.client.endpoints import CHANNEL_OPTIONS, Stubs
-from garbagetruck.cluster.node.local import layout
-from garbagetruck.cluster.node.local.ports import free_base_port
-from garbagetruck.cluster.node.local.supervisor import node_environment
+from garbagetruck.cluster.local import layout
+from garbagetruck.cluster.local.ports import free_base_port
+from garbagetruck.cluster.local.supervisor import node_environment
 from garbagetruck.v1 import cluster_pb2
 
 CLUSTER_ID = "chaos"

@@ -23,8 +23,8 @@ from garbagetruck.chaos.processes.cluster import (
 )
 from garbagetruck.chaos.processes.orders import command_of
 from garbagetruck.client.endpoints import CHANNEL_OPTIONS, Stubs
-from garbagetruck.cluster.node.local.ports import HTTP_PORT_OFFSET, PEER_PORT_OFFSET, RAFT_PORT_OFFSET, free_base_port
-from garbagetruck.cluster.node.local.supervisor import node_environment
+from garbagetruck.cluster.local.ports import HTTP_PORT_OFFSET, PEER_PORT_OFFSET, RAFT_PORT_OFFSET, free_base_port
+from garbagetruck.cluster.local.supervisor import node_environment
 from garbagetruck.v1 import cluster_pb2
 
 ID = "r1"

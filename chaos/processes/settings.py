@@ -9,7 +9,7 @@ import tomlkit
 from garbagetruck.chaos.processes import vault_handler
 from garbagetruck.chaos.processes.network import Network
 from garbagetruck.chaos.processes.wires import Kind
-from garbagetruck.cluster.node.local import layout
+from garbagetruck.cluster.local import layout
 from garbagetruck.cluster.raft.settings import RaftSettings
 
 Settings = Mapping[str, Mapping[str, Any]]

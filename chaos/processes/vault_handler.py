@@ -13,8 +13,8 @@ from typing import ClassVar
 from typing_extensions import override
 
 from garbagetruck.chaos.processes.vault import Decision, Point, Vault
-from garbagetruck.cluster.cleanup.handler import CleanupCall, CleanupResult, Handler, InvalidParametersError
 from garbagetruck.cluster.cleanup.registry import ENTRY_POINT_GROUP
+from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler, InvalidParametersError
 
 KIND = "chaos-vault"
 DISTRIBUTION = "garbagetruck_chaos_vault-1.dist-info"

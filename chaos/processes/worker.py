@@ -21,7 +21,7 @@ from garbagetruck.chaos.processes.lifetime import end_with_parent
 from garbagetruck.chaos.processes.orders import Orders
 from garbagetruck.chaos.worker_steps import Reached, Step, StepReader
 from garbagetruck.client import Task, connect_sync
-from garbagetruck.cluster.cleanup.handlers.file import removal
+from garbagetruck.cluster.handlers.file import removal
 from garbagetruck.v1 import worker_pb2
 
 READY = "ready"

@@ -4,10 +4,10 @@ from typing_extensions import override
 
 from garbagetruck.chaos.simulator.raft.host import Host
 from garbagetruck.chaos.simulator.raft.node import DATA_DIR
+from garbagetruck.cluster.config.tables import MemberSettings
+from garbagetruck.cluster.config.values import Address
 from garbagetruck.cluster.machine.model import Member
-from garbagetruck.cluster.node.address_book import AddressBook, SavedAddresses
-from garbagetruck.cluster.node.config.tables import MemberSettings
-from garbagetruck.cluster.node.config.values import Address
+from garbagetruck.cluster.members.address_book import AddressBook, SavedAddresses
 
 LOOPBACK = "127.0.0.1"
 PORT_BASES = {"raft": 0, "api": 1_000, "http": 2_000, "peer": 3_000}

@@ -10,15 +10,15 @@ from collections.abc import AsyncIterator, Callable
 from garbagetruck.chaos.simulator.history_check import HistoryCheck
 from garbagetruck.chaos.simulator.remote_storage import at_once
 from garbagetruck.chaos.simulator.restore_check import FOUNDER, RestoreCheck
+from garbagetruck.cluster.backup.recovery.errors import NothingToRestore
+from garbagetruck.cluster.backup.recovery.restore import first_snapshot_pieces
+from garbagetruck.cluster.backup.recovery.sources import Point, StoredSource, plan, read
 from garbagetruck.cluster.machine import restoring
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import Succession
 from garbagetruck.cluster.machine.queries import Queries
 from garbagetruck.cluster.machine.state import State
-from garbagetruck.cluster.node.machine_snapshots import framed
-from garbagetruck.cluster.node.recovery.errors import NothingToRestore
-from garbagetruck.cluster.node.recovery.restore import first_snapshot_pieces
-from garbagetruck.cluster.node.recovery.sources import Point, StoredSource, plan, read
+from garbagetruck.cluster.replication.machine_snapshots import framed
 from garbagetruck.storage.memory import MemoryStorage
 from garbagetruck.storage.records import ArchivedEntry
 

@@ -4,9 +4,9 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 
 from garbagetruck.chaos.simulator.remote_storage import at_once
+from garbagetruck.cluster.backup.archiving.recorder import PUT_BACK
 from garbagetruck.cluster.machine.endings import Ending
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.node.archiving.recorder import PUT_BACK
 from garbagetruck.storage.history import Extent, HistoryRow, Search
 from garbagetruck.storage.protocol import HistoryStorage
 

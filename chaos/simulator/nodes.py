@@ -20,18 +20,18 @@ from garbagetruck.chaos.simulator.settings import TUNING, DrawnSettings
 from garbagetruck.chaos.simulator.store import STORE, ObjectStore, StoreHandler
 from garbagetruck.chaos.simulator.world import NS_PER_MS, Process
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
-from garbagetruck.cluster.cleanup.running import run_directly
-from garbagetruck.cluster.cleanup.settings import HandlerSettings
+from garbagetruck.cluster.handlers.blocking import run_directly
+from garbagetruck.cluster.handlers.settings import HandlerSettings
 from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.machine.model import Bounds
 from garbagetruck.cluster.machine.operations import Operation, SetBounds
-from garbagetruck.cluster.node.applier import ApplyListener
-from garbagetruck.cluster.node.clock import ClusterClock
-from garbagetruck.cluster.node.identity import NodeIdentity
-from garbagetruck.cluster.node.peers.wire import PEER
+from garbagetruck.cluster.members.identity import NodeIdentity
 from garbagetruck.cluster.node.running import Node
 from garbagetruck.cluster.node.world import Clocks, Threads, World
 from garbagetruck.cluster.raft.log import Entry, LogListener, LogStatus
+from garbagetruck.cluster.replication.applier import ApplyListener
+from garbagetruck.cluster.replication.clock import ClusterClock
+from garbagetruck.cluster.replication.peers.wire import PEER
 from garbagetruck.storage.memory import MemoryStorage
 
 BEGAN_MS = 1_800_000_000_000

@@ -7,8 +7,7 @@ from garbagetruck.chaos.simulator.addresses import member_settings
 from garbagetruck.chaos.simulator.raft.host import DRIFT_PPM_MAX
 from garbagetruck.chaos.simulator.raft.node import CLUSTER_ID, DATA_DIR
 from garbagetruck.chaos.simulator.world import RandomStream
-from garbagetruck.cluster.node.compose import Tuning
-from garbagetruck.cluster.node.config.settings import (
+from garbagetruck.cluster.config.settings import (
     AccessSection,
     CleanupSection,
     ClockSection,
@@ -18,7 +17,8 @@ from garbagetruck.cluster.node.config.settings import (
     RaftSection,
     StorageSection,
 )
-from garbagetruck.cluster.node.digests import EVERY_ENTRIES
+from garbagetruck.cluster.node.compose import Tuning
+from garbagetruck.cluster.replication.digests import EVERY_ENTRIES
 
 SEGMENT_BYTES = 64 * 1024
 SNAPSHOT_ENTRIES = (24, 120, 100_000)

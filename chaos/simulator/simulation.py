@@ -22,12 +22,12 @@ from garbagetruck.chaos.simulator.services import CLIENTS, SHARES, Services
 from garbagetruck.chaos.simulator.settings import DrawnSettings, draw_settings
 from garbagetruck.chaos.simulator.store import ObjectStore
 from garbagetruck.chaos.simulator.world import NS_PER_MS, NS_PER_S, Process, ProcessClock, World
+from garbagetruck.cluster.backup.archiving.archiver import PUT_BACK
+from garbagetruck.cluster.config.checks import raft_settings
 from garbagetruck.cluster.machine.codec import decode_batch
 from garbagetruck.cluster.machine.machine import Applied
 from garbagetruck.cluster.machine.model import DEFAULT_NAMESPACE, Bounds, BrakeSettings, EventType, FleetSettings
 from garbagetruck.cluster.machine.operations import EnterEpoch
-from garbagetruck.cluster.node.archiving.archiver import PUT_BACK
-from garbagetruck.cluster.node.config.checks import raft_settings
 from garbagetruck.cluster.raft.pysyncobj import virtual_time
 from garbagetruck.storage.memory import MemoryStorage, Vault
 

@@ -13,7 +13,7 @@ from typing_extensions import override
 
 from garbagetruck.chaos.simulator.network import Network
 from garbagetruck.chaos.simulator.world import NS_PER_MS, NS_PER_S, Process, World
-from garbagetruck.cluster.cleanup.handler import (
+from garbagetruck.cluster.handlers.interface import (
     ABSENT,
     CleanupCall,
     CleanupResult,

@@ -34,7 +34,7 @@ from garbagetruck.cli.exits import Exit, interrupted_by_termination
 from garbagetruck.cli.flags import examples_text, positive_duration_ms
 from garbagetruck.cli.render import fail, note, say
 from garbagetruck.client.endpoints import addresses_of
-from garbagetruck.cluster.node.local.ports import NoFreePorts
+from garbagetruck.cluster.local.ports import NoFreePorts
 
 DURATION_S_DEFAULT = 5.0
 ROUNDS_MAX = 99

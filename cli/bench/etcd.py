@@ -33,7 +33,7 @@ from garbagetruck.cli.bench.load import (
     waiting,
 )
 from garbagetruck.cli.bench.subject import CALL_TIMEOUT_S, LEASE_TTL_MS, LONG_WAIT_S_MAX, NODES, processor_s
-from garbagetruck.cluster.node.local.ports import free_base_port
+from garbagetruck.cluster.local.ports import free_base_port
 
 FIELDS: Mapping[str, Mapping[str, tuple[int, str]]] = {
     "Header": {"member": (2, "uint64"), "term": (4, "uint64")},

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from garbagetruck.chaos.processes.lifetime import killed_with_parent
 from garbagetruck.cli.bench.load import BenchError
-from garbagetruck.cluster.node.local.ports import free_base_port
+from garbagetruck.cluster.local.ports import free_base_port
 
 HANDLER, BUCKET, USER = "blobs", "bench", "bench"
 VERSIONING = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"

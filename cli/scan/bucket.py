@@ -22,7 +22,7 @@ import typer
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.listings.rows import Row
 from garbagetruck.cli.render import fail, note
-from garbagetruck.cluster.cleanup.handlers import RESERVED_PREFIX
+from garbagetruck.cluster.handlers import RESERVED_PREFIX
 
 PAGE_KEYS_MAX = 1_000
 CONNECT_TIMEOUT_S = 10

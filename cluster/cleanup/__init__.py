@@ -1,1 +1,1 @@
-"""The executor that runs cleanups on the leader, and the handlers it can run."""
+"""Runs cleanups on the leader: the executor, the registry of handlers, and the leader's side of workers."""

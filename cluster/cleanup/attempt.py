@@ -24,22 +24,10 @@ import structlog
 
 from garbagetruck.base.printing import format_moment
 from garbagetruck.cluster.cleanup.breaker import FailureWatch
-from garbagetruck.cluster.cleanup.handler import (
-    ABSENT,
-    NOT_OBSERVED,
-    CleanupCall,
-    CleanupResult,
-    InvalidParametersError,
-    Keep,
-    NotYet,
-    ObservationError,
-)
 from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger
 from garbagetruck.cluster.cleanup.meter import AttemptEnd, CleanupMeter
 from garbagetruck.cluster.cleanup.registry import HandlerFaultError, HandlerRegistry, Registered
 from garbagetruck.cluster.cleanup.reports import (
-    NOT_USED,
-    NotStarted,
     as_last,
     before_keeps,
     before_outcomes,
@@ -53,7 +41,18 @@ from garbagetruck.cluster.cleanup.reports import (
     report_of,
 )
 from garbagetruck.cluster.cleanup.scheduling import NS_PER_MS, NS_PER_S
-from garbagetruck.cluster.cleanup.settings import MARGIN_MS, ExecutorSettings
+from garbagetruck.cluster.config.executor import MARGIN_MS, ExecutorSettings
+from garbagetruck.cluster.handlers.batches import NOT_USED, NotStarted
+from garbagetruck.cluster.handlers.interface import (
+    ABSENT,
+    NOT_OBSERVED,
+    CleanupCall,
+    CleanupResult,
+    InvalidParametersError,
+    Keep,
+    NotYet,
+    ObservationError,
+)
 from garbagetruck.cluster.machine.cleanups import OUTCOMES
 from garbagetruck.cluster.machine.model import ReportResult, Resource, ResourceState
 from garbagetruck.cluster.machine.operations import ClaimCleanup, KeepCleanup, PostponeCleanup, ReportCleanup

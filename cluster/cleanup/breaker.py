@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from garbagetruck.cluster.cleanup.scheduling import NS_PER_MS
-from garbagetruck.cluster.cleanup.settings import BreakerSettings
+from garbagetruck.cluster.config.executor import BreakerSettings
 from garbagetruck.cluster.machine.model import ReportResult
 from garbagetruck.cluster.machine.operations import ReportCleanup
 

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import PurePath
 
-from garbagetruck.cluster.cleanup.settings import HandlerSettings
+from garbagetruck.cluster.handlers.settings import HandlerSettings
 from garbagetruck.cluster.secret import Secret, reveal
 from garbagetruck.storage.postgres.address import Address
 

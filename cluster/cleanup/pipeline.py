@@ -24,10 +24,10 @@ from functools import partial
 
 from garbagetruck.base.backoff import Backoff
 from garbagetruck.cluster.cleanup.attempt import TIMED_OUT, Attempt, AttemptContext, Next
-from garbagetruck.cluster.cleanup.calling import Answer, clean_all, observe_all
 from garbagetruck.cluster.cleanup.ledger import ProposalError
 from garbagetruck.cluster.cleanup.scheduling import NS_PER_MS, NS_PER_S
-from garbagetruck.cluster.cleanup.settings import BATCH_MAX
+from garbagetruck.cluster.config.executor import BATCH_MAX
+from garbagetruck.cluster.handlers.batches import Answer, clean_all, observe_all
 
 Batch = list[Attempt]
 Step = Callable[[Batch], Coroutine[None, None, None]]

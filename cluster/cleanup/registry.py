@@ -26,23 +26,19 @@ from typing import Any
 import structlog
 
 from garbagetruck.base.backoff import Backoff
+from garbagetruck.base.targets import TARGET_BYTES_MAX, TARGET_SEGMENTS_MAX
 from garbagetruck.cluster.cleanup.changes import Change, change_between, digest_of
-from garbagetruck.cluster.cleanup.handler import (
-    ERROR_CHARACTERS_MAX,
-    Handler,
-    InvalidParametersError,
-)
-from garbagetruck.cluster.cleanup.handlers.file import Markers, file_handlers
-from garbagetruck.cluster.cleanup.handlers.grpc import grpc_handlers
-from garbagetruck.cluster.cleanup.handlers.kubernetes import kubernetes_handlers
-from garbagetruck.cluster.cleanup.handlers.s3 import s3_handler
-from garbagetruck.cluster.cleanup.handlers.sql import sql_handlers
-from garbagetruck.cluster.cleanup.running import RunBlocking
-from garbagetruck.cluster.cleanup.settings import EMBARGO_MS, HandlerSettings, HandlerSettingsError
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
 from garbagetruck.cluster.cleanup.wrappers import MakeThread, on_own_loop, reloading, retirable, retire
+from garbagetruck.cluster.handlers.blocking import RunBlocking
+from garbagetruck.cluster.handlers.file import Markers, file_handlers
+from garbagetruck.cluster.handlers.grpc import grpc_handlers
+from garbagetruck.cluster.handlers.interface import ERROR_CHARACTERS_MAX, Handler, InvalidParametersError
+from garbagetruck.cluster.handlers.kubernetes import kubernetes_handlers
+from garbagetruck.cluster.handlers.s3 import s3_handler
+from garbagetruck.cluster.handlers.settings import EMBARGO_MS, HandlerSettings, HandlerSettingsError
+from garbagetruck.cluster.handlers.sql import sql_handlers
 from garbagetruck.cluster.machine.model import CleanupSpec
-from garbagetruck.cluster.machine.validation import TARGET_BYTES_MAX, TARGET_SEGMENTS_MAX
 
 _log = structlog.get_logger(__name__)
 
@@ -405,7 +401,7 @@ def _http_handlers(run_blocking: RunBlocking, environ: Mapping[str, str]) -> Han
 
     @cache
     def factory() -> HandlerFactory:
-        from garbagetruck.cluster.cleanup.handlers.http import http_handlers
+        from garbagetruck.cluster.handlers.http import http_handlers
 
         return http_handlers(run_blocking, environ)
 

@@ -15,13 +15,12 @@ from typing import TypeGuard
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.cleanup.handler import ERROR_CHARACTERS_MAX, CleanupResult, Keep, NotYet, Verdict
+from garbagetruck.cluster.handlers.interface import ERROR_CHARACTERS_MAX, CleanupResult, Keep, NotYet, Verdict
 from garbagetruck.cluster.machine.model import ReportResult, Resource, ResourceKey
 from garbagetruck.cluster.machine.operations import KeepCleanup, PostponeCleanup, ReportCleanup
 
 AGAIN_MS_MAX = 1 << 53
 """The longest delay that fits into a report. The machine applies a much lower bound."""
-NOT_USED = "the claim could not be used: committed too late, or leadership could not be proved"
 _BEFORE_OUTCOMES: Mapping[ReportResult, ReportResult] = MappingProxyType(
     {
         ReportResult.ALREADY_GONE: ReportResult.DONE,
@@ -29,10 +28,6 @@ _BEFORE_OUTCOMES: Mapping[ReportResult, ReportResult] = MappingProxyType(
         ReportResult.ACCEPTED: ReportResult.NOT_ATTEMPTED,
     }
 )
-
-
-class NotStarted(Exception):
-    """Raised in place of an answer: the work did not begin, so nothing was touched. It uses up no attempt."""
 
 
 def is_reportable(answer: object) -> TypeGuard[CleanupResult]:

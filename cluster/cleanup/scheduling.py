@@ -9,8 +9,9 @@ Must not know: what an attempt does.
 import heapq
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass
 from typing import TypeVar
+
+from garbagetruck.cluster.handlers.settings import Rate
 
 T = TypeVar("T")
 
@@ -163,21 +164,6 @@ ATTEMPTS_MAX = 1_000_000
 BURST_MAX = 100_000
 NS_PER_MS = 1_000_000
 NS_PER_S = 1_000_000_000
-
-
-@dataclass(frozen=True, slots=True)
-class Rate:
-    """A number of attempts per period."""
-
-    attempts: int
-    period_ms: int
-    burst: int
-    """How many may begin at once after a quiet time."""
-
-    @property
-    def apart_ns(self) -> int:
-        """The interval between evenly spaced attempts."""
-        return max(1, self.period_ms * NS_PER_MS // self.attempts)
 
 
 class Rates:

@@ -27,11 +27,11 @@ from typing import Any, ClassVar, Generic, TypeVar
 import structlog
 from typing_extensions import override
 
-from garbagetruck.cluster.cleanup.calling import Answer, BatchHandler, clean_all, observe_all
-from garbagetruck.cluster.cleanup.handler import CleanupCall, CleanupResult, Handler
-from garbagetruck.cluster.cleanup.handlers import AttemptError, Replaceable
-from garbagetruck.cluster.cleanup.running import RunBlocking
-from garbagetruck.cluster.cleanup.settings import HandlerSettings, HandlerSettingsError
+from garbagetruck.cluster.handlers import AttemptError, Replaceable
+from garbagetruck.cluster.handlers.batches import Answer, BatchHandler, clean_all, observe_all
+from garbagetruck.cluster.handlers.blocking import RunBlocking
+from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler
+from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError
 
 CALLS_LEFT_MAX = 16
 START_S_MAX = 30.0

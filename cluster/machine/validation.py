@@ -10,6 +10,7 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
 
+from garbagetruck.base.targets import TARGET_BYTES_MAX, TARGET_SEGMENTS_MAX
 from garbagetruck.cluster.machine.indexes import TargetIndex
 from garbagetruck.cluster.machine.model import (
     DEFAULT_NAMESPACE,
@@ -63,8 +64,6 @@ HANDLER_BYTES_MAX = 64
 PARAMETERS_MAX = 32
 PARAMETER_KEY_BYTES_MAX = 64
 PARAMETER_VALUE_BYTES_MAX = 4_096
-TARGET_BYTES_MAX = 4_096
-TARGET_SEGMENTS_MAX = 128
 CLEANUPS_MAX = 8
 CLEANUPS_BYTES_MAX = 65_536
 """The parameters and targets of a list together, so that its records are no larger than those of one cleanup."""

@@ -1,1 +1,1 @@
-"""One process of the cluster: configuration, clock, commit queue, forwarding and the composition root."""
+"""One node as a process: builds its parts from its settings, starts and stops them, and watches its health."""

@@ -8,8 +8,8 @@ import os
 import sys
 from pathlib import Path
 
-from garbagetruck.cluster.node.config.checks import SettingsError
-from garbagetruck.cluster.node.config.loading import load_settings
+from garbagetruck.cluster.config.checks import SettingsError
+from garbagetruck.cluster.config.loading import load_settings
 from garbagetruck.cluster.node.lifecycle import EXIT_REFUSED, serve
 from garbagetruck.cluster.node.world import SYSTEM_CLOCKS, Clocks
 from garbagetruck.cluster.raft.disk import REAL_DISK, Disk

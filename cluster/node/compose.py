@@ -11,50 +11,51 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING
 
 import garbagetruck
+from garbagetruck.base.units import NS_PER_S
 from garbagetruck.cluster.access.grants import Mode
 from garbagetruck.cluster.access.guard import Access
 from garbagetruck.cluster.api.call import ApiLimits, Backend
 from garbagetruck.cluster.api.server import ApiServer
-from garbagetruck.cluster.cleanup.executor import CleanupExecutor
-from garbagetruck.cluster.cleanup.settings import BATCH_MAX, ExecutorSettings
-from garbagetruck.cluster.gateway import WorkerCalls
-from garbagetruck.cluster.node.address_book import MemberAddresses
-from garbagetruck.cluster.node.applier import Applier
-from garbagetruck.cluster.node.archiving.archiver import (
+from garbagetruck.cluster.backup.archiving.archiver import (
     Archiver,
     IncarnationKeeper,
     SnapshotCopier,
     StorageConfirmation,
 )
-from garbagetruck.cluster.node.archiving.history_reader import HistoryReader
-from garbagetruck.cluster.node.archiving.opening import described
-from garbagetruck.cluster.node.archiving.recorder import GAP_WAIT_S, Recorder
-from garbagetruck.cluster.node.archiving.service import NodeSnapshots, SnapshotFiles, StorageService
-from garbagetruck.cluster.node.commit_queue import CommitQueue, Proposer
-from garbagetruck.cluster.node.config.checks import api_tls, raft_settings, retention
-from garbagetruck.cluster.node.config.loading import LoadedSettings
-from garbagetruck.cluster.node.config.settings import NodeSettings, StorageSection
-from garbagetruck.cluster.node.config.tables import MemberSettings
-from garbagetruck.cluster.node.digests import NOTED_AFTER_ENTRIES, DigestWatch
-from garbagetruck.cluster.node.directory import MemberDirectory, MemberFinder, known_places, members_at
-from garbagetruck.cluster.node.handlers import NodeLedger, RegistryResolver, registry_of
+from garbagetruck.cluster.backup.archiving.history_reader import HistoryReader
+from garbagetruck.cluster.backup.archiving.opening import described
+from garbagetruck.cluster.backup.archiving.recorder import GAP_WAIT_S, Recorder
+from garbagetruck.cluster.backup.archiving.service import NodeSnapshots, SnapshotFiles, StorageService
+from garbagetruck.cluster.cleanup.adapters import NodeLedger, RegistryResolver, registry_of
+from garbagetruck.cluster.cleanup.executor import CleanupExecutor
+from garbagetruck.cluster.cleanup.reloading import HandlerReloader
+from garbagetruck.cluster.cleanup.workers.calls import RELAYED_MAX, NodeWorkerCalls
+from garbagetruck.cluster.config.checks import api_tls, raft_settings, retention
+from garbagetruck.cluster.config.executor import BATCH_MAX, ExecutorSettings
+from garbagetruck.cluster.config.loading import LoadedSettings
+from garbagetruck.cluster.config.settings import NodeSettings, StorageSection
+from garbagetruck.cluster.config.tables import MemberSettings
+from garbagetruck.cluster.gateway import WorkerCalls
+from garbagetruck.cluster.members.address_book import MemberAddresses
+from garbagetruck.cluster.members.directory import MemberDirectory, MemberFinder, known_places, members_at
+from garbagetruck.cluster.members.identity import DataFolder, NodeIdentity
+from garbagetruck.cluster.members.membership import Enrolment, MembershipDriver, SettingsMemberCheck
 from garbagetruck.cluster.node.health import Health, LeadershipLogger, MajorityWatch, NodeStatusBoard
-from garbagetruck.cluster.node.identity import DataFolder, NodeIdentity
-from garbagetruck.cluster.node.leadership import BackgroundProposal, LeaderDefaults, Leadership
-from garbagetruck.cluster.node.machine_snapshots import MachineSnapshots
-from garbagetruck.cluster.node.membership import Enrolment, MembershipDriver, SettingsMemberCheck
 from garbagetruck.cluster.node.memory import MemoryAlarm
-from garbagetruck.cluster.node.peers.forwarding import Forwarder, ForwardHandler, MessageBounds
-from garbagetruck.cluster.node.peers.mesh import MemberDisks, PeerMesh
-from garbagetruck.cluster.node.reloading import HandlerReloader
-from garbagetruck.cluster.node.submit import NodeGateway
-from garbagetruck.cluster.node.worker_calls import RELAYED_MAX, NodeWorkerCalls
-from garbagetruck.cluster.node.world import NS_PER_S, World, id_source
+from garbagetruck.cluster.node.world import World, id_source
 from garbagetruck.cluster.observe.metrics import NodeMetrics
 from garbagetruck.cluster.raft.log import Role
 from garbagetruck.cluster.raft.settings import Identity, Member
 from garbagetruck.cluster.raft.snapshots.format import Snapshots
 from garbagetruck.cluster.raft.storage import Storage as Folder
+from garbagetruck.cluster.replication.applier import Applier
+from garbagetruck.cluster.replication.commit_queue import CommitQueue, Proposer
+from garbagetruck.cluster.replication.digests import NOTED_AFTER_ENTRIES, DigestWatch
+from garbagetruck.cluster.replication.leadership import BackgroundProposal, LeaderDefaults, Leadership
+from garbagetruck.cluster.replication.machine_snapshots import MachineSnapshots
+from garbagetruck.cluster.replication.peers.forwarding import Forwarder, ForwardHandler, MessageBounds
+from garbagetruck.cluster.replication.peers.mesh import MemberDisks, PeerMesh
+from garbagetruck.cluster.replication.submit import NodeGateway
 from garbagetruck.cluster.status import NodeRole, NodeStatus
 from garbagetruck.cluster.turns import TurnBudget
 from garbagetruck.storage.protocol import Storage

@@ -11,15 +11,15 @@ from pathlib import Path
 import structlog
 from typing_extensions import override
 
+from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.gateway import PeerStatus
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import Member
-from garbagetruck.cluster.node.applier import Applier
-from garbagetruck.cluster.node.leadership import LeadershipObserver
-from garbagetruck.cluster.node.membership import Enrolment
-from garbagetruck.cluster.node.peers.mesh import PeerMesh
-from garbagetruck.cluster.node.world import NS_PER_MS
+from garbagetruck.cluster.members.membership import Enrolment
 from garbagetruck.cluster.raft.log import LogStatus, ReplicatedLog
+from garbagetruck.cluster.replication.applier import Applier
+from garbagetruck.cluster.replication.leadership import LeadershipObserver
+from garbagetruck.cluster.replication.peers.mesh import PeerMesh
 from garbagetruck.cluster.status import NodeStatus
 
 LAG_ENTRIES_MAX = 1_000

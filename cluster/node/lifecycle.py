@@ -25,19 +25,19 @@ from typing import Never, TypeVar
 
 import structlog
 
-from garbagetruck.cluster.cleanup.settings import HandlerSettingsError
-from garbagetruck.cluster.node.archiving.opening import StorageNotInstalled
+from garbagetruck.cluster.backup.archiving.opening import StorageNotInstalled
+from garbagetruck.cluster.cleanup.adapters import problem_of
+from garbagetruck.cluster.cleanup.reloading import HandlerReloader
+from garbagetruck.cluster.config.loading import LoadedSettings
+from garbagetruck.cluster.config.settings import NodeSettings
+from garbagetruck.cluster.fatal import CopyServed, EntryNotApplied, EntryTooNew, StateDiverged
+from garbagetruck.cluster.handlers.settings import HandlerSettingsError
+from garbagetruck.cluster.members.identity import DataFolder, IdentityError, NodeIdentity, NodeRemovedError
 from garbagetruck.cluster.node.compose import handler_reloader
-from garbagetruck.cluster.node.config.loading import LoadedSettings
-from garbagetruck.cluster.node.config.settings import NodeSettings
-from garbagetruck.cluster.node.fatal import CopyServed, EntryNotApplied, EntryTooNew, StateDiverged
-from garbagetruck.cluster.node.handlers import problem_of
-from garbagetruck.cluster.node.identity import DataFolder, IdentityError, NodeIdentity, NodeRemovedError
 from garbagetruck.cluster.node.logs import configure_logs
 from garbagetruck.cluster.node.memory import fit_log_into
 from garbagetruck.cluster.node.preflight import check_authorities
 from garbagetruck.cluster.node.real_world import real_world
-from garbagetruck.cluster.node.reloading import HandlerReloader
 from garbagetruck.cluster.node.running import ServerNode
 from garbagetruck.cluster.node.systemd import Notifier
 from garbagetruck.cluster.node.world import SYSTEM_CLOCKS, Clocks, Threads, raise_descriptor_limit

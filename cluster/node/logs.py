@@ -21,7 +21,7 @@ import structlog
 from structlog.typing import EventDict, Processor
 
 from garbagetruck.base.printing import printable
-from garbagetruck.cluster.node.world import NS_PER_S
+from garbagetruck.base.units import NS_PER_S
 
 _LIBRARIES = ("aiohttp", "asyncio", "grpc", "httpcore2", "httpx2", "pysyncobj")
 

@@ -21,10 +21,11 @@ from pathlib import Path, PurePosixPath
 import structlog
 from typing_extensions import override
 
+from garbagetruck.base.units import NS_PER_MS
+from garbagetruck.cluster.config.settings import NodeSettings
 from garbagetruck.cluster.machine.machine import Applied, Machine
-from garbagetruck.cluster.node.applier import ApplyListener
-from garbagetruck.cluster.node.config.settings import NodeSettings
-from garbagetruck.cluster.node.world import NS_PER_MS, Memory
+from garbagetruck.cluster.node.world import Memory
+from garbagetruck.cluster.replication.applier import ApplyListener
 
 MIB = 1024 * 1024
 PROGRAM_BYTES = 80 * MIB

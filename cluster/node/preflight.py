@@ -11,14 +11,15 @@ from contextlib import suppress
 from pathlib import Path
 
 from garbagetruck.base.reading import FileError, read_pem
+from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.access.certificates import load_certificates
 from garbagetruck.cluster.access.grants import GrantsError, parse_grants, read_grants
-from garbagetruck.cluster.cleanup.handlers.sql.options import warnings_of
-from garbagetruck.cluster.node.archiving.opening import check_access
-from garbagetruck.cluster.node.config.checks import Problem, api_tls, postgres_settings, raft_settings
-from garbagetruck.cluster.node.config.settings import NodeSettings
-from garbagetruck.cluster.node.config.values import Address
-from garbagetruck.cluster.node.world import NS_PER_MS, SYSTEM_CLOCKS
+from garbagetruck.cluster.backup.archiving.opening import check_access
+from garbagetruck.cluster.config.checks import Problem, api_tls, postgres_settings, raft_settings
+from garbagetruck.cluster.config.settings import NodeSettings
+from garbagetruck.cluster.config.values import Address
+from garbagetruck.cluster.handlers.sql.options import warnings_of
+from garbagetruck.cluster.node.world import SYSTEM_CLOCKS
 from garbagetruck.cluster.raft.tls import explain, load, names_shown, vouches_for
 
 MEMBER_TIMEOUT_S = 3.0

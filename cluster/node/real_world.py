@@ -4,18 +4,18 @@ import random
 import resource
 from collections.abc import Mapping
 
+from garbagetruck.cluster.backup.archiving.opening import open_storage
+from garbagetruck.cluster.cleanup.adapters import registry_of
+from garbagetruck.cluster.config.settings import NodeSettings
+from garbagetruck.cluster.fatal import OnFatal
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.node.address_book import AddressBook
-from garbagetruck.cluster.node.archiving.opening import open_storage
-from garbagetruck.cluster.node.clock import ClusterClock
-from garbagetruck.cluster.node.config.settings import NodeSettings
-from garbagetruck.cluster.node.fatal import OnFatal
-from garbagetruck.cluster.node.handlers import registry_of
-from garbagetruck.cluster.node.identity import NodeIdentity
+from garbagetruck.cluster.members.address_book import AddressBook
+from garbagetruck.cluster.members.identity import NodeIdentity
 from garbagetruck.cluster.node.memory import ProcessMemory
 from garbagetruck.cluster.node.world import SYSTEM_CLOCKS, Threads, World, descriptors_for_clients
 from garbagetruck.cluster.raft.disk import READ_ONLY_DISK, REAL_DISK
 from garbagetruck.cluster.raft.replica import Replica
+from garbagetruck.cluster.replication.clock import ClusterClock
 
 
 def real_world(

@@ -12,10 +12,10 @@ from collections.abc import Awaitable, Callable
 import structlog
 from typing_extensions import override
 
+from garbagetruck.cluster.config.settings import NodeSettings
+from garbagetruck.cluster.fatal import Tasks
+from garbagetruck.cluster.members.identity import NodeIdentity
 from garbagetruck.cluster.node.compose import NodeParts, Tuning, api_server, http_server
-from garbagetruck.cluster.node.config.settings import NodeSettings
-from garbagetruck.cluster.node.fatal import Tasks
-from garbagetruck.cluster.node.identity import NodeIdentity
 from garbagetruck.cluster.node.world import World
 
 READY_POLL_S = 0.05

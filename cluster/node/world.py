@@ -14,19 +14,18 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Protocol
 
+from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry
-from garbagetruck.cluster.cleanup.running import RunBlocking
+from garbagetruck.cluster.handlers.blocking import RunBlocking
 from garbagetruck.cluster.ids import ID_LENGTH, id_of
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.node.address_book import AddressBook
-from garbagetruck.cluster.node.clock import ClusterClock
+from garbagetruck.cluster.members.address_book import AddressBook
 from garbagetruck.cluster.raft.disk import Disk
 from garbagetruck.cluster.raft.network import Network
 from garbagetruck.cluster.raft.replica import Replica
+from garbagetruck.cluster.replication.clock import ClusterClock
 from garbagetruck.storage.protocol import Storage
 
-NS_PER_MS = 1_000_000
-NS_PER_S = 1_000_000_000
 DESCRIPTORS_RESERVED = 256
 """64 each for the HTTP port, for strangers at the Raft and peer ports, for members, and for files and the storage."""
 DESCRIPTORS_PER_CLEANUP = 4

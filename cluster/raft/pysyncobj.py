@@ -34,7 +34,7 @@ modules cite the hazards by number, and docs/consensus.md lists the tests of eac
 14. A partitioned leader keeps its role for 30 s. A leader of a past term gets no answer.
     Closed: `RaftSettings.leader_fallback_ms`; `wire.TermNotice`.
 15. A node leads before it has applied its predecessors' entries (1215).
-    Closed: `cluster/node/leadership.py` serves only once its own `EnterEpoch` is applied.
+    Closed: `cluster/replication/leadership.py` serves only once its own `EnterEpoch` is applied.
 16. Callbacks are lost (717, 566). A command is forwarded after leadership was lost (554).
     Closed: no callbacks; `exchange` proposes only in the intended term; `wire` has no frame for a command.
 17. Voter changes are not serialised (1361). A restart uses the constructor's voters (146).

@@ -1,7 +1,11 @@
-"""How a search matches targets, in the record of deletions and in the history alike."""
+"""The limits of a target, and how a search matches targets, in the record of deletions and in the history alike."""
 
 import unicodedata
 from urllib.parse import unquote
+
+TARGET_BYTES_MAX = 4_096
+TARGET_SEGMENTS_MAX = 128
+"""The machine refuses a target beyond these two, so they are a part of its format."""
 
 
 def searchable(target: str) -> str:

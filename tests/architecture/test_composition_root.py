@@ -70,12 +70,12 @@ def test_only_the_root_builds_parts():
 
 def test_the_check_sees_each_way_to_build_a_part():
     source = """
-import garbagetruck.cluster.node.membership as members
+import garbagetruck.cluster.members.membership as members
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.node import commit_queue
-from garbagetruck.cluster.node.applier import Applier as Other
-from garbagetruck.cluster.node.archiving.archiver import Archiver
-from garbagetruck.cluster.node.leadership import Leadership
+from garbagetruck.cluster.replication.applier import Applier as Other
+from garbagetruck.cluster.backup.archiving.archiver import Archiver
+from garbagetruck.cluster.replication.leadership import Leadership
 Other(), commit_queue.CommitQueue(), members.MembershipDriver(), partial(Archiver), Machine()
 class Own(Leadership): ...
 """

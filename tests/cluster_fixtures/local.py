@@ -25,7 +25,7 @@ import grpc.aio
 import psutil
 import tomlkit
 
-from garbagetruck.cluster.node.local.layout import UpOptions, plan, prepare
+from garbagetruck.cluster.local.layout import UpOptions, plan, prepare
 from garbagetruck.v1 import cluster_pb2, cluster_pb2_grpc
 from tests.cluster_fixtures.ports import free_base_port
 from tests.support.waiting import eventually
@@ -51,9 +51,9 @@ import json
 import sys
 from contextlib import nullcontext
 from pathlib import Path
-from garbagetruck.cluster.node.local import supervisor
-from garbagetruck.cluster.node.local.layout import UpOptions
-from garbagetruck.cluster.node.local.supervisor import up
+from garbagetruck.cluster.local import supervisor
+from garbagetruck.cluster.local.layout import UpOptions
+from garbagetruck.cluster.local.supervisor import up
 if storage := json.loads(sys.argv[4]):
     supervisor.database = lambda *_: nullcontext(storage)
 handlers = Path(sys.argv[5]) if sys.argv[5] else None

@@ -11,7 +11,7 @@ import socket
 from collections import deque
 from contextlib import ExitStack, suppress
 
-from garbagetruck.cluster.node.local.ports import BASES, PORT_OFFSETS
+from garbagetruck.cluster.local.ports import BASES, PORT_OFFSETS
 from garbagetruck.storage.embedded.server import PORTS as POSTGRES_PORTS
 
 NODES_PER_BLOCK = 50

@@ -2,11 +2,11 @@
 
 from pathlib import Path
 
+from garbagetruck.cluster.backup.recovery.snapshots import find
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.node.machine_snapshots import decode_state
-from garbagetruck.cluster.node.recovery.snapshots import find
 from garbagetruck.cluster.raft.disk import READ_ONLY_DISK
 from garbagetruck.cluster.raft.snapshots.format import HEADER_BYTES, decode_header, read_chunks
+from garbagetruck.cluster.replication.machine_snapshots import decode_state
 
 
 def machine_in(data_dir: Path) -> Machine:

@@ -8,7 +8,7 @@ from fnmatch import fnmatchcase
 import pytest
 
 from garbagetruck import __version__
-from garbagetruck.cluster.node.config.loading import load_settings
+from garbagetruck.cluster.config.loading import load_settings
 from tests.architecture.checkout import ROOT, committed_texts
 from tests.deploy.files import DEPLOY, readme_program, unit
 

@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from garbagetruck.cluster.node.config.loading import load_settings
+from garbagetruck.cluster.config.loading import load_settings
 from tests.deploy.files import DEPLOY, RELEASED_CHART, rendered
 
 pytestmark = [pytest.mark.long, pytest.mark.deploy]

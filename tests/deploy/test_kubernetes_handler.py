@@ -15,9 +15,9 @@ import pytest
 import tomlkit
 import yaml
 
-from garbagetruck.cluster.cleanup.handler import ABSENT, ObservationError, Verdict
-from garbagetruck.cluster.cleanup.handlers.kubernetes import kubernetes_handlers
-from garbagetruck.cluster.cleanup.running import run_directly
+from garbagetruck.cluster.handlers.blocking import run_directly
+from garbagetruck.cluster.handlers.interface import ABSENT, ObservationError, Verdict
+from garbagetruck.cluster.handlers.kubernetes import kubernetes_handlers
 from garbagetruck.cluster.machine.model import CleanupOutcome, Resource, ResourceState
 from garbagetruck.cluster.machine.outcomes import Reason
 from tests.cluster_fixtures.command_line import Line

@@ -13,7 +13,7 @@ import pytest
 import yaml
 
 from garbagetruck import __version__
-from garbagetruck.cluster.cleanup.settings import ExecutorSettings
+from garbagetruck.cluster.config.executor import ExecutorSettings
 from tests.architecture.checkout import ROOT
 from tests.cluster_fixtures.pages import Reader, blocks
 from tests.cluster_fixtures.ports import free_base_port

@@ -15,7 +15,7 @@ from tests.support.waiting import eventually
 PLUG_IN = """
 import time
 
-from garbagetruck.cluster.cleanup.handler import Handler
+from garbagetruck.cluster.handlers.interface import Handler
 
 
 class Blocking(Handler):

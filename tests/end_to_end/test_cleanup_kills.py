@@ -34,9 +34,9 @@ DOOMED_NODE = textwrap.dedent(
     import os, signal, sys
     from garbagetruck.cluster.cleanup.attempt import Attempt
     from garbagetruck.cluster.cleanup.pipeline import Pipeline
-    from garbagetruck.cluster.cleanup.handlers.file import removal
-    from garbagetruck.cluster.cleanup.handlers.s3.store import Store
-    from garbagetruck.cluster.cleanup.handlers.sql.connections import Prepared
+    from garbagetruck.cluster.handlers.file import removal
+    from garbagetruck.cluster.handlers.s3.store import Store
+    from garbagetruck.cluster.handlers.sql.connections import Prepared
     from garbagetruck.cluster.node.__main__ import main
 
     point = sys.argv.pop(1)

@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack, suppress
 
 import pytest
 
-from garbagetruck.cluster.node.local.layout import UpOptions, plan, prepare
+from garbagetruck.cluster.local.layout import UpOptions, plan, prepare
 from garbagetruck.cluster.raft.network import ResolvingLoop
 from tests.cluster_fixtures.ports import free_base_port
 from tests.integration.cleanup.certificates import HOST, serving, write_certificates

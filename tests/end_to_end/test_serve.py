@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.cluster.node.identity import DataFolder
+from garbagetruck.cluster.members.identity import DataFolder
 from tests.cluster_fixtures.local import lay_out_one_node, ready_node
 
 DESCRIPTORS = 600
@@ -198,7 +198,7 @@ def test_what_a_node_cannot_survive_ends_it_with_a_code_and_one_last_line(error:
     program = (
         "from pathlib import Path\n"
         "from garbagetruck.cluster.machine.codec import FormatTooNew\n"
-        "from garbagetruck.cluster.node.fatal import EntryNotApplied, EntryTooNew, StateDiverged\n"
+        "from garbagetruck.cluster.fatal import EntryNotApplied, EntryTooNew, StateDiverged\n"
         "from garbagetruck.cluster.node.lifecycle import die\n"
         "from garbagetruck.cluster.node.logs import configure_logs\n"
         "from garbagetruck.cluster.raft.errors import SnapshotTooNew\n"

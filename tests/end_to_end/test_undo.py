@@ -32,7 +32,7 @@ attempt_timeout = "5s"
 """
 KILLER = """
 import itertools, os, pathlib, signal
-from garbagetruck.cluster.cleanup.handlers.file import trash
+from garbagetruck.cluster.handlers.file import trash
 
 move, moves, folder = trash.move, itertools.count(1), pathlib.Path(__file__).parent
 

@@ -24,10 +24,10 @@ from pathlib import Path
 import tomlkit
 
 import garbagetruck
+from garbagetruck.cluster.backup.recovery.sources import reading
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.node.machine_snapshots import decode_state
-from garbagetruck.cluster.node.recovery.sources import reading
+from garbagetruck.cluster.replication.machine_snapshots import decode_state
 from garbagetruck.storage.directory import DirectoryStorage
 from garbagetruck.storage.embedded.server import EmbeddedPostgres
 from garbagetruck.storage.postgres.settings import PostgresSettings

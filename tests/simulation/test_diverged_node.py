@@ -11,7 +11,7 @@ from garbagetruck.chaos.simulator.simulation import simulate
 from garbagetruck.chaos.simulator.world import NS_PER_S
 from garbagetruck.cluster.machine.machine import Applied
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed
-from garbagetruck.cluster.node.digests import DigestWatch
+from garbagetruck.cluster.replication.digests import DigestWatch
 from tests.support.integrity import state_of
 
 WRONG = "n2"

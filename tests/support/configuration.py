@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.cluster.node.config.checks import SettingsError
-from garbagetruck.cluster.node.config.loading import LoadedSettings, load_settings
+from garbagetruck.cluster.config.checks import SettingsError
+from garbagetruck.cluster.config.loading import LoadedSettings, load_settings
 
 MINIMAL = """
 [cluster]

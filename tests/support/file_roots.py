@@ -3,9 +3,9 @@
 import threading
 from contextlib import asynccontextmanager
 
-from garbagetruck.cluster.cleanup.running import run_directly
-from garbagetruck.cluster.node.config.loading import load_settings
-from garbagetruck.cluster.node.handlers import registry_of
+from garbagetruck.cluster.cleanup.adapters import registry_of
+from garbagetruck.cluster.config.loading import load_settings
+from garbagetruck.cluster.handlers.blocking import run_directly
 from tests.support.configuration import MINIMAL
 
 

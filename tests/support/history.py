@@ -1,6 +1,6 @@
 """A history in memory behind the API of a test."""
 
-from garbagetruck.cluster.node.archiving.history_reader import HistoryReader
+from garbagetruck.cluster.backup.archiving.history_reader import HistoryReader
 from garbagetruck.storage.history import HistoryRow, Position
 from garbagetruck.storage.memory import MemoryStorage, Vault
 from garbagetruck.storage.records import Incarnation

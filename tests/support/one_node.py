@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import TypeVar
 
 from garbagetruck.client.truck import Truck
-from garbagetruck.cluster.node.config.loading import load_settings
-from garbagetruck.cluster.node.config.settings import NodeSettings
-from garbagetruck.cluster.node.identity import DataFolder, NodeIdentity
-from garbagetruck.cluster.node.local.layout import UpOptions, plan, prepare
+from garbagetruck.cluster.config.loading import load_settings
+from garbagetruck.cluster.config.settings import NodeSettings
+from garbagetruck.cluster.local.layout import UpOptions, plan, prepare
+from garbagetruck.cluster.members.identity import DataFolder, NodeIdentity
 from garbagetruck.cluster.node.real_world import real_world
 from garbagetruck.cluster.node.running import ServerNode
 from garbagetruck.cluster.node.world import Clocks, Memory, Threads

@@ -7,7 +7,7 @@ from pathlib import Path
 from typer.testing import CliRunner
 
 from garbagetruck.cli.app import app
-from garbagetruck.cluster.cleanup.handlers.file.entries import root_trash
+from garbagetruck.cluster.handlers.file.entries import root_trash
 from tests.integration.cleanup.calls import clean, file_handler
 
 _NUMBERS = itertools.count(1_000)

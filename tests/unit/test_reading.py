@@ -15,11 +15,11 @@ from garbagetruck.base.reading import FileError
 from garbagetruck.client.credentials import Credentials, Tls
 from garbagetruck.cluster.access import issuing
 from garbagetruck.cluster.access.certificates import ApiTls, load_certificates
-from garbagetruck.cluster.cleanup.handlers import services
-from garbagetruck.cluster.cleanup.handlers.sql.options import read_password
-from garbagetruck.cluster.cleanup.settings import HandlerSettingsError
-from garbagetruck.cluster.node.config.checks import SettingsError
-from garbagetruck.cluster.node.config.loading import UNKNOWN_KEYS_SHOWN_MAX, load_settings, read_handlers_file
+from garbagetruck.cluster.config.checks import SettingsError
+from garbagetruck.cluster.config.loading import UNKNOWN_KEYS_SHOWN_MAX, load_settings, read_handlers_file
+from garbagetruck.cluster.handlers import services
+from garbagetruck.cluster.handlers.settings import HandlerSettingsError
+from garbagetruck.cluster.handlers.sql.options import read_password
 from garbagetruck.cluster.observe.listener import Certificate
 from garbagetruck.cluster.raft import tls
 from garbagetruck.storage.postgres.settings import PostgresSettings

@@ -30,9 +30,9 @@ from garbagetruck.chaos.simulator.result import Result, Verdict
 from garbagetruck.chaos.simulator.settings import draw_settings
 from garbagetruck.chaos.simulator.store import ObjectStore
 from garbagetruck.chaos.simulator.world import NS_PER_S, Process, ProcessClock, World
+from garbagetruck.cluster.config.checks import raft_settings
+from garbagetruck.cluster.config.settings import AccessSection
 from garbagetruck.cluster.machine.model import Bounds
-from garbagetruck.cluster.node.config.checks import raft_settings
-from garbagetruck.cluster.node.config.settings import AccessSection
 from garbagetruck.cluster.raft.pysyncobj import virtual_time
 
 ONE, THREE = ("n1",), ("n1", "n2", "n3")

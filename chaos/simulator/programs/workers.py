@@ -18,8 +18,8 @@ from garbagetruck.chaos.simulator.world import NS_PER_S, Process, ProcessClock
 from garbagetruck.chaos.worker_steps import Mishap, Reached, Step, StepReader
 from garbagetruck.client import Task
 from garbagetruck.cluster.cleanup.registry import Registered
-from garbagetruck.cluster.cleanup.settings import HandlerSettings
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
+from garbagetruck.cluster.handlers.settings import HandlerSettings
 
 WORKERS = {"w1": 1, "w2": 2}
 """The concurrency of each. It is so low that they are sent tasks ahead."""

@@ -16,7 +16,9 @@ from typing import ClassVar
 
 from typing_extensions import override
 
-from garbagetruck.cluster.cleanup.handler import (
+from garbagetruck.cluster.cleanup.workers.roster import Roster, Task, Worker
+from garbagetruck.cluster.handlers.batches import NotStarted
+from garbagetruck.cluster.handlers.interface import (
     ERROR_CHARACTERS_MAX,
     NOT_OBSERVED,
     CleanupCall,
@@ -27,8 +29,6 @@ from garbagetruck.cluster.cleanup.handler import (
     ObservationError,
     Verdict,
 )
-from garbagetruck.cluster.cleanup.reports import NotStarted
-from garbagetruck.cluster.cleanup.workers.roster import Roster, Task, Worker
 from garbagetruck.cluster.machine.model import WORKER_SCHEME, Resource
 from garbagetruck.v1 import worker_pb2
 

@@ -19,14 +19,14 @@ from functools import partial
 from typing import NamedTuple
 
 from garbagetruck.base.durations import format_duration
-from garbagetruck.cluster.cleanup.handler import NotYet, ObservationError
 from garbagetruck.cluster.cleanup.ledger import Ledger
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
 from garbagetruck.cluster.cleanup.scheduling import NS_PER_MS
-from garbagetruck.cluster.cleanup.settings import SLOTS_MAX
 from garbagetruck.cluster.cleanup.workers.assignment import Assignment, NoWorker, StandIn
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
 from garbagetruck.cluster.cleanup.workers.roster import Roster, Worker
+from garbagetruck.cluster.handlers.interface import NotYet, ObservationError
+from garbagetruck.cluster.handlers.settings import SLOTS_MAX
 from garbagetruck.cluster.machine.model import Resource
 
 PATROL_EVERY_S = 1.0

@@ -12,9 +12,9 @@ import msgspec
 from typing_extensions import override
 
 from garbagetruck.base.hosts import HOST_FORM
-from garbagetruck.cluster.cleanup.handler import CleanupCall, CleanupResult, Handler, InvalidParametersError
-from garbagetruck.cluster.cleanup.handlers import CONTROL, RESERVED_PREFIX, check_keys
-from garbagetruck.cluster.cleanup.settings import read_duration_ms, read_options
+from garbagetruck.cluster.handlers import CONTROL, RESERVED_PREFIX, check_keys
+from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler, InvalidParametersError
+from garbagetruck.cluster.handlers.settings import read_duration_ms, read_options
 from garbagetruck.cluster.machine.model import WORKER_SCHEME, worker_prefix
 
 PATH_BYTES_MAX = 2_048

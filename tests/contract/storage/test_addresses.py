@@ -14,7 +14,7 @@ import pytest
 from typer.testing import CliRunner
 
 from garbagetruck.cli.app import app
-from garbagetruck.cluster.cleanup.handler import CleanupResult
+from garbagetruck.cluster.handlers.interface import CleanupResult
 from garbagetruck.storage.embedded.server import HOST, USER, EmbeddedPostgres
 from garbagetruck.storage.errors import StorageError
 from tests import programs

@@ -6,7 +6,7 @@ from urllib.parse import urlencode
 
 import pytest
 
-from garbagetruck.cluster.cleanup.handler import NOT_OBSERVED, CleanupResult, Verdict
+from garbagetruck.cluster.handlers.interface import NOT_OBSERVED, CleanupResult, Verdict
 from garbagetruck.storage.embedded.server import USER
 from garbagetruck.storage.postgres.address import Address
 from garbagetruck.storage.postgres.connections import Connections

@@ -6,9 +6,9 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 from garbagetruck.cluster.cleanup.attempt import idempotency_key
-from garbagetruck.cluster.cleanup.handler import CleanupCall, CleanupResult, Handler
-from garbagetruck.cluster.cleanup.handlers.file import FileHandler, file_handlers
-from garbagetruck.cluster.cleanup.running import run_directly
+from garbagetruck.cluster.handlers.blocking import run_directly
+from garbagetruck.cluster.handlers.file import FileHandler, file_handlers
+from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler
 
 CLUSTER_ID = "cluster-1"
 CLOCK_REALTIME_COARSE = 5

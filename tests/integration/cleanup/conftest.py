@@ -10,8 +10,9 @@ from pathlib import Path
 import botocore.session
 import pytest
 
-from garbagetruck.cluster.cleanup import running, wrappers
-from garbagetruck.cluster.cleanup.handlers import grpc, services
+from garbagetruck.cluster.cleanup import wrappers
+from garbagetruck.cluster.handlers import blocking as running
+from garbagetruck.cluster.handlers import grpc, services
 from garbagetruck.storage.embedded.server import EmbeddedPostgres
 from tests import programs
 from tests.integration.cleanup.databases import Database

@@ -8,10 +8,10 @@ from typing import Any
 
 import asyncpg
 
-from garbagetruck.cluster.cleanup.handler import CleanupResult
-from garbagetruck.cluster.cleanup.handlers.sql import sql_handlers
-from garbagetruck.cluster.cleanup.handlers.sql.handler import SqlHandler
-from garbagetruck.cluster.cleanup.running import run_directly
+from garbagetruck.cluster.handlers.blocking import run_directly
+from garbagetruck.cluster.handlers.interface import CleanupResult
+from garbagetruck.cluster.handlers.sql import sql_handlers
+from garbagetruck.cluster.handlers.sql.handler import SqlHandler
 from garbagetruck.storage.embedded.server import HOST, USER, EmbeddedPostgres
 from tests.integration.cleanup.calls import call_of
 

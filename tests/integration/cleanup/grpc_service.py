@@ -12,8 +12,8 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_health.v1.health import aio as health
 from typing_extensions import override
 
-from garbagetruck.cluster.cleanup.handlers.grpc import SERVICE, GrpcHandler, grpc_handlers
-from garbagetruck.cluster.cleanup.running import run_directly
+from garbagetruck.cluster.handlers.blocking import run_directly
+from garbagetruck.cluster.handlers.grpc import SERVICE, GrpcHandler, grpc_handlers
 from garbagetruck.v1 import cleanup_handler_pb2 as wire
 from garbagetruck.v1 import cleanup_handler_pb2_grpc as wire_grpc
 from tests.integration.cleanup.http_service import ENVIRON, LOOPBACK, Names

@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 from typing_extensions import override
 
-from garbagetruck.cluster.cleanup.running import ResultT, RunBlocking
+from garbagetruck.cluster.handlers.blocking import ResultT, RunBlocking
 
 
 class HeldCalls(RunBlocking):

@@ -6,8 +6,8 @@ from contextlib import asynccontextmanager
 
 from aiohttp import web
 
-from garbagetruck.cluster.cleanup.handlers.http import HttpHandler, http_handlers
-from garbagetruck.cluster.cleanup.running import run_directly
+from garbagetruck.cluster.handlers.blocking import run_directly
+from garbagetruck.cluster.handlers.http import HttpHandler, http_handlers
 
 LOOPBACK = ["127.0.0.0/8", "::1"]
 ENVIRON = {"TOKEN": "Bearer 7", "SECRET": "0123456789abcdef0123456789abcdef"}

@@ -7,7 +7,8 @@ from msgspec.structs import replace
 
 from garbagetruck.cluster.cleanup.executor import CleanupExecutor
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
-from garbagetruck.cluster.cleanup.settings import ExecutorSettings, HandlerSettings
+from garbagetruck.cluster.config.executor import ExecutorSettings
+from garbagetruck.cluster.handlers.settings import HandlerSettings
 from garbagetruck.cluster.machine.model import Resource
 from garbagetruck.cluster.machine.outcomes import LeaseGranted
 from tests.integration.cleanup.machine_ledger import MachineLedger

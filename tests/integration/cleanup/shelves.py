@@ -10,9 +10,9 @@ from urllib.parse import urlsplit
 
 from typing_extensions import override
 
-from garbagetruck.cluster.cleanup.handler import Handler
-from garbagetruck.cluster.cleanup.handlers.file import file_handlers
-from garbagetruck.cluster.cleanup.running import run_directly
+from garbagetruck.cluster.handlers.blocking import run_directly
+from garbagetruck.cluster.handlers.file import file_handlers
+from garbagetruck.cluster.handlers.interface import Handler
 from tests.integration.cleanup.databases import Database
 from tests.integration.cleanup.held_calls import HeldCalls
 from tests.integration.cleanup.held_wire import HeldWire

@@ -8,10 +8,10 @@ from typing import Any
 from aiobotocore.config import AioConfig
 from aiobotocore.session import get_session
 
-from garbagetruck.cluster.cleanup.handler import CleanupResult
-from garbagetruck.cluster.cleanup.handlers.s3 import s3_handler
-from garbagetruck.cluster.cleanup.handlers.s3.handler import S3Handler
-from garbagetruck.cluster.cleanup.handlers.s3.store import Store
+from garbagetruck.cluster.handlers.interface import CleanupResult
+from garbagetruck.cluster.handlers.s3 import s3_handler
+from garbagetruck.cluster.handlers.s3.handler import S3Handler
+from garbagetruck.cluster.handlers.s3.store import Store
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.s3_server import ACCESS_KEY_ID, SECRET_ACCESS_KEY, S3Server
 

@@ -8,9 +8,10 @@ from random import Random
 from msgspec.structs import replace
 
 from garbagetruck.cluster.cleanup.executor import CleanupExecutor
-from garbagetruck.cluster.cleanup.handler import CleanupCall, CleanupResult
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
-from garbagetruck.cluster.cleanup.settings import BreakerSettings, ExecutorSettings, HandlerSettings
+from garbagetruck.cluster.config.executor import BreakerSettings, ExecutorSettings
+from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult
+from garbagetruck.cluster.handlers.settings import HandlerSettings
 from garbagetruck.cluster.machine.model import CleanupSpec, EventType, ResourceState
 from garbagetruck.cluster.machine.operations import RegisterMember
 from garbagetruck.cluster.machine.outcomes import Acknowledged

@@ -10,7 +10,7 @@ from aiohttp import web
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.scan import bucket as listing
 from garbagetruck.cli.scan.bucket import open_bucket
-from garbagetruck.cluster.cleanup.handlers.s3.options import Place
+from garbagetruck.cluster.handlers.s3.options import Place
 from tests.integration.cleanup.crooked_store import LISTED, crooked_store
 from tests.integration.cleanup.s3_server import ACCESS_KEY_ID, SECRET_ACCESS_KEY, MinioServer
 from tests.integration.cleanup.stores import bucket_of

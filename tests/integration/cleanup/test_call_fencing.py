@@ -17,8 +17,9 @@ from aiohttp import web
 
 from garbagetruck.cluster.cleanup.executor import CleanupExecutor
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, build_registry
-from garbagetruck.cluster.cleanup.running import run_directly
-from garbagetruck.cluster.cleanup.settings import EMBARGO_MS, MARGIN_MS, ExecutorSettings, HandlerSettings
+from garbagetruck.cluster.config.executor import MARGIN_MS, ExecutorSettings
+from garbagetruck.cluster.handlers.blocking import run_directly
+from garbagetruck.cluster.handlers.settings import EMBARGO_MS, HandlerSettings
 from garbagetruck.cluster.machine.model import ResourceState, Tombstone
 from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason
 from tests.integration.cleanup.examples_of_services import example, rows, write

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
-from garbagetruck.cluster.cleanup.handler import CleanupResult, Handler, Verdict
-from garbagetruck.cluster.cleanup.running import run_directly
-from garbagetruck.cluster.node.config.loading import load_settings
-from garbagetruck.cluster.node.handlers import registry_of
+from garbagetruck.cluster.cleanup.adapters import registry_of
+from garbagetruck.cluster.config.loading import load_settings
+from garbagetruck.cluster.handlers.blocking import run_directly
+from garbagetruck.cluster.handlers.interface import CleanupResult, Handler, Verdict
 from tests.integration.cleanup.calls import call_of, wait_for_a_new_timestamp
 from tests.integration.cleanup.certificates import HOST, serving, write_certificates
 from tests.integration.cleanup.grpc_service import GrpcService

@@ -3,11 +3,11 @@
 import tomllib
 from typing import Any
 
-from garbagetruck.cluster.cleanup.handler import CleanupResult, Handler
-from garbagetruck.cluster.cleanup.handlers.s3 import s3_handler
-from garbagetruck.cluster.cleanup.handlers.sql import sql_handlers
-from garbagetruck.cluster.cleanup.running import run_directly
-from garbagetruck.cluster.node.config.tables import LIMITS
+from garbagetruck.cluster.config.tables import LIMITS
+from garbagetruck.cluster.handlers.blocking import run_directly
+from garbagetruck.cluster.handlers.interface import CleanupResult, Handler
+from garbagetruck.cluster.handlers.s3 import s3_handler
+from garbagetruck.cluster.handlers.sql import sql_handlers
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.databases import Database
 from tests.integration.cleanup.manual import MANUAL, blocks

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 import asyncpg
 import pytest
 
-from garbagetruck.cluster.cleanup.handler import Verdict
+from garbagetruck.cluster.handlers.interface import Verdict
 from tests.cluster_fixtures import pages
 from tests.integration.cleanup import databases
 from tests.integration.cleanup.manual import ROOT, blocks

@@ -13,10 +13,10 @@ from types import MappingProxyType, ModuleType
 
 import pytest
 
-from garbagetruck.cluster.cleanup.handler import ABSENT, CleanupResult, Handler, InvalidParametersError, Verdict
 from garbagetruck.cluster.cleanup.registry import ENTRY_POINT_GROUP, HandlerFactory, HandlerRegistry, build_registry
-from garbagetruck.cluster.cleanup.running import run_directly
-from garbagetruck.cluster.cleanup.settings import HandlerSettings, HandlerSettingsError
+from garbagetruck.cluster.handlers.blocking import run_directly
+from garbagetruck.cluster.handlers.interface import ABSENT, CleanupResult, Handler, InvalidParametersError, Verdict
+from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError
 from tests.integration.cleanup.calls import call_of
 
 EXAMPLE = Path(__file__).resolve().parents[3] / "docs" / "examples" / "handlers"

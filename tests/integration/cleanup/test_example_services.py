@@ -15,10 +15,10 @@ import grpc.aio
 import pytest
 from aiohttp import web
 
-from garbagetruck.cluster.cleanup.handler import CleanupResult, Handler, Verdict
-from garbagetruck.cluster.cleanup.handlers.grpc import grpc_handlers
-from garbagetruck.cluster.cleanup.handlers.http import http_handlers
-from garbagetruck.cluster.cleanup.running import run_directly
+from garbagetruck.cluster.handlers.blocking import run_directly
+from garbagetruck.cluster.handlers.grpc import grpc_handlers
+from garbagetruck.cluster.handlers.http import http_handlers
+from garbagetruck.cluster.handlers.interface import CleanupResult, Handler, Verdict
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.certificates import HOST, write_certificates
 from tests.integration.cleanup.examples_of_services import example, rows, write

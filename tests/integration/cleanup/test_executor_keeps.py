@@ -6,11 +6,11 @@ import pytest
 from msgspec.structs import replace
 from structlog.testing import capture_logs
 
-from garbagetruck.cluster.cleanup.handler import ABSENT, CleanupResult, Keep, NotYet, ObservationError
-from garbagetruck.cluster.cleanup.handlers.http import http_handlers
 from garbagetruck.cluster.cleanup.meter import AttemptEnd
-from garbagetruck.cluster.cleanup.running import run_directly
 from garbagetruck.cluster.cleanup.wrappers import on_own_loop
+from garbagetruck.cluster.handlers.blocking import run_directly
+from garbagetruck.cluster.handlers.http import http_handlers
+from garbagetruck.cluster.handlers.interface import ABSENT, CleanupResult, Keep, NotYet, ObservationError
 from garbagetruck.cluster.machine.model import ResourceState
 from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason
 from tests.integration.cleanup.databases import FENCED, OBSERVE

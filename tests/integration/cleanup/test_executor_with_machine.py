@@ -11,8 +11,9 @@ import pytest
 
 from garbagetruck.cluster.cleanup.executor import CleanupExecutor
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, build_registry
-from garbagetruck.cluster.cleanup.running import run_directly
-from garbagetruck.cluster.cleanup.settings import MARGIN_MS, ExecutorSettings, HandlerSettings
+from garbagetruck.cluster.config.executor import MARGIN_MS, ExecutorSettings
+from garbagetruck.cluster.handlers.blocking import run_directly
+from garbagetruck.cluster.handlers.settings import HandlerSettings
 from garbagetruck.cluster.machine.model import ResourceState, Tombstone
 from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason
 from tests.integration.cleanup.calls import names_in

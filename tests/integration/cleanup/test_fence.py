@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.cluster.cleanup.handlers.file import fence
-from garbagetruck.cluster.cleanup.handlers.file.fence import Fence, FenceBusyError, FenceUnusableError, OvertakenError
+from garbagetruck.cluster.handlers.file import fence
+from garbagetruck.cluster.handlers.file.fence import Fence, FenceBusyError, FenceUnusableError, OvertakenError
 
 HERE = {"path": "42"}
 

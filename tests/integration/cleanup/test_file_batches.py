@@ -10,8 +10,8 @@ from collections import Counter
 
 import pytest
 
-from garbagetruck.cluster.cleanup.handler import CleanupResult, InvalidParametersError
-from garbagetruck.cluster.cleanup.handlers.file import batch, removal, walk
+from garbagetruck.cluster.handlers.file import batch, removal, walk
+from garbagetruck.cluster.handlers.interface import CleanupResult, InvalidParametersError
 from tests.integration.cleanup.calls import call_of, clean, descriptors_in, file_handler, names_in
 
 

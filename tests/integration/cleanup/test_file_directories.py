@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.cluster.cleanup.handler import CleanupResult, ObservationError, Verdict
-from garbagetruck.cluster.cleanup.handlers.file import FileHandler, walk
+from garbagetruck.cluster.handlers.file import FileHandler, walk
+from garbagetruck.cluster.handlers.interface import CleanupResult, ObservationError, Verdict
 from tests.integration.cleanup.calls import (
     call_of,
     clean,

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.cluster.cleanup.handler import CleanupResult, Verdict
-from garbagetruck.cluster.cleanup.handlers.file import FileHandler, removal
+from garbagetruck.cluster.handlers.file import FileHandler, removal
+from garbagetruck.cluster.handlers.interface import CleanupResult, Verdict
 from tests.integration.cleanup.calls import call_of, clean, file_handler
 
 HERE = {"path": "42"}

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.cluster.cleanup.handler import ABSENT, CleanupResult
-from garbagetruck.cluster.cleanup.handlers.file import FileHandler, walk
-from garbagetruck.cluster.cleanup.handlers.file.places import Place, Root
-from garbagetruck.cluster.cleanup.handlers.file.removal import observe
-from garbagetruck.cluster.cleanup.handlers.file.walk import Folders, identify_root
+from garbagetruck.cluster.handlers.file import FileHandler, walk
+from garbagetruck.cluster.handlers.file.places import Place, Root
+from garbagetruck.cluster.handlers.file.removal import observe
+from garbagetruck.cluster.handlers.file.walk import Folders, identify_root
+from garbagetruck.cluster.handlers.interface import ABSENT, CleanupResult
 from tests.integration.cleanup.calls import call_of, descriptors_in, file_handler, names_in
 
 FILES = 10

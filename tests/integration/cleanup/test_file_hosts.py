@@ -11,10 +11,10 @@ import structlog
 from garbagetruck.base.hosts import HOST_FILE, HostError
 from garbagetruck.cli.worker_files import file_cleaner
 from garbagetruck.client import Task
-from garbagetruck.cluster.cleanup.handlers.file import neighbours
-from garbagetruck.cluster.cleanup.handlers.file.host import HANDLER_FILE, HostRoot
-from garbagetruck.cluster.cleanup.handlers.file.removal import STAMP
-from garbagetruck.cluster.node.handlers import check_handlers
+from garbagetruck.cluster.cleanup.adapters import check_handlers
+from garbagetruck.cluster.handlers.file import neighbours
+from garbagetruck.cluster.handlers.file.host import HANDLER_FILE, HostRoot
+from garbagetruck.cluster.handlers.file.removal import STAMP
 from garbagetruck.v1.worker_pb2 import TaskOutcome
 from tests.integration.cleanup.calls import wait_for_a_new_timestamp
 from tests.support.file_roots import node, settings_of

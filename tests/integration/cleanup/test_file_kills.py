@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.cluster.cleanup.handler import CleanupResult, Verdict
-from garbagetruck.cluster.cleanup.handlers.file import FileHandler, removal
+from garbagetruck.cluster.handlers.file import FileHandler, removal
+from garbagetruck.cluster.handlers.interface import CleanupResult, Verdict
 from tests.integration.cleanup.calls import call_of, clean, file_handler, names_in
 
 HERE = {"path": "42"}
@@ -23,7 +23,7 @@ PROCESS = textwrap.dedent(
     """
     import asyncio, os, signal, sys
     from pathlib import Path
-    from garbagetruck.cluster.cleanup.handlers.file import removal, walk
+    from garbagetruck.cluster.handlers.file import removal, walk
     from tests.integration.cleanup.calls import clean, file_handler
 
     root, point, path = Path(sys.argv[1]), sys.argv[2], sys.argv[3]

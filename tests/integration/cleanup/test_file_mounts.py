@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.cluster.cleanup.handler import CleanupResult, ObservationError, Verdict
-from garbagetruck.cluster.cleanup.handlers.file import FileHandler, file_handlers, walk
-from garbagetruck.cluster.cleanup.running import run_directly
+from garbagetruck.cluster.handlers.blocking import run_directly
+from garbagetruck.cluster.handlers.file import FileHandler, file_handlers, walk
+from garbagetruck.cluster.handlers.interface import CleanupResult, ObservationError, Verdict
 from tests.integration.cleanup.calls import call_of, clean, file_handler, names_in
 from tests.support.file_roots import node
 from tests.support.trash import in_trash, throw_away, trash_command, write

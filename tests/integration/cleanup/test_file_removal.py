@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.cluster.cleanup.handler import ABSENT, CleanupResult, Verdict
-from garbagetruck.cluster.cleanup.handlers.file import FileHandler, removal, walk
+from garbagetruck.cluster.handlers.file import FileHandler, removal, walk
+from garbagetruck.cluster.handlers.interface import ABSENT, CleanupResult, Verdict
 from tests.integration.cleanup.calls import call_of, clean, file_handler, names_in, wait_for_a_new_timestamp
 
 HERE = {"path": "uploads/42"}

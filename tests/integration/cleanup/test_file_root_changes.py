@@ -7,11 +7,11 @@ from random import Random
 
 import pytest
 
+from garbagetruck.cluster.cleanup.adapters import check_handlers
 from garbagetruck.cluster.cleanup.executor import CleanupExecutor
-from garbagetruck.cluster.cleanup.handler import CleanupResult, ObservationError, Verdict
-from garbagetruck.cluster.cleanup.settings import ExecutorSettings
+from garbagetruck.cluster.config.executor import ExecutorSettings
+from garbagetruck.cluster.handlers.interface import CleanupResult, ObservationError, Verdict
 from garbagetruck.cluster.machine.model import ResourceState, Tombstone
-from garbagetruck.cluster.node.handlers import check_handlers
 from tests.integration.cleanup.calls import call_of, clean, file_handler, names_in
 from tests.integration.cleanup.machine_ledger import MachineLedger
 from tests.integration.clock import loop_clock

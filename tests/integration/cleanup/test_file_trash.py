@@ -17,14 +17,14 @@ import structlog
 
 from garbagetruck.cli.worker_files import file_cleaner
 from garbagetruck.client import Task
-from garbagetruck.cluster.cleanup.handler import CleanupResult, Keep, Verdict
-from garbagetruck.cluster.cleanup.handlers.file import file_handlers, purging, removal, trash, walk
-from garbagetruck.cluster.cleanup.handlers.file import handler as handler_module
-from garbagetruck.cluster.cleanup.handlers.file.entries import TrashError, root_trash
-from garbagetruck.cluster.cleanup.handlers.file.host import HostRoot
-from garbagetruck.cluster.cleanup.handlers.file.purging import Purger
-from garbagetruck.cluster.cleanup.running import run_directly
-from garbagetruck.cluster.cleanup.settings import HandlerSettingsError
+from garbagetruck.cluster.handlers.blocking import run_directly
+from garbagetruck.cluster.handlers.file import file_handlers, purging, removal, trash, walk
+from garbagetruck.cluster.handlers.file import handler as handler_module
+from garbagetruck.cluster.handlers.file.entries import TrashError, root_trash
+from garbagetruck.cluster.handlers.file.host import HostRoot
+from garbagetruck.cluster.handlers.file.purging import Purger
+from garbagetruck.cluster.handlers.interface import CleanupResult, Keep, Verdict
+from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.v1 import worker_pb2
 from tests.integration.cleanup.calls import call_of, clean, descriptors_in, file_handler
 from tests.support.trash import in_trash, throw_away, traces, trash_command, write

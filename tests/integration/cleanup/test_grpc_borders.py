@@ -11,10 +11,10 @@ import grpc
 import pytest
 from typing_extensions import override
 
-from garbagetruck.cluster.cleanup.handler import CleanupResult, Verdict
-from garbagetruck.cluster.cleanup.handlers.grpc import SERVICE, grpc_handlers
-from garbagetruck.cluster.cleanup.handlers.services import RESOLVED_FOR_S
-from garbagetruck.cluster.cleanup.running import run_directly
+from garbagetruck.cluster.handlers.blocking import run_directly
+from garbagetruck.cluster.handlers.grpc import SERVICE, grpc_handlers
+from garbagetruck.cluster.handlers.interface import CleanupResult, Verdict
+from garbagetruck.cluster.handlers.services import RESOLVED_FOR_S
 from garbagetruck.v1 import cleanup_handler_pb2 as wire
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.certificates import HOST, write_certificates

@@ -8,10 +8,10 @@ import grpc
 import pytest
 from google.rpc import error_details_pb2, status_pb2
 
-from garbagetruck.cluster.cleanup.handler import NOT_OBSERVED, CleanupResult, Verdict
-from garbagetruck.cluster.cleanup.handlers import grpc as grpc_module
-from garbagetruck.cluster.cleanup.handlers.grpc import SERVICE
-from garbagetruck.cluster.cleanup.handlers.services import ANSWER_CHARACTERS_SHOWN
+from garbagetruck.cluster.handlers import grpc as grpc_module
+from garbagetruck.cluster.handlers.grpc import SERVICE
+from garbagetruck.cluster.handlers.interface import NOT_OBSERVED, CleanupResult, Verdict
+from garbagetruck.cluster.handlers.services import ANSWER_CHARACTERS_SHOWN
 from garbagetruck.v1 import cleanup_handler_pb2 as wire
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.grpc_service import (

@@ -9,16 +9,16 @@ import msgspec
 import pytest
 
 from garbagetruck.cli.calling import read_cleanups
-from garbagetruck.cluster.cleanup.handlers.file import FileOptions
-from garbagetruck.cluster.cleanup.handlers.grpc import GrpcOptions
-from garbagetruck.cluster.cleanup.handlers.http import HttpOptions
-from garbagetruck.cluster.cleanup.handlers.kubernetes.options import KubernetesOptions
-from garbagetruck.cluster.cleanup.handlers.s3.options import S3Options
-from garbagetruck.cluster.cleanup.handlers.sql.options import SqlOptions, StatementOptions
 from garbagetruck.cluster.cleanup.registry import YIELDING_KINDS, HandlerFactory, build_registry
-from garbagetruck.cluster.cleanup.running import run_directly
 from garbagetruck.cluster.cleanup.workers.handler import WorkerOptions
-from garbagetruck.cluster.node.config.tables import LIMITS, parse_handler
+from garbagetruck.cluster.config.tables import LIMITS, parse_handler
+from garbagetruck.cluster.handlers.blocking import run_directly
+from garbagetruck.cluster.handlers.file import FileOptions
+from garbagetruck.cluster.handlers.grpc import GrpcOptions
+from garbagetruck.cluster.handlers.http import HttpOptions
+from garbagetruck.cluster.handlers.kubernetes.options import KubernetesOptions
+from garbagetruck.cluster.handlers.s3.options import S3Options
+from garbagetruck.cluster.handlers.sql.options import SqlOptions, StatementOptions
 from tests.integration.cleanup.manual import MANUAL, ROOT, blocks
 from tests.unit.cleanup.fakes import ProbeHandler
 

@@ -4,9 +4,10 @@ import asyncio
 from random import Random
 
 from garbagetruck.cluster.cleanup.executor import CleanupExecutor
-from garbagetruck.cluster.cleanup.handler import CleanupCall, CleanupResult
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
-from garbagetruck.cluster.cleanup.settings import ExecutorSettings, HandlerSettings
+from garbagetruck.cluster.config.executor import ExecutorSettings
+from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult
+from garbagetruck.cluster.handlers.settings import HandlerSettings
 from garbagetruck.cluster.machine.model import CleanupSpec, ResourceState, Tombstone
 from garbagetruck.cluster.machine.operations import Verdict
 from garbagetruck.cluster.machine.outcomes import Reason, ResourceChanged

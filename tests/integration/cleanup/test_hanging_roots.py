@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 
-from garbagetruck.cluster.cleanup.handler import ABSENT, CleanupResult
-from garbagetruck.cluster.cleanup.handlers.file import file_handlers, handler, removal
-from garbagetruck.cluster.cleanup.handlers.file.fence import Fence
-from garbagetruck.cluster.cleanup.handlers.file.places import Place
-from garbagetruck.cluster.cleanup.handlers.file.removal import observe
-from garbagetruck.cluster.cleanup.handlers.file.walk import Folders, empty_tree
-from garbagetruck.cluster.cleanup.running import HOPS_MAX, ResultT
+from garbagetruck.cluster.handlers.blocking import HOPS_MAX, ResultT
+from garbagetruck.cluster.handlers.file import file_handlers, handler, removal
+from garbagetruck.cluster.handlers.file.fence import Fence
+from garbagetruck.cluster.handlers.file.places import Place
+from garbagetruck.cluster.handlers.file.removal import observe
+from garbagetruck.cluster.handlers.file.walk import Folders, empty_tree
+from garbagetruck.cluster.handlers.interface import ABSENT, CleanupResult
 from garbagetruck.cluster.node.lifecycle import BLOCKING_THREADS
 from tests.integration.cleanup.calls import clean
 

@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
-from garbagetruck.cluster.cleanup.handler import CleanupResult, Verdict
-from garbagetruck.cluster.cleanup.handlers import http
-from garbagetruck.cluster.cleanup.handlers.http import http_handlers
-from garbagetruck.cluster.cleanup.running import run_directly
-from garbagetruck.cluster.cleanup.settings import HandlerSettingsError
+from garbagetruck.cluster.handlers import http
+from garbagetruck.cluster.handlers.blocking import run_directly
+from garbagetruck.cluster.handlers.http import http_handlers
+from garbagetruck.cluster.handlers.interface import CleanupResult, Verdict
+from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.certificates import HOST, serving, write_certificates
 from tests.integration.cleanup.http_service import LOOPBACK, Names, Service, http_handler
@@ -55,7 +55,7 @@ async def test_the_address_that_was_checked_is_connected_to_whatever_the_name_le
 
 
 async def test_a_name_that_is_rebound_is_checked_again(service: Service, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("garbagetruck.cluster.cleanup.handlers.services.RESOLVED_FOR_S", 0)
+    monkeypatch.setattr("garbagetruck.cluster.handlers.services.RESOLVED_FOR_S", 0)
     service.headers = {"Connection": "close"}
     names = Names(["127.0.0.1"], ["127.0.0.1", "::ffff:127.0.0.1"])
     async with http_handler(f"http://{HOST}:{service.port}", names=names) as handler:

@@ -6,11 +6,11 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 import pytest
 from aiohttp import web
 
-from garbagetruck.cluster.cleanup.handler import NOT_OBSERVED, CleanupResult, Verdict
-from garbagetruck.cluster.cleanup.handlers.http import http_handlers
-from garbagetruck.cluster.cleanup.handlers.services import AGAIN_S_MAX, ANSWER_CHARACTERS_SHOWN
-from garbagetruck.cluster.cleanup.running import run_directly
-from garbagetruck.cluster.cleanup.settings import HandlerSettingsError
+from garbagetruck.cluster.handlers.blocking import run_directly
+from garbagetruck.cluster.handlers.http import http_handlers
+from garbagetruck.cluster.handlers.interface import NOT_OBSERVED, CleanupResult, Verdict
+from garbagetruck.cluster.handlers.services import AGAIN_S_MAX, ANSWER_CHARACTERS_SHOWN
+from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.http_service import ENVIRON, LOOPBACK, Service, http_handler
 

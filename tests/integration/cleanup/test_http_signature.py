@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from garbagetruck.cluster.cleanup.handlers.http import SIGNED_HEADERS
+from garbagetruck.cluster.handlers.http import SIGNED_HEADERS
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.examples_of_services import example
 from tests.integration.cleanup.http_service import ENVIRON, NOW_S, Service, http_handler

@@ -10,9 +10,9 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer as Server
 
-from garbagetruck.cluster.cleanup.handler import NotYet, ObservationError, Verdict
-from garbagetruck.cluster.cleanup.handlers.kubernetes import kubernetes_handlers
-from garbagetruck.cluster.cleanup.running import run_directly
+from garbagetruck.cluster.handlers.blocking import run_directly
+from garbagetruck.cluster.handlers.interface import NotYet, ObservationError, Verdict
+from garbagetruck.cluster.handlers.kubernetes import kubernetes_handlers
 from tests.integration.cleanup.calls import call_of
 from tests.support.waiting import eventually
 

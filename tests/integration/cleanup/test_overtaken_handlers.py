@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.cluster.cleanup.handler import CleanupCall, CleanupResult, Handler, Verdict
+from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler, Verdict
 from garbagetruck.cluster.machine.model import CleanupSpec, ReportResult
 from garbagetruck.cluster.machine.operations import ReportCleanup
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed, Reason

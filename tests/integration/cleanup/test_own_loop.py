@@ -11,11 +11,12 @@ import pytest
 from typing_extensions import override
 
 from garbagetruck.cluster.cleanup import wrappers
-from garbagetruck.cluster.cleanup.handler import CleanupCall, CleanupResult, Handler, ObservationError, Verdict
 from garbagetruck.cluster.cleanup.registry import build_registry
-from garbagetruck.cluster.cleanup.running import run_directly
-from garbagetruck.cluster.cleanup.settings import ExecutorSettings, HandlerSettings
 from garbagetruck.cluster.cleanup.wrappers import CALLS_LEFT_MAX, on_own_loop
+from garbagetruck.cluster.config.executor import ExecutorSettings
+from garbagetruck.cluster.handlers.blocking import run_directly
+from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler, ObservationError, Verdict
+from garbagetruck.cluster.handlers.settings import HandlerSettings
 from garbagetruck.cluster.machine.model import ReportResult
 from tests.integration.cleanup.calls import call_of
 from tests.unit.cleanup.fakes import FakeLedger, ProbeHandler, due

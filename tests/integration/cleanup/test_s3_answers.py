@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from aiohttp import web
 
-from garbagetruck.cluster.cleanup.handler import CleanupResult, ObservationError, Verdict
+from garbagetruck.cluster.handlers.interface import CleanupResult, ObservationError, Verdict
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.crooked_store import Answer, crooked_store
 from tests.integration.cleanup.stores import BELOW, HERE, Bucket, attempt

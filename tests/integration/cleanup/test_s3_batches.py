@@ -5,9 +5,9 @@ import asyncio
 import pytest
 from aiohttp import web
 
-from garbagetruck.cluster.cleanup.handler import CleanupResult, Verdict
-from garbagetruck.cluster.cleanup.handlers.s3 import batches, removal, store
-from garbagetruck.cluster.cleanup.handlers.s3.store import Found, Store
+from garbagetruck.cluster.handlers.interface import CleanupResult, Verdict
+from garbagetruck.cluster.handlers.s3 import batches, removal, store
+from garbagetruck.cluster.handlers.s3.store import Found, Store
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.crooked_store import LISTED, crooked_store
 from tests.integration.cleanup.stores import BELOW, Bucket, attempt

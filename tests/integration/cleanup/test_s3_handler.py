@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from garbagetruck.cluster.cleanup.handler import ABSENT, CleanupResult, ObservationError, Verdict
+from garbagetruck.cluster.handlers.interface import ABSENT, CleanupResult, ObservationError, Verdict
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.stores import BELOW, CREDENTIALS, HERE, Bucket, attempt, note_single_deletions
 

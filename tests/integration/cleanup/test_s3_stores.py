@@ -7,10 +7,10 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from aiohttp import web
 
-from garbagetruck.cluster.cleanup.handler import CleanupResult, NotYet, ObservationError, Verdict
-from garbagetruck.cluster.cleanup.handlers.s3.store import Store
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
-from garbagetruck.cluster.cleanup.settings import HandlerSettings
+from garbagetruck.cluster.handlers.interface import CleanupResult, NotYet, ObservationError, Verdict
+from garbagetruck.cluster.handlers.s3.store import Store
+from garbagetruck.cluster.handlers.settings import HandlerSettings
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.crooked_store import crooked_store
 from tests.integration.cleanup.s3_server import ACCESS_KEY_ID, SECRET_ACCESS_KEY, MinioServer

@@ -1,6 +1,6 @@
 """The errors of the `sql` handler are stored, and shown to people who may not read the database rows."""
 
-from garbagetruck.cluster.cleanup.handler import NOT_OBSERVED, Verdict
+from garbagetruck.cluster.handlers.interface import NOT_OBSERVED, Verdict
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.databases import Database
 

@@ -6,8 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.cluster.cleanup.handler import ABSENT, NOT_OBSERVED, CleanupResult, NotYet, ObservationError, Verdict
-from garbagetruck.cluster.cleanup.handlers.sql import handler as sql_handler
+from garbagetruck.cluster.handlers.interface import (
+    ABSENT,
+    NOT_OBSERVED,
+    CleanupResult,
+    NotYet,
+    ObservationError,
+    Verdict,
+)
+from garbagetruck.cluster.handlers.sql import handler as sql_handler
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.databases import BARE, FENCED, HERE, OBSERVE, Database, account, attempt, problems_of
 from tests.integration.cleanup.held_wire import HeldWire

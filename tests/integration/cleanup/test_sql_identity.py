@@ -2,7 +2,7 @@
 
 import pytest
 
-from garbagetruck.cluster.cleanup.handler import CleanupResult
+from garbagetruck.cluster.handlers.interface import CleanupResult
 from garbagetruck.cluster.machine.model import ResourceState
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.databases import BARE, HERE, OBSERVE, attempt

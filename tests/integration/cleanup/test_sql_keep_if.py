@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.cluster.cleanup.handler import CleanupResult, Keep, ObservationError, Verdict
+from garbagetruck.cluster.handlers.interface import CleanupResult, Keep, ObservationError, Verdict
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.databases import BARE, HERE, OBSERVE, attempt, problems_of
 from tests.integration.cleanup.held_wire import HeldWire

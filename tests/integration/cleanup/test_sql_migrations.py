@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from garbagetruck.cluster.cleanup.handler import NOT_OBSERVED, CleanupResult, Keep, NotYet, Verdict
+from garbagetruck.cluster.handlers.interface import NOT_OBSERVED, CleanupResult, Keep, NotYet, Verdict
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.databases import BARE, FENCED, HERE, OBSERVE
 from tests.support.waiting import eventually

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
-from garbagetruck.cluster.cleanup.handler import CleanupResult, ObservationError, Verdict
+from garbagetruck.cluster.handlers.interface import CleanupResult, ObservationError, Verdict
 from garbagetruck.storage.embedded.server import EmbeddedPostgres, PostgresNotStarted
 from tests import programs
 from tests.contract.storage.certificates import tls_options

@@ -7,8 +7,8 @@ import os
 import grpc
 import pytest
 
-from garbagetruck.cluster.cleanup.handler import NOT_OBSERVED, Verdict
-from garbagetruck.cluster.cleanup.handlers.file import removal
+from garbagetruck.cluster.handlers.file import removal
+from garbagetruck.cluster.handlers.interface import NOT_OBSERVED, Verdict
 from tests.integration.cleanup import stores
 from tests.integration.cleanup.calls import call_of, clean, file_handler
 from tests.integration.cleanup.databases import FENCED, HERE, attempt

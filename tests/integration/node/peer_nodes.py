@@ -9,9 +9,12 @@ from dataclasses import replace
 from garbagetruck.cluster.machine.codec import decode_operations, encode_outcomes
 from garbagetruck.cluster.machine.model import Member as MemberRecord
 from garbagetruck.cluster.machine.outcomes import Acknowledged
-from garbagetruck.cluster.node.peers.forwarding import Forwarder, MessageBounds
-from garbagetruck.cluster.node.peers.mesh import PeerMesh
-from garbagetruck.cluster.node.peers.wire import (
+from garbagetruck.cluster.raft.connections import Disks
+from garbagetruck.cluster.raft.settings import Identity, Member, RaftSettings
+from garbagetruck.cluster.raft.tls import TlsFiles
+from garbagetruck.cluster.replication.peers.forwarding import Forwarder, MessageBounds
+from garbagetruck.cluster.replication.peers.mesh import PeerMesh
+from garbagetruck.cluster.replication.peers.wire import (
     FRAME_BYTES_MAX,
     FailureResponse,
     OutcomesResponse,
@@ -21,9 +24,6 @@ from garbagetruck.cluster.node.peers.wire import (
     ReadIndexResponse,
     SubmitRequest,
 )
-from garbagetruck.cluster.raft.connections import Disks
-from garbagetruck.cluster.raft.settings import Identity, Member, RaftSettings
-from garbagetruck.cluster.raft.tls import TlsFiles
 from garbagetruck.cluster.status import NodeRole, NodeStatus
 from tests.integration.clock import loop_clock
 from tests.integration.ports import reserved_port

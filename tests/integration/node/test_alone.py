@@ -11,9 +11,9 @@ import grpc
 import pytest
 from grpc import aio
 
-from garbagetruck.cluster.node.config.loading import load_settings
-from garbagetruck.cluster.node.identity import DataFolder
-from garbagetruck.cluster.node.local.layout import UpOptions, plan, prepare
+from garbagetruck.cluster.config.loading import load_settings
+from garbagetruck.cluster.local.layout import UpOptions, plan, prepare
+from garbagetruck.cluster.members.identity import DataFolder
 from garbagetruck.v1 import header_pb2, lease_pb2, lease_pb2_grpc, namespace_pb2, namespace_pb2_grpc
 from tests.cluster_fixtures.ports import free_base_port
 from tests.support.one_node import Place, node_at

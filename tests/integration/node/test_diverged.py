@@ -14,15 +14,16 @@ from msgspec.structs import replace
 
 import garbagetruck
 from garbagetruck.client.truck import Truck
+from garbagetruck.cluster.config.loading import load_settings
+from garbagetruck.cluster.fatal import StateDiverged
+from garbagetruck.cluster.local.layout import UpOptions, plan, prepare
 from garbagetruck.cluster.machine.indexes import TimerKind
 from garbagetruck.cluster.machine.model import Lease
-from garbagetruck.cluster.node import digests, running
+from garbagetruck.cluster.members.identity import DataFolder
+from garbagetruck.cluster.node import running
 from garbagetruck.cluster.node.compose import Tuning
-from garbagetruck.cluster.node.config.loading import load_settings
-from garbagetruck.cluster.node.fatal import StateDiverged
-from garbagetruck.cluster.node.identity import DataFolder
-from garbagetruck.cluster.node.local.layout import UpOptions, plan, prepare
 from garbagetruck.cluster.node.running import ServerNode
+from garbagetruck.cluster.replication import digests
 from tests.cluster_fixtures.ports import free_base_port
 from tests.support.integrity import state_of
 from tests.support.one_node import Place, node_at

@@ -11,9 +11,9 @@ import garbagetruck
 from garbagetruck.cli.app import app
 from garbagetruck.client.errors import MemoryLow, Unauthenticated
 from garbagetruck.cluster.access import issuing
-from garbagetruck.cluster.node.local.layout import UpOptions, plan, prepare
-from garbagetruck.cluster.node.recovery.errors import SourceDamaged
-from garbagetruck.cluster.node.recovery.snapshots import saving
+from garbagetruck.cluster.backup.recovery.errors import SourceDamaged
+from garbagetruck.cluster.backup.recovery.snapshots import saving
+from garbagetruck.cluster.local.layout import UpOptions, plan, prepare
 from tests.support.fake_memory import Process
 from tests.support.one_node import prepared, running
 from tests.support.waiting import eventually

@@ -8,8 +8,8 @@ import pytest
 
 import garbagetruck
 from garbagetruck.cluster.access import issuing
+from garbagetruck.cluster.local.layout import UpOptions, plan, prepare
 from garbagetruck.cluster.machine.model import REFUSED_HOLD, Resource
-from garbagetruck.cluster.node.local.layout import UpOptions, plan, prepare
 from tests.support.one_node import prepared, running
 from tests.support.waiting import eventually
 from tests.unit.api.callers import grant, token

@@ -14,9 +14,9 @@ import garbagetruck
 from garbagetruck.client.errors import OutcomeUnknown, StorageLow, Unavailable
 from garbagetruck.cluster.machine.codec import encode_operations
 from garbagetruck.cluster.machine.model import Tombstone
-from garbagetruck.cluster.node.address_book import AddressBook
-from garbagetruck.cluster.node.peers.wire import OutcomesResponse, SubmitRequest
+from garbagetruck.cluster.members.address_book import AddressBook
 from garbagetruck.cluster.raft.errors import JournalForeign, SnapshotDamaged
+from garbagetruck.cluster.replication.peers.wire import OutcomesResponse, SubmitRequest
 from tests.support.one_node import RUN_S_MAX, Place, http_handler, prepared, running, until_cleaned
 from tests.unit.node.rig import renew
 

@@ -12,7 +12,7 @@ from garbagetruck.cluster.errors import NoLeader, NotLeader, OutcomeUnknown
 from garbagetruck.cluster.gateway import PeerUnreachable
 from garbagetruck.cluster.machine.outcomes import Acknowledged
 from garbagetruck.cluster.node.health import NodeStatusBoard
-from garbagetruck.cluster.node.peers.wire import FailureResponse, SubmitRequest
+from garbagetruck.cluster.replication.peers.wire import FailureResponse, SubmitRequest
 from tests.integration.node.peer_nodes import NAMES, SETTINGS, STATUS, Node, free_members, meshed, record, secured
 from tests.integration.raft.authorities import certificates
 from tests.support.waiting import eventually

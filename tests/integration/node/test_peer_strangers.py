@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.cluster.node.peers.mesh import MemberDisks
-from garbagetruck.cluster.node.peers.wire import FRAME_BYTES_MAX, PEER, StatusRequest, SubmitRequest
 from garbagetruck.cluster.raft import wire
 from garbagetruck.cluster.raft.wire import Frame, frame_of
+from garbagetruck.cluster.replication.peers.mesh import MemberDisks
+from garbagetruck.cluster.replication.peers.wire import FRAME_BYTES_MAX, PEER, StatusRequest, SubmitRequest
 from tests.integration.node.peer_nodes import (
     SETTINGS,
     Node,

@@ -15,13 +15,13 @@ import pytest
 import garbagetruck
 from garbagetruck.client import CleanupSettings
 from garbagetruck.client.errors import PreconditionFailed
+from garbagetruck.cluster.backup.recovery import restore as recovery
+from garbagetruck.cluster.backup.recovery.errors import NothingToRestore, RecoveryError, RestoreRefused, SourceDamaged
+from garbagetruck.cluster.backup.recovery.restore import Restored, restore
+from garbagetruck.cluster.backup.recovery.sources import Source
+from garbagetruck.cluster.config.loading import load_settings
 from garbagetruck.cluster.machine.model import TOKEN_COUNTER_BITS
-from garbagetruck.cluster.node.config.loading import load_settings
-from garbagetruck.cluster.node.identity import DataFolder, IdentityError
-from garbagetruck.cluster.node.recovery import restore as recovery
-from garbagetruck.cluster.node.recovery.errors import NothingToRestore, RecoveryError, RestoreRefused, SourceDamaged
-from garbagetruck.cluster.node.recovery.restore import Restored, restore
-from garbagetruck.cluster.node.recovery.sources import Source
+from garbagetruck.cluster.members.identity import DataFolder, IdentityError
 from garbagetruck.cluster.raft.disk import RealFile
 from tests.support.one_node import Place, prepared, running
 

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.cluster.node.identity import DataFolder
-from garbagetruck.cluster.node.local import supervisor
-from garbagetruck.cluster.node.local.layout import LocalCluster, LocalNode, UpOptions, plan, prepare
-from garbagetruck.cluster.node.local.supervisor import Supervisor, up
+from garbagetruck.cluster.local import supervisor
+from garbagetruck.cluster.local.layout import LocalCluster, LocalNode, UpOptions, plan, prepare
+from garbagetruck.cluster.local.supervisor import Supervisor, up
+from garbagetruck.cluster.members.identity import DataFolder
 from tests.cluster_fixtures.ports import free_base_port
 
 PRETENDER = """

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.cluster.node.archiving import archiver
-from garbagetruck.cluster.node.archiving.service import StorageService
+from garbagetruck.cluster.backup.archiving import archiver
+from garbagetruck.cluster.backup.archiving.service import StorageService
 from garbagetruck.storage.embedded.server import EmbeddedPostgres
 from tests import programs
 

@@ -78,7 +78,7 @@ async def test_i10_a_server_that_is_gone_delays_no_call_and_is_caught_up_with(cl
 
 
 async def test_i10_an_address_that_cannot_be_served_stops_no_node_and_shows_in_status(cluster, monkeypatch):
-    monkeypatch.setattr("garbagetruck.cluster.node.archiving.service.LAG_WARNING_S", 0.1)
+    monkeypatch.setattr("garbagetruck.cluster.backup.archiving.service.LAG_WARNING_S", 0.1)
     cluster.configure(dsn=f"{cluster.server.dsn}&gssencmode=require")
     async with cluster.running(bootstrap=True) as node, calling(cluster) as truck:
         await acquire_some(truck, "a", 1)

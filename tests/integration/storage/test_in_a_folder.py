@@ -10,10 +10,10 @@ import tomlkit
 
 import garbagetruck
 from garbagetruck.client import Truck
-from garbagetruck.cluster.node.config.loading import load_settings
-from garbagetruck.cluster.node.recovery.errors import RestoreRefused
-from garbagetruck.cluster.node.recovery.restore import Restored, RestoreRequest, is_storage, restore_from_storage
-from garbagetruck.cluster.node.recovery.sources import Point, StoredSource
+from garbagetruck.cluster.backup.recovery.errors import RestoreRefused
+from garbagetruck.cluster.backup.recovery.restore import Restored, RestoreRequest, is_storage, restore_from_storage
+from garbagetruck.cluster.backup.recovery.sources import Point, StoredSource
+from garbagetruck.cluster.config.loading import load_settings
 from tests.cluster_fixtures.restored import leases_in
 from tests.integration.storage.storing import acquire_some, until_archived
 from tests.support.file_roots import point

@@ -15,17 +15,17 @@ import pytest
 from typing_extensions import override
 
 import garbagetruck
-from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.state import State
-from garbagetruck.cluster.node.archiving.archiver import (
+from garbagetruck.cluster.backup.archiving.archiver import (
     Archiver,
     IncarnationKeeper,
     SnapshotCopier,
     StorageConfirmation,
 )
-from garbagetruck.cluster.node.config.loading import load_settings
-from garbagetruck.cluster.node.recovery.restore import Restored, RestoreRequest, restore_from_storage
-from garbagetruck.cluster.node.recovery.sources import Point, StoredSource
+from garbagetruck.cluster.backup.recovery.restore import Restored, RestoreRequest, restore_from_storage
+from garbagetruck.cluster.backup.recovery.sources import Point, StoredSource
+from garbagetruck.cluster.config.loading import load_settings
+from garbagetruck.cluster.machine.machine import Machine
+from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.raft.cursor import CommittedEntry, LogCursor, Run
 from garbagetruck.cluster.raft.snapshots.format import SnapshotHeader
 from garbagetruck.storage.embedded.server import EmbeddedPostgres

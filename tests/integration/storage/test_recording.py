@@ -8,10 +8,10 @@ import pytest
 
 import garbagetruck
 from garbagetruck.client import CleanupSettings
-from garbagetruck.cluster.node.archiving import backlog, recorder
-from garbagetruck.cluster.node.config.loading import load_settings
-from garbagetruck.cluster.node.recovery.restore import RestoreRequest, restore_from_storage
-from garbagetruck.cluster.node.recovery.sources import Point
+from garbagetruck.cluster.backup.archiving import backlog, recorder
+from garbagetruck.cluster.backup.recovery.restore import RestoreRequest, restore_from_storage
+from garbagetruck.cluster.backup.recovery.sources import Point
+from garbagetruck.cluster.config.loading import load_settings
 from tests.integration.storage.storing import beside, kept, until_archived
 from tests.support.one_node import until_cleaned
 from tests.support.waiting import eventually

@@ -17,17 +17,17 @@ from typer.testing import CliRunner
 import garbagetruck
 from garbagetruck.cli.app import app
 from garbagetruck.client import CleanupSettings, Lease, ResourceState, Truck
-from garbagetruck.cluster.machine.model import TOKEN_COUNTER_BITS
-from garbagetruck.cluster.node.config.loading import load_settings
-from garbagetruck.cluster.node.recovery.errors import (
+from garbagetruck.cluster.backup.recovery.errors import (
     NothingToRestore,
     RecoveryError,
     RestoreRefused,
     SourceAway,
     SourceDamaged,
 )
-from garbagetruck.cluster.node.recovery.restore import Restored, RestoreRequest, is_storage, restore_from_storage
-from garbagetruck.cluster.node.recovery.sources import Point, StoredSource
+from garbagetruck.cluster.backup.recovery.restore import Restored, RestoreRequest, is_storage, restore_from_storage
+from garbagetruck.cluster.backup.recovery.sources import Point, StoredSource
+from garbagetruck.cluster.config.loading import load_settings
+from garbagetruck.cluster.machine.model import TOKEN_COUNTER_BITS
 from garbagetruck.storage.embedded.server import EmbeddedPostgres
 from tests.cluster_fixtures.restored import leases_in, machine_in
 from tests.contract.storage.rigs import PostgresRig
@@ -85,7 +85,7 @@ async def in_thread(call: Callable[[], ResultT]) -> ResultT:
 
 
 async def test_i2_i5_i9_all_disks_lost_and_everything_that_was_archived_is_back(cluster, tmp_path, monkeypatch):
-    monkeypatch.setattr("garbagetruck.cluster.node.recovery.restore.WATCH_MS_MIN", 0)
+    monkeypatch.setattr("garbagetruck.cluster.backup.recovery.restore.WATCH_MS_MIN", 0)
     lose_everything(cluster, tmp_path / "new")
     restored = await in_thread(lambda: restore(cluster, tmp_path / "new", dead=False))
     begun = machine_in(tmp_path / "new").summary()

@@ -9,8 +9,8 @@ import pytest
 
 from garbagetruck.chaos.processes import vault_handler
 from garbagetruck.chaos.processes.vault import Decision, Point, Vault
-from garbagetruck.cluster.cleanup.handler import CleanupCall, InvalidParametersError, Verdict
 from garbagetruck.cluster.cleanup.registry import installed_factory
+from garbagetruck.cluster.handlers.interface import CleanupCall, InvalidParametersError, Verdict
 from tests.support.waiting import eventually
 
 

@@ -8,9 +8,9 @@ from typing import ClassVar
 from msgspec.structs import replace
 from typing_extensions import override
 
-from garbagetruck.cluster.cleanup.handler import CleanupCall, CleanupResult, Handler, InvalidParametersError
 from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger
 from garbagetruck.cluster.cleanup.meter import AttemptEnd, NullMeter
+from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler, InvalidParametersError
 from garbagetruck.cluster.machine.model import Claim, CleanupSpec, ReportResult, Resource, ResourceKey, ResourceState
 from garbagetruck.cluster.machine.operations import ClaimCleanup, OpenBreaker, PostponeCleanup, ReportCleanup
 from garbagetruck.cluster.machine.outcomes import (

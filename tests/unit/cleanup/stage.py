@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 from random import Random
 
 from garbagetruck.cluster.cleanup.executor import CleanupExecutor
-from garbagetruck.cluster.cleanup.handler import Handler
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
-from garbagetruck.cluster.cleanup.scheduling import Rate
-from garbagetruck.cluster.cleanup.settings import ExecutorSettings, HandlerSettings
+from garbagetruck.cluster.config.executor import ExecutorSettings
+from garbagetruck.cluster.handlers.interface import Handler
+from garbagetruck.cluster.handlers.settings import HandlerSettings, Rate
 from tests.unit.cleanup.fakes import CountingMeter, FakeLedger, ManualClock, ProbeHandler
 
 

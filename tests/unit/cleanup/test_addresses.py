@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from garbagetruck.cluster.cleanup.handlers.services import (
+from garbagetruck.cluster.handlers.services import (
     NETWORKS_MAX,
     AddressRefusedError,
     AllowedAddresses,
@@ -13,7 +13,7 @@ from garbagetruck.cluster.cleanup.handlers.services import (
     read_networks,
     resolve_by_system,
 )
-from garbagetruck.cluster.cleanup.settings import HandlerSettingsError
+from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 
 
 def allowed(*networks: str) -> AllowedAddresses:

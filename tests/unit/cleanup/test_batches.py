@@ -5,9 +5,9 @@ import contextlib
 
 import pytest
 
-from garbagetruck.cluster.cleanup.handler import CleanupResult, NotYet
 from garbagetruck.cluster.cleanup.ledger import NotProposedError
-from garbagetruck.cluster.cleanup.settings import BATCH_MAX, BreakerSettings, ExecutorSettings
+from garbagetruck.cluster.config.executor import BATCH_MAX, BreakerSettings, ExecutorSettings
+from garbagetruck.cluster.handlers.interface import CleanupResult, NotYet
 from garbagetruck.cluster.machine.model import ReportResult
 from garbagetruck.cluster.machine.operations import ClaimCleanup, ReportCleanup
 from garbagetruck.cluster.machine.outcomes import Reason, Refused

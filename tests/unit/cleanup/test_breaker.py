@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from garbagetruck.cluster.cleanup.breaker import WINDOW_ATTEMPTS_MAX, FailureWatch
-from garbagetruck.cluster.cleanup.handler import CleanupCall, CleanupResult
 from garbagetruck.cluster.cleanup.ledger import NotProposedError
-from garbagetruck.cluster.cleanup.settings import BreakerSettings, ExecutorSettings
+from garbagetruck.cluster.config.executor import BreakerSettings, ExecutorSettings
+from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult
 from garbagetruck.cluster.machine.model import ReportResult
 from garbagetruck.cluster.machine.operations import OpenBreaker, ReportCleanup
 from tests.unit.cleanup.fakes import FakeLedger, ManualClock, ProbeHandler, due

@@ -5,12 +5,12 @@ from pathlib import Path
 import pytest
 
 from garbagetruck.cluster.cleanup.changes import HARMLESS, Change, change_between, digest_of
-from garbagetruck.cluster.cleanup.handlers.file import FileOptions
-from garbagetruck.cluster.cleanup.handlers.grpc import GrpcOptions
-from garbagetruck.cluster.cleanup.handlers.http import HttpOptions
-from garbagetruck.cluster.cleanup.handlers.s3.options import S3Options
-from garbagetruck.cluster.cleanup.handlers.sql.options import SqlOptions
-from garbagetruck.cluster.cleanup.settings import HandlerSettings
+from garbagetruck.cluster.handlers.file import FileOptions
+from garbagetruck.cluster.handlers.grpc import GrpcOptions
+from garbagetruck.cluster.handlers.http import HttpOptions
+from garbagetruck.cluster.handlers.s3.options import S3Options
+from garbagetruck.cluster.handlers.settings import HandlerSettings
+from garbagetruck.cluster.handlers.sql.options import SqlOptions
 from garbagetruck.cluster.secret import Secret
 
 FILE = Path("/run/secrets/one")

@@ -4,11 +4,11 @@ from collections.abc import Mapping
 
 import pytest
 
-from garbagetruck.cluster.cleanup.handler import ObservationError
 from garbagetruck.cluster.cleanup.registry import Registered, build_registry
-from garbagetruck.cluster.cleanup.running import run_directly
-from garbagetruck.cluster.cleanup.settings import EMBARGO_MS, HandlerSettings
 from garbagetruck.cluster.cleanup.wrappers import on_own_loop
+from garbagetruck.cluster.handlers.blocking import run_directly
+from garbagetruck.cluster.handlers.interface import ObservationError
+from garbagetruck.cluster.handlers.settings import EMBARGO_MS, HandlerSettings
 from garbagetruck.cluster.machine.operations import ClaimCleanup
 from tests.unit.cleanup.fakes import FakeLedger, ProbeHandler, due
 from tests.unit.cleanup.stage import Stage, leading

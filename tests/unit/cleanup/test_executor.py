@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 from typing_extensions import override
 
-from garbagetruck.cluster.cleanup.handler import CleanupCall, CleanupResult
 from garbagetruck.cluster.cleanup.ledger import CleanupOperation, NotProposedError
-from garbagetruck.cluster.cleanup.settings import ExecutorSettings
+from garbagetruck.cluster.config.executor import ExecutorSettings
+from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult
 from garbagetruck.cluster.machine.model import ReportResult, Steps
 from tests.unit.cleanup.fakes import FakeLedger, ProbeHandler, due
 from tests.unit.cleanup.stage import Stage, leading, turns

@@ -6,16 +6,16 @@ from collections.abc import Mapping, Sequence
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.cluster.cleanup.handler import (
+from garbagetruck.cluster.cleanup.ledger import CleanupOperation, NotProposedError, ProposalUnknownError
+from garbagetruck.cluster.cleanup.meter import AttemptEnd
+from garbagetruck.cluster.config.executor import MARGIN_MS, ExecutorSettings
+from garbagetruck.cluster.handlers.interface import (
     ERROR_CHARACTERS_MAX,
     CleanupCall,
     CleanupResult,
     NotYet,
     ObservationError,
 )
-from garbagetruck.cluster.cleanup.ledger import CleanupOperation, NotProposedError, ProposalUnknownError
-from garbagetruck.cluster.cleanup.meter import AttemptEnd
-from garbagetruck.cluster.cleanup.settings import MARGIN_MS, ExecutorSettings
 from garbagetruck.cluster.machine.codec import decode_batch, encode_batch, encode_operations
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import ReportResult

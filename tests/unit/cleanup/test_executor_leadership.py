@@ -4,10 +4,10 @@ import asyncio
 import threading
 from collections.abc import Mapping, Sequence
 
-from garbagetruck.cluster.cleanup.handler import CleanupCall, CleanupResult
 from garbagetruck.cluster.cleanup.ledger import CleanupOperation
 from garbagetruck.cluster.cleanup.meter import AttemptEnd
-from garbagetruck.cluster.cleanup.settings import ExecutorSettings
+from garbagetruck.cluster.config.executor import ExecutorSettings
+from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult
 from garbagetruck.cluster.machine.model import ReportResult
 from tests.unit.cleanup.fakes import FakeLedger, ProbeHandler, due
 from tests.unit.cleanup.stage import Stage, leading, turns

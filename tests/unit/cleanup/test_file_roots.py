@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.cluster.cleanup.handlers.file.handler import RootTable
-from garbagetruck.cluster.cleanup.handlers.file.roots import problem_with, spelling_problem
-from garbagetruck.cluster.cleanup.settings import HandlerSettingsError
+from garbagetruck.cluster.handlers.file.handler import RootTable
+from garbagetruck.cluster.handlers.file.roots import problem_with, spelling_problem
+from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 
 
 @pytest.mark.parametrize("place", ["", "below"])

@@ -2,10 +2,10 @@
 
 import pytest
 
-from garbagetruck.cluster.cleanup.handler import InvalidParametersError
-from garbagetruck.cluster.cleanup.handlers.grpc import grpc_handlers
-from garbagetruck.cluster.cleanup.running import run_directly
-from garbagetruck.cluster.cleanup.settings import HandlerSettingsError
+from garbagetruck.cluster.handlers.blocking import run_directly
+from garbagetruck.cluster.handlers.grpc import grpc_handlers
+from garbagetruck.cluster.handlers.interface import InvalidParametersError
+from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 
 ROW = {"path": "rows/42"}
 

@@ -4,11 +4,11 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.cluster.cleanup.handler import InvalidParametersError
-from garbagetruck.cluster.cleanup.handlers.http import http_handlers, read_http_options
-from garbagetruck.cluster.cleanup.handlers.services import SecretSource, fetch_secret
-from garbagetruck.cluster.cleanup.running import run_directly
-from garbagetruck.cluster.cleanup.settings import HandlerSettingsError
+from garbagetruck.cluster.handlers.blocking import run_directly
+from garbagetruck.cluster.handlers.http import http_handlers, read_http_options
+from garbagetruck.cluster.handlers.interface import InvalidParametersError
+from garbagetruck.cluster.handlers.services import SecretSource, fetch_secret
+from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 
 BASE = "https://index.internal:8443/cleanups"
 

@@ -4,10 +4,10 @@ import sys
 
 import pytest
 
-from garbagetruck.cluster.cleanup.handler import InvalidParametersError
-from garbagetruck.cluster.cleanup.handlers.kubernetes import kubernetes_handlers
-from garbagetruck.cluster.cleanup.running import run_directly
-from garbagetruck.cluster.cleanup.settings import HandlerSettingsError
+from garbagetruck.cluster.handlers.blocking import run_directly
+from garbagetruck.cluster.handlers.interface import InvalidParametersError
+from garbagetruck.cluster.handlers.kubernetes import kubernetes_handlers
+from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 
 CLUSTER = "5f0c2a6e-1b7d-4c39-9e84-3d2f6a1c8b70"
 OPTIONS = {

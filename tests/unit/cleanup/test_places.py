@@ -4,9 +4,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from garbagetruck.cluster.cleanup.handler import InvalidParametersError
-from garbagetruck.cluster.cleanup.handlers import RESERVED_PREFIX
-from garbagetruck.cluster.cleanup.handlers.file.places import Root, locate
+from garbagetruck.cluster.handlers import RESERVED_PREFIX
+from garbagetruck.cluster.handlers.file.places import Root, locate
+from garbagetruck.cluster.handlers.interface import InvalidParametersError
 
 UPLOADS = Root("uploads", "/srv/uploads", "/mnt/disk1/uploads")
 CACHE = Root("cache", "/srv/cache", "/srv/cache")

@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from garbagetruck.cluster.cleanup.scheduling import Rate, Rates
+from garbagetruck.cluster.cleanup.scheduling import Rates
+from garbagetruck.cluster.handlers.settings import Rate
 from tests.unit.cleanup.fakes import FakeLedger, ManualClock, ProbeHandler, due
 from tests.unit.cleanup.stage import Stage, leading, turns
 

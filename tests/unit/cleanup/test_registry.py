@@ -12,7 +12,6 @@ from typing import ClassVar
 import pytest
 from typing_extensions import override
 
-from garbagetruck.cluster.cleanup.handler import Handler, InvalidParametersError
 from garbagetruck.cluster.cleanup.registry import (
     ENTRY_POINT_GROUP,
     HandlerDisabledError,
@@ -24,9 +23,10 @@ from garbagetruck.cluster.cleanup.registry import (
     build_registry,
     installed_factory,
 )
-from garbagetruck.cluster.cleanup.running import run_directly
-from garbagetruck.cluster.cleanup.settings import HandlerSettings, HandlerSettingsError
 from garbagetruck.cluster.cleanup.wrappers import on_own_loop, reloading
+from garbagetruck.cluster.handlers.blocking import run_directly
+from garbagetruck.cluster.handlers.interface import Handler, InvalidParametersError
+from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError
 from garbagetruck.cluster.machine.model import CleanupSpec
 from garbagetruck.cluster.secret import Secret
 from tests.support.waiting import eventually

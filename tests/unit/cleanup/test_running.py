@@ -11,8 +11,8 @@ from typing import TypeVar
 
 import pytest
 
-from garbagetruck.cluster.cleanup import running
-from garbagetruck.cluster.cleanup.running import CALLS_PER_HOP_MAX, HOPS_MAX, GatheredCalls, run_directly
+from garbagetruck.cluster.handlers import blocking as running
+from garbagetruck.cluster.handlers.blocking import CALLS_PER_HOP_MAX, HOPS_MAX, GatheredCalls, run_directly
 from tests.integration.cleanup.held_calls import HeldCalls
 from tests.unit.cleanup.stage import turns
 

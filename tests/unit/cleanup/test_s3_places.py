@@ -2,10 +2,10 @@
 
 import pytest
 
-from garbagetruck.cluster.cleanup.handler import InvalidParametersError
-from garbagetruck.cluster.cleanup.handlers.s3 import s3_handler
-from garbagetruck.cluster.cleanup.handlers.s3.options import KEY_BYTES_MAX, locate, read_s3_options
-from garbagetruck.cluster.cleanup.settings import HandlerSettingsError
+from garbagetruck.cluster.handlers.interface import InvalidParametersError
+from garbagetruck.cluster.handlers.s3 import s3_handler
+from garbagetruck.cluster.handlers.s3.options import KEY_BYTES_MAX, locate, read_s3_options
+from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 
 BUCKETS = {"uploads": ["tmp/", "in/coming/"], "scratch": ["*"]}
 KEYS = {"access_key_id": "AKIA", "secret_access_key": "hush"}
@@ -130,7 +130,7 @@ def test_options_that_say_all_are_taken_and_show_no_secret(changes: dict[str, ob
 
 
 def test_without_its_client_the_handler_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("garbagetruck.cluster.cleanup.handlers.find_spec", lambda _name: None)
+    monkeypatch.setattr("garbagetruck.cluster.handlers.find_spec", lambda _name: None)
     with pytest.raises(HandlerSettingsError, match=r"pip install '\.\[s3\]"):
         s3_handler(OPTIONS, "blobs")
 

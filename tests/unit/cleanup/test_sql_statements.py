@@ -5,14 +5,14 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.cluster.cleanup.handler import InvalidParametersError
-from garbagetruck.cluster.cleanup.handlers.sql import options as sql_options
-from garbagetruck.cluster.cleanup.handlers.sql import sql_handlers
-from garbagetruck.cluster.cleanup.handlers.sql.options import read_sql_options
-from garbagetruck.cluster.cleanup.handlers.sql.parameters import TEXT_BYTES_MAX
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, build_registry
-from garbagetruck.cluster.cleanup.running import run_directly
-from garbagetruck.cluster.cleanup.settings import HandlerSettings, HandlerSettingsError
+from garbagetruck.cluster.handlers.blocking import run_directly
+from garbagetruck.cluster.handlers.interface import InvalidParametersError
+from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError
+from garbagetruck.cluster.handlers.sql import options as sql_options
+from garbagetruck.cluster.handlers.sql import sql_handlers
+from garbagetruck.cluster.handlers.sql.options import read_sql_options
+from garbagetruck.cluster.handlers.sql.parameters import TEXT_BYTES_MAX
 
 DSN = "postgresql://cleaner@db.internal/orders?sslmode=verify-full"
 FENCED = {"sql": "DELETE FROM uploads WHERE id = :id AND fencing_token < :fencing_token"}
@@ -238,7 +238,7 @@ def test_a_password_is_read_from_its_file_and_shown_nowhere(tmp_path: Path) -> N
 
 
 def test_without_its_driver_the_handler_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("garbagetruck.cluster.cleanup.handlers.find_spec", lambda _name: None)
+    monkeypatch.setattr("garbagetruck.cluster.handlers.find_spec", lambda _name: None)
     with pytest.raises(HandlerSettingsError, match=r"pip install '\.\[postgres\]"):
         sql_handlers(run_directly)({"dsn": DSN, "statements": {"upload": UPLOAD}}, "orders")
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from garbagetruck.cluster.cleanup.handler import InvalidParametersError
-from garbagetruck.cluster.cleanup.handlers.sql.parameters import (
+from garbagetruck.cluster.handlers.interface import InvalidParametersError
+from garbagetruck.cluster.handlers.sql.parameters import (
     SQL_BYTES_MAX,
     ParameterKind,
     SqlText,

@@ -5,14 +5,13 @@ import asyncio
 import pytest
 
 from garbagetruck.cluster.access.grants import Grant
-from garbagetruck.cluster.cleanup.handler import InvalidParametersError
-from garbagetruck.cluster.cleanup.scheduling import Rate
-from garbagetruck.cluster.cleanup.settings import HandlerSettingsError
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
 from garbagetruck.cluster.cleanup.workers.pace import VALID_S
 from garbagetruck.cluster.cleanup.workers.roster import ABSENT_AFTER_S, CONTESTED_S, OVERTAKEN_S
 from garbagetruck.cluster.errors import NotLeader
 from garbagetruck.cluster.gateway import WorkerRefused
+from garbagetruck.cluster.handlers.interface import InvalidParametersError
+from garbagetruck.cluster.handlers.settings import HandlerSettingsError, Rate
 from garbagetruck.cluster.machine.model import CleanupOutcome, ResourceState
 from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason
 from garbagetruck.v1 import worker_pb2

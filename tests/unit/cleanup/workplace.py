@@ -8,9 +8,10 @@ from random import Random
 from garbagetruck.cluster.api.rights import EVERYTHING
 from garbagetruck.cluster.cleanup.executor import CleanupExecutor
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
-from garbagetruck.cluster.cleanup.settings import ExecutorSettings, HandlerSettings
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
+from garbagetruck.cluster.config.executor import ExecutorSettings
 from garbagetruck.cluster.errors import NotLeader
+from garbagetruck.cluster.handlers.settings import HandlerSettings
 from garbagetruck.v1 import worker_pb2
 from tests.integration.cleanup.one_leader import Leader
 from tests.integration.clock import loop_clock

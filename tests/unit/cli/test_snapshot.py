@@ -13,10 +13,10 @@ from typer.testing import CliRunner, Result
 
 from garbagetruck.cli.app import app
 from garbagetruck.cli.config import EXAMPLE
-from garbagetruck.cluster.node.identity import DataFolder, NodeIdentity
-from garbagetruck.cluster.node.machine_snapshots import pieces
-from garbagetruck.cluster.node.recovery import restore
-from garbagetruck.cluster.node.recovery.restore import Beginning
+from garbagetruck.cluster.backup.recovery import restore
+from garbagetruck.cluster.backup.recovery.restore import Beginning
+from garbagetruck.cluster.members.identity import DataFolder, NodeIdentity
+from garbagetruck.cluster.replication.machine_snapshots import pieces
 from garbagetruck.storage.directory import DirectoryStorage
 from garbagetruck.storage.records import Incarnation
 from garbagetruck.storage.records import SnapshotHeader as StoredHeader

@@ -11,7 +11,7 @@ import pytest
 from typer.testing import CliRunner
 
 from garbagetruck.cli.app import app
-from garbagetruck.cluster.cleanup.handlers.file import removal, walk
+from garbagetruck.cluster.handlers.file import removal, walk
 from tests.support.trash import in_trash, throw_away, traces, trash_command, write
 
 NOON = dt.datetime(2026, 6, 1, 12, tzinfo=dt.UTC)

@@ -2,8 +2,8 @@
 
 import pytest
 
-from garbagetruck.cluster.cleanup.handlers.http import result_of
 from garbagetruck.cluster.cleanup.reports import report_of
+from garbagetruck.cluster.handlers.http import result_of
 from garbagetruck.cluster.machine import sweep
 from garbagetruck.cluster.machine.model import Bounds, CleanupOutcome, ReportResult
 from garbagetruck.cluster.machine.operations import BoundStories, SetLimits

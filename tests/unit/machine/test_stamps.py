@@ -6,10 +6,10 @@ milliseconds. So each span here begins with a fraction of a millisecond on the c
 
 import pytest
 
+from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.machine.model import BrakeSettings, CleanupSettings, ResourceState
 from garbagetruck.cluster.machine.outcomes import Reason
-from garbagetruck.cluster.node.clock import ClusterClock
-from garbagetruck.cluster.node.world import NS_PER_MS
+from garbagetruck.cluster.replication.clock import ClusterClock
 from tests.support.machine_driver import NO_BRAKE, MachineDriver, file, refused
 
 FRACTIONS_NS = (0, 1, 499_999, NS_PER_MS - 1)

@@ -9,19 +9,19 @@ from typing import cast
 
 from typing_extensions import override
 
-from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.namespaces import pause
-from garbagetruck.cluster.machine.operations import Operation, PauseCleanups
-from garbagetruck.cluster.machine.outcomes import Outcome
-from garbagetruck.cluster.machine.state import State
-from garbagetruck.cluster.machine.validation import check_operation
-from garbagetruck.cluster.node.archiving.archiver import (
+from garbagetruck.cluster.backup.archiving.archiver import (
     ArchiveProgress,
     Archiver,
     IncarnationKeeper,
     SnapshotCopier,
     StorageConfirmation,
 )
+from garbagetruck.cluster.machine.machine import Machine
+from garbagetruck.cluster.machine.namespaces import pause
+from garbagetruck.cluster.machine.operations import Operation, PauseCleanups
+from garbagetruck.cluster.machine.outcomes import Outcome
+from garbagetruck.cluster.machine.state import State
+from garbagetruck.cluster.machine.validation import check_operation
 from garbagetruck.cluster.raft.cursor import CommittedEntry, LogCursor, Run
 from garbagetruck.cluster.raft.snapshots.format import SnapshotHeader
 from garbagetruck.storage.errors import StorageUnreachable

@@ -22,7 +22,7 @@ from garbagetruck.cluster.machine.operations import (
     ReportDigest,
 )
 from garbagetruck.cluster.machine.outcomes import Outcome
-from garbagetruck.cluster.node.digests import EVERY_ENTRIES, NOTED_AFTER_ENTRIES, DigestWatch
+from garbagetruck.cluster.replication.digests import EVERY_ENTRIES, NOTED_AFTER_ENTRIES, DigestWatch
 from tests.support.integrity import state_of
 from tests.support.machine_driver import MEMBER
 from tests.unit.node.rig import Monotonic, turns

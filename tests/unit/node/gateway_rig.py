@@ -2,10 +2,10 @@
 
 import asyncio
 
+from garbagetruck.cluster.fatal import Tasks
 from garbagetruck.cluster.gateway import PeerUnreachable
-from garbagetruck.cluster.node.fatal import Tasks
-from garbagetruck.cluster.node.peers.forwarding import Forwarder, ForwardHandler, MessageBounds
-from garbagetruck.cluster.node.peers.wire import (
+from garbagetruck.cluster.replication.peers.forwarding import Forwarder, ForwardHandler, MessageBounds
+from garbagetruck.cluster.replication.peers.wire import (
     FailureResponse,
     PeerRequest,
     PeerResponse,
@@ -13,7 +13,7 @@ from garbagetruck.cluster.node.peers.wire import (
     TransferRequest,
     TransferResponse,
 )
-from garbagetruck.cluster.node.submit import NodeGateway
+from garbagetruck.cluster.replication.submit import NodeGateway
 from tests.unit.node.rig import NODE, Rig
 
 ADDRESSES = {"n1": "127.0.0.1:7101", "n2": "127.0.0.1:7102"}

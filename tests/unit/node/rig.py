@@ -6,16 +6,12 @@ from collections.abc import Sequence
 
 from typing_extensions import override
 
+from garbagetruck.base.units import NS_PER_MS
+from garbagetruck.cluster.config.settings import ClockSection, QueueSection
 from garbagetruck.cluster.machine.codec import decode_batch
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import Member
 from garbagetruck.cluster.machine.operations import AcquireLease, Batch, CreateCluster, RenewLeases
-from garbagetruck.cluster.node.applier import Applier
-from garbagetruck.cluster.node.clock import ClusterClock
-from garbagetruck.cluster.node.commit_queue import CommitQueue, Proposer
-from garbagetruck.cluster.node.config.settings import ClockSection, QueueSection
-from garbagetruck.cluster.node.leadership import Leadership
-from garbagetruck.cluster.node.world import NS_PER_MS
 from garbagetruck.cluster.raft.errors import LogStopped, NotLeader, RaftError
 from garbagetruck.cluster.raft.log import (
     AddVoter,
@@ -30,6 +26,10 @@ from garbagetruck.cluster.raft.log import (
     SealVoters,
 )
 from garbagetruck.cluster.raft.settings import Member as RaftMember
+from garbagetruck.cluster.replication.applier import Applier
+from garbagetruck.cluster.replication.clock import ClusterClock
+from garbagetruck.cluster.replication.commit_queue import CommitQueue, Proposer
+from garbagetruck.cluster.replication.leadership import Leadership
 
 NODE = "n1"
 PEERS = frozenset({"n2", "n3"})

@@ -13,11 +13,11 @@ from msgspec.structs import replace as with_
 from garbagetruck.cluster.gateway import PeerUnreachable
 from garbagetruck.cluster.machine.model import Member
 from garbagetruck.cluster.machine.operations import CreateCluster, Operation, RegisterMember
-from garbagetruck.cluster.node.address_book import BOOK, AddressBook, MemberAddresses, SavedAddresses
-from garbagetruck.cluster.node.directory import MemberDirectory, MemberFinder, known_places, merged
-from garbagetruck.cluster.node.identity import IdentityError
-from garbagetruck.cluster.node.peers.wire import StatusResponse
+from garbagetruck.cluster.members.address_book import BOOK, AddressBook, MemberAddresses, SavedAddresses
+from garbagetruck.cluster.members.directory import MemberDirectory, MemberFinder, known_places, merged
+from garbagetruck.cluster.members.identity import IdentityError
 from garbagetruck.cluster.raft.log import LogStatus, Role
+from garbagetruck.cluster.replication.peers.wire import StatusResponse
 from tests.support.machine_driver import MachineDriver, founder, member
 from tests.unit.node.rig import turns
 

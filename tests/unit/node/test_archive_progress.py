@@ -1,6 +1,6 @@
 """The archive's lag: how long the first entry that is not archived has waited."""
 
-from garbagetruck.cluster.node.archiving.archiver import SAMPLES_MAX, ArchiveProgress
+from garbagetruck.cluster.backup.archiving.archiver import SAMPLES_MAX, ArchiveProgress
 
 S = 1_000_000_000
 

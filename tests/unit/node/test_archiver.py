@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from garbagetruck.cluster.node.archiving.archiver import StorageConfirmation
+from garbagetruck.cluster.backup.archiving.archiver import StorageConfirmation
 from garbagetruck.cluster.raft.cursor import Run
 from garbagetruck.storage.memory import Vault
 from garbagetruck.storage.records import Incarnation, Span
@@ -34,7 +34,7 @@ async def test_a_leader_archives_all_in_bounded_runs_and_the_log_is_kept_from_th
 
 
 async def test_a_node_that_is_elected_while_it_reads_archives_at_once(vault, monkeypatch):
-    monkeypatch.setattr("garbagetruck.cluster.node.archiving.archiver.FOLLOW_S", 3_600)
+    monkeypatch.setattr("garbagetruck.cluster.backup.archiving.archiver.FOLLOW_S", 3_600)
     one = stage(vault)
     one.log.applied, read = 3, one.log.read
 

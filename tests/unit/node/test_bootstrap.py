@@ -8,7 +8,10 @@ import pytest
 from msgspec.structs import replace
 from structlog.testing import capture_logs
 
+from garbagetruck.cluster.config.loading import load_settings
+from garbagetruck.cluster.fatal import CopyServed
 from garbagetruck.cluster.gateway import Consistency, ReadView
+from garbagetruck.cluster.local.layout import UpOptions, plan, prepare
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST, level_of
 from garbagetruck.cluster.machine.operations import (
     AddMember,
@@ -19,11 +22,8 @@ from garbagetruck.cluster.machine.operations import (
     SettleMember,
 )
 from garbagetruck.cluster.machine.outcomes import Refused
-from garbagetruck.cluster.node.config.loading import load_settings
-from garbagetruck.cluster.node.fatal import CopyServed
-from garbagetruck.cluster.node.identity import IdentityError, NodeIdentity
-from garbagetruck.cluster.node.local.layout import UpOptions, plan, prepare
-from garbagetruck.cluster.node.membership import Enrolment
+from garbagetruck.cluster.members.identity import IdentityError, NodeIdentity
+from garbagetruck.cluster.members.membership import Enrolment
 from tests.support.machine_driver import member
 from tests.unit.node.gateway_rig import Node
 from tests.unit.node.rig import NODE, acquire, turns

@@ -4,12 +4,12 @@ import asyncio
 
 import pytest
 
+from garbagetruck.cluster.cleanup import adapters as handlers
+from garbagetruck.cluster.cleanup.adapters import NodeLedger
 from garbagetruck.cluster.cleanup.ledger import NotProposedError, ProposalUnknownError
 from garbagetruck.cluster.machine.model import CleanupSettings, CleanupSpec, NamespaceLimits, Resource
 from garbagetruck.cluster.machine.operations import AcquireLease, ClaimCleanup, ReleaseLeases, SetNamespace
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed
-from garbagetruck.cluster.node import handlers
-from garbagetruck.cluster.node.handlers import NodeLedger
 from tests.unit.node.rig import Rig, turns
 
 

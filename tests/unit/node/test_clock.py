@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from garbagetruck.cluster.node.clock import ClusterClock, NotLeadingError
-from garbagetruck.cluster.node.world import NS_PER_MS
+from garbagetruck.base.units import NS_PER_MS
+from garbagetruck.cluster.replication.clock import ClusterClock, NotLeadingError
 
 STEP_MS = 250
 

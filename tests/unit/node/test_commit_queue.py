@@ -4,14 +4,14 @@ import asyncio
 
 import pytest
 
+from garbagetruck.cluster.config.settings import QueueSection
 from garbagetruck.cluster.errors import FeatureNotEnabled, NotLeader, NotSealed, OutcomeUnknown, Overloaded, StorageLow
 from garbagetruck.cluster.machine.codec import encode_batch, encode_operations
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.operations import Batch, EnterEpoch, NoteDigest, RenewLeases
 from garbagetruck.cluster.machine.outcomes import LeaseGranted, LeasesRenewed
-from garbagetruck.cluster.node import commit_queue
-from garbagetruck.cluster.node.config.settings import QueueSection
 from garbagetruck.cluster.raft.settings import PROPOSAL_BYTES_MAX
+from garbagetruck.cluster.replication import commit_queue
 from tests.unit.node.rig import Rig, acquire, renew, turns
 
 

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.cluster.cleanup.settings import HandlerSettingsError
-from garbagetruck.cluster.node.config.checks import SettingsError
-from garbagetruck.cluster.node.config.loading import leaves, load_settings
-from garbagetruck.cluster.node.config.values import Address, InvalidValueError, parse_address
+from garbagetruck.cluster.config.checks import SettingsError
+from garbagetruck.cluster.config.loading import leaves, load_settings
+from garbagetruck.cluster.config.values import Address, InvalidValueError, parse_address
+from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.secret import Secret
 from tests.support.configuration import MINIMAL, load, problems
 

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.cluster.cleanup.scheduling import Rate
-from garbagetruck.cluster.node.config.tables import HANDLERS, parse_handler
-from garbagetruck.cluster.node.config.values import InvalidValueError
+from garbagetruck.cluster.config.tables import HANDLERS, parse_handler
+from garbagetruck.cluster.config.values import InvalidValueError
+from garbagetruck.cluster.handlers.settings import Rate
 from tests.support.configuration import MINIMAL, load, problems
 
 ALL = 'slots = 4\nrate = "30/m"\nburst = 7\nattempt_timeout = "10s"\nattempts = 3\nembargo = "1h"\n'

@@ -6,8 +6,8 @@ from pathlib import Path
 
 from garbagetruck.cli.config import EXAMPLE
 from garbagetruck.cli.listings import spool, text
-from garbagetruck.cluster.node.config.loading import leaves, load_settings
-from garbagetruck.cluster.node.config.reference import render_reference
+from garbagetruck.cluster.config.loading import leaves, load_settings
+from garbagetruck.cluster.config.reference import render_reference
 
 DOCUMENT = Path(__file__).parents[3] / "docs" / "configuration.md"
 

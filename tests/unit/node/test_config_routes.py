@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.cluster.node.address_book import MemberAddresses
-from garbagetruck.cluster.node.config.values import ROUTES_MAX
-from garbagetruck.cluster.node.directory import members_at
+from garbagetruck.cluster.config.values import ROUTES_MAX
+from garbagetruck.cluster.members.address_book import MemberAddresses
+from garbagetruck.cluster.members.directory import members_at
 from garbagetruck.cluster.raft.settings import Member
 from tests.support.configuration import MINIMAL, load, problems
 

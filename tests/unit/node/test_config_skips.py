@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
+from garbagetruck.cluster.config.settings import SKIPPED_ENTRIES, SKIPPED_MAX, SkippedEntry
+from garbagetruck.cluster.config.values import InvalidValueError
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
-from garbagetruck.cluster.node.config.settings import SKIPPED_ENTRIES, SKIPPED_MAX, SkippedEntry
-from garbagetruck.cluster.node.config.values import InvalidValueError
 from tests.support.configuration import MINIMAL, load, problems
 
 

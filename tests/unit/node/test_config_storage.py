@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.cluster.node.config.checks import postgres_settings, retention
+from garbagetruck.cluster.config.checks import postgres_settings, retention
 from tests.support.configuration import MINIMAL, load, problems
 
 POSTGRES = MINIMAL + '[storage]\nkind = "postgres"\n'

@@ -9,17 +9,17 @@ from typing import cast
 
 import pytest
 
+from garbagetruck.cluster.backup.archiving.archiver import NothingToCopy, SnapshotCopier, put_back
+from garbagetruck.cluster.backup.recovery import restore
 from garbagetruck.cluster.machine import restoring
 from garbagetruck.cluster.machine.model import Succession
 from garbagetruck.cluster.machine.snapshot import header_of
 from garbagetruck.cluster.machine.state import State
-from garbagetruck.cluster.node.archiving.archiver import NothingToCopy, SnapshotCopier, put_back
-from garbagetruck.cluster.node.identity import NodeIdentity
-from garbagetruck.cluster.node.machine_snapshots import pieces
-from garbagetruck.cluster.node.recovery import restore
+from garbagetruck.cluster.members.identity import NodeIdentity
 from garbagetruck.cluster.raft.cursor import CommittedEntry, LogCursor, Run
 from garbagetruck.cluster.raft.disk import READ_ONLY_DISK
 from garbagetruck.cluster.raft.snapshots.format import HEADER_BYTES, SnapshotHeader, decode_header
+from garbagetruck.cluster.replication.machine_snapshots import pieces
 from garbagetruck.storage.errors import StorageUnreachable
 from garbagetruck.storage.memory import MemoryStorage, Vault
 from garbagetruck.storage.protocol import SnapshotSink

@@ -2,11 +2,11 @@
 
 import pytest
 
+from garbagetruck.cluster.fatal import StateDiverged
 from garbagetruck.cluster.machine.membership import NOTES_MAX
 from garbagetruck.cluster.machine.operations import NoteDigest, ReportDigest, ResumeCleanups
-from garbagetruck.cluster.node import digests
-from garbagetruck.cluster.node.digests import EVERY_ENTRIES, NOTED_AFTER_ENTRIES
-from garbagetruck.cluster.node.fatal import StateDiverged
+from garbagetruck.cluster.replication import digests
+from garbagetruck.cluster.replication.digests import EVERY_ENTRIES, NOTED_AFTER_ENTRIES
 from tests.unit.node.digest_trio import Trio
 from tests.unit.node.rig import turns
 
@@ -194,7 +194,7 @@ async def test_a_node_that_differs_is_held_on_though_the_note_that_showed_it_has
 
 @pytest.mark.parametrize(("digests_taken", "compared"), [(3, True), (4, False)])
 async def test_a_node_keeps_only_its_latest_digests(monkeypatch, digests_taken, compared):
-    monkeypatch.setattr("garbagetruck.cluster.node.digests.RING_MAX", 3)
+    monkeypatch.setattr("garbagetruck.cluster.replication.digests.RING_MAX", 3)
     trio = Trio()
     for _ in range(digests_taken * EVERY_ENTRIES):
         trio.commit()

@@ -2,10 +2,10 @@
 
 import pytest
 
+from garbagetruck.cluster.backup.archiving.archiver import put_back
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.namespaces import pause, resume
 from garbagetruck.cluster.machine.operations import PauseCleanups, ResumeCleanups
-from garbagetruck.cluster.node.archiving.archiver import put_back
 from garbagetruck.storage.memory import Vault
 from garbagetruck.storage.records import Span
 from tests.support.waiting import eventually

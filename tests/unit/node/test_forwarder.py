@@ -9,8 +9,8 @@ from garbagetruck.cluster.gateway import PeerUnreachable
 from garbagetruck.cluster.machine.codec import decode_operations, encode_outcomes
 from garbagetruck.cluster.machine.operations import ForgetResource, ForwardedOperation
 from garbagetruck.cluster.machine.outcomes import Acknowledged
-from garbagetruck.cluster.node.peers.forwarding import BULK_MESSAGES_MAX, Forwarder, MessageBounds
-from garbagetruck.cluster.node.peers.wire import (
+from garbagetruck.cluster.replication.peers.forwarding import BULK_MESSAGES_MAX, Forwarder, MessageBounds
+from garbagetruck.cluster.replication.peers.wire import (
     FailureResponse,
     OutcomesResponse,
     PeerResponse,

@@ -2,12 +2,12 @@
 
 import pytest
 
+from garbagetruck.cluster.config.loading import load_settings
+from garbagetruck.cluster.local.layout import UpOptions, plan, prepare
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import CleanupSettings
-from garbagetruck.cluster.node.config.loading import load_settings
-from garbagetruck.cluster.node.identity import NodeIdentity
-from garbagetruck.cluster.node.local.layout import UpOptions, plan, prepare
-from garbagetruck.cluster.node.membership import Enrolment
+from garbagetruck.cluster.members.identity import NodeIdentity
+from garbagetruck.cluster.members.membership import Enrolment
 from tests.support.machine_driver import MachineDriver
 
 

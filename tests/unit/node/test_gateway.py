@@ -14,7 +14,7 @@ from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import Bounds
 from garbagetruck.cluster.machine.operations import AcquireLease, AddMember, RegisterMember
 from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason, Refused
-from garbagetruck.cluster.node.peers.wire import (
+from garbagetruck.cluster.replication.peers.wire import (
     FailureResponse,
     OutcomesResponse,
     ReadIndexRequest,

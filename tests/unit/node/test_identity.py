@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.cluster.node.identity import (
+from garbagetruck.cluster.members.identity import (
     DataFolder,
     FolderServedError,
     FolderTakenError,
@@ -96,7 +96,7 @@ def test_two_processes_never_share_a_folder(tmp_path: Path) -> None:
     with DataFolder(tmp_path) as folder:
         folder.open(cluster_id="tests", node_id="n1", bootstrap_disk_id=None)
         program = (
-            "import sys; from pathlib import Path; from garbagetruck.cluster.node.identity import DataFolder\n"
+            "import sys; from pathlib import Path; from garbagetruck.cluster.members.identity import DataFolder\n"
             "DataFolder(Path(sys.argv[1])).open(cluster_id='tests', node_id='n1', bootstrap_disk_id=None)"
         )
         second = subprocess.run(

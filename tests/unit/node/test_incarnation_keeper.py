@@ -6,12 +6,12 @@ from dataclasses import dataclass, field
 
 import pytest
 
+from garbagetruck.cluster.backup.archiving.archiver import IncarnationKeeper, StorageConfirmation
 from garbagetruck.cluster.errors import NotLeader
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.operations import Operation, PauseCleanups
 from garbagetruck.cluster.machine.outcomes import Outcome
 from garbagetruck.cluster.machine.state import State
-from garbagetruck.cluster.node.archiving.archiver import IncarnationKeeper, StorageConfirmation
 from garbagetruck.storage.errors import Fenced, IncarnationTaken
 from garbagetruck.storage.memory import MemoryStorage, Vault
 

@@ -17,7 +17,7 @@ from garbagetruck.cluster.machine.operations import (
     SetFleetBrake,
 )
 from garbagetruck.cluster.machine.outcomes import Outcome
-from garbagetruck.cluster.node.leadership import PAUSE_MS, STORIES_MS, BackgroundProposal, LeaderDefaults
+from garbagetruck.cluster.replication.leadership import PAUSE_MS, STORIES_MS, BackgroundProposal, LeaderDefaults
 from tests.unit.node.rig import Rig, turns
 
 LEVEL = level_of(SetFleetBrake(0, "", "", FleetSettings()))

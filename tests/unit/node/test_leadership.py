@@ -4,12 +4,12 @@ import asyncio
 
 import pytest
 
+from garbagetruck.cluster.config.settings import ClockSection
 from garbagetruck.cluster.machine.codec import encode_batch
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import LeaseState
 from garbagetruck.cluster.machine.operations import Batch, EnterEpoch, RenewLeases
 from garbagetruck.cluster.machine.outcomes import LeaseGranted
-from garbagetruck.cluster.node.config.settings import ClockSection
 from tests.unit.node.rig import Rig, acquire, renew, turns
 
 FAST = ClockSection(step_ms=250, probe_interval_ms=5, tick_ms=1_000, drift_ppm_max=0)
@@ -246,7 +246,7 @@ async def test_a_transfer_that_its_caller_gives_up_and_that_comes_to_nothing_lea
 
 async def test_a_leader_whose_log_dropped_a_batch_leads_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nobody says when a log drops a proposal; without this, two dropped batches would block the queue for ever."""
-    monkeypatch.setattr("garbagetruck.cluster.node.leadership.STUCK_S_MAX", 1.0)
+    monkeypatch.setattr("garbagetruck.cluster.replication.leadership.STUCK_S_MAX", 1.0)
     rig = Rig(clock=FAST)
     await rig.start()
     await rig.lead(1)

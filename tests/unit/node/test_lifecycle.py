@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
+from garbagetruck.cluster.config.loading import load_settings
+from garbagetruck.cluster.local.layout import UpOptions, plan, prepare
 from garbagetruck.cluster.node import lifecycle, running
-from garbagetruck.cluster.node.config.loading import load_settings
-from garbagetruck.cluster.node.local.layout import UpOptions, plan, prepare
 from garbagetruck.cluster.raft.errors import FoundedTwice
 from tests.unit.node.rig import turns
 

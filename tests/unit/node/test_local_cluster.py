@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.cluster.node.config.loading import load_settings
-from garbagetruck.cluster.node.local.layout import (
+from garbagetruck.cluster.config.loading import load_settings
+from garbagetruck.cluster.local.layout import (
     LocalCluster,
     UpError,
     UpOptions,
@@ -22,7 +22,7 @@ from garbagetruck.cluster.node.local.layout import (
     plan,
     prepare,
 )
-from garbagetruck.cluster.node.local.supervisor import node_environment, up
+from garbagetruck.cluster.local.supervisor import node_environment, up
 from tests.cluster_fixtures.ports import free_base_port
 
 

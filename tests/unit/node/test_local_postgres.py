@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.cluster.node.local import supervisor
-from garbagetruck.cluster.node.local.layout import UpOptions, UpUsageError, plan, prepare
-from garbagetruck.cluster.node.local.supervisor import database
+from garbagetruck.cluster.local import supervisor
+from garbagetruck.cluster.local.layout import UpOptions, UpUsageError, plan, prepare
+from garbagetruck.cluster.local.supervisor import database
 
 
 def options(folder: Path, **more: str) -> UpOptions:

@@ -12,9 +12,9 @@ from typing_extensions import override
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.snapshot import Capture as MachineCapture
 from garbagetruck.cluster.machine.snapshot import Part
-from garbagetruck.cluster.node import machine_snapshots
-from garbagetruck.cluster.node.machine_snapshots import MachineSnapshots
 from garbagetruck.cluster.raft.errors import SnapshotUnfit, StateTooNew
+from garbagetruck.cluster.replication import machine_snapshots
+from garbagetruck.cluster.replication.machine_snapshots import MachineSnapshots
 from tests.unit.node.rig import Rig, acquire, turns
 
 P = ParamSpec("P")

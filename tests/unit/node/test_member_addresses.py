@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace as with_
 
-from garbagetruck.cluster.node.config.loading import load_settings
-from garbagetruck.cluster.node.config.settings import NodeSettings
-from garbagetruck.cluster.node.local.layout import UpOptions, plan, prepare
-from garbagetruck.cluster.node.membership import SettingsMemberCheck
+from garbagetruck.cluster.config.loading import load_settings
+from garbagetruck.cluster.config.settings import NodeSettings
+from garbagetruck.cluster.local.layout import UpOptions, plan, prepare
+from garbagetruck.cluster.members.membership import SettingsMemberCheck
 from tests.support.machine_driver import member
 
 

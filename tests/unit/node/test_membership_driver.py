@@ -6,11 +6,11 @@ from msgspec.structs import replace
 from garbagetruck.cluster.gateway import PeerUnreachable
 from garbagetruck.cluster.machine.model import MemberRole
 from garbagetruck.cluster.machine.operations import AddMember, CreateCluster, RegisterMember, RemoveMember
-from garbagetruck.cluster.node import membership
-from garbagetruck.cluster.node.membership import MembershipDriver
-from garbagetruck.cluster.node.peers.wire import StatusResponse
+from garbagetruck.cluster.members import membership
+from garbagetruck.cluster.members.membership import MembershipDriver
 from garbagetruck.cluster.raft.errors import ChangeRefused, ChangeUnknown
 from garbagetruck.cluster.raft.log import AddVoter, RemoveVoter, SealVoters
+from garbagetruck.cluster.replication.peers.wire import StatusResponse
 from tests.support.machine_driver import member
 from tests.support.waiting import eventually
 from tests.unit.node.rig import PEERS, Rig, turns

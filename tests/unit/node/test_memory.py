@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from garbagetruck.cluster.node.config.values import InvalidValueError, size
+from garbagetruck.cluster.config.values import InvalidValueError, size
 from garbagetruck.cluster.node.memory import MIB, MemoryAlarm, ProcessMemory
 from tests.support.fake_memory import Process
 from tests.support.integrity import restored

@@ -8,7 +8,7 @@ import pytest
 from garbagetruck.cluster.errors import NoLeader, NoQuorum, OutcomeUnknown, Starting
 from garbagetruck.cluster.gateway import Consistency
 from garbagetruck.cluster.machine.outcomes import LeaseGranted
-from garbagetruck.cluster.node.peers.wire import FailureResponse, PeerRequest, PeerResponse, SubmitRequest
+from garbagetruck.cluster.replication.peers.wire import FailureResponse, PeerRequest, PeerResponse, SubmitRequest
 from tests.unit.node.gateway_rig import Node, ScriptedPeer
 from tests.unit.node.rig import acquire, turns
 

@@ -7,9 +7,9 @@ from collections.abc import AsyncIterator, Iterator
 
 import pytest
 
+from garbagetruck.cluster.backup.recovery.restore import blocking_iterator, first_snapshot_pieces
+from garbagetruck.cluster.backup.recovery.sources import StoredSource
 from garbagetruck.cluster.machine.model import Member, Succession
-from garbagetruck.cluster.node.recovery.restore import blocking_iterator, first_snapshot_pieces
-from garbagetruck.cluster.node.recovery.sources import StoredSource
 from garbagetruck.storage.errors import EntriesMissing
 from garbagetruck.storage.memory import MemoryStorage, Vault
 from garbagetruck.storage.records import ArchivedEntry, Incarnation, Writer

@@ -1,6 +1,6 @@
 """Two processes that serve one folder are told from one that was started again."""
 
-from garbagetruck.cluster.node.peers.mesh import RUNS_MAX, PeerRuns
+from garbagetruck.cluster.replication.peers.mesh import RUNS_MAX, PeerRuns
 
 
 def test_i2_a_process_that_is_there_again_behind_another_proves_a_copy() -> None:

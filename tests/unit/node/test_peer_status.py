@@ -5,7 +5,7 @@ from dataclasses import replace
 import msgspec
 
 from garbagetruck.cluster.access.guard import AccessFacts
-from garbagetruck.cluster.node.peers.wire import StatusResponse
+from garbagetruck.cluster.replication.peers.wire import StatusResponse
 from garbagetruck.cluster.status import NodeRole, NodeStatus
 
 PLACES = (("n2", "h:1", "h:2", "h:3", "h:4"),)

@@ -4,7 +4,7 @@ import subprocess
 
 import pytest
 
-from garbagetruck.cluster.node.recovery.snapshots import find, read_header, verify
+from garbagetruck.cluster.backup.recovery.snapshots import find, read_header, verify
 from garbagetruck.cluster.raft.disk import ReadOnlyDisk
 from tests.architecture.checkout import ROOT
 

@@ -8,18 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.cluster.machine.codec import encode_batch
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
-from garbagetruck.cluster.machine.model import Session
-from garbagetruck.cluster.machine.operations import AcquireLease, Batch
-from garbagetruck.cluster.machine.state import State
-from garbagetruck.cluster.node.archiving.opening import open_storage
-from garbagetruck.cluster.node.config.settings import StorageSection
-from garbagetruck.cluster.node.identity import NodeIdentity
-from garbagetruck.cluster.node.machine_snapshots import header_in, pieces
-from garbagetruck.cluster.node.recovery import restore, snapshots
-from garbagetruck.cluster.node.recovery.errors import NothingToRestore
-from garbagetruck.cluster.node.recovery.sources import (
+from garbagetruck.cluster.backup.archiving.opening import open_storage
+from garbagetruck.cluster.backup.recovery import restore, snapshots
+from garbagetruck.cluster.backup.recovery.errors import NothingToRestore
+from garbagetruck.cluster.backup.recovery.sources import (
     Point,
     find_base_snapshot,
     longest_ttl_behind,
@@ -27,6 +19,14 @@ from garbagetruck.cluster.node.recovery.sources import (
     read,
     without_collector,
 )
+from garbagetruck.cluster.config.settings import StorageSection
+from garbagetruck.cluster.machine.codec import encode_batch
+from garbagetruck.cluster.machine.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.model import Session
+from garbagetruck.cluster.machine.operations import AcquireLease, Batch
+from garbagetruck.cluster.machine.state import State
+from garbagetruck.cluster.members.identity import NodeIdentity
+from garbagetruck.cluster.replication.machine_snapshots import header_in, pieces
 from garbagetruck.storage.errors import StillWriting
 from garbagetruck.storage.memory import MemoryStorage, Vault
 from garbagetruck.storage.protocol import Storage, watch

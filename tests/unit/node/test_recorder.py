@@ -6,13 +6,13 @@ import pytest
 from structlog.testing import capture_logs
 
 from garbagetruck.chaos.simulator.remote_storage import at_once
+from garbagetruck.cluster.backup.archiving import backlog, recorder
+from garbagetruck.cluster.backup.archiving.recorder import Recorder
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import Succession
 from garbagetruck.cluster.machine.operations import NameIncarnation
 from garbagetruck.cluster.machine.restoring import begin_incarnation
 from garbagetruck.cluster.machine.state import State
-from garbagetruck.cluster.node.archiving import backlog, recorder
-from garbagetruck.cluster.node.archiving.recorder import Recorder
 from garbagetruck.storage.errors import StorageFull, StorageTimedOut
 from garbagetruck.storage.history import Search
 from garbagetruck.storage.memory import MemoryStorage, Vault

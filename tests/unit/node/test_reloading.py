@@ -7,14 +7,14 @@ import pytest
 from msgspec.structs import replace
 from structlog.testing import capture_logs
 
-from garbagetruck.cluster.cleanup.handler import CleanupResult
-from garbagetruck.cluster.cleanup.handlers import AttemptError
+from garbagetruck.cluster.cleanup import reloading
 from garbagetruck.cluster.cleanup.registry import build_registry
-from garbagetruck.cluster.cleanup.running import run_directly
+from garbagetruck.cluster.config.loading import load_settings
 from garbagetruck.cluster.errors import NoLeader
 from garbagetruck.cluster.gateway import Consistency, ReadView
-from garbagetruck.cluster.node import reloading
-from garbagetruck.cluster.node.config.loading import load_settings
+from garbagetruck.cluster.handlers import AttemptError
+from garbagetruck.cluster.handlers.blocking import run_directly
+from garbagetruck.cluster.handlers.interface import CleanupResult
 from garbagetruck.cluster.turns import TurnBudget
 from tests.integration.cleanup.calls import call_of
 from tests.support.configuration import MINIMAL

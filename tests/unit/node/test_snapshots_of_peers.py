@@ -4,10 +4,10 @@ import asyncio
 
 import pytest
 
+from garbagetruck.cluster.backup.archiving.service import NodeSnapshots
 from garbagetruck.cluster.errors import MemberUnreachable, OutcomeUnknown, StorageAbsent, StorageAway
 from garbagetruck.cluster.gateway import SnapshotRecord
-from garbagetruck.cluster.node.archiving.service import NodeSnapshots
-from garbagetruck.cluster.node.peers.wire import PEER, SnapshotRequest, SnapshotResponse
+from garbagetruck.cluster.replication.peers.wire import PEER, SnapshotRequest, SnapshotResponse
 from tests.unit.node.gateway_rig import Node
 
 RECORD = SnapshotRecord(

@@ -6,16 +6,16 @@ from typing import Any
 import pytest
 
 from garbagetruck.cluster import errors
-from garbagetruck.cluster.gateway import SnapshotRecord, UnknownSnapshot, Verified
-from garbagetruck.cluster.machine.model import Member
-from garbagetruck.cluster.node.archiving.archiver import NothingToCopy
-from garbagetruck.cluster.node.archiving.service import (
+from garbagetruck.cluster.backup.archiving.archiver import NothingToCopy
+from garbagetruck.cluster.backup.archiving.service import (
     REMEMBERED_MAX,
     UNDER_WAY_MAX,
     VERIFIED_AT_ONCE_MAX,
     NodeSnapshots,
     SnapshotsOnDemand,
 )
+from garbagetruck.cluster.gateway import SnapshotRecord, UnknownSnapshot, Verified
+from garbagetruck.cluster.machine.model import Member
 from garbagetruck.cluster.raft.errors import LogStopped
 from garbagetruck.storage.errors import (
     Fenced,

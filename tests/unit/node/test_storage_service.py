@@ -8,8 +8,8 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from garbagetruck.cluster.node.archiving import service as module
-from garbagetruck.cluster.node.archiving.service import StorageService
+from garbagetruck.cluster.backup.archiving import service as module
+from garbagetruck.cluster.backup.archiving.service import StorageService
 from garbagetruck.storage.errors import StorageUnreachable
 from garbagetruck.storage.memory import MemoryStorage, Vault
 from garbagetruck.storage.records import Incarnation, StoredSnapshot

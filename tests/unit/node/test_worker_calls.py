@@ -6,10 +6,10 @@ from types import SimpleNamespace
 import pytest
 
 from garbagetruck.cluster.api.rights import EVERYTHING
+from garbagetruck.cluster.cleanup.workers.calls import NodeWorkerCalls
 from garbagetruck.cluster.errors import FeatureNotEnabled, NoLeader
 from garbagetruck.cluster.gateway import WorkerRefused
-from garbagetruck.cluster.node.peers.wire import PEER
-from garbagetruck.cluster.node.worker_calls import NodeWorkerCalls
+from garbagetruck.cluster.replication.peers.wire import PEER
 from garbagetruck.v1 import worker_pb2
 from tests.support.waiting import eventually
 from tests.unit.cleanup.workplace import workplace

@@ -15,7 +15,7 @@ from urllib.parse import quote
 
 from typing_extensions import override
 
-from garbagetruck.cluster.cleanup.handler import (
+from garbagetruck.cluster.handlers.interface import (
     ABSENT,
     CleanupCall,
     CleanupResult,

@@ -1,0 +1,91 @@
+"""Reads the storage's history for the API, and translates its records and errors."""
+
+import asyncio
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+
+from typing_extensions import override
+
+from garbagetruck.cluster import errors
+from garbagetruck.cluster.backup.archiving.service import LASTING
+from garbagetruck.cluster.gateway import HistoryCursor, HistorySource
+from garbagetruck.storage.errors import StorageError
+from garbagetruck.storage.history import TIME_MS_MAX, HistoryRow, Search
+from garbagetruck.storage.protocol import HistoryStorage
+from garbagetruck.v1 import history_pb2
+
+SEARCHES_AT_ONCE_MAX = 1
+"""Further ones wait for their turn, so that readers leave room for the history's writer."""
+OUTCOMES = {
+    name.removeprefix("HISTORY_OUTCOME_").lower(): history_pb2.HistoryOutcome.Value(name)
+    for name in history_pb2.HistoryOutcome.keys()  # noqa: SIM118  # it is no dict
+}
+"""The API's number for each stored word."""
+
+
+class HistoryReader(HistorySource):
+    """Runs on the node's main loop. `opened` gives the history, or raises `StorageError` while it is not open."""
+
+    def __init__(self, opened: Callable[[], HistoryStorage]) -> None:
+        self._opened = opened
+        self._turn = asyncio.Semaphore(SEARCHES_AT_ONCE_MAX)
+
+    @override
+    async def coverage(self, wanted: history_pb2.ListHistoryRequest) -> history_pb2.ListHistoryResponse:
+        async with self._turn:
+            with _api_errors():
+                extent = await self._opened().extent()
+        if extent is None:
+            return history_pb2.ListHistoryResponse()
+        return history_pb2.ListHistoryResponse(
+            history_since_wall_ms=max(1, extent.begins_at_ms),
+            history_until_wall_ms=extent.position.at_ms,
+            gaps=[
+                history_pb2.HistoryGap(since_wall_ms=gap.from_ms, until_wall_ms=gap.to_ms, reason=gap.reason)
+                for gap in extent.gaps_within(wanted.since_wall_ms, wanted.until_wall_ms or TIME_MS_MAX)
+            ],
+        )
+
+    @override
+    async def search(
+        self, wanted: history_pb2.ListHistoryRequest, after: HistoryCursor | None, rows_max: int
+    ) -> tuple[Iterable[tuple[HistoryCursor, history_pb2.HistoryRow]], HistoryCursor | None]:
+        search = Search(
+            namespace=wanted.namespace,
+            name=wanted.resource,
+            name_prefix=wanted.name_prefix,
+            target=wanted.target,
+            outcomes=frozenset(word for word, number in OUTCOMES.items() if number in wanted.outcomes),
+            since_ms=wanted.since_wall_ms,
+            until_ms=wanted.until_wall_ms or TIME_MS_MAX,
+        )
+        async with self._turn:
+            with _api_errors():
+                page = await self._opened().search(search, after, rows_max)
+        return ((cursor, _message(row)) for cursor, row in page.found), page.next_after
+
+
+def _message(row: HistoryRow) -> history_pb2.HistoryRow:
+    return history_pb2.HistoryRow(
+        at_wall_ms=row.at_ms,
+        namespace=row.namespace,
+        resource=row.resource,
+        generation=row.generation,
+        step=row.step,
+        handler=row.handler,
+        target=row.target,
+        outcome=OUTCOMES.get(row.outcome, history_pb2.HISTORY_OUTCOME_UNSPECIFIED),
+        last_holder=row.last_holder,
+        labels=row.labels,
+        actor=row.actor,
+        trash_until_wall_ms=row.trash_until_ms,
+    )
+
+
+@contextmanager
+def _api_errors() -> Iterator[None]:
+    try:
+        yield
+    except StorageError as error:
+        kind = errors.StorageRefused if isinstance(error, LASTING) else errors.StorageAway
+        raise kind(f"the history cannot be read: {error}") from error

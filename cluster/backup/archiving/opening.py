@@ -1,0 +1,75 @@
+"""Builds the storage that a node's settings name, and checks it for `config check`.
+
+Building connects to nothing. The PostgreSQL driver is an extra, so it is imported only when it is needed.
+"""
+
+import asyncio
+import os
+from collections.abc import Iterator
+from concurrent.futures import Executor
+
+from garbagetruck.cluster.config.checks import Problem, postgres_settings
+from garbagetruck.cluster.config.settings import StorageSection
+from garbagetruck.storage.directory import DirectoryStorage
+from garbagetruck.storage.errors import StorageError
+from garbagetruck.storage.protocol import Storage
+
+_NO_DRIVER = "storage.kind is postgres, and its driver is not installed: pip install asyncpg"
+
+
+class StorageNotInstalled(Exception):
+    """The backend's driver is not installed."""
+
+
+def open_storage(section: StorageSection, cluster_id: str, executor: Executor, *, who: str) -> Storage | None:
+    """Build the cluster's storage without entering it; None if none is configured. Raises StorageNotInstalled.
+
+    `executor` runs a folder's blocking calls. `who` becomes part of PostgreSQL's `application_name`.
+    """
+    if not section.is_used:
+        return None
+    if section.kind == "postgres":
+        try:
+            from garbagetruck.storage.postgres.storage import PostgresStorage
+        except ImportError as error:
+            raise StorageNotInstalled(_NO_DRIVER) from error
+        settings = postgres_settings(section, application_name=f"garbagetruck {who}"[:63])
+        return PostgresStorage(settings, cluster_id)
+    assert section.folder is not None, "a directory that is used has a folder"
+    return DirectoryStorage(section.folder, cluster_id, executor)
+
+
+def check_access(section: StorageSection) -> Iterator[Problem]:
+    """What would keep a node from writing its copies. Connects, blocks, and changes nothing."""
+    if section.kind == "postgres":
+        try:
+            from garbagetruck.storage.postgres.storage import check
+
+            asyncio.run(check(postgres_settings(section, application_name="garbagetruck config check")))
+        except ImportError:
+            yield Problem("storage", _NO_DRIVER)
+        except StorageError as error:
+            yield Problem("storage", str(error), f"until then no copies go to {described(section)}")
+    elif section.is_used and section.folder is not None:
+        folder = section.folder.absolute()
+        nearest = next(filter(os.path.lexists, (folder, *folder.parents)))
+        if not os.access(nearest, os.W_OK | os.X_OK) or not nearest.is_dir():
+            yield Problem("storage.folder", f"{nearest} is no folder that this user can write to", "name one that is")
+
+
+def history_warnings(section: StorageSection) -> Iterator[str]:
+    """What would keep a node from writing the history, where `check_access` finds nothing. Connects, and blocks."""
+    if section.kind == "postgres" and section.history_retention_ms:
+        from garbagetruck.storage.postgres.storage import check_history
+
+        try:
+            asyncio.run(check_history(postgres_settings(section, application_name="garbagetruck config check")))
+        except StorageError as error:
+            yield f"storage: {error}. Until then no history is written; snapshots and the archive are not affected"
+
+
+def described(section: StorageSection) -> str:
+    """Where copies go, for people; without a password."""
+    if section.kind == "postgres":
+        return postgres_settings(section).described
+    return str(section.folder) if section.is_used else "nowhere outside the nodes"

@@ -1,0 +1,434 @@
+"""Runs a node's storage, and serves its snapshots to the API and to peers.
+
+`StorageService` opens the storage, runs the archiver and the recorder, copies snapshots on a schedule, and drains at
+shutdown. `NodeSnapshots` is what the API and the peers call.
+
+Invariant: the storage never keeps a node from starting, serving or stopping. Every wait is bounded.
+"""
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterator, Sequence
+from contextlib import aclosing, contextmanager
+from dataclasses import dataclass, field, replace
+from itertools import count
+from pathlib import Path
+from random import Random
+from typing import Any, Protocol
+
+import structlog
+from typing_extensions import override
+
+from garbagetruck.cluster import errors
+from garbagetruck.cluster.backup.archiving.archiver import RETRY_S_MAX, TAKE_TIMEOUT_S, Archiver, NothingToCopy
+from garbagetruck.cluster.backup.archiving.recorder import Recorder
+from garbagetruck.cluster.errors import FeatureNotEnabled, OutcomeUnknown, Overloaded
+from garbagetruck.cluster.gateway import SnapshotRecord, SnapshotSource, UnknownSnapshot, Verified
+from garbagetruck.cluster.handlers.blocking import RunBlocking
+from garbagetruck.cluster.machine import features
+from garbagetruck.cluster.machine.model import Member
+from garbagetruck.cluster.raft.cursor import LogCursor
+from garbagetruck.cluster.raft.errors import RaftError
+from garbagetruck.cluster.raft.snapshots.store import name_of
+from garbagetruck.cluster.status import ArchiveFacts
+from garbagetruck.storage.errors import (
+    SnapshotDamaged,
+    SnapshotUnknown,
+    StorageDamaged,
+    StorageError,
+    StorageFull,
+    StorageMisconfigured,
+    StorageRefused,
+    StorageUnreachable,
+)
+from garbagetruck.storage.protocol import HistoryStorage
+from garbagetruck.storage.records import StoredSnapshot
+
+# -- Snapshots on demand -----------------------------------------------------------------------------------------------
+
+UNDER_WAY_MAX = 16
+REMEMBERED_MAX = 64
+
+
+class SnapshotsOnDemand:
+    """Takes one snapshot for each request id, and continues when the caller stops waiting. Runs on the main loop.
+
+    At most UNDER_WAY_MAX run at once, and REMEMBERED_MAX results are kept in memory. A failure is not kept, so a
+    repeated request tries again.
+    """
+
+    def __init__(self, create: Callable[[], Awaitable[StoredSnapshot]]) -> None:
+        self._create = create
+        self._under_way: dict[str, asyncio.Task[StoredSnapshot]] = {}
+        self._done: OrderedDict[str, StoredSnapshot] = OrderedDict()
+        self._nameless = count(1)
+
+    async def snapshot(self, request_id: str, timeout_s: float) -> StoredSnapshot:
+        """The snapshot of that request id; with an empty one, a new one.
+
+        Raises what taking it raises; Overloaded, and OutcomeUnknown when it is not there within `timeout_s`.
+        """
+        name = f"id {request_id}" if request_id else f"number {next(self._nameless)}"
+        if name in self._done:
+            return self._done[name]
+        task = self._under_way.get(name)
+        if task is None:
+            if len(self._under_way) >= UNDER_WAY_MAX:
+                raise Overloaded(f"{UNDER_WAY_MAX} snapshots are asked for already; ask again later")
+            task = asyncio.get_running_loop().create_task(self._take(name), name="snapshot-on-demand")
+            self._under_way[name] = task
+            task.add_done_callback(lambda ended: self._ended(name, ended))
+        await asyncio.wait({task}, timeout=timeout_s)
+        if not task.done():
+            raise OutcomeUnknown(
+                "the snapshot is not there yet, and the node goes on; the same request_id asks for it again"
+            )
+        return task.result()
+
+    @property
+    def under_way(self) -> tuple[asyncio.Task[StoredSnapshot], ...]:
+        """The running tasks, which the service cancels when it stops."""
+        return tuple(self._under_way.values())
+
+    async def _take(self, name: str) -> StoredSnapshot:
+        stored = await self._create()
+        if name.startswith("id "):
+            self._done[name] = stored
+            while len(self._done) > REMEMBERED_MAX:
+                self._done.popitem(last=False)
+        return stored
+
+    def _ended(self, name: str, task: asyncio.Task[StoredSnapshot]) -> None:
+        self._under_way.pop(name, None)
+        if not task.cancelled():
+            task.exception()  # mark it as retrieved: there may be no waiter left
+
+
+# -- Service -----------------------------------------------------------------------------------------------------------
+
+LAG_WARNING_S = 5.0
+"""A shorter lag causes no warning."""
+SPREAD = 0.25
+"""Each interval is shortened at random by up to this share, so that nodes do not all copy at once."""
+FIRST_S_MAX = 60.0
+"""The first copy of a node comes within this, or within its interval if that is shorter."""
+STOP_S_MAX = 5.0
+FLUSH_S_MAX = 2.0
+"""How long a draining node writes to the history."""
+
+_log = structlog.get_logger(__name__)
+
+
+class StorageService:
+    """Call `start` once the log has started, and `stop` in any case. Runs on the node's main loop."""
+
+    def __init__(
+        self,
+        archiver: Archiver,
+        location: str,
+        *,
+        recorder: Recorder | None,
+        snapshot_interval_s: float,
+        random: Random,
+        monotonic_ns: Callable[[], int],
+    ) -> None:
+        self._archiver = archiver
+        self.recorder = recorder
+        """None if the history is off."""
+        self.location = location
+        """Where the storage is, for display."""
+        self._snapshot_interval_s = snapshot_interval_s
+        self._random = random
+        self._monotonic_ns = monotonic_ns
+        self._tasks: list[asyncio.Task[None]] = []
+        self._open = False
+        self.on_demand = SnapshotsOnDemand(self.create_snapshot)
+
+    async def start(self) -> None:
+        """Start the background task without waiting for the storage."""
+        self._tasks = [asyncio.get_running_loop().create_task(self._run(), name="storage")]
+
+    async def stop(self) -> None:
+        """Cancel all tasks. One that hangs is abandoned, since the process ends next. Idempotent."""
+        tasks: list[asyncio.Task[Any]] = [*self._tasks, *self.on_demand.under_way]
+        self._tasks = []
+        for task in tasks:
+            task.cancel()
+        if tasks:
+            await asyncio.wait(tasks, timeout=STOP_S_MAX)
+
+    async def drain(self, timeout_s: float) -> None:
+        """Copy a fresh snapshot and wait until the log is archived, for up to `timeout_s`. Then flush the history."""
+        if not self._open:
+            return
+        await self._within(timeout_s, self._copy_and_catch_up(), "not_archived_at_the_end")
+        if self.recorder is not None:  # after the snapshot, since the next start finds only the endings after that
+            await self._within(min(timeout_s, FLUSH_S_MAX), self.recorder.flush(), "not_recorded_at_the_end")
+
+    async def _within(self, timeout_s: float, work: Coroutine[Any, Any, None], event_if_late: str) -> None:
+        task = asyncio.get_running_loop().create_task(work, name="storage-drain")
+        self._tasks.append(task)
+        await asyncio.wait({task}, timeout=timeout_s)
+        if not task.done():
+            task.cancel()  # not awaited: a hanging storage may delay the cancellation, too
+            _log.warning(event_if_late, reason=f"it took longer than {timeout_s:g} s")
+
+    async def _copy_and_catch_up(self) -> None:
+        try:
+            await self.create_snapshot()
+            await self._archiver.catch_up()
+        except (StorageError, NothingToCopy, RaftError) as error:
+            _log.warning("not_archived_at_the_end", reason=str(error))
+
+    async def create_snapshot(self) -> StoredSnapshot:
+        """Take one now and copy it. Raises NothingToCopy, StorageError, RaftError."""
+        incarnation = self._archiver.keeper.present
+        if not self._open or incarnation is None:
+            raise StorageUnreachable("the storage has not been reached yet")
+        return await self._archiver.copier.copy(incarnation, fresh=True)
+
+    async def list_snapshots(self) -> Sequence[StoredSnapshot]:
+        """The snapshots of all nodes, the latest first. Raises StorageError."""
+        if not self._open:
+            raise StorageUnreachable("the storage has not been reached yet")
+        return await self._archiver.storage.snapshots.whole()
+
+    async def read_snapshot(self, snapshot_id: str) -> AsyncGenerator[bytes, None]:
+        """Its chunks, as `SnapshotStorage.read` gives them. Raises as that does."""
+        if not self._open:
+            raise StorageUnreachable("the storage has not been reached yet")
+        async with aclosing(self._archiver.storage.snapshots.read(snapshot_id)) as chunks:  # type: ignore[type-var]  # a generator
+            async for chunk in chunks:
+                yield chunk
+
+    def opened_history(self) -> HistoryStorage:
+        """The history, for searches. Raises StorageError."""
+        if not self._open:
+            raise StorageUnreachable("the storage has not been reached yet")
+        return self._archiver.storage.history
+
+    @property
+    def holds_cleanups(self) -> bool:
+        """Whether no cleanup may start because the cluster may have been restored elsewhere. Thread-safe."""
+        return self._archiver.keeper.holds_cleanups
+
+    def facts(self) -> ArchiveFacts:
+        """For metrics and the console."""
+        return ArchiveFacts(archived_index=self.archived_index, lag_s=self.lag_s, failing=bool(self.failure))
+
+    def waits(self) -> str:
+        """A warning about the archive's lag, for operators; empty while the lag is small."""
+        if self.lag_s < LAG_WARNING_S:
+            return ""
+        why = f": {self.failure}" if self.failure else ""
+        return f"nothing was archived for {self.lag_s:.0f} s, and the loss of every disk would cost as much{why}"
+
+    @property
+    def lag_s(self) -> float:
+        """Seconds since the oldest unarchived entry was applied here; 0 if there is none."""
+        return self._archiver.progress.lag_s(self._monotonic_ns())
+
+    @property
+    def archived_index(self) -> int:
+        """The last archived index that this node knows."""
+        return self._archiver.progress.archived_index
+
+    @property
+    def failure(self) -> str:
+        """Why nothing is archived at present, as a clause; empty when it is."""
+        return self._archiver.progress.failure
+
+    async def _run(self) -> None:
+        while True:
+            try:
+                async with self._archiver.storage:
+                    self._open = True
+                    async with asyncio.TaskGroup() as group:
+                        group.create_task(self._archiver.run(), name="archiver")
+                        if self.recorder is not None:
+                            group.create_task(self.recorder.run(), name="recorder")
+                        group.create_task(self._copy_on_schedule(), name="snapshot-copier")
+            except (StorageError, OSError, ValueError) as error:
+                self._archiver.progress.failure = f"the storage cannot be opened: {error}"
+                _log.error("storage_not_opened", reason=str(error))  # settings that only an operator can correct
+            finally:
+                self._open = False
+            await asyncio.sleep(RETRY_S_MAX)
+
+    async def _copy_on_schedule(self) -> None:
+        await asyncio.sleep(self._random.random() * min(FIRST_S_MAX, self._snapshot_interval_s))
+        while True:
+            delay_s = self._snapshot_interval_s * (1.0 - SPREAD * self._random.random())
+            try:
+                await self.create_snapshot()
+            except (StorageError, NothingToCopy, RaftError) as error:
+                _log.warning("snapshot_not_copied", reason=str(error))
+                delay_s = min(delay_s, FIRST_S_MAX)
+            except Exception:  # noqa: BLE001  # a bug here must not end the node
+                _log.exception("snapshot_copier_bug")
+            await asyncio.sleep(delay_s)
+
+
+# -- Snapshots for the API and for peers -------------------------------------------------------------------------------
+
+VERIFIED_AT_ONCE_MAX = 2
+SAVED_AT_ONCE_MAX = 2
+SAVED_CHUNK_BYTES = 1024 * 1024
+LASTING = (StorageRefused, StorageMisconfigured, StorageFull, StorageDamaged)
+"""Errors that a retry does not fix."""
+
+
+class SnapshotPeers(Protocol):
+    """Asks another node for a snapshot."""
+
+    async def create_snapshot(self, node_id: str, request_id: str, *, timeout_s: float) -> SnapshotRecord:
+        """Raises `OperatingError`s; `MemberUnreachable` when it was not asked."""
+
+
+@dataclass
+class SnapshotFiles:
+    """Reads this node's own snapshots for `snapshot save`. Runs on the node's main loop."""
+
+    cursor: LogCursor
+    folder: Path
+    run_blocking: RunBlocking
+    _reading: int = field(default=0, init=False)
+
+    async def take_and_read(self) -> AsyncGenerator[bytes, None]:
+        """Yield a new snapshot's file. Once it is open, later snapshots may delete it without harm."""
+        if self._reading >= SAVED_AT_ONCE_MAX:
+            raise Overloaded(f"this node is sending {SAVED_AT_ONCE_MAX} snapshots already; ask another one, or later")
+        self._reading += 1
+        try:
+            async with asyncio.timeout(TAKE_TIMEOUT_S):
+                header = await self.cursor.take_snapshot()
+            if header is None:
+                raise errors.SnapshotNotTaken("this node has no snapshot yet; ask again later")
+            with await self.run_blocking(lambda: (self.folder / name_of(header)).open("rb")) as file:
+                while chunk := await self.run_blocking(lambda: file.read(SAVED_CHUNK_BYTES)):
+                    yield chunk
+        except (OSError, RaftError) as error:
+            reason = str(error) or "it took too long"
+            raise errors.SnapshotNotTaken(f"this node cannot send a snapshot: {reason}; ask another one") from error
+        finally:
+            self._reading -= 1
+
+
+class NodeSnapshots(SnapshotSource):
+    """Creates, lists and verifies stored snapshots, and raises the API's errors. Runs on the node's main loop.
+
+    `service` is None on a node without a storage. A peer is asked only if its recorded feature level can read the
+    request.
+    """
+
+    def __init__(
+        self, *, node_id: str, service: StorageService | None, peers: SnapshotPeers, files: SnapshotFiles
+    ) -> None:
+        self._files = files
+        self._node_id = node_id
+        self._service = service
+        self._peers = peers
+        self._verifying = 0
+
+    @override
+    async def create(self, member: Member | None, request_id: str, *, timeout_s: float) -> SnapshotRecord:
+        if member is None:
+            return await self.create_own(request_id, timeout_s)
+        if not features.at(member.feature_level).peer_snapshots:
+            raise FeatureNotEnabled(
+                f"{member.id} reads feature level {member.feature_level}, and can be asked by others from level"
+                f" {features.Features.peer_snapshots.level} on: ask that node itself, at {member.api}"
+            )
+        return await self._peers.create_snapshot(member.id, request_id, timeout_s=timeout_s)
+
+    async def create_own(self, request_id: str, timeout_s: float) -> SnapshotRecord:
+        """Take and copy a snapshot of this node, for the API or for a peer. Raises the same errors as `create`."""
+        service = self._required()
+        with _api_errors():
+            return self._record(await service.on_demand.snapshot(request_id, timeout_s))
+
+    @override
+    def save(self) -> AsyncGenerator[bytes, None]:
+        return self._files.take_and_read()
+
+    @override
+    async def list(self) -> Sequence[SnapshotRecord]:
+        service = self._required()
+        with _api_errors():
+            return [self._record(each) for each in await service.list_snapshots()]
+
+    @override
+    async def verify(self, snapshot_id: str) -> AsyncGenerator[Verified, None]:
+        service = self._required()
+        if self._verifying >= VERIFIED_AT_ONCE_MAX:
+            raise Overloaded(
+                f"{VERIFIED_AT_ONCE_MAX} snapshots are being read back by this node; ask another one, or later"
+            )
+        self._verifying += 1
+        try:
+            with _api_errors():
+                found = next((each for each in await self.list() if each.id == snapshot_id), None)
+                if found is None:
+                    raise UnknownSnapshot(f"the storage has no snapshot {snapshot_id!r}")
+                async with aclosing(_steps(service, found)) as steps:
+                    async for step in steps:
+                        yield step
+        except SnapshotUnknown as error:
+            raise UnknownSnapshot(str(error)) from error
+        finally:
+            self._verifying -= 1
+
+    def _required(self) -> StorageService:
+        if self._service is None:
+            raise errors.StorageAbsent(
+                f"{self._node_id} keeps no copies outside the nodes: its configuration names no storage;"
+                " `garbagetruck snapshot save FILE` needs none, and `up --storage folder` or [storage] sets one up"
+            )
+        return self._service
+
+    def _record(self, stored: StoredSnapshot) -> SnapshotRecord:
+        assert self._service is not None, "it came from there"
+        header = stored.header
+        return SnapshotRecord(
+            id=header.snapshot_id,
+            node_id=header.node_id,
+            applied_index=header.index,
+            term=header.term,
+            clock_ms=header.clock_ms,
+            incarnation=header.incarnation.number,
+            size_bytes=stored.size_bytes,
+            chunks=stored.chunks,
+            digest=header.digest,
+            format=header.format,
+            taken_at_ms=header.taken_at_ms,
+            location=self._service.location,
+        )
+
+
+async def _steps(service: StorageService, snapshot: SnapshotRecord) -> AsyncGenerator[Verified, None]:
+    so_far = Verified(snapshot, 0, 0)
+    yield so_far
+    try:
+        async with aclosing(service.read_snapshot(snapshot.id)) as chunks:
+            async for chunk in chunks:
+                so_far = replace(so_far, chunks=so_far.chunks + 1, size_bytes=so_far.size_bytes + len(chunk))
+                yield so_far
+    except SnapshotDamaged as error:
+        yield replace(so_far, is_done=True, damage=str(error))
+    else:
+        yield replace(so_far, is_done=True)
+
+
+@contextmanager
+def _api_errors() -> Iterator[None]:
+    """Translate errors of the storage into those of the API."""
+    try:
+        yield
+    except SnapshotUnknown:
+        raise
+    except LASTING as error:
+        raise errors.StorageRefused(str(error)) from error
+    except StorageError as error:
+        raise errors.StorageAway(str(error)) from error
+    except (NothingToCopy, RaftError) as error:
+        raise errors.SnapshotNotTaken(str(error)) from error

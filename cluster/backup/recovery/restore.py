@@ -1,0 +1,461 @@
+"""Restores a cluster from a data folder, a snapshot file or the storage, and writes the founding node's folder.
+
+The new folder has one snapshot and no journal. The node creates the journal at its first start, as a follower does
+after receiving a snapshot.
+
+Invariants:
+
+- The old folder is not changed, and nothing is overwritten.
+- The new folder cannot be served until all of it is durable and was read back.
+- The new incarnation deletes nothing by itself (I9; `machine.restoring`).
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from random import Random
+from typing import Generic, TypeVar
+
+from garbagetruck.cluster.backup.archiving.opening import StorageNotInstalled, described, open_storage
+from garbagetruck.cluster.backup.recovery.errors import (
+    NothingToRestore,
+    RecoveryError,
+    RestoreRefused,
+    SourceAway,
+    SourceDamaged,
+    unreadable,
+)
+from garbagetruck.cluster.backup.recovery.sources import (
+    BaseSnapshot,
+    Plan,
+    Point,
+    Skips,
+    Source,
+    StoredSource,
+    checksum_to_skip,
+    find_base_snapshot,
+    longest_ttl_behind,
+    plan,
+    read,
+    reading,
+    skips_of,
+    without_collector,
+)
+from garbagetruck.cluster.config.settings import NodeSettings, StorageSection
+from garbagetruck.cluster.machine import features, restoring
+from garbagetruck.cluster.machine.features import Features
+from garbagetruck.cluster.machine.model import INCARNATION_MAX, LaterEntry, Member, Succession
+from garbagetruck.cluster.machine.queries import Holdings, Queries
+from garbagetruck.cluster.machine.restoring import begin_incarnation
+from garbagetruck.cluster.machine.snapshot import header_of
+from garbagetruck.cluster.machine.state import State
+from garbagetruck.cluster.members.identity import (
+    LOST_AND_FOUND,
+    DataFolder,
+    FolderTakenError,
+    IdentityError,
+    NodeIdentity,
+)
+from garbagetruck.cluster.raft.disk import REAL_DISK
+from garbagetruck.cluster.raft.errors import DiskFailed, StorageRefused
+from garbagetruck.cluster.raft.snapshots.format import SnapshotHeader
+from garbagetruck.cluster.raft.snapshots.store import SnapshotStore, name_of
+from garbagetruck.cluster.raft.storage import Storage as RaftFolder
+from garbagetruck.cluster.replication.machine_snapshots import cut, pieces
+from garbagetruck.cluster.secret import Secret
+from garbagetruck.storage import errors as storage_errors
+from garbagetruck.storage.directory import PREFIX
+from garbagetruck.storage.errors import EntriesMissing
+from garbagetruck.storage.postgres.address import SCHEMES
+from garbagetruck.storage.postgres.settings import PostgresSettings
+from garbagetruck.storage.protocol import Storage, look_again, watch
+from garbagetruck.storage.records import Incarnation, Reservation
+
+# -- Writing the new folder --------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class Beginning:
+    """The first snapshot of an incarnation. The log continues after `index`, in a term after `term`."""
+
+    pieces: Iterable[bytes]
+    snapshot_id: str
+    """Random."""
+    index: int
+    term: int
+
+
+def refuse_taken(path: Path, *, source: Path | None) -> None:
+    """Raise RestoreRefused unless `path` is absent or empty, and no part of the folder `source`."""
+    if source is not None and path.resolve().is_relative_to(source.resolve()):
+        raise RestoreRefused(f"{path} lies within {source}, which is only read; name a folder elsewhere")
+    if path.exists() and (not path.is_dir() or any(each.name != LOST_AND_FOUND for each in path.iterdir())):
+        raise RestoreRefused(
+            f"{path} is not empty, and nothing is ever written over; name another folder with --data-dir. The"
+            " remains of an interrupted restore have no node.json, and can be deleted"
+        )
+
+
+def write_folder(path: Path, identity: NodeIdentity, beginning: Beginning) -> None:
+    """Make the folder. Raises RecoveryError."""
+    try:
+        DataFolder(path).found(identity, lambda raft: _fill(raft, identity, beginning))
+    except FolderTakenError as error:
+        raise RestoreRefused(str(error)) from error
+    except IdentityError as error:
+        raise RecoveryError(str(error)) from error
+    except DiskFailed as error:
+        raise RecoveryError(
+            f"{path} cannot be written ({error.__cause__}); delete what is there, and make room or name another folder"
+            " with --data-dir"
+        ) from error
+    except StorageRefused as error:
+        raise unreadable(error) from error
+
+
+def _fill(raft: Path, identity: NodeIdentity, beginning: Beginning) -> None:
+    store = SnapshotStore(REAL_DISK, RaftFolder(raft, REAL_DISK).snapshots_folder, cluster_id=identity.cluster_id)
+    store.open()  # makes the folder
+    header = _header(identity, beginning)
+    writer = store.begin(header)
+    for piece in beginning.pieces:
+        writer.write(piece)
+    writer.finish()
+    # Verify the checksums only. Rebuilding the state would take as long as the node's start, which does it anyway.
+    store.load(RaftFolder(raft, REAL_DISK).snapshots_folder / name_of(header), lambda _: None)
+
+
+def _header(identity: NodeIdentity, beginning: Beginning) -> SnapshotHeader:
+    """The header makes this node the only voter. All other nodes have to join again."""
+    return SnapshotHeader(
+        identity.cluster_id,
+        identity.incarnation,
+        beginning.snapshot_id,
+        beginning.index,
+        beginning.term,
+        beginning.term,
+        voters={identity.node_id: identity.disk_id},
+    )
+
+
+# -- From a data folder ------------------------------------------------------------------------------------------------
+
+ID_BYTES = 16
+SourceT = TypeVar("SourceT", Source, StoredSource)
+
+
+@dataclass(frozen=True, slots=True)
+class Restored(Generic[SourceT]):
+    """The result of a restore."""
+
+    identity: NodeIdentity
+    """The founding node's identity."""
+    data_dir: Path
+    source: SourceT
+    holds: Holdings
+    """What the state held before the restore voided running cleanups, each of which counts as an attempt.
+
+    For a restore from the storage it covers only the snapshot, if any, and not the later entries.
+    """
+    wait_ms: int | None
+    """The quarantine after an operator resumes cleanups. None if it is known only once the node has started."""
+
+    @property
+    def incarnation(self) -> int:
+        return self.identity.incarnation
+
+
+@without_collector()
+def restore(
+    settings: NodeSettings,
+    source: Path,
+    *,
+    random: Random,
+    data_dir: Path | None = None,
+    incarnation: int | None = None,
+) -> Restored[Source]:
+    """Restore the cluster of `settings` from the data folder or file `source`, founded by the node of `settings`.
+
+    `data_dir` overrides `node.data_dir`. `incarnation` defaults to the next one. `random` is a `SystemRandom`. Takes as
+    long as a start of that node would. Raises RecoveryError.
+    """
+    check_level(settings, Features.restores.level)
+    folder = settings.node.data_dir if data_dir is None else data_dir
+    refuse_taken(folder, source=source)
+    with reading(
+        source, cluster_id=settings.cluster.id, skips=skips_of(settings), level=settings.node.feature_level
+    ) as found:
+        number = choose_incarnation(incarnation, max(found.identity.incarnation, found.state.incarnation))
+        # Without the level, the next incarnation's first leader with a storage draws the id.
+        known = features.at(settings.node.feature_level).incarnation_ids
+        new = Incarnation(number, random.randbytes(ID_BYTES).hex() if known else "")
+        place = "a snapshot file" if found.is_file else f"the disk of {found.identity.node_id}"
+        origin = f"{place} at entry {found.last_index}"
+        identity, succession = successor(settings, new, origin=origin, random=random)
+        state, holds = found.state, Queries(found.state).holdings()
+        begin_incarnation(state, succession)
+        assert state.quarantine is not None, "a restore begins one"
+        wait_ms = state.quarantine.wait_ms
+        # One entry further, so that no two incarnations have two states at one index.
+        index, snapshot_id = found.last_index + 1, random.randbytes(ID_BYTES).hex()
+        write_folder(folder, identity, Beginning(pieces(state, index, found.term), snapshot_id, index, found.term))
+        return Restored(identity, folder, found, holds, wait_ms)
+
+
+def successor(
+    settings: NodeSettings, new: Incarnation, *, origin: str, random: Random, left_out_ttl_ms: int = 0
+) -> tuple[NodeIdentity, Succession]:
+    """The founding node's identity and the succession of a new incarnation. `origin` describes the source."""
+    identity = NodeIdentity(
+        cluster_id=settings.cluster.id,
+        node_id=settings.node.id,
+        disk_id=random.randbytes(ID_BYTES).hex(),
+        incarnation=new.number,
+        has_journal=False,
+    )
+    founder = _founder(settings, identity)
+    return identity, Succession(new.number, (founder,), origin, new.id, left_out_ttl_ms)
+
+
+def check_level(settings: NodeSettings, needed: int) -> None:
+    if settings.node.feature_level < needed:
+        raise RecoveryError(
+            f"node.feature_level is {settings.node.feature_level}, and a restored state needs {needed}: set it to"
+            " that, or more"
+        )
+
+
+def choose_incarnation(wanted: int | None, highest: int) -> int:
+    """The number of the new incarnation: `wanted`, or else the next after the `highest` that the source knows."""
+    chosen = highest + 1 if wanted is None else wanted
+    if chosen <= highest:
+        raise RestoreRefused(f"incarnation {chosen} is not above {highest}, the source's highest; name a higher one")
+    if chosen > INCARNATION_MAX:
+        raise RestoreRefused(f"incarnation {chosen} is above {INCARNATION_MAX}, the highest there is")
+    return chosen
+
+
+def _founder(settings: NodeSettings, identity: NodeIdentity) -> Member:
+    """The founder's member record, as the node will report it at its start. The disk id admits it."""
+    own = settings.member
+    level = settings.node.feature_level
+    return Member(own.id, str(own.api), str(own.http), str(own.raft), "", identity.disk_id, level, str(own.peer))
+
+
+# -- From storage ------------------------------------------------------------------------------------------------------
+# Restores a cluster from its storage, when every disk is gone.
+#
+# `restore_from_storage` checks that the old cluster no longer writes, reserves the next incarnation, reads the snapshot
+# and the archive, and writes the founding node's folder.
+#
+# Invariants:
+#
+# - Of two concurrent restores, one reserves the incarnation and the other fails.
+# - The old incarnation is fenced before the final read, so that read sees everything it ever wrote.
+# - Everything that was found goes into the new snapshot, or the restore fails. Memory holds one piece at a time.
+
+
+ENTRIES_BYTES = 512 * 1024
+"""A chunk of entries ends once its payloads reach this size."""
+
+
+async def first_snapshot_pieces(
+    storage: Storage, source: StoredSource, succession: Succession, *, index: int, skips: Skips
+) -> AsyncIterator[bytes]:
+    """Yield the pieces of the snapshot at `index` with which `succession` begins. Raises StorageError.
+
+    It wraps the stored snapshot and the later entries, in the format of `machine.restoring`.
+    """
+    former = header_of(State(), 0, 0) if source.found is None else source.found.header
+    yield restoring.opening(former, index, source.term, succession)
+    if source.snapshot is None:
+        for piece in pieces(State(), 0, 0):
+            yield piece
+    else:
+        async for piece in storage.snapshots.read(source.snapshot.header.snapshot_id):
+            yield piece
+    count, waiting = 0, bytearray()
+    async for chunk in _later_entries(storage, source, skips):
+        count += 1
+        waiting += chunk
+        for piece in cut(waiting):
+            yield piece
+    yield bytes(waiting + restoring.closing(count))
+
+
+async def _later_entries(storage: Storage, source: StoredSource, skips: Skips) -> AsyncIterator[bytes]:
+    """Yield the entries after the snapshot as chunks. Raises EntriesMissing if some have disappeared."""
+    if not source.later_entries:
+        return
+    entries, size_bytes, count = list[LaterEntry](), 0, 0
+    first_index = 1 if source.snapshot is None else source.snapshot.header.index + 1
+    async for entry in storage.archive.read(source.incarnation, first_index, source.last_index):
+        if not entry.payload:
+            continue
+        count += 1
+        checksum = checksum_to_skip(skips, entry.index, entry.payload)
+        entries.append(LaterEntry(entry.index, entry.payload if checksum is None else b"", checksum))
+        size_bytes += len(entry.payload)
+        if size_bytes >= ENTRIES_BYTES:
+            yield restoring.later(entries)
+            entries, size_bytes = [], 0
+    if count != source.later_entries:  # the database failed over to a replica that lags
+        raise EntriesMissing(source.incarnation, source.last_index)
+    if entries:
+        yield restoring.later(entries)
+
+
+def blocking_iterator(pieces: AsyncIterator[bytes]) -> Iterator[bytes]:
+    """Wrap `pieces` in a blocking iterator for another thread. The calling task's loop must keep running.
+
+    The iterator raises CancelledError once that task stops waiting, as after Ctrl-C. The loop then closes `pieces`,
+    which would otherwise look like their normal end.
+    """
+    loop, waiting = asyncio.get_running_loop(), asyncio.current_task()
+    assert waiting is not None, "somebody waits for who writes them"
+
+    async def following() -> bytes | None:
+        if waiting.cancelling() or waiting.done():
+            raise asyncio.CancelledError
+        return await anext(pieces, None)
+
+    return iter(lambda: asyncio.run_coroutine_threadsafe(following(), loop).result(), None)
+
+
+WATCH_MS_MIN = 5_000
+WATCH_INTERVALS = 3
+"""An idle cluster archives its clock once a second, or once in `storage.archive_interval` if that is longer."""
+
+
+@dataclass(frozen=True, slots=True)
+class RestoreRequest:
+    """What to restore, and from where."""
+
+    source: str
+    """`postgresql://…`, or a folder."""
+    point: Point
+    old_cluster_is_dead: bool = False
+    """Skip the check that the old cluster no longer writes."""
+    incarnation: int | None = None
+
+
+def is_storage(source: str) -> bool:
+    """Whether `source` names a storage, as opposed to a node's data folder."""
+    if source.partition("://")[0] in SCHEMES:
+        return True
+    return any(Path(source).glob(f"{PREFIX}*/incarnations"))
+
+
+def restore_from_storage(
+    settings: NodeSettings, wanted: RestoreRequest, *, random: Random, data_dir: Path | None = None
+) -> Restored[StoredSource]:
+    """Restore the cluster of `settings`, founded by the node of `settings`. Raises RecoveryError.
+
+    Password file, schema and timeouts come from `settings`. `random` and `data_dir` are as in `restore`.
+    """
+    check_level(settings, Features.successions.level)
+    folder = settings.node.data_dir if data_dir is None else data_dir
+    section = section_of(settings.storage, wanted.source)
+    refuse_taken(folder, source=section.folder)
+    return asyncio.run(_restore(settings, section, wanted, random, folder))
+
+
+@asynccontextmanager
+async def opened(section: StorageSection, cluster_id: str, who: str = "snapshot") -> AsyncIterator[Storage]:
+    """Open a storage for a command, and translate its errors into RecoveryError."""
+    with ThreadPoolExecutor(1, thread_name_prefix="storage") as executor:
+        try:
+            storage = open_storage(section, cluster_id, executor, who=who)
+            assert storage is not None, "a source was named"
+            async with storage:
+                yield storage
+        except storage_errors.StillWriting as error:
+            raise RestoreRefused(f"{error} (--old-cluster-is-dead)") from error
+        except storage_errors.IncarnationTaken as error:
+            raise RestoreRefused(f"{error}: another restore of this cluster is running or has finished") from error
+        except storage_errors.StorageDamaged as error:
+            raise SourceDamaged(str(error)) from error
+        except (storage_errors.StorageError, StorageNotInstalled) as error:
+            raise SourceAway(str(error)) from error
+
+
+def section_of(section: StorageSection, source: str) -> StorageSection:
+    """Return `section` with `source` as its address or folder. Raises RecoveryError for an invalid address."""
+    if source.partition("://")[0] not in SCHEMES:
+        return replace(section, kind="directory", folder=Path(source).absolute())
+    # A writer that was cut off keeps its locks until the statement timeout, so wait that long.
+    patience_ms = section.statement_timeout_ms
+    changed = replace(section, kind="postgres", dsn=Secret(source), folder=None, lock_timeout_ms=patience_ms)
+    try:
+        described(changed)
+    except ValueError as error:
+        raise SourceAway(str(error)) from None
+    return changed
+
+
+def without_password(source: str) -> str:
+    """`source` for display."""
+    if source.partition("://")[0] not in SCHEMES:
+        return source
+    try:
+        return PostgresSettings(dsn=source).described
+    except ValueError:
+        return "that server"
+
+
+async def _restore(
+    settings: NodeSettings, section: StorageSection, wanted: RestoreRequest, random: Random, folder: Path
+) -> Restored[StoredSource]:
+    async with opened(section, settings.cluster.id, f"restore by {settings.node.id}") as storage:
+        reserved, found = await _plan_restore(storage, wanted.point)
+        base, level, skips = None, settings.node.feature_level, skips_of(settings)
+        read_up_to = partial(read, storage, point=wanted.point, location=described(section), skips=skips, level=level)
+        if found.snapshots[0] is None:
+            await read_up_to(found)  # fail before fencing if there was no cluster yet at that point
+        if not wanted.old_cluster_is_dead:
+            watch_ms = max(WATCH_MS_MIN, WATCH_INTERVALS * section.archive_interval_ms)
+            base = await find_base_while_watching(storage, found, level, watch_ms)
+        number = choose_incarnation(wanted.incarnation, reserved[-1].incarnation.number)
+        incarnation = Incarnation(number, random.randbytes(ID_BYTES).hex())
+        await storage.incarnations.reserve(incarnation, by=f"a restore by {settings.node.id}")
+        _, found = await _plan_restore(storage, wanted.point, before=incarnation.number)  # includes the last writes
+        source = await read_up_to(found, base=base)
+        origin = f"{source.location} at entry {source.last_index}"
+        left_out_ttl_ms = await longest_ttl_behind(storage, found, source)
+        identity, succession = successor(
+            settings, incarnation, origin=origin, random=random, left_out_ttl_ms=left_out_ttl_ms
+        )
+        index = source.last_index + 1  # so that no two incarnations have two states at one index
+        pieces = first_snapshot_pieces(storage, source, succession, index=index, skips=skips)
+        beginning = Beginning(blocking_iterator(pieces), random.randbytes(ID_BYTES).hex(), index, source.term)
+        await asyncio.to_thread(write_folder, folder, identity, beginning)
+        return Restored(identity, folder, source, Holdings() if source.found is None else source.found.holds, None)
+
+
+async def find_base_while_watching(storage: Storage, found: Plan, level: int, watch_ms: int) -> BaseSnapshot:
+    """Choose the snapshot while watching for writes. Both take seconds and change nothing. Raises the first error.
+
+    Reading a large state outlasts the watch, so the last check for writes comes when both are done.
+    """
+    try:
+        async with asyncio.TaskGroup() as group:
+            watching = group.create_task(watch(storage, watch_ms, asyncio.sleep))
+            finding = group.create_task(find_base_snapshot(storage, found, level))
+    except BaseExceptionGroup as errors:
+        raise errors.exceptions[0] from errors  # callers expect a single error
+    await look_again(storage, watching.result())
+    return finding.result()
+
+
+async def _plan_restore(
+    storage: Storage, point: Point, before: int = INCARNATION_MAX + 1
+) -> tuple[list[Reservation], Plan]:
+    reserved = [each for each in await storage.incarnations.reserved() if each.incarnation.number < before]
+    if not reserved:
+        others = ", ".join(await storage.cluster_ids()) or "no cluster at all"
+        raise NothingToRestore(f"the storage has nothing of cluster {storage.cluster_id}; it has {others}")
+    return reserved, await plan(storage, reserved, point)

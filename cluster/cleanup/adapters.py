@@ -1,0 +1,230 @@
+"""Connects cleanups to the node: builds the handler registry, and adapts it and the log for their users.
+
+`RegistryResolver` serves the API. `NodeLedger` gives the executor the machine and the commit queue.
+
+Invariants:
+- Claims and reports are never forwarded: a claim is valid only for the leader that proposed it (I8).
+- The executor counts as leading only while a majority has recently confirmed it. A leader that was paused for an hour
+  starts no delete when it wakes.
+
+Must not know: what a handler does.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+
+import structlog
+from typing_extensions import override
+
+from garbagetruck.cluster.api.errors import handler_disabled, invalid_parameters, unknown_handler
+from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger, NotProposedError, ProposalUnknownError
+from garbagetruck.cluster.cleanup.registry import (
+    HandlerDisabledError,
+    HandlerFaultError,
+    HandlerRegistry,
+    UnknownHandlerError,
+    build_registry,
+)
+from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
+from garbagetruck.cluster.cleanup.wrappers import MakeThread
+from garbagetruck.cluster.config.checks import Problem
+from garbagetruck.cluster.config.settings import NodeSettings
+from garbagetruck.cluster.errors import OperatingError, OutcomeUnknown
+from garbagetruck.cluster.gateway import CleanupResolver
+from garbagetruck.cluster.handlers.blocking import RunBlocking, run_directly
+from garbagetruck.cluster.handlers.file import Markers
+from garbagetruck.cluster.handlers.interface import InvalidParametersError
+from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError
+from garbagetruck.cluster.machine import features
+from garbagetruck.cluster.machine.machine import Machine
+from garbagetruck.cluster.machine.model import CleanupSpec, Resource
+from garbagetruck.cluster.machine.outcomes import Outcome
+from garbagetruck.cluster.replication.applier import ApplyListener
+from garbagetruck.cluster.replication.clock import ClusterClock, NotLeadingError
+from garbagetruck.cluster.replication.commit_queue import CommitQueue
+from garbagetruck.cluster.replication.leadership import Leadership
+
+_log = structlog.get_logger(__name__)
+
+
+class RegistryResolver(CleanupResolver):
+    """The API's view of the registry. Runs on the node's main loop."""
+
+    def __init__(self, registry: HandlerRegistry) -> None:
+        self._registry = registry
+
+    @override
+    def complete(self, handler: str, parameters: Mapping[str, str]) -> CleanupSpec:
+        try:
+            return self._registry.complete(handler, parameters)
+        except UnknownHandlerError as error:
+            raise unknown_handler(error.handler, error.known) from error
+        except HandlerDisabledError as error:
+            raise handler_disabled(error.handler, error.reason) from error
+        except InvalidParametersError as error:
+            raise invalid_parameters(error.parameter, error.problem, error.remedy) from error
+        except HandlerFaultError as error:
+            _log.exception("cleanup_handler_broke_its_contract", handler=error.handler)
+            raise invalid_parameters("", str(error), "ask the operator; nothing was done") from error
+
+    @override
+    def may_keep(self, handler: str, parameters: Mapping[str, str]) -> bool:
+        return self._registry.may_keep(handler, parameters)
+
+    @override
+    def knows(self, handler: str) -> bool:
+        return self._registry.find(handler) is not None
+
+    @override
+    def has_workers(self, handler: str) -> bool:
+        return (registered := self._registry.find(handler)) is not None and isinstance(
+            registered.handler, WorkerHandler
+        )
+
+    @override
+    def disabled(self) -> Mapping[str, str]:
+        return self._registry.disabled
+
+
+def registry_of(
+    settings: NodeSettings,
+    *,
+    run_blocking: RunBlocking,
+    environ: Mapping[str, str],
+    make_thread: MakeThread,
+    joined: bool = False,
+) -> HandlerRegistry:
+    """Make a node's handlers. `joined`: it is no founder. Performs no I/O. Raises `HandlerSettingsError`."""
+    return build_registry(
+        settings.handlers.values(),
+        run_blocking=run_blocking,
+        environ=environ,
+        make_thread=make_thread,
+        markers=Markers(settings.node.data_dir, joined=joined),
+    )
+
+
+def check_handlers(
+    handlers: Mapping[str, HandlerSettings], *, environ: Mapping[str, str], data_dir: Path | None = None
+) -> tuple[Problem, ...]:
+    """All problems with the handlers' options, then with the valid handlers' surroundings. Changes nothing."""
+    faults: list[HandlerSettingsError] = []
+    registry = build_registry(
+        handlers.values(), run_blocking=run_directly, environ=environ, markers=Markers(data_dir), faults=faults
+    )
+    remedy = "correct it, or the handler's table"
+    around = [Problem(f"handlers.{name}", problem, remedy) for name, problem in registry.check()]
+    return (*map(problem_of, faults), *around)
+
+
+def problem_of(error: HandlerSettingsError) -> Problem:
+    """The error as a configuration problem."""
+    key = f"handlers.{error.handler}" + (f".{error.option}" if error.option else "")
+    return Problem(key, error.problem, error.remedy)
+
+
+# -- The executor's ledger ---------------------------------------------------------------------------------------------
+
+PROPOSAL_TIMEOUT_S = 5.0
+PROVED_WITHIN_MS = 1_000
+"""The maximum age of a leadership confirmation: about one election timeout, as no other node can lead sooner."""
+
+
+class NodeLedger(Ledger, ApplyListener):
+    """Runs on the node's main loop; `is_leading` may be called from any thread."""
+
+    def __init__(
+        self,
+        *,
+        machine: Machine,
+        queue: CommitQueue,
+        leadership: Leadership,
+        clock: ClusterClock,
+        proved_within_ms: int = PROVED_WITHIN_MS,
+        held: Callable[[], bool] = lambda: False,
+    ) -> None:
+        """`held`: whether no cleanup may start here, whatever the machine says. Safe to call from any thread."""
+        self._held = held
+        self._machine = machine
+        self._queue = queue
+        self._leadership = leadership
+        self._clock = clock
+        self._proved_within_ms = proved_within_ms
+        self._work = asyncio.Event()
+
+    @override
+    def cluster_id(self) -> str:
+        return self._machine.cluster_id
+
+    @override
+    def waiting_counts(self) -> Mapping[str, int]:
+        return self._machine.ready_counts()
+
+    @override
+    def waiting_by_host(self, handler: str) -> Mapping[str, int]:
+        return self._machine.ready_by_host(handler)
+
+    @override
+    def waiting_by_namespace(self, handler: str, host: str) -> Mapping[str, int]:
+        return self._machine.ready_by_namespace(handler, host)
+
+    @override
+    def waiting(self, handler: str, host: str = "") -> Mapping[str, Iterator[Resource]]:
+        return {} if self._held() else self._machine.waiting(handler, host)
+
+    @override
+    def has_breaker(self, handler: str) -> bool:
+        return self._machine.breaker(handler) is not None
+
+    @override
+    def can_report_outcomes(self) -> bool:
+        return self._machine.features.cleanup_outcomes
+
+    @override
+    def can_set_embargoes(self) -> bool:
+        return features.at(min(self._machine.feature_level, self._machine.level)).embargoes
+
+    @override
+    def can_report_trash(self) -> bool:
+        return self._machine.features.trash_reports
+
+    @override
+    def can_keep(self) -> bool:
+        return self._machine.features.remembered_keeps
+
+    @override
+    def is_kept(self, target: str) -> bool:
+        return self._machine.is_kept(target)
+
+    @override
+    async def propose(self, operations: Sequence[CleanupOperation]) -> Sequence[Outcome]:
+        try:
+            return await self._queue.submit(operations, timeout_s=PROPOSAL_TIMEOUT_S)
+        except OutcomeUnknown as error:
+            raise ProposalUnknownError(str(error)) from error
+        except OperatingError as error:
+            raise NotProposedError(str(error)) from error
+
+    @override
+    def is_leading(self) -> bool:
+        try:
+            if self._held():
+                return False  # to the executor that is the same: no effect begins
+            return self._leadership.leading and self._clock.uncredited_ms() <= self._proved_within_ms
+        except NotLeadingError:
+            return False  # asked from another thread, while leadership was being lost
+
+    @override
+    async def wait_for_work(self) -> None:
+        await self._work.wait()
+        self._work.clear()
+
+    @override
+    def clock_ms(self) -> int:
+        return self._clock.now_ms() if self._clock.leading else self._machine.clock_ms
+
+    @override
+    def on_progress(self) -> None:
+        if self._leadership.leading and self._machine.has_ready():
+            self._work.set()

@@ -1,0 +1,153 @@
+"""Brings the calls that only the leader's executor can answer to it: those of workers, and `ListHandlers`.
+
+A follower relays them over its connection to the leader, with the grant that it has found for the caller.
+
+Invariants:
+- All these calls are harmless to repeat, so one without an answer is sent again, to whichever node leads then.
+- A relayed call does not outlast its leader: a Poll moves on at once, even if the old leader hangs.
+- Relayed calls have their own bound, so they never take a renewal's place (I12).
+
+Must not know: what a task is.
+"""
+
+import asyncio
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from google.protobuf.message import Message
+from typing_extensions import override
+
+from garbagetruck.cluster.access.grants import Grant
+from garbagetruck.cluster.cleanup.executor import CleanupExecutor
+from garbagetruck.cluster.errors import FeatureNotEnabled, NoLeader, NotLeader, Overloaded, Starting
+from garbagetruck.cluster.gateway import PeerUnreachable, WorkerCalls, WorkerRefused
+from garbagetruck.cluster.machine.features import Features
+from garbagetruck.cluster.machine.machine import Machine
+from garbagetruck.cluster.replication.leadership import Leadership
+from garbagetruck.cluster.replication.peers.forwarding import expect
+from garbagetruck.cluster.replication.peers.mesh import PeerMesh
+from garbagetruck.cluster.replication.peers.wire import WorkRequest, WorkResponse
+from garbagetruck.cluster.replication.submit import NodeGateway
+from garbagetruck.v1 import cleanup_pb2, worker_pb2
+
+RELAYED_MAX = 4_096
+POLL_S_MAX = 10.0
+POLL_SHARE = 0.9
+"""The share of the caller's time for which a Poll waits, so that its answer arrives in time."""
+HANG_UP = "HangUp"
+"""In place of a method: the caller of the relayed Poll in the body is gone."""
+_MESSAGES: Mapping[str, tuple[type[Message], type[Message]]] = {
+    "Poll": (worker_pb2.PollRequest, worker_pb2.PollResponse),
+    "Begin": (worker_pb2.BeginRequest, worker_pb2.BeginResponse),
+    "Answer": (worker_pb2.AnswerRequest, worker_pb2.AnswerResponse),
+    "ListHandlers": (cleanup_pb2.ListHandlersRequest, cleanup_pb2.ListHandlersResponse),
+}
+_METHODS = {request: method for method, (request, _) in _MESSAGES.items()}
+
+
+class NodeWorkerCalls(WorkerCalls):
+    """Runs on the node's main loop."""
+
+    def __init__(
+        self,
+        *,
+        node_id: str,
+        machine: Machine,
+        executor: CleanupExecutor,
+        leadership: Leadership,
+        gateway: NodeGateway,
+        mesh: PeerMesh,
+    ) -> None:
+        self._node_id = node_id
+        self._machine = machine
+        self._executor = executor
+        self._leadership = leadership
+        self._gateway = gateway
+        self._mesh = mesh
+        self._relayed = 0
+
+    @override
+    async def call(self, request: Message, grant: Grant, *, timeout_s: float) -> Any:
+        async def ask(leader_id: str, remaining_s: float) -> Message:
+            if leader_id == self._node_id:
+                return await self._serve(request, grant, remaining_s)
+            return await self._relay(leader_id, request, grant, remaining_s)
+
+        return await self._gateway.at_leader(ask, timeout_s=timeout_s)
+
+    async def serve_relayed(self, relayed: WorkRequest) -> WorkResponse:
+        """The leader's side. Raises `OperatingError`."""
+        if relayed.method == HANG_UP:
+            self._executor.roster.hang_up(worker_pb2.PollRequest.FromString(relayed.body), relayed.grant)
+            return WorkResponse(relayed.id)
+        if relayed.method not in _MESSAGES:
+            raise FeatureNotEnabled(f"the leader's version has no call {relayed.method}; upgrade it")
+        request = _MESSAGES[relayed.method][0].FromString(relayed.body)
+        try:
+            response = await self._serve(request, relayed.grant, relayed.timeout_ms / 1_000)
+        except WorkerRefused as error:
+            return WorkResponse(relayed.id, refusal=(error.reason, error.field, error.problem))
+        return WorkResponse(relayed.id, response.SerializeToString())
+
+    async def _serve(self, request: Message, grant: Grant, timeout_s: float) -> Message:
+        if not self._leadership.leading:
+            raise NotLeader("this node does not lead")
+        roster = self._executor.roster
+        match request:
+            case worker_pb2.PollRequest():
+                return await roster.poll(request, grant, min(POLL_S_MAX, timeout_s * POLL_SHARE))
+            case worker_pb2.BeginRequest():
+                return roster.begin(request, grant)
+            case worker_pb2.AnswerRequest():
+                return roster.answer(request, grant)
+            case _:
+                return self._executor.listing.response()
+
+    async def _relay(self, leader_id: str, request: Message, grant: Grant, timeout_s: float) -> Message:
+        self._check_leader_understands(leader_id)
+        if self._relayed >= RELAYED_MAX:
+            raise Overloaded(f"this node relays {RELAYED_MAX} calls of workers already; ask another one")
+        method = _METHODS[type(request)]
+        relayed = partial(WorkRequest, body=request.SerializeToString(), grant=replace(grant, longer=()))
+        self._relayed += 1
+        try:
+            answer = await self._exchange(leader_id, partial(relayed, method=method), timeout_s)
+        except PeerUnreachable as error:
+            raise NoLeader(f"the leader, {leader_id}, gave no answer: {error}") from error
+        except asyncio.CancelledError:
+            if method == "Poll":
+                with suppress(PeerUnreachable):
+                    self._mesh.request(leader_id, partial(relayed, method=HANG_UP)).cancel()
+            raise
+        finally:
+            self._relayed -= 1
+        if answer.refusal is not None:
+            raise WorkerRefused(*answer.refusal)
+        return _MESSAGES[method][1].FromString(answer.body)
+
+    async def _exchange(self, leader_id: str, build: partial[WorkRequest], timeout_s: float) -> WorkResponse:
+        response = self._mesh.request(leader_id, partial(build, timeout_ms=int(timeout_s * 1_000)))
+        deposed = asyncio.ensure_future(self._wait_deposed(leader_id))
+        try:
+            await asyncio.wait((response, deposed), timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+            if not response.done():
+                raise PeerUnreachable("it no longer leads" if deposed.done() else "the time is over")
+            return expect(WorkResponse, response.result())
+        finally:
+            response.cancel()
+            deposed.cancel()
+
+    async def _wait_deposed(self, leader_id: str) -> None:
+        while self._leadership.leader_id == leader_id:
+            await self._leadership.wait_changed()
+
+    def _check_leader_understands(self, leader_id: str) -> None:
+        """A node of a lower level cannot decode the request, and would drop the connection."""
+        leader = self._machine.member(leader_id)
+        if leader is None or not leader.feature_level:
+            raise Starting(f"this node does not know the version of the leader, {leader_id}, yet")
+        if leader.feature_level < Features.relayed_workers.level:
+            raise FeatureNotEnabled(f"workers and `handler list` need version 0.3 on the leader, {leader_id}")

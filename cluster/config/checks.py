@@ -1,0 +1,314 @@
+"""Checks the relations between settings, and builds the settings of Raft and of the storage from them.
+
+Each value is already within its own bounds here (`values`). Everything is pure. A problem names the key to change, what
+it conflicts with, and a value that would work. It never contains a password.
+"""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+
+from typing_extensions import override
+
+from garbagetruck.base.durations import format_duration
+from garbagetruck.base.printing import printable
+from garbagetruck.cluster.access.certificates import ApiTls
+from garbagetruck.cluster.config.settings import NodeSettings, RaftSection, StorageSection, key_of
+from garbagetruck.cluster.handlers.settings import HandlerSettings
+from garbagetruck.cluster.machine import features
+from garbagetruck.cluster.machine.features import Features
+from garbagetruck.cluster.raft.settings import PROPOSAL_BYTES_MAX, TIMING_RULES, RaftSettings, TimingRule
+from garbagetruck.cluster.raft.tls import TlsFiles
+from garbagetruck.storage.postgres.settings import PostgresSettings
+from garbagetruck.storage.records import Retention
+
+PAUSE_AFTER_MS_MIN = 5_000
+PAUSE_AFTER_INTERVALS = 3
+"""An idle cluster archives once a second, or once per `storage.archive_interval`.
+
+A shorter `storage.cleanups_pause_after` would pause the cleanups of a healthy cluster.
+"""
+_TIMES: Mapping[float, str] = {1: "", 3: "three times ", 4: "four times "}
+
+
+@dataclass(frozen=True, slots=True)
+class Problem:
+    """One thing to correct: the key, what is wrong, and the remedy. Contains no secret."""
+
+    key: str
+    problem: str
+    remedy: str = ""
+    """Empty when `problem` already makes the remedy clear."""
+
+    @override
+    def __str__(self) -> str:
+        return printable(f"{self.key}: {self.problem}{'; ' if self.remedy else ''}{self.remedy}")
+
+
+class SettingsError(Exception):
+    """The configuration cannot be used. `problems` lists every problem that was found.
+
+    `handlers` are the handlers that could be parsed, so that the caller can report on their own options, too.
+    """
+
+    def __init__(self, problems: tuple[Problem, ...], handlers: Mapping[str, HandlerSettings] | None = None) -> None:
+        super().__init__("\n".join(map(str, problems)))
+        self.problems = problems
+        self.handlers = handlers or {}
+
+
+def check_relations(settings: NodeSettings) -> Iterator[Problem]:
+    """Yield every conflict between settings."""
+    ids = [member.id for member in settings.cluster.members]
+    if settings.node.id not in ids:
+        yield Problem(
+            "node.id", f"{settings.node.id} is not among cluster.members", f"use one of {', '.join(ids)}, or add it"
+        )
+        return
+    yield from _check_loopback(settings)
+    yield from _check_raft_tls(settings)
+    yield from _check_access(settings)
+    yield from _check_raft(settings)
+    yield from _check_clock(settings)
+    yield from _check_listening(settings)
+    yield from check_storage(settings.storage)
+    if settings.node.skip_entries and not features.at(settings.node.feature_level).skipped_entries:
+        needed = Features.skipped_entries.level
+        yield Problem(
+            "node.skip_entries",
+            f"a state in which an entry was skipped needs feature level {needed}",
+            f"set node.feature_level to {needed} or more, on every node",
+        )
+    if settings.queue.batch_operations_max > settings.queue.operations_max:
+        yield Problem(
+            "queue.batch_operations_max",
+            f"{settings.queue.batch_operations_max} is more than the queue holds",
+            f"use at most queue.operations_max, {settings.queue.operations_max}",
+        )
+    yield from _at_most("api.timeout", settings.api.timeout_ms, settings.api.timeout_ms_max, "api.timeout_max")
+
+
+def warn_of(settings: NodeSettings) -> Iterator[str]:
+    """Yield a warning for each setting that works but is probably a mistake."""
+    count = len(settings.cluster.members)
+    if count % 2 == 0:
+        yield f"{count} members survive no more failures than {count - 1} would, and are slower; use an odd number"
+    outside = ", ".join(str(each) for each in settings.client_listeners.values() if not each.is_loopback)
+    if outside and settings.access.mode != "enforce":
+        yield (
+            f"the API listens on {outside}, which can be reached from outside, and access.mode is"
+            f" {settings.access.mode}: every caller may have everything deleted; see `garbagetruck docs security`"
+        )
+
+
+def allows_remote_members(settings: NodeSettings) -> bool:
+    """Traffic between nodes carries the whole state and meets no check of rights, so plaintext stays on loopback."""
+    raft = settings.raft
+    return raft.tls_certificate is not None or (raft.insecure_plaintext and settings.access.mode != "enforce")
+
+
+def _check_access(settings: NodeSettings) -> Iterator[Problem]:
+    if settings.access.mode != "off" and settings.access.grants is None:
+        problem = f"it is missing, and access.mode is {settings.access.mode}"
+        yield Problem("access.grants", problem, "name the grants file; `garbagetruck access token` prints a grant")
+    tls = settings.api_tls
+    is_served = tls.listen or tls.certificates_listen or settings.console.tls
+    for key, path, needed, users in (
+        ("certificate", tls.certificate, is_served, "api_tls.listen, api_tls.certificates_listen or console.tls"),
+        ("key", tls.key, is_served or tls.certificate, "api_tls.certificate"),
+        ("client_authority", tls.client_authority, tls.certificates_listen, "api_tls.certificates_listen"),
+    ):
+        if needed and path is None:
+            yield Problem(f"api_tls.{key}", f"it is missing, and {users} needs it", "`garbagetruck tls init` makes it")
+        elif path is not None and not needed:
+            yield Problem(f"api_tls.{key}", "nothing uses it", f"set {users}, or remove it")
+
+
+def _check_loopback(settings: NodeSettings) -> Iterator[Problem]:
+    if allows_remote_members(settings):
+        return
+    remedy = (
+        "its traffic is not encrypted: use a loopback address, as in 127.0.0.1; or give raft.tls_certificate,"
+        " raft.tls_key and raft.tls_authority (`garbagetruck tls init` makes them); "
+    )
+    if settings.access.mode == "enforce":
+        remedy += "raft.insecure_plaintext does not count while access.mode is enforce"
+    else:
+        remedy += "or set raft.insecure_plaintext = true where nobody else can reach it"
+    for key, given in (("node.raft", settings.node.raft), ("node.peer", settings.node.peer)):
+        if given is not None and not given.is_loopback:
+            yield Problem(key, f"{given} can be reached from outside", remedy)
+    for key, routes in (
+        ("node.raft_routes", settings.node.raft_routes),
+        ("node.peer_routes", settings.node.peer_routes),
+    ):
+        for member_id, address in routes.items():
+            if not address.is_loopback:
+                yield Problem(key, f"{address}, of {member_id}, is not on this machine", remedy)
+    for position, member in enumerate(settings.cluster.members):
+        for part, address in (("raft", member.raft), ("peer", member.peer)):
+            if not address.is_loopback:
+                yield Problem(f"cluster.members[{position}].{part}", f"{address} is not on this machine", remedy)
+
+
+def _check_raft_tls(settings: NodeSettings) -> Iterator[Problem]:
+    """The TLS files must be given together or not at all. The pair for outgoing connections is optional."""
+    raft = settings.raft
+    files = {
+        "raft.tls_certificate": raft.tls_certificate,
+        "raft.tls_key": raft.tls_key,
+        "raft.tls_authority": raft.tls_authority,
+    }
+    if raft.tls_client_certificate or raft.tls_client_key:
+        files |= {
+            "raft.tls_client_certificate": raft.tls_client_certificate,
+            "raft.tls_client_key": raft.tls_client_key,
+        }
+    given = {key: path for key, path in files.items() if path is not None}
+    for key in files.keys() - given.keys() if given else ():
+        yield Problem(key, f"it is missing, while {', '.join(given)} is set", "give all of them, or none")
+    if given and raft.insecure_plaintext:
+        yield Problem("raft.insecure_plaintext", "it is set, and so is TLS", "remove one of them")
+
+
+def _check_raft(settings: NodeSettings) -> Iterator[Problem]:
+    """Report all conflicts by their configuration keys. Then let `RaftSettings` run its own, further checks."""
+    problems = [problem for rule in TIMING_RULES for problem in _check_timing(rule, settings.raft)]
+    yield from problems
+    if not problems:
+        try:
+            raft_settings(settings)
+        except ValueError as error:
+            yield Problem("raft", str(error), "change the key that is named")
+
+
+def _check_timing(rule: TimingRule, raft: RaftSection) -> Iterator[Problem]:
+    key, value_ms = key_of("raft", rule.name), getattr(raft, rule.name)
+    bound = _TIMES.get(rule.factor, f"{rule.factor} times ") + key_of("raft", rule.other)
+    if rule.limit == "at least":
+        return _at_least(key, value_ms, rule.bound_ms(raft), bound)
+    return _at_most(key, value_ms, rule.bound_ms(raft), f"{bound}, so {rule.harm}")
+
+
+def _at_least(key: str, value_ms: int, bound_ms: int, bound: str) -> Iterator[Problem]:
+    if value_ms < bound_ms:
+        remedy = f"use at least {format_duration(bound_ms)}"
+        yield Problem(key, f"{format_duration(value_ms)} is less than {bound}", remedy)
+
+
+def _at_most(key: str, value_ms: int, bound_ms: int, bound: str) -> Iterator[Problem]:
+    if value_ms > bound_ms:
+        remedy = f"use at most {format_duration(bound_ms)}"
+        yield Problem(key, f"{format_duration(value_ms)} is longer than {bound}", remedy)
+
+
+def raft_settings(settings: NodeSettings) -> RaftSettings:
+    """Build the settings of the replicated log. Raises `ValueError` when they conflict."""
+    raft = settings.raft
+    return RaftSettings(
+        heartbeat_ms=raft.heartbeat_ms,
+        election_timeout_ms_min=raft.election_timeout_ms_min,
+        election_timeout_ms_max=raft.election_timeout_ms_max,
+        leader_fallback_ms=raft.leader_fallback_ms,
+        connection_timeout_ms=raft.connection_timeout_ms,
+        proposal_bytes_max=PROPOSAL_BYTES_MAX,
+        segment_bytes=raft.segment_bytes,
+        free_bytes_alarm=raft.free_bytes_alarm,
+        snapshot_entries=raft.snapshot_entries,
+        snapshot_log_bytes=raft.snapshot_log_bytes,
+        snapshot_interval_ms=raft.snapshot_interval_ms,
+        tls=_tls_files(raft),
+        entry_format=settings.node.feature_level,
+        insecure_plaintext=raft.insecure_plaintext,
+    )
+
+
+def api_tls(settings: NodeSettings) -> ApiTls | None:
+    tls = settings.api_tls
+    if tls.certificate is None or tls.key is None:
+        return None
+    listeners = str(tls.listen or ""), str(tls.certificates_listen or "")
+    return ApiTls(tls.certificate, tls.key, *listeners, tls.client_authority)
+
+
+def _tls_files(raft: RaftSection) -> TlsFiles | None:
+    if raft.tls_certificate is None or raft.tls_key is None or raft.tls_authority is None:
+        return None
+    certificate, key = raft.tls_client_certificate, raft.tls_client_key
+    client = (certificate, key) if certificate and key else None
+    return TlsFiles(raft.tls_certificate, raft.tls_key, raft.tls_authority, client)
+
+
+def _check_clock(settings: NodeSettings) -> Iterator[Problem]:
+    bound_ms, bound = min(
+        (settings.clock.step_ms, "clock.step, so cluster time would fall behind in a healthy cluster"),
+        (settings.raft.election_timeout_ms_max, "raft.election_timeout_max, so cleanups would stall between probes"),
+    )
+    return _at_most("clock.probe_interval", settings.clock.probe_interval_ms, bound_ms // 2, f"half of {bound}")
+
+
+def _check_listening(settings: NodeSettings) -> Iterator[Problem]:
+    seen: dict[str, str] = {}
+    for key, address in (
+        *settings.client_listeners.items(),
+        ("node.http", settings.http_listen),
+        ("node.raft", settings.raft_listen),
+        ("node.peer", settings.peer_listen),
+    ):
+        other = seen.setdefault(address.place, key)
+        if other != key:
+            yield Problem(key, f"{address} is {other} already", "give each listener its own port")
+
+
+def check_storage(storage: StorageSection) -> Iterator[Problem]:
+    """Yield every conflict within the `storage` section."""
+    least_ms = max(PAUSE_AFTER_MS_MIN, PAUSE_AFTER_INTERVALS * storage.archive_interval_ms)
+    if storage.cleanups_pause_after_ms and not storage.is_used:
+        yield Problem("storage.cleanups_pause_after", "no storage is configured", "name one, or use 0s")
+    elif 0 < storage.cleanups_pause_after_ms < least_ms:
+        reason = "it would pause the cleanups of an idle cluster, which writes rarely"
+        yield Problem("storage.cleanups_pause_after", reason, f"use at least {format_duration(least_ms)}, or 0s")
+    if storage.kind == "postgres" and storage.dsn is None:
+        yield Problem("storage.dsn", "it is missing, and storage.kind is postgres", "name the server")
+        return
+    if storage.snapshots_min > storage.snapshots_max:
+        yield Problem(
+            "storage.snapshots_min",
+            f"{storage.snapshots_min} is more than storage.snapshots_max",
+            f"use at most {storage.snapshots_max}",
+        )
+    if storage.lock_timeout_ms > storage.statement_timeout_ms:
+        most = format_duration(storage.statement_timeout_ms)
+        yield Problem("storage.lock_timeout", "it is longer than storage.statement_timeout", f"use at most {most}")
+    elif storage.statement_timeout_ms >= storage.answer_timeout_ms:
+        least = format_duration(storage.statement_timeout_ms + 1_000)
+        yield Problem("storage.answer_timeout", "it must be longer than storage.statement_timeout", f"use {least}")
+    elif storage.kind == "postgres":
+        try:
+            postgres_settings(storage)
+        except ValueError as error:
+            yield Problem("storage", str(error), "change what it names")
+
+
+def postgres_settings(storage: StorageSection, *, application_name: str = "garbagetruck") -> PostgresSettings:
+    """Build the backend's settings. Raises ValueError, which contains no secret, when they conflict."""
+    assert storage.dsn is not None, "postgres has an address"
+    return PostgresSettings(
+        dsn=storage.dsn.value,
+        password_file=storage.password_file,
+        schema=storage.schema,
+        application_name=application_name,
+        migrate=storage.migrate,
+        connections_max=storage.connections_max,
+        connect_timeout_ms=storage.connect_timeout_ms,
+        lock_timeout_ms=storage.lock_timeout_ms,
+        statement_timeout_ms=storage.statement_timeout_ms,
+        idle_in_transaction_timeout_ms=storage.statement_timeout_ms,
+        answer_timeout_ms=storage.answer_timeout_ms,
+    )
+
+
+def retention(storage: StorageSection) -> Retention:
+    """The rule for which snapshots the storage keeps."""
+    return Retention(
+        count_min=storage.snapshots_min, count_max=storage.snapshots_max, age_ms_max=storage.snapshot_age_ms_max
+    )

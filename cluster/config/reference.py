@@ -1,0 +1,103 @@
+"""Generates docs/configuration.md from the settings, so that it cannot disagree with the code."""
+
+import ast
+import inspect
+from collections.abc import Iterator
+from dataclasses import MISSING, fields
+from functools import cache
+from itertools import groupby, pairwise
+
+from garbagetruck.base import reading
+from garbagetruck.cluster.config.loading import Leaf, leaves
+from garbagetruck.cluster.config.settings import NodeSettings
+
+_SECTIONS = {each.name: each.type for each in fields(NodeSettings) if isinstance(each.type, type)}
+
+_PREAMBLE = """\
+# Configuration
+
+<!-- Made by tools/generate_reference.py from cluster/config; a test keeps it fresh. -->
+
+A node reads its settings from a TOML file. Write an example, edit it, and check it:
+
+```console
+$ garbagetruck config example > n1.toml
+$ garbagetruck config check --config n1.toml
+$ garbagetruck config show --config n1.toml --origin   # every value, and where it came from
+```
+
+Only `cluster.id`, `cluster.members`, `node.id` and `node.data_dir` are required. [Production](production.md) starts
+three nodes with such files. `config check` lists every problem at once. It connects to the storage, the handlers'
+systems and the other members, and changes nothing.
+
+A flag overrides a variable, and a variable overrides the file:
+
+| in the file | as a variable | as a flag |
+|---|---|---|
+| `heartbeat = "50ms"` under `[raft]` | `GARBAGETRUCK_RAFT_HEARTBEAT=50ms` | `--raft-heartbeat 50ms` |
+
+- Durations have a unit: `1500ms`, `30s`, `5m`, `2h`, `7d`. In a variable or flag, write lists and tables as JSON.
+- A relative path in the tables below starts at the file's folder. Give the paths in a handler's table in full.
+- Give a handler's secret as `{ file = "/run/secrets/NAME" }` or `{ env = "NAME" }`. No output or log shows it.
+- A running node takes changed [handlers](handlers.md#changing-handlers), grants and certificates. Any other change
+  needs a restart, and the node logs `settings_not_taken`.
+- Quotas, brakes and retries are stored in the cluster. Change them with `garbagetruck namespace set` and
+  `garbagetruck namespace limits`.
+"""
+
+_FILES = f"""\
+## Files and limits
+
+Nodes, the command line and the Python client read text as UTF-8 or UTF-16, with or without a byte order mark, and with
+Unix or Windows line ends.
+
+| file | limit |
+|---|---|
+| configuration, handlers, grants | {reading.TOML_BYTES_MAX >> 20} MiB, and {reading.KEY_PARTS_MAX} parts in a dotted key |
+| certificates, keys, a kubeconfig | {reading.PEM_BYTES_MAX >> 20} MiB |
+| tokens, passwords, other secrets | {reading.SECRET_BYTES_MAX >> 10} KiB |
+| any TOML file or kubeconfig | {reading.VALUES_MAX:,} keys and values, nested up to {reading.DEPTH_MAX} deep |
+| the input of `resource import` | 1,000,000 entries of up to 1 MiB each, and 2 GiB in all |
+
+Without a writable temporary folder, an import takes up to 256 MiB.
+
+A pipe works in place of a file, as in `--token-file <(pass show truck)`. A named pipe is refused if no program opens it
+for writing within {reading.WRITER_WAIT_MS} ms; only `resource import` waits longer.
+"""
+
+
+def render_reference() -> str:
+    """docs/configuration.md."""
+    return "\n".join([_PREAMBLE, *_sections(), _FILES])
+
+
+def _sections() -> Iterator[str]:
+    for name, its_leaves in groupby(leaves(), lambda leaf: leaf.path[0]):
+        yield f"## `{name}`\n"
+        if name in _SECTIONS:
+            yield f"{_SECTIONS[name].__doc__}\n"
+        yield "| key | takes | default | bounds | meaning |\n|---|---|---|---|---|"
+        for leaf in its_leaves:
+            yield f"| `{leaf.key}` | {leaf.kind.takes} | {_default(leaf)} | {leaf.kind.bounds} | {_meaning(leaf)} |"
+        yield ""
+
+
+def _meaning(leaf: Leaf) -> str:
+    return " ".join(_field_docstrings(_SECTIONS.get(leaf.path[0], NodeSettings))[leaf.path[-1]].split())
+
+
+@cache
+def _field_docstrings(section: type) -> dict[str, str]:
+    """Python does not keep the docstrings of fields, so they are read from the source."""
+    (definition,) = ast.parse(inspect.getsource(section)).body
+    return {
+        ast.unparse(field.target): ast.literal_eval(following.value)
+        for field, following in pairwise(ast.iter_child_nodes(definition))
+        if isinstance(field, ast.AnnAssign) and isinstance(following, ast.Expr)
+    }
+
+
+def _default(leaf: Leaf) -> str:
+    if leaf.default is MISSING:
+        return "required"
+    return "not set" if leaf.default is None else f"`{leaf.kind.show(leaf.default).strip(chr(34))}`"

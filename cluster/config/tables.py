@@ -1,0 +1,186 @@
+"""Parses and shows the two settings that are tables: the members of the cluster and the cleanup handlers.
+
+They come from TOML tables, or from JSON in a variable or a flag. Member ids and addresses are unique. A value whose key
+looks like a credential is a `Secret`, and is never shown. Each handler checks its own options when the node is built.
+"""
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+from garbagetruck.cluster.cleanup.scheduling import ATTEMPTS_MAX as RATE_ATTEMPTS_MAX
+from garbagetruck.cluster.cleanup.scheduling import BURST_MAX
+from garbagetruck.cluster.config.values import (
+    ADDRESS,
+    NAME,
+    Address,
+    InvalidValueError,
+    Kind,
+    duration,
+    from_json,
+    list_of,
+    whole,
+    within,
+)
+from garbagetruck.cluster.handlers.settings import (
+    ATTEMPT_TIMEOUT_MS_MAX,
+    ATTEMPT_TIMEOUT_MS_MIN,
+    ATTEMPTS_MAX,
+    SLOTS_MAX,
+    HandlerSettings,
+    Rate,
+)
+from garbagetruck.cluster.machine.model import EMBARGO_MS_MAX
+
+# -- Members -----------------------------------------------------------------------------------------------------------
+
+MEMBERS_MAX = 15
+_ADDRESSES = ("api", "http", "raft", "peer")
+_MEMBER: Mapping[str, Kind[Any]] = {"id": NAME, **dict.fromkeys(_ADDRESSES, ADDRESS)}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MemberSettings:
+    """One node of the cluster, and where the others reach it."""
+
+    id: str
+    api: Address
+    http: Address
+    raft: Address
+    peer: Address
+
+
+def _parse_keys(table: Mapping[str, object], kinds: Mapping[str, Kind[Any]]) -> dict[str, Any]:
+    """Parse the keys of `table` that have a kind."""
+    values = {}
+    for key, kind in kinds.items():
+        if key in table:
+            with within(f".{key}"):
+                values[key] = kind.parse(table[key])
+    return values
+
+
+def _parse_members(raw: object) -> tuple[MemberSettings, ...]:
+    remedy = "write one [[cluster.members]] table with id, api, http, raft and peer for each node"
+    members: dict[str, MemberSettings] = {}
+    owners: dict[str, str] = {}
+    for position, row in enumerate(list_of(raw, MEMBERS_MAX, remedy)):
+        with within(f"[{position}]"):
+            member = _parse_member(row)
+            if members.setdefault(member.id, member) is not member:
+                raise InvalidValueError(f"{member.id} is named twice", "give each node its own id", at=".id")
+            for part in _ADDRESSES:
+                address = getattr(member, part)
+                if owner := owners.get(address.place):
+                    raise InvalidValueError(f"{address} is {owner} address already", "give each its own", at=f".{part}")
+                owners[address.place] = f"{member.id}'s {part}"
+    if not members:
+        raise InvalidValueError("the list is empty", remedy)
+    return tuple(members.values())
+
+
+def _parse_member(row: object) -> MemberSettings:
+    remedy = f"give exactly {', '.join(_MEMBER)}"
+    if not isinstance(row, Mapping):
+        raise InvalidValueError(f"{row!r} is not a table", remedy)
+    wrong = [f"{key} is missing" for key in _MEMBER if key not in row]
+    wrong += [f"{key} is not known" for key in row if key not in _MEMBER]
+    if wrong:
+        raise InvalidValueError(" and ".join(wrong), remedy)
+    return MemberSettings(**_parse_keys(row, _MEMBER))
+
+
+MEMBERS = Kind(
+    "tables",
+    f"1 to {MEMBERS_MAX} tables of `id`, `api`, `http`, `raft`, `peer`; 3 or 5 are sensible",
+    _parse_members,
+    lambda members: [{key: getattr(each, key) for key in _MEMBER} for each in members],
+)
+
+# -- Handlers ----------------------------------------------------------------------------------------------------------
+
+HANDLERS_MAX = 100
+ATTEMPT_TIMEOUT = duration(ATTEMPT_TIMEOUT_MS_MIN, ATTEMPT_TIMEOUT_MS_MAX)
+_HANDLER_REMEDY = 'write one table for each handler, as in [handlers.file] with roots = ["/srv/files"]'
+_PERIODS_MS = {"s": 1_000, "m": 60_000, "h": 3_600_000}
+_RATE = re.compile(r"([1-9][0-9]{0,6})/([smh])")
+
+
+def _parse_rate(raw: object) -> Rate:
+    """The default burst is what the rate allows in one second."""
+    match = _RATE.fullmatch(raw) if isinstance(raw, str) else None
+    if match is None or int(match[1]) > RATE_ATTEMPTS_MAX:
+        remedy = f'write a number up to {RATE_ATTEMPTS_MAX} for each second, minute or hour, as in "20/s" or "100/h"'
+        raise InvalidValueError(f"{raw!r} is not a rate", remedy)
+    attempts, period_ms = int(match[1]), _PERIODS_MS[match[2]]
+    return Rate(attempts, period_ms, min(BURST_MAX, max(1, attempts * 1_000 // period_ms)))
+
+
+def _unparse_rate(rate: Rate) -> str:
+    return next(f"{rate.attempts}/{unit}" for unit, period_ms in _PERIODS_MS.items() if period_ms == rate.period_ms)
+
+
+LIMITS: Mapping[str, Kind[Any]] = {
+    "slots": whole(1, SLOTS_MAX),
+    "rate": Kind("rate", "", _parse_rate, _unparse_rate),
+    "burst": whole(1, BURST_MAX),
+    "attempt_timeout": ATTEMPT_TIMEOUT,
+    "attempts": whole(1, ATTEMPTS_MAX),
+    "embargo": duration(0, EMBARGO_MS_MAX),
+}
+"""The limits that any handler's table may set. The executor enforces them."""
+
+
+def parse_handler(name: str, table: object) -> HandlerSettings:
+    """Read one handler's table. Raises `InvalidValueError`."""
+    with within(f".{name}"):
+        if not isinstance(table, Mapping):
+            raise InvalidValueError(f"{table!r} is not a table", _HANDLER_REMEDY)
+        NAME.parse(name)
+        given = _parse_keys(table, {"kind": NAME, **LIMITS})
+        if "burst" in given:
+            if "rate" not in given:
+                raise InvalidValueError("a burst needs a rate", "give `rate`, too, or leave it out", at=".burst")
+            given["rate"] = replace(given["rate"], burst=given["burst"])
+    return HandlerSettings(
+        name=name,
+        kind=given.get("kind", name),
+        slots_max=given.get("slots"),
+        attempt_timeout_ms=given.get("attempt_timeout"),
+        attempts_max=given.get("attempts"),
+        rate=given.get("rate"),
+        embargo_ms=given.get("embargo"),
+        options={key: value for key, value in table.items() if key not in given},
+    )
+
+
+def _unparse_handler(handler: HandlerSettings) -> dict[str, object]:
+    limits = {
+        "slots": handler.slots_max,
+        "rate": handler.rate,
+        "burst": handler.rate and handler.rate.burst,
+        "attempt_timeout": handler.attempt_timeout_ms,
+        "attempts": handler.attempts_max,
+        "embargo": handler.embargo_ms,
+    }
+    given = {key: LIMITS[key].unparse(value) for key, value in limits.items() if value is not None}
+    return {"kind": handler.kind, **given, **handler.options}
+
+
+def _handler_tables(raw: object) -> Mapping[str, object]:
+    """The loader passes each table to `parse_handler` itself, so that it can report an error for each."""
+    tables = from_json(raw, _HANDLER_REMEDY)
+    if not isinstance(tables, Mapping):
+        raise InvalidValueError("handlers is not a table", _HANDLER_REMEDY)
+    if len(tables) > HANDLERS_MAX:
+        raise InvalidValueError(f"{len(tables)} handlers are too many", f"register at most {HANDLERS_MAX}")
+    return tables
+
+
+HANDLERS = Kind(
+    "tables",
+    f"at most {HANDLERS_MAX}",
+    _handler_tables,
+    lambda handlers: {name: _unparse_handler(each) for name, each in handlers.items()},
+)

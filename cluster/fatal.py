@@ -1,0 +1,116 @@
+"""Errors that end a node, and guards for callbacks and tasks, whose exceptions asyncio would only log.
+
+An error's text is the node's last log line: what is wrong, where, and what the operator should do. It contains no
+secret and no client data. `lifecycle` ends the process.
+"""
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar
+from zlib import crc32
+
+from garbagetruck.cluster.config.settings import SkippedEntry
+from garbagetruck.cluster.machine.codec import FormatTooNew
+
+
+class EntryTooNew(Exception):
+    """The log has an entry that needs a higher feature level than this node has."""
+
+    def __init__(self, index: int, error: FormatTooNew) -> None:
+        super().__init__(
+            f"entry {index} of the log is too new: {error}. The node exits without applying it. To go on, "
+            f"{error.remedy}"
+        )
+        self.index = index
+
+
+class EntryNotApplied(Exception):
+    """The machine could not apply an entry. This is a bug; the text says how to skip the entry."""
+
+    def __init__(self, index: int, payload: bytes, error: BaseException) -> None:
+        self.index = index
+        self.skip = SkippedEntry(index, crc32(payload))
+        super().__init__(
+            f"entry {index} of the log cannot be applied: {type(error).__name__}: {error}. The node exits. If every"
+            f" node exits there at each start, read docs/consensus.md, then set on all of them"
+            f' node.skip_entries = ["{self.skip}"]'
+        )
+
+
+class StateDiverged(Exception):
+    """Most nodes have another state than this one, at the same entry of the same log (I3)."""
+
+    def __init__(self, *, node_id: str, index: int, own: int, right: int, agreeing: tuple[str, ...]) -> None:
+        super().__init__(
+            f"the state of {node_id} behind entry {index} has the digest {own:016x}, and that of the others, "
+            f"{', '.join(agreeing)}, has {right:016x}: this node cannot be trusted. It ends, and cleanups stay paused until"
+            " `cleanup resume --all-namespaces`. Keep a copy of its folder, and bring the node back with an empty one while the others are up"
+        )
+        self.index = index
+
+
+class CopyServed(Exception):
+    """Another process serves a copy of this node's folder. Both would vote and acknowledge independently (I2)."""
+
+    def __init__(self, seen: str) -> None:
+        super().__init__(
+            f"a copy of this node's folder is served, too: {seen}. Neither knows the other's votes. Stop both, and"
+            " delete the copy; then take this node out of the cluster, and add a new one with an empty folder (docs/membership.md)"
+        )
+
+
+ResultT = TypeVar("ResultT")
+
+OnFatal = Callable[[BaseException], None]
+"""Ends the process, promptly and with a failure."""
+
+
+def or_die(callback: Callable[[], None], on_fatal: OnFatal) -> Callable[[], None]:
+    """`callback`, whose exceptions go to `on_fatal` instead of asyncio's log."""
+
+    def guarded() -> None:
+        try:
+            callback()
+        except Exception as error:  # noqa: BLE001 - whatever it is, it is a bug, and the node must not outlive it
+            on_fatal(error)
+
+    return guarded
+
+
+class Tasks:
+    """The background tasks of one part of a node. An exception from any of them ends the node."""
+
+    def __init__(self, on_fatal: OnFatal) -> None:
+        self._on_fatal = on_fatal
+        self._running: dict[asyncio.Task[Any], None] = {}
+        """Not a set, so that a simulation cancels them in a repeatable order."""
+
+    def __len__(self) -> int:
+        return len(self._running)
+
+    def start(self, coroutine: Coroutine[Any, Any, None], name: str) -> None:
+        _ = self.create(coroutine, name)
+
+    def create(self, coroutine: Coroutine[Any, Any, ResultT], name: str) -> asyncio.Task[ResultT]:
+        """Like `start`, for a task whose result is awaited."""
+        task = asyncio.create_task(coroutine, name=name)
+        self._running[task] = None
+        task.add_done_callback(self._ended)
+        return task
+
+    def cancel(self) -> None:
+        for task in self._running:
+            task.cancel()
+
+    async def wait(self, timeout_s: float | None = None) -> None:
+        if self._running:
+            await asyncio.wait(self._running, timeout=timeout_s)
+
+    async def stop(self) -> None:
+        self.cancel()
+        await self.wait()
+
+    def _ended(self, task: asyncio.Task[Any]) -> None:
+        del self._running[task]
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self._on_fatal(error)

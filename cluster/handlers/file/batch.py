@@ -1,0 +1,113 @@
+"""What consecutive removals in one thread share: the open folder, the root's lock, and the open trash.
+
+Each system call gives up the interpreter, and may have to wait to get it back. So the files in one folder are
+removed under one hold of the lock, and what cannot change during a hold is looked up once.
+
+Invariants:
+
+- The lock is held only for calls that a lone removal makes under it, too. It is released before a folder is opened or
+  closed, and removed files are freed after it.
+- No removal begins under a hold that is older than `HOLD_S_MAX`. So others soon get their turn, and a process that was
+  paused between two files checks again that the lock's file is still in place.
+
+All of this blocks. Must not know: the steps of a removal.
+"""
+
+import contextlib
+import os
+import socket
+import time
+from typing import Self
+
+from garbagetruck.cluster.handlers.file.fence import Fence, FenceTable
+from garbagetruck.cluster.handlers.file.trash import TRASH, Trash, opened_trash
+from garbagetruck.cluster.handlers.file.walk import Folders, look
+
+HOLD_S_MAX = 0.01
+FILES_PER_HOLD_MAX = 32
+"""Each keeps a descriptor open until the hold ends."""
+
+
+class Batch:
+    """Used by one thread, as a context manager that `free` follows. Raises what `Folders` and `Fence` raise."""
+
+    def __init__(self, folders: Folders) -> None:
+        self.folders = folders
+        self._fence: Fence | None = None
+        self._table: FenceTable | None = None
+        """None while no lock is held."""
+        self._hold = contextlib.ExitStack()
+        self._hold_ends_s = 0.0
+        self._descriptors: list[int] = []
+        self._sockets: tuple[socket.socket, ...] = ()
+        self._has_trash: bool | None = None
+        self._trash: Trash | None = None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.forget()
+
+    def opened(self, parents: list[bytes]) -> int | None:
+        """As `Folders.opened`."""
+        if not self.folders.has_open(parents):
+            self.release()
+        return self.folders.opened(parents)
+
+    def forget(self) -> None:
+        """Release the lock, and close the cached folder."""
+        try:
+            self.release()
+        finally:
+            self.folders.forget()
+
+    def lock(self, fence: Fence) -> FenceTable:
+        """Hold a fence's lock until `release`."""
+        is_full = len(self._descriptors) >= FILES_PER_HOLD_MAX
+        if self._table is None or fence is not self._fence or is_full or time.monotonic() >= self._hold_ends_s:
+            self.release()
+            self._hold_ends_s = time.monotonic() + HOLD_S_MAX
+            self._fence, self._table = fence, self._hold.enter_context(fence)
+        return self._table
+
+    def release(self) -> None:
+        """End the hold, if there is one."""
+        if self._table is None:
+            return
+        self._table = self._has_trash = self._trash = None
+        try:
+            self._hold.close()
+        finally:
+            if self._descriptors:
+                self._put_aside()
+
+    def _put_aside(self) -> None:
+        """Close the descriptors, but keep their files in a socket's queue, so that one call can free them all."""
+        with contextlib.suppress(OSError):  # then closing frees them, one by one
+            self._sockets = self._sockets or socket.socketpair(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+            socket.send_fds(self._sockets[0], [b"."], self._descriptors)
+        while self._descriptors:
+            os.close(self._descriptors.pop())
+
+    def free(self) -> None:
+        """Free the blocks of the removed files. That may wait for the disk, and does not need the interpreter."""
+        for each in self._sockets:
+            each.close()
+
+    def close_later(self, descriptor: int) -> None:
+        """Close a descriptor after the hold. The last one of a removed file frees its blocks, which can take long."""
+        self._descriptors.append(descriptor)
+
+    def has_trash(self) -> bool:
+        """Whether the root may have a trash. Only a holder of the lock puts this cluster's things into one."""
+        if self._has_trash is None:
+            self._has_trash = look(self.folders.root(), TRASH.encode()) is not None
+        return self._has_trash
+
+    def trash(self) -> Trash:
+        """The root's trash, which is created if need be. Valid during the hold. Raises as `opened_trash`."""
+        if self._trash is None:
+            self._has_trash = True
+            self._trash = self._hold.enter_context(opened_trash(self.folders.root(), create=True))
+        return self._trash

@@ -1,0 +1,227 @@
+"""The lock of a root, and its table of fencing tokens.
+
+One attempt at a time, in any process, may compare and rename below a root. An attempt is refused if a later claim on
+the same target has overtaken it.
+
+Tokens alone are not enough, because a leader can be paused for an hour between comparing a file and renaming it. It
+holds the lock then, so nobody can finish the cleanup and re-create the file under a new lease: the rename still hits
+the old file. A leader that is paused before it has the lock finds a higher token when it resumes, and stops. The lock
+is `flock`, so it ends with its process.
+
+Tokens are stored by target, because claims on different targets end in any order. The table still has a fixed size.
+Each bucket stores the latest token of up to `ENTRIES_PER_BUCKET` targets, and a floor: the highest token that it has
+evicted. For a target without an entry, a token below the floor is refused. That is safe, and the refused attempt is
+retried under a new, higher token. A needless refusal takes more later claims at once in one bucket than the bucket has
+entries.
+
+The table is not synced to disk. It protects against paused processes, and none of those survives a power loss.
+
+Each cluster has its own table: tokens of different clusters cannot be compared, and a new cluster begins with low ones.
+
+Must not know: how things are removed.
+"""
+
+import errno
+import fcntl
+import hashlib
+import os
+import re
+import struct
+import threading
+from typing import Any
+
+from garbagetruck.cluster.handlers import RESERVED_PREFIX, AttemptError
+from garbagetruck.cluster.handlers.file.walk import FINGERPRINT_BYTES
+
+BUCKETS = 8_192
+ENTRIES_PER_BUCKET = 5
+LOCAL_WAIT_S_MAX = 1.0
+"""How long an attempt waits for another of the same process: far longer than a few file system calls take."""
+
+LOCK_NAME = re.compile(rf"{re.escape(RESERVED_PREFIX)}fence-[0-9a-f]{{12}}")
+
+_MAGIC = b"garbagetruck fence 1\n".ljust(64, b"\0")
+_TABLE_AT = 4_096
+_BUCKET = struct.Struct("<Q" + "QQ8s" * ENTRIES_PER_BUCKET)
+_NOTHING = b"\0" * FINGERPRINT_BYTES
+
+
+class FenceBusyError(Exception):
+    """Somebody else holds the lock. Try again soon; if it stays so, a process was stopped while it held it."""
+
+
+class FenceUnusableError(OSError):
+    """The fence's file cannot be opened, is not one of ours, or is damaged."""
+
+
+class OvertakenError(AttemptError):
+    """A later claim has been at this target, or may have been: the attempt must not touch it."""
+
+    def __init__(self, token: int, seen: int) -> None:
+        super().__init__(f"claim {token} was overtaken: token {seen} has been seen", of_target=True)
+
+
+class FenceTable:
+    """The tokens of a root, to be used while its lock is held.
+
+    An admitted token is written by the next `note`, `store` or `admit`, and at the latest before the lock is released.
+    Nobody can read it sooner, and so token and fingerprint take one write.
+    """
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+        self._target: str | None = None
+        """What was admitted last."""
+        self._offset = 0
+        self._bucket: list[Any] = []
+        """The target's bucket: the floor, then key, token and fingerprint of each entry. An unused entry is zero."""
+        self._entry = 0
+        """The index of the target's key in the bucket."""
+        self._changed = False
+
+    def admit(self, target: str, token: int) -> bytes | None:
+        """Record `token` for `target`, and return the fingerprint that an earlier attempt noted, if any.
+
+        Raises `OvertakenError` if a higher token was, or may have been, recorded for it.
+        """
+        self.store()
+        key = int.from_bytes(hashlib.blake2b(target.encode(), digest_size=8).digest(), "little") or 1
+        offset = _TABLE_AT + (key % BUCKETS) * _BUCKET.size
+        bucket = [*_BUCKET.unpack(os.pread(self._descriptor, _BUCKET.size, offset).ljust(_BUCKET.size, b"\0"))]
+        keys, tokens = bucket[1::3], bucket[2::3]
+        if key in keys:
+            entry = 1 + 3 * keys.index(key)
+            seen, noted = bucket[entry + 1 : entry + 3]
+        else:
+            lowest = min(tokens)  # an unused entry, or else the one to evict
+            entry = 1 + 3 * tokens.index(lowest)
+            seen, noted = bucket[0], _NOTHING
+            bucket[0] = max(seen, lowest)
+        if token < seen:
+            raise OvertakenError(token, seen)
+        self._changed = token > seen or key not in keys
+        bucket[entry : entry + 3] = key, token, noted
+        self._target, self._offset, self._bucket, self._entry = target, offset, bucket, entry
+        return None if noted == _NOTHING else noted
+
+    def note(self, target: str, fingerprint: bytes) -> None:
+        """Remember what is about to be renamed, for the attempt that finds it renamed."""
+        assert self._target == target, "a target is noted after it was admitted, under the same lock"
+        self._bucket[self._entry + 2] = fingerprint
+        self._changed = True
+        self.store()
+
+    def store(self) -> None:
+        """Write the admitted token now. An attempt does so, or calls `note`, before its first effect."""
+        if self._changed:
+            self._changed = False
+            if os.pwrite(self._descriptor, _BUCKET.pack(*self._bucket), self._offset) != _BUCKET.size:
+                raise OSError(errno.ENOSPC, "the fence's table could not be written in full")
+
+
+class Fence:
+    """One root's lock and table, for one cluster. Used from any thread; made without touching the disk.
+
+    `with` holds the lock, for a few file system calls. It raises `FenceBusyError`, `FenceUnusableError`, `OSError`.
+    """
+
+    def __init__(self, root: str, cluster_id: str) -> None:
+        name = hashlib.blake2b(cluster_id.encode(), digest_size=6).hexdigest()
+        self._path = f"{root}/{RESERVED_PREFIX}fence-{name}"
+        self._mutex = threading.Lock()
+        self._descriptor = -1
+        self._file = (0, 0)
+        """(device, inode) of what the descriptor was opened on."""
+        self._checked = False
+        """Whether the format has been checked since the file was opened. Nobody rewrites a valid header."""
+        self._closed = False
+        self._table = FenceTable(-1)
+
+    def __enter__(self) -> FenceTable:
+        if not self._mutex.acquire(timeout=LOCAL_WAIT_S_MAX):
+            raise FenceBusyError("another attempt of this process holds the lock of the root")
+        try:
+            self._lock()
+        except BaseException:
+            self._mutex.release()
+            raise
+        self._table = FenceTable(self._descriptor)
+        return self._table
+
+    def __exit__(self, *_: object) -> None:
+        try:
+            try:
+                self._table.store()
+            finally:
+                fcntl.flock(self._descriptor, fcntl.LOCK_UN)
+        finally:
+            self._mutex.release()
+
+    def close(self) -> None:
+        """Wait until no thread of this process holds the lock, and close. `with` raises from then on."""
+        with self._mutex:
+            self._closed = True
+            self._drop()
+
+    def _lock(self) -> None:
+        if self._closed:
+            raise FenceBusyError("the handler has been stopped")
+        while True:
+            if self._descriptor < 0:
+                self._open()
+            try:
+                fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                raise FenceBusyError(f"another process holds the lock {self._path}") from None
+            # If the file was removed under a running node, two processes could hold one lock each.
+            try:
+                current = self._is_current()
+            except OSError:
+                self._drop()  # releases the lock, for which another node may be waiting
+                raise
+            if current:
+                break
+            self._drop()
+        if not self._checked:
+            try:
+                self._check_format()
+            except BaseException:
+                self._drop()
+                raise
+            self._checked = True
+
+    def _open(self) -> None:
+        try:
+            self._descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+        except OSError as error:
+            raise FenceUnusableError(
+                error.errno, f"the lock {self._path} cannot be opened: {error.strerror}"
+            ) from error
+        status = os.fstat(self._descriptor)
+        self._file = (status.st_dev, status.st_ino)
+        self._checked = False
+
+    def _is_current(self) -> bool:
+        try:
+            named = os.lstat(self._path)
+        except FileNotFoundError:
+            return False
+        return self._file == (named.st_dev, named.st_ino)
+
+    def _check_format(self) -> None:
+        found = os.pread(self._descriptor, len(_MAGIC), 0)
+        if found == _MAGIC:
+            return
+        if found.strip(b"\0"):
+            message = f"{self._path} was not written by this version; stop all nodes, look at it, and move it away"
+            raise FenceUnusableError(errno.EINVAL, message)
+        # The file is new, or a power loss emptied it. No paused process needs the table then.
+        os.ftruncate(self._descriptor, 0)
+        # Allocate all of it now: cleanups must still work when the disk is full.
+        os.posix_fallocate(self._descriptor, 0, _TABLE_AT + BUCKETS * _BUCKET.size)
+        os.pwrite(self._descriptor, _MAGIC, 0)
+
+    def _drop(self) -> None:
+        if self._descriptor >= 0:
+            os.close(self._descriptor)
+            self._descriptor = -1

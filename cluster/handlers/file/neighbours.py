@@ -1,0 +1,79 @@
+"""Finds the marks of others who clean at, above or below a root.
+
+A node leaves a marker in its roots, and a worker its host id. If two of them reach one file, it has two targets, and is
+deleted under one while it is leased under the other. So whoever comes second is refused.
+
+The search is bounded, and sees only this process's mounts: it catches mistakes, and proves nothing. All of it blocks.
+"""
+
+import contextlib
+import hashlib
+import os
+from collections import deque
+from collections.abc import Collection, Iterator
+from itertools import islice
+from pathlib import Path
+
+from garbagetruck.base.hosts import HOST_FILE
+from garbagetruck.cluster.handlers import RESERVED_PREFIX
+from garbagetruck.cluster.handlers.file.trash import TRASH
+
+MARKER_PREFIX = f"{RESERVED_PREFIX}fence-root-"
+"""Begins like the name of the lock, so that a script which spares the lock spares the marker, too."""
+ENTRIES_MAX = 10_000
+"""How many entries are read below a root in all, and in each folder above it."""
+
+
+def digest_of(real: str) -> str:
+    """What follows `MARKER_PREFIX` in the marker of the root at this path."""
+    return hashlib.blake2b(os.fsencode(real), digest_size=6).hexdigest()
+
+
+def hosts_above(real: str) -> Iterator[Path]:
+    """The host files at and above a folder."""
+    return filter(os.path.lexists, (folder / HOST_FILE for folder in _upwards(real)))
+
+
+def markers_above(real: str) -> Iterator[Path]:
+    """The nodes' markers at and above a folder. Those of a node that has it under another path take a search."""
+    for folder in _upwards(real):
+        yield from filter(os.path.lexists, [folder / f"{MARKER_PREFIX}{digest_of(str(folder))}"])
+        yield from (Path(each) for each in islice(_entries(folder), ENTRIES_MAX) if each.name.startswith(MARKER_PREFIX))
+
+
+def marks_below(real: str, mount_points: Collection[str]) -> Iterator[Path]:
+    """The host files and markers in the nearest folders below a root. Links and mount points are not entered."""
+    folders, left = deque([real]), ENTRIES_MAX
+    while folders:
+        folder = folders.popleft()
+        if folder != real and os.path.lexists(Path(folder, HOST_FILE)):
+            yield Path(folder, HOST_FILE)
+        for entry in islice(_entries(folder), left) if left else ():
+            left -= 1
+            if folder != real and entry.name.startswith(MARKER_PREFIX):
+                yield Path(entry)
+            with contextlib.suppress(OSError):
+                if entry.name != TRASH and entry.path not in mount_points and entry.is_dir(follow_symlinks=False):
+                    folders.append(entry.path)
+
+
+def conflict(real: str, mark: Path) -> str:
+    """Why the root `real` is refused, with the remedy."""
+    who = "worker" if mark.name == HOST_FILE else "node"
+    if mark.parent == Path(real):
+        relation = f"is a {who}'s root"
+    else:
+        relation = f"{'contains' if mark.is_relative_to(real) else 'lies within'} the {who}'s root {mark.parent}"
+    return (
+        f"the root {real} {relation}, so one file would have two targets; "
+        f"use separate folders, or, if that {who} and its leases are gone for good, remove {mark}"
+    )
+
+
+def _upwards(real: str) -> list[Path]:
+    return [Path(real), *Path(real).parents]
+
+
+def _entries(folder: str | Path) -> Iterator[os.DirEntry[str]]:
+    with contextlib.suppress(OSError), os.scandir(folder) as entries:
+        yield from entries

@@ -1,0 +1,465 @@
+"""One attempt at removing one thing: what is done, in which order, under which lock.
+
+It removes exactly the thing that the claim's identity names, or nothing (I1, I5).
+
+Under the root's lock (fence.py), and with every name taken relative to the folder's descriptor (walk.py):
+
+1. The token is admitted; a higher one of the same target refuses the attempt. It is admitted even where nothing is
+   left to remove: whoever creates the thing anew after this claim is safe from earlier ones.
+2. A tombstone that an earlier attempt at this generation left behind is finished, if its fingerprint is the one that
+   was noted before it was made. If it is not, something else was caught in the window of step 4: it is put back.
+3. The thing at the name is compared with the identity that the claim committed, and with the token that a writer may
+   have stamped on it (`STAMP`).
+4. It is renamed to the tombstone, which must not exist, and compared again; what is not the same is put back. So
+   whoever replaces the file between comparison and rename, without any lease, does not lose the new one either.
+5. The tombstone is removed. A directory is emptied outside the lock, and removed under it. Emptying stops
+   after `TURN_S_MAX` with *goes on*, and the next turn or attempt continues at step 2.
+6. Where the operator asks for it, the folders that are empty now are removed, up to the root.
+
+With a trash (trash.py), step 4 moves the thing there, and step 5 is left to the purge. Step 2 always looks there, too,
+whatever the option says now: what an earlier attempt moved is still in the trash, and what was restored is kept.
+
+The tombstone's name is made of the idempotency key: the same for all attempts at one generation, and for nothing else.
+The blocks of a removed file are freed after the lock is given back, so that a huge one holds nobody up.
+An attempt that has removed a file leaves the lock to the next one of its batch (batch.py). Any other releases it.
+
+`may_proceed` is asked before the rename and before each removal. All of this blocks, and runs wherever blocking calls
+may run. Must not know: the event loop, what a claim is.
+"""
+
+import contextlib
+import errno
+import os
+import stat
+from pathlib import Path
+from typing import NoReturn
+
+from garbagetruck.cluster.handlers import RESERVED_PREFIX, STOPPED, AttemptError, changed
+from garbagetruck.cluster.handlers.file.batch import Batch
+from garbagetruck.cluster.handlers.file.fence import Fence, FenceTable, FenceUnusableError, OvertakenError
+from garbagetruck.cluster.handlers.file.places import Place
+from garbagetruck.cluster.handlers.file.purging import Purger, wall_ms
+from garbagetruck.cluster.handlers.file.roots import mount_within
+from garbagetruck.cluster.handlers.file.trash import (
+    PURGING,
+    RESTORED,
+    Note,
+    Shard,
+    UntrustedTrashError,
+    has_note,
+    move,
+    opened_trash,
+    thing_name,
+)
+from garbagetruck.cluster.handlers.file.walk import (
+    Folders,
+    ForbiddenError,
+    StoppedError,
+    check_removable,
+    empty_tree,
+    fingerprint,
+    identity,
+    is_of_file,
+    is_same_after_rename,
+    look,
+    mount_refusal,
+    path_of,
+    rename_no_replace,
+)
+from garbagetruck.cluster.handlers.interface import ABSENT, CleanupCall, CleanupResult, Keep
+
+STAMP = "user.garbagetruck.fencing_token"
+"""Extended attribute in which a writer may stamp its lease's token, in decimal digits."""
+
+TURN_S_MAX = 0.5
+"""How long a directory is emptied before other removals get the thread; at most a quarter of the attempt's time."""
+_OF_TARGET = frozenset(
+    {
+        errno.EACCES,
+        errno.EPERM,
+        errno.EBUSY,
+        errno.ETXTBSY,
+        errno.ENOTEMPTY,
+        errno.EEXIST,
+        errno.ENOENT,
+        errno.ENAMETOOLONG,
+    }
+)
+_REFUSALS = frozenset({errno.EACCES, errno.EPERM, errno.EBUSY, errno.EROFS})
+"""After any other error, a rename on a network file system may have happened."""
+_NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT})
+_NO_STAMP = frozenset({errno.ENODATA, errno.EOPNOTSUPP})
+_DONE = CleanupResult.done()
+
+
+def observe(place: Place, folders: Folders, device: int, *, directories: bool) -> str:
+    """The identity of the thing at a place, `ABSENT` when there is none. `device` is its root's.
+
+    Raises `ForbiddenError`, `RootChangedError`, `OSError`.
+    """
+    parent = folders.opened(place.parents)
+    status = None if parent is None else look(parent, place.name)
+    if status is None:
+        if folders.fresh:
+            return ABSENT
+        folders.forget()
+        return observe(place, folders, device, directories=directories)
+    check_removable(status, place.name, device, directories=directories)
+    return identity(status)
+
+
+def is_of_target(error: OSError, place: Place) -> bool:
+    """Whether an error concerns this one thing, and not its whole root or disk. Blocks."""
+    if error.errno not in _OF_TARGET or isinstance(error, FenceUnusableError | UntrustedTrashError):
+        return False
+    return os.access(place.root.real, os.W_OK | os.X_OK)
+
+
+class Removal:
+    """One attempt. `remove` may be called again after it raised `FenceBusyError` or answered *goes on*."""
+
+    def __init__(
+        self,
+        place: Place,
+        device: int,
+        fence: Fence,
+        call: CleanupCall,
+        purger: Purger,
+        *,
+        directories: bool,
+        remove_empty_folders: bool,
+    ) -> None:
+        """`device` is that of the place's root."""
+        self._remove_empty_folders = remove_empty_folders
+        self.place = place
+        self._device = device
+        self._fence = fence
+        self.call = call
+        self._directories = directories
+        self._tombstone = f"{RESERVED_PREFIX}{call.idempotency_key}".encode()
+        self._path = f"{place.root.real}/{place.path}"
+        self._clock = purger.clock
+        self._trash_ms = 0 if call.erase else purger.period_ms
+        self._until_ms = 0
+        """Until when the thing is in the trash, if it is there."""
+        self._to_erase = ""
+        """Its name in the trash, if it must not stay there."""
+        self._is_file = False
+        self._removed = False
+        self._renamed = False
+        self._has_tombstone = False
+        self._untouched = True
+        """Whether this attempt has renamed nothing, and has found no tombstone."""
+        self._progressed = False
+        """Whether this attempt has removed a part of a directory."""
+        self._turn_ends_s: float | None = None
+        """The attempt's remaining time at which this turn ends. Set by its first removal: each turn makes progress."""
+
+    def is_short(self) -> bool:
+        """Whether the next turn is expected to take a few calls, and not to empty a directory."""
+        call = self.call
+        expects_no_directory = is_of_file(call.identity) or (call.identity == ABSENT and call.attempt == 1)
+        return not self._directories or (expects_no_directory and not self._progressed)
+
+    def remove(self, batch: Batch) -> CleanupResult:
+        """Take one turn. Raises `FenceBusyError`, `RootChangedError` and `Keep`; everything else is in the result."""
+        self._turn_ends_s = None
+        try:
+            self._take_turn(batch)
+        except AttemptError as error:
+            return error.result(untouched=self._untouched)
+        except StoppedError:
+            return self.interrupted(STOPPED)
+        except ForbiddenError as error:
+            return self._failed(str(error), retryable=False, of_target=True)
+        except OSError as error:
+            problem = f"{self.place.target}: {error.strerror or error}"
+            return self._failed(problem, of_target=is_of_target(error, self.place))
+        return self._succeeded() if self._removed else CleanupResult.already_gone()
+
+    def _succeeded(self) -> CleanupResult:
+        return CleanupResult.trashed(self._until_ms / 1_000) if self._until_ms else _DONE
+
+    def interrupted(self, reason: str) -> CleanupResult:
+        """The result of an attempt that cannot continue now: a failure only if it has removed nothing."""
+        if self._removed and self._renamed and not self._has_tombstone:
+            return self._succeeded()
+        if self._progressed:
+            return CleanupResult.goes_on(self._with_remains("a part of the directory is removed"))
+        return self._failed(reason)
+
+    def _failed(self, problem: str, *, retryable: bool = True, of_target: bool = False) -> CleanupResult:
+        problem = self._with_remains(problem)
+        return CleanupResult.failed(problem, retryable=retryable, of_target=of_target, untouched=self._untouched)
+
+    def _with_remains(self, text: str) -> str:
+        """Add the path of the remains. It comes first, since long errors are cut."""
+        if not self._has_tombstone:
+            return text
+        tombstone = Path(self._path).with_name(self._tombstone.decode())
+        return f"what is left is at {tombstone}; {text}"
+
+    def _take_turn(self, batch: Batch) -> None:
+        try:
+            if self.call.identity == ABSENT:
+                batch.forget()  # only a fresh folder can tell that nothing is there
+            self._remove(batch)
+            if not self._removed and not batch.folders.fresh:
+                batch.forget()
+                self._remove(batch)
+        finally:
+            if self._remove_empty_folders or not (self._removed and self._is_file):
+                batch.release()
+        # An earlier attempt may have been interrupted between the thing and its folders.
+        if self._remove_empty_folders and (self._removed or self.call.attempt > 1):
+            self._remove_parents(batch.folders)
+
+    def _remove(self, batch: Batch) -> None:
+        parent = batch.opened(self.place.parents)
+        if parent is None:
+            table = batch.lock(self._fence)
+            table.admit(self.place.target, self.call.fencing_token)
+            self._is_in_trash(batch, None, table)
+        else:
+            # If a file was observed, a directory in its place fails the comparison.
+            if self._directories and not is_of_file(self.call.identity):
+                batch.release()
+                self._check_mounts(parent)
+            while (inode := self._step(batch, parent)) is not None:
+                batch.release()
+                empty_tree(parent, self._tombstone, inode, self._device, self._has_turn, self._note_progress)
+        if self._to_erase:
+            batch.release()
+            self._erase(batch.folders.root())
+
+    def _has_turn(self) -> bool:
+        return self.call.may_proceed() and (self._turn_ends_s is None or self.call.remaining_s() > self._turn_ends_s)
+
+    def _note_progress(self) -> None:
+        if self._turn_ends_s is None:
+            remaining_s = self.call.remaining_s()
+            self._turn_ends_s = remaining_s - min(TURN_S_MAX, remaining_s / 4)
+            self._progressed = True
+
+    def _check_mounts(self, parent: int) -> None:
+        """Refuse a directory that holds a mount point before anything of it is gone, whatever its size."""
+        status = look(parent, self.place.name)
+        if status is not None and stat.S_ISDIR(status.st_mode) and (point := mount_within(self._path)):
+            raise ForbiddenError(mount_refusal(os.fsencode(point)))
+
+    def _remove_parents(self, folders: Folders) -> None:
+        """Remove the empty folders above the target. Stop without an error at the first that cannot be removed.
+
+        No resource owns one of them during this claim, since targets do not overlap. The lock and the token keep an
+        overtaken attempt from removing a folder that was leased since.
+        """
+        parents = self.place.parents
+        with contextlib.suppress(OSError, ForbiddenError, OvertakenError), self._fence as table:
+            table.admit(self.place.target, self.call.fencing_token)
+            table.store()
+            for depth in reversed(range(len(parents))):
+                above = folders.opened(parents[:depth])
+                if above is not None and self.call.may_proceed():
+                    with contextlib.suppress(FileNotFoundError):
+                        os.rmdir(parents[depth], dir_fd=above)
+
+    def _step(self, batch: Batch, parent: int) -> int | None:
+        """Do the steps that need the lock. Return the inode of the directory to empty next, or None when finished.
+
+        A folder that is not `fresh` may have moved. A file in it is then left alone: it may be in use at its new path.
+        """
+        table = batch.lock(self._fence)
+        noted = table.admit(self.place.target, self.call.fencing_token)
+        if (left := look(parent, self._tombstone)) is not None:
+            self._untouched = False
+            table.store()
+            if (inode := self._finish(parent, left, noted)) is not None:
+                return inode
+        if self._renamed or self._is_in_trash(batch, parent, table):
+            return None
+        try:
+            descriptor = os.open(self.place.name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
+        except FileNotFoundError:
+            return None
+        batch.close_later(descriptor)
+        if not batch.folders.fresh and path_of(descriptor) != self._path:
+            return None
+        return self._take(batch, parent, descriptor, table)
+
+    def _take(self, batch: Batch, parent: int, descriptor: int, table: FenceTable) -> int | None:
+        """Compare, rename, compare, and remove what the descriptor was opened on."""
+        call, name = self.call, self.place.name
+        status = os.fstat(descriptor)
+        check_removable(status, name, self._device, directories=self._directories)
+        if identity(status) != call.identity:
+            raise changed(call.identity, identity(status))
+        _check_stamp(descriptor, call.fencing_token)
+        if not call.may_proceed():
+            raise StoppedError
+        self._is_file = stat.S_ISREG(status.st_mode)
+        if self._trash_ms:
+            table.store()
+            self._move_to_trash(batch, parent, status)
+            return None
+        table.note(self.place.target, fingerprint(status))
+        try:
+            rename_no_replace(parent, name, self._tombstone)
+        except OSError as error:
+            self._untouched &= error.errno in _REFUSALS
+            raise
+        self._renamed, self._untouched = True, False
+        moved = look(parent, self._tombstone)
+        if moved is None:
+            self._removed = True  # it was there, and this attempt took its name
+            return None
+        if not is_same_after_rename(status, moved):
+            self._put_back(parent, "it was replaced while it was being removed")
+        return self._dispose(parent, moved)
+
+    def _finish(self, parent: int, left: os.stat_result, noted: bytes | None) -> int | None:
+        """Finish what an earlier attempt has renamed."""
+        if noted not in (fingerprint(left), fingerprint(left, left.st_dev)):
+            self._put_back(parent, "an interrupted attempt had renamed something else")
+        return self._dispose(parent, left)
+
+    def _dispose(self, parent: int, status: os.stat_result) -> int | None:
+        self._has_tombstone = True
+        if not self.call.may_proceed():
+            raise StoppedError
+        if not stat.S_ISDIR(status.st_mode):
+            os.unlink(self._tombstone, dir_fd=parent)
+            self._removed, self._has_tombstone = True, False
+            return None
+        try:
+            os.rmdir(self._tombstone, dir_fd=parent)
+        except OSError as error:
+            if error.errno not in (errno.ENOTEMPTY, errno.EEXIST):
+                raise
+            return status.st_ino
+        self._removed, self._has_tombstone = True, False
+        return None
+
+    def _put_back(self, parent: int, reason: str) -> None:
+        """Undo the rename of something that must not be removed. Always raises."""
+        try:
+            rename_no_replace(parent, self._tombstone, self.place.name)
+        except FileExistsError:
+            message = f"{reason}; its name is taken again, so it was left as {self._tombstone.decode()} beside it"
+            raise AttemptError(message, retryable=False, of_target=True) from None
+        raise AttemptError(f"{reason}; it was put back", of_target=True)
+
+    # -- the trash --------------------------------------------------------------------------------------------
+
+    def _move_to_trash(self, batch: Batch, parent: int, status: os.stat_result) -> None:
+        """Move the thing, and compare again. If it cannot be moved, it stays."""
+        key, note = self.call.idempotency_key, None
+        try:
+            trash = batch.trash()
+            with trash.shard(key, create=True) as shard, shard.locked():
+                if not self.call.may_proceed():
+                    raise StoppedError
+                note = self._note(parent, status, self._clock.now_ms(trash))
+                moved = shard.put(key, note, parent, self.place.name)
+                self._renamed, self._untouched = True, False
+                if moved is not None and not is_same_after_rename(status, moved):
+                    self._take_back(shard, note, parent, "it was replaced while it was being removed")
+        except OSError as error:
+            self._untouched &= note is None or error.errno in _REFUSALS | _NO_ROOM | {errno.EXDEV}
+            if self._renamed or isinstance(error, UntrustedTrashError):
+                raise
+            remedy = "; run `garbagetruck trash purge`, or turn the trash off" if error.errno in _NO_ROOM else ""
+            raise OSError(error.errno, f"it cannot be moved to the trash: {error.strerror}{remedy}") from error
+        self._removed, self._until_ms = True, note.until_ms
+
+    def _note(self, parent: int, status: os.stat_result, running_ms: int) -> Note:
+        call, now_ms = self.call, wall_ms()
+        above = [os.stat("../" * up + ".", dir_fd=parent) for up in reversed(range(len(self.place.parents)))]
+        return Note(
+            path=self.place.path,
+            namespace=call.namespace,
+            resource=call.resource,
+            token=call.fencing_token,
+            trashed_ms=now_ms,
+            until_ms=now_ms + self._trash_ms,
+            due_ms=running_ms + self._trash_ms,
+            fingerprint=fingerprint(status),
+            parents=tuple((stat.S_IMODE(each.st_mode), each.st_uid, each.st_gid) for each in above),
+        )
+
+    def _is_in_trash(self, batch: Batch, parent: int | None, table: FenceTable) -> bool:
+        """Whether an earlier attempt moved the thing to the trash. Raises `Keep` if it has been restored since."""
+        key, folders = self.call.idempotency_key, batch.folders
+        if not batch.has_trash() or not has_note(folders.root(), key):
+            return False
+        if not folders.fresh:
+            return True  # `remove` comes again with a fresh folder, into which a wrong thing can be put back
+        table.store()
+        with opened_trash(folders.root()) as trash, trash.shard(key) as shard, shard.locked():
+            note = shard.note(key)
+            if note is not None and (found := shard.look(thing_name(key, note))) is not None:
+                self._untouched = False
+                if parent is not None and fingerprint(found) != note.fingerprint:
+                    self._take_back(shard, note, parent, "an interrupted attempt had moved something else")
+                if self.call.erase:
+                    self._to_erase = thing_name(key, note)
+                else:
+                    self._removed, self._until_ms = True, note.until_ms
+            elif shard.look(f"{key}.{PURGING}") is not None:
+                self._untouched, self._to_erase = False, f"{key}.{PURGING}"
+            elif shard.look(f"{key}.{RESTORED}") is not None:
+                raise Keep("it was restored from the trash")
+            else:
+                return False
+        return True
+
+    def _erase(self, root: int) -> None:
+        name, self._to_erase = self._to_erase, ""
+        if not self.call.may_proceed():
+            raise StoppedError
+        with opened_trash(root) as trash, trash.shard(name) as shard:
+            if not shard.purge(name, self._has_turn, self._note_progress):
+                raise AttemptError("it has just been restored from the trash, or purged", of_target=True)
+        self._removed = True
+
+    def _take_back(self, shard: Shard, note: Note, parent: int, reason: str) -> NoReturn:
+        """Undo the move of something that must not be removed."""
+        key = self.call.idempotency_key
+        try:
+            move(shard.descriptor, thing_name(key, note).encode(), parent, self.place.name, by_link=True)
+        except FileExistsError:
+            message = f"{reason}; its name is taken again, so it was left in the trash: restore it before it is purged"
+            raise AttemptError(message, retryable=False, of_target=True) from None
+        shard.drop_note(key)
+        raise AttemptError(f"{reason}; it was put back", of_target=True)
+
+
+def _check_stamp(descriptor: int, token: int) -> None:
+    """Refuse a thing that a writer stamped with a token that is not lower than the claim's."""
+    # A descriptor opened with O_PATH takes no fgetxattr; its name under /proc leads to the same thing.
+    path = f"/proc/self/fd/{descriptor}"
+    try:
+        stamp = os.getxattr(path, STAMP)
+    except PermissionError as error:
+        if STAMP not in _attributes(path):
+            return
+        message = f"its attribute {STAMP} cannot be read; give the node's user permission to read it"
+        raise AttemptError(message, of_target=True) from error
+    except OSError as error:
+        if error.errno in _NO_STAMP:
+            return
+        raise
+    if not stamp.isdigit():
+        message = f"its attribute {STAMP} holds no token; correct or remove it, then retry"
+        raise AttemptError(message, retryable=False, of_target=True)
+    if int(stamp) >= token:
+        raise AttemptError(f"it bears token {int(stamp)}, which is not lower than the claim's {token}", of_target=True)
+
+
+def _attributes(path: str) -> list[str]:
+    """The names of its extended attributes. Unlike their values, they need no permission to read the thing."""
+    try:
+        return os.listxattr(path)
+    except OSError as error:
+        if error.errno in _NO_STAMP:
+            return []
+        raise

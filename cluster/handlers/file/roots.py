@@ -1,0 +1,241 @@
+"""Resolves a root's path to a folder, and checks that cleanups there are safe. Each problem comes with a remedy.
+
+A folder is refused as a root if:
+
+- its disk is not mounted, or it has lost its marker: every file would seem already gone;
+- its file system caches missing names: a new file could seem already gone;
+- it accepts two spellings of one name: a file would have two targets, and could be deleted while in use;
+- a worker cleans it, or a folder above or below it: likewise.
+
+Must not know: targets, claims.
+"""
+
+import contextlib
+import os
+import re
+import secrets
+import shlex
+import unicodedata
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from garbagetruck.base.hosts import HOST_FILE
+from garbagetruck.cluster.handlers import RESERVED_PREFIX
+from garbagetruck.cluster.handlers.file.neighbours import MARKER_PREFIX, conflict, digest_of, hosts_above, marks_below
+from garbagetruck.cluster.handlers.file.places import Root
+from garbagetruck.cluster.handlers.file.walk import RootIdentity, closing, identify_root, look
+
+FSTAB = "/etc/fstab"
+MOUNTS = "/proc/self/mountinfo"
+"""Needed because `os.path.ismount` does not detect a bind mount within one disk."""
+_ESCAPED = re.compile(r"\\([0-7]{3})")
+_PROBE_PREFIX = f"{RESERVED_PREFIX}probe-"
+SEEN_FOLDER = "roots"
+"""In a node's data folder: one empty file for each root in which the node has seen the marker."""
+_SAFE_LOOKUPS = frozenset({"lookupcache=pos", "lookupcache=positive", "lookupcache=none"})
+"""The kernel shows `positive` as `pos`, and the default, `all`, not at all."""
+
+
+class Markers:
+    """Distinguishes a root from the bare mount point at its path. Methods block, and run on any thread.
+
+    Every node, leader or not, puts an empty marker file into each root and records that in its data folder. From then
+    on a folder at that real path without the marker is not the root. The marker's name holds a digest of the path, so
+    another root's disk does not pass either.
+    """
+
+    def __init__(self, data_dir: Path | None = None, *, joined: bool = False) -> None:
+        """Without `data_dir` it remembers until the process ends. `joined`: other nodes had the roots first."""
+        self._folder = None if data_dir is None else data_dir / SEEN_FOLDER
+        self._joined = joined
+        self._seen: set[str] = set()
+        self._stored: set[str] = set()
+
+    def problem(self, real: str, folder: int) -> str | None:
+        """Why the open `folder` cannot be taken for the root at the path `real`. Changes nothing. Raises `OSError`."""
+        if mark := next(hosts_above(real), None):
+            return conflict(real, mark)
+        digest = digest_of(real)
+        if look(folder, f"{MARKER_PREFIX}{digest}".encode()) is not None:
+            return None
+        command = shlex.join(["touch", f"{real}/{MARKER_PREFIX}{digest}"])
+        remedy = f"Mount its disk, or, if this is the right folder, go on with `{command}`"
+        if digest in self._seen or (self._folder is not None and (self._folder / digest).exists()):
+            return f"the root is another folder now: {real} has lost its marker; was it unmounted or replaced? {remedy}"
+        if self._joined and _is_empty(real):
+            return f"the root {real} is empty, and no other node has left its marker there. {remedy}"
+        # Only a new root is searched. A worker that comes later finds the marker above its own root.
+        below = (each for each in marks_below(real, mount_points()) if each.name == HOST_FILE)
+        return next((conflict(real, each) for each in below), None)
+
+    def keep(self, real: str, folder: int) -> None:
+        """Mark the open `folder` as the root, and record that. If the disk is full, the next call tries again."""
+        digest = digest_of(real)
+        self._seen.add(digest)
+        with contextlib.suppress(OSError):
+            # By descriptor: if the disk was unmounted just now, its path leads to the folder that must not be marked.
+            if look(folder, f"{MARKER_PREFIX}{digest}".encode()) is None:
+                _create(f"{MARKER_PREFIX}{digest}", folder)
+            if self._folder is not None and digest not in self._stored:
+                self._folder.mkdir(exist_ok=True)
+                _create(self._folder / digest)
+                self._stored.add(digest)
+
+
+def _is_empty(folder: str) -> bool:
+    with os.scandir(folder) as entries:
+        return all(entry.name.startswith(_PROBE_PREFIX) for entry in entries)
+
+
+def _create(path: str | Path, folder: int | None = None) -> None:
+    with closing(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o644, dir_fd=folder)) as file:
+        os.fsync(file)
+
+
+@dataclass(frozen=True, slots=True)
+class RootState:
+    """What the latest look at a root found."""
+
+    root: Root
+    identity: RootIdentity | None = None
+    """None while nothing may be cleaned there; `problem` says why."""
+    problem: str = ""
+
+
+def examine(before: RootState, markers: Markers) -> RootState:
+    """Look a root up anew. Takes a few system calls while it is the same folder; another one is checked in full.
+
+    While its path leads nowhere, as between the removal of a link and its creation, the root keeps its real path.
+    """
+    root = before.root
+    try:
+        with _opened(root.configured) as (real, folder):
+            root = replace(root, real=real)
+            found = RootState(root, identify_root(folder))
+            if found != before and (problem := _problem_in(real, folder, markers) or spelling_problem(real)):
+                return RootState(root, problem=problem)
+            markers.keep(real, folder)
+            return found
+    except OSError as error:
+        return RootState(root, problem=_unreachable(root.configured, error))
+
+
+def check_root(configured: str, markers: Markers) -> str | None:
+    """Return the problem that `examine` would find, without the checks that write."""
+    try:
+        with _opened(configured) as (real, folder):
+            return _problem_in(real, folder, markers)
+    except OSError as error:
+        return _unreachable(configured, error)
+
+
+@contextlib.contextmanager
+def _opened(configured: str) -> Iterator[tuple[str, int]]:
+    real = os.path.realpath(configured, strict=True)
+    with closing(os.open(real, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)) as descriptor:
+        yield real, descriptor
+
+
+def _unreachable(root: str, error: OSError) -> str:
+    return (
+        f"the root {root} is not a folder that can be used ({error.strerror}); create it, or mount what belongs there"
+    )
+
+
+def _problem_in(real: str, folder: int, markers: Markers) -> str | None:
+    if real == "/":
+        return "a root is a link to /; point it to a folder below that"
+    return problem_with(real) or _lookup_problem(real, os.fstat(folder).st_dev) or markers.problem(real, folder)
+
+
+def _lookup_problem(real: str, device: int) -> str | None:
+    """By default an NFS client caches that a name is missing, and does not see the file that another client made."""
+    number = f"{os.major(device)}:{os.minor(device)}"
+    above = [(point, fields) for point, fields in _rows(MOUNTS, 4) if _contains(point, real)]
+    if not above:
+        return None
+    # Of several mounts at one point, the last is on top.
+    point, fields = max(reversed(above), key=lambda row: (row[1][2] == number, len(row[0])))
+    kind, options = fields[fields.index("-") + 1], fields[-1].split(",")
+    if kind not in ("nfs", "nfs4") or _SAFE_LOOKUPS.intersection(options):
+        return None
+    return (
+        f"the root {real} is on NFS that caches missing names, so a new file could pass for already gone; "
+        f"mount {point} with the option lookupcache=positive"
+    )
+
+
+def mount_points() -> frozenset[str]:
+    """Where something is mounted, as this process sees it."""
+    return frozenset(_mount_points(MOUNTS, 4))
+
+
+def mount_within(directory: str) -> str | None:
+    """A mount point at or below a real path, if there is one."""
+    return next((point for point in _mount_points(MOUNTS, 4) if _contains(directory, point)), None)
+
+
+def problem_with(root: str, fstab: str = FSTAB, mounts: str = MOUNTS) -> str | None:
+    """Return why a folder cannot be a root, without writing to it."""
+    if not Path(root).is_dir():
+        return f"the root {root} is not a folder; create it, or mount what belongs there"
+    missing = _missing_mount(os.path.realpath(root), fstab, mounts)
+    if missing is not None:
+        return f"the root {root} is missing its disk: {fstab} names {missing}, where nothing is mounted; mount it"
+    if not os.access(root, os.W_OK | os.X_OK):
+        return f"the root {root} cannot be written by this user; nothing could be removed from it"
+    return None
+
+
+def spelling_problem(root: str) -> str | None:
+    """Check whether the file system ignores case or Unicode form. Creates a temporary file."""
+    name = f"{_PROBE_PREFIX}{secrets.token_hex(8)}-\u00e9"
+    probe = Path(root, name)
+    try:
+        probe.touch(exist_ok=False)
+    except (OSError, UnicodeEncodeError):
+        return None  # neither a disk that is full nor a locale without this letter must keep a node from starting
+    try:
+        for other in (name.upper(), unicodedata.normalize("NFD", name)):
+            if os.path.lexists(Path(root, other)):
+                return (
+                    f"the root {root} ignores case or Unicode form, so one file would have two targets; "
+                    "use a file system or mount options that distinguish such names"
+                )
+        return None
+    finally:
+        with contextlib.suppress(FileNotFoundError):
+            probe.unlink()
+
+
+def _missing_mount(root: str, fstab: str, mounts: str) -> str | None:
+    """Return a mount point at or above the root that fstab names, and where nothing is mounted.
+
+    A mount nearer to the root wins: with a disk at `/mnt/data`, a stale line for `/mnt` does not matter.
+    """
+    mounted = [*_mount_points(mounts, 4)]
+    nearest = max((len(each) for each in mounted if _contains(each, root)), default=0)
+    wanted = (each for each in _mount_points(fstab, 1) if each != "/" and _contains(each, root))
+    return next((each for each in wanted if mounted and len(each) > nearest), None)
+
+
+def _contains(point: str, root: str) -> bool:
+    return point == "/" or f"{root}/".startswith(f"{point}/")
+
+
+def _mount_points(table: str, column: int) -> Iterator[str]:
+    return (point for point, _ in _rows(table, column))
+
+
+def _rows(table: str, column: int) -> Iterator[tuple[str, list[str]]]:
+    """Each folder that a table of mounts names, with the fields of its line; none where there is no such table."""
+    try:
+        lines = Path(table).read_text(encoding="utf-8", errors="surrogateescape").split("\n")
+    except OSError:
+        return
+    for line in lines:
+        fields = re.findall(r"[^ \t]+", line)
+        if len(fields) > column and not fields[0].startswith("#"):
+            point = _ESCAPED.sub(lambda escaped: chr(int(escaped[1], 8)), fields[column])
+            yield point.rstrip("/") or "/", fields

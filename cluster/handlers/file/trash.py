@@ -1,0 +1,312 @@
+"""The trash of a root: its layout on disk, and the steps that put an entry in and take it out.
+
+    ROOT/.garbagetruck-trash/      mode 0700
+      clock                        see `RunningClock`
+      3f/                          a shard: the entries whose idempotency key begins so
+        lock
+        KEY                        the note, with the thing's path; renamed to KEY.restored before a restore
+        KEY.DUE                    the thing itself; a folder is renamed to KEY.purging before it is emptied
+
+Invariants:
+
+- A thing is in the trash exactly while KEY.DUE exists. One rename puts it there, and one takes it out.
+- The note is written before the thing arrives, and removed after it has left. It is a symbolic link, because a file
+  system journals those in order with renames; a file's content would need an fsync.
+- A note or a thing changes only under its shard's lock, so nodes and commands can work side by side.
+- No link is followed, and no folder of another user is trusted.
+
+All of this blocks. Must not know: claims, when an entry is purged.
+"""
+
+import contextlib
+import errno
+import fcntl
+import os
+import re
+import stat
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import msgspec
+
+from garbagetruck.cluster.handlers import RESERVED_PREFIX
+from garbagetruck.cluster.handlers.file.fence import FenceBusyError
+from garbagetruck.cluster.handlers.file.walk import (
+    closing,
+    device_of,
+    empty_tree,
+    look,
+    open_directory,
+    rename_no_replace,
+)
+
+TRASH = f"{RESERVED_PREFIX}trash"
+RESTORED = "restored"
+PURGING = "purging"
+NAME = re.compile(r"(?P<key>[0-9a-f]{32})(?:\.(?P<part>[0-9]{1,18}|restored|purging))?")
+"""The names in a shard that belong to entries."""
+NOTE_BYTES_MAX = 65_536
+LOCK_POLL_S = 0.001
+LOCK_WAIT_S = 0.02
+"""How long a node waits for a shard. A holder needs a few file system calls."""
+
+_SHARD = re.compile(r"[0-9a-f]{2}")
+_NOTE_PREFIX = b"note/"
+"""No such folder exists, so a tool that follows the link finds nothing, whatever the note holds."""
+_NO_LINK = frozenset({errno.ENAMETOOLONG, errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS})
+_FILE_FLAGS = os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK
+
+
+class UntrustedTrashError(OSError):
+    """The trash is a link, a mount point or another user's folder."""
+
+
+class Note(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """What is known of a thing in the trash. Stored as JSON: fields may only be added, with defaults."""
+
+    path: str
+    """Relative to the root."""
+    namespace: str
+    resource: str
+    token: int
+    trashed_ms: int
+    until_ms: int
+    """The promised time. Like `trashed_ms`, it counts from 1970."""
+    due_ms: int
+    """The same moment on the trash's `RunningClock`."""
+    fingerprint: bytes
+    parents: tuple[tuple[int, int, int], ...]
+    """Mode, owner and group of each folder above it, from the root down."""
+
+
+def has_note(root: int, key: str) -> bool:
+    """Whether the trash may know this key. It takes no lock: a note is only renamed in the order of these looks."""
+    path = f"{TRASH}/{key[:2]}/{key}"
+    try:
+        return look(root, path.encode()) is not None or look(root, f"{path}.{RESTORED}".encode()) is not None
+    except OSError as error:
+        if error.errno in (errno.ENOTDIR, errno.ELOOP, errno.EACCES):  # it is not ours, and never held the key
+            return False
+        raise
+
+
+class Trash:
+    """An open trash. Its methods raise `OSError`."""
+
+    def __init__(self, descriptor: int, owner: int, lock_wait_s: float) -> None:
+        self.descriptor = descriptor
+        self._owner = owner
+        self._lock_wait_s = lock_wait_s
+
+    def shards(self) -> list[str]:
+        return sorted(filter(_SHARD.fullmatch, os.listdir(self.descriptor)))  # noqa: PTH208 - by descriptor
+
+    @contextlib.contextmanager
+    def shard(self, key: str, *, create: bool = False) -> Iterator["Shard"]:
+        """Open the shard of a key, or the shard with this name."""
+        with _own_folder(self.descriptor, key[:2], self._owner, create=create) as folder:
+            yield Shard(folder, self._owner, self._lock_wait_s)
+
+
+@contextlib.contextmanager
+def opened_trash(
+    root: int, *, create: bool = False, owner: int | None = None, lock_wait_s: float = LOCK_WAIT_S
+) -> Iterator[Trash]:
+    """Open the trash of the open `root`. It must belong to `owner`, by default this user.
+
+    Raises `FileNotFoundError` if there is none, `UntrustedTrashError`, `OSError`.
+    """
+    owner = os.geteuid() if owner is None else owner
+    with _own_folder(root, TRASH, owner, create=create) as folder:
+        yield Trash(folder, owner, lock_wait_s)
+
+
+def trash_problem(root: str) -> str | None:
+    """Why this user could not use the trash that is in a root. Changes nothing."""
+    with contextlib.suppress(OSError):
+        if problem := _distrust(Path(root, TRASH).lstat(), os.geteuid(), device_of(Path(root).stat())):
+            return _refusal(f"{root}/{TRASH}", problem)
+    return None
+
+
+def _distrust(status: os.stat_result, owner: int, device: int) -> str | None:
+    if not stat.S_ISDIR(status.st_mode):
+        return "is a link or a file"
+    if status.st_uid != owner:
+        return f"belongs to user {status.st_uid}, not to user {owner}"
+    return "is a mount point" if device_of(status) != device else None
+
+
+def _refusal(name: str, problem: str) -> str:
+    remedy = "run every node of this root under one user id; if no node made it, move it away"
+    return f"{name} {problem}, so it is not used as a trash; {remedy}"
+
+
+@contextlib.contextmanager
+def _own_folder(above: int, name: str, owner: int, *, create: bool) -> Iterator[int]:
+    try:
+        try:
+            descriptor = open_directory(above, name.encode(), to_list=True)
+        except FileNotFoundError:
+            if not create:
+                raise
+            with contextlib.suppress(FileExistsError):
+                os.mkdir(name, stat.S_IRWXU, dir_fd=above)
+            descriptor = open_directory(above, name.encode(), to_list=True)
+    except OSError as error:
+        found = look(above, name.encode())
+        if found is not None and (problem := _distrust(found, owner, device_of(os.fstat(above)))):
+            raise UntrustedTrashError(error.errno, _refusal(name, problem)) from error
+        raise
+    with closing(descriptor):
+        status = os.fstat(descriptor)
+        if problem := _distrust(status, owner, device_of(status)):
+            raise UntrustedTrashError(errno.EPERM, _refusal(name, problem))
+        if status.st_mode & (stat.S_IRWXG | stat.S_IRWXO):  # as after `chmod -R`, or Kubernetes' `fsGroup`
+            with contextlib.suppress(OSError):  # a read-only copy can still be listed
+                os.fchmod(descriptor, stat.S_IRWXU)
+        yield descriptor
+
+
+class Shard:
+    """An open shard. Its methods raise `OSError`, and those that take the lock also `FenceBusyError`."""
+
+    def __init__(self, descriptor: int, owner: int, lock_wait_s: float) -> None:
+        self.descriptor = descriptor
+        self._owner = owner
+        self._lock_wait_s = lock_wait_s
+
+    @contextlib.contextmanager
+    def locked(self) -> Iterator[None]:
+        with closing(os.open("lock", os.O_RDWR | os.O_CREAT | _FILE_FLAGS, 0o600, dir_fd=self.descriptor)) as lock:
+            if self._owner != os.geteuid() and os.fstat(lock).st_size == 0 and os.fstat(lock).st_nlink == 1:
+                os.fchown(lock, self._owner, -1)  # root may just have created it
+            until_s = time.monotonic() + self._lock_wait_s
+            while not _try_lock(lock):
+                if time.monotonic() >= until_s:
+                    raise FenceBusyError(f"another process holds a lock in {TRASH}")
+                time.sleep(LOCK_POLL_S)
+            yield
+
+    def names(self) -> list[str]:
+        return os.listdir(self.descriptor)  # noqa: PTH208 - by descriptor
+
+    def look(self, name: str) -> os.stat_result | None:
+        return look(self.descriptor, name.encode())
+
+    def note(self, key: str) -> Note | None:
+        """None if the key has no note, or a damaged one."""
+        for name in (key, f"{key}.{RESTORED}"):
+            try:
+                return msgspec.json.decode(self._read(name).removeprefix(_NOTE_PREFIX), type=Note)
+            except FileNotFoundError:
+                continue
+            except ValueError:
+                break
+        return None
+
+    def put(self, key: str, note: Note, parent: int, name: bytes) -> os.stat_result | None:
+        """Move a thing in, and look at what has arrived. Call it under the lock, for a key that has no thing."""
+        text = _NOTE_PREFIX + msgspec.json.encode(note)
+        try:
+            try:
+                self._write(key, text)
+            except FileExistsError:  # an earlier attempt came no further
+                os.unlink(key, dir_fd=self.descriptor)
+                self._write(key, text)
+            move(parent, name, self.descriptor, thing_name(key, note).encode())
+        except OSError:
+            with contextlib.suppress(OSError):
+                self.drop_note(key)
+            raise
+        return self.look(thing_name(key, note))
+
+    def drop_note(self, key: str, *, restored_too: bool = False) -> None:
+        """Remove a key's note, unless its thing is still here. Call it under the lock."""
+        note = self.note(key)
+        if note is not None and (self.look(thing_name(key, note)) or self.look(f"{key}.{PURGING}")):
+            return
+        for name in (key, f"{key}.{RESTORED}") if restored_too else (key,):
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(name, dir_fd=self.descriptor)
+
+    def purge(
+        self, name: str, may_proceed: Callable[[], bool] = lambda: True, on_removed: Callable[[], None] = lambda: None
+    ) -> bool:
+        """Delete the thing with this name, and its note. False if it was restored or purged meanwhile.
+
+        Also raises what `empty_tree` raises. A folder is then left as KEY.purging, which no restore takes for whole.
+        """
+        key = name.partition(".")[0]
+        remains = f"{key}.{PURGING}"
+        with self.locked():
+            if (status := self.look(name)) is None:
+                return False
+            if not stat.S_ISDIR(status.st_mode):
+                os.unlink(name, dir_fd=self.descriptor)
+                self.drop_note(key)
+                return True
+            if name != remains:
+                rename_no_replace(self.descriptor, name.encode(), remains.encode())
+        with contextlib.suppress(FileNotFoundError):  # another process has finished it
+            device = device_of(os.fstat(self.descriptor))
+            empty_tree(self.descriptor, remains.encode(), status.st_ino, device, may_proceed, on_removed)
+            os.rmdir(remains, dir_fd=self.descriptor)
+        if self.look(remains) is not None:
+            raise OSError(errno.EBUSY, "another process is still purging it")
+        with self.locked():
+            self.drop_note(key)
+        return True
+
+    def _write(self, name: str, text: bytes) -> None:
+        try:
+            os.symlink(text, name, dir_fd=self.descriptor)
+        except OSError as error:
+            if error.errno not in _NO_LINK:  # XFS takes links of 1,023 bytes, and some file systems none
+                raise
+            flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | _FILE_FLAGS
+            with os.fdopen(os.open(name, flags, 0o600, dir_fd=self.descriptor), "wb") as file:
+                file.write(text)
+                file.flush()
+                os.fsync(file.fileno())
+
+    def _read(self, name: str) -> bytes:
+        try:
+            return os.readlink(name.encode(), dir_fd=self.descriptor)
+        except OSError as error:
+            if error.errno != errno.EINVAL:
+                raise
+        with closing(os.open(name, os.O_RDONLY | _FILE_FLAGS, dir_fd=self.descriptor)) as file:
+            return os.read(file, NOTE_BYTES_MAX)
+
+
+def thing_name(key: str, note: Note) -> str:
+    return f"{key}.{note.due_ms}"
+
+
+def move(source: int, old: bytes, destination: int, new: bytes, *, by_link: bool = False) -> None:
+    """Move a thing to another folder, and replace nothing. `by_link` is as for `rename_no_replace`."""
+    try:
+        rename_no_replace(source, old, new, into=destination, by_link=by_link)
+    except PermissionError:
+        status = look(source, old)
+        is_own_folder = status is not None and stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid()
+        if status is None or not is_own_folder or status.st_mode & stat.S_IWUSR:
+            raise
+        # Moving a folder rewrites its `..`, so a read-only one must be writable for a moment.
+        with closing(open_directory(source, old)) as folder:
+            itself = Path(f"/proc/self/fd/{folder}")
+            itself.chmod(stat.S_IMODE(status.st_mode) | stat.S_IWUSR)
+            try:
+                rename_no_replace(source, old, new, into=destination)
+            finally:
+                itself.chmod(stat.S_IMODE(status.st_mode))
+
+
+def _try_lock(descriptor: int) -> bool:
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True

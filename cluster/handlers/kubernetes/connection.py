@@ -1,0 +1,258 @@
+"""Authenticated requests to an API server. Only this file imports lightkube, and its HTTP client.
+
+lightkube interprets the kubeconfig and sets up TLS. Its own `delete` takes no preconditions, so
+requests are made with the HTTP client that it configures.
+
+Invariants:
+
+- No variable, default file, proxy or redirect decides where a request goes. TLS always verifies the server.
+- A setting of the kubeconfig that would be ignored is refused, since it might have limited the account.
+- No error contains a credential. The texts of the libraries' errors and a plug-in's output may, so they are dropped.
+
+Must not know: what is requested.
+"""
+
+import asyncio
+import json
+import os
+import signal
+import time
+from collections.abc import AsyncGenerator, Generator, Mapping
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from email.utils import parsedate_to_datetime
+from pathlib import Path
+from subprocess import DEVNULL, PIPE
+from typing import Any
+
+import httpx2
+import yaml
+from lightkube.config.client_adapter import user_auth, verify_cluster
+from lightkube.config.kubeconfig import KubeConfig, SingleConfig
+from lightkube.config.models import Cluster, User, UserExec
+from lightkube.exceptions import ConfigError
+from msgspec import MsgspecError
+from typing_extensions import override
+
+from garbagetruck.base.reading import (
+    PEM_BYTES_MAX,
+    FileError,
+    blaming,
+    check_bounds,
+    pem_path,
+    read_first_line,
+    read_text,
+)
+from garbagetruck.cluster.handlers import AttemptError
+from garbagetruck.cluster.handlers.kubernetes.options import KubernetesOptions, is_safe_server
+from garbagetruck.cluster.handlers.services import retry_after_s, secrets_in
+
+CONNECT_TIMEOUT_S = 5.0
+ANSWER_TIMEOUT_S = 20.0
+ANSWER_BYTES_MAX = 8 << 20
+
+_UNSUPPORTED = {
+    "cluster": ("insecure-skip-tls-verify", "proxy-url", "tls-server-name"),
+    "user": ("as", "as-uid", "as-groups", "as-user-extra", "auth-provider", "username"),
+}
+
+
+class ApiError(AttemptError):
+    """A request has failed. `untouched`: it was not sent, or the API server itself has refused it."""
+
+    def __init__(self, error: str, *, untouched: bool = True, of_target: bool = False) -> None:
+        super().__init__(error, of_target=of_target)
+        self.untouched = untouched
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class Answer:
+    status: int
+    body: bytes
+    date_s: float | None
+    """The server's time of day."""
+    again_in_s: float | None
+    secrets: tuple[str, ...]
+    """What must be hidden if the body is shown."""
+
+
+class Connection:
+    """The connections to one API server. Used on one loop."""
+
+    def __init__(self, options: KubernetesOptions) -> None:
+        self._options = options
+        self._client: httpx2.AsyncClient | None = None
+
+    def open(self) -> None:
+        """Read the files, and connect to nothing yet. Blocks. Raises `ApiError`."""
+        options = self._options
+        source = options.kubeconfig or options.service_account
+        try:
+            config = _from_kubeconfig(options) if options.kubeconfig else _from_service_account(options)
+            user = config.user or User()
+            auth = _PlugIn(user.exec, Path(source).parent) if user.exec else user_auth(user)
+            if user.token_file and not user.exec:
+                auth = _TokenFile(config.abs_file(user.token_file))
+            with ExitStack() as pems:
+                context = verify_cluster(
+                    config.cluster,
+                    user,
+                    lambda path: pems.enter_context(pem_path(config.abs_file(path))),
+                    trust_env=False,
+                )
+            self._client = httpx2.AsyncClient(
+                base_url=config.cluster.server,
+                verify=context,
+                auth=auth,
+                timeout=httpx2.Timeout(ANSWER_TIMEOUT_S, connect=CONNECT_TIMEOUT_S),
+                trust_env=False,
+            )
+        except FileError as error:
+            raise ApiError(str(error)) from None
+        except OSError as error:
+            message = f"{source}, or a file that belongs to it, cannot be used: {error.strerror}; correct it"
+            raise ApiError(message) from None
+        except (yaml.YAMLError, MsgspecError, ConfigError, ValueError, LookupError, TypeError, AttributeError):
+            raise ApiError(f"{source} is not a complete kubeconfig; see whether kubectl can use it") from None
+
+    async def close(self) -> None:
+        client, self._client = self._client, None
+        if client is not None:
+            await client.aclose()
+
+    async def request(self, method: str, path: str, accept: str, body: Mapping[str, object] | None = None) -> Answer:
+        """Send it once, or after a 401 once more with a new token. Raises `ApiError` if there is no answer."""
+        assert self._client is not None, "it was opened"
+        server, content = self._client.base_url, bytearray()
+        try:
+            async with self._client.stream(method, path, json=body, headers={"Accept": accept}) as response:
+                async for chunk in response.aiter_bytes():
+                    content += chunk
+                    if len(content) > ANSWER_BYTES_MAX:
+                        raise ApiError(f"{server} sent more than {ANSWER_BYTES_MAX} bytes", untouched=False)
+        except (httpx2.ConnectError, httpx2.ConnectTimeout, httpx2.PoolTimeout) as error:
+            raise ApiError(f"cannot connect to {server}: {str(error) or 'it took too long'}") from None
+        except httpx2.LocalProtocolError:
+            raise ApiError("the token cannot be sent; use one line of printable characters", untouched=False) from None
+        except httpx2.HTTPError as error:
+            raise ApiError(f"{server} did not answer: {type(error).__name__}", untouched=False) from None
+        except FileError as error:
+            raise ApiError(f"the token's file {error}") from None
+        except (ConfigError, OSError, UnicodeError):
+            raise ApiError("the token's file cannot be read; put it there, readable for the node") from None
+        date_s = None
+        with suppress(ValueError):
+            date_s = parsedate_to_datetime(response.headers.get("Date", "")).timestamp()
+        secrets = secrets_in([response.request.headers.get("Authorization", "")])
+        return Answer(
+            response.status_code, bytes(content), date_s, retry_after_s(response.headers, time.time()), secrets
+        )
+
+
+def _from_service_account(options: KubernetesOptions) -> SingleConfig:
+    folder = Path(options.service_account)
+    cluster = Cluster(server=options.server, certificate_auth=str(folder / "ca.crt"))
+    config = KubeConfig.from_one(cluster=cluster, user=User(token_file=str(folder / "token"))).get()
+    assert config is not None, "it has a current context"
+    return config
+
+
+def _from_kubeconfig(options: KubernetesOptions) -> SingleConfig:
+    path = options.kubeconfig
+    written = _read_yaml(path)
+    whole = KubeConfig.from_dict(written, fname=path)
+    if options.context not in whole.contexts:
+        raise ApiError(f"{path} has no context {options.context!r}; name one of {', '.join(whole.contexts)}")
+    config = whole.get(options.context)
+    assert config is not None, "it has this context"
+    chosen = {
+        part: {each["name"]: each[part] for each in written.get(f"{part}s", ())}.get(getattr(config.context, part), {})
+        for part in _UNSUPPORTED
+    }
+    for part, keys in _UNSUPPORTED.items():
+        for key in keys:
+            if chosen[part].get(key):
+                raise ApiError(f"{path} sets `{key}`, which is not supported; use a context without it")
+    if not is_safe_server(chosen["cluster"].get("server", "")):  # without one, lightkube would try localhost
+        raise ApiError(f"the server in {path} has no TLS, or holds more than an address; write https://HOST[:PORT]")
+    return config
+
+
+def _read_yaml(path: str) -> Any:
+    text, depth = read_text(path, PEM_BYTES_MAX), 0
+    with blaming(path):
+        for values, event in enumerate(yaml.parse(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader))):
+            depth += isinstance(event, yaml.CollectionStartEvent) - isinstance(event, yaml.CollectionEndEvent)
+            check_bounds(depth=depth, values=values)
+    return yaml.safe_load(text)
+
+
+class _TokenFile(httpx2.Auth):
+    """Reads a token from its file, and again after a 401, since the kubelet replaces it."""
+
+    def __init__(self, path: str | os.PathLike[str]) -> None:
+        self._path = path
+        self._token = ""
+
+    @override
+    def auth_flow(self, request: httpx2.Request) -> Generator[httpx2.Request, httpx2.Response, None]:
+        self._token = self._token or read_first_line(self._path)
+        request.headers["Authorization"] = f"Bearer {self._token}"
+        if (yield request).status_code == httpx2.codes.UNAUTHORIZED:
+            self._token = read_first_line(self._path)
+            request.headers["Authorization"] = f"Bearer {self._token}"
+            yield request
+
+
+class _PlugIn(httpx2.Auth):
+    """Gets tokens from a kubeconfig's `exec` plug-in.
+
+    lightkube's own refuses version 1 of the protocol, runs a process for each request that waits, and leaves one that
+    hangs behind.
+    """
+
+    def __init__(self, plug_in: UserExec, folder: Path) -> None:
+        self._plug_in = plug_in
+        self._program = str(folder / plug_in.command) if "/" in plug_in.command else plug_in.command
+        self._token = ""
+        self._renewing = asyncio.Lock()
+
+    @override
+    async def async_auth_flow(self, request: httpx2.Request) -> AsyncGenerator[httpx2.Request, httpx2.Response]:
+        if tried := self._token:
+            request.headers["Authorization"] = f"Bearer {tried}"
+            if (yield request).status_code != httpx2.codes.UNAUTHORIZED:
+                return
+        async with self._renewing:
+            if self._token == tried:
+                self._token = await self._run()
+        request.headers["Authorization"] = f"Bearer {self._token}"
+        yield request
+
+    async def _run(self) -> str:
+        plug_in, failure = self._plug_in, f"the kubeconfig's plug-in {self._program}"
+        asked = {"apiVersion": plug_in.apiVersion, "kind": "ExecCredential", "spec": {"interactive": False}}
+        variables = {each.name: each.value for each in plug_in.env or ()} | {"KUBERNETES_EXEC_INFO": json.dumps(asked)}
+        try:
+            process = await asyncio.create_subprocess_exec(
+                self._program,
+                *plug_in.args or (),
+                env=os.environ | variables,
+                stdin=DEVNULL,
+                stdout=PIPE,
+                stderr=DEVNULL,
+                start_new_session=True,
+            )
+        except OSError as error:
+            raise ApiError(f"{failure} cannot be started: {error.strerror}; install it on every node") from None
+        try:
+            output, _ = await process.communicate()
+        except asyncio.CancelledError:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            await process.wait()
+            raise
+        with suppress(ValueError, LookupError, TypeError):
+            if not process.returncode and isinstance(token := json.loads(output)["status"]["token"], str):
+                return token
+        raise ApiError(f"{failure} gave no token, and ended with {process.returncode}; run it by hand to see why")

@@ -1,0 +1,92 @@
+"""How a request to an S3 store fails, and what each of the store's error codes means.
+
+Must not know: aiobotocore, claims.
+"""
+
+import time
+from dataclasses import dataclass
+from http import HTTPStatus
+from typing import Any
+
+from typing_extensions import override
+
+from garbagetruck.cluster.handlers.http import is_put_off
+from garbagetruck.cluster.handlers.services import retry_after_s
+
+MESSAGE_CHARACTERS_MAX = 300
+NO_VERSION_IDS = (
+    'the store lists no version ids, so nothing fences: choose another fence (fence = "gcs" for Google Cloud Storage)'
+)
+
+_GONE = frozenset({"NoSuchKey", "NoSuchVersion", "NoSuchUpload"})
+"""Only a store sends these codes. A bare 404 may come from a proxy, and proves nothing."""
+_CHANGED = frozenset({"PreconditionFailed", "ConditionalRequestConflict", "412"})
+_FOR_GOOD = frozenset({"NotImplemented", "MethodNotAllowed", "InvalidArgument", "KeyTooLongError", "501", "405"})
+_PROTECTED = frozenset({"AccessDenied", "InvalidRequest", "ObjectUnderActiveHold", "RetentionPolicyNotMet"})
+"""How the deletion of a locked or denied object is refused: by AWS and Ceph, by MinIO, and in two ways by Google."""
+_CONFLICTS = frozenset({409, 412, 423})
+_DELETIONS = frozenset({"delete_object", "delete_objects", "abort_multipart_upload"})
+_DENIED = frozenset({"AccessDenied", "ExpiredToken", "InvalidToken", "TokenRefreshRequired"})
+"""These may come without the status 403: an entry in the answer to a batch has no status, and a bad token has 400."""
+
+
+@dataclass(eq=False)
+class StoreError(Exception):
+    """A request failed; `str()` is for the operator."""
+
+    error: str
+    retryable: bool = True
+    """If not, the same would happen again."""
+    of_target: bool = False
+    """It concerns one object, and not the store."""
+    denied: bool = False
+    """The store refused the credentials, or what was asked with them."""
+    put_off: bool = False
+    """The store asks for fewer requests, which is no failure."""
+    again_in_s: float | None = None
+
+    @override
+    def __str__(self) -> str:
+        return self.error
+
+    @property
+    def is_refusal(self) -> bool:
+        """Whether it is certain that the request had no effect. After a 5xx or a timeout nobody knows."""
+        return self.denied or self.of_target
+
+
+class ChangedError(StoreError):
+    """The store found another object than the one that was named."""
+
+
+class UnfencedError(StoreError):
+    """The store does not offer what the chosen fence binds a deletion to."""
+
+
+class GoneError(StoreError):
+    """What was named is not there: a success for a deletion, and an error for a list."""
+
+
+def refusal(operation: str, response: Any) -> StoreError:
+    """What an error that the store answered with means."""
+    details, metadata = response.get("Error", {}), response.get("ResponseMetadata", {})
+    code, status = str(details.get("Code", "")), metadata.get("HTTPStatusCode", 0)
+    said = one_line(f"{operation}: {code}: {details.get('Message', '')}")
+    if code in _GONE:
+        return GoneError(said)
+    if code in _CHANGED:
+        return ChangedError(said, of_target=True)
+    headers = {name.title(): value for name, value in metadata.get("HTTPHeaders", {}).items()}
+    again_in_s = retry_after_s(headers, time.time())
+    return StoreError(
+        said,
+        retryable=code not in _FOR_GOOD,
+        of_target=operation in _DELETIONS and (code in _PROTECTED or status in _CONFLICTS),
+        denied=status == HTTPStatus.FORBIDDEN or code in _DENIED,
+        put_off=code == "SlowDown" or is_put_off(status, again_in_s),
+        again_in_s=again_in_s,
+    )
+
+
+def one_line(text: str) -> str:
+    return " ".join(text.split())[:MESSAGE_CHARACTERS_MAX]

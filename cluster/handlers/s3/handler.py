@@ -1,0 +1,210 @@
+"""The `s3` handler: an attempt removes what was observed before its claim, and nothing that was written since.
+
+The operator chooses how the store fences (I1, I5):
+
+- `version`: objects are deleted by version id. A later write has another id, whatever its bytes are.
+- `gcs`: an object is deleted if it still has the observed generation. Each write has another generation.
+- `etag`: an object is deleted if it still has the observed ETag. The same bytes, written again, have the same ETag.
+- `none`: an object that is re-created between comparison and deletion is lost.
+
+Unfinished uploads are always fenced: they are aborted by id, and ids are never reused.
+
+Invariants:
+
+- Everything that is deleted is part of the committed identity.
+- One attempt removes at most `objects_max` objects, and as many uploads. With versions that bound is at least two.
+
+Must not know: aiobotocore.
+"""
+
+import asyncio
+from collections import deque
+from collections.abc import Mapping, Sequence
+from typing import ClassVar
+
+from typing_extensions import override
+
+from garbagetruck.cluster.handlers import changed
+from garbagetruck.cluster.handlers.interface import (
+    CleanupCall,
+    CleanupResult,
+    Handler,
+    NotYet,
+    ObservationError,
+    Verdict,
+)
+from garbagetruck.cluster.handlers.s3.batches import Batches
+from garbagetruck.cluster.handlers.s3.connection import Connection
+from garbagetruck.cluster.handlers.s3.errors import StoreError, UnfencedError
+from garbagetruck.cluster.handlers.s3.options import EVERY_KEY, SCHEME, Place, S3Options, locate
+from garbagetruck.cluster.handlers.s3.probes import Probes
+from garbagetruck.cluster.handlers.s3.removal import Listing, Removal
+from garbagetruck.cluster.handlers.s3.store import Store, Upload
+
+CHECK_TIMEOUT_S = 20.0
+PORTIONS_REMEMBERED_MAX = 1_024
+
+_IGNORES_CONDITIONS = (
+    'the store does not heed If-Match, so nothing fences: choose another fence (fence = "gcs" for Google Cloud Storage)'
+)
+_MAY_IGNORE_CONDITIONS = (
+    f"as far as a missing key shows, {_IGNORES_CONDITIONS}, or set probe_object = true to try it with an empty object"
+)
+
+
+class S3Handler(Handler):
+    """Removes things from the named buckets of one store."""
+
+    scheme: ClassVar[str] = SCHEME
+
+    def __init__(self, name: str, options: S3Options) -> None:
+        self._options = options
+        self._store_name = options.store or name
+        self._connection = Connection(options)
+        self._store = Store(self._connection, options.fence)
+        self._probes = Probes(self._connection, self._store, options)
+        self._batches = Batches(self._store, self._probes)
+        self._heeds_conditions: set[str] = set()
+        """Buckets that were seen to refuse a deletion whose condition does not hold."""
+        self._portions: deque[tuple[str, str]] = deque(maxlen=PORTIONS_REMEMBERED_MAX)
+        """Idempotency key and identity of the latest attempts that went on."""
+
+    @override
+    def check(self) -> Sequence[str]:
+        """Connects, lists, and asks what each bucket can do. Blocks, and must not be called on a loop."""
+        return asyncio.run(self._check())
+
+    @override
+    def canonical_target(self, parameters: Mapping[str, str]) -> str:
+        return locate(parameters, self._options.buckets).target(self._store_name)
+
+    @override
+    def fences(self, parameters: Mapping[str, str]) -> bool:
+        """An ETag does not fence: the same bytes, written again, have the same one."""
+        return self._options.fence in ("version", "gcs") or bool(parameters.get("upload_id"))
+
+    @override
+    def watched_files(self) -> Sequence[str]:
+        return (self._options.tls_authority,) if self._options.tls_authority else ()
+
+    @override
+    async def start(self) -> None:
+        await self._connection.open()
+
+    @override
+    async def probe(self) -> None:
+        """Raise when the fence does not hold in some bucket, or when no bucket can be used.
+
+        A bucket that is merely missing or denied stops no other: `clean` looks at its fence before it deletes there.
+        """
+        buckets = self._options.buckets
+        errors = await asyncio.gather(*(self._problem_with(name, prefixes[0]) for name, prefixes in buckets.items()))
+        for bucket, error in zip(buckets, errors, strict=True):
+            if isinstance(error, UnfencedError) or all(errors):
+                raise ValueError(f"bucket {bucket}: {error}")
+
+    @override
+    async def stop(self) -> None:
+        await self._connection.close()
+
+    @override
+    async def observe(self, parameters: Mapping[str, str]) -> str:
+        place = locate(parameters, self._options.buckets)
+        try:
+            return (await self._list(place)).identity
+        except StoreError as error:
+            if error.put_off:
+                raise NotYet(str(error), again_in_s=error.again_in_s) from error
+            first_prefix = self._options.buckets[place.bucket][0]
+            of_target = error.denied and await self._problem_with(place.bucket, first_prefix) is None
+            raise ObservationError(str(error), retryable=error.retryable, of_target=of_target) from error
+
+    @override
+    async def clean(self, call: CleanupCall) -> CleanupResult:
+        place = locate(call.parameters, self._options.buckets)
+        try:
+            listing = await self._list(place)
+            if listing.identity != call.identity:
+                return changed(call.identity, listing.identity).result(untouched=True)
+            if listing.found and (unfenced := await self._unfenced(place)) is not None:
+                return CleanupResult.failed(unfenced, untouched=True)
+        except StoreError as error:
+            if error.put_off:
+                return CleanupResult.accepted(str(error), again_in_s=error.again_in_s, put_off=True, untouched=True)
+            return CleanupResult.failed(
+                str(error), retryable=error.retryable, again_in_s=error.again_in_s, untouched=True
+            )
+        removal = Removal(self._store, self._batches, place, call)
+        result = await removal.run(listing, by_version=self._options.fence == "version")
+        if result.verdict is Verdict.GOES_ON:
+            portion = (call.idempotency_key, call.identity)
+            if portion in self._portions:  # or attempts would follow each other for ever, without a pause
+                return CleanupResult.failed("the store still lists all that it agreed to delete", of_target=True)
+            self._portions.append(portion)
+        return result
+
+    async def _list(self, place: Place) -> Listing:
+        """List the objects and uploads at a place, up to `objects_max` of each. Raises `StoreError`."""
+        store, limit = self._store, self._options.objects_max
+        if place.upload_id:
+            wanted = Upload(place.key, place.upload_id)
+            return Listing((), (wanted,) if await store.has_upload(place.bucket, wanted) else (), is_complete=True)
+        by_version = self._options.fence == "version"
+        if by_version:
+            limit = max(limit, 2)  # the latest version is listed first, and has to be deleted last
+        list_keys = store.versions if by_version else store.objects_below if place.is_prefix else store.objects
+        # Keys that merely begin with this one come after it in the list.
+        found, more_objects = await list_keys(place.bucket, place.key, limit if by_version or place.is_prefix else 1)
+        unfinished = store.uploads_below if place.is_prefix else store.uploads
+        uploads, more_uploads = (
+            await unfinished(place.bucket, place.key, limit) if self._options.uploads else ([], False)
+        )
+        if place.is_prefix:
+            return Listing(tuple(found), tuple(uploads), is_complete=not more_objects and not more_uploads)
+        objects = tuple(each for each in found if each.key == place.key)
+        own_uploads = tuple(each for each in uploads if each.key == place.key)
+        more_versions = by_version and more_objects and len(objects) == len(found)
+        is_complete = not more_versions and not (more_uploads and len(own_uploads) == len(uploads))
+        return Listing(objects, own_uploads, is_complete=is_complete)
+
+    async def _unfenced(self, place: Place) -> str | None:
+        """Return why the chosen fence does not hold in this bucket, or None. Raises `StoreError`."""
+        store, bucket = self._store, place.bucket
+        match self._options.fence:
+            case "version" if not await store.has_versions(bucket):
+                return f"{bucket} does not keep versions, so nothing fences: enable versioning, or choose another fence"
+            case "etag" if bucket not in self._heeds_conditions:
+                if not await self._probes.heeds_conditions(bucket, place.parent):
+                    return _IGNORES_CONDITIONS if self._options.probe_object else _MAY_IGNORE_CONDITIONS
+                self._heeds_conditions.add(bucket)
+        return None
+
+    async def _check(self) -> list[str]:
+        problems: list[str] = []
+        try:
+            async with asyncio.timeout(CHECK_TIMEOUT_S):
+                await self.start()
+                for bucket, prefixes in self._options.buckets.items():
+                    for prefix in prefixes:
+                        problem = await self._problem_with(bucket, prefix)
+                        problems += [f"{bucket}/{prefix}: {problem}"] if problem is not None else []
+        except StoreError as error:
+            problems.append(str(error))
+        except TimeoutError:
+            problems.append(f"the store did not answer in {CHECK_TIMEOUT_S:g} s; see that it can be reached")
+        finally:
+            await self.stop()
+        return problems
+
+    async def _problem_with(self, bucket: str, allowed: str) -> StoreError | None:
+        """What keeps the handler from cleaning below one of the operator's prefixes."""
+        store, prefix = self._store, "" if allowed == EVERY_KEY else allowed
+        try:
+            list_keys = store.versions if self._options.fence == "version" else store.objects
+            await list_keys(bucket, prefix, 1)
+            if self._options.uploads:
+                await store.uploads(bucket, prefix, 1)
+            unfenced = await self._unfenced(Place(bucket, f"{prefix}x"))
+        except StoreError as error:
+            return error
+        return None if unfenced is None else UnfencedError(unfenced)

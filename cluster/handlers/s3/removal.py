@@ -1,0 +1,182 @@
+"""The deletions of one attempt: their order, which of them travel in batches, and what they come to.
+
+Invariants:
+
+- `may_proceed` is checked before each request (I8).
+- A key's latest version is deleted only after the store has confirmed that the older ones are gone.
+- A batch is only a shortcut. An object that it does not remove gets a request of its own, whose answer counts. Only a
+  request to slow down is final.
+
+Must not know: aiobotocore, how a place is listed.
+"""
+
+import asyncio
+import hashlib
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from typing import TypeVar
+
+from garbagetruck.cluster.handlers import STOPPED
+from garbagetruck.cluster.handlers.interface import ABSENT, CleanupCall, CleanupResult
+from garbagetruck.cluster.handlers.s3.batches import OBJECTS_MAX, Batches, fits_batch
+from garbagetruck.cluster.handlers.s3.errors import StoreError
+from garbagetruck.cluster.handlers.s3.options import Place
+from garbagetruck.cluster.handlers.s3.store import Found, Store, Upload
+from garbagetruck.cluster.handlers.services import AGAIN_S_MIN
+
+REQUESTS_IN_FLIGHT_MAX = 8
+"""Of one attempt."""
+RESERVE_SHARE = 0.25
+"""No deletion starts in this last part of an attempt's time, so that the attempt can still report its progress."""
+BATCH_SHARE = 0.6
+"""A batch may take this part of the time that is left, so that single deletions can follow."""
+
+ThingT = TypeVar("ThingT")
+
+
+@dataclass(frozen=True, slots=True)
+class Listing:
+    """What was found at a place."""
+
+    found: tuple[Found, ...]
+    uploads: tuple[Upload, ...]
+    is_complete: bool
+    """Whether the listing is complete."""
+
+    @property
+    def identity(self) -> str:
+        """The text that a claim commits."""
+        if not self.found and not self.uploads:
+            return ABSENT
+        lines = [f"o {each.key!r} {each.version_id} {each.etag} {each.size} {each.modified}" for each in self.found]
+        lines += [f"u {each.key!r} {each.upload_id}" for each in self.uploads]
+        digest = hashlib.blake2b("\n".join(sorted(lines)).encode("utf-8", "surrogatepass"), digest_size=16).hexdigest()
+        more = "" if self.is_complete else " and more"
+        return f"{len(self.found)} objects {len(self.uploads)} uploads{more} {digest}"
+
+
+class Removal:
+    """One attempt's deletions; `run` is called once."""
+
+    def __init__(self, store: Store, batches: Batches, place: Place, call: CleanupCall) -> None:
+        self._store = store
+        self._batches = batches
+        self._place = place
+        self._call = call
+        self._reserve_s = call.remaining_s() * RESERVE_SHARE
+        self._removed = 0
+        self._missing = 0
+        """Listed, and gone before their deletion."""
+        self._stopped = False
+        self._errors: list[tuple[str, StoreError]] = []
+        """Each with its key."""
+        self._in_doubt: set[Found] = set()
+        """Named in a batch that may have deleted them, or may still do so."""
+
+    async def run(self, listing: Listing, *, by_version: bool) -> CleanupResult:
+        """Remove what is listed."""
+        await self._for_each(listing.uploads, self._abort, REQUESTS_IN_FLIGHT_MAX)
+        failed_aborts = len(self._errors)
+        await self._delete([each for each in listing.found if not each.is_latest])
+        # The latest version stays while an older one may be left, which would become the object's content again.
+        unfinished = {key for key, _ in self._errors[failed_aborts:]}
+        if by_version and not listing.is_complete and len(listing.found) > 1:
+            unfinished.add(listing.found[-1].key)
+        await self._delete([each for each in listing.found if each.is_latest and each.key not in unfinished])
+        return self._result(listing)
+
+    async def _delete(self, objects: Sequence[Found]) -> None:
+        """Afterwards each is removed, missing or among the errors, unless the attempt has stopped."""
+        fitting = [each for each in objects if fits_batch(each)]
+        settled: set[Found] = set()
+
+        async def delete_batch(batch: Sequence[Found]) -> None:
+            timeout_s = self._call.remaining_s() * BATCH_SHARE
+            outcomes = await self._batches.delete(self._place, batch, self._may_proceed, timeout_s)
+            for found, outcome in outcomes.items():
+                if isinstance(outcome, bool) or outcome.put_off:
+                    self._count(found.key, outcome)
+                    settled.add(found)
+                elif outcome.retryable and not outcome.is_refusal:  # the others were refused, or not understood
+                    self._in_doubt.add(found)
+
+        batches = [fitting[start : start + OBJECTS_MAX] for start in range(0, len(fitting), OBJECTS_MAX)]
+        with self._batches.room(min(len(batches), REQUESTS_IN_FLIGHT_MAX)) as at_once:
+            await self._for_each(batches, delete_batch, at_once)
+        left = [each for each in objects if each not in settled]
+        await self._for_each(left, self._delete_alone, REQUESTS_IN_FLIGHT_MAX)
+
+    async def _delete_alone(self, found: Found) -> None:
+        try:
+            removed = await self._store.delete(self._place.bucket, found)
+        except StoreError as error:
+            self._count(found.key, error)
+        else:
+            self._count(found.key, removed or found in self._in_doubt)
+
+    async def _abort(self, upload: Upload) -> None:
+        try:
+            self._count(upload.key, await self._store.abort(self._place.bucket, upload))
+        except StoreError as error:
+            self._count(upload.key, error)
+
+    async def _for_each(
+        self, things: Sequence[ThingT], request: Callable[[ThingT], Awaitable[None]], at_once: int
+    ) -> None:
+        """Make a request for each thing, but only while the attempt may still proceed."""
+        waiting = iter(things)
+
+        async def work() -> None:
+            for thing in waiting:
+                if not self._may_proceed():
+                    return
+                await request(thing)
+
+        async with asyncio.TaskGroup() as workers:
+            for _ in range(min(at_once, len(things))):
+                workers.create_task(work())
+
+    def _may_proceed(self) -> bool:
+        self._stopped = self._stopped or self._call.remaining_s() < self._reserve_s or not self._call.may_proceed()
+        return not self._stopped
+
+    def _count(self, key: str, outcome: bool | StoreError) -> None:
+        if isinstance(outcome, StoreError):
+            self._errors.append((key, outcome))
+            self._stopped |= outcome.put_off
+        elif outcome:
+            self._removed += 1
+        else:
+            self._missing += 1
+
+    def _result(self, listing: Listing) -> CleanupResult:
+        """Sum up the deletions as the attempt's result."""
+        progress = f"{self._removed} of {len(listing.found) + len(listing.uploads)} were removed"
+        more = self._stopped or not listing.is_complete
+        if more and (self._removed or self._missing) and all(error.of_target for _, error in self._errors):
+            return CleanupResult.goes_on(f"{progress}, and more are left")
+        if self._errors:
+            return self._refused(progress)
+        if more:
+            return CleanupResult.failed(f"{STOPPED}; {progress}", untouched=self._untouched)
+        had_data = listing.uploads or not all(each.is_marker for each in listing.found)
+        return CleanupResult.done() if self._removed and had_data else CleanupResult.already_gone()
+
+    def _refused(self, progress: str) -> CleanupResult:
+        # A failure of the store decides before a request to slow down, and that before a failure of one object.
+        key, worst = min(self._errors, key=lambda each: (each[1].of_target, each[1].put_off))
+        message = f"{progress}, {len(self._errors)} could not be: {worst} (key {key!r})"
+        again_in_s = max(error.again_in_s or 0.0 for _, error in self._errors) or None
+        if worst.put_off:
+            again_in_s = again_in_s or (AGAIN_S_MIN if self._removed else None)
+            return CleanupResult.accepted(message, again_in_s=again_in_s, put_off=not (self._removed or self._in_doubt))
+        retryable = any(error.retryable for _, error in self._errors)
+        return CleanupResult.failed(
+            message, retryable=retryable, again_in_s=again_in_s, of_target=worst.of_target, untouched=self._untouched
+        )
+
+    @property
+    def _untouched(self) -> bool:
+        """Whether the store has refused every deletion that was sent."""
+        refused = all(error.is_refusal for _, error in self._errors)
+        return refused and not (self._removed or self._missing or self._in_doubt)

@@ -1,0 +1,320 @@
+"""What is asked of an S3 store, and what its answers mean: list, delete, abort.
+
+Invariants:
+
+- A list is whole, or says that more may follow. What is no list never passes for an empty one.
+- Something counts as deleted or gone only if the store says so of exactly that key and version (I13).
+
+Must not know: aiobotocore, claims, which things may be removed. Runs on one event loop.
+"""
+
+import asyncio
+import re
+from collections.abc import Callable, Sequence
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from garbagetruck.cluster.handlers.s3.connection import Connection
+from garbagetruck.cluster.handlers.s3.errors import NO_VERSION_IDS, GoneError, StoreError, UnfencedError, refusal
+from garbagetruck.cluster.handlers.s3.options import Fence
+
+PAGE_MAX = 1_000
+"""Entries in one page of a list: the most that AWS sends. Parsing a page blocks the loop."""
+BUCKET_UPLOADS_MAX = 100_000
+"""Unfinished uploads of a bucket that are searched where the store cannot list them by prefix."""
+SHARED_WAIT_S = 2.0
+"""How long attempts wait for a request that they share. Then each sends its own."""
+
+_GENERATION = re.compile(r"[1-9][0-9]*")
+_REMOVED = 204
+"""What a store answers when it has removed something."""
+
+
+@dataclass(frozen=True, slots=True)
+class Found:
+    """An object, or one of its versions."""
+
+    key: str
+    etag: str
+    size: int
+    modified: str
+    version_id: str = ""
+    """Or Google's generation; empty where neither is looked at."""
+    is_latest: bool = True
+    is_marker: bool = False
+    """Whether it is a delete marker."""
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Upload:
+    """A multipart upload that is neither completed nor aborted."""
+
+    key: str
+    upload_id: str
+
+
+class UnlistedError(StoreError):
+    """The answer to a batch says nothing of this object."""
+
+
+@dataclass(slots=True)
+class _VersioningRequest:
+    """A request for a bucket's versioning that is under way."""
+
+    status: str | None = None
+    ended: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class Store:
+    """One store, with the fence that its deletions are bound to."""
+
+    def __init__(self, connection: Connection, fence: Fence) -> None:
+        self._connection = connection
+        self._fence = fence
+        self._lists_by_prefix: set[str] = set()
+        """Buckets that were seen to list unfinished uploads by the beginning of their keys."""
+        self._is_seaweedfs = False
+        self._versioning_requests: dict[str, _VersioningRequest] = {}
+
+    # -- looking ------------------------------------------------------------------------------------------------
+
+    async def objects(self, bucket: str, prefix: str, limit: int) -> tuple[list[Found], bool]:
+        """List objects with this prefix in key order. Also return whether there may be more than `limit`."""
+
+        def read(page: Any) -> list[Found]:
+            self._is_seaweedfs = page["ResponseMetadata"]["HTTPHeaders"].get("server", "").startswith("SeaweedFS")
+            return [_generation(each) if self._fence == "gcs" else _object(each) for each in page.get("Contents", ())]
+
+        return await self._listed("list_objects_v2", read, limit, Bucket=bucket, Prefix=prefix)
+
+    async def objects_below(self, bucket: str, prefix: str, limit: int) -> tuple[list[Found], bool]:
+        """As `objects`, also on SeaweedFS 4.18: it counts deletion markers towards a page, and ends at a short one."""
+        found, more = await self.objects(bucket, prefix, limit)
+        if more or not self._is_seaweedfs or not await self._may_have_markers(bucket):
+            return found, more
+
+        def read(page: Any) -> list[Found]:
+            return [_object(each) for each in page.get("Versions", ()) if _is_latest(each)]
+
+        return await self._listed("list_object_versions", read, limit, Bucket=bucket, Prefix=prefix)
+
+    async def _may_have_markers(self, bucket: str) -> bool:
+        try:
+            return bool(await self._versioning(bucket))
+        except StoreError as error:
+            if error.denied:  # only the fence by version needs this right
+                return False
+            raise
+
+    async def versions(self, bucket: str, prefix: str, limit: int) -> tuple[list[Found], bool]:
+        """All versions of such objects, deletion markers included, and whether there may be more than `limit`."""
+
+        def read(page: Any) -> list[Found]:
+            versions = [_version(each, is_marker=False) for each in page.get("Versions", ())]
+            versions += [_version(each, is_marker=True) for each in page.get("DeleteMarkers", ())]
+            return sorted(versions, key=lambda each: each.key)  # so that a bound cuts no key but the last
+
+        return await self._listed("list_object_versions", read, limit, Bucket=bucket, Prefix=prefix)
+
+    async def uploads(self, bucket: str, prefix: str, limit: int) -> tuple[list[Upload], bool]:
+        """List unfinished uploads with this prefix. Also return whether there may be more than `limit`."""
+
+        def read(page: Any) -> list[Upload]:
+            return [Upload(each["Key"], each["UploadId"]) for each in page.get("Uploads", ())]
+
+        return await self._listed("list_multipart_uploads", read, limit, Bucket=bucket, Prefix=prefix)
+
+    async def uploads_below(self, bucket: str, prefix: str, limit: int) -> tuple[list[Upload], bool]:
+        """As `uploads`, also where the store lists only those of one exact key or of the whole bucket, as MinIO."""
+        if not await self._hides_uploads(bucket):
+            return await self.uploads(bucket, prefix, limit)
+        everywhere, more = await self.uploads(bucket, "", BUCKET_UPLOADS_MAX)
+        if more:
+            problem = f"{bucket} has over {BUCKET_UPLOADS_MAX} unfinished uploads, and cannot list them by prefix"
+            raise StoreError(f"{problem}; abort them, or set uploads = false")
+        below = sorted(each for each in everywhere if each.key.startswith(prefix))
+        return below[:limit], len(below) > limit
+
+    async def _hides_uploads(self, bucket: str) -> bool:
+        """Whether the bucket has an upload that a list by prefix may miss."""
+        if bucket in self._lists_by_prefix:
+            return False
+        try:
+            sample, _ = await self.uploads(bucket, "", 1)
+            prefix = sample[0].key[:-1] if sample else ""
+            found, _ = await self.uploads(bucket, prefix, 1) if prefix else ([], False)
+        except StoreError as error:
+            if error.denied:  # the account may list its own prefixes only
+                return False
+            raise
+        if any(each.key != prefix for each in found):
+            self._lists_by_prefix.add(bucket)
+            return False
+        return bool(sample)
+
+    async def has_upload(self, bucket: str, upload: Upload) -> bool:
+        """Whether this upload is unfinished."""
+        try:
+            answer = await self._connection.request(
+                "list_parts", Bucket=bucket, Key=upload.key, UploadId=upload.upload_id, MaxParts=1
+            )
+        except GoneError:
+            return False
+        _check_named("list_parts", answer)
+        return True
+
+    async def has_versions(self, bucket: str) -> bool:
+        """Whether everything that is written now gets a version id of its own."""
+        return await self._versioning(bucket) == "Enabled"
+
+    async def _versioning(self, bucket: str) -> str:
+        """Share a request that is under way. Attempts then go on in the same turn, and can share a batch, too."""
+        if (shared := self._versioning_requests.get(bucket)) is not None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(SHARED_WAIT_S):
+                    await shared.ended.wait()
+            return await self._ask_versioning(bucket) if shared.status is None else shared.status
+        shared = self._versioning_requests[bucket] = _VersioningRequest()
+        try:
+            shared.status = await self._ask_versioning(bucket)
+        finally:
+            del self._versioning_requests[bucket]
+            shared.ended.set()
+        return shared.status
+
+    async def _ask_versioning(self, bucket: str) -> str:
+        answer = await self._connection.request("get_bucket_versioning", Bucket=bucket)
+        return str(answer.get("Status", ""))
+
+    async def _listed(
+        self, operation: str, read: Callable[[Any], list[Any]], limit: int, **arguments: str
+    ) -> tuple[list[Any], bool]:
+        found: list[Any] = []
+        page_size = "MaxUploads" if operation == "list_multipart_uploads" else "MaxKeys"
+        listing = self._connection.pages(operation, **arguments, **{page_size: min(limit + 1, PAGE_MAX)})
+        breaks_off = False
+        async with aclosing(listing) as pages:
+            async for page in pages:
+                _check_named(operation, page)
+                breaks_off = bool(page.get("IsTruncated"))
+                found += _below(arguments["Prefix"], operation, read(page))
+                if len(found) > limit or (len(found) == limit and breaks_off):
+                    return found[:limit], True
+        if breaks_off:
+            # botocore treats that as the end, so the remaining objects would seem gone.
+            raise StoreError(f"{operation}: the list is truncated and has no continuation marker")
+        return found, False
+
+    # -- removing -----------------------------------------------------------------------------------------------
+
+    async def delete(self, bucket: str, found: Found) -> bool:
+        """Delete what was found, bound to the fence. False if the store says that it was gone. Raises `StoreError`."""
+        assert found.version_id or self._fence in ("etag", "none"), "it was listed with its version or generation"
+        condition = {
+            "version": {"VersionId": found.version_id},
+            "gcs": {"IfGeneration": found.version_id},
+            "etag": {"IfMatch": found.etag},
+            "none": {},
+        }[self._fence]
+        return await self.deletion("delete_object", Bucket=bucket, Key=found.key, **condition) is not None
+
+    async def abort(self, bucket: str, upload: Upload) -> bool:
+        """End exactly this upload, and free its parts. False when it has ended already."""
+        answer = await self.deletion("abort_multipart_upload", Bucket=bucket, Key=upload.key, UploadId=upload.upload_id)
+        return answer is not None
+
+    async def deletion(self, operation: str, **arguments: str) -> Any:
+        """Send a request that removes one thing. Return the store's answer, or None when nothing was there."""
+        try:
+            answer = await self._connection.request(operation, **arguments)
+        except GoneError:
+            return None
+        status = answer["ResponseMetadata"]["HTTPStatusCode"]
+        if status != _REMOVED:  # a proxy that blocks deletions may answer 200 with a web page
+            raise StoreError(f"{operation}: {status} is not the expected status, so the object may still exist")
+        return answer
+
+    async def delete_batch(self, bucket: str, batch: Sequence[Found]) -> dict[Found, bool | StoreError]:
+        """As `delete` for each, in one request. Only for a store that was seen to heed the fence there.
+
+        Raises `StoreError` if the request fails as a whole.
+        """
+        assert self._fence != "gcs", "a batch cannot name generations"
+        objects = [{"Key": each.key} | self._batch_condition(each) for each in batch]
+        answer = await self._connection.request("delete_objects", Bucket=bucket, Delete={"Objects": objects})
+        return _outcomes(batch, answer, by_version=self._fence == "version")
+
+    def _batch_condition(self, found: Found) -> dict[str, str]:
+        if self._fence == "version":
+            return {"VersionId": found.version_id}
+        return {"ETag": found.etag} if self._fence == "etag" else {}
+
+
+def _outcomes(batch: Sequence[Found], answer: Any, *, by_version: bool) -> dict[Found, bool | StoreError]:
+    """Read the answer to a batch, whose entries come in any order. An error counts before a deletion."""
+
+    def name(entry: Any) -> tuple[str, str]:
+        # For a deletion marker that was deleted, SeaweedFS gives only the second field.
+        version_id = entry.get("VersionId") or entry.get("DeleteMarkerVersionId", "")
+        return entry.get("Key", ""), version_id if by_version else ""
+
+    deleted = {name(each) for each in answer.get("Deleted", ())}
+    errors = {name(each): refusal("delete_objects", {"Error": each}) for each in answer.get("Errors", ())}
+
+    def outcome(found: Found) -> bool | StoreError:
+        if (error := errors.get((found.key, found.version_id))) is not None:
+            return False if isinstance(error, GoneError) else error
+        if (error := errors.get((found.key, ""))) is not None:  # it does not say which version it means
+            return error
+        return (found.key, found.version_id) in deleted or UnlistedError("delete_objects: the answer omits the object")
+
+    return {each: outcome(each) for each in batch}
+
+
+def _check_named(operation: str, answer: Any) -> None:
+    """Raise `StoreError` unless the answer names its bucket, as every real list does.
+
+    botocore parses three other things as an empty list: an empty body, a web page, and the list of all buckets, which a
+    store sends if it does not support bucket names in the host. None of them proves that nothing is there.
+    """
+    if not answer.get("Name") and not answer.get("Bucket"):
+        raise StoreError(f"{operation}: the answer is not a bucket listing; correct endpoint_url or path_style")
+
+
+def _below(prefix: str, operation: str, found: list[Any]) -> list[Any]:
+    """Return `found` if every key has the prefix. Raises `StoreError`: a store or a cache may ignore the prefix."""
+    for each in found:
+        if not each.key.startswith(prefix):
+            raise StoreError(
+                f"{operation}: asked for {prefix!r}, and the store listed {each.key!r}; nothing is removed there"
+            )
+    return found
+
+
+def _object(listed: Any) -> Found:
+    return Found(listed["Key"], listed["ETag"], int(listed["Size"]), listed["LastModified"])
+
+
+def _generation(listed: Any) -> Found:
+    if not _GENERATION.fullmatch(listed.get("Generation", "")):
+        raise UnfencedError("the store lists objects without a generation, so nothing fences: choose another fence")
+    return replace(_object(listed), version_id=listed["Generation"])
+
+
+def _version(listed: Any, *, is_marker: bool) -> Found:
+    if not listed.get("VersionId"):  # what was written before versioning has the id "null"
+        raise UnfencedError(NO_VERSION_IDS)
+    return Found(
+        listed["Key"],
+        listed.get("ETag", ""),
+        int(listed.get("Size", 0)),
+        listed["LastModified"],
+        listed["VersionId"],
+        _is_latest(listed),
+        is_marker,
+    )
+
+
+def _is_latest(listed: Any) -> bool:
+    return bool(listed.get("IsLatest") == "true")

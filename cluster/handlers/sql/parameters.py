@@ -1,0 +1,236 @@
+"""The parameters of SQL statements: a client's values, and the placeholders in the operator's text.
+
+Invariants:
+
+- Each value has one canonical spelling, so that one row has one target: `042` and `42` are the same integer.
+- A value is bound only to types whose equal values have equal spellings. Others are refused before it is sent.
+- No value ever becomes part of the SQL text.
+- Nothing inside a string, a quoted name or a comment counts as a placeholder.
+
+Must not know: which statements there are, connections.
+"""
+
+import decimal
+import enum
+import re
+import uuid
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from datetime import UTC, date, datetime
+from types import MappingProxyType
+
+from garbagetruck.cluster.handlers import CONTROL
+from garbagetruck.cluster.handlers.interface import CleanupCall, InvalidParametersError
+
+# -- Values ------------------------------------------------------------------------------------------------------------
+
+TEXT_BYTES_MAX = 1_024
+INTEGER_MAX = 2**63 - 1
+INTEGER_MIN = -(2**63)
+
+_INTEGER = re.compile(r"-?[0-9]{1,19}", re.ASCII)
+_UUID = re.compile(r"[0-9a-f]{8}-?[0-9a-f]{4}-?[0-9a-f]{4}-?[0-9a-f]{4}-?[0-9a-f]{12}", re.ASCII | re.IGNORECASE)
+_DATE = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}", re.ASCII)
+_TIMESTAMP = re.compile(_DATE.pattern + r"T\d\d:\d\d:\d\d(\.\d{1,6})?(Z|[+-]\d\d:[0-5]\d)", re.ASCII)
+
+
+class ParameterKind(enum.StrEnum):
+    """What the operator may declare a parameter to be."""
+
+    TEXT = "text"
+    INTEGER = "integer"
+    UUID = "uuid"
+    BOOLEAN = "boolean"
+    DATE = "date"
+    TIMESTAMP = "timestamp"
+
+
+Convert = Callable[[str], object]
+
+ACCEPTED: Mapping[ParameterKind, Mapping[str, Convert]] = MappingProxyType(
+    {
+        # Not `bpchar`, which ignores trailing blanks, nor `name`, which is cut: one row would have two targets.
+        ParameterKind.TEXT: {"text": str, "varchar": str},
+        ParameterKind.INTEGER: {"int8": int, "int4": int, "int2": int, "numeric": decimal.Decimal},
+        ParameterKind.UUID: {"uuid": uuid.UUID, "text": str, "varchar": str},
+        ParameterKind.BOOLEAN: {"bool": lambda text: text == "true"},
+        ParameterKind.DATE: {"date": date.fromisoformat},
+        ParameterKind.TIMESTAMP: {"timestamptz": datetime.fromisoformat},
+    }
+)
+"""The server's types that each kind can be bound to, and how."""
+
+BUILT_IN: Mapping[str, Mapping[str, Convert]] = MappingProxyType(
+    {
+        # Tokens go up to 2^53, so `int4` is too small.
+        "fencing_token": {"int8": int, "numeric": decimal.Decimal},
+        "idempotency_key": {"text": str, "varchar": str, "uuid": uuid.UUID},
+        "resource": {"text": str, "varchar": str},
+        "namespace": {"text": str, "varchar": str},
+        "cluster": {"text": str, "varchar": str},
+    }
+)
+"""What every step may name besides the client's parameters."""
+
+
+def built_in_values(call: CleanupCall) -> dict[str, str]:
+    """The values of `BUILT_IN` for one attempt, as text."""
+    return {
+        "fencing_token": str(call.fencing_token),
+        "idempotency_key": call.idempotency_key,
+        "resource": call.resource,
+        "namespace": call.namespace,
+        "cluster": call.cluster_id,
+    }
+
+
+def spelled(kind: ParameterKind, name: str, given: str) -> str:
+    """The canonical spelling of a client's value. Raises `InvalidParametersError`."""
+    match kind:
+        case ParameterKind.TEXT:
+            return _text(name, given)
+        case ParameterKind.INTEGER:
+            if not _INTEGER.fullmatch(given) or not INTEGER_MIN <= int(given) <= INTEGER_MAX:
+                raise InvalidParametersError(name, "is not an integer of 64 bits", "write it in decimal digits")
+            return str(int(given))
+        case ParameterKind.UUID:
+            if not _UUID.fullmatch(given):
+                raise InvalidParametersError(name, "is not a UUID", "write its 32 hexadecimal digits")
+            return str(uuid.UUID(given))
+        case ParameterKind.BOOLEAN:
+            if given not in ("true", "false"):
+                raise InvalidParametersError(name, "is neither true nor false", "write one of the two")
+            return given
+        case ParameterKind.DATE:
+            try:
+                return date.fromisoformat(given if _DATE.fullmatch(given) else "").isoformat()
+            except ValueError:
+                raise InvalidParametersError(name, "is not a date", "write it as in 2030-12-31") from None
+        case ParameterKind.TIMESTAMP:
+            return _timestamp(name, given)
+
+
+def _timestamp(name: str, given: str) -> str:
+    try:
+        return datetime.fromisoformat(given if _TIMESTAMP.fullmatch(given) else "").astimezone(UTC).isoformat()
+    except (ValueError, OverflowError):
+        remedy = "write it with a time zone and at most six decimals, as in 2030-12-31T23:00:00Z"
+        raise InvalidParametersError(name, "is not a timestamp", remedy) from None
+
+
+def _text(name: str, given: str) -> str:
+    if not given:
+        raise InvalidParametersError(name, "is empty", "give it a value")
+    if CONTROL.search(given):
+        raise InvalidParametersError(name, "contains a control character", "use printable text")
+    if len(given.encode()) > TEXT_BYTES_MAX:
+        raise InvalidParametersError(name, "is too long", f"use at most {TEXT_BYTES_MAX} bytes")
+    return given
+
+
+# -- Placeholders ------------------------------------------------------------------------------------------------------
+# The lexical rules are those of PostgreSQL 13 to 18 (chapter 4.1 of its manual), with `standard_conforming_strings` on.
+
+SQL_BYTES_MAX = 16_384
+
+_TOKEN = re.compile(
+    r"""
+      (?P<escaped> (?<![\w$]) [eE] ' (?: [^'\\] | \\. | '' )* ' )
+    | (?P<quoted> ' [^']* ' | " [^"]* " )
+    | (?P<dollars> (?<![\w$]) \$ (?P<tag> (?: [^\W\d]\w* )? ) \$ .*? \$ (?P=tag) \$ )
+    | (?P<line> -- [^\n]* )
+    | (?P<block> /\* )
+    | (?P<plain> :: | := )
+    | (?<![\w)\]"]) : (?P<name> [A-Za-z_][A-Za-z0-9_]* )  # after an operand it is a slice: a[1:n]
+    | (?P<numbered> (?<![\w$]) \$ [0-9]+ )
+    | (?P<end> ; )
+    | (?P<open> ['"] | (?<![\w$]) \$ (?: [^\W\d]\w* )? \$ )
+    """,
+    re.VERBOSE | re.DOTALL,
+)
+_BLOCK_EDGE = re.compile(r"/\*|\*/")
+_CHANGING_PART = re.compile(r"\(\s*(?:DELETE|UPDATE|INSERT|MERGE|WITH)\b", re.IGNORECASE)
+_FIRST_WORD = re.compile(r"[\s(]*([A-Za-z]+)")
+
+
+class SqlTextError(ValueError):
+    """The text is not one statement with named placeholders. `problem` and `remedy` are for the operator."""
+
+    def __init__(self, problem: str, remedy: str) -> None:
+        super().__init__(f"{problem}; {remedy}")
+        self.problem = problem
+        self.remedy = remedy
+
+
+@dataclass(frozen=True, slots=True)
+class SqlText:
+    """One statement as the server gets it."""
+
+    text: str
+    names: tuple[str, ...]
+    """What `$1`, `$2`, … stand for; each name once."""
+    verb: str
+    """Its first word, in capitals; "" when there is none."""
+    has_changing_parts: bool = False
+    """Whether a part of its WITH may change rows, which the server leaves out of the count that it reports."""
+
+    def as_text(self) -> "SqlText":
+        """This query with each row as one text. The driver's Python values lose differences, and some fail."""
+        query = f"SELECT ROW(observed.*)::pg_catalog.text FROM ({self.text}\n) AS observed"  # noqa: S608 - no value
+        return replace(self, text=query)
+
+
+def read_sql(written: str) -> SqlText:
+    """Replace each `:name` with `$1`, `$2`, …. Raises `SqlTextError` unless the text is one plain statement."""
+    if len(written.encode("utf-8", "surrogatepass")) > SQL_BYTES_MAX:
+        raise SqlTextError("is too long", f"use at most {SQL_BYTES_MAX} bytes")
+    if "\0" in written:
+        raise SqlTextError("contains a NUL character", "use text")
+    names: dict[str, int] = {}
+    text: list[str] = []
+    code: list[str] = []
+    """The same without comments, strings and names in quotes."""
+    for part, is_code in _parts(written, names):
+        text.append("" if is_code and part == ";" else part)  # so that it can be a subquery
+        code.append(part if is_code else " ")
+    statement, semicolon, rest = "".join(code).partition(";")
+    if semicolon and rest.strip(" \t\r\n;"):
+        raise SqlTextError("holds more than one statement", "write each as a step of its own")
+    if not statement.strip():
+        raise SqlTextError("holds no statement", "write one")
+    first = _FIRST_WORD.match(statement)
+    verb = first.group(1).upper() if first else ""
+    return SqlText("".join(text), tuple(names), verb, verb == "WITH" and bool(_CHANGING_PART.search(statement)))
+
+
+def _parts(written: str, names: dict[str, int]) -> Iterator[tuple[str, bool]]:
+    """The text in pieces, each with whether it is code: neither a comment nor quoted. Numbers the `names`."""
+    at = 0
+    while (token := _TOKEN.search(written, at)) is not None:
+        yield written[at : token.start()], True
+        at = token.end()
+        match token.lastgroup:
+            case "name":
+                yield f"${names.setdefault(token['name'], len(names) + 1)}", False
+            case "end" | "plain":
+                yield token.group(), True
+            case "block":
+                at = _end_of_block(written, token.start())
+                yield written[token.start() : at], False
+            case "numbered":
+                raise SqlTextError(f"contains {token.group()}", "name its parameters, as in :id")
+            case "open":
+                raise SqlTextError(f"contains a quotation by {token.group()} that does not end", "end it")
+            case _:
+                yield token.group(), False
+    yield written[at:], True
+
+
+def _end_of_block(written: str, start: int) -> int:
+    """The position after the comment that begins at `start`. Such comments nest."""
+    depth = 0
+    for edge in _BLOCK_EDGE.finditer(written, start):
+        depth += 1 if edge.group() == "/*" else -1
+        if depth == 0:
+            return edge.end()
+    raise SqlTextError("contains a comment that does not end", "end it")

@@ -1,0 +1,1 @@
+"""Who belongs to the cluster: this node's identity, the members' addresses, and changes of the membership."""
