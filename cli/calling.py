@@ -36,12 +36,12 @@ from garbagetruck.client import (
     World,
     connect,
     errors,
-    leases,
     real_world,
 )
-from garbagetruck.client.cleanup_text import cleanup_of_text, text_of_cleanup
-from garbagetruck.client.credentials import Credentials
-from garbagetruck.client.endpoints import addresses_of
+from garbagetruck.client.calls import leases
+from garbagetruck.client.connection.credentials import Credentials
+from garbagetruck.client.connection.endpoints import addresses_of
+from garbagetruck.client.records.cleanup_text import cleanup_of_text, text_of_cleanup
 
 T = TypeVar("T")
 

@@ -38,7 +38,8 @@ from garbagetruck.cli.flags import (
 from garbagetruck.cli.hosting import Hosting, Root
 from garbagetruck.cli.lease_exec import LeasedCommand
 from garbagetruck.cli.render import Column, fail, note, print_done, print_one, print_rows
-from garbagetruck.client import Lease, Listing, SessionRecord, Truck, leases
+from garbagetruck.client import Lease, Listing, SessionRecord, Truck
+from garbagetruck.client.calls import leases
 from garbagetruck.client.errors import GarbageTruckError, Refused
 
 app = typer.Typer(name="lease", help="Acquire, renew, release and show leases.", no_args_is_help=True)

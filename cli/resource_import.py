@@ -51,17 +51,8 @@ from garbagetruck.cli.render import (
     note,
     print_one,
 )
-from garbagetruck.client import (
-    Lease,
-    LeaseRequest,
-    LeaseState,
-    LeaseSummary,
-    Listing,
-    Resource,
-    ResourceState,
-    Truck,
-    leases,
-)
+from garbagetruck.client import Lease, LeaseRequest, LeaseState, LeaseSummary, Listing, Resource, ResourceState, Truck
+from garbagetruck.client.calls import leases
 from garbagetruck.client.errors import (
     FeatureNotBuilt,
     GarbageTruckError,

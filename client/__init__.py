@@ -4,8 +4,10 @@ Users may rely on the names that this module exports.
 """
 
 from garbagetruck.base.hosts import HostError, host_id
-from garbagetruck.client.caller import Listing, Page
-from garbagetruck.client.credentials import Tls
+from garbagetruck.client.calls.snapshots import Snapshot, SnapshotCheck
+from garbagetruck.client.calls.targets import Inspection, Standing, TargetStanding
+from garbagetruck.client.connection.caller import Listing, Page
+from garbagetruck.client.connection.credentials import Tls
 from garbagetruck.client.errors import (
     CleanupConflict,
     DeadlineExceeded,
@@ -33,9 +35,26 @@ from garbagetruck.client.errors import (
     Unauthenticated,
     Unavailable,
 )
-from garbagetruck.client.history import History, HistoryGap, HistoryOutcome, HistoryRow
 from garbagetruck.client.lease import Lease, Lost
-from garbagetruck.client.overview import (
+from garbagetruck.client.records import (
+    Claim,
+    Cleanup,
+    CleanupOutcome,
+    CleanupStep,
+    Hold,
+    Holder,
+    LeaseRequest,
+    LeaseState,
+    LeaseSummary,
+    PendingCleanup,
+    Resource,
+    ResourceState,
+    SessionRecord,
+    SessionState,
+    Verdict,
+)
+from garbagetruck.client.records.history import History, HistoryGap, HistoryOutcome, HistoryRow
+from garbagetruck.client.records.overview import (
     AbsentHost,
     AccessStatus,
     Bounds,
@@ -62,30 +81,11 @@ from garbagetruck.client.overview import (
     Usage,
     Worker,
 )
-from garbagetruck.client.records import (
-    Claim,
-    Cleanup,
-    CleanupOutcome,
-    CleanupStep,
-    Hold,
-    Holder,
-    LeaseRequest,
-    LeaseState,
-    LeaseSummary,
-    PendingCleanup,
-    Resource,
-    ResourceState,
-    SessionRecord,
-    SessionState,
-    Verdict,
-)
+from garbagetruck.client.records.story import Obstacle, Story
 from garbagetruck.client.session import Session
-from garbagetruck.client.snapshots import Snapshot, SnapshotCheck
-from garbagetruck.client.story import Obstacle, Story
 from garbagetruck.client.sync import SyncLease, SyncSession, SyncTruck, connect_sync
-from garbagetruck.client.targets import Inspection, Standing, TargetStanding
-from garbagetruck.client.tasks import Task
 from garbagetruck.client.truck import Truck, connect
+from garbagetruck.client.worker.tasks import Task
 from garbagetruck.client.world import World, real_world
 
 __all__ = [

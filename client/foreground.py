@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from contextvars import copy_context
 from typing import Any, Concatenate, ParamSpec
 
-from garbagetruck.client.portal import SyncMethod
+from garbagetruck.client.connection.portal import SyncMethod
 
 P = ParamSpec("P")
 

@@ -11,10 +11,10 @@ from dataclasses import dataclass
 
 from typing_extensions import override
 
-from garbagetruck.client.caller import hiding
+from garbagetruck.client.connection.caller import hiding
 from garbagetruck.client.errors import LeaseLost
 from garbagetruck.client.records import LeaseState, LeaseSummary
-from garbagetruck.client.translate import record_of
+from garbagetruck.client.records.translate import record_of
 from garbagetruck.client.world import NANOSECONDS_PER_MILLISECOND, NANOSECONDS_PER_SECOND
 from garbagetruck.v1 import lease_pb2
 

@@ -5,8 +5,9 @@ import logging
 from garbagetruck.base.printing import printable
 
 
-def logger_of(module: str) -> logging.Logger:
-    logger = logging.getLogger(module)
+def logger_of(name: str) -> logging.Logger:
+    """Applications configure loggers by name, so a name stays when its module moves."""
+    logger = logging.getLogger(f"garbagetruck.client.{name}")
     logger.addFilter(_escape)  # a parent's filter would not see its children's records
     return logger
 

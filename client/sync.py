@@ -12,13 +12,12 @@ from typing import Generic, Self, TypeVar, overload
 
 from typing_extensions import override
 
-from garbagetruck.client.caller import Listing, Page, hiding
-from garbagetruck.client.credentials import Tls, Token
-from garbagetruck.client.errors import GarbageTruckError
-from garbagetruck.client.foreground import in_foreground
-from garbagetruck.client.lease import HeldLease, Lease, Lost
-from garbagetruck.client.leases import One
-from garbagetruck.client.portal import (
+from garbagetruck.client.calls.leases import One
+from garbagetruck.client.calls.services import Access, Cleanups, Namespaces, Resources, Sessions
+from garbagetruck.client.calls.snapshots import Snapshots
+from garbagetruck.client.connection.caller import Listing, Page, hiding
+from garbagetruck.client.connection.credentials import Tls, Token
+from garbagetruck.client.connection.portal import (
     Portal,
     SyncContext,
     SyncWrapper,
@@ -28,10 +27,11 @@ from garbagetruck.client.portal import (
     iterating,
     plain_as,
 )
+from garbagetruck.client.errors import GarbageTruckError
+from garbagetruck.client.foreground import in_foreground
+from garbagetruck.client.lease import HeldLease, Lease, Lost
 from garbagetruck.client.records import Duration
-from garbagetruck.client.services import Access, Cleanups, Namespaces, Resources, Sessions
 from garbagetruck.client.session import Session
-from garbagetruck.client.snapshots import Snapshots
 from garbagetruck.client.truck import TIMEOUT_S_DEFAULT, Truck, connect
 from garbagetruck.client.world import World
 

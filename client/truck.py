@@ -10,7 +10,10 @@ from contextlib import aclosing
 from types import TracebackType
 from typing import Self
 
-from garbagetruck.client.caller import Caller, Listing, Openable, consistency, seconds
+from garbagetruck.client.calls.leases import Leases
+from garbagetruck.client.calls.services import Access, Cleanups, Namespaces, Resources, Sessions
+from garbagetruck.client.calls.snapshots import Snapshots
+from garbagetruck.client.calls.targets import Inspection, inspect_targets
 from garbagetruck.client.connection import (
     UNKNOWN_INCARNATION,
     CallBackoff,
@@ -18,20 +21,17 @@ from garbagetruck.client.connection import (
     Incarnation,
     incarnation_of_answer,
 )
-from garbagetruck.client.credentials import Credentials, Tls, Token
-from garbagetruck.client.endpoints import addresses_of
+from garbagetruck.client.connection.caller import Caller, Listing, Openable, consistency, seconds
+from garbagetruck.client.connection.credentials import Credentials, Tls, Token
+from garbagetruck.client.connection.endpoints import addresses_of
 from garbagetruck.client.errors import DeadlineExceeded, EventsLost, OutcomeUnknown, Unauthenticated, Unavailable
-from garbagetruck.client.leases import Leases
-from garbagetruck.client.overview import ClusterStatus, Event, Handler, Member
 from garbagetruck.client.records import Duration, OneCleanup
-from garbagetruck.client.services import Access, Cleanups, Namespaces, Resources, Sessions
+from garbagetruck.client.records.overview import ClusterStatus, Event, Handler, Member
+from garbagetruck.client.records.translate import cluster_status, event_type_value, record_of, records_of
 from garbagetruck.client.session import Session
-from garbagetruck.client.snapshots import Snapshots
-from garbagetruck.client.targets import Inspection, inspect_targets
-from garbagetruck.client.tasks import Function
-from garbagetruck.client.translate import cluster_status, event_type_value, record_of, records_of
 from garbagetruck.client.under_test import WHILE_IMPORTING
 from garbagetruck.client.worker import CONCURRENCY_DEFAULT, Offer, work
+from garbagetruck.client.worker.tasks import Function
 from garbagetruck.client.world import World, real_world
 from garbagetruck.v1 import cleanup_pb2, cluster_pb2, event_pb2
 

@@ -17,7 +17,7 @@ from typing import Any, Self
 
 from garbagetruck.client.errors import invalid
 from garbagetruck.client.records import Duration
-from garbagetruck.client.translate import milliseconds
+from garbagetruck.client.records.translate import milliseconds
 from garbagetruck.client.under_test import BY_ENDPOINT, ClientsUnderTest, SessionUnderTest
 from garbagetruck.testing import messages
 from garbagetruck.testing.functions import Calls, Function

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 
-from garbagetruck.client import tasks
+from garbagetruck.client.worker import tasks
 from garbagetruck.testing.messages import Call
 from garbagetruck.v1.worker_pb2 import TaskAnswer
 

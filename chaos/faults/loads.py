@@ -21,8 +21,8 @@ from garbagetruck.base.addresses import split_address
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.processes.cluster import Cluster
 from garbagetruck.chaos.workload.caller import failed
-from garbagetruck.client.endpoints import Stubs
-from garbagetruck.client.failures import error_of_status
+from garbagetruck.client.connection.endpoints import Stubs
+from garbagetruck.client.connection.failures import error_of_status
 from garbagetruck.v1 import cleanup_pb2, event_pb2, lease_pb2, resource_pb2
 
 NAMESPACE = HOLDER = "load"

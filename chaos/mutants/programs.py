@@ -5,11 +5,10 @@ from typing import Any
 
 from garbagetruck.chaos.mutants.mutant import in_programs, mutant
 from garbagetruck.chaos.mutants.patch import Patch
-from garbagetruck.client import recovery
-from garbagetruck.client.holdings import Holdings
-from garbagetruck.client.members import Member
-from garbagetruck.client.session import Session
-from garbagetruck.client.strays import Strays
+from garbagetruck.client.session import Session, recovery
+from garbagetruck.client.session.holdings import Holdings
+from garbagetruck.client.session.members import Member
+from garbagetruck.client.session.strays import Strays
 from garbagetruck.cluster.machine import keeps, lockouts
 
 DELETED_IN_USE, DELETED_THOUGH_KEPT, LEFT = "I15: .* under a running block", "I14: .* then deleted", "I4: .* gone"

@@ -5,7 +5,7 @@ from typing import Any
 from garbagetruck.chaos.mutants.mutant import in_programs, mutant
 from garbagetruck.chaos.mutants.patch import Patch
 from garbagetruck.client import worker
-from garbagetruck.client.tasks import Task
+from garbagetruck.client.worker.tasks import Task
 from garbagetruck.cluster.cleanup.registry import Registered
 from garbagetruck.cluster.cleanup.workers.assignment import Assignment
 from garbagetruck.cluster.handlers.interface import CleanupResult

@@ -29,7 +29,7 @@ from garbagetruck.chaos.processes.proc import tail_of
 from garbagetruck.chaos.processes.settings import Settings, reconfigure
 from garbagetruck.chaos.processes.vault import Vault
 from garbagetruck.chaos.processes.wires import Kind
-from garbagetruck.client.endpoints import CHANNEL_OPTIONS, Stubs
+from garbagetruck.client.connection.endpoints import CHANNEL_OPTIONS, Stubs
 from garbagetruck.cluster.local import layout
 from garbagetruck.cluster.local.ports import free_base_port
 from garbagetruck.cluster.local.supervisor import node_environment

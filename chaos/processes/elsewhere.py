@@ -22,7 +22,7 @@ from garbagetruck.chaos.processes.cluster import (
     ClusterFailed,
 )
 from garbagetruck.chaos.processes.orders import command_of
-from garbagetruck.client.endpoints import CHANNEL_OPTIONS, Stubs
+from garbagetruck.client.connection.endpoints import CHANNEL_OPTIONS, Stubs
 from garbagetruck.cluster.local.ports import HTTP_PORT_OFFSET, PEER_PORT_OFFSET, RAFT_PORT_OFFSET, free_base_port
 from garbagetruck.cluster.local.supervisor import node_environment
 from garbagetruck.v1 import cluster_pb2

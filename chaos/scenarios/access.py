@@ -23,7 +23,7 @@ from garbagetruck.chaos.scenarios.loads import with_sessions
 from garbagetruck.chaos.scenarios.scenario import scenario
 from garbagetruck.chaos.stage import PROGRESS_S_MAX, Stage, set_up_namespace
 from garbagetruck.chaos.workload.caller import Caller, RunContext
-from garbagetruck.client.endpoints import CHANNEL_OPTIONS, Stubs
+from garbagetruck.client.connection.endpoints import CHANNEL_OPTIONS, Stubs
 from garbagetruck.client.world import boottime_ns
 from garbagetruck.v1 import cleanup_spec_pb2, event_pb2
 

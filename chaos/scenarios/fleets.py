@@ -18,7 +18,7 @@ from garbagetruck.chaos.processes.proxy import Direction, Wire
 from garbagetruck.chaos.scenarios.scenario import scenario
 from garbagetruck.chaos.stage import Stage
 from garbagetruck.chaos.workload.caller import Caller, RunContext
-from garbagetruck.client.endpoints import CHANNEL_OPTIONS, Stubs
+from garbagetruck.client.connection.endpoints import CHANNEL_OPTIONS, Stubs
 from garbagetruck.client.world import boottime_ns
 from garbagetruck.v1 import cleanup_spec_pb2, cluster_pb2, namespace_pb2
 

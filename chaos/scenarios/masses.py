@@ -10,7 +10,7 @@ import grpc.aio
 from garbagetruck.chaos.faults.processes import Kill
 from garbagetruck.chaos.scenarios.scenario import scenario
 from garbagetruck.chaos.stage import RECOVERY_S_MAX, Stage
-from garbagetruck.client.endpoints import Stubs
+from garbagetruck.client.connection.endpoints import Stubs
 from garbagetruck.v1 import lease_pb2, namespace_pb2
 
 LEASES = 100_000

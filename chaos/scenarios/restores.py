@@ -16,7 +16,7 @@ from garbagetruck.chaos.scenarios.catching_up import caught_up, keeps_the_passwo
 from garbagetruck.chaos.scenarios.scenario import scenario
 from garbagetruck.chaos.stage import Stage
 from garbagetruck.chaos.workload.caller import Caller
-from garbagetruck.client.endpoints import Stubs
+from garbagetruck.client.connection.endpoints import Stubs
 from garbagetruck.v1 import resource_pb2
 
 FILES = 6

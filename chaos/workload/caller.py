@@ -13,9 +13,9 @@ import grpc
 import grpc.aio
 
 from garbagetruck.chaos.history import Attempt, History, Outcome, Verb
-from garbagetruck.client.endpoints import Stubs
+from garbagetruck.client.connection.endpoints import Stubs
+from garbagetruck.client.connection.failures import error_of_call, never_sent
 from garbagetruck.client.errors import GarbageTruckError, OutcomeUnknown, Refused, Unavailable
-from garbagetruck.client.failures import error_of_call, never_sent
 from garbagetruck.v1 import lease_pb2, resource_pb2, session_pb2
 
 ATTEMPT_TIMEOUT_S = 2.0

@@ -13,7 +13,7 @@ import grpc.aio
 
 from garbagetruck.chaos.history import Attempt, Outcome, Verb
 from garbagetruck.chaos.workload.caller import ATTEMPT_TIMEOUT_S, Caller, failed, outcome_of
-from garbagetruck.client.failures import error_of_status
+from garbagetruck.client.connection.failures import error_of_status
 from garbagetruck.v1 import lease_pb2
 
 STREAM_TIMEOUT_S = 60.0

@@ -14,8 +14,8 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from garbagetruck.client import Tls
-from garbagetruck.client.registration import Registration
 from garbagetruck.client.session import Session
+from garbagetruck.client.session.registration import Registration
 from garbagetruck.client.truck import Truck, connect
 
 NAMESPACE = "sessions"

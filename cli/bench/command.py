@@ -33,7 +33,7 @@ from garbagetruck.cli.bench.subject import Throwaway, connect
 from garbagetruck.cli.exits import Exit, interrupted_by_termination
 from garbagetruck.cli.flags import examples_text, positive_duration_ms
 from garbagetruck.cli.render import fail, note, say
-from garbagetruck.client.endpoints import addresses_of
+from garbagetruck.client.connection.endpoints import addresses_of
 from garbagetruck.cluster.local.ports import NoFreePorts
 
 DURATION_S_DEFAULT = 5.0

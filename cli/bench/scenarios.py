@@ -44,7 +44,7 @@ from garbagetruck.cli.bench.subject import (
     read_locally,
     until_usage,
 )
-from garbagetruck.client.endpoints import Stubs
+from garbagetruck.client.connection.endpoints import Stubs
 from garbagetruck.v1 import cluster_pb2, lease_pb2, namespace_pb2, resource_pb2, session_pb2
 
 Measure = Callable[[Subject, Run], Awaitable[list[Row]]]

@@ -28,7 +28,7 @@ import grpc.aio
 from garbagetruck.chaos.processes.lifetime import PR_SET_PDEATHSIG
 from garbagetruck.cli.bench.load import BenchError, Span, waiting
 from garbagetruck.cli.bench.minio import Minio
-from garbagetruck.client.endpoints import CHANNEL_OPTIONS, Stubs
+from garbagetruck.client.connection.endpoints import CHANNEL_OPTIONS, Stubs
 from garbagetruck.cluster.access.grants import new_token, proof_line
 from garbagetruck.cluster.local.ports import free_base_port
 from garbagetruck.v1 import cleanup_spec_pb2, cluster_pb2, header_pb2, lease_pb2, namespace_pb2

@@ -11,7 +11,7 @@ import sys
 from pathlib import Path
 
 import garbagetruck
-from garbagetruck.client import portal
+from garbagetruck.client.connection import portal
 
 SCENARIO, ENDPOINTS = sys.argv[1:]
 PATIENCE_S = 30

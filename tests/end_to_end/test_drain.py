@@ -19,7 +19,7 @@ from grpc import aio
 
 import garbagetruck
 from garbagetruck.client import CleanupSettings
-from garbagetruck.client.endpoints import Stubs
+from garbagetruck.client.connection.endpoints import Stubs
 from garbagetruck.client.errors import GarbageTruckError
 from garbagetruck.v1 import cleanup_spec_pb2, lease_pb2
 from tests.cluster_fixtures.local import LocalCluster, Node

@@ -12,7 +12,7 @@ import pytest
 from garbagetruck.base import reading
 from garbagetruck.base.hosts import HOST_FILE, host_id
 from garbagetruck.base.reading import FileError
-from garbagetruck.client.credentials import Credentials, Tls
+from garbagetruck.client.connection.credentials import Credentials, Tls
 from garbagetruck.cluster.access import issuing
 from garbagetruck.cluster.access.certificates import ApiTls, load_certificates
 from garbagetruck.cluster.config.checks import SettingsError

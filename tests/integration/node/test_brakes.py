@@ -6,7 +6,7 @@ import socket
 import aiohttp
 
 import garbagetruck
-from garbagetruck.client.overview import CleanupSettings, CleanupStatus
+from garbagetruck.client.records.overview import CleanupSettings, CleanupStatus
 from garbagetruck.cluster.machine.model import CleanupSpec, EventType
 from garbagetruck.cluster.machine.operations import AcquireLease, ReleaseLeases
 from garbagetruck.cluster.node.running import ServerNode

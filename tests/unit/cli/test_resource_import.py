@@ -263,7 +263,7 @@ def test_every_layout_and_encoding_reads_the_same(tmp_path, text, encoding):
 
 
 async def test_a_large_import_makes_no_call_for_each_line(api, tmp_path, monkeypatch):
-    monkeypatch.delattr("garbagetruck.client.services.Resources.get")
+    monkeypatch.delattr("garbagetruck.client.calls.services.Resources.get")
     for count, expected in ((200, (200, 0)), (210, (10, 200))):
         (tmp_path / "file").write_text(json.dumps([line(f"old/{number}") for number in range(count)]))
         report = await fields(api, f"resource import {tmp_path / 'file'}")

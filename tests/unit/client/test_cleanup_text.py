@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from garbagetruck import Cleanup, InvalidArgument
-from garbagetruck.client.translate import cleanups_of
+from garbagetruck.client.records.translate import cleanups_of
 
 VALUES = st.lists(st.sampled_from([*"a,:=&?\\ \n", ",root=b", ":path=b", "%2C"])).map("".join)
 

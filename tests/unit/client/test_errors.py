@@ -8,7 +8,7 @@ from google.rpc import status_pb2
 
 import garbagetruck
 from garbagetruck.client import errors
-from garbagetruck.client.failures import error_of_status
+from garbagetruck.client.connection.failures import error_of_status
 from garbagetruck.v1 import error_pb2
 from tests.unit.client.fake_cluster import refusal
 

@@ -10,7 +10,7 @@ from google.protobuf.message import Message
 from garbagetruck.client.errors import LeaseEnded, LeaseLost, OutcomeUnknown, Unavailable
 from garbagetruck.client.lease import Deadline, Described, Lease, Lost
 from garbagetruck.client.records import LeaseSummary
-from garbagetruck.client.translate import record_of
+from garbagetruck.client.records.translate import record_of
 from garbagetruck.client.world import boottime_ns
 from garbagetruck.v1 import lease_pb2
 from tests.unit.client.fake_cluster import (

@@ -15,7 +15,7 @@ from garbagetruck.client.errors import (
     QuotaExceeded,
     ResourceHasOtherHolders,
 )
-from garbagetruck.client.translate import record_of
+from garbagetruck.client.records.translate import record_of
 from garbagetruck.v1 import cleanup_pb2, lease_pb2
 from tests.unit.client.fake_cluster import FakeClock, Node, abort, acquired, lease, refusal, truck_of, unavailable
 

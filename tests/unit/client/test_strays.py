@@ -7,7 +7,7 @@ import grpc
 import pytest
 
 from garbagetruck import OutcomeUnknown, connect, connect_sync
-from garbagetruck.client import strays
+from garbagetruck.client.session import strays
 from garbagetruck.cluster.machine.model import Bounds
 from garbagetruck.cluster.machine.operations import AcquireLease
 from tests.support.waiting import eventually
@@ -97,7 +97,7 @@ async def test_i4_a_synchronous_caller_that_is_interrupted_after_the_answer_leav
 
     def program(session):
         with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):  # noqa: PT012
-            patch.setattr("garbagetruck.client.portal.Future", Interrupted)
+            patch.setattr("garbagetruck.client.connection.portal.Future", Interrupted)
             session.lease("a").__enter__() if as_block else session.acquire("a")
 
     with connect_sync(f"127.0.0.1:{scene.api.port}", timeout=30) as truck:

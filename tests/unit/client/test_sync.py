@@ -10,11 +10,11 @@ import grpc
 import pytest
 
 from garbagetruck.client import Session, SyncSession, SyncTruck, Truck, connect_sync
+from garbagetruck.client.calls.services import Cleanups, Namespaces, Resources, Sessions
+from garbagetruck.client.calls.snapshots import Snapshots
+from garbagetruck.client.connection.portal import Portal
 from garbagetruck.client.errors import LeaseEnded, LeaseLost
 from garbagetruck.client.lease import HeldLease, Lease, Lost
-from garbagetruck.client.portal import Portal
-from garbagetruck.client.services import Cleanups, Namespaces, Resources, Sessions
-from garbagetruck.client.snapshots import Snapshots
 from garbagetruck.client.sync import (
     SyncCleanups,
     SyncLease,

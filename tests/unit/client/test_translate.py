@@ -9,7 +9,8 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
 from garbagetruck import client
-from garbagetruck.client import overview, records, translate
+from garbagetruck.client import records
+from garbagetruck.client.records import overview, translate
 from garbagetruck.cluster.api.parsing import is_repeated
 from garbagetruck.v1 import (
     cleanup_pb2,

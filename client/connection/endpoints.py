@@ -13,7 +13,7 @@ from dataclasses import dataclass
 import grpc.aio
 
 from garbagetruck.base.addresses import PORT_MAX, AddressError, split_address
-from garbagetruck.client.credentials import Credentials
+from garbagetruck.client.connection.credentials import Credentials
 from garbagetruck.client.logs import logger_of
 from garbagetruck.client.world import NANOSECONDS_PER_SECOND, World
 from garbagetruck.v1 import (
@@ -65,7 +65,7 @@ CHANNEL_OPTIONS = (
     ("grpc.use_local_subchannel_pool", 1),
 )
 
-logger = logger_of(__name__)
+logger = logger_of("endpoints")
 
 
 class Stubs:

@@ -17,6 +17,7 @@ from google.protobuf.message import Message
 
 from garbagetruck.base.durations import DurationError, parse_duration_ms
 from garbagetruck.client.connection import Answer, Connection, Unary
+from garbagetruck.client.connection.portal import refuse_if_forked
 from garbagetruck.client.errors import (
     DeadlineExceeded,
     FeatureNotBuilt,
@@ -26,7 +27,6 @@ from garbagetruck.client.errors import (
     Unavailable,
     invalid,
 )
-from garbagetruck.client.portal import refuse_if_forked
 from garbagetruck.client.world import World, user_at_host
 from garbagetruck.v1 import access_pb2, cluster_pb2, header_pb2
 

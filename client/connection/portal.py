@@ -52,7 +52,7 @@ GRPC_STOP_S_MAX = 2.0
 GRPC_STOP_POLL_S = 0.005
 GRPC_THREAD_NAMES = (b"event_engine", b"lifeguard", b"grpc_global_tim", b"grpc_shutdown")
 
-logger = logger_of(__name__)
+logger = logger_of("portal")
 
 
 class _Loop(asyncio.SelectorEventLoop):

@@ -16,11 +16,11 @@ from typing import Any
 from google.rpc.status_pb2 import Status
 
 from garbagetruck.client import errors
-from garbagetruck.client.caller import Caller
 from garbagetruck.client.connection import LAST_ATTEMPT_S_MIN, Answer, final_error
-from garbagetruck.client.endpoints import Stubs
-from garbagetruck.client.failures import error_of_status
-from garbagetruck.client.portal import refuse_if_forked
+from garbagetruck.client.connection.caller import Caller
+from garbagetruck.client.connection.endpoints import Stubs
+from garbagetruck.client.connection.failures import error_of_status
+from garbagetruck.client.connection.portal import refuse_if_forked
 from garbagetruck.v1 import header_pb2, lease_pb2
 
 ITEMS_MAX = 256

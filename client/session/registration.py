@@ -14,8 +14,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 
-from garbagetruck.client.caller import Caller
-from garbagetruck.client.coalescing import ITEM_FIELDS_LEVEL, Acquired
+from garbagetruck.client.calls.leases import BATCH_ITEMS_MAX, LeaseCalls, Leases, item_of
+from garbagetruck.client.calls.services import Sessions
 from garbagetruck.client.connection import (
     ATTEMPT_S_MIN,
     UNKNOWN_INCARNATION,
@@ -25,6 +25,8 @@ from garbagetruck.client.connection import (
     incarnation_of_refusal,
     item_errors,
 )
+from garbagetruck.client.connection.caller import Caller
+from garbagetruck.client.connection.coalescing import ITEM_FIELDS_LEVEL, Acquired
 from garbagetruck.client.errors import (
     GarbageTruckError,
     LeaseEnded,
@@ -36,12 +38,10 @@ from garbagetruck.client.errors import (
     Unavailable,
 )
 from garbagetruck.client.lease import Deadline
-from garbagetruck.client.leases import BATCH_ITEMS_MAX, LeaseCalls, Leases, item_of
 from garbagetruck.client.logs import logger_of
-from garbagetruck.client.members import Member, Wish
-from garbagetruck.client.recovery import SESSION_EXPIRED, Recovery
-from garbagetruck.client.services import Sessions
-from garbagetruck.client.strays import Strays, is_over
+from garbagetruck.client.session.members import Member, Wish
+from garbagetruck.client.session.recovery import SESSION_EXPIRED, Recovery
+from garbagetruck.client.session.strays import Strays, is_over
 from garbagetruck.v1 import lease_pb2, session_pb2
 
 FIND_ENDED_SHARE = 0.2
@@ -53,7 +53,7 @@ The next heartbeat is due after that.
 OVERDUE_CALL_SHARE = 0.5
 """The share of the TTL that a call may take past the deadline. The pauses between its attempts are shorter still."""
 
-logger = logger_of(__name__)
+logger = logger_of("registration")
 
 
 class Registration:

@@ -23,8 +23,9 @@ from pathlib import Path
 from typing import Generic, TypeVar
 
 from garbagetruck.base.hosts import HostError, ensure_host_id, host_id, machine_of
-from garbagetruck.client.caller import build_message
 from garbagetruck.client.connection import CallBackoff, Connection
+from garbagetruck.client.connection.caller import build_message
+from garbagetruck.client.connection.portal import NOT_CONNECTED, refuse_if_forked
 from garbagetruck.client.errors import (
     FeatureNotEnabled,
     GarbageTruckError,
@@ -34,9 +35,8 @@ from garbagetruck.client.errors import (
     invalid,
 )
 from garbagetruck.client.logs import logger_of
-from garbagetruck.client.portal import NOT_CONNECTED, refuse_if_forked
-from garbagetruck.client.tasks import Function, Task, Threads, clean_with, failure, not_started, observe_with
 from garbagetruck.client.under_test import WorkerUnderTest
+from garbagetruck.client.worker.tasks import Function, Task, Threads, clean_with, failure, not_started, observe_with
 from garbagetruck.client.world import NANOSECONDS_PER_MILLISECOND, NANOSECONDS_PER_SECOND
 from garbagetruck.v1 import worker_pb2
 from garbagetruck.v1.worker_pb2 import TaskAnswer
@@ -68,7 +68,7 @@ WAIT_S_MAX = 0.5
 WAIT_SHARE_MAX = 0.25
 """A task waits for a slot no longer than that, and no longer than this share of its time."""
 
-logger = logger_of(__name__)
+logger = logger_of("worker")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

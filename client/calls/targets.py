@@ -5,10 +5,10 @@ from enum import StrEnum
 from itertools import compress
 from typing import NamedTuple
 
-from garbagetruck.client.caller import Caller
+from garbagetruck.client.connection.caller import Caller
 from garbagetruck.client.errors import FeatureNotBuilt, ServerFault
 from garbagetruck.client.records import Cleanup, OneCleanup
-from garbagetruck.client.translate import cleanups_of, write_cleanup
+from garbagetruck.client.records.translate import cleanups_of, write_cleanup
 from garbagetruck.v1 import resource_pb2
 
 ITEMS_PER_REQUEST_MAX = 1_000

@@ -4,11 +4,9 @@ import datetime as dt
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, replace
 
-from garbagetruck.client.caller import Listing, Service, build_message, consistency, hiding
 from garbagetruck.client.connection import Answer, item_errors
+from garbagetruck.client.connection.caller import Listing, Service, build_message, consistency, hiding
 from garbagetruck.client.errors import FeatureNotBuilt, GarbageTruckError, invalid
-from garbagetruck.client.history import History, HistoryOutcome, HistoryRow
-from garbagetruck.client.overview import Brake, CleanupSettings, GrantsCheck, Identity, Limits, Namespace
 from garbagetruck.client.records import (
     NOTHING,
     CleanupOutcome,
@@ -19,8 +17,10 @@ from garbagetruck.client.records import (
     SessionRecord,
     Verdict,
 )
-from garbagetruck.client.story import Story
-from garbagetruck.client.translate import (
+from garbagetruck.client.records.history import History, HistoryOutcome, HistoryRow
+from garbagetruck.client.records.overview import Brake, CleanupSettings, GrantsCheck, Identity, Limits, Namespace
+from garbagetruck.client.records.story import Story
+from garbagetruck.client.records.translate import (
     cleanup_outcome_value,
     milliseconds,
     record_of,

@@ -24,8 +24,16 @@ import grpc
 import grpc.aio
 
 from garbagetruck.base.backoff import Backoff
-from garbagetruck.client.credentials import Credentials
-from garbagetruck.client.endpoints import Endpoint, Endpoints, Stubs
+from garbagetruck.client.connection.credentials import Credentials
+from garbagetruck.client.connection.endpoints import Endpoint, Endpoints, Stubs
+from garbagetruck.client.connection.failures import (
+    NotConnected,
+    code_of,
+    error_of_call,
+    error_of_status,
+    may_have_effect,
+)
+from garbagetruck.client.connection.portal import Portal, is_forked, refuse_if_forked
 from garbagetruck.client.errors import (
     DeadlineExceeded,
     GarbageTruckError,
@@ -34,8 +42,6 @@ from garbagetruck.client.errors import (
     Unauthenticated,
     Unavailable,
 )
-from garbagetruck.client.failures import NotConnected, code_of, error_of_call, error_of_status, may_have_effect
-from garbagetruck.client.portal import Portal, is_forked, refuse_if_forked
 from garbagetruck.client.under_test import clients_under_test
 from garbagetruck.client.world import World, grpc_timeout
 

@@ -8,9 +8,9 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from dataclasses import dataclass
 
-from garbagetruck.client.caller import Listing, Service
+from garbagetruck.client.connection.caller import Listing, Service
 from garbagetruck.client.errors import OutcomeUnknown
-from garbagetruck.client.translate import record_of, records_of
+from garbagetruck.client.records.translate import record_of, records_of
 from garbagetruck.v1 import cluster_pb2
 
 PATIENCE_S_DEFAULT = 600.0

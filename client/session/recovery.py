@@ -12,9 +12,12 @@ import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 
-from garbagetruck.client.caller import Caller
-from garbagetruck.client.coalescing import ITEM_FIELDS_LEVEL
+from garbagetruck.client.calls.leases import BATCH_ITEMS_MAX, LeaseCalls, batches
+from garbagetruck.client.calls.services import Resources
 from garbagetruck.client.connection import Incarnation, final_error, incarnation_of_answer
+from garbagetruck.client.connection.caller import Caller
+from garbagetruck.client.connection.coalescing import ITEM_FIELDS_LEVEL
+from garbagetruck.client.connection.failures import error_of_status
 from garbagetruck.client.errors import (
     CleanupConflict,
     GarbageTruckError,
@@ -29,13 +32,10 @@ from garbagetruck.client.errors import (
     Unauthenticated,
     Unavailable,
 )
-from garbagetruck.client.failures import error_of_status
-from garbagetruck.client.leases import BATCH_ITEMS_MAX, LeaseCalls, batches
 from garbagetruck.client.logs import logger_of
-from garbagetruck.client.members import Member, Wish
 from garbagetruck.client.records import LeaseRequest, LeaseState, ResourceState
-from garbagetruck.client.services import Resources
-from garbagetruck.client.strays import Strays
+from garbagetruck.client.session.members import Member, Wish
+from garbagetruck.client.session.strays import Strays
 from garbagetruck.v1 import lease_pb2
 
 READS_AT_ONCE_MAX = 32
@@ -46,7 +46,7 @@ NOT_ABOUT_THE_LEASE = (RequestTooOld, SessionEnded, SessionNotFound, PermissionD
 SESSION_EXPIRED = "session_expired"
 """The `end_reason` of a lease whose session expired."""
 
-logger = logger_of(__name__)
+logger = logger_of("recovery")
 
 
 @dataclass(frozen=True, slots=True)

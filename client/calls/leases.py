@@ -11,7 +11,8 @@ from dataclasses import replace
 from typing import Any, overload
 from weakref import WeakValueDictionary
 
-from garbagetruck.client.caller import (
+from garbagetruck.client.connection import Answer, final_error, item_errors
+from garbagetruck.client.connection.caller import (
     Caller,
     Listing,
     Service,
@@ -21,10 +22,9 @@ from garbagetruck.client.caller import (
     on_client_thread,
     seconds,
 )
-from garbagetruck.client.coalescing import ACQUIRE, ITEM_FIELDS_LEVEL, RELEASE, RENEW, Acquired, send
-from garbagetruck.client.connection import Answer, final_error, item_errors
+from garbagetruck.client.connection.coalescing import ACQUIRE, ITEM_FIELDS_LEVEL, RELEASE, RENEW, Acquired, send
+from garbagetruck.client.connection.failures import error_of_status
 from garbagetruck.client.errors import GarbageTruckError, LeaseEnded, LeaseNotFound, OutcomeUnknown, Unauthenticated
-from garbagetruck.client.failures import error_of_status
 from garbagetruck.client.lease import NO_HEARTBEAT, Deadline, Described, HeldLease, Lease, Lost
 from garbagetruck.client.logs import logger_of
 from garbagetruck.client.records import (
@@ -36,7 +36,7 @@ from garbagetruck.client.records import (
     LeaseState,
     LeaseSummary,
 )
-from garbagetruck.client.translate import cleanups_of, milliseconds, record_of, records_of, write_cleanup
+from garbagetruck.client.records.translate import cleanups_of, milliseconds, record_of, records_of, write_cleanup
 from garbagetruck.client.world import NANOSECONDS_PER_MILLISECOND, NANOSECONDS_PER_SECOND, user_at_host
 from garbagetruck.v1 import lease_pb2
 
@@ -45,7 +45,7 @@ Many = list[str] | list[Lease] | list[One] | tuple[One, ...]
 """Several leases, by themselves or by id. (A `Sequence` would let a single string pass for many.)"""
 
 
-logger = logger_of(__name__)
+logger = logger_of("leases")
 
 
 @hiding("attach", "register_anew", "note_release")

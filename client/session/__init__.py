@@ -16,8 +16,10 @@ from typing import Self
 
 from typing_extensions import override
 
-from garbagetruck.client.caller import Caller, Openable, hiding, on_client_thread
+from garbagetruck.client.calls.leases import Leases, One, lease_id_of
 from garbagetruck.client.connection import CallBackoff
+from garbagetruck.client.connection.caller import Caller, Openable, hiding, on_client_thread
+from garbagetruck.client.connection.portal import is_forked
 from garbagetruck.client.errors import (
     GarbageTruckError,
     OutcomeUnknown,
@@ -26,15 +28,13 @@ from garbagetruck.client.errors import (
     SessionNotFound,
     Unauthenticated,
 )
-from garbagetruck.client.holdings import NO_ANSWER, Block, Holdings
 from garbagetruck.client.lease import CLOCK_CHECK_S_MAX, NO_HEARTBEAT, Lease, Lost
-from garbagetruck.client.leases import Leases, One, lease_id_of
 from garbagetruck.client.logs import logger_of
-from garbagetruck.client.members import Member, Wish
-from garbagetruck.client.portal import is_forked
 from garbagetruck.client.records import NOTHING, CleanupArgument, Duration, LeaseRequest
-from garbagetruck.client.registration import Registration
-from garbagetruck.client.translate import cleanups_of
+from garbagetruck.client.records.translate import cleanups_of
+from garbagetruck.client.session.holdings import NO_ANSWER, Block, Holdings
+from garbagetruck.client.session.members import Member, Wish
+from garbagetruck.client.session.registration import Registration
 
 BEAT_SHARE_MIN = 0.28
 BEAT_SHARE_MAX = 1 / 3
@@ -45,7 +45,7 @@ RETRY_SHARE_MAX = 0.1
 REPEATED = (*NO_ANSWER, Unauthenticated, PermissionDenied, asyncio.CancelledError)
 """After these, a heartbeat repeats a release."""
 
-logger = logger_of(__name__)
+logger = logger_of("session")
 
 
 @hiding("abandon", "beat_now", "crash", "is_beating", "skip")

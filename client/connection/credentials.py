@@ -22,7 +22,7 @@ TOKEN_PREFIX = "gtk_"  # noqa: S105  # it is the same in every token
 Token = str | os.PathLike[str]
 """The token itself, or the `Path` of a file that holds it."""
 
-logger = logger_of(__name__)
+logger = logger_of("credentials")
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,8 +2,8 @@
 
 from dataclasses import dataclass
 
-from garbagetruck.client.overview import Event
 from garbagetruck.client.records import LeaseSummary, Resource
+from garbagetruck.client.records.overview import Event
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,11 +15,12 @@ from typing import Any, TypeVar, cast, get_args, get_origin, get_type_hints
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
-from garbagetruck.client import overview, records
-from garbagetruck.client.caller import build_message, seconds
-from garbagetruck.client.cleanup_text import cleanup_of_text
+from garbagetruck.client import records
+from garbagetruck.client.connection.caller import build_message, seconds
 from garbagetruck.client.errors import FieldViolation, InvalidArgument, invalid
-from garbagetruck.client.story import Story
+from garbagetruck.client.records import overview
+from garbagetruck.client.records.cleanup_text import cleanup_of_text
+from garbagetruck.client.records.story import Story
 from garbagetruck.v1 import (
     cleanup_pb2,
     cleanup_spec_pb2,

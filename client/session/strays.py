@@ -7,8 +7,9 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from garbagetruck.client.caller import Caller
+from garbagetruck.client.calls.leases import BATCH_ITEMS_MAX, LeaseCalls
 from garbagetruck.client.connection import item_errors
+from garbagetruck.client.connection.caller import Caller
 from garbagetruck.client.errors import (
     FeatureNotEnabled,
     InvalidArgument,
@@ -17,13 +18,12 @@ from garbagetruck.client.errors import (
     Refused,
     Unavailable,
 )
-from garbagetruck.client.leases import BATCH_ITEMS_MAX, LeaseCalls
 from garbagetruck.client.logs import logger_of
 
 REQUEST_AGE_MS_MAX = 60_000
 """`ClusterBounds.request_age_ms_max`: for so long, in cluster time, a delayed acquire can still make a lease."""
 
-logger = logger_of(__name__)
+logger = logger_of("strays")
 
 
 class Strays:

@@ -11,8 +11,9 @@ from types import TracebackType
 
 from typing_extensions import override
 
-from garbagetruck.client.caller import Caller, on_client_thread
 from garbagetruck.client.connection import CallBackoff
+from garbagetruck.client.connection.caller import Caller, on_client_thread
+from garbagetruck.client.connection.portal import is_forked
 from garbagetruck.client.errors import (
     DeadlineExceeded,
     GarbageTruckError,
@@ -23,15 +24,14 @@ from garbagetruck.client.errors import (
 )
 from garbagetruck.client.lease import Lease, Lost
 from garbagetruck.client.logs import logger_of
-from garbagetruck.client.members import Member, Wish
-from garbagetruck.client.portal import is_forked
 from garbagetruck.client.records import LeaseRequest, LeaseState
-from garbagetruck.client.registration import Registration
+from garbagetruck.client.session.members import Member, Wish
+from garbagetruck.client.session.registration import Registration
 
 NO_ANSWER = (Unavailable, OutcomeUnknown, DeadlineExceeded)
 KEEP_RETRY_S_MAX = 1.0
 
-logger = logger_of(__name__)
+logger = logger_of("holdings")
 
 
 class Holdings:

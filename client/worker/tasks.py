@@ -23,10 +23,10 @@ from subprocess import CompletedProcess, Popen
 from typing import Any, TypeVar
 from uuid import UUID
 
-from garbagetruck.client.caller import hiding
+from garbagetruck.client.connection.caller import hiding
 from garbagetruck.client.logs import logger_of
 from garbagetruck.client.records import Duration
-from garbagetruck.client.translate import milliseconds
+from garbagetruck.client.records.translate import milliseconds
 from garbagetruck.v1 import worker_pb2
 from garbagetruck.v1.worker_pb2 import TaskAnswer
 
@@ -36,7 +36,7 @@ _Call = tuple[Callable[[], object], asyncio.Future[Any]]
 TEXT_CHARACTERS_MAX = 512
 """Of an identity, and of a reason. A longer reason is cut."""
 
-logger = logger_of(__name__)
+logger = logger_of("tasks")
 
 
 @hiding("answer", "clock")
