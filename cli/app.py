@@ -23,10 +23,10 @@ from typing_extensions import override
 
 from garbagetruck import __version__
 from garbagetruck.base.printing import printable
-from garbagetruck.cli.conversion import spare_pydantic
+from garbagetruck.cli.arguments.conversion import spare_pydantic
+from garbagetruck.cli.arguments.flags import COMMON, ENV_PREFIX, examples_text
 from garbagetruck.cli.exits import Exit
-from garbagetruck.cli.flags import COMMON, ENV_PREFIX, examples_text
-from garbagetruck.cli.render import note, say
+from garbagetruck.cli.output.render import note, say
 from garbagetruck.cli.root_help import ROOT_HELP
 
 COMMANDS = {
@@ -40,14 +40,14 @@ COMMANDS = {
     "handler": "handler:app",
     "worker": "worker:app",
     "trash": "trash:app",
-    "scan": "scan.command:app",
+    "scan": "scan:app",
     "namespace": "namespace:app",
     "access": "access:app",
     "member": "member:app",
     "leader": "member:leader_app",
     "snapshot": "snapshot:app",
     "watch": "status:watch_app",
-    "bench": "bench.command:app",
+    "bench": "bench:app",
     "chaos": "chaos:app",
     "config": "config:app",
     "tls": "config:tls_app",
@@ -96,7 +96,7 @@ class LazyCommands(UserDict[str, Any]):
 @functools.cache
 def _load(name: str) -> Any:
     module, _, attribute = COMMANDS[name].partition(":")
-    source = getattr(import_module(f"garbagetruck.cli.{module}"), attribute)
+    source = getattr(import_module(f"garbagetruck.cli.commands.{module}"), attribute)
     parts = [source, *(each.typer_instance for each in source.registered_groups)]
     declared = {each.name: each for part in parts for each in part.registered_commands}
     commands = LazyCommands(declared, functools.cache(lambda each: _built(declared[each])))

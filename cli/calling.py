@@ -1,16 +1,11 @@
-"""Runs one command against the cluster, and turns a failure into a message and an exit code.
-
-A message names the flag in place of the API's field, the problem, and the remedy.
-"""
+"""Runs one command against the cluster: connects, calls, pages through lists, and ends the process on a failure."""
 
 import asyncio
 import dataclasses
-import json
 import logging
 import os
-import re
 import sys
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -19,18 +14,14 @@ from typing import Any, TypeVar
 
 import typer
 
-from garbagetruck.base.durations import format_duration, format_remaining, reword_duration
 from garbagetruck.base.plurals import counted
-from garbagetruck.cli.advice import advised, completed, quoted
+from garbagetruck.cli.arguments.flags import TOKEN_VARIABLE, Invocation
 from garbagetruck.cli.exits import Exit
-from garbagetruck.cli.flags import DEFAULT_ENDPOINTS, TOKEN_VARIABLE, Invocation
-from garbagetruck.cli.render import Column, Fields, ListPrinter, fail, note
+from garbagetruck.cli.output.errors import describe_error, exit_code
+from garbagetruck.cli.output.render import Column, Fields, ListPrinter, fail, note
 from garbagetruck.client import (
-    Cleanup,
     Listing,
     Page,
-    PendingCleanup,
-    Resource,
     Tls,
     Truck,
     World,
@@ -41,7 +32,6 @@ from garbagetruck.client import (
 from garbagetruck.client.calls import leases
 from garbagetruck.client.connection.credentials import Credentials
 from garbagetruck.client.connection.endpoints import addresses_of
-from garbagetruck.client.records.cleanup_text import cleanup_of_text, text_of_cleanup
 
 T = TypeVar("T")
 
@@ -220,296 +210,3 @@ def across_namespaces(
 
 def with_namespace(columns: Sequence[Column]) -> list[Column]:
     return [Column("NAMESPACE"), *(each for each in columns if each.title != "NAMESPACE")]
-
-
-# -- Exit codes --------------------------------------------------------------------------------------------------------
-
-_BY_ERROR: tuple[tuple[type[errors.GarbageTruckError], Exit], ...] = (
-    (errors.NotFound, Exit.NOT_FOUND),
-    (errors.PermissionDenied, Exit.PERMISSION),
-    (errors.Unauthenticated, Exit.PERMISSION),
-    (errors.PreconditionFailed, Exit.PRECONDITION),
-    (errors.LeaseLost, Exit.PRECONDITION),
-    (errors.SessionLost, Exit.PRECONDITION),
-    (errors.OutcomeUnknown, Exit.UNKNOWN),
-    (errors.DeadlineExceeded, Exit.UNKNOWN),
-    (errors.Unavailable, Exit.UNREACHABLE),
-    (errors.GarbageTruckError, Exit.REFUSED),
-)
-
-
-def exit_code(error: errors.GarbageTruckError) -> Exit:
-    """Use the first matching row; the last row matches every error."""
-    return next(code for kind, code in _BY_ERROR if isinstance(error, kind))
-
-
-# -- Error messages ----------------------------------------------------------------------------------------------------
-
-FLAG_OF_FIELD = {
-    "age_ms": "--keep",
-    "brake.holders_min": "--brake-holders-min",
-    "brake.share": "--brake-share",
-    "brake.window_ms": "--brake-window",
-    "brake.wait_ms_max": "--brake-wait-max",
-    "cleanup.attempts_max": "--attempts-max",
-    "cleanup.grace_ms_min": "--grace-min",
-    "cleanup.parameters": "--cleanup",
-    "cleanup.retry_delay_ms_max": "--retry-delay-max",
-    "cleanup.retry_delay_ms_min": "--retry-delay-min",
-    "error_contains": "--error-contains",
-    "force": "--force",
-    "from_index": "--from",
-    "generation": "--generation",
-    "grace_ms": "--grace",
-    "handler": "--handler",
-    "history_mib_max": "--history-mib-max",
-    "hold_id": "--hold-id",
-    "holder": "--holder",
-    "holders_min": "--holders-min",
-    "holds_per_resource_max": "--holds-per-resource-max",
-    "keeps_mib_max": "--keeps-mib-max",
-    "labels": "--label",
-    "lease_id": "ID",
-    "lease_ids": "ID",
-    "leases_per_resource_max": "--leases-per-resource-max",
-    "limits.leases_max": "--leases-max",
-    "limits.leases_per_holder_max": "--leases-per-holder-max",
-    "limits.resources_max": "--resources-max",
-    "limits.sessions_max": "--sessions-max",
-    "member.api": "--api",
-    "member.disk_id": "--disk-id",
-    "member.http": "--http",
-    "member.id": "ID",
-    "member.peer": "--peer",
-    "member.raft": "--raft",
-    "member_id": "the node's id",
-    "name_prefix": "--prefix",
-    "namespace": "--namespace",
-    "namespaces_max": "--namespaces-max",
-    "outcomes": "--outcome",
-    "orphaned_for_ms": "--older-than",
-    "page_size": "--limit",
-    "page_token": "--page-token",
-    "reason": "--reason",
-    "request_id": "--request-id",
-    "resource": "RESOURCE",
-    "revision": "--revision",
-    "session_id": "ID",
-    "share": "--share",
-    "snapshot_id": "ID",
-    "states": "--state",
-    "target": "--target",
-    "ttl_ms": "--ttl",
-    "types": "--type",
-    "unkeep": "--unkeep",
-    "within_ms": "--within",
-}
-
-REMEDY_OF_REASON = {
-    "LEASE_NOT_FOUND": "`lease list` shows the existing ones",
-    "MEMBER_NOT_FOUND": "`member list` shows the existing ones",
-    "NOT_PAUSED": "`status` shows what holds cleanups back, in the whole cluster too",
-    "NO_LEADER": "is a majority of the nodes up? Check with `status`",
-    "PERMISSION_DENIED": "`access who` shows your grant",
-    "REQUEST_ID_REUSED": "or leave --request-id out",
-    "RESOURCE_NOT_FOUND": "`resource list` shows the existing ones",
-    "SESSION_NOT_FOUND": "`session list` shows the existing ones",
-    "SNAPSHOT_NOT_FOUND": "`snapshot list` shows the existing ones",
-    "STORAGE_ABSENT": "name a storage in its configuration, or try it with `garbagetruck up --storage postgres`",
-}
-"""The commands are completed as those of the cluster are."""
-REMEDY_OF_RESOURCE = {"CLEANUP_NOT_FOUND": "shows who holds it", "HOLD_NOT_FOUND": "shows its holds"}
-"""What `resource get` shows."""
-WITH_DURATION = frozenset({"LEASE_ENDED", "SESSION_ENDED", "RESOURCE_BEING_CLEANED", "REQUEST_ID_REUSED"})
-"""Reasons whose messages count in milliseconds when they come from a leader of version 0.1 or 0.2."""
-WITH_COUNT = frozenset({"RESOURCE_IN_USE", "RESOURCE_HAS_OTHER_HOLDERS"})
-"""Reasons whose messages say `1 lease(s)` in version 0.1."""
-_PLURAL = re.compile(r"(?<=' has )(\d+) ((?:other )?lease)\(s\)")
-_MILLISECONDS = re.compile(r"(?<= )(\d+)(?: ms)?(?=[;,)]| to |$)")
-
-
-def describe_error(error: errors.GarbageTruckError, invocation: Invocation, request_id: str) -> list[str]:
-    """Describe a failed call, in one line for each problem.
-
-    `request_id`: the one that the call was made with; empty when it changed nothing.
-    """
-    remedy = _remedy(error, invocation, request_id)
-    end = (f"; {remedy}" if remedy else "") + (f" [{error.reason}]" if error.reason else "")
-    problems = [describe_field(each) for each in error.violations] or [error.message]
-    problems = [with_commands(each, error, invocation) for each in problems]
-    if error.reason in WITH_COUNT:
-        problems = [_PLURAL.sub(lambda found: counted(int(found[1]), found[2]), each) for each in problems]
-    if error.reason in WITH_DURATION:
-        problems = list(map(reword_duration, problems))
-    if isinstance(error, errors.Unavailable) and not error.reason:
-        where = "`garbagetruck up` starts a cluster on this machine, and --endpoints names another one."
-        hint = [where] if invocation.endpoints == DEFAULT_ENDPOINTS else []
-        return [f"Error: no node answered at {invocation.endpoints}: {error.message}", *hint]
-    problems[-1] += end
-    return [f"Error: {each}" for each in problems]
-
-
-def with_commands(message: str, error: errors.GarbageTruckError, invocation: Invocation) -> str:
-    """Give the commands in an error's message the arguments that the cluster leaves out."""
-    namespace = error.metadata.get("namespace", invocation.namespace)
-    if isinstance(error, errors.QuotaExceeded):
-        if raising := _raise_limit(error, invocation):
-            return re.sub(r"`namespace (set|limits)`", lambda _: raising, message)
-    elif "`namespace set`" in message:
-        return message.replace("`namespace set`", advised(invocation, "namespace set", namespace))
-    return completed(invocation, message)
-
-
-def describe_field(violation: errors.FieldViolation) -> str:
-    description = violation.description.removeprefix(f"{violation.field}: ")
-    if found := re.fullmatch(r"cleanups?(?:\[(\d+)\])?(?:\.handler|\.parameters\[(.*)\])?", violation.field, re.DOTALL):
-        which = f" number {int(found[1]) + 1}" if found[1] else ""
-        return f"--cleanup{which}: {f'parameter {found[2]}: ' if found[2] else ''}{description}"
-    field, bracket, key = violation.field.partition("[")
-    if field.endswith(("_ms", "_ms_min", "_ms_max")):
-        description = _MILLISECONDS.sub(lambda number: format_duration(int(number[1])), description)
-    flag = f"{FLAG_OF_FIELD.get(field, field)}{bracket}{key}"
-    return f"{flag}: {description}" if flag else description
-
-
-def _remedy(error: errors.GarbageTruckError, invocation: Invocation, request_id: str) -> str:
-    """What to do in the command line's terms, unless the cluster's message already says it."""
-    if (
-        error.reason in {"RESOURCE_BEING_CLEANED", "OVERLOADED"}
-        and error.retry_after_s
-        and "again" not in error.message
-    ):
-        return f"try again in {format_remaining(max(1, round(error.retry_after_s)) * 1_000)}"
-    match error:
-        case errors.OutcomeUnknown():
-            return (
-                f"repeat the command with --request-id {quoted(request_id)} to find out"
-                if request_id
-                else "check whether it took effect before you repeat it"
-            )
-        case errors.EventsLost():
-            oldest = error.metadata.get("oldest_index", "")
-            goes_on = f"--from {oldest}, the oldest one available, or " if oldest else ""
-            return f"events were missed: read the state again, then watch {goes_on}without --from"
-        case errors.DeadlineExceeded():
-            return f"are the nodes at {invocation.endpoints} up? Otherwise raise --timeout"
-        case errors.QuotaExceeded() if not re.search("namespace (limits|set)", error.message):
-            return (raising := _raise_limit(error, invocation)) and f"{raising} raises the limit"
-        case errors.Unauthenticated() | errors.PermissionDenied() if not invocation.proves_identity:
-            return f"use --token-file, {TOKEN_VARIABLE} or --tls-certificate"
-    return "" if "garbagetruck " in error.message else _where_to_look(error, invocation)
-
-
-def _where_to_look(error: errors.GarbageTruckError, invocation: Invocation) -> str:
-    namespace = error.metadata.get("namespace", invocation.namespace)
-    if error.reason == "NAMESPACE_CHANGED":
-        return f"read it again with {advised(invocation, 'namespace get', namespace)}, and decide again"
-    if error.reason == "NAMESPACE_NOT_EMPTY":
-        there = dataclasses.replace(invocation, namespace=namespace)
-        return completed(there, "`resource list` and `session list` show what is left")
-    if error.reason in REMEDY_OF_RESOURCE and invocation.resource:
-        return f"{advised(invocation, 'resource get', invocation.resource)} {REMEDY_OF_RESOURCE[error.reason]}"
-    return completed(invocation, REMEDY_OF_REASON.get(error.reason, ""))
-
-
-def _raise_limit(error: errors.GarbageTruckError, invocation: Invocation) -> str:
-    """The command that raises the limit by half."""
-    limit, value = error.metadata.get("limit", ""), error.metadata.get("value", "")
-    higher = int(value) + 1 + int(value) // 2 if value.isdecimal() else "N"
-    if flag := FLAG_OF_FIELD.get(f"limits.{limit}"):
-        return advised(invocation, f"namespace set {flag} {higher}", invocation.namespace)
-    return advised(invocation, f"namespace limits {FLAG_OF_FIELD[limit]} {higher}") if limit in FLAG_OF_FIELD else ""
-
-
-# -- Arguments as the client's types -----------------------------------------------------------------------------------
-
-CLEANUP_JSON = '{"handler":"file","path":"uploads/42"}'
-NEEDS_HANDLER = f'--cleanup as JSON needs a "handler", as in {CLEANUP_JSON}'
-_ANOTHER_PARAMETER = re.compile(r",\s*(path|root|bucket|key|prefix|upload_id)=")
-"""Matches a second parameter inside a value. Those of `sql` are not listed, since none of them is optional."""
-
-
-def _unique(pairs: list[tuple[str, object]]) -> dict[str, object]:
-    fields = dict(pairs)
-    if len(fields) < len(pairs):
-        raise ValueError(f"{Counter(key for key, _ in pairs).most_common(1)[0][0]!r} is given twice")
-    return fields
-
-
-STRICT_JSON = json.JSONDecoder(object_pairs_hook=_unique)
-"""Refuses a repeated key. Only the last would count, and what the others name would never be cleaned."""
-
-
-def read_cleanups(given: object) -> list[Cleanup]:
-    """Read the text form, JSON, what `resource get -o json` prints as `cleanup` or `steps`, or a list of such."""
-    match given:
-        case str() if given.lstrip().startswith(("{", "[")):
-            try:
-                return read_cleanups(STRICT_JSON.decode(given))
-            except (ValueError, RecursionError) as error:
-                raise typer.BadParameter(f"--cleanup is not JSON: {error}; write it as in '{CLEANUP_JSON}'") from error
-        case str():
-            return [_cleanup_from_text(given)]
-        case {"handler": handler, "parameters": dict(nested), **others}:
-            if strays := [key for key in others if key not in {"target", "done", "outcome"}]:
-                raise typer.BadParameter(
-                    f'--cleanup has {strays[0]!r} beside "parameters"; move it inside, or remove it'
-                )
-            return [_cleanup_from_json(handler, nested)]
-        case dict():
-            flat = dict(given)
-            return [_cleanup_from_json(flat.pop("handler", ""), flat)]
-        case [_, *_] if not any(isinstance(each, list) for each in given):
-            return [cleanup for each in given for cleanup in read_cleanups(each)]
-    raise typer.BadParameter(NEEDS_HANDLER)
-
-
-def _cleanup_from_text(text: str) -> Cleanup:
-    cleanup = cleanup_of_text(text)
-    if cleanup is None or not cleanup.parameters:
-        raise typer.BadParameter(
-            f"--cleanup {text!r}: write HANDLER:key=value, as in file:path=uploads/42; further parameters go before "
-            f"the colon, each once, as in s3,bucket=media:key=uploads/42; or write JSON, as in '{CLEANUP_JSON}'"
-        )
-    *others, (key, value) = cleanup.parameters.items()
-    parts = _ANOTHER_PARAMETER.split(value)
-    if parts[1:]:
-        meant = dict([*others, (key, parts[0]), *zip(parts[1::2], parts[2::2], strict=True)])
-        raise typer.BadParameter(
-            f"--cleanup {text!r}: {parts[1]}= would be a part of {key}; for more than one parameter write "
-            f"{quoted(cleanup_argument(Cleanup(cleanup.handler, **meant)))}; "
-            f"or, if {key} is meant to be all of that: {quoted(cleanup_argument(cleanup))}"
-        )
-    return cleanup
-
-
-def cleanup_argument(cleanup: Cleanup) -> str:
-    """The value of --cleanup that `read_cleanups` reads as this cleanup."""
-    text = text_of_cleanup(cleanup)
-    if cleanup.parameters and text and not _ANOTHER_PARAMETER.search(text.partition(":")[2]):
-        return text
-    is_flat = "handler" not in cleanup.parameters
-    parameters = dict(cleanup.parameters) if is_flat else {"parameters": dict(cleanup.parameters)}
-    return json.dumps({"handler": cleanup.handler, **parameters}, ensure_ascii=False)
-
-
-def about(invocation: Invocation, resource: str, cleanups: Iterable[Cleanup]) -> Invocation:
-    """Make the advised commands name this resource and its cleanups."""
-    return dataclasses.replace(invocation, resource=resource, cleanups=tuple(map(cleanup_argument, cleanups)))
-
-
-def cleanups_in(record: Resource | PendingCleanup | None) -> list[Cleanup]:
-    if record is None or record.cleanup is None:
-        return []
-    return [each.cleanup for each in record.steps] or [record.cleanup]
-
-
-def _cleanup_from_json(handler: object, parameters: dict[Any, Any]) -> Cleanup:
-    if not handler or not isinstance(handler, str):
-        raise typer.BadParameter(NEEDS_HANDLER)
-    for key, value in parameters.items():
-        if not isinstance(value, str):
-            shown = json.dumps(value)
-            example = f": {json.dumps(shown)}" if isinstance(value, int | float) else ""
-            raise typer.BadParameter(f"--cleanup: {key} is {shown}; write it as a string{example}")
-    return Cleanup(handler, **parameters)

@@ -1,4 +1,4 @@
-"""How a command ends: its exit codes, and termination signals. `calling` maps errors to the codes."""
+"""How a command ends: its exit codes, and termination signals. `output/errors.py` maps errors to the codes."""
 
 import contextlib
 import signal

@@ -11,7 +11,7 @@ import typer
 from typer.core import TyperGroup, TyperOption
 
 from garbagetruck.cli.app import app
-from garbagetruck.cli.flags import COMMON, Invocation
+from garbagetruck.cli.arguments.flags import COMMON, Invocation
 from garbagetruck.cluster.config.reference import render_reference
 
 ROOT = Path(__file__).parent.parent

@@ -18,7 +18,7 @@ from typing import Any
 
 import grpc.aio
 
-from garbagetruck.cli.render import note
+from garbagetruck.cli.output.render import note
 
 NS_PER_MS = 1_000_000
 NS_PER_S = 1_000_000_000

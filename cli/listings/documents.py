@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from garbagetruck.base.reading import DEPTH_MAX, TextError
-from garbagetruck.cli.calling import STRICT_JSON
+from garbagetruck.cli.arguments.cleanups import STRICT_JSON
 from garbagetruck.cli.listings import s3
 from garbagetruck.cli.listings.columns import Columns
 from garbagetruck.cli.listings.rows import Row

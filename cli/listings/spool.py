@@ -21,7 +21,7 @@ from typing_extensions import Buffer, override
 from garbagetruck.base.reading import TextError
 from garbagetruck.cli.listings.documents import Document
 from garbagetruck.cli.listings.text import Text
-from garbagetruck.cli.render import note
+from garbagetruck.cli.output.render import note
 
 LINES_MAX = 1_000_000
 """A larger import has to be split."""

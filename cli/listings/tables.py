@@ -11,7 +11,7 @@ from garbagetruck.base.reading import TextError
 from garbagetruck.cli.listings.columns import Columns, holds_names, shown
 from garbagetruck.cli.listings.rows import Row
 from garbagetruck.cli.listings.text import LINE_BYTES_MAX, Text
-from garbagetruck.cli.render import note
+from garbagetruck.cli.output.render import note
 
 DELIMITERS = ",;\t|"
 TITLE_LINES_MAX = 20

@@ -8,7 +8,7 @@ from typing import Self
 import typer
 
 from garbagetruck.base.reading import TextError
-from garbagetruck.cli.calling import read_cleanups
+from garbagetruck.cli.arguments.cleanups import read_cleanups
 from garbagetruck.cli.listings.rows import Row
 from garbagetruck.client import Cleanup
 

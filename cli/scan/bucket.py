@@ -21,7 +21,7 @@ import typer
 
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.listings.rows import Row
-from garbagetruck.cli.render import fail, note
+from garbagetruck.cli.output.render import fail, note
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
 
 PAGE_KEYS_MAX = 1_000

@@ -11,8 +11,8 @@ from dataclasses import replace
 from itertools import islice
 from typing import TypeVar
 
-from garbagetruck.cli.hosting import Hosting
-from garbagetruck.cli.import_lines import RESOURCE_BYTES_MAX
+from garbagetruck.cli.arguments.hosting import Hosting
+from garbagetruck.cli.importing.lines import RESOURCE_BYTES_MAX
 from garbagetruck.cli.listings import Pattern, Row, Template
 from garbagetruck.cli.listings.template import NAME_WORDS
 from garbagetruck.cli.scan.inventory import EVERYTHING, OUTSIDE, Inventory, Kind, Thing

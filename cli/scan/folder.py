@@ -13,8 +13,8 @@ from pathlib import Path
 from typing_extensions import override
 
 from garbagetruck.base.hosts import host_id
-from garbagetruck.cli.advice import quoted
 from garbagetruck.cli.listings import Row
+from garbagetruck.cli.output.advice import quoted
 from garbagetruck.cli.scan.inventory import EVERYTHING, OUTSIDE, RESERVED_PREFIX, folders_above
 from garbagetruck.cli.scan.stores import LINK, ScanError, Skipped, Store
 from garbagetruck.cluster.handlers.file.neighbours import MARKER_PREFIX, digest_of, hosts_above, markers_above

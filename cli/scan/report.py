@@ -5,8 +5,8 @@ from collections.abc import Collection, Mapping
 from dataclasses import asdict
 from os.path import commonprefix
 
-from garbagetruck.cli.flags import Output
-from garbagetruck.cli.render import Column, Fields, print_one, print_rows, say
+from garbagetruck.cli.arguments.flags import Output
+from garbagetruck.cli.output.render import Column, Fields, print_one, print_rows, say
 from garbagetruck.cli.scan.inventory import Inventory, Kind, Tally, Thing
 
 CLASSES = {each: each.name.lower() for each in Kind}

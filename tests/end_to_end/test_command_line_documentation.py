@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from garbagetruck.cli.config import EXAMPLE
+from garbagetruck.cli.commands.config import EXAMPLE
 from tests.architecture.checkout import ROOT
 from tests.cluster_fixtures.command_line import Line
 from tests.cluster_fixtures.local import LocalCluster, steady_cluster

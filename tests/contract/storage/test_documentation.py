@@ -9,7 +9,7 @@ import pytest
 from typer.testing import CliRunner, Result
 
 from garbagetruck.cli.app import app
-from garbagetruck.cli.config import EXAMPLE
+from garbagetruck.cli.commands.config import EXAMPLE
 from garbagetruck.storage.embedded.server import HOST, EmbeddedPostgres
 from garbagetruck.storage.errors import SchemaTooOld, StorageMisconfigured
 from garbagetruck.storage.postgres.storage import PostgresStorage

@@ -9,7 +9,7 @@ import pytest
 import structlog
 
 from garbagetruck.base.hosts import HOST_FILE, HostError
-from garbagetruck.cli.worker_files import file_cleaner
+from garbagetruck.cli.processes.worker_files import file_cleaner
 from garbagetruck.client import Task
 from garbagetruck.cluster.cleanup.adapters import check_handlers
 from garbagetruck.cluster.handlers.file import neighbours

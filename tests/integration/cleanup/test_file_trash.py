@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 import structlog
 
-from garbagetruck.cli.worker_files import file_cleaner
+from garbagetruck.cli.processes.worker_files import file_cleaner
 from garbagetruck.client import Task
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.file import file_handlers, purging, removal, trash, walk

@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from garbagetruck.cli.calling import read_cleanups
+from garbagetruck.cli.arguments.cleanups import read_cleanups
 from garbagetruck.cluster.cleanup.registry import YIELDING_KINDS, HandlerFactory, build_registry
 from garbagetruck.cluster.cleanup.workers.handler import WorkerOptions
 from garbagetruck.cluster.config.tables import LIMITS, parse_handler

@@ -14,7 +14,8 @@ from types import SimpleNamespace
 import pytest
 
 from garbagetruck.base.hosts import ensure_host_id
-from garbagetruck.cli.scan import command, comparison, folder
+from garbagetruck.cli.commands import scan as command
+from garbagetruck.cli.scan import comparison, folder
 from tests.cluster_fixtures.pages import Reader, blocks
 
 IMPORTING = "--references used --import-file garbage"

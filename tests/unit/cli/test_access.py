@@ -10,7 +10,7 @@ from dataclasses import replace
 import pytest
 from structlog.testing import capture_logs
 
-from garbagetruck.cli import resource_import
+from garbagetruck.cli.commands import resource_import
 from garbagetruck.cluster.access.grants import Mode, new_token, proof_line
 from tests.cluster_fixtures.command_line import GARBAGETRUCK
 from tests.unit.api.stand import closed, stand

@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from garbagetruck.cli.advice import quoted
+from garbagetruck.cli.output.advice import quoted
 from garbagetruck.cluster.machine.model import ReportResult
 from garbagetruck.cluster.machine.operations import ClaimCleanup, ReportCleanup
 from tests.unit.cli.running import as_printed, fields, output_of

@@ -8,8 +8,8 @@ import typer
 from hypothesis import given
 from hypothesis import strategies as st
 
-from garbagetruck.cli.calling import cleanup_argument, read_cleanups
-from garbagetruck.cli.flags import read_labels
+from garbagetruck.cli.arguments.cleanups import cleanup_argument, read_cleanups
+from garbagetruck.cli.arguments.flags import read_labels
 from garbagetruck.client import Cleanup
 
 

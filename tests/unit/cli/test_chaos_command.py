@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 from garbagetruck.chaos.report import Report, nothing_shown
 from garbagetruck.chaos.scenarios import SCENARIOS
 from garbagetruck.chaos.simulator.result import Verdict
-from garbagetruck.cli import chaos
+from garbagetruck.cli.commands import chaos
 from garbagetruck.cli.exits import Exit
 
 

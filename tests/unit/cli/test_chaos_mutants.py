@@ -11,7 +11,7 @@ from garbagetruck.chaos.mutants.mutant import Mutant
 from garbagetruck.chaos.mutants.run import Judged
 from garbagetruck.chaos.mutants.table import MUTANTS
 from garbagetruck.chaos.mutants.trial import Trial, TrialOutcome
-from garbagetruck.cli import chaos
+from garbagetruck.cli.commands import chaos
 from garbagetruck.cli.exits import Exit
 
 FIRST, SECOND, *_ = MUTANTS

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 import pytest
 from typer.testing import CliRunner, Result
 
-from garbagetruck.cli import cleanup
 from garbagetruck.cli.app import app
+from garbagetruck.cli.commands import cleanup
 from garbagetruck.cluster.errors import OutcomeUnknown
 from garbagetruck.cluster.machine.operations import ClientOperation
 from garbagetruck.cluster.machine.outcomes import Outcome

@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 
 from garbagetruck.cli.app import COMMANDS as DECLARED
 from garbagetruck.cli.app import app
-from garbagetruck.cli.flags import COMMON
+from garbagetruck.cli.arguments.flags import COMMON
 from tests.unit.cli.commands import COMMANDS
 
 SHARED = {f"--{each}".replace("_", "-") for each in COMMON}

@@ -15,9 +15,9 @@ from typer.testing import CliRunner
 from typing_extensions import override
 
 from garbagetruck.cli.app import app
-from garbagetruck.cli.calling import describe_error, exit_code
+from garbagetruck.cli.arguments.flags import Invocation
 from garbagetruck.cli.exits import NUMBERS, Exit, interrupted_by_termination
-from garbagetruck.cli.flags import Invocation
+from garbagetruck.cli.output.errors import describe_error, exit_code
 from garbagetruck.client import errors
 from garbagetruck.client.errors import BY_REASON
 from tests.unit.cli.refusing import refusing

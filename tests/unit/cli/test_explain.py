@@ -5,8 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from garbagetruck.cli.events import detail_of
-from garbagetruck.cli.resource import story_fields, story_lines
+from garbagetruck.cli.commands.resource import story_fields, story_lines
+from garbagetruck.cli.output.events import detail_of
 from garbagetruck.client import Event, LeaseState, LeaseSummary, Resource, ResourceState, Story
 from tests.unit.cli.running import fields, output_of
 

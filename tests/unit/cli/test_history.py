@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 import garbagetruck
-from garbagetruck.cli import history
-from garbagetruck.cli.flags import moment_ms
+from garbagetruck.cli.arguments.flags import moment_ms
+from garbagetruck.cli.commands import history
 from garbagetruck.client import HistoryOutcome
 from garbagetruck.cluster.api import server
 from garbagetruck.storage.errors import StorageDamaged

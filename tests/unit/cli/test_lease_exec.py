@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.cli import lease_holding
+from garbagetruck.cli.arguments.flags import Invocation
 from garbagetruck.cli.exits import Exit
-from garbagetruck.cli.flags import Invocation
-from garbagetruck.cli.lease_exec import LeasedCommand
+from garbagetruck.cli.processes import lease_holding
+from garbagetruck.cli.processes.lease_exec import LeasedCommand
 from garbagetruck.client import Lease, LeaseState, LeaseSummary, Lost
 from garbagetruck.client.errors import (
     GarbageTruckError,

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from garbagetruck.cli.exits import Exit
-from garbagetruck.cli.lease_holding import Holding
+from garbagetruck.cli.processes.lease_holding import Holding
 from garbagetruck.client import Cleanup, connect
 from garbagetruck.v1.lease_pb2 import ReleaseRequest
 from tests.support.orphans import claim

@@ -7,8 +7,9 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from garbagetruck.cli import calling, member
+from garbagetruck.cli import calling
 from garbagetruck.cli.app import app
+from garbagetruck.cli.commands import member
 from garbagetruck.cli.exits import Exit
 from garbagetruck.client import Member, MemberRole, Unavailable
 

@@ -7,8 +7,8 @@ import pytest
 from typer.testing import CliRunner
 
 from garbagetruck import __version__
-from garbagetruck.cli import flags
 from garbagetruck.cli.app import SYNONYMS, app
+from garbagetruck.cli.arguments import flags
 from tests.architecture.checkout import ROOT
 from tests.unit.cli.commands import COMMANDS
 

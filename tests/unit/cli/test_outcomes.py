@@ -7,7 +7,7 @@ import json
 import pytest
 from prometheus_client import generate_latest
 
-from garbagetruck.cli.flags import moment_ms
+from garbagetruck.cli.arguments.flags import moment_ms
 from garbagetruck.client import Verdict, connect
 from garbagetruck.cluster.machine import queries
 from garbagetruck.cluster.machine.model import Bounds, CleanupSpec, ReportResult

@@ -7,8 +7,8 @@ import pytest
 import yaml
 
 from garbagetruck.base.printing import printable
-from garbagetruck.cli.flags import Output
-from garbagetruck.cli.render import Column, note, print_done, print_line, print_list, print_one
+from garbagetruck.cli.arguments.flags import Output
+from garbagetruck.cli.output.render import Column, note, print_done, print_line, print_list, print_one
 
 COLUMNS = (
     Column("NAME", lambda row: row["name"]),

@@ -11,15 +11,15 @@ import pytest
 from typer.testing import CliRunner
 
 from garbagetruck.base.reading import TextError
-from garbagetruck.cli import import_lines
-from garbagetruck.cli import resource_import as commands
 from garbagetruck.cli.app import app
-from garbagetruck.cli.import_lines import BadLine, ImportLine, read_lines
+from garbagetruck.cli.commands import resource_import as commands
+from garbagetruck.cli.commands.resource_import import ImportReport, import_batch, request_id_of
+from garbagetruck.cli.importing import lines as import_lines
+from garbagetruck.cli.importing.lines import BadLine, ImportLine, read_lines
 from garbagetruck.cli.listings import documents, spool
 from garbagetruck.cli.listings import text as pieces
 from garbagetruck.cli.listings.spool import opened
 from garbagetruck.cli.listings.text import LINE_BYTES_MAX
-from garbagetruck.cli.resource_import import ImportReport, import_batch, request_id_of
 from garbagetruck.client import Cleanup, LeaseRequest, Unavailable, connect
 from garbagetruck.cluster.api import server
 from garbagetruck.cluster.machine.model import Resource, ResourceState

@@ -5,7 +5,8 @@ import shlex
 
 import pytest
 
-from garbagetruck.cli import flags, namespace
+from garbagetruck.cli.arguments import flags
+from garbagetruck.cli.commands import namespace
 from tests.unit.cli.running import fields, names, output_of
 
 

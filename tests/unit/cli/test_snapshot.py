@@ -12,7 +12,7 @@ import pytest
 from typer.testing import CliRunner, Result
 
 from garbagetruck.cli.app import app
-from garbagetruck.cli.config import EXAMPLE
+from garbagetruck.cli.commands.config import EXAMPLE
 from garbagetruck.cluster.backup.recovery import restore
 from garbagetruck.cluster.backup.recovery.restore import Beginning
 from garbagetruck.cluster.members.identity import DataFolder, NodeIdentity

@@ -10,7 +10,7 @@ import typer
 from typer.testing import CliRunner
 
 from garbagetruck.cli.app import app
-from garbagetruck.cli.conversion import spare_pydantic
+from garbagetruck.cli.arguments.conversion import spare_pydantic
 from garbagetruck.cli.main import FIXED_ANSWERS
 from tests.architecture.checkout import ROOT
 from tests.unit.cli.commands import COMMANDS

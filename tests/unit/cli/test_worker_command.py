@@ -12,9 +12,9 @@ import psutil
 import pytest
 from typer.testing import CliRunner
 
-from garbagetruck.cli import guardian
 from garbagetruck.cli.app import app
-from garbagetruck.cli.worker_command import CommandCleaner
+from garbagetruck.cli.processes import guardian
+from garbagetruck.cli.processes.worker_command import CommandCleaner
 from garbagetruck.client import Task
 from garbagetruck.v1.worker_pb2 import TaskOutcome
 from tests.cluster_fixtures.local import has_exited

@@ -4,7 +4,7 @@ import tomllib
 from dataclasses import MISSING
 from pathlib import Path
 
-from garbagetruck.cli.config import EXAMPLE
+from garbagetruck.cli.commands.config import EXAMPLE
 from garbagetruck.cli.listings import spool, text
 from garbagetruck.cluster.config.loading import leaves, load_settings
 from garbagetruck.cluster.config.reference import render_reference

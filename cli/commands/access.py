@@ -1,0 +1,126 @@
+"""`garbagetruck access`: make a token, check a grants file, and show your own grant."""
+
+import datetime as dt
+from dataclasses import asdict
+from itertools import islice
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from garbagetruck.base.files import PRIVATE, create_file
+from garbagetruck.base.plurals import counted
+from garbagetruck.base.printing import printable
+from garbagetruck.base.reading import FileError
+from garbagetruck.cli.arguments.flags import LOCAL, Invocation, Output, command
+from garbagetruck.cli.calling import call
+from garbagetruck.cli.exits import Exit
+from garbagetruck.cli.output import shapes
+from garbagetruck.cli.output.render import fail, local_time, note, print_one, say
+from garbagetruck.cluster.access import grants
+
+WARNINGS_MAX = 100
+
+app = typer.Typer(name="access", help="Make tokens, check grants, and show your own.", no_args_is_help=True)
+
+
+@command(
+    app,
+    "token",
+    common=LOCAL,
+    examples=["garbagetruck access token", "garbagetruck access token --save resizer.token --expires 2040-06-30"],
+)
+def token(
+    invocation: Invocation,
+    save: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="Write the token to this new file, and print only the proof.")
+    ] = None,
+    expires: Annotated[str, typer.Option(metavar="DATE", help="Add this expiry to the line for the grants file.")] = "",
+) -> None:
+    """Make a token. Prints it, and on the next line its proof for the grants file."""
+    try:
+        date = dt.date.fromisoformat(expires) if expires else None
+    except ValueError as error:
+        raise typer.BadParameter(f"{expires!r} is not a date; write YYYY-MM-DD", param_hint="--expires") from error
+    secret = grants.new_token()
+    fields = {"token": secret, "proof": grants.token_proof(secret)}
+    if save is not None:
+        try:
+            create_file(save, fields.pop("token") + "\n", mode=PRIVATE)
+        except OSError as error:
+            fail(f"--save: {save}: {error.strerror}; name a new file in a folder that you may write to")
+    if invocation.output.is_structured:
+        print_one(invocation.output, fields, (), "")
+    else:
+        say("\n".join(fields.values()))
+    if date or invocation.output in {Output.TABLE, Output.WIDE}:
+        note("Keep the token secret. Its grant in the grants file needs this line:", grants.proof_line(secret, date))
+
+
+@command(
+    app, "check", examples=["garbagetruck access check grants.toml", "garbagetruck access check new.toml --offline"]
+)
+def check(
+    invocation: Invocation,
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="A grants file.")],
+    offline: Annotated[bool, typer.Option("--offline", help="Check only the file, and ask no cluster.")] = False,
+) -> None:
+    """Check a grants file, and say what it would do to the leases that exist.
+
+    Nothing is changed. Exit code 1: the file is not valid; 5: some leases could not be renewed any more.
+    """
+    try:
+        content = grants.read_grants(file)
+        parsed = grants.parse_grants(content)
+    except FileError as error:
+        if error.is_of_content:
+            fail(error)
+        raise typer.BadParameter(str(error), param_hint="FILE") from error
+    except grants.GrantsError as error:
+        fail(f"{file}: {error}")
+    warnings = list(islice(grants.overlaps(parsed), WARNINGS_MAX))
+    for warning in warnings:
+        note(f"Warning: {warning}")
+    fields: shapes.Fields = {"grants": list(parsed.by_name), "digest": parsed.digest, "warnings": warnings}
+    valid = f"{file} is valid: {counted(len(parsed.by_name), 'grant')}, digest {parsed.digest}"
+    if not offline:
+        try:
+            fields |= asdict(call(invocation, lambda truck: truck.access.check(content)))
+        except typer.Exit:
+            note(f"{valid}. Its effect on leases was not checked; --offline skips that.")
+            raise
+    if invocation.output in {Output.TABLE, Output.WIDE}:
+        changes = [] if offline else fields["changes"] or ["It changes nothing."]
+        say("\n".join(map(printable, [valid, *changes])))
+    else:
+        print_one(invocation.output, fields, (), "digest")
+    if refused := fields.get("leases_refused"):
+        fail(f"no grant could renew {counted(refused, 'lease')}; add the holders to a grant", Exit.PRECONDITION)
+
+
+@command(app, "who", examples=["garbagetruck access who --token-file resizer.token"])
+def who(invocation: Invocation) -> None:
+    """Show which grant your token or certificate proves, and what it may do."""
+    identity = call(invocation, lambda truck: truck.access.who())
+    grant, expires_at = identity.grant, shapes.moment(identity.expires_wall_ms)
+    if invocation.output.is_structured:
+        fields = {"mode": identity.mode, "grant": grant and asdict(grant), "expires_at": expires_at}
+        print_one(invocation.output, fields, (), "")
+        return
+    if invocation.output is Output.NAME:
+        say(grant.name if grant else "")
+        return
+    lines = {
+        "access": identity.mode + ("" if identity.mode == "enforce" else ": everybody may do everything"),
+        "grant": grant.name if grant else "none",
+    }
+    if grant is not None:
+        lines["role"] = f"{grant.role} ({', '.join(grant.verbs) or 'status only'})"
+        lines["namespaces"] = ", ".join(grant.namespaces)
+        lines["resources"] = ", ".join(grant.resources) or "*"
+        if {"lease", "work"}.intersection(grant.verbs):
+            lines["cleanups"] = ", ".join(grant.cleanups) or "none"
+        if "lease" in grant.verbs:
+            lines["holders"] = ", ".join(grant.holders)
+        lines["expires"] = local_time(expires_at) or "never"
+    say("\n".join(printable(f"{name:<12}{value}") for name, value in lines.items()))

@@ -1,0 +1,444 @@
+"""`garbagetruck chaos`: simulators, mutants, and fault scenarios on real processes.
+
+The commands import `garbagetruck.chaos` only when they run, so that other commands start quickly.
+"""
+
+import asyncio
+import json
+import multiprocessing
+import secrets
+import shutil
+import tempfile
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ProcessPoolExecutor
+from enum import StrEnum
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from garbagetruck.base.durations import DurationError, parse_duration_ms
+from garbagetruck.cli.arguments.flags import examples_text
+from garbagetruck.cli.exits import Exit, interrupted_by_termination
+from garbagetruck.cli.output.render import note, say
+
+if TYPE_CHECKING:
+    from garbagetruck.chaos.mutants.mutant import Mutant
+    from garbagetruck.chaos.mutants.run import Judged
+    from garbagetruck.chaos.report import Report
+    from garbagetruck.chaos.scenarios.scenario import Scenario
+    from garbagetruck.chaos.stage import Plan
+
+VIOLATED = Exit.REFUSED
+SURVIVED = Exit.REFUSED
+UNDECIDED = Exit.UNREACHABLE
+"""The exit code of a run that proved nothing either way."""
+
+
+class Shape(StrEnum):
+    """Output format."""
+
+    TABLE = "table"
+    JSON = "json"
+
+
+Output = Annotated[Shape, typer.Option("--output", "-o", help="Output format.")]
+
+app = typer.Typer(
+    name="chaos",
+    help="Inject faults into test clusters, and check the invariants.",
+    no_args_is_help=True,
+    rich_markup_mode=None,
+)
+
+
+# -- simulate ----------------------------------------------------------------------------------------------------------
+
+SEEDS_PER_TASK = 5
+NOTE_EVERY = 100
+
+
+class SimulatedWorld(StrEnum):
+    """What to simulate."""
+
+    CLUSTER = "cluster"
+    RAFT = "raft"
+    PROGRAMS = "programs"
+
+
+@app.command(
+    "simulate",
+    epilog=examples_text(
+        [
+            "garbagetruck chaos simulate --seeds 100",
+            "garbagetruck chaos simulate --world raft --seeds 1000 --start 5000 --jobs 4 -o json",
+            "garbagetruck chaos simulate --world programs --seeds 1 --start 17",
+        ]
+    ),
+)
+def simulate(
+    seeds: Annotated[int, typer.Option(min=1, help="How many seeds to run.")] = 20,
+    start: Annotated[int, typer.Option(min=0, help="The first seed.")] = 1,
+    jobs: Annotated[int, typer.Option(min=1, help="How many processes share them.")] = 1,
+    world: Annotated[
+        SimulatedWorld,
+        typer.Option(help="Whole clusters with their clients, the log alone, or programs on the Python client."),
+    ] = SimulatedWorld.CLUSTER,
+    output: Output = Shape.TABLE,
+) -> None:
+    """Run clusters on simulated time, disks and networks.
+
+    Each seed gives one run. Exit code 0: all passed; 1: a violation, shown with its seed; 3: undecided, because no
+    fault had an effect in some run.
+    """
+    counts: Counter[str] = Counter()
+    violated: list[dict[str, Any]] = []
+    for shown in _results(range(start, start + seeds), world, jobs):
+        counts[shown["verdict"]] += 1
+        if shown["violations"]:
+            violated.append(shown)
+            note(f"seed {shown['seed']} violated: {shown['violations'][0]}")
+        if counts.total() % NOTE_EVERY == 0:
+            note(f"{world} simulator: {counts.total()} of {seeds} seeds")
+    if output is Shape.JSON:
+        say(json.dumps({"world": world.value, "start": start, "seeds": seeds, **counts, "violated_seeds": violated}))
+    else:
+        told = ", ".join(f"{count} {verdict}" for verdict, count in sorted(counts.items()))
+        say(f"{world} simulator, seeds {start} to {start + seeds - 1}: {told}")
+        for each in violated:
+            say("\n".join([f"seed {each['seed']}:", *(f"  {violation}" for violation in each["violations"])]))
+            say(f"  repeat it: {each['repeat']}")
+    if violated:
+        raise typer.Exit(VIOLATED)
+    if counts["undecided"]:
+        raise typer.Exit(UNDECIDED)
+
+
+def _results(seeds: range, world: SimulatedWorld, jobs: int) -> Iterator[dict[str, Any]]:
+    if jobs == 1:
+        yield from map(partial(run_seed, world), seeds)
+        return
+    # Spawn, because a fork would inherit the locks that this process's threads hold.
+    context = multiprocessing.get_context("spawn")
+    with ProcessPoolExecutor(jobs, mp_context=context) as pool:
+        yield from pool.map(partial(run_seed, world), seeds, chunksize=SEEDS_PER_TASK)
+
+
+def run_seed(world: SimulatedWorld, seed: int) -> dict[str, Any]:
+    """Run one seed. The result omits the history, which is long and reproducible."""
+    from garbagetruck.chaos.simulator.worlds import WORLDS, repeat_command, silence_logs
+
+    silence_logs()
+    result = WORLDS[world](seed, ())
+    return {
+        "seed": seed,
+        "verdict": result.verdict.value,
+        "violations": list(result.violations),
+        "repeat": repeat_command(world, seed),
+    }
+
+
+# -- mutants -----------------------------------------------------------------------------------------------------------
+
+
+@app.command(
+    "mutants",
+    epilog=examples_text(
+        [
+            "garbagetruck chaos mutants --list",
+            "garbagetruck chaos mutants --jobs 2",
+            "garbagetruck chaos mutants targets-may-overlap entries-are-cut-up -o json",
+        ]
+    ),
+)
+def mutants(
+    name: Annotated[
+        list[str] | None, typer.Argument(metavar="[NAME]...", help="Names from `--list`. Default: all.")
+    ] = None,
+    list_: Annotated[bool, typer.Option("--list", help="List the mutants, and run none.")] = False,
+    jobs: Annotated[int, typer.Option(min=1, help="How many processes run at once.")] = 1,
+    output: Output = Shape.TABLE,
+) -> None:
+    """Check that the simulators notice disabled safeguards.
+
+    A control run without any mutant comes first. Exit code 0: all mutants were caught; 1: one survived; 3: some are
+    undecided.
+    """
+    chosen = _chosen(name or ())
+    if list_:
+        _list(chosen, output)
+        return
+    try:
+        with interrupted_by_termination():
+            broken, judged = asyncio.run(_run_mutants(chosen, jobs))
+    except KeyboardInterrupt as interrupt:
+        raise typer.Exit(Exit.INTERRUPTED) from interrupt
+    if output is Shape.JSON:
+        control = "passed" if broken is None else broken
+        say(json.dumps({"control": control, "mutants": [_fields(each) for each in judged]}, ensure_ascii=False))
+    else:
+        say("\n".join(_lines(broken, judged)))
+    raise typer.Exit(_mutants_exit_code(broken, judged))
+
+
+def _chosen(names: Sequence[str]) -> list["Mutant"]:
+    from garbagetruck.chaos.mutants.table import MUTANTS
+
+    unknown = [name for name in names if name not in MUTANTS]
+    if unknown:
+        raise typer.BadParameter(f"{', '.join(unknown)}: not known; `garbagetruck chaos mutants --list` has the names")
+    return [MUTANTS[name] for name in names] or [*MUTANTS.values()]
+
+
+def _list(chosen: Iterable["Mutant"], output: Shape) -> None:
+    rows = [
+        {
+            "mutant": each.name,
+            "summary": each.summary,
+            "guard": each.guard,
+            "breaks": each.breaks,
+            "seams": [*each.seams],
+            "caught_by": each.catcher.told,
+        }
+        for each in chosen
+    ]
+    if output is Shape.JSON:
+        say(json.dumps(rows, ensure_ascii=False))
+        return
+    for row in rows:
+        say(f"{row['mutant']}: {row['summary']}")
+        say(f"  guard:     {row['guard']}")
+        say(f"  breaks:    {row['breaks']}")
+        say(f"  applied:   {', '.join(row['seams'])}")
+        say(f"  caught by: {row['caught_by']}")
+
+
+async def _run_mutants(chosen: Sequence["Mutant"], jobs: int) -> tuple[str | None, list["Judged"]]:
+    from garbagetruck.chaos.mutants.run import ProcessPool
+
+    bench = ProcessPool(jobs)
+    note(f"control: what catches {len(chosen)} mutants has to pass without any")
+    broken = await bench.control(chosen)
+    if broken is not None:
+        return broken, []
+    return None, await bench.judge(chosen, lambda each: note(_line(each)))
+
+
+def _line(judged: "Judged") -> str:
+    trial = judged.trial
+    return f"{judged.mutant.name} {trial.fate.value} in {judged.seconds:.1f} s: {trial.said}"
+
+
+def _lines(broken: str | None, judged: Sequence["Judged"]) -> list[str]:
+    from garbagetruck.chaos.mutants.trial import TrialOutcome
+
+    if broken is not None:
+        return [f"undecided: without any mutant, {broken}"]
+    counts = {fate: sum(each.trial.fate is fate for each in judged) for fate in TrialOutcome}
+    lines = [", ".join(f"{count} {fate.value}" for fate, count in counts.items() if count)]
+    for each in judged:
+        if each.trial.fate is not TrialOutcome.CAUGHT:
+            lines += [f"{each.trial.fate.value.upper()} {each.mutant.name} ({each.mutant.guard}): {each.trial.said}"]
+            lines += [f"  repeat it: {each.mutant.repeat}"]
+    return lines
+
+
+def _fields(judged: "Judged") -> Mapping[str, Any]:
+    mutant, trial = judged.mutant, judged.trial
+    return {
+        "mutant": mutant.name,
+        "verdict": trial.fate.value,
+        "guard": mutant.guard,
+        "breaks": mutant.breaks,
+        "caught_by": mutant.catcher.told,
+        "said": trial.said,
+        "seconds": round(judged.seconds, 1),
+        "repeat": mutant.repeat,
+    }
+
+
+def _mutants_exit_code(broken: str | None, judged: Sequence["Judged"]) -> Exit:
+    from garbagetruck.chaos.mutants.trial import TrialOutcome
+
+    fates = {each.trial.fate for each in judged}
+    if TrialOutcome.SURVIVED in fates:
+        return SURVIVED
+    return UNDECIDED if broken is not None or TrialOutcome.UNDECIDED in fates else Exit.DONE
+
+
+# -- list, run ---------------------------------------------------------------------------------------------------------
+
+CLIENTS = 12
+SIZE_MAX = 2_000_000
+"""The default quota of a namespace."""
+
+Flags = Mapping[str, str | int | None]
+"""Flags by name. None means the scenario's default."""
+
+
+Clients = Annotated[
+    int | None,
+    typer.Option(
+        min=1,
+        max=200,
+        help=f"How many clients work meanwhile, beside one that only takes leases. Default: {CLIENTS}.",
+    ),
+]
+Nodes = Annotated[int | None, typer.Option(min=3, max=9, help="How many nodes. Default: the scenario's, 3 or 5.")]
+Size = Annotated[
+    int | None,
+    typer.Option(min=1, max=SIZE_MAX, help="The number that `chaos list` marks with --size. Default: the scenario's."),
+]
+
+
+@app.command("list", epilog=examples_text(["garbagetruck chaos list"]))
+def list_scenarios(output: Output = Shape.TABLE) -> None:
+    """List the scenarios."""
+    from garbagetruck.chaos.scenarios import SCENARIOS
+
+    if output is Shape.JSON:
+        listed = [
+            {"scenario": each.name, "summary": each.summary, "covers": [*each.covers]} for each in SCENARIOS.values()
+        ]
+        say(json.dumps(listed))
+        return
+    width = max(map(len, SCENARIOS))
+    for each in SCENARIOS.values():
+        numbers = f" [{', '.join(map(str, each.covers))}]" if each.covers else ""
+        say(f"{each.name:<{width}}  {each.summary}{numbers}")
+    say("In brackets: its dangers in `garbagetruck docs chaos`. Every run is judged by 1, 8, 12 and 21, too.")
+
+
+@app.command(
+    "run",
+    epilog=examples_text(
+        ["garbagetruck chaos run kill-leader", "garbagetruck chaos run flapping --duration 60s --seed 7 -o json"]
+    ),
+)
+def run(  # noqa: PLR0917  # typer reads flags from parameters
+    scenario: Annotated[list[str], typer.Argument(metavar="SCENARIO", help="Names from `chaos list`.")],
+    duration: Annotated[
+        str | None, typer.Option(help="How long, for scenarios that end by time. Default: the scenario's.")
+    ] = None,
+    outage: Annotated[str | None, typer.Option(help="How long one fault lasts. Default: the scenario's.")] = None,
+    times: Annotated[
+        int | None, typer.Option(min=1, help="How often, for scenarios that repeat. Default: the scenario's.")
+    ] = None,
+    clients: Clients = None,
+    nodes: Nodes = None,
+    size: Size = None,
+    seed: Annotated[int | None, typer.Option(help="Seed of all random choices. Default: a new one.")] = None,
+    keep: Annotated[
+        Path | None,
+        typer.Option(metavar="DIR", help="Keep histories and reports here, and the nodes of runs that did not pass."),
+    ] = None,
+    output: Output = Shape.TABLE,
+) -> None:
+    """Run fault scenarios on real processes.
+
+    Each scenario gets a fresh cluster. Exit code 0: all passed; 1: a violation; 3: undecided, because a fault had no
+    effect.
+    """
+    scenarios = _scenarios(scenario)
+    chosen_seed = secrets.randbits(32) if seed is None else seed
+    folder = Path(tempfile.mkdtemp(prefix="garbagetruck-chaos-")) if keep is None else keep.absolute()
+    flags = {
+        "--duration": duration,
+        "--outage": outage,
+        "--times": times,
+        "--clients": clients,
+        "--nodes": nodes,
+        "--size": size,
+    }
+    reports: list[Report] = []
+    try:
+        with interrupted_by_termination():
+            for each in scenarios:
+                plan = _plan(each, chosen_seed, flags)
+                reports.append(_run(each, plan, _fresh(folder, each.name), _repeat(each.name, chosen_seed, flags)))
+                if output is Shape.TABLE:
+                    say("\n".join(reports[-1].lines()))
+    except KeyboardInterrupt as interrupt:
+        if keep is None:
+            shutil.rmtree(folder, ignore_errors=True)
+        raise typer.Exit(Exit.INTERRUPTED) from interrupt
+    code = _exit_code(reports)
+    if output is Shape.JSON:
+        say(json.dumps([each.fields() for each in reports], ensure_ascii=False))
+    if keep is None and code is Exit.DONE:
+        shutil.rmtree(folder, ignore_errors=True)
+    else:
+        note(f"Histories, reports and what is left of nodes: {folder}")
+    raise typer.Exit(code)
+
+
+def _scenarios(names: Sequence[str]) -> list["Scenario"]:
+    from garbagetruck.chaos.scenarios import SCENARIOS
+
+    unknown = [name for name in names if name not in SCENARIOS]
+    if unknown:
+        raise typer.BadParameter(f"{', '.join(unknown)}: not known; choose from {', '.join(SCENARIOS)}")
+    return [SCENARIOS[name] for name in names]
+
+
+def _plan(scenario: "Scenario", seed: int, flags: Flags) -> "Plan":
+    from garbagetruck.chaos.stage import Plan
+
+    times, clients, nodes, size = flags["--times"], flags["--clients"], flags["--nodes"], flags["--size"]
+    return Plan(
+        seed=seed,
+        duration_s=_seconds("--duration", flags, scenario.duration_s),
+        outage_s=_seconds("--outage", flags, scenario.outage_s),
+        times=scenario.times if times is None else int(times),
+        nodes=scenario.nodes if nodes is None else int(nodes),
+        clients=(1 if scenario.heavy else CLIENTS) if clients is None else int(clients),
+        size=scenario.size if size is None else int(size),
+    )
+
+
+def _seconds(flag: str, flags: Flags, otherwise: float) -> float:
+    text = flags[flag]
+    if text is None:
+        return otherwise
+    try:
+        return parse_duration_ms(str(text)) / 1_000
+    except DurationError as error:
+        raise typer.BadParameter(f"{flag}: {error}") from error
+
+
+def _repeat(name: str, seed: int, flags: Flags) -> str:
+    given = "".join(f" {flag} {value}" for flag, value in flags.items() if value is not None)
+    return f"garbagetruck chaos run {name} --seed {seed}{given}"
+
+
+def _fresh(folder: Path, name: str) -> Path:
+    """A folder for one run, beside those of earlier ones."""
+    number = 1
+    while (folder / f"{name}-{number}").exists():
+        number += 1
+    made = folder / f"{name}-{number}"
+    made.mkdir(parents=True)
+    return made
+
+
+def _run(scenario: "Scenario", plan: "Plan", folder: Path, repeat: str) -> "Report":
+    from garbagetruck.chaos.processes.cluster import ClusterFailed
+    from garbagetruck.chaos.report import nothing_shown
+    from garbagetruck.chaos.run import run_scenario
+
+    note(f"{scenario.name}: {scenario.summary} Seed {plan.seed}.")
+    try:
+        return asyncio.run(run_scenario(scenario, plan, folder=folder, repeat=repeat, say=note))
+    except ClusterFailed as error:
+        return nothing_shown(scenario.name, plan.seed, str(error), repeat)
+
+
+def _exit_code(reports: Sequence["Report"]) -> Exit:
+    from garbagetruck.chaos.simulator.result import Verdict
+
+    verdicts = {each.verdict for each in reports}
+    if Verdict.VIOLATED in verdicts:
+        return VIOLATED
+    return UNDECIDED if Verdict.UNDECIDED in verdicts else Exit.DONE

@@ -1,0 +1,766 @@
+"""`garbagetruck cleanup`: show, pause and resume cleanups, and decide on those that are stuck."""
+
+import datetime as dt
+from collections import Counter
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field, replace
+from functools import partial
+from typing import Annotated, Any
+
+import typer
+
+from garbagetruck.base.durations import format_duration, format_remaining
+from garbagetruck.base.plurals import counted
+from garbagetruck.base.printing import printable
+from garbagetruck.cli.arguments.cleanups import about, cleanups_in, read_cleanups
+from garbagetruck.cli.arguments.flags import (
+    CONFIRMATION,
+    EVERYWHERE,
+    MUTATION,
+    PAGING,
+    Invocation,
+    chooser,
+    command,
+    duration,
+    moment,
+    read_choices,
+)
+from garbagetruck.cli.calling import PAGE_ITEMS_MAX, across_namespaces, call, fetch, print_listing, with_namespace
+from garbagetruck.cli.commands import history
+from garbagetruck.cli.exits import Exit
+from garbagetruck.cli.output import shapes
+from garbagetruck.cli.output.advice import ERASING, TO_ERASE, advised, completed, quoted
+from garbagetruck.cli.output.events import time_or_cluster_time
+from garbagetruck.cli.output.render import Column, Fields, Progress, fail, note, print_done, print_list, print_one
+from garbagetruck.client import CleanupOutcome, Listing, PendingCleanup, Resource, ResourceState, Truck, Verdict
+from garbagetruck.client.errors import GarbageTruckError, Refused
+from garbagetruck.client.world import user_at_host
+
+FILTERS = ("handler", "prefix", "error_contains", "older_than")
+
+
+@dataclass(frozen=True)
+class Filtered(Invocation):
+    """Adds the flags that filter cleanups. Without any, every cleanup matches."""
+
+    handler: Annotated[str, chooser(help="Only cleanups by this handler.")] = ""
+    prefix: Annotated[str, chooser(help="Only resources whose names have this prefix.")] = ""
+    error_contains: Annotated[
+        str, chooser(metavar="TEXT", help="Only if the last error contains this text, in any case.")
+    ] = ""
+    older_than: Annotated[
+        int, duration("--older-than", help="Only if the last lease ended at least this long ago.")
+    ] = "0s"  # type: ignore[assignment]  # typer parses defaults, too
+
+    def listing(
+        self, truck: Truck, states: Collection[ResourceState], page_size: int, **filters: Any
+    ) -> Listing[PendingCleanup]:
+        """`filters`: further arguments of `Cleanups.list`."""
+        return truck.cleanups.list(
+            states=states,
+            handler=self.handler,
+            name_prefix=self.prefix,
+            error_contains=self.error_contains,
+            orphaned_for=self.older_than / 1_000,
+            page_size=page_size,
+            **filters,
+        )
+
+
+# -- Commands ----------------------------------------------------------------------------------------------------------
+
+app = typer.Typer(name="cleanup", help="Show, pause, retry and discard cleanups.", no_args_is_help=True)
+app.add_typer(history.app)
+
+WITHIN_DEFAULT = "1h"
+DONE = "done"
+STATES = ["orphaned", "due", "claimed", "dead_letter", DONE]
+ENDINGS = frozenset({CleanupOutcome.DELETED, CleanupOutcome.ALREADY_GONE, CleanupOutcome.SETTLED})
+OUTCOMES = [each.value for each in CleanupOutcome if each not in {CleanupOutcome.UNKNOWN, CleanupOutcome.KEPT}]
+HANDLER = Column("HANDLER", lambda row: shapes.of_each_step(row, "handler") or row["handler"])
+TARGET = Column("TARGET", lambda row: shapes.of_each_step(row, "target") or row["target"], wide=True)
+OUTCOME = Column("OUTCOME", lambda row: row["outcome_detail"] or row["last_error"])
+BECAUSE = Column("BECAUSE", lambda row: None if row["blocked_by"] == row["outcome"] else row["blocked_because"])
+COLUMNS = (
+    Column("RESOURCE"),
+    Column("STATE"),
+    HANDLER,
+    Column("ATTEMPTS"),
+    Column("BLOCKED BY"),
+    OUTCOME,
+    Column("DUE AT", lambda row: time_or_cluster_time(row["due_at"], row["due_ms"]), wide=True),
+    TARGET,
+    Column("EXECUTOR", lambda row: row["claim"] and row["claim"]["executor"], wide=True),
+)
+PREVIEW_COLUMNS = (
+    Column("RESOURCE"),
+    Column("STATE"),
+    HANDLER,
+    Column("IN", lambda row: None if row["state"] == "dead_letter" else format_remaining(row["due_in_ms"])),
+    Column("HELD BACK BY", "blocked_by"),
+    BECAUSE,
+    Column("OUTCOME", lambda row: row["outcome"] if row["state"] == "dead_letter" else row["outcome_detail"]),
+    TARGET,
+)
+RECORD_COLUMNS = (
+    Column("RESOURCE"),
+    Column("AT", lambda row: time_or_cluster_time(row["cleaned_at"], row["cleaned_ms"])),
+    Column("OUTCOME", lambda row: shapes.in_trash(row) or row["outcome"]),
+    Column("HANDLER"),
+    Column("TOKEN", "fencing_token"),
+    Column("LAST HOLDER"),
+    Column("TARGET"),
+    Column("ATTEMPTS", wide=True),
+)
+Name = Annotated[str, typer.Argument(metavar="RESOURCE", help="Name of the resource.")]
+Reason = Annotated[str, typer.Option(help="The reason, which is recorded.")]
+EveryNamespace = Annotated[bool, typer.Option("--all-namespaces", "-A", help="In the whole cluster.")]
+
+
+@command(
+    app,
+    "list",
+    FILTERS,
+    EVERYWHERE,
+    PAGING,
+    examples=[
+        "garbagetruck cleanup list",
+        "garbagetruck cleanup list --state dead_letter --all -o name",
+        "garbagetruck cleanup list --state done -A --target reel.txt --since 12h",
+    ],
+)
+def list_(
+    invocation: Filtered,
+    state: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--state",
+            metavar="STATE",
+            help=f"Only in this state; may be repeated: {', '.join(STATES)}. Default: all but orphaned and done.",
+        ),
+    ] = None,
+    *,
+    outcome: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--outcome", metavar="OUTCOME", help=f"Only with this outcome; may be repeated: {', '.join(OUTCOMES)}."
+        ),
+    ] = None,
+    resource: Annotated[str, chooser(help="Only cleanups of this resource.")] = "",
+    target: Annotated[str, chooser(help="Only if the target contains this text, or is a folder above it.")] = "",
+    since: Annotated[
+        int | None,
+        moment("--since", help="Only cleanups done since then: 2h, 02:00, 'yesterday 23:00', 2026-12-23T01:00Z."),
+    ] = None,
+    until: Annotated[int | None, moment("--until", help="Only cleanups done until then.")] = None,
+) -> None:
+    """List pending cleanups, or the finished ones.
+
+    --state done lists the record of deletions, the oldest first. --since and --until imply it.
+    """
+    outcomes = [CleanupOutcome(each) for each in read_choices(outcome, OUTCOMES, "outcome")]
+    states = _states(state or [], of_record=bool(since or until or ENDINGS.intersection(outcomes)))
+    if since and until and since > until:
+        raise typer.BadParameter("is later than --until; swap them, or add the dates", param_hint="--since")
+    filters = {
+        "resource": resource,
+        "target": target,
+        "outcomes": outcomes,
+        "all_namespaces": invocation.all_namespaces,
+    }
+
+    def listing(truck: Truck, size: int) -> Listing[PendingCleanup]:
+        return invocation.listing(truck, states, size, since=_time(since), until=_time(until), **filters)
+
+    if ResourceState.CLEANED in states:
+        _print_record(invocation, listing)
+    else:
+        print_listing(invocation, "cleanups", listing, shapes.cleanup, _columns(invocation), "resource")
+
+
+def _columns(invocation: Invocation, columns: Sequence[Column] = COLUMNS) -> list[Column]:
+    """An error or an obstacle may advise a command, which is meant for the row's resource."""
+
+    def advising(column: Column, row: Fields) -> str:
+        if "`" not in (text := str(column.value(row) or "")):
+            return text
+        cleanups = read_cleanups(row.get("steps") or {key: row[key] for key in ("handler", "parameters")})
+        return completed(about(replace(invocation, namespace=row["namespace"]), row["resource"], cleanups), text)
+
+    return [each._replace(source=partial(advising, each)) if each in (OUTCOME, BECAUSE) else each for each in columns]
+
+
+def _states(texts: list[str], *, of_record: bool) -> list[ResourceState]:
+    """`of_record`: other flags ask for what is done, so that the state may be left out."""
+    pending = [ResourceState(each) for each in read_choices(texts, STATES, "state") if each != DONE]
+    if DONE not in texts and not of_record:
+        return pending
+    if pending:
+        wrong = f"{pending[0]} does not go with done, --since, --until or an outcome of what is done; ask for one list"
+        raise typer.BadParameter(wrong, param_hint="--state")
+    return [ResourceState.CLEANED]
+
+
+def _time(wall_ms: int | None) -> dt.datetime | None:
+    return None if wall_ms is None else dt.datetime.fromtimestamp(wall_ms / 1_000, dt.UTC)
+
+
+def _print_record(invocation: Invocation, listing: Callable[[Truck, int], Listing[PendingCleanup]]) -> None:
+    """Print the record of deletions and how far back it reaches, since earlier deletions are not listed."""
+    reach = print_listing(
+        invocation, "cleanups", listing, shapes.done, RECORD_COLUMNS, "resource", closing=shapes.record_reach
+    )
+    if invocation.output.is_structured:
+        return
+    since = time_or_cluster_time(reach["record_since_at"], reach["record_since_ms"])
+    extent = f"reaches back to {since}" if reach["record_since_ms"] else "is empty"
+    further = advised(invocation, "cleanup history -A" if invocation.all_namespaces else "cleanup history")
+    note(
+        f"The record {extent}.", f"With a storage, {further} finds earlier deletions; without one, the nodes' logs do."
+    )
+    if not invocation.all_namespaces:
+        note(f"Only namespace {invocation.namespace} was searched; -A searches all.")
+
+
+@command(app, "get", examples=["garbagetruck cleanup get uploads/42 -o json"])
+def get(invocation: Invocation, resource: Name) -> None:
+    """Show the pending cleanup of one resource."""
+    record = call(invocation, lambda truck: truck.cleanups.get(resource))
+    print_one(invocation.output, shapes.cleanup(record), _columns(invocation), "resource")
+
+
+@command(
+    app,
+    "preview",
+    EVERYWHERE,
+    PAGING,
+    examples=["garbagetruck cleanup preview", "garbagetruck cleanup preview --within 24h --all -o json"],
+)
+def preview(
+    invocation: Invocation,
+    within: Annotated[int, duration("--within", help="How far to look ahead.")] = WITHIN_DEFAULT,  # type: ignore[assignment]
+) -> None:
+    """Show the coming cleanups, and what holds them back.
+
+    It assumes that nothing changes meanwhile.
+    """
+    listing = across_namespaces(
+        invocation, lambda truck, size: truck.cleanups.preview(within=within / 1_000, page_size=size)
+    )
+    rows, more = fetch(invocation, listing, shapes.cleanup)
+    rows.sort(key=lambda each: each["due_ms"] or 0)
+    columns = _columns(invocation, with_namespace(PREVIEW_COLUMNS) if invocation.all_namespaces else PREVIEW_COLUMNS)
+    print_list(invocation.output, "cleanups", rows, columns, "resource", more)
+    held = Counter(each["blocked_by"] for each in rows if each["blocked_by"])
+    causes = ", ".join(f"{count} by {why}" for why, count in sorted(held.items()))
+    coming = f"{len(rows) - held.total()} cleaned within {format_duration(within)}, {held.total()} held back"
+    note(f"{'Of these: ' if more else ''}{coming}{f' ({causes})' if causes else ''}")
+
+
+@command(
+    app,
+    "pause",
+    MUTATION,
+    examples=[
+        'garbagetruck cleanup pause --reason "moving the bucket"',
+        "garbagetruck cleanup pause --all-namespaces --reason incident-12",
+    ],
+)
+def pause(invocation: Invocation, all_namespaces: EveryNamespace = False, reason: Reason = "") -> None:
+    """Start no more cleanups until `cleanup resume`.
+
+    It applies to the namespace, or with -A to the whole cluster. Running cleanups continue.
+    """
+    call(invocation, lambda truck: truck.cleanups.pause(all_namespaces=all_namespaces, reason=reason))
+    where, fields = _where(invocation, all_namespaces, paused=True)
+    print_done(invocation.output, fields, "namespace", f"cleanups are paused {where}")
+
+
+@command(
+    app,
+    "resume",
+    MUTATION,
+    CONFIRMATION,
+    examples=[
+        "garbagetruck cleanup resume",
+        "garbagetruck cleanup resume --all-namespaces --yes",
+        'garbagetruck cleanup resume -n tenant-7 --release-brake --reason "they are really gone" --yes',
+        'garbagetruck cleanup resume --all-namespaces --release-brake --reason "the fleet was replaced" --yes',
+    ],
+)
+def resume(
+    invocation: Invocation,
+    all_namespaces: EveryNamespace = False,
+    release_brake: Annotated[
+        bool,
+        typer.Option("--release-brake", help="Also release the namespace's brake, or with -A the cluster-wide one."),
+    ] = False,
+    reason: Reason = "",
+) -> None:
+    """End a pause, or release a brake.
+
+    With -A it lifts every pause of the whole cluster, also one that a restore or a fault began, so read `status` first.
+    It asks for confirmation with -A or --release-brake.
+    """
+    if all_namespaces and release_brake:
+        invocation.confirm("Everything that the brake of the whole fleet holds back will be deleted.")
+    elif release_brake:
+        invocation.confirm(f"Everything that the brake of {invocation.namespace} holds back will be deleted.")
+    elif all_namespaces:
+        invocation.confirm("Everything that is due in any namespace will be deleted.")
+    call(
+        invocation,
+        lambda truck: truck.cleanups.resume(all_namespaces=all_namespaces, release_brake=release_brake, reason=reason),
+    )
+    where, fields = _where(invocation, all_namespaces, paused=False)
+    print_done(invocation.output, fields, "namespace", f"cleanups go on {where}")
+
+
+@command(
+    app,
+    "close-breaker",
+    MUTATION,
+    CONFIRMATION,
+    examples=['garbagetruck cleanup close-breaker http --reason "the service is up again" --yes'],
+)
+def close_breaker(
+    invocation: Invocation,
+    handler: Annotated[str, typer.Argument(metavar="HANDLER", help="Name of the handler.")],
+    reason: Reason = "",
+) -> None:
+    """Let a handler's cleanups run again after failures.
+
+    It closes the handler's circuit breaker in the whole cluster, without waiting for a successful trial.
+    """
+    invocation.confirm(f"Cleanups of {handler} are tried again, all of them, and each failure counts.")
+    call(invocation, lambda truck: truck.cleanups.close_breaker(handler, reason=reason))
+    print_done(invocation.output, {"handler": handler}, "handler", f"cleanups of {handler} go on")
+
+
+@command(
+    app,
+    "fleet-brake",
+    MUTATION,
+    CONFIRMATION,
+    examples=["garbagetruck cleanup fleet-brake --holders-min 10 --share 0.4"],
+)
+def fleet_brake(
+    invocation: Invocation,
+    enabled: Annotated[
+        bool | None, typer.Option("--enabled/--disabled", help="Stop all cleanups when holders everywhere go silent.")
+    ] = None,
+    holders_min: Annotated[
+        int | None, typer.Option(metavar="N", help="At least so many holders must be silent.")
+    ] = None,
+    share: Annotated[
+        float | None,
+        typer.Option("--share", metavar="SHARE", help="More than this share of all holders must be silent, as in 0.5."),
+    ] = None,
+) -> None:
+    """Change the settings of the cluster-wide brake.
+
+    `status -o json` shows them.
+    """
+    if enabled is None and holders_min is None and share is None:
+        raise typer.BadParameter("nothing is given; set at least one of --enabled, --disabled, --holders-min, --share")
+    if enabled is False:
+        invocation.confirm("Without the brake of the fleet, a cut network may delete what is in use.")
+    revision = call(
+        invocation, lambda truck: truck.cleanups.set_fleet_brake(enabled=enabled, holders_min=holders_min, share=share)
+    )
+    print_done(invocation.output, {"revision": revision}, "revision", f"the fleet's brake is at revision {revision}")
+
+
+def _where(invocation: Invocation, everywhere: bool, *, paused: bool) -> tuple[str, shapes.Fields]:
+    where = "in the whole cluster" if everywhere else f"in {invocation.namespace}"
+    return where, {"namespace": None if everywhere else invocation.namespace, "paused": paused}
+
+
+# -- now, retry, discard, finish ---------------------------------------------------------------------------------------
+# A command names one resource, or selects cleanups by flags. Those are listed first, then settled in batches. One
+# that has changed since it was listed is left alone, so an interrupted command can be repeated.
+
+BATCH_ITEMS_MAX = 250
+"""Small enough not to delay other calls for long."""
+CHOSEN_MAX = 100_000
+"""The most that one command settles; repeat it for more."""
+CHOSEN_DEFAULT = 10_000
+REFUSALS_SHOWN_MAX = 100
+"""The report only counts further refusals."""
+CHANGED = frozenset({"RESOURCE_CHANGED", "RESOURCE_NOT_FOUND"})
+"""These refusals mean a concurrent change, and are not failures."""
+EFFECTS = {
+    Verdict.NOW: "cleaned without the rest of the grace, and without a trash",
+    Verdict.RETRY: "due again, with all attempts",
+    Verdict.ABANDONED: "forgotten, and never cleaned",
+}
+TO_PURGE = "`garbagetruck trash purge` erases it there."
+MOMENTARY = frozenset({"grace", "sweep", "claim"})
+"""Obstacles that are normal right after `now`."""
+SOON_S = 5
+OLD_STAYS = "Whatever lies at the old target stays, and nobody will clean it."
+
+MaybeName = Annotated[str, typer.Argument(metavar="[RESOURCE]", help="One resource; or choose several by flags.")]
+Actor = Annotated[str, typer.Option(help="The name to record with the reason. Default: user@host.")]
+Retarget = Annotated[
+    bool,
+    typer.Option("--retarget", help="After a root moved: clean at the new place. Without RESOURCE: all that moved."),
+]
+BULK = (*FILTERS, "all", "limit", "dry_run")
+
+
+@dataclass(frozen=True)
+class Bulk(Filtered):
+    """Adds the flags of commands that act on many cleanups."""
+
+    all: Annotated[bool, typer.Option("--all", help="All that match; without filters, all of the namespace.")] = False
+    limit: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N",
+            min=1,
+            max=CHOSEN_MAX,
+            help=f"Act on at most N. Default: {CHOSEN_DEFAULT}, with --all {CHOSEN_MAX}.",
+        ),
+    ] = None
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="List the matches, and change nothing.")] = False
+
+
+REPORT_COLUMNS = (Column("CHOSEN"), Column("SETTLED"), Column("CHANGED SINCE", "changed"), Column("REFUSED"))
+MOVES = (Column("RESOURCE"), Column("OLD TARGET", "target"), Column("NEW TARGET"))
+
+
+@dataclass
+class Report:
+    """What became of those that were chosen."""
+
+    verdict: str
+    chosen: int
+    more: bool
+    """There are others, past `--limit`."""
+    settled: int = 0
+    changed: int = 0
+    """Left alone, because they changed after they were listed."""
+    refused: int = 0
+    refusals: list[Fields] = field(default_factory=list)
+    retargeted: list[Fields] | None = None
+    """Only with `--retarget`: every one, since somebody has to look after the old targets."""
+
+    def count(self, each: PendingCleanup, error: GarbageTruckError | None) -> None:
+        if error is None:
+            self.settled += 1
+            if self.retargeted is not None:
+                self.retargeted.append(_move(each))
+        elif error.reason in CHANGED:
+            self.changed += 1
+        else:
+            self.refused += 1
+            if len(self.refusals) < REFUSALS_SHOWN_MAX:
+                self.refusals.append({"resource": each.resource, "reason": error.reason, "message": str(error)})
+
+
+@command(
+    app,
+    "now",
+    BULK,
+    MUTATION,
+    CONFIRMATION,
+    examples=[
+        'garbagetruck cleanup now uploads/42 --reason "the disk is full"',
+        'garbagetruck cleanup now --prefix users/17/ --reason "erasure request 4711" --yes',
+        "garbagetruck cleanup now -n datasets --older-than 7d --dry-run",
+    ],
+)
+def now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", actor: Actor = "") -> None:
+    """Clean an unleased resource without waiting for its grace.
+
+    It bypasses a handler's trash, so it cannot be undone. `trash purge` erases what is in a trash already.
+
+    Holds, pauses, brakes, circuit breakers and the waits that protect a holder still apply, and a kept resource stays.
+    A new lease delays the cleanup. If that lease names the cleanup and lacks --existing, the grace applies again.
+    """
+    who, is_bulk = actor or user_at_host(), _is_bulk(invocation, resource)
+    if not reason.strip() and not invocation.dry_run:
+        raise typer.BadParameter("is required to end a grace; say why", param_hint="--reason")
+    if is_bulk:
+        call(invocation, lambda truck: _warn_of_others(truck, invocation))
+        note(f"Kept things are not among these, and stay. {TO_ERASE}")
+        _settle(invocation, Verdict.NOW, reason, who)
+        return
+    seen = call(invocation, lambda truck: _read_to_erase(truck, invocation))
+    advising = about(invocation, resource, cleanups_in(seen))
+    targets = ", ".join(each.target for each in seen.steps) or seen.target or resource
+    invocation.confirm(printable(f"{targets} will be {EFFECTS[Verdict.NOW]}."))
+
+    async def work(truck: Truck) -> None:
+        await truck.cleanups.now(resource, reason=reason, actor=who, generation=seen.generation)
+        with suppress(GarbageTruckError):  # the grace has ended even if this read fails
+            for each in (await truck.resources.explain(resource)).obstacles:
+                if each.kind not in MOMENTARY:
+                    note(f"Warning: it is not cleaned yet: {completed(advising, each.description)}")
+
+    call(advising, work)
+    fields = {"resource": resource, "verdict": Verdict.NOW.value}
+    print_done(invocation.output, fields, "resource", f"ended the grace of {resource}")
+
+
+async def _read_to_erase(truck: Truck, invocation: Invocation) -> Resource:
+    """Whoever erases a kept name must learn that it stays, though the cluster may no longer track it."""
+    resource = invocation.resource
+    with suppress(Refused):  # the read below reports it
+        story = await truck.resources.explain(resource)
+        if story.resource and story.resource.trash_until_wall_ms:
+            note(f"Warning: {resource} is {shapes.in_trash(shapes.resource(story.resource))}. {TO_PURGE}")
+        if story.kept:
+            erase = completed(about(invocation, resource, cleanups_in(story.resource)), ERASING)
+            note(f"Warning: {resource} was kept, and what was kept stays. {erase}")
+    return await truck.resources.get(resource)
+
+
+async def _warn_of_obstacles(truck: Truck, invocation: Invocation, names: Collection[str]) -> None:
+    with suppress(GarbageTruckError):  # the grace has ended even if this read fails
+        coming = truck.cleanups.preview(within=SOON_S, page_size=PAGE_ITEMS_MAX)
+        held = Counter([each.blocked_because async for each in coming if each.blocked_by and each.resource in names])
+        for because, number in held.most_common(REFUSALS_SHOWN_MAX):
+            note(f"Warning: {number:,} of them cannot be cleaned yet: {because}")
+        if held:
+            note(f"{advised(invocation, 'cleanup preview')} shows which.")
+
+
+def _what_is_left(invocation: Filtered) -> str:
+    return advised(
+        invocation, f"resource list --prefix={quoted(invocation.prefix)}" if invocation.prefix else "resource list"
+    )
+
+
+async def _warn_of_others(truck: Truck, invocation: Filtered) -> None:
+    """Whoever erases many things must learn that some stay."""
+    with suppress(GarbageTruckError):
+        if (await truck.status()).cleanup.trashed:
+            note(f"Warning: what was cleaned earlier may still be in a trash. {TO_PURGE}")
+    if not invocation.prefix:
+        return
+    for state, what in ((ResourceState.LIVE, "is still leased"), (ResourceState.DEAD_LETTER, "is a dead letter")):
+        async for each in truck.resources.list(states=[state], name_prefix=invocation.prefix, page_size=1):
+            note(f"Warning: {each.name} {what}, and stays; {_what_is_left(invocation)} shows all that is left")
+            break
+
+
+@command(
+    app,
+    "retry",
+    BULK,
+    MUTATION,
+    CONFIRMATION,
+    examples=[
+        "garbagetruck cleanup retry uploads/42",
+        "garbagetruck cleanup retry --retarget --dry-run",
+        "garbagetruck cleanup retry --handler http --error-contains refused --dry-run",
+        'garbagetruck cleanup retry --prefix uploads/ --older-than 7d --reason "up again" --yes',
+    ],
+)
+def retry(
+    invocation: Bulk, resource: MaybeName = "", reason: Reason = "", actor: Actor = "", retarget: Retarget = False
+) -> None:
+    """Retry cleanups that have failed.
+
+    A dead letter is a cleanup that used up its attempts. It becomes due again, and gets all its attempts back.
+    """
+    who = actor or user_at_host()
+    if _is_bulk(invocation, resource, retarget=retarget):
+        _settle(invocation, Verdict.RETRY, reason, who, retarget=retarget)
+    elif retarget:
+        _retarget_one(invocation, resource, reason, who)
+    else:
+        call(invocation, lambda truck: truck.cleanups.retry(resource, actor=who))
+        print_done(invocation.output, {"resource": resource, "state": "due"}, "resource", f"{resource} is due again")
+
+
+def _retarget_one(invocation: Invocation, resource: str, reason: str, actor: str) -> None:
+    seen = call(invocation, lambda truck: truck.cleanups.get(resource))
+    if not seen.new_target:
+        remedy = "if it has failed, retry without --retarget, or discard it"
+        fail(
+            f"--retarget: the node finds no other target for {resource} than {seen.target}; {remedy}", Exit.PRECONDITION
+        )
+    message = f"{_describe_move(_move(seen))}. {OLD_STAYS}"
+    invocation.confirm(message)
+
+    async def work(truck: Truck) -> None:
+        (error,) = await truck.cleanups.settle_many([seen], Verdict.RETRY, reason=reason, actor=actor, retarget=True)
+        if error is not None:
+            raise error
+
+    call(invocation, work)
+    print_done(invocation.output, {**_move(seen), "state": "due"}, "resource", message)
+
+
+def _move(seen: PendingCleanup) -> Fields:
+    return {"resource": seen.resource, "old_target": seen.target, "new_target": seen.new_target}
+
+
+def _describe_move(move: Fields) -> str:
+    return printable(f"{move['resource']} will be cleaned at {move['new_target']} instead of {move['old_target']}")
+
+
+@command(
+    app,
+    "discard",
+    BULK,
+    MUTATION,
+    CONFIRMATION,
+    examples=[
+        'garbagetruck cleanup discard uploads/42 --reason "removed by hand" --yes',
+        "garbagetruck cleanup discard --handler http --error-contains refused --dry-run",
+        'garbagetruck cleanup discard --prefix uploads/ --older-than 7d --reason "bucket is gone" --yes',
+    ],
+)
+def discard(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", actor: Actor = "") -> None:
+    """Give up dead letters, and leave their targets.
+
+    The resource is forgotten, and is never cleaned. One that has a hold is refused.
+    """
+    who = actor or user_at_host()
+    if _is_bulk(invocation, resource):
+        if not reason and not invocation.dry_run:
+            raise typer.BadParameter("is required to discard several dead letters", param_hint="--reason")
+        _settle(invocation, Verdict.ABANDONED, reason, who)
+        return
+    invocation.confirm(f"The cluster forgets {resource}, and nobody will ever clean it.")
+    call(invocation, lambda truck: truck.cleanups.discard(resource, reason=reason, actor=who))
+    print_done(invocation.output, {"resource": resource}, "resource", f"discarded the cleanup of {resource}")
+
+
+@command(
+    app,
+    "finish",
+    MUTATION,
+    CONFIRMATION,
+    examples=[
+        'garbagetruck cleanup finish uploads/42 --done --reason "removed by hand" --yes',
+        'garbagetruck cleanup finish uploads/42 --abandoned --reason "its handler is no more" --yes',
+    ],
+)
+def finish(  # noqa: PLR0917  # typer reads flags from parameters
+    invocation: Invocation,
+    resource: Name,
+    reason: Reason,
+    done: Annotated[bool, typer.Option("--done", help="The target was removed by hand.")] = False,
+    abandoned: Annotated[bool, typer.Option("--abandoned", help="The target stays, and is never cleaned.")] = False,
+    generation: Annotated[int, typer.Option(min=0, help="Only if the resource has this generation. 0: any.")] = 0,
+    actor: Actor = "",
+) -> None:
+    """Declare a stuck cleanup done or abandoned.
+
+    No handler runs, now or later. The name stays blocked while a running attempt can still take effect.
+    """
+    if done == abandoned:
+        raise typer.BadParameter("say what became of it: --done when it is gone, or --abandoned when it stays")
+    verdict = Verdict.DONE if done else Verdict.ABANDONED
+    meant = "you say that it is gone" if done else "it stays as it is"
+    invocation.confirm(f"Nobody will ever clean what {resource} names: {meant}.")
+    waits = call(
+        invocation,
+        lambda truck: truck.cleanups.settle(
+            resource, verdict, reason=reason, actor=actor or user_at_host(), generation=generation
+        ),
+    )
+    message = f"{resource} is {verdict}"
+    if waits:
+        message += ", once the running attempt can have no effect; until then its name is blocked"
+        message += f" ({advised(invocation, 'resource explain', resource)} shows how long)"
+    print_done(invocation.output, {"resource": resource, "verdict": verdict.value, "waits": waits}, "resource", message)
+
+
+def _is_bulk(invocation: Bulk, resource: str, *, retarget: bool = False) -> bool:
+    """Whether flags select the cleanups rather than a name. Both, or neither, is a usage error."""
+    selects = invocation.all or any(getattr(invocation, flag) for flag in FILTERS)
+    if resource:
+        if selects or invocation.dry_run:
+            raise typer.BadParameter("RESOURCE names one already; leave out the flags that choose several")
+        return False
+    if not (selects or retarget):
+        raise typer.BadParameter(
+            "name a RESOURCE, or choose several with --handler, --prefix, --error-contains, --older-than or --all"
+        )
+    if invocation.request_id:
+        raise typer.BadParameter("needs a RESOURCE; a bulk command is safe to repeat", param_hint="--request-id")
+    return True
+
+
+def _settle(invocation: Bulk, verdict: Verdict, reason: str, actor: str, *, retarget: bool = False) -> None:
+    limit = invocation.limit or (CHOSEN_MAX if invocation.all else CHOSEN_DEFAULT)
+    is_now = verdict is Verdict.NOW
+    state = ResourceState.ORPHANED if is_now else ResourceState.DEAD_LETTER
+    found, more = call(invocation, lambda truck: _find(truck, invocation, state, limit, moved=retarget))
+    chosen = counted(len(found), "orphan" if is_now else "dead letter") + (", of more," if more else "")
+    will = EFFECTS[verdict]
+    if retarget and found:
+        will = f"retargeted; for example, {_describe_move(_move(found[0]))}. {OLD_STAYS.removesuffix('.')}"
+    elif retarget:
+        note(f"No such dead letter of namespace {invocation.namespace} has a new target; -n names another namespace.")
+    if invocation.dry_run:
+        rows = [shapes.cleanup(each) for each in found]
+        print_list(invocation.output, "cleanups", rows, MOVES if retarget else COLUMNS, "resource")
+        note(f"{chosen} would be {will}. Nothing was changed.")
+        return
+    if found:
+        invocation.confirm(f"{chosen} will be {will}.")
+    report = Report(verdict.value, len(found), more, retargeted=[] if retarget else None)
+
+    async def work(truck: Truck) -> None:
+        progress = Progress()
+        for start in range(0, len(found), BATCH_ITEMS_MAX):
+            batch = found[start : start + BATCH_ITEMS_MAX]
+            errors = await truck.cleanups.settle_many(batch, verdict, reason=reason, actor=actor, retarget=retarget)
+            for each, error in zip(batch, errors, strict=True):
+                report.count(each, error)
+            progress.note(f"{start + len(batch):,} of {len(found):,}")
+
+    try:
+        if found:
+            call(invocation, work)
+    except typer.Exit:
+        _print_report(invocation, report)
+        note("Not all was done: run it again; it skips those that are done.")
+        raise
+    _print_report(invocation, report)
+    if is_now and report.settled:
+        call(invocation, lambda truck: _warn_of_obstacles(truck, invocation, {each.resource for each in found}))
+        done = advised(invocation, "cleanup list --state done")
+        note(f"{done} shows what is deleted, and {_what_is_left(invocation)} what is left.")
+    left = report.refused or (report.more and invocation.all and not invocation.limit)
+    raise typer.Exit(Exit.REFUSED if left else Exit.DONE)
+
+
+async def _find(
+    truck: Truck, filters: Filtered, state: ResourceState, limit: int, *, moved: bool
+) -> tuple[list[PendingCleanup], bool]:
+    """The cleanups that are meant, and whether there are more of them than `limit`.
+
+    `moved`: only those that have a new target.
+    """
+    found: list[PendingCleanup] = []
+    async for each in filters.listing(truck, [state], min(PAGE_ITEMS_MAX, limit + 1)):
+        if moved and not each.new_target:
+            continue
+        if len(found) == limit:
+            return found, True
+        found.append(each)
+    return found, False
+
+
+def _print_report(invocation: Invocation, report: Report) -> None:
+    fields = {key: value for key, value in asdict(report).items() if value is not None}
+    print_one(invocation.output, fields, REPORT_COLUMNS, "settled")
+    if invocation.output.is_structured:
+        return
+    if report.retargeted:
+        note(*map(_describe_move, report.retargeted), OLD_STAYS)
+    for each in report.refusals:
+        note(f"{each['resource']}: {each['message']}")
+    if report.refused > len(report.refusals):
+        note(f"and {report.refused - len(report.refusals):,} more")
+    if report.more:
+        note("There are more: repeat the command, or raise --limit.")

@@ -1,0 +1,316 @@
+"""`garbagetruck config` and `tls`: prepare and check a node's configuration and certificates."""
+
+import datetime as dt
+import os
+import re
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from garbagetruck.cli.arguments.flags import examples_text
+from garbagetruck.cli.exits import Exit
+from garbagetruck.cli.output.render import fail, note, say
+
+if TYPE_CHECKING:
+    from garbagetruck.cluster.config.checks import Problem
+    from garbagetruck.cluster.config.loading import LoadedSettings
+
+app = typer.Typer(name="config", help="Check and show a node's configuration.", no_args_is_help=True)
+ConfigFile = Annotated[
+    Path, typer.Option("--config", metavar="FILE", help="TOML file; see `garbagetruck docs configuration`.")
+]
+
+TAKES_SETTINGS = {"allow_extra_args": True, "ignore_unknown_options": True}
+"""For commands that take every setting of docs/configuration.md as a flag, too: there are too many to declare."""
+
+EXAMPLE = """\
+# A node of a cluster of three. The members are the same in the files of all nodes; node.id and node.data_dir are not.
+# `garbagetruck docs configuration` describes every other setting. Each node is started once with
+#   garbagetruck serve --config n1.toml --bootstrap
+# and from then on without --bootstrap.
+
+[cluster]
+id = "example"
+
+[[cluster.members]]
+id = "n1"
+api = "127.0.0.1:7101"
+http = "127.0.0.1:7201"
+raft = "127.0.0.1:7301"
+peer = "127.0.0.1:7501"
+
+[[cluster.members]]
+id = "n2"
+api = "127.0.0.1:7102"
+http = "127.0.0.1:7202"
+raft = "127.0.0.1:7302"
+peer = "127.0.0.1:7502"
+
+[[cluster.members]]
+id = "n3"
+api = "127.0.0.1:7103"
+http = "127.0.0.1:7203"
+raft = "127.0.0.1:7303"
+peer = "127.0.0.1:7503"
+
+[node]
+id = "n1"
+data_dir = "n1"
+
+# What may be cleaned, and how: `garbagetruck docs handlers`. The folder must exist.
+# [handlers.file]
+# roots = { uploads = "/srv/uploads" }
+"""
+
+
+@app.command(
+    "check", context_settings=TAKES_SETTINGS, epilog=examples_text(["garbagetruck config check --config n1.toml"])
+)
+def check(context: typer.Context, config: ConfigFile) -> None:
+    """Report every problem in a configuration. Takes the flags of `serve`."""
+    from garbagetruck.cluster.backup.archiving.opening import history_warnings
+    from garbagetruck.cluster.cleanup.adapters import check_handlers
+    from garbagetruck.cluster.config.checks import SettingsError
+    from garbagetruck.cluster.config.loading import load_settings
+    from garbagetruck.cluster.node.preflight import check_surroundings, handler_warnings, silent_members
+
+    problems: list[Problem] = []
+    try:
+        loaded = load_settings(config, os.environ, _setting_flags(context.args))
+    except SettingsError as error:
+        problems += error.problems
+        handlers, data_dir = error.handlers, None
+    else:
+        handlers, data_dir = loaded.settings.handlers, loaded.settings.node.data_dir
+        for warning in (*loaded.warnings, *handler_warnings(loaded.settings)):
+            note(f"Warning: {warning}")
+        for silent in silent_members(loaded.settings):
+            note(f"Note: {silent}")
+        problems += check_surroundings(loaded.settings)
+        for warning in () if problems else history_warnings(loaded.settings.storage):
+            note(f"Warning: {warning}")
+    problems += check_handlers(handlers, environ=os.environ, data_dir=data_dir)
+    for problem in problems:
+        note(f"Error: {problem}")
+    if problems:
+        raise typer.Exit(Exit.REFUSED)
+    note(f"{config}: nothing is wrong")
+
+
+@app.command(
+    "show",
+    context_settings=TAKES_SETTINGS,
+    epilog=examples_text(["garbagetruck config show --config n1.toml --origin"]),
+)
+def show(
+    context: typer.Context,
+    config: ConfigFile,
+    origin: Annotated[bool, typer.Option("--origin", help="Show where each value came from.")] = False,
+) -> None:
+    """Show every setting as a node would take it. Takes the flags of `serve`."""
+    for key, value, source in load(config, context.args).shown():
+        say(f"{key} = {value}" + (f"  # {source}" if origin else ""))
+
+
+@app.command("example", epilog=examples_text(["garbagetruck config example > n1.toml"]))
+def example() -> None:
+    """Print an example configuration."""
+    say(EXAMPLE.removesuffix("\n"))
+
+
+def load(config: Path, arguments: list[str]) -> "LoadedSettings":
+    """Load the settings from file, environment and flags. If they are invalid, print every problem and exit."""
+    from garbagetruck.cluster.config.checks import SettingsError
+    from garbagetruck.cluster.config.loading import load_settings
+
+    try:
+        return load_settings(config, os.environ, _setting_flags(arguments))
+    except SettingsError as error:
+        note(*(f"Error: {problem}" for problem in error.problems))
+        raise typer.Exit(Exit.REFUSED) from error
+
+
+def _setting_flags(arguments: list[str]) -> dict[str, str]:
+    """`--raft-heartbeat 50ms` and `--raft-heartbeat=50ms`, by the key of the setting."""
+    from garbagetruck.cluster.config.loading import leaves
+
+    keys = {leaf.flag: leaf.key for leaf in leaves()}
+    flags: dict[str, str] = {}
+    rest = iter(arguments)
+    for argument in rest:
+        flag, equals, value = argument.partition("=")
+        if flag not in keys:
+            raise typer.BadParameter(f"{flag} is not known; `garbagetruck docs configuration` lists every setting")
+        if keys[flag] in flags:
+            raise typer.BadParameter(f"{flag} is given twice")
+        if not equals:
+            try:
+                value = next(rest)
+            except StopIteration:
+                raise typer.BadParameter(f"{flag} needs a value") from None
+        flags[keys[flag]] = value
+    return flags
+
+
+# -- tls ---------------------------------------------------------------------------------------------------------------
+
+DAYS_MAX = 3_650
+_NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,62}[A-Za-z0-9])?", re.ASCII)
+"""As in the configuration: a node id is part of a file's name here, and of a URI."""
+_HOST = re.compile(r"(\*\.)?[A-Za-z0-9][A-Za-z0-9.-]{0,200}|[0-9A-Fa-f]*(:[0-9A-Fa-f]*){2,7}", re.ASCII)
+_AUTHORITIES = ("ca", "api-ca")
+
+tls_app = typer.Typer(
+    name="tls", help="Make and renew certificates of nodes, the API and clients.", no_args_is_help=True
+)
+Days = Annotated[int, typer.Option("--days", min=1, max=DAYS_MAX, help="How long they are valid.")]
+
+
+@tls_app.command(
+    "init",
+    epilog=examples_text(
+        [
+            "garbagetruck tls init production --dir tls --node n1 --node n2 --node n3",
+            "garbagetruck tls init production --dir tls --node n4",
+            "garbagetruck tls init production --dir tls --api truck1.example.org,10.0.0.1 --client resizer",
+        ]
+    ),
+)
+def init(
+    cluster_id: Annotated[str, typer.Argument(metavar="CLUSTER_ID", help="As `cluster.id` in the configuration.")],
+    folder: Annotated[
+        Path, typer.Option("--dir", envvar="GARBAGETRUCK_TLS_INIT_DIR", metavar="DIR", help="Where the files go.")
+    ] = Path("tls"),
+    nodes: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--node",
+            envvar="GARBAGETRUCK_TLS_INIT_NODE",
+            metavar="ID",
+            help="A node's id; repeat it. Default, without --api and --client: n1, n2, n3.",
+        ),
+    ] = None,
+    apis: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--api",
+            envvar="GARBAGETRUCK_TLS_INIT_API",
+            metavar="HOST[,HOST...]",
+            help="The names that clients call a node by; repeat it.",
+        ),
+    ] = None,
+    clients: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--client", envvar="GARBAGETRUCK_TLS_INIT_CLIENT", metavar="NAME", help="A client's name; repeat it."
+        ),
+    ] = None,
+    days: Days = 365,
+) -> None:
+    """Make certificates: for nodes under the authority `ca`, for the API and its clients under `api-ca`.
+
+    Called again for the same folder, it signs with the authorities that are there. Nothing is overwritten.
+    Keep ca.key and api-ca.key where no node can read them: whoever has them can be any node or client.
+    """
+    nodes = nodes or ([] if apis or clients else ["n1", "n2", "n3"])
+    apis, clients = apis or [], clients or []
+    check_names((cluster_id, *nodes, *clients))
+    for host in (host for each in apis for host in each.split(",")):
+        if not _HOST.fullmatch(host) or host == "ca":
+            raise typer.BadParameter(f"--api {host!r} is not a host: write a DNS name or an IP address, without a port")
+    if taken := {*nodes} & {*_AUTHORITIES}:
+        raise typer.BadParameter(f"{min(taken)!r} is the name of an authority's own files; name the node otherwise")
+    with certificate_errors():
+        for advice in _issue(folder.absolute(), cluster_id, nodes=nodes, apis=apis, clients=clients, days=days):
+            for line in (*advice, ""):
+                say(line)
+
+
+def _issue(
+    folder: Path, cluster_id: str, *, nodes: list[str], apis: list[str], clients: list[str], days: int
+) -> Iterator[tuple[str, ...]]:
+    """Write each certificate, and yield the lines of configuration that use it."""
+    from garbagetruck.cluster.access.issuing import (
+        client_proof,
+        ensure_authority,
+        make_api,
+        make_client,
+        make_node,
+        write,
+    )
+
+    now = dt.datetime.now(dt.UTC)
+    for name in dict.fromkeys(nodes):
+        authority = ensure_authority(folder, "ca", cluster_id, now)
+        write(folder, name, make_node(authority, cluster_id=cluster_id, node_id=name, now=now, days=days))
+        yield (
+            f"# in the configuration of {name}",
+            "[raft]",
+            f'tls_certificate = "{folder / name}.pem"',
+            f'tls_key = "{folder / name}.key"',
+            f'tls_authority = "{folder}/ca.pem"',
+        )
+    for hosts in (each.split(",") for each in dict.fromkeys(apis)):
+        name = f"api-{hosts[0].removeprefix('*.')}"
+        write(folder, name, make_api(ensure_authority(folder, "api-ca", cluster_id, now), hosts, now=now, days=days))
+        yield (
+            f"# in the configuration of the node at {hosts[0]}; clients trust {folder}/api-ca.pem",
+            "[api_tls]",
+            'listen = "0.0.0.0:7401"  # any free port; the manual and the deployments use 7601',
+            f'certificate = "{folder / name}.pem"',
+            f'key = "{folder / name}.key"',
+            '# certificates_listen = "0.0.0.0:7451"',
+            f'# client_authority = "{folder}/api-ca.pem"',
+        )
+    for name in dict.fromkeys(clients):
+        authority = ensure_authority(folder, "api-ca", cluster_id, now)
+        write(folder, f"client-{name}", make_client(authority, name, now=now, days=days))
+        yield f"# in the grant for {folder}/client-{name}.pem and .key", f'proofs = ["{client_proof(name)}"]'
+
+
+@tls_app.command(
+    "renew", epilog=examples_text(["garbagetruck tls renew --dir tls", "garbagetruck tls renew n1 client-resizer"])
+)
+def renew(
+    names: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="[NAME]...", help="Files in DIR, without .pem. Default: all but the authorities."),
+    ] = None,
+    folder: Annotated[
+        Path,
+        typer.Option("--dir", envvar="GARBAGETRUCK_TLS_RENEW_DIR", metavar="DIR", help="The folder of `tls init`."),
+    ] = Path("tls"),
+    days: Days = 365,
+) -> None:
+    """Sign certificates again, with the same keys and names. Nodes take the new files without a restart."""
+    names = names or sorted(each.stem for each in folder.glob("*.pem") if each.stem not in _AUTHORITIES)
+    if not names:
+        fail(f"{folder} holds no certificate; name the folder of `garbagetruck tls init` with --dir", Exit.NOT_FOUND)
+    with certificate_errors():
+        from garbagetruck.cluster.access import issuing
+
+        for name in (each.removesuffix(".pem") for each in names):
+            until = issuing.renew(folder, name, now=dt.datetime.now(dt.UTC), days=days)
+            say(f"{folder / name}.pem is valid until {until:%Y-%m-%d}")
+
+
+def check_names(names: Iterable[str]) -> None:
+    for name in names:
+        if not _NAME.fullmatch(name):
+            raise typer.BadParameter(f"{name!r} is not a name: use letters, digits, dots, underscores and dashes")
+
+
+@contextmanager
+def certificate_errors() -> Iterator[None]:
+    """Turn an error of importing or using `certificates` into a message and an exit code."""
+    try:
+        yield
+    except ImportError:
+        fail("making certificates needs the package `cryptography`: pip install cryptography")
+    except FileExistsError as error:
+        fail(f"{error.filename} exists, and nothing is overwritten; use `tls renew`, or move it away for a new key")
+    except (OSError, ValueError) as error:
+        fail(error)

@@ -1,0 +1,93 @@
+"""`garbagetruck handler`: show the leader's handlers, their workers, and what waits for them."""
+
+from collections.abc import Sequence
+from dataclasses import asdict
+
+import typer
+
+from garbagetruck.base.plurals import counted
+from garbagetruck.cli.arguments.flags import Invocation, Output, command
+from garbagetruck.cli.calling import call
+from garbagetruck.cli.output.advice import advised, quoted
+from garbagetruck.cli.output.render import Column, Fields, note, print_list, print_rows, say
+from garbagetruck.client import Handler, Truck
+from garbagetruck.cluster.access.grants import ALL, READ
+
+app = typer.Typer(name="handler", help="Show handlers and their workers.", no_args_is_help=True)
+
+
+def _problem(row: Fields) -> str | None:
+    if not row["kind"]:
+        return "unknown to the leader"
+    if row["disabled_because"]:
+        return f"disabled: {row['disabled_because']}"
+    if row["breaker_open"]:
+        return "breaker open"
+    if row["absent_host_count"]:
+        return f"no worker on {counted(row['absent_host_count'], 'host')}"
+    return "no worker" if row["waiting_for_worker"] else None
+
+
+COLUMNS = (
+    Column("HANDLER", "name"),
+    Column("KIND", lambda row: f"{row['kind']}, per host" if row["per_host"] else row["kind"]),
+    Column("WORKERS", lambda row: row["worker_count"] if row["kind"] == "worker" else None),
+    Column("RUNNING"),
+    Column("WAITING"),
+    Column("PROBLEM", _problem),
+)
+WORKER_COLUMNS = (
+    Column("WORKER", "name"),
+    Column("HANDLER"),
+    Column("HOST"),
+    Column("RUNNING", lambda row: f"{row['running']}/{row['concurrency']}"),
+    Column("FENCES"),
+    Column("GRANT", wide=True),
+    Column("PROBLEM", lambda row: "another machine has this host id" if row["contested"] else None),
+)
+PUBLIC = frozenset({"name", "kind", "per_host"})
+"""What every grant sees."""
+ABSENT_COLUMNS = (Column("ABSENT HOST", "host"), Column("HANDLER"), Column("WAITING"))
+
+
+@command(app, "list", examples=["garbagetruck handler list", "garbagetruck handler list -o json"])
+def list_(invocation: Invocation) -> None:
+    """List handlers, their workers and their waiting cleanups."""
+    handlers, sees_all = call(invocation, _read)
+    rows: list[Fields] = [
+        {key: value if sees_all or key in PUBLIC else None for key, value in _shape(each).items()} for each in handlers
+    ]
+    print_list(invocation.output, "handlers", rows, COLUMNS if sees_all else COLUMNS[:2], "name")
+    if not sees_all:
+        note("Workers and waiting cleanups are shown only to a grant that may read the whole cluster.")
+    elif invocation.output in {Output.TABLE, Output.WIDE}:
+        _print_part(invocation.output, rows, "workers", "worker_count", WORKER_COLUMNS)
+        _print_part(invocation.output, rows, "absent_hosts", "absent_host_count", ABSENT_COLUMNS)
+        for row in rows:
+            if row["waiting_for_worker"]:
+                look = advised(invocation, f"cleanup list -A --handler {quoted(row['name'])}")
+                waiting = counted(row["waiting_for_worker"], "cleanup")
+                note(f"{row['name']} has no worker for {waiting}; start one. {look} shows what waits")
+
+
+async def _read(truck: Truck) -> tuple[Sequence[Handler], bool]:
+    """The handlers, and whether their counts are real. Other callers get zeros, which would look like no worker."""
+    handlers, identity = await truck.handlers(), await truck.access.who()
+    if identity.mode != "enforce" or (grant := identity.grant) is None:
+        return handlers, True
+    return handlers, READ in grant.verbs and ALL in grant.namespaces and not grant.resources
+
+
+def _shape(handler: Handler) -> Fields:
+    fields = asdict(handler)
+    for each in (fields, *fields["workers"]):
+        each.update({key: None for key, value in each.items() if value == ""})
+    return fields
+
+
+def _print_part(output: Output, handlers: Sequence[Fields], key: str, count: str, columns: Sequence[Column]) -> None:
+    if rows := [{"handler": handler["name"], **each} for handler in handlers for each in handler[key]]:
+        say("")
+        print_rows(output, rows, columns, "")
+    if more := sum(handler[count] for handler in handlers) - len(rows):
+        note(f"and {more:,} more")

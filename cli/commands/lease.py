@@ -1,0 +1,487 @@
+"""`garbagetruck lease` and `session`: acquire, renew, release and show leases; show and close sessions."""
+
+import asyncio
+import os
+from collections.abc import Mapping, Sequence
+from typing import Annotated, Any
+
+import typer
+
+from garbagetruck.base.durations import format_duration, format_remaining
+from garbagetruck.base.plurals import counted
+from garbagetruck.cli.arguments.cleanups import about, read_cleanups
+from garbagetruck.cli.arguments.flags import (
+    CONFIRMATION,
+    EVERYWHERE,
+    MUTATION,
+    PAGING,
+    SELECTION,
+    Invocation,
+    chooser,
+    command,
+    duration,
+    positive_duration_ms,
+    read_labels,
+)
+from garbagetruck.cli.arguments.hosting import Hosting, Root
+from garbagetruck.cli.calling import across_namespaces, as_sign_of_life, call, print_listing
+from garbagetruck.cli.exits import Exit
+from garbagetruck.cli.output import shapes
+from garbagetruck.cli.output.advice import ERASING, advised, completed
+from garbagetruck.cli.output.errors import describe_error, exit_code
+from garbagetruck.cli.output.render import Column, fail, note, print_done, print_one, print_rows
+from garbagetruck.cli.processes import guardian
+from garbagetruck.cli.processes.lease_exec import LeasedCommand
+from garbagetruck.client import Lease, Listing, SessionRecord, Truck
+from garbagetruck.client.calls import leases
+from garbagetruck.client.errors import GarbageTruckError, Refused
+
+app = typer.Typer(name="lease", help="Acquire, renew, release and show leases.", no_args_is_help=True)
+
+READS_AT_ONCE_MAX = 32
+CLEANUP_WAITS = "the holder may not know yet, so a cleanup waits for what was left of its lease (not with --own)"
+
+COLUMNS = (
+    Column("ID"),
+    Column("RESOURCE"),
+    Column("HOLDER"),
+    Column("STATE"),
+    Column("REMAINING", lambda row: format_remaining(row["remaining_ms"])),
+    Column("TTL", lambda row: format_duration(row["ttl_ms"])),
+    Column("TOKEN", "fencing_token", wide=True),
+    Column("SESSION", wide=True),
+    Column("LABELS", wide=True),
+)
+
+
+def _unsplit(context: typer.Context, value: list[str] | None) -> list[str] | None:
+    """Take the variable of --cleanup whole. typer splits it at spaces, which a path may contain."""
+    source = context.get_parameter_source("cleanup")
+    if source is not None and source.name == "ENVIRONMENT":
+        return [os.environ[f"{context.auto_envvar_prefix}_CLEANUP"]]
+    return value
+
+
+Resource = Annotated[str, typer.Argument(metavar="RESOURCE", help="Name of the resource.")]
+Ttl = Annotated[int, duration(help="How long the lease lives without a renewal, as in 30s.")]
+Holder = Annotated[str, typer.Option(help="The holder's name. Default: user@host, or a name that your grant allows.")]
+CleanupText = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="CLEANUP",
+        callback=_unsplit,
+        help="How to delete the resource: HANDLER:KEY=VALUE, as in file:path=a/b. More parameters go before the colon, "
+        "as in s3,bucket=media:key=a/b. JSON works, too. Repeat it for up to 8 cleanups, which run in order.",
+    ),
+]
+Labels = Annotated[list[str] | None, typer.Option(metavar="KEY=VALUE", help="A label; may be repeated.")]
+Grace = Annotated[int | None, duration(help="Wait so long after the last lease. Default: the namespace's grace.")]
+Existing = Annotated[
+    bool, typer.Option("--existing", help="For readers: exit with 4 unless exactly this name is tracked or kept.")
+]
+Unkeep = Annotated[
+    bool,
+    typer.Option("--unkeep", help="Undo an earlier keep: the target of --cleanup, with all in it, is cleaned again."),
+]
+
+
+@command(
+    app,
+    "acquire",
+    MUTATION,
+    examples=[
+        "garbagetruck lease acquire uploads/42 --ttl 30s --cleanup file:path=uploads/42",
+        "garbagetruck lease acquire uploads/42 --ttl 5m --cleanup s3,bucket=media:key=uploads/42",
+        "garbagetruck lease acquire reports/7 --ttl 1h --label team=billing --grace 10m -o json",
+        "garbagetruck lease acquire uploads/42 --ttl 30s --holder scanner --existing",
+        "garbagetruck lease acquire invoices/1 --ttl 1s --cleanup file:path=invoices/1.pdf --unkeep",
+        "garbagetruck lease acquire jobs/7 --ttl 5m --root /var/scratch --cleanup scratch:path=jobs/7",
+    ],
+)
+def acquire(  # noqa: PLR0917  # typer reads flags from parameters
+    invocation: Invocation,
+    resource: Resource,
+    ttl: Ttl,
+    holder: Holder = "",
+    cleanup: CleanupText = None,
+    label: Labels = None,
+    grace: Grace = None,
+    existing: Existing = False,
+    unkeep: Unkeep = False,
+    root: Root = "",
+) -> None:
+    """Lease a resource, so that it is not cleaned.
+
+    The lease ends after its TTL unless you renew it. Acquire it before you create the thing, so that a crash leaves
+    nothing behind. A lease is not a lock: others can lease the same resource at the same time.
+    """
+    wanted = _acquire_arguments(ttl, holder, cleanup, label, grace, existing=existing, unkeep=unkeep, root=root)
+
+    async def work(truck: Truck) -> shapes.Fields:
+        return shapes.acquired(await _acquire(truck, invocation, resource, **wanted))
+
+    fields = call(as_sign_of_life(invocation), work)
+    print_one(invocation.output, fields, (*COLUMNS, Column("KEPT")) if fields["kept"] else COLUMNS, "id")
+
+
+async def _acquire(truck: Truck, invocation: Invocation, resource: str, *, hosting: Hosting, **wanted: Any) -> Lease:
+    if hosting.host:
+        wanted["cleanup"] = (await hosting.asked(truck)).completed(wanted["cleanup"])
+    lease = await truck.acquire(resource, request_id=invocation.request_id, **wanted)
+    erase = completed(about(invocation, resource, wanted["cleanup"] or ()), ERASING)
+    if lease.similar_resource:
+        note(f"Warning: {leases.similar_name_warning(lease)} and --existing")
+    if lease.kept:
+        note(f"Note: {leases.kept_note(lease)}. This does not say that it exists. {erase}")
+    if lease.contains_kept:
+        note(f"Warning: {leases.contains_kept_warning(lease)}. {erase}")
+    return lease
+
+
+def _acquire_arguments(
+    ttl_ms: int,
+    holder: str,
+    cleanup: list[str] | None,
+    labels: Sequence[str] | None,
+    grace_ms: int | None,
+    *,
+    existing: bool,
+    unkeep: bool,
+    root: str,
+) -> Mapping[str, Any]:
+    """What the flags of `acquire` and `exec` say, as keywords of `_acquire`."""
+    if unkeep and not cleanup:
+        raise typer.BadParameter("needs --cleanup, which names what is no longer kept", param_hint="--unkeep")
+    return {
+        "holder": holder,
+        "ttl": ttl_ms / 1_000,
+        "cleanup": read_cleanups(cleanup) if cleanup else None,
+        "labels": read_labels(labels),
+        "grace": None if grace_ms is None else grace_ms / 1_000,
+        "existing": existing,
+        "unkeep": unkeep,
+        "hosting": Hosting.of(root if cleanup else ""),
+    }
+
+
+@command(
+    app,
+    "renew",
+    MUTATION,
+    examples=[
+        "garbagetruck lease renew ID",
+        "garbagetruck lease renew --holder resizer-7",
+        "garbagetruck lease list -l team=billing -o name | xargs garbagetruck lease renew",
+    ],
+)
+def renew(
+    invocation: Invocation,
+    lease_ids: Annotated[list[str] | None, typer.Argument(metavar="ID", help="Leases to renew.")] = None,
+    holder: Annotated[str, chooser(help="Renew all leases of this holder instead.")] = "",
+    ttl: Annotated[
+        int | None,
+        typer.Option(
+            parser=positive_duration_ms,
+            metavar="DURATION",
+            help="A new TTL. Default: each lease keeps its own.",
+        ),
+    ] = None,
+) -> None:
+    """Renew leases for another TTL.
+
+    Each lease is renewed or refused separately. The first refusal gives the exit code.
+    """
+    if bool(lease_ids) == bool(holder):
+        raise typer.BadParameter("name lease ids, or --holder, and not both")
+    ids, ttl_s = lease_ids or [], 0.0 if ttl is None else ttl / 1_000
+
+    async def work(truck: Truck) -> list[tuple[str, float | GarbageTruckError]]:
+        if holder:
+            return list((await truck.renew_holder(holder, ttl=ttl_s)).items())
+        return list(zip(ids, await truck.renew(ids, ttl=ttl_s), strict=True))
+
+    done, refused = [], {}
+    results = call(as_sign_of_life(invocation), work)
+    if not results:
+        fail(f"{holder} has no lease; {advised(invocation, 'lease list')} shows who has", Exit.NOT_FOUND)
+    for lease_id, result in results:
+        if isinstance(result, GarbageTruckError):
+            refused[lease_id] = result
+        else:
+            done.append({"id": lease_id, "remaining_ms": int(result * 1_000)})
+    columns = (COLUMNS[0], COLUMNS[4])
+    _print_each(invocation, done, refused, columns)
+
+
+@command(
+    app,
+    "release",
+    MUTATION,
+    examples=[
+        "garbagetruck lease release ID",
+        "garbagetruck lease release ID --keep-resource",
+        'garbagetruck lease release --holder resizer-7 --reason "its machine is gone"',
+    ],
+)
+def release(
+    invocation: Invocation,
+    lease_ids: Annotated[list[str] | None, typer.Argument(metavar="ID", help="Leases to release.")] = None,
+    holder: Annotated[str, typer.Option(help="Release all leases of this holder instead.")] = "",
+    keep_resource: Annotated[
+        bool, typer.Option("--keep-resource", help="Keep the resource: it is never cleaned.")
+    ] = False,
+    on_behalf: Annotated[
+        bool | None,
+        typer.Option(
+            "--on-behalf/--own",
+            help="With --on-behalf the holder may not know yet, so the cleanup waits for the rest of the TTL. "
+            "It is the default with --holder or --reason, and for leases of a session.",
+        ),
+    ] = None,
+    reason: Annotated[
+        str, typer.Option(help="Why you end another holder's leases. --holder needs it if access is enforced.")
+    ] = "",
+) -> None:
+    """Release leases, or keep their resources for good.
+
+    A resource is cleaned after its last lease, unless a holder released it with --keep-resource.
+    """
+    if bool(lease_ids) == bool(holder):
+        raise typer.BadParameter("name lease ids, or --holder, and not both")
+    if holder and keep_resource:
+        raise typer.BadParameter("--keep-resource goes with lease ids, not with --holder")
+    if on_behalf is None and (holder or reason):
+        on_behalf = True
+    if holder:
+        released = call(
+            invocation, lambda truck: truck.release_holder(holder, on_behalf=bool(on_behalf), reason=reason)
+        )
+        fields = {"holder": holder, "released": released}
+        print_done(invocation.output, fields, "holder", f"released {counted(released, 'lease')} of {holder}")
+        if released and on_behalf:
+            _note_waiting(invocation)
+        return
+    ids = lease_ids or []
+
+    async def work(truck: Truck) -> list[GarbageTruckError | None]:
+        of_others = await _of_sessions(truck, ids) if on_behalf is None else set(ids if on_behalf else ())
+        if of_others and invocation.request_id:
+            of_others = set(ids)  # one request id allows only one request, and waiting is safer
+        errors: dict[str, GarbageTruckError | None] = {}
+        for waits in (True, False):
+            part = [each for each in ids if (each in of_others) is waits]
+            answers = await truck.release(part, keep_resource=keep_resource, on_behalf=waits, reason=reason)
+            errors.update(zip(part, answers, strict=True))
+        if not keep_resource and any(errors[each] is None for each in of_others):
+            _note_waiting(invocation)
+        return [errors[each] for each in ids]
+
+    results = list(zip(ids, call(as_sign_of_life(invocation) if keep_resource else invocation, work), strict=True))
+    refused = {lease_id: error for lease_id, error in results if error is not None}
+    done = [{"id": lease_id, "state": "released"} for lease_id, error in results if error is None]
+    _print_each(invocation, done, refused, (COLUMNS[0], COLUMNS[3]))
+
+
+def _note_waiting(invocation: Invocation) -> None:
+    note(CLEANUP_WAITS)
+    sessions = advised(invocation, "session list")
+    note(f"a session that lives on can notice this too late; to be certain, close it ({sessions} shows them)")
+
+
+async def _of_sessions(truck: Truck, ids: Sequence[str]) -> set[str]:
+    """The leases that belong to a session, or may: the command line is never the holder of those."""
+    found: set[str] = set()
+    for start in range(0, len(ids), READS_AT_ONCE_MAX):
+        part = ids[start : start + READS_AT_ONCE_MAX]
+        leases = await asyncio.gather(*map(truck.get_lease, part), return_exceptions=True)
+        for lease_id, lease in zip(part, leases, strict=True):
+            if not isinstance(lease, Lease | Refused):
+                raise lease
+            if isinstance(lease, Refused) or lease.session_id:  # the release reports what is wrong with an id
+                found.add(lease_id)
+    return found
+
+
+@command(app, "get", examples=["garbagetruck lease get ID -o json"])
+def get(invocation: Invocation, lease_id: Annotated[str, typer.Argument(metavar="ID", help="The lease.")]) -> None:
+    """Show one lease, also for some time after its end."""
+
+    async def work(truck: Truck) -> shapes.Fields:
+        return shapes.lease(await truck.get_lease(lease_id))
+
+    print_one(invocation.output, call(invocation, work), COLUMNS, "id")
+
+
+@command(
+    app,
+    "list",
+    SELECTION,
+    EVERYWHERE,
+    PAGING,
+    examples=["garbagetruck lease list --holder resizer-7", "garbagetruck lease list -l team=billing --all -o json"],
+)
+def list_(
+    invocation: Invocation,
+    resource: Annotated[str, chooser(help="Only leases on this resource.")] = "",
+    holder: Annotated[str, chooser(help="Only leases of this holder.")] = "",
+    session: Annotated[str, chooser(metavar="ID", help="Only leases of this session.")] = "",
+) -> None:
+    """List active leases."""
+
+    def listing(truck: Truck, size: int) -> Listing[Lease]:
+        return truck.list_leases(
+            resource=resource, holder=holder, session_id=session, labels=invocation.labels, page_size=size
+        )
+
+    invocation = as_sign_of_life(invocation)  # this list may be for `xargs lease renew`
+    print_listing(invocation, "leases", across_namespaces(invocation, listing), shapes.lease, COLUMNS, "id")
+
+
+def _print_each(
+    invocation: Invocation,
+    done: Sequence[shapes.Fields],
+    refused: Mapping[str, GarbageTruckError],
+    columns: Sequence[Column],
+) -> None:
+    """Print the outcome for each lease. The first refusal decides the exit code."""
+    if invocation.output.is_structured:
+        errors = [
+            {"id": lease_id, "reason": error.reason, "message": error.message} for lease_id, error in refused.items()
+        ]
+        print_one(invocation.output, {"leases": done, "errors": errors}, columns, "id")
+    else:
+        print_rows(invocation.output, done, columns, "id")
+    for error in refused.values():
+        note(*describe_error(error, invocation, ""))
+    if refused:
+        raise typer.Exit(exit_code(next(iter(refused.values()))))
+
+
+KILL_AFTER_DEFAULT = "5s"
+
+
+@command(
+    app,
+    "exec",
+    MUTATION,
+    examples=[
+        "garbagetruck lease exec uploads/42 --ttl 30s --cleanup file:path=uploads/42 -- ./make-thumbnail",
+        "garbagetruck lease exec uploads/42 --ttl 30s --existing -- ./scan-for-viruses",
+        "garbagetruck lease exec scratch/7 --ttl 30s --cleanup file:path=scratch/7 --resume -- ./long-job",
+        "garbagetruck lease exec builds/7 --ttl 10s --cleanup file:path=7.tar --keep-resource -- ./build 7.tar",
+    ],
+)
+def exec_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
+    invocation: Invocation,
+    resource: Resource,
+    argv: Annotated[list[str], typer.Argument(metavar="COMMAND", help="The program and its arguments, after --.")],
+    ttl: Ttl,
+    holder: Holder = "",
+    cleanup: CleanupText = None,
+    label: Labels = None,
+    grace: Grace = None,
+    existing: Existing = False,
+    unkeep: Unkeep = False,
+    root: Root = "",
+    keep_resource: Annotated[
+        bool, typer.Option("--keep-resource", help="When COMMAND succeeds, keep the resource: it is never cleaned.")
+    ] = False,
+    kill_after: Annotated[
+        int, duration(help="Time between SIGTERM and SIGKILL. Choose a longer --grace.")
+    ] = KILL_AFTER_DEFAULT,  # type: ignore[assignment]  # typer runs the parser over defaults, too
+    pass_credentials: Annotated[
+        bool, typer.Option("--pass-credentials", help="Let COMMAND call the cluster with your token or certificate.")
+    ] = False,
+    resume: Annotated[
+        bool, typer.Option("--resume", help="Let COMMAND run on during an outage of the cluster.")
+    ] = False,
+) -> None:
+    """Hold a lease while COMMAND runs, and then release it.
+
+    COMMAND starts only once the lease is held. Its environment has GARBAGETRUCK_LEASE_ID, GARBAGETRUCK_FENCING_TOKEN,
+    GARBAGETRUCK_RESOURCE, GARBAGETRUCK_ENDPOINTS and GARBAGETRUCK_NAMESPACE. The lease is renewed after each third of
+    its TTL. A lease is not a lock: a second COMMAND can run at the same time.
+
+    SIGINT, SIGTERM, SIGHUP and SIGQUIT are passed on. If the lease is lost, or COMMAND exits after a signal, all its
+    processes get SIGTERM and later SIGKILL. They are also killed if this process is.
+
+    The exit code is COMMAND's; 128 + N if signal N killed it; 126 or 127 if it could not be started; 5 if the lease was
+    lost, or the keep failed.
+    """
+    wanted = _acquire_arguments(ttl, holder, cleanup, label, grace, existing=existing, unkeep=unkeep, root=root)
+
+    async def work(truck: Truck) -> int:
+        leased = LeasedCommand(truck, invocation, argv, keep_resource, kill_after / 1_000, pass_credentials, resume)
+        return await leased.run(_acquire(truck, invocation, resource, renewed=True, **wanted))
+
+    raise typer.Exit(call(as_sign_of_life(invocation), work, fresh_ids=True))
+
+
+if guardian.IS_FROZEN:
+    app.command("guardian", hidden=True)(guardian.main)
+
+
+# -- session -----------------------------------------------------------------------------------------------------------
+
+session_app = typer.Typer(name="session", help="Show and close sessions.", no_args_is_help=True)
+
+SESSION_COLUMNS = (
+    Column("ID"),
+    Column("HOLDER"),
+    Column("STATE"),
+    Column("REMAINING", lambda row: format_remaining(row["remaining_ms"])),
+    Column("TTL", lambda row: format_duration(row["ttl_ms"])),
+    Column("LEASES"),
+    Column("END", "end_reason", wide=True),
+    Column("NAMESPACE", wide=True),
+)
+SessionId = Annotated[str, typer.Argument(metavar="ID", help="The session.")]
+
+
+@command(
+    session_app,
+    "list",
+    EVERYWHERE,
+    PAGING,
+    examples=["garbagetruck session list", "garbagetruck session list --holder resizer-7 -o json"],
+)
+def list_sessions(
+    invocation: Invocation, holder: Annotated[str, chooser(help="Only sessions of this holder.")] = ""
+) -> None:
+    """List active sessions.
+
+    A session is a program's heartbeat, which renews all its leases at once.
+    """
+
+    def listing(truck: Truck, size: int) -> Listing[SessionRecord]:
+        return truck.sessions.list(holder=holder, page_size=size)
+
+    print_listing(invocation, "sessions", across_namespaces(invocation, listing), shapes.session, SESSION_COLUMNS, "id")
+
+
+@command(session_app, "get", examples=["garbagetruck session get ID -o json"])
+def get_session(invocation: Invocation, session_id: SessionId) -> None:
+    """Show one session, also for some time after its end."""
+    record = call(invocation, lambda truck: truck.sessions.get(session_id))
+    print_one(invocation.output, shapes.session(record), SESSION_COLUMNS, "id")
+
+
+@command(session_app, "close", MUTATION, CONFIRMATION, examples=["garbagetruck session close ID --yes"])
+def close_session(
+    invocation: Invocation,
+    session_id: SessionId,
+    on_behalf: Annotated[
+        bool,
+        typer.Option("--on-behalf/--own", help="With --on-behalf, cleanups wait for the rest of the session's TTL."),
+    ] = True,
+) -> None:
+    """Close a session, and release all its leases.
+
+    A holder that is still running loses them.
+    """
+    invocation.confirm(f"All leases of session {session_id} end, and what nobody else holds will be cleaned.")
+    released = call(invocation, lambda truck: truck.sessions.close(session_id, on_behalf=on_behalf))
+    fields = {"id": session_id, "released": released}
+    print_done(invocation.output, fields, "id", f"closed {session_id}; released {counted(released, 'lease')}")
+    if released and on_behalf:
+        note(CLEANUP_WAITS)

@@ -1,0 +1,212 @@
+"""`garbagetruck member` and `leader`: list, add and remove members, and transfer leadership."""
+
+import asyncio
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Annotated
+
+import typer
+
+from garbagetruck.cli.arguments.flags import MUTATION, Invocation, command, duration
+from garbagetruck.cli.calling import call, client_of
+from garbagetruck.cli.exits import Exit
+from garbagetruck.cli.output import shapes
+from garbagetruck.cli.output.advice import advised, completed
+from garbagetruck.cli.output.render import Column, fail, note, print_done, print_list, print_one
+from garbagetruck.client import DeadlineExceeded, Member, MemberRole, Truck, Unavailable, connect
+
+app = typer.Typer(name="member", help="List, add and remove the cluster's members.", no_args_is_help=True)
+
+POLL_S = 0.3
+"""How often --wait polls the members."""
+COLUMNS = (
+    Column("ID"),
+    Column("ROLE"),
+    Column("API"),
+    Column("HTTP"),
+    Column("RAFT"),
+    Column("PEER"),
+    Column("VERSION"),
+    Column("LEVEL", "feature_level"),
+    Column("DISK", "disk_id", wide=True),
+)
+Id = Annotated[str, typer.Argument(metavar="ID", help="The node's id.")]
+Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the change is done, and show the progress.")]
+WaitTimeout = Annotated[int, duration("--wait-timeout", help="Then exit with 7. The change continues.")]
+
+
+@command(app, "list", examples=["garbagetruck member list", "garbagetruck member list -o json"])
+def list_(invocation: Invocation) -> None:
+    """List the members of the cluster. `status` shows their health."""
+    members = call(invocation, lambda truck: truck.members())
+    print_list(invocation.output, "members", [shapes.member(each) for each in members], COLUMNS, "id")
+
+
+def _address(text: str) -> object:
+    return typer.Option(metavar="HOST:PORT", help=text)
+
+
+@command(
+    app,
+    "add",
+    MUTATION,
+    examples=[
+        "garbagetruck member add n4 --api 10.0.0.4:7101 --http 10.0.0.4:7201 --raft 10.0.0.4:7301 --peer 10.0.0.4:7501"
+    ],
+)
+def add(  # noqa: PLR0917  # typer reads flags from parameters
+    invocation: Invocation,
+    member_id: Id,
+    api: Annotated[str, _address("Its gRPC API.")],
+    http: Annotated[str, _address("Its console, metrics and health checks.")],
+    raft: Annotated[str, _address("Its Raft port.")],
+    peer: Annotated[str, _address("Its port for calls that other nodes forward.")],
+    disk_id: Annotated[
+        str, typer.Option(metavar="ID", help="Accept only this data folder. Cancels its node's pending removal.")
+    ] = "",
+    wait: Wait = True,
+    wait_timeout: WaitTimeout = "10m",  # type: ignore[assignment]  # typer parses defaults, too
+) -> None:
+    """Add a node to the cluster.
+
+    Start the node with `serve --join`. It gets a vote when it has caught up. Give the four addresses as the other nodes
+    and the clients reach them.
+    """
+
+    async def work(truck: Truck) -> Member:
+        added = await truck.add_member(member_id, api=api, http=http, raft=raft, peer=peer, disk_id=disk_id)
+        back = bool(added.version)  # only a former member has reported a version
+        note(
+            f"{member_id} is "
+            + ("taken back" if back else "let in; start it with `garbagetruck serve --join --config FILE`")
+        )
+        if wait:
+            await _wait(invocation, truck, member_id, wait_timeout, "joins", "has no vote yet", _votes)
+            # If it was removed again meanwhile, print the earlier record.
+            added = next((each for each in await truck.members() if each.id == member_id), added)
+        return added
+
+    record = call(invocation, work)
+    print_done(invocation.output, shapes.member(record), "id", f"{member_id} is a {record.role}")
+
+
+@command(app, "remove", MUTATION, examples=["garbagetruck member remove n3", "garbagetruck member remove n3 --no-wait"])
+def remove(
+    invocation: Invocation,
+    member_id: Id,
+    wait: Wait = True,
+    wait_timeout: WaitTimeout = "10m",  # type: ignore[assignment]  # typer parses defaults, too
+) -> None:
+    """Remove a node from the cluster, dead or alive.
+
+    The node then stops. This is refused if the other reachable voters would not be a majority.
+    """
+
+    async def work(truck: Truck) -> Member:
+        others = [each.api for each in await truck.members() if each.id != member_id] if wait else []
+        removed = await truck.remove_member(member_id)
+        if wait:
+            async with _client_of_the_rest(invocation, others) as rest:
+                await _wait(
+                    invocation,
+                    rest,
+                    member_id,
+                    wait_timeout,
+                    "leaves",
+                    "is still a member",
+                    lambda found: found is None,
+                )
+        return removed
+
+    record = call(invocation, work)
+    done = f"{member_id} is gone" if wait else f"{member_id} leaves"
+    now = {**shapes.member(record), "role": "gone" if wait else "leaving"}
+    print_done(invocation.output, now, "id", done)
+
+
+def _client_of_the_rest(invocation: Invocation, others: Iterable[str]) -> Truck:
+    """Connect to `others` too, because the given endpoint may be the node that is removed.
+
+    Credentials go only to the given endpoints.
+    """
+    if not (invocation.proves_identity or invocation.tls_authority):
+        with suppress(ValueError):  # too many addresses, or invalid ones
+            return connect(",".join([invocation.endpoints, *others]), timeout=invocation.timeout_s, token="", tls=False)
+    return client_of(invocation)
+
+
+def _votes(member: Member | None) -> bool:
+    if member is None:
+        note("It was removed again meanwhile.")
+        raise typer.Exit(Exit.REFUSED)
+    return member.role is MemberRole.VOTER
+
+
+async def _wait(  # noqa: PLR0917  # both callers give all of them
+    invocation: Invocation,
+    truck: Truck,
+    member_id: str,
+    timeout_ms: int,
+    doing: str,
+    undone: str,
+    done: Callable[[Member | None], bool],
+) -> None:
+    """Wait until `done` accepts the member's record, and print each new reason for the delay. Exit on timeout."""
+    printed, reached = "", False
+    try:
+        async with asyncio.timeout(timeout_ms / 1_000):
+            while True:
+                try:
+                    members, status = await truck.members(), await truck.status()
+                except (Unavailable, DeadlineExceeded) as error:
+                    delay = str(error)  # the leader may be changing; the next one continues
+                    reached = False
+                else:
+                    reached = True
+                    if done(next((each for each in members if each.id == member_id), None)):
+                        return
+                    begins = f"{member_id} {doing}: "
+                    delay = next((each for each in status.warnings if each.startswith(begins)), printed)
+                if delay != printed:
+                    printed = delay
+                    note(delay)
+                await asyncio.sleep(POLL_S)
+    except TimeoutError as error:
+        ends = f"{member_id} {undone}" if reached else f"Nobody answers: it is not known whether {member_id} {undone}"
+        note(
+            completed(invocation, f"{ends}. The cluster goes on with it; `member list` and `status` show the progress.")
+        )
+        raise typer.Exit(Exit.UNKNOWN) from error
+
+
+# -- leader ------------------------------------------------------------------------------------------------------------
+
+leader_app = typer.Typer(name="leader", help="Show the leader, or transfer leadership.", no_args_is_help=True)
+
+
+@command(leader_app, "get", examples=["garbagetruck leader", "garbagetruck leader get -o name"])
+def get(invocation: Invocation) -> None:
+    """Show which node leads. `leader` alone does the same."""
+    status = call(invocation, lambda truck: truck.status())
+    if not status.leader_id:
+        fail(f"there is no leader; {advised(invocation, 'status')} shows which nodes are up", Exit.UNREACHABLE)
+    api = next((each.api for each in status.nodes if each.id == status.leader_id), None)
+    fields = {"leader": status.leader_id, "api": api, "term": status.term}
+    print_one(invocation.output, fields, (Column("LEADER"), Column("API"), Column("TERM")), "leader")
+
+
+@command(
+    leader_app, "transfer", MUTATION, examples=["garbagetruck leader transfer", "garbagetruck leader transfer --to n2"]
+)
+def transfer(
+    invocation: Invocation,
+    to: Annotated[
+        str, typer.Option("--to", metavar="NODE", help="The new leader. Default: the most up-to-date node.")
+    ] = "",
+) -> None:
+    """Hand leadership to another node.
+
+    It prints the new leader. No acknowledged write is lost.
+    """
+    leader_id = call(invocation, lambda truck: truck.transfer_leadership(to))
+    print_done(invocation.output, {"leader": leader_id}, "leader", f"{leader_id} leads")

@@ -1,0 +1,205 @@
+"""`garbagetruck namespace ...`: a tenant's quotas, cleanup settings and brake."""
+
+from contextlib import suppress
+from dataclasses import replace
+from typing import Annotated
+
+import typer
+
+from garbagetruck.base.durations import format_duration
+from garbagetruck.base.plurals import counted
+from garbagetruck.cli.arguments.flags import CONFIRMATION, MUTATION, PAGING, Invocation, can_ask, command, duration
+from garbagetruck.cli.calling import call, print_listing
+from garbagetruck.cli.output import shapes
+from garbagetruck.cli.output.render import Column, Fields, print_done, print_one
+from garbagetruck.client import Brake, CleanupSettings, Limits, Listing, Namespace, NotFound, Truck
+
+app = typer.Typer(name="namespace", help="Create namespaces, and set their limits and retention.", no_args_is_help=True)
+
+
+def _used(limit: str, used: str) -> Column:
+    return Column(used.upper(), lambda row: f"{row['usage'][used]}/{row['limits'][limit]}")
+
+
+def _count(text: str) -> object:
+    return typer.Option(metavar="N", help=text)
+
+
+def _brake(row: Fields) -> object:
+    if not row["brake"]["enabled"]:
+        return "off"
+    return "engaged" if row["brake_state"]["engaged"] else "ready"
+
+
+COLUMNS = (
+    Column("NAMESPACE"),
+    _used("leases_max", "leases"),
+    _used("sessions_max", "sessions"),
+    _used("resources_max", "resources"),
+    Column("BRAKE", _brake),
+    Column("PAUSED", "cleanups_paused"),
+    Column("DUE", lambda row: row["usage"]["due"]),
+    Column("DEAD LETTERS", lambda row: row["usage"]["dead_letters"]),
+    Column("KEEPS", lambda row: row["usage"]["keeps"]),
+    Column("GRACE", lambda row: format_duration(row["cleanup"]["grace_ms_min"]), wide=True),
+    Column("ATTEMPTS MAX", lambda row: row["cleanup"]["attempts_max"], wide=True),
+    Column("REVISION", wide=True),
+    Column("WHY", lambda row: row["pause_reason"] or row["brake_state"]["reason"], wide=True),
+)
+Share = Annotated[float | None, typer.Option(help="More than this share of all holders must be silent, as in 0.5.")]
+Name = Annotated[str, typer.Argument(metavar="NAME", help="The namespace. Default: that of --namespace.")]
+
+
+@command(app, "list", PAGING, examples=["garbagetruck namespace list -o wide"])
+def list_(invocation: Invocation) -> None:
+    """List namespaces, with their usage and limits."""
+
+    def listing(truck: Truck, size: int) -> Listing[Namespace]:
+        return truck.namespaces.list(page_size=size)
+
+    print_listing(invocation, "namespaces", listing, shapes.namespace, COLUMNS, "namespace")
+
+
+@command(app, "get", examples=["garbagetruck namespace get default -o yaml"])
+def get(invocation: Invocation, name: Name = "") -> None:
+    """Show a namespace's limits, settings and usage."""
+    record = call(invocation, lambda truck: truck.namespaces.get(name))
+    print_one(invocation.output, shapes.namespace(record), COLUMNS, "namespace")
+
+
+@command(
+    app,
+    "set",
+    MUTATION,
+    CONFIRMATION,
+    examples=[
+        "garbagetruck namespace set tenant-7",
+        "garbagetruck namespace set tenant-7 --leases-max 10000 --leases-per-holder-max 500",
+        "garbagetruck namespace set tenant-7 --grace-min 1h --brake-share 0.3 --revision 4",
+    ],
+)
+def set_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
+    invocation: Invocation,
+    name: Name = "",
+    leases_max: Annotated[int | None, _count("The most leases in the namespace.")] = None,
+    leases_per_holder_max: Annotated[int | None, _count("The most leases of one holder.")] = None,
+    resources_max: Annotated[int | None, _count("The most resources in the namespace.")] = None,
+    sessions_max: Annotated[int | None, _count("The most sessions in the namespace.")] = None,
+    grace_min: Annotated[int | None, duration(help="Retention: the least grace, also of existing orphans.")] = None,
+    attempts_max: Annotated[int | None, _count("Failed attempts before a cleanup is given up.")] = None,
+    retry_delay_min: Annotated[int | None, duration(help="Delay before the second attempt; it doubles.")] = None,
+    retry_delay_max: Annotated[int | None, duration(help="Longest delay between attempts.")] = None,
+    brake: Annotated[
+        bool | None, typer.Option("--brake/--no-brake", help="Stop cleanups when many holders go silent at once.")
+    ] = None,
+    brake_holders_min: Annotated[int | None, _count("At least so many holders must be silent.")] = None,
+    brake_share: Share = None,
+    brake_window: Annotated[int | None, duration(help="The holders must go silent within this time.")] = None,
+    brake_wait_max: Annotated[int | None, duration(help="How long the brake waits for the holders.")] = None,
+    revision: Annotated[
+        int, typer.Option(metavar="N", min=0, help="Only if the namespace is at this revision. 0: at any.")
+    ] = 0,
+) -> None:
+    """Create a namespace, or change its settings.
+
+    Settings that you leave out stay. A limit below the current usage refuses new leases, and ends none.
+    """
+    if brake is False:
+        invocation.confirm(
+            f"Without its brake, {name or invocation.namespace} deletes what is in use after a network cut."
+        )
+    if grace_min is not None and can_ask():
+        _confirm_shorter_retention(invocation, name, grace_min)
+    limits = Limits(
+        leases_max=leases_max,
+        leases_per_holder_max=leases_per_holder_max,
+        resources_max=resources_max,
+        sessions_max=sessions_max,
+    )
+    cleanup = CleanupSettings(
+        grace_ms_min=grace_min,
+        attempts_max=attempts_max,
+        retry_delay_ms_min=retry_delay_min,
+        retry_delay_ms_max=retry_delay_max,
+    )
+    braking = Brake(
+        enabled=brake,
+        holders_min=brake_holders_min,
+        share=brake_share,
+        window_ms=brake_window,
+        wait_ms_max=brake_wait_max,
+    )
+    now_at = call(
+        invocation,
+        lambda truck: truck.namespaces.set(name, limits=limits, cleanup=cleanup, brake=braking, revision=revision),
+    )
+    fields = {"namespace": name or invocation.namespace, "revision": now_at}
+    print_done(invocation.output, fields, "namespace", f"{fields['namespace']} is at revision {now_at}")
+
+
+def _confirm_shorter_retention(invocation: Invocation, name: str, grace_ms: int) -> None:
+    async def read(truck: Truck) -> Namespace | None:
+        with suppress(NotFound):
+            return await truck.namespaces.get(name)
+        return None
+
+    known = call(invocation, read)
+    if known is not None and known.usage.orphaned and grace_ms < (before_ms := known.cleanup.grace_ms_min or 0):
+        invocation.confirm(
+            f"The retention of {known.name} falls from {format_duration(before_ms)} to {format_duration(grace_ms)}, "
+            f"and {counted(known.usage.orphaned, 'orphan')} may be cleaned at once."
+        )
+
+
+@command(app, "delete", MUTATION, CONFIRMATION, examples=["garbagetruck namespace delete tenant-7 --yes"])
+def delete(invocation: Invocation, name: Annotated[str, typer.Argument(metavar="NAME", help="The namespace.")]) -> None:
+    """Remove a namespace that has no resource, session or keep."""
+    if not name:
+        raise typer.BadParameter("is empty; name the namespace", param_hint="NAME")
+    invocation.confirm(f"The settings of {name} are lost, and its clients can acquire nothing any more.")
+    call(replace(invocation, namespace=name), lambda truck: truck.namespaces.delete(name))
+    print_done(invocation.output, {"namespace": name}, "namespace", f"deleted namespace {name}")
+
+
+@command(
+    app,
+    "limits",
+    MUTATION,
+    CONFIRMATION,
+    examples=["garbagetruck namespace limits", "garbagetruck namespace limits --leases-per-resource-max 5000"],
+)
+def limits_(
+    invocation: Invocation,
+    namespaces_max: Annotated[int | None, _count("Default 1,000; at most 10,000.")] = None,
+    leases_per_resource_max: Annotated[int | None, _count("Default 1,000; at most 10,000.")] = None,
+    holds_per_resource_max: Annotated[int | None, _count("Default 16; at most 1,000.")] = None,
+    history_mib_max: Annotated[
+        int | None, _count("MiB of each node's memory for history. Default 64; at most 4,096.")
+    ] = None,
+    keeps_mib_max: Annotated[
+        int | None,
+        typer.Option(metavar="N", min=0, help="MiB of each node's memory for keeps. Default 64; at most 16,384."),
+    ] = None,
+) -> None:
+    """Show or change the limits of the whole cluster."""
+    wanted = {
+        "namespaces_max": namespaces_max,
+        "leases_per_resource_max": leases_per_resource_max,
+        "holds_per_resource_max": holds_per_resource_max,
+        "history_mib_max": history_mib_max,
+        "keeps_mib_max": keeps_mib_max,
+    }
+    given = {name: value for name, value in wanted.items() if value is not None}
+    before = call(invocation, lambda truck: truck.status())
+    if keeps_mib_max is not None and keeps_mib_max * shapes.MIB < before.keeps.bytes:
+        invocation.confirm(
+            f"The memory of keeps falls from {before.bounds.keeps_mib_max} to {keeps_mib_max} MiB, and "
+            f"{'the oldest' if keeps_mib_max else 'all'} of {counted(before.keeps.count, 'keep')} will be forgotten. "
+            "A later lease with the same cleanup then deletes what was kept."
+        )
+    if given:
+        call(invocation, lambda truck: truck.namespaces.set_limits(**given))
+    shown = {name: getattr(before.bounds, name) or None for name in wanted}
+    shown |= {"keeps_mib_max": before.bounds.keeps_mib_max} | given  # 0 is a value of this one
+    columns = [Column(name.upper().replace("_", " ")) for name in wanted]
+    print_one(invocation.output, shown, columns, "namespaces_max")

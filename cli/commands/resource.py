@@ -1,0 +1,395 @@
+"""`garbagetruck resource`: show, explain, hold, forget and import resources."""
+
+from contextlib import suppress
+from typing import Annotated
+
+import typer
+
+from garbagetruck.base.durations import format_duration
+from garbagetruck.base.plurals import counted
+from garbagetruck.base.printing import printable
+from garbagetruck.cli.arguments.cleanups import about, cleanups_in
+from garbagetruck.cli.arguments.flags import (
+    CONFIRMATION,
+    EVERYWHERE,
+    MUTATION,
+    PAGING,
+    SELECTION,
+    Invocation,
+    Output,
+    chooser,
+    command,
+    duration,
+    read_choices,
+)
+from garbagetruck.cli.calling import PAGE_ITEMS_MAX, across_namespaces, call, print_listing, together
+from garbagetruck.cli.commands import resource_import
+from garbagetruck.cli.exits import Exit
+from garbagetruck.cli.output import events, shapes
+from garbagetruck.cli.output.advice import ERASING, advised, command_text, completed
+from garbagetruck.cli.output.render import Column, fail, local_time, note, print_done, print_one, say
+from garbagetruck.client import (
+    LeaseSummary,
+    Listing,
+    NotFound,
+    Page,
+    Resource,
+    ResourceState,
+    Story,
+    Truck,
+)
+from garbagetruck.client.errors import GarbageTruckError
+
+app = typer.Typer(name="resource", help="Show, explain, hold, forget and import resources.", no_args_is_help=True)
+app.add_typer(resource_import.app)
+
+UNHOLDS_AT_ONCE_MAX = 32
+STATES = [state.value for state in ResourceState if state not in (ResourceState.UNKNOWN, ResourceState.CLEANED)]
+"""The states that can be listed. A cleaned resource can only be read by name."""
+
+
+COLUMNS = (
+    Column("RESOURCE"),
+    Column("STATE"),
+    Column("LEASES", "lease_count"),
+    Column("HOLDS", lambda row: ",".join(each["id"] for each in row["holds"])),
+    Column(
+        "CLEANUP", lambda row: row["cleanup"] and (shapes.of_each_step(row, "handler") or row["cleanup"]["handler"])
+    ),
+    Column("ATTEMPTS"),
+    Column("OUTCOME", lambda row: row["outcome"] if "steps" in row else shapes.in_trash(row) or row["outcome"]),
+    Column("TOKEN", "fencing_token", wide=True),
+    Column("GRACE", lambda row: format_duration(row["grace_ms"]), wide=True),
+    Column("KEPT BY", wide=True),
+    Column("TARGET", lambda row: shapes.of_each_step(row, "target") or row["target"], wide=True),
+    Column("LABELS", wide=True),
+    Column("LAST ERROR", wide=True),
+)
+Prefix = Annotated[str, chooser(help="Only resources whose names have this prefix.")]
+Name = Annotated[str, typer.Argument(metavar="RESOURCE", help="Name of the resource.")]
+
+
+@command(
+    app,
+    "list",
+    SELECTION,
+    EVERYWHERE,
+    PAGING,
+    examples=[
+        "garbagetruck resource list",
+        "garbagetruck resource list --state orphaned --state due --prefix uploads/",
+        "garbagetruck resource list -l team=billing --all -o name",
+        "garbagetruck resource list --search invoice -A",
+    ],
+)
+def list_(
+    invocation: Invocation,
+    state: Annotated[
+        list[str] | None,
+        typer.Option("--state", metavar="STATE", help=f"Only in this state; may be repeated: {', '.join(STATES)}."),
+    ] = None,
+    prefix: Prefix = "",
+    hold: Annotated[str, chooser(metavar="ID", help="Only resources that have this hold.")] = "",
+    search: Annotated[
+        str,
+        chooser(metavar="TEXT", help="Only resources with this text in their name, a label or a holder, in any case."),
+    ] = "",
+) -> None:
+    """List the tracked resources.
+
+    `cleanup list --state done` lists the cleaned ones.
+    """
+    states = [ResourceState(each) for each in read_choices(state, STATES, "state")]
+
+    def listing(truck: Truck, size: int) -> Listing[Resource]:
+        found = truck.resources.list(
+            states=states, name_prefix=prefix, labels=invocation.labels, search=search, page_size=size
+        )
+        return _with_hold(found, hold)
+
+    print_listing(invocation, "resources", across_namespaces(invocation, listing), shapes.resource, COLUMNS, "resource")
+
+
+@command(app, "get", examples=["garbagetruck resource get uploads/42 -o yaml"])
+def get(invocation: Invocation, resource: Name) -> None:
+    """Show one resource.
+
+    JSON and YAML also show its leases and holds.
+    """
+    record = call(invocation, lambda truck: truck.resources.get(resource))
+    print_one(invocation.output, shapes.resource(record), COLUMNS, "resource")
+
+
+@command(
+    app,
+    "hold",
+    MUTATION,
+    examples=[
+        'garbagetruck resource hold uploads/42 --reason "evidence, case 17"',
+        "garbagetruck resource hold uploads/42 --reason audit --hold-id audit-2031",
+    ],
+)
+def hold(
+    invocation: Invocation,
+    resource: Name,
+    reason: Annotated[str, typer.Option(help="The reason, which is shown with the hold.")],
+    hold_id: Annotated[
+        str, typer.Option(metavar="ID", help="An id for the hold. Default: the cluster makes one.")
+    ] = "",
+) -> None:
+    """Forbid a resource's cleanup until `resource unhold`.
+
+    It prints the hold's id. A hold is refused while a cleanup attempt runs.
+    """
+
+    async def work(truck: Truck) -> tuple[str, list[str]]:
+        made = await truck.resources.hold(resource, reason=reason, hold_id=hold_id)
+        with suppress(GarbageTruckError):  # the hold is placed even if this read fails
+            story = await truck.resources.explain(resource)
+            return made, [each.description for each in story.obstacles if each.kind == "straggler"]
+        return made, []
+
+    made, late = call(invocation, work)
+    for each in late:
+        note(f"Warning: {each} ({advised(invocation, 'resource explain', resource)} shows until when)")
+    fields = {"resource": resource, "hold_id": made, "reason": reason}
+    undo = command_text(invocation, "resource unhold", resource, made)
+    print_done(invocation.output, fields, "hold_id", f"held {resource}; undo: {undo}")
+
+
+@command(
+    app,
+    "unhold",
+    MUTATION,
+    CONFIRMATION,
+    examples=[
+        "garbagetruck resource unhold uploads/42 audit-2031 --yes",
+        "garbagetruck resource unhold --hold audit-2031 --prefix uploads/",
+    ],
+)
+def unhold(
+    invocation: Invocation,
+    resource: Name = "",
+    hold_id: Annotated[str, typer.Argument(metavar="HOLD_ID", help="The hold's id, as `resource get` shows it.")] = "",
+    hold: Annotated[str, chooser(metavar="ID", help="Instead: remove this hold from every resource that has it.")] = "",
+    prefix: Prefix = "",
+) -> None:
+    """Remove a hold.
+
+    If the resource has no lease and no other hold, its cleanup may begin at once.
+    """
+    if hold and not (resource or hold_id or invocation.request_id):
+        _unhold_many(invocation, hold, prefix)
+        return
+    if hold or prefix or not (resource and hold_id):
+        raise typer.BadParameter("name RESOURCE and HOLD_ID; or, for many resources, only --hold and --prefix")
+    invocation.confirm(f"Without hold {hold_id} the cleanup of {resource} may begin at once.")
+    call(invocation, lambda truck: truck.resources.unhold(resource, hold_id))
+    print_done(
+        invocation.output, {"resource": resource, "hold_id": hold_id}, "hold_id", f"took {hold_id} off {resource}"
+    )
+
+
+def _unhold_many(invocation: Invocation, hold_id: str, prefix: str) -> None:
+    async def find(truck: Truck) -> list[str]:
+        listing = truck.resources.list(name_prefix=prefix, page_size=PAGE_ITEMS_MAX)
+        return [each.name async for each in _with_hold(listing, hold_id)]
+
+    names = call(invocation, find)
+    if not names:
+        fail(f"no such resource of namespace {invocation.namespace} has the hold {hold_id}", Exit.NOT_FOUND)
+    chosen, left = counted(len(names), "resource"), iter(names)
+    invocation.confirm(f"Without hold {hold_id} the cleanup of {chosen} may begin at once.")
+
+    async def remove(truck: Truck) -> None:
+        for name in left:
+            with suppress(NotFound):  # somebody else was faster
+                await truck.resources.unhold(name, hold_id)
+
+    try:
+        call(invocation, lambda truck: together(remove(truck) for _ in range(UNHOLDS_AT_ONCE_MAX)))
+    except typer.Exit:
+        note("Not all was done: run it again; it skips those that are done.")
+        raise
+    fields = {"hold_id": hold_id, "resources": len(names)}
+    print_done(invocation.output, fields, "hold_id", f"took {hold_id} off {chosen}")
+
+
+def _with_hold(listing: Listing[Resource], hold_id: str) -> Listing[Resource]:
+    async def read(_size: int, token: str) -> Page[Resource]:
+        page = await listing.page(token)
+        held = tuple(each for each in page.items if any(hold.id == hold_id for hold in each.holds))
+        return Page(held, page.next_page_token)
+
+    return Listing(read, 0) if hold_id else listing
+
+
+@command(
+    app,
+    "explain",
+    examples=["garbagetruck resource explain uploads/42", "garbagetruck resource explain uploads/42 -o json"],
+)
+def explain(invocation: Invocation, resource: Name) -> None:
+    """Explain why a resource was or was not cleaned.
+
+    It shows leases, obstacles, attempts, keeps and operators' actions, also for some time after the cleanup.
+    """
+    story = call(invocation, lambda truck: truck.resources.explain(resource))
+    if invocation.output in {Output.TABLE, Output.WIDE}:
+        invocation = about(invocation, resource, cleanups_in(story.resource))
+        say("\n".join(printable(completed(invocation, line)) for line in story_lines(resource, story)))
+    else:
+        print_one(invocation.output, story_fields(resource, story), (), "name")
+
+
+@command(
+    app,
+    "forget",
+    MUTATION,
+    CONFIRMATION,
+    examples=[
+        'garbagetruck resource forget uploads/42 --reason "kept by hand" --yes',
+        'garbagetruck resource forget uploads/42 --force --reason "its holder is gone for good" --yes',
+    ],
+)
+def forget(
+    invocation: Invocation,
+    resource: Name,
+    reason: Annotated[str, typer.Option(help="The reason, which is recorded.")],
+    generation: Annotated[int, typer.Option(min=0, help="Only if the resource has this generation. 0: any.")] = 0,
+    force: Annotated[bool, typer.Option("--force", help="Forget it even if it is leased. Its leases end.")] = False,
+) -> None:
+    """Stop tracking a resource, without cleaning it.
+
+    The thing itself stays. A resource that has a hold, or is being cleaned, is refused.
+    """
+    invocation.confirm(f"The cluster forgets {resource}, and nobody will ever clean it.")
+    call(invocation, lambda truck: truck.resources.forget(resource, reason=reason, generation=generation, force=force))
+    print_done(invocation.output, {"resource": resource}, "resource", f"forgot {resource}")
+
+
+@command(app, "stories", MUTATION, CONFIRMATION, examples=["garbagetruck resource stories --keep 30d --yes"])
+def stories(invocation: Invocation, keep: Annotated[int, duration(help="From a minute to ten years.")]) -> None:
+    """Set how long the cluster keeps its history.
+
+    This covers ended leases, cleaned resources and failures in all namespaces. The default is 7 days. A busy cluster
+    forgets sooner, unless you raise `namespace limits --history-mib-max`.
+    """
+    age = format_duration(keep)
+    invocation.confirm(f"What ended more than {age} ago is forgotten, in all namespaces.")
+    call(invocation, lambda truck: truck.resources.bound_stories(keep / 1_000))
+    print_done(invocation.output, {"stories_ms_max": keep}, "stories_ms_max", f"stories are kept for {age}")
+
+
+# -- The output of `explain` -------------------------------------------------------------------------------------------
+
+UNITS_MS = (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000))
+
+
+def story_fields(name: str, story: Story) -> shapes.Fields:
+    resource = None if story.resource is None else shapes.resource(story.resource)
+    if resource is not None and story.resource is not None:
+        resource["leases"] = [_held(each, story.clock_ms) for each in story.resource.leases]
+    return {
+        "name": name,
+        "summary": story.summary,
+        "resource": resource,
+        "obstacles": [
+            {"kind": each.kind, "description": each.description, "until_ms": each.until_ms or None}
+            for each in story.obstacles
+        ],
+        "history": [shapes.event(each) for each in story.history],
+        "ended_leases": [_ended(each, story.clock_ms) for each in story.ended_leases],
+        "clock_ms": story.clock_ms,
+        "embargo_until_ms": story.embargo_until_ms or None,
+        "kept": story.kept,
+        "kept_at": shapes.moment(story.kept_wall_ms),
+    }
+
+
+def _held(lease: LeaseSummary, clock_ms: int) -> shapes.Fields:
+    """The renewal times are null if an older cluster does not report them."""
+    known = lease.renewed_ms > 0
+    return shapes.lease(lease) | {
+        "created_ms": lease.created_ms or None,
+        "created_at": shapes.moment(lease.created_wall_ms),
+        "renewed_ms": lease.renewed_ms or None,
+        "renewed_ago_ms": clock_ms - lease.renewed_ms if known else None,
+        "ends_ms": lease.renewed_ms + lease.ttl_ms if known else None,
+    }
+
+
+def _ended(lease: LeaseSummary, clock_ms: int) -> shapes.Fields:
+    return shapes.lease(lease) | {
+        "created_ms": lease.created_ms or None,
+        "created_at": shapes.moment(lease.created_wall_ms),
+        "ended_ms": lease.ended_ms,
+        "ended_at": shapes.moment(lease.ended_wall_ms),
+        "ended_ago_ms": clock_ms - lease.ended_ms,
+        "end_reason": lease.end_reason,
+        "lived_ms": lease.ended_ms - lease.created_ms if lease.created_ms else None,
+    }
+
+
+def story_lines(name: str, story: Story) -> list[str]:
+    lines = [f"{name}: {story.summary}"]
+    if story.kept:
+        when = story.kept_wall_ms and f" on {_local(story.kept_wall_ms)}"
+        lines += ["", f"Kept{when or ''}: what was kept is not cleaned. {ERASING}"]
+    resource = story.resource
+    if resource is not None:
+        is_over = resource.state is ResourceState.CLEANED  # a tombstone has fewer fields
+        cleanup = "none" if resource.cleanup is None else f"{resource.cleanup.handler} on {resource.target}"
+        steps = [
+            f"  cleanup {number} {each['handler']} on {each['target']}{shapes.step_end(each)}"
+            for number, each in enumerate(shapes.steps(resource), 1)
+        ]
+        lines += [
+            "",
+            *(steps or [f"  cleanup   {cleanup}"]),
+            f"  token     {resource.fencing_token} (this generation began with {resource.generation})",
+            *([] if is_over else [f"  grace     {format_duration(resource.grace_ms)}"]),
+            f"  attempts  {resource.attempts}" + (f", last: {resource.last_error}" if resource.last_error else ""),
+        ]
+    if story.obstacles:
+        lines += ["", "Not cleaned, because:"]
+        lines += [f"  {each.kind}: {each.description}" for each in story.obstacles]
+    held = resource.leases if resource is not None else ()
+    if held or story.ended_leases:
+        lines += ["", "Leases:"]
+        lines += [f"  {_named(each)}  {_describe_end(each, story.clock_ms)}" for each in story.ended_leases]
+        lines += [f"  {_named(each)}  {_describe_renewal(each, story.clock_ms)}" for each in held]
+    if story.history:
+        lines += ["", "History:"]
+        for event in story.history:
+            parts = (events.time_of(event), event.type, shapes.outcomes(event), event.holder, events.detail_of(event))
+            lines.append("  " + "  ".join(filter(None, parts)))
+    return lines
+
+
+def _named(lease: LeaseSummary) -> str:
+    return f"{lease.holder}  {lease.id}  token {lease.fencing_token}"
+
+
+def _describe_end(lease: LeaseSummary, clock_ms: int) -> str:
+    lived = f", {_about(lease.ended_ms - lease.created_ms)} after it was acquired" if lease.created_ms else ""
+    when = _local(lease.ended_wall_ms) or f"{_about(clock_ms - lease.ended_ms)} ago"
+    return f"{lease.end_reason} {when}{lived}"
+
+
+def _describe_renewal(lease: LeaseSummary, clock_ms: int) -> str:
+    ends = f"ends in {_about(lease.remaining_ms)} unless it is renewed"
+    if not lease.renewed_ms:
+        return ends
+    what = f"session {lease.session_id} renewed" if lease.session_id else "renewed"
+    return f"{what} {_about(clock_ms - lease.renewed_ms)} ago, {ends}"
+
+
+def _local(wall_ms: int) -> str:
+    return local_time(shapes.moment(wall_ms))
+
+
+def _about(span_ms: int) -> str:
+    """Format a span in the largest unit that fits twice, rounded down."""
+    unit, size_ms = next(((unit, size) for unit, size in UNITS_MS if span_ms >= 2 * size), ("s", 1_000))
+    return f"{max(0, span_ms) // size_ms}{unit}"

@@ -1,0 +1,271 @@
+"""`garbagetruck scan`: reads the flags, runs the steps, prints the report, and writes the import file."""
+
+import os
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import islice
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from garbagetruck.base.files import replacing
+from garbagetruck.base.hosts import HostError
+from garbagetruck.base.plurals import counted
+from garbagetruck.base.reading import TextError
+from garbagetruck.cli.arguments.flags import Invocation, Output, chooser, command, duration
+from garbagetruck.cli.calling import call
+from garbagetruck.cli.exits import Exit, interrupted_by_termination
+from garbagetruck.cli.listings import Format, Pattern, Row, Template
+from garbagetruck.cli.listings.spool import LINES_MAX
+from garbagetruck.cli.listings.template import NAME_WORDS
+from garbagetruck.cli.output.advice import advised
+from garbagetruck.cli.output.render import fail, local_time, note
+from garbagetruck.cli.output.shapes import moment
+from garbagetruck.cli.scan import guards, inputs, report
+from garbagetruck.cli.scan.bucket import open_bucket
+from garbagetruck.cli.scan.comparison import Advance, Comparison
+from garbagetruck.cli.scan.folder import Folder
+from garbagetruck.cli.scan.guards import Doubt
+from garbagetruck.cli.scan.inputs import Input, Reading
+from garbagetruck.cli.scan.inventory import Inventory
+from garbagetruck.cli.scan.objects import Objects
+from garbagetruck.cli.scan.stores import Listing, ScanError, Store
+
+app = typer.Typer()
+
+GIVE_REFERENCES = "give --references FILE, or after -- a command that prints them"
+
+
+@dataclass(frozen=True, slots=True)
+class References:
+    """A file that is open, or a command that has not run yet."""
+
+    reading: Reading
+    file: Input | None = None
+    rows: Iterator[Row] | None = None
+    argv: Sequence[str] = ()
+
+
+@command(
+    app,
+    "scan",
+    examples=[
+        "garbagetruck scan --folder /srv/uploads --cleanup 'file:path={path}' --references used.txt",
+        "garbagetruck scan --bucket s3://media/tmp/ --cleanup 's3:key={key}' -- psql -Atc 'SELECT key FROM uploads'",
+    ],
+)
+def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
+    invocation: Invocation,
+    context: typer.Context,
+    cleanup: Annotated[list[str], typer.Option(metavar="TEMPLATE", help="A thing's cleanup: 'file:path={path}'.")],
+    argv: Annotated[
+        list[str] | None, typer.Argument(metavar="[COMMAND]", help="A program that prints the references, after --.")
+    ] = None,
+    folder: Annotated[str, chooser(metavar="DIR", help="Scan this folder. Names are relative to it.")] = "",
+    bucket: Annotated[str, chooser(metavar="s3://B/PREFIX", help="Scan these objects. Names are whole keys.")] = "",
+    listing: Annotated[str, chooser(metavar="FILE", help="Scan what this file lists; `-` is stdin.")] = "",
+    prefix: Annotated[str, chooser(help="Of a folder or listing, scan only the names that begin with this.")] = "",
+    references: Annotated[
+        list[str] | None, typer.Option(metavar="FILE", help="The names in use; `-` is stdin. May be repeated.")
+    ] = None,
+    older_than: Annotated[int, duration(help="Things that changed within this time are young.")] = "3d",  # type: ignore[assignment]  # typer parses it
+    import_file: Annotated[str, typer.Option(metavar="FILE", help="Write the unexplained for `resource import`.")] = "",
+    name: Annotated[str, typer.Option(metavar="TEMPLATE", help="A resource's name in the import file.")] = "{name}",
+    allow: Annotated[
+        list[Doubt] | None, typer.Option(help="Write the import file despite this; may be repeated.")
+    ] = None,
+    format: Annotated[Format | None, typer.Option(help="The references' format, if it is ambiguous.")] = None,  # noqa: A002  # the flag
+    column: Annotated[list[str] | None, typer.Option(metavar="NAME", help="The references' column of names.")] = None,
+    listing_format: Annotated[Format | None, typer.Option(help="The listing's format, if it is ambiguous.")] = None,
+    listing_column: Annotated[str | None, typer.Option(metavar="NAME", help="The listing's column of names.")] = None,
+    endpoint_url: Annotated[str, typer.Option(metavar="URL", help="The bucket's store, if it is not AWS.")] = "",
+) -> None:
+    """Report which things of a store nothing explains. It deletes nothing.
+
+    Each thing is tracked or kept by the cluster, referenced by your application, young, or else unexplained. References
+    that match nothing are missing. `garbagetruck docs scan` has the rest.
+    """
+    started_s, references = time.time(), references or []
+    _check_flags(invocation, [folder, bucket, listing], references, cleanup, column or [])
+    template, pattern = Template.parse(cleanup[0]), _name_pattern(name)
+    if not listing and (words := {*template.words, *pattern.words} - NAME_WORDS - ({"bucket"} if bucket else set())):
+        raise typer.BadParameter(f"only a listing has columns such as {{{min(words)}}}; write {{name}}")
+    if argv and "--" not in context.meta["typed"][1]:
+        raise typer.BadParameter(f"{argv[0]!r} belongs to no flag; write a command after --")
+    if import_file:
+        _check_import_file(import_file, [*references, listing], has_references=bool(references or argv))
+    with interrupted_by_termination(), _ending_on_failure(), ExitStack() as stack:
+        reading = Reading("the command's output", format, column[0] if column else None)
+        used = list(_open_references(references, argv or (), reading, stack))
+        started_s = min([started_s, *(x.file.modified_s for x in used if x.file and x.file.modified_s is not None)])
+        listed = Reading(_title(listing), listing_format, listing_column, "--listing-")
+        store: Store
+        if bucket:
+            store = _open_bucket(bucket, prefix, endpoint_url, stack)
+        else:
+            store = Folder(folder, prefix) if folder else Listing(listed.rows(Input(listing, stack).file), prefix)
+        comparison = Comparison(store, template, pattern, Inventory(started_s - older_than / 1_000))
+        with _naming(listed), _progress("things") as advance:
+            call(invocation, partial(comparison.read_store, advance=advance))
+        for each in used:
+            _read_references(invocation, comparison, each, stack)
+        with _progress("second look"):
+            comparison.conclude()
+        _finish(invocation, comparison, used, import_file, allow or ())
+
+
+def _check_flags(
+    invocation: Invocation, stores: list[str], references: list[str], cleanups: list[str], columns: list[str]
+) -> None:
+    if sum(map(bool, stores)) != 1:
+        raise typer.BadParameter("name one store, with --folder, --bucket or --listing")
+    if [*references, stores[-1]].count("-") > 1:
+        raise typer.BadParameter("only one list can come from stdin; save the others in files")
+    if cleanups[1:]:
+        raise typer.BadParameter("is given twice; name the cleanup of the scanned things alone", param_hint="--cleanup")
+    if columns[1:]:
+        raise typer.BadParameter("is given twice; put all references into one column", param_hint="--column")
+    if invocation.output is Output.NAME:
+        raise typer.BadParameter("a report has no names; use --import-file, or -o json", param_hint="--output")
+
+
+def _name_pattern(text: str) -> Pattern:
+    if not (pattern := Pattern.parse(text, "--name")).words:
+        raise typer.BadParameter("has no placeholder; write it as in 'uploads/{name}'", param_hint="--name")
+    return pattern
+
+
+def _check_import_file(file: str, read: list[str], *, has_references: bool) -> None:
+    path = Path(file)
+    if not has_references:
+        problem = f"needs references, because untracked does not mean unused; {GIVE_REFERENCES}"
+    elif file == "-" or (os.path.lexists(path) and (path.is_symlink() or not path.is_file())):
+        problem = f"{file} is no regular file; name one"
+    elif os.path.realpath(file) in [os.path.realpath(each) for each in read if each]:
+        problem = f"{file} is an input of this scan; name another file"
+    elif not os.access(path.parent, os.W_OK):
+        problem = f"cannot be written in {path.parent}; name a folder in which you may write"
+    else:
+        return
+    raise typer.BadParameter(problem, param_hint="--import-file")
+
+
+def _title(path: str) -> str:
+    return "standard input" if path == "-" else path
+
+
+def _open_references(paths: list[str], argv: Sequence[str], reading: Reading, stack: ExitStack) -> Iterator[References]:
+    for path in paths:
+        file, titled = Input(path, stack), replace(reading, title=_title(path))
+        yield References(titled, file, titled.rows(file.file))
+    if argv:
+        inputs.check_program(argv)
+        yield References(reading, argv=argv)
+
+
+def _open_bucket(address: str, prefix: str, endpoint_url: str, stack: ExitStack) -> Store:
+    if prefix:
+        raise typer.BadParameter("write a bucket's prefix into --bucket, as in s3://media/tmp/", param_hint="--prefix")
+    return Objects(stack.enter_context(open_bucket(address, endpoint_url=endpoint_url)))
+
+
+def _read_references(invocation: Invocation, comparison: Comparison, used: References, stack: ExitStack) -> None:
+    rows = used.rows or used.reading.rows(stack.enter_context(inputs.output_of(used.argv)))
+    before = comparison.inventory.references
+    with _naming(used.reading), _progress("references") as advance:
+        call(invocation, partial(comparison.read_references, rows, advance=advance))
+    if comparison.inventory.references == before:
+        comparison.inventory.empty_lists.append(used.reading.title)
+    if used.file:
+        used.file.check_unchanged()
+
+
+@contextmanager
+def _ending_on_failure() -> Iterator[None]:
+    try:
+        yield
+    except (ScanError, HostError) as error:
+        fail(error)
+    except KeyboardInterrupt as interrupt:
+        raise typer.Exit(Exit.INTERRUPTED) from interrupt
+
+
+@contextmanager
+def _naming(reading: Reading) -> Iterator[None]:
+    """A template's error names a line, but not the input."""
+    try:
+        yield
+    except TextError as error:
+        raise reading.error(error) from error
+
+
+@contextmanager
+def _progress(title: str) -> Iterator[Advance]:
+    """A bar at a terminal. Nobody knows the total, so it shows a count and the time."""
+    if sys.stderr is None or not sys.stderr.isatty():
+        yield lambda _: None
+        return
+    from rich.console import Console
+    from rich.progress import BarColumn, Progress, TimeElapsedColumn
+
+    columns = ("{task.description}", BarColumn(), "{task.completed:,.0f}", TimeElapsedColumn())
+    with Progress(*columns, console=Console(stderr=True), transient=True) as bar:
+        yield partial(bar.advance, bar.add_task(title, total=None))
+
+
+def _finish(
+    invocation: Invocation, comparison: Comparison, used: list[References], file: str, allowed: Sequence[Doubt]
+) -> None:
+    doubts = guards.doubts(comparison.inventory) if used else {}
+    if any(each.file and each.file.modified_s is None for each in used):
+        doubts[Doubt.PIPE] = "a pipe does not tell whether its writer failed half-way; write the command after --"
+    if problem := comparison.store.doubt(comparison.base):
+        doubts[Doubt.UNVERIFIED] = problem
+    fields = report.fields_of(comparison.inventory) | {"doubts": {each.value: text for each, text in doubts.items()}}
+    report.print_report(invocation.output, fields)
+    for line in [*_remarks(comparison, used), *(f"Warning: {each}" for each in doubts.values())]:
+        note(line)
+    if not file:
+        return
+    if lacking := " ".join(f"--allow {each}" for each in doubts if each not in allowed):
+        stale = " (the file that is there is an older one)" if os.path.lexists(file) else ""
+        problem = f"{file} was not written{stale}, because things in use may pass for unexplained"
+        fail(f"{problem}; remove the cause of each warning, or add {lacking}", Exit.PRECONDITION)
+    _write_import_file(invocation, comparison, file)
+
+
+def _remarks(comparison: Comparison, used: list[References]) -> Iterator[str]:
+    inventory, keeps = comparison.inventory, comparison.keeps
+    if comparison.example is None:
+        yield "Note: the scan found no things; check the store's name and the prefix"
+    elif origin := comparison.store.origin:
+        name, target = comparison.example
+        yield f"Note: check that {name!r} of {origin} is the same thing as {target}"
+    if not used:
+        yield f"Note: without references, unexplained things may well be in use; {GIVE_REFERENCES}"
+    if inventory.refused:
+        example = f"{next(iter(inventory.refused))!r}: {inventory.refusal}"
+        yield f"Warning: the handler refuses {counted(len(inventory.refused), 'reference')}, such as {example}"
+    if not keeps.keeps_remembered:
+        yield "Warning: the cluster remembers no keeps, so only references protect kept things"
+    elif keeps.keeps_since_ms:
+        since = local_time(moment(keeps.keeps_since_wall_ms))
+        yield f"Warning: only references protect what was kept {f'before {since}' if since else 'long ago'}"
+
+
+def _write_import_file(invocation: Invocation, comparison: Comparison, file: str) -> None:
+    try:
+        with replacing(Path(file), shared_folder=True) as written:
+            written.writelines(islice(comparison.import_lines(), LINES_MAX))
+    except OSError as error:
+        fail(f"{file} was not written: {error.strerror}; name another place")
+    count = sum(1 for _ in comparison.inventory.unexplained())
+    importing = advised(invocation, "resource import", file)
+    note(f"Wrote {counted(min(count, LINES_MAX), 'thing')} to {file}. After {importing} they are deleted in a day.")
+    if count > LINES_MAX:
+        note(f"An import takes no more. Import these, and scan again for the other {count - LINES_MAX:,}.")

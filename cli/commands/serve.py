@@ -1,0 +1,168 @@
+"""`garbagetruck serve` runs one node, and `garbagetruck up` a whole cluster on this machine."""
+
+import os
+import secrets
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from garbagetruck.cli.arguments.flags import duration, examples_text
+from garbagetruck.cli.commands.config import TAKES_SETTINGS, ConfigFile, certificate_errors, check_names, load
+from garbagetruck.cli.output.render import fail
+
+app = typer.Typer()
+
+
+@app.command(
+    "serve",
+    context_settings=TAKES_SETTINGS,
+    epilog=examples_text(
+        [
+            "garbagetruck serve --config n1.toml --bootstrap",
+            "garbagetruck serve --config n4.toml --join",
+            "garbagetruck serve --config n1.toml --log-level debug",
+        ]
+    ),
+)
+def serve(
+    context: typer.Context,
+    config: ConfigFile,
+    bootstrap: Annotated[
+        bool, typer.Option("--bootstrap", help="Found a new cluster in an empty data folder.")
+    ] = False,
+    join: Annotated[bool, typer.Option("--join", help="Join an existing cluster with an empty data folder.")] = False,
+    init_only: Annotated[
+        bool, typer.Option("--init-only", help="With --bootstrap or --join: only prepare the folder. Safe to repeat.")
+    ] = False,
+) -> None:
+    """Run one node of a cluster.
+
+    An empty data folder needs --bootstrap or --join. SIGTERM hands leadership over, and stops the node.
+
+    Every setting of `garbagetruck docs configuration` is a flag, too: --raft-heartbeat 50ms for raft.heartbeat.
+    """
+    if bootstrap and join:
+        raise typer.BadParameter("a node founds a cluster, or joins one; give one of --bootstrap and --join")
+    if init_only and not (bootstrap or join):
+        raise typer.BadParameter("--init-only goes with --bootstrap or --join")
+    loaded = load(config, context.args)
+    from garbagetruck.cluster.node.lifecycle import serve as run
+
+    raise typer.Exit(run(loaded, bootstrap=bootstrap, join=join, init_only=init_only, environ=os.environ))
+
+
+# -- up ----------------------------------------------------------------------------------------------------------------
+
+READY_TIMEOUT_DEFAULT = "10m"
+
+Storage = Annotated[
+    str,
+    typer.Option(help="Where backups go: postgres, or folder (DIR/storage). With directory or memory there are none."),
+]
+BasePort = Annotated[
+    int,
+    typer.Option(help="Node i has its API on PORT+i, and also uses PORT+100+i, +200+i and +400+i. 0: free ports."),
+]
+FileRoots = Annotated[
+    list[Path] | None,
+    typer.Option(metavar="DIR", help="Another root for `file`, which then removes no folders. May be repeated."),
+]
+Postgres = Annotated[
+    str, typer.Option(metavar="embedded|DSN", help="The server for --storage postgres. Default: an embedded one.")
+]
+Handlers = Annotated[
+    Path | None,
+    typer.Option(metavar="FILE", help="TOML file with more [handlers.NAME] tables. The nodes follow its changes."),
+]
+Access = Annotated[str, typer.Option(metavar="off|observe|enforce", help="Default: enforce with --grants, else off.")]
+Tls = Annotated[
+    bool,
+    typer.Option("--tls", help="Also listen with TLS on PORT+300+i, and for client certificates on PORT+350+i."),
+]
+TlsClients = Annotated[
+    list[str] | None, typer.Option(metavar="NAME", help="Make DIR/tls/client-NAME.pem and .key. Implies --tls.")
+]
+
+up_app = typer.Typer()
+
+
+@up_app.command(
+    "up",
+    epilog=examples_text(
+        [
+            "garbagetruck up",
+            "garbagetruck up --data-dir /tmp/truck --base-port 9100 --fresh",
+            "garbagetruck up --storage postgres",
+            "garbagetruck up --grants grants.toml --tls",
+        ]
+    ),
+)
+def up(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
+    data_dir: Annotated[Path, typer.Option(help="Folder of the cluster.")] = Path("garbagetruck-data"),
+    nodes: Annotated[int, typer.Option(help="How many nodes.")] = 3,
+    base_port: BasePort = 7_100,
+    storage: Storage = "directory",
+    postgres: Postgres = "",
+    fresh: Annotated[bool, typer.Option("--fresh", help="Begin with an empty cluster. DIR/files stays.")] = False,
+    restart: Annotated[bool, typer.Option("--restart", help="Restart a node that exits.")] = False,
+    ready_timeout: Annotated[
+        int, duration("--ready-timeout", help="How long the nodes may take to start.")
+    ] = READY_TIMEOUT_DEFAULT,  # type: ignore[assignment]
+    file_root: FileRoots = None,
+    handlers: Handlers = None,
+    grants: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="A grants file. Changes to it apply at once.")
+    ] = None,
+    access: Access = "",
+    tls: Tls = False,
+    tls_client: TlsClients = None,
+) -> None:
+    """Start a trial cluster on this machine.
+
+    When every node serves, it prints a line that begins with `ready`, and writes DIR/cluster.json. Ctrl-C or closing
+    the terminal stops the cluster, and the next `up` continues with its data.
+
+    It has three handlers: `file` for files and folders below DIR/files, `worker` for your own function or command, and
+    `host` for files on a worker's disk.
+    """
+    from garbagetruck.cluster.local.layout import TLS_FOLDER, UpOptions
+    from garbagetruck.cluster.local.supervisor import up as run
+
+    options = UpOptions(
+        data_dir=data_dir,
+        nodes=nodes,
+        base_port=base_port or _free_base_port(nodes),
+        storage=storage,
+        postgres=postgres,
+        fresh=fresh,
+        restart=restart,
+        ready_ms_max=ready_timeout,
+        file_roots=tuple(file_root or ()),
+        handlers=handlers,
+        grants=grants,
+        access=access,
+        tls=tls or bool(tls_client),
+    )
+    if grants is not None:
+        from garbagetruck.cluster.node.preflight import check_grants
+
+        for found in check_grants(grants):
+            raise typer.BadParameter(f"--grants {found.problem}")
+    if options.tls:
+        check_names(tls_client or ())
+        with certificate_errors():
+            from garbagetruck.cluster.access.issuing import ensure_local
+
+            ensure_local(data_dir / TLS_FOLDER, tls_client or ())
+    raise typer.Exit(run(options, new_cluster_id=f"up-{secrets.token_hex(8)}"))
+
+
+def _free_base_port(nodes: int) -> int:
+    from garbagetruck.cluster.config.tables import MEMBERS_MAX
+    from garbagetruck.cluster.local.ports import NoFreePorts, free_base_port
+
+    try:
+        return free_base_port(min(max(nodes, 1), MEMBERS_MAX))  # `up` itself refuses a wrong --nodes
+    except NoFreePorts as error:
+        fail(f"--base-port 0: {error}")

@@ -1,0 +1,716 @@
+"""`garbagetruck snapshot ...`: snapshots outside the nodes and on their disks, and a cluster restored from them."""
+
+import asyncio
+import datetime as dt
+import os
+import random
+import re
+from collections.abc import Callable, Iterator
+from contextlib import aclosing, contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from garbagetruck.base.durations import format_remaining
+from garbagetruck.cli.arguments.flags import CONFIRMATION, LOCAL, MUTATION, PAGING, Invocation, command, duration
+from garbagetruck.cli.calling import call, fetch
+from garbagetruck.cli.commands.config import load
+from garbagetruck.cli.exits import Exit
+from garbagetruck.cli.output.advice import command_text, quoted
+from garbagetruck.cli.output.render import Column, Fields, Progress, fail, note, print_done, print_list, print_rows
+from garbagetruck.client import Snapshot, SnapshotCheck, Truck
+
+if TYPE_CHECKING:
+    from garbagetruck.cluster.backup.recovery.restore import Restored
+    from garbagetruck.cluster.backup.recovery.snapshots import LocalSnapshot, OutsideSnapshot, StorageLocation
+    from garbagetruck.cluster.backup.recovery.sources import Point, Source, StoredSource
+
+PROGRESS_S = 2.0
+"""How often progress is printed."""
+SNAPSHOT_ID = re.compile(r"[0-9a-f]{32}")
+"""The ids that nodes give to snapshots."""
+VERIFIED_SO_FAR = "{snapshot_id}: {chunks_verified} of {chunks} chunks, {bytes_verified:,} of {size_bytes:,} bytes"
+
+app = typer.Typer(
+    name="snapshot",
+    help="Back up the cluster, and restore it after a disaster.",
+    no_args_is_help=True,
+)
+
+
+def _from(verb: str) -> object:
+    return typer.Option(
+        "--from",
+        envvar=f"GARBAGETRUCK_SNAPSHOT_{verb}_FROM",
+        metavar="DATA_DIR|FILE|DSN|DIR",
+        help="Read a storage (postgresql://... or a folder), a node's data folder or a file, without a cluster. The"
+        " password comes from storage.password_file of --config, PGPASSWORD or PGPASSFILE.",
+    )
+
+
+DataDir = Annotated[
+    Path | None,
+    typer.Option("--data-dir", metavar="DIR", help="Read a node's data folder directly, even while it runs."),
+]
+Config = Annotated[
+    Path | None,
+    typer.Option("--config", metavar="FILE", help="With --from: a node's configuration, for the password and schema."),
+]
+Cluster = Annotated[
+    str,
+    typer.Option(
+        "--cluster",
+        metavar="ID",
+        help="With --from: the cluster's id. Default: that of --config, or the storage's only cluster.",
+    ),
+]
+
+
+@command(
+    app,
+    "create",
+    MUTATION,
+    examples=["garbagetruck snapshot create", "garbagetruck snapshot create --node n2 --wait-timeout 1h -o json"],
+)
+def create(
+    invocation: Invocation,
+    node: Annotated[str, typer.Option(metavar="ID", help="The node. Default: the node that answers first.")] = "",
+    wait_timeout: Annotated[
+        int, duration("--wait-timeout", help="How long to wait at most. The snapshot continues after that.")
+    ] = "10m",  # type: ignore[assignment]  # typer parses defaults, too
+) -> None:
+    """Take a snapshot now, and copy it to the storage."""
+
+    async def work(truck: Truck) -> Snapshot:
+        taking = asyncio.ensure_future(truck.snapshots.create(node, patience=wait_timeout / 1_000))
+        waited_s = 0.0
+        while not taking.done():
+            await asyncio.wait({taking}, timeout=PROGRESS_S)
+            waited_s += PROGRESS_S
+            if not taking.done():
+                note(f"{node or 'the node'} takes a snapshot and copies it ({waited_s:.0f} s so far)")
+        return taking.result()
+
+    taken = call(invocation, work)
+    sentence = f"snapshot {taken.id} of {taken.node_id}, up to entry {taken.applied_index}: {taken.size_bytes:,} bytes"
+    print_done(invocation.output, _api_row(taken), "snapshot_id", f"{sentence} in {taken.location}")
+
+
+@command(app, "save", examples=["garbagetruck snapshot save backup.snap"])
+def save(
+    invocation: Invocation,
+    file: Annotated[
+        Path, typer.Argument(metavar="FILE", help="The file to write. Only a complete snapshot replaces it.")
+    ],
+) -> None:
+    """Save the cluster's state into a file.
+
+    It needs no storage. `snapshot verify FILE` checks the file, and `snapshot restore --from FILE` restores it.
+    """
+    from garbagetruck.cluster.backup.recovery.snapshots import read_header, saving
+
+    async def work(truck: Truck) -> None:
+        async with aclosing(truck.snapshots.save()) as chunks:
+            async for chunk in chunks:
+                unfinished.write(chunk)
+
+    with _exit_on_error(), saving(file) as unfinished:
+        call(invocation, work)
+    (row,) = map(_disk_row, _on_disk(file, read_header))
+    sentence = "saved cluster {cluster_id} up to entry {index}: {size_bytes:,} bytes in {file}".format_map(row)
+    print_done(invocation.output, row, "file", sentence)
+
+
+@command(
+    app,
+    "list",
+    PAGING,
+    examples=[
+        "garbagetruck snapshot list",
+        "garbagetruck snapshot list --from postgresql://truck@db/trucks --config n1.toml -o json",
+        "garbagetruck snapshot list --data-dir /var/lib/garbagetruck",
+    ],
+)
+def list_(
+    invocation: Invocation,
+    source: Annotated[str, _from("LIST")] = "",
+    data_dir: DataDir = None,
+    config: Config = None,
+    cluster: Cluster = "",
+) -> None:
+    """List the snapshots in the storage or on a disk. The latest comes first."""
+    place = _place(source, data_dir, config, cluster)
+    more = ""
+    if place is None:
+        found, more = fetch(invocation, lambda truck, size: truck.snapshots.list(page_size=size), _api_row)
+    elif isinstance(place, Path):
+        from garbagetruck.cluster.backup.recovery.snapshots import read_header
+
+        local = [_disk_row(each) for each in _on_disk(place, read_header)]
+        print_list(invocation.output, "snapshots", local[: invocation.rows_max], DISK_COLUMNS, "file")
+        return
+    else:
+        from garbagetruck.cluster.backup.recovery.snapshots import list_stored
+
+        with _exit_on_error():
+            found = [_storage_row(each) for each in list_stored(place)][: invocation.rows_max]
+    print_list(invocation.output, "snapshots", found, STORAGE_COLUMNS, "snapshot_id", more)
+
+
+@command(
+    app,
+    "verify",
+    examples=[
+        "garbagetruck snapshot verify backup.snap",
+        "garbagetruck snapshot verify",
+        "garbagetruck snapshot verify 5f0c1d7e9a2b4c6d8e0f1a2b3c4d5e6f",
+        "garbagetruck snapshot verify --from postgresql://truck@db/trucks --config n1.toml",
+        "garbagetruck snapshot verify --data-dir /var/lib/garbagetruck -o json",
+    ],
+)
+def verify(
+    invocation: Invocation,
+    snapshot_ids: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[FILE|ID]...",
+            help="Files of `snapshot save`, or ids of snapshots in the storage. Default: all in the storage.",
+        ),
+    ] = None,
+    source: Annotated[str, _from("VERIFY")] = "",
+    data_dir: Annotated[
+        Path | None,
+        typer.Option("--data-dir", metavar="DIR|FILE", help="Read a node's data folder, or one snapshot file."),
+    ] = None,
+    config: Config = None,
+    cluster: Cluster = "",
+) -> None:
+    """Read snapshots completely, and report damage. The exit code is 1 if there is any.
+
+    For a file, --from or --data-dir, this command checks the checksums and the digest of the state, and needs no
+    cluster. Otherwise a node reads the storage, and checks only the checksums.
+    """
+    place = _place(source, data_dir, config, cluster)
+    names = list(snapshot_ids or [])
+    if paths := _paths(names, place):
+        from garbagetruck.cluster.backup.recovery.snapshots import verify as read_all
+
+        found = [_disk_row(each) for path in paths for each in _on_disk(path, read_all)]
+        print_list(invocation.output, "snapshots", found, DISK_VERIFIED_COLUMNS, "file")
+    else:
+        assert not isinstance(place, Path)
+        found = _verified_by_a_node(invocation, names) if place is None else _verified_here(place, names)
+        print_list(invocation.output, "snapshots", found, STORAGE_VERIFIED_COLUMNS, "snapshot_id")
+    if not found:
+        note("There is no snapshot yet, so nothing was verified.")
+    if any(each["damage"] for each in found):
+        raise typer.Exit(Exit.REFUSED)
+
+
+@command(
+    app,
+    "migrate",
+    common=LOCAL,
+    examples=["garbagetruck snapshot migrate --from postgresql://garbagetruck_owner@db/trucks --config n1.toml"],
+)
+def migrate(
+    invocation: Invocation,
+    source: Annotated[
+        str,
+        typer.Option(
+            "--from",
+            envvar="GARBAGETRUCK_SNAPSHOT_MIGRATE_FROM",
+            metavar="DSN",
+            help="The database, as the role that owns the schema. The password comes from the address,"
+            " PGPASSWORD or PGPASSFILE.",
+        ),
+    ],
+    config: Annotated[
+        Path | None,
+        typer.Option("--config", metavar="FILE", help="A node's configuration, for storage.schema and timeouts."),
+    ] = None,
+) -> None:
+    """Create or upgrade the storage's tables in PostgreSQL.
+
+    You need this only if storage.migrate is off, because the nodes' role may not change tables.
+    """
+    from garbagetruck.cluster.backup.recovery.snapshots import migrate as bring_up_to_date
+
+    section = None if config is None else load(config, []).settings.storage
+    with _exit_on_error():
+        location, schema = bring_up_to_date(source, section)
+    fields = {"location": location, "schema": schema}
+    print_done(invocation.output, fields, "schema", f"schema {schema} in {location} is up to date")
+
+
+def _paths(names: list[str], place: "StorageLocation | Path | None") -> list[Path]:
+    """The files and data folders to verify. None are meant if `names` are ids of snapshots in a storage."""
+    if isinstance(place, Path):
+        if names:
+            raise typer.BadParameter("ID names a snapshot in the storage; on a node's disk, name the file alone")
+        return [place]
+    if place is not None:
+        if any("/" in each for each in names):
+            raise typer.BadParameter("--from names a storage, whose snapshots have ids; verify a file without --from")
+        return []
+    paths = [each for each in names if _is_path(each)]
+    if not paths:
+        return []
+    from garbagetruck.cluster.backup.recovery.restore import is_storage
+
+    if any(map(is_storage, paths)):
+        raise typer.BadParameter("name a storage with --from")
+    if paths != names:
+        raise typer.BadParameter("name either files or ids, not both")
+    return list(map(Path, paths))
+
+
+def _is_path(name: str) -> bool:
+    """A name with a dot or a slash is a path even if it is missing. A file that is named like an id needs `./`."""
+    return not SNAPSHOT_ID.fullmatch(name) and ("." in name or "/" in name or os.path.lexists(name))
+
+
+def _verified_by_a_node(invocation: Invocation, ids: list[str]) -> list[Fields]:
+    progress = Progress(PROGRESS_S)
+
+    async def check(truck: Truck, snapshot_id: str) -> Fields:
+        row: Fields = {}
+        async for step in truck.snapshots.verify(snapshot_id):
+            row = _verified_row(_api_row(step.snapshot), step)
+            progress.note(VERIFIED_SO_FAR.format_map(row))
+        assert row, "a node always sends the final step"
+        return row
+
+    async def work(truck: Truck) -> list[Fields]:
+        wanted = ids or [each.id async for each in truck.snapshots.list()]
+        return [await check(truck, each) for each in wanted]
+
+    return call(invocation, work)
+
+
+def _verified_here(place: "StorageLocation", ids: list[str]) -> list[Fields]:
+    from garbagetruck.cluster.backup.recovery.snapshots import verify_stored as read_all
+
+    def row(step: "OutsideSnapshot") -> Fields:
+        return _verified_row(_storage_row(step), step, step.leases, step.resources)
+
+    progress = Progress(PROGRESS_S)
+    with _exit_on_error():
+        return list(map(row, read_all(place, ids, lambda step: progress.note(VERIFIED_SO_FAR.format_map(row(step))))))
+
+
+def _place(source: str, data_dir: Path | None, config: Path | None, cluster: str) -> "StorageLocation | Path | None":
+    """Return the storage or data folder that the flags name; None means to ask a cluster."""
+    if source and data_dir is not None:
+        raise typer.BadParameter("--from and --data-dir are two places; name one")
+    if (config is not None or cluster) and not source:
+        raise typer.BadParameter(
+            "--config and --cluster go with --from; without it, the cluster at --endpoints is asked"
+        )
+    if not source:
+        return data_dir
+    from garbagetruck.cluster.backup.recovery.restore import is_storage
+    from garbagetruck.cluster.backup.recovery.snapshots import locate
+
+    if not is_storage(source):
+        return Path(source)
+    settings = None if config is None else load(config, []).settings
+    section = None if settings is None else settings.storage
+    with _exit_on_error():
+        return locate(source, section, cluster or ("" if settings is None else settings.cluster.id))
+
+
+def _on_disk(place: Path, read: "Callable[[Path], LocalSnapshot | None]") -> "list[LocalSnapshot]":
+    from garbagetruck.cluster.backup.recovery.snapshots import find
+
+    with _exit_on_error():
+        return [seen for path in find(place) if (seen := read(path)) is not None]
+
+
+@contextmanager
+def _exit_on_error() -> Iterator[None]:
+    """Turn an error of a disk or a storage into a message and an exit code."""
+    from garbagetruck.cluster.backup.recovery import errors
+
+    try:
+        yield
+    except errors.NothingToRestore as error:
+        fail(error, Exit.NOT_FOUND)
+    except errors.RestoreRefused as error:
+        fail(error, Exit.PRECONDITION)
+    except errors.SourceAway as error:
+        fail(error, Exit.UNREACHABLE)
+    except (errors.RecoveryError, OSError) as error:
+        fail(error)
+
+
+# -- Rows and columns --------------------------------------------------------------------------------------------------
+
+
+DISK_COLUMNS = (
+    Column("INDEX"),
+    Column("TERM"),
+    Column("INCARNATION"),
+    Column("WRITTEN AT"),
+    Column("BYTES", "size_bytes"),
+    Column("DAMAGE"),
+    Column("CLUSTER", "cluster_id", wide=True),
+    Column("FILE", wide=True),
+)
+DISK_VERIFIED_COLUMNS = (
+    Column("FILE"),
+    Column("INDEX"),
+    Column("LEASES"),
+    Column("RESOURCES"),
+    Column("DAMAGE"),
+    Column("AT OFFSET", "offset"),
+)
+STORAGE_COLUMNS = (
+    Column("ID", "snapshot_id"),
+    Column("NODE", "node_id"),
+    Column("INDEX"),
+    Column("INCARNATION"),
+    Column("TAKEN AT"),
+    Column("BYTES", "size_bytes"),
+    Column("TERM", wide=True),
+    Column("CHUNKS", wide=True),
+    Column("DIGEST", wide=True),
+    Column("WHERE", "location", wide=True),
+)
+STORAGE_VERIFIED_COLUMNS = (
+    Column("ID", "snapshot_id"),
+    Column("NODE", "node_id"),
+    Column("INDEX"),
+    Column("CHUNKS", lambda row: f"{row['chunks_verified']}/{row['chunks']}"),
+    Column("LEASES"),
+    Column("RESOURCES"),
+    Column("DAMAGE"),
+)
+
+
+def _disk_row(snapshot: "LocalSnapshot") -> Fields:
+    header = snapshot.header
+    return {
+        "file": str(snapshot.path),
+        "index": header and header.index,
+        "term": header and header.term,
+        "incarnation": header and header.incarnation,
+        "cluster_id": header and header.cluster_id,
+        "snapshot_id": header and header.snapshot_id,
+        "size_bytes": snapshot.size_bytes,
+        "written_at": time_of(snapshot.written_s),
+        "clock_ms": snapshot.clock_ms,
+        "leases": snapshot.leases,
+        "resources": snapshot.resources,
+        "damage": snapshot.damage,
+        "offset": snapshot.offset,
+    }
+
+
+def _api_row(snapshot: Snapshot) -> Fields:
+    """A snapshot in the storage, as the cluster reports it."""
+    return {
+        "snapshot_id": snapshot.id,
+        "node_id": snapshot.node_id,
+        "index": snapshot.applied_index,
+        "term": snapshot.term,
+        "incarnation": snapshot.incarnation,
+        "clock_ms": snapshot.clock_ms,
+        "size_bytes": snapshot.size_bytes,
+        "chunks": snapshot.chunks,
+        "digest": snapshot.digest.hex(),
+        "format": snapshot.format_version,
+        "taken_at": time_of(snapshot.created_wall_ms / 1_000),
+        "location": snapshot.location,
+    }
+
+
+def _storage_row(snapshot: "OutsideSnapshot") -> Fields:
+    """The same, read from the storage itself."""
+    header = snapshot.stored.header
+    return {
+        "snapshot_id": header.snapshot_id,
+        "node_id": header.node_id,
+        "index": header.index,
+        "term": header.term,
+        "incarnation": header.incarnation.number,
+        "clock_ms": header.clock_ms,
+        "size_bytes": snapshot.stored.size_bytes,
+        "chunks": snapshot.stored.chunks,
+        "digest": header.digest,
+        "format": header.format,
+        "taken_at": time_of(header.taken_at_ms / 1_000),
+        "location": snapshot.location,
+    }
+
+
+def time_of(seconds: float) -> str:
+    return dt.datetime.fromtimestamp(seconds, dt.UTC).isoformat(timespec="seconds")
+
+
+def _verified_row(
+    row: Fields, step: "SnapshotCheck | OutsideSnapshot", leases: int | None = None, resources: int | None = None
+) -> Fields:
+    """A node verifies a snapshot without decoding it, so it reports no leases or resources."""
+    verified = {"chunks_verified": step.chunks_verified, "bytes_verified": step.bytes_verified}
+    return {**row, **verified, "leases": leases, "resources": resources, "damage": step.damage}
+
+
+# -- restore -----------------------------------------------------------------------------------------------------------
+
+
+INCARNATION_MAX = 8_191
+
+From = Annotated[
+    str,
+    typer.Option(
+        "--from",
+        envvar="GARBAGETRUCK_SNAPSHOT_RESTORE_FROM",
+        metavar="DATA_DIR|FILE|DSN|DIR",
+        help="A stopped node's data folder, a file of `snapshot save`, or the storage (postgresql://... or a folder)."
+        " The password comes from storage.password_file of --config.",
+    ),
+]
+NewConfig = Annotated[
+    Path, typer.Option("--config", metavar="FILE", help="Configuration of the restored cluster's first node.")
+]
+NewFolder = Annotated[
+    Path | None,
+    typer.Option("--data-dir", metavar="DIR", help="The new, empty folder. Default: node.data_dir of --config."),
+]
+Incarnation = Annotated[
+    int | None,
+    typer.Option(
+        "--incarnation",
+        min=1,
+        max=INCARNATION_MAX,
+        metavar="N",
+        help="Number of the cluster's next incarnation. Default: one above the highest that the source knows.",
+    ),
+]
+At = Annotated[
+    str | None,
+    typer.Option("--at", metavar="INDEX|TIME", help="From a storage: stop at this entry or time (ISO 8601)."),
+]
+OldClusterIsDead = Annotated[
+    bool,
+    typer.Option(
+        "--old-cluster-is-dead", help="From a storage: skip the check that the old cluster has stopped writing."
+    ),
+]
+
+
+@command(
+    app,
+    "restore",
+    CONFIRMATION,
+    common=LOCAL,
+    examples=[
+        "garbagetruck snapshot restore --from /var/lib/garbagetruck --config n1.toml --data-dir /var/lib/garbagetruck-2",
+        "garbagetruck snapshot restore --from postgresql://truck@db/trucks --config n1.toml --yes -o json",
+        "garbagetruck snapshot restore --from postgresql://truck@db/trucks --at 2026-03-01T12:30:00+00:00 --config n1.toml",
+        "garbagetruck snapshot restore --from /mnt/n3 --config n1.toml --incarnation 4 --yes -o json",
+    ],
+)
+def restore(  # noqa: PLR0917  # typer reads flags from parameters
+    invocation: Invocation,
+    source: From,
+    config: NewConfig,
+    data_dir: NewFolder = None,
+    incarnation: Incarnation = None,
+    at: At = None,
+    old_cluster_is_dead: OldClusterIsDead = False,
+) -> None:
+    """Restore a cluster that has lost most of its disks.
+
+    The source is one node's disk, a file or the storage. A restore deletes nothing: cleanups are paused until you
+    resume them, and every lease has its full TTL again.
+    """
+    settings = load(config, []).settings
+    from garbagetruck.cluster.backup.recovery.restore import (
+        RestoreRequest,
+        is_storage,
+        restore_from_storage,
+        without_password,
+    )
+    from garbagetruck.cluster.backup.recovery.restore import restore as restore_from_folder
+
+    stored = is_storage(source)
+    if not stored and (at is not None or old_cluster_is_dead):
+        raise typer.BadParameter(
+            "--at and --old-cluster-is-dead are for a storage, and --from is a data folder or file"
+        )
+    wanted = RestoreRequest(source, _point(at), old_cluster_is_dead, incarnation)
+    invocation.confirm(
+        f"Cluster {settings.cluster.id} will be restored from {without_password(source)}. Writes that this source"
+        " lacks are lost, and the old nodes are shut out for ever."
+    )
+    secure = random.SystemRandom()
+    restored: Restored[Any]
+    with _exit_on_error():
+        if stored:
+            restored = restore_from_storage(settings, wanted, random=secure, data_dir=data_dir)
+        else:
+            restored = restore_from_folder(
+                settings, Path(source), random=secure, data_dir=data_dir, incarnation=incarnation
+            )
+    _print_restored(invocation, restored, config, str(settings.member.api))
+
+
+def _point(at: str | None) -> "Point":
+    """An index, or a moment; a moment without a zone is that of this machine."""
+    from garbagetruck.cluster.backup.recovery.sources import Point
+
+    if at is None:
+        return Point()
+    if at.isdecimal():
+        return Point(index=int(at))
+    try:
+        return Point(wall_ms=int(dt.datetime.fromisoformat(at).astimezone().timestamp() * 1_000))
+    except (ValueError, OverflowError) as error:
+        raise typer.BadParameter(f"--at {at} is neither an index nor a time like 2026-03-01T12:30:00+00:00") from error
+
+
+# -- The restore's report ----------------------------------------------------------------------------------------------
+
+PROTECTION_MISSING = (
+    " Holds, keeps and forgets may be missing, too, and their resources would be cleaned. Repeat them before you"
+    " resume cleanups."
+)
+"""The quarantine does not protect these resources, because no holder renews them."""
+REPORT = (Column("RESTORED", "what"), Column("", "value"))
+
+
+def _print_restored(invocation: Invocation, restored: "Restored[Any]", config: Path, api: str) -> None:
+    fields = _restored(restored, config, api)
+    if invocation.output in {"table", "wide"}:
+        rows = [{"what": key.replace("_", " "), "value": value} for key, value in _flat(fields)]
+        print_rows(invocation.output, rows, REPORT, "what")
+        note(fields["may_be_missing"])
+        for step, each in enumerate(fields["next"], start=1):
+            note(f"{step}. {each}")
+    else:
+        print_done(invocation.output, fields, "data_dir", "")
+
+
+def _flat(fields: Fields) -> list[tuple[str, object]]:
+    plain = [(key, value) for key, value in fields.items() if not isinstance(value, dict | list)]
+    source = [(f"from_{key}", value) for key, value in fields["source"].items()]
+    wait = None if fields["wait_ms"] is None else format_remaining(fields["wait_ms"])
+    return [*source, *(each for each in plain if each[0] not in {"may_be_missing", "wait_ms"}), ("wait", wait)]
+
+
+def _restored(restored: "Restored[Any]", config: Path, api: str) -> dict[str, Any]:
+    from garbagetruck.cluster.backup.recovery.sources import StoredSource
+
+    source, identity = restored.source, restored.identity
+    is_stored = isinstance(source, StoredSource)
+    later = source.later_entries if is_stored else 0
+    holds = None if later else restored.holds  # later entries will change the snapshot's counts
+    return {
+        "cluster_id": identity.cluster_id,
+        "incarnation": identity.incarnation,
+        "node_id": identity.node_id,
+        "data_dir": str(restored.data_dir),
+        "source": _source(source),
+        "leases": holds and holds.leases,
+        "sessions": holds and holds.sessions,
+        "resources": holds and holds.resources,
+        "orphaned": holds and holds.orphaned,
+        "due": holds and holds.due,
+        "dead_letters": holds and holds.dead_letters,
+        "claims_voided": holds and holds.claimed,
+        "later_entries": later,
+        "entries_beyond_commit": 0 if is_stored else source.entries_beyond_commit,
+        "wait_ms": restored.wait_ms,
+        "may_be_missing": _missing(restored) + PROTECTION_MISSING,
+        "next": _next(restored, config, api, later),
+    }
+
+
+def _next(restored: "Restored[Any]", config: Path, api: str, later: int) -> list[str]:
+    """The steps that follow, as lines for a shell. `api`: the address of the restored node."""
+    data_dir, wait_ms, there = quoted(str(restored.data_dir)), restored.wait_ms, Invocation(endpoints=api)
+    serve = f"garbagetruck serve --config {quoted(str(config))} --node-data-dir {data_dir}  # it serves alone"
+    wait = "after the wait that status shows" if wait_ms is None else f"{format_remaining(wait_ms)} later"
+    join = f"serve --join with an empty folder and cluster.incarnation = {restored.incarnation}"
+    if later:
+        serve += (
+            ". It first applies the log after the snapshot; "
+            f"`garbagetruck snapshot verify --data-dir {data_dir}` previews the result"
+        )
+    resume = command_text(there, "cleanup resume --all-namespaces")
+    looks = "; ".join(command_text(there, each) for each in ("status", "lease list -A", "cleanup list -A"))
+    return [
+        serve,
+        f"{looks}  # check that it is what you expect",
+        f"{resume}  # when holders and handlers are back; cleanups begin {wait}",
+        f"garbagetruck member add --help  # for each other node: {join}, then add it",
+    ]
+
+
+def _source(source: "Source | StoredSource") -> dict[str, Any]:
+    from garbagetruck.cluster.backup.recovery.sources import Source
+
+    common = {"last_index": source.last_index, "term": source.term}
+    if isinstance(source, Source):
+        path = str(source.folder)
+        return {
+            **({"file": path} if source.is_file else {"data_dir": path, "node_id": source.identity.node_id}),
+            "incarnation": source.identity.incarnation,
+            "commit_index": source.commit_index,
+            **common,
+            "clock_ms": source.state.clock_ms,
+            "written_at": time_of(source.written_s),
+        }
+    header = source.snapshot and source.snapshot.header
+    return {
+        "storage": source.location,
+        "incarnation": source.incarnation,
+        "snapshot_id": header and header.snapshot_id,
+        "snapshot_index": header and header.index,
+        "snapshot_leases": source.found and source.found.holds.leases,
+        "snapshot_resources": source.found and source.found.holds.resources,
+        "snapshots_damaged": " ".join(source.snapshots_damaged),
+        "archive_last_index": source.archive_last_index,
+        **common,
+        "written_at": None if source.written_ms is None else time_of(source.written_ms / 1_000),
+    }
+
+
+def _missing(restored: "Restored[Any]") -> str:
+    from garbagetruck.cluster.backup.recovery.sources import StoredSource
+
+    source = restored.source
+    if isinstance(source, StoredSource):
+        return _missing_in_storage(source)
+    if source.is_file:
+        return (
+            f"Everything after entry {source.last_index}, at which the file was saved, is missing. Before you resume"
+            " cleanups, wait for the longest TTL of any lease that was taken since."
+        )
+    beyond = source.entries_beyond_commit
+    taken = (
+        f" It did not know whether the entries after {source.commit_index} were committed. They were restored, too,"
+        " because they may have been acknowledged."
+        if beyond
+        else ""
+    )
+    journal = (
+        " Its journal is gone, so all writes after its snapshot are missing. Use another folder if you have one."
+        if source.has_lost_journal
+        else ""
+    )
+    return (
+        f"Writes after entry {source.last_index} are missing, because {source.identity.node_id} never got them."
+        f" It last wrote at {time_of(source.written_s)}.{taken}{journal}"
+    )
+
+
+def _missing_in_storage(source: "StoredSource") -> str:
+    when = "" if source.written_ms is None else f" (written at {time_of(source.written_ms / 1_000)})"
+    missing = f"Writes after entry {source.last_index}{when} are missing."
+    if source.last_index < source.archive_last_index:
+        return f"{missing} The archive goes on to entry {source.archive_last_index}."
+    return f"{missing} They were not archived yet: usually less than a second's worth, or as much as the archive's lag."

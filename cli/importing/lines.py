@@ -1,0 +1,231 @@
+"""What each line of an import asks for, or why it is bad. Memory grows by one number a line.
+
+Must not know: the input's format and encoding (`listings`), or the cluster.
+"""
+
+import codecs
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from operator import index
+from typing import IO, NamedTuple, Self
+
+import typer
+
+from garbagetruck.base.durations import DURATION_MS_MAX, DurationError, parse_duration_ms
+from garbagetruck.base.reading import DEPTH_MAX, TextError, check_value
+from garbagetruck.cli.arguments.cleanups import STRICT_JSON, read_cleanups
+from garbagetruck.cli.listings import Format, Pattern, Row, Template, read_rows
+from garbagetruck.cli.listings.spool import EXAMPLE, LINES_MAX, SPLIT
+from garbagetruck.cli.listings.template import NAME_WORDS
+from garbagetruck.cli.listings.text import LINE_BYTES_MAX, SURROGATE
+from garbagetruck.cli.output.render import Fields
+from garbagetruck.client import (
+    Cleanup,
+    ResourceState,
+)
+
+RESOURCE_BYTES_MAX = 1_024
+RENAMED_HOLDS = {"holder-refused": "imported-holder-refused", "keep-refused": "imported-keep-refused"}
+"""Only the cluster may place a hold under these ids."""
+FIELDS = ("resource", "cleanup", "ttl", "grace", "labels")
+OWN_TERMS = ("cleanup", "ttl", "grace", "holds")
+"""A template would override these columns, and the thing could be cleaned earlier than its row says."""
+
+
+class ImportLine(NamedTuple):
+    """What one line asks for."""
+
+    line: int
+    """From 1."""
+    resource: str
+    cleanups: tuple[Cleanup, ...]
+    ttl_ms: int
+    grace_ms: int | None
+    labels: Mapping[str, str]
+    holds: tuple[tuple[str, str], ...] = ()
+    """Id and reason of each."""
+    namespace: str = ""
+    """Where it was listed."""
+
+
+@dataclass(frozen=True, slots=True)
+class BadLine:
+    """An invalid line."""
+
+    line: int
+    problem: str
+
+
+class InvalidLine(Exception):
+    """The message gives the problem and the remedy."""
+
+
+@dataclass(frozen=True, slots=True)
+class Templates:
+    """The flags that make the lines of an import from a listing."""
+
+    cleanups: Sequence[Template]
+    name: Pattern | None
+    """None: the resource has the row's name."""
+    format: Format | None
+    column: str | None
+
+    @classmethod
+    def of(cls, cleanups: list[str] | None, name: str | None, form: Format | None, column: str | None) -> Self | None:
+        """None without --cleanup. Raises `typer.BadParameter`."""
+        if not cleanups:
+            for flag, value in {"--name": name, "--format": form, "--column": column}.items():
+                if value is not None:
+                    problem = "is for listings, which need a template; add one, as in --cleanup 'file:path={path}'"
+                    raise typer.BadParameter(problem, param_hint=flag)
+            return None
+        pattern = None if name is None else Pattern.parse(name, "--name")
+        if pattern and not pattern.words:
+            raise typer.BadParameter("has no placeholder; write it as in 'uploads/{name}'", param_hint="--name")
+        return cls(Template.parse_all(cleanups), pattern, form, column)
+
+    def as_lines(self, file: IO[bytes]) -> Iterator[bytes]:
+        """Each row as JSON, in the line that it has in the listing. Raises `TextError`."""
+        words = NAME_WORDS & {word for each in [self.name, *self.cleanups] if each for word in each.words}
+        last = 0
+        for row in read_rows(file, format=self.format, column=self.column):
+            _check_columns(row, words)
+            cleanups = [{"handler": each.handler, "parameters": each.values(row)} for each in self.cleanups]
+            line = json.dumps({"resource": self.name.fill(row) if self.name else row.name, "cleanup": cleanups})
+            yield b"\n" * (row.line - last - 1) + f"{line}\n".encode()
+            last = row.line
+
+
+def _check_columns(row: Row, name_words: frozenset[str]) -> None:
+    for title in OWN_TERMS:
+        if title in row.fields:
+            remedy = f"remove that column, or leave --cleanup out and write lines as in {EXAMPLE}"
+            raise TextError(f"has a {title!r} of its own in line {row.line}, which --cleanup would ignore", remedy)
+    for word in name_words:
+        if row.fields.get(word, row.name) != row.name:
+            problem = f"has a column {word!r}, but {{{word}}} stands for the name, {row.name!r} in line {row.line}"
+            raise TextError(problem, f"add --column {word}, or give that column another title")
+
+
+def read_lines(file: IO[bytes], ttl_ms: int, grace_ms: int | None) -> Iterator[ImportLine | BadLine]:
+    """Every line that is not empty, from the beginning of the file, in its order."""
+    file.seek(0)
+    seen: dict[int, int] = {}
+    namespace = ""
+    for number, raw in enumerate(_raw_lines(file), 1):
+        if number > LINES_MAX:
+            yield BadLine(number, f"is one too many; {SPLIT}")
+            return
+        if not raw.strip() and len(raw) <= LINE_BYTES_MAX:
+            continue
+        try:
+            wanted = _parse_line(number, raw, ttl_ms, grace_ms)
+        except InvalidLine as error:
+            yield BadLine(number, str(error))
+            continue
+        namespace = namespace or wanted.namespace
+        if wanted.namespace and wanted.namespace != namespace:
+            yield BadLine(number, f"is of namespace {wanted.namespace!r}, not {namespace!r}; import one at a time")
+            continue
+        earlier = seen.setdefault(hash(wanted.resource), number)
+        if earlier == number:
+            yield wanted
+        else:
+            yield BadLine(number, f"names {wanted.resource!r}, as line {earlier} does; name each resource once")
+
+
+def _raw_lines(file: IO[bytes]) -> Iterator[bytes]:
+    """Yield each line. An overlong line is cut to one byte beyond the limit."""
+    while raw := file.readline(LINE_BYTES_MAX + 1):
+        rest = raw
+        while len(rest) > LINE_BYTES_MAX and not rest.endswith(b"\n"):
+            rest = file.readline(LINE_BYTES_MAX + 1)
+        yield raw
+
+
+def _parse_line(number: int, raw: bytes, ttl_ms: int, grace_ms: int | None) -> ImportLine:
+    if len(raw) > LINE_BYTES_MAX:
+        raise InvalidLine(f"is longer than {LINE_BYTES_MAX} bytes; write one object a line")
+    try:
+        fields = STRICT_JSON.decode(raw.removeprefix(codecs.BOM_UTF8).decode())
+        if raw.count(b"[") + raw.count(b"{") > DEPTH_MAX:
+            check_value(fields)
+    except TextError as error:
+        raise InvalidLine(f"{error.problem}; write it as in {EXAMPLE}") from error
+    except (ValueError, RecursionError) as error:
+        why = f"{error.msg} at {error.doc[error.pos :][:20]!r}" if isinstance(error, json.JSONDecodeError) else error
+        raise InvalidLine(f"is not JSON ({why}); write one object a line, as in {EXAMPLE}") from error
+    if not isinstance(fields, dict):
+        raise InvalidLine(f"is not an object; write one a line, as in {EXAMPLE}")
+    is_listed = fields.keys() >= {"state", "generation"}
+    if not is_listed and (unknown := [key for key in fields if key not in FIELDS]):
+        raise InvalidLine(f"has {unknown[0]!r}, which is unknown; there are {', '.join(FIELDS)}")
+    labels = fields.get("labels") or {}
+    if not isinstance(labels, dict) or not all(isinstance(each, str) for each in labels.values()):
+        raise InvalidLine(f"labels are {json.dumps(labels)}; write an object of strings")
+    line = ImportLine(
+        number,
+        _parse_resource(fields.get("resource")),
+        () if is_listed else _parse_cleanups(fields.get("cleanup")),
+        _parse_duration("ttl", fields.get("ttl"), ttl_ms) or 0,
+        _parse_duration("grace", fields.get("grace"), grace_ms),
+        labels,
+    )
+    if b"\\u" in raw and SURROGATE.search(json.dumps(fields, ensure_ascii=False)):
+        raise InvalidLine("is not valid Unicode; remove the lone surrogates")
+    return _as_listed(line, fields) if is_listed else line
+
+
+def _as_listed(line: ImportLine, fields: Fields) -> ImportLine:
+    """Complete a line from what `resource list` and `get` print. The resource keeps its grace and its holds."""
+    if fields["state"] == ResourceState.CLEANED:
+        raise InvalidLine("was cleaned, so its target may be somebody else's by now; leave it out")
+    try:
+        cleanup = fields.get("cleanup")
+        if fields.get("steps"):  # the target of a step that is done may be somebody else's, too
+            cleanup = [each for each in fields["steps"] if not each["done"]]
+        if (grace_ms := index(fields.get("grace_ms", 0))) > DURATION_MS_MAX:
+            raise InvalidLine(f"grace_ms is {grace_ms}; write at most {DURATION_MS_MAX}")
+        return line._replace(
+            cleanups=() if cleanup is None or fields.get("kept_by") else _parse_cleanups(cleanup),
+            grace_ms=max(grace_ms, line.grace_ms or 0),
+            holds=tuple(
+                (RENAMED_HOLDS.get(each["id"], each["id"]), each["reason"]) for each in fields.get("holds", ())
+            ),
+            namespace=fields.get("namespace", ""),
+        )
+    except (KeyError, TypeError) as error:
+        raise InvalidLine("steps, holds or grace_ms are malformed; copy them from `resource get -o json`") from error
+
+
+def _parse_resource(value: object) -> str:
+    if not isinstance(value, str) or not value:
+        raise InvalidLine(f"resource is {json.dumps(value)}; write the resource's name")
+    try:
+        size = len(value.encode())
+    except UnicodeEncodeError as error:
+        raise InvalidLine("resource is not valid Unicode; remove the lone surrogates") from error
+    if size > RESOURCE_BYTES_MAX:
+        raise InvalidLine(f"resource is {size} bytes long; at most {RESOURCE_BYTES_MAX} bytes are allowed")
+    return value
+
+
+def _parse_cleanups(value: object) -> tuple[Cleanup, ...]:
+    if value is None:
+        raise InvalidLine("has no cleanup, so nothing would ever be done; name one, as in file:path=uploads/42")
+    try:
+        return tuple(read_cleanups(value))
+    except typer.BadParameter as error:
+        raise InvalidLine(error.message.removeprefix("--")) from error
+
+
+def _parse_duration(name: str, value: object, default_ms: int | None) -> int | None:
+    if value is None:
+        return default_ms
+    if not isinstance(value, str):
+        raise InvalidLine(f"{name} is {json.dumps(value)}; write a number and a unit, as in 30m")
+    try:
+        return parse_duration_ms(value)
+    except DurationError as error:
+        raise InvalidLine(f"{name}: {error}") from error

@@ -1,0 +1,91 @@
+"""Writes the commands that messages advise, so that they work as printed.
+
+A command carries the namespace, endpoints and credentials of the one that printed it, and is quoted for a shell.
+Without a terminal, one that would ask carries --yes.
+"""
+
+import os
+import re
+import shlex
+from collections.abc import Iterator
+
+from garbagetruck.cli.arguments.flags import CREDENTIALS, ENV_PREFIX, Invocation, can_ask
+
+TO_ERASE = "`garbagetruck docs retention` shows how to erase what was kept."
+"""For a message about many resources."""
+ERASING = "To erase what was kept, run `lease acquire --unkeep`."
+"""For a message about one resource, which `completed` fills in."""
+UNKNOWN_CLEANUP = "HANDLER:KEY=VALUE"
+"""The cluster remembers a keep, but not the cleanup of what was kept."""
+ASKING = (
+    *("resource forget", "resource unhold", "session close"),
+    *("cleanup resume", "cleanup retry", "cleanup close-breaker"),
+)
+"""The advised commands that may ask first."""
+NAMESPACED = ("lease", "session", "resource", "cleanup", "watch")
+NAMED_IN_TEXT = re.compile(
+    r"`(?:garbagetruck )?"
+    r"((?:\w+ list|status|access who|cleanup (?:preview|resume|retry --retarget)|namespace limits|snapshot save)"
+    r"[\w ./=:-]*)`"
+)
+"""A command in one of the cluster's messages."""
+NEEDS_RESOURCE = re.compile(r"`(lease acquire --unkeep|resource forget|cleanup retry|cleanup history)`")
+"""These can be completed only in a message about one resource."""
+
+
+def command_text(invocation: Invocation, words: str, *arguments: str) -> str:
+    """`words`: the command and its flags, quoted already. `arguments`: the names that it acts on."""
+    flags = " ".join(["garbagetruck", words, *_context(invocation, words)])
+    dashes = ["--"] if any(each.startswith("-") for each in arguments) else []
+    return " ".join([flags, *dashes, *map(quoted, arguments)])
+
+
+def advised(invocation: Invocation, words: str, *arguments: str) -> str:
+    """The same, for use within a sentence."""
+    return f"`{command_text(invocation, words, *arguments)}`"
+
+
+def completed(invocation: Invocation, text: str) -> str:
+    """Complete the commands in a text of the cluster, which does not know how its reader reaches it."""
+    text = NAMED_IN_TEXT.sub(lambda found: advised(invocation, found[1]), text)
+    return NEEDS_RESOURCE.sub(lambda found: _for_resource(invocation, found[1]), text) if invocation.resource else text
+
+
+def _for_resource(invocation: Invocation, words: str) -> str:
+    if words == "resource forget":
+        words += " --reason 'given up'"
+    elif words == "lease acquire --unkeep":
+        words += " --ttl 1s" + "".join(f" --cleanup {quoted(each)}" for each in invocation.cleanups)
+        if not invocation.cleanups:
+            with_blank = advised(invocation, f"{words} --cleanup {UNKNOWN_CLEANUP}", invocation.resource)
+            return f"{with_blank} (fill in the cleanup that it had)"
+    return advised(invocation, words, invocation.resource)
+
+
+def quoted(word: str) -> str:
+    """Quote for a shell. What a terminal must not get is escaped within `$'…'`."""
+    if word.isprintable():
+        return shlex.quote(word)
+    return "$'" + "".join(map(_escaped, word)) + "'"
+
+
+def _escaped(character: str) -> str:
+    if character.isprintable() and character not in "\\'":
+        return character
+    return "".join(f"\\x{byte:02x}" for byte in character.encode(errors="surrogateescape"))
+
+
+def _context(invocation: Invocation, words: str) -> Iterator[str]:
+    names_its_scope = {"-n", "-A", "--all-namespaces"}.intersection(words.split())
+    is_obvious = invocation.namespace == Invocation.namespace == _implied("namespace")
+    if words.startswith(NAMESPACED) and not names_its_scope and not is_obvious:
+        yield f"-n {quoted(invocation.namespace)}"
+    for name in ("endpoints", *CREDENTIALS):
+        if (value := getattr(invocation, name)) != _implied(name):
+            yield f"--{name.replace('_', '-')} {quoted(value)}"
+    if words.startswith(ASKING) and not can_ask():
+        yield "--yes"
+
+
+def _implied(name: str) -> str:
+    return os.environ.get(f"{ENV_PREFIX}_{name.upper()}") or getattr(Invocation, name)

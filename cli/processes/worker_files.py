@@ -1,0 +1,115 @@
+"""Runs the nodes' `file` handler on a worker's root, with all its fences."""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, nullcontext
+from functools import partial
+
+import structlog
+from structlog.typing import EventDict
+
+from garbagetruck.base.durations import format_duration
+from garbagetruck.base.hosts import HostError
+from garbagetruck.cli.output.render import note
+from garbagetruck.client import Task
+from garbagetruck.cluster.handlers.blocking import GatheredCalls
+from garbagetruck.cluster.handlers.file import FileHandler, file_handlers
+from garbagetruck.cluster.handlers.file.handler import PURGE_FAILED
+from garbagetruck.cluster.handlers.file.host import HostRoot
+from garbagetruck.cluster.handlers.interface import (
+    CleanupCall,
+    CleanupResult,
+    InvalidParametersError,
+    Keep,
+    ObservationError,
+    Verdict,
+)
+
+
+class FileCleaner:
+    """The two functions of a worker that removes files and folders."""
+
+    def __init__(self, handler: FileHandler) -> None:
+        self._handler = handler
+
+    async def observe(self, task: Task) -> str | None:
+        try:
+            return await self._handler.observe({"path": task.path})
+        except InvalidParametersError as error:
+            task.failed(str(error), retry=False, of_target=True)
+        except ObservationError as error:
+            task.failed(str(error), retry=error.retryable, of_target=error.of_target)
+        return None
+
+    async def clean(self, task: Task) -> None:
+        parameters, ended = {"path": task.path}, asyncio.Event()
+        call = CleanupCall(
+            cluster_id=task.cluster_id,
+            namespace=task.namespace,
+            resource=task.resource,
+            generation=task.generation,
+            parameters=parameters,
+            target=self._handler.canonical_target(parameters),
+            fencing_token=task.fencing_token,
+            idempotency_key=task.idempotency_key,
+            identity=task.identity or "",
+            attempt=task.attempt,
+            remaining_s=lambda: task.remaining,
+            still_leading=lambda: not ended.is_set(),
+            erase=task.erase,
+        )
+        try:
+            _answer(task, await self._handler.clean(call))
+        except Keep as keep:
+            task.keep(str(keep))
+        finally:
+            ended.set()  # a cancellation does not stop the thread
+
+
+def _answer(task: Task, result: CleanupResult) -> None:
+    if result.verdict is Verdict.ALREADY_GONE:
+        task.already_gone()
+    elif result.verdict is Verdict.GOES_ON:
+        task.goes_on()
+    elif result.trash_until_s is not None:
+        task.trashed(result.trash_until_s)
+    elif result.verdict is not Verdict.DONE:
+        task.failed(result.error, retry=result.retryable, of_target=result.of_target, untouched=result.untouched)
+
+
+def root_check(root: HostRoot) -> Callable[[], Awaitable[HostError | None]]:
+    """Return a function that verifies the root. Cleanups that end together share one reading of its id."""
+
+    def problem() -> HostError | None:
+        try:
+            root.verify()
+        except HostError as error:
+            return error
+        return None
+
+    checks = GatheredCalls(asyncio.to_thread, lambda: nullcontext(problem()))
+    return partial(checks, lambda found: found)
+
+
+def _note_purge_failure(_logger: object, _level: str, event: EventDict) -> str:
+    """The handler's other log lines are dropped: the worker reports a changed root itself."""
+    if event["event"] == PURGE_FAILED:
+        note(f"the trash cannot be purged: {event['problem']}")
+    return ""
+
+
+@asynccontextmanager
+async def file_cleaner(root: HostRoot, name: str, trash_ms: int = 0) -> AsyncIterator[FileCleaner]:
+    """Raises `HostError` if files cannot be removed safely in this root."""
+    structlog.configure(processors=[_note_purge_failure], logger_factory=structlog.ReturnLoggerFactory())
+    options = {"roots": [root.real], "directories": True, "trash": format_duration(trash_ms)}
+    handler = file_handlers(asyncio.to_thread, root)(options, name)
+    try:
+        try:
+            await handler.start()
+            await handler.probe()
+        except (OSError, ObservationError) as error:
+            raise HostError(str(error)) from error
+        yield FileCleaner(handler)
+    finally:
+        await handler.stop()
