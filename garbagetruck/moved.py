@@ -124,4 +124,4 @@ class MovedModules:
         sys.modules[module.__name__] = import_module(vars(module)["__spec__"].loader_state)
 
 
-sys.meta_path.insert(0, MovedModules())  # type: ignore[arg-type]  # it takes the arguments that it ignores together
+sys.meta_path.insert(0, MovedModules())

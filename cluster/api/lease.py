@@ -1,7 +1,7 @@
 """Station 1 of a write: LeaseService and SessionService turn requests into operations.
 
-`acquire` shows the steps that every method takes: build the operation, check it, submit it (`replication/submit.py`), and
-translate the outcome. A refusal or an error gets its status in `errors.py`.
+`acquire` shows the steps that every method takes: build the operation, check it, submit it (`replication/submit.py`),
+and translate the outcome. A refusal or an error gets its status in `errors.py`.
 """
 
 import asyncio

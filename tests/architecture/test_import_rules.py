@@ -12,6 +12,7 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from garbagetruck.moved import new_path
 from tests.architecture.checkout import PRODUCT_FOLDERS, handwritten_modules, project_table, statements, syntax_of
 
 MACHINE_MAY_IMPORT = frozenset(
@@ -84,7 +85,7 @@ def test_the_machine_imports_nothing_that_is_not_pure() -> None:
 def test_the_machine_imports_nothing_of_ours_but_itself_and_pure_wording() -> None:
     graph = import_graph()
     inside = {"garbagetruck.cluster.machine", *graph.find_descendants("garbagetruck.cluster.machine")}
-    pure = {"garbagetruck.cluster", "garbagetruck.base.durations", "garbagetruck.base.plurals"}
+    pure = {f"garbagetruck.base.{each}" for each in ("batching", "durations", "plurals", "targets", "units")}
     outside = {
         (importer, imported)
         for importer in inside
@@ -111,6 +112,16 @@ def test_nothing_is_imported_without_its_prefix() -> None:
     banned = {*PRODUCT_FOLDERS, "proto"}
     found = {str(path): sorted(imported_names(path) & banned) for path in handwritten_modules()}
     assert {path: names for path, names in found.items() if names} == {}
+
+
+def test_nothing_is_imported_by_its_old_path():
+    found = [
+        f"{path}:{node.lineno}"
+        for path in handwritten_modules()
+        for node in statements(syntax_of(path))
+        if isinstance(node, ast.ImportFrom) and any(new_path(f"{node.module}.{each.name}") for each in node.names)
+    ]
+    assert found == []
 
 
 def test_no_module_imports_a_test_module() -> None:

@@ -32,7 +32,9 @@ def test_the_build_names_every_file_of_the_import_package_that_is_not_a_link(tar
     inside = {path for path in committed_paths() if path.is_relative_to("garbagetruck")}
     links = {Path("garbagetruck") / name for name in LINKS}
     named = map(Path, project_table()["tool"]["hatch"]["build"]["targets"][target]["only-include"])
-    assert inside - links == {path for path in named if path.is_relative_to("garbagetruck")}
+    assert {Path(*path.parts[:2]) for path in inside - links} == {
+        each for each in named if each.parts[0] == "garbagetruck"
+    }
 
 
 def test_every_folder_of_the_product_is_a_package() -> None:

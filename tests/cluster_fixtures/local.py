@@ -51,15 +51,16 @@ import json
 import sys
 from contextlib import nullcontext
 from pathlib import Path
-from garbagetruck.cluster.local import supervisor
-from garbagetruck.cluster.local.layout import UpOptions
-from garbagetruck.cluster.local.supervisor import up
+from garbagetruck.cluster.node.local import supervisor
+from garbagetruck.cluster.node.local.layout import UpOptions
+from garbagetruck.cluster.node.local.supervisor import up
 if storage := json.loads(sys.argv[4]):
     supervisor.database = lambda *_: nullcontext(storage)
 handlers = Path(sys.argv[5]) if sys.argv[5] else None
 options = UpOptions(data_dir=Path(sys.argv[1]), base_port=int(sys.argv[2]), nodes=int(sys.argv[3]), handlers=handlers)
 sys.exit(up(options, new_cluster_id="tests"))
 """
+"""It also runs on the code of releases, and so uses their import paths."""
 
 
 @dataclass(slots=True)

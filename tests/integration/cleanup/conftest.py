@@ -11,8 +11,7 @@ import botocore.session
 import pytest
 
 from garbagetruck.cluster.cleanup import wrappers
-from garbagetruck.cluster.handlers import blocking as running
-from garbagetruck.cluster.handlers import grpc, services
+from garbagetruck.cluster.handlers import blocking, grpc, services
 from garbagetruck.storage.embedded.server import EmbeddedPostgres
 from tests import programs
 from tests.integration.cleanup.databases import Database
@@ -77,7 +76,7 @@ def shared_botocore_models():
 @pytest.fixture(autouse=True)
 def patient_limits(monkeypatch):
     """These short limits count real time, or wait for another thread. A test of one of them sets it again."""
-    monkeypatch.setattr(running, "CHECK_EVERY_S", 30.0)
+    monkeypatch.setattr(blocking, "CHECK_EVERY_S", 30.0)
     monkeypatch.setattr(wrappers, "STOP_S_MAX", 30.0)
     monkeypatch.setattr(services, "CHECK_TIMEOUT_S", 30.0)
     monkeypatch.setattr(grpc, "HEALTH_TIMEOUT_S", 30.0)

@@ -11,7 +11,7 @@ from typing import TypeVar
 
 import pytest
 
-from garbagetruck.cluster.handlers import blocking as running
+from garbagetruck.cluster.handlers import blocking
 from garbagetruck.cluster.handlers.blocking import CALLS_PER_HOP_MAX, HOPS_MAX, GatheredCalls, run_directly
 from tests.integration.cleanup.held_calls import HeldCalls
 from tests.unit.cleanup.stage import turns
@@ -38,7 +38,7 @@ async def test_each_call_gets_its_own_result_or_exception() -> None:
 
 @pytest.mark.parametrize(("calls_per_hop", "at_once"), [(CALLS_PER_HOP_MAX, 1), (1, HOPS_MAX)])
 async def test_calls_that_wait_together_go_together_up_to_the_bounds(monkeypatch, calls_per_hop, at_once) -> None:
-    monkeypatch.setattr(running, "CHECK_EVERY_S", 60)
+    monkeypatch.setattr(blocking, "CHECK_EVERY_S", 60)
     hops: list[int] = []
     in_flight = in_flight_max = 0
 
@@ -114,7 +114,7 @@ async def test_calls_of_one_hop_share_what_is_entered_before_the_first_and_left_
 @pytest.fixture
 async def in_threads(monkeypatch):
     """Real threads, and an event on which a call may hang."""
-    monkeypatch.setattr(running, "CHECK_EVERY_S", 0.005)
+    monkeypatch.setattr(blocking, "CHECK_EVERY_S", 0.005)
     goes_on = threading.Event()
     with ThreadPoolExecutor(HOPS_MAX) as pool:
         yield partial(asyncio.get_running_loop().run_in_executor, pool), goes_on
@@ -143,7 +143,7 @@ async def test_calls_that_hang_hold_neither_those_before_them_nor_those_after(in
 
 
 async def test_the_loop_stands_back_while_a_hop_runs(in_threads, monkeypatch) -> None:
-    monkeypatch.setattr(running, "STAND_BACK_S", 60)
+    monkeypatch.setattr(blocking, "STAND_BACK_S", 60)
     loop, steps = asyncio.get_running_loop(), []
 
     def call(_):
@@ -158,14 +158,14 @@ async def test_the_loop_stands_back_while_a_hop_runs(in_threads, monkeypatch) ->
 
 @pytest.mark.parametrize("stand_back_s", [0, 60])
 async def test_what_hangs_after_a_hop_holds_neither_its_answers_nor_later_calls(in_threads, monkeypatch, stand_back_s):
-    monkeypatch.setattr(running, "STAND_BACK_S", stand_back_s)
+    monkeypatch.setattr(blocking, "STAND_BACK_S", stand_back_s)
     run_blocking, goes_on = in_threads
     gathered = GatheredCalls(run_blocking, contextlib.nullcontext, afterwards=lambda _: goes_on.wait(600))
     assert [await gathered(partial(number, each)) for each in range(2)] == [0, 1]
 
 
 async def test_calls_that_come_during_a_hop_share_the_next(monkeypatch) -> None:
-    monkeypatch.setattr(running, "CHECK_EVERY_S", 60)
+    monkeypatch.setattr(blocking, "CHECK_EVERY_S", 60)
     held, hops = HeldCalls(), []
 
     def shared():

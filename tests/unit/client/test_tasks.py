@@ -116,7 +116,7 @@ async def test_a_failure_carries_its_details(threads):
 
 
 async def test_any_text_of_an_exception_can_be_sent(threads, caplog):
-    caplog.set_level("ERROR", "garbagetruck.client.worker.tasks")  # pytest cannot pass such a log between its processes
+    caplog.set_level("ERROR", "garbagetruck.client.tasks")  # pytest cannot pass such a log between its processes
     answer = await clean_with(raising(OSError("a\udcffb\n\u202e" + "x" * 10_000)), threads, Task(path="a"))
     assert answer.reason.startswith("OSError: a b  xxx")
     assert len(answer.reason) == 512

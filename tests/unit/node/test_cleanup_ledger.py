@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from garbagetruck.cluster.cleanup import adapters as handlers
+from garbagetruck.cluster.cleanup import adapters
 from garbagetruck.cluster.cleanup.adapters import NodeLedger
 from garbagetruck.cluster.cleanup.ledger import NotProposedError, ProposalUnknownError
 from garbagetruck.cluster.machine.model import CleanupSettings, CleanupSpec, NamespaceLimits, Resource
@@ -79,7 +79,7 @@ async def test_claims_go_through_the_queue_and_their_failures_say_what_is_known(
     (resource,) = ledger.waiting("file")["default"]
     (outcome,) = await ledger.propose((claim(resource),))
     assert isinstance(outcome, CleanupClaimed)
-    monkeypatch.setattr(handlers, "PROPOSAL_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(adapters, "PROPOSAL_TIMEOUT_S", 0.01)
     rig.log.automatic = False
     with pytest.raises(ProposalUnknownError):
         await ledger.propose((claim(resource),))
@@ -93,7 +93,7 @@ async def test_i8_a_leader_that_was_stopped_does_not_count_as_leading_until_a_ma
     rig, ledger = await rig_with_ledger()
     assert ledger.is_leading()
     rig.log.confirms = False
-    rig.monotonic.advance_ms(handlers.PROVED_WITHIN_MS + 1)
+    rig.monotonic.advance_ms(adapters.PROVED_WITHIN_MS + 1)
     assert rig.leadership.leading
     assert not ledger.is_leading()
     rig.clock.credit(rig.monotonic())
