@@ -1,6 +1,6 @@
 # Needs Python 3.11+, pip, make and git. Each target creates .venv and installs what it needs. With micromamba, mamba or
-# conda, the tests also get the programs in programs.yml. Versions are pinned there and in requirements*.txt; stamp
-# files record that the installation is up to date.
+# conda, the tests also get the programs in tests/programs.yml. Versions are pinned there and in the requirements files;
+# stamp files record that the installation is up to date.
 
 VENV := .venv
 BIN := $(VENV)/bin
@@ -44,7 +44,7 @@ bench: $(VENV)/.bench-installed ## the benchmark suite
 chaos: $(DEVELOPMENT) $(PROGRAMS) ## the long chaos and simulation run
 	$(BIN)/python tools/run_chaos.py $(CHAOS)
 
-# The machine's own PostgreSQL is enough; programs.yml has one where there is none.
+# The machine's own PostgreSQL is enough; tests/programs.yml has one where there is none.
 disaster: $(RUNTIME) ## the disaster-recovery runbook: every disk lost, restored from PostgreSQL
 	@$(BIN)/python -c 'from garbagetruck.storage.embedded.server import find_binaries; find_binaries()' 2>/dev/null \
 		|| $(MAKE) $(PROGRAMS)
@@ -63,7 +63,7 @@ test: ## every check, and every test but the long ones; what CI calls
 format: $(DEVELOPMENT) $(PROGRAMS) ## rewrite the code in the project's format
 	$(BIN)/ruff check --quiet --select I --fix .
 	$(BIN)/ruff format .
-	-PATH="$(VENV)/programs/bin:$$PATH" buf format --write --path proto/garbagetruck
+	-PATH="$(VENV)/programs/bin:$$PATH" buf format proto --write --path proto/garbagetruck
 
 format-check: $(DEVELOPMENT) ## is the Python code formatted
 	$(BIN)/ruff format --check .
@@ -110,7 +110,7 @@ deploy-check: $(DEVELOPMENT) $(VENV)/.deploy-installed $(DEPLOY_PROGRAMS) ## dep
 dist: $(RUNTIME) ## the wheel and the sdist, in dist/
 	$(BIN)/python -m hatchling build
 
-pins: $(DEVELOPMENT) ## resolve pyproject.toml again and write requirements*.txt
+pins: $(DEVELOPMENT) ## resolve pyproject.toml again and write the requirements files
 	$(BIN)/python tools/pin_requirements.py
 
 clean: ## remove caches and builds
@@ -124,13 +124,16 @@ $(BIN)/python:
 	@test -n "$(PYTHON)" || { echo "No Python 3.11 or newer found; name one: make PYTHON=/path/to/python3" >&2; exit 1; }
 	$(PYTHON) -m venv $(VENV)
 
-$(RUNTIME): requirements.txt requirements-build.txt pyproject.toml | $(BIN)/python
-	$(PIP_INSTALL) --requirement requirements.txt --requirement requirements-build.txt
+$(RUNTIME): requirements.txt deploy/requirements-build.txt pyproject.toml | $(BIN)/python
+	$(PIP_INSTALL) --requirement requirements.txt --requirement deploy/requirements-build.txt
 	$(PIP_INSTALL) --no-build-isolation --editable .
 	@touch $@
 
-$(VENV)/.%-installed: requirements-%.txt $(RUNTIME)
-	$(PIP_INSTALL) --requirement $<
+$(DEVELOPMENT): tests/requirements.txt
+$(VENV)/.deploy-installed: tests/deploy/requirements.txt
+$(VENV)/.bench-installed: cli/bench/requirements.txt
+$(VENV)/.%-installed: $(RUNTIME)
+	$(PIP_INSTALL) --requirement $(filter %.txt,$^)
 	@touch $@
 
 # A failure is no error here: tests use the machine's own programs, or say what they left out (tests/programs.py).
@@ -139,7 +142,7 @@ CONDA_INSTALL = test -n "$(CONDA)" && rm -rf $(@D) \
 	|| echo "$< was not installed, which takes micromamba, mamba or conda. Going on with this machine's programs."
 
 # The product looks for an embedded PostgreSQL beside its Python.
-$(PROGRAMS): programs.yml | $(BIN)/python
+$(PROGRAMS): tests/programs.yml | $(BIN)/python
 	@$(CONDA_INSTALL)
 	@test ! -e $@ || ln -sf ../programs/bin/postgres $(BIN)/postgres
 

@@ -2,10 +2,8 @@
 
 Usage: python tools/pin_requirements.py
 
-Writes `requirements.txt` (to run, with every extra but `bench`), `requirements-build.txt` (to install the project),
-`requirements-dev.txt` (the checks), `requirements-bench.txt` (charts) and `requirements-deploy.txt` (linters of the
-deployments). Each holds exact versions, also of indirect dependencies, and no address of an index. Later files are
-resolved under the pins of earlier ones, so that one environment can hold them all.
+Each file holds exact versions, also of indirect dependencies, and no address of an index. Later files are resolved
+under the pins of earlier ones, so that one environment can hold them all.
 """
 
 import json
@@ -28,10 +26,10 @@ def wanted() -> dict[str, list[str]]:
     groups = project["dependency-groups"]
     return {
         "requirements.txt": [*project["project"]["dependencies"], *chain(*extras.values())],
-        "requirements-build.txt": groups["build"],
-        "requirements-dev.txt": groups["dev"],
-        "requirements-bench.txt": bench,
-        "requirements-deploy.txt": groups["deploy"],
+        "deploy/requirements-build.txt": groups["build"],
+        "tests/requirements.txt": groups["dev"],
+        "cli/bench/requirements.txt": bench,
+        "tests/deploy/requirements.txt": groups["deploy"],
     }
 
 

@@ -2,7 +2,7 @@
 FROM python:3.11-slim-bookworm AS build
 ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
 WORKDIR /source
-COPY requirements.txt requirements-build.txt ./
+COPY requirements.txt deploy/requirements-build.txt ./
 # pysyncobj is pure Python, and publishes no wheel.
 RUN python3 -m venv /opt/garbagetruck \
     && /opt/garbagetruck/bin/pip install --no-deps --use-pep517 --only-binary :all: --no-binary pysyncobj \

@@ -8,7 +8,9 @@ from packaging.utils import canonicalize_name
 
 from tests.architecture.checkout import ROOT, committed_paths, committed_texts, project_table
 
-REQUIREMENTS_FILES = sorted(path.name for path in ROOT.glob("requirements*.txt"))
+REQUIREMENTS_FILES = [
+    str(path) for path in committed_paths() if path.match("requirements*.txt") and path.parts[0] != "examples"
+]
 
 # Written in pieces, so that this file does not find itself.
 INDEX_ADDRESS = re.compile(

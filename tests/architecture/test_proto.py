@@ -7,12 +7,12 @@ import pytest
 from tests.architecture.checkout import ROOT
 from tests.programs import program
 
-RELEASED = sorted(path.relative_to(ROOT) for path in ROOT.glob("tests/released/*/api.binpb"))
+RELEASED = sorted(f"../{path.relative_to(ROOT)}" for path in ROOT.glob("tests/released/*/api.binpb"))
 
 
 @pytest.mark.parametrize(
     "check",
-    ["format --diff --exit-code --path proto/garbagetruck", "lint", *(f"breaking --against {api}" for api in RELEASED)],
+    ["format --diff --exit-code --path garbagetruck", "lint", *(f"breaking --against {api}" for api in RELEASED)],
 )
 def test_buf_accepts_the_api(check):
-    assert subprocess.run([program("buf"), *check.split()], cwd=ROOT, check=False).returncode == 0
+    assert subprocess.run([program("buf"), *check.split()], cwd=ROOT / "proto", check=False).returncode == 0

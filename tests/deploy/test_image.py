@@ -38,7 +38,7 @@ def work(tmp_path_factory):
     if not BASE.exists():
         run(program("mmdebstrap"), "--variant=apt", "--include=python3-venv,passwd", "bookworm", folder / BASE.name)
         shutil.move(folder / BASE.name, BASE)
-    download = "-m pip download --no-deps --python-version 3.11 -r requirements.txt -r requirements-build.txt"
+    download = "-m pip download --no-deps --python-version 3.11 -r requirements.txt -r deploy/requirements-build.txt"
     run(sys.executable, *download.split(), "setuptools", "wheel", "--dest", folder / "wheels", cwd=ROOT)
     (folder / "context").mkdir()
     run("cp", "--archive", "--parents", *committed_paths(), folder / "context", cwd=ROOT)

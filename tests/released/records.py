@@ -155,7 +155,7 @@ def write(record):
         _pack(work / "copies", record / "copies.tgz")
         (record / "postgres.sql.gz").write_bytes(gzip.compress(_dump(postgres)))
     (record / "expected.json").write_text(json.dumps(expected, indent=2) + "\n")
-    subprocess.run(["buf", "build", "--exclude-source-info", "--output", record / "api.binpb"], check=True)
+    subprocess.run(["buf", "build", "proto", "--exclude-source-info", "--output", record / "api.binpb"], check=True)
     shutil.copy("docs/examples/handlers/sqlite_rows/__init__.py", record / "plug_in.py.txt")
 
 

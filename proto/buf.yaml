@@ -1,13 +1,11 @@
 # Lint of the public API, run by `make proto-lint`. It works offline: no module here depends on a remote one.
 version: v2
-modules:
-  - path: proto
 lint:
   use:
     - STANDARD
     - COMMENTS # everything says what it means: units, bounds, errors
   ignore:
-    - proto/google # a published copy, not ours to style
+    - google # a published copy, not ours to style
 breaking:
   use:
     - FILE # the strictest: generated code keeps its names, and no RPC is removed
@@ -15,4 +13,4 @@ breaking:
     - FILE_SAME_GO_PACKAGE # version 0.1 had none, so the Go generator refused it
     - FILE_SAME_JAVA_PACKAGE # the option states what was the default
   ignore:
-    - proto/google
+    - google
