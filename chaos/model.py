@@ -12,7 +12,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 
-NS_PER_MS = 1_000_000
+from garbagetruck.base.units import NS_PER_MS
+
 NEVER_NS = 1 << 62
 
 

@@ -7,7 +7,8 @@ from collections.abc import Callable
 
 import grpc.aio
 
-from garbagetruck.chaos.history import NS_PER_MS, NS_PER_S, Cleaned, History, Standstill, StatusSample, UsageSample
+from garbagetruck.base.units import NS_PER_MS, NS_PER_S
+from garbagetruck.chaos.history import Cleaned, History, Standstill, StatusSample, UsageSample
 from garbagetruck.chaos.processes import proc
 from garbagetruck.chaos.processes.cluster import Cluster, Node
 from garbagetruck.v1 import cluster_pb2, event_pb2

@@ -4,12 +4,11 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import Any
 
+from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.chaos.checkers.linearizability import shared_looks
 from garbagetruck.chaos.checkers.nodes import indexes_compared
 from garbagetruck.chaos.checkers.objects import lateness_ms
 from garbagetruck.chaos.history import (
-    NS_PER_MS,
-    NS_PER_S,
     Attempt,
     Disturbance,
     Finding,

@@ -10,9 +10,10 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+from garbagetruck.base.units import NS_PER_S
 from garbagetruck.chaos.checkers.nodes import indexes_compared
 from garbagetruck.chaos.checkers.objects import LATENESS_MS_MAX, kept_keys
-from garbagetruck.chaos.history import NS_PER_S, Attempt, Finding, History, Verb
+from garbagetruck.chaos.history import Attempt, Finding, History, Verb
 from garbagetruck.chaos.judge import doubts_of, verdict_of, violations_of
 from garbagetruck.chaos.observing import notice_standstills, observe
 from garbagetruck.chaos.processes.cluster import Cluster, ClusterFailed

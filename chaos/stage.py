@@ -13,9 +13,10 @@ from typing import Never
 
 import grpc.aio
 
+from garbagetruck.base.units import NS_PER_S
 from garbagetruck.chaos.checkers.latency import Latency, latency_of
 from garbagetruck.chaos.faults.fault import Fault
-from garbagetruck.chaos.history import NS_PER_S, Attempt, Disturbance, Finding, Gone, Outcome
+from garbagetruck.chaos.history import Attempt, Disturbance, Finding, Gone, Outcome
 from garbagetruck.chaos.processes.cluster import Cluster, ClusterFailed
 from garbagetruck.chaos.workload.caller import Caller, RunContext
 from garbagetruck.chaos.workload.object_folder import ObjectFolder

@@ -11,11 +11,11 @@ from dataclasses import dataclass
 
 from typing_extensions import override
 
+from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.client.connection.caller import hiding
 from garbagetruck.client.errors import LeaseLost
 from garbagetruck.client.records import LeaseState, LeaseSummary
 from garbagetruck.client.records.translate import record_of
-from garbagetruck.client.world import NANOSECONDS_PER_MILLISECOND, NANOSECONDS_PER_SECOND
 from garbagetruck.v1 import lease_pb2
 
 CLOCK_CHECK_S_MAX = 1.0
@@ -51,16 +51,16 @@ class Deadline:
     @property
     def remaining_s(self) -> float:
         """What is left, in seconds, never below 0."""
-        return self.remaining_ns / NANOSECONDS_PER_SECOND
+        return self.remaining_ns / NS_PER_S
 
     def extend(self, sent_ns: int, remaining_ms: int) -> None:
         """Record an acknowledged renewal. A late answer neither shortens the deadline nor restores an earlier TTL."""
         if sent_ns >= self._moved_ns and not self.is_frozen:
-            self.until_ns = max(self.until_ns, sent_ns + remaining_ms * NANOSECONDS_PER_MILLISECOND)
+            self.until_ns = max(self.until_ns, sent_ns + remaining_ms * NS_PER_MS)
 
     def skip(self, duration_ms: int) -> None:
         """For `garbagetruck.testing`: bring it closer, as if that much time had passed."""
-        self.until_ns -= duration_ms * NANOSECONDS_PER_MILLISECOND
+        self.until_ns -= duration_ms * NS_PER_MS
 
     def freeze(self) -> None:
         """Let no renewal extend it any more: its session is lost, although heartbeats may go on."""
@@ -68,13 +68,13 @@ class Deadline:
 
     def move(self, sent_ns: int, remaining_ms: int) -> None:
         """Record an acknowledged renewal with another TTL, which may be shorter."""
-        until_ns = sent_ns + remaining_ms * NANOSECONDS_PER_MILLISECOND
+        until_ns = sent_ns + remaining_ms * NS_PER_MS
         self.until_ns = until_ns if sent_ns >= self._moved_ns else min(self.until_ns, until_ns)
         self._moved_ns = self._boottime_ns()
 
     def doubt(self, sent_ns: int, ttl_ms: int) -> None:
         """Record a renewal with another TTL whose outcome is unknown."""
-        self.until_ns = min(self.until_ns, sent_ns + ttl_ms * NANOSECONDS_PER_MILLISECOND)
+        self.until_ns = min(self.until_ns, sent_ns + ttl_ms * NS_PER_MS)
         self._moved_ns = self._boottime_ns()
 
 

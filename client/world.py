@@ -20,8 +20,6 @@ from importlib import import_module
 
 from typing_extensions import override
 
-NANOSECONDS_PER_SECOND = 1_000_000_000
-NANOSECONDS_PER_MILLISECOND = 1_000_000
 CLOCK_REALTIME_COARSE = 5
 """Linux's number for it."""
 COARSE_S_MAX = 0.05

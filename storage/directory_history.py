@@ -33,6 +33,7 @@ import msgspec
 from typing_extensions import override
 
 from garbagetruck.base.files import PRIVATE, replace_file
+from garbagetruck.base.units import DAY_MS
 from garbagetruck.storage import history
 from garbagetruck.storage.directory_files import locked, storage_errors, write_all
 from garbagetruck.storage.errors import StorageDamaged
@@ -51,7 +52,6 @@ from garbagetruck.storage.history import (
 from garbagetruck.storage.protocol import HistoryStorage
 from garbagetruck.storage.records import Incarnation
 
-DAY_MS = 86_400_000
 BLOCK_BYTES = 128 * 1024
 """A search reads this much at once, and more only for a longer line."""
 SLICE_BYTES_MAX = 8 * 1024 * 1024

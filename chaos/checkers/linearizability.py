@@ -9,9 +9,10 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.checkers.promises import Promises, promises_of
 from garbagetruck.chaos.checkers.search import STEPS_MAX, Act, Call, Calls, Found, Verdict, search
-from garbagetruck.chaos.history import NEVER_NS, NS_PER_MS, Attempt, History, Outcome, Verb
+from garbagetruck.chaos.history import NEVER_NS, Attempt, History, Outcome, Verb
 from garbagetruck.chaos.model import Promise
 
 OVER_REASONS = frozenset({"ended", "LEASE_ENDED", "LEASE_NOT_FOUND"})

@@ -3,7 +3,8 @@
 from collections import defaultdict
 from collections.abc import Iterator
 
-from garbagetruck.chaos.history import NS_PER_MS, Attempt, Disturbance, History, StatusSample, UsageSample, Verb
+from garbagetruck.base.units import NS_PER_MS
+from garbagetruck.chaos.history import Attempt, Disturbance, History, StatusSample, UsageSample, Verb
 
 STEP_DOWN_MS_MAX = 3_000
 """How long a leader may still acknowledge after it was cut off: one election timeout, plus slack for busy machines."""

@@ -6,10 +6,10 @@ An object disappears between two scans. That is a violation only if it would be 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
+from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.checkers.promises import Promises, promises_of
 from garbagetruck.chaos.history import (
     NEVER_NS,
-    NS_PER_MS,
     Attempt,
     Cleaned,
     Disturbance,

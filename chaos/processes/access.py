@@ -11,6 +11,7 @@ import grpc.aio
 import tomlkit
 
 from garbagetruck.base.addresses import join_address, split_address
+from garbagetruck.base.units import DAY_S
 from garbagetruck.chaos.processes.settings import Settings
 from garbagetruck.cluster.access import issuing
 from garbagetruck.cluster.access.grants import new_token, token_proof
@@ -18,7 +19,6 @@ from garbagetruck.cluster.local.ports import TLS_PORT_OFFSETS
 
 SERVICE, API = "service", "api"
 """The names of the two certificates. `SERVICE` is also the grant that scenarios disturb."""
-DAY_S = 86_400
 
 
 class Access:

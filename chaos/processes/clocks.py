@@ -14,14 +14,13 @@ from types import ModuleType
 
 from grpc._cython import cygrpc  # type: ignore[attr-defined]  # compiled, and in no stub
 
+from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.chaos.processes.orders import Orders
 from garbagetruck.cluster.node.world import SYSTEM_CLOCKS, Clocks
 
 WALL, RATE = "wall", "rate"
 FOLLOWED = "followed"
 """The first effect, recorded when the order has been read."""
-NS_PER_MS = 1_000_000
-NS_PER_S = 1_000_000_000
 PPM = 1_000_000
 LOOK_NS = 20 * NS_PER_MS
 """How often the order is read. Clocks are read too often to do it each time."""

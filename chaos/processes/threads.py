@@ -8,6 +8,7 @@ import threading
 import time
 from dataclasses import replace
 
+from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.processes.orders import Orders
 from garbagetruck.cluster.node.world import Clocks
 
@@ -16,7 +17,6 @@ RAFT_THREAD_PREFIX = "raft-"
 """The composition root names Raft threads with this prefix."""
 HELD = "held"
 """The first effect that is recorded."""
-NS_PER_MS = 1_000_000
 LOOK_NS = 20 * NS_PER_MS
 """How often the order is read. Clocks are read too often to do it each time."""
 POLL_S = 0.01

@@ -12,11 +12,12 @@ import grpc
 import grpc.aio
 from typing_extensions import override
 
+from garbagetruck.base.units import DAY_S
 from garbagetruck.chaos.faults.access import CertificatesReplaced, GrantsUnusable, GrantsWrong, access_of
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.history import Attempt, History
 from garbagetruck.chaos.model import Lifetime
-from garbagetruck.chaos.processes.access import DAY_S, SERVICE, tls_address
+from garbagetruck.chaos.processes.access import SERVICE, tls_address
 from garbagetruck.chaos.processes.cluster import Cluster
 from garbagetruck.chaos.processes.settings import CALM
 from garbagetruck.chaos.scenarios.loads import with_sessions

@@ -3,15 +3,15 @@
 import asyncio
 import itertools
 
+from garbagetruck.base.units import DAY_S, NS_PER_MS
 from garbagetruck.chaos.faults.clocks import ClockRate, WallClock
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.faults.operators import Transfer
-from garbagetruck.chaos.history import NS_PER_MS, Attempt, Outcome
+from garbagetruck.chaos.history import Attempt, Outcome
 from garbagetruck.chaos.scenarios.scenario import scenario
 from garbagetruck.chaos.stage import Stage
 
 LOAD_S = 1.0
-DAY_S = 86_400.0
 NTP_STEP_S = 0.128
 """The offset from which NTP daemons step a clock instead of slewing it."""
 DRIFT_PPM = 50_000

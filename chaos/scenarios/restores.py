@@ -7,10 +7,11 @@ from dataclasses import dataclass, replace
 
 import grpc.aio
 
+from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.faults.databases import DatabaseCutOff
 from garbagetruck.chaos.faults.processes import Kill
 from garbagetruck.chaos.faults.restores import FOLLOWED, RestoredElsewhere
-from garbagetruck.chaos.history import NS_PER_MS, Attempt
+from garbagetruck.chaos.history import Attempt
 from garbagetruck.chaos.processes import elsewhere, operating
 from garbagetruck.chaos.scenarios.catching_up import caught_up, keeps_the_password
 from garbagetruck.chaos.scenarios.scenario import scenario

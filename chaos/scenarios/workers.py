@@ -14,10 +14,11 @@ from dataclasses import dataclass
 from functools import partial
 
 from garbagetruck.base.hosts import host_id
+from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.checkers.objects import kept_keys
 from garbagetruck.chaos.faults.processes import Kill
 from garbagetruck.chaos.faults.workers import HitWorkers, Victim
-from garbagetruck.chaos.history import NS_PER_MS, Attempt, Cleaned, Outcome
+from garbagetruck.chaos.history import Attempt, Cleaned, Outcome
 from garbagetruck.chaos.observing import record_cleanups
 from garbagetruck.chaos.processes import operating
 from garbagetruck.chaos.processes.settings import CALM

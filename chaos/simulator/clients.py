@@ -10,11 +10,12 @@ from typing import Any
 
 from typing_extensions import override
 
+from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.simulator.nodes import SimulatedNode
 from garbagetruck.chaos.simulator.oracle import Oracle
 from garbagetruck.chaos.simulator.rpc import CLEANED, UNHEARD_OF, UNKNOWN, Build, Port, Reply
 from garbagetruck.chaos.simulator.store import STORE, ObjectStore
-from garbagetruck.chaos.simulator.world import NS_PER_MS, Process, World
+from garbagetruck.chaos.simulator.world import Process, World
 from garbagetruck.cluster.machine.model import DEFAULT_NAMESPACE, CleanupSpec, LeaseState
 from garbagetruck.cluster.machine.operations import (
     AcquireLease,

@@ -7,6 +7,7 @@ and no late request can reach the store. After that, nodes would only log the ti
 
 from collections.abc import Sequence
 
+from garbagetruck.base.units import NS_PER_S
 from garbagetruck.chaos.simulator.archive_check import ArchiveCheck
 from garbagetruck.chaos.simulator.clients import Client
 from garbagetruck.chaos.simulator.member_operator import MemberOperator
@@ -15,7 +16,7 @@ from garbagetruck.chaos.simulator.oracle import Oracle
 from garbagetruck.chaos.simulator.raft.host import Host
 from garbagetruck.chaos.simulator.raft.oracle import RaftOracle
 from garbagetruck.chaos.simulator.store import ObjectStore
-from garbagetruck.chaos.simulator.world import NS_PER_S, World
+from garbagetruck.chaos.simulator.world import World
 
 ARCHIVE_LAG_S = 10
 """The longest archive lag without faults: the archiver's longest backoff, plus the work after it."""

@@ -10,10 +10,11 @@ from collections.abc import Sequence
 
 from typing_extensions import override
 
+from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.chaos.simulator.clients import Client
 from garbagetruck.chaos.simulator.network import Network
 from garbagetruck.chaos.simulator.oracle import Oracle
-from garbagetruck.chaos.simulator.world import NS_PER_MS, NS_PER_S, World
+from garbagetruck.chaos.simulator.world import World
 from garbagetruck.cluster.machine.model import BrakeSettings, FleetSettings
 
 MEMBERS = ("f1", "f2", "f3", "f4", "f5", "f6")

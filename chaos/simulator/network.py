@@ -6,7 +6,8 @@ Messages from one process to another keep their order, as on one TCP connection.
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from garbagetruck.chaos.simulator.world import NS_PER_MS, Process, World
+from garbagetruck.base.units import NS_PER_MS
+from garbagetruck.chaos.simulator.world import Process, World
 
 Pair = tuple[str, str]
 

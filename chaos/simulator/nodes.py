@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 from typing_extensions import override
 
+from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.simulator.addresses import HostBook
 from garbagetruck.chaos.simulator.network import Network
 from garbagetruck.chaos.simulator.raft.host import Host
@@ -18,7 +19,7 @@ from garbagetruck.chaos.simulator.raft.wires import WireNetwork
 from garbagetruck.chaos.simulator.remote_storage import RemoteStorage
 from garbagetruck.chaos.simulator.settings import TUNING, DrawnSettings
 from garbagetruck.chaos.simulator.store import STORE, ObjectStore, StoreHandler
-from garbagetruck.chaos.simulator.world import NS_PER_MS, Process
+from garbagetruck.chaos.simulator.world import Process
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.settings import HandlerSettings

@@ -7,7 +7,8 @@ repeat their mistakes.
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from garbagetruck.chaos.model import NEVER_NS, NS_PER_MS, CleanupOrder, LeaseModel, Promise, misordered_tokens
+from garbagetruck.base.units import NS_PER_MS
+from garbagetruck.chaos.model import NEVER_NS, CleanupOrder, LeaseModel, Promise, misordered_tokens
 
 
 @dataclass(slots=True)

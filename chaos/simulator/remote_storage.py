@@ -11,8 +11,9 @@ from typing import Any, TypeVar
 
 from typing_extensions import override
 
+from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.simulator.network import Network
-from garbagetruck.chaos.simulator.world import NS_PER_MS, Process, RandomStream
+from garbagetruck.chaos.simulator.world import Process, RandomStream
 from garbagetruck.storage.errors import StorageError, StorageTimedOut, StorageUnreachable
 from garbagetruck.storage.history import PAGE_ROWS_MAX, Cursor, Extent, Gap, HistoryRow, Page, Position, Search
 from garbagetruck.storage.memory import MemoryStorage

@@ -7,10 +7,11 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 
+from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.simulator.network import Network
 from garbagetruck.chaos.simulator.nodes import SimulatedNode, node_of
 from garbagetruck.chaos.simulator.raft.host import Host
-from garbagetruck.chaos.simulator.world import NS_PER_MS, Process, World
+from garbagetruck.chaos.simulator.world import Process, World
 from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.gateway import Consistency, ReadView
 from garbagetruck.cluster.machine.model import Resource

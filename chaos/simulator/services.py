@@ -7,6 +7,7 @@ outage of the store. In some, a client with lists of cleanups or with denied ren
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
+from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.chaos.simulator.clients import FOUND, Client, Importer, ResourceOperator
 from garbagetruck.chaos.simulator.fleet import FLEET_BRAKE, GRACE_MS, MEMBERS, OWN_BRAKE, Fleet, Member
 from garbagetruck.chaos.simulator.network import Network
@@ -15,7 +16,7 @@ from garbagetruck.chaos.simulator.policy_clients import DeniedClient, KeepingCli
 from garbagetruck.chaos.simulator.raft.host import DRIFT_PPM_MAX
 from garbagetruck.chaos.simulator.rpc import Port
 from garbagetruck.chaos.simulator.store import ObjectStore, Outage
-from garbagetruck.chaos.simulator.world import NS_PER_MS, NS_PER_S, Process, ProcessClock, World
+from garbagetruck.chaos.simulator.world import Process, ProcessClock, World
 from garbagetruck.cluster.machine.model import DEFAULT_NAMESPACE, BrakeSettings, FleetSettings
 
 CLIENTS = ("c1", "c2", "c3", "c4", "c5", "c6")

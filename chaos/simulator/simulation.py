@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 
+from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.chaos.simulator.administrator import OPERATOR, Administrator
 from garbagetruck.chaos.simulator.archive_check import ArchiveCheck
 from garbagetruck.chaos.simulator.clients import Reader
@@ -21,7 +22,7 @@ from garbagetruck.chaos.simulator.rpc import Port
 from garbagetruck.chaos.simulator.services import CLIENTS, SHARES, Services
 from garbagetruck.chaos.simulator.settings import DrawnSettings, draw_settings
 from garbagetruck.chaos.simulator.store import ObjectStore
-from garbagetruck.chaos.simulator.world import NS_PER_MS, NS_PER_S, Process, ProcessClock, World
+from garbagetruck.chaos.simulator.world import Process, ProcessClock, World
 from garbagetruck.cluster.backup.archiving.archiver import PUT_BACK
 from garbagetruck.cluster.config.checks import raft_settings
 from garbagetruck.cluster.machine.codec import decode_batch

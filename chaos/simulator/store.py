@@ -11,8 +11,9 @@ from typing import ClassVar
 
 from typing_extensions import override
 
+from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.chaos.simulator.network import Network
-from garbagetruck.chaos.simulator.world import NS_PER_MS, NS_PER_S, Process, World
+from garbagetruck.chaos.simulator.world import Process, World
 from garbagetruck.cluster.handlers.interface import (
     ABSENT,
     CleanupCall,

@@ -11,10 +11,9 @@ from collections.abc import Callable
 from functools import partial
 from heapq import heappop, heappush
 
+from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.chaos.simulator.loops import SimulatedLoop
 
-NS_PER_MS = 1_000_000
-NS_PER_S = 1_000_000_000
 PPM = 1_000_000
 TURN_NS = 20_000
 """What one turn of a loop costs."""

@@ -9,7 +9,8 @@ import random
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
-from garbagetruck.chaos.history import NS_PER_MS, Attempt, Outcome
+from garbagetruck.base.units import NS_PER_MS
+from garbagetruck.chaos.history import Attempt, Outcome
 from garbagetruck.chaos.workload.caller import Caller, RunContext
 from garbagetruck.chaos.workload.many import Renewed, renew_batch, stream
 from garbagetruck.chaos.workload.object_folder import ObjectFolder

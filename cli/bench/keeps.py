@@ -13,6 +13,7 @@ from dataclasses import replace
 
 import grpc.aio
 
+from garbagetruck.base.units import MIB
 from garbagetruck.chaos.planted_keeps import plant_keeps
 from garbagetruck.cli.bench.load import (
     BenchError,
@@ -37,7 +38,6 @@ TURN_S = 0.3
 """Short turns, so that a busy moment of the machine hits both clusters."""
 IN_FLIGHT = 64
 BATCH, BATCHES_IN_FLIGHT = 100, 4
-MIB = 1 << 20
 WAIT_S_MAX = 900.0
 POLL_S = 0.2
 

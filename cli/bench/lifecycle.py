@@ -14,18 +14,9 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import garbagetruck
+from garbagetruck.base.units import NS_PER_S
 from garbagetruck.cli.bench.cleanups import DELETED_PER_S_MIN, renewal_figures, renewing
-from garbagetruck.cli.bench.load import (
-    NS_PER_S,
-    BenchError,
-    Row,
-    Run,
-    Samples,
-    closed_loop,
-    in_background,
-    milliseconds,
-    waiting,
-)
+from garbagetruck.cli.bench.load import BenchError, Row, Run, Samples, closed_loop, in_background, milliseconds, waiting
 from garbagetruck.cli.bench.subject import LONG_WAIT_S_MAX, NAMESPACE, Subject
 
 LIVES = 100_000

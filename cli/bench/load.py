@@ -18,10 +18,9 @@ from typing import Any
 
 import grpc.aio
 
+from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.cli.output.render import note
 
-NS_PER_MS = 1_000_000
-NS_PER_S = 1_000_000_000
 WARM_UP_S = 1.0
 WARM_UP_CALLS_MAX = 500
 

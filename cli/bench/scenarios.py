@@ -12,10 +12,9 @@ from typing import Any, Protocol
 import grpc.aio
 
 import garbagetruck
+from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.cli.bench import cleanups, keeps, lifecycle, workers
 from garbagetruck.cli.bench.load import (
-    NS_PER_MS,
-    NS_PER_S,
     WARM_UP_CALLS_MAX,
     BenchError,
     Cost,

@@ -25,6 +25,7 @@ from pathlib import Path
 
 import grpc.aio
 
+from garbagetruck.base.units import KIB
 from garbagetruck.chaos.processes.lifetime import PR_SET_PDEATHSIG
 from garbagetruck.cli.bench.load import BenchError, Span, waiting
 from garbagetruck.cli.bench.minio import Minio
@@ -33,9 +34,6 @@ from garbagetruck.cluster.access.grants import new_token, proof_line
 from garbagetruck.cluster.local.ports import free_base_port
 from garbagetruck.v1 import cleanup_spec_pb2, cluster_pb2, header_pb2, lease_pb2, namespace_pb2
 
-KIB_PER_MIB = 1_024
-
-
 _FIELDS_BEFORE_UTIME = 11
 """Fields of /proc/PID/stat between the name in parentheses and utime; see proc(5)."""
 
@@ -43,7 +41,7 @@ _FIELDS_BEFORE_UTIME = 11
 def resident_mib(pid: int, *, peak: bool = False) -> float | None:
     """Return a process's current or peak memory. None if the process or /proc is missing."""
     found = re.search(rf"^{'VmHWM' if peak else 'VmRSS'}:\s*(\d+)", _read_proc(pid, "status"), re.MULTILINE)
-    return round(int(found[1]) / KIB_PER_MIB, 1) if found else None
+    return round(int(found[1]) / KIB, 1) if found else None
 
 
 def processor_s(pids: Iterable[int], *, since_s: float | None = None) -> float | None:

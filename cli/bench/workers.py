@@ -17,17 +17,8 @@ import grpc.aio
 
 import garbagetruck
 from garbagetruck.base.hosts import ensure_host_id
-from garbagetruck.cli.bench.load import (
-    NS_PER_MS,
-    NS_PER_S,
-    BenchError,
-    Row,
-    Run,
-    Samples,
-    in_background,
-    milliseconds,
-    waiting,
-)
+from garbagetruck.base.units import NS_PER_MS, NS_PER_S
+from garbagetruck.cli.bench.load import BenchError, Row, Run, Samples, in_background, milliseconds, waiting
 from garbagetruck.cli.bench.subject import (
     BATCH_ITEMS_MAX,
     LEASE_TTL_MS,

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any
 
+from garbagetruck.base.units import MIB
 from garbagetruck.cli.output.render import local_time
 from garbagetruck.client import (
     AccessStatus,
@@ -27,7 +28,6 @@ from garbagetruck.client import (
 )
 
 Fields = dict[str, Any]
-MIB = 1 << 20
 
 
 def moment(wall_ms: int) -> str | None:

@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import Any, overload
 from weakref import WeakValueDictionary
 
+from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.client.connection import Answer, final_error, item_errors
 from garbagetruck.client.connection.caller import (
     Caller,
@@ -37,7 +38,7 @@ from garbagetruck.client.records import (
     LeaseSummary,
 )
 from garbagetruck.client.records.translate import cleanups_of, milliseconds, record_of, records_of, write_cleanup
-from garbagetruck.client.world import NANOSECONDS_PER_MILLISECOND, NANOSECONDS_PER_SECOND, user_at_host
+from garbagetruck.client.world import user_at_host
 from garbagetruck.v1 import lease_pb2
 
 One = str | HeldLease
@@ -427,7 +428,7 @@ class HeldLeases:
 
     def read(self, message: lease_pb2.Lease, sent_ns: int) -> Lease:
         """A lease as the answer to a call sent at `sent_ns` describes it."""
-        deadline = Deadline(self._boottime_ns, sent_ns + message.remaining_ms * NANOSECONDS_PER_MILLISECOND)
+        deadline = Deadline(self._boottime_ns, sent_ns + message.remaining_ms * NS_PER_MS)
         return Lease(Described(message), deadline, Lost(deadline))
 
     def remember(self, message: lease_pb2.Lease, sent_ns: int) -> Lease:
@@ -472,8 +473,8 @@ class HeldLeases:
             lease.deadline.move(sent_ns, remaining_ms)
         elif lease is not None:
             lease.deadline.extend(sent_ns, remaining_ms)
-        until_ns = sent_ns + remaining_ms * NANOSECONDS_PER_MILLISECOND
-        return max(0, until_ns - self._boottime_ns()) / NANOSECONDS_PER_SECOND
+        until_ns = sent_ns + remaining_ms * NS_PER_MS
+        return max(0, until_ns - self._boottime_ns()) / NS_PER_S
 
     @contextmanager
     def renewing(self, lease_ids: Callable[[], Iterable[str]], ttl: Duration) -> Iterator[None]:

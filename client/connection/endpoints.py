@@ -13,9 +13,10 @@ from dataclasses import dataclass
 import grpc.aio
 
 from garbagetruck.base.addresses import PORT_MAX, AddressError, split_address
+from garbagetruck.base.units import NS_PER_S
 from garbagetruck.client.connection.credentials import Credentials
 from garbagetruck.client.logs import logger_of
-from garbagetruck.client.world import NANOSECONDS_PER_SECOND, World
+from garbagetruck.client.world import World
 from garbagetruck.v1 import (
     access_pb2_grpc,
     cleanup_pb2_grpc,
@@ -32,16 +33,16 @@ from garbagetruck.v1 import (
 ENDPOINTS_MAX = 32
 """How many endpoints are known at once, learned ones included; leaders beyond that are not learned."""
 
-AVOID_NS = 10 * NANOSECONDS_PER_SECOND
+AVOID_NS = 10 * NS_PER_S
 """How long a failed node is not preferred, even as the leader: it may be unreachable from this client."""
 
-AVOID_FOLLOWER_NS = 60 * NANOSECONDS_PER_SECOND
+AVOID_FOLLOWER_NS = 60 * NS_PER_S
 """The same for watches. It is longer than trying all followers takes, so that a watch ends up at the leader."""
 
-RECONNECT_NS = NANOSECONDS_PER_SECOND // 4
+RECONNECT_NS = NS_PER_S // 4
 """A channel that has been unavailable for this long, times the number of endpoints, is replaced."""
 
-RELOAD_NS = NANOSECONDS_PER_SECOND
+RELOAD_NS = NS_PER_S
 """The credentials' files are read again before a call, at most this often."""
 
 

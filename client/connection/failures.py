@@ -10,8 +10,8 @@ import grpc.aio
 from google.protobuf.message import DecodeError
 from google.rpc import error_details_pb2, status_pb2
 
+from garbagetruck.base.units import NS_PER_S
 from garbagetruck.client import errors
-from garbagetruck.client.world import NANOSECONDS_PER_SECOND
 
 DETAILS_KEY = "grpc-status-details-bin"
 DOMAIN = "garbagetruck"
@@ -79,9 +79,7 @@ def error_of_status(status: status_pb2.Status) -> errors.GarbageTruckError:
         status.message or code_name,
         reason=reason,
         metadata=dict(info.metadata),
-        retry_after_s=None
-        if retry is None
-        else retry.retry_delay.seconds + retry.retry_delay.nanos / NANOSECONDS_PER_SECOND,
+        retry_after_s=None if retry is None else retry.retry_delay.seconds + retry.retry_delay.nanos / NS_PER_S,
         violations=tuple(
             errors.FieldViolation(violation.field, violation.description) for violation in bad_request.field_violations
         ),

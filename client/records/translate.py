@@ -15,6 +15,7 @@ from typing import Any, TypeVar, cast, get_args, get_origin, get_type_hints
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
+from garbagetruck.base.units import MS_PER_S
 from garbagetruck.client import records
 from garbagetruck.client.connection.caller import build_message, seconds
 from garbagetruck.client.errors import FieldViolation, InvalidArgument, invalid
@@ -30,7 +31,6 @@ from garbagetruck.v1 import (
 )
 
 INT64_MAX = (1 << 63) - 1
-MILLISECONDS_PER_SECOND = 1_000
 
 RecordT = TypeVar("RecordT")
 
@@ -39,7 +39,7 @@ RecordT = TypeVar("RecordT")
 
 def milliseconds(duration: records.Duration, field: str) -> int:
     """Convert to whole milliseconds. Raises `InvalidArgument` beyond int64; the server checks the real bounds."""
-    scaled = seconds(duration, field) * MILLISECONDS_PER_SECOND
+    scaled = seconds(duration, field) * MS_PER_S
     if abs(scaled) <= INT64_MAX:
         return round(scaled)
     raise invalid(field, f"{duration!r} is not a duration in seconds")

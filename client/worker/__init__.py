@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Generic, TypeVar
 
 from garbagetruck.base.hosts import HostError, ensure_host_id, host_id, machine_of
+from garbagetruck.base.units import NS_PER_MS, NS_PER_S, NS_PER_US
 from garbagetruck.client.connection import CallBackoff, Connection
 from garbagetruck.client.connection.caller import build_message
 from garbagetruck.client.connection.portal import NOT_CONNECTED, refuse_if_forked
@@ -37,7 +38,6 @@ from garbagetruck.client.errors import (
 from garbagetruck.client.logs import logger_of
 from garbagetruck.client.under_test import WorkerUnderTest
 from garbagetruck.client.worker.tasks import Function, Task, Threads, clean_with, failure, not_started, observe_with
-from garbagetruck.client.world import NANOSECONDS_PER_MILLISECOND, NANOSECONDS_PER_SECOND
 from garbagetruck.v1 import worker_pb2
 from garbagetruck.v1.worker_pb2 import TaskAnswer
 
@@ -49,7 +49,6 @@ CONCURRENCY_MAX = 100
 BATCH_TASKS_MAX = 1_000
 NAME_BYTES_MAX = 128
 NOT_OBSERVED = "not-observed"
-NANOSECONDS_PER_MICROSECOND = 1_000
 
 POLL_S_MAX = 12.0
 """A node answers a Poll within 10 s. After this long it is taken for frozen, and the next one is asked."""
@@ -294,7 +293,7 @@ class _Worker:
             await asyncio.wait(self._held.values(), timeout=max(0.0, self._left_s(self._last_deadline_ns)) + CALL_S_MAX)
 
     def _left_s(self, deadline_ns: int) -> float:
-        return (deadline_ns - self._connection.world.boottime_ns()) / NANOSECONDS_PER_SECOND
+        return (deadline_ns - self._connection.world.boottime_ns()) / NS_PER_S
 
     # -- Poll ----------------------------------------------------------------------------------------------------------
 
@@ -303,7 +302,7 @@ class _Worker:
             self._host = await self._threads.run(partial(ensure_host_id, self._root))
             self._machine = await self._threads.run(partial(machine_of, self._root))
         world, accepted = self._connection.world, False
-        trouble = _Trouble(self._offer.handler, lambda: world.boottime_ns() / NANOSECONDS_PER_SECOND)
+        trouble = _Trouble(self._offer.handler, lambda: world.boottime_ns() / NS_PER_S)
         backoff = CallBackoff(world.random)
         while True:
             try:
@@ -351,7 +350,7 @@ class _Worker:
             del self._held[sent.id]
 
     async def _observe(self, sent: worker_pb2.Task) -> None:
-        deadline_ns = self._connection.world.boottime_ns() + sent.timeout_ms * NANOSECONDS_PER_MILLISECOND
+        deadline_ns = self._connection.world.boottime_ns() + sent.timeout_ms * NS_PER_MS
         task = self._task(sent, None, deadline_ns)
         if self._offer.observe is None:
             observed = TaskAnswer(outcome=worker_pb2.TASK_OUTCOME_OBSERVED, identity=NOT_OBSERVED)
@@ -394,7 +393,7 @@ class _Worker:
             answer = await call(function, self._threads, task) if await self._may_start() else not_started()
         finally:
             self._slots.give_back()
-        answer.duration_us = (now_ns() - taken_ns) // NANOSECONDS_PER_MICROSECOND + 1
+        answer.duration_us = (now_ns() - taken_ns) // NS_PER_US + 1
         return answer
 
     async def _may_start(self) -> bool:
@@ -446,7 +445,7 @@ class _Worker:
         except GarbageTruckError:
             return [None] * len(ids)
         granted = answer.message.remaining_ms
-        return [answer.sent_ns + each * NANOSECONDS_PER_MILLISECOND if each > 0 else 0 for each in granted]
+        return [answer.sent_ns + each * NS_PER_MS if each > 0 else 0 for each in granted]
 
     async def _send_answers(self, answers: list[TaskAnswer]) -> list[bool]:
         """Return for each whether it need not be sent again."""

@@ -11,6 +11,7 @@ from dataclasses import asdict
 from itertools import islice
 
 from garbagetruck.base.durations import format_remaining
+from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster import notices
 from garbagetruck.cluster.access.grants import READ, Grant
 from garbagetruck.cluster.access.guard import AccessFacts
@@ -26,7 +27,6 @@ from garbagetruck.cluster.machine.membership import digests_of
 from garbagetruck.cluster.machine.model import REFUSED_HOLD, DigestNote, Member, MemberRole
 from garbagetruck.cluster.machine.operations import AddMember, RemoveMember, SetLimits
 from garbagetruck.cluster.machine.outcomes import Acknowledged, MemberChanged
-from garbagetruck.cluster.machine.validation import DAY_MS
 from garbagetruck.cluster.status import NodeRole, NodeStatus
 from garbagetruck.v1 import access_pb2, cluster_pb2, header_pb2
 

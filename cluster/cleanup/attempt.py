@@ -23,6 +23,7 @@ from dataclasses import dataclass
 import structlog
 
 from garbagetruck.base.printing import format_moment
+from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.cluster.cleanup.breaker import FailureWatch
 from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger
 from garbagetruck.cluster.cleanup.meter import AttemptEnd, CleanupMeter
@@ -40,7 +41,6 @@ from garbagetruck.cluster.cleanup.reports import (
     postponement_of,
     report_of,
 )
-from garbagetruck.cluster.cleanup.scheduling import NS_PER_MS, NS_PER_S
 from garbagetruck.cluster.config.executor import MARGIN_MS, ExecutorSettings
 from garbagetruck.cluster.handlers.batches import NOT_USED, NotStarted
 from garbagetruck.cluster.handlers.interface import (

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from garbagetruck.cluster.cleanup.scheduling import NS_PER_MS
+from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.config.executor import BreakerSettings
 from garbagetruck.cluster.machine.model import ReportResult
 from garbagetruck.cluster.machine.operations import ReportCleanup

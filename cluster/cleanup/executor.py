@@ -24,6 +24,7 @@ from typing import NamedTuple
 
 import structlog
 
+from garbagetruck.base.units import NS_PER_S
 from garbagetruck.cluster.cleanup.attempt import Attempt, AttemptContext, Next
 from garbagetruck.cluster.cleanup.breaker import FailureWatch
 from garbagetruck.cluster.cleanup.ledger import Ledger, ProposalError
@@ -31,7 +32,7 @@ from garbagetruck.cluster.cleanup.listing import Listing
 from garbagetruck.cluster.cleanup.meter import CleanupMeter, NullMeter
 from garbagetruck.cluster.cleanup.pipeline import Pipeline
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
-from garbagetruck.cluster.cleanup.scheduling import NS_PER_S, Rates, Slots, Turns
+from garbagetruck.cluster.cleanup.scheduling import Rates, Slots, Turns
 from garbagetruck.cluster.cleanup.workers.dispatch import PATROL_EVERY_S, Dispatcher
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
 from garbagetruck.cluster.cleanup.workers.roster import Roster

@@ -23,9 +23,9 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 
 from garbagetruck.base.backoff import Backoff
+from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.cluster.cleanup.attempt import TIMED_OUT, Attempt, AttemptContext, Next
 from garbagetruck.cluster.cleanup.ledger import ProposalError
-from garbagetruck.cluster.cleanup.scheduling import NS_PER_MS, NS_PER_S
 from garbagetruck.cluster.config.executor import BATCH_MAX
 from garbagetruck.cluster.handlers.batches import Answer, clean_all, observe_all
 

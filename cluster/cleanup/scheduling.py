@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TypeVar
 
+from garbagetruck.base.units import NS_PER_S
 from garbagetruck.cluster.handlers.settings import Rate
 
 T = TypeVar("T")
@@ -162,8 +163,6 @@ class Slots:
 
 ATTEMPTS_MAX = 1_000_000
 BURST_MAX = 100_000
-NS_PER_MS = 1_000_000
-NS_PER_S = 1_000_000_000
 
 
 class Rates:

@@ -15,6 +15,7 @@ from typing import Annotated
 
 from typing_extensions import override
 
+from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster.api.call import ApiLimits
 from garbagetruck.cluster.config.executor import BreakerSettings, ExecutorSettings
 from garbagetruck.cluster.config.tables import ATTEMPT_TIMEOUT, HANDLERS, MEMBERS, MemberSettings
@@ -53,7 +54,6 @@ _BREAKER = BreakerSettings()
 _POSTGRES = PostgresSettings(dsn="postgresql://")
 _GRACE_MS = CleanupSettings().grace_ms_min
 
-_DAY_MS = 86_400_000
 SKIPPED_MAX = 64
 _SKIP = re.compile(r"([1-9][0-9]{0,17}):([0-9a-f]{8})", re.ASCII)
 
@@ -243,12 +243,12 @@ class CleanupSection:
     While it is open, only one trial cleanup is claimed after each pause."""
     breaker_share: Annotated[float, share(0.0, 1.0)] = _BREAKER.share
     """The breaker opens only if more than this share of the attempts that ended within the window failed."""
-    breaker_window_ms: Annotated[int, duration(1_000, _DAY_MS)] = _BREAKER.window_ms
+    breaker_window_ms: Annotated[int, duration(1_000, DAY_MS)] = _BREAKER.window_ms
     """How far back attempts count."""
-    breaker_pause_ms: Annotated[int, duration(100, _DAY_MS)] = _BREAKER.pause_ms
+    breaker_pause_ms: Annotated[int, duration(100, DAY_MS)] = _BREAKER.pause_ms
     """How long an open breaker waits before its first trial, in cluster time. The pause doubles with each trial that
     fails."""
-    breaker_pause_ms_max: Annotated[int, duration(100, _DAY_MS)] = _BREAKER.pause_ms_max
+    breaker_pause_ms_max: Annotated[int, duration(100, DAY_MS)] = _BREAKER.pause_ms_max
     """The longest pause between two trials."""
 
     @property
@@ -366,7 +366,7 @@ class StorageSection:
     """Unarchived entries are kept, on disk and in memory, until the journal is this large. Beyond that they are
     dropped, and a snapshot covers the gap once the storage is back. At most 1/8 of `memory.limit` counts. Outcomes that
     wait for the history may take another eighth of this."""
-    snapshot_interval_ms: Annotated[int, duration(1_000, 7 * _DAY_MS)] = 600_000
+    snapshot_interval_ms: Annotated[int, duration(1_000, 7 * DAY_MS)] = 600_000
     """How often each node copies a snapshot. Each interval is up to a quarter shorter, so that nodes do not all copy at
     once."""
     snapshots_min: Annotated[int, whole(1, 1_000, "snapshots")] = 4
@@ -374,13 +374,13 @@ class StorageSection:
     incarnation are kept, too."""
     snapshots_max: Annotated[int, whole(1, 10_000, "snapshots")] = 48
     """At most this many snapshots are kept, apart from those of the previous incarnation."""
-    snapshot_age_ms_max: Annotated[int, duration(0, 3_650 * _DAY_MS)] = 2 * _DAY_MS
+    snapshot_age_ms_max: Annotated[int, duration(0, 3_650 * DAY_MS)] = 2 * DAY_MS
     """Between these two counts, older snapshots are deleted. The archive goes back to the oldest snapshot, and a
     cluster can be restored to any moment since then."""
-    history_retention_ms: Annotated[int, duration(0, 36_500 * _DAY_MS)] = 90 * _DAY_MS
+    history_retention_ms: Annotated[int, duration(0, 36_500 * DAY_MS)] = 90 * DAY_MS
     """How long the history keeps the outcome of each cleanup. Lowering it deletes the older rows. With `0s` nothing is
     recorded, and the rows that exist stay. The same on every node."""
-    cleanups_pause_after_ms: Annotated[int, duration(0, _DAY_MS)] = 0
+    cleanups_pause_after_ms: Annotated[int, duration(0, DAY_MS)] = 0
     """`0s`: an outage of the storage delays nothing. Any other value, at least `5s`, stops the leader from starting
     cleanups while none of its writes has succeeded for this long, because the cluster may have been restored elsewhere
     (docs/disaster-recovery.md). The same on every node."""

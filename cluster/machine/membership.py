@@ -15,6 +15,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
+from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster.machine import features, sentences
 from garbagetruck.cluster.machine.model import DigestNote, EventType, Member, MemberRole
 from garbagetruck.cluster.machine.operations import (
@@ -32,7 +33,7 @@ from garbagetruck.cluster.machine.operations import (
 from garbagetruck.cluster.machine.outcomes import Acknowledged, MemberChanged, Reason, Refused, over_quota
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.machine.tables import DIGEST_MASK
-from garbagetruck.cluster.machine.validation import COUNT_MAX, DAY_MS
+from garbagetruck.cluster.machine.validation import COUNT_MAX
 
 BOUND_MS_MAX = 3_660 * DAY_MS
 _INCARNATION_ID = re.compile(r"[A-Za-z0-9]{1,64}", re.ASCII)

@@ -14,6 +14,7 @@ import xxhash
 from msgspec.structs import replace
 from typing_extensions import override
 
+from garbagetruck.base.units import HOUR_MS
 from garbagetruck.cluster.machine import features
 from garbagetruck.cluster.machine.endings import Ending
 from garbagetruck.cluster.machine.indexes import (
@@ -131,9 +132,6 @@ class EmbargoTable(Table[ResourceKey, Embargo]):
     def outliving(self, namespace: str) -> int:
         """How many names of a namespace have an embargo but no resource."""
         return len(self._outliving.get(namespace, ()))
-
-
-HOUR_MS = 3_600_000
 
 
 class AnswerTable(Table[ResourceKey, Answer]):

@@ -11,6 +11,7 @@ from functools import lru_cache
 from typing import Any
 
 from garbagetruck.base.targets import TARGET_BYTES_MAX, TARGET_SEGMENTS_MAX
+from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster.machine.indexes import TargetIndex
 from garbagetruck.cluster.machine.model import (
     DEFAULT_NAMESPACE,
@@ -77,7 +78,6 @@ LIMITS_MIN_MAX = {
 """The bounds of `SetLimits`. Each change of a resource rewrites the lists of its leases and holds."""
 ITEMS_PER_OPERATION_MAX = 1_000
 COUNT_MAX = 100_000_000
-DAY_MS = 86_400_000
 GRACE_MS_MAX = 365 * DAY_MS
 ERROR_BYTES_MAX = 1_024
 STORIES_MS_MIN = 60_000

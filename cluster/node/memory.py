@@ -21,13 +21,12 @@ from pathlib import Path, PurePosixPath
 import structlog
 from typing_extensions import override
 
-from garbagetruck.base.units import NS_PER_MS
+from garbagetruck.base.units import MIB, NS_PER_MS
 from garbagetruck.cluster.config.settings import NodeSettings
 from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.node.world import Memory
 from garbagetruck.cluster.replication.applier import ApplyListener
 
-MIB = 1024 * 1024
 PROGRAM_BYTES = 80 * MIB
 """What an empty node needs."""
 STATE_SHARE = 0.45

@@ -7,10 +7,11 @@ import threading
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 
+from garbagetruck.base.units import US_PER_S
+
 EXTEND_EVERY_S = 5
 EXTEND_BY_S = 60
 PINGS_PER_TIMEOUT = 4
-_US_PER_S = 1_000_000
 
 
 class Notifier:
@@ -31,7 +32,7 @@ class Notifier:
 
         A thread does it, because loading a large state may hold the main loop.
         """
-        ended, extension = threading.Event(), f"EXTEND_TIMEOUT_USEC={EXTEND_BY_S * _US_PER_S}"
+        ended, extension = threading.Event(), f"EXTEND_TIMEOUT_USEC={EXTEND_BY_S * US_PER_S}"
 
         def extend() -> None:
             while not ended.wait(EXTEND_EVERY_S):
@@ -52,4 +53,4 @@ class Notifier:
         timeout_us, own = self._environ.get("WATCHDOG_USEC", ""), str(os.getpid())
         while timeout_us.isdecimal() and int(timeout_us) and self._environ.get("WATCHDOG_PID", own) == own:
             self.send("WATCHDOG=1")
-            await asyncio.sleep(int(timeout_us) / _US_PER_S / PINGS_PER_TIMEOUT)
+            await asyncio.sleep(int(timeout_us) / US_PER_S / PINGS_PER_TIMEOUT)

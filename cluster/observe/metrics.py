@@ -22,6 +22,7 @@ from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.registry import Collector
 from typing_extensions import override
 
+from garbagetruck.base.units import MS_PER_S
 from garbagetruck.cluster.access.guard import AccessFacts
 from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.machine.model import EventType, MemberRole
@@ -30,8 +31,6 @@ from garbagetruck.cluster.machine.queries import EventsGone
 from garbagetruck.cluster.status import ArchiveFacts, HistoryFacts, NodeRole, NodeStatus
 
 # -- Looked up at each scrape ------------------------------------------------------------------------------------------
-
-MS_PER_S = 1_000
 
 
 def _of_node(status: NodeStatus) -> Iterable[Metric]:

@@ -24,6 +24,7 @@ from typing import Protocol
 import structlog
 
 from garbagetruck.base.backoff import Backoff
+from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.raft import wire
 from garbagetruck.cluster.raft.network import Link, Network, Refusals, TcpNetwork, stranger_to_evict
 from garbagetruck.cluster.raft.settings import Identity, Member, RaftSettings, is_address_allowed
@@ -32,7 +33,6 @@ from garbagetruck.cluster.raft.tls import Credentials, PeerNames, explain
 from garbagetruck.cluster.raft.voters import VOTERS_MAX, Voters
 from garbagetruck.cluster.raft.wire import FORMAT, PROTOCOL, RAFT, Frame, FrameRefusedError, Hello, WireFormat
 
-_NS_PER_MS = 1_000_000
 _log = structlog.get_logger(__name__)
 
 
@@ -297,7 +297,7 @@ class Connections:
 
     def vacant_ms(self, peer_id: str) -> int:
         """For how long a peer has been `vacant`. Valid only while it is."""
-        return (self._monotonic_ns() - self._vacant_ns[peer_id]) // _NS_PER_MS
+        return (self._monotonic_ns() - self._vacant_ns[peer_id]) // NS_PER_MS
 
     def met(self, peer_id: str) -> bool:
         """Whether a connection with that peer was established since the last call."""
@@ -318,20 +318,20 @@ class Connections:
         now_ns = self._monotonic_ns()
         settings = self._settings
         for connection in [*self._greeting.values()]:
-            if now_ns - connection.opened_ns >= settings.handshake_ms_max * _NS_PER_MS:
+            if now_ns - connection.opened_ns >= settings.handshake_ms_max * NS_PER_MS:
                 self._drop(connection, "greeting too slow")
         for connection in [*self._established.values()]:
-            if now_ns - connection.link.read_ns >= settings.connection_timeout_ms * _NS_PER_MS:
+            if now_ns - connection.link.read_ns >= settings.connection_timeout_ms * NS_PER_MS:
                 self._drop(connection, "peer went silent")
-            elif now_ns - connection.sent_ns >= settings.keep_alive_ms * _NS_PER_MS:
+            elif now_ns - connection.sent_ns >= settings.keep_alive_ms * NS_PER_MS:
                 self.send(connection, wire.Alive())
 
     def extend_timeouts(self) -> None:
         """Extend the timeouts after a pause of this process: messages may have arrived that were not read yet."""
         now_ns = self._monotonic_ns()
         for connection in self._by_link.values():
-            connection.opened_ns = max(connection.opened_ns, now_ns - self._settings.handshake_ms_max * _NS_PER_MS // 2)
-            connection.link.read_ns = max(connection.link.read_ns, now_ns - self._settings.keep_alive_ms * _NS_PER_MS)
+            connection.opened_ns = max(connection.opened_ns, now_ns - self._settings.handshake_ms_max * NS_PER_MS // 2)
+            connection.link.read_ns = max(connection.link.read_ns, now_ns - self._settings.keep_alive_ms * NS_PER_MS)
 
     def close(self) -> None:
         """Abort all connections, including those that open later."""
@@ -442,7 +442,7 @@ class Connections:
         A peer that dials later has lost that connection, or is a second process on a copy of the peer's folder. Such a
         copy is detected only if both processes are admitted.
         """
-        since_ns = self._monotonic_ns() - self._settings.handshake_ms_max * _NS_PER_MS
+        since_ns = self._monotonic_ns() - self._settings.handshake_ms_max * NS_PER_MS
         return any(each.link.expected == peer_id and each.opened_ns > since_ns for each in self._by_link.values())
 
     def _has_link(self, peer_id: str) -> bool:

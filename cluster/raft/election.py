@@ -24,12 +24,11 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.raft.log import Role
 from garbagetruck.cluster.raft.settings import RaftSettings
 from garbagetruck.cluster.raft.voters import Voters
 from garbagetruck.cluster.raft.wire import PreVote, PreVoteAnswer
-
-_NS_PER_MS = 1_000_000
 
 
 @dataclass(slots=True)
@@ -75,8 +74,8 @@ class Election:
         self._random = random
         self._monotonic_ns = monotonic_ns
         self._serves = serves
-        self._minimum_ns = settings.election_timeout_ms_min * _NS_PER_MS
-        self._maximum_ns = settings.election_timeout_ms_max * _NS_PER_MS
+        self._minimum_ns = settings.election_timeout_ms_min * NS_PER_MS
+        self._maximum_ns = settings.election_timeout_ms_max * NS_PER_MS
         self._leader: str | None = None
         self._heard_ns = monotonic_ns()
         """When a leader was last heard. Start-up counts as such a moment, because there may be a leader."""
@@ -101,7 +100,7 @@ class Election:
     def disconnected(self, peer_id: str) -> None:
         """A connection broke."""
         if peer_id == self._leader:
-            spread_ns = self._random.random() * self._settings.lost_leader_spread_ms * _NS_PER_MS
+            spread_ns = self._random.random() * self._settings.lost_leader_spread_ms * NS_PER_MS
             self._deadline_ns = min(self._deadline_ns, self._heard_ns + self._minimum_ns + int(spread_ns))
 
     def voted(self) -> None:
@@ -115,7 +114,7 @@ class Election:
 
     def paused(self) -> None:
         """Delay the timer after a pause of this process, so that pending messages are read first."""
-        listen_ns = self._settings.heartbeat_ms * _NS_PER_MS
+        listen_ns = self._settings.heartbeat_ms * NS_PER_MS
         self._deadline_ns = max(self._deadline_ns, self._monotonic_ns() + listen_ns)
         self._round = None
 
@@ -209,7 +208,7 @@ class Election:
         self._round = None
         if not self._gave_way:
             self._gave_way = True
-            pause_ns = self._settings.heartbeat_ms * _NS_PER_MS
+            pause_ns = self._settings.heartbeat_ms * NS_PER_MS
             self._deadline_ns = max(self._deadline_ns, self._monotonic_ns() + pause_ns)
 
     def _wait(self, since_ns: int) -> None:
@@ -220,4 +219,4 @@ class Election:
     def _drawn_ns(self) -> int:
         settings = self._settings
         spread_ms = settings.election_timeout_ms_max - settings.election_timeout_ms_min
-        return int((settings.election_timeout_ms_min + self._random.random() * spread_ms) * _NS_PER_MS)
+        return int((settings.election_timeout_ms_min + self._random.random() * spread_ms) * NS_PER_MS)

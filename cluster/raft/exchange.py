@@ -17,6 +17,7 @@ from dataclasses import dataclass
 import msgspec
 import structlog
 
+from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.raft import wire
 from garbagetruck.cluster.raft.log import Confirmation, Entry, LogStatus, Role
 from garbagetruck.cluster.raft.membership import Changed, ChangeVoters, VoterChanger
@@ -26,7 +27,6 @@ from garbagetruck.cluster.raft.snapshots.format import Restored
 from garbagetruck.cluster.raft.transport import GuardedTransport
 from garbagetruck.cluster.raft.voters import Voters
 
-_NS_PER_MS = 1_000_000
 _log = structlog.get_logger(__name__)
 
 
@@ -90,8 +90,8 @@ class Watchdog:
     """
 
     def __init__(self, settings: RaftSettings, monotonic_ns: Callable[[], int]) -> None:
-        self._turn_ns_max = settings.heartbeat_ms * _NS_PER_MS
-        self._silence_ns_max = settings.main_loop_ms_max * _NS_PER_MS
+        self._turn_ns_max = settings.heartbeat_ms * NS_PER_MS
+        self._silence_ns_max = settings.main_loop_ms_max * NS_PER_MS
         self._monotonic_ns = monotonic_ns
         self._turned_ns = monotonic_ns()
         self._ping = LivenessPing(answered=True)
@@ -124,7 +124,7 @@ class Watchdog:
 
     @property
     def disk_hangs(self) -> bool:
-        return self._since_progress_ns > DISK_MS_MAX * _NS_PER_MS
+        return self._since_progress_ns > DISK_MS_MAX * NS_PER_MS
 
 
 # -- Requests and hand-offs --------------------------------------------------------------------------------------------
@@ -313,7 +313,7 @@ class Exchange:
                     self._replies.append(Transferred(done=False))
                     return
                 now_ns = self._monotonic_ns()
-                deadline_ns = now_ns + self._settings.transfer_ms_max * _NS_PER_MS
+                deadline_ns = now_ns + self._settings.transfer_ms_max * NS_PER_MS
                 self._transfer = _PendingTransfer(to, consensus.term, deadline_ns, ask_ns=now_ns)
             case ChangeVoters():
                 answer = self._changer.take(request, consensus, transport, is_transferring=self._transfer is not None)
@@ -341,7 +341,7 @@ class Exchange:
             self._end_round(None)
         elif current.confirmed:
             self._end_round(Confirmation(current.term, current.commit_index))
-        elif self._monotonic_ns() - self._probed_ns >= self._settings.heartbeat_ms * _NS_PER_MS:
+        elif self._monotonic_ns() - self._probed_ns >= self._settings.heartbeat_ms * NS_PER_MS:
             self._probe(current, transport)  # a broken connection may have lost the probe
 
     def _end_round(self, confirmation: Confirmation | None) -> None:
@@ -363,7 +363,7 @@ class Exchange:
         ):
             # Repeat the request: a new voter ignores it until it has applied its own promotion. A target that is
             # already a candidate has a later term, and ignores the repetition.
-            transfer.ask_ns = now_ns + self._settings.heartbeat_ms * _NS_PER_MS
+            transfer.ask_ns = now_ns + self._settings.heartbeat_ms * NS_PER_MS
 
     def _end_transfer(self, *, done: bool) -> None:
         self._transfer = None

@@ -19,6 +19,7 @@ from typing import Any, TypeVar, cast
 
 import structlog
 
+from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.raft.connections import Peering
 from garbagetruck.cluster.raft.cursor import LogCursor, Run, read_run
 from garbagetruck.cluster.raft.disk import REAL_DISK, Disk
@@ -50,7 +51,6 @@ from garbagetruck.cluster.raft.storage import Storage, open_log
 from garbagetruck.cluster.raft.transport import GuardedTransport
 
 _log = structlog.get_logger(__name__)
-_NS_PER_MS = 1_000_000
 ResultT = TypeVar("ResultT")
 
 READ_AFTER_PAUSE_S = 0.002
@@ -543,7 +543,7 @@ class Engine:
             store=self.store,
             background=self._in_background,
             decode=self._decode,
-            offer_interval_ns=self._settings.heartbeat_ms * _NS_PER_MS,
+            offer_interval_ns=self._settings.heartbeat_ms * NS_PER_MS,
             monotonic_ns=self._monotonic_ns,
             on_restored=self.exchange.restore,
             on_unfit=self.schedule.want,
@@ -588,7 +588,7 @@ class Engine:
         self._turn_due = False  # before the requests are read, so that a later `submit` wakes the thread again
         passed_ns = self._monotonic_ns() - self._turned_ns
         self._turned_ns += passed_ns
-        if passed_ns > self._settings.heartbeat_ms * _NS_PER_MS:
+        if passed_ns > self._settings.heartbeat_ms * NS_PER_MS:
             # The process was paused. Read the pending messages before evaluating any timeout.
             self._election.paused()
             self.transport.connections.extend_timeouts()

@@ -17,7 +17,8 @@ Must not know: the loop, the queue, the log. It starts nothing and waits for not
 
 from collections.abc import Callable
 
-_NS_PER_MS = 1_000_000
+from garbagetruck.base.units import NS_PER_MS
+
 PPM = 1_000_000
 
 
@@ -36,7 +37,7 @@ class ClusterClock:
         assert step_ms > 0
         assert 0 <= drift_ppm < PPM
         self._monotonic_ns = monotonic_ns
-        self._step_ns = step_ms * _NS_PER_MS
+        self._step_ns = step_ms * NS_PER_MS
         self._rate_ppm = PPM - drift_ppm
         self._leading = False
         self._credited_ns = 0
@@ -52,7 +53,7 @@ class ClusterClock:
         """Begin at `clock_ms`, the replicated clock when this leader's own epoch entry was applied."""
         assert not self._leading, "a clock leads one epoch at a time"
         self._leading = True
-        self._credited_ns = clock_ms * _NS_PER_MS
+        self._credited_ns = clock_ms * NS_PER_MS
         self._credited_at_ns = self._proved_at_ns = self._monotonic_ns()
 
     def stop(self) -> None:
@@ -61,7 +62,7 @@ class ClusterClock:
 
     def now_ms(self) -> int:
         """Cluster time now, in whole milliseconds. Raises `NotLeadingError`."""
-        return self._now_ns(self._monotonic_ns()) // _NS_PER_MS
+        return self._now_ns(self._monotonic_ns()) // NS_PER_MS
 
     def out_of_credit(self) -> bool:
         """Whether the clock has used up its credit and waits for the next. Raises `NotLeadingError`."""
@@ -72,7 +73,7 @@ class ClusterClock:
         """How long ago a majority last proved that this node leads, in milliseconds. Raises `NotLeadingError`."""
         now_ns = self._monotonic_ns()
         self._now_ns(now_ns)
-        return (now_ns - self._proved_at_ns) // _NS_PER_MS
+        return (now_ns - self._proved_at_ns) // NS_PER_MS
 
     def credit(self, sent_ns: int) -> bool:
         """Credit a successful probe. `sent_ns` is the `monotonic_ns` at which it was sent.

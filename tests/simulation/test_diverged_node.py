@@ -3,12 +3,12 @@
 import pytest
 from typing_extensions import override
 
+from garbagetruck.base.units import NS_PER_S
 from garbagetruck.chaos.simulator import settings, simulation
 from garbagetruck.chaos.simulator.faults import ClusterFaults
 from garbagetruck.chaos.simulator.nodes import SimulatedNode
 from garbagetruck.chaos.simulator.oracle import Oracle
 from garbagetruck.chaos.simulator.simulation import simulate
-from garbagetruck.chaos.simulator.world import NS_PER_S
 from garbagetruck.cluster.machine.machine import Applied
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed
 from garbagetruck.cluster.replication.digests import DigestWatch

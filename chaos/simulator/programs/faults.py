@@ -8,11 +8,11 @@ import math
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
 
+from garbagetruck.base.units import NS_PER_S
 from garbagetruck.chaos.simulator.network import Network
 from garbagetruck.chaos.simulator.programs.operator import Operator
 from garbagetruck.chaos.simulator.programs.program import TTL_S, Application, Program
 from garbagetruck.chaos.simulator.raft.host import Host
-from garbagetruck.chaos.simulator.world import NS_PER_S
 
 OF_THE_CLUSTER = ("outage", "restarts", "cut_node", "slow")
 OF_A_PROGRAM = ("cut_off", "crash", "close", "revoke", "refuse")

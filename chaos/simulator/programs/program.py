@@ -9,9 +9,10 @@ from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass
 
 from garbagetruck import client
+from garbagetruck.base.units import NS_PER_S
 from garbagetruck.chaos.simulator.programs.oracle import ApplicationOracle, Block, Intent
 from garbagetruck.chaos.simulator.store import STORE, ObjectStore
-from garbagetruck.chaos.simulator.world import NS_PER_S, Process, ProcessClock, World
+from garbagetruck.chaos.simulator.world import Process, ProcessClock, World
 from garbagetruck.client import Cleanup, GarbageTruckError, Lease, LeaseLost, Refused, Session, Truck
 
 TTL_S = 4.0

@@ -11,6 +11,7 @@ from unittest import mock
 
 from typing_extensions import override
 
+from garbagetruck.base.units import NS_PER_S
 from garbagetruck.chaos.simulator.network import Network
 from garbagetruck.chaos.simulator.nodes import NodeEnvironment, SimulatedNode
 from garbagetruck.chaos.simulator.programs.channels import BALANCER, Transport
@@ -29,7 +30,7 @@ from garbagetruck.chaos.simulator.raft.wires import Wires
 from garbagetruck.chaos.simulator.result import Result, Verdict
 from garbagetruck.chaos.simulator.settings import draw_settings
 from garbagetruck.chaos.simulator.store import ObjectStore
-from garbagetruck.chaos.simulator.world import NS_PER_S, Process, ProcessClock, World
+from garbagetruck.chaos.simulator.world import Process, ProcessClock, World
 from garbagetruck.cluster.config.checks import raft_settings
 from garbagetruck.cluster.config.settings import AccessSection
 from garbagetruck.cluster.machine.model import Bounds

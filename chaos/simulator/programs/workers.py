@@ -7,6 +7,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from garbagetruck.base.units import NS_PER_S
 from garbagetruck.chaos.simulator.network import Network
 from garbagetruck.chaos.simulator.nodes import node_of
 from garbagetruck.chaos.simulator.programs.channels import BALANCER, Transport
@@ -14,7 +15,7 @@ from garbagetruck.chaos.simulator.programs.program import Application, connect
 from garbagetruck.chaos.simulator.programs.worker_oracle import WorkerOracle
 from garbagetruck.chaos.simulator.raft.host import Host
 from garbagetruck.chaos.simulator.store import STORE
-from garbagetruck.chaos.simulator.world import NS_PER_S, Process, ProcessClock
+from garbagetruck.chaos.simulator.world import Process, ProcessClock
 from garbagetruck.chaos.worker_steps import Mishap, Reached, Step, StepReader
 from garbagetruck.client import Task
 from garbagetruck.cluster.cleanup.registry import Registered

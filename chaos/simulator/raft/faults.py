@@ -9,10 +9,11 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
+from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.simulator.network import Network
 from garbagetruck.chaos.simulator.raft.host import DISK_ERRORS, Host
 from garbagetruck.chaos.simulator.raft.oracle import RaftOracle
-from garbagetruck.chaos.simulator.world import NS_PER_MS, World
+from garbagetruck.chaos.simulator.world import World
 from garbagetruck.cluster.raft.log import Role
 
 EPISODES = (5, 12)

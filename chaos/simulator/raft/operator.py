@@ -11,10 +11,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
+from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.simulator.raft.electorate import Electorate
 from garbagetruck.chaos.simulator.raft.host import Host
 from garbagetruck.chaos.simulator.raft.node import Cluster, RaftNode
-from garbagetruck.chaos.simulator.world import NS_PER_MS, World
+from garbagetruck.chaos.simulator.world import World
 from garbagetruck.cluster.raft.log import AddVoter, RemoveVoter, Role, SealVoters
 
 NAMES = ("n1", "n2", "n3", "n4", "n5", "n6", "n7")

@@ -6,9 +6,10 @@ does not accept the new one. The node must exit whatever else goes wrong, and no
 
 from collections.abc import Callable, Sequence
 
+from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.simulator.raft.host import Host
 from garbagetruck.chaos.simulator.raft.operator import Operator
-from garbagetruck.chaos.simulator.world import NS_PER_MS, World
+from garbagetruck.chaos.simulator.world import World
 
 LOST_MS = (1_300, 2_500)
 AGAIN_MS = 100

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from functools import partial
 
+from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.chaos.simulator.network import Network
 from garbagetruck.chaos.simulator.raft.electorate import VoterView
 from garbagetruck.chaos.simulator.raft.faults import Faults
@@ -13,7 +14,7 @@ from garbagetruck.chaos.simulator.raft.oracle import RaftOracle
 from garbagetruck.chaos.simulator.raft.refounding import Refounding
 from garbagetruck.chaos.simulator.raft.wires import Wires
 from garbagetruck.chaos.simulator.result import Result, Verdict
-from garbagetruck.chaos.simulator.world import NS_PER_MS, NS_PER_S, World
+from garbagetruck.chaos.simulator.world import World
 from garbagetruck.cluster.raft.pysyncobj import virtual_time
 from garbagetruck.cluster.raft.settings import RaftSettings
 

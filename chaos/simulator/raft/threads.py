@@ -8,8 +8,9 @@ from typing import Any, ParamSpec, TypeVar, cast
 
 from typing_extensions import override
 
+from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.simulator.disk import PowerLoss
-from garbagetruck.chaos.simulator.world import NS_PER_MS, Process, RandomStream, World
+from garbagetruck.chaos.simulator.world import Process, RandomStream, World
 from garbagetruck.cluster.raft.errors import DiskFailed
 from garbagetruck.cluster.raft.journal.writer import JournalWriter
 

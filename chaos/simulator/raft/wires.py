@@ -16,8 +16,9 @@ from typing import Any
 
 from typing_extensions import override
 
+from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.simulator.network import Network
-from garbagetruck.chaos.simulator.world import NS_PER_MS, Process, RandomStream, World
+from garbagetruck.chaos.simulator.world import Process, RandomStream, World
 from garbagetruck.cluster.raft.network import Link, LinkOwner
 from garbagetruck.cluster.raft.network import Network as RaftNetwork
 from garbagetruck.cluster.raft.settings import Member

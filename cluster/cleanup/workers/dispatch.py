@@ -19,9 +19,9 @@ from functools import partial
 from typing import NamedTuple
 
 from garbagetruck.base.durations import format_duration
+from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.cleanup.ledger import Ledger
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
-from garbagetruck.cluster.cleanup.scheduling import NS_PER_MS
 from garbagetruck.cluster.cleanup.workers.assignment import Assignment, NoWorker, StandIn
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
 from garbagetruck.cluster.cleanup.workers.roster import Roster, Worker

@@ -12,12 +12,13 @@ from typing import Any, TypeAlias
 
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.plurals import counted
+from garbagetruck.base.units import HOUR_MS
 from garbagetruck.cluster.api.errors import CallError, invalid, of_refusal
 from garbagetruck.cluster.machine import features
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
 from garbagetruck.cluster.observe.console.pages import GLANCE_ROWS_MAX, ROWS_MAX, WAITING, is_sample, is_silent
 from garbagetruck.cluster.observe.console.rendering import resource_link
-from garbagetruck.cluster.observe.console.visit import HOUR_MS, Visit, sizes
+from garbagetruck.cluster.observe.console.visit import Visit, sizes
 from garbagetruck.v1 import cleanup_pb2
 
 PREVIEW_ROWS_MAX = 1_000

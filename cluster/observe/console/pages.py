@@ -5,10 +5,11 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeAlias
 
 from garbagetruck.base.durations import format_remaining
+from garbagetruck.base.units import HOUR_MS
 from garbagetruck.cluster.api.errors import CallError, invalid
 from garbagetruck.cluster.machine.queries import HOLDER_SAMPLE_MAX
 from garbagetruck.cluster.observe.console.rendering import link, word
-from garbagetruck.cluster.observe.console.visit import HOUR_MS, Listing, Visit, sizes
+from garbagetruck.cluster.observe.console.visit import Listing, Visit, sizes
 from garbagetruck.v1 import event_pb2, resource_pb2
 
 Context: TypeAlias = dict[str, Any]

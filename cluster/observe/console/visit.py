@@ -28,7 +28,6 @@ from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.queries import SCANNED_ROWS_MAX, Summary
 from garbagetruck.v1 import header_pb2
 
-HOUR_MS = 3_600_000
 LIST_ROWS_MAX = 4 * SCANNED_ROWS_MAX
 """A list makes no further call after its calls may have looked at this many rows."""
 CALL_ROWS = 500

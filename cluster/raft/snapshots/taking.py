@@ -21,6 +21,7 @@ from random import Random
 
 import structlog
 
+from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.raft.journal.log import Journal
 from garbagetruck.cluster.raft.pysyncobj import Compaction
 from garbagetruck.cluster.raft.settings import Identity, RaftSettings
@@ -35,7 +36,6 @@ INTERVAL_SPREAD = 1.0
 IDLE_SHARE = 0.125
 """Growth, as a share of the bounds, that is worth a snapshot once `snapshot_interval` has passed since the last."""
 ID_BYTES = 16
-_NS_PER_MS = 1_000_000
 
 _log = structlog.get_logger(__name__)
 
@@ -137,7 +137,7 @@ class SnapshotSchedule:
         )
 
     def _age_ms(self) -> int:
-        return (self._monotonic_ns() - self._taken_ns) // _NS_PER_MS
+        return (self._monotonic_ns() - self._taken_ns) // NS_PER_MS
 
     def describe(self, index: int) -> SnapshotHeader | None:
         """The header for a snapshot at `index`; None if there can be none, as after installing a newer one."""

@@ -1,7 +1,7 @@
 """Builds histories for tests, with one short call for each kind of event. Times are milliseconds."""
 
+from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.history import (
-    NS_PER_MS,
     Attempt,
     Cleaned,
     Disturbance,

@@ -1,7 +1,8 @@
 """What a span of acquires took, and whether it is more than noise."""
 
+from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.checkers.latency import NOISE_MS, SAMPLES_MIN, Latency, latency_of
-from garbagetruck.chaos.history import NS_PER_MS, Outcome, Verb
+from garbagetruck.chaos.history import Outcome, Verb
 from tests.unit.chaos.telling import Story
 
 

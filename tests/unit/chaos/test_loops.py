@@ -3,7 +3,8 @@
 import asyncio
 from contextlib import asynccontextmanager
 
-from garbagetruck.chaos.simulator.world import NS_PER_S, Process, ProcessClock, World
+from garbagetruck.base.units import NS_PER_S
+from garbagetruck.chaos.simulator.world import Process, ProcessClock, World
 
 
 def test_a_task_that_waits_in_the_exit_of_a_context_manager_is_unwound():

@@ -2,9 +2,10 @@
 
 import random
 
+from garbagetruck.base.units import NS_PER_S
 from garbagetruck.chaos.simulator.network import Network
 from garbagetruck.chaos.simulator.remote_storage import RemoteStorage
-from garbagetruck.chaos.simulator.world import NS_PER_S, Process, ProcessClock, World
+from garbagetruck.chaos.simulator.world import Process, ProcessClock, World
 from garbagetruck.storage.errors import StorageTimedOut
 from garbagetruck.storage.memory import MemoryStorage, Vault
 

@@ -1,8 +1,9 @@
 """The simulated connections between nodes obey the network's faults."""
 
+from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.simulator.network import Network
 from garbagetruck.chaos.simulator.raft.wires import Wires
-from garbagetruck.chaos.simulator.world import NS_PER_MS, World
+from garbagetruck.chaos.simulator.world import World
 
 
 def test_a_slow_link_delays_one_direction_between_two_nodes():

@@ -11,7 +11,8 @@ import grpc.aio
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from garbagetruck.chaos.processes.clocks import FOLLOWED, LOOK_NS, NS_PER_MS, NS_PER_S, UnreliableClocks
+from garbagetruck.base.units import NS_PER_MS, NS_PER_S
+from garbagetruck.chaos.processes.clocks import FOLLOWED, LOOK_NS, UnreliableClocks
 from garbagetruck.chaos.processes.orders import Orders
 from garbagetruck.cluster.node.__main__ import main
 from garbagetruck.cluster.node.world import SYSTEM_CLOCKS, Clocks

@@ -11,9 +11,10 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
+from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.cli.app import app
 from garbagetruck.cli.bench import lifecycle, load
-from garbagetruck.cli.bench.load import NS_PER_MS, NS_PER_S, Cost, Probe, Run, Samples, in_background, median_row, paced
+from garbagetruck.cli.bench.load import Cost, Probe, Run, Samples, in_background, median_row, paced
 from garbagetruck.cli.bench.scenarios import SCENARIOS
 from garbagetruck.cli.bench.subject import processor_s, resident_mib, with_descendants
 from garbagetruck.cli.commands.bench import choose, table

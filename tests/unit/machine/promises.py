@@ -3,7 +3,8 @@
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from garbagetruck.chaos.model import NS_PER_MS, LeaseModel, Lifetime, Promise
+from garbagetruck.base.units import NS_PER_MS
+from garbagetruck.chaos.model import LeaseModel, Lifetime, Promise
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import KEPT, LeaseState, ReportResult, ResourceState
 from garbagetruck.cluster.machine.operations import (

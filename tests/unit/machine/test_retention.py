@@ -2,10 +2,10 @@
 
 import pytest
 
+from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster.machine.model import Bounds, CleanupSettings, EventType, ReportResult
 from garbagetruck.cluster.machine.operations import ReleaseLeases, Verdict
 from garbagetruck.cluster.machine.outcomes import Reason, ResourceChanged
-from garbagetruck.cluster.machine.validation import DAY_MS
 from tests.support import integrity
 from tests.support.machine_driver import MachineDriver, accepted, file, refused
 from tests.unit.machine.fleets import Fleet

@@ -5,8 +5,9 @@ import os
 
 import pytest
 
+from garbagetruck.base.units import MIB
 from garbagetruck.cluster.config.values import InvalidValueError, size
-from garbagetruck.cluster.node.memory import MIB, MemoryAlarm, ProcessMemory
+from garbagetruck.cluster.node.memory import MemoryAlarm, ProcessMemory
 from tests.support.fake_memory import Process
 from tests.support.integrity import restored
 from tests.support.machine_driver import MachineDriver, file
