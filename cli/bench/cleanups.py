@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 
+from garbagetruck.base.batching import batched
 from garbagetruck.cli.bench import minio
 from garbagetruck.cli.bench.load import (
     BenchError,
@@ -22,13 +23,13 @@ from garbagetruck.cli.bench.load import (
     paced,
 )
 from garbagetruck.cli.bench.subject import (
+    BATCH_ITEMS_MAX,
     CALL_TIMEOUT_S,
     LEASE_TTL_MS,
     LONG_WAIT_S_MAX,
     NAMESPACE,
     SETUP_TIMEOUT_S,
     Subject,
-    batches,
     new_id,
     processor_s,
     running,
@@ -128,7 +129,7 @@ async def _make_due(subject: Subject, leases: Sequence[str]) -> None:
     """Pause cleanups, release the leases, and wait until the resource of each is due."""
     pause = cleanup_pb2.PauseRequest(namespace=CLEANED, request_id=new_id(), reason="bench")
     await subject.leader.cleanup.Pause(pause, timeout=SETUP_TIMEOUT_S)
-    for lease_ids in batches(leases):
+    for lease_ids in batched(leases, BATCH_ITEMS_MAX):
         request = lease_pb2.BatchReleaseRequest(namespace=CLEANED, request_id=new_id(), lease_ids=lease_ids)
         await subject.leader.lease.BatchRelease(request, timeout=SETUP_TIMEOUT_S)
     await until_usage([subject.leader], CLEANED, "due", len(leases))

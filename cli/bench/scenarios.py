@@ -12,6 +12,7 @@ from typing import Any, Protocol
 import grpc.aio
 
 import garbagetruck
+from garbagetruck.base.batching import batched
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.cli.bench import cleanups, keeps, lifecycle, workers
 from garbagetruck.cli.bench.load import (
@@ -29,6 +30,7 @@ from garbagetruck.cli.bench.load import (
     waiting,
 )
 from garbagetruck.cli.bench.subject import (
+    BATCH_ITEMS_MAX,
     CALL_TIMEOUT_S,
     LEASE_TTL_MS,
     LONG_WAIT_S_MAX,
@@ -37,7 +39,6 @@ from garbagetruck.cli.bench.subject import (
     SETUP_TIMEOUT_S,
     Subject,
     Throwaway,
-    batches,
     new_id,
     processor_s,
     read_locally,
@@ -127,7 +128,7 @@ async def renew_batch(subject: Subject, run: Run) -> list[Row]:
         return len((await subject.leader.lease.BatchRenew(request, timeout=CALL_TIMEOUT_S)).errors)
 
     return [
-        await run.measure(partial(call, enumerate(itertools.cycle(batches(leases, size)))), level, batch=size)
+        await run.measure(partial(call, enumerate(itertools.cycle(batched(leases, size)))), level, batch=size)
         | {"batch": size}
         for size, level in BATCHES
     ]
@@ -208,7 +209,7 @@ async def _expire(subject: Subject, run: Run, namespace: str, count: int, holder
 
     async with in_background(probe.run(subject.acquire)):
         with run.timed() as cost:
-            await asyncio.gather(*map(shorten, batches(leases)))
+            await asyncio.gather(*map(shorten, batched(leases, BATCH_ITEMS_MAX)))
             deadline_ns = max(sent_ns) + EXPIRY_TTL_MS * NS_PER_MS  # the earliest time at which the last lease may end
             await asyncio.sleep((deadline_ns - time.perf_counter_ns()) / NS_PER_S - POLL_BEFORE_S)
             ended_ns = await until_usage(nodes, namespace, "leases", 0, poll_s=POLL_S)
@@ -358,7 +359,7 @@ async def memory(subject: Subject, run: Run) -> list[Row]:
     """Operations are the leases taken; percentiles cover all calls of the probe."""
     empty_mib = subject.processes.resident_mib_max()
     leases, cost = await _fill(subject, run)
-    filled_mib, parts, probe = subject.processes.resident_mib_max(), batches(leases), Probe()
+    filled_mib, parts, probe = subject.processes.resident_mib_max(), list(batched(leases, BATCH_ITEMS_MAX)), Probe()
 
     async def renewer(number: int) -> None:
         due_s = time.perf_counter()

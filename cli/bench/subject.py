@@ -25,6 +25,7 @@ from pathlib import Path
 
 import grpc.aio
 
+from garbagetruck.base.batching import batched
 from garbagetruck.base.units import KIB
 from garbagetruck.chaos.processes.lifetime import PR_SET_PDEATHSIG
 from garbagetruck.cli.bench.load import BenchError, Span, waiting
@@ -390,8 +391,7 @@ class Subject:
         await self.make_namespace(namespace)
         group = group or secrets.token_hex(4)
         ids: list[str] = []
-        for first in range(0, count, BATCH_ITEMS_MAX):
-            numbers = range(first, min(count, first + BATCH_ITEMS_MAX))
+        for numbers in batched(range(count), BATCH_ITEMS_MAX):
             items = [self._item(f"{self.holder}/{group}/{number}", handler) for number in numbers]
             for number, item in zip(numbers, items, strict=True):
                 if holders:
@@ -439,10 +439,6 @@ class Subject:
 
 def new_id() -> str:
     return secrets.token_hex(16)
-
-
-def batches(ids: Sequence[str], size: int = BATCH_ITEMS_MAX) -> list[Sequence[str]]:
-    return [ids[first : first + size] for first in range(0, len(ids), size)]
 
 
 async def until_usage(

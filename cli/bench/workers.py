@@ -16,6 +16,7 @@ from pathlib import Path
 import grpc.aio
 
 import garbagetruck
+from garbagetruck.base.batching import batched
 from garbagetruck.base.hosts import ensure_host_id
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.cli.bench.load import BenchError, Row, Run, Samples, in_background, milliseconds, waiting
@@ -111,9 +112,8 @@ async def _while_falling_due(hosts: Hosts, run: Run, leases: Sequence[str], shor
     """
     run.note("letting them expire together, while leases of the present hosts are released")
     subject, deadline_ns = hosts.subject, time.perf_counter_ns() + round((1 + shortening_s) * NS_PER_S)
-    for first in range(0, len(leases), BATCH_ITEMS_MAX):
+    for lease_ids in batched(leases, BATCH_ITEMS_MAX):
         ttl_ms = max(1_000, (deadline_ns - time.perf_counter_ns()) // NS_PER_MS)
-        lease_ids = leases[first : first + BATCH_ITEMS_MAX]
         request = lease_pb2.BatchRenewRequest(namespace=ABSENT, lease_ids=lease_ids, ttl_ms=ttl_ms)
         if errors := (await subject.leader.lease.BatchRenew(request, timeout=SETUP_TIMEOUT_S)).errors:
             raise BenchError(f"a renewal was refused: {errors[0].status.message}")
@@ -214,7 +214,7 @@ async def _count(hosts: Hosts, *, orphans: int, absent_hosts: int) -> Row:
 async def _acquire(subject: Subject, namespace: str, places: Sequence[tuple[str, str]]) -> list[str]:
     """Lease each path on its host, and return the leases' ids."""
     ids: list[str] = []
-    for first in range(0, len(places), BATCH_ITEMS_MAX):
+    for batch in batched(places, BATCH_ITEMS_MAX):
         items = [
             lease_pb2.AcquireItem(
                 resource=path,
@@ -222,7 +222,7 @@ async def _acquire(subject: Subject, namespace: str, places: Sequence[tuple[str,
                 ttl_ms=LEASE_TTL_MS,
                 cleanup=cleanup_spec_pb2.CleanupSpec(handler=HANDLER, parameters={"host": host, "path": path}),
             )
-            for host, path in places[first : first + BATCH_ITEMS_MAX]
+            for host, path in batch
         ]
         ids += await subject.acquire_items(namespace, items)
     return ids

@@ -10,6 +10,7 @@ from typing import Annotated, Any
 
 import typer
 
+from garbagetruck.base.batching import batched
 from garbagetruck.base.durations import format_duration, format_remaining
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import printable
@@ -710,13 +711,13 @@ def _settle(invocation: Bulk, verdict: Verdict, reason: str, actor: str, *, reta
     report = Report(verdict.value, len(found), more, retargeted=[] if retarget else None)
 
     async def work(truck: Truck) -> None:
-        progress = Progress()
-        for start in range(0, len(found), BATCH_ITEMS_MAX):
-            batch = found[start : start + BATCH_ITEMS_MAX]
+        progress, sent = Progress(), 0
+        for batch in batched(found, BATCH_ITEMS_MAX):
             errors = await truck.cleanups.settle_many(batch, verdict, reason=reason, actor=actor, retarget=retarget)
             for each, error in zip(batch, errors, strict=True):
                 report.count(each, error)
-            progress.note(f"{start + len(batch):,} of {len(found):,}")
+            sent += len(batch)
+            progress.note(f"{sent:,} of {len(found):,}")
 
     try:
         if found:

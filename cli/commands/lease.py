@@ -7,6 +7,7 @@ from typing import Annotated, Any
 
 import typer
 
+from garbagetruck.base.batching import batched
 from garbagetruck.base.durations import format_duration, format_remaining
 from garbagetruck.base.plurals import counted
 from garbagetruck.cli.arguments.cleanups import about, read_cleanups
@@ -291,8 +292,7 @@ def _note_waiting(invocation: Invocation) -> None:
 async def _of_sessions(truck: Truck, ids: Sequence[str]) -> set[str]:
     """The leases that belong to a session, or may: the command line is never the holder of those."""
     found: set[str] = set()
-    for start in range(0, len(ids), READS_AT_ONCE_MAX):
-        part = ids[start : start + READS_AT_ONCE_MAX]
+    for part in batched(ids, READS_AT_ONCE_MAX):
         leases = await asyncio.gather(*map(truck.get_lease, part), return_exceptions=True)
         for lease_id, lease in zip(part, leases, strict=True):
             if not isinstance(lease, Lease | Refused):

@@ -8,6 +8,7 @@ import typer
 
 from garbagetruck.base.durations import format_duration
 from garbagetruck.base.plurals import counted
+from garbagetruck.base.units import MIB
 from garbagetruck.cli.arguments.flags import CONFIRMATION, MUTATION, PAGING, Invocation, can_ask, command, duration
 from garbagetruck.cli.calling import call, print_listing
 from garbagetruck.cli.output import shapes
@@ -191,7 +192,7 @@ def limits_(
     }
     given = {name: value for name, value in wanted.items() if value is not None}
     before = call(invocation, lambda truck: truck.status())
-    if keeps_mib_max is not None and keeps_mib_max * shapes.MIB < before.keeps.bytes:
+    if keeps_mib_max is not None and keeps_mib_max * MIB < before.keeps.bytes:
         invocation.confirm(
             f"The memory of keeps falls from {before.bounds.keeps_mib_max} to {keeps_mib_max} MiB, and "
             f"{'the oldest' if keeps_mib_max else 'all'} of {counted(before.keeps.count, 'keep')} will be forgotten. "

@@ -16,12 +16,12 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import asdict, dataclass, field
 from functools import partial
-from itertools import islice
 from os.path import commonprefix
 from typing import Annotated, NoReturn, TypeVar
 
 import typer
 
+from garbagetruck.base.batching import batched
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.reading import TextError
 from garbagetruck.cli.arguments.flags import Invocation, command, duration
@@ -275,7 +275,7 @@ async def _check_with_node(wanted: Iterator[ImportLine], holder: str, report: Im
     progress = Progress()
 
     async def check() -> None:
-        while batch := list(islice(wanted, BATCH_LINES_MAX)):
+        for batch in batched(wanted, BATCH_LINES_MAX):
             errors = await truck.check_acquires([_request_of(each, holder) for each in batch])
             for line, error in zip(batch, errors, strict=True):
                 if error is not None and not isinstance(error, DENIED):
@@ -317,7 +317,7 @@ def _import(
     progress = Progress()
 
     async def send(truck: Truck, name: str, leased: Trials | None) -> None:
-        while batch := list(islice(wanted, BATCH_LINES_MAX)):
+        for batch in batched(wanted, BATCH_LINES_MAX):
             unfinished.add(batch[0].line)
             try:
                 await import_batch(truck, batch, name, report, leased)

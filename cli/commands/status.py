@@ -11,6 +11,7 @@ import typer
 
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import printable
+from garbagetruck.base.units import MIB
 from garbagetruck.cli.arguments.flags import Invocation, Output, chooser, command
 from garbagetruck.cli.calling import call
 from garbagetruck.cli.exits import Exit
@@ -119,9 +120,7 @@ def _summary(shown: shapes.Fields) -> Iterator[str]:
 def _memory(keeps: shapes.Fields) -> str:
     if not keeps["remembered"]:
         return "not remembered, so a later lease with the same cleanup makes a kept thing temporary again"
-    used = (
-        f"{keeps['count']:,} remembered in {keeps['bytes'] / shapes.MIB:.1f} of {keeps['bytes_max'] // shapes.MIB} MiB"
-    )
+    used = f"{keeps['count']:,} remembered in {keeps['bytes'] / MIB:.1f} of {keeps['bytes_max'] // MIB} MiB"
     since = events.time_or_cluster_time(keeps["since_at"], keeps["since_ms"])
     reach = f"all since {since if keeps['since_ms'] else 'the cluster was founded'}"
     return f"{used}, {reach}" + (f"; {keeps['forgotten']:,} older ones were forgotten" if keeps["forgotten"] else "")

@@ -12,6 +12,7 @@ from typing import Annotated
 
 import typer
 
+from garbagetruck.base.batching import batched
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import printable
 from garbagetruck.cli.arguments.flags import CONFIRMATION, LOCAL, Invocation, Output, chooser, command, moment
@@ -340,8 +341,8 @@ def _print(
     output: Output, trash: RootTrash, entries: Sequence[Entry], columns: Sequence[Column], **fields: object
 ) -> None:
     printer = ListPrinter(output, "entries", columns, "path")
-    for start in range(0, len(entries), ROWS_PER_PRINT):
-        printer.add([_shape(trash, each) for each in entries[start : start + ROWS_PER_PRINT]])
+    for batch in batched(entries, ROWS_PER_PRINT):
+        printer.add([_shape(trash, each) for each in batch])
     printer.finish("", **fields)
 
 

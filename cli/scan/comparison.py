@@ -11,6 +11,7 @@ from dataclasses import replace
 from itertools import islice
 from typing import TypeVar
 
+from garbagetruck.base.batching import batched
 from garbagetruck.cli.arguments.hosting import Hosting
 from garbagetruck.cli.importing.lines import RESOURCE_BYTES_MAX
 from garbagetruck.cli.listings import Pattern, Row, Template
@@ -167,7 +168,7 @@ class Comparison:
         """Since the listing, things were uploaded, written again, and cleaned."""
         inventory = self.inventory
         suspects = iter([*(key for key, _ in inventory.unexplained()), *inventory.unmatched])
-        while some := list(islice(suspects, self.store.names_per_look_max)):
+        for some in batched(suspects, self.store.names_per_look_max):
             keys = {name: key for key in some if (name := self._name_in_store(key)) is not None}
             for name, modified_s in self.store.look_again(list(keys)):
                 if name in keys:

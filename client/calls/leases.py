@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import Any, overload
 from weakref import WeakValueDictionary
 
+from garbagetruck.base.batching import batched
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.client.connection import Answer, final_error, item_errors
 from garbagetruck.client.connection.caller import (
@@ -175,8 +176,8 @@ class Leases:
         if isinstance(leases, One):
             return await self._renew_one(lease_id_of(leases), ttl, timeout)
         results: list[float | GarbageTruckError] = []
-        for start in range(0, len(leases), BATCH_ITEMS_MAX):
-            ids = [lease_id_of(lease) for lease in leases[start : start + BATCH_ITEMS_MAX]]
+        for batch in batched(leases, BATCH_ITEMS_MAX):
+            ids = [lease_id_of(lease) for lease in batch]
             with self._held.renewing(ids.copy, ttl):
                 answer = await self._calls.renew_many(ids, ttl, timeout)
             results += self._note_renewals(ids, answer, ttl)
@@ -252,8 +253,8 @@ class Leases:
             self._held.note_release(lease_id, None, on_behalf=on_behalf)
             return None
         results: list[GarbageTruckError | None] = []
-        for start in range(0, len(leases), BATCH_ITEMS_MAX):
-            ids = [lease_id_of(lease) for lease in leases[start : start + BATCH_ITEMS_MAX]]
+        for batch in batched(leases, BATCH_ITEMS_MAX):
+            ids = [lease_id_of(lease) for lease in batch]
             answer = await self._calls.release_many(
                 ids, timeout, keep_resource=keep_resource, on_behalf=on_behalf, reason=reason
             )

@@ -12,6 +12,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 
+from garbagetruck.base.batching import batched
 from garbagetruck.client.calls.leases import BATCH_ITEMS_MAX, LeaseCalls, batches
 from garbagetruck.client.calls.services import Resources
 from garbagetruck.client.connection import Incarnation, final_error, incarnation_of_answer
@@ -65,8 +66,8 @@ class Recovery:
     async def recover(self, members: Iterable[Member]) -> None:
         """Make sure that the cluster has each wanted lease, or that it is lost. Repeat it after an error."""
         wanted = [each for each in members if each.is_wanted]
-        for start in range(0, len(wanted), BATCH_ITEMS_MAX):
-            restored, expired = await self._missing(wanted[start : start + BATCH_ITEMS_MAX])
+        for batch in batched(wanted, BATCH_ITEMS_MAX):
+            restored, expired = await self._missing(batch)
             requests = {each: _anew(each) for each in await self._not_cleaned(restored)}
             await self._acquire(requests | {each: _back(each) for each in expired})
 
@@ -112,8 +113,7 @@ class Recovery:
     async def _not_cleaned(self, members: Sequence[Member]) -> list[Member]:
         """Drop the members whose resource was cleaned: an acquire would start a new generation of it."""
         left: list[Member] = []
-        for start in range(0, len(members), READS_AT_ONCE_MAX):
-            batch = members[start : start + READS_AT_ONCE_MAX]
+        for batch in batched(members, READS_AT_ONCE_MAX):
             states = await asyncio.gather(*(self._state(each.lease.resource) for each in batch))
             for member, state in zip(batch, states, strict=True):
                 if state is ResourceState.CLEANED:

@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 
+from garbagetruck.base.batching import batched
 from garbagetruck.client.calls.leases import BATCH_ITEMS_MAX, LeaseCalls, Leases, item_of
 from garbagetruck.client.calls.services import Sessions
 from garbagetruck.client.connection import (
@@ -280,8 +281,7 @@ class Registration:
         return [each for each in self.members.values() if each.wish is Wish.RELEASE or (drops and each.is_dropped)]
 
     async def _release(self, unused: list[Member], within_s: float) -> None:
-        for start in range(0, len(unused), BATCH_ITEMS_MAX):
-            batch = unused[start : start + BATCH_ITEMS_MAX]
+        for batch in batched(unused, BATCH_ITEMS_MAX):
             answer = await self._lease_calls.release_many([each.lease.id for each in batch], within_s)
             if not self._is_complete(self.session_id, incarnation_of_answer(answer.message)):
                 return  # the next heartbeat first registers what this incarnation lacks

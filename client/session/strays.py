@@ -7,6 +7,7 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from garbagetruck.base.batching import batched
 from garbagetruck.client.calls.leases import BATCH_ITEMS_MAX, LeaseCalls
 from garbagetruck.client.connection import item_errors
 from garbagetruck.client.connection.caller import Caller
@@ -55,11 +56,11 @@ class Strays:
 
     async def release(self, within_s: float) -> None:
         """Try to release all, `within_s` seconds for each batch. Repeat it, one call at a time, until none is left."""
-        for ids in _batches(self.lease_ids):
+        for ids in batched(self.lease_ids, BATCH_ITEMS_MAX):
             refused = item_errors(await self._calls.release_many(ids, within_s, on_behalf=True))
             over = {each for position, each in enumerate(ids) if is_over(refused.get(position))}
             self.lease_ids = [each for each in self.lease_ids if each not in over]
-        for ids in _batches(list(self._acquires)):
+        for ids in batched(list(self._acquires), BATCH_ITEMS_MAX):
             await self._release_acquires(ids, within_s)
 
     async def _release_acquires(self, request_ids: list[str], within_s: float) -> None:
@@ -86,7 +87,3 @@ class Strays:
 def is_over(error: Exception | None) -> bool:
     """Whether a release that ended like this need not be repeated."""
     return isinstance(error, LeaseEnded | LeaseNotFound | None)
-
-
-def _batches(ids: list[str]) -> list[list[str]]:
-    return [ids[start : start + BATCH_ITEMS_MAX] for start in range(0, len(ids), BATCH_ITEMS_MAX)]

@@ -13,6 +13,7 @@ from typing import Any
 import structlog
 from msgspec.structs import replace
 
+from garbagetruck.base.batching import batched
 from garbagetruck.cluster.access.guard import Access
 from garbagetruck.cluster.errors import OperatingError, Overloaded
 from garbagetruck.cluster.gateway import Consistency, Gateway
@@ -130,9 +131,9 @@ class SignsOfLife:
         yield from dict.fromkeys(replace(each, lease_ids=(), session_ids=()) for each in wide)
         for (namespace, grant, keep, field), ids in groups.items():
             blank: Any = NoteRefusal(0, namespace, grant, keep=keep)
-            new = tuple(each for each in sorted(ids) if self._is_news(replace(blank, **{field: (each,)})))
-            for start in range(0, len(new), ITEMS_PER_OPERATION_MAX):
-                yield replace(blank, **{field: new[start : start + ITEMS_PER_OPERATION_MAX]})
+            new = [each for each in sorted(ids) if self._is_news(replace(blank, **{field: (each,)}))]
+            for batch in batched(new, ITEMS_PER_OPERATION_MAX):
+                yield replace(blank, **{field: tuple(batch)})
 
 
 def _size(sign: NoteRefusal) -> int:

@@ -8,6 +8,7 @@ Invariants:
 
 from collections.abc import Sequence
 
+from garbagetruck.base.batching import batched
 from garbagetruck.cluster.api import access, pages
 from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, Call
 from garbagetruck.cluster.api.errors import CallError
@@ -27,9 +28,9 @@ async def inspect_targets(
     call.check_items("items", len(request.items))
     machine = (await call.read()).machine  # each slice sees it as it is then, which is no older
     response, size_bytes = resource_pb2.InspectTargetsResponse(), 0
-    for start in range(0, len(request.items), ITEMS_PER_SLICE):
+    for batch in batched(request.items, ITEMS_PER_SLICE):
         await call.node.budget.wait("lists")
-        found = [_completed(call, each) for each in request.items[start : start + ITEMS_PER_SLICE]]
+        found = [_completed(call, each) for each in batch]
         valid = [each for each in found if isinstance(each, CleanupSpec)]
         if request.names_only:
             standings = iter([resource_pb2.STANDING_UNSPECIFIED] * len(valid))

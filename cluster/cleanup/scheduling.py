@@ -161,10 +161,6 @@ class Slots:
             del self._in_use[handler]
 
 
-ATTEMPTS_MAX = 1_000_000
-BURST_MAX = 100_000
-
-
 class Rates:
     """A token bucket for each handler that has a rate, full at first. Other handlers are not limited.
 

@@ -9,8 +9,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from garbagetruck.cluster.cleanup.scheduling import ATTEMPTS_MAX as RATE_ATTEMPTS_MAX
-from garbagetruck.cluster.cleanup.scheduling import BURST_MAX
 from garbagetruck.cluster.config.values import (
     ADDRESS,
     NAME,
@@ -27,6 +25,8 @@ from garbagetruck.cluster.handlers.settings import (
     ATTEMPT_TIMEOUT_MS_MAX,
     ATTEMPT_TIMEOUT_MS_MIN,
     ATTEMPTS_MAX,
+    BURST_MAX,
+    RATE_ATTEMPTS_MAX,
     SLOTS_MAX,
     HandlerSettings,
     Rate,

@@ -23,6 +23,8 @@ ATTEMPT_TIMEOUT_MS_MAX = 600_000
 TIMEOUT_MS_MIN = 10
 TIMEOUT_MS_MAX = 600_000
 ATTEMPTS_MAX = 1_000
+RATE_ATTEMPTS_MAX = 1_000_000
+BURST_MAX = 100_000
 EMBARGO_MS = 20 * 60_000
 """Linux retransmits a connection's unacknowledged data for about 16 minutes."""
 

@@ -20,6 +20,7 @@ from typing import TypeVar
 from isal import isal_zlib
 from msgspec.structs import replace
 
+from garbagetruck.base.batching import batched
 from garbagetruck.cluster.machine import cleanups, obstacles, sentences, snapshot
 from garbagetruck.cluster.machine.codec import FormatTooNew, Unreadable
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST, Features
@@ -85,8 +86,8 @@ def _prolong(state: State) -> None:
 
 def _restart_ttls(table: DeadlineTable[str, D], ids: Sequence[str], clock_ms: int) -> None:
     """Restart the TTLs of these rows in slices, so that the table is never in memory twice."""
-    for first in range(0, len(ids), PROLONGED_AT_ONCE):
-        rows = [table[each] for each in ids[first : first + PROLONGED_AT_ONCE]]
+    for batch in batched(ids, PROLONGED_AT_ONCE):
+        rows = [table[each] for each in batch]
         table.prolong({each.id: replace(each, deadline_ms=clock_ms + each.ttl_ms) for each in rows})
 
 

@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
+from garbagetruck.base.batching import batched
 from garbagetruck.cluster.handlers import STOPPED
 from garbagetruck.cluster.handlers.interface import ABSENT, CleanupCall, CleanupResult
 from garbagetruck.cluster.handlers.s3.batches import OBJECTS_MAX, Batches, fits_batch
@@ -100,7 +101,7 @@ class Removal:
                 elif outcome.retryable and not outcome.is_refusal:  # the others were refused, or not understood
                     self._in_doubt.add(found)
 
-        batches = [fitting[start : start + OBJECTS_MAX] for start in range(0, len(fitting), OBJECTS_MAX)]
+        batches = list(batched(fitting, OBJECTS_MAX))
         with self._batches.room(min(len(batches), REQUESTS_IN_FLIGHT_MAX)) as at_once:
             await self._for_each(batches, delete_batch, at_once)
         left = [each for each in objects if each not in settled]
