@@ -37,6 +37,7 @@ from garbagetruck.cluster.handlers.file import Markers
 from garbagetruck.cluster.handlers.interface import InvalidParametersError
 from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError
 from garbagetruck.cluster.machine import features
+from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import CleanupSpec, Resource
 from garbagetruck.cluster.machine.outcomes import Outcome
@@ -178,20 +179,12 @@ class NodeLedger(Ledger, ApplyListener):
         return self._machine.breaker(handler) is not None
 
     @override
-    def can_report_outcomes(self) -> bool:
-        return self._machine.features.cleanup_outcomes
+    def features(self) -> Features:
+        return self._machine.features
 
     @override
-    def can_set_embargoes(self) -> bool:
-        return features.at(min(self._machine.feature_level, self._machine.level)).embargoes
-
-    @override
-    def can_report_trash(self) -> bool:
-        return self._machine.features.trash_reports
-
-    @override
-    def can_keep(self) -> bool:
-        return self._machine.features.remembered_keeps
+    def readable(self) -> Features:
+        return features.at(min(self._machine.feature_level, self._machine.level))
 
     @override
     def is_kept(self, target: str) -> bool:

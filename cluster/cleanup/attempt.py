@@ -155,11 +155,11 @@ class Attempt:
                 self._decide(CleanupResult.failed("not observed: the handler gave no valid identity"))
             case NotStarted():
                 return False
-            case Keep() if ledger.can_keep():
+            case Keep() if ledger.features().remembered_keeps:
                 self.operation = keep_of(self._resource, error)
             case Keep() | NotYet():
                 self._postpone(error if isinstance(error, NotYet) else NotYet(before_keeps(error)))
-                return ledger.can_report_outcomes()
+                return ledger.features().cleanup_outcomes
             case ObservationError(retryable=retryable, of_target=of_target):
                 self._decide(CleanupResult.failed(f"not observed: {error}", retryable=retryable, of_target=of_target))
             case _:
@@ -208,7 +208,7 @@ class Attempt:
         duration_ms = self.timeout_ms + MARGIN_MS
         if not isinstance(found, str):
             return ClaimCleanup(*of, duration_ms, ABSENT)  # `clean` is not called, so no embargo is needed
-        if (embargo_ms := self._registered.embargo_ms(self.parameters)) and self._context.ledger.can_set_embargoes():
+        if (embargo_ms := self._registered.embargo_ms(self.parameters)) and self._context.ledger.readable().embargoes:
             return ClaimCleanup(*of, duration_ms, found, embargo_ms)
         return ClaimCleanup(*of, duration_ms, found)
 
@@ -287,7 +287,7 @@ class Attempt:
             self._set_report(not_attempted(key, token, str(error)))
         elif not isinstance(error, Keep):
             self._set_report(report_of(key, token, CleanupResult.failed(self._fault(result, error))))
-        elif self._context.ledger.can_keep():
+        elif self._context.ledger.features().remembered_keeps:
             self._set_report(keep_report_of(key, token, error))
         else:
             waits = CleanupResult.accepted(before_keeps(error), put_off=True, untouched=True)
@@ -316,8 +316,8 @@ class Attempt:
         if self._context.is_over():  # the handler has swallowed its cancellation
             return
         self._report, ledger = report, self._context.ledger
-        readable = report if ledger.can_report_outcomes() else before_outcomes(report)
-        is_early = readable.trash_until_ms and not ledger.can_report_trash()
+        readable = report if ledger.features().cleanup_outcomes else before_outcomes(report)
+        is_early = readable.trash_until_ms and not ledger.features().trash_reports
         self.operation = before_trash(readable) if is_early else readable
 
     def _limit_attempts(self, report: ReportCleanup) -> ReportCleanup:

@@ -9,6 +9,7 @@ Must not know: how proposals are replicated, what a handler is.
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Protocol
 
+from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.model import Resource
 from garbagetruck.cluster.machine.operations import (
     ClaimCleanup,
@@ -58,17 +59,11 @@ class Ledger(Protocol):
     def has_breaker(self, handler: str) -> bool:
         """Whether the handler's breaker is open. If so, `waiting` offers candidates for one trial."""
 
-    def can_report_outcomes(self) -> bool:
-        """Whether every member can read detailed reports and `PostponeCleanup` by now."""
+    def features(self) -> Features:
+        """The features that the cluster uses. An operation or a field of another one must not be proposed."""
 
-    def can_set_embargoes(self) -> bool:
-        """Whether every member can read a claim with an embargo by now."""
-
-    def can_keep(self) -> bool:
-        """Whether every member can read `KeepCleanup` and `ReportResult.KEEP` by now."""
-
-    def can_report_trash(self) -> bool:
-        """Whether every member can read `ReportCleanup.trash_until_ms` by now."""
+    def readable(self) -> Features:
+        """The features that every member can read by now, even if the cluster has not used them yet."""
 
     def is_kept(self, target: str) -> bool:
         """Whether the cluster remembers a keep of this target. If so, it cannot be claimed."""

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing_extensions import override
 
 from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger
+from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.model import Resource
 from garbagetruck.cluster.machine.operations import Operation
 from garbagetruck.cluster.machine.outcomes import Outcome
@@ -57,20 +58,12 @@ class MachineLedger(Ledger):
         return self.driver.machine.breaker(handler) is not None
 
     @override
-    def can_report_outcomes(self) -> bool:
-        return self.driver.machine.features.cleanup_outcomes
+    def features(self) -> Features:
+        return self.driver.machine.features
 
     @override
-    def can_set_embargoes(self) -> bool:
-        return self.driver.machine.readable.embargoes
-
-    @override
-    def can_report_trash(self) -> bool:
-        return self.driver.machine.features.trash_reports
-
-    @override
-    def can_keep(self) -> bool:
-        return self.driver.machine.features.remembered_keeps
+    def readable(self) -> Features:
+        return self.driver.machine.readable
 
     @override
     def is_kept(self, target: str) -> bool:

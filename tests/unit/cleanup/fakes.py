@@ -11,6 +11,7 @@ from typing_extensions import override
 from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger
 from garbagetruck.cluster.cleanup.meter import AttemptEnd, NullMeter
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler, InvalidParametersError
+from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.model import Claim, CleanupSpec, ReportResult, Resource, ResourceKey, ResourceState
 from garbagetruck.cluster.machine.operations import ClaimCleanup, OpenBreaker, PostponeCleanup, ReportCleanup
 from garbagetruck.cluster.machine.outcomes import (
@@ -156,20 +157,12 @@ class FakeLedger(Ledger):
         return handler in self.breakers
 
     @override
-    def can_report_outcomes(self) -> bool:
-        return self.reads_outcomes
+    def features(self) -> Features:
+        return Features(Features.cleanup_outcomes.level - (not self.reads_outcomes))
 
     @override
-    def can_set_embargoes(self) -> bool:
-        return self.reads_embargoes
-
-    @override
-    def can_report_trash(self) -> bool:
-        return False
-
-    @override
-    def can_keep(self) -> bool:
-        return False
+    def readable(self) -> Features:
+        return Features(Features.embargoes.level - (not self.reads_embargoes))
 
     @override
     def is_kept(self, target: str) -> bool:
