@@ -6,6 +6,9 @@ takes as long for an empty field, and longer for a keyword argument.
 
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain, repeat
+from typing import Any, TypeVar
+
+from google.protobuf.message import Message
 
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.plurals import counted
@@ -35,7 +38,15 @@ from garbagetruck.cluster.machine.outcomes import LeaseView
 from garbagetruck.cluster.machine.queries import Queries, Story
 from garbagetruck.v1 import cleanup_pb2, cleanup_spec_pb2, event_pb2, lease_pb2, resource_pb2
 
+M = TypeVar("M", bound=Message)
+
 # -- Shared fields -----------------------------------------------------------------------------------------------------
+
+
+def message_of(kind: type[M], *records: object, **given: Any) -> M:
+    """Fill each field that is not given from the last record that has an attribute of its name. Not for long lists."""
+    names = kind.DESCRIPTOR.fields_by_name
+    return kind(**{name: getattr(each, name) for each in records for name in names if hasattr(each, name)} | given)
 
 
 def labels(pairs: Mapping[str, str]) -> Labels:

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 from google.protobuf.message import Message
 
-from garbagetruck.cluster.api import cluster, translate
+from garbagetruck.cluster.api import status, translate
 from garbagetruck.cluster.machine.model import (
     BrakeSettings,
     CleanupSettings,
@@ -36,5 +36,5 @@ def test_every_state_has_its_number() -> None:
     assert set(translate.LEASE_STATES.values()) == set(lease_pb2.LeaseState.values()) - {0}
     assert set(translate.RESOURCE_STATES) == set(ResourceState)
     assert set(translate.RESOURCE_STATES.values()) == set(resource_pb2.ResourceState.values()) - {0}
-    assert set(cluster.ROLES) == set(NodeRole)
-    assert set(cluster.ROLES.values()) == set(cluster_pb2.NodeRole.values()) - {0, cluster_pb2.NODE_ROLE_UNREACHABLE}
+    assert set(status.ROLES) == set(NodeRole)
+    assert set(status.ROLES.values()) == set(cluster_pb2.NodeRole.values()) - {0, cluster_pb2.NODE_ROLE_UNREACHABLE}
