@@ -3,6 +3,7 @@ channels:
   - conda-forge
   - nodefaults
 dependencies:
+  - actionlint=1.7.12
   - docker-compose=5.5.1   # only reads the file, and needs no engine
   - etcd=3.4.16            # of the control plane (control_plane.py)
   - kubernetes-client=1.34.3
