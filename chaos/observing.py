@@ -89,16 +89,16 @@ def _sample_usage(node: Node, history: History, now_ns: Callable[[], int]) -> No
     if not node.alive:
         return
     pid = node.pid
-    resident, descriptors, threads = proc.resident_bytes(pid), proc.descriptors(pid), proc.threads(pid)
-    if resident and descriptors and threads:
+    used = proc.read(pid, "memory_info", "num_fds", "num_threads")
+    if "memory_info" in used and used["memory_info"].rss and used.get("num_fds") and used.get("num_threads"):
         history.add(
             UsageSample(
                 node=node.id,
                 pid=pid,
                 at_ns=now_ns(),
-                resident_bytes=resident,
-                descriptors=descriptors,
-                threads=threads,
+                resident_bytes=used["memory_info"].rss,
+                descriptors=used["num_fds"],
+                threads=used["num_threads"],
                 journal_bytes=proc.folder_bytes(node.data_dir),
             )
         )

@@ -101,7 +101,7 @@ class DatabaseStopped(DatabaseFault):
     @override
     def proof(self) -> str:
         stood = self._states == {proc.STOPPED}
-        return f"{len(self._stopped)} processes were in state {proc.STOPPED} to the end" if stood else ""
+        return f"{len(self._stopped)} processes were stopped to the end" if stood else ""
 
 
 class DatabaseSlow(DatabaseFault):

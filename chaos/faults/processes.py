@@ -1,7 +1,6 @@
 """Process faults: kill, stop, drain, wipe. `heal` restarts killed nodes and resumes stopped ones."""
 
 import asyncio
-import os
 import signal
 from collections.abc import Sequence
 
@@ -56,10 +55,6 @@ class Stop(Fault):
         self._held = ""
 
     @override
-    def unavailable(self, cluster: Cluster) -> str:
-        return "" if proc.state_of(os.getpid()) else "there is no /proc to see it in"
-
-    @override
     async def inject(self, cluster: Cluster) -> None:
         node = cluster.nodes[self._node_id]
         node.signal(signal.SIGSTOP)
@@ -78,7 +73,7 @@ class Stop(Fault):
     @override
     def proof(self) -> str:
         stood = self._seen == self._held == proc.STOPPED
-        return f"{self._node_id} was in state {proc.STOPPED} at the beginning and at the end" if stood else ""
+        return f"{self._node_id} was stopped at the beginning and at the end" if stood else ""
 
 
 class Drain(Fault):

@@ -1,41 +1,31 @@
-"""Reads a process's state and resource usage from /proc. A missing process gives an empty result, not an error."""
+"""Reads a process's state and resource usage. A missing process gives an empty result, not an error."""
 
 import os
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
-STOPPED = "T"
-ENDED = "Z"
-PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
+import psutil
+
+STOPPED, ENDED = psutil.STATUS_STOPPED, psutil.STATUS_ZOMBIE
+
+
+def read(pid: int, *names: str) -> dict[str, Any]:
+    """The results of these methods of `psutil.Process`, by name. Those that cannot be read are left out."""
+    with suppress(psutil.Error):
+        return {name: value for name, value in psutil.Process(pid).as_dict(names).items() if value is not None}
+    return {}
 
 
 def state_of(pid: int) -> str:
-    """The letter of proc(5): R, S, D, T, Z, …; empty when there is no such process."""
-    fields = _stat(pid)
-    return fields[0] if fields else ""
+    return str(read(pid, "status").get("status", ""))
 
 
-def resident_bytes(pid: int) -> int | None:
-    fields = _stat(pid)
-    return int(fields[21]) * PAGE_BYTES if fields else None
-
-
-def children(pid: int) -> list[int]:
-    """Return the current children of a process."""
-    running = [int(each.name) for each in Path("/proc").iterdir() if each.name.isdigit()]
-    return [each for each in running if _parent(each) == pid]
-
-
-def threads(pid: int) -> int | None:
-    fields = _stat(pid)
-    return int(fields[17]) if fields else None
-
-
-def descriptors(pid: int) -> int | None:
-    try:
-        return sum(1 for _ in Path(f"/proc/{pid}/fd").iterdir())
-    except OSError:
-        return None
+def children(pid: int, *, recursive: bool = False) -> list[int]:
+    with suppress(psutil.Error):
+        return [each.pid for each in psutil.Process(pid).children(recursive)]
+    return []
 
 
 def folder_bytes(folder: Path) -> int:
@@ -43,24 +33,9 @@ def folder_bytes(folder: Path) -> int:
     total = 0
     for parent, _, names in os.walk(folder):
         for name in names:
-            try:
+            with suppress(OSError):
                 total += (Path(parent) / name).stat().st_blocks * 512
-            except OSError:
-                continue
     return total
-
-
-def _parent(pid: int) -> int | None:
-    fields = _stat(pid)
-    return int(fields[1]) if fields else None
-
-
-def _stat(pid: int) -> list[str]:
-    """The fields of /proc/PID/stat behind the command's name, which may itself hold blanks and brackets."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace").rpartition(")")[2].split()
-    except OSError:
-        return []
 
 
 def tail_of(log: Path, lines: int) -> Sequence[str]:

@@ -8,6 +8,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
+from garbagetruck.chaos.processes import proc
 from garbagetruck.chaos.processes.cluster import Cluster
 from garbagetruck.chaos.processes.copies import page
 
@@ -23,7 +24,8 @@ async def places_of(cluster: Cluster, secret: str) -> list[str]:
     for node in cluster.nodes.values():
         status = await cluster.status(node.id) if node.running else None
         told = {"its status": str(status), **{path: await page(cluster, node.id, path) for path in PAGES}}
-        told |= {f"its {name}": _of_process(node.pid, name) for name in ("cmdline", "environ") if node.alive}
+        if node.alive:
+            told |= {f"its {name}": str(value) for name, value in proc.read(node.pid, "cmdline", "environ").items()}
         found += [f"{node.id}: {place}" for place, text in told.items() if secret in text]
     return found
 
@@ -49,10 +51,3 @@ def _holds(path: Path, sought: bytes) -> bool:
                 return True
             before = block[-len(sought) :]
     return False
-
-
-def _of_process(pid: int, name: str) -> str:
-    try:
-        return Path(f"/proc/{pid}/{name}").read_text(encoding="utf-8", errors="replace")
-    except OSError:
-        return ""

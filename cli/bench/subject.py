@@ -27,6 +27,7 @@ import grpc.aio
 
 from garbagetruck.base.batching import batched
 from garbagetruck.base.units import KIB
+from garbagetruck.chaos.processes import proc
 from garbagetruck.chaos.processes.lifetime import PR_SET_PDEATHSIG
 from garbagetruck.cli.bench.load import BenchError, Span, waiting
 from garbagetruck.cli.bench.minio import Minio
@@ -35,43 +36,24 @@ from garbagetruck.cluster.access.grants import new_token, proof_line
 from garbagetruck.cluster.local.ports import free_base_port
 from garbagetruck.v1 import cleanup_spec_pb2, cluster_pb2, header_pb2, lease_pb2, namespace_pb2
 
-_FIELDS_BEFORE_UTIME = 11
-"""Fields of /proc/PID/stat between the name in parentheses and utime; see proc(5)."""
-
 
 def resident_mib(pid: int, *, peak: bool = False) -> float | None:
-    """Return a process's current or peak memory. None if the process or /proc is missing."""
-    found = re.search(rf"^{'VmHWM' if peak else 'VmRSS'}:\s*(\d+)", _read_proc(pid, "status"), re.MULTILINE)
-    return round(int(found[1]) / KIB, 1) if found else None
+    """Return a process's current or peak memory. None if the process or /proc is missing. psutil knows no peak."""
+    with contextlib.suppress(OSError):
+        status = Path(f"/proc/{pid}/status").read_text(encoding="utf-8", errors="replace")
+        if found := re.search(rf"^{'VmHWM' if peak else 'VmRSS'}:\s*(\d+)", status, re.MULTILINE):
+            return round(int(found[1]) / KIB, 1)
+    return None
 
 
-def processor_s(pids: Iterable[int], *, since_s: float | None = None) -> float | None:
-    """Return the user and system time of the processes that still exist, less `since_s`. None without /proc."""
-    if not Path("/proc/self/stat").exists():
-        return None
-    ticks = [_stat(pid)[_FIELDS_BEFORE_UTIME:][:2] for pid in pids]
-    return round(sum(map(int, itertools.chain(*ticks))) / os.sysconf("SC_CLK_TCK") - (since_s or 0), 2)
+def processor_s(pids: Iterable[int], *, since_s: float | None = None) -> float:
+    """Return the user and system time of the processes that still exist, less `since_s`."""
+    times = (each for pid in pids for each in proc.read(pid, "cpu_times").values())
+    return round(float(sum(each.user + each.system for each in times)) - (since_s or 0), 2)
 
 
 def with_descendants(pid: int) -> list[int]:
-    parents = {int(each.name): _stat(int(each.name))[1:2] for each in Path("/proc").glob("[0-9]*")}
-    family, generation = list[int](), [pid]
-    while generation:
-        family += generation
-        generation = [child for child, parent in parents.items() if parent and int(parent[0]) in generation]
-    return family
-
-
-def _stat(pid: int) -> list[str]:
-    """Return the fields after a process's name, which may itself contain spaces and parentheses."""
-    return _read_proc(pid, "stat").rpartition(")")[2].split()
-
-
-def _read_proc(pid: int, name: str) -> str:
-    try:
-        return os.fsdecode(Path(f"/proc/{pid}/{name}").read_bytes())
-    except OSError:
-        return ""
+    return [pid, *proc.children(pid, recursive=True)]
 
 
 # -- A throw-away cluster ----------------------------------------------------------------------------------------------
@@ -243,7 +225,7 @@ class Throwaway:
                 if self._up.stdout is not None:
                     self._up.stdout.close()
             for node in self.nodes.values():  # if `up` had to be killed, its nodes are still running
-                if str(node.config) in _read_proc(node.pid, "cmdline"):
+                if str(node.config) in proc.read(node.pid, "cmdline").get("cmdline", ()):
                     with contextlib.suppress(OSError):
                         os.kill(node.pid, signal.SIGKILL)
         finally:

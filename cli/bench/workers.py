@@ -254,7 +254,4 @@ async def _applied_index(subject: Subject) -> int:
 
 
 def _leader_s(subject: Subject) -> float:
-    used_s = processor_s([subject.processes.nodes[subject.leader_id].pid])
-    if used_s is None:
-        raise BenchError("this machine does not report the processor time of processes")
-    return used_s
+    return processor_s([subject.processes.nodes[subject.leader_id].pid])
