@@ -72,7 +72,7 @@ def test_the_check_sees_each_way_to_build_a_part():
     source = """
 import garbagetruck.cluster.members.membership as members
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.node import commit_queue
+from garbagetruck.cluster.replication import commit_queue
 from garbagetruck.cluster.replication.applier import Applier as Other
 from garbagetruck.cluster.backup.archiving.archiver import Archiver
 from garbagetruck.cluster.replication.leadership import Leadership
