@@ -58,10 +58,6 @@ class Deadline:
         if sent_ns >= self._moved_ns and not self.is_frozen:
             self.until_ns = max(self.until_ns, sent_ns + remaining_ms * NS_PER_MS)
 
-    def skip(self, duration_ms: int) -> None:
-        """For `garbagetruck.testing`: bring it closer, as if that much time had passed."""
-        self.until_ns -= duration_ms * NS_PER_MS
-
     def freeze(self) -> None:
         """Let no renewal extend it any more: its session is lost, although heartbeats may go on."""
         self.is_frozen = True

@@ -25,11 +25,11 @@ from garbagetruck.client.connection.caller import Caller, Listing, Openable, con
 from garbagetruck.client.connection.credentials import Credentials, Tls, Token
 from garbagetruck.client.connection.endpoints import addresses_of
 from garbagetruck.client.errors import DeadlineExceeded, EventsLost, OutcomeUnknown, Unauthenticated, Unavailable
+from garbagetruck.client.observer import OBSERVERS
 from garbagetruck.client.records import Duration, OneCleanup
 from garbagetruck.client.records.overview import ClusterStatus, Event, Handler, Member
 from garbagetruck.client.records.translate import cluster_status, event_type_value, record_of, records_of
 from garbagetruck.client.session import Session
-from garbagetruck.client.under_test import WHILE_IMPORTING
 from garbagetruck.client.worker import CONCURRENCY_DEFAULT, Offer, work
 from garbagetruck.client.worker.tasks import Function
 from garbagetruck.client.world import World, real_world
@@ -296,7 +296,7 @@ def connect(
 
     Without `endpoints` it follows GARBAGETRUCK_ENDPOINTS and GARBAGETRUCK_NAMESPACE, or calls the cluster of `up`.
     `namespace`: empty means "default". `timeout`: seconds for calls that name none, all repetitions included.
-    `prefer_leader`: send calls to the leader, which saves a hop, and watches to a follower. `world`: for tests.
+    `prefer_leader`: send calls to the leader, which saves a hop, and watches to a follower. `world`: another clock.
     `token`: the token, or the `Path` of its file. `tls`: the files, or True for the system's authorities. Both default
     to the command line's variables; `token=""` and `tls=False` ignore those.
 
@@ -305,8 +305,8 @@ def connect(
     """
     if endpoints is None:
         endpoints = os.environ.get("GARBAGETRUCK_ENDPOINTS") or ENDPOINTS_DEFAULT
-        if WHILE_IMPORTING:
-            endpoints, token, tls = WHILE_IMPORTING[0](), "", False
+        if redirects := [each.redirect for each in OBSERVERS.copy() if each.redirect]:
+            endpoints, token, tls = redirects[0](), "", False
         namespace = namespace or os.environ.get("GARBAGETRUCK_NAMESPACE", "")
     credentials = Credentials(token=token, tls=tls)
     connection = Connection(addresses_of(endpoints), world or real_world(), credentials, prefer_leader=prefer_leader)

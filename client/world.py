@@ -1,4 +1,4 @@
-"""The client's clock, randomness, ids and threading, which tests and simulations can replace.
+"""The client's clock, randomness, ids and threading, which a simulation can replace.
 
 `boottime_ns` never goes back, and includes the time that the machine was suspended. A clock that stopped while the
 cluster's ran on would make an expired lease look valid.
@@ -55,7 +55,7 @@ def monotonic_s() -> float:
 
 
 def grpc_timeout(within_s: float) -> float:
-    """A call's timeout in seconds, which also holds where a test has replaced `time.time`.
+    """A call's timeout in seconds, which also holds where the program has replaced `time.time`.
 
     gRPC computes `time.time() + timeout`, and compares that with the system's clock. Under a frozen time every call
     would be overdue at once, or never.

@@ -1,32 +1,26 @@
-"""`Cluster`: what a test can do with its cluster.
-
-The node skips its own time. This module does the same for the clients in the test's process, which `ClientsUnderTest`
-lists: their sessions beat when a real heartbeat would have come, and their leases' deadlines move.
-"""
+"""`Cluster`: what a test can do with its cluster. The node skips its own time, and `Clients` that of its clients."""
 
 import asyncio
 import json
 import os
 import socket
 import threading
-from collections.abc import Callable, Coroutine, Iterator
-from concurrent.futures import wait
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Self
 
 from garbagetruck.client.errors import invalid
+from garbagetruck.client.observer import OBSERVERS
 from garbagetruck.client.records import Duration
 from garbagetruck.client.records.translate import milliseconds
-from garbagetruck.client.under_test import BY_ENDPOINT, ClientsUnderTest, SessionUnderTest
 from garbagetruck.testing import messages
+from garbagetruck.testing.clients import Clients
 from garbagetruck.testing.functions import Calls, Function
 from garbagetruck.testing.messages import Attempt, ClusterError
 from garbagetruck.testing.process import HOST, NodeProcess, reserve_port
 
 ADVANCE_MS_MAX = 100 * 365 * 86_400_000
-BEAT_S_MAX = 30.0
-CLOSED_POLL_S = 0.05
 CREDENTIAL_VARIABLES = ("TOKEN", "TOKEN_FILE", "TLS_AUTHORITY", "TLS_CERTIFICATE", "TLS_KEY")
 """After `GARBAGETRUCK_`. They are meant for another cluster."""
 
@@ -45,7 +39,7 @@ class Cluster:
         self._entered: ExitStack | None = None
         self._asking = threading.RLock()
         self._is_advancing = False
-        self._clients = ClientsUnderTest()
+        self._clients = Clients()
         self._functions: dict[str, Function] = {}
         self._cleaned: list[str] = []
         self._attempts: list[Attempt] = []
@@ -102,7 +96,7 @@ class Cluster:
         """
         with suppress(RuntimeError):  # no loop runs here
             loop = asyncio.get_running_loop()
-            if blocked := [each.handler for each in self._clients.workers.copy() if each.loop is loop]:
+            if blocked := [offer.handler for offer, its_loop in self._clients.workers.copy() if its_loop is loop]:
                 raise ClusterError(
                     f"`advance` would block the loop on which the worker for {blocked[0]!r} runs; "
                     "write `await cluster.advance_async(...)`"
@@ -119,15 +113,11 @@ class Cluster:
             raise invalid("duration", f"is {duration!r}; time only goes forward, by at most 100 years")
         self._require_idle()
         with self._asking:
-            for each in clients.leases.copy():
-                each.skip(duration_ms)
-            if clients.is_unavailable:  # cluster time stands still, and only the clients' deadlines pass
-                for session in clients.sessions.copy():
-                    session.skip(duration_ms)
+            clients.skip(duration_ms)
+            if clients.outage:  # cluster time stands still
                 return
-            self._beat()
             silent = frozenset(each.id for each in clients.sessions.copy() if not each.is_beating)
-            workers = {each.handler: each.per_host for each in clients.workers.copy()}
+            workers = {offer.handler: offer.root is not None for offer, _ in clients.workers.copy()}
             calls = Calls(self._functions, loop)
             self._ask(messages.Advance(duration_ms, silent, workers), calls.answer)
         if calls.error is not None:
@@ -142,7 +132,7 @@ class Cluster:
         resource. Sessions that the holder opens later are not affected, as after a restart.
         """
         self._ask(messages.Crash(holder))
-        self._on_sessions(lambda each: each.crash(), holder)
+        self._clients.crash(holder)
 
     @contextmanager
     def unavailable(self) -> Iterator[None]:
@@ -150,9 +140,9 @@ class Cluster:
 
         Calls from this process fail at once, as they would after their timeout.
         """
-        if self._clients.is_unavailable:
+        if self._clients.outage:
             raise ClusterError("the test cluster is unavailable already")
-        self._clients.is_unavailable = True
+        self._clients.outage = "the test has made the cluster unavailable"
         try:
             self._ask(messages.Serve(is_open=False))
             yield
@@ -160,18 +150,8 @@ class Cluster:
             try:
                 self._ask(messages.Serve(is_open=True))
             finally:
-                self._clients.is_unavailable = False
-        self._beat()
-
-    def _beat(self) -> None:
-        self._on_sessions(lambda each: each.beat_now(BEAT_S_MAX))
-
-    def _on_sessions(
-        self, act: Callable[[SessionUnderTest], Coroutine[Any, Any, None]], holder: str | None = None
-    ) -> None:
-        for session, loop in self._clients.sessions.copy().items():
-            if session.is_beating and holder in (None, session.holder):
-                _run_for(session, act(session), loop)
+                self._clients.outage = ""
+        self._clients.beat()
 
     # -- Starting and stopping -----------------------------------------------------------------------------------------
 
@@ -202,7 +182,7 @@ class Cluster:
     def close(self) -> None:
         """Stop the node. Idempotent."""
         if self._port is not None and self._process is not None:
-            del BY_ENDPOINT[self.endpoints]
+            OBSERVERS.remove(self._clients)
             self._process.stop()
             self._port.close()
         self._port = self._process = None
@@ -211,9 +191,10 @@ class Cluster:
         if self._port is None or self._process is None:
             self._port = reserve_port()
             self._process = NodeProcess(self._port.getsockname()[1])
-            BY_ENDPOINT[self.endpoints] = self._clients
+            self._clients.addresses = frozenset({self.endpoints, self.endpoints.replace(HOST, "localhost")})
+            OBSERVERS.add(self._clients)
         self._functions, self._cleaned, self._attempts = {}, [], []
-        self._clients.is_unavailable = False
+        self._clients.outage = ""
         for session in self._clients.sessions.copy():
             if not session.is_beating:
                 del self._clients.sessions[session]
@@ -246,17 +227,6 @@ class Cluster:
         self._attempts += done.attempts
         if done.problem:
             raise ClusterError(done.problem)
-
-
-def _run_for(session: SessionUnderTest, work: Coroutine[Any, Any, None], loop: asyncio.AbstractEventLoop) -> None:
-    """Another thread may close the session or its client meanwhile. That is no error, and ends the wait."""
-    ended = asyncio.run_coroutine_threadsafe(work, loop)
-    while not ended.done() and not loop.is_closed():
-        wait([ended], CLOSED_POLL_S)
-    if not ended.done():
-        work.close()
-    elif session.is_beating and not ended.cancelled():
-        ended.result()
 
 
 @contextmanager

@@ -4,20 +4,22 @@ from collections.abc import Iterator
 
 import pytest
 
-from garbagetruck.client.under_test import WHILE_IMPORTING
+from garbagetruck.client.observer import OBSERVERS, Observer
 from garbagetruck.testing.cluster import Cluster
 
 SHARED = Cluster(stays=True)
 """Its node starts when it is first needed."""
+WHILE_IMPORTING = Observer(redirect=SHARED.start)
+"""An application that connects as pytest imports it must not reach a real cluster."""
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    WHILE_IMPORTING[:] = [SHARED.start]
+    OBSERVERS.add(WHILE_IMPORTING)
     config.add_cleanup(SHARED.close)
 
 
 def pytest_collection_finish() -> None:
-    WHILE_IMPORTING.clear()
+    OBSERVERS.discard(WHILE_IMPORTING)
 
 
 @pytest.fixture

@@ -58,8 +58,7 @@ class Leases:
         self._caller = caller
         self._calls = LeaseCalls(caller)
         self._held = HeldLeases(caller.world.boottime_ns)
-        if caller.connection.under_test is not None:
-            caller.connection.under_test.leases.add(self._held)
+        caller.connection.observer.client_made(self._held)
 
     async def default_holder(self, *, timeout: float | None = None) -> str:
         """The holder of calls that name none: `user@host`, or under a grant a name that it allows."""
@@ -194,7 +193,7 @@ class Leases:
         results: dict[str, float | GarbageTruckError] = {}
         page_token, is_first = "", True
         while page_token or is_first:
-            with self._held.renewing(lambda: self._held.of_holder(holder), ttl):
+            with self._held.renewing(lambda: [each.id for each in self._held.all() if each.holder == holder], ttl):
                 answer = await self._calls.renew_many((), ttl, timeout, holder=holder, page_token=page_token)
             ids = answer.message.lease_ids
             results.update(zip(ids, self._note_renewals(ids, answer, ttl), strict=True))
@@ -420,7 +419,7 @@ def contains_kept_warning(lease: Lease) -> str:
 class HeldLeases:
     """The leases acquired here, by id. References are weak, so a lease that the program drops costs nothing.
 
-    Any thread may call `read` and `remember`. The rest belongs to the loop of the connection.
+    Any thread may call `read`, `remember` and `all`. The rest belongs to the loop of the connection.
     """
 
     def __init__(self, boottime_ns: Callable[[], int]) -> None:
@@ -454,12 +453,6 @@ class HeldLeases:
             logger.warning("%s; to erase all of it, acquire it with unkeep=True", contains_kept_warning(lease))
         self._leases[lease.id] = lease
         return lease
-
-    def skip(self, duration_ms: int) -> None:
-        """For `garbagetruck.testing`: let time pass for the leases without a session."""
-        for reference in self._leases.valuerefs():
-            if (lease := reference()) is not None and not lease.session_id:
-                lease.deadline.skip(duration_ms)
 
     def register_anew(self, lease: Lease, message: lease_pb2.Lease) -> None:
         """Give a lease that a restore or an expiry took the record of its replacement. Its deadline stays."""
@@ -502,9 +495,9 @@ class HeldLeases:
             self.note_loss(lease_id, error)
             raise
 
-    def of_holder(self, holder: str) -> list[str]:
-        """The ids of one holder's leases."""
-        return [lease.id for each in self._leases.valuerefs() if (lease := each()) and lease.holder == holder]
+    def all(self) -> list[Lease]:
+        """Those that the program still refers to."""
+        return [lease for each in self._leases.valuerefs() if (lease := each())]
 
     def note_loss(self, lease_id: str, error: GarbageTruckError) -> None:
         """Mark the lease lost if the refusal says that it has ended."""

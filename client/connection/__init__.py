@@ -42,7 +42,7 @@ from garbagetruck.client.errors import (
     Unauthenticated,
     Unavailable,
 )
-from garbagetruck.client.under_test import clients_under_test
+from garbagetruck.client.observer import Observer, observer_of
 from garbagetruck.client.world import World, grpc_timeout
 
 # -- Attempts ----------------------------------------------------------------------------------------------------------
@@ -287,7 +287,7 @@ class Connection:
         """The cluster's, by the latest answer. None before the first one."""
         self.closers: set[Callable[[], Awaitable[object]]] = set()
         """What has to end before the connection does: open sessions, their releases under way, and workers."""
-        self.under_test = clients_under_test(addresses) if world.own_thread else None
+        self.observer = observer_of(addresses) if world.own_thread else Observer()
 
     def sibling(self) -> "Connection":
         """Make another connection to the same cluster, with its own channels and its own choice of node."""
@@ -367,8 +367,8 @@ class Connection:
         """
 
         async def send() -> Answer[ResponseT]:
-            if self.under_test is not None and self.under_test.is_unavailable:
-                outage = Unavailable("the test has made the cluster unavailable; nothing was applied")
+            if self.observer.outage:
+                outage = Unavailable(f"{self.observer.outage}; nothing was applied")
                 raise final_error(outage, unknown=mutates and uncertain_ns is not None)
             with _errors_without_channels():
                 attempts: Attempts[ResponseT]

@@ -64,7 +64,7 @@ class _Loop(asyncio.SelectorEventLoop):
 
     @override
     def time(self) -> float:
-        """Heartbeats go on while a test has frozen the program's time."""
+        """Heartbeats go on while the program has frozen its time."""
         return monotonic_s()
 
     def call_soon_threadsafe(self, *args: Any, **kwargs: Any) -> Any:  # type: ignore[override, explicit-override]

@@ -16,6 +16,7 @@ from typing import Self
 
 from typing_extensions import override
 
+from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.client.calls.leases import Leases, One, lease_id_of
 from garbagetruck.client.connection import CallBackoff
 from garbagetruck.client.connection.caller import Caller, Openable, hiding, on_client_thread
@@ -237,8 +238,7 @@ class Session(Openable):
         closers.add(self._disconnect)
         self._heartbeat = asyncio.create_task(self._keep_alive(), name=f"heartbeat of session {self.id}")
         self._heartbeat.add_done_callback(lambda _: closers.discard(self._disconnect))
-        if (under_test := self._caller.connection.under_test) is not None:
-            under_test.sessions[self] = asyncio.get_running_loop()
+        self._caller.connection.observer.session_opened(self)
 
     @on_client_thread
     async def _close(self) -> None:
@@ -286,7 +286,7 @@ class Session(Openable):
         if not heartbeat.cancelled() and (failure := heartbeat.exception()) is not None:
             raise failure
 
-    # -- For `garbagetruck.testing`, whose time passes faster than heartbeats come -------------------------------------
+    # -- Driving the heartbeat from outside ----------------------------------------------------------------------------
 
     @property
     def is_beating(self) -> bool:
@@ -295,7 +295,7 @@ class Session(Openable):
 
     def skip(self, duration_ms: int) -> None:
         """Let time pass without a heartbeat, as in an outage."""
-        self._registration.deadline.skip(duration_ms)
+        self._registration.deadline.until_ns -= duration_ms * NS_PER_MS
 
     async def beat_now(self, within_s: float) -> None:
         """Do what the next heartbeat would do, and wait for the keeps that are being sent again."""
@@ -307,10 +307,10 @@ class Session(Openable):
             self._lose(error.message)
             await self._stop()
 
-    async def crash(self) -> None:
+    async def crash(self, reason: str = "its holder has crashed") -> None:
         """Send nothing more, as if the process had been killed."""
         self._holdings.has_crashed = True
-        self._lose("the test has crashed its holder")
+        self._lose(reason)
         await self._stop()
 
     # -- The heartbeat -------------------------------------------------------------------------------------------------

@@ -45,7 +45,7 @@ class Holdings:
         """Each with the event of its end. Waiting for that costs a third of `asyncio.wait`."""
         self._keeps: dict[asyncio.Task[None], Member] = {}
         self.has_crashed = False
-        """Set by `garbagetruck.testing`. Leaving a block then sends nothing, and raises only in place of a keep."""
+        """Set by `Session.crash`. Leaving a block then sends nothing, and raises only in place of a keep."""
 
     # -- Acquires ------------------------------------------------------------------------------------------------------
 

@@ -36,7 +36,6 @@ from garbagetruck.client.errors import (
     invalid,
 )
 from garbagetruck.client.logs import logger_of
-from garbagetruck.client.under_test import WorkerUnderTest
 from garbagetruck.client.worker.tasks import Function, Task, Threads, clean_with, failure, not_started, observe_with
 from garbagetruck.v1 import worker_pb2
 from garbagetruck.v1.worker_pb2 import TaskAnswer
@@ -98,19 +97,9 @@ async def work(client: Connection, offer: Offer) -> None:
     if not client.is_open:
         raise RuntimeError(NOT_CONNECTED)
     leaving = asyncio.Event()
-    with _closing_first(client, leaving), _known_to_test(client, offer):
+    with _closing_first(client, leaving), client.observer.working(offer):
         async with client.sibling() as connection:
             await _Worker(connection, offer, leaving).run()
-
-
-@contextmanager
-def _known_to_test(client: Connection, offer: Offer) -> Iterator[None]:
-    known = [] if client.under_test is None else client.under_test.workers
-    known.append(worker := WorkerUnderTest(offer.handler, offer.root is not None, asyncio.get_running_loop()))
-    try:
-        yield
-    finally:
-        known.remove(worker)
 
 
 @contextmanager

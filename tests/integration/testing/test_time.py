@@ -207,3 +207,17 @@ def test_clients_come_and_go_during_advance(cluster):
     assert [each.result() for each in jobs] == [None] * len(names)
     cluster.advance("1h")
     assert cluster.cleaned == names
+
+
+def test_skips_for_client_of_localhost(cluster):
+    with garbagetruck.connect_sync(cluster.endpoints.replace("127.0.0.1", "localhost")) as truck:
+        held = lease(truck, "a", "1h")
+        cluster.advance("2h")
+        assert held.lost.is_set()
+
+
+def test_lease_in_session_keeps_its_deadline(cluster, truck):
+    with truck.session(holder="web") as session:
+        held = truck.acquire("a", session_id=session.id)
+        cluster.advance("1h")
+        assert not held.lost.is_set()

@@ -40,7 +40,7 @@ WRAPPERS = [
     (Snapshots, SyncSnapshots),
 ]
 NOT_FOR_USERS = {"attach", "register_anew", "note_release", "call_open", "call_renew", "abandon"}
-NOT_FOR_USERS |= {"beat_now", "crash", "is_beating", "skip"}  # for `garbagetruck.testing`
+NOT_FOR_USERS |= {"beat_now", "crash", "is_beating", "skip"}  # for an observer
 
 
 @pytest.fixture
