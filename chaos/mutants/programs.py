@@ -7,8 +7,8 @@ from garbagetruck.chaos.mutants.mutant import in_programs, mutant
 from garbagetruck.chaos.mutants.patch import Patch
 from garbagetruck.client.session import Session, recovery
 from garbagetruck.client.session.holdings import Holdings
-from garbagetruck.client.session.members import Member
 from garbagetruck.client.session.strays import Strays
+from garbagetruck.client.session.tracked_lease import TrackedLease
 from garbagetruck.cluster.machine import keeps, lockouts
 
 DELETED_IN_USE, DELETED_THOUGH_KEPT, LEFT = "I15: .* under a running block", "I14: .* then deleted", "I4: .* gone"
@@ -49,13 +49,13 @@ def heartbeats_stop_at_the_local_deadline(patch: Patch) -> None:
 )
 def a_heartbeat_releases_lost_blocks(patch: Patch) -> None:
     """A heartbeat releases the lost lease of a block that is still running."""
-    patch.setattr(Member, "is_dropped", property(lambda self: self.lease.lost.is_set()))
+    patch.setattr(TrackedLease, "is_dropped", property(lambda self: self.lease.lost.is_set()))
 
 
 @mutant(guard="client: abandoned acquires", breaks="I4", catcher=in_programs("preview", "cancel", names=LEFT))
 def a_cancelled_acquire_leaves_its_lease(patch: Patch) -> None:
     """The session renews a lease that its program never got."""
-    patch.setattr(Holdings, "abandon", lambda self, member: None)
+    patch.setattr(Holdings, "abandon", lambda self, tracked: None)
 
 
 @mutant(guard="client: unknown acquires", breaks="I4", catcher=in_programs("preview", "cut_off", names=LEFT))
@@ -70,8 +70,8 @@ def closing_releases_open_blocks_at_once(patch: Patch) -> None:
     close = Session._close
 
     async def without_blocks(self: Session) -> None:
-        for member in self._registration.members.values():
-            member.in_block = False
+        for tracked in self._registration.tracked.values():
+            tracked.in_block = False
         await close(self)
 
     patch.setattr(Session, "_close", without_blocks)
@@ -85,8 +85,8 @@ def closing_releases_open_blocks_at_once(patch: Patch) -> None:
 def taking_back_ignores_the_generation(patch: Patch) -> None:
     """A program that was cut off leases its resource anew, and confirms a file that was deleted meanwhile."""
 
-    def back(member: Member) -> Any:
-        return replace(member.asked, unkeep=False)
+    def back(tracked: TrackedLease) -> Any:
+        return replace(tracked.asked, unkeep=False)
 
     patch.setattr(recovery, "_back", back)
 

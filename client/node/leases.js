@@ -282,8 +282,8 @@ async function renew(thread, leaseId, { ttlMs, timeoutMs }) {
 
 /** A session releases its own leases. A release `onBehalf` is a loss for the code that holds the lease. */
 async function release(thread, leaseId, { timeoutMs, ...how }) {
-  const member = !how.onBehalf && heldAs(thread, leaseId).find((state) => state.session);
-  if (member) await member.owner.release({ keepResource: how.keepResource, timeoutMs });
+  const inSession = !how.onBehalf && heldAs(thread, leaseId).find((state) => state.session);
+  if (inSession) await inSession.owner.release({ keepResource: how.keepResource, timeoutMs });
   else await thread.run("release", [{ leaseId, ...how }, timeoutMs]).catch((error) => noteLoss(thread, leaseId, error));
   for (const state of heldAs(thread, leaseId)) {
     if (how.onBehalf) state.lose("it was released on behalf of its holder");

@@ -34,8 +34,8 @@ from garbagetruck.client.logs import logger_of
 from garbagetruck.client.records import NOTHING, CleanupArgument, Duration, LeaseRequest
 from garbagetruck.client.records.translate import cleanups_of
 from garbagetruck.client.session.holdings import NO_ANSWER, Block, Holdings
-from garbagetruck.client.session.members import Member, Wish
 from garbagetruck.client.session.registration import Registration
+from garbagetruck.client.session.tracked_lease import TrackedLease, Wish
 
 BEAT_SHARE_MIN = 0.28
 BEAT_SHARE_MAX = 1 / 3
@@ -100,8 +100,8 @@ class Session(Openable):
     @property
     def leases(self) -> tuple[Lease, ...]:
         """The leases that were acquired in it and not released yet."""
-        members = self._registration.members.copy().values()
-        return tuple(each.lease for each in members if each.wish is not Wish.ABANDON)
+        leases = self._registration.tracked.copy().values()
+        return tuple(each.lease for each in leases if each.wish is not Wish.ABANDON)
 
     @on_client_thread
     async def registered_anew(self, after: int = 0) -> int:
@@ -144,7 +144,7 @@ class Session(Openable):
             unkeep=unkeep,
             request_id=request_id,
         )
-        return await self._holdings.acquire(Member(asked), timeout)
+        return await self._holdings.acquire(TrackedLease(asked), timeout)
 
     async def release(self, lease: One, *, keep_resource: bool = False, timeout: float | None = None) -> None:
         """Release a lease of this session. Errors as `Truck.release`.
@@ -156,15 +156,15 @@ class Session(Openable):
         """
         if self._holdings.has_crashed:
             raise self._holdings.loss()
-        member = self._registration.members.get(lease_id_of(lease))
-        if member is None:
+        tracked = self._registration.tracked.get(lease_id_of(lease))
+        if tracked is None:
             await self._leases.release(lease_id_of(lease), keep_resource=keep_resource, timeout=timeout)
             return
         try:
-            await self._caller.connection.run(self._holdings.release(member, timeout, keep_resource=keep_resource))
+            await self._caller.connection.run(self._holdings.release(tracked, timeout, keep_resource=keep_resource))
         except REPEATED:  # here, because a cancellation may come before the call has begun
             if not keep_resource:
-                member.wish = Wish.RELEASE
+                tracked.wish = Wish.RELEASE
             raise
 
     def lease(
@@ -197,8 +197,8 @@ class Session(Openable):
 
     def abandon(self, lease: Lease) -> None:
         """For the synchronous client: its caller was interrupted before it got this lease."""
-        if (member := self._registration.members.get(lease.id)) is not None:
-            self._holdings.abandon(member)
+        if (tracked := self._registration.tracked.get(lease.id)) is not None:
+            self._holdings.abandon(tracked)
 
     # -- Opening and closing -------------------------------------------------------------------------------------------
 
@@ -244,13 +244,13 @@ class Session(Openable):
     async def _close(self) -> None:
         is_lost, is_acquiring = self._check_loss(), self._holdings.is_acquiring
         self._lost.give_back()
-        for member in self._registration.members.values():
-            if member.leaving or member.wish is Wish.KEEP:
+        for tracked in self._registration.tracked.values():
+            if tracked.leaving or tracked.wish is Wish.KEEP:
                 continue  # its caller learns the outcome
-            if member.in_block:
-                member.lease.lost.set("its session was closed")
+            if tracked.in_block:
+                tracked.lease.lost.set("its session was closed")
             else:
-                member.lease.lost.give_back()
+                tracked.lease.lost.give_back()
         with self._caller.connection.staying_open():
             try:
                 await self._holdings.finish_keeps()
@@ -328,7 +328,7 @@ class Session(Openable):
                 self._lose("its heartbeat has stopped")
 
     def _is_needed(self) -> bool:
-        return not self._check_loss() or any(each.is_protected for each in self._registration.members.values())
+        return not self._check_loss() or any(each.is_protected for each in self._registration.tracked.values())
 
     def _check_loss(self) -> bool:
         """Return whether the session is lost. If its deadline has passed, tell its leases."""
@@ -340,8 +340,8 @@ class Session(Openable):
         self._lost.set(reason)
         self._registration.deadline.freeze()
         for_leases = f"its session is lost: {self._lost.reason or reason}"
-        for member in self._registration.members.values():
-            member.lease.lost.set(for_leases)
+        for tracked in self._registration.tracked.values():
+            tracked.lease.lost.set(for_leases)
 
     async def _pause(self) -> None:
         """Sleep until the next heartbeat is due."""

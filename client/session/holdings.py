@@ -25,8 +25,8 @@ from garbagetruck.client.errors import (
 from garbagetruck.client.lease import Lease, Lost
 from garbagetruck.client.logs import logger_of
 from garbagetruck.client.records import LeaseRequest, LeaseState
-from garbagetruck.client.session.members import Member, Wish
 from garbagetruck.client.session.registration import Registration
+from garbagetruck.client.session.tracked_lease import TrackedLease, Wish
 
 NO_ANSWER = (Unavailable, OutcomeUnknown, DeadlineExceeded)
 KEEP_RETRY_S_MAX = 1.0
@@ -43,54 +43,54 @@ class Holdings:
         self._lost = lost
         self._acquires: dict[asyncio.Task[None], asyncio.Event] = {}
         """Each with the event of its end. Waiting for that costs a third of `asyncio.wait`."""
-        self._keeps: dict[asyncio.Task[None], Member] = {}
+        self._keeps: dict[asyncio.Task[None], TrackedLease] = {}
         self.has_crashed = False
         """Set by `Session.crash`. Leaving a block then sends nothing, and raises only in place of a keep."""
 
     # -- Acquires ------------------------------------------------------------------------------------------------------
 
-    async def acquire(self, member: Member, timeout: float | None) -> Lease:
+    async def acquire(self, tracked: TrackedLease, timeout: float | None) -> Lease:
         """Raises as `Session.acquire`. Call it on the program's loop, where a cancellation can arrive after success."""
         try:
-            await self._caller.connection.run(self._acquire(member, timeout))
+            await self._caller.connection.run(self._acquire(tracked, timeout))
         except BaseException:
-            self.abandon(member)
+            self.abandon(tracked)
             raise
-        return member.lease
+        return tracked.lease
 
-    def abandon(self, member: Member) -> None:
+    def abandon(self, tracked: TrackedLease) -> None:
         """Have a heartbeat release a lease that the program never got. Any thread may call it."""
-        if not member.asked.request_id:
-            member.in_block, member.wish = False, Wish.ABANDON
-            if hasattr(member, "lease"):
+        if not tracked.asked.request_id:
+            tracked.in_block, tracked.wish = False, Wish.ABANDON
+            if hasattr(tracked, "lease"):
                 self._registration.hurry()
 
-    async def _acquire(self, member: Member, timeout: float | None) -> None:
+    async def _acquire(self, tracked: TrackedLease, timeout: float | None) -> None:
         self._require_session()
-        if member.asked.request_id:
-            await self._registration.acquire(member, timeout)
+        if tracked.asked.request_id:
+            await self._registration.acquire(tracked, timeout)
         else:  # a cancellation lets the call finish, so that its lease can be released by id
-            task = asyncio.create_task(self._send_acquire(member, timeout))
+            task = asyncio.create_task(self._send_acquire(tracked, timeout))
             ended = self._acquires[task] = asyncio.Event()
             task.add_done_callback(self._end_acquire)
             await ended.wait()
             if not task.cancelled():  # otherwise the session was closed
                 task.result()
-        if member.asked.unkeep and self._lost.is_given_back:  # a refusal would say that the keep still stands
+        if tracked.asked.unkeep and self._lost.is_given_back:  # a refusal would say that the keep still stands
             raise OutcomeUnknown(
-                f"the session was closed during the acquire of {member.asked.resource!r}, which may be erased now; "
+                f"the session was closed during the acquire of {tracked.asked.resource!r}, which may be erased now; "
                 "if it shall stay, acquire it in another session and keep it",
                 reason="OUTCOME_UNKNOWN",
             )
         self._require_session()
 
-    async def _send_acquire(self, member: Member, timeout: float | None) -> None:
+    async def _send_acquire(self, tracked: TrackedLease, timeout: float | None) -> None:
         try:
-            await self._registration.acquire(member, timeout)
+            await self._registration.acquire(tracked, timeout)
         except OutcomeUnknown:
             self._registration.hurry()
             raise
-        if member.wish is Wish.ABANDON:
+        if tracked.wish is Wish.ABANDON:
             self._registration.hurry()
 
     def _end_acquire(self, task: asyncio.Task[None]) -> None:
@@ -111,59 +111,59 @@ class Holdings:
 
     # -- Releases ------------------------------------------------------------------------------------------------------
 
-    async def release(self, member: Member, timeout: float | None, *, keep_resource: bool) -> None:
+    async def release(self, tracked: TrackedLease, timeout: float | None, *, keep_resource: bool) -> None:
         """Raises as `Session.release`."""
         resumes = self._registration.resumes
-        member.wish = Wish.KEEP if keep_resource and resumes else Wish.HOLD
+        tracked.wish = Wish.KEEP if keep_resource and resumes else Wish.HOLD
         if not keep_resource:
             with self._caller.connection.staying_open():
-                await self._registration.release(member, timeout, keep_resource=False)
+                await self._registration.release(tracked, timeout, keep_resource=False)
             return
         patience_s = self._caller.within_s(timeout) if resumes and timeout is not None else None
-        task = asyncio.create_task(self._send_keep(member, timeout))
-        self._keeps[task] = member
+        task = asyncio.create_task(self._send_keep(tracked, timeout))
+        self._keeps[task] = tracked
         task.add_done_callback(_read_failure)
         task.add_done_callback(self._keeps.pop)
         try:
             await asyncio.wait([task], timeout=patience_s)
         finally:
             if not task.done():
-                member.wish = Wish.KEEP  # nobody else would send it again
+                tracked.wish = Wish.KEEP  # nobody else would send it again
         if task.cancelled():
-            raise _not_kept([member])
+            raise _not_kept([tracked])
         if not task.done():
             raise OutcomeUnknown(
-                f"the keep of {member.lease.resource!r} is not confirmed yet; the session sends it again"
+                f"the keep of {tracked.lease.resource!r} is not confirmed yet; the session sends it again"
             )
         task.result()
 
-    async def _send_keep(self, member: Member, timeout: float | None) -> None:
+    async def _send_keep(self, tracked: TrackedLease, timeout: float | None) -> None:
         backoff = CallBackoff(self._caller.world.random)
         try:
             while True:
                 try:
-                    return await self._registration.release(member, timeout, keep_resource=True)
+                    return await self._registration.release(tracked, timeout, keep_resource=True)
                 except NO_ANSWER as error:
-                    if member.wish is Wish.KEEP:
+                    if tracked.wish is Wish.KEEP:
                         await asyncio.sleep(min(backoff.next_delay_s(error.retry_after_s), KEEP_RETRY_S_MAX))
-                    if member.wish is not Wish.KEEP:  # also if a release without keep has replaced it meanwhile
+                    if tracked.wish is not Wish.KEEP:  # also if a release without keep has replaced it meanwhile
                         raise
         except GarbageTruckError as error:
-            if member.wish is Wish.KEEP:  # its caller may not be waiting any more
-                logger.warning("%r could not be kept: %s", member.lease.resource, error.message)
+            if tracked.wish is Wish.KEEP:  # its caller may not be waiting any more
+                logger.warning("%r could not be kept: %s", tracked.lease.resource, error.message)
             raise
         finally:
-            if member.wish is Wish.KEEP:
-                member.wish = Wish.HOLD
+            if tracked.wish is Wish.KEEP:
+                tracked.wish = Wish.HOLD
 
     @on_client_thread
-    async def leave(self, member: Member, error: BaseException | None, *, keep_resource: bool) -> None:
+    async def leave(self, tracked: TrackedLease, error: BaseException | None, *, keep_resource: bool) -> None:
         """End a block whose body raised `error`, or completed."""
-        lease, resumes = member.lease, self._registration.resumes
+        lease, resumes = tracked.lease, self._registration.resumes
         was_lost = lease.lost.is_set()
         keeps = keep_resource and error is None and not was_lost
         try:
-            await (self.release(member, None, keep_resource=True) if keeps else self._let_go(member))
+            await (self.release(tracked, None, keep_resource=True) if keeps else self._let_go(tracked))
         except GarbageTruckError as failure:
             if error is not None:
                 error.add_note(f"the lease on {lease.resource!r} could not be released: {failure.message}")
@@ -172,20 +172,20 @@ class Holdings:
             elif keeps or not (resumes and isinstance(failure, NO_ANSWER)):
                 raise
         finally:
-            member.in_block = False
+            tracked.in_block = False
         if was_lost and error is None:
             raise lease.loss()
 
-    async def _let_go(self, member: Member) -> None:
+    async def _let_go(self, tracked: TrackedLease) -> None:
         """Release a block's lease without keep. If that fails, a heartbeat repeats it."""
-        lease = member.lease
-        if member.wish is Wish.KEEP:  # the body has asked for a keep itself
+        lease = tracked.lease
+        if tracked.wish is Wish.KEEP:  # the body has asked for a keep itself
             return
         try:
             if lease.state is LeaseState.ACTIVE and not (self._registration.is_over or lease.lost.is_given_back):
-                await self.release(member, None, keep_resource=False)
+                await self.release(tracked, None, keep_resource=False)
         finally:
-            member.wish = Wish.RELEASE
+            tracked.wish = Wish.RELEASE
 
     # -- Closing -------------------------------------------------------------------------------------------------------
 
@@ -200,9 +200,9 @@ class Holdings:
     async def finish_keeps(self) -> None:
         """Give the keeps that are under way the time of one call. Raises `OutcomeUnknown` if one is left."""
         await self.wait_for_keeps(self._caller.timeout_s)
-        if left := [member for task, member in self._keeps.items() if not task.done()]:
-            for member in left:
-                member.lease.lost.set("its session was closed")
+        if left := [tracked for task, tracked in self._keeps.items() if not task.done()]:
+            for tracked in left:
+                tracked.lease.lost.set("its session was closed")
             raise _not_kept(left)
 
     async def stop(self) -> None:
@@ -220,22 +220,22 @@ class Block(AbstractAsyncContextManager[Lease], AsyncContextDecorator):
     def __init__(self, caller: Caller, holdings: Holdings, asked: LeaseRequest, *, keep_resource: bool) -> None:
         self._caller = caller
         self._holdings = holdings
-        self._member = Member(asked, in_block=True)
+        self._tracked = TrackedLease(asked, in_block=True)
         self._keep_resource = keep_resource
         self._was_entered = False
 
     @override
     def _recreate_cm(self) -> "Block":
         """`AsyncContextDecorator` asks for this before each call."""
-        return Block(self._caller, self._holdings, self._member.asked, keep_resource=self._keep_resource)
+        return Block(self._caller, self._holdings, self._tracked.asked, keep_resource=self._keep_resource)
 
     @override
     async def __aenter__(self) -> Lease:
         assert not self._was_entered, "a block is entered once"
         self._was_entered = True
-        lease = await self._holdings.acquire(self._member, None)
+        lease = await self._holdings.acquire(self._tracked, None)
         if lease.lost.is_set():
-            self._holdings.abandon(self._member)
+            self._holdings.abandon(self._tracked)
             raise lease.loss()
         return lease
 
@@ -246,9 +246,9 @@ class Block(AbstractAsyncContextManager[Lease], AsyncContextDecorator):
         if is_forked() or (self._holdings.has_crashed and not self._keep_resource):
             return
         if self._caller.connection.is_open:
-            await self._holdings.leave(self._member, error, keep_resource=self._keep_resource)
-        elif error is None and not self._member.lease.lost.is_given_back:
-            raise self._member.lease.loss()
+            await self._holdings.leave(self._tracked, error, keep_resource=self._keep_resource)
+        elif error is None and not self._tracked.lease.lost.is_given_back:
+            raise self._tracked.lease.loss()
 
 
 def _read_failure(task: asyncio.Task[None]) -> None:
@@ -257,9 +257,9 @@ def _read_failure(task: asyncio.Task[None]) -> None:
         task.exception()
 
 
-def _not_kept(members: list[Member]) -> OutcomeUnknown:
-    others = f" and {len(members) - 1} more" if len(members) > 1 else ""
+def _not_kept(leases: list[TrackedLease]) -> OutcomeUnknown:
+    others = f" and {len(leases) - 1} more" if len(leases) > 1 else ""
     return OutcomeUnknown(
-        f"the session was closed before the cluster confirmed the keep of {members[0].lease.resource!r}{others}; "
+        f"the session was closed before the cluster confirmed the keep of {leases[0].lease.resource!r}{others}; "
         "acquire it again with existing=True before its grace is over, and keep it"
     )

@@ -35,8 +35,8 @@ from garbagetruck.client.errors import (
 )
 from garbagetruck.client.logs import logger_of
 from garbagetruck.client.records import LeaseRequest, LeaseState, ResourceState
-from garbagetruck.client.session.members import Member, Wish
 from garbagetruck.client.session.strays import Strays
+from garbagetruck.client.session.tracked_lease import TrackedLease, Wish
 from garbagetruck.v1 import lease_pb2
 
 READS_AT_ONCE_MAX = 32
@@ -60,66 +60,66 @@ class Recovery:
     resumes: bool
     within_s: Callable[[], float]
     """How long the next call may take."""
-    take: Callable[[Member, lease_pb2.Lease], None]
-    """Receives the lease that replaces a member's."""
+    take: Callable[[TrackedLease, lease_pb2.Lease], None]
+    """Receives the lease that replaces a tracked one."""
 
-    async def recover(self, members: Iterable[Member]) -> None:
+    async def recover(self, leases: Iterable[TrackedLease]) -> None:
         """Make sure that the cluster has each wanted lease, or that it is lost. Repeat it after an error."""
-        wanted = [each for each in members if each.is_wanted]
+        wanted = [each for each in leases if each.is_wanted]
         for batch in batched(wanted, BATCH_ITEMS_MAX):
             restored, expired = await self._missing(batch)
             requests = {each: _anew(each) for each in await self._not_cleaned(restored)}
             await self._acquire(requests | {each: _back(each) for each in expired})
 
-    async def _missing(self, members: Sequence[Member]) -> tuple[list[Member], list[Member]]:
-        """Renew one batch. Returns the members to register anew, and those to take back."""
-        answer = await LeaseCalls(self.caller).renew_many([each.lease.id for each in members], 0.0, self.within_s())
+    async def _missing(self, leases: Sequence[TrackedLease]) -> tuple[list[TrackedLease], list[TrackedLease]]:
+        """Renew one batch. Returns the leases to register anew, and those to take back."""
+        answer = await LeaseCalls(self.caller).renew_many([each.lease.id for each in leases], 0.0, self.within_s())
         incarnation = incarnation_of_answer(answer.message)
         refused = {each.index: error_of_status(each.status) for each in answer.message.errors}
-        restored: list[Member] = []
-        expired: list[Member] = []
-        for position, member in enumerate(members):
+        restored: list[TrackedLease] = []
+        expired: list[TrackedLease] = []
+        for position, tracked in enumerate(leases):
             error = refused.get(position)
             if error is None:
-                member.incarnation = incarnation
+                tracked.incarnation = incarnation
             elif isinstance(error, PermissionDenied | Unauthenticated | Unavailable):
                 raise error  # it may be alive, so the check is repeated
-            elif isinstance(error, LeaseNotFound) and incarnation.follows(member.incarnation):
-                restored.append(member)
-            elif self.resumes and self._has_expired(member, error):
-                expired += [member] if self._can_take_back(member) else []
-            elif not member.leaving:
+            elif isinstance(error, LeaseNotFound) and incarnation.follows(tracked.incarnation):
+                restored.append(tracked)
+            elif self.resumes and self._has_expired(tracked, error):
+                expired += [tracked] if self._can_take_back(tracked) else []
+            elif not tracked.leaving:
                 is_unknown = isinstance(error, LeaseNotFound)
                 lose(
-                    member,
+                    tracked,
                     "the cluster does not know it any more: it ended a while ago" if is_unknown else error.message,
                 )
         return restored, expired
 
-    def _has_expired(self, member: Member, error: GarbageTruckError) -> bool:
+    def _has_expired(self, tracked: TrackedLease, error: GarbageTruckError) -> bool:
         if isinstance(error, LeaseNotFound):
-            return member.lease.session_id != self.session_id
+            return tracked.lease.session_id != self.session_id
         return error.metadata.get("end_reason") == SESSION_EXPIRED
 
-    def _can_take_back(self, member: Member) -> bool:
-        lease = member.lease
+    def _can_take_back(self, tracked: TrackedLease) -> bool:
+        lease = tracked.lease
         # If this very session has expired, the next heartbeat opens another one first.
-        if lease.session_id == self.session_id or member.wish is Wish.RELEASE or lease.lost.is_given_back:
+        if lease.session_id == self.session_id or tracked.wish is Wish.RELEASE or lease.lost.is_given_back:
             return False
         if not lease.generation:
-            lose(member, "its session expired, and only a cluster of version 0.3 can give its resource back")
+            lose(tracked, "its session expired, and only a cluster of version 0.3 can give its resource back")
         return bool(lease.generation)
 
-    async def _not_cleaned(self, members: Sequence[Member]) -> list[Member]:
-        """Drop the members whose resource was cleaned: an acquire would start a new generation of it."""
-        left: list[Member] = []
-        for batch in batched(members, READS_AT_ONCE_MAX):
+    async def _not_cleaned(self, leases: Sequence[TrackedLease]) -> list[TrackedLease]:
+        """Drop the leases whose resource was cleaned: an acquire would start a new generation of it."""
+        left: list[TrackedLease] = []
+        for batch in batched(leases, READS_AT_ONCE_MAX):
             states = await asyncio.gather(*(self._state(each.lease.resource) for each in batch))
-            for member, state in zip(batch, states, strict=True):
+            for tracked, state in zip(batch, states, strict=True):
                 if state is ResourceState.CLEANED:
-                    lose(member, "the resource was cleaned before the restored cluster knew of the lease")
+                    lose(tracked, "the resource was cleaned before the restored cluster knew of the lease")
                 else:
-                    left.append(member)
+                    left.append(tracked)
         return left
 
     async def _state(self, resource: str) -> ResourceState | None:
@@ -128,8 +128,8 @@ class Recovery:
         except ResourceNotFound:
             return None
 
-    async def _acquire(self, asked: dict[Member, LeaseRequest]) -> None:
-        members = list(asked)
+    async def _acquire(self, asked: dict[TrackedLease, LeaseRequest]) -> None:
+        leases = list(asked)
         has_ids = (self.caller.connection.feature_level or 0) >= ITEM_FIELDS_LEVEL
         new_id = self.caller.world.new_request_id if has_ids else str
         requests = [replace(each, session_id=self.session_id, request_id=new_id()) for each in asked.values()]
@@ -141,61 +141,63 @@ class Recovery:
                 answer = await LeaseCalls(self.caller).acquire_many(items, self.within_s())
             # Record each batch at once, so that it is not acquired again if the next one fails.
             incarnation = incarnation_of_answer(answer.message)
-            for member, item, result in zip(members[start:], items, answer.message.results, strict=False):
+            for tracked, item, result in zip(leases[start:], items, answer.message.results, strict=False):
                 if result.HasField("lease"):
-                    failure = self._granted(member, item, result.lease, incarnation) or failure
+                    failure = self._granted(tracked, item, result.lease, incarnation) or failure
                 else:
                     error = final_error(error_of_status(result.error), unknown=answer.uncertain)
-                    failure = self._refused(member, item, error) or failure
+                    failure = self._refused(tracked, item, error) or failure
         if failure is not None:
             raise failure
 
     def _granted(
-        self, member: Member, item: lease_pb2.AcquireItem, lease: lease_pb2.Lease, incarnation: Incarnation
+        self, tracked: TrackedLease, item: lease_pb2.AcquireItem, lease: lease_pb2.Lease, incarnation: Incarnation
     ) -> GarbageTruckError | None:
         """Record a new lease. Returns an error if it has to be retried."""
         if self.resumes and lease.end_reason == SESSION_EXPIRED:  # the first answer to a request that was repeated
             return Unavailable(f"session {self.session_id} expired before its leases were acquired again")
         if item.generation and lease.generation != item.generation:
             self.strays.lease_ids.append(lease.id)
-            lose(member, "its session expired, and an older node could not say whether the resource is still the same")
+            lose(tracked, "its session expired, and an older node could not say whether the resource is still the same")
         else:
-            self.take(member, lease)
-            member.incarnation = incarnation
+            self.take(tracked, lease)
+            tracked.incarnation = incarnation
         return None
 
     def _refused(
-        self, member: Member, item: lease_pb2.AcquireItem, error: GarbageTruckError
+        self, tracked: TrackedLease, item: lease_pb2.AcquireItem, error: GarbageTruckError
     ) -> GarbageTruckError | None:
         """Record that a lease is lost. Returns the error if it has to be retried instead."""
         if isinstance(error, OutcomeUnknown):
             self.strays.add_acquires(item.request_id)
         elif isinstance(error, CleanupConflict) and "kept_by" in error.metadata:
-            member.asked = replace(member.asked, cleanup=None)  # it became permanent, and can be held without one
+            tracked.asked = replace(tracked.asked, cleanup=None)  # it became permanent, and can be held without one
         elif isinstance(error, Refused) and not isinstance(error, NOT_ABOUT_THE_LEASE):
             why = "its session expired" if item.generation else "the restored cluster did not know it"
-            lose(member, f"{why}, and it could not be acquired again: {error.message}")
+            lose(tracked, f"{why}, and it could not be acquired again: {error.message}")
             return None
         return error
 
 
-def _anew(member: Member) -> LeaseRequest:
+def _anew(tracked: TrackedLease) -> LeaseRequest:
     """Without `existing`: a restore may have lost the resource, too, and a reader may return before the writer.
 
     Without `unkeep`: somebody may have kept the target since.
     """
-    return replace(member.asked, existing=False, unkeep=False)
+    return replace(tracked.asked, existing=False, unkeep=False)
 
 
-def _back(member: Member) -> LeaseRequest:
+def _back(tracked: TrackedLease) -> LeaseRequest:
     """`existing` keeps an older node, which ignores `generation`, from creating the resource."""
-    lease = member.lease
-    return LeaseRequest(resource=lease.resource, labels=member.asked.labels, existing=True, generation=lease.generation)
+    lease = tracked.lease
+    return LeaseRequest(
+        resource=lease.resource, labels=tracked.asked.labels, existing=True, generation=lease.generation
+    )
 
 
-def lose(member: Member, reason: str) -> None:
+def lose(tracked: TrackedLease, reason: str) -> None:
     """Mark one lease of a living session as lost."""
-    lease = member.lease
+    lease = tracked.lease
     logger.warning("the lease on %r is lost: %s", lease.resource, reason)
     lease.described.record = replace(lease.record, state=LeaseState.EXPIRED)
     lease.lost.set(reason)

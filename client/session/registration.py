@@ -40,9 +40,9 @@ from garbagetruck.client.errors import (
 )
 from garbagetruck.client.lease import Deadline
 from garbagetruck.client.logs import logger_of
-from garbagetruck.client.session.members import Member, Wish
 from garbagetruck.client.session.recovery import SESSION_EXPIRED, Recovery
 from garbagetruck.client.session.strays import Strays, is_over
+from garbagetruck.client.session.tracked_lease import TrackedLease, Wish
 from garbagetruck.v1 import lease_pb2, session_pb2
 
 FIND_ENDED_SHARE = 0.2
@@ -70,7 +70,7 @@ class Registration:
         self.resumes = resumes
         self.is_over = False
         """The cluster has ended the session for good, or nothing renews it any more."""
-        self.members: dict[str, Member] = {}
+        self.tracked: dict[str, TrackedLease] = {}
         """The leases that were not released, by their current ids."""
         self.deadline = Deadline(caller.world.boottime_ns, 0, is_final=not resumes)
         """Shared by the session and all its leases."""
@@ -136,7 +136,7 @@ class Registration:
                 incarnation = incarnation_of_answer(answer.message)
                 if self._is_complete(self.session_id, incarnation):
                     break
-                await self._recovery.recover(self.members.values())
+                await self._recovery.recover(self.tracked.values())
                 await self._note_complete(incarnation)  # and renew again, for the leases acquired since
             self.deadline.extend(answer.sent_ns, answer.message.remaining_ms)
             self.heartbeat_deadline.extend(answer.sent_ns, answer.message.remaining_ms)
@@ -173,10 +173,10 @@ class Registration:
                 raise error
             await self.renew(within_s)
 
-    def _take(self, member: Member, message: lease_pb2.Lease) -> None:
-        self.members.pop(member.lease.id, None)
-        self._leases.register_anew(member.lease, message)
-        self.members[member.lease.id] = member
+    def _take(self, tracked: TrackedLease, message: lease_pb2.Lease) -> None:
+        self.tracked.pop(tracked.lease.id, None)
+        self._leases.register_anew(tracked.lease, message)
+        self.tracked[tracked.lease.id] = tracked
         self._unannounced += 1
 
     async def _note_complete(self, incarnation: Incarnation) -> None:
@@ -193,7 +193,7 @@ class Registration:
             self.session_id,
             text,
             count,
-            len(self.members),
+            len(self.tracked),
         )
         if is_anew:
             self._times_anew += 1
@@ -212,7 +212,7 @@ class Registration:
         Raises as `Sessions.close`.
         """
         waits = is_busy or bool(self._recovery.strays)
-        waits |= any(each.in_block or each.wish is Wish.ABANDON for each in self.members.values())
+        waits |= any(each.in_block or each.wish is Wish.ABANDON for each in self.tracked.values())
         if waits and (self._caller.connection.feature_level or 0) < ITEM_FIELDS_LEVEL:
             return  # this cluster ignores `on_behalf`, so the session expires instead
         session_id = self.session_id
@@ -234,9 +234,9 @@ class Registration:
                 async with asyncio.timeout(self._ttl * FIND_ENDED_SHARE):
                     await self._find_ended(renewal.lease_count, exact=exact)
         strays, within_s = self._recovery.strays, self._ttl * RELEASE_UNUSED_SHARE
-        for member in [each for each in self.members.values() if each.wish is Wish.ABANDON]:
-            strays.lease_ids.append(member.lease.id)
-            del self.members[member.lease.id]
+        for tracked in [each for each in self.tracked.values() if each.wish is Wish.ABANDON]:
+            strays.lease_ids.append(tracked.lease.id)
+            del self.tracked[tracked.lease.id]
         with suppress(GarbageTruckError, TimeoutError):
             async with asyncio.timeout(within_s):
                 await self._release(self._unused(renewal.header.clock_ms), within_s)
@@ -259,7 +259,7 @@ class Registration:
         """
         active = [
             each
-            for each in self.members.values()
+            for each in self.tracked.values()
             if not (each.leaving or each.lease.lost.is_given_back or each.lease.lost.is_set())
         ]
         if exact and lease_count - len(active) == self._of_others:
@@ -270,7 +270,7 @@ class Registration:
             # A lagging node counts too few leases. A negative result would hide the next lease that ends.
             self._of_others = max(0, lease_count - sum(not each.lease.lost.is_set() for each in active))
 
-    def _unused(self, clock_ms: int) -> list[Member]:
+    def _unused(self, clock_ms: int) -> list[TrackedLease]:
         """The leases whose release failed, and the lost ones without a block.
 
         Those of a lost session stay as long as they would have without heartbeats: their holder may still keep them.
@@ -278,112 +278,112 @@ class Registration:
         if self.deadline.is_frozen and self._drop_at_ms is None:
             self._drop_at_ms = clock_ms + round(self._ttl * 1_000)
         drops = self._drop_at_ms is None or clock_ms >= self._drop_at_ms
-        return [each for each in self.members.values() if each.wish is Wish.RELEASE or (drops and each.is_dropped)]
+        return [each for each in self.tracked.values() if each.wish is Wish.RELEASE or (drops and each.is_dropped)]
 
-    async def _release(self, unused: list[Member], within_s: float) -> None:
+    async def _release(self, unused: list[TrackedLease], within_s: float) -> None:
         for batch in batched(unused, BATCH_ITEMS_MAX):
             answer = await self._lease_calls.release_many([each.lease.id for each in batch], within_s)
             if not self._is_complete(self.session_id, incarnation_of_answer(answer.message)):
                 return  # the next heartbeat first registers what this incarnation lacks
             refused = item_errors(answer)
-            for position, member in enumerate(batch):
+            for position, tracked in enumerate(batch):
                 if is_over(refused.get(position)):
-                    self._note_release(member)
+                    self._note_release(tracked)
 
-    def _note_release(self, member: Member) -> None:
-        self._leases.note_release(member.lease.id)
-        self.members.pop(member.lease.id, None)
+    def _note_release(self, tracked: TrackedLease) -> None:
+        self._leases.note_release(tracked.lease.id)
+        self.tracked.pop(tracked.lease.id, None)
 
     # -- The program's calls -------------------------------------------------------------------------------------------
 
-    async def acquire(self, member: Member, timeout: float | None) -> None:
-        """Give a member its lease, which renews the session. Raises as `Truck.acquire`."""
+    async def acquire(self, tracked: TrackedLease, timeout: float | None) -> None:
+        """Acquire the lease, which renews the session. Raises as `Truck.acquire`."""
         session_id, within_s = self.session_id, self._caller.within_s(timeout)
         with self._changing():
             try:
-                answer = await self._send_acquire(member, timeout)
+                answer = await self._send_acquire(tracked, timeout)
             except (SessionEnded, SessionNotFound) as error:
                 await self._renew_replaced(session_id, error, within_s)
-                if member.wish is Wish.ABANDON:
+                if tracked.wish is Wish.ABANDON:
                     raise
                 session_id = self.session_id
-                answer = await self._send_acquire(member, timeout)
+                answer = await self._send_acquire(tracked, timeout)
             if answer.message.lease.kept or answer.message.lease.contains_kept:
-                member.asked = replace(member.asked, cleanup=None)  # a restore may lose that keep, too
-            member.incarnation = incarnation_of_answer(answer.message)
-            is_complete = self._is_complete(session_id, member.incarnation)
-            member.lease = self._leases.attach(answer, self.deadline, renewed=is_complete)
-            self.members[member.lease.id] = member
+                tracked.asked = replace(tracked.asked, cleanup=None)  # a restore may lose that keep, too
+            tracked.incarnation = incarnation_of_answer(answer.message)
+            is_complete = self._is_complete(session_id, tracked.incarnation)
+            tracked.lease = self._leases.attach(answer, self.deadline, renewed=is_complete)
+            self.tracked[tracked.lease.id] = tracked
             if not is_complete:
                 with suppress(GarbageTruckError):  # the next heartbeat does it, or says what is wrong
                     await self.renew(within_s)
 
-    async def _send_acquire(self, member: Member, timeout: float | None) -> Answer[Acquired]:
+    async def _send_acquire(self, tracked: TrackedLease, timeout: float | None) -> Answer[Acquired]:
         """A caller that gave a request id may repeat the call, so its lease is no stray."""
         recovery = self._recovery
-        item, own_id = item_of(member.asked), ""
+        item, own_id = item_of(tracked.asked), ""
         item.session_id = recovery.session_id
-        if not member.asked.request_id:
+        if not tracked.asked.request_id:
             item.request_id = own_id = self._caller.world.new_request_id()
             item.unique_request_id = True
         with recovery.strays.acquiring(own_id):
             answer = await self._lease_calls.acquire(item, timeout)
         if self.resumes and (recovery is not self._recovery or answer.message.lease.end_reason == SESSION_EXPIRED):
             message = f"session {recovery.session_id} expired before the acquire was answered"
-            if member.asked.unkeep:  # it was applied, so a refusal of its repetition would mislead
+            if tracked.asked.unkeep:  # it was applied, so a refusal of its repetition would mislead
                 raise OutcomeUnknown(f"{message}, and the resource may be erased now", reason="OUTCOME_UNKNOWN")
             raise SessionEnded(message, reason="SESSION_ENDED", metadata={"end_reason": "expired"})
         return answer
 
-    async def release(self, member: Member, timeout: float | None, *, keep_resource: bool) -> None:
+    async def release(self, tracked: TrackedLease, timeout: float | None, *, keep_resource: bool) -> None:
         """Release a lease. If a restore or an expiry took it, recover it first, so that its cleanup or keep counts.
 
         Raises as `Truck.release`.
         """
-        is_first, member.leaving = not member.leaving, True
+        is_first, tracked.leaving = not tracked.leaving, True
         try:
             with self._changing():
-                await self._send_release(member, timeout, is_first=is_first, keep_resource=keep_resource)
+                await self._send_release(tracked, timeout, is_first=is_first, keep_resource=keep_resource)
         except (LeaseEnded, LeaseNotFound) as error:
-            member.lease.lost.set(error.message)
-            self.members.pop(member.lease.id, None)
+            tracked.lease.lost.set(error.message)
+            self.tracked.pop(tracked.lease.id, None)
             raise
         except Refused:
-            member.leaving = False  # it is held as before, so a restored cluster has to know it, too
+            tracked.leaving = False  # it is held as before, so a restored cluster has to know it, too
             raise
         except Unavailable:
-            member.leaving = not is_first  # still held, unless an earlier release had an unknown outcome
+            tracked.leaving = not is_first  # still held, unless an earlier release had an unknown outcome
             raise
-        self._note_release(member)
+        self._note_release(tracked)
 
     async def _send_release(
-        self, member: Member, timeout: float | None, *, is_first: bool, keep_resource: bool
+        self, tracked: TrackedLease, timeout: float | None, *, is_first: bool, keep_resource: bool
     ) -> None:
         while True:
-            lease_id = member.lease.id
+            lease_id = tracked.lease.id
             try:
                 return await self._lease_calls.release(lease_id, timeout, keep_resource=keep_resource)
             except (LeaseEnded, LeaseNotFound) as error:
-                if member.lease.id == lease_id and self._may_recover(member, error, is_first=is_first):
-                    await self._recover(member, self._caller.within_s(timeout))
-                if member.lease.id == lease_id:
+                if tracked.lease.id == lease_id and self._may_recover(tracked, error, is_first=is_first):
+                    await self._recover(tracked, self._caller.within_s(timeout))
+                if tracked.lease.id == lease_id:
                     raise
 
-    def _may_recover(self, member: Member, error: LeaseEnded | LeaseNotFound, *, is_first: bool) -> bool:
-        if self.is_over or member.lease.lost.is_given_back:
+    def _may_recover(self, tracked: TrackedLease, error: LeaseEnded | LeaseNotFound, *, is_first: bool) -> bool:
+        if self.is_over or tracked.lease.lost.is_given_back:
             return False
         if isinstance(error, LeaseEnded):
             return self.resumes and error.metadata.get("end_reason") == SESSION_EXPIRED
         # An earlier release may have been applied, and the resource cleaned.
-        may_be_held = is_first or member.wish is Wish.KEEP
-        return may_be_held and (self.resumes or incarnation_of_refusal(error).follows(member.incarnation))
+        may_be_held = is_first or tracked.wish is Wish.KEEP
+        return may_be_held and (self.resumes or incarnation_of_refusal(error).follows(tracked.incarnation))
 
-    async def _recover(self, member: Member, within_s: float) -> None:
-        lease_id, member.leaving = member.lease.id, False
+    async def _recover(self, tracked: TrackedLease, within_s: float) -> None:
+        lease_id, tracked.leaving = tracked.lease.id, False
         try:
             await self.renew(within_s)
             async with self._lock:  # its release may have been in flight when the others were recovered
-                if member.lease.id == lease_id:
-                    await self._recovery.recover([member])
+                if tracked.lease.id == lease_id:
+                    await self._recovery.recover([tracked])
         finally:
-            member.leaving = True
+            tracked.leaving = True

@@ -22,7 +22,7 @@ class Wish(Enum):
 
 
 @dataclass(slots=True, eq=False)
-class Member:
+class TrackedLease:
     """A lease of a session, from before its acquire until its release."""
 
     asked: LeaseRequest
