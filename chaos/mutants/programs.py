@@ -7,7 +7,7 @@ from garbagetruck.chaos.mutants.mutant import in_programs, mutant
 from garbagetruck.chaos.mutants.patch import Patch
 from garbagetruck.client.session import Session, recovery
 from garbagetruck.client.session.holdings import Holdings
-from garbagetruck.client.session.strays import Strays
+from garbagetruck.client.session.leaked_leases import LeakedLeases
 from garbagetruck.client.session.tracked_lease import TrackedLease
 from garbagetruck.cluster.machine import keeps, lockouts
 
@@ -61,7 +61,7 @@ def a_cancelled_acquire_leaves_its_lease(patch: Patch) -> None:
 @mutant(guard="client: unknown acquires", breaks="I4", catcher=in_programs("preview", "cut_off", names=LEFT))
 def a_failed_acquire_leaves_its_lease(patch: Patch) -> None:
     """An acquire whose answer was lost leaves a lease for as long as its session lives."""
-    patch.setattr(Strays, "add_acquires", lambda self, *request_ids: None)
+    patch.setattr(LeakedLeases, "add_acquires", lambda self, *request_ids: None)
 
 
 @mutant(guard="client: closing under blocks", breaks="I15", catcher=in_programs("close", names=DELETED_IN_USE))

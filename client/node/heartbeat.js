@@ -12,7 +12,7 @@ const { acquire, call, chunks, defaultHolder, knowsOnBehalf, tell, warn } = requ
 const { errorOf, follows, isSameCluster, retryDelayMs } = require("./connection");
 const { CLOCK_CHECK_MS_MAX, OVERDUE, remainingMs } = require("./deadline");
 const { GarbageTruckError, isOver, mayHaveApplied, sessionIsOver } = require("./error");
-const { Strays } = require("./strays");
+const { LeakedLeases } = require("./leaked_leases");
 
 const BEAT_SHARE_MIN = 0.28; // heartbeats are a random share of the TTL apart, which leaves time for two more tries
 const BEAT_SHARE_MAX = 1 / 3;
@@ -28,7 +28,7 @@ class Heartbeat {
   #deadline;
   #incarnation;
   #announcedId;
-  #strays;
+  #leaked;
   /**
    * By key: `{ key, record, request, isBlock, releases, leaving, unused }`. `releases` are those in flight. `leaving`:
    * a release may have been applied. `unused`: its release failed, and the heartbeat repeats it.
@@ -59,7 +59,7 @@ class Heartbeat {
 
   #use(record) {
     this.#record = record;
-    this.#strays = new Strays(record.id, record.ttlMs * BEAT_SHARE_MAX);
+    this.#leaked = new LeakedLeases(record.id, record.ttlMs * BEAT_SHARE_MAX);
   }
 
   // -- The program's commands -----------------------------------------------------------------------------------------
@@ -80,7 +80,7 @@ class Heartbeat {
     const lease = this.#leases.get(key);
     this.#leases.delete(key);
     if (lease?.request.requestId) this.#mayCountOthers = true;
-    else if (lease) this.#strays.addLease(lease.record.id);
+    else if (lease) this.#leaked.addLease(lease.record.id);
   }
 
   /** With `resume`, a keep waits for the end of an outage, unless it has a timeout of its own. */
@@ -128,7 +128,7 @@ class Heartbeat {
     this.#isStopped = true;
     const isInUse = hadBlock || releases.some((each) => each.status === "rejected");
     if (isInUse && !knowsOnBehalf()) return;
-    const onBehalf = isInUse || this.#strays.size > 0 || this.#changesBegun > this.#changesEnded;
+    const onBehalf = isInUse || this.#leaked.size > 0 || this.#changesBegun > this.#changesEnded;
     try {
       await this.#change(() => call("SessionService.CloseSession", { sessionId: this.#record.id, onBehalf }));
     } catch (error) {
@@ -176,12 +176,12 @@ class Heartbeat {
   }
 
   async #acquire(request, timeoutMs) {
-    const strays = this.#strays;
+    const leaked = this.#leaked;
     const [requestId, uniqueRequestId] = [request.requestId || randomUUID(), !request.requestId];
     try {
       return (await acquire({ ...request, sessionId: this.#record.id, requestId, uniqueRequestId }, timeoutMs)).record;
     } catch (error) {
-      if (mayHaveApplied(error) && uniqueRequestId) strays.addAcquire(requestId);
+      if (mayHaveApplied(error) && uniqueRequestId) leaked.addAcquire(requestId);
       this.#mayCountOthers ||= mayHaveApplied(error);
       throw error;
     }
@@ -298,7 +298,7 @@ class Heartbeat {
   /** Find the leases that an operator ended, and release what nobody uses. The next heartbeat repeats what fails. */
   async #tidy(isComplete) {
     const timeoutMs = this.#record.ttlMs * CHORE_SHARE;
-    this.#strays.release();
+    this.#leaked.release();
     if (!isComplete) await this.#findMissing(timeoutMs).catch(() => {});
     const unused = [...this.#leases.values()].filter((lease) => lease.unused).slice(0, CALLS_AT_ONCE_MAX);
     await Promise.allSettled(unused.map((lease) => this.#release(lease.key, { timeoutMs })));
@@ -309,7 +309,7 @@ class Heartbeat {
     this.#backSinceMs ??= clockMs;
     if (clockMs - this.#backSinceMs < this.#record.ttlMs) return;
     for (const { key, record, isBlock, releases } of this.#leases.values()) {
-      if (!isBlock && !releases.size && this.#leases.delete(key)) this.#strays.addLease(record.id, { onBehalf: false });
+      if (!isBlock && !releases.size && this.#leases.delete(key)) this.#leaked.addLease(record.id, { onBehalf: false });
     }
   }
 
@@ -399,7 +399,7 @@ class Heartbeat {
     if (request.generation && record.generation !== request.generation) {
       this.#lose(lease, `${why}: the node that answered is too old to check that it is the same resource`);
     }
-    if (!this.#leases.has(lease.key)) return this.#strays.addLease(record.id);
+    if (!this.#leases.has(lease.key)) return this.#leaked.addLease(record.id);
     Object.assign(lease, { record, leaving: false });
     tell({ key: lease.key, record });
   }

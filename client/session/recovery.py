@@ -35,7 +35,7 @@ from garbagetruck.client.errors import (
 )
 from garbagetruck.client.logs import logger_of
 from garbagetruck.client.records import LeaseRequest, LeaseState, ResourceState
-from garbagetruck.client.session.strays import Strays
+from garbagetruck.client.session.leaked_leases import LeakedLeases
 from garbagetruck.client.session.tracked_lease import TrackedLease, Wish
 from garbagetruck.v1 import lease_pb2
 
@@ -56,7 +56,7 @@ class Recovery:
 
     caller: Caller
     session_id: str
-    strays: Strays
+    leaked: LeakedLeases
     resumes: bool
     within_s: Callable[[], float]
     """How long the next call may take."""
@@ -137,7 +137,7 @@ class Recovery:
         for start, items in batches(requests):
             for item in items:
                 item.unique_request_id = has_ids
-            with self.strays.acquiring(*(each.request_id for each in items)):
+            with self.leaked.acquiring(*(each.request_id for each in items)):
                 answer = await LeaseCalls(self.caller).acquire_many(items, self.within_s())
             # Record each batch at once, so that it is not acquired again if the next one fails.
             incarnation = incarnation_of_answer(answer.message)
@@ -157,7 +157,7 @@ class Recovery:
         if self.resumes and lease.end_reason == SESSION_EXPIRED:  # the first answer to a request that was repeated
             return Unavailable(f"session {self.session_id} expired before its leases were acquired again")
         if item.generation and lease.generation != item.generation:
-            self.strays.lease_ids.append(lease.id)
+            self.leaked.lease_ids.append(lease.id)
             lose(tracked, "its session expired, and an older node could not say whether the resource is still the same")
         else:
             self.take(tracked, lease)
@@ -169,7 +169,7 @@ class Recovery:
     ) -> GarbageTruckError | None:
         """Record that a lease is lost. Returns the error if it has to be retried instead."""
         if isinstance(error, OutcomeUnknown):
-            self.strays.add_acquires(item.request_id)
+            self.leaked.add_acquires(item.request_id)
         elif isinstance(error, CleanupConflict) and "kept_by" in error.metadata:
             tracked.asked = replace(tracked.asked, cleanup=None)  # it became permanent, and can be held without one
         elif isinstance(error, Refused) and not isinstance(error, NOT_ABOUT_THE_LEASE):

@@ -40,8 +40,8 @@ from garbagetruck.client.errors import (
 )
 from garbagetruck.client.lease import Deadline
 from garbagetruck.client.logs import logger_of
+from garbagetruck.client.session.leaked_leases import LeakedLeases, is_over
 from garbagetruck.client.session.recovery import SESSION_EXPIRED, Recovery
-from garbagetruck.client.session.strays import Strays, is_over
 from garbagetruck.client.session.tracked_lease import TrackedLease, Wish
 from garbagetruck.v1 import lease_pb2, session_pb2
 
@@ -115,7 +115,7 @@ class Registration:
 
     def _recovery_into(self, session_id: str) -> Recovery:
         return Recovery(
-            self._caller, session_id, Strays(self._caller, session_id), self.resumes, self.call_s, self._take
+            self._caller, session_id, LeakedLeases(self._caller, session_id), self.resumes, self.call_s, self._take
         )
 
     async def renew(self, within_s: float) -> None:
@@ -211,7 +211,7 @@ class Registration:
 
         Raises as `Sessions.close`.
         """
-        waits = is_busy or bool(self._recovery.strays)
+        waits = is_busy or bool(self._recovery.leaked)
         waits |= any(each.in_block or each.wish is Wish.ABANDON for each in self.tracked.values())
         if waits and (self._caller.connection.feature_level or 0) < ITEM_FIELDS_LEVEL:
             return  # this cluster ignores `on_behalf`, so the session expires instead
@@ -233,14 +233,14 @@ class Registration:
             with suppress(GarbageTruckError, TimeoutError):
                 async with asyncio.timeout(self._ttl * FIND_ENDED_SHARE):
                     await self._find_ended(renewal.lease_count, exact=exact)
-        strays, within_s = self._recovery.strays, self._ttl * RELEASE_UNUSED_SHARE
+        leaked, within_s = self._recovery.leaked, self._ttl * RELEASE_UNUSED_SHARE
         for tracked in [each for each in self.tracked.values() if each.wish is Wish.ABANDON]:
-            strays.lease_ids.append(tracked.lease.id)
+            leaked.lease_ids.append(tracked.lease.id)
             del self.tracked[tracked.lease.id]
         with suppress(GarbageTruckError, TimeoutError):
             async with asyncio.timeout(within_s):
                 await self._release(self._unused(renewal.header.clock_ms), within_s)
-                await strays.release(within_s)
+                await leaked.release(within_s)
 
     @contextmanager
     def _changing(self) -> Iterator[None]:
@@ -319,14 +319,14 @@ class Registration:
                     await self.renew(within_s)
 
     async def _send_acquire(self, tracked: TrackedLease, timeout: float | None) -> Answer[Acquired]:
-        """A caller that gave a request id may repeat the call, so its lease is no stray."""
+        """A caller that gave a request id may repeat the call, so its lease is not leaked."""
         recovery = self._recovery
         item, own_id = item_of(tracked.asked), ""
         item.session_id = recovery.session_id
         if not tracked.asked.request_id:
             item.request_id = own_id = self._caller.world.new_request_id()
             item.unique_request_id = True
-        with recovery.strays.acquiring(own_id):
+        with recovery.leaked.acquiring(own_id):
             answer = await self._lease_calls.acquire(item, timeout)
         if self.resumes and (recovery is not self._recovery or answer.message.lease.end_reason == SESSION_EXPIRED):
             message = f"session {recovery.session_id} expired before the acquire was answered"

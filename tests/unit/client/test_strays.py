@@ -7,7 +7,7 @@ import grpc
 import pytest
 
 from garbagetruck import OutcomeUnknown, connect, connect_sync
-from garbagetruck.client.session import strays
+from garbagetruck.client.session import leaked_leases
 from garbagetruck.cluster.machine.model import Bounds
 from garbagetruck.cluster.machine.operations import AcquireLease
 from tests.support.waiting import eventually
@@ -108,7 +108,7 @@ async def test_i4_a_synchronous_caller_that_is_interrupted_after_the_answer_leav
 
 
 async def test_an_acquire_that_can_land_no_more_is_forgotten(scene, monkeypatch):
-    assert Bounds().request_age_ms_max == strays.REQUEST_AGE_MS_MAX
+    assert Bounds().request_age_ms_max == leaked_leases.REQUEST_AGE_MS_MAX
     async with scene.session() as session:
         await session.acquire(**thing("b"))
         swallow_acquires(scene, monkeypatch)

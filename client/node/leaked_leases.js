@@ -11,7 +11,7 @@ const { isOver } = require("./error");
 const REQUEST_AGE_MS_MAX = 60_000; // for so long, in cluster time, a delayed acquire can still be applied
 const TOO_OLD_FOR_REQUEST_IDS = /^(INVALID_ARGUMENT|FEATURE_NOT_ENABLED)$/;
 
-class Strays {
+class LeakedLeases {
   #sessionId;
   #timeoutMs;
   /** By id: whether it is released on the holder's behalf. */
@@ -88,4 +88,4 @@ class Strays {
   }
 }
 
-module.exports = { Strays };
+module.exports = { LeakedLeases };

@@ -27,8 +27,8 @@ REQUEST_AGE_MS_MAX = 60_000
 logger = logger_of("strays")
 
 
-class Strays:
-    """The stray leases of one session id. They end with it. Use it on the loop of its connection."""
+class LeakedLeases:
+    """The leaked leases of one session id. They end with it. Use it on the loop of its connection."""
 
     def __init__(self, caller: Caller, session_id: str) -> None:
         self._calls = LeaseCalls(caller)
@@ -42,7 +42,7 @@ class Strays:
 
     @contextmanager
     def acquiring(self, *request_ids: str) -> Iterator[None]:
-        """Wrap acquires that are sent with `unique_request_id`. They are strays if their outcome stays unknown."""
+        """Wrap acquires that are sent with `unique_request_id`. An unknown outcome counts as a leak."""
         try:
             yield
         except (Refused, Unavailable):
