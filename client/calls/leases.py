@@ -13,7 +13,7 @@ from weakref import WeakValueDictionary
 
 from garbagetruck.base.batching import batched
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
-from garbagetruck.client.connection import Answer, final_error, item_errors
+from garbagetruck.client.connection import Reply, final_error, item_errors
 from garbagetruck.client.connection.caller import (
     Caller,
     Listing,
@@ -342,7 +342,7 @@ class Leases:
 
     # The next three methods are for sessions.
 
-    def attach(self, acquired: Answer[Acquired], deadline: Deadline, *, renewed: bool) -> Lease:
+    def attach(self, acquired: Reply[Acquired], deadline: Deadline, *, renewed: bool) -> Lease:
         """See `HeldLeases.attach`."""
         return self._held.attach(acquired.message.lease, acquired.first_sent_ns, deadline, renewed=renewed)
 
@@ -375,7 +375,7 @@ class Leases:
         return self._held.note_renewal(lease_id, answer.sent_ns, answer.message.remaining_ms, changed=bool(ttl))
 
     def _note_renewals(
-        self, ids: Sequence[str], answer: Answer[lease_pb2.BatchRenewResponse], ttl: Duration
+        self, ids: Sequence[str], answer: Reply[lease_pb2.BatchRenewResponse], ttl: Duration
     ) -> list[float | GarbageTruckError]:
         """What is left of each, or why it was refused."""
         refused = item_errors(answer)
@@ -530,7 +530,7 @@ BATCH_BYTES_MAX = 2 * 1024 * 1024
 class LeaseCalls(Service):
     """The lease mutations of one namespace. Each raises the same errors as its public method."""
 
-    async def acquire(self, item: lease_pb2.AcquireItem, timeout: float | None) -> Answer[Acquired]:
+    async def acquire(self, item: lease_pb2.AcquireItem, timeout: float | None) -> Reply[Acquired]:
         if field := _newer_field(item):
             timeout = await self._caller.require_level(ITEM_FIELDS_LEVEL, field, timeout)
         if not item.request_id:
@@ -539,7 +539,7 @@ class LeaseCalls(Service):
 
     async def acquire_many(
         self, items: Sequence[lease_pb2.AcquireItem], timeout: float | None, *, request_id: str = ""
-    ) -> Answer[lease_pb2.BatchAcquireResponse]:
+    ) -> Reply[lease_pb2.BatchAcquireResponse]:
         """Acquire one batch made by `batches`."""
         if field := max(_newer_field(each) or (each.request_id and "an item's request_id") for each in items):
             timeout = await self._caller.require_level(ITEM_FIELDS_LEVEL, field, timeout)
@@ -557,7 +557,7 @@ class LeaseCalls(Service):
 
     async def renew_many(
         self, ids: Sequence[str], ttl: Duration, timeout: float | None, *, holder: str = "", page_token: str = ""
-    ) -> Answer[lease_pb2.BatchRenewResponse]:
+    ) -> Reply[lease_pb2.BatchRenewResponse]:
         """Renew a batch, or one page of a holder's leases. `ttl` 0 keeps each lease's own."""
         return await self._caller.mutate(
             lambda stubs: stubs.lease.BatchRenew,
@@ -583,7 +583,7 @@ class LeaseCalls(Service):
         keep_resource: bool = False,
         on_behalf: bool = False,
         reason: str = "",
-    ) -> Answer[lease_pb2.BatchReleaseResponse]:
+    ) -> Reply[lease_pb2.BatchReleaseResponse]:
         return await self._caller.mutate(
             lambda stubs: stubs.lease.BatchRelease,
             timeout,
@@ -596,7 +596,7 @@ class LeaseCalls(Service):
 
     async def release_acquires(
         self, session_id: str, request_ids: Sequence[str], timeout: float | None
-    ) -> Answer[lease_pb2.BatchReleaseResponse]:
+    ) -> Reply[lease_pb2.BatchReleaseResponse]:
         """Release, on behalf of their holder, the leases that these acquires may have made."""
         return await self._caller.mutate(
             lambda stubs: stubs.lease.BatchRelease,

@@ -4,7 +4,7 @@ import datetime as dt
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, replace
 
-from garbagetruck.client.connection import Answer, item_errors
+from garbagetruck.client.connection import Reply, item_errors
 from garbagetruck.client.connection.caller import Listing, Service, build_message, consistency, hiding
 from garbagetruck.client.errors import FeatureNotBuilt, GarbageTruckError, invalid
 from garbagetruck.client.records import (
@@ -93,7 +93,7 @@ class Sessions(Service):
 
     async def call_open(
         self, holder: str, ttl: Duration, timeout: float | None
-    ) -> Answer[session_pb2.OpenSessionResponse]:
+    ) -> Reply[session_pb2.OpenSessionResponse]:
         """As `open`, but return the response with its send times."""
         return await self._caller.mutate(
             lambda stubs: stubs.session.OpenSession,
@@ -103,7 +103,7 @@ class Sessions(Service):
             ttl_ms=milliseconds(ttl, "ttl_ms"),
         )
 
-    async def call_renew(self, session_id: str, timeout: float | None) -> Answer[session_pb2.RenewSessionResponse]:
+    async def call_renew(self, session_id: str, timeout: float | None) -> Reply[session_pb2.RenewSessionResponse]:
         """As `renew`, but return the response with its send times."""
         return await self._caller.mutate(
             lambda stubs: stubs.session.RenewSession, timeout, session_pb2.RenewSessionRequest, session_id=session_id
@@ -141,7 +141,7 @@ class Resources(Service):
         active lease, whatever its case. It raises `FeatureNotBuilt` at a node before version 0.3.
         """
 
-        def resources_of(answer: Answer[resource_pb2.ListResourcesResponse]) -> tuple[Resource, ...]:
+        def resources_of(answer: Reply[resource_pb2.ListResourcesResponse]) -> tuple[Resource, ...]:
             page = answer.message
             if search and page.resources and not page.searched:  # the node ignored the field, and listed everything
                 raise FeatureNotBuilt(f"node {page.header.node_id} cannot search; upgrade it to version 0.3")

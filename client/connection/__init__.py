@@ -257,7 +257,7 @@ ServerStream = Callable[[Stubs], grpc.aio.UnaryStreamMultiCallable[RequestT, Res
 
 
 @dataclass(slots=True)
-class Answer(Generic[ResponseT]):
+class Reply(Generic[ResponseT]):
     """A response, and when its request went out."""
 
     message: ResponseT
@@ -358,7 +358,7 @@ class Connection:
         timeout_s: float,
         mutates: bool,
         uncertain_ns: int | None = None,
-    ) -> Answer[ResponseT]:
+    ) -> Reply[ResponseT]:
         """Make one unary call, with retries, within `timeout_s` seconds.
 
         Raises a `Refused` as soon as a node says so; at the deadline `OutcomeUnknown` when it `mutates` and may have
@@ -366,7 +366,7 @@ class Connection:
         earlier call was sent that may have applied the same request.
         """
 
-        async def send() -> Answer[ResponseT]:
+        async def send() -> Reply[ResponseT]:
             if self.observer.outage:
                 outage = Unavailable(f"{self.observer.outage}; nothing was applied")
                 raise final_error(outage, unknown=mutates and uncertain_ns is not None)
@@ -385,7 +385,7 @@ class Connection:
         *,
         timeout_s: float,
         mutates: bool,
-    ) -> Answer[ResponseT]:
+    ) -> Reply[ResponseT]:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
         backoff = CallBackoff(self._world.random)
@@ -405,7 +405,7 @@ class Connection:
                     answer = await attempts.first(asking, sent_ns, within_s, endpoint.is_connected)
                 error = self._error_if_superseded(endpoint, incarnation_of_answer(answer[0]))
                 if error is None:
-                    return _answer(*answer, attempts)
+                    return _reply(*answer, attempts)
             except grpc.aio.AioRpcError as failed:
                 error = error_of_call(failed)
                 former = self._error_if_superseded(endpoint, incarnation_of_refusal(error))
@@ -426,7 +426,7 @@ class Connection:
             remaining_s = deadline - loop.time()
         late = await attempts.rest(deadline - loop.time())
         if late is not None and not self._latest.precludes(incarnation_of_answer(late[0])):
-            return _answer(*late, attempts)
+            return _reply(*late, attempts)
         last = last or DeadlineExceeded(f"no answer within {timeout_s:g} s")
         raise final_error(last, unknown=mutates and attempts.uncertain_since_ns is not None)
 
@@ -613,11 +613,11 @@ def _errors_without_channels() -> Iterator[None]:
         raise
 
 
-def _answer(message: ResponseT, sent_ns: int, attempts: Attempts[ResponseT]) -> Answer[ResponseT]:
+def _reply(message: ResponseT, sent_ns: int, attempts: Attempts[ResponseT]) -> Reply[ResponseT]:
     uncertain_since_ns = attempts.uncertain_since_ns
     if uncertain_since_ns is None:
-        return Answer(message, sent_ns, sent_ns)
-    return Answer(message, sent_ns, min(sent_ns, uncertain_since_ns), uncertain=True)
+        return Reply(message, sent_ns, sent_ns)
+    return Reply(message, sent_ns, min(sent_ns, uncertain_since_ns), uncertain=True)
 
 
 def final_error(last: GarbageTruckError, *, unknown: bool) -> GarbageTruckError:
@@ -629,7 +629,7 @@ def final_error(last: GarbageTruckError, *, unknown: bool) -> GarbageTruckError:
     return OutcomeUnknown(message, reason="OUTCOME_UNKNOWN", metadata=last.metadata)
 
 
-def item_errors(answer: Answer[Any]) -> dict[int, GarbageTruckError]:
+def item_errors(answer: Reply[Any]) -> dict[int, GarbageTruckError]:
     """Choose the error of each item of a batch that has one, by position."""
     errors = answer.message.errors
     return {each.index: final_error(error_of_status(each.status), unknown=answer.uncertain) for each in errors}

@@ -16,7 +16,7 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
 from garbagetruck.base.durations import DurationError, parse_duration_ms
-from garbagetruck.client.connection import Answer, Connection, Unary
+from garbagetruck.client.connection import Connection, Reply, Unary
 from garbagetruck.client.connection.portal import refuse_if_forked
 from garbagetruck.client.errors import (
     DeadlineExceeded,
@@ -179,7 +179,7 @@ class Caller:
         make: Callable[P, MutationT],
         *args: P.args,
         **kwargs: P.kwargs,
-    ) -> Answer[ResponseT]:
+    ) -> Reply[ResponseT]:
         """Build and send a mutation. It gets a request id unless it has one."""
         request = self.request(make, *args, **kwargs)
         if not request.request_id:
@@ -193,7 +193,7 @@ class Caller:
         make: Callable[P, RequestT],
         *args: P.args,
         **kwargs: P.kwargs,
-    ) -> Answer[ResponseT]:
+    ) -> Reply[ResponseT]:
         """Build and send a request that changes nothing."""
         request = self.request(make, *args, **kwargs)
         return await self.connection.call(select, request, timeout_s=self.within_s(timeout), mutates=False)
@@ -203,7 +203,7 @@ class Caller:
         select: Unary[MessageT, ResponseT],
         timeout: float | None,
         request: Callable[[], MessageT],
-        items: Callable[[Answer[ResponseT]], tuple[ItemT, ...]],
+        items: Callable[[Reply[ResponseT]], tuple[ItemT, ...]],
         page_size: int,
         *,
         reach: Callable[[ResponseT], tuple[int, int]] = lambda _: (0, 0),

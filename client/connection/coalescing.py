@@ -16,7 +16,7 @@ from typing import Any
 from google.rpc.status_pb2 import Status
 
 from garbagetruck.client import errors
-from garbagetruck.client.connection import LAST_ATTEMPT_S_MIN, Answer, final_error
+from garbagetruck.client.connection import LAST_ATTEMPT_S_MIN, Reply, final_error
 from garbagetruck.client.connection.caller import Caller
 from garbagetruck.client.connection.endpoints import Stubs
 from garbagetruck.client.connection.failures import error_of_status
@@ -91,7 +91,7 @@ RELEASE = Kind(
 
 async def send(
     caller: Caller, kind: Kind, item: Any, timeout: float | None, options: Options = (), *, alone: bool = False
-) -> Answer[Any]:
+) -> Reply[Any]:
     """Return or raise what the unary call for `item`, an `AcquireItem` or a lease id, would."""
     refuse_if_forked()
     within_s = caller.within_s(timeout)
@@ -115,7 +115,7 @@ async def send(
 
 async def _send_alone(
     caller: Caller, kind: Kind, item: Any, within_s: float, options: Options, *, uncertain_ns: int | None = None
-) -> Answer[Any]:
+) -> Reply[Any]:
     request = caller.request(getattr(lease_pb2, f"{kind.method}Request"), **kind.fields_alone(item), **dict(options))
     request.request_id = request.request_id or caller.world.new_request_id()
     return await caller.connection.call(
@@ -130,7 +130,7 @@ async def _send_alone(
 @dataclass(slots=True)
 class _Call:
     item: Any
-    result: asyncio.Future[Answer[Any]]
+    result: asyncio.Future[Reply[Any]]
     task: asyncio.Task[None] | None = None
     """The task that sends it."""
     uncertain_ns: int | None = None
@@ -216,9 +216,9 @@ class _Lane:
             if isinstance(result, Status):
                 self._refused(call, error_of_status(result), answer, deadline - self._loop.time())
             else:
-                call.result.set_result(Answer(result, answer.sent_ns, answer.first_sent_ns))
+                call.result.set_result(Reply(result, answer.sent_ns, answer.first_sent_ns))
 
-    async def _send_batch(self, calls: list[_Call], within_s: float) -> Answer[Any]:
+    async def _send_batch(self, calls: list[_Call], within_s: float) -> Reply[Any]:
         caller, kind = self._caller, self._kind
         within_s = await caller.require_level(kind.feature_level, "coalescing", within_s)
         fields = {kind.items_field: [each.item for each in calls], **dict(self._options)}
@@ -236,7 +236,7 @@ class _Lane:
 
         return await caller.connection.call(select, request, timeout_s=within_s, mutates=True)
 
-    def _refused(self, call: _Call, error: errors.GarbageTruckError, answer: Answer[Any], remaining_s: float) -> None:
+    def _refused(self, call: _Call, error: errors.GarbageTruckError, answer: Reply[Any], remaining_s: float) -> None:
         too_old = isinstance(error, errors.RequestTooOld) and not answer.uncertain
         if (too_old or isinstance(error, errors.Unavailable)) and remaining_s > LAST_ATTEMPT_S_MIN:
             call.uncertain_ns = answer.first_sent_ns if answer.uncertain else None

@@ -20,8 +20,8 @@ from garbagetruck.client.calls.services import Sessions
 from garbagetruck.client.connection import (
     ATTEMPT_S_MIN,
     UNKNOWN_INCARNATION,
-    Answer,
     Incarnation,
+    Reply,
     incarnation_of_answer,
     incarnation_of_refusal,
     item_errors,
@@ -318,7 +318,7 @@ class Registration:
                 with suppress(GarbageTruckError):  # the next heartbeat does it, or says what is wrong
                     await self.renew(within_s)
 
-    async def _send_acquire(self, tracked: TrackedLease, timeout: float | None) -> Answer[Acquired]:
+    async def _send_acquire(self, tracked: TrackedLease, timeout: float | None) -> Reply[Acquired]:
         """A caller that gave a request id may repeat the call, so its lease is not leaked."""
         recovery = self._recovery
         item, own_id = item_of(tracked.asked), ""
