@@ -1,7 +1,7 @@
 """The synchronous client, for programs without an event loop.
 
-`portal` derives each method from its asynchronous namesake, whose documentation applies. Any thread may call them.
-Heartbeats run on the client's thread, whatever the caller is doing.
+`connection.portal` derives each method from its asynchronous namesake, whose documentation applies. Any thread may
+call them. Heartbeats run on the client's thread, whatever the caller is doing.
 """
 
 import asyncio

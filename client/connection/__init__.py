@@ -1,4 +1,6 @@
-"""Sends a call to the cluster, and retries it on other nodes while that is safe and time remains.
+"""How calls reach the cluster: endpoints, credentials, retries, batching, and the client's own thread.
+
+This module sends a call, and retries it on other nodes while that is safe and time remains.
 
 - A retry sends the same message, with the same request id.
 - Only these are retried: UNAVAILABLE, an unanswered attempt, the refusal of a certificate that was replaced since, and
@@ -6,8 +8,7 @@
 - A mutation that may have been applied is never reported as not applied.
 - An answer carries the time at which its own attempt was sent, because a lease counts from then (I1).
 - Once an incarnation of the cluster has answered, nodes of earlier incarnations count as unavailable.
-
-This module does not know what the messages mean.
+- It does not know what the messages mean.
 """
 
 import asyncio

@@ -1,4 +1,6 @@
-"""Immutable records of leases, sessions, resources and cleanups, free of protobuf and gRPC types.
+"""The immutable records that calls take and return, and their translation from and to messages.
+
+This module has those of leases, sessions, resources and cleanups. No record contains a type of protobuf or gRPC.
 
 - `…_ms` is a moment or duration in milliseconds of *cluster time* (see header.proto), which is unrelated to any wall
   clock. 0 means that it has not happened.

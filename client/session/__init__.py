@@ -1,4 +1,6 @@
-"""A session that renews itself: one heartbeat for any number of leases, across node failures, outages and restores.
+"""What keeps a session and its leases alive, across node failures, outages and restores.
+
+This module has `Session`, which renews itself with one heartbeat for any number of leases.
 
 - The session is lost when the cluster says that it has ended. Without `resume` it is also lost when its TTL passes on
   the local clock without an acknowledged renewal. When the session is lost, so is every lease in it.

@@ -1,12 +1,12 @@
-"""The worker's side of worker.proto: it polls for tasks, asks to begin them, and answers them.
+"""What a program needs to run cleanups itself: the worker's protocol, and the tasks that its functions get.
+
+This module speaks worker.proto, on the loop that calls `work`: it polls for tasks, asks to begin them, and answers.
 
 - A CLEAN task runs only after Begin has granted it, and its time counts from when that Begin was sent.
 - At most `concurrency` functions run at once. A task that gets no slot soon is given back as not started.
 - A task is in `held` from its Poll until its function has ended and its answer has arrived.
 - One Poll is always open, on connections of the worker's own: a long Poll that fails says little about a node, and
   must not move the heartbeats of the same client.
-
-It runs on the loop that calls `work`. `tasks` calls the application's functions.
 """
 
 import asyncio
