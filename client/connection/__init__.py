@@ -65,9 +65,7 @@ class Attempts(Generic[ResponseT]):
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         for attempt in self._in_flight:
             attempt.cancel()
         if self._in_flight:
@@ -281,7 +279,7 @@ class Connection:
         self._endpoints = Endpoints(addresses, world, credentials)
         self._credentials = credentials
         self._portal = Portal(self._endpoints) if world.own_thread else None
-        self._world = world
+        self.world = world
         self._prefer_leader = prefer_leader
         self._latest = LatestIncarnation()
         self.feature_level: int | None = None
@@ -292,7 +290,7 @@ class Connection:
 
     def sibling(self) -> "Connection":
         """Make another connection to the same cluster, with its own channels and its own choice of node."""
-        return Connection(self._addresses, self._world, copy(self._credentials), prefer_leader=self._prefer_leader)
+        return Connection(self._addresses, self.world, copy(self._credentials), prefer_leader=self._prefer_leader)
 
     async def __aenter__(self) -> Self:
         async def open_endpoints() -> None:
@@ -347,10 +345,6 @@ class Connection:
     def has_credentials(self) -> bool:
         return self._credentials.are_given
 
-    @property
-    def world(self) -> World:
-        return self._world
-
     async def call(
         self,
         select: Unary[RequestT, ResponseT],
@@ -389,12 +383,12 @@ class Connection:
     ) -> Reply[ResponseT]:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
-        backoff = CallBackoff(self._world.random)
+        backoff = CallBackoff(self.world.random)
         last: GarbageTruckError | None = None
         failures, remaining_s = 0, timeout_s
         while remaining_s > 0:
             endpoint = self._endpoints.current
-            sent_ns = self._world.boottime_ns()
+            sent_ns = self.world.boottime_ns()
             within_s = attempt_s(timeout_s, remaining_s, len(self._endpoints))
             failure: grpc.aio.AioRpcError | None = None
             error: GarbageTruckError | None
@@ -448,7 +442,7 @@ class Connection:
                     return message
             except grpc.aio.AioRpcError as failure:
                 error = self._explained(error_of_call(failure))
-            self._move_on(endpoint, error, CallBackoff(self._world.random), 1)
+            self._move_on(endpoint, error, CallBackoff(self.world.random), 1)
             if error.reason in BY_GRANTS:
                 self._endpoints.retire(endpoint)
             raise error
@@ -515,7 +509,7 @@ class Connection:
         except grpc.aio.AioRpcError as failure:
             error = error_of_call(failure)
             if _is_repeatable(failure):
-                self._move_on(endpoint, error, CallBackoff(self._world.random), 1)
+                self._move_on(endpoint, error, CallBackoff(self.world.random), 1)
             raise self._explained(error) from failure
         except TimeoutError as silence:
             self._endpoints.failed(endpoint, silent=True)

@@ -89,11 +89,8 @@ class Recovery:
             elif self.resumes and self._has_expired(tracked, error):
                 expired += [tracked] if self._can_take_back(tracked) else []
             elif not tracked.leaving:
-                is_unknown = isinstance(error, LeaseNotFound)
-                lose(
-                    tracked,
-                    "the cluster does not know it any more: it ended a while ago" if is_unknown else error.message,
-                )
+                forgotten = "the cluster does not know it any more: it ended a while ago"
+                lose(tracked, forgotten if isinstance(error, LeaseNotFound) else error.message)
         return restored, expired
 
     def _has_expired(self, tracked: TrackedLease, error: GarbageTruckError) -> bool:
@@ -189,10 +186,8 @@ def _anew(tracked: TrackedLease) -> LeaseRequest:
 
 def _back(tracked: TrackedLease) -> LeaseRequest:
     """`existing` keeps an older node, which ignores `generation`, from creating the resource."""
-    lease = tracked.lease
-    return LeaseRequest(
-        resource=lease.resource, labels=tracked.asked.labels, existing=True, generation=lease.generation
-    )
+    lease, labels = tracked.lease, tracked.asked.labels
+    return LeaseRequest(resource=lease.resource, labels=labels, existing=True, generation=lease.generation)
 
 
 def lose(tracked: TrackedLease, reason: str) -> None:
