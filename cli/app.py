@@ -25,7 +25,7 @@ from garbagetruck import __version__
 from garbagetruck.base.printing import printable
 from garbagetruck.cli.arguments.conversion import spare_pydantic
 from garbagetruck.cli.arguments.flags import COMMON, ENV_PREFIX, examples_text
-from garbagetruck.cli.exits import Exit
+from garbagetruck.cli.exits import Exit, UsageError
 from garbagetruck.cli.output.render import note, say
 from garbagetruck.cli.root_help import ROOT_HELP
 
@@ -111,6 +111,7 @@ def _built(declared: CommandInfo) -> Any:
     alone = typer.Typer(add_completion=False, **PLAIN)
     alone.registered_commands.append(declared)
     command = typer.main.get_command(alone)
+    command.callback = command.callback and _in_typers_terms()(command.callback)
     command.short_help = summary_of(command.help or "")  # typer would cut it to one line
     for parameter in command.params:
         if isinstance(parameter, TyperOption):
@@ -118,6 +119,17 @@ def _built(declared: CommandInfo) -> Any:
             if not (parameter.metavar or parameter.is_flag or isinstance(parameter.default, Enum)):
                 parameter.metavar = max(parameter.opts, key=len).rpartition("-")[2].upper()  # in place of `<str>`
     return command
+
+
+@contextmanager
+def _in_typers_terms() -> Iterator[None]:
+    """Wraps each command, because only there does typer know whose usage to print."""
+    try:
+        yield
+    except UsageError as error:
+        raise typer.BadParameter(str(error), param_hint=error.flag) from error
+    except KeyboardInterrupt as interrupt:
+        raise typer.Exit(Exit.INTERRUPTED) from interrupt
 
 
 def summary_of(help_text: str) -> str:

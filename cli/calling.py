@@ -19,16 +19,7 @@ from garbagetruck.cli.arguments.flags import TOKEN_VARIABLE, Invocation
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output.errors import describe_error, exit_code
 from garbagetruck.cli.output.render import Column, Fields, ListPrinter, fail, note
-from garbagetruck.client import (
-    Listing,
-    Page,
-    Tls,
-    Truck,
-    World,
-    connect,
-    errors,
-    real_world,
-)
+from garbagetruck.client import Listing, Page, Tls, Truck, World, connect, errors, real_world
 from garbagetruck.client.calls import leases
 from garbagetruck.client.connection.credentials import Credentials
 from garbagetruck.client.connection.endpoints import addresses_of

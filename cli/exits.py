@@ -1,4 +1,4 @@
-"""How a command ends: its exit codes, and termination signals. `output/errors.py` maps errors to the codes."""
+"""How a command ends: exit codes, wrong usage, and signals. `output/errors.py` maps errors to the codes."""
 
 import contextlib
 import signal
@@ -19,6 +19,14 @@ class Exit(IntEnum):
     PERMISSION = 6
     UNKNOWN = 7
     INTERRUPTED = 130
+
+
+class UsageError(Exception):
+    """A command was called wrongly. `app` prints this as typer prints its own errors, and exits with `Exit.USAGE`."""
+
+    def __init__(self, problem: str, flag: str | None = None) -> None:
+        super().__init__(problem)
+        self.flag = flag
 
 
 NUMBERS = (signal.SIGTERM, signal.SIGHUP)

@@ -7,15 +7,10 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Any
 
-import typer
-
 from garbagetruck.cli.arguments.flags import Invocation
+from garbagetruck.cli.exits import UsageError
 from garbagetruck.cli.output.advice import quoted
-from garbagetruck.client import (
-    Cleanup,
-    PendingCleanup,
-    Resource,
-)
+from garbagetruck.client import Cleanup, PendingCleanup, Resource
 from garbagetruck.client.records.cleanup_text import cleanup_of_text, text_of_cleanup
 
 CLEANUP_JSON = '{"handler":"file","path":"uploads/42"}'
@@ -42,27 +37,25 @@ def read_cleanups(given: object) -> list[Cleanup]:
             try:
                 return read_cleanups(STRICT_JSON.decode(given))
             except (ValueError, RecursionError) as error:
-                raise typer.BadParameter(f"--cleanup is not JSON: {error}; write it as in '{CLEANUP_JSON}'") from error
+                raise UsageError(f"--cleanup is not JSON: {error}; write it as in '{CLEANUP_JSON}'") from error
         case str():
             return [_cleanup_from_text(given)]
         case {"handler": handler, "parameters": dict(nested), **others}:
             if strays := [key for key in others if key not in {"target", "done", "outcome"}]:
-                raise typer.BadParameter(
-                    f'--cleanup has {strays[0]!r} beside "parameters"; move it inside, or remove it'
-                )
+                raise UsageError(f'--cleanup has {strays[0]!r} beside "parameters"; move it inside, or remove it')
             return [_cleanup_from_json(handler, nested)]
         case dict():
             flat = dict(given)
             return [_cleanup_from_json(flat.pop("handler", ""), flat)]
         case [_, *_] if not any(isinstance(each, list) for each in given):
             return [cleanup for each in given for cleanup in read_cleanups(each)]
-    raise typer.BadParameter(NEEDS_HANDLER)
+    raise UsageError(NEEDS_HANDLER)
 
 
 def _cleanup_from_text(text: str) -> Cleanup:
     cleanup = cleanup_of_text(text)
     if cleanup is None or not cleanup.parameters:
-        raise typer.BadParameter(
+        raise UsageError(
             f"--cleanup {text!r}: write HANDLER:key=value, as in file:path=uploads/42; further parameters go before "
             f"the colon, each once, as in s3,bucket=media:key=uploads/42; or write JSON, as in '{CLEANUP_JSON}'"
         )
@@ -70,7 +63,7 @@ def _cleanup_from_text(text: str) -> Cleanup:
     parts = _ANOTHER_PARAMETER.split(value)
     if parts[1:]:
         meant = dict([*others, (key, parts[0]), *zip(parts[1::2], parts[2::2], strict=True)])
-        raise typer.BadParameter(
+        raise UsageError(
             f"--cleanup {text!r}: {parts[1]}= would be a part of {key}; for more than one parameter write "
             f"{quoted(cleanup_argument(Cleanup(cleanup.handler, **meant)))}; "
             f"or, if {key} is meant to be all of that: {quoted(cleanup_argument(cleanup))}"
@@ -101,10 +94,10 @@ def cleanups_in(record: Resource | PendingCleanup | None) -> list[Cleanup]:
 
 def _cleanup_from_json(handler: object, parameters: dict[Any, Any]) -> Cleanup:
     if not handler or not isinstance(handler, str):
-        raise typer.BadParameter(NEEDS_HANDLER)
+        raise UsageError(NEEDS_HANDLER)
     for key, value in parameters.items():
         if not isinstance(value, str):
             shown = json.dumps(value)
             example = f": {json.dumps(shown)}" if isinstance(value, int | float) else ""
-            raise typer.BadParameter(f"--cleanup: {key} is {shown}; write it as a string{example}")
+            raise UsageError(f"--cleanup: {key} is {shown}; write it as a string{example}")
     return Cleanup(handler, **parameters)

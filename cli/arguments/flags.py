@@ -142,6 +142,12 @@ CONFIRMATION = ("yes",)
 PAGING = ("limit", "all", "page_token")
 EVERYWHERE = ("all_namespaces",)
 SELECTION = ("label", "selector")
+Root = Annotated[
+    str,
+    typer.Option(
+        metavar="DIR", help="For a per_host handler: this host's folder. Its id becomes the cleanup's `host`."
+    ),
+]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -207,7 +213,7 @@ class Invocation:
     resource: str = ""
     """Not a flag: the resource that the command names, for the advice in an error message."""
     cleanups: tuple[str, ...] = ()
-    """Not a flag: that resource's cleanups as values of --cleanup, if they are known. See `calling.about`."""
+    """Not a flag: that resource's cleanups as values of --cleanup, if they are known. See `cleanups.about`."""
 
     @property
     def timeout_s(self) -> float:

@@ -2,20 +2,12 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Annotated, Self
-
-import typer
+from typing import Self
 
 from garbagetruck.base.hosts import HostError, host_id
+from garbagetruck.cli.exits import UsageError
 from garbagetruck.client import Cleanup, Truck
 from garbagetruck.client.errors import PermissionDenied, Unauthenticated
-
-Root = Annotated[
-    str,
-    typer.Option(
-        metavar="DIR", help="For a per_host handler: this host's folder. Its id becomes the cleanup's `host`."
-    ),
-]
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +24,7 @@ class Hosting:
         try:
             return cls(root and host_id(root))
         except HostError as error:
-            raise typer.BadParameter(str(error), param_hint="--root") from error
+            raise UsageError(str(error), flag="--root") from error
 
     async def asked(self, truck: Truck) -> Self:
         """Learn which handlers take `host`."""
@@ -48,7 +40,7 @@ class Hosting:
         takes_host = [self.per_host.get(each.handler, True) for each in cleanups]
         if cleanups and not any(takes_host):
             problem = f"{cleanups[0].handler} is no handler with per_host, and would not clean in the folder of --root"
-            raise typer.BadParameter(f"{problem}; name the handler of that folder's worker, or leave --root out")
+            raise UsageError(f"{problem}; name the handler of that folder's worker, or leave --root out")
         return [
             Cleanup(each.handler, **{"host": self.host, **each.parameters}) if takes else each
             for each, takes in zip(cleanups, takes_host, strict=True)

@@ -134,8 +134,6 @@ def _run_all(runs: Sequence[Run], endpoints: str | None, rounds: int | None, out
         raise typer.Exit(Exit.UNREACHABLE) from error
     except grpc.aio.AioRpcError as failure:  # from a preparation; a load only counts its failures
         fail(f"{failure.code().name}: {failure.details()}")
-    except KeyboardInterrupt as interrupt:
-        raise typer.Exit(Exit.INTERRUPTED) from interrupt
     finally:
         if rows:  # those measured before a failure took minutes, and are still valid
             say(json.dumps(rows, ensure_ascii=False) if output is Shape.JSON else table(rows))

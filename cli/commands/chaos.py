@@ -170,11 +170,8 @@ def mutants(
     if list_:
         _list(chosen, output)
         return
-    try:
-        with interrupted_by_termination():
-            broken, judged = asyncio.run(_run_mutants(chosen, jobs))
-    except KeyboardInterrupt as interrupt:
-        raise typer.Exit(Exit.INTERRUPTED) from interrupt
+    with interrupted_by_termination():
+        broken, judged = asyncio.run(_run_mutants(chosen, jobs))
     if output is Shape.JSON:
         control = "passed" if broken is None else broken
         say(json.dumps({"control": control, "mutants": [_fields(each) for each in judged]}, ensure_ascii=False))
@@ -360,10 +357,10 @@ def run(  # noqa: PLR0917  # typer reads flags from parameters
                 reports.append(_run(each, plan, _fresh(folder, each.name), _repeat(each.name, chosen_seed, flags)))
                 if output is Shape.TABLE:
                     say("\n".join(reports[-1].lines()))
-    except KeyboardInterrupt as interrupt:
+    except KeyboardInterrupt:
         if keep is None:
             shutil.rmtree(folder, ignore_errors=True)
-        raise typer.Exit(Exit.INTERRUPTED) from interrupt
+        raise
     code = _exit_code(reports)
     if output is Shape.JSON:
         say(json.dumps([each.fields() for each in reports], ensure_ascii=False))

@@ -24,12 +24,12 @@ import typer
 from garbagetruck.base.batching import batched
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.reading import TextError
-from garbagetruck.cli.arguments.flags import Invocation, command, duration
-from garbagetruck.cli.arguments.hosting import Hosting, Root
+from garbagetruck.cli.arguments.flags import Invocation, Root, command, duration
+from garbagetruck.cli.arguments.hosting import Hosting
 from garbagetruck.cli.calling import PAGE_ITEMS_MAX, as_sign_of_life, call, together
-from garbagetruck.cli.exits import Exit
+from garbagetruck.cli.exits import Exit, UsageError
 from garbagetruck.cli.importing.lines import BadLine, ImportLine, Templates, read_lines
-from garbagetruck.cli.listings import ColumnFlag, FormatFlag
+from garbagetruck.cli.listings import Format
 from garbagetruck.cli.listings.spool import LINES_MAX, SPLIT, opened
 from garbagetruck.cli.output.advice import TO_ERASE
 from garbagetruck.cli.output.errors import describe_field, with_commands
@@ -79,6 +79,10 @@ IMPORT_COLUMNS = (
 CleanupTemplates = Annotated[
     list[str] | None,
     typer.Option(metavar="TEMPLATE", help="Each row's cleanup, as in 'file:path={path}'; may be repeated."),
+]
+FormatFlag = Annotated[Format | None, typer.Option(help="The listing's format, if it is ambiguous.")]
+ColumnFlag = Annotated[
+    str | None, typer.Option(metavar="NAME", help="The column with the names; its number if there is no header.")
 ]
 NameTemplate = Annotated[
     str | None, typer.Option(metavar="TEMPLATE", help="Each row's resource, as in 'uploads/{name}'. Default: its name.")
@@ -232,8 +236,8 @@ def _hosted(lines: Iterator[ImportLine | BadLine], hosting: Hosting) -> Iterator
             continue
         try:
             yield each._replace(cleanups=tuple(hosting.completed(each.cleanups)))
-        except typer.BadParameter as error:
-            yield BadLine(each.line, error.message)
+        except UsageError as error:
+            yield BadLine(each.line, str(error))
 
 
 def _check(lines: Iterator[ImportLine | BadLine], from_line: int, report: ImportReport) -> str:

@@ -92,7 +92,7 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     """
     started_s, references = time.time(), references or []
     _check_flags(invocation, [folder, bucket, listing], references, cleanup, column or [])
-    template, pattern = Template.parse(cleanup[0]), _name_pattern(name)
+    template, pattern = Template.parse(cleanup[0]), Pattern.parse_name(name)
     if not listing and (words := {*template.words, *pattern.words} - NAME_WORDS - ({"bucket"} if bucket else set())):
         raise typer.BadParameter(f"only a listing has columns such as {{{min(words)}}}; write {{name}}")
     if argv and "--" not in context.meta["typed"][1]:
@@ -132,12 +132,6 @@ def _check_flags(
         raise typer.BadParameter("is given twice; put all references into one column", param_hint="--column")
     if invocation.output is Output.NAME:
         raise typer.BadParameter("a report has no names; use --import-file, or -o json", param_hint="--output")
-
-
-def _name_pattern(text: str) -> Pattern:
-    if not (pattern := Pattern.parse(text, "--name")).words:
-        raise typer.BadParameter("has no placeholder; write it as in 'uploads/{name}'", param_hint="--name")
-    return pattern
 
 
 def _check_import_file(file: str, read: list[str], *, has_references: bool) -> None:
@@ -191,8 +185,6 @@ def _ending_on_failure() -> Iterator[None]:
         yield
     except (ScanError, HostError) as error:
         fail(error)
-    except KeyboardInterrupt as interrupt:
-        raise typer.Exit(Exit.INTERRUPTED) from interrupt
 
 
 @contextmanager

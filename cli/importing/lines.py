@@ -10,20 +10,16 @@ from dataclasses import dataclass
 from operator import index
 from typing import IO, NamedTuple, Self
 
-import typer
-
 from garbagetruck.base.durations import DURATION_MS_MAX, DurationError, parse_duration_ms
 from garbagetruck.base.reading import DEPTH_MAX, TextError, check_value
 from garbagetruck.cli.arguments.cleanups import STRICT_JSON, read_cleanups
+from garbagetruck.cli.exits import UsageError
 from garbagetruck.cli.listings import Format, Pattern, Row, Template, read_rows
 from garbagetruck.cli.listings.spool import EXAMPLE, LINES_MAX, SPLIT
 from garbagetruck.cli.listings.template import NAME_WORDS
 from garbagetruck.cli.listings.text import LINE_BYTES_MAX, SURROGATE
 from garbagetruck.cli.output.render import Fields
-from garbagetruck.client import (
-    Cleanup,
-    ResourceState,
-)
+from garbagetruck.client import Cleanup, ResourceState
 
 RESOURCE_BYTES_MAX = 1_024
 RENAMED_HOLDS = {"holder-refused": "imported-holder-refused", "keep-refused": "imported-keep-refused"}
@@ -73,16 +69,14 @@ class Templates:
 
     @classmethod
     def of(cls, cleanups: list[str] | None, name: str | None, form: Format | None, column: str | None) -> Self | None:
-        """None without --cleanup. Raises `typer.BadParameter`."""
+        """None without --cleanup. Raises `UsageError`."""
         if not cleanups:
             for flag, value in {"--name": name, "--format": form, "--column": column}.items():
                 if value is not None:
                     problem = "is for listings, which need a template; add one, as in --cleanup 'file:path={path}'"
-                    raise typer.BadParameter(problem, param_hint=flag)
+                    raise UsageError(problem, flag=flag)
             return None
-        pattern = None if name is None else Pattern.parse(name, "--name")
-        if pattern and not pattern.words:
-            raise typer.BadParameter("has no placeholder; write it as in 'uploads/{name}'", param_hint="--name")
+        pattern = None if name is None else Pattern.parse_name(name)
         return cls(Template.parse_all(cleanups), pattern, form, column)
 
     def as_lines(self, file: IO[bytes]) -> Iterator[bytes]:
@@ -216,8 +210,8 @@ def _parse_cleanups(value: object) -> tuple[Cleanup, ...]:
         raise InvalidLine("has no cleanup, so nothing would ever be done; name one, as in file:path=uploads/42")
     try:
         return tuple(read_cleanups(value))
-    except typer.BadParameter as error:
-        raise InvalidLine(error.message.removeprefix("--")) from error
+    except UsageError as error:
+        raise InvalidLine(str(error).removeprefix("--")) from error
 
 
 def _parse_duration(name: str, value: object, default_ms: int | None) -> int | None:

@@ -6,8 +6,8 @@ flag that decides it.
 Must not know: the cluster, or what a listing is used for.
 """
 
-from garbagetruck.cli.listings.formats import ColumnFlag, Format, FormatFlag, read_rows
+from garbagetruck.cli.listings.formats import Format, read_rows
 from garbagetruck.cli.listings.rows import Row
 from garbagetruck.cli.listings.template import Pattern, Template
 
-__all__ = ["ColumnFlag", "Format", "FormatFlag", "Pattern", "Row", "Template", "read_rows"]
+__all__ = ["Format", "Pattern", "Row", "Template", "read_rows"]

@@ -5,9 +5,7 @@ from collections.abc import Iterator
 from enum import StrEnum
 from itertools import chain
 from pathlib import Path
-from typing import IO, Annotated, TypeGuard, assert_never
-
-import typer
+from typing import IO, TypeGuard, assert_never
 
 from garbagetruck.base.reading import TextError
 from garbagetruck.cli.listings import documents, s3, tables
@@ -23,13 +21,6 @@ class Format(StrEnum):
     JSON = "json"
     S3_LS = "s3-ls"
     S3_INVENTORY = "s3-inventory"
-
-
-FormatFlag = Annotated[Format | None, typer.Option("--format", help="The listing's format, if it is ambiguous.")]
-ColumnFlag = Annotated[
-    str | None,
-    typer.Option("--column", metavar="NAME", help="The column with the names; its number if there is no header."),
-]
 
 
 _ONE_A_LINE = "write one name a line"

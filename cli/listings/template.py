@@ -5,10 +5,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Self
 
-import typer
-
 from garbagetruck.base.reading import TextError
 from garbagetruck.cli.arguments.cleanups import read_cleanups
+from garbagetruck.cli.exits import UsageError
 from garbagetruck.cli.listings.rows import Row
 from garbagetruck.client import Cleanup
 
@@ -29,12 +28,12 @@ class Pattern:
 
     @classmethod
     def parse(cls, text: str, flag: str) -> Self:
-        """Raises `typer.BadParameter`."""
+        """Raises `UsageError`."""
         texts, words = [""], []
         for part in _TOKEN.split(text):
             if part in {"{", "}"}:
                 problem = f"{text!r} has a lone {part}; write a placeholder as in {{path}}, and a brace itself twice"
-                raise typer.BadParameter(problem, param_hint=flag)
+                raise UsageError(problem, flag=flag)
             if part in {"{{", "}}"}:
                 texts[-1] += part[0]
             elif part.startswith("{"):
@@ -43,6 +42,12 @@ class Pattern:
             else:
                 texts[-1] += part
         return cls(tuple(texts), tuple(words))
+
+    @classmethod
+    def parse_name(cls, text: str) -> Self:
+        if not (pattern := cls.parse(text, "--name")).words:
+            raise UsageError("has no placeholder; write it as in 'uploads/{name}'", flag="--name")
+        return pattern
 
     def fill(self, row: Row) -> str:
         """Raises `TextError` if the row has no value for a placeholder: the rest could name a whole folder."""
@@ -65,22 +70,22 @@ class Template:
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Read a --cleanup that names one cleanup. Raises `typer.BadParameter`."""
+        """Read a --cleanup that names one cleanup. Raises `UsageError`."""
         first, *others = cls.parse_all([text])
         if others:
-            raise typer.BadParameter("names several cleanups; name one", param_hint="--cleanup")
+            raise UsageError("names several cleanups; name one", flag="--cleanup")
         return first
 
     @classmethod
     def parse_all(cls, texts: Sequence[str]) -> list[Self]:
-        """Read a repeated --cleanup, in any form that `lease acquire` takes. Raises `typer.BadParameter`."""
+        """Read a repeated --cleanup, in any form that `lease acquire` takes. Raises `UsageError`."""
         templates = [
             cls(each.handler, {key: Pattern.parse(value, "--cleanup") for key, value in each.parameters.items()})
             for each in read_cleanups(list(texts))
         ]
         if not all(each.words for each in templates):
             problem = "has no placeholder, so it is the same for all things; write it as in 'file:path={path}'"
-            raise typer.BadParameter(problem, param_hint="--cleanup")
+            raise UsageError(problem, flag="--cleanup")
         return templates
 
     @property

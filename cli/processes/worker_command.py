@@ -17,8 +17,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from pathlib import Path
 
-import typer
-
+from garbagetruck.cli.exits import UsageError
 from garbagetruck.cli.processes import guardian
 from garbagetruck.cli.processes.guarded import Command, started, without_credentials
 from garbagetruck.cli.processes.guardian import Order, Report
@@ -63,7 +62,7 @@ def find_program(name: str) -> str:
         problem = f"is not on PATH; write ./{name}"
     else:
         problem = "is not on PATH; name a program, and each argument by itself: no shell reads them"
-    raise typer.BadParameter(f"{name!r} {problem}", param_hint="COMMAND")
+    raise UsageError(f"{name!r} {problem}", flag="COMMAND")
 
 
 @dataclass(frozen=True, slots=True)

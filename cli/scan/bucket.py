@@ -17,9 +17,7 @@ from types import MappingProxyType
 from typing import Any, NoReturn
 from urllib.parse import unquote
 
-import typer
-
-from garbagetruck.cli.exits import Exit
+from garbagetruck.cli.exits import Exit, UsageError
 from garbagetruck.cli.listings.rows import Row
 from garbagetruck.cli.output.render import fail, note
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
@@ -107,7 +105,7 @@ class Bucket:
 def open_bucket(address: str, *, endpoint_url: str = "") -> Iterator[Bucket]:
     """`address` is `s3://BUCKET/PREFIX`. The prefix is a folder, so `s3://b/job-4` leaves out `job-42/`."""
     if not (found := _ADDRESS.fullmatch(address)):
-        raise typer.BadParameter(f"{address!a} is no bucket; write it as in s3://media/uploads/", param_hint="--bucket")
+        raise UsageError(f"{address!a} is no bucket; write it as in s3://media/uploads/", flag="--bucket")
     if find_spec("botocore") is None:
         fail("--bucket: needs botocore, which is not installed; run pip install '.[s3]' in a checkout", Exit.USAGE)
     from botocore.config import Config

@@ -7,7 +7,7 @@ import pytest
 import typer
 from aiohttp import web
 
-from garbagetruck.cli.exits import Exit
+from garbagetruck.cli.exits import Exit, UsageError
 from garbagetruck.cli.scan import bucket as listing
 from garbagetruck.cli.scan.bucket import open_bucket
 from garbagetruck.cluster.handlers.s3.options import Place
@@ -122,7 +122,7 @@ def test_a_target_names_one_key_of_one_bucket():
 
 @pytest.mark.parametrize("address", ["media/up", "s3://", "s3:///up", "gs://media", "s3://a b/", "s3://media/\udcff"])
 def test_malformed_address_is_refused(address):
-    with pytest.raises(typer.BadParameter, match="s3://media/uploads/"):
+    with pytest.raises(UsageError, match="s3://media/uploads/"):
         rows(address)
 
 

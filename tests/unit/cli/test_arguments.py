@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from garbagetruck.cli.arguments.cleanups import cleanup_argument, read_cleanups
 from garbagetruck.cli.arguments.flags import read_labels
+from garbagetruck.cli.exits import UsageError
 from garbagetruck.client import Cleanup
 
 
@@ -20,9 +21,9 @@ def test_a_cleanups_value_runs_to_the_end() -> None:
 @pytest.mark.parametrize("text", ["file:path=a,root=files", "store:bucket=media,key=a", "store:key=a, upload_id=7"])
 def test_a_second_parameter_behind_a_comma_is_no_part_of_the_first(text: str) -> None:
     """It would be a file called `a,root=files`, which nobody has, and the cleanup would find nothing."""
-    with pytest.raises(typer.BadParameter, match=r"for more than one parameter write (file|store),") as refusal:
+    with pytest.raises(UsageError, match=r"for more than one parameter write (file|store),") as refusal:
         read_cleanups(text)
-    two, one = (shlex.split(each)[0] for each in re.split("write |; or.*that: ", refusal.value.message)[1:])
+    two, one = (shlex.split(each)[0] for each in re.split("write |; or.*that: ", str(refusal.value))[1:])
     assert [len(read_cleanups(each)[0].parameters) for each in (two, one)] == [2, 1]
     assert read_cleanups("file:path=a,b=c") == [Cleanup("file", path="a,b=c")]
 
@@ -45,21 +46,19 @@ def test_a_cleanup_in_json_carries_more_parameters() -> None:
 
 
 def test_a_number_in_a_json_cleanup_is_reported_with_its_key_and_how_to_write_it() -> None:
-    with pytest.raises(
-        typer.BadParameter, match=r'--cleanup: id is 100000000000000000000; write it as a string: "1000'
-    ):
+    with pytest.raises(UsageError, match=r'--cleanup: id is 100000000000000000000; write it as a string: "1000'):
         read_cleanups('{"handler":"rows","id":100000000000000000000}')
 
 
 @pytest.mark.parametrize("text", ['{"a":' * 100_000, "{" + '"a":' + "9" * 5_000 + "}", "{'a':1}"])
 def test_json_that_cannot_be_read_is_not_json(text: str) -> None:
-    with pytest.raises(typer.BadParameter, match="--cleanup is not JSON"):
+    with pytest.raises(UsageError, match="--cleanup is not JSON"):
         read_cleanups(text)
 
 
 @pytest.mark.parametrize("text", ["file", "file:", "file:path", ":path=a", "{", "{}", '{"handler":"file","path":1}'])
 def test_a_cleanup_that_is_malformed_is_refused_with_the_form_it_should_have(text: str) -> None:
-    with pytest.raises(typer.BadParameter, match="--cleanup"):
+    with pytest.raises(UsageError, match="--cleanup"):
         read_cleanups(text)
 
 

@@ -244,3 +244,17 @@ def test_a_command_that_a_shell_started_in_the_background_can_be_ended_too() -> 
         assert signal.getsignal(signal.SIGINT) is signal.SIG_IGN
     finally:
         signal.signal(signal.SIGINT, before)
+
+
+@pytest.mark.parametrize(
+    ("flags", "problem"),
+    [
+        (["--name", "a"], "Invalid value for --name: is for listings"),
+        (["--cleanup", "{"], "Invalid value: --cleanup is not JSON"),
+    ],
+)
+def test_usage_error_shows_the_commands_usage(flags, problem):
+    ran = CliRunner().invoke(app, ["resource", "import", "-", *flags])
+    assert ran.exit_code == Exit.USAGE
+    assert ran.stderr.startswith("Usage: garbagetruck resource import ")
+    assert f"Error: {problem}" in ran.stderr

@@ -11,11 +11,11 @@ import tracemalloc
 from urllib.parse import quote_plus
 
 import pytest
-import typer
 from typer.testing import CliRunner
 
 from garbagetruck.base.reading import TextError
 from garbagetruck.cli.app import app
+from garbagetruck.cli.exits import UsageError
 from garbagetruck.cli.listings import Format, Row, Template, read_rows, text
 from garbagetruck.client import Cleanup, connect
 from tests.unit.cli.running import fields
@@ -262,7 +262,7 @@ def test_name_stays_text_in_a_template(given):
 
 @pytest.mark.parametrize("given", ["file:path=a", "file:path={path", "file:path={}", "{path}"])
 def test_bad_template_is_wrong_usage(given):
-    with pytest.raises(typer.BadParameter):
+    with pytest.raises(UsageError):
         Template.parse(given)
 
 
