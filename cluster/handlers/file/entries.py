@@ -97,6 +97,10 @@ class RootTrash:
         """Where the thing is now."""
         return f"{self.root.real}/{TRASH}/{entry.name[:2]}/{entry.name}"
 
+    def location_within(self, folder: Entry, path: str) -> str:
+        """Where a path below a trashed folder is now."""
+        return f"{self.location(folder)}{path.removeprefix(folder.path)}"
+
     def entries(self) -> Iterator[Entry]:
         """All entries, in no order."""
         if self._trash is None:
