@@ -9,7 +9,7 @@ from typing import Any
 from aiohttp import web
 
 from garbagetruck.cluster.api.errors import invalid
-from garbagetruck.cluster.observe.console.pages import ROWS_MAX, Context, cleanup_problems
+from garbagetruck.cluster.observe.console.pages import ROWS_MAX, STATES, Context, cleanup_problems
 from garbagetruck.cluster.observe.console.rendering import resource_link
 from garbagetruck.cluster.observe.console.visit import Listing, Visit, sizes
 from garbagetruck.v1 import resource_pb2
@@ -19,15 +19,6 @@ GLANCE_S_MAX = 0.25
 """For a list without a search, for deletions, and for further matches beside an exact one."""
 NAMESPACES_ASKED_MAX = 50
 """In so many namespaces a search asks for the exact name, which also finds kept and cleaned resources."""
-
-STATES = {
-    "live": (resource_pb2.RESOURCE_STATE_LIVE, ""),
-    "orphaned": (resource_pb2.RESOURCE_STATE_ORPHANED, "orphaned"),
-    "due": (resource_pb2.RESOURCE_STATE_DUE, "due"),
-    "claimed": (resource_pb2.RESOURCE_STATE_CLAIMED, "claimed"),
-    "dead letter": (resource_pb2.RESOURCE_STATE_DEAD_LETTER, "dead_letters"),
-}
-"""Each with the field of `NamespaceUsage` that counts it. The live ones are the rest."""
 
 
 async def resources(visit: Visit) -> Context:

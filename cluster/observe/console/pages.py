@@ -40,6 +40,14 @@ OF_HANDLERS = ("no_worker", "unknown_handler", "handler_disabled")
 """The notices that the page of handlers explains."""
 LEVELS = ("bad", "warn", "note")
 EVENT_TYPES = {word(name): number for name, number in sorted(event_pb2.EventType.items()) if number}
+STATES = {
+    "live": (resource_pb2.RESOURCE_STATE_LIVE, ""),
+    "orphaned": (resource_pb2.RESOURCE_STATE_ORPHANED, "orphaned"),
+    "due": (resource_pb2.RESOURCE_STATE_DUE, "due"),
+    "claimed": (resource_pb2.RESOURCE_STATE_CLAIMED, "claimed"),
+    "dead letter": (resource_pb2.RESOURCE_STATE_DEAD_LETTER, "dead_letters"),
+}
+"""Each with the field of `NamespaceUsage` that counts it. The live ones are the rest."""
 
 
 class Problem(NamedTuple):
@@ -64,24 +72,38 @@ class Section:
     method: str = "CleanupService.ListCleanups"
 
 
+def allowed_actions(
+    state: str, *, has_failed: bool = False, has_work: bool = True, is_held: bool = False
+) -> tuple[str, ...]:
+    """The keys of `actions.ACTIONS` that a page offers for a resource, whose state is given in words.
+
+    `has_work`: it has a cleanup, and no keep spares it. The machine judges each action again.
+    """
+    if state in ("", "cleaned"):
+        return ()
+    verdicts: tuple[str, ...]
+    if state == "live" or not has_work:
+        verdicts = ()
+    elif state == "orphaned":
+        verdicts = ("now",)
+    else:
+        verdicts = ("retry", "finish", "give-up") if has_failed and state != "claimed" else ("finish", "give-up")
+    if state == "claimed":
+        return verdicts
+    return ("hold", *verdicts) if is_held else ("hold", *verdicts, "forget")
+
+
+def _section(title: str, state: str, *, has_failed: bool = False, **filters: Any) -> Section:
+    number, count = STATES[state]
+    return Section(title, (count,), {"states": [number], **filters}, allowed_actions(state, has_failed=has_failed))
+
+
 SECTIONS = {
-    "running": Section(
-        "Running", ("claimed",), {"states": [resource_pb2.RESOURCE_STATE_CLAIMED]}, ("finish", "give-up")
-    ),
-    "stuck": Section(
-        "Stuck",
-        ("dead_letters",),
-        {"states": [resource_pb2.RESOURCE_STATE_DEAD_LETTER]},
-        ("retry", "finish", "give-up"),
-    ),
-    "failing": Section(
-        "Failing",
-        ("due",),
-        {"states": [resource_pb2.RESOURCE_STATE_DUE], "outcomes": [event_pb2.CLEANUP_OUTCOME_FAILED]},
-        ("retry", "finish", "give-up"),
-    ),
+    "running": _section("Running", "claimed"),
+    "stuck": _section("Stuck", "dead letter", has_failed=True),
+    "failing": _section("Failing", "due", has_failed=True, outcomes=[event_pb2.CLEANUP_OUTCOME_FAILED]),
     "coming": Section("Within the hour", ("orphaned", "due"), {"within_ms": HOUR_MS}, (), "CleanupService.Preview"),
-    "grace": Section("In their grace", ("orphaned",), {"states": [resource_pb2.RESOURCE_STATE_ORPHANED]}, ("now",)),
+    "grace": _section("In their grace", "orphaned"),
 }
 WAITING = (resource_pb2.RESOURCE_STATE_ORPHANED, resource_pb2.RESOURCE_STATE_DUE)
 
@@ -182,7 +204,12 @@ def _state_of(handler: Any) -> tuple[str, str]:
 
 
 async def resource(visit: Visit) -> Context:
-    return {"story": await visit.call("ResourceService.Explain", namespace=visit.get("ns"), resource=visit.get("name"))}
+    story = await visit.call("ResourceService.Explain", namespace=visit.get("ns"), resource=visit.get("name"))
+    it, contains_kept = story.resource, any(each.kind == "contains_kept" for each in story.obstacles)
+    state = word(resource_pb2.ResourceState.Name(it.state)) if it.state else ""
+    has_work = bool(it.target) and not (it.kept_by or contains_kept)
+    actions = allowed_actions(state, has_failed=bool(it.last_error), has_work=has_work, is_held=bool(it.holds))
+    return {"story": story, "state": state, "contains_kept": contains_kept, "actions": actions}
 
 
 async def holders(visit: Visit) -> Context:
