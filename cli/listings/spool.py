@@ -3,7 +3,7 @@
 The input is read in pieces, and copied to a temporary file. The entries of an array or of a list count as lines. An
 input that is wrong as a whole is refused with one message.
 
-Must not know: what a line means (`import_lines`), or the cluster.
+Must not know: what a line means (`importing`), or the cluster.
 """
 
 import io

@@ -10,7 +10,7 @@ from dataclasses import replace
 import pytest
 from structlog.testing import capture_logs
 
-from garbagetruck.cli.commands import resource_import
+from garbagetruck.cli.importing import importer
 from garbagetruck.cluster.access.grants import Mode, new_token, proof_line
 from tests.cluster_fixtures.command_line import GARBAGETRUCK
 from tests.unit.api.stand import closed, stand
@@ -78,7 +78,7 @@ async def test_i12_a_holder_without_a_usable_token_still_reaches_the_cluster(api
 
 
 async def test_i12_a_refused_import_sends_every_batch(api, tmp_path, monkeypatch):
-    monkeypatch.setattr(resource_import, "BATCH_LINES_MAX", 1)
+    monkeypatch.setattr(importer, "BATCH_LINES_MAX", 1)
     monkeypatch.setenv("GARBAGETRUCK_TOKEN", "two words")
     (tmp_path / "lines").write_text(
         json.dumps([{"resource": each, "cleanup": f"file:path={each}"} for each in "abcde"])

@@ -13,8 +13,9 @@ from typer.testing import CliRunner
 from garbagetruck.base.reading import TextError
 from garbagetruck.cli.app import app
 from garbagetruck.cli.commands import resource_import as commands
-from garbagetruck.cli.commands.resource_import import ImportReport, import_batch, request_id_of
+from garbagetruck.cli.importing import importer
 from garbagetruck.cli.importing import lines as import_lines
+from garbagetruck.cli.importing.importer import ImportReport, import_batch, request_id_of
 from garbagetruck.cli.importing.lines import BadLine, ImportLine, read_lines
 from garbagetruck.cli.listings import documents, spool
 from garbagetruck.cli.listings import text as pieces
@@ -277,8 +278,8 @@ def test_an_import_resumes_at_the_first_unfinished_batch_though_a_later_one_fail
         if batch[0].line == 3:
             raise Unavailable("gone")
 
-    monkeypatch.setattr(commands, "BATCH_LINES_MAX", 1)
-    monkeypatch.setattr(commands, "import_batch", second_hangs_and_third_fails)
+    monkeypatch.setattr(importer, "BATCH_LINES_MAX", 1)
+    monkeypatch.setattr(importer, "import_batch", second_hangs_and_third_fails)
     ran = CliRunner().invoke(
         app, ["resource", "import", "-", "-o", "json", "--skip-bad"], json.dumps(list(map(line, "abcd")))
     )
@@ -309,7 +310,7 @@ def test_a_value_that_cannot_be_sent_fails_its_line_and_not_its_batch(more):
 
 @pytest.mark.parametrize("lines_per_page", [1, 100], ids=["listed", "looked up"])
 async def test_i1_only_its_own_trial_lease_spares_a_line(api, tmp_path, monkeypatch, lines_per_page):
-    monkeypatch.setattr(commands, "LINES_PER_PAGE", lines_per_page)
+    monkeypatch.setattr(importer, "LINES_PER_PAGE", lines_per_page)
     before = {"others": "--holder reader --ttl 8d", "short": "--holder me --ttl 10s", "trial": "--holder me --ttl 7d"}
     for name, flags in before.items():
         await output_of(api, f"lease acquire {name} {flags} --cleanup file:path={name}")
@@ -430,7 +431,7 @@ def test_document_is_read_across_pieces(tmp_path, monkeypatch, encoding):
     ],
 )
 async def test_nothing_is_sent_when_the_node_would_refuse_a_line(api, tmp_path, monkeypatch, more, reason):
-    monkeypatch.setattr(commands, "BATCH_LINES_MAX", 1)
+    monkeypatch.setattr(importer, "BATCH_LINES_MAX", 1)
     (tmp_path / "lines").write_text(json.dumps([line("a"), line("b", **more)]))
     with api.untouched():
         report = json.loads((await output_of(api, f"resource import {tmp_path}/lines -o json", 1)).splitlines()[0])
