@@ -15,7 +15,6 @@ from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output.render import fail, note, say
 
 if TYPE_CHECKING:
-    from garbagetruck.cluster.config.checks import Problem
     from garbagetruck.cluster.config.loading import LoadedSettings
 
 app = typer.Typer(name="config", help="Check and show a node's configuration.", no_args_is_help=True)
@@ -71,31 +70,10 @@ data_dir = "n1"
 )
 def check(context: typer.Context, config: ConfigFile) -> None:
     """Report every problem in a configuration. Takes the flags of `serve`."""
-    from garbagetruck.cluster.backup.archiving.opening import history_warnings
-    from garbagetruck.cluster.cleanup.adapters import check_handlers
-    from garbagetruck.cluster.config.checks import SettingsError
-    from garbagetruck.cluster.config.loading import load_settings
-    from garbagetruck.cluster.node.preflight import check_surroundings, handler_warnings, silent_members
+    from garbagetruck.cluster.node.preflight import check_configuration
 
-    problems: list[Problem] = []
-    try:
-        loaded = load_settings(config, os.environ, _setting_flags(context.args))
-    except SettingsError as error:
-        problems += error.problems
-        handlers, data_dir = error.handlers, None
-    else:
-        handlers, data_dir = loaded.settings.handlers, loaded.settings.node.data_dir
-        for warning in (*loaded.warnings, *handler_warnings(loaded.settings)):
-            note(f"Warning: {warning}")
-        for silent in silent_members(loaded.settings):
-            note(f"Note: {silent}")
-        problems += check_surroundings(loaded.settings)
-        for warning in () if problems else history_warnings(loaded.settings.storage):
-            note(f"Warning: {warning}")
-    problems += check_handlers(handlers, environ=os.environ, data_dir=data_dir)
-    for problem in problems:
-        note(f"Error: {problem}")
-    if problems:
+    if problems := check_configuration(config, os.environ, _setting_flags(context.args), warn=note):
+        note(*(f"Error: {problem}" for problem in problems))
         raise typer.Exit(Exit.REFUSED)
     note(f"{config}: nothing is wrong")
 
@@ -133,6 +111,13 @@ def load(config: Path, arguments: list[str]) -> "LoadedSettings":
         raise typer.Exit(Exit.REFUSED) from error
 
 
+def check_grants_file(path: Path) -> None:
+    from garbagetruck.cluster.node.preflight import check_grants
+
+    for found in check_grants(path):
+        raise typer.BadParameter(f"--grants {found.problem}")
+
+
 def _setting_flags(arguments: list[str]) -> dict[str, str]:
     """`--raft-heartbeat 50ms` and `--raft-heartbeat=50ms`, by the key of the setting."""
     from garbagetruck.cluster.config.loading import leaves
@@ -146,12 +131,9 @@ def _setting_flags(arguments: list[str]) -> dict[str, str]:
             raise typer.BadParameter(f"{flag} is not known; `garbagetruck docs configuration` lists every setting")
         if keys[flag] in flags:
             raise typer.BadParameter(f"{flag} is given twice")
-        if not equals:
-            try:
-                value = next(rest)
-            except StopIteration:
-                raise typer.BadParameter(f"{flag} needs a value") from None
-        flags[keys[flag]] = value
+        if (given := value if equals else next(rest, None)) is None:
+            raise typer.BadParameter(f"{flag} needs a value")
+        flags[keys[flag]] = given
     return flags
 
 
@@ -217,13 +199,13 @@ def init(
     """
     nodes = nodes or ([] if apis or clients else ["n1", "n2", "n3"])
     apis, clients = apis or [], clients or []
-    check_names((cluster_id, *nodes, *clients))
+    _check_names((cluster_id, *nodes, *clients))
     for host in (host for each in apis for host in each.split(",")):
         if not _HOST.fullmatch(host) or host == "ca":
             raise typer.BadParameter(f"--api {host!r} is not a host: write a DNS name or an IP address, without a port")
     if taken := {*nodes} & {*_AUTHORITIES}:
         raise typer.BadParameter(f"{min(taken)!r} is the name of an authority's own files; name the node otherwise")
-    with certificate_errors():
+    with _certificate_errors():
         for advice in _issue(folder.absolute(), cluster_id, nodes=nodes, apis=apis, clients=clients, days=days):
             for line in (*advice, ""):
                 say(line)
@@ -289,7 +271,7 @@ def renew(
     names = names or sorted(each.stem for each in folder.glob("*.pem") if each.stem not in _AUTHORITIES)
     if not names:
         fail(f"{folder} holds no certificate; name the folder of `garbagetruck tls init` with --dir", Exit.NOT_FOUND)
-    with certificate_errors():
+    with _certificate_errors():
         from garbagetruck.cluster.access import issuing
 
         for name in (each.removesuffix(".pem") for each in names):
@@ -297,14 +279,22 @@ def renew(
             say(f"{folder / name}.pem is valid until {until:%Y-%m-%d}")
 
 
-def check_names(names: Iterable[str]) -> None:
+def ensure_certificates(folder: Path, clients: list[str]) -> None:
+    _check_names(clients)
+    with _certificate_errors():
+        from garbagetruck.cluster.access.issuing import ensure_local
+
+        ensure_local(folder, clients)
+
+
+def _check_names(names: Iterable[str]) -> None:
     for name in names:
         if not _NAME.fullmatch(name):
             raise typer.BadParameter(f"{name!r} is not a name: use letters, digits, dots, underscores and dashes")
 
 
 @contextmanager
-def certificate_errors() -> Iterator[None]:
+def _certificate_errors() -> Iterator[None]:
     """Turn an error of importing or using `certificates` into a message and an exit code."""
     try:
         yield

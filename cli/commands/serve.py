@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from garbagetruck.cli.arguments.flags import duration, examples_text
-from garbagetruck.cli.commands.config import TAKES_SETTINGS, ConfigFile, certificate_errors, check_names, load
+from garbagetruck.cli.commands.config import TAKES_SETTINGS, ConfigFile, check_grants_file, ensure_certificates, load
 from garbagetruck.cli.output.render import fail
 
 app = typer.Typer()
@@ -61,8 +61,7 @@ Storage = Annotated[
     typer.Option(help="Where backups go: postgres, or folder (DIR/storage). With directory or memory there are none."),
 ]
 BasePort = Annotated[
-    int,
-    typer.Option(help="Node i has its API on PORT+i, and also uses PORT+100+i, +200+i and +400+i. 0: free ports."),
+    int, typer.Option(help="Node i has its API on PORT+i, and also uses PORT+100+i, +200+i and +400+i. 0: free ports.")
 ]
 FileRoots = Annotated[
     list[Path] | None,
@@ -77,8 +76,7 @@ Handlers = Annotated[
 ]
 Access = Annotated[str, typer.Option(metavar="off|observe|enforce", help="Default: enforce with --grants, else off.")]
 Tls = Annotated[
-    bool,
-    typer.Option("--tls", help="Also listen with TLS on PORT+300+i, and for client certificates on PORT+350+i."),
+    bool, typer.Option("--tls", help="Also listen with TLS on PORT+300+i, and for client certificates on PORT+350+i.")
 ]
 TlsClients = Annotated[
     list[str] | None, typer.Option(metavar="NAME", help="Make DIR/tls/client-NAME.pem and .key. Implies --tls.")
@@ -145,16 +143,9 @@ def up(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
         tls=tls or bool(tls_client),
     )
     if grants is not None:
-        from garbagetruck.cluster.node.preflight import check_grants
-
-        for found in check_grants(grants):
-            raise typer.BadParameter(f"--grants {found.problem}")
+        check_grants_file(grants)
     if options.tls:
-        check_names(tls_client or ())
-        with certificate_errors():
-            from garbagetruck.cluster.access.issuing import ensure_local
-
-            ensure_local(data_dir / TLS_FOLDER, tls_client or ())
+        ensure_certificates(data_dir / TLS_FOLDER, tls_client or [])
     raise typer.Exit(run(options, new_cluster_id=f"up-{secrets.token_hex(8)}"))
 
 

@@ -30,23 +30,8 @@ from garbagetruck.base.addresses import split_address
 from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.printing import printable
 from garbagetruck.cluster.config.loading import leaves
-from garbagetruck.cluster.local.layout import (
-    EMBEDDED,
-    TLS_FOLDER,
-    LocalCluster,
-    LocalNode,
-    UpError,
-    UpOptions,
-    UpUsageError,
-    announce,
-    check,
-    check_ports,
-    copy_handlers,
-    exclusive,
-    plan,
-    prepare,
-    was_removed,
-)
+from garbagetruck.cluster.local import layout
+from garbagetruck.cluster.local.layout import EMBEDDED, LocalCluster, LocalNode, UpError, UpOptions, UpUsageError
 from garbagetruck.storage.embedded.server import EmbeddedPostgres, EmbeddedPostgresError, find_binaries, version_of
 from garbagetruck.storage.postgres.settings import PostgresSettings
 
@@ -132,12 +117,12 @@ def up(options: UpOptions, *, new_cluster_id: str, out: TextIO | None = None, er
     """
     err = err or sys.stderr
     try:
-        check(options)
-        with exclusive(options.data_dir.absolute()):
-            cluster = plan(options, new_cluster_id=new_cluster_id)
-            check_ports(cluster)
+        layout.check(options)
+        with layout.exclusive(options.data_dir.absolute()):
+            cluster = layout.plan(options, new_cluster_id=new_cluster_id)
+            layout.check_ports(cluster)
             with database(options, cluster.folder) as storage:
-                greeting = prepare(cluster, options, storage)
+                greeting = layout.prepare(cluster, options, storage)
                 supervisor = Supervisor(
                     cluster,
                     restart=options.restart,
@@ -145,7 +130,7 @@ def up(options: UpOptions, *, new_cluster_id: str, out: TextIO | None = None, er
                     out=out or sys.stdout,
                     err=err,
                     greeting=greeting,
-                    refresh=partial(copy_handlers, cluster.folder, options),
+                    refresh=partial(layout.copy_handlers, cluster.folder, options),
                 )
                 return asyncio.run(supervisor.run())
     except UpError as error:
@@ -205,7 +190,7 @@ class Supervisor:
         self._ready_s_max = ready_s_max
         self._out = out
         self._err = err
-        self._children = {node.id: _Child(node) for node in cluster.nodes if not was_removed(node)}
+        self._children = {node.id: _Child(node) for node in cluster.nodes if not layout.was_removed(node)}
         self._stop = asyncio.Event()
         self._kill = asyncio.Event()
         self._announced = False
@@ -277,7 +262,7 @@ class Supervisor:
         while missing and not self._stop.is_set():
             for node_id in list(missing):
                 child = self._children.get(node_id)
-                if child is not None and not (child.running or self._restart or was_removed(child.node)):
+                if child is not None and not (child.running or self._restart or layout.was_removed(child.node)):
                     return f"{_how_it_ended(child)}\n{_tail(child.node)}"
                 missing[node_id] = "" if child is None else await _why_not_ready(child.node)
                 if not missing[node_id]:
@@ -294,7 +279,7 @@ class Supervisor:
         return ""
 
     def _announce(self) -> None:
-        announce(self._cluster, self._pids())
+        layout.announce(self._cluster, self._pids())
         self._announced = True
         nodes = [child.node for child in self._children.values()]
         line = (
@@ -303,7 +288,7 @@ class Supervisor:
         )
         if nodes[0].tls:
             tokens, certificates = (",".join(node.tls[name] for node in nodes) for name in nodes[0].tls)
-            files = self._cluster.folder / TLS_FOLDER
+            files = self._cluster.folder / layout.TLS_FOLDER
             self._report(f"TLS with tokens at {tokens}, with client certificates at {certificates}; files in {files}")
         if self._greeting:
             self._report(self._greeting)
@@ -317,7 +302,7 @@ class Supervisor:
             await child.process.wait()
             if self._stop.is_set():
                 return
-            if was_removed(child.node):
+            if layout.was_removed(child.node):
                 del self._children[child.node.id]
                 self._report(f"{child.node.id} was removed from the cluster; the others go on without it")
                 return
@@ -335,7 +320,7 @@ class Supervisor:
             await self._pause(delay_s)
             await self._start(child, bootstrap=self._needs_bootstrap(child.node))
             if self._announced:
-                announce(self._cluster, self._pids())
+                layout.announce(self._cluster, self._pids())
 
     def _needs_bootstrap(self, node: LocalNode) -> bool:
         """Whether a restart must bootstrap the node: it has no identity yet, and the cluster was never ready.
@@ -416,12 +401,8 @@ async def _why_not_ready(node: LocalNode) -> str:
 def _how_it_ended(child: _Child) -> str:
     process = child.process
     assert process is not None
-    code = process.returncode
-    how = (
-        f"was killed by {signal.Signals(-code).name}"
-        if code is not None and code < 0
-        else f"ended with exit code {code}"
-    )
+    code = process.returncode or 0
+    how = f"was killed by {signal.Signals(-code).name}" if code < 0 else f"ended with exit code {code}"
     return f"{child.node.id} (pid {process.pid}) {how}"
 
 

@@ -6,7 +6,7 @@ which fails where a peer's or a client's would. Handlers check their own surroun
 
 import asyncio
 import ssl
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -14,8 +14,10 @@ from garbagetruck.base.reading import FileError, read_pem
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.access.certificates import load_certificates
 from garbagetruck.cluster.access.grants import GrantsError, parse_grants, read_grants
-from garbagetruck.cluster.backup.archiving.opening import check_access
-from garbagetruck.cluster.config.checks import Problem, api_tls, postgres_settings, raft_settings
+from garbagetruck.cluster.backup.archiving.opening import check_access, history_warnings
+from garbagetruck.cluster.cleanup.adapters import check_handlers
+from garbagetruck.cluster.config.checks import Problem, SettingsError, api_tls, postgres_settings, raft_settings
+from garbagetruck.cluster.config.loading import load_settings
 from garbagetruck.cluster.config.settings import NodeSettings
 from garbagetruck.cluster.config.values import Address
 from garbagetruck.cluster.handlers.sql.options import warnings_of
@@ -27,7 +29,26 @@ MEMBER_TIMEOUT_S = 3.0
 _MAKE_ONE = "`garbagetruck tls init` makes one"
 
 
-def check_surroundings(settings: NodeSettings) -> Iterator[Problem]:
+def check_configuration(
+    path: Path, environ: Mapping[str, str], flags: Mapping[str, str], *, warn: Callable[[str], None]
+) -> list[Problem]:
+    """Return every problem. `warn` gets each warning and note at once, since the later checks may block for seconds."""
+    try:
+        loaded = load_settings(path, environ, flags)
+    except SettingsError as error:
+        return [*error.problems, *check_handlers(error.handlers, environ=environ)]
+    settings = loaded.settings
+    for warning in (*loaded.warnings, *_handler_warnings(settings)):
+        warn(f"Warning: {warning}")
+    for silent in _silent_members(settings):
+        warn(f"Note: {silent}")
+    problems = list(_check_surroundings(settings))
+    for warning in () if problems else history_warnings(settings.storage):
+        warn(f"Warning: {warning}")
+    return [*problems, *check_handlers(settings.handlers, environ=environ, data_dir=settings.node.data_dir)]
+
+
+def _check_surroundings(settings: NodeSettings) -> Iterator[Problem]:
     """Check the certificates, the grants and the storage of valid settings. Blocks."""
     yield from _check_certificate(settings)
     yield from _check_api_certificate(settings)
@@ -69,7 +90,7 @@ def _check_api_certificate(settings: NodeSettings) -> Iterator[Problem]:
         yield Problem("api_tls", str(error).removeprefix("api_tls."), _MAKE_ONE)
 
 
-def handler_warnings(settings: NodeSettings) -> Iterator[str]:
+def _handler_warnings(settings: NodeSettings) -> Iterator[str]:
     """What handlers accept, though it may not do what the operator expects."""
     for each in settings.handlers.values():
         options = each.revealed()
@@ -83,7 +104,7 @@ def handler_warnings(settings: NodeSettings) -> Iterator[str]:
             )
 
 
-def silent_members(settings: NodeSettings) -> list[str]:
+def _silent_members(settings: NodeSettings) -> list[str]:
     """A note for each unreachable member. It is not an error, since the cluster may not run yet."""
     node = settings.node
 
