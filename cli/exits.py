@@ -2,9 +2,10 @@
 
 import contextlib
 import signal
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from enum import IntEnum
 from types import FrameType
+from typing import Any
 
 
 class Exit(IntEnum):
@@ -39,16 +40,20 @@ def interrupted_by_termination() -> Iterator[None]:
     They are raised again as SIGINT. So asyncio cancels the main task, or outside a loop Python raises
     `KeyboardInterrupt`. An exception in the middle of the loop's work could leak a child that had just been started.
     """
-    before = [signal.signal(number, _interrupt) for number in NUMBERS]
-    interrupt = signal.getsignal(signal.SIGINT)
-    if interrupt is signal.SIG_IGN:  # shells ignore SIGINT for background jobs
-        signal.signal(signal.SIGINT, signal.default_int_handler)
-    try:
+    on_interrupt = signal.getsignal(signal.SIGINT)
+    if on_interrupt is signal.SIG_IGN:  # shells ignore SIGINT for background jobs
+        on_interrupt = signal.default_int_handler
+    with handling(NUMBERS, _interrupt), handling([signal.SIGINT], on_interrupt):
         yield
-    finally:
-        signal.signal(signal.SIGINT, interrupt)
-        for number, handler in zip(NUMBERS, before, strict=True):
-            signal.signal(number, handler)
+
+
+@contextlib.contextmanager
+def handling(numbers: Sequence[int], handler: Any) -> Iterator[None]:
+    """Give these signals another handler while the block lasts."""
+    with contextlib.ExitStack() as stack:
+        for number in numbers:
+            stack.callback(signal.signal, number, signal.signal(number, handler))
+        yield
 
 
 def _interrupt(_number: int, _frame: FrameType | None) -> None:

@@ -44,6 +44,13 @@ class Output(StrEnum):
         return self in {Output.JSON, Output.YAML}
 
 
+class Shape(StrEnum):
+    """The output formats of `bench` and `chaos`."""
+
+    TABLE = "table"
+    JSON = "json"
+
+
 def duration_ms(text: str) -> int:
     """Read a duration flag; typer shows the message as a usage error that names the flag."""
     try:

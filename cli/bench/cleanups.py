@@ -11,17 +11,7 @@ from functools import partial
 
 from garbagetruck.base.batching import batched
 from garbagetruck.cli.bench import minio
-from garbagetruck.cli.bench.load import (
-    BenchError,
-    Cost,
-    Probe,
-    Row,
-    Run,
-    Samples,
-    in_background,
-    milliseconds,
-    paced,
-)
+from garbagetruck.cli.bench.load import BenchError, Cost, Probe, Row, Run, Samples, in_background, milliseconds, paced
 from garbagetruck.cli.bench.subject import (
     BATCH_ITEMS_MAX,
     CALL_TIMEOUT_S,

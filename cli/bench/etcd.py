@@ -115,9 +115,7 @@ class Etcd:
         }
         command = [self._program, *(f"--{flag}={value}" for flag, value in flags.items())]
         self.processes[name] = subprocess.Popen(  # noqa: S603 - the program on the user's PATH
-            killed_with_parent(command, {}),
-            stdout=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
+            killed_with_parent(command, {}), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
         )
 
     def kill(self, name: str) -> None:

@@ -19,6 +19,7 @@ from typing import Any
 import grpc.aio
 
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
+from garbagetruck.cli.calling import together
 from garbagetruck.cli.output.render import note
 
 WARM_UP_S = 1.0
@@ -127,12 +128,7 @@ async def closed_loop(call: Call, in_flight: int, calls_max: float, duration_s: 
             except grpc.aio.AioRpcError as failure:
                 samples.errors[failure.code().name] += 1
 
-    try:
-        async with asyncio.TaskGroup() as workers:
-            for _ in range(in_flight):
-                workers.create_task(worker())
-    except BaseExceptionGroup as group:
-        raise group.exceptions[0] from group  # callers handle single errors, and any one will do
+    await together(worker() for _ in range(in_flight))
     return samples
 
 

@@ -122,11 +122,8 @@ async def _while_falling_due(hosts: Hosts, run: Run, leases: Sequence[str], shor
         async with _releasing(hosts) as samples:
             await _until_due(subject, len(leases))
             due_ms = milliseconds(time.perf_counter_ns() - deadline_ns)
-    return (
-        run.row(samples, len(samples.latencies_ns), cost, HOLDERS)
-        | _phase("falling due", samples)
-        | {"all_due_ms": due_ms}
-    )
+    more = _phase("falling due", samples) | {"all_due_ms": due_ms}
+    return run.row(samples, len(samples.latencies_ns), cost, HOLDERS) | more
 
 
 async def _at_rest(pair: Sequence[Subject], run: Run, rest_s: float) -> Row:

@@ -1,20 +1,10 @@
-"""`garbagetruck bench`: lists the scenarios, runs the chosen ones in turn, and prints their figures.
+"""`garbagetruck bench`: lists the scenarios, runs the chosen ones in turn, and prints their figures."""
 
-Each scenario gets a fresh cluster, so that its figures do not depend on earlier scenarios.
-"""
-
-import contextlib
 import json
 import os
 import platform
-import shutil
-import signal
-import subprocess
-import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
-from enum import StrEnum
+from collections.abc import Mapping, Sequence
 from importlib import import_module
 from importlib.metadata import version
 from importlib.util import find_spec
@@ -23,33 +13,20 @@ from typing import Annotated
 
 import grpc.aio
 import typer
-import uvloop  # as on the nodes: a slower loop in the client would count as latency of the cluster
 
 from garbagetruck import __version__
-from garbagetruck.cli.arguments.flags import examples_text, positive_duration_ms
-from garbagetruck.cli.bench import etcd
-from garbagetruck.cli.bench.load import BenchError, Row, Run, median_row
+from garbagetruck.cli.arguments.flags import Shape, examples_text, positive_duration_ms
+from garbagetruck.cli.bench.load import BenchError, Row, Run
+from garbagetruck.cli.bench.rounds import choose, in_turns
 from garbagetruck.cli.bench.scenarios import SCENARIOS
-from garbagetruck.cli.bench.subject import Throwaway, connect
 from garbagetruck.cli.exits import Exit, interrupted_by_termination
 from garbagetruck.cli.output.render import fail, note, say
-from garbagetruck.client.connection.endpoints import addresses_of
 from garbagetruck.cluster.local.ports import NoFreePorts
 
 DURATION_S_DEFAULT = 5.0
 ROUNDS_MAX = 99
-ROUNDS_IN_TURNS = 3
 CHART = "growth.png"
 OPERATIONS_MAX = 1_000_000_000
-TARGETS = ("self", "etcd", "postgres", "closed")
-"""Any other target is the path of another version."""
-
-
-class Shape(StrEnum):
-    """Output format."""
-
-    TABLE = "table"
-    JSON = "json"
 
 
 app = typer.Typer()
@@ -127,7 +104,7 @@ def _run_all(runs: Sequence[Run], endpoints: str | None, rounds: int | None, out
         with interrupted_by_termination():
             note(*conditions("at the beginning"))
             for run in runs:
-                rows += _in_turns(run, endpoints, rounds)
+                rows += in_turns(run, endpoints, rounds)
             note(load_average("at the end"))
     except (BenchError, NoFreePorts) as error:
         note(*f"Error: {error}".splitlines())  # it may be a node's log
@@ -138,131 +115,6 @@ def _run_all(runs: Sequence[Run], endpoints: str | None, rounds: int | None, out
         if rows:  # those measured before a failure took minutes, and are still valid
             say(json.dumps(rows, ensure_ascii=False) if output is Shape.JSON else table(rows))
     return rows
-
-
-def choose(names: list[str], target: str, endpoints: str | None) -> list[str]:
-    """Return the named scenarios in order, each once; by default the short ones."""
-    if target == "postgres":
-        names = names or ["lifecycle"]
-    if unknown := [name for name in names if name not in SCENARIOS]:
-        raise typer.BadParameter(f"there is no scenario {', '.join(unknown)}; there are {', '.join(SCENARIOS)}")
-    allowed = [name for name, each in SCENARIOS.items() if endpoints is None or not each.throwaway_only]
-    if harmful := [name for name in names if name not in allowed]:
-        raise typer.BadParameter(
-            f"{', '.join(harmful)}: this harms the cluster, so it runs on a throw-away one only, without --endpoints"
-        )
-    if endpoints is not None:
-        try:
-            addresses_of(endpoints)
-        except ValueError as error:
-            raise typer.BadParameter(str(error)) from error
-    _require_means(names, target)
-    return list(dict.fromkeys(names)) or [name for name in allowed if not SCENARIOS[name].by_name_only]
-
-
-def _require_means(names: Sequence[str], target: str) -> None:
-    """Refuse at once what would fail for want of a program, a package or a feature."""
-    if target == "etcd" and shutil.which("etcd") is None:
-        raise typer.BadParameter("--target etcd needs the program `etcd` on the PATH; install it")
-    if target == "postgres" and set(names) != {"lifecycle"}:
-        raise typer.BadParameter("--target postgres runs only the scenario lifecycle")
-    if target == "postgres" and find_spec("asyncpg") is None:
-        raise typer.BadParameter("--target postgres needs the extra `postgres`; run `pip install asyncpg`")
-    if any(SCENARIOS[name].minio for name in names) and not (shutil.which("minio") and find_spec("aiobotocore")):
-        raise typer.BadParameter(
-            "cleanup-prefix needs the program `minio` on the PATH, and the extra `s3`; install them"
-        )
-    if target not in TARGETS:
-        other = _version_of(target)
-        if newer := [name for name in names if SCENARIOS[name].version_min > other]:
-            raise typer.BadParameter(
-                f"{target} has version {'.'.join(map(str, other))}, which cannot run {', '.join(newer)}"
-            )
-
-
-def _python_of(target: str) -> str:
-    """Return the Python that runs a target's nodes. Links are not resolved, since that would leave its environment."""
-    if target in TARGETS:
-        return sys.executable
-    path = Path(target).absolute()
-    return str(path / ".venv" / "bin" / "python" if path.is_dir() else path)
-
-
-def _version_of(target: str) -> tuple[int, ...]:
-    """Return the major and minor version of another installation."""
-    python = _python_of(target)
-    if not Path(python).is_file():
-        raise typer.BadParameter(
-            f"--target {target!r} is not known; choose {', '.join(TARGETS)}, a Python, or a checkout with a .venv"
-        )
-    try:
-        command = [python, "-c", "import garbagetruck; print(garbagetruck.__version__)"]
-        said = subprocess.check_output(command, cwd="/", stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL)  # noqa: S603  # the user's own
-        return tuple(map(int, said.split(b".")[:2]))
-    except (OSError, ValueError, subprocess.CalledProcessError) as error:
-        raise typer.BadParameter(f"{python} cannot import garbagetruck; install it there") from error
-
-
-def _in_turns(run: Run, endpoints: str | None, rounds: int | None) -> list[Row]:
-    """Measure one target after the other in each round, so that a busy moment of the machine hits both."""
-    measured = []
-    for _ in range(rounds or (1 if run.target == "self" else ROUNDS_IN_TURNS)):
-        rows = _measure_nodes(replace(run, target="self"), endpoints)
-        if run.target not in TARGETS or (run.target == "closed" and not SCENARIOS[run.scenario].throwaway_only):
-            rows += _measure_nodes(run, None)
-        if run.target == "etcd" and run.scenario in etcd.SCENARIOS:
-            rows += uvloop.run(_measure_etcd(run))
-        if run.target == "postgres":
-            rows += uvloop.run(import_module("garbagetruck.cli.bench.postgres").measure(run))  # it needs an extra
-        measured.append(rows)
-    return [median_row(same) for same in zip(*measured, strict=True)]
-
-
-async def _measure_etcd(run: Run) -> list[Row]:
-    async with etcd.started() as cluster:
-        run.note(f"measuring etcd {cluster.version}")
-        return await etcd.SCENARIOS[run.scenario](cluster, replace(run, server_cpu_s=cluster.processor_s))
-
-
-def _measure_nodes(run: Run, endpoints: str | None) -> list[Row]:
-    name, scenario = run.scenario, SCENARIOS[run.scenario]
-
-    async def measure(addresses: Sequence[str], throwaway: Throwaway | None) -> list[Row]:
-        async with connect(addresses, throwaway) as subject:
-            note(f"{name}: measuring ({scenario.summary})")
-            rows = await scenario.measure(subject, replace(run, server_cpu_s=subject.processor_s))
-            if not scenario.throwaway_only and (leader_id := await subject.leader_now()) != subject.leader_id:
-                note(f"Warning: {leader_id or 'nobody'} leads now, not {subject.leader_id}: discard these figures")
-            return rows
-
-    if endpoints is not None:
-        return uvloop.run(measure(addresses_of(endpoints), None))
-    throwaway = Throwaway(
-        scenario.storage,
-        closed=run.target == "closed",
-        handlers=scenario.handlers,
-        minio=scenario.minio,
-        python=_python_of(run.target),
-    )
-    try:
-        note(f"{name}: starting a throw-away cluster")
-        throwaway.start()
-        return uvloop.run(measure([node.api for node in throwaway.nodes.values()], throwaway))
-    finally:
-        with _uninterrupted():
-            throwaway.stop()
-
-
-@contextlib.contextmanager
-def _uninterrupted() -> Iterator[None]:
-    """Ignore signals, so that a second Ctrl-C cannot leave the nodes running."""
-    numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-    before = [signal.signal(number, signal.SIG_IGN) for number in numbers]
-    try:
-        yield
-    finally:
-        for number, handler in zip(numbers, before, strict=True):
-            signal.signal(number, handler)
 
 
 # -- The table ---------------------------------------------------------------------------------------------------------

@@ -15,12 +15,12 @@ from concurrent.futures import ProcessPoolExecutor
 from enum import StrEnum
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import typer
 
 from garbagetruck.base.durations import DurationError, parse_duration_ms
-from garbagetruck.cli.arguments.flags import examples_text
+from garbagetruck.cli.arguments.flags import Shape, examples_text
 from garbagetruck.cli.exits import Exit, interrupted_by_termination
 from garbagetruck.cli.output.render import note, say
 
@@ -31,17 +31,12 @@ if TYPE_CHECKING:
     from garbagetruck.chaos.scenarios.scenario import Scenario
     from garbagetruck.chaos.stage import Plan
 
+T = TypeVar("T")
+
 VIOLATED = Exit.REFUSED
 SURVIVED = Exit.REFUSED
 UNDECIDED = Exit.UNREACHABLE
 """The exit code of a run that proved nothing either way."""
-
-
-class Shape(StrEnum):
-    """Output format."""
-
-    TABLE = "table"
-    JSON = "json"
 
 
 Output = Annotated[Shape, typer.Option("--output", "-o", help="Output format.")]
@@ -166,7 +161,9 @@ def mutants(
     A control run without any mutant comes first. Exit code 0: all mutants were caught; 1: one survived; 3: some are
     undecided.
     """
-    chosen = _chosen(name or ())
+    from garbagetruck.chaos.mutants.table import MUTANTS
+
+    chosen = _chosen(name or (), MUTANTS, "`garbagetruck chaos mutants --list` has the names")
     if list_:
         _list(chosen, output)
         return
@@ -180,13 +177,11 @@ def mutants(
     raise typer.Exit(_mutants_exit_code(broken, judged))
 
 
-def _chosen(names: Sequence[str]) -> list["Mutant"]:
-    from garbagetruck.chaos.mutants.table import MUTANTS
-
-    unknown = [name for name in names if name not in MUTANTS]
-    if unknown:
-        raise typer.BadParameter(f"{', '.join(unknown)}: not known; `garbagetruck chaos mutants --list` has the names")
-    return [MUTANTS[name] for name in names] or [*MUTANTS.values()]
+def _chosen(names: Sequence[str], known: Mapping[str, T], remedy: str) -> list[T]:
+    """Without names, all are chosen."""
+    if unknown := [name for name in names if name not in known]:
+        raise typer.BadParameter(f"{', '.join(unknown)}: not known; {remedy}")
+    return [known[name] for name in names or known]
 
 
 def _list(chosen: Iterable["Mutant"], output: Shape) -> None:
@@ -273,14 +268,10 @@ SIZE_MAX = 2_000_000
 
 Flags = Mapping[str, str | int | None]
 """Flags by name. None means the scenario's default."""
-
-
 Clients = Annotated[
     int | None,
     typer.Option(
-        min=1,
-        max=200,
-        help=f"How many clients work meanwhile, beside one that only takes leases. Default: {CLIENTS}.",
+        min=1, max=200, help=f"How many clients work meanwhile, beside one that only takes leases. Default: {CLIENTS}."
     ),
 ]
 Nodes = Annotated[int | None, typer.Option(min=3, max=9, help="How many nodes. Default: the scenario's, 3 or 5.")]
@@ -338,7 +329,9 @@ def run(  # noqa: PLR0917  # typer reads flags from parameters
     Each scenario gets a fresh cluster. Exit code 0: all passed; 1: a violation; 3: undecided, because a fault had no
     effect.
     """
-    scenarios = _scenarios(scenario)
+    from garbagetruck.chaos.scenarios import SCENARIOS
+
+    scenarios = _chosen(scenario, SCENARIOS, f"choose from {', '.join(SCENARIOS)}")
     chosen_seed = secrets.randbits(32) if seed is None else seed
     folder = Path(tempfile.mkdtemp(prefix="garbagetruck-chaos-")) if keep is None else keep.absolute()
     flags = {
@@ -371,27 +364,17 @@ def run(  # noqa: PLR0917  # typer reads flags from parameters
     raise typer.Exit(code)
 
 
-def _scenarios(names: Sequence[str]) -> list["Scenario"]:
-    from garbagetruck.chaos.scenarios import SCENARIOS
-
-    unknown = [name for name in names if name not in SCENARIOS]
-    if unknown:
-        raise typer.BadParameter(f"{', '.join(unknown)}: not known; choose from {', '.join(SCENARIOS)}")
-    return [SCENARIOS[name] for name in names]
-
-
 def _plan(scenario: "Scenario", seed: int, flags: Flags) -> "Plan":
     from garbagetruck.chaos.stage import Plan
 
-    times, clients, nodes, size = flags["--times"], flags["--clients"], flags["--nodes"], flags["--size"]
     return Plan(
         seed=seed,
         duration_s=_seconds("--duration", flags, scenario.duration_s),
         outage_s=_seconds("--outage", flags, scenario.outage_s),
-        times=scenario.times if times is None else int(times),
-        nodes=scenario.nodes if nodes is None else int(nodes),
-        clients=(1 if scenario.heavy else CLIENTS) if clients is None else int(clients),
-        size=scenario.size if size is None else int(size),
+        times=int(flags["--times"] or scenario.times),
+        nodes=int(flags["--nodes"] or scenario.nodes),
+        clients=int(flags["--clients"] or (1 if scenario.heavy else CLIENTS)),
+        size=int(flags["--size"] or scenario.size),
     )
 
 
@@ -413,9 +396,8 @@ def _repeat(name: str, seed: int, flags: Flags) -> str:
 def _fresh(folder: Path, name: str) -> Path:
     """A folder for one run, beside those of earlier ones."""
     number = 1
-    while (folder / f"{name}-{number}").exists():
+    while (made := folder / f"{name}-{number}").exists():
         number += 1
-    made = folder / f"{name}-{number}"
     made.mkdir(parents=True)
     return made
 

@@ -5,7 +5,6 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -16,11 +15,10 @@ import typer
 from garbagetruck.base.files import replacing
 from garbagetruck.base.hosts import HostError
 from garbagetruck.base.plurals import counted
-from garbagetruck.base.reading import TextError
 from garbagetruck.cli.arguments.flags import Invocation, Output, chooser, command, duration
 from garbagetruck.cli.calling import call
 from garbagetruck.cli.exits import Exit, interrupted_by_termination
-from garbagetruck.cli.listings import Format, Pattern, Row, Template
+from garbagetruck.cli.listings import Format, Pattern, Template
 from garbagetruck.cli.listings.spool import LINES_MAX
 from garbagetruck.cli.listings.template import NAME_WORDS
 from garbagetruck.cli.output.advice import advised
@@ -31,7 +29,7 @@ from garbagetruck.cli.scan.bucket import open_bucket
 from garbagetruck.cli.scan.comparison import Advance, Comparison
 from garbagetruck.cli.scan.folder import Folder
 from garbagetruck.cli.scan.guards import Doubt
-from garbagetruck.cli.scan.inputs import Input, Reading
+from garbagetruck.cli.scan.inputs import Input, Reading, References
 from garbagetruck.cli.scan.inventory import Inventory
 from garbagetruck.cli.scan.objects import Objects
 from garbagetruck.cli.scan.stores import Listing, ScanError, Store
@@ -39,16 +37,6 @@ from garbagetruck.cli.scan.stores import Listing, ScanError, Store
 app = typer.Typer()
 
 GIVE_REFERENCES = "give --references FILE, or after -- a command that prints them"
-
-
-@dataclass(frozen=True, slots=True)
-class References:
-    """A file that is open, or a command that has not run yet."""
-
-    reading: Reading
-    file: Input | None = None
-    rows: Iterator[Row] | None = None
-    argv: Sequence[str] = ()
 
 
 @command(
@@ -101,16 +89,16 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
         _check_import_file(import_file, [*references, listing], has_references=bool(references or argv))
     with interrupted_by_termination(), _ending_on_failure(), ExitStack() as stack:
         reading = Reading("the command's output", format, column[0] if column else None)
-        used = list(_open_references(references, argv or (), reading, stack))
+        used = list(inputs.open_references(references, argv or (), reading, stack))
         started_s = min([started_s, *(x.file.modified_s for x in used if x.file and x.file.modified_s is not None)])
-        listed = Reading(_title(listing), listing_format, listing_column, "--listing-")
+        listed = Reading(inputs.title_of(listing), listing_format, listing_column, "--listing-")
         store: Store
         if bucket:
             store = _open_bucket(bucket, prefix, endpoint_url, stack)
         else:
             store = Folder(folder, prefix) if folder else Listing(listed.rows(Input(listing, stack).file), prefix)
         comparison = Comparison(store, template, pattern, Inventory(started_s - older_than / 1_000))
-        with _naming(listed), _progress("things") as advance:
+        with listed.naming_errors(), _progress("things") as advance:
             call(invocation, partial(comparison.read_store, advance=advance))
         for each in used:
             _read_references(invocation, comparison, each, stack)
@@ -149,19 +137,6 @@ def _check_import_file(file: str, read: list[str], *, has_references: bool) -> N
     raise typer.BadParameter(problem, param_hint="--import-file")
 
 
-def _title(path: str) -> str:
-    return "standard input" if path == "-" else path
-
-
-def _open_references(paths: list[str], argv: Sequence[str], reading: Reading, stack: ExitStack) -> Iterator[References]:
-    for path in paths:
-        file, titled = Input(path, stack), replace(reading, title=_title(path))
-        yield References(titled, file, titled.rows(file.file))
-    if argv:
-        inputs.check_program(argv)
-        yield References(reading, argv=argv)
-
-
 def _open_bucket(address: str, prefix: str, endpoint_url: str, stack: ExitStack) -> Store:
     if prefix:
         raise typer.BadParameter("write a bucket's prefix into --bucket, as in s3://media/tmp/", param_hint="--prefix")
@@ -171,7 +146,7 @@ def _open_bucket(address: str, prefix: str, endpoint_url: str, stack: ExitStack)
 def _read_references(invocation: Invocation, comparison: Comparison, used: References, stack: ExitStack) -> None:
     rows = used.rows or used.reading.rows(stack.enter_context(inputs.output_of(used.argv)))
     before = comparison.inventory.references
-    with _naming(used.reading), _progress("references") as advance:
+    with used.reading.naming_errors(), _progress("references") as advance:
         call(invocation, partial(comparison.read_references, rows, advance=advance))
     if comparison.inventory.references == before:
         comparison.inventory.empty_lists.append(used.reading.title)
@@ -185,15 +160,6 @@ def _ending_on_failure() -> Iterator[None]:
         yield
     except (ScanError, HostError) as error:
         fail(error)
-
-
-@contextmanager
-def _naming(reading: Reading) -> Iterator[None]:
-    """A template's error names a line, but not the input."""
-    try:
-        yield
-    except TextError as error:
-        raise reading.error(error) from error
 
 
 @contextmanager

@@ -11,7 +11,7 @@ import sys
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain, islice
 from typing import IO
 
@@ -31,9 +31,14 @@ class Reading:
     flags: str = "--"
     """How its flags for format and column begin."""
 
-    def error(self, error: TextError) -> ScanError:
-        remedy = error.remedy.replace("--format", f"{self.flags}format").replace("--column", f"{self.flags}column")
-        return ScanError(f"{self.title} {error.problem}; {remedy}")
+    @contextmanager
+    def naming_errors(self) -> Iterator[None]:
+        """The errors of a reader or a template name a line, but not the input."""
+        try:
+            yield
+        except TextError as error:
+            remedy = error.remedy.replace("--format", f"{self.flags}format").replace("--column", f"{self.flags}column")
+            raise ScanError(f"{self.title} {error.problem}; {remedy}") from error
 
     def rows(self, file: IO[bytes]) -> Iterator[Row]:
         """Reads the first row at once, so that a wrong format is refused before a long scan."""
@@ -42,9 +47,8 @@ class Reading:
 
     def _rows(self, file: IO[bytes]) -> Iterator[Row]:
         try:
-            yield from read_rows(file, format=self.format, column=self.column)
-        except TextError as error:
-            raise self.error(error) from error
+            with self.naming_errors():
+                yield from read_rows(file, format=self.format, column=self.column)
         except OSError as error:
             raise ScanError(f"{self.title} cannot be read: {error.strerror or error}") from error
 
@@ -76,9 +80,28 @@ class Input:
             raise ScanError(f"{self._path} changed during the scan; scan again when it is complete")
 
 
-def check_program(argv: Sequence[str]) -> None:
-    if shutil.which(argv[0]) is None:
-        raise ScanError(f"{argv[0]!r} is not a program; after --, name a command that prints the references")
+@dataclass(frozen=True, slots=True)
+class References:
+    """A file that is open, or a command that has not run yet."""
+
+    reading: Reading
+    file: Input | None = None
+    rows: Iterator[Row] | None = None
+    argv: Sequence[str] = ()
+
+
+def title_of(path: str) -> str:
+    return "standard input" if path == "-" else path
+
+
+def open_references(paths: list[str], argv: Sequence[str], reading: Reading, stack: ExitStack) -> Iterator[References]:
+    for path in paths:
+        file, titled = Input(path, stack), replace(reading, title=title_of(path))
+        yield References(titled, file, titled.rows(file.file))
+    if argv:
+        if shutil.which(argv[0]) is None:
+            raise ScanError(f"{argv[0]!r} is not a program; after --, name a command that prints the references")
+        yield References(reading, argv=argv)
 
 
 @contextmanager

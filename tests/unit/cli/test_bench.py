@@ -8,16 +8,17 @@ import subprocess
 
 import grpc
 import pytest
-import typer
 from typer.testing import CliRunner
 
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.cli.app import app
 from garbagetruck.cli.bench import lifecycle, load
 from garbagetruck.cli.bench.load import Cost, Probe, Run, Samples, in_background, median_row, paced
+from garbagetruck.cli.bench.rounds import choose
 from garbagetruck.cli.bench.scenarios import SCENARIOS
 from garbagetruck.cli.bench.subject import processor_s, resident_mib, with_descendants
-from garbagetruck.cli.commands.bench import choose, table
+from garbagetruck.cli.commands.bench import table
+from garbagetruck.cli.exits import UsageError
 
 BY_NAME_ONLY = (
     "memory",
@@ -96,14 +97,14 @@ def test_another_version_is_refused_the_scenarios_that_it_cannot_run(tmp_path):
     python = checkout(tmp_path, "echo 0.2.0")
 
     assert choose(["cleanup"], str(tmp_path), None) == choose(["cleanup"], str(python), None) == ["cleanup"]
-    with pytest.raises(typer.BadParameter, match=r"has version 0\.2, which cannot run cleanup-worker, keeps$"):
+    with pytest.raises(UsageError, match=r"has version 0\.2, which cannot run cleanup-worker, keeps$"):
         choose(["cleanup", "cleanup-worker", "keeps"], str(tmp_path), None)
 
 
 def test_a_target_without_an_installation_is_refused(tmp_path):
-    with pytest.raises(typer.BadParameter, match=r"a checkout with a \.venv"):
+    with pytest.raises(UsageError, match=r"a checkout with a \.venv"):
         choose([], str(tmp_path), None)
-    with pytest.raises(typer.BadParameter, match="cannot import garbagetruck"):
+    with pytest.raises(UsageError, match="cannot import garbagetruck"):
         choose([], str(checkout(tmp_path, "exit 1")), None)
 
 

@@ -1,0 +1,137 @@
+"""Chooses the scenarios that a target can run, and measures each of them in rounds.
+
+Each scenario gets a fresh cluster, so that its figures do not depend on earlier scenarios.
+"""
+
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Sequence
+from dataclasses import replace
+from importlib import import_module
+from importlib.util import find_spec
+from pathlib import Path
+
+import uvloop  # as on the nodes: a slower loop in the client would count as latency of the cluster
+
+from garbagetruck.cli.bench import etcd
+from garbagetruck.cli.bench.load import Row, Run, median_row
+from garbagetruck.cli.bench.scenarios import SCENARIOS
+from garbagetruck.cli.bench.subject import Throwaway, connect
+from garbagetruck.cli.exits import NUMBERS, UsageError, handling
+from garbagetruck.cli.output.render import note
+from garbagetruck.client.connection.endpoints import addresses_of
+
+ROUNDS_IN_TURNS = 3
+TARGETS = ("self", "etcd", "postgres", "closed")
+"""Any other target is the path of another version."""
+
+
+def choose(names: list[str], target: str, endpoints: str | None) -> list[str]:
+    """Return the named scenarios in order, each once; by default the short ones."""
+    if target == "postgres":
+        names = names or ["lifecycle"]
+    if unknown := [name for name in names if name not in SCENARIOS]:
+        raise UsageError(f"there is no scenario {', '.join(unknown)}; there are {', '.join(SCENARIOS)}")
+    allowed = [name for name, each in SCENARIOS.items() if endpoints is None or not each.throwaway_only]
+    if harmful := [name for name in names if name not in allowed]:
+        raise UsageError(
+            f"{', '.join(harmful)}: this harms the cluster, so it runs on a throw-away one only, without --endpoints"
+        )
+    if endpoints is not None:
+        try:
+            addresses_of(endpoints)
+        except ValueError as error:
+            raise UsageError(str(error)) from error
+    _require_means(names, target)
+    return list(dict.fromkeys(names)) or [name for name in allowed if not SCENARIOS[name].by_name_only]
+
+
+def _require_means(names: Sequence[str], target: str) -> None:
+    """Refuse at once what would fail for want of a program, a package or a feature."""
+    if target == "etcd" and shutil.which("etcd") is None:
+        raise UsageError("--target etcd needs the program `etcd` on the PATH; install it")
+    if target == "postgres" and set(names) != {"lifecycle"}:
+        raise UsageError("--target postgres runs only the scenario lifecycle")
+    if target == "postgres" and find_spec("asyncpg") is None:
+        raise UsageError("--target postgres needs the extra `postgres`; run `pip install asyncpg`")
+    if any(SCENARIOS[name].minio for name in names) and not (shutil.which("minio") and find_spec("aiobotocore")):
+        raise UsageError("cleanup-prefix needs the program `minio` on the PATH, and the extra `s3`; install them")
+    if target not in TARGETS:
+        other = _version_of(target)
+        if newer := [name for name in names if SCENARIOS[name].version_min > other]:
+            raise UsageError(f"{target} has version {'.'.join(map(str, other))}, which cannot run {', '.join(newer)}")
+
+
+def _python_of(target: str) -> str:
+    """Return the Python that runs a target's nodes. Links are not resolved, since that would leave its environment."""
+    if target in TARGETS:
+        return sys.executable
+    path = Path(target).absolute()
+    return str(path / ".venv" / "bin" / "python" if path.is_dir() else path)
+
+
+def _version_of(target: str) -> tuple[int, ...]:
+    """Return the major and minor version of another installation."""
+    python = _python_of(target)
+    if not Path(python).is_file():
+        raise UsageError(
+            f"--target {target!r} is not known; choose {', '.join(TARGETS)}, a Python, or a checkout with a .venv"
+        )
+    try:
+        command = [python, "-c", "import garbagetruck; print(garbagetruck.__version__)"]
+        said = subprocess.check_output(command, cwd="/", stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL)  # noqa: S603  # the user's own
+        return tuple(map(int, said.split(b".")[:2]))
+    except (OSError, ValueError, subprocess.CalledProcessError) as error:
+        raise UsageError(f"{python} cannot import garbagetruck; install it there") from error
+
+
+def in_turns(run: Run, endpoints: str | None, rounds: int | None) -> list[Row]:
+    """Measure one target after the other in each round, so that a busy moment of the machine hits both."""
+    measured = []
+    for _ in range(rounds or (1 if run.target == "self" else ROUNDS_IN_TURNS)):
+        rows = _measure_nodes(replace(run, target="self"), endpoints)
+        if run.target not in TARGETS or (run.target == "closed" and not SCENARIOS[run.scenario].throwaway_only):
+            rows += _measure_nodes(run, None)
+        if run.target == "etcd" and run.scenario in etcd.SCENARIOS:
+            rows += uvloop.run(_measure_etcd(run))
+        if run.target == "postgres":
+            rows += uvloop.run(import_module("garbagetruck.cli.bench.postgres").measure(run))  # it needs an extra
+        measured.append(rows)
+    return [median_row(same) for same in zip(*measured, strict=True)]
+
+
+async def _measure_etcd(run: Run) -> list[Row]:
+    async with etcd.started() as cluster:
+        run.note(f"measuring etcd {cluster.version}")
+        return await etcd.SCENARIOS[run.scenario](cluster, replace(run, server_cpu_s=cluster.processor_s))
+
+
+def _measure_nodes(run: Run, endpoints: str | None) -> list[Row]:
+    name, scenario = run.scenario, SCENARIOS[run.scenario]
+
+    async def measure(addresses: Sequence[str], throwaway: Throwaway | None) -> list[Row]:
+        async with connect(addresses, throwaway) as subject:
+            note(f"{name}: measuring ({scenario.summary})")
+            rows = await scenario.measure(subject, replace(run, server_cpu_s=subject.processor_s))
+            if not scenario.throwaway_only and (leader_id := await subject.leader_now()) != subject.leader_id:
+                note(f"Warning: {leader_id or 'nobody'} leads now, not {subject.leader_id}: discard these figures")
+            return rows
+
+    if endpoints is not None:
+        return uvloop.run(measure(addresses_of(endpoints), None))
+    throwaway = Throwaway(
+        scenario.storage,
+        closed=run.target == "closed",
+        handlers=scenario.handlers,
+        minio=scenario.minio,
+        python=_python_of(run.target),
+    )
+    try:
+        note(f"{name}: starting a throw-away cluster")
+        throwaway.start()
+        return uvloop.run(measure([node.api for node in throwaway.nodes.values()], throwaway))
+    finally:
+        with handling([signal.SIGINT, *NUMBERS], signal.SIG_IGN):  # a second Ctrl-C must not leave the nodes running
+            throwaway.stop()

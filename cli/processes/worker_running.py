@@ -1,0 +1,122 @@
+"""Runs `garbagetruck worker` until a signal comes, or its root is gone.
+
+A root's host id is checked before each cleanup (by the client), after it, and every second. The worker ends when the id
+is gone, so that its supervisor starts it on whatever folder is there now. The cleanups of the old id wait.
+"""
+
+import asyncio
+import os
+import signal
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING
+
+from garbagetruck.base.hosts import HostError
+from garbagetruck.cli.exits import Exit
+from garbagetruck.cli.output.render import fail, note
+from garbagetruck.cli.processes.worker_command import CommandCleaner
+from garbagetruck.client import Task, Truck
+from garbagetruck.client.errors import InvalidArgument
+
+if TYPE_CHECKING:
+    from garbagetruck.cluster.handlers.file.host import HostRoot
+
+ROOT_CHECK_S = 1.0
+ARGUMENTS = {"handler": "NAME", "host": "--root"}
+"""By the field of a Poll."""
+
+Check = Callable[[], Awaitable[HostError | None]]
+
+
+def open_root(folder: str, handler: str) -> "HostRoot":
+    from garbagetruck.cluster.handlers.file.host import HostRoot
+
+    root = HostRoot(os.path.realpath(folder), handler)
+    root.open()
+    return root
+
+
+@dataclass(frozen=True, slots=True)
+class RunningWorker:
+    """A worker from its start to its end. For the main thread, where signals arrive."""
+
+    name: str
+    argv: Sequence[str]
+    root: "HostRoot | None"
+    concurrency: int
+    on_answer: Callable[[Task], None]
+    trash_ms: int
+
+    async def until_signal(self, truck: Truck) -> Exit:
+        loop, received = asyncio.get_running_loop(), list[int]()
+        working = asyncio.create_task(self._work(truck))
+
+        def leave(number: int) -> None:
+            note("killing the running cleanups" if received else "leaving once the running cleanups have ended")
+            received.append(number)
+            working.cancel()
+
+        for number in (signal.SIGTERM, signal.SIGINT):
+            loop.add_signal_handler(number, leave, number)
+        watching = asyncio.create_task(self._watch_root(working))
+        await asyncio.wait([working])
+        watching.cancel()
+        for ended in await asyncio.gather(watching, working, return_exceptions=True):
+            if isinstance(ended, InvalidArgument) and ended.violations and ended.violations[0].field in ARGUMENTS:
+                field, problem = ended.violations[0].field, ended.violations[0].description
+                fail(f"{ARGUMENTS[field]}: {problem.removeprefix(f'{field}: ')} [{ended.reason}]")
+            if isinstance(ended, Exception):
+                raise ended
+        return Exit.INTERRUPTED if signal.SIGINT in received else Exit.DONE
+
+    async def _watch_root(self, working: asyncio.Task[None]) -> None:
+        try:
+            while self.root is not None:
+                await asyncio.sleep(ROOT_CHECK_S)
+                await asyncio.to_thread(self.root.verify)
+        except HostError:
+            if not working.cancelling():
+                working.cancel()
+            raise
+
+    async def _work(self, truck: Truck) -> None:
+        root = None if self.root is None else self.root.real
+        work = partial(truck.work, self.name, concurrency=self.concurrency, root=root, on_ready=self._on_ready)
+        if self.root is None:
+            await work(partial(self._clean, None, CommandCleaner(self.name, self.argv, None).clean))
+            return
+        from garbagetruck.cli.processes.worker_files import file_cleaner, root_check
+
+        clean = partial(self._clean, root_check(self.root))
+        if self.argv:
+            await work(partial(clean, CommandCleaner(self.name, self.argv, root).clean))
+            return
+        async with file_cleaner(self.root, self.name, self.trash_ms) as files:
+            await work(partial(clean, files.clean), observe=partial(self._observe, files.observe), fences=True)
+
+    def _on_ready(self) -> None:
+        if self.root is not None:
+            self.root.claim()
+        where = "" if self.root is None else f" in {self.root.real}, as host {self.root.host}"
+        note(f"ready: the cluster has accepted this worker for {self.name}{where}")
+
+    async def _observe(self, observe: Callable[[Task], Awaitable[str | None]], task: Task) -> str | None:
+        identity = await observe(task)
+        if task.answer is not None:
+            self.on_answer(task)
+        return identity
+
+    async def _clean(self, check_root: Check | None, clean: Callable[[Task], Awaitable[None]], task: Task) -> None:
+        try:
+            await clean(task)
+            # In a folder that took the root's place meanwhile, everything is "already gone".
+            if check_root is not None and (problem := await check_root()):
+                task.failed(str(problem))
+        except HostError as error:
+            task.failed(str(error))
+        except BaseException as error:
+            task.failed(str(error) or "it was stopped before its end")
+            raise
+        finally:
+            self.on_answer(task)
