@@ -71,7 +71,7 @@ def status(
 def _complete_commands(notice: shapes.Fields, invocation: Invocation) -> None:
     """Make a notice's commands work where `status` ran."""
     there = replace(invocation, namespace=notice["namespace"] or invocation.namespace)
-    notice["description"] = completed(there, notice["description"])
+    notice["description"] = completed(there, notice["description"] or "")
     for key in ("look", "go_on"):
         if notice[key]:
             notice[key] = command_text(there, notice[key].removeprefix("garbagetruck "))

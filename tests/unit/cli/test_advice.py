@@ -8,6 +8,7 @@ import subprocess
 import pytest
 
 from garbagetruck.cli.output.advice import quoted
+from garbagetruck.cluster import notices
 from garbagetruck.cluster.machine.model import ReportResult
 from garbagetruck.cluster.machine.operations import ClaimCleanup, ReportCleanup
 from tests.unit.cli.running import as_printed, fields, output_of
@@ -178,3 +179,8 @@ async def test_both_remedies_for_a_folder_around_a_keep_work(media, line, remedy
         media.gateway.apply(at_ms=at_ms)
     await follow(command_with(remedy, await output_of(media, f"{line} -n media")))
     assert "contains_kept" not in await output_of(media, f"{line} -n media")
+
+
+async def test_status_prints_a_notice_without_description(api, monkeypatch):
+    monkeypatch.setattr(notices, "held_back", lambda *_: [notices.Notice("paused", "", "garbagetruck cleanup list -A")])
+    assert "held back: \n  look:  garbagetruck cleanup list -A" in await output_of(api, "status")
