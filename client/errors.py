@@ -45,6 +45,8 @@ class GarbageTruckError(Exception):
         """An `ErrorReason` of error.proto, such as "LEASE_ENDED". Empty if the client made this error."""
         self.metadata: Mapping[str, str] = dict(metadata)  # a plain one, so that the error can be pickled
         """What the server added, for example the endpoint of the leader."""
+        self.advice = metadata.get("advice", "")
+        """The command that the server advises, such as "namespace set". Empty if none, and before version 0.4."""
         self.retry_after_s = retry_after_s
         """Seconds after which the server thinks that another attempt makes sense. None: it did not say."""
         self.violations = violations

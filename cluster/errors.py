@@ -6,8 +6,9 @@ class OperatingError(Exception):
 
     retry_after_ms: int = 200
 
-    def __init__(self, message: str, *, leader: str | None = None) -> None:
+    def __init__(self, message: str, *, leader: str | None = None, advice: str = "") -> None:
         super().__init__(message)
+        self.advice = advice
         self.leader = leader
         """API address of the leader, where one is known."""
 

@@ -21,7 +21,7 @@ from garbagetruck.cluster.machine.queries import Queries
 LIST = "garbagetruck cleanup list"
 RESUME = "garbagetruck cleanup resume"
 DEAD_LETTERS_READ_MAX = 8
-SET_KEEPS = "garbagetruck namespace limits --keeps-mib-max"
+SET_KEEPS = "namespace limits --keeps-mib-max"
 KEEPS_WARNING_SHARE = 0.7
 """The share of their budget at which `status` warns that the oldest keeps will be forgotten."""
 
@@ -80,22 +80,24 @@ def finds_nothing(machine: Queries, *, with_names: bool) -> Iterator[Notice]:
         yield Notice("finds_nothing", text, f"{LIST} -n {name} --state done --outcome already_gone", namespace=name)
 
 
-def keep_warnings(machine: Machine, clock_ms: int) -> Iterator[str]:
-    """Warn if keeps are not remembered, or soon will not all be. A budget of 0 is an operator's choice."""
+def keep_warnings(machine: Machine, clock_ms: int) -> Iterator[tuple[str, str]]:
+    """Warn if keeps are not all remembered, with the command to run. A budget of 0 is an operator's choice."""
     facts = machine.keeps()
     if not facts.budget_is_set and machine.level_to_adopt is None:
         risk = "keeps are not remembered, so a later lease with the same cleanup deletes a kept thing"
         if machine.features.remembered_keeps:
-            yield f"{risk}; unless a program erases that way, run `{SET_KEEPS} {KEEPS_MIB_DEFAULT}`"
+            advice = f"{SET_KEEPS} {KEEPS_MIB_DEFAULT}"
+            yield f"{risk}; unless a program erases that way, run `garbagetruck {advice}`", advice
         else:
-            yield f"{risk}; that needs version 0.3 on every member"
+            yield f"{risk}; that needs version 0.3 on every member", ""
     elif facts.remembered and facts.bytes >= facts.bytes_max * KEEPS_WARNING_SHARE:
         mib_max = facts.bytes_max >> 20
         state = f"is {min(facts.bytes / facts.bytes_max, 1):.0%} full, and then forgets the oldest"
         if facts.forgotten:
             reach = format_remaining(max(0, clock_ms - facts.since_ms))
             state = f"has forgotten {counted(facts.forgotten, 'keep')}, and is complete only for the last {reach}"
-        yield f"the memory of keeps ({mib_max} MiB) {state}; raise it with `{SET_KEEPS} {2 * mib_max}`"
+        advice = f"{SET_KEEPS} {2 * mib_max}"
+        yield f"the memory of keeps ({mib_max} MiB) {state}; raise it with `garbagetruck {advice}`", advice
 
 
 def _pauses(machine: Queries, clock_ms: int) -> Iterator[Notice]:

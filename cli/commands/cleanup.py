@@ -184,10 +184,12 @@ def _columns(invocation: Invocation, columns: Sequence[Column] = COLUMNS) -> lis
     """An error or an obstacle may advise a command, which is meant for the row's resource."""
 
     def advising(column: Column, row: Fields) -> str:
-        if "`" not in (text := str(column.value(row) or "")):
+        advice = (row.get("blocked_advice") or ()) if column is BECAUSE else ()
+        if "`" not in (text := str(column.value(row) or "")) and not advice:
             return text
         cleanups = read_cleanups(row.get("steps") or {key: row[key] for key in ("handler", "parameters")})
-        return completed(about(replace(invocation, namespace=row["namespace"]), row["resource"], cleanups), text)
+        there = replace(invocation, namespace=row["namespace"])
+        return completed(about(there, row["resource"], cleanups), text, *advice)
 
     return [each._replace(source=partial(advising, each)) if each in (OUTCOME, BECAUSE) else each for each in columns]
 
@@ -499,7 +501,7 @@ def now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", actor: 
         with suppress(GarbageTruckError):  # the grace has ended even if this read fails
             for each in (await truck.resources.explain(resource)).obstacles:
                 if each.kind not in MOMENTARY:
-                    note(f"Warning: it is not cleaned yet: {completed(advising, each.description)}")
+                    note(f"Warning: it is not cleaned yet: {completed(advising, each.description, *each.advice)}")
 
     call(advising, work)
     fields = {"resource": resource, "verdict": Verdict.NOW.value}

@@ -237,7 +237,9 @@ def explain(invocation: Invocation, resource: Name) -> None:
     story = call(invocation, lambda truck: truck.resources.explain(resource))
     if invocation.output in {Output.TABLE, Output.WIDE}:
         invocation = about(invocation, resource, cleanups_in(story.resource))
-        say("\n".join(printable(completed(invocation, line)) for line in story_lines(resource, story)))
+        for line in story_lines(resource, story):
+            advice = next((each.advice for each in story.obstacles if each.description in line), ())
+            say(printable(completed(invocation, line, *advice)))
     else:
         print_one(invocation.output, story_fields(resource, story), (), "name")
 

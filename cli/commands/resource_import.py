@@ -108,7 +108,7 @@ def import_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
 
 def _describe(invocation: Invocation, error: GarbageTruckError) -> str:
     """A line's keys are named like the flags."""
-    problems = [describe_field(each).removeprefix("--") for each in error.violations] or [error.message]
+    problems = [describe_field(each, error.metadata).removeprefix("--") for each in error.violations] or [error.message]
     return with_commands("; ".join(problems), error, invocation)
 
 

@@ -51,7 +51,8 @@ def status(
     strict: Annotated[bool, typer.Option("--strict", help="Exit with 1 also while cleanups are held back.")] = False,
 ) -> None:
     """Show the cluster at a glance, and what is held back. Exit code 0: healthy, 1: degraded, 3: unreachable."""
-    shown = shapes.status(call(invocation, lambda truck: truck.status()))
+    found = call(invocation, lambda truck: truck.status())
+    shown = shapes.status(found)
     for notice in (*shown["cleanup"]["held_back"], *shown["cleanup"]["finds_nothing"]):
         _complete_commands(notice, invocation)
     if invocation.output.is_structured:
@@ -63,7 +64,7 @@ def status(
             say("\n".join(map(printable, (*_summary(shown), *access))))
         print_rows(invocation.output, shown["nodes"], (*COLUMNS, *(ACCESS_COLUMNS if has_access else ())), "id")
     for warning in shown["warnings"]:
-        note(f"Warning: {completed(invocation, warning)}")
+        note(f"Warning: {completed(invocation, warning, found.warning_advice.get(warning, ''))}")
     fails = not shown["healthy"] or (strict and _causes(shown["cleanup"]))
     raise typer.Exit(Exit.REFUSED if fails else Exit.DONE)
 

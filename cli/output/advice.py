@@ -9,6 +9,7 @@ import re
 import shlex
 from collections.abc import Iterator
 
+from garbagetruck.base import wording
 from garbagetruck.cli.arguments.flags import CREDENTIALS, ENV_PREFIX, Invocation, can_ask
 
 TO_ERASE = "`garbagetruck docs retention` shows how to erase what was kept."
@@ -23,13 +24,7 @@ ASKING = (
 )
 """The advised commands that may ask first."""
 NAMESPACED = ("lease", "session", "resource", "cleanup", "watch")
-NAMED_IN_TEXT = re.compile(
-    r"`(?:garbagetruck )?"
-    r"((?:\w+ list|status|access who|cleanup (?:preview|resume|retry --retarget)|namespace limits|snapshot save)"
-    r"[\w ./=:-]*)`"
-)
-"""A command in one of the cluster's messages."""
-NEEDS_RESOURCE = re.compile(r"`(lease acquire --unkeep|resource forget|cleanup retry|cleanup history)`")
+NEEDS_RESOURCE = ("lease acquire --unkeep", "resource forget", "cleanup retry", "cleanup history")
 """These can be completed only in a message about one resource."""
 
 
@@ -45,13 +40,24 @@ def advised(invocation: Invocation, words: str, *arguments: str) -> str:
     return f"`{command_text(invocation, words, *arguments)}`"
 
 
-def completed(invocation: Invocation, text: str) -> str:
-    """Complete the commands in a text of the cluster, which does not know how its reader reaches it."""
-    text = NAMED_IN_TEXT.sub(lambda found: advised(invocation, found[1]), text)
-    return NEEDS_RESOURCE.sub(lambda found: _for_resource(invocation, found[1]), text) if invocation.resource else text
+def completed(invocation: Invocation, text: str, *advice: str) -> str:
+    """Complete the commands in a text of the cluster, which does not know how its reader reaches it.
+
+    `advice`: the commands that came with the text as fields. One that the text does not name is added to it.
+    """
+    text += "".join(f"; see `{words}`" for words in advice if words and f"{words}`" not in text)
+    if commands := "|".join(re.escape(words) for words in (*advice, *wording.COMMAND.findall(text)) if words):
+        return re.sub(f"`(?:garbagetruck )?({commands})`", lambda found: _with_arguments(invocation, found[1]), text)
+    return text
 
 
-def _for_resource(invocation: Invocation, words: str) -> str:
+def _with_arguments(invocation: Invocation, words: str) -> str:
+    if words == "namespace set":
+        return advised(invocation, words, invocation.namespace)
+    if words not in NEEDS_RESOURCE:
+        return advised(invocation, words)
+    if not invocation.resource:
+        return f"`{words}`"
     if words == "resource forget":
         words += " --reason 'given up'"
     elif words == "lease acquire --unkeep":

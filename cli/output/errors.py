@@ -5,15 +5,14 @@ A message names the flag in place of the API's field, the problem, and the remed
 
 import dataclasses
 import re
+from collections.abc import Mapping
 
-from garbagetruck.base.durations import format_duration, format_remaining, reword_duration
-from garbagetruck.base.plurals import counted
+from garbagetruck.base import wording
+from garbagetruck.base.durations import format_duration, format_remaining
 from garbagetruck.cli.arguments.flags import DEFAULT_ENDPOINTS, TOKEN_VARIABLE, Invocation
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output.advice import advised, completed, quoted
-from garbagetruck.client import (
-    errors,
-)
+from garbagetruck.client import errors
 
 # -- Exit codes --------------------------------------------------------------------------------------------------------
 
@@ -101,6 +100,7 @@ FLAG_OF_FIELD = {
 REMEDY_OF_REASON = {
     "LEASE_NOT_FOUND": "`lease list` shows the existing ones",
     "MEMBER_NOT_FOUND": "`member list` shows the existing ones",
+    "NAMESPACE_NOT_EMPTY": "`resource list` and `session list` show what is left",
     "NOT_PAUSED": "`status` shows what holds cleanups back, in the whole cluster too",
     "NO_LEADER": "is a majority of the nodes up? Check with `status`",
     "PERMISSION_DENIED": "`access who` shows your grant",
@@ -113,12 +113,6 @@ REMEDY_OF_REASON = {
 """The commands are completed as those of the cluster are."""
 REMEDY_OF_RESOURCE = {"CLEANUP_NOT_FOUND": "shows who holds it", "HOLD_NOT_FOUND": "shows its holds"}
 """What `resource get` shows."""
-WITH_DURATION = frozenset({"LEASE_ENDED", "SESSION_ENDED", "RESOURCE_BEING_CLEANED", "REQUEST_ID_REUSED"})
-"""Reasons whose messages count in milliseconds when they come from a leader of version 0.1 or 0.2."""
-WITH_COUNT = frozenset({"RESOURCE_IN_USE", "RESOURCE_HAS_OTHER_HOLDERS"})
-"""Reasons whose messages say `1 lease(s)` in version 0.1."""
-_PLURAL = re.compile(r"(?<=' has )(\d+) ((?:other )?lease)\(s\)")
-_MILLISECONDS = re.compile(r"(?<= )(\d+)(?: ms)?(?=[;,)]| to |$)")
 
 
 def describe_error(error: errors.GarbageTruckError, invocation: Invocation, request_id: str) -> list[str]:
@@ -128,12 +122,8 @@ def describe_error(error: errors.GarbageTruckError, invocation: Invocation, requ
     """
     remedy = _remedy(error, invocation, request_id)
     end = (f"; {remedy}" if remedy else "") + (f" [{error.reason}]" if error.reason else "")
-    problems = [describe_field(each) for each in error.violations] or [error.message]
-    problems = [with_commands(each, error, invocation) for each in problems]
-    if error.reason in WITH_COUNT:
-        problems = [_PLURAL.sub(lambda found: counted(int(found[1]), found[2]), each) for each in problems]
-    if error.reason in WITH_DURATION:
-        problems = list(map(reword_duration, problems))
+    problems = [describe_field(each, error.metadata) for each in error.violations] or [error.message]
+    problems = [with_commands(wording.reword_refusal(error.reason, each), error, invocation) for each in problems]
     if isinstance(error, errors.Unavailable) and not error.reason:
         where = "`garbagetruck up` starts a cluster on this machine, and --endpoints names another one."
         hint = [where] if invocation.endpoints == DEFAULT_ENDPOINTS else []
@@ -144,34 +134,31 @@ def describe_error(error: errors.GarbageTruckError, invocation: Invocation, requ
 
 def with_commands(message: str, error: errors.GarbageTruckError, invocation: Invocation) -> str:
     """Give the commands in an error's message the arguments that the cluster leaves out."""
-    namespace = error.metadata.get("namespace", invocation.namespace)
-    if isinstance(error, errors.QuotaExceeded):
-        if raising := _raise_limit(error, invocation):
-            return re.sub(r"`namespace (set|limits)`", lambda _: raising, message)
-    elif "`namespace set`" in message:
-        return message.replace("`namespace set`", advised(invocation, "namespace set", namespace))
-    return completed(invocation, message)
+    if isinstance(error, errors.QuotaExceeded) and (raising := _raise_limit(error, invocation)):
+        named = f"`{error.advice or ''.join(wording.COMMAND.findall(message))}`"
+        return message.replace(named, raising) if named in message else f"{message}; {raising} raises the limit"
+    there = dataclasses.replace(invocation, namespace=error.metadata.get("namespace", invocation.namespace))
+    return completed(there, message, error.advice)
 
 
-def describe_field(violation: errors.FieldViolation) -> str:
+def describe_field(violation: errors.FieldViolation, metadata: Mapping[str, str]) -> str:
     description = violation.description.removeprefix(f"{violation.field}: ")
     if found := re.fullmatch(r"cleanups?(?:\[(\d+)\])?(?:\.handler|\.parameters\[(.*)\])?", violation.field, re.DOTALL):
         which = f" number {int(found[1]) + 1}" if found[1] else ""
         return f"--cleanup{which}: {f'parameter {found[2]}: ' if found[2] else ''}{description}"
     field, bracket, key = violation.field.partition("[")
     if field.endswith(("_ms", "_ms_min", "_ms_max")):
-        description = _MILLISECONDS.sub(lambda number: format_duration(int(number[1])), description)
+        for number in filter(str.isdecimal, (metadata.get(key, "") for key in ("value", "minimum", "maximum"))):
+            description = re.sub(rf"(?<= ){number}\b", format_duration(int(number)), description)
+        description = description if "value" in metadata else wording.reword_bounds(description)
     flag = f"{FLAG_OF_FIELD.get(field, field)}{bracket}{key}"
     return f"{flag}: {description}" if flag else description
 
 
 def _remedy(error: errors.GarbageTruckError, invocation: Invocation, request_id: str) -> str:
     """What to do in the command line's terms, unless the cluster's message already says it."""
-    if (
-        error.reason in {"RESOURCE_BEING_CLEANED", "OVERLOADED"}
-        and error.retry_after_s
-        and "again" not in error.message
-    ):
+    passes = error.reason in {"RESOURCE_BEING_CLEANED", "OVERLOADED"}
+    if passes and error.retry_after_s and wording.SAYS_WHEN not in error.message:
         return f"try again in {format_remaining(max(1, round(error.retry_after_s)) * 1_000)}"
     match error:
         case errors.OutcomeUnknown():
@@ -186,20 +173,15 @@ def _remedy(error: errors.GarbageTruckError, invocation: Invocation, request_id:
             return f"events were missed: read the state again, then watch {goes_on}without --from"
         case errors.DeadlineExceeded():
             return f"are the nodes at {invocation.endpoints} up? Otherwise raise --timeout"
-        case errors.QuotaExceeded() if not re.search("namespace (limits|set)", error.message):
-            return (raising := _raise_limit(error, invocation)) and f"{raising} raises the limit"
         case errors.Unauthenticated() | errors.PermissionDenied() if not invocation.proves_identity:
             return f"use --token-file, {TOKEN_VARIABLE} or --tls-certificate"
-    return "" if "garbagetruck " in error.message else _where_to_look(error, invocation)
+    return "" if wording.SAYS_HOW in error.message else _where_to_look(error, invocation)
 
 
 def _where_to_look(error: errors.GarbageTruckError, invocation: Invocation) -> str:
-    namespace = error.metadata.get("namespace", invocation.namespace)
     if error.reason == "NAMESPACE_CHANGED":
+        namespace = error.metadata.get("namespace", invocation.namespace)
         return f"read it again with {advised(invocation, 'namespace get', namespace)}, and decide again"
-    if error.reason == "NAMESPACE_NOT_EMPTY":
-        there = dataclasses.replace(invocation, namespace=namespace)
-        return completed(there, "`resource list` and `session list` show what is left")
     if error.reason in REMEDY_OF_RESOURCE and invocation.resource:
         return f"{advised(invocation, 'resource get', invocation.resource)} {REMEDY_OF_RESOURCE[error.reason]}"
     return completed(invocation, REMEDY_OF_REASON.get(error.reason, ""))

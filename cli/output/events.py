@@ -1,7 +1,6 @@
 """Words the times and details of events for people. JSON shows them as the cluster stores them."""
 
-import re
-
+from garbagetruck.base import wording
 from garbagetruck.base.durations import format_duration, format_remaining
 from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.render import local_time
@@ -19,15 +18,11 @@ def time_or_cluster_time(at: str | None, clock_ms: int | None) -> str:
 
 def detail_of(event: Event) -> str:
     """Only these three types store fields such as `due_ms=17624`. Other details may quote a user, and stay."""
-    match event.type, re.fullmatch(r"(?:due|age)_ms=([0-9]+)", event.detail):
-        case "resource_orphaned", re.Match() as found:
-            return _due(int(found[1]), event.at_ms)
-        case "stories_bounded", re.Match() as found:
-            return f"history is kept for {format_duration(int(found[1]))}"
-        case "limits_set", _:
-            return event.detail.replace("_", "-").replace("=", " ")
-        case _:
-            return event.detail
+    if event.type == "resource_orphaned" and (due_ms := wording.read_ms(event.detail, "due_ms")) is not None:
+        return _due(due_ms, event.at_ms)
+    if event.type == "stories_bounded" and (age_ms := wording.read_ms(event.detail, "age_ms")) is not None:
+        return f"history is kept for {format_duration(age_ms)}"
+    return event.detail.replace("_", "-").replace("=", " ") if event.type == "limits_set" else event.detail
 
 
 def _due(due_ms: int, at_ms: int) -> str:

@@ -338,6 +338,7 @@ export class GarbageTruckError extends Error {
   readonly kind: "refused" | "unavailable" | "outcome-unknown" | "lost" | "server-fault";
   /** The API's reason, such as "LEASE_ENDED". Empty if there is none. */
   readonly reason: string;
+  /** The values that the message names, and under `advice` the command that it advises. */
   readonly metadata: Readonly<Record<string, string>>;
   /** When another attempt makes sense, if the cluster said so. */
   readonly retryAfterMs?: number;

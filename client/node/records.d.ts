@@ -98,6 +98,8 @@ export interface CleanupRecord extends CleanupProgress {
   /** What holds it back, such as "hold", "paused", "brake" or "no_worker"; and the same in a sentence. */
   blockedBy: string;
   blockedBecause: string;
+  /** The commands that remove it, such as "resource forget". */
+  blockedAdvice: string[];
   dueInMs: number;
   lastHolder: string;
   /** After a failure: where its parameters lead now, if that is not `target`. */
@@ -110,7 +112,7 @@ export interface Story {
   /** One sentence for people. */
   summary: string;
   /** What keeps it from being cleaned now. `kind` is such as "lease", "grace" or "hold". */
-  obstacles: { kind: string; description: string; untilMs: ClusterTime | null }[];
+  obstacles: { kind: string; description: string; untilMs: ClusterTime | null; advice: string[] }[];
   /** The oldest first. */
   history: EventRecord[];
   endedLeases: LeaseRecord[];

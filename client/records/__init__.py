@@ -296,6 +296,7 @@ class PendingCleanup:
     """As in `Resource`."""
     trash_until_wall_ms: int = 0
     """Of what is cleaned: until when `target` is in the handler's trash. 0: it went into none."""
+    blocked_advice: tuple[str, ...] = ()
 
 
 class Verdict(StrEnum):

@@ -1,7 +1,7 @@
 """Immutable records of the cluster, its members and its namespaces. The conventions of `records` apply."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 
 from garbagetruck.client.records import CleanupOutcome
@@ -327,6 +327,7 @@ class ClusterStatus:
     age_ms: int
     """How old the counts may be, in milliseconds of real time; above 0 when there is no leader."""
     keeps: KeepStatus = KeepStatus()
+    warning_advice: Mapping[str, str] = field(default_factory=dict)
 
 
 class MemberRole(StrEnum):

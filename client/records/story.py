@@ -19,6 +19,8 @@ class Obstacle:
     description: str
     until_ms: int
     """When it ends by itself; 0: it does not."""
+    advice: tuple[str, ...] = ()
+    """The commands that remove it, such as "resource forget"."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,6 +31,7 @@ from garbagetruck.cluster.gateway import (
     SnapshotSource,
     WorkerCalls,
 )
+from garbagetruck.cluster.machine import namespaces
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import DEFAULT_NAMESPACE
@@ -208,7 +209,7 @@ class Call:
         if machine.cluster_id and machine.namespace(name) is not None:
             return
         if (await self.read()).machine.namespace(name) is None:
-            raise errors.unknown_namespace(name)
+            raise errors.of_refusal(namespaces.unknown(name))
 
     async def submit(self, operation: ClientOperation, expected: type[OutcomeT]) -> OutcomeT:
         """Check and commit one operation, and return its outcome. A refusal is raised."""

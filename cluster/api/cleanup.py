@@ -224,8 +224,7 @@ async def set_fleet_brake(call: Call, request: cleanup_pb2.SetFleetBrakeRequest)
 async def preview(call: Call, request: cleanup_pb2.PreviewRequest) -> cleanup_pb2.PreviewResponse:
     size = pages.page_size(request.page_size)
     after = pages.page_after(request, request.page_token)
-    if not 0 <= request.within_ms <= YEAR_MS:
-        raise errors.invalid("within_ms", f"is {request.within_ms}; it must be from 0 to {YEAR_MS}, a year")
+    errors.require_range("within_ms", request.within_ms, YEAR_MS, ", a year")
     await call.require_namespace()
     absences = await find_absences(call)
     view = await call.read_in_turn(request.consistency)
@@ -332,8 +331,7 @@ def _check_filters(request: cleanup_pb2.ListCleanupsRequest, states: frozenset[R
     if done and len(states) > 1:
         raise errors.invalid("states", "has CLEANED beside others; ask for the record of deletions by itself")
     for field, most in (("orphaned_for_ms", YEAR_MS), ("since_wall_ms", WALL_MS_MAX), ("until_wall_ms", WALL_MS_MAX)):
-        if not 0 <= getattr(request, field) <= most:
-            raise errors.invalid(field, f"is {getattr(request, field)}; it must be from 0 to {most}")
+        errors.require_range(field, getattr(request, field), most)
     which = "cleanups that are done" if done else "cleanups that are not done"
     for field in ("error_contains", "orphaned_for_ms") if done else ("since_wall_ms", "until_wall_ms"):
         if getattr(request, field):

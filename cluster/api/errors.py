@@ -194,7 +194,7 @@ class CallError(Exception):
         """The error as `google.rpc.Status`, with its details."""
         code, reason = self.answer
         status = status_pb2.Status(code=code.value[0], message=_cut(self.message))
-        metadata = {key: _cut(value) for key, value in self.metadata}
+        metadata = {key: _cut(value) for key, value in self.metadata if value or key != "advice"}
         _attach(status, error_details_pb2.ErrorInfo(reason=reason, domain=DOMAIN, metadata=metadata))
         if self.retry_after_ms != NO_RETRY:
             delay = Duration()
@@ -234,7 +234,7 @@ def of_operating_error(error: OperatingError, *, repeatable: bool = False) -> Ca
     if repeatable and isinstance(error, OutcomeUnknown):
         answer = OUTCOME_UNKNOWN_REPEATABLE
     retry_after_ms = error.retry_after_ms if answer.code is StatusCode.UNAVAILABLE else NO_RETRY
-    metadata = (("leader", error.leader),) if error.leader else ()
+    metadata = tuple((key, value) for key, value in (("leader", error.leader), ("advice", error.advice)) if value)
     return CallError(answer, str(error), retry_after_ms=retry_after_ms, metadata=metadata)
 
 
@@ -254,9 +254,10 @@ def invalid(field: str, problem: str) -> CallError:
     return of_reason("INVALID_ARGUMENT", f"{field}: {problem}" if field else problem, field=field)
 
 
-def unknown_namespace(name: str) -> CallError:
-    message = f"no namespace {name!r}; create it with `namespace set`"
-    return of_reason("NAMESPACE_NOT_FOUND", message, field="namespace", namespace=name)
+def require_range(field: str, value: int, most: int, remark: str = "") -> None:
+    if not 0 <= value <= most:
+        message = f"{field}: is {value}; it must be from 0 to {most}{remark}"
+        raise of_reason("INVALID_ARGUMENT", message, field=field, value=str(value), minimum="0", maximum=str(most))
 
 
 def unknown_handler(handler: str, known: tuple[str, ...]) -> CallError:

@@ -29,7 +29,7 @@ async def list_history(call: Call, request: history_pb2.ListHistoryRequest) -> h
     until_ms, after = _place(request)
     wanted = _checked(request)
     if (history := call.node.history) is None:
-        raise StorageAbsent(NO_STORAGE)
+        raise StorageAbsent(NO_STORAGE, advice="cleanup list --state done")
     await _require_namespace(call)
     try:
         async with asyncio.timeout(call.timeout_s):
@@ -58,8 +58,7 @@ def _checked(request: history_pb2.ListHistoryRequest) -> history_pb2.ListHistory
     if request.all_namespaces and request.namespace:
         raise errors.invalid("namespace", "is given together with all_namespaces; give one of the two")
     for field in ("since_wall_ms", "until_wall_ms"):
-        if not 0 <= getattr(request, field) <= WALL_MS_MAX:
-            raise errors.invalid(field, f"is {getattr(request, field)}; it must be from 0 to {WALL_MS_MAX}")
+        errors.require_range(field, getattr(request, field), WALL_MS_MAX)
     if 0 < request.until_wall_ms < request.since_wall_ms:
         raise errors.invalid("since_wall_ms", "is later than until_wall_ms; swap them")
     for position, number in enumerate(request.outcomes):

@@ -9,7 +9,7 @@ from msgspec.structs import asdict, replace
 from garbagetruck.cluster.api import errors, pages
 from garbagetruck.cluster.api.call import Call, accepted
 from garbagetruck.cluster.gateway import ReadView
-from garbagetruck.cluster.machine import sentences
+from garbagetruck.cluster.machine import namespaces, sentences
 from garbagetruck.cluster.machine.model import BrakeSettings, CleanupSettings, Namespace, NamespaceLimits
 from garbagetruck.cluster.machine.operations import DeleteNamespace, SetNamespace
 from garbagetruck.cluster.machine.outcomes import Acknowledged
@@ -38,7 +38,7 @@ async def get_namespace(
     view = await call.read(request.consistency)
     namespace = view.machine.namespace(call.namespace)
     if namespace is None:
-        raise errors.unknown_namespace(call.namespace)
+        raise errors.of_refusal(namespaces.unknown(call.namespace))
     return namespace_pb2.NamespaceServiceGetResponse(namespace=_message(namespace, view))
 
 

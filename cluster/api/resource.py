@@ -105,17 +105,16 @@ async def forget(call: Call, request: resource_pb2.ForgetRequest) -> resource_pb
 
 async def explain(call: Call, request: resource_pb2.ExplainRequest) -> resource_pb2.ExplainResponse:
     require("resource", request.resource)
-    if not 0 <= request.generation <= TOKEN_LIMIT:
-        raise errors.invalid("generation", f"is {request.generation}; it must be from 0 to {TOKEN_LIMIT}")
+    errors.require_range("generation", request.generation, TOKEN_LIMIT)
     await call.require_namespace()
     absences = await find_absences(call)
     view = await call.read_in_turn(request.consistency)
     told = view.machine.story(call.namespace, request.resource, view.clock_ms)
     if told is None:
         what = f"nothing is known of a resource {request.resource!r} in namespace {call.namespace!r}"
-        why = "it never existed, or is long gone"
-        further = "" if call.node.history is None else "; `cleanup history` reaches further back"
-        raise errors.of_reason("RESOURCE_NOT_FOUND", f"{what}: {why}{further}", field="resource")
+        advice = "" if call.node.history is None else "cleanup history"
+        why = "it never existed, or is long gone" + (advice and f"; `{advice}` reaches further back")
+        raise errors.of_reason("RESOURCE_NOT_FOUND", f"{what}: {why}", field="resource", advice=advice)
     if told.record is not None and request.generation not in (0, told.record.generation):
         raise errors.of_reason(
             "RESOURCE_NOT_FOUND",

@@ -40,7 +40,9 @@ def cluster_status(
     warnings.extend(access_warnings(heard.values()))
     warnings.extend(lockout_warnings(heard.values()))
     warnings.extend(levels(members, view.machine.feature_level))
-    warnings.extend(difference(view.machine.open_difference(), heard))
+    differences = difference(view.machine.open_difference(), heard)
+    warnings.extend(differences)
+    keeps = dict(notices.keep_warnings(view.machine, view.clock_ms))
     status = cluster_pb2.ClusterStatus(
         cluster_id=where.cluster_id,
         healthy=not warnings,
@@ -50,6 +52,7 @@ def cluster_status(
         nodes=[node_message(member, heard.get(member.id), call.node.last_heard.get(member.id)) for member in members],
         incarnation=view.machine.incarnation,
         warnings=warnings,
+        warning_advice={warning: advice for warning, advice in (differences | keeps).items() if advice},
         feature_level=view.machine.feature_level,
     )
     add_counts(status, view.machine, view.clock_ms)
@@ -58,7 +61,7 @@ def cluster_status(
     status.warnings.extend(expiry_warnings(heard.values(), call.node.access.wall_ms()))  # the cluster stays healthy
     status.warnings.extend(handler_warnings(heard.values()))
     status.warnings.extend(removal_warnings(heard.values()))
-    status.warnings.extend(notices.keep_warnings(view.machine, view.clock_ms))
+    status.warnings.extend(keeps)
     status.warnings.extend(f"{each.node_id}: {text}" for each in heard.values() for text in each.history_warnings)
     if not call.rights.sees(""):
         _hide_others(status, call.rights.sight)
@@ -69,6 +72,7 @@ def _hide_others(status: cluster_pb2.ClusterStatus, grant: Grant) -> None:
     """Leave the counts to a grant for a part of the cluster, but no name or error that belongs to others."""
     cleanup = status.cleanup
     status.warnings[:] = [] if status.healthy else ['the cluster needs attention; a grant on "*" sees why']
+    status.warning_advice.clear()
     for names in cleanup.braked, cleanup.paused_namespaces:
         names[:] = list(filter(grant.enters, names))
     for found, sees in (cleanup.held_back, grant.enters), (cleanup.finds_nothing, grant.covers):
@@ -214,21 +218,17 @@ def _apart(members: Sequence[Member], heard: Mapping[str, NodeStatus], leader_id
             yield f"{status.node_id} leads, and has no Raft connection with {', '.join(apart)}"
 
 
-def difference(noted: DigestNote | None, heard: Mapping[str, NodeStatus]) -> list[str]:
-    """Warn of digests that differ (I3).
+def difference(noted: DigestNote | None, heard: Mapping[str, NodeStatus]) -> dict[str, str]:
+    """Warn of digests that differ (I3). Each warning maps to the command that it advises, if any.
 
     A difference that is not in the log yet counts too: the node that saw it starts no cleanup, although none is paused.
     """
     if noted is None:
-        return [
-            f"{status.node_id} saw that digests differ, and starts no cleanup until that is settled"
-            for status in heard.values()
-            if status.cleanups_held
-        ]
+        waits = "saw that digests differ, and starts no cleanup until that is settled"
+        return {f"{status.node_id} {waits}": "" for status in heard.values() if status.cleanups_held}
     told = ", ".join(f"{node_id} has {digest:016x}" for node_id, digest in sorted(digests_of(noted).items()))
-    return [
-        f"digests differ at entry {noted.index}: {told}; cleanups stay paused until `cleanup resume --all-namespaces`"
-    ]
+    advice = "cleanup resume --all-namespaces"
+    return {f"digests differ at entry {noted.index}: {told}; cleanups stay paused until `{advice}`": advice}
 
 
 def levels(members: Sequence[Member], level: int) -> list[str]:

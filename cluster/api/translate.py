@@ -287,6 +287,7 @@ def cleanup_message(
         _write_spec(message.spec, resource.cleanup)
     if obstacle is not None:
         message.blocked_by, message.blocked_because = obstacle.kind, description_of(obstacle)
+        message.blocked_advice.extend(obstacle.advice)
     if (answer := machine.answer(resource)) or resource.last_error:
         message.outcome, message.outcome_detail = outcome_of(resource, machine), progress_of(resource, answer, clock_ms)
     return message
@@ -519,4 +520,4 @@ def _span(span_ms: int) -> str:
 
 
 def _obstacle_message(obstacle: Obstacle) -> resource_pb2.Obstacle:
-    return resource_pb2.Obstacle(kind=obstacle.kind, description=description_of(obstacle), until_ms=obstacle.until_ms)
+    return message_of(resource_pb2.Obstacle, obstacle, description=description_of(obstacle))

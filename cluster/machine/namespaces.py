@@ -21,7 +21,7 @@ from garbagetruck.cluster.machine.operations import (
     SetLimits,
     SetNamespace,
 )
-from garbagetruck.cluster.machine.outcomes import Acknowledged, Reason, Refused, over_quota
+from garbagetruck.cluster.machine.outcomes import UNKEEP, Acknowledged, Reason, Refused, over_quota
 from garbagetruck.cluster.machine.state import State
 
 S = TypeVar("S", NamespaceLimits, CleanupSettings, BrakeSettings)
@@ -35,7 +35,7 @@ def unknown(name: str) -> Refused:
         Reason.NAMESPACE_NOT_FOUND,
         f"no namespace {name!r}; create it with `namespace set`",
         "namespace",
-        metadata=(("namespace", name),),
+        metadata=(("namespace", name), ("advice", "namespace set")),
     )
 
 
@@ -66,6 +66,7 @@ def set_namespace(state: State, operation: SetNamespace) -> Acknowledged | Refus
             f"cleanup.retry_delay_ms_max: would be {delays.retry_delay_ms_max}, less than retry_delay_ms_min, which "
             f"would be {delays.retry_delay_ms_min}",
             "cleanup.retry_delay_ms_max",
+            metadata=(("value", str(delays.retry_delay_ms_max)), ("minimum", str(delays.retry_delay_ms_min))),
         )
     state.namespaces.put(changed.name, changed)
     state.emit(
@@ -103,7 +104,7 @@ def delete_namespace(state: State, operation: DeleteNamespace) -> Acknowledged |
             f"namespace {name!r} is not empty (keeps: {kept}), and only it can take them back; erase what it kept with "
             "`lease acquire --unkeep`, or leave the namespace in place",
             "namespace",
-            metadata=(("resources", "0"), ("sessions", "0"), ("keeps", str(kept))),
+            metadata=(("resources", "0"), ("sessions", "0"), ("keeps", str(kept)), ("advice", UNKEEP)),
         )
     for table in (state.namespaces, state.cleaned, state.retimings):
         table.discard(name)

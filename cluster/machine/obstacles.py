@@ -36,7 +36,7 @@ from garbagetruck.cluster.machine.model import (
     Session,
 )
 from garbagetruck.cluster.machine.operations import ClaimCleanup
-from garbagetruck.cluster.machine.outcomes import Reason, Refused
+from garbagetruck.cluster.machine.outcomes import UNKEEP, Reason, Refused
 from garbagetruck.cluster.machine.state import State
 
 
@@ -168,6 +168,7 @@ class Obstacle:
     """When it ends by itself, in cluster time; 0: it does not."""
     since_ms: int = 0
     """When it began; 0: not known."""
+    advice: tuple[str, ...] = ()
 
 
 def of(state: State, resource: Resource, *, sweep_behind: bool) -> Iterator[Obstacle]:
@@ -211,12 +212,13 @@ def _remembered(state: State, resource: Resource) -> Iterator[Obstacle]:
     """The obstacles that follow from the memory of keeps. Some kept targets among others are none."""
     unkeeps = resource.key in state.unkeepings.rows
     if keeps.surrounds_keeps(state, resource) or (resource.key in state.blocked.rows and not unkeeps):
-        remedy = "erase all of it with `lease acquire --unkeep`, or give it up with `resource forget`"
-        yield Obstacle("contains_kept", f"its target contains something that was kept; {remedy}")
+        why = "its target contains something that was kept"
+        remedy = f"erase all of it with `{UNKEEP}`, or give it up with `resource forget`"
+        yield Obstacle("contains_kept", f"{why}; {remedy}", advice=(UNKEEP, "resource forget"))
     elif unkeeps:
         yield Obstacle("sweep", "the keeps within its target are still being taken back")
     elif 0 < len(keeps.kept_targets(state, resource)) == len(resource.cleanups_left):
-        yield Obstacle("kept", "its target was kept before, and only `lease acquire --unkeep` takes that back")
+        yield Obstacle("kept", f"its target was kept before, and only `{UNKEEP}` takes that back", advice=(UNKEEP,))
 
 
 def _describe(state: State, resource: Resource, stop: Stop) -> Obstacle:

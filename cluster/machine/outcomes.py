@@ -5,9 +5,12 @@ Outcomes travel from the leader to the node that asked, so they are wire message
 
 from enum import StrEnum
 
-from garbagetruck.cluster.machine.model import LeaseState, Member, ResourceState, Wire
+from garbagetruck.cluster.machine.model import LeaseState, Member, NamespaceLimits, ResourceState, Wire
 
 NO_RETRY = -1
+UNKEEP = "lease acquire --unkeep"
+RAISED_WITH = dict.fromkeys(["namespaces_max", "leases_per_resource_max", "holds_per_resource_max"], "namespace limits")
+RAISED_WITH |= dict.fromkeys(NamespaceLimits.__struct_fields__, "namespace set")
 
 
 class Reason(StrEnum):
@@ -63,11 +66,13 @@ class Refused(Wire, frozen=True, tag=1):
     """The request's field at fault, when one is."""
     retry_after_ms: int = NO_RETRY
     metadata: tuple[tuple[str, str], ...] = ()
+    """The values that the message names, and under `advice` its command. A node of any version passes them on."""
 
 
 def over_quota(who: str, limit: str, value: int, remedy: str = "") -> Refused:
     message = f"{who} has reached {limit} = {value}{remedy and '; '}{remedy}"
-    return Refused(Reason.QUOTA_EXCEEDED, message, metadata=(("limit", limit), ("value", str(value))))
+    metadata = (("limit", limit), ("value", str(value)), ("advice", RAISED_WITH.get(limit, "")))
+    return Refused(Reason.QUOTA_EXCEEDED, message, metadata=metadata)
 
 
 class LeaseView(Wire, frozen=True):

@@ -41,7 +41,7 @@ from garbagetruck.cluster.machine.model import (
     TrashTimes,
 )
 from garbagetruck.cluster.machine.operations import AcquireLease, PlaceHold, RemoveHold, SettleCleanup
-from garbagetruck.cluster.machine.outcomes import Reason, Refused, ResourceChanged, over_quota
+from garbagetruck.cluster.machine.outcomes import UNKEEP, Reason, Refused, ResourceChanged, over_quota
 from garbagetruck.cluster.machine.state import State
 
 BEING_CLEANED_RETRY_MS_MIN = 100
@@ -427,13 +427,17 @@ def end_grace(state: State, operation: SettleCleanup, resource: Resource) -> Res
     if resource.leases:
         why = f"resource {resource.name!r} has {counted(len(resource.leases), 'lease')}, so it is still in use"
         return Refused(Reason.RESOURCE_IN_USE, why, "resource", metadata=(("leases", str(len(resource.leases))),))
-    if resource.state is not ORPHANED or not state.will_be_cleaned(resource):
-        why = f"is {resource.state}, so its grace is over; if its cleanup has failed, use `cleanup retry`"
-        why = f"resource {resource.name!r} {why if state.will_be_cleaned(resource) else 'has no cleanup, or was kept'}"
-        return Refused(Reason.NOT_IN_GRACE, why, "resource", metadata=(("state", resource.state.value),))
-    if keeps.surrounds_keeps(state, resource) or len(keeps.kept_targets(state, resource)) == len(resource.cleanups):
-        why = f"resource {resource.name!r} is kept, or contains something kept; erase it with `lease acquire --unkeep`"
-        return Refused(Reason.NOT_IN_GRACE, why, "resource", metadata=(("state", resource.state.value),))
+    why = advice = ""
+    if not state.will_be_cleaned(resource):
+        why = "has no cleanup, or was kept"
+    elif resource.state is not ORPHANED:
+        advice = "cleanup retry"
+        why = f"is {resource.state}, so its grace is over; if its cleanup has failed, use `{advice}`"
+    elif keeps.surrounds_keeps(state, resource) or len(keeps.kept_targets(state, resource)) == len(resource.cleanups):
+        why, advice = f"is kept, or contains something kept; erase it with `{UNKEEP}`", UNKEEP
+    if why:
+        metadata = (("state", resource.state.value), ("advice", advice))
+        return Refused(Reason.NOT_IN_GRACE, f"resource {resource.name!r} {why}", "resource", metadata=metadata)
     changed = transitions.end_grace(state, resource, _grace_ends_ms(state.clock_ms, 0, resource.ends))
     state.chronicle(EventType.GRACE_ENDED, resource, sentences.given(operation.reason), holder=operation.actor)
     return ResourceChanged(changed.revision, changed.state)

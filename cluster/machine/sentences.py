@@ -11,7 +11,7 @@ obstacles are not stored, so they are worded where they arise, and may change.
 from collections.abc import Iterable, Mapping
 from typing import NewType
 
-from garbagetruck.base.durations import reword_duration
+from garbagetruck.base.wording import reword_duration
 from garbagetruck.cluster.machine.model import KEEP_REFUSED_HOLD, Claim, DigestNote, EndReason, Event, EventType
 
 Sentence = NewType("Sentence", str)
@@ -290,7 +290,7 @@ def paused_by_restore(incarnation: int, source: str, wait_ms: int, before: str) 
 
 
 # -- Reading -----------------------------------------------------------------------------------------------------------
-# Some stored facts exist only as text. These are the only functions that look into a sentence.
+# Some stored facts exist only as text. Only these functions and `base/wording.py` look into a sentence.
 
 TARGET_MOVED = "the root is another folder now"
 """How the executor begins an attempt's error when the cleanup's parameters lead to another target."""
@@ -299,12 +299,6 @@ _WITH_DURATION = frozenset({EventType.CLEANUP_FAILED, EventType.BREAKER_OPENED, 
 
 def read_target_moved(error: str) -> bool:
     return error.startswith(TARGET_MOVED)
-
-
-def read_due_ms(detail: str) -> int | None:
-    """The argument of `orphaned`; None for any other sentence."""
-    digits = detail.rpartition("=")[2]
-    return int(digits) if digits.isdecimal() and orphaned(int(digits)) == detail else None
 
 
 def read_detail(event: Event) -> str:

@@ -105,9 +105,10 @@ _is_canonical = lru_cache(maxsize=256)(_CANONICAL_TARGET.fullmatch)
 class _Bad(Exception):
     """Carries a refusal out of nested checks; never leaves this module."""
 
-    def __init__(self, field: str, message: str) -> None:
+    def __init__(self, field: str, message: str, **values: int) -> None:
         super().__init__(message)
-        self.refusal = Refused(Reason.INVALID_ARGUMENT, f"{field}: {message}", field)
+        metadata = tuple((name, str(value)) for name, value in values.items())
+        self.refusal = Refused(Reason.INVALID_ARGUMENT, f"{field}: {message}", field, metadata=metadata)
 
 
 def check_operation(operation: ClientOperation, bounds: Bounds) -> Refused | None:
@@ -400,7 +401,7 @@ def _text(field: str, value: str, bytes_max: int, *, empty: bool = False) -> Non
 
 def _number(field: str, value: int, least: int, most: int) -> None:
     if not least <= value <= most:
-        raise _Bad(field, f"is {value}; it must be from {least} to {most}")
+        raise _Bad(field, f"is {value}; it must be from {least} to {most}", value=value, minimum=least, maximum=most)
 
 
 def _pairs(field: str, pairs: Labels, most: int, key_max: int, value_max: int) -> None:

@@ -62,12 +62,3 @@ def format_remaining(duration_ms: int) -> str:
     (unit, size_ms), (next_unit, next_size_ms) = units[largest : largest + 2]
     rest = duration_ms % size_ms // next_size_ms
     return f"{duration_ms // size_ms}{unit}" + (f"{rest}{next_unit}" if rest and next_unit != "ms" else "")
-
-
-def reword_duration(sentence: str) -> str:
-    """Write the last `1227966 ms` of a sentence as `20m27s`.
-
-    Sentences in the replicated state count in milliseconds, and cannot change: old entries have to replay alike.
-    """
-    found = re.fullmatch(r"(.* )([0-9]{1,16}) ms\b(.*)", sentence, re.DOTALL)
-    return sentence if found is None else f"{found[1]}{format_remaining(int(found[2]))}{found[3]}"

@@ -85,7 +85,7 @@ def test_the_machine_imports_nothing_that_is_not_pure() -> None:
 def test_the_machine_imports_nothing_of_ours_but_itself_and_pure_wording() -> None:
     graph = import_graph()
     inside = {"garbagetruck.cluster.machine", *graph.find_descendants("garbagetruck.cluster.machine")}
-    pure = {f"garbagetruck.base.{each}" for each in ("batching", "durations", "plurals", "targets", "units")}
+    pure = {f"garbagetruck.base.{each}" for each in ("batching", "durations", "plurals", "targets", "units", "wording")}
     outside = {
         (importer, imported)
         for importer in inside

@@ -382,7 +382,8 @@ class NodeSnapshots(SnapshotSource):
         if self._service is None:
             raise errors.StorageAbsent(
                 f"{self._node_id} keeps no copies outside the nodes: its configuration names no storage;"
-                " `garbagetruck snapshot save FILE` needs none, and `up --storage folder` or [storage] sets one up"
+                " `garbagetruck snapshot save FILE` needs none, and `up --storage folder` or [storage] sets one up",
+                advice="snapshot save FILE",
             )
         return self._service
 

@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, urlencode
 
+from garbagetruck.base import wording
 from garbagetruck.base.durations import format_duration, format_remaining
 from garbagetruck.base.plurals import counted
-from garbagetruck.cluster.machine import sentences
 from garbagetruck.cluster.machine.queries import fold
 from garbagetruck.v1 import event_pb2
 
@@ -27,16 +27,6 @@ INVISIBLE = re.compile(
     r"[\x00-\x1f\x7f-\x9f\xad\u061c\u180e\u200b\u200e\u200f\u2028-\u202e\u2060-\u206f\ufeff\ufff9-\ufffb"
     r"\U000e0000-\U000e007f]"
 )
-WORDING = re.compile(
-    r"""(?<![^\s(])(?:
-        '[^']*' | "[^"]*"  # a quoted name stays as it is
-        | `(?P<code>[^`]+)`
-        | (?P<ms>[0-9]{1,16})[ ]ms
-        | (?P<setting>[a-z_]+)_ms(?P<bound>_min|_max|)=(?P<setting_ms>[0-9]{1,16})
-    )(?![^\s,;:.)])""",
-    re.VERBOSE,
-)
-"""What the API's sentences write for a terminal, or store for ever: commands in backticks, and milliseconds."""
 CURVE_WIDTH, CURVE_HEIGHT = 60, 20
 
 
@@ -57,8 +47,7 @@ def templates() -> "Environment":
     environment.filters.update(
         number="{:,}".format, counted=counted, span=_span, moment=_moment, named=_named, curve=_curve, item=_item
     )
-    environment.filters.update(due_ms=sentences.read_due_ms, outcome=_outcome)
-    environment.filters.update(labels=_labels, duration=_duration)
+    environment.filters.update(labels=_labels, duration=_duration, outcome=_outcome, read_ms=wording.read_ms)
     as_markup = environment.filters["safe"]
     environment.filters["sentence"] = lambda text: as_markup(_sentence_html(text))
     environment.filters["marked"] = lambda text, searched: as_markup(_marked_html(text, searched))
@@ -93,7 +82,7 @@ def _html(text: str) -> str:
 def _sentence_html(text: str) -> str:
     """A sentence of the API for a page: commands are set as code, and `60000 ms` becomes `1m`."""
     shown, end = "", 0
-    for found in WORDING.finditer(text):
+    for found in wording.CODE_OR_DURATION.finditer(text):
         if found["code"]:
             part = f"<code>{_html(found['code'])}</code>"
         elif found["ms"]:

@@ -95,6 +95,7 @@ class FailureResponse(msgspec.Struct, frozen=True, array_like=True, tag="failure
     message: str
     leader: str
     """API address of the leader as that node knows it, or empty."""
+    advice: str = ""
 
 
 class TransferResponse(msgspec.Struct, frozen=True, array_like=True, tag="transferred"):
@@ -132,12 +133,13 @@ FAILURES: dict[str, type[OperatingError]] = {
 def failure(request_id: int, error: OperatingError) -> FailureResponse:
     """The response that carries `error`."""
     reason = OPERATING_ERRORS[type(error)].reason
-    return FailureResponse(request_id, reason, str(error), error.leader or "")
+    return FailureResponse(request_id, reason, str(error), error.leader or "", error.advice)
 
 
 def error_of(response: FailureResponse) -> OperatingError:
     """The error that a response carries. One that this version does not know leaves the outcome unknown."""
-    return FAILURES.get(response.reason, OutcomeUnknown)(response.message, leader=response.leader or None)
+    kind = FAILURES.get(response.reason, OutcomeUnknown)
+    return kind(response.message, leader=response.leader or None, advice=response.advice)
 
 
 # -- Status and encoding -----------------------------------------------------------------------------------------------

@@ -79,6 +79,7 @@ class Cleanup(_message.Message):
     CLAIM_FIELD_NUMBER: _builtins.int
     BLOCKED_BY_FIELD_NUMBER: _builtins.int
     BLOCKED_BECAUSE_FIELD_NUMBER: _builtins.int
+    BLOCKED_ADVICE_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
     DUE_IN_MS_FIELD_NUMBER: _builtins.int
     ORPHANED_WALL_MS_FIELD_NUMBER: _builtins.int
@@ -159,6 +160,10 @@ class Cleanup(_message.Message):
         """The claim that is running. Only while CLAIMED."""
 
     @_builtins.property
+    def blocked_advice(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The commands that remove the obstacle, as in Obstacle.advice."""
+
+    @_builtins.property
     def steps(self) -> _containers.RepeatedCompositeFieldContainer[_cleanup_spec_pb2.CleanupStep]:
         """All cleanups in order, if there are several; else empty. The other fields describe the one whose turn it is."""
 
@@ -182,6 +187,7 @@ class Cleanup(_message.Message):
         claim: _resource_pb2.Claim | None = ...,
         blocked_by: _builtins.str = ...,
         blocked_because: _builtins.str = ...,
+        blocked_advice: _abc.Iterable[_builtins.str] | None = ...,
         revision: _builtins.int = ...,
         due_in_ms: _builtins.int = ...,
         orphaned_wall_ms: _builtins.int = ...,
@@ -199,7 +205,7 @@ class Cleanup(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "blocked_because", b"blocked_because", "blocked_by", b"blocked_by", "claim", b"claim", "cleaned_ms", b"cleaned_ms", "cleaned_wall_ms", b"cleaned_wall_ms", "due_in_ms", b"due_in_ms", "due_ms", b"due_ms", "due_wall_ms", b"due_wall_ms", "fencing_token", b"fencing_token", "generation", b"generation", "last_error", b"last_error", "last_holder", b"last_holder", "namespace", b"namespace", "new_target", b"new_target", "orphaned_ms", b"orphaned_ms", "orphaned_wall_ms", b"orphaned_wall_ms", "outcome", b"outcome", "outcome_detail", b"outcome_detail", "resource", b"resource", "revision", b"revision", "spec", b"spec", "state", b"state", "step_outcomes", b"step_outcomes", "steps", b"steps", "target", b"target", "trash_until_wall_ms", b"trash_until_wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "blocked_advice", b"blocked_advice", "blocked_because", b"blocked_because", "blocked_by", b"blocked_by", "claim", b"claim", "cleaned_ms", b"cleaned_ms", "cleaned_wall_ms", b"cleaned_wall_ms", "due_in_ms", b"due_in_ms", "due_ms", b"due_ms", "due_wall_ms", b"due_wall_ms", "fencing_token", b"fencing_token", "generation", b"generation", "last_error", b"last_error", "last_holder", b"last_holder", "namespace", b"namespace", "new_target", b"new_target", "orphaned_ms", b"orphaned_ms", "orphaned_wall_ms", b"orphaned_wall_ms", "outcome", b"outcome", "outcome_detail", b"outcome_detail", "resource", b"resource", "revision", b"revision", "spec", b"spec", "state", b"state", "step_outcomes", b"step_outcomes", "steps", b"steps", "target", b"target", "trash_until_wall_ms", b"trash_until_wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -583,6 +583,26 @@ class ClusterStatus(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class WarningAdviceEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     HEALTHY_FIELD_NUMBER: _builtins.int
     LEADER_ID_FIELD_NUMBER: _builtins.int
@@ -598,6 +618,7 @@ class ClusterStatus(_message.Message):
     BOUNDS_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     KEEPS_FIELD_NUMBER: _builtins.int
+    WARNING_ADVICE_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """The cluster's id."""
     healthy: _builtins.bool
@@ -640,6 +661,10 @@ class ClusterStatus(_message.Message):
     def keeps(self) -> Global___KeepStatus:
         """The memory of keeps."""
 
+    @_builtins.property
+    def warning_advice(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """For each of `warnings` that advises a command, that command without `garbagetruck`. Empty before version 0.4."""
+
     def __init__(
         self,
         *,
@@ -658,10 +683,11 @@ class ClusterStatus(_message.Message):
         bounds: Global___ClusterBounds | None = ...,
         feature_level: _builtins.int = ...,
         keeps: Global___KeepStatus | None = ...,
+        warning_advice: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["bounds", b"bounds", "cleanup", b"cleanup", "keeps", b"keeps"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bounds", b"bounds", "cleanup", b"cleanup", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "feature_level", b"feature_level", "healthy", b"healthy", "incarnation", b"incarnation", "keeps", b"keeps", "leader_id", b"leader_id", "leases", b"leases", "nodes", b"nodes", "resources", b"resources", "sessions", b"sessions", "term", b"term", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bounds", b"bounds", "cleanup", b"cleanup", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "feature_level", b"feature_level", "healthy", b"healthy", "incarnation", b"incarnation", "keeps", b"keeps", "leader_id", b"leader_id", "leases", b"leases", "nodes", b"nodes", "resources", b"resources", "sessions", b"sessions", "term", b"term", "warning_advice", b"warning_advice", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -972,6 +972,7 @@ class Obstacle(_message.Message):
     KIND_FIELD_NUMBER: _builtins.int
     DESCRIPTION_FIELD_NUMBER: _builtins.int
     UNTIL_MS_FIELD_NUMBER: _builtins.int
+    ADVICE_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """What it is: "lease", "hold", "grace", "backoff", "claim", "brake", "paused", "policy", "no_cleanup",
     "unknown_handler", "handler_disabled", "restored", "sweep", "dead_letter", "kept" (it became permanent), or
@@ -983,16 +984,21 @@ class Obstacle(_message.Message):
     """One sentence for people."""
     until_ms: _builtins.int
     """When it ends by itself, in cluster time. 0: not by itself."""
+    @_builtins.property
+    def advice(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The commands that remove it, without `garbagetruck` and the resource's name. Empty before version 0.4."""
+
     def __init__(
         self,
         *,
         kind: _builtins.str = ...,
         description: _builtins.str = ...,
         until_ms: _builtins.int = ...,
+        advice: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "kind", b"kind", "until_ms", b"until_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "description", b"description", "kind", b"kind", "until_ms", b"until_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

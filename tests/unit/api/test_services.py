@@ -245,7 +245,7 @@ async def test_a_limit_that_is_reached_is_told_by_name(api: Stand) -> None:
     await api.leases.Acquire(lease_pb2.AcquireRequest(resource="a", holder="h", ttl_ms=1_000))
     told = await refusal(api.leases.Acquire(lease_pb2.AcquireRequest(resource="b", holder="h", ttl_ms=1_000)))
     assert (told.code, told.reason) == (grpc.StatusCode.RESOURCE_EXHAUSTED, "QUOTA_EXCEEDED")
-    assert dict(told.info.metadata) == {"limit": "leases_max", "value": "1"}
+    assert dict(told.info.metadata) == {"limit": "leases_max", "value": "1", "advice": "namespace set"}
 
 
 async def test_namespaces_are_listed_by_name_page_by_page_and_tell_their_use(api: Stand) -> None:

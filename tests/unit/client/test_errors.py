@@ -32,6 +32,12 @@ def test_a_reason_becomes_its_class_and_keeps_its_name(reason: str) -> None:
     assert error.message == f"because of {reason}"
 
 
+def test_advice_is_an_attribute():
+    advising = refusal(grpc.StatusCode.NOT_FOUND, "NAMESPACE_NOT_FOUND", metadata={"advice": "namespace set"})
+    assert error_of_status(advising).advice == "namespace set"
+    assert error_of_status(refusal(grpc.StatusCode.NOT_FOUND, "NAMESPACE_NOT_FOUND")).advice == ""
+
+
 def test_retry_info_becomes_seconds() -> None:
     status = refusal(grpc.StatusCode.FAILED_PRECONDITION, "RESOURCE_BEING_CLEANED", retry_after_ms=1_500)
     assert error_of_status(status).retry_after_s == 1.5

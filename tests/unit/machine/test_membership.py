@@ -173,7 +173,7 @@ def test_taking_back_needs_an_address_of_its_own_and_no_further_room(log: Machin
 def test_there_are_no_more_members_than_the_bound(log: MachineDriver) -> None:
     log.bounds(Bounds(members_max=3))
     why = refused(log.one(log.adding(member(4))), Reason.QUOTA_EXCEEDED)
-    assert why.metadata == (("limit", "members_max"), ("value", "3"))
+    assert why.metadata == (("limit", "members_max"), ("value", "3"), ("advice", ""))
 
 
 def test_a_refusal_of_a_second_change_names_the_first(log: MachineDriver) -> None:

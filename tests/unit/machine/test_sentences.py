@@ -2,18 +2,19 @@
 
 import pytest
 
+from garbagetruck.base import wording
 from garbagetruck.cluster.machine import sentences
 from garbagetruck.cluster.machine.model import Claim, Event, EventType
 
 
 @pytest.mark.parametrize("due_ms", [0, 17_624])
 def test_an_orphans_due_time_is_read_back(due_ms):
-    assert sentences.read_due_ms(sentences.orphaned(due_ms)) == due_ms
+    assert wording.read_ms(sentences.orphaned(due_ms), "due_ms") == due_ms
 
 
 @pytest.mark.parametrize("other", ["", "12", "age_ms=12", "due_ms=", "due_ms=soon", "was due_ms=12"])
 def test_no_due_time_is_read_from_other_text(other):
-    assert sentences.read_due_ms(other) is None
+    assert wording.read_ms(other, "due_ms") is None
 
 
 def test_only_the_machines_own_durations_are_reworded():

@@ -76,7 +76,7 @@ def test_a_namespace_is_made_by_setting_it_and_changed_by_revision(log: MachineD
     assert dict(changed.metadata) == {"namespace": "team", "revision": "2"}
     assert log.one(log.setting("team", revision=2)) == Acknowledged(3)
     missing = refused(log.one(log.setting("other", revision=1)), Reason.NAMESPACE_NOT_FOUND)
-    assert dict(missing.metadata) == {"namespace": "other"}
+    assert dict(missing.metadata) == {"namespace": "other", "advice": "namespace set"}
     seen = log.machine.namespace("team")
     assert seen is not None
     assert seen.limits == NamespaceLimits()

@@ -1,0 +1,140 @@
+"""The command line takes a current node's advice from fields, and an older node's from its sentences."""
+
+import pytest
+
+from garbagetruck.cli.arguments.flags import Invocation
+from garbagetruck.cli.output.errors import describe_error
+from garbagetruck.client import errors
+from garbagetruck.cluster import notices
+from garbagetruck.cluster.api import translate
+from garbagetruck.cluster.api.errors import CallError
+from tests.unit.cli.running import output_of
+
+REFUSALS = {
+    "lease acquire b --ttl 1m -n new": (
+        "--namespace: no namespace 'new'; create it with `garbagetruck namespace set AT new` [NAMESPACE_NOT_FOUND]"
+    ),
+    "lease acquire b --ttl 1m -n full": (
+        "namespace 'full' has reached resources_max = 1; "
+        "raise it with `garbagetruck namespace set --resources-max 2 AT full` [QUOTA_EXCEEDED]"
+    ),
+    "lease acquire a --ttl 1m -n full": (
+        "resource 'a' has reached leases_per_resource_max = 1; "
+        "raise it with `garbagetruck namespace limits --leases-per-resource-max 2 AT` [QUOTA_EXCEEDED]"
+    ),
+    "cleanup now due --reason x --yes": (
+        "RESOURCE: resource 'due' is due, so its grace is over; "
+        "if its cleanup has failed, use `garbagetruck cleanup retry AT --yes due` [NOT_IN_GRACE]"
+    ),
+    "cleanup now folder --reason x --yes": (
+        "RESOURCE: resource 'folder' is kept, or contains something kept; "
+        "erase it with `garbagetruck lease acquire --unkeep --ttl 1s --cleanup file:path=a AT folder` [NOT_IN_GRACE]"
+    ),
+    "cleanup history": (
+        "the history is kept in a storage, and this node has none; `garbagetruck cleanup list --state done AT` shows "
+        "recent deletions without one, and `up --storage folder` or [storage] in the configuration sets one up "
+        "[STORAGE_ABSENT]"
+    ),
+}
+EXITS = {"NAMESPACE_NOT_FOUND": 4, "QUOTA_EXCEEDED": 1, "NOT_IN_GRACE": 5, "STORAGE_ABSENT": 5}
+BOUNDS = {
+    "resource stories --keep 5s --yes": "--keep: is 5s; it must be from 1m to 3650d",
+    "cleanup preview --within 400d": "--within: is 400d; it must be from 0s to 365d, a year",
+    "namespace set default --retry-delay-min 2h --retry-delay-max 1m": (
+        "--retry-delay-max: would be 1m, less than retry_delay_ms_min, which would be 2h"
+    ),
+}
+
+
+@pytest.fixture
+async def said(api):
+    """Runs a command, with AT in place of the endpoints in what it prints."""
+
+    async def run(line, exits=0):
+        return (await output_of(api, line, exits)).replace(f"--endpoints 127.0.0.1:{api.port}", "AT").strip()
+
+    return run
+
+
+@pytest.fixture
+async def _obstacles(api, said):
+    await said("namespace set full --resources-max 1")
+    await said("namespace limits --leases-per-resource-max 1")
+    await said("lease acquire a --ttl 1h -n full")
+    kept = await said("lease acquire file --ttl 1m --cleanup file:path=a/b -o name")
+    await said(f"lease release {kept} --keep-resource")
+    await said("lease acquire folder --ttl 1s --cleanup file:path=a")
+    await said("lease acquire due --ttl 1s --cleanup file:path=due")
+    for at_ms in (10_000, 20_000):
+        api.gateway.apply(at_ms=at_ms)
+
+
+def exit_of(text):
+    return next(code for reason, code in EXITS.items() if reason in text)
+
+
+def change_errors(monkeypatch, change):
+    status = CallError.status
+
+    def changed(error):
+        change(error)
+        return status(error)
+
+    monkeypatch.setattr(CallError, "status", changed)
+
+
+@pytest.fixture(params=["current", "older"])
+def _any_version(request, monkeypatch):
+    def drop_fields(error):
+        new = {"advice", "minimum", "maximum"} | ({"value"} if error.answer.reason == "INVALID_ARGUMENT" else set())
+        error.metadata = tuple((key, value) for key, value in error.metadata if key not in new)
+
+    if request.param == "older":
+        change_errors(monkeypatch, drop_fields)
+
+
+@pytest.mark.usefixtures("_obstacles", "_any_version")
+async def test_refusals_print_alike_with_and_without_fields(said):
+    for line, text in REFUSALS.items():
+        assert (await said(line, exit_of(text))).endswith(f"Error: {text}")
+    for line, text in BOUNDS.items():
+        assert await said(line, 1) == f"Error: {text} [INVALID_ARGUMENT]"
+
+
+@pytest.mark.parametrize(
+    ("reason", "message", "text"),
+    [
+        ("RESOURCE_IN_USE", "resource 'a' has 1 lease(s)", "resource 'a' has 1 lease"),
+        ("RESOURCE_HAS_OTHER_HOLDERS", "resource 'a' has 2 other lease(s)", "resource 'a' has 2 other leases"),
+        ("LEASE_ENDED", "lease 'l' ended 1227966 ms ago", "lease 'l' ended 20m27s ago"),
+    ],
+)
+def test_oldest_refusals_are_reworded(reason, message, text):
+    error = errors.BY_REASON[reason](message, reason=reason)
+    assert describe_error(error, Invocation(), "") == [f"Error: {text} [{reason}]"]
+
+
+@pytest.mark.usefixtures("_obstacles")
+async def test_reworded_refusal_keeps_its_advice(said, monkeypatch):
+    change_errors(monkeypatch, lambda error: setattr(error, "message", "no"))
+    for line, text in REFUSALS.items():
+        assert f"`{text.split('`')[1]}`" in await said(line, exit_of(text))
+
+
+async def test_reworded_bounds_are_durations(said, monkeypatch):
+    change_errors(monkeypatch, lambda error: setattr(error, "message", "take 60000 or more, since 5000 is too few"))
+    assert "take 1m or more, since 5s is too few" in await said("resource stories --keep 5s --yes", 1)
+
+
+@pytest.mark.usefixtures("_obstacles")
+@pytest.mark.parametrize("line", ["resource explain folder", "cleanup preview --within 2h"])
+async def test_reworded_obstacle_keeps_its_advice(said, monkeypatch, line):
+    monkeypatch.setattr(translate, "description_of", lambda _: "something is in the way")
+    text = await said(line)
+    assert "`garbagetruck lease acquire --unkeep --ttl 1s --cleanup file:path=a AT folder`" in text
+    assert "`garbagetruck resource forget --reason 'given up' AT --yes folder`" in text
+
+
+async def test_reworded_warning_keeps_its_advice(said, monkeypatch):
+    monkeypatch.setattr(notices, "keep_warnings", lambda *_: [("it is full", "namespace limits --keeps-mib-max 2")])
+    assert "Warning: it is full; see `garbagetruck namespace limits --keeps-mib-max 2 AT`" in await said("status")
