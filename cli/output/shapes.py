@@ -172,6 +172,7 @@ def cleanup(record: PendingCleanup) -> Fields:
         "due_in_ms": record.due_in_ms,
         "blocked_by": record.blocked_by or None,
         "blocked_because": record.blocked_because or None,
+        "blocked_advice": list(record.blocked_advice),
         "last_error": record.last_error or None,
         "claim": None if record.claim is None else asdict(record.claim),
         "generation": record.generation,
