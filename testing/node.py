@@ -170,7 +170,6 @@ class TestNode(Node):
         made += build_registry(
             [each for each in settings if each.kind != messages.FUNCTION],
             run_blocking=_run_blocking,
-            environ=os.environ,
             make_thread=self.world.threads.make,
             markers=Markers(self.settings.node.data_dir),
         ).handlers

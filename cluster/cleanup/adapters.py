@@ -89,31 +89,21 @@ class RegistryResolver(CleanupResolver):
 
 
 def registry_of(
-    settings: NodeSettings,
-    *,
-    run_blocking: RunBlocking,
-    environ: Mapping[str, str],
-    make_thread: MakeThread,
-    joined: bool = False,
+    settings: NodeSettings, *, run_blocking: RunBlocking, make_thread: MakeThread, joined: bool = False
 ) -> HandlerRegistry:
     """Make a node's handlers. `joined`: it is no founder. Performs no I/O. Raises `HandlerSettingsError`."""
     return build_registry(
         settings.handlers.values(),
         run_blocking=run_blocking,
-        environ=environ,
         make_thread=make_thread,
         markers=Markers(settings.node.data_dir, joined=joined),
     )
 
 
-def check_handlers(
-    handlers: Mapping[str, HandlerSettings], *, environ: Mapping[str, str], data_dir: Path | None = None
-) -> tuple[Problem, ...]:
+def check_handlers(handlers: Mapping[str, HandlerSettings], *, data_dir: Path | None = None) -> tuple[Problem, ...]:
     """All problems with the handlers' options, then with the valid handlers' surroundings. Changes nothing."""
     faults: list[HandlerSettingsError] = []
-    registry = build_registry(
-        handlers.values(), run_blocking=run_directly, environ=environ, markers=Markers(data_dir), faults=faults
-    )
+    registry = build_registry(handlers.values(), run_blocking=run_directly, markers=Markers(data_dir), faults=faults)
     remedy = "correct it, or the handler's table"
     around = [Problem(f"handlers.{name}", problem, remedy) for name, problem in registry.check()]
     return (*map(problem_of, faults), *around)

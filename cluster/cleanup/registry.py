@@ -346,7 +346,6 @@ def build_registry(
     settings: Iterable[HandlerSettings],
     *,
     run_blocking: RunBlocking,
-    environ: Mapping[str, str],
     find_factory: Callable[[str], HandlerFactory | None] | None = None,
     make_thread: MakeThread | None = None,
     markers: Markers | None = None,
@@ -359,8 +358,8 @@ def build_registry(
     """
     built_in: dict[str, HandlerFactory] = {
         "file": file_handlers(run_blocking, markers),
-        "grpc": grpc_handlers(run_blocking, environ),
-        "http": _http_handlers(run_blocking, environ),
+        "grpc": grpc_handlers(run_blocking),
+        "http": _http_handlers(run_blocking),
         "kubernetes": kubernetes_handlers(run_blocking),
         "s3": s3_handler,
         "sql": sql_handlers(run_blocking),
@@ -396,14 +395,14 @@ def build_registry(
     return HandlerRegistry(made)
 
 
-def _http_handlers(run_blocking: RunBlocking, environ: Mapping[str, str]) -> HandlerFactory:
+def _http_handlers(run_blocking: RunBlocking) -> HandlerFactory:
     """Imports aiohttp only for a node that has such a handler: a test cluster starts that much sooner."""
 
     @cache
     def factory() -> HandlerFactory:
         from garbagetruck.cluster.handlers.http import http_handlers
 
-        return http_handlers(run_blocking, environ)
+        return http_handlers(run_blocking)
 
     return lambda options, name: factory()(options, name)  # noqa: PLW0108 - not called before it is needed
 

@@ -33,7 +33,7 @@ from garbagetruck.base.addresses import AddressError, split_address
 from garbagetruck.cluster.handlers import STOPPED, Replaceable, services
 from garbagetruck.cluster.handlers.blocking import RunBlocking
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult
-from garbagetruck.cluster.handlers.services import AddressRefusedError, Resolve, SecretSource, secrets_in, shown
+from garbagetruck.cluster.handlers.services import AddressRefusedError, Resolve, secrets_in, shown
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError, read_options
 from garbagetruck.v1 import cleanup_handler_pb2 as wire
 from garbagetruck.v1.cleanup_handler_pb2_grpc import CleanupHandlerStub
@@ -49,7 +49,7 @@ class GrpcOptions(services.ServiceOptions, frozen=True, kw_only=True):
 
     address: str
     """Where the service is: `host:port`."""
-    metadata: dict[str, str | SecretSource] = msgspec.field(default_factory=dict)
+    metadata: dict[str, str] = msgspec.field(default_factory=dict)
     """Sent with each call, a credential for example."""
     insecure_plaintext: bool = False
     """Whether to connect without TLS, so that anyone on the network can read and change calls."""
@@ -75,7 +75,7 @@ def read_grpc_options(handler: str, options: Mapping[str, object]) -> GrpcOption
             raise HandlerSettingsError(handler, option, "is not a valid key for text metadata", remedy)
         if key.startswith("grpc-") or key in ("te", "user-agent", "content-type", "host"):
             raise HandlerSettingsError(handler, option, "is set by gRPC itself", "leave it out")
-        services.check_secret(handler, option, value)
+        services.check_sendable(handler, option, value)
     services.check_tls(handler, read.tls)
     if read.tls != services.TlsOptions() and read.insecure_plaintext:
         remedy = "remove `insecure_plaintext`, or the table `tls`"
@@ -107,6 +107,7 @@ KEEPALIVE_TIMEOUT_MS = 5_000
 """A connection is dropped if a ping during a call gets no answer in this time: the server may be gone."""
 
 SERVICE = "garbagetruck.v1.CleanupHandler"
+_HEALTH_REQUEST = health_pb2.HealthCheckRequest(service=SERVICE)
 
 Options = list[tuple[str, str | int]]
 Metadata = tuple[tuple[str, str], ...]
@@ -179,7 +180,7 @@ async def _healthy(opened: _Channels, metadata: Metadata, within_s: float) -> gr
         return opened.channel
     health: Any = health_pb2_grpc.HealthStub(opened.direct)
     try:
-        answer = await health.Check(health_pb2.HealthCheckRequest(service=SERVICE), timeout=within_s, metadata=metadata)
+        answer = await health.Check(_HEALTH_REQUEST, timeout=within_s, metadata=metadata)
     except grpc.aio.AioRpcError as error:
         return opened.direct if lacks_health_service(error.code()) else opened.channel
     return opened.direct if answer.status == health_pb2.HealthCheckResponse.SERVING else opened.channel
@@ -199,7 +200,7 @@ async def _check_connection(channel: grpc.aio.Channel, metadata: Metadata, withi
         return
     health: Any = health_pb2_grpc.HealthStub(channel)
     try:
-        await health.Check(health_pb2.HealthCheckRequest(service=SERVICE), timeout=within_s, metadata=metadata)
+        await health.Check(_HEALTH_REQUEST, timeout=within_s, metadata=metadata)
     except grpc.aio.AioRpcError as error:
         if error.code() is grpc.StatusCode.UNAVAILABLE:
             raise
@@ -229,17 +230,20 @@ class GrpcHandler(services.ServiceHandler[GrpcOptions]):
 
     scheme: ClassVar[str] = "grpc"
 
-    _metadata: Metadata = ()
     _credentials: grpc.ChannelCredentials | None
     """None for plaintext."""
     _channels: Replaceable[_Channels] | None = None
     _resolved_s = 0.0
 
+    @property
+    def _metadata(self) -> Metadata:
+        return tuple(self._options.metadata.items())
+
     @override
     def check(self) -> Sequence[str]:
         host, port = self._options.host_and_port
         try:
-            metadata, credentials = self._load()
+            credentials = self._load()
             addresses = self._allowed.checked(host, services.resolve_blocking(host, port))
         except (HandlerSettingsError, AddressRefusedError) as error:
             return [str(error)]
@@ -252,15 +256,11 @@ class GrpcHandler(services.ServiceHandler[GrpcOptions]):
         else:
             channel = grpc.secure_channel(target, credentials, options=options)
         with channel:
-            return self._ask_health(channel, metadata)
-
-    @override
-    def watched_files(self) -> Sequence[str]:
-        return self._options.files(self._options.metadata.values())
+            return self._ask_health(channel)
 
     @override
     async def start(self) -> None:
-        self._metadata, self._credentials = await self._run_blocking(self._load)
+        self._credentials = await self._run_blocking(self._load)
         self._resolving = asyncio.Lock()
 
     @override
@@ -337,29 +337,25 @@ class GrpcHandler(services.ServiceHandler[GrpcOptions]):
         return grpc.aio.secure_channel(target, self._credentials, options=options)
 
     def _secrets(self) -> tuple[str, ...]:
-        return secrets_in(value for _, value in self._metadata)
+        return secrets_in(self._options.metadata.values())
 
-    def _load(self) -> tuple[Metadata, grpc.ChannelCredentials | None]:
-        metadata = tuple(self._fetch("metadata", self._options.metadata).items())
+    def _load(self) -> grpc.ChannelCredentials | None:
+        """Read the TLS files. Without an authority, gRPC trusts its own public ones."""
         if self._options.insecure_plaintext:
-            return metadata, None
+            return None
         services.load_context(self._name, self._options.tls)  # for its errors: gRPC does not report unusable files
-        pems = services.read_pems(
-            self._name, self._options.tls
-        )  # without an authority, gRPC trusts its own public ones
-        return metadata, grpc.ssl_channel_credentials(pems.get("authority"), pems.get("key"), pems.get("certificate"))
+        pems = services.read_pems(self._name, self._options.tls)
+        return grpc.ssl_channel_credentials(pems.get("authority"), pems.get("key"), pems.get("certificate"))
 
-    def _ask_health(self, channel: grpc.Channel, metadata: Metadata) -> Sequence[str]:
+    def _ask_health(self, channel: grpc.Channel) -> Sequence[str]:
         address = self._options.address
         health: Any = health_pb2_grpc.HealthStub(channel)  # its type stubs cover only asynchronous calls
         try:
-            answer = health.Check(
-                health_pb2.HealthCheckRequest(service=SERVICE), timeout=services.CHECK_TIMEOUT_S, metadata=metadata
-            )
+            answer = health.Check(_HEALTH_REQUEST, timeout=services.CHECK_TIMEOUT_S, metadata=self._metadata)
         except grpc.RpcError as error:
             if lacks_health_service(error.code()):
                 return ()
-            reason = f"{error.code().name}{shown(error.details() or '', secrets_in(value for _, value in metadata))}"
+            reason = f"{error.code().name}{shown(error.details() or '', self._secrets())}"
             return [f"{address} cannot be reached: {reason}; start the service, or correct `address` or `tls`"]
         if self._options.health and answer.status != health_pb2.HealthCheckResponse.SERVING:
             return [f"{address} fails its health check; find out why, or set `health = false`"]
@@ -368,7 +364,6 @@ class GrpcHandler(services.ServiceHandler[GrpcOptions]):
 
 def grpc_handlers(
     run_blocking: RunBlocking,
-    environ: Mapping[str, str],
     *,
     resolve: Resolve = services.resolve_by_system,
     monotonic_s: Callable[[], float] = time.monotonic,
@@ -376,7 +371,7 @@ def grpc_handlers(
     """The factory of `grpc` handlers. It raises `HandlerSettingsError`."""
 
     def make(options: Mapping[str, object], name: str) -> GrpcHandler:
-        return GrpcHandler(name, read_grpc_options(name, options), environ, run_blocking, resolve, clock_s=monotonic_s)
+        return GrpcHandler(name, read_grpc_options(name, options), run_blocking, resolve, clock_s=monotonic_s)
 
     return make
 

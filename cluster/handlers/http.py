@@ -39,7 +39,7 @@ from yarl import URL
 from garbagetruck.cluster.handlers import STOPPED, services
 from garbagetruck.cluster.handlers.blocking import RunBlocking
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult
-from garbagetruck.cluster.handlers.services import AddressRefusedError, Resolve, SecretSource, secrets_in, shown
+from garbagetruck.cluster.handlers.services import AddressRefusedError, Resolve, secrets_in, shown
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError, read_options
 
 # -- Signatures --------------------------------------------------------------------------------------------------------
@@ -98,9 +98,9 @@ class HttpOptions(services.ServiceOptions, frozen=True, kw_only=True):
     base_url: str
     """Where requests go: a client's path is appended. `https://host[:port][/path]`, or `http://`."""
     method: Literal["DELETE", "POST"] = "DELETE"
-    headers: dict[str, str | SecretSource] = msgspec.field(default_factory=dict)
+    headers: dict[str, str] = msgspec.field(default_factory=dict)
     """Sent with each request, a credential for example."""
-    signing_secret: str | SecretSource = ""
+    signing_secret: str = ""
     """The key that signs requests, shared with the service. If it is empty, they are not signed."""
     answer_header: str = ""
     """A header that the service sets. An answer without it counts as a proxy's. Empty: any answer counts."""
@@ -138,11 +138,11 @@ def read_http_options(handler: str, options: Mapping[str, object]) -> HttpOption
         if name.lower() in seen:
             raise HandlerSettingsError(handler, option, "is named twice", "name it once")
         seen.add(name.lower())
-        services.check_secret(handler, option, value)
+        services.check_sendable(handler, option, value)
     if read.answer_header and not _TOKEN.fullmatch(read.answer_header):
         raise HandlerSettingsError(handler, "answer_header", "is not a header's name", "use letters, digits and dashes")
-    if read.signing_secret != "":
-        services.check_secret(handler, "signing_secret", read.signing_secret)
+    if read.signing_secret:
+        services.check_sendable(handler, "signing_secret", read.signing_secret)
     services.check_tls(handler, read.tls)
     if read.tls != services.TlsOptions() and not read.encrypted:
         raise HandlerSettingsError(
@@ -250,7 +250,6 @@ class HttpHandler(services.ServiceHandler[HttpOptions]):
     scheme: ClassVar[str] = "http"
     slash_at_end: ClassVar[bool] = True
 
-    _secret = ""
     _sent_secrets: tuple[str, ...] = ()
     _session: aiohttp.ClientSession | None = None
 
@@ -262,7 +261,7 @@ class HttpHandler(services.ServiceHandler[HttpOptions]):
     def check(self) -> Sequence[str]:
         host, port = self._options.host_and_port
         try:
-            *_, context = self._load()
+            context = self._load()
             with _connect(self._allowed.checked(host, services.resolve_blocking(host, port)), port) as connection:
                 if context is not None:
                     context.wrap_socket(connection, server_hostname=self._options.tls.server_name or host).close()
@@ -273,15 +272,11 @@ class HttpHandler(services.ServiceHandler[HttpOptions]):
         return ()
 
     @override
-    def watched_files(self) -> Sequence[str]:
-        return self._options.files([*self._options.headers.values(), self._options.signing_secret])
-
-    @override
     async def start(self) -> None:
-        headers, self._secret, context = await self._run_blocking(self._load)
-        self._sent_secrets = secrets_in(headers.values())
+        context = await self._run_blocking(self._load)
+        self._sent_secrets = secrets_in(self._options.headers.values())
         self._session = aiohttp.ClientSession(
-            headers={"Accept-Encoding": "identity", "User-Agent": "garbagetruck", **headers},
+            headers={"Accept-Encoding": "identity", "User-Agent": "garbagetruck", **self._options.headers},
             connector=aiohttp.TCPConnector(
                 limit=0,  # the executor's slots are the limit
                 resolver=_CheckingResolver(self._allowed, self._resolve),
@@ -361,21 +356,19 @@ class HttpHandler(services.ServiceHandler[HttpOptions]):
                     return False
         return True
 
-    def _load(self) -> tuple[dict[str, str], str, ssl.SSLContext | None]:
-        """Read the headers, the signing secret and the TLS files. Blocks. Raises `HandlerSettingsError`."""
+    def _load(self) -> ssl.SSLContext | None:
+        """Read the TLS files, and refuse a short signing secret. Blocks. Raises `HandlerSettingsError`."""
         context = services.load_context(self._name, self._options.tls) if self._options.encrypted else None
-        headers = self._fetch("headers", self._options.headers)
-        secret = services.fetch_secret(self._name, "signing_secret", self._options.signing_secret, self._environ)
-        if 0 < len(secret) < SECRET_BYTES_MIN:
+        if 0 < len(self._options.signing_secret) < SECRET_BYTES_MIN:
             remedy = f"use at least {SECRET_BYTES_MIN} characters; `openssl rand -hex 32` makes them"
             raise HandlerSettingsError(self._name, "signing_secret", "is too short", remedy)
-        return headers, secret, context
+        return context
 
     def _headers(self, call: CleanupCall, method: str, path: str, body: bytes) -> dict[str, str]:
         headers = _headers(call)
-        if self._secret:
+        if secret := self._options.signing_secret:
             headers = signed_headers(
-                self._secret, now_s=self._clock_s(), method=method, path=path, headers=headers, body=body
+                secret, now_s=self._clock_s(), method=method, path=path, headers=headers, body=body
             )
         return {**headers, "Content-Type": "application/json"} if body else headers
 
@@ -439,11 +432,7 @@ async def send_once(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerT
 
 
 def http_handlers(
-    run_blocking: RunBlocking,
-    environ: Mapping[str, str],
-    *,
-    resolve: Resolve = services.resolve_by_system,
-    wall_s: Callable[[], float] = time.time,
+    run_blocking: RunBlocking, *, resolve: Resolve = services.resolve_by_system, wall_s: Callable[[], float] = time.time
 ) -> Callable[[Mapping[str, object], str], HttpHandler]:
     """The factory of all `http` handlers of a process. It raises `HandlerSettingsError`."""
     bases: dict[str, tuple[str, ...]] = {}
@@ -458,7 +447,7 @@ def http_handlers(
                 remedy = "register a service once, or give each its own path: a thing must have one target"
                 raise HandlerSettingsError(name, "base_url", problem, remedy)
         bases[name] = base
-        return HttpHandler(name, read, environ, run_blocking, resolve, clock_s=wall_s)
+        return HttpHandler(name, read, run_blocking, resolve, clock_s=wall_s)
 
     return make
 

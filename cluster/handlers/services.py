@@ -1,4 +1,4 @@
-"""The base of the `http` and `grpc` handlers: allowed addresses, answers, secrets, paths and TLS.
+"""The base of the `http` and `grpc` handlers: allowed addresses, answers, headers, paths and TLS.
 
 Invariants:
 
@@ -22,13 +22,13 @@ from contextlib import nullcontext
 from datetime import UTC
 from email.utils import parsedate_to_datetime
 from pathlib import Path
-from typing import AnyStr, ClassVar, Generic, TypeVar
+from typing import ClassVar, Generic, TypeVar
 from urllib.parse import SplitResult, urlsplit
 
 import msgspec
 from typing_extensions import override
 
-from garbagetruck.base.reading import FileError, pem_path, read_first_line, read_pem
+from garbagetruck.base.reading import FileError, pem_path, read_pem
 from garbagetruck.cluster.handlers import check_keys
 from garbagetruck.cluster.handlers.blocking import RunBlocking
 from garbagetruck.cluster.handlers.interface import Handler, InvalidParametersError
@@ -278,52 +278,14 @@ def _date_s(text: str) -> float | None:
     return (read if read.tzinfo else read.replace(tzinfo=UTC)).timestamp()
 
 
-# -- Secrets from the environment or from files ------------------------------------------------------------------------
+# -- Values of headers and metadata ------------------------------------------------------------------------------------
 
 VALUE_BYTES_MAX = 8_192
 _SENDABLE = re.compile(r"[\x21-\x7e](?:[\x20-\x7e]*[\x21-\x7e])?")  # RFC 9110 section 5.5, without obs-text
 
 
-class SecretSource(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Where a secret is read from. Exactly one field is set."""
-
-    env: str = ""
-    """The name of an environment variable."""
-    file: str = ""
-    """The path of a file whose first line it is."""
-
-
-def check_secret(handler: str, option: str, value: str | SecretSource) -> None:
-    """Check what can be checked without fetching it. Raises `HandlerSettingsError`."""
-    if isinstance(value, str):
-        _check_sendable(handler, option, value)
-    elif bool(value.env) == bool(value.file):
-        raise HandlerSettingsError(handler, option, "names no single source", "give either `env` or `file`")
-
-
-def fetch_secret(handler: str, option: str, value: str | SecretSource, environ: Mapping[str, str]) -> str:
-    """The value itself; reads files. Raises `HandlerSettingsError`."""
-    if isinstance(value, str):
-        return value
-    if value.env:
-        found = environ.get(value.env)
-        if found is None:
-            remedy = "set it for the node's process"
-            raise HandlerSettingsError(handler, option, f"the variable {value.env} is not set", remedy)
-    else:
-        found = _read_file(handler, option, read_first_line, value.file)
-    _check_sendable(handler, option, found)
-    return found
-
-
-def _read_file(handler: str, option: str, read: Callable[[str], AnyStr], path: str) -> AnyStr:
-    try:
-        return read(path)
-    except FileError as error:
-        raise HandlerSettingsError(handler, option, error.what, error.remedy) from error
-
-
-def _check_sendable(handler: str, option: str, value: str) -> None:
+def check_sendable(handler: str, option: str, value: str) -> None:
+    """Raises `HandlerSettingsError`, which does not quote the value."""
     if len(value) > VALUE_BYTES_MAX or not _SENDABLE.fullmatch(value):
         remedy = f"use 1 to {VALUE_BYTES_MAX} printable ASCII characters"
         raise HandlerSettingsError(handler, option, "its value cannot be sent", remedy)
@@ -421,7 +383,10 @@ def read_pems(handler: str, options: TlsOptions) -> dict[str, bytes]:
     """The contents of the configured files, by option. Raises `HandlerSettingsError`."""
     pems = {}
     for name, path in options.files.items():
-        pems[name] = _read_file(handler, f"tls.{name}", read_pem, path)
+        try:
+            pems[name] = read_pem(path)
+        except FileError as error:
+            raise HandlerSettingsError(handler, f"tls.{name}", error.what, error.remedy) from error
         if b"-----BEGIN " not in pems[name]:
             raise _unusable(handler, name, path)
     return pems
@@ -450,13 +415,6 @@ class ServiceOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
     allow_addresses: list[str] = []
     """Networks beyond the public ones that the service may be in."""
 
-    def files(self, secrets: Iterable[str | SecretSource]) -> list[str]:
-        """The files of TLS, and those that `secrets` are read from."""
-        return [
-            *self.tls.files.values(),
-            *(each.file for each in secrets if isinstance(each, SecretSource) and each.file),
-        ]
-
 
 OptionsT = TypeVar("OptionsT", bound=ServiceOptions)
 
@@ -467,19 +425,11 @@ class ServiceHandler(Handler, Generic[OptionsT]):
     slash_at_end: ClassVar[bool] = False
 
     def __init__(
-        self,
-        name: str,
-        options: OptionsT,
-        environ: Mapping[str, str],
-        run_blocking: RunBlocking,
-        resolve: Resolve,
-        *,
-        clock_s: Callable[[], float],
+        self, name: str, options: OptionsT, run_blocking: RunBlocking, resolve: Resolve, *, clock_s: Callable[[], float]
     ) -> None:
         self._name = name
         self._options = options
         self._allowed = read_networks(name, options.allow_addresses)
-        self._environ = environ
         self._run_blocking = run_blocking
         self._resolve = resolve
         self._clock_s = clock_s
@@ -492,5 +442,6 @@ class ServiceHandler(Handler, Generic[OptionsT]):
     def fences(self, parameters: Mapping[str, str]) -> bool:
         return self._options.compares_tokens
 
-    def _fetch(self, option: str, table: Mapping[str, str | SecretSource]) -> dict[str, str]:
-        return {key: fetch_secret(self._name, f"{option}.{key}", value, self._environ) for key, value in table.items()}
+    @override
+    def watched_files(self) -> Sequence[str]:
+        return tuple(self._options.tls.files.values())

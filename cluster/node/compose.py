@@ -6,7 +6,7 @@ pass. Every part gets its clock, randomness, threads and peers from that, and re
 Must not know: the order of starting and stopping (`running`), signals and exit codes (`lifecycle`).
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING
 
@@ -416,14 +416,14 @@ def http_server(node: NodeParts, api: ApiServer) -> "HttpServer":
     )
 
 
-def handler_reloader(node: NodeParts, loaded: LoadedSettings, environ: Mapping[str, str]) -> HandlerReloader:
+def handler_reloader(node: NodeParts, loaded: LoadedSettings) -> HandlerReloader:
     """Build what follows the handlers in the files of `loaded`."""
     threads, joined = node.world.threads, node.identity.joined
     return HandlerReloader(
         loaded,
         node.world.handlers,
         make_registry=lambda settings: registry_of(
-            settings, run_blocking=threads.run_blocking, environ=environ, make_thread=threads.make, joined=joined
+            settings, run_blocking=threads.run_blocking, make_thread=threads.make, joined=joined
         ),
         gateway=node.gateway,
         budget=node.core.budget,

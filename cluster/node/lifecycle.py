@@ -167,14 +167,14 @@ async def _run(
     raise_descriptor_limit()
     with _threads() as threads:
         with _conflicts_refused():
-            real = real_world(settings, identity, threads=threads, environ=environ, on_fatal=die)
+            real = real_world(settings, identity, threads=threads, on_fatal=die)
             assert real.memory is not None, "a process measures its memory"
             world = replace(real, disk=disk, clocks=clocks)
             node = ServerNode(fit_log_into(real.memory.limit_bytes(), settings), identity, world)
         for difference in node.core.directory.differences():
             _log.warning("settings", warning=difference)
         try:
-            removed = await _start_and_serve(node, folder, Notifier(environ), handler_reloader(node, loaded, environ))
+            removed = await _start_and_serve(node, folder, Notifier(environ), handler_reloader(node, loaded))
         except BaseException:
             await node.stop()
             raise

@@ -2,7 +2,6 @@
 
 import random
 import resource
-from collections.abc import Mapping
 
 from garbagetruck.cluster.backup.archiving.opening import open_storage
 from garbagetruck.cluster.cleanup.adapters import registry_of
@@ -18,9 +17,7 @@ from garbagetruck.cluster.raft.replica import Replica
 from garbagetruck.cluster.replication.clock import ClusterClock
 
 
-def real_world(
-    settings: NodeSettings, identity: NodeIdentity, *, threads: Threads, environ: Mapping[str, str], on_fatal: OnFatal
-) -> World:
+def real_world(settings: NodeSettings, identity: NodeIdentity, *, threads: Threads, on_fatal: OnFatal) -> World:
     """Build it without opening anything. Tests and fault injection change single fields with `dataclasses.replace`.
 
     Raises `StorageNotInstalled` and `HandlerSettingsError`.
@@ -41,11 +38,7 @@ def real_world(
         connections_max=descriptors_for_clients(descriptors_max, settings.cleanup.slots_max),
         storage=open_storage(settings.storage, settings.cluster.id, threads.storage, who=settings.node.id),
         handlers=registry_of(
-            settings,
-            run_blocking=threads.run_blocking,
-            environ=environ,
-            make_thread=threads.make,
-            joined=identity.joined,
+            settings, run_blocking=threads.run_blocking, make_thread=threads.make, joined=identity.joined
         ),
         memory=ProcessMemory(settings.memory.limit),
         on_fatal=on_fatal,

@@ -19,7 +19,7 @@ def settings_of(home, *roots):
 async def node(home, *roots, **how):
     """The handlers of the node whose data folder is `home`, from its start to its end."""
     settings = settings_of(home, *roots)
-    registry = registry_of(settings, run_blocking=run_directly, environ={}, make_thread=threading.Thread, **how)
+    registry = registry_of(settings, run_blocking=run_directly, make_thread=threading.Thread, **how)
     await registry.start()
     try:
         yield registry

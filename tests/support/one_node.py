@@ -1,7 +1,6 @@
 """Runs a cluster of one real node in the test's process."""
 
 import asyncio
-import os
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Mapping
@@ -87,7 +86,7 @@ def node_at(place: Place, settings: NodeSettings, identity: NodeIdentity) -> Ser
         snapshots=ThreadPoolExecutor(1),
         storage=ThreadPoolExecutor(1),
     )
-    real = real_world(settings, identity, threads=threads, environ=os.environ, on_fatal=place.died.append)
+    real = real_world(settings, identity, threads=threads, on_fatal=place.died.append)
     clocks = Clocks(loop_clock(), loop_clock(), time.time_ns)
     return ServerNode(settings, identity, replace(real, clocks=clocks, memory=place.memory))
 

@@ -48,7 +48,6 @@ def test_every_text_file_is_read_as_windows_saves_it(tmp_path, encoding):
 
     token = saved(tmp_path / "token", "gtk_abc\nsha256:proof\n", encoding)
     assert Credentials(token=token, tls=False).metadata == (("authorization", "Bearer gtk_abc"),)
-    assert services.fetch_secret("hook", "headers.Key", services.SecretSource(file=str(token)), {}) == "gtk_abc"
 
     password = saved(tmp_path / "password", " süß \n", encoding)
     assert read_password("orders", str(password)) == " süß "

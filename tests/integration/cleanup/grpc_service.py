@@ -16,7 +16,7 @@ from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.grpc import SERVICE, GrpcHandler, grpc_handlers
 from garbagetruck.v1 import cleanup_handler_pb2 as wire
 from garbagetruck.v1 import cleanup_handler_pb2_grpc as wire_grpc
-from tests.integration.cleanup.http_service import ENVIRON, LOOPBACK, Names
+from tests.integration.cleanup.http_service import LOOPBACK, Names
 
 SERVING = health_pb2.HealthCheckResponse.SERVING
 NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
@@ -100,7 +100,7 @@ async def grpc_handler(
     **options: object,
 ) -> AsyncIterator[GrpcHandler]:
     """A started handler that may call loopback, and takes names from `names` alone. Its clock stands still."""
-    make = grpc_handlers(run_directly, ENVIRON, resolve=names or Names(["127.0.0.1"]), monotonic_s=monotonic_s)
+    make = grpc_handlers(run_directly, resolve=names or Names(["127.0.0.1"]), monotonic_s=monotonic_s)
     given = {"address": address, "allow_addresses": list(allow_addresses), "insecure_plaintext": plaintext, **options}
     handler = make(given, "index")
     await handler.start()

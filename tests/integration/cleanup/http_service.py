@@ -10,7 +10,7 @@ from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.http import HttpHandler, http_handlers
 
 LOOPBACK = ["127.0.0.0/8", "::1"]
-ENVIRON = {"TOKEN": "Bearer 7", "SECRET": "0123456789abcdef0123456789abcdef"}
+TOKEN, SECRET = "Bearer 7", "0123456789abcdef0123456789abcdef"
 NOW_S = 1_800_000_000.25
 
 
@@ -69,7 +69,7 @@ async def http_handler(
     base_url: str, *, names: Names | None = None, allow_addresses: Sequence[str] = LOOPBACK, **options: object
 ) -> AsyncIterator[HttpHandler]:
     """A started handler that may call loopback, and takes names from `names` alone."""
-    make = http_handlers(run_directly, ENVIRON, resolve=names or Names(["127.0.0.1"]), wall_s=lambda: NOW_S)
+    make = http_handlers(run_directly, resolve=names or Names(["127.0.0.1"]), wall_s=lambda: NOW_S)
     handler = make({"base_url": base_url, "allow_addresses": list(allow_addresses), **options}, "index")
     await handler.start()
     try:

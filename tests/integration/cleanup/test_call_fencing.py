@@ -23,7 +23,7 @@ from garbagetruck.cluster.handlers.settings import EMBARGO_MS, HandlerSettings
 from garbagetruck.cluster.machine.model import ResourceState, Tombstone
 from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason
 from tests.integration.cleanup.examples_of_services import example, rows, write
-from tests.integration.cleanup.http_service import ENVIRON, LOOPBACK
+from tests.integration.cleanup.http_service import LOOPBACK, SECRET
 from tests.integration.cleanup.machine_ledger import MachineLedger
 from tests.integration.clock import loop_clock
 from tests.support.machine_driver import MachineDriver, accepted, refused
@@ -62,15 +62,14 @@ async def over_http(database: Path, gate: Gate) -> AsyncIterator[HandlerSettings
         return response
 
     with example("http_service") as module:
-        application = module.application(str(database), ENVIRON["SECRET"].encode())
+        application = module.application(str(database), SECRET.encode())
         application.middlewares.append(hold)
         runner = web.AppRunner(application, shutdown_timeout=0.1)
         await runner.setup()
         try:
             await web.TCPSite(runner, "127.0.0.1", 0).start()
             base = f"http://127.0.0.1:{runner.addresses[0][1]}/cleanups"
-            secret = {"env": "SECRET"}
-            options: dict[str, object] = {"base_url": base, "signing_secret": secret, "allow_addresses": LOOPBACK}
+            options: dict[str, object] = {"base_url": base, "signing_secret": SECRET, "allow_addresses": LOOPBACK}
             options["compares_tokens"] = True
             yield HandlerSettings(name="rows", kind="http", options=options)
         finally:
@@ -103,7 +102,7 @@ async def over_grpc(database: Path, gate: Gate) -> AsyncIterator[HandlerSettings
 async def leader(node_id: str, ledger: MachineLedger, settings: HandlerSettings) -> AsyncIterator[CleanupExecutor]:
     """One node's handlers and executor, which does not lead yet."""
     errors: list[BaseException] = []
-    registry = build_registry([settings], run_blocking=run_directly, environ=ENVIRON)
+    registry = build_registry([settings], run_blocking=run_directly)
     await registry.start()
     executor = CleanupExecutor(
         node_id=node_id,
@@ -123,7 +122,7 @@ async def leader(node_id: str, ledger: MachineLedger, settings: HandlerSettings)
 
 
 def lease(ledger: MachineLedger, settings: HandlerSettings) -> LeaseGranted:
-    registry: HandlerRegistry = build_registry([settings], run_blocking=run_directly, environ=ENVIRON)
+    registry: HandlerRegistry = build_registry([settings], run_blocking=run_directly)
     spec = registry.complete("rows", {"path": NAME})
     (outcome,) = ledger.apply(ledger.driver.acquiring(NAME, "h", 10_000, cleanup=spec))
     return accepted(outcome, LeaseGranted)

@@ -32,7 +32,7 @@ async def configured(folder: Path, table: str) -> AsyncIterator[Handler]:
     """The handler `index` as a node has it."""
     (folder / "node.toml").write_text(f'{MINIMAL}[handlers.index]\nallow_addresses = ["127.0.0.1"]\n{table}')
     settings = load_settings(folder / "node.toml", {}).settings
-    registry = registry_of(settings, run_blocking=run_directly, environ={}, make_thread=threading.Thread)
+    registry = registry_of(settings, run_blocking=run_directly, make_thread=threading.Thread)
     await registry.start()
     try:
         found = registry.find("index")

@@ -69,7 +69,7 @@ def registry_of(
 
     options = {"database": str(database), "table": "uploads", "key_column": "id", "token_column": "fencing_token"}
     settings = HandlerSettings(name="uploads-index", kind="sqlite-rows", options={**options, **changes})
-    return build_registry([settings], run_blocking=run_directly, environ={}, find_factory=find)
+    return build_registry([settings], run_blocking=run_directly, find_factory=find)
 
 
 @pytest.fixture

@@ -22,7 +22,7 @@ from garbagetruck.cluster.handlers.interface import CleanupResult, Handler, Verd
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.certificates import HOST, write_certificates
 from tests.integration.cleanup.examples_of_services import example, rows, write
-from tests.integration.cleanup.http_service import ENVIRON, LOOPBACK, Names
+from tests.integration.cleanup.http_service import LOOPBACK, SECRET, Names
 
 ROW = {"path": "rows/42"}
 
@@ -35,7 +35,7 @@ def database(tmp_path: Path) -> Path:
 @asynccontextmanager
 async def http_example(database: Path) -> AsyncIterator[str]:
     with example("http_service") as module:
-        runner = web.AppRunner(module.application(str(database), ENVIRON["SECRET"].encode()), shutdown_timeout=0.1)
+        runner = web.AppRunner(module.application(str(database), SECRET.encode()), shutdown_timeout=0.1)
         await runner.setup()
         try:
             await web.TCPSite(runner, "127.0.0.1", 0).start()
@@ -48,10 +48,10 @@ async def http_example(database: Path) -> AsyncIterator[str]:
 @asynccontextmanager
 async def over_http(database: Path) -> AsyncIterator[Handler]:
     async with http_example(database) as url:
-        make = http_handlers(run_directly, ENVIRON)
+        make = http_handlers(run_directly)
         options = {
             "base_url": f"{url}/cleanups",
-            "signing_secret": {"env": "SECRET"},
+            "signing_secret": SECRET,
             "allow_addresses": LOOPBACK,
         }
         async with started(make(options, "rows")) as handler:
@@ -68,7 +68,7 @@ async def over_grpc(database: Path) -> AsyncIterator[Handler]:
                 "insecure_plaintext": True,
                 "allow_addresses": LOOPBACK,
             }
-            async with started(grpc_handlers(run_directly, {})(options, "rows")) as handler:
+            async with started(grpc_handlers(run_directly)(options, "rows")) as handler:
                 yield handler
         finally:
             await server.stop(None)
@@ -141,8 +141,8 @@ async def test_the_http_example_asks_for_a_signature_and_takes_rows(database: Pa
             assert response.status == 201
         async with session.delete(f"{url}/cleanups/a/b", headers={"GarbageTruck-Fencing-Token": "9"}) as response:
             assert response.status == 401
-        make = http_handlers(run_directly, ENVIRON, wall_s=lambda: time.time() - 3_600)
-        options = {"base_url": f"{url}/cleanups", "signing_secret": {"env": "SECRET"}, "allow_addresses": LOOPBACK}
+        make = http_handlers(run_directly, wall_s=lambda: time.time() - 3_600)
+        options = {"base_url": f"{url}/cleanups", "signing_secret": SECRET, "allow_addresses": LOOPBACK}
         async with started(make(options, "rows")) as handler:
             result = await handler.clean(call_of(handler, {"path": "a/b"}, token=9))
     assert "too old" in result.error
@@ -164,7 +164,7 @@ async def test_the_grpc_example_lets_only_nodes_in(database: Path, tmp_path: Pat
         server, port = await module.start(str(database), "127.0.0.1:0", credentials)
         assert isinstance(server, grpc.aio.Server)
         try:
-            make = grpc_handlers(run_directly, {}, resolve=Names(["127.0.0.1"]))
+            make = grpc_handlers(run_directly, resolve=Names(["127.0.0.1"]))
             tls = {"authority": str(folder / "ca.pem")}
             own = {"certificate": str(folder / "node.pem"), "key": str(folder / "node.key")}
             options = {"address": f"{HOST}:{port}", "allow_addresses": LOOPBACK}

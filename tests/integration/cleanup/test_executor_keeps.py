@@ -199,7 +199,7 @@ async def test_a_resource_that_unless_puts_off_under_the_claim_can_be_leased(dat
 
 async def test_a_service_that_refused_the_connection_blocks_no_lease(closed_port):
     options = {"base_url": f"http://127.0.0.1:{closed_port}", "allow_addresses": LOOPBACK}
-    async with leader_with(index=http_handlers(run_directly, {})(options, "index")) as leader:
+    async with leader_with(index=http_handlers(run_directly)(options, "index")) as leader:
         leader.use(("index", {"path": "42"}))
         await eventually(lambda: leader.meter.ends)
         accepted(leader.driver.one(leader.acquiring(("index", {"path": "42"}))), LeaseGranted)

@@ -34,7 +34,7 @@ def root(tmp_path: Path) -> Path:
 @pytest.fixture
 async def registry(root: Path) -> AsyncIterator[HandlerRegistry]:
     settings = [HandlerSettings(name="file", kind="file", options={"roots": [str(root)]})]
-    made = build_registry(settings, run_blocking=run_directly, environ={})
+    made = build_registry(settings, run_blocking=run_directly)
     await made.start()
     yield made
     await made.stop()

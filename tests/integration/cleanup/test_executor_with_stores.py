@@ -49,9 +49,7 @@ class Cluster:
 
 @asynccontextmanager
 async def cluster_with(kind: str, **options: object) -> AsyncIterator[Cluster]:
-    registry = build_registry(
-        [HandlerSettings(name="store", kind=kind, options=options)], run_blocking=run_directly, environ={}
-    )
+    registry = build_registry([HandlerSettings(name="store", kind=kind, options=options)], run_blocking=run_directly)
     await registry.start()
     cluster = Cluster(registry)
     errors: list[BaseException] = []

@@ -72,7 +72,7 @@ async def test_i1_a_worker_refuses_what_a_node_cleans(tmp_path, disk, place, rel
 @pytest.mark.parametrize(("place", "relation"), PLACES)
 async def test_i1_a_node_refuses_what_a_worker_cleans(tmp_path, disk, place, relation):
     serving(disk / "a/b")
-    (problem,) = check_handlers(settings_of(tmp_path / "n1", disk / place).handlers, environ={})
+    (problem,) = check_handlers(settings_of(tmp_path / "n1", disk / place).handlers)
     assert f"{relation} worker's root" in problem.problem
     async with node(tmp_path / "n1", disk / place) as registry:
         assert f"{relation} worker's root" in registry.disabled["file"]

@@ -130,7 +130,7 @@ async def test_i13_a_replaced_folder_is_cleaned_after_one_command_and_not_before
         with pytest.raises(ObservationError, match="the root is another folder now") as caught:
             await handler.observe(HERE)
         settings = settings_of(tmp_path / "n1", root)
-        (problem,) = check_handlers(settings.handlers, environ={}, data_dir=settings.node.data_dir)
+        (problem,) = check_handlers(settings.handlers, data_dir=settings.node.data_dir)
         assert "the root is another folder now" in str(problem)
         follow_the_advice(str(caught.value))
         assert await clean(handler, "42") == CleanupResult.done()
@@ -170,7 +170,7 @@ async def test_i13_nfs_is_served_only_where_it_does_not_cache_missing_names(
     )
     read = Path.read_text
     monkeypatch.setattr(Path, "read_text", lambda path, **how: table if path.name == "mountinfo" else read(path, **how))
-    problems = check_handlers(settings_of(tmp_path / "n1", root).handlers, environ={})
+    problems = check_handlers(settings_of(tmp_path / "n1", root).handlers)
     async with node(tmp_path / "n1", root) as registry:
         told = [*map(str, problems), *registry.disabled.values()]
         assert registry.canonical_target("file", HERE) == f"file:{root}/42", "leases are taken either way"

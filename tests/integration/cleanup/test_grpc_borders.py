@@ -169,7 +169,7 @@ async def test_a_wrong_certificate_gets_no_request(certificates: Path, certifica
 
 async def problems_of(service: GrpcService, **options: object) -> list[str]:
     given = {"address": service.address, "allow_addresses": LOOPBACK, "insecure_plaintext": True, **options}
-    return list(await asyncio.to_thread(grpc_handlers(run_directly, {})(given, "index").check))
+    return list(await asyncio.to_thread(grpc_handlers(run_directly)(given, "index").check))
 
 
 async def test_a_check_asks_for_health_and_calls_nothing(service: GrpcService) -> None:
@@ -183,8 +183,6 @@ async def test_a_check_asks_for_health_and_calls_nothing(service: GrpcService) -
 async def test_a_check_reports_what_is_not_there(service: GrpcService, tmp_path: Path, closed_port) -> None:
     (problem,) = await problems_of(service, address=f"127.0.0.1:{closed_port}")
     assert f"127.0.0.1:{closed_port} cannot be reached" in problem
-    (problem,) = await problems_of(service, metadata={"authorization": {"env": "NONE"}})
-    assert "the variable NONE is not set" in problem
     missing = {"authority": str(tmp_path / "none.pem")}
     (problem,) = await problems_of(service, tls=missing, insecure_plaintext=False)
     assert "handlers.index.tls.authority" in problem

@@ -23,7 +23,7 @@ from tests.integration.cleanup.grpc_service import (
     refusing_server,
     silent_server,
 )
-from tests.integration.cleanup.http_service import ENVIRON
+from tests.integration.cleanup.http_service import SECRET, TOKEN
 
 ROW = {"path": "rows/42"}
 
@@ -35,7 +35,7 @@ async def service() -> AsyncIterator[GrpcService]:
 
 
 async def test_the_call_carries_what_the_service_needs_to_fence(service: GrpcService) -> None:
-    async with grpc_handler(service.address, metadata={"authorization": {"env": "TOKEN"}}) as handler:
+    async with grpc_handler(service.address, metadata={"authorization": TOKEN}) as handler:
         assert await handler.observe(ROW) == NOT_OBSERVED
         call = call_of(handler, {"path": "rows/ü 42"}, token=2**53 - 1, attempt=3, resource="uploads/ü\n42")
         assert call.target == "grpc:/index/rows/ü 42"
@@ -259,13 +259,13 @@ async def test_a_service_whose_health_knows_only_the_whole_server_is_called():
 
 
 async def test_a_credential_that_the_service_repeats_is_shown_nowhere(service: GrpcService) -> None:
-    said = f"the key {ENVIRON['SECRET']} is not known"
+    said = f"the key {SECRET} is not known"
 
     async def refuse(context: Context) -> NoReturn:
         await context.abort(grpc.StatusCode.UNAUTHENTICATED, said)
 
     service.response = wire.CleanUpResponse(outcome=wire.CLEAN_UP_OUTCOME_RETRY_LATER, reason=said)
-    async with grpc_handler(service.address, metadata={"key": {"env": "SECRET"}}) as handler:
+    async with grpc_handler(service.address, metadata={"key": SECRET}) as handler:
         later = await handler.clean(call_of(handler, ROW))
         service.answer = refuse
         refused = await handler.clean(call_of(handler, ROW))

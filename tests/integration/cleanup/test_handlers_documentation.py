@@ -65,7 +65,7 @@ def test_every_configuration_and_cleanup_shown_is_taken(page: Path) -> None:
         tables = with_secrets("", tomllib.loads(block)["handlers"])
         assert isinstance(tables, dict)
         settings = [parse_handler(name, table) for name, table in tables.items()]
-        registry = build_registry(settings, run_blocking=run_directly, environ={}, find_factory=find_stand_in)
+        registry = build_registry(settings, run_blocking=run_directly, find_factory=find_stand_in)
         for cleanup in [each for each in cleanups if each.handler in tables]:
             assert registry.canonical_target(cleanup.handler, cleanup.parameters)
             cleanups.remove(cleanup)

@@ -68,14 +68,14 @@ async def test_a_name_that_is_rebound_is_checked_again(service: Service, monkeyp
 async def test_an_address_in_the_configuration_is_checked_when_the_handler_is_made() -> None:
     for host in ("127.0.0.1", "[::1]", "10.0.0.3", "169.254.169.254", "[::ffff:127.0.0.1]", "[64:ff9b::7f00:1]"):
         with pytest.raises(HandlerSettingsError, match="allow_addresses") as caught:
-            http_handlers(run_directly, {})({"base_url": f"http://{host}:80"}, "index")
+            http_handlers(run_directly)({"base_url": f"http://{host}:80"}, "index")
         assert caught.value.option == "base_url"
 
 
 @pytest.mark.parametrize("host", ["2130706433", "0x7f.1", "0177.0.0.1", "127.1"])
 async def test_a_number_in_place_of_an_address_is_refused_even_where_loopback_is_allowed(host: str) -> None:
     with pytest.raises(HandlerSettingsError, match="write that address in full"):
-        http_handlers(run_directly, {})({"base_url": f"http://{host}/", "allow_addresses": LOOPBACK}, "index")
+        http_handlers(run_directly)({"base_url": f"http://{host}/", "allow_addresses": LOOPBACK}, "index")
 
 
 async def test_a_redirect_inside_is_not_followed(service: Service) -> None:
@@ -99,7 +99,7 @@ async def test_variables_that_name_a_proxy_are_not_obeyed(service: Service, monk
 
 
 def test_i1_two_handlers_that_reach_the_same_paths_are_refused() -> None:
-    make = http_handlers(run_directly, {})
+    make = http_handlers(run_directly)
     make({"base_url": "https://index.example/rows"}, "a")
     make({"base_url": "https://index.example/rows-too"}, "b")
     make({"base_url": "https://index.example:444/rows"}, "c")
@@ -276,9 +276,9 @@ async def test_a_check_connects_and_sends_nothing(certificates: Path) -> None:
     async with Service(serving(certificates, "index")).served() as service:
         tls = {"authority": str(certificates / "ca.pem"), "server_name": HOST}
         options = {"base_url": service.url, "tls": tls, "allow_addresses": LOOPBACK}
-        assert await asyncio.to_thread(http_handlers(run_directly, {})(options, "index").check) == ()
+        assert await asyncio.to_thread(http_handlers(run_directly)(options, "index").check) == ()
         options["tls"] = {"authority": str(certificates / "ca.pem")}
-        (problem,) = await asyncio.to_thread(http_handlers(run_directly, {})(options, "index").check)
+        (problem,) = await asyncio.to_thread(http_handlers(run_directly)(options, "index").check)
     assert "certificate" in problem
     assert "correct `base_url` or `tls`" in problem
     assert service.requests == []
@@ -286,13 +286,13 @@ async def test_a_check_connects_and_sends_nothing(certificates: Path) -> None:
 
 def test_a_check_reports_what_is_not_there(tmp_path: Path, closed_port) -> None:
     def problem(**options: object) -> str:
-        (found,) = http_handlers(run_directly, {"SHORT": "x"})(options, "index").check()
+        (found,) = http_handlers(run_directly)(options, "index").check()
         return found
 
     nobody = {"base_url": f"http://127.0.0.1:{closed_port}", "allow_addresses": LOOPBACK}
     assert f"http://127.0.0.1:{closed_port} cannot be reached" in problem(**nobody)
     assert "localhost leads to" in problem(base_url=f"http://localhost:{closed_port}")
-    assert "handlers.index.signing_secret: is too short" in problem(**nobody, signing_secret={"env": "SHORT"})
+    assert "handlers.index.signing_secret: is too short" in problem(**nobody, signing_secret="x")
     missing = {"authority": str(tmp_path / "none.pem")}
     assert "handlers.index.tls.authority" in problem(
         **{**nobody, "base_url": f"https://127.0.0.1:{closed_port}"}, tls=missing

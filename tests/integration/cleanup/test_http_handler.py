@@ -6,13 +6,10 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 import pytest
 from aiohttp import web
 
-from garbagetruck.cluster.handlers.blocking import run_directly
-from garbagetruck.cluster.handlers.http import http_handlers
 from garbagetruck.cluster.handlers.interface import NOT_OBSERVED, CleanupResult, Verdict
 from garbagetruck.cluster.handlers.services import AGAIN_S_MAX, ANSWER_CHARACTERS_SHOWN
-from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from tests.integration.cleanup.calls import call_of
-from tests.integration.cleanup.http_service import ENVIRON, LOOPBACK, Service, http_handler
+from tests.integration.cleanup.http_service import SECRET, TOKEN, Service, http_handler
 
 ROW = {"path": "rows/42"}
 
@@ -24,7 +21,7 @@ async def service() -> AsyncIterator[Service]:
 
 
 async def test_the_request_carries_what_the_service_needs_to_fence(service: Service) -> None:
-    async with http_handler(f"{service.url}/base/", headers={"Authorization": {"env": "TOKEN"}}) as handler:
+    async with http_handler(f"{service.url}/base/", headers={"Authorization": TOKEN}) as handler:
         assert await handler.observe(ROW) == NOT_OBSERVED
         call = call_of(handler, ROW, token=1234, attempt=3, resource="uploads/ü 42")
         assert await handler.clean(call) == CleanupResult.done()
@@ -283,16 +280,6 @@ async def test_i8_cancelling_an_attempt_closes_its_request(service: Service) -> 
         await asyncio.wait_for(gone.wait(), 20)
 
 
-async def test_a_missing_credential_keeps_the_node_from_starting(closed_port) -> None:
-    handler = http_handlers(run_directly, {})(
-        {"base_url": f"http://127.0.0.1:{closed_port}", "allow_addresses": LOOPBACK, "headers": {"A": {"env": "NONE"}}},
-        "index",
-    )
-    with pytest.raises(HandlerSettingsError, match="the variable NONE is not set"):
-        await handler.start()
-    await handler.stop()
-
-
 async def test_i8_an_attempt_sends_one_request_when_the_service_hangs_up(service: Service) -> None:
     async def hang_up(request: web.Request) -> web.StreamResponse:
         assert request.transport is not None
@@ -311,8 +298,8 @@ async def test_i8_an_attempt_sends_one_request_when_the_service_hangs_up(service
 
 @pytest.mark.parametrize("answer_header", ["", "X-Service"])
 async def test_a_credential_that_the_service_repeats_is_shown_nowhere(service: Service, answer_header: str) -> None:
-    service.status, service.body = 401, f"the key {ENVIRON['SECRET']} is not known".encode()
-    async with http_handler(service.url, headers={"X-Key": {"env": "SECRET"}}, answer_header=answer_header) as handler:
+    service.status, service.body = 401, f"the key {SECRET} is not known".encode()
+    async with http_handler(service.url, headers={"X-Key": SECRET}, answer_header=answer_header) as handler:
         result = await handler.clean(call_of(handler, ROW))
     assert result.error.endswith("the key [hidden] is not known")
 

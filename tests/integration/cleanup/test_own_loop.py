@@ -276,7 +276,7 @@ def test_only_plug_ins_get_a_loop_of_their_own() -> None:
         HandlerSettings(name="files", kind="file", options={"roots": ["/srv/files"]}),
     ]
     registry = build_registry(
-        settings, run_blocking=run_directly, environ={}, find_factory=lambda _kind: factory, make_thread=make_thread
+        settings, run_blocking=run_directly, find_factory=lambda _kind: factory, make_thread=make_thread
     )
     kinds = {name: type(found.handler._inner).__name__ for name in registry.names if (found := registry.find(name))}
     assert kinds == {"mine": "Plugin", "files": "FileHandler"}

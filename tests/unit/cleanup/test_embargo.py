@@ -97,9 +97,7 @@ def test_each_built_in_kind_says_whether_its_fence_holds(
 ) -> None:
     if kind == "sql":
         options = {"dsn": "postgresql://u@localhost/d", "statements": {"s": options}}
-    registry = build_registry(
-        [HandlerSettings(name="h", kind=kind, options=options)], run_blocking=run_directly, environ={}
-    )
+    registry = build_registry([HandlerSettings(name="h", kind=kind, options=options)], run_blocking=run_directly)
     registered = registry.find("h")
     assert registered is not None
     assert registered.handler.fences(parameters) == fences

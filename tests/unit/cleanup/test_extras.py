@@ -11,6 +11,6 @@ def test_a_registry_does_without_what_the_handlers_of_stores_need() -> None:
         "from garbagetruck.cluster.handlers.blocking import run_directly\n"
         "from garbagetruck.cluster.handlers.settings import HandlerSettings\n"
         "settings = HandlerSettings(name='file', kind='file', options={'roots': ['/srv/files']})\n"
-        "build_registry([settings], run_blocking=run_directly, environ={})\n"
+        "build_registry([settings], run_blocking=run_directly)\n"
     )
     subprocess.run([sys.executable, "-c", script], check=True)

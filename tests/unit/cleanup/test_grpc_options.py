@@ -30,7 +30,7 @@ ROW = {"path": "rows/42"}
         ({"address": "x:1", "metadata": {"a-bin": "a"}}, "metadata.a-bin: is not a valid key for text metadata"),
         ({"address": "x:1", "metadata": {"grpc-timeout": "1S"}}, "is set by gRPC itself"),
         ({"address": "x:1", "metadata": {"a": "b\nc"}}, "metadata.a: its value cannot be sent"),
-        ({"address": "x:1", "metadata": {"a": {}}}, "metadata.a: names no single source"),
+        ({"address": "x:1", "metadata": {"a": {}}}, "metadata.*Expected `str`"),
         ({"address": "x:1", "metadata": {f"a{number}": "b" for number in range(33)}}, "metadata: are too many"),
         ({"address": "x:1", "tls": {"key": "/k"}}, "tls.certificate: is missing"),
         ({"address": "x:1", "tls": {"authority": "ca.pem"}}, "tls.authority: is not an absolute path"),
@@ -42,12 +42,12 @@ ROW = {"path": "rows/42"}
 )
 def test_options_that_are_wrong_say_what_is_right(options: dict[str, object], expected: str) -> None:
     with pytest.raises(HandlerSettingsError, match=expected) as caught:
-        grpc_handlers(run_directly, {})(options, "index")
+        grpc_handlers(run_directly)(options, "index")
     assert caught.value.remedy
 
 
 def test_clients_choose_nothing_but_a_path() -> None:
-    handler = grpc_handlers(run_directly, {})({"address": "index.internal:443"}, "index")
+    handler = grpc_handlers(run_directly)({"address": "index.internal:443"}, "index")
     assert handler.canonical_target(ROW) == "grpc:/index/rows/42"
     for parameters in ({}, {"path": ""}, {"path": "../x"}, {"path": "a\nb"}, {"path": "a", "address": "b"}):
         with pytest.raises(InvalidParametersError):

@@ -4,11 +4,13 @@ from pathlib import Path
 
 import pytest
 
+from garbagetruck.cluster.cleanup.adapters import check_handlers
+from garbagetruck.cluster.config.loading import load_settings
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.http import http_handlers, read_http_options
 from garbagetruck.cluster.handlers.interface import InvalidParametersError
-from garbagetruck.cluster.handlers.services import SecretSource, fetch_secret
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
+from tests.support.configuration import MINIMAL
 
 BASE = "https://index.internal:8443/cleanups"
 
@@ -61,9 +63,9 @@ def test_a_plain_address_is_taken(base_url: str) -> None:
         ({"Host": "evil"}, "set by the handler itself"),
         ({"GarbageTruck-Fencing-Token": "1"}, "set by the handler itself"),
         ({"X": "a", "x": "b"}, "named twice"),
-        ({"X": {}}, "names no single source"),
-        ({"X": {"env": "A", "file": "/b"}}, "names no single source"),
-        ({"X": {"vault": "a"}}, "unknown field"),
+        ({"X": {}}, "Expected `str`"),
+        ({"X": {"env": "A", "file": "/b"}}, "Expected `str`"),
+        ({"X": {"vault": "a"}}, "Expected `str`"),
         ({"X": 5}, "Expected"),
         ({f"X-{number}": "a" for number in range(40)}, "too many"),
     ],
@@ -83,27 +85,22 @@ def test_another_method_is_refused() -> None:
         read_http_options("index", {"base_url": BASE, "method": "GET"})
 
 
-def test_a_secret_is_a_text_or_a_variable_or_the_first_line_of_a_file(tmp_path):
-    (tmp_path / "token").write_text("Bearer two\nsecond line\n")
-    sources = ("one", SecretSource(file=str(tmp_path / "token")), SecretSource(env="TOKEN"))
-    assert [fetch_secret("index", "A", each, {"TOKEN": "three"}) for each in sources] == ["one", "Bearer two", "three"]
-
-
-def test_an_unusable_credential_is_reported_without_its_value(tmp_path: Path) -> None:
-    (tmp_path / "bad").write_bytes(b"top\x00secret")
-    for kept in ({"env": "TOKEN"}, {"file": str(tmp_path / "none")}, {"file": str(tmp_path / "bad")}):
-        make = http_handlers(run_directly, {})
-        handler = make({"base_url": BASE, "headers": {"Authorization": kept}}, "index")
-        (problem,) = handler.check()
-        assert "handlers.index.headers.Authorization" in problem
-        assert "secret" not in problem
+@pytest.mark.parametrize("value", ["", "hush\x01", "hush\nhush", "hush" * 3_000], ids=len)
+@pytest.mark.parametrize("source", ["file", "env"])
+def test_an_unusable_credential_is_reported_without_its_value(tmp_path: Path, source, value) -> None:
+    (bad := tmp_path / "bad").write_text(value)
+    table = f'kind = "http"\nbase_url = "{BASE}"\nheaders.Authorization.{source} = "{bad}"'
+    (tmp_path / "node.toml").write_text(f"{MINIMAL}[handlers.index]\n{table}")
+    (problem,) = check_handlers(load_settings(tmp_path / "node.toml", {str(bad): value}).settings.handlers)
+    assert str(problem).startswith("handlers.index.headers.Authorization: its value cannot be sent")
+    assert "hush" not in str(problem)
 
 
 # -- parameters -------------------------------------------------------------------------------------------------
 
 
 def target(**parameters: str) -> str:
-    return http_handlers(run_directly, {})({"base_url": BASE}, "index").canonical_target(parameters)
+    return http_handlers(run_directly)({"base_url": BASE}, "index").canonical_target(parameters)
 
 
 def test_the_target_is_named_after_the_handler_and_not_after_its_address() -> None:

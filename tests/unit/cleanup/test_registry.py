@@ -38,7 +38,7 @@ def settings(name: str = "probe", kind: str = "probe", **options: object) -> Han
 
 
 def build(*handlers: HandlerSettings, factory: HandlerFactory | None = None) -> HandlerRegistry:
-    return build_registry(handlers, run_blocking=run_directly, environ={}, find_factory=lambda _kind: factory)
+    return build_registry(handlers, run_blocking=run_directly, find_factory=lambda _kind: factory)
 
 
 def make_probe(_options: Mapping[str, object], name: str) -> Handler:
@@ -172,7 +172,7 @@ def offer(monkeypatch: pytest.MonkeyPatch, *values: str) -> None:
 
 def test_a_kind_is_found_by_entry_point(monkeypatch: pytest.MonkeyPatch) -> None:
     offer(monkeypatch, f"{__name__}:make_probe")
-    registry = build_registry([settings()], run_blocking=run_directly, environ={})
+    registry = build_registry([settings()], run_blocking=run_directly)
     assert registry.complete("probe", {"name": "x"}).target == "probe:/x"
 
 
@@ -184,13 +184,13 @@ def test_a_kind_that_nobody_offers_is_not_found(monkeypatch: pytest.MonkeyPatch)
 def test_a_kind_that_two_offer_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     offer(monkeypatch, f"{__name__}:make_probe", f"{__name__}:build")
     with pytest.raises(HandlerSettingsError, match="several installed distributions offer"):
-        build_registry([settings()], run_blocking=run_directly, environ={})
+        build_registry([settings()], run_blocking=run_directly)
 
 
 def test_a_plug_in_that_cannot_be_imported_is_reported_as_such(monkeypatch: pytest.MonkeyPatch) -> None:
     offer(monkeypatch, "no_such_module_anywhere:make")
     with pytest.raises(HandlerSettingsError, match="no_such_module_anywhere"):
-        build_registry([settings()], run_blocking=run_directly, environ={})
+        build_registry([settings()], run_blocking=run_directly)
 
 
 # -- starting and stopping --------------------------------------------------------------------------------------

@@ -21,9 +21,7 @@ UPLOAD: Mapping[str, object] = {"parameters": {"id": "integer"}, "steps": [FENCE
 
 def registry_of(dsn: str = DSN, **options: object) -> HandlerRegistry:
     given = {"dsn": dsn, "statements": {"upload": UPLOAD}, **options}
-    return build_registry(
-        [HandlerSettings(name="orders", kind="sql", options=given)], run_blocking=run_directly, environ={}
-    )
+    return build_registry([HandlerSettings(name="orders", kind="sql", options=given)], run_blocking=run_directly)
 
 
 def with_upload(**changes: object) -> HandlerRegistry:

@@ -69,7 +69,7 @@ class Node:
         def find(kind):
             return (lambda options, name: PlugIn(self, options, name)) if kind == "probe" else None
 
-        return build_registry(settings.handlers.values(), run_blocking=run_directly, environ={}, find_factory=find)
+        return build_registry(settings.handlers.values(), run_blocking=run_directly, find_factory=find)
 
     async def run_blocking(self, call):
         self.looks += 1
