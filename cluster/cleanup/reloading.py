@@ -21,9 +21,9 @@ from pathlib import Path
 import structlog
 
 from garbagetruck.base.backoff import Backoff
+from garbagetruck.base.following import FilesVersion, version_of
 from garbagetruck.cluster.cleanup.changes import Change
 from garbagetruck.cluster.cleanup.registry import RETRY_S_MAX, RETRY_S_MIN, HandlerRegistry, Registered
-from garbagetruck.cluster.cleanup.wrappers import FileStates, states_of
 from garbagetruck.cluster.config.checks import SettingsError
 from garbagetruck.cluster.config.loading import LoadedSettings
 from garbagetruck.cluster.config.settings import NodeSettings
@@ -77,12 +77,12 @@ class HandlerReloader:
     async def run(self) -> None:
         """Follow the files until cancelled. The first look reads them, since they may have changed during the start."""
         loop = asyncio.get_running_loop()
-        before: FileStates | None = None
-        tried: FileStates | None = None
+        before: FilesVersion | None = None
+        tried: FilesVersion | None = None
         backoff, again_at_s = Backoff(RETRY_S_MIN, RETRY_S_MAX), float("inf")
         while self._at_start.files:
             await asyncio.sleep(LOOK_EVERY_S)
-            found = await self._run_blocking(partial(states_of, self._files()))
+            found = await self._run_blocking(partial(version_of, self._files()))
             if found == before and (found != tried or loop.time() >= again_at_s):
                 if found != tried:
                     backoff.reset()
@@ -95,7 +95,7 @@ class HandlerReloader:
         secrets = (each.secret_files() for each in self._latest.settings.handlers.values())
         return [*self._latest.files, *map(Path, itertools.chain(*secrets))]
 
-    async def _try(self, found: FileStates) -> bool:
+    async def _try(self, found: FilesVersion) -> bool:
         """Take the handlers, or report why not. Returns False if another try may end differently."""
         files = self._files()
         try:
@@ -106,7 +106,7 @@ class HandlerReloader:
                 "; ".join(str(error).splitlines()) if is_known else f"it cannot be read: {type(error).__name__}"
             )
             return False
-        if await self._run_blocking(partial(states_of, files)) != found:
+        if await self._run_blocking(partial(version_of, files)) != found:
             return False
         try:
             if wanted is not None:

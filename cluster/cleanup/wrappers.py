@@ -19,14 +19,16 @@ import concurrent.futures
 import contextlib
 import inspect
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar, Generic, TypeVar
 
 import structlog
 from typing_extensions import override
 
+from garbagetruck.base.following import FilesVersion, version_of
 from garbagetruck.cluster.handlers import AttemptError, Replaceable
 from garbagetruck.cluster.handlers.batches import Answer, BatchHandler, clean_all, observe_all
 from garbagetruck.cluster.handlers.blocking import RunBlocking
@@ -252,8 +254,6 @@ CHECK_EVERY_S = 1.0
 
 Make = Callable[[HandlerSettings], Handler]
 """Performs no I/O. Raises `HandlerSettingsError`."""
-FileStates = tuple[tuple[int, int, int] | None, ...]
-"""Inode, ctime and size of each file; None for a missing one."""
 
 
 def reloading(settings: HandlerSettings, make: Make, run_blocking: RunBlocking) -> Handler:
@@ -285,11 +285,11 @@ class _Reloading(_Wrapper):
     ) -> None:
         self._adopt(first)
         self._settings = settings
-        self._files = tuple(map(Path, files))
+        self._look = partial(version_of, [Path(each) for each in files])
         self._make = make
         self._run_blocking = run_blocking
-        self._seen: FileStates | None = None
-        """The state of the files when the current instance was made; None if unknown."""
+        self._seen: FilesVersion | None = None
+        """The version of the files when the current instance was made; None if unknown."""
         self._check_at_s = 0.0
         self._reloading = asyncio.Lock()
         self._logged = ""
@@ -340,7 +340,7 @@ class _Reloading(_Wrapper):
 
     async def _reload_if_changed(self) -> None:
         """Hand over to a new handler if a file has changed."""
-        if await self._run_blocking(self._state_of_files) == self._seen:
+        if await self._run_blocking(self._look) == self._seen:
             return
         try:
             seen, handler = await self._remake()
@@ -359,15 +359,12 @@ class _Reloading(_Wrapper):
         _log.info("cleanup_handler_renewed", handler=self._settings.name, reason="a file that it reads has changed")
         await old.release()
 
-    async def _remake(self) -> tuple[FileStates, Handler]:
+    async def _remake(self) -> tuple[FilesVersion, Handler]:
         """A new handler, which has not started, and the files that it is made from. Raises `HandlerSettingsError`."""
-        seen = await self._run_blocking(self._state_of_files)  # first, so that no later change is missed
+        seen = await self._run_blocking(self._look)
         read_again = self._settings.read_again
         options = self._settings.options if read_again is None else await self._run_blocking(read_again)
         return seen, self._make(replace(self._settings, options=options))
-
-    def _state_of_files(self) -> FileStates:
-        return states_of(self._files)
 
     async def _stop_replaced(self, handler: Handler) -> None:
         try:
@@ -380,19 +377,6 @@ class _Reloading(_Wrapper):
             self._logged = str(error)
             remedy = "correct the file; until then the handler uses what it read before"
             _log.warning("cleanup_handler_not_renewed", handler=self._settings.name, reason=self._logged, remedy=remedy)
-
-
-def states_of(files: Iterable[Path]) -> FileStates:
-    """Blocks. Follows links, so the swap of a link above a file is a change, as in a Kubernetes ConfigMap."""
-    return tuple(map(_state_of, files))
-
-
-def _state_of(file: Path) -> tuple[int, int, int] | None:
-    try:
-        found = file.stat()
-    except OSError:
-        return None
-    return found.st_ino, found.st_ctime_ns, found.st_size
 
 
 # -- Replacing a handler when its options change -----------------------------------------------------------------------

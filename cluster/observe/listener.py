@@ -22,6 +22,7 @@ from aiohttp.typedefs import Handler
 from typing_extensions import override
 
 from garbagetruck.base.addresses import listening_host
+from garbagetruck.base.following import FilesVersion, version_of
 from garbagetruck.base.reading import pem_path, read_pem
 from garbagetruck.cluster.access.certificates import is_for_servers_now
 
@@ -42,12 +43,12 @@ class Certificate:
 
     def __init__(self, certificate: Path, key: Path) -> None:
         self._files = (certificate, key)
-        self._version: object = None
+        self._version: FilesVersion | None = None
         self._context: ssl.SSLContext | None = None
 
     def context(self) -> ssl.SSLContext:
+        version = version_of(self._files)
         try:
-            version = [(each.st_ino, each.st_size, each.st_ctime_ns) for each in map(Path.stat, self._files)]
             if self._context is None or version != self._version:
                 if self._context is not None and not is_for_servers_now(read_pem(self._files[0])):
                     return self._context

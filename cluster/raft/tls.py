@@ -25,6 +25,7 @@ from urllib.parse import unquote, urlsplit
 
 import structlog
 
+from garbagetruck.base.following import version_of
 from garbagetruck.base.reading import pem_path
 
 _SPIFFE_PARTS = 3
@@ -122,14 +123,14 @@ class Credentials:
 
     def __init__(self, files: TlsFiles) -> None:
         self._files = files
-        self._read = _versions(files)
+        self._paths = (files.certificate, files.key, files.authority, *(files.client or ()))
+        self._version = version_of(self._paths)
         self._contexts = load(files)
 
     def contexts(self) -> TlsContexts:
         """The current contexts. Unusable files, as in the middle of a renewal, are ignored until they change again."""
-        versions = _versions(self._files)  # taken first, so that a change during the read is noticed next time
-        if versions != self._read:
-            self._read = versions
+        if (version := version_of(self._paths)) != self._version:
+            self._version = version
             try:
                 self._contexts = _proven(load(self._files))
             except OSError as error:
@@ -137,19 +138,6 @@ class Credentials:
             else:
                 _log.info("tls_files_taken", certificate=str(self._files.certificate))
         return self._contexts
-
-
-def _versions(files: TlsFiles) -> tuple[object, ...]:
-    """A value that changes when any of the files is written or replaced."""
-    return tuple(_version(path) for path in (files.certificate, files.key, files.authority, *(files.client or ())))
-
-
-def _version(path: Path) -> tuple[int, ...]:
-    try:
-        found = path.stat()
-    except OSError:
-        return ()
-    return found.st_dev, found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns
 
 
 def _context(files: TlsFiles, protocol: int) -> ssl.SSLContext:

@@ -13,7 +13,7 @@ from garbagetruck.cluster.cleanup.adapters import registry_of
 from garbagetruck.cluster.config.loading import load_settings
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.interface import CleanupResult, Handler, Verdict
-from tests.integration.cleanup.calls import call_of, wait_for_a_new_timestamp
+from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.certificates import HOST, serving, write_certificates
 from tests.integration.cleanup.grpc_service import GrpcService
 from tests.integration.cleanup.http_service import Service
@@ -60,7 +60,6 @@ async def test_a_token_that_changed_in_its_file_is_sent_from_the_next_attempt_on
             await arrived.wait()
             service.answer = plain
             for text in ("Bearer two\n", "", "Bearer three\n"):  # in between it is being written
-                wait_for_a_new_timestamp()
                 token.write_text(text)
                 assert await handler.clean(call_of(handler, ROW)) == CleanupResult.done()
             release.set()
@@ -76,7 +75,6 @@ async def test_a_grpc_service_is_sent_the_changed_token_too(tmp_path: Path) -> N
         table = f'kind = "grpc"\naddress = "{service.address}"\ninsecure_plaintext = true\nmetadata = {{ key = {{ file = "{token}" }} }}'
         async with configured(tmp_path, table) as handler:
             for text in ("one", "two"):
-                wait_for_a_new_timestamp()
                 token.write_text(text)
                 assert await handler.clean(call_of(handler, ROW)) == CleanupResult.done()
     assert [each["key"] for each in service.metadata] == ["one", "two"]
@@ -90,6 +88,5 @@ async def test_certificates_are_read_again_when_they_change(tmp_path: Path) -> N
         tls = f'tls = {{ authority = "{authority}", server_name = "{HOST}" }}'
         async with configured(tmp_path, f'kind = "http"\nbase_url = "{service.url}"\n{tls}') as handler:
             assert (await handler.clean(call_of(handler, ROW))).verdict is Verdict.FAILED
-            wait_for_a_new_timestamp()
             authority.write_bytes((made / "ca.pem").read_bytes())
             assert await handler.clean(call_of(handler, ROW)) == CleanupResult.done()
