@@ -111,8 +111,7 @@ def check_handlers(handlers: Mapping[str, HandlerSettings], *, data_dir: Path | 
 
 def problem_of(error: HandlerSettingsError) -> Problem:
     """The error as a configuration problem."""
-    key = f"handlers.{error.handler}" + (f".{error.option}" if error.option else "")
-    return Problem(key, error.problem, error.remedy)
+    return Problem(error.key, error.problem, error.remedy)
 
 
 # -- The executor's ledger ---------------------------------------------------------------------------------------------

@@ -22,6 +22,7 @@ from typing_extensions import override
 
 from garbagetruck.base.addresses import join_address, split_address
 from garbagetruck.base.durations import DurationError, format_duration, parse_duration_ms
+from garbagetruck.base.problems import ProblemError
 from garbagetruck.base.reading import TextError, check_value
 from garbagetruck.cluster.secret import Secret
 from garbagetruck.storage.postgres.settings import PostgresSettings
@@ -38,16 +39,14 @@ _SIZE = re.compile(r"([0-9]{1,15}) ?(?:([KMGT])iB?)?", re.ASCII)
 _DECIMAL = re.compile(r"[+-]?[0-9]{1,9}(?:\.[0-9]{1,9})?", re.ASCII)
 
 
-class InvalidValueError(ValueError):
+class InvalidValueError(ProblemError, ValueError):
     """A value is not what its setting takes. `problem` says what is wrong, `remedy` what to write instead.
 
     `at` is what to append to the setting's key where only a part of its value is at fault, as in `[1].api`.
     """
 
     def __init__(self, problem: str, remedy: str, *, at: str = "") -> None:
-        super().__init__(f"{problem}; {remedy}")
-        self.problem = problem
-        self.remedy = remedy
+        super().__init__(problem, remedy)
         self.at = at
 
 

@@ -29,6 +29,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import ClassVar
 
+from garbagetruck.base.problems import ProblemError
+
 ABSENT = ""
 """The identity of a target that is not there."""
 
@@ -39,7 +41,7 @@ ERROR_CHARACTERS_MAX = 512
 """Longer errors are cut to this length."""
 
 
-class InvalidParametersError(ValueError):
+class InvalidParametersError(ProblemError, ValueError):
     """The client's parameters name no target. A refusal: nothing was done.
 
     `parameter` is the key at fault ("" when the set of keys is), `problem` says what is wrong, `remedy` what is right.
@@ -47,10 +49,8 @@ class InvalidParametersError(ValueError):
     """
 
     def __init__(self, parameter: str, problem: str, remedy: str) -> None:
-        super().__init__(f"{parameter or 'parameters'}: {problem}; {remedy}")
+        super().__init__(problem, remedy, prefix=f"{parameter or 'parameters'}: ")
         self.parameter = parameter
-        self.problem = problem
-        self.remedy = remedy
 
 
 class ObservationError(Exception):

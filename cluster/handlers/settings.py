@@ -14,6 +14,7 @@ from typing import TypeVar
 import msgspec
 
 from garbagetruck.base.durations import DurationError, format_duration, parse_duration_ms
+from garbagetruck.base.problems import ProblemError
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.secret import reveal, secrets_in
 
@@ -33,15 +34,13 @@ _PATH = re.compile(r"(?P<problem>.*?)(?: - at `\$\.?(?P<path>[^`]*)`)?", re.DOTA
 OptionsT = TypeVar("OptionsT", bound=msgspec.Struct)
 
 
-class HandlerSettingsError(ValueError):
+class HandlerSettingsError(ProblemError, ValueError):
     """A handler cannot be made from its settings. `option` is the key at fault, "" when it is the handler itself."""
 
     def __init__(self, handler: str, option: str, problem: str, remedy: str) -> None:
-        super().__init__(f"handlers.{handler}{'.' if option else ''}{option}: {problem}; {remedy}")
-        self.handler = handler
+        self.key = f"handlers.{handler}.{option}" if option else f"handlers.{handler}"
+        super().__init__(problem, remedy, prefix=f"{self.key}: ")
         self.option = option
-        self.problem = problem
-        self.remedy = remedy
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,6 +19,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from garbagetruck.base.problems import ProblemError
+
 TOML_BYTES_MAX = 1 << 20
 SECRET_BYTES_MAX = 64 << 10
 PEM_BYTES_MAX = 16 << 20
@@ -48,20 +50,17 @@ _piped: dict[tuple[str, int], bytes] = {}
 """The last content of each pipe, by path and inode. Many files are read more than once, and a pipe is then empty."""
 
 
-class TextError(ValueError):
+class TextError(ProblemError, ValueError):
     """The content cannot be used. `problem` continues a sentence that begins with the file's name."""
 
-    def __init__(self, problem: str, remedy: str) -> None:
-        super().__init__(f"{problem}; {remedy}")
-        self.problem, self.remedy = problem, remedy
 
-
-class FileError(OSError):
+class FileError(ProblemError, OSError):
     """A file cannot be used. The message names the file, the problem and the remedy."""
 
     def __init__(self, path: FilePath, problem: str, remedy: str) -> None:
-        super().__init__(f"{os.fspath(path)} {problem}; {remedy}")
-        self.path, self.problem, self.remedy = path, problem, remedy
+        super().__init__(problem, remedy, prefix=f"{os.fspath(path)} ")
+        self.what = f"{os.fspath(path)} {problem}"
+        """The message without the remedy."""
 
     @property
     def is_missing(self) -> bool:
@@ -71,11 +70,6 @@ class FileError(OSError):
     def is_of_content(self) -> bool:
         """Whether the system could open and read it."""
         return self.__cause__ is None
-
-    @property
-    def what(self) -> str:
-        """The message without the remedy."""
-        return f"{os.fspath(self.path)} {self.problem}"
 
 
 def read_bytes(path: FilePath, bytes_max: int) -> bytes:

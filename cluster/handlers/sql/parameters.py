@@ -19,6 +19,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime
 from types import MappingProxyType
 
+from garbagetruck.base.problems import ProblemError
 from garbagetruck.cluster.handlers import CONTROL
 from garbagetruck.cluster.handlers.interface import CleanupCall, InvalidParametersError
 
@@ -153,13 +154,8 @@ _CHANGING_PART = re.compile(r"\(\s*(?:DELETE|UPDATE|INSERT|MERGE|WITH)\b", re.IG
 _FIRST_WORD = re.compile(r"[\s(]*([A-Za-z]+)")
 
 
-class SqlTextError(ValueError):
+class SqlTextError(ProblemError, ValueError):
     """The text is not one statement with named placeholders. `problem` and `remedy` are for the operator."""
-
-    def __init__(self, problem: str, remedy: str) -> None:
-        super().__init__(f"{problem}; {remedy}")
-        self.problem = problem
-        self.remedy = remedy
 
 
 @dataclass(frozen=True, slots=True)
