@@ -29,7 +29,7 @@ from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.targets import TARGET_BYTES_MAX, TARGET_SEGMENTS_MAX
 from garbagetruck.cluster.cleanup.changes import Change, change_between, digest_of
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
-from garbagetruck.cluster.cleanup.wrappers import MakeThread, on_own_loop, reloading, retirable, retire
+from garbagetruck.cluster.cleanup.wrappers import MakeThread, OnOwnLoop, Retirable, reloading, retire
 from garbagetruck.cluster.handlers.blocking import RunBlocking
 from garbagetruck.cluster.handlers.file import Markers, file_handlers
 from garbagetruck.cluster.handlers.grpc import grpc_handlers
@@ -371,7 +371,7 @@ def build_registry(
         """`each` is `first` with the secrets as they are now."""
         handler = _make(each, factory)
         if factory is not built_in.get(each.kind):
-            return handler if make_thread is None else on_own_loop(handler, each.name, make_thread)
+            return handler if make_thread is None else OnOwnLoop(handler, each.name, make_thread)
         if option := change_between(first, each, built_in=True).moved:
             raise HandlerSettingsError(
                 each.name, option, "its file names another place now", "see `garbagetruck status`"
@@ -387,7 +387,7 @@ def build_registry(
                 factory is built_in.get(each.kind),
             )
             is_worker = isinstance(handler, WorkerHandler)  # the executor knows it by its class
-            made.append(Registered(each, handler if is_worker else retirable(handler), is_built_in))
+            made.append(Registered(each, handler if is_worker else Retirable(handler), is_built_in))
         except HandlerSettingsError as error:
             if faults is None:
                 raise

@@ -1,7 +1,7 @@
 """Three wrappers around handlers.
 
-`reloading` replaces a handler when a file that it reads changes. `retirable` lets the registry replace one while calls
-run. `on_own_loop` runs a plug-in on a thread and an event loop of its own, so that it can delay only itself; `here` is
+`reloading` replaces a handler when a file that it reads changes. `Retirable` lets the registry replace one while calls
+run. `OnOwnLoop` runs a plug-in on a thread and an event loop of its own, so that it can delay only itself; `here` is
 the node's loop and `there` is the plug-in's.
 
 Invariants for plug-ins:
@@ -23,7 +23,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mappin
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, ClassVar, Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 import structlog
 from typing_extensions import override
@@ -48,9 +48,11 @@ _log = structlog.get_logger(__name__)
 
 
 class _Wrapper(Handler):
-    """Passes the synchronous methods on."""
+    """Passes all methods on but `observe` and `clean`."""
 
-    _inner: Handler
+    def __init__(self, inner: Handler) -> None:
+        self._inner = inner
+        self.scheme = inner.scheme  # type: ignore[misc]  # one class wraps handlers of any scheme
 
     @override
     def check(self) -> Sequence[str]:
@@ -72,6 +74,18 @@ class _Wrapper(Handler):
     def may_keep(self, parameters: Mapping[str, str]) -> bool:
         return self._inner.may_keep(parameters)
 
+    @override
+    async def start(self) -> None:
+        await self._inner.start()
+
+    @override
+    async def probe(self) -> None:
+        await self._inner.probe()
+
+    @override
+    async def stop(self) -> None:
+        await self._inner.stop()
+
 
 # -- A loop for each plug-in -------------------------------------------------------------------------------------------
 
@@ -80,20 +94,11 @@ class StuckError(AttemptError):
     """Too many earlier calls have not ended. `str()` is for the operator."""
 
 
-def on_own_loop(inner: Handler, name: str, make_thread: MakeThread) -> Handler:
-    """The same handler, run on a loop of its own from `start` to `stop`."""
-
-    class Plugin(_OwnLoop):
-        scheme: ClassVar[str] = inner.scheme
-
-    return Plugin(inner, name, make_thread)
-
-
-class _OwnLoop(_Wrapper):
-    """A proxy on the node's loop that forwards coroutines to the plug-in's loop."""
+class OnOwnLoop(_Wrapper):
+    """A proxy on the node's loop that forwards coroutines to the plug-in's loop, which runs from `start` to `stop`."""
 
     def __init__(self, inner: Handler, name: str, make_thread: MakeThread) -> None:
-        self._inner = inner
+        super().__init__(inner)
         self._name = name
         self._make_thread = make_thread
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -264,13 +269,7 @@ def reloading(settings: HandlerSettings, make: Make, run_blocking: RunBlocking) 
     except Exception as error:  # plug-in code
         problem, remedy = f"its watched_files() raised {error!r}", "correct the distribution it comes from"
         raise HandlerSettingsError(settings.name, "", problem, remedy) from error
-    if not files:
-        return first
-
-    class Reloading(_Reloading):
-        scheme: ClassVar[str] = first.scheme
-
-    return Reloading(first, settings, files, make, run_blocking)
+    return _Reloading(first, settings, files, make, run_blocking) if files else first
 
 
 class _Reloading(_Wrapper):
@@ -283,6 +282,7 @@ class _Reloading(_Wrapper):
     def __init__(
         self, first: Handler, settings: HandlerSettings, files: Sequence[str], make: Make, run_blocking: RunBlocking
     ) -> None:
+        super().__init__(first)
         self._adopt(first)
         self._settings = settings
         self._look = partial(version_of, [Path(each) for each in files])
@@ -308,10 +308,6 @@ class _Reloading(_Wrapper):
     async def probe(self) -> None:
         async with self._current() as handler:
             await handler.probe()
-
-    @override
-    async def stop(self) -> None:
-        await self._inner.stop()
 
     @override
     async def observe(self, parameters: Mapping[str, str]) -> str:
@@ -382,43 +378,22 @@ class _Reloading(_Wrapper):
 # -- Replacing a handler when its options change -----------------------------------------------------------------------
 
 
-def retirable(inner: Handler) -> Handler:
-    """The same handler, which `retire` can take out of service."""
-
-    class Retirable(_Retirable):
-        scheme: ClassVar[str] = inner.scheme
-
-    return Retirable(inner)
-
-
 async def retire(handler: Handler, successor: Handler | None) -> None:
     """Return when the handler's calls have ended. An attempt that has only observed so far cleans with `successor`."""
-    if isinstance(handler, _Retirable):
+    if isinstance(handler, Retirable):
         handler.successor = successor
         await handler.idle.wait()
 
 
-class _Retirable(_Wrapper, BatchHandler):
-    """Counts the calls that run. Runs on the node's loop."""
+class Retirable(_Wrapper, BatchHandler):
+    """Counts the calls that run, so that `retire` can take the handler out of service. Runs on the node's loop."""
 
     def __init__(self, inner: Handler) -> None:
-        self._inner = inner
+        super().__init__(inner)
         self._calls = 0
         self.successor: Handler | None = None
         self.idle = asyncio.Event()
         self.idle.set()
-
-    @override
-    async def start(self) -> None:
-        await self._inner.start()
-
-    @override
-    async def probe(self) -> None:
-        await self._inner.probe()
-
-    @override
-    async def stop(self) -> None:
-        await self._inner.stop()
 
     @override
     async def observe(self, parameters: Mapping[str, str]) -> str:

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from structlog.testing import capture_logs
 
 from garbagetruck.cluster.cleanup.meter import AttemptEnd
-from garbagetruck.cluster.cleanup.wrappers import on_own_loop
+from garbagetruck.cluster.cleanup.wrappers import OnOwnLoop
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.http import http_handlers
 from garbagetruck.cluster.handlers.interface import ABSENT, CleanupResult, Keep, NotYet, ObservationError
@@ -72,7 +72,7 @@ async def test_i14_a_kept_target_is_passed_over_and_the_others_are_cleaned(rows,
 @pytest.mark.parametrize(("hook", "ends"), [("on_observe", []), ("on_clean", [AttemptEnd.KEEP])])
 async def test_i14_a_plug_in_keeps_the_whole_resource(rows, blobs, hook, ends):
     setattr(rows, hook, raising(Keep("confirmed \udc80")))
-    plug_in = on_own_loop(rows, "rows", lambda run, name: threading.Thread(target=run, name=name, daemon=True))
+    plug_in = OnOwnLoop(rows, "rows", lambda run, name: threading.Thread(target=run, name=name, daemon=True))
     async with leader_with(rows=plug_in, blobs=blobs) as leader:
         assert leader.registry.may_keep(*ROW)
         with capture_logs() as logs:

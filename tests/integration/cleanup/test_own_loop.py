@@ -12,7 +12,7 @@ from typing_extensions import override
 
 from garbagetruck.cluster.cleanup import wrappers
 from garbagetruck.cluster.cleanup.registry import build_registry
-from garbagetruck.cluster.cleanup.wrappers import CALLS_LEFT_MAX, on_own_loop
+from garbagetruck.cluster.cleanup.wrappers import CALLS_LEFT_MAX, OnOwnLoop
 from garbagetruck.cluster.config.executor import ExecutorSettings
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler, ObservationError, Verdict
@@ -38,7 +38,7 @@ async def its_thread_has_ended() -> None:
 
 @asynccontextmanager
 async def started(inner: Handler) -> AsyncIterator[Handler]:
-    handler = on_own_loop(inner, "probe", make_thread)
+    handler = OnOwnLoop(inner, "probe", make_thread)
     await handler.start()
     try:
         yield handler
@@ -210,10 +210,10 @@ async def test_a_plug_in_that_does_not_start_says_so_and_leaves_no_thread(monkey
             await asyncio.Event().wait()
 
     with pytest.raises(OSError, match="no disk"):
-        await on_own_loop(Refusing(), "probe", make_thread).start()
+        await OnOwnLoop(Refusing(), "probe", make_thread).start()
     monkeypatch.setattr(wrappers, "START_S_MAX", 0.1)
     with pytest.raises(OSError, match=r"handlers\.probe: it did not start in"):
-        await on_own_loop(Hanging(), "probe", make_thread).start()
+        await OnOwnLoop(Hanging(), "probe", make_thread).start()
     await its_thread_has_ended()
 
 
@@ -228,7 +228,7 @@ async def test_a_plug_in_that_blocks_for_ever_is_left_behind_when_the_node_stops
         return CleanupResult.done()
 
     monkeypatch.setattr(wrappers, "STOP_S_MAX", 0.05)
-    handler = on_own_loop(cleaning(block), "probe", make_thread)
+    handler = OnOwnLoop(cleaning(block), "probe", make_thread)
     await handler.start()
     attempt = asyncio.create_task(handler.clean(call_of(handler, NAMED)))
     assert await asyncio.to_thread(blocked.wait, 10)
@@ -279,5 +279,5 @@ def test_only_plug_ins_get_a_loop_of_their_own() -> None:
         settings, run_blocking=run_directly, find_factory=lambda _kind: factory, make_thread=make_thread
     )
     kinds = {name: type(found.handler._inner).__name__ for name in registry.names if (found := registry.find(name))}
-    assert kinds == {"mine": "Plugin", "files": "FileHandler"}
+    assert kinds == {"mine": "OnOwnLoop", "files": "FileHandler"}
     assert made == [{}]

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 import pytest
 
 from garbagetruck.cluster.cleanup.registry import Registered, build_registry
-from garbagetruck.cluster.cleanup.wrappers import on_own_loop
+from garbagetruck.cluster.cleanup.wrappers import OnOwnLoop
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.interface import ObservationError
 from garbagetruck.cluster.handlers.settings import EMBARGO_MS, HandlerSettings
@@ -67,7 +67,7 @@ def test_a_plug_in_is_asked_through_its_loop_and_one_that_fails_to_say_cannot_fe
 ) -> None:
     handler = ProbeHandler()
     settings = HandlerSettings(name="a", kind="probe", options={})
-    registered = Registered(settings, on_own_loop(handler, "a", lambda *_: pytest.fail("no thread is needed")))
+    registered = Registered(settings, OnOwnLoop(handler, "a", lambda *_: pytest.fail("no thread is needed")))
     assert registered.embargo_ms({}) == 0
     handler.can_fence = False
     assert registered.embargo_ms({}) == EMBARGO_MS

@@ -23,7 +23,7 @@ from garbagetruck.cluster.cleanup.registry import (
     build_registry,
     installed_factory,
 )
-from garbagetruck.cluster.cleanup.wrappers import on_own_loop, reloading
+from garbagetruck.cluster.cleanup.wrappers import OnOwnLoop, reloading
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.interface import Handler, InvalidParametersError
 from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError
@@ -287,7 +287,7 @@ async def test_a_handler_that_does_not_stop_keeps_no_other_from_it() -> None:
 
 def test_a_wrapper_passes_all_of_its_methods_on() -> None:
     before = (
-        on_own_loop(ProbeHandler(), "probe", threading.Thread),
+        OnOwnLoop(ProbeHandler(), "probe", threading.Thread),
         reloading(settings(key=Secret("text", Path("/key"))), lambda each: ProbeHandler(each.name), run_directly),
     )
     methods = {name for name, each in vars(Handler).items() if inspect.isfunction(each) and not name.startswith("_")}
@@ -298,7 +298,7 @@ def test_a_wrapper_passes_all_of_its_methods_on() -> None:
 @pytest.mark.parametrize("own", ["/healthz", lambda _self, _url: True, lambda _self: True])
 async def test_a_plug_in_that_uses_the_name_probe_for_something_else_serves(own: object) -> None:
     plug_in = type("Released", (ProbeHandler,), {"probe": own})()
-    handler = on_own_loop(plug_in, "probe", lambda run, name: threading.Thread(target=run, name=name, daemon=True))
+    handler = OnOwnLoop(plug_in, "probe", lambda run, name: threading.Thread(target=run, name=name, daemon=True))
     registry = HandlerRegistry([Registered(settings(), handler)])
     await registry.start()
     await registry.stop()
