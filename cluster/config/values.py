@@ -20,7 +20,7 @@ from typing import Any, Generic, TypeVar
 
 from typing_extensions import override
 
-from garbagetruck.base.addresses import join_address, split_address
+from garbagetruck.base.addresses import is_loopback, join_address, split_address
 from garbagetruck.base.durations import DurationError, format_duration, parse_duration_ms
 from garbagetruck.base.problems import ProblemError
 from garbagetruck.base.reading import TextError, check_value
@@ -79,10 +79,7 @@ class Address:
     @property
     def is_loopback(self) -> bool:
         """Whether the address can only refer to this machine."""
-        try:
-            return ipaddress.ip_address(self.host).is_loopback
-        except ValueError:
-            return self.host == "localhost"
+        return is_loopback(self.host)
 
 
 def parse_address(text: object) -> Address:

@@ -28,6 +28,7 @@ from urllib.parse import SplitResult, urlsplit
 import msgspec
 from typing_extensions import override
 
+from garbagetruck.base.printing import without_secrets
 from garbagetruck.base.reading import FileError, pem_path, read_pem
 from garbagetruck.cluster.handlers import check_keys
 from garbagetruck.cluster.handlers.blocking import RunBlocking
@@ -199,11 +200,6 @@ def plain_host(host: str) -> str:
     return str(ipaddress.ip_address(host)) if _is_address(host) else host.lower().rstrip(".")
 
 
-def is_loopback(host: str) -> bool:
-    """Whether a host is `localhost` or a loopback address. Resolves nothing."""
-    return ipaddress.ip_address(host).is_loopback if _is_address(host) else host == "localhost"
-
-
 def _is_address(host: str) -> bool:
     try:
         ipaddress.ip_address(host)
@@ -230,7 +226,6 @@ AGAIN_S_MIN, AGAIN_S_MAX = 1.0, 86_400.0
 """Bounds for the delay that a service asks for."""
 SECRET_CHARACTERS_MIN = 8
 """Shorter words, such as `Bearer`, are no secrets."""
-HIDDEN = "[hidden]"
 
 
 def secrets_in(values: Iterable[str]) -> tuple[str, ...]:
@@ -241,9 +236,7 @@ def secrets_in(values: Iterable[str]) -> tuple[str, ...]:
 
 def shown(answer: bytes | str, secrets: Sequence[str] = ()) -> str:
     """Return `: ` and the beginning of an answer on one line, with `secrets` hidden. Empty for an empty answer."""
-    given = answer.decode("utf-8", "replace") if isinstance(answer, bytes) else answer
-    for secret in secrets:
-        given = given.replace(secret, HIDDEN)
+    given = without_secrets(answer.decode("utf-8", "replace") if isinstance(answer, bytes) else answer, secrets)
     text = "".join(each if each.isprintable() else " " for each in given[: 4 * ANSWER_CHARACTERS_SHOWN])
     text = " ".join(text.split())[:ANSWER_CHARACTERS_SHOWN]
     return f": {text}" if text else ""

@@ -63,11 +63,6 @@ class PeerNames:
         return node_id in self.dns or any(_node_of(uri) == (cluster_id, node_id) for uri in self.uris)
 
 
-def spiffe_id(*, trust_domain: str, cluster_id: str, node_id: str) -> str:
-    """The URI that identifies a node."""
-    return f"spiffe://{trust_domain}/{_PRODUCT}/{cluster_id}/{node_id}"
-
-
 def names_of(secured: ssl.SSLObject | None) -> PeerNames | None:
     """The names in the peer's verified certificate; None without TLS."""
     if secured is None:

@@ -3,6 +3,7 @@
 A host is held without brackets. The caller decides which hosts it accepts, and names its own key or flag.
 """
 
+import ipaddress
 import re
 import socket
 
@@ -29,6 +30,14 @@ def split_address(address: str) -> tuple[str, int]:
 def join_address(host: str, port: int) -> str:
     """The reverse of `split_address`: an IPv6 host gets its brackets."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def is_loopback(host: str) -> bool:
+    """Whether a host is `localhost` or a loopback address. Resolves nothing."""
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
 
 
 def listening_host(host: str) -> str:

@@ -1,6 +1,9 @@
-"""Prints times, and users' text, which must not begin a line, move the cursor or reverse the rest."""
+"""Prints times, and others' text, which must not show a secret, begin a line, move the cursor or reverse the rest."""
 
 import time
+from collections.abc import Iterable
+
+HIDDEN = "[hidden]"
 
 
 def printable(text: str) -> str:
@@ -8,6 +11,12 @@ def printable(text: str) -> str:
     if text.isprintable():
         return text
     return "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
+
+
+def without_secrets(text: str, secrets: Iterable[str]) -> str:
+    for secret in secrets:
+        text = text.replace(secret, HIDDEN)
+    return text
 
 
 def format_moment(wall_ms: int) -> str:

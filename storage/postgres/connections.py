@@ -23,6 +23,7 @@ from typing import Any
 
 import asyncpg
 
+from garbagetruck.base.printing import without_secrets
 from garbagetruck.storage.errors import (
     SchemaTooNew,
     SchemaTooOld,
@@ -39,7 +40,6 @@ from garbagetruck.storage.postgres.settings import PostgresSettings
 
 # -- Translating errors ------------------------------------------------------------------------------------------------
 
-HIDDEN = "[hidden]"
 MESSAGE_LENGTH_MAX = 500
 
 # By SQLSTATE, whole or its class: https://www.postgresql.org/docs/current/errcodes-appendix.html
@@ -68,14 +68,7 @@ def translated(error: BaseException, doing: str, secrets: tuple[str, ...]) -> St
     if kind is None:
         return None
     message = str(error) or type(error).__name__
-    return kind(f"{doing} in PostgreSQL: {hiding(message, secrets)[:MESSAGE_LENGTH_MAX]}")
-
-
-def hiding(message: str, secrets: tuple[str, ...]) -> str:
-    """Replace every secret in the text."""
-    for secret in secrets:
-        message = message.replace(secret, HIDDEN)
-    return message
+    return kind(f"{doing} in PostgreSQL: {without_secrets(message, secrets)[:MESSAGE_LENGTH_MAX]}")
 
 
 def _kind_of(error: BaseException) -> type[StorageFailed] | None:
@@ -234,7 +227,7 @@ class Connections:
             failed = translated(error, doing, self._secrets)
             if failed is None:
                 raise
-            has_secret = hiding(str(error), self._secrets) != str(error)
+            has_secret = without_secrets(str(error), self._secrets) != str(error)
             raise failed from (None if has_secret else error)
 
     def _read_password(self) -> str:

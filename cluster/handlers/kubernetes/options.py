@@ -19,9 +19,10 @@ from pathlib import Path
 
 import msgspec
 
+from garbagetruck.base.addresses import is_loopback
 from garbagetruck.cluster.handlers import check_keys, check_plain_name
 from garbagetruck.cluster.handlers.interface import InvalidParametersError
-from garbagetruck.cluster.handlers.services import is_loopback, split_url
+from garbagetruck.cluster.handlers.services import split_url
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError, read_options
 
 SCHEME = "kubernetes"

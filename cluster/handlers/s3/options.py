@@ -22,9 +22,10 @@ from urllib.parse import quote
 import msgspec
 from typing_extensions import override
 
+from garbagetruck.base.addresses import is_loopback
 from garbagetruck.cluster.handlers import CONTROL, PLAIN_NAME, RESERVED_PREFIX, check_keys, check_plain_name
 from garbagetruck.cluster.handlers.interface import InvalidParametersError
-from garbagetruck.cluster.handlers.services import is_loopback, split_url
+from garbagetruck.cluster.handlers.services import split_url
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError, read_duration_ms, read_options
 
 # -- The operator's options --------------------------------------------------------------------------------------------

@@ -19,9 +19,9 @@ from typing import Any
 import asyncpg
 
 from garbagetruck.base.durations import parse_duration_ms
+from garbagetruck.base.printing import HIDDEN, without_secrets
 from garbagetruck.cluster.handlers import AttemptError
 from garbagetruck.cluster.handlers.interface import Keep, NotYet
-from garbagetruck.cluster.handlers.services import HIDDEN
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.handlers.sql.options import SqlOptions, read_password
 from garbagetruck.cluster.handlers.sql.parameters import ACCEPTED, BUILT_IN, Convert, ParameterKind, SqlText
@@ -238,9 +238,7 @@ class Connections:
         said = str(error)
         if isinstance(error, asyncpg.IntegrityConstraintViolationError) and error.detail:
             said = said.replace(error.detail, HIDDEN)  # it may be the whole row
-        said = " ".join(said.split()) or type(error).__name__
-        for secret in self._secrets:
-            said = said.replace(secret, HIDDEN)
+        said = without_secrets(" ".join(said.split()) or type(error).__name__, self._secrets)
         said = said[:MESSAGE_CHARACTERS_MAX] + (f" ({state})" if state else "")
         kind = ConflictError if isinstance(error, _CONFLICTS) else AttemptError
         return kind(said, retryable=retryable, of_target=of_target)

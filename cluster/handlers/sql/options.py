@@ -17,10 +17,10 @@ from urllib.parse import quote
 import msgspec
 from typing_extensions import override
 
+from garbagetruck.base.addresses import is_loopback
 from garbagetruck.base.reading import FileError, read_secret
 from garbagetruck.cluster.handlers import PLAIN_NAME, check_plain_name
 from garbagetruck.cluster.handlers.interface import InvalidParametersError
-from garbagetruck.cluster.handlers.services import is_loopback
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError, read_duration_ms, read_options
 from garbagetruck.cluster.handlers.sql.parameters import (
     BUILT_IN,

@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 
 from garbagetruck.cli.app import app
 from garbagetruck.cluster.access.issuing import TRUST_DOMAIN
-from garbagetruck.cluster.raft.tls import PeerNames, TlsFiles, load, spiffe_id
+from garbagetruck.cluster.raft.tls import PeerNames, TlsFiles, load
 
 
 def init(folder: Path, *arguments: str) -> tuple[int, str]:
@@ -33,9 +33,7 @@ def test_each_node_gets_a_certificate_that_speaks_for_it_and_a_key_that_only_its
         load(files)
         assert f'tls_certificate = "{files.certificate}"' in said
         assert stat.S_IMODE(files.key.stat().st_mode) == 0o600
-        assert uris(files.certificate) == [
-            spiffe_id(trust_domain=TRUST_DOMAIN, cluster_id="production", node_id=node_id)
-        ]
+        assert uris(files.certificate) == [f"spiffe://{TRUST_DOMAIN}/garbagetruck/production/{node_id}"]
         names = PeerNames(frozenset(uris(files.certificate)), frozenset())
         assert names.speak_for(cluster_id="production", node_id=node_id)
         assert not names.speak_for(cluster_id="production", node_id="n9")

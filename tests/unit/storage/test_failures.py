@@ -5,8 +5,9 @@ import ssl
 import asyncpg
 import pytest
 
+from garbagetruck.base.printing import HIDDEN
 from garbagetruck.storage import errors
-from garbagetruck.storage.postgres.connections import HIDDEN, translated
+from garbagetruck.storage.postgres.connections import translated
 
 
 @pytest.mark.parametrize(
