@@ -1,7 +1,6 @@
 """`garbagetruck access`: make a token, check a grants file, and show your own grant."""
 
 import datetime as dt
-from dataclasses import asdict
 from itertools import islice
 from pathlib import Path
 from typing import Annotated
@@ -85,7 +84,7 @@ def check(
     valid = f"{file} is valid: {counted(len(parsed.by_name), 'grant')}, digest {parsed.digest}"
     if not offline:
         try:
-            fields |= asdict(call(invocation, lambda truck: truck.access.check(content)))
+            fields |= shapes.to_json(call(invocation, lambda truck: truck.access.check(content)))
         except typer.Exit:
             note(f"{valid}. Its effect on leases was not checked; --offline skips that.")
             raise
@@ -102,9 +101,8 @@ def check(
 def who(invocation: Invocation) -> None:
     """Show which grant your token or certificate proves, and what it may do."""
     identity = call(invocation, lambda truck: truck.access.who())
-    grant, expires_at = identity.grant, shapes.moment(identity.expires_wall_ms)
+    grant, fields = identity.grant, shapes.to_json(identity)
     if invocation.output.is_structured:
-        fields = {"mode": identity.mode, "grant": grant and asdict(grant), "expires_at": expires_at}
         print_one(invocation.output, fields, (), "")
         return
     if invocation.output is Output.NAME:
@@ -122,5 +120,5 @@ def who(invocation: Invocation) -> None:
             lines["cleanups"] = ", ".join(grant.cleanups) or "none"
         if "lease" in grant.verbs:
             lines["holders"] = ", ".join(grant.holders)
-        lines["expires"] = local_time(expires_at) or "never"
+        lines["expires"] = local_time(fields["expires_at"]) or "never"
     say("\n".join(printable(f"{name:<12}{value}") for name, value in lines.items()))

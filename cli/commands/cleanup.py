@@ -177,7 +177,7 @@ def list_(
     if ResourceState.CLEANED in states:
         _print_record(invocation, listing)
     else:
-        print_listing(invocation, "cleanups", listing, shapes.cleanup, _columns(invocation), "resource")
+        print_listing(invocation, "cleanups", listing, shapes.to_json, _columns(invocation), "resource")
 
 
 def _columns(invocation: Invocation, columns: Sequence[Column] = COLUMNS) -> list[Column]:
@@ -211,9 +211,8 @@ def _time(wall_ms: int | None) -> dt.datetime | None:
 
 def _print_record(invocation: Invocation, listing: Callable[[Truck, int], Listing[PendingCleanup]]) -> None:
     """Print the record of deletions and how far back it reaches, since earlier deletions are not listed."""
-    reach = print_listing(
-        invocation, "cleanups", listing, shapes.done, RECORD_COLUMNS, "resource", closing=shapes.record_reach
-    )
+    done = partial(shapes.to_json, shape=shapes.DONE)
+    reach = print_listing(invocation, "cleanups", listing, done, RECORD_COLUMNS, "resource", closing=shapes.to_json)
     if invocation.output.is_structured:
         return
     since = time_or_cluster_time(reach["record_since_at"], reach["record_since_ms"])
@@ -230,7 +229,7 @@ def _print_record(invocation: Invocation, listing: Callable[[Truck, int], Listin
 def get(invocation: Invocation, resource: Name) -> None:
     """Show the pending cleanup of one resource."""
     record = call(invocation, lambda truck: truck.cleanups.get(resource))
-    print_one(invocation.output, shapes.cleanup(record), _columns(invocation), "resource")
+    print_one(invocation.output, shapes.to_json(record), _columns(invocation), "resource")
 
 
 @command(
@@ -251,7 +250,7 @@ def preview(
     listing = across_namespaces(
         invocation, lambda truck, size: truck.cleanups.preview(within=within / 1_000, page_size=size)
     )
-    rows, more = fetch(invocation, listing, shapes.cleanup)
+    rows, more = fetch(invocation, listing, shapes.to_json)
     rows.sort(key=lambda each: each["due_ms"] or 0)
     columns = _columns(invocation, with_namespace(PREVIEW_COLUMNS) if invocation.all_namespaces else PREVIEW_COLUMNS)
     print_list(invocation.output, "cleanups", rows, columns, "resource", more)
@@ -514,7 +513,7 @@ async def _read_to_erase(truck: Truck, invocation: Invocation) -> Resource:
     with suppress(Refused):  # the read below reports it
         story = await truck.resources.explain(resource)
         if story.resource and story.resource.trash_until_wall_ms:
-            note(f"Warning: {resource} is {shapes.in_trash(shapes.resource(story.resource))}. {TO_PURGE}")
+            note(f"Warning: {resource} is {shapes.in_trash(shapes.to_json(story.resource))}. {TO_PURGE}")
         if story.kept:
             erase = completed(about(invocation, resource, cleanups_in(story.resource)), ERASING)
             note(f"Warning: {resource} was kept, and what was kept stays. {erase}")
@@ -704,7 +703,7 @@ def _settle(invocation: Bulk, verdict: Verdict, reason: str, actor: str, *, reta
     elif retarget:
         note(f"No such dead letter of namespace {invocation.namespace} has a new target; -n names another namespace.")
     if invocation.dry_run:
-        rows = [shapes.cleanup(each) for each in found]
+        rows = [shapes.to_json(each) for each in found]
         print_list(invocation.output, "cleanups", rows, MOVES if retarget else COLUMNS, "resource")
         note(f"{chosen} would be {will}. Nothing was changed.")
         return

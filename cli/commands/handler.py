@@ -1,7 +1,6 @@
 """`garbagetruck handler`: show the leader's handlers, their workers, and what waits for them."""
 
 from collections.abc import Sequence
-from dataclasses import asdict
 
 import typer
 
@@ -10,6 +9,7 @@ from garbagetruck.cli.arguments.flags import Invocation, Output, command
 from garbagetruck.cli.calling import call
 from garbagetruck.cli.output.advice import advised, quoted
 from garbagetruck.cli.output.render import Column, Fields, note, print_list, print_rows, say
+from garbagetruck.cli.output.shapes import to_json
 from garbagetruck.client import Handler, Truck
 from garbagetruck.cluster.access.grants import ALL, READ
 
@@ -55,7 +55,7 @@ def list_(invocation: Invocation) -> None:
     """List handlers, their workers and their waiting cleanups."""
     handlers, sees_all = call(invocation, _read)
     rows: list[Fields] = [
-        {key: value if sees_all or key in PUBLIC else None for key, value in _shape(each).items()} for each in handlers
+        {key: value if sees_all or key in PUBLIC else None for key, value in to_json(each).items()} for each in handlers
     ]
     print_list(invocation.output, "handlers", rows, COLUMNS if sees_all else COLUMNS[:2], "name")
     if not sees_all:
@@ -76,13 +76,6 @@ async def _read(truck: Truck) -> tuple[Sequence[Handler], bool]:
     if identity.mode != "enforce" or (grant := identity.grant) is None:
         return handlers, True
     return handlers, READ in grant.verbs and ALL in grant.namespaces and not grant.resources
-
-
-def _shape(handler: Handler) -> Fields:
-    fields = asdict(handler)
-    for each in (fields, *fields["workers"]):
-        each.update({key: None for key, value in each.items() if value == ""})
-    return fields
 
 
 def _print_part(output: Output, handlers: Sequence[Fields], key: str, count: str, columns: Sequence[Column]) -> None:

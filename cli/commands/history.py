@@ -18,7 +18,7 @@ from garbagetruck.cli.calling import PAGE_ITEMS_MAX, call, with_namespace
 from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.advice import advised
 from garbagetruck.cli.output.render import Column, Fields, ListPrinter, local_time, note
-from garbagetruck.client import History, HistoryOutcome, HistoryRow, Truck
+from garbagetruck.client import History, HistoryOutcome, Truck
 from garbagetruck.client.errors import GarbageTruckError
 
 app = typer.Typer()
@@ -89,7 +89,7 @@ def history(
         since=_datetime(since) if since else None,
         until=_datetime(until) if until else None,
     )
-    printer.finish(found.next_page_token, **_coverage_fields(found))
+    printer.finish(found.next_page_token, **shapes.to_json(found))
     if not invocation.output.is_structured:
         note(*_coverage_lines(invocation, found), *_hints(invocation, target, has_rows=bool(printer.printed)))
 
@@ -110,7 +110,7 @@ def _print_rows(invocation: Invocation, printer: ListPrinter, **filters: Any) ->
             found = await truck.cleanups.history(
                 **filters, all_namespaces=invocation.all_namespaces, limit=size, page_token=token
             )
-            printer.add(list(map(_row_fields, found.rows)))
+            printer.add(list(map(shapes.to_json, found.rows)))
             if not (token := found.next_page_token) or printer.printed >= limit:
                 return found
 
@@ -120,35 +120,6 @@ def _print_rows(invocation: Invocation, printer: ListPrinter, **filters: Any) ->
         if printer.printed and isinstance(ended.__cause__, GarbageTruckError):
             note(f"The list is incomplete: it broke off after {counted(printer.printed, 'row')}.")
         raise
-
-
-def _row_fields(row: HistoryRow) -> Fields:
-    return {
-        "resource": row.resource,
-        "namespace": row.namespace,
-        "at": _exact(row.at_wall_ms),
-        "outcome": row.outcome.value,
-        "handler": row.handler,
-        "target": row.target,
-        "generation": row.generation,
-        "step": row.step,
-        "last_holder": row.last_holder or None,
-        "labels": dict(row.labels),
-        "actor": row.actor or None,
-        "trash_until_at": _exact(row.trash_until_wall_ms),
-    }
-
-
-def _coverage_fields(found: History) -> Fields:
-    return {
-        "history_since_at": _exact(found.history_since_wall_ms),
-        "history_until_at": _exact(found.history_until_wall_ms),
-        "gaps": [
-            {"since_at": _exact(each.since_wall_ms), "until_at": _exact(each.until_wall_ms), "reason": each.reason}
-            for each in found.gaps
-        ],
-        "limited_by_grant": found.limited_by_grant,
-    }
 
 
 def _outcome(row: Fields) -> str:
@@ -185,10 +156,6 @@ def _hints(invocation: Invocation, target: str, *, has_rows: bool) -> Iterator[s
 
 def _datetime(wall_ms: int) -> dt.datetime:
     return dt.datetime.fromtimestamp(wall_ms / 1_000, dt.UTC)
-
-
-def _exact(wall_ms: int) -> str | None:
-    return _datetime(wall_ms).isoformat(timespec="milliseconds") if wall_ms else None
 
 
 def _rounded_down(wall_ms: int) -> str:

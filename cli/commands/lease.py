@@ -120,7 +120,8 @@ def acquire(  # noqa: PLR0917  # typer reads flags from parameters
     wanted = _acquire_arguments(ttl, holder, cleanup, label, grace, existing=existing, unkeep=unkeep, root=root)
 
     async def work(truck: Truck) -> shapes.Fields:
-        return shapes.acquired(await _acquire(truck, invocation, resource, **wanted))
+        lease = await _acquire(truck, invocation, resource, **wanted)
+        return shapes.lease(lease) | {"kept": lease.kept, "contains_kept": lease.contains_kept}
 
     fields = call(as_sign_of_life(invocation), work)
     print_one(invocation.output, fields, (*COLUMNS, Column("KEPT")) if fields["kept"] else COLUMNS, "id")
@@ -457,14 +458,14 @@ def list_sessions(
     def listing(truck: Truck, size: int) -> Listing[SessionRecord]:
         return truck.sessions.list(holder=holder, page_size=size)
 
-    print_listing(invocation, "sessions", across_namespaces(invocation, listing), shapes.session, SESSION_COLUMNS, "id")
+    print_listing(invocation, "sessions", across_namespaces(invocation, listing), shapes.to_json, SESSION_COLUMNS, "id")
 
 
 @command(session_app, "get", examples=["garbagetruck session get ID -o json"])
 def get_session(invocation: Invocation, session_id: SessionId) -> None:
     """Show one session, also for some time after its end."""
     record = call(invocation, lambda truck: truck.sessions.get(session_id))
-    print_one(invocation.output, shapes.session(record), SESSION_COLUMNS, "id")
+    print_one(invocation.output, shapes.to_json(record), SESSION_COLUMNS, "id")
 
 
 @command(session_app, "close", MUTATION, CONFIRMATION, examples=["garbagetruck session close ID --yes"])

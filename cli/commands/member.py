@@ -39,7 +39,7 @@ WaitTimeout = Annotated[int, duration("--wait-timeout", help="Then exit with 7. 
 def list_(invocation: Invocation) -> None:
     """List the members of the cluster. `status` shows their health."""
     members = call(invocation, lambda truck: truck.members())
-    print_list(invocation.output, "members", [shapes.member(each) for each in members], COLUMNS, "id")
+    print_list(invocation.output, "members", list(map(shapes.to_json, members)), COLUMNS, "id")
 
 
 def _address(text: str) -> object:
@@ -87,7 +87,7 @@ def add(  # noqa: PLR0917  # typer reads flags from parameters
         return added
 
     record = call(invocation, work)
-    print_done(invocation.output, shapes.member(record), "id", f"{member_id} is a {record.role}")
+    print_done(invocation.output, shapes.to_json(record), "id", f"{member_id} is a {record.role}")
 
 
 @command(app, "remove", MUTATION, examples=["garbagetruck member remove n3", "garbagetruck member remove n3 --no-wait"])
@@ -120,7 +120,7 @@ def remove(
 
     record = call(invocation, work)
     done = f"{member_id} is gone" if wait else f"{member_id} leaves"
-    now = {**shapes.member(record), "role": "gone" if wait else "leaving"}
+    now = {**shapes.to_json(record), "role": "gone" if wait else "leaving"}
     print_done(invocation.output, now, "id", done)
 
 

@@ -58,14 +58,14 @@ def list_(invocation: Invocation) -> None:
     def listing(truck: Truck, size: int) -> Listing[Namespace]:
         return truck.namespaces.list(page_size=size)
 
-    print_listing(invocation, "namespaces", listing, shapes.namespace, COLUMNS, "namespace")
+    print_listing(invocation, "namespaces", listing, shapes.to_json, COLUMNS, "namespace")
 
 
 @command(app, "get", examples=["garbagetruck namespace get default -o yaml"])
 def get(invocation: Invocation, name: Name = "") -> None:
     """Show a namespace's limits, settings and usage."""
     record = call(invocation, lambda truck: truck.namespaces.get(name))
-    print_one(invocation.output, shapes.namespace(record), COLUMNS, "namespace")
+    print_one(invocation.output, shapes.to_json(record), COLUMNS, "namespace")
 
 
 @command(
@@ -200,7 +200,7 @@ def limits_(
         )
     if given:
         call(invocation, lambda truck: truck.namespaces.set_limits(**given))
-    shown = {name: getattr(before.bounds, name) or None for name in wanted}
-    shown |= {"keeps_mib_max": before.bounds.keeps_mib_max} | given  # 0 is a value of this one
+    bounds = shapes.to_json(before.bounds) | given
+    shown = {name: bounds[name] for name in wanted}
     columns = [Column(name.upper().replace("_", " ")) for name in wanted]
     print_one(invocation.output, shown, columns, "namespaces_max")

@@ -107,7 +107,7 @@ def list_(
         )
         return _with_hold(found, hold)
 
-    print_listing(invocation, "resources", across_namespaces(invocation, listing), shapes.resource, COLUMNS, "resource")
+    print_listing(invocation, "resources", across_namespaces(invocation, listing), shapes.to_json, COLUMNS, "resource")
 
 
 @command(app, "get", examples=["garbagetruck resource get uploads/42 -o yaml"])
@@ -117,7 +117,7 @@ def get(invocation: Invocation, resource: Name) -> None:
     JSON and YAML also show its leases and holds.
     """
     record = call(invocation, lambda truck: truck.resources.get(resource))
-    print_one(invocation.output, shapes.resource(record), COLUMNS, "resource")
+    print_one(invocation.output, shapes.to_json(record), COLUMNS, "resource")
 
 
 @command(
@@ -289,43 +289,26 @@ UNITS_MS = (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000))
 
 
 def story_fields(name: str, story: Story) -> shapes.Fields:
-    resource = None if story.resource is None else shapes.resource(story.resource)
-    if resource is not None and story.resource is not None:
-        resource["leases"] = [_held(each, story.clock_ms) for each in story.resource.leases]
-    return {
-        "name": name,
-        "summary": story.summary,
-        "resource": resource,
-        "obstacles": [
-            {"kind": each.kind, "description": each.description, "until_ms": each.until_ms or None}
-            for each in story.obstacles
-        ],
-        "history": [shapes.event(each) for each in story.history],
-        "ended_leases": [_ended(each, story.clock_ms) for each in story.ended_leases],
-        "clock_ms": story.clock_ms,
-        "embargo_until_ms": story.embargo_until_ms or None,
-        "kept": story.kept,
-        "kept_at": shapes.moment(story.kept_wall_ms),
-    }
+    fields: shapes.Fields = {"name": name} | shapes.to_json(story)
+    if story.resource is not None:
+        fields["resource"]["leases"] = [_held(each, story.clock_ms) for each in story.resource.leases]
+    return fields | {"ended_leases": [_ended(each, story.clock_ms) for each in story.ended_leases]}
 
 
 def _held(lease: LeaseSummary, clock_ms: int) -> shapes.Fields:
     """The renewal times are null if an older cluster does not report them."""
     known = lease.renewed_ms > 0
-    return shapes.lease(lease) | {
-        "created_ms": lease.created_ms or None,
+    return shapes.to_json(lease) | {
         "created_at": shapes.moment(lease.created_wall_ms),
-        "renewed_ms": lease.renewed_ms or None,
         "renewed_ago_ms": clock_ms - lease.renewed_ms if known else None,
         "ends_ms": lease.renewed_ms + lease.ttl_ms if known else None,
     }
 
 
 def _ended(lease: LeaseSummary, clock_ms: int) -> shapes.Fields:
-    return shapes.lease(lease) | {
-        "created_ms": lease.created_ms or None,
+    return shapes.to_json(lease) | {
         "created_at": shapes.moment(lease.created_wall_ms),
-        "ended_ms": lease.ended_ms,
+        "ended_ms": lease.ended_ms,  # never null here, like `end_reason`
         "ended_at": shapes.moment(lease.ended_wall_ms),
         "ended_ago_ms": clock_ms - lease.ended_ms,
         "end_reason": lease.end_reason,
@@ -344,7 +327,7 @@ def story_lines(name: str, story: Story) -> list[str]:
         cleanup = "none" if resource.cleanup is None else f"{resource.cleanup.handler} on {resource.target}"
         steps = [
             f"  cleanup {number} {each['handler']} on {each['target']}{shapes.step_end(each)}"
-            for number, each in enumerate(shapes.steps(resource), 1)
+            for number, each in enumerate(shapes.to_json(resource).get("steps", ()), 1)
         ]
         lines += [
             "",

@@ -7,6 +7,7 @@ import random
 import re
 from collections.abc import Callable, Iterator
 from contextlib import aclosing, contextmanager
+from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -19,7 +20,8 @@ from garbagetruck.cli.commands.config import load
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output.advice import command_text, quoted
 from garbagetruck.cli.output.render import Column, Fields, Progress, fail, note, print_done, print_list, print_rows
-from garbagetruck.client import Snapshot, SnapshotCheck, Truck
+from garbagetruck.cli.output.shapes import Shape, to_json
+from garbagetruck.client import Snapshot, Truck
 
 if TYPE_CHECKING:
     from garbagetruck.cluster.backup.recovery.restore import Restored
@@ -94,7 +96,7 @@ def create(
 
     taken = call(invocation, work)
     sentence = f"snapshot {taken.id} of {taken.node_id}, up to entry {taken.applied_index}: {taken.size_bytes:,} bytes"
-    print_done(invocation.output, _api_row(taken), "snapshot_id", f"{sentence} in {taken.location}")
+    print_done(invocation.output, to_json(taken), "snapshot_id", f"{sentence} in {taken.location}")
 
 
 @command(app, "save", examples=["garbagetruck snapshot save backup.snap"])
@@ -143,7 +145,7 @@ def list_(
     place = _place(source, data_dir, config, cluster)
     more = ""
     if place is None:
-        found, more = fetch(invocation, lambda truck, size: truck.snapshots.list(page_size=size), _api_row)
+        found, more = fetch(invocation, lambda truck, size: truck.snapshots.list(page_size=size), to_json)
     elif isinstance(place, Path):
         from garbagetruck.cluster.backup.recovery.snapshots import read_header
 
@@ -277,7 +279,7 @@ def _verified_by_a_node(invocation: Invocation, ids: list[str]) -> list[Fields]:
     async def check(truck: Truck, snapshot_id: str) -> Fields:
         row: Fields = {}
         async for step in truck.snapshots.verify(snapshot_id):
-            row = _verified_row(_api_row(step.snapshot), step)
+            row = to_json(step) | {"leases": None, "resources": None}  # a node does not decode the snapshot
             progress.note(VERIFIED_SO_FAR.format_map(row))
         assert row, "a node always sends the final step"
         return row
@@ -293,7 +295,7 @@ def _verified_here(place: "StorageLocation", ids: list[str]) -> list[Fields]:
     from garbagetruck.cluster.backup.recovery.snapshots import verify_stored as read_all
 
     def row(step: "OutsideSnapshot") -> Fields:
-        return _verified_row(_storage_row(step), step, step.leases, step.resources)
+        return _storage_row(step) | to_json(step, VERIFIED)
 
     progress = Progress(PROGRESS_S)
     with _exit_on_error():
@@ -389,72 +391,34 @@ STORAGE_VERIFIED_COLUMNS = (
 )
 
 
+ON_DISK = Shape(
+    computed={"file": lambda found: str(found.path), "written_at": lambda found: time_of(found.written_s)},
+    left_out="path written_s header",
+)
+HEADER_KEYS = ("index", "term", "incarnation", "cluster_id", "snapshot_id")
+IN_STORAGE = Shape(
+    computed={
+        "incarnation": attrgetter("incarnation.number"),
+        "taken_at": lambda each: time_of(each.taken_at_ms / 1_000),
+    },
+    left_out="taken_at_ms",
+)
+VERIFIED = Shape(left_out="stored cluster_id")
+
+
 def _disk_row(snapshot: "LocalSnapshot") -> Fields:
-    header = snapshot.header
-    return {
-        "file": str(snapshot.path),
-        "index": header and header.index,
-        "term": header and header.term,
-        "incarnation": header and header.incarnation,
-        "cluster_id": header and header.cluster_id,
-        "snapshot_id": header and header.snapshot_id,
-        "size_bytes": snapshot.size_bytes,
-        "written_at": time_of(snapshot.written_s),
-        "clock_ms": snapshot.clock_ms,
-        "leases": snapshot.leases,
-        "resources": snapshot.resources,
-        "damage": snapshot.damage,
-        "offset": snapshot.offset,
-    }
-
-
-def _api_row(snapshot: Snapshot) -> Fields:
-    """A snapshot in the storage, as the cluster reports it."""
-    return {
-        "snapshot_id": snapshot.id,
-        "node_id": snapshot.node_id,
-        "index": snapshot.applied_index,
-        "term": snapshot.term,
-        "incarnation": snapshot.incarnation,
-        "clock_ms": snapshot.clock_ms,
-        "size_bytes": snapshot.size_bytes,
-        "chunks": snapshot.chunks,
-        "digest": snapshot.digest.hex(),
-        "format": snapshot.format_version,
-        "taken_at": time_of(snapshot.created_wall_ms / 1_000),
-        "location": snapshot.location,
-    }
+    return {key: snapshot.header and getattr(snapshot.header, key) for key in HEADER_KEYS} | to_json(snapshot, ON_DISK)
 
 
 def _storage_row(snapshot: "OutsideSnapshot") -> Fields:
-    """The same, read from the storage itself."""
-    header = snapshot.stored.header
-    return {
-        "snapshot_id": header.snapshot_id,
-        "node_id": header.node_id,
-        "index": header.index,
-        "term": header.term,
-        "incarnation": header.incarnation.number,
-        "clock_ms": header.clock_ms,
-        "size_bytes": snapshot.stored.size_bytes,
-        "chunks": snapshot.stored.chunks,
-        "digest": header.digest,
-        "format": header.format,
-        "taken_at": time_of(header.taken_at_ms / 1_000),
-        "location": snapshot.location,
-    }
+    """It has the keys of the client's `Snapshot`."""
+    stored = snapshot.stored
+    more = {"size_bytes": stored.size_bytes, "chunks": stored.chunks, "location": snapshot.location}
+    return to_json(stored.header, IN_STORAGE) | more
 
 
 def time_of(seconds: float) -> str:
     return dt.datetime.fromtimestamp(seconds, dt.UTC).isoformat(timespec="seconds")
-
-
-def _verified_row(
-    row: Fields, step: "SnapshotCheck | OutsideSnapshot", leases: int | None = None, resources: int | None = None
-) -> Fields:
-    """A node verifies a snapshot without decoding it, so it reports no leases or resources."""
-    verified = {"chunks_verified": step.chunks_verified, "bytes_verified": step.bytes_verified}
-    return {**row, **verified, "leases": leases, "resources": resources, "damage": step.damage}
 
 
 # -- restore -----------------------------------------------------------------------------------------------------------

@@ -1,140 +1,202 @@
-"""The JSON that the command line prints. Scripts rely on these names, so none may change.
+"""The JSON that the command line prints. Scripts rely on its names and values, so none may change.
 
-`…_ms` is cluster time. `…_at` is the same moment by the wall clock, as text in UTC, or null if unknown.
+Each field of a record becomes a key of the same name, unless the record's `Shape` says otherwise. An enumeration
+becomes its value, bytes become hexadecimal text, and a tuple becomes a list. `…_ms` is cluster time. `…_wall_ms`
+becomes `…_at`: the same moment by the wall clock, as text in UTC, or null if unknown.
 """
 
 import datetime as dt
-from collections.abc import Mapping
-from dataclasses import asdict
-from typing import Any
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, is_dataclass
+from enum import StrEnum
+from functools import cache
+from operator import attrgetter
+from types import UnionType
+from typing import Any, get_args, get_origin, get_type_hints
 
+from garbagetruck import client
+from garbagetruck.base.printing import format_moment
 from garbagetruck.base.units import MIB
 from garbagetruck.cli.output.render import local_time
-from garbagetruck.client import (
-    AccessStatus,
-    Cleanup,
-    CleanupStatus,
-    ClusterStatus,
-    Event,
-    Lease,
-    LeaseSummary,
-    Member,
-    Namespace,
-    Notice,
-    Page,
-    PendingCleanup,
-    Resource,
-    SessionRecord,
-)
 
 Fields = dict[str, Any]
+EVERY_KEY = "*"
 
 
 def moment(wall_ms: int) -> str | None:
     """Format milliseconds since 1970 as `2026-12-23T01:00:11+00:00`. None for 0, which means unknown."""
-    return dt.datetime.fromtimestamp(wall_ms / 1_000, dt.UTC).isoformat(timespec="seconds") if wall_ms else None
+    return format_moment(wall_ms).replace("Z", "+00:00") if wall_ms else None
 
 
-def lease(record: Lease | LeaseSummary) -> Fields:
-    """A held or read lease counts what remains by this machine's clock; a listed one as the answer said."""
-    if isinstance(record, LeaseSummary):
-        ttl_ms, remaining_ms = record.ttl_ms, record.remaining_ms
-    else:
-        ttl_ms, remaining_ms = round(record.ttl * 1_000), max(0, int(record.remaining * 1_000))
-    similar = record.similar_resource
-    return {
-        "id": record.id,
-        "namespace": record.namespace,
-        "resource": record.resource,
-        "holder": record.holder,
-        "fencing_token": record.fencing_token,
-        "ttl_ms": ttl_ms,
-        "remaining_ms": remaining_ms,
-        "session": record.session_id or None,
-        "state": record.state.value,
-        "labels": dict(record.labels),
-    } | ({"similar_resource": similar} if similar else {})
+def _exact_moment(wall_ms: int) -> str | None:
+    return dt.datetime.fromtimestamp(wall_ms / 1_000, dt.UTC).isoformat(timespec="milliseconds") if wall_ms else None
 
 
-def acquired(record: Lease) -> Fields:
-    """Only the answer to an acquire says whether something was kept."""
-    return lease(record) | {"kept": record.kept, "contains_kept": record.contains_kept}
+@dataclass(frozen=True, eq=False)
+class Shape:
+    """How a record's JSON differs from its fields. The strings list keys, as they are after renaming."""
+
+    renamed: Mapping[str, str] = field(default_factory=dict)
+    computed: Mapping[str, Callable[[Any], object]] = field(default_factory=dict)
+    """Functions of the record, which add a key or replace a field."""
+    inlined: str = ""
+    """A nested record whose keys move up into this one."""
+    null_if_empty: str = ""
+    only_if_set: str = ""
+    left_out: str = ""
+    moment: Callable[[int], str | None] = moment
 
 
-def session(record: SessionRecord) -> Fields:
-    return {
-        "id": record.id,
-        "namespace": record.namespace,
-        "holder": record.holder,
-        "ttl_ms": record.ttl_ms,
-        "remaining_ms": record.remaining_ms,
-        "leases": record.lease_count,
-        "state": record.state.value,
-        "end_reason": record.end_reason or None,
-    }
+def to_json(record: object, shape: Shape | None = None) -> Fields:
+    """Convert a dataclass, with all that it contains. `shape` replaces its entry in `SHAPES`."""
+    return _record_converter(record.__class__, shape)(record)
 
 
-def resource(record: Resource) -> Fields:
-    return (
-        {
-            "resource": record.name,
-            "namespace": record.namespace,
-            "state": record.state.value,
-            "leases": [lease(each) for each in record.leases],
-            "lease_count": record.lease_count,
-            "holds": [asdict(hold) for hold in record.holds],
-            "fencing_token": record.fencing_token,
-            "generation": record.generation,
-            "revision": record.revision,
-            "cleanup": record.cleanup and _spec(record.cleanup),
-            "target": record.target or None,
-            "grace_ms": record.grace_ms,
-            "labels": dict(record.labels),
-            "created_ms": record.created_ms,
-            "orphaned_ms": record.orphaned_ms or None,
-            "due_ms": record.due_ms or None,
-            "cleaned_ms": record.cleaned_ms or None,
-            "created_at": moment(record.created_wall_ms),
-            "orphaned_at": moment(record.orphaned_wall_ms),
-            "due_at": moment(record.due_wall_ms),
-            "cleaned_at": moment(record.cleaned_wall_ms),
-            "attempts": record.attempts,
-            "last_error": record.last_error or None,
-            "claim": None if record.claim is None else asdict(record.claim),
-            "kept_by": record.kept_by or None,
-            "outcome": record.outcome,
-            "outcome_detail": record.outcome_detail or None,
-        }
-        | _steps(record)
-        | _trash(record.trash_until_wall_ms)
-    )
+status = event = to_json
+
+# -- The exceptions ----------------------------------------------------------------------------------------------------
 
 
-def _trash(until_wall_ms: int) -> Fields:
-    """Only what went into a trash has `trash_until_at`."""
-    return {"trash_until_at": moment(until_wall_ms)} if until_wall_ms else {}
+def lease(held: client.Lease) -> Fields:
+    """A `Lease` counts what remains by this machine's clock."""
+    return to_json(held.record) | {"remaining_ms": max(0, int(held.remaining * 1_000))}
+
+
+def _steps(record: client.Resource | client.PendingCleanup) -> list[Fields]:
+    """A step has an `outcome` only once that is known."""
+    steps = list(map(to_json, record.steps))
+    for step, outcome in zip(steps, record.step_outcomes, strict=False):
+        step["outcome"] = outcome.value
+    return steps
+
+
+def _keeps(record: client.ClusterStatus) -> Fields:
+    return to_json(record.keeps) | {"bytes_max": record.bounds.keeps_mib_max * MIB}
+
+
+SHAPES: Mapping[type, Shape] = {
+    client.LeaseSummary: Shape(
+        renamed={"session_id": "session"},
+        null_if_empty="session end_reason ended_ms created_ms renewed_ms",
+        only_if_set="similar_resource",
+        left_out="kept contains_kept generation created_at ended_at",  # only `acquire` or `explain` knows them
+    ),
+    client.SessionRecord: Shape(renamed={"lease_count": "leases"}, null_if_empty="end_reason ended_ms"),
+    client.Resource: Shape(
+        renamed={"name": "resource"},
+        computed={"steps": lambda record: record.steps and _steps(record)},
+        null_if_empty="target orphaned_ms due_ms cleaned_ms last_error kept_by outcome_detail",
+        only_if_set="steps trash_until_at",
+        left_out="step_outcomes",
+    ),
+    client.PendingCleanup: Shape(
+        computed={"steps": lambda record: record.steps and _steps(record)},
+        inlined="cleanup",
+        null_if_empty="due_ms blocked_by blocked_because last_error outcome_detail last_holder new_target",
+        only_if_set="steps",
+        left_out="step_outcomes fencing_token cleaned_ms cleaned_at trash_until_at",
+    ),
+    client.CleanupStep: Shape(inlined="cleanup", only_if_set="trash_until_at"),
+    client.Page: Shape(null_if_empty="record_since_ms", left_out="items next_page_token"),
+    client.Story: Shape(null_if_empty="embargo_until_ms"),
+    client.Obstacle: Shape(null_if_empty="until_ms"),
+    client.Event: Shape(only_if_set=EVERY_KEY),
+    client.History: Shape(left_out="rows next_page_token", moment=_exact_moment),
+    client.HistoryRow: Shape(null_if_empty="last_holder actor", moment=_exact_moment),
+    client.HistoryGap: Shape(moment=_exact_moment),
+    client.Namespace: Shape(renamed={"name": "namespace"}, null_if_empty="pause_reason"),
+    client.Handler: Shape(null_if_empty="name kind disabled_because"),
+    client.Worker: Shape(null_if_empty="name host grant"),
+    client.ClusterStatus: Shape(
+        renamed={"leader_id": "leader"},
+        computed={"keeps": _keeps, "stories_ms_max": attrgetter("bounds.stories_ms_max")},
+        null_if_empty="leader stories_ms_max",
+    ),
+    client.NodeStatus: Shape(null_if_empty="disk_free_bytes memory_bytes memory_limit_bytes"),
+    client.AccessStatus: Shape(null_if_empty="grants_digest grants_problem"),
+    client.Refusals: Shape(null_if_empty="grant"),
+    client.CleanupStatus: Shape(null_if_empty="pause_reason record_since_ms"),
+    client.Notice: Shape(null_if_empty=EVERY_KEY),
+    client.KeepStatus: Shape(null_if_empty="since_ms"),
+    client.Bounds: Shape(
+        null_if_empty="stories_ms_max namespaces_max leases_per_resource_max holds_per_resource_max history_mib_max"
+    ),
+    client.Snapshot: Shape(
+        renamed={"id": "snapshot_id", "applied_index": "index", "format_version": "format"},
+        computed={"taken_at": lambda snapshot: moment(snapshot.created_wall_ms or 1)},  # 1970 if unknown
+        left_out="created_at",
+    ),
+    client.SnapshotCheck: Shape(inlined="snapshot", left_out="done"),
+}
+DONE = Shape(
+    computed={"state": lambda _: "done"},
+    inlined="cleanup",
+    null_if_empty="last_holder fencing_token",
+    only_if_set="trash_until_at",
+    left_out="orphaned_ms orphaned_at due_ms due_at due_in_ms blocked_by blocked_because last_error claim revision"
+    " new_target steps step_outcomes",
+)
+"""A `PendingCleanup` as a row of the record of deletions."""
+
+# -- The rules ---------------------------------------------------------------------------------------------------------
+
+
+@cache
+def _record_converter(kind: type, given: Shape | None = None) -> Callable[[Any], Fields]:
+    """Compile a function such as `lambda record: {"id": record.id, "state": to_state(record.state)}`.
+
+    `dataclasses` makes its methods in the same way. A loop over the fields would take twice as long for each row.
+    """
+    shape = given or SHAPES.get(kind, Shape())
+    functions = {f"to_{key}": compute for key, compute in shape.computed.items()}
+    values = {}
+    for name, hint in get_type_hints(kind).items():
+        key = shape.renamed.get(name, name.replace("at_wall_ms", "at").replace("_wall_ms", "_at"))
+        if key in shape.left_out.split() or key in shape.computed:
+            continue
+        values[key] = f"record.{name}"
+        if converter := shape.moment if name.endswith("_wall_ms") else _converter(hint):
+            functions[f"to_{key}"], values[key] = converter, f"to_{key}(record.{name})"
+    values |= {key: f"to_{key}(record)" for key in shape.computed}
+    items = ", ".join(_item(shape, key, value) for key, value in values.items())
+    convert: Callable[[Any], Fields] = eval(f"lambda record: {{{items}}}", functions)  # noqa: S307  # only our names
+    return convert
+
+
+def _item(shape: Shape, key: str, value: str) -> str:
+    """The source of one item of the dictionary. `value` is an expression."""
+    if key == shape.inlined:
+        return f"**{value}"
+    if key in shape.only_if_set.split() or shape.only_if_set == EVERY_KEY:
+        return f"**({{{key!r}: value}} if (value := {value}) else {{}})"
+    if key in shape.null_if_empty.split() or shape.null_if_empty == EVERY_KEY:
+        return f"{key!r}: {value} or None"
+    return f"{key!r}: {value}"
+
+
+def _converter(hint: Any) -> Callable[[Any], object] | None:
+    """The function for a value of this type: X, `X | None`, `tuple[X, ...]` or a mapping. None if JSON has the type."""
+    origin = get_origin(hint)
+    if origin in {UnionType, tuple}:
+        inner = _converter(get_args(hint)[0])
+        if origin is tuple:
+            return list if inner is None else lambda items: list(map(inner, items))
+        return inner and (lambda value: None if value is None else inner(value))
+    if origin is Mapping:
+        return dict
+    if is_dataclass(hint):
+        return _record_converter(hint)
+    if hint is bytes:
+        return bytes.hex
+    return str if issubclass(hint, StrEnum) else None
+
+
+# -- Words for tables --------------------------------------------------------------------------------------------------
 
 
 def in_trash(row: Mapping[str, Any]) -> str:
     """Say until when the row's target is in a trash. Empty if it is in none."""
     return f"in the trash until {local_time(row['trash_until_at'])}" if row.get("trash_until_at") else ""
-
-
-def _steps(record: Resource | PendingCleanup) -> Fields:
-    """Only a resource with several cleanups has `steps`."""
-    return {"steps": steps(record)} if record.steps else {}
-
-
-def steps(record: Resource | PendingCleanup) -> list[Fields]:
-    """A step has an `outcome` only once that is known."""
-    ended = iter({"outcome": each} if each else {} for each in record.step_outcomes)
-    return [
-        _spec(each.cleanup)
-        | {"target": each.target, "done": each.done}
-        | next(ended, {})
-        | _trash(each.trash_until_wall_ms)
-        for each in record.steps
-    ]
 
 
 def step_end(step: Mapping[str, Any]) -> str:
@@ -143,189 +205,12 @@ def step_end(step: Mapping[str, Any]) -> str:
     return outcome and f" ({in_trash(step) or outcome.replace('_', ' ')})"
 
 
-def outcomes(record: Event) -> str:
-    """An event's outcome, or those of its steps: `deleted > kept`."""
-    trash = in_trash(_trash(record.trash_until_wall_ms))
-    return ", ".join(filter(None, (" > ".join(record.step_outcomes), trash))) or record.outcome or ""
-
-
-def _spec(record: Cleanup) -> Fields:
-    return {"handler": record.handler, "parameters": dict(record.parameters)}
-
-
 def of_each_step(row: Mapping[str, Any], key: str) -> str:
     """Format the handlers or targets of `steps` for a table: `blobs (deleted) > orders`. Empty for one cleanup."""
     return " > ".join(each[key] + step_end(each) for each in row.get("steps", ()))
 
 
-def cleanup(record: PendingCleanup) -> Fields:
-    return {
-        "resource": record.resource,
-        "namespace": record.namespace,
-        "state": record.state.value,
-        "handler": record.cleanup.handler,
-        "parameters": dict(record.cleanup.parameters),
-        "target": record.target,
-        "attempts": record.attempts,
-        "orphaned_ms": record.orphaned_ms,
-        "due_ms": record.due_ms or None,
-        "due_in_ms": record.due_in_ms,
-        "blocked_by": record.blocked_by or None,
-        "blocked_because": record.blocked_because or None,
-        "blocked_advice": list(record.blocked_advice),
-        "last_error": record.last_error or None,
-        "claim": None if record.claim is None else asdict(record.claim),
-        "generation": record.generation,
-        "revision": record.revision,
-        "orphaned_at": moment(record.orphaned_wall_ms),
-        "due_at": moment(record.due_wall_ms),
-        "outcome": record.outcome,
-        "outcome_detail": record.outcome_detail or None,
-        "last_holder": record.last_holder or None,
-        "new_target": record.new_target or None,
-    } | _steps(record)
-
-
-def done(record: PendingCleanup) -> Fields:
-    """A row of the record of deletions."""
-    return {
-        "resource": record.resource,
-        "namespace": record.namespace,
-        "state": "done",
-        "handler": record.cleanup.handler,
-        "parameters": dict(record.cleanup.parameters),
-        "target": record.target,
-        "attempts": record.attempts,
-        "generation": record.generation,
-        "outcome": record.outcome,
-        "outcome_detail": record.outcome_detail,
-        "last_holder": record.last_holder or None,
-        "fencing_token": record.fencing_token or None,
-        "cleaned_ms": record.cleaned_ms,
-        "cleaned_at": moment(record.cleaned_wall_ms),
-    } | _trash(record.trash_until_wall_ms)
-
-
-def record_reach(record: CleanupStatus | Page[PendingCleanup]) -> Fields:
-    return {"record_since_ms": record.record_since_ms or None, "record_since_at": moment(record.record_since_wall_ms)}
-
-
-def namespace(record: Namespace) -> Fields:
-    return {
-        "namespace": record.name,
-        "revision": record.revision,
-        "limits": asdict(record.limits),
-        "cleanup": asdict(record.cleanup),
-        "cleanups_paused": record.cleanups_paused,
-        "pause_is_global": record.pause_is_global,
-        "pause_reason": record.pause_reason or None,
-        "brake": asdict(record.brake),
-        "brake_state": asdict(record.brake_state),
-        "usage": asdict(record.usage),
-    }
-
-
-def status(record: ClusterStatus) -> Fields:
-    return {
-        "cluster_id": record.cluster_id,
-        "healthy": record.healthy,
-        "leader": record.leader_id or None,
-        "term": record.term,
-        "clock_ms": record.clock_ms,
-        "nodes": [
-            {
-                "id": node.id,
-                "api": node.api,
-                "role": node.role.value,
-                "applied_index": node.applied_index,
-                "commit_index": node.commit_index,
-                "term": node.term,
-                "version": node.version,
-                "digest": node.digest.hex(),
-                "feature_level": node.feature_level,
-                "storage_low": node.storage_low,
-                "memory_low": node.memory_low,
-                "access": node.access and _access(node.access),
-            }
-            for node in record.nodes
-        ],
-        "leases": record.leases,
-        "sessions": record.sessions,
-        "resources": record.resources,
-        "cleanup": {
-            "due": record.cleanup.due,
-            "claimed": record.cleanup.claimed,
-            "dead_letter": record.cleanup.dead_letter,
-            "paused": record.cleanup.paused,
-            "pause_reason": record.cleanup.pause_reason or None,
-            "paused_namespaces": list(record.cleanup.paused_namespaces),
-            "braked": list(record.cleanup.braked),
-            "oldest_overdue_ms": record.cleanup.oldest_overdue_ms,
-            "unknown_handlers": dict(record.cleanup.unknown_handlers),
-            "fleet_brake": asdict(record.cleanup.fleet_brake),
-            "breakers": list(map(asdict, record.cleanup.breakers)),
-            "held_back": list(map(notice, record.cleanup.held_back)),
-            "finds_nothing": list(map(notice, record.cleanup.finds_nothing)),
-            "deleted": record.cleanup.deleted,
-            "already_gone": record.cleanup.already_gone,
-            "goes_on": record.cleanup.goes_on,
-            "accepted": record.cleanup.accepted,
-            "not_yet": record.cleanup.not_yet,
-            "not_yet_long": record.cleanup.not_yet_long,
-            "kept": record.cleanup.kept,
-            "trashed": record.cleanup.trashed,
-            "contains_kept": record.cleanup.contains_kept,
-            **record_reach(record.cleanup),
-        },
-        "keeps": _keeps(record),
-        "feature_level": record.feature_level,
-        "stories_ms_max": record.bounds.stories_ms_max or None,
-        "warnings": list(record.warnings),
-        "age_ms": record.age_ms,
-    }
-
-
-def _keeps(record: ClusterStatus) -> Fields:
-    return {
-        "remembered": record.keeps.remembered,
-        "count": record.keeps.count,
-        "bytes": record.keeps.bytes,
-        "bytes_max": record.bounds.keeps_mib_max * MIB,
-        "forgotten": record.keeps.forgotten,
-        "since_ms": record.keeps.since_ms or None,
-        "since_at": moment(record.keeps.since_wall_ms),
-    }
-
-
-def _access(record: AccessStatus) -> Fields:
-    return {
-        "mode": record.mode,
-        "grants_digest": record.grants_digest or None,
-        "grants_problem": record.grants_problem or None,
-        "refusals": [
-            {
-                "grant": each.grant or None,
-                "method": each.method,
-                "count": each.count,
-                "last_at": moment(each.last_wall_ms),
-            }
-            for each in record.refusals
-        ],
-        "expiries": [{"name": each.name, "expires_at": moment(each.expires_wall_ms)} for each in record.expiries],
-    }
-
-
-def notice(record: Notice) -> Fields:
-    fields = {key: value or None for key, value in asdict(record).items() if key != "ends_wall_ms"}
-    return fields | {"ends_at": moment(record.ends_wall_ms)}
-
-
-def member(record: Member) -> Fields:
-    return asdict(record)
-
-
-def event(record: Event) -> Fields:
-    fields = {key: value for key, value in asdict(record).items() if value not in ("", 0, None, ())}
-    at_wall_ms = fields.pop("at_wall_ms", 0)
-    fields |= _trash(fields.pop("trash_until_wall_ms", 0))
-    return fields | ({"at": moment(at_wall_ms)} if at_wall_ms else {})
+def outcomes(record: client.Event) -> str:
+    """An event's outcome, or those of its steps: `deleted > kept`."""
+    trash = in_trash(to_json(record))
+    return ", ".join(filter(None, (" > ".join(record.step_outcomes), trash))) or record.outcome or ""

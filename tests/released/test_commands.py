@@ -1,7 +1,7 @@
 """Every command prints the JSON that the release printed, and ends with the same exit code.
 
-A later version may add keys. A key that the release printed for the same line with other answers is not new, so it must
-still be left out where the release left it out.
+A later version may add keys, and change their order. A key that the release printed for the same line with other
+answers is not new, so it must still be left out where the release left it out.
 """
 
 import json
@@ -31,8 +31,9 @@ def only(known, value, path=()):
 )
 def test_json_matches_release(case):
     known = paths_in([RECORDED[each.name] for each in CASES if each.line == case.line])
-    # As text, because equal dicts may differ in their order, and 1 equals both 1.0 and True.
-    assert json.dumps(only(known, run(case)), indent=1) == json.dumps(RECORDED[case.name], indent=1)
+    # As text, because 1 equals both 1.0 and True.
+    now, then = (json.dumps(each, indent=1, sort_keys=True) for each in (only(known, run(case)), RECORDED[case.name]))
+    assert now == then
 
 
 def test_every_command_has_a_case():
