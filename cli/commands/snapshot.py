@@ -3,13 +3,12 @@
 import asyncio
 import datetime as dt
 import os
-import random
 import re
 from collections.abc import Callable, Iterator
 from contextlib import aclosing, contextmanager
 from operator import attrgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -20,13 +19,12 @@ from garbagetruck.cli.commands.config import load
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output.advice import command_text, quoted
 from garbagetruck.cli.output.render import Column, Fields, Progress, fail, note, print_done, print_list, print_rows
-from garbagetruck.cli.output.shapes import Shape, to_json
+from garbagetruck.cli.output.shapes import Shape, time_of, to_json
 from garbagetruck.client import Snapshot, Truck
 
 if TYPE_CHECKING:
-    from garbagetruck.cluster.backup.recovery.restore import Restored
     from garbagetruck.cluster.backup.recovery.snapshots import LocalSnapshot, OutsideSnapshot, StorageLocation
-    from garbagetruck.cluster.backup.recovery.sources import Point, Source, StoredSource
+    from garbagetruck.cluster.backup.recovery.sources import Point
 
 PROGRESS_S = 2.0
 """How often progress is printed."""
@@ -295,7 +293,7 @@ def _verified_here(place: "StorageLocation", ids: list[str]) -> list[Fields]:
     from garbagetruck.cluster.backup.recovery.snapshots import verify_stored as read_all
 
     def row(step: "OutsideSnapshot") -> Fields:
-        return _storage_row(step) | to_json(step, VERIFIED)
+        return {**_storage_row(step), **to_json(step, VERIFIED)}
 
     progress = Progress(PROGRESS_S)
     with _exit_on_error():
@@ -391,34 +389,22 @@ STORAGE_VERIFIED_COLUMNS = (
 )
 
 
-ON_DISK = Shape(
-    computed={"file": lambda found: str(found.path), "written_at": lambda found: time_of(found.written_s)},
-    left_out="path written_s header",
-)
+ON_DISK = Shape(computed={"file": lambda found: str(found.path)}, left_out="path written_s header")
 HEADER_KEYS = ("index", "term", "incarnation", "cluster_id", "snapshot_id")
-IN_STORAGE = Shape(
-    computed={
-        "incarnation": attrgetter("incarnation.number"),
-        "taken_at": lambda each: time_of(each.taken_at_ms / 1_000),
-    },
-    left_out="taken_at_ms",
-)
+IN_STORAGE = Shape(computed={"incarnation": attrgetter("incarnation.number")}, left_out="taken_at_ms")
 VERIFIED = Shape(left_out="stored cluster_id")
 
 
 def _disk_row(snapshot: "LocalSnapshot") -> Fields:
-    return {key: snapshot.header and getattr(snapshot.header, key) for key in HEADER_KEYS} | to_json(snapshot, ON_DISK)
+    header = {key: snapshot.header and getattr(snapshot.header, key) for key in HEADER_KEYS}
+    return header | to_json(snapshot, ON_DISK) | {"written_at": time_of(int(snapshot.written_s * 1_000))}
 
 
 def _storage_row(snapshot: "OutsideSnapshot") -> Fields:
     """It has the keys of the client's `Snapshot`."""
     stored = snapshot.stored
     more = {"size_bytes": stored.size_bytes, "chunks": stored.chunks, "location": snapshot.location}
-    return to_json(stored.header, IN_STORAGE) | more
-
-
-def time_of(seconds: float) -> str:
-    return dt.datetime.fromtimestamp(seconds, dt.UTC).isoformat(timespec="seconds")
+    return to_json(stored.header, IN_STORAGE) | {"taken_at": time_of(stored.header.taken_at_ms)} | more
 
 
 # -- restore -----------------------------------------------------------------------------------------------------------
@@ -492,16 +478,10 @@ def restore(  # noqa: PLR0917  # typer reads flags from parameters
     resume them, and every lease has its full TTL again.
     """
     settings = load(config, []).settings
-    from garbagetruck.cluster.backup.recovery.restore import (
-        RestoreRequest,
-        is_storage,
-        restore_from_storage,
-        without_password,
-    )
-    from garbagetruck.cluster.backup.recovery.restore import restore as restore_from_folder
+    from garbagetruck.cluster.backup.recovery.report import report
+    from garbagetruck.cluster.backup.recovery.restore import RestoreRequest, is_storage, restore_from, without_password
 
-    stored = is_storage(source)
-    if not stored and (at is not None or old_cluster_is_dead):
+    if not is_storage(source) and (at is not None or old_cluster_is_dead):
         raise typer.BadParameter(
             "--at and --old-cluster-is-dead are for a storage, and --from is a data folder or file"
         )
@@ -510,16 +490,10 @@ def restore(  # noqa: PLR0917  # typer reads flags from parameters
         f"Cluster {settings.cluster.id} will be restored from {without_password(source)}. Writes that this source"
         " lacks are lost, and the old nodes are shut out for ever."
     )
-    secure = random.SystemRandom()
-    restored: Restored[Any]
     with _exit_on_error():
-        if stored:
-            restored = restore_from_storage(settings, wanted, random=secure, data_dir=data_dir)
-        else:
-            restored = restore_from_folder(
-                settings, Path(source), random=secure, data_dir=data_dir, incarnation=incarnation
-            )
-    _print_restored(invocation, restored, config, str(settings.member.api))
+        restored = restore_from(settings, wanted, data_dir)
+    fields = report(restored)
+    _print_restored(invocation, fields | {"next": _next(fields, config, str(settings.member.api))})
 
 
 def _point(at: str | None) -> "Point":
@@ -538,16 +512,10 @@ def _point(at: str | None) -> "Point":
 
 # -- The restore's report ----------------------------------------------------------------------------------------------
 
-PROTECTION_MISSING = (
-    " Holds, keeps and forgets may be missing, too, and their resources would be cleaned. Repeat them before you"
-    " resume cleanups."
-)
-"""The quarantine does not protect these resources, because no holder renews them."""
 REPORT = (Column("RESTORED", "what"), Column("", "value"))
 
 
-def _print_restored(invocation: Invocation, restored: "Restored[Any]", config: Path, api: str) -> None:
-    fields = _restored(restored, config, api)
+def _print_restored(invocation: Invocation, fields: Fields) -> None:
     if invocation.output in {"table", "wide"}:
         rows = [{"what": key.replace("_", " "), "value": value} for key, value in _flat(fields)]
         print_rows(invocation.output, rows, REPORT, "what")
@@ -565,41 +533,13 @@ def _flat(fields: Fields) -> list[tuple[str, object]]:
     return [*source, *(each for each in plain if each[0] not in {"may_be_missing", "wait_ms"}), ("wait", wait)]
 
 
-def _restored(restored: "Restored[Any]", config: Path, api: str) -> dict[str, Any]:
-    from garbagetruck.cluster.backup.recovery.sources import StoredSource
-
-    source, identity = restored.source, restored.identity
-    is_stored = isinstance(source, StoredSource)
-    later = source.later_entries if is_stored else 0
-    holds = None if later else restored.holds  # later entries will change the snapshot's counts
-    return {
-        "cluster_id": identity.cluster_id,
-        "incarnation": identity.incarnation,
-        "node_id": identity.node_id,
-        "data_dir": str(restored.data_dir),
-        "source": _source(source),
-        "leases": holds and holds.leases,
-        "sessions": holds and holds.sessions,
-        "resources": holds and holds.resources,
-        "orphaned": holds and holds.orphaned,
-        "due": holds and holds.due,
-        "dead_letters": holds and holds.dead_letters,
-        "claims_voided": holds and holds.claimed,
-        "later_entries": later,
-        "entries_beyond_commit": 0 if is_stored else source.entries_beyond_commit,
-        "wait_ms": restored.wait_ms,
-        "may_be_missing": _missing(restored) + PROTECTION_MISSING,
-        "next": _next(restored, config, api, later),
-    }
-
-
-def _next(restored: "Restored[Any]", config: Path, api: str, later: int) -> list[str]:
+def _next(restored: Fields, config: Path, api: str) -> list[str]:
     """The steps that follow, as lines for a shell. `api`: the address of the restored node."""
-    data_dir, wait_ms, there = quoted(str(restored.data_dir)), restored.wait_ms, Invocation(endpoints=api)
+    data_dir, wait_ms, there = quoted(restored["data_dir"]), restored["wait_ms"], Invocation(endpoints=api)
     serve = f"garbagetruck serve --config {quoted(str(config))} --node-data-dir {data_dir}  # it serves alone"
     wait = "after the wait that status shows" if wait_ms is None else f"{format_remaining(wait_ms)} later"
-    join = f"serve --join with an empty folder and cluster.incarnation = {restored.incarnation}"
-    if later:
+    join = f"serve --join with an empty folder and cluster.incarnation = {restored['incarnation']}"
+    if restored["later_entries"]:
         serve += (
             ". It first applies the log after the snapshot; "
             f"`garbagetruck snapshot verify --data-dir {data_dir}` previews the result"
@@ -612,69 +552,3 @@ def _next(restored: "Restored[Any]", config: Path, api: str, later: int) -> list
         f"{resume}  # when holders and handlers are back; cleanups begin {wait}",
         f"garbagetruck member add --help  # for each other node: {join}, then add it",
     ]
-
-
-def _source(source: "Source | StoredSource") -> dict[str, Any]:
-    from garbagetruck.cluster.backup.recovery.sources import Source
-
-    common = {"last_index": source.last_index, "term": source.term}
-    if isinstance(source, Source):
-        path = str(source.folder)
-        return {
-            **({"file": path} if source.is_file else {"data_dir": path, "node_id": source.identity.node_id}),
-            "incarnation": source.identity.incarnation,
-            "commit_index": source.commit_index,
-            **common,
-            "clock_ms": source.state.clock_ms,
-            "written_at": time_of(source.written_s),
-        }
-    header = source.snapshot and source.snapshot.header
-    return {
-        "storage": source.location,
-        "incarnation": source.incarnation,
-        "snapshot_id": header and header.snapshot_id,
-        "snapshot_index": header and header.index,
-        "snapshot_leases": source.found and source.found.holds.leases,
-        "snapshot_resources": source.found and source.found.holds.resources,
-        "snapshots_damaged": " ".join(source.snapshots_damaged),
-        "archive_last_index": source.archive_last_index,
-        **common,
-        "written_at": None if source.written_ms is None else time_of(source.written_ms / 1_000),
-    }
-
-
-def _missing(restored: "Restored[Any]") -> str:
-    from garbagetruck.cluster.backup.recovery.sources import StoredSource
-
-    source = restored.source
-    if isinstance(source, StoredSource):
-        return _missing_in_storage(source)
-    if source.is_file:
-        return (
-            f"Everything after entry {source.last_index}, at which the file was saved, is missing. Before you resume"
-            " cleanups, wait for the longest TTL of any lease that was taken since."
-        )
-    beyond = source.entries_beyond_commit
-    taken = (
-        f" It did not know whether the entries after {source.commit_index} were committed. They were restored, too,"
-        " because they may have been acknowledged."
-        if beyond
-        else ""
-    )
-    journal = (
-        " Its journal is gone, so all writes after its snapshot are missing. Use another folder if you have one."
-        if source.has_lost_journal
-        else ""
-    )
-    return (
-        f"Writes after entry {source.last_index} are missing, because {source.identity.node_id} never got them."
-        f" It last wrote at {time_of(source.written_s)}.{taken}{journal}"
-    )
-
-
-def _missing_in_storage(source: "StoredSource") -> str:
-    when = "" if source.written_ms is None else f" (written at {time_of(source.written_ms / 1_000)})"
-    missing = f"Writes after entry {source.last_index}{when} are missing."
-    if source.last_index < source.archive_last_index:
-        return f"{missing} The archive goes on to entry {source.archive_last_index}."
-    return f"{missing} They were not archived yet: usually less than a second's worth, or as much as the archive's lag."

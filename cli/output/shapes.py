@@ -7,7 +7,7 @@ becomes `…_at`: the same moment by the wall clock, as text in UTC, or null if 
 
 import datetime as dt
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, is_dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import cache
 from operator import attrgetter
@@ -23,9 +23,14 @@ Fields = dict[str, Any]
 EVERY_KEY = "*"
 
 
+def time_of(wall_ms: int) -> str:
+    """Format milliseconds since 1970 as `2026-12-23T01:00:11+00:00`."""
+    return format_moment(wall_ms).replace("Z", "+00:00")
+
+
 def moment(wall_ms: int) -> str | None:
-    """Format milliseconds since 1970 as `2026-12-23T01:00:11+00:00`. None for 0, which means unknown."""
-    return format_moment(wall_ms).replace("Z", "+00:00") if wall_ms else None
+    """The same, but None for 0, which means unknown."""
+    return time_of(wall_ms) if wall_ms else None
 
 
 def _exact_moment(wall_ms: int) -> str | None:
@@ -47,7 +52,7 @@ class Shape:
     moment: Callable[[int], str | None] = moment
 
 
-def to_json(record: object, shape: Shape | None = None) -> Fields:
+def to_json(record: Any, shape: Shape | None = None) -> Fields:
     """Convert a dataclass, with all that it contains. `shape` replaces its entry in `SHAPES`."""
     return _record_converter(record.__class__, shape)(record)
 
@@ -122,9 +127,13 @@ SHAPES: Mapping[type, Shape] = {
         null_if_empty="stories_ms_max namespaces_max leases_per_resource_max holds_per_resource_max history_mib_max"
     ),
     client.Snapshot: Shape(
-        renamed={"id": "snapshot_id", "applied_index": "index", "format_version": "format"},
-        computed={"taken_at": lambda snapshot: moment(snapshot.created_wall_ms or 1)},  # 1970 if unknown
-        left_out="created_at",
+        renamed={
+            "id": "snapshot_id",
+            "applied_index": "index",
+            "format_version": "format",
+            "created_wall_ms": "taken_at",
+        },
+        moment=time_of,
     ),
     client.SnapshotCheck: Shape(inlined="snapshot", left_out="done"),
 }
@@ -184,11 +193,11 @@ def _converter(hint: Any) -> Callable[[Any], object] | None:
         return inner and (lambda value: None if value is None else inner(value))
     if origin is Mapping:
         return dict
-    if is_dataclass(hint):
-        return _record_converter(hint)
     if hint is bytes:
         return bytes.hex
-    return str if issubclass(hint, StrEnum) else None
+    if issubclass(hint, StrEnum):
+        return str
+    return None if hint in {str, int, float, bool} else _record_converter(hint)
 
 
 # -- Words for tables --------------------------------------------------------------------------------------------------

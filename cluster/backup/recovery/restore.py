@@ -17,8 +17,8 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from random import Random
-from typing import Generic, TypeVar
+from random import Random, SystemRandom
+from typing import Any, Generic, TypeVar
 
 from garbagetruck.cluster.backup.archiving.opening import StorageNotInstalled, described, open_storage
 from garbagetruck.cluster.backup.recovery.errors import (
@@ -336,7 +336,7 @@ class RestoreRequest:
     """What to restore, and from where."""
 
     source: str
-    """`postgresql://…`, or a folder."""
+    """`postgresql://…`, a folder or a file."""
     point: Point
     old_cluster_is_dead: bool = False
     """Skip the check that the old cluster no longer writes."""
@@ -348,6 +348,14 @@ def is_storage(source: str) -> bool:
     if source.partition("://")[0] in SCHEMES:
         return True
     return any(Path(source).glob(f"{PREFIX}*/incarnations"))
+
+
+def restore_from(settings: NodeSettings, wanted: RestoreRequest, data_dir: Path | None) -> Restored[Any]:
+    """Restore from whatever `wanted` names: a storage, a data folder or a file. Raises RecoveryError."""
+    random = SystemRandom()
+    if is_storage(wanted.source):
+        return restore_from_storage(settings, wanted, random=random, data_dir=data_dir)
+    return restore(settings, Path(wanted.source), random=random, data_dir=data_dir, incarnation=wanted.incarnation)
 
 
 def restore_from_storage(

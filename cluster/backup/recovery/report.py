@@ -1,0 +1,95 @@
+"""Says what a restore brought back, and what may be missing. Scripts rely on the keys, and people see their order."""
+
+import datetime as dt
+from typing import Any
+
+from garbagetruck.cluster.backup.recovery.restore import Restored
+from garbagetruck.cluster.backup.recovery.sources import Source, StoredSource
+
+PROTECTION_MISSING = (
+    " Holds, keeps and forgets may be missing, too, and their resources would be cleaned. Repeat them before you"
+    " resume cleanups."
+)
+"""The quarantine does not protect these resources, because no holder renews them."""
+
+
+def report(restored: Restored[Any]) -> dict[str, Any]:
+    """The counts are None if the node has yet to apply entries, which will change them."""
+    source, is_stored = restored.source, isinstance(restored.source, StoredSource)
+    later_entries = source.later_entries if is_stored else 0
+    counts = restored.holds._asdict()
+    counts["claims_voided"] = counts.pop("claimed")
+    return {
+        "cluster_id": restored.identity.cluster_id,
+        "incarnation": restored.incarnation,
+        "node_id": restored.identity.node_id,
+        "data_dir": str(restored.data_dir),
+        "source": _storage(source) if is_stored else _disk(source),
+        **(dict.fromkeys(counts) if later_entries else counts),
+        "later_entries": later_entries,
+        "entries_beyond_commit": 0 if is_stored else source.entries_beyond_commit,
+        "wait_ms": restored.wait_ms,
+        "may_be_missing": (_missing_in_storage(source) if is_stored else _missing_on_disk(source)) + PROTECTION_MISSING,
+    }
+
+
+def _disk(source: Source) -> dict[str, Any]:
+    path = str(source.folder)
+    return {
+        **({"file": path} if source.is_file else {"data_dir": path, "node_id": source.identity.node_id}),
+        "incarnation": source.identity.incarnation,
+        "commit_index": source.commit_index,
+        "last_index": source.last_index,
+        "term": source.term,
+        "clock_ms": source.state.clock_ms,
+        "written_at": _time_of(source.written_s),
+    }
+
+
+def _storage(source: StoredSource) -> dict[str, Any]:
+    return {
+        "storage": source.location,
+        "incarnation": source.incarnation,
+        "snapshot_id": source.snapshot and source.snapshot.header.snapshot_id,
+        "snapshot_index": source.snapshot and source.snapshot.header.index,
+        "snapshot_leases": source.found and source.found.holds.leases,
+        "snapshot_resources": source.found and source.found.holds.resources,
+        "snapshots_damaged": " ".join(source.snapshots_damaged),
+        "archive_last_index": source.archive_last_index,
+        "last_index": source.last_index,
+        "term": source.term,
+        "written_at": None if source.written_ms is None else _time_of(source.written_ms / 1_000),
+    }
+
+
+def _missing_on_disk(source: Source) -> str:
+    if source.is_file:
+        return (
+            f"Everything after entry {source.last_index}, at which the file was saved, is missing. Before you resume"
+            " cleanups, wait for the longest TTL of any lease that was taken since."
+        )
+    missing = (
+        f"Writes after entry {source.last_index} are missing, because {source.identity.node_id} never got them."
+        f" It last wrote at {_time_of(source.written_s)}."
+    )
+    if source.entries_beyond_commit:
+        missing += (
+            f" It did not know whether the entries after {source.commit_index} were committed. They were restored, too,"
+            " because they may have been acknowledged."
+        )
+    if source.has_lost_journal:
+        missing += " Its journal is gone, so all writes after its snapshot are missing."
+        missing += " Use another folder if you have one."
+    return missing
+
+
+def _missing_in_storage(source: StoredSource) -> str:
+    when = "" if source.written_ms is None else f" (written at {_time_of(source.written_ms / 1_000)})"
+    missing = f"Writes after entry {source.last_index}{when} are missing."
+    if source.last_index < source.archive_last_index:
+        return f"{missing} The archive goes on to entry {source.archive_last_index}."
+    return f"{missing} They were not archived yet: usually less than a second's worth, or as much as the archive's lag."
+
+
+def _time_of(seconds: float) -> str:
+    return dt.datetime.fromtimestamp(seconds, dt.UTC).isoformat(timespec="seconds")
