@@ -288,14 +288,14 @@ def _with_secrets(handler: HandlerSettings, environment: Mapping[str, str]) -> H
 
 
 def _resolve(key: str, value: object, environment: Mapping[str, str], at: str) -> object:
-    """Replace `{ file = "…" }` and `{ env = "…" }` with the secret, at any depth."""
+    """Replace `{ file = "…" }` and `{ env = "…" }` with the secret, at any depth. The other key may be empty."""
     remedy = 'write { file = "/run/secrets/NAME" } or { env = "NAME" }'
     match value:
-        case {"file": str(path), **rest} if not rest:
+        case {"file": str(path), **rest} if not rest or (path and rest == {"env": ""}):
             if "\0" in path:
                 raise InvalidValueError(f"{path!r} is not a path", remedy, at=at)
             return _secret_of_file(Path(path), at)
-        case {"env": str(variable), **rest} if not rest:
+        case {"env": str(variable), **rest} if rest in ({}, {"file": ""}):
             if variable not in environment:
                 raise InvalidValueError(f"the variable {variable} is not set", "set it, or name another", at=at)
             return Secret(environment[variable])

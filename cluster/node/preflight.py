@@ -36,7 +36,7 @@ def check_configuration(
     try:
         loaded = load_settings(path, environ, flags)
     except SettingsError as error:
-        return [*error.problems, *check_handlers(error.handlers, environ=environ)]
+        return [*error.problems, *check_handlers(error.handlers)]
     settings = loaded.settings
     for warning in (*loaded.warnings, *_handler_warnings(settings)):
         warn(f"Warning: {warning}")
@@ -45,7 +45,7 @@ def check_configuration(
     problems = list(_check_surroundings(settings))
     for warning in () if problems else history_warnings(settings.storage):
         warn(f"Warning: {warning}")
-    return [*problems, *check_handlers(settings.handlers, environ=environ, data_dir=settings.node.data_dir)]
+    return [*problems, *check_handlers(settings.handlers, data_dir=settings.node.data_dir)]
 
 
 def _check_surroundings(settings: NodeSettings) -> Iterator[Problem]:
