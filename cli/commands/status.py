@@ -52,7 +52,7 @@ def status(
 ) -> None:
     """Show the cluster at a glance, and what is held back. Exit code 0: healthy, 1: degraded, 3: unreachable."""
     found = call(invocation, lambda truck: truck.status())
-    shown = shapes.status(found)
+    shown = shapes.to_json(found)
     for notice in (*shown["cleanup"]["held_back"], *shown["cleanup"]["finds_nothing"]):
         _complete_commands(notice, invocation)
     if invocation.output.is_structured:
@@ -251,7 +251,7 @@ def watch(
 
 def _print_event(output: Output, event: Event) -> None:
     subject = event.resource or event.session_id or event.namespace or "-"
-    fields = shapes.event(event)
+    fields = shapes.to_json(event)
     parts = [f"{event.index:<8}", events.time_of(event), f"{event.type:<{TYPE_WIDTH}}", subject]
     parts += [each for each in (shapes.outcomes(event), event.target) if each]
     if output is Output.WIDE:

@@ -57,8 +57,6 @@ def to_json(record: Any, shape: Shape | None = None) -> Fields:
     return _record_converter(record.__class__, shape)(record)
 
 
-status = event = to_json
-
 # -- The exceptions ----------------------------------------------------------------------------------------------------
 
 
@@ -142,8 +140,8 @@ DONE = Shape(
     inlined="cleanup",
     null_if_empty="last_holder fencing_token",
     only_if_set="trash_until_at",
-    left_out="orphaned_ms orphaned_at due_ms due_at due_in_ms blocked_by blocked_because last_error claim revision"
-    " new_target steps step_outcomes",
+    left_out="orphaned_ms orphaned_at due_ms due_at due_in_ms blocked_by blocked_because blocked_advice last_error"
+    " claim revision new_target steps step_outcomes",
 )
 """A `PendingCleanup` as a row of the record of deletions."""
 
@@ -152,35 +150,33 @@ DONE = Shape(
 
 @cache
 def _record_converter(kind: type, given: Shape | None = None) -> Callable[[Any], Fields]:
-    """Compile a function such as `lambda record: {"id": record.id, "state": to_state(record.state)}`.
-
-    `dataclasses` makes its methods in the same way. A loop over the fields would take twice as long for each row.
-    """
+    """Work out once what each key needs, because a list has many rows."""
     shape = given or SHAPES.get(kind, Shape())
-    functions = {f"to_{key}": compute for key, compute in shape.computed.items()}
-    values = {}
+    names, converters = dict[str, str](), dict[str, Callable[[Any], object]]()
     for name, hint in get_type_hints(kind).items():
         key = shape.renamed.get(name, name.replace("at_wall_ms", "at").replace("_wall_ms", "_at"))
-        if key in shape.left_out.split() or key in shape.computed:
-            continue
-        values[key] = f"record.{name}"
-        if converter := shape.moment if name.endswith("_wall_ms") else _converter(hint):
-            functions[f"to_{key}"], values[key] = converter, f"to_{key}(record.{name})"
-    values |= {key: f"to_{key}(record)" for key in shape.computed}
-    items = ", ".join(_item(shape, key, value) for key, value in values.items())
-    convert: Callable[[Any], Fields] = eval(f"lambda record: {{{items}}}", functions)  # noqa: S307  # only our names
+        if key not in shape.left_out.split() and key not in shape.computed:
+            names[key] = name
+            if converter := shape.moment if name.endswith("_wall_ms") else _converter(hint):
+                converters[key] = converter
+    nullable, optional = (
+        list(names) if keys == EVERY_KEY else keys.split() for keys in (shape.null_if_empty, shape.only_if_set)
+    )
+
+    def convert(record: Any) -> Fields:
+        fields = {key: getattr(record, name) for key, name in names.items()}
+        for key, converter in converters.items():
+            fields[key] = converter(fields[key])
+        for key, compute in shape.computed.items():
+            fields[key] = compute(record)
+        for key in nullable:
+            fields[key] = fields[key] or None
+        for key in optional:
+            if not fields[key]:
+                del fields[key]
+        return fields.pop(shape.inlined) | fields if shape.inlined else fields
+
     return convert
-
-
-def _item(shape: Shape, key: str, value: str) -> str:
-    """The source of one item of the dictionary. `value` is an expression."""
-    if key == shape.inlined:
-        return f"**{value}"
-    if key in shape.only_if_set.split() or shape.only_if_set == EVERY_KEY:
-        return f"**({{{key!r}: value}} if (value := {value}) else {{}})"
-    if key in shape.null_if_empty.split() or shape.null_if_empty == EVERY_KEY:
-        return f"{key!r}: {value} or None"
-    return f"{key!r}: {value}"
 
 
 def _converter(hint: Any) -> Callable[[Any], object] | None:

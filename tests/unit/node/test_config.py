@@ -289,3 +289,11 @@ def test_tls_is_all_or_nothing(tmp_path: Path) -> None:
     assert found.keys() == {"raft.tls_key"}
     found = problems(tmp_path, MINIMAL + TLS + "insecure_plaintext = true\n")
     assert "raft.insecure_plaintext" in found
+
+
+@pytest.mark.parametrize("source", ['env = "KEY", file = ""', 'env = "", file = "{}"'])
+def test_secret_may_leave_other_source_empty(tmp_path, source):
+    (key := tmp_path / "key").write_text("swordfish")
+    text = MINIMAL + f'[handlers.index]\nkind = "http"\nsigning_secret = {{ {source.format(key)} }}\n'
+    handler = load(tmp_path, text, {"KEY": "swordfish"}).settings.handlers["index"]
+    assert handler.revealed() == {"signing_secret": "swordfish"}
