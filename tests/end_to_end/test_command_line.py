@@ -191,7 +191,8 @@ def test_a_hold_keeps_an_orphan_until_it_is_taken_away(run: Line, cluster: Local
 def test_a_resource_is_explained_previewed_and_forgotten(run: Line, cluster: LocalCluster) -> None:
     (cluster.files / "story").write_text("told")
     lease_id = run.name("lease acquire story --holder ann --ttl 1h --grace 1h --cleanup file:path=story")
-    assert run.json("resource explain story")["summary"].startswith("in use: 1 lease")
+    story = run.json("resource explain story")
+    assert ([each["kind"] for each in story["obstacles"]], len(story["resource"]["leases"])) == (["lease"], 1)
     run("resource forget story --reason early --yes", exits=Exit.PRECONDITION)
     run(f"lease release {lease_id}")
     story = run.json("resource explain story")

@@ -80,8 +80,9 @@ def test_the_manual_deletes_a_killed_holders_redis_key_in_ten_lines(shared, truc
     assert outcome_of(truck, "cart") is CleanupOutcome.DELETED
     with redis.Redis(unix_socket_path=str(redis_socket)) as store:
         assert store.keys() == []
-    with pytest.raises(garbagetruck.ResourceBeingCleaned, match="may still arrive"):
+    with pytest.raises(garbagetruck.ResourceBeingCleaned) as caught:
         truck.acquire("cart", ttl="1h")
+    assert "until_ms" in caught.value.metadata, "an embargo, not a running cleanup"
 
 
 @pytest.mark.long

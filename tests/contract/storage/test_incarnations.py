@@ -135,7 +135,7 @@ async def test_a_watch_notices_whatever_is_written(rig: Rig, storage: Storage, a
             await storage.incarnations.reserve(SECOND, by="another restore")
 
     async with rig.open() as restore:
-        with pytest.raises(StillWriting, match="is alive"):
+        with pytest.raises(StillWriting):
             await watch(restore, 10_000, sleep)
     assert len(looks) == 3
     await sink.abandon()

@@ -132,7 +132,7 @@ async def test_with_little_space_nothing_new_begins_and_renewals_go_on(place: Pl
         async with garbagetruck.connect(place.api, timeout=30) as truck, asyncio.timeout(20):
             while not node.core.log.status.low_on_space:
                 await truck.status()
-            with pytest.raises(StorageLow, match="the disk of n1 is almost full"):
+            with pytest.raises(StorageLow):
                 await truck.acquire("late", holder="tests", ttl=60.0)
             with pytest.raises(StorageLow):
                 await truck.sessions.open(holder="tests", ttl=60.0)

@@ -132,8 +132,9 @@ async def test_a_damaged_journal_is_reported_at_once(tmp_path: Path) -> None:
     content = bytearray(segment.read_bytes())
     content[20] ^= 1
     segment.write_bytes(content)
-    with pytest.raises(JournalDamaged, match=r"\.seg, at offset 0, is damaged"):
+    with pytest.raises(JournalDamaged) as caught:
         await nodes.start("n1")
+    assert (caught.value.path, caught.value.offset) == (segment, 0)
     assert raft_threads() == []
 
 

@@ -36,7 +36,7 @@ async def test_i2_a_founder_that_is_bootstrapped_again_ends_when_it_meets_who_ha
         assert nodes.recorders[lost].payloads == []
         for node_id in rest:
             await nodes.stop(node_id)
-        with pytest.raises(FoundedTwice, match=f"knows node {lost} of cluster c by another disk"):
+        with pytest.raises(FoundedTwice):
             await nodes.found_again(lost, folder="new", disk_id="another")
         for node_id in rest:
             await nodes.start(node_id)

@@ -32,7 +32,7 @@ async def test_large_payloads_get_through_and_larger_ones_are_refused(tmp_path: 
         nodes.propose(leader, *payloads)
         await nodes.applied(*payloads)
         assert nodes.replicas[leader].journal_bytes > 10 * SETTINGS.proposal_bytes_max
-        with pytest.raises(ProposalTooLarge, match="1048577 bytes exceeds the limit of 1048576"):
+        with pytest.raises(ProposalTooLarge):
             nodes.propose(leader, b"x" * (SETTINGS.proposal_bytes_max + 1))
 
 

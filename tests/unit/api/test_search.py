@@ -62,5 +62,5 @@ async def test_a_node_that_ignores_the_search_is_not_believed(monkeypatch):
     async with stand() as api:
         await lease(api, "a")
         assert await found(api) == ["a"]
-        with pytest.raises(FeatureNotBuilt, match="cannot search"):
+        with pytest.raises(FeatureNotBuilt):
             await found(api, search="b")

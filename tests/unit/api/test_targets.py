@@ -85,10 +85,13 @@ async def test_a_fault_of_the_call_is_no_standing(api):
     def disabled(handler, _parameters):
         raise handler_disabled(handler, "its root is missing")
 
-    with pytest.raises(errors.InvalidArgument, match="no handler 'flie'"):
+    with pytest.raises(errors.UnknownHandler) as unknown:
         await inspect(api, "a", Cleanup("flie", path="a"))
-    with pytest.raises(errors.InvalidArgument, match="values are strings"):
+    assert unknown.value.metadata["handler"] == "flie"
+    with pytest.raises(errors.InvalidArgument) as unsent:
         await inspect(api, "a", Cleanup("file", path=7))
+    assert unsent.value.reason == "", "the client refused it"
+    assert [each.field for each in unsent.value.violations] == ["cleanup.parameters"]
     api.gateway.failure = NoLeader("no leader")
     assert await Caller(api.channel).reason("InspectTargets", items=[file("a")]) == "NO_LEADER"
     api.gateway.failure, api.backend.cleanups.complete = None, disabled

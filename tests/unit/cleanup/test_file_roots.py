@@ -70,8 +70,9 @@ def test_i1_one_folder_at_two_places_is_refused_whichever_handlers_have_them(sec
     table = RootTable()
     table.identify("images", {"/srv/a": (8, 2)})
     twice = {"/srv/b": (8, 2)} if second == "uploads" else {"/srv/a": (8, 2), "/srv/b": (8, 2)}
-    with pytest.raises(HandlerSettingsError, match="the same folder, mounted twice"):
+    with pytest.raises(HandlerSettingsError) as caught:
         table.identify(second, twice)
+    assert (caught.value.handler, caught.value.option) == (second, "roots")
 
 
 def test_two_handlers_may_name_one_root_in_the_same_way() -> None:

@@ -104,5 +104,6 @@ def test_a_moment_has_one_spelling_in_every_time_zone():
     ["2030-12-31T23:00:00", "2030-13-01T00:00:00Z", "0001-01-01T00:00:00+02:00", "2030-12-31T23:00:00.1234567Z"],
 )
 def test_a_timestamp_that_names_no_exact_moment_is_refused(given):
-    with pytest.raises(InvalidParametersError, match="at: is not a timestamp"):
+    with pytest.raises(InvalidParametersError) as caught:
         spelled(ParameterKind("timestamp"), "at", given)
+    assert caught.value.parameter == "at"

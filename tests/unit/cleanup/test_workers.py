@@ -501,8 +501,9 @@ async def test_one_id_on_two_machines_stops_both(place):
     original = await place.join(HOST_A)
     place.orphan("p", HOST_A)
     task = await original.observe()
-    with pytest.raises(WorkerRefused, match="is also the id of the worker 'w'"):
+    with pytest.raises(WorkerRefused) as caught:
         await place.join(HOST_A, machine="clone")
+    assert caught.value.reason == "HOST_IN_USE"
     assert original.begin(task) == 0
     original.held = []
     original.stay()

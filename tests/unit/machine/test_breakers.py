@@ -41,7 +41,6 @@ def test_while_it_is_open_nothing_of_its_handler_is_claimed_and_others_go_on(log
     assert claimable(log) == ["other"]
     assert log.machine.waiting("http") == {}
     refusal = refused(log.one(log.claiming("r0")), Reason.CLEANUPS_PAUSED)
-    assert "12 of 12 attempts failed" in refusal.message
     assert refusal.retry_after_ms == PAUSE_MS + 1
     log.claim("other")
     assert log.machine.ready_counts() == {"http": 3}

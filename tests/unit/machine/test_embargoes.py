@@ -60,7 +60,7 @@ def test_i1_i5_a_cleaned_name_is_free_only_when_no_attempt_can_arrive_any_more(l
     free_ms = cleaned(log) + EMBARGO_MS + 1
     why = refusal_of(log, "r", "a/b")
     assert (why.field, why.retry_after_ms) == ("resource", free_ms - log.at_ms)
-    assert "may still arrive" in why.message
+    assert dict(why.metadata) == {"until_ms": str(free_ms)}
     refusal_of(log, "r")  # nor without a cleanup: what is made there would be deleted all the same
     log.advance(why.retry_after_ms - 1)
     assert refusal_of(log, "r").retry_after_ms == 1

@@ -192,8 +192,9 @@ def test_a_snapshot_shows_the_level_of_what_was_ever_used() -> None:
     newer = chunks_of(log.machine)
     assert snapshot.read(older, OLDEST)[0].format == OLDEST
     assert snapshot.read(newer)[0].format == 2
-    with pytest.raises(FormatTooNew, match="snapshot of format 2, this node reads up to 1"):
+    with pytest.raises(FormatTooNew) as caught:
         snapshot.read(newer, OLDEST)
+    assert (caught.value.found, caught.value.level) == (2, 1)
     back = integrity.restored(log.machine)
     assert (back.digest(), back.digest_notes()) == (log.machine.digest(), log.machine.digest_notes())
 
@@ -211,8 +212,9 @@ def test_an_incarnation_gets_one_id_which_its_snapshots_carry_and_its_digest_cou
     assert log.machine.digest() not in (digest, other.machine.digest()), "which one it is counts (I3)"
     back = integrity.restored(log.machine)
     assert (back.incarnation_id, back.digest()) == (NAME.id, log.machine.digest())
-    with pytest.raises(FormatTooNew, match="snapshot of format 3, this node reads up to 2"):
+    with pytest.raises(FormatTooNew) as caught:
         snapshot.read(chunks_of(log.machine), 2)
+    assert (caught.value.found, caught.value.level) == (3, 2)
 
 
 def test_an_incarnation_gets_its_id_only_when_every_member_can_read_it() -> None:

@@ -45,7 +45,7 @@ def test_what_is_shown_is_read_again(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("rate", ["0/s", "20", 20, "20/d", "-1/s", "1.5/s", "20 /s", "10000000/s", "", None, "٣/s"])
 def test_what_is_no_rate_is_refused_with_an_example(rate: object) -> None:
-    with pytest.raises(InvalidValueError, match="is not a rate") as caught:
+    with pytest.raises(InvalidValueError) as caught:
         parse_handler("file", {"rate": rate})
     assert '"20/s"' in caught.value.remedy
     assert caught.value.at == ".file.rate"

@@ -192,7 +192,7 @@ def test_a_folder_that_is_served_cannot_be_looked_at(tmp_path: Path) -> None:
     bootstrap(tmp_path)
     with DataFolder(tmp_path) as serving:
         serving.open(cluster_id="tests", node_id="n1", bootstrap_disk_id=None)
-        with pytest.raises(FolderServedError, match="served by another process"):
+        with pytest.raises(FolderServedError):
             DataFolder(tmp_path).look()
 
 

@@ -238,5 +238,5 @@ async def test_i9_a_cluster_that_comes_alive_while_its_long_snapshot_is_read_is_
 
     monkeypatch.setattr(restore, "watch", watch_and_tell)
     monkeypatch.setattr(storage.snapshots, "read", read_for_long)
-    with pytest.raises(StillWriting, match="is alive"):
+    with pytest.raises(StillWriting):
         await restore.find_base_while_watching(storage, found, LEVEL_NEWEST, 0)

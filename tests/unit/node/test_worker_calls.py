@@ -57,8 +57,9 @@ async def test_relayed_poll_brings_tasks_and_refusals(follower):
     await follower.poll()
     follower.place.orphan()
     assert [each.path for each in (await follower.poll()).tasks] == ["p"]
-    with pytest.raises(WorkerRefused, match="handler: the leader has no handler 'crats'"):
+    with pytest.raises(WorkerRefused) as caught:
         await follower.poll(worker_pb2.PollRequest(handler="crats", concurrency=1))
+    assert (caught.value.reason, caught.value.field) == ("UNKNOWN_HANDLER", "handler")
 
 
 async def test_poll_ends_at_the_leader_when_its_caller_hangs_up(follower):

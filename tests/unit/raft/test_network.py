@@ -40,14 +40,16 @@ class TestFrames:
     def test_a_frame_is_refused_by_its_announced_length_before_it_is_read(self) -> None:
         reader = FrameReader(10)
         assert list(reader.feed((10).to_bytes(4, "big"))) == []
-        with pytest.raises(FrameRefusedError, match="oversize frame: 11 bytes, 10 are allowed"):
+        with pytest.raises(FrameRefusedError) as caught:
             list(FrameReader(10).feed((11).to_bytes(4, "big")))
+        assert caught.value.cause == "oversize frame"
 
     def test_what_was_read_before_a_bad_frame_is_heard(self) -> None:
         feed = FrameReader(4_096).feed(frame_of(wire.Vote(3)) + (1).to_bytes(4, "big") + b"\xc1")
         assert next(feed) == wire.Vote(3)
-        with pytest.raises(FrameRefusedError, match="malformed frame"):
+        with pytest.raises(FrameRefusedError) as caught:
             next(feed)
+        assert caught.value.cause == "malformed frame"
 
     def test_the_fullest_message_of_entries_fits_a_frame(self) -> None:
         size_bytes = (APPEND_BATCH_BYTES - 1) // (ENTRIES_MAX - 1)

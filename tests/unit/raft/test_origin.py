@@ -104,8 +104,9 @@ class TestAFounderThatWasFoundedAgain:
         assert first.refuses(again) == FOUNDED_ANEW
         with pytest.raises(FoundedTwice, match=r"n1 knows node n2 of cluster c by another disk.*member remove n2"):
             again.admission.on_refusal(FOUNDED_ANEW, "n1", None)
-        with pytest.raises(FoundedTwice, match="n1 knows node n2"):
+        with pytest.raises(FoundedTwice) as caught:
             Node(tmp_path, "n2", "disk-n2-anew")
+        assert caught.value.by == "n1"
 
     def test_i2_one_that_has_begun_a_second_log_ends_and_what_it_holds_stays_readable(self, tmp_path: Path) -> None:
         """An operator has to decide which of the two logs to give up."""

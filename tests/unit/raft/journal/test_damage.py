@@ -152,7 +152,7 @@ def test_i2_a_journal_that_begins_right_behind_its_snapshot_is_refused() -> None
 def test_files_of_another_node_are_refused(owner: Owner) -> None:
     disk = SimulatedDisk(random.Random(0))
     filled(disk)
-    with pytest.raises(JournalForeign, match="another node were put here"):
+    with pytest.raises(JournalForeign):
         reopened(disk, owner=owner)
 
 

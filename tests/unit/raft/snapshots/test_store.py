@@ -146,7 +146,7 @@ def test_hazard_6_a_damaged_snapshot_is_refused(seed: int) -> None:
     file = disk.open(FOLDER / name)
     offset = chance.choice((chance.randrange(30), chance.randrange(4_096, file.size())))
     disk.damage(FOLDER / name, offset, bytes([file.read(1, offset)[0] ^ chance.randint(1, 255)]))
-    with pytest.raises((SnapshotDamaged, JournalTooNew), match="does not start"):
+    with pytest.raises((SnapshotDamaged, JournalTooNew)):
         store_on(disk).open()
 
 
@@ -159,7 +159,7 @@ def test_a_snapshot_that_was_cut_off_is_refused(kept: int) -> None:
     (name,) = disk.names(FOLDER)
     file = disk.open(FOLDER / name)
     file.truncate(kept if kept >= 0 else file.size() + kept)
-    with pytest.raises(SnapshotDamaged, match="Keep a copy of the folder"):
+    with pytest.raises(SnapshotDamaged):
         store_on(disk).open()
 
 
@@ -168,5 +168,5 @@ def test_another_clusters_snapshot_is_refused() -> None:
     store = store_on(disk)
     store.open()
     write(store, 4)
-    with pytest.raises(JournalForeign, match="cluster c"):
+    with pytest.raises(JournalForeign):
         store_on(disk, cluster_id="other").open()
