@@ -8,7 +8,7 @@ from types import MappingProxyType
 
 from garbagetruck.chaos.checkers import leases, linearizability, nodes, objects
 from garbagetruck.chaos.history import Attempt, Disturbance, Finding, Gone, History, Verb
-from garbagetruck.chaos.simulator.result import Verdict
+from garbagetruck.chaos.simulator.result import RunOutcome
 
 VIOLATIONS_MAX = 50
 """Further violations are left out."""
@@ -59,7 +59,7 @@ def doubts_of(history: History) -> list[str]:
     return doubts
 
 
-def verdict_of(violations: list[str], doubts: list[str]) -> Verdict:
+def verdict_of(violations: list[str], doubts: list[str]) -> RunOutcome:
     if violations:
-        return Verdict.VIOLATED
-    return Verdict.UNDECIDED if doubts else Verdict.PASSED
+        return RunOutcome.VIOLATED
+    return RunOutcome.UNDECIDED if doubts else RunOutcome.PASSED

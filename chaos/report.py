@@ -19,7 +19,7 @@ from garbagetruck.chaos.history import (
     UsageSample,
     Verb,
 )
-from garbagetruck.chaos.simulator.result import Verdict
+from garbagetruck.chaos.simulator.result import RunOutcome
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -28,7 +28,7 @@ class Report:
 
     scenario: str
     seed: int
-    verdict: Verdict
+    verdict: RunOutcome
     violations: tuple[str, ...]
     doubts: tuple[str, ...]
     repeat: str
@@ -59,8 +59,8 @@ class Report:
             f"  {shown}",
             *(f"  {line}" for line in self.timeline),
             *(f"  VIOLATION {each}" for each in self.violations),
-            *(f"  undecided: {each}" for each in self.doubts if self.verdict is Verdict.UNDECIDED),
-            *([f"  repeat it: {self.repeat}"] if self.verdict is not Verdict.PASSED else []),
+            *(f"  undecided: {each}" for each in self.doubts if self.verdict is RunOutcome.UNDECIDED),
+            *([f"  repeat it: {self.repeat}"] if self.verdict is not RunOutcome.PASSED else []),
         ]
 
 
@@ -69,7 +69,7 @@ def nothing_shown(scenario: str, seed: int, why: str, repeat: str) -> Report:
     return Report(
         scenario=scenario,
         seed=seed,
-        verdict=Verdict.UNDECIDED,
+        verdict=RunOutcome.UNDECIDED,
         violations=(),
         doubts=(why,),
         repeat=repeat,

@@ -19,7 +19,7 @@ from garbagetruck.chaos.observing import notice_standstills, observe
 from garbagetruck.chaos.processes.cluster import Cluster, ClusterFailed
 from garbagetruck.chaos.report import Report, counts_of, timeline_of
 from garbagetruck.chaos.scenarios.scenario import Scenario
-from garbagetruck.chaos.simulator.result import Verdict
+from garbagetruck.chaos.simulator.result import RunOutcome
 from garbagetruck.chaos.stage import GRACE_MS, FaultUnavailable, Plan, Stage, set_up_namespace
 from garbagetruck.chaos.workload.caller import NAMESPACES, RunContext
 from garbagetruck.chaos.workload.clients import TTLS_MS, Client
@@ -78,7 +78,7 @@ async def run_scenario(
     report = _judged(scenario, plan, history, began_ns, repeat)
     history.write(folder / "history.jsonl")
     (folder / "report.json").write_text(json.dumps(report.fields(), indent=1) + "\n", encoding="utf-8")
-    if report.verdict is Verdict.PASSED:
+    if report.verdict is RunOutcome.PASSED:
         # The data folders of a passed run are not needed.
         await asyncio.to_thread(shutil.rmtree, folder / "cluster", ignore_errors=True)
     return report

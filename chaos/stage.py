@@ -18,7 +18,7 @@ from garbagetruck.chaos.checkers.latency import Latency, latency_of
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.history import Attempt, Disturbance, Finding, Gone, Outcome
 from garbagetruck.chaos.processes.cluster import Cluster, ClusterFailed
-from garbagetruck.chaos.workload.caller import Caller, RunContext
+from garbagetruck.chaos.workload.caller import RecordingCaller, RunContext
 from garbagetruck.chaos.workload.object_folder import ObjectFolder
 from garbagetruck.v1 import cleanup_spec_pb2, namespace_pb2
 
@@ -69,7 +69,7 @@ class Stage:
         self.object_folder = object_folder
         self.plan = plan
         self.random = random.Random(f"{plan.seed}/scenario")
-        self.caller = Caller("scenario", context, self.random)
+        self.caller = RecordingCaller("scenario", context, self.random)
         self._history = context.history
         self._now_ns = context.now_ns
         self._say = say

@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 
 from garbagetruck.cluster.access.grants import Grant
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import CleanupSpec, Member
+from garbagetruck.cluster.machine.model import CleanupSpec, MemberRecord
 from garbagetruck.cluster.machine.operations import ClientOperation
 from garbagetruck.cluster.machine.outcomes import Outcome
 from garbagetruck.cluster.status import NodeStatus
@@ -141,7 +141,7 @@ class WorkerCalls(Protocol):
 class MemberCheck(Protocol):
     """Checks a new member against this node's settings."""
 
-    def problem(self, member: Member) -> tuple[str, str] | None:
+    def problem(self, member: MemberRecord) -> tuple[str, str] | None:
         """The field at fault and its problem, if no node of this cluster could connect to the member."""
         ...
 
@@ -157,7 +157,7 @@ class PeerStatus(Protocol):
         """This node, at this moment."""
         ...
 
-    async def ask(self, member: Member) -> NodeStatus:
+    async def ask(self, member: MemberRecord) -> NodeStatus:
         """The status of `member`. Raises `PeerUnreachable`. The caller sets the deadline by cancelling."""
         ...
 
@@ -231,7 +231,7 @@ class SnapshotSource(Protocol):
     Each raises `StorageAbsent`, `StorageAway`, `StorageRefused`.
     """
 
-    async def create(self, member: Member | None, request_id: str, *, timeout_s: float) -> SnapshotRecord:
+    async def create(self, member: MemberRecord | None, request_id: str, *, timeout_s: float) -> SnapshotRecord:
         """Have `member` take a snapshot and copy it; None is this node. Goes on when `timeout_s` is over.
 
         Raises `SnapshotNotTaken`, `MemberUnreachable`, `FeatureNotEnabled`, `Overloaded`, `OutcomeUnknown`.

@@ -204,7 +204,7 @@ class Cluster:
 
     def _refresh(self) -> None:
         if self._entered is not None and not self._is_advancing:
-            self._ask(messages.Report())
+            self._ask(messages.AskResults())
 
     def _require_idle(self) -> NodeProcess:
         if self._entered is None or self._process is None or not self._process.is_running:

@@ -62,11 +62,11 @@ class Serve:
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class AskResults:
     """Only send what has happened since the last `Done`."""
 
 
-Request = Reset | Handle | Advance | Crash | Serve | Report
+Request = Reset | Handle | Advance | Crash | Serve | AskResults
 
 
 @dataclass(frozen=True, slots=True)

@@ -81,7 +81,7 @@ class Server:
                 node.crash(holder)
             case messages.Serve(is_open):
                 await node.serve_clients(is_open=is_open)
-            case messages.Report():
+            case messages.AskResults():
                 pass
             case _:
                 assert_never(request)

@@ -7,7 +7,7 @@ from typing_extensions import override
 
 from garbagetruck.cluster.raft.disk import DiskFile, RealDisk, RealFile
 from garbagetruck.cluster.raft.network import LinkOwner, Network
-from garbagetruck.cluster.raft.settings import Member
+from garbagetruck.cluster.raft.settings import RaftMember
 
 
 class UnsyncedFile(RealFile):
@@ -48,11 +48,11 @@ class NoNetwork(Network):
     """Opens no port."""
 
     @override
-    async def listen(self, own: Member, owner: LinkOwner) -> None:
+    async def listen(self, own: RaftMember, owner: LinkOwner) -> None:
         pass
 
     @override
-    async def dial(self, peer: Member, owner: LinkOwner) -> None:
+    async def dial(self, peer: RaftMember, owner: LinkOwner) -> None:
         raise OSError("a test cluster has one node")
 
     @override

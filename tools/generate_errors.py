@@ -20,7 +20,7 @@ COMMENTED_REASON = re.compile(r"((?:  //.*\n)+)  ERROR_REASON_(\w+) =")
 def reasons_by_code() -> dict[str, set[str]]:
     """UNAVAILABLE comes first, because every client must handle it."""
     answers = [*errors.REFUSALS.values(), *errors.OPERATING_ERRORS.values(), errors.OUTCOME_UNKNOWN_REPEATABLE]
-    answers += [errors.Answer(code, reason) for reason, code in errors.API_ERRORS.items()]
+    answers += [errors.ErrorCode(code, reason) for reason, code in errors.API_ERRORS.items()]
     reasons: dict[str, set[str]] = defaultdict(set, UNAVAILABLE=set())
     for code, reason in sorted(answers, key=lambda answer: answer.code.name):
         reasons[code.name].add(reason)

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.checkers.promises import Promises, promises_of
-from garbagetruck.chaos.checkers.search import STEPS_MAX, Act, Call, Calls, Found, Verdict, search
+from garbagetruck.chaos.checkers.search import STEPS_MAX, Act, Call, Calls, SearchOutcome, SearchResult, search
 from garbagetruck.chaos.history import NEVER_NS, Attempt, History, Outcome, Verb
 from garbagetruck.chaos.model import Promise
 
@@ -25,14 +25,14 @@ GIVING_UP = frozenset({Verb.RELEASE, Verb.KEEP})
 def linearizable(history: History, *, steps_max: int = STEPS_MAX) -> Iterator[str]:
     """Every resource's answers can be put in one order, each within its call."""
     for key, found in _searched(history, steps_max):
-        if found.verdict is Verdict.UNEXPLAINED:
+        if found.verdict is SearchOutcome.UNEXPLAINED:
             yield f"not linearizable: no order of the calls to {key} explains {found.stuck}"
 
 
 def undecided(history: History, *, steps_max: int = STEPS_MAX) -> Iterator[str]:
     """Report the resources for which the search gave up."""
     for key, found in _searched(history, steps_max):
-        if found.verdict is Verdict.UNDECIDED:
+        if found.verdict is SearchOutcome.UNDECIDED:
             yield f"whether the calls to {key} are linearizable: the search ended after {found.steps} steps"
 
 
@@ -41,7 +41,7 @@ def shared_looks(history: History) -> int:
     return sum(len(each.seen) > 1 for each in history.of(Attempt))
 
 
-def _searched(history: History, steps_max: int) -> Iterator[tuple[str, Found]]:
+def _searched(history: History, steps_max: int) -> Iterator[tuple[str, SearchResult]]:
     for key, calls in sorted(calls_of(history).items()):
         if any(each.act is not Act.STARTS for each in calls.answered):
             yield key, search(calls, steps_max=steps_max)

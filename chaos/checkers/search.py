@@ -52,7 +52,7 @@ class Calls:
     """From when on a lease may be over without an answer that says so."""
 
 
-class Verdict(Enum):
+class SearchOutcome(Enum):
     """The outcome of a search."""
 
     EXPLAINED = "explained"
@@ -61,10 +61,10 @@ class Verdict(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class SearchResult:
     """The end of a search. `stuck` is a call that no order got past; empty when there is an order."""
 
-    verdict: Verdict
+    verdict: SearchOutcome
     stuck: str = ""
     steps: int = 0
 
@@ -98,16 +98,16 @@ class _Search:
         starts = (each for each in self.ordered if each.act is Act.STARTS)
         self.starts = sorted(starts, key=lambda each: each.token)
 
-    def run(self, steps_max: int) -> Found:
+    def run(self, steps_max: int) -> SearchResult:
         everything = (1 << len(self.ordered)) - 1
         stack, seen = [_Node(0, 0, _State())], set[tuple[int, _State]]()
         furthest, steps = stack[0], 0
         while stack:
             node = stack.pop()
             if node.done == everything:
-                return Found(Verdict.EXPLAINED, "", steps)
+                return SearchResult(SearchOutcome.EXPLAINED, "", steps)
             if steps >= steps_max:
-                return Found(Verdict.UNDECIDED, self._next_to_answer(furthest).told, steps)
+                return SearchResult(SearchOutcome.UNDECIDED, self._next_to_answer(furthest).told, steps)
             steps += 1
             if node.done.bit_count() > furthest.done.bit_count():
                 furthest = node
@@ -115,7 +115,9 @@ class _Search:
                 if (child.done, child.state) not in seen:
                     seen.add((child.done, child.state))
                     stack.append(child)
-        return Found(Verdict.UNEXPLAINED, self._next_to_answer(furthest).told if self.ordered else "", steps)
+        return SearchResult(
+            SearchOutcome.UNEXPLAINED, self._next_to_answer(furthest).told if self.ordered else "", steps
+        )
 
     def _children(self, node: _Node) -> list[_Node]:
         children: list[_Node] = []
@@ -195,6 +197,6 @@ class _Search:
         return all(lease in since_ns and since_ns[lease] <= horizon_ns for lease in leases)
 
 
-def search(calls: Calls, *, steps_max: int = STEPS_MAX) -> Found:
+def search(calls: Calls, *, steps_max: int = STEPS_MAX) -> SearchResult:
     """Look for an order that explains every answer."""
     return _Search(calls).run(steps_max)

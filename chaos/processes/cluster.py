@@ -28,7 +28,7 @@ from garbagetruck.chaos.processes.orders import Orders, command_of, orders_of
 from garbagetruck.chaos.processes.proc import tail_of
 from garbagetruck.chaos.processes.settings import Settings, reconfigure
 from garbagetruck.chaos.processes.vault import Vault
-from garbagetruck.chaos.processes.wires import Kind
+from garbagetruck.chaos.processes.wires import ConnectionKind
 from garbagetruck.client.connection.endpoints import CHANNEL_OPTIONS, Stubs
 from garbagetruck.cluster.local import layout
 from garbagetruck.cluster.local.ports import free_base_port
@@ -203,7 +203,9 @@ class Cluster:
         layout.prepare(planned, options)
         vault_handler.install(self.plug_ins)
         Vault(self.vault).make()
-        await self.network.open({(node.id, kind): getattr(node, kind.value) for node in planned.nodes for kind in Kind})
+        await self.network.open(
+            {(node.id, kind): getattr(node, kind.value) for node in planned.nodes for kind in ConnectionKind}
+        )
         storage = await self._open_database()
         if self.access is not None:
             self.access.prepare()

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from garbagetruck.chaos.processes.wires import Kind, StorageLink
+from garbagetruck.chaos.processes.wires import ConnectionKind, StorageLink
 
 CARRIER = ("-m", "garbagetruck.chaos.processes.proxy_process")
 
@@ -41,10 +41,10 @@ class Network:
         self._folder = folder
         self._log = folder / "carrier.log"
         self._process: asyncio.subprocess.Process | None = None
-        self._addresses: dict[tuple[str, str, Kind], str] = {}
+        self._addresses: dict[tuple[str, str, ConnectionKind], str] = {}
         self._turn = asyncio.Lock()
 
-    async def open(self, listening: Mapping[tuple[str, Kind], str]) -> None:
+    async def open(self, listening: Mapping[tuple[str, ConnectionKind], str]) -> None:
         """`listening`: where each node really listens, by node and kind."""
         with self._log.open("wb") as log:
             self._process = await asyncio.create_subprocess_exec(
@@ -57,7 +57,9 @@ class Network:
                 start_new_session=True,
             )
         told = await self._tell([[node, kind, address] for (node, kind), address in listening.items()])
-        self._addresses = {(dialler, listener, Kind(kind)): address for dialler, listener, kind, address in told}
+        self._addresses = {
+            (dialler, listener, ConnectionKind(kind)): address for dialler, listener, kind, address in told
+        }
 
     async def close(self) -> None:
         """End the carrier, and with it every connection."""
@@ -66,7 +68,7 @@ class Network:
                 self._process.kill()
             await self._process.wait()
 
-    def address(self, dialler: str, listener: str, kind: Kind) -> str:
+    def address(self, dialler: str, listener: str, kind: ConnectionKind) -> str:
         """Where `dialler` finds `listener`."""
         return self._addresses[dialler, listener, kind]
 

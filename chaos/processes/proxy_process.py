@@ -14,7 +14,7 @@ from typing import Any
 
 import uvloop
 
-from garbagetruck.chaos.processes.wires import Kind, Wires
+from garbagetruck.chaos.processes.wires import ConnectionKind, NodeProxies
 
 
 async def carry() -> None:
@@ -23,16 +23,16 @@ async def carry() -> None:
     async for line in reader:
         told = json.loads(line)
         if wires is None:
-            wires = Wires({(node, Kind(kind)): address for node, kind, address in told})
+            wires = NodeProxies({(node, ConnectionKind(kind)): address for node, kind, address in told})
             await wires.open()
-            answer: Any = [[*pair, kind, wires.address(*pair, kind)] for pair in wires.pairs for kind in Kind]
+            answer: Any = [[*pair, kind, wires.address(*pair, kind)] for pair in wires.pairs for kind in ConnectionKind]
         else:
             answer = _follow(wires, **told)
         sys.stdout.write(json.dumps(answer) + "\n")
         sys.stdout.flush()
 
 
-def _follow(wires: Wires, order: str, **how: Any) -> dict[str, int]:
+def _follow(wires: NodeProxies, order: str, **how: Any) -> dict[str, int]:
     cut = 0
     match order:
         case "block":

@@ -8,7 +8,7 @@ import tomlkit
 
 from garbagetruck.chaos.processes import vault_handler
 from garbagetruck.chaos.processes.network import Network
-from garbagetruck.chaos.processes.wires import Kind
+from garbagetruck.chaos.processes.wires import ConnectionKind
 from garbagetruck.cluster.local import layout
 from garbagetruck.cluster.raft.settings import RaftSettings
 
@@ -27,7 +27,7 @@ CALM: Settings = {
 """For scenarios in which the leader must stay: a busy machine stalls for longer than the default timeouts."""
 PRODUCTION: Settings = {
     "raft": {name: getattr(RaftSettings(), name) for name in ("segment_bytes", "snapshot_entries")},
-    "node": {f"{kind.value}_routes": [] for kind in Kind},
+    "node": {f"{kind.value}_routes": [] for kind in ConnectionKind},
 }
 """For scenarios that measure: the default sizes, and no proxies between the nodes."""
 
@@ -38,7 +38,7 @@ def reconfigure(
     """Configure a node's members, the vault, and the proxies to its peers. Its listen addresses stay."""
     content = tomlkit.parse(node.config.read_text(encoding="utf-8")).unwrap()
     content["cluster"]["members"] = content["cluster"]["members"][:founders]
-    for kind in Kind:
+    for kind in ConnectionKind:
         ways = [f"{each}={network.address(node.id, each, kind)}" for each in others]
         content["node"][f"{kind.value}_routes"] = ways
     content["handlers"]["vault"] = {"kind": vault_handler.KIND, "folder": str(vault)}

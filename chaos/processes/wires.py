@@ -16,22 +16,22 @@ StorageLink = tuple[str, str]
 """From a node to another."""
 
 
-class Kind(StrEnum):
+class ConnectionKind(StrEnum):
     """What a connection between nodes is for."""
 
     RAFT = "raft"
     PEER = "peer"
 
 
-class Wires:
+class NodeProxies:
     """All proxies. They run in the `carrier` process."""
 
-    def __init__(self, listening: Mapping[tuple[str, Kind], str]) -> None:
+    def __init__(self, listening: Mapping[tuple[str, ConnectionKind], str]) -> None:
         """`listening`: where each node really listens, by node and kind."""
         self.pairs = tuple(permutations(dict.fromkeys(node for node, _ in listening), 2))
         """(dialling node, listening node) pairs."""
-        self._wires: dict[tuple[str, str, Kind], Wire] = {}
-        for (dialler, listener), kind in product(self.pairs, Kind):
+        self._wires: dict[tuple[str, str, ConnectionKind], Wire] = {}
+        for (dialler, listener), kind in product(self.pairs, ConnectionKind):
             self._wires[dialler, listener, kind] = Wire(split_address(listening[listener, kind]))
 
     async def open(self) -> None:
@@ -39,7 +39,7 @@ class Wires:
         for wire in self._wires.values():
             await wire.open(HOST, 0)
 
-    def address(self, dialler: str, listener: str, kind: Kind) -> str:
+    def address(self, dialler: str, listener: str, kind: ConnectionKind) -> str:
         """Where `dialler` finds `listener`."""
         return self._wires[dialler, listener, kind].address
 
@@ -48,7 +48,7 @@ class Wires:
     def block(self, ways: Iterable[StorageLink]) -> None:
         """Let nothing pass from the first node of each way to the second."""
         for source, target in ways:
-            for kind in Kind:
+            for kind in ConnectionKind:
                 self._wires[source, target, kind].block(Direction.OUT)
                 self._wires[target, source, kind].block(Direction.BACK)
 

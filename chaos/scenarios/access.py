@@ -23,7 +23,7 @@ from garbagetruck.chaos.processes.settings import CALM
 from garbagetruck.chaos.scenarios.loads import with_sessions
 from garbagetruck.chaos.scenarios.scenario import scenario
 from garbagetruck.chaos.stage import PROGRESS_S_MAX, Stage, set_up_namespace
-from garbagetruck.chaos.workload.caller import Caller, RunContext
+from garbagetruck.chaos.workload.caller import RecordingCaller, RunContext
 from garbagetruck.client.connection.endpoints import CHANNEL_OPTIONS, Stubs
 from garbagetruck.client.world import boottime_ns
 from garbagetruck.v1 import cleanup_spec_pb2, event_pb2
@@ -107,7 +107,7 @@ async def certificate_expires(stage: Stage) -> None:
 class _Holder:
     """One lease on one file. It is renewed often whatever its TTL, so that a day's lease meets the fault, too."""
 
-    caller: Caller
+    caller: RecordingCaller
     file: Path
     ttl_ms: int
     lifetime: Lifetime = field(default_factory=Lifetime)
@@ -149,7 +149,7 @@ class _Holder:
 
 def _holder(stage: Stage, name: str, nodes: dict[str, Stubs], ttl_ms: int) -> _Holder:
     context = RunContext(nodes=nodes, history=History(), now_ns=boottime_ns)  # it is judged here, by its file
-    return _Holder(Caller(name, context, stage.random, NAMESPACE), stage.cluster.files / name, ttl_ms)
+    return _Holder(RecordingCaller(name, context, stage.random, NAMESPACE), stage.cluster.files / name, ttl_ms)
 
 
 @asynccontextmanager

@@ -17,7 +17,7 @@ from garbagetruck.chaos.processes.cluster import Cluster
 from garbagetruck.chaos.processes.proxy import Direction, Wire
 from garbagetruck.chaos.scenarios.scenario import scenario
 from garbagetruck.chaos.stage import Stage
-from garbagetruck.chaos.workload.caller import Caller, RunContext
+from garbagetruck.chaos.workload.caller import RecordingCaller, RunContext
 from garbagetruck.client.connection.endpoints import CHANNEL_OPTIONS, Stubs
 from garbagetruck.client.world import boottime_ns
 from garbagetruck.v1 import cleanup_spec_pb2, cluster_pb2, namespace_pb2
@@ -64,7 +64,7 @@ class _Service:
     """One holder, with one lease, and the file that it is about."""
 
     name: str
-    caller: Caller
+    caller: RecordingCaller
     file: Path
     has_session: bool
     holds: bool = False
@@ -192,7 +192,7 @@ def _service(stage: Stage, context: RunContext, number: int) -> _Service:
     file.write_text(f"of {name}\n", encoding="utf-8")
     chance = random.Random(f"{stage.plan.seed}/{name}")
     return _Service(
-        name, Caller(name, context, chance, f"fleet-{number % NAMESPACES}"), file, has_session=number % 2 == 0
+        name, RecordingCaller(name, context, chance, f"fleet-{number % NAMESPACES}"), file, has_session=number % 2 == 0
     )
 
 

@@ -16,7 +16,7 @@ from garbagetruck.chaos.processes import elsewhere, operating
 from garbagetruck.chaos.scenarios.catching_up import caught_up, keeps_the_password
 from garbagetruck.chaos.scenarios.scenario import scenario
 from garbagetruck.chaos.stage import Stage
-from garbagetruck.chaos.workload.caller import Caller
+from garbagetruck.chaos.workload.caller import RecordingCaller
 from garbagetruck.client.connection.endpoints import Stubs
 from garbagetruck.v1 import resource_pb2
 
@@ -61,7 +61,7 @@ async def _restored_beside(stage: Stage, ttl_ms: int, *, cut_off: bool) -> None:
         async with stage.under(restored, recovers=False), asyncio.TaskGroup() as moved:
             assert restored.elsewhere is not None, "it was injected"
             context = replace(stage.caller.context, nodes={elsewhere.ID: restored.elsewhere.stubs})
-            holding = moved.create_task(holders.hold(Caller("moved", context, stage.random), ttl_ms))
+            holding = moved.create_task(holders.hold(RecordingCaller("moved", context, stage.random), ttl_ms))
             await away.aclose()
             await _old_one_deletes_nothing(stage, keys)
             holding.cancel()
@@ -103,7 +103,7 @@ class _Holders:
     def well(self) -> bool:
         return self.renewed >= len(self.leases) and not self.refused
 
-    async def hold(self, caller: Caller, ttl_ms: int) -> None:
+    async def hold(self, caller: RecordingCaller, ttl_ms: int) -> None:
         """Renew until cancelled."""
         while True:
             for each in self.leases:

@@ -26,7 +26,7 @@ from garbagetruck.chaos.processes.workers import FUNCTION, ON_HOST, WorkerProces
 from garbagetruck.chaos.scenarios.scenario import scenario
 from garbagetruck.chaos.stage import Stage, set_up_namespace
 from garbagetruck.chaos.worker_steps import BEFORE_BEGIN, Mishap, Step
-from garbagetruck.chaos.workload.caller import Caller
+from garbagetruck.chaos.workload.caller import RecordingCaller
 from garbagetruck.chaos.workload.clients import LONG_TTL_MS, Client
 from garbagetruck.chaos.workload.holders import working
 from garbagetruck.chaos.workload.object_folder import ObjectFolder
@@ -90,7 +90,7 @@ class Probe:
 
     site: Site
     key: str
-    caller: Caller
+    caller: RecordingCaller
     lease_id: str = ""
     was_asked_for_again: bool = False
 
@@ -138,7 +138,7 @@ async def play(stage: Stage, program: str, steps: Sequence[Step]) -> None:
             kills_leader = number % 2 == 0
             # A claim that its leader does not outlive counts as an attempt, whatever the worker did.
             is_free = step in (BEFORE_BEGIN[:2] if kills_leader else BEFORE_BEGIN)
-            caller = Caller(f"{step}-{number}", stage.context, stage.random, ONE_ATTEMPT if is_free else "")
+            caller = RecordingCaller(f"{step}-{number}", stage.context, stage.random, ONE_ATTEMPT if is_free else "")
             own = [Probe(site, f"{site.mishap}-{caller.name}", caller) for site in sites]
             await _soon(stage, "files can be leased", *(each.write() for each in own))
             writing += [group.create_task(each.write_again()) for each in own]

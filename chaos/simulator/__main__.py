@@ -12,7 +12,7 @@ import sys
 import time
 from pathlib import Path
 
-from garbagetruck.chaos.simulator.result import Result, Verdict
+from garbagetruck.chaos.simulator.result import Result, RunOutcome
 from garbagetruck.chaos.simulator.worlds import WORLDS, repeat_command, silence_logs
 
 EXIT_PASSED, EXIT_VIOLATED, EXIT_UNDECIDED = 0, 1, 3
@@ -28,7 +28,7 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--keep-going", action="store_true", help="do not end at the first violation")
     options = parser.parse_args(arguments)
     silence_logs()
-    counts = dict.fromkeys(Verdict, 0)
+    counts = dict.fromkeys(RunOutcome, 0)
     for seed in range(options.start, options.start + options.seeds):
         started_s = time.monotonic()
         result = WORLDS[options.world](seed, tuple(filter(None, options.faults.split(","))))
@@ -36,14 +36,14 @@ def main(arguments: list[str] | None = None) -> int:
         _print(f"seed {seed} {result.verdict.value} in {time.monotonic() - started_s:.1f} s: {result.summary}")
         if options.history is not None:
             options.history.write_text("\n".join(result.history) + "\n")
-        if result.verdict is Verdict.VIOLATED:
+        if result.verdict is RunOutcome.VIOLATED:
             _print_violation(result, options.world, options.faults)
             if not options.keep_going:
                 break
     _print(", ".join(f"{count} {verdict.value}" for verdict, count in counts.items()))
-    if counts[Verdict.VIOLATED]:
+    if counts[RunOutcome.VIOLATED]:
         return EXIT_VIOLATED
-    return EXIT_UNDECIDED if counts[Verdict.UNDECIDED] else EXIT_PASSED
+    return EXIT_UNDECIDED if counts[RunOutcome.UNDECIDED] else EXIT_PASSED
 
 
 def _print_violation(result: Result, world: str, faults: str) -> None:

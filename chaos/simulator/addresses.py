@@ -6,7 +6,7 @@ from garbagetruck.chaos.simulator.raft.host import Host
 from garbagetruck.chaos.simulator.raft.node import DATA_DIR
 from garbagetruck.cluster.config.tables import MemberSettings
 from garbagetruck.cluster.config.values import Address
-from garbagetruck.cluster.machine.model import Member
+from garbagetruck.cluster.machine.model import MemberRecord
 from garbagetruck.cluster.members.address_book import AddressBook, SavedAddresses
 
 LOOPBACK = "127.0.0.1"
@@ -38,7 +38,7 @@ def member_settings(name: str) -> MemberSettings:
     return MemberSettings(id=name, **{kind: Address(LOOPBACK, base + number) for kind, base in PORT_BASES.items()})
 
 
-def new_member(name: str, disk_id: str) -> Member:
+def new_member(name: str, disk_id: str) -> MemberRecord:
     """Return the record with which an operator adds a node."""
     at = member_settings(name)
-    return Member(name, str(at.api), str(at.http), str(at.raft), "", disk_id, 0, str(at.peer))
+    return MemberRecord(name, str(at.api), str(at.http), str(at.raft), "", disk_id, 0, str(at.peer))

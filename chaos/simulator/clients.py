@@ -13,7 +13,7 @@ from typing_extensions import override
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.simulator.nodes import SimulatedNode
 from garbagetruck.chaos.simulator.oracle import Oracle
-from garbagetruck.chaos.simulator.rpc import CLEANED, UNHEARD_OF, UNKNOWN, Build, Port, Reply
+from garbagetruck.chaos.simulator.rpc import CLEANED, UNHEARD_OF, UNKNOWN, Build, Port, RpcReply
 from garbagetruck.chaos.simulator.store import STORE, ObjectStore
 from garbagetruck.chaos.simulator.world import Process, World
 from garbagetruck.cluster.machine.model import DEFAULT_NAMESPACE, CleanupSpec, LeaseState
@@ -152,7 +152,7 @@ class Client:
     def _node(self) -> str:
         return self._random.choice(sorted(self._port.hosts))
 
-    async def _call(self, build: Build) -> Reply:
+    async def _call(self, build: Build) -> RpcReply:
         return await self._port.call(self.process, self._node(), build)
 
     async def _ask(self, make: Make, tries: int | None) -> Outcome | None:
@@ -216,7 +216,7 @@ class Client:
         )
 
     def _granted(
-        self, reply: Reply, request_id: str, key: str, first_sent_ns: int, session_id: str
+        self, reply: RpcReply, request_id: str, key: str, first_sent_ns: int, session_id: str
     ) -> LeaseView | None:
         (outcome,) = reply.outcomes
         self._world.note(f"client {self.name} acquire {key} {request_id}: {_show(outcome)}")
@@ -435,11 +435,11 @@ class Importer(Client):
             await asyncio.sleep(self._random.uniform(0.01, 0.3))
         return []
 
-    def _taken(self, reply: Reply, batch: str, keys: Sequence[str], first_sent_ns: int) -> list[str]:
+    def _taken(self, reply: RpcReply, batch: str, keys: Sequence[str], first_sent_ns: int) -> list[str]:
         """Record that the cluster now tracks these keys."""
         old = []
         for position, (key, outcome) in enumerate(zip(keys, reply.outcomes, strict=True)):
-            one = Reply((outcome,), "", reply.sent_ns)
+            one = RpcReply((outcome,), "", reply.sent_ns)
             if self._granted(one, f"{batch}/{position}", key, first_sent_ns, "") is not None:
                 self._oracle.maybe_kept.discard(key)
             elif isinstance(outcome, LeaseGranted) and outcome.lease.state is not LeaseState.ACTIVE:

@@ -36,7 +36,7 @@ OWN_BRAKE = BrakeSettings(enabled=True, holders_min=3, share=0.5, window_ms=10_0
 FLEET_BRAKE = FleetSettings(enabled=True, holders_min=3, share=0.5)
 
 
-class Member(Client):
+class FleetClient(Client):
     """One holder that leases two objects for as long as it runs."""
 
     session_id = ""
@@ -65,7 +65,7 @@ class Fleet:
     """All members and their keys. `promised` counts the objects that the brakes had to save."""
 
     def __init__(
-        self, world: World, network: Network, oracle: Oracle, members: Sequence[Member], keys: Sequence[str]
+        self, world: World, network: Network, oracle: Oracle, members: Sequence[FleetClient], keys: Sequence[str]
     ) -> None:
         self._world = world
         self._network = network

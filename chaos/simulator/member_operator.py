@@ -9,7 +9,7 @@ from garbagetruck.chaos.simulator.addresses import new_member
 from garbagetruck.chaos.simulator.nodes import SimulatedNode, node_of
 from garbagetruck.chaos.simulator.raft.host import Host
 from garbagetruck.chaos.simulator.raft.node import RaftNode
-from garbagetruck.chaos.simulator.raft.operator import Operator, Task
+from garbagetruck.chaos.simulator.raft.operator import MemberChange, Operator
 from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.machine.model import MemberRole
 from garbagetruck.cluster.machine.operations import AddMember, ClientOperation, RemoveMember
@@ -23,11 +23,11 @@ class MemberOperator(Operator):
     """An operator of whole nodes. Each change keeps one request id across retries."""
 
     @override
-    def _ask_at(self, leader: Host, running: RaftNode, task: Task) -> None:
+    def _ask_at(self, leader: Host, running: RaftNode, task: MemberChange) -> None:
         assert isinstance(running, SimulatedNode)
         running.main.loop.start(self._submit(running, task))
 
-    async def _submit(self, node: SimulatedNode, task: Task) -> None:
+    async def _submit(self, node: SimulatedNode, task: MemberChange) -> None:
         host, now_ms, request_id = task.host, node.gateway.entered_ms(), f"{ACTOR}-{task.number}"
         operation: ClientOperation
         if task.wanted:
@@ -41,7 +41,7 @@ class MemberOperator(Operator):
         node.main.world.note(f"operator {type(operation).__name__} {host.name}: {type(outcome).__name__}")
 
     @override
-    def _is_settled(self, task: Task) -> bool:
+    def _is_settled(self, task: MemberChange) -> bool:
         """Whether a leader's member record shows the change."""
         leaders = [each for each in map(node_of, self._hosts) if each is not None and each.role is Role.LEADER]
         records = [each.machine.member(task.host.name) for each in leaders]

@@ -8,16 +8,16 @@ from typing_extensions import override
 
 from garbagetruck.chaos.simulator.clients import Client
 from garbagetruck.chaos.simulator.nodes import SimulatedNode
-from garbagetruck.chaos.simulator.rpc import Reply
+from garbagetruck.chaos.simulator.rpc import RpcReply
 from garbagetruck.chaos.simulator.store import STORE
 from garbagetruck.cluster.machine.model import REFUSED_HOLD, CleanupSpec
 from garbagetruck.cluster.machine.operations import (
     AcquireLease,
     NoteRefusal,
+    OperatorVerdict,
     ReleaseLeases,
     RemoveHold,
     SettleCleanup,
-    Verdict,
 )
 from garbagetruck.cluster.machine.outcomes import LeaseGranted, LeaseView, Reason, Refused
 
@@ -70,7 +70,7 @@ class ListClient(Client):
         request_id = self._request_id()
         outcome = await self._ask(
             lambda now_ms: SettleCleanup(
-                now_ms, self._namespace, request_id, self.name, resource, Verdict.NOW, "erase"
+                now_ms, self._namespace, request_id, self.name, resource, OperatorVerdict.NOW, "erase"
             ),
             None,
         )
@@ -147,7 +147,7 @@ class KeepingClient(Client):
 
     @override
     def _granted(
-        self, reply: Reply, request_id: str, key: str, first_sent_ns: int, session_id: str
+        self, reply: RpcReply, request_id: str, key: str, first_sent_ns: int, session_id: str
     ) -> LeaseView | None:
         (outcome,) = reply.outcomes
         self._generation = outcome.generation if isinstance(outcome, LeaseGranted) else 0

@@ -10,14 +10,16 @@ from collections.abc import Callable, Iterator
 from garbagetruck.cluster.machine import codec
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST, format_of
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import LeaseState, Member, Succession
+from garbagetruck.cluster.machine.model import LeaseState, MemberRecord, Succession
 from garbagetruck.cluster.machine.operations import Batch, EnterEpoch, Operation, ResumeCleanups
 from garbagetruck.cluster.machine.outcomes import LeaseView
 from garbagetruck.cluster.machine.queries import LeaseFilter
 from garbagetruck.cluster.machine.restoring import begin_incarnation
 from garbagetruck.cluster.machine.state import State
 
-FOUNDER = Member("n9", "127.0.0.1:1009", "127.0.0.1:2009", "127.0.0.1:9", "", "disk-n9", LEVEL_NEWEST, "127.0.0.1:3009")
+FOUNDER = MemberRecord(
+    "n9", "127.0.0.1:1009", "127.0.0.1:2009", "127.0.0.1:9", "", "disk-n9", LEVEL_NEWEST, "127.0.0.1:3009"
+)
 STEP_MS = 1_000
 PAGE = 1_000
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from enum import Enum
 
 
-class Verdict(Enum):
+class RunOutcome(Enum):
     PASSED = "passed"
     VIOLATED = "violated"
     UNDECIDED = "undecided"
@@ -16,7 +16,7 @@ class Result:
     """What a run showed. `history` is the same for the same seed, byte for byte."""
 
     seed: int
-    verdict: Verdict
+    verdict: RunOutcome
     violations: tuple[str, ...]
     history: tuple[str, ...]
     summary: str

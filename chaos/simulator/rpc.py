@@ -26,11 +26,11 @@ PATIENCE_S = 2.0
 
 Build = Callable[[SimulatedNode], tuple[ClientOperation, ...]]
 """Builds a call's operations as the API does: with fresh ids, derived targets, and the cluster time of entry."""
-Answer = tuple[tuple[Outcome, ...], str]
+RpcResult = tuple[tuple[Outcome, ...], str]
 
 
 @dataclass(frozen=True, slots=True)
-class Reply:
+class RpcReply:
     """What came back of a call: outcomes, or why none did."""
 
     outcomes: tuple[Outcome, ...]
@@ -54,7 +54,7 @@ class Port:
         self.unanswered = 0
         """Calls whose outcome their caller never learned."""
 
-    async def call(self, client: Process, name: str, build: Build) -> Reply:
+    async def call(self, client: Process, name: str, build: Build) -> RpcReply:
         """Submit at a node the operations that `build` makes there."""
         return await self._send(client, name, lambda node: self._submit(node, build(node)))
 
@@ -81,7 +81,7 @@ class Port:
     async def _read(self, client: Process, name: str, state_in: Callable[[ReadView], str]) -> str:
         states: list[str] = []
 
-        async def read(node: SimulatedNode) -> Answer:
+        async def read(node: SimulatedNode) -> RpcResult:
             try:
                 view = await node.gateway.read(Consistency.LINEARIZABLE, timeout_s=CALL_S)
             except OperatingError as error:
@@ -92,7 +92,7 @@ class Port:
         reply = await self._send(client, name, read)
         return states[0] if states and not reply.error else ""
 
-    async def _submit(self, node: SimulatedNode, operations: tuple[ClientOperation, ...]) -> Answer:
+    async def _submit(self, node: SimulatedNode, operations: tuple[ClientOperation, ...]) -> RpcResult:
         for operation in operations:
             refused = check_operation(operation, node.machine.bounds)
             if refused is not None:
@@ -102,13 +102,15 @@ class Port:
         except OperatingError as error:
             return (), type(error).__name__
 
-    async def _send(self, client: Process, name: str, serve: Callable[[SimulatedNode], Awaitable[Answer]]) -> Reply:
+    async def _send(
+        self, client: Process, name: str, serve: Callable[[SimulatedNode], Awaitable[RpcResult]]
+    ) -> RpcReply:
         sent_ns = self.world.now_ns
         host = self.hosts[name]
         node = node_of(host)
-        answered: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
+        answered: asyncio.Future[RpcResult] = asyncio.get_running_loop().create_future()
 
-        def resolve(answer: Answer) -> None:
+        def resolve(answer: RpcResult) -> None:
             if not answered.done():
                 answered.set_result(answer)
 
@@ -125,5 +127,5 @@ class Port:
                 outcomes, error = await answered
         except TimeoutError:
             self.unanswered += 1
-            return Reply((), UNKNOWN, sent_ns)
-        return Reply(outcomes, error, sent_ns)
+            return RpcReply((), UNKNOWN, sent_ns)
+        return RpcReply(outcomes, error, sent_ns)

@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.chaos.simulator.clients import FOUND, Client, Importer, ResourceOperator
-from garbagetruck.chaos.simulator.fleet import FLEET_BRAKE, GRACE_MS, MEMBERS, OWN_BRAKE, Fleet, Member
+from garbagetruck.chaos.simulator.fleet import FLEET_BRAKE, GRACE_MS, MEMBERS, OWN_BRAKE, Fleet, FleetClient
 from garbagetruck.chaos.simulator.network import Network
 from garbagetruck.chaos.simulator.oracle import Oracle
 from garbagetruck.chaos.simulator.policy_clients import DeniedClient, KeepingClient, ListClient
@@ -117,11 +117,11 @@ class Services:
 
     def _make_fleet(self, quit_ms: int) -> None:
         names = sorted(self.brakes)
-        members: list[Member] = []
+        members: list[FleetClient] = []
         keys: list[str] = []
         for position, name in enumerate(MEMBERS):
             own = (f"fleet/{name}/a", f"fleet/{name}/b")
-            members.append(self._make(Member, name, own, names[position % len(names)]))
+            members.append(self._make(FleetClient, name, own, names[position % len(names)]))
             keys.extend(own)
         self.clients.extend(members)
         self._fleet = Fleet(self._world, self._network, self._oracle, members, keys)

@@ -16,8 +16,8 @@ from garbagetruck.chaos.simulator.raft.electorate import VoterView
 from garbagetruck.chaos.simulator.raft.host import DRIFT_PPM_MAX, Host
 from garbagetruck.chaos.simulator.raft.node import CLUSTER_ID, Cluster
 from garbagetruck.chaos.simulator.raft.oracle import RaftOracle
-from garbagetruck.chaos.simulator.raft.wires import Wires
-from garbagetruck.chaos.simulator.result import Result, Verdict
+from garbagetruck.chaos.simulator.raft.wires import SimulatedTcp
+from garbagetruck.chaos.simulator.result import Result, RunOutcome
 from garbagetruck.chaos.simulator.rpc import Port
 from garbagetruck.chaos.simulator.services import CLIENTS, SHARES, Services
 from garbagetruck.chaos.simulator.settings import DrawnSettings, draw_settings
@@ -152,12 +152,12 @@ class Simulation:
     # -- the parts --------------------------------------------------------------------------------------------
 
     def _make_cluster(self, network: Network, settings: DrawnSettings) -> Cluster:
-        wires = Wires(self._world, network)
+        wires = SimulatedTcp(self._world, network)
         wires.tap = self._log_oracle.said
         return Cluster(
             world=self._world,
             wires=wires,
-            peer_wires=Wires(self._world, network, "peer-wire"),
+            peer_wires=SimulatedTcp(self._world, network, "peer-wire"),
             make_node=lambda host, cluster, number: SimulatedNode(self._context, host, cluster, number),
             oracle=self._log_oracle,
             hand_off_ms=HAND_OFF_MS,
@@ -299,11 +299,11 @@ class Simulation:
         lost = self._network.lost or self._port.unanswered or self._world.deferred
         bitten = lost or log.term_max > 1 or self._store.fenced or self._services.tried
         if self._world.failures:
-            verdict = Verdict.VIOLATED
+            verdict = RunOutcome.VIOLATED
         elif bitten and granted and oracle.removals:
-            verdict = Verdict.PASSED
+            verdict = RunOutcome.PASSED
         else:
-            verdict = Verdict.UNDECIDED
+            verdict = RunOutcome.UNDECIDED
         return Result(self._world.seed, verdict, tuple(self._world.failures), tuple(self._world.history), summary)
 
 

@@ -44,7 +44,7 @@ class RunContext:
 
 
 @dataclass(slots=True)
-class Caller:
+class RecordingCaller:
     """The calls of one client; `random` decides whom it asks."""
 
     name: str

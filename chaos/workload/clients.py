@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.history import Attempt, Outcome
-from garbagetruck.chaos.workload.caller import Caller, RunContext
+from garbagetruck.chaos.workload.caller import RecordingCaller, RunContext
 from garbagetruck.chaos.workload.many import Renewed, renew_batch, stream
 from garbagetruck.chaos.workload.object_folder import ObjectFolder
 from garbagetruck.v1 import cleanup_spec_pb2
@@ -68,7 +68,7 @@ class Client:
         """Leases that last for minutes without renewal."""
         self._context = context
         self._random = random.Random(f"{seed}/{name}")
-        self._call = Caller(name, context, self._random, namespace)
+        self._call = RecordingCaller(name, context, self._random, namespace)
         self._prefix = f"{namespace}-" if namespace else prefix
         self._cleanup_of = cleanup_of
         self._object_folder = object_folder

@@ -8,7 +8,7 @@ import random
 from collections import deque
 
 from garbagetruck.chaos.history import Outcome
-from garbagetruck.chaos.workload.caller import Caller, RunContext
+from garbagetruck.chaos.workload.caller import RecordingCaller, RunContext
 from garbagetruck.chaos.workload.clients import LONG_TTL_MS
 
 HELD_MAX = 200
@@ -22,7 +22,7 @@ class LongHolder:
 
     def __init__(self, name: str, seed: int, context: RunContext) -> None:
         self.name = name
-        self._call = Caller(name, context, random.Random(f"{seed}/{name}"))
+        self._call = RecordingCaller(name, context, random.Random(f"{seed}/{name}"))
         self._held: deque[str] = deque()
         self._stopping = False
 

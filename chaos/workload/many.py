@@ -12,7 +12,7 @@ from typing import Any
 import grpc.aio
 
 from garbagetruck.chaos.history import Attempt, Outcome, Verb
-from garbagetruck.chaos.workload.caller import ATTEMPT_TIMEOUT_S, Caller, failed, outcome_of
+from garbagetruck.chaos.workload.caller import ATTEMPT_TIMEOUT_S, RecordingCaller, failed, outcome_of
 from garbagetruck.client.connection.failures import error_of_status
 from garbagetruck.v1 import lease_pb2
 
@@ -27,7 +27,7 @@ class Renewed:
     ttl_ms: int
 
 
-async def renew_batch(caller: Caller, leases: Sequence[Renewed]) -> list[Attempt]:
+async def renew_batch(caller: RecordingCaller, leases: Sequence[Renewed]) -> list[Attempt]:
     """One message to one node; an attempt for each lease, in their order."""
     asked = _asked(caller, leases, caller.any_node())
     request = lease_pb2.BatchRenewRequest(namespace=caller.namespace, lease_ids=[each.lease_id for each in leases])
@@ -38,7 +38,7 @@ async def renew_batch(caller: Caller, leases: Sequence[Renewed]) -> list[Attempt
 class Stream:
     """One keep-alive stream at one node."""
 
-    def __init__(self, caller: Caller, node: str, call: Any) -> None:
+    def __init__(self, caller: RecordingCaller, node: str, call: Any) -> None:
         self._caller = caller
         self._node = node
         self._call = call
@@ -60,7 +60,7 @@ class Stream:
 
 
 @asynccontextmanager
-async def stream(caller: Caller) -> AsyncIterator[Stream]:
+async def stream(caller: RecordingCaller) -> AsyncIterator[Stream]:
     """Open a stream at any node for the duration of the block."""
     node = caller.any_node()
     call = caller.context.nodes[node].lease.KeepAlive(timeout=STREAM_TIMEOUT_S)
@@ -70,12 +70,12 @@ async def stream(caller: Caller) -> AsyncIterator[Stream]:
         call.cancel()
 
 
-def _asked(caller: Caller, leases: Sequence[Renewed], node: str) -> list[Attempt]:
+def _asked(caller: RecordingCaller, leases: Sequence[Renewed], node: str) -> list[Attempt]:
     asked = caller.asked(Verb.RENEW, node)
     return [replace(asked, lease_id=each.lease_id, ttl_ms=each.ttl_ms) for each in leases]
 
 
-async def _record(caller: Caller, asked: list[Attempt], answering: Any) -> list[Attempt]:
+async def _record(caller: RecordingCaller, asked: list[Attempt], answering: Any) -> list[Attempt]:
     done = [replace(each, reason="CANCELLED") for each in asked]
     try:
         async with asyncio.timeout(ATTEMPT_TIMEOUT_S):

@@ -9,7 +9,7 @@ import grpc.aio
 from garbagetruck.chaos.checkers.promises import promises_of
 from garbagetruck.chaos.history import Attempt, Finding, Outcome, Verb
 from garbagetruck.chaos.model import Promise
-from garbagetruck.chaos.workload.caller import NAMESPACES, REQUEST_LABEL, Caller, RunContext, namespace_of
+from garbagetruck.chaos.workload.caller import NAMESPACES, REQUEST_LABEL, RecordingCaller, RunContext, namespace_of
 from garbagetruck.v1 import lease_pb2
 
 READS_AT_ONCE = 16
@@ -22,7 +22,8 @@ LIST_TIMEOUT_S = 10.0
 async def survey(context: RunContext, seed: int) -> int:
     """Record the findings in the history, and return the number of leases."""
     callers = {
-        each: Caller(f"survey{each}", context, random.Random(f"{seed}/survey{each}"), each) for each in NAMESPACES
+        each: RecordingCaller(f"survey{each}", context, random.Random(f"{seed}/survey{each}"), each)
+        for each in NAMESPACES
     }
     at_ns = context.now_ns()
     promises = await asyncio.to_thread(promises_of, context.history)  # observers go on looking
@@ -46,7 +47,7 @@ async def survey(context: RunContext, seed: int) -> int:
     return outcomes.count(Outcome.OK)
 
 
-async def _compare_list(context: RunContext, caller: Caller) -> None:
+async def _compare_list(context: RunContext, caller: RecordingCaller) -> None:
     """I6, I11: one lease for each request, and none whose request was answered with a failure."""
     by_request: dict[str, list[str]] = defaultdict(list)
     for _ in range(TRIES_MAX):
@@ -70,7 +71,7 @@ async def _compare_list(context: RunContext, caller: Caller) -> None:
             _find(context, f"I11: request {request_id} failed, and made no lease {lease_ids[0]}", holds=False)
 
 
-async def _listed(caller: Caller, node: str) -> list[lease_pb2.Lease]:
+async def _listed(caller: RecordingCaller, node: str) -> list[lease_pb2.Lease]:
     leases: list[lease_pb2.Lease] = []
     token = ""
     while True:

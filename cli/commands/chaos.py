@@ -415,9 +415,9 @@ def _run(scenario: "Scenario", plan: "Plan", folder: Path, repeat: str) -> "Repo
 
 
 def _exit_code(reports: Sequence["Report"]) -> Exit:
-    from garbagetruck.chaos.simulator.result import Verdict
+    from garbagetruck.chaos.simulator.result import RunOutcome
 
     verdicts = {each.verdict for each in reports}
-    if Verdict.VIOLATED in verdicts:
+    if RunOutcome.VIOLATED in verdicts:
         return VIOLATED
-    return UNDECIDED if Verdict.UNDECIDED in verdicts else Exit.DONE
+    return UNDECIDED if RunOutcome.UNDECIDED in verdicts else Exit.DONE

@@ -434,7 +434,7 @@ MOVES = (Column("RESOURCE"), Column("OLD TARGET", "target"), Column("NEW TARGET"
 
 
 @dataclass
-class Report:
+class SettleReport:
     """What became of those that were chosen."""
 
     verdict: str
@@ -709,7 +709,7 @@ def _settle(invocation: Bulk, verdict: Verdict, reason: str, actor: str, *, reta
         return
     if found:
         invocation.confirm(f"{chosen} will be {will}.")
-    report = Report(verdict.value, len(found), more, retargeted=[] if retarget else None)
+    report = SettleReport(verdict.value, len(found), more, retargeted=[] if retarget else None)
 
     async def work(truck: Truck) -> None:
         progress, sent = Progress(), 0
@@ -753,7 +753,7 @@ async def _find(
     return found, False
 
 
-def _print_report(invocation: Invocation, report: Report) -> None:
+def _print_report(invocation: Invocation, report: SettleReport) -> None:
     fields = {key: value for key, value in asdict(report).items() if value is not None}
     print_one(invocation.output, fields, REPORT_COLUMNS, "settled")
     if invocation.output.is_structured:

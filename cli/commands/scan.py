@@ -32,7 +32,7 @@ from garbagetruck.cli.scan.guards import Doubt
 from garbagetruck.cli.scan.inputs import Input, Reading, References
 from garbagetruck.cli.scan.inventory import Inventory
 from garbagetruck.cli.scan.objects import Objects
-from garbagetruck.cli.scan.stores import Listing, ScanError, Store
+from garbagetruck.cli.scan.stores import ListedStore, ScanError, Store
 
 app = typer.Typer()
 
@@ -96,7 +96,7 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
         if bucket:
             store = _open_bucket(bucket, prefix, endpoint_url, stack)
         else:
-            store = Folder(folder, prefix) if folder else Listing(listed.rows(Input(listing, stack).file), prefix)
+            store = Folder(folder, prefix) if folder else ListedStore(listed.rows(Input(listing, stack).file), prefix)
         comparison = Comparison(store, template, pattern, Inventory(started_s - older_than / 1_000))
         with listed.naming_errors(), _progress("things") as advance:
             call(invocation, partial(comparison.read_store, advance=advance))

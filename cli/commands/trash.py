@@ -18,7 +18,7 @@ from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.render import Column, Fields, ListPrinter, Progress, fail, local_time, note
 from garbagetruck.cluster.handlers.file.entries import Entry, RootTrash, TrashError, root_above, root_trash
-from garbagetruck.cluster.handlers.file.selection import Found, Selection, SelectionError, find, plan_restore
+from garbagetruck.cluster.handlers.file.selection import Selected, Selection, SelectionError, find, plan_restore
 
 app = typer.Typer(name="trash", help="List, restore and purge the files in a root's trash.", no_args_is_help=True)
 
@@ -174,7 +174,7 @@ def _selection(
     return Selection(paths or (), prefix, since_ms, until_ms)
 
 
-def _find(trash: RootTrash, selection: Selection) -> Found:
+def _find(trash: RootTrash, selection: Selection) -> Selected:
     found = find(trash, selection)
     for entry in found.pathless:
         note(f"An entry has lost its path, so only a time or --all chooses it: {trash.location(entry)}")
@@ -198,7 +198,7 @@ def _each(
 
 
 def _report(
-    output: Output, trash: RootTrash, found: Found, done: Sequence[Entry], failed: Sequence[Fields], verb: str
+    output: Output, trash: RootTrash, found: Selected, done: Sequence[Entry], failed: Sequence[Fields], verb: str
 ) -> Exit:
     enclosed = [{**_shape(trash, each), "error": _enclosed(trash, path, each)} for path, each in found.enclosed]
     if done or output.is_structured:

@@ -10,7 +10,7 @@ from typing import Any
 
 from garbagetruck.cli.arguments.flags import CREDENTIALS, ENV_PREFIX, TOKEN_VARIABLE
 from garbagetruck.cli.processes import guardian
-from garbagetruck.cli.processes.guardian import PASSED_ON, Order, Report
+from garbagetruck.cli.processes.guardian import PASSED_ON, GuardianReport, Order
 
 
 class Command:
@@ -24,12 +24,12 @@ class Command:
         with suppress(OSError):  # it has ended
             self._line.send(guardian.MESSAGE.pack(order, number))
 
-    async def next_report(self) -> tuple[Report, int] | None:
+    async def next_report(self) -> tuple[GuardianReport, int] | None:
         """None: the guardian has exited."""
         with suppress(ConnectionError):
             if message := await asyncio.get_running_loop().sock_recv(self._line, guardian.MESSAGE.size):
                 report, number = guardian.MESSAGE.unpack(message)
-                return Report(report), number
+                return GuardianReport(report), number
         return None
 
 

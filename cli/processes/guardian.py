@@ -26,7 +26,7 @@ from pathlib import Path
 PASSED_ON = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 """Blocked in this process from its start."""
 MESSAGE = struct.Struct("!Bq")
-"""An `Order` or a `Report`, and its number."""
+"""An `Order` or a `GuardianReport`, and its number."""
 CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 """Deadlines are on this clock, which all processes share and which counts suspend."""
 CLOCK_CHECK_S_MAX = 1.0
@@ -60,7 +60,7 @@ class Order(IntEnum):
     """Kill every process, and exit. The end of the socket means the same."""
 
 
-class Report(IntEnum):
+class GuardianReport(IntEnum):
     """What the guardian sends."""
 
     STARTED = auto()
@@ -102,7 +102,7 @@ def main(line: int, deadline_ms: int, patience_ms: int, kill_after_ms: int, argv
     if early := signal.sigpending().intersection(PASSED_ON):  # Ctrl-C, before there was a command to get it
         sys.exit(SIGNAL_BASE + min(early))
     if not patience_ms and now_ms() >= deadline_ms:  # the parent was paused, or this process was slow to start
-        _report(line, Report.OVERDUE)
+        _report(line, GuardianReport.OVERDUE)
         return
     try:
         command = subprocess.Popen(  # noqa: S603  # running the user's command is the purpose
@@ -111,11 +111,11 @@ def main(line: int, deadline_ms: int, patience_ms: int, kill_after_ms: int, argv
             preexec_fn=_prepare,  # noqa: PLW1509  # this process has no threads
         )
     except OSError as error:
-        _report(line, Report.FAILED, error.errno or 1)
+        _report(line, GuardianReport.FAILED, error.errno or 1)
         return
     if not own_group:
         os.setsid()  # what kills or stops the terminal's whole job must spare this process
-    _report(line, Report.STARTED, command.pid)
+    _report(line, GuardianReport.STARTED, command.pid)
     Guardian(line, command.pid, deadline_ms, patience_ms, kill_after_ms, own_group=own_group).serve(child_ended)
 
 
@@ -175,11 +175,11 @@ class Guardian:
         return True
 
     def _ask(self) -> None:
-        _report(self._line, Report.DUE)
+        _report(self._line, GuardianReport.DUE)
         self._alarm_ms, self._on_alarm = now_ms() + self._patience_ms, self._enforce
 
     def _enforce(self) -> None:
-        _report(self._line, Report.OVERDUE)
+        _report(self._line, GuardianReport.OVERDUE)
         self._terminate()
 
     def _terminate(self) -> None:
@@ -188,7 +188,7 @@ class Guardian:
         self._alarm_ms, self._on_alarm = now_ms() + self._kill_after_ms, self._begin_killing
 
     def _begin_killing(self) -> None:
-        _report(self._line, Report.KILLED)
+        _report(self._line, GuardianReport.KILLED)
         self._kill()
 
     def _kill(self) -> None:
@@ -202,7 +202,7 @@ class Guardian:
             while (ended := os.waitpid(-1, os.WNOHANG))[0]:
                 if self._running and ended[0] == self._pid:
                     self._running = False
-                    _report(self._line, Report.EXITED, os.waitstatus_to_exitcode(ended[1]))
+                    _report(self._line, GuardianReport.EXITED, os.waitstatus_to_exitcode(ended[1]))
         except ChildProcessError:
             return False
         return True
@@ -258,7 +258,7 @@ def _prctl(option: int, value: int) -> None:
         ctypes.CDLL(None).prctl(option, *map(ctypes.c_ulong, (value, 0, 0, 0)))
 
 
-def _report(line: int, report: Report, number: int = 0) -> None:
+def _report(line: int, report: GuardianReport, number: int = 0) -> None:
     with suppress(ConnectionError):  # the next read finds that the parent is gone
         os.write(line, MESSAGE.pack(report, number))
 

@@ -26,7 +26,7 @@ from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output.render import note
 from garbagetruck.cli.processes import guardian
 from garbagetruck.cli.processes.guarded import Command, started, without_credentials
-from garbagetruck.cli.processes.guardian import NOT_EXECUTABLE, NOT_FOUND, PASSED_ON, SIGNAL_BASE, Order, Report
+from garbagetruck.cli.processes.guardian import NOT_EXECUTABLE, NOT_FOUND, PASSED_ON, SIGNAL_BASE, GuardianReport, Order
 from garbagetruck.cli.processes.lease_holding import Holding
 from garbagetruck.client import Lease, Truck
 from garbagetruck.client.lease import NOT_RENEWED
@@ -155,21 +155,21 @@ class LeasedCommand:
         pid = returncode = None
         while report := await command.next_report():
             match report:
-                case Report.STARTED, number:
+                case GuardianReport.STARTED, number:
                     pid = number
-                case Report.FAILED, errno:
+                case GuardianReport.FAILED, errno:
                     raise OSError(errno, os.strerror(errno))
-                case Report.EXITED, number:
+                case GuardianReport.EXITED, number:
                     returncode = number
                     holding.check_deadline()
                     is_normal = number >= 0 and not self._signals and not holding.loss
                     command.order(Order.DISMISS if is_normal else Order.END)
-                case Report.DUE, _:
+                case GuardianReport.DUE, _:
                     if self.resume:
                         command.order(Order.DEADLINE, max(_deadline_ms(holding.lease), guardian.now_ms() + PATIENCE_MS))
-                case Report.OVERDUE, _:
+                case GuardianReport.OVERDUE, _:
                     holding.lose(f"{NOT_RENEWED}, and this process was stopped" if self.resume else NOT_RENEWED)
-                case Report.KILLED, _:
+                case GuardianReport.KILLED, _:
                     note("it did not end; SIGKILL")
         if returncode is None and pid is not None:  # somebody killed the guardian
             guardian.send(pid if self._in_foreground else -pid, signal.SIGKILL)

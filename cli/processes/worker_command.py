@@ -20,7 +20,7 @@ from pathlib import Path
 from garbagetruck.cli.exits import UsageError
 from garbagetruck.cli.processes import guardian
 from garbagetruck.cli.processes.guarded import Command, started, without_credentials
-from garbagetruck.cli.processes.guardian import Order, Report
+from garbagetruck.cli.processes.guardian import GuardianReport, Order
 from garbagetruck.client import Task
 
 STDERR = 2
@@ -32,7 +32,7 @@ MARGIN_SHARE = 0.05
 """SIGTERM comes two margins before the deadline, and SIGKILL one. The answer has the last."""
 
 
-class Answer(IntEnum):
+class CommandExit(IntEnum):
     """The exit codes that are no failure. Those from 196 lie above 128 + any signal, and below systemd's."""
 
     DELETED = 0
@@ -116,17 +116,17 @@ async def _follow(command: Command, end: _End) -> None:
     """Wait until no process of the command is left. Raises `OSError` if it could not be started."""
     while report := await command.next_report():
         match report:
-            case Report.STARTED, pid:
+            case GuardianReport.STARTED, pid:
                 end.pid = pid
-            case Report.FAILED, errno:
+            case GuardianReport.FAILED, errno:
                 raise OSError(errno, os.strerror(errno))
-            case Report.EXITED, returncode:
+            case GuardianReport.EXITED, returncode:
                 end.returncode = returncode
-                if returncode not in set(Answer):
+                if returncode not in set(CommandExit):
                     command.order(Order.END)
-            case Report.OVERDUE, _ if end.returncode is None:
+            case GuardianReport.OVERDUE, _ if end.returncode is None:
                 end.problem = "the command ran out of time; raise the handler's attempt_timeout"
-            case Report.OVERDUE, _ if end.returncode in set(Answer):
+            case GuardianReport.OVERDUE, _ if end.returncode in set(CommandExit):
                 end.problem = f"the command exited with {end.returncode}, but left processes that had to be killed"
     if await command.guardian.wait() != 0:
         end.problem = "the command's guardian process was killed"
@@ -136,15 +136,15 @@ async def _follow(command: Command, end: _End) -> None:
 
 def _answer(task: Task, end: _End, said: str) -> None:
     match None if end.problem else end.returncode:
-        case Answer.DELETED:
+        case CommandExit.DELETED:
             pass
-        case Answer.ALREADY_GONE:
+        case CommandExit.ALREADY_GONE:
             task.already_gone()
-        case Answer.ACCEPTED:
+        case CommandExit.ACCEPTED:
             task.accepted(said)
-        case Answer.NOT_YET:
+        case CommandExit.NOT_YET:
             task.not_yet(said or "the command says so")
-        case Answer.KEEP:
+        case CommandExit.KEEP:
             task.keep(said or "the command says so")
         case _:
             code = end.returncode or 0

@@ -16,8 +16,8 @@ from garbagetruck.cli.arguments.hosting import Hosting
 from garbagetruck.cli.importing.lines import RESOURCE_BYTES_MAX
 from garbagetruck.cli.listings import Pattern, Row, Template
 from garbagetruck.cli.listings.template import NAME_WORDS
-from garbagetruck.cli.scan.inventory import EVERYTHING, OUTSIDE, Inventory, Kind, Thing
-from garbagetruck.cli.scan.stores import LINK, Listing, ScanError, Skipped, Store
+from garbagetruck.cli.scan.inventory import EVERYTHING, OUTSIDE, Inventory, Thing, ThingClass
+from garbagetruck.cli.scan.stores import LINK, ListedStore, ScanError, Skipped, Store
 from garbagetruck.client import Inspection, Standing, TargetStanding, Truck
 
 T = TypeVar("T")
@@ -25,7 +25,7 @@ Advance = Callable[[int], None]
 """Is told how many more rows are done."""
 
 PAGE_ROWS_MAX = 1_000
-KINDS = {Standing.TRACKED: Kind.TRACKED, Standing.KEPT: Kind.KEPT}
+KINDS = {Standing.TRACKED: ThingClass.TRACKED, Standing.KEPT: ThingClass.KEPT}
 
 
 class Comparison:
@@ -57,7 +57,7 @@ class Comparison:
             advance(len(page))
         if self.example is None:
             await self._probe(truck)
-        if isinstance(self.store, Listing):
+        if isinstance(self.store, ListedStore):
             self.inventory.skip_folders()
 
     async def _name_host(self, truck: Truck) -> None:
@@ -82,10 +82,10 @@ class Comparison:
             self._find_base(row, found.target)
         key = self._key_of_thing(row, found.target)
         kind = KINDS.get(found.standing, self.inventory.kind_by_age(row.modified_s))
-        if kind is Kind.UNEXPLAINED and len(self._name.fill(row).encode(errors="replace")) > RESOURCE_BYTES_MAX:
+        if kind is ThingClass.UNEXPLAINED and len(self._name.fill(row).encode(errors="replace")) > RESOURCE_BYTES_MAX:
             self.inventory.skip(row.name, "too long for a resource's name", row.size)
             return
-        line = self._line(row) if self._needs_fields and kind is Kind.UNEXPLAINED else b""
+        line = self._line(row) if self._needs_fields and kind is ThingClass.UNEXPLAINED else b""
         self.inventory.add(key, Thing(row.name, row.size, kind, import_line=line))
 
     async def _probe(self, truck: Truck) -> None:
@@ -150,7 +150,7 @@ class Comparison:
     def conclude(self) -> None:
         inventory, store = self.inventory, self.store
         inventory.cover(store.behind_links(inventory.unmatched, self._known_links) if self.base else ())
-        if isinstance(store, Listing):
+        if isinstance(store, ListedStore):
             inventory.cover_upwards()
         else:
             self._look_again()

@@ -22,7 +22,7 @@ OUTSIDE = "/"
 """Begins the key of a reference that lies outside the store. No thing's key begins with it."""
 
 
-class Kind(IntEnum):
+class ThingClass(IntEnum):
     """The classes. A thing gets the first that fits."""
 
     TRACKED = 0
@@ -37,7 +37,7 @@ class Thing(msgspec.Struct, gc=False):
 
     name: str
     size: int | None
-    kind: Kind
+    kind: ThingClass
     is_named: bool = False
     """Whether a reference names exactly this thing."""
     import_line: bytes = b""
@@ -90,8 +90,8 @@ class Inventory:
         self.missing = Tally()
         self._covering: set[str] = set()
 
-    def kind_by_age(self, modified_s: float | None) -> Kind:
-        return Kind.YOUNG if modified_s is None or modified_s > self.young_after_s else Kind.UNEXPLAINED
+    def kind_by_age(self, modified_s: float | None) -> ThingClass:
+        return ThingClass.YOUNG if modified_s is None or modified_s > self.young_after_s else ThingClass.UNEXPLAINED
 
     def add(self, key: str, thing: Thing) -> None:
         """A thing that is listed twice counts once."""
@@ -130,7 +130,7 @@ class Inventory:
         for key, thing in self.things.items():
             for each in (key, *folders_above(key)):
                 if each in self._covering or each in self.unmatched:
-                    thing.kind = min(thing.kind, Kind.REFERENCED)
+                    thing.kind = min(thing.kind, ThingClass.REFERENCED)
                     found.add(each)
         for key in found:
             self.found(key)
@@ -139,7 +139,7 @@ class Inventory:
         """A listed thing may be a folder, and is in use if a reference lies within it."""
         for key in list(self.unmatched):
             for thing in filter(None, map(self.things.get, folders_above(key))):
-                thing.kind = min(thing.kind, Kind.REFERENCED)
+                thing.kind = min(thing.kind, ThingClass.REFERENCED)
                 self.found(key)
 
     def found(self, key: str) -> None:
@@ -152,9 +152,9 @@ class Inventory:
         self.found(key)
 
     def unexplained(self) -> Iterator[tuple[str, Thing]]:
-        return ((key, thing) for key, thing in self.things.items() if thing.kind is Kind.UNEXPLAINED)
+        return ((key, thing) for key, thing in self.things.items() if thing.kind is ThingClass.UNEXPLAINED)
 
     def _name(self, thing: Thing) -> None:
         self.matched += not thing.is_named
         thing.is_named = True
-        thing.kind = min(thing.kind, Kind.REFERENCED)
+        thing.kind = min(thing.kind, ThingClass.REFERENCED)

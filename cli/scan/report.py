@@ -7,9 +7,9 @@ from os.path import commonprefix
 
 from garbagetruck.cli.arguments.flags import Output
 from garbagetruck.cli.output.render import Column, Fields, print_one, print_rows, say
-from garbagetruck.cli.scan.inventory import Inventory, Kind, Tally, Thing
+from garbagetruck.cli.scan.inventory import Inventory, Tally, Thing, ThingClass
 
-CLASSES = {each: each.name.lower() for each in Kind}
+CLASSES = {each: each.name.lower() for each in ThingClass}
 PREFIXES_MAX = 10_000
 """Further prefixes are counted together."""
 PREFIXES_SHOWN_MAX = 20
@@ -25,7 +25,7 @@ def size_text(size: float) -> str:
 
 
 def fields_of(inventory: Inventory) -> dict[str, object]:
-    totals = {each: Tally() for each in Kind}
+    totals = {each: Tally() for each in ThingClass}
     for thing in inventory.things.values():
         totals[thing.kind].add(thing.name, thing.size)
     return {
@@ -46,14 +46,16 @@ def _by_prefix(things: Collection[Thing]) -> list[Fields]:
     """Groups by the first folder in which names differ."""
     ends = [extreme((each.name for each in things), default="") for extreme in (min, max)]
     shared = commonprefix(ends).rfind("/") + 1  # noqa: RUF071  # these are not paths
-    groups: dict[str, dict[Kind, Tally]] = {}
+    groups: dict[str, dict[ThingClass, Tally]] = {}
     for thing in things:
         prefix = thing.name[: thing.name.find("/", shared) + 1 or shared]
         if prefix not in groups:
             prefix = prefix if len(groups) < PREFIXES_MAX else OTHERS
             groups.setdefault(prefix, defaultdict(Tally))
         groups[prefix][thing.kind].add(thing.name, thing.size)
-    ranked = sorted(groups, key=lambda x: (-groups[x][Kind.UNEXPLAINED].bytes, -groups[x][Kind.UNEXPLAINED].count, x))
+    ranked = sorted(
+        groups, key=lambda x: (-groups[x][ThingClass.UNEXPLAINED].bytes, -groups[x][ThingClass.UNEXPLAINED].count, x)
+    )
     return [{"prefix": each, **{name: asdict(groups[each][kind]) for kind, name in CLASSES.items()}} for each in ranked]
 
 

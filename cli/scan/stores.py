@@ -71,7 +71,7 @@ class Store:
         raise NotImplementedError
 
 
-class Listing(Store):
+class ListedStore(Store):
     origin = "the listing"
 
     def __init__(self, rows: Iterable[Row], prefix: str) -> None:

@@ -37,7 +37,7 @@ Options = tuple[tuple[str, object], ...]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Kind:
+class BatchedCall:
     """A unary RPC of LeaseService, and how it maps to the RPC whose name begins with `Batch`."""
 
     method: str
@@ -68,20 +68,20 @@ def _with_errors(response: Any, results: list[Any]) -> list[Any]:
     return results
 
 
-ACQUIRE = Kind(
+ACQUIRE = BatchedCall(
     "Acquire",
     "items",
     lambda item: {field.name: value for field, value in item.ListFields()},
     _split_acquires,
     ITEM_FIELDS_LEVEL,
 )
-RENEW = Kind(
+RENEW = BatchedCall(
     "Renew",
     "lease_ids",
     lambda lease_id: {"lease_id": lease_id},
     lambda batch, _: _with_errors(batch, [lease_pb2.RenewResponse(remaining_ms=each) for each in batch.remaining_ms]),
 )
-RELEASE = Kind(
+RELEASE = BatchedCall(
     "Release",
     "lease_ids",
     RENEW.fields_alone,
@@ -90,7 +90,7 @@ RELEASE = Kind(
 
 
 async def send(
-    caller: Caller, kind: Kind, item: Any, timeout: float | None, options: Options = (), *, alone: bool = False
+    caller: Caller, kind: BatchedCall, item: Any, timeout: float | None, options: Options = (), *, alone: bool = False
 ) -> Reply[Any]:
     """Return or raise what the unary call for `item`, an `AcquireItem` or a lease id, would."""
     refuse_if_forked()
@@ -114,7 +114,7 @@ async def send(
 
 
 async def _send_alone(
-    caller: Caller, kind: Kind, item: Any, within_s: float, options: Options, *, uncertain_ns: int | None = None
+    caller: Caller, kind: BatchedCall, item: Any, within_s: float, options: Options, *, uncertain_ns: int | None = None
 ) -> Reply[Any]:
     request = caller.request(getattr(lease_pb2, f"{kind.method}Request"), **kind.fields_alone(item), **dict(options))
     request.request_id = request.request_id or caller.world.new_request_id()
@@ -140,7 +140,7 @@ class _Call:
 class _Lane:
     """Calls that may share a batch. It lives on its callers' loop, until none is waiting or in flight."""
 
-    def __init__(self, caller: Caller, key: tuple[asyncio.AbstractEventLoop, Kind, float, Options]) -> None:
+    def __init__(self, caller: Caller, key: tuple[asyncio.AbstractEventLoop, BatchedCall, float, Options]) -> None:
         self._caller = caller
         self._key = key
         self._loop, self._kind, self._timeout_s, self._options = key

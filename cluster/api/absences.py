@@ -15,7 +15,7 @@ ASK_LEADER_S_MAX = 1.0
 """How long a read waits to learn which workers are connected."""
 
 
-class Absences:
+class MissingHandlers:
     """The handlers that this node lacks, and the workers that the leader lacks."""
 
     def __init__(self, own: CleanupResolver, leaders: Sequence[cleanup_pb2.Handler]) -> None:
@@ -44,11 +44,11 @@ class Absences:
         return Obstacle("no_worker", f"no worker of {whose} is available; it is cleaned when one connects")
 
 
-async def find_absences(call: Call) -> Absences:
+async def find_absences(call: Call) -> MissingHandlers:
     """Ask the leader only if cleanups of a worker handler wait. Without its answer, no worker counts as absent."""
     node, request, handlers = call.node, cleanup_pb2.ListHandlersRequest(), ()
     if any(map(node.cleanups.has_workers, node.machine.ready_counts())):
         with suppress(OperatingError):
             timeout_s = min(ASK_LEADER_S_MAX, call.timeout_s / 2)
             handlers = (await node.workers.call(request, call.rights.sight, timeout_s=timeout_s)).handlers
-    return Absences(node.cleanups, handlers)
+    return MissingHandlers(node.cleanups, handlers)

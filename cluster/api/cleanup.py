@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from garbagetruck.base.targets import searchable, touches
 from garbagetruck.cluster.access.grants import OPERATE
 from garbagetruck.cluster.api import errors, pages, translate
-from garbagetruck.cluster.api.absences import Absences, find_absences
+from garbagetruck.cluster.api.absences import MissingHandlers, find_absences
 from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, Call, require
 from garbagetruck.cluster.api.lease import item_request_id
 from garbagetruck.cluster.api.translate import OUTCOMES
@@ -24,23 +24,23 @@ from garbagetruck.cluster.machine.model import (
 from garbagetruck.cluster.machine.obstacles import Obstacle
 from garbagetruck.cluster.machine.operations import (
     CloseBreaker,
+    OperatorVerdict,
     PauseCleanups,
     ResumeCleanups,
     SetFleetBrake,
     SettleCleanup,
-    Verdict,
 )
 from garbagetruck.cluster.machine.outcomes import Acknowledged, Reason, Refused, ResourceChanged
 from garbagetruck.cluster.machine.queries import Page, Queries, ResourceFilter
 from garbagetruck.v1 import cleanup_pb2, event_pb2
 
 LISTED_STATES = frozenset({ResourceState.ORPHANED, ResourceState.DUE, ResourceState.CLAIMED, ResourceState.DEAD_LETTER})
-VERDICTS: Mapping[int, Verdict] = MappingProxyType(
+VERDICTS: Mapping[int, OperatorVerdict] = MappingProxyType(
     {
-        cleanup_pb2.VERDICT_RETRY: Verdict.RETRY,
-        cleanup_pb2.VERDICT_DONE: Verdict.DONE,
-        cleanup_pb2.VERDICT_ABANDONED: Verdict.ABANDONED,
-        cleanup_pb2.VERDICT_NOW: Verdict.NOW,
+        cleanup_pb2.VERDICT_RETRY: OperatorVerdict.RETRY,
+        cleanup_pb2.VERDICT_DONE: OperatorVerdict.DONE,
+        cleanup_pb2.VERDICT_ABANDONED: OperatorVerdict.ABANDONED,
+        cleanup_pb2.VERDICT_NOW: OperatorVerdict.NOW,
     }
 )
 
@@ -106,7 +106,7 @@ async def retry(call: Call, request: cleanup_pb2.RetryRequest) -> cleanup_pb2.Re
         request.request_id,
         call.actor(request.actor),
         request.resource,
-        Verdict.RETRY,
+        OperatorVerdict.RETRY,
         "",
     )
     outcome = await call.submit(call.node.machine.loggable(verdict), ResourceChanged)
@@ -115,7 +115,7 @@ async def retry(call: Call, request: cleanup_pb2.RetryRequest) -> cleanup_pb2.Re
 
 async def discard(call: Call, request: cleanup_pb2.DiscardRequest) -> cleanup_pb2.DiscardResponse:
     common = (call.entered_ms, call.namespace, request.request_id, call.actor(request.actor), request.resource)
-    verdict = SettleCleanup(*common, Verdict.DISCARD, request.reason)
+    verdict = SettleCleanup(*common, OperatorVerdict.DISCARD, request.reason)
     await call.submit(call.node.machine.loggable(verdict), ResourceChanged)
     return cleanup_pb2.DiscardResponse()
 
@@ -264,7 +264,7 @@ def _pending_page(
     )
 
 
-def _pending(call: Call, view: ReadView, absences: Absences, resource: Resource) -> cleanup_pb2.Cleanup:
+def _pending(call: Call, view: ReadView, absences: MissingHandlers, resource: Resource) -> cleanup_pb2.Cleanup:
     message = translate.cleanup_message(resource, view.machine, _obstacle(view, absences, resource), view.clock_ms)
     if resource.cleanup is not None and resource.last_error:
         target = _present_target(call, resource.cleanup)
@@ -288,7 +288,7 @@ async def _wrong_targets(call: Call, operations: Sequence[SettleCleanup]) -> dic
     return refusals
 
 
-def _coming(view: ReadView, absences: Absences, resource: Resource, until_ms: int) -> cleanup_pb2.Cleanup:
+def _coming(view: ReadView, absences: MissingHandlers, resource: Resource, until_ms: int) -> cleanup_pb2.Cleanup:
     """A row of a preview. Temporary obstacles, such as a quarantine, postpone its due time."""
     message = translate.cleanup_message(
         resource, view.machine, _held_back(view, absences, resource, until_ms), view.clock_ms
@@ -298,7 +298,7 @@ def _coming(view: ReadView, absences: Absences, resource: Resource, until_ms: in
     return message
 
 
-def _obstacle(view: ReadView, absences: Absences, resource: Resource) -> Obstacle | None:
+def _obstacle(view: ReadView, absences: MissingHandlers, resource: Resource) -> Obstacle | None:
     """What keeps a cleanup from being claimed when its time has come."""
     is_blocked = resource.state is ResourceState.ORPHANED and 0 < resource.due_ms <= view.machine.clock_ms
     if resource.state is not ResourceState.DUE and not is_blocked:
@@ -306,7 +306,7 @@ def _obstacle(view: ReadView, absences: Absences, resource: Resource) -> Obstacl
     return _held_back(view, absences, resource, max(view.clock_ms, resource.due_ms))
 
 
-def _held_back(view: ReadView, absences: Absences, resource: Resource, until_ms: int) -> Obstacle | None:
+def _held_back(view: ReadView, absences: MissingHandlers, resource: Resource, until_ms: int) -> Obstacle | None:
     return view.machine.held_back(resource, until_ms) or absences.obstacle(resource)
 
 
@@ -394,12 +394,12 @@ def _searched(record: Resource | Tombstone) -> Sequence[CleanupSpec]:
 def _retargeted(operation: SettleCleanup, target: str) -> SettleCleanup:
     if not target:
         return operation
-    if operation.verdict is not Verdict.RETRY or not operation.generation:
+    if operation.verdict is not OperatorVerdict.RETRY or not operation.generation:
         raise errors.invalid("new_target", "needs VERDICT_RETRY and the generation that was seen; give both")
     return replace(operation, target=target)
 
 
-def _verdict(number: int) -> Verdict:
+def _verdict(number: int) -> OperatorVerdict:
     verdict = VERDICTS.get(number)
     if verdict is None:
         names = ", ".join(each.name for each in VERDICTS.values())

@@ -16,7 +16,7 @@ from garbagetruck.cluster.api.status import cluster_status
 from garbagetruck.cluster.api.translate import message_of
 from garbagetruck.cluster.errors import StorageAway
 from garbagetruck.cluster.gateway import PeerUnreachable, SnapshotRecord, UnknownSnapshot, Verified
-from garbagetruck.cluster.machine.model import Member, MemberRole
+from garbagetruck.cluster.machine.model import MemberRecord, MemberRole
 from garbagetruck.cluster.machine.operations import AddMember, RemoveMember, SetLimits
 from garbagetruck.cluster.machine.outcomes import Acknowledged, MemberChanged
 from garbagetruck.cluster.status import NodeStatus
@@ -150,7 +150,7 @@ def _verify_response(step: Verified) -> cluster_pb2.VerifySnapshotResponse:
     )
 
 
-async def _snapshot_member(call: Call, member_id: str) -> Member | None:
+async def _snapshot_member(call: Call, member_id: str) -> MemberRecord | None:
     """The member that shall take the snapshot; None is this node. Raises `CallError`."""
     if member_id in ("", call.node.gateway.header().node_id):
         return None
@@ -162,7 +162,7 @@ async def _snapshot_member(call: Call, member_id: str) -> Member | None:
     raise errors.of_reason("MEMBER_NOT_FOUND", f"no member {member_id!r}", field="member_id")
 
 
-async def _check_quorum_without(call: Call, member_id: str, members: tuple[Member, ...]) -> None:
+async def _check_quorum_without(call: Call, member_id: str, members: tuple[MemberRecord, ...]) -> None:
     """Raise `CallError` if the remaining voters would have no reachable majority.
 
     Only a voter is checked. A repeated request finds the member leaving or gone, and the machine answers it.
@@ -184,7 +184,7 @@ async def _check_quorum_without(call: Call, member_id: str, members: tuple[Membe
         )
 
 
-async def _ask_all(call: Call, members: tuple[Member, ...]) -> dict[str, NodeStatus]:
+async def _ask_all(call: Call, members: tuple[MemberRecord, ...]) -> dict[str, NodeStatus]:
     """The current status of each member that answers in time."""
     own = call.node.peers.own()
     others = [member for member in members if member.id != own.node_id]
@@ -197,7 +197,7 @@ async def _ask_all(call: Call, members: tuple[Member, ...]) -> dict[str, NodeSta
     return heard
 
 
-async def _ask(call: Call, member: Member) -> NodeStatus | None:
+async def _ask(call: Call, member: MemberRecord) -> NodeStatus | None:
     try:
         async with asyncio.timeout(PEER_TIMEOUT_S):
             status = await call.node.peers.ask(member)
@@ -206,13 +206,13 @@ async def _ask(call: Call, member: Member) -> NodeStatus | None:
     return status if status.node_id == member.id else None
 
 
-def member_message(member: Member) -> cluster_pb2.Member:
+def member_message(member: MemberRecord) -> cluster_pb2.Member:
     return message_of(cluster_pb2.Member, member, role=MEMBER_ROLES[member.role])
 
 
-def member_to_add(asked: cluster_pb2.Member) -> Member:
+def member_to_add(asked: cluster_pb2.Member) -> MemberRecord:
     """The member as the machine takes it. Raises `CallError` for fields that only the cluster may set."""
     for field in OUTPUT_ONLY_FIELDS:
         if getattr(asked, field):
             raise invalid(f"member.{field}", "is set by the cluster; leave it out")
-    return Member(asked.id, asked.api, asked.http, asked.raft, "", asked.disk_id, 0, asked.peer)
+    return MemberRecord(asked.id, asked.api, asked.http, asked.raft, "", asked.disk_id, 0, asked.peer)

@@ -54,7 +54,7 @@ HANDLER_RETRY_MS = 1_000
 TYPE_URL_PREFIX = "type.googleapis.com/"
 
 
-class Answer(NamedTuple):
+class ErrorCode(NamedTuple):
     """What a client sees of one kind of failure."""
 
     code: StatusCode
@@ -62,79 +62,79 @@ class Answer(NamedTuple):
     """A name of `ErrorReason` without its prefix: `ErrorInfo.reason`."""
 
 
-INTERNAL = Answer(StatusCode.INTERNAL, "INTERNAL")
+INTERNAL = ErrorCode(StatusCode.INTERNAL, "INTERNAL")
 """For refusals of internal operations and collisions of random ids. A client sees one only through a bug."""
 
-REFUSALS: Mapping[Reason, Answer] = MappingProxyType(
+REFUSALS: Mapping[Reason, ErrorCode] = MappingProxyType(
     {
-        Reason.INVALID_ARGUMENT: Answer(StatusCode.INVALID_ARGUMENT, "INVALID_ARGUMENT"),
-        Reason.STALE_EPOCH: Answer(StatusCode.UNAVAILABLE, "NOT_LEADER"),
+        Reason.INVALID_ARGUMENT: ErrorCode(StatusCode.INVALID_ARGUMENT, "INVALID_ARGUMENT"),
+        Reason.STALE_EPOCH: ErrorCode(StatusCode.UNAVAILABLE, "NOT_LEADER"),
         Reason.CLUSTER_EXISTS: INTERNAL,
-        Reason.MEMBER_UNKNOWN: Answer(StatusCode.NOT_FOUND, "MEMBER_NOT_FOUND"),
-        Reason.MEMBER_EXISTS: Answer(StatusCode.ALREADY_EXISTS, "MEMBER_EXISTS"),
-        Reason.MEMBERSHIP_CHANGE_PENDING: Answer(StatusCode.FAILED_PRECONDITION, "MEMBERSHIP_CHANGE_PENDING"),
-        Reason.LAST_VOTER: Answer(StatusCode.FAILED_PRECONDITION, "LAST_VOTER"),
-        Reason.NAMESPACE_NOT_FOUND: Answer(StatusCode.NOT_FOUND, "NAMESPACE_NOT_FOUND"),
-        Reason.NAMESPACE_CHANGED: Answer(StatusCode.FAILED_PRECONDITION, "NAMESPACE_CHANGED"),
-        Reason.LEASE_NOT_FOUND: Answer(StatusCode.NOT_FOUND, "LEASE_NOT_FOUND"),
-        Reason.LEASE_ENDED: Answer(StatusCode.FAILED_PRECONDITION, "LEASE_ENDED"),
+        Reason.MEMBER_UNKNOWN: ErrorCode(StatusCode.NOT_FOUND, "MEMBER_NOT_FOUND"),
+        Reason.MEMBER_EXISTS: ErrorCode(StatusCode.ALREADY_EXISTS, "MEMBER_EXISTS"),
+        Reason.MEMBERSHIP_CHANGE_PENDING: ErrorCode(StatusCode.FAILED_PRECONDITION, "MEMBERSHIP_CHANGE_PENDING"),
+        Reason.LAST_VOTER: ErrorCode(StatusCode.FAILED_PRECONDITION, "LAST_VOTER"),
+        Reason.NAMESPACE_NOT_FOUND: ErrorCode(StatusCode.NOT_FOUND, "NAMESPACE_NOT_FOUND"),
+        Reason.NAMESPACE_CHANGED: ErrorCode(StatusCode.FAILED_PRECONDITION, "NAMESPACE_CHANGED"),
+        Reason.LEASE_NOT_FOUND: ErrorCode(StatusCode.NOT_FOUND, "LEASE_NOT_FOUND"),
+        Reason.LEASE_ENDED: ErrorCode(StatusCode.FAILED_PRECONDITION, "LEASE_ENDED"),
         Reason.LEASE_ID_TAKEN: INTERNAL,
-        Reason.SESSION_NOT_FOUND: Answer(StatusCode.NOT_FOUND, "SESSION_NOT_FOUND"),
-        Reason.SESSION_ENDED: Answer(StatusCode.FAILED_PRECONDITION, "SESSION_ENDED"),
+        Reason.SESSION_NOT_FOUND: ErrorCode(StatusCode.NOT_FOUND, "SESSION_NOT_FOUND"),
+        Reason.SESSION_ENDED: ErrorCode(StatusCode.FAILED_PRECONDITION, "SESSION_ENDED"),
         Reason.SESSION_ID_TAKEN: INTERNAL,
-        Reason.HOLDER_MISMATCH: Answer(StatusCode.FAILED_PRECONDITION, "HOLDER_MISMATCH"),
-        Reason.RESOURCE_NOT_FOUND: Answer(StatusCode.NOT_FOUND, "RESOURCE_NOT_FOUND"),
-        Reason.RESOURCE_IN_USE: Answer(StatusCode.FAILED_PRECONDITION, "RESOURCE_IN_USE"),
-        Reason.RESOURCE_CHANGED: Answer(StatusCode.FAILED_PRECONDITION, "RESOURCE_CHANGED"),
-        Reason.RESOURCE_BEING_CLEANED: Answer(StatusCode.FAILED_PRECONDITION, "RESOURCE_BEING_CLEANED"),
-        Reason.RESOURCE_HAS_OTHER_HOLDERS: Answer(StatusCode.FAILED_PRECONDITION, "RESOURCE_HAS_OTHER_HOLDERS"),
-        Reason.CLEANUP_CONFLICT: Answer(StatusCode.FAILED_PRECONDITION, "CLEANUP_CONFLICT"),
-        Reason.TARGET_IN_USE: Answer(StatusCode.FAILED_PRECONDITION, "TARGET_IN_USE"),
-        Reason.TARGET_OVERLAPS: Answer(StatusCode.FAILED_PRECONDITION, "TARGET_OVERLAPS"),
-        Reason.HOLD_CONFLICT: Answer(StatusCode.FAILED_PRECONDITION, "HOLD_CONFLICT"),
-        Reason.HOLD_NOT_FOUND: Answer(StatusCode.NOT_FOUND, "HOLD_NOT_FOUND"),
-        Reason.NOT_DEAD_LETTER: Answer(StatusCode.FAILED_PRECONDITION, "NOT_DEAD_LETTER"),
-        Reason.NOT_PAUSED: Answer(StatusCode.FAILED_PRECONDITION, "NOT_PAUSED"),
+        Reason.HOLDER_MISMATCH: ErrorCode(StatusCode.FAILED_PRECONDITION, "HOLDER_MISMATCH"),
+        Reason.RESOURCE_NOT_FOUND: ErrorCode(StatusCode.NOT_FOUND, "RESOURCE_NOT_FOUND"),
+        Reason.RESOURCE_IN_USE: ErrorCode(StatusCode.FAILED_PRECONDITION, "RESOURCE_IN_USE"),
+        Reason.RESOURCE_CHANGED: ErrorCode(StatusCode.FAILED_PRECONDITION, "RESOURCE_CHANGED"),
+        Reason.RESOURCE_BEING_CLEANED: ErrorCode(StatusCode.FAILED_PRECONDITION, "RESOURCE_BEING_CLEANED"),
+        Reason.RESOURCE_HAS_OTHER_HOLDERS: ErrorCode(StatusCode.FAILED_PRECONDITION, "RESOURCE_HAS_OTHER_HOLDERS"),
+        Reason.CLEANUP_CONFLICT: ErrorCode(StatusCode.FAILED_PRECONDITION, "CLEANUP_CONFLICT"),
+        Reason.TARGET_IN_USE: ErrorCode(StatusCode.FAILED_PRECONDITION, "TARGET_IN_USE"),
+        Reason.TARGET_OVERLAPS: ErrorCode(StatusCode.FAILED_PRECONDITION, "TARGET_OVERLAPS"),
+        Reason.HOLD_CONFLICT: ErrorCode(StatusCode.FAILED_PRECONDITION, "HOLD_CONFLICT"),
+        Reason.HOLD_NOT_FOUND: ErrorCode(StatusCode.NOT_FOUND, "HOLD_NOT_FOUND"),
+        Reason.NOT_DEAD_LETTER: ErrorCode(StatusCode.FAILED_PRECONDITION, "NOT_DEAD_LETTER"),
+        Reason.NOT_PAUSED: ErrorCode(StatusCode.FAILED_PRECONDITION, "NOT_PAUSED"),
         Reason.CLAIM_NOT_CURRENT: INTERNAL,
         Reason.CLEANUP_NOT_DUE: INTERNAL,
         Reason.CLEANUPS_PAUSED: INTERNAL,
         Reason.SWEEP_BEHIND: INTERNAL,
-        Reason.QUOTA_EXCEEDED: Answer(StatusCode.RESOURCE_EXHAUSTED, "QUOTA_EXCEEDED"),
-        Reason.REQUEST_ID_REUSED: Answer(StatusCode.INVALID_ARGUMENT, "REQUEST_ID_REUSED"),
-        Reason.REQUEST_TABLE_FULL: Answer(StatusCode.UNAVAILABLE, "REQUEST_TABLE_FULL"),
-        Reason.REQUEST_TOO_OLD: Answer(StatusCode.FAILED_PRECONDITION, "REQUEST_TOO_OLD"),
-        Reason.FEATURE_NOT_ENABLED: Answer(StatusCode.FAILED_PRECONDITION, "FEATURE_NOT_ENABLED"),
-        Reason.PERMISSION_DENIED: Answer(StatusCode.PERMISSION_DENIED, "PERMISSION_DENIED"),
-        Reason.NOT_IN_GRACE: Answer(StatusCode.FAILED_PRECONDITION, "NOT_IN_GRACE"),
-        Reason.NAMESPACE_NOT_EMPTY: Answer(StatusCode.FAILED_PRECONDITION, "NAMESPACE_NOT_EMPTY"),
+        Reason.QUOTA_EXCEEDED: ErrorCode(StatusCode.RESOURCE_EXHAUSTED, "QUOTA_EXCEEDED"),
+        Reason.REQUEST_ID_REUSED: ErrorCode(StatusCode.INVALID_ARGUMENT, "REQUEST_ID_REUSED"),
+        Reason.REQUEST_TABLE_FULL: ErrorCode(StatusCode.UNAVAILABLE, "REQUEST_TABLE_FULL"),
+        Reason.REQUEST_TOO_OLD: ErrorCode(StatusCode.FAILED_PRECONDITION, "REQUEST_TOO_OLD"),
+        Reason.FEATURE_NOT_ENABLED: ErrorCode(StatusCode.FAILED_PRECONDITION, "FEATURE_NOT_ENABLED"),
+        Reason.PERMISSION_DENIED: ErrorCode(StatusCode.PERMISSION_DENIED, "PERMISSION_DENIED"),
+        Reason.NOT_IN_GRACE: ErrorCode(StatusCode.FAILED_PRECONDITION, "NOT_IN_GRACE"),
+        Reason.NAMESPACE_NOT_EMPTY: ErrorCode(StatusCode.FAILED_PRECONDITION, "NAMESPACE_NOT_EMPTY"),
         Reason.DIGEST_NOT_NOTED: INTERNAL,
     }
 )
 
-OPERATING_ERRORS: Mapping[type[OperatingError], Answer] = MappingProxyType(
+OPERATING_ERRORS: Mapping[type[OperatingError], ErrorCode] = MappingProxyType(
     {
         OperatingError: INTERNAL,
-        NoLeader: Answer(StatusCode.UNAVAILABLE, "NO_LEADER"),
-        NoQuorum: Answer(StatusCode.UNAVAILABLE, "NO_QUORUM"),
-        Starting: Answer(StatusCode.UNAVAILABLE, "STARTING"),
-        NotLeader: Answer(StatusCode.UNAVAILABLE, "NOT_LEADER"),
-        Overloaded: Answer(StatusCode.UNAVAILABLE, "OVERLOADED"),
-        StorageLow: Answer(StatusCode.RESOURCE_EXHAUSTED, "STORAGE_LOW"),
-        MemoryLow: Answer(StatusCode.RESOURCE_EXHAUSTED, "MEMORY_LOW"),
-        FeatureNotEnabled: Answer(StatusCode.FAILED_PRECONDITION, "FEATURE_NOT_ENABLED"),
-        Draining: Answer(StatusCode.UNAVAILABLE, "DRAINING"),
-        NotSealed: Answer(StatusCode.UNAVAILABLE, "DEADLINE_NOT_SEALED"),
-        TransferFailed: Answer(StatusCode.FAILED_PRECONDITION, "TRANSFER_FAILED"),
-        StorageAbsent: Answer(StatusCode.FAILED_PRECONDITION, "STORAGE_ABSENT"),
-        StorageAway: Answer(StatusCode.UNAVAILABLE, "STORAGE_AWAY"),
-        StorageRefused: Answer(StatusCode.FAILED_PRECONDITION, "STORAGE_REFUSED"),
-        SnapshotNotTaken: Answer(StatusCode.UNAVAILABLE, "SNAPSHOT_NOT_TAKEN"),
-        MemberUnreachable: Answer(StatusCode.UNAVAILABLE, "MEMBER_UNREACHABLE"),
-        OutcomeUnknown: Answer(StatusCode.UNKNOWN, "OUTCOME_UNKNOWN"),
+        NoLeader: ErrorCode(StatusCode.UNAVAILABLE, "NO_LEADER"),
+        NoQuorum: ErrorCode(StatusCode.UNAVAILABLE, "NO_QUORUM"),
+        Starting: ErrorCode(StatusCode.UNAVAILABLE, "STARTING"),
+        NotLeader: ErrorCode(StatusCode.UNAVAILABLE, "NOT_LEADER"),
+        Overloaded: ErrorCode(StatusCode.UNAVAILABLE, "OVERLOADED"),
+        StorageLow: ErrorCode(StatusCode.RESOURCE_EXHAUSTED, "STORAGE_LOW"),
+        MemoryLow: ErrorCode(StatusCode.RESOURCE_EXHAUSTED, "MEMORY_LOW"),
+        FeatureNotEnabled: ErrorCode(StatusCode.FAILED_PRECONDITION, "FEATURE_NOT_ENABLED"),
+        Draining: ErrorCode(StatusCode.UNAVAILABLE, "DRAINING"),
+        NotSealed: ErrorCode(StatusCode.UNAVAILABLE, "DEADLINE_NOT_SEALED"),
+        TransferFailed: ErrorCode(StatusCode.FAILED_PRECONDITION, "TRANSFER_FAILED"),
+        StorageAbsent: ErrorCode(StatusCode.FAILED_PRECONDITION, "STORAGE_ABSENT"),
+        StorageAway: ErrorCode(StatusCode.UNAVAILABLE, "STORAGE_AWAY"),
+        StorageRefused: ErrorCode(StatusCode.FAILED_PRECONDITION, "STORAGE_REFUSED"),
+        SnapshotNotTaken: ErrorCode(StatusCode.UNAVAILABLE, "SNAPSHOT_NOT_TAKEN"),
+        MemberUnreachable: ErrorCode(StatusCode.UNAVAILABLE, "MEMBER_UNREACHABLE"),
+        OutcomeUnknown: ErrorCode(StatusCode.UNKNOWN, "OUTCOME_UNKNOWN"),
     }
 )
 
-OUTCOME_UNKNOWN_REPEATABLE = Answer(StatusCode.UNAVAILABLE, "OUTCOME_UNKNOWN")
+OUTCOME_UNKNOWN_REPEATABLE = ErrorCode(StatusCode.UNAVAILABLE, "OUTCOME_UNKNOWN")
 """The answer to `OutcomeUnknown` if the call has a `request_id` or is idempotent."""
 
 API_ERRORS: Mapping[str, StatusCode] = MappingProxyType(
@@ -170,7 +170,7 @@ class CallError(Exception):
 
     def __init__(
         self,
-        answer: Answer,
+        answer: ErrorCode,
         message: str,
         *,
         field: str = "",
@@ -242,7 +242,7 @@ def of_reason(
     reason: str, message: str, *, field: str = "", retry_after_ms: int = NO_RETRY, **metadata: str
 ) -> CallError:
     """An error that the API found by itself. `reason` is a key of `API_ERRORS`."""
-    answer = Answer(API_ERRORS[reason], reason)
+    answer = ErrorCode(API_ERRORS[reason], reason)
     return CallError(answer, message, field=field, retry_after_ms=retry_after_ms, metadata=tuple(metadata.items()))
 
 

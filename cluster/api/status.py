@@ -15,7 +15,7 @@ from garbagetruck.cluster.gateway import ReadView
 from garbagetruck.cluster.machine.features import held_at, holding_back
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.membership import digests_of
-from garbagetruck.cluster.machine.model import REFUSED_HOLD, DigestNote, Member
+from garbagetruck.cluster.machine.model import REFUSED_HOLD, DigestNote, MemberRecord
 from garbagetruck.cluster.status import NodeRole, NodeStatus
 from garbagetruck.v1 import access_pb2, cluster_pb2
 
@@ -33,7 +33,7 @@ NOTICES_MAX = 250
 
 
 def cluster_status(
-    call: Call, view: ReadView, members: tuple[Member, ...], heard: dict[str, NodeStatus]
+    call: Call, view: ReadView, members: tuple[MemberRecord, ...], heard: dict[str, NodeStatus]
 ) -> cluster_pb2.ClusterStatus:
     where = call.node.gateway.header()
     warnings = status_warnings(members, heard, where.leader_id)
@@ -86,7 +86,7 @@ def _hide_others(status: cluster_pb2.ClusterStatus, grant: Grant) -> None:
             node.access.CopyFrom(access_pb2.AccessStatus(mode=node.access.mode, refusals=own))
 
 
-def node_message(member: Member, now: NodeStatus | None, last: NodeStatus | None) -> cluster_pb2.NodeStatus:
+def node_message(member: MemberRecord, now: NodeStatus | None, last: NodeStatus | None) -> cluster_pb2.NodeStatus:
     """A node's current status, or its last known one if it did not answer."""
     known = now or last
     role = cluster_pb2.NODE_ROLE_UNREACHABLE if now is None else ROLES[now.role]
@@ -162,7 +162,7 @@ def digest_bytes(digest: int) -> bytes:
     return digest.to_bytes(8, "big")
 
 
-def status_warnings(members: Sequence[Member], heard: Mapping[str, NodeStatus], leader_id: str) -> list[str]:
+def status_warnings(members: Sequence[MemberRecord], heard: Mapping[str, NodeStatus], leader_id: str) -> list[str]:
     """One sentence for each problem; empty for a healthy cluster."""
     found = [] if leader_id else ["no leader is known"]
     found.extend(f"{member.id} ({member.api}) does not answer" for member in members if member.id not in heard)
@@ -207,7 +207,7 @@ def status_warnings(members: Sequence[Member], heard: Mapping[str, NodeStatus], 
     return found
 
 
-def _apart(members: Sequence[Member], heard: Mapping[str, NodeStatus], leader_id: str) -> Iterator[str]:
+def _apart(members: Sequence[MemberRecord], heard: Mapping[str, NodeStatus], leader_id: str) -> Iterator[str]:
     """Warn of nodes that answer but lack a leader or a Raft connection. Silent nodes have their own warning."""
     silent = {member.id for member in members} - heard.keys()
     for status in heard.values():
@@ -231,7 +231,7 @@ def difference(noted: DigestNote | None, heard: Mapping[str, NodeStatus]) -> dic
     return {f"digests differ at entry {noted.index}: {told}; cleanups stay paused until `{advice}`": advice}
 
 
-def levels(members: Sequence[Member], level: int) -> list[str]:
+def levels(members: Sequence[MemberRecord], level: int) -> list[str]:
     """Warn of members that keep the cluster at `level`, or are below it and cannot follow."""
     below = [member for member in members if 0 < member.feature_level < level]
     found = [f"{each.id} reads feature level {each.feature_level} only, and the cluster uses {level}" for each in below]

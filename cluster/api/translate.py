@@ -17,13 +17,13 @@ from garbagetruck.cluster.api.errors import invalid
 from garbagetruck.cluster.machine import sentences
 from garbagetruck.cluster.machine.model import (
     KEPT,
-    Answer,
     AnswerKind,
     Claim,
     CleanupOutcome,
     CleanupSpec,
     Event,
     EventType,
+    HandlerAnswer,
     Hold,
     Labels,
     LeaseState,
@@ -211,7 +211,7 @@ def _own_trash_until_ms(cleaned: Tombstone) -> int:
     return cleaned.trash[-1] if cleaned.trash else 0
 
 
-def progress_of(resource: Resource, answer: Answer | None, clock_ms: int | None = None) -> str:
+def progress_of(resource: Resource, answer: HandlerAnswer | None, clock_ms: int | None = None) -> str:
     """The handler's last answer as a sentence; empty before any. With `clock_ms`, it names the next attempt."""
     if answer is None and not resource.last_error:
         return ""

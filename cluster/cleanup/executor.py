@@ -28,7 +28,7 @@ from garbagetruck.base.units import NS_PER_S
 from garbagetruck.cluster.cleanup.attempt import Attempt, AttemptContext, Next
 from garbagetruck.cluster.cleanup.breaker import FailureWatch
 from garbagetruck.cluster.cleanup.ledger import Ledger, ProposalError
-from garbagetruck.cluster.cleanup.listing import Listing
+from garbagetruck.cluster.cleanup.listing import HandlerList
 from garbagetruck.cluster.cleanup.meter import CleanupMeter, NullMeter
 from garbagetruck.cluster.cleanup.pipeline import Pipeline
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
@@ -124,7 +124,7 @@ class CleanupExecutor:
             observe_timeout_s=settings.observe_timeout_ms / 1_000,
             monotonic_ns=monotonic_ns,
         )
-        self.listing = Listing(ledger, registry, self.roster, self._dispatcher, self._running.__getitem__)
+        self.listing = HandlerList(ledger, registry, self.roster, self._dispatcher, self._running.__getitem__)
         self._turns = Turns()
         self._busy: set[ResourceKey] = set()
         """Resources that have an attempt, or rest after one."""

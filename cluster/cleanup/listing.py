@@ -16,7 +16,7 @@ ABSENT_HOSTS_MAX = 100
 
 
 @dataclass(frozen=True, slots=True)
-class Listing:
+class HandlerList:
     """Reads the executor's parts on its loop. `running` counts a handler's attempts."""
 
     ledger: Ledger

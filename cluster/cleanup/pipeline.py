@@ -27,7 +27,7 @@ from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.cluster.cleanup.attempt import TIMED_OUT, Attempt, AttemptContext, Next
 from garbagetruck.cluster.cleanup.ledger import ProposalError
 from garbagetruck.cluster.config.executor import BATCH_MAX
-from garbagetruck.cluster.handlers.batches import Answer, clean_all, observe_all
+from garbagetruck.cluster.handlers.batches import OnAnswer, clean_all, observe_all
 
 Batch = list[Attempt]
 Step = Callable[[Batch], Coroutine[None, None, None]]
@@ -140,7 +140,7 @@ class Pipeline:
     async def _ask(
         self,
         batch: Sequence[Attempt],
-        ask: Callable[[Answer], Awaitable[None]],
+        ask: Callable[[OnAnswer], Awaitable[None]],
         within_s: float,
         take: Callable[[Attempt, object, BaseException | None], None],
     ) -> None:

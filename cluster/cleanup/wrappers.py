@@ -30,7 +30,7 @@ from typing_extensions import override
 
 from garbagetruck.base.following import FilesVersion, version_of
 from garbagetruck.cluster.handlers import AttemptError, Replaceable
-from garbagetruck.cluster.handlers.batches import Answer, BatchHandler, clean_all, observe_all
+from garbagetruck.cluster.handlers.batches import BatchHandler, OnAnswer, clean_all, observe_all
 from garbagetruck.cluster.handlers.blocking import RunBlocking
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler
 from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError
@@ -406,12 +406,12 @@ class Retirable(_Wrapper, BatchHandler):
             return await handler.clean(call)
 
     @override
-    async def observe_all(self, parameters: Sequence[Mapping[str, str]], answer: Answer) -> None:
+    async def observe_all(self, parameters: Sequence[Mapping[str, str]], answer: OnAnswer) -> None:
         with self._current() as handler:
             await observe_all([handler] * len(parameters), parameters, answer)
 
     @override
-    async def clean_all(self, calls: Sequence[CleanupCall], answer: Answer) -> None:
+    async def clean_all(self, calls: Sequence[CleanupCall], answer: OnAnswer) -> None:
         with self._current() as handler:
             await clean_all([handler] * len(calls), calls, answer)
 

@@ -27,7 +27,7 @@ from garbagetruck.base.reading import FileError, read_secret, read_toml
 from garbagetruck.cluster.config.checks import Problem, SettingsError, check_relations, warn_of
 from garbagetruck.cluster.config.settings import NodeSettings, key_of
 from garbagetruck.cluster.config.tables import HANDLERS, parse_handler
-from garbagetruck.cluster.config.values import NAME_LENGTH_MAX, InvalidValueError, Kind, within
+from garbagetruck.cluster.config.values import NAME_LENGTH_MAX, InvalidValueError, ValueKind, within
 from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError
 from garbagetruck.cluster.secret import Secret
 
@@ -49,7 +49,7 @@ class Leaf:
     """Dotted, as in a file: `raft.heartbeat`. The table of handlers is plain `handlers`."""
     path: tuple[str, ...]
     """The fields that lead to it in `NodeSettings`."""
-    kind: Kind[Any]
+    kind: ValueKind[Any]
     default: object
     """`MISSING` when it must be given."""
 

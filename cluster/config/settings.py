@@ -30,7 +30,7 @@ from garbagetruck.cluster.config.values import (
     SWITCH,
     Address,
     InvalidValueError,
-    Kind,
+    ValueKind,
     choice,
     duration,
     list_of,
@@ -93,7 +93,7 @@ def _parse_skipped(raw: object) -> tuple[SkippedEntry, ...]:
     return tuple(found.values())
 
 
-SKIPPED_ENTRIES = Kind(
+SKIPPED_ENTRIES = ValueKind(
     "list", f'up to {SKIPPED_MAX} of `"INDEX:CRC32"`, the checksum as eight hexadecimal digits', _parse_skipped
 )
 

@@ -14,7 +14,7 @@ from garbagetruck.cluster.config.values import (
     NAME,
     Address,
     InvalidValueError,
-    Kind,
+    ValueKind,
     duration,
     from_json,
     list_of,
@@ -37,7 +37,7 @@ from garbagetruck.cluster.machine.model import EMBARGO_MS_MAX
 
 MEMBERS_MAX = 15
 _ADDRESSES = ("api", "http", "raft", "peer")
-_MEMBER: Mapping[str, Kind[Any]] = {"id": NAME, **dict.fromkeys(_ADDRESSES, ADDRESS)}
+_MEMBER: Mapping[str, ValueKind[Any]] = {"id": NAME, **dict.fromkeys(_ADDRESSES, ADDRESS)}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,7 +51,7 @@ class MemberSettings:
     peer: Address
 
 
-def _parse_keys(table: Mapping[str, object], kinds: Mapping[str, Kind[Any]]) -> dict[str, Any]:
+def _parse_keys(table: Mapping[str, object], kinds: Mapping[str, ValueKind[Any]]) -> dict[str, Any]:
     """Parse the keys of `table` that have a kind."""
     values = {}
     for key, kind in kinds.items():
@@ -91,7 +91,7 @@ def _parse_member(row: object) -> MemberSettings:
     return MemberSettings(**_parse_keys(row, _MEMBER))
 
 
-MEMBERS = Kind(
+MEMBERS = ValueKind(
     "tables",
     f"1 to {MEMBERS_MAX} tables of `id`, `api`, `http`, `raft`, `peer`; 3 or 5 are sensible",
     _parse_members,
@@ -121,9 +121,9 @@ def _unparse_rate(rate: Rate) -> str:
     return next(f"{rate.attempts}/{unit}" for unit, period_ms in _PERIODS_MS.items() if period_ms == rate.period_ms)
 
 
-LIMITS: Mapping[str, Kind[Any]] = {
+LIMITS: Mapping[str, ValueKind[Any]] = {
     "slots": whole(1, SLOTS_MAX),
-    "rate": Kind("rate", "", _parse_rate, _unparse_rate),
+    "rate": ValueKind("rate", "", _parse_rate, _unparse_rate),
     "burst": whole(1, BURST_MAX),
     "attempt_timeout": ATTEMPT_TIMEOUT,
     "attempts": whole(1, ATTEMPTS_MAX),
@@ -178,7 +178,7 @@ def _handler_tables(raw: object) -> Mapping[str, object]:
     return tables
 
 
-HANDLERS = Kind(
+HANDLERS = ValueKind(
     "tables",
     f"at most {HANDLERS_MAX}",
     _handler_tables,

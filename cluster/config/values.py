@@ -114,7 +114,7 @@ def as_toml(value: object) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Kind(Generic[ValueT]):
+class ValueKind(Generic[ValueT]):
     """The values that a setting takes. `takes` and `bounds` describe them in the reference."""
 
     takes: str
@@ -128,7 +128,7 @@ class Kind(Generic[ValueT]):
         return as_toml(self.unparse(value))
 
 
-def whole(minimum: int, maximum: int, unit: str = "number") -> Kind[int]:
+def whole(minimum: int, maximum: int, unit: str = "number") -> ValueKind[int]:
     remedy = f"write a whole number from {minimum} to {maximum}"
 
     def parse(raw: object) -> int:
@@ -142,10 +142,10 @@ def whole(minimum: int, maximum: int, unit: str = "number") -> Kind[int]:
             raise InvalidValueError(f"{raw} is out of bounds", remedy)
         return raw
 
-    return Kind(unit, f"{minimum} to {maximum}", parse)
+    return ValueKind(unit, f"{minimum} to {maximum}", parse)
 
 
-def share(minimum: float, maximum: float) -> Kind[float]:
+def share(minimum: float, maximum: float) -> ValueKind[float]:
     remedy = f"write a number from {minimum} to {maximum}, as in 0.25"
 
     def parse(raw: object) -> float:
@@ -157,10 +157,10 @@ def share(minimum: float, maximum: float) -> Kind[float]:
             raise InvalidValueError(f"{raw} is out of bounds", remedy)
         return float(raw)
 
-    return Kind("share", f"{minimum} to {maximum}", parse)
+    return ValueKind("share", f"{minimum} to {maximum}", parse)
 
 
-def duration(minimum_ms: int, maximum_ms: int) -> Kind[int]:
+def duration(minimum_ms: int, maximum_ms: int) -> ValueKind[int]:
     """A duration is written with its unit, and parsed into milliseconds."""
     bounds = f"{format_duration(minimum_ms)} to {format_duration(maximum_ms)}"
     remedy = f"write a duration from {bounds} with its unit, as in 1500ms, 30s, 5m, 2h or 7d"
@@ -176,10 +176,10 @@ def duration(minimum_ms: int, maximum_ms: int) -> Kind[int]:
             raise InvalidValueError(f"{raw} is out of bounds", remedy)
         return duration_ms
 
-    return Kind("duration", bounds, parse, format_duration)
+    return ValueKind("duration", bounds, parse, format_duration)
 
 
-def size(minimum_mib: int) -> Kind[int]:
+def size(minimum_mib: int) -> ValueKind[int]:
     """A size is written in bytes or with a binary unit, and parsed into bytes."""
     remedy = f"write at least {minimum_mib}MiB, as in 512MiB or 4GiB"
 
@@ -191,16 +191,16 @@ def size(minimum_mib: int) -> Kind[int]:
             raise InvalidValueError(f"{raw} is out of bounds", remedy)
         return size_bytes
 
-    return Kind("size", f"from `{minimum_mib}MiB`; bytes, or with `MiB` or `GiB`", parse)
+    return ValueKind("size", f"from `{minimum_mib}MiB`; bytes, or with `MiB` or `GiB`", parse)
 
 
-def choice(*choices: str) -> Kind[str]:
+def choice(*choices: str) -> ValueKind[str]:
     def parse(raw: object) -> str:
         if raw not in choices:
             raise InvalidValueError(f"{raw!r} is not known", f"choose one of {', '.join(choices)}")
         return str(raw)
 
-    return Kind("word", ", ".join(f"`{each}`" for each in choices), parse)
+    return ValueKind("word", ", ".join(f"`{each}`" for each in choices), parse)
 
 
 def _parse_name(raw: object) -> str:
@@ -282,19 +282,19 @@ def list_of(raw: object, rows_max: int, remedy: str) -> Sequence[object]:
     return rows
 
 
-NAME = Kind("text", f"1 to {NAME_LENGTH_MAX} letters, digits, `.`, `_`, `-`", _parse_name)
-ADDRESS = Kind("address", "`host:port`, port 1 to 65535", parse_address)
-FILE = Kind("path", "", partial(_parse_path, "file"))
-FOLDER = Kind("path", "", partial(_parse_path, "folder"))
-HOSTS = Kind("list", f"up to {HOSTS_MAX} names or IP addresses", _parse_hosts)
-SWITCH = Kind("switch", "`true`, `false`", _parse_switch)
-POSTGRES_ADDRESS = Kind(
+NAME = ValueKind("text", f"1 to {NAME_LENGTH_MAX} letters, digits, `.`, `_`, `-`", _parse_name)
+ADDRESS = ValueKind("address", "`host:port`, port 1 to 65535", parse_address)
+FILE = ValueKind("path", "", partial(_parse_path, "file"))
+FOLDER = ValueKind("path", "", partial(_parse_path, "folder"))
+HOSTS = ValueKind("list", f"up to {HOSTS_MAX} names or IP addresses", _parse_hosts)
+SWITCH = ValueKind("switch", "`true`, `false`", _parse_switch)
+POSTGRES_ADDRESS = ValueKind(
     "address",
     "`postgresql://USER@HOST:PORT/DATABASE?…`",
     _parse_postgres_address,
     lambda secret: PostgresSettings(dsn=secret.value).described,
 )
-ROUTES = Kind(
+ROUTES = ValueKind(
     "list",
     f'up to {ROUTES_MAX} of `"MEMBER=HOST:PORT"`',
     _parse_routes,

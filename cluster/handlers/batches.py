@@ -15,7 +15,7 @@ from functools import partial
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler
 
 NOT_USED = "the claim could not be used: committed too late, or leadership could not be proved"
-Answer = Callable[[int, object, BaseException | None], None]
+OnAnswer = Callable[[int, object, BaseException | None], None]
 """Takes a cleanup's position in its batch, and what its call returned or else raised."""
 Call = Callable[[], Awaitable[object]]
 
@@ -32,13 +32,13 @@ class BatchHandler(Handler):
     """
 
     @abstractmethod
-    async def observe_all(self, parameters: Sequence[Mapping[str, str]], answer: Answer) -> None: ...
+    async def observe_all(self, parameters: Sequence[Mapping[str, str]], answer: OnAnswer) -> None: ...
 
     @abstractmethod
-    async def clean_all(self, calls: Sequence[CleanupCall], answer: Answer) -> None: ...
+    async def clean_all(self, calls: Sequence[CleanupCall], answer: OnAnswer) -> None: ...
 
 
-async def observe_all(handlers: Sequence[Handler], parameters: Sequence[Mapping[str, str]], answer: Answer) -> None:
+async def observe_all(handlers: Sequence[Handler], parameters: Sequence[Mapping[str, str]], answer: OnAnswer) -> None:
     """Each cleanup has its handler. Only those of workers differ within a batch."""
     if isinstance(handlers[0], BatchHandler):
         await handlers[0].observe_all(parameters, answer)
@@ -48,7 +48,7 @@ async def observe_all(handlers: Sequence[Handler], parameters: Sequence[Mapping[
             start(position, partial(handler.observe, each))
 
 
-async def clean_all(handlers: Sequence[Handler], calls: Sequence[CleanupCall], answer: Answer) -> None:
+async def clean_all(handlers: Sequence[Handler], calls: Sequence[CleanupCall], answer: OnAnswer) -> None:
     """As `observe_all`."""
     if isinstance(handlers[0], BatchHandler):
         await handlers[0].clean_all(calls, answer)
@@ -65,7 +65,7 @@ async def _clean(handler: Handler, call: CleanupCall) -> CleanupResult:
 
 
 @asynccontextmanager
-async def separate_calls(answer: Answer) -> AsyncIterator[Callable[[int, Call], None]]:
+async def separate_calls(answer: OnAnswer) -> AsyncIterator[Callable[[int, Call], None]]:
     """Yield a function that starts a position's call in a task of its own. The block ends when all have ended."""
     tasks: list[asyncio.Task[None]] = []
     async with asyncio.TaskGroup() as group:
@@ -79,7 +79,7 @@ async def separate_calls(answer: Answer) -> AsyncIterator[Callable[[int, Call], 
             raise
 
 
-async def _ask(call: Call, position: int, answer: Answer) -> None:
+async def _ask(call: Call, position: int, answer: OnAnswer) -> None:
     """The task of one call. A cancellation is an answer, too: another call of the batch may ignore its own."""
     try:
         result = await call()

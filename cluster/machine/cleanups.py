@@ -22,7 +22,6 @@ from garbagetruck.cluster.machine.model import (
     KEPT,
     RECENT_MAX,
     TRASH_UNTIL_MS_MAX,
-    Answer,
     AnswerKind,
     Claim,
     Cleaned,
@@ -30,6 +29,7 @@ from garbagetruck.cluster.machine.model import (
     EndReason,
     Event,
     EventType,
+    HandlerAnswer,
     Outcomes,
     ReportResult,
     Resource,
@@ -44,11 +44,11 @@ from garbagetruck.cluster.machine.operations import (
     ClaimCleanup,
     ForgetResource,
     KeepCleanup,
+    OperatorVerdict,
     PendingVerdict,
     PostponeCleanup,
     ReportCleanup,
     SettleCleanup,
-    Verdict,
 )
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed, CleanupReported, Reason, Refused, ResourceChanged
 from garbagetruck.cluster.machine.sentences import Sentence
@@ -238,7 +238,7 @@ def _store_answer(
     known = state.answers.get(key)
     begins = known is None or known.kind is not kind
     since_ms = state.clock_ms if known is None or begins else known.since_ms
-    state.answers.put(key, Answer(*key, kind, because, since_ms, begun or (known is not None and known.begun)))
+    state.answers.put(key, HandlerAnswer(*key, kind, because, since_ms, begun or (known is not None and known.begun)))
     if kind is AnswerKind.GOES_ON:
         return begins, state.clock_ms
     settings = state.namespaces[resource.namespace].cleanup
@@ -300,7 +300,7 @@ def _done(
     rest = _complete(state, resource, outcome, detail, token=made.token, trash_until_ms=trash_until_ms)
     if rest is None:
         return _OVER
-    if pending is not None and pending.verdict is Verdict.ABANDONED:
+    if pending is not None and pending.verdict is OperatorVerdict.ABANDONED:
         _carry_out(state, rest, pending)
     return CleanupReported(rest.state, rest.due_ms)
 
@@ -493,13 +493,13 @@ def settle(state: State, operation: SettleCleanup, resource: Resource) -> Resour
     if operation.target is not None:
         return _retarget(state, operation, resource, operation.target)
     match operation.verdict:
-        case Verdict.RETRY:
+        case OperatorVerdict.RETRY:
             return _try_again(state, resource, operation.actor, operation.reason)
-        case Verdict.NOW:
+        case OperatorVerdict.NOW:
             return resources.end_grace(state, operation, resource)
-        case Verdict.DISCARD:
+        case OperatorVerdict.DISCARD:
             return _discard(state, operation, resource)
-        case Verdict.DONE | Verdict.ABANDONED:
+        case OperatorVerdict.DONE | OperatorVerdict.ABANDONED:
             return _finish(state, operation, resource)
 
 
@@ -566,7 +566,7 @@ def _finish(state: State, operation: SettleCleanup, resource: Resource) -> Resou
         return refusal
     pending = PendingVerdict(resource.namespace, resource.name, operation.verdict, operation.actor, operation.reason)
     if resource.claim is None:
-        settled = ResourceState.CLEANED if pending.verdict is Verdict.DONE else resource.state
+        settled = ResourceState.CLEANED if pending.verdict is OperatorVerdict.DONE else resource.state
         if resources.late_attempts_end_ms(state, resource):
             settled = ResourceState.CLAIMED
         detail = sentences.verdict_given(pending.verdict, pending.reason)
@@ -633,7 +633,7 @@ def _attempted_before(state: State, resource: Resource) -> Refused | None:
 
 def _carry_out(state: State, resource: Resource, pending: PendingVerdict) -> None:
     detail = sentences.verdict_carried_out(pending.verdict, pending.reason, pending.actor)
-    if pending.verdict is Verdict.ABANDONED:
+    if pending.verdict is OperatorVerdict.ABANDONED:
         resources.note_abandoned(state, resource, pending.actor)
         resources.forget(state, resource, detail, actor=pending.actor)
         return

@@ -18,15 +18,15 @@ from types import MappingProxyType
 from typing import Self, overload
 
 from garbagetruck.cluster.machine import forms
-from garbagetruck.cluster.machine.model import Member, MemberRole, ReportResult
+from garbagetruck.cluster.machine.model import MemberRecord, MemberRole, ReportResult
 from garbagetruck.cluster.machine.operations import (
     AdoptLevel,
     Operation,
+    OperatorVerdict,
     RegisterMember,
     RemoveMember,
     ReportCleanup,
     SettleCleanup,
-    Verdict,
 )
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
 
@@ -195,9 +195,9 @@ def level_of_values(operation: Operation) -> int:
             return Features.remembered_keeps.level if operation.result is ReportResult.KEEP else LEVEL_OLDEST
         case AdoptLevel():
             return operation.level
-        case RegisterMember(member) if len(member.written()) > Member.FIELDS_ALWAYS:
+        case RegisterMember(member) if len(member.written()) > MemberRecord.FIELDS_ALWAYS:
             return Features.full_member_records.level
-        case SettleCleanup(verdict=Verdict.DISCARD | Verdict.NOW, short=False):
+        case SettleCleanup(verdict=OperatorVerdict.DISCARD | OperatorVerdict.NOW, short=False):
             return Features.all_verdicts.level
         case _:
             return LEVEL_OLDEST
@@ -211,17 +211,17 @@ def format_of(operations: Iterable[Operation], unix_ms: int = 0) -> int:
 # -- The level of the cluster ------------------------------------------------------------------------------------------
 
 
-def own_level(member: Member) -> int:
+def own_level(member: MemberRecord) -> int:
     """A member's level; the oldest until it has announced its own."""
     return max(member.feature_level, LEVEL_OLDEST)
 
 
-def _voting(members: Iterable[Member]) -> Iterable[Member]:
+def _voting(members: Iterable[MemberRecord]) -> Iterable[MemberRecord]:
     """The members whose level counts. A learner does not: it votes only once it has read the whole log."""
     return (each for each in members if each.role is not MemberRole.LEARNER)
 
 
-def cluster_level(members: Iterable[Member], used: int = LEVEL_OLDEST) -> int:
+def cluster_level(members: Iterable[MemberRecord], used: int = LEVEL_OLDEST) -> int:
     """What all members can read: the lowest of their levels, and no less than what was ever used.
 
     The oldest while there is no cluster.
@@ -229,7 +229,7 @@ def cluster_level(members: Iterable[Member], used: int = LEVEL_OLDEST) -> int:
     return max(min((own_level(each) for each in _voting(members)), default=LEVEL_OLDEST), used)
 
 
-def holding_back(members: Iterable[Member], level: int) -> tuple[str, ...]:
+def holding_back(members: Iterable[MemberRecord], level: int) -> tuple[str, ...]:
     """Ids of the members below `level`, in the members' order."""
     return tuple(each.id for each in _voting(members) if own_level(each) < level)
 
@@ -240,7 +240,7 @@ def held_at(behind: Iterable[str], level: int) -> str:
     return f"{', '.join(names)} {'holds' if len(names) == 1 else 'hold'} the cluster at feature level {level}"
 
 
-def _readers(members: tuple[Member, ...], operation: Operation) -> tuple[Member, ...]:
+def _readers(members: tuple[MemberRecord, ...], operation: Operation) -> tuple[MemberRecord, ...]:
     """The members that must be able to read `operation`: all but the one that it removes.
 
     That member may be dead or may never have started, and would block its own removal. If it does read the entry, it
@@ -251,7 +251,7 @@ def _readers(members: tuple[Member, ...], operation: Operation) -> tuple[Member,
     return tuple(each for each in members if each.id != operation.member_id) or members
 
 
-def not_enabled(members: Iterable[Member], used: int, operation: Operation) -> Refused | None:
+def not_enabled(members: Iterable[MemberRecord], used: int, operation: Operation) -> Refused | None:
     """Why the cluster does not accept this operation yet, or None. `used`: the highest level that was ever used."""
     needed = level_of(operation)
     if needed == LEVEL_OLDEST:

@@ -17,7 +17,7 @@ from msgspec.structs import astuple
 
 from garbagetruck.cluster.machine import operations as op
 from garbagetruck.cluster.machine.model import Entry
-from garbagetruck.cluster.machine.operations import Operation, Verdict
+from garbagetruck.cluster.machine.operations import Operation, OperatorVerdict
 
 Values = tuple[Any, ...]
 
@@ -113,8 +113,8 @@ FORMS = (
     Form(87, 8, op.ReportCleanup, "trash_until_ms", detailed=True),
     Form(81, 7, op.PostponeCleanup, "again_in_ms"),
     Form(85, 8, op.KeepCleanup, "because"),
-    Form(42, 1, op.SettleCleanup, "resource", verdict=Verdict.RETRY, reason="", short=True),
-    Form(43, 1, op.SettleCleanup, "reason", verdict=Verdict.DISCARD, short=True),
+    Form(42, 1, op.SettleCleanup, "resource", verdict=OperatorVerdict.RETRY, reason="", short=True),
+    Form(43, 1, op.SettleCleanup, "reason", verdict=OperatorVerdict.DISCARD, short=True),
     Form(46, 5, op.SettleCleanup, "revision"),
     Form(84, 7, op.SettleCleanup, "target"),
     # Pauses, brakes and settings

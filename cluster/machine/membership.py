@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster.machine import features, sentences
-from garbagetruck.cluster.machine.model import DigestNote, EventType, Member, MemberRole
+from garbagetruck.cluster.machine.model import DigestNote, EventType, MemberRecord, MemberRole
 from garbagetruck.cluster.machine.operations import (
     AddMember,
     CreateCluster,
@@ -106,7 +106,7 @@ def add(state: State, operation: AddMember) -> MemberChanged | Refused:
     return MemberChanged(member)
 
 
-def _take_back(state: State, operation: AddMember, known: Member) -> MemberChanged | Refused:
+def _take_back(state: State, operation: AddMember, known: MemberRecord) -> MemberChanged | Refused:
     """Turn a leaving member into a learner. The leader then makes it a voter, if it no longer is one.
 
     The request must name its disk. Otherwise it means another node, which has to wait until this one is gone.
@@ -180,13 +180,13 @@ def _pending(state: State, *, undone: str = "") -> Refused | None:
     return None
 
 
-def _exists(known: Member | None) -> Refused | None:
+def _exists(known: MemberRecord | None) -> Refused | None:
     if known is None:
         return None
     return Refused(Reason.MEMBER_EXISTS, f"{known.id!r} is a member already: remove it first", "member.id")
 
 
-def _taken(state: State, wanted: Member) -> Refused | None:
+def _taken(state: State, wanted: MemberRecord) -> Refused | None:
     """Refuse an address that belongs to another member."""
     others = (each for each in state.members.values() if each.id != wanted.id)
     known = {address: each.id for each in others for _, address in _addresses(each)}
@@ -197,7 +197,7 @@ def _taken(state: State, wanted: Member) -> Refused | None:
     return None
 
 
-def _addresses(member: Member) -> Iterator[tuple[str, str]]:
+def _addresses(member: MemberRecord) -> Iterator[tuple[str, str]]:
     for field in ("api", "http", "raft", "peer"):
         address: str = getattr(member, field)
         if address:

@@ -509,7 +509,7 @@ class AnswerKind(StrEnum):
     """The backend accepted the delete, and has not carried it out yet."""
 
 
-class Answer(Record, frozen=True):
+class HandlerAnswer(Record, frozen=True):
     """A handler's latest answer about a target that is neither gone nor failed. A failure or a lease removes it.
 
     *Not yet* comes before a claim, and does not prevent a lease. The other kinds come from an attempt that may still
@@ -640,7 +640,7 @@ class MemberRole(StrEnum):
     """Removed: it votes until Raft's configuration drops it. Then its record is deleted."""
 
 
-class Member(Record, frozen=True):
+class MemberRecord(Record, frozen=True):
     """A node on record, with its addresses and its wanted role."""
 
     FIELDS_ALWAYS: ClassVar[int] = 7
@@ -872,7 +872,7 @@ class Succession(Record, frozen=True):
     """The next incarnation, as `restoring.begin_incarnation` begins it."""
 
     incarnation: int
-    members: tuple[Member, ...]
+    members: tuple[MemberRecord, ...]
     """The founding members."""
     source: str
     """For people: what it is restored from."""

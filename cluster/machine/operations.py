@@ -18,7 +18,7 @@ from garbagetruck.cluster.machine.model import (
     FleetSettings,
     Labels,
     LockoutCause,
-    Member,
+    MemberRecord,
     NamespaceLimits,
     Record,
     ReportResult,
@@ -73,13 +73,13 @@ class CreateCluster(Entry, frozen=True):
 
     cluster_id: str
     incarnation: int
-    members: tuple[Member, ...]
+    members: tuple[MemberRecord, ...]
 
 
 class RegisterMember(Entry, frozen=True):
     """A node states its addresses and version; refused for an unknown member or a foreign disk."""
 
-    member: Member
+    member: MemberRecord
 
 
 class SetBounds(Entry, frozen=True):
@@ -89,7 +89,7 @@ class SetBounds(Entry, frozen=True):
 class AddMember(OnCluster, frozen=True):
     """Add a learner. Only the id, addresses and disk of `member` count; the node registers the rest itself."""
 
-    member: Member
+    member: MemberRecord
 
 
 class RemoveMember(OnCluster, frozen=True):
@@ -341,7 +341,7 @@ class KeepCleanup(Entry, frozen=True):
     because: str = ""
 
 
-class Verdict(StrEnum):
+class OperatorVerdict(StrEnum):
     RETRY = "retry"
     """Try again, with the failures reset."""
     DONE = "done"
@@ -357,7 +357,7 @@ class Verdict(StrEnum):
 class SettleCleanup(OnResource, frozen=True):
     """An operator's verdict on a cleanup."""
 
-    verdict: Verdict
+    verdict: OperatorVerdict
     reason: str
     generation: int = 0
     """Only this generation; 0: the current one."""
@@ -374,7 +374,7 @@ class PendingVerdict(Record, frozen=True):
 
     namespace: str
     name: str
-    verdict: Verdict
+    verdict: OperatorVerdict
     actor: str
     reason: str
 

@@ -5,7 +5,7 @@ Outcomes travel from the leader to the node that asked, so they are wire message
 
 from enum import StrEnum
 
-from garbagetruck.cluster.machine.model import LeaseState, Member, NamespaceLimits, ResourceState, Wire
+from garbagetruck.cluster.machine.model import LeaseState, MemberRecord, NamespaceLimits, ResourceState, Wire
 
 NO_RETRY = -1
 UNKEEP = "lease acquire --unkeep"
@@ -171,7 +171,7 @@ class Acknowledged(Wire, frozen=True, tag=50):
 class MemberChanged(Wire, frozen=True, tag=60):
     """The record of the member that was added; of one that was removed, as it was before."""
 
-    member: Member
+    member: MemberRecord
 
 
 Outcome = (

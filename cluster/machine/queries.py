@@ -19,7 +19,6 @@ from garbagetruck.cluster.machine.keeps import KeepFacts
 from garbagetruck.cluster.machine.leases import find_lease, find_session, view_ended_lease, view_lease, view_session
 from garbagetruck.cluster.machine.model import (
     LONG_MS,
-    Answer,
     AnswerKind,
     Bounds,
     Breaker,
@@ -31,9 +30,10 @@ from garbagetruck.cluster.machine.model import (
     Event,
     EventType,
     FleetBrake,
+    HandlerAnswer,
     Labels,
     Lease,
-    Member,
+    MemberRecord,
     MemberRole,
     Namespace,
     Resource,
@@ -260,7 +260,7 @@ class Story:
     """Until when name and target are under embargo; 0: they are not."""
     kept_by: str = ""
     """The holder that made it permanent, while it is still leased or held."""
-    answer: Answer | None = None
+    answer: HandlerAnswer | None = None
     """The latest answer about a target that is neither gone nor failed."""
     kept_ms: int | None = None
     """When the name was kept, if the cluster remembers that."""
@@ -574,7 +574,7 @@ class Queries:
         """Whether each target is tracked or kept, in any namespace."""
         return standings(self._state, cleanups)
 
-    def answer(self, resource: Resource) -> Answer | None:
+    def answer(self, resource: Resource) -> HandlerAnswer | None:
         """What its handler said last, if that was neither an end nor a failure."""
         return self._state.answers.get(resource.key)
 
@@ -784,10 +784,10 @@ class Queries:
             contains_kept=state.blocked.counts[name],
         )
 
-    def member(self, member_id: str) -> Member | None:
+    def member(self, member_id: str) -> MemberRecord | None:
         return self._state.members.get(member_id)
 
-    def members(self) -> tuple[Member, ...]:
+    def members(self) -> tuple[MemberRecord, ...]:
         return tuple(sorted(self._state.members.values(), key=lambda member: member.id))
 
     def estimated_bytes(self) -> int:

@@ -22,13 +22,13 @@ from garbagetruck.cluster.machine.operations import (
     ForgetResource,
     Mutation,
     OpenSession,
+    OperatorVerdict,
     PlaceHold,
     RemoveHold,
     ResumeCleanups,
     SetFleetBrake,
     SetNamespace,
     SettleCleanup,
-    Verdict,
 )
 from garbagetruck.cluster.machine.outcomes import Outcome, Reason, Refused
 from garbagetruck.cluster.machine.state import State
@@ -128,7 +128,9 @@ def too_old(state: State, operation: ClientOperation) -> Refused | None:
 
 
 def _unguards(operation: ClientOperation) -> bool:
-    is_short_retry = isinstance(operation, SettleCleanup) and operation.short and operation.verdict is Verdict.RETRY
+    is_short_retry = (
+        isinstance(operation, SettleCleanup) and operation.short and operation.verdict is OperatorVerdict.RETRY
+    )
     return isinstance(operation, UNGUARDING) and not is_short_retry
 
 

@@ -35,7 +35,7 @@ from garbagetruck.cluster.machine.model import (
     Session,
     Succession,
 )
-from garbagetruck.cluster.machine.snapshot import Header, Kind
+from garbagetruck.cluster.machine.snapshot import ChunkKind, Header
 from garbagetruck.cluster.machine.state import State, lose_time_of_day
 from garbagetruck.cluster.machine.tables import DeadlineTable
 
@@ -109,17 +109,17 @@ def _pause(state: State, source: str) -> None:
 def opening(former: Header, index: int, term: int, succession: Succession) -> bytes:
     """The first chunk, before those of `former`. The state will be the one after the entry at `index`."""
     header = replace(former, format=Features.successions.level, applied_index=index, term=term, succession=succession)
-    return snapshot.frame(Kind.HEADER, [header])
+    return snapshot.frame(ChunkKind.HEADER, [header])
 
 
 def later(entries: Sequence[LaterEntry]) -> bytes:
     """A chunk of entries that follow the former snapshot, by rising index."""
-    return snapshot.frame(Kind.LATER_ENTRIES, list(entries))
+    return snapshot.frame(ChunkKind.LATER_ENTRIES, list(entries))
 
 
 def closing(count: int) -> bytes:
     """The last chunk, after `count` chunks from `later`."""
-    return snapshot.frame(Kind.END, [count])
+    return snapshot.frame(ChunkKind.END, [count])
 
 
 def read(chunks: Iterable[bytes], level: int = LEVEL_NEWEST) -> State:
@@ -150,10 +150,10 @@ def _read_one(chunks: Iterator[bytes], level: int) -> tuple[State, Succession | 
     machine = Machine(state, level=level)
     for count, chunk in enumerate(chunks):
         kind, rows = snapshot.open_chunk(chunk, level)
-        if kind == Kind.END:
+        if kind == ChunkKind.END:
             snapshot.require_all(rows, count)
             return state, succession
-        if kind != Kind.LATER_ENTRIES:
+        if kind != ChunkKind.LATER_ENTRIES:
             raise Unreadable(f"{snapshot.NAMES[kind]} chunk found where log entries must follow a snapshot")
         for entry in rows:
             _apply(machine, entry)

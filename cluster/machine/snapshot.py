@@ -49,7 +49,7 @@ from garbagetruck.cluster.machine.state import State, digest_of
 from garbagetruck.cluster.machine.tables import DIGEST_MASK, Table
 
 
-class Kind(IntEnum):
+class ChunkKind(IntEnum):
     """What a chunk holds, unless it holds rows of a table. Then its kind is the table's number."""
 
     HEADER = 0
@@ -97,18 +97,18 @@ SCALARS = frozenset(Header.__struct_fields__) - {"format", "applied_index", "ter
 
 Row = Any  # a row's type is its chunk's kind; it is checked when decoded
 _TABLES = State().tables()
-NAMES = {each.value: each.name for each in Kind} | {table.number: name.upper() for name, table in _TABLES.items()}
+NAMES = {each.value: each.name for each in ChunkKind} | {table.number: name.upper() for name, table in _TABLES.items()}
 """Every kind of chunk."""
-assert len(NAMES) == len(Kind) + len(_TABLES), "each kind of chunk has a number of its own"
+assert len(NAMES) == len(ChunkKind) + len(_TABLES), "each kind of chunk has a number of its own"
 ROW_TYPES: dict[int, Any] = {
-    Kind.HEADER: Header,
-    Kind.EXPIRED_HOLDERS: tuple[str, list[tuple[str, int]]],
-    Kind.BRAKE_MISSING: tuple[str, list[str]],
-    Kind.EVENTS: Event,
-    Kind.FLEET_MISSING: tuple[str, str],
-    Kind.LATER_ENTRIES: LaterEntry,
-    Kind.RENEWERS: tuple[str, list[str]],
-    Kind.END: int,
+    ChunkKind.HEADER: Header,
+    ChunkKind.EXPIRED_HOLDERS: tuple[str, list[tuple[str, int]]],
+    ChunkKind.BRAKE_MISSING: tuple[str, list[str]],
+    ChunkKind.EVENTS: Event,
+    ChunkKind.FLEET_MISSING: tuple[str, str],
+    ChunkKind.LATER_ENTRIES: LaterEntry,
+    ChunkKind.RENEWERS: tuple[str, list[str]],
+    ChunkKind.END: int,
     **{table.number: table.row_type for table in _TABLES.values()},
 }
 
@@ -152,7 +152,7 @@ def read_one(chunks: Iterator[bytes], level: int = LEVEL_NEWEST) -> tuple[Header
     tables, count = Loader(state), 1
     for chunk in chunks:
         kind, rows = open_chunk(chunk, level)
-        if kind == Kind.END:
+        if kind == ChunkKind.END:
             require_all(rows, count)
             break
         tables.load(kind, rows)
@@ -179,7 +179,7 @@ def require_digest(state: State, header: Header) -> None:
 def header_in(chunk: bytes, level: int = LEVEL_NEWEST) -> Header:
     """The header, from the first chunk. Raises `Unreadable` and `FormatTooNew`."""
     kind, rows = open_chunk(chunk, level)
-    if kind != Kind.HEADER:
+    if kind != ChunkKind.HEADER:
         raise Unreadable("a snapshot begins with its header")
     if len(rows) != 1:
         raise Unreadable(f"a snapshot has one header, not {len(rows)}")
@@ -200,7 +200,7 @@ def open_chunk(chunk: bytes, level: int) -> tuple[int, list[Row]]:
         if unpacker.unconsumed_tail or not unpacker.eof:
             raise Unreadable(f"a chunk is larger than {CHUNK_BYTES_MAX} bytes")
         kind, raw = _kind_decoder.decode(plain)
-        if kind == Kind.HEADER:
+        if kind == ChunkKind.HEADER:
             _refuse_newer(raw, level)
         if kind not in NAMES:
             raise Unreadable(f"a chunk cannot be decoded: there is no kind {kind}")
@@ -247,14 +247,15 @@ class Capture:
         self._tables = list(state.tables().values())
         self._views = deque((table, table.view()) for table in self._tables)
         copied = (
-            Part(Kind.HEADER, [header_of(state, applied_index, term)]),
+            Part(ChunkKind.HEADER, [header_of(state, applied_index, term)]),
             Part(
-                Kind.EXPIRED_HOLDERS, _holder_rows({name: each.items() for name, each in state.expired_holders.items()})
+                ChunkKind.EXPIRED_HOLDERS,
+                _holder_rows({name: each.items() for name, each in state.expired_holders.items()}),
             ),
-            Part(Kind.BRAKE_MISSING, _holder_rows(state.brake_missing)),
-            Part(Kind.RENEWERS, _holder_rows({name: each for name, each in state.renewers.items() if each})),
-            Part(Kind.EVENTS, [each.written() for each in state.events]),
-            Part(Kind.FLEET_MISSING, list(state.fleet_missing)),
+            Part(ChunkKind.BRAKE_MISSING, _holder_rows(state.brake_missing)),
+            Part(ChunkKind.RENEWERS, _holder_rows({name: each for name, each in state.renewers.items() if each})),
+            Part(ChunkKind.EVENTS, [each.written() for each in state.events]),
+            Part(ChunkKind.FLEET_MISSING, list(state.fleet_missing)),
         )
         self._small = deque(copied)
         self._count = 0
@@ -288,7 +289,7 @@ class Capture:
             return Part(part.kind, part.rows[:rows_max])
         if not self._views:
             self.end()
-            return Part(Kind.END, [self._count])
+            return Part(ChunkKind.END, [self._count])
         table, view = self._views[0]
         kind = table.number
         rows_max = min(rows_max, table.ROWS_PER_PART_MAX or rows_max)
@@ -396,11 +397,11 @@ class Loader:
             state.requests.number: state.requests.fill,
             state.embargoes.number: self._load_embargoes,
             state.keeps.number: state.keeps.fill,
-            Kind.EXPIRED_HOLDERS: self._load_expired_holders,
-            Kind.BRAKE_MISSING: self._load_brake_missing,
-            Kind.EVENTS: state.events.extend,
-            Kind.RENEWERS: self._load_renewers,
-            Kind.FLEET_MISSING: lambda missing: state.fleet_missing.update(dict.fromkeys(missing)),
+            ChunkKind.EXPIRED_HOLDERS: self._load_expired_holders,
+            ChunkKind.BRAKE_MISSING: self._load_brake_missing,
+            ChunkKind.EVENTS: state.events.extend,
+            ChunkKind.RENEWERS: self._load_renewers,
+            ChunkKind.FLEET_MISSING: lambda missing: state.fleet_missing.update(dict.fromkeys(missing)),
         }
         if kind not in special and table is None:
             raise Unreadable(f"a second {NAMES[kind]} chunk")
@@ -588,7 +589,9 @@ def _check_rising(last: int, numbers: list[int]) -> None:
 # An inspection holds one chunk in memory at a time. It counts the rows, finds the longest TTL, and checks the digest,
 # which is a sum over rows. Only loading finds conflicts between chunks, such as two resources of one name.
 
-BESIDE_TABLES = frozenset({Kind.EVENTS, Kind.EXPIRED_HOLDERS, Kind.BRAKE_MISSING, Kind.FLEET_MISSING, Kind.RENEWERS})
+BESIDE_TABLES = frozenset(
+    {ChunkKind.EVENTS, ChunkKind.EXPIRED_HOLDERS, ChunkKind.BRAKE_MISSING, ChunkKind.FLEET_MISSING, ChunkKind.RENEWERS}
+)
 """Kinds that stay in memory until the end, because they are not summed row by row."""
 
 
@@ -633,7 +636,7 @@ class Inspection:
         require_digest(self._rest, self.header)
 
     def _look_into(self, kind: int, rows: list[Row]) -> None:
-        if kind == Kind.END:
+        if kind == ChunkKind.END:
             require_all(rows, self._seen)
             self._is_over = True
         elif kind in BESIDE_TABLES:

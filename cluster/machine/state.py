@@ -36,7 +36,6 @@ from garbagetruck.cluster.machine.model import (
     REFUSAL_HOLDS,
     TOKEN_COUNTER_BITS,
     TOKEN_LIMIT,
-    Answer,
     AnswerKind,
     Bounds,
     Breaker,
@@ -50,6 +49,7 @@ from garbagetruck.cluster.machine.model import (
     Event,
     EventType,
     FleetBrake,
+    HandlerAnswer,
     HolderKey,
     Keeping,
     Kept,
@@ -57,7 +57,7 @@ from garbagetruck.cluster.machine.model import (
     Lease,
     Lockout,
     Marked,
-    Member,
+    MemberRecord,
     Namespace,
     Outcomes,
     Quarantine,
@@ -134,11 +134,11 @@ class EmbargoTable(Table[ResourceKey, Embargo]):
         return len(self._outliving.get(namespace, ()))
 
 
-class AnswerTable(Table[ResourceKey, Answer]):
+class AnswerTable(Table[ResourceKey, HandlerAnswer]):
     """The answers, counted by kind and by the hour in which they began: there may be a million."""
 
     def __init__(self, digest: DigestSum, number: int) -> None:
-        super().__init__(digest, number, Answer, _resource_key)
+        super().__init__(digest, number, HandlerAnswer, _resource_key)
         self._since: dict[tuple[AnswerKind, int], int] = {}
 
     def count(self, kind: AnswerKind, before_ms: int | None = None) -> int:
@@ -147,7 +147,7 @@ class AnswerTable(Table[ResourceKey, Answer]):
         return sum(number for hour, number in hours if before_ms is None or hour < before_ms // HOUR_MS)
 
     @override
-    def put(self, key: ResourceKey, record: Answer) -> None:
+    def put(self, key: ResourceKey, record: HandlerAnswer) -> None:
         old = self.get(key)
         if old is not None:
             self._tally(old, -1)
@@ -155,12 +155,12 @@ class AnswerTable(Table[ResourceKey, Answer]):
         super().put(key, record)
 
     @override
-    def pop(self, key: ResourceKey) -> Answer:
+    def pop(self, key: ResourceKey) -> HandlerAnswer:
         record = super().pop(key)
         self._tally(record, -1)
         return record
 
-    def _tally(self, record: Answer, change: int) -> None:
+    def _tally(self, record: HandlerAnswer, change: int) -> None:
         of = (record.kind, record.since_ms // HOUR_MS)
         number = self._since.get(of, 0) + change
         if number:
@@ -245,7 +245,7 @@ class State:
 
         Snapshots hold the tables in this order, and `snapshot.Loader` relies on it. So add new ones at the end.
         """
-        self.members = Table(digest, 1, Member, _id)
+        self.members = Table(digest, 1, MemberRecord, _id)
         self.namespaces = Table(digest, 2, Namespace, lambda each: each.name)
         self.breakers = Table(digest, 20, Breaker, lambda each: each.handler)
         """The open ones."""

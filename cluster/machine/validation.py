@@ -20,7 +20,7 @@ from garbagetruck.cluster.machine.model import (
     Bounds,
     CleanupSpec,
     Labels,
-    Member,
+    MemberRecord,
 )
 from garbagetruck.cluster.machine.operations import (
     AcquireLease,
@@ -35,6 +35,7 @@ from garbagetruck.cluster.machine.operations import (
     OnCluster,
     OnResource,
     OpenSession,
+    OperatorVerdict,
     PauseCleanups,
     PlaceHold,
     ReleaseHolder,
@@ -48,7 +49,6 @@ from garbagetruck.cluster.machine.operations import (
     SetLimits,
     SetNamespace,
     SettleCleanup,
-    Verdict,
 )
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
 
@@ -216,16 +216,16 @@ def _check_verdict(operation: SettleCleanup) -> None:
     _number("generation", operation.generation, 0, TOKEN_LIMIT)
     _number("revision", operation.revision, 0, TOKEN_LIMIT)
     # An operator who removes a resource becomes responsible for its target, so actor and reason are required.
-    optional = operation.verdict in (Verdict.RETRY, Verdict.DISCARD)
-    _text("actor", operation.actor, HOLDER_BYTES_MAX, empty=optional or operation.verdict is Verdict.NOW)
+    optional = operation.verdict in (OperatorVerdict.RETRY, OperatorVerdict.DISCARD)
+    _text("actor", operation.actor, HOLDER_BYTES_MAX, empty=optional or operation.verdict is OperatorVerdict.NOW)
     _text("reason", operation.reason, REASON_BYTES_MAX, empty=optional)
     if operation.target is not None:
         _target(operation.target)
-        if operation.verdict is not Verdict.RETRY:
+        if operation.verdict is not OperatorVerdict.RETRY:
             raise _Bad("retarget", "goes with a retry only")
 
 
-def _check_member(member: Member) -> None:
+def _check_member(member: MemberRecord) -> None:
     _text("member.id", member.id, MEMBER_ID_BYTES_MAX)
     if _MEMBER_ID.fullmatch(member.id) is None:
         raise _Bad(

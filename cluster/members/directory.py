@@ -25,10 +25,10 @@ from garbagetruck.cluster.fatal import CopyServed
 from garbagetruck.cluster.gateway import PeerUnreachable
 from garbagetruck.cluster.handlers.blocking import RunBlocking
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import Member
+from garbagetruck.cluster.machine.model import MemberRecord
 from garbagetruck.cluster.members.address_book import AddressBook, MemberAddresses, SavedAddresses
 from garbagetruck.cluster.raft.log import LogStatus
-from garbagetruck.cluster.raft.settings import Member as Address
+from garbagetruck.cluster.raft.settings import RaftMember
 from garbagetruck.cluster.replication.applier import ApplyListener
 from garbagetruck.cluster.replication.peers.mesh import PeerMesh
 from garbagetruck.cluster.replication.peers.wire import WireAddresses
@@ -79,7 +79,7 @@ class MemberDirectory(ApplyListener):
         self._book = book
         self._run_blocking = run_blocking
         self._caught_up = False
-        self._records: tuple[Member, ...] = ()
+        self._records: tuple[MemberRecord, ...] = ()
         self._heard: tuple[MemberAddresses, ...] = ()
         """Members that peers named, at most `HEARD_MAX`."""
         self._leader_known = False
@@ -207,7 +207,7 @@ class MemberDirectory(ApplyListener):
         for listener in self._listeners:
             listener(places)
 
-    def _recorded(self, records: Sequence[Member]) -> list[MemberAddresses]:
+    def _recorded(self, records: Sequence[MemberRecord]) -> list[MemberAddresses]:
         """A record may lack `peer`. The address book or the configuration then supplies it."""
         peers = {each.id: each.peer for each in (*self._configured, *self._saved.places)}
         return [
@@ -217,12 +217,12 @@ class MemberDirectory(ApplyListener):
 
 
 def members_at(
-    own: Address,
+    own: RaftMember,
     places: Iterable[MemberAddresses],
     address_of: Callable[[MemberAddresses], str],
     routes: Mapping[str, object],
     disks: Mapping[str, str],
-) -> list[Address]:
+) -> list[RaftMember]:
     """All members with their disk and their address for one kind of connection. `routes` override records.
 
     A member without an address is left out. So is one with an invalid address, which is logged.
@@ -233,7 +233,7 @@ def members_at(
         if member.id == own.node_id or not address:
             continue
         try:
-            found.append(Address(member.id, address, disks.get(member.id, "")))
+            found.append(RaftMember(member.id, address, disks.get(member.id, "")))
         except ValueError as error:
             _log.error("member_left_out", member=member.id, reason=str(error))
     return found

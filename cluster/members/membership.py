@@ -26,7 +26,7 @@ from garbagetruck.cluster.gateway import Consistency, MemberCheck, PeerUnreachab
 from garbagetruck.cluster.machine import features
 from garbagetruck.cluster.machine.features import own_level
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import Member, MemberRole
+from garbagetruck.cluster.machine.model import MemberRecord, MemberRole
 from garbagetruck.cluster.machine.operations import CreateCluster, Operation, RegisterMember, SettleMember
 from garbagetruck.cluster.machine.outcomes import Refused
 from garbagetruck.cluster.members.founding import first_settings
@@ -132,11 +132,11 @@ class MembershipDriver(LeadershipObserver, ApplyListener):
                 self.waits = ""
             pauses.reset()
 
-    def _changing_member(self) -> Member | None:
+    def _changing_member(self) -> MemberRecord | None:
         """The member that is joining or leaving. The machine allows only one."""
         return next((each for each in self._machine.members() if each.role is not MemberRole.VOTER), None)
 
-    async def _advance(self, member: Member, epoch: int) -> str:
+    async def _advance(self, member: MemberRecord, epoch: int) -> str:
         """Take the next step for `member`. Returns why it failed, or an empty string."""
         votes = member.id in self._log.status.voters
         try:
@@ -158,7 +158,7 @@ class MembershipDriver(LeadershipObserver, ApplyListener):
             return str(error)
         return ""
 
-    async def _promote(self, member: Member, epoch: int) -> str:
+    async def _promote(self, member: MemberRecord, epoch: int) -> str:
         if not member.disk_id or not member.version:
             return "no node has come under this name yet; start it with `garbagetruck serve --join`"
         level = self._machine.feature_level
@@ -169,7 +169,7 @@ class MembershipDriver(LeadershipObserver, ApplyListener):
         await self._log.change_voters(AddVoter(member.id, member.disk_id), term=epoch)
         return ""
 
-    async def _complete_record(self, member: Member) -> str:
+    async def _complete_record(self, member: MemberRecord) -> str:
         operation = SettleMember(member.id, "voter" if member.role is MemberRole.LEARNER else "gone")
         (outcome,) = await self._queue.submit((operation,), timeout_s=SETTLE_TIMEOUT_S)
         if isinstance(outcome, Refused):
@@ -185,7 +185,7 @@ class MembershipDriver(LeadershipObserver, ApplyListener):
         """
         await self._log.change_voters(SealVoters(), term=epoch)
 
-    async def _await_removal_applied(self, member: Member) -> None:
+    async def _await_removal_applied(self, member: MemberRecord) -> None:
         """Wait briefly for a node to apply its removal, before it is disconnected."""
         index = self._log.status.commit_index
         try:
@@ -224,7 +224,7 @@ class SettingsMemberCheck(MemberCheck):
         self._loopback_only = not allows_remote_members(settings)
 
     @override
-    def problem(self, member: Member) -> tuple[str, str] | None:
+    def problem(self, member: MemberRecord) -> tuple[str, str] | None:
         for field in ("api", "http", "raft", "peer"):
             try:
                 address = parse_address(getattr(member, field))
@@ -413,7 +413,7 @@ class Enrolment(ApplyListener):
             if self._registered:
                 self.removed.set()
 
-    def _count_changes(self, known: Member, *, current: bool) -> None:
+    def _count_changes(self, known: MemberRecord, *, current: bool) -> None:
         """Count foreign changes of this disk's record, which suggest that a copy of the folder is served.
 
         The count restarts for a non-voter: an operator who re-adds a leaving member may spell its addresses
@@ -426,14 +426,14 @@ class Enrolment(ApplyListener):
             _log.warning("record_changed", api=known.api, http=known.http, raft=known.raft, peer=known.peer)
         self._was_current = current
 
-    def _known(self) -> Member | None:
+    def _known(self) -> MemberRecord | None:
         return self._machine.member(self.record.id)
 
     def _recorded(self) -> bool:
         known = self._known()
         return known is not None and replace(known, role=self.record.role, peer=self.record.peer) == self.record
 
-    def _allowed_record(self) -> Member:
+    def _allowed_record(self) -> MemberRecord:
         """This node's record, as far as the feature level allows."""
         return self.record if self._full_records_enabled() else replace(self.record, peer="")
 
@@ -442,7 +442,7 @@ class Enrolment(ApplyListener):
         return features.at(min(self._machine.feature_level, self.record.feature_level)).full_member_records
 
 
-def _unregistered(settings: NodeSettings, node_id: str) -> Member:
+def _unregistered(settings: NodeSettings, node_id: str) -> MemberRecord:
     """The record of a member that has not registered its version, disk and feature level yet."""
     own = next(each for each in settings.cluster.members if each.id == node_id)
-    return Member(node_id, str(own.api), str(own.http), str(own.raft), version="", disk_id="", feature_level=0)
+    return MemberRecord(node_id, str(own.api), str(own.http), str(own.raft), version="", disk_id="", feature_level=0)

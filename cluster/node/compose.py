@@ -45,7 +45,7 @@ from garbagetruck.cluster.node.memory import MemoryAlarm
 from garbagetruck.cluster.node.world import World, id_source
 from garbagetruck.cluster.observe.metrics import NodeMetrics
 from garbagetruck.cluster.raft.log import Role
-from garbagetruck.cluster.raft.settings import Identity, Member
+from garbagetruck.cluster.raft.settings import Identity, RaftMember
 from garbagetruck.cluster.raft.snapshots.format import Snapshots
 from garbagetruck.cluster.raft.storage import Storage as Folder
 from garbagetruck.cluster.replication.applier import Applier
@@ -114,9 +114,9 @@ class Core:
             book=world.address_book,
             run_blocking=world.threads.run_blocking,
         )
-        own = Member(identity.node_id, str(settings.raft_listen))
+        own = RaftMember(identity.node_id, str(settings.raft_listen))
 
-        def at_raft(places: Sequence[MemberAddresses]) -> list[Member]:
+        def at_raft(places: Sequence[MemberAddresses]) -> list[RaftMember]:
             return members_at(own, places, lambda each: each.raft, settings.node.raft_routes, self.directory.disks)
 
         folder = DataFolder(settings.node.data_dir)
@@ -301,9 +301,9 @@ class NodeParts:
         )
 
     def _build_peers(self, settings: NodeSettings, identity: NodeIdentity, core: Core, world: World) -> None:
-        own = Member(identity.node_id, str(settings.peer_listen))
+        own = RaftMember(identity.node_id, str(settings.peer_listen))
 
-        def at_peer(places: Sequence[MemberAddresses]) -> list[Member]:
+        def at_peer(places: Sequence[MemberAddresses]) -> list[RaftMember]:
             return members_at(own, places, lambda each: each.peer, settings.node.peer_routes, core.directory.disks)
 
         self.mesh = PeerMesh(

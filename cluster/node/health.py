@@ -14,7 +14,7 @@ from typing_extensions import override
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.gateway import PeerStatus
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import Member
+from garbagetruck.cluster.machine.model import MemberRecord
 from garbagetruck.cluster.members.membership import Enrolment
 from garbagetruck.cluster.raft.log import LogStatus, ReplicatedLog
 from garbagetruck.cluster.replication.applier import Applier
@@ -94,7 +94,7 @@ class NodeStatusBoard(PeerStatus):
         )
 
     @override
-    async def ask(self, member: Member) -> NodeStatus:
+    async def ask(self, member: MemberRecord) -> NodeStatus:
         return self.own() if member.id == self.node_id else (await self.peers.ask_status(member.id)).status(member.id)
 
 

@@ -27,7 +27,7 @@ from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.raft import wire
 from garbagetruck.cluster.raft.network import Link, Network, Refusals, TcpNetwork, stranger_to_evict
-from garbagetruck.cluster.raft.settings import Identity, Member, RaftSettings, is_address_allowed
+from garbagetruck.cluster.raft.settings import Identity, RaftMember, RaftSettings, is_address_allowed
 from garbagetruck.cluster.raft.storage import Origin
 from garbagetruck.cluster.raft.tls import Credentials, PeerNames, explain
 from garbagetruck.cluster.raft.voters import VOTERS_MAX, Voters
@@ -188,7 +188,7 @@ GUESTS_MAX = VOTERS_MAX
 """Further guests are refused: there cannot be more voters than this."""
 
 
-class Connection:
+class PeerConnection:
     """One link, from its opening to its end. `peer_id` is None until a stranger has introduced itself."""
 
     def __init__(self, link: Link, *, opened_ns: int) -> None:
@@ -210,12 +210,12 @@ class Connection:
 class ConnectionListener(Protocol):
     """Receives the events of established connections."""
 
-    def on_connected(self, connection: Connection) -> None:
+    def on_connected(self, connection: PeerConnection) -> None:
         """A connection was established, or has begun to count."""
 
-    def on_peer_message(self, connection: Connection, message: Frame) -> None: ...
+    def on_peer_message(self, connection: PeerConnection, message: Frame) -> None: ...
 
-    def on_disconnected(self, connection: Connection) -> None: ...
+    def on_disconnected(self, connection: PeerConnection) -> None: ...
 
 
 class Connections:
@@ -237,9 +237,9 @@ class Connections:
         self._refusals = refusals
         self._monotonic_ns = monotonic_ns
         self._listener = listener
-        self._greeting: dict[Link, Connection] = {}
-        self._established: dict[str, Connection] = {}
-        self._by_link: dict[Link, Connection] = {}
+        self._greeting: dict[Link, PeerConnection] = {}
+        self._established: dict[str, PeerConnection] = {}
+        self._by_link: dict[Link, PeerConnection] = {}
         self._met: set[str] = set()
         self._is_closed = False
         self.connected: frozenset[str] = frozenset()
@@ -264,7 +264,7 @@ class Connections:
             if connection.peer_id is not None and connection.peer_id not in peer_ids and not self._may_stay(connection):
                 self._send_refusal(connection, NO_LONGER)
 
-    def _may_stay(self, connection: Connection) -> bool:
+    def _may_stay(self, connection: PeerConnection) -> bool:
         return connection.hello is not None and self._admission.listens_to(connection.hello)
 
     def recheck_admission(self) -> None:
@@ -286,7 +286,7 @@ class Connections:
             elif connection.counts and not counts:
                 self._drop(connection, "another disk than before")
 
-    def get(self, peer_id: str) -> Connection | None:
+    def get(self, peer_id: str) -> PeerConnection | None:
         return self._established.get(peer_id)
 
     def greeting_of(self, peer_id: str) -> Hello:
@@ -305,7 +305,7 @@ class Connections:
         self._met.discard(peer_id)
         return met
 
-    def send(self, connection: Connection, message: Frame) -> None:
+    def send(self, connection: PeerConnection, message: Frame) -> None:
         """Send `message`. Disconnect the peer if too many bytes wait for it."""
         link = connection.link
         connection.sent_ns = self._monotonic_ns()
@@ -342,7 +342,7 @@ class Connections:
     # -- Links ---------------------------------------------------------------------------------------------------------
 
     def on_open(self, link: Link) -> None:
-        connection = Connection(link, opened_ns=self._monotonic_ns())
+        connection = PeerConnection(link, opened_ns=self._monotonic_ns())
         strangers = {each: each.link.address for each in self._greeting.values() if each.peer_id is None}
         if connection.peer_id is None and len(strangers) >= self._settings.strangers_max:
             self._drop(stranger_to_evict(strangers), "too many strangers")
@@ -367,7 +367,7 @@ class Connections:
         elif not isinstance(message, wire.Alive):
             self._listener.on_peer_message(connection, message)
 
-    def _on_refused(self, connection: Connection, reason: str) -> None:
+    def _on_refused(self, connection: PeerConnection, reason: str) -> None:
         self._drop(connection, "refused by peer", why=reason[:200])
         if connection.peer_id is not None:
             self._admission.on_refusal(reason, connection.peer_id, connection.link.names)
@@ -385,17 +385,17 @@ class Connections:
                 self._refusals.refuse("greeting broken off", connection.name)
             self._forget(connection)
 
-    def _drop(self, connection: Connection, cause: str, **details: object) -> None:
+    def _drop(self, connection: PeerConnection, cause: str, **details: object) -> None:
         self._refusals.refuse(cause, connection.name, **details)
         self._forget(connection)
         connection.link.abort()
 
-    def _send_refusal(self, connection: Connection, reason: str) -> None:
+    def _send_refusal(self, connection: PeerConnection, reason: str) -> None:
         self.send(connection, wire.Refused(reason))
         self._forget(connection)
         connection.link.close()
 
-    def _forget(self, connection: Connection) -> None:
+    def _forget(self, connection: PeerConnection) -> None:
         if self._by_link.pop(connection.link, None) is None:
             return
         self._greeting.pop(connection.link, None)
@@ -415,7 +415,7 @@ class Connections:
 
     # -- The handshake -------------------------------------------------------------------------------------------------
 
-    def _on_greeting(self, connection: Connection, hello: Hello | None) -> None:
+    def _on_greeting(self, connection: PeerConnection, hello: Hello | None) -> None:
         link = connection.link
         reason: str | None = "no greeting"
         if hello is not None:
@@ -429,7 +429,7 @@ class Connections:
         self._refusals.refuse(reason, name, greeting=hello)
         self._send_refusal(connection, reason)
 
-    def _reason_to_defer(self, connection: Connection, hello: wire.Hello) -> str | None:
+    def _reason_to_defer(self, connection: PeerConnection, hello: wire.Hello) -> str | None:
         """Why an admissible node is refused for now, or None."""
         is_incoming = connection.link.expected is None
         if is_incoming and not self._admission.yields_to(hello) and self._dialled_recently(hello.node_id):
@@ -452,7 +452,7 @@ class Connections:
         guests = self._established.keys() - self.vacant.keys()
         return node_id not in self.vacant and node_id not in guests and len(guests) >= GUESTS_MAX
 
-    def _establish(self, connection: Connection, hello: wire.Hello) -> None:
+    def _establish(self, connection: PeerConnection, hello: wire.Hello) -> None:
         peer_id = hello.node_id
         greet = connection.peer_id is None
         connection.peer_id, connection.hello = peer_id, hello
@@ -492,7 +492,7 @@ class Peering:
         self,
         *,
         identity: Identity,
-        members: Iterable[Member],
+        members: Iterable[RaftMember],
         make_admission: Callable[[frozenset[str]], Admission],
         settings: RaftSettings,
         refusals: Refusals,
@@ -521,11 +521,11 @@ class Peering:
         )
         self._is_listening = False
         self._began_s = 0.0
-        self._dialling: dict[Member, asyncio.Task[None]] = {}
+        self._dialling: dict[RaftMember, asyncio.Task[None]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         """Includes cancelled tasks that have not ended yet."""
 
-    def _sort(self, members: Iterable[Member]) -> tuple[Member | None, list[Member]]:
+    def _sort(self, members: Iterable[RaftMember]) -> tuple[RaftMember | None, list[RaftMember]]:
         own, peers = None, []
         for member in members:
             if member.node_id == self._identity.node_id:
@@ -556,7 +556,7 @@ class Peering:
         self._is_listening, self._began_s = True, asyncio.get_running_loop().time()
         self._dial(self._peers)
 
-    def set_members(self, members: Iterable[Member]) -> None:
+    def set_members(self, members: Iterable[RaftMember]) -> None:
         """Replace the members, at any time. A change of this node's own address takes effect at the next start."""
         _, self._peers = self._sort(members)
         self.connections.set_peers(self._peer_ids)
@@ -574,7 +574,7 @@ class Peering:
         """Abort the open connections."""
         self.connections.close()
 
-    def _dial(self, peers: list[Member]) -> None:
+    def _dial(self, peers: list[RaftMember]) -> None:
         """Dial only these peers from now on. Open connections are not affected."""
         if self._network is None or not self._is_listening:
             return
@@ -587,7 +587,7 @@ class Peering:
             task.add_done_callback(self._on_ended)
             self._tasks.add(task)
 
-    async def _keep_dialling(self, network: Network, peer: Member) -> None:
+    async def _keep_dialling(self, network: Network, peer: RaftMember) -> None:
         settings = self._settings
         first_s, longest_s = settings.connection_retry_ms / 1_000, settings.connection_retry_ms_max / 1_000
         backoff = Backoff(first_s, longest_s, jitter=self._random)
@@ -615,7 +615,7 @@ class Peering:
                     backoff.reset()
             await asyncio.sleep(backoff.next_s())
 
-    def _unheard_ms(self, peer: Member) -> float:
+    def _unheard_ms(self, peer: RaftMember) -> float:
         """For how long the peer could have dialled this node. A change of its address does not reset that."""
         up_ms = (asyncio.get_running_loop().time() - self._began_s) * 1_000
         return min(up_ms, self.connections.vacant_ms(peer.node_id))

@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from garbagetruck.cluster.raft.settings import Member
+from garbagetruck.cluster.raft.settings import RaftMember
 
 
 class Role(enum.Enum):
@@ -159,7 +159,7 @@ class ReplicatedLog(Protocol):
         share one outcome.
         """
 
-    def set_members(self, members: Sequence[Member]) -> None:
+    def set_members(self, members: Sequence[RaftMember]) -> None:
         """Set the voters and learners to connect to, including this node. It may be called at any time.
 
         It does not change which nodes vote. Without TLS, members that are not on loopback are left out and logged. A

@@ -12,7 +12,7 @@ from garbagetruck.cluster.raft.connections import Admission, Peering
 from garbagetruck.cluster.raft.errors import ChangeRefused, ChangeUnknown, NotLeader
 from garbagetruck.cluster.raft.log import AddVoter, Change, RemoveVoter
 from garbagetruck.cluster.raft.pysyncobj import Consensus
-from garbagetruck.cluster.raft.settings import Identity, Member
+from garbagetruck.cluster.raft.settings import Identity, RaftMember
 from garbagetruck.cluster.raft.storage import JOURNAL, Origin, PeerDisks, Storage, VoterDisks, open_founding
 from garbagetruck.cluster.raft.transport import GuardedTransport
 from garbagetruck.cluster.raft.voters import LEARNER_LAG_ENTRIES_MAX, NAME_CHARS_MAX, VOTERS_MAX, VoterChange, Voters
@@ -29,7 +29,7 @@ class Membership:
     """
 
     def __init__(
-        self, identity: Identity, members: Sequence[Member], founders: Sequence[str] | None, storage: Storage
+        self, identity: Identity, members: Sequence[RaftMember], founders: Sequence[str] | None, storage: Storage
     ) -> None:
         disk, folder, member_ids = storage.disk, storage.folder, [each.node_id for each in members]
         if disk.make_folder(folder):
@@ -64,7 +64,7 @@ class Membership:
         """Whether that disk belonged to a removed voter."""
         return self.met.was_removed(node_id, disk_id)
 
-    def follow(self, peering: Peering, members: Sequence[Member]) -> None:
+    def follow(self, peering: Peering, members: Sequence[RaftMember]) -> None:
         """Connect to `members` from now on. Forget the disks of former members, so that their names can be reused."""
         self._recorded = {each.node_id: each.disk_id for each in members if each.disk_id}
         peering.set_members(members)

@@ -31,7 +31,7 @@ from typing_extensions import override
 
 from garbagetruck.base.addresses import listening_host
 from garbagetruck.cluster.raft.journal.writer import ThreadFactory
-from garbagetruck.cluster.raft.settings import Member
+from garbagetruck.cluster.raft.settings import RaftMember
 from garbagetruck.cluster.raft.tls import Credentials, PeerNames, explain, names_of
 from garbagetruck.cluster.raft.wire import (
     GREETING_BYTES_MAX,
@@ -265,10 +265,10 @@ def stranger_to_evict(addresses: Mapping[StrangerT, str]) -> StrangerT:
 class Network(Protocol):
     """Opens links. Simulators have their own implementation."""
 
-    async def listen(self, own: Member, owner: LinkOwner) -> None:
+    async def listen(self, own: RaftMember, owner: LinkOwner) -> None:
         """Accept from now on. Raises OSError."""
 
-    async def dial(self, peer: Member, owner: LinkOwner) -> None:
+    async def dial(self, peer: RaftMember, owner: LinkOwner) -> None:
         """Open a link to `peer`, or fail. Raises OSError, TimeoutError."""
 
     async def close(self) -> None:
@@ -301,7 +301,7 @@ class TcpNetwork:
         self._securing: set[asyncio.Task[None]] = set()
         self._strangers: dict[socket.socket, str] = {}
 
-    async def listen(self, own: Member, owner: LinkOwner) -> None:
+    async def listen(self, own: RaftMember, owner: LinkOwner) -> None:
         loop = asyncio.get_running_loop()
         host = listening_host(own.host)
         found = await loop.getaddrinfo(host, own.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
@@ -315,7 +315,7 @@ class TcpNetwork:
         )
         self._accepting.add_done_callback(self._report)
 
-    async def dial(self, peer: Member, owner: LinkOwner) -> None:
+    async def dial(self, peer: RaftMember, owner: LinkOwner) -> None:
         async with asyncio.timeout(self._handshake_s):
             await asyncio.get_running_loop().create_connection(
                 lambda: self._link(owner, peer.node_id, peer.host),

@@ -42,7 +42,7 @@ from garbagetruck.cluster.raft.log import Change, Confirmation, LogListener, Log
 from garbagetruck.cluster.raft.membership import Changed, ChangeVoters, Membership, VoterChanger
 from garbagetruck.cluster.raft.network import Network, Refusals, ResolvingLoop
 from garbagetruck.cluster.raft.pysyncobj import Consensus
-from garbagetruck.cluster.raft.settings import Identity, Member, RaftSettings, check_members
+from garbagetruck.cluster.raft.settings import Identity, RaftMember, RaftSettings, check_members
 from garbagetruck.cluster.raft.snapshots.format import Restored, SnapshotHeader, Snapshots, last_entries
 from garbagetruck.cluster.raft.snapshots.store import SnapshotStore
 from garbagetruck.cluster.raft.snapshots.taking import SnapshotSchedule, write_capture
@@ -71,7 +71,7 @@ class Replica:
         self,
         *,
         identity: Identity,
-        members: Sequence[Member],
+        members: Sequence[RaftMember],
         founders: Sequence[str] | None,
         folder: Path,
         settings: RaftSettings,
@@ -175,7 +175,7 @@ class Replica:
             self._open_engine.submit(Transfer(to))
         return await asyncio.shield(self._transfer)
 
-    def set_members(self, members: Sequence[Member]) -> None:
+    def set_members(self, members: Sequence[RaftMember]) -> None:
         self._members = [*members]
         self._call_in(lambda engine: engine.membership.follow(engine.peering, self._members))
 
@@ -444,7 +444,7 @@ class Engine:
         self,
         *,
         identity: Identity,
-        members: Sequence[Member],
+        members: Sequence[RaftMember],
         founders: Sequence[str] | None,
         storage: Storage,
         settings: RaftSettings,
@@ -487,7 +487,7 @@ class Engine:
         self._build_consensus(members, random)
         self._build_snapshots(restored, random)
 
-    def _build_consensus(self, members: Sequence[Member], random: Random) -> None:
+    def _build_consensus(self, members: Sequence[RaftMember], random: Random) -> None:
         settings, membership = self._settings, self.membership
         refusals = Refusals(self._identity.node_id, self._monotonic_ns)
         make_transport = partial(

@@ -172,7 +172,7 @@ class RaftSettings:
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class RaftMember:
     """A node's id and its Raft address, as `host:port` (`[host]:port` for IPv6). Raises ValueError.
 
     A host name is resolved anew for every connection. `disk_id` is the disk in the cluster's member record, or empty.
@@ -226,7 +226,7 @@ class Identity:
     """A restore begins a new incarnation, whose nodes refuse those of earlier ones."""
 
 
-def check_members(identity: Identity, members: Sequence[Member], settings: RaftSettings) -> None:
+def check_members(identity: Identity, members: Sequence[RaftMember], settings: RaftSettings) -> None:
     """Raise ValueError unless `members` are distinct and include this node, at an address that it may listen on.
 
     An unsafe address of another member does not prevent the start: `Peering` leaves that member out.
@@ -248,6 +248,6 @@ def check_members(identity: Identity, members: Sequence[Member], settings: RaftS
         )
 
 
-def is_address_allowed(member: Member, settings: RaftSettings) -> bool:
+def is_address_allowed(member: RaftMember, settings: RaftSettings) -> bool:
     """Whether the address may be used: with TLS, on loopback, or with `insecure_plaintext`."""
     return settings.tls is not None or settings.insecure_plaintext or member.is_loopback

@@ -42,7 +42,7 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from garbagetruck.cluster.raft import wire
-from garbagetruck.cluster.raft.connections import Connection, Connections
+from garbagetruck.cluster.raft.connections import Connections, PeerConnection
 from garbagetruck.cluster.raft.election import Election, ElectionState
 from garbagetruck.cluster.raft.journal.format import LogTuple
 from garbagetruck.cluster.raft.journal.log import Journal
@@ -430,14 +430,14 @@ class GuardedTransport(StockTransport):
 
     # -- Receiving -----------------------------------------------------------------------------------------------------
 
-    def on_connected(self, connection: Connection) -> None:
+    def on_connected(self, connection: PeerConnection) -> None:
         assert connection.peer_id is not None
         self._paused.discard(connection.peer_id)
         if connection.counts:
             self.announce(connection.peer_id)
         self._on_work()
 
-    def on_disconnected(self, connection: Connection) -> None:
+    def on_disconnected(self, connection: PeerConnection) -> None:
         assert connection.peer_id is not None
         self._paused.discard(connection.peer_id)
         self.withdraw(connection.peer_id)
@@ -447,7 +447,7 @@ class GuardedTransport(StockTransport):
         self.snapshots.ended(connection.peer_id)
         self._on_work()
 
-    def on_peer_message(self, connection: Connection, message: Frame) -> None:
+    def on_peer_message(self, connection: PeerConnection, message: Frame) -> None:
         peer_id = connection.peer_id
         assert peer_id is not None
         consensus = self._consensus

@@ -19,7 +19,7 @@ import pytest
 from garbagetruck.chaos.faults.network import Cut
 from garbagetruck.chaos.run import run_scenario
 from garbagetruck.chaos.scenarios.scenario import scenario
-from garbagetruck.chaos.simulator.result import Verdict
+from garbagetruck.chaos.simulator.result import RunOutcome
 from garbagetruck.chaos.stage import Plan, Stage
 from tests.cluster_fixtures.local import processes_of
 
@@ -74,7 +74,7 @@ async def test_i1_what_is_deleted_while_it_is_leased_is_seen_and_a_node_that_die
     plan = Plan(seed=seed, duration_s=1.0, outage_s=1.0, times=1, nodes=3, clients=8, size=0)
     report = await run_scenario(sabotage, plan, folder=folder, repeat="again", say=print)
     print(*report.lines(), sep="\n")
-    assert report.verdict is Verdict.VIOLATED
+    assert report.verdict is RunOutcome.VIOLATED
     assert any(violation.startswith("I1: shared-") for violation in report.violations)
     assert any("no node ended by itself; gone: n" in violation for violation in report.violations)
     assert (folder / "cluster/n1.log").exists(), "of a run that did not pass everything stays"

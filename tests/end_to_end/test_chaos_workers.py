@@ -8,7 +8,7 @@ import pytest
 from garbagetruck.chaos.processes.workers import FUNCTION, ON_HOST
 from garbagetruck.chaos.run import run_scenario
 from garbagetruck.chaos.scenarios import workers
-from garbagetruck.chaos.simulator.result import Verdict
+from garbagetruck.chaos.simulator.result import RunOutcome
 from garbagetruck.chaos.stage import Plan
 from garbagetruck.chaos.worker_steps import Step
 from tests.cluster_fixtures.local import processes_of
@@ -32,7 +32,7 @@ async def report_of(scenario, program, steps, folder, seed):
 )
 async def test_i1_i4_i13_hold_when_workers_are_hit_around_begin(scenario, program, tmp_path, seed):
     report = await report_of(scenario, program, (Step.OFFERED, Step.BEGUN), tmp_path, seed)
-    assert report.verdict is Verdict.PASSED
+    assert report.verdict is RunOutcome.PASSED
     assert report.counts["workers_hit"] == 6
 
 

@@ -122,7 +122,7 @@ def test_every_form_of_every_operation_is_pinned_at_its_level():
 
 def test_every_table_is_pinned_in_a_snapshot():
     pinned = {kind for step in steps("snapshot") for kind, _ in chunks_of(step.results)}
-    missing = [name for kind, name in snapshot.NAMES.items() if kind not in pinned | {snapshot.Kind.LATER_ENTRIES}]
+    missing = [name for kind, name in snapshot.NAMES.items() if kind not in pinned | {snapshot.ChunkKind.LATER_ENTRIES}]
     assert not missing, f"No pinned snapshot has rows of {missing}. {PIN_IT}"
 
 

@@ -6,7 +6,7 @@ from garbagetruck.chaos.simulator.programs import simulation
 from garbagetruck.chaos.simulator.programs.faults import ProgramFaults
 from garbagetruck.chaos.simulator.programs.oracle import ApplicationOracle, Block, Intent
 from garbagetruck.chaos.simulator.programs.simulation import simulate_programs
-from garbagetruck.chaos.simulator.result import Verdict
+from garbagetruck.chaos.simulator.result import RunOutcome
 
 PHOTO = "album/photo"
 
@@ -68,7 +68,7 @@ def test_a_run_in_which_no_fault_bit_is_undecided(monkeypatch):
     monkeypatch.setattr(ProgramFaults, "start", lambda self: None)
     result = simulate_programs(2, ("scratch", "outage"))
     assert " removed=0 " not in result.summary
-    assert result.verdict is Verdict.UNDECIDED
+    assert result.verdict is RunOutcome.UNDECIDED
 
 
 def test_an_unknown_kind_is_refused():

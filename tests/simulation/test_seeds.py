@@ -14,7 +14,7 @@ import pytest
 from pysyncobj.node import Node
 
 from garbagetruck.chaos.simulator.clients import Client
-from garbagetruck.chaos.simulator.result import Verdict
+from garbagetruck.chaos.simulator.result import RunOutcome
 from garbagetruck.chaos.simulator.worlds import WORLDS, repeat_command
 from tests.simulation.seeds import SEEDS
 
@@ -34,7 +34,7 @@ def test_i1_i2_i3_i4_i5_i6_i7_i8_i11_i14_i15_hold_under_all_faults(world, seed):
 def test_seeds_differ_and_their_faults_bite(world):
     results = [result_of(world, seed) for seed in SEEDS[world]]
     assert len({each.fingerprint for each in results}) == len(results)
-    assert sum(each.verdict is Verdict.PASSED for each in results) > len(results) / 2
+    assert sum(each.verdict is RunOutcome.PASSED for each in results) > len(results) / 2
     for untouched in (" confirmed=0 ",) if world == "programs" else (" restored=0 ", " dark=0 ", " terms=1 "):
         assert any(untouched not in each.summary for each in results)
 

@@ -7,7 +7,7 @@ import pytest
 from garbagetruck.chaos.mutants.table import MUTANTS
 from garbagetruck.chaos.mutants.trial import TrialOutcome, simulated_trial
 from garbagetruck.chaos.simulator.programs.simulation import simulate_programs
-from garbagetruck.chaos.simulator.result import Verdict
+from garbagetruck.chaos.simulator.result import RunOutcome
 from garbagetruck.chaos.worker_steps import Mishap, Step
 from garbagetruck.cluster.cleanup.workers.assignment import Assignment
 
@@ -17,7 +17,7 @@ SEEDS = range(1, 41)
 
 def test_i1_i4_i5_i13_hold_when_workers_are_hit():
     result = simulate_programs(1, KINDS)
-    assert (result.verdict, result.violations) == (Verdict.PASSED, ())
+    assert (result.verdict, result.violations) == (RunOutcome.PASSED, ())
     assert sum(" at the step " in line for line in result.history) >= 3
 
 

@@ -21,7 +21,7 @@ from garbagetruck.cluster.machine.model import (
     EventType,
     FleetSettings,
     Labels,
-    Member,
+    MemberRecord,
     MemberRole,
     NamespaceLimits,
     ReportResult,
@@ -43,6 +43,7 @@ from garbagetruck.cluster.machine.operations import (
     OfResource,
     OpenSession,
     Operation,
+    OperatorVerdict,
     PauseCleanups,
     PlaceHold,
     PostponeCleanup,
@@ -60,7 +61,6 @@ from garbagetruck.cluster.machine.operations import (
     SetLimits,
     SetNamespace,
     SettleCleanup,
-    Verdict,
 )
 from garbagetruck.cluster.machine.outcomes import (
     Acknowledged,
@@ -84,13 +84,13 @@ STORIES_MS = 7 * 86_400_000
 """The leader's default bound on the age of stories."""
 
 
-def member(number: int, *, version: str = "", disk_id: str = "", role: MemberRole = MemberRole.VOTER) -> Member:
+def member(number: int, *, version: str = "", disk_id: str = "", role: MemberRole = MemberRole.VOTER) -> MemberRecord:
     """Node number so and so, as its record looks."""
     api, http, raft, peer = (f"127.0.0.1:{7_000 + hundred + number}" for hundred in (100, 200, 300, 400))
-    return Member(f"n{number}", api, http, raft, version, disk_id, 2 * bool(version), peer, role)
+    return MemberRecord(f"n{number}", api, http, raft, version, disk_id, 2 * bool(version), peer, role)
 
 
-def founder(number: int) -> Member:
+def founder(number: int) -> MemberRecord:
     """A node's record as the first leader writes it, with the fields of level 1 only."""
     return replace(member(number, version="1.0.0", disk_id=f"disk-{number}"), peer="")
 
@@ -161,7 +161,7 @@ class MachineDriver:
         level: int = LEVEL_NEWEST,
         cleanup: CleanupSettings = AT_ONCE,
         brake: BrakeSettings = NO_BRAKE,
-        members: tuple[Member, ...] = (MEMBER,),
+        members: tuple[MemberRecord, ...] = (MEMBER,),
     ) -> Self:
         """Found a cluster in epoch 1 at time 1,000. By default its namespace has no grace and no brake."""
         self.at_ms = 1_000
@@ -361,21 +361,23 @@ class MachineDriver:
 
     def retrying(self, name: str = "r", request_id: str = "") -> OfResource:
         """A retry in the form of the level in use."""
-        return self.machine.loggable(replace(self.settling(Verdict.RETRY, name, request_id), reason=""))
+        return self.machine.loggable(replace(self.settling(OperatorVerdict.RETRY, name, request_id), reason=""))
 
     def discarding(self, name: str = "r", request_id: str = "") -> OfResource:
         """A discard in the form of the level in use."""
-        return self.machine.loggable(replace(self.settling(Verdict.DISCARD, name, request_id), reason="not ours"))
+        return self.machine.loggable(
+            replace(self.settling(OperatorVerdict.DISCARD, name, request_id), reason="not ours")
+        )
 
     def settling(
-        self, verdict: Verdict, name: str = "r", request_id: str = "", *, generation: int = 0, revision: int = 0
+        self, verdict: OperatorVerdict, name: str = "r", request_id: str = "", *, generation: int = 0, revision: int = 0
     ) -> SettleCleanup:
         return SettleCleanup(
             self.at_ms, self.namespace, request_id, "operator", name, verdict, "seen to", generation, revision
         )
 
     def retargeting(self, target: str, name: str = "r") -> SettleCleanup:
-        return replace(self.settling(Verdict.RETRY, name), target=target)
+        return replace(self.settling(OperatorVerdict.RETRY, name), target=target)
 
     def pausing(self, namespace: str = "", request_id: str = "") -> PauseCleanups:
         return PauseCleanups(self.at_ms, namespace, request_id, "operator", "look first")
@@ -385,7 +387,7 @@ class MachineDriver:
 
     # -- members ----------------------------------------------------------------------------------------------
 
-    def adding(self, wanted: Member, request_id: str = "") -> AddMember:
+    def adding(self, wanted: MemberRecord, request_id: str = "") -> AddMember:
         return AddMember(self.at_ms, request_id, "operator", wanted)
 
     def removing(self, member_id: str, request_id: str = "") -> RemoveMember:

@@ -26,8 +26,8 @@ from garbagetruck.chaos.simulator.raft.electorate import VoterView
 from garbagetruck.chaos.simulator.raft.host import Host
 from garbagetruck.chaos.simulator.raft.node import Cluster
 from garbagetruck.chaos.simulator.raft.oracle import RaftOracle
-from garbagetruck.chaos.simulator.raft.wires import Wires
-from garbagetruck.chaos.simulator.result import Result, Verdict
+from garbagetruck.chaos.simulator.raft.wires import SimulatedTcp
+from garbagetruck.chaos.simulator.result import Result, RunOutcome
 from garbagetruck.chaos.simulator.settings import draw_settings
 from garbagetruck.chaos.simulator.store import ObjectStore
 from garbagetruck.chaos.simulator.world import Process, ProcessClock, World
@@ -125,8 +125,8 @@ class ProgramSimulation:
 
         cluster: Cluster = Cluster(
             world=world,
-            wires=Wires(world, network),
-            peer_wires=Wires(world, network, "peer-wire"),
+            wires=SimulatedTcp(world, network),
+            peer_wires=SimulatedTcp(world, network, "peer-wire"),
             make_node=lambda host, shared, number: SimulatedNode(context, host, shared, number),
             oracle=RaftOracle(world.fail, look),
             settings=raft_settings(settings.of(names[0], names)),
@@ -172,8 +172,8 @@ class ProgramSimulation:
             f" named={len(self._operator.named)} faults={dict(sorted(bitten.items()))}"
         )
         world.note(f"end {summary}")
-        passed = Verdict.PASSED if bitten and oracle.removals else Verdict.UNDECIDED
-        verdict = Verdict.VIOLATED if world.failures else passed
+        passed = RunOutcome.PASSED if bitten and oracle.removals else RunOutcome.UNDECIDED
+        verdict = RunOutcome.VIOLATED if world.failures else passed
         return Result(world.seed, verdict, tuple(world.failures), tuple(world.history), summary)
 
 

@@ -25,7 +25,7 @@ from garbagetruck.chaos.simulator.raft.threads import (
     WriterThread,
     as_thread,
 )
-from garbagetruck.chaos.simulator.raft.wires import WireNetwork, Wires
+from garbagetruck.chaos.simulator.raft.wires import SimulatedTcp, WireNetwork
 from garbagetruck.chaos.simulator.world import RandomStream, World
 from garbagetruck.cluster.raft.errors import (
     ChangeRefused,
@@ -39,7 +39,7 @@ from garbagetruck.cluster.raft.errors import (
 from garbagetruck.cluster.raft.journal.writer import JournalWriter
 from garbagetruck.cluster.raft.log import Change, Entry, LogListener, LogStatus, Role
 from garbagetruck.cluster.raft.replica import Replica
-from garbagetruck.cluster.raft.settings import Identity, Member, RaftSettings
+from garbagetruck.cluster.raft.settings import Identity, RaftMember, RaftSettings
 from garbagetruck.cluster.raft.snapshots.format import Snapshots
 
 if TYPE_CHECKING:
@@ -55,10 +55,10 @@ class Cluster:
     """What all hosts share."""
 
     world: World
-    wires: Wires
+    wires: SimulatedTcp
     oracle: RaftOracle
     settings: RaftSettings
-    peer_wires: Wires
+    peer_wires: SimulatedTcp
     """The connections between the nodes' main loops."""
     make_node: "Callable[[Host, Cluster, int], RaftNode]"
     hand_off_ms: tuple[float, float] = (0.0, 0.0)
@@ -186,9 +186,9 @@ class RaftNode(LogListener):
     def _stream(self, what: str) -> RandomStream:
         return self.main.world.random(f"{what}-{self._host.disk_id.removeprefix('disk-')}-{self.number}")
 
-    def _members(self) -> list[Member]:
+    def _members(self) -> list[RaftMember]:
         """Return all members that this node knows."""
-        return [Member(each, f"127.0.0.1:{each.removeprefix('n')}") for each in self._host.told]
+        return [RaftMember(each, f"127.0.0.1:{each.removeprefix('n')}") for each in self._host.told]
 
     def _break(self, error: BaseException) -> None:
         self.replica.break_by(error)

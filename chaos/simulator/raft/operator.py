@@ -28,7 +28,7 @@ REMOVED_MS = 1_500
 
 
 @dataclass(slots=True)
-class Task:
+class MemberChange:
     """`host` is to vote, or not to."""
 
     host: Host
@@ -54,7 +54,7 @@ class Operator:
         self._electorate = electorate
         self._chance = cluster.world.random("operator")
         self._is_hasty = self._chance.happens(0.5)
-        self._tasks: list[Task] = []
+        self._tasks: list[MemberChange] = []
         self._script: list[Callable[[], None]] = []
         """Steps that are taken one by one, each when no change is running."""
         self._resting_until_ns = 0
@@ -138,11 +138,11 @@ class Operator:
         host.start()
 
     def _await_vote(self, host: Host) -> None:
-        self._tasks.append(Task(host, wanted=True, number=self._next_number()))
+        self._tasks.append(MemberChange(host, wanted=True, number=self._next_number()))
 
     def _remove(self, host: Host) -> None:
         self._world.note(f"operator removes {host.name}")
-        self._tasks.append(Task(host, wanted=False, number=self._next_number()))
+        self._tasks.append(MemberChange(host, wanted=False, number=self._next_number()))
 
     def _replace(self, host: Host) -> None:
         """Replace a lost disk. Sometimes the new node starts before the old one is removed."""
@@ -178,7 +178,7 @@ class Operator:
             self._suspects.remove(host)
             assert self._lost_founder is not None
             self._start(host.name)
-            self._tasks.append(Task(self._lost_founder, wanted=False, number=self._next_number()))
+            self._tasks.append(MemberChange(self._lost_founder, wanted=False, number=self._next_number()))
         elif host.refuses:
             self._suspects.remove(host)
             self._replace(host)
@@ -201,7 +201,7 @@ class Operator:
     def _lose(self, host: Host) -> None:
         self._world.note(f"operator replaces {host.name}: its disk {host.disk_id} is lost")
         host.retire()
-        self._tasks.append(Task(host, wanted=False, number=self._next_number()))
+        self._tasks.append(MemberChange(host, wanted=False, number=self._next_number()))
 
     # --- driving changes to completion --------------------------------------------------------------------------------
 
@@ -209,7 +209,7 @@ class Operator:
         self._number += 1
         return self._number
 
-    def _advance(self, task: Task) -> None:
+    def _advance(self, task: MemberChange) -> None:
         host = task.host
         votes = host.is_voter(self._electorate.newest.disks)
         if votes is not task.wanted or not self._is_settled(task):
@@ -231,11 +231,11 @@ class Operator:
         elif self._chance.happens(0.5):
             self._world.after(REMOVED_MS * NS_PER_MS, host.retire)
 
-    def _is_settled(self, task: Task) -> bool:
+    def _is_settled(self, task: MemberChange) -> bool:
         """Whether the change is final, given that the voters are as wanted."""
         return task.is_sealed
 
-    def _ask(self, task: Task) -> None:
+    def _ask(self, task: MemberChange) -> None:
         """Request the change at a node that believes that it leads."""
         for leader in self._hosts:
             node = leader.node
@@ -243,7 +243,7 @@ class Operator:
                 continue
             self._ask_at(leader, node, task)
 
-    def _ask_at(self, leader: Host, node: RaftNode, task: Task) -> None:
+    def _ask_at(self, leader: Host, node: RaftNode, task: MemberChange) -> None:
         host = task.host
         if host.is_voter(self._electorate.newest.disks) is task.wanted:
             node.main.loop.start(node.change(SealVoters(), partial(setattr, task, "is_sealed", True)))

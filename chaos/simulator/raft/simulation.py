@@ -12,8 +12,8 @@ from garbagetruck.chaos.simulator.raft.node import Cluster, RaftNode
 from garbagetruck.chaos.simulator.raft.operator import NAMES, Latecomer, Operator
 from garbagetruck.chaos.simulator.raft.oracle import RaftOracle
 from garbagetruck.chaos.simulator.raft.refounding import Refounding
-from garbagetruck.chaos.simulator.raft.wires import Wires
-from garbagetruck.chaos.simulator.result import Result, Verdict
+from garbagetruck.chaos.simulator.raft.wires import SimulatedTcp
+from garbagetruck.chaos.simulator.result import Result, RunOutcome
 from garbagetruck.chaos.simulator.world import World
 from garbagetruck.cluster.raft.pysyncobj import virtual_time
 from garbagetruck.cluster.raft.settings import RaftSettings
@@ -48,14 +48,14 @@ class RaftSimulation:
         self._world = World(seed)
         self._chance = self._world.random("setup")
         network = Network(self._world)
-        self._wires = Wires(self._world, network)
+        self._wires = SimulatedTcp(self._world, network)
         self._oracle = RaftOracle(self._world.fail, self._look)
         self._wires.tap = self._oracle.said
         heartbeat_ms = self._chance.choice((50, 100, 100))
         self._cluster = Cluster(
             world=self._world,
             wires=self._wires,
-            peer_wires=Wires(self._world, network, "peer-wire"),
+            peer_wires=SimulatedTcp(self._world, network, "peer-wire"),
             make_node=RaftNode,
             oracle=self._oracle,
             settings=RaftSettings(
@@ -179,11 +179,11 @@ class RaftSimulation:
         )
         self._world.note(f"end {summary}")
         if self._world.failures:
-            verdict = Verdict.VIOLATED
+            verdict = RunOutcome.VIOLATED
         elif oracle.acknowledgements and (faults.bitten or self._operator.done):
-            verdict = Verdict.PASSED
+            verdict = RunOutcome.PASSED
         else:
-            verdict = Verdict.UNDECIDED
+            verdict = RunOutcome.UNDECIDED
         return Result(self._world.seed, verdict, tuple(self._world.failures), tuple(self._world.history), summary)
 
 

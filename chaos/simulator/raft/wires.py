@@ -21,7 +21,7 @@ from garbagetruck.chaos.simulator.network import Network
 from garbagetruck.chaos.simulator.world import Process, RandomStream, World
 from garbagetruck.cluster.raft.network import Link, LinkOwner
 from garbagetruck.cluster.raft.network import Network as RaftNetwork
-from garbagetruck.cluster.raft.settings import Member
+from garbagetruck.cluster.raft.settings import RaftMember
 from garbagetruck.cluster.raft.wire import RAFT, WireFormat
 
 RETRY_NS = 100 * NS_PER_MS
@@ -45,7 +45,7 @@ class NetworkInterface:
         self.ends: list[End] = []
 
 
-class Wires:
+class SimulatedTcp:
     """All connections of one kind. `tap` receives everything that is sent, with its source and target."""
 
     def __init__(self, world: World, network: Network, name: str = "wire") -> None:
@@ -108,7 +108,7 @@ class Wires:
 class _Half:
     """The way from one end to the other."""
 
-    def __init__(self, wires: Wires, source: "End", target: "End") -> None:
+    def __init__(self, wires: SimulatedTcp, source: "End", target: "End") -> None:
         self._wires = wires
         self._source = source
         self._target = target
@@ -162,7 +162,7 @@ class _Half:
 class End(asyncio.Transport):
     """One end of a connection, for the process that has it."""
 
-    def __init__(self, wires: Wires, station: NetworkInterface, process: Process) -> None:
+    def __init__(self, wires: SimulatedTcp, station: NetworkInterface, process: Process) -> None:
         super().__init__()
         self._wires = wires
         self.station = station
@@ -301,7 +301,7 @@ class WireNetwork(RaftNetwork):
     def __init__(
         self,
         *,
-        wires: Wires,
+        wires: SimulatedTcp,
         station: NetworkInterface,
         process: Process,
         handshake_s: float,
@@ -316,12 +316,12 @@ class WireNetwork(RaftNetwork):
         self._wire_format = wire_format
 
     @override
-    async def listen(self, own: Member, owner: LinkOwner) -> None:
+    async def listen(self, own: RaftMember, owner: LinkOwner) -> None:
         self._station.listening = self._process
         self._station.accept = lambda end: end.open(self._link(owner, None, end))
 
     @override
-    async def dial(self, peer: Member, owner: LinkOwner) -> None:
+    async def dial(self, peer: RaftMember, owner: LinkOwner) -> None:
         loop = asyncio.get_running_loop()
         answer: asyncio.Future[End | None] = loop.create_future()
         _Connect(self._wires, self._station, self._wires.stations[peer.node_id], self._process, answer).attempt()
@@ -352,7 +352,7 @@ class _Connect:
 
     def __init__(
         self,
-        wires: Wires,
+        wires: SimulatedTcp,
         here: NetworkInterface,
         there: NetworkInterface,
         process: Process,

@@ -26,7 +26,7 @@ from garbagetruck.cluster.errors import FeatureNotEnabled, OutcomeUnknown, Overl
 from garbagetruck.cluster.gateway import SnapshotRecord, SnapshotSource, UnknownSnapshot, Verified
 from garbagetruck.cluster.handlers.blocking import RunBlocking
 from garbagetruck.cluster.machine import features
-from garbagetruck.cluster.machine.model import Member
+from garbagetruck.cluster.machine.model import MemberRecord
 from garbagetruck.cluster.raft.cursor import LogCursor
 from garbagetruck.cluster.raft.errors import RaftError
 from garbagetruck.cluster.raft.snapshots.store import name_of
@@ -331,7 +331,7 @@ class NodeSnapshots(SnapshotSource):
         self._verifying = 0
 
     @override
-    async def create(self, member: Member | None, request_id: str, *, timeout_s: float) -> SnapshotRecord:
+    async def create(self, member: MemberRecord | None, request_id: str, *, timeout_s: float) -> SnapshotRecord:
         if member is None:
             return await self.create_own(request_id, timeout_s)
         if not features.at(member.feature_level).peer_snapshots:

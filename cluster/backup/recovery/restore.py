@@ -48,7 +48,7 @@ from garbagetruck.cluster.backup.recovery.sources import (
 from garbagetruck.cluster.config.settings import NodeSettings, StorageSection
 from garbagetruck.cluster.machine import features, restoring
 from garbagetruck.cluster.machine.features import Features
-from garbagetruck.cluster.machine.model import INCARNATION_MAX, LaterEntry, Member, Succession
+from garbagetruck.cluster.machine.model import INCARNATION_MAX, LaterEntry, MemberRecord, Succession
 from garbagetruck.cluster.machine.queries import Holdings, Queries
 from garbagetruck.cluster.machine.restoring import begin_incarnation
 from garbagetruck.cluster.machine.snapshot import header_of
@@ -239,11 +239,11 @@ def choose_incarnation(wanted: int | None, highest: int) -> int:
     return chosen
 
 
-def _founder(settings: NodeSettings, identity: NodeIdentity) -> Member:
+def _founder(settings: NodeSettings, identity: NodeIdentity) -> MemberRecord:
     """The founder's member record, as the node will report it at its start. The disk id admits it."""
     own = settings.member
     level = settings.node.feature_level
-    return Member(own.id, str(own.api), str(own.http), str(own.raft), "", identity.disk_id, level, str(own.peer))
+    return MemberRecord(own.id, str(own.api), str(own.http), str(own.raft), "", identity.disk_id, level, str(own.peer))
 
 
 # -- From storage ------------------------------------------------------------------------------------------------------

@@ -16,7 +16,7 @@ from typing import ClassVar
 
 from typing_extensions import override
 
-from garbagetruck.cluster.cleanup.workers.roster import Roster, Task, Worker
+from garbagetruck.cluster.cleanup.workers.roster import Roster, Worker, WorkerTask
 from garbagetruck.cluster.handlers.batches import NotStarted
 from garbagetruck.cluster.handlers.interface import (
     ERROR_CHARACTERS_MAX,
@@ -137,7 +137,7 @@ class Assignment(StandIn):
             self._worker.pace.finished(self._busy_us / 1_000_000, asyncio.get_running_loop().time())
         return result
 
-    def _task(self, kind: worker_pb2.TaskKind.ValueType, parameters: Mapping[str, str]) -> Task:
+    def _task(self, kind: worker_pb2.TaskKind.ValueType, parameters: Mapping[str, str]) -> WorkerTask:
         resource = self._resource
         assert resource.cleanup is not None, "a due resource has a cleanup"
         message = worker_pb2.Task(
@@ -147,9 +147,11 @@ class Assignment(StandIn):
             resource=resource.name,
             generation=resource.generation,
         )
-        return Task(message, resource.cleanup.target)
+        return WorkerTask(message, resource.cleanup.target)
 
-    async def _ask(self, task: Task, begin_within_s: float, answer_within_s: float) -> worker_pb2.TaskAnswer | None:
+    async def _ask(
+        self, task: WorkerTask, begin_within_s: float, answer_within_s: float
+    ) -> worker_pb2.TaskAnswer | None:
         worker = self._worker
         answer = await self._roster.ask(worker, task, begin_within_s=begin_within_s, answer_within_s=answer_within_s)
         if answer is None:

@@ -45,7 +45,7 @@ WorkerKey = tuple[str, str]
 
 
 @dataclass(slots=True, eq=False)
-class Task:
+class WorkerTask:
     """One question to one worker."""
 
     message: worker_pb2.Task
@@ -85,7 +85,7 @@ class Worker:
     grant: Grant
     attempts: int = 0
     """How many attempts are assigned to it."""
-    tasks: dict[str, Task] = field(default_factory=dict)
+    tasks: dict[str, WorkerTask] = field(default_factory=dict)
     held: set[str] = field(default_factory=set)
     """The ids that it holds."""
     strays: set[str] = field(default_factory=set)
@@ -161,7 +161,7 @@ class Roster:
         self._numbers = itertools.count(1)
         self._workers: dict[WorkerKey, Worker] = {}
         self._by_host: dict[str, dict[str, list[Worker]]] = {}
-        self._tasks: dict[tuple[WorkerKey, str], Task] = {}
+        self._tasks: dict[tuple[WorkerKey, str], WorkerTask] = {}
         """Begun tasks outlast their worker's place on the roster."""
 
     def open(self, id_prefix: str) -> None:
@@ -183,7 +183,7 @@ class Roster:
         hosts[worker.offer.host] = hosts.pop(worker.offer.host)
 
     async def ask(
-        self, worker: Worker, task: Task, *, begin_within_s: float, answer_within_s: float
+        self, worker: Worker, task: WorkerTask, *, begin_within_s: float, answer_within_s: float
     ) -> worker_pb2.TaskAnswer | None:
         """Send a task, and wait for its answer. It is withdrawn unless it is begun or answered in time.
 
@@ -254,7 +254,7 @@ class Roster:
         if not self._id_prefix:
             raise NotLeader("this node does not lead")
 
-    def _find(self, key: WorkerKey, task_id: str, grant: Grant) -> Task | None:
+    def _find(self, key: WorkerKey, task_id: str, grant: Grant) -> WorkerTask | None:
         task = self._tasks.get((key, task_id))
         return task if task is not None and not task.answer.done() and task.is_covered_by(grant) else None
 
@@ -333,7 +333,7 @@ class Roster:
             _log.info("worker_absent", **_names(offer), because=why)
 
 
-def _begin(task: Task | None, *, may_begin: bool) -> int:
+def _begin(task: WorkerTask | None, *, may_begin: bool) -> int:
     """Return the milliseconds that are granted, or 0."""
     if task is None:
         return 0

@@ -25,7 +25,7 @@ from typing_extensions import override
 from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.durations import DurationError, parse_duration_ms
 from garbagetruck.base.printing import printable
-from garbagetruck.cluster.handlers.batches import Answer, BatchHandler, separate_calls
+from garbagetruck.cluster.handlers.batches import BatchHandler, OnAnswer, separate_calls
 from garbagetruck.cluster.handlers.blocking import CALLS_PER_HOP_MAX, GatheredCalls, Inbox, ResultT, RunBlocking
 from garbagetruck.cluster.handlers.file.batch import Batch
 from garbagetruck.cluster.handlers.file.fence import Fence, FenceBusyError
@@ -199,7 +199,7 @@ class FileHandler(BatchHandler):
             return CleanupResult.failed(str(error), retryable=error.retryable, of_target=error.of_target)
 
     @override
-    async def observe_all(self, parameters: Sequence[Mapping[str, str]], answer: Answer) -> None:
+    async def observe_all(self, parameters: Sequence[Mapping[str, str]], answer: OnAnswer) -> None:
         """Whatever does not end with one look is left to `observe`."""
         async with separate_calls(answer) as start:
             with Inbox() as inbox:
@@ -217,7 +217,7 @@ class FileHandler(BatchHandler):
                             answer(position, identity, error)
 
     @override
-    async def clean_all(self, calls: Sequence[CleanupCall], answer: Answer) -> None:
+    async def clean_all(self, calls: Sequence[CleanupCall], answer: OnAnswer) -> None:
         """Whatever does not end with one short turn goes on in a task of its own."""
         states, removals = self._states.copy(), dict[int, Removal]()
         async with separate_calls(answer) as start:

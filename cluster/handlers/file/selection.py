@@ -30,7 +30,7 @@ class Selection:
 
 
 @dataclass(slots=True)
-class Found:
+class Selected:
     """What a selection finds."""
 
     entries: list[Entry] = field(default_factory=list)
@@ -51,7 +51,7 @@ class RestorePlan:
     """Call `restore` for each of `entries`, in their order."""
 
     trash: RootTrash
-    newest: Found
+    newest: Selected
     dry_run: bool
     entries: list[Entry] = field(default_factory=list)
     outdated: list[tuple[Entry, Entry]] = field(default_factory=list)
@@ -68,7 +68,7 @@ class RestorePlan:
         self.restored.add(entry.name)
 
 
-def find(trash: RootTrash, selection: Selection) -> Found:
+def find(trash: RootTrash, selection: Selection) -> Selected:
     """The entries come oldest first. Raises `SelectionError`, or `TrashError` if the trash cannot be read."""
     try:
         paths = dict.fromkeys(trash.relative(_without_scheme(each)) for each in selection.paths)
@@ -79,7 +79,7 @@ def find(trash: RootTrash, selection: Selection) -> Found:
     for path in paths:
         for folder in _upwards(path)[1:] if path.startswith(prefix) else ():
             below.setdefault(folder, []).append(path)
-    found, matched = Found(), set[str]()
+    found, matched = Selected(), set[str]()
     for entry in filter(selection.in_period, trash.entries()):
         named = [each for each in _upwards(entry.path) if each in paths] if paths else []
         is_folder = entry.size is None
@@ -99,7 +99,7 @@ def find(trash: RootTrash, selection: Selection) -> Found:
     return found
 
 
-def plan_restore(trash: RootTrash, found: Found, *, dry_run: bool = False) -> RestorePlan:
+def plan_restore(trash: RootTrash, found: Selected, *, dry_run: bool = False) -> RestorePlan:
     """Choose the newest version of each path. A chosen folder may bring its own version of another entry."""
     plan = RestorePlan(trash, _newest(found), dry_run)
     folders = {each.path: each for each in plan.newest.entries if each.size is None and not each.is_purging}
@@ -113,7 +113,7 @@ def plan_restore(trash: RootTrash, found: Found, *, dry_run: bool = False) -> Re
     return plan
 
 
-def _newest(found: Found) -> Found:
+def _newest(found: Selected) -> Selected:
     """Leave one version of each path. It may be the one within a trashed folder."""
     whole_last = sorted(found.entries, key=lambda each: not each.is_purging)
     newest = {each.path or each.name: each for each in whole_last}
@@ -124,7 +124,7 @@ def _newest(found: Found) -> Found:
     ]
     # A folder sorts before its content, and must come back first: its content would create it.
     paths = sorted(newest.keys() - {path for path, _ in enclosed})
-    return Found([newest[path] for path in paths], found.missing, enclosed)
+    return Selected([newest[path] for path in paths], found.missing, enclosed)
 
 
 def _without_scheme(text: str) -> str:

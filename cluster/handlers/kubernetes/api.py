@@ -18,7 +18,7 @@ from typing import Literal, TypeVar
 
 import msgspec
 
-from garbagetruck.cluster.handlers.kubernetes.connection import Answer, ApiError, Connection
+from garbagetruck.cluster.handlers.kubernetes.connection import ApiConnection, ApiError, ApiResponse
 from garbagetruck.cluster.handlers.kubernetes.options import NAMESPACES, KubernetesOptions, Place
 from garbagetruck.cluster.handlers.services import shown
 
@@ -47,7 +47,7 @@ class Metadata(msgspec.Struct, frozen=True, rename="camel"):
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class FoundObject:
     metadata: Metadata
     age_s: float | None
     """By the server's own clock, to a second; None if it did not tell the time."""
@@ -99,7 +99,7 @@ class _Review(msgspec.Struct):
 class Api:
     """One cluster's API. Every method raises `ApiError`."""
 
-    def __init__(self, connection: Connection, options: KubernetesOptions) -> None:
+    def __init__(self, connection: ApiConnection, options: KubernetesOptions) -> None:
         self._connection = connection
         self._unverified = options.cluster if options.verify_cluster else ""
         self._bases = {NAMESPACES: "/api/v1"}
@@ -117,14 +117,14 @@ class Api:
             raise ApiError(f"the server belongs to the cluster {uid}, not to {expected}; {remedy}")
         self._unverified = ""
 
-    async def get(self, place: Place) -> Found | None:
+    async def get(self, place: Place) -> FoundObject | None:
         await self.verify_cluster()
         answer = await self._connection.request("GET", await self._path(place), _METADATA)
         if self._is_missing(place, answer):
             return None
         metadata = _expect(answer, _Object).metadata
         age_s = None if answer.date_s is None else answer.date_s - metadata.creation_timestamp.timestamp()
-        return Found(metadata, age_s)
+        return FoundObject(metadata, age_s)
 
     async def delete(self, place: Place, seen: Metadata) -> bool:
         """Request the deletion of what `get` has returned. False if it has changed or gone since."""
@@ -176,7 +176,7 @@ class Api:
         namespace = f"{await self.discover(place.kind)}/namespaces/{place.namespace}"
         return namespace if place.kind == NAMESPACES else f"{namespace}/{place.plural}/{place.name}"
 
-    def _is_missing(self, place: Place, answer: Answer) -> bool:
+    def _is_missing(self, place: Place, answer: ApiResponse) -> bool:
         if answer.status != HTTPStatus.NOT_FOUND:
             return False
         status = _decode(answer, _Status)
@@ -187,20 +187,20 @@ class Api:
         return False
 
 
-def _decode(answer: Answer, into: type[T]) -> T | None:
+def _decode(answer: ApiResponse, into: type[T]) -> T | None:
     try:
         return msgspec.json.decode(answer.body, type=into)
     except (msgspec.DecodeError, UnicodeError):
         return None
 
 
-def _expect(answer: Answer, into: type[T]) -> T:
+def _expect(answer: ApiResponse, into: type[T]) -> T:
     if answer.status not in (HTTPStatus.OK, HTTPStatus.CREATED) or (read := _decode(answer, into)) is None:
         raise _failure(answer)
     return read
 
 
-def _failure(answer: Answer) -> ApiError:
+def _failure(answer: ApiResponse) -> ApiError:
     """Only the API server's own refusal proves that nothing has happened. A proxy may have passed the request on."""
     status = _decode(answer, _Status)
     detail = shown(status.message, answer.secrets) if status else ", without a status of the Kubernetes API"

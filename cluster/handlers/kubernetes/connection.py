@@ -66,7 +66,7 @@ class ApiError(AttemptError):
 
 
 @dataclass(frozen=True, slots=True, repr=False)
-class Answer:
+class ApiResponse:
     status: int
     body: bytes
     date_s: float | None
@@ -76,7 +76,7 @@ class Answer:
     """What must be hidden if the body is shown."""
 
 
-class Connection:
+class ApiConnection:
     """The connections to one API server. Used on one loop."""
 
     def __init__(self, options: KubernetesOptions) -> None:
@@ -120,7 +120,9 @@ class Connection:
         if client is not None:
             await client.aclose()
 
-    async def request(self, method: str, path: str, accept: str, body: Mapping[str, object] | None = None) -> Answer:
+    async def request(
+        self, method: str, path: str, accept: str, body: Mapping[str, object] | None = None
+    ) -> ApiResponse:
         """Send it once, or after a 401 once more with a new token. Raises `ApiError` if there is no answer."""
         assert self._client is not None, "it was opened"
         server, content = self._client.base_url, bytearray()
@@ -144,7 +146,7 @@ class Connection:
         with suppress(ValueError):
             date_s = parsedate_to_datetime(response.headers.get("Date", "")).timestamp()
         secrets = secrets_in([response.request.headers.get("Authorization", "")])
-        return Answer(
+        return ApiResponse(
             response.status_code, bytes(content), date_s, retry_after_s(response.headers, time.time()), secrets
         )
 

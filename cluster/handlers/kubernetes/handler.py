@@ -21,8 +21,8 @@ from typing_extensions import override
 from garbagetruck.cluster.handlers import STOPPED, changed
 from garbagetruck.cluster.handlers.blocking import RunBlocking, run_directly
 from garbagetruck.cluster.handlers.interface import ABSENT, CleanupCall, CleanupResult, Handler, NotYet
-from garbagetruck.cluster.handlers.kubernetes.api import Api, BusyError, Found
-from garbagetruck.cluster.handlers.kubernetes.connection import ApiError, Connection
+from garbagetruck.cluster.handlers.kubernetes.api import Api, BusyError, FoundObject
+from garbagetruck.cluster.handlers.kubernetes.connection import ApiConnection, ApiError
 from garbagetruck.cluster.handlers.kubernetes.options import (
     NAMESPACES,
     SCHEME,
@@ -47,7 +47,7 @@ class KubernetesHandler(Handler):
     def __init__(self, options: KubernetesOptions, run_blocking: RunBlocking) -> None:
         self._options = options
         self._run_blocking = run_blocking
-        self._connection = Connection(options)
+        self._connection = ApiConnection(options)
         self._api = Api(self._connection, options)
 
     @override
@@ -112,7 +112,7 @@ class KubernetesHandler(Handler):
         message = f"the object changed {DELETIONS_PER_ATTEMPT_MAX} times between reading and deleting it"
         return CleanupResult.failed(message, of_target=True, untouched=True)
 
-    async def _find(self, place: Place) -> Found | None:
+    async def _find(self, place: Place) -> FoundObject | None:
         found = await self._api.get(place)
         return found if found is not None and place.uid in ("", found.metadata.uid) else None
 
@@ -146,7 +146,7 @@ class KubernetesHandler(Handler):
                 yield f"the account may not {denied} {kind} in {pattern}; allow it with a {role}" if denied else None
 
 
-def _without_deleting(found: Found, call: CleanupCall, label: str) -> CleanupResult | None:
+def _without_deleting(found: FoundObject, call: CleanupCall, label: str) -> CleanupResult | None:
     """How the attempt ends if this object must not be deleted now, or None."""
     metadata = found.metadata
     if metadata.deletion_timestamp is not None:
@@ -160,7 +160,7 @@ def _without_deleting(found: Found, call: CleanupCall, label: str) -> CleanupRes
     return None if call.may_proceed() else CleanupResult.failed(STOPPED, untouched=True)
 
 
-def _reason_to_spare(found: Found, call: CleanupCall, label: str) -> str | None:
+def _reason_to_spare(found: FoundObject, call: CleanupCall, label: str) -> str | None:
     uid, first = found.metadata.uid, call.first_identity or call.identity
     remedy = "delete it yourself and retry the cleanup, or discard the cleanup"
     if first not in (ABSENT, uid):

@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from garbagetruck.cluster.handlers.s3.errors import StoreError
 from garbagetruck.cluster.handlers.s3.options import Place
 from garbagetruck.cluster.handlers.s3.probes import Probes
-from garbagetruck.cluster.handlers.s3.store import SHARED_WAIT_S, Found, Store, UnlistedError
+from garbagetruck.cluster.handlers.s3.store import SHARED_WAIT_S, ObjectVersion, Store, UnlistedError
 
 OBJECTS_MAX = 125
 """In one batch. Stores take 1,000, but may delete them one after another, so several small batches are faster."""
@@ -34,7 +34,7 @@ _AMBIGUOUS = re.compile(r"(?:^|/)\.{0,2}(?:/|$)|^ | $|[%+\\]")
 """What a store may normalize, trim or decode. MinIO never answers a batch in which two keys have one normal form."""
 
 
-def fits_batch(found: Found) -> bool:
+def fits_batch(found: ObjectVersion) -> bool:
     """Whether a batch names this object unmistakably. XML forbids most control characters, and changes the others."""
     is_named = bool(found.version_id or found.etag)  # an empty condition would be none
     return is_named and found.key.isprintable() and not _AMBIGUOUS.search(found.key)
@@ -44,10 +44,10 @@ def fits_batch(found: Found) -> bool:
 class _Part:
     """What one attempt adds to a batch."""
 
-    objects: Sequence[Found]
+    objects: Sequence[ObjectVersion]
     may_proceed: Callable[[], bool]
     timeout_s: float
-    outcomes: dict[Found, bool | StoreError] = field(default_factory=dict)
+    outcomes: dict[ObjectVersion, bool | StoreError] = field(default_factory=dict)
     ended: asyncio.Event = field(default_factory=asyncio.Event)
 
     def fail(self, error: StoreError) -> None:
@@ -86,8 +86,8 @@ class Batches:
             self._further_free += further
 
     async def delete(
-        self, place: Place, objects: Sequence[Found], may_proceed: Callable[[], bool], timeout_s: float
-    ) -> dict[Found, bool | StoreError]:
+        self, place: Place, objects: Sequence[ObjectVersion], may_proceed: Callable[[], bool], timeout_s: float
+    ) -> dict[ObjectVersion, bool | StoreError]:
         """Delete up to `OBJECTS_MAX` objects that fit a batch.
 
         Return for each: True if it was deleted, False if it was gone, or an error. Return nothing if they were not

@@ -51,7 +51,7 @@ _ENTRIES = {
 """The elements that an answer repeats, each with botocore's name for their list."""
 
 
-class Connection:
+class StoreConnection:
     """One endpoint, under one set of credentials. Made without touching anything."""
 
     def __init__(self, options: S3Options) -> None:

@@ -34,11 +34,11 @@ from garbagetruck.cluster.handlers.interface import (
     Verdict,
 )
 from garbagetruck.cluster.handlers.s3.batches import Batches
-from garbagetruck.cluster.handlers.s3.connection import Connection
+from garbagetruck.cluster.handlers.s3.connection import StoreConnection
 from garbagetruck.cluster.handlers.s3.errors import StoreError, UnfencedError
 from garbagetruck.cluster.handlers.s3.options import EVERY_KEY, SCHEME, Place, S3Options, locate
 from garbagetruck.cluster.handlers.s3.probes import Probes
-from garbagetruck.cluster.handlers.s3.removal import Listing, Removal
+from garbagetruck.cluster.handlers.s3.removal import Contents, Removal
 from garbagetruck.cluster.handlers.s3.store import Store, Upload
 
 CHECK_TIMEOUT_S = 20.0
@@ -60,7 +60,7 @@ class S3Handler(Handler):
     def __init__(self, name: str, options: S3Options) -> None:
         self._options = options
         self._store_name = options.store or name
-        self._connection = Connection(options)
+        self._connection = StoreConnection(options)
         self._store = Store(self._connection, options.fence)
         self._probes = Probes(self._connection, self._store, options)
         self._batches = Batches(self._store, self._probes)
@@ -143,12 +143,12 @@ class S3Handler(Handler):
             self._portions.append(portion)
         return result
 
-    async def _list(self, place: Place) -> Listing:
+    async def _list(self, place: Place) -> Contents:
         """List the objects and uploads at a place, up to `objects_max` of each. Raises `StoreError`."""
         store, limit = self._store, self._options.objects_max
         if place.upload_id:
             wanted = Upload(place.key, place.upload_id)
-            return Listing((), (wanted,) if await store.has_upload(place.bucket, wanted) else (), is_complete=True)
+            return Contents((), (wanted,) if await store.has_upload(place.bucket, wanted) else (), is_complete=True)
         by_version = self._options.fence == "version"
         if by_version:
             limit = max(limit, 2)  # the latest version is listed first, and has to be deleted last
@@ -160,12 +160,12 @@ class S3Handler(Handler):
             await unfinished(place.bucket, place.key, limit) if self._options.uploads else ([], False)
         )
         if place.is_prefix:
-            return Listing(tuple(found), tuple(uploads), is_complete=not more_objects and not more_uploads)
+            return Contents(tuple(found), tuple(uploads), is_complete=not more_objects and not more_uploads)
         objects = tuple(each for each in found if each.key == place.key)
         own_uploads = tuple(each for each in uploads if each.key == place.key)
         more_versions = by_version and more_objects and len(objects) == len(found)
         is_complete = not more_versions and not (more_uploads and len(own_uploads) == len(uploads))
-        return Listing(objects, own_uploads, is_complete=is_complete)
+        return Contents(objects, own_uploads, is_complete=is_complete)
 
     async def _unfenced(self, place: Place) -> str | None:
         """Return why the chosen fence does not hold in this bucket, or None. Raises `StoreError`."""

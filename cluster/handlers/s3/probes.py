@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import Any
 
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
-from garbagetruck.cluster.handlers.s3.connection import Connection
+from garbagetruck.cluster.handlers.s3.connection import StoreConnection
 from garbagetruck.cluster.handlers.s3.errors import ChangedError, GoneError, StoreError, refusal
 from garbagetruck.cluster.handlers.s3.options import S3Options
 from garbagetruck.cluster.handlers.s3.store import Store
@@ -30,7 +30,7 @@ _Delete = Callable[[str, str, str], Awaitable[bool]]
 class Probes:
     """The probes of one store. Each works below a prefix of a bucket, and raises `StoreError` if it cannot tell."""
 
-    def __init__(self, connection: Connection, store: Store, options: S3Options) -> None:
+    def __init__(self, connection: StoreConnection, store: Store, options: S3Options) -> None:
         self._connection = connection
         self._store = store
         self._options = options

@@ -22,7 +22,7 @@ from garbagetruck.cluster.handlers.interface import ABSENT, CleanupCall, Cleanup
 from garbagetruck.cluster.handlers.s3.batches import OBJECTS_MAX, Batches, fits_batch
 from garbagetruck.cluster.handlers.s3.errors import StoreError
 from garbagetruck.cluster.handlers.s3.options import Place
-from garbagetruck.cluster.handlers.s3.store import Found, Store, Upload
+from garbagetruck.cluster.handlers.s3.store import ObjectVersion, Store, Upload
 from garbagetruck.cluster.handlers.services import AGAIN_S_MIN
 
 REQUESTS_IN_FLIGHT_MAX = 8
@@ -36,10 +36,10 @@ ThingT = TypeVar("ThingT")
 
 
 @dataclass(frozen=True, slots=True)
-class Listing:
+class Contents:
     """What was found at a place."""
 
-    found: tuple[Found, ...]
+    found: tuple[ObjectVersion, ...]
     uploads: tuple[Upload, ...]
     is_complete: bool
     """Whether the listing is complete."""
@@ -71,10 +71,10 @@ class Removal:
         self._stopped = False
         self._errors: list[tuple[str, StoreError]] = []
         """Each with its key."""
-        self._in_doubt: set[Found] = set()
+        self._in_doubt: set[ObjectVersion] = set()
         """Named in a batch that may have deleted them, or may still do so."""
 
-    async def run(self, listing: Listing, *, by_version: bool) -> CleanupResult:
+    async def run(self, listing: Contents, *, by_version: bool) -> CleanupResult:
         """Remove what is listed."""
         await self._for_each(listing.uploads, self._abort, REQUESTS_IN_FLIGHT_MAX)
         failed_aborts = len(self._errors)
@@ -86,12 +86,12 @@ class Removal:
         await self._delete([each for each in listing.found if each.is_latest and each.key not in unfinished])
         return self._result(listing)
 
-    async def _delete(self, objects: Sequence[Found]) -> None:
+    async def _delete(self, objects: Sequence[ObjectVersion]) -> None:
         """Afterwards each is removed, missing or among the errors, unless the attempt has stopped."""
         fitting = [each for each in objects if fits_batch(each)]
-        settled: set[Found] = set()
+        settled: set[ObjectVersion] = set()
 
-        async def delete_batch(batch: Sequence[Found]) -> None:
+        async def delete_batch(batch: Sequence[ObjectVersion]) -> None:
             timeout_s = self._call.remaining_s() * BATCH_SHARE
             outcomes = await self._batches.delete(self._place, batch, self._may_proceed, timeout_s)
             for found, outcome in outcomes.items():
@@ -107,7 +107,7 @@ class Removal:
         left = [each for each in objects if each not in settled]
         await self._for_each(left, self._delete_alone, REQUESTS_IN_FLIGHT_MAX)
 
-    async def _delete_alone(self, found: Found) -> None:
+    async def _delete_alone(self, found: ObjectVersion) -> None:
         try:
             removed = await self._store.delete(self._place.bucket, found)
         except StoreError as error:
@@ -150,7 +150,7 @@ class Removal:
         else:
             self._missing += 1
 
-    def _result(self, listing: Listing) -> CleanupResult:
+    def _result(self, listing: Contents) -> CleanupResult:
         """Sum up the deletions as the attempt's result."""
         progress = f"{self._removed} of {len(listing.found) + len(listing.uploads)} were removed"
         more = self._stopped or not listing.is_complete

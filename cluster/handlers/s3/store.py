@@ -15,7 +15,7 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from garbagetruck.cluster.handlers.s3.connection import Connection
+from garbagetruck.cluster.handlers.s3.connection import StoreConnection
 from garbagetruck.cluster.handlers.s3.errors import NO_VERSION_IDS, GoneError, StoreError, UnfencedError, refusal
 from garbagetruck.cluster.handlers.s3.options import Fence
 
@@ -32,7 +32,7 @@ _REMOVED = 204
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class ObjectVersion:
     """An object, or one of its versions."""
 
     key: str
@@ -69,7 +69,7 @@ class _VersioningRequest:
 class Store:
     """One store, with the fence that its deletions are bound to."""
 
-    def __init__(self, connection: Connection, fence: Fence) -> None:
+    def __init__(self, connection: StoreConnection, fence: Fence) -> None:
         self._connection = connection
         self._fence = fence
         self._lists_by_prefix: set[str] = set()
@@ -79,22 +79,22 @@ class Store:
 
     # -- looking ------------------------------------------------------------------------------------------------
 
-    async def objects(self, bucket: str, prefix: str, limit: int) -> tuple[list[Found], bool]:
+    async def objects(self, bucket: str, prefix: str, limit: int) -> tuple[list[ObjectVersion], bool]:
         """List objects with this prefix in key order. Also return whether there may be more than `limit`."""
 
-        def read(page: Any) -> list[Found]:
+        def read(page: Any) -> list[ObjectVersion]:
             self._is_seaweedfs = page["ResponseMetadata"]["HTTPHeaders"].get("server", "").startswith("SeaweedFS")
             return [_generation(each) if self._fence == "gcs" else _object(each) for each in page.get("Contents", ())]
 
         return await self._listed("list_objects_v2", read, limit, Bucket=bucket, Prefix=prefix)
 
-    async def objects_below(self, bucket: str, prefix: str, limit: int) -> tuple[list[Found], bool]:
+    async def objects_below(self, bucket: str, prefix: str, limit: int) -> tuple[list[ObjectVersion], bool]:
         """As `objects`, also on SeaweedFS 4.18: it counts deletion markers towards a page, and ends at a short one."""
         found, more = await self.objects(bucket, prefix, limit)
         if more or not self._is_seaweedfs or not await self._may_have_markers(bucket):
             return found, more
 
-        def read(page: Any) -> list[Found]:
+        def read(page: Any) -> list[ObjectVersion]:
             return [_object(each) for each in page.get("Versions", ()) if _is_latest(each)]
 
         return await self._listed("list_object_versions", read, limit, Bucket=bucket, Prefix=prefix)
@@ -107,10 +107,10 @@ class Store:
                 return False
             raise
 
-    async def versions(self, bucket: str, prefix: str, limit: int) -> tuple[list[Found], bool]:
+    async def versions(self, bucket: str, prefix: str, limit: int) -> tuple[list[ObjectVersion], bool]:
         """All versions of such objects, deletion markers included, and whether there may be more than `limit`."""
 
-        def read(page: Any) -> list[Found]:
+        def read(page: Any) -> list[ObjectVersion]:
             versions = [_version(each, is_marker=False) for each in page.get("Versions", ())]
             versions += [_version(each, is_marker=True) for each in page.get("DeleteMarkers", ())]
             return sorted(versions, key=lambda each: each.key)  # so that a bound cuts no key but the last
@@ -208,7 +208,7 @@ class Store:
 
     # -- removing -----------------------------------------------------------------------------------------------
 
-    async def delete(self, bucket: str, found: Found) -> bool:
+    async def delete(self, bucket: str, found: ObjectVersion) -> bool:
         """Delete what was found, bound to the fence. False if the store says that it was gone. Raises `StoreError`."""
         assert found.version_id or self._fence in ("etag", "none"), "it was listed with its version or generation"
         condition = {
@@ -235,7 +235,7 @@ class Store:
             raise StoreError(f"{operation}: {status} is not the expected status, so the object may still exist")
         return answer
 
-    async def delete_batch(self, bucket: str, batch: Sequence[Found]) -> dict[Found, bool | StoreError]:
+    async def delete_batch(self, bucket: str, batch: Sequence[ObjectVersion]) -> dict[ObjectVersion, bool | StoreError]:
         """As `delete` for each, in one request. Only for a store that was seen to heed the fence there.
 
         Raises `StoreError` if the request fails as a whole.
@@ -245,13 +245,15 @@ class Store:
         answer = await self._connection.request("delete_objects", Bucket=bucket, Delete={"Objects": objects})
         return _outcomes(batch, answer, by_version=self._fence == "version")
 
-    def _batch_condition(self, found: Found) -> dict[str, str]:
+    def _batch_condition(self, found: ObjectVersion) -> dict[str, str]:
         if self._fence == "version":
             return {"VersionId": found.version_id}
         return {"ETag": found.etag} if self._fence == "etag" else {}
 
 
-def _outcomes(batch: Sequence[Found], answer: Any, *, by_version: bool) -> dict[Found, bool | StoreError]:
+def _outcomes(
+    batch: Sequence[ObjectVersion], answer: Any, *, by_version: bool
+) -> dict[ObjectVersion, bool | StoreError]:
     """Read the answer to a batch, whose entries come in any order. An error counts before a deletion."""
 
     def name(entry: Any) -> tuple[str, str]:
@@ -262,7 +264,7 @@ def _outcomes(batch: Sequence[Found], answer: Any, *, by_version: bool) -> dict[
     deleted = {name(each) for each in answer.get("Deleted", ())}
     errors = {name(each): refusal("delete_objects", {"Error": each}) for each in answer.get("Errors", ())}
 
-    def outcome(found: Found) -> bool | StoreError:
+    def outcome(found: ObjectVersion) -> bool | StoreError:
         if (error := errors.get((found.key, found.version_id))) is not None:
             return False if isinstance(error, GoneError) else error
         if (error := errors.get((found.key, ""))) is not None:  # it does not say which version it means
@@ -292,20 +294,20 @@ def _below(prefix: str, operation: str, found: list[Any]) -> list[Any]:
     return found
 
 
-def _object(listed: Any) -> Found:
-    return Found(listed["Key"], listed["ETag"], int(listed["Size"]), listed["LastModified"])
+def _object(listed: Any) -> ObjectVersion:
+    return ObjectVersion(listed["Key"], listed["ETag"], int(listed["Size"]), listed["LastModified"])
 
 
-def _generation(listed: Any) -> Found:
+def _generation(listed: Any) -> ObjectVersion:
     if not _GENERATION.fullmatch(listed.get("Generation", "")):
         raise UnfencedError("the store lists objects without a generation, so nothing fences: choose another fence")
     return replace(_object(listed), version_id=listed["Generation"])
 
 
-def _version(listed: Any, *, is_marker: bool) -> Found:
+def _version(listed: Any, *, is_marker: bool) -> ObjectVersion:
     if not listed.get("VersionId"):  # what was written before versioning has the id "null"
         raise UnfencedError(NO_VERSION_IDS)
-    return Found(
+    return ObjectVersion(
         listed["Key"],
         listed.get("ETag", ""),
         int(listed.get("Size", 0)),

@@ -11,7 +11,7 @@ from aiohttp import web
 from garbagetruck.cluster.api.errors import invalid
 from garbagetruck.cluster.observe.console.pages import ROWS_MAX, STATES, Context, cleanup_problems
 from garbagetruck.cluster.observe.console.rendering import resource_link
-from garbagetruck.cluster.observe.console.visit import Listing, Visit, sizes
+from garbagetruck.cluster.observe.console.visit import ListPart, Visit, sizes
 from garbagetruck.v1 import resource_pb2
 
 SEARCH_S_MAX = 5.0
@@ -58,7 +58,7 @@ async def resources(visit: Visit) -> Context:
     }
 
 
-def _counts(namespaces: Listing, state: str) -> dict[str, int]:
+def _counts(namespaces: ListPart, state: str) -> dict[str, int]:
     """For each namespace, how many resources are in this state; the empty state means any."""
     tracked = sizes(namespaces, "resources")
     if state == "live":
@@ -67,7 +67,7 @@ def _counts(namespaces: Listing, state: str) -> dict[str, int]:
     return sizes(namespaces, STATES[state][1]) if state else tracked
 
 
-async def _named(visit: Visit, namespaces: Listing, text: str) -> tuple[list[tuple[str, Any]], list[tuple[str, Any]]]:
+async def _named(visit: Visit, namespaces: ListPart, text: str) -> tuple[list[tuple[str, Any]], list[tuple[str, Any]]]:
     """The resources with exactly this name, cleaned ones included, and the stories of such keeps."""
     exact, kept = [], []
     for name, each in namespaces.rows[:NAMESPACES_ASKED_MAX]:
@@ -99,7 +99,7 @@ async def _deletions(visit: Visit) -> Context:
 
 async def namespaces(visit: Visit) -> Context:
     found = await visit.call("NamespaceService.List", page_size=ROWS_MAX, page_token=visit.get("after"))
-    return {"found": Listing([(each.name, each) for each in found.namespaces], found.next_page_token)}
+    return {"found": ListPart([(each.name, each) for each in found.namespaces], found.next_page_token)}
 
 
 async def namespace(visit: Visit) -> Context:

@@ -9,7 +9,7 @@ from garbagetruck.base.units import HOUR_MS
 from garbagetruck.cluster.api.errors import CallError, invalid
 from garbagetruck.cluster.machine.queries import HOLDER_SAMPLE_MAX
 from garbagetruck.cluster.observe.console.rendering import link, word
-from garbagetruck.cluster.observe.console.visit import Listing, Visit, sizes
+from garbagetruck.cluster.observe.console.visit import ListPart, Visit, sizes
 from garbagetruck.v1 import event_pb2, resource_pb2
 
 Context: TypeAlias = dict[str, Any]
@@ -159,7 +159,7 @@ async def cleanups(visit: Visit) -> Context:
         each = SECTIONS[key]
         found = await visit.gather(each.method, sizes(namespaces, *each.counts), limit, after, **each.filters)
         rows = [row for row in found.rows if key != "coming" or row[1].state in WAITING]
-        listings[key] = Listing(sorted(rows, key=lambda row: (row[1].spec.handler, row[1].due_in_ms)), found.more)
+        listings[key] = ListPart(sorted(rows, key=lambda row: (row[1].spec.handler, row[1].due_in_ms)), found.more)
     status = (await visit.call("ClusterService.GetStatus")).status
     totals = {key: sum(sizes(namespaces, *SECTIONS[key].counts).values()) for key in ("running", "stuck", "grace")}
     return {
@@ -269,13 +269,13 @@ async def events(visit: Visit) -> Context:
     return {"found": found, "types": EVENT_TYPES}
 
 
-async def _latest(visit: Visit, *types: int) -> Listing | None:
+async def _latest(visit: Visit, *types: int) -> ListPart | None:
     """The newest events of these types; None for a grant that may not read."""
     if visit.who.grant.name and "read" not in visit.who.grant.verbs:
         return None
     return await _across(visit, "EventService.ListEvents", GLANCE_ROWS_MAX, "", types=types, actor=visit.get("holder"))
 
 
-async def _across(visit: Visit, method: str, limit: int, after: str, **filters: Any) -> Listing:
+async def _across(visit: Visit, method: str, limit: int, after: str, **filters: Any) -> ListPart:
     """A list that can span all namespaces by itself."""
     return await visit.gather(method, {visit.get("ns"): 1}, limit, after, all_namespaces=not visit.get("ns"), **filters)

@@ -76,7 +76,7 @@ class Curves:
 
 
 @dataclass(frozen=True, slots=True)
-class Listing:
+class ListPart:
     """A part of a list."""
 
     rows: list[tuple[str, Any]]
@@ -132,16 +132,16 @@ class Visit:
                 return None
             raise
 
-    async def namespaces(self) -> Listing:
+    async def namespaces(self) -> ListPart:
         """The chosen namespace, or else a page of those that the visitor may see."""
         if name := self.get("ns"):
-            return Listing([(name, (await self.call("NamespaceService.Get", namespace=name)).namespace)])
+            return ListPart([(name, (await self.call("NamespaceService.Get", namespace=name)).namespace)])
         found = await self.call("NamespaceService.List", page_size=PAGE_SIZE_MAX)
-        return Listing([(each.name, each) for each in found.namespaces], found.next_page_token)
+        return ListPart([(each.name, each) for each in found.namespaces], found.next_page_token)
 
     async def gather(
         self, method: str, sizes: Mapping[str, int], limit: int, after: str = "", for_s: float = 0, **filters: Any
-    ) -> Listing:
+    ) -> ListPart:
         """Up to `limit` rows of a list. `sizes` has the namespaces by rising name, each with its number of rows.
 
         It looks at `LIST_ROWS_MAX` rows, or for `for_s` seconds if that is more.
@@ -154,7 +154,7 @@ class Visit:
             while True:
                 is_spent = looked_at >= LIST_ROWS_MAX and time.monotonic() >= until_s
                 if len(rows) >= limit or is_spent:
-                    return Listing(rows, f"{name}:{token}", len(rows) < limit, searched)
+                    return ListPart(rows, f"{name}:{token}", len(rows) < limit, searched)
                 try:
                     page = await self.call(
                         method, namespace=name, page_size=limit - len(rows), page_token=token, **filters
@@ -162,7 +162,7 @@ class Visit:
                 except CallError as error:
                     if not looked_at or error.answer.reason not in ("RATE_LIMITED", "OVERLOADED"):
                         raise
-                    return Listing(rows, f"{name}:{token}", is_stopped=True, searched=searched)
+                    return ListPart(rows, f"{name}:{token}", is_stopped=True, searched=searched)
                 items = getattr(page, page.DESCRIPTOR.fields_by_number[2].name)  # every list has them after the header
                 rows += ((name, each) for each in items)
                 token = page.next_page_token
@@ -170,9 +170,9 @@ class Visit:
                 looked_at += SCANNED_ROWS_MAX if token else min(CALL_ROWS + sizes[name], SCANNED_ROWS_MAX)
                 if not token:
                     break
-        return Listing(rows, searched=searched)
+        return ListPart(rows, searched=searched)
 
 
-def sizes(namespaces: Listing, *counts: str) -> dict[str, int]:
+def sizes(namespaces: ListPart, *counts: str) -> dict[str, int]:
     """For each namespace, the sum of these fields of its `NamespaceUsage`."""
     return {name: sum(getattr(each.usage, count) for count in counts) for name, each in namespaces.rows}

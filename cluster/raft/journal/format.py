@@ -47,7 +47,7 @@ RECORD_HEAD = struct.Struct("<IIBQQ")
 MARK_BYTES = _MARK.size + _CRC.size
 
 
-class Kind(IntEnum):
+class RecordKind(IntEnum):
     """What a record does to the log. 0 marks unwritten space."""
 
     ENTRY = 1
@@ -62,7 +62,7 @@ class Kind(IntEnum):
     """Nothing follows in this segment, and the segment numbered `index` exists."""
 
 
-ENTRY, METADATA = int(Kind.ENTRY), int(Kind.METADATA)
+ENTRY, METADATA = int(RecordKind.ENTRY), int(RecordKind.METADATA)
 """Plain integers for hot loops, where looking up an enum member would dominate."""
 
 
@@ -206,22 +206,22 @@ class Tip:
     def apply(self, kind: int, index: int, term: int, payload: bytes) -> None:
         """Apply the next record. Raises InvalidRecord without changing anything."""
         match kind:
-            case Kind.ENTRY:
+            case RecordKind.ENTRY:
                 if index != self.next_index or term < self.previous_term or term > self.metadata.term:
                     raise InvalidRecord(
                         f"entry {index} of term {term} follows entry {self.next_index - 1} of term "
                         f"{self.previous_term}, in term {self.metadata.term}"
                     )
                 self.next_index, self.previous_term = index + 1, term
-            case Kind.METADATA:
+            case RecordKind.METADATA:
                 self.metadata = self._check_metadata(index, term, payload)
-            case Kind.TRUNCATE:
+            case RecordKind.TRUNCATE:
                 if index > self.next_index or term > self.previous_term:
                     raise InvalidRecord(f"a cut at entry {index} of a log that ends with entry {self.next_index - 1}")
                 self.next_index, self.previous_term = index, term
-            case Kind.RESET:
+            case RecordKind.RESET:
                 self.next_index, self.previous_term = index, term
-            case Kind.SEAL:
+            case RecordKind.SEAL:
                 pass
             case _:
                 raise InvalidRecord(f"a record of unknown kind {kind}")
@@ -271,11 +271,11 @@ class Replay:
             return
         self.note_highest()
         tip.apply(kind, index, term, payload)
-        if kind == Kind.TRUNCATE and self.entries:
+        if kind == RecordKind.TRUNCATE and self.entries:
             del self.entries[max(0, index - self.entries[0][1]) :]
-        elif kind == Kind.RESET:
+        elif kind == RecordKind.RESET:
             self.entries.clear()
-        elif kind == Kind.SEAL:
+        elif kind == RecordKind.SEAL:
             self.is_sealed = True
         if not self.entries:
             self.base_term = tip.previous_term

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from typing import Any, overload
 
 from garbagetruck.cluster.raft.errors import LogDiverged
-from garbagetruck.cluster.raft.journal.format import ENTRY, Kind, LogTuple, Metadata, Record
+from garbagetruck.cluster.raft.journal.format import ENTRY, LogTuple, Metadata, Record, RecordKind
 from garbagetruck.cluster.raft.journal.recovery import missing_entries, recover
 from garbagetruck.cluster.raft.journal.writer import JournalWriter, Site
 from garbagetruck.cluster.raft.wire import MEMBERSHIP
@@ -108,7 +108,7 @@ class Journal:
             self._put_metadata(Metadata(term, None, commit_index))
         else:
             self.setRaftCommitIndex(commit_index)
-        self.writer.put(Record(int(Kind.RESET), index - 1, 0))
+        self.writer.put(Record(int(RecordKind.RESET), index - 1, 0))
         self._entries, self._next_index, self._previous_term = [], index - 1, 0
         self._changes.clear()
         self._undurable.clear()
@@ -247,7 +247,7 @@ class Journal:
         if index <= self._metadata.commit_index:
             raise LogDiverged(f"entry {index} is committed (up to {self._metadata.commit_index}) and would be removed")
         previous_term = self._entries[entryFrom - 1][2] if entryFrom else self._previous_term
-        self.writer.put(Record(int(Kind.TRUNCATE), index, previous_term))
+        self.writer.put(Record(int(RecordKind.TRUNCATE), index, previous_term))
         del self._entries[entryFrom:]
         self._next_index = index
         while self._undurable and self._undurable[-1][1] >= index:

@@ -30,9 +30,9 @@ from garbagetruck.cluster.raft.disk import Disk, DiskFile
 from garbagetruck.cluster.raft.errors import DiskFailed
 from garbagetruck.cluster.raft.journal.format import (
     HEADER_BYTES,
-    Kind,
     Metadata,
     Record,
+    RecordKind,
     SegmentHeader,
     Tip,
     encode_group,
@@ -137,7 +137,7 @@ class Segments:
         active.chain, active.groups = chain, active.groups + 1
         segment.end += len(data)
         for record in records:
-            if record.kind != Kind.ENTRY:
+            if record.kind != RecordKind.ENTRY:
                 segment.highest_index = max(segment.highest_index, self._tip.next_index - 1)
             self._tip.apply(record.kind, record.index, record.term, record.payload)
         segment.highest_index = max(segment.highest_index, self._tip.next_index - 1)
@@ -173,7 +173,7 @@ class Segments:
         )
         self._active = begin_segment(self._site, header, self._tip)
         self._sealed.append(former.segment)
-        seal = Record(int(Kind.SEAL), header.sequence, 0)
+        seal = Record(int(RecordKind.SEAL), header.sequence, 0)
         data, _ = encode_group(
             [seal], number=former.groups, offset=former.segment.end, chain=former.chain, seed=former.seed
         )

@@ -23,10 +23,10 @@ from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.errors import OutcomeUnknown, Overloaded
 from garbagetruck.cluster.fatal import Tasks
 from garbagetruck.cluster.gateway import PeerUnreachable
-from garbagetruck.cluster.machine.model import Member as MemberRecord
-from garbagetruck.cluster.raft.connections import Admission, Connection, ConnectionListener, Disks, Peering
+from garbagetruck.cluster.machine.model import MemberRecord
+from garbagetruck.cluster.raft.connections import Admission, ConnectionListener, Disks, PeerConnection, Peering
 from garbagetruck.cluster.raft.network import Network, Refusals
-from garbagetruck.cluster.raft.settings import Identity, Member, RaftSettings
+from garbagetruck.cluster.raft.settings import Identity, RaftMember, RaftSettings
 from garbagetruck.cluster.raft.wire import Frame
 from garbagetruck.cluster.replication.peers.wire import (
     FRAME_BYTES_MAX,
@@ -104,7 +104,7 @@ class PeerMesh(ConnectionListener):
         self,
         *,
         identity: Identity,
-        members: Sequence[Member],
+        members: Sequence[RaftMember],
         disks: Disks,
         settings: RaftSettings,
         outstanding_max: int,
@@ -140,8 +140,8 @@ class PeerMesh(ConnectionListener):
         self.low_on_memory: frozenset[str] = frozenset()
         """The nodes whose memory alarm is on, among this one and its connected peers."""
         self._request_ids = itertools.count(1)
-        self._sent: dict[Connection, dict[int, asyncio.Future[Frame]]] = defaultdict(dict)
-        self._serving: dict[Connection, Tasks] = defaultdict(lambda: Tasks(on_fatal))
+        self._sent: dict[PeerConnection, dict[int, asyncio.Future[Frame]]] = defaultdict(dict)
+        self._serving: dict[PeerConnection, Tasks] = defaultdict(lambda: Tasks(on_fatal))
         self._network = network
         self._is_started = False
         self._timer: asyncio.TimerHandle | None = None
@@ -166,7 +166,7 @@ class PeerMesh(ConnectionListener):
         """What was refused from the network, by cause."""
         return self._refusals.counts
 
-    def set_members(self, members: Sequence[Member]) -> None:
+    def set_members(self, members: Sequence[RaftMember]) -> None:
         """Connect to exactly these members. A change of this node's own address applies at the next start."""
         self._peering.set_members(members)
 
@@ -242,12 +242,12 @@ class PeerMesh(ConnectionListener):
         return StatusRequest(request_id, self.run if request_id else "", self._node_id in self.low_on_memory)
 
     @override
-    def on_connected(self, connection: Connection) -> None:
+    def on_connected(self, connection: PeerConnection) -> None:
         if self._node_id in self.low_on_memory:
             self._connections.send(connection, self._status_request())
 
     @override
-    def on_peer_message(self, connection: Connection, message: Frame) -> None:
+    def on_peer_message(self, connection: PeerConnection, message: Frame) -> None:
         if isinstance(message, PeerRequest):
             serving = self._serving[connection]
             if len(serving) < self._outstanding_max:
@@ -268,7 +268,7 @@ class PeerMesh(ConnectionListener):
                 waiting.set_result(message)
 
     @override
-    def on_disconnected(self, connection: Connection) -> None:
+    def on_disconnected(self, connection: PeerConnection) -> None:
         self._note_memory(connection.name, low=False)
         for waiting in self._sent.pop(connection, {}).values():
             if not waiting.done():
@@ -276,7 +276,7 @@ class PeerMesh(ConnectionListener):
         if connection in self._serving:
             self._serving.pop(connection).cancel()
 
-    async def _answer(self, connection: Connection, request: PeerRequest) -> None:
+    async def _answer(self, connection: PeerConnection, request: PeerRequest) -> None:
         try:
             response = await self._handle(request)
         except Exception:  # operating errors are responses, so this is a bug

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from garbagetruck.chaos.processes.network import Network, NetworkFailed
-from garbagetruck.chaos.processes.wires import Kind
+from garbagetruck.chaos.processes.wires import ConnectionKind
 
 HOST = "127.0.0.1"
 TIMEOUT_S = 60.0
@@ -26,8 +26,8 @@ def listener() -> Iterator[socket.socket]:
 async def network(tmp_path: Path, listener: socket.socket, closed_port) -> AsyncIterator[Network]:
     """Between n1, which listens nowhere, and n2."""
     laid = Network(tmp_path)
-    nowhere = {("n1", kind): f"{HOST}:{closed_port}" for kind in Kind}
-    there = {("n2", kind): f"{HOST}:{listener.getsockname()[1]}" for kind in Kind}
+    nowhere = {("n1", kind): f"{HOST}:{closed_port}" for kind in ConnectionKind}
+    there = {("n2", kind): f"{HOST}:{listener.getsockname()[1]}" for kind in ConnectionKind}
     try:
         await laid.open({**nowhere, **there})
         yield laid
@@ -37,7 +37,7 @@ async def network(tmp_path: Path, listener: socket.socket, closed_port) -> Async
 
 def join(network: Network, listener: socket.socket) -> tuple[socket.socket, socket.socket]:
     """Both ends of a connection from n1 to n2. This and what is said on it block the loop that owns the network."""
-    host, _, port = network.address("n1", "n2", Kind.RAFT).rpartition(":")
+    host, _, port = network.address("n1", "n2", ConnectionKind.RAFT).rpartition(":")
     dialled = socket.create_connection((host, int(port)), TIMEOUT_S)
     accepted, _ = listener.accept()
     accepted.settimeout(TIMEOUT_S)

@@ -9,7 +9,7 @@ from garbagetruck.cluster.config.executor import ExecutorSettings
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult
 from garbagetruck.cluster.handlers.settings import HandlerSettings
 from garbagetruck.cluster.machine.model import CleanupSpec, ResourceState, Tombstone
-from garbagetruck.cluster.machine.operations import Verdict
+from garbagetruck.cluster.machine.operations import OperatorVerdict
 from garbagetruck.cluster.machine.outcomes import Reason, ResourceChanged
 from tests.integration.cleanup.machine_ledger import MachineLedger
 from tests.integration.clock import loop_clock
@@ -47,7 +47,7 @@ async def test_i5_a_hanging_cleanup_is_finished_once_its_claim_is_over_and_is_no
     try:
         async with asyncio.timeout(10):
             await hangs.wait()
-            (outcome,) = ledger.apply(driver.settling(Verdict.DONE))
+            (outcome,) = ledger.apply(driver.settling(OperatorVerdict.DONE))
             assert accepted(outcome, ResourceChanged).state is ResourceState.CLAIMED
             while executor.running:  # noqa: ASYNC110 - until it has timed out, and its report is known
                 await asyncio.sleep(0.01)

@@ -7,7 +7,7 @@ from aiohttp import web
 
 from garbagetruck.cluster.handlers.interface import CleanupResult, Verdict
 from garbagetruck.cluster.handlers.s3 import batches, removal, store
-from garbagetruck.cluster.handlers.s3.store import Found, Store
+from garbagetruck.cluster.handlers.s3.store import ObjectVersion, Store
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.crooked_store import LISTED, crooked_store
 from tests.integration.cleanup.stores import BELOW, Bucket, attempt
@@ -90,12 +90,12 @@ async def test_a_store_that_refuses_batches_is_asked_once_and_again_after_a_paus
     ["a\rb", "a\nb", "a\x00", "a\x85b", "a\ufffe", "a\udc80", "a ", "a/", "a//b", "../a", "./a", "a\\b", "%41", "a+b"],
 )
 def test_i1_a_key_that_could_be_read_as_another_fits_no_batch(name):
-    assert not batches.fits_batch(Found(f"tmp/{name}", '"e"', 1, ""))
+    assert not batches.fits_batch(ObjectVersion(f"tmp/{name}", '"e"', 1, ""))
 
 
 def test_i5_only_an_object_with_something_to_compare_fits_a_batch():
-    assert batches.fits_batch(Found("tmp/.a/ü <&>..b", '"e"', 1, ""))
-    assert not batches.fits_batch(Found("tmp/a", "", 1, ""))
+    assert batches.fits_batch(ObjectVersion("tmp/.a/ü <&>..b", '"e"', 1, ""))
+    assert not batches.fits_batch(ObjectVersion("tmp/a", "", 1, ""))
 
 
 async def test_a_full_page_is_a_portion_and_needs_no_second_page(monkeypatch):

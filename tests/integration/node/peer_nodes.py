@@ -7,10 +7,10 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 
 from garbagetruck.cluster.machine.codec import decode_operations, encode_outcomes
-from garbagetruck.cluster.machine.model import Member as MemberRecord
+from garbagetruck.cluster.machine.model import MemberRecord
 from garbagetruck.cluster.machine.outcomes import Acknowledged
 from garbagetruck.cluster.raft.connections import Disks
-from garbagetruck.cluster.raft.settings import Identity, Member, RaftSettings
+from garbagetruck.cluster.raft.settings import Identity, RaftMember, RaftSettings
 from garbagetruck.cluster.raft.tls import TlsFiles
 from garbagetruck.cluster.replication.peers.forwarding import Forwarder, MessageBounds
 from garbagetruck.cluster.replication.peers.mesh import PeerMesh
@@ -81,7 +81,7 @@ class Node:
     def __init__(
         self,
         name: str,
-        members: list[Member],
+        members: list[RaftMember],
         settings: RaftSettings,
         *,
         cluster_id: str = "c",
@@ -114,8 +114,8 @@ class Node:
         await eventually(lambda: self.mesh.connected == set(names), 10)
 
 
-def free_members() -> list[Member]:
-    return [Member(name, f"127.0.0.1:{reserved_port()}") for name in NAMES]
+def free_members() -> list[RaftMember]:
+    return [RaftMember(name, f"127.0.0.1:{reserved_port()}") for name in NAMES]
 
 
 @asynccontextmanager

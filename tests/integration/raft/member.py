@@ -20,7 +20,7 @@ import structlog
 
 from garbagetruck.cluster.raft.log import Entry, LogStatus, Role
 from garbagetruck.cluster.raft.replica import Replica
-from garbagetruck.cluster.raft.settings import Identity, Member, RaftSettings
+from garbagetruck.cluster.raft.settings import Identity, RaftMember, RaftSettings
 from garbagetruck.cluster.raft.snapshots.format import Capture, Snapshots
 from garbagetruck.cluster.raft.tls import TlsFiles
 from tests.integration.raft.replicas import PIECE_BYTES, decode_entries, encode_entries, make_thread
@@ -75,7 +75,7 @@ async def main() -> None:
     reporter = Reporter()
     replica = Replica(
         identity=Identity("c", own["node_id"], f"disk-{own['node_id']}"),
-        members=[Member(node_id, address) for node_id, address in own["members"].items()],
+        members=[RaftMember(node_id, address) for node_id, address in own["members"].items()],
         founders=[*own["members"]],
         folder=Path(own["folder"]),
         settings=RaftSettings(tls=TlsFiles(*map(Path, own["tls"])) if own["tls"] else None, **own["settings"]),

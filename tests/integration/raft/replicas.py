@@ -16,7 +16,7 @@ import msgspec
 from garbagetruck.cluster.raft.errors import ChangeRefused, NotLeader, SnapshotUnfit
 from garbagetruck.cluster.raft.log import Change, Entry, LogStatus, Role
 from garbagetruck.cluster.raft.replica import Replica
-from garbagetruck.cluster.raft.settings import Identity, Member, RaftSettings
+from garbagetruck.cluster.raft.settings import Identity, RaftMember, RaftSettings
 from garbagetruck.cluster.raft.snapshots.format import Capture, Snapshots, StateMachine
 from garbagetruck.cluster.raft.tls import TlsFiles
 from tests.integration.clock import loop_clock
@@ -172,10 +172,10 @@ class Trio:
         for cable in self._cables.values():
             await cable.stop()
 
-    def members_as_seen_by(self, node_id: str) -> list[Member]:
+    def members_as_seen_by(self, node_id: str) -> list[RaftMember]:
         cables = {other: cable.port for (one, other), cable in self._cables.items() if one == node_id}
         return [
-            Member(each, f"127.0.0.1:{cables.get(each, self._ports[each])}", self.disks.get(each, ""))
+            RaftMember(each, f"127.0.0.1:{cables.get(each, self._ports[each])}", self.disks.get(each, ""))
             for each in self.members
         ]
 

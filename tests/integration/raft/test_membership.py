@@ -8,7 +8,7 @@ import structlog
 
 from garbagetruck.cluster.raft.errors import ChangeRefused, LogStopped, NotLeader
 from garbagetruck.cluster.raft.log import AddVoter, RemoveVoter, Role
-from garbagetruck.cluster.raft.settings import Member
+from garbagetruck.cluster.raft.settings import RaftMember
 from tests.integration.raft.replicas import IDS, SETTINGS, Trio, trio
 from tests.support.waiting import eventually
 
@@ -304,6 +304,6 @@ async def test_without_tls_a_member_that_is_not_known_to_be_on_loopback_is_left_
     """`127.1` counts as a host name. It leads to the test's own node if the check fails."""
     with structlog.testing.capture_logs() as lines:
         async with trio(tmp_path, starting=["n1"]) as nodes:
-            named = Member("n4", f"127.1:{nodes.port('n1')}")
+            named = RaftMember("n4", f"127.1:{nodes.port('n1')}")
             nodes.replicas["n1"].set_members([*nodes.members_as_seen_by("n1"), named])
             await eventually(lambda: any(each["event"] == "raft_member_left_out" for each in lines))

@@ -5,7 +5,7 @@ from dataclasses import replace
 from typing import Any
 
 from garbagetruck.cluster.gateway import SnapshotRecord, UnknownSnapshot, Verified
-from garbagetruck.cluster.machine.model import Member
+from garbagetruck.cluster.machine.model import MemberRecord
 
 
 class Outside:
@@ -37,7 +37,7 @@ class Outside:
         self.kept.append(replace(record, **changes))
         return self.kept[-1]
 
-    async def create(self, member: Member | None, request_id: str, *, timeout_s: float) -> SnapshotRecord:
+    async def create(self, member: MemberRecord | None, request_id: str, *, timeout_s: float) -> SnapshotRecord:
         assert timeout_s > 0
         if self.failure is not None:
             raise self.failure

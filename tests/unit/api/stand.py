@@ -26,7 +26,7 @@ from garbagetruck.cluster.gateway import Consistency, Header, PeerUnreachable, R
 from garbagetruck.cluster.machine import codec
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import CleanupSpec, Member
+from garbagetruck.cluster.machine.model import CleanupSpec, MemberRecord
 from garbagetruck.cluster.machine.operations import Batch, ClientOperation, CreateCluster, EnterEpoch, Operation
 from garbagetruck.cluster.machine.outcomes import Outcome
 from garbagetruck.cluster.status import NodeRole, NodeStatus
@@ -46,7 +46,9 @@ from tests.support.machine_driver import announcements, leader_defaults
 from tests.unit.api.outside import Outside
 
 NODES = tuple(
-    Member(f"n{i}", f"127.0.0.1:{7100 + i}", f"127.0.0.1:{7200 + i}", f"127.0.0.1:{7300 + i}", "0.1.0", f"d{i}", 1)
+    MemberRecord(
+        f"n{i}", f"127.0.0.1:{7100 + i}", f"127.0.0.1:{7200 + i}", f"127.0.0.1:{7300 + i}", "0.1.0", f"d{i}", 1
+    )
     for i in (1, 2, 3)
 )
 
@@ -165,7 +167,7 @@ class OnlyFiles:
 class OnlyLoopback:
     """Refuses members that are not on loopback."""
 
-    def problem(self, member: Member) -> tuple[str, str] | None:
+    def problem(self, member: MemberRecord) -> tuple[str, str] | None:
         return None if member.raft.startswith("127.") else ("raft", f"{member.raft} is not on this machine")
 
 
@@ -186,7 +188,7 @@ class Peers:
     def own(self) -> NodeStatus:
         return self.statuses["n1"]
 
-    async def ask(self, member: Member) -> NodeStatus:
+    async def ask(self, member: MemberRecord) -> NodeStatus:
         if member.id in self.unreachable or member.id not in self.statuses:
             raise PeerUnreachable(member.id)
         if member.id in self.silent:

@@ -41,7 +41,7 @@ def answered() -> dict[str, set[grpc.StatusCode]]:
     """Every reason that a client can meet, with its codes."""
     answers: dict[str, set[grpc.StatusCode]] = {}
     rows = [*errors.REFUSALS.values(), *errors.OPERATING_ERRORS.values(), errors.OUTCOME_UNKNOWN_REPEATABLE]
-    rows.extend(errors.Answer(code, reason) for reason, code in errors.API_ERRORS.items())
+    rows.extend(errors.ErrorCode(code, reason) for reason, code in errors.API_ERRORS.items())
     for code, reason in rows:
         answers.setdefault(reason, set()).add(code)
     return answers

@@ -12,7 +12,7 @@ from garbagetruck.chaos.checkers.nodes import (
 )
 from garbagetruck.chaos.history import Outcome, Verb
 from garbagetruck.chaos.judge import CHECKERS, doubts_of, verdict_of, violations_of
-from garbagetruck.chaos.simulator.result import Verdict
+from garbagetruck.chaos.simulator.result import RunOutcome
 from tests.unit.chaos.telling import Story
 
 
@@ -106,7 +106,7 @@ def test_a_good_history_passes_and_every_checker_looks_at_it() -> None:
     story = good()
     assert violations_of(story.history) == []
     assert doubts_of(story.history) == []
-    assert verdict_of([], []) is Verdict.PASSED
+    assert verdict_of([], []) is RunOutcome.PASSED
     assert len(CHECKERS) == 13
 
 
@@ -114,7 +114,7 @@ def test_a_fault_that_did_not_bite_leaves_a_run_undecided() -> None:
     story = good()
     story.fault(100, 200, 300, proof="")
     assert doubts_of(story.history) == ["fault did not bite"]
-    assert verdict_of([], doubts_of(story.history)) is Verdict.UNDECIDED
+    assert verdict_of([], doubts_of(story.history)) is RunOutcome.UNDECIDED
 
 
 def test_a_run_in_which_nothing_happened_is_undecided() -> None:
@@ -126,7 +126,7 @@ def test_what_a_scenario_found_by_itself_is_a_violation_and_outweighs_a_doubt() 
     story.found("the term stays", holds=False)
     violations = violations_of(story.history)
     assert len(violations) == 1
-    assert verdict_of(violations, ["something did not bite"]) is Verdict.VIOLATED
+    assert verdict_of(violations, ["something did not bite"]) is RunOutcome.VIOLATED
 
 
 def good() -> Story:

@@ -9,7 +9,7 @@ from garbagetruck.chaos.checkers import linearizability, search
 from garbagetruck.chaos.checkers.linearizability import linearizable, undecided
 from garbagetruck.chaos.history import Outcome, Verb
 from garbagetruck.chaos.judge import doubts_of, verdict_of, violations_of
-from garbagetruck.chaos.simulator.result import Verdict
+from garbagetruck.chaos.simulator.result import RunOutcome
 from tests.unit.chaos.telling import Story
 
 RELEASE = Verb.RELEASE
@@ -199,12 +199,12 @@ def test_a_search_that_gives_up_is_undecided_and_never_passed(story: Story) -> N
     for number in range(20):
         story.acquired(f"M{number}", "a", 20, 500, token=6)
     found = search.search(linearizability.calls_of(story.history)["a"], steps_max=0)
-    assert found.verdict is search.Verdict.UNDECIDED
+    assert found.verdict is search.SearchOutcome.UNDECIDED
     story.looked("a", 600, 610, "L")
     assert list(linearizable(story.history, steps_max=0)) == []
     (doubt,) = undecided(story.history, steps_max=0)
     assert "the search ended after" in doubt
-    assert verdict_of([], [doubt]) is Verdict.UNDECIDED
+    assert verdict_of([], [doubt]) is RunOutcome.UNDECIDED
 
 
 def test_the_judge_asks_for_it(story: Story) -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from garbagetruck.chaos.history import Attempt, History, Outcome
 from garbagetruck.chaos.workload import many
-from garbagetruck.chaos.workload.caller import Caller, RunContext
+from garbagetruck.chaos.workload.caller import RecordingCaller, RunContext
 from garbagetruck.chaos.workload.many import Renewed, Stream, renew_batch
 from garbagetruck.v1 import error_pb2, lease_pb2
 
@@ -34,9 +34,9 @@ class Call:
         return answer
 
 
-def caller_at(stubs: Any) -> Caller:
+def caller_at(stubs: Any) -> RecordingCaller:
     context = RunContext(nodes={"n1": stubs}, history=History(), now_ns=lambda: 5)
-    return Caller("c", context, random.Random(0), "tenant")
+    return RecordingCaller("c", context, random.Random(0), "tenant")
 
 
 def told(attempts: list[Attempt]) -> list[tuple[str, Outcome, str, int]]:

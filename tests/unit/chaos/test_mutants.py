@@ -10,7 +10,7 @@ from garbagetruck.chaos.mutants.mutant import CLUSTER, Catcher, Mutant, in_clust
 from garbagetruck.chaos.mutants.patch import Patch, patching
 from garbagetruck.chaos.mutants.table import MUTANTS
 from garbagetruck.chaos.mutants.trial import TrialOutcome, control, simulated_trial
-from garbagetruck.chaos.simulator.result import Result, Verdict
+from garbagetruck.chaos.simulator.result import Result, RunOutcome
 
 ROOT = Path(__file__).parents[3]
 HAZARD_ROW = re.compile(r"^\| (\d+) \|", re.MULTILINE)
@@ -75,7 +75,7 @@ def violated_when(monkeypatch: pytest.MonkeyPatch, found: dict[tuple[int, str], 
 
     def simulate(seed: int, faults: object) -> Result:
         violations = (found[seed, Guarded.guard],) if (seed, Guarded.guard) in found else ()
-        return Result(seed, Verdict.VIOLATED if violations else Verdict.PASSED, violations, (), "")
+        return Result(seed, RunOutcome.VIOLATED if violations else RunOutcome.PASSED, violations, (), "")
 
     monkeypatch.setattr(trial, "WORLDS", {CLUSTER: simulate})
 

@@ -2,14 +2,14 @@
 
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.simulator.network import Network
-from garbagetruck.chaos.simulator.raft.wires import Wires
+from garbagetruck.chaos.simulator.raft.wires import SimulatedTcp
 from garbagetruck.chaos.simulator.world import World
 
 
 def test_a_slow_link_delays_one_direction_between_two_nodes():
     world = World(1)
     network = Network(world)
-    wires = Wires(world, network)
+    wires = SimulatedTcp(world, network)
     one, other = wires.station("n1"), wires.station("n2")
     network.conditions.late_ms["n1", "n2"] = 150
     assert wires.delay_ns(other, one) < 150 * NS_PER_MS <= wires.delay_ns(one, other)

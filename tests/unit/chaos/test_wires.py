@@ -2,7 +2,7 @@
 
 from garbagetruck.chaos.faults.network import Partition, bridged, deaf, isolated, mute, split
 from garbagetruck.chaos.processes.proxy import Direction
-from garbagetruck.chaos.processes.wires import Kind, Wires, all_but, between, context
+from garbagetruck.chaos.processes.wires import ConnectionKind, NodeProxies, all_but, between, context
 
 THREE = ("n1", "n2", "n3")
 FIVE = ("n1", "n2", "n3", "n4", "n5")
@@ -14,9 +14,9 @@ def cut_off(partition: Partition, nodes: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def test_a_way_is_closed_whoever_dialled_and_whatever_for() -> None:
-    wires = Wires({(node, kind): "127.0.0.1:1" for node in THREE for kind in Kind})
+    wires = NodeProxies({(node, kind): "127.0.0.1:1" for node in THREE for kind in ConnectionKind})
     wires.block([("n1", "n2")])
-    for kind in Kind:
+    for kind in ConnectionKind:
         assert wires._wires["n1", "n2", kind].conditions[Direction.OUT].blocked
         assert not wires._wires["n1", "n2", kind].conditions[Direction.BACK].blocked
         assert wires._wires["n2", "n1", kind].conditions[Direction.BACK].blocked

@@ -9,18 +9,18 @@ from typer.testing import CliRunner
 
 from garbagetruck.chaos.report import Report, nothing_shown
 from garbagetruck.chaos.scenarios import SCENARIOS
-from garbagetruck.chaos.simulator.result import Verdict
+from garbagetruck.chaos.simulator.result import RunOutcome
 from garbagetruck.cli.commands import chaos
 from garbagetruck.cli.exits import Exit
 
 
-def report(verdict: Verdict) -> Report:
+def report(verdict: RunOutcome) -> Report:
     return Report(
         scenario="kill-all",
         seed=7,
         verdict=verdict,
-        violations=("I1: gone",) if verdict is Verdict.VIOLATED else (),
-        doubts=("it did not bite",) if verdict is Verdict.UNDECIDED else (),
+        violations=("I1: gone",) if verdict is RunOutcome.VIOLATED else (),
+        doubts=("it did not bite",) if verdict is RunOutcome.UNDECIDED else (),
         repeat="garbagetruck chaos run kill-all --seed 7",
         seconds=1.0,
         counts={"acquired": 3},
@@ -29,9 +29,9 @@ def report(verdict: Verdict) -> Report:
 
 
 @pytest.fixture
-def verdicts(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[Verdict]:
+def verdicts(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[RunOutcome]:
     """What the next runs come to; nothing is run."""
-    coming: list[Verdict] = []
+    coming: list[RunOutcome] = []
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     monkeypatch.setattr(chaos, "_run", lambda *_: report(coming.pop(0)))
     return coming
@@ -54,13 +54,13 @@ def test_the_list_tells_of_every_scenario() -> None:
 @pytest.mark.parametrize(
     ("coming", "code"),
     [
-        ([Verdict.PASSED, Verdict.PASSED], Exit.DONE),
-        ([Verdict.UNDECIDED, Verdict.PASSED], 3),
-        ([Verdict.VIOLATED, Verdict.UNDECIDED], 1),
+        ([RunOutcome.PASSED, RunOutcome.PASSED], Exit.DONE),
+        ([RunOutcome.UNDECIDED, RunOutcome.PASSED], 3),
+        ([RunOutcome.VIOLATED, RunOutcome.UNDECIDED], 1),
     ],
 )
 def test_the_worst_verdict_decides_the_exit_code(
-    verdicts: list[Verdict], coming: list[Verdict], code: int, tmp_path: Path
+    verdicts: list[RunOutcome], coming: list[RunOutcome], code: int, tmp_path: Path
 ) -> None:
     verdicts.extend(coming)
     assert run("run", "kill-all", "kill-leader")[0] == code
@@ -68,8 +68,8 @@ def test_the_worst_verdict_decides_the_exit_code(
     assert bool(list(tmp_path.iterdir())) == (code != 0), "what did not pass can be looked at"
 
 
-def test_a_violation_is_told_with_the_command_that_repeats_it(verdicts: list[Verdict]) -> None:
-    verdicts.append(Verdict.VIOLATED)
+def test_a_violation_is_told_with_the_command_that_repeats_it(verdicts: list[RunOutcome]) -> None:
+    verdicts.append(RunOutcome.VIOLATED)
     _, told = run("run", "kill-all", "--seed", "7")
     assert "VIOLATION I1: gone" in told
     assert "repeat it: garbagetruck chaos run kill-all --seed 7" in told
@@ -80,14 +80,14 @@ def test_the_repeating_command_has_the_flags_that_were_given() -> None:
     assert chaos._repeat("soak", 3, said) == "garbagetruck chaos run soak --seed 3 --duration 5s --times 2"
 
 
-def test_json_is_one_array_of_reports(verdicts: list[Verdict], capsys: pytest.CaptureFixture[str]) -> None:
-    verdicts.append(Verdict.PASSED)
+def test_json_is_one_array_of_reports(verdicts: list[RunOutcome], capsys: pytest.CaptureFixture[str]) -> None:
+    verdicts.append(RunOutcome.PASSED)
     ran = CliRunner().invoke(chaos.app, ["run", "kill-all", "-o", "json"])
     (shown,) = json.loads(ran.stdout)
     assert (shown["scenario"], shown["verdict"], shown["acquired"]) == ("kill-all", "passed", 3)
 
 
-def test_what_is_not_known_is_refused_before_anything_runs(verdicts: list[Verdict]) -> None:
+def test_what_is_not_known_is_refused_before_anything_runs(verdicts: list[RunOutcome]) -> None:
     assert run("run", "earthquake")[0] == Exit.USAGE
     assert run("run", "soak", "--duration", "long")[0] == Exit.USAGE
     assert run("run")[0] == Exit.USAGE
@@ -104,7 +104,7 @@ def test_flags_stand_in_for_a_scenarios_own_numbers() -> None:
 
 def test_a_cluster_that_did_not_come_up_shows_nothing() -> None:
     shown = nothing_shown("kill-all", 1, "no ports", "again")
-    assert shown.verdict is Verdict.UNDECIDED
+    assert shown.verdict is RunOutcome.UNDECIDED
     assert any("no ports" in line for line in shown.lines())
 
 

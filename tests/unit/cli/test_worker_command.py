@@ -104,7 +104,7 @@ def test_i1_a_guardian_starts_nothing_after_its_deadline():
     with ours, theirs:
         line = guardian.command_line(theirs.fileno(), guardian.now_ms(), 0, 0, ["true"])
         subprocess.run(line, pass_fds=[theirs.fileno()], check=True)
-        assert ours.recv(1_000) == guardian.MESSAGE.pack(guardian.Report.OVERDUE, 0)
+        assert ours.recv(1_000) == guardian.MESSAGE.pack(guardian.GuardianReport.OVERDUE, 0)
 
 
 async def test_i13_a_command_that_runs_out_of_time_fails_though_it_exits_with_0(tmp_path):

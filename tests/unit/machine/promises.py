@@ -15,6 +15,7 @@ from garbagetruck.cluster.machine.operations import (
     KeepCleanup,
     OnResource,
     Operation,
+    OperatorVerdict,
     PauseCleanups,
     PlaceHold,
     ReleaseHolder,
@@ -25,7 +26,6 @@ from garbagetruck.cluster.machine.operations import (
     ReportCleanup,
     ResumeCleanups,
     SettleCleanup,
-    Verdict,
 )
 from garbagetruck.cluster.machine.outcomes import (
     Acknowledged,
@@ -199,9 +199,9 @@ class Promises:
                 self.paused.discard(asked.namespace)
                 if not asked.namespace and self.quarantine and self.quarantine.resumed_ms is None:
                     self.quarantine.resumed_ms = clock_ms
-            case SettleCleanup(verdict=Verdict.DONE | Verdict.ABANDONED):
+            case SettleCleanup(verdict=OperatorVerdict.DONE | OperatorVerdict.ABANDONED):
                 (self.finishing if outcome.state is ResourceState.CLAIMED else self.settled).add(key)
-            case SettleCleanup(verdict=Verdict.DISCARD) | ForgetResource():
+            case SettleCleanup(verdict=OperatorVerdict.DISCARD) | ForgetResource():
                 self.settled.add(key)
                 self.holds = {each for each in self.holds if each[0] != key}
                 self._end(clock_ms, asked, self.model.by_key.get("/".join(key), ()))

@@ -3,7 +3,7 @@
 import pytest
 
 from garbagetruck.cluster.machine.model import CleanupSettings, EventType
-from garbagetruck.cluster.machine.operations import Verdict
+from garbagetruck.cluster.machine.operations import OperatorVerdict
 from garbagetruck.cluster.machine.outcomes import Reason
 from tests.support.integrity import restored
 from tests.support.machine_driver import file, refused
@@ -126,7 +126,7 @@ def test_a_long_grace_of_one_namespace_is_not_how_long_all_wait_after_a_brake(fl
     month = CleanupSettings(grace_ms_min=30 * DAY_MS)
     log.one(log.setting("default", cleanup=month, given=("cleanup.grace_ms_min",)))
     log.namespace = "default"
-    log.many(*(log.settling(Verdict.NOW, name) for name in DEAD))  # or the new minimum would keep them
+    log.many(*(log.settling(OperatorVerdict.NOW, name) for name in DEAD))  # or the new minimum would keep them
 
     log.one(log.resuming("" if fleet.seen().engaged else "default", release_brake=True))
     log.advance(60_000)

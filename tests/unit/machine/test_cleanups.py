@@ -11,7 +11,7 @@ from garbagetruck.cluster.machine.model import (
     ResourceState,
     Tombstone,
 )
-from garbagetruck.cluster.machine.operations import Verdict
+from garbagetruck.cluster.machine.operations import OperatorVerdict
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed, CleanupReported, Reason, ResourceChanged
 from tests.support.machine_driver import AT_ONCE, MachineDriver, accepted, file, refused
 
@@ -284,7 +284,7 @@ def test_i1_what_was_accepted_is_asked_for_when_its_backend_said_and_stays_block
     for _ in range(3 * AT_ONCE.attempts_max):
         assert attempt(log, ReportResult.ACCEPTED, "202", again_in_ms=HOUR_MS).due_ms == log.at_ms + HOUR_MS
         refused(log.one(log.acquiring("r")), Reason.RESOURCE_BEING_CLEANED)
-    log.one(log.settling(Verdict.ABANDONED))
+    log.one(log.settling(OperatorVerdict.ABANDONED))
     refused(log.one(log.acquiring("r")), Reason.RESOURCE_BEING_CLEANED)
 
 

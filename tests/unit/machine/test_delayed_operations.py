@@ -3,7 +3,7 @@
 import pytest
 
 from garbagetruck.cluster.machine.model import BrakeSettings, FleetSettings, ResourceState
-from garbagetruck.cluster.machine.operations import Operation, ReleaseHolder, SetFleetBrake, Verdict
+from garbagetruck.cluster.machine.operations import Operation, OperatorVerdict, ReleaseHolder, SetFleetBrake
 from garbagetruck.cluster.machine.outcomes import Acknowledged, LeasesReleased, LeasesRenewed, Reason
 from tests.support.machine_driver import MachineDriver, accepted, file, refused
 
@@ -57,7 +57,7 @@ def test_i1_what_an_operator_gave_up_waiting_for_lifts_no_protection_that_was_gi
     """The operator got no answer in five seconds and asked for the opposite. Then the first message arrives."""
     log.lease("r", cleanup=file("a"))
     log.one(log.holding())
-    settling = log.settling(Verdict.DONE)
+    settling = log.settling(OperatorVerdict.DONE)
     held_up: list[Operation] = [log.resuming(), log.unholding(), log.forgetting(), log.discarding(), settling]
     held_up += [
         log.setting("default", brake=BrakeSettings(enabled=False)),

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from garbagetruck.cluster.machine.endings import End, Ending
 from garbagetruck.cluster.machine.model import CleanupSpec, ReportResult
-from garbagetruck.cluster.machine.operations import Verdict
+from garbagetruck.cluster.machine.operations import OperatorVerdict
 from tests.support.machine_driver import MachineDriver, file
 
 ALL = A, B, C = file("a"), CleanupSpec("sql", (("id", "b"),), "sql:/b"), file("c")
@@ -49,7 +49,7 @@ def test_steps_end_one_by_one_and_giving_up_ends_the_rest():
     log = MachineDriver().begin()
     log.release(lease(log, *ALL))
     assert told(log.write(log.reporting(log.claim().token, ReportResult.ALREADY_GONE))) == [(A.target, "already_gone")]
-    applied = log.write(log.settling(Verdict.ABANDONED))
+    applied = log.write(log.settling(OperatorVerdict.ABANDONED))
     assert told(applied) == [(B.target, End.ABANDONED), (C.target, End.ABANDONED)]
     assert all(each.actor for each in applied.endings)
 
@@ -67,7 +67,7 @@ def test_kept_target_ends_as_kept_and_the_others_as_they_were_cleaned():
     log.release(lease(log, A), keep=True)
     log.release(lease(log, A, B))
     assert told(log.write(log.keeping())) == [(A.target, End.KEPT)]
-    assert told(log.write(log.settling(Verdict.DONE))) == [(B.target, End.SETTLED)]
+    assert told(log.write(log.settling(OperatorVerdict.DONE))) == [(B.target, End.SETTLED)]
 
 
 def test_forgotten_resource_in_use_names_its_holder():

@@ -8,7 +8,7 @@ from garbagetruck.cluster.machine import codec, features, forms, snapshot
 from garbagetruck.cluster.machine.codec import FormatTooNew
 from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import CleanupSettings, Member, ReportResult
+from garbagetruck.cluster.machine.model import CleanupSettings, MemberRecord, ReportResult
 from garbagetruck.cluster.machine.operations import (
     AdoptLevel,
     Batch,
@@ -32,7 +32,7 @@ NAME = NameIncarnation("0123abcd")
 OLDEST, NEWEST = features.LEVEL_OLDEST, features.LEVEL_NEWEST
 
 
-def member(name: str, level: int) -> Member:
+def member(name: str, level: int) -> MemberRecord:
     own = {part: f"{name}:{port}" for port, part in enumerate(("api", "http", "raft"), 1)}
     return replace(MEMBER, id=name, disk_id=f"disk of {name}", feature_level=level, **own)
 

@@ -7,12 +7,12 @@ import pytest
 from msgspec.structs import replace
 
 from garbagetruck.cluster.machine import codec, features, forms
-from garbagetruck.cluster.machine.operations import Caller, Operation, Verdict
+from garbagetruck.cluster.machine.operations import Caller, Operation, OperatorVerdict
 from tests.support.machine_driver import MachineDriver, file
 
 LOG = MachineDriver().begin()
 ACQUIRE = LOG.acquiring(cleanup=file("a"))
-RETRY = replace(LOG.settling(Verdict.RETRY), reason="")
+RETRY = replace(LOG.settling(OperatorVerdict.RETRY), reason="")
 
 
 def test_no_tag_is_used_twice():
@@ -40,8 +40,8 @@ def test_every_field_of_an_operation_has_a_form(kind):
         (RETRY, 46, 5),
         (forms.shortened(RETRY), 42, 1),
         (forms.shortened(replace(RETRY, reason="mended")), 46, 5),
-        (forms.shortened(LOG.settling(Verdict.DISCARD)), 43, 1),
-        (forms.shortened(LOG.settling(Verdict.DISCARD, generation=3)), 46, 7),
+        (forms.shortened(LOG.settling(OperatorVerdict.DISCARD)), 43, 1),
+        (forms.shortened(LOG.settling(OperatorVerdict.DISCARD, generation=3)), 46, 7),
         (forms.shortened(replace(RETRY, target="file:/b")), 84, 7),
     ],
 )

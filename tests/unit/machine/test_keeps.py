@@ -15,7 +15,7 @@ from garbagetruck.cluster.machine.model import (
     ResourceState,
     Succession,
 )
-from garbagetruck.cluster.machine.operations import DeleteNamespace, Verdict
+from garbagetruck.cluster.machine.operations import DeleteNamespace, OperatorVerdict
 from garbagetruck.cluster.machine.outcomes import Acknowledged, CleanupReported, Reason, ResourceChanged
 from garbagetruck.cluster.machine.restoring import begin_incarnation
 from tests.support.integrity import check, restored, state_of
@@ -134,7 +134,7 @@ def test_a_target_within_a_kept_folder_is_cleaned(log):
 def test_a_grace_is_not_ended_where_nothing_would_be_erased(log):
     keep(log, "r", file("a"))
     abandon(log, "r", file("a"), grace_ms=60_000)
-    assert "--unkeep" in refused(log.one(log.settling(Verdict.NOW)), Reason.NOT_IN_GRACE).message
+    assert "--unkeep" in refused(log.one(log.settling(OperatorVerdict.NOW)), Reason.NOT_IN_GRACE).message
 
 
 # -- Readers -----------------------------------------------------------------------------------------------------------

@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from garbagetruck.cluster.machine.model import ReportResult, ResourceState
-from garbagetruck.cluster.machine.operations import Operation, Verdict
+from garbagetruck.cluster.machine.operations import Operation, OperatorVerdict
 from garbagetruck.cluster.machine.outcomes import Reason, ResourceChanged
 from tests.support import integrity
 from tests.support.machine_driver import MachineDriver, accepted, file, refused
@@ -13,8 +13,8 @@ from tests.support.machine_driver import MachineDriver, accepted, file, refused
 CLAIM_MS = 5_000
 FAILED = (ReportResult.FAILED, ReportResult.FAILED_FOR_GOOD)
 WORDS: dict[str, Callable[[MachineDriver], Operation]] = {
-    "done": lambda log: log.settling(Verdict.DONE),
-    "abandoned": lambda log: log.settling(Verdict.ABANDONED),
+    "done": lambda log: log.settling(OperatorVerdict.DONE),
+    "abandoned": lambda log: log.settling(OperatorVerdict.ABANDONED),
     "forget": lambda log: log.forgetting("r"),
     "discard": lambda log: log.discarding("r"),
 }
@@ -58,7 +58,7 @@ def test_whoever_finishes_a_cleanup_learns_that_an_attempt_may_still_delete(
     log: MachineDriver, result: ReportResult
 ) -> None:
     log.one(log.reporting(log.claim("r", CLAIM_MS).token, result))
-    assert accepted(log.one(log.settling(Verdict.ABANDONED)), ResourceChanged).state is ResourceState.CLAIMED
+    assert accepted(log.one(log.settling(OperatorVerdict.ABANDONED)), ResourceChanged).state is ResourceState.CLAIMED
 
 
 @pytest.mark.parametrize("result", FAILED)
@@ -81,7 +81,7 @@ def test_the_longest_of_several_attempts_counts(log: MachineDriver) -> None:
     log.advance(log.resource("r").due_ms - log.at_ms)
     log.one(log.reporting(log.claim("r", 1_000).token, ReportResult.FAILED))
     log.outlast(1_000)
-    log.one(log.settling(Verdict.DONE))
+    log.one(log.settling(OperatorVerdict.DONE))
     assert refused(log.one(log.acquiring("r")), Reason.RESOURCE_BEING_CLEANED).retry_after_ms == (
         first.deadline_ms + 1 - log.at_ms
     )
@@ -89,7 +89,7 @@ def test_the_longest_of_several_attempts_counts(log: MachineDriver) -> None:
 
 def test_an_attempt_that_was_not_begun_leaves_nothing_behind(log: MachineDriver) -> None:
     log.one(log.reporting(log.claim("r", CLAIM_MS).token, ReportResult.NOT_ATTEMPTED))
-    assert accepted(log.one(log.settling(Verdict.DONE)), ResourceChanged).state is ResourceState.CLEANED
+    assert accepted(log.one(log.settling(OperatorVerdict.DONE)), ResourceChanged).state is ResourceState.CLEANED
     log.lease("r", "bob")
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST, LEVEL_OLDEST, format_of
 from garbagetruck.cluster.machine.model import FleetSettings
-from garbagetruck.cluster.machine.operations import Verdict
+from garbagetruck.cluster.machine.operations import OperatorVerdict
 from tests.support.machine_driver import STORIES_MS, MachineDriver
 
 
@@ -26,4 +26,4 @@ def test_a_cluster_of_an_old_level_gets_only_operations_that_it_reads(level):
 def test_the_newest_level_gets_the_newest_forms():
     log = MachineDriver().begin()
     assert format_of([log.reporting(1)]) > LEVEL_OLDEST
-    assert (log.retrying().verdict, log.discarding().verdict) == (Verdict.RETRY, Verdict.DISCARD)
+    assert (log.retrying().verdict, log.discarding().verdict) == (OperatorVerdict.RETRY, OperatorVerdict.DISCARD)

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from garbagetruck.cluster.machine import codec
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
-from garbagetruck.cluster.machine.model import Bounds, EventType, Member, MemberRole
+from garbagetruck.cluster.machine.model import Bounds, EventType, MemberRecord, MemberRole
 from garbagetruck.cluster.machine.operations import (
     Batch,
     CreateCluster,
@@ -53,7 +53,7 @@ def log() -> MachineDriver:
     return MachineDriver().begin(members=FOUNDERS)
 
 
-def record(log: MachineDriver, member_id: str) -> Member | None:
+def record(log: MachineDriver, member_id: str) -> MemberRecord | None:
     return next((each for each in log.machine.members() if each.id == member_id), None)
 
 
@@ -256,6 +256,6 @@ def test_every_step_is_reported_and_an_operators_by_whom(log: MachineDriver) -> 
 def test_records_that_are_older_than_their_new_fields_are_read() -> None:
     """A record of feature level 1 has seven fields."""
     old = msgspec.msgpack.encode(["n1", "a:1", "h:1", "r:1", "1.0.0", "disk-1", 1])
-    read = msgspec.msgpack.decode(old, type=Member)
+    read = msgspec.msgpack.decode(old, type=MemberRecord)
     assert (read.peer, read.role) == ("", VOTER)
     assert LEAVING.value == "leaving"

@@ -17,7 +17,13 @@ from garbagetruck.cluster.machine.model import (
     Resource,
     ResourceState,
 )
-from garbagetruck.cluster.machine.operations import ClaimCleanup, Operation, PostponeCleanup, ReleaseHolder, Verdict
+from garbagetruck.cluster.machine.operations import (
+    ClaimCleanup,
+    Operation,
+    OperatorVerdict,
+    PostponeCleanup,
+    ReleaseHolder,
+)
 from garbagetruck.cluster.machine.outcomes import LeasesReleased, LeasesRenewed, Outcome, Refused
 from tests.support import integrity
 from tests.support.machine_driver import EXECUTOR, NO_BRAKE, MachineDriver, file
@@ -223,14 +229,16 @@ def operations(log: MachineDriver, lease_id: str, token: int) -> dict[str, Opera
         "report_not_attempted": log.reporting(token, ReportResult.NOT_ATTEMPTED),
         "retry": log.retrying("r"),
         "retarget": log.retargeting("file:/z"),
-        "end_grace": log.settling(Verdict.NOW),
+        "end_grace": log.settling(OperatorVerdict.NOW),
         "discard": log.discarding("r"),
         "forget": log.forgetting("r"),
         "forget_by_force": log.forgetting("r", force=True),
-        "finish_as_done": log.settling(Verdict.DONE),
-        "finish_as_abandoned": log.settling(Verdict.ABANDONED),
-        "settle_to_try_again": log.settling(Verdict.RETRY, revision=seen.revision if isinstance(seen, Resource) else 0),
-        "settle_what_it_was": log.settling(Verdict.DONE, revision=99),
+        "finish_as_done": log.settling(OperatorVerdict.DONE),
+        "finish_as_abandoned": log.settling(OperatorVerdict.ABANDONED),
+        "settle_to_try_again": log.settling(
+            OperatorVerdict.RETRY, revision=seen.revision if isinstance(seen, Resource) else 0
+        ),
+        "settle_what_it_was": log.settling(OperatorVerdict.DONE, revision=99),
     }
 
 

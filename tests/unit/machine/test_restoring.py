@@ -10,7 +10,7 @@ from garbagetruck.cluster.machine.model import (
     INCARNATION_MAX,
     TOKEN_COUNTER_BITS,
     EventType,
-    Member,
+    MemberRecord,
     ReportResult,
     ResourceState,
     Succession,
@@ -25,7 +25,7 @@ from tests.support.machine_driver import INCARNATION, MachineDriver, accepted, f
 from tests.unit.machine.replicas import Replicas
 from tests.unit.machine.walker import Walker
 
-FOUNDER = Member("n9", "127.0.0.1:7109", "127.0.0.1:7209", "127.0.0.1:7309", "", "disk-9", 1)
+FOUNDER = MemberRecord("n9", "127.0.0.1:7109", "127.0.0.1:7209", "127.0.0.1:7309", "", "disk-9", 1)
 LONGEST_TTL_MS = 60_000
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster.machine.model import Bounds, CleanupSettings, EventType, ReportResult
-from garbagetruck.cluster.machine.operations import ReleaseLeases, Verdict
+from garbagetruck.cluster.machine.operations import OperatorVerdict, ReleaseLeases
 from garbagetruck.cluster.machine.outcomes import Reason, ResourceChanged
 from tests.support import integrity
 from tests.support.machine_driver import MachineDriver, accepted, file, refused
@@ -80,7 +80,7 @@ def test_a_raise_does_not_stop_a_cleanup_that_has_begun(log):
 
 def test_now_outlasts_a_raise_but_not_a_new_lease(log):
     orphan(log, days=7)
-    log.one(log.settling(Verdict.NOW))
+    log.one(log.settling(OperatorVerdict.NOW))
     retain(log, 30)
     assert log.machine.has_ready()
     story = log.machine.story("default", "r", log.at_ms)
@@ -92,17 +92,17 @@ def test_now_outlasts_a_raise_but_not_a_new_lease(log):
 
 def test_now_takes_only_an_orphan_in_its_grace(log):
     log.lease("used", cleanup=file("used"))
-    refused(log.one(log.settling(Verdict.NOW, "used")), Reason.RESOURCE_IN_USE)
+    refused(log.one(log.settling(OperatorVerdict.NOW, "used")), Reason.RESOURCE_IN_USE)
     orphan(log, "due")
-    assert "cleanup retry" in refused(log.one(log.settling(Verdict.NOW, "due")), Reason.NOT_IN_GRACE).message
+    assert "cleanup retry" in refused(log.one(log.settling(OperatorVerdict.NOW, "due")), Reason.NOT_IN_GRACE).message
     lease = log.lease(cleanup=file("r"))
     log.many(log.holding(), log.releasing(lease.id, keep=True))
-    refused(log.one(log.settling(Verdict.NOW)), Reason.NOT_IN_GRACE)
+    refused(log.one(log.settling(OperatorVerdict.NOW)), Reason.NOT_IN_GRACE)
 
 
 def test_now_leaves_holds_and_pauses_in_force(log):
     orphan(log, days=7)
-    log.many(log.holding(), log.pausing(), log.settling(Verdict.NOW))
+    log.many(log.holding(), log.pausing(), log.settling(OperatorVerdict.NOW))
     log.settle()
     refused(log.one(log.claiming()), Reason.HOLD_CONFLICT)
     log.one(log.unholding())
@@ -111,7 +111,9 @@ def test_now_leaves_holds_and_pauses_in_force(log):
     log.claim()
 
 
-@pytest.mark.parametrize("shorten", [lambda log: log.one(log.settling(Verdict.NOW)), lambda log: retain(log, 0)])
+@pytest.mark.parametrize(
+    "shorten", [lambda log: log.one(log.settling(OperatorVerdict.NOW)), lambda log: retain(log, 0)]
+)
 def test_a_shorter_grace_still_waits_for_a_lease_that_somebody_else_released(log, shorten):
     retain(log, 30)
     log.one(
@@ -134,7 +136,7 @@ def test_the_brakes_are_judged_before_a_thousand_orphans_go_now():
     log.advance(7_000)  # the other services are silent by now, but have lost nothing
     assert not fleet.seen().engaged
 
-    for outcome in log.many(*(log.settling(Verdict.NOW, name) for name in names)):
+    for outcome in log.many(*(log.settling(OperatorVerdict.NOW, name) for name in names)):
         accepted(outcome, ResourceChanged)
     assert not fleet.ready()
     log.settle()

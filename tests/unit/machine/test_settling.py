@@ -5,13 +5,13 @@ from msgspec.structs import replace
 
 from garbagetruck.cluster.machine.features import format_of
 from garbagetruck.cluster.machine.model import EventType, ReportResult, ResourceState, Succession, Tombstone
-from garbagetruck.cluster.machine.operations import Verdict
+from garbagetruck.cluster.machine.operations import OperatorVerdict
 from garbagetruck.cluster.machine.outcomes import CleanupReported, Reason, ResourceChanged
 from garbagetruck.cluster.machine.restoring import begin_incarnation
 from tests.support import integrity
 from tests.support.machine_driver import MEMBER, MachineDriver, accepted, file, refused
 
-ENDED = (Verdict.DONE, Verdict.ABANDONED)
+ENDED = (OperatorVerdict.DONE, OperatorVerdict.ABANDONED)
 
 
 @pytest.fixture
@@ -28,7 +28,7 @@ def is_removed(log: MachineDriver) -> bool:
 
 @pytest.mark.parametrize("verdict", ENDED)
 def test_i5_what_is_being_attempted_is_finished_when_its_claim_is_over_and_not_before(
-    log: MachineDriver, verdict: Verdict
+    log: MachineDriver, verdict: OperatorVerdict
 ) -> None:
     claim = log.claim("r", 5_000)
     outcome = accepted(log.one(log.settling(verdict)), ResourceChanged)
@@ -49,7 +49,7 @@ def test_i5_an_attempt_that_failed_frees_no_name_before_its_claim_is_over(
     log: MachineDriver, result: ReportResult
 ) -> None:
     claim = log.claim("r", 5_000)
-    log.one(log.settling(Verdict.DONE))
+    log.one(log.settling(OperatorVerdict.DONE))
     reported = accepted(log.one(log.reporting(claim.token, result, error="timed out")), CleanupReported)
     assert reported == CleanupReported(ResourceState.CLAIMED, claim.deadline_ms + 1)
     refused(log.one(log.acquiring("r", "bob")), Reason.RESOURCE_BEING_CLEANED)
@@ -60,7 +60,7 @@ def test_i5_an_attempt_that_failed_frees_no_name_before_its_claim_is_over(
 
 def test_an_attempt_that_succeeds_after_all_ends_it_at_once(log: MachineDriver) -> None:
     claim = log.claim("r")
-    log.one(log.settling(Verdict.ABANDONED))
+    log.one(log.settling(OperatorVerdict.ABANDONED))
     assert log.one(log.reporting(claim.token)) == CleanupReported(ResourceState.CLEANED, 0)
     tombstone = accepted(log.machine.resource("default", "r"), Tombstone)
     assert tombstone.claim_token == claim.token, "it was cleaned, whatever was said of it"
@@ -71,13 +71,13 @@ def test_an_attempt_that_succeeds_after_all_ends_it_at_once(log: MachineDriver) 
 
 def test_i1_a_verdict_is_refused_if_the_resource_changed_since_it_was_read(log: MachineDriver) -> None:
     seen = log.resource("r")
-    as_seen = log.settling(Verdict.ABANDONED, generation=seen.generation, revision=seen.revision)
+    as_seen = log.settling(OperatorVerdict.ABANDONED, generation=seen.generation, revision=seen.revision)
     log.one(log.reporting(log.claim("r").token, ReportResult.FAILED_FOR_GOOD))
     refused(log.one(as_seen), Reason.RESOURCE_CHANGED)
-    log.one(log.settling(Verdict.DONE))
+    log.one(log.settling(OperatorVerdict.DONE))
     log.outlast(5_000)  # the failed attempt blocks the name until its deadline
     log.release(log.lease("r", cleanup=file("a")).id)
-    why = refused(log.one(log.settling(Verdict.DONE, generation=seen.generation)), Reason.RESOURCE_CHANGED)
+    why = refused(log.one(log.settling(OperatorVerdict.DONE, generation=seen.generation)), Reason.RESOURCE_CHANGED)
     assert dict(why.metadata)["generation"] == str(log.resource("r").generation)
 
 
@@ -96,18 +96,20 @@ def test_i1_nobody_discards_what_is_held(log: MachineDriver) -> None:
 
 def test_i9_after_a_restore_what_was_being_attempted_before_is_waited_for(log: MachineDriver) -> None:
     log.claim("r", 5_000)
-    log.one(log.settling(Verdict.DONE))
+    log.one(log.settling(OperatorVerdict.DONE))
     begin_incarnation(integrity.state_of(log.machine), Succession(2, (MEMBER,), source="a test"))
     log.enter_epoch()
     assert log.resource("r").state is ResourceState.DEAD_LETTER, "what was said before has to be said again"
-    assert refused(log.one(log.settling(Verdict.DONE)), Reason.RESOURCE_BEING_CLEANED).retry_after_ms > 0
+    assert refused(log.one(log.settling(OperatorVerdict.DONE)), Reason.RESOURCE_BEING_CLEANED).retry_after_ms > 0
     log.one(log.resuming())
     log.outlast(10_000)
-    assert accepted(log.one(log.settling(Verdict.DONE)), ResourceChanged).state is ResourceState.CLEANED
+    assert accepted(log.one(log.settling(OperatorVerdict.DONE)), ResourceChanged).state is ResourceState.CLEANED
 
 
 @pytest.mark.parametrize("verdict", ENDED)
-def test_i1_i9_what_was_given_up_before_a_restore_is_not_cleaned_after_it(log: MachineDriver, verdict: Verdict) -> None:
+def test_i1_i9_what_was_given_up_before_a_restore_is_not_cleaned_after_it(
+    log: MachineDriver, verdict: OperatorVerdict
+) -> None:
     """Somebody else may have been told that it is theirs."""
     log.claim("r", 5_000)
     accepted(log.one(log.settling(verdict)), ResourceChanged)
@@ -126,7 +128,7 @@ def test_i5_i9_after_a_restore_nobody_discards_or_forgets_what_an_attempt_of_bef
     log.release(log.lease("s", cleanup=file("b")).id)
     log.claim("r", 60_000)
     log.claim("s", 60_000)
-    log.one(log.settling(Verdict.ABANDONED, "s"))
+    log.one(log.settling(OperatorVerdict.ABANDONED, "s"))
     begin_incarnation(integrity.state_of(log.machine), Succession(2, (MEMBER,), source="a test"))
     log.enter_epoch()
     for asked in (log.forgetting("r"), log.forgetting("s", force=True), log.discarding("s")):
@@ -140,9 +142,9 @@ def test_i5_i9_after_a_restore_nobody_discards_or_forgets_what_an_attempt_of_bef
 
 def test_who_finished_it_and_why_is_on_record_afterwards(log: MachineDriver) -> None:
     log.claim("r", 5_000)
-    log.one(log.settling(Verdict.DONE))
+    log.one(log.settling(OperatorVerdict.DONE))
     revision = log.resource("r").revision
-    log.one(log.settling(Verdict.DONE))
+    log.one(log.settling(OperatorVerdict.DONE))
     assert log.resource("r").revision == revision, "saying it twice is saying it once"
     told = log.machine.story("default", "r", log.at_ms)
     assert told is not None
@@ -168,7 +170,7 @@ def test_nobody_ends_a_cleanup_without_a_name_and_a_reason(log: MachineDriver) -
 
 def test_a_verdict_that_waits_survives_a_snapshot(log: MachineDriver) -> None:
     log.claim("r", 5_000)
-    log.one(log.settling(Verdict.ABANDONED))
+    log.one(log.settling(OperatorVerdict.ABANDONED))
     log.machine = integrity.restored(log.machine)
     log.outlast(5_000)
     assert log.machine.resource("default", "r") is None
@@ -181,7 +183,7 @@ def dead_letter_at_level_6() -> MachineDriver:
     return log
 
 
-@pytest.mark.parametrize("verdict", [Verdict.RETRY, Verdict.DISCARD])
+@pytest.mark.parametrize("verdict", [OperatorVerdict.RETRY, OperatorVerdict.DISCARD])
 @pytest.mark.parametrize("upgraded_first", [False, True])
 def test_i6_a_verdict_is_one_request_in_its_old_and_new_form(verdict, upgraded_first):
     log = dead_letter_at_level_6()
@@ -200,7 +202,7 @@ def test_i6_a_verdict_is_one_request_in_its_old_and_new_form(verdict, upgraded_f
 
 def test_i6_a_verdict_from_before_an_upgrade_gets_its_first_answer_afterwards():
     log = dead_letter_at_level_6()
-    retry = replace(log.settling(Verdict.RETRY, request_id="q"), reason="")
+    retry = replace(log.settling(OperatorVerdict.RETRY, request_id="q"), reason="")
     first = accepted(log.one(retry), ResourceChanged)
     log.upgrade()
     assert log.one(retry) == first
@@ -208,4 +210,4 @@ def test_i6_a_verdict_from_before_an_upgrade_gets_its_first_answer_afterwards():
 
 def test_level_6_refuses_the_verdict_to_discard():
     log = dead_letter_at_level_6()
-    refused(log.one(log.settling(Verdict.DISCARD)), Reason.FEATURE_NOT_ENABLED)
+    refused(log.one(log.settling(OperatorVerdict.DISCARD)), Reason.FEATURE_NOT_ENABLED)

@@ -15,7 +15,7 @@ from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import Bounds, BrakeSettings, CleanupSettings, ReportResult, Resource
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed, Reason
 from garbagetruck.cluster.machine.queries import LeaseFilter
-from garbagetruck.cluster.machine.snapshot import Kind
+from garbagetruck.cluster.machine.snapshot import ChunkKind
 from garbagetruck.cluster.machine.state import State
 from tests.support import integrity
 from tests.support.integrity import restored, state_of
@@ -296,6 +296,6 @@ def test_a_chunk_cannot_unpack_to_more_than_its_bound(log: MachineDriver, monkey
 def test_i2_a_chunk_that_nobody_could_read_again_is_not_written(monkeypatch: pytest.MonkeyPatch) -> None:
     """The log is cut behind a snapshot that was written."""
     monkeypatch.setattr(snapshot, "CHUNK_BYTES_MAX", 100)
-    assert snapshot.frame(Kind.END, [7])
+    assert snapshot.frame(ChunkKind.END, [7])
     with pytest.raises(AssertionError, match="nobody can read"):
         snapshot.frame(RESOURCES, [b"x" * 100])

@@ -13,7 +13,7 @@ from garbagetruck.cluster.machine.model import (
     Steps,
     Succession,
 )
-from garbagetruck.cluster.machine.operations import Verdict
+from garbagetruck.cluster.machine.operations import OperatorVerdict
 from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason
 from garbagetruck.cluster.machine.restoring import begin_incarnation
 from garbagetruck.cluster.machine.sentences import TARGET_MOVED
@@ -83,7 +83,7 @@ def test_the_list_is_part_of_the_request(log):
 
 def test_an_operator_settles_one_step_and_nobody_leases_the_rest(log):
     orphan(log)
-    assert log.one(log.settling(Verdict.DONE)).state is ResourceState.DUE
+    assert log.one(log.settling(OperatorVerdict.DONE)).state is ResourceState.DUE
     assert log.machine.ready_counts() == {"sql": 1}
     refused(log.one(log.acquiring()), Reason.RESOURCE_BEING_CLEANED)
 
@@ -92,7 +92,7 @@ def test_an_operator_settles_one_step_and_nobody_leases_the_rest(log):
 def test_done_on_a_running_step_skips_no_other(log, reports):
     orphan(log)
     claim = log.claim()
-    log.one(log.settling(Verdict.DONE))
+    log.one(log.settling(OperatorVerdict.DONE))
     if reports:
         log.many(*[log.reporting(claim.token, ReportResult.DONE)] * 2)
     log.outlast(5_000)
@@ -102,7 +102,7 @@ def test_done_on_a_running_step_skips_no_other(log, reports):
 def test_abandoned_wins_over_a_step_that_reports_done_and_names_what_is_left(log):
     orphan(log)
     claim = log.claim()
-    log.one(log.settling(Verdict.ABANDONED))
+    log.one(log.settling(OperatorVerdict.ABANDONED))
     log.one(log.reporting(claim.token, ReportResult.DONE))
     assert log.machine.resource("default", "r") is None
     assert log.events(EventType.RESOURCE_FORGOTTEN)[0].detail.endswith("not cleaned: sql:/b, file:/c")
@@ -154,7 +154,7 @@ def test_a_dead_letter_stops_the_rest_and_the_notice_names_the_retry_that_helps(
 @pytest.mark.parametrize("by_hand", [False, True])
 def test_each_step_counts_its_attempts_from_one(log, by_hand):
     orphan(log)
-    log.one(log.settling(Verdict.DONE) if by_hand else log.reporting(log.claim().token, ReportResult.DONE))
+    log.one(log.settling(OperatorVerdict.DONE) if by_hand else log.reporting(log.claim().token, ReportResult.DONE))
     for number, result in (1, ReportResult.FAILED), (2, ReportResult.DONE), (1, ReportResult.ALREADY_GONE):
         log.machine = integrity.restored(log.machine)
         claim = log.claim()

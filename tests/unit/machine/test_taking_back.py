@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from garbagetruck.cluster.machine.model import ReportResult, ResourceState
-from garbagetruck.cluster.machine.operations import Verdict
+from garbagetruck.cluster.machine.operations import OperatorVerdict
 from garbagetruck.cluster.machine.outcomes import Reason
 from tests.support.integrity import check, restored
 from tests.support.machine_driver import MachineDriver, file, refused, unfenced
@@ -121,7 +121,7 @@ def test_at_level_7_no_claimed_generation_is_leased():
 def order_erasure_under_a_hold(log):
     abandon(log, "r", file("a"), grace_ms=30 * DAY_MS)
     log.one(log.holding())
-    log.one(log.settling(Verdict.NOW))
+    log.one(log.settling(OperatorVerdict.NOW))
     log.advance(1)
 
 

@@ -15,6 +15,7 @@ from garbagetruck.cluster.machine.operations import (
     DeleteNamespace,
     NoteRefusal,
     OpenSession,
+    OperatorVerdict,
     PauseCleanups,
     PlaceHold,
     ReleaseHolder,
@@ -24,7 +25,6 @@ from garbagetruck.cluster.machine.operations import (
     SetFleetBrake,
     SetLimits,
     SetNamespace,
-    Verdict,
 )
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
 from garbagetruck.cluster.machine.validation import check_operation
@@ -79,7 +79,7 @@ GOOD: list[ClientOperation] = [
     LOG.discarding(),
     OLD.retrying(),
     OLD.discarding(),
-    LOG.settling(Verdict.DONE),
+    LOG.settling(OperatorVerdict.DONE),
     LOG.forgetting(),
     LOG.forgetting(generation=1, force=True),
     LOG.resuming("default"),
@@ -119,7 +119,7 @@ BAD: list[tuple[str, ClientOperation]] = [
     ("lease_ids", NoteRefusal(0, "default", "", ("x",) * 1_001)),
     ("namespaces_max", SetLimits(0, "", "ann", 0)),
     ("holds_per_resource_max", SetLimits(0, "", "ann", holds_per_resource_max=1_001)),
-    ("reason", replace(LOG.settling(Verdict.NOW), reason="")),
+    ("reason", replace(LOG.settling(OperatorVerdict.NOW), reason="")),
     ("cleanups", followed_by(*(file(f"{number}") for number in range(8)))),
     ("cleanups", replace(followed_by(file("x")), cleanup=None)),
     ("cleanups", followed_by(replace(file("x"), parameters=tuple((key, "x" * 4_096) for key, _ in many(16))))),

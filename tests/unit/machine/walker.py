@@ -37,6 +37,7 @@ from garbagetruck.cluster.machine.operations import (
     OpenBreaker,
     OpenSession,
     Operation,
+    OperatorVerdict,
     PauseCleanups,
     PlaceHold,
     PostponeCleanup,
@@ -56,7 +57,6 @@ from garbagetruck.cluster.machine.operations import (
     SetNamespace,
     SettleCleanup,
     SettleMember,
-    Verdict,
     WithCaller,
 )
 from tests.support.integrity import state_of
@@ -360,11 +360,15 @@ class Walker:
 
     def retry(self) -> Operation:
         namespace, name, _ = self.some_resource(ResourceState.DEAD_LETTER, ResourceState.DUE)
-        return SettleCleanup(self.at_ms, namespace, self.request_id(), "op", name, Verdict.RETRY, "", short=True)
+        return SettleCleanup(
+            self.at_ms, namespace, self.request_id(), "op", name, OperatorVerdict.RETRY, "", short=True
+        )
 
     def discard(self) -> Operation:
         namespace, name, _ = self.some_resource(ResourceState.DEAD_LETTER)
-        return SettleCleanup(self.at_ms, namespace, self.request_id(), "op", name, Verdict.DISCARD, "gone", short=True)
+        return SettleCleanup(
+            self.at_ms, namespace, self.request_id(), "op", name, OperatorVerdict.DISCARD, "gone", short=True
+        )
 
     def forget(self) -> Operation:
         namespace, name, seen = self.some_resource(*ResourceState)
@@ -377,12 +381,12 @@ class Walker:
         namespace, name, seen = self.some_resource(self.rng.choice(wanted))
         generation, revision = (seen.generation, seen.revision) if seen is not None else (1, 1)
         seen_as = self.rng.choice(((0, 0), (generation, revision), (generation, revision), (0, revision + 1), (1, 0)))
-        verdict, reason = self.rng.choice(tuple(Verdict)), self.rng.choice(("by hand", "by hand", "lost"))
+        verdict, reason = self.rng.choice(tuple(OperatorVerdict)), self.rng.choice(("by hand", "by hand", "lost"))
         if seen is not None and seen.state is ResourceState.ORPHANED:
-            verdict = self.rng.choice((verdict, Verdict.NOW))
+            verdict = self.rng.choice((verdict, OperatorVerdict.NOW))
         asked = SettleCleanup(self.at_ms, namespace, self.request_id(), "op", name, verdict, reason, *seen_as)
         target = f"file:/{self.rng.choice(TARGETS)}"
-        return self.or_newer(asked, target=target) if verdict is Verdict.RETRY else asked
+        return self.or_newer(asked, target=target) if verdict is OperatorVerdict.RETRY else asked
 
     def keep_chronicles(self) -> Operation:
         return KeepChronicles()

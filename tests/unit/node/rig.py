@@ -10,7 +10,7 @@ from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.config.settings import ClockSection, QueueSection
 from garbagetruck.cluster.machine.codec import decode_batch
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import Member
+from garbagetruck.cluster.machine.model import MemberRecord
 from garbagetruck.cluster.machine.operations import AcquireLease, Batch, CreateCluster, RenewLeases
 from garbagetruck.cluster.raft.errors import LogStopped, NotLeader, RaftError
 from garbagetruck.cluster.raft.log import (
@@ -25,7 +25,7 @@ from garbagetruck.cluster.raft.log import (
     Role,
     SealVoters,
 )
-from garbagetruck.cluster.raft.settings import Member as RaftMember
+from garbagetruck.cluster.raft.settings import RaftMember
 from garbagetruck.cluster.replication.applier import Applier
 from garbagetruck.cluster.replication.clock import ClusterClock
 from garbagetruck.cluster.replication.commit_queue import CommitQueue, Proposer
@@ -243,7 +243,7 @@ class Rig:
 
     async def create(self) -> None:
         """Create the cluster; needs an automatic log."""
-        member = Member(NODE, "127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3", "1", "disk", 1)
+        member = MemberRecord(NODE, "127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3", "1", "disk", 1)
         await self.queue.submit((CreateCluster("c1", 1, (member,)),), timeout_s=20)
 
     async def stop(self) -> None:

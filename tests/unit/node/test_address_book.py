@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace as with_
 
 from garbagetruck.cluster.gateway import PeerUnreachable
-from garbagetruck.cluster.machine.model import Member
+from garbagetruck.cluster.machine.model import MemberRecord
 from garbagetruck.cluster.machine.operations import CreateCluster, Operation, RegisterMember
 from garbagetruck.cluster.members.address_book import BOOK, AddressBook, MemberAddresses, SavedAddresses
 from garbagetruck.cluster.members.directory import MemberDirectory, MemberFinder, known_places, merged
@@ -156,7 +156,7 @@ async def test_the_book_is_kept_once_the_records_are_those_of_today(tmp_path: Pa
 
 def test_a_record_without_a_peer_address_has_that_of_the_configuration(tmp_path: Path) -> None:
     follower = Follower(tmp_path, own=1, configured=(1, 2))
-    old: tuple[Member, ...] = tuple(with_(member(number), peer="") for number in (1, 2))
+    old: tuple[MemberRecord, ...] = tuple(with_(member(number), peer="") for number in (1, 2))
     follower.apply(CreateCluster("c", 1, old))
     follower.directory.caught_up()
     assert follower.directory.places == (place(1), place(2))

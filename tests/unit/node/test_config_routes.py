@@ -7,7 +7,7 @@ import pytest
 from garbagetruck.cluster.config.values import ROUTES_MAX
 from garbagetruck.cluster.members.address_book import MemberAddresses
 from garbagetruck.cluster.members.directory import members_at
-from garbagetruck.cluster.raft.settings import Member
+from garbagetruck.cluster.raft.settings import RaftMember
 from tests.support.configuration import MINIMAL, load, problems
 
 
@@ -41,7 +41,7 @@ def test_what_is_no_route_is_refused_by_name(tmp_path: Path, written: str, told:
 
 def test_a_route_goes_before_the_record_and_makes_nobody_a_member() -> None:
     places = [MemberAddresses(each, "a:1", "h:1", f"127.0.0.1:730{each[1]}", "") for each in ("n1", "n2", "n3")]
-    own = Member("n1", "127.0.0.1:7301")
+    own = RaftMember("n1", "127.0.0.1:7301")
     routes = {"n2": "127.0.0.1:9002", "n9": "127.0.0.1:9009"}
     found = members_at(own, places, lambda place: place.raft, routes, {"n2": "disk-2"})
     assert [(each.node_id, each.address) for each in found] == [

@@ -7,7 +7,7 @@ from aiohttp import web
 
 from garbagetruck.cluster.observe.listener import Listener
 from garbagetruck.cluster.raft.network import TcpNetwork
-from garbagetruck.cluster.raft.settings import Member
+from garbagetruck.cluster.raft.settings import RaftMember
 
 
 async def test_the_ipv6_wildcard_needs_no_ipv6(monkeypatch):
@@ -20,7 +20,7 @@ async def test_the_ipv6_wildcard_needs_no_ipv6(monkeypatch):
     monkeypatch.setattr(socket, "has_dualstack_ipv6", lambda: False)
     monkeypatch.setattr(socket, "create_server", create_on_loopback)
     network = TcpNetwork(tls=None, handshake_s=1, strangers_max=1, monotonic_ns=int, refuse=print, on_bug=pytest.fail)
-    await network.listen(Member("n1", "[::]:7301"), None)
+    await network.listen(RaftMember("n1", "[::]:7301"), None)
     await network.close()
     listener = Listener(web.Application(), None)
     await listener.start("::", 7201)

@@ -9,13 +9,13 @@ import pytest
 
 from garbagetruck.cluster.backup.recovery.restore import blocking_iterator, first_snapshot_pieces
 from garbagetruck.cluster.backup.recovery.sources import StoredSource
-from garbagetruck.cluster.machine.model import Member, Succession
+from garbagetruck.cluster.machine.model import MemberRecord, Succession
 from garbagetruck.storage.errors import EntriesMissing
 from garbagetruck.storage.memory import MemoryStorage, Vault
 from garbagetruck.storage.records import ArchivedEntry, Incarnation, Writer
 
 WAIT_S = 30.0
-NEXT = Succession(2, (Member("n1", "a:1", "a:2", "a:3", "", "disk", 6, "a:4"),), "the storage", "5f0c" * 8)
+NEXT = Succession(2, (MemberRecord("n1", "a:1", "a:2", "a:3", "", "disk", 6, "a:4"),), "the storage", "5f0c" * 8)
 
 
 async def test_i2_entries_that_were_seen_and_are_there_no_more_are_not_left_out_in_silence() -> None:

@@ -15,7 +15,7 @@ from garbagetruck.cluster.backup.archiving.service import (
     SnapshotsOnDemand,
 )
 from garbagetruck.cluster.gateway import SnapshotRecord, UnknownSnapshot, Verified
-from garbagetruck.cluster.machine.model import Member
+from garbagetruck.cluster.machine.model import MemberRecord
 from garbagetruck.cluster.raft.errors import LogStopped
 from garbagetruck.storage.errors import (
     Fenced,
@@ -170,9 +170,9 @@ async def test_a_node_without_storage_says_so() -> None:
 async def test_a_peer_is_asked_only_when_it_can_read_the_question() -> None:
     here = desk(Service())
     with pytest.raises(errors.FeatureNotEnabled, match="ask that node itself, at there:1"):
-        await here.create(Member("n2", "there:1", "h:2", "r:3", "0.1.0", "d2", 3), "", timeout_s=1)
+        await here.create(MemberRecord("n2", "there:1", "h:2", "r:3", "0.1.0", "d2", 3), "", timeout_s=1)
     with pytest.raises(errors.MemberUnreachable):
-        await here.create(Member("n2", "there:1", "h:2", "r:3", "0.1.0", "d2", 4), "", timeout_s=1)
+        await here.create(MemberRecord("n2", "there:1", "h:2", "r:3", "0.1.0", "d2", 4), "", timeout_s=1)
 
 
 @pytest.mark.parametrize(

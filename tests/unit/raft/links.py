@@ -1,7 +1,7 @@
 """The stage's clock and connections, which only the test drives."""
 
 from garbagetruck.cluster.raft import wire
-from garbagetruck.cluster.raft.connections import Connection
+from garbagetruck.cluster.raft.connections import PeerConnection
 from garbagetruck.cluster.raft.network import LinkOwner
 from garbagetruck.cluster.raft.pysyncobj import Consensus, StockTransport
 from garbagetruck.cluster.raft.tls import PeerNames
@@ -125,9 +125,9 @@ class BareTransport(StockTransport):
 class _Nobody:
     """Hears nothing."""
 
-    def on_connected(self, connection: Connection) -> None: ...
-    def on_peer_message(self, connection: Connection, message: Frame) -> None: ...
-    def on_disconnected(self, connection: Connection) -> None: ...
+    def on_connected(self, connection: PeerConnection) -> None: ...
+    def on_peer_message(self, connection: PeerConnection, message: Frame) -> None: ...
+    def on_disconnected(self, connection: PeerConnection) -> None: ...
 
 
 NOBODY = _Nobody()

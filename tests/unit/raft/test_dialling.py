@@ -8,7 +8,7 @@ from typing_extensions import override
 
 from garbagetruck.cluster.raft.connections import Admission, Peering
 from garbagetruck.cluster.raft.network import LinkOwner, Network, Refusals
-from garbagetruck.cluster.raft.settings import Identity, Member, RaftSettings
+from garbagetruck.cluster.raft.settings import Identity, RaftMember, RaftSettings
 from tests.unit.raft.links import NOBODY
 from tests.unit.raft.stage import Stage
 
@@ -31,11 +31,11 @@ class NobodyAnswers(Network):
         self.called: set[str] = set()
 
     @override
-    async def listen(self, own: Member, owner: LinkOwner) -> None:
+    async def listen(self, own: RaftMember, owner: LinkOwner) -> None:
         """Nobody calls."""
 
     @override
-    async def dial(self, peer: Member, owner: LinkOwner) -> None:
+    async def dial(self, peer: RaftMember, owner: LinkOwner) -> None:
         self.called.add(peer.address)
         raise ConnectionRefusedError
 
@@ -48,7 +48,7 @@ async def dialler(stage, network, bugs, own_id="n1", *, start_ms=0):
     identity = Identity("c", own_id, "disk")
     peering = Peering(
         identity=identity,
-        members=[Member(each, f"127.0.0.1:{each[1]}") for each in (own_id, "n3")],
+        members=[RaftMember(each, f"127.0.0.1:{each[1]}") for each in (own_id, "n3")],
         make_admission=lambda peer_ids: Admission(identity, peer_ids, None),
         settings=QUICK,
         refusals=Refusals(own_id, stage.clock.monotonic_ns),
@@ -71,7 +71,7 @@ async def test_a_node_that_has_not_called_for_long_is_called_though_it_is_looked
     places = {"127.0.0.1:1", "127.0.0.1:2"}
     turn_ms = QUICK.unheard_ms_max // 2
     for place, _ in zip(cycle(sorted(places)), range(8), strict=False):
-        calling.set_members([Member("n3", place)])
+        calling.set_members([RaftMember("n3", place)])
         await asyncio.sleep(turn_ms / 1_000)
         stage.clock.advance(turn_ms)
     await calling.leave()
@@ -81,7 +81,7 @@ async def test_a_node_that_has_not_called_for_long_is_called_though_it_is_looked
 async def test_a_node_that_took_long_to_start_gives_the_others_time_to_call(stage: Stage) -> None:
     network, bugs = NobodyAnswers(), list[BaseException]()
     calling = await dialler(stage, network, bugs, "n2", start_ms=60_000)
-    calling.set_members([Member("n1", "127.0.0.1:1"), Member("n3", "127.0.0.1:3")])
+    calling.set_members([RaftMember("n1", "127.0.0.1:1"), RaftMember("n3", "127.0.0.1:3")])
     for _ in range(TURNS):
         await asyncio.sleep(0)
     await calling.leave()

@@ -17,7 +17,7 @@ from garbagetruck.cluster.raft import network as network_module
 from garbagetruck.cluster.raft import wire
 from garbagetruck.cluster.raft.network import Link, TcpNetwork
 from garbagetruck.cluster.raft.pysyncobj import NoPoller
-from garbagetruck.cluster.raft.settings import APPEND_BATCH_BYTES, PROPOSAL_BYTES_MAX, Member
+from garbagetruck.cluster.raft.settings import APPEND_BATCH_BYTES, PROPOSAL_BYTES_MAX, RaftMember
 from garbagetruck.cluster.raft.transport import ENTRIES_MAX
 from garbagetruck.cluster.raft.wire import RAFT, Frame, FrameReader, FrameRefusedError, frame_of
 from tests.support.waiting import eventually
@@ -117,7 +117,7 @@ def member():
     with socket.socket() as reserved:
         reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         reserved.bind(("127.0.0.1", 0))
-        yield Member("n1", f"127.0.0.1:{reserved.getsockname()[1]}")
+        yield RaftMember("n1", f"127.0.0.1:{reserved.getsockname()[1]}")
 
 
 class ClosedUnawares(asyncio.Transport):
@@ -149,7 +149,7 @@ def test_a_link_whose_socket_is_closed_already_is_lost_and_no_bug() -> None:
 
 class TestAccepting:
     async def test_an_accept_that_fails_is_counted_and_accepting_goes_on(
-        self, network: TcpNetwork, host: Host, member: Member, refused: list[str], monkeypatch: pytest.MonkeyPatch
+        self, network: TcpNetwork, host: Host, member: RaftMember, refused: list[str], monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """pysyncobj alone stops listening for good (tcp_server.py 62)."""
         monkeypatch.setattr(network_module, "ACCEPT_PAUSE_S", 0.001)
@@ -176,7 +176,7 @@ class TestAccepting:
         assert refused == ["accept failed"]
 
     async def test_a_node_that_comes_while_accepting_ends_is_not_accepted_and_forgotten(
-        self, network: TcpNetwork, host: Host, member: Member, monkeypatch: pytest.MonkeyPatch
+        self, network: TcpNetwork, host: Host, member: RaftMember, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """The loop's own `sock_accept` accepts once more after it was cancelled, and tells nobody."""
         accept, accepted = socket.socket.accept, list[socket.socket]()
@@ -197,7 +197,7 @@ class TestAccepting:
         assert host.links == []
 
     async def test_a_socket_is_closed_whose_greeting_is_cancelled_before_it_began(
-        self, network: TcpNetwork, host: Host, member: Member
+        self, network: TcpNetwork, host: Host, member: RaftMember
     ) -> None:
         """A task that is cancelled before its first step runs none of its own handlers."""
         sockets: list[socket.socket] = []
@@ -219,7 +219,7 @@ class TestAccepting:
         assert not network._securing
 
     async def test_what_one_side_says_the_other_hears_until_it_ends(
-        self, network: TcpNetwork, host: Host, member: Member
+        self, network: TcpNetwork, host: Host, member: RaftMember
     ) -> None:
         await network.listen(member, host)
         await network.dial(member, host)
@@ -233,7 +233,7 @@ class TestAccepting:
 
 class TestConnecting:
     async def test_a_name_is_resolved_anew_for_every_attempt(
-        self, network: TcpNetwork, host: Host, member: Member, monkeypatch: pytest.MonkeyPatch
+        self, network: TcpNetwork, host: Host, member: RaftMember, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """A member may have moved. pysyncobj alone remembers names, and resolves them while it ticks."""
         loop = asyncio.get_running_loop()
@@ -246,7 +246,7 @@ class TestConnecting:
             return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (next(addresses), port))]
 
         monkeypatch.setattr(loop, "getaddrinfo", getaddrinfo)
-        moved = Member("n1", f"n1.example:{member.port}")
+        moved = RaftMember("n1", f"n1.example:{member.port}")
         with pytest.raises(OSError, match=r"127\.0\.0\.2"):
             await network.dial(moved, host)
         await network.dial(moved, host)
@@ -263,7 +263,7 @@ class TestConnecting:
         monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", getaddrinfo)
         network._handshake_s = 0.01
         with pytest.raises(TimeoutError):
-            await network.dial(Member("n1", "n1.example:7301"), Host())
+            await network.dial(RaftMember("n1", "n1.example:7301"), Host())
 
 
 class TestNoPipe:
@@ -290,9 +290,9 @@ class NoPollerThatSubscribes(NoPoller):
 @pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="this machine has no IPv6")
 async def test_the_ipv6_wildcard_accepts_ipv4_too(network, host, member, monkeypatch):
     create = socket.create_server
-    own = Member("n1", f"[::]:{member.port}")
+    own = RaftMember("n1", f"[::]:{member.port}")
     # The test stays on loopback. Only a socket for both families can bind this address.
     monkeypatch.setattr(socket, "create_server", lambda _, **options: create(("::ffff:127.0.0.1", own.port), **options))
     await network.listen(own, host)
-    await network.dial(Member("n1", f"127.0.0.1:{own.port}"), host)
+    await network.dial(RaftMember("n1", f"127.0.0.1:{own.port}"), host)
     await eventually(lambda: len(host.links) == 2)

@@ -13,7 +13,7 @@ from garbagetruck.cluster.raft.errors import FoundedTwice
 from garbagetruck.cluster.raft.log import Entry
 from garbagetruck.cluster.raft.membership import Membership
 from garbagetruck.cluster.raft.network import Refusals
-from garbagetruck.cluster.raft.settings import Identity, Member
+from garbagetruck.cluster.raft.settings import Identity, RaftMember
 from garbagetruck.cluster.raft.storage import Storage
 from garbagetruck.cluster.raft.tls import PeerNames
 from tests.unit.raft.links import NOBODY, FakeLink, VirtualTime
@@ -30,7 +30,7 @@ class Node:
         self.node_id = node_id
         self.disk_id = disk or f"disk-{node_id}"
         identity = Identity("c", node_id, self.disk_id)
-        members = [Member(each, f"127.0.0.1:{7300 + int(each[1:])}") for each in (*TRIO, "n4")]
+        members = [RaftMember(each, f"127.0.0.1:{7300 + int(each[1:])}") for each in (*TRIO, "n4")]
         self.membership = Membership(identity, members, founders, Storage(folder / self.disk_id, REAL_DISK))
         self.membership.origin.begin(at_first=True)
         self.admission = self.membership.admission(frozenset({*TRIO, "n4"}) - {node_id}, 3)

@@ -13,11 +13,11 @@ from garbagetruck.cluster.raft.errors import NotLeader
 from garbagetruck.cluster.raft.exchange import Confirm, Confirmed, HandOff, Request, Transfer, Transferred
 from garbagetruck.cluster.raft.log import Confirmation, LogStatus, Role
 from garbagetruck.cluster.raft.replica import Replica
-from garbagetruck.cluster.raft.settings import Identity, Member
+from garbagetruck.cluster.raft.settings import Identity, RaftMember
 from tests.support.waiting import eventually
 from tests.unit.raft.stage import SETTINGS
 
-MEMBERS = [Member(f"n{i}", f"127.0.0.1:{7300 + i}") for i in (1, 2, 3)]
+MEMBERS = [RaftMember(f"n{i}", f"127.0.0.1:{7300 + i}") for i in (1, 2, 3)]
 IDENTITY = Identity("c", "n1", "d")
 LEADING = LogStatus(Role.LEADER, 4, "n1", 9, 9, 9, frozenset({"n2", "n3"}))
 

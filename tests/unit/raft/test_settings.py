@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from garbagetruck.cluster.raft.settings import Identity, Member, RaftSettings, check_members
+from garbagetruck.cluster.raft.settings import Identity, RaftMember, RaftSettings, check_members
 from garbagetruck.cluster.raft.tls import TlsFiles
 
 SETTINGS = RaftSettings()
@@ -45,17 +45,17 @@ def test_a_setting_out_of_bounds_is_named_with_its_value_and_the_bound(fields: d
 
 @pytest.mark.parametrize("address", ["127.0.0.1:7301", "localhost:7301", "[::1]:7301", "127.1.2.3:1"])
 def test_a_loopback_address_is_taken(address: str) -> None:
-    assert Member("n1", address).port in {7301, 1}
+    assert RaftMember("n1", address).port in {7301, 1}
 
 
 def test_localhost_is_not_resolved() -> None:
-    assert Member("n1", "localhost:7301").host == "127.0.0.1"
-    assert Member("n1", "[::1]:7301").host == "::1"
+    assert RaftMember("n1", "localhost:7301").host == "127.0.0.1"
+    assert RaftMember("n1", "[::1]:7301").host == "::1"
 
 
 @pytest.mark.parametrize("address", ["10.0.0.7:7301", "0.0.0.0:7301", "[::]:7301", "192.168.1.1:7301", "n1.example:1"])
 def test_whatever_is_not_loopback_needs_tls_or_insecure_plaintext(address: str) -> None:
-    identity, members = Identity("c", "n2", "d"), [Member("n1", "127.0.0.1:7301"), Member("n2", address)]
+    identity, members = Identity("c", "n2", "d"), [RaftMember("n1", "127.0.0.1:7301"), RaftMember("n2", address)]
     with pytest.raises(
         ValueError, match=r"raft address of n2: .* is not on the loopback interface.*`garbagetruck tls init`"
     ):
@@ -69,37 +69,39 @@ def test_whatever_is_not_loopback_needs_tls_or_insecure_plaintext(address: str) 
 
 def test_where_another_says_that_it_is_keeps_no_node_from_starting() -> None:
     """One member's record would otherwise stop every node at its next start."""
-    check_members(Identity("c", "n1", "d"), [Member("n1", "127.0.0.1:7301"), Member("n2", "10.0.0.7:7301")], SETTINGS)
+    check_members(
+        Identity("c", "n1", "d"), [RaftMember("n1", "127.0.0.1:7301"), RaftMember("n2", "10.0.0.7:7301")], SETTINGS
+    )
 
 
 @pytest.mark.parametrize("address", ["", "7301", "127.0.0.1", "127.0.0.1:", "127.0.0.1:x", ":7301", "127.0.0.1:-1"])
 def test_what_is_no_address_is_refused(address: str) -> None:
     with pytest.raises(ValueError, match=r"is not HOST:PORT"):
-        Member("n1", address)
+        RaftMember("n1", address)
 
 
 @pytest.mark.parametrize("host", ["10.0.0..4", f"{'x' * 64}.example", "."])
 def test_what_no_host_can_be_named_is_refused(host: str) -> None:
     """Its look-up raises no OSError, so a node that dialled it would exit, and again at each start."""
     with pytest.raises(ValueError, match="is not a valid host name"):
-        Member("n1", f"{host}:7301")
+        RaftMember("n1", f"{host}:7301")
 
 
 @pytest.mark.parametrize("port", [0, 65_536])
 def test_a_port_out_of_range_is_refused(port: int) -> None:
     with pytest.raises(ValueError, match="is not between 1 and 65535"):
-        Member("n1", f"127.0.0.1:{port}")
+        RaftMember("n1", f"127.0.0.1:{port}")
 
 
 def test_members_that_are_no_cluster_are_refused() -> None:
     identity = Identity("c", "n1", "d")
-    one, two = Member("n1", "127.0.0.1:7301"), Member("n2", "127.0.0.1:7302")
+    one, two = RaftMember("n1", "127.0.0.1:7301"), RaftMember("n2", "127.0.0.1:7302")
     check_members(identity, [one, two], SETTINGS)
     with pytest.raises(ValueError, match="name a node twice"):
-        check_members(identity, [one, two, Member("n2", "127.0.0.1:7303")], SETTINGS)
+        check_members(identity, [one, two, RaftMember("n2", "127.0.0.1:7303")], SETTINGS)
     with pytest.raises(ValueError, match="share an address"):
-        check_members(identity, [one, Member("n2", "localhost:7301")], SETTINGS)
+        check_members(identity, [one, RaftMember("n2", "localhost:7301")], SETTINGS)
     with pytest.raises(ValueError, match="do not include this node"):
         check_members(identity, [two], SETTINGS)
     with pytest.raises(ValueError, match="node id of a Raft member is empty"):
-        Member("", "127.0.0.1:7301")
+        RaftMember("", "127.0.0.1:7301")

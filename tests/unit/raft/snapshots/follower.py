@@ -20,7 +20,7 @@ from garbagetruck.cluster.raft import wire
 from garbagetruck.cluster.raft.exchange import HandOff, SnapshotDue
 from garbagetruck.cluster.raft.log import Entry
 from garbagetruck.cluster.raft.replica import Engine
-from garbagetruck.cluster.raft.settings import Identity, Member, RaftSettings
+from garbagetruck.cluster.raft.settings import Identity, RaftMember, RaftSettings
 from garbagetruck.cluster.raft.snapshots.format import Capture, SnapshotHeader, Snapshots
 from garbagetruck.cluster.raft.snapshots.store import SnapshotStore, name_of
 from garbagetruck.cluster.raft.snapshots.taking import write_capture
@@ -30,7 +30,7 @@ from tests.unit.raft.links import FakeLink, VirtualTime
 
 SETTINGS = replace(RaftSettings(), snapshot_entries=8, segment_bytes=64 * 1024)
 IDENTITY = Identity("c", "n1", "disk-n1")
-MEMBERS = {each: Member(each, f"127.0.0.1:{port}") for port, each in enumerate(("n1", "n2", "n3"), 1)}
+MEMBERS = {each: RaftMember(each, f"127.0.0.1:{port}") for port, each in enumerate(("n1", "n2", "n3"), 1)}
 LEADER, TERM = "n2", 1
 FOLDER = Path("/node")
 
