@@ -6,7 +6,7 @@ from typing_extensions import override
 
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.processes.cluster import Cluster
-from garbagetruck.chaos.processes.wires import StorageLink, all_but, between, context
+from garbagetruck.chaos.processes.node_proxies import StorageLink, all_but, between, context
 
 
 class Partition(Fault):

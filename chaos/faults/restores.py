@@ -8,7 +8,7 @@ from typing_extensions import override
 from garbagetruck.chaos.faults.databases import DatabaseFault
 from garbagetruck.chaos.processes.cluster import Cluster
 from garbagetruck.chaos.processes.database import Database
-from garbagetruck.chaos.processes.elsewhere import RestoredCluster
+from garbagetruck.chaos.processes.restored_node import RestoredCluster
 
 FOLLOWED = "it was restored elsewhere"
 

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from garbagetruck.chaos.mutants.mutant import in_cluster, mutant
 from garbagetruck.chaos.mutants.patch import Patch
-from garbagetruck.chaos.mutants.strays import let_proposals_stray
+from garbagetruck.chaos.mutants.stale_proposals import let_proposals_stray
 from garbagetruck.chaos.simulator.store import ObjectStore
 from garbagetruck.cluster.backup.archiving.service import StorageService
 from garbagetruck.cluster.cleanup.breaker import FailureWatch

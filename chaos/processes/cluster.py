@@ -24,11 +24,11 @@ from garbagetruck.chaos.processes.access import Access, with_token
 from garbagetruck.chaos.processes.cgroup import remove_cgroup
 from garbagetruck.chaos.processes.database import Database, DatabaseFailed
 from garbagetruck.chaos.processes.network import Network
+from garbagetruck.chaos.processes.node_proxies import ConnectionKind
 from garbagetruck.chaos.processes.orders import Orders, command_of, orders_of
 from garbagetruck.chaos.processes.proc import tail_of
 from garbagetruck.chaos.processes.settings import Settings, reconfigure
 from garbagetruck.chaos.processes.vault import Vault
-from garbagetruck.chaos.processes.wires import ConnectionKind
 from garbagetruck.client.connection.endpoints import CHANNEL_OPTIONS, Stubs
 from garbagetruck.cluster.local import layout
 from garbagetruck.cluster.local.ports import free_base_port

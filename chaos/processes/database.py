@@ -17,9 +17,9 @@ from typing import Any, Self
 
 from garbagetruck.chaos.processes import proc
 from garbagetruck.chaos.processes.database_process import resume
+from garbagetruck.chaos.processes.node_proxies import HOST
 from garbagetruck.chaos.processes.proxy import Wire
 from garbagetruck.chaos.processes.small_disk import SmallDisk
-from garbagetruck.chaos.processes.wires import HOST
 from garbagetruck.storage.postgres.settings import PostgresSettings
 from garbagetruck.storage.protocol import Storage
 

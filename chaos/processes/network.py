@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from garbagetruck.chaos.processes.wires import ConnectionKind, StorageLink
+from garbagetruck.chaos.processes.node_proxies import ConnectionKind, StorageLink
 
 CARRIER = ("-m", "garbagetruck.chaos.processes.proxy_process")
 

@@ -14,7 +14,7 @@ from typing import Any
 
 import uvloop
 
-from garbagetruck.chaos.processes.wires import ConnectionKind, NodeProxies
+from garbagetruck.chaos.processes.node_proxies import ConnectionKind, NodeProxies
 
 
 async def carry() -> None:

@@ -8,7 +8,7 @@ import tomlkit
 
 from garbagetruck.chaos.processes import vault_handler
 from garbagetruck.chaos.processes.network import Network
-from garbagetruck.chaos.processes.wires import ConnectionKind
+from garbagetruck.chaos.processes.node_proxies import ConnectionKind
 from garbagetruck.cluster.local import layout
 from garbagetruck.cluster.raft.settings import RaftSettings
 

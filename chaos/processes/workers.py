@@ -11,9 +11,9 @@ from pathlib import Path
 from garbagetruck.base.addresses import split_address
 from garbagetruck.chaos.processes import proc
 from garbagetruck.chaos.processes.cluster import LOG_LINES, POLL_S, READY_TIMEOUT_S, Cluster, ClusterFailed
+from garbagetruck.chaos.processes.node_proxies import HOST
 from garbagetruck.chaos.processes.orders import Orders
 from garbagetruck.chaos.processes.proxy import Wire
-from garbagetruck.chaos.processes.wires import HOST
 from garbagetruck.chaos.processes.worker import PROXIES, READY
 
 _BEGINNING = "import sys; from garbagetruck.chaos.processes import worker; "

@@ -12,7 +12,7 @@ from garbagetruck.chaos.faults.databases import DatabaseCutOff
 from garbagetruck.chaos.faults.processes import Kill
 from garbagetruck.chaos.faults.restores import FOLLOWED, RestoredElsewhere
 from garbagetruck.chaos.history import Attempt
-from garbagetruck.chaos.processes import elsewhere, operating
+from garbagetruck.chaos.processes import operating, restored_node
 from garbagetruck.chaos.scenarios.catching_up import caught_up, keeps_the_password
 from garbagetruck.chaos.scenarios.scenario import scenario
 from garbagetruck.chaos.stage import Stage
@@ -60,7 +60,7 @@ async def _restored_beside(stage: Stage, ttl_ms: int, *, cut_off: bool) -> None:
             await away.enter_async_context(stage.under(DatabaseCutOff(noticed=True), recovers=False))
         async with stage.under(restored, recovers=False), asyncio.TaskGroup() as moved:
             assert restored.elsewhere is not None, "it was injected"
-            context = replace(stage.caller.context, nodes={elsewhere.ID: restored.elsewhere.stubs})
+            context = replace(stage.caller.context, nodes={restored_node.ID: restored.elsewhere.stubs})
             holding = moved.create_task(holders.hold(RecordingCaller("moved", context, stage.random), ttl_ms))
             await away.aclose()
             await _old_one_deletes_nothing(stage, keys)

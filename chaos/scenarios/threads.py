@@ -3,7 +3,7 @@
 from garbagetruck.chaos.faults.threads import Stall
 from garbagetruck.chaos.processes.settings import CALM
 from garbagetruck.chaos.processes.threads import MAIN_LOOP, RAFT_THREAD
-from garbagetruck.chaos.scenarios.absences import LONGER_THAN_EVERY_TTL_S
+from garbagetruck.chaos.scenarios.node_outages import LONGER_THAN_EVERY_TTL_S
 from garbagetruck.chaos.scenarios.scenario import scenario
 from garbagetruck.chaos.stage import Stage
 

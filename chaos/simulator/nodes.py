@@ -15,7 +15,7 @@ from garbagetruck.chaos.simulator.addresses import HostBook
 from garbagetruck.chaos.simulator.network import Network
 from garbagetruck.chaos.simulator.raft.host import Host
 from garbagetruck.chaos.simulator.raft.node import CLUSTER_ID, Cluster, RaftNode, SimulatedReplica
-from garbagetruck.chaos.simulator.raft.wires import WireNetwork
+from garbagetruck.chaos.simulator.raft.tcp import WireNetwork
 from garbagetruck.chaos.simulator.remote_storage import RemoteStorage
 from garbagetruck.chaos.simulator.settings import TUNING, DrawnSettings
 from garbagetruck.chaos.simulator.store import STORE, ObjectStore, StoreHandler

@@ -16,7 +16,7 @@ from garbagetruck.chaos.simulator.raft.electorate import VoterView
 from garbagetruck.chaos.simulator.raft.host import DRIFT_PPM_MAX, Host
 from garbagetruck.chaos.simulator.raft.node import CLUSTER_ID, Cluster
 from garbagetruck.chaos.simulator.raft.oracle import RaftOracle
-from garbagetruck.chaos.simulator.raft.wires import SimulatedTcp
+from garbagetruck.chaos.simulator.raft.tcp import SimulatedTcp
 from garbagetruck.chaos.simulator.result import Result, RunOutcome
 from garbagetruck.chaos.simulator.rpc import Port
 from garbagetruck.chaos.simulator.services import CLIENTS, SHARES, Services

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.history import Attempt, Outcome
+from garbagetruck.chaos.workload.batch_renewals import Renewed, renew_batch, stream
 from garbagetruck.chaos.workload.caller import RecordingCaller, RunContext
-from garbagetruck.chaos.workload.many import Renewed, renew_batch, stream
 from garbagetruck.chaos.workload.object_folder import ObjectFolder
 from garbagetruck.v1 import cleanup_spec_pb2
 

@@ -25,7 +25,7 @@ from garbagetruck.cli.arguments.flags import (
     positive_duration_ms,
     read_labels,
 )
-from garbagetruck.cli.arguments.hosting import Hosting
+from garbagetruck.cli.arguments.host_root import Hosting
 from garbagetruck.cli.calling import across_namespaces, as_sign_of_life, call, print_listing
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import shapes

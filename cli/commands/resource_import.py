@@ -11,7 +11,7 @@ import typer
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.reading import TextError
 from garbagetruck.cli.arguments.flags import Invocation, Root, command, duration
-from garbagetruck.cli.arguments.hosting import Hosting
+from garbagetruck.cli.arguments.host_root import Hosting
 from garbagetruck.cli.calling import as_sign_of_life, call
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.importing.importer import Importer, ImportReport

@@ -21,7 +21,7 @@ from typing import TypeVar
 from garbagetruck.base.batching import batched
 from garbagetruck.base.plurals import counted
 from garbagetruck.cli.arguments.cleanups import cleanups_in
-from garbagetruck.cli.arguments.hosting import Hosting
+from garbagetruck.cli.arguments.host_root import Hosting
 from garbagetruck.cli.calling import PAGE_ITEMS_MAX, together
 from garbagetruck.cli.exits import UsageError
 from garbagetruck.cli.importing.lines import BadLine, ImportLine

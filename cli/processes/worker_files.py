@@ -15,7 +15,7 @@ from garbagetruck.client import Task
 from garbagetruck.cluster.handlers.blocking import GatheredCalls
 from garbagetruck.cluster.handlers.file import FileHandler, file_handlers
 from garbagetruck.cluster.handlers.file.handler import PURGE_FAILED
-from garbagetruck.cluster.handlers.file.host import HostRoot
+from garbagetruck.cluster.handlers.file.worker_root import HostRoot
 from garbagetruck.cluster.handlers.interface import (
     CleanupCall,
     CleanupResult,

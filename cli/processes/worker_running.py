@@ -20,7 +20,7 @@ from garbagetruck.client import Task, Truck
 from garbagetruck.client.errors import InvalidArgument
 
 if TYPE_CHECKING:
-    from garbagetruck.cluster.handlers.file.host import HostRoot
+    from garbagetruck.cluster.handlers.file.worker_root import HostRoot
 
 ROOT_CHECK_S = 1.0
 ARGUMENTS = {"handler": "NAME", "host": "--root"}
@@ -30,7 +30,7 @@ Check = Callable[[], Awaitable[HostError | None]]
 
 
 def open_root(folder: str, handler: str) -> "HostRoot":
-    from garbagetruck.cluster.handlers.file.host import HostRoot
+    from garbagetruck.cluster.handlers.file.worker_root import HostRoot
 
     root = HostRoot(os.path.realpath(folder), handler)
     root.open()

@@ -12,7 +12,7 @@ from itertools import islice
 from typing import TypeVar
 
 from garbagetruck.base.batching import batched
-from garbagetruck.cli.arguments.hosting import Hosting
+from garbagetruck.cli.arguments.host_root import Hosting
 from garbagetruck.cli.importing.lines import RESOURCE_BYTES_MAX
 from garbagetruck.cli.listings import Pattern, Row, Template
 from garbagetruck.cli.listings.template import NAME_WORDS

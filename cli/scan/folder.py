@@ -17,7 +17,7 @@ from garbagetruck.cli.listings import Row
 from garbagetruck.cli.output.advice import quoted
 from garbagetruck.cli.scan.inventory import EVERYTHING, OUTSIDE, RESERVED_PREFIX, folders_above
 from garbagetruck.cli.scan.stores import LINK, ScanError, Skipped, Store
-from garbagetruck.cluster.handlers.file.neighbours import MARKER_PREFIX, digest_of, hosts_above, markers_above
+from garbagetruck.cluster.handlers.file.markers import MARKER_PREFIX, digest_of, hosts_above, markers_above
 
 FOLDERS_CACHED_MAX = 10_000
 

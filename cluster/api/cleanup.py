@@ -8,9 +8,9 @@ from msgspec.structs import replace
 from garbagetruck.base.targets import searchable, touches
 from garbagetruck.cluster.access.grants import OPERATE
 from garbagetruck.cluster.api import errors, pages, translate
-from garbagetruck.cluster.api.absences import MissingHandlers, find_absences
 from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, Call, require
 from garbagetruck.cluster.api.lease import item_request_id
+from garbagetruck.cluster.api.missing_handlers import MissingHandlers, find_missing_handlers
 from garbagetruck.cluster.api.translate import OUTCOMES
 from garbagetruck.cluster.gateway import ReadView
 from garbagetruck.cluster.machine.model import (
@@ -56,7 +56,7 @@ async def list_cleanups(call: Call, request: cleanup_pb2.ListCleanupsRequest) ->
     _check_filters(request, states)
     namespace_or_all(request)
     await call.require_namespace()
-    absences = await find_absences(call)
+    missing = await find_missing_handlers(call)
     view = await call.read_in_turn(request.consistency)
     since_ms = 0
     if ResourceState.CLEANED in states:
@@ -66,7 +66,7 @@ async def list_cleanups(call: Call, request: cleanup_pb2.ListCleanupsRequest) ->
         found = _pending_page(call, request, view, states, after, size)
         cleanups, after = pages.fit(
             found.items,
-            lambda each: _pending(call, view, absences, each),
+            lambda each: _pending(call, view, missing, each),
             lambda each: each.generation,
             found.next_after,
         )
@@ -81,7 +81,7 @@ async def list_cleanups(call: Call, request: cleanup_pb2.ListCleanupsRequest) ->
 async def get_cleanup(call: Call, request: cleanup_pb2.GetCleanupRequest) -> cleanup_pb2.GetCleanupResponse:
     require("resource", request.resource)
     await call.require_namespace()
-    absences = await find_absences(call)
+    missing = await find_missing_handlers(call)
     view = await call.read(request.consistency)
     resource = view.machine.resource(call.namespace, request.resource)
     if not isinstance(resource, Resource):
@@ -96,7 +96,7 @@ async def get_cleanup(call: Call, request: cleanup_pb2.GetCleanupRequest) -> cle
         why = "has no cleanup" if resource.cleanup is None else f"is {resource.state}"
         why = f"became permanent: {kept_by!r} kept it" if kept_by else why
         raise errors.of_reason("CLEANUP_NOT_FOUND", f"resource {resource.name!r} {why}", field="resource")
-    return cleanup_pb2.GetCleanupResponse(cleanup=_pending(call, view, absences, resource))
+    return cleanup_pb2.GetCleanupResponse(cleanup=_pending(call, view, missing, resource))
 
 
 async def retry(call: Call, request: cleanup_pb2.RetryRequest) -> cleanup_pb2.RetryResponse:
@@ -226,7 +226,7 @@ async def preview(call: Call, request: cleanup_pb2.PreviewRequest) -> cleanup_pb
     after = pages.page_after(request, request.page_token)
     errors.require_range("within_ms", request.within_ms, YEAR_MS, ", a year")
     await call.require_namespace()
-    absences = await find_absences(call)
+    missing = await find_missing_handlers(call)
     view = await call.read_in_turn(request.consistency)
     machine, until_ms = view.machine, view.clock_ms + request.within_ms
 
@@ -237,7 +237,7 @@ async def preview(call: Call, request: cleanup_pb2.PreviewRequest) -> cleanup_pb
     page = machine.resources(ResourceFilter(call.namespace, states=tuple(LISTED_STATES)), after, size, is_coming)
     cleanups, after = pages.fit(
         page.items,
-        lambda resource: _coming(view, absences, resource, until_ms),
+        lambda resource: _coming(view, missing, resource, until_ms),
         lambda resource: resource.generation,
         page.next_after,
     )
@@ -264,8 +264,8 @@ def _pending_page(
     )
 
 
-def _pending(call: Call, view: ReadView, absences: MissingHandlers, resource: Resource) -> cleanup_pb2.Cleanup:
-    message = translate.cleanup_message(resource, view.machine, _obstacle(view, absences, resource), view.clock_ms)
+def _pending(call: Call, view: ReadView, missing: MissingHandlers, resource: Resource) -> cleanup_pb2.Cleanup:
+    message = translate.cleanup_message(resource, view.machine, _obstacle(view, missing, resource), view.clock_ms)
     if resource.cleanup is not None and resource.last_error:
         target = _present_target(call, resource.cleanup)
         message.new_target = "" if target == resource.cleanup.target else target
@@ -288,26 +288,26 @@ async def _wrong_targets(call: Call, operations: Sequence[SettleCleanup]) -> dic
     return refusals
 
 
-def _coming(view: ReadView, absences: MissingHandlers, resource: Resource, until_ms: int) -> cleanup_pb2.Cleanup:
+def _coming(view: ReadView, missing: MissingHandlers, resource: Resource, until_ms: int) -> cleanup_pb2.Cleanup:
     """A row of a preview. Temporary obstacles, such as a quarantine, postpone its due time."""
     message = translate.cleanup_message(
-        resource, view.machine, _held_back(view, absences, resource, until_ms), view.clock_ms
+        resource, view.machine, _held_back(view, missing, resource, until_ms), view.clock_ms
     )
     postponed_ms = view.machine.postponed_ms(resource, until_ms)
     message.due_in_ms = max(message.due_in_ms, postponed_ms - view.clock_ms)
     return message
 
 
-def _obstacle(view: ReadView, absences: MissingHandlers, resource: Resource) -> Obstacle | None:
+def _obstacle(view: ReadView, missing: MissingHandlers, resource: Resource) -> Obstacle | None:
     """What keeps a cleanup from being claimed when its time has come."""
     is_blocked = resource.state is ResourceState.ORPHANED and 0 < resource.due_ms <= view.machine.clock_ms
     if resource.state is not ResourceState.DUE and not is_blocked:
         return None
-    return _held_back(view, absences, resource, max(view.clock_ms, resource.due_ms))
+    return _held_back(view, missing, resource, max(view.clock_ms, resource.due_ms))
 
 
-def _held_back(view: ReadView, absences: MissingHandlers, resource: Resource, until_ms: int) -> Obstacle | None:
-    return view.machine.held_back(resource, until_ms) or absences.obstacle(resource)
+def _held_back(view: ReadView, missing: MissingHandlers, resource: Resource, until_ms: int) -> Obstacle | None:
+    return view.machine.held_back(resource, until_ms) or missing.obstacle(resource)
 
 
 def namespace_or_all(

@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from garbagetruck.cluster.access.grants import OPERATE
 from garbagetruck.cluster.api import errors, pages, translate
-from garbagetruck.cluster.api.absences import find_absences
 from garbagetruck.cluster.api.call import Call, require
+from garbagetruck.cluster.api.missing_handlers import find_missing_handlers
 from garbagetruck.cluster.api.translate import story_message
 from garbagetruck.cluster.gateway import ReadView
 from garbagetruck.cluster.machine.model import REFUSAL_HOLDS, TOKEN_LIMIT, Resource, ResourceState
@@ -107,7 +107,7 @@ async def explain(call: Call, request: resource_pb2.ExplainRequest) -> resource_
     require("resource", request.resource)
     errors.require_range("generation", request.generation, TOKEN_LIMIT)
     await call.require_namespace()
-    absences = await find_absences(call)
+    missing_handlers = await find_missing_handlers(call)
     view = await call.read_in_turn(request.consistency)
     told = view.machine.story(call.namespace, request.resource, view.clock_ms)
     if told is None:
@@ -122,7 +122,7 @@ async def explain(call: Call, request: resource_pb2.ExplainRequest) -> resource_
             field="generation",
         )
     if isinstance(told.record, Resource) and told.record.state in WAITING_STATES:
-        missing = absences.obstacle(told.record)
+        missing = missing_handlers.obstacle(told.record)
         if missing is not None:
             told = dataclasses.replace(told, obstacles=(*told.obstacles, missing))
     return story_message(told, view.machine, view.clock_ms)

@@ -27,8 +27,8 @@ import structlog
 from garbagetruck.base.units import NS_PER_S
 from garbagetruck.cluster.cleanup.attempt import Attempt, AttemptContext, Next
 from garbagetruck.cluster.cleanup.breaker import FailureWatch
+from garbagetruck.cluster.cleanup.handler_list import HandlerList
 from garbagetruck.cluster.cleanup.ledger import Ledger, ProposalError
-from garbagetruck.cluster.cleanup.listing import HandlerList
 from garbagetruck.cluster.cleanup.meter import CleanupMeter, NullMeter
 from garbagetruck.cluster.cleanup.pipeline import Pipeline
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered

@@ -15,7 +15,6 @@ import msgspec
 from typing_extensions import override
 
 from garbagetruck.cluster.machine import (
-    adoption,
     brakes,
     cleanups,
     codec,
@@ -24,6 +23,7 @@ from garbagetruck.cluster.machine import (
     leases,
     lockouts,
     membership,
+    migrations,
     namespaces,
     operations,
     requests,
@@ -168,7 +168,7 @@ class Machine(Queries):
 def _apply_if_enabled(state: State, operation: Operation) -> Outcome:
     outcome = features.not_enabled(state.members.values(), state.level_used, operation) or _apply(state, operation)
     if not isinstance(outcome, Refused):
-        adoption.adopt(state, features.level_of(operation))
+        migrations.migrate(state, features.level_of(operation))
     return outcome
 
 

@@ -23,9 +23,9 @@ from garbagetruck.cluster.backup.archiving.archiver import (
     StorageConfirmation,
 )
 from garbagetruck.cluster.backup.archiving.history_reader import HistoryReader
-from garbagetruck.cluster.backup.archiving.opening import described
 from garbagetruck.cluster.backup.archiving.recorder import GAP_WAIT_S, Recorder
 from garbagetruck.cluster.backup.archiving.service import NodeSnapshots, SnapshotFiles, StorageService
+from garbagetruck.cluster.backup.storage_setup import described
 from garbagetruck.cluster.cleanup.adapters import NodeLedger, RegistryResolver, registry_of
 from garbagetruck.cluster.cleanup.executor import CleanupExecutor
 from garbagetruck.cluster.cleanup.reloading import HandlerReloader

@@ -25,7 +25,7 @@ from typing import Never, TypeVar
 
 import structlog
 
-from garbagetruck.cluster.backup.archiving.opening import StorageNotInstalled
+from garbagetruck.cluster.backup.storage_setup import StorageNotInstalled
 from garbagetruck.cluster.cleanup.adapters import problem_of
 from garbagetruck.cluster.cleanup.reloading import HandlerReloader
 from garbagetruck.cluster.config.loading import LoadedSettings

@@ -14,7 +14,7 @@ from garbagetruck.base.reading import FileError, read_pem
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.access.certificates import load_certificates
 from garbagetruck.cluster.access.grants import GrantsError, parse_grants, read_grants
-from garbagetruck.cluster.backup.archiving.opening import check_access, history_warnings
+from garbagetruck.cluster.backup.storage_setup import check_access, history_warnings
 from garbagetruck.cluster.cleanup.adapters import check_handlers
 from garbagetruck.cluster.config.checks import Problem, SettingsError, api_tls, postgres_settings, raft_settings
 from garbagetruck.cluster.config.loading import load_settings

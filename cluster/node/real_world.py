@@ -3,7 +3,7 @@
 import random
 import resource
 
-from garbagetruck.cluster.backup.archiving.opening import open_storage
+from garbagetruck.cluster.backup.storage_setup import open_storage
 from garbagetruck.cluster.cleanup.adapters import registry_of
 from garbagetruck.cluster.config.settings import NodeSettings
 from garbagetruck.cluster.fatal import OnFatal

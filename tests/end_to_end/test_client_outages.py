@@ -15,8 +15,8 @@ import pytest
 
 import garbagetruck
 from garbagetruck.chaos.processes.cluster import Cluster
+from garbagetruck.chaos.processes.node_proxies import between
 from garbagetruck.chaos.processes.settings import CALM
-from garbagetruck.chaos.processes.wires import between
 from garbagetruck.client import Brake
 from garbagetruck.cluster.access import issuing
 from tests.cluster_fixtures.local import LocalCluster

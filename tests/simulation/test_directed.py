@@ -4,7 +4,7 @@ import statistics
 
 import pytest
 
-from garbagetruck.chaos.mutants.strays import let_proposals_stray
+from garbagetruck.chaos.mutants.stale_proposals import let_proposals_stray
 from garbagetruck.chaos.mutants.table import MUTANTS
 from garbagetruck.chaos.mutants.trial import TrialOutcome, simulated_trial
 from garbagetruck.chaos.simulator.simulation import Simulation, simulate

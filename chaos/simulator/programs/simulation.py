@@ -26,7 +26,7 @@ from garbagetruck.chaos.simulator.raft.electorate import VoterView
 from garbagetruck.chaos.simulator.raft.host import Host
 from garbagetruck.chaos.simulator.raft.node import Cluster
 from garbagetruck.chaos.simulator.raft.oracle import RaftOracle
-from garbagetruck.chaos.simulator.raft.wires import SimulatedTcp
+from garbagetruck.chaos.simulator.raft.tcp import SimulatedTcp
 from garbagetruck.chaos.simulator.result import Result, RunOutcome
 from garbagetruck.chaos.simulator.settings import draw_settings
 from garbagetruck.chaos.simulator.store import ObjectStore

@@ -9,8 +9,8 @@ from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.chaos.simulator.disk import SimulatedDisk
 from garbagetruck.chaos.simulator.raft.damage import Damage, damage
 from garbagetruck.chaos.simulator.raft.node import FOLDER, Cluster, RaftNode
+from garbagetruck.chaos.simulator.raft.tcp import End
 from garbagetruck.chaos.simulator.raft.threads import DiskSpeed
-from garbagetruck.chaos.simulator.raft.wires import End
 from garbagetruck.chaos.simulator.world import ProcessClock
 from garbagetruck.cluster.raft.errors import FoundedTwice, StorageRefused
 

@@ -17,6 +17,7 @@ from garbagetruck.chaos.simulator.disk import PowerLoss
 from garbagetruck.chaos.simulator.raft.electorate import VoterView
 from garbagetruck.chaos.simulator.raft.machine import MEMBERS_MARK, ChecksumMachine
 from garbagetruck.chaos.simulator.raft.oracle import RaftOracle
+from garbagetruck.chaos.simulator.raft.tcp import SimulatedTcp, WireNetwork
 from garbagetruck.chaos.simulator.raft.threads import (
     DiskExecutor,
     HandOffDelay,
@@ -25,7 +26,6 @@ from garbagetruck.chaos.simulator.raft.threads import (
     WriterThread,
     as_thread,
 )
-from garbagetruck.chaos.simulator.raft.wires import SimulatedTcp, WireNetwork
 from garbagetruck.chaos.simulator.world import RandomStream, World
 from garbagetruck.cluster.raft.errors import (
     ChangeRefused,

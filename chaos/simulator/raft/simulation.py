@@ -12,7 +12,7 @@ from garbagetruck.chaos.simulator.raft.node import Cluster, RaftNode
 from garbagetruck.chaos.simulator.raft.operator import NAMES, Latecomer, Operator
 from garbagetruck.chaos.simulator.raft.oracle import RaftOracle
 from garbagetruck.chaos.simulator.raft.refounding import Refounding
-from garbagetruck.chaos.simulator.raft.wires import SimulatedTcp
+from garbagetruck.chaos.simulator.raft.tcp import SimulatedTcp
 from garbagetruck.chaos.simulator.result import Result, RunOutcome
 from garbagetruck.chaos.simulator.world import World
 from garbagetruck.cluster.raft.pysyncobj import virtual_time

@@ -20,7 +20,6 @@ from pathlib import Path
 from random import Random, SystemRandom
 from typing import Any, Generic, TypeVar
 
-from garbagetruck.cluster.backup.archiving.opening import StorageNotInstalled, described, open_storage
 from garbagetruck.cluster.backup.recovery.errors import (
     NothingToRestore,
     RecoveryError,
@@ -45,6 +44,7 @@ from garbagetruck.cluster.backup.recovery.sources import (
     skips_of,
     without_collector,
 )
+from garbagetruck.cluster.backup.storage_setup import StorageNotInstalled, described, open_storage
 from garbagetruck.cluster.config.settings import NodeSettings, StorageSection
 from garbagetruck.cluster.machine import features, restoring
 from garbagetruck.cluster.machine.features import Features

@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import BinaryIO, TypeVar
 
 from garbagetruck.base.files import PRIVATE, replacing
-from garbagetruck.cluster.backup.archiving.opening import described
 from garbagetruck.cluster.backup.recovery.errors import NothingToRestore, RecoveryError, SourceDamaged
 from garbagetruck.cluster.backup.recovery.restore import opened, section_of
 from garbagetruck.cluster.backup.recovery.sources import without_collector
+from garbagetruck.cluster.backup.storage_setup import described
 from garbagetruck.cluster.config.settings import StorageSection
 from garbagetruck.cluster.machine.queries import Queries
 from garbagetruck.cluster.raft.disk import READ_ONLY_DISK

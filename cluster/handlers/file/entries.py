@@ -13,7 +13,7 @@ from pathlib import Path
 
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
 from garbagetruck.cluster.handlers.file.fence import LOCK_NAME, FenceBusyError
-from garbagetruck.cluster.handlers.file.places import Root, locate
+from garbagetruck.cluster.handlers.file.paths import Root, locate
 from garbagetruck.cluster.handlers.file.trash import (
     NAME,
     PURGING,

@@ -29,7 +29,7 @@ from garbagetruck.cluster.handlers.batches import BatchHandler, OnAnswer, separa
 from garbagetruck.cluster.handlers.blocking import CALLS_PER_HOP_MAX, GatheredCalls, Inbox, ResultT, RunBlocking
 from garbagetruck.cluster.handlers.file.batch import Batch
 from garbagetruck.cluster.handlers.file.fence import Fence, FenceBusyError
-from garbagetruck.cluster.handlers.file.places import SCHEME, Place, Root, locate
+from garbagetruck.cluster.handlers.file.paths import SCHEME, Place, Root, locate
 from garbagetruck.cluster.handlers.file.purging import CLOCK_EVERY_S, Purger
 from garbagetruck.cluster.handlers.file.removal import Removal, is_of_target, observe
 from garbagetruck.cluster.handlers.file.roots import (

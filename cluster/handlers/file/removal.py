@@ -37,7 +37,7 @@ from typing import NoReturn
 from garbagetruck.cluster.handlers import RESERVED_PREFIX, STOPPED, AttemptError, changed
 from garbagetruck.cluster.handlers.file.batch import Batch
 from garbagetruck.cluster.handlers.file.fence import Fence, FenceTable, FenceUnusableError, OvertakenError
-from garbagetruck.cluster.handlers.file.places import Place
+from garbagetruck.cluster.handlers.file.paths import Place
 from garbagetruck.cluster.handlers.file.purging import Purger, wall_ms
 from garbagetruck.cluster.handlers.file.roots import mount_within
 from garbagetruck.cluster.handlers.file.trash import (

@@ -22,8 +22,8 @@ from pathlib import Path
 
 from garbagetruck.base.hosts import HOST_FILE
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
-from garbagetruck.cluster.handlers.file.neighbours import MARKER_PREFIX, conflict, digest_of, hosts_above, marks_below
-from garbagetruck.cluster.handlers.file.places import Root
+from garbagetruck.cluster.handlers.file.markers import MARKER_PREFIX, conflict, digest_of, hosts_above, marks_below
+from garbagetruck.cluster.handlers.file.paths import Root
 from garbagetruck.cluster.handlers.file.walk import RootIdentity, closing, identify_root, look
 
 FSTAB = "/etc/fstab"

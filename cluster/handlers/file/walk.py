@@ -24,7 +24,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Self
 
-from garbagetruck.cluster.handlers.file.places import Root
+from garbagetruck.cluster.handlers.file.paths import Root
 from garbagetruck.cluster.handlers.interface import ObservationError
 
 # -- System calls that Python lacks ------------------------------------------------------------------------------------

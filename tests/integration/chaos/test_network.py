@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from garbagetruck.chaos.processes.network import Network, NetworkFailed
-from garbagetruck.chaos.processes.wires import ConnectionKind
+from garbagetruck.chaos.processes.node_proxies import ConnectionKind
 
 HOST = "127.0.0.1"
 TIMEOUT_S = 60.0

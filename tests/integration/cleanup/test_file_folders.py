@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from garbagetruck.cluster.handlers.file import FileHandler, walk
-from garbagetruck.cluster.handlers.file.places import Place, Root
+from garbagetruck.cluster.handlers.file.paths import Place, Root
 from garbagetruck.cluster.handlers.file.removal import observe
 from garbagetruck.cluster.handlers.file.walk import Folders, identify_root
 from garbagetruck.cluster.handlers.interface import ABSENT, CleanupResult

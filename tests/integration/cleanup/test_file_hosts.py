@@ -12,9 +12,9 @@ from garbagetruck.base.hosts import HOST_FILE, HostError
 from garbagetruck.cli.processes.worker_files import file_cleaner
 from garbagetruck.client import Task
 from garbagetruck.cluster.cleanup.adapters import check_handlers
-from garbagetruck.cluster.handlers.file import neighbours
-from garbagetruck.cluster.handlers.file.host import HANDLER_FILE, HostRoot
+from garbagetruck.cluster.handlers.file import markers
 from garbagetruck.cluster.handlers.file.removal import STAMP
+from garbagetruck.cluster.handlers.file.worker_root import HANDLER_FILE, HostRoot
 from garbagetruck.v1.worker_pb2 import TaskOutcome
 from tests.integration.cleanup.calls import wait_for_a_new_timestamp
 from tests.support.file_roots import node, settings_of
@@ -96,7 +96,7 @@ async def test_a_node_with_another_path_to_the_root_is_found(tmp_path, disk):
 
 
 async def test_a_root_of_any_size_is_found_from_within(tmp_path, disk, monkeypatch):
-    monkeypatch.setattr(neighbours, "ENTRIES_MAX", 0)
+    monkeypatch.setattr(markers, "ENTRIES_MAX", 0)
     async with node(tmp_path / "n1", disk / "a"):
         with pytest.raises(HostError, match="lies within the node's root"):
             serving(disk / "a/b")

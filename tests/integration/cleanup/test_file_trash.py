@@ -21,8 +21,8 @@ from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.file import file_handlers, purging, removal, trash, walk
 from garbagetruck.cluster.handlers.file import handler as handler_module
 from garbagetruck.cluster.handlers.file.entries import TrashError, root_trash
-from garbagetruck.cluster.handlers.file.host import HostRoot
 from garbagetruck.cluster.handlers.file.purging import Purger
+from garbagetruck.cluster.handlers.file.worker_root import HostRoot
 from garbagetruck.cluster.handlers.interface import CleanupResult, Keep, Verdict
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.v1 import worker_pb2

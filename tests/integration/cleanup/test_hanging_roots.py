@@ -13,7 +13,7 @@ import pytest
 from garbagetruck.cluster.handlers.blocking import HOPS_MAX, ResultT
 from garbagetruck.cluster.handlers.file import file_handlers, handler, removal
 from garbagetruck.cluster.handlers.file.fence import Fence
-from garbagetruck.cluster.handlers.file.places import Place
+from garbagetruck.cluster.handlers.file.paths import Place
 from garbagetruck.cluster.handlers.file.removal import observe
 from garbagetruck.cluster.handlers.file.walk import Folders, empty_tree
 from garbagetruck.cluster.handlers.interface import ABSENT, CleanupResult

@@ -9,9 +9,9 @@ import grpc.aio
 import pytest
 
 from garbagetruck.chaos.history import Attempt, History, Outcome
-from garbagetruck.chaos.workload import many
+from garbagetruck.chaos.workload import batch_renewals
+from garbagetruck.chaos.workload.batch_renewals import Renewed, Stream, renew_batch
 from garbagetruck.chaos.workload.caller import RecordingCaller, RunContext
-from garbagetruck.chaos.workload.many import Renewed, Stream, renew_batch
 from garbagetruck.v1 import error_pb2, lease_pb2
 
 LEASES = [Renewed("L", 1_000), Renewed("M", 1_000)]
@@ -75,6 +75,6 @@ async def test_a_batch_is_an_attempt_for_each_lease() -> None:
 async def test_what_a_stream_did_not_answer_is_unknown_unless_it_took_nothing(
     answers: list[Any], outcome: Outcome, reason: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(many, "ATTEMPT_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(batch_renewals, "ATTEMPT_TIMEOUT_S", 0.05)
     attempts = await Stream(caller_at(None), "n1", Call(*answers)).renew(LEASES)
     assert [(each.outcome, each.reason) for each in attempts] == [(outcome, reason)] * 2

@@ -9,7 +9,7 @@ import pytest
 from garbagetruck.chaos.history import History
 from garbagetruck.chaos.judge import doubts_of, violations_of
 from garbagetruck.chaos.processes.cluster import ClusterFailed
-from garbagetruck.chaos.scenarios import masses
+from garbagetruck.chaos.scenarios import mass_expiry
 from garbagetruck.chaos.stage import Plan, Stage
 from garbagetruck.chaos.workload.caller import RunContext
 
@@ -52,7 +52,7 @@ class NoCluster:
 async def test_what_was_looked_at_too_late_is_undecided_neither_violated_nor_passed(
     monkeypatch: pytest.MonkeyPatch, left_then: int, ends_in_s: float, doubts: int
 ) -> None:
-    monkeypatch.setattr(masses, "_Mass", Mass)
+    monkeypatch.setattr(mass_expiry, "_Mass", Mass)
     monkeypatch.setattr(Mass, "left_then", left_then)
     monkeypatch.setattr(Mass, "ends_in_s", ends_in_s)
     history = History()
@@ -62,6 +62,6 @@ async def test_what_was_looked_at_too_late_is_undecided_neither_violated_nor_pas
     object_folder: Any = None
     stage = Stage(cluster=cluster, context=context, object_folder=object_folder, plan=plan, say=lambda _: None)
     with pytest.raises(ClusterFailed):
-        await masses.mass_expiry_leader_dies.play(stage)
+        await mass_expiry.mass_expiry_leader_dies.play(stage)
     assert violations_of(history) == []
     assert sum("did not bite" in each for each in doubts_of(history)) == doubts

@@ -2,7 +2,7 @@
 
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.simulator.network import Network
-from garbagetruck.chaos.simulator.raft.wires import SimulatedTcp
+from garbagetruck.chaos.simulator.raft.tcp import SimulatedTcp
 from garbagetruck.chaos.simulator.world import World
 
 

@@ -1,8 +1,8 @@
 """Partitions by node: which ways each shape closes, and whom that leaves without a majority."""
 
 from garbagetruck.chaos.faults.network import Partition, bridged, deaf, isolated, mute, split
+from garbagetruck.chaos.processes.node_proxies import ConnectionKind, NodeProxies, all_but, between, context
 from garbagetruck.chaos.processes.proxy import Direction
-from garbagetruck.chaos.processes.wires import ConnectionKind, NodeProxies, all_but, between, context
 
 THREE = ("n1", "n2", "n3")
 FIVE = ("n1", "n2", "n3", "n4", "n5")

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
-from garbagetruck.cluster.handlers.file.places import Root, locate
+from garbagetruck.cluster.handlers.file.paths import Root, locate
 from garbagetruck.cluster.handlers.interface import InvalidParametersError
 
 UPLOADS = Root("uploads", "/srv/uploads", "/mnt/disk1/uploads")

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.cluster.backup.archiving.opening import open_storage
 from garbagetruck.cluster.backup.recovery import restore, snapshots
 from garbagetruck.cluster.backup.recovery.errors import NothingToRestore
 from garbagetruck.cluster.backup.recovery.sources import (
@@ -19,6 +18,7 @@ from garbagetruck.cluster.backup.recovery.sources import (
     read,
     without_collector,
 )
+from garbagetruck.cluster.backup.storage_setup import open_storage
 from garbagetruck.cluster.config.settings import StorageSection
 from garbagetruck.cluster.machine.codec import encode_batch
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST

@@ -44,7 +44,7 @@ class MissingHandlers:
         return Obstacle("no_worker", f"no worker of {whose} is available; it is cleaned when one connects")
 
 
-async def find_absences(call: Call) -> MissingHandlers:
+async def find_missing_handlers(call: Call) -> MissingHandlers:
     """Ask the leader only if cleanups of a worker handler wait. Without its answer, no worker counts as absent."""
     node, request, handlers = call.node, cleanup_pb2.ListHandlersRequest(), ()
     if any(map(node.cleanups.has_workers, node.machine.ready_counts())):

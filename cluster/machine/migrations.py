@@ -11,7 +11,7 @@ from garbagetruck.cluster.machine.model import DEFAULT_NAMESPACE, EXPIRY, Namesp
 from garbagetruck.cluster.machine.state import State
 
 
-def adopt(state: State, level: int) -> None:
+def migrate(state: State, level: int) -> None:
     """Use `level` from here on, unless a higher one is in use."""
     before = state.level_used
     state.use_level(level)
