@@ -29,7 +29,7 @@ TOKEN_STEPS_LOST = 3
 
 
 @mutant(guard="clock: a credit grants one step", breaks="I7", catcher=in_cluster("stall_main", names="I7"))
-def a_pause_counts_in_full(patch: Patch) -> None:
+def stall_counts_as_cluster_time(patch: Patch) -> None:
     """A stalled leader counts the whole stall, although it could accept no renewal."""
 
     def now_ns(self: ClusterClock, now_ns: int) -> int:
@@ -51,7 +51,7 @@ def the_drift_is_not_subtracted(patch: Patch) -> None:
 
 
 @mutant(guard="clock: it goes on from the log's", breaks="I7", catcher=in_cluster("kill", names="I7"))
-def a_new_leader_adds_a_little_time(patch: Patch) -> None:
+def election_adds_cluster_time(patch: Patch) -> None:
     """A new leader adds two seconds to cluster time for the election."""
     original = ClusterClock.lead
     patch.setattr(ClusterClock, "lead", lambda self, clock_ms: original(self, clock_ms + 2_000))
@@ -62,7 +62,7 @@ def a_new_leader_adds_a_little_time(patch: Patch) -> None:
     breaks="I7",
     catcher=in_cluster("slow_disks", names="I7"),
 )
-def the_probe_does_not_go_through_the_queue(patch: Patch) -> None:
+def clock_probe_skips_commit_queue(patch: Patch) -> None:
     """Cluster time advances although the commit queue could accept no renewal."""
 
     async def probe(self: CommitQueue) -> None: ...
@@ -91,13 +91,13 @@ def leases_end_before_their_deadline(patch: Patch) -> None:
 
 
 @mutant(guard="ticker", breaks="I4", catcher=in_cluster(names="I4"))
-def nothing_ticks(patch: Patch) -> None:
+def idle_leader_logs_no_time(patch: Patch) -> None:
     """An idle leader logs no time, so nothing expires until a client writes."""
     patch.setattr(Ticker, "plan", lambda self: None)
 
 
 @mutant(guard="hazard 15: lead when one's own entry is applied", breaks="I3", catcher=in_cluster("kill"))
-def a_vote_is_taken_for_leadership(patch: Patch) -> None:
+def leader_serves_before_catching_up(patch: Patch) -> None:
     """An elected node leads before it has applied its predecessors' entries."""
 
     def enter(self: Leadership, term: int) -> None:
@@ -112,7 +112,7 @@ def a_vote_is_taken_for_leadership(patch: Patch) -> None:
 
 
 @mutant(guard="apply: a batch counts in its own epoch", breaks="I8", catcher=in_cluster("stall", names="I7"))
-def any_epoch_may_enter(patch: Patch) -> None:
+def deposed_leader_batch_is_applied(patch: Patch) -> None:
     """A deposed leader's last batches are applied after its successor's entries."""
     let_proposals_stray(patch)
     patch.setattr(Machine, "_may_enter", lambda self, batch: True)
@@ -123,13 +123,13 @@ def any_epoch_may_enter(patch: Patch) -> None:
     breaks="I11",
     catcher=in_cluster("slow_disks", names="I11"),
 )
-def an_unknown_outcome_is_called_a_failure(patch: Patch) -> None:
+def unknown_outcome_reported_as_failure(patch: Patch) -> None:
     """A batch that may still be applied is reported to its callers as not applied."""
     patch.setattr(commit_queue, "OutcomeUnknown", NotLeader)
 
 
 @mutant(guard="request table", breaks="I6", catcher=in_cluster(names="I6"))
-def answers_are_not_remembered(patch: Patch) -> None:
+def retried_request_applies_twice(patch: Patch) -> None:
     """A retried request is applied again."""
     original = requests.remember
 
@@ -142,7 +142,7 @@ def answers_are_not_remembered(patch: Patch) -> None:
 
 
 @mutant(guard="fencing: one counter for all tokens", breaks="I5", catcher=in_cluster(names="I5"))
-def tokens_repeat_themselves(patch: Patch) -> None:
+def fencing_tokens_repeat(patch: Patch) -> None:
     """Clients get the same token for three consecutive leases."""
     original = leases.view_lease
 
@@ -164,13 +164,13 @@ def targets_may_overlap(patch: Patch) -> None:
     breaks="I1",
     catcher=in_cluster("slow", names="I1|EntryNotApplied"),
 )
-def what_is_being_cleaned_is_adopted(patch: Patch) -> None:
+def acquire_granted_during_cleanup(patch: Patch) -> None:
     """An acquire is granted on a resource whose cleanup is running, or may still take effect."""
     patch.setattr(resources, "_being_cleaned", lambda state, resource: None)
 
 
 @mutant(guard="claims: as the leader saw it", breaks="I1", catcher=in_cluster("slow"))
-def a_claim_is_not_checked_against_what_changed_since(patch: Patch) -> None:
+def claim_ignores_resource_revision(patch: Patch) -> None:
     """A claim is granted even if the resource changed after the leader chose it."""
     patch.setattr(cleanups, "_may_claim", lambda *_, **__: None)
     # The table of transitions would stop the node first, and the oracle would go untested.
@@ -195,7 +195,7 @@ def the_fleet_has_no_brake(patch: Patch) -> None:
     breaks="I1",
     catcher=in_cluster("fleet", "clock_rate", names="cut off with all others"),
 )
-def late_holders_get_only_the_grace(patch: Patch) -> None:
+def brake_releases_before_late_holders(patch: Patch) -> None:
     """When the first holders release a brake, those that return a little later lose their resources."""
     release = brakes.release
     patch.setattr(brakes, "release", lambda *given, waits=True, returning=False: release(*given, waits=waits))
@@ -225,7 +225,7 @@ def a_denied_holder_counts_as_dead(patch: Patch) -> None:
 
 
 @mutant(guard="breaker: opens", breaks="I4", catcher=in_cluster("outage", "clock_rate", names="I4"))
-def a_handler_fails_as_often_as_it_likes(patch: Patch) -> None:
+def breaker_never_opens(patch: Patch) -> None:
     """While the service behind a handler is down, all due cleanups keep calling it."""
     patch.setattr(FailureWatch, "verdict", lambda self, handler: None)
 
@@ -248,7 +248,7 @@ def the_store_does_not_fence(patch: Patch) -> None:
     breaks="I4",
     catcher=in_cluster("storage", names="I4"),
 )
-def a_current_incarnation_holds_its_cleanups(patch: Patch) -> None:
+def storage_check_blocks_all_cleanups(patch: Patch) -> None:
     """A cluster that has a storage never cleans anything."""
     patch.setattr(StorageService, "holds_cleanups", True)
 
@@ -258,7 +258,7 @@ def a_current_incarnation_holds_its_cleanups(patch: Patch) -> None:
     breaks="I4",
     catcher=in_cluster(names="CopyServed"),
 )
-def whoever_asks_again_is_taken_for_a_copy(patch: Patch) -> None:
+def reconnect_is_mistaken_for_a_clone(patch: Patch) -> None:
     """Healthy nodes conclude that they are copies of other nodes, and exit."""
     heard = set[str]()
 

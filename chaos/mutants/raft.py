@@ -29,7 +29,7 @@ FEW_BYTES = 512
     breaks="I2",
     catcher=in_raft("slow", "reset", "lossy", "power_of_many", names="I2|I3|LogDiverged"),
 )
-def a_follower_takes_messages_as_they_come(patch: Patch) -> None:
+def repeated_append_truncates_log(patch: Patch) -> None:
     """A follower drops the entries that a repeated message lacks."""
     patch.setattr(transport, "fit", lambda message, _log: Fitted(message))
     patch.setattr(SentEntries, "strip", lambda _self, message: message)
@@ -50,7 +50,7 @@ def acknowledgements_do_not_wait_for_the_disk(patch: Patch) -> None:
     breaks="I2",
     catcher=in_raft("power_of_slow", names="I3"),
 )
-def a_leader_counts_what_its_own_disk_has_not(patch: Patch) -> None:
+def leader_counts_unsynced_entries(patch: Patch) -> None:
     """A leader counts itself in the majority for entries that it has not written yet."""
     patch.setattr(Journal, "durable_index", property(lambda self: self.last_index))
 
@@ -66,7 +66,7 @@ def votes_do_not_wait_for_the_disk(patch: Patch) -> None:
 
 
 @mutant(guard="hazard 11: entries are never cut up", breaks="I4", catcher=in_raft(names="I4"))
-def entries_are_cut_up(patch: Patch) -> None:
+def proposal_exceeds_message_size(patch: Patch) -> None:
     """A proposal is larger than one message of pysyncobj, so the log stalls."""
     original = pysyncobj.from_stock
     patch.setattr(pysyncobj, "from_stock", lambda sent, term: None if "transmission" in sent else original(sent, term))
@@ -79,7 +79,7 @@ def entries_are_cut_up(patch: Patch) -> None:
     breaks="I8",
     catcher=in_raft("cut", "pause", "one_way", names="terms"),
 )
-def nobody_is_asked_before_an_election(patch: Patch) -> None:
+def election_skips_prevote(patch: Patch) -> None:
     """A node that was cut off raises its term by itself, and deposes a healthy leader when it is back."""
     patch.setattr(Election, "sticks", lambda self, candidate: False)
 
@@ -104,7 +104,7 @@ def nobody_is_asked_before_an_election(patch: Patch) -> None:
     breaks="I3",
     catcher=in_raft("members", "slow", names="I3"),
 )
-def a_second_change_does_not_wait_for_the_first(patch: Patch) -> None:
+def voter_changes_overlap(patch: Patch) -> None:
     """Two changes of the voters run at once, and their majorities are disjoint."""
     patch.setattr(membership, "_is_under_way", lambda _consensus: False)
     patch.setattr(membership, "_has_applied_its_own", lambda _consensus: True)
@@ -115,7 +115,7 @@ def a_second_change_does_not_wait_for_the_first(patch: Patch) -> None:
     breaks="I3",
     catcher=in_raft("members", "kill_many", "split", "power_of_many"),
 )
-def a_restart_goes_back_behind_the_last_changes(patch: Patch) -> None:
+def restart_uses_outdated_voters(patch: Patch) -> None:
     """A restarted node counts votes by an outdated configuration."""
     patch.setattr(Metadata, "with_proven_commit", lambda found, _changes: found)
     patch.setattr(Journal, "store_commit_index", lambda _self: None)
@@ -142,7 +142,7 @@ def the_journal_does_not_sync(patch: Patch) -> None:
     breaks="I2",
     catcher=in_raft("disk_error", "power", "power_of_many", names="damaged"),
 )
-def what_a_failed_sync_left_in_memory_is_believed(patch: Patch) -> None:
+def restart_trusts_unsynced_entries(patch: Patch) -> None:
     """A restarted node trusts entries that were never synced, and then loses power."""
 
     def cut(found: Any, end: Any, *_: Any) -> None:
@@ -157,7 +157,7 @@ def what_a_failed_sync_left_in_memory_is_believed(patch: Patch) -> None:
     breaks="I4",
     catcher=in_raft("absentee", "reset", names="I4"),
 )
-def who_is_not_called_does_not_call(patch: Patch) -> None:
+def returning_node_never_dials(patch: Patch) -> None:
     """A node never reconnects if all members that it knew were replaced while it was away."""
     original = Peering._dial
     patch.setattr(
@@ -172,7 +172,7 @@ def who_is_not_called_does_not_call(patch: Patch) -> None:
     breaks="I2",
     catcher=in_raft("latecomer", names="I3"),
 )
-def whoever_bears_a_founders_name_is_that_founder(patch: Patch) -> None:
+def empty_node_counts_as_founder(patch: Patch) -> None:
     """A node that joined with an empty folder counts as a founder, and forms a majority with one that starts late."""
     original = VoterDisks.is_known_or_new
 
@@ -188,13 +188,13 @@ def whoever_bears_a_founders_name_is_that_founder(patch: Patch) -> None:
     breaks="I2",
     catcher=in_raft("refounded"),
 )
-def a_founder_is_founded_again(patch: Patch) -> None:
+def founder_bootstraps_twice(patch: Patch) -> None:
     """A founder that was bootstrapped again on a new disk runs until it meets a node that never knew it."""
     patch.setattr(Origin, "refute", lambda self, by: None)
 
 
 @mutant(guard="reads and credits: a majority's echo", breaks="I8", catcher=in_raft("stall_leader", names="I8"))
-def nobody_confirms_leadership(patch: Patch) -> None:
+def leader_skips_quorum_check(patch: Patch) -> None:
     """A leader assumes that it still leads, without asking a majority."""
 
     async def confirm(self: SimulatedReplica) -> Confirmation:

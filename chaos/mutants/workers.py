@@ -43,6 +43,6 @@ def a_missing_answer_counts_as_done(patch: Patch) -> None:
 
 
 @mutant(guard="workers: the embargo", breaks="I1", catcher=in_programs("workers", "rerun", "slow", names="I1: "))
-def functions_need_no_embargo(patch: Patch) -> None:
+def worker_cleanup_skips_embargo(patch: Patch) -> None:
     """A name is leased again at once, and the late delete of an earlier attempt removes the new thing."""
     patch.setattr(Registered, "embargo_ms", lambda self, parameters: 0)

@@ -144,7 +144,7 @@ def run_seed(world: SimulatedWorld, seed: int) -> dict[str, Any]:
         [
             "garbagetruck chaos mutants --list",
             "garbagetruck chaos mutants --jobs 2",
-            "garbagetruck chaos mutants targets-may-overlap entries-are-cut-up -o json",
+            "garbagetruck chaos mutants targets-may-overlap proposal-exceeds-message-size -o json",
         ]
     ),
 )
@@ -161,9 +161,10 @@ def mutants(
     A control run without any mutant comes first. Exit code 0: all mutants were caught; 1: one survived; 3: some are
     undecided.
     """
-    from garbagetruck.chaos.mutants.table import MUTANTS
+    from garbagetruck.chaos.mutants.table import FORMER_NAMES, MUTANTS
 
-    chosen = _chosen(name or (), MUTANTS, "`garbagetruck chaos mutants --list` has the names")
+    names = [FORMER_NAMES.get(each, each) for each in name or ()]
+    chosen = _chosen(names, MUTANTS, "`garbagetruck chaos mutants --list` has the names")
     if list_:
         _list(chosen, output)
         return

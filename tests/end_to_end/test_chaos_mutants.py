@@ -11,7 +11,7 @@ import pytest
 pytestmark = pytest.mark.long
 
 COMMAND = (sys.executable, "-c", "from garbagetruck.cli.main import main; main()", "chaos", "mutants")
-IN_RAFT, IN_CLUSTER = "entries-are-cut-up", "tokens-repeat-themselves"
+IN_RAFT, IN_CLUSTER = "proposal-exceeds-message-size", "fencing-tokens-repeat"
 
 
 def test_a_handful_of_mutants_is_caught_and_the_control_passes() -> None:
