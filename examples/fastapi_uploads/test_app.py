@@ -42,7 +42,7 @@ def wait_for_job(stored, upload_id):
         wait_for(lambda: not list(truck.list_leases()))
 
 
-def test_an_abandoned_upload_goes_after_an_hour(garbagetruck_cluster, client, stored):
+def test_abandoned_upload_is_deleted_after_an_hour(garbagetruck_cluster, client, stored):
     upload_id = upload(client)
     garbagetruck_cluster.advance("59m")
     assert stored()[1] == {upload_id: PICTURE}
@@ -105,7 +105,7 @@ def test_a_request_that_stalls_past_its_cleanup_fails(garbagetruck_cluster, clie
     assert stored() == NOTHING
 
 
-def test_a_confirmation_counts_although_the_cluster_never_hears_of_it(garbagetruck_cluster, stored):
+def test_confirmation_during_outage_keeps_upload(garbagetruck_cluster, stored):
     with TestClient(app.app) as client:
         upload_id = upload(client)
     with garbagetruck_cluster.unavailable(), TestClient(app.app) as client:
@@ -138,9 +138,7 @@ def endless_job(monkeypatch):
     return begun
 
 
-def test_a_job_that_a_shutdown_interrupts_runs_after_the_restart(
-    garbagetruck_cluster, stored, endless_job, monkeypatch
-):
+def test_interrupted_job_runs_after_restart(garbagetruck_cluster, stored, endless_job, monkeypatch):
     with TestClient(app.app) as client:  # leaving it does what SIGTERM does
         upload_id = upload(client)
         confirm(client, upload_id)
@@ -151,7 +149,7 @@ def test_a_job_that_a_shutdown_interrupts_runs_after_the_restart(
         wait_for_job(stored, upload_id)
 
 
-def test_a_deleted_upload_outlasts_its_running_job(garbagetruck_cluster, stored, endless_job):
+def test_running_job_delays_upload_deletion(garbagetruck_cluster, stored, endless_job):
     with TestClient(app.app) as client:
         upload_id = upload(client)
         confirm(client, upload_id)

@@ -72,7 +72,7 @@ def test_the_wheel_holds_every_module_under_one_name(wheel: Path) -> None:
     assert {name.split("/")[0] for name in names} == {"garbagetruck"}, "nothing else may land in site-packages"
 
 
-def test_the_wheel_holds_templates_manual_examples_and_deployments(wheel: Path) -> None:
+def test_wheel_holds_data_files_and_manual(wheel: Path) -> None:
     shared = ("docs/", "examples/", "deploy/", "proto/google/", "README.md")
     files = [path for path in committed_paths() if not (ROOT / path).is_dir()]
     wanted = {f"garbagetruck/{path}" for path in files if path.parts[0] in PRODUCT_FOLDERS}
@@ -99,7 +99,7 @@ def test_a_wheel_built_from_the_sdist_is_the_same(wheel: Path, tmp_path: Path) -
     assert wheel_names(build("wheel", unpacked, tmp_path / "wheel")) == wheel_names(wheel)
 
 
-def test_the_installed_wheel_is_imported_from_its_own_environment(clean_environment: Path) -> None:
+def test_wheel_imports_from_its_own_environment(clean_environment: Path) -> None:
     script = (
         "import garbagetruck.cluster.machine, garbagetruck.storage, garbagetruck.v1.lease_pb2_grpc\n"
         "print(garbagetruck.cluster.machine.__file__)\n"
@@ -115,5 +115,5 @@ def test_no_folder_is_importable_without_its_prefix(clean_environment: Path, nam
     run_clean(clean_environment, "python", "-c", script)
 
 
-def test_the_installed_command_answers(clean_environment: Path) -> None:
+def test_installed_command_prints_help(clean_environment: Path) -> None:
     assert "Usage" in run_clean(clean_environment, "garbagetruck", "--help")

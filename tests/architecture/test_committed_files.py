@@ -33,18 +33,18 @@ def test_no_committed_file_names_a_package_index() -> None:
     assert lines_matching(INDEX_ADDRESS) == []
 
 
-def test_no_committed_file_names_a_folder_of_one_machine() -> None:
+def test_no_file_names_machine_specific_path() -> None:
     assert lines_matching(MACHINE_PATH) == []
     assert lines_matching(re.compile(re.escape(str(ROOT)) + r"\b")) == []
 
 
 @pytest.mark.parametrize("name", REQUIREMENTS_FILES)
-def test_requirements_are_exact_versions_and_nothing_else(name: str) -> None:
+def test_requirements_are_exact_pins(name: str) -> None:
     for line in (ROOT / name).read_text(encoding="utf-8").splitlines():
         assert re.fullmatch(r"#.*|[a-z0-9][a-z0-9.-]*==[0-9][0-9a-z.+]*", line), line
 
 
-def test_what_the_project_asks_for_is_pinned_at_a_version_that_serves() -> None:
+def test_pins_satisfy_declared_requirements() -> None:
     table = project_table()
     asked = [
         *table["project"]["dependencies"],
@@ -66,13 +66,13 @@ def test_what_the_project_asks_for_is_pinned_at_a_version_that_serves() -> None:
     assert unserved == [], "run `make pins`"
 
 
-def test_every_committed_link_leads_somewhere_inside() -> None:
+def test_symlinks_resolve_inside_repository() -> None:
     links = [path for path in committed_paths() if (ROOT / path).is_symlink()]
     astray = [str(path) for path in links if not (ROOT / path).resolve(strict=True).is_relative_to(ROOT)]
     assert astray == []
 
 
-def test_generated_code_does_not_demand_its_generators_version() -> None:
+def test_generated_code_has_no_version_check() -> None:
     modules = list(ROOT.glob("proto/garbagetruck/v1/*_pb2*.py"))
     assert modules
     assert [path.name for path in modules if re.search("GRPC_VERSION|runtime_version", path.read_text())] == []

@@ -62,7 +62,7 @@ def parts_built_in(syntax):
     return PARTS & {imported.get(head, head) + dot + rest for head, dot, rest in written}
 
 
-def test_only_the_root_builds_parts():
+def test_only_composition_root_builds_parts():
     sources = [path for path in handwritten_modules() if path.parts[0] != "tests" and path != ROOT_MODULE]
     found = {str(path): parts for path in sources if (parts := parts_built_in(syntax_of(path)))}
     assert found == {}, "build a `Node`, and pass what differs in its `World`"

@@ -73,7 +73,7 @@ def imported_names(path: Path) -> set[str]:
     return names
 
 
-def test_the_machine_imports_nothing_that_is_not_pure() -> None:
+def test_machine_imports_only_pure_modules() -> None:
     impure = {
         str(path): sorted(imported_names(path) - MACHINE_MAY_IMPORT)
         for path in handwritten_modules()
@@ -82,7 +82,7 @@ def test_the_machine_imports_nothing_that_is_not_pure() -> None:
     assert impure == {}
 
 
-def test_the_machine_imports_nothing_of_ours_but_itself_and_pure_wording() -> None:
+def test_machine_imports_only_pure_project_code() -> None:
     graph = import_graph()
     inside = {"garbagetruck.cluster.machine", *graph.find_descendants("garbagetruck.cluster.machine")}
     pure = {f"garbagetruck.base.{each}" for each in ("batching", "durations", "plurals", "targets", "units", "wording")}
@@ -95,7 +95,7 @@ def test_the_machine_imports_nothing_of_ours_but_itself_and_pure_wording() -> No
     assert outside == set()
 
 
-def test_no_modules_import_each_other():
+def test_imports_have_no_cycle():
     """Imports inside functions and for type checkers count, too."""
     graph = import_graph()
     imports = {

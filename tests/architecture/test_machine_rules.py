@@ -16,7 +16,7 @@ def name_of(node):
     return getattr(node, "attr", None) or getattr(node, "id", "")
 
 
-def test_only_features_and_forms_know_which_level_brought_what():
+def test_level_checks_stay_in_features_and_forms():
     def is_level(node):
         return name_of(node) in ("level_used", "feature_level")
 
@@ -42,7 +42,7 @@ def test_only_transitions_change_a_resource():
     assert found == []
 
 
-def test_only_sentences_makes_a_stored_sentence():
+def test_stored_text_is_built_in_sentences_module():
     def is_worded_here(call):
         is_text = any(isinstance(each, ast.Constant | ast.JoinedStr) for each in call.args)
         return name_of(call.func) == "Sentence" or (ast.unparse(call.func) == "sentences.given" and is_text)
@@ -55,7 +55,7 @@ def test_only_sentences_makes_a_stored_sentence():
     assert found == []
 
 
-def test_no_stored_sentence_depends_on_pythons_version():
+def test_stored_text_uses_no_repr():
     """`repr` escapes what is unprintable, and that depends on the version of Unicode."""
     found = [
         f"{path}:{node.lineno}"

@@ -8,7 +8,7 @@ from tests.conftest import pytest_terminal_summary
 from tests.programs import program
 
 
-def test_a_missing_program_is_named_at_the_end_of_the_run(monkeypatch):
+def test_summary_names_missing_program(monkeypatch):
     monkeypatch.delenv("CI", raising=False)
     with pytest.raises(pytest.skip.Exception) as skipped:
         program("no-such-program")

@@ -28,7 +28,7 @@ def test_the_links_are_committed_as_links() -> None:
 
 
 @pytest.mark.parametrize("target", ["wheel", "sdist"])
-def test_the_build_names_every_file_of_the_import_package_that_is_not_a_link(target: str) -> None:
+def test_build_includes_all_non_symlink_files(target: str) -> None:
     inside = {path for path in committed_paths() if path.is_relative_to("garbagetruck")}
     links = {Path("garbagetruck") / name for name in LINKS}
     named = map(Path, project_table()["tool"]["hatch"]["build"]["targets"][target]["only-include"])
@@ -43,7 +43,7 @@ def test_every_folder_of_the_product_is_a_package() -> None:
     assert missing == []
 
 
-def test_importing_the_machine_loads_neither_the_client_nor_grpc() -> None:
+def test_machine_import_loads_no_client_or_grpc() -> None:
     script = (
         "import sys, garbagetruck.cluster.machine, garbagetruck\n"
         "print(sorted({'grpc', 'asyncio', 'garbagetruck.client', 'garbagetruck.v1'} & set(sys.modules)))\n"
@@ -52,7 +52,7 @@ def test_importing_the_machine_loads_neither_the_client_nor_grpc() -> None:
     assert printed.strip() == "[]"
 
 
-def test_the_front_names_what_it_does_not_have() -> None:
+def test_package_error_names_unknown_attribute() -> None:
     import garbagetruck
 
     with pytest.raises(AttributeError, match=r"garbagetruck.*no attribute 'conect'"):
@@ -60,7 +60,7 @@ def test_the_front_names_what_it_does_not_have() -> None:
 
 
 @pytest.mark.parametrize("name", ["Cleanup", "connect", "connect_sync"])
-def test_the_front_resolves_the_clients_names(name: str) -> None:
+def test_package_reexports_client_names(name: str) -> None:
     import garbagetruck
     import garbagetruck.client
 

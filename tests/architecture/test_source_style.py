@@ -21,7 +21,7 @@ def line_count(path: Path) -> int:
     return len((ROOT / path).read_text(encoding="utf-8").splitlines())
 
 
-def test_no_function_outgrows_its_reader() -> None:
+def test_functions_stay_within_line_limit() -> None:
     too_long = []
     for path in handwritten_modules():
         for node in statements(syntax_of(path)):
@@ -32,19 +32,19 @@ def test_no_function_outgrows_its_reader() -> None:
     assert too_long == []
 
 
-def test_a_module_opens_with_its_duty() -> None:
+def test_every_module_has_docstring() -> None:
     silent = [
         str(path) for path in handwritten_modules() if line_count(path) and not ast.get_docstring(syntax_of(path))
     ]
     assert silent == [], "an empty __init__.py may be silent, nothing else"
 
 
-def test_no_module_has_a_name_that_says_nothing() -> None:
+def test_no_module_has_vague_name() -> None:
     vague = [str(path) for path in handwritten_modules() if path.stem in MODULE_NAMES_THAT_SAY_NOTHING]
     assert vague == []
 
 
-def test_no_class_has_a_name_that_says_nothing() -> None:
+def test_no_class_has_vague_name() -> None:
     vague = [
         f"{path}:{node.lineno} {node.name}"
         for path in handwritten_modules()
@@ -54,7 +54,7 @@ def test_no_class_has_a_name_that_says_nothing() -> None:
     assert vague == []
 
 
-def test_no_assertion_has_an_effect() -> None:
+def test_no_assertion_has_side_effect() -> None:
     """`python -O` leaves assertions out, and their effects with them."""
 
     def has_effect(node: ast.AST) -> bool:

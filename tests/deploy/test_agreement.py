@@ -26,7 +26,7 @@ def test_the_node_js_package_has_the_current_version():
 
 
 @pytest.mark.parametrize("folder", ["systemd", "compose", "image"])
-def test_a_configuration_is_valid_and_closed_and_leaves_time_to_drain(folder):
+def test_node_configs_are_valid_and_safe(folder):
     flags = {"raft.tls_certificate": "n1.pem", "raft.tls_key": "n1.key"} if folder == "compose" else {}
     loaded = load_settings(DEPLOY / folder / "node.toml", {"GARBAGETRUCK_NODE_ID": "n1"}, flags)
     assert loaded.warnings == ()

@@ -131,7 +131,7 @@ async def end_of(truck, name):
     return found.outcome if found.state == "cleaned" else found.last_error
 
 
-async def test_a_blob_is_deleted_unless_it_was_written_again(example, azurite, container, truck):
+async def test_blob_is_deleted_unless_rewritten(example, azurite, container, truck):
     odd = "a b/ö?x=%41#$(y)"
     container.evaluate(f"Promise.all({json.dumps([odd, 'leased', 'recreated', 'vanishing'])}.map(put))")
 
@@ -150,6 +150,6 @@ async def test_a_blob_is_deleted_unless_it_was_written_again(example, azurite, c
     assert [each["name"] for each in container.evaluate("list()")] == ["leased", "recreated"]
 
 
-async def test_i13_a_misspelt_container_makes_no_blob_already_gone(example, azurite, truck):
+async def test_i13_wrong_container_is_not_already_gone(example, azurite, truck):
     async with working(example, truck, azurite, "misspelt"):
         assert "ContainerNotFound" in await end_of(truck, "a")

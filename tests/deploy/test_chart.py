@@ -150,7 +150,7 @@ def assert_lost_volumes_found_nothing(site):
 
 
 @isolated
-def test_the_page_works_and_nothing_founds_twice(tmp_path):
+def test_documented_steps_never_bootstrap_twice(tmp_path):
     with closing(Kubernetes(tmp_path)) as site:
         site.follow("Found the cluster, once")
         assert [pod.exits for pod in site.pods()] == [[("found", 0)]] * 3
@@ -212,7 +212,7 @@ def assert_abandoned_file_is_deleted(site):
 
 
 @isolated
-def test_a_rollback_to_the_released_founding_deletes_nothing(tmp_path):
+def test_rollback_to_old_chart_spares_leased_files(tmp_path):
     with closing(ReleasedChart(tmp_path)) as site:
         site.follow("Found the cluster, once")
         write_secrets_as_cert_manager(site)

@@ -26,7 +26,7 @@ def pod(values=""):
 
 
 @pytest.mark.parametrize(("found", "upgrade"), [(True, False), (False, False), (True, True)])
-def test_only_an_installation_begins_a_founding(found, upgrade, tmp_path):
+def test_only_install_bootstraps_cluster(found, upgrade, tmp_path):
     made = objects(f"found: {found}", f"--is-upgrade={upgrade}")
     files, founds = made["ConfigMap", "truck"]["data"], found and not upgrade
     (tmp_path / "node.toml").write_text(files["node.toml"])
@@ -37,14 +37,14 @@ def test_only_an_installation_begins_a_founding(found, upgrade, tmp_path):
     assert (settings.cluster.initial_grace_ms_min == 900_000) == (("Role", "truck-founders") in made) == founds
 
 
-def test_pods_restart_only_for_what_they_read_at_their_start():
+def test_only_startup_settings_restart_pods():
     before = template(f'config: "{LOG}"')
     assert template(f'config: "# files\\n{FILE_HANDLER}\\n{LOG}{FILE_HANDLER}"\nfound: true\nreplicas: 5') == before
     assert template(f'config: "{FILE_HANDLER}{LOG.replace("info", "debug")}"') != before
     assert template(f'config: "{LOG}"\nconsoleHosts: [a]') != before
 
 
-def test_the_released_values_need_no_new_defaults(tmp_path):
+def test_chart_renders_with_released_values(tmp_path):
     """`helm upgrade --reuse-values` renders the new templates with the former chart's defaults."""
     chart = shutil.copytree(DEPLOY / "helm", tmp_path / "chart")
     shutil.copy(RELEASED_CHART / "values.yaml", chart)
@@ -52,19 +52,19 @@ def test_the_released_values_need_no_new_defaults(tmp_path):
     assert template(chart=RELEASED_CHART)["spec"]["securityContext"] == pod()["securityContext"]
 
 
-def test_a_rollout_outlasts_cached_addresses():
+def test_rollout_waits_for_address_caches():
     assert objects()["StatefulSet", "truck"]["spec"]["minReadySeconds"] == 35
 
 
 @pytest.mark.parametrize(("written", "tag"), [("20270101", "20270101"), ("0", "0"), ('"1.10"', "1.10")])
-def test_a_number_stays_as_it_was_written(written, tag):
+def test_numeric_values_render_unchanged(written, tag):
     made = template(f"image: {{tag: {written}}}\npodAnnotations: {{port: {written}}}")
     assert made["spec"]["containers"][0]["image"] == f"example:{tag}"
     assert made["metadata"]["annotations"]["port"] == tag
 
 
 @pytest.mark.parametrize("written", ["1.10", "123456789012345678901"])
-def test_a_number_that_may_have_lost_digits_is_refused(written):
+def test_possibly_truncated_number_is_refused(written):
     with pytest.raises(AssertionError, match=r"image\.tag was read as the number .* put it in quotes"):
         pod(f"image: {{tag: {written}}}")
 

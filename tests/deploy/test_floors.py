@@ -32,7 +32,7 @@ SUITES = {
 }
 NEED_NEWER_LIBRARIES = (
     "test_usual_keys_and_names_pass",  # old gRPC ignores the common name of a certificate that also has a URI
-    "test_every_flag_and_argument_says_what_it_is",  # old typer with click 8.5 drops the help of arguments
+    "test_every_parameter_has_help_text",  # old typer with click 8.5 drops the help of arguments
     "(test_every_command and equal)",  # typer's own words for a number that is too large: "less than or equal to"
 )
 APPLICATION_TEST = """
@@ -67,7 +67,7 @@ def python(tmp_path_factory):
     shutil.rmtree(folder)
 
 
-def test_exactly_the_floors_are_installed(python):
+def test_lowest_allowed_versions_are_installed(python):
     run(python, "-m", "pip", "check")
     installed = versions(python)
     assert {name: Version(installed[name]) for name in floors()} == floors()
@@ -96,7 +96,7 @@ def test_suite_passes(python, suite, tmp_path):
     print(run(python, "-m", "pytest", *options, *chosen, cwd=ROOT, env=os.environ | {"PATH": path}))
 
 
-def test_fixture_works_with_the_oldest_pytest_that_the_manual_names(python, tmp_path):
+def test_fixture_works_with_oldest_pytest(python, tmp_path):
     oldest = re.search(r"pytest (\d[\d.]*\d)", (ROOT / "docs/install.md").read_text())[1]
     run(python, "-m", "pip", "install", "--target", tmp_path / "old", f"pytest=={oldest}")
     application = tmp_path / "application"

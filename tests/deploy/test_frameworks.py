@@ -161,7 +161,7 @@ def test_only_a_committed_confirmation_keeps(shop):
         shop.confirm(abandoned)
 
 
-def test_a_commit_keeps_without_a_call_to_the_cluster(shop, cluster):
+def test_commit_keeps_upload_during_outage(shop, cluster):
     upload = shop.store()
     with cluster.unavailable(), shop.atomic():
         shop.confirm(upload)
@@ -189,7 +189,7 @@ def test_store_refuses_to_run_in_a_transaction(shop):
 
 
 @pytest.mark.parametrize("commits", [True, False])
-def test_a_due_cleanup_waits_for_the_confirming_transaction(shop, cluster, commits):
+def test_cleanup_waits_for_confirming_transaction(shop, cluster, commits):
     upload = shop.store()
     with ThreadPoolExecutor() as pool, psycopg.connect(os.environ["DATABASE_URL"], autocommit=True) as onlooker:
         with shop.atomic() if commits else shop.rolled_back():
@@ -200,7 +200,7 @@ def test_a_due_cleanup_waits_for_the_confirming_transaction(shop, cluster, commi
     assert shop.left() == ({upload} if commits else set())
 
 
-def test_the_view_works_in_each_process_that_gunicorn_forks(shop, project):
+def test_view_works_in_forked_gunicorn_workers(shop, project):
     port = free_base_port(1) + 1
     flags = ["--preload", "--workers=2", "--max-requests=1", f"--bind=127.0.0.1:{port}", "--no-control-socket"]
     with running(sys.executable, "-m", "gunicorn", *flags, "wsgi", port=port, cwd=project):
@@ -238,7 +238,7 @@ def queue(broker, cluster, project):
     return SimpleNamespace(tasks=import_module("tasks"), next_run=next_run, worker=worker)
 
 
-def test_a_file_outlasts_the_queue_a_retry_and_a_killed_worker(queue, cluster, project):
+def test_file_survives_retry_and_killed_worker(queue, cluster, project):
     result = queue.tasks.queue_import(b"a,b")
     cluster.crash()  # the web process
     cluster.advance("2d")
@@ -256,7 +256,7 @@ def test_a_file_outlasts_the_queue_a_retry_and_a_killed_worker(queue, cluster, p
     assert files(project) == set()
 
 
-def test_a_duplicate_has_the_file_while_it_runs_and_a_late_one_fails(queue, cluster, project):
+def test_duplicate_task_holds_file_unless_late(queue, cluster, project):
     first = queue.tasks.queue_import(b"a,b")
     (name,), (ticket,) = files(project), queue.tasks.truck().list_leases()
     with queue.worker():
@@ -275,7 +275,7 @@ def test_a_duplicate_has_the_file_while_it_runs_and_a_late_one_fails(queue, clus
     assert len(list(project.glob("run-*"))) == 2
 
 
-def test_the_file_of_a_lost_message_goes_with_its_ticket(queue, cluster, project):
+def test_file_of_lost_message_expires_with_lease(queue, cluster, project):
     queue.tasks.queue_import(b"a,b").forget()
     assert queue.tasks.run_import.app.control.purge() == 1
     cluster.advance("6d23h")

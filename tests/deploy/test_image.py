@@ -107,7 +107,7 @@ def image(work):
     return stage
 
 
-def test_a_node_in_the_image_is_founded_deletes_a_file_and_stops(image, tmp_path):
+def test_node_in_image_bootstraps_and_cleans(image, tmp_path):
     def call(*command):
         return run(*image.container(*command, beside=node.pid), env=image.variables)
 

@@ -59,14 +59,14 @@ def installed(request, tmp_path_factory):
     shutil.rmtree(folder)
 
 
-def test_it_is_installed_with_its_manual(installed):
+def test_install_includes_manual(installed):
     shell("python -c 'import garbagetruck.cluster.node.lifecycle'", installed)  # a node needs no extra
     output = shell(commands("What comes with it"), installed)
     assert "# Run it in production" in output
     assert output.splitlines()[-1].startswith(str(installed / "new"))
 
 
-def test_copied_example_passes_its_tests_without_extras(installed):
+def test_copied_example_passes_without_extras(installed):
     alone = shell(commands("Start from the example"), installed)
     parallel = shell("pip install --quiet pytest-xdist; cd uploads; pytest --numprocesses 2", installed)
     for output in (alone, parallel):
@@ -77,7 +77,7 @@ def test_copied_example_passes_its_tests_without_extras(installed):
 
 @pytest.mark.parametrize("opentelemetry", ["", "==1.39.*"], ids=["newest", "1.39"])
 @pytest.mark.parametrize("source", ["a wheel", "git"])
-def test_it_resolves_beside_boto3_dbt_and_opentelemetry(source, opentelemetry, tmp_path):
+def test_installs_beside_boto3_dbt_opentelemetry(source, opentelemetry, tmp_path):
     python = virtual_environment(tmp_path / "new")
     # The real package is a script that downloads a binary from GitHub, so it needs more than a package index.
     parser = stand_in_wheel(tmp_path, "dbt-core-experimental-parser", "2.999")
@@ -111,7 +111,7 @@ def test_newest_dependencies_run_without_warnings(tmp_path):
     run(python, "-W", "error", "-c", ACQUIRE, cwd=tmp_path)
 
 
-def test_old_plug_in_replaces_the_package_unless_installed_without_dependencies(tmp_path):
+def test_old_plug_in_must_install_without_deps(tmp_path):
     install("a wheel", tmp_path)
     # A local stand-in for the unrelated package. From here on, pip sees no index.
     stand_in_wheel(tmp_path, "garbagetruck", "999", files={"garbagetruck/__init__.py": ""})
@@ -127,7 +127,7 @@ def test_old_plug_in_replaces_the_package_unless_installed_without_dependencies(
     assert "garbagetruck" not in versions(tmp_path / "new/bin/python")
 
 
-def test_the_generators_of_go_and_java_take_the_api(tmp_path):
+def test_go_and_java_stubs_generate(tmp_path):
     for name in ("protoc", "protoc-gen-go", "protoc-gen-go-grpc", "grpc_java_plugin"):
         program(name)
     (tmp_path / "proto").symlink_to(ROOT / "proto")

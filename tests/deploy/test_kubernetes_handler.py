@@ -230,7 +230,7 @@ async def test_a_pod_keeps_its_grace_period(kube):
     assert kube.find(pod)["deletionGracePeriodSeconds"] == 600
 
 
-async def test_a_namespace_goes_with_its_objects(kube):
+async def test_namespace_is_deleted_with_its_objects(kube):
     namespace = kube.create(a("Namespace"))
     job = kube.create(a("Job") | {"namespace": namespace["name"]}, labels={})
     async with leader_with(kube=kube.handler()) as leader:
@@ -243,7 +243,7 @@ async def test_a_namespace_goes_with_its_objects(kube):
         assert (await until_attempts(leader, 1)).outcome is CleanupOutcome.ALREADY_GONE
 
 
-async def test_what_another_deletes_is_already_gone(kube):
+async def test_externally_deleted_pod_is_already_gone(kube):
     pod = kube.create(a("Pod"), finalizers=HOLD)
     kube.on(pod, "delete", "--wait=false")
     async with leader_with(kube=kube.handler()) as leader:
@@ -273,7 +273,7 @@ async def test_an_object_recreated_under_the_claim_survives(kube, kind):
     assert kube.is_untouched(thing)
 
 
-async def test_an_object_recreated_after_an_accepted_deletion_survives_a_new_leader(kube):
+async def test_recreated_object_survives_leader_change(kube):
     pod = kube.create(a("Pod"))
     async with leader_with(kube=kube.handler()) as leader:
         leader.use(("kube", pod))
@@ -301,7 +301,7 @@ async def test_an_object_created_after_the_grace_survives(kube):
     assert kube.is_untouched(late)
 
 
-async def test_a_uid_means_one_object(kube):
+async def test_uid_restricts_cleanup_to_one_object(kube):
     pod = kube.create(a("Pod"))
     first = kube.find(pod)["uid"]
     kube.recreate(pod)
@@ -311,7 +311,7 @@ async def test_a_uid_means_one_object(kube):
         assert (await attempt(handler, pod | {"uid": kube.find(pod)["uid"]})).verdict is Verdict.ACCEPTED
 
 
-async def test_only_a_proceeding_attempt_deletes_what_it_observed(kube):
+async def test_delete_needs_time_and_observed_identity(kube):
     pod = kube.create(a("Pod"))
     async with kube.started() as handler:
         for call in ({"identity": ABSENT}, {"remaining_s": lambda: 0.0}):
@@ -322,7 +322,7 @@ async def test_only_a_proceeding_attempt_deletes_what_it_observed(kube):
         assert (result.verdict, result.put_off) == (Verdict.ACCEPTED, False)
 
 
-async def test_a_custom_kind_is_cleaned_only_while_it_is_served(kube):
+async def test_custom_kind_is_cleaned_only_while_served(kube):
     widget = a("Widget")
     async with kube.started(kinds=["widgets.example.com", "pods"], **kube.as_admin) as handler:
         await handler.probe()
@@ -341,7 +341,7 @@ async def test_a_custom_kind_is_cleaned_only_while_it_is_served(kube):
         assert "404" in await eventually(failure)
 
 
-async def test_a_denial_is_of_the_target_only_if_the_account_has_the_right(kube):
+async def test_denial_blames_target_only_if_rbac_allows(kube):
     pod = kube.create(a("Pod"), annotations={"precious": "yes"})
     kube.kubectl("apply", "-f-", input=POLICY)
     until(lambda: kube._kubectl("delete", "pod", pod["name"], "-n", "batch", "--dry-run=server").returncode)
@@ -399,7 +399,7 @@ def test_a_kubeconfig_may_embed_certificates(kube, certificates, tmp_path):
         assert [said in each for each in handler.check()] == ([True] if said else [])
 
 
-def test_a_killed_holder_leaves_nothing_behind_a_killed_leader(kube, tmp_path):
+def test_cleanup_survives_holder_and_leader_kill(kube, tmp_path):
     things = job, namespace, pod = a("Job"), a("Namespace"), a("Pod")
     (tmp_path / "kube.toml").write_text(tomlkit.dumps({"handlers": {"kube": {"kind": "kubernetes", **kube.options}}}))
     with steady_cluster(tmp_path / "cluster", handlers=tmp_path / "kube.toml") as cluster:

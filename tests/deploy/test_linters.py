@@ -43,7 +43,7 @@ def test_hadolint_accepts_the_images():
     run(program("hadolint"), *DEPLOY.glob("*/Dockerfile"))
 
 
-def test_compose_accepts_its_file_which_founds_nothing():
+def test_compose_file_is_valid_without_bootstrap():
     assert "bootstrap" not in run(program("docker-compose"), "--file", DEPLOY / "compose/compose.yaml", "config")
 
 

@@ -56,7 +56,7 @@ def nginx(folder, cluster, first):
                 process.kill()
 
 
-async def test_a_watch_goes_on_when_its_node_is_killed(tmp_path):
+async def test_watch_survives_node_kill(tmp_path):
     with LocalCluster(tmp_path / "cluster") as cluster, nginx(tmp_path, cluster, "n1") as address:
         async with (
             garbagetruck.connect(address, timeout=30) as truck,
@@ -69,7 +69,7 @@ async def test_a_watch_goes_on_when_its_node_is_killed(tmp_path):
             assert (await anext(events)).resource == "after"
 
 
-async def test_a_worker_goes_on_when_its_node_is_killed(tmp_path):
+async def test_worker_survives_node_kill(tmp_path):
     ready, deleted = asyncio.Event(), asyncio.Queue()
 
     async def delete(task):

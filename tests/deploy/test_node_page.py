@@ -39,7 +39,7 @@ def times_in(folder):
 
 
 @pytest.mark.parametrize("source", ["wheel", "checkout"])
-def test_the_install_outlasts_its_source_and_a_fresh_clone(tmp_path, source):
+def test_install_works_without_its_source(tmp_path, source):
     project, site = new_project(tmp_path / "project"), tmp_path / "a site"
     if source == "wheel":
         run(sys.executable, "-m", "hatchling", "build", "--target=wheel", f"--directory={tmp_path}", cwd=ROOT)
@@ -98,7 +98,7 @@ def test_the_programs_of_the_page_run(node, cluster):
     assert node(CONNECT + redis + program_under("Workers")) == "cart:42\n"
 
 
-def test_the_test_of_the_page_passes_and_leaves_nothing(project):
+def test_documented_test_passes_without_leftovers(project):
     (project / "upload.test.mjs").write_text(program_under("Testing your application"))
     assert re.search(r"\bpass 1\n", shell("node --test", cwd=project))
     assert not list(project.glob("test-cluster-*"))
@@ -110,7 +110,7 @@ def test_the_example_is_installed_as_its_comment_says(cluster, tmp_path):
     assert output.endswith("released\n")
 
 
-def test_the_types_describe_the_records_and_the_page(node, project):
+def test_typescript_types_match_records_and_page(node, project):
     """TypeScript refuses a literal that lacks a field, or has one too many."""
     reading = """
         const session = await truck.session();

@@ -65,7 +65,7 @@ def assert_readme_program_runs(site):
     assert str(written) in site.type("garbagetruck resource list -o json")
 
 
-def test_machines_are_founded_restarted_grown_and_replaced(machines):
+def test_machine_lifecycle_works_as_documented(machines):
     site = machines
     assert_readme_program_runs(site)
     site.follow("The grace")
@@ -117,7 +117,7 @@ def test_machines_are_restored(machines, loss):
     site.follow("Back up", part=slice(2, None))
 
 
-def test_compose_is_founded_restarted_and_replaced(tmp_path):
+def test_compose_lifecycle_works_as_documented(tmp_path):
     with closing(Compose(tmp_path)) as site:
         site.follow("Found the cluster, once")
         assert_readme_program_runs(site)

@@ -28,7 +28,7 @@ def command(request, tmp_path):
     shutil.rmtree(prefix)
 
 
-def test_cluster_cleans_with_and_without_tls_between_nodes(command, tmp_path):
+def test_cluster_cleans_with_and_without_raft_tls(command, tmp_path):
     folder, tls = tmp_path / "cluster", tmp_path / "tls"
     with up_with_tls(command, folder, nodes=3) as cluster:
         assert_leased_file_is_deleted(command, folder, cluster)

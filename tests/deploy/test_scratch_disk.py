@@ -33,7 +33,7 @@ RENDER = '#!/bin/sh\nmkdir -p "${1#--scratch=}/frames" && echo rendered\n'
 PATIENCE_S = 60
 
 
-def test_the_deployments_name_this_version_and_leave_time_for_an_attempt():
+def test_image_version_and_stop_timeouts_are_right():
     assert WORKER_POD["containers"][0]["image"].endswith(f":{__version__}")
     needed_s = ExecutorSettings().attempt_timeout_ms / 1_000 + 10
     assert min(WORKER_POD["terminationGracePeriodSeconds"], int(SERVICE["TimeoutStopSec"])) > needed_s
@@ -60,7 +60,7 @@ def test_the_objects_are_valid(version):
 @pytest.mark.long
 @pytest.mark.deploy
 @pytest.mark.timeout(300)
-def test_kubernetes_takes_the_objects_and_only_the_host_path_is_not_restricted(tmp_path):
+def test_only_host_path_breaks_restricted_policy(tmp_path):
     (tmp_path / "tls").mkdir()
     (tmp_path / "tls/api-ca.pem").write_text("unused")
     Reader(tmp_path, "").run(*COMMANDS["Prepare the cluster"])
@@ -122,7 +122,7 @@ def site(tmp_path_factory):
 
 @pytest.mark.long
 @pytest.mark.parametrize("worker", [of_container(WORKER_POD), of_unit()], ids=["DaemonSet", "systemd"])
-def test_the_worker_removes_the_folder_of_an_application_that_has_ended(worker, site, tmp_path):
+def test_worker_removes_folder_of_ended_app(worker, site, tmp_path):
     (desk, endpoints), scratch = site, tmp_path / "scratch"
     scratch.mkdir()
     (tmp_path / "render").write_text(RENDER)

@@ -92,7 +92,7 @@ def test_an_interrupted_bench_leaves_nothing_behind(measuring: subprocess.Popen[
 
 
 @pytest.mark.long
-def test_the_processes_of_a_killed_bench_end_by_themselves(measuring: subprocess.Popen[str], tmp_path: Path) -> None:
+def test_killed_bench_leaves_no_process(measuring: subprocess.Popen[str], tmp_path: Path) -> None:
     started = processes_of(tmp_path)
     assert len(started) == 4, "up, and three nodes"
     measuring.kill()
@@ -101,7 +101,7 @@ def test_the_processes_of_a_killed_bench_end_by_themselves(measuring: subprocess
 
 
 @pytest.mark.long
-def test_files_that_fall_due_at_once_are_all_cleaned_and_counted(environment: dict[str, str], tmp_path: Path) -> None:
+def test_cleanup_scenario_counts_all_files(environment: dict[str, str], tmp_path: Path) -> None:
     ended = subprocess.run(
         [*COMMAND, "--scenario", "cleanup", "--operations", "200", "-o", "json"],
         env=environment,
@@ -120,7 +120,7 @@ def test_files_that_fall_due_at_once_are_all_cleaned_and_counted(environment: di
 
 
 @pytest.mark.long
-def test_cleanups_are_measured_through_a_worker_of_each_kind(environment, tmp_path):
+def test_worker_scenario_measures_async_and_sync(environment, tmp_path):
     flags = ["--scenario", "cleanup-worker", "--operations", "50", "-o", "json"]
 
     rows = json.loads(subprocess.check_output([*COMMAND, *flags], env=environment, timeout=110))
@@ -131,7 +131,7 @@ def test_cleanups_are_measured_through_a_worker_of_each_kind(environment, tmp_pa
 
 
 @pytest.mark.long
-def test_every_object_below_a_prefix_is_cleaned_on_a_minio_of_its_own(environment, tmp_path):
+def test_prefix_scenario_cleans_all_minio_objects(environment, tmp_path):
     environment["PATH"] = f"{Path(programs.program('minio')).parent}:{environment['PATH']}"
     flags = ["--scenario", "cleanup-prefix", "--operations", "30", "-o", "json"]
 
@@ -143,7 +143,7 @@ def test_every_object_below_a_prefix_is_cleaned_on_a_minio_of_its_own(environmen
 
 
 @pytest.mark.long
-def test_a_filled_minio_is_not_taken_for_empty(tmp_path, monkeypatch):
+def test_filled_minio_is_not_reported_empty(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(Path(programs.program("minio")).parent), prepend=":")
     store = Minio(tmp_path / "minio")
     try:
@@ -156,7 +156,7 @@ def test_a_filled_minio_is_not_taken_for_empty(tmp_path, monkeypatch):
 
 
 @pytest.mark.long
-def test_whole_lives_are_measured_in_turns_with_a_table_and_a_reaper(environment):
+def test_lifecycles_are_compared_with_postgres(environment):
     environment["PATH"] = f"{programs.postgres().folder}:{environment['PATH']}"
     flags = ["--target", "postgres", "--operations", "100", "--rounds", "1", "-o", "json"]
 
@@ -183,7 +183,7 @@ def test_every_page_of_leases_and_resources_is_read(environment):
 
 
 @pytest.mark.long
-def test_the_nodes_of_another_version_run_on_its_python_outside_this_checkout(environment, tmp_path_factory):
+def test_other_version_runs_outside_checkout(environment, tmp_path_factory):
     python = tmp_path_factory.mktemp("other") / "python"
     python.write_text(f'#!/bin/sh\necho "$3 in $PWD" >> "$0.calls"\nexec "{sys.executable}" "$@"\n')
     python.chmod(0o700)
@@ -198,7 +198,7 @@ def test_the_nodes_of_another_version_run_on_its_python_outside_this_checkout(en
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-def test_keeps_are_measured_in_turns_with_a_cluster_without(environment, tmp_path):
+def test_keeps_scenario_compares_with_baseline(environment, tmp_path):
     flags = ["--scenario", "keeps", "--operations", "3000", "-o", "json"]
 
     single, batched = json.loads(subprocess.check_output([*COMMAND, *flags], env=environment, timeout=590))
@@ -210,7 +210,7 @@ def test_keeps_are_measured_in_turns_with_a_cluster_without(environment, tmp_pat
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-def test_workers_are_measured_beside_orphans_of_absent_hosts(environment, tmp_path):
+def test_workers_scenario_includes_absent_hosts(environment, tmp_path):
     flags = ["--scenario", "workers", "--operations", "250", "-o", "json"]
 
     rest, falling, returning = json.loads(subprocess.check_output([*COMMAND, *flags], env=environment, timeout=290))
@@ -225,7 +225,7 @@ def test_workers_are_measured_beside_orphans_of_absent_hosts(environment, tmp_pa
 
 @pytest.mark.long
 @pytest.mark.parametrize("target", ["closed", "etcd"])
-def test_another_target_is_measured_in_turns_with_the_open_cluster(environment, tmp_path, target):
+def test_other_target_is_compared_with_self(environment, tmp_path, target):
     if target == "etcd" and shutil.which("etcd") is None:
         pytest.skip("etcd is not on the PATH")
     flags = ["--target", target, "--scenario", "acquire", "--operations", "20", "--rounds", "1", "-o", "json"]

@@ -47,7 +47,7 @@ def install(folder: Path) -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": str(folder), "GARBAGETRUCK_NODE_DRAIN_TIMEOUT": "1s"}
 
 
-async def test_a_node_with_a_plug_in_that_blocks_goes_on_renewing_cleaning_and_stops(tmp_path: Path) -> None:
+async def test_blocking_plug_in_does_not_stall_node(tmp_path: Path) -> None:
     environment = install(tmp_path / "installed")
     told, handlers = tmp_path / "told", tmp_path / "handlers.toml"
     handlers.write_text(f'[handlers.blocking]\ntold = "{told}"\nattempt_timeout = "1s"\n')

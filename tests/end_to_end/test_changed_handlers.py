@@ -29,7 +29,7 @@ def warnings_of(status):
 
 
 @pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.long)])
-async def test_handler_is_added_and_then_not_moved(tmp_path, nodes):
+async def test_handler_can_be_added_but_not_redirected(tmp_path, nodes):
     (file := tmp_path / "handlers.toml").write_text("")
     async with Service().served() as right, Service().served() as wrong:
         with LocalCluster(tmp_path / "cluster", nodes=nodes, environ=STEADY, handlers=file) as cluster:
@@ -45,7 +45,7 @@ async def test_handler_is_added_and_then_not_moved(tmp_path, nodes):
 
 
 @pytest.mark.long
-async def test_attempt_outlives_a_change_and_new_limits_count(tmp_path):
+async def test_handler_change_spares_running_attempt(tmp_path):
     release = asyncio.Event()
 
     async def slowly(_request):

@@ -68,9 +68,7 @@ def play(folder: Path, *arguments: str) -> dict[str, Any]:
     return dict(report)
 
 
-async def test_i1_what_is_deleted_while_it_is_leased_is_seen_and_a_node_that_dies_after_the_last_fault(
-    folder: Path, seed: int
-) -> None:
+async def test_i1_sabotaged_run_reports_violations(folder: Path, seed: int) -> None:
     plan = Plan(seed=seed, duration_s=1.0, outage_s=1.0, times=1, nodes=3, clients=8, size=0)
     report = await run_scenario(sabotage, plan, folder=folder, repeat="again", say=print)
     print(*report.lines(), sep="\n")
@@ -80,7 +78,7 @@ async def test_i1_what_is_deleted_while_it_is_leased_is_seen_and_a_node_that_die
     assert (folder / "cluster/n1.log").exists(), "of a run that did not pass everything stays"
 
 
-def test_nothing_is_left_of_a_run_that_was_killed_while_a_node_was_stopped(folder: Path) -> None:
+def test_killed_run_leaves_no_frozen_node(folder: Path) -> None:
     command = [*COMMAND, "stop-follower", "--outage", "10m", "--keep", str(folder)]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as running:
         assert running.stderr is not None
@@ -92,7 +90,7 @@ def test_nothing_is_left_of_a_run_that_was_killed_while_a_node_was_stopped(folde
     assert alive == []
 
 
-def test_i1_i2_i3_i4_i5_i6_hold_when_all_nodes_are_killed_at_once_twice(folder: Path, seed: int) -> None:
+def test_i1_i2_i3_i4_i5_i6_hold_when_all_nodes_die(folder: Path, seed: int) -> None:
     report = play(folder, "kill-all", "--times", "2", "--seed", str(seed))
     assert report["verdict"] == "passed"
     assert report["faults"] == 2
@@ -104,14 +102,14 @@ def test_i1_i2_i3_i4_i5_i6_hold_when_all_nodes_are_killed_at_once_twice(folder: 
     assert kinds >= {"attempt", "written", "gone", "left", "sight", "burden", "disturbance", "finding"}
 
 
-def test_a_node_that_was_cut_off_deposes_nobody_when_it_comes_back(folder: Path, seed: int) -> None:
+def test_rejoining_node_does_not_depose_leader(folder: Path, seed: int) -> None:
     report = play(folder, "cut-node", "--outage", "3s", "--seed", str(seed))
     assert report["verdict"] == "passed"
     assert sum("holds: " in line for line in report["timeline"]) >= 3
     assert not (folder / "cut-node-1/cluster").exists(), "of a run that passed the nodes' disks are removed"
 
 
-def test_i5_a_stale_handler_deletes_nothing_of_what_was_made_anew(folder: Path, seed: int) -> None:
+def test_i5_stale_handler_spares_recreated_target(folder: Path, seed: int) -> None:
     report = play(folder, "stale-handler", "--times", "1", "--seed", str(seed))
     assert report["verdict"] == "passed"
     assert any(
@@ -119,14 +117,14 @@ def test_i5_a_stale_handler_deletes_nothing_of_what_was_made_anew(folder: Path, 
     )
 
 
-def test_i9_a_postgresql_that_is_killed_with_the_leader_is_caught_up_with(folder: Path, seed: int) -> None:
+def test_i9_archive_catches_up_after_postgres_kill(folder: Path, seed: int) -> None:
     """This is the only PostgreSQL scenario that compares no latencies, which parallel tests would disturb."""
     report = play(folder, "postgres-killed-with-leader", "--outage", "3s", "--seed", str(seed))
     assert report["verdict"] == "passed"
     assert re.search("holds: .*without a gap", "\n".join(report["timeline"]))
 
 
-def test_i2_a_disk_that_fails_ends_its_node_and_loses_nothing(folder: Path, seed: int) -> None:
+def test_i2_failed_fsync_stops_node_without_loss(folder: Path, seed: int) -> None:
     report = play(folder, "fsync-fails", "--seed", str(seed))
     assert report["verdict"] == "passed"
     assert report["faults"] == 2

@@ -14,7 +14,7 @@ COMMAND = (sys.executable, "-c", "from garbagetruck.cli.main import main; main()
 IN_RAFT, IN_CLUSTER = "proposal-exceeds-message-size", "fencing-tokens-repeat"
 
 
-def test_a_handful_of_mutants_is_caught_and_the_control_passes() -> None:
+def test_mutants_are_caught_and_control_passes() -> None:
     ran = subprocess.run(
         [*COMMAND, IN_RAFT, IN_CLUSTER, "-o", "json"], capture_output=True, text=True, timeout=110, check=False
     )

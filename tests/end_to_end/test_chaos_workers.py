@@ -30,13 +30,13 @@ async def report_of(scenario, program, steps, folder, seed):
     [(workers.worker_functions, FUNCTION), (workers.worker_hosts, ON_HOST)],
     ids=["functions", "hosts"],
 )
-async def test_i1_i4_i13_hold_when_workers_are_hit_around_begin(scenario, program, tmp_path, seed):
+async def test_i1_i4_i13_hold_under_worker_faults(scenario, program, tmp_path, seed):
     report = await report_of(scenario, program, (Step.OFFERED, Step.BEGUN), tmp_path, seed)
     assert report.verdict is RunOutcome.PASSED
     assert report.counts["workers_hit"] == 6
 
 
-async def test_i1_without_an_embargo_a_frozen_function_deletes_what_is_in_use(tmp_path, seed):
+async def test_i1_frozen_worker_is_unsafe_without_embargo(tmp_path, seed):
     handlers = {name: {**table, "embargo": "0s"} for name, table in workers.FUNCTIONS["handlers"].items()}
     unguarded = replace(workers.worker_functions, settings={**workers.FUNCTIONS, "handlers": handlers})
     report = await report_of(unguarded, FUNCTION, (Step.DELETING,), tmp_path, seed)

@@ -208,9 +208,7 @@ async def talking_to(rig: Rig) -> AsyncIterator[garbagetruck.Truck]:
     ("handler", "point"),
     [("file", "in the handler"), *(pytest.param(*each, marks=pytest.mark.long) for each in LONG_CASES)],
 )
-async def test_i4_a_cleanup_whose_node_is_killed_hard_is_done_after_the_restart(
-    rig: Rig, handler: str, point: str
-) -> None:
+async def test_i4_cleanup_finishes_after_node_kill(rig: Rig, handler: str, point: str) -> None:
     parameter = PARAMETERS[handler]
     with process(rig, ["-c", DOOMED_NODE, point, "--bootstrap"]) as doomed:
         async with talking_to(rig) as truck:
@@ -247,7 +245,7 @@ async def wait_for_upload(truck, holds):
 @pytest.mark.long
 @pytest.mark.parametrize("handler", ["blobs"])
 @pytest.mark.parametrize("point", ["after the handler", "before the second step"])
-async def test_an_object_and_its_row_both_go_despite_a_kill_between_them(rig, point):
+async def test_kill_between_steps_still_cleans_both(rig, point):
     with process(rig, ["-c", DOOMED_NODE, point, "--bootstrap"]) as doomed:
         async with talking_to(rig) as truck:
             await upload(rig, truck, 43)
@@ -262,7 +260,7 @@ async def test_an_object_and_its_row_both_go_despite_a_kill_between_them(rig, po
 
 @pytest.mark.long
 @pytest.mark.parametrize("handler", ["blobs"])
-async def test_the_row_stays_while_the_store_refuses_to_delete_its_object(rig):
+async def test_row_stays_while_object_delete_fails(rig):
     store, bucket = rig.bucket.client, rig.bucket.name
     await store.put_object_lock_configuration(Bucket=bucket, ObjectLockConfiguration={"ObjectLockEnabled": "Enabled"})
     await store.put_object(Bucket=bucket, Key="42", Body=b"evidence", ObjectLockLegalHoldStatus="ON")

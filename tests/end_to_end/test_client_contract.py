@@ -178,7 +178,7 @@ async def until_heartbeat(client):
     await eventually(moved)
 
 
-async def test_what_is_released_is_cleaned_and_what_is_kept_stays(client, closed):
+async def test_release_deletes_file_unless_kept(client, closed):
     lone, second, kept, failed, left = made = names(5)
     cleanups = {name: file_cleanup(closed, name) for name in made}
     asked = {"cleanup": [cleanups[lone], cleanups[second]], "graceMs": HOUR_MS, "labels": {"größe": "1"}}
@@ -206,7 +206,7 @@ async def test_what_is_released_is_cleaned_and_what_is_kept_stays(client, closed
     await eventually(lambda: [name for name in made if (closed.data / "files" / name).exists()] == [kept])
 
 
-async def test_i1_a_heartbeat_reports_a_lease_that_an_operator_ended(client, closed):
+async def test_i1_heartbeat_reports_revoked_lease(client, closed):
     ended, other = names(2)
     await client("open", 12_000)
     await client("acquire", other)
@@ -215,7 +215,7 @@ async def test_i1_a_heartbeat_reports_a_lease_that_an_operator_ended(client, clo
     assert not (await client("show", other))["lost"]
 
 
-async def test_i11_an_error_says_whether_the_call_may_have_been_applied(driver, closed, closed_port):
+async def test_i11_error_says_if_outcome_is_unknown(driver, closed, closed_port):
     await driver("connect", f"127.0.0.1:{closed_port}")
     with pytest.raises(Failed, match=r"^unavailable .*cannot connect.*is the cluster up"):
         await driver("acquire", "a", ttlMs=HOUR_MS, timeoutMs=100)
@@ -233,7 +233,7 @@ async def test_i11_an_error_says_whether_the_call_may_have_been_applied(driver, 
 
 
 @pytest.mark.long
-async def test_a_node_needs_a_certificate_of_the_authority_for_the_address_that_was_called(driver, closed):
+async def test_node_certificate_must_match_ca_and_host(driver, closed):
     async with Between(Node(closed.api_tls)).running("127.0.0.2") as alias:
         for address, tls in (
             (alias.address, closed.tls),
@@ -244,7 +244,7 @@ async def test_a_node_needs_a_certificate_of_the_authority_for_the_address_that_
                 await driver("open", HOUR_MS)
 
 
-async def test_i11_a_retry_that_one_node_refuses_by_itself_leaves_the_outcome_unknown(driver):
+async def test_i11_refused_retry_leaves_outcome_unknown(driver):
     async with nodes(1) as (node,):
         await driver("connect", node.address, **PATIENT)
         for code, reason in (("RESOURCE_EXHAUSTED", "MEMORY_LOW"), ("INVALID_ARGUMENT", "UNKNOWN_HANDLER")):
@@ -255,7 +255,7 @@ async def test_i11_a_retry_that_one_node_refuses_by_itself_leaves_the_outcome_un
         await driver("disconnect")
 
 
-async def test_a_replaced_certificate_counts_from_the_next_call(driver, closed, tmp_path):
+async def test_replaced_certificate_is_reloaded(driver, closed, tmp_path):
     files = {name: shutil.copy(path, tmp_path / name) for name, path in certificate_of(closed, "stranger").items()}
     await driver("connect", closed.api_certificates, tls=files, **PATIENT)
     with pytest.raises(Failed, match="refused UNAUTHENTICATED"):
@@ -266,7 +266,7 @@ async def test_a_replaced_certificate_counts_from_the_next_call(driver, closed, 
     assert (await driver("acquire", "a", ttlMs=HOUR_MS))["holder"].startswith("tester-")
 
 
-async def test_i9_leases_follow_their_session_into_a_restored_cluster(driver):
+async def test_i9_session_reacquires_leases_after_restore(driver):
     """A scripted node, because a real restore cannot be told what to lose."""
     cluster = Cluster(ttl_ms=HOUR_MS)
     async with nodes(1) as (node,):
@@ -289,7 +289,7 @@ async def test_i9_leases_follow_their_session_into_a_restored_cluster(driver):
 
 
 @pytest.mark.long
-async def test_i1_a_blocked_program_keeps_its_session_and_a_closed_session_takes_its_leases(client, closed):
+async def test_i1_session_survives_blocking_not_close(client, closed):
     session = await client("open", 4_000)
     await client("acquire", "a")
     await client("acquire", "lone", ttlMs=1_000)
@@ -300,9 +300,7 @@ async def test_i1_a_blocked_program_keeps_its_session_and_a_closed_session_takes
 
 
 @pytest.mark.long
-async def test_i12_a_refused_heartbeat_is_repeated_until_the_token_is_right_or_the_ttl_is_over(
-    driver, closed, tmp_path
-):
+async def test_i12_refused_heartbeat_retries_until_ttl(driver, closed, tmp_path):
     def refusals():
         access = closed.operator.status().nodes[0].access
         return sum(each.count for each in access.refusals if each.method == "SessionService.RenewSession")
@@ -332,7 +330,7 @@ async def test_i1_a_session_outlives_the_leader(driver, shared):
 # -- Keeps -------------------------------------------------------------------------------------------------------------
 
 
-async def test_i14_a_kept_file_outlasts_retries_duplicates_and_readers_until_unkeep(client, closed):
+async def test_i14_kept_file_stays_until_unkeep(client, closed):
     upload, duplicate, row = names(3)
     cleanup = file_cleanup(closed, upload)
     await client("open", HOUR_MS)
@@ -350,7 +348,7 @@ async def test_i14_a_kept_file_outlasts_retries_duplicates_and_readers_until_unk
     await eventually(lambda: not exists(closed, upload))
 
 
-async def test_i14_a_lease_says_that_its_folder_contains_a_kept_file(client, closed):
+async def test_i14_folder_lease_reports_kept_content(client, closed):
     (folder,) = names(1)
     (closed.data / "files" / folder).mkdir()
     await client("open", HOUR_MS)
@@ -362,7 +360,7 @@ async def test_i14_a_lease_says_that_its_folder_contains_a_kept_file(client, clo
 # -- Acquires that fail, and closes ------------------------------------------------------------------------------------
 
 
-async def test_i15_a_cancelled_block_leaves_no_lease_and_its_cleanup_waits_one_ttl(driver, wire, closed):
+async def test_i15_cancelled_block_delays_cleanup_by_ttl(driver, wire, closed):
     name, *others = names(31)
     session = await driver("open", 15_000)
     wire.block(Direction.BACK)
@@ -383,7 +381,7 @@ async def test_i15_a_cancelled_block_leaves_no_lease_and_its_cleanup_waits_one_t
 
 
 @pytest.mark.long
-async def test_i15_an_acquire_of_unknown_outcome_is_released_unless_its_caller_may_repeat_it(driver, wire, closed):
+async def test_i15_unknown_outcome_acquire_is_released(driver, wire, closed):
     unknown, repeated, unsent = names(3)
     await driver("open", 15_000)
     for name, direction, options in (
@@ -407,7 +405,7 @@ async def test_i15_an_acquire_of_unknown_outcome_is_released_unless_its_caller_m
 
 
 @pytest.mark.parametrize("resume", [False, True])
-async def test_i15_a_close_marks_an_open_block_as_lost_and_its_cleanup_waits_for_the_ttl(client, closed, resume):
+async def test_i15_close_marks_open_block_lost(client, closed, resume):
     (name,) = names(1)
     await client("open", HOUR_MS, resume=resume)
     await client.enter(name, cleanup=file_cleanup(closed, name), keepResource=True)
@@ -419,7 +417,7 @@ async def test_i15_a_close_marks_an_open_block_as_lost_and_its_cleanup_waits_for
     assert wait_ms(closed, name) > HOUR_MS / 2
 
 
-async def test_i15_a_close_does_not_overtake_a_keep(driver, wire, closed):
+async def test_i15_close_waits_for_pending_keep(driver, wire, closed):
     (name,) = names(1)
     await driver("open", HOUR_MS)
     await driver.enter(name, cleanup=file_cleanup(closed, name), keepResource=True)
@@ -437,7 +435,7 @@ async def test_i15_a_close_does_not_overtake_a_keep(driver, wire, closed):
 
 
 @pytest.mark.long
-async def test_i15_after_an_outage_only_the_open_block_is_protected(client, closed):
+async def test_i15_outage_protects_only_open_block(client, closed):
     running, dropped, late = names(3)
     session = await client("open", 4_000)
     await client.enter(running, cleanup=file_cleanup(closed, running), keepResource=True)
@@ -460,7 +458,7 @@ async def test_i15_after_an_outage_only_the_open_block_is_protected(client, clos
 
 
 @pytest.mark.long
-async def test_i15_a_session_that_resumes_takes_back_what_is_left(driver, wire, closed):
+async def test_i15_resume_reacquires_remaining_leases(driver, wire, closed):
     running, confirmed, finished, loose, cleaned, reborn, revoked, later = names(8)
     session = await driver("open", 4_000, resume=True)
     before = {}
@@ -498,7 +496,7 @@ async def test_i15_a_session_that_resumes_takes_back_what_is_left(driver, wire, 
     assert (state_of(closed, running), exists(closed, running), exists(closed, confirmed)) == (None, True, True)
 
 
-async def test_i15_a_block_that_completes_in_doubt_keeps_its_file(driver, wire, closed):
+async def test_i15_block_completed_in_doubt_keeps_file(driver, wire, closed):
     (name,) = names(1)
     await driver("open", 1_000, resume=True)
     await driver.enter(name, cleanup=file_cleanup(closed, name), graceMs=HOUR_MS, keepResource=True)
@@ -512,7 +510,7 @@ async def test_i15_a_block_that_completes_in_doubt_keeps_its_file(driver, wire, 
 
 
 @pytest.mark.long
-async def test_i15_a_close_by_an_operator_is_final_also_with_resume(client, closed):
+async def test_i15_operator_close_is_final_despite_resume(client, closed):
     name, later = names(2)
     session = await client("open", 4_000, resume=True)
     await client.enter(name, cleanup=file_cleanup(closed, name), graceMs=HOUR_MS)
@@ -524,7 +522,7 @@ async def test_i15_a_close_by_an_operator_is_final_also_with_resume(client, clos
 
 
 @pytest.mark.long
-async def test_i15_a_node_that_ignores_the_generation_gives_nothing_back(driver):
+async def test_i15_resume_releases_wrong_generation(driver):
     cluster = Cluster(ttl_ms=1_000)
     async with nodes(1) as (node,):
         cluster.serve(node)
@@ -547,7 +545,7 @@ async def test_i15_a_node_that_ignores_the_generation_gives_nothing_back(driver)
         await driver("disconnect")
 
 
-async def test_i15_an_address_that_stays_unavailable_gets_a_new_connection(driver):
+async def test_i15_unavailable_address_is_redialled(driver):
     """The first connection leads to a node without a leader, and stays open."""
     async with nodes(2) as (cut_off, serving):
         cut_off.answer("Acquire", unavailable("NO_LEADER"))
@@ -564,7 +562,7 @@ async def test_i15_an_address_that_stays_unavailable_gets_a_new_connection(drive
 
 @pytest.mark.long
 @pytest.mark.parametrize("resume", [False, True])
-async def test_i15_a_crash_cleans_the_open_block_and_leaves_the_kept_file(command_of, closed, resume):
+async def test_i15_crash_cleans_only_unkept_file(command_of, closed, resume):
     for language in ("python", "node"):
         kept, running = names(2)
         async with ProcessDriver.running(*command_of(language)) as crashing:
@@ -583,7 +581,7 @@ async def test_i15_a_crash_cleans_the_open_block_and_leaves_the_kept_file(comman
 
 
 @pytest.mark.long
-async def test_i12_a_session_that_resumes_outlasts_a_wrong_token(driver, closed, tmp_path):
+async def test_i12_resuming_session_survives_wrong_token(driver, closed, tmp_path):
     (name,), file = names(1), tmp_path / "token"
     file.write_text(TOKEN)
     await driver("connect", closed.api, tokenFile=file, **PATIENT)
@@ -601,7 +599,7 @@ async def test_i12_a_session_that_resumes_outlasts_a_wrong_token(driver, closed,
 
 @pytest.mark.long
 @pytest.mark.parametrize("content", ["", None])
-async def test_i12_an_acquire_with_an_unusable_token_file_is_a_sign_of_life(driver, closed, tmp_path, content):
+async def test_i12_bad_token_file_acquire_holds_cleanup(driver, closed, tmp_path, content):
     (name,), file = names(1), tmp_path / "token"
     if content is not None:
         file.write_text(content)
@@ -618,7 +616,7 @@ async def test_i12_an_acquire_with_an_unusable_token_file_is_a_sign_of_life(driv
 # -- Leases by id ------------------------------------------------------------------------------------------------------
 
 
-async def test_a_lease_of_another_process_is_renewed_and_released_by_its_id(client, closed):
+async def test_foreign_lease_is_renewed_and_released_by_id(client, closed):
     released, kept, revoked = made = names(3)
     ids = {
         name: closed.operator.acquire(name, ttl="1h", grace="1m", cleanup=file_cleanup(closed, name)).id
@@ -641,7 +639,7 @@ async def test_a_lease_of_another_process_is_renewed_and_released_by_its_id(clie
             await client(command, "unknown", **options)
 
 
-async def test_i1_a_call_by_id_tells_the_code_that_holds_the_lease(client, closed):
+async def test_i1_call_by_id_updates_local_lease(client, closed):
     lone, ended, member, revoked = names(4)
     await client("open", HOUR_MS)
     ids = {name: (await client("acquire", name, ttlMs=HOUR_MS))["id"] for name in (lone, ended)}
@@ -661,7 +659,7 @@ async def test_i1_a_call_by_id_tells_the_code_that_holds_the_lease(client, close
 
 
 @pytest.mark.long
-async def test_i6_a_call_by_id_is_repeated_under_one_request_id(driver):
+async def test_i6_call_by_id_retries_with_same_request_id(driver):
     async with nodes(1) as (node,):
         await driver("connect", node.address, **PATIENT)
         node.answer("Renew", unavailable("OUTCOME_UNKNOWN"), lease_pb2.RenewResponse(remaining_ms=HOUR_MS))
@@ -676,7 +674,7 @@ async def test_i6_a_call_by_id_is_repeated_under_one_request_id(driver):
 
 
 @pytest.mark.long
-async def test_i1_a_shorter_ttl_of_unknown_outcome_shortens_the_deadline(driver):
+async def test_i1_unconfirmed_shorter_ttl_cuts_deadline(driver):
     async with nodes(1) as (node,):
         await driver("connect", node.address, **PATIENT)
         node.answer("Acquire", acquired(remaining_ms=HOUR_MS))
@@ -695,7 +693,7 @@ def picked(record, *fields):
     return [record[each] for each in fields]
 
 
-async def test_a_resource_is_read_and_explained_through_its_life(client, closed):
+async def test_get_and_explain_follow_resource_lifecycle(client, closed):
     name, second = names(2)
     cleanups, labels = [file_cleanup(closed, name), file_cleanup(closed, second)], {"größe": "1"}
     lease = closed.operator.acquire(name, ttl="1h", grace="1h", cleanup=cleanups, labels=labels)
@@ -721,7 +719,7 @@ async def test_a_resource_is_read_and_explained_through_its_life(client, closed)
             await client(command, second)
 
 
-async def test_a_list_has_every_page_of_what_matches(client, closed):
+async def test_list_returns_matches_from_all_pages(client, closed):
     async def listed(items, field, **filters):
         return [each[field] for each in await client("listed", items, pageSize=2, **filters)]
 
@@ -782,7 +780,7 @@ async def test_a_watch_yields_the_events_that_match(client, closed):
 
 
 @pytest.mark.long
-async def test_a_watch_misses_and_repeats_nothing_while_each_node_is_killed(driver, shared):
+async def test_watch_sees_each_event_once_despite_kills(driver, shared):
     prefix = uuid.uuid4().hex
     async with garbagetruck.connect(shared.endpoints, timeout=30) as operator:
         lease = await operator.acquire(prefix, ttl="1h")
@@ -813,7 +811,7 @@ async def test_a_watch_misses_and_repeats_nothing_while_each_node_is_killed(driv
 
 
 @pytest.mark.long
-async def test_a_watch_that_is_too_late_has_lost_events(client, closed):
+async def test_watch_from_old_index_raises_events_lost(client, closed):
     first = next_index(closed.operator)
     for _ in range(4):  # three events each, and the cluster remembers 10,000
         made = [garbagetruck.LeaseRequest(resource=name, ttl="1h") for name in names(1_000)]
@@ -840,7 +838,7 @@ async def test_i9_a_watch_resumes_until_the_cluster_is_restored(driver):
 
 
 @pytest.mark.long
-async def test_a_watch_leaves_a_node_that_knows_no_leader(driver):
+async def test_watch_leaves_leaderless_node(driver):
     alone = {"node_id": "n1"}
     async with nodes(1) as (node,):
         node.answer("Watch", responses((alone, [1]), (alone, [2])), responses((alone, [3])))
@@ -852,7 +850,7 @@ async def test_a_watch_leaves_a_node_that_knows_no_leader(driver):
 
 
 @pytest.mark.long
-async def test_a_watch_leaves_a_silent_node_and_gives_up_without_any(driver):
+async def test_watch_retries_silent_node_until_timeout(driver):
     async def silent(request, context):
         yield await hang(request, context)
 
@@ -908,7 +906,7 @@ async def until_called(driver, count):
     return await eventually(called)
 
 
-async def test_i13_a_function_says_how_its_cleanup_ended(janitor, closed):
+async def test_i13_function_result_sets_cleanup_outcome(janitor, closed):
     expected = dict.fromkeys(("deleted", "one", "goes_on"), "deleted") | {"keep": "kept"}
     expected |= dict.fromkeys(("zero", "false", "gone"), "already_gone")
     made = orphans(closed.operator, janitor.handler("plain"), *expected)
@@ -924,7 +922,7 @@ async def test_i13_a_function_says_how_its_cleanup_ended(janitor, closed):
     await janitor("ended")
 
 
-async def test_i13_a_function_tells_of_its_trash_and_learns_of_an_erasure(janitor, closed):
+async def test_i13_function_reports_trash_unless_erasing(janitor, closed):
     operator, handler = closed.operator, janitor.handler("plain")
     (trashed,), erased = orphans(operator, handler, "trashed"), f"trashed/{uuid.uuid4().hex}"
     cleanup = garbagetruck.Cleanup(handler, path=erased)
@@ -936,14 +934,14 @@ async def test_i13_a_function_tells_of_its_trash_and_learns_of_an_erasure(janito
 
 
 @pytest.mark.long
-async def test_i13_a_function_that_puts_off_is_called_again(janitor, closed):
+async def test_i13_deferring_function_is_called_again(janitor, closed):
     made = orphans(closed.operator, janitor.handler("plain"), "accepted", "not_yet")
     await janitor("work", janitor.handler("plain"))
     assert await ends_of(closed.operator, made) == ["deleted"] * 2
     assert sorted(each["path"] for each in await janitor("calls")) == sorted(made * 2)
 
 
-async def test_i13_a_function_that_fails_has_not_deleted(janitor, closed):
+async def test_i13_function_failure_is_not_a_deletion(janitor, closed):
     reasons = {"raises": "no connection", "permanent": "it is locked"}
     reasons |= dict.fromkeys(("generator", "response", "process"), "the function returned a")
     made = orphans(closed.operator, janitor.handler("failing"), *reasons)
@@ -953,7 +951,7 @@ async def test_i13_a_function_that_fails_has_not_deleted(janitor, closed):
 
 
 @pytest.mark.long
-async def test_the_function_gets_what_observe_saw(janitor, closed):
+async def test_function_receives_observed_identity(janitor, closed):
     made = orphans(closed.operator, janitor.handler("observing"), "deleted", "one", "gone", "keep", "raises")
     await janitor("work", janitor.handler("observing"), observe=True)
     *ends, error = await ends_of(closed.operator, made)
@@ -964,7 +962,7 @@ async def test_the_function_gets_what_observe_saw(janitor, closed):
 
 
 @pytest.mark.long
-async def test_i13_a_function_that_meets_its_deadline_has_not_deleted(janitor, closed):
+async def test_i13_function_timeout_is_not_a_deletion(janitor, closed):
     """Each of these frees its slot for the next. One that hangs keeps it, but does not keep the worker from leaving."""
     handler = janitor.handler("brief")
     await janitor("work", handler, concurrency=1)
@@ -988,7 +986,7 @@ async def test_i13_a_function_that_meets_its_deadline_has_not_deleted(janitor, c
 
 
 @pytest.mark.long
-async def test_a_worker_that_leaves_ends_what_it_began_and_takes_no_more(janitor, closed):
+async def test_stopping_worker_finishes_only_begun_tasks(janitor, closed):
     handler = janitor.handler("plain")
     begun = orphans(closed.operator, handler, "hangs")
     await janitor("work", handler)
@@ -1006,7 +1004,7 @@ async def test_a_worker_that_leaves_ends_what_it_began_and_takes_no_more(janitor
 
 
 @pytest.mark.long
-async def test_a_refusal_of_the_first_contact_ends_a_worker(janitor, closed, tmp_path):
+async def test_worker_exits_if_first_poll_is_refused(janitor, closed, tmp_path):
     for handler, options, expected in (
         ("file", {}, "PERMISSION_DENIED"),
         (janitor.handler("hosted"), {}, "INVALID_ARGUMENT.*root"),
@@ -1024,7 +1022,7 @@ async def test_a_refusal_of_the_first_contact_ends_a_worker(janitor, closed, tmp
 
 
 @pytest.mark.long
-async def test_i13_a_worker_cleans_only_in_the_root_that_has_its_host_id(janitor, closed, tmp_path):
+async def test_i13_worker_cleans_only_its_own_host_root(janitor, closed, tmp_path):
     handler = janitor.handler("hosted")
     with pytest.raises(Failed, match="has no host id"):
         await janitor("host", tmp_path)
@@ -1043,7 +1041,7 @@ async def test_i13_a_worker_cleans_only_in_the_root_that_has_its_host_id(janitor
 
 
 @pytest.mark.long
-async def test_a_worker_gives_up_a_host_id_that_stays_in_use(driver, tmp_path):
+async def test_worker_exits_if_host_id_stays_in_use(driver, tmp_path):
     async with nodes(1) as (node,):
         too_early = refusal(grpc.StatusCode.FAILED_PRECONDITION, "FEATURE_NOT_ENABLED")
         node.answer("Poll", too_early, refusal(grpc.StatusCode.FAILED_PRECONDITION, "HOST_IN_USE"))
@@ -1058,7 +1056,7 @@ async def test_a_worker_gives_up_a_host_id_that_stays_in_use(driver, tmp_path):
         await driver("disconnect")
 
 
-async def test_i1_no_function_starts_without_a_begin_that_came_in_time(driver):
+async def test_i1_function_starts_only_after_timely_begin(driver):
     granted_ms = {"refused": 0, "late": 50, "granted": HOUR_MS}
 
     async def begin(request, context):
@@ -1085,7 +1083,7 @@ async def test_i1_no_function_starts_without_a_begin_that_came_in_time(driver):
         assert [each.concurrency for each in node.requests("Poll")] == [8, 8, 0]
 
 
-async def test_i13_tasks_that_get_no_slot_are_given_back_as_not_started(driver):
+async def test_i13_tasks_without_slot_return_unstarted(driver):
     kinds = ("deleted", "one", "hangs", "zero", "gone")
     tasks = [{"id": each, "kind": "TASK_KIND_CLEAN", "path": f"{each}/1"} for each in kinds]
 
@@ -1141,7 +1139,7 @@ def three_nodes(tmp_path):
 
 @pytest.mark.long
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP])
-async def test_i4_a_worker_starts_in_an_outage_and_outlasts_a_failover(three_nodes, driver, fault):
+async def test_i4_worker_survives_outage_and_failover(three_nodes, driver, fault):
     operator = three_nodes.operator
     begun = orphans(operator, "carts", "hangs")
     for node_id in three_nodes.nodes:
@@ -1162,7 +1160,7 @@ async def test_i4_a_worker_starts_in_an_outage_and_outlasts_a_failover(three_nod
 
 
 @pytest.mark.long
-def test_i15_a_node_program_that_closes_twice_under_running_work_ends_cleanly(node_project, closed):
+def test_i15_node_js_double_close_exits_cleanly(node_project, closed):
     """As a handler of SIGTERM does, and then the `finally` of the block that it has stopped."""
     (name,) = names(1)
     script = f"""
@@ -1206,7 +1204,7 @@ async def test_i15_the_node_client_resolves_a_name_again(command_of, tmp_path):
 
 
 @pytest.mark.long
-def test_the_javascript_example_runs_with_tls_and_a_token(node_project, closed, tmp_path):
+def test_node_js_example_runs_with_tls_and_token(node_project, closed, tmp_path):
     (tmp_path / "token").write_text(TOKEN)
     script = shutil.copy(ROOT / "examples/node/lease.js", node_project)
     flags = ["--token-file", tmp_path / "token", "--tls-authority", closed.tls["authority"]]
@@ -1215,7 +1213,7 @@ def test_the_javascript_example_runs_with_tls_and_a_token(node_project, closed, 
     assert ran.stdout.endswith("released\n")
 
 
-def test_the_node_clients_messages_are_those_of_the_api(node_project):
+def test_node_js_messages_match_proto(node_project):
     script = shutil.copy(ROOT / "client/node/generate.js", node_project / PACKAGE)
     is_fresh = (
         subprocess.check_output([program("node"), script, ROOT / "proto"])

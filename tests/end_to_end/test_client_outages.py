@@ -163,7 +163,7 @@ class Programs:
         return lost
 
 
-async def test_i15_all_nodes_are_away_for_six_ttls(cluster, command_of):
+async def test_i15_files_survive_outage_of_six_ttls(cluster, command_of):
     async with Programs.running(cluster, command_of, ",".join(cluster.endpoints)) as programs:
         resuming = {name: driver for name, driver in programs.survivors.items() if name.endswith("resume")}
         for name, driver in resuming.items():
@@ -198,14 +198,14 @@ async def restart_in_turn(cluster, programs):
     assert status.term > term
 
 
-async def test_i15_the_nodes_restart_in_turn(cluster, command_of):
+async def test_i15_files_survive_rolling_restart(cluster, command_of):
     async with Programs.running(cluster, command_of, ",".join(cluster.endpoints)) as programs:
         await restart_in_turn(cluster, programs)
         await programs.until_only_survivors_have_files()
         await programs.finish()
 
 
-async def test_i15_the_nodes_restart_in_turn_behind_one_address(cluster, balancer, command_of):
+async def test_i15_files_survive_restarts_behind_proxy(cluster, balancer, command_of):
     async with Programs.running(cluster, command_of, balancer.address) as programs:
         connections = sum(map(int, (await balancer.column("stot")).values()))
         await restart_in_turn(cluster, programs)
@@ -215,7 +215,7 @@ async def test_i15_the_nodes_restart_in_turn_behind_one_address(cluster, balance
 
 
 @pytest.mark.parametrize("role", ["follower", "leader"])
-async def test_i15_haproxy_pins_the_programs_to_a_node_that_is_cut_off(cluster, balancer, command_of, role):
+async def test_i15_files_survive_pinning_to_isolated_node(cluster, balancer, command_of, role):
     leader = await cluster.leader()
     pinned = next(each for each in cluster.ids if (each == leader) == (role == "leader"))
     others = [each for each in cluster.ids if each != pinned]
@@ -233,7 +233,7 @@ async def test_i15_haproxy_pins_the_programs_to_a_node_that_is_cut_off(cluster, 
         assert not (await cluster.status(pinned)).healthy
 
 
-async def test_i15_the_nodes_certificate_expires_and_is_renewed(tmp_path, command_of):
+async def test_i15_files_survive_certificate_expiry(tmp_path, command_of):
     tls, now = tmp_path / "tls", dt.datetime.now(dt.UTC)
     issuing.ensure_local(tls)
     with LocalCluster(tmp_path / "cluster", nodes=1) as cluster:

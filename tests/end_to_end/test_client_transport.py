@@ -75,7 +75,7 @@ async def test_i6_a_call_that_a_proxy_resets_is_repeated(driver):
 
 
 @pytest.mark.long
-async def test_a_watch_that_a_proxy_resets_goes_on(driver):
+async def test_watch_resumes_after_proxy_reset(driver):
     """Each stream brings one event, and is reset in place of the next once the first has arrived."""
 
     async def has_seen(count):
@@ -112,7 +112,7 @@ def authority(name, issuer=None):
     return Signed(builder.sign(signer_key, hashes.SHA256()), key)
 
 
-async def test_an_intermediate_authority_is_enough_and_its_sibling_is_not(driver, tmp_path):
+async def test_intermediate_ca_is_trusted_not_its_sibling(driver, tmp_path):
     root = authority("root")
     issuer = authority("issuer", root)
     write(tmp_path, "issuer", issuer)

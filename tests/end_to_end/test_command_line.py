@@ -40,7 +40,7 @@ LISTS = {
 
 
 @pytest.mark.parametrize("line", LISTS)
-def test_every_list_says_the_same_in_every_format(run: Line, line: str) -> None:
+def test_list_output_agrees_across_formats(run: Line, line: str) -> None:
     key, name = LISTS[line]
     run("lease acquire formats --ttl 1h")
     listed = run.json(line)
@@ -58,7 +58,7 @@ def test_every_list_says_the_same_in_every_format(run: Line, line: str) -> None:
 # -- leases ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_lease_from_its_acquire_to_its_release(run: Line) -> None:
+def test_lease_commands_cover_lifecycle(run: Line) -> None:
     lease = run.json("lease acquire a/1 --ttl 30s --holder h --label team=x --grace 10s")
     assert (lease["resource"], lease["holder"], lease["ttl_ms"], lease["session"]) == ("a/1", "h", 30_000, None)
     assert 0 < lease["remaining_ms"] <= 30_000
@@ -70,14 +70,14 @@ def test_a_lease_from_its_acquire_to_its_release(run: Line) -> None:
     assert run.json(f"lease get {lease['id']}")["state"] == "released"
 
 
-def test_i6_an_acquire_repeated_under_its_request_id_is_one_lease(run: Line) -> None:
+def test_i6_repeated_request_id_makes_one_lease(run: Line) -> None:
     line = "lease acquire a/2 --ttl 1h --request-id once"
     assert run.name(line) == run.name(line)
     _, told = run("lease acquire a/3 --ttl 1h --request-id once", exits=Exit.REFUSED)
     assert "leave --request-id out" in told
 
 
-def test_each_of_several_leases_is_refused_by_itself(run: Line) -> None:
+def test_bad_lease_id_does_not_fail_other_ids(run: Line) -> None:
     lease_id = run.name("lease acquire a/4 --ttl 1h")
     said = run.json(f"lease renew {lease_id} nothing", exits=Exit.NOT_FOUND)
     assert [each["id"] for each in said["leases"]] == [lease_id]
@@ -87,7 +87,7 @@ def test_each_of_several_leases_is_refused_by_itself(run: Line) -> None:
     assert "LEASE_NOT_FOUND" in told
 
 
-def test_a_renewal_after_the_end_is_a_failed_precondition(run: Line) -> None:
+def test_renewing_ended_lease_fails_precondition(run: Line) -> None:
     lease_id = run.name("lease acquire a/5 --ttl 1h")
     run(f"lease release {lease_id}")
     _, told = run(f"lease renew {lease_id}", exits=Exit.PRECONDITION)
@@ -137,16 +137,14 @@ def test_lists_are_paged_and_filtered(run: Line) -> None:
         (["a", "--ttl", "30s", "--grace", "9999d"], "--grace: is"),
     ],
 )
-def test_bad_input_is_refused_with_the_flag_it_came_by_and_leaves_no_trace(
-    run: Line, arguments: list[str], told: str
-) -> None:
+def test_bad_input_error_names_flag(run: Line, arguments: list[str], told: str) -> None:
     out, said = run("lease acquire", *arguments, exits=Exit.REFUSED)
     assert out == ""
     assert told in said
     assert run.json("lease list --resource a")["leases"] == []
 
 
-def test_a_namespace_that_is_not_there_is_not_found(run: Line) -> None:
+def test_unknown_namespace_is_not_found(run: Line) -> None:
     _, told = run("lease list -n nowhere", exits=Exit.NOT_FOUND)
     assert "namespace set" in told
 
@@ -154,7 +152,7 @@ def test_a_namespace_that_is_not_there_is_not_found(run: Line) -> None:
 # -- everything else ---------------------------------------------------------------------------------------------------
 
 
-def test_status_is_a_table_or_the_object_of_the_contract(run: Line, cluster: LocalCluster) -> None:
+def test_status_prints_table_json_or_names(run: Line, cluster: LocalCluster) -> None:
     shown = json.loads(run.healthy("-o", "json"))
     assert shown["healthy"] is True
     assert shown["leader"] in cluster.nodes
@@ -172,7 +170,7 @@ def test_a_session_is_listed_and_closed(run: Line) -> None:
     run("session get nothing", exits=Exit.NOT_FOUND)
 
 
-def test_a_hold_keeps_an_orphan_until_it_is_taken_away(run: Line, cluster: LocalCluster) -> None:
+def test_hold_protects_orphan_until_removed(run: Line, cluster: LocalCluster) -> None:
     (cluster.files / "evidence").write_text("kept")
     lease_id = run.name("lease acquire evidence --ttl 1h --cleanup file:path=evidence")
     hold_id = run.name("resource hold evidence --reason audit")
@@ -273,7 +271,7 @@ def test_cleanups_are_paused_and_resumed(run: Line) -> None:
     until(lambda: not paused_everywhere())
 
 
-def test_a_namespace_is_made_set_and_guarded_by_its_revision(run: Line) -> None:
+def test_namespace_set_applies_limits_and_revision(run: Line) -> None:
     made = run.json("namespace set tenant --leases-max 1 --grace-min 1h --brake-share 0.25 --no-brake --yes")
     shown = run.json("namespace get tenant")
     assert shown["revision"] == made["revision"]
@@ -288,7 +286,7 @@ def test_a_namespace_is_made_set_and_guarded_by_its_revision(run: Line) -> None:
     assert told.startswith("Error: --brake-share: is 3.0")
 
 
-def test_a_watch_goes_on_where_another_ended(run: Line) -> None:
+def test_watch_resumes_from_index(run: Line) -> None:
     for number in range(3):
         run(f"lease acquire watched/{number} --ttl 1h")
     first, second = (json.loads(line) for line in run("watch --from 1 --limit 2 -o json")[0].splitlines())
@@ -301,7 +299,7 @@ def test_a_watch_goes_on_where_another_ended(run: Line) -> None:
     assert "--type: 'nonsense' is no type of event; known are lease_acquired" in told
 
 
-def test_a_cluster_with_a_node_that_does_not_answer_is_degraded(cluster: LocalCluster, run: Line) -> None:
+def test_unresponsive_node_degrades_status(cluster: LocalCluster, run: Line) -> None:
     leader = json.loads(run.healthy("-o", "json"))["leader"]
     stopped = next(node for node in cluster.nodes if node not in (leader, "n1"))
     cluster.signal(stopped, signal.SIGSTOP)

@@ -57,7 +57,7 @@ def reader(cluster, tmp_path_factory):
         for each in BLOCKS
     ],
 )
-def test_every_example_ends_as_it_says(block, reader):
+def test_examples_exit_with_documented_codes(block, reader):
     reader.run(*block.commands)
 
 
@@ -81,7 +81,7 @@ def keys(value: Any) -> Any:
 
 
 @pytest.mark.parametrize("name", SHAPES)
-def test_every_object_has_the_fields_that_are_documented(name: str, cluster: LocalCluster) -> None:
+def test_json_output_has_documented_fields(name: str, cluster: LocalCluster) -> None:
     run = Line(cluster)
     lease_id = run.name("lease acquire shapes --ttl 1h --cleanup file:path=shapes")
     session_id = run.name("session list --holder indexer-2")

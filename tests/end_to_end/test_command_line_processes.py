@@ -49,7 +49,7 @@ def shell(cluster: LocalCluster, script: str) -> subprocess.CompletedProcess[str
     )
 
 
-def test_ctrl_c_ends_a_watch_with_130_and_without_a_trace(cluster: LocalCluster, run: Line) -> None:
+def test_ctrl_c_ends_watch_quietly_with_130(cluster: LocalCluster, run: Line) -> None:
     run("lease acquire watched --ttl 5m")
     watching = start(cluster, "watch", "--from", "1")
     assert watching.stdout is not None
@@ -59,12 +59,12 @@ def test_ctrl_c_ends_a_watch_with_130_and_without_a_trace(cluster: LocalCluster,
     assert (watching.returncode, told) == (Exit.INTERRUPTED, "")
 
 
-def test_a_reader_that_goes_away_ends_the_command_quietly(cluster: LocalCluster) -> None:
+def test_broken_pipe_ends_command_quietly(cluster: LocalCluster) -> None:
     ran = shell(cluster, "{ yes 2>&-; $G member list; } | true; echo ${PIPESTATUS[0]}")  # `yes` ends with its reader
     assert (ran.stdout, ran.stderr) == ("1\n", "")
 
 
-def test_what_cannot_be_written_is_an_error_without_a_trace(cluster: LocalCluster) -> None:
+def test_unwritable_stdout_gives_one_line_error(cluster: LocalCluster) -> None:
     ran = shell(
         cluster, "$G member list > /dev/full; echo $?; $G member list >&-; echo $?; $G --help > /dev/full; echo $?"
     )
@@ -76,9 +76,7 @@ def test_what_cannot_be_written_is_an_error_without_a_trace(cluster: LocalCluste
     ]
 
 
-def test_a_command_runs_under_its_lease_gets_signals_and_releases(
-    cluster: LocalCluster, run: Line, tmp_path: Path
-) -> None:
+def test_exec_forwards_signal_then_releases_lease(cluster: LocalCluster, run: Line, tmp_path: Path) -> None:
     # The child itself says that it is up: until its `exec` it has the shell's handler, and would miss the signal.
     script = f"exec 2>/dev/null; trap 'exit 9' TERM; sh -c ': > {tmp_path}/up; exec sleep 100' & wait"
     holding = start(cluster, "lease", "exec", "held/1", "--ttl", "5m", "--", "bash", "-c", script)
@@ -90,7 +88,7 @@ def test_a_command_runs_under_its_lease_gets_signals_and_releases(
     assert run.json(f"lease get {held['id']}")["state"] == "released"
 
 
-def test_i1_a_command_whose_lease_is_taken_away_is_ended(cluster: LocalCluster, run: Line, tmp_path: Path) -> None:
+def test_i1_exec_ends_command_when_lease_is_lost(cluster: LocalCluster, run: Line, tmp_path: Path) -> None:
     script = f"touch {tmp_path}/up; exec sleep 60"
     holding = start(cluster, "lease", "exec", "held/2", "--ttl", "6s", "--", "sh", "-c", script)
     until((tmp_path / "up").exists)
@@ -129,21 +127,21 @@ def at_a_terminal(cluster: LocalCluster, line: list[str], *, asked: bytes, typed
         return person.wait(60)
 
 
-def test_at_a_terminal_ctrl_c_reaches_the_command_once(cluster: LocalCluster) -> None:
+def test_terminal_ctrl_c_reaches_command_once(cluster: LocalCluster) -> None:
     script = "n=0; trap 'n=$((n+1))' INT; echo up; until ((n)); do sleep 0.05 & wait; done; sleep 0.5; exit $((40 + n))"
     line = ["lease", "exec", "held/5", "--ttl", "5m", "--", "bash", "-c", script]
     assert at_a_terminal(cluster, line, asked=b"up", typed=b"\x03") == 41
 
 
 @pytest.mark.parametrize(("answer", "code"), [(b"y", 0), (b"n", 1)])
-def test_at_a_terminal_a_person_is_asked(cluster: LocalCluster, run: Line, answer: bytes, code: int) -> None:
+def test_terminal_prompts_for_confirmation(cluster: LocalCluster, run: Line, answer: bytes, code: int) -> None:
     run("namespace set asked --brake")
     line = ["namespace", "set", "asked", "--no-brake"]
     assert at_a_terminal(cluster, line, asked=b"Go on?", typed=answer + b"\n") == code
     assert run.json("namespace get asked")["brake"]["enabled"] is (code != 0)
 
 
-def test_leadership_goes_where_an_operator_wants_it(cluster: LocalCluster, run: Line) -> None:
+def test_leader_transfer_moves_to_named_node(cluster: LocalCluster, run: Line) -> None:
     leader = asyncio.run(cluster.leader())
     other = next(each for each in cluster.nodes if each != leader)
     assert run.json(f"leader transfer --to {other}") == {"leader": other}
@@ -153,9 +151,7 @@ def test_leadership_goes_where_an_operator_wants_it(cluster: LocalCluster, run: 
 
 
 @pytest.mark.long
-def test_i15_with_resume_an_expired_lease_is_taken_back_under_another_request_id(
-    cluster: LocalCluster, run: Line, tmp_path: Path
-) -> None:
+def test_i15_exec_resume_reacquires_expired_lease(cluster: LocalCluster, run: Line, tmp_path: Path) -> None:
     script = f"echo $GARBAGETRUCK_LEASE_ID; until [ -e {tmp_path}/end ]; do sleep 0.1; done"
     line = "lease exec held/6 --ttl 9s --cleanup file:path=held6 --grace 1h --request-id once --resume --keep-resource"
     with start(cluster, *line.split(), "--", "sh", "-c", script) as holding:
@@ -170,7 +166,7 @@ def test_i15_with_resume_an_expired_lease_is_taken_back_under_another_request_id
 
 
 @pytest.mark.parametrize("flags", [(), pytest.param(("--resume",), marks=pytest.mark.long)])
-def test_i1_the_guardian_ends_the_command_of_a_stopped_wrapper(cluster: LocalCluster, flags: tuple[str, ...]) -> None:
+def test_i1_guardian_ends_command_of_frozen_exec(cluster: LocalCluster, flags: tuple[str, ...]) -> None:
     script = "trap '' TERM; setsid sleep 99 & echo $$ $!; wait"
     line = ("lease", "exec", "held/7", "--ttl", "2s", "--kill-after", "100ms", *flags, "--", "sh", "-c", script)
     with start(cluster, *line) as holding:
@@ -187,7 +183,7 @@ def test_i1_the_guardian_ends_the_command_of_a_stopped_wrapper(cluster: LocalClu
 
 
 @pytest.mark.long
-def test_i14_a_retry_that_fails_deletes_nothing_until_the_keep_is_taken_back(cluster: LocalCluster, run: Line) -> None:
+def test_i14_kept_file_survives_failed_retry(cluster: LocalCluster, run: Line) -> None:
     file = cluster.files / "inv1.pdf"
     job = "$G lease exec inv/1 --ttl 10s --cleanup file:path=inv1.pdf"
     ran = shell(cluster, f"{job} --keep-resource -- touch {file}; {job} --keep-resource -- false")
@@ -201,7 +197,7 @@ def test_i14_a_retry_that_fails_deletes_nothing_until_the_keep_is_taken_back(clu
 
 @pytest.mark.long
 @pytest.mark.parametrize("flags", [("--resume",), ()], ids=["resume", "default"])
-def test_i15_an_outage_of_six_ttls_deletes_nothing_under_a_running_command(tmp_path: Path, flags) -> None:
+def test_i15_long_outage_spares_running_command(tmp_path: Path, flags) -> None:
     """The command ignores SIGTERM, so it runs on in either mode."""
     with LocalCluster(tmp_path / "cluster") as cluster:
         file, end, run = cluster.files / "work", tmp_path / "end", Line(cluster)

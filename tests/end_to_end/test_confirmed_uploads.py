@@ -146,7 +146,7 @@ def written_late(events, step):
 
 
 @pytest.mark.timeout(1_200)
-async def test_i14_no_confirmed_upload_is_lost_and_no_abandoned_one_is_left(world, seed):
+async def test_i14_exactly_confirmed_uploads_remain(world, seed):
     slots = asyncio.Semaphore(PAIRS_AT_ONCE)
 
     async def pair(number):
@@ -186,7 +186,7 @@ async def test_i14_no_confirmed_upload_is_lost_and_no_abandoned_one_is_left(worl
     assert counts["refused renew"] > 0
 
 
-async def test_i14_a_stalled_job_does_not_confirm_the_row_of_a_later_one(world):
+async def test_i14_stalled_job_cannot_confirm_newer_row(world):
     stalled = await world.plan(1, stalls_before="confirm", stalls_past_due_s=10.0)
     first = asyncio.create_task(world.deliver([stalled]))
     await eventually(world.bucket.keys)

@@ -20,7 +20,7 @@ from tests.support.waiting import eventually
 from tests.unit.observe.site import PAGES
 
 
-async def test_a_follower_shows_every_page_while_silent_connections_flood_its_port(shared):
+async def test_follower_serves_pages_in_connection_flood(shared):
     leader = await shared.leader()
     node = next(each for each in shared.nodes.values() if each.id != leader)
     host, port = node.http.split(":")
@@ -77,7 +77,7 @@ async def come_from_a_foreign_page(browser, url):
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-async def test_an_operator_logs_in_holds_one_file_and_has_the_others_deleted(browser, secured):
+async def test_operator_holds_one_file_and_cleans_rest(browser, secured):
     url, files = f"https://{secured.nodes['n1'].http}", [secured.files / f"f{at}" for at in range(len(HOSTILE))]
     await browser.open(url.replace("https", "http"))
     await browser.type("token", TOKENS["admin"])

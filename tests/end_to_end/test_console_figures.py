@@ -7,7 +7,7 @@ import aiohttp
 from tests.support.waiting import eventually
 
 
-async def test_a_node_shows_the_disk_and_memory_of_every_member(shared):
+async def test_page_shows_disk_and_memory_per_member(shared):
     async def shows_all():
         async with http.get("/cluster") as response:
             page = await response.text()

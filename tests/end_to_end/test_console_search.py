@@ -49,7 +49,7 @@ async def renew_during(truck, lease, work):
 
 @pytest.mark.long
 @pytest.mark.timeout(3_600)
-async def test_renewals_go_on_while_a_search_finds_the_last_resource(tmp_path):
+async def test_long_search_does_not_block_renewals(tmp_path):
     with LocalCluster(tmp_path, nodes=1, environ=STEADY) as cluster:
         node = cluster.nodes["n1"]
         async with garbagetruck.connect(cluster.endpoints, timeout=60.0) as truck:

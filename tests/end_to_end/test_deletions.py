@@ -4,7 +4,7 @@ from tests.cluster_fixtures.command_line import Line
 from tests.support.waiting import until
 
 
-def test_three_timers_that_run_out_are_cleaned_and_each_deletion_is_on_record(shared):
+def test_cleanups_of_expired_timers_are_logged(shared):
     line = Line(shared)
     line("namespace set timers")
     files = {holder: shared.files / f"timer-{holder}" for holder in ("ann", "bob", "cid")}

@@ -49,7 +49,7 @@ def start_demo(*arguments: str, scratch: Path) -> subprocess.Popen[str]:
     )
 
 
-def test_i1_i4_demo_reclaims_every_orphan_and_nothing_in_use(tmp_path: Path) -> None:
+def test_i1_i4_demo_reclaims_exactly_the_orphans(tmp_path: Path) -> None:
     folder = tmp_path / "kept"
     demo = start_demo("--keep", str(folder), scratch=tmp_path / "scratch")
     out, told = demo.communicate(timeout=DEMO_S_MAX)
@@ -98,7 +98,7 @@ def test_i1_demo_fails_if_a_file_in_use_disappears(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 @pytest.mark.long
-def test_an_interrupted_demo_leaves_neither_process_nor_folder(tmp_path: Path, number: signal.Signals) -> None:
+def test_interrupted_demo_leaves_nothing(tmp_path: Path, number: signal.Signals) -> None:
     scratch = tmp_path / "scratch"
     demo = start_demo(scratch=scratch)
     read_until(demo, "makes thumbnails")
@@ -205,14 +205,14 @@ def test_unknown_file_fails(seen: Observations, tmp_path: Path) -> None:
     assert judge(seen, tmp_path).reasons == ["no customer created images/stray.png"]
 
 
-def test_faults_that_did_not_bite_fail(seen: Observations, tmp_path: Path) -> None:
+def test_run_with_ineffective_faults_fails(seen: Observations, tmp_path: Path) -> None:
     seen.pictures.pop()
     seen.failover_ms = None
     assert judge(seen, tmp_path).reasons == ["no killed service left an orphan", "no leader was killed"]
 
 
 @pytest.mark.parametrize("kept", [True, False])
-def test_interrupted_publishing_may_keep_or_not(seen: Observations, tmp_path: Path, *, kept: bool) -> None:
+def test_interrupted_publish_allows_either_outcome(seen: Observations, tmp_path: Path, *, kept: bool) -> None:
     things = [row("unsure"), image("unsure")]
     seen.pictures.append(Picture("unsure", things, "killed", publishing=True, interrupted=True))
     if kept:
@@ -264,7 +264,7 @@ def rows(database: sqlite3.Connection) -> list[tuple[str, int]]:
     return database.execute("SELECT name, fencing_token FROM rows").fetchall()
 
 
-async def test_i5_a_late_delete_of_a_deposed_leader_is_refused(
+async def test_i5_deposed_leaders_late_delete_is_refused(
     index: Index,
     database: sqlite3.Connection,
 ) -> None:

@@ -12,7 +12,7 @@ from tests.cluster_fixtures.ports import free_base_port
 
 
 @pytest.mark.long
-def test_i2_i9_a_cluster_without_any_disk_is_restored_to_a_second_and_deletes_nothing() -> None:
+def test_i2_i9_restore_after_total_disk_loss() -> None:
     command = [sys.executable, "-m", "examples.disaster", "--seconds", "4", "--rate", "100"]
     command += ["--base-port", str(free_base_port(3))]
     done = subprocess.run(command, capture_output=True, text=True, timeout=110, check=False)

@@ -176,9 +176,7 @@ async def started_by_this_test(cluster: LocalCluster, *, leads: bool) -> Node:
 
 @pytest.mark.parametrize("leads", [True, False], ids=["leader", "follower"])
 @pytest.mark.long
-async def test_i1_i2_i4_a_node_that_is_told_to_stop_under_load_costs_its_clients_nothing(
-    cluster: LocalCluster, leads: bool
-) -> None:
+async def test_i1_i2_i4_drain_under_load_loses_nothing(cluster: LocalCluster, leads: bool) -> None:
     leaving = await started_by_this_test(cluster, leads=leads)
     async with garbagetruck.connect(cluster.endpoints, timeout=PATIENCE_S) as truck:
         await truck.namespaces.set(cleanup=CleanupSettings(grace_ms_min=0))

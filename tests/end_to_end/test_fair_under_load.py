@@ -51,7 +51,7 @@ async def test_sessions_survive_callers_of_full_batches(loads):
     assert_passed(loads)
 
 
-async def test_sessions_survive_watchers_of_everything(loads):
+async def test_sessions_survive_unfiltered_watches(loads):
     await loads.watch(50, leases=1_000)
     assert_passed(loads)
 
@@ -66,7 +66,7 @@ async def test_sessions_survive_silent_connections(loads):
     assert_passed(loads)
 
 
-async def test_a_capped_node_refuses_when_full_and_starts_again_under_its_cap(loads):
+async def test_full_node_refuses_and_restarts_within_cap(loads):
     """The scenario `load-memory` has cgroups. Here a stall could make the kernel kill a node for its backlog."""
     capped = [await loads.stage.follower()]
     loads.stage.cluster.nodes[capped[0]].prelude = "export GARBAGETRUCK_MEMORY_LIMIT=176MiB"

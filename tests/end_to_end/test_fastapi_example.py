@@ -46,7 +46,7 @@ def database_url():
         pytest.param("sqlite", "", marks=LONG),
     ],
 )
-def test_its_own_tests_pass(request, copy, database, selected):
+def test_example_tests_pass(request, copy, database, selected):
     url = request.getfixturevalue("database_url") if database == "postgresql" else ""
     variables = os.environ | {"TEST_DATABASE_URL": url, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     command = [sys.executable, "-m", "pytest", "-k", selected]
@@ -56,7 +56,7 @@ def test_its_own_tests_pass(request, copy, database, selected):
 
 
 @LONG
-def test_its_readme_keeps_one_upload_and_cleans_the_other(copy, database_url):
+def test_readme_steps_keep_only_confirmed_upload(copy, database_url):
     _, (schema, up), (serve,), calls = (block.commands for block in blocks(f"{EXAMPLE}/README.md"))
     base, port = free_base_port(3), free_base_port(1) + 1
     endpoints = ",".join(f"127.0.0.1:{base + node}" for node in (1, 2, 3))
@@ -84,7 +84,7 @@ def test_its_readme_keeps_one_upload_and_cleans_the_other(copy, database_url):
 
 @LONG
 @pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL], ids=lambda each: each.name)
-def test_a_signal_during_an_upload_and_a_job_loses_and_leaks_nothing(copy, database_url, monkeypatch, how):
+def test_signal_neither_loses_nor_leaks_uploads(copy, database_url, monkeypatch, how):
     port, files = free_base_port(1) + 1, copy / "files"
     files.mkdir()
     monkeypatch.setenv("DATABASE_URL", database_url)

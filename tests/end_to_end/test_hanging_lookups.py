@@ -50,7 +50,7 @@ credentials = { access_key_id = { env = "KEY" }, secret_access_key = { env = "KE
 """
 
 
-async def test_names_that_hang_do_not_keep_raft_from_resolving_others(tmp_path):
+async def test_hung_lookups_do_not_block_raft_lookups(tmp_path):
     library, base = tmp_path / "resolver.so", free_base_port(3)
     compiler = [program("cc"), "-shared", "-fPIC", "-o", library, "-xc", "-", "-ldl"]
     await asyncio.to_thread(subprocess.run, compiler, input=RESOLVER, text=True, check=True)
@@ -80,7 +80,7 @@ async def test_names_that_hang_do_not_keep_raft_from_resolving_others(tmp_path):
             (await asyncio.get_running_loop().sock_accept(member))[0].close()
 
 
-def test_retries_share_a_look_up_and_a_connection_tries_each_address_and_verifies_the_name(tmp_path, monkeypatch):
+def test_retries_share_lookup_and_verify_hostname(tmp_path, monkeypatch):
     folder, asked, answers = write_certificates(tmp_path / "tls"), [], threading.Event()
     context = ssl.create_default_context(cafile=folder / "ca.pem")
 

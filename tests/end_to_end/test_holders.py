@@ -19,7 +19,7 @@ from tests.support.waiting import until
 from tests.unit.client.fake_cluster import FakeClock
 
 
-async def test_i1_a_blocked_loop_loses_no_lease_and_a_loss_still_cancels_its_body(shared, monkeypatch):
+async def test_i1_blocked_event_loop_loses_no_lease(shared, monkeypatch):
     """The test moves the client's clock. test_client_contract.py has the long form, with a real TTL."""
     monkeypatch.setattr("garbagetruck.client.session.CLOCK_CHECK_S_MAX", 0.01)
     clock = FakeClock()
@@ -40,7 +40,7 @@ async def test_i1_a_blocked_loop_loses_no_lease_and_a_loss_still_cancels_its_bod
                 await asyncio.sleep(60)
 
 
-def test_a_session_lost_to_a_call_that_keeps_the_gil_names_the_way_out(shared):
+def test_session_loss_error_explains_gil(shared):
     """To the client's thread, such a call is a jump of the clock."""
     clock = FakeClock()
     world = replace(real_world(), boottime_ns=clock)
@@ -60,12 +60,12 @@ def seen_by_children(cluster, scenario):
     return ran.stdout.splitlines()
 
 
-def test_i1_a_forked_child_is_told_what_to_do_and_costs_its_parent_no_lease(shared):
+def test_i1_forked_child_fails_without_harming_parent(shared):
     seen = seen_by_children(shared, "connected")
     assert ["connect only after forking, close first, or use spawn" in line for line in seen] == [True] * 4, seen
 
 
-def test_connecting_after_the_fork_spawning_and_closing_first_all_work(shared):
+def test_recommended_fork_patterns_work(shared):
     assert seen_by_children(shared, "advised") == ["works"] * 3
 
 
@@ -77,7 +77,7 @@ def runs(process):
 
 
 @pytest.mark.parametrize("terminal", [[], [sys.executable, "-c", AT_A_TERMINAL]], ids=["piped", "at a terminal"])
-def test_i1_a_killed_lease_exec_takes_all_that_its_command_started_with_it(shared, terminal):
+def test_i1_killed_exec_ends_all_descendants(shared, terminal):
     """A shell that reads its input, a child of it, and a daemon that has left both its parent and its session."""
     script = "trap '' HUP TERM; read word; sleep 99 & echo $word $$ $! $(setsid sleep 99 >&- & echo $!); wait"
     line = [*terminal, *GARBAGETRUCK, "lease", "exec", "killed", "--ttl", "60s", "--", "sh", "-c", script]
@@ -94,7 +94,7 @@ def test_i1_a_killed_lease_exec_takes_all_that_its_command_started_with_it(share
                 left.kill()
 
 
-def test_a_reader_under_nearly_the_same_name_is_refused_or_warned(shared, caplog):
+def test_similar_resource_name_is_refused_or_warned(shared, caplog):
     run = Line(shared)
     with (
         garbagetruck.connect_sync(shared.endpoints, timeout=30.0) as truck,
@@ -130,7 +130,7 @@ def test_a_reader_under_nearly_the_same_name_is_refused_or_warned(shared, caplog
         (None, [], ["inside"]),
     ],
 )
-def test_i1_a_cleanup_waits_for_a_holder_that_did_not_release_by_itself(shared, line, waiting, due):
+def test_i1_release_on_behalf_delays_cleanup(shared, line, waiting, due):
     holder = uuid.uuid4().hex
     with garbagetruck.connect_sync(shared.endpoints, timeout=30.0) as truck:
 

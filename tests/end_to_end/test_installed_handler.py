@@ -66,7 +66,7 @@ def write(database: Path, key: str, token: int) -> None:
         connection.execute("INSERT INTO uploads VALUES (?, ?)", (key, token))
 
 
-async def test_an_installed_handler_is_found_by_its_entry_point_and_cleans(
+async def test_entry_point_handler_loads_and_cleans(
     tmp_path: Path, environment: dict[str, str], handlers: Path, database: Path
 ) -> None:
     planned = lay_out_one_node(tmp_path / "cluster", handlers)

@@ -33,7 +33,7 @@ async def until_over(truck):
     await eventually(is_over, period_s=0.2)
 
 
-async def test_i14_keeps_survive_snapshots_elections_restarts_and_a_restore(tmp_path):
+async def test_i14_keeps_survive_restarts_and_restore(tmp_path):
     kept = []
 
     async def keep(name):
@@ -118,7 +118,7 @@ asyncio.run(main(sys.argv[1], int(sys.argv[2])))
 
 
 @pytest.mark.parametrize("release", ["28842f1", "afb48807"])
-async def test_i13_a_released_client_works_and_reads_no_kept_step_as_deleted(release, tmp_path, tmp_path_factory):
+async def test_i13_old_client_never_sees_keep_as_deletion(release, tmp_path, tmp_path_factory):
     code = code_of(release, tmp_path_factory.mktemp(release))
 
     def run(*command):

@@ -89,7 +89,7 @@ async def refuses(cluster: LocalCluster, node_id: str) -> str:
 
 
 @pytest.mark.long
-async def test_the_cluster_refuses_and_names_the_way_and_that_way_loses_and_deletes_nothing(
+async def test_restore_after_majority_loss_loses_nothing(
     cluster: LocalCluster,
 ) -> None:
     """I2, I5, I9."""

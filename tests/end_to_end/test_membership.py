@@ -109,7 +109,7 @@ def end(cluster: LocalCluster, node_id: str) -> int:
 
 
 @pytest.mark.long
-async def test_a_cluster_grows_shrinks_and_replaces_its_disks_under_load(cluster: LocalCluster) -> None:
+async def test_membership_changes_work_under_load(cluster: LocalCluster) -> None:
     async with load(cluster) as under_load, garbagetruck.connect(cluster.endpoints) as truck:
         await let_in(cluster, truck, "n4", 4, knowing=("n1", "n2", "n3"))
         await let_in(cluster, truck, "n5", 5, knowing=("n1", "n2", "n3", "n4"))
@@ -153,7 +153,7 @@ async def test_a_cluster_grows_shrinks_and_replaces_its_disks_under_load(cluster
 
 
 @pytest.mark.long
-async def test_a_change_outlives_the_leader_that_it_was_asked_of(cluster: LocalCluster) -> None:
+async def test_membership_change_survives_leader_kill(cluster: LocalCluster) -> None:
     first = await cluster.leader()
     async with garbagetruck.connect(cluster.endpoints) as truck:
         places = cluster.add("n4", 4, knowing=("n1", "n2", "n3"))
@@ -172,7 +172,7 @@ async def test_a_change_outlives_the_leader_that_it_was_asked_of(cluster: LocalC
         await until_healthy(cluster, "n4", left)
 
 
-def test_a_node_waits_to_be_let_in_and_a_wiped_one_is_not_taken_for_what_it_was(steady: LocalCluster) -> None:
+def test_new_or_wiped_node_waits_to_be_added(steady: LocalCluster) -> None:
     cluster, run = steady, Line(steady)
     places = cluster.add("n4", 4, knowing=("n1", "n2", "n3"))
     cluster.serve("n4", "--join")
@@ -205,7 +205,7 @@ def test_a_node_waits_to_be_let_in_and_a_wiped_one_is_not_taken_for_what_it_was(
 
 
 @pytest.mark.long
-def test_a_removal_that_would_stop_the_cluster_is_refused_and_a_removed_node_serves_no_more(
+def test_removal_is_refused_if_it_breaks_quorum(
     cluster: LocalCluster,
 ) -> None:
     run = Line(cluster)
@@ -243,7 +243,7 @@ def test_a_removal_that_would_stop_the_cluster_is_refused_and_a_removed_node_ser
 
 
 @pytest.mark.long
-async def test_a_removed_node_stays_for_as_long_as_its_leader_may_need_its_vote_again(cluster: LocalCluster) -> None:
+async def test_removed_node_stays_while_its_vote_is_needed(cluster: LocalCluster) -> None:
     """Two voters, one goes, and the one that stays dies about when the other one has heard of it, and leads again
     alone.
     """
@@ -263,7 +263,7 @@ async def test_a_removed_node_stays_for_as_long_as_its_leader_may_need_its_vote_
 
 
 @pytest.mark.long
-async def test_a_founder_that_never_came_is_taken_out_and_another_comes(cluster: LocalCluster) -> None:
+async def test_absent_founder_can_be_replaced(cluster: LocalCluster) -> None:
     """Its record tells no feature level, which must not keep the others from ever removing it."""
     cluster.kill_supervisor()
     for node_id, node in cluster.nodes.items():
@@ -282,7 +282,7 @@ async def test_a_founder_that_never_came_is_taken_out_and_another_comes(cluster:
 
 
 @pytest.mark.long
-async def test_a_cluster_all_of_whose_addresses_changed_at_once_finds_itself_again(cluster: LocalCluster) -> None:
+async def test_cluster_survives_change_of_all_addresses(cluster: LocalCluster) -> None:
     """As `up --base-port` does, or moving all machines to another network: every record names an address that is no
     more.
     """
@@ -297,7 +297,7 @@ async def test_a_cluster_all_of_whose_addresses_changed_at_once_finds_itself_aga
 
 
 @pytest.mark.long
-async def test_a_node_that_was_away_while_all_whom_it_knew_were_replaced_is_found(cluster: LocalCluster) -> None:
+async def test_node_rejoins_after_all_peers_are_replaced(cluster: LocalCluster) -> None:
     """Whoever is there now has a lesser id, and would wait for it to call. Its vote is needed, too: one of three is
     gone for good.
     """

@@ -48,7 +48,7 @@ def script(node_project):
 # -- Files -------------------------------------------------------------------------------------------------------------
 
 
-async def test_files_are_read_however_they_were_saved(script, tmp_path):
+async def test_files_are_read_in_any_saved_form(script, tmp_path):
     now = dt.datetime.now(dt.UTC)
     authority = make_authority("tests", now=now, days=1)
     write(tmp_path, "authority", authority)
@@ -155,7 +155,7 @@ async def test_names_are_escaped_in_warnings_and_errors(script):
 # -- Records and watches -----------------------------------------------------------------------------------------------
 
 
-async def test_records_have_numbers_words_and_nulls(script):
+async def test_records_decode_numbers_enums_and_nulls(script):
     largest = 2**53 - 1
     lease = {"state": 99, "fencing_token": largest, "labels": {"__proto__": "a"}}
     resource = {"state": resource_pb2.RESOURCE_STATE_DEAD_LETTER, "leases": [lease], "step_outcomes": [2, 99]}
@@ -180,7 +180,7 @@ async def test_records_have_numbers_words_and_nulls(script):
     assert refusals == ["lease: must be a lease, or its id as a string"] * 3
 
 
-async def test_each_end_of_a_watch_closes_its_stream_and_lets_the_process_exit(script):
+async def test_ending_watch_always_closes_stream(script):
     body = """
         const truck = await connect(given.address);
         const closed = () => truck.renew("returns when no stream is open", { timeoutMs: 30000 });
@@ -221,7 +221,7 @@ async def test_each_end_of_a_watch_closes_its_stream_and_lets_the_process_exit(s
 
 
 @pytest.mark.long
-async def test_a_watch_outlasts_a_replaced_token_but_not_a_replaced_cluster(script):
+async def test_watch_survives_new_token_not_new_cluster(script):
     def stream(cluster_id, index):
         async def answer(request, context):
             header = {"cluster_id": cluster_id, "incarnation": 1}

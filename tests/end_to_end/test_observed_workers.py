@@ -73,7 +73,7 @@ async def until_only_the_leader_reports(local):
     return await eventually(holds, period_s=0.2)
 
 
-async def test_the_metrics_of_handlers_move_with_the_leadership(local):
+async def test_handler_metrics_follow_leader(local):
     async with lacking_workers(local):
         former = await until_only_the_leader_reports(local)
         async with grpc.aio.insecure_channel(local.nodes[former].api) as channel:
@@ -85,7 +85,7 @@ async def test_the_metrics_of_handlers_move_with_the_leadership(local):
         assert (PRESENT in page, ABSENT in page) == (True, True)
 
 
-async def test_an_operator_goes_from_the_notice_to_the_absent_host(local, tmp_path):
+async def test_console_notice_links_to_absent_host(local, tmp_path):
     async with lacking_workers(local), chromium(tmp_path / "profile") as browser:
         await until_only_the_leader_reports(local)
         await browser.open(f"http://{local.nodes['n2'].http}/")
@@ -100,7 +100,7 @@ async def test_an_operator_goes_from_the_notice_to_the_absent_host(local, tmp_pa
         assert await browser.send("/se/log", type="browser") == []
 
 
-async def test_a_refused_handlers_file_shows_in_the_metrics_until_it_is_mended(local, tmp_path):
+async def test_invalid_handlers_file_shows_in_metrics(local, tmp_path):
     async def until_all_report(value):
         async def holds():
             return {await local.metric(name, "garbagetruck_handlers_file_invalid") for name in local.nodes} == {value}

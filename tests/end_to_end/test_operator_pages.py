@@ -54,7 +54,7 @@ def lose_holders(reader, namespaces, obstacle):
     until(lambda: {each["blocked_by"] for each in listed(reader)} == {obstacle})
 
 
-def test_both_brakes_are_released_and_a_breaker_is_closed(reader):
+def test_brake_and_breaker_commands_work(reader):
     release, adjust, (adjust_fleet, release_fleet), close = (each.commands for each in blocks("docs/brakes.md"))
     lose_holders(reader, ["default"] * 3, "brake")
     assert "r2" in reader.run(*release)

@@ -124,7 +124,7 @@ async def kill_leader(cluster, load):
 
 
 @pytest.mark.parametrize("count", [4_000, 100_000])
-async def test_i10_i13_each_deletion_is_recorded_once_through_two_elections_and_a_restart(cluster, server, count):
+async def test_i10_i13_each_deletion_is_recorded_once(cluster, server, count):
     async with garbagetruck.connect(cluster.endpoints, timeout=60) as truck:
         load = await Load(cluster, truck).begin()
         await load.abandon(count // 4)
@@ -143,7 +143,7 @@ async def test_i10_i13_each_deletion_is_recorded_once_through_two_elections_and_
     assert_has_once(history, load.names)
 
 
-async def test_i13_deletions_that_no_node_remembers_are_within_a_gap(cluster, server):
+async def test_i13_unrecorded_deletions_fall_within_gap(cluster, server):
     async with garbagetruck.connect(cluster.endpoints, timeout=60) as truck:
         load = await Load(cluster, truck).begin()
         before = await load.delete(100)
@@ -169,7 +169,7 @@ async def test_i13_deletions_that_no_node_remembers_are_within_a_gap(cluster, se
     assert gap.since_wall_ms < since_ms < until_ms < gap.until_wall_ms
 
 
-async def test_i13_the_history_begins_with_the_first_upgraded_node_and_survives_rolling_restarts(old_cluster):
+async def test_i13_rolling_upgrade_leaves_no_history_gap(old_cluster):
     cluster = old_cluster
 
     async def restart(node_id):

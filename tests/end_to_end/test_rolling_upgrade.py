@@ -68,7 +68,7 @@ async def a_follower(cluster: LocalCluster) -> str:
 
 
 @pytest.mark.long
-async def test_a_rolling_upgrade_forward_and_back_loses_nothing_and_what_cannot_go_back_says_so(
+async def test_upgrade_and_rollback_lose_nothing(
     cluster: LocalCluster,
 ) -> None:
     load = Load(cluster.endpoints)

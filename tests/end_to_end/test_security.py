@@ -30,7 +30,7 @@ def commands(heading):
 
 
 @pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.long)])
-def test_the_trial_refuses_one_lease_and_cleans_the_other(tmp_path, nodes):
+def test_trial_enforces_grants_and_cleans(tmp_path, nodes):
     (write_grants, up), second_terminal = commands("Try it")
     base = free_base_port(nodes)
     reader = Reader(tmp_path, "", {"localhost:7401": f"localhost:{base + 301}"})
@@ -120,7 +120,7 @@ def cluster(request, tmp_path):
 
 
 @pytest.mark.timeout(300)
-async def test_an_open_cluster_is_closed_and_keeps_no_secret(cluster, tmp_path):
+async def test_securing_open_cluster_leaks_no_secret(cluster, tmp_path):
     seen = await close(cluster, tmp_path)
     (tmp_path / "new.toml").write_text(BY_ROLE)
     (tmp_path / "new.toml").rename(cluster.folder / "grants.toml")

@@ -65,13 +65,13 @@ def test_an_empty_folder_is_refused_without_bootstrap(config: Path) -> None:
     assert "start each of its members once with --bootstrap" in told
 
 
-def test_bootstrap_of_a_folder_that_has_served_is_refused(served: Path) -> None:
+def test_bootstrap_of_used_folder_is_refused(served: Path) -> None:
     code, told = serve(served, "--bootstrap")
     assert code == 1
     assert "start it without --bootstrap" in told
 
 
-def test_a_prepared_node_tells_systemd_that_it_listens_lives_and_stops(config):
+def test_node_notifies_systemd(config):
     command = [Path(sys.executable).with_name("garbagetruck"), "serve", "--config", str(config)]
     identities = set()
     for _ in range(2):
@@ -96,7 +96,7 @@ def test_a_prepared_node_tells_systemd_that_it_listens_lives_and_stops(config):
     assert node.returncode == 0
 
 
-def test_i12_a_node_does_not_shut_its_holders_out(served):
+def test_i12_switch_to_loopback_only_is_refused(served):
     DataFolder(served.parent / "n1").note_reach(loopback_only=False)
     code, told = serve(served)
     assert code == 1
@@ -109,7 +109,7 @@ def test_a_removed_node_has_an_exit_code_of_its_own(served):
     assert serve(served)[0] == 69
 
 
-def test_there_must_be_somebody_to_join(config: Path) -> None:
+def test_join_requires_another_member(config: Path) -> None:
     code, told = serve(config, "--join")
     assert code == 1
     assert "cluster.members names nobody but this node" in told
@@ -124,7 +124,7 @@ def test_a_damaged_address_book_is_refused_by_name(served: Path) -> None:
     assert f"{book} is damaged" in told
 
 
-def test_a_wrong_configuration_is_reported_whole(tmp_path: Path) -> None:
+def test_all_config_errors_are_reported(tmp_path: Path) -> None:
     config = tmp_path / "node.toml"
     config.write_text('[raft]\nheartbeet = "1s"\n')
     code, told = serve(config)
@@ -137,7 +137,7 @@ def test_a_wrong_configuration_is_reported_whole(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "part", ["api", *(pytest.param(each, marks=pytest.mark.long) for each in ("http", "raft", "peer"))]
 )
-def test_an_address_that_is_taken_is_named(config: Path, part: str) -> None:
+def test_error_names_port_in_use(config: Path, part: str) -> None:
     (member,) = tomllib.loads(config.read_text())["cluster"]["members"]
     host, _, port = member[part].rpartition(":")
     with socket.socket() as taken:
@@ -158,14 +158,14 @@ def test_a_damaged_journal_is_refused_by_name(served: Path) -> None:
     assert str(damaged) in told
 
 
-def test_a_handlers_wrong_option_is_reported_with_its_key(config: Path) -> None:
+def test_handler_option_error_names_its_key(config: Path) -> None:
     config.write_text(config.read_text() + '\n[handlers.other]\nkind = "file"\nroot = "/srv"\n')
     code, told = serve(config, "--bootstrap")
     assert code == 1
     assert "handlers.other" in told
 
 
-def test_i2_clients_cannot_take_the_descriptors_that_the_log_needs(config: Path) -> None:
+def test_i2_clients_cannot_exhaust_descriptors(config: Path) -> None:
     """Too many of them would end a node after the other: each goes on to the next one."""
     settings = tomllib.loads(config.read_text())
     (own,) = settings["cluster"]["members"]
@@ -194,7 +194,7 @@ ENDINGS = {
 
 
 @pytest.mark.parametrize("error", ENDINGS)
-def test_what_a_node_cannot_survive_ends_it_with_a_code_and_one_last_line(error: str) -> None:
+def test_fatal_error_gives_exit_code_and_one_line(error: str) -> None:
     program = (
         "from pathlib import Path\n"
         "from garbagetruck.cluster.machine.codec import FormatTooNew\n"

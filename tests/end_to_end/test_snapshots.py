@@ -35,7 +35,7 @@ def run(stored):
     return run
 
 
-async def test_a_snapshot_is_taken_of_a_named_node_and_found_whole_with_the_cluster_and_without(stored, run) -> None:
+async def test_snapshot_verifies_online_and_offline(stored, run) -> None:
     async with garbagetruck.connect(stored.endpoints, timeout=PATIENCE_S) as truck:
         for number in range(20):
             await truck.acquire(f"r/{number}", holder="tests", ttl=600.0)
@@ -69,7 +69,7 @@ def damage(storage: Path, snapshot_id: str) -> None:
     path.write_bytes(content)
 
 
-async def test_i10_a_leader_that_leaves_hands_over_first_and_leaves_its_copy_then(stored, run) -> None:
+async def test_i10_leader_hands_over_before_last_snapshot(stored, run) -> None:
     leaving = stored.nodes[await stored.leader()]
     await asyncio.to_thread(run, "create", "--endpoints", leaving.api, "--timeout", "30s")
     async with garbagetruck.connect(stored.endpoints, timeout=PATIENCE_S) as truck:

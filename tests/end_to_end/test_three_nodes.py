@@ -31,7 +31,7 @@ async def test_every_node_takes_renews_and_ends_leases(shared: LocalCluster) -> 
 
 
 @pytest.mark.long
-async def test_i4_what_nobody_renews_is_removed_and_what_is_renewed_stays(shared: LocalCluster) -> None:
+async def test_i4_only_unrenewed_file_is_removed(shared: LocalCluster) -> None:
     kept, orphan = shared.files / "renewed", shared.files / "orphan"
     orphan.write_text("nobody's")
     async with garbagetruck.connect(shared.endpoints, timeout=30.0) as truck:
@@ -50,7 +50,7 @@ async def test_i4_what_nobody_renews_is_removed_and_what_is_renewed_stays(shared
         assert kept.read_text() == "in use"
 
 
-async def test_kill_9_of_the_leader_and_its_return(shared: LocalCluster) -> None:
+async def test_killed_leader_rejoins_with_same_state(shared: LocalCluster) -> None:
     """I2, I3: what was acknowledged survives, and the node that comes back has the others' state."""
     leader = await shared.leader()
     async with garbagetruck.connect(shared.endpoints, timeout=30.0) as truck:
@@ -89,7 +89,7 @@ async def test_sigterm_drains_and_hands_leadership_over(shared: LocalCluster) ->
 
 
 @pytest.mark.long
-async def test_i1_i7_a_leader_that_was_stopped_for_longer_than_every_ttl_expires_nothing_renewed(
+async def test_i1_i7_frozen_leader_spares_renewed_leases(
     shared: LocalCluster,
 ) -> None:
     leader = await shared.leader()
@@ -118,7 +118,7 @@ async def test_i1_i7_a_leader_that_was_stopped_for_longer_than_every_ttl_expires
 
 
 @pytest.mark.long
-async def test_i2_kill_9_of_all_nodes_at_once_loses_nothing_acknowledged(shared: LocalCluster) -> None:
+async def test_i2_killing_all_nodes_loses_no_acked_lease(shared: LocalCluster) -> None:
     async with garbagetruck.connect(shared.endpoints, timeout=30.0) as truck:
         leases = [await truck.acquire(f"before all/{number}", holder="tests", ttl=60.0) for number in range(50)]
     for node_id in shared.nodes:
@@ -134,7 +134,7 @@ async def test_i2_kill_9_of_all_nodes_at_once_loses_nothing_acknowledged(shared:
 
 
 @pytest.mark.long
-async def test_a_stopped_cluster_starts_again_with_what_it_had(shared: LocalCluster) -> None:
+async def test_full_restart_keeps_leases(shared: LocalCluster) -> None:
     async with garbagetruck.connect(shared.endpoints, timeout=30.0) as truck:
         lease = await truck.acquire("before the end", holder="tests", ttl=60.0)
     shared.stop()
@@ -147,7 +147,7 @@ async def test_a_stopped_cluster_starts_again_with_what_it_had(shared: LocalClus
 
 
 @pytest.mark.long
-async def test_nodes_outlive_a_supervisor_that_is_killed_and_the_next_up_names_them(cluster: LocalCluster) -> None:
+async def test_nodes_survive_killed_supervisor(cluster: LocalCluster) -> None:
     cluster.kill_supervisor()
     async with garbagetruck.connect(cluster.endpoints, timeout=30.0) as truck:
         await truck.acquire("still", holder="tests", ttl=60.0)
@@ -158,7 +158,7 @@ async def test_nodes_outlive_a_supervisor_that_is_killed_and_the_next_up_names_t
     await eventually(lambda: cluster.processes() == [])
 
 
-async def test_i7_i8_a_leader_without_a_majority_stops_acknowledging_stops_time_and_cleans_nothing(
+async def test_i7_i8_leader_without_quorum_cleans_nothing(
     shared: LocalCluster,
 ) -> None:
     leader = await shared.leader()

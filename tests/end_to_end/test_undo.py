@@ -110,7 +110,7 @@ def import_by_mistake(run, root, paths, *flags):
         pytest.param(1_000, "worker", "worker", marks=LARGE),
     ],
 )
-def test_files_come_back_after_a_kill(tmp_path, seed, count, cleaner, victim):
+def test_trash_restores_files_after_kill(tmp_path, seed, count, cleaner, victim):
     root, killer, handlers = tmp_path / "uploads", tmp_path / "killer", tmp_path / "handlers.toml"
     paths = plant(root, count, Random(seed))
     before = contents(root)
@@ -178,7 +178,7 @@ def test_i1_retry_after_a_failover_spares_a_restored_file(tmp_path, seed):
 
 
 @pytest.mark.long
-def test_the_page_leads_from_a_wrong_release_back_to_tracked_files(tmp_path):
+def test_documented_steps_undo_wrong_release(tmp_path):
     def follow(heading, part=slice(None)):
         section = [block for block in blocks("docs/undo.md") if block.heading == heading][part]
         return reader.run(*(each for block in section for each in block.commands))

@@ -132,7 +132,7 @@ async def keeps_wait_for_their_budget(cluster, truck):
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-async def test_i3_both_versions_compute_one_state_and_clean_only_what_is_unused(cluster, sources):
+async def test_i3_mixed_versions_compute_same_state(cluster, sources):
     await cluster.until_all_serve()
     async with (
         garbagetruck.connect(cluster.endpoints, timeout=30) as truck,

@@ -80,7 +80,7 @@ def sleeper(folder):
     return int((folder / "pid").read_text())
 
 
-def test_a_command_cleans_what_waited_for_it(run, start, tmp_path):
+def test_command_worker_runs_waiting_cleanup(run, start, tmp_path):
     path = "a b/$(touch x); `touch y` '\" * \u202e"
     orphan(run, "text\u202e", f"worker:path={path}")
     until(lambda: run.json("cleanup get", "text\u202e")["blocked_by"] == "no_worker")
@@ -135,7 +135,7 @@ def test_i13_a_replaced_root_is_never_already_gone(run, start, root):
     assert until(lambda: outcome(run, "late") in {"deleted", "already_gone"} and outcome(run, "late")) == "deleted"
 
 
-def test_root_gives_a_host_to_the_cleanups_that_take_one(run, root, tmp_path):
+def test_root_flag_sets_host_of_per_host_cleanups(run, root, tmp_path):
     acquire = f"lease acquire --ttl 1h --root {root}"
     assert "start that worker once" in run(f"{acquire} none --cleanup disks:path=a", exits=2)[1]
     host, other = ensure_host_id(root), "other-0123456789abcdef"
@@ -156,7 +156,7 @@ def test_root_gives_a_host_to_the_cleanups_that_take_one(run, root, tmp_path):
 
 
 @pytest.mark.long
-def test_a_refused_start_says_why_and_binds_no_root(start, root):
+def test_refused_start_leaves_root_unbound(start, root):
     for arguments, said in {
         ("typo", "--root", "scratch"): "UNKNOWN_HANDLER",
         ("worker", "--root", "scratch"): "Error: --root: ",
@@ -170,7 +170,7 @@ def test_a_refused_start_says_why_and_binds_no_root(start, root):
 
 
 @pytest.mark.long
-def test_a_command_runs_in_its_root_which_must_last_until_its_end(run, start, root, tmp_path):
+def test_command_fails_if_root_loses_host_id(run, start, root, tmp_path):
     script = tmp_path / "remove"
     script.write_text(f'#!/bin/sh\nrm "$CLEANUP_PATH" && exit\nmv {HOST_FILE} ..\nexit 196\n')
     script.chmod(0o700)
@@ -193,7 +193,7 @@ def test_an_idle_worker_ends_when_its_root_is_wiped(start, root):
 
 
 @pytest.mark.long
-def test_sigterm_lets_a_running_command_end(run, start, tmp_path):
+def test_sigterm_lets_running_command_finish(run, start, tmp_path):
     worker = start("worker", "--", "sh", "-c", "touch began; until test -e go; do sleep 0.05; done")
     orphan(run, "graceful", "worker:path=graceful")
     until((tmp_path / "began").exists)
@@ -206,7 +206,7 @@ def test_sigterm_lets_a_running_command_end(run, start, tmp_path):
 
 @pytest.mark.long
 @pytest.mark.parametrize("how", ["SIGKILL", "SIGSTOP", "SIGINT"])
-def test_i1_no_process_outlives_the_attempt_of_a_worker_that_is_stopped(run, start, tmp_path, how):
+def test_i1_stopped_worker_leaves_no_process(run, start, tmp_path, how):
     worker = start("brief", "--", "sh", "-c", f"trap '' TERM; {ESCAPES}")
     orphan(run, how, f"brief:path={how}")
     pid = sleeper(tmp_path)
@@ -220,7 +220,7 @@ def test_i1_no_process_outlives_the_attempt_of_a_worker_that_is_stopped(run, sta
 
 
 @pytest.mark.long
-def test_cleanups_go_on_when_nobody_reads_the_output(cluster, run):
+def test_cleanups_continue_with_closed_stdout(cluster, run):
     command = [*GARBAGETRUCK, "worker", "worker", "--", "sh", "-c", "echo out; echo err >&2; exit 196"]
     with subprocess.Popen(command, env=environment(cluster), stdout=subprocess.PIPE) as worker:
         try:

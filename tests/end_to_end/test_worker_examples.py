@@ -71,7 +71,7 @@ def orphan(truck, name):
     truck.release(truck.acquire(name, ttl="1h", grace=0, cleanup=f"worker:path={name}"))
 
 
-def test_the_manual_deletes_a_killed_holders_redis_key_in_ten_lines(shared, truck, tmp_path, redis_socket):
+def test_ten_line_redis_worker_deletes_key(shared, truck, tmp_path, redis_socket):
     worker, (block,) = snippet("A Redis key"), blocks(MANUAL)
     assert len(worker.splitlines()) + len(block.commands) <= 10
     assert block.commands[0] == "pip install redis"
@@ -86,14 +86,14 @@ def test_the_manual_deletes_a_killed_holders_redis_key_in_ten_lines(shared, truc
 
 
 @pytest.mark.long
-def test_the_redis_example_deletes_a_key_and_ends_on_sigterm(shared, truck, redis_socket):
+def test_redis_example_deletes_key(shared, truck, redis_socket):
     (block,) = blocks("examples/workers/README.md")
     reader_of(shared, EXAMPLES, redis_socket).run(*block.commands)
     assert outcome_of(truck, "cart-7f3a") is CleanupOutcome.DELETED
 
 
 @pytest.mark.long
-def test_the_sqlite_example_deletes_a_row_and_spares_its_successor(shared, truck, tmp_path):
+def test_sqlite_example_spares_recreated_row(shared, truck, tmp_path):
     example, name = EXAMPLES / "sqlite_row.py", "a'; DROP TABLE drafts; --"
     command = [sys.executable, example, "worker", tmp_path / "drafts.db"]
     with closing(sqlite3.connect(tmp_path / "drafts.db", isolation_level=None, timeout=30)) as database:
@@ -129,7 +129,7 @@ def working_beside(shared, function, handler="worker", **options):
 
 
 @pytest.mark.long
-def test_the_manuals_observed_id_deletes_nothing_else(shared, truck):
+def test_observed_id_example_deletes_only_that_id(shared, truck):
     deleted, given = [], {}
     drafts = SimpleNamespace(id_of={"draft": 7}.get, delete_by_id=deleted.append)
     recorder = SimpleNamespace(work=lambda _, function, **options: given.update(options, function=function))
@@ -153,7 +153,7 @@ def test_the_manuals_long_teardown_ends_as_deleted(shared, truck):
 
 
 @pytest.mark.long
-def test_the_manuals_lease_reaches_the_worker_of_its_host(shared, truck, tmp_path):
+def test_per_host_example_reaches_its_worker(shared, truck, tmp_path):
     deleted, names = [], {"garbagetruck": garbagetruck}
     with working_beside(shared, lambda task: deleted.append(task.path), "host", root=tmp_path) as same:
         exec(snippet("Things on one host").replace("/var/scratch", str(tmp_path)), names)

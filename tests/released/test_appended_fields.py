@@ -32,7 +32,7 @@ def with_appended_fields(source):
     return ast.unparse(module)
 
 
-def test_the_pinned_logs_pass_when_records_gain_a_field(tmp_path):
+def test_pinned_logs_pass_with_appended_field(tmp_path):
     shutil.copytree(ROOT / "garbagetruck", tmp_path / "garbagetruck", ignore=shutil.ignore_patterns("node_modules"))
     (tmp_path / "tests").symlink_to(ROOT / "tests")
     model = tmp_path / "garbagetruck/cluster/machine/model.py"

@@ -84,7 +84,7 @@ def test_each_release_has_pinned_logs():
 
 
 @pytest.mark.parametrize("path", LOGS, ids=name_of)
-def test_i3_a_pinned_log_gives_the_same_digest_after_each_entry(path):
+def test_i3_pinned_log_replays_to_same_digests(path):
     for history in histories(path):
         check(path, history)
 
@@ -108,7 +108,7 @@ def test_a_new_log_is_written_from_a_drivers_history(tmp_path):
 # -- What the logs cover -----------------------------------------------------------------------------------------------
 
 
-def test_every_form_of_every_operation_is_pinned_at_its_level():
+def test_every_operation_form_is_pinned_at_its_level():
     lowest = {}
     for step in steps("apply"):
         level, *_, operations = msgspec.json.decode(step.argument)[:6]
@@ -158,7 +158,7 @@ WRITERS = [
 
 
 @pytest.mark.parametrize("writer", WRITERS, ids=lambda each: each.name)
-def test_rewording_any_part_of_a_stored_sentence_fails_a_pinned_log(writer, monkeypatch):
+def test_reworded_stored_sentence_fails_pinned_log(writer, monkeypatch):
     texts = [each.value for each in texts_in(writer)]
     likeliest_first = sorted(short_histories(), key=lambda each: -sum(text in str(each[1]) for text in texts))
     for constant, text in zip(texts_in(writer), texts, strict=True):
@@ -175,7 +175,7 @@ def test_changing_a_weight_fails_a_pinned_log(name, monkeypatch):
     assert WHY["weight"] in first_failure(short_histories())
 
 
-def test_the_pinned_logs_evict_from_every_table_that_has_a_weight():
+def test_pinned_logs_evict_from_every_weighted_table():
     [history] = histories(next(each for each in LOGS if each.name == "eviction.log.xz"))
     weights = {}
     for _, name, weight in (each.split() for step in history for each in step.results if each.startswith("weight ")):

@@ -56,7 +56,7 @@ async def serves(place, tokens):
     assert place.died == []
 
 
-async def test_a_released_copy_has_the_same_states_and_is_restored(record, copy, tmp_path):
+async def test_released_storage_restores_with_same_states(record, copy, tmp_path):
     then = expected(record, copy["kind"])
     assert await states_of_copy(copy) == then["states"]
     place = node_with(tmp_path / "cluster", copy)
@@ -72,7 +72,7 @@ def test_released_copy_verifies(record, tmp_path):
     assert verified.exit_code == 0, verified.output
 
 
-async def test_a_released_nodes_folder_has_the_same_state_and_is_served(record, tmp_path):
+async def test_released_data_folder_serves_same_state(record, tmp_path):
     then, place = expected(record, "node"), prepared(tmp_path)
     unpack(record / "node.tgz", tmp_path)
     machine = machine_of_node(tmp_path / "n1")

@@ -9,16 +9,14 @@ from garbagetruck.chaos.simulator.oracle import Oracle
 from garbagetruck.chaos.simulator.raft.faults import Faults
 
 
-def test_seeds_that_pass_exit_with_zero_and_leave_their_history(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_passing_seed_exits_zero_and_writes_history(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     history = tmp_path / "history.txt"
     assert main(["--world", "raft", "--seeds", "1", "--start", "2", "--history", str(history)]) == EXIT_PASSED
     assert "seed 2 passed" in capsys.readouterr().out
     assert "acknowledged" in history.read_text()
 
 
-def test_a_violation_names_its_seed_and_the_command_that_repeats_it(
+def test_violation_prints_seed_and_repeat_command(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(Oracle, "created", lambda self, lease_id: self.fail("planted"))
@@ -29,7 +27,7 @@ def test_a_violation_names_its_seed_and_the_command_that_repeats_it(
     assert "seed 6" not in out, "it ends at the first violation"
 
 
-def test_a_run_in_which_no_fault_bit_is_undecided(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_run_without_effective_fault_is_undecided(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Faults, "schedule", lambda self, until_ms: None)
     assert main(["--world", "raft", "--seeds", "1", "--faults", "kill"]) == EXIT_UNDECIDED
 

@@ -34,7 +34,7 @@ def test_a_mutant_is_caught(name):
     assert trial.fate is TrialOutcome.CAUGHT, trial.said
 
 
-def test_i3_i7_a_proposal_that_strays_into_a_later_term_is_refused(monkeypatch):
+def test_i3_i7_proposal_from_earlier_term_is_refused(monkeypatch):
     strayed = let_proposals_stray(monkeypatch)
     for seed in SEEDS:
         assert simulate(seed, ("stall",)).violations == (), seed
@@ -44,7 +44,7 @@ def test_i3_i7_a_proposal_that_strays_into_a_later_term_is_refused(monkeypatch):
 
 
 @pytest.mark.long
-def test_i4_orphans_are_reclaimed_within_a_second_of_the_end_of_their_last_lease():
+def test_i4_orphans_are_reclaimed_promptly():
     late_ms = []
     for seed in SEEDS:
         simulation = Simulation(seed, ("clock_rate",))

@@ -95,7 +95,7 @@ def spreading(planted: Planted, monkeypatch: pytest.MonkeyPatch) -> Planted:
 
 
 @pytest.mark.parametrize("number", SEEDS)
-def test_i3_the_node_that_is_wrong_ends_and_cleanups_were_paused_before(number: int, planted: Planted) -> None:
+def test_i3_diverged_node_exits_after_cleanups_pause(number: int, planted: Planted) -> None:
     result = simulate(number, ("slow", "reset", "pause", "cut", "kill"))
     (violation, *_) = result.violations
     assert f"{WRONG} died of a bug: StateDiverged" in violation, violation
@@ -105,9 +105,7 @@ def test_i3_the_node_that_is_wrong_ends_and_cleanups_were_paused_before(number: 
 
 
 @pytest.mark.parametrize("number", SEEDS[:2])
-def test_i3_where_more_than_half_have_it_from_the_wrong_leader_another_ends_and_cleanups_were_paused_before(
-    number: int, spreading: Planted
-) -> None:
+def test_i3_diverged_majority_still_pauses_cleanups(number: int, spreading: Planted) -> None:
     result = simulate(number, ("cut",))  # naming a fault keeps the members from changing
     assert len({*spreading.restored_wrong}) == 2
     (violation, *_) = result.violations

@@ -50,40 +50,40 @@ def test_the_oracle_shares_no_code_with_the_cluster(module) -> None:
     assert {name for name in imported if name and name.startswith("garbagetruck")} <= {model.__name__}
 
 
-def test_a_removal_under_an_acknowledged_lease_is_found_up_to_its_last_moment(rig: Rig) -> None:
+def test_removal_just_before_lease_end_is_violation(rig: Rig) -> None:
     rig.lease()
     rig.later(89.9)
     rig.oracle.removed("k", 5, 9)
     assert [violation[:2] for violation in rig.violations] == ["I1"]
 
 
-def test_a_lease_counts_from_the_sending_of_its_call_and_no_longer_than_that(rig: Rig) -> None:
+def test_lease_protection_counts_from_call_send_time(rig: Rig) -> None:
     rig.lease()
     rig.later(90.0)
     rig.oracle.removed("k", 5, 9)
     assert not rig.violations
 
 
-def test_a_removal_before_a_late_acknowledgement_is_found_afterwards(rig: Rig) -> None:
+def test_removal_before_late_ack_is_violation(rig: Rig) -> None:
     rig.oracle.removed("k", 1, 9)
     rig.lease(token=5)
     assert [violation[:2] for violation in rig.violations] == ["I1"]
 
 
-def test_a_removal_that_preceded_the_new_generation_is_none_of_its_business(rig: Rig) -> None:
+def test_removal_of_older_generation_is_allowed(rig: Rig) -> None:
     rig.oracle.removed("k", 1, 4)
     rig.lease(token=5)
     assert not rig.violations
 
 
-def test_an_answer_that_the_lease_is_over_protects_nothing(rig: Rig) -> None:
+def test_already_ended_lease_protects_nothing(rig: Rig) -> None:
     rig.oracle.removed("k", 1, 9)
     rig.lease(token=5, remaining_ms=0)
     rig.oracle.told_ended("l1", "x")
     assert not rig.violations
 
 
-def test_renewals_extend_and_releases_end_what_a_client_relies_on(rig: Rig) -> None:
+def test_renewal_extends_and_release_ends_protection(rig: Rig) -> None:
     rig.lease()
     rig.later(80)
     rig.oracle.renewed("l1", rig.now_ns, 100)
@@ -95,7 +95,7 @@ def test_renewals_extend_and_releases_end_what_a_client_relies_on(rig: Rig) -> N
     assert len(rig.violations) == 1
 
 
-def test_a_session_carries_its_leases(rig: Rig) -> None:
+def test_session_renewal_protects_its_leases(rig: Rig) -> None:
     rig.oracle.session_renewed("s", rig.now_ns, 100)
     rig.lease(session_id="s", remaining_ms=50)
     rig.later(99)
@@ -106,7 +106,7 @@ def test_a_session_carries_its_leases(rig: Rig) -> None:
     assert len(rig.violations) == 1
 
 
-def test_a_removal_that_was_asked_for_before_a_promise_or_after_it_is_none_of_its_business(rig: Rig) -> None:
+def test_removal_requested_outside_hold_is_allowed(rig: Rig) -> None:
     asked_ns = rig.now_ns
     rig.later(10)
     rig.oracle.spare("k", "a hold was on it")
@@ -117,7 +117,7 @@ def test_a_removal_that_was_asked_for_before_a_promise_or_after_it_is_none_of_it
     assert not rig.violations
 
 
-def test_a_removal_under_a_promise_is_found_though_it_lands_after_its_end(rig: Rig) -> None:
+def test_removal_requested_during_hold_is_violation(rig: Rig) -> None:
     rig.oracle.spare("k", "a hold was on it")
     rig.later(10)
     asked_ns = rig.now_ns
@@ -230,14 +230,14 @@ def test_every_breach_is_found(rig: Rig, what: str) -> None:
     assert [violation.split(":")[0] for violation in rig.violations] == [invariant]
 
 
-def test_time_that_stands_still_without_a_majority_is_right(rig: Rig) -> None:
+def test_clock_may_stop_without_majority(rig: Rig) -> None:
     rig.oracle.stamped(1_000, rig.now_ns)
     rig.oracle.stamped(1_500, rig.now_ns + 2_100 * MS)
     rig.oracle.no_majority(rig.now_ns + 50 * MS, rig.now_ns + 2_050 * MS, 500)
     assert not rig.violations
 
 
-def test_i4_what_is_left_at_the_end_is_an_orphan_unless_it_is_foreign_or_kept(rig: Rig) -> None:
+def test_i4_foreign_and_kept_keys_are_not_orphans(rig: Rig) -> None:
     rig.oracle.foreign.add("f")
     rig.oracle.kept.add("a")
     rig.oracle.maybe_kept.add("b")
@@ -245,7 +245,7 @@ def test_i4_what_is_left_at_the_end_is_an_orphan_unless_it_is_foreign_or_kept(ri
 
 
 @pytest.mark.parametrize(("denied_ms", "renewed", "found"), [(89, False, ["I12"]), (90, False, []), (1, True, [])])
-def test_a_denial_protects_beyond_the_lease_if_it_came_in_time_and_last(rig, denied_ms, renewed, found):
+def test_timely_denied_renewal_extends_protection(rig, denied_ms, renewed, found):
     rig.lease()
     rig.later(denied_ms)
     rig.oracle.denied("l1")
@@ -256,7 +256,7 @@ def test_a_denial_protects_beyond_the_lease_if_it_came_in_time_and_last(rig, den
     assert [violation[:3] for violation in rig.violations] == found
 
 
-def test_a_step_that_overtakes_an_earlier_one_is_found(rig):
+def test_out_of_order_step_is_violation(rig):
     rig.oracle.order.register(["a", "b", "c"])
     for key in "acb":
         rig.oracle.removed(key, 5, 9)

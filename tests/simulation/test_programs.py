@@ -22,7 +22,7 @@ def oracle(violations):
 
 
 @pytest.mark.parametrize("is_excused", [False, True])
-def test_i15_a_thing_exists_while_its_block_runs(oracle, violations, is_excused):
+def test_i15_removal_under_running_block_is_violation(oracle, violations, is_excused):
     oracle.blocks.append(Block("p1", [PHOTO], lambda: is_excused))
     oracle.removed("album/other")
     oracle.removed(PHOTO)
@@ -58,12 +58,12 @@ def test_i14_a_deleted_thing_cannot_be_confirmed(oracle, violations):
     assert violations == ["I14: gone was deleted, and then confirmed"]
 
 
-def test_what_status_names_may_stay(oracle):
+def test_leftovers_named_by_status_are_allowed(oracle):
     assert oracle.left_over(named=["album"]) == []
     assert oracle.left_over(named=["alb"]) == [PHOTO]
 
 
-def test_a_run_in_which_no_fault_bit_is_undecided(monkeypatch):
+def test_run_without_effective_fault_is_undecided(monkeypatch):
     monkeypatch.setattr(simulation, "QUIT_S", 3)
     monkeypatch.setattr(ProgramFaults, "start", lambda self: None)
     result = simulate_programs(2, ("scratch", "outage"))

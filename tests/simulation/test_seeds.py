@@ -25,13 +25,13 @@ def result_of(world, seed):
 
 
 @pytest.mark.parametrize(("world", "seed"), [(world, seed) for world in SEEDS for seed in SEEDS[world]])
-def test_i1_i2_i3_i4_i5_i6_i7_i8_i11_i14_i15_hold_under_all_faults(world, seed):
+def test_i1_i2_i3_i4_i5_i6_i7_i8_i11_i14_i15_all_hold(world, seed):
     result = result_of(world, seed)
     assert result.violations == (), repeat_command(world, seed)
 
 
 @pytest.mark.parametrize("world", WORLDS)
-def test_seeds_differ_and_their_faults_bite(world):
+def test_seeds_differ_and_faults_take_effect(world):
     results = [result_of(world, seed) for seed in SEEDS[world]]
     assert len({each.fingerprint for each in results}) == len(results)
     assert sum(each.verdict is RunOutcome.PASSED for each in results) > len(results) / 2
@@ -40,7 +40,7 @@ def test_seeds_differ_and_their_faults_bite(world):
 
 
 @pytest.mark.parametrize("world", WORLDS)
-def test_a_seed_repeats_in_a_fresh_process_that_hashes_differently(world, tmp_path):
+def test_seed_repeats_under_other_hash_seed(world, tmp_path):
     _, *arguments = repeat_command(world, 3).replace("history.txt", str(tmp_path / "history")).split()
     environment = {**os.environ, "PYTHONHASHSEED": "2"}
     subprocess.run([sys.executable, *arguments], check=False, env=environment)
@@ -59,18 +59,18 @@ def test_jumps_of_the_real_clocks_do_not_matter(monkeypatch):
     assert (pysyncobj.syncobj.monotonicTime, pysyncobj.syncobj.random, Node.__hash__) == before
 
 
-def test_the_seeds_meet_denied_renewals_and_elections_within_a_list():
+def test_seeds_cover_denials_and_kills_between_steps():
     summaries = [result_of("cluster", seed).summary for seed in SEEDS["cluster"]]
     assert any("kill_at_step" in each for each in summaries)
     assert any(" denied=0 " not in each for each in summaries)
 
 
-def test_the_seeds_keep_take_back_and_erase():
+def test_seeds_cover_keep_workload():
     assert any(re.search(r" keeper=[1-9]\d", result_of("cluster", seed).summary) for seed in SEEDS["cluster"])
 
 
 @pytest.mark.long
-def test_a_lease_that_a_slow_client_takes_long_after_its_stop_gets_its_time(monkeypatch):
+def test_late_lease_of_slow_client_is_no_violation(monkeypatch):
     """Every client's last habit waits for half a minute, as when its calls go to nodes that were removed."""
     work = Client._work_loop
 

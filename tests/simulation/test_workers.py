@@ -15,14 +15,14 @@ KINDS = ("workers", "scratch", "rerun", "slow")
 SEEDS = range(1, 41)
 
 
-def test_i1_i4_i5_i13_hold_when_workers_are_hit():
+def test_i1_i4_i5_i13_hold_under_worker_faults():
     result = simulate_programs(1, KINDS)
     assert (result.verdict, result.violations) == (RunOutcome.PASSED, ())
     assert sum(" at the step " in line for line in result.history) >= 3
 
 
 @pytest.mark.long
-def test_every_mishap_meets_every_step():
+def test_seeds_cover_every_fault_at_every_step():
     missing = {"leader_killed_too", *(f"{mishap}_{step}" for mishap, step in itertools.product(Mishap, Step))}
     for seed in SEEDS:
         result = simulate_programs(seed, KINDS)
@@ -45,7 +45,7 @@ def test_a_mutant_of_workers_is_caught(name):
 
 
 @pytest.mark.long
-def test_an_attempt_that_is_lost_before_begin_is_noticed(monkeypatch):
+def test_attempt_lost_before_begin_is_violation(monkeypatch):
     monkeypatch.setattr(Assignment, "_not_started", lambda self: OSError("it counts"))
     violations = (each for seed in SEEDS for each in simulate_programs(seed, KINDS).violations)
     assert "lost an attempt that no worker began" in next(violations)

@@ -54,13 +54,13 @@ def test_a_number_and_a_unit_are_a_duration(text: str, duration_ms: int) -> None
         "1_000s",
     ],
 )
-def test_anything_else_is_refused_with_what_would_be_understood(text: str) -> None:
+def test_malformed_duration_is_refused(text: str) -> None:
     with pytest.raises(DurationError, match=r"duration|millisecond"):
         parse_duration_ms(text)
 
 
 @pytest.mark.parametrize("text", ["999999999999999d", f"{10**20}s", "9" * 5_000 + "ms", "104249992d"])
-def test_an_absurd_duration_is_refused_with_the_longest(text: str) -> None:
+def test_overlong_duration_is_refused_with_maximum(text: str) -> None:
     with pytest.raises(DurationError, match="longer than any duration here can be; write at most 104249991d") as told:
         parse_duration_ms(text)
     assert len(str(told.value)) < 200
@@ -68,7 +68,7 @@ def test_an_absurd_duration_is_refused_with_the_longest(text: str) -> None:
 
 
 @given(st.integers(min_value=0, max_value=min(DURATION_MS_MAX, 10**15 - 1)))
-def test_what_is_written_is_read_back(duration_ms: int) -> None:
+def test_formatted_duration_round_trips(duration_ms: int) -> None:
     assert parse_duration_ms(format_duration(duration_ms)) == duration_ms
 
 
@@ -85,5 +85,5 @@ def test_what_is_written_is_read_back(duration_ms: int) -> None:
         (604_799_999, "6d23h"),
     ],
 )
-def test_a_time_that_runs_is_shown_in_its_two_largest_units(duration_ms: int, shown: str) -> None:
+def test_remaining_time_shows_two_largest_units(duration_ms: int, shown: str) -> None:
     assert format_remaining(duration_ms) == shown

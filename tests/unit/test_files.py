@@ -66,7 +66,7 @@ def test_leftover_of_a_crash_is_removed_and_not_followed(path):
     assert contents(path.parent) == {"node.json": b"new", "other": b"other"}
 
 
-def test_writers_in_a_shared_folder_do_not_disturb_each_other(path):
+def test_shared_folder_writers_do_not_collide(path):
     path.with_name("node.json.tmp").write_text("foreign")
     with replacing(path, shared_folder=True) as slow:
         slow.write(b"slow")

@@ -51,7 +51,7 @@ def test_a_missing_root_is_not_created(tmp_path):
     assert not list(tmp_path.iterdir())
 
 
-def test_an_editors_marks_are_ignored(tmp_path):
+def test_byte_order_mark_and_crlf_are_ignored(tmp_path):
     (tmp_path / HOST_FILE).write_bytes(f"\ufeff{ID}\r\n".encode())
     assert host_id(tmp_path) == ID
 

@@ -42,7 +42,7 @@ def piped(content):
 
 
 @pytest.mark.parametrize("encoding", ENCODINGS)
-def test_every_text_file_is_read_as_windows_saves_it(tmp_path, encoding):
+def test_text_files_accept_windows_encodings(tmp_path, encoding):
     handlers = saved(tmp_path / "handlers.toml", '[handlers.file]\nroots = ["/srv/é"]\n', encoding)
     assert read_handlers_file(handlers, has_file_handler=False) == {"file": {"roots": ["/srv/é"]}}
 
@@ -58,7 +58,7 @@ def test_every_text_file_is_read_as_windows_saves_it(tmp_path, encoding):
 
 
 @pytest.mark.parametrize(("encoding", "has_memfd"), [("utf-8-sig", True), ("utf-16", True), ("utf-16", False)])
-def test_every_pem_file_is_read_as_windows_saves_it(tmp_path, monkeypatch, encoding, has_memfd):
+def test_pem_files_accept_windows_encodings(tmp_path, monkeypatch, encoding, has_memfd):
     if not has_memfd:
         monkeypatch.delattr(os, "memfd_create", raising=False)
     now = dt.datetime.now(dt.UTC)
@@ -80,7 +80,7 @@ def test_every_pem_file_is_read_as_windows_saves_it(tmp_path, monkeypatch, encod
     assert issuing.renew(tmp_path, "n1", now=now, days=2) > now + dt.timedelta(days=1)
 
 
-def test_pem_keeps_foreign_comments_and_loses_every_byte_order_mark(tmp_path):
+def test_pem_keeps_comments_and_drops_byte_order_marks(tmp_path):
     (tmp_path / "joined.pem").write_bytes(b"\xef\xbb\xbfone\n# caf\xe9\n\xef\xbb\xbftwo\n")
     assert reading.read_pem(tmp_path / "joined.pem") == b"one\n# caf\xe9\ntwo\n"
 

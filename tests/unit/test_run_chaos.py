@@ -40,7 +40,7 @@ def whole(chaos: ModuleType, monkeypatch: pytest.MonkeyPatch) -> Callable[..., i
 
 
 @pytest.mark.parametrize(("ends", "code"), [("000", 0), ("030", 3), ("031", 1), ("302", 2), ("120", 1)], ids=str)
-def test_all_parts_run_and_the_worst_of_their_verdicts_is_the_wholes(
+def test_exit_code_is_worst_verdict_of_all_parts(
     whole: Callable[..., int], capsys: pytest.CaptureFixture[str], ends: str, code: int
 ) -> None:
     assert whole(*((each, 60.0) for each in ends)) == code
@@ -49,14 +49,12 @@ def test_all_parts_run_and_the_worst_of_their_verdicts_is_the_wholes(
     assert "=== 3 of 3 parts" in told
 
 
-def test_a_part_that_does_not_end_in_its_time_is_ended_and_undecided(
-    whole: Callable[..., int], capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_timed_out_part_is_undecided(whole: Callable[..., int], capsys: pytest.CaptureFixture[str]) -> None:
     assert whole(("never", 0.2), ("0", 60.0)) == 3
     assert "not done after 0 minutes" in capsys.readouterr().err
 
 
-def test_every_scenario_is_a_part_and_the_million_only_where_there_is_memory(
+def test_plan_has_all_scenarios_that_fit_memory(
     chaos: ModuleType, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     planned: list[str] = []

@@ -122,7 +122,7 @@ async def test_pgbouncer_works_at_every_start(database, pgbouncer, works, mode, 
 
 
 @pytest.mark.parametrize("mode", ["session", "transaction"])
-async def test_i4_settings_hold_behind_a_pooler_that_drops_them(database, pgbouncer, tmp_path, mode):
+async def test_i4_settings_apply_when_pooler_drops_them(database, pgbouncer, tmp_path, mode):
     await database.write(42, 50)
     await database.execute("ALTER TABLE uploads ENABLE ROW LEVEL SECURITY")
     async with account(database, tmp_path) as options, pgbouncer(mode, DROPPED) as port:
@@ -142,7 +142,7 @@ async def test_i4_settings_hold_behind_a_pooler_that_drops_them(database, pgboun
         assert "lock timeout" in result.error
 
 
-async def test_no_statement_and_no_setting_is_left_for_a_transaction_poolers_next_client(database, pgbouncer):
+async def test_no_session_state_leaks_through_pooler(database, pgbouncer):
     """The driver numbers its statements in each process, so one process's read could run another's DELETE."""
     server = database.server
     async with pgbouncer("transaction", DROPPED) as port:
@@ -160,7 +160,7 @@ async def test_no_statement_and_no_setting_is_left_for_a_transaction_poolers_nex
     assert (left, timeout) == ([], "0")
 
 
-async def test_a_pooler_of_single_statements_is_named(database, pgbouncer, tmp_path):
+async def test_error_explains_statement_mode_pooler(database, pgbouncer, tmp_path):
     async with pgbouncer("statement") as port:
         await is_named_everywhere(tmp_path, database, database.dsn(port), "session or transaction mode")
 
@@ -169,7 +169,7 @@ async def test_a_pooler_of_single_statements_is_named(database, pgbouncer, tmp_p
 
 
 @pytest.mark.long
-async def test_a_silent_host_leaves_time_for_the_next(database):
+async def test_unresponsive_host_leaves_time_for_next(database):
     with socket.create_server((HOST, 0)) as silent:
         hosts = f"{HOST}:{silent.getsockname()[1]}" + f",{HOST}:{database.server.port}" * 2
         dsn = f"postgresql://{USER}@{hosts}/postgres?sslmode=disable"
@@ -178,7 +178,7 @@ async def test_a_silent_host_leaves_time_for_the_next(database):
                 group.create_task(works(database, dsn, connect_ms=7_500))
 
 
-async def test_a_silent_host_is_not_asked_first_again_when_the_caller_ran_out_of_time(database):
+async def test_cancelled_connect_tries_next_host_first(database):
     with socket.create_server((HOST, 0)) as silent:
         silent.setblocking(False)
         dsn = database.dsn().replace("@", f"@{HOST}:{silent.getsockname()[1]},")
@@ -193,11 +193,11 @@ async def test_a_silent_host_is_not_asked_first_again_when_the_caller_ran_out_of
 
 @both
 @pytest.mark.parametrize("form", ["{0}:{1},{0}:{2}/postgres", "/postgres?host={0},{0}&port={1},{2}"])
-async def test_a_standby_is_passed_over(database, standby, works, form):
+async def test_standby_host_is_skipped(database, standby, works, form):
     await works(database, f"postgresql://{USER}@" + form.format(HOST, standby.port, database.server.port))
 
 
-async def test_a_standby_alone_is_named(database, standby, tmp_path):
+async def test_error_explains_standby_only_address(database, standby, tmp_path):
     await is_named_everywhere(tmp_path, database, standby.dsn, "standby")
 
 
@@ -213,23 +213,23 @@ async def test_a_standby_alone_is_named(database, standby, tmp_path):
         "sslrootcert=system&connect_timeout=30&keepalives=1&keepalives_idle=30&gssencmode=disable&sslsni=1",
     ],
 )
-async def test_strings_of_managed_services_work(database, server_with_tls, reachable_folder, monkeypatch, works, query):
+async def test_managed_service_dsns_work(database, server_with_tls, reachable_folder, monkeypatch, works, query):
     monkeypatch.setenv("SSL_CERT_FILE", str(reachable_folder / "certificates/ca.pem"))
     await works(database, database.dsn().replace("sslmode=disable", query))
 
 
-async def test_channel_binding_takes_no_server_that_is_not_verified(database, server_with_tls):
+async def test_channel_binding_requires_verified_server(database, server_with_tls):
     with pytest.raises(StorageError, match="certificate verify failed"):
         await stores(database, database.dsn().replace("disable", "require&channel_binding=require"))
 
 
 @pytest.mark.parametrize("query", ["gssencmode=require", "channel_binding=require", "conect_timeout=5"])
-async def test_a_parameter_that_cannot_be_honoured_is_named(database, tmp_path, query):
+async def test_error_names_unsupported_parameter(database, tmp_path, query):
     await is_named_everywhere(tmp_path, database, f"{database.dsn()}&{query}", query.partition("=")[0])
 
 
 @both
-async def test_no_part_of_a_password_is_taken_for_a_host(database, monkeypatch, works):
+async def test_at_sign_in_password_is_not_parsed_as_host(database, monkeypatch, works):
     def look_up(host, *_, **__):
         raise AssertionError(f"{host} was looked up")
 
@@ -238,7 +238,7 @@ async def test_no_part_of_a_password_is_taken_for_a_host(database, monkeypatch, 
     await works(database, database.dsn().replace(USER, f"r{database.schema}:open@sesame"), password_file=False)
 
 
-def test_tls_needs_no_home_that_can_be_read(server_with_tls, tmp_path: Path):
+def test_tls_works_with_unreadable_home(server_with_tls, tmp_path: Path):
     """Root reads everything, so the process becomes another user once it has loaded what it needs."""
     script = """
 import asyncio, os, sys
@@ -264,7 +264,7 @@ for mode in ("require", "prefer"):
 # --- config check -----------------------------------------------------------------------------------------------------
 
 
-async def test_config_check_asks_for_schema_and_privileges_and_changes_nothing(database, tmp_path):
+async def test_config_check_verifies_schema_and_grants(database, tmp_path):
     absent = f"{database.schema}_absent"
     assert "snapshot migrate" in (await checked(tmp_path, database, schema=absent, migrate=False)).stderr
     assert (await checked(tmp_path, database, schema=absent)).exit_code == 0
@@ -279,7 +279,7 @@ async def test_config_check_asks_for_schema_and_privileges_and_changes_nothing(d
         assert (await checked(tmp_path, database, schema=database.schema, **role)).exit_code == 0
 
 
-async def test_config_check_only_warns_of_missing_history_tables(database, tmp_path):
+async def test_config_check_warns_of_no_history_tables(database, tmp_path):
     rig, storage = PostgresRig(database.server, database.schema), {"schema": database.schema, "migrate": False}
     async with rig.open() as older:
         await older.cluster_ids()

@@ -22,7 +22,7 @@ from tests.contract.storage.samples import (
 )
 
 
-async def test_what_was_archived_is_read_back_in_order(rig: Rig, storage: Storage) -> None:
+async def test_entries_are_read_back_in_order(rig: Rig, storage: Storage) -> None:
     await archive(storage, 4)
     assert await storage.archive.append(LEADER, entries(5, 9)) == Span(1, 9, 3)
     async with rig.open() as other:
@@ -43,7 +43,7 @@ async def test_many_and_large_entries_are_read_back(storage: Storage) -> None:
     assert await archived(storage, 5, 6) == [large[-1], small[0]]
 
 
-async def test_without_a_span_there_is_nothing_to_follow(storage: Storage) -> None:
+async def test_append_without_span_is_refused(storage: Storage) -> None:
     assert await storage.archive.resume(LEADER) is None
     with pytest.raises(ArchiveMoved) as caught:
         await storage.archive.append(LEADER, entries(1, 2))
@@ -54,7 +54,7 @@ async def test_without_a_span_there_is_nothing_to_follow(storage: Storage) -> No
 
 
 @pytest.mark.parametrize("first", [1, 4, 6, 100])
-async def test_a_run_that_does_not_follow_changes_nothing(storage: Storage, first: int) -> None:
+async def test_non_contiguous_append_changes_nothing(storage: Storage, first: int) -> None:
     await archive(storage, 4)
     with pytest.raises(ArchiveMoved) as caught:
         await storage.archive.append(LEADER, entries(first, first + 3))
@@ -62,7 +62,7 @@ async def test_a_run_that_does_not_follow_changes_nothing(storage: Storage, firs
     assert await archived(storage, 1) == entries(1, 4)
 
 
-async def test_a_run_that_was_appended_before_is_not_appended_again(storage: Storage) -> None:
+async def test_duplicate_append_is_refused(storage: Storage) -> None:
     await archive(storage, 4)
     await storage.archive.append(LEADER, entries(5, 6))
     with pytest.raises(ArchiveMoved) as caught:
@@ -71,7 +71,7 @@ async def test_a_run_that_was_appended_before_is_not_appended_again(storage: Sto
     assert await storage.archive.resume(LEADER) == Span(1, 6, 3)
 
 
-async def test_a_new_leader_goes_on_where_the_archive_ends(rig: Rig, storage: Storage) -> None:
+async def test_new_leader_resumes_at_archive_end(rig: Rig, storage: Storage) -> None:
     await archive(storage, 4)
     async with rig.open() as other:
         span = await other.archive.resume(SUCCESSOR)
@@ -80,7 +80,7 @@ async def test_a_new_leader_goes_on_where_the_archive_ends(rig: Rig, storage: St
     assert await archived(storage, 1) == entries(1, 6) + entries(7, 8, term=4)
 
 
-async def test_a_deposed_leader_writes_neither_over_nor_past_its_successor(rig: Rig, storage: Storage) -> None:
+async def test_deposed_leader_is_fenced(rig: Rig, storage: Storage) -> None:
     await archive(storage, 4)
     async with rig.open() as other:
         await other.archive.resume(SUCCESSOR)
@@ -100,14 +100,14 @@ async def test_a_deposed_leader_writes_neither_over_nor_past_its_successor(rig: 
         assert await archived(other, 1) == entries(1, 4) + entries(5, 6, term=4)
 
 
-async def test_entries_of_an_older_term_cannot_follow(storage: Storage) -> None:
+async def test_entries_of_older_term_are_refused(storage: Storage) -> None:
     await archive(storage, 4)
     with pytest.raises(Fenced):
         await storage.archive.append(LEADER, entries(5, 6, term=2))
     assert await archived(storage, 1) == entries(1, 4)
 
 
-async def test_a_gap_needs_a_snapshot_that_reaches_over_it(storage: Storage) -> None:
+async def test_gap_requires_covering_snapshot(storage: Storage) -> None:
     await archive(storage, 4)
     for first in (1, 5):
         with pytest.raises(SpanUncovered):
@@ -140,7 +140,7 @@ async def test_trimming_keeps_what_a_snapshot_needs(storage: Storage) -> None:
     assert await archived(storage, 41) == entries(41, 42)
 
 
-async def test_what_was_trimmed_is_missing_and_not_damaged(storage: Storage) -> None:
+async def test_trimmed_entries_read_as_missing(storage: Storage) -> None:
     await archive(storage, 20)
     await store(storage, header(20))
     await storage.archive.trim(LEADER, 21)
@@ -151,7 +151,7 @@ async def test_what_was_trimmed_is_missing_and_not_damaged(storage: Storage) -> 
     assert await archived(storage, 21) == entries(21, 22)
 
 
-async def test_a_reader_that_trimming_overtakes_gets_an_error(storage: Storage) -> None:
+async def test_trim_during_read_yields_no_wrong_entries(storage: Storage) -> None:
     await archive(storage, 20)
     large = [ArchivedEntry(index, 3, b"x" * 5_000_000, 1) for index in (21, 22, 23)]
     for entry in large:
@@ -165,7 +165,7 @@ async def test_a_reader_that_trimming_overtakes_gets_an_error(storage: Storage) 
     assert seen == large[: len(seen)]
 
 
-async def test_earlier_incarnations_go_when_no_snapshot_needs_them(rig: Rig, storage: Storage) -> None:
+async def test_trim_drops_unneeded_old_incarnations(rig: Rig, storage: Storage) -> None:
     await archive(storage, 10)
     old = await store(storage, header(5))
     await storage.incarnations.reserve(SECOND, by="a restore")
@@ -219,7 +219,7 @@ async def test_a_lost_entry_is_found(rig: Rig, storage: Storage, index: int) -> 
 
 
 @pytest.mark.parametrize("bad", [[], entries(1, 2) + entries(4, 5), entries(1, 1, term=9), entries(0, 1)])
-async def test_an_invalid_run_is_a_bug(storage: Storage, bad: list[ArchivedEntry]) -> None:
+async def test_invalid_append_fails_assertion(storage: Storage, bad: list[ArchivedEntry]) -> None:
     await storage.archive.resume(LEADER)
     await storage.archive.begin_span(LEADER, 1)
     with pytest.raises(AssertionError):
@@ -232,7 +232,7 @@ async def test_an_unknown_incarnation_has_no_archive(storage: Storage) -> None:
 
 
 @pytest.mark.parametrize("index", [1, 3])
-async def test_i2_what_was_archived_behind_a_damaged_entry_can_be_read(rig: Rig, storage: Storage, index: int) -> None:
+async def test_i2_entries_after_damaged_one_are_readable(rig: Rig, storage: Storage, index: int) -> None:
     """A snapshot has the damaged one: what comes after both is all that a restore needs."""
     await archive(storage, 6)
     await rig.damage_entry(1, index)

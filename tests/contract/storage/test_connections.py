@@ -46,7 +46,7 @@ async def refused(settings: PostgresSettings) -> StorageError:
     return caught.value
 
 
-async def test_a_wrong_password_is_misconfigured_and_not_shown(server: EmbeddedPostgres, tmp_path: Path) -> None:
+async def test_wrong_password_error_hides_password(server: EmbeddedPostgres, tmp_path: Path) -> None:
     file = tmp_path / "password"
     file.write_text(SECRET + "\n", encoding="utf-8")
     for settings in (
@@ -61,7 +61,7 @@ async def test_a_wrong_password_is_misconfigured_and_not_shown(server: EmbeddedP
         assert f"{USER}@{HOST}:{server.port}/postgres" in settings.described
 
 
-async def test_a_password_that_a_server_repeats_is_hidden(server: EmbeddedPostgres) -> None:
+async def test_password_echoed_by_server_is_hidden(server: EmbeddedPostgres) -> None:
     """No server echoes a password, but hiding must not rely on that. A database of that name provokes it."""
     password = server.password_file.read_text(encoding="utf-8")
     dsn = f"postgresql://{USER}:{password}@{HOST}:{server.port}/{password}?sslmode=disable"
@@ -71,7 +71,7 @@ async def test_a_password_that_a_server_repeats_is_hidden(server: EmbeddedPostgr
     assert password not in all_messages(error)
 
 
-async def test_a_newer_schema_is_refused_also_when_the_connection_ended_while_nobody_used_it(
+async def test_newer_schema_is_refused_after_reconnect(
     server: EmbeddedPostgres,
 ) -> None:
     """The driver's pool replaces such a one by itself, and nothing fails on the way."""
@@ -93,7 +93,7 @@ async def test_a_newer_schema_is_refused_also_when_the_connection_ended_while_no
             await storage.incarnations.reserved()
 
 
-async def test_a_password_file_is_read_anew_for_every_connection(postgres_rig: PostgresRig, tmp_path: Path) -> None:
+async def test_password_file_is_reread_on_connect(postgres_rig: PostgresRig, tmp_path: Path) -> None:
     file = tmp_path / "password"
     async with postgres_rig.open(password_file=file) as storage:
         with pytest.raises(StorageMisconfigured, match="cannot be read"):
@@ -105,7 +105,7 @@ async def test_a_password_file_is_read_anew_for_every_connection(postgres_rig: P
         assert await storage.incarnations.reserved() == []
 
 
-async def test_no_server_is_unreachable_and_entering_does_not_mind(closed_port) -> None:
+async def test_closed_port_is_unreachable_at_first_call(closed_port) -> None:
     dsn = f"postgresql://{USER}:{SECRET}@{HOST}:{closed_port}/postgres?sslmode=disable"
     error = await refused(PostgresSettings(dsn=dsn))
     assert isinstance(error, StorageUnreachable)
@@ -125,7 +125,7 @@ async def test_no_server_is_unreachable_and_entering_does_not_mind(closed_port) 
         {"dsn": "postgresql://u@h/d", "connect_timeout_ms": 0},
     ],
 )
-def test_settings_that_contradict_each_other_are_refused(bad: dict[str, Any]) -> None:
+def test_contradictory_settings_are_refused(bad: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match=r".") as caught:
         PostgresSettings(**bad)
     assert SECRET not in all_messages(caught.value)
@@ -136,7 +136,7 @@ def test_settings_that_contradict_each_other_are_refused(bad: dict[str, Any]) ->
 
 @pytest.mark.usefixtures("server_with_tls")
 @pytest.mark.parametrize("mode", ["require", "verify-ca", "verify-full"])
-async def test_tls_is_used_as_the_address_says(postgres_rig: PostgresRig, reachable_folder: Path, mode: str) -> None:
+async def test_tls_follows_sslmode(postgres_rig: PostgresRig, reachable_folder: Path, mode: str) -> None:
     query = f"sslmode={mode}" + ("" if mode == "require" else f"&sslrootcert={reachable_folder}/certificates/ca.pem")
     file = postgres_rig.server.password_file
     async with postgres_rig.open(dsn=address(postgres_rig.server, query), password_file=file) as storage:
@@ -147,7 +147,7 @@ async def test_tls_is_used_as_the_address_says(postgres_rig: PostgresRig, reacha
 
 
 @pytest.mark.usefixtures("server_with_tls")
-async def test_a_server_of_another_authority_is_refused(postgres_rig: PostgresRig, reachable_folder: Path) -> None:
+async def test_server_with_untrusted_ca_is_refused(postgres_rig: PostgresRig, reachable_folder: Path) -> None:
     query = f"sslmode=verify-full&sslrootcert={reachable_folder}/certificates/stranger.pem"
     error = await refused(
         postgres_rig.settings(dsn=address(postgres_rig.server, query), password_file=postgres_rig.server.password_file)
@@ -159,13 +159,13 @@ async def test_a_server_of_another_authority_is_refused(postgres_rig: PostgresRi
 
 
 @pytest.mark.parametrize("query", ["sslmode=disable", "sslmode=disable&target_session_attrs=any"])
-async def test_of_several_hosts_one_that_answers_is_taken(postgres_rig: PostgresRig, query: str, closed_port) -> None:
+async def test_multi_host_dsn_skips_dead_host(postgres_rig: PostgresRig, query: str, closed_port) -> None:
     dsn = address(postgres_rig.server, query, hosts=f"{HOST}:{closed_port},{HOST}:{postgres_rig.server.port}")
     async with postgres_rig.open(dsn=dsn, password_file=postgres_rig.server.password_file) as storage:
         await storage.incarnations.reserve(FIRST, by="n1")
 
 
-async def test_of_several_hosts_one_that_only_reads_is_not_taken(postgres_rig: PostgresRig, closed_port) -> None:
+async def test_multi_host_dsn_refuses_read_only_hosts(postgres_rig: PostgresRig, closed_port) -> None:
     """By itself: an archive needs one that writes."""
     role = f"reads_{secrets.token_hex(4)}"
     await postgres_rig.execute(f"CREATE ROLE {role} LOGIN PASSWORD '{SECRET}'")
@@ -201,7 +201,7 @@ async def test_an_old_schema_is_refused_without_migrate(fresh: PostgresRig) -> N
         assert len(await storage.incarnations.reserved()) == 1, "once it is there, no restart is needed"
 
 
-async def test_a_schema_of_a_later_version_is_left_alone(server: EmbeddedPostgres) -> None:
+async def test_newer_schema_is_left_unchanged(server: EmbeddedPostgres) -> None:
     rig = PostgresRig(server, schema=f"later_{secrets.token_hex(4)}")
     async with rig.open() as storage:
         await storage.incarnations.reserved()
@@ -213,7 +213,7 @@ async def test_a_schema_of_a_later_version_is_left_alone(server: EmbeddedPostgre
     assert await rig.execute("SELECT FROM incarnations") == []
 
 
-async def test_a_schema_that_is_gone_is_made_again(fresh: PostgresRig) -> None:
+async def test_dropped_schema_is_recreated(fresh: PostgresRig) -> None:
     async with fresh.open() as storage:
         await storage.incarnations.reserve(FIRST, by="n1")
         await fresh.execute(f"DROP SCHEMA {fresh.schema} CASCADE")
@@ -236,7 +236,7 @@ async def test_an_older_schema_is_brought_up_to_date(server: EmbeddedPostgres, m
     assert [row["version"] for row in versions] == list(range(1, len(later) + 1))
 
 
-async def test_of_many_that_make_the_schema_at_once_one_does(fresh: PostgresRig) -> None:
+async def test_concurrent_schema_creation_succeeds(fresh: PostgresRig) -> None:
     storages = [fresh.open() for _ in range(4)]
     for storage in storages:
         await storage.__aenter__()

@@ -83,7 +83,7 @@ async def roles(server: EmbeddedPostgres) -> Roles:
     return made
 
 
-async def test_the_writer_does_everything_that_a_node_does(roles: Roles) -> None:
+async def test_writer_role_allows_all_node_operations(roles: Roles) -> None:
     async with roles.open("writer") as storage:
         await storage.incarnations.reserve(FIRST, by="n1")
         await archive(storage, 9)
@@ -96,7 +96,7 @@ async def test_the_writer_does_everything_that_a_node_does(roles: Roles) -> None
         await storage.history.expire(FIRST, 0)
 
 
-async def test_the_writer_changes_no_table_and_no_version(roles: Roles) -> None:
+async def test_writer_role_cannot_change_schema(roles: Roles) -> None:
     async with roles.open("writer") as storage:
         for statement in (
             "DROP TABLE archive_entries",
@@ -110,7 +110,7 @@ async def test_the_writer_changes_no_table_and_no_version(roles: Roles) -> None:
                     await session.script(statement)
 
 
-async def test_the_reader_reads_and_writes_nothing(roles: Roles) -> None:
+async def test_reader_role_is_read_only(roles: Roles) -> None:
     async with roles.open("writer") as storage:
         await storage.incarnations.reserve(FIRST, by="n1")
         await archive(storage, 4)

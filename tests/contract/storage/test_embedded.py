@@ -43,7 +43,7 @@ def made(installed: Binaries, reachable_folder: Path) -> Iterator[EmbeddedPostgr
     server.stop()
 
 
-async def test_the_server_restarts_as_it_was(made: EmbeddedPostgres, installed: Binaries) -> None:
+async def test_restart_keeps_port_and_data(made: EmbeddedPostgres, installed: Binaries) -> None:
     made.start()
     rig = PostgresRig(made)
     async with rig.open() as storage:
@@ -65,7 +65,7 @@ def test_the_server_restarts_after_it_was_killed(made: EmbeddedPostgres) -> None
     assert made.pid is not None
 
 
-def test_a_stale_process_id_that_another_server_has_now_is_not_taken_for_ours(made, server):
+def test_stale_pid_of_other_server_is_ignored(made, server):
     made.start()
     lock = made.password_file.parent / "data/postmaster.pid"
     _, *rest = lock.read_text().splitlines(keepends=True)
@@ -78,7 +78,7 @@ def test_a_stale_process_id_that_another_server_has_now_is_not_taken_for_ours(ma
     assert made.pid not in (None, other)
 
 
-def test_a_server_that_runs_is_taken_over_and_can_be_stopped(made: EmbeddedPostgres, installed: Binaries) -> None:
+def test_running_server_is_adopted(made: EmbeddedPostgres, installed: Binaries) -> None:
     made.start()
     pid = made.pid
     other = EmbeddedPostgres(made.password_file.parent, installed, durable=False)
@@ -89,12 +89,12 @@ def test_a_server_that_runs_is_taken_over_and_can_be_stopped(made: EmbeddedPostg
     other.stop()
 
 
-def test_no_outgoing_connection_can_take_the_port_during_a_restart(made):
+def test_port_is_below_ephemeral_range(made):
     """Linux picks their ports from 32768 on."""
     assert made.port < 32_768
 
 
-def test_a_port_that_was_taken_meanwhile_is_given_up(made: EmbeddedPostgres) -> None:
+def test_restart_picks_new_port_if_taken(made: EmbeddedPostgres) -> None:
     made.stop()
     with socket.socket() as thief:
         thief.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # whatever the server's connections left there
@@ -105,7 +105,7 @@ def test_a_port_that_was_taken_meanwhile_is_given_up(made: EmbeddedPostgres) -> 
         assert made.port != taken
 
 
-async def test_only_loopback_and_only_with_the_password(made: EmbeddedPostgres) -> None:
+async def test_access_needs_loopback_and_password(made: EmbeddedPostgres) -> None:
     made.start()
     assert made.pid is not None
     listening = [each.laddr.ip for each in psutil.Process(made.pid).net_connections() if each.status == "LISTEN"]
@@ -115,7 +115,7 @@ async def test_only_loopback_and_only_with_the_password(made: EmbeddedPostgres) 
     assert made.password_file.stat().st_mode & 0o077 == 0
 
 
-def test_nothing_of_it_is_left(made: EmbeddedPostgres) -> None:
+def test_stop_leaves_no_process(made: EmbeddedPostgres) -> None:
     made.start()
     assert made.pid is not None
     family = [psutil.Process(made.pid), *psutil.Process(made.pid).children(recursive=True)]
@@ -131,7 +131,7 @@ def test_a_folder_of_another_version_is_refused(made: EmbeddedPostgres, installe
         other.start()
 
 
-def test_a_server_that_does_not_start_says_why(made: EmbeddedPostgres, installed: Binaries) -> None:
+def test_start_failure_reports_cause(made: EmbeddedPostgres, installed: Binaries) -> None:
     made.stop()
     other = EmbeddedPostgres(made.password_file.parent, installed, durable=False, options={"no_such_setting": "1"})
     with pytest.raises(PostgresNotStarted, match="no_such_setting"):
@@ -140,9 +140,7 @@ def test_a_server_that_does_not_start_says_why(made: EmbeddedPostgres, installed
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root has another account run the server")
-def test_as_root_a_folder_that_the_servers_account_cannot_enter_is_refused_at_once(
-    tmp_path: Path, installed: Binaries
-) -> None:
+def test_as_root_inaccessible_folder_is_refused(tmp_path: Path, installed: Binaries) -> None:
     closed = tmp_path / "closed"
     closed.mkdir(mode=0o700)
     with pytest.raises(PostgresNotStarted, match="cannot enter"):
@@ -151,9 +149,7 @@ def test_as_root_a_folder_that_the_servers_account_cannot_enter_is_refused_at_on
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root has another account run the server")
-def test_as_root_programs_that_the_servers_account_cannot_get_at_are_refused_at_once(
-    tmp_path: Path, installed: Binaries, reachable_folder: Path
-) -> None:
+def test_as_root_inaccessible_binaries_are_refused(tmp_path: Path, installed: Binaries, reachable_folder: Path) -> None:
     tmp_path.chmod(0o700)
     (tmp_path / "bin").symlink_to(installed.folder)
     hidden = Binaries(tmp_path / "bin", installed.version)
@@ -182,9 +178,7 @@ def test_a_server_that_is_too_old_is_not_found(tmp_path: Path) -> None:
         find_binaries(programs(tmp_path / "bin", "12.22"))
 
 
-def test_of_several_versions_the_one_that_made_a_folder_is_taken(
-    reachable_folder: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_requested_version_is_preferred(reachable_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """An environment that is activated puts its own in front of the system's; so does the system's next version."""
     newer, older = programs(reachable_folder / "newer", "98.1"), programs(reachable_folder / "older", "97.3")
     monkeypatch.setenv("PATH", str(newer), prepend=os.pathsep)
@@ -194,7 +188,7 @@ def test_of_several_versions_the_one_that_made_a_folder_is_taken(
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root has another account run the server")
-def test_as_root_programs_that_the_servers_account_can_get_at_are_preferred(
+def test_as_root_accessible_binaries_are_preferred(
     tmp_path: Path, reachable_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tmp_path.chmod(0o700)

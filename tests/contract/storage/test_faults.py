@@ -83,7 +83,7 @@ async def patiently(call):
 
 
 @pytest.mark.parametrize("table", ["archive_entries", pytest.param("snapshot_chunks", marks=pytest.mark.long)])
-async def test_killed_in_the_middle_of_a_copy(rig: PostgresRig, server: EmbeddedPostgres, table: str) -> None:
+async def test_recovers_from_server_kill_during_copy(rig: PostgresRig, server: EmbeddedPostgres, table: str) -> None:
     of = header(3)
     async with rig.open() as storage:
         await storage.incarnations.reserve(FIRST, by="n1")
@@ -113,9 +113,7 @@ async def test_killed_in_the_middle_of_a_copy(rig: PostgresRig, server: Embedded
         assert len(left) == 1, "what was half written is gone since the same node began again"
 
 
-async def test_stopped_for_longer_than_every_timeout(
-    storage: Storage, server: EmbeddedPostgres, rig: PostgresRig
-) -> None:
+async def test_recovers_from_long_server_freeze(storage: Storage, server: EmbeddedPostgres, rig: PostgresRig) -> None:
     await archive(storage, 4)
     async with rig.open(**SHORT) as hasty:
         await patiently(lambda: hasty.archive.resume(LEADER))
@@ -131,9 +129,7 @@ async def test_stopped_for_longer_than_every_timeout(
     assert await archived(storage, 1) == entries(1, span.next_index + 3)
 
 
-async def test_leaving_while_the_server_is_stopped_takes_a_bounded_time(
-    rig: PostgresRig, server: EmbeddedPostgres
-) -> None:
+async def test_close_is_bounded_when_server_is_frozen(rig: PostgresRig, server: EmbeddedPostgres) -> None:
     async with rig.open() as storage:
         await storage.incarnations.reserve(FIRST, by="n1")
         with stopped(server):
@@ -141,7 +137,7 @@ async def test_leaving_while_the_server_is_stopped_takes_a_bounded_time(
                 await storage.__aexit__(None, None, None)
 
 
-async def test_a_leader_that_is_deposed_in_the_middle_of_an_append(rig: PostgresRig) -> None:
+async def test_new_leader_waits_for_running_append(rig: PostgresRig) -> None:
     """Its successor waits for what is under way, and finds it; what comes after that is refused."""
     async with rig.open() as first, rig.open() as second:
         await first.incarnations.reserve(FIRST, by="n1")
@@ -159,9 +155,7 @@ async def test_a_leader_that_is_deposed_in_the_middle_of_an_append(rig: Postgres
 
 
 @pytest.mark.parametrize("table", ["archive_entries", pytest.param("snapshot_chunks", marks=pytest.mark.long)])
-async def test_i9_a_reservation_waits_for_what_is_under_way_and_lets_nothing_follow(
-    rig: PostgresRig, table: str
-) -> None:
+async def test_i9_reservation_waits_then_fences_writer(rig: PostgresRig, table: str) -> None:
     async with rig.open() as old, rig.open() as restore:
         await old.incarnations.reserve(FIRST, by="n1")
         await archive(old, 4)
@@ -187,7 +181,7 @@ async def test_i9_a_reservation_waits_for_what_is_under_way_and_lets_nothing_fol
         await sink.abandon()
 
 
-async def test_i9_a_writer_that_waited_for_a_reservation_sees_it_whatever_the_databases_default_is(
+async def test_i9_fencing_holds_under_repeatable_read(
     rig: PostgresRig,
 ) -> None:
     """With `repeatable read`, the query after the lock would see the state from before it."""
@@ -213,9 +207,7 @@ async def _waits_for_a_lock(rig: PostgresRig) -> bool:
     return bool(await rig.execute("SELECT FROM pg_stat_activity WHERE wait_event_type = 'Lock'"))
 
 
-async def test_a_writer_that_stalls_in_a_transaction_blocks_others_for_a_bounded_time(
-    rig: PostgresRig, storage: Storage
-) -> None:
+async def test_stalled_writer_blocks_for_bounded_time(rig: PostgresRig, storage: Storage) -> None:
     await archive(storage, 4)
     password = rig.server.password_file.read_text(encoding="utf-8")
     settings = {"search_path": rig.schema}
@@ -233,7 +225,7 @@ async def test_a_writer_that_stalls_in_a_transaction_blocks_others_for_a_bounded
         still.terminate()
 
 
-async def test_a_writer_whose_machine_is_gone_is_probed_for_soon(rig: PostgresRig, storage: Storage) -> None:
+async def test_server_uses_short_tcp_keepalive(rig: PostgresRig, storage: Storage) -> None:
     """No server timeout applies during a COPY, so a lock would stay until the kernel gives up."""
     await archive(storage, 4)
     seen: list[float] = []
@@ -261,7 +253,7 @@ async def _closed(connection: asyncpg.Connection) -> bool:
     return bool(connection.is_closed())
 
 
-async def test_a_writer_of_snapshots_does_not_block_the_archive(rig: PostgresRig, storage: Storage) -> None:
+async def test_snapshot_write_does_not_block_archive(rig: PostgresRig, storage: Storage) -> None:
     await archive(storage, 4)
     async with rig.open() as slow, held_copies(rig, "snapshot_chunks") as let_go:
         sink = await slow.snapshots.begin(header(4))
@@ -302,9 +294,7 @@ async def test_a_cancelled_write_leaves_nothing_half_done(rig: PostgresRig, stor
     assert await archived(storage, 1) == entries(1, 24)
 
 
-async def test_i2_a_snapshot_that_became_whole_without_an_answer_stays(
-    storage: Storage, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_i2_snapshot_survives_lost_commit_reply(storage: Storage, monkeypatch: pytest.MonkeyPatch) -> None:
     """Other nodes see it at once, and then prune earlier snapshots and trim the archive."""
     committed = Pool.transaction
 
@@ -324,7 +314,7 @@ async def test_i2_a_snapshot_that_became_whole_without_an_answer_stays(
     assert [each.header.index for each in await storage.snapshots.whole()] == [4]
 
 
-async def test_a_chunk_that_was_put_at_anothers_place_is_found(rig: PostgresRig, storage: Storage) -> None:
+async def test_swapped_chunks_are_detected(rig: PostgresRig, storage: Storage) -> None:
     stored = await store(storage, header(4))
     snapshot_id = stored.header.snapshot_id
     for before, after in ((1, 99), (2, 1), (99, 2)):
@@ -340,7 +330,7 @@ async def test_a_chunk_that_was_put_at_anothers_place_is_found(rig: PostgresRig,
     assert caught.value.chunk == 1
 
 
-def test_i10_no_statement_asks_for_the_servers_time() -> None:
+def test_i10_no_statement_reads_server_clock() -> None:
     """Its clock may say what it likes: it is only written down, by migrations, for people to read."""
     clock = re.compile(
         r"\b(now|clock_timestamp|statement_timestamp|timeofday|age|interval|current_(?:date|time\w*)|localtime\w*)\b"

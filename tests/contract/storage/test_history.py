@@ -30,7 +30,7 @@ async def test_a_new_history_is_empty(storage):
     assert await found(storage) == []
 
 
-async def test_rows_gap_and_position_outlive_their_writer(rig, storage):
+async def test_history_persists_across_connections(rig, storage):
     rows = [ended("a", labels={"user": "7"}, last_holder="web", actor="ann", trash_until_ms=NOON_MS + 9), ended("b", 1)]
     gap, reached = Gap(NOON_MS - 50, NOON_MS - 1, "overflow"), Position(1, 9, NOON_MS + 5)
     extent = await storage.history.append(FIRST, None, reached, rows, gap)
@@ -41,7 +41,7 @@ async def test_rows_gap_and_position_outlive_their_writer(rig, storage):
         assert await found(stranger) == await found(stranger, name="a") == []
 
 
-async def test_of_racing_writers_one_wins(rig, storage):
+async def test_one_concurrent_append_wins(rig, storage):
     async with rig.open() as other:
         seen = None
         for index in range(1, 5):
@@ -71,14 +71,14 @@ async def test_a_restore_fences_the_writer_and_keeps_the_rows(storage):
     assert await found(storage) == [ended("c", 2), ended("a")]
 
 
-async def test_the_history_is_no_activity(storage):
+async def test_history_write_does_not_count_as_activity(storage):
     before = await storage.incarnations.activity()
     await record(storage, ended("a"))
     assert await storage.incarnations.activity() == before
 
 
 @pytest.mark.usefixtures("small_slices")
-async def test_pages_find_exactly_what_matches(storage, seed):
+async def test_paged_search_returns_exact_matches(storage, seed):
     chance = random.Random(seed)
     names = ["a", "a/1", "a/2", "a%", "a_", "ab", "b", "é/1", "a\U0010ffffz", 'q"\\']
     targets = ["file:/d", "file:/d/x", "file:/dd", "s3://b/k%20l", "file:/e\u0301", "plain", "sql:t?id=1"]
@@ -115,12 +115,12 @@ async def test_pages_find_exactly_what_matches(storage, seed):
     ("wanted", "names"),
     [("/d/sub/x.pdf", ["folder"]), ("file:/d/sub/x", ["folder"]), ("/d/subx", []), ("é 1", ["odd"]), ("%00", [])],
 )
-async def test_a_target_is_found_as_people_type_it(storage, wanted, names):
+async def test_target_search_accepts_plain_spelling(storage, wanted, names):
     await record(storage, ended("folder", target="file:/d/sub"), ended("odd", target="file:/d/e%CC%81%201"))
     assert [row.resource for row in await found(storage, target=wanted)] == names
 
 
-async def test_a_search_goes_on_after_any_row_while_rows_arrive(storage):
+async def test_search_cursor_survives_new_rows(storage):
     rows = [ended(name) for name in "abcd"]
     await record(storage, *rows)
     page = await storage.history.search(Search())
@@ -135,7 +135,7 @@ async def test_any_cursor_is_accepted(storage):
         assert (await storage.history.search(Search(), cursor)).rows == []
 
 
-async def test_odd_texts_and_times_stop_nothing(storage):
+async def test_unusual_text_and_times_are_accepted(storage):
     long = "".join(chr(0x4E00 + number * 7919 % 20_000) for number in range(70_000))
     odd = ended("a\0\n", target=f"x:%00{long}", labels={"\0": "\ud800'\"\\u0000"}, trash_until_ms=2**62)
     await record(storage, odd, ended(long[:341]), gap=Gap(-5, 2**62, "\0"))
@@ -151,7 +151,7 @@ async def test_a_clock_that_was_set_back_loses_no_row(storage):
 
 
 @pytest.mark.usefixtures("small_slices")
-async def test_expiry_moves_the_beginning_before_it_deletes(storage):
+async def test_expiry_advances_start_before_deleting(storage):
     rows = [ended("a", days * DAY_MS) for days in range(7)]
     late_gap, midnight_ms = Gap(NOON_MS + 1, rows[6].at_ms, "off"), NOON_MS + 9 * DAY_MS // 2
     await record(storage, *rows[:3], gap=Gap(NOON_MS, NOON_MS + 1, "restore"))

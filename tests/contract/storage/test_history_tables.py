@@ -31,14 +31,14 @@ async def older(server):
     return rig
 
 
-async def test_nodes_add_the_tables_once(older):
+async def test_concurrent_nodes_migrate_once(older):
     async with older.open() as one, older.open() as two, older.open() as three:
         assert await asyncio.gather(*(each.history.extent() for each in (one, two, three))) == [None] * 3
     assert [row["version"] for row in await older.execute("SELECT version FROM schema_migrations")] == [1]
 
 
 @pytest.mark.parametrize(("may_migrate", "why"), [(False, "storage.migrate is off"), (True, "may not create")])
-async def test_without_its_tables_only_the_history_waits(older, may_migrate, why):
+async def test_missing_tables_block_only_history(older, may_migrate, why):
     role = older.schema
     grant = f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA {role} TO {role}"
     for statement in (f"CREATE ROLE {role} LOGIN PASSWORD 'w0rd'", f"GRANT USAGE ON SCHEMA {role} TO {role}", grant):
@@ -60,7 +60,7 @@ async def test_without_its_tables_only_the_history_waits(older, may_migrate, why
         assert await found(storage) == [ended("a")], "no restart is needed"
 
 
-async def test_later_tables_stop_only_the_history(older):
+async def test_newer_history_schema_blocks_only_history(older):
     await older.migrate()
     await older.execute("INSERT INTO history_migrations (version, name) VALUES (99, 'of the future')")
     async with older.open() as storage:
@@ -98,7 +98,7 @@ async def test_a_locked_history_does_not_hold_up_the_archive(older):
         assert (await waiting)[:5] == [[ended("a")]] * 5
 
 
-async def test_rows_that_arrive_during_a_page_repeat_no_row(older, monkeypatch):
+async def test_append_during_paging_duplicates_no_row(older, monkeypatch):
     monkeypatch.setattr(postgres_history, "SLICE_ROWS_MAX", 3)
     rows, arriving, read_row = [ended("a", number) for number in range(5)], [ended("b", 9)], Session.row
 
@@ -114,7 +114,7 @@ async def test_rows_that_arrive_during_a_page_repeat_no_row(older, monkeypatch):
 
 
 @pytest.mark.long
-async def test_a_server_killed_in_an_append_keeps_all_acknowledged_rows_and_no_others(older):
+async def test_kill_in_append_keeps_only_acked_rows(older):
     class KillingRows(list):
         def __iter__(self):
             for number, row in enumerate(super().__iter__()):
@@ -168,7 +168,7 @@ asyncio.run(main(*sys.argv[1:]))
 @pytest.mark.long
 @pytest.mark.parametrize("release", ["28842f1", "afb48807"])
 @pytest.mark.parametrize("kind", ["directory", "postgres"])
-async def test_an_earlier_release_goes_on_beside_the_history(request, tmp_path_factory, executor, release, kind):
+async def test_earlier_release_works_with_history(request, tmp_path_factory, executor, release, kind):
     code, root = code_of(release, tmp_path_factory.mktemp(release)), tmp_path_factory.mktemp("storage")
     if kind == "postgres":
         rig = PostgresRig(request.getfixturevalue("server"), schema=f"old_{secrets.token_hex(4)}")

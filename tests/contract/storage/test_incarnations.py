@@ -13,7 +13,7 @@ from tests.contract.storage.samples import FIRST, LEADER, SECOND, archive, conte
 KEEP_ALL = Retention(count_min=1, count_max=100, age_ms_max=10**12)
 
 
-async def test_a_reserved_incarnation_is_listed_with_who_reserved_it(storage: Storage) -> None:
+async def test_reservations_are_listed_with_author(storage: Storage) -> None:
     await storage.incarnations.reserve(SECOND, by="a restore on host-9")
     assert await storage.incarnations.reserved() == [
         Reservation(FIRST, "n1"),
@@ -32,7 +32,7 @@ async def test_a_number_belongs_to_one_incarnation_id(storage: Storage) -> None:
     assert caught.value.highest == 1
 
 
-async def test_numbers_may_be_left_out_and_never_go_back(storage: Storage) -> None:
+async def test_numbers_may_skip_but_never_decrease(storage: Storage) -> None:
     await storage.incarnations.reserve(Incarnation(5, "fifth"), by="an operator")
     with pytest.raises(IncarnationTaken):
         await storage.incarnations.reserve(Incarnation(3, "third"), by="late")
@@ -40,7 +40,7 @@ async def test_numbers_may_be_left_out_and_never_go_back(storage: Storage) -> No
     assert [each.incarnation.number for each in await storage.incarnations.reserved()] == [1, 5]
 
 
-async def test_of_restores_that_race_for_a_number_one_wins(rig: Rig, storage: Storage) -> None:
+async def test_racing_restores_get_distinct_numbers(rig: Rig, storage: Storage) -> None:
     async def attempt(name: str, number: int) -> Incarnation | None:
         async with rig.open() as opened:
             wanted = Incarnation(number, name)
@@ -57,7 +57,7 @@ async def test_of_restores_that_race_for_a_number_one_wins(rig: Rig, storage: St
     assert [each.number for each in listed] in ([1, 2, 3], [1, 3])
 
 
-async def test_i9_nothing_of_an_earlier_incarnation_is_written_any_more(rig: Rig, storage: Storage) -> None:
+async def test_i9_earlier_incarnation_is_fenced(rig: Rig, storage: Storage) -> None:
     await archive(storage, 5)
     sink = await storage.snapshots.begin(header(5))
     await sink.write(b"begun before")
@@ -92,7 +92,7 @@ async def test_an_unreserved_incarnation_writes_nothing(storage: Storage) -> Non
         await storage.archive.resume(Writer(Incarnation(1, "same number, another life"), 50))
 
 
-async def test_clusters_in_one_storage_see_nothing_of_each_other(rig: Rig, storage: Storage) -> None:
+async def test_clusters_sharing_storage_are_isolated(rig: Rig, storage: Storage) -> None:
     stored = await store(storage, header(4))
     await archive(storage, 4)
     async with rig.open("c-2") as other:
@@ -116,7 +116,7 @@ async def test_clusters_in_one_storage_see_nothing_of_each_other(rig: Rig, stora
 
 
 @pytest.mark.parametrize("act", ["archive", "snapshot", "chunks", "reserve"])
-async def test_a_watch_notices_whatever_is_written(rig: Rig, storage: Storage, act: str) -> None:
+async def test_watch_detects_any_write(rig: Rig, storage: Storage, act: str) -> None:
     await archive(storage, 3)
     sink = await storage.snapshots.begin(header(3))
     looks: list[float] = []
@@ -141,7 +141,7 @@ async def test_a_watch_notices_whatever_is_written(rig: Rig, storage: Storage, a
     await sink.abandon()
 
 
-async def test_a_watch_of_a_dead_cluster_ends_well(storage: Storage) -> None:
+async def test_watch_of_dead_cluster_succeeds(storage: Storage) -> None:
     await archive(storage, 3)
     slept: list[float] = []
 

@@ -23,7 +23,7 @@ def told(model: Model) -> None:
     )
 
 
-async def test_leaders_that_depose_each_other_leave_one_history(rig: Rig, seed: int) -> None:
+async def test_competing_leaders_leave_one_history(rig: Rig, seed: int) -> None:
     model = await run_model(rig, seed, TERMS)
     told(model)
     assert model.last_index > 0
@@ -39,9 +39,7 @@ class ShortRig(PostgresRig):
 
 
 @pytest.mark.long
-async def test_a_server_that_is_killed_and_stopped_loses_nothing_acknowledged(
-    server: EmbeddedPostgres, seed: int
-) -> None:
+async def test_server_faults_lose_no_acknowledged_write(server: EmbeddedPostgres, seed: int) -> None:
     rng = random.Random(seed)
 
     async def disturb() -> None:

@@ -62,12 +62,12 @@ both = pytest.mark.parametrize("value_of", [in_storage, in_handler])
         ("remote_apply", "&synchronous_commit=off", "on"),
     ],
 )
-async def test_synchronous_commit_is_raised_to_on_and_never_lowered(database, value_of, of_role, in_address, used):
+async def test_synchronous_commit_is_at_least_on(database, value_of, of_role, in_address, used):
     dsn = await new_role(database, setting=f"synchronous_commit = {of_role}")
     assert await value_of(database, dsn + in_address, "synchronous_commit") == used
 
 
-async def test_i1_a_serializable_application_does_not_refer_to_a_row_that_unless_should_have_spared(database):
+async def test_i1_unless_sees_serializable_writer(database):
     """Each reads what the other writes. PostgreSQL detects that only if both are serializable."""
     dsn = await new_role(database, setting="default_transaction_isolation = serializable")
     await database.write(42, 50)
@@ -86,22 +86,22 @@ async def test_i1_a_serializable_application_does_not_refer_to_a_row_that_unless
 
 
 @both
-async def test_a_plus_or_a_hash_in_a_parameter_is_itself(database, value_of):
+async def test_plus_and_hash_in_parameter_are_literal(database, value_of):
     dsn = await new_role(database, "a+b#c")
     assert await value_of(database, f"{dsn}&options=-c%20app.sum%3D1+2", "app.sum") == "1+2"
 
 
-def test_options_that_were_encoded_as_a_form_still_work():
+def test_form_encoded_options_are_accepted():
     query = urlencode({"options": "-c search_path=app -c app.sum=1+2 --work-mem=1MB"})
     assert Address(f"postgresql://h/d?{query}").settings == {"search_path": "app", "app.sum": "1+2", "work_mem": "1MB"}
 
 
-def test_the_address_that_is_shown_means_the_same():
+def test_displayed_address_parses_the_same():
     address = Address("postgresql://u@h/d?sslrootcert=/a+b%20c/ca.pem&password=secret")
     assert Address(address.described).for_driver == address.for_driver == {"sslrootcert": "/a+b c/ca.pem"}
 
 
-def test_the_part_before_the_parameters_wins():
+def test_url_parts_override_query_parameters():
     """As in every release. libpq follows the parameters, and that would now clean in another database."""
     address = Address("postgresql://u:p@h:5432/d?dbname=other&host=/run&user=other&password=other")
     assert not address.problem

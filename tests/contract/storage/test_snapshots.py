@@ -11,7 +11,7 @@ from tests.contract.storage.rigs import Rig
 from tests.contract.storage.samples import FIRST, SECOND, chunks_of, collect, content, header, store
 
 
-async def test_what_was_written_is_read_back(rig: Rig, storage: Storage) -> None:
+async def test_snapshot_is_read_back(rig: Rig, storage: Storage) -> None:
     of = header(12)
     stored = await store(storage, of)
     assert (stored.header, stored.chunks, stored.size_bytes) == (of, 5, 500)
@@ -20,7 +20,7 @@ async def test_what_was_written_is_read_back(rig: Rig, storage: Storage) -> None
         assert await content(other, of.snapshot_id) == chunks_of(of.snapshot_id)
 
 
-async def test_a_snapshot_of_many_and_large_chunks_is_read_back(storage: Storage) -> None:
+async def test_many_and_large_chunks_are_read_back(storage: Storage) -> None:
     of = header(12)
     chunks = [bytes([number]) * CHUNK_BYTES_MAX for number in range(3)] + [b"%d" % number for number in range(1_200)]
     stored = await store(storage, of, chunks)
@@ -34,7 +34,7 @@ async def test_a_snapshot_may_be_empty(storage: Storage) -> None:
     assert await content(storage, stored.header.snapshot_id) == []
 
 
-async def test_those_that_go_furthest_come_first(storage: Storage) -> None:
+async def test_listing_orders_by_incarnation_then_index(storage: Storage) -> None:
     for index in (5, 30, 20):
         await store(storage, header(index))
     await storage.incarnations.reserve(SECOND, by="a restore")
@@ -44,7 +44,7 @@ async def test_those_that_go_furthest_come_first(storage: Storage) -> None:
     assert found == [(2, 7), (1, 30), (1, 20), (1, 5)]
 
 
-async def test_a_half_written_one_is_neither_listed_nor_read(rig: Rig, storage: Storage) -> None:
+async def test_unfinished_snapshot_is_invisible(rig: Rig, storage: Storage) -> None:
     of = header(12)
     sink = await storage.snapshots.begin(of)
     for chunk in chunks_of(of.snapshot_id, 3, CHUNK_BYTES_MAX):
@@ -57,7 +57,7 @@ async def test_a_half_written_one_is_neither_listed_nor_read(rig: Rig, storage: 
     assert len(await storage.snapshots.whole()) == 1
 
 
-async def test_an_abandoned_one_leaves_nothing(storage: Storage) -> None:
+async def test_abandoned_snapshot_leaves_nothing(storage: Storage) -> None:
     of = header(12)
     sink = await storage.snapshots.begin(of)
     await sink.write(b"x" * CHUNK_BYTES_MAX)
@@ -66,14 +66,14 @@ async def test_an_abandoned_one_leaves_nothing(storage: Storage) -> None:
     assert not await storage.snapshots.delete(of.snapshot_id)
 
 
-async def test_abandoning_what_is_whole_does_nothing(storage: Storage) -> None:
+async def test_abandon_after_finish_does_nothing(storage: Storage) -> None:
     sink = await storage.snapshots.begin(header(12))
     await sink.finish()
     await sink.abandon()
     assert len(await storage.snapshots.whole()) == 1
 
 
-async def test_a_node_that_begins_again_clears_what_it_left_half_written(storage: Storage) -> None:
+async def test_begin_clears_own_unfinished_snapshot(storage: Storage) -> None:
     left, of_another = header(12), header(12, node_id="n2")
     sink = await storage.snapshots.begin(left)
     others = await storage.snapshots.begin(of_another)
@@ -99,7 +99,7 @@ async def test_an_id_is_used_once(storage: Storage) -> None:
     await sink.abandon()
 
 
-async def test_a_deleted_one_is_gone(storage: Storage) -> None:
+async def test_deleted_snapshot_is_gone(storage: Storage) -> None:
     stored = await store(storage, header(12))
     assert await storage.snapshots.delete(stored.header.snapshot_id)
     assert not await storage.snapshots.delete(stored.header.snapshot_id)
@@ -108,7 +108,7 @@ async def test_a_deleted_one_is_gone(storage: Storage) -> None:
         await content(storage, stored.header.snapshot_id)
 
 
-async def test_a_snapshot_that_is_deleted_while_it_is_written_does_not_come_back(storage: Storage) -> None:
+async def test_snapshot_deleted_mid_write_cannot_finish(storage: Storage) -> None:
     of = header(12)
     sink = await storage.snapshots.begin(of)
     assert await storage.snapshots.delete(of.snapshot_id)
@@ -129,7 +129,7 @@ async def test_a_damaged_chunk_is_found(rig: Rig, storage: Storage, number: int)
     assert read == chunks_of(stored.header.snapshot_id)[:number]
 
 
-async def test_verifying_reports_how_much_is_sound_and_what_is_not(rig: Rig, storage: Storage) -> None:
+async def test_verify_returns_size_or_raises(rig: Rig, storage: Storage) -> None:
     sound, damaged = await store(storage, header(12)), await store(storage, header(13))
     await rig.damage_chunk(damaged.header.snapshot_id, 3)
     assert await verify_snapshot(storage, sound.header.snapshot_id) == sound.size_bytes
@@ -147,7 +147,7 @@ async def test_a_lost_chunk_is_found(rig: Rig, storage: Storage, number: int) ->
         await content(storage, stored.header.snapshot_id)
 
 
-async def test_pruning_keeps_the_furthest_and_the_young(storage: Storage) -> None:
+async def test_pruning_follows_count_and_age_limits(storage: Storage) -> None:
     for index in range(1, 9):
         await store(storage, header(index, taken_at_ms=1_000 * index))
     keep = Retention(count_min=2, count_max=5, age_ms_max=3_000)
@@ -159,13 +159,13 @@ async def test_pruning_keeps_the_furthest_and_the_young(storage: Storage) -> Non
     assert [each.header.index for each in await storage.snapshots.whole()] == [8, 7]
 
 
-async def test_pruning_by_a_clock_that_was_set_back_deletes_nothing_for_its_age(storage: Storage) -> None:
+async def test_clock_set_back_prunes_nothing_by_age(storage: Storage) -> None:
     for index in range(1, 4):
         await store(storage, header(index, taken_at_ms=10**9))
     assert not await storage.snapshots.prune(FIRST, Retention(count_min=1, count_max=3, age_ms_max=0), now_ms=5)
 
 
-async def test_pruning_clears_what_was_never_finished_and_is_overtaken(storage: Storage) -> None:
+async def test_pruning_clears_stale_unfinished_snapshot(storage: Storage) -> None:
     left, under_way = header(5), header(9, node_id="n2")
     keep = Retention(count_min=2, count_max=5, age_ms_max=10**12)
     dead = await storage.snapshots.begin(left)

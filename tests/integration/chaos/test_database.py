@@ -40,7 +40,7 @@ def _installed():
     postgres()
 
 
-async def test_it_is_killed_stopped_and_started_and_keeps_its_address(tmp_path: Path) -> None:
+async def test_server_keeps_address_across_faults(tmp_path: Path) -> None:
     async with Database(tmp_path, "tests") as database:
         folder, address, dsn = database.folder, database.wire.address, database.dsn
         before = database.processes()
@@ -62,7 +62,7 @@ async def test_it_is_killed_stopped_and_started_and_keeps_its_address(tmp_path: 
     assert "database system is ready" in (tmp_path / "postgres.log").read_text()
 
 
-def test_nothing_is_left_of_it_when_its_run_is_killed_while_it_is_stopped(tmp_path: Path) -> None:
+def test_killed_run_leaves_no_frozen_server(tmp_path: Path) -> None:
     with subprocess.Popen([sys.executable, "-c", HOLDS, str(tmp_path)], stdout=subprocess.PIPE, text=True) as run:
         assert run.stdout is not None
         folder, *pids = run.stdout.readline().split()
@@ -75,7 +75,7 @@ def test_nothing_is_left_of_it_when_its_run_is_killed_while_it_is_stopped(tmp_pa
         time.sleep(0.05)
 
 
-async def test_a_small_disk_is_full_and_relieved_and_gone(tmp_path: Path) -> None:
+async def test_small_disk_fills_frees_and_unmounts(tmp_path: Path) -> None:
     async with Database(tmp_path, "tests") as database:
         disk = database.small_disk()
         if why_not := disk.why_not():

@@ -46,9 +46,7 @@ def join(network: Network, listener: socket.socket) -> tuple[socket.socket, sock
     return dialled, accepted
 
 
-async def test_nodes_hear_each_other_while_whoever_drives_the_run_is_busy(
-    network: Network, listener: socket.socket
-) -> None:
+async def test_proxy_forwards_while_owner_is_busy(network: Network, listener: socket.socket) -> None:
     dialled, accepted = join(network, listener)
     with dialled, accepted:
         dialled.sendall(b"there")
@@ -57,7 +55,7 @@ async def test_nodes_hear_each_other_while_whoever_drives_the_run_is_busy(
         assert dialled.recv(16) == b"back"
 
 
-async def test_it_does_as_it_is_told_and_says_what_came_of_it(network: Network, listener: socket.socket) -> None:
+async def test_block_unblock_and_cut_report_their_effect(network: Network, listener: socket.socket) -> None:
     dialled, accepted = join(network, listener)
     with dialled, accepted:
         assert (await network.block([("n1", "n2")])).held_bytes == 0
@@ -74,7 +72,7 @@ async def test_it_does_as_it_is_told_and_says_what_came_of_it(network: Network, 
         assert (await network.cut()).cut == 0
 
 
-async def test_whoever_is_cancelled_takes_no_answer_away_from_others(network: Network, listener: socket.socket) -> None:
+async def test_cancelled_order_does_not_mix_up_replies(network: Network, listener: socket.socket) -> None:
     dialled, accepted = join(network, listener)
     with dialled, accepted:
         cancelled = asyncio.create_task(network.cut())
@@ -85,14 +83,14 @@ async def test_whoever_is_cancelled_takes_no_answer_away_from_others(network: Ne
             await cancelled
 
 
-async def test_one_that_is_gone_is_missed(network: Network) -> None:
+async def test_dead_proxy_raises_network_failed(network: Network) -> None:
     assert network._process is not None
     network._process.kill()
     with pytest.raises(NetworkFailed, match=r"carrier\.log says why"):
         await network.unblock()
 
 
-async def test_it_ends_with_its_owner(network: Network) -> None:
+async def test_proxy_exits_with_its_owner(network: Network) -> None:
     """The owner's end of the pipe closes however it exits, also by `kill -9`."""
     assert network._process is not None
     assert network._process.stdin is not None

@@ -78,7 +78,7 @@ async def pass_time(ledger: MachineLedger, span_ms: int) -> None:
         await asyncio.sleep(0.005)
 
 
-async def test_i4_an_outage_that_outlasts_all_attempts_costs_a_few_trials_and_ends_by_itself() -> None:
+async def test_i4_long_outage_causes_no_dead_letters() -> None:
     ledger, service = backlog(), Service()
     machine = ledger.driver.machine
     async with leading(ledger, service):
@@ -98,7 +98,7 @@ async def test_i4_an_outage_that_outlasts_all_attempts_costs_a_few_trials_and_en
     assert not any(getattr(each, "state", None) is ResourceState.DEAD_LETTER for each in cleaned)
 
 
-async def test_i4_a_later_leader_goes_on_with_the_breaker_that_it_finds() -> None:
+async def test_i4_new_leader_inherits_open_breaker() -> None:
     ledger, service = backlog(), Service()
     machine = ledger.driver.machine
     async with leading(ledger, service), asyncio.timeout(10):

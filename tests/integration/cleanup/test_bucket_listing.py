@@ -156,7 +156,7 @@ async def test_each_failure_has_its_code_and_remedy(plain, capsys, monkeypatch):
     ],
     ids=["empty", "page", "cut", "prefix", "truncated", "loop", "gateway", "blocked"],
 )
-async def test_odd_answer_never_passes_for_a_listing(capsys, status, text, problem):
+async def test_malformed_response_fails_listing(capsys, status, text, problem):
     async def answer(_request):
         return web.Response(status=status, text=text)
 

@@ -154,9 +154,7 @@ async def overtake(
 
 
 @pytest.mark.parametrize("over", [over_http, over_grpc], ids=["http", "grpc"])
-async def test_i5_a_deposed_leaders_call_that_arrives_late_does_not_delete_what_was_leased_since(
-    over: Over, tmp_path: Path
-) -> None:
+async def test_i5_late_call_spares_newly_leased_row(over: Over, tmp_path: Path) -> None:
     database, gate = tmp_path / "rows.db", Gate()
     ledger = MachineLedger(MachineDriver().begin())
     async with AsyncExitStack() as stack:
@@ -171,9 +169,7 @@ async def test_i5_a_deposed_leaders_call_that_arrives_late_does_not_delete_what_
 
 
 @pytest.mark.parametrize("over", [over_http, over_grpc], ids=["http", "grpc"])
-async def test_i5_where_a_service_compares_no_tokens_nobody_leases_the_name_while_a_call_may_arrive(
-    over: Over, tmp_path: Path
-) -> None:
+async def test_i5_embargo_blocks_lease_without_fencing(over: Over, tmp_path: Path) -> None:
     database, gate = tmp_path / "rows.db", Gate()
     ledger = MachineLedger(MachineDriver().begin())
     async with AsyncExitStack() as stack:

@@ -42,7 +42,7 @@ async def configured(folder: Path, table: str) -> AsyncIterator[Handler]:
         await registry.stop()
 
 
-async def test_a_token_that_changed_in_its_file_is_sent_from_the_next_attempt_on(tmp_path: Path) -> None:
+async def test_changed_token_is_sent_on_next_attempt(tmp_path: Path) -> None:
     token = tmp_path / "token"
     token.write_text("Bearer one\n")
     arrived, release = asyncio.Event(), asyncio.Event()

@@ -29,7 +29,7 @@ def desk(tmp_path):
         yield made
 
 
-def test_a_confirmed_upload_and_a_finished_job_stay_through_retries(desk):
+def test_kept_upload_and_job_survive_retries(desk):
     lease, write, confirm, scan = desk.section("Uploads")
     desk.run(lease, write, confirm, confirm, scan)
     desk.run(lease, write, confirm.removesuffix(" --keep-resource"))
@@ -40,7 +40,7 @@ def test_a_confirmed_upload_and_a_finished_job_stay_through_retries(desk):
 
 
 @pytest.mark.long
-def test_an_abandoned_upload_outlasts_its_scanner_and_cannot_be_confirmed_late(desk):
+def test_abandoned_upload_cannot_be_confirmed_late(desk):
     lease, write, confirm, scan = desk.section("Uploads")
     upload = desk.run(lease, write, 'echo "$UPLOAD"').split()[-1]
     with desk.running(scan) as scanner:
@@ -55,7 +55,7 @@ def test_an_abandoned_upload_outlasts_its_scanner_and_cannot_be_confirmed_late(d
 
 @pytest.mark.long
 @pytest.mark.parametrize("codes", [(0, FAILED), (FAILED, 0), (FAILED, FAILED)])
-def test_a_job_that_runs_twice_at_once_keeps_its_file_if_either_run_succeeds(desk, codes):
+def test_duplicate_job_keeps_file_if_either_succeeds(desk, codes):
     (job,) = desk.section("Jobs that are retried")
     with desk.running(job) as first, desk.running(job) as second:
         first.end(codes[0])
@@ -65,7 +65,7 @@ def test_a_job_that_runs_twice_at_once_keeps_its_file_if_either_run_succeeds(des
 
 
 @pytest.mark.long
-def test_a_killed_job_loses_its_file_unless_an_earlier_run_kept_it(desk):
+def test_killed_job_loses_file_unless_kept_before(desk):
     (job,) = desk.section("Jobs that are retried")
     with desk.running(soon(job)) as running:
         running.kill()
@@ -78,7 +78,7 @@ def test_a_killed_job_loses_its_file_unless_an_earlier_run_kept_it(desk):
 
 
 @pytest.mark.long
-def test_a_workspace_lasts_through_a_retry_and_a_debugger_and_goes_after_a_killed_runner(desk):
+def test_workspace_survives_retry_and_debugging(desk):
     job, debug = desk.section("CI environments")
     log = desk.folder / "ci/817/log"
     desk.fail(job)
@@ -103,7 +103,7 @@ def previews(folder, deployer):
 
 
 @pytest.mark.parametrize("code", [0, pytest.param(FAILED, marks=pytest.mark.long)])
-async def test_a_preview_is_torn_down_only_after_its_running_deploy(tmp_path, code):
+async def test_preview_teardown_waits_for_deploy(tmp_path, code):
     def close_during_a_deploy():
         with previews(tmp_path, deployer) as desk:
             push, deploy, close = desk.section("Preview deployments")
@@ -121,7 +121,7 @@ async def test_a_preview_is_torn_down_only_after_its_running_deploy(tmp_path, co
 
 
 @pytest.mark.long
-async def test_a_push_during_or_just_after_the_teardown_deploys_nothing(tmp_path):
+async def test_push_around_teardown_deploys_nothing(tmp_path):
     def push_too_late():
         with previews(tmp_path, deployer) as desk:
             push, deploy, close = desk.section("Preview deployments")
@@ -139,7 +139,7 @@ async def test_a_push_during_or_just_after_the_teardown_deploys_nothing(tmp_path
 
 
 @pytest.mark.parametrize("end", ["passes", *(pytest.param(each, marks=pytest.mark.long) for each in ("fails", "dies"))])
-async def test_a_schema_goes_after_its_run_however_that_ends(tmp_path, database, end):
+async def test_schema_is_dropped_after_any_run_outcome(tmp_path, database, end):
     loop = asyncio.get_running_loop()
     secrets = {"TESTS_DSN": f"{database.dsn()}&search_path={database.schema}"}
     replace = {

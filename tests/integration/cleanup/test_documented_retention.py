@@ -24,7 +24,7 @@ def reading(name, namespace="datasets"):
     return f"garbagetruck lease exec {name} -n {namespace} --existing --ttl 1m -- true"
 
 
-def test_the_rules_delete_and_keep_what_their_page_says(desk):
+def test_retention_rules_work_as_documented(desk):
     for heading in ("Keep 30 days after the last use", "Keep one thing for the auditors"):
         desk.run(*desk.section(heading))
     coming = desk.run(*desk.section("What goes next week"))
@@ -35,7 +35,7 @@ def test_the_rules_delete_and_keep_what_their_page_says(desk):
 
 
 @pytest.mark.long
-def test_a_lower_grace_deletes_what_the_dry_run_listed_but_nothing_held_or_taken_back(desk):
+def test_lower_grace_deletes_what_dry_run_listed(desk):
     _, use, _, look, lower = desk.section("Keep 30 days after the last use")
     ledger, hold = desk.section("Keep one thing for the auditors")
     desk.fail(use)
@@ -49,7 +49,7 @@ def test_a_lower_grace_deletes_what_the_dry_run_listed_but_nothing_held_or_taken
 
 
 @pytest.mark.long
-def test_a_thing_goes_at_its_age_but_not_under_a_reader(desk):
+def test_age_limit_waits_for_reader(desk):
     (lease,) = desk.section("Delete at a certain age")
     (desk.files / "export-9.zip").touch()
     desk.run(lease)
@@ -82,7 +82,7 @@ def prune(meanwhile=lambda: None):
 
 
 @pytest.mark.long
-def test_failed_and_running_builds_never_displace_a_good_one(desk, builds):
+def test_unfinished_builds_never_displace_good_one(desk, builds):
     define, _ = builds
     desk.run("garbagetruck namespace set builds --grace-min 1d", define, "build 1")
     for number in (1, 2, 3, 4, 5, 6):
@@ -94,7 +94,7 @@ def test_failed_and_running_builds_never_displace_a_good_one(desk, builds):
 
 
 @pytest.mark.long
-def test_the_newest_five_stay_when_builds_are_repeated_and_scripts_race(desk, builds):
+def test_newest_five_builds_survive_racing_prunes(desk, builds):
     define, loop = builds
     desk.run("garbagetruck namespace set builds --grace-min 1d", define, "build 10", loop, "build 1")
     with desk.running(reading("app/2", "builds")) as reader:
@@ -106,7 +106,7 @@ def test_the_newest_five_stay_when_builds_are_repeated_and_scripts_race(desk, bu
 
 
 @pytest.mark.long
-def test_what_is_kept_goes_only_by_unkeep(desk):
+def test_kept_file_is_deleted_only_after_unkeep(desk):
     keep, *read = desk.section("Keep for good")
     unkeep, now = desk.section("Erase something permanent")
     desk.run(keep, *read, *desk.section("Erase now"))
@@ -124,7 +124,7 @@ def test_what_is_kept_goes_only_by_unkeep(desk):
 
 
 @pytest.mark.long
-def test_an_erasure_leaves_out_what_is_read_and_says_so(desk):
+def test_erasure_skips_and_reports_file_in_use(desk):
     write, *erase = desk.section("Erase now")
     desk.run(write)
     with desk.running(reading("users/17/photo")) as reader:
@@ -158,7 +158,7 @@ def test_an_erasure_leaves_nothing_in_the_trash(tmp_path):
 
 @pytest.mark.long
 @pytest.mark.parametrize("visitor", ["reader", "writer"])
-def test_an_erasure_survives_a_reader_and_is_undone_by_a_writer(desk, visitor):
+def test_writer_cancels_erasure_but_reader_does_not(desk, visitor):
     write, *erase = desk.section("Erase now")
     desk.run(write, "garbagetruck resource hold users/17/photo -n datasets --hold-id case --reason case", *erase)
     desk.run(reading("users/17/photo") if visitor == "reader" else write)
@@ -179,7 +179,7 @@ def test_a_later_step_waits_for_a_failed_one(desk):
 
 
 @pytest.mark.long
-def test_a_kept_step_is_passed_over_and_the_others_run(desk):
+def test_kept_step_is_skipped_and_others_run(desk):
     write, _, erase = desk.section("Things that belong together")
     desk.run("garbagetruck lease exec original --ttl 1m --cleanup file:path=42.jpg --keep-resource -- true")
     desk.run(write, erase)

@@ -34,7 +34,7 @@ async def cleaned(handler: Handler, parameters: dict[str, str], token: int) -> C
         await handler.stop()
 
 
-async def test_the_statement_shown_removes_an_upload_with_its_parts_and_no_other(database: Database) -> None:
+async def test_sql_example_deletes_one_upload_with_parts(database: Database) -> None:
     for key in (42, 43):
         await database.write(key, 50)
         await database.execute("INSERT INTO parts VALUES ($1, 1), ($1, 2)", key)
@@ -53,7 +53,7 @@ async def test_the_statement_shown_removes_an_upload_with_its_parts_and_no_other
     assert {row["upload"] for row in await database.execute("SELECT upload FROM parts")} == {43}
 
 
-async def test_the_buckets_shown_are_cleaned_below_their_prefixes(versioned: Bucket) -> None:
+async def test_s3_example_cleans_below_its_prefix(versioned: Bucket) -> None:
     shown = documented("blobs")
     await versioned.write("tmp/42.jpg")
     await versioned.write("job-7/1")

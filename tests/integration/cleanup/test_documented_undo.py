@@ -80,7 +80,7 @@ async def clean(handler, **parameters):
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-async def test_objects_come_back_and_displace_nothing(prepared, tmp_path):
+async def test_undo_restores_objects_without_overwriting(prepared, tmp_path):
     bucket, handler = prepared
     for key in (*ODD_KEYS, "tmp/earlier", "tmp/again", "tmp/twice", "other/1"):
         await bucket.write(key, key.encode())
@@ -106,7 +106,7 @@ async def test_objects_come_back_and_displace_nothing(prepared, tmp_path):
 @pytest.mark.long
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("store", ["none on MinIO"], indirect=True)
-async def test_more_objects_come_back_than_one_request_takes(prepared, tmp_path):
+async def test_undo_restores_over_1000_objects(prepared, tmp_path):
     bucket, handler = prepared
     keys = [f"tmp/job/{number}" for number in range(1_010)]
     for key in keys:
@@ -120,7 +120,7 @@ async def test_more_objects_come_back_than_one_request_takes(prepared, tmp_path)
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-async def test_an_erasure_removes_hidden_versions_and_no_current_object(prepared, tmp_path):
+async def test_erasure_removes_only_hidden_versions(prepared, tmp_path):
     bucket, handler = prepared
 
     async def stored():
@@ -154,7 +154,7 @@ async def orders(database):
         yield handler
 
 
-async def test_rows_come_back_as_they_were(database, orders):
+async def test_undo_restores_identical_rows(database, orders):
     before = await database.execute("SELECT uploads::text FROM uploads ORDER BY id")
     for number in "123":
         assert (await databases.attempt(orders, {"id": number})).verdict is Verdict.DONE
@@ -166,7 +166,7 @@ async def test_rows_come_back_as_they_were(database, orders):
     assert await database.execute("SELECT uploads::text FROM uploads ORDER BY id") == before[:2]
 
 
-async def test_saved_rows_survive_a_taken_id_and_go_after_a_week(database, orders):
+async def test_saved_rows_survive_id_conflict_until_purge(database, orders):
     for number in "12":
         await databases.attempt(orders, {"id": number})
     await database.execute("INSERT INTO uploads OVERRIDING SYSTEM VALUE VALUES (1, 7)")

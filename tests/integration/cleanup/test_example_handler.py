@@ -100,7 +100,7 @@ async def test_i5_a_row_rewritten_survives_a_stale_claim(handler: Handler, datab
 @pytest.mark.parametrize(
     ("column", "key", "others"), [("INTEGER", "42", ["042", "42.0", " 42"]), ("TEXT COLLATE NOCASE", "a", ["A"])]
 )
-async def test_i1_a_row_is_deleted_by_its_own_spelling_alone(
+async def test_i1_only_exact_key_spelling_deletes_row(
     handler: Handler, database: Path, column: str, key: str, others: list[str]
 ) -> None:
     """Each spelling is a target of its own: what one resource names must not be deleted for another."""
@@ -114,14 +114,12 @@ async def test_i1_a_row_is_deleted_by_its_own_spelling_alone(
     assert await handler.clean(call_of(handler, {"id": key})) == CleanupResult.done()
 
 
-async def test_i8_nothing_is_deleted_when_the_attempt_may_not_proceed(handler: Handler, database: Path) -> None:
+async def test_i8_deposed_leader_deletes_nothing(handler: Handler, database: Path) -> None:
     await handler.clean(call_of(handler, ROW, still_leading=lambda: False))
     assert rows(database) == {"42": 50, "43": 51}
 
 
-async def test_a_database_that_is_down_is_a_failure_and_is_not_created(
-    plug_in: ModuleType, handler: Handler, database: Path
-) -> None:
+async def test_missing_database_fails_and_is_not_created(plug_in: ModuleType, handler: Handler, database: Path) -> None:
     database.rename(database.with_suffix(".away"))
     assert "there is no database" in handler.check()[0]
     assert (await handler.clean(call_of(handler, ROW))).verdict is Verdict.FAILED
@@ -130,7 +128,7 @@ async def test_a_database_that_is_down_is_a_failure_and_is_not_created(
     assert not database.exists()
 
 
-def test_the_target_is_one_segment_for_each_key(plug_in: ModuleType, database: Path) -> None:
+def test_key_is_escaped_into_one_target_segment(plug_in: ModuleType, database: Path) -> None:
     registry = registry_of(plug_in, database)
     assert registry.complete("uploads-index", {"id": "a/b ü"}).target == f"sqlite:{database}/uploads/a%2Fb%20%C3%BC"
     for parameters in ({}, {"id": ""}, {"id": "a\nb"}, {"id": "x" * 600}, {"id": "1", "table": "users"}):
@@ -142,8 +140,6 @@ def test_the_target_is_one_segment_for_each_key(plug_in: ModuleType, database: P
     "changes",
     [{"table": "uploads; DROP TABLE users"}, {"key_column": 'id" OR 1=1'}, {"database": "index.db"}, {"colour": "red"}],
 )
-def test_options_that_are_not_plain_are_refused(
-    plug_in: ModuleType, database: Path, changes: dict[str, object]
-) -> None:
+def test_invalid_options_are_refused(plug_in: ModuleType, database: Path, changes: dict[str, object]) -> None:
     with pytest.raises(HandlerSettingsError, match=r"handlers\.uploads-index"):
         registry_of(plug_in, database, changes)

@@ -87,7 +87,7 @@ SERVICES = pytest.mark.parametrize("over", [over_http, over_grpc], ids=["http", 
 
 
 @SERVICES
-async def test_a_row_is_deleted_once_and_its_absence_is_a_success(over: object, database: Path) -> None:
+async def test_repeated_delete_is_already_gone(over: object, database: Path) -> None:
     async with over(database) as handler:  # type: ignore[operator]
         write(database, "rows/42", 50)
         write(database, "rows/43", 51)
@@ -97,9 +97,7 @@ async def test_a_row_is_deleted_once_and_its_absence_is_a_success(over: object, 
 
 
 @SERVICES
-async def test_i5_the_late_call_of_a_stopped_leader_deletes_nothing_that_was_made_since(
-    over: object, database: Path
-) -> None:
+async def test_i5_stale_leaders_call_spares_new_row(over: object, database: Path) -> None:
     async with over(database) as handler:  # type: ignore[operator]
         write(database, "rows/42", 50)
         stopped = call_of(handler, ROW, token=60)
@@ -112,9 +110,7 @@ async def test_i5_the_late_call_of_a_stopped_leader_deletes_nothing_that_was_mad
 
 
 @SERVICES
-async def test_i5_a_call_that_the_network_held_up_deletes_nothing_that_was_made_since(
-    over: object, database: Path
-) -> None:
+async def test_i5_delayed_call_spares_new_row(over: object, database: Path) -> None:
     """The same, with the first call on its way before the second begins, and arriving last."""
     async with over(database) as handler:  # type: ignore[operator]
         write(database, "rows/42", 50)
@@ -135,7 +131,7 @@ async def test_i5_a_call_that_the_network_held_up_deletes_nothing_that_was_made_
     assert rows(database) == {"rows/42": 80}
 
 
-async def test_the_http_example_asks_for_a_signature_and_takes_rows(database: Path) -> None:
+async def test_http_example_requires_fresh_signature(database: Path) -> None:
     async with http_example(database) as url, aiohttp.ClientSession() as session:
         async with session.put(f"{url}/rows/a/b", headers={"Fencing-Token": "7"}) as response:
             assert response.status == 201
@@ -149,7 +145,7 @@ async def test_the_http_example_asks_for_a_signature_and_takes_rows(database: Pa
     assert rows(database) == {"a/b": 7}
 
 
-async def test_i5_a_late_writer_does_not_open_the_http_examples_row_to_a_late_call(database: Path) -> None:
+async def test_i5_late_writer_cannot_lower_row_token(database: Path) -> None:
     async with http_example(database) as url, aiohttp.ClientSession() as session:
         for token in ("80", "50"):  # the second lease is long over
             async with session.put(f"{url}/rows/rows/42", headers={"Fencing-Token": token}) as response:
@@ -157,7 +153,7 @@ async def test_i5_a_late_writer_does_not_open_the_http_examples_row_to_a_late_ca
     assert rows(database) == {"rows/42": 80}
 
 
-async def test_the_grpc_example_lets_only_nodes_in(database: Path, tmp_path: Path) -> None:
+async def test_grpc_example_requires_client_certificate(database: Path, tmp_path: Path) -> None:
     folder = write_certificates(tmp_path / "certificates")
     with example("grpc_service") as module:
         credentials = module.mutual_tls(folder / "index.pem", folder / "index.key", folder / "ca.pem")

@@ -58,7 +58,7 @@ def blobs():
     return ProbeHandler()
 
 
-async def test_i14_a_kept_target_is_passed_over_and_the_others_are_cleaned(rows, blobs):
+async def test_i14_kept_target_is_skipped_others_cleaned(rows, blobs):
     blobs.on_observe = raising(AssertionError("it is not asked"))
     async with leader_with(rows=rows, blobs=blobs) as leader:
         leader.use(BLOB, resource="first", keep=True)
@@ -84,7 +84,7 @@ async def test_i14_a_plug_in_keeps_the_whole_resource(rows, blobs, hook, ends):
 
 
 @pytest.mark.parametrize("keeps", [True, False])
-async def test_i14_a_handler_that_may_keep_is_asked_although_its_target_is_kept(rows, blobs, keeps):
+async def test_i14_may_keep_handler_observes_kept_target(rows, blobs, keeps):
     rows.on_observe = raising(Keep("confirmed")) if keeps else answering(ABSENT)
     async with leader_with(rows=rows, blobs=blobs) as leader:
         leader.use(ROW, resource="first", keep=True)
@@ -93,7 +93,7 @@ async def test_i14_a_handler_that_may_keep_is_asked_although_its_target_is_kept(
     assert (rows.calls, len(blobs.calls), leader.machine.is_kept("probe:/blob")) == ([], int(not keeps), keeps)
 
 
-async def test_i1_the_rest_waits_while_a_kept_row_can_still_be_confirmed(rows, blobs):
+async def test_i1_later_steps_wait_for_pending_kept_row(rows, blobs):
     rows.on_observe = answering("a pending row under an id that was kept before")
     async with leader_with(rows=rows, blobs=blobs) as leader:
         leader.use(ROW, resource="first", keep=True)
@@ -108,7 +108,7 @@ async def test_i1_the_rest_waits_while_a_kept_row_can_still_be_confirmed(rows, b
 
 
 @pytest.mark.parametrize("error", [ObservationError("away", retryable=False), RuntimeError("away"), NotYet("away")])
-async def test_i14_the_rest_waits_while_the_handler_of_a_kept_target_cannot_answer(rows, blobs, error):
+async def test_i14_later_steps_wait_if_observe_fails(rows, blobs, error):
     rows.on_observe = raising(error)
     async with leader_with(rows=rows, blobs=blobs) as leader:
         leader.use(ROW, resource="first", keep=True)
@@ -122,7 +122,7 @@ async def test_i14_the_rest_waits_while_the_handler_of_a_kept_target_cannot_answ
     assert blobs.calls == []
 
 
-async def test_i14_the_rest_waits_if_the_statement_of_a_kept_target_was_removed(database, blobs):
+async def test_i14_later_steps_wait_if_statement_is_gone(database, blobs):
     statement = database.statement(FENCED, keep_if=OBSERVE)
     first = ("rows", {"statement": "upload", "id": "42"})
     async with leader_with(rows=database.made_handler(statements={"upload": statement}), blobs=blobs) as before:
@@ -138,7 +138,7 @@ async def test_i14_the_rest_waits_if_the_statement_of_a_kept_target_was_removed(
 
 
 @pytest.mark.parametrize("hook", ["on_observe", "on_clean"])
-async def test_i14_a_keep_waits_until_every_member_can_read_it(rows, blobs, hook):
+async def test_i14_keep_waits_for_feature_level(rows, blobs, hook):
     setattr(rows, hook, raising(Keep("confirmed")))
     async with leader_with(MachineDriver().begin(level=7), rows=rows, blobs=blobs) as leader:
         with capture_logs() as logs:
@@ -174,7 +174,7 @@ async def test_an_older_plug_in_may_use_the_name_may_keep(rows, blobs):
 
 
 @pytest.mark.parametrize("attempts_max", [1, 10])
-async def test_a_resource_that_a_foreign_key_protects_can_be_leased_and_kept(database, blobs, attempts_max):
+async def test_foreign_key_failure_allows_lease_and_keep(database, blobs, attempts_max):
     await database.write(42, 0)
     await database.execute("INSERT INTO parts VALUES (42, 1)")
     rows = database.made_handler(statements={"upload": database.statement(FENCED, observe=OBSERVE)})
@@ -187,7 +187,7 @@ async def test_a_resource_that_a_foreign_key_protects_can_be_leased_and_kept(dat
     assert (leader.machine.is_kept("probe:/blob"), blobs.calls, await database.rows()) == (True, [], {42: 0})
 
 
-async def test_a_resource_that_unless_puts_off_under_the_claim_can_be_leased(database):
+async def test_cleanup_deferred_by_unless_allows_lease(database):
     await database.write(42, 0)
     unless = "SELECT WHERE current_setting('transaction_read_only') = 'off'"
     rows = database.made_handler(statements={"upload": database.statement(FENCED, unless=unless)})
@@ -197,7 +197,7 @@ async def test_a_resource_that_unless_puts_off_under_the_claim_can_be_leased(dat
         accepted(leader.driver.one(leader.acquiring(UPLOAD)), LeaseGranted)
 
 
-async def test_a_service_that_refused_the_connection_blocks_no_lease(closed_port):
+async def test_refused_connection_blocks_no_lease(closed_port):
     options = {"base_url": f"http://127.0.0.1:{closed_port}", "allow_addresses": LOOPBACK}
     async with leader_with(index=http_handlers(run_directly)(options, "index")) as leader:
         leader.use(("index", {"path": "42"}))
@@ -220,7 +220,7 @@ async def test_i1_one_attempt_of_unknown_outcome_blocks_leases(blobs):
         refused(leader.driver.one(leader.acquiring(BLOB)), Reason.RESOURCE_BEING_CLEANED)
 
 
-async def test_i13_a_resource_is_deleted_although_its_last_step_finds_nothing(database, plain):
+async def test_i13_any_deleted_step_counts_as_deleted(database, plain):
     await database.write(42, 0)
     rows = database.made_handler(statements={"upload": database.statement(FENCED, observe=OBSERVE)})
     async with leader_with(rows=rows, blobs=plain.made_handler("none")) as leader:

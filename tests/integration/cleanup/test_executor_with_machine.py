@@ -88,7 +88,7 @@ def state_of(ledger: MachineLedger, path: str) -> ResourceState:
     return found.state
 
 
-async def test_i4_the_files_of_expired_leases_are_removed_and_those_in_use_stay(
+async def test_i4_only_files_of_expired_leases_are_removed(
     root: Path, ledger: MachineLedger, registry: HandlerRegistry, executor: CleanupExecutor, meter: CountingMeter
 ) -> None:
     for number in range(100):
@@ -104,7 +104,7 @@ async def test_i4_the_files_of_expired_leases_are_removed_and_those_in_use_stay(
     await eventually(lambda: len(meter.lateness_s) == 50, 10, period_s=0)
 
 
-async def test_i1_two_holders_keep_it_until_the_second_is_gone(
+async def test_i1_file_stays_until_last_lease_ends(
     root: Path, ledger: MachineLedger, registry: HandlerRegistry, executor: CleanupExecutor
 ) -> None:
     (root / "42").write_text("x")
@@ -119,7 +119,7 @@ async def test_i1_two_holders_keep_it_until_the_second_is_gone(
     assert not (root / "42").exists()
 
 
-async def test_i5_a_new_generation_begins_when_the_old_one_is_cleaned_and_keeps_its_file(
+async def test_i5_new_generation_keeps_its_file(
     root: Path, ledger: MachineLedger, registry: HandlerRegistry, executor: CleanupExecutor
 ) -> None:
     for _ in range(5):
@@ -136,7 +136,7 @@ async def test_i5_a_new_generation_begins_when_the_old_one_is_cleaned_and_keeps_
     assert (root / "42").read_text() == "kept"
 
 
-async def test_i4_what_cannot_be_cleaned_ends_as_a_dead_letter_with_its_reason(
+async def test_i4_permanent_failure_becomes_dead_letter(
     root: Path, ledger: MachineLedger, registry: HandlerRegistry, executor: CleanupExecutor
 ) -> None:
     (root / "folder").mkdir()
@@ -148,7 +148,7 @@ async def test_i4_what_cannot_be_cleaned_ends_as_a_dead_letter_with_its_reason(
     assert (root / "folder" / "keep").exists()
 
 
-async def test_i4_a_failure_is_retried_after_its_delay_until_it_succeeds(
+async def test_i4_failure_is_retried_after_delay(
     root: Path, ledger: MachineLedger, registry: HandlerRegistry, executor: CleanupExecutor
 ) -> None:
     away = root.with_name("away")
@@ -165,7 +165,7 @@ async def test_i4_a_failure_is_retried_after_its_delay_until_it_succeeds(
     assert names_in(root) == set()
 
 
-async def test_i1_during_a_claim_the_resource_cannot_be_acquired(
+async def test_i1_claimed_resource_cannot_be_acquired(
     root: Path,
     ledger: MachineLedger,
     registry: HandlerRegistry,

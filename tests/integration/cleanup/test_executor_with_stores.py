@@ -79,7 +79,7 @@ def of_database(database: Database, *statements: dict[str, object]) -> dict[str,
     }
 
 
-async def test_i1_i4_the_rows_of_ended_leases_are_removed_and_those_in_use_stay(database: Database) -> None:
+async def test_i1_i4_only_rows_of_ended_leases_are_removed(database: Database) -> None:
     async with cluster_with("sql", **of_database(database, database.statement(FENCED, observe=OBSERVE))) as cluster:
         leases = {}
         for key in range(20):
@@ -93,7 +93,7 @@ async def test_i1_i4_the_rows_of_ended_leases_are_removed_and_those_in_use_stay(
         assert (await database.rows()).keys() == set(range(1, 20, 2))
 
 
-async def test_i4_a_statement_that_touches_too_much_ends_as_a_dead_letter_with_its_reason(database: Database) -> None:
+async def test_i4_too_many_rows_cause_dead_letter(database: Database) -> None:
     wide = "DELETE FROM {schema}.uploads WHERE id >= :id AND fencing_token < :fencing_token"
     async with cluster_with("sql", **of_database(database, database.statement(wide))) as cluster:
         lease_id, token = cluster.lease("rows/1", id="1")
@@ -105,7 +105,7 @@ async def test_i4_a_statement_that_touches_too_much_ends_as_a_dead_letter_with_i
         assert (await database.rows()).keys() == {1, 2}
 
 
-async def test_i4_a_statement_that_is_not_registered_any_more_is_a_dead_letter_that_says_so(database: Database) -> None:
+async def test_i4_unregistered_statement_is_dead_letter(database: Database) -> None:
     async with cluster_with("sql", **of_database(database, database.statement(FENCED))) as cluster:
         spec = CleanupSpec("store", (("id", "1"), ("statement", "former")), "sql:/store/former/1")
         cluster.release(cluster.ledger.driver.lease("rows/1", cleanup=spec).id)
@@ -113,7 +113,7 @@ async def test_i4_a_statement_that_is_not_registered_any_more_is_a_dead_letter_t
         assert "statement: is not registered; name one of s0" in cluster.error_of("rows/1")
 
 
-async def test_i1_two_statements_for_one_row_cannot_have_two_owners(database: Database) -> None:
+async def test_i1_row_has_one_owner_across_statements(database: Database) -> None:
     statements = [
         database.statement(FENCED, target="uploads/:id"),
         database.statement(BARE, observe=OBSERVE, target="uploads/:id"),
@@ -125,7 +125,7 @@ async def test_i1_two_statements_for_one_row_cannot_have_two_owners(database: Da
         refused(outcome, Reason.TARGET_IN_USE)
 
 
-async def test_i4_a_prefix_is_removed_in_portions_until_nothing_is_left(versioned: Bucket) -> None:
+async def test_i4_prefix_is_fully_removed_in_batches(versioned: Bucket) -> None:
     options: dict[str, object] = {"buckets": {versioned.name: ["jobs/"]}, "fence": "version", "objects_max": 4}
     reached = {"endpoint_url": versioned.url, "credentials": CREDENTIALS}
     async with cluster_with("s3", **options, **reached) as cluster:

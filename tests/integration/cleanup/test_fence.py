@@ -23,7 +23,7 @@ def the_fence(root: Path) -> Path:
     return found
 
 
-def test_i5_a_lower_token_is_refused_and_an_equal_one_is_a_retry(root: Path) -> None:
+def test_i5_lower_token_is_refused_equal_is_retry(root: Path) -> None:
     one, other = Fence(str(root), "c"), Fence(str(root), "c")
     with one as table:
         assert table.admit("file:/x", 10) is None
@@ -38,7 +38,7 @@ def test_i5_a_lower_token_is_refused_and_an_equal_one_is_a_retry(root: Path) -> 
     other.close()
 
 
-def test_i5_a_full_bucket_forgets_the_oldest_and_stays_safe(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_i5_full_bucket_evicts_oldest_safely(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fence, "BUCKETS", 1)
     one = Fence(str(root), "c")
     with one as table:
@@ -71,7 +71,7 @@ def test_the_table_agrees_with_a_plain_dictionary(root: Path, seed: int) -> None
     one.close()
 
 
-def test_a_lock_is_one_across_descriptors_and_ends_with_them(root: Path) -> None:
+def test_lock_is_exclusive_across_descriptors(root: Path) -> None:
     one, other = Fence(str(root), "c"), Fence(str(root), "c")
     with one:
         with pytest.raises(FenceBusyError, match="another process"), other:
@@ -86,7 +86,7 @@ def test_a_lock_is_one_across_descriptors_and_ends_with_them(root: Path) -> None
     one.close()
 
 
-def test_a_fence_emptied_by_a_loss_of_power_begins_again_and_a_foreign_one_is_refused(root: Path) -> None:
+def test_emptied_fence_resets_foreign_one_is_refused(root: Path) -> None:
     one = Fence(str(root), "c")
     with one:
         pass
@@ -105,7 +105,7 @@ def test_a_fence_emptied_by_a_loss_of_power_begins_again_and_a_foreign_one_is_re
     foreign.close()
 
 
-def test_a_link_in_the_fences_place_is_not_followed(root: Path, tmp_path: Path) -> None:
+def test_symlink_at_fence_path_is_not_followed(root: Path, tmp_path: Path) -> None:
     one = Fence(str(root), "c")
     with one:
         pass
@@ -118,7 +118,7 @@ def test_a_link_in_the_fences_place_is_not_followed(root: Path, tmp_path: Path) 
     assert not (tmp_path / "elsewhere").exists()
 
 
-def test_i4_a_lock_is_given_back_where_its_file_cannot_be_looked_at(root: Path) -> None:
+def test_i4_lock_is_released_if_stat_fails(root: Path) -> None:
     """Or all other nodes would wait for this one, which may never come back."""
     one = Fence(str(root), "c")
     with one:

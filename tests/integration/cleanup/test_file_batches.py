@@ -57,7 +57,7 @@ def is_locked(root):
 
 
 @pytest.mark.parametrize(("limit", "value", "holds"), [("FILES_PER_HOLD_MAX", 5, 2), ("HOLD_S_MAX", 0, 10)])
-async def test_files_share_a_hold_within_its_limits_and_take_one_write_each(root, monkeypatch, limit, value, holds):
+async def test_files_share_lock_within_batch_limits(root, monkeypatch, limit, value, holds):
     monkeypatch.setattr(batch, limit, value)
     async with file_handler(root) as handler:
         await clean(handler, "none")
@@ -70,7 +70,7 @@ async def test_files_share_a_hold_within_its_limits_and_take_one_write_each(root
         assert not is_locked(root)
 
 
-async def test_i4_the_lock_is_held_for_renames_and_not_to_open_empty_or_free(root, monkeypatch):
+async def test_i4_slow_operations_run_outside_lock(root, monkeypatch):
     (root / "a" / "tree" / "part").mkdir(parents=True)
     async with file_handler(root, directories=True) as handler:
         await clean(handler, "none")
@@ -83,7 +83,7 @@ async def test_i4_the_lock_is_held_for_renames_and_not_to_open_empty_or_free(roo
         assert seen == {("rename_no_replace", True), *((name, False) for _, name in slow)}
 
 
-async def test_removed_files_are_freed_together_after_the_last_one_and_outside_the_lock(root, monkeypatch):
+async def test_removed_files_are_freed_outside_lock(root, monkeypatch):
     def take_from_the_queue(self):
         assert not is_locked(root)
         while len(queued) < 5:
@@ -101,7 +101,7 @@ async def test_removed_files_are_freed_together_after_the_last_one_and_outside_t
         os.close(each)
 
 
-async def test_files_are_freed_where_descriptors_cannot_be_queued(root, monkeypatch):
+async def test_files_are_freed_if_send_fds_fails(root, monkeypatch):
     def refuse(*_):
         refusals.append(1)
         raise BlockingIOError
@@ -113,7 +113,7 @@ async def test_files_are_freed_where_descriptors_cannot_be_queued(root, monkeypa
         assert (descriptors_in(root), refusals) == (1, [1])
 
 
-async def test_i5_each_file_of_a_hold_has_its_own_token_and_cluster(root):
+async def test_i5_each_batched_file_is_fenced_separately(root):
     async with file_handler(root) as leader, file_handler(root) as deposed:
         assert await clean(leader, "2", token=200) == CleanupResult.already_gone()
         first, overtaken, third = await calls_for(deposed, root, ["1", "2", "3"])
@@ -124,7 +124,7 @@ async def test_i5_each_file_of_a_hold_has_its_own_token_and_cluster(root):
     assert names_in(root) == set()
 
 
-async def test_i13_a_trash_that_is_made_during_a_hold_is_looked_into(root):
+async def test_i13_retry_in_same_batch_finds_new_trash(root):
     async with file_handler(root, trash="7d") as handler:
         (call,) = await calls_for(handler, root, ["1"])
         first, retry = await asyncio.gather(handler.clean(call), handler.clean(call))
@@ -133,7 +133,7 @@ async def test_i13_a_trash_that_is_made_during_a_hold_is_looked_into(root):
 
 
 @pytest.mark.parametrize(("mode", "parts"), [(0o100644, (5, 7, 11, 13, "file")), (0o040755, (5, 7, "directory"))])
-def test_a_fingerprint_is_what_released_versions_note(mode, parts):
+def test_fingerprint_matches_released_versions(mode, parts):
     status = os.stat_result((mode, 7, 3, 1, 0, 0, 11, 0, 0, 0), {"st_mtime_ns": 13})
     assert walk.fingerprint(status, 5) == hashlib.blake2b(repr(parts).encode(), digest_size=8).digest()
 
@@ -145,7 +145,7 @@ async def answers_of(ask, items):
     return [answer for _, answer in sorted(answers, key=lambda each: each[0])]
 
 
-async def test_i13_each_item_of_a_batch_gets_the_answer_that_it_would_get_alone(root):
+async def test_i13_batch_items_get_independent_results(root):
     (root / "folder" / "below").mkdir(parents=True)
     (root / "link").symlink_to("folder")
     async with file_handler(root, directories=True) as handler:
@@ -169,7 +169,7 @@ async def test_i13_each_item_of_a_batch_gets_the_answer_that_it_would_get_alone(
     assert set(names_in(root)) == {"link", "replaced"}
 
 
-async def test_a_batch_waits_for_a_busy_lock_within_its_attempts(root, monkeypatch):
+async def test_batch_waits_for_busy_lock(root, monkeypatch):
     async with file_handler(root) as handler:
         await clean(handler, "none")
         calls, tries = await calls_for(handler, root, ["a", "b"]), []
@@ -181,7 +181,7 @@ async def test_a_batch_waits_for_a_busy_lock_within_its_attempts(root, monkeypat
     assert not names_in(root)
 
 
-async def test_i1_a_batch_removes_nothing_in_a_root_that_has_just_changed(root):
+async def test_i1_batch_removes_nothing_in_changed_root(root):
     for name in ("old", "new"):
         (root / name).mkdir()
     (root / "current").symlink_to("old")

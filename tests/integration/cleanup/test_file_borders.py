@@ -39,7 +39,7 @@ async def handler(root: Path) -> AsyncIterator[FileHandler]:
 
 
 @pytest.mark.parametrize("path", ["link/secret", "uploads/secret-link"])
-async def test_i1_symbolic_links_are_refused_wherever_they_are(
+async def test_i1_symlinks_are_refused_anywhere_in_path(
     handler: FileHandler, root: Path, tmp_path: Path, path: str
 ) -> None:
     outside = tmp_path / "outside"
@@ -57,7 +57,7 @@ async def test_i1_symbolic_links_are_refused_wherever_they_are(
 
 
 @pytest.mark.parametrize("path", ["link/deep/42", "uploads/link/42"])
-async def test_i1_a_link_within_the_root_is_refused_on_a_longer_way_too(handler, root, path):
+async def test_i1_symlink_within_root_is_refused(handler, root, path):
     (root / "uploads" / "deep").mkdir()
     (root / "uploads" / "deep" / "42").touch()
     (root / "link").symlink_to("uploads")
@@ -66,7 +66,7 @@ async def test_i1_a_link_within_the_root_is_refused_on_a_longer_way_too(handler,
         await handler.observe({"path": path})
 
 
-async def test_i1_a_folder_swapped_for_a_link_between_observing_and_cleaning_leads_nowhere(
+async def test_i1_folder_swapped_for_symlink_is_refused(
     handler: FileHandler, root: Path, target: Path, tmp_path: Path
 ) -> None:
     call = call_of(handler, HERE, identity=await handler.observe(HERE))
@@ -104,7 +104,7 @@ async def test_i1_another_device_is_not_entered(
     assert target.exists()
 
 
-async def test_i1_a_file_that_lies_on_another_device_is_left_alone(
+async def test_i1_file_on_other_device_is_refused(
     handler: FileHandler, target: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mounted = target.stat().st_ino
@@ -113,7 +113,7 @@ async def test_i1_a_file_that_lies_on_another_device_is_left_alone(
         await handler.observe(HERE)
 
 
-def test_a_mount_point_is_detected_by_the_kernel_where_it_can() -> None:
+def test_openat2_detects_mount_point() -> None:
     if not walk.has_openat2():
         pytest.skip("this kernel has no openat2")
     directory = os.open("/", os.O_PATH | os.O_DIRECTORY)
@@ -124,7 +124,7 @@ def test_a_mount_point_is_detected_by_the_kernel_where_it_can() -> None:
         os.close(directory)
 
 
-async def test_what_is_neither_file_nor_directory_is_refused(handler: FileHandler, root: Path) -> None:
+async def test_special_files_are_refused(handler: FileHandler, root: Path) -> None:
     os.mkfifo(root / "pipe")
     os.mknod(root / "socket", stat.S_IFSOCK | 0o600)  # binding would limit the length of the path
     for name in ("pipe", "socket"):
@@ -134,9 +134,7 @@ async def test_what_is_neither_file_nor_directory_is_refused(handler: FileHandle
         await handler.observe({"path": "uploads"})
 
 
-async def test_a_root_that_was_exchanged_is_not_touched_and_its_targets_are_not_called_gone(
-    handler: FileHandler, root: Path, target: Path
-) -> None:
+async def test_replaced_root_fails_instead_of_already_gone(handler: FileHandler, root: Path, target: Path) -> None:
     """An unmounted disk looks like an empty folder. What is on it must not be forgotten."""
     call = call_of(handler, HERE, identity=await handler.observe(HERE))
     away = root.with_name("away")
@@ -150,7 +148,7 @@ async def test_a_root_that_was_exchanged_is_not_touched_and_its_targets_are_not_
     assert (away / "uploads" / "42").exists()
 
 
-async def test_what_cannot_be_removed_is_a_failure_that_may_be_retried(handler: FileHandler, target: Path) -> None:
+async def test_permission_error_is_retryable(handler: FileHandler, target: Path) -> None:
     if os.geteuid() == 0:
         pytest.skip("root may remove anything")
     target.parent.chmod(stat.S_IRUSR | stat.S_IXUSR)
@@ -161,7 +159,7 @@ async def test_what_cannot_be_removed_is_a_failure_that_may_be_retried(handler: 
     assert (result.verdict, result.retryable) == (Verdict.FAILED, True)
 
 
-async def test_without_the_newer_system_calls_files_are_removed_and_kept_all_the_same(
+async def test_removal_works_without_openat2_and_renameat2(
     handler: FileHandler, root: Path, target: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(walk, "_renameat2", lambda: None)
@@ -181,14 +179,14 @@ async def test_without_the_newer_system_calls_files_are_removed_and_kept_all_the
         os.close(directory)
 
 
-async def test_a_root_that_is_not_there_is_reported_before_and_at_the_start(tmp_path: Path) -> None:
+async def test_missing_root_fails_check_and_start(tmp_path: Path) -> None:
     handler = file_handlers(run_directly)({"roots": [str(tmp_path / "none")]}, "file")
     assert "is not a folder" in handler.check()[0]
     with pytest.raises(OSError, match="is not a folder"):
         await handler.start()
 
 
-async def test_a_root_behind_a_link_has_its_real_path_in_the_target(tmp_path: Path) -> None:
+async def test_target_uses_real_path_of_symlinked_root(tmp_path: Path) -> None:
     (tmp_path / "real").mkdir()
     (tmp_path / "alias").symlink_to("real")
     async with file_handler(tmp_path / "alias") as handler:
@@ -197,7 +195,7 @@ async def test_a_root_behind_a_link_has_its_real_path_in_the_target(tmp_path: Pa
         assert handler.canonical_target({"path": str(tmp_path / "alias" / "x")}) == f"file:{real}/x"
 
 
-async def test_roots_that_are_nested_once_links_are_resolved_are_refused(tmp_path: Path) -> None:
+async def test_roots_nested_through_symlink_are_refused(tmp_path: Path) -> None:
     (tmp_path / "outer" / "inner").mkdir(parents=True)
     (tmp_path / "alias").symlink_to("outer/inner")
     roots = [str(tmp_path / "outer"), str(tmp_path / "alias")]
@@ -205,7 +203,7 @@ async def test_roots_that_are_nested_once_links_are_resolved_are_refused(tmp_pat
         await file_handlers(run_directly)({"roots": roots}, "file").start()
 
 
-async def test_many_files_of_one_root_are_removed_from_many_threads_at_once(root: Path) -> None:
+async def test_concurrent_threads_remove_all_files(root: Path) -> None:
     count = 200
     for number in range(count):
         (root / "uploads" / str(number)).write_text(str(number))

@@ -61,12 +61,12 @@ async def test_an_empty_directory_is_removed(handler: FileHandler, root: Path) -
     assert names_in(root) == set()
 
 
-async def test_a_file_is_removed_by_a_handler_that_may_remove_directories(handler: FileHandler, tree: Path) -> None:
+async def test_directories_option_still_removes_files(handler: FileHandler, tree: Path) -> None:
     assert await clean(handler, "tree/a/d/1") == CleanupResult.done()
     assert not (tree / "a/d/1").exists()
 
 
-async def test_directories_are_left_alone_unless_the_operator_allows_them(root: Path, tree: Path) -> None:
+async def test_directories_are_refused_by_default(root: Path, tree: Path) -> None:
     async with file_handler(root) as files_only:
         with pytest.raises(ObservationError, match="option `directories`"):
             await files_only.observe(TREE)
@@ -90,7 +90,7 @@ async def test_i1_links_inside_are_removed_and_not_followed(
     assert (outside / "keep").read_text() == "keep"
 
 
-async def test_i1_another_device_within_a_directory_is_not_entered(
+async def test_i1_removal_stops_at_other_device(
     handler: FileHandler, tree: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mounted = (tree / "a/b/c").stat().st_ino
@@ -102,7 +102,7 @@ async def test_i1_another_device_within_a_directory_is_not_entered(
     assert len(list(tree.parent.glob("*/a/b/c/*"))) == 3
 
 
-async def test_a_tree_of_any_depth_is_removed_with_a_few_descriptors(handler, root, tree):
+async def test_deep_tree_needs_few_descriptors(handler, root, tree):
     """Deeper than the longest path and than Python's stack."""
     descriptor = os.open(tree, os.O_RDONLY)
     for _ in range(1_500):
@@ -122,7 +122,7 @@ async def test_a_tree_of_any_depth_is_removed_with_a_few_descriptors(handler, ro
     assert max(counts) - counts[0] < 10
 
 
-async def test_i1_a_folder_that_is_moved_out_of_the_tree_does_not_lead_the_removal_outside(handler, root):
+async def test_i1_removal_does_not_follow_moved_folder(handler, root):
     for name in ("a", "b"):
         for folder in ("tree", "outside"):
             (root / folder / name).mkdir(parents=True)
@@ -140,7 +140,7 @@ async def test_i1_a_folder_that_is_moved_out_of_the_tree_does_not_lead_the_remov
     assert names_in(root / "outside") == {"a", "a/file", "b", "b/file", "moved"}
 
 
-async def test_i13_a_tree_too_large_for_one_attempt_goes_on_in_time_and_ends_as_deleted(handler, root, tree):
+async def test_i13_large_tree_is_deleted_over_attempts(handler, root, tree):
     """Each look at the clock costs 0.1 s, so that 30 s are not even enough to visit all folders."""
     for number in range(400):
         (tree / str(number)).mkdir()
@@ -191,7 +191,7 @@ def unprivileged():
 
 
 @pytest.mark.parametrize("mode", [0o555, 0o000])
-async def test_what_the_nodes_user_owns_is_removed_whatever_its_mode(open_root, mode):
+async def test_owned_files_are_removed_despite_mode(open_root, mode):
     with unprivileged():
         (open_root / "tree/module").mkdir(parents=True)
         for name in ("file", "tree/module/file", "tree/module", "tree"):
@@ -204,7 +204,7 @@ async def test_what_the_nodes_user_owns_is_removed_whatever_its_mode(open_root, 
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can make another user's folder")
-async def test_all_that_can_be_removed_is_and_the_error_says_where_the_rest_lies(open_root, monkeypatch):
+async def test_partial_removal_error_names_remainder(open_root, monkeypatch):
     monkeypatch.setattr(walk, "LISTED_MAX", 3)
     with unprivileged():
         for number in range(20):
@@ -222,7 +222,7 @@ async def test_all_that_can_be_removed_is_and_the_error_says_where_the_rest_lies
         assert await clean(handler, "tree", token=101, attempt=2) == CleanupResult.done()
 
 
-async def test_a_closed_folder_counts_against_its_target_and_a_closed_root_against_the_handler(open_root):
+async def test_permission_error_blames_target_or_handler(open_root):
     with unprivileged():
         (open_root / "folder").mkdir()
         (open_root / "folder/42").touch()
@@ -242,7 +242,7 @@ async def test_a_closed_folder_counts_against_its_target_and_a_closed_root_again
             assert (result.verdict, result.of_target) == (Verdict.FAILED, False)
 
 
-async def test_folders_that_a_cleanup_empties_are_removed_up_to_the_root_where_the_operator_asks(root):
+async def test_emptied_parents_are_removed_if_configured(root):
     for name in ("a/b/c/1", "a/2", "unused/x"):
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).touch()
@@ -255,9 +255,7 @@ async def test_folders_that_a_cleanup_empties_are_removed_up_to_the_root_where_t
     assert names_in(root) == {"unused"}
 
 
-async def test_i1_a_directory_that_changed_after_it_was_observed_is_left_alone(
-    handler: FileHandler, tree: Path
-) -> None:
+async def test_i1_directory_changed_since_observe_stays(handler: FileHandler, tree: Path) -> None:
     call = call_of(handler, TREE, identity=await handler.observe(TREE))
     wait_for_a_new_timestamp()
     (tree / "new").touch()
@@ -267,7 +265,7 @@ async def test_i1_a_directory_that_changed_after_it_was_observed_is_left_alone(
 
 
 @pytest.mark.parametrize("allowed", range(1, 26))
-async def test_i4_stopped_anywhere_the_next_attempt_finishes(
+async def test_i4_retry_finishes_interrupted_removal(
     root: Path, tree: Path, handler: FileHandler, allowed: int
 ) -> None:
     asked, before = 0, names_in(root)
@@ -285,9 +283,7 @@ async def test_i4_stopped_anywhere_the_next_attempt_finishes(
     assert names_in(root) == set()
 
 
-async def test_i5_a_directory_recreated_survives_the_attempt_that_empties_the_old_one(
-    root: Path, tree: Path, handler: FileHandler
-) -> None:
+async def test_i5_recreated_directory_survives_removal(root: Path, tree: Path, handler: FileHandler) -> None:
     """The old one was renamed and is being emptied; its name is free, and taken again, by whomever."""
 
     def make_anew() -> bool:

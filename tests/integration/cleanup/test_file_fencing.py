@@ -48,7 +48,7 @@ def the_fence(root: Path) -> Path:
     return found
 
 
-async def test_i5_a_file_recreated_survives_a_stale_claim_even_if_it_looks_the_same(
+async def test_i5_identical_new_file_survives_stale_claim(
     deposed: FileHandler, leader: FileHandler, target: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The identity cannot tell them apart here: the token has to."""
@@ -62,7 +62,7 @@ async def test_i5_a_file_recreated_survives_a_stale_claim_even_if_it_looks_the_s
     assert target.read_text() == "leased again"
 
 
-async def test_i5_a_stale_claim_is_refused_even_where_the_later_one_found_nothing_to_do(
+async def test_i5_already_gone_still_fences_stale_claim(
     deposed: FileHandler, leader: FileHandler, target: Path, root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(removal, "identity", lambda _status: "looks the same")
@@ -77,7 +77,7 @@ async def test_i5_a_stale_claim_is_refused_even_where_the_later_one_found_nothin
         assert (root / path).read_text() == "leased again"
 
 
-async def test_i5_a_stale_claim_is_refused_though_the_folder_was_missing_for_the_later_one(
+async def test_i5_missing_folder_still_fences_stale_claim(
     deposed: FileHandler, leader: FileHandler, root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(removal, "identity", lambda _status: "looks the same")
@@ -105,7 +105,7 @@ async def test_tokens_of_another_cluster_do_not_count(leader: FileHandler, targe
     assert await leader.clean(call) == CleanupResult.done()
 
 
-async def test_i5_what_a_writer_stamped_with_a_later_token_is_left_alone(leader: FileHandler, target: Path) -> None:
+async def test_i5_file_stamped_with_later_token_stays(leader: FileHandler, target: Path) -> None:
     try:
         os.setxattr(target, removal.STAMP, b"150")
     except OSError:
@@ -121,7 +121,7 @@ async def test_i5_what_a_writer_stamped_with_a_later_token_is_left_alone(leader:
     assert await clean(leader, "42", token=151) == CleanupResult.done()
 
 
-async def test_a_lock_that_is_held_for_a_moment_is_waited_for(leader: FileHandler, target: Path, root: Path) -> None:
+async def test_cleanup_waits_for_briefly_held_lock(leader: FileHandler, target: Path, root: Path) -> None:
     await clean(leader, "none")
     with the_fence(root).open("rb") as other:
         fcntl.flock(other, fcntl.LOCK_EX)
@@ -132,16 +132,14 @@ async def test_a_lock_that_is_held_for_a_moment_is_waited_for(leader: FileHandle
     assert await waiting == CleanupResult.done()
 
 
-async def test_a_fence_that_was_removed_under_a_running_node_is_made_again(
-    leader: FileHandler, target: Path, root: Path
-) -> None:
+async def test_deleted_fence_file_is_recreated(leader: FileHandler, target: Path, root: Path) -> None:
     await clean(leader, "none")
     the_fence(root).unlink()
     assert await clean(leader, "42") == CleanupResult.done()
     assert the_fence(root).exists()
 
 
-async def test_a_file_in_the_fences_place_that_is_none_stops_everything(
+async def test_corrupt_fence_file_blocks_cleanup(
     leader: FileHandler, deposed: FileHandler, target: Path, root: Path
 ) -> None:
     await clean(deposed, "none")

@@ -35,7 +35,7 @@ def swap(root: Path) -> None:
     (root / "aside").rename(root / "others")
 
 
-def test_i4_what_is_not_in_a_folder_that_was_opened_before_is_looked_for_in_the_present_one(root: Path) -> None:
+def test_i4_observe_reopens_replaced_folder(root: Path) -> None:
     device, _ = identity = identify_root(str(root))
 
     def look(name: int) -> str:
@@ -50,9 +50,7 @@ def test_i4_what_is_not_in_a_folder_that_was_opened_before_is_looked_for_in_the_
         assert look(1) == ABSENT
 
 
-async def test_i4_a_removal_looks_there_too_before_it_says_that_nothing_is_left(
-    root: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_i4_removal_reopens_replaced_folder(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Else the file would stay for ever: its resource would be forgotten."""
     here, there = {"path": "uploads/1"}, {"path": f"uploads/{FILES}"}
     async with file_handler(root) as handler:
@@ -65,9 +63,7 @@ async def test_i4_a_removal_looks_there_too_before_it_says_that_nothing_is_left(
     assert not (root / "uploads" / str(FILES)).exists()
 
 
-async def test_i1_a_folder_that_was_moved_away_keeps_what_others_use_there(
-    root: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_i1_files_in_moved_folder_stay(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its files have other names by then, under which other resources may be leased."""
     places = [{"path": f"uploads/{number}"} for number in range(3)]
     async with file_handler(root) as handler:
@@ -91,9 +87,7 @@ def _after_the_first_unlink(monkeypatch: pytest.MonkeyPatch, do: Callable[[], ob
     monkeypatch.setattr(os, "unlink", unlink_and_do)
 
 
-async def test_a_row_of_files_takes_one_walk_and_leaves_no_descriptor(
-    root: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_sibling_files_share_one_walk(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     walks, opened = list[bytes](), walk.open_directory
 
     def count(directory: int, name: bytes, *, to_list: bool = False) -> int:
@@ -119,7 +113,7 @@ async def _clean_all(handler: FileHandler, numbers: range) -> None:
     assert await asyncio.gather(*map(handler.clean, calls)) == [CleanupResult.done()] * len(calls)
 
 
-async def test_files_share_a_walk_where_directories_are_allowed_too(root, monkeypatch):
+async def test_files_share_walk_with_directories_option(root, monkeypatch):
     walks, opened = list[bytes](), walk.open_directory
     monkeypatch.setattr(walk, "open_directory", lambda above, name: walks.append(name) or opened(above, name))
     async with file_handler(root, directories=True) as handler:

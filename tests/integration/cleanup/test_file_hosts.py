@@ -59,7 +59,7 @@ async def attempt(files, path, token=100, between=lambda: None):
 
 
 @pytest.mark.parametrize(("place", "relation"), PLACES)
-async def test_i1_a_worker_refuses_what_a_node_cleans(tmp_path, disk, place, relation):
+async def test_i1_worker_refuses_overlap_with_node_root(tmp_path, disk, place, relation):
     async with node(tmp_path / "n1", disk / "a/b"):
         pass
     with pytest.raises(HostError, match=f"{relation} node's root") as refused:
@@ -70,7 +70,7 @@ async def test_i1_a_worker_refuses_what_a_node_cleans(tmp_path, disk, place, rel
 
 
 @pytest.mark.parametrize(("place", "relation"), PLACES)
-async def test_i1_a_node_refuses_what_a_worker_cleans(tmp_path, disk, place, relation):
+async def test_i1_node_refuses_overlap_with_worker_root(tmp_path, disk, place, relation):
     serving(disk / "a/b")
     (problem,) = check_handlers(settings_of(tmp_path / "n1", disk / place).handlers)
     assert f"{relation} worker's root" in problem.problem
@@ -88,21 +88,21 @@ def test_i1_the_roots_of_workers_do_not_nest(disk, place, relation):
         serving(disk / place)
 
 
-async def test_a_node_with_another_path_to_the_root_is_found(tmp_path, disk):
+async def test_node_root_is_detected_under_other_path(tmp_path, disk):
     async with node(tmp_path / "n1", disk / "a"):
         pass
     with pytest.raises(HostError, match="lies within the node's root"):
         serving((disk / "a").rename(disk / "as-mounted-here") / "b")
 
 
-async def test_a_root_of_any_size_is_found_from_within(tmp_path, disk, monkeypatch):
+async def test_enclosing_root_is_detected_without_scan(tmp_path, disk, monkeypatch):
     monkeypatch.setattr(markers, "ENTRIES_MAX", 0)
     async with node(tmp_path / "n1", disk / "a"):
         with pytest.raises(HostError, match="lies within the node's root"):
             serving(disk / "a/b")
 
 
-async def test_a_stray_mark_below_a_root_in_use_stops_nobody(tmp_path, disk):
+async def test_stray_marker_below_used_root_is_ignored(tmp_path, disk):
     """As when an application unpacks a copy of another root."""
     (disk / "z/copy").mkdir(parents=True)
     host = serving(disk / "z").host
@@ -114,7 +114,7 @@ async def test_a_stray_mark_below_a_root_in_use_stops_nobody(tmp_path, disk):
     assert serving(disk / "z").host == host
 
 
-def test_i1_a_root_serves_the_first_handler_that_was_accepted(disk):
+def test_i1_root_is_bound_to_first_accepted_handler(disk):
     typo = HostRoot(str(disk), "scrach")
     typo.open()
     assert serving(disk).host == serving(disk).host == typo.host
@@ -131,7 +131,7 @@ def test_a_missing_root_is_not_made(disk):
     assert not (disk / "missing").exists()
 
 
-async def test_files_and_folders_are_removed_and_nothing_is_already_gone(disk, files):
+async def test_worker_removes_files_and_folders(disk, files):
     (disk / "$(x) *").touch()
     assert [await attempt(files, each) for each in ("$(x) *", "a", "a")] == ["DONE", "DONE", "ALREADY_GONE"]
     assert [each.name for each in disk.iterdir() if not each.name.startswith(".garbagetruck-")] == []

@@ -91,9 +91,7 @@ def begin(root: Path, point: str) -> "subprocess.Popen[bytes]":
     return subprocess.Popen([sys.executable, "-c", PROCESS, str(root), point, "42"])
 
 
-async def test_i5_while_a_stopped_leader_is_between_comparison_and_rename_nobody_else_can_finish(
-    root: Path, target: Path, leader: FileHandler
-) -> None:
+async def test_i5_leader_frozen_before_rename_blocks_others(root: Path, target: Path, leader: FileHandler) -> None:
     """So no new generation can begin, and no file can be re-created under a lease, before the old rename."""
     deposed = begin(root, "stop before rename")
     try:
@@ -121,7 +119,7 @@ def kill_at(root: Path, point: str, path: str = "42") -> None:
 
 
 @pytest.mark.parametrize("point", ["before rename", "after rename", "before unlink"])
-async def test_i4_killed_anywhere_the_retry_finishes_and_leaves_nothing(
+async def test_i4_retry_finishes_after_kill_at_any_step(
     root: Path, target: Path, leader: FileHandler, point: str
 ) -> None:
     kill_at(root, point)
@@ -131,7 +129,7 @@ async def test_i4_killed_anywhere_the_retry_finishes_and_leaves_nothing(
     assert names_in(root) == set()
 
 
-async def test_i4_killed_while_a_directory_is_emptied_the_retry_finishes(root: Path) -> None:
+async def test_i4_retry_finishes_half_emptied_directory(root: Path) -> None:
     for number in range(5):
         (root / "tree" / str(number)).mkdir(parents=True)
         (root / "tree" / str(number) / "file").touch()
@@ -142,9 +140,7 @@ async def test_i4_killed_while_a_directory_is_emptied_the_retry_finishes(root: P
     assert names_in(root) == set()
 
 
-async def test_i1_killed_after_renaming_a_replaced_file_the_retry_gives_it_back(
-    root: Path, target: Path, leader: FileHandler
-) -> None:
+async def test_i1_retry_after_kill_restores_replaced_file(root: Path, target: Path, leader: FileHandler) -> None:
     """It was replaced in the very window, and the process died before it could compare. The note in the fence tells."""
     kill_at(root, "after renaming another")
     assert not target.exists()
@@ -154,14 +150,14 @@ async def test_i1_killed_after_renaming_a_replaced_file_the_retry_gives_it_back(
     assert target.read_text() == "not leased, and not yours"
 
 
-async def test_a_left_over_of_another_generation_is_not_touched(root: Path, target: Path, leader: FileHandler) -> None:
+async def test_leftover_of_other_generation_stays(root: Path, target: Path, leader: FileHandler) -> None:
     kill_at(root, "after rename")
     target.write_text("the next life")
     assert await clean(leader, "42", token=200, generation=8) == CleanupResult.done()
     assert len(names_in(root)) == 1, "the tombstone of generation 7 is generation 7's to finish"
 
 
-async def test_after_a_kill_the_tokens_are_still_known(
+async def test_fencing_tokens_survive_kill(
     root: Path, target: Path, leader: FileHandler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kill_at(root, "before unlink")
@@ -171,7 +167,7 @@ async def test_after_a_kill_the_tokens_are_still_known(
     assert target.exists()
 
 
-async def test_a_node_that_numbers_the_disk_differently_finishes_the_removal(root, target, leader, monkeypatch):
+async def test_retry_finishes_with_other_device_number(root, target, leader, monkeypatch):
     kill_at(root, "after rename")
     look = removal.look
 

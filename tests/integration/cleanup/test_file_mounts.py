@@ -106,7 +106,7 @@ def mount(mounts: Mounts, kind: str, point: Path, other: Path) -> Path:
 
 
 @pytest.mark.parametrize("kind", ["memory", "bind"])
-async def test_i1_what_is_mounted_on_the_way_is_not_entered(
+async def test_i1_walk_stops_at_mount_point(
     handler: FileHandler, root: Path, mounts: Mounts, other: Path, kind: str
 ) -> None:
     mounted = mount(mounts, kind, root / "uploads", other)
@@ -119,7 +119,7 @@ async def test_i1_what_is_mounted_on_the_way_is_not_entered(
 
 
 @pytest.mark.parametrize("kind", ["memory", "bind"])
-async def test_i1_a_mount_that_appears_between_claim_and_deletion_is_not_entered(
+async def test_i1_mount_added_after_claim_is_not_entered(
     handler: FileHandler, root: Path, mounts: Mounts, other: Path, kind: str
 ) -> None:
     call = call_of(handler, HERE, identity=await handler.observe(HERE))
@@ -159,7 +159,7 @@ async def test_i1_a_file_of_another_device_is_not_removed(
 
 @pytest.mark.parametrize("kind", ["memory", "bind"])
 @pytest.mark.parametrize("place", ["", "below"])
-async def test_i1_a_directory_that_is_or_holds_a_mount_point_is_left_whole(
+async def test_i1_directory_with_mount_point_stays_whole(
     handler: FileHandler, root: Path, mounts: Mounts, other: Path, kind: str, place: str
 ) -> None:
     identity = await handler.observe(TREE)
@@ -173,7 +173,7 @@ async def test_i1_a_directory_that_is_or_holds_a_mount_point_is_left_whole(
 
 
 @pytest.mark.parametrize("kind", ["memory", "bind"])
-async def test_i1_a_mount_that_appears_in_a_directory_while_it_is_removed_keeps_what_is_in_it(
+async def test_i1_mount_added_during_removal_keeps_content(
     handler: FileHandler, root: Path, mounts: Mounts, other: Path, kind: str
 ) -> None:
     """The handler asks whether it may go on after it looked for mounts in the directory, and before it renames it."""
@@ -194,7 +194,7 @@ async def test_i1_a_mount_that_appears_in_a_directory_while_it_is_removed_keeps_
     assert "below/42" in str(kept)
 
 
-async def test_a_root_that_is_unmounted_is_not_taken_for_empty(mounts: Mounts, tmp_path: Path) -> None:
+async def test_unmounted_root_is_not_treated_as_empty(mounts: Mounts, tmp_path: Path) -> None:
     root, aside = tmp_path / "disk", tmp_path / "aside"
     root.mkdir()
     aside.mkdir()
@@ -215,9 +215,7 @@ async def test_a_root_that_is_unmounted_is_not_taken_for_empty(mounts: Mounts, t
     assert names_in(aside) == set()
 
 
-async def test_i1_one_folder_that_is_mounted_at_two_places_is_not_two_roots(
-    mounts: Mounts, root: Path, other: Path
-) -> None:
+async def test_i1_folder_mounted_twice_is_not_two_roots(mounts: Mounts, root: Path, other: Path) -> None:
     """A file in it would have two targets, and the end of one would remove what the other uses."""
     mounts.bind(root, other)
     make = file_handlers(run_directly)
@@ -229,7 +227,7 @@ async def test_i1_one_folder_that_is_mounted_at_two_places_is_not_two_roots(
 
 
 @pytest.mark.parametrize("setting", ["host", "sandbox", "container"])
-async def test_i13_a_node_that_restarts_without_its_disk_cleans_nothing_until_it_is_back(mounts, tmp_path, setting):
+async def test_i13_restart_without_disk_cleans_nothing(mounts, tmp_path, setting):
     """It never cleaned there, and /etc/fstab does not name the disk. A sandbox mounts the root onto itself."""
     disk, point, volume = (tmp_path / name for name in ("disk", "point", "volume"))
     for folder in (disk, point, volume):
@@ -251,7 +249,7 @@ async def test_i13_a_node_that_restarts_without_its_disk_cleans_nothing_until_it
         assert await clean(registry.find("file").handler, "42") == CleanupResult.done()
 
 
-async def test_on_a_full_disk_nothing_is_deleted_instead_and_the_trash_can_be_used(root: Path, mounts: Mounts) -> None:
+async def test_full_disk_never_bypasses_trash(root: Path, mounts: Mounts) -> None:
     mounts.memory(root, "size=4m,nr_inodes=100")
     write(root, "folder/file"), write(root, "stays")
     await throw_away(root, "wanted", "old", "folder")

@@ -36,14 +36,12 @@ async def handler(root: Path) -> AsyncIterator[FileHandler]:
         yield started
 
 
-async def test_i4_a_file_is_removed_and_nothing_is_left_beside_it(
-    handler: FileHandler, root: Path, target: Path
-) -> None:
+async def test_i4_removal_leaves_no_leftover(handler: FileHandler, root: Path, target: Path) -> None:
     assert await clean(handler, "uploads/42") == CleanupResult.done()
     assert names_in(root) == {"uploads"}
 
 
-async def test_what_is_gone_already_is_a_success(handler: FileHandler, root: Path) -> None:
+async def test_missing_file_is_already_gone(handler: FileHandler, root: Path) -> None:
     assert await handler.observe(HERE) == ABSENT
     assert await clean(handler, "uploads/42") == CleanupResult.already_gone()
     assert await clean(handler, "no/such/folder") == CleanupResult.already_gone()
@@ -56,20 +54,18 @@ async def test_a_path_may_be_absolute_within_the_root(handler: FileHandler, targ
     assert not target.exists()
 
 
-async def test_a_repeated_attempt_finds_its_work_done(handler: FileHandler, target: Path) -> None:
+async def test_repeated_attempt_is_already_gone(handler: FileHandler, target: Path) -> None:
     call = call_of(handler, HERE, identity=await handler.observe(HERE))
     assert await handler.clean(call) == CleanupResult.done()
     assert await handler.clean(call) == CleanupResult.already_gone()
 
 
-async def test_a_name_that_is_not_utf8_beside_the_target_is_no_obstacle(
-    handler: FileHandler, root: Path, target: Path
-) -> None:
+async def test_non_utf8_sibling_does_not_block_removal(handler: FileHandler, root: Path, target: Path) -> None:
     Path(os.fsdecode(os.fsencode(root / "uploads") + b"/\xff\xfe")).touch()
     assert await clean(handler, "uploads/42") == CleanupResult.done()
 
 
-async def test_i1_a_file_replaced_after_it_was_observed_is_left_alone(handler: FileHandler, target: Path) -> None:
+async def test_i1_file_replaced_after_observe_stays(handler: FileHandler, target: Path) -> None:
     call = call_of(handler, HERE, identity=await handler.observe(HERE))
     target.unlink()
     target.write_text("an image")
@@ -79,9 +75,7 @@ async def test_i1_a_file_replaced_after_it_was_observed_is_left_alone(handler: F
     assert target.read_text() == "an image"
 
 
-async def test_i1_a_copy_with_the_same_inode_size_and_mtime_is_not_the_same_file(
-    handler: FileHandler, target: Path
-) -> None:
+async def test_i1_rewrite_with_same_size_and_mtime_stays(handler: FileHandler, target: Path) -> None:
     before = target.stat()
     call = call_of(handler, HERE, identity=await handler.observe(HERE))
     target.write_text("AN IMAGE")  # the same inode, surely
@@ -91,7 +85,7 @@ async def test_i1_a_copy_with_the_same_inode_size_and_mtime_is_not_the_same_file
     assert target.read_text() == "AN IMAGE"
 
 
-async def test_i1_a_file_created_after_nothing_was_observed_is_left_alone(handler: FileHandler, target: Path) -> None:
+async def test_i1_file_created_after_observe_stays(handler: FileHandler, target: Path) -> None:
     target.unlink()
     call = call_of(handler, HERE, identity=await handler.observe(HERE))
     target.write_text("new")
@@ -108,7 +102,7 @@ async def test_the_next_attempt_observes_again_and_succeeds(handler: FileHandler
     assert await clean(handler, "uploads/42", token=101, attempt=2) == CleanupResult.done()
 
 
-async def test_i1_a_file_replaced_between_comparison_and_rename_gets_its_name_back(
+async def test_i1_file_replaced_before_rename_is_put_back(
     handler: FileHandler, root: Path, target: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whoever holds no lease has no claim to it, but loses nothing all the same."""
@@ -128,7 +122,7 @@ async def test_i1_a_file_replaced_between_comparison_and_rename_gets_its_name_ba
     assert names_in(root) == {"uploads", "uploads/42"}
 
 
-async def test_i1_a_replaced_file_whose_name_is_taken_again_is_kept_beside_it(
+async def test_i1_replaced_file_is_kept_if_name_is_taken(
     handler: FileHandler, target: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def replace_first(directory: int, old: bytes, new: bytes) -> None:
@@ -149,9 +143,7 @@ async def test_i1_a_replaced_file_whose_name_is_taken_again_is_kept_beside_it(
     assert kept.read_text() == "the second"
 
 
-async def test_i8_nothing_is_renamed_when_the_attempt_may_not_proceed(
-    handler: FileHandler, root: Path, target: Path
-) -> None:
+async def test_i8_expired_or_deposed_attempt_does_nothing(handler: FileHandler, root: Path, target: Path) -> None:
     identity = await handler.observe(HERE)
     for call in (
         call_of(handler, HERE, identity=identity, remaining_s=lambda: 0.0),
@@ -161,9 +153,7 @@ async def test_i8_nothing_is_renamed_when_the_attempt_may_not_proceed(
     assert names_in(root) == {"uploads", "uploads/42"}
 
 
-async def test_i8_stopped_between_rename_and_removal_the_next_attempt_finishes(
-    handler: FileHandler, root: Path, target: Path
-) -> None:
+async def test_i8_retry_finishes_after_stop_past_rename(handler: FileHandler, root: Path, target: Path) -> None:
     answers = iter([True, False])
     call = call_of(handler, HERE, identity=await handler.observe(HERE), still_leading=lambda: next(answers))
     assert (await handler.clean(call)).verdict is Verdict.FAILED

@@ -36,7 +36,7 @@ def current(tmp_path):
     return tmp_path / "current"
 
 
-async def test_every_node_follows_a_swapped_link_without_a_restart(tmp_path, current):
+async def test_nodes_follow_swapped_root_symlink(tmp_path, current):
     root, target = current / "uploads", f"file:{tmp_path}/new/uploads/42"
     async with node(tmp_path / "n1", root) as leader, node(tmp_path / "n2", root) as follower:
         point(current, "new")
@@ -48,9 +48,7 @@ async def test_every_node_follows_a_swapped_link_without_a_restart(tmp_path, cur
 
 @pytest.mark.parametrize("path", ["42", "only-in-new", "{}/old/uploads/42"])
 @pytest.mark.parametrize("restarted", [False, True])
-async def test_i1_a_target_in_the_former_folder_fails_permanently_and_says_how_to_go_on(
-    tmp_path, current, path, restarted
-):
+async def test_i1_target_in_former_root_fails_with_advice(tmp_path, current, path, restarted):
     """Without a restart, the handler has had no time to notice the swap."""
     parameters = {"path": path.format(tmp_path)}
     (tmp_path / "new" / "uploads" / "only-in-new").touch()
@@ -72,7 +70,7 @@ async def test_i1_a_target_in_the_former_folder_fails_permanently_and_says_how_t
     assert names_in(tmp_path / "new" / "uploads") == {"42", "only-in-new"}
 
 
-async def test_a_lease_from_before_a_swap_and_a_restart_is_cleaned_in_the_new_folder_once_retargeted(tmp_path, current):
+async def test_retargeted_cleanup_runs_in_new_root(tmp_path, current):
     log, bugs = MachineDriver().begin(), []
     ledger = MachineLedger(log)
     async with node(tmp_path / "n1", current / "uploads") as registry:
@@ -102,7 +100,7 @@ async def test_a_lease_from_before_a_swap_and_a_restart_is_cleaned_in_the_new_fo
     assert names_in(tmp_path / "old" / "uploads") == {"42"}
 
 
-async def test_i1_a_link_that_is_swapped_into_another_root_stops_its_own_root_alone(tmp_path, current):
+async def test_i1_overlapping_swap_disables_only_that_root(tmp_path, current):
     async with node(tmp_path / "n1", current / "uploads", tmp_path / "new") as registry:
         handler = registry.find("file").handler
         point(current, "new")
@@ -113,7 +111,7 @@ async def test_i1_a_link_that_is_swapped_into_another_root_stops_its_own_root_al
         assert await clean(handler, "42") == CleanupResult.done()
 
 
-async def test_a_folder_that_is_moved_and_linked_to_is_followed(tmp_path, current):
+async def test_root_moved_behind_symlink_is_followed(tmp_path, current):
     root = tmp_path / "old" / "uploads"
     async with file_handler(root) as handler:
         root.symlink_to(root.rename(tmp_path / "moved"))
@@ -121,7 +119,7 @@ async def test_a_folder_that_is_moved_and_linked_to_is_followed(tmp_path, curren
         assert handler.canonical_target(HERE) == f"file:{tmp_path}/moved/42"
 
 
-async def test_i13_a_replaced_folder_is_cleaned_after_one_command_and_not_before(tmp_path, current):
+async def test_i13_replaced_root_needs_operator_command(tmp_path, current):
     root = tmp_path / "old" / "uploads"
     async with node(tmp_path / "n1", root) as registry:
         handler = registry.find("file").handler
@@ -137,14 +135,14 @@ async def test_i13_a_replaced_folder_is_cleaned_after_one_command_and_not_before
     assert names_in(tmp_path / "aside") == {"42"}
 
 
-async def test_a_marker_that_is_removed_under_a_running_node_is_made_again(tmp_path, current):
+async def test_deleted_root_marker_is_recreated(tmp_path, current):
     async with node(tmp_path / "n1", current):
         (marker,) = current.glob(".garbagetruck-*")
         marker.unlink()
         await eventually(marker.exists)
 
 
-async def test_i13_a_node_that_joins_trusts_no_empty_root_that_no_other_node_has_seen(tmp_path):
+async def test_i13_joining_node_refuses_unmarked_empty_root(tmp_path):
     root = tmp_path / "volume"
     root.mkdir()
     async with node(tmp_path / "n4", root, joined=True) as registry:
@@ -158,9 +156,7 @@ async def test_i13_a_node_that_joins_trusts_no_empty_root_that_no_other_node_has
     ("kind", "options", "served"),
     [("nfs4", "", False), ("nfs", "", False), ("nfs4", ",lookupcache=pos", True), ("nfs", ",lookupcache=none", True)],
 )
-async def test_i13_nfs_is_served_only_where_it_does_not_cache_missing_names(
-    tmp_path, monkeypatch, kind, options, served
-):
+async def test_i13_nfs_with_negative_cache_is_refused(tmp_path, monkeypatch, kind, options, served):
     root = tmp_path / "my share" / "uploads"
     root.mkdir(parents=True)
     table = (

@@ -91,7 +91,7 @@ async def call_for(handler, path, **changes):
 # -- Moving ------------------------------------------------------------------------------------------------------------
 
 
-async def test_a_thing_moves_to_a_private_trash_for_the_period(root, leader):
+async def test_file_moves_to_private_trash(root, leader):
     write(root, "a/b/42")
     result = await clean(leader, "a/b/42")
     assert result.verdict is Verdict.DONE
@@ -117,13 +117,13 @@ def test_a_wrong_period_is_refused(period):
     assert raised.value.option == "trash"
 
 
-async def test_nothing_at_the_path_is_already_gone(root, leader):
+async def test_missing_file_is_already_gone(root, leader):
     assert await clean(leader, "42") == CleanupResult.already_gone()
     assert traces(root) == []
 
 
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EXDEV])
-async def test_a_thing_that_cannot_be_moved_stays(root, leader, monkeypatch, number):
+async def test_file_stays_if_move_fails(root, leader, monkeypatch, number):
     def refuse(*_arguments, **_named):
         raise OSError(number, os.strerror(number))
 
@@ -175,7 +175,7 @@ async def test_i1_a_changed_or_stamped_file_is_not_moved(root, leader):
 
 
 @pytest.mark.parametrize("crashes", [False, True])
-async def test_i1_a_file_replaced_just_before_the_move_is_put_back(root, leader, monkeypatch, crashes):
+async def test_i1_file_replaced_before_move_is_put_back(root, leader, monkeypatch, crashes):
     target, move = write(root, "42"), trash.move
 
     def replace_and_move(*arguments):
@@ -197,7 +197,7 @@ async def test_i1_a_file_replaced_just_before_the_move_is_put_back(root, leader,
 
 
 @pytest.mark.parametrize("plant", ["link", "file", pytest.param("folder", marks=needs_root)])
-async def test_a_planted_trash_is_not_used(root, leader, tmp_path, plant):
+async def test_untrusted_trash_folder_is_not_used(root, leader, tmp_path, plant):
     planted, target = root / trash.TRASH, write(root, "42")
     if plant == "link":
         planted.symlink_to(tmp_path)
@@ -216,7 +216,7 @@ async def test_a_planted_trash_is_not_used(root, leader, tmp_path, plant):
         assert await clean(without_trash, "42", token=101) == CleanupResult.done()
 
 
-async def test_a_trash_that_was_opened_to_others_is_closed_again(root):
+async def test_trash_mode_is_reset_to_private(root):
     await throw_away(root, "a")
     (root / trash.TRASH).chmod(0o2770)
     await throw_away(root, "b")
@@ -228,7 +228,7 @@ async def test_a_trash_that_was_opened_to_others_is_closed_again(root):
 
 @pytest.mark.parametrize("options", [{"trash": "1h"}, {}])
 @pytest.mark.parametrize("path", ["42", "a/42"])
-async def test_i13_a_retry_reports_the_first_promise(root, leader, options, path):
+async def test_i13_retry_reports_original_trash_expiry(root, leader, options, path):
     write(root, path)
     first = await clean(leader, path)
     async with file_handler(root, **options) as successor:
@@ -255,7 +255,7 @@ async def test_a_retry_keeps_what_was_restored(root, leader, erase):
 
 
 @pytest.mark.parametrize("path", ["a/b/42", "a/b"])
-async def test_an_erasure_purges_what_an_earlier_attempt_moved(root, leader, path):
+async def test_erasure_purges_entry_of_earlier_attempt(root, leader, path):
     write(root, "a/b/42")
     await clean(leader, path)
     assert await leader.clean(await call_for(leader, path, fencing_token=101, erase=True)) == CleanupResult.done()
@@ -363,14 +363,14 @@ async def test_a_clock_that_jumps_ahead_purges_nothing_early(root, clocks, resta
     assert run(purger, root) == []
 
 
-async def test_a_slow_clock_at_the_move_does_not_shorten_the_period(root, clocks):
+async def test_slow_clock_at_move_does_not_shorten_period(root, clocks):
     clocks.wall_ms -= 30 * DAY_MS
     await throw_away(root, "42")
     clocks.wall_ms += 30 * DAY_MS
     assert run(Purger(0), root) == ["42"]
 
 
-async def test_the_promised_time_holds_if_the_running_clock_is_ahead(root, clocks):
+async def test_fast_monotonic_clock_purges_nothing_early(root, clocks):
     await throw_away(root, "42")
     purger = started(root)
     clocks.monotonic_ms += 8 * DAY_MS
@@ -386,7 +386,7 @@ async def test_several_nodes_do_not_speed_the_clock_up(root, clocks):
         assert [run(each, root) for each in purgers] == [["42"]] * 3
 
 
-async def test_the_mark_of_a_restore_outlives_the_period(root, clocks):
+async def test_restore_marker_outlives_trash_period(root, clocks):
     await throw_away(root, "42")
     trash_command(root, "restore", "42")
     purger = started(root)
@@ -399,7 +399,7 @@ async def test_the_mark_of_a_restore_outlives_the_period(root, clocks):
     assert (root / "42").exists()
 
 
-async def test_a_purge_that_crashes_at_any_step_is_finished_and_never_restored(root, clocks):
+async def test_crashed_purge_is_finished_never_restored(root, clocks):
     for steps in range(20):
         write(root, "folder/a"), write(root, "folder/b/c")
         await throw_away(root, "folder")
@@ -436,7 +436,7 @@ async def test_a_large_folder_is_purged_in_turns(root, clocks, monkeypatch):
     assert run(purger, root) == []
 
 
-async def test_a_restore_beside_two_purges_gets_a_whole_folder_or_none(root, clocks):
+async def test_restore_racing_purges_is_all_or_nothing(root, clocks):
     names = [f"folder-{number}" for number in range(30)]
     for name in names:
         write(root, f"{name}/a"), write(root, f"{name}/b/c")
@@ -460,7 +460,7 @@ async def test_a_restore_beside_two_purges_gets_a_whole_folder_or_none(root, clo
     assert run(Purger(0), root) == []
 
 
-async def test_a_handler_without_the_option_purges_and_logs_failures(root, clocks, monkeypatch):
+async def test_purge_runs_and_logs_without_trash_option(root, clocks, monkeypatch):
     def refuse(*_arguments):
         raise OSError(errno.EACCES, "cannot remove 'a': Permission denied")
 
@@ -522,7 +522,7 @@ def public_root():
 
 
 @needs_root
-async def test_root_restores_owners_and_leaves_the_trash_to_the_node(public_root):
+async def test_restore_as_root_preserves_ownership(public_root):
     root = public_root
     target = write(root, "a/42")
     for each, mode in ((target, 0o640), (target.parent, 0o2777)):
@@ -543,7 +543,7 @@ async def test_root_restores_owners_and_leaves_the_trash_to_the_node(public_root
 
 
 @needs_root
-async def test_a_read_only_folder_moves_both_ways(public_root):
+async def test_read_only_folder_is_trashed_and_restored(public_root):
     root = public_root
     with as_user(NODE):
         write(root, "cache/a").parent.chmod(0o555)

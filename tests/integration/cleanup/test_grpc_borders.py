@@ -40,16 +40,14 @@ async def service() -> AsyncIterator[GrpcService]:
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "::ffff:127.0.0.1"])  # a broken guard reaches only our own service
-async def test_a_name_that_resolves_to_a_private_address_is_not_connected_to(
-    service: GrpcService, address: str
-) -> None:
+async def test_name_of_private_address_is_refused(service: GrpcService, address: str) -> None:
     async with grpc_handler(f"{HOST}:{service.port}", names=Names([address]), allow_addresses=()) as handler:
         result = await handler.clean(call_of(handler, ROW))
     assert result.error.startswith(f"{HOST} leads to {address}, and ")
     assert service.requests == []
 
 
-async def test_the_address_that_was_checked_is_connected_to_under_the_services_name(service: GrpcService) -> None:
+async def test_connects_to_checked_address(service: GrpcService) -> None:
     authorities: list[str] = []
 
     async def note(context: Context) -> wire.CleanUpResponse:
@@ -65,7 +63,7 @@ async def test_the_address_that_was_checked_is_connected_to_under_the_services_n
     assert all(peer.startswith("ipv4:127.0.0.1:") for peer in authorities)
 
 
-async def test_a_name_that_is_rebound_to_a_forbidden_address_is_not_called_any_more(service: GrpcService) -> None:
+async def test_name_rebound_to_forbidden_address_is_refused(service: GrpcService) -> None:
     names, now_s = Names(["127.0.0.1"], ["::ffff:127.0.0.1"]), 0.0
     async with grpc_handler(f"{HOST}:{service.port}", names=names, monotonic_s=lambda: now_s) as handler:
         assert await handler.clean(call_of(handler, ROW)) == CleanupResult.done()
@@ -76,7 +74,7 @@ async def test_a_name_that_is_rebound_to_a_forbidden_address_is_not_called_any_m
     assert len(service.requests) == 2
 
 
-async def test_a_service_that_moves_is_followed_and_calls_under_way_end_where_they_began() -> None:
+async def test_address_change_affects_only_new_calls() -> None:
     names, now_s = Names(["127.0.0.1"], ["127.0.0.2"]), 0.0
     release, arrived = asyncio.Event(), asyncio.Event()
 
@@ -97,7 +95,7 @@ async def test_a_service_that_moves_is_followed_and_calls_under_way_end_where_th
         assert (len(old.requests), len(new.requests)) == (1, 1)
 
 
-async def test_a_resolver_that_fails_does_not_take_away_what_was_checked_before(service: GrpcService) -> None:
+async def test_resolver_failure_keeps_checked_address(service: GrpcService) -> None:
     class Failing(Names):
         @override
         async def __call__(self, host: str, port: int) -> list[str]:
@@ -117,9 +115,7 @@ async def test_a_resolver_that_fails_does_not_take_away_what_was_checked_before(
         assert "no resolver" in (await handler.clean(call_of(handler, ROW))).error
 
 
-async def test_variables_that_name_a_proxy_are_not_obeyed(
-    service: GrpcService, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_proxy_variables_are_ignored(service: GrpcService, monkeypatch: pytest.MonkeyPatch) -> None:
     async with silent_server(hang_up=True) as (proxy, heard):
         for name in ("grpc_proxy", "http_proxy", "https_proxy"):
             monkeypatch.setenv(name, f"http://{proxy}")
@@ -141,7 +137,7 @@ def serving(folder: Path, name: str) -> grpc.ServerCredentials:
     return grpc.ssl_server_credentials([pair])
 
 
-async def test_a_service_is_known_by_its_name_and_authority(certificates: Path) -> None:
+async def test_tls_accepts_matching_name_and_authority(certificates: Path) -> None:
     tls = {"authority": str(certificates / "ca.pem")}
     async with GrpcService(serving(certificates, "index")).served() as service:
         async with grpc_handler(f"{HOST}:{service.port}", tls=tls, plaintext=False) as handler:
@@ -172,7 +168,7 @@ async def problems_of(service: GrpcService, **options: object) -> list[str]:
     return list(await asyncio.to_thread(grpc_handlers(run_directly)(given, "index").check))
 
 
-async def test_a_check_asks_for_health_and_calls_nothing(service: GrpcService) -> None:
+async def test_check_queries_health_only(service: GrpcService) -> None:
     assert await problems_of(service) == []
     await service.health.set(SERVICE, NOT_SERVING)
     (problem,) = await problems_of(service)
@@ -180,7 +176,7 @@ async def test_a_check_asks_for_health_and_calls_nothing(service: GrpcService) -
     assert service.requests == []
 
 
-async def test_a_check_reports_what_is_not_there(service: GrpcService, tmp_path: Path, closed_port) -> None:
+async def test_check_reports_bad_address_secret_or_tls(service: GrpcService, tmp_path: Path, closed_port) -> None:
     (problem,) = await problems_of(service, address=f"127.0.0.1:{closed_port}")
     assert f"127.0.0.1:{closed_port} cannot be reached" in problem
     missing = {"authority": str(tmp_path / "none.pem")}

@@ -34,7 +34,7 @@ async def service() -> AsyncIterator[GrpcService]:
         yield served
 
 
-async def test_the_call_carries_what_the_service_needs_to_fence(service: GrpcService) -> None:
+async def test_call_carries_fencing_fields(service: GrpcService) -> None:
     async with grpc_handler(service.address, metadata={"authorization": TOKEN}) as handler:
         assert await handler.observe(ROW) == NOT_OBSERVED
         call = call_of(handler, {"path": "rows/ü 42"}, token=2**53 - 1, attempt=3, resource="uploads/ü\n42")
@@ -66,7 +66,7 @@ async def test_the_call_carries_what_the_service_needs_to_fence(service: GrpcSer
         (77, Verdict.FAILED, True),
     ],
 )
-async def test_each_outcome_has_its_meaning(
+async def test_each_outcome_maps_to_verdict(
     service: GrpcService, outcome: wire.CleanUpOutcome.ValueType, verdict: Verdict, retryable: bool
 ) -> None:
     service.response = wire.CleanUpResponse(outcome=outcome, reason="because\nof\x00 it" + "x" * 10_000)
@@ -79,7 +79,7 @@ async def test_each_outcome_has_its_meaning(
 
 
 @pytest.mark.parametrize("code", [code for code in grpc.StatusCode if code is not grpc.StatusCode.OK])
-async def test_a_status_is_never_a_success(service: GrpcService, code: grpc.StatusCode) -> None:
+async def test_error_status_is_never_success(service: GrpcService, code: grpc.StatusCode) -> None:
     async def refuse(context: Context) -> NoReturn:
         await context.abort(code, "no\r\nway")
 
@@ -93,7 +93,7 @@ async def test_a_status_is_never_a_success(service: GrpcService, code: grpc.Stat
     assert len(service.requests) == 1
 
 
-async def test_a_service_can_accept_go_on_name_a_time_and_blame_one_target(service):
+async def test_response_sets_progress_delay_and_blame(service):
     meanings = [
         ({"outcome": wire.CLEAN_UP_OUTCOME_ACCEPTED}, (Verdict.ACCEPTED, None, False)),
         ({"outcome": wire.CLEAN_UP_OUTCOME_ACCEPTED, "retry_after_ms": 2**60}, (Verdict.ACCEPTED, 86_400, False)),
@@ -138,7 +138,7 @@ async def test_a_long_call_is_not_cut_for_too_many_pings(monkeypatch):
         assert await handler.clean(call_of(handler, ROW)) == CleanupResult.done()
 
 
-async def test_an_answer_that_is_too_large_is_not_taken(service: GrpcService) -> None:
+async def test_oversize_response_is_retryable_failure(service: GrpcService) -> None:
     service.response = wire.CleanUpResponse(outcome=wire.CLEAN_UP_OUTCOME_DONE, reason="x" * 1_000_000)
     async with grpc_handler(service.address) as handler:
         result = await handler.clean(call_of(handler, ROW))
@@ -146,7 +146,7 @@ async def test_an_answer_that_is_too_large_is_not_taken(service: GrpcService) ->
     assert "RESOURCE_EXHAUSTED" in result.error
 
 
-async def test_the_attempts_time_is_the_calls_deadline_and_the_service_learns_of_it(service: GrpcService) -> None:
+async def test_call_deadline_is_remaining_attempt_time(service: GrpcService) -> None:
     told: list[float] = []
 
     async def note(context: Context) -> wire.CleanUpResponse:
@@ -184,7 +184,7 @@ async def test_i8_cancelling_an_attempt_cancels_its_call(service: GrpcService) -
         await asyncio.wait_for(given_up.wait(), 10)
 
 
-async def test_i8_nothing_is_called_when_the_attempt_may_not_proceed(service: GrpcService) -> None:
+async def test_i8_no_call_when_deposed_or_out_of_time(service: GrpcService) -> None:
     async with grpc_handler(service.address) as handler:
         for call in (
             call_of(handler, ROW, still_leading=lambda: False),
@@ -194,7 +194,7 @@ async def test_i8_nothing_is_called_when_the_attempt_may_not_proceed(service: Gr
     assert service.requests == []
 
 
-async def test_a_service_that_is_not_there_is_a_failure_that_may_be_retried(closed_port) -> None:
+async def test_unreachable_service_is_retryable_failure(closed_port) -> None:
     async with grpc_handler(f"127.0.0.1:{closed_port}") as handler:
         result = await handler.clean(call_of(handler, ROW))
     assert (result.verdict, result.retryable) == (Verdict.FAILED, True)
@@ -209,14 +209,14 @@ async def test_a_half_open_server_times_out_at_the_deadline(plaintext: bool) -> 
     assert "DEADLINE_EXCEEDED" in result.error
 
 
-async def test_i8_an_attempt_makes_one_call_even_if_the_service_refuses_it_unseen() -> None:
+async def test_i8_refused_stream_is_not_retried() -> None:
     async with refusing_server() as (address, refused), grpc_handler(address, health=False) as handler:
         result = await asyncio.wait_for(handler.clean(call_of(handler, ROW)), 10)
     assert (result.verdict, result.retryable) == (Verdict.FAILED, True)
     assert len(refused) == 1
 
 
-async def test_what_is_no_grpc_server_is_a_failure_that_may_be_retried() -> None:
+async def test_non_grpc_server_is_retryable_failure() -> None:
     async with silent_server(hang_up=True) as (address, _), grpc_handler(address) as handler:
         result = await asyncio.wait_for(handler.clean(call_of(handler, ROW, remaining_s=lambda: 3.0)), 10)
     assert (result.verdict, result.retryable) == (Verdict.FAILED, True)
@@ -225,7 +225,7 @@ async def test_what_is_no_grpc_server_is_a_failure_that_may_be_retried() -> None
 # -- health -----------------------------------------------------------------------------------------------------
 
 
-async def test_a_service_that_says_it_cannot_is_not_called_until_it_can(service: GrpcService) -> None:
+async def test_unhealthy_service_is_not_called(service: GrpcService) -> None:
     await service.health.set(SERVICE, NOT_SERVING)
     async with grpc_handler(service.address) as handler:
         result = await handler.clean(call_of(handler, ROW))
@@ -250,7 +250,7 @@ async def test_a_service_that_has_no_health_check_is_called() -> None:
         assert await handler.clean(call_of(handler, ROW)) == CleanupResult.done()
 
 
-async def test_a_service_whose_health_knows_only_the_whole_server_is_called():
+async def test_server_wide_health_is_enough():
     async with GrpcService().served(health_name="") as service, grpc_handler(service.address) as handler:
         assert await handler.clean(call_of(handler, ROW)) == CleanupResult.done()
         assert not await asyncio.to_thread(handler.check)
@@ -258,7 +258,7 @@ async def test_a_service_whose_health_knows_only_the_whole_server_is_called():
         assert (await handler.clean(call_of(handler, ROW))).verdict is Verdict.FAILED
 
 
-async def test_a_credential_that_the_service_repeats_is_shown_nowhere(service: GrpcService) -> None:
+async def test_echoed_credential_is_redacted(service: GrpcService) -> None:
     said = f"the key {SECRET} is not known"
 
     async def refuse(context: Context) -> NoReturn:

@@ -56,7 +56,7 @@ def find_stand_in(kind: str) -> HandlerFactory | None:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_every_configuration_and_cleanup_shown_is_taken(page: Path) -> None:
+def test_documented_configs_and_cleanups_are_valid(page: Path) -> None:
     shown = blocks(page, "toml")
     assert shown
     given = re.findall(r"--cleanup '?([^'\s]+)", page.read_text(encoding="utf-8")) if page in MANUAL else []

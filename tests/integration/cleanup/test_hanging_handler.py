@@ -17,7 +17,7 @@ from tests.support.machine_driver import MachineDriver, accepted, refused
 from tests.unit.cleanup.fakes import ProbeHandler
 
 
-async def test_i5_a_hanging_cleanup_is_finished_once_its_claim_is_over_and_is_not_tried_again() -> None:
+async def test_i5_hanging_cleanup_finishes_after_claim_ends() -> None:
     driver = MachineDriver().begin()
     spec = CleanupSpec("svc", (("name", "r"),), "probe:/r")
     driver.release(driver.lease("r", cleanup=spec).id)

@@ -43,7 +43,7 @@ async def threads_of_a_node() -> AsyncIterator[Callable[[Callable[[], ResultT]],
 
 
 @pytest.mark.parametrize("directories", [False, True])
-async def test_i4_a_root_that_hangs_delays_no_other(
+async def test_i4_hanging_root_delays_no_other_root(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, answers: threading.Event, *, directories: bool
 ) -> None:
     def look(place: Place, folders: Folders, device: int, *, directories: bool) -> str:
@@ -73,7 +73,7 @@ async def test_i4_a_root_that_hangs_delays_no_other(
         await other.stop()
 
 
-async def test_i4_what_is_small_is_looked_at_while_large_directories_are_emptied(
+async def test_i4_large_removals_do_not_block_observe(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, answers: threading.Event
 ) -> None:
     """Else each look would be given up, and use up an attempt, until all that is on the root is a dead letter."""
@@ -100,7 +100,7 @@ async def test_i4_what_is_small_is_looked_at_while_large_directories_are_emptied
         await files.stop()
 
 
-async def test_a_root_that_hangs_keeps_no_node_from_ending(
+async def test_hanging_root_does_not_block_shutdown(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, answers: threading.Event
 ) -> None:
     (tmp_path / "42").write_text("an image")

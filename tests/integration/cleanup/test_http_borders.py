@@ -33,7 +33,7 @@ async def service() -> AsyncIterator[Service]:
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "::ffff:127.0.0.1"])  # a broken guard reaches only our own service
-async def test_a_name_that_resolves_to_a_private_address_is_not_connected_to(service: Service, address: str) -> None:
+async def test_name_of_private_address_is_refused(service: Service, address: str) -> None:
     names = Names([address])
     async with http_handler(f"http://{HOST}:{service.port}", names=names, allow_addresses=()) as handler:
         result = await handler.clean(call_of(handler, ROW))
@@ -43,7 +43,7 @@ async def test_a_name_that_resolves_to_a_private_address_is_not_connected_to(ser
     assert service.requests == []
 
 
-async def test_the_address_that_was_checked_is_connected_to_whatever_the_name_leads_to_later(service: Service) -> None:
+async def test_connects_to_checked_address(service: Service) -> None:
     names = Names(["127.0.0.1"], ["127.0.0.2"])
     base = f"http://{HOST}:{service.port}/base"
     async with http_handler(base, names=names, allow_addresses=["127.0.0.1"]) as handler:
@@ -65,7 +65,7 @@ async def test_a_name_that_is_rebound_is_checked_again(service: Service, monkeyp
     assert len(service.requests) == 1
 
 
-async def test_an_address_in_the_configuration_is_checked_when_the_handler_is_made() -> None:
+async def test_configured_private_address_is_refused() -> None:
     for host in ("127.0.0.1", "[::1]", "10.0.0.3", "169.254.169.254", "[::ffff:127.0.0.1]", "[64:ff9b::7f00:1]"):
         with pytest.raises(HandlerSettingsError, match="allow_addresses") as caught:
             http_handlers(run_directly)({"base_url": f"http://{host}:80"}, "index")
@@ -73,12 +73,12 @@ async def test_an_address_in_the_configuration_is_checked_when_the_handler_is_ma
 
 
 @pytest.mark.parametrize("host", ["2130706433", "0x7f.1", "0177.0.0.1", "127.1"])
-async def test_a_number_in_place_of_an_address_is_refused_even_where_loopback_is_allowed(host: str) -> None:
+async def test_non_canonical_ip_address_is_refused(host: str) -> None:
     with pytest.raises(HandlerSettingsError, match="write that address in full"):
         http_handlers(run_directly)({"base_url": f"http://{host}/", "allow_addresses": LOOPBACK}, "index")
 
 
-async def test_a_redirect_inside_is_not_followed(service: Service) -> None:
+async def test_redirect_is_not_followed(service: Service) -> None:
     async with Service().served() as inside:
         service.status, service.headers = 307, {"Location": f"{inside.url}/secret"}
         async with http_handler(service.url) as handler:
@@ -88,7 +88,7 @@ async def test_a_redirect_inside_is_not_followed(service: Service) -> None:
     assert "redirects" in result.error
 
 
-async def test_variables_that_name_a_proxy_are_not_obeyed(service: Service, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_proxy_variables_are_ignored(service: Service, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Service().served() as proxy:
         for name in ("http_proxy", "HTTP_PROXY", "all_proxy"):
             monkeypatch.setenv(name, proxy.url)
@@ -98,7 +98,7 @@ async def test_variables_that_name_a_proxy_are_not_obeyed(service: Service, monk
     assert len(service.requests) == 1
 
 
-def test_i1_two_handlers_that_reach_the_same_paths_are_refused() -> None:
+def test_i1_overlapping_base_urls_are_refused() -> None:
     make = http_handlers(run_directly)
     make({"base_url": "https://index.example/rows"}, "a")
     make({"base_url": "https://index.example/rows-too"}, "b")
@@ -119,7 +119,7 @@ def test_i1_two_handlers_that_reach_the_same_paths_are_refused() -> None:
 # -- injection, size --------------------------------------------------------------------------------------------
 
 
-async def test_names_of_the_cluster_cannot_add_a_header(service: Service) -> None:
+async def test_names_cannot_inject_headers(service: Service) -> None:
     async with http_handler(service.url, signing_secret="0123456789abcdef") as handler:
         call = call_of(handler, ROW, resource="a\r\nAuthorization: b\n\nDELETE /x", cluster_id="c\r\nX: y")
         assert await handler.clean(call) == CleanupResult.done()
@@ -137,7 +137,7 @@ async def test_the_longest_path_arrives_whole(service: Service) -> None:
     assert service.requests[0].path == f"/{path}"
 
 
-async def test_headers_without_end_are_not_read(service: Service) -> None:
+async def test_oversize_header_is_retryable_failure(service: Service) -> None:
     service.headers = {"X-Long": "x" * 100_000}
     async with http_handler(service.url) as handler:
         result = await handler.clean(call_of(handler, ROW))
@@ -172,14 +172,14 @@ async def raw_server(answer: bytes, *, then_close: bool = False) -> AsyncIterato
 @pytest.mark.parametrize(
     "begun", [b"", b"HTTP/1.1 2", b"HTTP/1.1 204 No Content\r\nX-Slow: ", b"HTTP/1.1 204 No Content\r\nX: y\r\n"]
 )
-async def test_a_server_that_stops_before_its_status_is_whole_times_out_at_the_deadline(begun: bytes) -> None:
+async def test_incomplete_response_head_times_out(begun: bytes) -> None:
     async with raw_server(begun) as url, http_handler(url) as handler:
         result = await asyncio.wait_for(handler.clean(call_of(handler, ROW, remaining_s=lambda: 0.2)), 10)
     assert (result.verdict, result.retryable) == (Verdict.FAILED, True)
     assert "no answer in time" in result.error
 
 
-async def test_a_status_counts_even_if_what_follows_never_comes(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_status_counts_when_body_never_arrives(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http, "ANSWER_TIMEOUT_S", 0.05)
     for status, verdict in (
         (b"200 OK", Verdict.DONE),
@@ -194,14 +194,14 @@ async def test_a_status_counts_even_if_what_follows_never_comes(monkeypatch: pyt
 @pytest.mark.parametrize(
     "answer", [b"", b"SSH-2.0-x\r\n", b"HTTP/1.1 abc\r\n\r\n", b"HTTP/1.1 200 OK\r\nA\x00: b\r\n\r\n"]
 )
-async def test_what_is_no_answer_is_a_failure_that_may_be_retried(answer: bytes) -> None:
+async def test_invalid_response_is_retryable_failure(answer: bytes) -> None:
     async with raw_server(answer, then_close=True) as url, http_handler(url) as handler:
         result = await asyncio.wait_for(handler.clean(call_of(handler, ROW)), 10)
     assert (result.verdict, result.retryable) == (Verdict.FAILED, True)
     assert result.error.isprintable()
 
 
-async def test_a_slow_answer_of_one_does_not_hold_up_another(service: Service) -> None:
+async def test_slow_response_does_not_block_others(service: Service) -> None:
     release = asyncio.Event()
 
     async def slow(request: web.Request) -> web.StreamResponse:
@@ -227,7 +227,7 @@ def certificates(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return write_certificates(tmp_path_factory.mktemp("tls") / "certificates")
 
 
-async def test_a_service_is_known_by_its_name_and_authority(certificates: Path) -> None:
+async def test_tls_accepts_matching_name_and_authority(certificates: Path) -> None:
     tls = {"authority": str(certificates / "ca.pem")}
     async with Service(serving(certificates, "index")).served() as service:
         async with http_handler(f"https://{HOST}:{service.port}", tls=tls) as handler:
@@ -250,7 +250,7 @@ async def test_a_wrong_certificate_gets_no_request(certificates: Path, certifica
     assert "ertificate" in result.error
 
 
-async def test_a_service_may_ask_for_the_nodes_certificate(certificates: Path) -> None:
+async def test_client_certificate_is_presented(certificates: Path) -> None:
     tls = {"authority": str(certificates / "ca.pem")}
     own = {"certificate": str(certificates / "node.pem"), "key": str(certificates / "node.key")}
     async with Service(serving(certificates, "index", clients=True)).served() as service:
@@ -262,7 +262,7 @@ async def test_a_service_may_ask_for_the_nodes_certificate(certificates: Path) -
     assert len(service.requests) == 1
 
 
-async def test_a_server_that_never_encrypts_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stalled_tls_handshake_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http, "CONNECT_TIMEOUT_S", 0.2)
     async with raw_server(b"") as url, http_handler(url.replace("http:", "https:")) as handler:
         result = await asyncio.wait_for(handler.clean(call_of(handler, ROW)), 10)
@@ -284,7 +284,7 @@ async def test_a_check_connects_and_sends_nothing(certificates: Path) -> None:
     assert service.requests == []
 
 
-def test_a_check_reports_what_is_not_there(tmp_path: Path, closed_port) -> None:
+def test_check_reports_bad_address_secret_or_tls(tmp_path: Path, closed_port) -> None:
     def problem(**options: object) -> str:
         (found,) = http_handlers(run_directly)(options, "index").check()
         return found

@@ -20,7 +20,7 @@ async def service() -> AsyncIterator[Service]:
         yield served
 
 
-async def test_the_request_carries_what_the_service_needs_to_fence(service: Service) -> None:
+async def test_request_carries_fencing_headers(service: Service) -> None:
     async with http_handler(f"{service.url}/base/", headers={"Authorization": TOKEN}) as handler:
         assert await handler.observe(ROW) == NOT_OBSERVED
         call = call_of(handler, ROW, token=1234, attempt=3, resource="uploads/ü 42")
@@ -38,7 +38,7 @@ async def test_the_request_carries_what_the_service_needs_to_fence(service: Serv
     assert service.bodies == [b""]
 
 
-async def test_a_service_may_be_asked_by_post(service: Service) -> None:
+async def test_post_method_sends_json_body(service: Service) -> None:
     async with http_handler(service.url, method="POST") as handler:
         await handler.clean(call_of(handler, ROW, token=1234))
     (request,) = service.requests
@@ -62,7 +62,7 @@ async def test_a_service_may_be_asked_by_post(service: Service) -> None:
         ("a.b~c_d-e", "/base/a.b~c_d-e"),
     ],
 )
-async def test_a_path_arrives_as_it_was_given_and_below_the_base(service: Service, path: str, sent: str) -> None:
+async def test_path_arrives_unchanged_below_base(service: Service, path: str, sent: str) -> None:
     """What a URL may hold, and many services read as something else, is encoded: `+` for a space, `;` for an end."""
     async with http_handler(f"{service.url}/base") as handler:
         await handler.clean(call_of(handler, {"path": path}))
@@ -98,7 +98,7 @@ async def test_a_path_arrives_as_it_was_given_and_below_the_base(service: Servic
         (422, Verdict.FAILED, False, False),
     ],
 )
-async def test_each_status_has_its_meaning(
+async def test_each_status_maps_to_verdict(
     service: Service, status: int, verdict: Verdict, retryable: bool, of_target: bool
 ) -> None:
     service.status = status
@@ -127,9 +127,7 @@ async def test_each_status_has_its_meaning(
         ("-5", None),
     ],
 )
-async def test_a_service_is_asked_again_when_it_says(
-    service: Service, retry_after: str, again_in_s: float | None
-) -> None:
+async def test_retry_after_sets_retry_delay(service: Service, retry_after: str, again_in_s: float | None) -> None:
     """In both forms of RFC 9110; a date is read by the service's own clock, so that a node's need not be right."""
     service.headers = {"Retry-After": retry_after, "Date": "Fri, 15 Jan 2027 08:00:00 GMT"}
     async with http_handler(service.url) as handler:
@@ -143,7 +141,7 @@ async def test_a_service_is_asked_again_when_it_says(
             assert (result.verdict, result.again_in_s) == (verdict, again_in_s)
 
 
-async def test_i4_what_was_accepted_is_asked_again_under_the_same_key_until_it_is_gone(service: Service) -> None:
+async def test_i4_accepted_delete_repeats_with_same_key(service: Service) -> None:
     async with http_handler(service.url) as handler:
         for attempt, (status, verdict) in enumerate(
             ((202, Verdict.ACCEPTED), (202, Verdict.ACCEPTED), (204, Verdict.DONE)), 1
@@ -154,9 +152,7 @@ async def test_i4_what_was_accepted_is_asked_again_under_the_same_key_until_it_i
 
 
 @pytest.mark.parametrize("status", [200, 404, 410, 400])
-async def test_i4_what_a_proxy_answers_does_not_count_where_the_services_answers_are_marked(
-    service: Service, status: int
-) -> None:
+async def test_i4_response_without_answer_header_fails(service: Service, status: int) -> None:
     service.status = status
     async with http_handler(service.url, answer_header="X-Index") as handler:
         result = await handler.clean(call_of(handler, ROW))
@@ -184,9 +180,7 @@ def strict_service(
 
 
 @pytest.mark.parametrize(("named", "there"), [("rows/42", "/rows/42/"), ("rows/42/", "/rows/42")])
-async def test_i4_a_thing_that_differs_by_a_trailing_slash_is_not_taken_for_gone(
-    service: Service, named: str, there: str
-) -> None:
+async def test_i4_trailing_slash_mismatch_is_not_gone(service: Service, named: str, there: str) -> None:
     things = {there}
     service.answer = strict_service(things)
     async with http_handler(service.url) as handler:
@@ -199,13 +193,13 @@ async def test_i4_a_thing_that_differs_by_a_trailing_slash_is_not_taken_for_gone
         assert handler.canonical_target({"path": named}) == handler.canonical_target({"path": there[1:]})
 
 
-async def test_a_page_for_every_address_is_no_sign_that_a_thing_is_there(service: Service) -> None:
+async def test_catch_all_page_does_not_prove_existence(service: Service) -> None:
     service.answer = strict_service(set(), answers_anything=True)
     async with http_handler(service.url) as handler:
         assert await handler.clean(call_of(handler, ROW)) == CleanupResult.already_gone()
 
 
-async def test_what_the_service_says_is_kept_short_and_printable(service: Service) -> None:
+async def test_error_body_is_truncated_and_printable(service: Service) -> None:
     service.status = 500
     service.body = b"row is\nlocked\x00 by \xff\xfe " + b"x" * 1_000_000
     async with http_handler(service.url) as handler:
@@ -231,7 +225,7 @@ async def test_an_endless_answer_is_not_waited_for(service: Service) -> None:
     assert result.verdict is Verdict.FAILED
 
 
-async def test_a_service_that_does_not_answer_times_out_at_the_deadline(service: Service) -> None:
+async def test_silent_service_times_out_at_deadline(service: Service) -> None:
     async def silent(_request: web.Request) -> web.StreamResponse:
         await asyncio.Event().wait()
         raise AssertionError
@@ -243,14 +237,14 @@ async def test_a_service_that_does_not_answer_times_out_at_the_deadline(service:
     assert "no answer in time" in result.error
 
 
-async def test_a_service_that_is_not_there_is_a_failure_that_may_be_retried(service: Service, closed_port) -> None:
+async def test_unreachable_service_is_retryable_failure(service: Service, closed_port) -> None:
     async with http_handler(f"http://127.0.0.1:{closed_port}/") as handler:
         result = await handler.clean(call_of(handler, ROW))
     assert (result.verdict, result.retryable) == (Verdict.FAILED, True)
     assert "127.0.0.1" in result.error
 
 
-async def test_i8_nothing_is_sent_when_the_attempt_may_not_proceed(service: Service) -> None:
+async def test_i8_no_request_when_deposed_or_out_of_time(service: Service) -> None:
     async with http_handler(service.url) as handler:
         for call in (
             call_of(handler, ROW, still_leading=lambda: False),
@@ -280,7 +274,7 @@ async def test_i8_cancelling_an_attempt_closes_its_request(service: Service) -> 
         await asyncio.wait_for(gone.wait(), 20)
 
 
-async def test_i8_an_attempt_sends_one_request_when_the_service_hangs_up(service: Service) -> None:
+async def test_i8_request_is_not_resent_after_hangup(service: Service) -> None:
     async def hang_up(request: web.Request) -> web.StreamResponse:
         assert request.transport is not None
         request.transport.abort()
@@ -297,7 +291,7 @@ async def test_i8_an_attempt_sends_one_request_when_the_service_hangs_up(service
 
 
 @pytest.mark.parametrize("answer_header", ["", "X-Service"])
-async def test_a_credential_that_the_service_repeats_is_shown_nowhere(service: Service, answer_header: str) -> None:
+async def test_echoed_credential_is_redacted(service: Service, answer_header: str) -> None:
     service.status, service.body = 401, f"the key {SECRET} is not known".encode()
     async with http_handler(service.url, headers={"X-Key": SECRET}, answer_header=answer_header) as handler:
         result = await handler.clean(call_of(handler, ROW))
@@ -305,7 +299,7 @@ async def test_a_credential_that_the_service_repeats_is_shown_nowhere(service: S
 
 
 @pytest.mark.parametrize("body", [b"", b"wrong server"])
-async def test_a_misdirected_request_is_repeated_on_another_connection(service: Service, body: bytes) -> None:
+async def test_misdirected_request_retries_on_new_connection(service: Service, body: bytes) -> None:
     async def answer(request: web.Request) -> web.StreamResponse:
         misdirected = request.protocol is service.requests[0].protocol
         return web.Response(status=421, body=body) if misdirected else web.Response(status=204)

@@ -47,16 +47,14 @@ def seen(service: Service, at: int = -1) -> tuple[str, str, Mapping[str, str], b
 
 @pytest.mark.parametrize("method", ["DELETE", "POST"])
 @pytest.mark.parametrize("base", ["", "/", "/base/", "/a%20b/c:d"])
-async def test_the_shown_function_accepts_what_is_sent(
-    service: Service, verify: Verify, method: str, base: str
-) -> None:
+async def test_documented_verifier_accepts_request(service: Service, verify: Verify, method: str, base: str) -> None:
     async with http_handler(service.url + base, method=method, signing_secret=SECRET) as handler:
         await handler.clean(call_of(handler, ROW, token=1234, resource="uploads/ü 42"))
     assert verify(KEY, NOW_S, *seen(service))
 
 
 @pytest.mark.parametrize("name", SIGNED_HEADERS)
-async def test_every_header_that_a_service_decides_by_is_signed(service: Service, verify: Verify, name: str) -> None:
+async def test_changed_or_missing_header_fails_verification(service: Service, verify: Verify, name: str) -> None:
     async with http_handler(service.url, signing_secret=SECRET) as handler:
         await handler.clean(call_of(handler, ROW))
     method, path, headers, body = seen(service)
@@ -64,7 +62,7 @@ async def test_every_header_that_a_service_decides_by_is_signed(service: Service
     assert not verify(KEY, NOW_S, method, path, {key: each for key, each in headers.items() if key != name}, body)
 
 
-async def test_method_path_and_body_are_signed_and_so_is_the_secret_needed(service: Service, verify: Verify) -> None:
+async def test_signature_binds_method_path_body_and_secret(service: Service, verify: Verify) -> None:
     async with http_handler(service.url, method="POST", signing_secret=SECRET) as handler:
         await handler.clean(call_of(handler, ROW))
     method, path, headers, body = seen(service)
@@ -76,7 +74,7 @@ async def test_method_path_and_body_are_signed_and_so_is_the_secret_needed(servi
     assert not verify(KEY, NOW_S, method, path, {**headers, "GarbageTruck-Signature": "ü"}, body)
 
 
-async def test_a_request_that_was_held_up_for_long_is_refused_by_its_time(service: Service, verify: Verify) -> None:
+async def test_timestamp_outside_window_is_refused(service: Service, verify: Verify) -> None:
     async with http_handler(service.url, signing_secret=SECRET) as handler:
         await handler.clean(call_of(handler, ROW))
     assert verify(KEY, NOW_S + 290, *seen(service))
@@ -91,7 +89,7 @@ async def test_without_a_secret_nothing_is_signed(service: Service, verify: Veri
     assert not verify(KEY, NOW_S, *seen(service))
 
 
-def test_the_page_and_the_example_show_the_same_function() -> None:
+def test_docs_and_example_show_same_verifier() -> None:
     with example("http_service") as module:
         source = inspect.getsource(module.verify)
     assert source in PAGE.read_text("utf-8")

@@ -89,7 +89,7 @@ def plug_in(folder, script):
         (status(504, "Timeout"), False),
     ],
 )
-async def test_no_other_answer_counts_as_gone(tmp_path, method, answer, refused):
+async def test_unexpected_response_is_not_gone(tmp_path, method, answer, refused):
     async with served(tmp_path, **{method: answer}) as handler:
         result = await handler.clean(call_of(handler, POD, identity="u"))
     assert (result.verdict, result.retryable, result.of_target) == (Verdict.FAILED, True, False)
@@ -97,7 +97,7 @@ async def test_no_other_answer_counts_as_gone(tmp_path, method, answer, refused)
     assert TOKEN not in result.error
 
 
-async def test_a_busy_server_puts_the_cleanup_off(tmp_path):
+async def test_status_429_postpones_cleanup(tmp_path):
     async with served(tmp_path, GET=status(429)) as handler:
         with pytest.raises(NotYet):
             await handler.observe(POD)
@@ -106,7 +106,7 @@ async def test_a_busy_server_puts_the_cleanup_off(tmp_path):
     assert (result.verdict, result.put_off, result.untouched, result.again_in_s) == (Verdict.ACCEPTED, True, True, 7)
 
 
-async def test_an_object_that_never_holds_still_fails_alone(tmp_path):
+async def test_repeated_conflict_fails_only_its_target(tmp_path):
     async with served(tmp_path, DELETE=status(409, "Conflict")) as handler:
         result = await handler.clean(call_of(handler, POD, identity="u"))
     assert (result.verdict, result.retryable, result.of_target, result.untouched) == (Verdict.FAILED, True, True, True)
@@ -123,7 +123,7 @@ async def test_a_plug_in_runs_once_for_each_token(tmp_path):
     assert [json.loads(each)["kind"] for each in (tmp_path / "runs").read_text().splitlines()] == ["ExecCredential"] * 2
 
 
-async def test_a_hanging_plug_in_ends_with_its_call(tmp_path):
+async def test_cancelled_call_kills_credential_plug_in(tmp_path):
     async with served(tmp_path, plug_in(tmp_path, "echo $$ > new; mv new pid; exec sleep 60")) as handler:
         observing = asyncio.create_task(handler.observe(POD))
         await eventually((tmp_path / "pid").exists)
@@ -158,7 +158,7 @@ async def test_a_bad_credential_is_named_but_not_shown(tmp_path, user, said):
         ({}, {"token": TOKEN}, "cannot connect"),
     ],
 )
-def test_check_names_what_is_wrong_with_a_kubeconfig(tmp_path, closed_port, cluster, user, said):
+def test_check_reports_kubeconfig_problem(tmp_path, closed_port, cluster, user, said):
     (problem,) = handler_of(tmp_path, {"server": f"https://127.0.0.1:{closed_port}"} | cluster, user).check()
     assert said in problem
     assert TOKEN not in problem

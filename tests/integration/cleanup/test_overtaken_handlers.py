@@ -144,19 +144,19 @@ async def told_of(shelf: Shelf, anew: str = "made anew") -> tuple[CleanupResult,
 
 
 @pytest.mark.parametrize("shelf", ["file_shelf", "row_as_observed", "object_by_etag"], indirect=True)
-async def test_i5_an_overtaken_handler_is_refused_by_the_store_and_says_so(shelf: Shelf) -> None:
+async def test_i5_store_refuses_deposed_handler(shelf: Shelf) -> None:
     result, left = await told_of(shelf)
     assert left == "made anew"
     assert (result.verdict, result.retryable) == (Verdict.FAILED, True), result
 
 
 @pytest.mark.parametrize("shelf", ["row_under_a_token", "version_of_an_object"], indirect=True)
-async def test_i5_an_overtaken_handler_finds_nothing_of_its_own_and_the_new_thing_stays(shelf: Shelf) -> None:
+async def test_i5_deposed_handler_spares_recreated_target(shelf: Shelf) -> None:
     _, left = await told_of(shelf)
     assert left == "made anew"
 
 
-async def test_what_the_operator_left_unfenced_is_lost_as_the_documentation_says(unfenced_object: Shelf) -> None:
+async def test_unfenced_recreated_object_is_lost(unfenced_object: Shelf) -> None:
     """So the stories above are saved by their fences, not by chance."""
     _, left = await told_of(unfenced_object)
     assert left is None
@@ -165,12 +165,12 @@ async def test_what_the_operator_left_unfenced_is_lost_as_the_documentation_says
 @pytest.mark.parametrize(
     "shelf", ["file_shelf", "row_under_a_token", "row_as_observed", "version_of_an_object"], indirect=True
 )
-async def test_i5_what_is_recreated_survives_though_it_looks_the_same(shelf: Shelf) -> None:
+async def test_i5_identical_recreated_target_survives(shelf: Shelf) -> None:
     _, left = await told_of(shelf, anew="first")
     assert left == "first"
 
 
-async def test_the_same_bytes_are_lost_where_the_etag_alone_fences_as_the_documentation_says(
+async def test_etag_fence_loses_identical_rewrite(
     object_by_etag: Shelf,
 ) -> None:
     _, left = await told_of(object_by_etag, anew="first")

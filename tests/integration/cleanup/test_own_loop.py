@@ -53,7 +53,7 @@ def cleaning(clean: Callable[[CleanupCall], Awaitable[CleanupResult]]) -> ProbeH
     return probe
 
 
-async def test_calls_run_on_another_thread_and_their_answers_come_back() -> None:
+async def test_calls_run_on_separate_thread() -> None:
     threads: list[str] = []
 
     async def note(_call: CleanupCall) -> CleanupResult:
@@ -69,7 +69,7 @@ async def test_calls_run_on_another_thread_and_their_answers_come_back() -> None
 
 
 @pytest.mark.parametrize("error", [RuntimeError("boom"), SystemExit(3), KeyboardInterrupt()])
-async def test_whatever_it_raises_comes_back_as_an_error_and_its_loop_goes_on(error: BaseException) -> None:
+async def test_plug_in_loop_survives_any_exception(error: BaseException) -> None:
     async def fall_over(_call: CleanupCall) -> CleanupResult:
         raise error
 
@@ -81,7 +81,7 @@ async def test_whatever_it_raises_comes_back_as_an_error_and_its_loop_goes_on(er
         assert await handler.clean(call_of(handler, NAMED)) == CleanupResult.done()
 
 
-async def test_i4_a_task_of_its_own_that_wants_to_end_the_process_ends_one_attempt_and_not_its_loop() -> None:
+async def test_i4_system_exit_in_task_fails_one_attempt() -> None:
     async def leave() -> None:
         sys.exit(3)
 
@@ -97,7 +97,7 @@ async def test_i4_a_task_of_its_own_that_wants_to_end_the_process_ends_one_attem
         assert await handler.clean(call_of(handler, NAMED)) == CleanupResult.done()
 
 
-async def test_a_plug_in_that_blocks_its_loop_holds_up_neither_the_nodes_loop_nor_its_attempts_end() -> None:
+async def test_blocked_plug_in_does_not_block_node_loop() -> None:
     release = threading.Event()
 
     async def block(_call: CleanupCall) -> CleanupResult:
@@ -114,7 +114,7 @@ async def test_a_plug_in_that_blocks_its_loop_holds_up_neither_the_nodes_loop_no
         assert await handler.observe(NAMED) == "seen-x", "it goes on when it can"
 
 
-async def test_calls_that_were_given_up_before_a_blocked_loop_could_begin_them_are_never_begun() -> None:
+async def test_cancelled_queued_calls_never_start() -> None:
     release, blocked = threading.Event(), threading.Event()
     begun: list[int] = []
 
@@ -142,7 +142,7 @@ async def test_calls_that_were_given_up_before_a_blocked_loop_could_begin_them_a
     assert begun == [1, 99]
 
 
-async def test_a_call_that_is_cancelled_is_cancelled_there_and_may_no_longer_proceed() -> None:
+async def test_cancellation_reaches_plug_in_loop() -> None:
     began, ended = asyncio.Event(), threading.Event()
     here = asyncio.get_running_loop()
 
@@ -163,7 +163,7 @@ async def test_a_call_that_is_cancelled_is_cancelled_there_and_may_no_longer_pro
         assert await asyncio.to_thread(ended.wait, 10)
 
 
-async def test_calls_that_do_not_stop_are_left_behind_up_to_a_bound_and_it_recovers_when_they_end() -> None:
+async def test_calls_ignoring_cancellation_are_bounded() -> None:
     release = threading.Event()
 
     began = asyncio.Semaphore(0)
@@ -198,7 +198,7 @@ async def test_calls_that_do_not_stop_are_left_behind_up_to_a_bound_and_it_recov
                 await asyncio.sleep(0.01)
 
 
-async def test_a_plug_in_that_does_not_start_says_so_and_leaves_no_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failed_start_raises_and_leaves_no_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     class Refusing(ProbeHandler):
         @override
         async def start(self) -> None:
@@ -217,7 +217,7 @@ async def test_a_plug_in_that_does_not_start_says_so_and_leaves_no_thread(monkey
     await its_thread_has_ended()
 
 
-async def test_a_plug_in_that_blocks_for_ever_is_left_behind_when_the_node_stops(
+async def test_stop_abandons_blocked_plug_in(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     release, blocked = threading.Event(), threading.Event()
@@ -239,7 +239,7 @@ async def test_a_plug_in_that_blocks_for_ever_is_left_behind_when_the_node_stops
     await its_thread_has_ended()
 
 
-async def test_i4_one_plug_in_that_blocks_delays_nobody_elses_cleanups() -> None:
+async def test_i4_blocked_plug_in_delays_no_other_handler() -> None:
     """With the executor around them: the blocked one's attempts fail at their time, the others are done meanwhile."""
     release = threading.Event()
 

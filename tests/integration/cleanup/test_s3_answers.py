@@ -33,7 +33,7 @@ async def fail(_request: web.Request) -> web.StreamResponse:
 
 
 @pytest.mark.parametrize("answer", [hang_up, send_elsewhere, send_to_another_region, fail])
-async def test_i8_a_deletion_is_sent_once_whatever_the_store_answers(answer: Answer) -> None:
+async def test_i8_failed_delete_is_not_resent(answer: Answer) -> None:
     bucket = Bucket(None, "", "bucket")
     async with crooked_store(answer) as (url, asked), bucket.handler("none", endpoint_url=url) as handler:
         result = await attempt(handler)
@@ -41,7 +41,7 @@ async def test_i8_a_deletion_is_sent_once_whatever_the_store_answers(answer: Ans
     assert [each for each in asked if not each.startswith("GET")] == ["DELETE /bucket/tmp/42"]
 
 
-async def test_an_upload_that_the_store_does_not_know_is_gone() -> None:
+async def test_unknown_upload_is_already_gone() -> None:
     """As S3 says it; others agree to abort what is not there."""
 
     async def deny(_request: web.Request) -> web.StreamResponse:
@@ -52,7 +52,7 @@ async def test_an_upload_that_the_store_does_not_know_is_gone() -> None:
         assert await attempt(handler, {**HERE, "upload_id": "u1"}) == CleanupResult.already_gone()
 
 
-async def test_i5_where_conditions_are_not_heeded_the_fence_by_etag_removes_nothing() -> None:
+async def test_i5_no_delete_when_store_ignores_if_match() -> None:
     """As with servers that do not know the header: they agree to everything."""
 
     async def agree(_request: web.Request) -> web.StreamResponse:
@@ -66,7 +66,7 @@ async def test_i5_where_conditions_are_not_heeded_the_fence_by_etag_removes_noth
     assert [each for each in asked if not each.startswith("GET")] == ["DELETE /bucket/tmp/.garbagetruck-probe"]
 
 
-async def test_a_list_that_is_not_found_is_not_taken_for_an_object_that_is_gone() -> None:
+async def test_listing_404_does_not_mean_gone() -> None:
     """As when the endpoint leads to something else that speaks HTTP."""
     application = web.Application()
     runner = web.AppRunner(application, shutdown_timeout=0.1)
@@ -93,7 +93,7 @@ NO_LISTS = {
 
 @pytest.mark.parametrize("fence", ["version", "none"])
 @pytest.mark.parametrize("listed", NO_LISTS.values(), ids=NO_LISTS)
-async def test_i4_what_is_no_whole_list_is_not_taken_for_an_empty_one(listed: str, fence: str) -> None:
+async def test_i4_invalid_listing_is_not_treated_as_empty(listed: str, fence: str) -> None:
     """As from a proxy in maintenance, or from a store that does not know buckets by the host's name."""
     bucket = Bucket(None, "", "bucket")
     async with crooked_store(fail, listed=listed) as (url, _), bucket.handler(fence, endpoint_url=url) as handler:
@@ -105,7 +105,7 @@ async def test_i4_what_is_no_whole_list_is_not_taken_for_an_empty_one(listed: st
 
 
 @pytest.mark.parametrize("status", [200, 404])
-async def test_i4_an_upload_is_not_taken_for_gone_where_no_store_answers(status: int) -> None:
+async def test_i4_non_s3_response_does_not_mean_upload_gone(status: int) -> None:
     async def answer(_request: web.Request) -> web.StreamResponse:
         return web.Response(status=status, text="")
 
@@ -117,7 +117,7 @@ async def test_i4_an_upload_is_not_taken_for_gone_where_no_store_answers(status:
         assert (await handler.clean(call_of(handler, upload))).verdict is Verdict.FAILED
 
 
-async def test_i4_a_deletion_that_a_proxy_does_not_find_is_not_taken_for_done() -> None:
+async def test_i4_proxy_404_on_delete_is_failure() -> None:
     async def answer(_request: web.Request) -> web.StreamResponse:
         return web.Response(status=404, text="no such route")
 
@@ -127,7 +127,7 @@ async def test_i4_a_deletion_that_a_proxy_does_not_find_is_not_taken_for_done() 
     assert (result.verdict, result.retryable) == (Verdict.FAILED, True)
 
 
-async def test_i4_a_page_that_lets_nobody_delete_is_not_taken_for_done() -> None:
+async def test_i4_html_200_on_delete_is_failure() -> None:
     async def answer(_request: web.Request) -> web.StreamResponse:
         return web.Response(status=200, text="<html><body>This method is blocked</body></html>")
 
@@ -138,7 +138,7 @@ async def test_i4_a_page_that_lets_nobody_delete_is_not_taken_for_done() -> None
 
 
 @pytest.mark.parametrize("parameters", [{"prefix": "tmp/job/"}, {"key": "tmp/7"}])
-async def test_i1_nothing_is_removed_where_a_list_heeds_no_prefix(parameters: dict[str, str]) -> None:
+async def test_i1_no_delete_when_listing_ignores_prefix(parameters: dict[str, str]) -> None:
     """As from a gateway or a cache that leaves the query out: it lists `tmp/42`, which somebody else uses."""
 
     async def agree(_request: web.Request) -> web.StreamResponse:
@@ -152,7 +152,7 @@ async def test_i1_nothing_is_removed_where_a_list_heeds_no_prefix(parameters: di
     assert [each for each in asked if not each.startswith("GET")] == []
 
 
-async def test_a_store_that_does_not_answer_is_left_after_the_configured_timeout() -> None:
+async def test_silent_store_times_out() -> None:
     async def silent(_request: web.Request) -> web.StreamResponse:
         await asyncio.Event().wait()
         raise AssertionError

@@ -42,14 +42,14 @@ async def cleaned(vendor, fence="version", **options):
 
 
 @pytest.mark.parametrize("fence", ["version", "etag", "none"])
-async def test_objects_go_in_bounded_batches_and_the_probe_leaves_nothing(fence):
+async def test_objects_are_deleted_in_bounded_batches(fence):
     vendor = Batching(*(f"tmp/job/{number}" for number in range(300)))
     assert await cleaned(vendor, fence) == DONE
     assert sorted(map(len, vendor.batches)) == [50, 125, 125]
     assert (vendor.objects, vendor.markers, deleted_alone(vendor)) == ({}, set(), [])
 
 
-def test_all_attempts_together_send_few_batches_at_once_and_each_at_least_one():
+def test_attempts_share_batch_concurrency_limit():
     sending = batches.Batches(None, None)
     for _ in range(2):
         with sending.room(0), sending.room(8) as first, sending.room(8) as second, sending.room(8) as third:
@@ -60,7 +60,7 @@ def test_all_attempts_together_send_few_batches_at_once_and_each_at_least_one():
     ("fence", "ignored", "options"),
     [("version", "VersionId", {}), ("etag", "ETag", {}), ("etag", "ETag", {"probe_object": True})],
 )
-async def test_i5_a_store_that_ignores_the_fence_in_a_batch_gets_none(fence, ignored, options):
+async def test_i5_no_batch_when_store_ignores_fence(fence, ignored, options):
     vendor = Batching(*JOB)
     vendor.ignored = {ignored}
     assert await cleaned(vendor, fence, **options) == DONE
@@ -74,7 +74,7 @@ async def test_i5_google_gets_no_batch():
 
 
 @pytest.mark.parametrize("fence", ["version", "none"])
-async def test_a_store_that_refuses_batches_is_asked_once_and_again_after_a_pause(fence, monkeypatch):
+async def test_refused_batching_is_retried_after_pause(fence, monkeypatch):
     vendor = Batching()
     vendor.intercept = answering("POST", 403, "AccessDenied")
     async with vendor.served() as bucket, bucket.handler(fence) as handler:
@@ -89,16 +89,16 @@ async def test_a_store_that_refuses_batches_is_asked_once_and_again_after_a_paus
     "name",
     ["a\rb", "a\nb", "a\x00", "a\x85b", "a\ufffe", "a\udc80", "a ", "a/", "a//b", "../a", "./a", "a\\b", "%41", "a+b"],
 )
-def test_i1_a_key_that_could_be_read_as_another_fits_no_batch(name):
+def test_i1_ambiguous_key_is_not_batched(name):
     assert not batches.fits_batch(ObjectVersion(f"tmp/{name}", '"e"', 1, ""))
 
 
-def test_i5_only_an_object_with_something_to_compare_fits_a_batch():
+def test_i5_object_without_etag_is_not_batched():
     assert batches.fits_batch(ObjectVersion("tmp/.a/ü <&>..b", '"e"', 1, ""))
     assert not batches.fits_batch(ObjectVersion("tmp/a", "", 1, ""))
 
 
-async def test_a_full_page_is_a_portion_and_needs_no_second_page(monkeypatch):
+async def test_full_page_needs_no_second_listing(monkeypatch):
     monkeypatch.setattr(store, "PAGE_MAX", 1)
     more = "<IsTruncated>true</IsTruncated><NextContinuationToken>t</NextContinuationToken></ListBucketResult>"
     async with (
@@ -113,7 +113,7 @@ async def test_a_full_page_is_a_portion_and_needs_no_second_page(monkeypatch):
 
 
 @pytest.mark.parametrize("code", ["AccessDenied", "InternalError", None])
-async def test_i13_a_key_that_a_batch_refuses_or_omits_is_not_called_deleted(code):
+async def test_i13_refused_or_omitted_key_is_not_deleted(code):
     vendor = Batching(*JOB)
     vendor.refusals, vendor.intercept = {JOB[1]: code}, answering("DELETE", 403, "AccessDenied")
     result = await cleaned(vendor)
@@ -122,7 +122,7 @@ async def test_i13_a_key_that_a_batch_refuses_or_omits_is_not_called_deleted(cod
     assert deleted_alone(vendor) == list(vendor.objects) == [JOB[1]]
 
 
-async def test_i13_what_is_no_answer_for_each_key_deletes_nothing_and_only_a_refusal_is_untouched(monkeypatch):
+async def test_i13_bad_batch_response_confirms_no_deletion(monkeypatch):
     monkeypatch.setattr(batches, "PAUSE_S", 0.0)
     both = "".join(f"<Deleted><Key>{key}</Key></Deleted><Error><Key>{key}</Key></Error>" for key in JOB)
     denied = "".join(f"<Error><Key>{key}</Key><Code>AccessDenied</Code></Error>" for key in JOB)
@@ -148,13 +148,13 @@ async def test_i13_what_is_no_answer_for_each_key_deletes_nothing_and_only_a_ref
             assert "0 of 4 were removed" in result.error
 
 
-async def test_i13_what_a_batch_finds_missing_is_already_gone():
+async def test_i13_missing_versions_are_already_gone():
     vendor = Batching(*JOB)
     vendor.refusals = dict.fromkeys(JOB, "NoSuchVersion")
     assert await cleaned(vendor) == CleanupResult.already_gone()
 
 
-async def test_i13_what_a_batch_deleted_without_an_answer_is_not_already_gone():
+async def test_i13_lost_batch_response_is_not_already_gone():
     vendor = Batching(*JOB)
 
     def lose_answer(request):
@@ -166,7 +166,7 @@ async def test_i13_what_a_batch_deleted_without_an_answer_is_not_already_gone():
     assert await cleaned(vendor, "none") == DONE
 
 
-async def test_the_latest_version_stays_while_an_older_one_is_not_confirmed():
+async def test_latest_version_stays_until_older_are_deleted():
     vendor = Batching(*JOB)
     vendor.older, vendor.refusals = set(JOB), {JOB[0]: None}
     vendor.intercept = lambda request: error(500, "InternalError") if request.path.endswith(JOB[0]) else None
@@ -176,7 +176,7 @@ async def test_the_latest_version_stays_while_an_older_one_is_not_confirmed():
 
 
 @pytest.mark.parametrize("fence", ["version", "none"])
-async def test_a_batch_or_probe_that_is_told_to_slow_down_is_put_off_and_batches_go_on(fence):
+async def test_slow_down_does_not_disable_batching(fence):
     vendor = Batching(*JOB)
     vendor.intercept = answering("POST", 503, "SlowDown")
     async with vendor.served() as bucket, bucket.handler(fence) as handler:
@@ -189,7 +189,7 @@ async def test_a_batch_or_probe_that_is_told_to_slow_down_is_put_off_and_batches
 
 
 @pytest.mark.parametrize(("posts", "left"), [(0, 8), (1, 8), (2, 4)])
-async def test_i8_no_request_follows_when_the_attempt_may_not_proceed(posts, left):
+async def test_i8_no_batch_after_leadership_loss(posts, left):
     """The probe is the first of these requests."""
     vendor = Batching(*JOB)
     vendor.older = set(JOB)
@@ -203,7 +203,7 @@ async def test_i8_no_request_follows_when_the_attempt_may_not_proceed(posts, lef
     assert (len(vendor.objects) + len(vendor.older), vendor.asked.count("POST /bucket")) == (left, posts)
 
 
-async def test_i8_single_deletions_end_when_the_attempt_may_not_proceed(monkeypatch):
+async def test_i8_single_deletes_stop_on_leadership_loss(monkeypatch):
     monkeypatch.setattr(removal, "REQUESTS_IN_FLIGHT_MAX", 1)
     google = Google(*JOB)
     async with google.served() as bucket, bucket.handler("gcs") as handler:
@@ -244,7 +244,7 @@ async def test_a_lone_object_needs_neither_probe_nor_batch():
     assert [each for each in vendor.asked if not each.startswith("GET")] == [f"DELETE /bucket/{JOB[0]}"]
 
 
-async def test_i8_attempts_share_a_batch_and_each_has_its_own_check_and_outcome(monkeypatch):
+async def test_i8_shared_batch_keeps_attempts_independent(monkeypatch):
     vendor = Batching(*JOB)
     vendor.refusals = {JOB[1]: "AccessDenied", JOB[2]: "NoSuchVersion"}
     vendor.intercept = answering("DELETE", 403, "AccessDenied")
@@ -264,7 +264,7 @@ async def test_i8_attempts_share_a_batch_and_each_has_its_own_check_and_outcome(
 
 
 @pytest.mark.parametrize("hanging", ["delete_batch", "_ask_versioning"])
-async def test_a_shared_request_that_hangs_holds_no_other_attempt(hanging, monkeypatch):
+async def test_hanging_shared_request_blocks_one_attempt(hanging, monkeypatch):
     vendor, hangs, request = Batching(*JOB), asyncio.Event(), getattr(Store, hanging)
 
     async def hang_once(*arguments):
@@ -286,7 +286,7 @@ async def test_a_shared_request_that_hangs_holds_no_other_attempt(hanging, monke
         await asyncio.gather(*tasks, *ending, return_exceptions=True)
 
 
-async def test_the_others_go_on_when_the_attempt_that_sends_their_batch_is_cancelled(monkeypatch):
+async def test_cancelled_batch_sender_fails_no_other_attempt(monkeypatch):
     vendor = Batching(*JOB)
 
     async def cancel_sender(_store, _bucket, batch):

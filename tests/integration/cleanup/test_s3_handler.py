@@ -12,7 +12,7 @@ from tests.integration.cleanup.stores import BELOW, CREDENTIALS, HERE, Bucket, a
 
 
 @pytest.mark.parametrize("fence", ["etag", "none"])
-async def test_an_object_is_removed_and_its_neighbours_are_not(plain: Bucket, fence: str) -> None:
+async def test_only_named_object_is_removed(plain: Bucket, fence: str) -> None:
     for key in ("tmp/42", "tmp/421", "tmp/43"):
         await plain.write(key)
     async with plain.handler(fence) as handler:
@@ -22,7 +22,7 @@ async def test_an_object_is_removed_and_its_neighbours_are_not(plain: Bucket, fe
         assert await attempt(handler) == CleanupResult.already_gone()
 
 
-async def test_all_versions_of_an_object_go_and_no_older_one_comes_to_light(versioned: Bucket) -> None:
+async def test_all_versions_of_object_are_removed(versioned: Bucket) -> None:
     for content in (b"one", b"two", b"three"):
         await versioned.write("tmp/42", content)
     await versioned.client.delete_object(Bucket=versioned.name, Key="tmp/42")
@@ -42,9 +42,7 @@ async def test_a_key_with_every_kind_of_character_is_removed(plain: Bucket) -> N
 
 
 @pytest.mark.parametrize("fence", ["version", "etag"])
-async def test_i1_an_object_that_changed_since_it_was_observed_is_left_alone(
-    fence: str, plain: Bucket, versioned: Bucket
-) -> None:
+async def test_i1_object_changed_since_observe_is_spared(fence: str, plain: Bucket, versioned: Bucket) -> None:
     bucket = versioned if fence == "version" else plain
     await bucket.write("tmp/42", b"first")
     async with bucket.handler(fence) as handler:
@@ -56,7 +54,7 @@ async def test_i1_an_object_that_changed_since_it_was_observed_is_left_alone(
     assert await bucket.read("tmp/42") == b"second"
 
 
-async def test_i1_the_same_bytes_rewritten_are_another_version(versioned: Bucket) -> None:
+async def test_i1_identical_rewrite_changes_identity(versioned: Bucket) -> None:
     await versioned.write("tmp/42")
     async with versioned.handler("version") as handler:
         before = await handler.observe(HERE)
@@ -64,7 +62,7 @@ async def test_i1_the_same_bytes_rewritten_are_another_version(versioned: Bucket
         assert await handler.observe(HERE) != before
 
 
-async def test_what_was_written_before_versions_were_kept_is_removed_as_long_as_they_are_kept(plain: Bucket) -> None:
+async def test_null_version_is_removed_only_with_versioning(plain: Bucket) -> None:
     await plain.write("tmp/42")
     await plain.keep_versions("Enabled")
     await plain.write("tmp/42", b"second")
@@ -83,9 +81,7 @@ async def test_what_was_written_before_versions_were_kept_is_removed_as_long_as_
 
 
 @pytest.mark.parametrize("fence", ["version", "etag"])
-async def test_everything_below_a_prefix_goes_and_nothing_beside_it(
-    fence: str, plain: Bucket, versioned: Bucket
-) -> None:
+async def test_only_objects_below_prefix_are_removed(fence: str, plain: Bucket, versioned: Bucket) -> None:
     bucket = versioned if fence == "version" else plain
     for key in ("tmp/job/1", "tmp/job/deep/er/2", "tmp/job-2/1", "tmp/jobs", "other"):
         await bucket.write(key)
@@ -104,7 +100,7 @@ async def test_i13_deletion_markers_hide_no_object_of_a_prefix(versioned: Bucket
     assert {key for key, _ in await versioned.versions()} == {f"tmp/job/{number:02}" for number in range(25)}
 
 
-async def test_one_attempt_removes_a_bounded_number_and_the_next_goes_on(plain: Bucket) -> None:
+async def test_large_prefix_takes_several_attempts(plain: Bucket) -> None:
     for number in range(7):
         await plain.write(f"tmp/job/{number}")
     async with plain.handler("etag", objects_max=3) as handler:
@@ -117,7 +113,7 @@ async def test_one_attempt_removes_a_bounded_number_and_the_next_goes_on(plain: 
 
 
 @pytest.mark.parametrize("fence", ["version", "etag", "none"])
-async def test_a_prefix_goes_in_batches_whatever_its_keys_are(fence, plain, versioned, monkeypatch):
+async def test_only_ambiguous_keys_are_deleted_singly(fence, plain, versioned, monkeypatch):
     bucket = versioned if fence == "version" else plain
     for name in ("1", "2", "ü <&>'\"", "a\rb", "a b "):
         await bucket.write(f"tmp/job/{name}")
@@ -131,7 +127,7 @@ async def test_a_prefix_goes_in_batches_whatever_its_keys_are(fence, plain, vers
 # -- uploads ----------------------------------------------------------------------------------------------------
 
 
-async def test_unfinished_uploads_to_a_key_are_aborted_with_it(plain: Bucket) -> None:
+async def test_key_cleanup_aborts_unfinished_uploads(plain: Bucket) -> None:
     await plain.begin_upload("tmp/42")
     other = await plain.begin_upload("tmp/421")
     async with plain.handler("etag") as handler:
@@ -140,7 +136,7 @@ async def test_unfinished_uploads_to_a_key_are_aborted_with_it(plain: Bucket) ->
     assert await plain.uploads() == {("tmp/421", other)}
 
 
-async def test_unfinished_uploads_below_a_prefix_are_aborted_with_it(plain: Bucket) -> None:
+async def test_prefix_cleanup_aborts_unfinished_uploads(plain: Bucket) -> None:
     await plain.begin_upload("tmp/job/1")
     await plain.write("tmp/job/2")
     async with plain.handler("etag") as handler:
@@ -149,7 +145,7 @@ async def test_unfinished_uploads_below_a_prefix_are_aborted_with_it(plain: Buck
     assert await plain.keys() == set()
 
 
-async def test_one_upload_alone_can_be_aborted_and_the_object_stays(plain: Bucket) -> None:
+async def test_upload_id_aborts_only_that_upload(plain: Bucket) -> None:
     await plain.write("tmp/42", b"in use")
     one, other = await plain.begin_upload("tmp/42"), await plain.begin_upload("tmp/42")
     async with plain.handler("etag") as handler:
@@ -160,7 +156,7 @@ async def test_one_upload_alone_can_be_aborted_and_the_object_stays(plain: Bucke
     assert await plain.read("tmp/42") == b"in use"
 
 
-async def test_uploads_are_left_where_the_operator_says_that_they_cannot_be_listed(plain: Bucket) -> None:
+async def test_uploads_false_leaves_unfinished_uploads(plain: Bucket) -> None:
     await plain.write("tmp/42")
     begun = await plain.begin_upload("tmp/42")
     async with plain.handler("etag", uploads=False) as handler:
@@ -168,7 +164,7 @@ async def test_uploads_are_left_where_the_operator_says_that_they_cannot_be_list
     assert await plain.uploads() == {("tmp/42", begun)}
 
 
-async def test_i1_an_upload_that_was_begun_since_is_left_alone(plain: Bucket) -> None:
+async def test_i1_upload_begun_since_observe_is_spared(plain: Bucket) -> None:
     async with plain.handler("etag") as handler:
         call = call_of(handler, HERE, identity=await handler.observe(HERE))
         begun = await plain.begin_upload("tmp/42")
@@ -179,7 +175,7 @@ async def test_i1_an_upload_that_was_begun_since_is_left_alone(plain: Bucket) ->
 # -- fences that do not hold ------------------------------------------------------------------------------------
 
 
-async def test_i5_without_versions_the_fence_by_version_removes_nothing(plain: Bucket) -> None:
+async def test_i5_version_fence_requires_versioning(plain: Bucket) -> None:
     await plain.write("tmp/42")
     async with plain.handler("version") as handler:
         result = await attempt(handler)
@@ -191,9 +187,7 @@ async def test_i5_without_versions_the_fence_by_version_removes_nothing(plain: B
 # -- failures ---------------------------------------------------------------------------------------------------
 
 
-async def test_a_store_that_is_down_fails_the_attempt_and_keeps_no_node_from_starting(
-    plain: Bucket, closed_port
-) -> None:
+async def test_unreachable_store_is_retryable_failure(plain: Bucket, closed_port) -> None:
     async with plain.handler("etag", endpoint_url=f"http://127.0.0.1:{closed_port}") as handler:
         with pytest.raises(ObservationError) as caught:
             await handler.observe(HERE)
@@ -202,7 +196,7 @@ async def test_a_store_that_is_down_fails_the_attempt_and_keeps_no_node_from_sta
         assert (result.verdict, result.retryable) == (Verdict.FAILED, True)
 
 
-async def test_wrong_credentials_can_be_corrected_and_are_shown_nowhere(plain: Bucket) -> None:
+async def test_wrong_credentials_fail_without_leaking(plain: Bucket) -> None:
     wrong = {**CREDENTIALS, "secret_access_key": "not-the-secret"}
     async with plain.handler("etag", credentials=wrong) as handler:
         result = await handler.clean(call_of(handler, HERE))
@@ -210,7 +204,7 @@ async def test_wrong_credentials_can_be_corrected_and_are_shown_nowhere(plain: B
     assert "not-the-secret" not in result.error
 
 
-async def test_a_bucket_that_is_not_there_is_not_taken_for_an_object_that_is_gone(plain: Bucket) -> None:
+async def test_missing_bucket_does_not_mean_gone(plain: Bucket) -> None:
     async with plain.handler("etag", buckets={"absent-bucket": ["*"]}) as handler:
         with pytest.raises(ObservationError, match="NoSuchBucket"):
             await handler.observe(HERE)
@@ -224,14 +218,14 @@ async def problems_of(bucket: Bucket, fence: str, **options: object) -> list[str
     return list(await asyncio.to_thread(handler.check))
 
 
-async def test_check_finds_nothing_where_nothing_is_wrong(plain: Bucket, versioned: Bucket) -> None:
+async def test_check_passes_valid_configuration(plain: Bucket, versioned: Bucket) -> None:
     assert await problems_of(plain, "etag") == []
     assert await problems_of(plain, "none", buckets={plain.name: ["tmp/", "in/"]}) == []
     assert await problems_of(versioned, "version") == []
     assert await plain.keys() == set()
 
 
-async def test_check_reports_what_is_wrong(plain: Bucket, closed_port) -> None:
+async def test_check_reports_misconfiguration(plain: Bucket, closed_port) -> None:
     (problem,) = await problems_of(plain, "version")
     assert "does not keep versions" in problem
     (problem,) = await problems_of(plain, "etag", buckets={"absent-bucket": ["*"]})

@@ -55,14 +55,14 @@ def documented_rule():
     return json.loads(rule)
 
 
-async def test_the_rule_for_unfinished_uploads_is_taken(plain):
+async def test_store_accepts_documented_lifecycle_rule(plain):
     await plain.client.put_bucket_lifecycle_configuration(Bucket=plain.name, LifecycleConfiguration=documented_rule())
     (stored,) = (await plain.client.get_bucket_lifecycle_configuration(Bucket=plain.name))["Rules"]
     assert stored["AbortIncompleteMultipartUpload"] == {"DaysAfterInitiation": 1}
 
 
 @pytest.mark.long
-async def test_i14_minio_aborts_a_stranded_upload_and_leaves_the_kept_object(tmp_path):
+async def test_i14_minio_upload_expiry_spares_kept_object(tmp_path):
     (variable,) = re.findall(r"MINIO_\w+", PAGE.read_text())
     with MinioServer(tmp_path / "minio", **{variable: "5s"}, MINIO_API_STALE_UPLOADS_CLEANUP_INTERVAL="1s") as server:
         async with bucket_of(server, versioned=True) as bucket:

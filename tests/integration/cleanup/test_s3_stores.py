@@ -51,7 +51,7 @@ async def assert_disabled(bucket, fence, reason, **options):
 
 
 @pytest.mark.parametrize("fence", ["etag", "version"])
-async def test_i5_google_does_not_pass_for_a_store_that_fences_as_amazon_does(fence):
+async def test_i5_google_store_disables_amazon_fences(fence):
     google = Google("tmp/42")
     async with google.served() as bucket, bucket.handler(fence) as handler:
         await asyncio.gather(attempt(handler), return_exceptions=True)
@@ -59,7 +59,7 @@ async def test_i5_google_does_not_pass_for_a_store_that_fences_as_amazon_does(fe
         await assert_disabled(bucket, fence, 'fence = "gcs"')
 
 
-async def test_i5_a_generation_spares_the_same_bytes_written_just_before_the_deletion():
+async def test_i5_gcs_fence_spares_identical_rewrite():
     google = Google("tmp/42", "tmp/job/ü +1", "tmp/job/2")
     google.intercept = lambda request: google.write("tmp/42") if request.method == "DELETE" else None
     async with google.served() as bucket, bucket.handler("gcs") as handler:
@@ -72,12 +72,12 @@ async def test_i5_a_generation_spares_the_same_bytes_written_just_before_the_del
     assert set(google.objects) == {"tmp/42"}
 
 
-async def test_i5_a_store_without_generations_is_not_fenced_by_them():
+async def test_i5_gcs_fence_requires_generations():
     async with Amazon("tmp/42").served() as bucket:
         await assert_disabled(bucket, "gcs", "without a generation")
 
 
-async def test_i4_a_list_of_objects_is_not_taken_for_an_empty_list_of_versions():
+async def test_i4_object_listing_is_no_version_listing():
     async with crooked_store(None) as (url, _), Bucket(None, url, "bucket").handler("version") as handler:
         with pytest.raises(ObservationError, match="version ids"):
             await handler.observe(HERE)
@@ -86,7 +86,7 @@ async def test_i4_a_list_of_objects_is_not_taken_for_an_empty_list_of_versions()
 @pytest.mark.parametrize(
     ("vendor", "options"), [(Amazon, {}), (Ceph, {"probe_object": True}), (AmazonWithPolicy, {"probe_object": True})]
 )
-async def test_a_store_that_heeds_conditions_is_served_and_the_probe_leaves_nothing(vendor, options):
+async def test_etag_fence_works_where_if_match_is_honored(vendor, options):
     store = vendor("tmp/42")
     async with store.served() as bucket, bucket.handler("etag", **options) as handler:
         await handler.probe()
@@ -94,12 +94,12 @@ async def test_a_store_that_heeds_conditions_is_served_and_the_probe_leaves_noth
     assert (store.objects, store.markers) == ({}, set())
 
 
-async def test_a_policy_that_enforces_conditions_needs_the_probe_object():
+async def test_conditional_policy_needs_probe_object():
     async with AmazonWithPolicy("tmp/42").served() as bucket:
         await assert_disabled(bucket, "etag", "probe_object = true")
 
 
-async def test_i5_a_policy_that_asks_for_a_condition_does_not_prove_that_it_is_compared():
+async def test_i5_probe_detects_required_but_ignored_etag():
     store = AmazonWithPolicy("tmp/42")
     store.matches = lambda _key, _request: True
     async with store.served() as bucket, bucket.handler("etag", probe_object=True) as handler:
@@ -107,7 +107,7 @@ async def test_i5_a_policy_that_asks_for_a_condition_does_not_prove_that_it_is_c
     assert set(store.objects) == {"tmp/42"}
 
 
-async def test_a_probe_object_whose_version_may_not_be_deleted_is_deleted_by_its_etag():
+async def test_probe_object_delete_falls_back_to_etag():
     store = AmazonWithPolicy()
 
     def write_version(request):
@@ -122,7 +122,7 @@ async def test_a_probe_object_whose_version_may_not_be_deleted_is_deleted_by_its
     assert store.objects == {}
 
 
-async def test_i5_minio_ignores_conditions_and_is_not_fenced_by_etag(minio):
+async def test_i5_minio_disables_etag_fence(minio):
     await assert_disabled(minio, "etag", "probe_object = true")
     async with minio.handler("etag", probe_object=True) as handler:
         with pytest.raises(ValueError, match="does not heed If-Match"):
@@ -140,7 +140,7 @@ async def test_one_missing_bucket_does_not_disable_the_others(minio):
 # -- what an attempt comes to -----------------------------------------------------------------------------------
 
 
-async def test_uploads_below_a_prefix_are_aborted_where_a_store_lists_them_by_exact_key(minio):
+async def test_prefix_cleanup_aborts_uploads_on_minio(minio):
     other = await minio.begin_upload("tmp/job-2/1")
     for key in JOB[:3]:
         await minio.begin_upload(key)
@@ -151,7 +151,7 @@ async def test_uploads_below_a_prefix_are_aborted_where_a_store_lists_them_by_ex
 
 
 @pytest.mark.parametrize("fence", ["version", "etag", "none"])
-async def test_what_never_existed_is_already_gone_even_under_a_deletion_marker(versioned, fence):
+async def test_absent_or_marker_only_key_is_already_gone(versioned, fence):
     await versioned.write("tmp/421")
     await versioned.client.delete_object(Bucket=versioned.name, Key="tmp/7")
     async with versioned.handler(fence) as handler:
@@ -160,7 +160,7 @@ async def test_what_never_existed_is_already_gone_even_under_a_deletion_marker(v
 
 
 @pytest.mark.parametrize("lock", ["legal hold", "retention"])
-async def test_a_locked_object_counts_against_its_target_and_the_rest_of_the_prefix_goes(minio, lock):
+async def test_locked_object_does_not_block_rest_of_prefix(minio, lock):
     locks = {
         "legal hold": {"ObjectLockLegalHoldStatus": "ON"},
         "retention": {"ObjectLockMode": "COMPLIANCE", "ObjectLockRetainUntilDate": datetime.now(UTC) + timedelta(1)},
@@ -192,7 +192,7 @@ async def test_versions_and_markers_go_in_batches(store, minio, versioned, monke
 
 
 @pytest.mark.parametrize(("store", "fence"), [("minio", "version"), ("versioned", "version"), ("plain", "etag")])
-async def test_i5_a_batch_spares_what_is_written_just_before_it(store, fence, minio, versioned, plain, monkeypatch):
+async def test_i5_batch_spares_concurrent_write(store, fence, minio, versioned, plain, monkeypatch):
     bucket, delete_batch = {"minio": minio, "versioned": versioned, "plain": plain}[store], Store.delete_batch
 
     async def overtaken(*arguments):
@@ -218,7 +218,7 @@ async def test_no_older_version_shows_between_two_attempts(minio, objects_max):
         assert await attempt(handler) == CleanupResult.done()
 
 
-async def test_each_refusal_of_a_deletion_has_its_meaning():
+async def test_each_delete_error_maps_to_verdict():
     hour = {"Retry-After": "3600"}
     meanings = [
         (error(403, "AccessDenied"), (Verdict.FAILED, True, None)),
@@ -238,7 +238,7 @@ async def test_each_refusal_of_a_deletion_has_its_meaning():
 
 
 @pytest.mark.parametrize(("denied", "of_target"), [("tmp/42", True), ("", False)])
-async def test_a_denied_list_counts_against_the_target_only_where_others_are_allowed(denied, of_target):
+async def test_denied_listing_blames_target_if_others_work(denied, of_target):
     store = Amazon("tmp/42")
     store.intercept = lambda request: error(403, "AccessDenied") if denied in request.query["prefix"] else None
     async with store.served() as bucket, bucket.handler("none") as handler:
@@ -247,7 +247,7 @@ async def test_a_denied_list_counts_against_the_target_only_where_others_are_all
     assert caught.value.of_target is of_target
 
 
-async def test_a_store_that_says_slow_down_is_left_alone_for_as_long_as_it_asks():
+async def test_slow_down_postpones_by_retry_after():
     store = Amazon(*JOB)
     async with store.served() as bucket, bucket.handler("none") as handler:
         store.intercept = lambda request: error(503, "SlowDown") if request.method == "DELETE" else None
@@ -259,7 +259,7 @@ async def test_a_store_that_says_slow_down_is_left_alone_for_as_long_as_it_asks(
     assert caught.value.again_in_s == 90
 
 
-async def test_an_attempt_reports_its_progress_before_its_time_is_over():
+async def test_attempt_reports_progress_before_deadline():
     store = Amazon(*JOB, *(f"{key}b" for key in JOB))
 
     def remaining_s():
@@ -271,7 +271,7 @@ async def test_an_attempt_reports_its_progress_before_its_time_is_over():
     assert remaining_s() > 0
 
 
-async def test_deletions_that_change_nothing_do_not_go_on_for_ever():
+async def test_deletes_without_progress_fail():
     store = Amazon(*JOB)
     store.intercept = lambda request: web.Response(status=204) if request.method == "DELETE" else None
     async with store.served() as bucket, bucket.handler("none", objects_max=2) as handler:
@@ -281,7 +281,7 @@ async def test_deletions_that_change_nothing_do_not_go_on_for_ever():
 # -- the machine's credentials ----------------------------------------------------------------------------------
 
 
-async def test_credentials_that_appear_or_change_after_the_start_are_used(minio, tmp_path, monkeypatch):
+async def test_credentials_are_reloaded_after_start(minio, tmp_path, monkeypatch):
     for name in [each for each in os.environ if each.startswith("AWS_")]:
         monkeypatch.delenv(name)
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")

@@ -5,7 +5,7 @@ from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.databases import Database
 
 
-async def test_a_row_that_breaks_a_constraint_is_shown_nowhere(database: Database) -> None:
+async def test_constraint_error_hides_row_values(database: Database) -> None:
     await database.write(42, 50, "hush")
     blank = "UPDATE {schema}.uploads SET fencing_token = NULL WHERE id = :id AND fencing_token < :fencing_token"
     async with database.handler(database.statement(blank)) as handler:

@@ -22,7 +22,7 @@ from tests.integration.cleanup.held_wire import HeldWire
 PARTS = "DELETE FROM {schema}.parts WHERE upload = :id"
 
 
-async def test_a_row_is_deleted_and_its_neighbours_are_not(database: Database) -> None:
+async def test_only_named_row_is_deleted(database: Database) -> None:
     await database.write(42, 50)
     await database.write(43, 51)
     async with database.handler(database.statement(FENCED)) as handler:
@@ -32,7 +32,7 @@ async def test_a_row_is_deleted_and_its_neighbours_are_not(database: Database) -
         assert await attempt(handler) == CleanupResult.already_gone()
 
 
-async def test_what_is_observed_distinguishes_a_recreated_row(database: Database) -> None:
+async def test_observe_distinguishes_recreated_row(database: Database) -> None:
     async with database.handler(database.statement(BARE, observe=OBSERVE)) as handler:
         assert await handler.observe(HERE) == ABSENT
         await database.write(42, 50)
@@ -60,9 +60,7 @@ async def test_several_steps_are_one_transaction(database: Database) -> None:
 
 
 @pytest.mark.parametrize(("rows_min", "rows_max"), [(0, 1), (3, 9)])
-async def test_more_or_fewer_rows_than_the_operator_allows_are_rolled_back_permanently(
-    database: Database, rows_min: int, rows_max: int
-) -> None:
+async def test_row_count_out_of_bounds_fails_permanently(database: Database, rows_min: int, rows_max: int) -> None:
     await database.write(42, 50, "a")
     await database.write(43, 50, "a")
     step = {
@@ -77,7 +75,7 @@ async def test_more_or_fewer_rows_than_the_operator_allows_are_rolled_back_perma
     assert len(await database.rows()) == 2
 
 
-async def test_rows_that_a_token_protects_are_not_taken_for_gone(database: Database) -> None:
+async def test_fenced_row_is_not_already_gone(database: Database) -> None:
     await database.write(42, 100)
     async with database.handler(database.statement(FENCED, observe=OBSERVE)) as handler:
         result = await attempt(handler, token=100)
@@ -87,7 +85,7 @@ async def test_rows_that_a_token_protects_are_not_taken_for_gone(database: Datab
         assert await attempt(handler, token=101) == CleanupResult.done()
 
 
-async def test_i1_a_row_that_changed_since_it_was_observed_is_left_alone(database: Database) -> None:
+async def test_i1_row_changed_since_observe_is_spared(database: Database) -> None:
     async with database.handler(database.statement(BARE, observe=OBSERVE)) as handler:
         call = call_of(handler, HERE, identity=await handler.observe(HERE))
         await database.write(42, 50)
@@ -112,7 +110,7 @@ async def test_i1_a_row_that_changed_since_it_was_observed_is_left_alone(databas
         ("timestamp", "timestamptz", "'2030-02-28 12:00:00.5+00'", "2030-02-28T14:00:00.5+02:00"),
     ],
 )
-async def test_each_kind_is_bound_to_the_types_that_fit_it(
+async def test_parameter_kinds_bind_to_column_types(
     database: Database, kind: str, column: str, stored: str, given: str
 ) -> None:
     await database.execute(f"CREATE TABLE kept (value {column}, token bigint)")
@@ -134,7 +132,7 @@ async def test_enums_arrays_and_slices_can_be_compared(database):
     assert [row["n"] for row in await database.execute("SELECT n FROM mails")] == [1, 1]
 
 
-async def test_the_facts_of_the_claim_can_be_bound(database: Database) -> None:
+async def test_claim_fields_can_be_bound(database: Database) -> None:
     await database.execute("CREATE TABLE notes (key uuid, token bigint, resource text, namespace text, cluster text)")
     noted = (
         ":idempotency_key, :fencing_token, CAST(:resource AS text), CAST(:namespace AS text), CAST(:cluster AS text)"
@@ -170,7 +168,7 @@ async def test_i1_a_value_is_never_read_as_sql(database: Database, value: str) -
     assert await database.rows() == {42: 50}
 
 
-async def test_a_value_that_does_not_fit_its_column_is_a_dead_letter(database: Database) -> None:
+async def test_out_of_range_value_fails_permanently(database: Database) -> None:
     await database.execute("CREATE TABLE small (value int2, token bigint)")
     step = {"sql": f"DELETE FROM {database.schema}.small WHERE value = :value AND token < :fencing_token"}
     async with database.handler({"parameters": {"value": "integer"}, "steps": [step]}) as handler:
@@ -179,7 +177,7 @@ async def test_a_value_that_does_not_fit_its_column_is_a_dead_letter(database: D
     assert "70000" in result.error
 
 
-async def test_i8_nothing_is_changed_when_the_attempt_may_not_proceed(database: Database) -> None:
+async def test_i8_no_commit_after_leadership_loss(database: Database) -> None:
     await database.write(42, 50)
     async with database.handler(database.statement(FENCED)) as handler:
         for allowed in (0, 1):  # the second time it may run its step, and not commit
@@ -190,7 +188,7 @@ async def test_i8_nothing_is_changed_when_the_attempt_may_not_proceed(database: 
             assert await database.rows() == {42: 50}
 
 
-async def test_i8_a_cancelled_attempt_is_rolled_back_and_its_connection_not_used_again(database: Database) -> None:
+async def test_i8_attempt_succeeds_after_cancelled_one(database: Database) -> None:
     await database.write(42, 50)
     wire = HeldWire("127.0.0.1", database.server.port)
     statement = database.statement(FENCED)
@@ -206,7 +204,7 @@ async def test_i8_a_cancelled_attempt_is_rolled_back_and_its_connection_not_used
     assert await database.rows() == {}
 
 
-async def test_another_transactions_lock_is_waited_for_as_long_as_the_operator_says(database: Database) -> None:
+async def test_lock_wait_ends_at_lock_timeout(database: Database) -> None:
     await database.write(42, 50)
     async with database.handler(database.statement(FENCED), lock_timeout="50ms") as handler:
         await database.execute("BEGIN")
@@ -228,7 +226,7 @@ async def test_a_statement_ends_after_the_configured_timeout(database: Database)
     assert (result.verdict, result.retryable) == (Verdict.FAILED, True)
 
 
-async def test_a_database_that_is_down_fails_the_attempt_and_keeps_no_node_from_starting(database, closed_port) -> None:
+async def test_unreachable_database_is_retryable_failure(database, closed_port) -> None:
     async with database.handler(database.statement(FENCED, observe=OBSERVE), closed_port) as handler:
         with pytest.raises(ObservationError) as caught:
             await handler.observe(HERE)
@@ -237,7 +235,7 @@ async def test_a_database_that_is_down_fails_the_attempt_and_keeps_no_node_from_
         assert (result.verdict, result.retryable) == (Verdict.FAILED, True)
 
 
-async def test_a_password_may_change_and_is_shown_nowhere(database: Database, tmp_path: Path) -> None:
+async def test_password_is_reloaded_and_never_shown(database: Database, tmp_path: Path) -> None:
     kept = tmp_path / "password"
     kept.write_text("hush-wrong")
     async with database.handler(database.statement(FENCED), password_file=str(kept)) as handler:
@@ -250,7 +248,7 @@ async def test_a_password_may_change_and_is_shown_nowhere(database: Database, tm
         assert "hush-wrong" not in repr(handler)
 
 
-async def test_more_attempts_than_connections_wait_for_each_other(database: Database) -> None:
+async def test_attempts_queue_for_connections(database: Database) -> None:
     for number in range(20):
         await database.write(number, 50)
     async with database.handler(database.statement(FENCED), connections_max=2) as handler:
@@ -259,7 +257,7 @@ async def test_more_attempts_than_connections_wait_for_each_other(database: Data
     assert await database.rows() == {}
 
 
-async def test_what_observe_finds_is_bounded(database: Database, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_observed_row_count_is_bounded(database: Database, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sql_handler, "OBSERVED_ROWS_MAX", 2)
     many = "SELECT generate_series(1, 1000000000) WHERE 0 < CAST(:id AS bigint)"
     async with database.handler(database.statement(BARE, observe=many)) as handler:
@@ -268,7 +266,7 @@ async def test_what_observe_finds_is_bounded(database: Database, monkeypatch: py
         assert not caught.value.retryable
 
 
-async def test_i1_observing_changes_nothing_whatever_it_calls(database: Database) -> None:
+async def test_i1_observe_runs_read_only(database: Database) -> None:
     await database.write(42, 50)
     schema = database.schema
     await database.execute(
@@ -289,7 +287,7 @@ async def test_i1_observing_changes_nothing_whatever_it_calls(database: Database
         "WITH gone AS ({}) DELETE FROM {{schema}}.parts WHERE upload = :id",
     ],
 )
-async def test_i1_rows_max_bounds_what_a_with_deletes(database, step):
+async def test_i1_rows_max_bounds_deletes_in_cte(database, step):
     await database.execute("INSERT INTO uploads SELECT generate_series(42, 91), 50")
     wide = step.format(FENCED.replace("id = :id", "id >= :id"))
     async with database.handler(database.statement(wide)) as handler:
@@ -302,7 +300,7 @@ async def test_i1_rows_max_bounds_what_a_with_deletes(database, step):
 
 
 @pytest.mark.parametrize("observe", ["", OBSERVE])
-async def test_i13_a_step_that_keeps_a_record_is_no_deletion(database, observe):
+async def test_i13_audit_insert_does_not_count_as_deletion(database, observe):
     await database.execute("CREATE TABLE audit (token bigint)")
     record = "INSERT INTO {schema}.audit VALUES (:fencing_token)"
     async with database.handler(database.statement(FENCED, record, observe=observe)) as handler:
@@ -314,7 +312,7 @@ async def on_delete(database, body):
     await database.execute("CREATE TRIGGER act BEFORE DELETE ON uploads FOR EACH ROW EXECUTE FUNCTION act()")
 
 
-async def test_i13_a_row_that_a_trigger_marks_as_deleted_was_not_already_gone(database):
+async def test_i13_soft_delete_by_trigger_counts_as_done(database):
     await database.write(42, 50)
     await on_delete(database, f"UPDATE {database.schema}.uploads SET owner = 'gone' WHERE id = OLD.id; RETURN NULL")
     async with database.handler(database.statement(FENCED, observe=f"{OBSERVE} AND owner = ''")) as handler:
@@ -322,7 +320,7 @@ async def test_i13_a_row_that_a_trigger_marks_as_deleted_was_not_already_gone(da
 
 
 @pytest.mark.parametrize("obstacle", ["foreign key", "row lock", "RETURN NULL", "RAISE 'legal hold'", "table lock"])
-async def test_what_keeps_one_row_counts_against_that_row_alone(database, obstacle):
+async def test_row_level_failure_blames_only_its_target(database, obstacle):
     await database.write(42, 50)
     if obstacle == "foreign key":
         await database.execute("INSERT INTO parts VALUES (42, 1)")
@@ -337,7 +335,7 @@ async def test_what_keeps_one_row_counts_against_that_row_alone(database, obstac
     assert (result.verdict, result.retryable, result.of_target) == (Verdict.FAILED, True, obstacle != "table lock")
 
 
-async def test_cleanups_that_update_one_quota_row_need_one_attempt_each(database):
+async def test_contended_quota_row_needs_no_second_attempt(database):
     await database.execute("INSERT INTO uploads SELECT generate_series(1, 64), 50")
     await database.execute("CREATE TABLE quota AS SELECT 64 AS used")
     step = f"WITH gone AS ({FENCED} RETURNING 1) UPDATE {{schema}}.quota SET used = used - 1 FROM gone"
@@ -347,7 +345,7 @@ async def test_cleanups_that_update_one_quota_row_need_one_attempt_each(database
     assert (await database.rows(), await database.execute("SELECT used FROM quota")) == ({}, [(0,)])
 
 
-async def test_a_deadlock_is_repeated_within_the_attempt_while_there_is_time(database):
+async def test_deadlock_is_retried_within_attempt(database):
     await database.write(42, 50)
     await database.execute("CREATE SEQUENCE tries")
     fail = f"IF nextval('{database.schema}.tries') < 4 THEN RAISE deadlock_detected; END IF; RETURN OLD"
@@ -359,7 +357,7 @@ async def test_a_deadlock_is_repeated_within_the_attempt_while_there_is_time(dat
 
 
 @pytest.mark.parametrize("observe", ["", OBSERVE])
-async def test_unless_puts_a_cleanup_off_before_the_claim_and_after_it(database, observe):
+async def test_unless_postpones_before_and_after_claim(database, observe):
     await database.write(42, 50)
     await database.execute("CREATE TABLE invoices (no int, upload bigint)")
     unless = "SELECT 'invoice ' || no || ' is unpaid' FROM {schema}.invoices WHERE upload = :id"
@@ -386,11 +384,11 @@ async def test_unless_puts_a_cleanup_off_before_the_claim_and_after_it(database,
 # -- config check -----------------------------------------------------------------------------------------------
 
 
-async def test_check_finds_nothing_where_nothing_is_wrong(database: Database) -> None:
+async def test_check_passes_valid_configuration(database: Database) -> None:
     assert await problems_of(database, database.statement(FENCED), database.statement(BARE, observe=OBSERVE)) == []
 
 
-async def test_check_has_the_server_read_every_statement(database: Database) -> None:
+async def test_check_validates_every_statement_on_server(database: Database) -> None:
     char = "DELETE FROM {schema}.chars WHERE value = :value AND token < :fencing_token"
     await database.execute("CREATE TABLE chars (value char(3), token int)")
     problems = await problems_of(
@@ -414,13 +412,13 @@ async def test_check_has_the_server_read_every_statement(database: Database) -> 
     assert len(problems) == 6
 
 
-async def test_check_reports_what_the_account_may_not_do(database: Database, tmp_path: Path) -> None:
+async def test_check_reports_missing_privilege(database: Database, tmp_path: Path) -> None:
     async with account(database, tmp_path) as options:
         (problem,) = await problems_of(database, database.statement(FENCED), **options)
         assert "permission denied for table uploads" in problem
 
 
-async def test_i4_rows_that_a_policy_hides_are_not_taken_for_gone(database: Database, tmp_path: Path) -> None:
+async def test_i4_rows_hidden_by_policy_are_not_gone(database: Database, tmp_path: Path) -> None:
     await database.write(42, 50)
     await database.execute("ALTER TABLE uploads ENABLE ROW LEVEL SECURITY")
     async with account(database, tmp_path) as options:
@@ -436,7 +434,7 @@ async def test_i4_rows_that_a_policy_hides_are_not_taken_for_gone(database: Data
     assert await database.rows() == {42: 50}
 
 
-async def test_check_reports_when_the_database_cannot_be_reached(database, tmp_path, closed_port) -> None:
+async def test_check_reports_unreachable_database(database, tmp_path, closed_port) -> None:
     assert len(await problems_of(database, database.statement(FENCED), dsn=database.dsn(closed_port))) == 1
     (problem,) = await problems_of(database, database.statement(FENCED), password_file=str(tmp_path / "none"))
     assert "cannot be read" in problem

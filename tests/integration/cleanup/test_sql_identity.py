@@ -24,7 +24,7 @@ VALUES = [
 
 
 @pytest.mark.parametrize(("type_", "first", "second"), VALUES, ids=[each[0] for each in VALUES])
-async def test_i5_a_value_has_changed_exactly_when_it_differs(database, type_, first, second):
+async def test_i5_observe_detects_exactly_changed_values(database, type_, first, second):
     await database.execute(f"ALTER TABLE uploads ADD value {type_}")
     await database.execute(f"INSERT INTO uploads VALUES (42, 50, '', {first})")
     statement = database.statement(BARE, observe="SELECT value FROM {schema}.uploads WHERE id = :id")
@@ -53,7 +53,7 @@ async def test_any_query_can_observe(database, observe):
         assert await attempt(handler) == CleanupResult.already_gone()
 
 
-async def test_the_identity_in_an_older_leaders_claim_is_never_compared(database):
+async def test_identity_in_old_leaders_claim_is_ignored(database):
     await database.write(42, 50)
     handler = database.made_handler(statements={"upload": database.statement(BARE, observe=OBSERVE)})
     driver = MachineDriver().begin()

@@ -45,7 +45,7 @@ async def test_i1_unless_sees_the_rows_of_a_rewritten_table(database, migration)
     assert (result.verdict, await database.rows()) == (Verdict.ACCEPTED, {42: 50})
 
 
-async def test_i14_keep_if_sees_a_rewritten_table_through_a_function(database):
+async def test_i14_keep_if_function_sees_rewritten_table(database):
     body = f"BEGIN RETURN EXISTS (SELECT FROM {database.schema}.invoices WHERE upload = $1); END"
     await database.execute(f"CREATE FUNCTION billed(bigint) RETURNS bool LANGUAGE plpgsql AS '{body}'")
     statement = database.statement(FENCED, keep_if="SELECT WHERE {schema}.billed(:id)")
@@ -57,7 +57,7 @@ async def test_i14_keep_if_sees_a_rewritten_table_through_a_function(database):
 
 
 @pytest.mark.parametrize(("option", "answer"), [("unless", NotYet), ("keep_if", Keep)])
-async def test_i1_conditions_see_a_rewritten_table_before_the_claim(database, option, answer):
+async def test_i1_observe_conditions_see_rewritten_table(database, option, answer):
     async with database.handler(database.statement(FENCED, **{option: INVOICE}), lock_timeout="10s") as handler:
         with pytest.raises(answer):
             await during(database, ALTER.format("invoices"), handler.observe(HERE))

@@ -54,9 +54,7 @@ async def cleaned(database: Database, tls: str) -> CleanupResult:
         return await handler.clean(call_of(handler, {"id": "42"}, identity=await handler.observe({"id": "42"})))
 
 
-async def test_a_database_is_verified_by_the_authority_that_is_named(
-    server_with_tls: EmbeddedPostgres, folder: Path
-) -> None:
+async def test_database_is_verified_by_named_authority(server_with_tls: EmbeddedPostgres, folder: Path) -> None:
     async with Database(server_with_tls, "tls").made() as database:
         await database.write(42, 50)
         named = f"sslmode=verify-full&sslrootcert={folder}/certificates"
@@ -67,7 +65,7 @@ async def test_a_database_is_verified_by_the_authority_that_is_named(
         assert await cleaned(database, f"{named}/ca.pem") == CleanupResult.done()
 
 
-async def test_a_database_without_tls_is_not_spoken_to_where_tls_is_asked_for(database: Database) -> None:
+async def test_sslmode_require_refuses_plaintext_database(database: Database) -> None:
     await database.write(42, 50)
     result = await cleaned(database, "sslmode=require")
     assert (result.verdict, result.retryable) == (Verdict.FAILED, True)
@@ -75,7 +73,7 @@ async def test_a_database_without_tls_is_not_spoken_to_where_tls_is_asked_for(da
     assert await database.rows() == {42: 50}
 
 
-async def test_an_object_store_is_verified_by_the_named_authority_or_else_the_systems(options, monkeypatch):
+async def test_s3_is_verified_by_named_or_system_authority(options, monkeypatch):
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     context.load_cert_chain(options["ssl_cert_file"], options["ssl_key_file"])
     folder = Path(options["ssl_cert_file"]).parent

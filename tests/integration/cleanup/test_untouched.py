@@ -91,7 +91,7 @@ async def test_i1_a_call_that_was_sent_may_have_deleted():
         ("tmp/job/", 500, "Error", False),
     ],
 )
-async def test_objects_are_untouched_if_the_store_refused_every_deletion(refused, status, code, untouched):
+async def test_objects_are_untouched_if_all_deletes_refused(refused, status, code, untouched):
     amazon = Amazon("tmp/job/1", "tmp/job/2")
     amazon.intercept = lambda asked: error(status, code) if asked.method == "DELETE" and refused in asked.path else None
     async with amazon.served() as bucket, bucket.handler("none") as handler:

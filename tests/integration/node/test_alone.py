@@ -64,7 +64,7 @@ def set_namespace(channel: aio.Channel, timeout_s: float | None, request_id: str
     return namespace_pb2_grpc.NamespaceServiceStub(channel).Set(request, timeout=timeout_s)
 
 
-async def test_a_node_without_a_leader_says_so_within_the_timeout(alone):
+async def test_no_leader_is_reported_within_timeout(alone):
     async def check(ask, timeout_s, request_id):
         took_s = 60
         while took_s >= (timeout_s or DEFAULT_TIMEOUT_S):  # this process may have been stalled
@@ -83,7 +83,7 @@ async def test_a_node_without_a_leader_says_so_within_the_timeout(alone):
         await check(acquire, 0.1, "")
 
 
-async def test_a_node_that_never_heard_of_its_cluster_does_not_say_that_it_is_empty(alone: aio.Channel) -> None:
+async def test_stale_read_fails_before_first_leader(alone: aio.Channel) -> None:
     request = lease_pb2.ListLeasesRequest(consistency=header_pb2.READ_CONSISTENCY_STALE)
     told = await refusal(lease_pb2_grpc.LeaseServiceStub(alone).ListLeases(request))
     assert told.reason == "NO_LEADER"

@@ -40,7 +40,7 @@ async def orphan(node: ServerNode, name: str, handler: str) -> None:
     await node.core.queue.submit((acquire, release), timeout_s=5)
 
 
-async def test_a_handler_that_the_leader_does_not_have_is_reported_and_its_cleanups_use_up_no_attempt(
+async def test_unknown_handler_is_reported_without_attempts(
     place: Place,
 ) -> None:
     async with running(place, bootstrap=True) as node:
@@ -60,7 +60,7 @@ async def test_a_handler_that_the_leader_does_not_have_is_reported_and_its_clean
     assert place.died == []
 
 
-async def test_the_breaker_of_a_handler_whose_service_is_down_opens_and_an_operator_closes_it(tmp_path, request):
+async def test_breaker_opens_on_outage_and_closes_on_request(tmp_path, request):
     down = socket.socket()
     request.addfinalizer(down.close)
     down.bind(("127.0.0.1", 0))

@@ -97,7 +97,7 @@ def forget_a_lease_in_time(node: ServerNode, lease_id: str) -> None:
 
 
 @pytest.mark.parametrize("who", ["leader", pytest.param("follower", marks=pytest.mark.long)])
-async def test_i1_i3_a_node_that_would_clean_what_is_in_use_is_stopped_and_ended(trio: Trio, who: str) -> None:
+async def test_i1_i3_diverged_node_exits_before_deleting(trio: Trio, who: str) -> None:
     async with garbagetruck.connect(trio.endpoints, timeout=30) as truck:
         await trio.load_until(truck, lambda: all(n.core.digests.agreed_index for n in followers(trio)))
         assert trio.died() == {}

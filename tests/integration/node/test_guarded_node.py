@@ -19,7 +19,7 @@ from tests.support.one_node import prepared, running
 from tests.support.waiting import eventually
 
 
-async def test_a_node_that_is_short_of_memory_refuses_only_what_begins_something(tmp_path):
+async def test_low_memory_refuses_acquire_but_not_renewal(tmp_path):
     place = prepared(tmp_path)
     place.memory = Process()
     async with running(place, bootstrap=True) as node, garbagetruck.connect(place.api, timeout=30) as truck:
@@ -37,7 +37,7 @@ async def test_a_node_that_is_short_of_memory_refuses_only_what_begins_something
         await truck.acquire("b", holder="tests", ttl=600)
 
 
-async def test_i12_time_stands_still_until_an_expired_api_certificate_is_renewed(tmp_path):
+async def test_i12_expired_api_certificate_stops_time(tmp_path):
     place, folder, grants, now = prepared(tmp_path), tmp_path / "tls", tmp_path / "grants.toml", dt.datetime.now(dt.UTC)
     grants.write_text(f'[me]\nrole = "admin"\nnamespaces = ["*"]\nproofs = ["{issuing.client_proof("me")}"]')
     issuing.ensure_local(folder, ["me"])
@@ -63,7 +63,7 @@ async def snapshot(*arguments, **environ):
     return await asyncio.to_thread(CliRunner(env=environ).invoke, app, ["snapshot", *map(str, arguments)])
 
 
-async def test_i9_a_cluster_without_a_storage_is_restored_from_a_saved_file(tmp_path):
+async def test_i9_cluster_is_restored_from_saved_file(tmp_path):
     old, new, file = prepared(tmp_path / "old"), prepared(tmp_path / "new"), tmp_path / "backup.snap"
     async with running(old, bootstrap=True) as node, garbagetruck.connect(old.api, timeout=30) as truck:
         await node.become_ready()

@@ -80,7 +80,7 @@ WAYS = [(token("worker"), line) for line in ("lease list", "lease list -A", *NAM
     [pytest.param(*each, marks=[] if each is WAYS[0] else pytest.mark.long) for each in WAYS],
     ids=[f"{'rotated' if content else 'empty'}: {line}" for content, line in WAYS],
 )
-async def test_i12_each_way_to_stay_alive_keeps_the_file_when_it_is_refused(site, tmp_path, monkeypatch, content, line):
+async def test_i12_refused_renewal_protects_file(site, tmp_path, monkeypatch, content, line):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "token").write_text(content)
     (tmp_path / "a.jsonl").write_text('{"resource": "a", "cleanup": "file:path=a"}')
@@ -98,7 +98,7 @@ async def test_i12_each_way_to_stay_alive_keeps_the_file_when_it_is_refused(site
         await site.until_deleted("crashed")
 
 
-async def test_i12_who_could_not_connect_while_the_certificate_was_expired_keeps_its_file(site):
+async def test_i12_certificate_expiry_protects_holders_file(site):
     now = dt.datetime.now(dt.UTC)
     async with site.running():
         await site.lease(site.root, "gave-up", renewed=True)
@@ -116,7 +116,7 @@ async def test_i12_who_could_not_connect_while_the_certificate_was_expired_keeps
 
 @pytest.mark.parametrize("how", ["running", "stopped", "replaced while stopped"])
 @pytest.mark.long
-async def test_i12_a_removed_authority_holds_the_files_of_its_clients(site, tmp_path, how):
+async def test_i12_removed_authority_protects_clients_files(site, tmp_path, how):
     authorities, other = site.tls / "api-ca.pem", tmp_path / "other"
     issuing.ensure_local(other)
     old, new = authorities.read_bytes(), (other / "api-ca.pem").read_bytes()

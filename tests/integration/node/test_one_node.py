@@ -26,7 +26,7 @@ def snapshots_of(place: Place) -> list[Path]:
     return sorted((place.folder / "n1" / "raft" / "snapshots").glob("*.snap"))
 
 
-async def test_a_node_creates_its_cluster_and_serves_the_main_job(place: Place) -> None:
+async def test_single_node_bootstraps_and_cleans_up(place: Place) -> None:
     async with running(place, bootstrap=True) as node:
         await node.become_ready()
         assert not node.health.reasons_not_ready()
@@ -62,7 +62,7 @@ async def test_a_drain_waits_for_the_address_book(place, monkeypatch):
         assert [each.id for each in AddressBook(place.folder / "n1").load().places] == ["n1"]
 
 
-async def test_a_drained_node_refuses_and_its_state_is_back_after_a_restart(place: Place) -> None:
+async def test_drained_node_refuses_calls_and_keeps_state(place: Place) -> None:
     async with running(place, bootstrap=True) as node:
         await node.become_ready()
         async with garbagetruck.connect(place.api, timeout=30) as truck:
@@ -81,7 +81,7 @@ async def test_a_drained_node_refuses_and_its_state_is_back_after_a_restart(plac
     assert place.died == []
 
 
-async def test_a_node_comes_back_from_its_snapshot_and_the_log_behind_it(place: Place) -> None:
+async def test_restart_recovers_from_snapshot_and_log(place: Place) -> None:
     async with running(place, bootstrap=True, snapshot_entries=100) as node:
         await node.become_ready()
         async with garbagetruck.connect(place.api, timeout=30) as truck:
@@ -103,7 +103,7 @@ async def test_a_node_comes_back_from_its_snapshot_and_the_log_behind_it(place: 
     assert place.died == []
 
 
-async def test_a_node_whose_only_snapshots_are_empty_refuses_to_start(place: Place) -> None:
+async def test_empty_snapshots_prevent_start(place: Place) -> None:
     """Hazard 6."""
     async with running(place, bootstrap=True, snapshot_entries=100, segment_bytes=65_536) as node:
         await node.become_ready()
@@ -119,7 +119,7 @@ async def test_a_node_whose_only_snapshots_are_empty_refuses_to_start(place: Pla
     assert place.died == []
 
 
-async def test_with_little_space_nothing_new_begins_and_renewals_go_on(place: Place) -> None:
+async def test_low_disk_refuses_acquire_but_not_renewal(place: Place) -> None:
     async with running(place, bootstrap=True) as node:
         await node.become_ready()
         async with garbagetruck.connect(place.api, timeout=30) as truck:
@@ -142,7 +142,7 @@ async def test_with_little_space_nothing_new_begins_and_renewals_go_on(place: Pl
     assert place.died == []
 
 
-async def test_a_node_whose_journal_is_of_another_disk_refuses_to_start(place: Place) -> None:
+async def test_journal_of_other_disk_prevents_start(place: Place) -> None:
     async with running(place, bootstrap=True) as node:
         await node.become_ready()
     record = place.folder / "n1" / "node.json"
@@ -164,7 +164,7 @@ async def test_no_task_and_no_thread_outlives_a_node(place: Place) -> None:
     assert not {thread.name for thread in set(threading.enumerate()) - threads if thread.name.startswith("raft")}
 
 
-async def test_a_draining_node_lets_a_running_cleanup_end_and_reports_it(tmp_path: Path) -> None:
+async def test_drain_waits_for_running_cleanup(tmp_path: Path) -> None:
     called, answered = asyncio.Event(), asyncio.Event()
 
     async def remove(request: web.Request) -> web.Response:
@@ -194,7 +194,7 @@ async def test_a_draining_node_lets_a_running_cleanup_end_and_reports_it(tmp_pat
     assert place.died == []
 
 
-async def test_metrics_and_probes_tell_what_happened(place: Place) -> None:
+async def test_metrics_and_probes_reflect_node_state(place: Place) -> None:
     async with running(place, bootstrap=True) as node, aiohttp.ClientSession() as http:
         await node.become_ready()
         async with garbagetruck.connect(place.api, timeout=30) as truck:
@@ -218,7 +218,7 @@ async def test_metrics_and_probes_tell_what_happened(place: Place) -> None:
             assert (await answer.json())["reasons"] == ["the node is shutting down"]
 
 
-async def test_a_forwarded_operation_that_fits_no_log_entry_fails_alone(place):
+async def test_oversize_forwarded_operation_fails_alone(place):
     async with running(place, bootstrap=True) as node:
         await node.become_ready()
         requests = [SubmitRequest(1, encode_operations([renew(["x" * size])]), 30_000) for size in (1, 15 << 20, 1)]

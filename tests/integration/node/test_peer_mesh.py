@@ -20,9 +20,7 @@ from tests.unit.node.rig import NODE, Rig, acquire
 
 
 @pytest.mark.parametrize("encrypted", [False, True])
-async def test_operations_and_reads_travel_over_one_connection_in_both_directions(
-    tmp_path: Path, encrypted: bool
-) -> None:
+async def test_forwarding_works_in_both_directions(tmp_path: Path, encrypted: bool) -> None:
     settings = secured(certificates(tmp_path, *NAMES)) if encrypted else (lambda _: SETTINGS)
     async with meshed(settings) as (first, second):
         for asking, answering, name in ((first, second, "n2"), (second, first, "n1")):
@@ -39,7 +37,7 @@ async def test_operations_and_reads_travel_over_one_connection_in_both_direction
         assert not second.fatal
 
 
-async def test_a_peer_that_goes_away_leaves_what_was_sent_unknown() -> None:
+async def test_peer_loss_makes_outcome_unknown() -> None:
     async with meshed() as (leader, follower):
         await follower.forwarder.submit("n1", (acquire(1),), timeout_s=20)
         leader.handler.gate.clear()
@@ -53,7 +51,7 @@ async def test_a_peer_that_goes_away_leaves_what_was_sent_unknown() -> None:
             await follower.forwarder.submit("n1", (acquire(3),), timeout_s=20)
 
 
-async def test_a_stopping_node_answers_what_it_still_can() -> None:
+async def test_stopping_node_answers_pending_request() -> None:
     async with meshed() as (leader, follower):
         leader.handler.gate.clear()
         task = asyncio.create_task(follower.forwarder.submit("n1", (acquire(1),), timeout_s=20))
@@ -65,7 +63,7 @@ async def test_a_stopping_node_answers_what_it_still_can() -> None:
         await stopping
 
 
-async def test_what_an_asker_that_is_gone_had_under_way_is_cancelled() -> None:
+async def test_disconnect_cancels_peers_pending_request() -> None:
     async with meshed() as (leader, follower):
         leader.handler.gate.clear()
         task = asyncio.create_task(follower.forwarder.submit("n1", (acquire(1),), timeout_s=20))
@@ -77,7 +75,7 @@ async def test_what_an_asker_that_is_gone_had_under_way_is_cancelled() -> None:
             await leader.handler.cancelled.wait()
 
 
-async def test_a_peer_that_is_not_there_is_noticed_at_once() -> None:
+async def test_unreachable_peer_fails_at_once() -> None:
     members = free_members()
     alone = Node("n2", members, SETTINGS)
     await alone.mesh.start()
@@ -89,7 +87,7 @@ async def test_a_peer_that_is_not_there_is_noticed_at_once() -> None:
     await alone.stop()
 
 
-async def test_a_peer_that_comes_back_is_connected_to_again() -> None:
+async def test_reconnects_to_restarted_peer() -> None:
     async with meshed() as (leader, follower):
         await leader.stop()
         await follower.until_connected()
@@ -100,21 +98,21 @@ async def test_a_peer_that_comes_back_is_connected_to_again() -> None:
         await again.stop()
 
 
-async def test_a_bug_of_the_handler_ends_the_node() -> None:
+async def test_handler_bug_is_fatal() -> None:
     async with meshed() as (leader, follower):
         with pytest.raises(OutcomeUnknown):
             await follower.forwarder.submit("n1", (acquire(777),), timeout_s=20)
         assert isinstance(leader.fatal[0], ZeroDivisionError)
 
 
-async def test_outcomes_that_fit_no_frame_are_unknown_to_the_asker_and_the_connection_lives() -> None:
+async def test_oversize_outcome_does_not_break_connection() -> None:
     async with meshed() as (_, follower):
         with pytest.raises(OutcomeUnknown, match="too large"):
             await follower.forwarder.submit("n1", (acquire(888),), timeout_s=20)
         await follower.forwarder.submit("n1", (acquire(1),), timeout_s=20)
 
 
-async def test_requests_past_the_bound_are_refused_and_nothing_of_them_is_done() -> None:
+async def test_requests_beyond_limit_are_refused() -> None:
     async with meshed(outstanding_max=2) as (leader, follower):
         leader.handler.gate.clear()
         sent = [follower.mesh.request("n1", lambda number: SubmitRequest(number, b"\x90", 1_000)) for _ in range(3)]
@@ -135,7 +133,7 @@ async def test_a_node_sends_its_status_to_a_peer() -> None:
             await board.ask(record("n9", ""))
 
 
-async def test_i2_a_copy_of_a_folder_is_distinguished_from_another_folder_under_the_same_name() -> None:
+async def test_i2_same_name_on_other_disk_is_no_copy() -> None:
     """A dead node comes back while the one that takes its place, under its name, joins: neither must end as a copy."""
     members = free_members()
     asked = Node("n1", members, SETTINGS)
@@ -161,7 +159,7 @@ async def test_i2_a_copy_of_a_folder_is_distinguished_from_another_folder_under_
 
 
 @pytest.mark.parametrize(("copied", "asked"), [("n1", "n2"), ("n2", "n1")])
-async def test_i2_two_processes_that_serve_copies_of_one_folder_are_found_out(copied: str, asked: str) -> None:
+async def test_i2_copied_data_folder_is_detected(copied: str, asked: str) -> None:
     """The copy is on another machine, at an address that nobody knows."""
     members = free_members()
     moved = [each for each in free_members() if each.node_id == copied]
@@ -187,7 +185,7 @@ async def is_second(node: Node, asked: str) -> bool:
         return False
 
 
-async def test_peers_know_a_memory_alarm_for_as_long_as_its_node_is_connected():
+async def test_memory_alarm_lasts_while_peer_is_connected():
     async with meshed() as (first, second):
         second.mesh.announce_memory(True)
         await eventually(lambda: first.mesh.low_on_memory == {"n2"})

@@ -59,7 +59,7 @@ async def call(address: str, *messages: Frame) -> bytes:
         (StatusRequest(1), b"no greeting"),
     ],
 )
-async def test_a_caller_that_is_no_peer_is_refused_and_told_why(greeting: Frame, reason: bytes) -> None:
+async def test_unknown_peer_is_refused_with_reason(greeting: Frame, reason: bytes) -> None:
     members = free_members()
     node = Node("n1", members, SETTINGS, disks=MemberDisks(lambda: (record("n2", "disk-n2"),)))
     await node.mesh.start()
@@ -69,7 +69,7 @@ async def test_a_caller_that_is_no_peer_is_refused_and_told_why(greeting: Frame,
     await node.stop()
 
 
-async def test_what_fits_no_frame_or_is_no_message_ends_the_connection_unread() -> None:
+async def test_oversize_or_invalid_frame_closes_connection() -> None:
     members = free_members()
     node = Node("n1", members, SETTINGS)
     await node.mesh.start()
@@ -84,7 +84,7 @@ async def test_what_fits_no_frame_or_is_no_message_ends_the_connection_unread() 
     await node.stop()
 
 
-async def test_without_the_clusters_certificate_nobody_is_heard(tmp_path: Path) -> None:
+async def test_peer_without_certificate_is_refused(tmp_path: Path) -> None:
     members = free_members()
     node = Node("n1", members, replace(SETTINGS, tls=certificates(tmp_path, "n1")("n1")))
     await node.mesh.start()
@@ -94,7 +94,7 @@ async def test_without_the_clusters_certificate_nobody_is_heard(tmp_path: Path) 
     await node.stop()
 
 
-def test_the_machines_record_says_which_disk_a_peer_has() -> None:
+def test_peer_disk_is_checked_against_member_record() -> None:
     disks = MemberDisks(lambda: (record("n1", "disk-1"), record("n2", "")))
     assert disks.is_known_or_new("n1", "disk-1")
     assert not disks.is_known_or_new("n1", "disk-2")

@@ -114,9 +114,7 @@ def unchanged(disaster: Disaster) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("unchanged")
-async def test_i2_i5_i9_a_restored_cluster_has_everything_and_deletes_nothing(
-    disaster: Disaster, tmp_path: Path
-) -> None:
+async def test_i2_i5_i9_restore_keeps_state_and_files(disaster: Disaster, tmp_path: Path) -> None:
     restored = disaster.restore(tmp_path / "new")
     assert (restored.identity.cluster_id, restored.identity.node_id, restored.incarnation) == ("tests", "n1", 2)
     assert (restored.holds.leases, restored.holds.sessions, restored.holds.resources) == (21, 1, 22)
@@ -152,7 +150,7 @@ async def test_i2_i5_i9_a_restored_cluster_has_everything_and_deletes_nothing(
 
 
 @pytest.mark.usefixtures("unchanged")
-async def test_a_restored_folder_can_be_restored_again_started_or_not(disaster: Disaster, tmp_path: Path) -> None:
+async def test_restored_folder_can_be_restored_again(disaster: Disaster, tmp_path: Path) -> None:
     disaster.restore(tmp_path / "second")
     third = disaster.restore(tmp_path / "third", source=tmp_path / "second")
     assert (third.incarnation, third.holds.leases) == (3, 21)
@@ -193,7 +191,7 @@ def test_each_refusal_is_explained_exactly(disaster: Disaster, tmp_path: Path) -
     assert not new.exists()
 
 
-async def test_a_folder_that_is_served_is_not_restored_from(disaster: Disaster, tmp_path: Path) -> None:
+async def test_folder_in_use_is_refused_as_source(disaster: Disaster, tmp_path: Path) -> None:
     async with running(disaster.place, bootstrap=False):
         with pytest.raises(RestoreRefused, match=r"served by another process.*nothing to restore"):
             disaster.restore(tmp_path / "new")
@@ -211,7 +209,7 @@ def test_damage_is_reported_by_file_and_offset(disaster: Disaster, tmp_path: Pat
     assert not (tmp_path / "new").exists()
 
 
-def test_i9_a_restore_that_is_interrupted_leaves_nothing_that_is_served(
+def test_i9_interrupted_restore_cannot_be_served(
     disaster: Disaster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def interrupted(*_: object) -> Iterator[bytes]:
@@ -230,9 +228,7 @@ def test_i9_a_restore_that_is_interrupted_leaves_nothing_that_is_served(
     disaster.restore(tmp_path / "new")
 
 
-def test_a_disk_that_has_no_room_for_the_new_folder_is_reported(
-    disaster: Disaster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_full_disk_is_reported(disaster: Disaster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def write(*_: object) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
@@ -253,9 +249,7 @@ def copy_at_one_moment(source: Path, copy: Path) -> None:
         shutil.rmtree(copy, ignore_errors=True)
 
 
-async def test_i2_a_copy_of_a_running_nodes_folder_has_what_was_acknowledged(
-    disaster: Disaster, tmp_path: Path
-) -> None:
+async def test_i2_live_folder_copy_has_acknowledged_leases(disaster: Disaster, tmp_path: Path) -> None:
     """What the disk knows of commitment comes later than the acknowledgement."""
     async with running(disaster.place, bootstrap=False) as node:
         await node.become_ready()

@@ -104,7 +104,7 @@ async def running(
             await run.task
 
 
-async def test_ready_is_said_when_every_node_serves_and_a_signal_stops_them(tmp_path: Path) -> None:
+async def test_reports_ready_and_stops_on_signal(tmp_path: Path) -> None:
     async with running(tmp_path) as run:
         await run.until("ready")
         assert run.out.getvalue().startswith("ready 2 nodes of cluster c-1; endpoints 127.0.0.1:")
@@ -115,7 +115,7 @@ async def test_ready_is_said_when_every_node_serves_and_a_signal_stops_them(tmp_
         assert not any(is_alive(pid) for pid in pids.values())
 
 
-async def test_a_node_that_was_killed_stays_down_and_is_reported(tmp_path: Path) -> None:
+async def test_killed_node_stays_down_and_is_reported(tmp_path: Path) -> None:
     async with running(tmp_path) as run:
         await run.until("ready")
         pids = run.pids()
@@ -135,7 +135,7 @@ async def test_with_restart_a_killed_node_is_started_again(tmp_path: Path) -> No
         assert is_alive(run.pids()["n1"])
 
 
-async def test_a_node_that_was_removed_is_missed_by_nobody(tmp_path: Path) -> None:
+async def test_removed_node_is_not_restarted(tmp_path: Path) -> None:
     """Neither when it ends, nor at the next start."""
     async with running(tmp_path, restart=True) as run:
         await run.until("ready")
@@ -150,7 +150,7 @@ async def test_a_node_that_was_removed_is_missed_by_nobody(tmp_path: Path) -> No
         assert list(run.pids()) == ["n2"]
 
 
-async def test_i2_a_node_whose_folder_was_lost_is_not_bootstrapped_again(tmp_path: Path) -> None:
+async def test_i2_lost_folder_is_not_bootstrapped_again(tmp_path: Path) -> None:
     async with running(tmp_path, restart=True) as run:
         await run.until("ready")
         before = run.pids()
@@ -161,7 +161,7 @@ async def test_i2_a_node_whose_folder_was_lost_is_not_bootstrapped_again(tmp_pat
         assert b"--bootstrap" not in arguments_of(run.pids()["n1"])
 
 
-async def test_a_node_that_does_not_come_up_fails_the_whole_with_the_end_of_its_log(tmp_path: Path) -> None:
+async def test_failed_node_start_exits_with_log_tail(tmp_path: Path) -> None:
     async with running(tmp_path, manner="broken") as run:
         assert await run.task == 1
         assert "ended with exit code 3" in run.err.getvalue()
@@ -170,9 +170,7 @@ async def test_a_node_that_does_not_come_up_fails_the_whole_with_the_end_of_its_
         assert not (tmp_path / "cluster.json").exists()
 
 
-async def test_up_reports_what_it_waits_for_and_gives_up_when_that_was_long_enough(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_up_reports_waiting_and_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(supervisor, "WAITING_REPORT_S", 0.2)
     async with running(tmp_path, manner="slow") as run:
         await run.until("waiting for n1: no leader is known; n2: no leader is known")
@@ -181,7 +179,7 @@ async def test_up_reports_what_it_waits_for_and_gives_up_when_that_was_long_enou
         assert "not ready after 0 s: n1: " in run.err.getvalue()
 
 
-async def test_a_second_signal_kills_what_does_not_end(tmp_path: Path) -> None:
+async def test_second_signal_kills_remaining_nodes(tmp_path: Path) -> None:
     async with running(tmp_path, manner="deaf") as run:
         await run.until("ready")
         pids = run.pids()
@@ -192,7 +190,7 @@ async def test_a_second_signal_kills_what_does_not_end(tmp_path: Path) -> None:
         assert not any(is_alive(pid) for pid in pids.values())
 
 
-def test_up_says_which_port_is_taken_and_starts_nothing(tmp_path: Path) -> None:
+def test_up_reports_port_in_use(tmp_path: Path) -> None:
     base = free_base_port(2)
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", base + 102))
@@ -204,7 +202,7 @@ def test_up_says_which_port_is_taken_and_starts_nothing(tmp_path: Path) -> None:
     assert not (tmp_path / "cluster.toml").exists()
 
 
-def test_up_refuses_a_storage_it_does_not_have(tmp_path: Path) -> None:
+def test_up_refuses_unknown_storage(tmp_path: Path) -> None:
     err = io.StringIO()
     assert up(UpOptions(data_dir=tmp_path, storage="tape"), new_cluster_id="c-1", err=err) == 2
     assert "directory, memory, postgres" in err.getvalue()

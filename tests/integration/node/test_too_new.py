@@ -33,7 +33,7 @@ async def use_level_2(node: ServerNode) -> None:
     await node.core.queue.submit((NoteDigest(index, 7),), timeout_s=20)
 
 
-async def test_a_level_can_be_lowered_again_as_long_as_nothing_newer_is_in_the_log(place: Place) -> None:
+async def test_unused_feature_level_can_be_lowered(place: Place) -> None:
     levels = []
     for bootstrap, node_settings in ((True, BEFORE_CHRONICLES), (False, OLDER), (False, {})):
         async with running(place, bootstrap=bootstrap, node=node_settings) as node:
@@ -44,7 +44,7 @@ async def test_a_level_can_be_lowered_again_as_long_as_nothing_newer_is_in_the_l
     assert place.died == []
 
 
-async def test_a_node_of_level_1_that_meets_an_entry_of_level_2_ends_and_names_it(place: Place) -> None:
+async def test_level_2_entry_stops_level_1_node(place: Place) -> None:
     async with running(place, bootstrap=True, node=BEFORE_CHRONICLES) as node:
         await node.become_ready()
         await use_level_2(node)
@@ -61,7 +61,7 @@ async def test_a_node_of_level_1_that_meets_an_entry_of_level_2_ends_and_names_i
     assert place.died == []
 
 
-async def test_what_a_leader_of_the_newest_level_writes_by_itself_is_too_new_for_the_level_before(place: Place) -> None:
+async def test_leaders_own_entry_stops_previous_level_node(place: Place) -> None:
     async with running(place, bootstrap=True) as node:
         await node.become_ready()
         await eventually(lambda: node.core.machine.features.chronicles)
@@ -72,7 +72,7 @@ async def test_what_a_leader_of_the_newest_level_writes_by_itself_is_too_new_for
     assert f"set node.feature_level to {LEVEL_NEWEST}" in str(place.died[0])
 
 
-async def test_a_node_of_level_1_refuses_a_snapshot_of_level_2_and_leaves_it_as_it_is(place: Place) -> None:
+async def test_level_1_node_refuses_level_2_snapshot(place: Place) -> None:
     async with running(place, bootstrap=True, node=BEFORE_CHRONICLES, snapshot_entries=100) as node:
         await node.become_ready()
         await use_level_2(node)
@@ -90,9 +90,7 @@ async def test_a_node_of_level_1_refuses_a_snapshot_of_level_2_and_leaves_it_as_
     assert place.died == []
 
 
-async def test_an_entry_that_no_node_can_apply_is_got_past_with_the_text_of_the_last_line(
-    place: Place, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_poison_entry_can_be_skipped_as_advised(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
     apply = Machine.apply
 
     def choke(self: Machine, payload: bytes) -> Applied:

@@ -94,7 +94,7 @@ REFUSED: dict[str, list[Callable[[], bytes]]] = {
 TIMES = 3
 
 
-async def test_what_does_not_belong_is_refused_counted_and_logged_once(tmp_path: Path) -> None:
+async def test_invalid_traffic_is_counted_and_logged_once(tmp_path: Path) -> None:
     async with working(tmp_path) as (nodes, victim):
         before = dict(nodes.replicas[victim].refusals)
         with structlog.testing.capture_logs() as logs:
@@ -118,7 +118,7 @@ async def test_random_bytes_are_refused_and_cost_no_memory(tmp_path: Path) -> No
 
 
 @pytest.mark.long
-async def test_strangers_that_say_nothing_are_few_and_for_a_short_time(tmp_path: Path) -> None:
+async def test_silent_connections_are_limited_and_time_out(tmp_path: Path) -> None:
     async with working(tmp_path) as (nodes, victim):
         silent = [await asyncio.open_connection("127.0.0.1", nodes.port(victim)) for _ in range(50)]
         async with asyncio.timeout(PATIENCE_S):
@@ -132,7 +132,7 @@ async def test_strangers_that_say_nothing_are_few_and_for_a_short_time(tmp_path:
 
 
 @pytest.mark.long
-async def test_one_that_greets_byte_by_byte_is_cut_off_in_time(tmp_path: Path) -> None:
+async def test_slow_handshake_times_out(tmp_path: Path) -> None:
     async with working(tmp_path) as (nodes, victim):
         reader, writer = await asyncio.open_connection("127.0.0.1", nodes.port(victim))
 
@@ -153,7 +153,7 @@ async def test_one_that_greets_byte_by_byte_is_cut_off_in_time(tmp_path: Path) -
         assert nodes.replicas[victim].refusals["greeting too slow"] == 1
 
 
-async def test_a_member_that_announces_too_much_is_cut_off_before_anything_is_kept(tmp_path: Path) -> None:
+async def test_oversize_frame_is_refused_before_buffering(tmp_path: Path) -> None:
     """The test connects as the member n3."""
     async with trio(tmp_path, SETTINGS) as nodes:
         await nodes.leader()
@@ -167,7 +167,7 @@ async def test_a_member_that_announces_too_much_is_cut_off_before_anything_is_ke
 
 
 @pytest.mark.long
-async def test_a_member_that_reads_nothing_is_cut_off_and_its_share_of_memory_is_bounded(tmp_path, monkeypatch) -> None:
+async def test_send_buffer_to_stalled_member_is_bounded(tmp_path, monkeypatch) -> None:
     """The peer sends keep-alives, and reads nothing."""
     buffered, send = [], Link.send
 

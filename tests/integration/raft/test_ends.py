@@ -25,9 +25,7 @@ def raft_threads() -> list[str]:
     return [thread.name for thread in threading.enumerate() if thread.name.startswith("raft-")]
 
 
-async def test_a_failure_on_the_raft_thread_is_reported_once_and_nothing_is_tried_again(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_raft_thread_failure_is_fatal_without_retry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Hazard 9."""
     attempts = []
 
@@ -56,7 +54,7 @@ async def test_a_failure_on_the_raft_thread_is_reported_once_and_nothing_is_trie
         recorder.fatal.clear()
 
 
-def test_pysyncobj_alone_tries_again_for_ever() -> None:
+def test_plain_pysyncobj_retries_failed_entry() -> None:
     attempts = []
 
     class Explosive(SyncObj):
@@ -79,7 +77,7 @@ def test_pysyncobj_alone_tries_again_for_ever() -> None:
     assert len(attempts) >= 3
 
 
-async def test_a_listener_that_fails_ends_the_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_listener_failure_is_fatal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with trio(tmp_path) as nodes:
         leader = await nodes.leader()
         victim = next(node_id for node_id in IDS if node_id != leader)
@@ -101,7 +99,7 @@ async def test_a_listener_that_fails_ends_the_log(tmp_path: Path, monkeypatch: p
         recorder.fatal.clear()
 
 
-async def test_a_failed_call_on_the_raft_loop_ends_the_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_raft_loop_callback_failure_is_fatal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The loop would only log the exception, and the node would continue without the callback's effect."""
     monkeypatch.setattr(SnapshotSchedule, "keep_from", lambda *_: 1 / 0)
     async with trio(tmp_path, starting=["n1"]) as nodes:
@@ -138,7 +136,7 @@ async def test_a_damaged_journal_is_reported_at_once(tmp_path: Path) -> None:
     assert raft_threads() == []
 
 
-async def test_a_start_that_is_given_up_leaves_no_thread(tmp_path: Path) -> None:
+async def test_cancelled_start_leaves_no_thread(tmp_path: Path) -> None:
     nodes = Trio(tmp_path)
     replica = nodes.make("n1")
     start = asyncio.create_task(replica.start(Recorder(Bell())))
@@ -149,7 +147,7 @@ async def test_a_start_that_is_given_up_leaves_no_thread(tmp_path: Path) -> None
     assert raft_threads() == []
 
 
-async def test_a_cluster_of_one_leads_itself(tmp_path: Path) -> None:
+async def test_single_node_elects_itself(tmp_path: Path) -> None:
     nodes = Trio(tmp_path)
     members = nodes.members_as_seen_by("n1")
     nodes.members_as_seen_by = lambda node_id: members[:1]

@@ -23,9 +23,7 @@ async def ended_as_founded_twice(nodes: Trio, node_id: str) -> None:
 
 
 @pytest.mark.parametrize("lost", ["n1", "n3"], ids=["is called", "calls"])
-async def test_i2_a_founder_that_is_bootstrapped_again_ends_when_it_meets_who_has_the_log(
-    tmp_path: Path, lost: str
-) -> None:
+async def test_i2_rebootstrapped_founder_exits_on_contact(tmp_path: Path, lost: str) -> None:
     rest = [each for each in IDS if each != lost]
     async with trio(tmp_path) as nodes:
         nodes.propose(await nodes.leader(), b"before")
@@ -44,7 +42,7 @@ async def test_i2_a_founder_that_is_bootstrapped_again_ends_when_it_meets_who_ha
         await nodes.applied(b"before", b"after")
 
 
-async def test_i3_a_second_history_ends_when_the_first_is_back_and_nothing_of_it_gets_there(tmp_path: Path) -> None:
+async def test_i3_second_bootstrap_never_mixes_logs(tmp_path: Path) -> None:
     """What cannot be prevented: n3 never ran before, and n1, which has everything, is away."""
     async with trio(tmp_path, starting=("n1", "n2")) as nodes:
         nodes.propose(await nodes.leader(), b"first")

@@ -30,7 +30,7 @@ async def load(nodes: Processes, prefix: str) -> AsyncIterator[None]:
 
 
 @pytest.mark.long
-async def test_i2_i3_a_killed_leader_is_replaced_and_nothing_acknowledged_is_lost(tmp_path: Path) -> None:
+async def test_i2_i3_leader_kill_loses_no_acknowledged_entry(tmp_path: Path) -> None:
     async with processes(tmp_path) as nodes:
         first = await nodes.leader()
         async with load(nodes, "a"):
@@ -47,7 +47,7 @@ async def test_i2_i3_a_killed_leader_is_replaced_and_nothing_acknowledged_is_los
         assert {node_id: nodes.running[node_id].applied for node_id in IDS} == dict.fromkeys(IDS, history)
 
 
-async def test_i2_all_processes_killed_at_once_forget_nothing(tmp_path: Path) -> None:
+async def test_i2_killing_all_nodes_loses_nothing(tmp_path: Path) -> None:
     async with processes(tmp_path) as nodes:
         leader = await nodes.leader()
         async with load(nodes, "a"):
@@ -67,7 +67,7 @@ async def test_i2_all_processes_killed_at_once_forget_nothing(tmp_path: Path) ->
 
 
 @pytest.mark.long
-async def test_i2_processes_killed_while_they_compact_forget_nothing(tmp_path: Path) -> None:
+async def test_i2_kill_during_compaction_loses_nothing(tmp_path: Path) -> None:
     """Hazards 2 and 3: snapshots all the time, and one process killed after the other, then all at once."""
     chance = random.Random(7)
     async with processes(tmp_path, snapshot_entries=8, segment_bytes=65_536) as nodes:
@@ -95,7 +95,7 @@ async def test_i2_processes_killed_while_they_compact_forget_nothing(tmp_path: P
 
 
 @pytest.mark.long
-async def test_i8_a_paused_leader_is_replaced_and_follows_when_it_wakes(tmp_path: Path) -> None:
+async def test_i8_paused_leader_resumes_as_follower(tmp_path: Path) -> None:
     async with processes(tmp_path, None, **CALM_MS) as nodes:
         first = await nodes.leader()
         nodes.pause(first)
@@ -110,7 +110,7 @@ async def test_i8_a_paused_leader_is_replaced_and_follows_when_it_wakes(tmp_path
 
 
 @pytest.mark.long
-async def test_a_leader_whose_main_loop_hangs_is_replaced_and_stands_for_nothing_until_it_turns(tmp_path: Path) -> None:
+async def test_leader_with_hung_main_loop_is_replaced(tmp_path: Path) -> None:
     async with processes(tmp_path) as nodes:
         first = await nodes.leader()
         nodes.running[first].hang()
@@ -124,7 +124,7 @@ async def test_a_leader_whose_main_loop_hangs_is_replaced_and_stands_for_nothing
 
 
 @pytest.mark.long
-async def test_a_paused_follower_causes_no_election_when_it_wakes(tmp_path: Path) -> None:
+async def test_resumed_follower_causes_no_election(tmp_path: Path) -> None:
     """Hazard 13."""
     async with processes(tmp_path, None, **CALM_MS) as nodes:
         leader = await nodes.leader()

@@ -25,7 +25,7 @@ async def remove(nodes: Trio, node_id: str) -> None:
     nodes.update_members()
 
 
-async def test_a_fourth_node_learns_and_then_votes(tmp_path: Path) -> None:
+async def test_new_node_joins_as_learner_then_votes(tmp_path: Path) -> None:
     async with trio(tmp_path) as nodes:
         leader = await nodes.leader()
         nodes.propose(leader, b"before")
@@ -38,7 +38,7 @@ async def test_a_fourth_node_learns_and_then_votes(tmp_path: Path) -> None:
         await nodes.applied(b"after")
 
 
-async def test_a_learner_counts_in_no_majority(tmp_path: Path) -> None:
+async def test_learner_does_not_count_for_quorum(tmp_path: Path) -> None:
     async with trio(tmp_path) as nodes:
         await nodes.join("n4")
         leader = await nodes.leader()
@@ -50,7 +50,7 @@ async def test_a_learner_counts_in_no_majority(tmp_path: Path) -> None:
         assert nodes.replicas["n4"].status.role is Role.FOLLOWER
 
 
-async def test_a_learner_is_handed_nothing_over(tmp_path: Path) -> None:
+async def test_no_leadership_transfer_to_learner(tmp_path: Path) -> None:
     async with trio(tmp_path) as nodes:
         await nodes.join("n4")
         leader = await nodes.leader()
@@ -58,7 +58,7 @@ async def test_a_learner_is_handed_nothing_over(tmp_path: Path) -> None:
         assert not await nodes.replicas[leader].transfer_leadership("n4")
 
 
-async def test_a_voter_that_is_removed_hears_of_it_and_the_others_go_on(tmp_path: Path) -> None:
+async def test_removed_voter_learns_of_removal(tmp_path: Path) -> None:
     async with trio(tmp_path) as nodes:
         leader = await nodes.leader()
         gone = next(each for each in IDS if each != leader)
@@ -74,7 +74,7 @@ async def test_a_voter_that_is_removed_hears_of_it_and_the_others_go_on(tmp_path
         await nodes.applied(b"without it")
 
 
-async def test_a_removed_node_that_comes_back_is_refused_by_name_and_that_is_logged_once(tmp_path: Path) -> None:
+async def test_removed_node_is_refused_and_logged_once(tmp_path: Path) -> None:
     with structlog.testing.capture_logs() as lines:
         async with trio(tmp_path) as nodes:
             await remove(nodes, "n3")
@@ -113,7 +113,7 @@ async def test_a_cluster_shrinks_to_one_and_grows_again(tmp_path: Path) -> None:
         await nodes.applied(b"two")
 
 
-async def test_i2_a_wiped_node_comes_back_under_its_name_as_another_and_votes(tmp_path: Path) -> None:
+async def test_i2_wiped_node_rejoins_with_new_disk_id(tmp_path: Path) -> None:
     async with trio(tmp_path) as nodes:
         leader = await nodes.leader()
         wiped = next(each for each in IDS if each != leader)
@@ -130,7 +130,7 @@ async def test_i2_a_wiped_node_comes_back_under_its_name_as_another_and_votes(tm
         await nodes.hand_over(wiped)
 
 
-async def test_i2_a_founder_that_starts_late_does_not_elect_itself_with_one_that_lost_its_disk(tmp_path: Path) -> None:
+async def test_i2_late_and_wiped_founders_form_no_quorum(tmp_path: Path) -> None:
     """It knows no disks yet. With the wiped founder it would form a majority that lacks acknowledged entries."""
     async with trio(tmp_path, starting=("n1", "n3")) as nodes:
         nodes.propose(await nodes.leader(), b"acknowledged")
@@ -146,7 +146,7 @@ async def test_i2_a_founder_that_starts_late_does_not_elect_itself_with_one_that
         assert nodes.recorders["n2"].payloads == nodes.recorders["n1"].payloads
 
 
-async def test_i3_nodes_that_were_founded_with_different_others_refuse_each_other(tmp_path: Path) -> None:
+async def test_i3_different_founder_sets_refuse_each_other(tmp_path: Path) -> None:
     async with trio(tmp_path, starting=("n1",)) as nodes:
         other = await nodes.start("n2", founders=("n1", "n2"))
         reasons = ("founded with other nodes", "refused by peer")
@@ -156,7 +156,7 @@ async def test_i3_nodes_that_were_founded_with_different_others_refuse_each_othe
 
 
 @pytest.mark.long
-async def test_a_node_that_was_away_follows_a_leader_that_nobody_told_it_of(tmp_path: Path) -> None:
+async def test_returning_node_follows_unknown_leader(tmp_path: Path) -> None:
     """Its member list lacks the leader. Its vote is needed, because one of the three voters is gone."""
     async with trio(tmp_path) as nodes:
         await nodes.leader()
@@ -180,7 +180,7 @@ async def test_a_node_that_was_away_follows_a_leader_that_nobody_told_it_of(tmp_
 
 
 @pytest.mark.long
-async def test_a_node_that_was_away_while_all_whom_it_knew_were_replaced_is_found(tmp_path: Path) -> None:
+async def test_returning_node_rejoins_after_all_peers_change(tmp_path: Path) -> None:
     """Its id is the greatest, so it would call the others, and it knows none of them. Here its vote is needed, too."""
     async with trio(tmp_path) as nodes:
         await nodes.leader()
@@ -201,7 +201,7 @@ async def test_a_node_that_was_away_while_all_whom_it_knew_were_replaced_is_foun
         await nodes.applied(b"on")
 
 
-async def test_a_learner_that_was_never_registered_keeps_the_name_from_nobody(tmp_path: Path) -> None:
+async def test_unregistered_learner_does_not_reserve_name(tmp_path: Path) -> None:
     async with trio(tmp_path) as nodes:
         first = await nodes.join("n4", folder="first", disk_id="first")
         await nodes.bell.until(lambda: first.status.connected == set(IDS))
@@ -216,7 +216,7 @@ async def test_a_learner_that_was_never_registered_keeps_the_name_from_nobody(tm
 
 
 @pytest.mark.long
-async def test_a_node_that_was_away_follows_a_leader_whose_disk_it_has_not_heard_of(tmp_path: Path) -> None:
+async def test_returning_node_follows_leader_with_new_disk(tmp_path: Path) -> None:
     """It admits this leader, but counts its answers only after applying the change."""
     async with trio(tmp_path) as nodes:
         await nodes.join("n4")
@@ -239,7 +239,7 @@ async def test_a_node_that_was_away_follows_a_leader_whose_disk_it_has_not_heard
         await nodes.voters(*IDS, "n4")
 
 
-async def test_voters_survive_snapshots_and_restarts_that_are_told_of_former_members(tmp_path: Path) -> None:
+async def test_voters_survive_restart_with_stale_founders(tmp_path: Path) -> None:
     async with trio(tmp_path, SMALL) as nodes:
         await nodes.join("n4")
         await nodes.change(AddVoter("n4", "disk-n4"))
@@ -262,7 +262,7 @@ async def test_voters_survive_snapshots_and_restarts_that_are_told_of_former_mem
         await nodes.applied(b"on")
 
 
-async def test_a_node_that_joins_late_gets_the_voters_with_a_snapshot(tmp_path: Path) -> None:
+async def test_late_joiner_gets_voters_from_snapshot(tmp_path: Path) -> None:
     async with trio(tmp_path, SMALL) as nodes:
         await remove(nodes, "n3")
         await nodes.stop("n3")
@@ -283,7 +283,7 @@ async def test_a_node_that_joins_late_gets_the_voters_with_a_snapshot(tmp_path: 
         await nodes.hand_over("n4")
 
 
-async def test_a_change_is_refused_by_a_node_that_does_not_lead_or_runs_no_more(tmp_path: Path) -> None:
+async def test_follower_or_stopped_node_refuses_voter_change(tmp_path: Path) -> None:
     async with trio(tmp_path) as nodes:
         leader = await nodes.leader()
         term = nodes.replicas[leader].status.term
@@ -300,7 +300,7 @@ async def test_a_change_is_refused_by_a_node_that_does_not_lead_or_runs_no_more(
             await replica.change_voters(RemoveVoter(leader), term=term)
 
 
-async def test_without_tls_a_member_that_is_not_known_to_be_on_loopback_is_left_out(tmp_path: Path) -> None:
+async def test_plaintext_ignores_non_loopback_member(tmp_path: Path) -> None:
     """`127.1` counts as a host name. It leads to the test's own node if the check fails."""
     with structlog.testing.capture_logs() as lines:
         async with trio(tmp_path, starting=["n1"]) as nodes:

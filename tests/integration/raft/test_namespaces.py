@@ -88,9 +88,7 @@ def site(switchboard: Switchboard, tmp_path: Path) -> Site:
 
 
 @pytest.mark.long
-async def test_a_follower_whose_cable_was_out_causes_no_election_when_it_is_back(
-    tmp_path: Path, switchboard: Switchboard, site: Site
-) -> None:
+async def test_partitioned_follower_causes_no_election(tmp_path: Path, switchboard: Switchboard, site: Site) -> None:
     """Hazard 13."""
     async with processes(tmp_path, site, **CALM_MS) as nodes:
         leader = await nodes.leader()
@@ -109,9 +107,7 @@ async def test_a_follower_whose_cable_was_out_causes_no_election_when_it_is_back
 
 
 @pytest.mark.long
-async def test_i8_a_leader_whose_cable_is_out_stops_and_causes_no_election_when_it_is_back(
-    tmp_path: Path, switchboard: Switchboard, site: Site
-) -> None:
+async def test_i8_partitioned_leader_returns_as_follower(tmp_path: Path, switchboard: Switchboard, site: Site) -> None:
     async with processes(tmp_path, site, **CALM_MS) as nodes:
         first = await nodes.leader()
         term = nodes.running[first].term

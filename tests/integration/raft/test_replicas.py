@@ -12,7 +12,7 @@ from tests.integration.raft.replicas import CALM, IDS, SETTINGS, trio
 from tests.support.waiting import eventually
 
 
-async def test_i3_every_node_hears_the_same_entries_in_the_same_order(tmp_path: Path) -> None:
+async def test_i3_all_nodes_apply_same_entries_in_order(tmp_path: Path) -> None:
     async with trio(tmp_path) as nodes:
         leader = await nodes.leader()
         payloads = [b"%d" % number for number in range(200)]
@@ -24,7 +24,7 @@ async def test_i3_every_node_hears_the_same_entries_in_the_same_order(tmp_path: 
         assert len({tuple(nodes.recorders[node_id].entries) for node_id in IDS}) == 1
 
 
-async def test_large_payloads_get_through_and_larger_ones_are_refused(tmp_path: Path) -> None:
+async def test_payloads_are_accepted_up_to_size_limit(tmp_path: Path) -> None:
     """Hazard 11."""
     async with trio(tmp_path, CALM) as nodes:
         leader = await nodes.leader()
@@ -52,7 +52,7 @@ async def test_a_proposal_for_another_term_is_dropped(tmp_path: Path) -> None:
         await eventually(lambda: nodes.replicas[follower].dropped_proposals == 1)
 
 
-async def test_i2_a_stopped_leader_is_replaced_and_nothing_acknowledged_is_lost(tmp_path: Path) -> None:
+async def test_i2_leader_stop_loses_no_acknowledged_entry(tmp_path: Path) -> None:
     async with trio(tmp_path) as nodes:
         leader = await nodes.leader()
         nodes.propose(leader, b"before")
@@ -65,7 +65,7 @@ async def test_i2_a_stopped_leader_is_replaced_and_nothing_acknowledged_is_lost(
         assert all(nodes.recorders[node_id].payloads == [b"before", b"after"] for node_id in nodes.replicas)
 
 
-async def test_a_restarted_node_hears_the_history_again_from_its_beginning(tmp_path: Path) -> None:
+async def test_restarted_node_replays_whole_log(tmp_path: Path) -> None:
     async with trio(tmp_path, CALM) as nodes:
         leader = await nodes.leader()
         payloads = [b"%d" % number for number in range(1_200)]
@@ -86,7 +86,7 @@ async def test_a_restarted_node_hears_the_history_again_from_its_beginning(tmp_p
 
 
 @pytest.mark.long
-async def test_followers_that_were_quiet_for_long_still_reach_each_other(tmp_path: Path) -> None:
+async def test_idle_followers_stay_connected(tmp_path: Path) -> None:
     """Else the first election after a quiet time would lose its first round."""
     async with trio(tmp_path, RaftSettings(connection_timeout_ms=1_500)) as nodes:
         leader = await nodes.leader()
@@ -99,7 +99,7 @@ async def test_followers_that_were_quiet_for_long_still_reach_each_other(tmp_pat
         assert await nodes.leader() != leader
 
 
-async def test_a_node_that_is_left_alone_names_no_leader(tmp_path: Path) -> None:
+async def test_lone_node_reports_no_leader(tmp_path: Path) -> None:
     async with trio(tmp_path) as nodes:
         leader = await nodes.leader()
         follower, last = (node_id for node_id in IDS if node_id != leader)
@@ -111,7 +111,7 @@ async def test_a_node_that_is_left_alone_names_no_leader(tmp_path: Path) -> None
         await nodes.bell.until(lambda: nodes.replicas[last].status.leader is not None)
 
 
-async def test_leadership_is_handed_to_whom_it_is_asked_for(tmp_path: Path) -> None:
+async def test_leadership_transfers_to_named_node(tmp_path: Path) -> None:
     async with trio(tmp_path) as nodes:
         for _ in range(3):
             leader = await nodes.leader()
@@ -125,7 +125,7 @@ async def test_leadership_is_handed_to_whom_it_is_asked_for(tmp_path: Path) -> N
             await nodes.applied(b"%d" % term)
 
 
-async def test_leadership_stays_when_it_cannot_be_handed_over(tmp_path: Path) -> None:
+async def test_impossible_transfer_keeps_leader(tmp_path: Path) -> None:
     async with trio(tmp_path, CALM) as nodes:
         leader = await nodes.leader()
         follower, other = (node_id for node_id in IDS if node_id != leader)
@@ -140,7 +140,7 @@ async def test_leadership_stays_when_it_cannot_be_handed_over(tmp_path: Path) ->
         await nodes.applied(b"still leading")
 
 
-async def test_confirm_says_that_a_majority_still_follows(tmp_path: Path) -> None:
+async def test_confirm_succeeds_only_on_leader(tmp_path: Path) -> None:
     async with trio(tmp_path, CALM) as nodes:
         leader = await nodes.leader()
         nodes.propose(leader, b"a")
@@ -155,7 +155,7 @@ async def test_confirm_says_that_a_majority_still_follows(tmp_path: Path) -> Non
         assert raised.value.leader == leader
 
 
-async def test_i8_an_isolated_leader_confirms_nothing_and_steps_down(tmp_path: Path) -> None:
+async def test_i8_isolated_leader_cannot_confirm(tmp_path: Path) -> None:
     async with trio(tmp_path) as nodes:
         leader = await nodes.leader()
         replica, loop = nodes.replicas[leader], asyncio.get_running_loop()
@@ -177,7 +177,7 @@ async def test_i8_an_isolated_leader_confirms_nothing_and_steps_down(tmp_path: P
 
 
 @pytest.mark.long
-async def test_a_follower_that_was_cut_off_causes_no_election_when_it_is_back(tmp_path: Path) -> None:
+async def test_partitioned_follower_causes_no_election(tmp_path: Path) -> None:
     """Hazard 13. Longer than several election timeouts, and longer than connections last."""
     async with trio(tmp_path, CALM) as nodes:
         leader = await nodes.leader()
@@ -195,7 +195,7 @@ async def test_a_follower_that_was_cut_off_causes_no_election_when_it_is_back(tm
         assert {each.status.term for each in nodes.replicas.values()} == {term}
 
 
-async def test_i3_what_an_isolated_leader_could_not_commit_is_not_heard(tmp_path: Path) -> None:
+async def test_i3_uncommitted_entries_are_never_applied(tmp_path: Path) -> None:
     async with trio(tmp_path) as nodes:
         leader = await nodes.leader()
         nodes.isolate(leader)
@@ -207,7 +207,7 @@ async def test_i3_what_an_isolated_leader_could_not_commit_is_not_heard(tmp_path
         assert all(nodes.recorders[node_id].payloads == [b"kept"] for node_id in IDS)
 
 
-async def test_after_stopping_nothing_works_and_nothing_is_heard(tmp_path: Path) -> None:
+async def test_stopped_replica_refuses_calls_and_is_silent(tmp_path: Path) -> None:
     async with trio(tmp_path) as nodes:
         leader = await nodes.leader()
         replica = nodes.replicas[leader]

@@ -73,7 +73,7 @@ class Load:
 
 
 @pytest.mark.long
-async def test_the_log_is_kept_for_two_snapshots_and_no_longer(tmp_path: Path) -> None:
+async def test_log_is_compacted_to_two_snapshots(tmp_path: Path) -> None:
     async with trio(tmp_path, SMALL) as nodes:
         load = Load(nodes)
         await load.until_compacted(*IDS)
@@ -91,7 +91,7 @@ async def test_the_log_is_kept_for_two_snapshots_and_no_longer(tmp_path: Path) -
         assert all(nodes.recorders[node_id].restored == [] for node_id in IDS)
 
 
-async def test_a_restart_begins_with_the_newest_snapshot_and_replays_the_rest(tmp_path: Path) -> None:
+async def test_restart_loads_newest_snapshot(tmp_path: Path) -> None:
     async with trio(tmp_path, SMALL) as nodes:
         load = Load(nodes)
         await load.until_compacted(*IDS)
@@ -110,7 +110,7 @@ async def test_a_restart_begins_with_the_newest_snapshot_and_replays_the_rest(tm
         await load.applied_by_all()
 
 
-async def test_a_follower_behind_the_leaders_log_gets_a_snapshot(tmp_path: Path) -> None:
+async def test_lagging_follower_gets_snapshot(tmp_path: Path) -> None:
     async with trio(tmp_path, SMALL) as nodes:
         load = Load(nodes)
         await load.propose(3)
@@ -131,7 +131,7 @@ async def test_a_follower_behind_the_leaders_log_gets_a_snapshot(tmp_path: Path)
 
 
 @pytest.mark.long
-async def test_followers_that_both_get_snapshots_do_not_depose_the_leader(tmp_path: Path) -> None:
+async def test_snapshot_catch_up_does_not_depose_leader(tmp_path: Path) -> None:
     settings = replace(SMALL, snapshot_entries=40)
     async with trio(tmp_path, settings) as nodes:
         load = Load(nodes)
@@ -151,7 +151,7 @@ def damage(path: Path) -> None:
     path.write_bytes(content)
 
 
-async def test_a_damaged_newest_snapshot_is_done_without_while_the_journal_covers_for_it(tmp_path: Path) -> None:
+async def test_damaged_snapshot_falls_back_to_older(tmp_path: Path) -> None:
     async with trio(tmp_path, SMALL) as nodes:
         load = Load(nodes)
         await load.until_compacted(*IDS)
@@ -163,7 +163,7 @@ async def test_a_damaged_newest_snapshot_is_done_without_while_the_journal_cover
         assert nodes.recorders["n2"].restored == [int(older.stem)]
 
 
-async def test_hazard_6_with_both_snapshots_damaged_a_node_does_not_start_and_an_empty_one_catches_up(
+async def test_hazard_6_two_damaged_snapshots_prevent_start(
     tmp_path: Path,
 ) -> None:
     async with trio(tmp_path, SMALL) as nodes:

@@ -45,7 +45,7 @@ def hello(node_id: str, to: str) -> wire.Hello:
     return wire.Hello(wire.PROTOCOL, "c", 1, node_id, f"disk-{node_id}", to, wire.FORMAT)
 
 
-async def test_a_cluster_replicates_fails_over_and_hands_over_with_certificates(tmp_path: Path) -> None:
+async def test_replication_and_failover_work_over_tls(tmp_path: Path) -> None:
     async with trio(tmp_path, CALM, tls=certificates(tmp_path / "tls", *IDS)) as nodes:
         leader = await nodes.leader()
         large = [bytes([number]) * 1_000_000 for number in range(5)]
@@ -74,7 +74,7 @@ async def test_a_cluster_replicates_fails_over_and_hands_over_with_certificates(
         ),
     ],
 )
-async def test_a_node_that_has_no_certificate_of_the_authority_is_not_even_heard(
+async def test_untrusted_certificate_is_refused(
     tmp_path: Path, caller: Callable[[Path], TlsFiles | None], cause: str
 ) -> None:
     files = caller(tmp_path)
@@ -90,7 +90,7 @@ async def test_a_node_that_has_no_certificate_of_the_authority_is_not_even_heard
         assert nodes.replicas["n1"].status.term == 0
 
 
-async def test_a_node_that_has_no_certificate_at_all_is_not_even_heard(tmp_path: Path) -> None:
+async def test_missing_certificate_is_refused(tmp_path: Path) -> None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -101,7 +101,7 @@ async def test_a_node_that_has_no_certificate_at_all_is_not_even_heard(tmp_path:
     await nodes.stop("n1")
 
 
-async def test_a_certificate_speaks_for_its_own_node_only(tmp_path: Path) -> None:
+async def test_certificate_of_other_node_is_refused(tmp_path: Path) -> None:
     files = certificates(tmp_path / "tls", *IDS)
     async with trio(tmp_path, PATIENT, tls=files, starting=["n1"]) as nodes:
         answer = await call(nodes.port("n1"), load(files("n2")).client, hello("n3", "n1"))
@@ -109,7 +109,7 @@ async def test_a_certificate_speaks_for_its_own_node_only(tmp_path: Path) -> Non
         await refused(nodes, "certificate of another node", by="n1")
 
 
-async def test_a_certificate_of_another_cluster_of_the_same_authority_is_refused(tmp_path: Path) -> None:
+async def test_certificate_of_other_cluster_is_refused(tmp_path: Path) -> None:
     files = certificates(tmp_path / "tls", *IDS, cluster_id="other")
     nodes = Trio(tmp_path, PATIENT, tls=files)
     await nodes.start("n1")
@@ -118,7 +118,7 @@ async def test_a_certificate_of_another_cluster_of_the_same_authority_is_refused
     await nodes.stop("n1")
 
 
-async def test_a_node_with_an_old_protocol_of_tls_is_refused(tmp_path: Path) -> None:
+async def test_tls_1_2_is_refused(tmp_path: Path) -> None:
     files = certificates(tmp_path / "tls", *IDS)
     context = load(files("n3")).client
     context.minimum_version = ssl.TLSVersion.TLSv1_2
@@ -131,7 +131,7 @@ async def test_a_node_with_an_old_protocol_of_tls_is_refused(tmp_path: Path) -> 
     await nodes.stop("n1")
 
 
-async def test_a_node_that_stops_in_the_middle_of_the_handshake_is_cut_off(tmp_path: Path) -> None:
+async def test_stalled_handshake_times_out(tmp_path: Path) -> None:
     async with trio(tmp_path, tls=certificates(tmp_path / "tls", *IDS), starting=["n1"]) as nodes:
         assert await call(nodes.port("n1"), None) == b""
         await refused(nodes, "TLS handshake too slow", by="n1")
@@ -146,7 +146,7 @@ async def test_handshakes_beyond_the_limit_cut_others_off(tmp_path: Path) -> Non
     assert await asyncio.gather(*silent) == [b""] * 6
 
 
-async def test_nodes_with_certificates_for_servers_only_call_with_their_second_ones(tmp_path: Path) -> None:
+async def test_separate_client_certificate_is_used_to_dial(tmp_path: Path) -> None:
     folder, now = tmp_path / "tls", dt.datetime.now(dt.UTC)
     second, files = certificates(folder, *IDS), {}
     for each in IDS:
@@ -158,7 +158,7 @@ async def test_nodes_with_certificates_for_servers_only_call_with_their_second_o
         await refused(nodes, "TLS handshake failed", by="n1")
 
 
-async def test_files_that_cannot_be_used_are_named_at_the_start(tmp_path: Path) -> None:
+async def test_unusable_tls_files_are_named_at_start(tmp_path: Path) -> None:
     files = certificates(tmp_path / "tls", "n1")
     nodes = Trio(tmp_path, tls=lambda _: replace(files("n1"), authority=tmp_path / "none.pem"))
     with pytest.raises(OSError, match=r"TLS authority .*none\.pem"):
@@ -168,7 +168,7 @@ async def test_files_that_cannot_be_used_are_named_at_the_start(tmp_path: Path) 
         await nodes.start("n1")
 
 
-async def test_certificates_that_were_renewed_on_the_disk_are_taken_without_a_restart(tmp_path: Path) -> None:
+async def test_renewed_certificates_load_without_restart(tmp_path: Path) -> None:
     """Nodes outlive their certificates. Without reloading, they could not reconnect after the expiry."""
     files = certificates(tmp_path / "old", *IDS, now=dt.datetime.now(dt.UTC) - dt.timedelta(days=9))
     renewed = certificates(tmp_path / "new", *IDS)
@@ -189,7 +189,7 @@ async def test_certificates_that_were_renewed_on_the_disk_are_taken_without_a_re
 
 
 @pytest.mark.parametrize("mistake", ["expired", "for servers only"])
-def test_a_renewed_certificate_that_no_peer_would_accept_is_not_taken(tmp_path: Path, mistake: str) -> None:
+def test_invalid_renewed_certificate_is_ignored(tmp_path: Path, mistake: str) -> None:
     now = dt.datetime.now(dt.UTC)
     authority = ensure_authority(tmp_path, "ca", "c", now)
     write(tmp_path, "n1", make_node(authority, cluster_id="c", node_id="n1", now=now, days=1))

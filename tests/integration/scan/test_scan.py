@@ -21,7 +21,7 @@ from tests.cluster_fixtures.pages import Reader, blocks
 IMPORTING = "--references used --import-file garbage"
 
 
-def test_each_thing_gets_its_first_class(site):
+def test_each_file_gets_first_matching_class(site):
     site.plant("leased", "job/a", "kept", "saved/a", "used", "album/a", size=2)
     site.plant("lost", "job-2/a", "album2/a", size=5)
     site.plant("new", days=2.9)
@@ -58,7 +58,7 @@ def test_import_file_deletes_only_the_unexplained(site):
     assert site.left() == used
 
 
-def test_what_no_cleanup_can_name_is_skipped(site):
+def test_odd_names_and_special_files_are_skipped(site):
     site.plant("a\nb", os.fsdecode(b"\xff"), "plain")
     os.mkfifo(site.root / "pipe")
     (site.root / "loop").symlink_to(".")
@@ -80,7 +80,7 @@ def test_unreadable_folder_is_skipped(site, monkeypatch):
     assert site.classes("") == {"unexplained": ["open/a"], "skipped": ["closed/: Permission denied"]}
 
 
-def test_reference_protects_what_links_lead_to(site):
+def test_reference_protects_symlink_targets(site):
     site.plant("v1/a", "v1/b", "blobs/1", "blobs/2", "blobs/3", "blobs/4", "deep/x")
     (site.root / "album").mkdir()
     links = {"latest": "v1", "one": "blobs/1", "album/d": "../deep", "deep/two": "../blobs/2", "unused": "blobs/3"}
@@ -92,7 +92,7 @@ def test_reference_protects_what_links_lead_to(site):
     assert "missing" not in found
 
 
-def test_leased_link_protects_what_it_leads_to(site):
+def test_leased_symlink_protects_its_target(site):
     site.plant("v1/a", "blob", "job/a", "lost")
     (site.root / "latest").symlink_to("v1")
     (site.root / "job/input").symlink_to("../blob")
@@ -114,7 +114,7 @@ def test_old_file_moved_in_during_the_scan_is_young(site):
     assert site.classes("-- sh -c 'echo a; sleep 0.02; mv old root/b'") == {"referenced": ["a"], "young": ["b"]}
 
 
-def test_pipe_is_a_doubt(site):
+def test_piped_references_need_allow_flag(site):
     site.plant("a", "b")
     assert site.scan("--references - --import-file garbage", 5, stdin="a\n").stderr.endswith("add --allow pipe\n")
 
@@ -133,7 +133,7 @@ def test_name_too_long_for_an_import_is_skipped(site):
     assert site.classes("")["skipped"][0].endswith("too long for a resource's name")
 
 
-def test_prefix_bounds_things_and_missing(site):
+def test_prefix_limits_files_and_missing_references(site):
     site.plant("a/b/1", "a/b/2", "a/bc", "a/c/1", "d")
     site.refer("a/b/1", "a/b/absent", "a/c/absent", f"{site.root.parent}/other/x")
     found = site.classes("--references used --prefix a/b/")
@@ -174,7 +174,7 @@ def test_references_are_read_after_the_cluster(site):
 
 
 @pytest.mark.long
-def test_exact_while_uploads_go_on(site):
+def test_scan_is_exact_during_uploads(site):
     """Age and the memory of keeps are out of play, so only the order of reading protects the uploads."""
     site.run("namespace limits --keeps-mib-max 0 --yes")
     site.plant(*(f"lost/{each}" for each in range(3_000)))
@@ -307,7 +307,7 @@ def test_import_file_fits_one_import(site, monkeypatch):
     assert len(Path("garbage").read_text().splitlines()) == 2
 
 
-def test_forgetful_cluster_is_named(site):
+def test_warns_when_cluster_remembers_no_keeps(site):
     site.plant("a")
     assert "keeps" not in site.scan("").stderr
     site.run("namespace limits --keeps-mib-max 0 --yes")

@@ -36,7 +36,7 @@ async def calling(cluster: Kept) -> AsyncIterator[Truck]:
         yield truck
 
 
-async def test_what_is_committed_is_archived_in_order_and_makes_the_same_state(cluster: Kept) -> None:
+async def test_archive_replays_to_same_state(cluster: Kept) -> None:
     async with cluster.running(bootstrap=True) as node, calling(cluster) as truck:
         await acquire_some(truck, "a")
         machine, index = node.core.machine, node.core.applier.applied_index
@@ -52,7 +52,7 @@ async def test_what_is_committed_is_archived_in_order_and_makes_the_same_state(c
 
 
 @pytest.mark.parametrize("trouble", ["killed", pytest.param("stopped", marks=pytest.mark.long)])
-async def test_i10_a_server_that_is_gone_delays_no_call_and_is_caught_up_with(cluster: Kept, trouble: str) -> None:
+async def test_i10_database_outage_delays_no_call(cluster: Kept, trouble: str) -> None:
     server = cluster.server
     if trouble == "stopped":
         cluster.configure(connect_timeout="1s", lock_timeout="1s", statement_timeout="1s", answer_timeout="2s")
@@ -77,7 +77,7 @@ async def test_i10_a_server_that_is_gone_delays_no_call_and_is_caught_up_with(cl
     assert len(names(await cluster.replayed())) == 40
 
 
-async def test_i10_an_address_that_cannot_be_served_stops_no_node_and_shows_in_status(cluster, monkeypatch):
+async def test_i10_unusable_dsn_shows_in_status(cluster, monkeypatch):
     monkeypatch.setattr("garbagetruck.cluster.backup.archiving.service.LAG_WARNING_S", 0.1)
     cluster.configure(dsn=f"{cluster.server.dsn}&gssencmode=require")
     async with cluster.running(bootstrap=True) as node, calling(cluster) as truck:
@@ -87,7 +87,7 @@ async def test_i10_an_address_that_cannot_be_served_stops_no_node_and_shows_in_s
         assert "gssencmode that is not supported" in (await asyncio.to_thread(CliRunner().invoke, app, line)).output
 
 
-async def test_snapshots_are_copied_on_demand_listed_and_verified(cluster: Kept) -> None:
+async def test_on_demand_snapshot_is_listed_and_verified(cluster: Kept) -> None:
     async with cluster.running(bootstrap=True) as node, calling(cluster) as truck:
         assert node.storage is not None
         await acquire_some(truck, "a")
@@ -133,7 +133,7 @@ async def _grow_beyond(node: ServerNode, truck: Truck, archived: int) -> None:
             await asyncio.sleep(0.05)
 
 
-async def test_i9_i10_a_cluster_that_was_restored_elsewhere_deletes_nothing_even_when_it_is_resumed(
+async def test_i9_i10_superseded_cluster_cannot_resume(
     cluster: Kept,
 ) -> None:
     """Its operator may not know yet. What is due there may be in use by those who went to the other one."""
@@ -162,7 +162,7 @@ async def release_a_file(cluster: Kept, truck: Truck, name: str) -> None:
 
 
 @pytest.mark.long
-async def test_i10_a_server_that_answers_everything_late_delays_no_call(cluster: Kept) -> None:
+async def test_i10_slow_database_delays_no_call(cluster: Kept) -> None:
     async with cluster.open() as direct:
         await direct.cluster_ids()  # makes the tables, which would take a dozen slow round trips
     async with slowed(cluster.server.port, SLOW_S) as port:

@@ -43,9 +43,7 @@ async def leases_of(truck: Truck) -> set[str]:
     return {lease.resource async for lease in truck.list_leases()}
 
 
-async def test_i2_i9_a_node_whose_disk_is_lost_comes_back_from_the_folder_and_deletes_nothing(
-    place: Place, tmp_path: Path
-) -> None:
+async def test_i2_i9_lost_disk_is_restored_from_folder(place: Place, tmp_path: Path) -> None:
     copies, new = tmp_path / "copies", tmp_path / "new"
     async with running(place, bootstrap=True) as node, garbagetruck.connect(place.api, timeout=30) as truck:
         await node.become_ready()
@@ -81,7 +79,7 @@ async def test_i2_i9_a_node_whose_disk_is_lost_comes_back_from_the_folder_and_de
     assert place.died == []
 
 
-async def test_i10_a_folder_that_is_gone_delays_no_call_and_is_caught_up_with(place: Place, tmp_path: Path) -> None:
+async def test_i10_missing_folder_delays_no_call(place: Place, tmp_path: Path) -> None:
     copies, elsewhere = tmp_path / "copies", tmp_path / "elsewhere"
     elsewhere.mkdir()
     (tmp_path / "file").write_text("no folder")

@@ -105,9 +105,7 @@ def archiver_of(number: int, storage: Storage, committed: Committed, chance: ran
     )
 
 
-async def test_i5_archivers_of_deposed_leaders_that_go_on_write_nothing_over_nor_past_their_successors(
-    tmp_path: Path, server: EmbeddedPostgres, seed: int
-) -> None:
+async def test_i5_deposed_archivers_cannot_corrupt_archive(tmp_path: Path, server: EmbeddedPostgres, seed: int) -> None:
     """The nodes lead in turns. Most learn late, or never, that they were deposed."""
     chance, committed, cluster = random.Random(seed), Committed(), kept(tmp_path / "cluster", server)
     storages = [cluster.open() for _ in range(LEADERS)]
@@ -137,9 +135,7 @@ async def test_i5_archivers_of_deposed_leaders_that_go_on_write_nothing_over_nor
     assert archived == [(each.index, each.term, each.payload) for each in committed.entries]
 
 
-async def test_archivers_of_two_clusters_in_one_schema_archive_each_its_own(
-    tmp_path: Path, server: EmbeddedPostgres, seed: int
-) -> None:
+async def test_clusters_in_one_schema_archive_separately(tmp_path: Path, server: EmbeddedPostgres, seed: int) -> None:
     """Under the same incarnation, terms and indexes."""
     chance, cluster = random.Random(seed), kept(tmp_path / "cluster", server)
     logs = {"a": Committed(), "b": Committed()}
@@ -189,9 +185,7 @@ async def both(one: Kept, other: Kept) -> AsyncIterator[None]:
 
 
 @pytest.mark.long
-async def test_clusters_in_one_database_each_have_their_own_schema_and_only_their_own_rows(
-    tmp_path: Path, server: EmbeddedPostgres
-) -> None:
+async def test_same_name_in_separate_schemas_does_not_mix(tmp_path: Path, server: EmbeddedPostgres) -> None:
     """They even have the same name."""
     one, other = kept(tmp_path / "one", server), kept(tmp_path / "other", server)
     async with both(one, other):
@@ -200,9 +194,7 @@ async def test_clusters_in_one_database_each_have_their_own_schema_and_only_thei
     assert names(await other.replayed()) == {f"other/{number}" for number in range(40)}
 
 
-async def test_i10_a_cluster_that_has_anothers_name_in_the_same_schema_writes_nothing_and_pauses_its_cleanups(
-    tmp_path: Path, server: EmbeddedPostgres
-) -> None:
+async def test_i10_name_clash_stops_archiving_and_cleanups(tmp_path: Path, server: EmbeddedPostgres) -> None:
     """The cluster that reserved incarnation 1 owns the name. The other is refused, and runs without an archive."""
     one, other = kept(tmp_path / "one", server), kept(tmp_path / "other", server)
     other.schema = one.schema
@@ -223,9 +215,7 @@ async def test_i10_a_cluster_that_has_anothers_name_in_the_same_schema_writes_no
 
 
 @pytest.mark.long
-async def test_i9_an_incarnation_that_goes_on_beside_the_next_one_adds_nothing_to_either(
-    tmp_path: Path, server: EmbeddedPostgres
-) -> None:
+async def test_i9_concurrent_incarnations_do_not_mix(tmp_path: Path, server: EmbeddedPostgres) -> None:
     """The old node is at work while it is restored, and while the restored one is."""
     old = kept(tmp_path / "old", server)
     async with old.running(bootstrap=True) as first, old.open() as storage:
@@ -277,7 +267,7 @@ async def _restoring(cluster: Kept, folders: Sequence[Path], *more: str) -> list
 
 @pytest.mark.parametrize("number", ["2", ""])
 @pytest.mark.long
-async def test_i9_processes_that_restore_at_once_get_different_incarnations_or_are_refused(
+async def test_i9_concurrent_restores_share_no_incarnation(
     tmp_path: Path, server: EmbeddedPostgres, number: str
 ) -> None:
     """With an explicit number, one restore succeeds. Without it, a later restore may take the next number."""

@@ -46,7 +46,7 @@ async def recorded(node, truck):
     return [row.resource for row in reversed(history.rows)], history.gaps
 
 
-async def test_i10_an_outage_and_a_restart_delay_no_cleanup_and_leave_no_gap(stored):
+async def test_i10_outage_and_restart_leave_no_gap(stored):
     async with serving(stored, bootstrap=True) as (node, truck):
         await delete(stored, truck, "before")
         await asyncio.to_thread(stored.server.stop)
@@ -62,7 +62,7 @@ async def test_i10_an_outage_and_a_restart_delay_no_cleanup_and_leave_no_gap(sto
 
 
 @pytest.mark.long
-async def test_i13_a_time_with_the_history_off_is_a_gap(stored):
+async def test_i13_disabled_history_is_reported_as_gap(stored):
     async with serving(stored, bootstrap=True) as (node, truck):
         await delete(stored, truck, "before")
         await node.drain()

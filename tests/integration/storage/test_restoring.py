@@ -84,7 +84,7 @@ async def in_thread(call: Callable[[], ResultT]) -> ResultT:
     return await asyncio.to_thread(call)
 
 
-async def test_i2_i5_i9_all_disks_lost_and_everything_that_was_archived_is_back(cluster, tmp_path, monkeypatch):
+async def test_i2_i5_i9_restore_recovers_all_archived_state(cluster, tmp_path, monkeypatch):
     monkeypatch.setattr("garbagetruck.cluster.backup.recovery.restore.WATCH_MS_MIN", 0)
     lose_everything(cluster, tmp_path / "new")
     restored = await in_thread(lambda: restore(cluster, tmp_path / "new", dead=False))
@@ -115,7 +115,7 @@ async def test_i2_i5_i9_all_disks_lost_and_everything_that_was_archived_is_back(
     assert (third.incarnation, leases_in(tmp_path / "third"), third.source.incarnation) == (3, LEASES + 1, 2)
 
 
-async def test_a_cluster_is_restored_to_an_earlier_entry_or_moment(cluster: Kept, tmp_path: Path) -> None:
+async def test_restores_to_earlier_index_or_time(cluster: Kept, tmp_path: Path) -> None:
     whole = (await in_thread(lambda: restore(cluster, tmp_path / "all"))).source
     async with cluster.open() as storage:
         entries = [each async for each in storage.archive.read(1, 1)]
@@ -136,9 +136,7 @@ async def test_a_cluster_is_restored_to_an_earlier_entry_or_moment(cluster: Kept
     assert reserved == [1, 2, 3, 4], "who names a moment before there was a cluster shuts nobody out"
 
 
-async def test_i1_i9_a_restore_to_an_earlier_entry_waits_for_the_leases_that_it_leaves_out(
-    tmp_path: Path, server: EmbeddedPostgres
-) -> None:
+async def test_i1_i9_earlier_restore_awaits_dropped_leases(tmp_path: Path, server: EmbeddedPostgres) -> None:
     """Their holders have no reason to renew before an hour is nearly over, and hold what looks like an orphan."""
     cluster = kept(tmp_path / "cluster", server)
     async with cluster.running(bootstrap=True) as node, garbagetruck.connect(cluster.place.api, timeout=30) as truck:
@@ -152,9 +150,7 @@ async def test_i1_i9_a_restore_to_an_earlier_entry_waits_for_the_leases_that_it_
 
 
 @pytest.mark.long
-async def test_i9_i10_a_cluster_that_lives_is_not_restored_and_pauses_when_it_is_called_dead(
-    cluster: Kept, tmp_path: Path
-) -> None:
+async def test_i9_i10_live_cluster_restore_needs_dead_flag(cluster: Kept, tmp_path: Path) -> None:
     async with cluster.running() as node, garbagetruck.connect(cluster.place.api, timeout=30) as truck:
         await truck.cleanups.resume(all_namespaces=True, reason="a test")
         await until_archived(node)
@@ -167,9 +163,7 @@ async def test_i9_i10_a_cluster_that_lives_is_not_restored_and_pauses_when_it_is
 
 
 @pytest.mark.long
-async def test_i1_i9_i10_files_of_holders_who_moved_outlive_their_leases_at_the_cluster_that_was_taken_for_dead(
-    tmp_path: Path, server: EmbeddedPostgres
-) -> None:
+async def test_i1_i9_i10_superseded_cluster_deletes_no_files(tmp_path: Path, server: EmbeddedPostgres) -> None:
     """The old cluster can still reach the same files. It deletes none, even when its operator resumes cleanups."""
     old = kept(tmp_path / "old", server)
     async with old.running(bootstrap=True) as first, garbagetruck.connect(old.place.api, timeout=30) as truck:
@@ -201,9 +195,7 @@ async def test_i1_i9_i10_files_of_holders_who_moved_outlive_their_leases_at_the_
 
 
 @pytest.mark.long
-async def test_i1_i3_disks_that_were_put_back_make_no_history_that_is_mixed_with_the_archived_one(
-    tmp_path: Path, server: EmbeddedPostgres
-) -> None:
+async def test_i1_i3_rolled_back_disks_do_not_alter_archive(tmp_path: Path, server: EmbeddedPostgres) -> None:
     """All machines are brought back from a backup, which nobody here is told of."""
     cluster = kept(tmp_path / "cluster", server)
     disk, backup = cluster.place.folder / "n1", tmp_path / "backup"
@@ -242,7 +234,7 @@ async def _lease_a_file(cluster: Kept, truck: Truck, name: str) -> Lease:
     return await truck.acquire(name, holder="mover", ttl=MOVED_TTL_S, cleanup=garbagetruck.Cleanup("file", path=name))
 
 
-async def test_of_two_restores_at_once_one_wins_and_the_other_is_refused(cluster: Kept, tmp_path: Path) -> None:
+async def test_one_of_two_concurrent_restores_wins(cluster: Kept, tmp_path: Path) -> None:
     with ThreadPoolExecutor(2) as pool:
         both = [
             pool.submit(partial(restore, cluster, tmp_path / f"new-{number}", incarnation=2)) for number in range(2)
@@ -253,7 +245,7 @@ async def test_of_two_restores_at_once_one_wins_and_the_other_is_refused(cluster
     assert not (tmp_path / f"new-{lost}").exists()
 
 
-async def test_a_damaged_snapshot_is_skipped_and_a_damaged_entry_is_reported(cluster: Kept, tmp_path: Path) -> None:
+async def test_skips_damaged_snapshot_reports_damaged_entry(cluster: Kept, tmp_path: Path) -> None:
     async with cluster.open() as storage:
         newest, *_ = await storage.snapshots.whole()
     connection = await asyncpg.connect(cluster.server.dsn, password=cluster.server.password_file.read_text())

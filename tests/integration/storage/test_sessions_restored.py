@@ -52,7 +52,7 @@ async def active(truck: Truck) -> dict[str, Lease]:
     return {lease.resource: lease async for lease in truck.list_leases()}
 
 
-async def test_i2_i9_sessions_carry_on_in_the_restored_cluster_with_what_it_lost(cluster: Kept, tmp_path: Path) -> None:
+async def test_i2_i9_sessions_resume_in_restored_cluster(cluster: Kept, tmp_path: Path) -> None:
     async with AsyncExitStack() as holding, asyncio.timeout(PATIENCE_S):
         truck = await holding.enter_async_context(garbagetruck.connect(cluster.place.api, timeout=30.0))
         async with cluster.running(bootstrap=True) as node:
@@ -100,7 +100,7 @@ async def test_i2_i9_sessions_carry_on_in_the_restored_cluster_with_what_it_lost
 
 
 @pytest.mark.long
-async def test_i1_a_session_that_was_over_before_the_disaster_stays_over(cluster: Kept, tmp_path: Path) -> None:
+async def test_i1_ended_session_stays_ended_after_restore(cluster: Kept, tmp_path: Path) -> None:
     async with garbagetruck.connect(cluster.place.api, timeout=30.0) as truck, asyncio.timeout(PATIENCE_S):
         async with cluster.running(bootstrap=True) as node:
             session = truck.session(holder="resizer-1", ttl=TTL_S)

@@ -9,7 +9,7 @@ from tests.integration.cleanup.manual import ROOT, blocks
 PAGE = ROOT / "docs/client.md"
 
 
-async def test_the_examples_clean_and_keep_what_they_say(cluster, tmp_path, monkeypatch):
+async def test_examples_clean_and_keep_as_documented(cluster, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     files = tmp_path / "garbagetruck-data/files"
     files.mkdir(parents=True)

@@ -41,7 +41,7 @@ def test_restarted_holder_adopts_its_resource(cluster, truck):
 
 
 @pytest.mark.parametrize("holder", ["wbe", None])
-def test_crash_of_nobody_is_refused(cluster, truck, holder):
+def test_crash_of_unknown_holder_is_refused(cluster, truck, holder):
     if holder:
         truck.acquire("a", holder="web", ttl=5)
     with pytest.raises(ClusterError, match="holders are: 'web'" if holder else "nobody has"):
@@ -98,7 +98,7 @@ def test_keep_waits_through_an_outage(cluster, truck):
         assert truck.acquire("a", ttl=5, existing=True).kept
 
 
-def test_leaving_a_resuming_session_in_an_outage_is_no_error(cluster, truck):
+def test_resuming_session_closes_cleanly_in_outage(cluster, truck):
     session = truck.session(resume=True).open()
     session.acquire("a", cleanup="blobs:path=a")
     with cluster.unavailable():

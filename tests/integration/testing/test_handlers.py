@@ -33,7 +33,7 @@ def test_recorded_targets_conflict_like_real_ones(truck):
     truck.acquire("d", ttl=30, cleanup=garbagetruck.Cleanup("s3", bucket="other", key="uploads/1"))
 
 
-def test_kept_survives_a_retry(cluster, truck):
+def test_keep_survives_reacquire_and_release(cluster, truck):
     orphan(truck, "a", "blobs:path=a", keep_resource=True)
     orphan(truck, "a", "blobs:path=a")
     cluster.advance("1d")

@@ -18,5 +18,5 @@ def functions_of(page):
 
 
 @pytest.mark.parametrize("function", [*functions_of("docs/testing.md"), *functions_of("README.md")])
-def test_as_shown(function, request):
+def test_documented_test_passes(function, request):
     function(*map(request.getfixturevalue, inspect.signature(function).parameters))

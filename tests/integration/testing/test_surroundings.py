@@ -14,7 +14,7 @@ from garbagetruck.testing.fixtures import SHARED
 from tests.support.waiting import until
 
 
-def test_each_test_begins_empty_and_a_global_session_goes_on():
+def test_shared_cluster_resets_but_session_survives():
     with SHARED as cluster:
         truck = garbagetruck.connect_sync().open()
         session = truck.session().open()
@@ -43,7 +43,7 @@ def test_variables_of_another_cluster_are_set_aside(monkeypatch):
 
 
 @pytest.mark.parametrize("moment", ["2012-01-14", "2099-01-01"])
-def test_beside_freezegun(cluster, moment):
+def test_advance_works_under_freezegun(cluster, moment):
     with freezegun.freeze_time(moment) as frozen, garbagetruck.connect_sync() as truck, truck.session() as session:
         held = session.acquire("held", cleanup="blobs:path=held")
         truck.acquire("a", ttl="1h", cleanup="blobs:path=a")
@@ -53,7 +53,7 @@ def test_beside_freezegun(cluster, moment):
         assert (cluster.cleaned, held.lost.is_set()) == (["a"], False)
 
 
-def test_heartbeats_go_on_under_freezegun(cluster):
+def test_heartbeats_continue_under_freezegun(cluster):
     with freezegun.freeze_time("2012-01-14"), garbagetruck.connect_sync() as truck, truck.session(ttl="3s") as session:
         deadline = session.wrapped._registration.deadline
         first_ns = deadline.until_ns
@@ -134,7 +134,7 @@ def test_block(garbagetruck_cluster, name):
 @pytest.mark.parametrize(
     ("suite", "flags", "passed"), [(SUITE, ["-n2"], 4), (GLOBAL_SESSION, [], 2)], ids=["xdist", "import"]
 )
-def test_plug_in(tmp_path, monkeypatch, suite, flags, passed):
+def test_pytest_plug_in_runs_suite(tmp_path, monkeypatch, suite, flags, passed):
     monkeypatch.setenv("GARBAGETRUCK_ENDPOINTS", "127.0.0.1:1")
     conftest = 'from garbagetruck.testing import Cluster\npytest_plugins = ["garbagetruck.testing"]\n'
     (tmp_path / "conftest.py").write_text(conftest)

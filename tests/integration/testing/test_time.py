@@ -17,7 +17,7 @@ def lease(truck, name, ttl="30s", **more):
     return truck.acquire(name, **{"holder": "web", "ttl": ttl, "cleanup": f"blobs:path={name}", **more})
 
 
-def test_orphan_goes_after_ttl_and_grace(cluster, truck):
+def test_orphan_is_cleaned_after_ttl_and_grace(cluster, truck):
     held = lease(truck, "a", "1h")
     cluster.advance("1h")
     cluster.advance("1900ms")
@@ -63,7 +63,7 @@ def test_nothing_is_cleaned_outside_advance(cluster, truck):
     assert cluster.cleaned == ["a"]
 
 
-def test_sync_session_lives_through_a_month(cluster, truck):
+def test_sync_session_survives_long_advance(cluster, truck):
     with truck.session() as session:
         with session.lease("a", cleanup="blobs:path=a") as held:
             cluster.advance("30d")
@@ -72,7 +72,7 @@ def test_sync_session_lives_through_a_month(cluster, truck):
         assert cluster.cleaned == ["a"]
 
 
-async def test_async_session_lives_through_blocking_advance(cluster):
+async def test_async_session_survives_blocking_advance(cluster):
     async with garbagetruck.connect(cluster.endpoints) as truck, truck.session() as session:
         await session.acquire("a", cleanup="blobs:path=a")
         cluster.advance("30d")
@@ -98,7 +98,7 @@ def test_session_of_closed_client_expires(cluster):
     assert cluster.cleaned == ["a"]
 
 
-def test_session_of_another_process_lives_until_crashed(cluster):
+def test_other_process_session_lasts_until_crash(cluster):
     program = """
 import garbagetruck
 garbagetruck.connect_sync().open().session(holder="job").open().acquire("a", cleanup="blobs:path=a")

@@ -65,7 +65,7 @@ async def test_every_role_may_call_exactly_its_methods(api):
     await check_every_method(api.channel)
 
 
-async def test_each_item_of_a_batch_is_judged_by_itself(api):
+async def test_batch_items_are_authorized_separately(api):
     session = (await api.root("OpenSession", holder="root", ttl_ms=60_000)).session
     good = {"resource": "uploads/1", "holder": "resizer-7", "ttl_ms": 60_000}
     bad = [
@@ -89,7 +89,7 @@ async def test_each_item_of_a_batch_is_judged_by_itself(api):
 
 
 @pytest.mark.parametrize("method", ["BatchRenew", "KeepAlive", "BatchRelease"])
-async def test_an_id_proves_nothing(api, method):
+async def test_lease_id_alone_grants_no_access(api, method):
     theirs, own = await api.root.acquire("uploads/1"), await api.resizer.acquire("uploads/1")
     api.gateway.clock_ms += 1_000
     answer = await api.resizer(method, lease_ids=[theirs.id, own.id, "unknown"])
@@ -97,7 +97,7 @@ async def test_an_id_proves_nothing(api, method):
     assert (await api.root("GetLease", lease_id=theirs.id)).lease.remaining_ms == 59_000
 
 
-async def test_a_node_that_lags_finds_the_holder_before_it_releases(api, monkeypatch):
+async def test_lagging_node_checks_holder_before_release(api, monkeypatch):
     read = api.gateway.read
 
     async def catch_up(consistency, *, timeout_s):
@@ -108,7 +108,7 @@ async def test_a_node_that_lags_finds_the_holder_before_it_releases(api, monkeyp
     assert await api.resizer.reason("Release", lease_id="late") == "PERMISSION_DENIED"
 
 
-async def test_only_an_operator_ends_what_others_hold_and_the_cleanup_waits_for_them(api):
+async def test_only_operator_releases_others_leases(api):
     session = (await api.root("OpenSession", holder="root", ttl_ms=60_000)).session
     own, backup = await upload(api, 1), await api.root.acquire("backups/1")
     for caller in api.resizer, api.oncall:
@@ -124,7 +124,7 @@ async def test_only_an_operator_ends_what_others_hold_and_the_cleanup_waits_for_
     assert cleaned_in_the_end(api) == ["uploads/1"]
 
 
-async def test_a_client_has_its_own_holds_and_leaves_room_for_others(api):
+async def test_client_holds_are_limited_and_separate(api):
     await upload(api, 1)
     hold = {"resource": "uploads/1", "reason": "why"}
     assert "QUOTA_EXCEEDED" in {await api.resizer.reason("Hold", hold_id=f"h{n}", **hold) for n in range(16)}
@@ -158,14 +158,14 @@ async def test_lists_are_filtered_before_a_page_is_cut(api):
         assert 2 in [field.number for field, _ in answer.ListFields()], method
 
 
-async def test_the_status_gives_no_example_from_beyond_the_grants_resources(api, monkeypatch):
+async def test_status_hides_resources_outside_grant(api, monkeypatch):
     found_nothing = Cleaned("default", 0, RECENT_MAX, 2**RECENT_MAX - 1, "secret/1")
     monkeypatch.setattr(type(api.gateway.machine), "cleaned", lambda *_: found_nothing)
     assert "secret" in str(await api.root("GetStatus"))
     assert "secret" not in str(await api.resizer("GetStatus"))
 
 
-async def test_errors_name_nothing_of_strangers(api):
+async def test_errors_hide_resources_outside_grant(api):
     theirs = await api.root.acquire("secret", cleanup=file("uploads/1"))
     await api.root.acquire("Uploads/2")
     for name, reason in ("1", "TARGET_IN_USE"), ("1/a", "TARGET_OVERLAPS"):
@@ -180,7 +180,7 @@ async def test_errors_name_nothing_of_strangers(api):
     assert (await refusal(api.resizer.acquire("uploads/3", cleanup={"handler": "file"}))).reason == "PERMISSION_DENIED"
 
 
-async def test_a_watch_outlives_other_changes_and_ends_with_its_grant(api):
+async def test_watch_ends_only_when_its_grant_is_removed(api):
     watch = api.resizer.start("Watch")
     await watch.read()
     api.regrant(RESIZER + OTHERS + grant("new", "viewer"))
@@ -191,7 +191,7 @@ async def test_a_watch_outlives_other_changes_and_ends_with_its_grant(api):
     assert (await refusal(watch)).reason == "UNAUTHENTICATED"
 
 
-async def test_unkeep_needs_the_right_to_the_target_and_names_no_other_keeper(api):
+async def test_unkeep_requires_right_to_target(api):
     await api.root("Set", namespace="secret")
     for namespace, name, path in ("", "uploads/1", "backups/1"), ("secret", "secret", "uploads/2/secret"):
         lease = await api.root.acquire(name, cleanup=file(path), namespace=namespace)
@@ -212,7 +212,7 @@ async def test_unkeep_needs_the_right_to_the_target_and_names_no_other_keeper(ap
     assert await api.resizer.reason("Acquire", resource="secret", existing=True) == "PERMISSION_DENIED"
 
 
-async def test_only_its_holder_releases_an_unknown_acquire_even_one_that_is_on_its_way(api):
+async def test_only_holder_releases_by_acquire_request_id(api):
     session = (await api.root("OpenSession", holder="root", ttl_ms=60_000)).session
     resolving = {"session_id": session.id, "acquire_request_ids": ["1"], "on_behalf": True}
     api.gateway.blocked, asked = asyncio.Event(), len(api.gateway.timeouts_s)
@@ -239,7 +239,7 @@ WRONG = {
 
 
 @pytest.mark.parametrize("wrong", WRONG)
-async def test_wrong_grants_delete_only_what_nobody_tried_to_keep(api, wrong):
+async def test_wrong_grants_spare_resources_still_renewed(api, wrong):
     attempts = [("BatchRenew", {"holder": "resizer-all"})]
     await upload(api, "all", holder="resizer-all")
     await upload(api, "dead", holder="resizer-dead")
@@ -276,7 +276,7 @@ async def two_holders(api):
 @pytest.mark.parametrize("wrong", WRONG | NARROWER)
 @pytest.mark.parametrize("batch", [False, True])
 @pytest.mark.parametrize("expired", [False, True])
-async def test_a_refused_acquire_keeps_its_resource(api, wrong, batch, expired):
+async def test_refused_acquire_protects_its_resource(api, wrong, batch, expired):
     await two_holders(api)
     if expired:
         cleaned_in_the_end(api)
@@ -306,9 +306,7 @@ async def test_a_refused_acquire_keeps_its_resource(api, wrong, batch, expired):
     ],
 )
 @pytest.mark.parametrize("name", ["resizer", "", "guessed"])
-async def test_a_former_token_keeps_its_grants_leases_and_a_stranger_what_it_names(
-    api, name, method, fields, by_former_token, by_stranger
-):
+async def test_unauthenticated_call_protects_related_leases(api, name, method, fields, by_former_token, by_stranger):
     await two_holders(api)
     api.regrant(OTHERS)
     assert await Caller(api.channel, name).reason(method, **fields) == "UNAUTHENTICATED"
@@ -316,7 +314,7 @@ async def test_a_former_token_keeps_its_grants_leases_and_a_stranger_what_it_nam
     assert set(cleaned_in_the_end(api)) == {"uploads/1", "uploads/2", "theirs"} - kept
 
 
-async def test_a_grant_that_still_leases_keeps_nothing_by_a_mistake_or_in_anothers_namespace(api):
+async def test_mistaken_call_of_valid_grant_protects_nothing(api):
     await two_holders(api)
     api.regrant(RESIZER + grant("tenant", "client", ["other"], holders=["*"]) + grant("screen", "monitor"))
     assert await api.resizer.reason("Acquire", **AGAIN | {"resource": "backups/1"}) == "PERMISSION_DENIED"
@@ -326,7 +324,7 @@ async def test_a_grant_that_still_leases_keeps_nothing_by_a_mistake_or_in_anothe
 
 
 @pytest.mark.parametrize("method", ["RenewSession", "OpenSession"])
-async def test_a_holder_that_is_refused_long_after_its_session_expired_keeps_its_orphans(api, method):
+async def test_refusal_after_session_expiry_protects_orphans(api, method):
     session = (await api.resizer("OpenSession", holder="resizer", ttl_ms=60_000)).session
     await upload(api, 1, session_id=session.id)
     assert cleaned_in_the_end(api) == ["uploads/1"]
@@ -336,7 +334,7 @@ async def test_a_holder_that_is_refused_long_after_its_session_expired_keeps_its
     assert not cleaned_in_the_end(api)
 
 
-def test_a_former_token_is_remembered_across_restarts_for_longer_than_any_ttl(tmp_path):
+def test_former_token_is_remembered_across_restarts(tmp_path):
     def known(grants, day):
         access = closed(tmp_path, grants, history=tmp_path / "history", wall_ms=lambda: day * DAY_MS)
         return [each.name for each in access.known_grants(Credentials(token_proof(token("resizer"))))]
@@ -349,7 +347,7 @@ def test_a_former_token_is_remembered_across_restarts_for_longer_than_any_ttl(tm
 
 @pytest.mark.parametrize("level", [6, 7])
 @pytest.mark.parametrize(("method", "fields"), [("ListLeases", {}), ("Acquire", AGAIN)])
-async def test_during_an_upgrade_the_other_signs_of_life_pause_the_namespace(tmp_path, level, method, fields):
+async def test_refused_list_or_acquire_pauses_during_upgrade(tmp_path, level, method, fields):
     async with guarded(tmp_path, level=level) as api:
         await upload(api, 1, holder="resizer-1")
         api.regrant(OTHERS)
@@ -360,7 +358,7 @@ async def test_during_an_upgrade_the_other_signs_of_life_pause_the_namespace(tmp
 
 
 @pytest.mark.parametrize("wrong", ["gone", "holders"])
-async def test_a_refused_keep_outlasts_what_other_grants_accept_until_a_keep_succeeds(api, wrong):
+async def test_refused_keep_protects_until_keep_succeeds(api, wrong):
     session = (await api.resizer("OpenSession", holder="resizer", ttl_ms=60_000)).session
     refused, repeated, _ = [await upload(api, n, session_id=session.id) for n in ("refused", "repeated", "scratch")]
     api.regrant(WRONG[wrong])
@@ -389,7 +387,7 @@ async def test_the_last_good_grants_stay_in_force(api, tmp_path, content):
 
 
 @pytest.mark.parametrize("ttl_ms", [1_000, DAY_MS])
-async def test_a_node_that_starts_with_empty_grants_refuses_everybody_and_keeps_what_they_renew(tmp_path, ttl_ms):
+async def test_empty_grants_refuse_renewal_but_protect_lease(tmp_path, ttl_ms):
     async with stand(ApiLimits(timeout_ms=60_000), closed(tmp_path, "")) as api:
         for name in "alive", "dead":
             cleanup = CleanupSpec("file", (), f"file:/{name}")
@@ -398,7 +396,7 @@ async def test_a_node_that_starts_with_empty_grants_refuses_everybody_and_keeps_
         assert cleaned_in_the_end(api) == ["dead"]
 
 
-async def test_a_stream_renews_again_when_its_grant_is_back_whatever_its_resources(api):
+async def test_stream_renews_again_when_grant_returns(api):
     lease, stream = await upload(api, 1), api.resizer.start("KeepAlive")
     for grants, remaining_ms in (RESIZER, 60_000), (OTHERS, 0), (grant("resizer", "client", resources=["x"]), 60_000):
         api.regrant(grants)
@@ -408,7 +406,7 @@ async def test_a_stream_renews_again_when_its_grant_is_back_whatever_its_resourc
     assert cleaned_in_the_end(api) == ["uploads/1"]
 
 
-async def test_a_sign_of_life_outlasts_its_caller_and_an_election(api):
+async def test_refused_renewal_is_recorded_after_election(api):
     lease = await upload(api, 1)
     api.gateway.failure, api.gateway.reads, api.gateway.submitted = NoLeader("none"), [], []
     call = api.nobody.start("Renew", lease_id=lease.id)
@@ -420,7 +418,7 @@ async def test_a_sign_of_life_outlasts_its_caller_and_an_election(api):
     assert not cleaned_in_the_end(api)
 
 
-async def test_strangers_fill_neither_log(api):
+async def test_anonymous_calls_flood_neither_log(api):
     lease, api.gateway.submitted = await upload(api, 1), []
     with capture_logs() as logs:
         for _ in range(2):
@@ -429,7 +427,7 @@ async def test_strangers_fill_neither_log(api):
     assert [each["event"] for each in logs] == ["call_refused"]
 
 
-async def test_during_an_upgrade_a_refusal_pauses_the_namespace(tmp_path):
+async def test_refused_renewal_pauses_during_upgrade(tmp_path):
     async with guarded(tmp_path, level=6) as api:
         theirs = await api.root.acquire("a", cleanup=file("a"))
         with api.untouched():
@@ -445,7 +443,7 @@ async def test_during_an_upgrade_a_refusal_pauses_the_namespace(tmp_path):
 
 
 @pytest.mark.parametrize("mode", [Mode.OFF, Mode.OBSERVE])
-async def test_only_enforce_refuses_and_observe_counts_what_it_would(tmp_path, mode):
+async def test_observe_mode_counts_instead_of_refusing(tmp_path, mode):
     async with guarded(tmp_path, mode) as api:
         lease = await api.nobody.acquire("a", holder="h", cleanup=file("a"))
         await api.resizer("Renew", lease_id=lease.id)
@@ -455,7 +453,7 @@ async def test_only_enforce_refuses_and_observe_counts_what_it_would(tmp_path, m
         assert cleaned_in_the_end(api) == ["a"]
 
 
-async def test_an_expired_token_only_renews_and_only_for_a_day(api):
+async def test_expired_token_may_only_renew_for_one_day(api):
     proof = repr(token_proof(token("resizer")))
     api.regrant(RESIZER.replace(proof, f"{{ proof = {proof}, expires = 1970-01-03 }}"))
     lease = await upload(api, 1)
@@ -479,7 +477,7 @@ async def test_an_expired_token_still_keeps_its_own_resources(api):
     assert reasons == ["OK", "PERMISSION_DENIED"]
 
 
-async def test_a_rate_limits_one_grant_and_never_its_renewals_or_releases(api):
+async def test_rate_limit_exempts_renewals_and_releases(api):
     api.regrant(RESIZER + "requests_per_second = 1\n" + OTHERS)
     lease = await upload(api, 1)
     told = await refusal(upload(api, 2))
@@ -492,13 +490,13 @@ async def test_a_rate_limits_one_grant_and_never_its_renewals_or_releases(api):
 
 
 @pytest.mark.parametrize(("peer", "name"), [("ipv6:%5B::1%5D:5", "resizer"), ("ipv4:192.0.2.1:5", "")])
-def test_a_token_counts_in_plaintext_only_from_loopback(tmp_path, peer, name):
+def test_plaintext_token_needs_loopback(tmp_path, peer, name):
     metadata = [("authorization", f"bearer {token('resizer')}")]
     context = SimpleNamespace(auth_context=dict, peer=lambda: peer, invocation_metadata=lambda: metadata)
     assert closed(tmp_path, RESIZER).identify(credentials_of(context)).grant.name == name
 
 
-async def test_calls_in_process_meet_the_same_check(api):
+async def test_in_process_calls_are_authorized_too(api):
     request = cleanup_pb2.PauseRequest(all_namespaces=True, reason="why")
     for each in "", token("oncall"):
         with pytest.raises(CallError):
@@ -506,7 +504,7 @@ async def test_calls_in_process_meet_the_same_check(api):
     assert (await api.server.invoke("CleanupService.Pause", request, token=token("root"))).header.node_id == "n1"
 
 
-async def test_a_check_says_whose_leases_another_file_would_strand(api):
+async def test_check_reports_leases_losing_renewal(api):
     await upload(api, 1)
     await api.resizer.acquire("uploads/2", holder="resizer-2")
     cost = "2 leases of 2 holders cannot be renewed; 1 resource would be held"
@@ -522,7 +520,7 @@ async def test_a_check_says_whose_leases_another_file_would_strand(api):
 # -- Holder names ------------------------------------------------------------------------------------------------------
 
 
-async def test_the_longest_grant_name_has_a_default_holder(api):
+async def test_longest_grant_name_owns_default_holder(api):
     await api.root("Set", namespace="other")
     web, web_api = Caller(api.channel, "web"), Caller(api.channel, "web-api")
     grants = OTHERS + grant("web", "client", resources=["pages/"]) + grant("web-ui", "viewer")
@@ -538,7 +536,7 @@ async def test_the_longest_grant_name_has_a_default_holder(api):
         await web("Renew", lease_id=own.id, namespace=namespace)
 
 
-async def test_a_check_says_when_a_new_grant_takes_holder_names(api):
+async def test_check_reports_holders_taken_by_new_grant(api):
     await upload(api, 1, holder="resizer-big-1")
     content = RESIZER + OTHERS + grant("resizer-big", "client")
     assert (await api.root("CheckGrants", content=content.encode())).changes == [

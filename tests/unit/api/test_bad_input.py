@@ -71,7 +71,7 @@ BAD_ACQUIRES = [
 @pytest.mark.parametrize(
     ("field", "request_"), BAD_ACQUIRES, ids=[f"{field}-{i}" for i, (field, _) in enumerate(BAD_ACQUIRES)]
 )
-async def test_an_acquire_out_of_bounds_is_refused_with_its_field(api: Stand, field: str, request_: Acquire) -> None:
+async def test_invalid_acquire_is_refused_with_field(api: Stand, field: str, request_: Acquire) -> None:
     with api.untouched():
         told = await refusal(api.leases.Acquire(request_))
     assert told.code is INVALID
@@ -186,7 +186,7 @@ async def test_an_item_out_of_bounds_is_refused_alone(api: Stand, field: str, re
         ("events", "Watch", event_pb2.WatchRequest(types=[99]), "types[0]"),  # type: ignore[list-item]
     ],
 )
-async def test_a_request_out_of_bounds_is_refused_with_its_field(
+async def test_invalid_request_is_refused_with_field(
     api: Stand, service: str, method: str, request_: Message, field: str
 ) -> None:
     with api.untouched():
@@ -232,9 +232,7 @@ async def test_a_request_out_of_bounds_is_refused_with_its_field(
         ("events", "Watch", event_pb2.WatchRequest(namespace="nowhere")),
     ],
 )
-async def test_an_unknown_namespace_is_not_found_and_leaves_no_trace(
-    api: Stand, service: str, method: str, request_: Message
-) -> None:
+async def test_unknown_namespace_is_not_found(api: Stand, service: str, method: str, request_: Message) -> None:
     with api.untouched():
         told = await refusal(getattr(getattr(api, service), method)(request_))
     assert (told.code, told.reason) == (grpc.StatusCode.NOT_FOUND, "NAMESPACE_NOT_FOUND")
@@ -263,9 +261,7 @@ def raw_call(api: Stand, path: str, raw: bytes) -> Any:
         (b"\x00\x00", ""),
     ],
 )
-async def test_text_that_is_not_utf8_and_bytes_that_are_no_message_are_refused(
-    api: Stand, raw: bytes, field: str
-) -> None:
+async def test_invalid_utf8_or_protobuf_is_refused(api: Stand, raw: bytes, field: str) -> None:
     with api.untouched():
         told = await refusal(raw_call(api, "/garbagetruck.v1.LeaseService/Acquire", raw))
     assert (told.code, told.reason) == (INVALID, "INVALID_ARGUMENT")
@@ -275,7 +271,7 @@ async def test_text_that_is_not_utf8_and_bytes_that_are_no_message_are_refused(
         assert told.bad_fields == [field]
 
 
-async def test_a_stream_with_a_malformed_message_ends_with_its_field(api: Stand) -> None:
+async def test_malformed_message_ends_stream_with_field(api: Stand) -> None:
     async def requests() -> AsyncIterator[bytes]:
         yield lease_pb2.KeepAliveRequest(lease_ids=["x"]).SerializeToString()
         yield b"\x1a\x02\xff\xfe"
@@ -287,13 +283,13 @@ async def test_a_stream_with_a_malformed_message_ends_with_its_field(api: Stand)
     assert (told.code, told.bad_fields) == (INVALID, ["lease_ids[0]"])
 
 
-async def test_an_oversize_message_is_refused_before_it_is_read(api: Stand) -> None:
+async def test_oversize_message_is_refused(api: Stand) -> None:
     with api.untouched():
         told = await refusal(api.leases.Acquire(acquire(resource="x" * (4 * 1024 * 1024))))
     assert told.code is grpc.StatusCode.RESOURCE_EXHAUSTED
 
 
-async def test_a_page_token_of_another_list_or_filter_is_refused(api: Stand) -> None:
+async def test_page_token_of_other_query_is_refused(api: Stand) -> None:
     for number in range(3):
         await api.leases.Acquire(acquire(resource=f"r{number}"))
     first = await api.leases.ListLeases(lease_pb2.ListLeasesRequest(holder="h", page_size=1))
@@ -319,7 +315,7 @@ async def test_a_huge_page_size_is_cut(api: Stand) -> None:
     assert len((await api.leases.ListLeases(lease_pb2.ListLeasesRequest())).leases) == 100
 
 
-async def test_bad_input_is_refused_even_while_there_is_no_leader(api: Stand) -> None:
+async def test_bad_input_is_refused_without_leader(api: Stand) -> None:
     api.gateway.blocked = asyncio.Event()
     told = await refusal(api.leases.Acquire(acquire(ttl_ms=0)))
     assert (told.code, told.bad_fields) == (INVALID, ["ttl_ms"])

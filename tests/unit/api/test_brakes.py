@@ -13,7 +13,7 @@ async def shown(api: Stand) -> cluster_pb2.CleanupStatus:
     return (await api.cluster.GetStatus(cluster_pb2.GetStatusRequest())).status.cleanup
 
 
-async def test_an_open_breaker_is_shown_and_closed_by_an_operator(api: Stand) -> None:
+async def test_operator_sees_and_closes_open_breaker(api: Stand) -> None:
     await orphan(api)
     api.gateway.apply(OpenBreaker("file", "12 of 12 attempts failed", 5_000, 60_000))
     (breaker,) = (await shown(api)).breakers
@@ -27,7 +27,7 @@ async def test_an_open_breaker_is_shown_and_closed_by_an_operator(api: Stand) ->
     assert (told.code, told.reason) == (PRECONDITION, "NOT_PAUSED")
 
 
-async def test_the_fleets_brake_is_set_by_what_is_given(api: Stand) -> None:
+async def test_set_fleet_brake_changes_only_given_fields(api: Stand) -> None:
     assert (await shown(api)).fleet_brake.revision == 1, "the leader made it"
     first = await api.cleanups.SetFleetBrake(cleanup_pb2.SetFleetBrakeRequest(holders_min=7))
     second = await api.cleanups.SetFleetBrake(cleanup_pb2.SetFleetBrakeRequest(enabled=False))
@@ -36,17 +36,17 @@ async def test_the_fleets_brake_is_set_by_what_is_given(api: Stand) -> None:
     assert (brake.enabled, brake.holders_min, brake.share, brake.engaged) == (False, 7, 0.5, False)
 
 
-async def test_i6_a_repeated_request_sets_it_once(api: Stand) -> None:
+async def test_i6_repeated_set_fleet_brake_applies_once(api: Stand) -> None:
     request = cleanup_pb2.SetFleetBrakeRequest(request_id="r", share=0.25)
     assert [(await api.cleanups.SetFleetBrake(request)).revision for _ in range(2)] == [2, 2]
 
 
-async def test_releasing_the_fleets_brake_when_it_is_not_on_is_refused(api: Stand) -> None:
+async def test_releasing_inactive_fleet_brake_is_refused(api: Stand) -> None:
     request = cleanup_pb2.ResumeRequest(all_namespaces=True, release_brake=True)
     assert (await refusal(api.cleanups.Resume(request))).reason == "NOT_PAUSED"
 
 
-async def test_handlers_that_the_leader_does_not_have_are_warned_of(api: Stand) -> None:
+async def test_status_warns_of_unknown_handlers(api: Stand) -> None:
     api.peers.statuses["n1"] = with_(api.peers.statuses["n1"], unknown_handlers=(("elsewhere", 3),))
     status = (await api.cluster.GetStatus(cluster_pb2.GetStatusRequest())).status
     assert [(each.handler, each.waiting) for each in status.cleanup.unknown_handlers] == [("elsewhere", 3)]
@@ -55,6 +55,6 @@ async def test_handlers_that_the_leader_does_not_have_are_warned_of(api: Stand) 
     assert "3 cleanups wait for the handler 'elsewhere', which n1, the leader, does not have" in warning
 
 
-def test_every_event_of_the_brakes_has_its_number() -> None:
+def test_proto_has_five_brake_event_types() -> None:
     names = {name for name in event_pb2.EventType.DESCRIPTOR.values_by_name if "BREAKER" in name or "FLEET" in name}
     assert len(names) == 5

@@ -53,7 +53,7 @@ def services() -> list[ServiceDescriptor]:
 
 
 @pytest.mark.parametrize("service", services(), ids=lambda service: service.name)
-async def test_every_method_is_built(api: Stand, service: ServiceDescriptor) -> None:
+async def test_every_method_is_implemented(api: Stand, service: ServiceDescriptor) -> None:
     for method in service.methods:
         request, response = GetMessageClass(method.input_type), GetMessageClass(method.output_type)
         path = f"/{service.full_name}/{method.name}"
@@ -82,7 +82,7 @@ async def _code(call: Any) -> grpc.StatusCode:
     return await call.code()  # type: ignore[no-any-return]
 
 
-def test_every_mutation_takes_a_request_id_and_every_list_a_page() -> None:
+def test_mutations_have_request_id_lists_have_paging() -> None:
     for service in services():
         for method in service.methods:
             fields = method.input_type.fields_by_name
@@ -107,7 +107,7 @@ def test_every_mutation_takes_a_request_id_and_every_list_a_page() -> None:
         (OutcomeUnknown("no answer"), "", grpc.StatusCode.UNKNOWN, "OUTCOME_UNKNOWN"),
     ],
 )
-async def test_i11_an_operating_error_is_told_by_the_table(
+async def test_i11_operating_error_maps_to_status(
     api: Stand, failure: OperatingError, request_id: str, code: grpc.StatusCode, reason: str
 ) -> None:
     api.gateway.failure = failure
@@ -117,7 +117,7 @@ async def test_i11_an_operating_error_is_told_by_the_table(
     assert told.info.metadata["leader"] == told.trailing["garbagetruck-leader"] == "127.0.0.1:7101"
 
 
-async def test_without_a_leader_no_leader_is_named(api: Stand) -> None:
+async def test_error_without_leader_has_no_leader_hint(api: Stand) -> None:
     api.gateway.leader_id = ""
     api.gateway.failure = NoLeader("nobody leads")
     told = await refusal(api.leases.Acquire(acquire()))
@@ -125,14 +125,14 @@ async def test_without_a_leader_no_leader_is_named(api: Stand) -> None:
     assert "garbagetruck-leader" not in told.trailing
 
 
-async def test_a_lost_answer_to_a_keep_alive_may_be_repeated(api: Stand) -> None:
+async def test_lost_keep_alive_response_is_retryable(api: Stand) -> None:
     api.gateway.failure = OutcomeUnknown("no answer")
     call = api.leases.KeepAlive(iter([lease_pb2.KeepAliveRequest(lease_ids=["x"])]))
     told = await refusal(call)
     assert (told.code, told.reason) == (UNAVAILABLE, "OUTCOME_UNKNOWN")
 
 
-async def test_a_call_waits_as_long_as_its_caller_less_a_margin(api: Stand) -> None:
+async def test_timeout_is_client_deadline_minus_margin(api: Stand) -> None:
     await api.leases.Acquire(acquire("a"))
     began_s = time.monotonic()
     await api.leases.Acquire(acquire("b"), timeout=9)
@@ -144,14 +144,14 @@ async def test_a_call_waits_as_long_as_its_caller_less_a_margin(api: Stand) -> N
     assert 9.5 < long <= 10
 
 
-async def test_a_call_with_hardly_any_time_left_keeps_half_of_it(api: Stand) -> None:
+async def test_tiny_deadline_is_halved(api: Stand) -> None:
     call, loop = Call(api.backend, lambda: 0.02), asyncio.get_running_loop()
     before = loop.time()
     call.restart_timeout()
     assert before + 0.01 <= call.deadline <= loop.time() + 0.01
 
 
-async def test_requests_beyond_the_limit_are_turned_away_at_once() -> None:
+async def test_calls_beyond_limit_are_refused() -> None:
     async with stand(ApiLimits(calls_max=2)) as api:
         api.gateway.blocked = asyncio.Event()
         waiting = [asyncio.ensure_future(api.leases.Acquire(acquire(name))) for name in "ab"]
@@ -167,7 +167,7 @@ async def test_requests_beyond_the_limit_are_turned_away_at_once() -> None:
         await api.leases.Acquire(acquire("d"))
 
 
-async def test_streams_beyond_the_limit_are_turned_away_at_once() -> None:
+async def test_streams_beyond_limit_are_refused() -> None:
     async with stand(ApiLimits(streams_max=1)) as api:
         call = api.events.Watch(event_pb2.WatchRequest())
         await call.read()
@@ -188,7 +188,7 @@ async def test_calls_are_counted_by_method_and_code(api: Stand) -> None:
     assert api.tally.started == [name] * 3
 
 
-async def test_a_bug_is_internal_and_logged_and_tells_the_client_nothing_else(api: Stand) -> None:
+async def test_bug_is_logged_and_hidden_from_client(api: Stand) -> None:
     api.gateway.failure = RuntimeError("a secret")  # type: ignore[assignment]
     with capture_logs() as logs:
         told = await refusal(api.leases.Acquire(acquire()))
@@ -204,7 +204,7 @@ async def test_an_unknown_method_is_unimplemented(api: Stand) -> None:
     assert told.code is grpc.StatusCode.UNIMPLEMENTED
 
 
-async def test_a_drain_turns_calls_away_and_lets_the_running_ones_end(api: Stand, monkeypatch) -> None:
+async def test_drain_refuses_new_calls_and_finishes_running(api: Stand, monkeypatch) -> None:
     monkeypatch.setattr("garbagetruck.cluster.api.server.STOP_GRACE_S", 30)  # the answer must leave within it
     api.gateway.blocked = asyncio.Event()
     running = asyncio.ensure_future(api.leases.Acquire(acquire()))
@@ -227,7 +227,7 @@ async def test_a_drain_turns_calls_away_and_lets_the_running_ones_end(api: Stand
     await stopping
 
 
-async def test_a_drain_ends_a_stream_whose_client_is_slow_to_read(api) -> None:
+async def test_drain_ends_stream_of_slow_reader(api) -> None:
     """gRPC sends no status while a write is pending, so a cancelled write would leave the client waiting for ever."""
     items = [lease_pb2.AcquireItem(resource=f"{n:01000}", holder="h", ttl_ms=1_000) for n in range(1_000)]
     await api.leases.BatchAcquire(lease_pb2.BatchAcquireRequest(items=items))
@@ -241,7 +241,7 @@ async def test_a_drain_ends_a_stream_whose_client_is_slow_to_read(api) -> None:
         assert (await refusal(watch)).reason == "DRAINING"
 
 
-async def test_a_stop_cuts_off_what_outlasts_the_grace(api: Stand) -> None:
+async def test_stop_aborts_calls_after_grace(api: Stand) -> None:
     api.gateway.blocked = asyncio.Event()
     running = asyncio.ensure_future(api.leases.Acquire(acquire()))
     await api.gateway.asked(1)
@@ -279,7 +279,7 @@ async def test_health_follows_readiness_service_by_service(api: Stand) -> None:
     await asyncio.gather(follower, return_exceptions=True)
 
 
-async def test_reflection_lists_what_clients_may_call(api: Stand) -> None:
+async def test_reflection_lists_all_services(api: Stand) -> None:
     stub: Any = reflection_pb2_grpc.ServerReflectionStub(api.channel)  # type: ignore[arg-type]  # its stubs know no aio
     call = stub.ServerReflectionInfo(iter([reflection_pb2.ServerReflectionRequest(list_services="")]))
     answer = await call.read()
@@ -287,13 +287,13 @@ async def test_reflection_lists_what_clients_may_call(api: Stand) -> None:
     assert {service.full_name for service in services()} | {"grpc.health.v1.Health"} <= listed
 
 
-async def test_an_address_in_use_is_an_error_of_the_world(api: Stand) -> None:
+async def test_address_in_use_raises_os_error(api: Stand) -> None:
     second = ApiServer(f"127.0.0.1:{api.port}", api.backend, api.tally, lambda: True)
     with pytest.raises(OSError, match="cannot listen"):
         await second.start()
 
 
-async def test_a_client_that_leaves_leaves_nothing_behind(api: Stand) -> None:
+async def test_cancelled_call_is_cleaned_up(api: Stand) -> None:
     api.gateway.blocked = asyncio.Event()
     call = api.leases.Acquire(acquire())
     running = asyncio.ensure_future(call)
@@ -306,7 +306,7 @@ async def test_a_client_that_leaves_leaves_nothing_behind(api: Stand) -> None:
     await asyncio.wait_for(api.server.leave(60), 20)
 
 
-async def test_more_messages_than_are_read_ahead_wait_with_their_sender() -> None:
+async def test_stream_answers_all_beyond_read_ahead() -> None:
     async with stand() as api:
         lease = (await api.leases.Acquire(acquire())).lease
         request = lease_pb2.KeepAliveRequest(lease_ids=[lease.id])

@@ -37,7 +37,7 @@ async def test_the_status_of_a_healthy_cluster_has_no_warning(api: Stand) -> Non
     assert status.bounds.ttl_ms_min == 100
 
 
-async def test_the_status_tells_who_does_not_answer_and_what_it_last_said(api: Stand) -> None:
+async def test_status_shows_last_state_of_unreachable_node(api: Stand) -> None:
     await status_of(api)
     api.peers.unreachable.add("n2")
     api.peers.silent.add("n3")
@@ -60,7 +60,7 @@ async def test_the_status_is_answered_without_a_leader(api: Stand) -> None:
     assert list(status.warnings) == ["no leader is known"]
 
 
-async def test_the_status_tells_who_follows_nobody_and_which_voter_the_leader_does_not_reach(api: Stand) -> None:
+async def test_status_warns_of_missing_leader_or_raft_link(api: Stand) -> None:
     """A node with an outdated address book answers, but would be no help if another failed."""
     leads, lost = (
         NodeStatus(node, role, 1, 7, 7, "0.1.0", 99, 1_000)
@@ -76,7 +76,7 @@ async def test_the_status_tells_who_follows_nobody_and_which_voter_the_leader_do
     ]
 
 
-async def test_i3_the_status_tells_of_digests_that_differ_at_one_index_and_of_nodes_that_lag(api: Stand) -> None:
+async def test_i3_status_warns_of_digest_mismatch_and_lag(api: Stand) -> None:
     def says(node: str, applied: int, digest: int) -> None:
         api.peers.statuses[node] = NodeStatus(node, NodeRole.FOLLOWER, 1, applied, 2_000, "0.1.0", digest, 1_000)
 
@@ -98,7 +98,7 @@ NO_KEEPS = (
 
 
 @pytest.mark.parametrize("feature_level", [1])
-async def test_members_and_status_tell_the_levels_and_who_holds_the_cluster_back(api: Stand) -> None:
+async def test_status_names_member_limiting_feature_level(api: Stand) -> None:
     status = await status_of(api)
     assert (status.feature_level, list(status.warnings)) == (1, [NO_KEEPS])
     for number in (1, 3):
@@ -112,12 +112,12 @@ async def test_members_and_status_tell_the_levels_and_who_holds_the_cluster_back
 
 
 @pytest.mark.parametrize("feature_level", [2])
-async def test_the_status_names_a_member_that_cannot_read_what_is_used(api: Stand) -> None:
+async def test_status_names_member_below_used_level(api: Stand) -> None:
     api.gateway.apply(NoteDigest(32, 1), RegisterMember(replace(NODES[1], feature_level=1)))
     assert list((await status_of(api)).warnings) == ["n2 reads feature level 1 only, and the cluster uses 2", NO_KEEPS]
 
 
-async def test_i3_the_status_names_the_nodes_whose_digests_differ_until_an_operator_resumes(api: Stand) -> None:
+async def test_i3_digest_warning_lasts_until_resume(api: Stand) -> None:
     api.gateway.apply(NoteDigest(32, 1), ReportDigest(32, "n3", 2))
     status = await status_of(api)
     leader = api.gateway.machine.leader

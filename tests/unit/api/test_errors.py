@@ -47,25 +47,25 @@ def answered() -> dict[str, set[grpc.StatusCode]]:
     return answers
 
 
-def test_every_refusal_of_the_machine_has_an_answer() -> None:
+def test_every_refusal_maps_to_status() -> None:
     assert set(errors.REFUSALS) == set(Reason)
 
 
-def test_every_operating_error_has_an_answer() -> None:
+def test_every_operating_error_maps_to_status() -> None:
     ours = {kind for kind in operating_errors() if kind.__module__ == OperatingError.__module__}
     assert set(errors.OPERATING_ERRORS) == ours
 
 
-def test_what_is_answered_is_what_is_published() -> None:
+def test_returned_reasons_match_published_enum() -> None:
     assert set(answered()) == published()
 
 
-def test_a_reason_has_one_code_save_for_the_outcome_that_is_unknown() -> None:
+def test_only_outcome_unknown_has_two_codes() -> None:
     several = {reason: codes for reason, codes in answered().items() if len(codes) > 1}
     assert several == {"OUTCOME_UNKNOWN": {grpc.StatusCode.UNKNOWN, grpc.StatusCode.UNAVAILABLE}}
 
 
-def test_page_is_fresh_and_lists_every_reason_under_its_code() -> None:
+def test_generated_page_lists_every_reason() -> None:
     page = generate_errors.TARGET.read_text(encoding="utf-8")
     assert page == generate_errors.render(), "run: make proto"
     sections = dict(section.split("\n", 1) for section in page.split("\n### ")[1:])
@@ -78,7 +78,7 @@ LASTING = (OperatingError, StorageLow, MemoryLow, TransferFailed, FeatureNotEnab
 
 
 @pytest.mark.parametrize("kind", [kind for kind in operating_errors() if kind not in LASTING])
-def test_whatever_is_unavailable_says_when_to_come_back(kind: type[OperatingError]) -> None:
+def test_unavailable_error_carries_retry_info(kind: type[OperatingError]) -> None:
     told = errors.of_operating_error(kind("no", leader="127.0.0.1:7101"), repeatable=True)
     assert told.answer.code is grpc.StatusCode.UNAVAILABLE
     retry = error_details_pb2.RetryInfo()
@@ -87,7 +87,7 @@ def test_whatever_is_unavailable_says_when_to_come_back(kind: type[OperatingErro
     assert told.leader() == "127.0.0.1:7101"
 
 
-def test_i11_an_unknown_outcome_is_called_unknown_unless_repeating_is_safe() -> None:
+def test_i11_outcome_is_unknown_unless_retry_is_safe() -> None:
     safe = errors.of_operating_error(OutcomeUnknown("?"), repeatable=True)
     unsafe = errors.of_operating_error(OutcomeUnknown("?"), repeatable=False)
     assert safe.answer == (grpc.StatusCode.UNAVAILABLE, "OUTCOME_UNKNOWN")
@@ -96,7 +96,7 @@ def test_i11_an_unknown_outcome_is_called_unknown_unless_repeating_is_safe() -> 
     assert errors.of_operating_error(NotSealed("late"), repeatable=False).answer.code is grpc.StatusCode.UNAVAILABLE
 
 
-def test_an_operating_error_of_the_nodes_own_making_is_told_as_its_parent() -> None:
+def test_operating_error_subclass_maps_like_parent() -> None:
     class NoLeaderYet(NoLeader):
         pass
 
@@ -105,7 +105,7 @@ def test_an_operating_error_of_the_nodes_own_making_is_told_as_its_parent() -> N
     assert NoLeaderYet.__module__ != OperatingError.__module__
 
 
-def test_the_longest_names_stay_below_the_limit_of_metadata() -> None:
+def test_longest_names_fit_metadata_limit() -> None:
     long = "€" * 4_000
     told = errors.of_refusal(
         Refused(
@@ -119,7 +119,7 @@ def test_the_longest_names_stay_below_the_limit_of_metadata() -> None:
     assert len(status.message.encode()) <= errors.TEXT_BYTES_MAX
 
 
-def test_a_refusal_with_a_field_is_a_bad_request_too() -> None:
+def test_refusal_with_field_adds_bad_request_detail() -> None:
     told = errors.of_refusal(Refused(Reason.LEASE_NOT_FOUND, "no lease", "lease_id"))
     assert bad_fields(told.status()) == ["lease_id"]
     plain = errors.of_refusal(Refused(Reason.QUOTA_EXCEEDED, "too many"))

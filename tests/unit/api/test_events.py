@@ -14,12 +14,12 @@ from tests.unit.api.watching import acquire, events_until
 ACQUIRED = event_pb2.EVENT_TYPE_LEASE_ACQUIRED
 
 
-def test_every_type_of_event_has_its_number() -> None:
+def test_event_types_match_proto_enum() -> None:
     numbers = {event_pb2.EventType.Value(f"EVENT_TYPE_{each.name}") for each in EventType}
     assert numbers == set(event_pb2.EventType.values()) - {event_pb2.EVENT_TYPE_UNSPECIFIED}
 
 
-async def test_a_watch_begins_at_once_and_tells_what_happens_from_then_on(api: Stand) -> None:
+async def test_watch_starts_at_current_index(api: Stand) -> None:
     await acquire(api, "before")
     call = api.events.Watch(event_pb2.WatchRequest())
     first = await call.read()
@@ -31,7 +31,7 @@ async def test_a_watch_begins_at_once_and_tells_what_happens_from_then_on(api: S
     call.cancel()
 
 
-async def test_a_watch_resumes_where_it_was_told_to(api: Stand) -> None:
+async def test_watch_resumes_from_given_index(api: Stand) -> None:
     call = api.events.Watch(event_pb2.WatchRequest(types=[ACQUIRED]))
     await call.read()
     await acquire(api, "a")
@@ -49,7 +49,7 @@ async def test_a_watch_resumes_where_it_was_told_to(api: Stand) -> None:
     call.cancel()
 
 
-async def test_a_watch_may_wait_for_an_index_that_is_yet_to_come(api: Stand) -> None:
+async def test_watch_may_start_at_future_index(api: Stand) -> None:
     index = api.gateway.machine.event_index
     call = api.events.Watch(event_pb2.WatchRequest(from_index=index + 2))
     await call.read()
@@ -59,7 +59,7 @@ async def test_a_watch_may_wait_for_an_index_that_is_yet_to_come(api: Stand) -> 
     call.cancel()
 
 
-async def test_a_watch_lets_through_what_its_filters_want(api: Stand) -> None:
+async def test_watch_applies_filters(api: Stand) -> None:
     await api.namespaces.Set(namespace_pb2.NamespaceServiceSetRequest(namespace="team"))
     start = api.gateway.machine.event_index + 1
     for namespace, resource in (("", "a"), ("team", "a"), ("", "b"), ("team", "b"), ("", "end"), ("team", "end")):
@@ -72,7 +72,7 @@ async def test_a_watch_lets_through_what_its_filters_want(api: Stand) -> None:
     call.cancel()
 
 
-async def test_a_watch_from_before_the_ring_is_told_the_oldest_index(api: Stand) -> None:
+async def test_too_old_watch_error_names_oldest_index(api: Stand) -> None:
     api.gateway.apply(SetBounds(Bounds(events_max=5)))
     for number in range(10):
         await acquire(api, f"r{number}")
@@ -85,7 +85,7 @@ async def test_a_watch_from_before_the_ring_is_told_the_oldest_index(api: Stand)
     call.cancel()
 
 
-async def test_more_events_than_fit_one_response_come_in_several(api: Stand) -> None:
+async def test_many_events_are_split_across_responses(api: Stand) -> None:
     start = api.gateway.machine.event_index + 1
     items = [lease_pb2.AcquireItem(resource=f"r{number}", holder="h", ttl_ms=60_000) for number in range(700)]
     for _ in range(2):
@@ -100,7 +100,7 @@ async def test_more_events_than_fit_one_response_come_in_several(api: Stand) -> 
     call.cancel()
 
 
-async def test_a_quiet_watch_shows_a_sign_of_life() -> None:
+async def test_idle_watch_sends_heartbeats() -> None:
     async with stand(ApiLimits(watch_idle_ms_max=20)) as api:
         call = api.events.Watch(event_pb2.WatchRequest(from_index=10_000))
         for _ in range(3):
@@ -110,7 +110,7 @@ async def test_a_quiet_watch_shows_a_sign_of_life() -> None:
         call.cancel()
 
 
-async def test_what_a_filter_holds_back_makes_no_noise(api: Stand) -> None:
+async def test_filtered_events_cause_no_response(api: Stand) -> None:
     call = api.events.Watch(event_pb2.WatchRequest(resource="wanted"))
     first = await call.read()
     assert isinstance(first, event_pb2.WatchResponse)
@@ -123,7 +123,7 @@ async def test_what_a_filter_holds_back_makes_no_noise(api: Stand) -> None:
     call.cancel()
 
 
-async def test_a_drain_ends_a_watch_so_that_it_resumes_elsewhere(api: Stand) -> None:
+async def test_drain_ends_watch_with_retryable_error(api: Stand) -> None:
     call = api.events.Watch(event_pb2.WatchRequest())
     await call.read()
     await api.server.drain()

@@ -148,9 +148,7 @@ async def ask(api: Stand, method: MethodDescriptor, raw: bytes) -> Any:
 
 
 @pytest.mark.parametrize("method", list(methods()), ids=_name)
-async def test_every_malformed_field_is_refused_with_its_path_and_leaves_no_trace(
-    api: Stand, method: MethodDescriptor
-) -> None:
+async def test_every_malformed_field_is_refused_with_path(api: Stand, method: MethodDescriptor) -> None:
     wrong: list[str] = []
     for bad, way, value, path in cases(method.input_type, []):
         if method.name == "InspectTargets" and len(way) > 1:
@@ -198,9 +196,7 @@ def length_delimited(field: FieldDescriptor, content: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("method", list(methods()), ids=_name)
-async def test_every_text_that_is_not_utf8_is_refused_with_its_path_and_leaves_no_trace(
-    api: Stand, method: MethodDescriptor
-) -> None:
+async def test_every_non_utf8_string_is_refused_with_path(api: Stand, method: MethodDescriptor) -> None:
     for way in texts(method.input_type, []):
         request = good(method)
         expected = ""
@@ -217,6 +213,6 @@ async def test_every_text_that_is_not_utf8_is_refused_with_its_path_and_leaves_n
         assert (told.code, told.bad_fields) == (INVALID, [expected[1:]])
 
 
-def test_every_method_that_is_given_something_good_is_walked() -> None:
+def test_valid_samples_name_only_known_methods() -> None:
     known = {_name(method) for method in methods()}
     assert set(GOOD) <= known

@@ -16,7 +16,7 @@ def items(count, **more):
     return [{"resource": f"r{n}", "holder": "h", "ttl_ms": 60_000, **more} for n in range(count)]
 
 
-async def test_renewals_are_admitted_when_calls_and_streams_are_at_their_limits():
+async def test_renewals_bypass_call_and_stream_limits():
     async with stand(ApiLimits(calls_max=1, streams_max=1)) as api:
         caller = Caller(api.channel, "h")
         lease, watch = await caller.acquire("a"), caller.start("Watch")
@@ -32,7 +32,7 @@ async def test_renewals_are_admitted_when_calls_and_streams_are_at_their_limits(
         await waiting
 
 
-async def test_a_batch_without_room_is_refused_before_any_work_on_its_items(monkeypatch):
+async def test_overloaded_batch_is_refused_before_any_work(monkeypatch):
     monkeypatch.setattr(call, "BATCHED_ITEMS_MAX", 100)
     async with stand(ApiLimits(timeout_ms=50)) as api:
         caller, api.backend.draw_id = Caller(api.channel), Mock(wraps=api.backend.draw_id)
@@ -46,14 +46,14 @@ async def test_a_batch_without_room_is_refused_before_any_work_on_its_items(monk
         await caller("BatchAcquire", items=items(100))
 
 
-async def test_an_answer_fits_where_its_request_did(api):
+async def test_batch_response_omits_labels_to_fit(api):
     labels = {f"{n:064}": "v" * 256 for n in range(32)}
     answer = await Caller(api.channel)("BatchAcquire", items=items(398, labels=labels))
     assert len({each.lease.id for each in answer.results}) == 398
     assert not answer.results[0].lease.labels
 
 
-async def test_an_event_is_encoded_once_and_wakes_only_its_watchers(monkeypatch):
+async def test_event_is_encoded_once_for_matching_watchers(monkeypatch):
     monkeypatch.setattr(translate, "event_message", Mock(wraps=translate.event_message))
     async with stand(ApiLimits(watch_idle_ms_max=600_000)) as api:
         caller, api.backend.feed.wait = Caller(api.channel, "h"), Mock(wraps=api.backend.feed.wait)
@@ -68,7 +68,7 @@ async def test_an_event_is_encoded_once_and_wakes_only_its_watchers(monkeypatch)
         assert translate.event_message.call_count == 1
 
 
-async def test_a_connection_that_says_nothing_is_closed():
+async def test_silent_connection_is_closed():
     async with stand(ApiLimits(handshake_ms_max=100)) as api:
         reader, writer = await asyncio.open_connection("127.0.0.1", api.port)
         await asyncio.wait_for(reader.read(), 25)

@@ -27,7 +27,7 @@ async def delayed_watch(api, names):
     return watch
 
 
-async def test_the_events_of_others_do_not_end_a_watch(api):
+async def test_unrelated_events_do_not_end_watch(api):
     watch = await delayed_watch(api, "abcdefgh")
     assert not (await watch.read()).events
     await acquire(api, "quiet")
@@ -35,12 +35,12 @@ async def test_the_events_of_others_do_not_end_a_watch(api):
     watch.cancel()
 
 
-async def test_a_watch_gets_its_event_that_came_after_many_of_others(api):
+async def test_watch_gets_event_after_many_unrelated(api):
     watch = await delayed_watch(api, [*"abcdefgh", "quiet", "z"])
     assert len(await events_until(watch, "quiet")) == 1
     watch.cancel()
 
 
-async def test_a_watch_that_missed_one_of_its_own_events_is_told(api):
+async def test_watch_that_missed_event_fails_as_too_old(api):
     watch = await delayed_watch(api, ["quiet", *"abcdefgh", "quiet"])
     assert (await refusal(watch)).reason == "EVENT_INDEX_TOO_OLD"

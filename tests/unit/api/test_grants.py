@@ -37,14 +37,14 @@ MISTAKES = {
 
 
 @pytest.mark.parametrize("told", MISTAKES)
-def test_a_mistake_is_named_and_no_secret_is_quoted(told):
+def test_error_names_mistake_without_secret(told):
     with pytest.raises(GrantsError) as raised:
         parse_grants(MISTAKES[told].encode())
     assert told in str(raised.value)
     assert TOKEN[4:] not in str(raised.value)
 
 
-def test_the_digest_is_that_of_earlier_releases():
+def test_digest_matches_earlier_releases():
     assert parse_grants((grant("web", "client") + grant("web-api", "client")).encode()).digest == "b8755e63311d"
 
 
@@ -61,5 +61,5 @@ def test_the_digest_is_that_of_earlier_releases():
         (grant("other", "client", ["elsewhere"], holders=["*"]), 0),
     ],
 )
-def test_grants_overlap_where_one_could_release_the_others_leases(other, count):
+def test_overlapping_grants_are_detected(other, count):
     assert len(list(overlaps(parse_grants((grant("web", "client", ["a"]) + other).encode())))) == count

@@ -36,12 +36,12 @@ async def test_unreported_counts_as_maybe_deleted(api, recorded):
     assert names(await ask(api, outcomes=[history_pb2.HISTORY_OUTCOME_KEPT])) == ["c"]
 
 
-async def test_later_versions_outcome_is_listed(api, recorded):
+async def test_unknown_outcome_is_listed_as_unspecified(api, recorded):
     await recorded.add(row("a", outcome="shredded"))
     assert [each.outcome for each in (await ask(api)).rows] == [history_pb2.HISTORY_OUTCOME_UNSPECIFIED]
 
 
-async def test_last_page_claims_only_what_all_pages_covered(api, recorded):
+async def test_last_page_reports_period_covered_by_all_pages(api, recorded):
     await recorded.add(row("expires"), row("a", 2_000), row("b", 3_000))
     first = await ask(api, page_size=1)
     await recorded.add(row("too new", 70_000), until_ms=80_000)
@@ -51,7 +51,7 @@ async def test_last_page_claims_only_what_all_pages_covered(api, recorded):
     assert (last.history_since_wall_ms, last.history_until_wall_ms) == (NOON_MS + 1_000, NOON_MS + 60_000)
 
 
-async def test_changes_during_a_search_are_not_claimed(api, recorded, monkeypatch):
+async def test_coverage_excludes_changes_during_search(api, recorded, monkeypatch):
     await recorded.add(row("expires"), row("a", 2_000))
     search = recorded.history.search
 

@@ -48,7 +48,7 @@ async def status_of(api):
     return (await api.cluster.GetStatus(cluster_pb2.GetStatusRequest())).status
 
 
-async def test_a_keep_is_explained_and_a_retry_hears_of_it(api):
+async def test_explain_and_reacquire_report_keep(api):
     assert not (await use(api, "r", "a", keep=True)).kept
     told = await explain(api)
     assert told.kept
@@ -57,14 +57,14 @@ async def test_a_keep_is_explained_and_a_retry_hears_of_it(api):
     assert "it is not cleaned, because its target was kept before" in (await explain(api)).summary
 
 
-async def test_a_keep_is_explained_when_its_story_is_long_gone(api):
+async def test_keep_is_explained_after_events_expire(api):
     await use(api, "r", "a", keep=True)
     api.gateway.apply(at_ms=api.gateway.clock_ms + 8 * 86_400_000)
     api.gateway.machine._state.events.clear()
     assert (await explain(api)).summary == "kept 8d ago, and not cleaned until `lease acquire --unkeep`"
 
 
-async def test_i13_no_field_of_a_release_calls_a_kept_step_deleted(api):
+async def test_i13_kept_step_is_never_reported_deleted(api):
     await use(api, "first", "blob", keep=True)
     await use(api, "r", "row", "blob")
     end_step(api, "r", ReportResult.DONE)
@@ -90,7 +90,7 @@ async def test_i13_a_kept_step_is_not_listed_as_done(api):
     assert list(listed.step_outcomes) == [event_pb2.CLEANUP_OUTCOME_KEPT]
 
 
-async def test_i13_a_resource_whose_last_step_found_nothing_was_deleted(api):
+async def test_i13_deleted_then_gone_steps_report_deleted(api):
     await use(api, "r", "row", "blob")
     end_step(api, "r", ReportResult.DONE)
     end_step(api, "r", ReportResult.ALREADY_GONE)
@@ -99,7 +99,7 @@ async def test_i13_a_resource_whose_last_step_found_nothing_was_deleted(api):
     assert resource.outcome_detail == "deleted file:/row; nothing was there: file:/blob"
 
 
-async def test_status_and_preview_name_an_orphan_around_a_keep(api):
+async def test_orphan_containing_keep_is_shown_as_blocked(api):
     await use(api, "inner", "d/a", keep=True)
     assert (await use(api, "r", "d")).contains_kept
     api.gateway.apply(at_ms=api.gateway.clock_ms + 2_001)
@@ -111,7 +111,7 @@ async def test_status_and_preview_name_an_orphan_around_a_keep(api):
     assert "--unkeep" in (await explain(api)).summary
 
 
-async def test_a_held_resource_in_use_is_not_headlined_as_cleaned(api):
+async def test_explain_says_hold_blocks_live_resource(api):
     await acquire(api, "r", "a")
     await api.resources.Hold(resource_pb2.HoldRequest(resource="r", hold_id="audit", reason="a lawsuit"))
     assert "it is not cleaned, because hold 'audit'" in (await explain(api)).summary
@@ -124,7 +124,7 @@ async def test_a_cleanup_that_may_keep_must_come_first(api):
     await acquire(api, "r", "decides", "blob")
 
 
-async def test_a_name_with_dot_segments_is_a_near_miss(api):
+async def test_dot_segments_make_names_similar(api):
     await acquire(api, "./a.jpg")
     await acquire(api, "d/./b.jpg")
     assert (await acquire(api, "a.jpg")).similar_resource == "./a.jpg"
@@ -136,7 +136,7 @@ async def test_a_name_with_dot_segments_is_a_near_miss(api):
 # -- The budget --------------------------------------------------------------------------------------------------------
 
 
-async def test_status_warns_before_keeps_are_forgotten_and_says_how_far_they_reach(api, monkeypatch):
+async def test_status_warns_as_keep_budget_fills(api, monkeypatch):
     monkeypatch.setattr(keep_table, "KEEP_WEIGHT", 200_000)
     monkeypatch.setattr(keep_table, "KEEPS_PER_BLOCK_MAX", 1)
     await api.cluster.SetLimits(cluster_pb2.SetLimitsRequest(keeps_mib_max=1))
@@ -155,7 +155,7 @@ async def test_status_warns_before_keeps_are_forgotten_and_says_how_far_they_rea
 
 
 @pytest.mark.parametrize("feature_level", [7])
-async def test_an_upgraded_cluster_advises_a_budget_until_one_is_set(api):
+async def test_upgraded_cluster_warns_until_keep_budget_set(api):
     await use(api, "r", "a", unkeep=True)
     told = await refusal(api.leases.Acquire(acquiring("r", generation=1)))
     assert told.reason == "FEATURE_NOT_ENABLED"
@@ -170,7 +170,7 @@ async def test_an_upgraded_cluster_advises_a_budget_until_one_is_set(api):
 # -- Acquires of unknown outcome ---------------------------------------------------------------------------------------
 
 
-async def test_i15_a_lease_is_released_by_the_request_that_made_it_however_late(api):
+async def test_i15_lease_is_released_by_acquire_request_id(api):
     session = (await api.sessions.OpenSession(session_pb2.OpenSessionRequest(holder="ann", ttl_ms=600_000))).session
     in_session = {"session_id": session.id, "ttl_ms": 0, "unique_request_id": True}
     wanted = await acquire(api, "r", "a", request_id="wanted", **in_session)

@@ -18,7 +18,7 @@ from tests.unit.api.stand import NODES, Stand, Told, refusal
 FILE = cleanup_spec_pb2.CleanupSpec(handler="file", parameters={"path": "uploads/42"})
 
 
-async def test_an_acquired_lease_is_told_in_full(api: Stand) -> None:
+async def test_acquire_returns_all_lease_fields(api: Stand) -> None:
     answer = await api.leases.Acquire(
         lease_pb2.AcquireRequest(
             resource="uploads/42", holder="resizer-7", ttl_ms=30_000, cleanup=FILE, labels={"b": "2", "a": "1"}
@@ -54,7 +54,7 @@ async def test_an_acquired_lease_is_told_in_full(api: Stand) -> None:
 
 
 @pytest.mark.parametrize("feature_level", [6])
-async def test_that_a_lease_will_be_renewed_is_said_as_soon_as_every_member_can_read_it(api: Stand) -> None:
+async def test_renewed_flag_waits_for_feature_level(api: Stand) -> None:
     item = {"resource": "a", "holder": "h", "ttl_ms": 1_000}
     request = lease_pb2.AcquireRequest(request_id="r-1", renewed=True, **item)
     first = await api.leases.Acquire(request)
@@ -68,7 +68,7 @@ async def test_that_a_lease_will_be_renewed_is_said_as_soon_as_every_member_can_
     assert [each.renewed for each in api.gateway.submitted] == [False, True, True, False]
 
 
-async def test_i6_an_acquire_repeated_with_its_request_id_gets_the_first_lease(api: Stand) -> None:
+async def test_i6_repeated_acquire_returns_first_lease(api: Stand) -> None:
     request = lease_pb2.AcquireRequest(request_id="r-1", resource="a", holder="h", ttl_ms=1_000)
     first = await api.leases.Acquire(request)
     second = await api.leases.Acquire(request)
@@ -76,7 +76,7 @@ async def test_i6_an_acquire_repeated_with_its_request_id_gets_the_first_lease(a
     assert api.gateway.machine.summary().leases == 1
 
 
-async def test_i6_a_batch_repeated_with_its_request_id_is_one_batch_even_where_items_failed(api: Stand) -> None:
+async def test_i6_repeated_partly_failed_batch_applies_once(api: Stand) -> None:
     def item(resource: str, ttl_ms: int = 1_000) -> lease_pb2.AcquireItem:
         return lease_pb2.AcquireItem(resource=resource, holder="h", ttl_ms=ttl_ms)
 
@@ -92,7 +92,7 @@ async def test_i6_a_batch_repeated_with_its_request_id_is_one_batch_even_where_i
     assert api.gateway.machine.summary().leases == 2
 
 
-async def test_a_batch_answers_each_item_at_its_place(api: Stand) -> None:
+async def test_batch_results_keep_item_order(api: Stand) -> None:
     other = cleanup_spec_pb2.CleanupSpec(handler="file", parameters={"path": "uploads/43"})
     answer = await api.leases.BatchAcquire(
         lease_pb2.BatchAcquireRequest(
@@ -110,13 +110,13 @@ async def test_a_batch_answers_each_item_at_its_place(api: Stand) -> None:
     assert codes == [grpc.StatusCode.FAILED_PRECONDITION.value[0]] * 2
 
 
-async def test_a_renewal_tells_what_is_left(api: Stand) -> None:
+async def test_renew_returns_remaining_time(api: Stand) -> None:
     lease = (await api.leases.Acquire(lease_pb2.AcquireRequest(resource="a", holder="h", ttl_ms=1_000))).lease
     answer = await api.leases.Renew(lease_pb2.RenewRequest(lease_id=lease.id, ttl_ms=5_000))
     assert answer.remaining_ms == 5_000
 
 
-async def test_a_renewal_after_the_end_is_refused_and_says_when_and_why(api: Stand) -> None:
+async def test_late_renewal_is_refused_with_end_reason(api: Stand) -> None:
     lease = (await api.leases.Acquire(lease_pb2.AcquireRequest(resource="a", holder="h", ttl_ms=1_000))).lease
     api.gateway.apply(at_ms=9_000)
     told = await refusal(api.leases.Renew(lease_pb2.RenewRequest(lease_id=lease.id)))
@@ -148,7 +148,7 @@ async def test_all_leases_of_a_holder_are_released_by_name(api: Stand) -> None:
 
 
 @pytest.mark.parametrize("feature_level", [6])
-async def test_level_6_refuses_to_keep_a_resource_that_others_hold(api: Stand) -> None:
+async def test_level_6_refuses_keep_with_other_holders(api: Stand) -> None:
     lease = (await api.leases.Acquire(lease_pb2.AcquireRequest(resource="a", holder="h", ttl_ms=1_000))).lease
     await api.leases.Acquire(lease_pb2.AcquireRequest(resource="a", holder="g", ttl_ms=1_000))
     told = await refusal(api.leases.Release(lease_pb2.ReleaseRequest(lease_id=lease.id, keep_resource=True)))
@@ -156,7 +156,7 @@ async def test_level_6_refuses_to_keep_a_resource_that_others_hold(api: Stand) -
     assert told.bad_fields == ["keep_resource"]
 
 
-async def test_a_lease_of_another_namespace_is_not_found(api: Stand) -> None:
+async def test_unknown_namespace_or_lease_is_not_found(api: Stand) -> None:
     lease = (await api.leases.Acquire(lease_pb2.AcquireRequest(resource="a", holder="h", ttl_ms=1_000))).lease
     told = await refusal(api.leases.GetLease(lease_pb2.GetLeaseRequest(namespace="other", lease_id=lease.id)))
     assert (told.code, told.reason) == (grpc.StatusCode.NOT_FOUND, "NAMESPACE_NOT_FOUND")
@@ -179,7 +179,7 @@ async def test_a_list_goes_through_all_pages_once(api: Stand) -> None:
     assert seen == [f"r{number}" for number in range(7)]
 
 
-async def test_a_page_never_outgrows_what_a_client_receives(api: Stand) -> None:
+async def test_page_fits_client_message_limit(api: Stand) -> None:
     labels = {f"k{number:02d}": "v" * 256 for number in range(32)}
     for number in range(600):
         await api.leases.Acquire(
@@ -200,7 +200,7 @@ async def test_a_page_never_outgrows_what_a_client_receives(api: Stand) -> None:
     assert seen == [f"{number:04d}" for number in range(600)]
 
 
-async def test_a_stale_read_asks_nobody_and_tells_its_age(api: Stand) -> None:
+async def test_stale_read_is_local_and_reports_age(api: Stand) -> None:
     lease = (await api.leases.Acquire(lease_pb2.AcquireRequest(resource="a", holder="h", ttl_ms=1_000))).lease
     request = lease_pb2.GetLeaseRequest(lease_id=lease.id, consistency=header_pb2.READ_CONSISTENCY_STALE)
     assert (await api.leases.GetLease(request)).header.age_ms == 12
@@ -209,7 +209,7 @@ async def test_a_stale_read_asks_nobody_and_tells_its_age(api: Stand) -> None:
     assert api.gateway.reads == [Consistency.STALE, Consistency.LINEARIZABLE]
 
 
-async def test_a_lease_in_a_session_needs_no_holder_and_lives_as_long(api: Stand) -> None:
+async def test_session_lease_inherits_holder_and_ttl(api: Stand) -> None:
     session = (await api.sessions.OpenSession(session_pb2.OpenSessionRequest(holder="h", ttl_ms=4_000))).session
     lease = (await api.leases.Acquire(lease_pb2.AcquireRequest(resource="a", session_id=session.id))).lease
     assert (lease.holder, lease.session_id, lease.ttl_ms, lease.remaining_ms) == ("h", session.id, 4_000, 4_000)
@@ -217,7 +217,7 @@ async def test_a_lease_in_a_session_needs_no_holder_and_lives_as_long(api: Stand
     assert (told.code, told.reason) == (grpc.StatusCode.FAILED_PRECONDITION, "HOLDER_MISMATCH")
 
 
-async def test_a_follower_serves_and_tells_where_the_leader_is(api: Stand) -> None:
+async def test_follower_response_names_leader(api: Stand) -> None:
     api.gateway.leader_id = "n2"
     call = api.leases.Acquire(lease_pb2.AcquireRequest(resource="a", holder="h", ttl_ms=1_000))
     await call
@@ -228,7 +228,7 @@ async def test_a_follower_serves_and_tells_where_the_leader_is(api: Stand) -> No
     assert "garbagetruck-leader" not in dict(tuple(await call.trailing_metadata()))
 
 
-async def test_a_keep_alive_stream_answers_every_request_in_order(api: Stand) -> None:
+async def test_keep_alive_answers_in_order(api: Stand) -> None:
     lease = (await api.leases.Acquire(lease_pb2.AcquireRequest(resource="a", holder="h", ttl_ms=1_000))).lease
 
     async def requests() -> AsyncIterator[lease_pb2.KeepAliveRequest]:
@@ -243,7 +243,7 @@ async def test_a_keep_alive_stream_answers_every_request_in_order(api: Stand) ->
     assert all(list(answer.remaining_ms) == [1_000] for answer in answers[50:])
 
 
-async def test_a_keep_alive_request_that_fails_as_a_whole_ends_the_stream_after_the_ones_before_it(api: Stand) -> None:
+async def test_invalid_keep_alive_ends_stream_in_order(api: Stand) -> None:
     lease = (await api.leases.Acquire(lease_pb2.AcquireRequest(resource="a", holder="h", ttl_ms=1_000))).lease
     api.gateway.blocked = asyncio.Event()  # gRPC loses the status of a stream that ends during a write
     call = api.leases.KeepAlive()
@@ -259,7 +259,7 @@ async def test_a_keep_alive_request_that_fails_as_a_whole_ends_the_stream_after_
     assert (told.code, told.bad_fields) == (grpc.StatusCode.INVALID_ARGUMENT, ["lease_ids"])
 
 
-async def test_requests_that_arrive_during_a_commit_are_renewed_together(api: Stand) -> None:
+async def test_renewals_during_commit_are_batched(api: Stand) -> None:
     lease = (await api.leases.Acquire(lease_pb2.AcquireRequest(resource="a", holder="h", ttl_ms=1_000))).lease
     before = len(api.gateway.timeouts_s)
     blocked = api.gateway.blocked = asyncio.Event()
@@ -291,7 +291,7 @@ def acquire(api, resource, **more):
         ("IMG.jpg", "IMG.JPG"),
     ],
 )
-async def test_a_reader_is_told_of_a_resource_with_nearly_the_same_name(api, written, read):
+async def test_acquire_reports_similar_resource_name(api, written, read):
     assert not (await acquire(api, written, cleanup=FILE)).lease.similar_resource
 
     told = await refusal(acquire(api, read, existing=True))
@@ -304,7 +304,7 @@ async def test_a_reader_is_told_of_a_resource_with_nearly_the_same_name(api, wri
 
 
 @pytest.mark.parametrize("feature_level", [6])
-async def test_only_if_it_is_there_is_refused_while_a_member_would_ignore_it(api):
+async def test_existing_flag_needs_feature_level(api):
     await acquire(api, "a")
 
     assert (await refusal(acquire(api, "a", existing=True))).reason == "FEATURE_NOT_ENABLED"
@@ -313,7 +313,7 @@ async def test_only_if_it_is_there_is_refused_while_a_member_would_ignore_it(api
 
 @pytest.mark.parametrize("on_behalf", [True, False])
 @pytest.mark.parametrize("how", ["by id", "by holder", "by session"])
-async def test_i1_a_cleanup_waits_for_the_rest_of_a_lease_that_somebody_else_released(api, how, on_behalf):
+async def test_i1_release_on_behalf_waits_out_ttl(api, how, on_behalf):
     session = (await api.sessions.OpenSession(session_pb2.OpenSessionRequest(holder="h", ttl_ms=60_000))).session
     lease = (await acquire(api, "a", cleanup=FILE, session_id=session.id, ttl_ms=0)).lease
     other = (await acquire(api, "a", holder="other")).lease

@@ -14,7 +14,7 @@ NEW = cluster_pb2.Member(id="n4", api="host-4:1", http="host-4:2", raft="127.0.0
 REFUSED = grpc.StatusCode.FAILED_PRECONDITION
 
 
-async def test_a_member_is_added_as_a_learner_and_listed_with_all_that_is_known_of_it(api: Stand) -> None:
+async def test_added_member_is_listed_as_learner(api: Stand) -> None:
     added = (await api.cluster.AddMember(cluster_pb2.AddMemberRequest(member=NEW))).member
     expected = cluster_pb2.Member()
     expected.CopyFrom(NEW)
@@ -26,7 +26,7 @@ async def test_a_member_is_added_as_a_learner_and_listed_with_all_that_is_known_
     assert listed[0].feature_level == LEVEL_NEWEST
 
 
-async def test_i6_a_repeated_change_of_membership_is_one(api: Stand) -> None:
+async def test_i6_repeated_membership_change_applies_once(api: Stand) -> None:
     adding = cluster_pb2.AddMemberRequest(member=NEW, request_id="a")
     first = await api.cluster.AddMember(adding)
     assert (await api.cluster.AddMember(adding)).member == first.member
@@ -35,7 +35,7 @@ async def test_i6_a_repeated_change_of_membership_is_one(api: Stand) -> None:
     assert (await api.cluster.RemoveMember(removing)).member == gone.member
 
 
-async def test_a_repeated_removal_is_answered_though_few_are_reachable_by_then(api: Stand) -> None:
+async def test_repeated_removal_skips_quorum_check(api: Stand) -> None:
     removing = cluster_pb2.RemoveMemberRequest(member_id="n3", request_id="r")
     first = await api.cluster.RemoveMember(removing)
     api.peers.unreachable.add("n2")
@@ -44,14 +44,14 @@ async def test_a_repeated_removal_is_answered_though_few_are_reachable_by_then(a
     assert (await api.cluster.RemoveMember(removing)).member == first.member
 
 
-async def test_a_second_change_is_refused_and_names_the_first(api: Stand) -> None:
+async def test_second_change_is_refused_while_one_is_pending(api: Stand) -> None:
     await api.cluster.AddMember(cluster_pb2.AddMemberRequest(member=NEW))
     told = await refusal(api.cluster.RemoveMember(cluster_pb2.RemoveMemberRequest(member_id="n3")))
     assert (told.code, told.reason) == (REFUSED, "MEMBERSHIP_CHANGE_PENDING")
     assert told.info.metadata["member"] == "n4"
 
 
-async def test_a_member_that_is_there_already_is_refused(api: Stand) -> None:
+async def test_duplicate_member_is_refused(api: Stand) -> None:
     taken = cluster_pb2.Member()
     taken.CopyFrom(NEW)
     taken.id = "n2"
@@ -60,7 +60,7 @@ async def test_a_member_that_is_there_already_is_refused(api: Stand) -> None:
     assert told.bad_fields == ["member.id"]
 
 
-async def test_a_member_that_this_nodes_settings_will_not_have_is_refused_without_a_trace(api: Stand) -> None:
+async def test_member_with_disallowed_address_is_refused(api: Stand) -> None:
     exposed = cluster_pb2.Member()
     exposed.CopyFrom(NEW)
     exposed.raft = "10.0.0.4:7304"
@@ -69,7 +69,7 @@ async def test_a_member_that_this_nodes_settings_will_not_have_is_refused_withou
     assert (told.code, told.bad_fields) == (INVALID, ["member.raft"])
 
 
-async def test_a_removal_that_would_leave_no_majority_is_refused_and_tells_who_is_missing(api: Stand) -> None:
+async def test_removal_that_risks_quorum_is_refused(api: Stand) -> None:
     api.peers.unreachable.add("n2")
     for removed in ("n3", "n1"):
         with api.untouched():
@@ -80,7 +80,7 @@ async def test_a_removal_that_would_leave_no_majority_is_refused_and_tells_who_i
     await api.cluster.RemoveMember(cluster_pb2.RemoveMemberRequest(member_id="n2"))
 
 
-async def test_a_learner_counts_in_no_majority(api: Stand) -> None:
+async def test_learner_does_not_count_for_quorum(api: Stand) -> None:
     await api.cluster.AddMember(cluster_pb2.AddMemberRequest(member=NEW))
     api.peers.unreachable |= {"n2", "n4"}
     await api.cluster.RemoveMember(cluster_pb2.RemoveMemberRequest(member_id="n4"))
@@ -88,18 +88,18 @@ async def test_a_learner_counts_in_no_majority(api: Stand) -> None:
     assert told.reason == "QUORUM_AT_RISK"
 
 
-async def test_nobody_is_removed_who_is_no_member(api: Stand) -> None:
+async def test_removing_unknown_member_is_not_found(api: Stand) -> None:
     told = await refusal(api.cluster.RemoveMember(cluster_pb2.RemoveMemberRequest(member_id="n9")))
     assert (told.code, told.reason) == (grpc.StatusCode.NOT_FOUND, "MEMBER_NOT_FOUND")
 
 
-async def test_a_learner_that_has_not_told_its_level_is_nothing_to_warn_of(api: Stand) -> None:
+async def test_learner_without_level_causes_no_level_warning(api: Stand) -> None:
     await api.cluster.AddMember(cluster_pb2.AddMemberRequest(member=NEW))
     status = (await api.cluster.GetStatus(cluster_pb2.GetStatusRequest())).status
     assert list(status.warnings) == ["n4 (host-4:1) does not answer"]
 
 
-async def test_what_keeps_a_change_of_membership_waiting_is_a_warning(api: Stand) -> None:
+async def test_status_warns_of_blocked_membership_change(api: Stand) -> None:
     own = api.peers.statuses["n1"]
     api.peers.statuses["n1"] = replace(own, membership_waits="n4 joins: nobody has come under this name yet")
     assert list(((await api.cluster.GetStatus(cluster_pb2.GetStatusRequest())).status).warnings) == [
@@ -110,25 +110,25 @@ async def test_what_keeps_a_change_of_membership_waiting_is_a_warning(api: Stand
 # -- who leads ----------------------------------------------------------------------------------------------------
 
 
-async def test_leadership_goes_where_it_is_asked_to_go(api: Stand) -> None:
+async def test_leadership_transfers_to_named_member(api: Stand) -> None:
     answer = await api.cluster.TransferLeadership(cluster_pb2.TransferLeadershipRequest(member_id="n3"))
     assert (answer.leader_id, answer.header.leader_id) == ("n3", "n3")
     answer = await api.cluster.TransferLeadership(cluster_pb2.TransferLeadershipRequest())
     assert answer.leader_id == "n2"
 
 
-async def test_leadership_is_not_handed_to_a_stranger(api: Stand) -> None:
+async def test_transfer_to_unknown_member_is_not_found(api: Stand) -> None:
     told = await refusal(api.cluster.TransferLeadership(cluster_pb2.TransferLeadershipRequest(member_id="n9")))
     assert (told.code, told.reason) == (grpc.StatusCode.NOT_FOUND, "MEMBER_NOT_FOUND")
 
 
-async def test_a_transfer_that_came_to_nothing_says_so(api: Stand) -> None:
+async def test_failed_transfer_is_reported(api: Stand) -> None:
     api.gateway.failure = TransferFailed("n2 did not take over")
     told = await refusal(api.cluster.TransferLeadership(cluster_pb2.TransferLeadershipRequest()))
     assert (told.code, told.reason) == (REFUSED, "TRANSFER_FAILED")
 
 
-async def test_status_tells_of_a_node_that_holds_its_cleanups(api: Stand) -> None:
+async def test_status_warns_of_node_holding_cleanups(api: Stand) -> None:
     own = api.peers.statuses["n1"]
     api.peers.statuses["n1"] = replace(own, cleanups_held=True)
     status = (await api.cluster.GetStatus(cluster_pb2.GetStatusRequest())).status

@@ -28,14 +28,14 @@ async def take_alone(api: Stand) -> None:
 
 
 @pytest.mark.parametrize("order", [(take_batch, take_alone), (take_alone, take_batch)])
-async def test_i6_a_batch_and_a_call_never_meet_under_one_request_id(api: Stand, order: tuple[object, ...]) -> None:
+async def test_i6_batch_and_single_request_ids_never_collide(api: Stand, order: tuple[object, ...]) -> None:
     for take in (*order, *order):
         assert callable(take)
         await take(api)
     assert api.gateway.machine.summary().leases == 5
 
 
-async def test_i6_an_id_as_long_as_an_items_is_refused_to_callers(api: Stand) -> None:
+async def test_i6_item_request_id_is_refused_from_callers(api: Stand) -> None:
     taken = lease_pb2.AcquireRequest(request_id=item_request_id("x", 0), resource="r", holder="h", ttl_ms=1_000)
     told = await refusal(api.leases.Acquire(taken))
     assert (told.code, told.bad_fields) == (grpc.StatusCode.INVALID_ARGUMENT, ["request_id"])
@@ -51,7 +51,7 @@ def test_i6_no_two_items_share_an_id(batch: str, position: int, other: str, anot
     assert (derived == item_request_id(other, another)) == ((batch, position) == (other, another))
 
 
-async def test_batch_through_a_lagging_node_is_refused_as_a_whole(api: Stand, monkeypatch) -> None:
+async def test_lagging_node_refuses_whole_batch(api: Stand, monkeypatch) -> None:
     """Clients ask another node only after an error of the call."""
     api.gateway.apply(at_ms=200_000)
     monkeypatch.setattr(api.gateway, "entered_ms", lambda: 1_000)

@@ -20,7 +20,7 @@ async def found(api, **filters):
         return [each.name async for each in truck.resources.list(**filters)]
 
 
-async def test_a_search_finds_any_part_of_a_name_label_or_holder_in_any_case(api):
+async def test_matches_name_label_or_holder_ignoring_case(api):
     await lease(api, "uploads/Invoice-7.pdf", "Web-1", Team="billing")
     await lease(api, "uploads/Invoice-7.pdf", "thumbnailer")
     await lease(api, "Stra\xdfe/cafe\u0301", "web-2", team="maps")
@@ -37,7 +37,7 @@ async def test_a_search_finds_any_part_of_a_name_label_or_holder_in_any_case(api
     assert await found(api, search="web", states=[ResourceState.ORPHANED]) == []
 
 
-async def test_a_page_of_a_search_counts_leases_as_work_and_shows_the_matching_one(api, monkeypatch):
+async def test_leases_count_toward_page_scan_limit(api, monkeypatch):
     monkeypatch.setattr(queries, "SCANNED_ROWS_MAX", 3)
     for number in range(9):
         await lease(api, "shared", f"reader-{number}")
@@ -51,7 +51,7 @@ async def test_a_page_of_a_search_counts_leases_as_work_and_shows_the_matching_o
     assert [each.holder for each in pages[0].resources[0].leases] == ["reader-8", "reader-0", "reader-1"]
 
 
-async def test_a_node_that_ignores_the_search_is_not_believed(monkeypatch):
+async def test_client_detects_node_that_ignores_search(monkeypatch):
     method, right = server.METHODS["ResourceService.ListResources"]
 
     async def as_before(call, request):

@@ -38,7 +38,7 @@ async def test_a_session_is_opened_renewed_read_and_closed(api: Stand) -> None:
     assert (told.code, told.reason) == (NOT_FOUND, "SESSION_NOT_FOUND")
 
 
-async def test_what_is_over_or_unknown_is_told_with_the_life_of_the_cluster_that_says_so(api: Stand) -> None:
+async def test_ended_or_unknown_id_error_names_incarnation(api: Stand) -> None:
     session = (await api.sessions.OpenSession(session_pb2.OpenSessionRequest(holder="h", ttl_ms=1_000))).session
     lease = await api.leases.Acquire(lease_pb2.AcquireRequest(resource="a", session_id=session.id))
     api.gateway.apply(at_ms=9_000)
@@ -56,7 +56,7 @@ async def test_what_is_over_or_unknown_is_told_with_the_life_of_the_cluster_that
     assert lease.header.incarnation == 1
 
 
-async def test_an_expired_session_says_so(api: Stand) -> None:
+async def test_expired_session_reads_as_expired(api: Stand) -> None:
     session = (await api.sessions.OpenSession(session_pb2.OpenSessionRequest(holder="h", ttl_ms=1_000))).session
     api.gateway.apply(at_ms=9_000)
     read = (await api.sessions.GetSession(session_pb2.GetSessionRequest(session_id=session.id))).session
@@ -96,7 +96,7 @@ async def test_a_hold_keeps_a_resource_and_is_shown(api: Stand) -> None:
     assert (told.code, told.reason) == (NOT_FOUND, "HOLD_NOT_FOUND")
 
 
-async def test_i6_a_hold_without_an_id_repeated_with_its_request_id_is_one_hold(api: Stand) -> None:
+async def test_i6_repeated_hold_without_id_applies_once(api: Stand) -> None:
     await orphan(api)
     request = resource_pb2.HoldRequest(request_id="r", resource="uploads/42", reason="law")
     first = await api.resources.Hold(request)
@@ -127,7 +127,7 @@ async def test_resources_are_listed_by_state_prefix_and_label(api: Stand) -> Non
     assert await names(states=claimed_or_dead) == []
 
 
-async def test_a_cleaned_resource_is_remembered_with_its_claims_token(api: Stand) -> None:
+async def test_tombstone_keeps_claim_token(api: Stand) -> None:
     await orphan(api)
     claimed = claim(api)
     shown = (await api.resources.GetResource(resource_pb2.GetResourceRequest(resource="uploads/42"))).resource
@@ -139,7 +139,7 @@ async def test_a_cleaned_resource_is_remembered_with_its_claims_token(api: Stand
     assert (told.code, told.reason) == (NOT_FOUND, "RESOURCE_NOT_FOUND")
 
 
-async def test_an_acquire_during_a_claim_is_refused_with_the_time_to_come_back(api: Stand) -> None:
+async def test_acquire_during_claim_gets_retry_delay(api: Stand) -> None:
     await orphan(api)
     claim(api)
     told = await refusal(api.leases.Acquire(lease_pb2.AcquireRequest(resource="uploads/42", holder="h", ttl_ms=1_000)))
@@ -166,7 +166,7 @@ async def test_a_dead_letter_is_listed_retried_and_discarded(api: Stand) -> None
     assert (told.code, told.reason) == (NOT_FOUND, "RESOURCE_NOT_FOUND")
 
 
-async def test_cleanups_are_listed_by_several_states_and_a_live_resource_has_none(api: Stand) -> None:
+async def test_cleanup_list_filters_by_state_and_handler(api: Stand) -> None:
     await orphan(api, "a", "a")
     await orphan(api, "b", "b")
     dead_letter(api, "a")
@@ -184,7 +184,7 @@ async def test_cleanups_are_listed_by_several_states_and_a_live_resource_has_non
     assert (told.code, told.reason) == (NOT_FOUND, "CLEANUP_NOT_FOUND")
 
 
-async def test_cleanups_are_paused_and_resumed_here_and_everywhere(api: Stand) -> None:
+async def test_pause_and_resume_one_or_all_namespaces(api: Stand) -> None:
     await orphan(api)
     told = await refusal(api.cleanups.Resume(cleanup_pb2.ResumeRequest()))
     assert (told.code, told.reason) == (PRECONDITION, "NOT_PAUSED")
@@ -203,7 +203,7 @@ async def test_cleanups_are_paused_and_resumed_here_and_everywhere(api: Stand) -
     assert api.gateway.machine.ready(10)
 
 
-async def test_setting_a_namespace_changes_only_what_is_given(api: Stand) -> None:
+async def test_set_namespace_changes_only_given_fields(api: Stand) -> None:
     request = namespace_pb2.NamespaceServiceSetRequest(
         request_id="r",
         namespace="team",
@@ -226,7 +226,7 @@ async def test_setting_a_namespace_changes_only_what_is_given(api: Stand) -> Non
     assert (told.code, told.reason) == (PRECONDITION, "NAMESPACE_CHANGED")
 
 
-async def test_i6_a_namespace_set_again_after_another_set_it_is_the_same_request(api: Stand) -> None:
+async def test_i6_repeated_namespace_set_applies_once(api: Stand) -> None:
     limits = namespace_pb2.NamespaceLimits(leases_max=5)
     mine = namespace_pb2.NamespaceServiceSetRequest(request_id="mine", namespace="team", limits=limits)
     cleanup = namespace_pb2.CleanupSettings(attempts_max=3)
@@ -238,7 +238,7 @@ async def test_i6_a_namespace_set_again_after_another_set_it_is_the_same_request
     assert (shown.limits.leases_max, shown.cleanup.attempts_max) == (5, 3)
 
 
-async def test_a_limit_that_is_reached_is_told_by_name(api: Stand) -> None:
+async def test_quota_error_names_limit(api: Stand) -> None:
     await api.namespaces.Set(
         namespace_pb2.NamespaceServiceSetRequest(limits=namespace_pb2.NamespaceLimits(leases_max=1))
     )
@@ -248,7 +248,7 @@ async def test_a_limit_that_is_reached_is_told_by_name(api: Stand) -> None:
     assert dict(told.info.metadata) == {"limit": "leases_max", "value": "1", "advice": "namespace set"}
 
 
-async def test_namespaces_are_listed_by_name_page_by_page_and_tell_their_use(api: Stand) -> None:
+async def test_namespace_list_is_paged_and_shows_usage(api: Stand) -> None:
     for name in ("b", "a", "c"):
         await api.namespaces.Set(namespace_pb2.NamespaceServiceSetRequest(namespace=name))
     await orphan(api)
@@ -262,7 +262,7 @@ async def test_namespaces_are_listed_by_name_page_by_page_and_tell_their_use(api
     assert (default.usage.resources, default.usage.due, default.usage.leases) == (1, 1, 0)
 
 
-async def test_a_new_namespace_that_this_node_has_not_heard_of_is_asked_for(api: Stand) -> None:
+async def test_unknown_namespace_triggers_linearizable_read(api: Stand) -> None:
     await api.namespaces.Set(namespace_pb2.NamespaceServiceSetRequest(namespace="new"))
     api.gateway.reads.clear()
     await api.leases.Acquire(lease_pb2.AcquireRequest(namespace="new", resource="a", holder="h", ttl_ms=1_000))
@@ -273,7 +273,7 @@ async def test_a_new_namespace_that_this_node_has_not_heard_of_is_asked_for(api:
     assert api.gateway.reads == [Consistency.LINEARIZABLE]
 
 
-async def test_a_read_without_a_leader_is_unavailable_unless_it_may_be_stale(api: Stand) -> None:
+async def test_only_stale_reads_work_without_leader(api: Stand) -> None:
     api.gateway.leader_id = ""
     api.gateway.failure = NoLeader("no leader is known")
     requests: list[tuple[str, str, Message]] = [
@@ -294,14 +294,14 @@ async def test_a_read_without_a_leader_is_unavailable_unless_it_may_be_stale(api
 
 
 @pytest.mark.parametrize("feature_level", [6])
-async def test_several_cleanups_are_refused_at_level_6_and_accepted_after_the_upgrade(api):
+async def test_several_cleanups_need_upgrade_from_level_6(api):
     caller, cleanups = Caller(api.channel, "h"), [file("a"), file("b")]
     assert (await refusal(caller.acquire("a", cleanups=cleanups))).reason == "FEATURE_NOT_ENABLED"
     upgrade(api)
     assert (await caller.acquire("a", cleanups=cleanups)).resource == "a"
 
 
-async def test_several_cleanups_are_shown_in_order_and_their_grace_can_be_ended(api):
+async def test_several_cleanups_are_shown_in_order(api):
     caller, cleanups = Caller(api.channel, "h"), [file("a"), file("b")]
     lease = await caller.acquire("a", cleanups=cleanups, grace_ms=3_600_000)
     await caller("Release", lease_id=lease.id)
@@ -318,13 +318,13 @@ async def test_several_cleanups_are_shown_in_order_and_their_grace_can_be_ended(
     assert "ended 1m30s ago" in (await refusal(caller("Renew", lease_id=lease.id))).message
 
 
-async def test_an_item_with_its_own_request_id_can_be_repeated_alone(api):
+async def test_batch_item_can_be_repeated_alone(api):
     caller, item = Caller(api.channel), {"resource": "a", "holder": "h", "ttl_ms": 1_000, "request_id": "once"}
     (first,) = (await caller("BatchAcquire", items=[item])).results
     assert (await caller("Acquire", **item)).lease.id == first.lease.id
 
 
-async def test_a_deleted_namespace_frees_its_place_under_the_limit(api):
+async def test_deleted_namespace_frees_quota(api):
     caller = Caller(api.channel)
     assert (await caller("SetLimits", namespaces_max=2)).header.feature_level == api.gateway.machine.level_used
     assert (await caller("GetStatus")).status.bounds.namespaces_max == 2

@@ -24,7 +24,7 @@ def settling(found: list[cleanup_pb2.Cleanup], **fields: Any) -> cleanup_pb2.Bat
     return cleanup_pb2.BatchSettleRequest(items=items, reason="why", actor="ann", **fields)
 
 
-async def test_dead_letters_are_chosen_by_name_error_and_age(api: Stand) -> None:
+async def test_dead_letters_filter_by_name_error_age(api: Stand) -> None:
     for name in ("a/1", "a/2", "b/1"):
         await orphan(api, name, name)
         dead_letter(api, name)
@@ -39,7 +39,7 @@ async def test_dead_letters_are_chosen_by_name_error_and_age(api: Stand) -> None
     assert await names(orphaned_for_ms=2 * 2_001) == ["a/1", "a/2"]
 
 
-async def test_i6_each_is_settled_as_it_was_listed_and_a_repetition_is_the_same_call(api: Stand) -> None:
+async def test_i6_batch_settle_checks_each_listed_item(api: Stand) -> None:
     for name in ("a", "b", "c"):
         await orphan(api, name, name)
         dead_letter(api, name)
@@ -58,7 +58,7 @@ async def test_i6_each_is_settled_as_it_was_listed_and_a_repetition_is_the_same_
     assert [each.resource for each in await dead_letters(api)] == ["b"]
 
 
-async def test_what_is_being_attempted_is_finished_later(api: Stand) -> None:
+async def test_settle_waits_for_running_attempt(api: Stand) -> None:
     await orphan(api)
     claim(api)
     request = cleanup_pb2.SettleRequest(
@@ -75,7 +75,7 @@ async def test_what_is_being_attempted_is_finished_later(api: Stand) -> None:
     assert told_of_none.bad_fields == ["verdict"]
 
 
-async def test_a_preview_names_whatever_holds_back_for_longer_than_it_looks(api: Stand) -> None:
+async def test_preview_names_lasting_obstacles(api: Stand) -> None:
     await orphan(api, "dead", "dead")
     dead_letter(api, "dead")
     now_ms = api.gateway.clock_ms
@@ -95,7 +95,7 @@ async def test_a_preview_names_whatever_holds_back_for_longer_than_it_looks(api:
     assert "disk on fire" in answer.cleanups[0].blocked_because
 
 
-async def test_a_preview_reckons_with_the_wait_after_a_restore(api: Stand) -> None:
+async def test_preview_accounts_for_quarantine(api: Stand) -> None:
     await orphan(api, "due", "due")
     state = api.gateway.machine._state
     state.quarantine = Quarantine(95_000, state.passed_ms(95_000))

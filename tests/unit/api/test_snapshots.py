@@ -20,7 +20,7 @@ from tests.unit.api.stand import INVALID, Stand, refusal
 UNAVAILABLE, REFUSED = grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.FAILED_PRECONDITION
 
 
-async def test_a_snapshot_is_taken_of_the_node_that_is_asked_or_named(api: Stand) -> None:
+async def test_snapshot_is_taken_on_asked_or_named_node(api: Stand) -> None:
     create = api.cluster.CreateSnapshot
     taken = (await create(cluster_pb2.CreateSnapshotRequest(request_id="r-1"))).snapshot
     assert taken == cluster_pb2.Snapshot(
@@ -48,7 +48,7 @@ async def test_i10_a_snapshot_needs_no_leader(api: Stand) -> None:
     assert (await api.cluster.CreateSnapshot(cluster_pb2.CreateSnapshotRequest(member_id="n2"))).snapshot.id == "s1"
 
 
-async def test_a_node_that_is_no_member_has_no_snapshot(api: Stand) -> None:
+async def test_snapshot_of_unknown_member_is_not_found(api: Stand) -> None:
     told = await refusal(api.cluster.CreateSnapshot(cluster_pb2.CreateSnapshotRequest(member_id="n9")))
     assert (told.code, told.reason, told.bad_fields) == (grpc.StatusCode.NOT_FOUND, "MEMBER_NOT_FOUND", ["member_id"])
 
@@ -61,7 +61,7 @@ async def test_a_node_that_is_no_member_has_no_snapshot(api: Stand) -> None:
         (StorageAway("nobody answers"), UNAVAILABLE, "STORAGE_AWAY"),
     ],
 )
-async def test_whatever_is_wrong_with_the_storage_is_told(
+async def test_storage_failure_reaches_caller(
     api: Stand, failure: OperatingError, code: grpc.StatusCode, reason: str
 ) -> None:
     api.outside.failure = failure
@@ -85,7 +85,7 @@ async def test_whatever_is_wrong_with_the_storage_is_told(
         (OutcomeUnknown("goes on"), "", grpc.StatusCode.UNKNOWN, "OUTCOME_UNKNOWN"),
     ],
 )
-async def test_i11_whatever_keeps_a_snapshot_from_being_taken_is_told(
+async def test_i11_snapshot_failure_reaches_caller(
     api: Stand, failure: OperatingError, request_id: str, code: grpc.StatusCode, reason: str
 ) -> None:
     api.outside.failure = failure
@@ -94,7 +94,7 @@ async def test_i11_whatever_keeps_a_snapshot_from_being_taken_is_told(
     assert (told.code, told.reason) == (code, reason)
 
 
-async def test_snapshots_are_listed_in_pages_those_that_go_furthest_first(api: Stand) -> None:
+async def test_snapshots_are_paged_newest_first(api: Stand) -> None:
     for number in (3, 12, 7):
         api.outside.keep(number)
     api.outside.keep(1, incarnation=2)
@@ -107,7 +107,7 @@ async def test_snapshots_are_listed_in_pages_those_that_go_furthest_first(api: S
     assert second.next_page_token == ""
 
 
-async def test_a_page_token_of_another_list_is_refused(api: Stand) -> None:
+async def test_bad_page_token_or_size_is_refused(api: Stand) -> None:
     told = await refusal(api.cluster.ListSnapshots(cluster_pb2.ListSnapshotsRequest(page_token="x")))
     assert (told.code, told.bad_fields) == (INVALID, ["page_token"])
     told = await refusal(api.cluster.ListSnapshots(cluster_pb2.ListSnapshotsRequest(page_size=-1)))
@@ -119,21 +119,21 @@ async def verified(api: Stand, snapshot_id: str) -> list[cluster_pb2.VerifySnaps
     return [each async for each in api.cluster.VerifySnapshot(request)]
 
 
-async def test_a_snapshot_is_read_back_to_its_end(api: Stand) -> None:
+async def test_verify_reads_whole_snapshot(api: Stand) -> None:
     api.outside.keep(1)
     first, *_, last = await verified(api, "s1")
     assert (first.done, first.snapshot.id) == (False, "s1")
     assert (last.done, last.damage, last.chunks_verified, last.bytes_verified) == (True, "", 2, 2_000)
 
 
-async def test_damage_ends_the_reading_and_is_told(api: Stand) -> None:
+async def test_verify_stops_at_damaged_chunk(api: Stand) -> None:
     api.outside.keep(1)
     api.outside.damaged.add("s1")
     last = (await verified(api, "s1"))[-1]
     assert (last.done, last.damage, last.chunks_verified) == (True, "chunk 1 is not what was written", 1)
 
 
-async def test_a_snapshot_that_is_not_there_cannot_be_read_back(api: Stand) -> None:
+async def test_verify_refuses_unknown_snapshot_id(api: Stand) -> None:
     for snapshot_id, code, reason in (
         ("s1", grpc.StatusCode.NOT_FOUND, "SNAPSHOT_NOT_FOUND"),
         ("", INVALID, "INVALID_ARGUMENT"),
@@ -143,7 +143,7 @@ async def test_a_snapshot_that_is_not_there_cannot_be_read_back(api: Stand) -> N
         assert (told.code, told.reason, told.bad_fields) == (code, reason, ["snapshot_id"])
 
 
-async def test_only_a_node_that_is_up_to_date_saves_a_snapshot(api):
+async def test_save_needs_up_to_date_node(api):
     request = cluster_pb2.SaveSnapshotRequest()
     assert [each.chunk async for each in api.cluster.SaveSnapshot(request)] == [b"first", b"last"]
     api.gateway.failure = NoLeader("cut off")

@@ -10,7 +10,7 @@ from tests.unit.api.stand import Stand, refusal
 from tests.unit.api.statuses import NOT_FOUND, PRECONDITION
 
 
-async def test_a_resource_is_explained_through_its_life_and_after_it(api: Stand) -> None:
+async def test_explain_covers_resource_lifecycle(api: Stand) -> None:
     async def explained() -> resource_pb2.ExplainResponse:
         return await api.resources.Explain(resource_pb2.ExplainRequest(resource="uploads/42"))
 
@@ -42,7 +42,7 @@ async def test_a_resource_is_explained_through_its_life_and_after_it(api: Stand)
     assert (nobody.code, nobody.reason) == (NOT_FOUND, "RESOURCE_NOT_FOUND")
 
 
-async def test_what_waits_for_a_handler_that_is_not_there_is_explained_so(api: Stand) -> None:
+async def test_explain_names_unknown_handler(api: Stand) -> None:
     """As a preview tells it: it does not wait for its turn."""
     now_ms = api.gateway.clock_ms
     api.gateway.apply(
@@ -55,7 +55,7 @@ async def test_what_waits_for_a_handler_that_is_not_there_is_explained_so(api: S
     assert [each.kind for each in told.obstacles] == ["unknown_handler"]
 
 
-async def test_a_resource_is_forgotten_only_when_nobody_holds_it_or_by_force(api: Stand) -> None:
+async def test_forgetting_leased_resource_needs_force(api: Stand) -> None:
     await api.leases.Acquire(lease_pb2.AcquireRequest(resource="r", holder="ann", ttl_ms=60_000, cleanup=FILE))
     told = await refusal(api.resources.Forget(resource_pb2.ForgetRequest(resource="r", reason="by hand")))
     assert (told.code, told.reason, told.bad_fields) == (PRECONDITION, "RESOURCE_IN_USE", ["force"])
@@ -70,7 +70,7 @@ async def test_a_resource_is_forgotten_only_when_nobody_holds_it_or_by_force(api
     assert explained.summary.startswith("off the books since 0s ago (by an operator: by hand)")
 
 
-async def test_a_preview_tells_what_is_coming_and_what_is_held_back(api: Stand) -> None:
+async def test_preview_lists_due_and_blocked_cleanups(api: Stand) -> None:
     await orphan(api, "due", "due")
     await orphan(api, "held", "held")
     await api.resources.Hold(resource_pb2.HoldRequest(resource="held", reason="law"))
@@ -99,7 +99,7 @@ async def test_a_preview_tells_what_is_coming_and_what_is_held_back(api: Stand) 
     assert told.bad_fields == ["within_ms"]
 
 
-async def test_a_story_tells_renewals_and_lives_of_leases(api: Stand) -> None:
+async def test_explain_shows_lease_timestamps(api: Stand) -> None:
     first = (await api.leases.Acquire(lease_pb2.AcquireRequest(resource="r", holder="ann", ttl_ms=9_000))).lease
     second = (await api.leases.Acquire(lease_pb2.AcquireRequest(resource="r", holder="bob", ttl_ms=9_000))).lease
     began_ms = api.gateway.clock_ms
@@ -112,7 +112,7 @@ async def test_a_story_tells_renewals_and_lives_of_leases(api: Stand) -> None:
     assert (ended.created_ms, ended.ended_ms) == (began_ms, began_ms + 4_000)
 
 
-async def test_a_name_under_embargo_is_refused_with_the_time_and_explained(api: Stand) -> None:
+async def test_embargoed_name_is_refused_with_delay(api: Stand) -> None:
     await orphan(api)
     seen = api.gateway.machine.resource("default", "uploads/42")
     assert isinstance(seen, Resource)
@@ -131,7 +131,7 @@ async def test_a_name_under_embargo_is_refused_with_the_time_and_explained(api: 
     assert explained.summary.endswith("nobody may use the name for 1m1s more: an attempt to clean it may still arrive")
 
 
-async def test_an_operator_sets_for_how_long_stories_are_kept(api: Stand) -> None:
+async def test_operator_sets_story_retention(api: Stand) -> None:
     async def shown() -> int:
         return (await api.cluster.GetStatus(cluster_pb2.GetStatusRequest())).status.bounds.stories_ms_max
 

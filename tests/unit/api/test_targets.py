@@ -62,7 +62,7 @@ async def test_names_only_gives_no_standing(api):
     ],
     ids=["none", "unknown", "newline", "C1", "long", "many"],
 )
-async def test_what_an_acquire_refuses_is_invalid(api, parameters):
+async def test_cleanup_refused_by_acquire_is_invalid(api, parameters):
     spec = {"handler": "file", "parameters": parameters}
     told = await refusal(Caller(api.channel, "h").acquire("r", cleanup=spec))
 
@@ -81,7 +81,7 @@ async def test_long_parameters_and_targets_fit_the_messages(api):
     assert [each.target.rpartition("x")[2] for each in found] == list(map(str, range(1_000)))
 
 
-async def test_a_fault_of_the_call_is_no_standing(api):
+async def test_call_level_error_fails_whole_call(api):
     def disabled(handler, _parameters):
         raise handler_disabled(handler, "its root is missing")
 
@@ -106,13 +106,13 @@ async def test_an_older_node_gives_a_clear_error(monkeypatch):
 
 
 @pytest.mark.parametrize("feature_level", [7])
-async def test_an_upgraded_cluster_says_that_it_remembers_no_keeps(api):
+async def test_upgraded_cluster_reports_no_keep_memory(api):
     await keep(Caller(api.channel, "h"), "a")
     found = await inspect(api, "a")
     assert (found[0].standing, found.keeps_remembered) == (UNTRACKED, False)
 
 
-async def test_calls_pass_between_slices_and_lost_keeps_are_told(api, monkeypatch):
+async def test_keep_evicted_between_slices_is_reported(api, monkeypatch):
     caller, waits = Caller(api.channel, "h"), asyncio.Queue()
     monkeypatch.setattr(keep_table, "KEEP_WEIGHT", 40 << 20)
     await keep(caller, "a")
@@ -145,7 +145,7 @@ GRANTS = "".join(
 )
 
 
-async def test_a_grant_learns_only_of_its_targets(tmp_path):
+async def test_grant_limits_inspectable_targets(tmp_path):
     async with stand(access=closed(tmp_path, GRANTS)) as api:
         for path in "up/1", "up-private/1":
             await Caller(api.channel, "root").acquire(f"secret/{path}", cleanup=file(path))
@@ -166,6 +166,6 @@ async def test_a_grant_learns_only_of_its_targets(tmp_path):
             await inspect(api, Cleanup("other"), grant="reports")
 
 
-async def test_observing_hides_nothing(tmp_path):
+async def test_observe_mode_hides_no_target(tmp_path):
     async with stand(access=closed(tmp_path, GRANTS, Mode.OBSERVE)) as api:
         assert (await inspect(api, "elsewhere", grant="reports"))[0].standing is UNTRACKED

@@ -82,7 +82,7 @@ async def api(feature_level, tmp_path, tls):
         yield built
 
 
-async def test_a_certificate_proves_its_one_uri_or_a_dns_name(api):
+async def test_identity_is_single_uri_or_dns_name(api):
     for names, reason in (
         ([WORKER], "OK"),
         ([DNS("Worker")], "OK"),
@@ -94,13 +94,13 @@ async def test_a_certificate_proves_its_one_uri_or_a_dns_name(api):
             assert await Caller(channel).reason("WhoAmI") == reason, names
 
 
-async def test_another_authority_proves_nothing_on_either_port(api):
+async def test_foreign_authority_fails_on_both_ports(api):
     for port, code in (api.server.certificates_port, "UNAVAILABLE"), (api.server.tls_port, "UNAUTHENTICATED"):
         async with AUTHORITY.channel(port, *Authority().issue(WORKER)) as channel:
             assert (await refusal(Caller(channel)("WhoAmI"))).code.name == code
 
 
-async def test_new_connections_get_the_new_certificate_and_old_ones_go_on(api, tls):
+async def test_rotation_keeps_old_connections_open(api, tls):
     newer, access, port = Authority(), api.backend.access, api.server.tls_port
     tls.key.write_bytes(newer.issue()[0])
     access.refresh()
@@ -118,7 +118,7 @@ async def test_new_connections_get_the_new_certificate_and_old_ones_go_on(api, t
 
 @pytest.mark.parametrize("feature_level", [LEVEL_NEWEST, 6])
 @pytest.mark.parametrize(("hours", "cleaned"), [(1, 0), (2_000, 1)])
-async def test_a_lease_that_outlasts_its_certificate_is_not_cleaned(api, feature_level, hours, cleaned):
+async def test_lease_outlasting_certificate_is_not_cleaned(api, feature_level, hours, cleaned):
     upgraded = feature_level == LEVEL_NEWEST
     if upgraded:
         api.gateway.apply(unix_ms=api.backend.access.wall_ms())
@@ -132,7 +132,7 @@ async def test_a_lease_that_outlasts_its_certificate_is_not_cleaned(api, feature
     assert len(api.gateway.machine.ready(1)) == cleaned
 
 
-async def test_the_status_warns_a_month_and_a_week_before_an_expiry(api, tls):
+async def test_status_warns_before_certificate_expires(api, tls):
     for days, endings in (31, []), (29, ["soon"]), (6, ["now"]):
         AUTHORITY.install(tls, hours=24 * days)
         api.backend.access.refresh()
@@ -142,7 +142,7 @@ async def test_the_status_warns_a_month_and_a_week_before_an_expiry(api, tls):
         assert status.healthy
 
 
-async def test_a_wrong_authority_locks_no_client_out_and_stops_a_restart(api, tls, tmp_path):
+async def test_wrong_authority_blocks_restart_not_clients(api, tls, tmp_path):
     tls.client_authority.write_bytes(Authority().pem)
     api.backend.access.refresh()
     async with AUTHORITY.channel(api.server.certificates_port, *AUTHORITY.issue(WORKER)) as channel:
@@ -155,7 +155,7 @@ async def test_a_wrong_authority_locks_no_client_out_and_stops_a_restart(api, tl
     assert api.backend.access.certificates.client_authority == tls.client_authority.read_bytes()
 
 
-def test_a_failed_write_keeps_the_copy_of_the_authorities(tls, tmp_path, monkeypatch):
+def test_failed_write_keeps_saved_authorities(tls, tmp_path, monkeypatch):
     def fail(_descriptor):
         raise OSError("no space left")
 
@@ -170,7 +170,7 @@ def test_a_failed_write_keeps_the_copy_of_the_authorities(tls, tmp_path, monkeyp
     assert copy.read_bytes() == both
 
 
-def test_an_authority_is_rotated_and_renewed_but_not_replaced_by_its_expired_copy(tls, tmp_path):
+def test_authority_rotates_but_not_to_expired_copy(tls, tmp_path):
     access, newer = closed(tmp_path, GRANTS, tls=tls, last_authority=tmp_path / "last.pem"), Authority()
     for old, hours, taken in (AUTHORITY.pem, 10, True), (b"", 20, True), (b"", 30, True), (b"", -1, False):
         newer.renew(hours)
@@ -179,7 +179,7 @@ def test_an_authority_is_rotated_and_renewed_but_not_replaced_by_its_expired_cop
         assert (access.certificates.client_authority == old + newer.pem) == taken
 
 
-def test_a_certificate_ends_with_its_own_authority_though_another_lasts_longer(tls, tmp_path):
+def test_certificate_expires_with_its_authority(tls, tmp_path):
     older = Authority(hours=1)
     tls.client_authority.write_bytes(older.pem + AUTHORITY.pem)
     access = closed(tmp_path, GRANTS, tls=tls)
@@ -205,7 +205,7 @@ UNUSABLE = {
 
 
 @pytest.mark.parametrize("kind", UNUSABLE)
-async def test_i12_a_certificate_that_fails_every_handshake_is_not_taken(api, tls, tmp_path, kind):
+async def test_i12_unusable_certificate_is_not_loaded(api, tls, tmp_path, kind):
     AUTHORITY.install(tls, **UNUSABLE[kind])
     api.backend.access.refresh()
     async with AUTHORITY.channel(api.server.tls_port) as channel:
@@ -215,7 +215,7 @@ async def test_i12_a_certificate_that_fails_every_handshake_is_not_taken(api, tl
         closed(tmp_path, GRANTS, tls=tls)
 
 
-def test_usual_keys_and_names_pass_the_handshake_without_a_proxy(tls, tmp_path, monkeypatch):
+def test_common_keys_and_names_pass_handshake(tls, tmp_path, monkeypatch):
     monkeypatch.setenv("grpc_proxy", "http://127.0.0.1:0")
     for names in [DNS("*.example.org")], [WORKER, DNS("a")], [x509.IPAddress(ip_address("::1"))], [WORKER], []:
         AUTHORITY.install(tls, names)
@@ -238,14 +238,14 @@ def under_an_intermediate(root, hours=9_000):
     return key, certificate + intermediate.pem
 
 
-async def test_a_lease_that_outlasts_its_intermediate_authority_is_not_cleaned(api):
+async def test_intermediate_expiry_holds_back_cleanup(api):
     api.gateway.apply(unix_ms=api.backend.access.wall_ms())
     async with AUTHORITY.channel(api.server.certificates_port, *under_an_intermediate(AUTHORITY, 1)) as channel:
         await Caller(channel).acquire("a", holder="worker", ttl_ms=2 * HOUR_MS, cleanup=file("a"))
     assert not cleaned_after(api, 3)
 
 
-async def test_i12_a_connection_that_outlives_its_authority_is_known_to_be_the_last(api, tls):
+async def test_i12_removed_authority_holds_back_cleanups(api, tls):
     access, older, port = api.backend.access, Authority(), api.server.certificates_port
     api.gateway.apply(unix_ms=access.wall_ms())
     tls.client_authority.write_bytes(AUTHORITY.pem + older.pem)
@@ -265,7 +265,7 @@ async def test_i12_a_connection_that_outlives_its_authority_is_known_to_be_the_l
     assert cleaned_after(api, 1) == ["new"]
 
 
-def test_the_removal_of_an_authority_is_remembered_until_the_cluster_knows_it(tls, tmp_path):
+def test_authority_removal_persists_until_reported(tls, tmp_path):
     def started(**more):
         return closed(tmp_path, GRANTS, last_authority=tmp_path / "last.pem", history=tmp_path / "history", **more)
 

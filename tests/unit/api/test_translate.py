@@ -24,9 +24,7 @@ from garbagetruck.v1 import cluster_pb2, lease_pb2, namespace_pb2, resource_pb2
         (BrakeSettings, namespace_pb2.Brake),
     ],
 )
-def test_settings_bear_the_same_names_on_the_wire_and_tell_absent_from_zero(
-    record: type[msgspec.Struct], message: type[Message]
-) -> None:
+def test_setting_fields_match_proto_with_presence(record: type[msgspec.Struct], message: type[Message]) -> None:
     assert {field.name for field in message.DESCRIPTOR.fields} - {"wait_ms_max"} == set(record.__struct_fields__)
     assert all(field.has_presence for field in message.DESCRIPTOR.fields)
 

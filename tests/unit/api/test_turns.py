@@ -24,7 +24,7 @@ async def turns():
     counting.cancel()
 
 
-async def test_callers_share_one_budget_a_turn_in_the_order_in_which_they_came(turns):
+async def test_callers_share_turn_budget_in_fifo_order(turns):
     slices = []
     shared = TurnBudget(lambda: len(slices) * TURN_NS // 4)
 
@@ -38,7 +38,7 @@ async def test_callers_share_one_budget_a_turn_in_the_order_in_which_they_came(t
     assert set(Counter(turn for _, turn in slices).values()) == {4}
 
 
-async def test_long_work_rests_while_calls_arrive_but_never_starves():
+async def test_long_work_yields_to_calls_without_starving():
     slices = []
     shared = TurnBudget(lambda: len(slices) * TURN_NS)
 
@@ -55,7 +55,7 @@ async def test_long_work_rests_while_calls_arrive_but_never_starves():
 
 
 @pytest.mark.parametrize(("calls_arrive", "steps"), [(False, QUIET_STEPS), (True, REST_STEPS_MAX)])
-async def test_a_rest_lasts_while_calls_arrive_and_has_a_limit(calls_arrive, steps):
+async def test_pause_for_incoming_calls_is_bounded(calls_arrive, steps):
     shared, rested, now_s = TurnBudget(), asyncio.Event(), asyncio.get_running_loop().time
     began_s = now_s()
 
@@ -81,7 +81,7 @@ async def test_a_batch_does_not_wait_behind_every_watcher():
     assert "batches" in slices[:3]
 
 
-async def test_callers_that_give_up_keep_nobody_waiting():
+async def test_cancelled_waiters_block_no_caller():
     ticks = iter(range(0, 10_000 * TURN_NS, TURN_NS))
     shared = TurnBudget(lambda: next(ticks))
     *impatient, last = (asyncio.create_task(shared.wait()) for _ in range(200))
@@ -94,7 +94,7 @@ async def test_callers_that_give_up_keep_nobody_waiting():
     assert impatient[-1].cancelled()
 
 
-async def test_a_renewal_passes_batches_and_lists_that_wait_for_their_turn(api, monkeypatch):
+async def test_renewal_overtakes_queued_batches_and_lists(api, monkeypatch):
     lease = (await api.leases.Acquire(lease_pb2.AcquireRequest(resource="a", holder="h", ttl_ms=1_000))).lease
     items = [lease_pb2.AcquireItem(resource="b", holder="h", ttl_ms=1_000)]
     arrived, go_on = asyncio.Barrier(3), asyncio.Event()

@@ -35,7 +35,7 @@ def refused(raw: bytes) -> CallError | None:
     return error
 
 
-def test_a_message_that_is_cut_off_anywhere_is_told_with_its_field() -> None:
+def test_truncated_message_error_names_field() -> None:
     raw = BATCH.SerializeToString()
     cut = {error.field for end in range(len(raw)) if (error := refused(raw[:end])) is not None}
     assert cut == {"namespace", "request_id", "items[0]", "items[1]"}
@@ -53,33 +53,33 @@ def test_a_message_that_is_cut_off_anywhere_is_told_with_its_field() -> None:
         (b"\x00", "items[0]", "no field begins at byte 0"),
     ],
 )
-def test_a_broken_part_is_told_by_its_path(item: bytes, field: str, problem: str) -> None:
+def test_malformed_item_error_names_its_path(item: bytes, field: str, problem: str) -> None:
     number = lease_pb2.BatchAcquireRequest.DESCRIPTOR.fields_by_name["items"].number
     error = refused(bytes([number << 3 | 2, len(item)]) + item)
     assert error is not None
     assert (error.field, problem in error.message) == (field, True), error.message
 
 
-def test_a_long_message_is_not_searched() -> None:
+def test_long_message_skips_search_for_bad_field() -> None:
     error = refused(b"\x08\x01" * SEARCHED_FIELDS_MAX + b"\x0a\x09r")
     assert error is not None
     assert (error.field, "do not parse" in error.message) == ("", True)
 
 
 @given(st.binary(max_size=64))
-def test_whatever_bytes_come_they_are_read_or_refused(raw: bytes) -> None:
+def test_random_bytes_are_parsed_or_refused(raw: bytes) -> None:
     refused(raw)
 
 
 @given(st.data())
-def test_whatever_becomes_of_a_message_it_is_read_or_refused(data: st.DataObject) -> None:
+def test_mutated_message_is_parsed_or_refused(data: st.DataObject) -> None:
     raw = bytearray(BATCH.SerializeToString())
     for _ in range(data.draw(st.integers(1, 4))):
         raw[data.draw(st.integers(0, len(raw) - 1))] = data.draw(st.integers(0, 255))
     refused(bytes(raw))
 
 
-def test_what_no_field_is_at_fault_for_stands_for_itself() -> None:
+def test_error_outside_fields_names_no_field() -> None:
     read = reader(resource_pb2.HoldRequest)
     with pytest.raises(CallError) as told:
         read(b"\xff")
@@ -100,7 +100,7 @@ def test_long_list_is_refused_before_it_is_parsed(name):
     assert caught.value.field.replace("[0]", "") == name.partition(":")[2]
 
 
-async def test_list_is_counted_before_its_items_and_its_caller_are_checked(tmp_path):
+async def test_list_length_is_checked_before_auth(tmp_path):
     async with stand(access=closed(tmp_path, grant("root", "admin"))) as api:
         for name, (method, path) in floods.FIELDS.items():
             for caller in ("", "root") if len(path) == 1 else ():

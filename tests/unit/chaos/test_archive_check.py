@@ -51,29 +51,29 @@ def stand() -> Stand:
     return Stand()
 
 
-def test_what_is_whole_is_restored_and_nothing_is_said(stand: Stand) -> None:
+def test_intact_archive_restores_without_failure(stand: Stand) -> None:
     stand.archive_check.judge_end(stand.end)
     assert (stand.failures, stand.archive_check.restores) == ([], 1)
 
 
-def test_i3_an_entry_that_is_another_than_was_applied_is_found(stand: Stand) -> None:
+def test_i3_detects_wrong_archived_payload(stand: Stand) -> None:
     stand.payloads[stand.end] = b"what was applied"
     stand.archive_check.look()
     assert stand.failures == [f"I3: entry {stand.end} is archived with another payload than the nodes applied"]
 
 
-def test_i3_a_state_that_no_node_had_is_found(stand: Stand) -> None:
+def test_i3_detects_wrong_restored_state(stand: Stand) -> None:
     stand.digests[stand.end] += 1
     stand.archive_check.look()
     assert stand.failures == [f"I3: a restore gives another state behind {stand.end} than the nodes had"]
 
 
-def test_i4_what_is_never_archived_is_found(stand: Stand) -> None:
+def test_i4_detects_unarchived_entry(stand: Stand) -> None:
     stand.archive_check.judge_end(stand.end + 1)
     assert stand.failures == [f"I4: of {stand.end + 1} entries {stand.end} are archived, long after the last fault"]
 
 
-def test_what_no_node_has_told_of_yet_is_compared_later(stand: Stand) -> None:
+def test_unapplied_entry_is_compared_later(stand: Stand) -> None:
     """The log's thread may be ahead of the loop that applies."""
     known = stand.payloads.pop()
     stand.archive_check.look()
@@ -83,7 +83,7 @@ def test_what_no_node_has_told_of_yet_is_compared_later(stand: Stand) -> None:
     assert len(stand.failures) == 1
 
 
-def test_a_storage_that_nobody_has_written_to_says_nothing() -> None:
+def test_empty_storage_reports_no_failure() -> None:
     failures: list[str] = []
     archive_check = ArchiveCheck(
         MemoryStorage(Vault(), "c1"),

@@ -16,7 +16,7 @@ from garbagetruck.chaos.simulator.result import RunOutcome
 from tests.unit.chaos.telling import Story
 
 
-def test_i3_different_digests_at_one_index_are_found() -> None:
+def test_i3_detects_digest_mismatch() -> None:
     story = Story()
     story.seen("n1", 7, "aa")
     story.seen("n2", 7, "aa")
@@ -27,14 +27,14 @@ def test_i3_different_digests_at_one_index_are_found() -> None:
     assert len(list(one_history(story.history))) == 1
 
 
-def test_i3_a_node_that_has_another_state_after_its_restart_is_found() -> None:
+def test_i3_detects_state_change_after_restart() -> None:
     story = Story()
     story.seen("n1", 7, "aa")
     story.seen("n1", 7, "bb")
     assert len(list(one_history(story.history))) == 1
 
 
-def test_i3_two_leaders_in_one_term_are_found() -> None:
+def test_i3_detects_two_leaders_in_one_term() -> None:
     story = Story()
     story.seen("n1", 7, "aa", term=3, role="leader")
     story.seen("n2", 7, "aa", term=4, role="leader")
@@ -43,7 +43,7 @@ def test_i3_two_leaders_in_one_term_are_found() -> None:
     assert len(list(one_leader_for_each_term(story.history))) == 1
 
 
-def test_i7_time_that_gains_on_the_observers_is_found_under_one_leader_and_from_one_to_the_next() -> None:
+def test_i7_detects_cluster_time_running_fast() -> None:
     fair, fast, added = Story(), Story(), Story()
     for story in (fair, fast, added):
         story.told_time(1_000, 100, 110)
@@ -60,7 +60,7 @@ def test_i7_time_that_gains_on_the_observers_is_found_under_one_leader_and_from_
     assert len(list(time_is_fair(added.history))) == 1
 
 
-def test_i7_a_leader_that_does_not_know_yet_that_it_is_none_makes_nobody_gain() -> None:
+def test_i7_stale_leader_time_is_no_violation() -> None:
     story = Story()
     story.told_time(1_000, 1_000, 1_010, node="n1", term=1)
     story.told_time(30_000, 30_000, 30_010, node="n2", term=2)
@@ -69,7 +69,7 @@ def test_i7_a_leader_that_does_not_know_yet_that_it_is_none_makes_nobody_gain() 
     assert list(time_is_fair(story.history)) == []
 
 
-def test_i8_what_a_leader_without_a_majority_acknowledges_is_found() -> None:
+def test_i8_detects_ack_without_majority() -> None:
     story = Story()
     story.fault(1_000, 20_000, 21_000, cut_off=("n1",))
     story.attempt(Verb.RENEW, 1_100, 1_200, node="n1")
@@ -81,7 +81,7 @@ def test_i8_what_a_leader_without_a_majority_acknowledges_is_found() -> None:
     assert len(list(no_zombie_leader(story.history))) == 1
 
 
-def test_what_grows_for_as_long_as_a_run_lasts_is_found() -> None:
+def test_detects_unbounded_resource_usage() -> None:
     flat, growing, young = Story(), Story(), Story()
     for second in range(80):
         flat.usage(second, resident_bytes=(1 << 26) + second % 7)
@@ -94,7 +94,7 @@ def test_what_grows_for_as_long_as_a_run_lasts_is_found() -> None:
     assert found.startswith("descriptors of n1 (pid 1) grew")
 
 
-def test_a_journal_that_grows_through_all_restarts_of_its_node_is_found() -> None:
+def test_detects_journal_growth_across_restarts() -> None:
     story = Story()
     for second in range(80):
         story.usage(second, pid=second // 20, journal_bytes=second << 20)
@@ -102,7 +102,7 @@ def test_a_journal_that_grows_through_all_restarts_of_its_node_is_found() -> Non
     assert found.startswith("journal_bytes of n1 grew")
 
 
-def test_a_good_history_passes_and_every_checker_looks_at_it() -> None:
+def test_good_history_passes_all_checkers() -> None:
     story = good()
     assert violations_of(story.history) == []
     assert doubts_of(story.history) == []
@@ -110,18 +110,18 @@ def test_a_good_history_passes_and_every_checker_looks_at_it() -> None:
     assert len(CHECKERS) == 13
 
 
-def test_a_fault_that_did_not_bite_leaves_a_run_undecided() -> None:
+def test_ineffective_fault_leaves_run_undecided() -> None:
     story = good()
     story.fault(100, 200, 300, proof="")
     assert doubts_of(story.history) == ["fault did not bite"]
     assert verdict_of([], doubts_of(story.history)) is RunOutcome.UNDECIDED
 
 
-def test_a_run_in_which_nothing_happened_is_undecided() -> None:
+def test_empty_run_is_undecided() -> None:
     assert len(doubts_of(Story().history)) == 4
 
 
-def test_what_a_scenario_found_by_itself_is_a_violation_and_outweighs_a_doubt() -> None:
+def test_scenario_violation_outweighs_undecided() -> None:
     story = good()
     story.found("the term stays", holds=False)
     violations = violations_of(story.history)

@@ -31,18 +31,18 @@ def orphans(story: Story) -> list[str]:
     return list(every_orphan_is_reclaimed(story.history))
 
 
-def test_i1_a_deletion_after_the_time_from_sending_is_right(story: Story) -> None:
+def test_i1_accepts_deletion_after_ttl(story: Story) -> None:
     story.gone("a", 990, 1_000)
     assert in_use(story) == []
 
 
-def test_i1_a_deletion_within_the_time_from_sending_is_found(story: Story) -> None:
+def test_i1_detects_deletion_within_ttl(story: Story) -> None:
     story.gone("a", 900, 999)
     assert len(in_use(story)) == 1
     assert "1 ms left" in in_use(story)[0]
 
 
-def test_i1_time_counts_from_the_sending_of_a_renewal_not_from_its_answer(story: Story) -> None:
+def test_i1_ttl_counts_from_sending_of_renewal(story: Story) -> None:
     story.renewed("L", 500, 800)
     story.gone("a", 1_490, 1_500)
     assert in_use(story) == []
@@ -50,13 +50,13 @@ def test_i1_time_counts_from_the_sending_of_a_renewal_not_from_its_answer(story:
     assert len(in_use(story)) == 1
 
 
-def test_i1_a_renewal_without_an_answer_protects_nothing(story: Story) -> None:
+def test_i1_unanswered_renewal_protects_nothing(story: Story) -> None:
     story.attempt(Verb.RENEW, 500, 800, Outcome.UNKNOWN, lease="L", ttl_ms=1_000)
     story.gone("a", 1_000, 1_100)
     assert in_use(story) == []
 
 
-def test_i1_a_renewal_that_was_answered_later_says_that_the_lease_was_alive_before(story: Story) -> None:
+def test_i1_later_renewal_proves_lease_was_alive(story: Story) -> None:
     story.gone("a", 1_100, 1_200)
     story.renewed("L", 1_500, 1_510)
     assert len(in_use(story)) == 1
@@ -71,7 +71,7 @@ def test_i1_the_session_protects_all_its_leases() -> None:
     assert len(in_use(story)) == 1
 
 
-def test_i1_a_repeated_request_that_is_answered_with_an_ended_lease_protects_nothing() -> None:
+def test_i1_replayed_ended_lease_protects_nothing() -> None:
     """Nor does it say that the session of it was alive until then."""
     story = Story()
     story.acquired("L", "a", 0, 10, session="S")
@@ -81,13 +81,13 @@ def test_i1_a_repeated_request_that_is_answered_with_an_ended_lease_protects_not
     assert in_use(story) == []
 
 
-def test_i1_who_sent_a_release_relies_on_nothing_whatever_became_of_it(story: Story) -> None:
+def test_i1_sent_release_ends_protection(story: Story) -> None:
     story.released("L", 100, 200, Outcome.UNKNOWN)
     story.gone("a", 50, 150)
     assert in_use(story) == []
 
 
-def test_i1_another_holder_of_the_same_resource_is_protected_too(story: Story) -> None:
+def test_i1_second_holder_stays_protected(story: Story) -> None:
     story.released("L", 100, 200)
     story.acquired("M", "a", 30, 40)
     story.gone("a", 300, 400)
@@ -95,14 +95,14 @@ def test_i1_another_holder_of_the_same_resource_is_protected_too(story: Story) -
     assert "lease M" in in_use(story)[0]
 
 
-def test_i1_an_earlier_life_of_the_resource_may_end_while_a_later_lease_is_asked_for() -> None:
+def test_i1_deletion_may_overlap_next_acquire() -> None:
     story = Story()
     story.gone("a", 100, 200)
     story.acquired("L", "a", 150, 190)
     assert in_use(story) == [], "it may have gone before the lease was granted"
 
 
-def test_i1_what_was_taken_off_the_books_stays_for_ever(story: Story) -> None:
+def test_i1_detects_deletion_of_kept_resource(story: Story) -> None:
     story.kept("L", 100, 110)
     assert in_use(story) == []
     story.gone("a", 100_000, 100_050)
@@ -116,7 +116,7 @@ def test_i1_a_keep_of_unknown_outcome_promises_nothing(story: Story) -> None:
     assert in_use(story) == []
 
 
-def test_i1_what_no_lease_ever_named_is_never_deleted(story: Story) -> None:
+def test_i1_detects_deletion_of_untracked_object(story: Story) -> None:
     story.history.foreign.add("b")
     story.written("b", 5)
     story.gone("b", 10, 20)
@@ -124,7 +124,7 @@ def test_i1_what_no_lease_ever_named_is_never_deleted(story: Story) -> None:
     assert lateness_ms(story.history) == []
 
 
-def test_i4_an_orphan_that_was_deleted_in_time_is_right(story: Story) -> None:
+def test_i4_accepts_timely_orphan_deletion(story: Story) -> None:
     story.gone("a", 1_500, 1_600)
     assert orphans(story) == []
     (late_ms,) = lateness_ms(story.history)
@@ -132,7 +132,7 @@ def test_i4_an_orphan_that_was_deleted_in_time_is_right(story: Story) -> None:
 
 
 @pytest.mark.parametrize("still_there", [True, False])
-def test_i4_an_orphan_that_was_deleted_late_or_not_at_all_is_found(story: Story, still_there: bool) -> None:
+def test_i4_detects_late_or_missing_deletion(story: Story, still_there: bool) -> None:
     late_ms = 1_010 + LATENESS_MS_MAX + 1
     if still_there:
         story.left("a", late_ms)
@@ -141,7 +141,7 @@ def test_i4_an_orphan_that_was_deleted_late_or_not_at_all_is_found(story: Story,
     assert len(orphans(story)) == 1
 
 
-def test_i4_a_release_that_was_acknowledged_ends_a_long_lease() -> None:
+def test_i4_acknowledged_release_ends_long_lease() -> None:
     story = Story()
     story.acquired("L", "a", 0, 10, ttl_ms=600_000)
     story.written("a", 20, "L")
@@ -150,7 +150,7 @@ def test_i4_a_release_that_was_acknowledged_ends_a_long_lease() -> None:
     assert len(orphans(story)) == 1
 
 
-def test_i4_what_may_still_be_held_is_no_orphan() -> None:
+def test_i4_possibly_leased_object_is_no_orphan() -> None:
     story = Story()
     story.acquired("L", "a", 0, 10)
     story.written("a", 20, "L")
@@ -168,14 +168,14 @@ def test_i4_outages_do_not_count_as_lateness(story: Story) -> None:
     assert lateness_ms(story.history) == [], "what a fault delayed says nothing of a healthy cluster"
 
 
-def test_i4_nor_does_time_in_which_nobody_looked(story: Story) -> None:
+def test_i4_observer_stall_is_not_lateness(story: Story) -> None:
     story.stood_still(2_000, 50_000)
     story.gone("a", 51_000, 51_050)
     assert orphans(story) == []
     assert lateness_ms(story.history) == []
 
 
-def test_i4_outages_before_a_release_do_not_excuse_who_forgets_it_after_them() -> None:
+def test_i4_outage_before_release_excuses_no_delay() -> None:
     story = Story()
     story.acquired("L", "a", 0, 10, ttl_ms=600_000)
     story.written("a", 20, "L")
@@ -185,7 +185,7 @@ def test_i4_outages_before_a_release_do_not_excuse_who_forgets_it_after_them() -
     assert len(orphans(story)) == 1
 
 
-def test_i4_outages_prolong_what_was_leased_before_them_and_who_waits_for_all_its_holders_is_not_late() -> None:
+def test_i4_outage_extends_earlier_leases() -> None:
     story = Story()
     story.acquired("L", "a", 0, 10, ttl_ms=5_000)
     story.written("a", 20, "L")
@@ -198,7 +198,7 @@ def test_i4_outages_prolong_what_was_leased_before_them_and_who_waits_for_all_it
     assert len(orphans(story)) == 1
 
 
-def test_i4_a_lost_answer_to_an_acquire_that_was_repeated_excuses_nobody() -> None:
+def test_i4_retried_acquire_excuses_no_delay() -> None:
     story = Story()
     story.attempt(Verb.ACQUIRE, 0, 5, Outcome.UNKNOWN, key="a", request="request of L", ttl_ms=600_000)
     story.acquired("L", "a", 6, 10, ttl_ms=600_000)
@@ -209,7 +209,7 @@ def test_i4_a_lost_answer_to_an_acquire_that_was_repeated_excuses_nobody() -> No
 
 
 @pytest.mark.parametrize("outcome", [Outcome.OK, Outcome.UNKNOWN])
-def test_i4_what_was_kept_is_no_orphan(story: Story, outcome: Outcome) -> None:
+def test_i4_kept_resource_is_no_orphan(story: Story, outcome: Outcome) -> None:
     story.acquired("M", "b", 0, 10)
     story.kept("L", 100, 110, outcome)
     story.kept("M", 100, 110, Outcome.NOT_APPLIED)
@@ -219,13 +219,13 @@ def test_i4_what_was_kept_is_no_orphan(story: Story, outcome: Outcome) -> None:
 
 
 @pytest.mark.parametrize(("present_ms", "claim_token", "violations"), [(90, 2, 0), (110, 2, 1), (110, 1, 0)])
-def test_i13_only_an_object_of_a_later_lease_outlasts_its_cleanup(story, present_ms, claim_token, violations):
+def test_i13_only_newer_object_may_outlast_cleanup(story, present_ms, claim_token, violations):
     story.cleaned("a", 100, token=claim_token)
     story.gone("a", present_ms, 150)
     assert len(list(what_is_called_cleaned_is_gone(story.history))) == violations
 
 
-def test_i13_what_is_left_was_not_cleaned(story):
+def test_i13_detects_leftover_reported_as_cleaned(story):
     story.cleaned("a", 100, token=2)
     story.left("a", 300)
     assert [*what_is_called_cleaned_is_gone(story.history)] == ["I13: a#1 was there 200 ms after it was called cleaned"]

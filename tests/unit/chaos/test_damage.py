@@ -14,14 +14,14 @@ def data_dir(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_one_byte_turns_over_in_the_middle_of_what_was_written(tmp_path: Path) -> None:
+def test_flip_inverts_middle_byte_of_written_data(tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_bytes(b"abcdef" + bytes(100))
     assert flip(path) == 3
     assert path.read_bytes() == b"abc" + bytes([ord("d") ^ 0xFF]) + b"ef" + bytes(100)
 
 
-def test_the_newest_files_are_chosen_and_the_beginning_of_the_log_is_known_by_name(data_dir: Path) -> None:
+def test_finds_newest_files_and_compacted_log(data_dir: Path) -> None:
     journal, shots = data_dir / "raft/journal", data_dir / "raft/snapshots"
     for number in (1, 2):
         (journal / f"{number:010}-{number * 7:020}.seg").touch()

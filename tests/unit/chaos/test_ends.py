@@ -47,7 +47,7 @@ async def one() -> AsyncIterator[ClusterOfOne]:
     await cluster.kill("n1")
 
 
-async def test_a_node_that_nobody_ended_is_missed(one: ClusterOfOne) -> None:
+async def test_unexpected_node_exit_is_noticed(one: ClusterOfOne) -> None:
     seen = [one.node.ended_by_itself]
     one.node.signal(signal.SIGKILL)
     assert one.node.process is not None
@@ -57,9 +57,7 @@ async def test_a_node_that_nobody_ended_is_missed(one: ClusterOfOne) -> None:
     assert [*seen, one.node.ended_by_itself] == [False, True, False]
 
 
-async def test_a_node_that_heeds_no_signal_is_told_and_started_again(
-    one: ClusterOfOne, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_node_ignoring_drain_fails_then_restarts(one: ClusterOfOne, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Node.ended, "__defaults__", (0.2,))
     drain, cluster, former = Drain("n1"), cast("Cluster", one), one.node.pid
     with pytest.raises(ClusterFailed, match=r"n1 has not ended within 0.2 s"):
@@ -83,7 +81,7 @@ class Anything(Fault):
     async def heal(self, cluster: Cluster) -> None: ...
 
 
-async def test_whoever_ends_a_run_under_a_fault_waits_for_no_recovery() -> None:
+async def test_cancelled_run_skips_recovery_wait() -> None:
     cluster, history = SimpleNamespace(waits=0), History()
 
     async def until_healthy(**_: object) -> None:

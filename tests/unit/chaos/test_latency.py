@@ -15,7 +15,7 @@ def span(story: Story, from_ms: int, to_ms: int) -> Latency:
     return latency_of(story.history, from_ms * NS_PER_MS, to_ms * NS_PER_MS)
 
 
-def test_quantiles_are_of_the_acquires_of_the_span_and_of_nothing_else() -> None:
+def test_quantiles_cover_only_acquires_in_span() -> None:
     story = Story()
     acquires(story, 0, 400)
     acquires(story, 1_000, 10, 98)
@@ -27,7 +27,7 @@ def test_quantiles_are_of_the_acquires_of_the_span_and_of_nothing_else() -> None
     assert (found.samples, found.failed, found.p50_ms, found.p99_ms) == (100, 0, 10.0, 70.0)
 
 
-def test_what_waits_for_a_slow_postgresql_is_no_noise() -> None:
+def test_large_slowdown_exceeds_noise() -> None:
     story = Story()
     acquires(story, 0, 5)
     acquires(story, 1_000, 505)
@@ -35,7 +35,7 @@ def test_what_waits_for_a_slow_postgresql_is_no_noise() -> None:
     assert span(story, 0, 900).within_noise_of(span(story, 0, 900))
 
 
-def test_a_few_that_wait_are_found_by_the_second_quantile() -> None:
+def test_p99_detects_few_slow_acquires() -> None:
     story = Story()
     acquires(story, 0, 5)
     acquires(story, 1_000, 5, 95)
@@ -43,7 +43,7 @@ def test_a_few_that_wait_are_found_by_the_second_quantile() -> None:
     assert not span(story, 1_000, 2_000).within_noise_of(span(story, 0, 900))
 
 
-def test_an_acquire_that_failed_counts_with_the_time_that_it_took() -> None:
+def test_failed_acquire_counts_with_its_latency() -> None:
     story = Story()
     acquires(story, 0, 5)
     acquires(story, 1_000, 5, 90)
@@ -54,7 +54,7 @@ def test_an_acquire_that_failed_counts_with_the_time_that_it_took() -> None:
     assert not found.within_noise_of(span(story, 0, 900))
 
 
-def test_a_machine_that_is_busy_by_itself_is_not_calm() -> None:
+def test_slow_failing_or_sparse_span_is_not_calm() -> None:
     story = Story()
     acquires(story, 0, 5)
     acquires(story, 1_000, 1_500)
@@ -65,7 +65,7 @@ def test_a_machine_that_is_busy_by_itself_is_not_calm() -> None:
     assert not any(span(story, begins, begins + 1_900).calm for begins in (1_000, 4_000, 6_000))
 
 
-def test_too_few_show_nothing() -> None:
+def test_too_few_samples_are_never_within_noise() -> None:
     story = Story()
     acquires(story, 0, 5, SAMPLES_MIN - 1)
     acquires(story, 1_000, 5)

@@ -31,7 +31,7 @@ def found_in(story: Story) -> list[str]:
 # -- what is right -----------------------------------------------------------------------------------------------------
 
 
-def test_calls_one_after_the_other_are_linearizable(story: Story) -> None:
+def test_sequential_calls_are_linearizable(story: Story) -> None:
     story.looked("a", 20, 30, "L")
     story.acquired("M", "a", 40, 50, token=6)
     story.looked("a", 60, 70, "L", "M")
@@ -40,21 +40,21 @@ def test_calls_one_after_the_other_are_linearizable(story: Story) -> None:
     assert found_in(story) == []
 
 
-def test_calls_that_overlap_are_seen_in_any_one_order(story: Story) -> None:
+def test_overlapping_calls_are_linearizable(story: Story) -> None:
     story.acquired("M", "a", 20, 100, token=6)
     story.looked("a", 30, 40, "L")
     story.looked("a", 50, 60, "L", "M")
     assert found_in(story) == []
 
 
-def test_a_lease_whose_time_is_over_may_be_there_or_not(story: Story) -> None:
+def test_expired_lease_may_be_present_or_absent(story: Story) -> None:
     story.looked("a", 1_100, 1_110, "L")
     story.refused(Verb.READ, "L", 1_120, 1_130, "ended")
     story.looked("a", 1_140, 1_150)
     assert found_in(story) == []
 
 
-def test_a_call_that_nobody_answered_may_have_its_effect_much_later_or_never(story: Story) -> None:
+def test_unanswered_call_may_apply_late_or_never(story: Story) -> None:
     story.attempt(Verb.ACQUIRE, 20, 30, Outcome.UNKNOWN, key="a", request="request of M", ttl_ms=1_000)
     story.looked("a", 40, 50, "L")
     story.looked("a", 500, 510, "L", "M")
@@ -63,21 +63,21 @@ def test_a_call_that_nobody_answered_may_have_its_effect_much_later_or_never(sto
     assert found_in(story) == []
 
 
-def test_a_release_that_nobody_answered_may_have_its_effect_later(story: Story) -> None:
+def test_unanswered_release_may_apply_late(story: Story) -> None:
     story.released("L", 20, 30, Outcome.UNKNOWN)
     story.looked("a", 40, 50, "L")
     story.looked("a", 60, 70)
     assert found_in(story) == []
 
 
-def test_a_repeated_request_may_have_had_its_effect_the_first_time(story: Story) -> None:
+def test_retried_request_may_apply_on_first_try(story: Story) -> None:
     story.attempt(Verb.ACQUIRE, 20, 30, Outcome.UNKNOWN, key="a", request="request of M", ttl_ms=1_000)
     story.looked("a", 40, 50, "L", "M")
     story.acquired("M", "a", 60, 70, token=6)
     assert found_in(story) == []
 
 
-def test_a_session_that_is_closed_takes_its_leases_with_it() -> None:
+def test_closed_session_ends_its_leases() -> None:
     story = Story()
     story.acquired("L", "a", 0, 10, session="S")
     story.attempt(Verb.CLOSE_SESSION, 20, 30, session="S")
@@ -90,52 +90,52 @@ def test_a_session_that_is_closed_takes_its_leases_with_it() -> None:
 # -- the classical anomalies -------------------------------------------------------------------------------------------
 
 
-def test_a_stale_read_is_found(story: Story) -> None:
+def test_detects_stale_read(story: Story) -> None:
     story.acquired("M", "a", 20, 30, token=6)
     story.looked("a", 40, 50, "L")
     (found,) = found_in(story)
     assert "look by c at n1: with the leases of request of L" in found
 
 
-def test_a_lost_acquire_is_found(story: Story) -> None:
+def test_detects_lost_acquire(story: Story) -> None:
     story.looked("a", 20, 30)
     assert len(found_in(story)) == 1
 
 
-def test_a_read_of_what_was_never_applied_is_found(story: Story) -> None:
+def test_detects_read_of_unapplied_write(story: Story) -> None:
     story.attempt(Verb.ACQUIRE, 20, 30, Outcome.NOT_APPLIED, key="a", request="request of M")
     story.looked("a", 40, 50, "L", "M")
     assert len(found_in(story)) == 1
 
 
-def test_reads_that_go_back_in_time_are_found(story: Story) -> None:
+def test_detects_non_monotonic_reads(story: Story) -> None:
     story.attempt(Verb.ACQUIRE, 20, 30, Outcome.UNKNOWN, key="a", request="request of M", ttl_ms=900)
     story.looked("a", 40, 50, "L", "M")
     story.looked("a", 60, 70, "L")
     assert len(found_in(story)) == 1, "M has been seen, and cannot be over before 920"
 
 
-def test_reads_that_go_back_in_time_while_the_write_is_under_way_are_found(story: Story) -> None:
+def test_detects_non_monotonic_reads_during_write(story: Story) -> None:
     story.acquired("M", "a", 20, 100, token=6)
     story.looked("a", 30, 40, "L", "M")
     story.looked("a", 50, 60, "L")
     assert len(found_in(story)) == 1
 
 
-def test_a_lease_that_comes_back_is_found(story: Story) -> None:
+def test_detects_lease_revived_after_release(story: Story) -> None:
     story.released("L", 20, 30)
     story.looked("a", 40, 50, "L")
     assert len(found_in(story)) == 1
 
 
-def test_a_lease_that_comes_back_after_an_unanswered_release_was_seen_is_found(story: Story) -> None:
+def test_detects_revival_after_unanswered_release(story: Story) -> None:
     story.released("L", 20, 30, Outcome.UNKNOWN)
     story.looked("a", 40, 50)
     story.attempt(Verb.READ, 60, 70, lease="L")
     assert len(found_in(story)) == 1
 
 
-def test_two_halves_of_a_brain_are_found(story: Story) -> None:
+def test_detects_split_brain(story: Story) -> None:
     story.acquired("M", "a", 100, 200, token=6)
     story.acquired("N", "a", 100, 200, token=7)
     story.looked("a", 110, 150, "L", "M")
@@ -143,24 +143,24 @@ def test_two_halves_of_a_brain_are_found(story: Story) -> None:
     assert len(found_in(story)) == 1, "one of them has to be seen with the other"
 
 
-def test_a_write_that_another_one_skewed_is_found(story: Story) -> None:
+def test_detects_release_of_wrong_lease(story: Story) -> None:
     story.acquired("M", "b", 0, 10, token=6)
     story.released("M", 20, 30)
     story.refused(Verb.RENEW, "L", 20, 30, "LEASE_ENDED")
     assert len(found_in(story)) == 1, "what was released was another lease"
 
 
-def test_a_lease_that_ends_before_its_time_is_found(story: Story) -> None:
+def test_detects_early_lease_end(story: Story) -> None:
     story.refused(Verb.READ, "L", 900, 990, "ended")
     assert len(found_in(story)) == 1
 
 
-def test_a_resource_that_is_cleaned_while_it_has_a_lease_is_found(story: Story) -> None:
+def test_detects_cleanup_of_leased_resource(story: Story) -> None:
     story.attempt(Verb.ACQUIRE, 20, 30, Outcome.REFUSED, key="a", request="r", reason="RESOURCE_BEING_CLEANED")
     assert len(found_in(story)) == 1
 
 
-def test_i5_tokens_that_no_order_explains_are_found(story: Story) -> None:
+def test_i5_detects_impossible_token_order(story: Story) -> None:
     story.acquired("M", "a", 5, 100, token=4)
     assert found_in(story) == [], "they overlap: M may have been first"
     story.looked("a", 6, 8, "L")
@@ -188,14 +188,14 @@ def crowd(seed: int, *, width: int, rounds: int, lie: bool) -> Story:
     return story
 
 
-def test_crowds_are_searched_quickly(seed: int) -> None:
+def test_many_concurrent_calls_are_checked_quickly(seed: int) -> None:
     began_s = time.thread_time()
     assert found_in(crowd(seed, width=12, rounds=40, lie=False)) == []
     assert len(found_in(crowd(seed, width=12, rounds=40, lie=True))) == 1
     assert time.thread_time() - began_s < 60, "the memo does its work"
 
 
-def test_a_search_that_gives_up_is_undecided_and_never_passed(story: Story) -> None:
+def test_exhausted_search_is_undecided(story: Story) -> None:
     for number in range(20):
         story.acquired(f"M{number}", "a", 20, 500, token=6)
     found = search.search(linearizability.calls_of(story.history)["a"], steps_max=0)
@@ -207,7 +207,7 @@ def test_a_search_that_gives_up_is_undecided_and_never_passed(story: Story) -> N
     assert verdict_of([], [doubt]) is RunOutcome.UNDECIDED
 
 
-def test_the_judge_asks_for_it(story: Story) -> None:
+def test_verdict_includes_linearizability_check(story: Story) -> None:
     story.looked("a", 20, 30)
     assert any(each.startswith("not linearizable: no order") for each in violations_of(story.history))
     assert not any("linearizable" in each for each in doubts_of(story.history))

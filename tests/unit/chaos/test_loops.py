@@ -7,7 +7,7 @@ from garbagetruck.base.units import NS_PER_S
 from garbagetruck.chaos.simulator.world import Process, ProcessClock, World
 
 
-def test_a_task_that_waits_in_the_exit_of_a_context_manager_is_unwound():
+def test_shutdown_unwinds_task_blocked_in_aexit():
     steps = []
 
     @asynccontextmanager

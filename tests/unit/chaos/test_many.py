@@ -49,7 +49,7 @@ def refusal(index: int) -> error_pb2.ItemError:
     return error
 
 
-async def test_a_batch_is_an_attempt_for_each_lease() -> None:
+async def test_batch_records_one_attempt_per_lease() -> None:
     asked: list[lease_pb2.BatchRenewRequest] = []
 
     async def batch_renew(request: lease_pb2.BatchRenewRequest, timeout: float) -> lease_pb2.BatchRenewResponse:
@@ -72,7 +72,7 @@ async def test_a_batch_is_an_attempt_for_each_lease() -> None:
         ([], Outcome.NOT_APPLIED, "STREAM_ENDED"),
     ],
 )
-async def test_what_a_stream_did_not_answer_is_unknown_unless_it_took_nothing(
+async def test_stream_renewal_is_unknown_only_if_sent(
     answers: list[Any], outcome: Outcome, reason: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(batch_renewals, "ATTEMPT_TIMEOUT_S", 0.05)

@@ -49,7 +49,7 @@ class NoCluster:
 @pytest.mark.parametrize(
     ("left_then", "ends_in_s", "doubts"), [(500, 60.0, 0), (0, 60.0, 1), (500, 0.0, 1)], ids=["fast", "slow", "slower"]
 )
-async def test_what_was_looked_at_too_late_is_undecided_neither_violated_nor_passed(
+async def test_late_observation_leaves_run_undecided(
     monkeypatch: pytest.MonkeyPatch, left_then: int, ends_in_s: float, doubts: int
 ) -> None:
     monkeypatch.setattr(mass_expiry, "_Mass", Mass)

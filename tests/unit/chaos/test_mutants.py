@@ -24,7 +24,7 @@ class Guarded:
 
 
 class TestTheTable:
-    def test_there_are_at_least_thirty(self) -> None:
+    def test_mutant_count_meets_minimum(self) -> None:
         assert len(MUTANTS) >= MUTANTS_MIN
 
     def test_every_hazard_that_a_mutant_names_is_documented(self) -> None:
@@ -34,7 +34,7 @@ class TestTheTable:
         assert guarded - hazards == set()
 
     @pytest.mark.parametrize("each", MUTANTS.values(), ids=lambda each: each.name)
-    def test_a_mutant_is_applied_somewhere_and_undone(self, each: Mutant) -> None:
+    def test_mutant_can_be_applied_and_undone(self, each: Mutant) -> None:
         with patching() as first, patching() as second:
             each.plant(first)
             planted = [vars(target)[name] for target, name, _ in first._former]
@@ -47,7 +47,7 @@ class TestTheTable:
 
 
 class TestPatching:
-    def test_what_was_put_in_its_place_is_taken_away_again_though_it_was_inherited(self) -> None:
+    def test_undo_restores_inherited_attribute(self) -> None:
         class Heir(Guarded):
             pass
 
@@ -56,7 +56,7 @@ class TestPatching:
             assert (Heir.guard, Guarded.guard) == ("off", "on")
         assert "guard" not in vars(Heir)
 
-    def test_a_guard_that_is_not_there_any_more_is_not_passed_over(self) -> None:
+    def test_patching_missing_attribute_raises(self) -> None:
         with pytest.raises(AttributeError):
             Patch().setattr(Guarded, "former_guard", "off")
 
@@ -81,24 +81,24 @@ def violated_when(monkeypatch: pytest.MonkeyPatch, found: dict[tuple[int, str], 
 
 
 class TestASimulatedTrial:
-    def test_a_violation_that_only_the_mutant_shows_catches_it(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_mutant_only_violation_counts_as_caught(self, monkeypatch: pytest.MonkeyPatch) -> None:
         violated_when(monkeypatch, {(3, "off"): "I1: gone"})
         catcher = in_cluster(names="I1", seeds=5)
         shown = simulated_trial(off(catcher))
         assert (shown.fate, shown.said) == (TrialOutcome.CAUGHT, "seed 3: I1: gone")
         assert Guarded.guard == "on"
 
-    def test_what_no_seed_shows_survives(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_mutant_without_violation_survives(self, monkeypatch: pytest.MonkeyPatch) -> None:
         violated_when(monkeypatch, {(6, "off"): "I1: gone"})
         catcher = in_cluster(seeds=5)
         assert simulated_trial(off(catcher)).fate is TrialOutcome.SURVIVED
 
-    def test_another_violation_than_the_one_that_is_named_shows_nothing(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_unexpected_violation_is_undecided(self, monkeypatch: pytest.MonkeyPatch) -> None:
         violated_when(monkeypatch, {(1, "off"): "I4: forgotten"})
         catcher = in_cluster(names="I1")
         assert simulated_trial(off(catcher)).fate is TrialOutcome.UNDECIDED
 
-    def test_a_seed_that_is_violated_without_it_shows_nothing(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_violation_without_mutant_is_undecided(self, monkeypatch: pytest.MonkeyPatch) -> None:
         violated_when(monkeypatch, {(1, "off"): "I1: gone", (1, "on"): "I1: gone"})
         catcher = in_cluster()
         assert simulated_trial(off(catcher)).fate is TrialOutcome.UNDECIDED

@@ -35,9 +35,7 @@ def put(object_folder: ObjectFolder, key: str, until_ns: int = NEVER_NS) -> str:
     return object_folder.put(key, client="c", lease_id="L", token=7, until_ns=until_ns)
 
 
-def test_an_object_is_made_once_and_left_alone_by_the_next_holder(
-    object_folder: ObjectFolder, history: History, tmp_path: Path
-) -> None:
+def test_second_put_leaves_object_unchanged(object_folder: ObjectFolder, history: History, tmp_path: Path) -> None:
     assert put(object_folder, "a") == "a#1"
     assert put(object_folder, "a") == ""
     assert "a#1" in (tmp_path / "files/a").read_text()
@@ -45,7 +43,7 @@ def test_an_object_is_made_once_and_left_alone_by_the_next_holder(
     assert list((tmp_path / "drafts").iterdir()) == []
 
 
-def test_a_disappearance_lies_between_two_looks(object_folder: ObjectFolder, history: History, tmp_path: Path) -> None:
+def test_deletion_time_lies_between_two_scans(object_folder: ObjectFolder, history: History, tmp_path: Path) -> None:
     put(object_folder, "a")
     object_folder.look()
     (tmp_path / "files/a").unlink()
@@ -58,9 +56,7 @@ def test_a_disappearance_lies_between_two_looks(object_folder: ObjectFolder, his
     assert len(list(history.of(Gone))) == 1
 
 
-def test_an_object_that_was_made_anew_between_two_looks_is_another(
-    object_folder: ObjectFolder, history: History, tmp_path: Path
-) -> None:
+def test_recreated_object_gets_new_id(object_folder: ObjectFolder, history: History, tmp_path: Path) -> None:
     put(object_folder, "a")
     (tmp_path / "files/a").unlink()
     assert put(object_folder, "a") == "a#2"
@@ -69,15 +65,13 @@ def test_an_object_that_was_made_anew_between_two_looks_is_another(
     assert [each.object_id for each in history.of(Left)] == ["a#2"]
 
 
-def test_an_object_that_comes_too_late_is_taken_back(
-    object_folder: ObjectFolder, history: History, tmp_path: Path
-) -> None:
+def test_put_past_deadline_is_undone(object_folder: ObjectFolder, history: History, tmp_path: Path) -> None:
     assert put(object_folder, "a", until_ns=0) == ""
     assert not (tmp_path / "files/a").exists()
     assert history.records == []
 
 
-def test_what_handlers_hide_is_no_object(object_folder: ObjectFolder, history: History, tmp_path: Path) -> None:
+def test_scan_ignores_hidden_and_unknown_files(object_folder: ObjectFolder, history: History, tmp_path: Path) -> None:
     object_folder.put_foreign("b")
     (tmp_path / "files/.garbagetruck-x").touch()
     (tmp_path / "files/nobody").touch()

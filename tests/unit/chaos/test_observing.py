@@ -11,7 +11,7 @@ from tests.unit.node.rig import turns
 BLOCKED_S = 2 * STANDSTILL_MS_MIN / 1_000
 
 
-async def test_a_loop_that_does_not_turn_is_noticed_and_for_how_long() -> None:
+async def test_loop_stall_is_recorded_with_duration() -> None:
     history, loop = History(), asyncio.get_running_loop()
     began_s = loop.time()
     noticing = asyncio.create_task(notice_standstills(history, lambda: round((loop.time() - began_s) * 1e9)))

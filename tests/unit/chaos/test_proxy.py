@@ -68,7 +68,7 @@ async def until_held(wire: Wire, direction: Direction, count: int) -> None:
     await eventually(lambda: wire.conditions[direction].held_bytes >= count, TIMEOUT_S)
 
 
-async def test_a_wire_carries_both_directions_and_counts() -> None:
+async def test_proxy_forwards_and_counts_both_directions() -> None:
     async with laid() as bench:
         (reader, writer), (other_reader, other_writer) = await bench.pair()
         writer.write(b"there")
@@ -79,7 +79,7 @@ async def test_a_wire_carries_both_directions_and_counts() -> None:
         assert bench.wire.conditions[Direction.BACK].passed_bytes == 4
 
 
-async def test_what_is_blocked_waits_and_the_other_direction_does_not() -> None:
+async def test_block_holds_only_one_direction() -> None:
     async with laid() as bench:
         (reader, writer), (other_reader, other_writer) = await bench.pair()
         bench.wire.block(Direction.OUT)
@@ -94,7 +94,7 @@ async def test_what_is_blocked_waits_and_the_other_direction_does_not() -> None:
         assert await read(other_reader, 6) == b"onetwo"
 
 
-async def test_more_than_is_held_stays_with_the_sender_and_arrives_whole() -> None:
+async def test_backpressure_loses_no_data() -> None:
     async with laid() as bench:
         (_, writer), (other_reader, _) = await bench.pair()
         bench.wire.block(Direction.OUT)
@@ -105,7 +105,7 @@ async def test_more_than_is_held_stays_with_the_sender_and_arrives_whole() -> No
         assert await read(other_reader, len(sent)) == sent
 
 
-async def test_an_end_is_not_told_while_the_wire_is_blocked() -> None:
+async def test_eof_is_held_while_blocked() -> None:
     async with laid() as bench:
         (_, writer), (other_reader, _) = await bench.pair()
         bench.wire.block(Direction.OUT, Direction.BACK)
@@ -120,7 +120,7 @@ async def test_an_end_is_not_told_while_the_wire_is_blocked() -> None:
             assert await other_reader.read() == b""
 
 
-async def test_a_new_connection_waits_for_the_wire_and_then_gets_through() -> None:
+async def test_new_connection_waits_until_unblocked() -> None:
     async with laid() as bench:
         bench.wire.block(Direction.OUT, Direction.BACK)
         _, writer = await bench.dial()
@@ -134,7 +134,7 @@ async def test_a_new_connection_waits_for_the_wire_and_then_gets_through() -> No
         assert await read(other_reader, 5) == b"hello"
 
 
-async def test_who_gave_up_while_the_wire_was_blocked_never_arrives() -> None:
+async def test_dial_abandoned_while_blocked_never_arrives() -> None:
     async with laid() as bench:
         bench.wire.block(Direction.OUT)
         _, writer = await bench.dial()
@@ -145,7 +145,7 @@ async def test_who_gave_up_while_the_wire_was_blocked_never_arrives() -> None:
         assert bench.arrived.empty()
 
 
-async def test_what_is_slow_is_late_and_in_order() -> None:
+async def test_slow_link_delays_data_in_order() -> None:
     async with laid() as bench:
         (_, writer), (other_reader, _) = await bench.pair()
         bench.wire.slow(0.05)
@@ -158,7 +158,7 @@ async def test_what_is_slow_is_late_and_in_order() -> None:
         assert bench.wire.conditions[Direction.OUT].delayed_bytes == 50
 
 
-async def test_what_is_cut_ends_at_both_ends() -> None:
+async def test_cut_closes_both_ends() -> None:
     async with laid() as bench:
         (reader, writer), (other_reader, _) = await bench.pair()
         writer.write(b"joined")
@@ -172,7 +172,7 @@ async def test_what_is_cut_ends_at_both_ends() -> None:
         assert bench.wire.cut() == 0
 
 
-async def test_nobody_listening_is_told_to_the_dialler(closed_port) -> None:
+async def test_closed_upstream_port_drops_connection(closed_port) -> None:
     async with laid(closed_port) as bench:
         reader, _ = await bench.dial()
         with pytest.raises((ConnectionResetError, asyncio.IncompleteReadError)):

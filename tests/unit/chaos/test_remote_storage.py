@@ -35,7 +35,7 @@ def unanswered(seed: int, calm_from_ms: int) -> int:
     return sum(lost)
 
 
-def test_calls_stay_unanswered_until_all_is_healed_and_then_none_does(seed: int) -> None:
+def test_storage_calls_hang_only_until_healed(seed: int) -> None:
     drawn = random.Random(seed).getrandbits(32)
     assert unanswered(drawn, calm_from_ms=3_600_000) > 0
     assert unanswered(drawn, calm_from_ms=0) == 0

@@ -38,7 +38,7 @@ def a_folder() -> SimulatedDisk:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_damage_of_a_journal_is_refused_by_the_files_name_wherever_it_is(seed: int) -> None:
+def test_journal_damage_is_refused_with_path(seed: int) -> None:
     disk = a_folder()
     done = damage(disk, RandomStream(seed), FOLDER)
     assert done is not None
@@ -48,7 +48,7 @@ def test_damage_of_a_journal_is_refused_by_the_files_name_wherever_it_is(seed: i
     assert refused.value.path in (done.path, done.path.parent), f"{done}: {refused.value}"
 
 
-def test_an_empty_folder_has_nothing_to_be_damaged() -> None:
+def test_empty_folder_is_not_damaged() -> None:
     disk = SimulatedDisk(random.Random(1))
     disk.make_folder(FOLDER)
     assert damage(disk, RandomStream(1), FOLDER) is None

@@ -6,7 +6,7 @@ from garbagetruck.chaos.simulator.raft.tcp import SimulatedTcp
 from garbagetruck.chaos.simulator.world import World
 
 
-def test_a_slow_link_delays_one_direction_between_two_nodes():
+def test_slow_link_delays_one_direction():
     world = World(1)
     network = Network(world)
     wires = SimulatedTcp(world, network)

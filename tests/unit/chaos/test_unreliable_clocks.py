@@ -54,16 +54,14 @@ def all_of(clocks: Clocks) -> tuple[int, int, int]:
     return clocks.monotonic_ns(), clocks.boottime_ns(), clocks.wall_ns()
 
 
-def test_without_an_order_they_are_the_systems(clocks: Clocks, machine: Machine, orders: Orders) -> None:
+def test_clocks_match_system_without_fault(clocks: Clocks, machine: Machine, orders: Orders) -> None:
     for _ in range(5):
         assert all_of(clocks) == all_of(machine.clocks)
         machine.later(500)
     assert orders.effects() == []
 
 
-def test_a_wall_clock_jumps_forth_and_back_and_no_other_clock_does(
-    clocks: Clocks, machine: Machine, orders: Orders
-) -> None:
+def test_wall_jump_leaves_other_clocks_unchanged(clocks: Clocks, machine: Machine, orders: Orders) -> None:
     orders.give("wall -86400")
     monotonic_ns, boottime_ns, wall_ns = all_of(clocks)
     assert (monotonic_ns, boottime_ns) == all_of(machine.clocks)[:2]
@@ -74,7 +72,7 @@ def test_a_wall_clock_jumps_forth_and_back_and_no_other_clock_does(
 
 
 @pytest.mark.parametrize(("ppm", "ms"), [(50_000, 1_050), (-50_000, 950)])
-def test_an_oscillator_that_is_off_never_jumps_and_keeps_what_it_gained(
+def test_clock_drift_accumulates_without_jumps(
     clocks: Clocks, machine: Machine, orders: Orders, ppm: int, ms: int
 ) -> None:
     orders.give(f"rate {ppm}")
@@ -92,7 +90,7 @@ def test_an_oscillator_that_is_off_never_jumps_and_keeps_what_it_gained(
     assert gained_ms == pytest.approx((ms - 1_000) * 1.02)
 
 
-def test_threads_see_one_clock_that_never_goes_back(tmp_path: Path) -> None:
+def test_clock_is_monotonic_across_threads(tmp_path: Path) -> None:
     orders = Orders(tmp_path / "n1.clocks")
     clocks = UnreliableClocks(orders).clocks()
     lock, last_ns, backward = threading.Lock(), 0, 0
@@ -158,7 +156,7 @@ def jumped(tmp_path: Path) -> "subprocess.Popen[str]":
     )
 
 
-async def test_all_python_code_of_the_process_sees_the_jump_and_callers_keep_the_time_that_they_gave(
+async def test_process_wide_jump_spares_grpc_deadlines(
     jumped: "subprocess.Popen[str]",
 ) -> None:
     with jumped:
@@ -173,5 +171,5 @@ async def test_all_python_code_of_the_process_sees_the_jump_and_callers_keep_the
         assert list(map(int, jumped.stdout.read().split())) == pytest.approx([86_400, 86_400, 600], abs=60)
 
 
-def test_a_node_has_the_systems_clocks_unless_its_starter_says_otherwise() -> None:
+def test_node_defaults_to_system_clocks() -> None:
     assert inspect.signature(main).parameters["clocks"].default is SYSTEM_CLOCKS

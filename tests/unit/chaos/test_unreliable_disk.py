@@ -36,7 +36,7 @@ def bites(orders: Path) -> list[str]:
     return path.read_text(encoding="utf-8").splitlines() if path.exists() else []
 
 
-def test_without_an_order_it_is_the_real_disk(disk: UnreliableDisk, file: DiskFile, orders: Path) -> None:
+def test_disk_works_normally_without_fault(disk: UnreliableDisk, file: DiskFile, orders: Path) -> None:
     file.write_durably(b"90", 8)
     file.allocate(4_096)
     file.sync_all()
@@ -46,9 +46,7 @@ def test_without_an_order_it_is_the_real_disk(disk: UnreliableDisk, file: DiskFi
     assert bites(orders) == []
 
 
-def test_a_full_disk_refuses_what_takes_room_and_nothing_else(
-    disk: UnreliableDisk, file: DiskFile, orders: Path
-) -> None:
+def test_full_disk_refuses_only_growth(disk: UnreliableDisk, file: DiskFile, orders: Path) -> None:
     orders.write_text(FULL)
     calls: list[Callable[[], None]] = [
         lambda: file.write(b"9", 8),
@@ -65,7 +63,7 @@ def test_a_full_disk_refuses_what_takes_room_and_nothing_else(
     assert bites(orders) == [f"{FULL}: {file.path}"] * 3
 
 
-def test_a_sync_that_fails_has_told_of_it(disk: UnreliableDisk, file: DiskFile, orders: Path) -> None:
+def test_failed_sync_is_recorded(disk: UnreliableDisk, file: DiskFile, orders: Path) -> None:
     orders.write_text(SYNC_FAILS)
     syncs = (file.sync, file.sync_all, lambda: file.write_durably(b"x", 0), lambda: disk.sync_folder(file.path.parent))
     for sync in syncs:
@@ -77,11 +75,11 @@ def test_a_sync_that_fails_has_told_of_it(disk: UnreliableDisk, file: DiskFile, 
     file.sync()
 
 
-def test_a_slow_disk_syncs_in_the_end(file: DiskFile, orders: Path) -> None:
+def test_slow_sync_completes(file: DiskFile, orders: Path) -> None:
     orders.write_text(f"{SLOW} 0.001")
     file.sync()
     assert bites(orders) == [f"{SLOW}: {file.path}"]
 
 
-def test_a_node_runs_on_the_real_disk_unless_its_starter_says_otherwise() -> None:
+def test_node_defaults_to_real_disk() -> None:
     assert inspect.signature(main).parameters["disk"].default is REAL_DISK

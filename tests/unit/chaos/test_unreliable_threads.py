@@ -51,7 +51,7 @@ def until_told(orders: Orders, lines: int) -> list[str]:
     return orders.effects()
 
 
-def test_the_thread_that_is_meant_stands_still_and_says_for_how_long(orders: Orders, clocks: Clocks) -> None:
+def test_only_chosen_thread_stalls(orders: Orders, clocks: Clocks) -> None:
     raft, other = Reader(clocks, "raft-n1"), Reader(clocks, "journal-n1")
     try:
         began_s = time.monotonic()
@@ -75,7 +75,7 @@ def test_the_thread_that_is_meant_stands_still_and_says_for_how_long(orders: Ord
     assert raft.readings > held_at
 
 
-def test_without_an_order_nobody_is_held(orders: Orders, clocks: Clocks) -> None:
+def test_no_thread_stalls_without_fault(orders: Orders, clocks: Clocks) -> None:
     until_ns = time.monotonic_ns() + 3 * LOOK_NS
     while clocks.monotonic_ns() < until_ns:
         pass

@@ -39,7 +39,7 @@ def call(key: str, token: int) -> CleanupCall:
     )
 
 
-def test_i5_a_deletion_under_a_lower_or_equal_token_deletes_nothing(vault: Vault) -> None:
+def test_i5_delete_needs_higher_token(vault: Vault) -> None:
     vault.put("a", 7)
     assert vault.delete("a", 6) is Decision.FENCED
     assert vault.delete("a", 7) is Decision.FENCED
@@ -61,7 +61,7 @@ def test_i5_an_object_is_not_replaced_under_a_lower_token(vault: Vault) -> None:
     assert vault.token_of("a") == 7
 
 
-async def test_a_handler_waits_at_a_gate_and_its_stale_token_does_no_harm(vault: Vault) -> None:
+async def test_gated_cleanup_with_stale_token_is_fenced(vault: Vault) -> None:
     handler = vault_handler.VaultHandler(vault)
     vault.put("a", 1)
     vault.shut(Point.CLAIMED, "a")
@@ -74,7 +74,7 @@ async def test_a_handler_waits_at_a_gate_and_its_stale_token_does_no_harm(vault:
     assert vault.token_of("a") == 3
 
 
-async def test_without_gates_it_cleans_and_says_when_there_was_nothing(vault: Vault) -> None:
+async def test_handler_reports_done_then_already_gone(vault: Vault) -> None:
     handler = vault_handler.VaultHandler(vault)
     vault.put("a", 1)
     assert (await handler.clean(call("a", 2))).verdict is Verdict.DONE
@@ -89,9 +89,7 @@ def test_a_key_is_a_plain_name(vault: Vault) -> None:
             handler.canonical_target(parameters)
 
 
-def test_it_is_installed_for_whoever_has_its_folder_on_the_path(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_plug_in_is_found_only_on_sys_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert installed_factory(vault_handler.KIND) is None, "no node has it by itself"
     vault_handler.install(tmp_path / "plug-ins")
     monkeypatch.setattr(sys, "path", [*sys.path, str(tmp_path / "plug-ins")])

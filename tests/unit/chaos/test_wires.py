@@ -13,7 +13,7 @@ def cut_off(partition: Partition, nodes: tuple[str, ...]) -> tuple[str, ...]:
     return partition.cut_off
 
 
-def test_a_way_is_closed_whoever_dialled_and_whatever_for() -> None:
+def test_block_covers_every_connection_of_direction() -> None:
     wires = NodeProxies({(node, kind): "127.0.0.1:1" for node in THREE for kind in ConnectionKind})
     wires.block([("n1", "n2")])
     for kind in ConnectionKind:
@@ -26,7 +26,7 @@ def test_a_way_is_closed_whoever_dialled_and_whatever_for() -> None:
     assert not any(wire.blocked for wire in wires._wires.values())
 
 
-def test_the_ways_of_each_shape() -> None:
+def test_partition_shapes_block_expected_links() -> None:
     assert set(context("n1", THREE)) == {("n1", "n2"), ("n2", "n1"), ("n1", "n3"), ("n3", "n1")}
     assert set(context("n1", THREE, outbound=False)) == {("n2", "n1"), ("n3", "n1")}
     assert set(between(["n1"], ["n2"])) == {("n1", "n2"), ("n2", "n1")}
@@ -35,7 +35,7 @@ def test_the_ways_of_each_shape() -> None:
     assert ("n1", "n4") in all_but("n3", FIVE)
 
 
-def test_who_reaches_no_majority() -> None:
+def test_cut_off_lists_nodes_without_majority() -> None:
     assert cut_off(isolated("n2"), THREE) == ("n2",)
     assert cut_off(deaf("n2"), THREE) == ("n2",)
     assert cut_off(mute("n2"), THREE) == ("n2",)

@@ -58,7 +58,7 @@ def test_a_public_address_is_allowed(address: str) -> None:
         ("fd00:a9fe:a9fe::1", "hands out credentials"),
     ],
 )
-def test_an_address_that_is_not_public_is_refused_and_may_be_named(address: str, kind: str) -> None:
+def test_non_public_address_needs_allow_entry(address: str, kind: str) -> None:
     refusal = allowed().refusal(address)
     assert refusal is not None
     assert kind in refusal
@@ -81,26 +81,26 @@ def test_an_address_that_is_not_public_is_refused_and_may_be_named(address: str,
         "2001:0:4136:e378:8000:63bf:80ff:fffe",
     ],
 )
-def test_an_ipv4_address_within_an_ipv6_one_is_checked_as_well(address: str) -> None:
+def test_ipv4_embedded_in_ipv6_is_checked(address: str) -> None:
     assert allowed().refusal(address) is not None
     assert allowed("127.0.0.0/8", "10.0.0.0/8").refusal(address) is not None, "the form itself is not named"
     assert allowed("::/0").refusal(address) is not None, "what is inside is not named"
 
 
 @pytest.mark.parametrize("address", ["::ffff:8.8.8.8", "64:ff9b::8.8.8.8", "2002:808:808::1"])
-def test_even_a_public_ipv4_address_in_another_form_has_to_be_named(address: str) -> None:
+def test_embedded_public_ipv4_needs_allow_entry(address: str) -> None:
     refusal = allowed().refusal(address)
     assert refusal is not None
     assert "in another form" in refusal
     assert allowed(address).refusal(address) is None
 
 
-def test_a_private_address_behind_a_translator_has_to_be_named_twice() -> None:
+def test_private_nat64_address_needs_both_entries() -> None:
     assert allowed("64:ff9b::/96").refusal("64:ff9b::10.0.0.3") is not None
     assert allowed("64:ff9b::/96", "10.0.0.0/8").refusal("64:ff9b::10.0.0.3") is None
 
 
-def test_where_a_cloud_hands_out_credentials_is_never_allowed_by_a_network_around_it() -> None:
+def test_cloud_metadata_address_needs_exact_entry() -> None:
     for address in (
         "169.254.169.254",
         "168.63.129.16",
@@ -112,7 +112,7 @@ def test_where_a_cloud_hands_out_credentials_is_never_allowed_by_a_network_aroun
         assert allowed(address).refusal(address) is None
 
 
-def test_a_network_of_one_family_allows_nothing_of_the_other() -> None:
+def test_allowed_network_covers_only_its_ip_family() -> None:
     assert allowed("::/0").refusal("10.0.0.1") is not None
     assert allowed("0.0.0.0/0").refusal("fc00::1") is not None
 
@@ -132,7 +132,7 @@ def test_a_network_of_one_family_allows_nothing_of_the_other() -> None:
         "a.9",
     ],
 )
-def test_a_number_that_some_take_for_an_address_is_no_host(host: str) -> None:
+def test_abbreviated_numeric_host_is_refused(host: str) -> None:
     problem = host_problem(host)
     assert problem is not None
     assert "write that address in full" in problem
@@ -141,17 +141,17 @@ def test_a_number_that_some_take_for_an_address_is_no_host(host: str) -> None:
 @pytest.mark.parametrize(
     "host", ["", "a..b", "-a.b", "a b", "ü.example", "a/b", "a@b", "a" * 64, "127.0.0.1%eth0", "."]
 )
-def test_what_is_not_a_plain_name_is_no_host(host: str) -> None:
+def test_malformed_host_name_is_refused(host: str) -> None:
     assert host_problem(host) is not None
 
 
 @pytest.mark.parametrize("host", ["localhost", "index.internal", "a_b.c", "xn--bcher-kva.example", "127.0.0.1", "::1"])
-def test_names_and_addresses_in_full_are_hosts(host: str) -> None:
+def test_host_names_and_full_addresses_are_valid(host: str) -> None:
     assert host_problem(host) is None
 
 
 @pytest.mark.parametrize("text", ["10.0.0.1/8", "10.0.0", "internal", "", "10.0.0.0/33", "*"])
-def test_what_is_no_network_is_refused_by_the_option_that_holds_it(text: str) -> None:
+def test_invalid_network_error_names_option(text: str) -> None:
     with pytest.raises(HandlerSettingsError, match=r"handlers\.index\.allow_addresses: contains an invalid network"):
         allowed(text)
 
@@ -171,7 +171,7 @@ def names(*found: str) -> Resolve:
     return resolve
 
 
-async def test_a_name_is_checked_by_every_address_it_leads_to() -> None:
+async def test_every_resolved_address_is_checked() -> None:
     assert await allowed().resolve("index.internal", 443, names("8.8.8.8", "8.8.8.8", "2606:4700::1")) == (
         "8.8.8.8",
         "2606:4700::1",
@@ -182,7 +182,7 @@ async def test_a_name_is_checked_by_every_address_it_leads_to() -> None:
         await allowed().resolve("index.internal", 443, names("8.8.8.8", "10.0.0.3"))
 
 
-async def test_a_name_without_addresses_is_an_error_like_any_other_of_the_resolver() -> None:
+async def test_name_without_addresses_raises_oserror() -> None:
     with pytest.raises(OSError, match="has no address"):
         await allowed().resolve("index.internal", 443, names())
 
@@ -194,6 +194,6 @@ async def test_an_address_is_not_looked_up() -> None:
     assert await allowed("127.0.0.1").resolve("127.0.0.1", 1, never) == ("127.0.0.1",)
 
 
-async def test_the_machines_resolver_knows_this_machine() -> None:
+async def test_system_resolver_resolves_localhost() -> None:
     found = await resolve_by_system("localhost", 80)
     assert set(found) & {"127.0.0.1", "::1"}

@@ -32,7 +32,7 @@ async def cleaned(stage):
     return stage.ledger
 
 
-async def test_cleanups_that_are_due_together_share_their_proposals():
+async def test_due_cleanups_share_proposals():
     ledger = await cleaned(Stage(FakeLedger(*backlog(150))))
     assert sizes(ledger, ClaimCleanup) == sizes(ledger, ReportCleanup) == [64, 64, 22]
 
@@ -51,7 +51,7 @@ async def test_a_lone_cleanup_waits_for_no_timer():
         assert stage.ledger.results() == {"lone": [ReportResult.DONE]}
 
 
-async def test_i13_each_cleanup_of_a_batch_has_its_own_token_outcome_and_error():
+async def test_i13_batched_cleanups_report_separately():
     async def observe(parameters):
         if parameters["name"] == "1":
             raise NotYet("it is busy")
@@ -82,7 +82,7 @@ async def test_i13_each_cleanup_of_a_batch_has_its_own_token_outcome_and_error()
 
 
 @pytest.mark.parametrize("step", ["observe", "clean"])
-async def test_i4_a_cleanup_that_hangs_does_not_hold_its_batch(step):
+async def test_i4_hung_cleanup_does_not_block_batch(step):
     goes_on, handler, ledger = asyncio.Event(), ProbeHandler(), FakeLedger(*backlog(200))
 
     async def answer(name, result):
@@ -102,7 +102,7 @@ async def test_i4_a_cleanup_that_hangs_does_not_hold_its_batch(step):
     assert sizes(ledger, ReportCleanup) == [63, 63, 63, 10, 1]
 
 
-async def test_i4_a_call_that_ignores_its_timeout_does_not_hold_the_others_that_timed_out():
+async def test_i4_ignored_timeout_delays_no_other_report():
     goes_on, handler, ledger = asyncio.Event(), ProbeHandler(), FakeLedger(*backlog(3))
 
     async def clean(call):
@@ -121,7 +121,7 @@ async def test_i4_a_call_that_ignores_its_timeout_does_not_hold_the_others_that_
     assert late == ("1", "")
 
 
-async def test_calls_that_time_out_together_are_reported_in_their_order():
+async def test_timed_out_calls_are_reported_in_order():
     handler, ledger = ProbeHandler(), FakeLedger(*backlog(32))
     handler.on_clean = lambda _call: asyncio.Event().wait()
     async with leading(Stage(ledger, {"probe": handler}, ExecutorSettings(attempt_timeout_ms=200))):
@@ -129,7 +129,7 @@ async def test_calls_that_time_out_together_are_reported_in_their_order():
     assert [each.resource for each in ledger.reports] == [each.resource for each in handler.calls]
 
 
-async def test_i8_no_call_of_a_batch_starts_once_leadership_is_lost():
+async def test_i8_lost_leadership_starts_no_more_calls():
     async def clean(call):
         if call.resource == "2":
             executor.stopped_leading(1)
@@ -144,7 +144,7 @@ async def test_i8_no_call_of_a_batch_starts_once_leadership_is_lost():
 
 
 @pytest.mark.parametrize("after_turns", range(14))
-async def test_every_slot_comes_back_whenever_leadership_is_lost(after_turns):
+async def test_lost_leadership_frees_every_slot(after_turns):
     stage = Stage(FakeLedger(*backlog(64)))
     async with leading(stage) as executor:
         await turns(after_turns)
@@ -159,7 +159,7 @@ async def test_every_slot_comes_back_whenever_leadership_is_lost(after_turns):
     assert stage.ledger.reports[-1].namespace == "next"
 
 
-async def test_the_reports_of_a_failed_proposal_are_all_proposed_again():
+async def test_failed_proposal_retries_all_its_reports():
     async def fail_the_second(_operations):
         if len(ledger.proposals) == 2:
             raise NotProposedError
@@ -171,7 +171,7 @@ async def test_the_reports_of_a_failed_proposal_are_all_proposed_again():
     assert len(ledger.claims) == 10
 
 
-async def test_i8_gathered_claims_are_not_proposed_once_leadership_is_lost():
+async def test_i8_lost_leadership_drops_gathered_claims():
     async def observe(parameters):
         if parameters["name"] == "9":
             executor.stopped_leading(1)
@@ -185,7 +185,7 @@ async def test_i8_gathered_claims_are_not_proposed_once_leadership_is_lost():
     assert ledger.proposals == []
 
 
-async def test_batches_of_files_grow_while_they_are_quick_and_begin_small_after_a_rest():
+async def test_file_batches_grow_then_reset_when_idle():
     stage = Stage(FakeLedger(*backlog(120)), settings=WIDENING, kind="file")
     async with leading(stage):
         await stage.ledger.reports_reach(120)
@@ -195,7 +195,7 @@ async def test_batches_of_files_grow_while_they_are_quick_and_begin_small_after_
     assert sizes(stage.ledger, ClaimCleanup) == [8, 16, 32, 32, 32, 8, 16]
 
 
-async def test_a_batch_of_files_that_has_split_becomes_whole_again():
+async def test_split_file_batch_regains_full_size():
     goes_on = asyncio.Event()
 
     async def clean(call):
@@ -215,7 +215,7 @@ async def test_a_batch_of_files_that_has_split_becomes_whole_again():
 
 
 @pytest.mark.parametrize("turn", ["slow", "failing"])
-async def test_batches_of_files_shrink_to_the_slots_at_once(turn):
+async def test_slow_or_failing_file_batches_shrink(turn):
     async def clean(call):
         if int(call.resource) >= 24 and turn == "failing":
             return CleanupResult.failed("the disk is read-only")
@@ -231,6 +231,6 @@ async def test_batches_of_files_shrink_to_the_slots_at_once(turn):
 @pytest.mark.parametrize(
     "bounded", [{"kind": "file", "slots": {"probe": 8}}, {"kind": "http"}, {"kind": "probe"}], ids=str
 )
-async def test_configured_slots_and_other_kinds_are_never_exceeded(bounded):
+async def test_configured_slots_or_other_kinds_never_widen(bounded):
     ledger = await cleaned(Stage(FakeLedger(*backlog(40)), settings=WIDENING, **bounded))
     assert sizes(ledger, ClaimCleanup) == [8] * 5

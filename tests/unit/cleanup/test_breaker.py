@@ -30,14 +30,14 @@ def watch_of(*ends: ReportResult, settings: BreakerSettings = SETTINGS) -> Failu
 @pytest.mark.parametrize(
     ("done", "failed", "opens"), [(0, 3, False), (0, 4, True), (4, 4, False), (3, 4, True), (100, 50, False)]
 )
-def test_a_breaker_opens_at_enough_failures_above_the_share(done: int, failed: int, opens: bool) -> None:
+def test_breaker_opens_above_failure_thresholds(done: int, failed: int, opens: bool) -> None:
     watch = watch_of(*[ReportResult.DONE] * done, *[ReportResult.FAILED] * failed)
     assert (watch.verdict("http") is not None) is opens
     assert watch.verdict("file") is None
 
 
 @pytest.mark.parametrize("end", [ReportResult.FAILED_FOR_GOOD, ReportResult.ACCEPTED, ReportResult.NOT_ATTEMPTED])
-def test_an_end_that_says_nothing_of_the_handlers_health_does_not_count(end: ReportResult) -> None:
+def test_neutral_results_do_not_count(end: ReportResult) -> None:
     assert watch_of(*[end] * 50).verdict("http") is None
     assert watch_of(*[end] * 50, *[ReportResult.FAILED] * 4).verdict("http") == "4 of 4 attempts within 10000 ms failed"
 
@@ -84,7 +84,7 @@ def two_handlers(handler: ProbeHandler, ledger: FakeLedger) -> Stage:
     return Stage(ledger, {"http": handler, "file": ProbeHandler("file")}, settings)
 
 
-async def test_a_handler_that_keeps_failing_has_its_breaker_opened_and_the_others_go_on() -> None:
+async def test_breaker_opens_only_for_failing_handler() -> None:
     ledger = FakeLedger(*(due(f"h{number}", "http", target=f"probe:/h{number}") for number in range(100)))
     handler = failing()
     async with leading(two_handlers(handler, ledger)):
@@ -102,7 +102,7 @@ async def test_a_handler_that_keeps_failing_has_its_breaker_opened_and_the_other
     assert tried < 10, "only attempts that had begun when the breaker opened"
 
 
-async def test_under_an_open_breaker_there_is_one_attempt_at_a_time() -> None:
+async def test_open_breaker_allows_one_attempt_at_a_time() -> None:
     ledger = FakeLedger(*(due(f"h{number}", "http", target=f"probe:/h{number}") for number in range(10)))
     ledger.breakers["http"], ledger.is_trial = "it failed", True
     handler, release = ProbeHandler("http"), asyncio.Event()
@@ -135,7 +135,7 @@ async def test_failed_trials_do_not_reopen_a_closed_breaker() -> None:
     assert ledger.breakers == {}
 
 
-async def test_a_refused_opening_is_proposed_again_while_the_handler_goes_on() -> None:
+async def test_refused_breaker_opening_is_retried() -> None:
     ledger = FakeLedger(*(due(f"h{number}", "http", target=f"probe:/h{number}") for number in range(12)))
     asked = 0
 
@@ -153,7 +153,7 @@ async def test_a_refused_opening_is_proposed_again_while_the_handler_goes_on() -
     assert ledger.breakers == {}
 
 
-async def test_a_last_attempt_that_fails_is_a_failure_of_the_handler_too() -> None:
+async def test_failed_last_attempt_counts_for_breaker() -> None:
     """A handler that gives each cleanup one attempt would else turn all of them into dead letters while it is down."""
     ledger = FakeLedger(*(due(f"h{number}", "http", target=f"probe:/h{number}") for number in range(100)))
     stage = two_handlers(failing(), ledger)
@@ -165,7 +165,7 @@ async def test_a_last_attempt_that_fails_is_a_failure_of_the_handler_too() -> No
     assert [each.result for each in ledger.reports][:4] == [ReportResult.FAILED_FOR_GOOD] * 4
 
 
-async def test_a_trial_under_an_open_breaker_is_no_last_attempt() -> None:
+async def test_breaker_trial_never_fails_permanently() -> None:
     ledger = FakeLedger(due("h", "http", target="probe:/h"))
     ledger.breakers["http"], ledger.is_trial = "it failed", True
     stage = two_handlers(failing(), ledger)

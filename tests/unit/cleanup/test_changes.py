@@ -65,7 +65,7 @@ def change(kind, changes):
         ("mine", {"key": Secret("one", Path("/other"))}, "key"),
     ],
 )
-def test_another_place_is_a_move(kind, changes, option):
+def test_changed_location_option_is_a_move(kind, changes, option):
     assert change(kind, changes).moved == option
 
 
@@ -82,7 +82,7 @@ def test_another_place_is_a_move(kind, changes, option):
         ("mine", {"key": Secret("two", FILE)}),
     ],
 )
-def test_credentials_timeouts_and_further_roots_move_nothing(kind, changes):
+def test_harmless_option_change_is_no_move(kind, changes):
     assert change(kind, changes) == Change()
 
 
@@ -94,7 +94,7 @@ def test_credentials_timeouts_and_further_roots_move_nothing(kind, changes):
         ("sql", "statements", {"upload": UPLOAD, "draft": UPLOAD}),
     ],
 )
-def test_entries_that_come_or_go_need_a_comparison_of_targets(kind, option, value):
+def test_changed_entries_need_target_comparison(kind, option, value):
     assert change(kind, {option: value}) == Change(to_compare=option)
 
 
@@ -102,7 +102,7 @@ def test_another_kind_is_a_move():
     assert change_between(settings("http"), settings("grpc"), built_in=True).moved == "kind"
 
 
-def test_plug_in_with_a_built_in_name_has_no_harmless_options():
+def test_shadowing_plug_in_has_no_harmless_options():
     assert change_between(settings("worker"), settings("worker", absent_max="1d"), built_in=False).moved
 
 
@@ -112,14 +112,14 @@ def test_harmless_options_exist():
         assert {each.partition(".")[0] for each in HARMLESS[kind]} <= set(record.__struct_fields__)
 
 
-def test_digest_shows_places_and_no_credentials():
+def test_digest_covers_locations_not_credentials():
     def digest(**changes):
         return digest_of([(settings("sql", **changes), True)])
 
     assert digest() == digest(dsn=Secret(DSN.replace("one", "two"))) != digest(dsn=Secret(DSN.replace("db", "other")))
 
 
-def test_a_trash_may_change_and_shows_in_the_digest():
+def test_trash_change_affects_only_digest():
     without, with_trash = settings("file"), settings("file", trash="7d")
     assert change_between(without, with_trash, built_in=True) == Change()
     assert digest_of([(without, True)]) != digest_of([(with_trash, True)])

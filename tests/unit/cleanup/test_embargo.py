@@ -25,7 +25,7 @@ async def claimed(handler: ProbeHandler, *, reads_embargoes: bool = True) -> Cla
     return ledger.claims[0]
 
 
-async def test_i5_a_handler_that_cannot_fence_claims_with_an_embargo() -> None:
+async def test_i5_unfenced_handler_claims_with_embargo() -> None:
     handler = ProbeHandler()
     assert (await claimed(handler)).embargo_ms is None
     handler.can_fence = False
@@ -33,13 +33,13 @@ async def test_i5_a_handler_that_cannot_fence_claims_with_an_embargo() -> None:
     assert (claim.embargo_ms, claim.identity) == (EMBARGO_MS, "seen-r1")
 
 
-async def test_i3_it_does_not_before_every_member_can_read_that() -> None:
+async def test_i3_embargo_waits_for_feature_level() -> None:
     handler = ProbeHandler()
     handler.can_fence = False
     assert (await claimed(handler, reads_embargoes=False)).embargo_ms is None
 
 
-async def test_an_attempt_that_never_reaches_its_handler_brings_none() -> None:
+async def test_failed_observation_claims_without_embargo() -> None:
     handler = ProbeHandler()
     handler.can_fence = False
 
@@ -55,14 +55,14 @@ async def test_an_attempt_that_never_reaches_its_handler_brings_none() -> None:
     ("can_fence", "set_ms", "wanted_ms"),
     [(True, None, 0), (False, None, EMBARGO_MS), (False, 0, 0), (False, 5_000, 5_000), (True, 5_000, 5_000)],
 )
-def test_what_the_operator_sets_counts(can_fence: bool, set_ms: int | None, wanted_ms: int) -> None:
+def test_configured_embargo_overrides_default(can_fence: bool, set_ms: int | None, wanted_ms: int) -> None:
     handler = ProbeHandler()
     handler.can_fence = can_fence
     settings = HandlerSettings(name="a", kind="probe", options={}, embargo_ms=set_ms)
     assert Registered(settings, handler).embargo_ms({"name": "r"}) == wanted_ms
 
 
-def test_a_plug_in_is_asked_through_its_loop_and_one_that_fails_to_say_cannot_fence(
+def test_plug_in_embargo_follows_its_fencing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     handler = ProbeHandler()
@@ -92,7 +92,7 @@ def test_a_plug_in_is_asked_through_its_loop_and_one_that_fails_to_say_cannot_fe
         ("sql", {"steps": [{"sql": "DELETE FROM u WHERE t < :fencing_token"}]}, {"statement": "s"}, True),
     ],
 )
-def test_each_built_in_kind_says_whether_its_fence_holds(
+def test_built_in_kinds_declare_their_fencing(
     kind: str, options: Mapping[str, object], parameters: Mapping[str, str], *, fences: bool
 ) -> None:
     if kind == "sql":

@@ -15,7 +15,7 @@ from tests.unit.cleanup.fakes import FakeLedger, ProbeHandler, due
 from tests.unit.cleanup.stage import Stage, leading, turns
 
 
-async def test_i4_everything_that_is_due_is_claimed_cleaned_and_reported() -> None:
+async def test_i4_every_due_cleanup_completes() -> None:
     ledger = FakeLedger(*(due(f"r{number}") for number in range(500)))
     stage = Stage(ledger, settings=ExecutorSettings(slots_max=32))
     async with leading(stage):
@@ -25,7 +25,7 @@ async def test_i4_everything_that_is_due_is_claimed_cleaned_and_reported() -> No
     assert len(stage.meter.lateness_s) == 500
 
 
-async def test_what_becomes_due_later_is_found_when_the_ledger_says_so() -> None:
+async def test_newly_due_cleanup_wakes_executor() -> None:
     ledger = FakeLedger()
     async with leading(Stage(ledger)):
         await turns()
@@ -33,7 +33,7 @@ async def test_what_becomes_due_later_is_found_when_the_ledger_says_so() -> None
         await ledger.reports_reach(1)
 
 
-async def test_a_claim_carries_what_was_observed_and_the_call_carries_the_claim() -> None:
+async def test_observed_identity_reaches_claim_and_call() -> None:
     ledger = FakeLedger(due("r1", generation=7))
     handler = ProbeHandler()
     async with leading(Stage(ledger, {"probe": handler})):
@@ -50,7 +50,7 @@ async def test_a_claim_carries_what_was_observed_and_the_call_carries_the_claim(
     )
 
 
-async def test_the_idempotency_key_is_the_same_for_a_generation_and_for_nothing_else() -> None:
+async def test_idempotency_key_is_unique_per_generation() -> None:
     handler = ProbeHandler()
     for resource in (
         due("r1", generation=7),
@@ -67,7 +67,7 @@ async def test_the_idempotency_key_is_the_same_for_a_generation_and_for_nothing_
     assert all(len(key) == 32 and int(key, 16) >= 0 for key in keys)
 
 
-async def test_never_more_attempts_run_than_there_are_slots_and_none_is_claimed_without_one() -> None:
+async def test_slots_bound_claims_and_attempts() -> None:
     ledger = FakeLedger(*(due(f"r{number}") for number in range(40)))
     handler, release = ProbeHandler(), asyncio.Event()
 
@@ -105,7 +105,7 @@ async def test_a_slow_handler_delays_only_its_own_cleanups() -> None:
     assert {report.resource[0] for report in ledger.reports} == {"q"}
 
 
-async def test_a_handlers_own_bound_holds() -> None:
+async def test_per_handler_slot_limit_holds() -> None:
     ledger = FakeLedger(*(due(f"r{number}") for number in range(50)))
     handler = ProbeHandler()
     async with leading(Stage(ledger, {"probe": handler}, slots={"probe": 2})):
@@ -113,7 +113,7 @@ async def test_a_handlers_own_bound_holds() -> None:
     assert handler.running_max == 2
 
 
-async def test_an_unknown_handler_uses_up_no_attempt_and_is_logged_once() -> None:
+async def test_unknown_handler_costs_no_attempt() -> None:
     ledger = FakeLedger(*(due(f"u{number}", "elsewhere", target=f"x:/{number}") for number in range(200)), due("known"))
     stage = Stage(ledger, settings=ExecutorSettings(slots_max=4))
     async with leading(stage):
@@ -126,7 +126,7 @@ async def test_an_unknown_handler_uses_up_no_attempt_and_is_logged_once() -> Non
     assert set(ledger.asked) == {"probe"}, "nobody looks at them"
 
 
-async def test_what_waits_for_a_disabled_handler_uses_up_no_attempt_and_goes_on_with_it() -> None:
+async def test_disabled_handler_costs_no_attempt() -> None:
     mended = asyncio.Event()
 
     class Unsafe(ProbeHandler):
@@ -146,7 +146,7 @@ async def test_what_waits_for_a_disabled_handler_uses_up_no_attempt_and_goes_on_
         await stage.registry.stop()
 
 
-async def test_what_waits_for_an_unknown_handler_is_reported_while_the_node_leads() -> None:
+async def test_only_leader_reports_unknown_handlers() -> None:
     ledger = FakeLedger(*(due(f"u{number}", "elsewhere", target=f"x:/{number}") for number in range(3)))
     executor = Stage(ledger).executor()
     assert executor.unknown_handlers == {}
@@ -158,7 +158,7 @@ async def test_what_waits_for_an_unknown_handler_is_reported_while_the_node_lead
     assert executor.unknown_handlers == {}
 
 
-async def test_a_namespace_whose_cleanups_hang_delays_no_other_namespace_of_the_same_handler() -> None:
+async def test_hung_namespace_delays_no_other() -> None:
     ledger = FakeLedger(*(due(f"s{number}", namespace="broken") for number in range(200)))
     handler = ProbeHandler()
 
@@ -179,7 +179,7 @@ async def test_a_namespace_whose_cleanups_hang_delays_no_other_namespace_of_the_
     assert Counter(report.namespace for report in ledger.reports) == {"broken": 1, "quick": 50}
 
 
-async def test_a_backlog_is_read_no_further_than_it_is_started() -> None:
+async def test_backlog_is_read_only_for_free_slots() -> None:
     ledger = FakeLedger(*(due(f"r{number}") for number in range(2_000)))
     handler = ProbeHandler()
 
@@ -194,7 +194,7 @@ async def test_a_backlog_is_read_no_further_than_it_is_started() -> None:
         assert executor.running == 64
 
 
-async def test_when_the_cluster_takes_no_claims_at_all_the_executor_leaves_alone_no_more_than_it_may() -> None:
+async def test_refused_claims_in_backoff_are_bounded() -> None:
     ledger = FakeLedger(*(due(f"r{number}") for number in range(1_000)))
 
     async def refuse(_operations: Sequence[CleanupOperation]) -> None:
@@ -207,7 +207,7 @@ async def test_when_the_cluster_takes_no_claims_at_all_the_executor_leaves_alone
         assert 50 <= len(ledger.claims) < 60
 
 
-async def test_i1_a_target_that_this_nodes_handler_derives_otherwise_is_refused_permanently_and_not_touched() -> None:
+async def test_i1_target_mismatch_fails_without_deleting() -> None:
     ledger = FakeLedger(due("r1", target="probe:/another"))
     handler = ProbeHandler()
     async with leading(Stage(ledger, {"probe": handler})):
@@ -219,7 +219,7 @@ async def test_i1_a_target_that_this_nodes_handler_derives_otherwise_is_refused_
     assert handler.calls == []
 
 
-async def test_parameters_that_this_nodes_handler_refuses_are_refused_permanently() -> None:
+async def test_invalid_parameters_fail_permanently() -> None:
     ledger = FakeLedger(due("r1", parameters={"path": "r1"}))
     handler = ProbeHandler()
     async with leading(Stage(ledger, {"probe": handler})):

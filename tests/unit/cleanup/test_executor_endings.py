@@ -56,7 +56,7 @@ def test_each_reported_result_has_a_metric_label() -> None:
     assert {each.name: each.value for each in AttemptEnd} == labels | {"KEEP": "kept"}
 
 
-async def test_a_report_tells_when_to_come_again_and_whom_a_failure_is_about() -> None:
+async def test_report_carries_retry_delay_and_scope() -> None:
     ledger = FakeLedger(due("r1"))
     handler = ProbeHandler()
 
@@ -72,7 +72,7 @@ async def test_a_report_tells_when_to_come_again_and_whom_a_failure_is_about() -
 @pytest.mark.parametrize(
     "result", [CleanupResult.already_gone(), CleanupResult.goes_on(), CleanupResult.accepted("202")]
 )
-async def test_a_cluster_with_older_members_is_reported_what_they_can_read(result: CleanupResult) -> None:
+async def test_report_is_downgraded_for_older_members(result: CleanupResult) -> None:
     ledger = FakeLedger(due("r1"))
     ledger.reads_outcomes = False
     handler = ProbeHandler()
@@ -87,7 +87,7 @@ async def test_a_cluster_with_older_members_is_reported_what_they_can_read(resul
     assert ledger.reports[0].result in (ReportResult.DONE, ReportResult.NOT_ATTEMPTED)
 
 
-async def test_i1_what_is_not_to_be_cleaned_yet_is_not_claimed() -> None:
+async def test_i1_not_yet_postpones_without_claim() -> None:
     ledger = FakeLedger(due("r1"))
     handler = ProbeHandler()
 
@@ -102,7 +102,7 @@ async def test_i1_what_is_not_to_be_cleaned_yet_is_not_claimed() -> None:
     assert (ledger.claims, handler.calls, stage.meter.ends) == ([], [], [])
 
 
-async def test_i4_the_last_attempt_that_a_handler_is_given_fails_permanently() -> None:
+async def test_i4_failed_last_attempt_is_permanent() -> None:
     ledger = FakeLedger(*(replace(due(f"r{failures}"), failures=failures) for failures in range(4)))
     handler = ProbeHandler()
 
@@ -123,7 +123,7 @@ async def test_i4_the_last_attempt_that_a_handler_is_given_fails_permanently() -
     assert len(reports["r2"].error) == ERROR_CHARACTERS_MAX
 
 
-async def test_a_last_attempt_may_still_succeed_and_what_was_not_attempted_is_none() -> None:
+async def test_attempt_limit_applies_only_to_failures() -> None:
     ledger = FakeLedger(replace(due("r1"), failures=7), replace(due("r2"), failures=7))
     handler = ProbeHandler()
     stage = Stage(ledger, {"probe": handler}, attempts={"probe": 1})
@@ -141,7 +141,7 @@ async def test_a_last_attempt_may_still_succeed_and_what_was_not_attempted_is_no
     assert ledger.reports[2].result is ReportResult.NOT_ATTEMPTED
 
 
-async def test_whatever_a_handler_raises_is_a_failed_attempt() -> None:
+async def test_handler_exception_is_failed_attempt() -> None:
     ledger = FakeLedger(due("r1"), due("r2"), due("r3"), due("r4"))
     handler = ProbeHandler()
 
@@ -178,7 +178,7 @@ async def test_whatever_a_handler_raises_is_a_failed_attempt() -> None:
         (CleanupResult("done"), (ReportResult.FAILED, False, False)),
     ],
 )
-async def test_a_result_with_wrong_types_gives_a_report_that_nodes_can_read(result, reported) -> None:
+async def test_ill_typed_result_gives_decodable_report(result, reported) -> None:
     ledger = FakeLedger(due("r1"))
     handler = ProbeHandler()
 
@@ -193,7 +193,7 @@ async def test_a_result_with_wrong_types_gives_a_report_that_nodes_can_read(resu
     assert (report.result, report.of_target, report.put_off) == reported
 
 
-async def test_i4_what_cannot_be_observed_is_claimed_and_reported_as_failed() -> None:
+async def test_i4_failed_observation_is_failed_attempt() -> None:
     ledger = FakeLedger(due("r1"), due("r2"), due("r3"), due("r4"))
     handler = ProbeHandler()
 
@@ -222,7 +222,7 @@ async def test_i4_what_cannot_be_observed_is_claimed_and_reported_as_failed() ->
     assert {claim.identity for claim in ledger.claims} == {""}
 
 
-async def test_i1_the_deadline_counts_from_proposing_and_the_claim_stands_longer_by_a_margin() -> None:
+async def test_i1_claim_outlasts_deadline_by_margin() -> None:
     ledger = FakeLedger(due("r1"))
     stage = Stage(ledger, settings=ExecutorSettings(attempt_timeout_ms=10_000))
     handler = ProbeHandler()
@@ -247,7 +247,7 @@ async def test_i1_the_deadline_counts_from_proposing_and_the_claim_stands_longer
     assert ledger.claims[0].duration_ms == 10_000 + MARGIN_MS
 
 
-async def test_a_claim_that_was_committed_too_late_is_reported_as_not_attempted() -> None:
+async def test_late_claim_is_reported_as_not_attempted() -> None:
     ledger = FakeLedger(due("r1"))
     stage = Stage(ledger, settings=ExecutorSettings(attempt_timeout_ms=1_000))
 
@@ -264,7 +264,7 @@ async def test_a_claim_that_was_committed_too_late_is_reported_as_not_attempted(
     assert handler.calls == []
 
 
-async def test_an_attempt_that_takes_too_long_is_cancelled_and_may_not_go_on_behind_our_back() -> None:
+async def test_timed_out_attempt_is_cancelled() -> None:
     ledger = FakeLedger(due("r1"))
     handler = ProbeHandler()
 
@@ -281,7 +281,7 @@ async def test_an_attempt_that_takes_too_long_is_cancelled_and_may_not_go_on_beh
     assert not handler.calls[0].still_leading(), "a thread that it left behind asks this before each effect"
 
 
-async def test_a_report_is_repeated_until_it_is_known() -> None:
+async def test_report_is_retried_until_applied() -> None:
     ledger = FakeLedger(due("r1"))
     failures = 0
 
@@ -298,7 +298,7 @@ async def test_a_report_is_repeated_until_it_is_known() -> None:
     assert ledger.results() == {"r1": [ReportResult.DONE]}
 
 
-async def test_i6_a_report_that_was_applied_unknown_to_us_is_known_by_its_refusal() -> None:
+async def test_i6_report_with_lost_answer_applies_once() -> None:
     ledger = FakeLedger(due("r1"))
     asked, asked_again = 0, asyncio.Event()
 
@@ -321,7 +321,7 @@ async def test_i6_a_report_that_was_applied_unknown_to_us_is_known_by_its_refusa
     assert not stage.meter.lost.is_set()
 
 
-async def test_a_report_is_given_up_when_its_claim_is_over() -> None:
+async def test_report_retries_end_with_claim() -> None:
     ledger = FakeLedger(due("r1"))
     stage = Stage(ledger, settings=ExecutorSettings(report_retry_ms_min=1, attempt_timeout_ms=1_000))
 
@@ -338,7 +338,7 @@ async def test_a_report_is_given_up_when_its_claim_is_over() -> None:
     assert ledger.reports == []
 
 
-async def test_a_refused_claim_is_left_alone_for_a_while_and_tried_again() -> None:
+async def test_refused_claim_retries_after_delay() -> None:
     ledger = FakeLedger(due("r1"))
     ledger.refusals.append(Refused(Reason.SWEEP_BEHIND, "expiries are still being swept"))
     handler = ProbeHandler()
@@ -369,7 +369,7 @@ async def test_a_claim_that_was_not_applied_is_tried_again() -> None:
     assert stage.meter.refused == ["NotProposedError"]
 
 
-async def test_a_bug_in_the_ledger_ends_the_node_and_is_not_taken_for_a_failed_cleanup() -> None:
+async def test_ledger_bug_is_fatal_not_failed_cleanup() -> None:
     ledger = FakeLedger(due("r1"))
 
     async def break_down(_operations: Sequence[CleanupOperation]) -> None:
@@ -385,7 +385,7 @@ async def test_a_bug_in_the_ledger_ends_the_node_and_is_not_taken_for_a_failed_c
     assert ledger.reports == []
 
 
-async def test_stopping_twice_and_stopping_before_starting_are_no_errors() -> None:
+async def test_stop_is_safe_twice_and_before_start() -> None:
     executor = Stage(FakeLedger(due("r1"))).executor()
     await executor.stop()
     executor.started_leading(1)
@@ -395,7 +395,7 @@ async def test_stopping_twice_and_stopping_before_starting_are_no_errors() -> No
     executor.stopped_leading(1)
 
 
-async def test_an_error_that_quotes_a_file_name_which_is_not_utf_8_can_enter_the_log() -> None:
+async def test_error_with_non_utf8_name_is_encodable() -> None:
     ledger = FakeLedger(due("r1"))
     handler = ProbeHandler()
 

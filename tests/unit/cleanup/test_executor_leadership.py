@@ -13,7 +13,7 @@ from tests.unit.cleanup.fakes import FakeLedger, ProbeHandler, due
 from tests.unit.cleanup.stage import Stage, leading, turns
 
 
-async def test_i8_losing_leadership_cancels_what_runs_and_reports_nothing() -> None:
+async def test_i8_lost_leadership_cancels_without_report() -> None:
     ledger = FakeLedger(*(due(f"r{number}") for number in range(20)))
     handler, entered = ProbeHandler(), asyncio.Event()
 
@@ -63,7 +63,7 @@ async def test_i8_unproved_leadership_stops_effects_and_claims() -> None:
         assert len(ledger.claims) == 1, "nothing more is claimed"
 
 
-async def test_what_was_done_is_reported_though_leadership_cannot_be_proved_for_a_moment() -> None:
+async def test_done_is_reported_under_unproved_leadership() -> None:
     ledger = FakeLedger(due("r1"))
     handler = ProbeHandler()
 
@@ -77,7 +77,7 @@ async def test_what_was_done_is_reported_though_leadership_cannot_be_proved_for_
     assert ledger.results() == {"r1": [ReportResult.DONE]}
 
 
-async def test_i8_a_claim_granted_while_leadership_cannot_be_proved_is_not_attempted() -> None:
+async def test_i8_unproved_leader_skips_granted_claim() -> None:
     ledger = FakeLedger(due("r1"))
 
     async def lose(_operations: Sequence[CleanupOperation]) -> None:
@@ -107,7 +107,7 @@ async def test_i8_leadership_lost_while_observing_claims_nothing() -> None:
     assert ledger.claims == []
 
 
-async def test_a_handler_that_swallows_its_cancellation_still_reports_nothing() -> None:
+async def test_swallowed_cancellation_reports_nothing() -> None:
     ledger = FakeLedger(due("r1"))
     handler, entered = ProbeHandler(), asyncio.Event()
 
@@ -127,7 +127,7 @@ async def test_a_handler_that_swallows_its_cancellation_still_reports_nothing() 
     assert ledger.reports == []
 
 
-async def test_leading_again_starts_afresh() -> None:
+async def test_executor_resumes_in_new_term() -> None:
     ledger = FakeLedger(due("r1"))
     async with leading(Stage(ledger)) as executor:
         await ledger.reports_reach(1)
@@ -138,7 +138,7 @@ async def test_leading_again_starts_afresh() -> None:
         await ledger.reports_reach(2)
 
 
-async def test_draining_lets_attempts_end_and_claims_nothing_new() -> None:
+async def test_drain_finishes_attempts_without_new_claims() -> None:
     ledger = FakeLedger(*(due(f"r{number}") for number in range(10)))
     handler, entered, release = ProbeHandler(), asyncio.Event(), asyncio.Event()
 

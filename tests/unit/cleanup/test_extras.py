@@ -4,7 +4,7 @@ import subprocess
 import sys
 
 
-def test_a_registry_does_without_what_the_handlers_of_stores_need() -> None:
+def test_registry_builds_without_optional_extras() -> None:
     script = (
         "import sys; sys.modules.update(dict.fromkeys(['asyncpg', 'aiobotocore', 'botocore', 'lightkube', 'httpx2']))\n"
         "from garbagetruck.cluster.cleanup.registry import build_registry\n"

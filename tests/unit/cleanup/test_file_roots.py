@@ -12,7 +12,7 @@ from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 
 
 @pytest.mark.parametrize("place", ["", "below"])
-def test_i4_a_root_whose_disk_is_not_mounted_yet_is_refused(tmp_path: Path, place: str) -> None:
+def test_i4_root_on_unmounted_disk_is_refused(tmp_path: Path, place: str) -> None:
     """It is empty, and everything in it would pass for gone."""
     point, fstab = tmp_path / "my disk", tmp_path / "fstab"
     root = point / place
@@ -32,7 +32,7 @@ def test_i4_a_root_whose_disk_is_not_mounted_yet_is_refused(tmp_path: Path, plac
 
 
 @pytest.mark.parametrize(("mounted", "is_fine"), [("mnt/data", True), ("mnt/data/uploads", True), ("mnt/other", False)])
-def test_a_root_on_a_disk_of_its_own_needs_no_other_above_it(tmp_path: Path, mounted: str, is_fine: bool) -> None:
+def test_root_on_own_disk_ignores_unmounted_parent(tmp_path: Path, mounted: str, is_fine: bool) -> None:
     """Cloud images leave a line for `/mnt` behind, also on machines that have no such disk."""
     root, fstab, mounts = tmp_path / "mnt/data/uploads", tmp_path / "fstab", tmp_path / "mounts"
     root.mkdir(parents=True)
@@ -43,12 +43,12 @@ def test_a_root_on_a_disk_of_its_own_needs_no_other_above_it(tmp_path: Path, mou
     assert (problem_with(str(root), str(fstab), str(mounts)) is None) is is_fine
 
 
-def test_a_machine_without_a_table_of_mounts_is_fine(tmp_path: Path) -> None:
+def test_missing_fstab_is_accepted(tmp_path: Path) -> None:
     assert problem_with(str(tmp_path), str(tmp_path / "absent")) is None
 
 
 @pytest.mark.parametrize("fold", [str.lower, lambda name: unicodedata.normalize("NFC", name)])
-def test_i1_a_root_that_takes_two_names_for_one_is_refused(
+def test_i1_name_folding_root_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fold: Callable[[str], str]
 ) -> None:
     def exists(path: Path) -> bool:
@@ -59,13 +59,13 @@ def test_i1_a_root_that_takes_two_names_for_one_is_refused(
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_root_that_tells_names_apart_is_fine_and_keeps_nothing_of_the_question(tmp_path: Path) -> None:
+def test_name_folding_probe_leaves_no_files(tmp_path: Path) -> None:
     assert spelling_problem(str(tmp_path)) is None
     assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.parametrize("second", ["images", "uploads"])
-def test_i1_one_folder_at_two_places_is_refused_whichever_handlers_have_them(second: str) -> None:
+def test_i1_root_mounted_twice_is_refused(second: str) -> None:
     """As when it is mounted twice: a file in it would have two targets."""
     table = RootTable()
     table.identify("images", {"/srv/a": (8, 2)})
@@ -75,7 +75,7 @@ def test_i1_one_folder_at_two_places_is_refused_whichever_handlers_have_them(sec
     assert (caught.value.handler, caught.value.option) == (second, "roots")
 
 
-def test_two_handlers_may_name_one_root_in_the_same_way() -> None:
+def test_two_handlers_may_share_root() -> None:
     table = RootTable()
     table.identify("images", {"/srv/a": (8, 2), "/srv/b": (8, 3)})
     table.identify("uploads", {"/srv/a": (8, 2)})

@@ -40,7 +40,7 @@ ROW = {"path": "rows/42"}
         ({"address": "x:1", "allow_addresses": ["all"]}, "allow_addresses: contains an invalid network"),
     ],
 )
-def test_options_that_are_wrong_say_what_is_right(options: dict[str, object], expected: str) -> None:
+def test_bad_option_is_refused_with_remedy(options: dict[str, object], expected: str) -> None:
     with pytest.raises(HandlerSettingsError, match=expected) as caught:
         grpc_handlers(run_directly)(options, "index")
     assert caught.value.remedy

@@ -37,7 +37,7 @@ BASE = "https://index.internal:8443/cleanups"
         "http://[::1/",
     ],
 )
-def test_an_address_that_is_not_plain_is_refused(base_url: str) -> None:
+def test_bad_base_url_is_refused(base_url: str) -> None:
     with pytest.raises(HandlerSettingsError) as caught:
         read_http_options("index", {"base_url": base_url})
     assert caught.value.option == "base_url"
@@ -47,7 +47,7 @@ def test_an_address_that_is_not_plain_is_refused(base_url: str) -> None:
 @pytest.mark.parametrize(
     "base_url", [BASE, "http://192.88.98.7:9000", "http://[2606:4700::11]:9000/a/b/", "https://x/a%20b"]
 )
-def test_a_plain_address_is_taken(base_url: str) -> None:
+def test_valid_base_url_is_accepted(base_url: str) -> None:
     assert read_http_options("index", {"base_url": base_url}).base_url == base_url
 
 
@@ -75,7 +75,7 @@ def test_headers_that_cannot_be_sent_are_refused(headers: dict[str, object], pro
         read_http_options("index", {"base_url": BASE, "headers": headers})
 
 
-def test_a_header_of_answers_that_nobody_can_send_is_refused() -> None:
+def test_invalid_answer_header_is_refused() -> None:
     with pytest.raises(HandlerSettingsError, match="answer_header"):
         read_http_options("index", {"base_url": BASE, "answer_header": "X Index"})
 
@@ -87,7 +87,7 @@ def test_another_method_is_refused() -> None:
 
 @pytest.mark.parametrize("value", ["", "hush\x01", "hush\nhush", "hush" * 3_000], ids=len)
 @pytest.mark.parametrize("source", ["file", "env"])
-def test_an_unusable_credential_is_reported_without_its_value(tmp_path: Path, source, value) -> None:
+def test_bad_credential_error_hides_value(tmp_path: Path, source, value) -> None:
     (bad := tmp_path / "bad").write_text(value)
     table = f'kind = "http"\nbase_url = "{BASE}"\nheaders.Authorization.{source} = "{bad}"'
     (tmp_path / "node.toml").write_text(f"{MINIMAL}[handlers.index]\n{table}")
@@ -103,7 +103,7 @@ def target(**parameters: str) -> str:
     return http_handlers(run_directly)({"base_url": BASE}, "index").canonical_target(parameters)
 
 
-def test_the_target_is_named_after_the_handler_and_not_after_its_address() -> None:
+def test_target_uses_handler_name_not_url() -> None:
     assert target(path="rows/42") == "http:/index/rows/42"
     assert target(path="ünï/a b") == "http:/index/ünï/a b"
 
@@ -132,7 +132,7 @@ def test_the_target_is_named_after_the_handler_and_not_after_its_address() -> No
         "/".join("a" * 65),
     ],
 )
-def test_a_path_that_is_not_plain_is_refused_with_a_remedy(path: str) -> None:
+def test_bad_path_is_refused_with_remedy(path: str) -> None:
     with pytest.raises(InvalidParametersError) as caught:
         target(path=path)
     assert caught.value.parameter == "path"

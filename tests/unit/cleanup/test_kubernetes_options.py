@@ -39,7 +39,7 @@ def test_every_spelling_of_a_kind_gives_one_target(kind, spellings):
     assert {target(JOB | {"kind": each}) for each in spellings} == {f"kubernetes:/{CLUSTER}/batch/{kind}/a"}
 
 
-def test_a_target_depends_on_the_cluster_and_not_on_the_handler():
+def test_target_depends_on_cluster_not_handler():
     assert target({"kind": "Job", "name": "a", "uid": CLUSTER}, "other", namespaces=["batch"]) == target(JOB)
     assert target(JOB, cluster="staging", verify_cluster=False) != target(JOB)
 

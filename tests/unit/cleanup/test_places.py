@@ -30,7 +30,7 @@ ROOTS = (UPLOADS, CACHE)
         ({"path": "a b\\c:d"}, "file:/mnt/disk1/uploads/a b\\c:d"),
     ],
 )
-def test_a_place_has_one_canonical_target(parameters: dict[str, str], target: str) -> None:
+def test_parameters_map_to_one_canonical_target(parameters: dict[str, str], target: str) -> None:
     assert locate(parameters, ROOTS).target == target
 
 
@@ -66,7 +66,7 @@ def test_a_place_has_one_canonical_target(parameters: dict[str, str], target: st
         ({"path": f"a/{RESERVED_PREFIX}fence"}, "path"),
     ],
 )
-def test_what_names_no_place_below_a_root_is_refused_with_a_remedy(parameters: dict[str, str], at_fault: str) -> None:
+def test_path_not_below_root_is_refused(parameters: dict[str, str], at_fault: str) -> None:
     with pytest.raises(InvalidParametersError) as caught:
         locate(parameters, ROOTS)
     assert caught.value.parameter == at_fault
@@ -75,7 +75,7 @@ def test_what_names_no_place_below_a_root_is_refused_with_a_remedy(parameters: d
 
 
 @given(st.text(alphabet=st.sampled_from("ab./\0\n.é"), max_size=40))
-def test_i1_no_text_leads_out_of_its_root(path: str) -> None:
+def test_i1_no_path_escapes_root(path: str) -> None:
     try:
         place = locate({"path": path}, ROOTS)
     except InvalidParametersError:

@@ -20,7 +20,7 @@ def take_all(rates: Rates, handler: str = "a") -> int:
     return taken
 
 
-def test_a_burst_may_begin_at_once_and_then_one_after_the_other() -> None:
+def test_burst_is_followed_by_steady_rate() -> None:
     clock = ManualClock()
     rates = Rates({"a": Rate(10, 1_000, 5)}, clock)
     assert take_all(rates) == 5
@@ -33,7 +33,7 @@ def test_a_burst_may_begin_at_once_and_then_one_after_the_other() -> None:
     assert take_all(rates) == 3
 
 
-def test_what_is_not_used_is_kept_up_to_one_burst() -> None:
+def test_unused_rate_accumulates_up_to_burst() -> None:
     clock = ManualClock()
     rates = Rates({"a": Rate(10, 1_000, 5)}, clock)
     take_all(rates)
@@ -41,7 +41,7 @@ def test_what_is_not_used_is_kept_up_to_one_burst() -> None:
     assert take_all(rates) == 5
 
 
-def test_a_handler_without_a_rate_may_always_begin_and_none_waits_for_another() -> None:
+def test_handler_without_rate_is_unlimited() -> None:
     rates = Rates({"a": Rate(1, 60_000, 1), "b": None}, ManualClock())
     assert take_all(rates) == 1
     for _ in range(1_000):
@@ -57,9 +57,7 @@ def test_a_handler_without_a_rate_may_always_begin_and_none_waits_for_another() 
     st.integers(1, 50),
     st.lists(st.integers(0, 10_000), max_size=50),
 )
-def test_no_stretch_of_time_sees_more_than_the_rate_and_one_burst(
-    attempts: int, period_ms: int, burst: int, pauses_ms: list[int]
-) -> None:
+def test_no_interval_exceeds_rate_plus_burst(attempts: int, period_ms: int, burst: int, pauses_ms: list[int]) -> None:
     clock = ManualClock()
     rate = Rate(attempts, period_ms, burst)
     rates = Rates({"a": rate}, clock)
@@ -76,7 +74,7 @@ def test_no_stretch_of_time_sees_more_than_the_rate_and_one_burst(
 # -- the executor -----------------------------------------------------------------------------------------------
 
 
-async def test_the_executor_begins_no_more_than_the_rate_allows_and_nobody_else_waits() -> None:
+async def test_executor_throttles_only_limited_handler() -> None:
     ledger = FakeLedger(
         *(due(f"s{number}", "slow", target=f"probe:/s{number}") for number in range(1_000)),
         *(due(f"q{number}", "quick", target=f"probe:/q{number}") for number in range(100)),
@@ -94,7 +92,7 @@ async def test_the_executor_begins_no_more_than_the_rate_allows_and_nobody_else_
     assert sum(report.resource.startswith("s") for report in ledger.reports) == 5
 
 
-async def test_the_executor_wakes_by_itself_when_the_next_may_begin() -> None:
+async def test_executor_wakes_when_rate_allows() -> None:
     ledger = FakeLedger(*(due(f"r{number}") for number in range(6)))
     stage = Stage(ledger, rates={"probe": Rate(50, 1_000, 1)})
     executor = stage.executor(monotonic_ns=lambda: int(asyncio.get_running_loop().time() * 1e9))

@@ -45,18 +45,18 @@ def make_probe(_options: Mapping[str, object], name: str) -> Handler:
     return ProbeHandler(name)
 
 
-def test_a_cleanup_is_completed_with_its_target_and_sorted_parameters() -> None:
+def test_complete_adds_target_and_sorts_parameters() -> None:
     registry = build(settings(), factory=make_probe)
     spec = registry.complete("probe", {"name": "x", "also": "y"})
     assert spec == CleanupSpec("probe", (("also", "y"), ("name", "x")), "probe:/x")
 
 
 @pytest.mark.parametrize("kind", ["worker", "kubernetes"])
-def test_plug_in_wins_over_a_kind_that_came_later(kind: str) -> None:
+def test_plug_in_overrides_newer_built_in_kind(kind: str) -> None:
     assert build(settings(kind=kind), factory=make_probe).canonical_target("probe", {"name": "x"}) == "probe:/x"
 
 
-def test_an_unknown_name_is_refused_and_the_known_ones_are_reported() -> None:
+def test_unknown_handler_error_lists_known_ones() -> None:
     registry = build(settings("one"), settings("two"), factory=make_probe)
     with pytest.raises(UnknownHandlerError, match="registered are one, two") as caught:
         registry.complete("three", {})
@@ -84,7 +84,7 @@ class CrookedHandler(ProbeHandler):
 @pytest.mark.parametrize(
     "target", ["", "x", "probe:x", "file:/x", "probe:/", "probe://x", "probe:/a/../b", "probe:/a/"]
 )
-def test_a_target_that_is_not_canonical_is_the_handlers_fault(target: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_non_canonical_target_is_handler_fault(target: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(CrookedHandler, "target", target)
     registry = build(settings(), factory=lambda _options, name: CrookedHandler(name))
     with pytest.raises(HandlerFaultError, match="broke its contract"):
@@ -92,7 +92,7 @@ def test_a_target_that_is_not_canonical_is_the_handlers_fault(target: str, monke
 
 
 @pytest.mark.parametrize("target", ["probe:/" + "a" * 5_000, "probe:/" + "/".join("a" * 200)])
-def test_a_target_that_is_too_long_is_the_clients_fault(target: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_overlong_target_is_client_error(target: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(CrookedHandler, "target", target)
     registry = build(settings(), factory=lambda _options, name: CrookedHandler(name))
     with pytest.raises(InvalidParametersError, match="too long"):
@@ -118,19 +118,19 @@ def test_a_target_that_is_too_long_is_the_clients_fault(target: str, monkeypatch
         (settings("p", "none"), "handlers.p.kind: 'none' is not known; use one of file, grpc, http, "),
     ],
 )
-def test_settings_that_are_wrong_say_what_is_right(given: HandlerSettings, expected: str) -> None:
+def test_bad_settings_are_refused_with_remedy(given: HandlerSettings, expected: str) -> None:
     with pytest.raises(HandlerSettingsError, match=expected) as caught:
         build(given)
     assert caught.value.remedy
 
 
-def test_roots_of_two_handlers_may_be_the_same_but_not_nested() -> None:
+def test_roots_may_be_shared_but_not_nested() -> None:
     build(settings("a", "file", roots=["/srv/x"]), settings("b", "file", roots=["/srv/x/"], directories=True))
     with pytest.raises(HandlerSettingsError, match=r"/srv/x/y \(handlers.b\) lies within /srv/x \(handlers.a\)"):
         build(settings("a", "file", roots=["/srv/x"]), settings("b", "file", roots=["/srv/x/y"]))
 
 
-def test_a_third_partys_error_names_the_handler() -> None:
+def test_plug_in_error_names_handler() -> None:
     def refuse(_options: Mapping[str, object], _name: str) -> Handler:
         raise ValueError("bucket: is missing; name one")
 
@@ -138,19 +138,19 @@ def test_a_third_partys_error_names_the_handler() -> None:
         build(settings(), factory=refuse)
 
 
-def test_what_is_no_handler_is_refused() -> None:
+def test_factory_must_return_handler() -> None:
     with pytest.raises(HandlerSettingsError, match="made object, which is no Handler"):
         build(settings(), factory=lambda _options, _name: object())  # type: ignore[arg-type, return-value]
 
 
-def test_a_handlers_problems_with_the_world_are_reported_with_its_name() -> None:
+def test_check_reports_problems_by_handler_name() -> None:
     handler = ProbeHandler()
     handler.problems = ("the folder is away",)
     registry = HandlerRegistry([Registered(settings(), handler)])
     assert registry.check() == [("probe", "the folder is away")]
 
 
-def test_a_check_that_raises_is_reported_as_a_problem_and_keeps_no_other_from_being_checked() -> None:
+def test_raising_check_does_not_stop_other_checks() -> None:
     class Broken(ProbeHandler):
         @override
         def check(self) -> tuple[str, ...]:
@@ -176,18 +176,18 @@ def test_a_kind_is_found_by_entry_point(monkeypatch: pytest.MonkeyPatch) -> None
     assert registry.complete("probe", {"name": "x"}).target == "probe:/x"
 
 
-def test_a_kind_that_nobody_offers_is_not_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_uninstalled_kind_has_no_factory(monkeypatch: pytest.MonkeyPatch) -> None:
     offer(monkeypatch)
     assert installed_factory("probe") is None
 
 
-def test_a_kind_that_two_offer_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_duplicate_plug_in_kind_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     offer(monkeypatch, f"{__name__}:make_probe", f"{__name__}:build")
     with pytest.raises(HandlerSettingsError, match="several installed distributions offer"):
         build_registry([settings()], run_blocking=run_directly)
 
 
-def test_a_plug_in_that_cannot_be_imported_is_reported_as_such(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_plug_in_import_error_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     offer(monkeypatch, "no_such_module_anywhere:make")
     with pytest.raises(HandlerSettingsError, match="no_such_module_anywhere"):
         build_registry([settings()], run_blocking=run_directly)
@@ -231,7 +231,7 @@ def noting(notes: list[str], **failing: str) -> HandlerRegistry:
     )
 
 
-async def test_handlers_are_stopped_in_the_reverse_order_and_once() -> None:
+async def test_handlers_stop_once_in_reverse_order() -> None:
     notes: list[str] = []
     registry = noting(notes)
     await registry.start()
@@ -240,7 +240,7 @@ async def test_handlers_are_stopped_in_the_reverse_order_and_once() -> None:
     assert notes == ["start a", "start b", "start c", "stop c", "stop b", "stop a"]
 
 
-async def test_a_handler_that_cannot_be_served_is_disabled_by_name_until_it_can(
+async def test_broken_handler_is_disabled_until_fixed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("garbagetruck.cluster.cleanup.registry.RETRY_S_MIN", 0.01)
@@ -262,7 +262,7 @@ async def test_a_handler_that_cannot_be_served_is_disabled_by_name_until_it_can(
     assert notes[-3:] == ["stop a", "stop c", "stop b"]
 
 
-async def test_a_handler_that_hangs_at_its_start_keeps_neither_node_nor_others_from_serving(
+async def test_hung_handler_does_not_block_startup(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     class Hanging(ProbeHandler):
@@ -277,7 +277,7 @@ async def test_a_handler_that_hangs_at_its_start_keeps_neither_node_nor_others_f
     await registry.stop()
 
 
-async def test_a_handler_that_does_not_stop_keeps_no_other_from_it() -> None:
+async def test_failed_stop_still_stops_other_handlers() -> None:
     notes: list[str] = []
     registry = noting(notes, b="stop")
     await registry.start()
@@ -285,7 +285,7 @@ async def test_a_handler_that_does_not_stop_keeps_no_other_from_it() -> None:
     assert notes[3:] == ["stop c", "stop b", "stop a"]
 
 
-def test_a_wrapper_passes_all_of_its_methods_on() -> None:
+def test_wrappers_forward_every_handler_method() -> None:
     before = (
         OnOwnLoop(ProbeHandler(), "probe", threading.Thread),
         reloading(settings(key=Secret("text", Path("/key"))), lambda each: ProbeHandler(each.name), run_directly),
@@ -296,7 +296,7 @@ def test_a_wrapper_passes_all_of_its_methods_on() -> None:
 
 
 @pytest.mark.parametrize("own", ["/healthz", lambda _self, _url: True, lambda _self: True])
-async def test_a_plug_in_that_uses_the_name_probe_for_something_else_serves(own: object) -> None:
+async def test_plug_in_with_unrelated_probe_stays_enabled(own: object) -> None:
     plug_in = type("Released", (ProbeHandler,), {"probe": own})()
     handler = OnOwnLoop(plug_in, "probe", lambda run, name: threading.Thread(target=run, name=name, daemon=True))
     registry = HandlerRegistry([Registered(settings(), handler)])

@@ -37,7 +37,7 @@ async def test_each_call_gets_its_own_result_or_exception() -> None:
 
 
 @pytest.mark.parametrize(("calls_per_hop", "at_once"), [(CALLS_PER_HOP_MAX, 1), (1, HOPS_MAX)])
-async def test_calls_that_wait_together_go_together_up_to_the_bounds(monkeypatch, calls_per_hop, at_once) -> None:
+async def test_waiting_calls_are_batched_within_bounds(monkeypatch, calls_per_hop, at_once) -> None:
     monkeypatch.setattr(blocking, "CHECK_EVERY_S", 60)
     hops: list[int] = []
     in_flight = in_flight_max = 0
@@ -67,7 +67,7 @@ async def test_calls_that_wait_together_go_together_up_to_the_bounds(monkeypatch
     assert in_flight_max == at_once
 
 
-async def test_what_was_cancelled_before_its_turn_is_not_run() -> None:
+async def test_call_cancelled_while_queued_is_not_run() -> None:
     gate, ran = asyncio.Event(), list[int]()
 
     async def wait(call: Callable[[], T]) -> T:
@@ -85,14 +85,14 @@ async def test_what_was_cancelled_before_its_turn_is_not_run() -> None:
     assert ran == [0, 2]
 
 
-async def test_a_pool_that_is_shut_down_fails_the_calls_and_not_the_loop() -> None:
+async def test_shut_down_pool_fails_calls_not_loop() -> None:
     (pool := ThreadPoolExecutor(1)).shutdown()
     gathered = GatheredCalls(partial(asyncio.get_running_loop().run_in_executor, pool), contextlib.nullcontext)
     with pytest.raises(RuntimeError, match="cannot be run"):
         await gathered(partial(number, 1))
 
 
-async def test_calls_of_one_hop_share_what_is_entered_before_the_first_and_left_after_the_last() -> None:
+async def test_calls_of_one_hop_share_one_context() -> None:
     steps: list[str] = []
 
     @contextlib.contextmanager
@@ -122,7 +122,7 @@ async def in_threads(monkeypatch):
 
 
 @pytest.mark.parametrize("hanging", [[0], [20], [39], [3, 4, 30]])
-async def test_calls_that_hang_hold_neither_those_before_them_nor_those_after(in_threads, hanging) -> None:
+async def test_hung_call_blocks_no_other_call(in_threads, hanging) -> None:
     run_blocking, goes_on = in_threads
     ran = []
 
@@ -142,7 +142,7 @@ async def test_calls_that_hang_hold_neither_those_before_them_nor_those_after(in
     assert sorted(ran) == list(range(40)), "each ran once"
 
 
-async def test_the_loop_stands_back_while_a_hop_runs(in_threads, monkeypatch) -> None:
+async def test_event_loop_pauses_during_hop(in_threads, monkeypatch) -> None:
     monkeypatch.setattr(blocking, "STAND_BACK_S", 60)
     loop, steps = asyncio.get_running_loop(), []
 
@@ -157,7 +157,7 @@ async def test_the_loop_stands_back_while_a_hop_runs(in_threads, monkeypatch) ->
 
 
 @pytest.mark.parametrize("stand_back_s", [0, 60])
-async def test_what_hangs_after_a_hop_holds_neither_its_answers_nor_later_calls(in_threads, monkeypatch, stand_back_s):
+async def test_hung_post_hop_hook_blocks_no_call(in_threads, monkeypatch, stand_back_s):
     monkeypatch.setattr(blocking, "STAND_BACK_S", stand_back_s)
     run_blocking, goes_on = in_threads
     gathered = GatheredCalls(run_blocking, contextlib.nullcontext, afterwards=lambda _: goes_on.wait(600))

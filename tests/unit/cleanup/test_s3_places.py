@@ -28,13 +28,11 @@ def target(**parameters: str) -> str:
         ({"bucket": "scratch", "key": "a/b", "upload_id": "x/y."}, "s3:/blobs/scratch/a/b/%2Fupload/x%2Fy%2E"),
     ],
 )
-def test_i1_each_place_has_one_target_and_what_contains_it_is_a_prefix(
-    parameters: dict[str, str], expected: str
-) -> None:
+def test_i1_keys_and_prefixes_have_canonical_targets(parameters: dict[str, str], expected: str) -> None:
     assert target(**parameters) == expected
 
 
-def test_the_bucket_may_be_left_out_where_there_is_but_one() -> None:
+def test_sole_bucket_may_be_omitted() -> None:
     assert locate({"key": "tmp/42"}, {"uploads": ["tmp/"]}).bucket == "uploads"
     with pytest.raises(InvalidParametersError, match="bucket: is missing; name one of uploads, scratch"):
         target(key="tmp/42")
@@ -71,7 +69,7 @@ def test_the_bucket_may_be_left_out_where_there_is_but_one() -> None:
         ({"bucket": "scratch", "key": "a", "upload_id": "x" * 600}, "upload_id: cannot be"),
     ],
 )
-def test_what_names_no_place_below_the_operators_prefixes_is_refused(parameters: dict[str, str], problem: str) -> None:
+def test_key_outside_allowed_prefixes_is_refused(parameters: dict[str, str], problem: str) -> None:
     with pytest.raises(InvalidParametersError, match=problem) as caught:
         target(**parameters)
     assert caught.value.remedy
@@ -107,7 +105,7 @@ def test_what_names_no_place_below_the_operators_prefixes_is_refused(parameters:
         ({"bucket": "x"}, "unknown field `bucket`"),
     ],
 )
-def test_options_that_are_wrong_say_what_is_right(changes: dict[str, object], expected: str) -> None:
+def test_bad_option_is_refused_with_remedy(changes: dict[str, object], expected: str) -> None:
     with pytest.raises(HandlerSettingsError, match=expected) as caught:
         read_s3_options("blobs", {**OPTIONS, **changes})
     assert caught.value.remedy
@@ -125,17 +123,17 @@ def test_options_that_are_wrong_say_what_is_right(changes: dict[str, object], ex
         {"buckets": {"a.b-c": ["*", "x/y/"]}},
     ],
 )
-def test_options_that_say_all_are_taken_and_show_no_secret(changes: dict[str, object]) -> None:
+def test_valid_options_hide_secrets_in_repr(changes: dict[str, object]) -> None:
     assert "hush" not in repr(read_s3_options("blobs", {**OPTIONS, **changes}))
 
 
-def test_without_its_client_the_handler_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_extra_error_has_install_hint(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("garbagetruck.cluster.handlers.find_spec", lambda _name: None)
     with pytest.raises(HandlerSettingsError, match=r"pip install '\.\[s3\]"):
         s3_handler(OPTIONS, "blobs")
 
 
-def test_a_bucket_may_have_underscores_as_at_google():
+def test_bucket_name_may_have_underscores():
     options = {
         "buckets": {"my_media": ["*"]},
         "fence": "none",

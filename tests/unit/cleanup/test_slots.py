@@ -17,7 +17,7 @@ def test_a_handler_alone_has_all_slots() -> None:
     assert slots.free == 0
 
 
-def test_a_bound_of_its_own_counts_instead_and_never_exceeds_all() -> None:
+def test_own_limit_replaces_share_within_total() -> None:
     slots = Slots(4, {"a": 1, "b": 100})
     assert sum(slots.take("a") for _ in range(5)) == 1
     assert sum(slots.take("b") for _ in range(5)) == 3, "all that are left"
@@ -27,7 +27,7 @@ def test_a_bound_of_its_own_counts_instead_and_never_exceeds_all() -> None:
     assert slots.take("a")
 
 
-def test_more_handlers_than_slots_still_get_one_each_in_turn() -> None:
+def test_handlers_take_turns_on_scarce_slots() -> None:
     slots = Slots(1, {"a": None, "b": None})
     assert slots.take("a")
     assert not slots.take("b")
@@ -39,7 +39,7 @@ def test_no_handlers_at_all_is_no_error() -> None:
     assert Slots(4, {}).free == 4
 
 
-def test_bounds_that_add_up_to_more_leave_a_slot_to_each_handler_that_has_none() -> None:
+def test_oversubscription_reserves_slot_per_handler() -> None:
     slots = Slots(16, {"slow": 16, "quick": 16, "rare": None})
     assert sum(slots.take("slow") for _ in range(20)) == 14
     assert slots.take("rare")
@@ -49,12 +49,12 @@ def test_bounds_that_add_up_to_more_leave_a_slot_to_each_handler_that_has_none()
     assert slots.take("slow"), "nobody else is without one"
 
 
-def test_no_more_than_a_quarter_of_the_slots_is_kept_for_handlers_that_have_none() -> None:
+def test_at_most_quarter_of_slots_is_reserved() -> None:
     slots = Slots(8, {"busy": 8} | {f"idle{number}": None for number in range(20)})
     assert sum(slots.take("busy") for _ in range(20)) == 6
 
 
-def test_widened_handlers_share_one_bound_and_take_no_slots() -> None:
+def test_widened_handlers_share_separate_limit() -> None:
     slots = Slots(6, {"a": None, "b": None, "c": None})
     for name in "ab" * 20:
         slots.widen(name, 10)

@@ -36,7 +36,7 @@ def target(registry: HandlerRegistry, **parameters: str) -> str:
 
 
 @pytest.mark.parametrize("given", ["42", "042", "0000000000000000042"])
-def test_i1_one_row_has_one_target_however_its_key_is_written(given: str) -> None:
+def test_i1_key_spellings_give_one_target(given: str) -> None:
     assert target(registry_of(), id=given) == "sql:/orders/upload/42"
 
 
@@ -54,11 +54,11 @@ def test_i1_one_row_has_one_target_however_its_key_is_written(given: str) -> Non
         ("text", "'; DROP TABLE uploads; --", "%27%3B%20DROP%20TABLE%20uploads%3B%20--"),
     ],
 )
-def test_each_kind_has_one_spelling_and_is_one_segment(kind: str, given: str, expected: str) -> None:
+def test_parameter_becomes_one_canonical_segment(kind: str, given: str, expected: str) -> None:
     assert target(with_upload(parameters={"id": kind}), id=given) == f"sql:/orders/upload/{expected}"
 
 
-def test_the_operator_says_what_identifies_the_target() -> None:
+def test_target_template_is_configurable() -> None:
     registry = registry_of(
         database="shop",
         statements={
@@ -76,7 +76,7 @@ def test_the_operator_says_what_identifies_the_target() -> None:
     assert target(registry, statement="tenant", tenant="x", reason="y") == "sql:/shop/tenants/x"
 
 
-def test_the_statement_may_be_left_out_where_there_is_but_one() -> None:
+def test_sole_statement_may_be_omitted() -> None:
     registry = registry_of()
     assert target(registry, id="7") == target(registry, id="7", statement="upload")
     several = registry_of(statements={"a": UPLOAD, "b": UPLOAD})
@@ -111,9 +111,7 @@ def test_the_statement_may_be_left_out_where_there_is_but_one() -> None:
         ("text", {"id": "ü" * TEXT_BYTES_MAX}, "id: is too long"),
     ],
 )
-def test_parameters_that_fit_no_statement_are_refused_at_the_door(
-    kind: str, parameters: dict[str, str], problem: str
-) -> None:
+def test_mismatched_parameters_are_refused(kind: str, parameters: dict[str, str], problem: str) -> None:
     with pytest.raises(InvalidParametersError, match=problem) as caught:
         with_upload(parameters={"id": kind}).complete("orders", parameters)
     assert caught.value.remedy
@@ -149,14 +147,14 @@ def test_parameters_that_fit_no_statement_are_refused_at_the_door(
         ({"target": "uploads/x:id"}, "not plain"),
     ],
 )
-def test_statements_that_are_wrong_say_what_is_right(changes: dict[str, object], expected: str) -> None:
+def test_bad_statement_is_refused_with_remedy(changes: dict[str, object], expected: str) -> None:
     with pytest.raises(HandlerSettingsError, match=expected) as caught:
         with_upload(**changes)
     assert caught.value.remedy
     assert caught.value.option.startswith("statements")
 
 
-def test_i5_a_statement_is_fenced_by_a_token_or_by_observing_or_by_the_operators_own_word() -> None:
+def test_i5_accepts_token_observe_or_unfenced() -> None:
     bare = {"sql": "DELETE FROM uploads WHERE id = :id"}
     with_upload(steps=[FENCED])
     with_upload(steps=[bare], observe="SELECT xmin FROM uploads WHERE id = :id")
@@ -180,7 +178,7 @@ def test_i5_a_statement_is_fenced_by_a_token_or_by_observing_or_by_the_operators
         "postgresql://u:hush@localhost/orders?sslmode",
     ],
 )
-def test_an_address_that_leaves_something_open_is_refused_without_being_repeated(dsn: str) -> None:
+def test_incomplete_dsn_is_refused_without_echo(dsn: str) -> None:
     with pytest.raises(HandlerSettingsError, match=r"handlers\.orders\.dsn") as caught:
         registry_of(dsn)
     assert "hush" not in str(caught.value)
@@ -198,7 +196,7 @@ def test_an_address_that_leaves_something_open_is_refused_without_being_repeated
         "postgresql://u@db.internal/orders?sslmode=disable",
     ],
 )
-def test_an_address_that_says_all_is_taken(dsn: str) -> None:
+def test_complete_dsn_is_accepted(dsn: str) -> None:
     registry_of(dsn)
 
 
@@ -215,13 +213,13 @@ def test_an_address_that_says_all_is_taken(dsn: str) -> None:
         ({"dsn": "postgresql://u:hush@localhost/orders", "password_file": "/p"}, "the dsn has a password"),
     ],
 )
-def test_options_out_of_bounds_say_what_is_right(options: dict[str, object], expected: str) -> None:
+def test_out_of_range_option_is_refused(options: dict[str, object], expected: str) -> None:
     with pytest.raises(HandlerSettingsError, match=expected) as caught:
         registry_of(**options)  # type: ignore[arg-type]
     assert "hush" not in str(caught.value)
 
 
-def test_a_password_is_read_from_its_file_and_shown_nowhere(tmp_path: Path) -> None:
+def test_password_is_read_from_file_and_hidden(tmp_path: Path) -> None:
     kept = tmp_path / "password"
     with pytest.raises(HandlerSettingsError, match="cannot be read"):
         sql_options.read_password("orders", str(kept))
@@ -235,11 +233,11 @@ def test_a_password_is_read_from_its_file_and_shown_nowhere(tmp_path: Path) -> N
     assert "hush" not in repr(options)
 
 
-def test_without_its_driver_the_handler_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_extra_error_has_install_hint(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("garbagetruck.cluster.handlers.find_spec", lambda _name: None)
     with pytest.raises(HandlerSettingsError, match=r"pip install '\.\[postgres\]"):
         sql_handlers(run_directly)({"dsn": DSN, "statements": {"upload": UPLOAD}}, "orders")
 
 
-def test_one_row_is_all_that_a_step_may_touch_unless_it_says_more() -> None:
+def test_rows_max_defaults_to_one() -> None:
     assert sql_options.StepOptions(sql="").rows_max == 1

@@ -13,7 +13,7 @@ from garbagetruck.cluster.handlers.sql.parameters import (
 )
 
 
-def test_each_name_gets_a_number_and_keeps_it() -> None:
+def test_named_placeholders_get_stable_numbers() -> None:
     read = read_sql("DELETE FROM t WHERE id = :id AND (owner = :owner OR old = :id)")
     assert read == SqlText("DELETE FROM t WHERE id = $1 AND (owner = $2 OR old = $1)", ("id", "owner"), "DELETE")
 
@@ -39,7 +39,7 @@ def test_each_name_gets_a_number_and_keeps_it() -> None:
         "-- a note\nSELECT 1",
     ],
 )
-def test_what_is_quoted_or_a_comment_or_a_cast_is_no_placeholder(written: str) -> None:
+def test_quotes_comments_casts_hold_no_placeholder(written: str) -> None:
     read = read_sql(written)
     assert read == SqlText(written, (), "SELECT")
 
@@ -56,7 +56,7 @@ def test_what_is_quoted_or_a_comment_or_a_cast_is_no_placeholder(written: str) -
         (r"SELECT '\' || :a", r"SELECT '\' || $1"),
     ],
 )
-def test_what_follows_a_quotation_is_read_again(written: str, expected: str) -> None:
+def test_placeholder_after_quote_is_found(written: str, expected: str) -> None:
     read = read_sql(written)
     assert (read.text, read.names) == (expected, ("a",))
 
@@ -79,13 +79,13 @@ def test_what_follows_a_quotation_is_read_again(written: str, expected: str) -> 
         ("SELECT '" + "x" * SQL_BYTES_MAX + "'", "too long"),
     ],
 )
-def test_what_is_not_one_whole_statement_is_refused(written: str, problem: str) -> None:
+def test_only_one_complete_statement_is_accepted(written: str, problem: str) -> None:
     with pytest.raises(SqlTextError, match=problem) as caught:
         read_sql(written)
     assert caught.value.remedy
 
 
-def test_a_semicolon_at_the_end_and_one_in_quotes_are_harmless() -> None:
+def test_trailing_or_quoted_semicolon_is_accepted() -> None:
     assert read_sql("DELETE FROM a WHERE b = ';' ; -- end").verb == "DELETE"
 
 
@@ -94,7 +94,7 @@ def test_the_first_word_is_reported(written: str, verb: str) -> None:
     assert read_sql(written).verb == verb
 
 
-def test_a_moment_has_one_spelling_in_every_time_zone():
+def test_timestamp_is_normalized_to_utc():
     for given in ("2030-12-31T23:00:00Z", "2031-01-01T01:00:00.000+02:00"):
         assert spelled(ParameterKind("timestamp"), "at", given) == "2030-12-31T23:00:00+00:00"
 
@@ -103,7 +103,7 @@ def test_a_moment_has_one_spelling_in_every_time_zone():
     "given",
     ["2030-12-31T23:00:00", "2030-13-01T00:00:00Z", "0001-01-01T00:00:00+02:00", "2030-12-31T23:00:00.1234567Z"],
 )
-def test_a_timestamp_that_names_no_exact_moment_is_refused(given):
+def test_inexact_timestamp_is_refused(given):
     with pytest.raises(InvalidParametersError) as caught:
         spelled(ParameterKind("timestamp"), "at", given)
     assert caught.value.parameter == "at"

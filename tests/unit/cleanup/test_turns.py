@@ -24,7 +24,7 @@ def take(turns: Turns, waiting: dict[str, int], slots: int) -> list[str]:
     return taken
 
 
-def test_one_slot_at_a_time_goes_to_each_namespace_in_turn() -> None:
+def test_namespaces_get_slots_round_robin() -> None:
     turns = Turns()
     taken = []
     for _ in range(6):
@@ -34,7 +34,7 @@ def test_one_slot_at_a_time_goes_to_each_namespace_in_turn() -> None:
     assert taken == ["a", "b", "c", "a", "b", "c"]
 
 
-def test_a_namespace_whose_attempts_hang_gets_no_further_slot_before_the_others() -> None:
+def test_hung_namespace_yields_slots_to_others() -> None:
     turns = Turns()
     assert take(turns, {"stuck": 100}, 4) == ["stuck"] * 4
     turns.ended("h", "stuck")
@@ -46,24 +46,24 @@ def test_a_namespace_whose_attempts_hang_gets_no_further_slot_before_the_others(
     assert taken == ["quick"] * 5
 
 
-def test_slots_that_nobody_else_wants_are_not_left_empty() -> None:
+def test_spare_slots_go_to_busy_namespace() -> None:
     assert Counter(take(Turns(), {"a": 100, "b": 2}, 10)) == {"a": 8, "b": 2}
 
 
-def test_what_is_passed_over_costs_no_turn() -> None:
+def test_skipped_cleanup_costs_no_turn() -> None:
     turns = Turns()
     order = turns.order("h", {"a": iter(["busy", "busy", "free"]), "b": iter(["free"])}, lambda: True)
     assert list(order) == ["busy", "busy", "free", "free"]
 
 
-def test_handlers_come_in_the_order_of_their_turns() -> None:
+def test_least_recently_served_handler_is_first() -> None:
     turns = Turns()
     turns.began("x", "a")
     turns.began("y", "a")
     assert turns.handlers(["x", "y", "z"]) == ["z", "x", "y"]
 
 
-def test_of_namespaces_that_neither_wait_nor_run_nothing_is_kept() -> None:
+def test_idle_namespaces_are_forgotten() -> None:
     turns = Turns()
     for number in range(2_000):
         take(turns, {f"n{number}": 1}, 1)
@@ -71,7 +71,7 @@ def test_of_namespaces_that_neither_wait_nor_run_nothing_is_kept() -> None:
     assert len(pickle.dumps(turns)) < 50 * REMEMBERED_MIN
 
 
-def test_whatever_waits_and_however_long_it_takes_the_slots_are_shared_as_evenly_as_can_be(seed: int) -> None:
+def test_slots_are_shared_evenly_under_random_load(seed: int) -> None:
     """Simulated: slots, namespaces with backlogs of all sizes, attempts of all lengths.
 
     Whenever a slot was given away, no namespace that waited had two attempts less under way than the one that got it;

@@ -83,7 +83,7 @@ async def test_nothing_is_claimed_or_permitted_while_observing(place):
 @pytest.mark.parametrize(
     ("outcome", "told"), [("DONE", CleanupOutcome.DELETED), ("ALREADY_GONE", CleanupOutcome.ALREADY_GONE)]
 )
-async def test_i13_outcome_is_the_workers(place, outcome, told):
+async def test_i13_worker_answer_decides_outcome(place, outcome, told):
     worker = await place.join()
     place.orphan()
     task = await worker.observe("etag-7")
@@ -169,7 +169,7 @@ async def test_embargo_follows_unless_the_worker_fences(place, fences):
 # -- Lost messages, and workers that vanish ----------------------------------------------------------------------------
 
 
-async def test_lost_task_is_sent_again_until_it_is_begun(place):
+async def test_lost_task_is_resent_until_begun(place):
     worker = await place.join()
     place.orphan()
     task = await worker.observe()
@@ -188,7 +188,7 @@ async def test_answer_that_overtakes_a_poll_frees_its_slot(place):
     assert [each.path for each in await worker.poll(held=[task.id])] == ["second"]
 
 
-async def test_answered_task_that_runs_on_keeps_its_slot(place):
+async def test_answered_task_still_running_keeps_slot(place):
     worker = await place.join()
     place.orphan()
     hanging = await worker.take()
@@ -202,7 +202,7 @@ async def test_answered_task_that_runs_on_keeps_its_slot(place):
 
 
 @pytest.mark.parametrize("claimed", [False, True])
-async def test_worker_that_vanishes_before_begin_costs_no_attempt(place, claimed):
+async def test_worker_lost_before_begin_costs_no_attempt(place, claimed):
     worker = await place.join()
     place.orphan()
     task = await (worker.observe() if claimed else worker.take())
@@ -213,7 +213,7 @@ async def test_worker_that_vanishes_before_begin_costs_no_attempt(place, claimed
 
 
 @pytest.mark.parametrize("claimed", [False, True])
-async def test_task_that_a_polling_worker_ignores_costs_no_attempt(place, claimed):
+async def test_ignored_task_costs_no_attempt(place, claimed):
     worker = await place.join()
     place.orphan()
     await (worker.observe() if claimed else worker.take())
@@ -223,7 +223,7 @@ async def test_task_that_a_polling_worker_ignores_costs_no_attempt(place, claime
     assert place.facts().waiting_for_worker == 1, "a worker that is full of overdue tasks is of no use"
 
 
-async def test_stall_across_the_deadline_costs_an_unbegun_task_no_attempt(place):
+async def test_stall_before_begin_costs_no_attempt(place):
     worker = await place.join()
     place.orphan()
     await worker.observe()
@@ -233,7 +233,7 @@ async def test_stall_across_the_deadline_costs_an_unbegun_task_no_attempt(place)
     assert can_be_leased(place)
 
 
-async def test_disconnect_after_begin_is_no_failure_until_the_deadline(place):
+async def test_disconnect_after_begin_fails_at_deadline(place):
     worker = await place.join()
     place.orphan()
     remaining_s = worker.begin(await worker.observe()) / 1_000
@@ -297,7 +297,7 @@ async def test_i8_lost_leadership_ends_polls_and_tasks(place):
         (0, 0, [2, 2, 2, 2]),
     ],
 )
-async def test_worker_gets_as_much_ahead_as_it_has_proved_quick(place, duration_us, observe_us, sizes):
+async def test_prefetch_grows_with_worker_speed(place, duration_us, observe_us, sizes):
     worker = await place.join(concurrency=2)
     worker.observe_us = observe_us
     place.orphans(30)
@@ -306,14 +306,14 @@ async def test_worker_gets_as_much_ahead_as_it_has_proved_quick(place, duration_
 
 
 @pytest.mark.parametrize("outcome", ["FAILED", "NOT_STARTED"])
-async def test_worker_that_fails_or_gives_back_gets_nothing_ahead(place, outcome):
+async def test_failed_or_returned_task_resets_prefetch(place, outcome):
     worker = await place.join(HOST_A)
     place.orphans(30, HOST_A)
     assert await worker.rounds(3) == [1, 2, 4]
     assert await worker.rounds(2, outcome) == [8, 1]
 
 
-async def test_observing_nothing_is_left_out_only_for_a_worker_that_has_just_answered(place):
+async def test_only_recently_active_worker_skips_observe(place):
     worker = await place.join(observes_nothing=True)
     place.orphans(15)
     await worker.rounds(2)
@@ -326,7 +326,7 @@ async def test_observing_nothing_is_left_out_only_for_a_worker_that_has_just_ans
     assert not any(place.find(f"later{number}").claims for number in range(5))
 
 
-async def test_worker_that_vanishes_costs_what_it_had_ahead_no_attempt(place):
+async def test_lost_prefetched_tasks_cost_no_attempt(place):
     worker = await place.join(observes_nothing=True)
     place.orphans(15)
     await worker.rounds(3)
@@ -336,7 +336,7 @@ async def test_worker_that_vanishes_costs_what_it_had_ahead_no_attempt(place):
     assert all(can_be_leased(place, each.path) for each in ahead)
 
 
-async def test_nothing_is_sent_ahead_while_another_worker_is_idle(place):
+async def test_no_prefetch_while_another_worker_is_idle(place):
     quick = await place.join()
     place.orphans(7)
     await quick.rounds(3)
@@ -345,7 +345,7 @@ async def test_nothing_is_sent_ahead_while_another_worker_is_idle(place):
     assert (len(await quick.batch()), len(await idle.batch())) == (2, 4)
 
 
-async def test_what_is_sent_ahead_leaves_half_of_the_slots_to_others():
+async def test_prefetch_leaves_half_of_slots_free():
     async with workplace(slots_max=8) as place:
         quick = await place.join()
         place.orphans(30)
@@ -354,7 +354,7 @@ async def test_what_is_sent_ahead_leaves_half_of_the_slots_to_others():
         assert len(await (await place.join(concurrency=8)).batch()) == 4
 
 
-async def test_quick_host_leaves_half_of_the_handlers_attempts_to_other_hosts(place, monkeypatch):
+async def test_fast_host_leaves_half_of_slots_to_others(place, monkeypatch):
     monkeypatch.setattr("garbagetruck.cluster.cleanup.workers.dispatch.SLOTS_MAX", 8)
     first, second = await place.join(HOST_A), await place.join(HOST_B)
     place.orphans(3, HOST_B, "b")
@@ -430,7 +430,7 @@ async def test_worker_must_fit_its_handler(place, offer, reason):
 # -- Hosts -------------------------------------------------------------------------------------------------------------
 
 
-async def test_absent_host_costs_no_log_entry_and_wakes_on_return(place):
+async def test_absent_host_waits_without_log_entries(place):
     for number in range(50):
         place.orphan(f"a{number}", HOST_A)
     place.orphan("b", HOST_B)
@@ -446,7 +446,7 @@ async def test_absent_host_costs_no_log_entry_and_wakes_on_return(place):
     assert (await (await place.join(HOST_A)).clean()).path == "a0"
 
 
-async def test_hanging_host_takes_no_other_hosts_room(place):
+async def test_hung_host_blocks_no_other_host(place):
     hanging, sound = await place.join(HOST_A, concurrency=100), await place.join(HOST_B)
     for number in range(150):
         place.orphan(f"a{number}", HOST_A)
@@ -483,7 +483,7 @@ async def test_only_a_shared_handler_gets_a_breaker(place, host):
     assert place.facts("scratch" if host else "carts").breaker_open == (not host)
 
 
-async def test_host_that_dies_at_work_opens_no_breaker(place):
+async def test_host_dying_mid_task_opens_no_breaker(place):
     worker = await place.join(HOST_A, concurrency=12)
     for number in range(12):
         place.orphan(str(number), HOST_A)
@@ -497,7 +497,7 @@ async def test_host_that_dies_at_work_opens_no_breaker(place):
     assert not place.facts("scratch").breaker_open
 
 
-async def test_one_id_on_two_machines_stops_both(place):
+async def test_duplicate_host_id_stops_both_workers(place):
     original = await place.join(HOST_A)
     place.orphan("p", HOST_A)
     task = await original.observe()
@@ -513,7 +513,7 @@ async def test_one_id_on_two_machines_stops_both(place):
     assert len(original.held) == 1
 
 
-async def test_rebooted_host_is_accepted_once_its_predecessor_is_absent(place):
+async def test_rebooted_host_rejoins_after_absence(place):
     await place.join(HOST_A)
     await place.pass_s(ABSENT_AFTER_S + 0.5)
     place.orphan("p", HOST_A)
@@ -535,7 +535,7 @@ async def test_i4_long_absence_makes_dead_letters(host, named):
         assert can_be_leased(place, "0")
 
 
-async def test_new_leader_waits_for_workers_before_it_gives_up():
+async def test_new_leader_waits_for_absent_workers():
     async with workplace(absent_max="1m") as place:
         place.orphan("p", HOST_A)
         place.ledger.advance(3_600_000)
@@ -543,7 +543,7 @@ async def test_new_leader_waits_for_workers_before_it_gives_up():
         assert (await (await place.join(HOST_A)).clean()).path == "p"
 
 
-async def test_snapshot_keeps_each_hosts_cleanups_apart_and_in_order(place):
+async def test_snapshot_keeps_per_host_cleanup_order(place):
     for path, host in ("z", HOST_A), ("y", HOST_B), ("x", HOST_A):
         place.orphan(path, host)
     machine = restored(place.machine)

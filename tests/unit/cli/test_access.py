@@ -38,7 +38,7 @@ async def api(request, tmp_path, monkeypatch):
             yield built
 
 
-async def test_a_token_comes_with_its_proof_and_is_saved_for_its_owner_alone(tmp_path):
+async def test_token_comes_with_proof_and_private_file(tmp_path):
     token, proof = (await as_printed("garbagetruck access token")).stdout.splitlines()
     assert proof == f"sha256:{hashlib.sha256(token.encode()).hexdigest()}"
     file = tmp_path / "token"
@@ -66,7 +66,7 @@ async def test_without_a_token_the_exit_code_is_6(api, line):
     ],
 )
 @pytest.mark.parametrize("token", ["empty", "missing"])
-async def test_i12_a_holder_without_a_usable_token_still_reaches_the_cluster(api, tmp_path, line, method, token):
+async def test_i12_holder_with_bad_token_still_sends_call(api, tmp_path, line, method, token):
     (tmp_path / "empty").touch()
     (tmp_path / "lines").write_text('{"resource": "a", "cleanup": "file:path=a"}')
     arguments = [*GARBAGETRUCK, *line.split(), "--token-file", token, "--endpoints", f"127.0.0.1:{api.port}"]
@@ -87,13 +87,13 @@ async def test_i12_a_refused_import_sends_every_batch(api, tmp_path, monkeypatch
     assert sum(each.endswith("/BatchAcquire") for each in api.tally.started) == 5
 
 
-async def test_other_commands_send_nothing_with_an_empty_token_file(api, tmp_path):
+async def test_empty_token_file_stops_other_commands(api, tmp_path):
     (tmp_path / "empty").touch()
     await output_of(api, "cleanup pause --token-file empty", 2)
     assert api.tally.started == []
 
 
-async def test_the_file_beats_the_variable_and_no_message_shows_a_token(api, monkeypatch):
+async def test_token_file_beats_env_and_stays_secret(api, monkeypatch):
     monkeypatch.setenv("GARBAGETRUCK_TOKEN", RESIZER)
     assert "resizer, resizer-*" in await output_of(api, "access who")
     assert await output_of(api, "--token-file oncall access who -o name") == "oncall\n"
@@ -101,7 +101,7 @@ async def test_the_file_beats_the_variable_and_no_message_shows_a_token(api, mon
         assert RESIZER not in await output_of(api, f"status {slip}", 2)
 
 
-async def test_an_operator_sees_what_a_file_would_do_and_needs_a_reason_to_release(api, tmp_path):
+async def test_operator_checks_grants_and_releases_leases(api, tmp_path):
     await output_of(api, "lease acquire backups/1 --ttl 1m --token-file resizer", 6)
     lease = await fields(api, "lease acquire uploads/1 --ttl 1m --token-file resizer")
     (tmp_path / "new.toml").write_text(OPERATOR)
@@ -114,7 +114,7 @@ async def test_an_operator_sees_what_a_file_would_do_and_needs_a_reason_to_relea
     assert "released 1 lease of" in await output_of(api, f"{release} --reason gone")
 
 
-async def test_an_import_goes_on_past_a_forbidden_line(api, tmp_path):
+async def test_import_continues_past_forbidden_line(api, tmp_path):
     lines = [{"resource": name, "cleanup": f"file:path={name}"} for name in ("backups/1", "uploads/1")]
     (tmp_path / "lines").write_text(json.dumps(lines))
     report = json.loads(await output_of(api, "resource import lines --token-file resizer -o json", 6))
@@ -122,7 +122,7 @@ async def test_an_import_goes_on_past_a_forbidden_line(api, tmp_path):
 
 
 @pytest.mark.parametrize("api", [Mode.OBSERVE], indirect=True)
-async def test_status_shows_who_would_be_refused_the_grants_and_expiries(api, tmp_path):
+async def test_status_shows_denials_grants_and_expiries(api, tmp_path):
     digest = (await fields(api, "access check grants.toml --offline"))["digest"]
     await output_of(api, "cleanup pause --token-file resizer")
     (tmp_path / "grants.toml").write_text("[")

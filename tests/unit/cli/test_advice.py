@@ -46,7 +46,7 @@ async def media(api):
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_quoted_word_is_printable_and_a_shell_reads_it_back(name):
+def test_quoted_word_round_trips_through_shell(name):
     assert quoted(name).isprintable()
     assert split_by_a_shell(quoted(name)) == [name]
 
@@ -60,7 +60,7 @@ async def test_the_undo_of_a_hold_removes_it(media, name):
     assert not media.gateway.machine.resource("media", name).holds
 
 
-async def test_advice_names_the_default_namespace_when_a_variable_names_another(media, monkeypatch):
+async def test_advice_overrides_namespace_variable(media, monkeypatch):
     monkeypatch.setenv("GARBAGETRUCK_NAMESPACE", "media")
     await output_of(media, "lease acquire a --ttl 1m -n default")
     said = await output_of(media, "resource hold a --reason audit -n default")
@@ -79,7 +79,7 @@ async def test_advice_names_the_default_namespace_when_a_variable_names_another(
         ("namespace delete media --yes", 5),
     ],
 )
-async def test_advice_to_look_shows_the_namespace_that_was_meant(media, line, exits):
+async def test_lookup_advice_targets_right_namespace(media, line, exits):
     await run(media, "lease acquire --ttl 1m --cleanup file:path=a", "a b")
     assert "a b" in await follow_all(await output_of(media, line, exits))
 
@@ -141,7 +141,7 @@ async def test_now_advises_the_retry_of_this_dead_letter(media):
 
 
 @pytest.mark.parametrize("line", ["cleanup list -A", "cleanup get a -n media", "resource explain a -n media"])
-async def test_a_handlers_advice_is_for_the_namespace_of_its_cleanup(media, line):
+async def test_handler_advice_uses_cleanup_namespace(media, line):
     await dead_letter(media, "a", "it moved; run `garbagetruck cleanup retry --retarget`")
     assert "of namespace media" in await follow_all(await output_of(media, line))
 

@@ -14,12 +14,12 @@ from garbagetruck.cli.exits import UsageError
 from garbagetruck.client import Cleanup
 
 
-def test_a_cleanups_value_runs_to_the_end() -> None:
+def test_last_value_may_contain_separators() -> None:
     assert read_cleanups("file:path=a=b:c") == [Cleanup("file", path="a=b:c")]
 
 
 @pytest.mark.parametrize("text", ["file:path=a,root=files", "store:bucket=media,key=a", "store:key=a, upload_id=7"])
-def test_a_second_parameter_behind_a_comma_is_no_part_of_the_first(text: str) -> None:
+def test_parameter_after_comma_is_refused_with_hint(text: str) -> None:
     """It would be a file called `a,root=files`, which nobody has, and the cleanup would find nothing."""
     with pytest.raises(UsageError, match=r"for more than one parameter write (file|store),") as refusal:
         read_cleanups(text)
@@ -45,24 +45,24 @@ def test_a_cleanup_in_json_carries_more_parameters() -> None:
     assert read_cleanups('{"handler":"file","path":"a","root":"b"}') == [Cleanup("file", path="a", root="b")]
 
 
-def test_a_number_in_a_json_cleanup_is_reported_with_its_key_and_how_to_write_it() -> None:
+def test_json_number_is_refused_with_string_hint() -> None:
     with pytest.raises(UsageError, match=r'--cleanup: id is 100000000000000000000; write it as a string: "1000'):
         read_cleanups('{"handler":"rows","id":100000000000000000000}')
 
 
 @pytest.mark.parametrize("text", ['{"a":' * 100_000, "{" + '"a":' + "9" * 5_000 + "}", "{'a':1}"])
-def test_json_that_cannot_be_read_is_not_json(text: str) -> None:
+def test_unparsable_json_is_refused(text: str) -> None:
     with pytest.raises(UsageError, match="--cleanup is not JSON"):
         read_cleanups(text)
 
 
 @pytest.mark.parametrize("text", ["file", "file:", "file:path", ":path=a", "{", "{}", '{"handler":"file","path":1}'])
-def test_a_cleanup_that_is_malformed_is_refused_with_the_form_it_should_have(text: str) -> None:
+def test_malformed_cleanup_is_refused(text: str) -> None:
     with pytest.raises(UsageError, match="--cleanup"):
         read_cleanups(text)
 
 
-def test_a_label_is_given_once() -> None:
+def test_duplicate_label_is_refused() -> None:
     assert read_labels(["a=1", "b="]) == {"a": "1", "b": ""}
     with pytest.raises(typer.BadParameter, match="twice"):
         read_labels(["a=1", "a=2"])

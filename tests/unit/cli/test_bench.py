@@ -34,7 +34,7 @@ BY_NAME_ONLY = (
 )
 
 
-def test_only_what_harms_nothing_may_run_on_a_given_cluster() -> None:
+def test_risky_scenarios_need_throwaway_cluster() -> None:
     assert {name for name, each in SCENARIOS.items() if each.throwaway_only} == {
         "acquire-client",
         "mass-expiry",
@@ -63,7 +63,7 @@ def test_only_what_harms_nothing_may_run_on_a_given_cluster() -> None:
         (["-o", "yaml"], "yaml"),
     ],
 )
-def test_a_misuse_is_a_usage_error_that_says_what_is_right(closed_port, arguments: list[str], reported: str) -> None:
+def test_misuse_is_usage_error_with_hint(closed_port, arguments: list[str], reported: str) -> None:
     arguments = [each.replace("CLOSED", f"127.0.0.1:{closed_port}") for each in arguments]
     result = CliRunner().invoke(app, ["bench", *arguments], terminal_width=500, env={"PATH": ""})
     assert result.exit_code == 2
@@ -71,7 +71,7 @@ def test_a_misuse_is_a_usage_error_that_says_what_is_right(closed_port, argument
     assert result.stdout == ""
 
 
-def test_scenarios_run_once_each_in_the_given_order_and_the_short_ones_by_default(closed_port):
+def test_scenario_order_and_defaults(closed_port):
     assert choose(["renew", "memory", "renew"], "self", None) == ["renew", "memory"]
     harmless = ["acquire", "acquire-follower", "renew", "renew-batch", "session-heartbeat", "release"]
     assert choose([], "self", f"127.0.0.1:{closed_port}") == harmless
@@ -93,7 +93,7 @@ def checkout(folder, script):
     return python
 
 
-def test_another_version_is_refused_the_scenarios_that_it_cannot_run(tmp_path):
+def test_old_version_refuses_unsupported_scenarios(tmp_path):
     python = checkout(tmp_path, "echo 0.2.0")
 
     assert choose(["cleanup"], str(tmp_path), None) == choose(["cleanup"], str(python), None) == ["cleanup"]
@@ -108,7 +108,7 @@ def test_a_target_without_an_installation_is_refused(tmp_path):
         choose([], str(checkout(tmp_path, "exit 1")), None)
 
 
-def test_the_endpoints_variable_of_other_commands_is_ignored():
+def test_endpoints_variable_is_ignored():
     result = CliRunner().invoke(app, "bench --scenario failover --operations 1 --duration 1s")
     assert "not both" in result.stderr, "with endpoints, failover would have been refused first"
 
@@ -120,9 +120,7 @@ def run(operations=None):
 @pytest.mark.parametrize(
     ("operations", "batch", "warm_up", "calls", "in_flight"), [(600, 1, 500, 600, 7), (250, 100, 3, 3, 3)]
 )
-async def test_the_operations_follow_a_warm_up_with_bounded_calls_in_flight(
-    operations, batch, warm_up, calls, in_flight
-):
+async def test_load_warms_up_with_bounded_concurrency(operations, batch, warm_up, calls, in_flight):
     changes = []
 
     async def call():
@@ -135,13 +133,13 @@ async def test_the_operations_follow_a_warm_up_with_bounded_calls_in_flight(
     assert row["in_flight"] == max(itertools.accumulate(changes)) == in_flight
 
 
-async def test_a_load_ends_after_its_duration_or_when_its_calls_are_used_up(monkeypatch):
+async def test_load_ends_at_duration_or_call_limit(monkeypatch):
     monkeypatch.setattr(load, "WARM_UP_S", 0.001)
     assert (await run().measure(lambda: asyncio.sleep(0.015), 1))["operations"] <= 2
     assert (await run(10).measure(lambda: asyncio.sleep(0), 2, calls_max=14))["operations"] == 4
 
 
-async def test_failed_calls_and_refused_items_are_counted_by_kind(capsys):
+async def test_errors_are_counted_by_kind(capsys):
     fails = itertools.cycle([True, False])
 
     async def call():
@@ -154,7 +152,7 @@ async def test_failed_calls_and_refused_items_are_counted_by_kind(capsys):
     assert "{'UNAVAILABLE': 5, 'ITEM_REFUSED': 15}" in capsys.readouterr().err
 
 
-async def test_a_bug_in_a_load_or_in_the_background_is_raised():
+async def test_load_and_background_bugs_propagate():
     async def broken():
         raise LookupError
 
@@ -165,7 +163,7 @@ async def test_a_bug_in_a_load_or_in_the_background_is_raised():
             await asyncio.sleep(0)
 
 
-async def test_paced_calls_go_on_during_a_stall_and_all_are_waited_for():
+async def test_paced_calls_continue_during_stall():
     sent, stalled, answering = [], asyncio.Event(), asyncio.Event()
 
     async def call():
@@ -182,14 +180,14 @@ async def test_paced_calls_go_on_during_a_stall_and_all_are_waited_for():
     assert (len(samples.latencies_ns), samples.errors) == (len(sent) - 1, {"UNAVAILABLE": 1})
 
 
-def test_a_probes_call_counts_within_the_spans_that_it_overlaps():
+def test_probe_call_counts_in_overlapping_spans():
     probe = Probe([(0, 9), (5, 15), (20, 25), (26, 126), (31, 32)], [(11, "ABORTED"), (40, "UNAVAILABLE")])
     spans = [(10, 12), (24, 30)]
     assert probe.samples(spans) == Samples([10, 5, 100], {"ABORTED": 1})
     assert probe.samples(spans, within=False) == Samples([9, 1], {"UNAVAILABLE": 1})
 
 
-def test_a_row_has_its_figures_in_order_and_none_for_what_was_not_measured():
+def test_row_has_none_for_unmeasured_figures():
     row = run().row(Samples([2 * NS_PER_MS, 4 * NS_PER_MS]), 2, Cost(NS_PER_S, 0.12, 1.0), 64)
     assert list(row.values()) == ["renew", "self", 64, 2, 2.0, 2.0, 4.0, 0.12, 1.0, 0]
     assert list(run().row(Samples(), 0, Cost()).values())[3:] == [0, None, None, None, None, None, 0]
@@ -213,11 +211,11 @@ def test_only_a_running_process_reports_memory():
         (list(range(1, 1_001)), 0.99, 990),
     ],
 )
-def test_a_percentile_is_the_sample_of_the_nearest_rank(samples: list[int], share: float, expected: int) -> None:
+def test_percentile_uses_nearest_rank(samples: list[int], share: float, expected: int) -> None:
     assert Samples([each * NS_PER_MS for each in samples]).percentile_ms(share) == expected
 
 
-def test_a_table_is_markdown_with_one_more_column_for_what_only_some_rows_have() -> None:
+def test_markdown_table_merges_extra_columns() -> None:
     lines = table([{"a": "x", "b": "y", "n": 1_234}, {"a": "z", "b": "y", "n": None, "own": [1.5, 2]}]).splitlines()
     assert lines == [
         "| a | b |     n | more      |",
@@ -227,13 +225,13 @@ def test_a_table_is_markdown_with_one_more_column_for_what_only_some_rows_have()
     ]
 
 
-def test_processor_time_is_that_of_the_processes_that_are_there() -> None:
+def test_cpu_time_counts_only_existing_processes() -> None:
     before, own, after = os.times(), processor_s([os.getpid()]), os.times()
     assert before.user + before.system - 0.1 <= own <= after.user + after.system + 0.1
     assert processor_s([2**22 + 1]) == 0.0
 
 
-def test_a_process_is_found_with_its_children_and_theirs():
+def test_process_tree_includes_grandchildren():
     script = "sh -c 'echo $$; read line'; :"
     with subprocess.Popen(["sh", "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
         grandchild = int(child.stdout.readline())
@@ -242,7 +240,7 @@ def test_a_process_is_found_with_its_children_and_theirs():
         assert {os.getpid(), child.pid, grandchild} <= set(with_descendants(os.getpid()))
 
 
-def test_a_file_is_late_from_its_deadline_until_it_is_seen_gone(tmp_path):
+def test_lateness_runs_from_deadline_to_deletion(tmp_path):
     watch = lifecycle.Watch()
     for deadline_ns in (10, 20, 50):
         (path := tmp_path / str(deadline_ns)).touch()
@@ -257,7 +255,7 @@ def test_a_file_is_late_from_its_deadline_until_it_is_seen_gone(tmp_path):
     assert (watch.lateness.latencies_ns, watch.overdue_max, watch.overdue, len(watch.coming)) == ([7, 30], 2, [], 1)
 
 
-async def test_lives_end_with_the_last_file_even_if_it_is_not_watched(tmp_path, monkeypatch):
+async def test_lifecycle_run_waits_for_unwatched_files(tmp_path, monkeypatch):
     monkeypatch.setattr(lifecycle, "KEPT_NS", 0)
     monkeypatch.setattr(lifecycle, "WATCHED_MAX", 1)
     paths = asyncio.Queue()
@@ -274,7 +272,7 @@ async def test_lives_end_with_the_last_file_even_if_it_is_not_watched(tmp_path, 
     assert (row["operations"], row["errors"], list((tmp_path / "full").iterdir())) == (3, 0, [])
 
 
-async def test_no_file_is_created_under_a_lease_that_is_over(tmp_path, monkeypatch):
+async def test_no_file_is_created_under_expired_lease(tmp_path, monkeypatch):
     monkeypatch.setattr(lifecycle, "TTL_S", -1)
 
     row = await lifecycle.live(run(), asyncio.Queue().put, tmp_path, 3, math.inf)
@@ -282,7 +280,7 @@ async def test_no_file_is_created_under_a_lease_that_is_over(tmp_path, monkeypat
     assert (row["operations"], row["errors"]) == (0, 3)
 
 
-def test_rounds_become_medians_with_their_spread_and_lose_no_error():
+def test_rounds_merge_to_median_spread_and_errors():
     rounds = [
         {"target": "self", "rate_per_s": rate, "p50_ms": None, "errors": errors}
         for rate, errors in ((9, 0), (1, 2), (4, 0))

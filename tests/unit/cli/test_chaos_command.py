@@ -42,7 +42,7 @@ def run(*arguments: str) -> tuple[int, str]:
     return ran.exit_code, ran.output
 
 
-def test_the_list_tells_of_every_scenario() -> None:
+def test_list_shows_every_scenario() -> None:
     code, told = run("list")
     assert code == 0
     for each in SCENARIOS.values():
@@ -68,14 +68,14 @@ def test_the_worst_verdict_decides_the_exit_code(
     assert bool(list(tmp_path.iterdir())) == (code != 0), "what did not pass can be looked at"
 
 
-def test_a_violation_is_told_with_the_command_that_repeats_it(verdicts: list[RunOutcome]) -> None:
+def test_violation_prints_repeat_command(verdicts: list[RunOutcome]) -> None:
     verdicts.append(RunOutcome.VIOLATED)
     _, told = run("run", "kill-all", "--seed", "7")
     assert "VIOLATION I1: gone" in told
     assert "repeat it: garbagetruck chaos run kill-all --seed 7" in told
 
 
-def test_the_repeating_command_has_the_flags_that_were_given() -> None:
+def test_repeat_command_keeps_given_flags() -> None:
     said = {"--duration": "5s", "--outage": None, "--times": 2, "--clients": None, "--nodes": None, "--size": None}
     assert chaos._repeat("soak", 3, said) == "garbagetruck chaos run soak --seed 3 --duration 5s --times 2"
 
@@ -87,13 +87,13 @@ def test_json_is_one_array_of_reports(verdicts: list[RunOutcome], capsys: pytest
     assert (shown["scenario"], shown["verdict"], shown["acquired"]) == ("kill-all", "passed", 3)
 
 
-def test_what_is_not_known_is_refused_before_anything_runs(verdicts: list[RunOutcome]) -> None:
+def test_bad_arguments_are_usage_errors(verdicts: list[RunOutcome]) -> None:
     assert run("run", "earthquake")[0] == Exit.USAGE
     assert run("run", "soak", "--duration", "long")[0] == Exit.USAGE
     assert run("run")[0] == Exit.USAGE
 
 
-def test_flags_stand_in_for_a_scenarios_own_numbers() -> None:
+def test_flags_override_scenario_defaults() -> None:
     said = {"--duration": "5s", "--outage": None, "--times": 2, "--clients": None, "--nodes": None, "--size": None}
     plan = chaos._plan(SCENARIOS["cut-node"], 3, said)
     assert (plan.duration_s, plan.outage_s, plan.times, plan.clients) == (5.0, 30.0, 2, chaos.CLIENTS)
@@ -102,7 +102,7 @@ def test_flags_stand_in_for_a_scenarios_own_numbers() -> None:
     assert chaos._plan(mass, 3, {**said, "--size": 1_000_000}).size == 1_000_000
 
 
-def test_a_cluster_that_did_not_come_up_shows_nothing() -> None:
+def test_failed_cluster_start_is_undecided() -> None:
     shown = nothing_shown("kill-all", 1, "no ports", "again")
     assert shown.verdict is RunOutcome.UNDECIDED
     assert any("no ports" in line for line in shown.lines())

@@ -49,7 +49,7 @@ def run(*arguments: str) -> tuple[int, str]:
     return ran.exit_code, ran.stdout
 
 
-def test_the_list_tells_of_every_mutant_what_it_is_and_who_must_notice() -> None:
+def test_list_describes_every_mutant() -> None:
     code, told = run("--list")
     assert code == 0
     for each in MUTANTS.values():
@@ -58,7 +58,7 @@ def test_the_list_tells_of_every_mutant_what_it_is_and_who_must_notice() -> None
     assert [each["mutant"] for each in json.loads(run("--list", "-o", "json")[1])] == [*MUTANTS]
 
 
-def test_a_name_that_there_is_not_is_a_usage_error() -> None:
+def test_unknown_mutant_is_usage_error() -> None:
     assert run("no-such-mutant")[0] == Exit.USAGE
 
 
@@ -70,12 +70,12 @@ def test_a_name_that_there_is_not_is_a_usage_error() -> None:
         ([TrialOutcome.SURVIVED, TrialOutcome.UNDECIDED], 1),
     ],
 )
-def test_the_worst_fate_decides_the_exit_code(bench: type[FakeBench], fates: list[TrialOutcome], code: int) -> None:
+def test_worst_outcome_decides_exit_code(bench: type[FakeBench], fates: list[TrialOutcome], code: int) -> None:
     bench.fates = fates
     assert run(FIRST, SECOND)[0] == code
 
 
-def test_one_that_survives_is_named_with_the_command_that_repeats_it(bench: type[FakeBench]) -> None:
+def test_surviving_mutant_prints_repeat_command(bench: type[FakeBench]) -> None:
     bench.fates = [TrialOutcome.CAUGHT, TrialOutcome.SURVIVED]
     told = run(FIRST, SECOND)[1]
     assert "1 caught, 1 survived" in told
@@ -83,7 +83,7 @@ def test_one_that_survives_is_named_with_the_command_that_repeats_it(bench: type
     assert f"garbagetruck chaos mutants {SECOND}" in told
 
 
-def test_without_a_control_that_passes_nothing_is_run_and_nothing_shown(bench: type[FakeBench]) -> None:
+def test_failed_control_run_skips_mutants(bench: type[FakeBench]) -> None:
     bench.broken = "seed 1 is violated"
     code, told = run(FIRST)
     assert code == 3

@@ -30,7 +30,7 @@ async def retry_all(api: Stand, *flags: str) -> Result:
     )
 
 
-async def test_i11_what_breaks_off_in_the_middle_is_no_success_and_goes_on_when_it_is_repeated(
+async def test_i11_interrupted_settle_fails_then_resumes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(cleanup, "BATCH_ITEMS_MAX", 2)
@@ -56,7 +56,7 @@ async def test_i11_what_breaks_off_in_the_middle_is_no_success_and_goes_on_when_
         assert (again.exit_code, json.loads(again.stdout)["settled"]) == (0, 3)
 
 
-async def test_all_of_them_is_no_success_while_there_are_more(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_retry_all_fails_while_more_remain(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cleanup, "CHOSEN_MAX", 3)
     async with stand() as api:
         await with_dead_letters(api, 5)
@@ -65,7 +65,7 @@ async def test_all_of_them_is_no_success_while_there_are_more(monkeypatch: pytes
         assert (second.exit_code, json.loads(second.stdout)["settled"]) == (0, 2)
 
 
-async def test_i11_no_more_of_all_are_settled_than_the_limit_says() -> None:
+async def test_i11_limit_bounds_settled_count() -> None:
     async with stand() as api:
         await with_dead_letters(api, 5)
         some, rest = await retry_all(api, "--limit", "2"), await retry_all(api)

@@ -34,13 +34,13 @@ def show(config: Path, *flags: str, **environment: str) -> list[str]:
     return [line for line in result.stdout.splitlines() if line.startswith("raft.heartbeat ")]
 
 
-def test_the_example_is_a_configuration_that_nothing_is_wrong_with(config: Path) -> None:
+def test_example_config_passes_check(config: Path) -> None:
     result = CliRunner().invoke(app, ["config", "check", "--config", str(config)])
     assert (result.exit_code, result.stdout) == (0, "")
     assert "nothing is wrong" in result.stderr
 
 
-def test_a_member_that_does_not_answer_is_a_note_and_no_error(config, sockets):
+def test_unreachable_member_is_only_a_note(config, sockets):
     for port in ("7302", "7502", "7303"):
         sockets[port].listen()
     result = CliRunner().invoke(app, ["config", "check", "--config", str(config)])
@@ -48,7 +48,7 @@ def test_a_member_that_does_not_answer_is_a_note_and_no_error(config, sockets):
     assert (result.exit_code, "member n3" in note, "peer" in note, "raft" in note) == (0, True, True, False)
 
 
-def test_a_folder_for_copies_is_checked_and_not_made(config):
+def test_storage_folder_is_checked_not_created(config):
     line = ["config", "check", "--config", str(config), "--storage-folder"]
     assert "Error: storage.folder" in CliRunner().invoke(app, [*line, str(config / "copies")]).stderr
     assert CliRunner().invoke(app, [*line, str(config.parent / "copies")]).exit_code == 0
@@ -78,7 +78,7 @@ def test_a_wrong_setting_flag_is_wrong_usage(config: Path, flags: list[str], rep
     assert reported in result.stderr
 
 
-def test_everything_wrong_is_reported_at_once_and_a_near_miss_in_the_environment_too(config: Path) -> None:
+def test_check_reports_all_errors_and_env_typos(config: Path) -> None:
     result = CliRunner().invoke(
         app, ["config", "check", "--config", str(config), "--raft-heartbeat", "soon", "--node-id", "?"]
     )
@@ -90,7 +90,7 @@ def test_everything_wrong_is_reported_at_once_and_a_near_miss_in_the_environment
     assert "did you mean GARBAGETRUCK_RAFT_HEARTBEAT?" in result.stderr
 
 
-def test_all_that_is_wrong_with_handlers_is_reported_at_once(config: Path) -> None:
+def test_all_handler_errors_are_reported_at_once(config: Path) -> None:
     handlers = """
         [handlers.one]
         kind = "file"
@@ -123,9 +123,7 @@ def test_all_that_is_wrong_with_handlers_is_reported_at_once(config: Path) -> No
         (["--handlers", "[" * 100_000], "handlers: the text is not JSON"),
     ],
 )
-def test_a_number_that_is_too_large_is_reported_with_its_key_and_in_a_line(
-    config: Path, flag: list[str], reported: str
-) -> None:
+def test_huge_number_gets_one_line_error(config: Path, flag: list[str], reported: str) -> None:
     result = CliRunner().invoke(app, ["config", "check", "--config", str(config), *flag])
     assert result.exit_code == 1
     (line,) = result.stderr.splitlines()
@@ -149,7 +147,7 @@ def test_file_beyond_a_limit_is_refused(config: Path, value: str) -> None:
         pytest.param("[raft]\nheartbeat_of = 1", id="a key that is none"),
     ],
 )
-def test_what_is_wrong_with_handlers_is_reported_beside_what_is_wrong_with_settings(config: Path, setting: str) -> None:
+def test_handler_and_setting_errors_appear_together(config: Path, setting: str) -> None:
     handlers = """
         [handlers.one]
         kind = "http"
@@ -173,7 +171,7 @@ def test_what_is_wrong_with_handlers_is_reported_beside_what_is_wrong_with_setti
     assert "nothing is wrong" not in result.stderr
 
 
-def test_handlers_of_stores_are_asked_whether_they_reach_them(config: Path, closed_port) -> None:
+def test_check_probes_store_handlers(config: Path, closed_port) -> None:
     handlers = """
         [handlers.orders]
         kind = "sql"
@@ -201,7 +199,7 @@ def test_handlers_of_stores_are_asked_whether_they_reach_them(config: Path, clos
     assert "hush" not in shown.stdout + result.stderr
 
 
-def test_a_secret_of_a_store_may_not_stand_in_the_configuration_itself(config: Path) -> None:
+def test_inline_store_secret_is_refused(config: Path) -> None:
     handlers = """
         [handlers.orders]
         kind = "sql"
@@ -229,7 +227,7 @@ def test_a_secret_of_a_store_may_not_stand_in_the_configuration_itself(config: P
         ("another", "n1.pem", "ca.pem", "{}/n1.pem does not speak for node n1 of cluster example"),
     ],
 )
-def test_a_certificate_that_other_nodes_would_refuse_is_reported(
+def test_check_reports_bad_raft_certificate(
     config: Path, cluster: str, certificate: str, authority: str, reported: str | None
 ) -> None:
     folder = config.parent / "tls"
@@ -242,7 +240,7 @@ def test_a_certificate_that_other_nodes_would_refuse_is_reported(
     assert (reported or "nothing is wrong").format(folder) in result.stderr
 
 
-def test_a_password_that_cannot_be_read_is_reported(config: Path, closed_port) -> None:
+def test_unreadable_password_file_is_reported(config: Path, closed_port) -> None:
     dsn = f"postgresql://u@127.0.0.1:{closed_port}/d"
     flags = ["--storage-kind", "postgres", "--storage-dsn", dsn, "--storage-password-file"]
     result = CliRunner().invoke(app, ["config", "check", "--config", str(config), *flags, str(config.parent / "none")])

@@ -35,7 +35,7 @@ def check(flags):
     return CliRunner().invoke(app, f"config check --config n1.toml {flags}").stderr
 
 
-def test_what_tls_init_makes_passes_without_a_warning_also_after_a_renewal(tmp_path):
+def test_generated_and_renewed_certificates_pass(tmp_path):
     assert check(f"{RAFT} {CLIENTS} {ENFORCE}") == "n1.toml: nothing is wrong\n"
     for name in ("n1", "api-h"):
         issuing.renew(tmp_path, name, now=NOW - dt.timedelta(days=2), days=1)
@@ -66,7 +66,7 @@ def test_each_mistake_is_named(flags, said):
     assert said in check(flags)
 
 
-def test_a_certificate_for_servers_only_works_beside_one_for_clients_of_the_same_node(tmp_path):
+def test_server_only_certificate_needs_client_one(tmp_path):
     authority = issuing.ensure_authority(tmp_path, "ca", "c", NOW)
     issuing.write(tmp_path, "server", issuing.make_api(authority, ["n1"], now=NOW, days=90))
     issuing.write(tmp_path, "other", issuing.make_client(authority, "other", now=NOW, days=90))
@@ -78,14 +78,14 @@ def test_a_certificate_for_servers_only_works_beside_one_for_clients_of_the_same
     assert "raft.tls_client_key: it is missing" in check(f"{alone} --raft-tls-client-certificate n1.pem")
 
 
-def test_a_key_with_a_passphrase_is_refused_without_a_question(tmp_path):
+def test_encrypted_key_is_refused_without_prompt(tmp_path):
     key = serialization.load_pem_private_key((tmp_path / "n1.key").read_bytes(), None)
     form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.BestAvailableEncryption(b"x")
     (tmp_path / "n1.key").write_bytes(key.private_bytes(*form))
     assert "the key has a passphrase" in check(RAFT)
 
 
-def test_an_issuing_authority_needs_no_root_and_counts_as_part_of_its_root(tmp_path):
+def test_intermediate_authority_counts_as_its_root(tmp_path):
     root, own = (issuing.ensure_authority(tmp_path, name, "c", NOW) for name in ("api-ca", "ca"))
     validity = NOW - dt.timedelta(days=1), NOW + dt.timedelta(days=1)
     names = root.certificate.subject, own.certificate.subject

@@ -111,19 +111,19 @@ def test_a_shell_completes_commands_flags_and_choices(typed: str, offered: str) 
     assert ran.stdout.split() == offered.split()
 
 
-def test_the_help_names_every_command_in_the_order_of_the_table() -> None:
+def test_help_lists_commands_in_declared_order() -> None:
     lines = CliRunner().invoke(app, ["--help"]).stdout.partition("Commands:")[2].partition("\n\n")[0].splitlines()
     assert [line.split()[0] for line in lines if re.match(r"  \w", line)] == [*DECLARED, "version"]
     assert "Did you mean 'lease'?" in CliRunner().invoke(app, ["leese"]).stderr
     assert "Did you mean 'acquire'?" in CliRunner().invoke(app, ["lease", "aquire"]).stderr
 
 
-def test_the_groups_above_name_commands_that_there_are() -> None:
+def test_command_groups_name_existing_commands() -> None:
     assert COMMANDS.keys() >= MUTATIONS | LISTS | DANGEROUS | LOCAL
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_every_help_has_a_sentence_and_an_example_that_begins_with_the_command(name: str) -> None:
+def test_every_help_has_summary_and_example(name: str) -> None:
     result = CliRunner().invoke(app, [*name.split(), "--help"], terminal_width=200)
     assert result.exit_code == 0
     assert COMMANDS[name].help
@@ -131,7 +131,7 @@ def test_every_help_has_a_sentence_and_an_example_that_begins_with_the_command(n
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_every_flag_and_argument_says_what_it_is(name: str) -> None:
+def test_every_parameter_has_help_text(name: str) -> None:
     silent = [each.name for each in COMMANDS[name].params if not getattr(each, "help", None)]
     assert silent == []
 
@@ -146,7 +146,7 @@ def test_every_flag_has_a_variable_of_its_own_name(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", sorted(COMMANDS.keys() - LOCAL))
-def test_every_command_has_the_common_flags_and_those_of_its_kind(name: str) -> None:
+def test_commands_have_flags_of_their_kind(name: str) -> None:
     flags = options(name).keys()
     assert flags >= SHARED
     assert ("--request-id" in flags) == (name in MUTATIONS)
@@ -198,7 +198,7 @@ def test_every_command_has_the_common_flags_and_those_of_its_kind(name: str) -> 
         (["serve", "--config", "n1.toml", "--raft-heartbeet", "1s"], "--raft-heartbeet is not known"),
     ],
 )
-def test_wrong_usage_ends_with_2_and_says_what_would_be_right(arguments: list[str], reported: str) -> None:
+def test_wrong_usage_exits_2_with_hint(arguments: list[str], reported: str) -> None:
     result = CliRunner().invoke(app, arguments)
     assert result.exit_code == 2
     assert reported in " ".join(result.stderr.split())
@@ -233,13 +233,13 @@ def test_a_flag_beats_its_variable() -> None:
         (f"up --base-port {10**20}", "--base-port 100000000000000000000 is out of bounds; choose from 1 to"),
     ],
 )
-def test_a_number_that_is_far_too_large_is_reported_with_its_flag_and_its_bound(line: str, reported: str) -> None:
+def test_huge_number_error_names_flag_and_bound(line: str, reported: str) -> None:
     result = CliRunner().invoke(app, line.split())
     assert result.exit_code in {1, 2}
     assert reported in " ".join(result.stderr.split())
 
 
-def test_a_number_that_no_message_can_hold_is_not_blamed_on_the_endpoints() -> None:
+def test_overflow_error_blames_flag_not_endpoints() -> None:
     result = CliRunner().invoke(app, ["namespace", "set", "a", "--leases-max", str(2**64)])
     assert result.exit_code == 1
     assert "--leases-max: is 18446744073709551616, more than can be sent; write at most" in result.stderr
@@ -259,7 +259,7 @@ def test_a_number_that_no_message_can_hold_is_not_blamed_on_the_endpoints() -> N
         ("lease renew a --ttl 0s", "'--ttl': '0s' is zero"),
     ],
 )
-def test_i11_flags_that_contradict_each_other_are_wrong_usage(line: str, problem: str) -> None:
+def test_i11_conflicting_flags_are_usage_error(line: str, problem: str) -> None:
     ran = CliRunner().invoke(app, [*line.split()])
     assert (ran.exit_code, ran.stdout) == (2, "")
     assert problem in ran.stderr
@@ -280,7 +280,7 @@ def test_i11_flags_that_contradict_each_other_are_wrong_usage(line: str, problem
         ("watch", "--resource"),
     ],
 )
-def test_i11_a_variable_that_is_not_set_does_not_choose_everything(command: str, flag: str) -> None:
+def test_i11_empty_filter_value_is_refused(command: str, flag: str) -> None:
     """As in `lease list --holder "$HOLDER" -o name | xargs garbagetruck lease release`."""
     ran = CliRunner().invoke(app, [*command.split(), flag, ""])
     assert (ran.exit_code, ran.stdout) == (2, "")
@@ -288,7 +288,7 @@ def test_i11_a_variable_that_is_not_set_does_not_choose_everything(command: str,
     assert "is empty, which would choose everything" in ran.stderr
 
 
-def test_an_import_that_begins_past_the_end_is_wrong_usage(tmp_path: Path) -> None:
+def test_from_line_past_end_is_usage_error(tmp_path: Path) -> None:
     file = tmp_path / "lines.jsonl"
     file.write_text('{"resource": "a", "cleanup": "file:path=a"}\n\n')
     ran = CliRunner().invoke(app, ["resource", "import", str(file), "--from-line", "2"])

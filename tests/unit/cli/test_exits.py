@@ -54,13 +54,13 @@ def test_each_reason_has_its_exit_code_and_is_named(reason: str) -> None:
     assert f"[{reason}]" in reported
 
 
-def test_an_unknown_outcome_reports_the_id_under_which_to_repeat() -> None:
+def test_unknown_outcome_prints_request_id() -> None:
     with refusing(grpc.StatusCode.UNAVAILABLE, "OUTCOME_UNKNOWN") as endpoints:
         _, reported = run(endpoints, "cleanup", "retry", "a", "--request-id", "mine-1")
     assert "--request-id mine-1" in reported
 
 
-def test_events_that_are_gone_report_where_to_go_on() -> None:
+def test_too_old_watch_index_prints_resume_point() -> None:
     with refusing(grpc.StatusCode.OUT_OF_RANGE, "EVENT_INDEX_TOO_OLD") as endpoints:
         code, reported = run(endpoints, "watch", "--from", "3")
     assert code == Exit.REFUSED
@@ -108,7 +108,7 @@ def run_once_connected(endpoints, *arguments):
     return run(endpoints, *arguments, timeout="10s") if code == Exit.UNREACHABLE else (code, reported)
 
 
-def test_a_change_without_an_answer_is_unknown_and_so_is_a_read() -> None:
+def test_unanswered_write_or_read_exits_unknown() -> None:
     with hanging() as endpoints:
         code, reported = run_once_connected(endpoints, "lease", "acquire", "a", "--ttl", "5s")
         assert code == Exit.UNKNOWN
@@ -121,7 +121,7 @@ def test_a_change_without_an_answer_is_unknown_and_so_is_a_read() -> None:
 @pytest.mark.parametrize(
     ("line", "listens"), [("status", False), ("watch", True), ("lease exec a --ttl=5s true", True)]
 )
-def test_an_unreachable_cluster_exits_with_3_and_names_the_endpoints(line, listens, silent, closed_port):
+def test_unreachable_cluster_exits_3_with_endpoints(line, listens, silent, closed_port):
     endpoints = silent if listens else f"127.0.0.1:{closed_port}"
     code, reported = run(endpoints, *line.split(), timeout="1s")
     assert code == Exit.UNREACHABLE
@@ -161,13 +161,13 @@ def described(error: errors.GarbageTruckError, request_id: str = "") -> str:
         ("something_new", "Error: something_new: is 1"),
     ],
 )
-def test_a_field_is_reported_as_the_flag_that_carries_it(field: str, begin: str) -> None:
+def test_field_error_names_its_flag(field: str, begin: str) -> None:
     violation = errors.FieldViolation(field, f"{field}: is 1")
     error = errors.InvalidArgument(f"{field}: is 1", reason="INVALID_ARGUMENT", violations=(violation,))
     assert described(error).startswith(begin)
 
 
-def test_a_problem_of_no_field_stands_for_itself() -> None:
+def test_error_without_field_has_no_flag_prefix() -> None:
     violation = errors.FieldViolation("", "the request is none")
     error = errors.InvalidArgument("the request is none", violations=(violation,))
     assert described(error) == "Error: the request is none"
@@ -181,7 +181,7 @@ def test_every_wrong_field_is_reported() -> None:
     ]
 
 
-def test_a_resource_being_cleaned_says_when_to_come_back() -> None:
+def test_being_cleaned_error_shows_retry_delay() -> None:
     error = errors.ResourceBeingCleaned("claimed", reason="RESOURCE_BEING_CLEANED", retry_after_s=2.6)
     assert "try again in 3s" in described(error)
 
@@ -192,7 +192,7 @@ def test_nodes_that_do_not_answer_are_named() -> None:
     assert "--timeout" in described(errors.DeadlineExceeded("no answer within 5 s"))
 
 
-def test_who_lifts_a_pause_that_is_not_here_learns_where_to_look() -> None:
+def test_not_paused_error_points_to_status() -> None:
     """As after a restore, when the whole cluster is paused and its namespaces are not."""
     assert "`garbagetruck status --endpoints a:1,b:2` shows what holds cleanups back" in described(
         errors.PreconditionFailed("cleanups of namespace 'default' are not paused", reason="NOT_PAUSED")
@@ -203,7 +203,7 @@ def test_who_lifts_a_pause_that_is_not_here_learns_where_to_look() -> None:
 
 
 @pytest.mark.parametrize("number", NUMBERS)
-def test_a_step_that_has_begun_is_finished_before_anything_is_cancelled(number: signal.Signals) -> None:
+def test_signal_cancels_only_after_current_step(number: signal.Signals) -> None:
     """Else a process which that step has started is lost: nobody has heard of it yet."""
     seen: list[str] = []
 
@@ -223,19 +223,19 @@ def test_a_step_that_has_begun_is_finished_before_anything_is_cancelled(number: 
 
 
 @pytest.mark.parametrize("number", NUMBERS)
-def test_outside_of_a_loop_it_is_an_interrupt_at_once(number: signal.Signals) -> None:
+def test_signal_outside_loop_interrupts_at_once(number: signal.Signals) -> None:
     with pytest.raises(KeyboardInterrupt), interrupted_by_termination():
         signal.raise_signal(number)
 
 
-def test_handlers_are_put_back() -> None:
+def test_signal_handlers_are_restored() -> None:
     before = [signal.getsignal(number) for number in NUMBERS]
     with interrupted_by_termination():
         assert [signal.getsignal(number) for number in NUMBERS] != before
     assert [signal.getsignal(number) for number in NUMBERS] == before
 
 
-def test_a_command_that_a_shell_started_in_the_background_can_be_ended_too() -> None:
+def test_sigterm_works_when_sigint_is_ignored() -> None:
     """Shells have those ignore Ctrl-C, and it would be handed on to nobody."""
     before = signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:

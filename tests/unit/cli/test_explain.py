@@ -41,7 +41,7 @@ def story(held: tuple[LeaseSummary, ...], ended: tuple[LeaseSummary, ...] = ()) 
     return Story(resource, "in use", (), (), ended, CLOCK_MS, 0)
 
 
-def test_people_read_when_a_lease_was_renewed_and_when_it_ends() -> None:
+def test_text_shows_lease_renewal_and_end() -> None:
     alone = lease("l1", created_ms=5_000, renewed_ms=CLOCK_MS - 3_400)
     kept = lease("l2", session="s1", created_ms=5_000, renewed_ms=CLOCK_MS - 10_000)
     ended = lease("l3", created_ms=400_000, ended_ms=CLOCK_MS - 45_000)
@@ -53,7 +53,7 @@ def test_people_read_when_a_lease_was_renewed_and_when_it_ends() -> None:
     assert "  ann  l4  token 7  expired 45s ago" in lines
 
 
-def test_nothing_is_reported_of_a_grace_that_is_not_remembered() -> None:
+def test_cleaned_resource_shows_no_grace() -> None:
     reported = story(())
     assert reported.resource is not None
     assert "  grace     0s" in story_lines("r", reported)
@@ -61,7 +61,7 @@ def test_nothing_is_reported_of_a_grace_that_is_not_remembered() -> None:
     assert not any("grace" in line for line in story_lines("r", cleaned))
 
 
-def test_scripts_read_the_same_in_cluster_time() -> None:
+def test_fields_give_lease_times_in_cluster_time() -> None:
     held, ended = lease("l1", renewed_ms=990_000), lease("l3", created_ms=400_000, ended_ms=955_000)
     fields = story_fields("r", story((held,), (ended, lease("l4", ended_ms=1))))
     (reported,) = fields["resource"]["leases"]
@@ -71,14 +71,14 @@ def test_scripts_read_the_same_in_cluster_time() -> None:
     assert (first["end_reason"], second["lived_ms"]) == ("expired", None)
 
 
-def test_a_span_is_reported_in_the_largest_unit_of_which_it_has_two() -> None:
+def test_duration_uses_largest_unit_that_fits_twice() -> None:
     spans = (-5, 999, 119_999, 120_000, 7_199_999, 7_200_000, 172_799_999, 172_800_000)
     ended = tuple(lease("l", ended_ms=CLOCK_MS - span) for span in spans)
     lines = story_lines("r", story((), ended))[-len(spans) :]
     assert [line.split()[-2] for line in lines] == ["0s", "0s", "119s", "2m", "119m", "2h", "47h", "2d"]
 
 
-async def test_people_read_no_milliseconds_and_scripts_do(api):
+async def test_milliseconds_appear_only_in_json(api):
     await output_of(api, "lease acquire a --ttl 1m --holder ann --grace 1h --cleanup file:path=a")
     await output_of(api, "lease release --holder ann --own")
     assert "resource_orphaned  cleanup due in 1h" in await output_of(api, "resource explain a")
@@ -98,5 +98,5 @@ async def test_people_read_no_milliseconds_and_scripts_do(api):
         ("cleanups_paused", "due_ms=5", "due_ms=5"),
     ],
 )
-def test_stored_fields_become_words_and_a_users_text_stays(kind, stored, shown):
+def test_event_detail_is_worded_but_user_text_kept(kind, stored, shown):
     assert detail_of(Event(1, 15_624, kind, detail=stored)) == shown

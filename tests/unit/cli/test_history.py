@@ -75,7 +75,7 @@ async def test_filters(api, recorded):
 
 
 @pytest.mark.parametrize("output", ["table", "name"])
-async def test_no_match_still_tells_the_coverage(api, recorded, output):
+async def test_empty_result_still_shows_coverage(api, recorded, output):
     await recorded.add(row("a", 500), until_ms=60_500, gap=Gap(NOON_MS + 1_500, NOON_MS + 2_500, "lost"))
     said = await output_of(api, f"cleanup history --target dir/b -o {output}")
     assert "reaches from 2020-01-01 12:00:01+00:00 to 2020-01-01 12:01:00+00:00" in said
@@ -92,7 +92,7 @@ async def test_empty_history_claims_nothing(api):
     assert (found["history_since_at"], found["history_until_at"]) == (None, None)
 
 
-async def test_i13_trash_is_told(api, recorded):
+async def test_i13_history_shows_trash_deadline(api, recorded):
     await recorded.add(row("old", trash_until_ms=NOON_MS + 1_000), row("new", trash_until_ms=NOON_MS + 500 * YEAR_MS))
     assert re.search(r"\nnew .*  in the trash until 2519-", said := await output_of(api, "cleanup history"))
     assert re.search(r"\nold .*  deleted; was in the trash until 2020-01-01 12:00:01", said)
@@ -104,13 +104,13 @@ async def test_search_goes_through_empty_pages(api, recorded):
     assert len(set(await names(api, "cleanup history"))) == 1_101
 
 
-async def test_token_outlasts_a_relative_time(api, recorded):
+async def test_page_token_works_with_relative_time(api, recorded):
     await recorded.add(row("a"), row("b", 1))
     first = await fields(api, "cleanup history --since 15000d --limit 1")
     assert await names(api, f"cleanup history --since 15000d --page-token {first['next_page_token']}") == ["a"]
 
 
-async def test_broken_off_list_says_so(api, recorded, monkeypatch):
+async def test_interrupted_list_reports_failure(api, recorded, monkeypatch):
     await recorded.add(*(row(f"r{number}") for number in range(1_001)))
     search = recorded.history.search
 
@@ -135,11 +135,11 @@ async def test_broken_off_list_says_so(api, recorded, monkeypatch):
     ],
 )
 @pytest.mark.usefixtures("recorded")
-async def test_mistake_is_no_empty_list(api, flags, exits, said):
+async def test_bad_filter_is_error_not_empty_list(api, flags, exits, said):
     assert said in await output_of(api, f"cleanup history {flags}", exits)
 
 
-async def test_without_a_storage_the_error_says_how_to_get_one(api):
+async def test_missing_storage_error_has_setup_hint(api):
     assert "up --storage folder" in await output_of(api, "cleanup history", exits=5)
 
 
@@ -163,20 +163,20 @@ async def test_client_reads_every_match(api, recorded):
     assert ([each.resource for each in found.rows], found.next_page_token) == (["b", "a"], "")
 
 
-async def test_commands_with_a_short_memory_point_here(api, recorded):
+async def test_explain_and_list_point_to_history(api, recorded):
     await recorded.add(row("long ago"))
     for line, exits in [("resource explain 'long ago'", 4), ("cleanup list --state done -A", 0)]:
         advice = re.search(r"`(garbagetruck cleanup history [^`]*)`", await output_of(api, line, exits))[1]
         assert "file:/files/long ago" in (await as_printed(advice)).stdout
 
 
-async def test_long_search_says_that_it_goes_on(api, recorded, monkeypatch):
+async def test_long_search_prints_progress(api, recorded, monkeypatch):
     monkeypatch.setattr(history, "QUIET_S_MAX", 0)
     await recorded.add(row("a"))
     assert "Still searching" in await output_of(api, "cleanup history")
 
 
-async def test_page_shows_what_happens(api, recorded, capsys):
+async def test_docs_examples_match_output(api, recorded, capsys):
     page = (Path(__file__).parents[3] / "docs" / "history.md").read_text()
     line, shown = re.search(r"```console\n\$ garbagetruck (.*?)\n(.*?)```", page, re.DOTALL).groups()
     at, since, until, *gap = map(moment_ms, re.findall(r"20\d\d-\S+ [\d:+]+\d", shown))

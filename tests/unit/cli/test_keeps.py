@@ -24,7 +24,7 @@ def later(api):
     api.gateway.apply(at_ms=api.gateway.clock_ms + 5_000)
 
 
-async def test_i14_an_acquire_says_what_was_kept_until_that_is_taken_back(api):
+async def test_i14_acquire_shows_kept_until_unkeep(api):
     await kept(api, "inv/1")
     line = "lease acquire inv/1 --ttl 1m --cleanup file:path=inv/1"
     ran = await as_printed(f"garbagetruck {line} --endpoints 127.0.0.1:{api.port}")
@@ -35,7 +35,7 @@ async def test_i14_an_acquire_says_what_was_kept_until_that_is_taken_back(api):
     assert (await fields(api, f"{line} --unkeep"))["kept"] is False
 
 
-async def test_a_cleanup_around_a_keep_gets_a_warning_and_status_names_it(api):
+async def test_cleanup_containing_keep_gets_warning(api):
     await kept(api, "inv/1")
     assert "Warning: 'inv' will not be" in await output_of(api, "lease acquire inv --ttl 1s --cleanup file:path=inv")
     later(api)
@@ -45,7 +45,7 @@ async def test_a_cleanup_around_a_keep_gets_a_warning_and_status_names_it(api):
     assert "inv" in (await as_printed(notice["look"])).stdout
 
 
-async def test_an_import_counts_what_was_kept(api, tmp_path):
+async def test_import_counts_kept_targets(api, tmp_path):
     for name in ("a", "b", "c/1"):
         await kept(api, name)
     (tmp_path / "lines").write_text(json.dumps([{"resource": each, "cleanup": f"file:path={each}"} for each in "abcd"]))
@@ -55,7 +55,7 @@ async def test_an_import_counts_what_was_kept(api, tmp_path):
     assert [each.partition(",")[0] for each in ran.stderr.splitlines()] == ["Note: 2 lines", "Warning: 1 line"]
 
 
-async def test_explain_and_now_say_that_a_kept_thing_stays_and_how_to_erase_it(api):
+async def test_explain_and_now_show_how_to_erase_keep(api):
     await kept(api, "a")
     assert (await fields(api, "resource explain a"))["kept"] is True
     for line, exits in (("resource explain a", 0), ("cleanup now a --reason r -y", 4)):
@@ -82,7 +82,7 @@ async def test_i13_each_step_shows_its_outcome(api):
     assert "1 kept" in await output_of(api, "status")
 
 
-async def test_the_memory_of_keeps_is_shown_and_is_forgotten_only_on_confirmation(api):
+async def test_forgetting_keeps_needs_confirmation(api):
     await kept(api, "a")
     assert "keeps: 1 remembered in 0.0 of 64 MiB, all since the cluster was founded" in await output_of(api, "status")
     assert (await fields(api, "namespace get"))["usage"]["keeps"] == 1
@@ -94,7 +94,7 @@ async def test_the_memory_of_keeps_is_shown_and_is_forgotten_only_on_confirmatio
     assert "keeps: not remembered" in await output_of(api, "status")
 
 
-async def test_an_erasure_survives_a_hold_and_a_reader(api):
+async def test_cleanup_now_survives_hold_and_new_lease(api):
     await used(api, "a", "--cleanup file:path=a --grace 30d")
     await output_of(api, "resource hold a --reason audit --hold-id h")
     await output_of(api, "cleanup now a --reason erasure --yes")
@@ -104,7 +104,7 @@ async def test_an_erasure_survives_a_hold_and_a_reader(api):
     assert await names(api, "cleanup list") == ["a"]
 
 
-async def test_the_headline_of_a_held_resource_promises_no_cleanup(api):
+async def test_held_resource_summary_promises_no_cleanup(api):
     await output_of(api, "lease acquire a --ttl 1m --cleanup file:path=a")
     await output_of(api, "resource hold a --reason audit")
     headline = (await output_of(api, "resource explain a")).splitlines()[0]

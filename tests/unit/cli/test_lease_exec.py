@@ -80,7 +80,7 @@ async def hold(cluster, *argv, keep_resource=False, kill_after_s=60, acquire=Non
     return await leased.run((acquire or cluster.acquire)())
 
 
-async def test_the_commands_exit_code_is_ours_and_the_lease_is_released(cluster: Cluster, capsys) -> None:
+async def test_exit_passes_code_and_releases_lease(cluster: Cluster, capsys) -> None:
     assert await hold(cluster, "sh", "-c", "exit 7") == 7
     assert cluster.released == [False]
     assert capsys.readouterr().err == ""
@@ -96,9 +96,7 @@ async def test_the_command_finds_the_lease_in_its_environment(cluster: Cluster, 
 @pytest.mark.parametrize(
     ("argv", "code"), [(("./no-such-command",), 127), (("/etc/passwd",), 126), (("sh", "-c", "kill -9 $$"), 137)]
 )
-async def test_what_cannot_start_or_is_killed_ends_as_in_a_shell(
-    cluster: Cluster, argv: tuple[str, ...], code: int
-) -> None:
+async def test_start_failure_or_kill_gives_shell_exit_code(cluster: Cluster, argv: tuple[str, ...], code: int) -> None:
     assert await hold(cluster, *argv) == code
     assert cluster.released == [False]
 
@@ -113,9 +111,7 @@ async def test_a_refused_acquire_never_starts_the_command(cluster: Cluster, tmp_
     assert cluster.released == []
 
 
-async def test_a_signal_before_the_lease_is_held_keeps_the_command_from_being_started(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+async def test_signal_during_acquire_prevents_start(cluster: Cluster, tmp_path: Path) -> None:
     async def hang() -> Lease:
         os.kill(os.getpid(), signal.SIGTERM)
         await asyncio.Event().wait()
@@ -126,7 +122,7 @@ async def test_a_signal_before_the_lease_is_held_keeps_the_command_from_being_st
     assert not (tmp_path / "started").exists()
 
 
-async def test_a_signal_together_with_the_lease_is_not_lost_between_the_two(cluster: Cluster, capsys) -> None:
+async def test_signal_racing_acquire_is_not_lost(cluster: Cluster, capsys) -> None:
     async def acquire() -> Lease:
         os.kill(os.getpid(), signal.SIGTERM)
         return await cluster.acquire()
@@ -138,9 +134,7 @@ async def test_a_signal_together_with_the_lease_is_not_lost_between_the_two(clus
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT])
-async def test_signals_are_passed_on_and_the_commands_answer_is_ours(
-    cluster: Cluster, tmp_path: Path, number: signal.Signals
-) -> None:
+async def test_signals_are_forwarded_to_command(cluster: Cluster, tmp_path: Path, number: signal.Signals) -> None:
     script = f"trap 'exit 9' {number.name.removeprefix('SIG')}; : > {tmp_path}/up; {IDLE}"
     running = asyncio.create_task(hold(cluster, "bash", "-c", script))
     await eventually((tmp_path / "up").exists)
@@ -149,18 +143,14 @@ async def test_signals_are_passed_on_and_the_commands_answer_is_ours(
     assert cluster.released == [False]
 
 
-async def test_a_command_that_dies_of_a_signal_passed_on_exits_with_128_plus_its_number(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+async def test_death_by_signal_exits_128_plus_number(cluster: Cluster, tmp_path: Path) -> None:
     running = asyncio.create_task(hold(cluster, "sh", "-c", f"touch {tmp_path}/up; exec sleep 60"))
     await eventually((tmp_path / "up").exists)
     os.kill(os.getpid(), signal.SIGTERM)
     assert await running == 128 + signal.SIGTERM
 
 
-async def test_i1_a_lost_lease_ends_the_command_and_the_code_and_the_message_say_so(
-    cluster: Cluster, capsys, tmp_path: Path
-) -> None:
+async def test_i1_lost_lease_terminates_command(cluster: Cluster, capsys, tmp_path: Path) -> None:
     cluster.renewal_fails = LeaseEnded("lease-1 was released by somebody")
     script = f"trap 'touch {tmp_path}/term; exit 0' TERM; : > {tmp_path}/up; {IDLE}"
     running = asyncio.create_task(hold(cluster, "bash", "-c", script))
@@ -174,7 +164,7 @@ async def test_i1_a_lost_lease_ends_the_command_and_the_code_and_the_message_say
     assert cluster.released == [], "there is nothing to release"
 
 
-async def test_i1_the_lease_is_lost_by_the_clock_when_no_node_answers(cluster: Cluster, capsys) -> None:
+async def test_i1_lease_is_lost_when_renewals_time_out(cluster: Cluster, capsys) -> None:
     cluster.renewal_fails = Unavailable("no leader")
     running = asyncio.create_task(hold(cluster, "sleep", "600"))
     await cluster.next_renewal()
@@ -184,9 +174,7 @@ async def test_i1_the_lease_is_lost_by_the_clock_when_no_node_answers(cluster: C
     assert "could not be renewed and ends in" in capsys.readouterr().err
 
 
-async def test_a_command_that_does_not_listen_is_killed_with_its_children(
-    cluster: Cluster, capsys, tmp_path: Path
-) -> None:
+async def test_ignored_sigterm_kills_process_tree(cluster: Cluster, capsys, tmp_path: Path) -> None:
     cluster.renewal_fails = LeaseEnded("over")
     child = f"trap '' TERM; echo $$ > {tmp_path}/child; while :; do sleep 0.1; done"
     script = f"trap '' TERM; sh -c \"{child.replace('$', chr(92) + '$')}\" & wait; wait"
@@ -219,9 +207,7 @@ async def pid_in(folder):
 
 @pytest.mark.parametrize("elsewhere", ["setsid", "timeout 100"])
 @pytest.mark.parametrize("signalled", ["wrapper", "command"])
-async def test_i15_after_a_signal_the_lease_is_held_until_every_descendant_is_gone(
-    cluster, tmp_path, elsewhere, signalled
-):
+async def test_i15_release_waits_for_all_descendants(cluster, tmp_path, elsewhere, signalled):
     script = f"echo $$ > {tmp_path}/command; {elsewhere} {lingering(tmp_path)} & wait"
     running = asyncio.create_task(hold(cluster, "sh", "-c", script))
     pid, alive_at_release = await pid_in(tmp_path), []
@@ -255,7 +241,7 @@ async def test_a_daemon_stays_after_a_normal_exit(cluster, tmp_path):
     assert stayed
 
 
-async def test_i15_a_lost_lease_is_renewed_while_its_command_runs_and_is_not_kept(cluster, tmp_path):
+async def test_i15_lost_lease_is_renewed_but_not_kept(cluster, tmp_path):
     cluster.renewal_fails = Unavailable("no leader")
     running = asyncio.create_task(hold(cluster, *lingering(tmp_path).split(), keep_resource=True))
     await pid_in(tmp_path)
@@ -270,7 +256,7 @@ async def test_i15_a_lost_lease_is_renewed_while_its_command_runs_and_is_not_kep
     assert cluster.released == [False]
 
 
-async def test_i15_with_resume_a_command_outlasts_its_deadline_and_its_keep_waits(cluster, tmp_path):
+async def test_i15_resume_lets_command_outlast_outage(cluster, tmp_path):
     cluster.renewal_fails = cluster.release_fails = Unavailable("no leader")
     running = asyncio.create_task(hold(cluster, *lingering(tmp_path).split(), keep_resource=True, resume=True))
     await pid_in(tmp_path)
@@ -290,7 +276,7 @@ async def test_a_signal_ends_the_wait_for_a_keep(cluster):
     assert await hold(cluster, "true", keep_resource=True, resume=True) == Exit.UNREACHABLE
 
 
-async def test_the_lease_is_renewed_again_and_again_and_survives_a_failed_renewal(cluster, capsys, tmp_path):
+async def test_renewal_recovers_after_failures(cluster, capsys, tmp_path):
     cluster.renewal_fails = Unavailable("no leader")
     running = asyncio.create_task(hold(cluster, "sh", "-c", f"until [ -e {tmp_path}/end ]; do sleep 0.02; done"))
     for _ in range(4):
@@ -309,9 +295,7 @@ async def test_only_success_keeps_the_resource(cluster: Cluster, script: str, ke
     assert cluster.released == [kept]
 
 
-async def test_a_release_that_fails_is_a_warning_but_a_resource_that_cannot_be_kept_an_error(
-    cluster: Cluster, capsys
-) -> None:
+async def test_failed_release_warns_failed_keep_errors(cluster: Cluster, capsys) -> None:
     cluster.release_fails = Unavailable("no leader")
     assert await hold(cluster, "true") == 0
     assert "ends after its TTL" in capsys.readouterr().err
@@ -320,14 +304,14 @@ async def test_a_release_that_fails_is_a_warning_but_a_resource_that_cannot_be_k
     assert "could not be kept and may be cleaned" in capsys.readouterr().err
 
 
-async def test_a_lease_that_turns_out_to_be_over_at_its_release_was_lost(cluster: Cluster) -> None:
+async def test_lease_ended_at_release_counts_as_lost(cluster: Cluster) -> None:
     cluster.release_fails = LeaseEnded("it expired")
     assert await hold(cluster, "true") == Exit.PRECONDITION
 
 
 @pytest.mark.parametrize("passes", [False, True])
 @pytest.mark.parametrize("file", ["", "/secret/token"], ids=["variable", "file"])
-async def test_command_and_guardian_get_credentials_only_on_request(cluster, monkeypatch, capfd, file, passes):
+async def test_credentials_are_passed_only_on_request(cluster, monkeypatch, capfd, file, passes):
     monkeypatch.setenv("GARBAGETRUCK_TOKEN", "gtk_secret")
     monkeypatch.setenv("GARBAGETRUCK_TOKEN_FILE", file)
     argv = ("sh", "-c", "env; cat /proc/$PPID/environ /proc/$PPID/cmdline")

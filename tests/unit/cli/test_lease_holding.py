@@ -38,14 +38,14 @@ async def test_i15_an_expired_lease_is_replaced(api, truck):
 
 
 @pytest.mark.parametrize(("resume", "code"), [(True, None), (False, Exit.PRECONDITION)])
-async def test_a_keep_after_the_expiry_takes_the_resource_back_first(api, truck, resume, code):
+async def test_keep_after_expiry_reacquires_first(api, truck, resume, code):
     holding = await expired(api, truck, resume=resume)
     assert await holding.keep(give_up=lambda: False) == code
     assert (await truck.resources.explain("a")).kept is resume
 
 
 @pytest.mark.parametrize("meanwhile", ["claimed", "made anew", "released"])
-async def test_what_may_have_been_deleted_or_was_released_is_lost(api, truck, meanwhile):
+async def test_released_or_maybe_deleted_lease_is_lost(api, truck, meanwhile):
     if meanwhile == "released":
         holding = Holding(truck, await truck.acquire("a", ttl=0.3, cleanup=FILE), 30, resume=True)
         await api.leases.Release(ReleaseRequest(lease_id=holding.lease.id))

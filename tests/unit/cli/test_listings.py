@@ -160,7 +160,7 @@ def test_names_are_exact(content, flags, expected):
         (bytes(100), {}, "not text"),
     ],
 )
-def test_doubt_is_refused_with_its_cause(content, flags, message):
+def test_ambiguous_input_is_refused_with_cause(content, flags, message):
     with pytest.raises(TextError, match=message):
         rows(content, **flags)
 
@@ -242,7 +242,7 @@ def test_memory_does_not_grow_with_the_listing():
 
 
 @pytest.mark.parametrize("form", [None, *Format])
-def test_endless_zeros_end(monkeypatch, form):
+def test_endless_zeros_are_refused(monkeypatch, form):
     monkeypatch.setattr(text, "BLANK_BYTES_MAX", 1)
     with open("/dev/zero", "rb") as file, pytest.raises(TextError):  # noqa: PTH123  # a device
         list(read_rows(file, format=form))
@@ -296,7 +296,7 @@ async def test_import_takes_every_format(api, tmp_path):
         ("a\n", "--cleanup file:path={path} --name a", 2, "no placeholder"),
     ],
 )
-def test_import_sends_nothing_in_doubt(content, flags, exit_code, message):
+def test_ambiguous_import_is_refused(content, flags, exit_code, message):
     ran = CliRunner().invoke(app, ["resource", "import", "-", *flags.split()], content)
     assert ran.exit_code == exit_code
     assert message in ran.stderr

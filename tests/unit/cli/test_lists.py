@@ -42,7 +42,7 @@ async def with_leases(api: Stand) -> None:
         await api.leases.BatchAcquire(lease_pb2.BatchAcquireRequest(items=items))
 
 
-async def test_renewing_what_a_list_names_renews_all_of_it() -> None:
+async def test_piped_list_renews_every_lease() -> None:
     async with stand() as api:
         await with_leases(api)
         listed = await run(api, "lease", "list", "--holder", "ann", "-o", "name")
@@ -72,7 +72,7 @@ async def test_no_list_is_cut_in_a_pipe(arguments: tuple[str, ...]) -> None:
         assert len((await run(api, *arguments, "-o", "name")).stdout.split()) == MANY
 
 
-async def test_at_a_terminal_a_list_ends_after_a_hundred_and_says_so() -> None:
+async def test_terminal_list_stops_at_100_with_note() -> None:
     async with stand() as api:
         await with_leases(api)
         ours, theirs = os.openpty()
@@ -93,7 +93,7 @@ async def test_at_a_terminal_a_list_ends_after_a_hundred_and_says_so() -> None:
         assert "There is more" in reported.decode()
 
 
-async def test_all_of_a_holders_leases_are_renewed_by_its_name() -> None:
+async def test_renew_by_holder_covers_all_leases() -> None:
     async with stand(ApiLimits(items_per_request_max=100)) as api:
         await with_leases(api)
         api.gateway.apply(at_ms=9_000)
@@ -105,7 +105,7 @@ async def test_all_of_a_holders_leases_are_renewed_by_its_name() -> None:
         assert (nobody.exit_code, nobody.stderr.startswith("Error: anne has no lease")) == (4, True)
 
 
-async def test_a_list_that_is_printed_in_parts_is_one_document(api, monkeypatch):
+async def test_paged_list_prints_one_document(api, monkeypatch):
     await with_leases(api)
     whole = (await output_of(api, "lease list -o name")).split()
     monkeypatch.setattr(calling, "PAGE_ITEMS_MAX", 2)
@@ -116,7 +116,7 @@ async def test_a_list_that_is_printed_in_parts_is_one_document(api, monkeypatch)
     assert [row.split()[0] for row in table.splitlines()] == ["ID", *whole[:5]]
 
 
-async def test_a_list_is_printed_while_it_arrives_and_fails_aloud_when_it_breaks_off(api, monkeypatch):
+async def test_interrupted_list_fails_after_partial_output(api, monkeypatch):
     async def only_first(listing, token):
         if token:
             raise Unavailable("gone")
@@ -133,7 +133,7 @@ async def test_a_list_is_printed_while_it_arrives_and_fails_aloud_when_it_breaks
         json.loads(broken.stdout)
 
 
-async def test_a_list_of_all_namespaces_can_be_continued_anywhere(api):
+async def test_all_namespaces_list_resumes_at_any_page(api):
     wanted = [("a", "1"), ("a", "2"), ("a-b", "3"), ("z", "4")]
     for namespace, name in wanted:
         await output_of(api, f"namespace set {namespace}")

@@ -64,11 +64,11 @@ def test_each_reason_for_the_delay_is_printed_once(add):
         (Unavailable("no leader"), "Nobody answers: it is not known whether n4 has no vote yet."),
     ],
 )
-def test_a_timeout_is_an_unknown_outcome_and_claims_only_what_is_known(add, last, message):
+def test_timeout_exits_with_unknown_outcome(add, last, message):
     code, lines = add((LEARNER, ""), last, timeout="20ms")
     assert code == Exit.UNKNOWN
     assert lines[-1].startswith(message)
 
 
-def test_a_learner_that_is_removed_again_is_not_waited_for(add):
+def test_removed_learner_ends_wait(add):
     assert add((LEARNER, ""), (None, "")) == (Exit.REFUSED, ["It was removed again meanwhile."])

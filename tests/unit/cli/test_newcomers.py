@@ -43,7 +43,7 @@ def run(line, **variables):
         ("docs s3", 4, "did you mean handlers/s3?"),
     ],
 )
-def test_a_slip_gets_its_answer(line, code, answer):
+def test_common_mistake_gets_helpful_message(line, code, answer):
     ran = run(line)
     assert (ran.exit_code, answer in ran.output) == (code, True), ran.output
 
@@ -52,13 +52,13 @@ def test_hints_name_commands_that_exist():
     assert {each for meant in SYNONYMS.values() for each in meant} <= COMMANDS.keys()
 
 
-def test_every_page_that_the_command_line_names_can_be_opened():
+def test_every_referenced_docs_page_opens():
     source = "".join(each.read_text() for each in (ROOT / "cli").rglob("*.py"))
     pages = set(re.findall(r"(?:`garbagetruck docs |docs/)([a-z/-]+)(?:`|\.md)", source))
     assert {run(f"docs {page}").exit_code for page in pages} == {0}
 
 
-def test_variables_are_named_where_they_are_wrong_and_not_in_every_help():
+def test_env_vars_appear_in_errors_not_help():
     assert "env var" not in run("lease list --help").output
     assert "GARBAGETRUCK_TIMEOUT" in run("status", GARBAGETRUCK_TIMEOUT="soon").stderr
     assert "GARBAGETRUCK_LEASE_LIST_LIMIT" in run("lease list", GARBAGETRUCK_LEASE_LIST_LIMIT="0").stderr

@@ -55,7 +55,7 @@ def scraped(api):
         (ReportResult.ALREADY_GONE, "already_gone", "nothing was there: file:/reel.txt"),
     ],
 )
-async def test_what_was_deleted_is_distinguished_from_what_was_not_there(api, result, outcome, sentence):
+async def test_deleted_differs_from_already_gone(api, result, outcome, sentence):
     await attempted(api, "reel.txt", result)
     assert (await fields(api, "resource explain reel.txt"))["summary"].startswith(sentence)
     assert sentence in await output_of(api, "cleanup get reel.txt", exits=4)
@@ -67,7 +67,7 @@ async def test_what_was_deleted_is_distinguished_from_what_was_not_there(api, re
     assert f'garbagetruck_cleanups_done_total{{outcome="{outcome}"}} 1.0' in scraped(api)
 
 
-async def test_i13_every_report_tells_of_the_trash(api):
+async def test_i13_every_report_shows_trash(api):
     await trashed(api, "reel.txt", 1_800_000_000_000)
     assert "in the trash until 2027-01-15" in await output_of(api, "cleanup get reel.txt", exits=4)
     watch, record = "watch --from 1 --limit 1 --type cleanup_done", "cleanup list --state done"
@@ -78,12 +78,12 @@ async def test_i13_every_report_tells_of_the_trash(api):
 
 
 @pytest.mark.parametrize(("chosen", "exits"), [("reel.txt", 4), ("--prefix reel", 0)])
-async def test_erasure_warns_of_what_is_in_the_trash_already(api, chosen, exits):
+async def test_cleanup_now_warns_of_trashed_files(api, chosen, exits):
     await trashed(api, "reel.txt", 1_800_000_000_000)
     assert "trash purge" in await output_of(api, f"cleanup now {chosen} --reason erasure --yes", exits=exits)
 
 
-async def test_nothing_there_after_a_failed_attempt_may_have_been_deleted_by_it(api):
+async def test_already_gone_mentions_earlier_attempt(api):
     await attempted(api, "r", ReportResult.FAILED, "timed out")
     api.gateway.apply(at_ms=HOUR_MS)
     report(api, "r", ReportResult.ALREADY_GONE)
@@ -99,7 +99,7 @@ async def test_nothing_there_after_a_failed_attempt_may_have_been_deleted_by_it(
         (ReportResult.FAILED, "failed", "failed: unpaid; again in 20m27s"),
     ],
 )
-async def test_an_unfinished_cleanup_reports_what_its_handler_said(api, result, outcome, sentence):
+async def test_unfinished_cleanup_shows_handler_message(api, result, outcome, sentence):
     await orphan(api, "untried", "untried")
     await (put_off(api, "r") if result is None else attempted(api, "r", result, "unpaid", 1_227_966))
     for line in ("resource explain r", "cleanup get r", "cleanup list", "cleanup preview"):
@@ -109,7 +109,7 @@ async def test_an_unfinished_cleanup_reports_what_its_handler_said(api, result, 
     assert await names(api, f"cleanup list --outcome {outcome}") == ["r"]
 
 
-async def test_a_namespace_that_mostly_finds_nothing_says_so_with_an_example(api):
+async def test_status_warns_of_mostly_missing_targets(api):
     for name in ("a", "b", "typo"):
         await attempted(api, name, ReportResult.ALREADY_GONE)
     text = await output_of(api, "status")
@@ -123,7 +123,7 @@ async def test_a_namespace_that_mostly_finds_nothing_says_so_with_an_example(api
     assert (await fields(api, "status"))["cleanup"]["finds_nothing"] == []
 
 
-async def test_what_was_put_off_for_over_a_week_is_counted(api):
+async def test_status_counts_long_postponed_cleanups(api):
     await put_off(api, "old")
     api.gateway.apply(at_ms=8 * 24 * HOUR_MS)
     await put_off(api, "new")
@@ -133,7 +133,7 @@ async def test_what_was_put_off_for_over_a_week_is_counted(api):
     assert (await as_printed(notice["look"] + " -o name")).stdout.split() == ["old", "new"]
 
 
-async def test_status_says_below_its_first_line_what_is_held_back_and_its_commands_work_as_printed(api):
+async def test_status_lists_obstacles_with_valid_commands(api):
     await output_of(api, "namespace set tenant")
     await output_of(api, "namespace set default --brake-holders-min 100")
     await output_of(api, "cleanup fleet-brake --holders-min 3")
@@ -170,7 +170,7 @@ async def test_status_says_below_its_first_line_what_is_held_back_and_its_comman
     assert len(api.gateway.machine.ready(10)) == 7
 
 
-async def test_only_the_leaders_missing_handlers_hold_cleanups_back(api):
+async def test_only_leaders_missing_handlers_are_obstacles(api):
     statuses = api.peers.statuses
     lacks = {"unknown_handlers": (("its own", 3),), "disabled_handlers": (("sql", "a pooler drops settings"),)}
     statuses["n1"] = dataclasses.replace(statuses["n1"], **lacks)
@@ -186,7 +186,7 @@ def unix_ms(local_time):
     return round(dt.datetime.fromisoformat(local_time).timestamp() * 1_000)
 
 
-async def test_the_record_finds_what_was_deleted_last_night_although_its_name_is_in_use_again(api):
+async def test_done_list_finds_deletion_of_reused_name(api):
     assert "The record is empty" in await output_of(api, "cleanup list --state done")
     for hour, name in ((1, "early"), (2, "reels/caf\u00e9"), (3, "typo")):
         api.gateway.apply(at_ms=hour * HOUR_MS, unix_ms=unix_ms(f"2020-01-07 0{hour}:00"))
@@ -212,7 +212,7 @@ async def test_the_record_finds_what_was_deleted_last_night_although_its_name_is
         await output_of(api, f"cleanup list {wrong}", exits=2)
 
 
-async def test_an_answer_that_misses_a_forgotten_deletion_says_where_the_record_begins(api):
+async def test_done_list_shows_where_record_begins(api):
     api.gateway.apply(SetBounds(Bounds(tombstones_max=1)))
     for hour, name in (2, "forgotten"), (3, "known"):
         api.gateway.apply(at_ms=hour * HOUR_MS, unix_ms=unix_ms(f"2020-01-07 0{hour}:00"))
@@ -226,13 +226,13 @@ async def test_an_answer_that_misses_a_forgotten_deletion_says_where_the_record_
     assert "Only namespace" not in await output_of(api, f"{command} -A")
 
 
-async def test_an_operator_can_raise_the_history_but_not_go_below_the_default(api):
+async def test_history_limit_cannot_go_below_default(api):
     await output_of(api, "namespace limits --history-mib-max 320")
     assert "from 64 to 4096" in await output_of(api, "namespace limits --history-mib-max 63", exits=1)
     assert (await fields(api, "namespace limits"))["history_mib_max"] == 320
 
 
-async def test_one_call_looks_at_a_bounded_part_of_the_record(api, monkeypatch):
+async def test_done_list_scans_bounded_rows_per_call(api, monkeypatch):
     monkeypatch.setattr(queries, "SCANNED_ROWS_MAX", 2)
     for name in "abcde":
         await attempted(api, name, ReportResult.DONE)
@@ -255,7 +255,7 @@ async def test_one_call_looks_at_a_bounded_part_of_the_record(api, monkeypatch):
         ("2020-01-03T02:00Z", "2020-01-03 02:00+00:00"),
     ],
 )
-def test_times_are_read_as_people_type_them(typed, meant):
+def test_human_time_formats_are_parsed(typed, meant):
     assert moment_ms(typed, dt.datetime.fromisoformat("2020-01-07 09:00")) == unix_ms(meant)
 
 
@@ -276,7 +276,7 @@ async def with_dead_letters(api, *resources):
     api.gateway.apply(at_ms=HOUR_MS)
 
 
-async def test_retargeting_reports_both_targets_and_leaves_alone_what_is_in_use_at_the_new_one(api, monkeypatch):
+async def test_retarget_moves_cleanups_unless_in_use(api, monkeypatch):
     await with_dead_letters(api, "a", "b", "taken", "stays")
     move_root(monkeypatch, "/new")
     await output_of(api, "lease acquire other --ttl 1h --cleanup file:path=taken")
@@ -291,7 +291,7 @@ async def test_retargeting_reports_both_targets_and_leaves_alone_what_is_in_use_
     assert await names(api, "cleanup list --state dead_letter") == ["taken", "stays"]
 
 
-async def test_a_cleanup_gets_only_the_target_that_the_operator_saw_and_the_node_derives(api, monkeypatch):
+async def test_retarget_refuses_stale_target(api, monkeypatch):
     await with_dead_letters(api, "a")
     move_root(monkeypatch, "/new")
     async with connect(f"127.0.0.1:{api.port}", timeout=30) as truck:

@@ -39,7 +39,7 @@ def test_a_wide_table_has_all_columns(capsys: pytest.CaptureFixture[str]) -> Non
     assert printed(capsys, Output.WIDE)[1].split() == ["a", "1", "team=x,tier=2"]
 
 
-def test_names_stand_one_a_line(capsys: pytest.CaptureFixture[str]) -> None:
+def test_name_output_has_one_name_per_line(capsys: pytest.CaptureFixture[str]) -> None:
     assert printed(capsys, Output.NAME) == ["a", "n" * 300]
 
 
@@ -48,11 +48,11 @@ def test_json_is_one_object_on_one_line(capsys: pytest.CaptureFixture[str]) -> N
     assert json.loads(line) == {"rows": ROWS, "next_page_token": "t"}
 
 
-def test_yaml_says_what_json_says(capsys: pytest.CaptureFixture[str]) -> None:
+def test_yaml_matches_json(capsys: pytest.CaptureFixture[str]) -> None:
     assert yaml.safe_load("\n".join(printed(capsys, Output.YAML))) == {"rows": ROWS, "next_page_token": ""}
 
 
-def test_that_there_is_more_is_reported_beside_the_data(capsys: pytest.CaptureFixture[str]) -> None:
+def test_next_page_hint_goes_to_stderr(capsys: pytest.CaptureFixture[str]) -> None:
     print_list(Output.TABLE, "rows", ROWS, COLUMNS, "name", "tok")
     assert "--page-token tok" in capsys.readouterr().err
 
@@ -63,7 +63,7 @@ def test_an_empty_table_prints_no_data(capsys: pytest.CaptureFixture[str]) -> No
     assert (reported.out, reported.err) == ("", "No rows.\n")
 
 
-def test_a_name_cannot_command_a_terminal(capsys: pytest.CaptureFixture[str]) -> None:
+def test_control_characters_are_escaped(capsys: pytest.CaptureFixture[str]) -> None:
     evil = {"name": "x\x1b[2J\ny", "count": 0, "labels": {}}
     print_one(Output.TABLE, evil, COLUMNS, "name")
     print_line(Output.TABLE, evil, f"1  {evil['name']}", "name")
@@ -86,7 +86,7 @@ def test_only_a_terminal_without_no_color_sees_bold(
     assert ("\x1b[1m" in capsys.readouterr().out) is styled
 
 
-def test_what_a_change_did_is_a_sentence_beside_the_data_or_the_data(capsys: pytest.CaptureFixture[str]) -> None:
+def test_change_prints_sentence_or_data_by_format(capsys: pytest.CaptureFixture[str]) -> None:
     fields = {"resource": "a", "hold_id": "h1"}
     for output in (Output.TABLE, Output.NAME, Output.JSON):
         print_done(output, fields, "hold_id", "held a")

@@ -11,7 +11,7 @@ from tests.unit.api.stand import stand
 
 
 @pytest.mark.parametrize("attempted", [True, False])
-async def test_i1_whoever_places_a_hold_is_warned_of_an_attempt_that_may_still_land(attempted: bool) -> None:
+async def test_i1_hold_warns_of_late_attempt(attempted: bool) -> None:
     async with stand() as api:
         await orphan(api, "r", "r")
         if attempted:

@@ -44,7 +44,7 @@ def wanted(*names: str) -> list[ImportLine]:
 # -- lines --------------------------------------------------------------------------------------------------------
 
 
-def test_a_line_says_what_it_wants_and_takes_the_rest_from_the_flags() -> None:
+def test_flags_supply_line_defaults() -> None:
     short, full = read(
         line("a"),
         {
@@ -89,7 +89,7 @@ def test_a_line_says_what_it_wants_and_takes_the_rest_from_the_flags() -> None:
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_a_bad_line_is_reported_by_its_number_with_what_would_be_right(bad: object, problem: str) -> None:
+def test_bad_line_is_reported_with_its_number(bad: object, problem: str) -> None:
     first, second, third = read(line("before"), bad, line("after"))
     assert isinstance(second, BadLine)
     assert second.line == 2
@@ -99,11 +99,11 @@ def test_a_bad_line_is_reported_by_its_number_with_what_would_be_right(bad: obje
     assert third.line == 3
 
 
-def test_a_resource_that_is_named_twice_is_reported_where_it_was_first() -> None:
+def test_duplicate_resource_cites_first_line() -> None:
     assert read(line("a"), b"", line("a"))[1] == BadLine(3, "names 'a', as line 1 does; name each resource once")
 
 
-def test_more_lines_than_one_import_takes_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_too_many_lines_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(import_lines, "LINES_MAX", 2)
     found = read(line("a"), line("b"), line("c"), line("d"))
     assert [isinstance(each, BadLine) for each in found] == [False, False, True]
@@ -122,7 +122,7 @@ def test_an_import_needs_no_temporary_folder(tmp_path: Path, monkeypatch: pytest
         pass
 
 
-def test_the_request_id_follows_from_what_is_asked_for() -> None:
+def test_request_id_derives_from_batch_content() -> None:
     assert request_id_of(wanted("a", "b"), "h") == request_id_of(wanted("a", "b"), "h")
     others = {
         request_id_of(wanted("a"), "h"),
@@ -136,7 +136,7 @@ def test_the_request_id_follows_from_what_is_asked_for() -> None:
 # -- against an API -----------------------------------------------------------------------------------------------
 
 
-async def test_i6_an_import_that_is_repeated_imports_nothing_twice() -> None:
+async def test_i6_repeated_import_is_idempotent() -> None:
     async with stand() as api, connect(f"127.0.0.1:{api.port}") as truck:
         first, again, more = ImportReport(), ImportReport(), ImportReport()
         await import_batch(truck, wanted("a", "b", "c"), "importer", first)
@@ -151,7 +151,7 @@ async def test_i6_an_import_that_is_repeated_imports_nothing_twice() -> None:
             assert len(resource.leases) == 1
 
 
-async def test_i6_a_batch_of_which_the_answer_was_lost_has_one_effect() -> None:
+async def test_i6_resent_batch_applies_once() -> None:
     """Nobody knew of it when the next look was taken, so it is sent again: under the id that follows from its lines."""
     request_id = request_id_of(wanted("a", "b"), "importer")
     requests = [LeaseRequest(resource=name, holder="importer", ttl=60.0) for name in ("a", "b")]
@@ -162,7 +162,7 @@ async def test_i6_a_batch_of_which_the_answer_was_lost_has_one_effect() -> None:
         assert api.gateway.machine.summary().leases == 2
 
 
-async def test_what_was_kept_since_is_imported_again_though_the_same_is_asked_for() -> None:
+async def test_resource_kept_since_is_imported_again() -> None:
     """The second call has the request id of the first, whose answer is a lease that is over."""
     async with stand() as api, connect(f"127.0.0.1:{api.port}") as truck:
         await import_batch(truck, wanted("a", "b"), "importer", ImportReport())
@@ -177,7 +177,7 @@ async def test_what_was_kept_since_is_imported_again_though_the_same_is_asked_fo
             assert len(resource.leases) == 1
 
 
-async def test_i1_an_orphan_is_not_taken_for_imported_but_gets_another_trial_lease() -> None:
+async def test_i1_orphan_gets_new_trial_lease() -> None:
     """Its first one ran out while cleanups were paused: to call it there would be to let it be cleaned after all."""
     async with stand() as api, connect(f"127.0.0.1:{api.port}") as truck:
         await import_batch(truck, wanted("a", "b"), "importer", ImportReport())
@@ -192,7 +192,7 @@ async def test_i1_an_orphan_is_not_taken_for_imported_but_gets_another_trial_lea
         assert resource.state is ResourceState.LIVE
 
 
-async def test_what_the_cluster_refuses_is_reported_with_line_and_reason_and_the_rest_is_done() -> None:
+async def test_refused_lines_do_not_stop_the_rest() -> None:
     async with stand() as api, connect(f"127.0.0.1:{api.port}") as truck:
         report = ImportReport()
         lines = [*read(line("a"), line("b", cleanup="file:path=a"), line("c", cleanup="ftp:path=c"), line("d"))]
@@ -204,7 +204,7 @@ async def test_what_the_cluster_refuses_is_reported_with_line_and_reason_and_the
         ]
 
 
-async def test_a_resource_that_is_there_with_another_cleanup_is_not_taken_for_imported() -> None:
+async def test_conflicting_cleanup_is_refused() -> None:
     async with stand() as api, connect(f"127.0.0.1:{api.port}") as truck:
         await truck.acquire("a", holder="h", ttl=30.0, cleanup=Cleanup("file", path="elsewhere"))
         report = ImportReport()
@@ -226,7 +226,7 @@ def test_nothing_is_sent_when_a_line_is_bad(tmp_path: Path) -> None:
     assert "Nothing was sent" in ran.stderr
 
 
-def test_a_cluster_that_does_not_answer_ends_it_with_where_to_go_on() -> None:
+def test_unreachable_cluster_prints_resume_line() -> None:
     text = '{"resource": "a", "cleanup": "file:path=a"}\n'
     arguments = ["resource", "import", "-", "--timeout", "200ms", "-o", "json"]
     ran = CliRunner().invoke(app, arguments, input=text)
@@ -236,7 +236,7 @@ def test_a_cluster_that_does_not_answer_ends_it_with_where_to_go_on() -> None:
     assert "--from-line 1" in ran.stderr
 
 
-def test_a_file_that_is_not_there_is_wrong_usage(tmp_path: Path) -> None:
+def test_missing_file_is_usage_error(tmp_path: Path) -> None:
     ran = CliRunner().invoke(app, ["resource", "import", str(tmp_path / "none")])
     assert ran.exit_code == 2
     assert "No such file" in ran.stderr
@@ -271,7 +271,7 @@ async def test_a_large_import_makes_no_call_for_each_line(api, tmp_path, monkeyp
         assert (report["imported"], report["already_there"]) == expected
 
 
-def test_an_import_resumes_at_the_first_unfinished_batch_though_a_later_one_failed(monkeypatch):
+def test_resume_line_is_first_unfinished_batch(monkeypatch):
     async def second_hangs_and_third_fails(_truck, batch, *_):
         if batch[0].line == 2:
             await asyncio.Event().wait()
@@ -290,7 +290,7 @@ def listed(name, **more):
     return line(name, state="live", generation=1, **more)
 
 
-async def test_a_hold_that_is_refused_or_was_placed_by_the_cluster_costs_no_other_hold():
+async def test_refused_hold_does_not_drop_other_holds():
     holds = [{"id": each, "reason": "why"} for each in ("holder-refused", "x" * 500, "legal")]
     async with stand() as api, connect(f"127.0.0.1:{api.port}", timeout=60) as truck:
         await import_batch(truck, read(listed("a", holds=holds)), "importer", report := ImportReport())
@@ -298,18 +298,18 @@ async def test_a_hold_that_is_refused_or_was_placed_by_the_cluster_costs_no_othe
     assert report.refused == 1
 
 
-def test_a_step_that_is_done_is_not_imported_to_run_again():
+def test_finished_step_is_not_imported():
     steps = [{"handler": "file", "parameters": {"path": each}, "done": each == "a"} for each in "ab"]
     assert read(listed("a", steps=steps))[0].cleanups == (Cleanup("file", path="b"),)
 
 
 @pytest.mark.parametrize("more", [{"labels": {"a": "\udcff"}}, {"cleanup": "file:path=\udcff"}, {"grace_ms": 2**70}])
-def test_a_value_that_cannot_be_sent_fails_its_line_and_not_its_batch(more):
+def test_unsendable_value_fails_only_its_line(more):
     assert list(map(type, read(listed("a", **more), line("😀")))) == [BadLine, ImportLine]
 
 
 @pytest.mark.parametrize("lines_per_page", [1, 100], ids=["listed", "looked up"])
-async def test_i1_only_its_own_trial_lease_spares_a_line(api, tmp_path, monkeypatch, lines_per_page):
+async def test_i1_line_is_skipped_only_for_own_trial_lease(api, tmp_path, monkeypatch, lines_per_page):
     monkeypatch.setattr(importer, "LINES_PER_PAGE", lines_per_page)
     before = {"others": "--holder reader --ttl 8d", "short": "--holder me --ttl 10s", "trial": "--holder me --ttl 7d"}
     for name, flags in before.items():
@@ -322,7 +322,7 @@ async def test_i1_only_its_own_trial_lease_spares_a_line(api, tmp_path, monkeypa
     assert sorted(each["resource"] for each in own if each["ttl_ms"] > 10_000) == list(before)
 
 
-async def test_names_from_find_get_one_warning(api, tmp_path):
+async def test_dot_slash_names_get_one_warning(api, tmp_path):
     (tmp_path / "lines").write_text(
         json.dumps(
             [line(name, cleanup=f"file:path={at}") for at, name in enumerate(("./a.jpg", "up/./b.jpg", "c./d", ".e/f"))]
@@ -430,7 +430,7 @@ def test_document_is_read_across_pieces(tmp_path, monkeypatch, encoding):
         ({"resource": "a\nb"}, "INVALID_ARGUMENT"),
     ],
 )
-async def test_nothing_is_sent_when_the_node_would_refuse_a_line(api, tmp_path, monkeypatch, more, reason):
+async def test_line_failing_precheck_stops_import(api, tmp_path, monkeypatch, more, reason):
     monkeypatch.setattr(importer, "BATCH_LINES_MAX", 1)
     (tmp_path / "lines").write_text(json.dumps([line("a"), line("b", **more)]))
     with api.untouched():
@@ -442,7 +442,7 @@ async def test_nothing_is_sent_when_the_node_would_refuse_a_line(api, tmp_path, 
     assert (report["imported"], report["refused"]) == (1, 1)
 
 
-async def test_ttl_beyond_its_bound_is_told_as_a_duration(api, tmp_path):
+async def test_ttl_error_shows_duration(api, tmp_path):
     (tmp_path / "lines").write_text(json.dumps(line("a")))
     assert "(a): ttl: is 900d; it must be from" in await output_of(
         api, f"resource import {tmp_path}/lines --ttl 900d", 1

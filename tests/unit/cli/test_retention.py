@@ -22,7 +22,7 @@ async def test_shared_flags_may_stand_before_the_command(api):
     assert await output_of(api, "leader -o name") == "n1\n"
 
 
-async def test_only_an_empty_namespace_is_deleted_and_limits_can_be_raised(api):
+async def test_namespace_limit_and_delete_rules(api):
     await output_of(api, "namespace limits --namespaces-max 1")
     assert (await output_of(api, "namespace set media", 1)).count("namespace limits") == 1
     assert await fields(api, "namespace limits --namespaces-max 2") == await fields(api, "namespace limits")
@@ -34,7 +34,7 @@ async def test_only_an_empty_namespace_is_deleted_and_limits_can_be_raised(api):
     assert await output_of(api, "namespace list -o name") == "default\n"
 
 
-async def test_lowering_the_retention_of_orphans_asks_at_a_terminal(api, monkeypatch):
+async def test_lowering_grace_min_asks_at_terminal(api, monkeypatch):
     await output_of(api, "namespace set --grace-min 30d")
     await unused(api, "a")
     await output_of(api, "namespace set --grace-min 20d")
@@ -44,7 +44,7 @@ async def test_lowering_the_retention_of_orphans_asks_at_a_terminal(api, monkeyp
     await output_of(api, "namespace set --grace-min 21d")
 
 
-async def test_now_ends_the_grace_of_the_chosen_orphans_and_names_what_stays(api):
+async def test_cleanup_now_ends_grace_of_chosen_orphans(api):
     for name in ("users/17/a", "users/17/b", "users/170/a"):
         await unused(api, name, "--grace 1d")
     await output_of(api, "lease acquire users/17/c --ttl 1h --cleanup file:path=c")
@@ -60,13 +60,13 @@ async def test_now_ends_the_grace_of_the_chosen_orphans_and_names_what_stays(api
 
 
 @pytest.mark.parametrize("chosen", ["a", "--all"])
-async def test_now_says_that_a_hold_still_counts(api, chosen):
+async def test_cleanup_now_reports_blocking_hold(api, chosen):
     await unused(api, "a", "--grace 1d")
     await output_of(api, "resource hold a --reason lawsuit")
     assert "lawsuit" in await output_of(api, f"cleanup now {chosen} --reason erasure --yes")
 
 
-async def test_several_cleanups_are_shown_in_order_and_can_be_given_as_shown(api):
+async def test_shown_steps_round_trip_as_input(api):
     await unused(api, "a", "--cleanup file:path=row")
     await unused(api, "single")
     assert "steps" not in await fields(api, "resource get single")
@@ -80,13 +80,13 @@ async def test_several_cleanups_are_shown_in_order_and_can_be_given_as_shown(api
     assert "--cleanup number 2: " in await output_of(api, wrong, 1)
 
 
-async def test_the_variable_of_a_cleanup_is_not_split_at_spaces(api, monkeypatch):
+async def test_cleanup_env_var_is_not_split_at_spaces(api, monkeypatch):
     monkeypatch.setenv("GARBAGETRUCK_LEASE_ACQUIRE_CLEANUP", "file:path=my  file")
     await output_of(api, "lease acquire a --ttl 1m")
     assert (await fields(api, "resource get a"))["target"] == "file:/my  file"
 
 
-async def test_an_imported_list_keeps_cleanups_grace_labels_and_holds(api, tmp_path):
+async def test_list_then_import_preserves_resources(api, tmp_path):
     async def essentials():
         keys = ("resource", "cleanup", "steps", "grace_ms", "labels")
         listed = (await fields(api, "resource list"))["resources"]
@@ -105,7 +105,7 @@ async def test_an_imported_list_keeps_cleanups_grace_labels_and_holds(api, tmp_p
     assert await essentials() == before
 
 
-async def test_one_hold_is_taken_off_many_resources_and_other_holds_stay(api):
+async def test_bulk_unhold_leaves_other_holds(api):
     for name, hold in (("a/1", "audit"), ("a/2", "audit"), ("a/3", "lawsuit"), ("b/1", "audit")):
         await output_of(api, f"lease acquire {name} --ttl 1m")
         await output_of(api, f"resource hold {name} --hold-id {hold} --reason asked")

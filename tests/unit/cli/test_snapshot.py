@@ -72,7 +72,7 @@ def test_snapshots_are_listed_and_verified(folder: Path) -> None:
     assert "INDEX" in run("list", "--data-dir", folder).stdout
 
 
-def test_a_damaged_snapshot_is_shown_with_its_place_and_ends_with_1(folder: Path) -> None:
+def test_damaged_snapshot_exits_1_with_offset(folder: Path) -> None:
     (path,) = (folder / "raft" / "snapshots").glob("*.snap")
     content = bytearray(path.read_bytes())
     content[4_200] ^= 1
@@ -97,7 +97,7 @@ def test_verify_reads_the_file_that_it_is_given(folder: Path, name: str, monkeyp
     run("verify", folder, name, exits=1)
 
 
-def test_verify_tells_files_from_ids(folder: Path, storage: Path, monkeypatch, closed_port) -> None:
+def test_verify_distinguishes_files_from_ids(folder: Path, storage: Path, monkeypatch, closed_port) -> None:
     monkeypatch.setenv("GARBAGETRUCK_ENDPOINTS", f"127.0.0.1:{closed_port}")
     monkeypatch.chdir(folder.parent)
     snapshot_id = "5f" * 16
@@ -117,7 +117,7 @@ def test_verify_says_when_it_found_no_snapshot(folder: Path) -> None:
     assert "nothing was verified" in run("verify", folder).stderr
 
 
-def test_what_is_no_data_folder_ends_with_4(tmp_path: Path) -> None:
+def test_non_data_folder_exits_4(tmp_path: Path) -> None:
     for verb in ("list", "verify"):
         reported = run(verb, "--data-dir", tmp_path, exits=4).stderr
         assert "is neither a snapshot nor a node's data folder with raft/snapshots" in reported
@@ -161,7 +161,7 @@ async def store(place: Path, cluster_id: str, node_id: str, index: int, digest: 
         await sink.finish()
 
 
-def test_the_snapshots_in_a_storage_are_listed_and_verified_without_a_cluster(storage: Path) -> None:
+def test_storage_snapshots_are_read_without_cluster(storage: Path) -> None:
     listed = json.loads(run("list", "--from", storage, "--cluster", "cluster-1", "-o", "json").stdout)
     assert listed["next_page_token"] == ""
     assert [(each["snapshot_id"], each["node_id"], each["index"]) for each in listed["snapshots"]] == [
@@ -185,7 +185,7 @@ def test_the_snapshots_in_a_storage_are_listed_and_verified_without_a_cluster(st
     )
 
 
-def test_whose_snapshots_are_meant_has_to_be_said_when_there_are_several(storage: Path) -> None:
+def test_shared_storage_needs_cluster_flag(storage: Path) -> None:
     assert (
         "the storage has clusters cluster-1, other: name one with --cluster"
         in run("list", "--from", storage, exits=4).stderr
@@ -196,7 +196,7 @@ def test_whose_snapshots_are_meant_has_to_be_said_when_there_are_several(storage
     assert run("list", "--from", storage, "-o", "name").stdout.splitlines() == ["of-cluster-1-n1", "of-cluster-1-n2"]
 
 
-def test_a_configuration_says_whose_snapshots_are_meant(storage: Path, config: Path) -> None:
+def test_config_selects_cluster(storage: Path, config: Path) -> None:
     config.write_text(config.read_text().replace('"cluster-1"', '"other"'))
     assert run("list", "--from", storage, "--config", config, "-o", "name").stdout.splitlines() == ["of-other-n1"]
     assert (
@@ -207,7 +207,7 @@ def test_a_configuration_says_whose_snapshots_are_meant(storage: Path, config: P
     )
 
 
-def test_a_damaged_snapshot_in_a_storage_is_reported_with_its_chunk_and_ends_with_1(storage: Path) -> None:
+def test_damaged_storage_snapshot_exits_1(storage: Path) -> None:
     path = storage / "cluster-cluster-1" / "snapshots" / "of-cluster-1-n1.snap"
     content = bytearray(path.read_bytes())
     content[-100] ^= 1
@@ -218,7 +218,7 @@ def test_a_damaged_snapshot_in_a_storage_is_reported_with_its_chunk_and_ends_wit
     assert "is damaged" in damage["of-cluster-1-n1"]
 
 
-def test_a_snapshot_that_holds_another_state_than_it_says_is_damaged(storage: Path) -> None:
+def test_state_not_matching_header_is_damage(storage: Path) -> None:
     """Its chunks are what was written; what was written is not what its header tells."""
     asyncio.run(store(storage, "cluster-1", "n3", 50, digest="0" * 16))
     (bad,) = json.loads(
@@ -232,7 +232,7 @@ def test_a_snapshot_that_holds_another_state_than_it_says_is_damaged(storage: Pa
     assert foreign["damage"] == "its state is that of cluster cluster-1"
 
 
-def test_what_cannot_be_had_of_a_storage_has_its_exit_code(storage: Path, closed_port) -> None:
+def test_storage_errors_have_own_exit_codes(storage: Path, closed_port) -> None:
     reported = run("verify", "of-cluster-1-n9", "--from", storage, "--cluster", "cluster-1", exits=4).stderr
     assert "the storage has no snapshot of-cluster-1-n9" in reported
     away = f"postgresql://truck:opensesame@127.0.0.1:{closed_port}/trucks"
@@ -248,7 +248,7 @@ def test_from_takes_a_nodes_data_folder_too(folder: Path) -> None:
 # -- restoring ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_restore_reports_what_it_did_and_what_comes_next(folder: Path, config: Path, tmp_path: Path) -> None:
+def test_restore_reports_result_and_next_steps(folder: Path, config: Path, tmp_path: Path) -> None:
     reported = json.loads(run("restore", "--from", folder, "--config", config, "--yes", "-o", "json").stdout)
     assert (reported["cluster_id"], reported["incarnation"], reported["node_id"]) == ("cluster-1", 2, "n1")
     assert reported["data_dir"] == str(tmp_path / "new")
@@ -267,7 +267,7 @@ def test_a_restore_reports_what_it_did_and_what_comes_next(folder: Path, config:
     assert (snapshot["index"], snapshot["incarnation"], snapshot["leases"]) == (42, 2, 2)
 
 
-def test_i2_a_restore_reports_that_only_the_snapshot_was_left(folder: Path, config: Path) -> None:
+def test_i2_restore_warns_of_missing_journal(folder: Path, config: Path) -> None:
     assert "journal" not in json.loads(run("restore", "--from", folder, *ALONE, config).stdout)["may_be_missing"]
     with DataFolder(folder) as opened:
         opened.note_journal(opened.look())  # as its node did when it began one
@@ -275,12 +275,12 @@ def test_i2_a_restore_reports_that_only_the_snapshot_was_left(folder: Path, conf
     assert "Its journal is gone, so all writes after its snapshot are missing" in reported["may_be_missing"]
 
 
-def test_i9_a_restore_reports_that_holds_and_what_became_permanent_may_be_missing(folder: Path, config: Path) -> None:
+def test_i9_restore_warns_of_lost_holds_and_keeps(folder: Path, config: Path) -> None:
     reported = run("restore", "--from", folder, "--config", config, "--yes").stderr
     assert "Holds, keeps and forgets may be missing" in reported
 
 
-def test_a_person_gets_a_table_and_sentences(folder: Path, config: Path, tmp_path: Path) -> None:
+def test_restore_prints_table_and_next_steps(folder: Path, config: Path, tmp_path: Path) -> None:
     other = tmp_path / "other"
     result = run("restore", "--from", folder, "--config", config, "--data-dir", other, "--incarnation", 9, "--yes")
     assert [line.split()[-1] for line in result.stdout.splitlines() if line.startswith("incarnation")] == ["9"]
@@ -290,7 +290,7 @@ def test_a_person_gets_a_table_and_sentences(folder: Path, config: Path, tmp_pat
     assert not (tmp_path / "new").exists()
 
 
-def test_nobody_restores_without_being_asked(folder: Path, config: Path, tmp_path: Path) -> None:
+def test_restore_needs_confirmation(folder: Path, config: Path, tmp_path: Path) -> None:
     assert "shut out for ever" in run("restore", "--from", folder, "--config", config, exits=2).stderr
     assert not (tmp_path / "new").exists()
 

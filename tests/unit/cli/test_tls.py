@@ -24,7 +24,7 @@ def uris(certificate: Path) -> list[str]:
     return names.get_values_for_type(x509.UniformResourceIdentifier)
 
 
-def test_each_node_gets_a_certificate_that_speaks_for_it_and_a_key_that_only_its_owner_reads(tmp_path: Path) -> None:
+def test_each_node_gets_certificate_and_private_key(tmp_path: Path) -> None:
     folder = tmp_path / "tls"
     code, said = init(folder)
     assert code == 0
@@ -41,7 +41,7 @@ def test_each_node_gets_a_certificate_that_speaks_for_it_and_a_key_that_only_its
     assert stat.S_IMODE((folder / "ca.key").stat().st_mode) == 0o600
 
 
-def test_further_nodes_are_signed_by_the_authority_that_is_there(tmp_path: Path) -> None:
+def test_added_node_reuses_existing_authority(tmp_path: Path) -> None:
     assert init(tmp_path, "--node", "n1")[0] == 0
     authority = (tmp_path / "ca.pem").read_bytes()
     assert init(tmp_path, "--node", "n4")[0] == 0
@@ -60,7 +60,7 @@ def test_nothing_is_overwritten(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["../n1", "n 1", "", "ca", "-n"])
-def test_a_name_that_no_node_can_have_is_refused(tmp_path: Path, name: str) -> None:
+def test_invalid_node_name_is_refused(tmp_path: Path, name: str) -> None:
     code, _ = init(tmp_path / "tls", f"--node={name}")
     assert code == 2
     assert not (tmp_path / "tls").exists()

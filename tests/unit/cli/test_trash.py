@@ -37,7 +37,7 @@ def paths(answer):
     return [each["path"] for each in answer[0]["entries"]]
 
 
-async def test_list_shows_what_when_and_whose(root, at):
+async def test_list_shows_path_time_and_resource(root, at):
     at(0)
     await throw_away(root, "a/42")
     (entry,) = trash_command(root, "list")[0]["entries"]
@@ -117,7 +117,7 @@ async def test_restore_overwrites_nothing_and_follows_no_link(root, tmp_path, fl
     assert (len(in_trash(root)), (root / "new").exists()) == ((5, False) if flags else (4, True))
 
 
-async def test_restore_takes_the_newest_chosen_version_and_says_so(root, at):
+async def test_restore_picks_newest_matching_version(root, at):
     for hours in range(3):
         at(hours)
         write(root, "a", f"version {hours}")
@@ -127,7 +127,7 @@ async def test_restore_takes_the_newest_chosen_version_and_says_so(root, at):
     assert in_trash(root) == ["a", "a"]
 
 
-async def test_a_folder_comes_back_before_what_was_trashed_from_it(root):
+async def test_folder_is_restored_before_its_contents(root):
     write(root, "job/log")
     await throw_away(root, "job/out", "job")
     trash_command(root, "restore", "job")
@@ -165,7 +165,7 @@ async def test_purge_asks_and_deletes_every_version(root):
 
 
 @pytest.mark.parametrize("damage", [("note/{", "note/"), ('"a/b"', '"../b"')])
-async def test_a_damaged_note_restores_nothing_and_hides_nothing(root, damage):
+async def test_damaged_note_fails_restore_but_not_purge(root, damage):
     await throw_away(root, "a/b")
     note, thing = traces(root)
     text = str(note.readlink()).replace(*damage)
@@ -175,7 +175,7 @@ async def test_a_damaged_note_restores_nothing_and_hides_nothing(root, damage):
     assert traces(root) == []
 
 
-async def test_the_commands_of_the_page_work(root):
+async def test_docs_commands_work(root):
     page = (Path(__file__).parents[3] / "docs/handlers/file.md").read_text()
     await throw_away(root, "2026/42.pdf", "invoices/1", "users/7/photo", "users/70")
     for line in re.findall(r"(?m)^\$ garbagetruck (trash .*)", page):
@@ -185,14 +185,14 @@ async def test_the_commands_of_the_page_work(root):
 
 
 @pytest.mark.parametrize("words", ["--trash 7d -- true", "--root . --trash 7d -- true", "--root . --trash 5ms"])
-def test_a_worker_refuses_a_trash_that_it_cannot_keep(words, root, monkeypatch):
+def test_worker_refuses_unusable_trash_option(words, root, monkeypatch):
     monkeypatch.chdir(root)
     ran = CliRunner().invoke(app, ["worker", "scratch", *words.split()])
     assert (ran.exit_code, "--trash" in ran.stderr) == (2, True)
 
 
 @pytest.mark.parametrize("flags", [[], ["--dry-run"]])
-async def test_versions_within_a_restored_folder_are_told_apart(root, at, flags):
+async def test_folder_restore_reports_version_conflicts(root, at, flags):
     at(0)
     await throw_away(root, "a/older")
     at(1)
@@ -207,7 +207,7 @@ async def test_versions_within_a_restored_folder_are_told_apart(root, at, flags)
     assert "a/older: the folder a has a newer version" in said
 
 
-async def test_a_target_from_a_report_names_its_path(root):
+async def test_target_is_accepted_as_path(root):
     await throw_away(root, "a/1")
     assert paths(trash_command(root, "list", "--prefix", f"file:{root}/a/")) == ["a/1"]
     assert "'a/1'" in trash_command(root, "restore", "worker:/scratch/host-1/a/1", exits=2)[1]

@@ -53,7 +53,7 @@ async def out_of_time(script, folder, *, exits=False):
     return answer
 
 
-async def test_exit_codes_are_answers_and_stderr_is_the_reason(tmp_path):
+async def test_exit_code_and_stderr_become_answer(tmp_path):
     wanted = {
         "exit 0": ("DONE", ""),
         "exit 196": ("ALREADY_GONE", ""),
@@ -69,14 +69,14 @@ async def test_exit_codes_are_answers_and_stderr_is_the_reason(tmp_path):
     assert signal.pthread_sigmask(signal.SIG_BLOCK, []) == set()
 
 
-async def test_the_end_of_much_output_is_the_reason(tmp_path, capfd):
+async def test_reason_is_tail_of_long_stderr(tmp_path, capfd):
     outcome, reason = await answer_to("echo out; seq 100000 >&2; printf '\\033end' >&2; exit 3", tmp_path)
     assert (outcome, reason[-17:]) == ("FAILED", "99999 100000  end")
     printed = capfd.readouterr()
     assert (printed.out, printed.err[:8]) == ("", "out\n1\n2\n")
 
 
-async def test_a_path_stays_text_and_credentials_stay_with_the_worker(tmp_path, monkeypatch):
+async def test_command_gets_literal_path_and_no_secrets(tmp_path, monkeypatch):
     for name in ("TOKEN", "TOKEN_FILE", "TLS_KEY", "TLS_CERTIFICATE"):
         monkeypatch.setenv(f"GARBAGETRUCK_{name}", "the-secret")
     path = "$(touch a) `touch b`; touch c | ' \" > d * \\ é ${HOME} #"
@@ -107,24 +107,24 @@ def test_i1_a_guardian_starts_nothing_after_its_deadline():
         assert ours.recv(1_000) == guardian.MESSAGE.pack(guardian.GuardianReport.OVERDUE, 0)
 
 
-async def test_i13_a_command_that_runs_out_of_time_fails_though_it_exits_with_0(tmp_path):
+async def test_i13_timed_out_command_fails_despite_exit_0(tmp_path):
     outcome, reason = await out_of_time(f"trap 'exit 0' TERM; {ESCAPES}; wait", tmp_path)
     assert (outcome, "ran out of time" in reason) == ("FAILED", True)
 
 
-async def test_i1_what_outlives_an_exit_0_is_killed_and_the_attempt_fails(tmp_path):
+async def test_i1_killed_leftover_process_fails_attempt(tmp_path):
     outcome, reason = await out_of_time(f"trap '' TERM; {ESCAPES}", tmp_path, exits=True)
     assert (outcome, reason) == ("FAILED", "the command exited with 0, but left processes that had to be killed")
 
 
-async def test_i13_deleted_is_not_said_before_the_background_has_ended(tmp_path):
+async def test_i13_done_waits_for_background_processes(tmp_path):
     (tmp_path / "thing").touch()
     script = "(while kill -0 $$ 2>/dev/null; do :; done; sleep 0.1; rm thing) & exit 0"
     assert await answer_to(script, tmp_path) == ("DONE", "")
     assert not (tmp_path / "thing").exists()
 
 
-async def test_a_failure_ends_the_background_at_once(tmp_path):
+async def test_failure_kills_background_processes(tmp_path):
     answer = await answer_to(f"{ESCAPES}; exit 1", tmp_path, task_of(seconds=500))
     assert answer == ("FAILED", "the command exited with 1")
     assert has_exited(await escaped(tmp_path))
@@ -138,7 +138,7 @@ async def test_cancelling_kills_every_process(tmp_path):
     assert has_exited(pid)
 
 
-async def test_a_killed_guardian_is_a_failure_even_after_an_exit_0(tmp_path):
+async def test_killed_guardian_fails_despite_exit_0(tmp_path):
     running = asyncio.create_task(answer_to("sleep 600 & echo $! > pid.tmp; echo $$ > sh; mv pid.tmp pid", tmp_path))
     pid, shell = await escaped(tmp_path), int((tmp_path / "sh").read_text())
     await eventually(lambda: not psutil.pid_exists(shell))

@@ -18,7 +18,7 @@ def connected() -> bool:
     return True
 
 
-async def test_i1_a_late_answer_counts_from_when_it_was_asked_for() -> None:
+async def test_i1_late_answer_counts_from_its_send_time() -> None:
     may_answer = asyncio.Event()
 
     async def slow() -> str:
@@ -32,7 +32,7 @@ async def test_i1_a_late_answer_counts_from_when_it_was_asked_for() -> None:
         assert await attempts.first(silence(), 2, 60.0, connected) == ("renewed", 1)
 
 
-async def test_an_earlier_attempt_that_fails_ends_no_later_one() -> None:
+async def test_earlier_failure_does_not_end_later_attempt() -> None:
     may_fail = asyncio.Event()
     earlier: list[asyncio.Task[object]] = []
 
@@ -52,7 +52,7 @@ async def test_an_earlier_attempt_that_fails_ends_no_later_one() -> None:
         assert await attempts.first(answered(), 2, 60.0, connected) == ("renewed", 2)
 
 
-async def test_nothing_is_under_way_afterwards() -> None:
+async def test_exit_leaves_no_running_task() -> None:
     before = asyncio.all_tasks()
     async with Attempts[str]() as attempts:
         with pytest.raises(grpc.aio.AioRpcError):
@@ -60,7 +60,7 @@ async def test_nothing_is_under_way_afterwards() -> None:
     assert asyncio.all_tasks() == before
 
 
-async def test_while_no_connection_is_there_the_attempt_goes_on_and_reports_why() -> None:
+async def test_unconnected_attempt_waits_for_its_error() -> None:
     """As a second attempt, it would only hide that the first was never sent."""
     asked_whether_connected = 0
     given_up = asyncio.Event()
@@ -94,7 +94,7 @@ def refusal(code: grpc.StatusCode, details: str) -> grpc.aio.AioRpcError:
         (grpc.StatusCode.NOT_FOUND, "no such lease", None),
     ],
 )
-async def test_i11_what_was_given_up_is_uncertain_until_it_ended_without_an_effect(
+async def test_i11_abandoned_attempt_may_stay_uncertain(
     code: grpc.StatusCode, details: str, uncertain_since_ns: int | None
 ) -> None:
     may_end = asyncio.Event()
@@ -112,7 +112,7 @@ async def test_i11_what_was_given_up_is_uncertain_until_it_ended_without_an_effe
         assert attempts.uncertain_since_ns == uncertain_since_ns
 
 
-async def test_an_answer_counts_that_comes_after_the_latest_attempt_has_failed() -> None:
+async def test_late_answer_counts_after_last_attempt_fails() -> None:
     may_answer = asyncio.Event()
 
     async def slow() -> str:

@@ -31,7 +31,7 @@ from tests.unit.client.fake_cluster import (
 )
 
 
-async def test_a_call_goes_to_the_next_endpoint_when_one_is_gone(three: list[Node], clock: FakeClock) -> None:
+async def test_call_fails_over_to_next_endpoint(three: list[Node], clock: FakeClock) -> None:
     await three[0].stop()
     three[1].answer("Acquire", acquired())
     async with truck_of(three, clock) as truck:
@@ -41,7 +41,7 @@ async def test_a_call_goes_to_the_next_endpoint_when_one_is_gone(three: list[Nod
     assert len(three[1].requests("Acquire")) == 2
 
 
-async def test_a_request_says_what_the_caller_said(node: Node, clock: FakeClock) -> None:
+async def test_request_carries_call_arguments(node: Node, clock: FakeClock) -> None:
     node.answer("Acquire", acquired())
     async with truck_of([node], clock, namespace="media") as truck:
         await truck.acquire("uploads/42", holder="resizer-7", ttl=0.25, grace=0.0, labels={"a": "b"})
@@ -54,7 +54,7 @@ async def test_a_request_says_what_the_caller_said(node: Node, clock: FakeClock)
     assert dict(request.labels) == {"a": "b"}
 
 
-async def test_i6_a_repetition_is_the_same_request(three: list[Node], clock: FakeClock) -> None:
+async def test_i6_retry_sends_identical_request(three: list[Node], clock: FakeClock) -> None:
     three[0].answer("Acquire", unavailable("OUTCOME_UNKNOWN"))
     three[1].answer("Acquire", unavailable("NO_QUORUM"))
     three[2].answer("Acquire", acquired())
@@ -65,7 +65,7 @@ async def test_i6_a_repetition_is_the_same_request(three: list[Node], clock: Fak
     assert first == second == third
 
 
-async def test_i6_every_mutation_bears_an_id_of_its_own(node: Node, clock: FakeClock) -> None:
+async def test_i6_each_mutation_has_own_request_id(node: Node, clock: FakeClock) -> None:
     node.answer("Acquire", acquired())
     node.answer("Renew", lease_pb2.RenewResponse(remaining_ms=1))
     node.answer("Hold", resource_pb2.HoldResponse(hold_id="h"))
@@ -76,9 +76,7 @@ async def test_i6_every_mutation_bears_an_id_of_its_own(node: Node, clock: FakeC
     assert [request.request_id for _, request in node.calls] == ["mine", "request-1", "request-2"]
 
 
-async def test_a_connection_that_breaks_in_the_middle_is_repeated_elsewhere(
-    three: list[Node], clock: FakeClock
-) -> None:
+async def test_broken_connection_retries_on_next_node(three: list[Node], clock: FakeClock) -> None:
     async def die(request: Any, context: Any) -> Message:
         task = asyncio.create_task(three[0].stop())
         await asyncio.Event().wait()
@@ -92,7 +90,7 @@ async def test_a_connection_that_breaks_in_the_middle_is_repeated_elsewhere(
     assert three[1].requests("Acquire") == three[0].requests("Acquire")
 
 
-async def test_a_node_that_hangs_costs_only_its_share(three: list[Node], clock: FakeClock) -> None:
+async def test_hung_node_uses_only_part_of_timeout(three: list[Node], clock: FakeClock) -> None:
     three[0].answer("Acquire", hang)
     three[1].answer("Acquire", acquired())
     async with truck_of(three, clock) as truck:
@@ -100,7 +98,7 @@ async def test_a_node_that_hangs_costs_only_its_share(three: list[Node], clock: 
     assert three[1].requests("Acquire")[0].request_id == "request-1"
 
 
-async def test_an_unknown_outcome_is_called_unknown_at_the_deadline(node: Node, clock: FakeClock) -> None:
+async def test_unknown_outcome_is_raised_at_deadline(node: Node, clock: FakeClock) -> None:
     node.answer("Acquire", unavailable("OUTCOME_UNKNOWN"), unavailable_for_long("NO_LEADER"))
     async with truck_of([node], clock) as truck:
         with pytest.raises(OutcomeUnknown) as caught:
@@ -126,7 +124,7 @@ async def test_silence_after_a_read_is_an_exceeded_deadline(node: Node, clock: F
     assert isinstance(caught.value, TimeoutError)
 
 
-async def test_what_was_certainly_not_applied_is_unavailable(node: Node, clock: FakeClock) -> None:
+async def test_unapplied_call_raises_unavailable(node: Node, clock: FakeClock) -> None:
     node.answer("Acquire", unavailable("NO_LEADER"), unavailable_for_long("NO_LEADER"))
     async with truck_of([node], clock) as truck:
         with pytest.raises(Unavailable) as caught:
@@ -134,7 +132,7 @@ async def test_what_was_certainly_not_applied_is_unavailable(node: Node, clock: 
     assert caught.value.reason == "NO_LEADER"
 
 
-async def test_nothing_is_repeated_that_has_no_time_left_for_an_answer(node: Node, clock: FakeClock) -> None:
+async def test_no_retry_too_close_to_deadline(node: Node, clock: FakeClock) -> None:
     """What is known by then would be unknown after it."""
     node.answer("Acquire", unavailable("NO_LEADER", retry_after_ms=29_950), hang)
     async with truck_of([node], clock) as truck:
@@ -144,7 +142,7 @@ async def test_nothing_is_repeated_that_has_no_time_left_for_an_answer(node: Nod
     assert len(node.calls) == 1
 
 
-async def test_a_call_makes_one_attempt_even_if_the_process_stalls_as_it_begins(node, clock, monkeypatch) -> None:
+async def test_stalled_process_still_makes_one_attempt(node, clock, monkeypatch) -> None:
     node.answer("Acquire", hang)
     async with truck_of([node], clock) as truck:
         await truck.members()  # connects
@@ -155,7 +153,7 @@ async def test_a_call_makes_one_attempt_even_if_the_process_stalls_as_it_begins(
                 await truck.acquire("uploads/42", timeout=0.5)
 
 
-async def test_nobody_there_is_unavailable_and_not_unknown(three: list[Node], clock: FakeClock) -> None:
+async def test_all_nodes_down_raises_unavailable(three: list[Node], clock: FakeClock) -> None:
     for node in three:
         await node.stop()
     async with truck_of(three, clock) as truck:
@@ -175,7 +173,7 @@ async def test_unavailable_without_a_reason_may_have_been_applied(node: Node, cl
             await truck.acquire("uploads/42", holder="resizer-7", ttl=30.0, timeout=0.2)
 
 
-async def test_an_unknown_outcome_without_a_promise_is_not_repeated(node: Node, clock: FakeClock) -> None:
+async def test_unknown_status_code_is_not_retried(node: Node, clock: FakeClock) -> None:
     node.answer("Acquire", refusal(grpc.StatusCode.UNKNOWN, "OUTCOME_UNKNOWN"))
     async with truck_of([node], clock) as truck:
         with pytest.raises(OutcomeUnknown):
@@ -183,7 +181,7 @@ async def test_an_unknown_outcome_without_a_promise_is_not_repeated(node: Node, 
     assert len(node.calls) == 1
 
 
-async def test_i11_a_refusal_is_final_and_comes_with_everything(three: list[Node], clock: FakeClock) -> None:
+async def test_i11_refusal_is_final_with_details(three: list[Node], clock: FakeClock) -> None:
     three[0].answer(
         "Acquire",
         refusal(grpc.StatusCode.FAILED_PRECONDITION, "RESOURCE_BEING_CLEANED", retry_after_ms=700),
@@ -196,14 +194,14 @@ async def test_i11_a_refusal_is_final_and_comes_with_everything(three: list[Node
     assert not three[1].calls
 
 
-async def test_a_refusal_after_an_unknown_outcome_decides(node: Node, clock: FakeClock) -> None:
+async def test_refusal_after_retry_is_raised(node: Node, clock: FakeClock) -> None:
     node.answer("GetLease", unavailable("NO_QUORUM"), refusal(grpc.StatusCode.NOT_FOUND, "LEASE_NOT_FOUND"))
     async with truck_of([node], clock) as truck:
         with pytest.raises(LeaseNotFound):
             await truck.get_lease("lease-1")
 
 
-async def test_a_request_too_old_after_an_unknown_outcome_stays_unknown(node: Node, clock: FakeClock) -> None:
+async def test_request_too_old_keeps_outcome_unknown(node: Node, clock: FakeClock) -> None:
     node.answer(
         "Acquire",
         unavailable("OUTCOME_UNKNOWN"),
@@ -214,7 +212,7 @@ async def test_a_request_too_old_after_an_unknown_outcome_stays_unknown(node: No
             await truck.acquire("uploads/42", holder="resizer-7", ttl=30.0)
 
 
-async def test_i1_a_node_that_is_far_behind_is_left_for_another(three: list[Node], clock: FakeClock) -> None:
+async def test_i1_fails_over_from_lagging_node(three: list[Node], clock: FakeClock) -> None:
     """It stamps what it is told with a time long past. Heartbeats that stayed with it would end a session in use."""
     three[0].answer("Renew", refusal(grpc.StatusCode.FAILED_PRECONDITION, "REQUEST_TOO_OLD", retry_after_ms=0))
     three[1].answer("Renew", lease_pb2.RenewResponse(remaining_ms=30_000))
@@ -224,7 +222,7 @@ async def test_i1_a_node_that_is_far_behind_is_left_for_another(three: list[Node
     assert [len(each.calls) for each in three] == [1, 2, 0]
 
 
-async def test_the_delay_that_the_server_asks_for_is_kept(node: Node, clock: FakeClock) -> None:
+async def test_server_retry_delay_is_honored(node: Node, clock: FakeClock) -> None:
     node.answer("GetLease", unavailable("OVERLOADED", retry_after_ms=200), lease_pb2.GetLeaseResponse(lease=lease()))
     loop = asyncio.get_running_loop()
     async with truck_of([node], clock) as truck:
@@ -234,7 +232,7 @@ async def test_the_delay_that_the_server_asks_for_is_kept(node: Node, clock: Fak
 
 
 @pytest.mark.parametrize("reason", ["NOT_LEADER", "DRAINING", "STARTING"])
-async def test_a_node_that_cannot_is_left_at_once_for_another(three: list[Node], clock: FakeClock, reason: str) -> None:
+async def test_non_serving_node_fails_over_at_once(three: list[Node], clock: FakeClock, reason: str) -> None:
     three[0].answer("GetLease", unavailable(reason, retry_after_ms=60_000))
     three[1].answer("GetLease", lease_pb2.GetLeaseResponse(lease=lease()))
     async with truck_of(three, clock) as truck:
@@ -249,7 +247,7 @@ async def test_a_delay_beyond_the_deadline_is_not_waited_for(node: Node, clock: 
             await truck.get_lease("lease-1", timeout=5.0)
 
 
-async def test_a_node_that_names_the_leader_is_followed(three: list[Node], clock: FakeClock) -> None:
+async def test_not_leader_redirect_is_followed(three: list[Node], clock: FakeClock) -> None:
     three[0].answer("Acquire", unavailable("NOT_LEADER", metadata={"leader": three[2].address}))
     three[2].answer("Acquire", acquired())
     async with truck_of(three, clock) as truck:
@@ -257,7 +255,7 @@ async def test_a_node_that_names_the_leader_is_followed(three: list[Node], clock
     assert not three[1].calls
 
 
-async def test_the_leader_that_an_answer_names_is_asked_next(three: list[Node], clock: FakeClock) -> None:
+async def test_leader_hint_routes_next_call(three: list[Node], clock: FakeClock) -> None:
     three[0].answer("Acquire", acquired())
     three[0].trailing = (("garbagetruck-leader", three[2].address),)
     three[2].answer("Acquire", acquired())
@@ -267,9 +265,7 @@ async def test_the_leader_that_an_answer_names_is_asked_next(three: list[Node], 
     assert [len(each.calls) for each in three] == [1, 0, 1]
 
 
-async def test_a_node_that_answers_is_not_left_for_one_that_was_not_configured(
-    three: list[Node], clock: FakeClock
-) -> None:
+async def test_hint_to_unconfigured_leader_is_ignored(three: list[Node], clock: FakeClock) -> None:
     three[0].answer("Acquire", acquired())
     three[0].trailing = (("garbagetruck-leader", three[2].address),)
     async with truck_of(three[:1], clock, prefer_leader=True) as truck:
@@ -278,7 +274,7 @@ async def test_a_node_that_answers_is_not_left_for_one_that_was_not_configured(
     assert len(three[0].calls) == 2
 
 
-async def test_a_node_that_refuses_to_lead_teaches_who_does(three: list[Node], clock: FakeClock) -> None:
+async def test_redirect_reaches_unconfigured_leader(three: list[Node], clock: FakeClock) -> None:
     three[0].answer("Acquire", unavailable("NOT_LEADER", metadata={"leader": three[2].address}))
     three[2].answer("Acquire", acquired())
     async with truck_of(three[:1], clock) as truck:
@@ -286,7 +282,7 @@ async def test_a_node_that_refuses_to_lead_teaches_who_does(three: list[Node], c
     assert len(three[2].calls) == 1
 
 
-async def test_a_leader_that_is_out_of_reach_is_not_tried_again_at_once(three: list[Node], clock: FakeClock) -> None:
+async def test_unreachable_leader_is_not_retried_at_once(three: list[Node], clock: FakeClock) -> None:
     three[0].answer("Acquire", acquired())
     three[0].trailing = (("garbagetruck-leader", three[2].address),)
     await three[2].stop()
@@ -306,7 +302,7 @@ async def test_reads_are_linearizable_unless_asked_otherwise(node: Node, clock: 
     assert stale.consistency == header_pb2.READ_CONSISTENCY_STALE
 
 
-async def test_a_feature_that_is_not_built_says_so(node: Node, clock: FakeClock) -> None:
+async def test_unimplemented_raises_feature_not_built(node: Node, clock: FakeClock) -> None:
     node.answer("ListMembers", refusal(grpc.StatusCode.UNIMPLEMENTED, "FEATURE_NOT_BUILT"))
     async with truck_of([node], clock) as truck:
         with pytest.raises(FeatureNotBuilt):
@@ -316,11 +312,11 @@ async def test_a_feature_that_is_not_built_says_so(node: Node, clock: FakeClock)
 @pytest.mark.parametrize(
     "endpoints", ["", " , ", "localhost", ":7101", "host:", "host:0", "host:65536", "host:seven", "http://host:7101"]
 )
-def test_endpoints_that_are_none_are_refused_at_once(endpoints: str) -> None:
+def test_invalid_endpoints_are_refused_at_once(endpoints: str) -> None:
     with pytest.raises(ValueError, match="endpoint"):
         connect(endpoints)
 
 
-async def test_a_truck_that_was_not_entered_says_so() -> None:
+async def test_call_before_async_with_raises() -> None:
     with pytest.raises(RuntimeError, match="async with"):
         await connect("127.0.0.1:1").get_lease("x")

@@ -30,7 +30,7 @@ def described(error):
     return type(error), error.message, error.reason, error.metadata, error.violations
 
 
-async def test_concurrent_calls_share_one_rpc_and_a_lone_call_is_unary(node):
+async def test_only_concurrent_calls_are_batched(node):
     node.answer("BatchAcquire", grant_all)
     node.answer("Acquire", acquired())
     node.answer("BatchRenew", lease_pb2.BatchRenewResponse(remaining_ms=[30_000] * 3))
@@ -47,7 +47,7 @@ async def test_concurrent_calls_share_one_rpc_and_a_lone_call_is_unary(node):
     assert [(each.lease_ids, each.keep_resource) for each in node.requests("BatchRelease")] == [(["a", "c"], False)]
 
 
-async def test_each_caller_gets_the_error_of_its_own_call_from_the_real_api():
+async def test_batched_errors_match_unary_errors():
     async with stand() as api, garbagetruck.connect(f"127.0.0.1:{api.port}", timeout=60) as truck:
         owner = await truck.acquire("a", ttl=60, cleanup=FILE, request_id="first")
         wrong = [
@@ -69,7 +69,7 @@ async def test_each_caller_gets_the_error_of_its_own_call_from_the_real_api():
     assert list(map(described, refused)) == list(map(described, alone))
 
 
-async def test_i1_i6_an_item_that_is_retried_alone_keeps_its_id_and_counts_from_the_first_attempt(node, clock):
+async def test_i1_i6_retried_item_keeps_id_and_send_time(node, clock):
     async def unknown(request, context):
         clock.advance(10)
         await abort(context, unavailable("OUTCOME_UNKNOWN"))
@@ -88,7 +88,7 @@ async def test_i1_i6_an_item_that_is_retried_alone_keeps_its_id_and_counts_from_
     ]
 
 
-async def test_a_cancelled_call_is_not_sent_again_and_the_others_go_on(node, clock):
+async def test_cancelled_call_is_dropped_from_retry(node, clock):
     async def cancel_one(request, context):
         calls[0].cancel()
         await abort(context, unavailable("NO_LEADER"))
@@ -100,7 +100,7 @@ async def test_a_cancelled_call_is_not_sent_again_and_the_others_go_on(node, clo
     assert {item.resource for item in node.requests("BatchAcquire")[1].items} == {"b", "c"}
 
 
-async def test_a_hanging_batch_holds_up_no_other_call_and_ends_with_its_last_caller(node):
+async def test_hung_batch_blocks_no_other_call(node):
     arrived, ended = asyncio.Event(), asyncio.Event()
 
     async def hanging(request, context):
@@ -127,7 +127,7 @@ async def test_a_hanging_batch_holds_up_no_other_call_and_ends_with_its_last_cal
         await ended.wait()
 
 
-async def test_a_cluster_with_older_nodes_gets_no_field_that_they_would_ignore(node, clock):
+async def test_older_cluster_gets_no_unsupported_field(node, clock):
     node.answer("ListMembers", cluster_pb2.ListMembersResponse())
     node.answer("Acquire", acquired())
     async with truck_of([node], clock, timeout=60) as truck:
@@ -141,7 +141,7 @@ async def test_a_cluster_with_older_nodes_gets_no_field_that_they_would_ignore(n
     assert [name for name, _ in node.calls if name != "ListMembers"] == ["Acquire"] * 2
 
 
-async def test_i1_i11_a_denial_says_nothing_about_an_earlier_attempt(node, clock):
+async def test_i1_i11_denied_retry_keeps_outcome_unknown(node, clock):
     denied = refusal(grpc.StatusCode.PERMISSION_DENIED, "PERMISSION_DENIED")
     node.answer("Acquire", acquired())
     node.answer("Renew", unavailable("OUTCOME_UNKNOWN"), denied)

@@ -20,7 +20,7 @@ from tests.unit.client.sessions import serve_session
 TOKEN = "gtk_planted"
 
 
-async def test_connect_follows_the_environment_but_not_its_web_proxy(node, monkeypatch, closed_port):
+async def test_connect_reads_env_but_ignores_proxy(node, monkeypatch, closed_port):
     monkeypatch.setenv("GARBAGETRUCK_ENDPOINTS", node.address)
     monkeypatch.setenv("GARBAGETRUCK_NAMESPACE", "media")
     monkeypatch.setenv("https_proxy", f"http://127.0.0.1:{closed_port}")
@@ -36,7 +36,7 @@ async def test_connect_follows_the_environment_but_not_its_web_proxy(node, monke
     assert "attach" not in dir(truck)
 
 
-async def test_a_cleanup_may_be_written_as_on_the_command_line(node, clock):
+async def test_cleanup_accepts_command_line_form(node, clock):
     node.answer("Acquire", acquired())
     path = {"path": "a=b"}
     forms = [
@@ -62,7 +62,7 @@ async def test_a_cleanup_may_be_written_as_on_the_command_line(node, clock):
                 await truck.acquire("a", **{field: value})
 
 
-async def test_i11_a_call_that_never_had_a_connection_was_not_applied(clock):
+async def test_i11_unconnected_call_raises_unavailable(clock):
     with socket.create_server(("127.0.0.1", 0)) as silent:
         for address in (f"127.0.0.1:{silent.getsockname()[1]}", "no..name:7101"):  # too malformed for a DNS query
             async with connect(address) as truck:
@@ -77,14 +77,14 @@ async def test_a_slow_link_connects():
         assert await truck.members() == ()
 
 
-def test_on_macos_the_clock_is_one_that_runs_in_sleep(monkeypatch):
+def test_macos_clock_runs_during_sleep(monkeypatch):
     monkeypatch.delattr(time, "CLOCK_BOOTTIME")
     monkeypatch.setattr("platform.system", lambda: "Darwin")
     monkeypatch.setattr(time, "clock_gettime_ns", {time.CLOCK_MONOTONIC_RAW: 7}.get)
     assert boottime_ns() == 7
 
 
-async def test_a_token_file_is_read_again_and_its_last_good_content_stays(node, clock, tmp_path, caplog):
+async def test_token_reload_keeps_last_good_token(node, clock, tmp_path, caplog):
     async def echo(request, context):
         return cluster_pb2.ListMembersResponse(members=[{"id": dict(context.invocation_metadata())["authorization"]}])
 
@@ -104,13 +104,13 @@ async def test_a_token_file_is_read_again_and_its_last_good_content_stays(node, 
     "options",
     [{"token": f"{TOKEN}\0"}, {"token": Path(TOKEN)}, {"tls": Tls(__file__)}, {"tls": Tls(None, __file__, __file__)}],
 )
-def test_unusable_credentials_are_refused_at_once_and_not_quoted(options, closed_port):
+def test_bad_credentials_are_refused_without_echo(options, closed_port):
     with pytest.raises(ValueError, match=r"^(token|tls)") as raised:
         connect(f"127.0.0.1:{closed_port}", **options)
     assert TOKEN not in "".join(traceback.format_exception(raised.value))
 
 
-async def test_a_token_goes_to_no_address_that_a_node_names(three, clock):
+async def test_token_is_not_sent_to_redirect_address(three, clock):
     three[0].answer(
         "Release", unavailable("NOT_LEADER", metadata={"leader": three[1].address}), lease_pb2.ReleaseResponse()
     )
@@ -119,7 +119,7 @@ async def test_a_token_goes_to_no_address_that_a_node_names(three, clock):
     assert not three[1].calls
 
 
-async def test_the_leader_is_found_by_its_id_when_its_address_is_no_endpoint(three, clock, closed_port):
+async def test_leader_is_found_by_node_id(three, clock, closed_port):
     for number, node in enumerate(three):
         node.trailing = (("garbagetruck-leader", f"127.0.0.1:{closed_port}"),)
         node.answer("Release", lease_pb2.ReleaseResponse(header={"node_id": f"n{number}", "leader_id": "n2"}))
@@ -129,7 +129,7 @@ async def test_the_leader_is_found_by_its_id_when_its_address_is_no_endpoint(thr
     assert [len(node.calls) for node in three] == [1, 1, 3]
 
 
-async def test_i12_a_denied_heartbeat_goes_to_the_next_node_and_a_denied_lease_is_not_lost(three, clock):
+async def test_i12_denied_heartbeat_does_not_lose_lease(three, clock):
     denied = refusal(grpc.StatusCode.PERMISSION_DENIED, "PERMISSION_DENIED")
     serve_session(three[0], 60_000)
     serve_session(three[1], 60_000)
@@ -146,7 +146,7 @@ async def test_i12_a_denied_heartbeat_goes_to_the_next_node_and_a_denied_lease_i
 
 
 @pytest.mark.parametrize("content", ["", None], ids=["empty", "missing"])
-async def test_i12_calls_are_sent_although_the_token_file_is_unusable(node, clock, tmp_path, caplog, content):
+async def test_i12_calls_are_sent_despite_bad_token_file(node, clock, tmp_path, caplog, content):
     """The cluster takes their refusal as a sign of life. The reads that prepare an acquire are refused, too."""
 
     async def by_token(request, context):

@@ -9,7 +9,7 @@ from tests.support.waiting import eventually
 from tests.unit.client.outages import GRACE_S, TTL_S, Gone, hold, scene_of, thing
 
 
-async def test_i15_a_lost_lease_is_protected_until_its_block_ends_and_is_not_kept(scene):
+async def test_i15_lost_lease_protects_until_block_ends(scene):
     session, done = await scene.session(), asyncio.Event()
     block, lease = await hold(session, "a", done, keep_resource=True)
     await scene.outage(session)
@@ -25,7 +25,7 @@ async def test_i15_a_lost_lease_is_protected_until_its_block_ends_and_is_not_kep
         await session.close()
 
 
-async def test_i15_a_lost_lease_without_a_block_ends_when_it_would_have_expired(scene):
+async def test_i15_lost_lease_without_block_ends_at_ttl(scene):
     session = await scene.session()
     block, _ = await hold(session, "a", asyncio.Event())
     await session.acquire(**thing("b"))
@@ -42,7 +42,7 @@ async def test_i15_a_lost_lease_without_a_block_ends_when_it_would_have_expired(
     await asyncio.wait([block])
 
 
-async def test_i4_a_lost_session_without_blocks_is_not_renewed_and_sends_no_acquire(scene):
+async def test_i4_lost_idle_session_stops_sending(scene):
     session = await scene.session()
     await session.acquire(**thing("a"))
     scene.clock.advance(TTL_S)
@@ -51,7 +51,7 @@ async def test_i4_a_lost_session_without_blocks_is_not_renewed_and_sends_no_acqu
         await session.acquire(**thing("b"))
 
 
-async def test_i15_a_lease_that_only_the_clock_lost_stays_while_its_block_is_open(scene):
+async def test_i15_locally_lost_lease_stays_during_block(scene):
     async with scene.session() as session:
         done = asyncio.Event()
         block, lease = await hold(session, "a", done)
@@ -66,7 +66,7 @@ async def test_i15_a_lease_that_only_the_clock_lost_stays_while_its_block_is_ope
         assert (scene.leased(), session.leases) == ([], ())
 
 
-async def test_the_heartbeat_of_an_open_block_ends_with_the_word_of_the_cluster(scene):
+async def test_heartbeat_stops_when_cluster_confirms_end(scene):
     session, done = await scene.session(), asyncio.Event()
     block, _ = await hold(session, "a", done)
     await scene.cut_off(session)
@@ -80,7 +80,7 @@ async def test_the_heartbeat_of_an_open_block_ends_with_the_word_of_the_cluster(
 
 @pytest.mark.parametrize("resume", [False, True])
 @pytest.mark.parametrize("what", ["session", "truck"])
-async def test_i15_closing_under_a_block_tells_it_and_delays_its_cleanup(scene, what, resume):
+async def test_i15_close_during_block_delays_cleanup(scene, what, resume):
     session, done = await scene.session(resume=resume), asyncio.Event()
     block, lease = await hold(session, "a", done, keep_resource=True)
     await (session if what == "session" else scene.truck).close()
@@ -103,7 +103,7 @@ async def test_closing_without_running_work_delays_no_cleanup(scene):
     assert scene.due(GRACE_S + 1) == ["a"]
 
 
-async def test_i15_a_cluster_that_ignores_on_behalf_lets_a_busy_session_expire(clock):
+async def test_i15_older_cluster_lets_busy_session_expire(clock):
     async with scene_of(clock, level=6) as scene:
         session, done = await scene.session(), asyncio.Event()
         block, _ = await hold(session, "a", done)
@@ -114,7 +114,7 @@ async def test_i15_a_cluster_that_ignores_on_behalf_lets_a_busy_session_expire(c
         assert scene.due(TTL_S - 1) == []
 
 
-async def test_i15_a_synchronous_block_learns_that_its_client_was_closed(scene):
+async def test_i15_sync_block_sees_client_close(scene):
     def program():
         with (
             connect_sync(f"127.0.0.1:{scene.api.port}", timeout=30) as truck,
@@ -129,7 +129,7 @@ async def test_i15_a_synchronous_block_learns_that_its_client_was_closed(scene):
     assert scene.leased() == ["a"]
 
 
-async def test_i14_a_keep_outlives_the_cancellation_of_its_block(scene):
+async def test_i14_keep_survives_block_cancellation(scene):
     async with scene.session() as session:
         done = asyncio.Event()
         block, _ = await hold(session, "a", done, keep_resource=True)
@@ -142,7 +142,7 @@ async def test_i14_a_keep_outlives_the_cancellation_of_its_block(scene):
     assert await scene.is_kept("a")
 
 
-async def test_a_keep_that_fails_raises_and_leaves_the_lease_to_the_program(scene):
+async def test_failed_keep_raises_and_can_be_retried(scene):
     async with scene.session() as session:
         with pytest.raises(Unavailable):
             async with session.lease(**thing("a"), keep_resource=True) as lease:
@@ -153,7 +153,7 @@ async def test_a_keep_that_fails_raises_and_leaves_the_lease_to_the_program(scen
 
 
 @pytest.mark.parametrize("what", ["session", "block"])
-async def test_closing_the_client_lets_a_close_or_release_that_is_under_way_end(scene, what):
+async def test_client_close_awaits_pending_release(scene, what):
     session, done = await scene.session(), asyncio.Event()
     block, _ = await hold(session, "a", done)
     scene.gateway.blocked, asked = asyncio.Event(), len(scene.gateway.timeouts_s)

@@ -36,7 +36,7 @@ async def heartbeats(session, clock, count):
 
 
 @pytest.mark.parametrize("by", ["forget", "release_holder"])
-async def test_i1_a_lease_that_an_operator_ended_is_lost_though_its_session_lives(truck: Truck, clock, by: str) -> None:
+async def test_i1_ended_lease_is_lost_but_session_is_not(truck: Truck, clock, by: str) -> None:
     async with asyncio.timeout(60.0), truck.session(ttl=TTL_S, holder="resizer-7") as session:
         taken = await session.acquire("uploads/1")
         if by == "forget":
@@ -52,7 +52,7 @@ async def test_i1_a_lease_that_an_operator_ended_is_lost_though_its_session_live
         assert not session.lost.is_set()
 
 
-async def test_the_body_of_such_a_lease_is_cancelled(truck: Truck, clock) -> None:
+async def test_forced_forget_cancels_guarded_body(truck: Truck, clock) -> None:
     async def work(session: Session) -> None:
         async with session.lease("uploads/1") as lease, lease.guard():
             await truck.resources.forget("uploads/1", reason="not ours", force=True)
@@ -64,7 +64,7 @@ async def test_the_body_of_such_a_lease_is_cancelled(truck: Truck, clock) -> Non
             await work(session)
 
 
-async def test_what_was_given_back_past_the_session_is_not_lost(api: Stand, truck: Truck, clock) -> None:
+async def test_own_release_outside_session_is_no_loss(api: Stand, truck: Truck, clock) -> None:
     async with asyncio.timeout(60.0), truck.session(ttl=TTL_S, holder="resizer-7") as session:
         taken = await session.acquire("uploads/1")
         await truck.release(taken)
@@ -74,7 +74,7 @@ async def test_what_was_given_back_past_the_session_is_not_lost(api: Stand, truc
         assert not taken.lost.is_set()
 
 
-async def test_leases_that_others_take_in_the_session_do_not_hide_it(api: Stand, truck: Truck, clock) -> None:
+async def test_foreign_leases_in_session_hide_no_loss(api: Stand, truck: Truck, clock) -> None:
     async with asyncio.timeout(60.0), truck.session(ttl=TTL_S, holder="resizer-7") as session:
         taken = await session.acquire("uploads/1")
         others = [await truck.acquire(f"uploads/by-others/{each}", session_id=session.id) for each in range(3)]
@@ -85,7 +85,7 @@ async def test_leases_that_others_take_in_the_session_do_not_hide_it(api: Stand,
         assert not any(each.lost.is_set() for each in others)
 
 
-async def test_i1_a_lease_whose_end_is_forgotten_is_lost_as_well(api: Stand, truck: Truck, clock) -> None:
+async def test_i1_lease_unknown_to_cluster_is_lost(api: Stand, truck: Truck, clock) -> None:
     api.gateway.apply(SetBounds(Bounds(ended_leases_max=1)))
     async with asyncio.timeout(60.0), truck.session(ttl=TTL_S, holder="resizer-7") as session:
         taken = [await session.acquire(f"uploads/{each}") for each in range(3)]
@@ -97,7 +97,7 @@ async def test_i1_a_lease_whose_end_is_forgotten_is_lost_as_well(api: Stand, tru
         assert "does not know it any more" in taken[0].lost.reason
 
 
-async def test_i1_an_acquire_that_is_answered_with_a_lease_that_is_over_gives_none(truck: Truck) -> None:
+async def test_i1_replayed_acquire_returns_lost_lease(truck: Truck) -> None:
     """A repeated request gets the first answer, whatever became of the lease since."""
     async with truck.session(ttl=TTL_S, holder="resizer-7") as session:
         await session.acquire("uploads/1", request_id="once")
@@ -105,7 +105,7 @@ async def test_i1_an_acquire_that_is_answered_with_a_lease_that_is_over_gives_no
         assert (await session.acquire("uploads/1", request_id="once")).lost.is_set()
 
 
-async def test_i1_a_session_that_keeps_acquiring_still_finds_a_released_lease(truck: Truck, clock) -> None:
+async def test_i1_busy_session_detects_released_lease(truck: Truck, clock) -> None:
     """Acquires renew the session, but only a heartbeat counts its leases."""
     async with truck.session(ttl=TTL_S, holder="resizer-7") as session:
         taken = await session.acquire("uploads/taken")
@@ -119,7 +119,7 @@ async def test_i1_a_session_that_keeps_acquiring_still_finds_a_released_lease(tr
 
 
 @pytest.mark.parametrize("as_batch", [False, True])
-async def test_i1_a_release_on_behalf_through_the_holders_own_client_is_a_loss(truck: Truck, as_batch: bool) -> None:
+async def test_i1_release_on_behalf_marks_own_lease_lost(truck: Truck, as_batch: bool) -> None:
     async with truck.session(ttl=TTL_S, holder="resizer-7") as session:
         taken = await session.acquire("uploads/1")
         await truck.release([taken.id] if as_batch else taken.id, on_behalf=True)

@@ -52,33 +52,33 @@ def test_bad_request_names_the_fields() -> None:
     assert error_of_status(status).violations == (errors.FieldViolation("ttl_ms", "must be above 0"),)
 
 
-def test_a_reason_of_a_newer_server_falls_back_to_the_status() -> None:
+def test_unknown_reason_falls_back_to_status_code() -> None:
     assert type(error_of_status(refusal(grpc.StatusCode.NOT_FOUND, "SHINY_NOT_FOUND"))) is errors.NotFound
 
 
-def test_a_foreign_domain_is_not_believed() -> None:
+def test_foreign_error_domain_is_ignored() -> None:
     status = refusal(grpc.StatusCode.UNKNOWN, "NO_LEADER")
     status.details[0].value = status.details[0].value.replace(b"garbagetruck", b"someoneelses")
     assert type(error_of_status(status)) is errors.OutcomeUnknown
 
 
-def test_unreadable_details_are_as_good_as_none() -> None:
+def test_unreadable_details_are_ignored() -> None:
     status = refusal(grpc.StatusCode.NOT_FOUND, "LEASE_NOT_FOUND")
     status.details[0].value = b"\xff\xff\xff"
     assert type(error_of_status(status)) is errors.NotFound
 
 
-def test_a_status_number_that_does_not_exist_is_an_unknown_outcome() -> None:
+def test_invalid_status_code_is_unknown_outcome() -> None:
     assert type(error_of_status(status_pb2.Status(code=99))) is errors.OutcomeUnknown
 
 
-def test_refusals_are_told_apart_from_what_may_have_happened() -> None:
+def test_error_categories_are_disjoint() -> None:
     for kind in errors.BY_REASON.values():
         kinds = [issubclass(kind, root) for root in (errors.Refused, errors.Unavailable, errors.OutcomeUnknown)]
         assert sum(kinds) == 1 or kind is errors.ServerFault
 
 
 @pytest.mark.parametrize("kind", [garbagetruck.Unavailable, garbagetruck.DeadlineExceeded, garbagetruck.LeaseLost])
-def test_error_crosses_to_another_process(kind):
+def test_error_survives_pickling(kind):
     copy = pickle.loads(pickle.dumps(kind("no leader", reason="NO_LEADER")))
     assert (type(copy), copy.message, copy.reason, copy.metadata) == (kind, "no leader", "NO_LEADER", {})

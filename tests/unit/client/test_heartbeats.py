@@ -19,14 +19,14 @@ async def proxy_forbids(request: Any, context: Any) -> Message:
 
 
 @pytest.mark.parametrize("answer", [refusal(grpc.StatusCode.INTERNAL, "INTERNAL"), proxy_forbids])
-async def test_i1_a_session_outlives_a_node_that_answers_nonsense(three: list[Node], answer: Any) -> None:
+async def test_i1_session_survives_misbehaving_node(three: list[Node], answer: Any) -> None:
     beats = [serve_session(node, 1_000) for node in three]
     three[0].answer("RenewSession", answer)
     async with truck_to(*three) as truck, asyncio.timeout(10.0), truck.session(ttl=1.0, holder="h") as session:
         assert await outlives(session, beats[1], 3)
 
 
-async def test_i1_a_session_outlives_a_look_at_its_leases_that_gets_no_answer(node: Node) -> None:
+async def test_i1_session_survives_failed_lease_check(node: Node) -> None:
     """A thousand renewals may find no room where a single one does."""
     beats = serve_session(node, 1_000)
 
@@ -41,7 +41,7 @@ async def test_i1_a_session_outlives_a_look_at_its_leases_that_gets_no_answer(no
         assert await outlives(session, beats, 4)
 
 
-async def test_i1_an_acquire_in_flight_does_not_hide_a_lease_that_ended(node: Node, clock) -> None:
+async def test_i1_in_flight_acquire_hides_no_ended_lease(node: Node, clock) -> None:
     """The cluster counts the new lease and the client the ended one, so both count one."""
     serve_session(node, 60_000)
     ended = lease_pb2.BatchRenewResponse(remaining_ms=[0])

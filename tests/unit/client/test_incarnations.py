@@ -8,9 +8,7 @@ from garbagetruck.v1 import cluster_pb2, header_pb2
 from tests.unit.client.fake_cluster import FakeClock, Node, truck_of
 
 
-async def test_the_latest_incarnation_is_remembered_whatever_else_answers(
-    node: Node, clock: FakeClock, monkeypatch
-) -> None:
+async def test_answer_from_older_incarnation_is_rejected(node: Node, clock: FakeClock, monkeypatch) -> None:
     latest = LatestIncarnation()
     incarnations = [
         UNKNOWN_INCARNATION,
@@ -41,7 +39,7 @@ async def test_the_latest_incarnation_is_remembered_whatever_else_answers(
             await truck.status(timeout=30)
 
 
-def test_an_incarnation_follows_an_earlier_one_of_the_same_cluster_only() -> None:
+def test_incarnations_are_ordered_within_one_cluster() -> None:
     assert Incarnation("c", 2).follows(Incarnation("c", 1))
     for later, earlier in (
         (Incarnation("c", 1), Incarnation("c", 1)),

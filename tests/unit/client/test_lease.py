@@ -40,7 +40,7 @@ async def test_i1_a_lease_counts_from_the_moment_of_sending(node: Node, clock: F
     assert taken.remaining == 26.0
 
 
-async def test_i1_a_lease_counts_from_the_first_attempt_that_may_have_made_it(node: Node, clock: FakeClock) -> None:
+async def test_i1_ttl_counts_from_first_uncertain_attempt(node: Node, clock: FakeClock) -> None:
     async def lost_answer(request: Any, context: Any) -> Message:
         clock.advance(3.0)
         status = unavailable("OUTCOME_UNKNOWN")
@@ -53,7 +53,7 @@ async def test_i1_a_lease_counts_from_the_first_attempt_that_may_have_made_it(no
     assert taken.remaining == 27.0
 
 
-async def test_a_lease_runs_down_and_never_below_zero(node: Node, clock: FakeClock) -> None:
+async def test_remaining_time_stops_at_zero(node: Node, clock: FakeClock) -> None:
     node.answer("Acquire", acquired())
     async with truck_of([node], clock) as truck:
         taken = await truck.acquire("uploads/42", holder="resizer-7", ttl=30.0)
@@ -76,7 +76,7 @@ async def test_a_renewal_prolongs_the_lease_that_was_acquired(node: Node, clock:
     assert taken.remaining == 30.0
 
 
-async def test_a_renewal_with_a_shorter_ttl_shortens_it(node: Node, clock: FakeClock) -> None:
+async def test_renewal_with_shorter_ttl_shortens_lease(node: Node, clock: FakeClock) -> None:
     node.answer("Acquire", acquired())
     node.answer("Renew", renewed(5_000))
     async with truck_of([node], clock) as truck:
@@ -86,16 +86,14 @@ async def test_a_renewal_with_a_shorter_ttl_shortens_it(node: Node, clock: FakeC
     assert taken.remaining == 5.0
 
 
-def test_an_older_answer_that_comes_late_shortens_nothing(clock: FakeClock) -> None:
+def test_late_older_answer_does_not_shorten_lease(clock: FakeClock) -> None:
     deadline = Deadline(clock, 0)
     deadline.extend(clock.now_ns, 30_000)
     deadline.extend(clock.now_ns - 5_000_000_000, 30_000)
     assert deadline.remaining_s == 30.0
 
 
-async def test_i1_a_renewal_that_is_answered_late_does_not_bring_back_a_ttl_that_was_given_up(
-    node: Node, clock: FakeClock
-) -> None:
+async def test_i1_late_answer_does_not_restore_old_ttl(node: Node, clock: FakeClock) -> None:
     """The cluster took the long one first. Its answer comes by way of a slower node, after that to the short one."""
     first_taken, short_answered = asyncio.Event(), asyncio.Event()
 
@@ -117,7 +115,7 @@ async def test_i1_a_renewal_that_is_answered_late_does_not_bring_back_a_ttl_that
     assert taken.remaining == 2.0
 
 
-async def test_i1_a_shorter_ttl_that_may_have_been_applied_counts(node: Node, clock: FakeClock) -> None:
+async def test_i1_possibly_applied_shorter_ttl_counts(node: Node, clock: FakeClock) -> None:
     node.answer("Acquire", acquired())
     node.answer("Renew", hang)
     async with truck_of([node], clock) as truck:
@@ -131,7 +129,7 @@ async def test_i1_a_shorter_ttl_that_may_have_been_applied_counts(node: Node, cl
         assert taken.remaining == 5.0
 
 
-def test_i1_of_two_ttls_that_were_asked_for_at_a_time_the_shorter_counts(clock: FakeClock) -> None:
+def test_i1_shorter_of_concurrent_ttls_counts(clock: FakeClock) -> None:
     """Nobody knows which of them the cluster took last."""
     deadline = Deadline(clock, 0)
     sent_ns = clock.now_ns
@@ -154,7 +152,7 @@ async def test_i1_a_read_prolongs_nothing(node: Node, clock: FakeClock) -> None:
     assert taken.remaining == 10.0
 
 
-async def test_a_refused_renewal_reports_that_the_lease_is_lost(node: Node, clock: FakeClock) -> None:
+async def test_refused_renewal_marks_lease_lost(node: Node, clock: FakeClock) -> None:
     node.answer("Acquire", acquired())
     node.answer(
         "Renew",
@@ -191,7 +189,7 @@ async def test_a_released_lease_is_not_lost(node: Node, clock: FakeClock) -> Non
     assert not taken.lost.is_set()
 
 
-async def test_an_ended_lease_that_was_read_has_nothing_left(node: Node, clock: FakeClock) -> None:
+async def test_ended_lease_reads_zero_remaining(node: Node, clock: FakeClock) -> None:
     ended = lease(state=lease_pb2.LEASE_STATE_EXPIRED, remaining_ms=0, end_reason="expired", ended_ms=77)
     node.answer("GetLease", lease_pb2.GetLeaseResponse(lease=ended))
     async with truck_of([node], clock) as truck:
@@ -200,13 +198,13 @@ async def test_an_ended_lease_that_was_read_has_nothing_left(node: Node, clock: 
     assert read.remaining == 0.0
 
 
-async def test_who_waits_for_the_loss_is_woken_by_the_clock_alone() -> None:
+async def test_deadline_wakes_loss_waiter() -> None:
     deadline = Deadline(boottime_ns, boottime_ns() + 50_000_000)
     async with asyncio.timeout(20.0):
         await Lost(deadline)
 
 
-async def test_i1_suspend_counts(clock: FakeClock) -> None:
+async def test_i1_system_suspend_counts_against_ttl(clock: FakeClock) -> None:
     """The loop's timers stand still while the machine sleeps; whoever waits looks at the clock again soon after."""
     lost = Lost(Deadline(clock, clock.now_ns + 3600 * 1_000_000_000))
     waiting = asyncio.create_task(lost.wait())
@@ -221,7 +219,7 @@ def held(clock: FakeClock) -> Lease:
     return Lease(Described(record_of(LeaseSummary, lease())), deadline, Lost(deadline))
 
 
-async def test_the_body_of_a_guard_is_cancelled_by_the_loss(clock: FakeClock) -> None:
+async def test_loss_cancels_guarded_body(clock: FakeClock) -> None:
     mine = held(clock)
     asyncio.get_running_loop().call_soon(mine.lost.set, "an operator released it")
     with pytest.raises(LeaseLost, match="an operator released it"):
@@ -232,7 +230,7 @@ async def test_the_body_of_a_guard_is_cancelled_by_the_loss(clock: FakeClock) ->
     assert task.cancelling() == 0
 
 
-async def test_a_guard_leaves_the_body_alone_while_the_lease_holds(clock: FakeClock) -> None:
+async def test_guard_runs_body_while_lease_holds(clock: FakeClock) -> None:
     async with held(clock).guard():
         await asyncio.sleep(0)
 

@@ -47,7 +47,7 @@ async def test_a_batch_of_acquires_is_answered_item_by_item(node: Node, clock: F
     assert (two.session_id, two.HasField("cleanup"), two.HasField("grace_ms")) == ("s", False, False)
 
 
-async def test_batches_are_cut_to_what_the_api_takes(node: Node, clock: FakeClock) -> None:
+async def test_batches_are_split_by_item_limit(node: Node, clock: FakeClock) -> None:
     async def renew(request: Any, context: Any) -> Message:
         return lease_pb2.BatchRenewResponse(remaining_ms=[1_000] * len(request.lease_ids))
 
@@ -59,7 +59,7 @@ async def test_batches_are_cut_to_what_the_api_takes(node: Node, clock: FakeCloc
     assert len({request.request_id for request in node.requests("BatchRenew")}) == 3
 
 
-async def test_batches_are_cut_to_what_a_node_takes_in_one_message(node: Node, clock: FakeClock) -> None:
+async def test_batches_are_split_by_message_size(node: Node, clock: FakeClock) -> None:
     """A thousand leases with all the parameters and labels that are allowed are far more than gRPC's 4 MiB."""
 
     async def grant(request: Any, context: Any) -> Message:
@@ -77,7 +77,7 @@ async def test_batches_are_cut_to_what_a_node_takes_in_one_message(node: Node, c
     assert [request.request_id for request in requests] == ["once", "once-15", "once-30", "once-45"]
 
 
-async def test_an_empty_batch_asks_nobody(node: Node, clock: FakeClock) -> None:
+async def test_empty_batch_sends_no_rpc(node: Node, clock: FakeClock) -> None:
     async with truck_of([node], clock) as truck:
         assert await truck.renew([]) == []
         assert await truck.release([]) == []
@@ -113,7 +113,7 @@ async def test_a_batch_of_releases_has_a_result_for_each(node: Node, clock: Fake
     assert node.requests("BatchRelease")[0].keep_resource
 
 
-async def test_i11_an_item_that_is_denied_after_an_unknown_outcome_stays_unknown(node, clock):
+async def test_i11_denied_retry_keeps_item_outcome_unknown(node, clock):
     """Another node may have allowed the first attempt. But all nodes agree on what the log decided."""
     errors = [{"index": 0, "status": DENIED}, {"index": 1, "status": ENDED}]
     unknown = unavailable("OUTCOME_UNKNOWN")
@@ -132,7 +132,7 @@ async def test_i11_an_item_that_is_denied_after_an_unknown_outcome_stays_unknown
 
 
 @pytest.mark.parametrize("by_holder", [False, True])
-async def test_i1_a_shorter_ttl_counts_for_an_item_whose_outcome_is_unknown(node, clock, by_holder):
+async def test_i1_shorter_ttl_counts_for_uncertain_item(node, clock, by_holder):
     async def unknown(request, context):
         clock.advance(2)
         await abort(context, unavailable("OUTCOME_UNKNOWN"))
@@ -146,7 +146,7 @@ async def test_i1_a_shorter_ttl_counts_for_an_item_whose_outcome_is_unknown(node
     assert held.remaining == 3
 
 
-async def test_a_refused_release_changes_nothing_here(node: Node, clock: FakeClock) -> None:
+async def test_refused_release_leaves_lease_unchanged(node: Node, clock: FakeClock) -> None:
     node.answer("Acquire", acquired())
     node.answer("Release", refusal(grpc.StatusCode.FAILED_PRECONDITION, "RESOURCE_HAS_OTHER_HOLDERS"))
     async with truck_of([node], clock) as truck:
@@ -158,7 +158,7 @@ async def test_a_refused_release_changes_nothing_here(node: Node, clock: FakeClo
     assert mine.lost.is_set()
 
 
-async def test_all_leases_of_a_holder_are_released_however_many(node: Node, clock: FakeClock) -> None:
+async def test_release_holder_repeats_until_done(node: Node, clock: FakeClock) -> None:
     node.answer(
         "BatchRelease",
         lease_pb2.BatchReleaseResponse(released=1_000, remaining=5),
@@ -171,7 +171,7 @@ async def test_all_leases_of_a_holder_are_released_however_many(node: Node, cloc
     assert first.request_id != second.request_id
 
 
-async def test_leases_of_a_session_that_is_over_hide_none_of_a_holders_others(node: Node, clock: FakeClock) -> None:
+async def test_release_holder_continues_past_ended_leases(node: Node, clock: FakeClock) -> None:
     """A batch ends those first, and gives nothing back by that."""
     node.answer(
         "BatchRelease",
@@ -199,7 +199,7 @@ async def test_a_list_goes_through_all_pages(node: Node, clock: FakeClock) -> No
     assert {(request.holder, request.page_size, request.labels["k"]) for request in requests} == {("h", 2, "v")}
 
 
-async def test_one_page_can_be_had_by_itself(node: Node, clock: FakeClock) -> None:
+async def test_single_page_can_be_fetched(node: Node, clock: FakeClock) -> None:
     node.answer("ListLeases", lease_pb2.ListLeasesResponse(leases=[lease(id="a")], next_page_token="more"))
     async with truck_of([node], clock) as truck:
         page = await truck.list_leases().page("here")

@@ -12,11 +12,11 @@ PAGE = Path(__file__).parents[3] / "docs" / "client.md"
 
 
 @pytest.mark.parametrize("name", garbagetruck.__all__)
-def test_every_public_name_is_there(name: str) -> None:
+def test_every_public_name_resolves(name: str) -> None:
     assert getattr(garbagetruck, name) is not None
 
 
-def test_every_error_of_the_pages_table_is_a_public_name() -> None:
+def test_documented_errors_are_public_names() -> None:
     _, _, table = PAGE.read_text(encoding="utf-8").partition("| exception |")
     rows = [line for line in table.split("\n\n")[0].splitlines() if line.startswith("| `")]
     named = {part for row in rows for part in row.split("|")[1].split("`")[1::2]}
@@ -24,7 +24,7 @@ def test_every_error_of_the_pages_table_is_a_public_name() -> None:
     assert named <= set(garbagetruck.__all__)
 
 
-def test_importing_the_package_imports_neither_grpc_nor_the_client() -> None:
+def test_package_import_skips_grpc_and_client() -> None:
     program = "import sys, garbagetruck; sys.exit('grpc' in sys.modules or 'garbagetruck.client' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0
 

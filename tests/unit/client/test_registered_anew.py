@@ -34,7 +34,7 @@ async def heartbeat(clock: FakeClock, session: Session) -> None:
     await eventually(lambda: session.remaining >= TTL_S, 30.0)
 
 
-async def test_i1_a_lease_whose_release_was_refused_is_registered_anew(
+async def test_i1_refused_release_still_reregisters_lease(
     cluster: Cluster, node: Node, clock: FakeClock, session: Session
 ) -> None:
     """It is held as before: a cluster that did not know it would clean what is in use."""
@@ -46,7 +46,7 @@ async def test_i1_a_lease_whose_release_was_refused_is_registered_anew(
     assert cluster.leases == {lease.id: "a"}
 
 
-async def test_i4_a_lease_that_could_not_be_released_before_the_disaster_is_not_forgotten(
+async def test_i4_failed_release_is_repeated_after_restore(
     cluster: Cluster, node: Node, clock: FakeClock, session: Session
 ) -> None:
     """A cluster that does not know it has nothing to clean: so it is registered first, and given back then."""
@@ -63,7 +63,7 @@ async def test_i4_a_lease_that_could_not_be_released_before_the_disaster_is_not_
     assert cluster.released == ["a"]
 
 
-async def test_i4_what_a_heartbeat_gives_back_to_a_cluster_that_was_just_restored_is_not_forgotten(
+async def test_i4_heartbeat_release_survives_restore(
     cluster: Cluster, node: Node, clock: FakeClock, session: Session
 ) -> None:
     """The disaster comes between the renewal of the session and what the same heartbeat gives back."""
@@ -90,7 +90,7 @@ async def test_i4_what_a_heartbeat_gives_back_to_a_cluster_that_was_just_restore
     assert cluster.released == ["a"]
 
 
-async def test_i1_leases_that_are_too_much_for_one_message_are_registered_anew(
+async def test_i1_large_reregistration_is_split_in_batches(
     cluster: Cluster, node: Node, clock: FakeClock, session: Session
 ) -> None:
     cleanup = Cleanup("sql", **{f"p{number}": "x" * 4_096 for number in range(32)})
@@ -102,7 +102,7 @@ async def test_i1_leases_that_are_too_much_for_one_message_are_registered_anew(
     assert len(node.requests("BatchAcquire")) == 3
 
 
-async def test_i14_no_keep_is_taken_back_or_lost_by_registering_anew(
+async def test_i14_reregistration_preserves_keeps(
     cluster: Cluster, node: Node, clock: FakeClock, session: Session
 ) -> None:
     """Somebody may have kept the first target since. The keep of the second may be among what the restore lost."""
@@ -115,7 +115,7 @@ async def test_i14_no_keep_is_taken_back_or_lost_by_registering_anew(
 
 
 @pytest.mark.parametrize("resume", [False, True])
-async def test_i15_an_open_block_is_registered_anew_after_a_restore_that_outlasts_its_ttl(
+async def test_i15_open_block_resumes_after_long_restore(
     cluster: Cluster, node: Node, clock: FakeClock, resume: bool
 ) -> None:
     async with truck_of([node], clock) as truck:

@@ -43,7 +43,7 @@ async def session_of(truck: Truck) -> AsyncIterator[Session]:
         yield session
 
 
-async def test_a_session_and_its_leases_are_registered_anew_as_they_were(
+async def test_session_and_leases_reregister_unchanged(
     cluster: Cluster, truck: Truck, disaster: Callable[..., None], caplog: pytest.LogCaptureFixture
 ) -> None:
     async with session_of(truck) as session:
@@ -65,7 +65,7 @@ async def test_a_session_and_its_leases_are_registered_anew_as_they_were(
     assert cluster.released == ["uploads/1"]
 
 
-async def test_of_a_session_that_is_known_only_those_leases_are_registered_that_are_not(
+async def test_only_unknown_leases_are_reregistered(
     cluster: Cluster, truck: Truck, disaster: Callable[..., None]
 ) -> None:
     async with session_of(truck) as session:
@@ -78,7 +78,7 @@ async def test_of_a_session_that_is_known_only_those_leases_are_registered_that_
         assert cluster.leases == {kept.id: "kept", lost.id: "lost"}
 
 
-async def test_it_happens_once_for_each_restore(cluster: Cluster, truck: Truck, disaster: Callable[..., None]) -> None:
+async def test_reregisters_once_per_restore(cluster: Cluster, truck: Truck, disaster: Callable[..., None]) -> None:
     async with session_of(truck) as session:
         await session.acquire("a")
         for times in (1, 2, 3):
@@ -88,9 +88,7 @@ async def test_it_happens_once_for_each_restore(cluster: Cluster, truck: Truck, 
         assert len(cluster.acquired) == 4
 
 
-async def test_i1_in_the_same_incarnation_what_is_not_known_is_over(
-    cluster: Cluster, truck: Truck, clock: FakeClock
-) -> None:
+async def test_i1_unknown_session_is_lost_without_restore(cluster: Cluster, truck: Truck, clock: FakeClock) -> None:
     async def hold() -> None:
         async with session_of(truck) as session:
             lease = await session.acquire("a")
@@ -104,7 +102,7 @@ async def test_i1_in_the_same_incarnation_what_is_not_known_is_over(
 
 
 @pytest.mark.parametrize(("incarnation", "cluster_id"), [(2, "another"), (0, "c-1"), (2, "")])
-async def test_i1_another_cluster_or_one_that_does_not_report_its_incarnation_is_no_restored_one(
+async def test_i1_foreign_or_unknown_cluster_loses_session(
     cluster: Cluster, truck: Truck, disaster: Callable[..., None], incarnation: int, cluster_id: str
 ) -> None:
     async def hold() -> None:
@@ -119,9 +117,7 @@ async def test_i1_another_cluster_or_one_that_does_not_report_its_incarnation_is
     assert len(cluster.acquired) == 1
 
 
-async def test_i1_a_session_whose_time_is_over_here_is_not_registered_anew(
-    cluster: Cluster, truck: Truck, clock: FakeClock
-) -> None:
+async def test_i1_locally_expired_session_stays_lost(cluster: Cluster, truck: Truck, clock: FakeClock) -> None:
     """Whatever became of its resources meanwhile, nobody was bound to leave them alone."""
 
     async def hold() -> None:
@@ -137,7 +133,7 @@ async def test_i1_a_session_whose_time_is_over_here_is_not_registered_anew(
     assert len(cluster.acquired) == 1
 
 
-async def test_a_lease_that_was_given_back_is_not_registered_anew(
+async def test_released_lease_is_not_reregistered(
     cluster: Cluster, truck: Truck, disaster: Callable[..., None]
 ) -> None:
     async with session_of(truck) as session:
@@ -148,7 +144,7 @@ async def test_a_lease_that_was_given_back_is_not_registered_anew(
         assert cluster.leases == {held.id: "held"}
 
 
-async def test_a_lease_whose_release_has_an_unknown_outcome_is_not_registered_anew(
+async def test_possibly_released_lease_is_not_reregistered(
     node: Node, cluster: Cluster, truck: Truck, disaster: Callable[..., None]
 ) -> None:
     async with session_of(truck) as session:
@@ -168,7 +164,7 @@ async def test_a_lease_whose_release_has_an_unknown_outcome_is_not_registered_an
 @pytest.mark.parametrize(
     "reason", ["RESOURCE_BEING_CLEANED", "TARGET_IN_USE", "TARGET_OVERLAPS", "CLEANUP_CONFLICT", "QUOTA_EXCEEDED"]
 )
-async def test_i1_a_lease_that_cannot_be_had_again_is_lost_and_the_others_go_on(
+async def test_i1_refused_reregistration_loses_one_lease(
     cluster: Cluster, truck: Truck, disaster: Callable[..., None], reason: str
 ) -> None:
     async with session_of(truck) as session:
@@ -184,7 +180,7 @@ async def test_i1_a_lease_that_cannot_be_had_again_is_lost_and_the_others_go_on(
         assert list(cluster.leases.values()) == ["held"]
 
 
-async def test_i1_a_lease_whose_resource_was_cleaned_meanwhile_is_lost(
+async def test_i1_lease_on_cleaned_resource_is_lost(
     cluster: Cluster, truck: Truck, disaster: Callable[..., None]
 ) -> None:
     async with session_of(truck) as session:
@@ -198,7 +194,7 @@ async def test_i1_a_lease_whose_resource_was_cleaned_meanwhile_is_lost(
         assert list(cluster.leases.values()) == ["held"]
 
 
-async def test_a_lease_that_the_restored_cluster_knows_to_be_over_is_lost(
+async def test_lease_ended_in_restored_cluster_is_lost(
     cluster: Cluster, truck: Truck, disaster: Callable[..., None]
 ) -> None:
     async with session_of(truck) as session:
@@ -210,7 +206,7 @@ async def test_a_lease_that_the_restored_cluster_knows_to_be_over_is_lost(
         assert cluster.leases == {}
 
 
-async def test_i1_time_begins_anew_only_once_every_lease_is_known(
+async def test_i1_ttl_restarts_only_after_all_reregister(
     node: Node, cluster: Cluster, truck: Truck, clock: FakeClock, disaster: Callable[..., None]
 ) -> None:
     """A session that the restored cluster knows is renewed there; its unknown leases must not live by that."""
@@ -229,7 +225,7 @@ async def test_i1_time_begins_anew_only_once_every_lease_is_known(
         await hold()
 
 
-async def test_what_was_interrupted_is_done_to_the_end(
+async def test_interrupted_reregistration_is_completed(
     node: Node, cluster: Cluster, truck: Truck, disaster: Callable[..., None]
 ) -> None:
     async with session_of(truck) as session:
@@ -243,9 +239,7 @@ async def test_what_was_interrupted_is_done_to_the_end(
         assert {item.session_id for item in cluster.acquired[3:]} == {session.id}
 
 
-async def test_an_acquire_that_meets_the_restored_cluster_first_registers_the_session_anew(
-    cluster: Cluster, truck: Truck
-) -> None:
+async def test_acquire_after_restore_reregisters_session(cluster: Cluster, truck: Truck) -> None:
     async with session_of(truck) as session:
         before = await session.acquire("before")
         cluster.restore()  # no heartbeat is due
@@ -255,7 +249,7 @@ async def test_an_acquire_that_meets_the_restored_cluster_first_registers_the_se
         assert session.leases == (before, after)
 
 
-async def test_a_release_that_meets_the_restored_cluster_first_is_not_forgotten(cluster: Cluster, truck: Truck) -> None:
+async def test_release_right_after_restore_takes_effect(cluster: Cluster, truck: Truck) -> None:
     """What is given back is to be cleaned, and for that the cluster has to know it."""
     async with session_of(truck) as session:
         async with session.lease("a", cleanup=Cleanup("file", path="a")) as lease:
@@ -266,9 +260,7 @@ async def test_a_release_that_meets_the_restored_cluster_first_is_not_forgotten(
         assert session.leases == ()
 
 
-async def test_closing_a_session_that_the_restored_cluster_lost_gives_its_leases_back(
-    cluster: Cluster, truck: Truck
-) -> None:
+async def test_close_after_restore_releases_leases(cluster: Cluster, truck: Truck) -> None:
     async with session_of(truck) as session:
         await session.acquire("a")
         cluster.restore()  # no heartbeat is due
@@ -276,7 +268,7 @@ async def test_closing_a_session_that_the_restored_cluster_lost_gives_its_leases
     assert (cluster.sessions, cluster.leases) == (set(), {})
 
 
-async def test_a_session_that_is_over_for_another_reason_still_says_so(cluster: Cluster, truck: Truck) -> None:
+async def test_unknown_session_raises_without_restore(cluster: Cluster, truck: Truck) -> None:
     async with session_of(truck) as session:
         await session.acquire("a")
         cluster.sessions.clear()
@@ -285,7 +277,7 @@ async def test_a_session_that_is_over_for_another_reason_still_says_so(cluster: 
         cluster.sessions.add(session.id)
 
 
-async def test_a_renewed_lease_is_found_under_its_new_id(
+async def test_renew_uses_new_lease_id_after_restore(
     cluster: Cluster, truck: Truck, disaster: Callable[..., None], node: Node
 ) -> None:
     async with session_of(truck) as session:
@@ -302,9 +294,7 @@ async def test_a_renewed_lease_is_found_under_its_new_id(
         assert lease.lost.is_set()
 
 
-async def test_i1_a_node_of_an_earlier_incarnation_is_not_believed_any_more(
-    three: list[Node], clock: FakeClock
-) -> None:
+async def test_i1_node_of_earlier_incarnation_is_ignored(three: list[Node], clock: FakeClock) -> None:
     """The old cluster may live on behind a partition that was taken for its loss."""
     old, new = (Cluster(ttl_ms=round(TTL_S * 1_000), incarnation=number) for number in (1, 2))
     old.serve(three[0])

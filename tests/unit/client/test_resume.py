@@ -22,7 +22,7 @@ def claim(scene, name):
     assert scene.machine.resource("default", name).claim
 
 
-async def test_i15_an_outage_is_doubt_and_no_error(scene):
+async def test_i15_outage_puts_leases_in_doubt(scene):
     async with scene.session(resume=True) as session, session.lease(**thing("a")) as lease, lease.guard():
         other, before = await session.acquire(**thing("b")), (session.id, lease.id)
         await scene.outage(session)
@@ -34,7 +34,7 @@ async def test_i15_an_outage_is_doubt_and_no_error(scene):
         assert (scene.leased(), lease.remaining) == (["a", "b"], TTL_S)
 
 
-async def test_i15_after_an_expiry_each_resource_is_taken_back_without_cleanup_or_unkeep(scene):
+async def test_i15_reacquire_omits_cleanup_and_unkeep(scene):
     async with scene.session(resume=True) as session:
         lease = await session.acquire(**thing("a"), labels={"k": "v"}, unkeep=True)
         token, first = lease.fencing_token, session.id
@@ -52,7 +52,7 @@ async def test_i15_after_an_expiry_each_resource_is_taken_back_without_cleanup_o
     assert scene.due(GRACE_S + 1) == ["a"]
 
 
-async def test_i1_what_was_claimed_or_made_anew_is_lost_and_the_rest_goes_on(scene):
+async def test_i1_claimed_or_recreated_resource_is_lost(scene):
     async with scene.session(resume=True) as session:
         claimed, anew, held = [await session.acquire(**thing(each)) for each in "abc"]
         await scene.cut_off(session)
@@ -65,7 +65,7 @@ async def test_i1_what_was_claimed_or_made_anew_is_lost_and_the_rest_goes_on(sce
         assert (claimed.in_doubt, claimed.remaining) == (False, 0)
 
 
-async def test_i1_a_lease_that_an_operator_released_is_not_taken_back(scene):
+async def test_i1_operator_release_prevents_reacquire(scene):
     async with scene.session(resume=True) as session:
         lease = await session.acquire(**thing("a"))
         await scene.truck.release_holder(session.holder)
@@ -92,7 +92,7 @@ async def test_i1_an_operators_close_is_final(scene):
 
 
 @pytest.mark.parametrize("expires", [False, True])
-async def test_i14_a_block_that_completes_in_doubt_waits_for_its_keep(scene, expires):
+async def test_i14_block_in_doubt_waits_for_its_keep(scene, expires):
     async with scene.session(resume=True) as session:
         done = asyncio.Event()
         block, _ = await hold(session, "a", done, keep_resource=True)
@@ -105,7 +105,7 @@ async def test_i14_a_block_that_completes_in_doubt_waits_for_its_keep(scene, exp
         assert await scene.is_kept("a")
 
 
-async def test_i15_a_keep_and_an_acquire_that_meet_the_expiry_first_resume_the_session(scene):
+async def test_i15_keep_or_acquire_resumes_expired_session(scene):
     async with scene.session(resume=True) as session:
         async with session.lease(**thing("a"), keep_resource=True):
             scene.pass_in_cluster(TTL_S + 1)  # the holder's machine was paused, with its clock
@@ -117,7 +117,7 @@ async def test_i15_a_keep_and_an_acquire_that_meet_the_expiry_first_resume_the_s
 
 
 @pytest.mark.parametrize("keep_resource", [False, True])
-async def test_i1_a_block_whose_thing_was_claimed_raises(scene, keep_resource):
+async def test_i1_block_raises_if_resource_was_claimed(scene, keep_resource):
     async def work(session):
         async with session.lease(**thing("a"), keep_resource=keep_resource):
             scene.pass_in_cluster(TTL_S + 1)
@@ -128,7 +128,7 @@ async def test_i1_a_block_whose_thing_was_claimed_raises(scene, keep_resource):
             await work(session)
 
 
-async def test_i4_a_block_that_ends_in_an_outage_is_released_later_without_an_error(scene):
+async def test_i4_block_ending_in_outage_is_released_later(scene):
     async with scene.session(resume=True) as session:
         async with session.lease(**thing("a")):
             await scene.outage(session)
@@ -137,7 +137,7 @@ async def test_i4_a_block_that_ends_in_an_outage_is_released_later_without_an_er
         assert scene.leased() == []
 
 
-async def test_i14_a_keep_that_timed_out_in_a_block_is_still_delivered(scene):
+async def test_i14_timed_out_keep_is_still_delivered(scene):
     async def work(session):
         async with session.lease(**thing("a")) as lease:
             await scene.outage(session)
@@ -150,7 +150,7 @@ async def test_i14_a_keep_that_timed_out_in_a_block_is_still_delivered(scene):
     assert await scene.is_kept("a")
 
 
-async def test_i14_closing_says_which_keep_is_left_and_releases_nothing(scene):
+async def test_i14_close_reports_undelivered_keep(scene):
     scene.truck._caller.timeout_s = 0.2
     session, done = await scene.session(resume=True), asyncio.Event()
     block, _ = await hold(session, "a", done, keep_resource=True)
@@ -169,7 +169,7 @@ async def test_closing_an_expired_session_opens_no_other(scene):
     assert scene.calls("OpenSession") == 1
 
 
-async def test_i1_an_older_cluster_gives_nothing_back_and_later_acquires_work(clock):
+async def test_i1_older_cluster_loses_only_expired_leases(clock):
     async with scene_of(clock, level=7) as scene, scene.session(resume=True) as session:
         lease = await session.acquire(**thing("a"))
         scene.pass_in_cluster(TTL_S + 1)
@@ -177,7 +177,7 @@ async def test_i1_an_older_cluster_gives_nothing_back_and_later_acquires_work(cl
         assert (lease.lost.is_set(), scene.leased()) == (True, ["b"])
 
 
-async def test_i1_a_grant_without_the_generation_is_a_loss_and_is_released(node, clock):
+async def test_i1_grant_without_generation_loses_lease(node, clock):
     """An older node ignores `generation`."""
     beats = serve_session(node, 60_000)
     opened = [session_pb2.OpenSessionResponse(session={"id": each, "remaining_ms": 60_000}) for each in "12"]

@@ -5,7 +5,7 @@ import random
 from garbagetruck.client import connection
 
 
-def test_delays_grow_to_their_bound_and_are_spread() -> None:
+def test_delays_grow_to_bound_with_jitter() -> None:
     backoff = connection.CallBackoff(random.Random(3))
     delays = [backoff.next_delay_s(None) for _ in range(50)]
     assert connection.RETRY_DELAY_S_MIN / 2 <= delays[0] <= connection.RETRY_DELAY_S_MIN
@@ -14,30 +14,30 @@ def test_delays_grow_to_their_bound_and_are_spread() -> None:
     assert len(set(delays[10:])) > 30
 
 
-def test_a_delay_is_never_shorter_than_the_server_asked_for() -> None:
+def test_delay_respects_server_retry_after() -> None:
     backoff = connection.CallBackoff(random.Random(3))
     assert all(2.0 <= backoff.next_delay_s(2.0) <= 2.2 for _ in range(20))
 
 
-def test_who_may_come_back_at_once_again_and_again_comes_ever_more_rarely() -> None:
+def test_zero_retry_after_still_backs_off() -> None:
     """A node that is far behind finds each request too old, and writes each to the log that it has to catch up with."""
     backoff = connection.CallBackoff(random.Random(3))
     assert [backoff.next_delay_s(0.0) for _ in range(10)][-1] >= connection.RETRY_DELAY_S_MAX / 2
 
 
-def test_a_single_endpoint_gets_half_of_the_time_and_the_rest_on_a_new_connection() -> None:
+def test_single_endpoint_first_gets_half_the_timeout() -> None:
     assert connection.attempt_s(30.0, 30.0, 1) == 15.0
     assert connection.attempt_s(5.0, 2.4, 1) == 2.4
 
 
-def test_several_endpoints_share_the_time_within_bounds() -> None:
+def test_endpoints_share_timeout_within_bounds() -> None:
     assert connection.attempt_s(6.0, 6.0, 3) == 1.5
     assert connection.attempt_s(60.0, 60.0, 3) == connection.ATTEMPT_S_MAX
     assert connection.attempt_s(0.3, 0.3, 3) == connection.ATTEMPT_S_MIN
     assert connection.attempt_s(4.5, 0.1, 3) == 0.1
 
 
-def test_delays_go_on_however_long_an_outage_lasts() -> None:
+def test_delays_stay_bounded_in_long_outage() -> None:
     """A heartbeat is tried for as long as the TTL lasts, which may be days."""
     backoff = connection.CallBackoff(random.Random(1))
     delays_s = [backoff.next_delay_s(None) for _ in range(5_000)]

@@ -65,7 +65,7 @@ async def test_one_heartbeat_serves_all_leases(node: Node, clock) -> None:
     assert not any(lease.lost.is_set() for lease in leases)
 
 
-async def test_a_lease_in_a_session_is_released_at_the_end_of_its_body(node: Node) -> None:
+async def test_lease_is_released_when_block_ends(node: Node) -> None:
     serve_session(node, 10_000)
     async with truck_to(node) as truck, truck.session(ttl=10.0, holder="resizer-7") as session:
         async with session.lease("uploads/43", cleanup=Cleanup("file", path="uploads/43")) as lease:
@@ -78,7 +78,7 @@ async def test_a_lease_in_a_session_is_released_at_the_end_of_its_body(node: Nod
     assert request.cleanup.parameters["path"] == "uploads/43"
 
 
-async def test_a_resource_is_kept_only_when_the_body_succeeds(node: Node) -> None:
+async def test_resource_is_kept_only_if_block_succeeds(node: Node) -> None:
     serve_session(node, 10_000)
     async with truck_to(node) as truck, truck.session(ttl=10.0, holder="resizer-7") as session:
         async with session.lease("uploads/43", keep_resource=True):
@@ -109,7 +109,7 @@ async def test_i1_a_session_outlives_the_loss_of_an_endpoint(three: list[Node], 
     assert not session.lost.is_set()
 
 
-async def test_a_heartbeat_goes_on_while_there_is_no_leader(node: Node, clock) -> None:
+async def test_heartbeat_retries_without_leader(node: Node, clock) -> None:
     beats = serve_session(node, 60_000)
     refused = unavailable("NO_LEADER", retry_after_ms=20)
     node.answer("RenewSession", refused, refused, refused, beats)
@@ -122,7 +122,7 @@ async def test_a_heartbeat_goes_on_while_there_is_no_leader(node: Node, clock) -
         assert not session.lost.is_set()
 
 
-async def test_a_refusal_that_is_no_end_is_tried_again_until_the_ttl_is_over(node: Node, clock) -> None:
+async def test_nonfinal_heartbeat_refusal_is_retried(node: Node, clock) -> None:
     beats = serve_session(node, 60_000)
     node.answer("RenewSession", refusal(grpc.StatusCode.PERMISSION_DENIED, "PERMISSION_DENIED"), beats)
     async with (
@@ -134,7 +134,7 @@ async def test_a_refusal_that_is_no_end_is_tried_again_until_the_ttl_is_over(nod
         assert not session.lost.is_set()
 
 
-async def test_when_the_cluster_ends_a_session_all_its_leases_are_lost(node: Node, clock: FakeClock) -> None:
+async def test_ended_session_loses_all_leases(node: Node, clock: FakeClock) -> None:
     serve_session(node, 10_000)
     node.answer("RenewSession", SESSION_ENDED)
 
@@ -152,7 +152,7 @@ async def test_when_the_cluster_ends_a_session_all_its_leases_are_lost(node: Nod
     assert not node.requests("CloseSession")
 
 
-async def test_i1_a_session_is_lost_when_its_time_is_over_here_whatever_the_network_does(node: Node) -> None:
+async def test_i1_session_is_lost_at_local_deadline(node: Node) -> None:
     serve_session(node, 400)
     node.answer("RenewSession", hang)
     loop = asyncio.get_running_loop()
@@ -170,7 +170,7 @@ async def test_i1_a_session_is_lost_when_its_time_is_over_here_whatever_the_netw
             await hold(truck)
 
 
-async def test_a_lost_session_hands_out_no_lease_although_the_cluster_still_knows_it(node: Node, clock) -> None:
+async def test_lost_session_grants_no_lease(node: Node, clock) -> None:
     serve_session(node, 10_000)
     node.answer("RenewSession", hang)
     taken = []
@@ -187,7 +187,7 @@ async def test_a_lost_session_hands_out_no_lease_although_the_cluster_still_know
     assert taken == []
 
 
-async def test_a_body_that_is_guarded_ends_with_its_lease(node: Node, clock) -> None:
+async def test_guarded_block_aborts_on_lease_loss(node: Node, clock) -> None:
     serve_session(node, 60_000)
     node.answer("RenewSession", SESSION_ENDED)
 
@@ -206,7 +206,7 @@ async def test_a_body_that_is_guarded_ends_with_its_lease(node: Node, clock) -> 
     assert not node.requests("Release")
 
 
-async def test_leaving_a_lost_lease_in_silence_is_an_error(node: Node) -> None:
+async def test_leaving_block_of_lost_lease_raises(node: Node) -> None:
     serve_session(node, 10_000)
     async with truck_to(node) as truck, truck.session(ttl=10.0, holder="resizer-7") as session:
         with pytest.raises(LeaseLost, match="an operator"):
@@ -214,7 +214,7 @@ async def test_leaving_a_lost_lease_in_silence_is_an_error(node: Node) -> None:
                 lease.lost.set("an operator released it")
 
 
-async def test_the_error_of_the_body_matters_more_than_that_of_closing(node: Node) -> None:
+async def test_block_error_wins_over_close_error(node: Node) -> None:
     serve_session(node, 10_000)
     node.answer("Release", unavailable_for_long("NO_LEADER"))
     node.answer("CloseSession", unavailable_for_long("NO_LEADER"))
@@ -225,7 +225,7 @@ async def test_the_error_of_the_body_matters_more_than_that_of_closing(node: Nod
     assert len(caught.value.__notes__) == 2
 
 
-async def test_a_session_that_cannot_be_closed_says_so(node: Node) -> None:
+async def test_failed_close_raises(node: Node) -> None:
     serve_session(node, 10_000)
     node.answer("CloseSession", unavailable_for_long("NO_LEADER"))
     async with truck_to(node) as truck:
@@ -234,7 +234,7 @@ async def test_a_session_that_cannot_be_closed_says_so(node: Node) -> None:
                 pass
 
 
-async def test_a_session_that_cannot_be_opened_leaves_nothing_behind(node: Node) -> None:
+async def test_failed_open_leaves_no_heartbeat(node: Node) -> None:
     node.answer("OpenSession", unavailable_for_long("NO_LEADER"))
     async with truck_to(node) as truck:
         with pytest.raises(Unavailable):
@@ -251,7 +251,7 @@ async def test_no_heartbeat_outlives_its_session(node: Node) -> None:
         assert not heartbeats()
 
 
-async def test_a_bug_in_the_heartbeat_is_seen_and_loses_the_session(node: Node, clock: FakeClock, monkeypatch) -> None:
+async def test_heartbeat_bug_loses_session(node: Node, clock: FakeClock, monkeypatch) -> None:
     serve_session(node, 10_000)
 
     async def hold(truck: Truck) -> None:
@@ -277,7 +277,7 @@ def unanswered_while_time_passes(clock):
     return answer
 
 
-async def test_a_session_that_is_over_while_it_is_being_closed_is_renewed_no_more(node: Node, clock) -> None:
+async def test_session_end_during_close_stops_renewals(node: Node, clock) -> None:
     """The close was applied, and its answer does not come."""
     beats = serve_session(node, 60_000)
     node.answer("CloseSession", unanswered_while_time_passes(clock))
@@ -293,9 +293,7 @@ async def test_a_session_that_is_over_while_it_is_being_closed_is_renewed_no_mor
     assert len(node.requests("RenewSession")) <= beats.count + 1
 
 
-async def test_a_session_whose_time_ends_while_it_is_being_closed_is_renewed_no_more(
-    node: Node, clock, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_expiry_during_close_stops_renewals(node: Node, clock, caplog: pytest.LogCaptureFixture) -> None:
     serve_session(node, 60_000)
     node.answer("CloseSession", unanswered_while_time_passes(clock))
     node.answer("RenewSession", unavailable("NO_LEADER"))
@@ -307,9 +305,7 @@ async def test_a_session_whose_time_ends_while_it_is_being_closed_is_renewed_no_
 
 
 @pytest.mark.parametrize("keep_resource", [False, True])
-async def test_i4_a_lease_that_could_not_be_released_after_its_body_is_released_later(
-    node: Node, clock, keep_resource: bool
-) -> None:
+async def test_i4_failed_release_is_retried_unless_keep(node: Node, clock, keep_resource: bool) -> None:
     """The session would keep it for as long as its process lives. But nobody cleans what was to be kept."""
     beats = serve_session(node, 60_000)
     node.answer("Release", unavailable_for_long("NO_LEADER"))
@@ -328,7 +324,7 @@ async def test_i4_a_lease_that_could_not_be_released_after_its_body_is_released_
     assert released == ([] if keep_resource else [(["lease-1"], False)])
 
 
-async def test_i4_a_lease_that_is_lost_by_the_clock_alone_is_given_back(node: Node, clock: FakeClock) -> None:
+async def test_i4_locally_expired_lease_is_released(node: Node, clock: FakeClock) -> None:
     """The process was kept from reading the answer to its heartbeat, and looked at the lease before it did."""
     beats = serve_session(node, 10_000)
     node.answer("BatchRelease", lease_pb2.BatchReleaseResponse(released=1))

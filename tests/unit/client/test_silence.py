@@ -50,7 +50,7 @@ async def test_i1_a_session_outlives_all_its_connections(three: list[Node]) -> N
         assert await outlives(session, beats, 2)
 
 
-async def test_i1_a_connection_that_takes_longer_than_one_attempt_is_made_all_the_same(node: Node) -> None:
+async def test_i1_slow_handshake_outlasts_one_attempt(node: Node) -> None:
     """A slow handshake never finishes if every attempt starts a new one."""
     beats = serve_session(node, TTL_MS)
     async with behind([node]) as ways, truck_through(ways) as truck:
@@ -62,7 +62,7 @@ async def test_i1_a_connection_that_takes_longer_than_one_attempt_is_made_all_th
         assert beats.count
 
 
-async def test_an_only_node_that_is_busy_is_heard_however_late(node: Node) -> None:
+async def test_waits_for_late_answer_of_only_node(node: Node) -> None:
     """A retry doubles a busy node's work, so the client must keep waiting for the first answer."""
 
     async def busy(request: Any, context: Any) -> Message:
@@ -74,7 +74,7 @@ async def test_an_only_node_that_is_busy_is_heard_however_late(node: Node) -> No
         assert (await truck.acquire("uploads/43", holder="h", ttl=30.0, timeout=1.0)).id == "lease-1"
 
 
-async def test_a_call_that_waits_longer_is_not_cut_off(node: Node) -> None:
+async def test_timeout_does_not_cut_off_other_call(node: Node) -> None:
     """Another one that gave up earlier took its connection for dead."""
     may_answer = asyncio.Event()
 
@@ -96,7 +96,7 @@ async def test_a_call_that_waits_longer_is_not_cut_off(node: Node) -> None:
 
 
 @pytest.mark.parametrize("reason", ["NO_LEADER", "NO_QUORUM", "DRAINING"])
-async def test_i15_a_session_leaves_a_cut_off_node_that_a_balancer_has_pinned(three: list[Node], reason: str) -> None:
+async def test_i15_session_reconnects_past_partitioned_node(three: list[Node], reason: str) -> None:
     serve_session(three[0], TTL_MS)
     beats = serve_session(three[1], TTL_MS)
     three[0].answer("RenewSession", unavailable(reason, retry_after_ms=200))

@@ -23,7 +23,7 @@ async def truck(node: Node) -> AsyncIterator[Truck]:
         yield connected
 
 
-async def test_i6_a_snapshot_is_asked_for_of_one_node_however_often_that_is_repeated(node: Node, truck: Truck) -> None:
+async def test_i6_create_retries_keep_node_and_request_id(node: Node, truck: Truck) -> None:
     goes_on = unavailable_for_long("OUTCOME_UNKNOWN")
     node.answer("CreateSnapshot", *([goes_on] * 20), cluster_pb2.CreateSnapshotResponse(snapshot=TAKEN))
     taken = await truck.snapshots.create()
@@ -33,14 +33,14 @@ async def test_i6_a_snapshot_is_asked_for_of_one_node_however_often_that_is_repe
     assert len(node.requests("CreateSnapshot")) == 21, "far longer than one call may take"
 
 
-async def test_a_named_node_is_asked_for_its_own(node: Node, truck: Truck) -> None:
+async def test_create_targets_named_node(node: Node, truck: Truck) -> None:
     await truck.snapshots.create("n3", request_id="mine")
     (request,) = node.requests("CreateSnapshot")
     assert (request.member_id, request.request_id) == ("n3", "mine")
     assert not node.requests("GetStatus")
 
 
-async def test_what_is_not_there_in_time_is_unknown(node: Node, truck: Truck) -> None:
+async def test_create_failures_raise_matching_errors(node: Node, truck: Truck) -> None:
     node.answer("CreateSnapshot", unavailable_for_long("OUTCOME_UNKNOWN"))
     with pytest.raises(OutcomeUnknown):
         await truck.snapshots.create("n3", patience=0.2)
@@ -62,7 +62,7 @@ async def test_snapshots_are_listed_page_by_page(node: Node, truck: Truck) -> No
     assert [(each.page_size, each.page_token) for each in node.requests("ListSnapshots")] == [(1, ""), (1, "more")]
 
 
-async def test_how_far_a_snapshot_was_read_back_is_reported_up_to_the_final_result(node: Node, truck: Truck) -> None:
+async def test_verify_streams_progress_and_result(node: Node, truck: Truck) -> None:
     async def stream(request: Any, context: Any) -> AsyncIterator[cluster_pb2.VerifySnapshotResponse]:
         assert request.snapshot_id == "s1"
         yield cluster_pb2.VerifySnapshotResponse(snapshot=TAKEN, chunks_verified=1, bytes_verified=1_000)

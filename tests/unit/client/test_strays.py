@@ -36,7 +36,7 @@ async def heartbeat(scene, session, *, cluster_s=0.0):
     await eventually(lambda: session.remaining == TTL_S)
 
 
-async def test_i4_a_cancelled_acquire_is_released_and_its_cleanup_waits_one_ttl(scene):
+async def test_i4_cancelled_acquire_delays_cleanup_one_ttl(scene):
     async with scene.session() as session:
         scene.gateway.blocked, asked = asyncio.Event(), len(scene.gateway.timeouts_s)
         acquiring = asyncio.create_task(session.acquire(**thing("a")))
@@ -50,7 +50,7 @@ async def test_i4_a_cancelled_acquire_is_released_and_its_cleanup_waits_one_ttl(
     assert scene.due(GRACE_S + 2) == ["a"]
 
 
-async def test_i4_blocks_that_are_cancelled_at_any_moment_leave_no_lease(scene):
+async def test_i4_cancelled_blocks_leave_no_lease(scene):
     """With the client's own thread, a cancellation can also come between the answer and the program."""
 
     async def work(session, number):
@@ -72,7 +72,7 @@ async def test_i4_blocks_that_are_cancelled_at_any_moment_leave_no_lease(scene):
 
 
 @pytest.mark.parametrize("count", [1, 3], ids=["alone", "coalesced"])
-async def test_i4_an_acquire_of_unknown_outcome_is_released_although_it_lands_late(scene, monkeypatch, count):
+async def test_i4_acquire_applied_late_is_released(scene, monkeypatch, count):
     async with scene.session() as session:
         swallowed = swallow_acquires(scene, monkeypatch)
         calls = (session.acquire(**thing(each), timeout=0.3) for each in "abc"[:count])
@@ -87,9 +87,7 @@ async def test_i4_an_acquire_of_unknown_outcome_is_released_although_it_lands_la
 
 
 @pytest.mark.parametrize("as_block", [False, True])
-async def test_i4_a_synchronous_caller_that_is_interrupted_after_the_answer_leaves_no_lease(
-    scene, monkeypatch, as_block
-):
+async def test_i4_interrupted_sync_acquire_leaves_no_lease(scene, monkeypatch, as_block):
     class Interrupted(Future):
         def result(self, timeout=None):
             super().result(timeout)
@@ -107,7 +105,7 @@ async def test_i4_a_synchronous_caller_that_is_interrupted_after_the_answer_leav
         await eventually(lambda: not scene.leased())
 
 
-async def test_an_acquire_that_can_land_no_more_is_forgotten(scene, monkeypatch):
+async def test_release_retries_stop_at_request_age_limit(scene, monkeypatch):
     assert Bounds().request_age_ms_max == leaked_leases.REQUEST_AGE_MS_MAX
     async with scene.session() as session:
         await session.acquire(**thing("b"))
@@ -122,7 +120,7 @@ async def test_an_acquire_that_can_land_no_more_is_forgotten(scene, monkeypatch)
     assert scene.due(GRACE_S + 1) == ["b"], "closing had nothing to wait for"
 
 
-async def test_an_acquire_with_the_callers_id_stays_for_its_repetition(scene, monkeypatch):
+async def test_acquire_with_caller_id_is_not_released(scene, monkeypatch):
     async with scene.session() as session:
         with monkeypatch.context() as patch:
             swallowed = swallow_acquires(scene, patch)
@@ -135,7 +133,7 @@ async def test_an_acquire_with_the_callers_id_stays_for_its_repetition(scene, mo
         assert scene.leased() == ["a"]
 
 
-async def test_an_older_cluster_is_asked_once_for_an_unknown_acquire(node, clock, caplog):
+async def test_older_cluster_gets_one_release_attempt(node, clock, caplog):
     beats = serve_session(node, 60_000)
     node.answer("Acquire", refusal(grpc.StatusCode.UNKNOWN, "OUTCOME_UNKNOWN"))
     node.answer("BatchRelease", refusal(grpc.StatusCode.INVALID_ARGUMENT, "INVALID_ARGUMENT"))
@@ -158,7 +156,7 @@ async def test_a_block_can_decorate_a_function(scene):
 
 
 @pytest.mark.parametrize("turns", [1, 20])
-async def test_i15_a_cancelled_release_is_repeated_by_a_heartbeat(scene, turns):
+async def test_i15_heartbeat_repeats_cancelled_release(scene, turns):
     async with scene.session() as session:
         lease = await session.acquire(**thing("a"))
         scene.gateway.blocked = asyncio.Event()
@@ -173,7 +171,7 @@ async def test_i15_a_cancelled_release_is_repeated_by_a_heartbeat(scene, turns):
         assert scene.leased() == []
 
 
-async def test_i11_an_unkeep_that_a_close_interrupts_has_an_unknown_outcome(scene):
+async def test_i11_close_during_unkeep_is_outcome_unknown(scene):
     async with scene.session() as session:
         scene.gateway.blocked, asked = asyncio.Event(), len(scene.gateway.timeouts_s)
         acquiring = asyncio.create_task(session.acquire(**thing("a"), unkeep=True))

@@ -69,19 +69,19 @@ def served() -> Iterator[Node]:
 
 
 @pytest.mark.parametrize(("asynchronous", "synchronous"), WRAPPERS)
-def test_every_public_name_is_on_both_sides(asynchronous: type, synchronous: type) -> None:
+def test_sync_client_has_every_public_name(asynchronous: type, synchronous: type) -> None:
     names = {name for name in dir(asynchronous) if not name.startswith("_")} - NOT_FOR_USERS
     there = {name for name in dir(synchronous) if not name.startswith("_")}
     assert names <= there
 
 
 @pytest.mark.parametrize("name", ["renew", "release"])
-def test_methods_written_by_hand_have_the_signature_of_their_namesake(name: str) -> None:
+def test_handwritten_methods_match_async_signatures(name: str) -> None:
     parameters = [list(inspect.signature(getattr(side, name)).parameters) for side in (Truck, SyncTruck)]
     assert parameters[0] == parameters[1]
 
 
-def test_a_lease_reports_the_same_on_both_sides() -> None:
+def test_sync_lease_has_async_attributes() -> None:
     own = {name for name in vars(Lease) if not name.startswith("_")} - {"guard", "loss"}
     assert own <= {name for name in dir(SyncLease) if not name.startswith("_")}
     assert issubclass(SyncLease, HeldLease)
@@ -89,7 +89,7 @@ def test_a_lease_reports_the_same_on_both_sides() -> None:
     assert lost <= {name for name in dir(SyncLost) if not name.startswith("_")}
 
 
-def test_leases_without_await(served: Node, clock) -> None:
+def test_sync_lease_calls_work(served: Node, clock) -> None:
     served.answer("Acquire", acquired())
     served.answer("Renew", lease_pb2.RenewResponse(remaining_ms=30_000))
     served.answer("BatchRenew", lease_pb2.BatchRenewResponse(remaining_ms=[20_000]))
@@ -113,7 +113,7 @@ def test_leases_without_await(served: Node, clock) -> None:
     assert [request.namespace for request in served.requests("Acquire")] == ["media", "other"]
 
 
-def test_errors_without_await(served: Node) -> None:
+def test_sync_renew_error_marks_lease_lost(served: Node) -> None:
     served.answer("Acquire", acquired())
     served.answer("Renew", refusal(grpc.StatusCode.FAILED_PRECONDITION, "LEASE_ENDED"))
     with connect_sync(served.address, timeout=60) as truck:
@@ -131,7 +131,7 @@ def hold_until_lost(truck: SyncTruck, clock: FakeClock) -> None:
         assert held.lost.wait(60.0)
 
 
-def test_a_session_without_await_keeps_itself_alive(served: Node, clock) -> None:
+def test_sync_session_renews_itself(served: Node, clock) -> None:
     serve_session(served, 60_000)
     with connect_sync(served.address, timeout=60, world=world(clock)) as truck:
         with truck.session(holder="resizer-7", ttl=60.0) as session, session.lease("uploads/43") as held:
@@ -147,7 +147,7 @@ def test_a_session_without_await_keeps_itself_alive(served: Node, clock) -> None
             hold_until_lost(truck, clock)
 
 
-def test_a_session_without_await_goes_on_in_a_restored_cluster(served: Node, clock) -> None:
+def test_sync_session_survives_restore(served: Node, clock) -> None:
     cluster = Cluster(ttl_ms=60_000)
     cluster.serve(served)
     with (
@@ -167,7 +167,7 @@ def test_a_session_without_await_goes_on_in_a_restored_cluster(served: Node, clo
         assert cluster.released == ["uploads/43"]
 
 
-def test_lists_and_events_without_await(served: Node) -> None:
+def test_sync_lists_and_watch_are_iterable(served: Node) -> None:
     async def stream(request: Any, context: Any) -> AsyncIterator[event_pb2.WatchResponse]:
         yield event_pb2.WatchResponse(events=[event_pb2.Event(index=4)], next_index=5)
         await asyncio.Event().wait()
@@ -192,7 +192,7 @@ def test_no_thread_outlives_a_truck(served: Node) -> None:
     assert "garbagetruck-client" not in left
 
 
-def test_a_portal_that_is_not_running_says_so() -> None:
+def test_portal_raises_when_not_running() -> None:
     async def nothing() -> None:
         return None
 
@@ -202,5 +202,5 @@ def test_a_portal_that_is_not_running_says_so() -> None:
     coroutine.close()
 
 
-def test_documentation_is_carried_over() -> None:
+def test_sync_methods_share_async_docstrings() -> None:
     assert inspect.getdoc(SyncTruck.__dict__["acquire"]) == inspect.getdoc(Truck.acquire)

@@ -103,7 +103,7 @@ class Unprintable(Exception):
         ],
     ],
 )
-async def test_how_a_function_ends_decides_the_answer(threads, function, expected):
+async def test_function_result_decides_answer(threads, function, expected):
     assert outcome(await clean_with(function, threads, Task(path="a"))) == expected
 
 
@@ -115,7 +115,7 @@ async def test_a_failure_carries_its_details(threads):
     assert (answer.reason, answer.retry_after_ms, answer.of_target, answer.untouched) == ("busy", 2_000, True, True)
 
 
-async def test_any_text_of_an_exception_can_be_sent(threads, caplog):
+async def test_exception_text_is_sanitized(threads, caplog):
     caplog.set_level("ERROR", "garbagetruck.client.tasks")  # pytest cannot pass such a log between its processes
     answer = await clean_with(raising(OSError("a\udcffb\n\u202e" + "x" * 10_000)), threads, Task(path="a"))
     assert answer.reason.startswith("OSError: a b  xxx")
@@ -139,7 +139,7 @@ async def test_observe_returns_an_identity(threads, result, identity):
 
 
 @pytest.mark.parametrize("result", [True, (1,), b"\xff", "a\nb", "x" * 513], ids=range(5))
-async def test_an_identity_that_would_not_come_back_alike_is_a_failure(threads, result):
+async def test_identity_that_cannot_round_trip_fails(threads, result):
     answer = await observe_with(lambda task: result, threads, Task(path="a"))
     assert outcome(answer) == "failed"
     assert "; return " in answer.reason
@@ -154,18 +154,18 @@ async def test_an_identity_that_would_not_come_back_alike_is_a_failure(threads, 
         (Task.accepted, "failed"),
     ],
 )
-async def test_observe_may_end_otherwise(threads, function, expected):
+async def test_observe_verdicts_map_to_outcomes(threads, function, expected):
     assert outcome(await observe_with(function, threads, Task(path="a"))) == expected
 
 
-async def test_the_deadline_is_checked_on_the_functions_thread(threads):
+async def test_deadline_is_checked_on_function_thread(threads):
     called, loop_thread = [], threading.current_thread()
     task = Task(path="a", clock=lambda: 1.0 if threading.current_thread() is loop_thread else 0.0)
     assert outcome(await clean_with(called.append, threads, task)) == "not_started"
     assert not called
 
 
-async def test_a_function_that_stops_at_its_deadline_has_not_deleted(threads):
+async def test_return_after_deadline_is_failure(threads):
     left = iter([1.0, 0.0, 0.0])
     answer = await clean_with(Task.may_proceed, threads, Task(path="a", clock=lambda: next(left)))
     assert (outcome(answer), answer.reason) == ("failed", "the function returned after its deadline")
@@ -185,7 +185,7 @@ async def test_a_returned_coroutine_does_not_start_late(threads):
     assert not started
 
 
-async def test_a_function_that_swallows_its_cancellation_has_not_deleted(threads):
+async def test_swallowed_cancellation_is_failure(threads):
     async def function(task):
         with suppress(asyncio.CancelledError):
             await asyncio.Event().wait()

@@ -109,21 +109,21 @@ def test_an_empty_message_translates_too(kind: type[Message], to_record: Any) ->
 
 
 @pytest.mark.parametrize(("words", "enum", "prefix"), KINDS)
-def test_every_enum_value_of_the_api_has_one_here(words: Any, enum: Any, prefix: str) -> None:
+def test_every_api_enum_value_has_client_value(words: Any, enum: Any, prefix: str) -> None:
     assert {name.removeprefix(prefix) for name in enum.keys()[1:]} == {word.name for word in words} - {"UNKNOWN"}
 
 
-def test_an_enum_value_of_a_newer_server_is_unknown_and_what_is_absent_is_none() -> None:
+def test_newer_enum_is_unknown_and_absent_is_none() -> None:
     found = translate.record_of(client.Resource, resource_pb2.Resource(state=99))
     assert found.state is records.ResourceState.UNKNOWN
     assert (found.outcome, found.claim, found.cleanup) == (None, None, None)
 
 
-def test_an_event_of_a_newer_server_is_unknown_and_no_error() -> None:
+def test_newer_event_type_is_unknown() -> None:
     assert translate.record_of(client.Event, event_pb2.Event(type=99, index=3)).type == "unknown"  # type: ignore[arg-type]
 
 
-def test_a_cleanup_survives_the_way_there_and_back() -> None:
+def test_cleanup_round_trips() -> None:
     cleanup = records.Cleanup("http", url="a", method="DELETE")
     message = translate.cleanup_message(cleanup)
     assert isinstance(message, cleanup_spec_pb2.CleanupSpec)

@@ -21,9 +21,7 @@ from tests.unit.client.fake_cluster import FakeClock, Node, truck_of
         {"resource": "a", "labels": {"a": "\ud800"}},
     ],
 )
-async def test_what_no_message_can_hold_is_an_invalid_argument(
-    node: Node, clock: FakeClock, arguments: dict[str, Any]
-) -> None:
+async def test_unsendable_acquire_fails_before_sending(node: Node, clock: FakeClock, arguments: dict[str, Any]) -> None:
     async with truck_of([node], clock) as truck:
         with pytest.raises(GarbageTruckError, match=r"UTF-8|duration"):
             await truck.acquire(**arguments, holder="resizer-7")
@@ -39,7 +37,7 @@ async def test_what_no_message_can_hold_is_an_invalid_argument(
         ("revision", {"revision": 10**20}),
     ],
 )
-async def test_a_number_that_no_message_can_hold_is_reported_with_its_field(
+async def test_oversized_number_error_names_field(
     node: Node, clock: FakeClock, field: str, settings: dict[str, Any]
 ) -> None:
     async with truck_of([node], clock) as truck:
@@ -49,7 +47,7 @@ async def test_a_number_that_no_message_can_hold_is_reported_with_its_field(
     assert not node.calls
 
 
-async def test_what_is_only_read_by_is_reported_with_its_field_too(node: Node, clock: FakeClock) -> None:
+async def test_bad_read_parameter_error_names_field(node: Node, clock: FakeClock) -> None:
     async with truck_of([node], clock) as truck:
         with pytest.raises(InvalidArgument, match="from_index: is -1, more than can be sent; write at least 0"):
             await anext(truck.watch(from_index=-1))
@@ -58,7 +56,7 @@ async def test_what_is_only_read_by_is_reported_with_its_field_too(node: Node, c
     assert not node.calls
 
 
-async def test_text_that_no_message_can_hold_is_reported_with_its_field(node: Node, clock: FakeClock) -> None:
+async def test_invalid_utf8_error_names_field(node: Node, clock: FakeClock) -> None:
     broken = garbagetruck.Cleanup("file", path="\ud800")
     async with truck_of([node], clock) as truck:
         for field, call in (

@@ -33,7 +33,7 @@ def response(*indexes: int, next_index: int) -> event_pb2.WatchResponse:
     return event_pb2.WatchResponse(events=map(event, indexes), next_index=next_index)
 
 
-async def test_a_watch_goes_on_where_it_broke_off(three: list[Node], clock: FakeClock) -> None:
+async def test_watch_resumes_at_next_index(three: list[Node], clock: FakeClock) -> None:
     three[0].answer("Watch", streaming(response(5, 6, next_index=7), response(next_index=9), then="fail"))
     three[1].answer("Watch", streaming(response(9, next_index=10)))
     three[2].answer("Watch", streaming(response(12, next_index=13), then="wait"))
@@ -48,7 +48,7 @@ async def test_a_watch_goes_on_where_it_broke_off(three: list[Node], clock: Fake
 
 
 @pytest.mark.parametrize("code", ["INTERNAL", "CANCELLED", "RESOURCE_EXHAUSTED", "PERMISSION_DENIED"])
-async def test_a_watch_that_a_proxy_resets_goes_on(three, clock, code):
+async def test_watch_resumes_after_proxy_reset(three, clock, code):
     async def reset(request, context):
         yield response(5, next_index=6)
         await context.abort(grpc.StatusCode[code], "Stream removed (RST_STREAM (Received RST_STREAM))")
@@ -59,7 +59,7 @@ async def test_a_watch_that_a_proxy_resets_goes_on(three, clock, code):
         assert [(await anext(events)).index for _ in range(2)] == [5, 6]
 
 
-async def test_a_nodes_refusal_that_quotes_a_reset_is_a_refusal(node, clock):
+async def test_refusal_quoting_rst_stream_is_raised(node, clock):
     status = refusal(grpc.StatusCode.INVALID_ARGUMENT, "INVALID_ARGUMENT")
     status.message = "resource: 'RST_STREAM ' ends with a space"
     node.answer("Watch", status)
@@ -68,7 +68,7 @@ async def test_a_nodes_refusal_that_quotes_a_reset_is_a_refusal(node, clock):
             await anext(events)
 
 
-async def test_a_watch_asks_for_what_was_wanted(node: Node, clock: FakeClock) -> None:
+async def test_watch_sends_its_filters(node: Node, clock: FakeClock) -> None:
     node.answer("Watch", streaming(response(1, next_index=2), then="wait"))
     async with truck_of([node], clock, namespace="media") as truck:
         async with aclosing(truck.watch(resource="a", types=("lease_expired",))) as events:
@@ -82,7 +82,7 @@ async def test_a_watch_asks_for_what_was_wanted(node: Node, clock: FakeClock) ->
     assert (wide.namespace, wide.all_namespaces) == ("", True)
 
 
-async def test_events_that_are_gone_are_not_passed_over(node: Node, clock: FakeClock) -> None:
+async def test_dropped_events_raise_events_lost(node: Node, clock: FakeClock) -> None:
     node.answer("Watch", refusal(grpc.StatusCode.OUT_OF_RANGE, "EVENT_INDEX_TOO_OLD", metadata={"oldest_index": "900"}))
     async with truck_of([node], clock) as truck:
         with pytest.raises(EventsLost) as caught:
@@ -90,7 +90,7 @@ async def test_events_that_are_gone_are_not_passed_over(node: Node, clock: FakeC
     assert caught.value.metadata["oldest_index"] == "900"
 
 
-async def test_a_watch_gives_up_after_its_patience(node: Node, clock: FakeClock) -> None:
+async def test_watch_gives_up_after_patience_timeout(node: Node, clock: FakeClock) -> None:
     node.answer("Watch", unavailable("DRAINING"))
     async with truck_of([node], clock) as truck, asyncio.timeout(10.0):
         with pytest.raises(Unavailable):
@@ -98,7 +98,7 @@ async def test_a_watch_gives_up_after_its_patience(node: Node, clock: FakeClock)
     assert len(node.calls) > 1
 
 
-async def test_a_type_that_does_not_exist_is_refused_at_once(node: Node, clock: FakeClock) -> None:
+async def test_unknown_event_type_is_refused_locally(node: Node, clock: FakeClock) -> None:
     async with truck_of([node], clock) as truck:
         with pytest.raises(InvalidArgument, match="lease_acquired"):
             await anext(truck.watch(types=("lease_forgotten",)))
@@ -129,9 +129,7 @@ def of_incarnation(incarnation: int, *indexes: int, next_index: int) -> event_pb
     return answer
 
 
-async def test_a_watch_does_not_go_on_in_a_restored_cluster_as_if_nothing_had_happened(
-    node: Node, clock: FakeClock
-) -> None:
+async def test_watch_raises_events_lost_after_restore(node: Node, clock: FakeClock) -> None:
     """It counts on from its copy: what it calls 7 is not what came after 6, and it is silent until it has got there."""
     node.answer(
         "Watch",
@@ -154,7 +152,7 @@ async def test_watch_reports_another_cluster_at_its_address(node, clock):
             await anext(events)
 
 
-async def test_watch_connects_again_when_its_token_is_withdrawn(node, clock):
+async def test_watch_reconnects_when_token_is_withdrawn(node, clock):
     def until_refused(*responses):
         async def stream(_request, context):
             for each in responses:
@@ -171,7 +169,7 @@ async def test_watch_connects_again_when_its_token_is_withdrawn(node, clock):
             await anext(events)
 
 
-async def test_a_watch_does_not_believe_a_node_of_an_earlier_incarnation(three: list[Node], clock: FakeClock) -> None:
+async def test_watch_ignores_node_of_earlier_incarnation(three: list[Node], clock: FakeClock) -> None:
     three[0].answer("Watch", streaming(of_incarnation(2, 6, next_index=7), then="fail"))
     three[1].answer("Watch", streaming(of_incarnation(1, 7, next_index=8), then="wait"))
     three[2].answer("Watch", streaming(of_incarnation(2, 7, 8, next_index=9), then="wait"))
@@ -180,7 +178,7 @@ async def test_a_watch_does_not_believe_a_node_of_an_earlier_incarnation(three: 
     assert three[2].requests("Watch")
 
 
-async def test_a_watch_leaves_the_leader_for_a_follower_and_returns_if_all_are_down_or_cut_off(three, clock):
+async def test_watch_prefers_follower_over_leader(three, clock):
     def of_node(node_id, index):
         header = {"node_id": node_id, "leader_id": "n0"}
         return event_pb2.WatchResponse(header=header, events=[event(index)], next_index=index + 1)

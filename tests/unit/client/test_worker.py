@@ -59,7 +59,7 @@ async def test_a_function_gets_its_task(leader, truck):
     assert (leader.polls[0].handler, leader.polls[0].concurrency, leader.polls[0].fences) == ("carts", 3, True)
 
 
-async def test_the_function_gets_what_observe_saw(leader, truck):
+async def test_function_gets_observed_identity(leader, truck):
     seen = []
     async with working(truck, seen.append, observe=lambda task: 7):
         await leader.ask(identity=(await leader.ask(OBSERVE)).identity)
@@ -95,7 +95,7 @@ async def test_nothing_starts_without_an_answer_to_begin(leader, truck, node):
     assert not seen
 
 
-async def test_a_function_that_overruns_stays_held_and_runs_once(leader, truck, clock):
+async def test_overrunning_function_runs_only_once(leader, truck, clock):
     function = Blocking()
     async with working(truck, function):
         task_id = leader.send()
@@ -110,7 +110,7 @@ async def test_a_function_that_overruns_stays_held_and_runs_once(leader, truck, 
     assert len(function.tasks) == 1
 
 
-async def test_a_slow_observe_fails_in_time_and_keeps_its_slot(leader, truck):
+async def test_slow_observe_times_out_but_keeps_slot(leader, truck):
     observe = Blocking()
     async with working(truck, print, observe=observe):
         answer = await leader.ask(OBSERVE, timeout_ms=20)
@@ -127,7 +127,7 @@ async def test_an_answer_is_repeated_until_it_arrives(leader, truck, node):
     assert len(node.requests("Answer")) == 3
 
 
-async def test_tasks_that_come_together_share_their_calls(leader, truck, node):
+async def test_simultaneous_tasks_share_calls(leader, truck, node):
     async def function(task):
         return 1
 
@@ -137,7 +137,7 @@ async def test_tasks_that_come_together_share_their_calls(leader, truck, node):
     assert (len(node.requests("Begin")), len(node.requests("Answer"))) == (1, 1)
 
 
-async def test_tasks_that_are_sent_ahead_wait_for_a_slot(leader, truck, node, clock, monkeypatch):
+async def test_prefetched_tasks_wait_for_slot(leader, truck, node, clock, monkeypatch):
     monkeypatch.setattr("garbagetruck.client.worker.WAIT_S_MAX", 60)
     running, counts = set(), []
 
@@ -154,7 +154,7 @@ async def test_tasks_that_are_sent_ahead_wait_for_a_slot(leader, truck, node, cl
     assert all(1_000 <= each.duration_us < 10_000 for each in answers), "the wait for the slot does not count"
 
 
-async def test_answers_gather_only_while_tasks_wait_for_a_slot(leader, truck, node, monkeypatch):
+async def test_answers_are_batched_only_while_tasks_wait(leader, truck, node, monkeypatch):
     ended = []
 
     async def function(task):
@@ -175,7 +175,7 @@ async def test_answers_gather_only_while_tasks_wait_for_a_slot(leader, truck, no
         await asyncio.wait([worker])
 
 
-async def test_a_function_that_hangs_holds_only_its_own_slot(leader, truck, monkeypatch):
+async def test_hanging_function_holds_only_its_slot(leader, truck, monkeypatch):
     monkeypatch.setattr("garbagetruck.client.worker.WAIT_S_MAX", 60)
     hanging = Blocking()
     async with working(truck, lambda task: task.path == "hangs" and hanging(task), concurrency=2):
@@ -184,7 +184,7 @@ async def test_a_function_that_hangs_holds_only_its_own_slot(leader, truck, monk
         hanging.let_go.set()
 
 
-async def test_a_task_does_not_spend_its_time_waiting_for_a_slot(leader, truck, monkeypatch):
+async def test_task_waiting_too_long_is_not_started(leader, truck, monkeypatch):
     monkeypatch.setattr("garbagetruck.client.worker.WAIT_S_MAX", 600)
     function, leader.remaining_ms = Blocking(), 100
     async with working(truck, function, concurrency=1):
@@ -194,7 +194,7 @@ async def test_a_task_does_not_spend_its_time_waiting_for_a_slot(leader, truck, 
     assert len(function.tasks) == 1
 
 
-async def test_tasks_that_start_together_share_a_check_of_the_root(leader, truck, tmp_path, monkeypatch):
+async def test_simultaneous_tasks_share_root_check(leader, truck, tmp_path, monkeypatch):
     checks = []
     monkeypatch.setattr("garbagetruck.client.worker.host_id", lambda root: checks.append(root) or host_id(root))
     async with working(truck, lambda task: 1, root=tmp_path):
@@ -204,7 +204,7 @@ async def test_tasks_that_start_together_share_a_check_of_the_root(leader, truck
 
 
 @pytest.mark.parametrize("how", ["cancel", "close"])
-async def test_leaving_lets_a_running_function_end(leader, truck, node, how):
+async def test_shutdown_waits_for_running_function(leader, truck, node, how):
     function, granted = Blocking(), asyncio.Event()
 
     async def late(request, context):
@@ -261,7 +261,7 @@ async def test_later_failures_are_retried_and_logged_once(leader, truck, node, c
     assert [each.rpartition(" ")[2] for each in caplog.messages] == ["PERMISSION_DENIED", "down", "now"]
 
 
-async def test_a_host_in_use_ends_the_worker_after_a_while(truck, node, clock, tmp_path):
+async def test_host_in_use_ends_worker_after_retries(truck, node, clock, tmp_path):
     node.answer("Poll", IN_USE)
     async with working(truck, print, root=tmp_path) as worker:
         await eventually(lambda: len(node.requests("Poll")) > 3)
@@ -274,7 +274,7 @@ async def test_a_host_in_use_ends_the_worker_after_a_while(truck, node, clock, t
 
 
 @pytest.mark.parametrize("now", [None, "other-0123456789abcdef"])
-async def test_a_worker_whose_root_was_replaced_calls_nothing_gone(leader, truck, tmp_path, now):
+async def test_replaced_root_stops_worker_before_task(leader, truck, tmp_path, now):
     async with working(truck, lambda task: 0, root=tmp_path) as worker:
         assert outcome(await leader.ask()) == "already_gone"
         (tmp_path / HOST_FILE).unlink()
@@ -285,7 +285,7 @@ async def test_a_worker_whose_root_was_replaced_calls_nothing_gone(leader, truck
             await worker
 
 
-async def test_a_frozen_node_moves_the_polls_and_no_other_call(three, clock, monkeypatch):
+async def test_frozen_node_fails_over_only_polls(three, clock, monkeypatch):
     monkeypatch.setattr("garbagetruck.client.worker.POLL_S_MAX", 0.2)
     leader = Dispatcher(*three)
     three[0].answer("Poll", leader.poll, hang)

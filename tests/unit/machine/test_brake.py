@@ -36,7 +36,7 @@ def engaged(log: MachineDriver, namespace: str = "default") -> bool:
 # -- when it engages ----------------------------------------------------------------------------------------------
 
 
-def test_most_holders_expiring_together_engage_it_and_nothing_is_claimed(log: MachineDriver) -> None:
+def test_mass_expiry_engages_brake(log: MachineDriver) -> None:
     with_holders(log, 6)
     with_holders(log, 4, ttl_ms=3_600_000, first=6)
     log.outlast(1_000)
@@ -52,7 +52,7 @@ def test_most_holders_expiring_together_engage_it_and_nothing_is_claimed(log: Ma
 
 
 @pytest.mark.parametrize(("expiring", "lasting", "engages"), [(5, 5, False), (6, 5, True), (3, 3, False), (3, 2, True)])
-def test_it_takes_more_than_the_share(log: MachineDriver, expiring: int, lasting: int, engages: bool) -> None:
+def test_brake_needs_more_than_share_of_holders(log: MachineDriver, expiring: int, lasting: int, engages: bool) -> None:
     with_holders(log, expiring)
     with_holders(log, lasting, ttl_ms=3_600_000, first=expiring)
     log.outlast(1_000)
@@ -60,13 +60,13 @@ def test_it_takes_more_than_the_share(log: MachineDriver, expiring: int, lasting
 
 
 @pytest.mark.parametrize(("expiring", "engages"), [(2, False), (3, True)])
-def test_it_takes_a_least_number_of_holders(log: MachineDriver, expiring: int, engages: bool) -> None:
+def test_brake_needs_minimum_number_of_holders(log: MachineDriver, expiring: int, engages: bool) -> None:
     with_holders(log, expiring)
     log.outlast(1_000)
     assert engaged(log) is engages
 
 
-def test_one_crashed_holder_with_ten_thousand_leases_does_not_engage_it() -> None:
+def test_one_crashed_holder_does_not_engage_brake() -> None:
     log = MachineDriver().begin(brake=BRAKE)
     session = log.session("crashed", 1_000)
     for start in range(0, 10_000, 1_000):
@@ -85,7 +85,7 @@ def test_one_crashed_holder_with_ten_thousand_leases_does_not_engage_it() -> Non
     accepted(log.one(log.claiming("r9999")), CleanupClaimed)
 
 
-def test_it_sees_all_of_a_mass_expiry_before_the_first_claim() -> None:
+def test_claims_wait_until_mass_expiry_is_swept() -> None:
     """The sweep is bounded, so the brake learns of a mass expiry a part at a time; until then claims must wait."""
     log = MachineDriver().begin(brake=BRAKE)
     log.bounds(Bounds(expirations_per_batch_max=2))
@@ -101,7 +101,7 @@ def test_it_sees_all_of_a_mass_expiry_before_the_first_claim() -> None:
 
 
 @pytest.mark.parametrize("end", ["releases", "closed sessions"])
-def test_only_an_expiry_counts(log: MachineDriver, end: str) -> None:
+def test_releases_do_not_engage_brake(log: MachineDriver, end: str) -> None:
     if end == "releases":
         log.release(*with_holders(log, 10, ttl_ms=3_600_000))
     else:
@@ -114,7 +114,7 @@ def test_only_an_expiry_counts(log: MachineDriver, end: str) -> None:
     assert len(log.machine.ready(100)) == 10
 
 
-def test_an_expired_session_counts_for_its_holder_once_it_had_leases(log: MachineDriver) -> None:
+def test_expired_session_counts_only_with_leases(log: MachineDriver) -> None:
     for number in range(10):
         session = log.session(f"h{number}", 1_000)
         if number < 2:
@@ -126,7 +126,7 @@ def test_an_expired_session_counts_for_its_holder_once_it_had_leases(log: Machin
     assert engaged(log)
 
 
-def test_expiries_further_apart_than_the_window_do_not_add_up(log: MachineDriver) -> None:
+def test_expiries_outside_window_do_not_add_up(log: MachineDriver) -> None:
     for number in range(6):
         with_holders(log, 1, first=number)
         log.outlast(1_000)
@@ -142,7 +142,7 @@ def test_expiries_within_the_window_add_up(log: MachineDriver) -> None:
 
 
 @pytest.mark.parametrize(("apart_ms", "engages"), [(59_999, True), (60_000, False)])
-def test_the_window_has_sharp_edges(log: MachineDriver, apart_ms: int, engages: bool) -> None:
+def test_window_boundary_is_exact(log: MachineDriver, apart_ms: int, engages: bool) -> None:
     with_holders(log, 2)
     with_holders(log, 1, ttl_ms=1_000 + apart_ms, first=2)
     log.outlast(1_000)
@@ -150,7 +150,7 @@ def test_the_window_has_sharp_edges(log: MachineDriver, apart_ms: int, engages: 
     assert engaged(log) is engages
 
 
-def test_a_holder_that_loses_again_counts_once_and_from_its_last_loss(log: MachineDriver) -> None:
+def test_holder_counts_once_from_last_expiry(log: MachineDriver) -> None:
     for number, ttl_ms in ((0, 1_000), (1, 10_000), (0, 50_000), (2, 75_000)):
         log.lease(f"r{number}-{ttl_ms}", f"h{number}", ttl_ms, renewed=True)
     for _ in range(75):
@@ -174,7 +174,7 @@ def test_a_namespace_has_its_own_brake(log: MachineDriver) -> None:
     assert [each.name for each in log.machine.ready(10)] == ["mine"]
 
 
-def test_a_brake_elsewhere_does_not_change_what_a_renewal_means(log: MachineDriver) -> None:
+def test_renewal_clears_no_expiry_while_unbraked(log: MachineDriver) -> None:
     """A renewal clears nobody in a namespace whose own brake is off, whatever other namespaces do."""
     log.settings("team", brake=BRAKE)
     with_holders(log, 4)
@@ -194,7 +194,7 @@ def test_a_brake_elsewhere_does_not_change_what_a_renewal_means(log: MachineDriv
 # -- who counts ---------------------------------------------------------------------------------------------------
 
 
-def test_leases_that_only_ever_run_out_are_timers_and_engage_no_brake(log: MachineDriver) -> None:
+def test_expired_timers_do_not_engage_brake(log: MachineDriver) -> None:
     with_holders(log, 5, renewed=False)
     log.outlast(1_000)
     assert not engaged(log)
@@ -202,7 +202,7 @@ def test_leases_that_only_ever_run_out_are_timers_and_engage_no_brake(log: Machi
 
 
 @pytest.mark.parametrize("sign", ["renewed", "announced", "has a session", "renewed another"])
-def test_i1_the_end_of_a_lease_counts_for_a_holder_that_renews(log: MachineDriver, sign: str) -> None:
+def test_i1_expiry_counts_for_renewing_holder(log: MachineDriver, sign: str) -> None:
     for number in range(3):
         holder = f"h{number}"
         match sign:
@@ -221,7 +221,7 @@ def test_i1_the_end_of_a_lease_counts_for_a_holder_that_renews(log: MachineDrive
     assert engaged(log)
 
 
-def test_i1_a_lease_from_level_6_counts_after_the_upgrade() -> None:
+def test_i1_level_6_lease_counts_after_upgrade() -> None:
     """Level 6 does not record which holders renew, so the upgrade assumes that all do."""
     log = MachineDriver().begin(level=6, brake=BRAKE)
     with_holders(log, 3, renewed=False)
@@ -230,14 +230,14 @@ def test_i1_a_lease_from_level_6_counts_after_the_upgrade() -> None:
     assert engaged(log)
 
 
-def test_i1_timers_do_not_hide_that_those_who_renew_are_gone(log: MachineDriver) -> None:
+def test_i1_timers_do_not_dilute_expired_share(log: MachineDriver) -> None:
     with_holders(log, 20, ttl_ms=3_600_000, renewed=False)
     with_holders(log, 3, first=20)
     log.outlast(1_000)
     assert engaged(log)
 
 
-def test_i1_names_that_come_and_go_make_no_timer_of_a_holder_that_renews(log, monkeypatch):
+def test_i1_holder_churn_keeps_active_renewers(log, monkeypatch):
     monkeypatch.setattr(state, "IDLE_RENEWERS_MAX", 4)
     with_holders(log, 3)
     for number in range(20):
@@ -254,7 +254,7 @@ def test_i1_names_that_come_and_go_make_no_timer_of_a_holder_that_renews(log, mo
 # -- while it is on -----------------------------------------------------------------------------------------------
 
 
-def test_a_running_claim_goes_on_while_braked(log: MachineDriver) -> None:
+def test_running_claim_finishes_under_brake(log: MachineDriver) -> None:
     first = log.lease("first", "h", cleanup=file("first"))
     with_holders(log, 4)
     log.release(first.id)
@@ -265,7 +265,7 @@ def test_a_running_claim_goes_on_while_braked(log: MachineDriver) -> None:
     assert log.machine.resource("default", "first") is not None
 
 
-def test_switched_off_it_never_engages(log: MachineDriver) -> None:
+def test_disabled_brake_never_engages(log: MachineDriver) -> None:
     log.settings(brake=NO_BRAKE)
     with_holders(log, 10)
     log.outlast(1_000)
@@ -276,7 +276,7 @@ def test_switched_off_it_never_engages(log: MachineDriver) -> None:
 
 
 @pytest.mark.parametrize("sign", ["acquire", "renew", "session opened", "session renewed"])
-def test_it_ends_when_enough_holders_return_and_the_others_get_its_window(sign: str) -> None:
+def test_brake_releases_when_enough_holders_return(sign: str) -> None:
     log = MachineDriver().begin(cleanup=GRACE, brake=BRAKE)
     with_holders(log, 4)
     lasting = [log.lease(f"keep{number}", f"h{number}", 3_600_000).id for number in range(4)]
@@ -308,7 +308,7 @@ def test_it_ends_when_enough_holders_return_and_the_others_get_its_window(sign: 
     assert log.resource("r0").state is ResourceState.LIVE, "its holder came back in time"
 
 
-def test_a_heartbeat_counts_even_when_it_moves_no_deadline(log: MachineDriver) -> None:
+def test_heartbeat_counts_without_moving_deadline(log: MachineDriver) -> None:
     """Two batches may bear one stamp: the session was renewed by the first, its holder went missing in the second."""
     log.bounds(Bounds(expirations_per_batch_max=2))
     sessions = [log.session(f"h{number}", 3_600_000).id for number in range(3)]
@@ -322,7 +322,7 @@ def test_a_heartbeat_counts_even_when_it_moves_no_deadline(log: MachineDriver) -
     assert not engaged(log)
 
 
-def test_holders_that_stay_away_keep_it_on_until_its_time_limit(log: MachineDriver) -> None:
+def test_missing_holders_keep_brake_until_limit(log: MachineDriver) -> None:
     with_holders(log, 8)
     log.outlast(1_000)
     for number in range(3):
@@ -334,7 +334,7 @@ def test_holders_that_stay_away_keep_it_on_until_its_time_limit(log: MachineDriv
     assert engaged(log)
 
 
-def test_holders_that_go_missing_while_it_is_on_are_waited_for_too(log: MachineDriver) -> None:
+def test_engaged_brake_adds_newly_missing_holders(log: MachineDriver) -> None:
     with_holders(log, 4)
     with_holders(log, 2, ttl_ms=2_000, first=4)
     log.outlast(1_000)
@@ -344,7 +344,7 @@ def test_holders_that_go_missing_while_it_is_on_are_waited_for_too(log: MachineD
 
 
 @pytest.mark.parametrize("how", ["approved", "switched off"])
-def test_an_operator_may_end_it(log: MachineDriver, how: str) -> None:
+def test_operator_can_release_brake(log: MachineDriver, how: str) -> None:
     log.settings(cleanup=GRACE, brake=BRAKE)
     with_holders(log, 4)
     log.outlast(1_000)
@@ -375,7 +375,7 @@ def test_a_pause_and_a_brake_are_lifted_separately(log: MachineDriver) -> None:
     assert (seen.paused, seen.brake_engaged) == (False, False)
 
 
-def test_it_may_engage_again(log: MachineDriver) -> None:
+def test_brake_can_engage_again(log: MachineDriver) -> None:
     for round_ in range(2):
         with_holders(log, 4, first=10 * round_)
         log.outlast(1_000)

@@ -28,7 +28,7 @@ def all_die(fleet):
     assert engaged(fleet)
 
 
-def test_what_healthy_holders_give_back_is_cleaned_under_a_brake(fleet):
+def test_released_resource_is_cleaned_under_brake(fleet):
     log = fleet.log
     all_die(fleet)
 
@@ -40,7 +40,7 @@ def test_what_healthy_holders_give_back_is_cleaned_under_a_brake(fleet):
     refused(log.one(log.claiming("r5")), Reason.CLEANUPS_PAUSED)
 
 
-def test_i1_what_a_missing_holder_shared_waits_though_its_last_lease_was_released(fleet):
+def test_i1_brake_holds_resource_of_missing_sharer(fleet):
     shared = fleet.log.lease("r5", "healthy", HOUR_MS)
     all_die(fleet)
 
@@ -50,7 +50,7 @@ def test_i1_what_a_missing_holder_shared_waits_though_its_last_lease_was_release
     refused(fleet.log.one(fleet.log.claiming("r5")), Reason.CLEANUPS_PAUSED)
 
 
-def test_i1_renewals_of_others_end_no_brake(fleet):
+def test_i1_other_holders_do_not_release_brake(fleet):
     all_die(fleet)
     for number in range(10, 30):
         fleet.join(number)
@@ -61,7 +61,7 @@ def test_i1_renewals_of_others_end_no_brake(fleet):
     assert fleet.ready() == set()
 
 
-def test_i1_the_first_holders_to_return_leave_the_others_a_minute(fleet):
+def test_i1_missing_holders_get_minute_after_release(fleet):
     all_die(fleet)
     for number in range(5):
         fleet.join(number, HOUR_MS)
@@ -75,7 +75,7 @@ def test_i1_the_first_holders_to_return_leave_the_others_a_minute(fleet):
     assert fleet.ready() == {"r5"}
 
 
-def test_holders_that_never_return_are_waited_for_for_a_day(fleet):
+def test_brake_releases_after_one_day(fleet):
     log = fleet.log
     all_die(fleet)
     (obstacle,) = log.machine.story(log.namespace, "r5", log.at_ms).obstacles
@@ -91,7 +91,7 @@ def test_holders_that_never_return_are_waited_for_for_a_day(fleet):
     assert "did not come back" in told.detail
 
 
-def test_i1_a_cut_just_before_the_limit_has_a_whole_day_of_its_own(fleet):
+def test_i1_later_partition_gets_its_own_day(fleet):
     all_die(fleet)
     fleet.log.advance(23 * HOUR_MS)
     for number in range(10, 16):
@@ -105,7 +105,7 @@ def test_i1_a_cut_just_before_the_limit_has_a_whole_day_of_its_own(fleet):
     assert len(fleet.ready()) == 12
 
 
-def test_i1_an_upgrade_from_level_6_frees_nothing_that_a_brake_holds():
+def test_i1_upgrade_from_level_6_keeps_brake():
     fleet = Fleet(6, level=6)
     shared = fleet.log.lease("r5", "healthy", 5 * DAY_MS)
     all_die(fleet)
@@ -120,7 +120,7 @@ def test_i1_an_upgrade_from_level_6_frees_nothing_that_a_brake_holds():
     assert fleet.ready() == DEAD
 
 
-def test_a_long_grace_of_one_namespace_is_not_how_long_all_wait_after_a_brake(fleet):
+def test_wait_after_brake_ignores_long_grace(fleet):
     log = fleet.log
     all_die(fleet)
     month = CleanupSettings(grace_ms_min=30 * DAY_MS)

@@ -36,7 +36,7 @@ def claimable(log: MachineDriver) -> list[str]:
     return sorted(each.name for each in log.machine.ready(10))
 
 
-def test_while_it_is_open_nothing_of_its_handler_is_claimed_and_others_go_on(log: MachineDriver) -> None:
+def test_open_breaker_blocks_only_its_handler(log: MachineDriver) -> None:
     accepted(log.one(OPEN), Acknowledged)
     assert claimable(log) == ["other"]
     assert log.machine.waiting("http") == {}
@@ -49,14 +49,14 @@ def test_while_it_is_open_nothing_of_its_handler_is_claimed_and_others_go_on(log
     ]
 
 
-def test_it_is_no_lateness_of_the_clusters(log: MachineDriver) -> None:
+def test_blocked_cleanups_do_not_count_as_overdue(log: MachineDriver) -> None:
     log.claim("other")
     assert log.machine.summary().oldest_due_ms is not None
     log.one(OPEN)
     assert log.machine.summary().oldest_due_ms is None
 
 
-def test_after_its_pause_one_cleanup_is_tried_and_no_other_beside_it(log: MachineDriver) -> None:
+def test_one_trial_runs_after_pause(log: MachineDriver) -> None:
     log.one(OPEN)
     log.advance(PAUSE_MS)
     refused(log.one(log.claiming("r0")), Reason.CLEANUPS_PAUSED)
@@ -67,7 +67,7 @@ def test_after_its_pause_one_cleanup_is_tried_and_no_other_beside_it(log: Machin
     refused(second, Reason.CLEANUPS_PAUSED)
 
 
-def test_a_trial_that_is_done_closes_it(log: MachineDriver) -> None:
+def test_successful_trial_closes_breaker(log: MachineDriver) -> None:
     log.one(OPEN)
     log.outlast(PAUSE_MS)
     log.one(log.reporting(log.claim("r0").token, name="r0"))
@@ -91,7 +91,7 @@ def test_a_failed_trial_doubles_the_pause(log: MachineDriver, tried: tuple[str, 
     assert [each.failed_trials for each in log.machine.breakers()] == [3]
 
 
-def test_a_trial_of_which_nothing_is_heard_has_failed(log: MachineDriver) -> None:
+def test_unreported_trial_counts_as_failed(log: MachineDriver) -> None:
     log.one(OPEN)
     log.outlast(PAUSE_MS)
     log.claim("r0", duration_ms=1_000)
@@ -102,9 +102,7 @@ def test_a_trial_of_which_nothing_is_heard_has_failed(log: MachineDriver) -> Non
 
 
 @pytest.mark.parametrize("result", [ReportResult.NOT_ATTEMPTED, ReportResult.FAILED_FOR_GOOD])
-def test_a_trial_that_says_nothing_about_the_handler_leaves_room_for_the_next(
-    log: MachineDriver, result: ReportResult
-) -> None:
+def test_inconclusive_trial_allows_next_trial(log: MachineDriver, result: ReportResult) -> None:
     log.one(OPEN)
     log.outlast(PAUSE_MS)
     log.one(log.reporting(log.claim("r0").token, result, "r0"))
@@ -114,7 +112,7 @@ def test_a_trial_that_says_nothing_about_the_handler_leaves_room_for_the_next(
     log.claim("r1")
 
 
-def test_what_was_claimed_before_it_opened_moves_nothing(log: MachineDriver) -> None:
+def test_earlier_claim_does_not_close_breaker(log: MachineDriver) -> None:
     before = log.claim("r0")
     log.one(OPEN)
     log.one(log.reporting(before.token, name="r0"))
@@ -123,7 +121,7 @@ def test_what_was_claimed_before_it_opened_moves_nothing(log: MachineDriver) -> 
     assert len(log.events(EventType.BREAKER_OPENED)) == 1, "a second time changes nothing"
 
 
-def test_an_operator_closes_it_with_a_reason(log: MachineDriver) -> None:
+def test_operator_closes_breaker_with_reason(log: MachineDriver) -> None:
     log.one(OPEN)
     accepted(log.one(closing(log)), Acknowledged)
     assert claimable(log) == ["other", "r0", "r1", "r2"]
@@ -133,14 +131,14 @@ def test_an_operator_closes_it_with_a_reason(log: MachineDriver) -> None:
     refused(log.one(closing(log, "x" * 65)), Reason.INVALID_ARGUMENT)
 
 
-def test_there_are_no_more_than_a_bounded_number_of_them(log: MachineDriver, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_number_of_breakers_is_bounded(log: MachineDriver, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(brakes, "BREAKERS_MAX", 1)
     log.one(OPEN)
     refused(log.one(replace(OPEN, handler="another")), Reason.QUOTA_EXCEEDED)
     refused(log.one(replace(OPEN, handler="")), Reason.INVALID_ARGUMENT)
 
 
-def test_i3_it_is_in_snapshots_and_in_the_digest(log: MachineDriver) -> None:
+def test_i3_breaker_is_in_snapshot_and_digest(log: MachineDriver) -> None:
     before = log.machine.digest()
     log.one(OPEN)
     assert log.machine.digest() != before
@@ -154,7 +152,7 @@ def test_level_3_has_no_breakers() -> None:
     refused(MachineDriver().begin(level=3).one(OPEN), Reason.FEATURE_NOT_ENABLED)
 
 
-def test_i9_a_restore_ends_a_trial_and_keeps_the_breaker(log: MachineDriver) -> None:
+def test_i9_restore_ends_trial_but_keeps_breaker(log: MachineDriver) -> None:
     log.one(OPEN)
     log.outlast(PAUSE_MS)
     log.claim("r0")
@@ -165,7 +163,7 @@ def test_i9_a_restore_ends_a_trial_and_keeps_the_breaker(log: MachineDriver) -> 
     assert (seen.trial_token, seen.failed_trials) == (0, 0)
 
 
-def test_i4_an_outage_longer_than_all_retries_makes_no_dead_letter_but_of_what_was_tried(log: MachineDriver) -> None:
+def test_i4_long_outage_makes_no_dead_letters(log: MachineDriver) -> None:
     """Half a minute of outage, and three attempts each: without a breaker all three would be dead letters."""
     log.settings(cleanup=AT_ONCE, brake=NO_BRAKE)
     log.one(OPEN)

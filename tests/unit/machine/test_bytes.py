@@ -145,7 +145,7 @@ def places_of_numbers(value: object, way: tuple[int, ...] = ()) -> Iterator[tupl
         yield way
 
 
-def test_a_later_format_ends_the_node_rather_than_be_guessed_at() -> None:
+def test_newer_format_raises_format_too_new() -> None:
     log = busy()
     good = msgspec.msgpack.decode(codec.encode_batch(Batch(LEVEL_NEWEST, 1, 1_000, "n1", 1, (EnterEpoch("n1"),))))
     digest = log.machine.digest()
@@ -156,14 +156,14 @@ def test_a_later_format_ends_the_node_rather_than_be_guessed_at() -> None:
 
 
 @pytest.mark.parametrize("number", [0, -1])
-def test_a_format_that_never_was_is_no_batch(number: int) -> None:
+def test_invalid_format_number_is_refused(number: int) -> None:
     log = busy()
     applied = log.machine.apply(codec.encode_batch(Batch(number, 1, 1_000, "n1", 1, (log.acquiring(),))))
     assert applied.refused is not None
 
 
 @pytest.mark.parametrize("where", ["batch", "operation"])
-def test_a_field_that_this_version_does_not_know_is_no_guess(where: str) -> None:
+def test_unknown_field_refuses_batch(where: str) -> None:
     """A later version appends fields, and may write them once all nodes know them: to drop one would be divergence."""
     log = busy()
     plain = msgspec.msgpack.decode(codec.encode_batch(Batch(LEVEL_NEWEST, 1, 1_000, "n1", 1, (log.acquiring("new"),))))
@@ -176,7 +176,7 @@ def test_a_field_that_this_version_does_not_know_is_no_guess(where: str) -> None
     assert log.machine.resource("default", "new") is None
 
 
-def test_an_unknown_operation_spoils_its_batch_alike_on_every_node() -> None:
+def test_unknown_operation_refuses_whole_batch() -> None:
     log = busy()
     good = as_written(log.acquiring("new"))
     applied = log.machine.apply(msgspec.msgpack.encode([LEVEL_NEWEST, 1, 1_000, "n1", 1, [good, [99, "x"]]]))
@@ -184,7 +184,7 @@ def test_an_unknown_operation_spoils_its_batch_alike_on_every_node() -> None:
     assert log.machine.resource("default", "new") is None
 
 
-def test_claims_and_reports_of_any_shape_are_answered() -> None:
+def test_malformed_claims_and_reports_do_not_raise() -> None:
     """The leader's own operations are checked by `apply` alone."""
     log = busy()
     claiming, token = log.claiming("due"), 1
@@ -200,7 +200,7 @@ def test_claims_and_reports_of_any_shape_are_answered() -> None:
         integrity.check(log.machine)
 
 
-def test_names_may_be_odd() -> None:
+def test_unusual_names_are_accepted() -> None:
     log = MachineDriver().begin()
     namespace = log.namespace
     for name in (
@@ -227,7 +227,7 @@ def test_names_may_be_odd() -> None:
     assert integrity.restored(log.machine).digest() == log.machine.digest()
 
 
-def test_operations_and_outcomes_survive_the_way_between_nodes() -> None:
+def test_operations_and_outcomes_round_trip() -> None:
     log = busy()
     operations = (log.acquiring("x", cleanup=file("x")), log.renewing("a"), log.pausing())
     assert codec.decode_operations(codec.encode_operations(operations)) == operations
@@ -237,13 +237,13 @@ def test_operations_and_outcomes_survive_the_way_between_nodes() -> None:
 
 @given(st.binary(max_size=200))
 @settings(max_examples=80)
-def test_what_a_peer_sends_is_decoded_or_unreadable(payload: bytes) -> None:
+def test_peer_bytes_decode_or_raise_unreadable(payload: bytes) -> None:
     for decode in (codec.decode_operations, codec.decode_outcomes):
         with contextlib.suppress(Unreadable):
             decode(payload)
 
 
-def test_a_peer_cannot_submit_what_only_a_leader_may_write() -> None:
+def test_peer_cannot_submit_leader_operations() -> None:
     log = busy()
     with pytest.raises(Unreadable):
         codec.decode_operations(codec.encode_operations([log.claiming("due")]))

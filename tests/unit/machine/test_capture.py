@@ -16,7 +16,7 @@ from tests.unit.machine.replicas import NoLateMachines
 from tests.unit.machine.walker import Walker
 
 
-def test_i3_a_capture_is_of_its_moment_whatever_is_applied_between_its_parts(seed: int) -> None:
+def test_i3_capture_ignores_later_writes(seed: int) -> None:
     """Any step may begin a capture. Some are abandoned, and most are read a few rows at a time."""
     rng = random.Random(seed)
     changed = taken = 0
@@ -54,7 +54,7 @@ def test_i3_a_capture_is_of_its_moment_whatever_is_applied_between_its_parts(see
 
 
 @pytest.mark.parametrize("rows_max", [1, 2, 5, 1_000])
-def test_no_part_has_more_rows_than_were_asked_for(rows_max: int) -> None:
+def test_parts_respect_row_limit(rows_max: int) -> None:
     log = MachineDriver().begin()
     for number in range(20):
         log.lease(f"r{number}", cleanup=file(f"f{number}"))
@@ -69,7 +69,7 @@ def test_no_part_has_more_rows_than_were_asked_for(rows_max: int) -> None:
     assert len(state.leases) == 20
 
 
-def test_what_was_read_and_what_is_new_is_not_set_aside() -> None:
+def test_view_copies_only_unread_changed_rows() -> None:
     log = MachineDriver().begin()
     first = log.lease("first")
     view = state_of(log.machine).leases.view()
@@ -85,7 +85,7 @@ def test_what_was_read_and_what_is_new_is_not_set_aside() -> None:
     assert view.read(10) == []
 
 
-def test_one_capture_at_a_time_and_none_after_its_end() -> None:
+def test_only_one_capture_is_open_at_a_time() -> None:
     log = MachineDriver().begin()
     capture = log.machine.capture(1)
     with pytest.raises(AssertionError, match="one view"):
@@ -96,7 +96,7 @@ def test_one_capture_at_a_time_and_none_after_its_end() -> None:
     assert list(log.machine.capture(3)), "one that was read to its end is out of the way"
 
 
-def test_a_name_that_ends_and_begins_again_meanwhile_is_captured_in_its_first_generation() -> None:
+def test_reused_name_is_captured_in_old_generation() -> None:
     log = MachineDriver().begin(cleanup=CleanupSettings(grace_ms_min=0), brake=BrakeSettings(enabled=False))
     log.release(log.lease("buried", cleanup=file("b")).id)
     log.one(log.reporting(log.claim("buried").token, name="buried"))
@@ -112,7 +112,7 @@ def test_a_name_that_ends_and_begins_again_meanwhile_is_captured_in_its_first_ge
     assert ("default", "buried") in state.tombstones
 
 
-def test_a_snapshot_of_the_largest_resources_can_be_read() -> None:
+def test_snapshot_of_largest_resources_is_readable() -> None:
     """One client's largest possible resources must not make every node's snapshot unreadable."""
     log = MachineDriver().begin()
     log.one(SetLimits(log.at_ms, "", "ann", history_mib_max=4_096))  # or the sweep would drop tombstones
@@ -127,7 +127,7 @@ def test_a_snapshot_of_the_largest_resources_can_be_read() -> None:
     assert len(state.tombstones) == 520
 
 
-def test_a_cut_that_took_every_holder_can_be_read_again() -> None:
+def test_snapshot_of_many_missing_holders_is_readable() -> None:
     """However many they are, no row of a snapshot names more than some of them."""
     log = MachineDriver().begin()
     state = state_of(log.machine)

@@ -37,7 +37,7 @@ def attempt(log: MachineDriver, result: ReportResult, error: str = "no such host
 # -- claims -------------------------------------------------------------------------------------------------------
 
 
-def test_i4_an_orphan_is_due_after_its_grace_and_not_before() -> None:
+def test_i4_orphan_is_due_exactly_after_grace() -> None:
     log = MachineDriver().begin(cleanup=CleanupSettings(grace_ms_min=2_000))
     log.lease("r", ttl_ms=1_000, cleanup=file("a"))
     log.outlast(1_000)
@@ -48,7 +48,7 @@ def test_i4_an_orphan_is_due_after_its_grace_and_not_before() -> None:
     log.claim("r")
 
 
-def test_a_claim_is_for_the_resource_exactly_as_it_was_seen(log: MachineDriver) -> None:
+def test_claim_of_changed_resource_is_refused(log: MachineDriver) -> None:
     stale = log.claiming("r")
     log.lease("r", "bob")
     refused(log.one(stale), Reason.CLEANUP_NOT_DUE)
@@ -57,13 +57,13 @@ def test_a_claim_is_for_the_resource_exactly_as_it_was_seen(log: MachineDriver) 
     log.claim("r")
 
 
-def test_i1_an_acquire_in_the_same_batch_before_the_claim_wins(log: MachineDriver) -> None:
+def test_i1_acquire_before_claim_in_batch_wins(log: MachineDriver) -> None:
     outcomes = log.many(log.acquiring("r", "bob"), log.claiming("r"))
     refused(outcomes[1], Reason.CLEANUP_NOT_DUE)
     assert log.resource("r").state is ResourceState.LIVE
 
 
-def test_an_acquire_in_the_same_batch_after_the_claim_loses(log: MachineDriver) -> None:
+def test_acquire_after_claim_in_batch_loses(log: MachineDriver) -> None:
     outcomes = log.many(log.claiming("r"), log.acquiring("r", "bob"))
     accepted(outcomes[0], CleanupClaimed)
     refused(outcomes[1], Reason.RESOURCE_BEING_CLEANED)
@@ -83,7 +83,7 @@ def test_a_claim_lasts_for_a_bounded_time(log: MachineDriver, duration_ms: int) 
     assert log.claim("r", 60_000).deadline_ms == log.at_ms + 60_000
 
 
-def test_a_claim_of_what_is_not_there_is_refused(log: MachineDriver) -> None:
+def test_claim_of_missing_resource_is_refused(log: MachineDriver) -> None:
     gone = log.claiming("r")
     attempt(log, ReportResult.DONE)
     refused(log.one(gone), Reason.RESOURCE_NOT_FOUND)
@@ -98,7 +98,7 @@ def test_no_claim_is_made_while_cleanups_are_paused(log: MachineDriver, where: s
     log.claim("r")
 
 
-def test_a_running_claim_goes_on_while_paused(log: MachineDriver) -> None:
+def test_running_claim_finishes_while_paused(log: MachineDriver) -> None:
     claim = log.claim("r")
     log.one(log.pausing())
     assert log.one(log.reporting(claim.token)) == CleanupReported(ResourceState.CLEANED, 0)
@@ -116,7 +116,7 @@ def test_claims_wait_until_the_sweep_has_caught_up(log: MachineDriver) -> None:
     log.claim("r")
 
 
-def test_a_release_in_the_same_batch_does_not_hold_up_claims(log: MachineDriver) -> None:
+def test_release_in_same_batch_does_not_block_claim(log: MachineDriver) -> None:
     """Otherwise a namespace without grace, where something is always given back, would never clean anything."""
     other = log.lease("other", cleanup=file("b"))
     outcomes = log.many(log.releasing(other.id), log.claiming("r"))
@@ -135,7 +135,7 @@ def test_a_cleaned_resource_leaves_a_tombstone(log: MachineDriver) -> None:
     assert [each.token for each in log.events(EventType.CLEANUP_DONE)] == [claim.token]
 
 
-def test_i5_only_the_claims_own_token_reports_its_end(log: MachineDriver) -> None:
+def test_i5_report_needs_current_claim_token(log: MachineDriver) -> None:
     first = log.claim("r", 1_000)
     refused(log.one(log.reporting(first.token + 1)), Reason.CLAIM_NOT_CURRENT)
     log.outlast(1_000)
@@ -148,7 +148,7 @@ def test_i5_only_the_claims_own_token_reports_its_end(log: MachineDriver) -> Non
     refused(log.one(log.reporting(second.token, name="never")), Reason.CLAIM_NOT_CURRENT)
 
 
-def test_a_report_that_meets_an_overdue_but_unswept_claim_counts(log: MachineDriver) -> None:
+def test_report_on_overdue_unswept_claim_counts(log: MachineDriver) -> None:
     log.bounds(Bounds(expirations_per_batch_max=1))
     log.lease("x", ttl_ms=999)
     claim = log.claim("r", 1_000)
@@ -156,7 +156,7 @@ def test_a_report_that_meets_an_overdue_but_unswept_claim_counts(log: MachineDri
     assert log.one(log.reporting(claim.token)) == CleanupReported(ResourceState.CLEANED, 0)
 
 
-def test_a_failed_attempt_waits_longer_each_time_and_is_parked_in_the_end(log: MachineDriver) -> None:
+def test_failures_back_off_until_dead_letter(log: MachineDriver) -> None:
     log.settings(
         cleanup=CleanupSettings(grace_ms_min=0, attempts_max=6, retry_delay_ms_min=1_000, retry_delay_ms_max=5_000)
     )
@@ -176,7 +176,7 @@ def test_a_failed_attempt_waits_longer_each_time_and_is_parked_in_the_end(log: M
     assert len(log.events(EventType.CLEANUP_DEAD_LETTER)) == 1
 
 
-def test_the_jitter_spreads_retries_and_is_the_same_on_every_node() -> None:
+def test_retry_jitter_is_spread_and_deterministic() -> None:
     delays = []
     for _ in range(2):
         log = MachineDriver().begin(cleanup=CleanupSettings(grace_ms_min=0, retry_delay_ms_min=60_000))
@@ -194,18 +194,18 @@ def test_the_jitter_spreads_retries_and_is_the_same_on_every_node() -> None:
     assert max(delays[0]) > 54_000
 
 
-def test_what_failed_for_good_is_parked_at_once(log: MachineDriver) -> None:
+def test_permanent_failure_is_dead_letter_at_once(log: MachineDriver) -> None:
     assert attempt(log, FOR_GOOD, "no permission") == CleanupReported(ResourceState.DEAD_LETTER, 0)
     assert log.resource("r").last_error == "no permission"
 
 
-def test_what_was_not_attempted_uses_up_no_attempt(log: MachineDriver) -> None:
+def test_not_attempted_report_costs_no_attempt(log: MachineDriver) -> None:
     for number in range(1, 10):
         assert attempt(log, UNTRIED).state is ResourceState.DUE
         assert (log.resource("r").failures, log.resource("r").claims) == (0, number)
 
 
-def test_a_claim_that_lapses_under_its_own_leader_counts_as_a_failure(log: MachineDriver) -> None:
+def test_lapsed_claim_counts_as_failure(log: MachineDriver) -> None:
     for failures in (1, 2):
         log.advance(max(0, log.resource("r").due_ms - log.at_ms))
         log.claim("r", 1_000)
@@ -219,7 +219,7 @@ def test_a_claim_that_lapses_under_its_own_leader_counts_as_a_failure(log: Machi
 
 
 @pytest.mark.parametrize("when", ["after the next leader began", "with its very first batch"])
-def test_a_claim_that_lapses_because_its_leader_is_gone_uses_up_an_attempt(log: MachineDriver, when: str) -> None:
+def test_lapsed_claim_of_old_leader_costs_attempt(log: MachineDriver, when: str) -> None:
     """Nobody knows why it is gone: it may be that the handler took it down."""
     log.claim("r", 1_000)
     if when == "after the next leader began":
@@ -234,7 +234,7 @@ def test_a_claim_that_lapses_because_its_leader_is_gone_uses_up_an_attempt(log: 
     assert "no longer leads" in log.resource("r").last_error
 
 
-def test_i4_a_handler_that_takes_its_leader_down_each_time_ends_as_a_dead_letter(log: MachineDriver) -> None:
+def test_i4_repeated_leader_crashes_make_dead_letter(log: MachineDriver) -> None:
     for _ in range(3):
         assert log.resource("r").state is ResourceState.DUE
         log.advance(max(0, log.resource("r").due_ms - log.at_ms))
@@ -244,13 +244,13 @@ def test_i4_a_handler_that_takes_its_leader_down_each_time_ends_as_a_dead_letter
     assert (log.resource("r").state, log.resource("r").failures) == (ResourceState.DEAD_LETTER, 3)
 
 
-def test_a_report_of_a_deposed_leaders_executor_still_counts(log: MachineDriver) -> None:
+def test_report_from_deposed_leader_counts(log: MachineDriver) -> None:
     claim = log.claim("r")
     log.enter_epoch("n2")
     assert log.one(log.reporting(claim.token)) == CleanupReported(ResourceState.CLEANED, 0)
 
 
-def test_an_error_is_kept_up_to_a_bound(log: MachineDriver) -> None:
+def test_stored_error_is_truncated(log: MachineDriver) -> None:
     attempt(log, FAILED, "ä" * 10_000 + "x")
     assert log.resource("r").last_error == "ä" * 512, "1,024 bytes, and never half a character"
 
@@ -265,7 +265,7 @@ def test_an_error_is_kept_up_to_a_bound(log: MachineDriver) -> None:
         (ReportResult.ALREADY_GONE, CleanupOutcome.ALREADY_GONE),
     ],
 )
-def test_i13_what_was_deleted_and_what_was_not_there_are_distinguished(
+def test_i13_deleted_differs_from_already_gone(
     log: MachineDriver, result: ReportResult, outcome: CleanupOutcome
 ) -> None:
     assert attempt(log, result, "") == CleanupReported(ResourceState.CLEANED, 0)
@@ -273,14 +273,14 @@ def test_i13_what_was_deleted_and_what_was_not_there_are_distinguished(
     assert log.events(EventType.CLEANUP_DONE)[-1].outcome is outcome
 
 
-def test_progress_is_followed_at_once_and_has_all_its_attempts_again(log: MachineDriver) -> None:
+def test_progress_report_resets_attempts_and_delay(log: MachineDriver) -> None:
     for _ in range(3 * AT_ONCE.attempts_max):
         attempt(log, FAILED)
         assert attempt(log, ReportResult.GOES_ON, "9 objects are left") == CleanupReported(ResourceState.DUE, log.at_ms)
         assert [each.name for each in log.machine.ready(10)] == ["r"]
 
 
-def test_i1_what_was_accepted_is_asked_for_when_its_backend_said_and_stays_blocked(log: MachineDriver) -> None:
+def test_i1_accepted_delete_keeps_name_blocked(log: MachineDriver) -> None:
     for _ in range(3 * AT_ONCE.attempts_max):
         assert attempt(log, ReportResult.ACCEPTED, "202", again_in_ms=HOUR_MS).due_ms == log.at_ms + HOUR_MS
         refused(log.one(log.acquiring("r")), Reason.RESOURCE_BEING_CLEANED)
@@ -288,14 +288,14 @@ def test_i1_what_was_accepted_is_asked_for_when_its_backend_said_and_stays_block
     refused(log.one(log.acquiring("r")), Reason.RESOURCE_BEING_CLEANED)
 
 
-def test_a_backend_that_failed_is_left_alone_as_long_as_it_asked_but_no_longer_than_a_day(
+def test_backend_retry_delay_is_capped_at_one_day(
     log: MachineDriver,
 ) -> None:
     assert attempt(log, FAILED, "503", again_in_ms=HOUR_MS).due_ms == log.at_ms + HOUR_MS
     assert attempt(log, FAILED, "503", again_in_ms=365 * 24 * HOUR_MS).due_ms == log.at_ms + 24 * HOUR_MS
 
 
-def test_what_is_accepted_for_an_unknown_time_is_asked_for_more_and_more_rarely(log: MachineDriver) -> None:
+def test_accepted_delete_is_polled_with_backoff(log: MachineDriver) -> None:
     waits_ms = [attempt(log, ReportResult.ACCEPTED, "202").due_ms - log.at_ms for _ in range(6)]
     assert waits_ms == [1_000, 1_000, 2_000, 4_000, 8_000, 8_000]
     assert attempt(log, ReportResult.ALREADY_GONE, "").state is ResourceState.CLEANED
@@ -306,7 +306,7 @@ def test_what_is_accepted_for_an_unknown_time_is_asked_for_more_and_more_rarely(
 # -- not yet ------------------------------------------------------------------------------------------------------
 
 
-def test_i1_what_is_not_to_be_cleaned_yet_can_still_be_leased(log: MachineDriver) -> None:
+def test_i1_postponed_resource_can_be_leased(log: MachineDriver) -> None:
     for _ in range(3 * AT_ONCE.attempts_max):
         put_off = accepted(log.one(log.postponing("r", "invoice 7 is unpaid", again_in_ms=HOUR_MS)), CleanupReported)
         assert put_off == CleanupReported(ResourceState.DUE, log.at_ms + HOUR_MS)
@@ -321,7 +321,7 @@ def test_i1_what_is_not_to_be_cleaned_yet_can_still_be_leased(log: MachineDriver
     log.claim("r")
 
 
-def test_a_postponement_of_an_earlier_state_changes_nothing(log: MachineDriver) -> None:
+def test_stale_postponement_is_refused(log: MachineDriver) -> None:
     stale = log.postponing("r")
     log.lease("r", "bob")
     refused(log.one(stale), Reason.CLEANUP_NOT_DUE)
@@ -329,7 +329,7 @@ def test_a_postponement_of_an_earlier_state_changes_nothing(log: MachineDriver) 
     refused(log.one(stale), Reason.CLEANUP_NOT_DUE)
 
 
-def test_what_was_put_off_for_more_than_a_week_is_counted_and_can_be_asked_for_at_once(log: MachineDriver) -> None:
+def test_long_postponement_is_counted_and_retryable(log: MachineDriver) -> None:
     for _ in range(9):
         log.one(log.postponing("r", again_in_ms=24 * HOUR_MS))
         summary = log.machine.summary()
@@ -343,7 +343,7 @@ def test_what_was_put_off_for_more_than_a_week_is_counted_and_can_be_asked_for_a
 # -- wrong paths --------------------------------------------------------------------------------------------------
 
 
-def test_i13_a_namespace_whose_cleanups_mostly_find_nothing_says_so(log: MachineDriver) -> None:
+def test_i13_mostly_already_gone_is_flagged(log: MachineDriver) -> None:
     def clean(name: str, result: ReportResult) -> None:
         log.release(log.lease(name, cleanup=file(name)).id)
         log.one(log.reporting(log.claim(name).token, result, name))
@@ -361,7 +361,7 @@ def test_i13_a_namespace_whose_cleanups_mostly_find_nothing_says_so(log: Machine
 # -- dead letters -------------------------------------------------------------------------------------------------
 
 
-def test_i4_a_dead_letter_stays_visible_until_somebody_settles_it(log: MachineDriver) -> None:
+def test_i4_dead_letter_stays_until_settled(log: MachineDriver) -> None:
     attempt(log, FOR_GOOD)
     log.outlast(365 * 86_400_000)
     assert log.resource("r").state is ResourceState.DEAD_LETTER
@@ -371,7 +371,7 @@ def test_i4_a_dead_letter_stays_visible_until_somebody_settles_it(log: MachineDr
     assert why.retry_after_ms < 0, "waiting does not help"
 
 
-def test_a_retried_dead_letter_has_all_its_attempts_again(log: MachineDriver) -> None:
+def test_retried_dead_letter_gets_all_attempts(log: MachineDriver) -> None:
     attempt(log, FOR_GOOD)
     changed = accepted(log.one(log.retrying("r")), ResourceChanged)
     assert changed.state is ResourceState.DUE
@@ -381,7 +381,7 @@ def test_a_retried_dead_letter_has_all_its_attempts_again(log: MachineDriver) ->
     assert log.resource("r").claims == 1 + AT_ONCE.attempts_max, "attempts are numbered on"
 
 
-def test_a_retry_shortens_the_wait_of_a_failed_cleanup(log: MachineDriver) -> None:
+def test_retry_ends_backoff_of_failed_cleanup(log: MachineDriver) -> None:
     attempt(log, FAILED)
     assert log.machine.ready(10) == []
     log.one(log.retrying("r"))
@@ -389,7 +389,7 @@ def test_a_retry_shortens_the_wait_of_a_failed_cleanup(log: MachineDriver) -> No
     log.claim("r")
 
 
-def test_a_discarded_dead_letter_is_removed_and_its_name_is_free_after_the_claims_deadline(log: MachineDriver) -> None:
+def test_discard_frees_name_after_claim_deadline(log: MachineDriver) -> None:
     attempt(log, FOR_GOOD)
     log.one(log.discarding("r"))
     assert log.machine.resource("default", "r") is None

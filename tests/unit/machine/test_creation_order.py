@@ -14,7 +14,7 @@ def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("leaving", ["oldest", "newest", "any"])
-def test_it_lists_what_is_there_after_any_number(leaving: str, seed: int) -> None:
+def test_listing_resumes_after_any_number(leaving: str, seed: int) -> None:
     rng = random.Random(seed)
     keys: CreationOrder[str] = CreationOrder()
     known: dict[int, str] = {}
@@ -54,7 +54,7 @@ def test_it_lists_what_is_there_after_any_number(leaving: str, seed: int) -> Non
         assert keys.last() == number
 
 
-def test_blocks_stay_in_proportion_to_what_is_there() -> None:
+def test_block_count_shrinks_with_keys() -> None:
     keys: CreationOrder[int] = CreationOrder()
     for number in range(1, 4_001):
         keys.append(number, number)
@@ -64,7 +64,7 @@ def test_blocks_stay_in_proportion_to_what_is_there() -> None:
     assert len(keys._keys) <= 80 // 2 + 1, "80 keys are left; two neighbours hold more than half of one's room of 8"
 
 
-def test_numbers_rise_and_are_known() -> None:
+def test_rejects_nonrising_or_unknown_numbers() -> None:
     keys: CreationOrder[str] = CreationOrder()
     keys.append(5, "a")
     for number in (5, 4):

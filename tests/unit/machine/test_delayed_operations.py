@@ -13,7 +13,7 @@ def log() -> MachineDriver:
     return MachineDriver().begin()
 
 
-def test_i1_a_renewal_that_was_delayed_shortens_nothing_that_was_acknowledged_since(log: MachineDriver) -> None:
+def test_i1_delayed_renewal_does_not_shorten_lease(log: MachineDriver) -> None:
     """The client abandoned or repeated the call, then renewed for longer. It relies on the last answer."""
     lease = log.lease(ttl_ms=10_000)
     held_up = log.renewing(lease.id, ttl_ms=500)
@@ -29,7 +29,7 @@ def test_i1_a_renewal_that_was_delayed_shortens_nothing_that_was_acknowledged_si
     assert log.machine.resource("default", "r") is None
 
 
-def test_i1_a_renewal_shortens_nothing_that_was_acknowledged_a_moment_after_it_was_sent(log: MachineDriver) -> None:
+def test_i1_barely_overtaken_renewal_shortens_nothing(log: MachineDriver) -> None:
     """Clients repeat a call after 0.2 s, and what they left on its way may come through a minute later."""
     lease = log.lease(ttl_ms=10_000)
     held_up = log.renewing(lease.id, ttl_ms=500)
@@ -41,7 +41,7 @@ def test_i1_a_renewal_shortens_nothing_that_was_acknowledged_a_moment_after_it_w
     assert log.resource("r").state is ResourceState.LIVE
 
 
-def test_i1_giving_back_all_that_a_holder_has_means_what_it_had_then(log: MachineDriver) -> None:
+def test_i1_delayed_holder_release_spares_new_leases(log: MachineDriver) -> None:
     """The client retried through another node and took new leases. Then the first message arrives."""
     log.lease("r", "ann", cleanup=file("a"))
     held_up = ReleaseHolder(log.at_ms, "default", "ann", 10)
@@ -53,7 +53,7 @@ def test_i1_giving_back_all_that_a_holder_has_means_what_it_had_then(log: Machin
     assert log.release_holder("ann").released == 1
 
 
-def test_i1_what_an_operator_gave_up_waiting_for_lifts_no_protection_that_was_given_since(log: MachineDriver) -> None:
+def test_i1_delayed_operator_call_lifts_no_protection(log: MachineDriver) -> None:
     """The operator got no answer in five seconds and asked for the opposite. Then the first message arrives."""
     log.lease("r", cleanup=file("a"))
     log.one(log.holding())

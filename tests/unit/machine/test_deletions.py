@@ -20,7 +20,7 @@ def record(machine):
     return [(each.last_holder, each.outcome) for each in state_of(machine).deletions.values()]
 
 
-def test_a_deletion_stays_on_record_when_its_name_is_used_again():
+def test_deletion_record_survives_name_reuse():
     log = MachineDriver().begin()
     clean(log, "monday")
     clean(log, "tuesday", ReportResult.ALREADY_GONE)
@@ -44,7 +44,7 @@ def test_the_record_is_bounded_by_number_and_by_age():
     assert [holder for holder, _ in record(log.machine)] == ["c"]
 
 
-def test_more_history_keeps_more_deletions_also_on_a_node_that_loaded_a_snapshot(monkeypatch):
+def test_history_limit_applies_after_snapshot_load(monkeypatch):
     monkeypatch.setitem(sweep.HISTORY_BYTES_MAX, "deletions", 1_400)
     log = MachineDriver().begin()
     log.bounds(Bounds(tombstones_max=3))
@@ -65,7 +65,7 @@ def test_more_history_keeps_more_deletions_also_on_a_node_that_loaded_a_snapshot
         ((202, 429, 404), CleanupOutcome.DELETED),
     ],
 )
-def test_i13_a_service_that_only_asked_for_patience_has_deleted_nothing(statuses, outcome):
+def test_i13_http_429_does_not_count_as_deletion(statuses, outcome):
     log = MachineDriver().begin()
     log.release(log.lease(cleanup=file("r")).id)
 
@@ -76,7 +76,7 @@ def test_i13_a_service_that_only_asked_for_patience_has_deleted_nothing(statuses
     assert record(log.machine) == [("h", outcome)]
 
 
-def test_i13_the_counts_agree_with_the_record_when_a_later_attempt_finds_nothing():
+def test_i13_retry_finding_nothing_counts_as_gone():
     log = MachineDriver().begin()
     log.release(log.lease(cleanup=file("r")).id)
     log.one(log.reporting(log.claim().token, ReportResult.FAILED))

@@ -26,7 +26,7 @@ def lease(number: int, deadline_ms: int = 5_000) -> Lease:
     return Lease(f"lease-{number}", "default", f"r{number}", "ann", number, 1_000, deadline_ms, "", 7, ())
 
 
-def test_i3_prolonging_gives_the_digest_of_what_comes_out(seed: int) -> None:
+def test_i3_prolong_matches_recomputed_digest(seed: int) -> None:
     rng = random.Random(seed)
     rows = {f"lease-{number}": lease(number) for number in range(1, 30)}
     total = DigestSum()
@@ -52,20 +52,20 @@ def test_i3_every_field_of_a_lease_counts(field: str) -> None:
     assert digest_of({"a": one}) != digest_of({"a": replace(one, **{field: other})})
 
 
-def test_i3_two_leases_that_exchange_their_deadlines_make_another_state() -> None:
+def test_i3_swapped_deadlines_change_digest() -> None:
     straight = {"a": lease(1, 5_000), "b": lease(2, 6_000)}
     crossed = {"a": lease(1, 6_000), "b": lease(2, 5_000)}
     assert digest_of(straight) != digest_of(crossed)
 
 
-def test_i3_three_deadlines_that_move_against_each_other_make_another_state() -> None:
+def test_i3_offsetting_deadline_moves_change_digest() -> None:
     """What a sum of products would take for the same: +1, -2 and +1 on tokens that follow each other."""
     before = {str(n): lease(n, 5_000) for n in (1, 2, 3)}
     after = {str(n): lease(n, 5_000 + by) for n, by in ((1, 1), (2, -2), (3, 1))}
     assert digest_of(before) != digest_of(after)
 
 
-def test_i3_a_session_and_a_lease_of_the_same_numbers_do_not_cancel_each_other_out() -> None:
+def test_i3_session_and_lease_changes_do_not_cancel() -> None:
     total = DigestSum()
     leases = DeadlineTable(total, 3, Lease, lambda each: each.id)
     sessions = DeadlineTable(total, 4, Session, lambda each: each.id)
@@ -77,7 +77,7 @@ def test_i3_a_session_and_a_lease_of_the_same_numbers_do_not_cancel_each_other_o
     assert total.value != before
 
 
-def test_i3_a_lease_renewed_twice_in_one_operation_counts_once() -> None:
+def test_i3_duplicate_renewal_counts_once() -> None:
     log = MachineDriver().begin()
     first = log.lease("r", cleanup=file("a"))
     log.at_ms += 10
@@ -86,7 +86,7 @@ def test_i3_a_lease_renewed_twice_in_one_operation_counts_once() -> None:
     assert integrity.restored(log.machine).digest() == log.machine.digest()
 
 
-def test_i3_a_request_counts_for_as_long_as_it_is_remembered() -> None:
+def test_i3_request_counts_while_remembered() -> None:
     """And which one it was. A retry that only some nodes remember is one operation there, and two elsewhere (I6)."""
     logs = [MachineDriver().begin() for _ in range(3)]
     for log, request_id in zip(logs, ("", "one", "two"), strict=True):
@@ -97,7 +97,7 @@ def test_i3_a_request_counts_for_as_long_as_it_is_remembered() -> None:
     assert len({log.machine.digest() for log in logs}) == 1
 
 
-def test_i3_what_a_namespace_is_set_to_counts() -> None:
+def test_i3_namespace_settings_change_digest() -> None:
     """Nodes that wait differently for a holder clean differently."""
     logs = [MachineDriver().begin(cleanup=replace(AT_ONCE, grace_ms_min=grace_ms)) for grace_ms in (0, 1)]
     assert len({log.machine.digest() for log in logs}) == 2

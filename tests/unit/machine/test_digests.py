@@ -48,7 +48,7 @@ def due(log: MachineDriver) -> ClaimCleanup:
     return log.claiming("r")
 
 
-def test_as_long_as_all_agree_nothing_pauses(log: MachineDriver) -> None:
+def test_matching_digests_pause_nothing(log: MachineDriver) -> None:
     note(log, 32)
     digest = log.machine.digest()
     report(log, 32, "n2", RIGHT)
@@ -57,7 +57,7 @@ def test_as_long_as_all_agree_nothing_pauses(log: MachineDriver) -> None:
     assert log.machine.open_difference() is None
 
 
-def test_i3_the_first_difference_pauses_every_cleanup_in_the_same_entry(log: MachineDriver) -> None:
+def test_i3_first_mismatch_pauses_cleanups_at_once(log: MachineDriver) -> None:
     claiming = due(log)
     note(log, 32)
     outcomes = log.many(ReportDigest(32, "n3", WRONG), claiming)
@@ -70,7 +70,7 @@ def test_i3_the_first_difference_pauses_every_cleanup_in_the_same_entry(log: Mac
     assert log.machine.open_difference() == DigestNote(32, RIGHT, "n1", (("n3", WRONG),))
 
 
-def test_an_operators_resume_lifts_it_and_the_next_difference_pauses_again(log: MachineDriver) -> None:
+def test_mismatch_after_resume_pauses_again(log: MachineDriver) -> None:
     claiming = due(log)
     note(log, 32)
     report(log, 32, "n3", WRONG)
@@ -83,7 +83,7 @@ def test_an_operators_resume_lifts_it_and_the_next_difference_pauses_again(log: 
     assert log.machine.cleanups_paused
 
 
-def test_an_operators_pause_keeps_its_reason_behind_the_difference(log: MachineDriver) -> None:
+def test_mismatch_keeps_earlier_pause_reason(log: MachineDriver) -> None:
     log.one(PauseCleanups(log.at_ms, "", "", "op", "a migration"))
     note(log, 32)
     report(log, 32, "n3", WRONG)
@@ -102,23 +102,23 @@ def test_an_operators_pause_keeps_its_reason_behind_the_difference(log: MachineD
         ({"n3": WRONG, "n9": WRONG}, None),
     ],
 )
-def test_a_majority_of_the_voters_decides_who_is_right(reports: dict[str, int], majority: int | None) -> None:
+def test_voter_majority_decides_correct_digest(reports: dict[str, int], majority: int | None) -> None:
     noted = DigestNote(32, RIGHT, "n1", tuple(reports.items()))
     assert membership.majority(noted, frozenset({"n1", "n2", "n3"})) == majority
 
 
-def test_whoever_only_learns_has_no_voice_and_whoever_leaves_has_it_until_then(log: MachineDriver) -> None:
+def test_voters_include_leaving_but_not_learners(log: MachineDriver) -> None:
     members = state_of(log.machine).members
     members.put("n2", replace(members["n2"], role=MemberRole.LEAVING))
     members.put("n4", replace(members["n1"], id="n4", role=MemberRole.LEARNER))
     assert log.machine.voters() == {"n1", "n2", "n3"}
 
 
-def test_of_two_voters_that_differ_neither_is_a_majority() -> None:
+def test_two_differing_voters_have_no_majority() -> None:
     assert membership.majority(DigestNote(32, RIGHT, "n1", (("n2", WRONG),)), frozenset({"n1", "n2"})) is None
 
 
-def test_what_is_remembered_is_bounded(log: MachineDriver) -> None:
+def test_digest_notes_are_bounded(log: MachineDriver) -> None:
     for index in range(1, 3 * membership.NOTES_MAX):
         note(log, index)
     assert [each.index for each in log.machine.digest_notes()] == list(
@@ -127,7 +127,7 @@ def test_what_is_remembered_is_bounded(log: MachineDriver) -> None:
     refused(log.one(ReportDigest(1, "n2", WRONG)), Reason.DIGEST_NOT_NOTED)
 
 
-def test_what_makes_no_sense_is_refused_and_changes_nothing(log: MachineDriver) -> None:
+def test_invalid_notes_and_reports_are_refused(log: MachineDriver) -> None:
     note(log, 32)
     digest = log.machine.digest()
     for index, told in ((32, RIGHT), (31, RIGHT), (0, RIGHT), (-1, RIGHT), (1 << 63, RIGHT), (64, -1)):
@@ -137,7 +137,7 @@ def test_what_makes_no_sense_is_refused_and_changes_nothing(log: MachineDriver) 
     assert log.machine.digest() == digest
 
 
-def test_i3_notes_and_reports_are_in_the_digest_and_in_snapshots(log: MachineDriver) -> None:
+def test_i3_notes_are_in_digest_and_snapshot(log: MachineDriver) -> None:
     note(log, 32)
     report(log, 32, "n3", WRONG)
     integrity.check(log.machine)

@@ -56,7 +56,7 @@ def refusal_of(log: MachineDriver, name: str, target: str = "") -> Refused:
     return refused(log.one(asked), Reason.RESOURCE_BEING_CLEANED)
 
 
-def test_i1_i5_a_cleaned_name_is_free_only_when_no_attempt_can_arrive_any_more(log: MachineDriver) -> None:
+def test_i1_i5_name_is_blocked_until_embargo_ends(log: MachineDriver) -> None:
     free_ms = cleaned(log) + EMBARGO_MS + 1
     why = refusal_of(log, "r", "a/b")
     assert (why.field, why.retry_after_ms) == ("resource", free_ms - log.at_ms)
@@ -70,7 +70,7 @@ def test_i1_i5_a_cleaned_name_is_free_only_when_no_attempt_can_arrive_any_more(l
 
 
 @pytest.mark.parametrize(("target", "left"), [("a/b", "all"), ("a/b/c", "all"), ("a", "some")])
-def test_i1_nobody_takes_the_target_under_another_name(log: MachineDriver, target: str, left: str) -> None:
+def test_i1_embargo_blocks_target_under_other_name(log: MachineDriver, target: str, left: str) -> None:
     free_ms = cleaned(log) + EMBARGO_MS + 1
     why = refusal_of(log, "other", target)
     told = free_ms - log.at_ms if left == "all" else WITHIN_RETRY_MS
@@ -82,7 +82,7 @@ def test_i1_nobody_takes_the_target_under_another_name(log: MachineDriver, targe
     integrity.check(log.machine)
 
 
-def test_why_a_name_is_refused_is_explained_when_all_else_about_it_is_forgotten(log: MachineDriver) -> None:
+def test_story_explains_embargo_after_records_expire(log: MachineDriver) -> None:
     log.one(BoundStories(log.at_ms, "", "ann", 60_000))
     orphan(log)
     made = claim(log, embargo_ms=3_600_000)
@@ -97,12 +97,12 @@ def test_why_a_name_is_refused_is_explained_when_all_else_about_it_is_forgotten(
     assert "nobody may use the name for" in summary_of(told, log.at_ms)
 
 
-def test_a_target_beside_it_is_free(log: MachineDriver) -> None:
+def test_sibling_target_is_not_embargoed(log: MachineDriver) -> None:
     cleaned(log)
     log.lease("other", cleanup=file("a/bc"))
 
 
-def test_i1_whoever_discards_or_forgets_it_does_not_call_back_what_was_sent(log: MachineDriver) -> None:
+def test_i1_embargo_survives_discard_and_forget(log: MachineDriver) -> None:
     orphan(log)
     accepted(log.one(log.reporting(claim(log).token, ReportResult.FAILED_FOR_GOOD)), CleanupReported)
     accepted(log.one(log.discarding("r")), ResourceChanged)
@@ -113,7 +113,7 @@ def test_i1_whoever_discards_or_forgets_it_does_not_call_back_what_was_sent(log:
     refusal_of(log, "s")
 
 
-def test_the_longest_of_several_attempts_counts_and_a_late_discard_needs_no_wait(log: MachineDriver) -> None:
+def test_longest_embargo_of_all_attempts_counts(log: MachineDriver) -> None:
     orphan(log)
     first = claim(log)
     accepted(log.one(log.reporting(first.token, ReportResult.FAILED)), CleanupReported)
@@ -126,13 +126,13 @@ def test_the_longest_of_several_attempts_counts_and_a_late_discard_needs_no_wait
     log.lease("r", cleanup=file("a/b"))
 
 
-def test_what_a_fenced_handler_cleaned_is_free_at_once(log: MachineDriver) -> None:
+def test_fenced_cleanup_leaves_no_embargo(log: MachineDriver) -> None:
     orphan(log)
     log.one(log.reporting(log.claim("r").token))
     log.lease("r", cleanup=file("a/b"))
 
 
-def test_names_under_embargo_count_as_resources_so_that_they_are_bounded(log: MachineDriver) -> None:
+def test_embargoed_names_count_toward_quota(log: MachineDriver) -> None:
     log.one(log.setting(limits=NamespaceLimits(resources_max=2), cleanup=SETTINGS))
     free_ms = cleaned(log) + EMBARGO_MS + 1
     orphan(log, "s", "s")
@@ -143,7 +143,7 @@ def test_names_under_embargo_count_as_resources_so_that_they_are_bounded(log: Ma
 
 
 @pytest.mark.parametrize("embargo_ms", [0, -1, EMBARGO_MS_MAX + 1])
-def test_i11_an_embargo_out_of_bounds_claims_nothing(log: MachineDriver, embargo_ms: int) -> None:
+def test_i11_out_of_bounds_embargo_refuses_claim(log: MachineDriver, embargo_ms: int) -> None:
     orphan(log)
     digest = log.machine.digest()
     refused(log.one(claiming(log, embargo_ms=embargo_ms)), Reason.INVALID_ARGUMENT)
@@ -182,7 +182,7 @@ def test_i3_an_unfenced_claim_needs_level_5() -> None:
         snapshot.read(snapshot.write(state_of(log.machine), 7, log.epoch), 4)
 
 
-def test_an_embargo_ends_with_the_sweep_that_ends_leases(log: MachineDriver) -> None:
+def test_embargoes_end_in_bounded_sweep(log: MachineDriver) -> None:
     """A bounded number a batch: until its turn has come, the name is refused a moment longer."""
     log.bounds(replace(log.machine.bounds, expirations_per_batch_max=1))
     for name in ("r", "s", "t"):

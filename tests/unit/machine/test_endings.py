@@ -20,7 +20,7 @@ def told(applied):
     return [(each.target, each.outcome) for each in applied.endings]
 
 
-def test_deletion_names_resource_target_holder_and_labels():
+def test_deletion_names_target_holder_and_labels():
     log = MachineDriver().begin()
     log.release(lease(log, A))
     generation = log.resource().generation
@@ -33,7 +33,7 @@ def test_deletion_names_resource_target_holder_and_labels():
 
 
 @pytest.mark.parametrize("level", [6, 7, 8])
-def test_keep_is_told_at_every_level(level):
+def test_keep_is_reported_at_every_level(level):
     log = MachineDriver().begin(level=level)
     (ending,) = log.write(log.releasing(lease(log, A), keep=True)).endings
     assert (ending.target, ending.outcome, ending.last_holder, ending.labels) == (A.target, End.KEPT, "h", LABELS)
@@ -45,7 +45,7 @@ def test_old_report_is_not_called_a_deletion():
     assert told(log.write(log.reporting(log.claim().token))) == [(A.target, End.UNREPORTED)]
 
 
-def test_steps_end_one_by_one_and_giving_up_ends_the_rest():
+def test_abandon_ends_all_remaining_steps():
     log = MachineDriver().begin()
     log.release(lease(log, *ALL))
     assert told(log.write(log.reporting(log.claim().token, ReportResult.ALREADY_GONE))) == [(A.target, "already_gone")]
@@ -54,7 +54,7 @@ def test_steps_end_one_by_one_and_giving_up_ends_the_rest():
     assert all(each.actor for each in applied.endings)
 
 
-def test_failure_and_resource_without_cleanup_end_nothing():
+def test_failure_or_missing_cleanup_has_no_ending():
     log = MachineDriver().begin()
     assert log.write(log.releasing(log.lease("bare").id, keep=True)).endings == ()
     log.release(lease(log, A))
@@ -62,7 +62,7 @@ def test_failure_and_resource_without_cleanup_end_nothing():
     assert told(log.write(log.discarding())) == [(A.target, End.ABANDONED)]
 
 
-def test_kept_target_ends_as_kept_and_the_others_as_they_were_cleaned():
+def test_kept_and_settled_steps_end_separately():
     log = MachineDriver().begin()
     log.release(lease(log, A), keep=True)
     log.release(lease(log, A, B))

@@ -13,7 +13,7 @@ def log() -> MachineDriver:
     return MachineDriver().begin()
 
 
-def test_a_watcher_that_resumes_after_an_index_misses_and_repeats_nothing(log: MachineDriver) -> None:
+def test_resumed_watcher_sees_each_event_once(log: MachineDriver) -> None:
     seen: list[int] = []
     for number in range(40):
         log.release(log.lease(f"r{number}").id)
@@ -26,7 +26,7 @@ def test_a_watcher_that_resumes_after_an_index_misses_and_repeats_nothing(log: M
     assert seen == list(range(1, log.machine.event_index + 1))
 
 
-def test_the_ring_is_bounded_and_says_where_it_begins(log: MachineDriver) -> None:
+def test_bounded_ring_reports_oldest_index(log: MachineDriver) -> None:
     log.bounds(Bounds(events_max=10))
     for number in range(20):
         log.release(log.lease(f"r{number}").id)
@@ -47,7 +47,7 @@ def test_a_smaller_ring_is_cut_by_the_next_event(log: MachineDriver) -> None:
     assert len(integrity.state_of(log.machine).events) == 3
 
 
-def test_a_machine_without_a_ring_does_not_pretend_that_nothing_happened(log: MachineDriver) -> None:
+def test_empty_ring_raises_events_gone(log: MachineDriver) -> None:
     log.lease()
     newest = log.machine.event_index
     integrity.state_of(log.machine).events.clear()

@@ -46,7 +46,7 @@ def cluster(*levels: int, machine: Machine | None = None) -> MachineDriver:
     return log
 
 
-def test_every_form_and_feature_has_a_level_with_a_name() -> None:
+def test_every_form_and_feature_has_named_level() -> None:
     since = [each for each in vars(Features).values() if isinstance(each, features.Since)]
     assert {each.level for each in (*forms.FORMS, *since)} == set(features.NAMES) == set(range(OLDEST, NEWEST + 1))
 
@@ -56,7 +56,7 @@ def test_the_cluster_has_the_lowest_level_of_its_members(levels: tuple[int, ...]
     assert cluster(*levels).machine.feature_level == level
 
 
-def test_an_operation_above_the_clusters_level_is_refused_and_names_who_holds_it_back() -> None:
+def test_level_refusal_names_lagging_members() -> None:
     log = cluster(2, 0, 1)
     digest = log.machine.digest()
     why = refused(log.one(NOTE), Reason.FEATURE_NOT_ENABLED)
@@ -68,14 +68,14 @@ def test_an_operation_above_the_clusters_level_is_refused_and_names_who_holds_it
     assert log.machine.digest() == digest, "I11: a refusal changes nothing"
 
 
-def test_it_is_taken_from_the_entry_on_that_raises_the_last_member() -> None:
+def test_level_change_applies_within_batch() -> None:
     log = cluster(2, 2, 1)
     raised, lowered = RegisterMember(member("n3", 2)), RegisterMember(member("n1", 1))
     outcomes = log.many(NOTE, raised, lowered, NOTE, RegisterMember(member("n1", 2)), NOTE)
     assert [isinstance(each, Acknowledged) for each in outcomes] == [False, True, True, False, True, True]
 
 
-def test_once_it_was_used_the_level_falls_no_more() -> None:
+def test_used_level_never_falls() -> None:
     """A member of a lower level stops at the entry. A new member must not block its own removal."""
     log = cluster(2, 2)
     accepted(log.one(NOTE), Acknowledged)
@@ -86,7 +86,7 @@ def test_once_it_was_used_the_level_falls_no_more() -> None:
 
 
 @pytest.mark.parametrize("level", [0, 1])
-def test_a_member_that_cannot_read_of_its_removal_is_removed_all_the_same(level: int) -> None:
+def test_lagging_member_can_be_removed(level: int) -> None:
     """A founder that never came, or one that died before its upgrade."""
     log = cluster(2, 2, level)
     refused(log.one(SettleMember("n3", "gone")), Reason.FEATURE_NOT_ENABLED)
@@ -97,20 +97,20 @@ def test_a_member_that_cannot_read_of_its_removal_is_removed_all_the_same(level:
     accepted(log.one(SettleMember("n3", "gone")), Acknowledged)
 
 
-def test_a_leader_that_could_not_read_of_its_own_removal_does_not_write_it() -> None:
+def test_lagging_leader_cannot_remove_itself() -> None:
     log = cluster(1, 2, machine=Machine(level=OLDEST))
     why = log.machine.not_enabled((log.removing("n1"),))
     assert why is not None
     assert "let another one lead first" in why.message
 
 
-def test_of_two_that_cannot_read_neither_is_removed_and_the_refusal_names_the_other() -> None:
+def test_second_lagging_member_blocks_removal() -> None:
     log = cluster(2, 2, 2, 1, 0)
     why = refused(log.one(log.removing("n5")), Reason.FEATURE_NOT_ENABLED)
     assert dict(why.metadata)["members"] == "n4"
 
 
-def test_nothing_of_a_higher_level_comes_before_the_cluster_itself() -> None:
+def test_higher_level_is_refused_before_founding() -> None:
     log = MachineDriver()
     log.enter_epoch()
     refused(log.one(NOTE), Reason.FEATURE_NOT_ENABLED)
@@ -119,7 +119,7 @@ def test_nothing_of_a_higher_level_comes_before_the_cluster_itself() -> None:
 # -- bytes --------------------------------------------------------------------------------------------------------
 
 
-def test_a_batch_has_the_format_of_what_is_in_it() -> None:
+def test_batch_format_is_highest_operation_level() -> None:
     assert features.format_of(()) == OLDEST
     assert features.format_of((EnterEpoch("n1"),)) == OLDEST
     assert features.format_of((EnterEpoch("n1"), NOTE)) == 2
@@ -131,7 +131,7 @@ def test_a_batch_has_the_format_of_what_is_in_it() -> None:
     assert features.format_of((AdoptLevel(0),)) == 7
 
 
-def test_a_node_of_a_lower_level_reads_what_it_can_and_refuses_the_rest_by_name() -> None:
+def test_older_node_rejects_only_newer_batches() -> None:
     machine = Machine(level=OLDEST)
     log = cluster(2, machine=machine)
     plain = Batch(OLDEST, log.epoch, 1_000, "n1", 90, (log.acquiring(),))
@@ -143,7 +143,7 @@ def test_a_node_of_a_lower_level_reads_what_it_can_and_refuses_the_rest_by_name(
     assert machine.digest() == digest
 
 
-def test_i3_a_batch_that_says_less_than_it_needs_is_none_on_every_node() -> None:
+def test_i3_batch_with_understated_format_is_refused() -> None:
     """A node of a lower level, to which the operation is an unknown tag, could not tell it from damage."""
     payload = codec.encode_batch(Batch(OLDEST, 1, 2_000, "n1", 91, (NOTE,)))
     for level in (OLDEST, NEWEST):
@@ -182,7 +182,7 @@ def chunks_of(machine: Machine) -> list[bytes]:
     return list(snapshot.write(state_of(machine), 9, 1))
 
 
-def test_a_snapshot_shows_the_level_of_what_was_ever_used() -> None:
+def test_snapshot_format_is_highest_used_level() -> None:
     log = cluster(2, 2)
     older = chunks_of(log.machine)
     refused(log.one(NoteDigest(0, 7)), Reason.INVALID_ARGUMENT)
@@ -199,7 +199,7 @@ def test_a_snapshot_shows_the_level_of_what_was_ever_used() -> None:
     assert (back.digest(), back.digest_notes()) == (log.machine.digest(), log.machine.digest_notes())
 
 
-def test_an_incarnation_gets_one_id_which_its_snapshots_carry_and_its_digest_counts() -> None:
+def test_incarnation_id_is_in_snapshot_and_digest() -> None:
     log, other = cluster(3, 3), cluster(3, 3)
     older, digest = chunks_of(log.machine), log.machine.digest()
     assert snapshot.read(older, OLDEST)[0].incarnation_id == ""
@@ -217,7 +217,7 @@ def test_an_incarnation_gets_one_id_which_its_snapshots_carry_and_its_digest_cou
     assert (caught.value.found, caught.value.level) == (3, 2)
 
 
-def test_an_incarnation_gets_its_id_only_when_every_member_can_read_it() -> None:
+def test_incarnation_id_needs_level_3() -> None:
     log = cluster(3, 2, 3)
     assert "n2 holds the cluster at feature level 2" in refused(log.one(NAME), Reason.FEATURE_NOT_ENABLED).message
     refused(MachineDriver().one(NAME), Reason.FEATURE_NOT_ENABLED)
@@ -226,7 +226,7 @@ def test_an_incarnation_gets_its_id_only_when_every_member_can_read_it() -> None
 # -- what no node can apply ---------------------------------------------------------------------------------------
 
 
-def test_i3_a_skipped_entry_is_reported_in_an_event_and_is_part_of_the_digest() -> None:
+def test_i3_skipped_entry_is_in_events_and_digest() -> None:
     log, other = cluster(1), cluster(1)
     digest = log.machine.digest()
     applied = log.machine.skip(12, 0xABCD)

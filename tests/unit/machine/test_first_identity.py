@@ -27,7 +27,7 @@ def test_the_first_identity_outlasts_later_attempts():
     assert [attempt(driver, each) for each in ("", "a", "b")] == ["", "a", "a"]
 
 
-def test_a_lease_a_new_target_and_the_next_step_begin_anew():
+def test_lease_retarget_or_next_step_resets_identity():
     driver = orphan(MachineDriver().begin())
     assert attempt(driver, "a") == "a"
     assert attempt(orphan(driver), "b") == "b"

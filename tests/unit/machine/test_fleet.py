@@ -16,7 +16,7 @@ from tests.unit.machine.fleets import BEAT_MS, BRAKE, TTL_MS, Fleet
 # -- when it engages ----------------------------------------------------------------------------------------------
 
 
-def test_i1_losses_that_are_few_in_each_of_many_namespaces_engage_it() -> None:
+def test_i1_losses_across_namespaces_engage_brake() -> None:
     fleet = Fleet(10, namespaces=10)
     fleet.log.outlast(TTL_MS)
     assert fleet.log.machine.summary().braked == (), "no namespace has holders enough"
@@ -28,7 +28,7 @@ def test_i1_losses_that_are_few_in_each_of_many_namespaces_engage_it() -> None:
     assert told.detail == "of 10 holders in all namespaces 10 lost leases by expiry, and 0 more are not heard"
 
 
-def test_i1_when_heartbeats_cease_the_shortest_ttls_are_not_taken_for_crashes() -> None:
+def test_i1_silent_holders_count_with_expired_ones() -> None:
     """Three of twenty holders have short TTLs. In a network cut they lose their leases before the others."""
     fleet = Fleet(17, grace_ms=2_000)
     for number in range(17, 20):
@@ -43,7 +43,7 @@ def test_i1_when_heartbeats_cease_the_shortest_ttls_are_not_taken_for_crashes() 
     assert not fleet.log.machine.summary().braked
 
 
-def test_i4_one_crashed_service_among_twenty_is_cleaned_without_an_operator() -> None:
+def test_i4_single_crash_does_not_engage_brake() -> None:
     fleet = Fleet(20, grace_ms=2_000)
     fleet.live(2 * TTL_MS, *range(1, 20))
     assert fleet.ready() == {"r0"}
@@ -52,7 +52,7 @@ def test_i4_one_crashed_service_among_twenty_is_cleaned_without_an_operator() ->
     accepted(fleet.log.one(fleet.log.claiming("r0")), CleanupClaimed)
 
 
-def test_i1_a_cut_between_all_clients_and_the_cluster_for_three_ttls_lets_nothing_be_claimed() -> None:
+def test_i1_full_client_partition_allows_no_claim() -> None:
     for namespaces in (1, 4, 20):
         fleet = Fleet(20, namespaces=namespaces, grace_ms=2_000)
         fleet.live(TTL_MS, *range(20))
@@ -62,13 +62,13 @@ def test_i1_a_cut_between_all_clients_and_the_cluster_for_three_ttls_lets_nothin
 
 
 @pytest.mark.parametrize(("silent", "engages"), [(3, False), (4, True)])
-def test_it_takes_a_least_number_of_holders(silent: int, engages: bool) -> None:
+def test_brake_needs_minimum_number_of_holders(silent: int, engages: bool) -> None:
     fleet = Fleet(silent + 1, namespaces=silent + 1)
     fleet.log.outlast(TTL_MS)
     assert fleet.seen().engaged is engages
 
 
-def test_whose_own_brake_is_off_neither_counts_nor_is_held() -> None:
+def test_namespace_with_brake_off_is_exempt() -> None:
     fleet = Fleet(10, namespaces=10)
     fleet.log.settings("team-1", brake=NO_BRAKE)
     fleet.log.outlast(TTL_MS)
@@ -77,14 +77,14 @@ def test_whose_own_brake_is_off_neither_counts_nor_is_held() -> None:
     assert fleet.ready() == {"r1"}
 
 
-def test_what_an_engaged_namespace_holds_already_does_not_count() -> None:
+def test_braked_namespace_does_not_count() -> None:
     fleet = Fleet(20)
     fleet.log.outlast(TTL_MS)
     assert fleet.log.machine.summary().braked == ("default",)
     assert not fleet.seen().engaged
 
 
-def test_it_is_judged_when_an_orphans_grace_is_over_too() -> None:
+def test_brake_is_rechecked_when_grace_ends() -> None:
     fleet = Fleet(9, namespaces=9, grace_ms=5_000)
     fleet.join(9, ttl_ms=3_000)
     fleet.live(BEAT_MS, *range(10))
@@ -97,7 +97,7 @@ def test_it_is_judged_when_an_orphans_grace_is_over_too() -> None:
     )
 
 
-def test_where_there_are_very_many_sessions_a_sample_is_used(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_many_sessions_are_sampled(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(brakes, "SESSIONS_SAMPLED_MAX", 16)
     many = Fleet(300, namespaces=150)
     many.live(TTL_MS + BEAT_MS, *range(1, 300))
@@ -108,7 +108,7 @@ def test_where_there_are_very_many_sessions_a_sample_is_used(monkeypatch: pytest
     assert many.seen().engaged
 
 
-def test_i1_a_service_that_is_older_than_all_others_does_not_fill_the_sample(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_i1_oldest_sessions_do_not_fill_sample(monkeypatch: pytest.MonkeyPatch) -> None:
     """Of 300 holders that are cut off, three with short TTLs lose their leases. The oldest 20 stay connected."""
     monkeypatch.setattr(brakes, "SESSIONS_SAMPLED_MAX", 16)
     many = Fleet(300, namespaces=150, grace_ms=2_000)
@@ -120,7 +120,7 @@ def test_i1_a_service_that_is_older_than_all_others_does_not_fill_the_sample(mon
     assert many.seen().engaged, "3 are lost and 280 are not heard any more"
 
 
-def test_i3_whom_a_restored_machine_looks_at_does_not_follow_from_sessions_that_were_over(
+def test_i3_session_sample_is_same_after_snapshot(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(brakes, "SESSIONS_SAMPLED_MAX", 16)
@@ -137,7 +137,7 @@ def test_i3_whom_a_restored_machine_looks_at_does_not_follow_from_sessions_that_
 # -- when it lets go ----------------------------------------------------------------------------------------------
 
 
-def test_it_ends_when_enough_holders_return_and_the_others_get_its_window() -> None:
+def test_brake_releases_when_enough_holders_return() -> None:
     fleet = Fleet(10, namespaces=10, grace_ms=2_000)
     fleet.log.outlast(TTL_MS)
     assert fleet.log.machine.fleet_missing_holders == 10
@@ -157,7 +157,7 @@ def test_it_ends_when_enough_holders_return_and_the_others_get_its_window() -> N
 
 
 @pytest.mark.parametrize("alone", [False, True])
-def test_i4_who_lost_one_lease_and_goes_on_renewing_others_is_heard_again(alone: bool) -> None:
+def test_i4_renewing_other_lease_counts_as_return(alone: bool) -> None:
     """A short cut expires the short leases. Holders with other leases only renew those, and acquire nothing."""
     fleet = Fleet(10, namespaces=10)
     log = fleet.log
@@ -179,7 +179,7 @@ def test_i4_who_lost_one_lease_and_goes_on_renewing_others_is_heard_again(alone:
     assert not fleet.seen().engaged
 
 
-def test_engaged_brakes_do_not_wait_for_ever_more_holders(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_holder_count_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """Holders with another name at each start crash now and then, and no operator comes for weeks."""
     monkeypatch.setattr(brakes, "AWAITED_MAX", 20)
     fleet = Fleet(10, namespaces=10)
@@ -194,7 +194,7 @@ def test_engaged_brakes_do_not_wait_for_ever_more_holders(monkeypatch: pytest.Mo
     assert log.machine.fleet_missing_holders == 20
 
 
-def test_an_operator_approves_with_a_reason_and_it_does_not_engage_for_the_same_again() -> None:
+def test_approved_brake_does_not_reengage() -> None:
     fleet = Fleet(10, namespaces=10)
     log = fleet.log
     log.outlast(TTL_MS)
@@ -210,7 +210,7 @@ def test_an_operator_approves_with_a_reason_and_it_does_not_engage_for_the_same_
     refused(log.one(log.resuming("", release_brake=True)), Reason.NOT_PAUSED)
 
 
-def test_a_pause_of_the_cluster_and_the_brake_end_together_only_when_both_are_meant() -> None:
+def test_plain_resume_leaves_fleet_brake_engaged() -> None:
     fleet = Fleet(10, namespaces=10)
     log = fleet.log
     log.outlast(TTL_MS)
@@ -220,7 +220,7 @@ def test_a_pause_of_the_cluster_and_the_brake_end_together_only_when_both_are_me
     assert fleet.ready() == set()
 
 
-def test_switching_it_off_releases_it_and_settings_are_kept_apart() -> None:
+def test_disabling_releases_brake_but_keeps_settings() -> None:
     fleet = Fleet(10, namespaces=10)
     fleet.log.outlast(TTL_MS)
     fleet.set_brake(holders_min=7)
@@ -243,7 +243,7 @@ def test_settings_out_of_bounds_are_refused_by_name(settings: dict[str, float], 
     assert refused(log.one(operation), Reason.INVALID_ARGUMENT).field == field
 
 
-def test_what_the_leader_asks_for_changes_nothing_that_is_set() -> None:
+def test_leader_defaults_do_not_override_settings() -> None:
     fleet = Fleet(0)
     fleet.set_brake(share=0.25)
     asked = SetFleetBrake(fleet.log.at_ms, "", "", FleetSettings())
@@ -260,7 +260,7 @@ def test_level_3_has_no_fleet_brake() -> None:
 # -- I3 -----------------------------------------------------------------------------------------------------------
 
 
-def test_i3_a_machine_that_was_restored_on_the_way_judges_the_same(seed: int) -> None:
+def test_i3_brake_decides_alike_after_snapshot(seed: int) -> None:
     """With services that come and go, breakers and trials, all replicas agree after every entry."""
     random = Random(seed)
     engaged = released = rounds = 0

@@ -45,18 +45,18 @@ def test_every_field_of_an_operation_has_a_form(kind):
         (forms.shortened(replace(RETRY, target="file:/b")), 84, 7),
     ],
 )
-def test_an_operation_is_written_in_the_oldest_form_that_carries_it(operation, tag, level):
+def test_operation_uses_oldest_sufficient_form(operation, tag, level):
     written = codec.encode_operations([operation])
     assert (msgspec.msgpack.decode(written)[0][0], features.level_of(operation)) == (tag, level)
     assert codec.decode_operations(written) == (operation,)
 
 
-def test_a_form_takes_no_field_of_a_later_one():
+def test_form_rejects_field_of_later_form():
     [written] = msgspec.msgpack.decode(codec.encode_operations([ACQUIRE]))
     with pytest.raises(codec.Unreadable):
         codec.decode_operations(msgspec.msgpack.encode([[*written, True]]))
 
 
-def test_a_field_that_no_form_carries_is_never_dropped():
+def test_field_without_form_fails_encoding():
     with pytest.raises(AssertionError, match="no form carries"):
         codec.encode_operations([replace(LOG.releasing("a"), actor="ann")])

@@ -7,7 +7,7 @@ import pytest
 from garbagetruck.cluster.machine.indexes import HashedNumbers
 
 
-def test_it_answers_as_a_dictionary_does(seed: int) -> None:
+def test_behaves_like_dictionary(seed: int) -> None:
     rng = random.Random(seed)
     numbers, known = HashedNumbers(), dict[int, int]()
     hashes = [rng.getrandbits(64) for _ in range(40)]
@@ -24,7 +24,7 @@ def test_it_answers_as_a_dictionary_does(seed: int) -> None:
         assert numbers.get(hashed) == known.get(hashed)
 
 
-def test_what_is_not_there_cannot_be_removed() -> None:
+def test_removing_unknown_hash_fails() -> None:
     numbers = HashedNumbers()
     numbers.add(7, 1)
     for hashed in (6, 8):
@@ -32,7 +32,7 @@ def test_what_is_not_there_cannot_be_removed() -> None:
             numbers.remove(hashed)
 
 
-def test_one_that_was_filled_is_as_one_that_was_added_to(seed: int) -> None:
+def test_bulk_fill_matches_single_adds(seed: int) -> None:
     rng = random.Random(seed)
     hashes = [rng.getrandbits(64) >> rng.choice((0, 0, 40)) for _ in range(500)]
     known = {hashed: number for number, hashed in enumerate(hashes)}

@@ -47,7 +47,7 @@ def ending(log):
 
 
 @pytest.mark.parametrize(("namespace", "name"), [("default", "r"), ("default", "other"), ("team", "r")])
-def test_i14_a_retried_job_does_not_clean_what_was_kept(log, namespace, name):
+def test_i14_retried_job_does_not_clean_kept_target(log, namespace, name):
     keep(log, "r", file("a"))
     log.namespace = namespace
     assert abandon(log, name, file("a")).kept
@@ -68,7 +68,7 @@ def test_a_kept_name_with_another_target_is_cleaned(log):
 
 
 @pytest.mark.parametrize("with_reader", [False, True])
-def test_i14_a_duplicates_row_goes_and_the_shared_blob_stays(log, with_reader):
+def test_i14_duplicate_row_is_cleaned_but_blob_kept(log, with_reader):
     first = acquire(log, "r", row(1), file("blob"))
     readers = [acquire(log, "r").lease.id] if with_reader else []
     log.release(first.lease.id, keep=True)
@@ -84,7 +84,7 @@ def test_i14_a_duplicates_row_goes_and_the_shared_blob_stays(log, with_reader):
     assert log.machine.is_kept(row(1).target)
 
 
-def test_a_resource_with_a_kept_first_step_is_never_called_cleaned(log):
+def test_partly_kept_resource_is_not_called_cleaned(log):
     keep(log, "first", row(1))
     abandon(log, "r", row(1), file("blob"))
     log.one(log.keeping())
@@ -103,7 +103,7 @@ def test_a_retry_joins_the_readers_of_a_kept_resource(log):
     assert ending(log) == (EventType.RESOURCE_FORGOTTEN, (KEPT,))
 
 
-def test_i6_a_repeated_acquire_says_kept_again(log):
+def test_i6_repeated_acquire_reports_kept_again(log):
     keep(log, "r", file("a"))
     assert acquire(log, "r", file("a"), request_id="q") == acquire(log, "r", file("a"), request_id="q")
 
@@ -116,7 +116,7 @@ def test_a_repeated_keep_takes_no_more_room(log):
     assert before.count == 2
 
 
-def test_i14_a_retarget_onto_a_kept_target_cleans_nothing(log):
+def test_i14_retarget_onto_kept_target_cleans_nothing(log):
     keep(log, "kept", file("new/a"))
     abandon(log, "r", file("old/a"))
     log.one(log.reporting(log.claim().token, ReportResult.FAILED_FOR_GOOD, untouched=True))
@@ -131,7 +131,7 @@ def test_a_target_within_a_kept_folder_is_cleaned(log):
     assert clean(log).state is ResourceState.CLEANED
 
 
-def test_a_grace_is_not_ended_where_nothing_would_be_erased(log):
+def test_ending_grace_of_kept_target_is_refused(log):
     keep(log, "r", file("a"))
     abandon(log, "r", file("a"), grace_ms=60_000)
     assert "--unkeep" in refused(log.one(log.settling(OperatorVerdict.NOW)), Reason.NOT_IN_GRACE).message
@@ -148,7 +148,7 @@ def test_a_reader_may_lease_a_kept_name(log, cleanups):
     refused(log.one(acquiring(log, "r", existing=True)), Reason.RESOURCE_NOT_FOUND)
 
 
-def test_a_reader_learns_whether_a_missing_name_was_cleaned(log):
+def test_missing_name_refusal_says_if_cleaned(log):
     abandon(log, "r", file("a"))
     clean(log)
     for name, state in ("r", "cleaned"), ("other", "unknown"):
@@ -160,7 +160,7 @@ def test_a_reader_learns_whether_a_missing_name_was_cleaned(log):
 
 
 @pytest.mark.parametrize("namespace", ["default", "team"])
-def test_i14_no_step_begins_if_one_target_contains_a_keep(log, namespace):
+def test_i14_keep_inside_target_blocks_all_steps(log, namespace):
     keep(log, "inner", file("d/e/a"))
     log.namespace = namespace
     granted = abandon(log, "r", row(1), file("d"))
@@ -177,14 +177,14 @@ def test_i14_no_step_begins_if_one_target_contains_a_keep(log, namespace):
     assert log.machine.is_kept("file:/d/e/a")
 
 
-def test_a_reader_does_not_lift_the_obstacle_of_a_folder(log):
+def test_reader_does_not_clear_contains_kept(log):
     keep(log, "inner", file("d/a"))
     abandon(log, "r", file("d"))
     abandon(log, "r")
     assert obstacles(log) == ["contains_kept"]
 
 
-def test_a_neighbour_with_a_longer_name_is_no_obstacle(log):
+def test_shared_name_prefix_is_no_obstacle(log):
     keep(log, "inner", file("data/a"))
     assert not abandon(log, "r", file("dat")).contains_kept
     assert clean(log).state is ResourceState.CLEANED
@@ -193,7 +193,7 @@ def test_a_neighbour_with_a_longer_name_is_no_obstacle(log):
 # -- Taking back -------------------------------------------------------------------------------------------------------
 
 
-def test_unkeep_makes_a_thing_temporary_under_all_its_names(log):
+def test_unkeep_applies_to_all_names_of_target(log):
     keep(log, "r", file("a"))
     keep(log, "alias", file("a"))
     assert not abandon(log, "r", file("a"), unkeep=True).kept
@@ -212,7 +212,7 @@ def test_i1_unkeep_waits_for_the_readers(log):
 
 
 @pytest.mark.parametrize("target", ["d/e/a", "d"])
-def test_i1_a_reader_keeps_its_thing_from_being_erased_under_another_name(log, target):
+def test_i1_reader_blocks_unkeep_under_other_name(log, target):
     keep(log, "r", row(1), file("d/e/a"))
     keep(log, "unread", file("other"))
     reader = acquire(log, "r", existing=True)
@@ -224,21 +224,21 @@ def test_i1_a_reader_keeps_its_thing_from_being_erased_under_another_name(log, t
     assert clean(log, "album").state is ResourceState.CLEANED
 
 
-def test_i1_a_reader_stays_protected_when_a_duplicate_replaces_the_cleanups(log):
+def test_i1_reader_stays_protected_after_duplicate(log):
     writer, _ = acquire(log, "r", row(1), file("blob")), acquire(log, "r")
     log.release(writer.lease.id, keep=True)
     acquire(log, "r", row(2), file("blob"))
     refused(log.one(acquiring(log, "other", row(1), unkeep=True)), Reason.TARGET_IN_USE)
 
 
-def test_unkeep_under_a_readers_own_name_is_granted_and_waits_for_it(log):
+def test_unkeep_under_same_name_waits_for_reader(log):
     keep(log, "r", file("a"))
     acquire(log, "r", existing=True)
     abandon(log, "r", file("a"), unkeep=True)
     assert log.resource().state is ResourceState.LIVE
 
 
-def test_i1_no_reader_comes_in_while_its_folder_is_taken_back(log):
+def test_i1_reader_is_refused_during_folder_unkeep(log):
     keep_many(log, ["other", *(f"d/{number}" for number in range(900))])
     unkeep = acquiring(log, "album", file("d"), unkeep=True)
     _, within, beside = log.many(unkeep, *(acquiring(log, name, existing=True) for name in ("d/899", "other")))
@@ -247,14 +247,14 @@ def test_i1_no_reader_comes_in_while_its_folder_is_taken_back(log):
     assert beside.kept
 
 
-def test_unkeep_leaves_the_targets_that_it_does_not_name(log):
+def test_unkeep_leaves_unnamed_targets_kept(log):
     keep(log, "r", row(1), file("a"))
     abandon(log, "r", file("a"), unkeep=True)
     assert log.machine.is_kept(row(1).target)
 
 
 @pytest.mark.parametrize("target", ["d/a", "d"])
-def test_i14_only_the_namespace_that_kept_takes_a_keep_back(log, target):
+def test_i14_only_keeping_namespace_can_unkeep(log, target):
     keep(log, "r", file("d/a"))
     log.namespace = "team"
     digest = state_of(log.machine).digest.value
@@ -262,7 +262,7 @@ def test_i14_only_the_namespace_that_kept_takes_a_keep_back(log, target):
     assert state_of(log.machine).digest.value == digest
 
 
-def test_i14_a_target_that_two_namespaces_kept_needs_both_to_unkeep(log):
+def test_i14_shared_keep_needs_both_to_unkeep(log):
     keep(log, "r", file("a"))
     log.namespace = "team"
     keep(log, "r", file("a"))
@@ -289,7 +289,7 @@ def test_unkeep_of_a_large_folder_is_spread_over_batches(log):
     assert all(log.machine.is_kept(f"file:/other/{number % 7}/{number}") for number in range(700))
 
 
-def test_i14_a_keep_ends_an_unkeep_that_is_under_way(log):
+def test_i14_keep_ends_running_unkeep(log):
     keep_many(log, [f"d/{number}" for number in range(900)])
     log.release(acquire(log, "r", file("d"), unkeep=True).lease.id, keep=True)
     log.settle()
@@ -321,7 +321,7 @@ def say_keep(log, claimed):
 
 
 @pytest.mark.parametrize("claimed", [False, True])
-def test_i14_a_handlers_keep_is_remembered_like_any_other(log, claimed):
+def test_i14_handler_keep_is_remembered(log, claimed):
     abandon(log, "r", row(1), file("blob"))
     say_keep(log, claimed)
     assert ending(log) == (EventType.RESOURCE_FORGOTTEN, (KEPT, KEPT))
@@ -348,7 +348,7 @@ def test_a_keep_counts_after_a_step_that_found_nothing(log):
     assert ending(log) == (EventType.RESOURCE_FORGOTTEN, (ALREADY_GONE, KEPT))
 
 
-def test_a_keep_of_an_outdated_look_changes_nothing(log):
+def test_stale_keep_is_refused(log):
     abandon(log, "r", file("a"))
     outdated = log.keeping(whole=True)
     acquire(log, "r")
@@ -358,7 +358,7 @@ def test_a_keep_of_an_outdated_look_changes_nothing(log):
 # -- The budget --------------------------------------------------------------------------------------------------------
 
 
-def test_a_full_memory_forgets_the_oldest_keeps_of_the_largest_namespace(log, monkeypatch):
+def test_full_table_evicts_from_largest_namespace(log, monkeypatch):
     monkeypatch.setattr(keep_table, "KEEP_WEIGHT", 1_024)
     log.budget_keeps(1)
     log.namespace = "team"
@@ -388,7 +388,7 @@ def test_a_budget_of_zero_remembers_nothing(log):
 
 
 @pytest.mark.parametrize("level", [6, 7])
-def test_an_upgraded_cluster_remembers_keeps_only_once_a_budget_is_set(level):
+def test_upgraded_cluster_needs_budget_for_keeps(level):
     log = MachineDriver().begin(level=level)
     log.upgrade()
     assert not log.machine.keeps().budget_is_set
@@ -419,7 +419,7 @@ def test_i14_keeps_survive_a_snapshot_and_a_restore(log):
     assert not machine.is_kept("file:/d/600")
 
 
-def test_the_weight_of_keeps_is_what_they_take():
+def test_keep_size_estimate_matches_memory_use():
     table, rng = state_of(MachineDriver().begin().machine).keeps, random.Random(1)
     folders = [rng.randbytes(8) for _ in range(4)]
     tracemalloc.start()

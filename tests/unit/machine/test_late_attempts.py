@@ -36,9 +36,7 @@ def obstacles(log: MachineDriver) -> dict[str, int]:
 
 
 @pytest.mark.parametrize("word", WORDS)
-def test_i1_i5_what_an_operator_gives_up_is_free_when_the_attempt_that_failed_can_no_longer_delete(
-    log: MachineDriver, word: str
-) -> None:
+def test_i1_i5_verdict_waits_out_failed_attempt(log: MachineDriver, word: str) -> None:
     """It may have timed out. An abandoned target can be leased unchanged, and then no fence protects it."""
     claim = log.claim("r", CLAIM_MS)
     log.one(log.reporting(claim.token, ReportResult.FAILED_FOR_GOOD, error="timed out"))
@@ -54,17 +52,13 @@ def test_i1_i5_what_an_operator_gives_up_is_free_when_the_attempt_that_failed_ca
 
 
 @pytest.mark.parametrize("result", FAILED)
-def test_whoever_finishes_a_cleanup_learns_that_an_attempt_may_still_delete(
-    log: MachineDriver, result: ReportResult
-) -> None:
+def test_abandon_with_late_attempt_reports_claimed(log: MachineDriver, result: ReportResult) -> None:
     log.one(log.reporting(log.claim("r", CLAIM_MS).token, result))
     assert accepted(log.one(log.settling(OperatorVerdict.ABANDONED)), ResourceChanged).state is ResourceState.CLAIMED
 
 
 @pytest.mark.parametrize("result", FAILED)
-def test_i1_whoever_holds_a_resource_can_see_that_an_attempt_may_still_delete(
-    log: MachineDriver, result: ReportResult
-) -> None:
+def test_i1_held_resource_shows_late_attempt(log: MachineDriver, result: ReportResult) -> None:
     claim = log.claim("r", CLAIM_MS)
     log.one(log.reporting(claim.token, result))
     accepted(log.one(log.holding("r")), ResourceChanged)
@@ -87,13 +81,13 @@ def test_the_longest_of_several_attempts_counts(log: MachineDriver) -> None:
     )
 
 
-def test_an_attempt_that_was_not_begun_leaves_nothing_behind(log: MachineDriver) -> None:
+def test_unstarted_attempt_does_not_block_name(log: MachineDriver) -> None:
     log.one(log.reporting(log.claim("r", CLAIM_MS).token, ReportResult.NOT_ATTEMPTED))
     assert accepted(log.one(log.settling(OperatorVerdict.DONE)), ResourceChanged).state is ResourceState.CLEANED
     log.lease("r", "bob")
 
 
-def test_what_a_later_attempt_has_cleaned_is_free_at_once(log: MachineDriver) -> None:
+def test_successful_retry_frees_name_at_once(log: MachineDriver) -> None:
     """What is made anew then is newer than what the first one meant, and its handler fences."""
     log.one(log.reporting(log.claim("r", 60_000).token, ReportResult.FAILED))
     log.advance(log.resource("r").due_ms - log.at_ms)
@@ -102,7 +96,7 @@ def test_what_a_later_attempt_has_cleaned_is_free_at_once(log: MachineDriver) ->
     assert obstacles(log).keys() == {"lease"}, "nothing of the former life is left"
 
 
-def test_i3_a_snapshot_has_them(log: MachineDriver) -> None:
+def test_i3_late_attempts_survive_snapshot(log: MachineDriver) -> None:
     claim = log.claim("r", CLAIM_MS)
     log.one(log.reporting(claim.token, ReportResult.FAILED))
     log.machine = integrity.restored(log.machine)

@@ -14,14 +14,14 @@ def log():
     return MachineDriver().begin()
 
 
-def test_an_acquire_of_an_existing_resource_creates_none(log):
+def test_acquire_with_existing_creates_no_resource(log):
     asked = replace(log.acquiring(), existing=True)
     refused(log.one(asked), Reason.RESOURCE_NOT_FOUND)
     log.lease()
     accepted(log.one(asked), LeaseGranted)
 
 
-def test_i6_attempts_of_one_acquire_may_differ_in_whether_they_announce_renewals(log):
+def test_i6_retry_may_differ_in_renewed_flag(log):
     first = accepted(log.one(log.acquiring(request_id="q")), LeaseGranted)
     assert log.one(replace(log.acquiring(request_id="q"), renewed=True)) == first
 
@@ -41,13 +41,13 @@ def test_i1_a_revoked_lease_protects_until_its_deadline(log, revoked):
     assert log.resource().state is ResourceState.DUE
 
 
-def test_the_first_holder_that_keeps_a_resource_is_the_one_on_record(log):
+def test_first_keeping_holder_is_recorded(log):
     ann, bob, _ = (log.lease(holder=each, cleanup=file("a")) for each in ("ann", "bob", "cid"))
     assert log.release(ann.id, bob.id, keep=True).released == 2
     assert log.machine.kept_by(log.resource()) == "ann"
 
 
-def test_forgetting_a_resource_does_not_change_why_an_unswept_lease_ended(log):
+def test_forget_preserves_unswept_lease_end_reason(log):
     lease = log.lease(session=log.session().id)
     accepted(log.many(log.closing(lease.session_id), log.forgetting(force=True))[1], ResourceChanged)
     assert log.machine.lease(lease.id, log.at_ms).end_reason == "session_closed"

@@ -22,7 +22,7 @@ def log() -> MachineDriver:
     return MachineDriver().begin()
 
 
-def test_a_new_lease_makes_its_resource_and_has_its_whole_ttl(log: MachineDriver) -> None:
+def test_first_lease_creates_live_resource(log: MachineDriver) -> None:
     lease = log.lease("r", "ann", 10_000, cleanup=file("a"))
     assert (lease.state, lease.remaining_ms, lease.ttl_ms) == (LeaseState.ACTIVE, 10_000, 10_000)
     resource = log.resource("r")
@@ -32,7 +32,7 @@ def test_a_new_lease_makes_its_resource_and_has_its_whole_ttl(log: MachineDriver
 
 
 @pytest.mark.parametrize("last", ["expires", "is released"])
-def test_a_resource_with_two_holders_survives_the_end_of_one(log: MachineDriver, last: str) -> None:
+def test_resource_survives_one_of_two_leases_ending(log: MachineDriver, last: str) -> None:
     ann = log.lease("r", "ann", 1_000, cleanup=file("a"))
     bob = log.lease("r", "bob", 60_000)
     if last == "expires":
@@ -46,7 +46,7 @@ def test_a_resource_with_two_holders_survives_the_end_of_one(log: MachineDriver,
     assert log.resource("r").state is ResourceState.DUE
 
 
-def test_i5_every_lease_and_claim_has_a_higher_token_than_all_before_it(log: MachineDriver) -> None:
+def test_i5_fencing_tokens_always_rise(log: MachineDriver) -> None:
     first = log.lease("r", cleanup=file("a"))
     second = log.lease("other")
     assert first.fencing_token > INCARNATION << 40
@@ -62,7 +62,7 @@ def test_i5_every_lease_and_claim_has_a_higher_token_than_all_before_it(log: Mac
 
 
 @pytest.mark.parametrize("early_ms", [0, 1, 500])
-def test_a_renewal_until_the_deadline_begins_the_time_anew(log: MachineDriver, early_ms: int) -> None:
+def test_renewal_up_to_deadline_restarts_ttl(log: MachineDriver, early_ms: int) -> None:
     lease = log.lease(ttl_ms=1_000, cleanup=file("a"))
     log.at_ms += 1_000 - early_ms
     assert log.renew(lease.id).remaining_ms == (1_000,)
@@ -73,7 +73,7 @@ def test_a_renewal_until_the_deadline_begins_the_time_anew(log: MachineDriver, e
 
 
 @pytest.mark.parametrize("late_ms", [1, 2])
-def test_a_renewal_after_the_deadline_is_refused_and_says_when_and_why(log: MachineDriver, late_ms: int) -> None:
+def test_late_renewal_is_refused_with_end_details(log: MachineDriver, late_ms: int) -> None:
     lease = log.lease("r", ttl_ms=1_000, cleanup=file("a"))
     log.at_ms += 1_000 + late_ms
     outcome = log.renew(lease.id)
@@ -88,7 +88,7 @@ def test_a_renewal_after_the_deadline_is_refused_and_says_when_and_why(log: Mach
     assert "expired" in why.message
 
 
-def test_a_renewal_that_meets_an_overdue_but_unswept_lease_saves_it(log: MachineDriver) -> None:
+def test_renewal_saves_overdue_unswept_lease(log: MachineDriver) -> None:
     log.bounds(Bounds(expirations_per_batch_max=1))
     first, second = log.lease("r1", ttl_ms=1_000, cleanup=file("a")), log.lease("r2", ttl_ms=1_001, cleanup=file("b"))
     log.at_ms += 2_000
@@ -99,7 +99,7 @@ def test_a_renewal_that_meets_an_overdue_but_unswept_lease_saves_it(log: Machine
     assert log.machine.lease(second.id, log.at_ms + 1_000) is not None
 
 
-def test_a_renewal_in_the_same_batch_as_the_stamp_that_ends_it_comes_too_late(log: MachineDriver) -> None:
+def test_renewal_in_expiring_batch_is_too_late(log: MachineDriver) -> None:
     lease = log.lease(ttl_ms=1_000)
     log.at_ms += 999
     log.renew(lease.id)
@@ -107,7 +107,7 @@ def test_a_renewal_in_the_same_batch_as_the_stamp_that_ends_it_comes_too_late(lo
     assert log.renew(lease.id).remaining_ms == (-1,)
 
 
-def test_a_renewal_may_bring_another_ttl_either_way(log: MachineDriver) -> None:
+def test_renewal_can_shorten_or_extend_ttl(log: MachineDriver) -> None:
     lease = log.lease(ttl_ms=10_000, cleanup=file("a"))
     assert log.renew(lease.id, ttl_ms=1_000).remaining_ms == (1_000,)
     log.advance(999)
@@ -120,7 +120,7 @@ def test_a_renewal_may_bring_another_ttl_either_way(log: MachineDriver) -> None:
     assert log.resource().state is ResourceState.DUE
 
 
-def test_one_renewal_carries_many_leases_and_refuses_only_the_lost_ones(log: MachineDriver) -> None:
+def test_batch_renewal_refuses_only_lost_leases(log: MachineDriver) -> None:
     ids = [log.lease(f"r{number}", ttl_ms=1_000 + number).id for number in range(3)]
     log.release(ids[1])
     outcome = log.renew(ids[0], ids[1], "never", ids[2], ids[0])
@@ -131,14 +131,14 @@ def test_one_renewal_carries_many_leases_and_refuses_only_the_lost_ones(log: Mac
     ]
 
 
-def test_the_time_of_an_unswept_lease_never_looks_negative(log: MachineDriver) -> None:
+def test_remaining_time_is_never_negative(log: MachineDriver) -> None:
     lease = log.lease(ttl_ms=1_000)
     seen = log.machine.lease(lease.id, log.at_ms + 5_000)
     assert seen is not None
     assert (seen.remaining_ms, seen.state) == (0, LeaseState.ACTIVE)
 
 
-def test_a_clock_that_stands_still_ends_nothing(log: MachineDriver) -> None:
+def test_stopped_clock_expires_nothing(log: MachineDriver) -> None:
     """I7: without available time, as during an election, nothing expires."""
     log.lease(ttl_ms=1_000, cleanup=file("a"))
     for _ in range(50):
@@ -149,7 +149,7 @@ def test_a_clock_that_stands_still_ends_nothing(log: MachineDriver) -> None:
 # -- giving back --------------------------------------------------------------------------------------------------
 
 
-def test_giving_back_twice_is_giving_back_once(log: MachineDriver) -> None:
+def test_release_is_idempotent(log: MachineDriver) -> None:
     lease = log.lease()
     assert log.release(lease.id) == LeasesReleased(1, ())
     digest = log.machine.digest()
@@ -157,7 +157,7 @@ def test_giving_back_twice_is_giving_back_once(log: MachineDriver) -> None:
     assert log.machine.digest() == digest
 
 
-def test_giving_back_an_expired_or_unknown_lease_is_refused(log: MachineDriver) -> None:
+def test_releasing_expired_or_unknown_lease_fails(log: MachineDriver) -> None:
     lease = log.lease(ttl_ms=1_000)
     log.outlast(1_000)
     outcome = log.release(lease.id, "never")
@@ -191,7 +191,7 @@ def test_a_resource_with_other_holders_can_be_kept(log: MachineDriver, cleanup: 
     log.lease("r", "dot", cleanup=file("a"))  # its next generation may have a cleanup
 
 
-def test_at_level_6_only_the_last_holder_keeps_a_resource_and_only_without_a_hold() -> None:
+def test_level_6_keep_needs_sole_holder_and_no_hold() -> None:
     log = MachineDriver().begin(level=6)
     ann, bob = log.lease("r", "ann", cleanup=file("a")), log.lease("r", "bob")
     refused(log.release(ann.id, keep=True).refusals[0][1], Reason.RESOURCE_HAS_OTHER_HOLDERS)
@@ -202,7 +202,7 @@ def test_at_level_6_only_the_last_holder_keeps_a_resource_and_only_without_a_hol
     assert log.release(ann.id, keep=True).released == 1
 
 
-def test_a_keep_from_level_4_can_be_repeated_after_the_upgrade() -> None:
+def test_level_4_keep_is_repeatable_after_upgrade() -> None:
     """Level 4 does not record that a lease kept its resource."""
     log = MachineDriver().begin(level=4)
     lease = log.lease("r", cleanup=file("a"))
@@ -224,7 +224,7 @@ def test_a_held_resource_can_be_kept(log: MachineDriver) -> None:
 
 
 @pytest.mark.parametrize("by_now", ["an orphan", "claimed", "cleaned"])
-def test_keeping_comes_too_late_once_the_lease_was_given_back_without(log: MachineDriver, by_now: str) -> None:
+def test_keep_after_plain_release_is_refused(log: MachineDriver, by_now: str) -> None:
     lease = log.lease("r", cleanup=file("a"))
     log.release(lease.id)
     if by_now != "an orphan":
@@ -236,7 +236,7 @@ def test_keeping_comes_too_late_once_the_lease_was_given_back_without(log: Machi
 
 
 @pytest.mark.parametrize("by_now", ["its tombstone is forgotten", "its name is used again"])
-def test_i1_keeping_comes_too_late_though_nobody_remembers_the_cleanup(log: MachineDriver, by_now: str) -> None:
+def test_i1_late_keep_is_refused_without_tombstone(log: MachineDriver, by_now: str) -> None:
     log.bounds(Bounds(tombstones_max=1))
     log.advance(1)
     lease = log.lease("r", cleanup=file("a"))
@@ -250,7 +250,7 @@ def test_i1_keeping_comes_too_late_though_nobody_remembers_the_cleanup(log: Mach
     assert log.release(lease.id).released == 1, "a repeated release is the same release"
 
 
-def test_what_was_kept_is_kept_however_often_that_is_asked_for(log: MachineDriver) -> None:
+def test_repeated_keep_succeeds_after_name_reuse(log: MachineDriver) -> None:
     log.advance(1)
     lease = log.lease("r", cleanup=file("a"))
     log.release(lease.id, keep=True)
@@ -259,7 +259,7 @@ def test_what_was_kept_is_kept_however_often_that_is_asked_for(log: MachineDrive
     assert log.release(lease.id).released == 1
 
 
-def test_a_holder_gives_back_all_it_has_a_bounded_number_at_a_time(log: MachineDriver) -> None:
+def test_holder_release_works_in_bounded_batches(log: MachineDriver) -> None:
     log.bounds(Bounds(expirations_per_batch_max=4))
     for number in range(10):
         log.lease(f"r{number}", "ann")
@@ -274,7 +274,7 @@ def test_a_holder_gives_back_all_it_has_a_bounded_number_at_a_time(log: MachineD
 # -- bounds -------------------------------------------------------------------------------------------------------
 
 
-def test_ended_leases_are_remembered_up_to_a_bound_and_then_unknown(log: MachineDriver) -> None:
+def test_ended_lease_records_are_bounded(log: MachineDriver) -> None:
     log.bounds(Bounds(ended_leases_max=2))
     ids = [log.lease(f"r{number}").id for number in range(3)]
     for lease_id in ids:
@@ -290,7 +290,7 @@ def test_a_lease_id_is_given_once(log: MachineDriver) -> None:
     refused(log.one(log.acquiring("r2", lease_id=lease.id)), Reason.LEASE_ID_TAKEN)
 
 
-def test_quotas_of_leases_are_kept(log: MachineDriver) -> None:
+def test_lease_quotas_are_enforced(log: MachineDriver) -> None:
     log.settings(limits=NamespaceLimits(leases_max=3, leases_per_holder_max=2, resources_max=10))
     log.lease("r1", "ann")
     log.lease("r2", "ann")
@@ -318,7 +318,7 @@ def test_an_unknown_namespace_is_refused_and_not_made(log: MachineDriver) -> Non
     assert [each.name for each in log.machine.namespaces()] == ["default"]
 
 
-def test_grace_is_the_longest_that_was_asked_for_and_no_less_than_the_namespaces(log: MachineDriver) -> None:
+def test_grace_is_max_of_requests_and_minimum(log: MachineDriver) -> None:
     log.settings(cleanup=CleanupSettings(grace_ms_min=500))
     ann = log.lease("r", "ann", cleanup=file("a"), grace_ms=100)
     assert log.machine.grace_ms(log.resource("r")) == 500
@@ -333,7 +333,7 @@ def test_grace_is_the_longest_that_was_asked_for_and_no_less_than_the_namespaces
     assert log.resource("r").state is ResourceState.DUE
 
 
-def test_a_resource_without_a_cleanup_is_forgotten_with_its_last_lease(log: MachineDriver) -> None:
+def test_resource_without_cleanup_ends_with_lease(log: MachineDriver) -> None:
     lease = log.lease("r")
     log.release(lease.id)
     assert log.machine.resource("default", "r") is None

@@ -20,7 +20,7 @@ def log():
     integrity.check(log.machine)
 
 
-def test_a_limit_changes_alone_and_takes_nothing_away(log):
+def test_limit_change_spares_leases_and_other_limits(log):
     log.many(log.acquiring(), log.acquiring())
     log.one(SetLimits(log.at_ms, "", "ann", leases_per_resource_max=1, namespaces_max=1))
     assert "namespace limits" in refused(log.one(log.acquiring()), Reason.QUOTA_EXCEEDED).message
@@ -30,7 +30,7 @@ def test_a_limit_changes_alone_and_takes_nothing_away(log):
     refused(log.one(log.setting("team")), Reason.QUOTA_EXCEEDED)
 
 
-def test_only_an_empty_namespace_is_removed_and_its_brake_goes_with_it(log):
+def test_only_empty_namespace_can_be_deleted(log):
     def delete(request_id="q"):
         return log.one(DeleteNamespace(log.at_ms, log.namespace, request_id, "ann"))
 
@@ -50,7 +50,7 @@ def test_only_an_empty_namespace_is_removed_and_its_brake_goes_with_it(log):
     assert integrity.restored(log.machine).digest() == log.machine.digest()
 
 
-def test_large_records_of_what_has_ended_go_early_and_alike_on_every_node(log, monkeypatch):
+def test_large_history_is_evicted_deterministically(log, monkeypatch):
     monkeypatch.setattr(sweep, "HISTORY_BYTES_MAX", dict.fromkeys(sweep.HISTORY_BYTES_MAX, 55_000))
     full = tuple((f"{number:064}", "x" * 256) for number in range(32))
     names, leases = "abcdefgh", []
@@ -68,7 +68,7 @@ def test_large_records_of_what_has_ended_go_early_and_alike_on_every_node(log, m
 
 
 @pytest.mark.parametrize("load", [lambda machine: machine, integrity.restored])
-def test_five_rows_of_a_namespace_a_state_or_a_prefix_cost_five_rows(log, monkeypatch, load):
+def test_filtered_list_scans_only_matching_rows(log, monkeypatch, load):
     monkeypatch.setattr(queries, "SCANNED_ROWS_MAX", 5)
     log.settings("small")
     for few in ("z", "b", "", "c", "a"):
@@ -92,7 +92,7 @@ def test_five_rows_of_a_namespace_a_state_or_a_prefix_cost_five_rows(log, monkey
         assert first.items + listing(first.next_after, 99).items == whole.items
 
 
-def test_holders_are_listed_by_name_and_filtered_before_the_page_is_cut(log):
+def test_holders_are_filtered_before_paging(log):
     for holder in "dcbbba":
         log.lease(holder=holder)
         log.advance(1_000)

@@ -44,7 +44,7 @@ def refuse(log, *leases):
     accepted(log.one(NoteRefusal(log.at_ms, "default", "", tuple(each.id for each in leases))), Acknowledged)
 
 
-def test_a_refused_renewal_turns_the_expiry_into_a_hold_until_an_operator_removes_it(log, refusal):
+def test_refused_renewal_turns_expiry_into_hold(log, refusal):
     assert log.machine.refusal_is_news(refusal())
     log.one(refusal())
     assert not log.machine.refusal_is_news(refusal())
@@ -66,7 +66,7 @@ def test_an_accepted_renewal_clears_the_refusal(log, lease, refusal):
     log.claim()
 
 
-def test_a_release_is_cleaned_whatever_was_refused(log, lease, refusal):
+def test_released_lease_is_cleaned_despite_refusal(log, lease, refusal):
     log.one(refusal())
     log.release(lease.id)
     log.one(replace(refusal(), resources=()))  # an acquire would have adopted the orphan
@@ -75,7 +75,7 @@ def test_a_release_is_cleaned_whatever_was_refused(log, lease, refusal):
 
 @pytest.mark.parametrize("late_ms", [0, 60_000, 60_001])
 @pytest.mark.parametrize("proven", [False, True])
-def test_a_holders_name_alone_counts_only_for_a_minute_after_the_expiry(log, refusal, late_ms, proven):
+def test_name_only_refusal_counts_for_one_minute(log, refusal, late_ms, proven):
     by_name_alone = (refusal().holder or refusal().prefixes) and not proven
     held = [] if by_name_alone and late_ms > 60_000 else ["h"]
     log.outlast(TTL_MS)
@@ -86,7 +86,7 @@ def test_a_holders_name_alone_counts_only_for_a_minute_after_the_expiry(log, ref
     assert held_for(log) == held
 
 
-def test_a_late_refusal_holds_neither_a_claimed_resource_nor_the_next_generation(log, refusal):
+def test_late_refusal_spares_claim_and_next_generation(log, refusal):
     log.outlast(TTL_MS)
     claim = log.claim()
     assert not log.machine.refusal_is_news(refusal())
@@ -95,7 +95,7 @@ def test_a_late_refusal_holds_neither_a_claimed_resource_nor_the_next_generation
     assert not log.machine.refusal_is_news(refusal())
 
 
-def test_a_refusal_covers_the_swept_and_the_unswept_leases_of_a_session(log):
+def test_refusal_covers_swept_and_unswept_leases(log):
     log.bounds(Bounds(expirations_per_batch_max=2))
     session = log.session()
     for name in "abcdefgh":
@@ -116,7 +116,7 @@ def test_a_refusal_in_another_namespace_marks_nothing(log, refusal):
 
 
 @pytest.mark.parametrize("after_ms", [5_000, TTL_MS + 1])
-def test_another_process_with_the_same_holder_name_neither_prevents_nor_ends_the_hold(log, refusal, after_ms):
+def test_other_process_of_same_holder_leaves_hold(log, refusal, after_ms):
     log.one(refusal())
     log.advance(after_ms)
     other = log.lease()
@@ -126,7 +126,7 @@ def test_another_process_with_the_same_holder_name_neither_prevents_nor_ends_the
 
 
 @pytest.mark.parametrize("late", [False, True])
-def test_a_refused_keep_has_a_hold_of_its_own_which_the_status_shows(log, lease, late):
+def test_refused_keep_gets_separate_hold(log, lease, late):
     if late:
         log.outlast(TTL_MS)
     refuse(log, lease)
@@ -142,7 +142,7 @@ def test_a_refused_keep_has_a_hold_of_its_own_which_the_status_shows(log, lease,
     assert log.machine.summary().held_refused == 1
 
 
-def test_the_hold_ignores_the_limit_on_holds_and_serves_all_holders(log):
+def test_refusal_hold_is_shared_and_ignores_limit(log):
     log.bounds(Bounds(holds_per_resource_max=1))
     refuse(log, *(log.lease(holder=f"h{number}", cleanup=file("r")) for number in range(3)))
     log.one(log.holding())
@@ -162,7 +162,7 @@ def test_a_resource_without_a_cleanup_needs_no_hold(log):
 @pytest.mark.parametrize(
     ("valid_ms", "outage_ms", "held"), [(5_000, 0, ["h"]), (60_000, 0, []), (60_000, 3_600_000, ["h"])]
 )
-def test_a_lease_that_outlives_its_callers_certificate_gets_the_hold(log, call, valid_ms, outage_ms, held):
+def test_lease_outliving_certificate_gets_hold(log, call, valid_ms, outage_ms, held):
     caller = Caller("resizer", expires_unix_ms=NOON_MS + valid_ms)
     session = "" if call in ("acquire", "renew") else log.session().id
     first = caller if call.startswith("acquire") else replace(caller, expires_unix_ms=NOON_MS + 1)
@@ -174,7 +174,7 @@ def test_a_lease_that_outlives_its_callers_certificate_gets_the_hold(log, call, 
     assert held_for(log) == held
 
 
-def test_a_request_stays_the_same_when_its_certificate_is_replaced(log):
+def test_retry_matches_after_certificate_change(log):
     for asked in (log.acquiring(request_id="a"), log.opening(request_id="b"), log.holding(request_id="c")):
         assert log.one(asked) == log.one(replace(asked, caller=Caller("resizer", expires_unix_ms=NOON_MS)))
 
@@ -183,7 +183,7 @@ def by_client(operation, grant):
     return replace(operation, actor=grant, caller=Caller(grant))
 
 
-def test_clients_leave_holds_to_each_other_and_to_operators(log):
+def test_hold_quota_leaves_room_for_others(log):
     log.lease()
     for grant in "abcd":
         outcomes = log.many(*(by_client(log.holding(hold_id=f"{grant}{number}"), grant) for number in range(16)))
@@ -192,7 +192,7 @@ def test_clients_leave_holds_to_each_other_and_to_operators(log):
     accepted(log.one(log.holding()), ResourceChanged)
 
 
-def test_a_client_neither_removes_nor_shares_a_hold_that_it_did_not_place(log):
+def test_client_cannot_touch_foreign_hold(log):
     refuse(log, log.lease(cleanup=file("r")))
     log.one(by_client(log.holding(), "ann"))
     log.outlast(TTL_MS)
@@ -217,7 +217,7 @@ def cannot_connect(log, cause):
 
 
 @pytest.mark.parametrize("came_back", [False, True])
-def test_an_invalid_api_certificate_holds_what_is_not_renewed_afterwards(log, lease, came_back):
+def test_invalid_api_certificate_holds_unrenewed_lease(log, lease, came_back):
     cannot_connect(log, LockoutCause.API_CERTIFICATE)
     log.machine = integrity.restored(log.machine)
     log.advance(1)
@@ -228,7 +228,7 @@ def test_an_invalid_api_certificate_holds_what_is_not_renewed_afterwards(log, le
 
 
 @pytest.mark.parametrize(("renewed", "held"), [(False, []), (True, ["h"])])
-def test_an_invalid_api_certificate_holds_no_timer_that_ends_much_later(log, renewed, held):
+def test_invalid_api_certificate_spares_long_timer(log, renewed, held):
     log.one(replace(log.acquiring(cleanup=file("r")), ttl_ms=2 * TIMERS_MS_MAX, renewed=renewed))
     cannot_connect(log, LockoutCause.API_CERTIFICATE)
     log.outlast(2 * TIMERS_MS_MAX)
@@ -239,7 +239,7 @@ def test_an_invalid_api_certificate_holds_no_timer_that_ends_much_later(log, ren
     ("before_ms", "after_ms", "held"),
     [(0, None, False), (2 * NOON_MS, None, True), (2 * NOON_MS, 2 * NOON_MS, False), (0, AUTHORITY_MISSING, True)],
 )
-def test_a_removed_authority_holds_what_a_certificate_renewed_last(log, lease, before_ms, after_ms, held):
+def test_removed_ca_holds_certificate_renewed_lease(log, lease, before_ms, after_ms, held):
     log.one(replace(log.renewing(lease.id), caller=Caller("resizer", before_ms)))
     cannot_connect(log, LockoutCause.AUTHORITY_REMOVED)
     log.advance(1)

@@ -8,7 +8,7 @@ from garbagetruck.cluster.machine.operations import OperatorVerdict
 from tests.support.machine_driver import STORIES_MS, MachineDriver
 
 
-def test_a_cluster_begins_at_the_newest_level_with_the_leaders_defaults():
+def test_begins_at_newest_level_with_defaults():
     machine = MachineDriver().begin().machine
     assert machine.level_used == machine.feature_level == LEVEL_NEWEST
     assert machine.features.chronicles
@@ -17,7 +17,7 @@ def test_a_cluster_begins_at_the_newest_level_with_the_leaders_defaults():
 
 
 @pytest.mark.parametrize("level", range(LEVEL_OLDEST, LEVEL_NEWEST))
-def test_a_cluster_of_an_old_level_gets_only_operations_that_it_reads(level):
+def test_old_level_gets_only_readable_operations(level):
     log = MachineDriver().begin(level=level)
     assert log.machine.feature_level == level
     assert log.machine.not_enabled((log.reporting(1), log.retrying(), log.discarding())) is None

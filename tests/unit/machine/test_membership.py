@@ -76,9 +76,7 @@ def bring_about(log: MachineDriver, column: str) -> None:
 
 
 @pytest.mark.parametrize(("operation", "column", "cell"), rows())
-def test_each_operation_on_a_member_in_each_of_its_states(
-    log: MachineDriver, operation: str, column: str, cell: str
-) -> None:
+def test_each_operation_in_each_member_state(log: MachineDriver, operation: str, column: str, cell: str) -> None:
     bring_about(log, column)
     digest = log.machine.digest()
     words: dict[str, Operation] = {
@@ -103,7 +101,7 @@ def test_each_operation_on_a_member_in_each_of_its_states(
     integrity.check(log.machine)
 
 
-def test_a_learner_is_what_was_asked_for_until_it_registers(log: MachineDriver) -> None:
+def test_learner_cannot_declare_itself_voter(log: MachineDriver) -> None:
     boasting = replace(member(4), version="9.9", feature_level=99, role=VOTER)
     added = accepted(log.one(log.adding(boasting)), MemberChanged).member
     assert added == record(log, "n4") == replace(member(4), feature_level=0, role=LEARNER)
@@ -112,14 +110,14 @@ def test_a_learner_is_what_was_asked_for_until_it_registers(log: MachineDriver) 
     assert record(log, "n4") == replace(told, role=LEARNER), "a node does not say of itself that it votes"
 
 
-def test_a_disk_that_was_named_when_it_was_added_is_the_only_one_let_in(log: MachineDriver) -> None:
+def test_only_disk_named_at_add_can_register(log: MachineDriver) -> None:
     log.one(log.adding(member(4, disk_id="disk-4")))
     refused(log.one(RegisterMember(member(4, disk_id="other"))), Reason.MEMBER_UNKNOWN)
     accepted(log.one(RegisterMember(member(4, disk_id="disk-4"))), Acknowledged)
 
 
 @pytest.mark.parametrize("part", ["api", "http", "raft", "peer"])
-def test_an_address_belongs_to_one_node_under_whatever_name(log: MachineDriver, part: str) -> None:
+def test_address_is_unique_in_any_spelling(log: MachineDriver, part: str) -> None:
     for taken in ("127.0.0.1:7302", "localhost:7302"):
         why = refused(log.one(log.adding(replace(member(4), **{part: taken}))), Reason.MEMBER_EXISTS)
         assert why.field == f"member.{part}"
@@ -127,7 +125,7 @@ def test_an_address_belongs_to_one_node_under_whatever_name(log: MachineDriver, 
 
 
 @pytest.mark.parametrize("part", ["api", "http", "raft", "peer"])
-def test_a_node_cannot_announce_an_address_that_is_anothers(log: MachineDriver, part: str) -> None:
+def test_registering_taken_address_is_refused(log: MachineDriver, part: str) -> None:
     """Whoever looked for the other one there would find this one, or nobody."""
     for number in (1, 2, 3):
         log.one(RegisterMember(member(number, version="1", disk_id=f"disk-{number}")))
@@ -140,7 +138,7 @@ def test_a_node_cannot_announce_an_address_that_is_anothers(log: MachineDriver, 
     accepted(log.one(RegisterMember(replace(record, **{part: record.api}))), Acknowledged)
 
 
-def test_i3_while_a_member_reads_the_oldest_level_only_any_address_is_taken_as_there() -> None:
+def test_i3_level_1_accepts_duplicate_address() -> None:
     log = MachineDriver()
     log.enter_epoch()
     log.one(CreateCluster("c", 1, (replace(founder(1), feature_level=1), founder(2))))
@@ -148,7 +146,7 @@ def test_i3_while_a_member_reads_the_oldest_level_only_any_address_is_taken_as_t
     accepted(log.one(RegisterMember(taken)), Acknowledged)
 
 
-def test_a_member_that_leaves_is_taken_back_with_its_disk_and_votes_again(log: MachineDriver) -> None:
+def test_leaving_member_can_be_readded_with_disk(log: MachineDriver) -> None:
     """The way out when a removal can never be done: another one died meanwhile."""
     log.one(log.removing("n3"))
     other = refused(log.one(log.adding(member(3, disk_id="other"))), Reason.MEMBERSHIP_CHANGE_PENDING)
@@ -162,7 +160,7 @@ def test_a_member_that_leaves_is_taken_back_with_its_disk_and_votes_again(log: M
     accepted(log.one(log.removing("n2")), MemberChanged)
 
 
-def test_taking_back_needs_an_address_of_its_own_and_no_further_room(log: MachineDriver) -> None:
+def test_readd_needs_free_address_but_no_free_slot(log: MachineDriver) -> None:
     log.one(log.removing("n3"))
     taken = replace(member(3, disk_id="disk-3"), peer=member(2).raft)
     assert refused(log.one(log.adding(taken)), Reason.MEMBER_EXISTS).field == "member.peer"
@@ -183,7 +181,7 @@ def test_a_refusal_of_a_second_change_names_the_first(log: MachineDriver) -> Non
     assert "n4 is joining" in why.message
 
 
-def test_the_last_member_that_votes_stays() -> None:
+def test_last_voter_cannot_be_removed() -> None:
     log = MachineDriver().begin()
     log.one(RegisterMember(founder(1)))
     assert refused(log.one(log.removing("n1")), Reason.LAST_VOTER).field == "member_id"
@@ -199,7 +197,7 @@ def test_level_1_has_no_membership_changes() -> None:
     assert log.machine.members() == (MEMBER,), "and no record tells what it could not read"
 
 
-def test_a_learner_at_level_2_does_not_hold_back_the_clusters_level() -> None:
+def test_learner_does_not_hold_back_level_2_cluster() -> None:
     log = MachineDriver().begin(level=2, members=FOUNDERS)
     log.one(log.adding(member(4)))
     log.announce(3)
@@ -208,7 +206,7 @@ def test_a_learner_at_level_2_does_not_hold_back_the_clusters_level() -> None:
     accepted(log.one(log.removing("n4")), MemberChanged)
 
 
-def test_i3_records_are_written_as_before_while_they_say_nothing_new() -> None:
+def test_i3_member_record_keeps_level_1_encoding() -> None:
     """A node of feature level 1 reads them, and counts them into the same digest."""
     old = ["n1", "127.0.0.1:7101", "127.0.0.1:7201", "127.0.0.1:7301", "1.0.0", "disk-1", 1]
     assert list(MEMBER.written()) == old
@@ -219,7 +217,7 @@ def test_i3_records_are_written_as_before_while_they_say_nothing_new() -> None:
     assert list(replace(MEMBER, role=LEARNER).written()) == [*old, "", "learner"]
 
 
-def test_a_removed_member_keeps_its_record_until_raft_is_without_it(log: MachineDriver) -> None:
+def test_removed_member_is_on_record_until_settled(log: MachineDriver) -> None:
     """What the next leader needs in order to go on, whenever the last one died."""
     before = record(log, "n3")
     assert accepted(log.one(log.removing("n3")), MemberChanged).member == before
@@ -231,7 +229,7 @@ def test_a_removed_member_keeps_its_record_until_raft_is_without_it(log: Machine
     assert log.machine.digest() == digest, "the next leader may say it again"
 
 
-def test_a_name_may_come_back_with_another_disk(log: MachineDriver) -> None:
+def test_removed_id_can_rejoin_with_new_disk(log: MachineDriver) -> None:
     log.one(log.removing("n3"))
     log.one(SettleMember("n3", "gone"))
     refused(log.one(RegisterMember(member(3, version="1", disk_id="disk-3"))), Reason.MEMBER_UNKNOWN)
@@ -240,7 +238,7 @@ def test_a_name_may_come_back_with_another_disk(log: MachineDriver) -> None:
     refused(log.one(RegisterMember(member(3, version="1", disk_id="disk-3"))), Reason.MEMBER_UNKNOWN)
 
 
-def test_every_step_is_reported_and_an_operators_by_whom(log: MachineDriver) -> None:
+def test_each_step_emits_event_with_actor(log: MachineDriver) -> None:
     bring_about(log, "LEAVING")
     log.one(SettleMember("n4", "gone"))
     told = [(each.detail, each.holder) for each in log.events(EventType.MEMBER_CHANGED)]
@@ -253,7 +251,7 @@ def test_every_step_is_reported_and_an_operators_by_whom(log: MachineDriver) -> 
     ]
 
 
-def test_records_that_are_older_than_their_new_fields_are_read() -> None:
+def test_level_1_member_record_is_readable() -> None:
     """A record of feature level 1 has seven fields."""
     old = msgspec.msgpack.encode(["n1", "a:1", "h:1", "r:1", "1.0.0", "disk-1", 1])
     read = msgspec.msgpack.decode(old, type=MemberRecord)

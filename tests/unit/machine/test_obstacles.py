@@ -12,7 +12,7 @@ def obstacles(log):
 
 
 @pytest.mark.parametrize("left_ms", [0, 1, 500])
-def test_i1_a_revoked_lease_protects_until_its_deadline_has_passed(left_ms):
+def test_i1_revoked_lease_blocks_claim_until_deadline(left_ms):
     log = MachineDriver().begin()
     lease = log.lease("r", cleanup=file("r"))
     log.advance(lease.ttl_ms - left_ms)

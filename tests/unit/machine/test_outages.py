@@ -46,7 +46,7 @@ def test_attempts_are_spread_over_hours_by_default(log):
     assert 4 * HOUR_MS < log.at_ms < 8 * HOUR_MS
 
 
-def test_a_dead_letter_is_tried_once_more_when_its_handler_works(log):
+def test_dead_letter_retries_once_handler_recovers(log):
     exhaust(log, "r")
     log.machine = restored(log.machine)
 
@@ -58,7 +58,7 @@ def test_a_dead_letter_is_tried_once_more_when_its_handler_works(log):
     assert log.resource("r").state is ResourceState.DEAD_LETTER
 
 
-def test_a_dead_letter_that_was_not_the_handlers_fault_waits_for_an_operator(log):
+def test_non_outage_dead_letter_waits_for_operator(log):
     exhaust(log, "refused", ReportResult.FAILED_FOR_GOOD)
     exhaust(log, "locked", of_target=True)
 
@@ -67,7 +67,7 @@ def test_a_dead_letter_that_was_not_the_handlers_fault_waits_for_an_operator(log
     assert log.machine.ready(10) == []
 
 
-def test_a_trial_goes_to_what_was_never_tried_in_whatever_namespace(log):
+def test_trial_prefers_untried_cleanup(log):
     orphan(log, "locked")
     attempt(log, "locked")
     log.one(OpenBreaker("file", "all failed", 5_000, 300_000))
@@ -79,7 +79,7 @@ def test_a_trial_goes_to_what_was_never_tried_in_whatever_namespace(log):
     assert [each.name for waiting in log.machine.waiting("file").values() for each in waiting] == ["photo"]
 
 
-def test_what_fails_again_as_a_trial_does_not_lengthen_the_pause(log):
+def test_repeat_failure_in_trial_keeps_pause_length(log):
     orphan(log, "locked")
     attempt(log, "locked")
     log.one(OpenBreaker("file", "all failed", 5_000, 300_000))
@@ -94,7 +94,7 @@ def retargeting(log, target):
     return log.retargeting(file(target).target)
 
 
-def test_a_dead_letter_moves_to_a_new_target_that_nobody_else_owns(log):
+def test_dead_letter_retargets_only_to_free_target(log):
     exhaust(log, "r", ReportResult.FAILED_FOR_GOOD)
     log.lease("in use", ttl_ms=HOUR_MS, cleanup=file("taken"))
     told = refused(log.one(retargeting(log, "new")), Reason.RESOURCE_BEING_CLEANED)
@@ -108,7 +108,7 @@ def test_a_dead_letter_moves_to_a_new_target_that_nobody_else_owns(log):
     log.lease("other", cleanup=file("r"))
 
 
-def test_i12_the_same_cleanup_can_be_named_again_after_its_root_became_another_folder(log):
+def test_i12_same_cleanup_is_accepted_after_root_move(log):
     log.lease(cleanup=file("r"))
 
     log.lease(holder="scanner", cleanup=replace(file("r"), target="file:/moved/r"))
@@ -116,7 +116,7 @@ def test_i12_the_same_cleanup_can_be_named_again_after_its_root_became_another_f
     assert log.resource().cleanup == file("r")
 
 
-def test_i1_the_same_cleanup_is_refused_when_another_resource_owns_its_new_target(log):
+def test_i1_same_cleanup_on_owned_target_is_refused(log):
     log.lease(cleanup=file("r"))
     log.lease("other", cleanup=file("moved/r"))
 

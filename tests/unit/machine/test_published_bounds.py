@@ -77,7 +77,7 @@ def test_a_settings_bounds_and_default_are_published(name: str) -> None:
         ("namespace.proto", "Brake", "share", "above 0 and below 1"),
     ],
 )
-def test_a_bound_is_published_as_it_is(file: str, message: str, field: str, text: str) -> None:
+def test_published_bound_matches_code(file: str, message: str, field: str, text: str) -> None:
     assert text in comment(file, message, field)
 
 
@@ -92,7 +92,7 @@ def test_a_namespaces_name_has_the_published_form() -> None:
         assert log.machine.namespace(bad) is None
 
 
-def test_a_limit_of_nothing_at_all_is_one() -> None:
+def test_zero_limit_refuses_every_lease() -> None:
     log = MachineDriver().begin()
     log.settings(limits=NamespaceLimits(leases_max=0))
     refused(log.one(log.acquiring()), Reason.QUOTA_EXCEEDED)

@@ -29,7 +29,7 @@ def told_in_pages(log: MachineDriver, wanted: LeaseFilter, limit: int) -> list[l
         after = page.next_after
 
 
-def test_pages_are_in_order_of_creation_and_end_exactly(log: MachineDriver) -> None:
+def test_pages_follow_creation_order(log: MachineDriver) -> None:
     for number in range(6):
         log.lease(f"r{number}", f"h{number % 2}", labels=(("even", "yes"),) if number % 2 == 0 else ())
     everything = LeaseFilter("default")
@@ -44,7 +44,7 @@ def test_pages_are_in_order_of_creation_and_end_exactly(log: MachineDriver) -> N
 
 @pytest.mark.parametrize("limit", [1, 3, 100])
 @pytest.mark.parametrize("holder", ["", "h1", "nobody"])
-def test_a_list_that_matches_little_is_reported_in_short_pages(
+def test_sparse_matches_come_in_short_pages(
     log: MachineDriver, holder: str, limit: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One call looks at a bounded number of rows: filtering a million leases must not stop a node's loop."""
@@ -67,7 +67,7 @@ def test_a_list_that_matches_little_is_reported_in_short_pages(
     assert [each.name for each in (*due, *page.items)] == ["r2", "r3", "r4", "r19"]
 
 
-def test_a_page_goes_on_where_it_stopped_though_leases_come_and_go(log: MachineDriver) -> None:
+def test_paging_survives_lease_changes(log: MachineDriver) -> None:
     ids = [log.lease(f"r{number}").id for number in range(6)]
     first = log.machine.leases(LeaseFilter("default"), 0, 2, log.at_ms)
     log.release(ids[1], ids[2])
@@ -76,7 +76,7 @@ def test_a_page_goes_on_where_it_stopped_though_leases_come_and_go(log: MachineD
     assert [each.resource for each in rest.items] == ["r3", "r4", "r5", "r6"]
 
 
-def test_sessions_and_resources_are_listed_likewise(log: MachineDriver) -> None:
+def test_sessions_and_resources_are_paged(log: MachineDriver) -> None:
     for number in range(4):
         log.session(f"h{number % 2}")
         log.lease(f"{'ab'[number % 2]}{number}", f"h{number}", cleanup=file(f"f{number}"))
@@ -91,7 +91,7 @@ def test_sessions_and_resources_are_listed_likewise(log: MachineDriver) -> None:
     assert [each.name for each in due] == ["b3"]
 
 
-def test_a_label_elsewhere_in_a_resource_is_no_match(log: MachineDriver) -> None:
+def test_label_filter_matches_only_labels(log: MachineDriver) -> None:
     labels = (("path", "a"), ("team", "x"))
     log.lease("as a parameter", cleanup=file("a"), labels=labels[1:])
     log.lease("only the first", labels=labels[:1])
@@ -119,7 +119,7 @@ def test_cleanups_take_turns_between_namespaces(log: MachineDriver) -> None:
     ]
 
 
-def test_one_crowded_namespace_does_not_hide_behind_a_paused_one(log: MachineDriver) -> None:
+def test_paused_namespace_does_not_block_others(log: MachineDriver) -> None:
     log.settings("team")
     for namespace in ("default", "team"):
         log.namespace = namespace
@@ -128,9 +128,7 @@ def test_one_crowded_namespace_does_not_hide_behind_a_paused_one(log: MachineDri
     assert [each.namespace for each in log.machine.ready(10)] == ["team"]
 
 
-def test_what_waits_of_one_handler_is_read_no_further_than_it_is_asked_for(
-    log: MachineDriver, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_waiting_cleanups_are_read_lazily(log: MachineDriver, monkeypatch: pytest.MonkeyPatch) -> None:
     for number in range(500):
         unknown = CleanupSpec("unknown", (), f"elsewhere:/f{number}")
         log.release(log.lease(f"u{number}", cleanup=unknown).id)
@@ -152,7 +150,7 @@ def test_what_waits_of_one_handler_is_read_no_further_than_it_is_asked_for(
     assert len(read) == 2
 
 
-def test_what_waits_leaves_out_namespaces_that_may_not_clean_and_counts_them(log: MachineDriver) -> None:
+def test_paused_namespace_is_counted_not_listed(log: MachineDriver) -> None:
     log.settings("team")
     for namespace in ("default", "team"):
         log.namespace = namespace
@@ -165,14 +163,14 @@ def test_what_waits_leaves_out_namespaces_that_may_not_clean_and_counts_them(log
     assert not log.machine.has_ready()
 
 
-def test_handlers_take_turns_so_that_one_with_a_backlog_holds_up_no_other(log: MachineDriver) -> None:
+def test_cleanups_take_turns_between_handlers(log: MachineDriver) -> None:
     for number in range(5):
         log.release(log.lease(f"slow{number}", cleanup=CleanupSpec("http", (), f"http:/f{number}")).id)
     log.release(log.lease("quick", cleanup=file("f")).id)
     assert [each.name for each in log.machine.ready(3)] == ["slow0", "quick", "slow1"]
 
 
-def test_what_is_overdue_counts_from_when_it_could_be_cleaned(log: MachineDriver) -> None:
+def test_overdue_age_counts_only_claimable_cleanups(log: MachineDriver) -> None:
     assert log.machine.summary().oldest_due_ms is None
     log.release(log.lease("r1", cleanup=file("a")).id)
     due_ms = log.at_ms
@@ -205,7 +203,7 @@ def test_the_summary_and_the_usage_add_up(log: MachineDriver) -> None:
     assert (theirs.due, theirs.claimed, theirs.resources) == (1, 1, 2)
 
 
-def test_looking_changes_nothing(log: MachineDriver) -> None:
+def test_queries_do_not_change_state(log: MachineDriver) -> None:
     log.bounds(Bounds(expirations_per_batch_max=1))
     for number in range(5):
         log.lease(f"r{number}", ttl_ms=1_000, cleanup=file(f"f{number}"))
@@ -220,7 +218,7 @@ def test_looking_changes_nothing(log: MachineDriver) -> None:
     assert log.machine.clock_ms == log.at_ms
 
 
-def test_a_backlog_of_many_cleanups_takes_little_room_and_no_time_to_ask(log: MachineDriver) -> None:
+def test_large_backlog_is_compact_and_fast_to_query(log: MachineDriver) -> None:
     """Its index keeps a name of each, and what is asked for costs what is read."""
     count = 20_000
     for start in range(0, count, 1_000):

@@ -28,7 +28,7 @@ def walk(walker, steps):
 
 
 @pytest.mark.parametrize("histories", [6, pytest.param(80, marks=[pytest.mark.long, pytest.mark.timeout(300)])])
-def test_i1_i3_i4_i5_i7_i11_hold_throughout_random_histories(histories, seed):
+def test_i1_i3_i4_i5_i7_i11_hold_in_random_histories(histories, seed):
     rng = random.Random(seed)
     for _ in range(histories):
         walker = Walker(Replicas(), rng)
@@ -39,7 +39,7 @@ def test_i1_i3_i4_i5_i7_i11_hold_throughout_random_histories(histories, seed):
 
 @pytest.mark.parametrize("level", [1, 4, 6])
 @pytest.mark.parametrize("histories", [1, pytest.param(10, marks=pytest.mark.long)])
-def test_i1_i3_i4_i5_i7_i11_hold_across_an_upgrade_from_an_old_level(level, histories, seed):
+def test_i1_i3_i4_i5_i7_i11_hold_across_upgrade(level, histories, seed):
     rng = random.Random(seed)
     for _ in range(histories):
         walker = Walker(Replicas(), rng)

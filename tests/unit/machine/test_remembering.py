@@ -37,7 +37,7 @@ def remembered(log: MachineDriver) -> list[int]:
     return [len(getattr(state_of(log.machine), name)) for name in TABLES]
 
 
-def test_what_ended_too_long_ago_is_forgotten_and_not_before(log: MachineDriver) -> None:
+def test_ended_records_expire_at_age_limit(log: MachineDriver) -> None:
     accepted(log.one(bounding(log)), Acknowledged)
     cleaned(log)
     log.advance(AGE_MS)
@@ -58,7 +58,7 @@ def test_level_4_has_no_bound() -> None:
     assert remembered(log) == [1, 1, 1, 1]
 
 
-def test_a_bounded_number_goes_with_each_batch_the_oldest_first(log: MachineDriver) -> None:
+def test_oldest_records_expire_in_bounded_batches(log: MachineDriver) -> None:
     log.bounds(replace(log.machine.bounds, expirations_per_batch_max=2))
     log.one(bounding(log))
     for name in ("a", "b", "c"):
@@ -70,7 +70,7 @@ def test_a_bounded_number_goes_with_each_batch_the_oldest_first(log: MachineDriv
     assert remembered(log) == [0, 0, 0, 0]
 
 
-def test_what_is_tracked_keeps_its_story_and_is_forgotten_once_it_is_gone(log: MachineDriver) -> None:
+def test_tracked_resource_keeps_story_past_limit(log: MachineDriver) -> None:
     log.one(bounding(log))
     log.release(log.lease("dead", cleanup=file("dead")).id)
     log.one(log.reporting(log.claim("dead").token, ReportResult.FAILED_FOR_GOOD, "dead", "disk on fire"))
@@ -87,7 +87,7 @@ def test_what_is_tracked_keeps_its_story_and_is_forgotten_once_it_is_gone(log: M
     assert remembered(log) == [0, 0, 0, 0]
 
 
-def test_i9_a_lease_is_remembered_until_its_own_ttl_has_run_once_more(log: MachineDriver) -> None:
+def test_i9_ended_lease_is_remembered_for_its_ttl(log: MachineDriver) -> None:
     """A restore waits for the longest of these: the holder may not know yet that it ended."""
     log.one(bounding(log))
     log.release(log.lease("r", ttl_ms=3 * AGE_MS).id)
@@ -97,7 +97,7 @@ def test_i9_a_lease_is_remembered_until_its_own_ttl_has_run_once_more(log: Machi
     assert len(state_of(log.machine).ended_leases) == 0
 
 
-def test_the_leaders_default_does_not_override_an_operators_bound(log: MachineDriver) -> None:
+def test_leader_default_keeps_operator_bound(log: MachineDriver) -> None:
     assert log.machine.stories_ms_max == STORIES_MS
     log.one(bounding(log))
     log.one(bounding(log, STORIES_MS, first=True))
@@ -114,7 +114,7 @@ def test_i3_the_bound_is_in_the_digest_and_in_snapshots(log: MachineDriver) -> N
     assert (copy.stories_ms_max, copy.digest()) == (AGE_MS, log.machine.digest())
 
 
-def test_i3_only_a_lease_that_ends_after_the_upgrade_from_level_4_records_its_start() -> None:
+def test_i3_ended_lease_records_start_after_level_4() -> None:
     """Nodes of level 4 have the same digests and snapshots until then."""
     log = MachineDriver().begin(level=4)
     first = log.lease("r")
@@ -134,7 +134,7 @@ def test_i3_only_a_lease_that_ends_after_the_upgrade_from_level_4_records_its_st
     ]
 
 
-def test_a_lease_shows_when_it_was_last_renewed_by_itself_or_with_its_session(log: MachineDriver) -> None:
+def test_lease_shows_last_renewal_time(log: MachineDriver) -> None:
     alone, session = log.lease("r"), log.session("bob", 5_000)
     kept = log.lease("s", "bob", session=session.id)
     log.advance(1_000)

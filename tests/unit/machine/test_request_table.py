@@ -34,7 +34,7 @@ def key_of(number: int) -> RequestKey:
     return ("default", "ann", f"request {number}")
 
 
-def test_i6_it_finds_what_it_has_and_nothing_else(table: RequestTable, seed: int) -> None:
+def test_i6_table_behaves_like_dictionary(table: RequestTable, seed: int) -> None:
     rng = random.Random(seed)
     known: dict[RequestKey, RequestRecord] = {}
     for number in range(1_500):
@@ -60,7 +60,7 @@ def test_i6_it_finds_what_it_has_and_nothing_else(table: RequestTable, seed: int
     assert table.last() > 100
 
 
-def test_a_view_is_of_its_moment_whatever_leaves_and_comes(table: RequestTable) -> None:
+def test_view_ignores_later_changes(table: RequestTable) -> None:
     for number in range(30):
         table.put(key_of(number), RequestRecord(number, number, "lease:x"))
     for _ in range(5):
@@ -75,14 +75,14 @@ def test_a_view_is_of_its_moment_whatever_leaves_and_comes(table: RequestTable) 
     assert view.read(1) == []
 
 
-def test_an_empty_one_has_no_oldest(table: RequestTable) -> None:
+def test_empty_table_has_no_oldest_entry(table: RequestTable) -> None:
     assert table.oldest_ms == NEVER_MS
     table.put(key_of(1), RequestRecord(1, 1, "lease:x"))
     table.evict(NEVER_MS, 1)
     assert (table.oldest_ms, len(table), list(table.items())) == (NEVER_MS, 0, [])
 
 
-def test_one_that_was_filled_is_as_one_that_was_put_to(table: RequestTable) -> None:
+def test_bulk_fill_matches_single_puts(table: RequestTable) -> None:
     rows = [(key_of(number), RequestRecord(number, number, "lease:" + "x" * (number % 9))) for number in range(60)]
     filled = RequestTable(DigestSum(), RECORD_SALT)
     for row in rows:

@@ -15,7 +15,7 @@ def log() -> MachineDriver:
     return MachineDriver().begin()
 
 
-def test_i6_a_repeated_acquire_makes_one_lease_and_gets_the_first_answer(log: MachineDriver) -> None:
+def test_i6_repeated_acquire_returns_first_lease(log: MachineDriver) -> None:
     asked = log.acquiring("r", "ann", 10_000, cleanup=file("a"), request_id="q")
     first = accepted(log.one(asked), LeaseGranted).lease
     digest = log.machine.digest()
@@ -25,7 +25,7 @@ def test_i6_a_repeated_acquire_makes_one_lease_and_gets_the_first_answer(log: Ma
     assert log.resource("r").leases == (first.id,)
 
 
-def test_i6_a_repetition_shows_what_remains_by_now(log: MachineDriver) -> None:
+def test_i6_retry_shows_current_remaining_time(log: MachineDriver) -> None:
     asked = log.acquiring(ttl_ms=10_000, request_id="q")
     log.one(asked)
     log.at_ms += 4_000
@@ -36,7 +36,7 @@ def test_i6_a_repetition_shows_what_remains_by_now(log: MachineDriver) -> None:
     assert over.id == asked.lease_id
 
 
-def test_i6_the_first_answer_stands_even_when_the_lease_is_no_longer_remembered(log: MachineDriver) -> None:
+def test_i6_first_answer_outlives_lease_record(log: MachineDriver) -> None:
     log.bounds(Bounds(ended_leases_max=1))
     asked = log.acquiring("r", request_id="q")
     first = accepted(log.one(asked), LeaseGranted).lease
@@ -76,7 +76,7 @@ def test_i6_a_repeated_session_is_opened_once(log: MachineDriver) -> None:
         "remove member",
     ],
 )
-def test_i6_an_operators_repeated_mutation_has_one_effect_and_the_first_answer(log: MachineDriver, name: str) -> None:
+def test_i6_repeated_operator_call_has_one_effect(log: MachineDriver, name: str) -> None:
     lease = log.lease("r", cleanup=file("a"))
     log.one(log.holding("r", "old"))
     if name in ("retry", "discard"):
@@ -110,7 +110,7 @@ def test_i6_an_operators_repeated_mutation_has_one_effect_and_the_first_answer(l
     assert (log.machine.digest(), log.machine.event_index) == (digest, events)
 
 
-def test_i6_a_request_id_cannot_be_used_for_something_else(log: MachineDriver) -> None:
+def test_i6_reused_request_id_is_refused(log: MachineDriver) -> None:
     log.one(log.acquiring("r", "ann", request_id="q"))
     digest = log.machine.digest()
     others: list[Operation] = [
@@ -126,7 +126,7 @@ def test_i6_a_request_id_cannot_be_used_for_something_else(log: MachineDriver) -
     assert log.machine.digest() == digest
 
 
-def test_a_request_id_is_its_holders_own_and_its_namespaces(log: MachineDriver) -> None:
+def test_request_id_is_scoped_by_holder_and_namespace(log: MachineDriver) -> None:
     log.lease("r", "ann")
     log.settings("team")
     accepted(log.one(log.acquiring("r1", "ann", request_id="q")), LeaseGranted)
@@ -135,14 +135,14 @@ def test_a_request_id_is_its_holders_own_and_its_namespaces(log: MachineDriver) 
     accepted(log.one(log.acquiring("r3", "ann", request_id="q")), LeaseGranted)
 
 
-def test_without_a_holder_a_request_id_is_its_sessions_own(log: MachineDriver) -> None:
+def test_request_id_without_holder_is_per_session(log: MachineDriver) -> None:
     for holder in ("ann", "bob"):
         session = log.session(holder)
         asked = log.acquiring(f"r-{holder}", "", session=session.id, request_id="q")
         assert accepted(log.one(asked), LeaseGranted).lease.holder == holder
 
 
-def test_i11_what_was_refused_is_not_remembered(log: MachineDriver) -> None:
+def test_i11_refused_request_is_not_remembered(log: MachineDriver) -> None:
     log.one(log.acquiring("r1", cleanup=file("a")))
     asked = log.acquiring("r2", cleanup=file("a"), request_id="q")
     refused(log.one(asked), Reason.TARGET_IN_USE)
@@ -152,7 +152,7 @@ def test_i11_what_was_refused_is_not_remembered(log: MachineDriver) -> None:
     accepted(log.one(asked), LeaseGranted)
 
 
-def test_an_answer_is_kept_for_as_long_as_a_retry_may_come(log: MachineDriver) -> None:
+def test_answer_is_kept_until_request_age_limit(log: MachineDriver) -> None:
     asked = log.acquiring("r", ttl_ms=3_600_000, request_id="q")
     first = accepted(log.one(asked), LeaseGranted).lease
     age_ms = log.machine.bounds.request_age_ms_max
@@ -203,7 +203,7 @@ def test_a_full_table_refuses_and_never_evicts_early(log: MachineDriver) -> None
     accepted(log.one(log.acquiring("r4", request_id="q3")), LeaseGranted)
 
 
-def test_an_operator_can_pause_cleanups_though_clients_filled_the_table(log: MachineDriver) -> None:
+def test_operator_can_pause_with_full_table(log: MachineDriver) -> None:
     log.bounds(Bounds(requests_max=2))
     log.one(log.acquiring("r1", request_id="q1"))
     log.one(log.acquiring("r2", request_id="q2"))
@@ -227,7 +227,7 @@ def test_forgetting_old_answers_is_bounded_work(log: MachineDriver, monkeypatch:
     assert left == [7, 4, 1, 0]
 
 
-def test_payloads_of_equal_hash_make_no_exception(log: MachineDriver, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_payload_hash_collision_is_refused_cleanly(log: MachineDriver, monkeypatch: pytest.MonkeyPatch) -> None:
     """The hash is not a secret: a caller that makes two requests collide harms only itself."""
     monkeypatch.setattr(requests, "payload_hash", lambda *_: 7)
     log.one(log.acquiring("r", "operator", request_id="q"))

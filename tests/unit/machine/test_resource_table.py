@@ -34,7 +34,7 @@ RESOURCE = Resource(
 
 @pytest.mark.parametrize("number", [1, 0xC1, 0xC1C1, 0xC1C1C1C1C1])
 @pytest.mark.parametrize("name", ["a", "42", "uploads/42", "Ä" * 300, "file", "p" * 65, "\xc1" * 20])
-def test_what_is_read_is_what_was_put(name: str, number: int) -> None:
+def test_rows_round_trip(name: str, number: int) -> None:
     """Also when a number in the row contains the name's mark, or the name equals another part of the row."""
     target = f"file:/srv/{name}"
     put = replace(RESOURCE, name=name, created_ms=number, cleanup=CleanupSpec("file", (("path", name),), target))
@@ -51,7 +51,7 @@ def test_what_is_read_is_what_was_put(name: str, number: int) -> None:
     assert digest.value == 0
 
 
-def test_one_that_was_filled_is_as_one_that_was_put_to(seed: int) -> None:
+def test_bulk_fill_matches_single_puts(seed: int) -> None:
     """Whatever is then written, removed and added, also once most of what came together is gone."""
     rng = random.Random(seed)
     digests = DigestSum(), DigestSum()
@@ -78,7 +78,7 @@ def test_one_that_was_filled_is_as_one_that_was_put_to(seed: int) -> None:
             assert digests[1].value == digests[0].value
 
 
-def test_a_name_that_its_cleanup_repeats_is_kept_once() -> None:
+def test_name_repeated_in_cleanup_is_stored_once() -> None:
     name = "a folder/with a long name/and a file with a long one"
     row = msgspec.msgpack.encode(
         replace(RESOURCE, name=name, cleanup=CleanupSpec("file", (("path", name),), f"f:/{name}"))

@@ -44,7 +44,7 @@ def test_an_acquire_before_the_claim_saves_an_orphan(log: MachineDriver, state: 
     assert log.resource("r").state is ResourceState.DUE, "and in the end it is cleaned all the same"
 
 
-def test_from_the_claim_on_a_generation_is_never_adopted(log: MachineDriver) -> None:
+def test_claimed_generation_is_not_adopted(log: MachineDriver) -> None:
     log.release(log.lease("r", cleanup=file("a")).id)
     claim = log.claim("r", duration_ms=5_000)
     log.at_ms += 1_000
@@ -57,7 +57,7 @@ def test_from_the_claim_on_a_generation_is_never_adopted(log: MachineDriver) -> 
 
 
 @pytest.mark.parametrize("state", ["claimed", "waits for another attempt", "due"])
-def test_whoever_waits_for_a_cleanup_learns_when_to_come_back_and_never_at_once(log: MachineDriver, state: str) -> None:
+def test_refusal_during_cleanup_has_retry_delay(log: MachineDriver, state: str) -> None:
     log.bounds(Bounds(expirations_per_batch_max=1))
     log.lease("first to go", ttl_ms=1_000)
     log.release(log.lease("r", cleanup=file("a")).id)
@@ -74,7 +74,7 @@ def test_whoever_waits_for_a_cleanup_learns_when_to_come_back_and_never_at_once(
         assert refused(held, Reason.HOLD_CONFLICT).retry_after_ms >= 100
 
 
-def test_once_cleaned_the_name_begins_a_new_generation_under_a_higher_token(log: MachineDriver) -> None:
+def test_cleaned_name_starts_new_generation(log: MachineDriver) -> None:
     first = log.lease("r", cleanup=file("a"))
     log.release(first.id)
     claim = log.claim("r")
@@ -88,7 +88,7 @@ def test_once_cleaned_the_name_begins_a_new_generation_under_a_higher_token(log:
 # -- one cleanup, one target --------------------------------------------------------------------------------------
 
 
-def test_the_first_acquire_that_names_a_cleanup_sets_it(log: MachineDriver) -> None:
+def test_first_named_cleanup_is_binding(log: MachineDriver) -> None:
     log.lease("r", "ann")
     assert log.resource("r").cleanup is None
     log.lease("r", "bob", cleanup=file("a"))
@@ -114,7 +114,7 @@ def test_the_first_acquire_that_names_a_cleanup_sets_it(log: MachineDriver) -> N
         ("data/a b", None),
     ],
 )
-def test_a_target_in_use_above_or_below_it_is_refused(log: MachineDriver, wanted: str, reason: Reason | None) -> None:
+def test_overlapping_target_is_refused(log: MachineDriver, wanted: str, reason: Reason | None) -> None:
     log.lease("r", cleanup=file("data/a"))
     outcome = log.one(log.acquiring("other", cleanup=file(wanted)))
     if reason is None:
@@ -129,7 +129,7 @@ def test_a_target_in_use_above_or_below_it_is_refused(log: MachineDriver, wanted
         assert log.machine.resource("default", "other") is None
 
 
-def test_targets_are_the_clusters_not_a_namespaces(log: MachineDriver) -> None:
+def test_target_ownership_spans_namespaces(log: MachineDriver) -> None:
     log.lease("r", cleanup=file("a"))
     log.settings("team")
     log.namespace = "team"
@@ -137,13 +137,13 @@ def test_targets_are_the_clusters_not_a_namespaces(log: MachineDriver) -> None:
     assert dict(why.metadata)["owner_namespace"] == "default"
 
 
-def test_a_target_of_another_scheme_is_another_thing(log: MachineDriver) -> None:
+def test_same_path_in_other_scheme_is_no_conflict(log: MachineDriver) -> None:
     log.lease("r", cleanup=file("a"))
     log.lease("other", cleanup=CleanupSpec("http", (), "http:/a"))
 
 
 @pytest.mark.parametrize("state", ["live", "orphaned", "due", "claimed", "dead letter"])
-def test_i1_a_target_stays_owned_until_its_resource_is_settled(log: MachineDriver, state: str) -> None:
+def test_i1_target_stays_owned_until_settled(log: MachineDriver, state: str) -> None:
     log.settings(cleanup=CleanupSettings(grace_ms_min=500, attempts_max=1))
     lease = log.lease("r", cleanup=file("a"))
     if state != "live":
@@ -159,7 +159,7 @@ def test_i1_a_target_stays_owned_until_its_resource_is_settled(log: MachineDrive
     refused(log.one(log.acquiring("other", cleanup=file("a/b"))), Reason.TARGET_OVERLAPS)
 
 
-def test_a_cleaned_or_discarded_resources_target_is_free_again(log: MachineDriver) -> None:
+def test_cleanup_or_discard_frees_target(log: MachineDriver) -> None:
     log.settings(cleanup=CleanupSettings(grace_ms_min=0, attempts_max=1))
     for name in ("r1", "r2"):
         log.release(log.lease(name, cleanup=file("a")).id)
@@ -175,7 +175,7 @@ def test_a_cleaned_or_discarded_resources_target_is_free_again(log: MachineDrive
 # -- holds --------------------------------------------------------------------------------------------------------
 
 
-def test_a_held_orphan_is_not_claimed_whatever_its_leases_say(log: MachineDriver) -> None:
+def test_held_orphan_is_not_claimed(log: MachineDriver) -> None:
     lease = log.lease("r", cleanup=file("a"))
     log.one(log.holding("r", "legal"))
     log.one(log.holding("r", "audit"))
@@ -210,7 +210,7 @@ def test_a_hold_between_two_attempts_stops_the_next(log: MachineDriver) -> None:
     log.claim("r")
 
 
-def test_placing_a_hold_twice_is_placing_it_once(log: MachineDriver) -> None:
+def test_placing_hold_is_idempotent(log: MachineDriver) -> None:
     log.lease("r")
     first = accepted(log.one(log.holding("r")), ResourceChanged)
     assert log.one(log.holding("r")) == first
@@ -224,7 +224,7 @@ def test_one_hold_cannot_have_two_reasons(log: MachineDriver) -> None:
     assert log.resource("r").holds[0].reason == "look first"
 
 
-def test_holds_are_bounded_and_must_be_there_to_be_removed(log: MachineDriver) -> None:
+def test_hold_quota_and_not_found_refusals(log: MachineDriver) -> None:
     log.bounds(Bounds(holds_per_resource_max=1))
     log.lease("r")
     log.one(log.holding("r", "one"))
@@ -234,7 +234,7 @@ def test_holds_are_bounded_and_must_be_there_to_be_removed(log: MachineDriver) -
     refused(log.one(log.unholding("never")), Reason.RESOURCE_NOT_FOUND)
 
 
-def test_a_held_orphan_without_a_cleanup_stays_until_its_last_hold_goes(log: MachineDriver) -> None:
+def test_held_orphan_without_cleanup_stays_tracked(log: MachineDriver) -> None:
     lease = log.lease("r")
     log.one(log.holding("r"))
     log.release(lease.id)
@@ -248,7 +248,7 @@ def test_a_held_orphan_without_a_cleanup_stays_until_its_last_hold_goes(log: Mac
 # -- bounds -------------------------------------------------------------------------------------------------------
 
 
-def test_resources_and_leases_on_one_are_bounded(log: MachineDriver) -> None:
+def test_resource_and_per_resource_lease_quotas(log: MachineDriver) -> None:
     log.bounds(Bounds(leases_per_resource_max=2))
     log.settings(limits=NamespaceLimits(resources_max=2))
     log.lease("r1", "ann")

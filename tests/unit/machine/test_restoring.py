@@ -47,7 +47,7 @@ def resume(log: MachineDriver) -> None:
     accepted(log.one(ResumeCleanups(log.at_ms, "", "", "operator", "looked")), Acknowledged)
 
 
-def test_i9_an_id_of_the_former_incarnation_is_never_that_of_the_next(log: MachineDriver) -> None:
+def test_i9_restore_replaces_incarnation_id(log: MachineDriver) -> None:
     for given in ("", "0123abcd"):
         state_of(log.machine).incarnation_id = "former"
         log.machine = restored(log.machine)
@@ -59,7 +59,7 @@ def test_i9_an_id_of_the_former_incarnation_is_never_that_of_the_next(log: Machi
 # -- what the next incarnation begins with ---------------------------------------------------------------------------
 
 
-def test_i9_every_lease_and_session_has_its_full_ttl_again(log: MachineDriver) -> None:
+def test_i9_leases_and_sessions_get_full_ttl_again(log: MachineDriver) -> None:
     alone, session = log.lease("a", ttl_ms=9_000), log.session("bob", LONGEST_TTL_MS)
     attached = log.lease("b", "bob", session=session.id)
     log.advance(8_999)
@@ -74,7 +74,7 @@ def test_i9_every_lease_and_session_has_its_full_ttl_again(log: MachineDriver) -
     assert log.machine.summary().leases == 1
 
 
-def test_i9_i5_every_token_is_above_any_before_and_one_that_nobody_saved_is_too(log: MachineDriver) -> None:
+def test_i9_i5_tokens_exceed_previous_incarnation(log: MachineDriver) -> None:
     before = log.lease("a").fencing_token
     restore(log)
     after = log.lease("b").fencing_token
@@ -82,18 +82,18 @@ def test_i9_i5_every_token_is_above_any_before_and_one_that_nobody_saved_is_too(
     assert after == (2 << TOKEN_COUNTER_BITS) + 1, "also above what the first incarnation could have issued later"
 
 
-def test_the_highest_incarnation_still_issues_tokens_that_a_double_can_hold(log: MachineDriver) -> None:
+def test_highest_incarnation_tokens_fit_double(log: MachineDriver) -> None:
     restore(log, INCARNATION_MAX)
     assert log.lease("a").fencing_token < 1 << 53
 
 
 @pytest.mark.parametrize("incarnation", [0, INCARNATION, INCARNATION_MAX + 1])
-def test_an_incarnation_that_is_not_higher_is_never_begun(log: MachineDriver, incarnation: int) -> None:
+def test_new_incarnation_must_be_higher(log: MachineDriver, incarnation: int) -> None:
     with pytest.raises(AssertionError, match="higher incarnation"):
         begin_incarnation(state_of(log.machine), Succession(incarnation, (FOUNDER,), source="nowhere"))
 
 
-def test_its_members_are_the_founding_ones_and_its_events_record_it(log: MachineDriver) -> None:
+def test_restore_sets_members_and_pause_reason(log: MachineDriver) -> None:
     log.lease("a", ttl_ms=LONGEST_TTL_MS)
     restore(log)
     assert log.machine.members() == (FOUNDER,)
@@ -114,7 +114,7 @@ def test_a_pause_from_before_is_still_reported(log: MachineDriver) -> None:
     assert log.machine.cleanups_pause_reason.endswith("(they were paused before: look first)")
 
 
-def test_i6_a_request_that_is_repeated_after_the_disaster_gets_its_first_answer(log: MachineDriver) -> None:
+def test_i6_retry_after_restore_gets_first_answer(log: MachineDriver) -> None:
     asked = log.acquiring(request_id="q")
     first = accepted(log.one(asked), LeaseGranted).lease
     restore(log)
@@ -122,7 +122,7 @@ def test_i6_a_request_that_is_repeated_after_the_disaster_gets_its_first_answer(
     assert (again.id, again.fencing_token) == (first.id, first.fencing_token)
 
 
-def test_holds_stay(log: MachineDriver) -> None:
+def test_holds_survive_restore(log: MachineDriver) -> None:
     log.release(log.lease("r", cleanup=file("r")).id)
     log.one(log.holding("r"))
     restore(log)
@@ -134,7 +134,7 @@ def test_holds_stay(log: MachineDriver) -> None:
 # -- cleanups -----------------------------------------------------------------------------------------------------
 
 
-def test_i9_nothing_is_claimed_before_an_operator_resumes_however_long_that_takes(log: MachineDriver) -> None:
+def test_i9_no_claim_before_operator_resumes(log: MachineDriver) -> None:
     log.release(log.lease("r", cleanup=file("r")).id)
     restore(log)
     for wait_ms in (0, LONGEST_TTL_MS, 30 * 24 * 3_600_000):
@@ -145,9 +145,7 @@ def test_i9_nothing_is_claimed_before_an_operator_resumes_however_long_that_take
 
 
 @pytest.mark.parametrize("resumed_after_ms", [0, 1, LONGEST_TTL_MS, 10 * LONGEST_TTL_MS])
-def test_i9_the_longest_ttl_runs_once_more_after_the_resume_whether_that_is_early_or_late(
-    log: MachineDriver, resumed_after_ms: int
-) -> None:
+def test_i9_quarantine_lasts_longest_ttl_from_resume(log: MachineDriver, resumed_after_ms: int) -> None:
     log.session("ann", LONGEST_TTL_MS)
     log.release(log.lease("r", cleanup=file("r")).id)
     restore(log)
@@ -164,7 +162,7 @@ def test_i9_the_longest_ttl_runs_once_more_after_the_resume_whether_that_is_earl
     accepted(log.one(log.claiming("r")), CleanupClaimed)
 
 
-def test_i9_the_wait_is_not_begun_again_nor_cut_short_by_another_pause(log: MachineDriver) -> None:
+def test_i9_second_pause_does_not_change_quarantine(log: MachineDriver) -> None:
     log.release(log.lease("r", cleanup=file("r")).id)
     restore(log)
     resume(log)
@@ -179,7 +177,7 @@ def test_i9_the_wait_is_not_begun_again_nor_cut_short_by_another_pause(log: Mach
     accepted(log.one(log.claiming("r")), CleanupClaimed)
 
 
-def test_i9_a_namespace_that_is_resumed_alone_resumes_nothing(log: MachineDriver) -> None:
+def test_i9_namespace_resume_keeps_restore_pause(log: MachineDriver) -> None:
     log.one(log.pausing("default"))
     log.release(log.lease("r", cleanup=file("r")).id)
     restore(log)
@@ -188,7 +186,7 @@ def test_i9_a_namespace_that_is_resumed_alone_resumes_nothing(log: MachineDriver
     refused(log.one(log.claiming("r")), Reason.CLEANUPS_PAUSED)
 
 
-def test_i1_i9_a_live_resource_whose_known_holder_is_gone_waits_for_one_that_was_forgotten(log: MachineDriver) -> None:
+def test_i1_i9_quarantine_lets_lost_holder_reacquire(log: MachineDriver) -> None:
     """Another holder's lease may have been acknowledged, and be on no disk that is left."""
     log.session("ann", LONGEST_TTL_MS)
     log.lease("r", ttl_ms=1_000, cleanup=file("r"))
@@ -200,7 +198,7 @@ def test_i1_i9_a_live_resource_whose_known_holder_is_gone_waits_for_one_that_was
     accepted(log.one(log.acquiring("r", "back", cleanup=file("r"))), LeaseGranted)
 
 
-def test_i9_a_lease_that_ended_a_moment_before_counts_towards_the_longest_ttl(log: MachineDriver) -> None:
+def test_i9_ended_lease_counts_toward_longest_ttl(log: MachineDriver) -> None:
     """Its holder may know of a renewal that the saved log does not."""
     log.lease("long", ttl_ms=LONGEST_TTL_MS)
     log.outlast(LONGEST_TTL_MS)
@@ -209,7 +207,7 @@ def test_i9_a_lease_that_ended_a_moment_before_counts_towards_the_longest_ttl(lo
     assert log.machine.quarantine_left_ms == LONGEST_TTL_MS
 
 
-def test_i9_a_claim_under_way_is_void_counts_and_has_its_deadline_waited_out(log: MachineDriver) -> None:
+def test_i9_open_claim_blocks_retry_until_deadline(log: MachineDriver) -> None:
     log.release(log.lease("r", ttl_ms=100, cleanup=file("r")).id)
     claim = log.claim("r", duration_ms=50_000)
     restore(log)
@@ -228,7 +226,7 @@ def test_i9_a_claim_under_way_is_void_counts_and_has_its_deadline_waited_out(log
     assert log.claim("r").token > claim.token
 
 
-def test_a_claim_that_was_the_last_attempt_ends_as_a_dead_letter(log: MachineDriver) -> None:
+def test_voided_last_attempt_becomes_dead_letter(log: MachineDriver) -> None:
     log.release(log.lease("r", cleanup=file("r")).id)
     for _ in range(2):
         log.one(log.reporting(log.claim("r").token, ReportResult.FAILED))
@@ -239,7 +237,7 @@ def test_a_claim_that_was_the_last_attempt_ends_as_a_dead_letter(log: MachineDri
     assert log.resource("r").failures == 3
 
 
-def test_i9_a_second_disaster_does_not_shorten_the_wait_of_the_first(log: MachineDriver) -> None:
+def test_i9_second_restore_keeps_quarantine_length(log: MachineDriver) -> None:
     log.lease("long", ttl_ms=LONGEST_TTL_MS)
     restore(log)
     log.outlast(2 * LONGEST_TTL_MS)
@@ -252,7 +250,7 @@ def test_i9_a_second_disaster_does_not_shorten_the_wait_of_the_first(log: Machin
     assert log.machine.quarantine_left_ms == 0, "that one was over"
 
 
-def test_a_cluster_that_was_never_restored_has_the_digest_it_always_had(log: MachineDriver) -> None:
+def test_quarantine_is_absent_until_restore(log: MachineDriver) -> None:
     assert state_of(log.machine).quarantine is None
     digest = log.machine.digest()
     begin_incarnation(state_of(log.machine), Succession(2, (FOUNDER,), source="the disk of n1"))
@@ -263,7 +261,7 @@ def test_a_cluster_that_was_never_restored_has_the_digest_it_always_had(log: Mac
 # -- whatever the history -----------------------------------------------------------------------------------------
 
 
-def test_i9_random_histories_keep_their_promises_after_a_restore(seed: int) -> None:
+def test_i9_invariants_hold_after_random_restores(seed: int) -> None:
     rng = random.Random(seed)
     claims = 0
     for history in range(100):

@@ -37,7 +37,7 @@ def is_due_after(log, span_ms):
 @pytest.mark.parametrize(
     ("asked", "old", "new", "days"), [(0, 7, 30, 30), (0, 0, 30, 30), (0, 30, 7, 7), (9, 30, 7, 9)]
 )
-def test_a_changed_minimum_counts_for_what_is_registered(log, orphaned, asked, old, new, days):
+def test_changed_minimum_applies_to_existing_resource(log, orphaned, asked, old, new, days):
     retain(log, old)
     lease = log.lease(cleanup=file("r"), grace_ms=asked * DAY_MS)
     if orphaned:
@@ -58,7 +58,7 @@ def test_a_resource_from_level_6_keeps_its_grace():
     assert is_due_after(log, 30 * DAY_MS)
 
 
-def test_nothing_is_claimed_while_a_raise_is_on_its_way(log):
+def test_claims_wait_while_raised_minimum_is_applied(log):
     log.bounds(Bounds(expirations_per_batch_max=2))
     for name in "abcdefghr":
         orphan(log, name)
@@ -71,14 +71,14 @@ def test_nothing_is_claimed_while_a_raise_is_on_its_way(log):
     assert log.machine.usage("default").orphaned == 9
 
 
-def test_a_raise_does_not_stop_a_cleanup_that_has_begun(log):
+def test_raised_minimum_spares_started_cleanup(log):
     orphan(log)
     log.one(log.reporting(log.claim().token, ReportResult.GOES_ON))
     retain(log, 30)
     log.claim()
 
 
-def test_now_outlasts_a_raise_but_not_a_new_lease(log):
+def test_ended_grace_survives_raise_not_new_lease(log):
     orphan(log, days=7)
     log.one(log.settling(OperatorVerdict.NOW))
     retain(log, 30)
@@ -90,7 +90,7 @@ def test_now_outlasts_a_raise_but_not_a_new_lease(log):
     assert is_due_after(log, 40 * DAY_MS)
 
 
-def test_now_takes_only_an_orphan_in_its_grace(log):
+def test_ending_grace_needs_orphan_in_grace(log):
     log.lease("used", cleanup=file("used"))
     refused(log.one(log.settling(OperatorVerdict.NOW, "used")), Reason.RESOURCE_IN_USE)
     orphan(log, "due")
@@ -100,7 +100,7 @@ def test_now_takes_only_an_orphan_in_its_grace(log):
     refused(log.one(log.settling(OperatorVerdict.NOW)), Reason.NOT_IN_GRACE)
 
 
-def test_now_leaves_holds_and_pauses_in_force(log):
+def test_ending_grace_keeps_holds_and_pauses(log):
     orphan(log, days=7)
     log.many(log.holding(), log.pausing(), log.settling(OperatorVerdict.NOW))
     log.settle()
@@ -114,7 +114,7 @@ def test_now_leaves_holds_and_pauses_in_force(log):
 @pytest.mark.parametrize(
     "shorten", [lambda log: log.one(log.settling(OperatorVerdict.NOW)), lambda log: retain(log, 0)]
 )
-def test_a_shorter_grace_still_waits_for_a_lease_that_somebody_else_released(log, shorten):
+def test_shorter_grace_waits_for_revoked_lease(log, shorten):
     retain(log, 30)
     log.one(
         ReleaseLeases(
@@ -126,7 +126,7 @@ def test_a_shorter_grace_still_waits_for_a_lease_that_somebody_else_released(log
     assert is_due_after(log, 10_000)
 
 
-def test_the_brakes_are_judged_before_a_thousand_orphans_go_now():
+def test_brakes_are_checked_after_mass_grace_end():
     fleet = Fleet(8, grace_ms=30 * DAY_MS)
     log, names = fleet.log, [f"o{number}" for number in range(1_000)]
     session = log.session("crashed", 100)
@@ -144,7 +144,7 @@ def test_the_brakes_are_judged_before_a_thousand_orphans_go_now():
     assert (fleet.seen().engaged, fleet.ready(), log.machine.summary().due) == (True, set(), 1_000)
 
 
-def test_an_upgrade_applies_a_minimum_that_was_raised_at_level_6():
+def test_upgrade_applies_minimum_raised_at_level_6():
     log = MachineDriver().begin(level=6)
     orphan(log, days=1)
     retain(log, 30)

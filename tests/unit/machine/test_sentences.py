@@ -17,7 +17,7 @@ def test_no_due_time_is_read_from_other_text(other):
     assert wording.read_ms(other, "due_ms") is None
 
 
-def test_only_the_machines_own_durations_are_reworded():
+def test_only_machine_written_durations_are_reworded():
     detail = sentences.reported_with_retry(Claim(9, 2, 1, "n1", 0, ""), "no answer in 5000 ms", 90_000)
     assert sentences.read_detail(Event(1, 0, EventType.CLEANUP_FAILED, detail=detail)) == (
         "attempt 2: no answer in 5000 ms; again in 1m30s"
@@ -25,6 +25,6 @@ def test_only_the_machines_own_durations_are_reworded():
     assert sentences.read_detail(Event(1, 0, EventType.HOLD_PLACED, detail=detail)) == detail
 
 
-def test_a_moved_target_is_read_from_the_error_that_version_0_2_stored():
+def test_moved_target_is_read_from_version_0_2_error():
     assert sentences.read_target_moved("the root is another folder now, or the handler is configured otherwise")
     assert not sentences.read_target_moved("permission denied")

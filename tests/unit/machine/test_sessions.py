@@ -35,7 +35,7 @@ def test_one_heartbeat_keeps_all_leases_of_a_session(log: MachineDriver) -> None
     assert log.resource("r4").state is ResourceState.DUE
 
 
-def test_every_acknowledged_operation_that_names_a_session_renews_it(log: MachineDriver) -> None:
+def test_operation_naming_session_renews_it(log: MachineDriver) -> None:
     session = log.session("ann", 1_000)
     log.at_ms += 900
     lease = log.lease("r", "ann", session=session.id)
@@ -48,7 +48,7 @@ def test_every_acknowledged_operation_that_names_a_session_renews_it(log: Machin
     assert (seen.active, seen.remaining_ms, seen.lease_count) == (True, 100, 1)
 
 
-def test_a_ttl_asked_for_is_without_effect_on_a_lease_of_a_session(log: MachineDriver) -> None:
+def test_renewal_ttl_is_ignored_for_session_lease(log: MachineDriver) -> None:
     """One call may renew both kinds: it must not refuse the one because of what it says to the other."""
     session = log.session("ann", 1_000)
     attached = log.lease("r1", "ann", session=session.id)
@@ -62,7 +62,7 @@ def test_a_ttl_asked_for_is_without_effect_on_a_lease_of_a_session(log: MachineD
     assert log.machine.usage("default").leases == 1, "the session's TTL held"
 
 
-def test_an_attached_lease_reports_its_sessions_remaining_time(log: MachineDriver) -> None:
+def test_attached_lease_reports_session_time(log: MachineDriver) -> None:
     session = log.session("ann", 1_000)
     lease = log.lease("r", "ann", session=session.id)
     log.at_ms += 400
@@ -71,7 +71,7 @@ def test_an_attached_lease_reports_its_sessions_remaining_time(log: MachineDrive
     assert (seen.remaining_ms, seen.ttl_ms, seen.session_id) == (600, 1_000, session.id)
 
 
-def test_only_the_sessions_holder_may_attach_a_lease_to_it(log: MachineDriver) -> None:
+def test_only_session_holder_can_attach_lease(log: MachineDriver) -> None:
     session = log.session("ann")
     refused(log.one(log.acquiring("r", "bob", session=session.id)), Reason.HOLDER_MISMATCH)
     assert log.lease("r", "", session=session.id).holder == "ann", "without a holder it is the session's"
@@ -79,7 +79,7 @@ def test_only_the_sessions_holder_may_attach_a_lease_to_it(log: MachineDriver) -
 
 
 @pytest.mark.parametrize("late_ms", [1, 2])
-def test_a_session_cannot_be_renewed_once_its_time_is_over(log: MachineDriver, late_ms: int) -> None:
+def test_expired_session_cannot_be_renewed(log: MachineDriver, late_ms: int) -> None:
     session = log.session("ann", 1_000)
     log.at_ms += 999
     assert accepted(log.one(log.heartbeat(session.id)), SessionsRenewed).remaining_ms == (1_000,)
@@ -91,7 +91,7 @@ def test_a_session_cannot_be_renewed_once_its_time_is_over(log: MachineDriver, l
     refused(unknown, Reason.SESSION_NOT_FOUND)
 
 
-def test_closing_a_session_ends_its_leases_and_twice_is_once(log: MachineDriver) -> None:
+def test_close_ends_leases_idempotently(log: MachineDriver) -> None:
     session = log.session("ann")
     lease = log.lease("r", "ann", session=session.id, cleanup=file("a"))
     assert log.one(log.closing(session.id)) == SessionClosed(1)
@@ -112,7 +112,7 @@ def test_an_expired_session_cannot_be_closed(log: MachineDriver) -> None:
     refused(log.one(log.closing("never")), Reason.SESSION_NOT_FOUND)
 
 
-def test_sessions_are_bounded_and_their_ids_are_given_once(log: MachineDriver) -> None:
+def test_session_quota_and_unique_ids(log: MachineDriver) -> None:
     log.settings(limits=NamespaceLimits(sessions_max=2))
     first = log.opening("ann")
     accepted(log.one(first), SessionOpened)
@@ -138,7 +138,7 @@ def draining(log: MachineDriver) -> tuple[MachineDriver, str, list[str]]:
     return log, session.id, ids
 
 
-def test_a_session_with_many_leases_takes_bounded_work_per_batch(
+def test_large_session_is_swept_in_bounded_batches(
     draining: tuple[MachineDriver, str, list[str]],
 ) -> None:
     log, _, ids = draining
@@ -150,7 +150,7 @@ def test_a_session_with_many_leases_takes_bounded_work_per_batch(
     assert [each.lease_id for each in log.events(EventType.LEASE_EXPIRED)] == ids
 
 
-def test_leases_of_an_ended_session_are_over_for_every_reader_and_writer_at_once(
+def test_session_end_applies_to_unswept_leases(
     draining: tuple[MachineDriver, str, list[str]],
 ) -> None:
     log, session_id, ids = draining
@@ -166,7 +166,7 @@ def test_leases_of_an_ended_session_are_over_for_every_reader_and_writer_at_once
 
 
 @pytest.mark.parametrize("keep", [False, True])
-def test_a_lease_of_an_ended_session_cannot_be_given_back(
+def test_lease_of_ended_session_cannot_be_released(
     draining: tuple[MachineDriver, str, list[str]],
     keep: bool,
 ) -> None:
@@ -178,7 +178,7 @@ def test_a_lease_of_an_ended_session_cannot_be_given_back(
     refused(log.release(ids[-1], keep=keep).refusals[0][1], Reason.LEASE_ENDED)
 
 
-def test_giving_back_all_of_a_holder_does_not_count_what_its_session_ended(
+def test_holder_release_skips_expired_session_leases(
     draining: tuple[MachineDriver, str, list[str]],
 ) -> None:
     log, _, ids = draining
@@ -191,7 +191,7 @@ def test_giving_back_all_of_a_holder_does_not_count_what_its_session_ended(
     assert not log.machine.sweep_backlog()
 
 
-def test_a_resource_is_not_claimed_while_a_lease_of_an_ended_session_waits_on_it(
+def test_unswept_session_lease_blocks_claim(
     draining: tuple[MachineDriver, str, list[str]],
 ) -> None:
     log, _, _ = draining
@@ -213,7 +213,7 @@ def test_ended_sessions_are_remembered_up_to_a_bound(log: MachineDriver) -> None
 
 
 @pytest.mark.parametrize("ends", ["closed", "expired"])
-def test_a_resource_can_be_kept_while_an_ended_sessions_lease_awaits_the_sweep(log: MachineDriver, ends: str) -> None:
+def test_keep_succeeds_beside_unswept_session_lease(log: MachineDriver, ends: str) -> None:
     """The last leases are swept some batches later. A caller that accepted a refusal would lose its resource."""
     log.bounds(Bounds(expirations_per_batch_max=2))
     session = log.session("bob", ttl_ms=5_000)
@@ -232,7 +232,7 @@ def test_a_resource_can_be_kept_while_an_ended_sessions_lease_awaits_the_sweep(l
 
 
 @pytest.mark.parametrize(("unswept", "released"), [(UNSWEPT_OTHERS_MAX, 1), (UNSWEPT_OTHERS_MAX + 10, 0)])
-def test_at_level_6_a_keep_ends_a_bounded_number_of_unswept_leases(unswept: int, released: int) -> None:
+def test_level_6_keep_sweeps_bounded_leases(unswept: int, released: int) -> None:
     """Only the last holder may keep a resource there. A batch may keep a thousand, and delays every other call."""
     log = MachineDriver().begin(level=6)
     log.bounds(Bounds(expirations_per_batch_max=2))

@@ -27,7 +27,7 @@ def log() -> MachineDriver:
 # -- bounds -------------------------------------------------------------------------------------------------------
 
 
-def test_bounds_are_what_an_operation_made_them_on_every_node(log: MachineDriver) -> None:
+def test_bounds_are_replicated(log: MachineDriver) -> None:
     narrow = Bounds(ttl_ms_min=1_000, ttl_ms_max=2_000)
     log.bounds(narrow)
     refused(log.one(log.acquiring(ttl_ms=999)), Reason.INVALID_ARGUMENT)
@@ -41,7 +41,7 @@ def test_bounds_are_what_an_operation_made_them_on_every_node(log: MachineDriver
     assert other.digest() == log.machine.digest()
 
 
-def test_bounds_count_from_the_operation_after_them(log: MachineDriver) -> None:
+def test_bounds_apply_from_next_operation(log: MachineDriver) -> None:
     outcomes = log.many(
         log.acquiring("r1", ttl_ms=100), SetBounds(Bounds(ttl_ms_min=1_000)), log.acquiring("r2", "h", 100)
     )
@@ -51,14 +51,14 @@ def test_bounds_count_from_the_operation_after_them(log: MachineDriver) -> None:
 
 @pytest.mark.parametrize("value", [0, -1, (1 << 63) - 1, (1 << 64) - 1])
 @pytest.mark.parametrize("name", Bounds.__struct_fields__)
-def test_a_bound_is_itself_bounded(log: MachineDriver, name: str, value: int) -> None:
+def test_out_of_range_bound_is_refused(log: MachineDriver, name: str, value: int) -> None:
     digest = log.machine.digest()
     why = refused(log.one(SetBounds(replace(Bounds(), **{name: value}))), Reason.INVALID_ARGUMENT)
     assert name in why.message
     assert log.machine.digest() == digest
 
 
-def test_the_shortest_ttl_is_no_longer_than_the_longest(log: MachineDriver) -> None:
+def test_min_ttl_above_max_is_refused(log: MachineDriver) -> None:
     refused(log.one(SetBounds(Bounds(ttl_ms_min=10, ttl_ms_max=9))), Reason.INVALID_ARGUMENT)
 
 
@@ -69,7 +69,7 @@ def test_the_default_bounds_are_settable(log: MachineDriver) -> None:
 # -- namespaces ---------------------------------------------------------------------------------------------------
 
 
-def test_a_namespace_is_made_by_setting_it_and_changed_by_revision(log: MachineDriver) -> None:
+def test_set_namespace_checks_revision(log: MachineDriver) -> None:
     assert log.one(log.setting("team")) == Acknowledged(1)
     assert log.one(log.setting("team", limits=NamespaceLimits(leases_max=5))) == Acknowledged(2)
     changed = refused(log.one(log.setting("team", revision=1)), Reason.NAMESPACE_CHANGED)
@@ -90,7 +90,7 @@ def test_namespaces_are_bounded(log: MachineDriver) -> None:
     log.settings("one")
 
 
-def test_lower_limits_leave_what_is_there_and_stop_what_is_new(log: MachineDriver) -> None:
+def test_lower_limits_refuse_only_new_leases(log: MachineDriver) -> None:
     leases = [log.lease(f"r{number}") for number in range(3)]
     log.settings(limits=NamespaceLimits(leases_max=1, leases_per_holder_max=1, resources_max=1))
     refused(log.one(log.acquiring("r0", "other")), Reason.QUOTA_EXCEEDED)
@@ -99,7 +99,7 @@ def test_lower_limits_leave_what_is_there_and_stop_what_is_new(log: MachineDrive
     log.lease("r0", "other")
 
 
-def test_pausing_twice_is_no_error_and_resuming_twice_is(log: MachineDriver) -> None:
+def test_pause_is_idempotent_but_resume_is_not(log: MachineDriver) -> None:
     for where in ("", "default"):
         for _ in range(2):
             accepted(log.one(log.pausing(where)), Acknowledged)
@@ -110,13 +110,13 @@ def test_pausing_twice_is_no_error_and_resuming_twice_is(log: MachineDriver) -> 
     assert log.machine.cleanups_pause_reason == ""
 
 
-def test_the_clusters_pause_says_why(log: MachineDriver) -> None:
+def test_cluster_pause_reports_reason(log: MachineDriver) -> None:
     log.one(log.pausing())
     assert (log.machine.cleanups_paused, log.machine.cleanups_pause_reason) == (True, "look first")
     assert log.machine.summary().paused
 
 
-def test_i3_an_operators_pause_does_not_hide_why_the_cluster_had_paused(log: MachineDriver) -> None:
+def test_i3_second_pause_keeps_earlier_reason(log: MachineDriver) -> None:
     """A script pauses for a migration, and resumes after it: whoever looks in between still sees what it would lift."""
     log.one(replace(log.pausing(), reason="nodes differ"))
     log.one(replace(log.pausing(), reason="a migration"))
@@ -149,14 +149,14 @@ def test_a_cluster_is_made_once(log: MachineDriver) -> None:
         CreateCluster("c", 1, tuple(replace(MEMBER, id=f"n{number}") for number in range(16))),
     ],
 )
-def test_a_cluster_needs_a_name_and_members_and_a_sane_incarnation(operation: CreateCluster) -> None:
+def test_invalid_create_cluster_is_refused(operation: CreateCluster) -> None:
     log = MachineDriver()
     refused(log.one(operation), Reason.INVALID_ARGUMENT)
     assert log.machine.cluster_id == ""
     assert log.machine.members() == ()
 
 
-def test_a_member_states_its_addresses_under_its_own_disk_only(log: MachineDriver) -> None:
+def test_member_registers_only_with_own_disk(log: MachineDriver) -> None:
     moved = replace(MEMBER, api="10.0.0.1:7101", version="1.1.0")
     accepted(log.one(RegisterMember(moved)), Acknowledged)
     assert log.machine.members() == (moved,)
@@ -168,14 +168,14 @@ def test_a_member_states_its_addresses_under_its_own_disk_only(log: MachineDrive
     assert log.machine.members() == (moved,)
 
 
-def test_a_member_without_a_disk_yet_takes_the_first_that_reports() -> None:
+def test_first_registered_disk_binds_member() -> None:
     log = MachineDriver()
     log.one(CreateCluster("c", 1, (replace(MEMBER, disk_id=""),)))
     accepted(log.one(RegisterMember(MEMBER)), Acknowledged)
     refused(log.one(RegisterMember(replace(MEMBER, disk_id="other"))), Reason.MEMBER_UNKNOWN)
 
 
-def test_a_fresh_machine_has_the_default_namespace_and_nothing_else() -> None:
+def test_fresh_machine_has_only_default_namespace() -> None:
     machine = Machine()
     assert [each.name for each in machine.namespaces()] == ["default"]
     assert machine.digest() == Machine().digest()
@@ -188,7 +188,7 @@ def test_a_fresh_machine_has_the_default_namespace_and_nothing_else() -> None:
 # -- only what is given -------------------------------------------------------------------------------------------
 
 
-def test_settings_that_are_not_given_stay_whatever_the_operation_carries_in_their_places(log: MachineDriver) -> None:
+def test_only_given_settings_change(log: MachineDriver) -> None:
     before = log.machine.namespaces()[0]
     limits, cleanup = NamespaceLimits(leases_max=7, sessions_max=8), CleanupSettings(attempts_max=99)
     log.one(log.setting(limits=limits, cleanup=cleanup, given=("limits.leases_max",)))
@@ -198,7 +198,7 @@ def test_settings_that_are_not_given_stay_whatever_the_operation_carries_in_thei
     assert seen.revision == before.revision + 1
 
 
-def test_i6_two_that_set_different_things_at_once_both_have_what_they_set(log: MachineDriver) -> None:
+def test_i6_concurrent_partial_updates_both_apply(log: MachineDriver) -> None:
     ann = log.setting(limits=NamespaceLimits(leases_max=7), given=("limits.leases_max",), request_id="ann")
     bob = log.setting(cleanup=CleanupSettings(attempts_max=9), given=("cleanup.attempts_max",), request_id="bob")
     first, second = log.many(ann, bob)
@@ -208,7 +208,7 @@ def test_i6_two_that_set_different_things_at_once_both_have_what_they_set(log: M
     assert log.machine.namespaces()[0] == seen
 
 
-def test_i11_settings_are_judged_together_with_those_that_stay(log: MachineDriver) -> None:
+def test_i11_update_is_validated_with_kept_settings(log: MachineDriver) -> None:
     log.settings(cleanup=CleanupSettings(retry_delay_ms_min=1_000, retry_delay_ms_max=8_000))
     digest = log.machine.digest()
     slower = CleanupSettings(retry_delay_ms_min=9_000, retry_delay_ms_max=99_000)
@@ -218,7 +218,7 @@ def test_i11_settings_are_judged_together_with_those_that_stay(log: MachineDrive
     accepted(log.one(log.setting(cleanup=slower)), Acknowledged)
 
 
-def test_what_is_given_must_be_a_setting(log: MachineDriver) -> None:
+def test_unknown_setting_name_is_refused(log: MachineDriver) -> None:
     refused(log.one(log.setting(given=("limits.leases_min",))), Reason.INVALID_ARGUMENT)
 
 
@@ -228,7 +228,7 @@ def test_every_setting_has_its_bounds() -> None:
     assert names == validation.SETTINGS
 
 
-def test_i1_a_raised_minimum_grace_protects_existing_resources(log: MachineDriver) -> None:
+def test_i1_raised_grace_protects_existing_resources(log: MachineDriver) -> None:
     """An operator raises it before something risky: what is in use by then is what it is to protect."""
     log.settings(cleanup=CleanupSettings(grace_ms_min=500))
     lease = log.lease("r", cleanup=file("a"))

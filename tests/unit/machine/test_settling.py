@@ -27,9 +27,7 @@ def is_removed(log: MachineDriver) -> bool:
 
 
 @pytest.mark.parametrize("verdict", ENDED)
-def test_i5_what_is_being_attempted_is_finished_when_its_claim_is_over_and_not_before(
-    log: MachineDriver, verdict: OperatorVerdict
-) -> None:
+def test_i5_verdict_waits_for_claim_deadline(log: MachineDriver, verdict: OperatorVerdict) -> None:
     claim = log.claim("r", 5_000)
     outcome = accepted(log.one(log.settling(verdict)), ResourceChanged)
     assert outcome.state is ResourceState.CLAIMED
@@ -45,9 +43,7 @@ def test_i5_what_is_being_attempted_is_finished_when_its_claim_is_over_and_not_b
 @pytest.mark.parametrize(
     "result", set(ReportResult) - {ReportResult.DONE, ReportResult.ALREADY_GONE, ReportResult.KEEP}
 )
-def test_i5_an_attempt_that_failed_frees_no_name_before_its_claim_is_over(
-    log: MachineDriver, result: ReportResult
-) -> None:
+def test_i5_failed_attempt_blocks_name_until_deadline(log: MachineDriver, result: ReportResult) -> None:
     claim = log.claim("r", 5_000)
     log.one(log.settling(OperatorVerdict.DONE))
     reported = accepted(log.one(log.reporting(claim.token, result, error="timed out")), CleanupReported)
@@ -58,7 +54,7 @@ def test_i5_an_attempt_that_failed_frees_no_name_before_its_claim_is_over(
     integrity.check(log.machine)
 
 
-def test_an_attempt_that_succeeds_after_all_ends_it_at_once(log: MachineDriver) -> None:
+def test_successful_attempt_overrides_verdict(log: MachineDriver) -> None:
     claim = log.claim("r")
     log.one(log.settling(OperatorVerdict.ABANDONED))
     assert log.one(log.reporting(claim.token)) == CleanupReported(ResourceState.CLEANED, 0)
@@ -69,7 +65,7 @@ def test_an_attempt_that_succeeds_after_all_ends_it_at_once(log: MachineDriver) 
     assert log.resource("r").state is ResourceState.LIVE, "what was said of the former life is forgotten"
 
 
-def test_i1_a_verdict_is_refused_if_the_resource_changed_since_it_was_read(log: MachineDriver) -> None:
+def test_i1_verdict_on_changed_resource_is_refused(log: MachineDriver) -> None:
     seen = log.resource("r")
     as_seen = log.settling(OperatorVerdict.ABANDONED, generation=seen.generation, revision=seen.revision)
     log.one(log.reporting(log.claim("r").token, ReportResult.FAILED_FOR_GOOD))
@@ -81,20 +77,20 @@ def test_i1_a_verdict_is_refused_if_the_resource_changed_since_it_was_read(log: 
     assert dict(why.metadata)["generation"] == str(log.resource("r").generation)
 
 
-def test_what_is_held_is_not_finished(log: MachineDriver) -> None:
+def test_verdict_on_held_resource_is_refused(log: MachineDriver) -> None:
     log.one(log.holding("r"))
     for verdict in ENDED:
         refused(log.one(log.settling(verdict)), Reason.HOLD_CONFLICT)
 
 
-def test_i1_nobody_discards_what_is_held(log: MachineDriver) -> None:
+def test_i1_held_resource_cannot_be_discarded(log: MachineDriver) -> None:
     log.one(log.reporting(log.claim("r").token, ReportResult.FAILED_FOR_GOOD))
     log.one(log.holding("r"))
     refused(log.one(log.discarding("r")), Reason.HOLD_CONFLICT)
     assert log.resource("r").holds
 
 
-def test_i9_after_a_restore_what_was_being_attempted_before_is_waited_for(log: MachineDriver) -> None:
+def test_i9_verdict_waits_for_pre_restore_attempt(log: MachineDriver) -> None:
     log.claim("r", 5_000)
     log.one(log.settling(OperatorVerdict.DONE))
     begin_incarnation(integrity.state_of(log.machine), Succession(2, (MEMBER,), source="a test"))
@@ -107,9 +103,7 @@ def test_i9_after_a_restore_what_was_being_attempted_before_is_waited_for(log: M
 
 
 @pytest.mark.parametrize("verdict", ENDED)
-def test_i1_i9_what_was_given_up_before_a_restore_is_not_cleaned_after_it(
-    log: MachineDriver, verdict: OperatorVerdict
-) -> None:
+def test_i1_i9_pending_verdict_stops_restored_cleanup(log: MachineDriver, verdict: OperatorVerdict) -> None:
     """Somebody else may have been told that it is theirs."""
     log.claim("r", 5_000)
     accepted(log.one(log.settling(verdict)), ResourceChanged)
@@ -122,7 +116,7 @@ def test_i1_i9_what_was_given_up_before_a_restore_is_not_cleaned_after_it(
     assert "operator had said" in log.resource("r").last_error
 
 
-def test_i5_i9_after_a_restore_nobody_discards_or_forgets_what_an_attempt_of_before_may_still_reach(
+def test_i5_i9_discard_and_forget_wait_after_restore(
     log: MachineDriver,
 ) -> None:
     log.release(log.lease("s", cleanup=file("b")).id)
@@ -140,7 +134,7 @@ def test_i5_i9_after_a_restore_nobody_discards_or_forgets_what_an_attempt_of_bef
     accepted(log.one(log.discarding("s")), ResourceChanged)
 
 
-def test_who_finished_it_and_why_is_on_record_afterwards(log: MachineDriver) -> None:
+def test_verdict_records_actor_and_reason(log: MachineDriver) -> None:
     log.claim("r", 5_000)
     log.one(log.settling(OperatorVerdict.DONE))
     revision = log.resource("r").revision
@@ -161,7 +155,7 @@ def test_who_finished_it_and_why_is_on_record_afterwards(log: MachineDriver) -> 
     assert all("seen to" in each.detail for each in told.events[-2:])
 
 
-def test_nobody_ends_a_cleanup_without_a_name_and_a_reason(log: MachineDriver) -> None:
+def test_verdict_needs_actor_and_reason(log: MachineDriver) -> None:
     for verdict in ENDED:
         for field in ("actor", "reason"):
             without = replace(log.settling(verdict), **{field: ""})
@@ -185,7 +179,7 @@ def dead_letter_at_level_6() -> MachineDriver:
 
 @pytest.mark.parametrize("verdict", [OperatorVerdict.RETRY, OperatorVerdict.DISCARD])
 @pytest.mark.parametrize("upgraded_first", [False, True])
-def test_i6_a_verdict_is_one_request_in_its_old_and_new_form(verdict, upgraded_first):
+def test_i6_old_and_new_verdict_forms_are_one_request(verdict, upgraded_first):
     log = dead_letter_at_level_6()
     new = replace(log.settling(verdict, request_id="q"), reason="")
     old = log.machine.loggable(new)
@@ -200,7 +194,7 @@ def test_i6_a_verdict_is_one_request_in_its_old_and_new_form(verdict, upgraded_f
     assert log.machine.digest() == digest
 
 
-def test_i6_a_verdict_from_before_an_upgrade_gets_its_first_answer_afterwards():
+def test_i6_verdict_retry_survives_upgrade():
     log = dead_letter_at_level_6()
     retry = replace(log.settling(OperatorVerdict.RETRY, request_id="q"), reason="")
     first = accepted(log.one(retry), ResourceChanged)

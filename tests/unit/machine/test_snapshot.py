@@ -43,18 +43,18 @@ def fork(log: MachineDriver) -> MachineDriver:
 # -- the same machine ---------------------------------------------------------------------------------------------
 
 
-def test_an_empty_machine_survives() -> None:
+def test_empty_machine_round_trips() -> None:
     machine = Machine()
     assert restored(machine).digest() == machine.digest()
 
 
-def test_the_header_shows_what_it_is_of(log: MachineDriver) -> None:
+def test_header_identifies_captured_state(log: MachineDriver) -> None:
     header, _ = snapshot.read(chunks_of(log.machine))
     assert (header.applied_index, header.term, header.cluster_id, header.incarnation) == (42, 7, "cluster-1", 1)
     assert (header.clock_ms, header.epoch, header.digest) == (log.machine.clock_ms, 1, log.machine.digest())
 
 
-def test_a_machine_restored_anywhere_in_a_history_goes_on_the_same(seed: int) -> None:
+def test_restored_machine_stays_in_step(seed: int) -> None:
     """Also with a backlog: the replicas compare outcomes, digests and backlogs after every further batch."""
     rng = random.Random(seed)
     with_backlog = histories = 0
@@ -72,7 +72,7 @@ def test_a_machine_restored_anywhere_in_a_history_goes_on_the_same(seed: int) ->
             walker.step()
 
 
-def test_a_restored_machine_answers_every_question_alike(log: MachineDriver) -> None:
+def test_restored_machine_answers_queries_alike(log: MachineDriver) -> None:
     session = log.session("ann", 60_000)
     for number in range(30):
         log.lease(f"r{number}", "ann", session=session.id, cleanup=file(f"f{number}"))
@@ -95,7 +95,7 @@ def test_a_restored_machine_answers_every_question_alike(log: MachineDriver) -> 
         assert machine.session(session.id, now) == log.machine.session(session.id, now)
 
 
-def test_what_waits_longest_is_known_after_a_restore_too(log: MachineDriver) -> None:
+def test_oldest_due_cleanup_survives_restore(log: MachineDriver) -> None:
     """`oldest_overdue_cleanup_seconds` must not look better because a node was restored."""
     late, early = log.lease("made first", cleanup=file("a")), log.lease("made second", cleanup=file("b"))
     log.release(early.id)
@@ -107,7 +107,7 @@ def test_what_waits_longest_is_known_after_a_restore_too(log: MachineDriver) -> 
         assert [each.name for each in machine.ready(10)] == ["made second", "made first"]
 
 
-def test_a_retry_that_is_due_behind_a_backlog_makes_no_difference() -> None:
+def test_due_retry_behind_backlog_does_not_diverge() -> None:
     """A restored node knows at once that the wait is over; a node with a backlog has yet to come to it. They must
     agree all the same on when the sweep has caught up, for claims depend on it."""
     log = MachineDriver().begin(cleanup=CleanupSettings(grace_ms_min=0, retry_delay_ms_min=1_000))
@@ -128,7 +128,7 @@ def test_a_retry_that_is_due_behind_a_backlog_makes_no_difference() -> None:
     assert other.machine.digest() == log.machine.digest()
 
 
-def test_the_brakes_memory_survives() -> None:
+def test_brake_state_survives_snapshot() -> None:
     log = MachineDriver().begin(brake=BrakeSettings(holders_min=3))
     for number in range(3):
         log.lease(
@@ -147,7 +147,7 @@ def test_the_brakes_memory_survives() -> None:
     assert late.machine.digest() == log.machine.digest()
 
 
-def test_the_digest_covers_the_brakes_memory() -> None:
+def test_digest_covers_brake_state() -> None:
     """Or two nodes could agree until the brake decides otherwise on one of them (I3)."""
     log = MachineDriver().begin(brake=BrakeSettings(holders_min=3))
     for number in range(4):
@@ -237,9 +237,7 @@ def forged(chunk: bytes, change: Callable[[list[object]], object]) -> bytes:
         lambda rows: [[*row, "a field of the future"] for row in rows],
     ],
 )
-def test_rows_that_do_not_belong_together_are_refused(
-    log: MachineDriver, change: Callable[[list[object]], object]
-) -> None:
+def test_inconsistent_rows_are_refused(log: MachineDriver, change: Callable[[list[object]], object]) -> None:
     for number in range(3):
         log.lease(f"r{number}", cleanup=file(f"f{number}"))
     chunks = chunks_of(log.machine)
@@ -293,7 +291,7 @@ def test_a_chunk_cannot_unpack_to_more_than_its_bound(log: MachineDriver, monkey
         snapshot.read([snapshot.PREFIX.pack(len(bomb), zlib.crc32(bomb)) + bomb])
 
 
-def test_i2_a_chunk_that_nobody_could_read_again_is_not_written(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_i2_oversized_chunk_is_not_written(monkeypatch: pytest.MonkeyPatch) -> None:
     """The log is cut behind a snapshot that was written."""
     monkeypatch.setattr(snapshot, "CHUNK_BYTES_MAX", 100)
     assert snapshot.frame(ChunkKind.END, [7])

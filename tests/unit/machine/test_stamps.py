@@ -43,7 +43,7 @@ def leading(request: pytest.FixtureRequest) -> Leading:
     return Leading(fraction_ns)
 
 
-def test_i1_i7_a_lease_has_all_of_its_ttl_wherever_in_a_millisecond_it_began(leading: Leading) -> None:
+def test_i1_i7_rounding_does_not_shorten_lease(leading: Leading) -> None:
     lease = leading.log.lease(ttl_ms=TTL_MS, cleanup=file("a"))
     granted_ns = leading.now_ns
     leading.pass_until_ns(granted_ns + lease.remaining_ms * NS_PER_MS - 1)
@@ -56,7 +56,7 @@ def test_i1_i7_a_lease_has_all_of_its_ttl_wherever_in_a_millisecond_it_began(lea
     assert leading.log.resource().state is ResourceState.ORPHANED, "and a millisecond after it at the latest it ends"
 
 
-def test_i1_i7_a_repeated_answer_promises_no_more_than_the_lease_has(leading: Leading) -> None:
+def test_i1_i7_remaining_time_is_not_overstated(leading: Leading) -> None:
     asked = leading.log.acquiring(ttl_ms=TTL_MS, cleanup=file("a"), request_id="q")
     leading.log.one(asked)
     leading.pass_ns(600 * NS_PER_MS + NS_PER_MS // 3)
@@ -66,7 +66,7 @@ def test_i1_i7_a_repeated_answer_promises_no_more_than_the_lease_has(leading: Le
     assert leading.log.resource().state is ResourceState.LIVE
 
 
-def test_i1_i7_a_session_has_all_of_its_ttl_wherever_in_a_millisecond_it_was_renewed(leading: Leading) -> None:
+def test_i1_i7_rounding_does_not_shorten_session(leading: Leading) -> None:
     session = leading.log.session("ann", TTL_MS)
     leading.log.lease("r", "ann", session=session.id, cleanup=file("a"))
     leading.pass_ns(TTL_MS * NS_PER_MS - 1)
@@ -78,7 +78,7 @@ def test_i1_i7_a_session_has_all_of_its_ttl_wherever_in_a_millisecond_it_was_ren
     assert leading.log.machine.usage("default").leases == 0
 
 
-def test_i1_i7_an_orphan_has_all_of_its_grace_wherever_in_a_millisecond_it_began(leading: Leading) -> None:
+def test_i1_i7_rounding_does_not_shorten_grace(leading: Leading) -> None:
     log = leading.log
     log.release(log.lease(ttl_ms=TTL_MS, cleanup=file("a")).id)
     orphaned_ns = leading.now_ns
@@ -89,7 +89,7 @@ def test_i1_i7_an_orphan_has_all_of_its_grace_wherever_in_a_millisecond_it_began
     log.claim()
 
 
-def test_i1_i7_orphans_have_all_of_the_fresh_grace_after_a_brake(leading: Leading) -> None:
+def test_i1_i7_rounding_keeps_full_grace_after_brake(leading: Leading) -> None:
     log = leading.log
     brake = BrakeSettings(enabled=True, holders_min=1, share=0.5)
     log.settings(cleanup=CleanupSettings(grace_ms_min=GRACE_MS), brake=brake)
@@ -105,7 +105,7 @@ def test_i1_i7_orphans_have_all_of_the_fresh_grace_after_a_brake(leading: Leadin
     log.claim()
 
 
-def test_i5_nobody_else_claims_while_a_claim_may_still_act(leading: Leading) -> None:
+def test_i5_rounding_does_not_shorten_claim(leading: Leading) -> None:
     log = leading.log
     log.release(log.lease(ttl_ms=TTL_MS, cleanup=file("a")).id)
     leading.pass_ns(GRACE_MS * NS_PER_MS * 2)
@@ -124,6 +124,6 @@ def test_without_grace_an_orphan_is_due_at_once(leading: Leading) -> None:
     log.claim()
 
 
-def test_the_tick_that_ends_a_lease_is_asked_for_a_millisecond_past_its_deadline(leading: Leading) -> None:
+def test_expiry_tick_is_one_ms_past_deadline(leading: Leading) -> None:
     leading.log.lease(ttl_ms=TTL_MS, cleanup=file("a"))
     assert leading.log.machine.next_deadline_ms() == leading.log.at_ms + TTL_MS + 1

@@ -43,7 +43,7 @@ def attempt(log, result=ReportResult.DONE, error=""):
     return log.one(log.reporting(log.claim().token, result, error=error))
 
 
-def test_each_step_is_due_at_once_with_all_its_attempts_and_is_recorded(log):
+def test_steps_run_in_order_with_fresh_attempts(log):
     orphan(log)
     for step, result in zip(ALL, (ReportResult.DONE, ReportResult.ALREADY_GONE, ReportResult.DONE), strict=True):
         for _ in range(2):
@@ -57,7 +57,7 @@ def test_each_step_is_due_at_once_with_all_its_attempts_and_is_recorded(log):
     assert [len(log.events(kind)) for kind in (EventType.CLEANUP_STEP_DONE, EventType.CLEANUP_DONE)] == [2, 1]
 
 
-def test_all_targets_are_owned_until_the_last_step_is_done_also_after_a_snapshot(log):
+def test_all_targets_stay_owned_until_last_step(log):
     lease = acquire(log, *ALL).lease
     for advance in (lambda log: log.release(lease.id), attempt, attempt, attempt):
         log.machine = integrity.restored(log.machine)
@@ -67,7 +67,7 @@ def test_all_targets_are_owned_until_the_last_step_is_done_also_after_a_snapshot
     accepted(acquire(log, *ALL, resource="other"), LeaseGranted)
 
 
-def test_another_lease_names_the_same_list_or_none(log):
+def test_later_lease_needs_same_steps_or_none(log):
     log.lease()
     for same in (ALL, ALL, (None,), (A, B, replace(C, target="file:/moved/c"))):
         accepted(acquire(log, *same), LeaseGranted)
@@ -76,12 +76,12 @@ def test_another_lease_names_the_same_list_or_none(log):
     assert log.resource().cleanups == ALL
 
 
-def test_the_list_is_part_of_the_request(log):
+def test_step_list_is_part_of_request_identity(log):
     assert acquire(log, *ALL, request_id="q") == acquire(log, *ALL, request_id="q")
     refused(acquire(log, A, B, request_id="q"), Reason.REQUEST_ID_REUSED)
 
 
-def test_an_operator_settles_one_step_and_nobody_leases_the_rest(log):
+def test_partly_settled_resource_cannot_be_leased(log):
     orphan(log)
     assert log.one(log.settling(OperatorVerdict.DONE)).state is ResourceState.DUE
     assert log.machine.ready_counts() == {"sql": 1}
@@ -99,7 +99,7 @@ def test_done_on_a_running_step_skips_no_other(log, reports):
     assert [each.cleanup for each in log.machine.ready(9)] == [B]
 
 
-def test_abandoned_wins_over_a_step_that_reports_done_and_names_what_is_left(log):
+def test_abandon_skips_remaining_steps(log):
     orphan(log)
     claim = log.claim()
     log.one(log.settling(OperatorVerdict.ABANDONED))
@@ -108,14 +108,14 @@ def test_abandoned_wins_over_a_step_that_reports_done_and_names_what_is_left(log
     assert log.events(EventType.RESOURCE_FORGOTTEN)[0].detail.endswith("not cleaned: sql:/b, file:/c")
 
 
-def test_keeping_keeps_all_of_it(log):
+def test_keep_covers_all_steps(log):
     lease, other = acquire(log, *ALL).lease, log.lease()
     log.release(lease.id, keep=True)
     log.release(other.id)
     assert log.events(EventType.RESOURCE_FORGOTTEN)[0].detail.endswith("not cleaned: file:/a, sql:/b, file:/c")
 
 
-def test_the_embargo_of_one_step_covers_the_name_and_all_targets(log):
+def test_step_embargo_covers_name_and_all_targets(log):
     orphan(log)
     attempt(log)
     log.one(log.reporting(log.one(unfenced(log.claiming(), 20_000)).token, ReportResult.DONE))
@@ -140,7 +140,7 @@ def test_a_restore_repeats_the_step_that_was_running(log):
 
 
 @pytest.mark.parametrize(("error", "flag"), [(TARGET_MOVED, "--retarget"), ("denied", "--all")])
-def test_a_dead_letter_stops_the_rest_and_the_notice_names_the_retry_that_helps(log, error, flag):
+def test_dead_letter_blocks_later_steps(log, error, flag):
     orphan(log)
     attempt(log, ReportResult.FAILED_FOR_GOOD, error)
     log.outlast(5_000)
@@ -173,7 +173,7 @@ def test_each_step_counts_its_attempts_from_one(log, by_hand):
         ((ReportResult.ALREADY_GONE, ReportResult.ALREADY_GONE), CleanupOutcome.ALREADY_GONE),
     ],
 )
-def test_i13_a_resource_is_already_gone_only_if_every_step_found_nothing(results, outcome):
+def test_i13_already_gone_needs_all_steps_gone(results, outcome):
     log = MachineDriver().begin()
     for _ in range(3):
         lives.abandon(log, "r", lives.row(1), file("blob"))

@@ -58,7 +58,7 @@ def cleaned(log: MachineDriver, name: str = "r") -> None:
 
 
 class TestObstacles:
-    def test_each_state_names_what_is_in_the_way(self, log: MachineDriver) -> None:
+    def test_each_state_names_its_obstacle(self, log: MachineDriver) -> None:
         lease = log.lease("r", "ann", 10_000, cleanup=file("a"))
         (obstacle,) = story(log).obstacles
         assert (obstacle.kind, obstacle.until_ms) == ("lease", log.at_ms + 10_000)
@@ -77,14 +77,14 @@ class TestObstacles:
         log.one(log.reporting(log.claim("r").token, ReportResult.FAILED))
         assert kinds(log) == ["dead_letter"]
 
-    def test_everything_that_is_in_the_way_is_named(self, log: MachineDriver) -> None:
+    def test_all_obstacles_are_listed(self, log: MachineDriver) -> None:
         orphan(log)
         log.one(log.holding("r"))
         log.one(log.pausing("default"))
         log.one(log.pausing())
         assert kinds(log) == ["hold", "paused", "paused"]
 
-    def test_a_brake_is_named(self, log: MachineDriver) -> None:
+    def test_brake_is_listed_as_obstacle(self, log: MachineDriver) -> None:
         log.settings(cleanup=SETTINGS, brake=BrakeSettings(holders_min=3))
         for holder in ("ann", "bob", "cid"):
             log.lease("r", holder, 100, cleanup=file("r"), renewed=True)
@@ -92,13 +92,13 @@ class TestObstacles:
         log.outlast(1_000)
         assert kinds(log) == ["brake"]
 
-    def test_what_has_no_cleanup_says_so(self, log: MachineDriver) -> None:
+    def test_missing_cleanup_is_listed_as_obstacle(self, log: MachineDriver) -> None:
         log.lease("r")
         assert kinds(log) == ["no_cleanup", "lease"]
 
 
 class TestWhatIsRemembered:
-    def test_a_clean_life_learns_when_the_ring_has_moved_on(self, log: MachineDriver) -> None:
+    def test_cleaned_story_outlives_event_ring(self, log: MachineDriver) -> None:
         cleaned(log)
         assert told(log) == [
             EventType.LEASE_ACQUIRED,
@@ -128,7 +128,7 @@ class TestWhatIsRemembered:
         ]
         assert "disk on fire" in story(log).events[2].detail
 
-    def test_what_is_removed_is_reported_of(self, log: MachineDriver) -> None:
+    def test_forgotten_resource_keeps_story(self, log: MachineDriver) -> None:
         log.lease("r", cleanup=file("a"))
         log.one(log.forgetting("r", force=True))
         forget_the_ring(log)
@@ -136,7 +136,7 @@ class TestWhatIsRemembered:
         assert story(log).events[-1].detail == "by operator: moved away"
         assert [each.end_reason for each in story(log).ended_leases] == ["resource_forgotten"]
 
-    def test_a_new_life_begins_with_an_empty_page(self, log: MachineDriver) -> None:
+    def test_new_generation_starts_empty_story(self, log: MachineDriver) -> None:
         cleaned(log)
         log.lease("r", "bob", cleanup=file("r"))
         assert told(log) == [EventType.LEASE_ACQUIRED]
@@ -144,15 +144,15 @@ class TestWhatIsRemembered:
         assert told(log) == []
         assert story(log).ended_leases == ()
 
-    def test_what_nobody_ever_had_has_no_story(self, log: MachineDriver) -> None:
+    def test_unknown_resource_has_no_story(self, log: MachineDriver) -> None:
         assert log.machine.story("default", "never", log.at_ms) is None
 
-    def test_a_life_without_incident_costs_nothing(self, log: MachineDriver) -> None:
+    def test_uneventful_resource_stores_no_chronicle(self, log: MachineDriver) -> None:
         log.release(log.lease("r").id)
         log.lease("s", cleanup=file("s"))
         assert len(state_of(log.machine).chronicles) == 0
 
-    def test_the_last_events_of_the_last_resources_are_kept(self, log: MachineDriver) -> None:
+    def test_chronicles_keep_only_newest_entries(self, log: MachineDriver) -> None:
         log.bounds(Bounds(tombstones_max=2))
         for name in ("a", "b", "c"):
             cleaned(log, name)
@@ -167,7 +167,7 @@ class TestWhatIsRemembered:
 
 
 class TestLevels:
-    def test_i3_chronicles_begin_with_the_entry_that_first_uses_level_4(self) -> None:
+    def test_i3_chronicles_start_at_first_level_4_entry(self) -> None:
         log = MachineDriver().begin(level=3, cleanup=SETTINGS)
         cleaned(log)
         assert len(state_of(log.machine).chronicles) == 0
@@ -190,7 +190,7 @@ class TestLevels:
         integrity.check(copy)
 
 
-def test_forgetting_ends_the_leases_under_a_reason_of_their_own(log: MachineDriver) -> None:
+def test_forget_ends_leases_with_own_reason(log: MachineDriver) -> None:
     first, second = log.lease("r", "ann", cleanup=file("a")), log.lease("r", "bob")
     log.one(log.forgetting("r", force=True))
     for lease in (first, second):
@@ -204,7 +204,7 @@ def test_forgetting_ends_the_leases_under_a_reason_of_their_own(log: MachineDriv
     integrity.check(log.machine)
 
 
-def test_only_the_generation_that_was_meant_is_forgotten(log: MachineDriver) -> None:
+def test_forget_checks_generation(log: MachineDriver) -> None:
     generation = log.lease("r", cleanup=file("a")).fencing_token
     outcome = log.one(log.forgetting("r", generation=generation - 1, force=True))
     assert getattr(outcome, "field", None) == "generation"

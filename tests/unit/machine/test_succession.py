@@ -60,7 +60,7 @@ def later(payloads: Sequence[bytes], first_index: int = 1) -> list[LaterEntry]:
     return [LaterEntry(index, payload) for index, payload in enumerate(payloads, start=first_index)]
 
 
-def test_i3_i9_it_is_the_state_that_the_last_incarnation_had_with_the_next_one_begun(seed: int) -> None:
+def test_i3_i9_rebuilt_state_matches_direct_restore(seed: int) -> None:
     """Random histories, cut at random: what comes before is in the snapshot, what comes after is applied."""
     rng = random.Random(seed)
     for _ in range(8):
@@ -84,20 +84,20 @@ def test_i3_i9_it_is_the_state_that_the_last_incarnation_had_with_the_next_one_b
         assert begun.digest() == replicas.leader.digest()
 
 
-def test_without_a_snapshot_it_begins_with_the_first_entry(log: MachineDriver) -> None:
+def test_replays_from_first_entry_without_snapshot(log: MachineDriver) -> None:
     log.lease("r")
     state = restoring.read(told(list(snapshot.write(State(), 0, 0)), later(log.payloads)))
     assert (len(state.leases), state.incarnation, state.cleanups_paused) == (1, 2, True)
 
 
-def test_i9_what_a_restore_wrote_may_be_restored_from_before_anybody_served_it(log: MachineDriver) -> None:
+def test_i9_unserved_restore_can_be_restored_again(log: MachineDriver) -> None:
     log.lease("r")
     first = told(list(snapshot.write(state_of(log.machine), 7, 1)), [])
     state = restoring.read(told(first, [], replace(NEXT, incarnation=3)))
     assert (len(state.leases), state.incarnation) == (1, 3)
 
 
-def test_what_an_operator_wants_skipped_is_skipped(log: MachineDriver) -> None:
+def test_entry_marked_to_skip_is_skipped(log: MachineDriver) -> None:
     chunks = list(snapshot.write(state_of(log.machine), 7, 1))
     done = len(log.payloads)
     log.lease("r")
@@ -106,7 +106,7 @@ def test_what_an_operator_wants_skipped_is_skipped(log: MachineDriver) -> None:
     assert (len(state.leases), state.skipped) == (0, ((8, crc32(payload)),))
 
 
-def test_who_reads_less_refuses_it_by_name(log: MachineDriver) -> None:
+def test_older_node_raises_format_too_new(log: MachineDriver) -> None:
     with pytest.raises(FormatTooNew, match=f"snapshot of format {Features.successions.level}, this node reads up to 5"):
         restoring.read(told(list(snapshot.write(state_of(log.machine), 7, 1)), []), Features.successions.level - 1)
 
@@ -121,9 +121,7 @@ def test_an_entry_that_cannot_be_applied_is_named(log: MachineDriver, monkeypatc
         restoring.read(written)
 
 
-def test_i2_an_entry_is_not_blamed_for_a_machine_without_memory(
-    log: MachineDriver, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_i2_memory_error_is_not_blamed_on_entry(log: MachineDriver, monkeypatch: pytest.MonkeyPatch) -> None:
     """Skipping the entry would lose its leases."""
     chunks = list(snapshot.write(state_of(log.machine), 7, 1))
     done = len(log.payloads)
@@ -159,7 +157,7 @@ def test_damage_is_noticed(log: MachineDriver) -> None:
             restoring.read(spoilt)
 
 
-def test_an_inspection_shows_what_the_state_would(seed: int) -> None:
+def test_inspection_matches_loaded_state(seed: int) -> None:
     rng = random.Random(seed)
     for _ in range(8):
         walker = Walker(NoLateMachines(), random.Random(rng.getrandbits(32)))
@@ -174,7 +172,7 @@ def test_an_inspection_shows_what_the_state_would(seed: int) -> None:
         assert (found.holds, found.longest_ttl_ms) == (Queries(state).holdings(), longest_ttl_ms(state))
 
 
-def test_an_inspection_notices_what_is_not_as_it_was_written(log: MachineDriver) -> None:
+def test_inspection_detects_damage(log: MachineDriver) -> None:
     for number in range(5):
         log.lease(f"r{number}", cleanup=file(f"f{number}"))
     chunks = list(capture_in_parts(state_of(log.machine), 2))

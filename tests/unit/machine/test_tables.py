@@ -15,7 +15,7 @@ def empty(kind):
 
 
 @pytest.mark.parametrize("kind", [TallyTable, HistoryTable])
-def test_i3_it_has_the_digest_and_the_view_of_a_plain_table(kind, seed: int) -> None:
+def test_i3_digest_and_view_match_plain_table(kind, seed: int) -> None:
     rng = random.Random(seed)
     (plain_digest, plain), (digest, table) = empty(Table), empty(kind)
     for _ in range(30):
@@ -33,7 +33,7 @@ def test_i3_it_has_the_digest_and_the_view_of_a_plain_table(kind, seed: int) -> 
 
 
 @pytest.mark.parametrize(("fitting", "rows_max", "left"), [(4, 9, "abcd"), (3, 9, "bcd"), (0, 2, "cd"), (0, 9, "")])
-def test_the_history_loses_its_oldest_rows_until_the_rest_fit(fitting: int, rows_max: int, left: str) -> None:
+def test_history_drops_oldest_rows_to_fit(fitting: int, rows_max: int, left: str) -> None:
     (plain_digest, plain), (digest, table) = empty(Table), empty(HistoryTable)
     for name in "abcd":
         table.put(name, Cleaned(name))

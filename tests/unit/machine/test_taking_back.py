@@ -29,7 +29,7 @@ def fail(log, result=ReportResult.FAILED, **details):
 # -- Generations -------------------------------------------------------------------------------------------------------
 
 
-def test_a_holder_takes_its_resource_back_after_an_expiry(log):
+def test_holder_reacquires_generation_after_expiry(log):
     first = acquire(log, "r", file("a"))
     log.outlast(10_000)
     assert log.resource().state is ResourceState.DUE
@@ -38,7 +38,7 @@ def test_a_holder_takes_its_resource_back_after_an_expiry(log):
     assert log.resource().cleanup == file("a")
 
 
-def test_i1_a_generation_is_not_taken_back_once_it_is_claimed_or_gone(log):
+def test_i1_claimed_or_gone_generation_is_refused(log):
     generation = abandon(log, "r", file("a")).generation
     claim = log.claim()
     refused(log.one(acquiring(log, "r", generation=generation)), Reason.RESOURCE_BEING_CLEANED)
@@ -51,7 +51,7 @@ def test_i1_a_generation_is_not_taken_back_once_it_is_claimed_or_gone(log):
     refused(log.one(acquiring(log, "r", generation=generation, existing=True)), Reason.RESOURCE_NOT_FOUND)
 
 
-def test_a_late_keep_gets_advice_that_cannot_keep_a_deleted_thing(log):
+def test_late_keep_advises_acquire_with_existing(log):
     lease = abandon(log, "r", file("a")).lease
     clean(log)
     assert "--existing" in log.release(lease.id, keep=True).refusals[0][1].message
@@ -62,7 +62,7 @@ def test_a_late_keep_gets_advice_that_cannot_keep_a_deleted_thing(log):
 
 
 @pytest.mark.parametrize("attempts", [1, 3])
-def test_a_resource_that_every_attempt_left_intact_can_be_leased_and_kept(log, attempts):
+def test_intact_resource_can_be_leased_and_kept(log, attempts):
     abandon(log, "r", row(1), file("blob"))
     for _ in range(attempts):
         fail(log, untouched=True)
@@ -71,13 +71,13 @@ def test_a_resource_that_every_attempt_left_intact_can_be_leased_and_kept(log, a
     assert log.machine.is_kept("file:/blob")
 
 
-def test_a_resource_whose_backend_only_asked_to_wait_can_be_leased(log):
+def test_resource_deferred_by_backend_can_be_leased(log):
     abandon(log, "r", row(1))
     fail(log, ReportResult.ACCEPTED, untouched=True, put_off=True, again_in_ms=DAY_MS)
     acquire(log, "r")
 
 
-def test_a_resource_that_is_leased_again_gets_all_its_attempts_and_no_embargo(log):
+def test_new_lease_resets_attempts_and_embargo(log):
     abandon(log, "r", file("a"))
     claim = log.one(unfenced(log.claiming(), DAY_MS))
     log.one(log.reporting(claim.token, ReportResult.NOT_ATTEMPTED))
@@ -88,7 +88,7 @@ def test_a_resource_that_is_leased_again_gets_all_its_attempts_and_no_embargo(lo
 
 
 @pytest.mark.parametrize("doubt", ["failed", "lapsed", "running", "progress", "accepted", "old report", "step done"])
-def test_i1_one_attempt_that_may_have_deleted_keeps_the_resource_closed(log, doubt):
+def test_i1_possible_deletion_blocks_new_leases(log, doubt):
     abandon(log, "r", row(1), file("blob"))
     fail(log, ReportResult.NOT_ATTEMPTED)
     claim = log.claim()
@@ -133,7 +133,7 @@ def test_an_order_to_erase_survives_a_reader(log, reader):
     assert clean(log).state is ResourceState.CLEANED
 
 
-def test_a_writer_gets_the_whole_grace_after_an_order_to_erase(log):
+def test_writer_restores_full_grace_after_erase_order(log):
     order_erasure_under_a_hold(log)
     abandon(log, "r", file("a"))
     log.one(log.unholding())

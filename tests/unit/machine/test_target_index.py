@@ -5,7 +5,7 @@ import random
 from garbagetruck.cluster.machine.indexes import Overlap, TargetIndex, containers
 
 
-def test_i1_a_folder_that_nobody_owned_is_looked_at_again_once_somebody_does() -> None:
+def test_i1_newly_owned_folder_is_found_as_overlap() -> None:
     index = TargetIndex()
     assert index.overlap("f:/a/b/c") is None
     index.take("f:/a/b/c", 1)
@@ -14,7 +14,7 @@ def test_i1_a_folder_that_nobody_owned_is_looked_at_again_once_somebody_does() -
     assert index.overlap("f:/a/b/d") == Overlap("f:/a/b", 2, 0)
 
 
-def test_i1_it_finds_every_overlap_whatever_came_and_went(seed: int) -> None:
+def test_i1_finds_every_overlap_in_random_history(seed: int) -> None:
     rng = random.Random(seed)
     index, owned = TargetIndex(), dict[str, int]()
     found = 0

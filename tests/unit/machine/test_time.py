@@ -20,7 +20,7 @@ def log() -> MachineDriver:
 # -- the clock ----------------------------------------------------------------------------------------------------
 
 
-def test_a_stamp_moves_the_clock_and_never_back(log: MachineDriver) -> None:
+def test_stamp_moves_clock_only_forward(log: MachineDriver) -> None:
     log.at_ms = 5_000
     log.many()
     assert log.machine.clock_ms == 5_000
@@ -36,7 +36,7 @@ def test_a_stamp_moves_the_clock_and_never_back(log: MachineDriver) -> None:
     assert log.machine.usage("default").leases == 0
 
 
-def test_i7_the_outage_of_an_election_costs_no_lease_its_time(log: MachineDriver) -> None:
+def test_i7_election_costs_lease_no_time(log: MachineDriver) -> None:
     """The new leader stamps on from where the old one stopped: leases are extended by the outage, and not restarted."""
     lease = log.lease(ttl_ms=1_000)
     log.advance(600)
@@ -62,7 +62,7 @@ def test_i8_a_batch_of_a_deposed_leader_changes_nothing(log: MachineDriver) -> N
 
 
 @pytest.mark.parametrize("operations", ["none", "an acquire", "an acquire before the entry"])
-def test_a_later_epoch_begins_with_its_leaders_entry_only(log: MachineDriver, operations: str) -> None:
+def test_new_epoch_must_start_with_enter_epoch(log: MachineDriver, operations: str) -> None:
     content: dict[str, tuple[Operation, ...]] = {
         "none": (),
         "an acquire": (log.acquiring(),),
@@ -76,7 +76,7 @@ def test_a_later_epoch_begins_with_its_leaders_entry_only(log: MachineDriver, op
     assert log.machine.digest() == digest
 
 
-def test_an_epoch_has_a_leader_and_shows_it(log: MachineDriver) -> None:
+def test_enter_epoch_records_leader(log: MachineDriver) -> None:
     log.epoch += 6
     log.many(EnterEpoch("n3"), log.acquiring())
     assert (log.machine.epoch, log.machine.leader) == (7, "n3")
@@ -91,7 +91,7 @@ def test_an_epoch_may_be_entered_again(log: MachineDriver) -> None:
 # -- the sweep ----------------------------------------------------------------------------------------------------
 
 
-def test_ten_thousand_leases_ending_together_take_bounded_work_per_batch_and_all_end(log: MachineDriver) -> None:
+def test_mass_expiry_completes_in_bounded_batches(log: MachineDriver) -> None:
     for start in range(0, 10_000, 1_000):
         log.many(
             *(
@@ -120,7 +120,7 @@ def test_ten_thousand_leases_ending_together_take_bounded_work_per_batch_and_all
     assert log.machine.usage("default").due == 10_000
 
 
-def test_things_end_in_the_order_of_their_deadlines(log: MachineDriver) -> None:
+def test_leases_expire_in_deadline_order(log: MachineDriver) -> None:
     log.bounds(Bounds(expirations_per_batch_max=1))
     ids = {ttl_ms: log.lease(f"r{ttl_ms}", ttl_ms=ttl_ms).id for ttl_ms in (3_000, 1_000, 4_000, 2_000)}
     log.renew(ids[1_000], ttl_ms=5_000)
@@ -132,7 +132,7 @@ def test_things_end_in_the_order_of_their_deadlines(log: MachineDriver) -> None:
     assert ended == [ids[4_000], ids[2_000], ids[3_000], ids[1_000]]
 
 
-def test_an_orphan_is_no_older_than_the_sweep_that_made_it(log: MachineDriver) -> None:
+def test_grace_starts_at_sweep_not_deadline(log: MachineDriver) -> None:
     """Grace counts from when the last lease was ended, not from when it might have been."""
     log.settings(cleanup=CleanupSettings(grace_ms_min=2_000))
     log.lease("r", ttl_ms=1_000, cleanup=file("a"))
@@ -170,7 +170,7 @@ def test_a_backlog_asks_for_a_tick_at_once(log: MachineDriver) -> None:
 
 
 @pytest.mark.parametrize("budget", [1, 2, 3, 5])
-def test_the_end_does_not_depend_on_the_bound(log: MachineDriver, budget: int) -> None:
+def test_sweep_result_is_independent_of_batch_size(log: MachineDriver, budget: int) -> None:
     log.bounds(Bounds(expirations_per_batch_max=budget))
     session = log.session("ann", 1_000)
     for number in range(7):
@@ -191,7 +191,7 @@ def test_a_year_in_one_stamp_is_swept_like_any_other(log: MachineDriver) -> None
 
 
 @pytest.mark.parametrize("stamp_ms", [-1, -(1 << 63), (1 << 53) + 1, (1 << 64) - 1])
-def test_a_stamp_that_is_out_of_range_is_no_batch(log: MachineDriver, stamp_ms: int) -> None:
+def test_out_of_range_stamp_refuses_batch(log: MachineDriver, stamp_ms: int) -> None:
     good = Batch(LEVEL_NEWEST, log.epoch, log.at_ms, "n1", 1, (log.acquiring(ttl_ms=1_000),))
     digest = log.machine.digest()
     applied = log.write_bytes(codec.encode_batch(replace(good, at_ms=stamp_ms)))
@@ -199,7 +199,7 @@ def test_a_stamp_that_is_out_of_range_is_no_batch(log: MachineDriver, stamp_ms: 
     assert log.machine.digest() == digest
 
 
-def test_at_the_last_stamp_that_there_is_everything_still_adds_up(log: MachineDriver) -> None:
+def test_maximum_stamp_does_not_overflow(log: MachineDriver) -> None:
     log.at_ms = 1 << 53
     lease = log.lease(ttl_ms=log.machine.bounds.ttl_ms_max, cleanup=file("a"))
     log.release(lease.id)

@@ -25,7 +25,7 @@ def hours(log: MachineDriver, kind: EventType) -> list[int]:
     return [log.machine.time_of_event(each) for each in log.events(kind)]
 
 
-def test_it_is_reported_once_and_counted_on_while_the_clocks_agree(log: MachineDriver) -> None:
+def test_one_time_note_suffices_while_clocks_agree(log: MachineDriver) -> None:
     for _ in range(100):
         log.pass_time(60_000)
     log.lease()
@@ -33,12 +33,12 @@ def test_it_is_reported_once_and_counted_on_while_the_clocks_agree(log: MachineD
     assert len(state_of(log.machine).time_notes) == 1
 
 
-def test_what_was_before_the_first_that_was_reported_has_none(log: MachineDriver) -> None:
+def test_time_before_first_note_is_unknown(log: MachineDriver) -> None:
     assert hours(log, EventType.LEADER_CHANGED) == [0]
     assert log.machine.time_of_day(900) == 0
 
 
-def test_after_hours_without_a_leader_each_thing_has_the_hour_at_which_it_happened(log: MachineDriver) -> None:
+def test_time_of_day_is_right_after_leaderless_hours(log: MachineDriver) -> None:
     """The epoch begins under the very stamp at which the last one ended."""
     log.pass_time(5_000)
     log.lease("before")
@@ -52,7 +52,7 @@ def test_after_hours_without_a_leader_each_thing_has_the_hour_at_which_it_happen
     assert log.machine.time_of_day(ended_ms + 1_000) == TWO + 6_000 + 6 * HOUR_MS
 
 
-def test_i7_a_wall_clock_that_jumps_ends_no_lease_and_changes_no_past_time(log: MachineDriver) -> None:
+def test_i7_wall_clock_jump_expires_no_lease(log: MachineDriver) -> None:
     lease = log.lease(ttl_ms=10_000)
     for years in (1, -1, 1):
         log.wall_ms += years * 365 * 24 * HOUR_MS
@@ -63,7 +63,7 @@ def test_i7_a_wall_clock_that_jumps_ends_no_lease_and_changes_no_past_time(log: 
     assert log.machine.time_of_day(log.at_ms) == log.wall_ms
 
 
-def test_it_is_in_snapshots_and_a_restored_cluster_knows_none_until_a_batch_carries_it(log: MachineDriver) -> None:
+def test_restore_keeps_past_times_of_day(log: MachineDriver) -> None:
     log.pass_time(5_000)
     log.lease("before")
     log.machine = restored(log.machine)

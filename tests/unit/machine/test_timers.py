@@ -36,7 +36,7 @@ class Truth:
         return sorted(due, key=lambda each: (each[0], each[1], each[2]))
 
 
-def test_among_equal_deadlines_leases_end_before_sessions_and_both_before_cleanups() -> None:
+def test_equal_deadlines_fire_in_kind_order() -> None:
     truth = Truth()
     truth.put(TimerKind.CLAIM, ("n", "a"), 10)
     truth.put(TimerKind.CLEANUP_DUE, ("n", "a"), 10)
@@ -48,7 +48,7 @@ def test_among_equal_deadlines_leases_end_before_sessions_and_both_before_cleanu
 
 
 @pytest.mark.parametrize("tidy", [False, True])
-def test_the_order_does_not_depend_on_what_the_entries_looked_like(
+def test_obsolete_entries_do_not_affect_order(
     seed: int,
     tidy: bool,
     monkeypatch: pytest.MonkeyPatch,
@@ -81,7 +81,7 @@ def test_the_order_does_not_depend_on_what_the_entries_looked_like(
 @pytest.mark.parametrize(
     "habit", ["leases given back at once", "TTLs up and down", "orphans adopted", "holds on and off"]
 )
-def test_what_is_over_leaves_no_growing_heap_behind(habit: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_obsolete_entries_do_not_accumulate(habit: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(indexes, "TIDY_MIN", 50)
     log = MachineDriver().begin(cleanup=CleanupSettings(grace_ms_min=3_600_000))
     lasting = log.lease("lasting", ttl_ms=86_400_000, cleanup=file("lasting"))

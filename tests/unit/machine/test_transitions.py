@@ -16,7 +16,7 @@ def test_the_table_has_every_state_and_every_cause():
     assert {cause for row in TRANSITIONS.values() for cause in row} == set(get_args(Cause))
 
 
-def test_i1_only_a_due_resource_is_claimed_and_a_claimed_one_is_never_leased():
+def test_i1_claim_needs_due_and_excludes_leases():
     assert [state for state, row in TRANSITIONS.items() if "claim" in row] == [ResourceState.DUE]
     assert not {ResourceState.LIVE, ResourceState.ORPHANED} & set(TRANSITIONS[ResourceState.CLAIMED].values())
 
@@ -30,7 +30,7 @@ def test_i1_only_a_due_resource_is_claimed_and_a_claimed_one_is_never_leased():
     ],
     ids=["claim", "fall_due", "cleaned"],
 )
-def test_i1_a_transition_that_the_table_lacks_is_a_bug_and_changes_nothing(change):
+def test_i1_unlisted_transition_raises(change):
     log = MachineDriver().begin()
     log.lease(cleanup=file("r"))
     digest = log.machine.digest()

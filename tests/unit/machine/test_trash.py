@@ -38,7 +38,7 @@ def record(log):
     return [translate.done_message(each, log.machine) for each in log.machine.deletions(bool, 0, 9).items]
 
 
-def test_i13_story_record_and_event_tell_of_the_trash(log):
+def test_i13_story_record_and_event_name_trash(log):
     orphan(log, FILE)
     clean(log, UNTIL_MS)
     told, (row,) = story(log), record(log)
@@ -47,7 +47,7 @@ def test_i13_story_record_and_event_tell_of_the_trash(log):
     assert {each.trash_until_wall_ms for each in (row, told.resource, told.history[-1])} == {UNTIL_MS}
 
 
-def test_i13_each_step_tells_of_its_own_target(log):
+def test_i13_each_step_reports_own_trash_time(log):
     orphan(log, FILE, ROW)
     clean(log, UNTIL_MS)
     assert [each.trash_until_wall_ms for each in story(log).resource.steps] == [UNTIL_MS, 0]
@@ -57,7 +57,7 @@ def test_i13_each_step_tells_of_its_own_target(log):
     assert log.events(EventType.CLEANUP_DONE)[0].trash_until_ms == UNTIL_MS
 
 
-def test_i13_partly_kept_resource_tells_of_the_trash(log):
+def test_i13_partly_kept_resource_names_trash(log):
     orphan(log, ROW, keep=True)
     orphan(log, ROW, FILE)
     log.one(log.keeping())
@@ -69,13 +69,13 @@ def test_i13_partly_kept_resource_tells_of_the_trash(log):
     ("until_ms", "result", "stored"),
     [(-1, ReportResult.DONE, 0), (1 << 60, ReportResult.DONE, TRASH_UNTIL_MS_MAX), (5, ReportResult.ALREADY_GONE, 0)],
 )
-def test_time_is_bounded_and_counts_only_for_a_deletion(log, until_ms, result, stored):
+def test_trash_time_is_bounded_and_needs_deletion(log, until_ms, result, stored):
     orphan(log, FILE)
     clean(log, until_ms, result)
     assert record(log)[0].trash_until_wall_ms == stored
 
 
-def test_report_waits_for_every_member():
+def test_trash_report_is_refused_at_level_7():
     log = MachineDriver().begin(level=7)
     orphan(log, FILE)
     refused(clean(log, UNTIL_MS), Reason.FEATURE_NOT_ENABLED)

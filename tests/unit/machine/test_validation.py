@@ -261,7 +261,7 @@ def test_good_arguments_pass(operation: ClientOperation) -> None:
 
 
 @pytest.mark.parametrize(("field", "operation"), BAD, ids=name_of)
-def test_bad_arguments_are_refused_by_field_at_the_door_and_by_apply(field: str, operation: ClientOperation) -> None:
+def test_api_and_apply_refuse_bad_arguments_alike(field: str, operation: ClientOperation) -> None:
     at_the_door = refused(check_operation(operation, LOG.machine.bounds), Reason.INVALID_ARGUMENT)
     assert at_the_door.field == field
     assert at_the_door.message.startswith(f"{field}: ")
@@ -281,7 +281,7 @@ def test_the_table_covers_every_client_operation() -> None:
     assert {AcquireLease, OpenSession, PauseCleanups, PlaceHold, SetNamespace} <= {type(each) for _, each in BAD}
 
 
-def test_nothing_is_asked_of_the_state() -> None:
+def test_validation_needs_no_state() -> None:
     """So the API can validate on a node that has no state yet."""
     assert isinstance(check_operation(replace(ACQUIRE, resource=""), LOG.machine.bounds), Refused)
     assert check_operation(replace(ACQUIRE, namespace="nowhere"), LOG.machine.bounds) is None

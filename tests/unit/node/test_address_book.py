@@ -32,7 +32,7 @@ def place(number: int) -> MemberAddresses:
 PAGE = SavedAddresses(7, (place(1), place(2)))
 
 
-def test_what_was_stored_is_there_again(tmp_path: Path) -> None:
+def test_stored_addresses_load_again(tmp_path: Path) -> None:
     assert AddressBook(tmp_path).load() is None
     AddressBook(tmp_path).store(PAGE)
     AddressBook(tmp_path).store(replace(PAGE, index=8))
@@ -53,7 +53,7 @@ def test_what_was_stored_is_there_again(tmp_path: Path) -> None:
         lambda text: json.dumps({key: value for key, value in json.loads(text).items() if key != "crc32"}),
     ],
 )
-def test_a_damaged_book_is_refused_by_name_and_with_a_way_out(tmp_path: Path, damage: Callable[[str], str]) -> None:
+def test_damaged_book_error_names_file_and_fix(tmp_path: Path, damage: Callable[[str], str]) -> None:
     AddressBook(tmp_path).store(PAGE)
     path = tmp_path / BOOK
     path.write_text(damage(path.read_text()))
@@ -61,7 +61,7 @@ def test_a_damaged_book_is_refused_by_name_and_with_a_way_out(tmp_path: Path, da
         AddressBook(tmp_path).load()
 
 
-def test_of_two_members_under_one_name_or_address_the_first_counts() -> None:
+def test_merge_keeps_first_of_duplicate_members() -> None:
     moved = replace(place(2), raft="10.0.0.2:7302")
     follows = replace(place(5), api="localhost:7101")
     assert merged((place(1), moved), (place(2), follows, place(3))) == (place(1), moved, place(3))
@@ -107,7 +107,7 @@ def founded(*numbers: int) -> CreateCluster:
     return CreateCluster("c", 1, tuple(member(number, version="1", disk_id=f"d{number}") for number in numbers))
 
 
-def test_records_of_former_days_cut_nobody_off(tmp_path: Path) -> None:
+def test_replayed_old_records_drop_no_peer(tmp_path: Path) -> None:
     """A node that joins replays a time when its leader was no member: it must go on listening to it."""
     follower = Follower(tmp_path, own=6, configured=(2, 5, 6))
     follower.apply(founded(1, 2, 3))
@@ -117,7 +117,7 @@ def test_records_of_former_days_cut_nobody_off(tmp_path: Path) -> None:
     assert follower.heard == [("n1", "n2", "n3", "n5", "n6"), ("n1", "n2", "n3", "n6")]
 
 
-def test_the_book_counts_more_than_records_that_are_older_than_it(tmp_path: Path) -> None:
+def test_book_overrides_older_records(tmp_path: Path) -> None:
     moved = replace(place(2), api="10.0.0.2:7102")
     follower = Follower(tmp_path, own=1, configured=(1, 2, 3), saved=SavedAddresses(2, (place(1), moved, place(4))))
     addresses = follower.directory.api_addresses
@@ -131,7 +131,7 @@ def test_the_book_counts_more_than_records_that_are_older_than_it(tmp_path: Path
     assert "n9" not in addresses
 
 
-def test_a_differing_configuration_is_reported_and_does_not_count(tmp_path: Path) -> None:
+def test_differing_configuration_is_reported(tmp_path: Path) -> None:
     moved = replace(place(2), api="10.0.0.2:7102")
     follower = Follower(tmp_path, own=1, configured=(1, 2, 3), saved=SavedAddresses(2, (place(1), moved, place(4))))
     assert list(follower.directory.differences()) == [
@@ -142,7 +142,7 @@ def test_a_differing_configuration_is_reported_and_does_not_count(tmp_path: Path
     assert list(Follower(tmp_path, own=1, configured=(1, 2)).directory.differences()) == []
 
 
-async def test_the_book_is_kept_once_the_records_are_those_of_today(tmp_path: Path) -> None:
+async def test_book_is_saved_only_after_catch_up(tmp_path: Path) -> None:
     follower = Follower(tmp_path, own=1, configured=(1, 2, 3))
     keeping = asyncio.create_task(follower.directory.run())
     follower.apply(founded(1, 2, 3))
@@ -154,7 +154,7 @@ async def test_the_book_is_kept_once_the_records_are_those_of_today(tmp_path: Pa
     keeping.cancel()
 
 
-def test_a_record_without_a_peer_address_has_that_of_the_configuration(tmp_path: Path) -> None:
+def test_missing_peer_address_uses_configuration(tmp_path: Path) -> None:
     follower = Follower(tmp_path, own=1, configured=(1, 2))
     old: tuple[MemberRecord, ...] = tuple(with_(member(number), peer="") for number in (1, 2))
     follower.apply(CreateCluster("c", 1, old))
@@ -175,7 +175,7 @@ def led_by(leader: str | None) -> LogStatus:
     return LogStatus(Role.FOLLOWER, 1, leader, 0, 0, 0, frozenset())
 
 
-def test_whom_a_peer_names_is_talked_to_until_the_records_know_the_leader(tmp_path: Path) -> None:
+def test_peer_hints_last_until_leader_is_on_record(tmp_path: Path) -> None:
     follower = Follower(tmp_path, own=9, configured=(1, 9))
     follower.apply(founded(1, 9))
     follower.directory.caught_up()
@@ -193,7 +193,7 @@ def test_whom_a_peer_names_is_talked_to_until_the_records_know_the_leader(tmp_pa
     assert follower.ids() == ("n1", "n4", "n9")
 
 
-async def test_a_node_that_follows_nobody_learns_from_whoever_answers(tmp_path: Path) -> None:
+async def test_leaderless_node_learns_addresses_from_peers(tmp_path: Path) -> None:
     follower = Follower(tmp_path, own=9, configured=(1, 2, 9))
     asked: list[str] = []
 
@@ -212,7 +212,7 @@ async def test_a_node_that_follows_nobody_learns_from_whoever_answers(tmp_path: 
     assert follower.directory.places == tuple(map(place, (1, 2, 4, 9)))
 
 
-def test_a_missing_member_is_looked_for_where_the_configuration_says(tmp_path: Path) -> None:
+def test_missing_member_is_tried_at_configured_address(tmp_path: Path) -> None:
     """All machines have new addresses, and the records name only the old ones."""
     moved = {each: replace(place(each), raft=f"10.0.0.{each}:7301", peer=f"10.0.0.{each}:7401") for each in (1, 2, 3)}
     follower = Follower(tmp_path, own=3, configured=(1, 2, 3), at=moved.get)

@@ -70,7 +70,7 @@ async def test_a_few_entries_are_applied_at_once() -> None:
     assert rig.applier.applied_index == 3
 
 
-async def test_a_backlog_is_applied_in_slices_between_which_the_loop_turns() -> None:
+async def test_backlog_is_applied_in_yielding_slices() -> None:
     rig = Rig()
     rig.entries(1, 100)
     slice_entries = SLICE_NS_MAX // 1_000_000
@@ -84,7 +84,7 @@ async def test_a_backlog_is_applied_in_slices_between_which_the_loop_turns() -> 
     assert rig.machine.seen == [payload(index) for index in range(1, 121)]
 
 
-async def test_entries_without_a_payload_count_once_those_before_them_are_applied() -> None:
+async def test_empty_entries_count_after_earlier_ones() -> None:
     rig = Rig()
     rig.entries(1, 30)
     rig.applier.on_status(status(31))
@@ -93,7 +93,7 @@ async def test_entries_without_a_payload_count_once_those_before_them_are_applie
     assert rig.applier.applied_index == 31
 
 
-async def test_a_waiter_is_answered_before_others_look_at_the_machine() -> None:
+async def test_waiter_is_answered_before_listeners() -> None:
     rig = Rig()
     order: list[str] = []
 
@@ -120,7 +120,7 @@ async def test_a_waiter_is_answered_before_others_look_at_the_machine() -> None:
     await waiting
 
 
-async def test_waiters_wake_when_their_index_is_applied_and_not_before() -> None:
+async def test_waiter_wakes_only_at_its_index() -> None:
     rig = Rig()
     early, late = (asyncio.create_task(rig.applier.wait_applied(index)) for index in (2, 5))
     await turns()
@@ -133,7 +133,7 @@ async def test_waiters_wake_when_their_index_is_applied_and_not_before() -> None
     await rig.applier.wait_applied(5)
 
 
-async def test_a_cancelled_waiter_is_forgotten_though_nothing_is_applied(monkeypatch):
+async def test_cancelled_waiter_is_dropped_while_idle(monkeypatch):
     """A follower that hears nothing for hours may be asked all the time."""
     rig = Rig()
     futures = weakref.WeakSet()
@@ -168,7 +168,7 @@ async def test_watchers_wake_when_there_are_more_events() -> None:
 
 
 @pytest.mark.parametrize("raising", ["apply", "listener"])
-async def test_a_bug_ends_the_node_and_nothing_more_is_applied(raising: str) -> None:
+async def test_bug_is_fatal_and_stops_applying(raising: str) -> None:
     rig = Rig()
 
     class Listener:
@@ -194,7 +194,7 @@ async def test_a_bug_ends_the_node_and_nothing_more_is_applied(raising: str) -> 
     assert len(rig.fatal) == 1
 
 
-async def test_the_last_line_of_a_node_that_an_entry_ends_holds_what_skips_it() -> None:
+async def test_fatal_entry_error_gives_skip_setting() -> None:
     rig = Rig()
     rig.applier.on_entries([Entry(1, payload(1)), Entry(2, b"bug"), Entry(3, payload(3))], 3)
     (ending,) = rig.fatal
@@ -212,14 +212,14 @@ async def test_the_last_line_of_a_node_that_an_entry_ends_holds_what_skips_it() 
 
 
 @pytest.mark.parametrize("skip", [{1: 0}, {2: crc32(b"bug")}, {1: crc32(payload(2))}])
-async def test_i3_an_entry_is_skipped_only_for_its_own_bytes_at_its_own_index(skip: dict[int, int]) -> None:
+async def test_i3_skip_needs_matching_index_and_checksum(skip: dict[int, int]) -> None:
     rig, plain = Rig(skip), Rig()
     for each in (rig, plain):
         each.entries(1, 3)
     assert rig.machine.digest() == plain.machine.digest()
 
 
-async def test_an_entry_of_a_higher_level_ends_the_node_by_name_and_unapplied() -> None:
+async def test_too_new_entry_is_fatal_and_unapplied() -> None:
     rig = Rig()
     rig.machine.level = 1
     newer = encode_batch(Batch(2, 2, 0, "other", 2, (EnterEpoch("n2"), NoteDigest(1, 7))))
@@ -235,7 +235,7 @@ async def test_an_entry_of_a_higher_level_ends_the_node_by_name_and_unapplied() 
     assert (rig.applier.applied_index, rig.machine.epoch) == (1, 1)
 
 
-async def test_age_is_unknown_until_a_leader_was_heard_and_grows_from_then_on() -> None:
+async def test_age_is_unknown_until_leader_is_heard() -> None:
     rig = Rig()
     rig.entries(1, 2)
     assert rig.applier.age_ms() == -1, "a history replayed from disk says nothing of its age"

@@ -5,7 +5,7 @@ from garbagetruck.cluster.backup.archiving.archiver import SAMPLES_MAX, ArchiveP
 S = 1_000_000_000
 
 
-def test_the_lag_is_the_age_of_the_first_entry_that_is_not_archived() -> None:
+def test_lag_is_age_of_first_unarchived_entry() -> None:
     progress = ArchiveProgress()
     assert progress.lag_s(7 * S) == 0
     progress.applied(5, 10 * S)
@@ -19,7 +19,7 @@ def test_the_lag_is_the_age_of_the_first_entry_that_is_not_archived() -> None:
     assert progress.lag_s(101 * S) == 0, "what is archived waits for nothing"
 
 
-def test_a_long_outage_takes_bounded_memory_and_its_beginning_is_remembered() -> None:
+def test_long_outage_keeps_lag_in_bounded_memory() -> None:
     progress = ArchiveProgress()
     for number in range(1, 3 * SAMPLES_MAX):
         progress.applied(number, number * S)

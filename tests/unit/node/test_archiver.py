@@ -18,7 +18,7 @@ def vault() -> Vault:
     return Vault()
 
 
-async def test_a_leader_archives_all_in_bounded_runs_and_the_log_is_kept_from_there_on(vault: Vault) -> None:
+async def test_leader_archives_log_in_bounded_runs(vault: Vault) -> None:
     one = stage(vault)
     one.log.applied = 23
     async with running(one):
@@ -33,7 +33,7 @@ async def test_a_leader_archives_all_in_bounded_runs_and_the_log_is_kept_from_th
     assert [each.payload async for each in one.storage.archive.read(1, 39)] == [b"39", b"40"]
 
 
-async def test_a_node_that_is_elected_while_it_reads_archives_at_once(vault, monkeypatch):
+async def test_node_elected_during_read_archives_at_once(vault, monkeypatch):
     monkeypatch.setattr("garbagetruck.cluster.backup.archiving.archiver.FOLLOW_S", 3_600)
     one = stage(vault)
     one.log.applied, read = 3, one.log.read
@@ -49,7 +49,7 @@ async def test_a_node_that_is_elected_while_it_reads_archives_at_once(vault, mon
     assert await one.spans() == [Span(1, 3, 1)]
 
 
-async def test_i10_while_the_storage_is_away_it_waits_and_then_catches_up(vault: Vault) -> None:
+async def test_i10_catches_up_after_storage_outage(vault: Vault) -> None:
     one = stage(vault)
     one.log.applied = 3
     async with running(one):
@@ -66,7 +66,7 @@ async def test_i10_while_the_storage_is_away_it_waits_and_then_catches_up(vault:
     assert await one.spans() == [Span(1, 9, 1)]
 
 
-async def test_i1_i10_with_cleanups_pause_after_a_leader_cleans_nothing_while_the_storage_is_away_for_long(
+async def test_i1_i10_long_storage_outage_can_pause_cleanups(
     vault: Vault,
 ) -> None:
     """The cluster may have been restored elsewhere: it would hear of that there alone."""
@@ -91,7 +91,7 @@ async def test_i1_i10_with_cleanups_pause_after_a_leader_cleans_nothing_while_th
         assert not holds_cleanups(one)
 
 
-async def test_i1_i10_a_next_leader_of_a_cluster_that_was_restored_elsewhere_takes_no_known_name_for_a_confirmation(
+async def test_i1_i10_old_reservation_is_no_confirmation(
     vault: Vault,
 ) -> None:
     """Repeating a reservation succeeds even when a later incarnation exists."""
@@ -105,7 +105,7 @@ async def test_i1_i10_a_next_leader_of_a_cluster_that_was_restored_elsewhere_tak
         assert holds_cleanups(one)
 
 
-async def test_i10_by_default_a_leader_cleans_whatever_the_storage_does(vault: Vault) -> None:
+async def test_i10_cleanups_ignore_storage_outage_by_default(vault: Vault) -> None:
     one = stage(vault)
     one.storage.away = True
     one.log.applied = 3
@@ -115,7 +115,7 @@ async def test_i10_by_default_a_leader_cleans_whatever_the_storage_does(vault: V
         assert not holds_cleanups(one)
 
 
-async def test_a_new_leader_goes_on_where_the_archive_ends_and_the_deposed_one_writes_no_more(vault: Vault) -> None:
+async def test_new_leader_resumes_archive_and_fences_old(vault: Vault) -> None:
     old, new = stage(vault), stage(vault)
     old.log.applied = 5
     async with running(old), running(new):
@@ -130,7 +130,7 @@ async def test_a_new_leader_goes_on_where_the_archive_ends_and_the_deposed_one_w
     assert [each.term async for each in new.storage.archive.read(1, 1)] == [1] * 5 + [2] * 7
 
 
-async def test_what_the_log_has_dropped_is_a_gap_that_a_snapshot_covers(vault: Vault) -> None:
+async def test_snapshot_covers_gap_from_compacted_log(vault: Vault) -> None:
     one = stage(vault)
     one.log.applied = 5
     async with running(one):
@@ -145,7 +145,7 @@ async def test_what_the_log_has_dropped_is_a_gap_that_a_snapshot_covers(vault: V
     assert stored.header.index == 30
 
 
-async def test_what_a_later_leader_wrote_is_left_to_that_one() -> None:
+async def test_later_term_entries_are_left_to_its_leader() -> None:
     """The log may be in a later term before its node learns that it no longer leads."""
     archiving = stage(Vault())
     async with running(archiving):
@@ -161,9 +161,7 @@ async def test_what_a_later_leader_wrote_is_left_to_that_one() -> None:
     assert await archiving.spans() == [Span(1, 6, 2)]
 
 
-async def test_i4_a_log_that_is_never_idle_keeps_no_archive_from_being_trimmed(
-    vault: Vault, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_i4_busy_log_does_not_block_trimming(vault: Vault, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each read finds new entries. An endless pass would never trim, and never clear a past failure."""
     one = stage(vault)
     one.log.applied = 5

@@ -53,7 +53,7 @@ def enrolment(
         ("c2", "disk", "the log is that of cluster c1, and this folder belongs to c2"),
     ],
 )
-async def test_a_folder_that_the_cluster_does_not_know_is_refused(
+async def test_unknown_data_folder_is_refused(
     node: Node, tmp_path: Path, cluster_id: str, disk_id: str, told: str
 ) -> None:
     await node.lead()
@@ -64,7 +64,7 @@ async def test_a_folder_that_the_cluster_does_not_know_is_refused(
         await enrolling.register(node.gateway)
 
 
-async def test_a_folder_that_the_cluster_knows_is_registered_as_it_is_now(node: Node, tmp_path: Path) -> None:
+async def test_known_data_folder_registers_new_addresses(node: Node, tmp_path: Path) -> None:
     await node.lead()
     await node.create()
     enrolling = enrolment(node, tmp_path, cluster_id="c1", disk_id="disk")
@@ -73,7 +73,7 @@ async def test_a_folder_that_the_cluster_knows_is_registered_as_it_is_now(node: 
     assert enrolling.complete
 
 
-async def test_what_an_earlier_process_registered_counts_only_once_all_that_was_decided_is_applied_here(
+async def test_earlier_record_counts_only_after_catch_up(
     node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A node that was started with other settings in between meets its two records one after the other."""
@@ -113,14 +113,12 @@ async def test_a_node_that_joined_founds_no_cluster(node: Node, tmp_path: Path) 
     assert [type(each) for each in joiner.opening()] == [RegisterMember]
 
 
-async def test_a_founder_writes_nothing_that_the_oldest_level_could_not_read(node: Node, tmp_path: Path) -> None:
+async def test_founder_writes_only_level_1_operations(node: Node, tmp_path: Path) -> None:
     opening = enrolment(node, tmp_path, cluster_id="c1", disk_id="disk").opening()
     assert {level_of(each) for each in opening} == {1}
 
 
-async def test_whoever_joined_is_not_misled_by_former_days_in_which_its_name_was_anothers(
-    node: Node, tmp_path: Path
-) -> None:
+async def test_joiner_with_other_disk_is_refused(node: Node, tmp_path: Path) -> None:
     await node.lead()
     await node.create()
     enrolling = enrolment(node, tmp_path, cluster_id="c1", disk_id="new", joined=True)
@@ -129,7 +127,7 @@ async def test_whoever_joined_is_not_misled_by_former_days_in_which_its_name_was
         await registering  # it asked the leader, which knows
 
 
-async def test_once_all_can_read_it_a_node_registers_its_peer_address(node: Node, tmp_path: Path) -> None:
+async def test_peer_address_is_registered_once_level_allows(node: Node, tmp_path: Path) -> None:
     await node.lead()
     await node.create()
     enrolling = enrolment(node, tmp_path, cluster_id="c1", disk_id="disk")
@@ -145,7 +143,7 @@ async def test_once_all_can_read_it_a_node_registers_its_peer_address(node: Node
     keeping.cancel()
 
 
-async def test_a_node_with_the_address_of_another_does_not_serve(node: Node, tmp_path: Path) -> None:
+async def test_node_with_taken_address_is_refused(node: Node, tmp_path: Path) -> None:
     await node.lead()
     await node.create()
     await enrolment(node, tmp_path / "a", cluster_id="c1", disk_id="disk").register(node.gateway)
@@ -155,7 +153,7 @@ async def test_a_node_with_the_address_of_another_does_not_serve(node: Node, tmp
         await moved.register(node.gateway)
 
 
-async def test_a_record_that_is_refused_later_is_not_registered_again(node: Node, tmp_path: Path) -> None:
+async def test_refused_record_update_is_not_retried(node: Node, tmp_path: Path) -> None:
     await node.lead()
     await node.create()
     enrolling = enrolment(node, tmp_path, cluster_id="c1", disk_id="disk")
@@ -169,7 +167,7 @@ async def test_a_record_that_is_refused_later_is_not_registered_again(node: Node
     assert node.machine.members()[0].peer == ""
 
 
-async def test_i2_a_node_ends_when_a_copy_of_its_folder_is_served_elsewhere(node: Node, tmp_path: Path) -> None:
+async def test_i2_node_exits_if_folder_copy_is_served(node: Node, tmp_path: Path) -> None:
     await node.lead()
     await node.create()
     places = [enrolment(node, tmp_path / f"{port}", cluster_id="c1", disk_id="disk", base_port=port) for port in PORTS]
@@ -186,9 +184,7 @@ async def test_i2_a_node_ends_when_a_copy_of_its_folder_is_served_elsewhere(node
         task.cancel()
 
 
-async def test_a_node_that_was_taken_back_at_another_spelling_of_its_addresses_serves_on(
-    node: Node, tmp_path: Path
-) -> None:
+async def test_readded_node_accepts_respelled_addresses(node: Node, tmp_path: Path) -> None:
     await node.lead()
     await node.create()
     enrolling = enrolment(node, tmp_path, cluster_id="c1", disk_id="disk")
@@ -215,7 +211,7 @@ async def go(node: Node) -> None:
     await committed(node, SettleMember(NODE, "gone"))
 
 
-async def test_a_record_that_is_gone_tells_its_node_of_its_removal(node: Node, tmp_path: Path) -> None:
+async def test_deleted_member_record_signals_removal(node: Node, tmp_path: Path) -> None:
     await node.lead()
     await node.create()
     enrolling = enrolment(node, tmp_path, cluster_id="c1", disk_id="disk")
@@ -231,9 +227,7 @@ async def test_a_record_that_is_gone_tells_its_node_of_its_removal(node: Node, t
     assert enrolling.gone.is_set()
 
 
-async def test_a_learner_that_reads_of_its_former_removal_stays_if_it_was_added_again(
-    node: Node, tmp_path: Path
-) -> None:
+async def test_readded_learner_ignores_earlier_removal(node: Node, tmp_path: Path) -> None:
     """It was away, and comes back with its old folder: it never voted, so that folder is as good as any."""
     await node.lead()
     await node.create()
@@ -251,7 +245,7 @@ async def test_a_learner_that_reads_of_its_former_removal_stays_if_it_was_added_
     assert not enrolling.gone.is_set()
 
 
-async def test_a_node_that_reaches_the_cluster_before_it_was_added_waits_to_be(node: Node, tmp_path: Path) -> None:
+async def test_early_joiner_waits_until_added(node: Node, tmp_path: Path) -> None:
     """Its predecessor under the name was just removed: others still talk to it, and it can ask the leader."""
     await node.lead()
     await node.create()
@@ -269,7 +263,7 @@ async def test_a_node_that_reaches_the_cluster_before_it_was_added_waits_to_be(n
     assert enrolling.complete
 
 
-async def test_raft_tells_a_node_of_its_removal(node: Node, tmp_path: Path) -> None:
+async def test_raft_status_signals_removal(node: Node, tmp_path: Path) -> None:
     enrolling = enrolment(node, tmp_path, cluster_id="c1", disk_id="disk")
     enrolling.on_status(node.log.status)
     assert not enrolling.removed.is_set()
@@ -277,9 +271,7 @@ async def test_raft_tells_a_node_of_its_removal(node: Node, tmp_path: Path) -> N
     assert enrolling.removed.is_set()
 
 
-async def test_a_removed_node_does_not_take_the_record_of_the_one_that_comes_under_its_name(
-    node: Node, tmp_path: Path
-) -> None:
+async def test_removed_node_leaves_successor_record_alone(node: Node, tmp_path: Path) -> None:
     """It was removed while down. The new record is meant for another folder, which it must not lock out."""
     await node.lead()
     await node.create()

@@ -48,7 +48,7 @@ def names_of(ledger: NodeLedger, handler: str) -> dict[str, list[str]]:
     return {namespace: [each.name for each in found] for namespace, found in ledger.waiting(handler).items()}
 
 
-async def test_what_waits_is_told_by_handler_and_namespace_the_longest_due_first() -> None:
+async def test_waiting_cleanups_are_grouped_oldest_first() -> None:
     rig, ledger = await rig_with_ledger()
     for name, handler in (("a", "file"), ("b", "http"), ("c", "file")):
         await orphan(rig, name, handler)
@@ -59,7 +59,7 @@ async def test_what_waits_is_told_by_handler_and_namespace_the_longest_due_first
     await rig.stop()
 
 
-async def test_work_is_told_when_something_falls_due_and_kept_until_asked_for() -> None:
+async def test_due_cleanup_signals_work_until_consumed() -> None:
     rig, ledger = await rig_with_ledger()
     waiting = asyncio.create_task(ledger.wait_for_work())
     await turns()
@@ -71,7 +71,7 @@ async def test_work_is_told_when_something_falls_due_and_kept_until_asked_for() 
     await rig.stop()
 
 
-async def test_claims_go_through_the_queue_and_their_failures_say_what_is_known(
+async def test_failed_proposal_says_whether_it_was_sent(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     rig, ledger = await rig_with_ledger()
@@ -89,7 +89,7 @@ async def test_claims_go_through_the_queue_and_their_failures_say_what_is_known(
     await rig.stop()
 
 
-async def test_i8_a_leader_that_was_stopped_does_not_count_as_leading_until_a_majority_answers_again() -> None:
+async def test_i8_paused_leader_needs_new_majority_answer() -> None:
     rig, ledger = await rig_with_ledger()
     assert ledger.is_leading()
     rig.log.confirms = False
@@ -103,7 +103,7 @@ async def test_i8_a_leader_that_was_stopped_does_not_count_as_leading_until_a_ma
     await rig.stop()
 
 
-async def test_i3_a_node_whose_state_is_in_doubt_offers_nothing_and_does_not_count_as_leading() -> None:
+async def test_i3_node_in_doubt_offers_no_cleanups() -> None:
     rig, _ = await rig_with_ledger()
     held = [False]
     ledger = NodeLedger(

@@ -28,7 +28,7 @@ def make(drift_ppm: int = 0) -> tuple[ClusterClock, Monotonic]:
     return ClusterClock(monotonic_ns=monotonic, step_ms=STEP_MS, drift_ppm=drift_ppm), monotonic
 
 
-def test_it_goes_on_from_the_replicated_clock() -> None:
+def test_starts_from_replicated_clock() -> None:
     clock, monotonic = make()
     clock.lead(7_000)
     monotonic.advance_ms(40)
@@ -45,7 +45,7 @@ def test_without_credit_the_clock_stops_after_one_step() -> None:
     assert clock.out_of_credit()
 
 
-def test_i7_a_pause_of_thirty_seconds_counts_as_at_most_one_step() -> None:
+def test_i7_long_pause_counts_as_one_step() -> None:
     clock, monotonic = make()
     clock.lead(0)
     sent_ns = monotonic()
@@ -54,7 +54,7 @@ def test_i7_a_pause_of_thirty_seconds_counts_as_at_most_one_step() -> None:
     assert clock.now_ms() == STEP_MS
 
 
-def test_i8_what_a_majority_echoed_before_a_pause_does_not_prove_who_leads_after_it() -> None:
+def test_i8_ack_before_pause_proves_no_leadership() -> None:
     clock, monotonic = make()
     clock.lead(0)
     sent_ns = monotonic()
@@ -65,7 +65,7 @@ def test_i8_what_a_majority_echoed_before_a_pause_does_not_prove_who_leads_after
     assert clock.uncredited_ms() == 0
 
 
-def test_a_probe_sent_before_the_last_credit_grants_nothing() -> None:
+def test_probe_older_than_last_credit_is_ignored() -> None:
     clock, monotonic = make()
     clock.lead(0)
     early_ns = monotonic()
@@ -76,7 +76,7 @@ def test_a_probe_sent_before_the_last_credit_grants_nothing() -> None:
     assert clock.now_ms() == 100 + STEP_MS
 
 
-def test_credited_in_time_it_follows_real_time_less_the_drift_assumed() -> None:
+def test_follows_real_time_minus_assumed_drift() -> None:
     clock, monotonic = make(drift_ppm=500)
     clock.lead(0)
     for _ in range(100):
@@ -98,7 +98,7 @@ def test_a_clock_that_does_not_lead_raises() -> None:
         clock.now_ms()
 
 
-def test_it_leads_again_from_where_the_cluster_is() -> None:
+def test_new_leadership_starts_from_cluster_time() -> None:
     clock, monotonic = make()
     clock.lead(0)
     monotonic.advance_ms(200)
@@ -119,9 +119,7 @@ steps = st.lists(
 
 
 @given(steps, st.integers(0, 1_000), st.floats(-1.0, 1.0))
-def test_i7_cluster_time_never_runs_faster_than_real_time(
-    script: list[tuple[str, int]], drift_ppm: int, oscillator: float
-) -> None:
+def test_i7_never_runs_faster_than_real_time(script: list[tuple[str, int]], drift_ppm: int, oscillator: float) -> None:
     """The oscillator is off by up to the drift assumed, either way; each probe may come back late or never."""
     clock, monotonic = make(drift_ppm)
     rate_ppm = 1_000_000 + int(oscillator * drift_ppm)
@@ -146,7 +144,7 @@ def test_i7_cluster_time_never_runs_faster_than_real_time(
 
 
 @given(st.lists(st.tuples(st.integers(0, 3_000), st.booleans()), max_size=50))
-def test_i7_it_advances_by_at_most_one_step_between_credits(script: list[tuple[int, bool]]) -> None:
+def test_i7_advances_at_most_one_step_per_credit(script: list[tuple[int, bool]]) -> None:
     clock, monotonic = make()
     clock.lead(0)
     credited_ms = 0

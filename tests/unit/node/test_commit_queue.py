@@ -30,7 +30,7 @@ def submit(rig: Rig, *numbers: int, timeout_s: float = 5.0) -> "asyncio.Task[tup
     return asyncio.get_running_loop().create_task(run())
 
 
-async def test_everything_that_waits_becomes_one_batch_with_outcomes_for_each_caller(rig: Rig) -> None:
+async def test_waiting_calls_share_one_batch(rig: Rig) -> None:
     await rig.lead()
     before = len(rig.log.history)
     answers = await asyncio.gather(*(submit(rig, number) for number in range(50)))
@@ -41,7 +41,7 @@ async def test_everything_that_waits_becomes_one_batch_with_outcomes_for_each_ca
     ]
 
 
-async def test_at_most_two_batches_are_in_flight_and_the_rest_gathers() -> None:
+async def test_at_most_two_batches_are_in_flight() -> None:
     rig = await held_rig()
     tasks = []
     for number in range(6):
@@ -58,7 +58,7 @@ async def test_at_most_two_batches_are_in_flight_and_the_rest_gathers() -> None:
     await rig.stop()
 
 
-async def test_the_stamp_is_taken_after_closing() -> None:
+async def test_batch_is_stamped_when_sealed() -> None:
     rig = await held_rig()
     clock_ms = rig.clock.now_ms()
     task = submit(rig, 1)
@@ -72,7 +72,7 @@ async def test_the_stamp_is_taken_after_closing() -> None:
     await rig.stop()
 
 
-async def test_a_batch_is_bounded_in_operations_and_a_large_group_spans_batches() -> None:
+async def test_large_group_spans_bounded_batches() -> None:
     rig = await held_rig(QueueSection(batch_operations_max=10))
     task = submit(rig, *range(25))
     for _ in range(3):
@@ -99,7 +99,7 @@ async def test_a_batch_is_bounded_in_bytes() -> None:
     await rig.stop()
 
 
-async def test_no_batch_is_larger_than_what_the_log_takes() -> None:
+async def test_batch_fits_log_proposal_limit() -> None:
     rig = await held_rig()
     groups = [renew(["x" * 40_000]) for _ in range(26)]
     left = QueueSection().batch_bytes_max - len(encode_operations((*groups, renew(["x" * 300]))))
@@ -113,7 +113,7 @@ async def test_no_batch_is_larger_than_what_the_log_takes() -> None:
     await rig.stop()
 
 
-async def test_a_renewal_and_a_small_call_pass_the_bulk_work_that_waits() -> None:
+async def test_renewals_and_small_calls_overtake_bulk_work() -> None:
     rig = await held_rig()
     bulk = [submit(rig, *range(first, first + 1_000), timeout_s=60) for first in (0, 1_000, 2_000)]
     await turns()
@@ -132,7 +132,7 @@ async def test_a_renewal_and_a_small_call_pass_the_bulk_work_that_waits() -> Non
     await rig.stop()
 
 
-async def test_a_flood_of_renewals_starves_nobody() -> None:
+async def test_renewal_flood_does_not_starve_other_calls() -> None:
     rig = await held_rig(QueueSection(batch_operations_max=1))
     flood = [asyncio.create_task(rig.queue.submit((renew(["x"]),), timeout_s=60)) for _ in range(50)]
     other = submit(rig, 1, timeout_s=60)
@@ -147,7 +147,7 @@ async def test_a_flood_of_renewals_starves_nobody() -> None:
     await rig.stop()
 
 
-async def test_under_load_a_batch_gathers_callers_until_it_is_full(rig, monkeypatch) -> None:
+async def test_batch_gathers_callers_under_load(rig, monkeypatch) -> None:
     monkeypatch.setattr(commit_queue, "GATHER_STEP_S", 60)
     await rig.lead()
     await submit(rig, 1)
@@ -172,7 +172,7 @@ async def test_a_call_of_many_operations_ends_the_gathering(rig, monkeypatch) ->
     assert [len(each.operations) for each in rig.log.batches() if each.operations][-3:] == [8, 17, 1]
 
 
-async def test_a_lone_caller_beside_calls_of_many_operations_waits_for_nobody(rig, monkeypatch) -> None:
+async def test_lone_caller_beside_bulk_calls_does_not_wait(rig, monkeypatch) -> None:
     monkeypatch.setattr(commit_queue, "GATHER_STEP_S", 60)
     await rig.lead()
     for first in range(0, 100 * (commit_queue.GATHER_TRIAL_BATCHES + 1), 100):
@@ -182,7 +182,7 @@ async def test_a_lone_caller_beside_calls_of_many_operations_waits_for_nobody(ri
     assert [len(each.operations) for each in rig.log.batches() if each.operations][-2:] == [17, 1]
 
 
-async def test_bulk_work_rests_between_full_batches_only_where_there_are_heartbeats(rig):
+async def test_bulk_work_pauses_only_if_renewals_arrive(rig):
     resting = []
     rig.after_rest = resting.append
     await rig.lead()
@@ -223,7 +223,7 @@ async def test_room_for_renewals_is_kept_under_overload() -> None:
     await rig.stop()
 
 
-async def test_while_a_disk_is_almost_full_nothing_begins_and_renewals_and_releases_go_on(rig: Rig) -> None:
+async def test_low_disk_refuses_acquires_but_not_renewals(rig: Rig) -> None:
     await rig.lead()
     await rig.queue.submit((acquire(1),), timeout_s=20)
     rig.low_on_space = frozenset({"n2"})
@@ -236,7 +236,7 @@ async def test_while_a_disk_is_almost_full_nothing_begins_and_renewals_and_relea
     assert isinstance(granted, LeaseGranted)
 
 
-async def test_what_was_in_flight_when_the_machine_caught_up_by_a_snapshot_is_unknown() -> None:
+async def test_snapshot_catch_up_makes_outcome_unknown() -> None:
     rig = await held_rig()
     task = submit(rig, 1)
     await turns()
@@ -247,7 +247,7 @@ async def test_what_was_in_flight_when_the_machine_caught_up_by_a_snapshot_is_un
     await rig.stop()
 
 
-async def test_i7_the_probe_is_refused_where_a_renewal_would_be() -> None:
+async def test_i7_probe_is_refused_when_queue_is_full() -> None:
     rig = await held_rig(QueueSection(operations_max=100))
     first = [submit(rig, -1)]
     await turns()
@@ -264,7 +264,7 @@ async def test_i7_the_probe_is_refused_where_a_renewal_would_be() -> None:
     await rig.stop()
 
 
-async def test_i7_the_probe_waits_while_a_renewal_would() -> None:
+async def test_i7_probe_waits_for_batch_in_flight() -> None:
     """With a batch in flight that the log does not commit, no renewal gets through, and no probe either."""
     rig = await held_rig()
     task = submit(rig, 1)
@@ -279,7 +279,7 @@ async def test_i7_the_probe_waits_while_a_renewal_would() -> None:
     await rig.stop()
 
 
-async def test_not_sealed_at_its_deadline_was_not_applied() -> None:
+async def test_timeout_before_sealing_applies_nothing() -> None:
     rig = await held_rig()
     sealed = [submit(rig, 1)]
     await turns()
@@ -295,7 +295,7 @@ async def test_not_sealed_at_its_deadline_was_not_applied() -> None:
     await rig.stop()
 
 
-async def test_sealed_without_an_outcome_at_its_deadline_is_unknown() -> None:
+async def test_timeout_after_sealing_is_outcome_unknown() -> None:
     rig = await held_rig()
     with pytest.raises(OutcomeUnknown):
         await rig.queue.submit((acquire(1),), timeout_s=0.01)
@@ -304,7 +304,7 @@ async def test_sealed_without_an_outcome_at_its_deadline_is_unknown() -> None:
     await rig.stop()
 
 
-async def test_lost_leadership_fails_what_waits_at_once_and_keeps_what_is_sealed() -> None:
+async def test_lost_leadership_fails_only_unsealed_calls() -> None:
     rig = await held_rig()
     tasks = []
     for number in range(3):
@@ -323,7 +323,7 @@ async def test_lost_leadership_fails_what_waits_at_once_and_keeps_what_is_sealed
     await rig.stop()
 
 
-async def test_a_later_epoch_proves_that_a_sealed_batch_was_not_applied() -> None:
+async def test_later_epoch_fails_unapplied_sealed_batch() -> None:
     rig = await held_rig()
     task = submit(rig, 1)
     await turns()
@@ -337,7 +337,7 @@ async def test_a_later_epoch_proves_that_a_sealed_batch_was_not_applied() -> Non
     await rig.stop()
 
 
-async def test_a_sealed_batch_that_a_later_leader_commits_before_its_own_entry_is_applied() -> None:
+async def test_sealed_batch_committed_by_next_leader_applies() -> None:
     rig = await held_rig()
     task = submit(rig, 1)
     await turns()
@@ -365,7 +365,7 @@ async def test_a_batch_of_a_foreign_epoch_changes_nothing() -> None:
     await rig.stop()
 
 
-async def test_a_predecessors_batch_is_never_taken_for_ones_own(rig: Rig) -> None:
+async def test_batch_of_previous_run_answers_no_caller(rig: Rig) -> None:
     """A restarted process replays the batches of its previous run, which have the same sequences."""
     await rig.lead()
     former = Rig()
@@ -381,7 +381,7 @@ async def test_a_predecessors_batch_is_never_taken_for_ones_own(rig: Rig) -> Non
     assert isinstance((await task)[0], LeaseGranted)
 
 
-async def test_a_cancelled_caller_withdraws_what_is_not_sealed() -> None:
+async def test_cancel_withdraws_unsealed_operations() -> None:
     rig = await held_rig()
     sealed = [submit(rig, 1)]
     await turns()
@@ -410,7 +410,7 @@ async def test_a_bug_while_sealing_ends_the_node(monkeypatch: pytest.MonkeyPatch
     await rig.stop()
 
 
-async def test_a_log_that_was_stopped_applies_nothing_and_says_so() -> None:
+async def test_stopped_log_raises_not_sealed() -> None:
     rig = await held_rig()
     rig.log.stopped = True
     with pytest.raises(NotSealed):
@@ -418,7 +418,7 @@ async def test_a_log_that_was_stopped_applies_nothing_and_says_so() -> None:
     await rig.stop()
 
 
-async def test_what_not_every_member_can_read_never_enters_the_log() -> None:
+async def test_operation_above_level_never_enters_log() -> None:
     rig = Rig()
     await rig.start()
     await rig.lead()

@@ -24,7 +24,7 @@ def test_a_minimal_file_gets_every_default(tmp_path: Path) -> None:
     assert settings.peers == ()
 
 
-def test_a_flag_beats_a_variable_beats_the_file_beats_the_default(tmp_path: Path) -> None:
+def test_precedence_is_flag_variable_file_default(tmp_path: Path) -> None:
     file = MINIMAL + '[raft]\nheartbeat = "40ms"\nelection_timeout_min = "400ms"\nleader_fallback = "450ms"\n'
     environment = {"GARBAGETRUCK_RAFT_HEARTBEAT": "50ms", "GARBAGETRUCK_RAFT_ELECTION_TIMEOUT_MIN": "410ms"}
     loaded = load(tmp_path, file, environment, {"raft.heartbeat": "60ms"})
@@ -58,7 +58,7 @@ def test_a_node_can_be_configured_by_the_environment_alone() -> None:
     assert (settings.queue.renewals_reserved, settings.queue.operations_max) == (0.5, 5000)
 
 
-def test_all_problems_are_reported_at_once_each_with_its_key_and_a_remedy(tmp_path: Path) -> None:
+def test_all_problems_are_reported_with_remedies(tmp_path: Path) -> None:
     found = problems(
         tmp_path,
         """
@@ -94,7 +94,7 @@ def test_all_problems_are_reported_at_once_each_with_its_key_and_a_remedy(tmp_pa
     assert "GARBAGETRUCK_CLUSTER_ID" in found["cluster.id"]
 
 
-def test_a_right_key_in_the_wrong_table_is_recognised(tmp_path: Path) -> None:
+def test_key_in_wrong_table_gets_suggestion(tmp_path: Path) -> None:
     assert "did you mean clock.step?" in problems(tmp_path, MINIMAL + '[cleanup]\nstep = "1s"\n')["cleanup.step"]
 
 
@@ -102,7 +102,7 @@ def test_an_unknown_flag_is_refused(tmp_path: Path) -> None:
     assert "raft.heartbeat" in problems(tmp_path, MINIMAL, flags={"raft.heartbeats": "1s"})["raft.heartbeats"]
 
 
-def test_a_misspelt_variable_is_warned_of_and_a_foreign_one_is_not(tmp_path: Path) -> None:
+def test_only_misspelt_variable_gets_warning(tmp_path: Path) -> None:
     environment = {"GARBAGETRUCK_RAFT_HEARTBEET": "1s", "GARBAGETRUCK_SERVICE_HOST": "10.0.0.1"}
     (warning,) = load(tmp_path, MINIMAL, environment).warnings
     assert "did you mean GARBAGETRUCK_RAFT_HEARTBEAT?" in warning
@@ -127,17 +127,17 @@ def test_a_misspelt_variable_is_warned_of_and_a_foreign_one_is_not(tmp_path: Pat
         ({"clock.probe_interval": "600ms", "clock.step": "2s"}, "clock.probe_interval"),
     ],
 )
-def test_settings_that_do_not_fit_together_are_refused(tmp_path: Path, flags: dict[str, str], key: str) -> None:
+def test_conflicting_settings_are_refused(tmp_path: Path, flags: dict[str, str], key: str) -> None:
     assert list(problems(tmp_path, MINIMAL, flags=flags)) == [key]
 
 
-def test_a_member_outside_this_machine_is_refused_while_traffic_is_not_encrypted(tmp_path: Path) -> None:
+def test_remote_member_is_refused_without_tls(tmp_path: Path) -> None:
     for part, port in (("raft", 7301), ("peer", 7501)):
         found = problems(tmp_path, MINIMAL.replace(f'{part} = "127.0.0.1:{port}"', f'{part} = "10.0.0.1:{port}"'))
         assert "not encrypted" in found[f"cluster.members[0].{part}"]
 
 
-def test_an_api_that_can_be_reached_from_outside_is_warned_of(tmp_path: Path) -> None:
+def test_non_loopback_api_gets_warning(tmp_path: Path) -> None:
     (warning,) = load(tmp_path, MINIMAL.replace("127.0.0.1:7101", "10.0.0.1:7101")).warnings
     assert "10.0.0.1:7101" in warning
 
@@ -153,7 +153,7 @@ def test_a_malformed_address_is_refused(text: object) -> None:
         parse_address(text)
 
 
-def test_a_member_without_an_address_is_refused_with_the_missing_key(tmp_path: Path) -> None:
+def test_missing_member_address_is_named(tmp_path: Path) -> None:
     found = problems(tmp_path, MINIMAL.replace('peer = "127.0.0.1:7501"\n', ""))
     assert found["cluster.members[0]"].startswith("peer is missing")
     found = problems(tmp_path, MINIMAL.replace("peer =", "peers ="))
@@ -193,12 +193,12 @@ def test_an_even_number_of_members_is_warned_of(tmp_path: Path) -> None:
     assert "odd number" in warning
 
 
-def test_a_relative_data_dir_is_meant_from_the_files_folder(tmp_path: Path) -> None:
+def test_relative_data_dir_resolves_from_config_file(tmp_path: Path) -> None:
     assert load(tmp_path, MINIMAL).settings.node.data_dir == tmp_path / "data"
     assert load(tmp_path, MINIMAL, flags={"node.data_dir": "here"}).settings.node.data_dir == Path.cwd() / "here"
 
 
-def test_a_missing_unreadable_or_broken_file_says_which_and_why(tmp_path: Path) -> None:
+def test_bad_config_file_is_reported_with_cause(tmp_path: Path) -> None:
     with pytest.raises(SettingsError, match=r"absent\.toml.*No such file"):
         load_settings(tmp_path / "absent.toml", {})
     assert "not TOML" in problems(tmp_path, "[node\n")[str(tmp_path / "node.toml")]
@@ -207,7 +207,7 @@ def test_a_missing_unreadable_or_broken_file_says_which_and_why(tmp_path: Path) 
         load_settings(tmp_path / "binary.toml", {})
 
 
-def test_a_secret_comes_from_a_file_or_a_variable_and_is_never_shown(tmp_path: Path) -> None:
+def test_secret_from_file_or_variable_is_masked(tmp_path: Path) -> None:
     (tmp_path / "token").write_text("hunter2\n")
     text = (
         MINIMAL
@@ -255,14 +255,12 @@ def test_a_secret_is_read_again_from_its_file(tmp_path: Path) -> None:
         ('token = { file = "/nonexistent/hunter2" }', "handlers.index.token"),
     ],
 )
-def test_a_secret_that_is_written_in_the_file_or_cannot_be_found_is_refused(
-    tmp_path: Path, option: str, key: str
-) -> None:
+def test_inline_or_missing_secret_is_refused(tmp_path: Path, option: str, key: str) -> None:
     found = problems(tmp_path, MINIMAL + f"[handlers.index]\n{option}\n")
     assert list(found) == [key]
 
 
-def test_what_is_shown_is_every_key_as_a_file_would_hold_it(tmp_path: Path) -> None:
+def test_shown_settings_list_every_key_as_toml(tmp_path: Path) -> None:
     shown = {key: value for key, value, _ in load(tmp_path, MINIMAL).shown()}
     assert list(shown) == [leaf.key for leaf in leaves()]
     assert shown["raft.heartbeat"] == '"100ms"'
@@ -276,9 +274,7 @@ TLS = '[raft]\ntls_certificate = "a.pem"\ntls_key = "a.key"\ntls_authority = "ca
 
 @pytest.mark.parametrize("permission", [TLS, "[raft]\ninsecure_plaintext = true\n"])
 @pytest.mark.parametrize(("part", "port"), [("raft", 7301), ("peer", 7501)])
-def test_a_nodes_address_outside_this_machine_needs_tls_or_insecure_plaintext(
-    tmp_path: Path, permission: str, part: str, port: int
-) -> None:
+def test_remote_address_needs_tls_or_plaintext_flag(tmp_path: Path, permission: str, part: str, port: int) -> None:
     exposed = MINIMAL.replace(f'{part} = "127.0.0.1:{port}"', f'{part} = "10.0.0.1:{port}"')
     assert f"cluster.members[0].{part}" in problems(tmp_path, exposed)
     assert getattr(load(tmp_path, exposed + permission).settings.member, part).host == "10.0.0.1"

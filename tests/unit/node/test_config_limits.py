@@ -12,7 +12,7 @@ from tests.support.configuration import MINIMAL, load, problems
 ALL = 'slots = 4\nrate = "30/m"\nburst = 7\nattempt_timeout = "10s"\nattempts = 3\nembargo = "1h"\n'
 
 
-def test_all_limits_are_read_and_none_of_them_reaches_the_handler(tmp_path: Path) -> None:
+def test_limits_are_read_but_not_passed_to_handler(tmp_path: Path) -> None:
     settings = load(tmp_path, MINIMAL + f'[handlers.file]\n{ALL}roots = ["/srv"]\n').settings
     handler = settings.handlers["file"]
     assert (handler.slots_max, handler.attempt_timeout_ms, handler.attempts_max) == (4, 10_000, 3)
@@ -30,11 +30,11 @@ def test_all_limits_are_read_and_none_of_them_reaches_the_handler(tmp_path: Path
         ("1000000/s", Rate(1_000_000, 1_000, 100_000)),
     ],
 )
-def test_a_burst_is_what_the_rate_gives_for_a_second_unless_it_is_given(rate: str, expected: Rate) -> None:
+def test_burst_defaults_to_one_second_of_rate(rate: str, expected: Rate) -> None:
     assert parse_handler("file", {"rate": rate}).rate == expected
 
 
-def test_what_is_shown_is_read_again(tmp_path: Path) -> None:
+def test_shown_handler_includes_all_limits(tmp_path: Path) -> None:
     handlers = load(tmp_path, MINIMAL + f"[handlers.file]\n{ALL}").settings.handlers
     shown = HANDLERS.show(handlers)
     assert shown == (
@@ -44,7 +44,7 @@ def test_what_is_shown_is_read_again(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("rate", ["0/s", "20", 20, "20/d", "-1/s", "1.5/s", "20 /s", "10000000/s", "", None, "٣/s"])
-def test_what_is_no_rate_is_refused_with_an_example(rate: object) -> None:
+def test_malformed_rate_is_refused_with_example(rate: object) -> None:
     with pytest.raises(InvalidValueError) as caught:
         parse_handler("file", {"rate": rate})
     assert '"20/s"' in caught.value.remedy

@@ -12,7 +12,7 @@ from garbagetruck.cluster.config.reference import render_reference
 DOCUMENT = Path(__file__).parents[3] / "docs" / "configuration.md"
 
 
-def test_every_default_may_be_written_as_it_is_shown(tmp_path: Path) -> None:
+def test_shown_defaults_are_valid_input(tmp_path: Path) -> None:
     (file := tmp_path / "node.toml").write_text(EXAMPLE)
     shown = (leaf for leaf in leaves() if leaf.default not in (None, MISSING))
     flags = {leaf.key: tomllib.loads(f"x = {leaf.kind.show(leaf.default)}")["x"] for leaf in shown}
@@ -30,5 +30,5 @@ def test_every_setting_has_its_own_variable() -> None:
     assert len({leaf.variable for leaf in every}) == len(every)
 
 
-def test_the_page_about_configuration_is_what_the_settings_say() -> None:
+def test_configuration_page_is_up_to_date() -> None:
     assert DOCUMENT.read_text(encoding="utf-8") == render_reference(), "run: python tools/generate_reference.py"

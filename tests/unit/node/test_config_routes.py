@@ -11,7 +11,7 @@ from garbagetruck.cluster.raft.settings import RaftMember
 from tests.support.configuration import MINIMAL, load, problems
 
 
-def test_routes_are_read_and_shown_as_they_were_written(tmp_path: Path) -> None:
+def test_routes_are_parsed_per_member(tmp_path: Path) -> None:
     routes = '["n2=127.0.0.1:9002", "n3=localhost:9003"]'
     node = load(tmp_path, MINIMAL + f"raft_routes = {routes}\n").settings.node
     assert {member: str(address) for member, address in node.raft_routes.items()} == {
@@ -35,11 +35,11 @@ def test_routes_are_read_and_shown_as_they_were_written(tmp_path: Path) -> None:
         ('["n2=192.0.2.7:7301"]', "is not on this machine"),
     ],
 )
-def test_what_is_no_route_is_refused_by_name(tmp_path: Path, written: str, told: str) -> None:
+def test_malformed_route_is_refused_by_key(tmp_path: Path, written: str, told: str) -> None:
     assert told in problems(tmp_path, MINIMAL + f"peer_routes = {written}\n")["node.peer_routes"]
 
 
-def test_a_route_goes_before_the_record_and_makes_nobody_a_member() -> None:
+def test_route_overrides_address_but_adds_no_member() -> None:
     places = [MemberAddresses(each, "a:1", "h:1", f"127.0.0.1:730{each[1]}", "") for each in ("n1", "n2", "n3")]
     own = RaftMember("n1", "127.0.0.1:7301")
     routes = {"n2": "127.0.0.1:9002", "n9": "127.0.0.1:9009"}

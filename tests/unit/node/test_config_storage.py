@@ -10,7 +10,7 @@ from tests.support.configuration import MINIMAL, load, problems
 POSTGRES = MINIMAL + '[storage]\nkind = "postgres"\n'
 
 
-def test_without_a_place_nothing_is_stored_outside_the_nodes(tmp_path: Path) -> None:
+def test_storage_is_unused_without_location(tmp_path: Path) -> None:
     assert not load(tmp_path, MINIMAL).settings.storage.is_used
     assert not load(tmp_path, MINIMAL + '[storage]\nkind = "memory"\n').settings.storage.is_used
     there = load(tmp_path, MINIMAL + '[storage]\nfolder = "copies"\n').settings.storage
@@ -54,12 +54,12 @@ def test_a_password_with_an_at_sign_may_follow_the_host(tmp_path: Path) -> None:
         ('dsn = "postgresql://x@db/trucks"\ncleanups_pause_after = "4s"\n', "storage.cleanups_pause_after"),
     ],
 )
-def test_what_does_not_fit_is_named_without_a_password(tmp_path: Path, lines: str, key: str) -> None:
+def test_bad_setting_is_reported_without_password(tmp_path: Path, lines: str, key: str) -> None:
     found = problems(tmp_path, POSTGRES + lines)
     assert list(found) == [key]
     assert "opensesame" not in found[key]
 
 
-def test_retention_is_what_the_settings_say(tmp_path: Path) -> None:
+def test_retention_follows_settings(tmp_path: Path) -> None:
     kept = retention(load(tmp_path, MINIMAL + "[storage]\nsnapshots_min = 2\nsnapshots_max = 3\n").settings.storage)
     assert (kept.count_min, kept.count_max) == (2, 3)

@@ -94,7 +94,7 @@ async def test_the_newest_snapshot_is_copied_once(folder: Path, executor: Thread
     assert await storage.snapshots.whole() == [stored]
 
 
-async def test_what_a_restore_wrote_is_copied_nowhere(
+async def test_snapshot_written_by_restore_is_not_copied(
     tmp_path: Path, executor: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It holds only the inputs of the state, including entries of the previous incarnation."""
@@ -118,7 +118,7 @@ async def test_what_a_restore_wrote_is_copied_nowhere(
     assert await storage.snapshots.whole() == []
 
 
-async def test_no_snapshot_is_taken_for_a_storage_that_is_away(
+async def test_no_snapshot_is_taken_while_storage_is_down(
     folder: Path, executor: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise every retry would write the whole state, possibly for hours."""
@@ -136,7 +136,7 @@ async def test_no_snapshot_is_taken_for_a_storage_that_is_away(
         await copier_of(storage, folder, executor).copy(FIRST, fresh=True)
 
 
-async def test_a_copy_that_others_overtook_is_no_bug_and_may_be_asked_for_again(
+async def test_copy_pruned_by_other_node_can_be_retried(
     folder: Path, executor: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Other nodes prune earlier snapshots, including unfinished ones."""
@@ -157,7 +157,7 @@ async def test_a_copy_that_others_overtook_is_no_bug_and_may_be_asked_for_again(
     assert (await copier.copy(FIRST, fresh=False)).header.index == 41
 
 
-async def test_what_the_storage_has_lost_is_copied_anew(folder: Path, executor: ThreadPoolExecutor) -> None:
+async def test_snapshot_lost_by_storage_is_copied_again(folder: Path, executor: ThreadPoolExecutor) -> None:
     """The server came back empty, or an operator deleted the copy. The archive needs it to begin a new span."""
     storage = MemoryStorage(Vault(), "c")
     await storage.incarnations.reserve(FIRST, by="a test")
@@ -168,9 +168,7 @@ async def test_what_the_storage_has_lost_is_copied_anew(folder: Path, executor: 
     assert await storage.snapshots.whole() == [stored]
 
 
-async def test_i3_nothing_is_copied_beside_the_archive_of_another_history(
-    folder: Path, executor: ThreadPoolExecutor
-) -> None:
+async def test_i3_no_copy_if_archive_has_diverged(folder: Path, executor: ThreadPoolExecutor) -> None:
     """Disks were put back. Their snapshot would be later than the entries that they forgot, and replace them."""
     storage = MemoryStorage(Vault(), "c")
     await storage.incarnations.reserve(FIRST, by="a test")
@@ -185,7 +183,7 @@ async def test_i3_nothing_is_copied_beside_the_archive_of_another_history(
 
 
 @pytest.mark.parametrize("is_forgotten", [True, False])
-async def test_i3_a_snapshot_from_before_the_archives_end_is_copied_only_if_the_archive_goes_on_from_it(
+async def test_i3_older_snapshot_must_match_archive(
     folder: Path, executor: ThreadPoolExecutor, *, is_forgotten: bool
 ) -> None:
     """A follower may lag behind the archive. So do disks that were put back, and they repeat the same terms.
@@ -212,7 +210,7 @@ async def test_i3_a_snapshot_from_before_the_archives_end_is_copied_only_if_the_
     assert len(await storage.snapshots.whole()) == (not is_forgotten)
 
 
-async def test_i3_a_history_that_was_found_to_be_another_pushes_out_no_copy_when_its_log_can_no_more_be_compared(
+async def test_i3_recorded_rollback_still_blocks_copy(
     folder: Path, executor: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def gone(_log: Log, _from_index: int) -> Run:

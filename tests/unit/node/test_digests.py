@@ -11,7 +11,7 @@ from tests.unit.node.digest_trio import Trio
 from tests.unit.node.rig import turns
 
 
-async def test_a_leader_notes_its_digest_and_all_agree() -> None:
+async def test_followers_agree_with_leader_digest() -> None:
     trio = Trio()
     index = await trio.until_noted()
     assert index == EVERY_ENTRIES
@@ -19,7 +19,7 @@ async def test_a_leader_notes_its_digest_and_all_agree() -> None:
     assert (trio.paused(), trio.held(), trio.ended(), trio.reports) == ([], [], [], [])
 
 
-async def test_it_notes_again_after_enough_entries_however_little_time_has_passed() -> None:
+async def test_digest_is_logged_again_after_enough_entries() -> None:
     trio = Trio()
     await trio.until_noted()
     while len(trio.payloads) < NOTED_AFTER_ENTRIES + EVERY_ENTRIES:
@@ -30,7 +30,7 @@ async def test_it_notes_again_after_enough_entries_however_little_time_has_passe
     assert trio.last_note == NOTED_AFTER_ENTRIES + EVERY_ENTRIES
 
 
-async def test_nothing_is_noted_before_every_member_can_read_it() -> None:
+async def test_no_digest_is_logged_below_feature_level() -> None:
     trio = Trio(level=1)
     for _ in range(4 * EVERY_ENTRIES):
         trio.commit()
@@ -39,7 +39,7 @@ async def test_nothing_is_noted_before_every_member_can_read_it() -> None:
     assert trio.last_note == 0
 
 
-async def test_i3_a_follower_that_went_another_way_stops_cleaning_at_once_then_all_do_then_it_ends() -> None:
+async def test_i3_diverged_follower_pauses_all_then_exits() -> None:
     trio = Trio()
     await trio.until_noted()
     wrong = trio.nodes["n3"]
@@ -65,7 +65,7 @@ async def test_i3_a_follower_that_went_another_way_stops_cleaning_at_once_then_a
     assert "bring the node back with an empty one" in str(ending)
 
 
-async def test_i3_the_leader_itself_can_be_the_wrong_one_and_then_it_is_the_one_that_ends() -> None:
+async def test_i3_diverged_leader_exits() -> None:
     trio = Trio()
     trio.nodes["n1"].go_wrong()
     await trio.until_noted()
@@ -76,7 +76,7 @@ async def test_i3_the_leader_itself_can_be_the_wrong_one_and_then_it_is_the_one_
     assert {each.node_id for each in trio.reports} == {"n2", "n3"}
 
 
-async def test_i3_without_a_majority_all_stay_up_and_paused_until_an_operator_resumes() -> None:
+async def test_i3_no_majority_digest_pauses_until_resume() -> None:
     trio = Trio()
     trio.nodes["n2"].go_wrong(1)
     trio.nodes["n3"].go_wrong(2)
@@ -92,7 +92,7 @@ async def test_i3_without_a_majority_all_stay_up_and_paused_until_an_operator_re
     assert trio.paused() == trio.held() == []
 
 
-async def test_a_node_that_still_differs_after_a_resume_is_found_again() -> None:
+async def test_divergence_is_detected_again_after_resume() -> None:
     trio = Trio()
     for name, by in (("n2", 1), ("n3", 2)):
         trio.nodes[name].go_wrong(by)
@@ -103,7 +103,7 @@ async def test_a_node_that_still_differs_after_a_resume_is_found_again() -> None
     assert trio.paused() == ["n1", "n2", "n3"]
 
 
-async def test_without_a_digest_of_its_own_a_node_says_nothing_until_the_next_note() -> None:
+async def test_node_without_own_digest_skips_comparison() -> None:
     trio = Trio()
     wrong = trio.nodes["n3"]
     wrong.go_wrong()
@@ -117,7 +117,7 @@ async def test_without_a_digest_of_its_own_a_node_says_nothing_until_the_next_no
     assert trio.ended() == ["n3"]
 
 
-async def test_a_node_that_came_back_whole_does_not_end_of_what_was_reported_of_it_before() -> None:
+async def test_repaired_node_ignores_old_divergence_report() -> None:
     trio = Trio()
     trio.nodes["n3"].go_wrong()
     await trio.until_noted()
@@ -130,7 +130,7 @@ async def test_a_node_that_came_back_whole_does_not_end_of_what_was_reported_of_
     assert trio.nodes["n3"].machine.digest() == trio.nodes["n1"].machine.digest()
 
 
-async def test_a_report_that_finds_no_leader_is_sent_again_and_not_without_a_pause() -> None:
+async def test_report_without_leader_retries_after_delay() -> None:
     trio = Trio()
     trio.nodes["n3"].go_wrong()
     trio.unreachable = True
@@ -147,7 +147,7 @@ async def test_a_report_that_finds_no_leader_is_sent_again_and_not_without_a_pau
 
 
 @pytest.mark.parametrize("leads", ["n1", "n2"], ids=["it leads on", "another one leads by then"])
-async def test_i3_a_report_that_was_heard_gets_into_the_log_though_its_sender_is_gone(leads: str) -> None:
+async def test_i3_received_report_is_logged_without_sender(leads: str) -> None:
     """Else the leader would hold its cleanups for ever, and nobody would know why (I4)."""
     trio = Trio()
     wrong = trio.nodes["n3"]
@@ -168,7 +168,7 @@ async def test_i3_a_report_that_was_heard_gets_into_the_log_though_its_sender_is
     assert trio.paused() == trio.held() == []
 
 
-async def test_i4_a_leader_lets_go_when_what_it_heard_can_get_into_the_log_no_more(
+async def test_i4_leader_unblocks_when_report_is_obsolete(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The reporter is no longer a member, so its report is refused. No other node differs."""
@@ -183,7 +183,7 @@ async def test_i4_a_leader_lets_go_when_what_it_heard_can_get_into_the_log_no_mo
     assert trio.held() == trio.paused() == trio.ended() == []
 
 
-async def test_a_node_that_differs_is_held_on_though_the_note_that_showed_it_has_gone() -> None:
+async def test_diverged_node_stays_blocked_past_old_digests() -> None:
     trio = Trio()
     trio.nodes["n3"].go_wrong()
     trio.nodes["n3"].watch.report_through(trio.silent)
@@ -204,7 +204,7 @@ async def test_a_node_keeps_only_its_latest_digests(monkeypatch, digests_taken, 
         await node.watch.stop()
 
 
-async def test_nothing_is_sent_any_more_once_stopped() -> None:
+async def test_stopped_watch_sends_no_report() -> None:
     trio = Trio()
     trio.nodes["n3"].go_wrong()
     await trio.nodes["n3"].watch.stop()
@@ -214,7 +214,7 @@ async def test_nothing_is_sent_any_more_once_stopped() -> None:
 
 
 @pytest.mark.parametrize("name", ["n1", "n2"])
-async def test_a_bug_on_the_way_ends_the_node(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_bug_during_submit_is_fatal(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     trio = Trio()
 
     async def submit(*_: object, **__: object) -> None:

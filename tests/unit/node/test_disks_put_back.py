@@ -19,9 +19,7 @@ def vault() -> Vault:
 
 
 @pytest.mark.parametrize("applied", [20, 40], ids=["is not as far again", "is further by now"])
-async def test_i1_i3_nodes_whose_disks_were_put_back_add_nothing_to_what_they_have_forgotten_and_clean_nothing(
-    vault: Vault, applied: int
-) -> None:
+async def test_i1_i3_rollback_stops_archive_and_cleanups(vault: Vault, applied: int) -> None:
     """All machines were brought back from a backup: the archive knows of leases that this history never had."""
     before, after = stage(vault), stage(vault)
     before.log.applied = 30
@@ -39,7 +37,7 @@ async def test_i1_i3_nodes_whose_disks_were_put_back_add_nothing_to_what_they_ha
     assert await after.spans() == [Span(1, 30, 1)]
 
 
-async def test_i1_i3_disks_that_were_put_back_are_reported_in_the_log_whyever_cleanups_were_paused_before(
+async def test_i1_i3_rollback_report_survives_other_pauses(
     vault: Vault,
 ) -> None:
     """An operator's own pause, earlier or later, must not erase the only evidence."""
@@ -59,7 +57,7 @@ async def test_i1_i3_disks_that_were_put_back_are_reported_in_the_log_whyever_cl
             assert reason[:100] in state.cleanups_pause_reason
 
 
-async def test_i1_i3_disks_that_were_put_back_are_known_when_the_log_has_dropped_the_evidence(vault: Vault) -> None:
+async def test_i1_i3_rollback_is_known_after_log_compaction(vault: Vault) -> None:
     """It ran on despite the warning, and restarts. No entry is left to compare, only the reason for the pause."""
     before, after = stage(vault), stage(vault)
     before.log.applied = 30

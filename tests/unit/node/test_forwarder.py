@@ -70,7 +70,7 @@ class Rig:
         return asyncio.get_running_loop().create_task(run())
 
 
-async def test_what_waits_together_goes_in_one_message_and_each_gets_its_own_outcomes() -> None:
+async def test_waiting_calls_share_one_message() -> None:
     rig = Rig()
     first, second, third = rig.submit(1, 2), rig.submit(3), rig.submit(4, 5)
     await turns()
@@ -83,7 +83,7 @@ async def test_what_waits_together_goes_in_one_message_and_each_gets_its_own_out
     assert not rig.fatal
 
 
-async def test_while_the_link_is_slow_the_next_message_gathers() -> None:
+async def test_calls_are_batched_while_link_is_slow() -> None:
     rig = Rig()
     tasks = [rig.submit(1)]
     await turns()
@@ -115,7 +115,7 @@ async def test_responses_in_any_order_find_their_callers() -> None:
     await rig.forwarder.stop()
 
 
-async def test_a_broken_link_leaves_what_was_sent_unknown_and_what_was_not_unapplied() -> None:
+async def test_broken_link_makes_only_sent_calls_unknown() -> None:
     rig = Rig()
     sent = rig.submit(1)
     await turns()
@@ -139,7 +139,7 @@ async def test_a_broken_link_leaves_what_was_sent_unknown_and_what_was_not_unapp
     await rig.forwarder.stop()
 
 
-async def test_a_peer_that_is_not_there_was_sent_nothing() -> None:
+async def test_unreachable_leader_raises_no_leader() -> None:
     rig = Rig()
     rig.link.reachable = False
     with pytest.raises(NoLeader):
@@ -147,7 +147,7 @@ async def test_a_peer_that_is_not_there_was_sent_nothing() -> None:
     await rig.forwarder.stop()
 
 
-async def test_at_the_deadline_what_was_sent_is_unknown_and_what_was_not_is_unapplied() -> None:
+async def test_deadline_makes_only_sent_calls_unknown() -> None:
     rig = Rig()
     rig.link.flowing.clear()
     with pytest.raises(OutcomeUnknown):
@@ -160,7 +160,7 @@ async def test_at_the_deadline_what_was_sent_is_unknown_and_what_was_not_is_unap
     await rig.forwarder.stop()
 
 
-async def test_the_leader_gets_a_little_less_time_than_the_caller_has() -> None:
+async def test_forwarded_timeout_is_slightly_shorter() -> None:
     rig = Rig()
     task = rig.submit(1, timeout_s=20.0)
     await turns()
@@ -172,7 +172,7 @@ async def test_the_leader_gets_a_little_less_time_than_the_caller_has() -> None:
     await rig.forwarder.stop()
 
 
-async def test_what_is_outstanding_is_bounded() -> None:
+async def test_outstanding_operations_are_bounded() -> None:
     rig = Rig(outstanding_max=3)
     tasks = [rig.submit(number) for number in range(3)]
     await turns()
@@ -183,7 +183,7 @@ async def test_what_is_outstanding_is_bounded() -> None:
     await rig.forwarder.stop()
 
 
-async def test_a_part_of_what_may_be_outstanding_is_for_renewals_only() -> None:
+async def test_some_capacity_is_reserved_for_renewals() -> None:
     rig = Rig(outstanding_max=4)
     tasks = [rig.submit(number) for number in range(3)]
     await turns()
@@ -198,7 +198,7 @@ async def test_a_part_of_what_may_be_outstanding_is_for_renewals_only() -> None:
     await rig.forwarder.stop()
 
 
-async def test_only_what_the_leader_refuses_for_the_same_reasons_shares_a_message() -> None:
+async def test_batches_are_split_by_refusal_class() -> None:
     rig = Rig()
     forget = ForgetResource(0, "default", "request-1", "", "r", 0, "")
     groups: list[tuple[ForwardedOperation, ...]] = [
@@ -219,7 +219,7 @@ async def test_only_what_the_leader_refuses_for_the_same_reasons_shares_a_messag
     await rig.forwarder.stop()
 
 
-async def test_readers_that_wait_together_share_one_question() -> None:
+async def test_concurrent_reads_share_read_index_request() -> None:
     rig = Rig()
     readers = [asyncio.create_task(rig.forwarder.read_index("n2")) for _ in range(5)]
     await turns()
@@ -237,7 +237,7 @@ async def test_readers_that_wait_together_share_one_question() -> None:
     await rig.forwarder.stop()
 
 
-async def test_a_reader_does_not_wait_until_nobody_writes() -> None:
+async def test_writes_do_not_starve_reads() -> None:
     rig = Rig()
     tasks: list[asyncio.Task[object]] = [rig.submit(1)]
     await turns()
@@ -254,7 +254,7 @@ async def test_a_reader_does_not_wait_until_nobody_writes() -> None:
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def test_the_leaders_errors_are_raised_as_they_were() -> None:
+async def test_leader_error_is_raised_unchanged() -> None:
     rig = Rig()
     task = rig.submit(1)
     await turns()
@@ -265,7 +265,7 @@ async def test_the_leaders_errors_are_raised_as_they_were() -> None:
     await rig.forwarder.stop()
 
 
-async def test_an_error_that_this_version_does_not_know_leaves_the_outcome_unknown() -> None:
+async def test_unknown_error_reason_leaves_outcome_unknown() -> None:
     rig = Rig()
     task = rig.submit(1)
     await turns()
@@ -276,7 +276,7 @@ async def test_an_error_that_this_version_does_not_know_leaves_the_outcome_unkno
 
 
 @pytest.mark.parametrize("nonsense", ["unreadable", "too_few", "wrong_kind"])
-async def test_nonsense_from_the_peer_leaves_the_outcome_unknown(nonsense: str) -> None:
+async def test_invalid_response_leaves_outcome_unknown(nonsense: str) -> None:
     rig = Rig()
     task = rig.submit(1)
     await turns()
@@ -292,7 +292,7 @@ async def test_nonsense_from_the_peer_leaves_the_outcome_unknown(nonsense: str) 
     await rig.forwarder.stop()
 
 
-async def test_a_group_too_large_for_one_message_goes_in_several() -> None:
+async def test_oversize_group_is_split_into_messages() -> None:
     rig = Rig(operations_max=10)
     task = rig.submit(*range(25))
     for number in range(3):
@@ -303,7 +303,7 @@ async def test_a_group_too_large_for_one_message_goes_in_several() -> None:
     await rig.forwarder.stop()
 
 
-async def test_a_group_whose_later_part_failed_is_unknown_as_a_whole() -> None:
+async def test_partly_failed_group_has_unknown_outcome() -> None:
     rig = Rig(operations_max=10)
     task = rig.submit(*range(25))
     await turns()
@@ -315,7 +315,7 @@ async def test_a_group_whose_later_part_failed_is_unknown_as_a_whole() -> None:
     await rig.forwarder.stop()
 
 
-async def test_a_former_leader_that_hangs_delays_nothing_and_may_still_answer():
+async def test_hung_former_leader_does_not_block_new_one():
     rig = Rig(outstanding_max=1)
     rig.link.flowing.clear()
     old, new = rig.submit(1, leader="n2"), rig.submit(2, leader="n3")
@@ -327,7 +327,7 @@ async def test_a_former_leader_that_hangs_delays_nothing_and_may_still_answer():
     await rig.forwarder.stop()
 
 
-async def test_a_message_whose_caller_gave_up_counts_until_it_is_answered():
+async def test_cancelled_call_counts_until_answered():
     rig = Rig(outstanding_max=1)
     task = rig.submit(1)
     await turns()
@@ -343,7 +343,7 @@ async def test_a_message_whose_caller_gave_up_counts_until_it_is_answered():
     assert not rig.fatal
 
 
-async def test_renewals_and_small_calls_pass_the_bulk_work_that_waits():
+async def test_renewals_and_small_calls_overtake_bulk_work():
     rig = Rig()
     bulk = [rig.submit(*range(1_000), timeout_s=60) for _ in range(BULK_MESSAGES_MAX + 2)]
     await turns()

@@ -38,7 +38,7 @@ def cleanup_of(log):
     return log.machine.namespace("default").cleanup
 
 
-def test_a_new_cluster_has_the_grace_and_the_other_defaults_of_a_new_cluster(opening):
+def test_new_cluster_gets_initial_cleanup_settings(opening):
     assert cleanup_of(founded(opening("15m"))) == CleanupSettings(grace_ms_min=900_000, attempts_max=100)
 
 
@@ -49,7 +49,7 @@ def test_a_restart_does_not_lower_a_raised_grace(opening):
     assert cleanup_of(log).grace_ms_min == 86_400_000
 
 
-def test_a_cluster_that_was_founded_without_it_keeps_its_grace(opening):
+def test_existing_cluster_keeps_its_grace(opening):
     log = founded(opening("2s"))
     log.outlast(60_000)
     log.many(*opening("15m"))

@@ -47,7 +47,7 @@ async def test_a_call_waits_through_an_election_within_its_time(node: Node) -> N
     assert isinstance((await task)[0], LeaseGranted)
 
 
-async def test_what_was_not_applied_is_tried_again_with_the_next_leader(node: Node) -> None:
+async def test_unapplied_call_retries_with_next_leader(node: Node) -> None:
     peer = node.link.handlers["n2"] = ScriptedPeer("NOT_LEADER", "DRAINING")
     node.log.follow(2, "n2")
     task = asyncio.create_task(node.gateway.submit((acquire(1),), timeout_s=20))
@@ -56,14 +56,14 @@ async def test_what_was_not_applied_is_tried_again_with_the_next_leader(node: No
     assert isinstance((await task)[0], LeaseGranted)
 
 
-async def test_a_peer_that_cannot_be_reached_is_no_leader(node: Node) -> None:
+async def test_unreachable_leader_raises_no_leader(node: Node) -> None:
     node.log.follow(2, "n2")
     with pytest.raises(NoLeader) as caught:
         await node.gateway.submit((acquire(1),), timeout_s=0.2)
     assert caught.value.leader == "127.0.0.1:7102", "the caller may try it by itself"
 
 
-async def test_a_follower_reads_once_it_has_applied_what_the_leader_confirmed(node: Node) -> None:
+async def test_follower_read_waits_for_read_index(node: Node) -> None:
     node.link.handlers["n2"] = ScriptedPeer("index")
     node.log.follow(2, "n2")
     task = asyncio.create_task(node.gateway.read(Consistency.LINEARIZABLE, timeout_s=20))
@@ -76,7 +76,7 @@ async def test_a_follower_reads_once_it_has_applied_what_the_leader_confirmed(no
     assert view.clock_ms == 5_000
 
 
-async def test_a_draining_node_takes_nothing_new_and_names_the_leader(node: Node) -> None:
+async def test_draining_node_refuses_with_leader_address(node: Node) -> None:
     node.log.follow(2, "n2")
     node.gateway.drain()
     with pytest.raises(Draining) as caught:
@@ -96,7 +96,7 @@ async def test_entered_ms_is_never_ahead_of_any_leader(node: Node) -> None:
 # -- handing leadership over --------------------------------------------------------------------------------------
 
 
-async def test_the_leader_hands_over_and_tells_who_leads_then(node: Node) -> None:
+async def test_transfer_returns_new_leader(node: Node) -> None:
     await node.lead()
     await node.create()
     assert await node.gateway.transfer_leadership("n3", timeout_s=20) == "n3"
@@ -105,7 +105,7 @@ async def test_the_leader_hands_over_and_tells_who_leads_then(node: Node) -> Non
     assert await node.gateway.transfer_leadership("", timeout_s=20) == "n2"
 
 
-async def test_a_node_that_leads_already_need_not_be_asked(node: Node) -> None:
+async def test_transfer_to_current_leader_is_no_op(node: Node) -> None:
     await node.lead()
     assert await node.gateway.transfer_leadership("n1", timeout_s=20) == "n1"
     assert node.leadership.leading
@@ -120,9 +120,7 @@ async def test_an_impossible_transfer_does_not_stop_the_leader(node: Node, to: s
     assert node.leadership.leading
 
 
-async def test_a_transfer_that_comes_to_nothing_leaves_the_leader_where_it_was(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_failed_transfer_keeps_leader(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     async def in_vain(to: str | None = None) -> bool:
         return False
 
@@ -134,7 +132,7 @@ async def test_a_transfer_that_comes_to_nothing_leaves_the_leader_where_it_was(
     assert node.leadership.leading, "once an entry of its own has been applied again"
 
 
-async def test_a_follower_has_the_leader_hand_over(node: Node) -> None:
+async def test_follower_forwards_transfer_to_leader(node: Node) -> None:
     peer = node.link.handlers["n2"] = ScriptedPeer("NOT_LEADER", "TRANSFER_FAILED", "handed over")
     await node.lead()
     await node.create()
@@ -152,7 +150,7 @@ async def test_a_follower_has_the_leader_hand_over(node: Node) -> None:
     assert [each.to for each in peer.asked if isinstance(each, TransferRequest)] == ["n3"] * 3
 
 
-async def test_the_leaders_side_of_a_transfer(node: Node) -> None:
+async def test_only_leader_accepts_transfer_request(node: Node) -> None:
     response = await node.handler.handle(TransferRequest(1, "n2"))
     assert isinstance(response, FailureResponse)
     assert response.reason == "NOT_LEADER"
@@ -179,7 +177,7 @@ async def test_an_invalid_forwarded_operation_is_refused_alone(node: Node) -> No
 
 
 @pytest.mark.parametrize("operation", [acquire(1), renew(["a"]), AddMember(0, "", "op", member(4))], ids=type)
-async def test_no_value_in_a_forwarded_operation_ends_the_leader(node, operation):
+async def test_extreme_forwarded_values_do_not_crash_leader(node, operation):
     await node.lead()
     await node.create()
     await node.queue.submit(
@@ -194,7 +192,7 @@ async def test_no_value_in_a_forwarded_operation_ends_the_leader(node, operation
     assert not node.fatal
 
 
-async def test_i1_a_renewal_does_not_share_the_fate_of_what_another_caller_forwards_beside_it(node: Node) -> None:
+async def test_i1_renewal_passes_while_others_are_refused(node: Node) -> None:
     await node.lead()
     await node.create()
     node.link.handlers["n1"] = node.handler
@@ -207,7 +205,7 @@ async def test_i1_a_renewal_does_not_share_the_fate_of_what_another_caller_forwa
     assert isinstance(renewed, tuple), "the leader takes renewals while a disk is almost full"
 
 
-async def test_a_node_that_does_not_lead_says_so_and_who_does(node: Node) -> None:
+async def test_follower_refuses_with_leader_address(node: Node) -> None:
     node.log.follow(2, "n2")
     for request in (SubmitRequest(1, encode_operations((acquire(1),)), 1_000), ReadIndexRequest(2)):
         response = await node.handler.handle(request)
@@ -215,14 +213,14 @@ async def test_a_node_that_does_not_lead_says_so_and_who_does(node: Node) -> Non
         assert (response.reason, response.leader) == ("NOT_LEADER", "127.0.0.1:7102")
 
 
-async def test_what_cannot_be_read_is_not_applied(node: Node) -> None:
+async def test_undecodable_request_is_refused(node: Node) -> None:
     await node.lead()
     response = await node.handler.handle(SubmitRequest(1, b"\xc1", 1_000))
     assert isinstance(response, FailureResponse)
     assert response.reason == "NOT_LEADER"
 
 
-async def test_a_draining_leader_takes_nothing_more(node: Node) -> None:
+async def test_draining_leader_refuses_peer_requests(node: Node) -> None:
     await node.lead()
     node.handler.drain()
     response = await node.handler.handle(ReadIndexRequest(1))
@@ -230,7 +228,7 @@ async def test_a_draining_leader_takes_nothing_more(node: Node) -> None:
     assert response.reason == "DRAINING"
 
 
-async def test_the_read_index_is_the_commit_index_after_a_majoritys_echo(node: Node) -> None:
+async def test_read_index_is_confirmed_commit_index(node: Node) -> None:
     await node.lead()
     await node.create()
     response = await node.handler.handle(ReadIndexRequest(4))

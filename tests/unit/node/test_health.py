@@ -10,7 +10,7 @@ def health_under(leader):
     return Health(log, SimpleNamespace(applied_index=7), SimpleNamespace(complete=True), can_reach=bool)
 
 
-def test_a_node_that_hears_a_leader_and_can_bring_it_nothing_is_not_ready() -> None:
+def test_not_ready_if_leader_peer_port_is_unreachable() -> None:
     """Raft's connections have a port of their own: that they work says nothing of those that clients' calls take."""
     health = health_under("n1")
     assert health.ready

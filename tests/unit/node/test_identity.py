@@ -33,7 +33,7 @@ def serve(path: Path, *, cluster_id: str = "tests", node_id: str = "n1") -> Node
         return folder.open(cluster_id=cluster_id, node_id=node_id, bootstrap_disk_id=None)
 
 
-def test_an_identity_is_made_once_and_found_again(tmp_path: Path) -> None:
+def test_identity_is_persisted_at_bootstrap(tmp_path: Path) -> None:
     path = tmp_path / "deep" / "n1"
     made = bootstrap(path)
     assert made == NodeIdentity(cluster_id="tests", node_id="n1", disk_id="disk-1", incarnation=1, has_journal=False)
@@ -41,7 +41,7 @@ def test_an_identity_is_made_once_and_found_again(tmp_path: Path) -> None:
     assert json.loads((path / "node.json").read_text())["format"] == 1
 
 
-def test_a_new_volume_is_an_empty_folder(tmp_path: Path) -> None:
+def test_lost_and_found_counts_as_empty_folder(tmp_path: Path) -> None:
     """The volume is mounted as the data folder, as an orchestrator does. What `mkfs` leaves there is ignored."""
     for number, make in enumerate((bootstrap, join)):
         volume = tmp_path / str(number)
@@ -52,7 +52,7 @@ def test_a_new_volume_is_an_empty_folder(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("make", [True, False])
-def test_an_empty_or_absent_folder_is_refused_without_bootstrap_and_left_as_it_was(tmp_path: Path, make: bool) -> None:
+def test_empty_folder_is_refused_without_bootstrap(tmp_path: Path, make: bool) -> None:
     path = tmp_path / "n1"
     if make:
         path.mkdir()
@@ -76,7 +76,7 @@ def test_bootstrap_refuses_a_folder_with_anything_in_it(tmp_path: Path) -> None:
     assert not (tmp_path / "node.json").exists()
 
 
-def test_bootstrap_goes_on_where_it_was_interrupted(tmp_path: Path) -> None:
+def test_interrupted_bootstrap_can_be_repeated(tmp_path: Path) -> None:
     (tmp_path / "raft").mkdir()
     (tmp_path / "node.json.tmp").write_text('{"form')
     (tmp_path / "lock").write_text("1\n")
@@ -159,7 +159,7 @@ def test_a_damaged_or_newer_identity_is_refused_by_name(tmp_path: Path, content:
     assert "node.json" in str(caught.value)
 
 
-def test_a_folder_without_an_identity_but_with_a_journal_is_refused(tmp_path: Path) -> None:
+def test_journal_without_identity_is_refused(tmp_path: Path) -> None:
     (tmp_path / "raft").mkdir()
     (tmp_path / "raft" / "journal").write_bytes(b"x")
     with pytest.raises(IdentityError, match=r"has no node\.json"):
@@ -177,7 +177,7 @@ def contents(path: Path) -> dict[str, tuple[int, bytes]]:
     return {str(each): (each.stat().st_mtime_ns, each.read_bytes()) for each in path.rglob("*") if each.is_file()}
 
 
-def test_looking_at_a_folder_changes_nothing_in_it_and_keeps_others_from_serving_it(tmp_path: Path) -> None:
+def test_inspection_locks_folder_without_changing_it(tmp_path: Path) -> None:
     made = bootstrap(tmp_path)
     before = contents(tmp_path)
     with DataFolder(tmp_path) as folder:
@@ -188,7 +188,7 @@ def test_looking_at_a_folder_changes_nothing_in_it_and_keeps_others_from_serving
     assert serve(tmp_path) == made
 
 
-def test_a_folder_that_is_served_cannot_be_looked_at(tmp_path: Path) -> None:
+def test_served_folder_cannot_be_inspected(tmp_path: Path) -> None:
     bootstrap(tmp_path)
     with DataFolder(tmp_path) as serving:
         serving.open(cluster_id="tests", node_id="n1", bootstrap_disk_id=None)
@@ -196,7 +196,7 @@ def test_a_folder_that_is_served_cannot_be_looked_at(tmp_path: Path) -> None:
             DataFolder(tmp_path).look()
 
 
-def test_a_copy_without_a_lock_can_be_looked_at(tmp_path: Path) -> None:
+def test_copy_without_lock_file_can_be_inspected(tmp_path: Path) -> None:
     made = bootstrap(tmp_path)
     (tmp_path / "lock").unlink()
     with DataFolder(tmp_path) as folder:
@@ -210,14 +210,14 @@ def test_a_founded_folder_is_served_by_its_node(tmp_path: Path) -> None:
     assert serve(path, node_id="n9") == SECOND
 
 
-def test_nothing_is_founded_where_something_is(tmp_path: Path) -> None:
+def test_founding_refuses_used_folder(tmp_path: Path) -> None:
     bootstrap(tmp_path)
     with pytest.raises(FolderTakenError, match="nothing is ever written over"):
         DataFolder(tmp_path).found(SECOND, lambda raft: (raft / "log").touch())
     assert serve(tmp_path).node_id == "n1"
 
 
-def test_i9_a_founding_that_was_interrupted_is_never_served_nor_bootstrapped(tmp_path: Path) -> None:
+def test_i9_half_founded_folder_is_refused(tmp_path: Path) -> None:
     def fill(raft: Path) -> None:
         (raft / "half").touch()
         raise OSError("power")
@@ -235,7 +235,7 @@ def test_i9_a_founding_that_was_interrupted_is_never_served_nor_bootstrapped(tmp
 # -- nodes that come later, and nodes that go ---------------------------------------------------------------------
 
 
-def test_a_node_that_joins_has_an_identity_that_says_so_from_then_on(tmp_path: Path) -> None:
+def test_joined_node_keeps_identity_on_restart(tmp_path: Path) -> None:
     made = join(tmp_path)
     assert (made.joined, made.disk_id) == (True, "disk-9")
     assert join(tmp_path, disk_id="disk-10") == serve(tmp_path) == made, "the same command may start it ever after"
@@ -249,7 +249,7 @@ def test_a_node_joins_the_configured_incarnation(tmp_path: Path) -> None:
     assert made.incarnation == serve(tmp_path).incarnation == 2
 
 
-def test_a_folder_of_an_earlier_incarnation_than_is_to_be_joined_is_refused(tmp_path: Path) -> None:
+def test_join_refuses_folder_of_earlier_incarnation(tmp_path: Path) -> None:
     """A node that joined without the number and sets it later would be refused for ever, with no explanation."""
     join(tmp_path)
     with (
@@ -265,7 +265,7 @@ def test_a_founder_started_with_join_stays_a_founder(tmp_path: Path) -> None:
     assert not made.joined
 
 
-def test_what_an_older_version_wrote_is_read_and_left_readable_for_it(tmp_path: Path) -> None:
+def test_old_identity_file_keeps_its_format(tmp_path: Path) -> None:
     old = {"format": 1, "cluster_id": "tests", "node_id": "n1", "disk_id": "d", "incarnation": 1, "has_journal": False}
     (tmp_path / "node.json").write_text(json.dumps(old))
     with DataFolder(tmp_path) as folder:
@@ -274,9 +274,7 @@ def test_what_an_older_version_wrote_is_read_and_left_readable_for_it(tmp_path: 
 
 
 @pytest.mark.parametrize("again", [serve, join])
-def test_a_folder_of_a_node_that_was_removed_is_never_served_again(
-    tmp_path: Path, again: Callable[[Path], NodeIdentity]
-) -> None:
+def test_folder_of_removed_node_is_refused(tmp_path: Path, again: Callable[[Path], NodeIdentity]) -> None:
     with DataFolder(tmp_path) as folder:
         identity = folder.open(cluster_id="tests", node_id="n1", bootstrap_disk_id="disk-1")
         (folder.raft / "journal").write_bytes(b"x")
@@ -285,7 +283,7 @@ def test_a_folder_of_a_node_that_was_removed_is_never_served_again(
         again(tmp_path)
 
 
-def test_i12_an_open_api_closes_only_on_request(tmp_path: Path) -> None:
+def test_i12_exposed_api_does_not_revert_to_loopback(tmp_path: Path) -> None:
     bootstrap(tmp_path)
     for loopback_only in (True, True, False, False):
         DataFolder(tmp_path).note_reach(loopback_only=loopback_only)

@@ -6,7 +6,7 @@ from garbagetruck.cluster.ids import CHARACTERS, ID_LENGTH
 from garbagetruck.cluster.node.world import id_source
 
 
-def test_ids_of_one_source_differ_and_use_every_character_in_every_place() -> None:
+def test_ids_are_unique_and_use_full_alphabet() -> None:
     draw = id_source(random.Random(11))
     ids = {draw() for _ in range(2_000)}
     assert len(ids) == 2_000

@@ -47,7 +47,7 @@ def life_of(queue: Queue, number: int = 2) -> IncarnationKeeper:
 
 
 @pytest.mark.parametrize("error", [Fenced("no", incarnation=3), IncarnationTaken(2, 2), IncarnationTaken(2, 3)])
-async def test_i10_another_incarnation_has_cleanups_paused_and_held_here_from_then_on(
+async def test_i10_other_incarnation_pauses_cleanups(
     error: Fenced | IncarnationTaken,
 ) -> None:
     queue = Queue()
@@ -59,11 +59,11 @@ async def test_i10_another_incarnation_has_cleanups_paused_and_held_here_from_th
     assert told in pausing.reason
 
 
-def test_an_incarnation_that_has_met_no_other_holds_nothing() -> None:
+def test_incarnation_is_not_superseded_initially() -> None:
     assert not life_of(Queue()).superseded
 
 
-async def test_i10_they_are_held_though_the_leadership_was_lost_just_then() -> None:
+async def test_i10_superseded_even_after_losing_leadership() -> None:
     keeper = life_of(Queue(leads=False))
     await keeper.refused(Fenced("no", incarnation=3))
     assert keeper.superseded
@@ -72,7 +72,7 @@ async def test_i10_they_are_held_though_the_leadership_was_lost_just_then() -> N
 @pytest.mark.parametrize(
     "error", [Fenced("no", incarnation=2, term=7), Fenced("no", incarnation=1), IncarnationTaken(2, 1)]
 )
-async def test_a_later_leader_of_the_same_incarnation_and_an_earlier_incarnation_hold_nothing(
+async def test_other_refusals_do_not_pause_cleanups(
     error: Fenced | IncarnationTaken,
 ) -> None:
     queue = Queue()

@@ -82,7 +82,7 @@ def made_by(rig: Rig) -> FleetBrake:
     return made
 
 
-async def test_stories_are_kept_from_the_moment_on_when_all_can_read_them() -> None:
+async def test_chronicles_start_at_their_feature_level() -> None:
     async with leading(level=Features.chronicles.level - 1) as (rig, queue):
         await hold(rig, 1)
         assert queue.sent == []
@@ -94,7 +94,7 @@ async def test_stories_are_kept_from_the_moment_on_when_all_can_read_them() -> N
         assert queue.sent == [KeepChronicles()]
 
 
-async def test_an_age_for_stories_comes_with_its_level_and_an_operators_stays() -> None:
+async def test_default_story_age_yields_to_operator_value() -> None:
     async with leading(level=level_of(BoundStories(0, "", "", STORIES_MS))) as (rig, _):
         await hold(rig, 1)
         assert rig.machine.stories_ms_max == STORIES_MS
@@ -103,7 +103,7 @@ async def test_an_age_for_stories_comes_with_its_level_and_an_operators_stays() 
         assert rig.machine.stories_ms_max == 30 * STORIES_MS
 
 
-async def test_the_fleets_brake_is_made_once_there_are_as_many_holders_as_it_takes() -> None:
+async def test_fleet_brake_is_created_with_enough_holders() -> None:
     async with leading() as (rig, _):
         await hold(rig, 4)
         assert rig.machine.fleet_brake is None
@@ -114,14 +114,14 @@ async def test_the_fleets_brake_is_made_once_there_are_as_many_holders_as_it_tak
         assert made_by(rig) == made
 
 
-async def test_the_fleets_brake_is_not_made_while_a_member_cannot_read_it() -> None:
+async def test_fleet_brake_waits_for_feature_level() -> None:
     async with leading(level=LEVEL - 1) as (rig, _):
         await hold(rig, 9)
         assert rig.machine.fleet_brake is None
         assert rig.machine.feature_level < LEVEL
 
 
-async def test_what_an_operator_has_set_before_stays() -> None:
+async def test_operator_fleet_brake_settings_are_kept() -> None:
     async with leading() as (rig, _):
         settings = FleetSettings(enabled=False)
         await rig.queue.submit((SetFleetBrake(0, "", "ann", settings, ("enabled",)),), timeout_s=1)
@@ -130,7 +130,7 @@ async def test_what_an_operator_has_set_before_stays() -> None:
         assert (seen.settings.enabled, seen.revision) == (False, 1)
 
 
-async def test_what_did_not_get_into_the_log_is_tried_again_but_not_at_once() -> None:
+async def test_failed_proposal_retries_after_delay() -> None:
     async with leading(error=NoQuorum("nobody answers")) as (rig, queue):
         assert queue.sent == [KeepChronicles()]
         queue.error = None

@@ -26,7 +26,7 @@ class Observer:
         self.heard.append(("stopped", epoch))
 
 
-async def test_a_leader_by_vote_leads_only_once_its_own_entry_is_applied() -> None:
+async def test_leading_starts_once_own_entry_is_applied() -> None:
     """By then, everything that earlier leaders committed is applied."""
     rig = Rig(automatic=False)
     observer = Observer()
@@ -47,7 +47,7 @@ async def test_a_leader_by_vote_leads_only_once_its_own_entry_is_applied() -> No
     await rig.stop()
 
 
-async def test_a_leader_whose_term_ended_before_its_entry_came_does_not_lead() -> None:
+async def test_entry_applied_after_term_end_does_not_lead() -> None:
     rig = Rig(automatic=False)
     await rig.start()
     rig.log.lead(3)
@@ -68,7 +68,7 @@ async def test_a_later_epochs_entry_ends_leading_at_once() -> None:
     await rig.stop()
 
 
-async def test_a_new_term_of_ones_own_begins_a_new_epoch(rig: Rig) -> None:
+async def test_reelection_starts_new_epoch(rig: Rig) -> None:
     await rig.lead(1)
     rig.log.lead(5)
     assert not rig.leadership.leading
@@ -77,7 +77,7 @@ async def test_a_new_term_of_ones_own_begins_a_new_epoch(rig: Rig) -> None:
     assert rig.clock.leading
 
 
-async def test_an_idle_leader_ticks_once_a_second_and_a_deadline_sooner() -> None:
+async def test_idle_leader_ticks_early_for_deadline() -> None:
     rig = Rig(clock=FAST)
     await rig.start()
     await rig.lead()
@@ -96,7 +96,7 @@ async def test_an_idle_leader_ticks_once_a_second_and_a_deadline_sooner() -> Non
     await rig.stop()
 
 
-async def test_a_sweep_that_is_behind_ticks_at_once_until_it_is_not() -> None:
+async def test_lagging_sweep_ticks_until_caught_up() -> None:
     rig = Rig(clock=FAST)
     await rig.start()
     await rig.lead()
@@ -115,7 +115,7 @@ async def test_a_sweep_that_is_behind_ticks_at_once_until_it_is_not() -> None:
     await rig.stop()
 
 
-async def test_i7_time_stops_within_one_step_while_no_majority_answers() -> None:
+async def test_i7_cluster_time_stops_without_majority() -> None:
     rig = Rig(clock=FAST)
     await rig.start()
     await rig.lead()
@@ -146,7 +146,7 @@ async def test_i7_time_stops_while_the_log_commits_nothing() -> None:
     await rig.stop()
 
 
-async def test_i1_a_leader_stopped_for_longer_than_every_ttl_expires_nothing_renewed_elsewhere() -> None:
+async def test_i1_frozen_leader_expires_no_renewed_lease() -> None:
     """SIGSTOP: when it wakes, it first believes itself to lead; then it hears what happened without it."""
     rig = Rig(clock=FAST)
     await rig.start()
@@ -175,7 +175,7 @@ async def test_i1_a_leader_stopped_for_longer_than_every_ttl_expires_nothing_ren
     await rig.stop()
 
 
-async def test_a_new_leader_goes_on_from_the_clock_of_the_log() -> None:
+async def test_new_leader_continues_cluster_time_from_log() -> None:
     """Leases are extended by the outage, not by a whole TTL."""
     rig = Rig(clock=FAST)
     await rig.start()
@@ -194,14 +194,14 @@ async def test_a_new_leader_goes_on_from_the_clock_of_the_log() -> None:
     await rig.stop()
 
 
-async def test_leadership_is_handed_over_with_the_queue_closed_first(rig: Rig) -> None:
+async def test_hand_over_moves_leadership_to_target(rig: Rig) -> None:
     await rig.lead(1)
     assert await rig.leadership.hand_over("n3")
     assert not rig.leadership.leading
     assert rig.leadership.leader_id == "n3"
 
 
-async def test_when_no_other_takes_over_this_node_leads_again(rig: Rig) -> None:
+async def test_leader_resumes_after_failed_transfer(rig: Rig) -> None:
     await rig.lead(1)
 
     async def fail(to: str | None = None) -> bool:
@@ -215,9 +215,7 @@ async def test_when_no_other_takes_over_this_node_leads_again(rig: Rig) -> None:
     await rig.queue.submit((renew(["x"]),), timeout_s=20)
 
 
-async def test_a_transfer_that_its_caller_gives_up_and_that_comes_to_nothing_leaves_a_leader(
-    rig: Rig, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_leader_resumes_after_cancelled_transfer(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     """The log drops proposals until a transfer has ended, whoever waits for that: the new entry of this epoch, too."""
     await rig.lead(1)
     over = asyncio.Event()
@@ -244,7 +242,7 @@ async def test_a_transfer_that_its_caller_gives_up_and_that_comes_to_nothing_lea
     await rig.queue.submit((renew(["x"]),), timeout_s=20)
 
 
-async def test_a_leader_whose_log_dropped_a_batch_leads_again(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_leader_recovers_from_dropped_batch(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nobody says when a log drops a proposal; without this, two dropped batches would block the queue for ever."""
     monkeypatch.setattr("garbagetruck.cluster.replication.leadership.STUCK_S_MAX", 1.0)
     rig = Rig(clock=FAST)

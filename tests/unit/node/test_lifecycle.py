@@ -17,7 +17,7 @@ from garbagetruck.cluster.raft.errors import FoundedTwice
 from tests.unit.node.rig import turns
 
 
-def test_settings_that_a_part_does_not_take_end_the_node_with_one_line(
+def test_invalid_settings_exit_with_one_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """As when another member's record does not go with them: no traceback tells an operator what to do."""
@@ -37,7 +37,7 @@ def test_settings_that_a_part_does_not_take_end_the_node_with_one_line(
     assert "raft members share an address" in last
 
 
-def test_a_founder_that_was_founded_again_ends_as_one_that_is_refused_with_what_to_do(
+def test_refounded_node_exits_with_remedy(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def end(code: int) -> None:
@@ -53,7 +53,7 @@ def test_a_founder_that_was_founded_again_ends_as_one_that_is_refused_with_what_
     assert "exc_info" not in last
 
 
-def test_a_node_does_not_serve_without_its_assertions(tmp_path: Path) -> None:
+def test_node_refuses_to_start_without_assertions(tmp_path: Path) -> None:
     """A failed one is how a bug ends a node, before it does harm."""
     options = UpOptions(data_dir=tmp_path, nodes=1, base_port=7_100)
     cluster = plan(options, new_cluster_id="c1")
@@ -81,7 +81,7 @@ lifecycle.die(AssertionError("a bug"))
 """
 
 
-def test_a_node_that_must_end_ends_though_nobody_reads_its_log() -> None:
+def test_fatal_exit_works_with_full_log_pipe() -> None:
     """The pipe is full and its reader stopped. A node that waited would keep serving with a broken part."""
     reading, writing = os.pipe()
     try:
@@ -97,14 +97,14 @@ def test_a_node_that_must_end_ends_though_nobody_reads_its_log() -> None:
     assert ended.returncode == lifecycle.EXIT_BUG
 
 
-def test_a_node_that_must_end_ends_though_it_was_started_without_an_output() -> None:
+def test_fatal_exit_works_with_closed_output() -> None:
     command = ["sh", "-c", 'exec "$0" -c "$1" 1>&- 2>&-', sys.executable, DIES]
     ended = subprocess.run(command, capture_output=True, timeout=30, check=False)
     assert ended.returncode == lifecycle.EXIT_BUG
 
 
 @pytest.mark.parametrize("by", ["its record is gone", "a signal"])
-async def test_a_removed_node_goes_on_for_raft_until(by: str) -> None:
+async def test_removed_node_waits_for_record_or_signal(by: str) -> None:
     """The leader may not have stored the removal yet, and may need this node's vote again."""
     stop, gone = asyncio.Event(), asyncio.Event()
     leaving = asyncio.create_task(running.wait_until_unneeded(stop, gone))
@@ -114,7 +114,7 @@ async def test_a_removed_node_goes_on_for_raft_until(by: str) -> None:
     await leaving
 
 
-async def test_a_removed_node_does_not_wait_for_ever_to_hear_that_its_record_is_gone(
+async def test_removed_node_wait_is_bounded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(running, "REMOVAL_WAIT_S_MAX", 0.01)

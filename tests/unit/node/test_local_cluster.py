@@ -58,7 +58,7 @@ def test_the_files_written_are_configurations_that_load(tmp_path: Path) -> None:
     assert (tmp_path / "data" / "files").is_dir()
 
 
-def test_cluster_json_is_what_scripts_rely_on(tmp_path: Path) -> None:
+def test_cluster_json_has_stable_format(tmp_path: Path) -> None:
     cluster = prepared(UpOptions(data_dir=tmp_path, nodes=1))
     announce(cluster, {"n1": 4711})
     assert json.loads((tmp_path / "cluster.json").read_text()) == {
@@ -80,7 +80,7 @@ def test_cluster_json_is_what_scripts_rely_on(tmp_path: Path) -> None:
     }
 
 
-def test_a_cluster_that_served_is_started_again_without_bootstrap_and_under_its_id(tmp_path: Path) -> None:
+def test_restart_keeps_cluster_id_without_bootstrap(tmp_path: Path) -> None:
     options = UpOptions(data_dir=tmp_path)
     announce(prepared(options), {"n1": 1, "n2": 2, "n3": 3})
     again = prepared(options, "c-2")
@@ -89,7 +89,7 @@ def test_a_cluster_that_served_is_started_again_without_bootstrap_and_under_its_
     assert not (tmp_path / "cluster.json").exists()
 
 
-def test_i2_a_wiped_node_of_a_cluster_that_served_is_not_bootstrapped_again(tmp_path: Path) -> None:
+def test_i2_wiped_node_is_not_bootstrapped_again(tmp_path: Path) -> None:
     """It would vote again; `serve` refuses its empty folder instead."""
     options = UpOptions(data_dir=tmp_path)
     announce(prepared(options), {"n1": 1, "n2": 2, "n3": 3})
@@ -130,7 +130,7 @@ def test_fresh_removes_the_nodes_and_nothing_else(tmp_path: Path) -> None:
     assert not (tmp_path / "n3.toml").exists()
 
 
-def test_fresh_in_a_folder_that_up_never_used_removes_nothing(tmp_path: Path) -> None:
+def test_fresh_removes_nothing_in_foreign_folder(tmp_path: Path) -> None:
     (tmp_path / "n1").mkdir()
     (tmp_path / "n1" / "node.json").write_text("{}")
     prepared(UpOptions(data_dir=tmp_path, fresh=True, nodes=1))
@@ -149,9 +149,7 @@ def test_fresh_in_a_folder_that_up_never_used_removes_nothing(tmp_path: Path) ->
         ({"file_roots": (Path("/nonexistent"),)}, "--file-root /nonexistent"),
     ],
 )
-def test_what_cannot_be_is_refused_with_the_flag_and_what_would_be_right(
-    tmp_path: Path, change: dict[str, object], complaint: str
-) -> None:
+def test_invalid_option_is_refused_with_remedy(tmp_path: Path, change: dict[str, object], complaint: str) -> None:
     options = replace(UpOptions(data_dir=tmp_path / "new"), **change)  # type: ignore[arg-type]
     told = io.StringIO()
     assert up(options, new_cluster_id="c-1", err=told) == 2
@@ -184,7 +182,7 @@ def test_a_damaged_cluster_file_is_refused(tmp_path: Path) -> None:
     assert tomllib.loads((tmp_path / "cluster.toml").read_text()) == {"id": 7}
 
 
-def test_more_handlers_stand_beside_the_file_handler(tmp_path: Path) -> None:
+def test_extra_handlers_are_added_to_defaults(tmp_path: Path) -> None:
     more = tmp_path / "more.toml"
     more.write_text('[handlers.index]\nkind = "http"\nbase = "http://127.0.0.1:9000"\n')
     cluster = prepared(UpOptions(data_dir=tmp_path / "data", nodes=1, handlers=more))
@@ -193,7 +191,7 @@ def test_more_handlers_stand_beside_the_file_handler(tmp_path: Path) -> None:
     assert kinds == {"index": "http", "file": "file", "worker": "worker", "host": "worker"}
 
 
-def test_worker_handlers_are_offered_unless_the_user_has_their_names(tmp_path):
+def test_user_handler_overrides_default_worker(tmp_path):
     more = tmp_path / "more.toml"
     options = UpOptions(data_dir=tmp_path, nodes=1, handlers=more)
     for tables, of_host in (("", {"per_host": True}), ('[handlers.host]\nkind = "worker"\n', {})):
@@ -205,7 +203,7 @@ def test_worker_handlers_are_offered_unless_the_user_has_their_names(tmp_path):
         assert ("host (files" in greeting) is bool(of_host)
 
 
-def test_plug_in_named_worker_gets_no_tables_of_up(tmp_path, monkeypatch):
+def test_worker_plug_in_suppresses_default_workers(tmp_path, monkeypatch):
     (installed := tmp_path / "mine-1.dist-info").mkdir()
     (installed / "METADATA").write_text("Name: mine\nVersion: 1\n")
     (installed / "entry_points.txt").write_text("[garbagetruck.handlers]\nworker = mine:make\n")
@@ -235,7 +233,7 @@ def test_handlers_from_a_pipe_are_copied(tmp_path):
     assert "carts" in load_settings(cluster.nodes[0].config, {}).settings.handlers
 
 
-def test_the_file_handlers_bounds_can_be_set_and_its_roots_stay(tmp_path: Path) -> None:
+def test_file_handler_limits_can_be_set_keeping_roots(tmp_path: Path) -> None:
     more = tmp_path / "more.toml"
     more.write_text('[handlers.file]\nattempt_timeout = "90s"\nslots = 3\n')
     cluster = prepared(UpOptions(data_dir=tmp_path / "data", nodes=1, handlers=more))
@@ -244,7 +242,7 @@ def test_the_file_handlers_bounds_can_be_set_and_its_roots_stay(tmp_path: Path) 
     assert handler.revealed() == {"roots": {"files": str(tmp_path / "data" / "files")}, "directories": True}
 
 
-def test_only_a_cluster_that_began_so_removes_folders(tmp_path: Path) -> None:
+def test_folder_removal_defaults_on_for_new_cluster(tmp_path: Path) -> None:
     def removes(**options):
         cluster = prepared(UpOptions(data_dir=tmp_path / "data", nodes=1, **options))
         cluster.nodes[0].data_dir.mkdir(exist_ok=True)
@@ -268,7 +266,7 @@ def test_only_a_cluster_that_began_so_removes_folders(tmp_path: Path) -> None:
         "[",
     ],
 )
-def test_a_handlers_file_that_holds_anything_else_is_refused(tmp_path: Path, content: str) -> None:
+def test_invalid_handlers_file_is_refused(tmp_path: Path, content: str) -> None:
     more = tmp_path / "more.toml"
     more.write_text(content)
     with pytest.raises(UpError, match=r"--handlers .*more\.toml"):
@@ -289,7 +287,7 @@ def test_nodes_do_not_inherit_variables_that_up_decides() -> None:
     assert set(inherited) == {"GARBAGETRUCK_LOG_LEVEL", "GARBAGETRUCK_NODE_DRAIN_TIMEOUT", "PATH"}
 
 
-def test_folders_above_the_working_one_become_roots_that_the_file_handler_accepts(tmp_path):
+def test_roots_with_dot_dot_are_normalized(tmp_path):
     above = tmp_path / ".." / tmp_path.name
     wanted = UpOptions(data_dir=above, nodes=1, file_roots=(above / "more",))
     prepare(plan(wanted, new_cluster_id="c"), wanted)

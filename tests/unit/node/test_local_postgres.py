@@ -13,7 +13,7 @@ def options(folder: Path, **more: str) -> UpOptions:
     return UpOptions(data_dir=folder, nodes=1, **more)  # type: ignore[arg-type]
 
 
-def test_a_password_goes_into_a_file_of_its_own_and_into_no_configuration(tmp_path: Path) -> None:
+def test_password_goes_to_private_file_not_config(tmp_path: Path) -> None:
     wanted = options(
         tmp_path, storage="postgres", postgres="postgresql://truck:opensesame@db:5432/trucks?sslmode=require"
     )
@@ -28,16 +28,14 @@ def test_a_password_goes_into_a_file_of_its_own_and_into_no_configuration(tmp_pa
     assert (password.read_text(), password.stat().st_mode & 0o077) == ("opensesame", 0)
 
 
-def test_what_is_no_address_is_refused_without_its_password(tmp_path: Path) -> None:
+def test_invalid_dsn_is_refused_without_password(tmp_path: Path) -> None:
     wanted = options(tmp_path, storage="postgres", postgres="mysql://truck:opensesame@db/trucks")
     with pytest.raises(UpUsageError) as caught, database(wanted, tmp_path):
         raise AssertionError
     assert "opensesame" not in str(caught.value)
 
 
-def test_a_server_whose_start_is_interrupted_is_not_left_behind(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_interrupted_start_stops_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     done: list[str] = []
 
     class Interrupted:

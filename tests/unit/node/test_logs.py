@@ -26,7 +26,7 @@ def lines(stream: io.StringIO) -> list[dict[str, object]]:
     return [json.loads(line) for line in stream.getvalue().splitlines()]
 
 
-def test_every_line_is_one_object_with_node_level_and_time() -> None:
+def test_line_is_json_with_node_level_and_time() -> None:
     stream = io.StringIO()
     configure_logs(level="info", log_format="auto", node_id="n1", stream=stream)
     structlog.get_logger("garbagetruck.tests").info("node is ready", term=3)
@@ -37,7 +37,7 @@ def test_every_line_is_one_object_with_node_level_and_time() -> None:
     assert str(line["timestamp"]).endswith("Z")
 
 
-def test_what_libraries_log_goes_the_same_way_from_warning_on() -> None:
+def test_library_logs_are_included_from_warning_up() -> None:
     stream = io.StringIO()
     configure_logs(level="debug", log_format="json", node_id="n1", stream=stream)
     logging.getLogger("grpc._cython").info("chatter")
@@ -46,7 +46,7 @@ def test_what_libraries_log_goes_the_same_way_from_warning_on() -> None:
     assert (line["event"], line["node"]) == ("trouble on port", "n1")
 
 
-def test_an_exception_is_reported_whole_and_a_secret_not_at_all() -> None:
+def test_exception_is_logged_with_secret_masked() -> None:
     stream = io.StringIO()
     configure_logs(level="info", log_format="json", node_id="n1", stream=stream)
     try:
@@ -58,7 +58,7 @@ def test_an_exception_is_reported_whole_and_a_secret_not_at_all() -> None:
     assert "hunter2" not in stream.getvalue()
 
 
-def test_a_line_that_cannot_be_written_is_lost_alone() -> None:
+def test_failed_write_loses_only_that_line() -> None:
     class FullOnce(io.StringIO):
         full = True
 

@@ -45,9 +45,7 @@ async def snapshots(rig: Rig, executor: Executor, monkeypatch: pytest.MonkeyPatc
     return MachineSnapshots(rig.machine, rig.applier, executor, call)
 
 
-async def test_i3_what_is_decoded_is_the_machine_as_it_was_when_it_was_captured(
-    rig: Rig, snapshots: MachineSnapshots
-) -> None:
+async def test_i3_snapshot_holds_state_at_capture_time(rig: Rig, snapshots: MachineSnapshots) -> None:
     index, digest = rig.applier.applied_index, rig.machine.digest()
     capture = snapshots.capture()
     assert capture.index == index
@@ -60,7 +58,7 @@ async def test_i3_what_is_decoded_is_the_machine_as_it_was_when_it_was_captured(
     assert restored.digest() == digest != rig.machine.digest()
 
 
-async def test_a_capture_may_be_given_up_and_the_next_taken(snapshots: MachineSnapshots) -> None:
+async def test_new_capture_works_after_abandoned_one(snapshots: MachineSnapshots) -> None:
     capture = snapshots.capture()
     await anext(capture.chunks)
     await capture.chunks.aclose()
@@ -69,7 +67,7 @@ async def test_a_capture_may_be_given_up_and_the_next_taken(snapshots: MachineSn
     assert [piece async for piece in snapshots.capture().chunks]
 
 
-async def test_calls_get_a_turn_between_parts_however_fast_they_are_encoded(
+async def test_capture_yields_to_loop_between_parts(
     rig: Rig, snapshots: MachineSnapshots, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     turn, looked = 0, list[int]()
@@ -95,7 +93,7 @@ async def test_calls_get_a_turn_between_parts_however_fast_they_are_encoded(
     assert len(set(looked)) == len(looked)
 
 
-async def test_a_long_snapshot_waits_for_the_end_of_each_rest(rig, snapshots, monkeypatch):
+async def test_long_snapshot_pauses_between_work_slices(rig, snapshots, monkeypatch):
     async def take(adapter):
         return [piece async for piece in adapter.capture().chunks]
 
@@ -112,13 +110,13 @@ async def test_a_long_snapshot_waits_for_the_end_of_each_rest(rig, snapshots, mo
 
 
 @pytest.mark.parametrize("kept", [0, 1, 7, 60, -1])
-async def test_what_was_cut_off_is_unfit(snapshots: MachineSnapshots, kept: int) -> None:
+async def test_truncated_snapshot_is_rejected(snapshots: MachineSnapshots, kept: int) -> None:
     content = b"".join([piece async for piece in snapshots.capture().chunks])
     with pytest.raises(SnapshotUnfit):
         snapshots.decode(iter([content[:kept]]))
 
 
-async def test_what_is_damaged_is_unfit(snapshots: MachineSnapshots) -> None:
+async def test_corrupt_snapshot_is_rejected(snapshots: MachineSnapshots) -> None:
     content = bytearray(b"".join([piece async for piece in snapshots.capture().chunks]))
     for offset in range(0, len(content), 37):
         spoilt = bytearray(content)
@@ -127,7 +125,7 @@ async def test_what_is_damaged_is_unfit(snapshots: MachineSnapshots) -> None:
             snapshots.decode(iter([bytes(spoilt)]))
 
 
-async def test_the_applier_goes_on_behind_a_restored_state(rig: Rig, snapshots: MachineSnapshots) -> None:
+async def test_applier_advances_to_restored_index(rig: Rig, snapshots: MachineSnapshots) -> None:
     pieces = [piece async for piece in snapshots.capture().chunks]
     index, digest = rig.applier.applied_index, rig.machine.digest()
     other = Rig()
@@ -139,9 +137,7 @@ async def test_the_applier_goes_on_behind_a_restored_state(rig: Rig, snapshots: 
         other.applier.on_restored(snapshots.decode(iter(pieces)), index - 1)
 
 
-async def test_what_needs_a_higher_level_is_no_damage(
-    rig: Rig, snapshots: MachineSnapshots, executor: Executor
-) -> None:
+async def test_newer_format_raises_state_too_new(rig: Rig, snapshots: MachineSnapshots, executor: Executor) -> None:
     rig.machine.skip(5, 7)
     pieces = [piece async for piece in snapshots.capture().chunks]
     lower = MachineSnapshots(Machine(level=1), rig.applier, executor, call)

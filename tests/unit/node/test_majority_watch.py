@@ -34,7 +34,7 @@ class Node:
         return [line["event"] for line in lines]
 
 
-def test_a_node_alone_says_after_a_while_who_is_missing_and_names_the_way() -> None:
+def test_warning_names_missing_nodes_and_remedy() -> None:
     node = Node()
     assert node.looks(0) == []
     assert node.looks(WARN_AFTER_MS - 1) == []
@@ -45,7 +45,7 @@ def test_a_node_alone_says_after_a_while_who_is_missing_and_names_the_way() -> N
     assert line["log_level"] == "warning"
 
 
-def test_it_is_said_again_but_not_all_the_time_and_its_end_is_said_once() -> None:
+def test_warning_repeats_at_intervals_until_recovery() -> None:
     node = Node()
     node.looks(0)
     assert node.looks(WARN_AFTER_MS) == ["no_majority"]
@@ -68,16 +68,14 @@ def test_it_is_said_again_but_not_all_the_time_and_its_end_is_said_once() -> Non
         ({"n2", "n3"}, None, {"n1", "n2", "n3", "n4", "n5"}),
     ],
 )
-def test_a_node_with_a_majority_or_a_leader_says_nothing(
-    connected: set[str], leader: str | None, voters: set[str]
-) -> None:
+def test_no_warning_with_majority_or_leader(connected: set[str], leader: str | None, voters: set[str]) -> None:
     node = Node(replace(ALONE, connected=frozenset(connected), leader=leader, voters=frozenset(voters)))
     assert node.looks(0) == []
     assert node.looks(WARN_AFTER_MS) == []
 
 
 @pytest.mark.parametrize("voters", [{"n2", "n3"}, set()])
-def test_a_node_that_does_not_vote_says_nothing(voters: set[str]) -> None:
+def test_non_voter_does_not_warn(voters: set[str]) -> None:
     """It was removed, or waits to be let in: what is to be done then is another thing."""
     node = Node(replace(ALONE, voters=frozenset(voters)))
     node.looks(0)

@@ -22,7 +22,7 @@ def settings(tmp_path: Path) -> NodeSettings:
 
 
 @pytest.mark.parametrize("part", ["raft", "peer"])
-def test_without_tls_nodes_stay_on_their_machine(settings: NodeSettings, part: str) -> None:
+def test_remote_peer_address_is_refused_without_tls(settings: NodeSettings, part: str) -> None:
     exposed = with_(member(4), **{part: "10.0.0.4:7304"})
     problem = SettingsMemberCheck(settings).problem(exposed)
     assert problem is not None
@@ -34,15 +34,13 @@ def test_without_tls_nodes_stay_on_their_machine(settings: NodeSettings, part: s
     assert SettingsMemberCheck(certified).problem(exposed) is None
 
 
-def test_what_clients_reach_may_be_anywhere(settings: NodeSettings) -> None:
+def test_client_addresses_may_be_remote(settings: NodeSettings) -> None:
     assert SettingsMemberCheck(settings).problem(with_(member(4), api="10.0.0.4:7104", http="host-4:7204")) is None
 
 
 @pytest.mark.parametrize("part", ["api", "http", "raft", "peer"])
 @pytest.mark.parametrize("address", ["[1:2]:3", "10.0.0..4:7301", f"{'x' * 64}.example:7301", "node-:7301"])
-def test_an_address_must_be_one_that_a_configuration_could_have(
-    settings: NodeSettings, part: str, address: str
-) -> None:
+def test_malformed_address_is_refused(settings: NodeSettings, part: str, address: str) -> None:
     problem = SettingsMemberCheck(settings).problem(with_(member(4), **{part: address}))
     assert problem is not None
     assert problem[0] == part

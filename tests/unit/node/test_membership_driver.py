@@ -87,7 +87,7 @@ def stage(monkeypatch: pytest.MonkeyPatch) -> Stage:
     return Stage()
 
 
-async def test_a_learner_gets_its_vote_once_it_has_come(stage: Stage) -> None:
+async def test_learner_is_promoted_once_it_joins(stage: Stage) -> None:
     await stage.begin()
     await stage.add()
     assert stage.driver.waits == NOBODY_CAME
@@ -99,7 +99,7 @@ async def test_a_learner_gets_its_vote_once_it_has_come(stage: Stage) -> None:
     await stage.end()
 
 
-async def test_a_learner_that_registered_and_left_again_waits_for_its_connection(stage: Stage) -> None:
+async def test_disconnected_learner_is_promoted_on_reconnect(stage: Stage) -> None:
     await stage.begin()
     await stage.add()
     await stage.queue.submit((RegisterMember(member(4, version="1", disk_id="disk-4")),), timeout_s=20)
@@ -111,7 +111,7 @@ async def test_a_learner_that_registered_and_left_again_waits_for_its_connection
     await stage.end()
 
 
-async def test_what_raft_refuses_is_reported_and_tried_again_after_a_pause(stage: Stage) -> None:
+async def test_refused_change_is_reported_and_retried(stage: Stage) -> None:
     await stage.begin()
     await stage.add()
     stage.log.change_error = ChangeRefused("it is 5000 entries behind")
@@ -122,7 +122,7 @@ async def test_what_raft_refuses_is_reported_and_tried_again_after_a_pause(stage
     await stage.end()
 
 
-async def test_a_member_that_leaves_loses_its_vote_and_then_its_record(stage: Stage) -> None:
+async def test_leaving_member_loses_vote_then_record(stage: Stage) -> None:
     await stage.begin()
     stage.heard.applied["n3"] = 1_000
     await stage.remove("n3")
@@ -152,9 +152,7 @@ async def test_a_dead_node_is_not_waited_for(stage: Stage) -> None:
     await stage.end()
 
 
-async def test_a_removed_node_is_given_the_time_to_hear_of_it_and_not_more(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_wait_for_removed_node_is_bounded(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(membership, "REMOVAL_APPLIED_S_MAX", 0.05)
     await stage.begin()
     stage.heard.applied["n3"] = 0
@@ -164,7 +162,7 @@ async def test_a_removed_node_is_given_the_time_to_hear_of_it_and_not_more(
     await stage.end()
 
 
-async def test_a_leader_that_is_removed_hands_over_and_the_next_one_goes_on(stage: Stage) -> None:
+async def test_removed_leader_transfers_leadership(stage: Stage) -> None:
     await stage.begin()
     await stage.remove("n1")
     await eventually(lambda: stage.log.status.leader == "n2")
@@ -174,7 +172,7 @@ async def test_a_leader_that_is_removed_hands_over_and_the_next_one_goes_on(stag
     await stage.end()
 
 
-async def test_a_leader_that_nobody_relieves_says_so_and_leads_on(stage: Stage) -> None:
+async def test_removed_leader_stays_without_successor(stage: Stage) -> None:
     await stage.begin()
     stage.log.connect()
     await stage.remove("n1")
@@ -185,7 +183,7 @@ async def test_a_leader_that_nobody_relieves_says_so_and_leads_on(stage: Stage) 
 
 
 @pytest.mark.parametrize("when", ["before its vote", "after its vote"])
-async def test_the_next_leader_goes_on_with_a_learner_wherever_the_last_one_stopped(stage: Stage, when: str) -> None:
+async def test_next_leader_finishes_promotion(stage: Stage, when: str) -> None:
     await stage.begin()
     await stage.add()
     stage.log.change_error = ChangeUnknown()
@@ -205,7 +203,7 @@ async def test_the_next_leader_goes_on_with_a_learner_wherever_the_last_one_stop
 
 
 @pytest.mark.parametrize("when", ["before it lost its vote", "afterwards"])
-async def test_the_next_leader_goes_on_with_a_member_that_leaves(stage: Stage, when: str) -> None:
+async def test_next_leader_finishes_removal(stage: Stage, when: str) -> None:
     await stage.begin()
     stage.log.change_error = ChangeUnknown()
     await stage.remove("n3")
@@ -223,7 +221,7 @@ async def test_the_next_leader_goes_on_with_a_member_that_leaves(stage: Stage, w
 
 
 @pytest.mark.parametrize("votes", [True, False], ids=["it votes still", "it votes no more"])
-async def test_a_member_that_is_taken_back_votes_again(stage: Stage, *, votes: bool) -> None:
+async def test_leaving_member_can_be_added_back(stage: Stage, *, votes: bool) -> None:
     """The way out when its removal can never be done, because another one died meanwhile."""
     await stage.begin()
     stage.log.change_error = ChangeRefused("of the 2 voters that there would be, only 1 are connected")
@@ -239,7 +237,7 @@ async def test_a_member_that_is_taken_back_votes_again(stage: Stage, *, votes: b
     await stage.end()
 
 
-async def test_a_learner_that_is_removed_before_its_vote_never_gets_one(stage: Stage) -> None:
+async def test_removed_learner_is_never_promoted(stage: Stage) -> None:
     await stage.begin()
     await stage.add()
     stage.log.change_error = ChangeRefused("it is 5000 entries behind")

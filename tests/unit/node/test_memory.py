@@ -28,30 +28,30 @@ def test_the_alarm_begins_while_a_second_state_still_fits():
     assert alarms((130, 50_000), (185, 100_000)) == [False, True]
 
 
-def test_the_alarm_follows_the_leases_when_no_memory_is_returned():
+def test_alarm_follows_leases_at_constant_memory():
     steps = (185, 100_000), (185, 95_000), (185, 80_000), (185, 95_000), (185, 100_000)
     assert alarms(*steps) == [True, True, False, False, True]
 
 
-def test_few_large_leases_in_place_of_many_small_ones_meet_the_ceiling():
+def test_few_large_leases_still_trigger_alarm():
     assert alarms((185, 100_000), (185, 0), (245, 5_000)) == [True, False, True]
 
 
-def test_a_node_that_starts_with_a_long_history_and_no_leases_accepts_some():
+def test_long_history_alone_raises_no_alarm():
     assert alarms((185, 0, 100), (185, 50_000, 100)) == [False, True]
 
 
-def test_memory_that_a_spike_left_resident_does_not_cap_the_leases():
+def test_leftover_spike_memory_does_not_cap_leases():
     steps = (100, 10_000), (250, 10_000), (200, 10_000), (200, 75_000), (200, 90_000)
     assert alarms(*steps) == [False, True, False, False, True]
 
 
-def test_leases_get_the_room_of_a_history_that_was_forgotten():
+def test_dropped_history_frees_room_for_leases():
     assert alarms((185, 30_000, 70), (185, 30_000), (185, 75_000), (185, 90_000)) == [True, False, False, True]
 
 
 @pytest.mark.parametrize(("labels", "traced_bytes"), [((), 1_250), (tuple((key, "x" * 200) for key in "abcd"), 3_600)])
-def test_the_estimate_of_the_state_is_generous_and_survives_a_snapshot(labels, traced_bytes):
+def test_state_estimate_is_generous_and_stable(labels, traced_bytes):
     """`traced_bytes` is about what tracemalloc counts for one such lease with its resource."""
     log = MachineDriver().begin()
     log.many(*(log.acquiring(f"r{n}", f"h{n}", labels=labels, cleanup=file(f"r{n}")) for n in range(500)))
@@ -94,7 +94,7 @@ def lay_out(root, membership, files):
         ("4:cpu,memory:/docker/1", {"memory/memory.limit_in_bytes": 300 * MIB}),
     ],
 )
-def test_the_limit_is_the_lowest_of_the_setting_and_the_cgroups(tmp_path, membership, files):
+def test_limit_is_minimum_of_setting_and_cgroups(tmp_path, membership, files):
     lay_out(tmp_path, membership, files)
     limits = [ProcessMemory(each, tmp_path).limit_bytes() // MIB for each in (None, 200 * MIB, 400 * MIB)]
     assert limits == [300, 200, 300]

@@ -55,7 +55,7 @@ async def silenced(node: Node) -> None:
 
 
 @pytest.mark.parametrize("ask", [submit, read])
-async def test_without_a_leader_it_says_so_within_the_timeout(node: Node, ask: Ask) -> None:
+async def test_no_leader_is_raised_within_timeout(node: Node, ask: Ask) -> None:
     started_s = asyncio.get_running_loop().time()
     with pytest.raises(NoLeader):
         await ask(node)
@@ -63,7 +63,7 @@ async def test_without_a_leader_it_says_so_within_the_timeout(node: Node, ask: A
 
 
 @pytest.mark.parametrize("ask", [submit, read])
-async def test_i8_a_leader_that_no_majority_answers_says_so_within_the_timeout(node: Node, ask: Ask) -> None:
+async def test_i8_isolated_leader_raises_no_quorum_in_time(node: Node, ask: Ask) -> None:
     await silenced(node)
     before = len(node.log.proposed)
     started_s = asyncio.get_running_loop().time()
@@ -74,7 +74,7 @@ async def test_i8_a_leader_that_no_majority_answers_says_so_within_the_timeout(n
     assert len(node.log.proposed) == before, "nothing is handed to a log that cannot commit it"
 
 
-async def test_i8_a_leader_that_no_majority_follows_answers_no_linearizable_read(node: Node) -> None:
+async def test_i8_isolated_leader_refuses_linearizable_read(node: Node) -> None:
     await node.lead()
     node.log.confirms = False
     with pytest.raises(NoQuorum):
@@ -84,7 +84,7 @@ async def test_i8_a_leader_that_no_majority_follows_answers_no_linearizable_read
     assert stale.age_ms >= 0
 
 
-async def test_i11_what_was_sealed_before_the_silence_was_noticed_is_called_unknown(node: Node) -> None:
+async def test_i11_proposed_write_has_unknown_outcome(node: Node) -> None:
     await node.lead()
     await node.create()
     node.log.automatic = False
@@ -92,7 +92,7 @@ async def test_i11_what_was_sealed_before_the_silence_was_noticed_is_called_unkn
         await submit(node)
 
 
-async def test_a_call_waits_through_a_silence_within_its_time(node: Node) -> None:
+async def test_call_waits_through_brief_quorum_loss(node: Node) -> None:
     await node.lead()
     await node.create()
     node.log.confirms = False
@@ -108,14 +108,14 @@ async def test_a_call_waits_through_a_silence_within_its_time(node: Node) -> Non
 
 
 @pytest.mark.parametrize("ask", [submit, read])
-async def test_an_elected_node_whose_first_entry_no_majority_stores_has_no_quorum(node: Node, ask: Ask) -> None:
+async def test_uncommitted_first_entry_raises_no_quorum(node: Node, ask: Ask) -> None:
     node.log.automatic = False
     node.log.lead(1)
     with pytest.raises(NoQuorum):
         await ask(node)
 
 
-async def test_the_leader_tells_a_follower_that_no_majority_answers(node: Node) -> None:
+async def test_forwarded_request_gets_no_quorum(node: Node) -> None:
     await silenced(node)
     response = await node.handler.handle(SubmitRequest(1, b"", 1_000))
     assert isinstance(response, FailureResponse)
@@ -123,7 +123,7 @@ async def test_the_leader_tells_a_follower_that_no_majority_answers(node: Node) 
 
 
 @pytest.mark.parametrize("ask", [submit, read])
-async def test_a_follower_hands_on_that_no_majority_answers_the_leader(node: Node, ask: Ask) -> None:
+async def test_follower_relays_no_quorum(node: Node, ask: Ask) -> None:
     node.link.handlers["n2"] = ScriptedPeer(*["NO_QUORUM"] * 100)
     node.log.follow(2, "n2")
     started_s = asyncio.get_running_loop().time()
@@ -140,14 +140,14 @@ class SilentPeer:
         await asyncio.Event().wait()
 
 
-async def test_a_leader_that_does_not_answer_a_read_cannot_be_reached(node: Node) -> None:
+async def test_read_from_silent_leader_raises_no_leader(node: Node) -> None:
     node.link.handlers["n2"] = SilentPeer()
     node.log.follow(2, "n2")
     with pytest.raises(NoLeader, match="n2, did not answer in time"):
         await read(node)
 
 
-async def test_a_node_that_has_not_applied_what_the_leader_confirmed_is_starting(node: Node) -> None:
+async def test_lagging_follower_read_raises_starting(node: Node) -> None:
     node.link.handlers["n2"] = ScriptedPeer("index")
     node.log.follow(2, "n2")
     node.log.commit_foreign(b"unreadable, but an entry")

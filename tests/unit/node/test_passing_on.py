@@ -18,7 +18,7 @@ WAIT_S = 30.0
 NEXT = Succession(2, (MemberRecord("n1", "a:1", "a:2", "a:3", "", "disk", 6, "a:4"),), "the storage", "5f0c" * 8)
 
 
-async def test_i2_entries_that_were_seen_and_are_there_no_more_are_not_left_out_in_silence() -> None:
+async def test_i2_restore_fails_if_archived_entries_vanish() -> None:
     """As when the database's replica takes over, and is a moment behind."""
     storage, life = MemoryStorage(Vault(), "c"), Incarnation(1, "first")
     await storage.incarnations.reserve(life, by="a test")
@@ -29,7 +29,7 @@ async def test_i2_entries_that_were_seen_and_are_there_no_more_are_not_left_out_
         _ = [each async for each in first_snapshot_pieces(storage, source, NEXT, index=4, skips={})]
 
 
-def test_i9_an_interrupted_restore_does_not_take_what_came_so_far_for_all_there_is() -> None:
+def test_i9_interrupted_restore_is_not_finalized() -> None:
     """By Ctrl-C: the loop closes what gives the pieces, while the thread that writes them is still at one."""
     taken, closed = list[bytes](), threading.Event()
 

@@ -42,7 +42,7 @@ def received(frame: bytes) -> NodeStatus:
     return msgspec.msgpack.decode(frame, type=StatusResponse).status("n1")
 
 
-def test_a_status_arrives_as_it_was_sent() -> None:
+def test_status_round_trips() -> None:
     assert received(sent()) == STATUS
 
 
@@ -52,6 +52,6 @@ def test_the_status_of_the_first_release_is_read() -> None:
     )
 
 
-def test_the_first_release_finds_its_fields_at_their_positions() -> None:
+def test_first_release_fields_keep_their_positions() -> None:
     expected = msgspec.msgpack.decode(FIRST_RELEASE)
     assert msgspec.msgpack.decode(sent())[: len(expected)] == expected

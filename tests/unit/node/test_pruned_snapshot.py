@@ -10,7 +10,7 @@ from tests.architecture.checkout import ROOT
 
 
 @pytest.mark.parametrize("read", [read_header, verify])
-def test_a_snapshot_that_is_deleted_while_it_is_read_is_no_error(read, tmp_path, monkeypatch):
+def test_snapshot_deleted_during_read_is_no_error(read, tmp_path, monkeypatch):
     subprocess.run(
         ["tar", "--no-same-owner", "-xzf", ROOT / "tests/released/28842f1/node.tgz", "-C", tmp_path], check=True
     )

@@ -85,7 +85,7 @@ def before():
     left.clear()
 
 
-def test_of_many_snapshots_that_are_verified_one_chunk_is_held(tmp_path: Path, before: int) -> None:
+def test_stored_verify_holds_one_state_at_a_time(tmp_path: Path, before: int) -> None:
     section, held = StorageSection(kind="directory", folder=tmp_path), list[int]()
 
     async def store_five(executor: ThreadPoolExecutor) -> None:
@@ -106,7 +106,7 @@ def test_of_many_snapshots_that_are_verified_one_chunk_is_held(tmp_path: Path, b
     assert held == [1] * 5
 
 
-def test_of_many_local_snapshots_that_are_verified_one_state_is_held(tmp_path: Path, before: int) -> None:
+def test_local_verify_holds_one_state_at_a_time(tmp_path: Path, before: int) -> None:
     identity = NodeIdentity(cluster_id="c", node_id="n1", disk_id="d", incarnation=1, has_journal=False)
     restore.write_folder(tmp_path / "n1", identity, restore.Beginning(pieces(empty_state(), 41, 7), "5nap", 41, 7))
     (path,) = snapshots.find(tmp_path / "n1")
@@ -117,7 +117,7 @@ def test_of_many_local_snapshots_that_are_verified_one_state_is_held(tmp_path: P
     assert states() - before <= 1
 
 
-async def test_of_snapshots_that_are_skipped_no_state_is_held(before: int) -> None:
+async def test_skipped_snapshots_do_not_stay_in_memory(before: int) -> None:
     storage = MemoryStorage(Vault(), "c")
     await storage.incarnations.reserve(FIRST, by="a test")
     await store(storage, "good", 1)
@@ -130,7 +130,7 @@ async def test_of_snapshots_that_are_skipped_no_state_is_held(before: int) -> No
         assert states() - before == 1, "what is beside the tables of the last"
 
 
-async def test_nobody_restores_up_to_an_entry_that_never_was() -> None:
+async def test_restore_beyond_last_entry_is_refused() -> None:
     """A day that is written without its dashes is a number, and would restore whatever there is."""
     storage = MemoryStorage(Vault(), "c")
     await storage.incarnations.reserve(FIRST, by="a test")
@@ -141,7 +141,7 @@ async def test_nobody_restores_up_to_an_entry_that_never_was() -> None:
     assert (await plan(storage, reserved, Point(index=9))).snapshots
 
 
-async def test_i3_a_snapshot_is_not_gone_on_from_with_another_history() -> None:
+async def test_i3_snapshot_is_not_mixed_with_other_history() -> None:
     """Disks were put back, so the same indexes were written twice. The archive has the first version."""
     storage = MemoryStorage(Vault(), "c")
     await storage.incarnations.reserve(FIRST, by="a test")
@@ -161,7 +161,7 @@ async def test_i3_a_snapshot_is_not_gone_on_from_with_another_history() -> None:
     assert base.snapshot.header.snapshot_id == "later", "nothing of the archive comes behind it"
 
 
-async def test_i1_i9_a_restore_that_goes_back_to_a_former_incarnation_waits_for_the_leases_of_the_later_one() -> None:
+async def test_i1_i9_restore_covers_later_incarnation_ttl() -> None:
     """The first restore was to the wrong time. Its holders need not renew for nearly an hour."""
     storage = MemoryStorage(Vault(), "c")
     await storage.incarnations.reserve(FIRST, by="a test")
@@ -179,7 +179,7 @@ async def test_i1_i9_a_restore_that_goes_back_to_a_former_incarnation_waits_for_
     assert await longest_ttl_behind(storage, found, source) == 3_600_000
 
 
-async def test_i1_i9_a_restore_that_goes_back_waits_for_what_only_a_later_snapshot_shows() -> None:
+async def test_i1_i9_restore_covers_ttl_in_later_snapshot() -> None:
     """The later incarnation ran for days, so its archive no longer shows the one-hour lease."""
     storage = MemoryStorage(Vault(), "c")
     await storage.incarnations.reserve(FIRST, by="a test")
@@ -196,7 +196,7 @@ async def test_i1_i9_a_restore_that_goes_back_waits_for_what_only_a_later_snapsh
     assert await longest_ttl_behind(storage, found, source) == 3_600_000
 
 
-async def test_i1_i9_a_restore_up_to_a_damaged_entry_waits_for_the_leases_behind_it() -> None:
+async def test_i1_i9_restore_covers_ttl_after_damaged_entry() -> None:
     """It is what the refusal says is to be done: `--at` the entry before."""
     vault = Vault()
     storage = MemoryStorage(vault, "c")
@@ -214,7 +214,7 @@ async def test_i1_i9_a_restore_up_to_a_damaged_entry_waits_for_the_leases_behind
     assert await longest_ttl_behind(storage, found, source) == 3_600_000
 
 
-async def test_i9_a_cluster_that_comes_alive_while_its_long_snapshot_is_read_is_seen(
+async def test_i9_live_cluster_is_detected_during_long_read(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """To read a large one takes longer than to watch."""

@@ -130,7 +130,7 @@ async def recording(cluster, **settings):
     return leader
 
 
-async def test_the_leader_writes_each_ending_with_its_time_of_day(cluster):
+async def test_leader_records_outcomes_with_wall_time(cluster):
     leader, follower = await recording(cluster), Node(cluster)
     cluster.delete("a")
     deleted_ms = cluster.log.wall_ms - 10
@@ -143,7 +143,7 @@ async def test_the_leader_writes_each_ending_with_its_time_of_day(cluster):
     assert [each.recorder.facts().backlog_bytes for each in (leader, follower)] == [0, 0]
 
 
-async def test_a_long_backlog_goes_in_bounded_runs(cluster, monkeypatch):
+async def test_long_backlog_is_written_in_bounded_batches(cluster, monkeypatch):
     monkeypatch.setattr(recorder, "RUN_BYTES_MAX", 250)
     leader, sizes = await recording(cluster), []
 
@@ -182,7 +182,7 @@ async def test_a_follower_writes_while_the_leader_does_not(cluster):
     assert (cluster.names, cluster.reasons) == (["a", "b"], [])
 
 
-async def test_a_restarted_leader_leaves_its_gap_to_a_follower(cluster):
+async def test_follower_fills_gap_of_restarted_leader(cluster):
     follower = Node(cluster)
     await recording(cluster)
     cluster.delete("a")
@@ -192,7 +192,7 @@ async def test_a_restarted_leader_leaves_its_gap_to_a_follower(cluster):
     assert (cluster.names, cluster.reasons) == (["a", "b"], [])
 
 
-async def test_endings_that_no_node_has_are_within_a_gap(cluster):
+async def test_outcomes_lost_by_all_nodes_become_gap(cluster):
     await recording(cluster)
     before_ms = cluster.log.wall_ms
     cluster.delete("missed")
@@ -210,7 +210,7 @@ async def test_endings_that_no_node_has_are_within_a_gap(cluster):
     assert not list(restarted.recorder.warnings())
 
 
-async def test_the_node_with_the_much_smaller_gap_goes_first(cluster):
+async def test_node_with_much_smaller_gap_writes_first(cluster):
     await recording(cluster)
     cluster.delete("missed")
     early = Node(cluster)
@@ -220,7 +220,7 @@ async def test_the_node_with_the_much_smaller_gap_goes_first(cluster):
 
 
 @pytest.mark.parametrize("lacking", ["room", "leader"])
-async def test_no_gap_is_written_while_the_others_could_not_write(cluster, lacking):
+async def test_gap_is_deferred_after_write_outage(cluster, lacking):
     follower = Node(cluster)
     await recording(cluster)
     cluster.delete("a")
@@ -263,7 +263,7 @@ async def test_a_lasting_failure_is_logged_once(cluster):
     assert [line["event"] for line in lines] == ["history_waits"]
 
 
-async def test_a_storage_that_went_back_leaves_a_gap(cluster):
+async def test_storage_rollback_leaves_gap(cluster):
     leader = await recording(cluster)
     kept, earlier = cluster.vault.clusters["c"], cluster.extent
     cluster.delete("lost")
@@ -295,7 +295,7 @@ async def test_a_restore_is_a_gap_until_the_new_incarnation_runs(cluster):
     assert cluster.extent == extent, "the old incarnation is fenced"
 
 
-async def test_disks_that_were_put_back_leave_a_gap(cluster):
+async def test_disk_rollback_leaves_gap(cluster):
     await cluster.run(10, await recording(cluster))
     stopped_ms = cluster.log.wall_ms
     again = Cluster()
@@ -322,7 +322,7 @@ async def test_a_jump_of_the_clock_is_no_gap(cluster, jump_ms):
     assert (cluster.names, cluster.reasons) == (["a"], [])
 
 
-async def test_a_cluster_without_a_time_of_day_is_dated_by_the_writer():
+async def test_writer_dates_rows_if_log_has_no_wall_time():
     cluster = Cluster(level=6)
     leader = await recording(cluster)
     cluster.delete("a")
@@ -331,7 +331,7 @@ async def test_a_cluster_without_a_time_of_day_is_dated_by_the_writer():
     assert ([row.at_ms for row in cluster.rows], cluster.reasons) == ([deleted_ms], [])
 
 
-async def test_a_stopping_follower_writes_up_to_rafts_own_last_entry(cluster):
+async def test_stopping_follower_flushes_to_last_raft_entry(cluster):
     follower = Node(cluster)
     await recording(cluster)
     cluster.delete("a")
@@ -356,7 +356,7 @@ async def test_rows_expire_but_not_because_the_clock_jumped(cluster):
     assert cluster.names == ["young"]
 
 
-async def test_i10_a_bug_is_retried_and_ends_nothing(cluster, monkeypatch):
+async def test_i10_bug_is_retried_and_not_fatal(cluster, monkeypatch):
     monkeypatch.setattr(recorder, "RETRY_S_MIN", 0.005)
     leader = await recording(cluster)
     cluster.delete("a")
@@ -370,7 +370,7 @@ async def test_i10_a_bug_is_retried_and_ends_nothing(cluster, monkeypatch):
     await asyncio.gather(task, return_exceptions=True)
 
 
-async def test_a_node_that_applies_nothing_leaves_the_storage_alone(cluster):
+async def test_idle_node_does_not_access_storage(cluster):
     leader = await recording(cluster)
     leader.storage.history = None
     cluster.now_s += LONG_S

@@ -126,7 +126,7 @@ def events(logged, name):
     return [each for each in logged if each["event"] == name]
 
 
-async def test_new_handler_serves_and_the_others_keep_their_instances(node):
+async def test_adding_handler_keeps_other_instances(node):
     async with node.running(MINE) as registry:
         digest = registry.digest
         await node.save(MINE + "slots = 3\n" + INDEX)
@@ -216,7 +216,7 @@ async def test_unused_handler_may_move_and_go(node):
         await eventually(lambda: not node.plug_ins[0].is_running)
 
 
-async def test_acquire_while_the_successor_starts_stops_the_change(node):
+async def test_acquire_during_reload_cancels_change(node):
     async with node.running(MINE) as registry:
 
         async def acquire():
@@ -228,7 +228,7 @@ async def test_acquire_while_the_successor_starts_stops_the_change(node):
         assert [each.is_running for each in node.plug_ins] == [True, False]
 
 
-async def test_only_a_move_waits_for_a_leader(node):
+async def test_only_location_change_needs_leader(node):
     async with node.running(INDEX) as registry:
         node.has_leader = False
         await node.save(INDEX + MINE)
@@ -239,7 +239,7 @@ async def test_only_a_move_waits_for_a_leader(node):
         await eventually(lambda: "other" in node.options("index")["base_url"])
 
 
-async def test_successor_that_cannot_serve_waits(node):
+async def test_reload_waits_until_new_instance_is_reachable(node):
     async with node.running(MINE) as registry:
         node.is_unreachable = True
         await node.save(MINE + "place = 2\n" + INDEX)
@@ -249,7 +249,7 @@ async def test_successor_that_cannot_serve_waits(node):
         await eventually(lambda: node.options("mine") == {"place": 2})
 
 
-async def test_disabled_handler_is_mended_by_its_options(node):
+async def test_corrected_options_enable_disabled_handler(node):
     async with node.running(f'[handlers.file]\nroots = ["{node.folder}/typo"]\n') as registry:
         assert "file" in registry.disabled
         await node.save(f'[handlers.file]\nroots = ["{node.folder}"]\n')
@@ -281,7 +281,7 @@ async def test_running_call_ends_on_the_old_instance(node):
         await eventually(lambda: not old.is_running)
 
 
-async def test_root_is_added_behind_the_first_and_a_refused_one_is_not_marked(node):
+async def test_new_root_is_accepted_only_after_first_root(node):
     one, two = node.folder / "one", node.folder / "two"
     one.mkdir()
     two.mkdir()
@@ -322,7 +322,7 @@ def dsn(node):
     [({"statement": "a"}, "ab", True), ({}, "ab", False), ({"statement": "a"}, "b", False)],
     ids=["named", "implied", "removed"],
 )
-async def test_statements_change_if_every_cleanup_keeps_its_own(node, dsn, parameters, statements, is_taken):
+async def test_sql_reload_must_keep_statements_in_use(node, dsn, parameters, statements, is_taken):
     async with node.running(rows(dsn, "a")) as registry:
         node.lease("sql", {"id": "7", **parameters})
         node.write(rows(dsn, *statements))
@@ -330,7 +330,7 @@ async def test_statements_change_if_every_cleanup_keeps_its_own(node, dsn, param
         assert [*node.options("sql")["statements"]] == [*(statements if is_taken else "a")]
 
 
-async def test_secret_that_names_another_database_is_not_taken(node, dsn, monkeypatch):
+async def test_secret_for_other_database_is_refused(node, dsn, monkeypatch):
     monkeypatch.setattr("garbagetruck.cluster.cleanup.wrappers.CHECK_EVERY_S", 0)
     async with node.running(rows(dsn, "a")) as registry:
         node.lease("sql", {"id": "7"})
@@ -341,7 +341,7 @@ async def test_secret_that_names_another_database_is_not_taken(node, dsn, monkey
         assert "another place" in events(logged, "cleanup_handler_not_renewed")[0]["reason"]
 
 
-async def test_other_settings_are_named_and_not_taken(node):
+async def test_non_handler_settings_are_logged_not_applied(node):
     async with node.running(MINE) as registry:
         with capture_logs() as logged:
             await node.save(MINE + INDEX + "[cleanup]\nslots = 3\n")
@@ -349,7 +349,7 @@ async def test_other_settings_are_named_and_not_taken(node):
         assert (registry.names, registry.problem) == (("mine", "index"), "")
 
 
-async def test_file_of_further_handlers_is_followed(node):
+async def test_separate_handlers_file_is_reloaded(node):
     (further := node.folder / "further.toml").write_text("")
     async with node.running('[cleanup]\nhandlers_file = "further.toml"\n' + INDEX) as registry:
         further.write_text(MOVED + MINE)

@@ -41,7 +41,7 @@ class Taking:
         return answer
 
 
-async def test_whoever_leads_a_peer_is_asked_under_the_callers_request_id(node: Node) -> None:
+async def test_peer_gets_callers_request_id(node: Node) -> None:
     taking = node.take_snapshot = Taking(RECORD)
     node.link.handlers["n2"] = node.handler
     node.log.follow(2, "n3")
@@ -57,14 +57,14 @@ async def test_a_peers_error_is_reported_as_it_is(node: Node, met: Exception) ->
         await node.forwarder.create_snapshot("n2", "", timeout_s=10)
 
 
-async def test_a_peer_that_keeps_nothing_outside_says_so(node: Node) -> None:
+async def test_peer_without_storage_raises_storage_absent(node: Node) -> None:
     node.take_snapshot = NodeSnapshots(node_id="n2", service=None, peers=None, files=None).create_own
     node.link.handlers["n2"] = node.handler
     with pytest.raises(StorageAbsent):
         await node.forwarder.create_snapshot("n2", "", timeout_s=10)
 
 
-async def test_i11_a_peer_that_was_not_reached_did_nothing_and_of_one_that_is_silent_it_is_not_known(
+async def test_i11_only_silent_peer_leaves_outcome_unknown(
     node: Node,
 ) -> None:
     with pytest.raises(MemberUnreachable):
@@ -85,6 +85,6 @@ async def test_a_draining_node_takes_no_snapshot_for_others(node: Node) -> None:
     assert "DRAINING" in str(await node.handler.handle(SnapshotRequest(1, "", 1_000)))
 
 
-def test_question_and_answer_travel_as_plain_data() -> None:
+def test_snapshot_messages_round_trip() -> None:
     for message in (SnapshotRequest(1, "r-1", 9_000), SnapshotResponse(1, RECORD)):
         assert PEER.decode(PEER.encode(message)) == message

@@ -64,7 +64,7 @@ class Taking:
         return stored(self.taken)
 
 
-async def test_i6_a_request_id_has_one_snapshot_and_without_one_each_call_has_its_own() -> None:
+async def test_i6_same_request_id_returns_same_snapshot() -> None:
     taking = Taking()
     on_demand = SnapshotsOnDemand(taking)
     first = await on_demand.snapshot("r", SOON_S)
@@ -73,7 +73,7 @@ async def test_i6_a_request_id_has_one_snapshot_and_without_one_each_call_has_it
     assert taking.taken == 3
 
 
-async def test_i11_a_snapshot_continues_after_a_timeout_and_a_retry_joins_it() -> None:
+async def test_i11_retry_after_timeout_joins_snapshot() -> None:
     taking = Taking()
     taking.gate.clear()
     on_demand = SnapshotsOnDemand(taking)
@@ -89,7 +89,7 @@ async def test_i11_a_snapshot_continues_after_a_timeout_and_a_retry_joins_it() -
     assert not on_demand.under_way
 
 
-async def test_a_failure_is_reported_to_all_who_wait_and_tried_again_on_the_next_request() -> None:
+async def test_failure_is_shared_but_not_cached() -> None:
     taking = Taking()
     on_demand = SnapshotsOnDemand(taking)
     taking.failure = NothingToCopy("not yet")
@@ -99,7 +99,7 @@ async def test_a_failure_is_reported_to_all_who_wait_and_tried_again_on_the_next
     assert (await on_demand.snapshot("r", SOON_S)).header.snapshot_id == "s1"
 
 
-async def test_what_is_under_way_and_what_is_remembered_is_bounded() -> None:
+async def test_running_and_cached_requests_are_bounded() -> None:
     taking = Taking()
     on_demand = SnapshotsOnDemand(taking)
     for number in range(REMEMBERED_MAX + 1):
@@ -160,14 +160,14 @@ async def steps(of: NodeSnapshots, snapshot_id: str = "s1") -> list[Verified]:
     return [each async for each in of.verify(snapshot_id)]
 
 
-async def test_a_node_without_storage_says_so() -> None:
+async def test_node_without_storage_raises_storage_absent() -> None:
     alone = desk(None)
     for asked in (alone.create(None, "", timeout_s=1), alone.list(), steps(alone)):
         with pytest.raises(errors.StorageAbsent, match="n1 keeps no copies"):
             await asked
 
 
-async def test_a_peer_is_asked_only_when_it_can_read_the_question() -> None:
+async def test_peer_request_needs_feature_level() -> None:
     here = desk(Service())
     with pytest.raises(errors.FeatureNotEnabled, match="ask that node itself, at there:1"):
         await here.create(MemberRecord("n2", "there:1", "h:2", "r:3", "0.1.0", "d2", 3), "", timeout_s=1)
@@ -194,14 +194,14 @@ async def test_storage_errors_become_api_errors(met: StorageError, told: type[er
 
 
 @pytest.mark.parametrize("met", [NothingToCopy("no"), LogStopped("no")])
-async def test_a_node_that_cannot_take_one_now_says_so(met: Exception) -> None:
+async def test_temporary_failure_raises_snapshot_not_taken(met: Exception) -> None:
     service = Service()
     service.taking.failure = met
     with pytest.raises(errors.SnapshotNotTaken):
         await desk(service).create(None, "", timeout_s=SOON_S)
 
 
-async def test_a_snapshot_is_read_back_step_by_step() -> None:
+async def test_verify_reports_progress_per_chunk() -> None:
     found = await steps(desk(Service()))
     assert [(each.chunks, each.size_bytes, each.is_done) for each in found] == [
         (0, 0, False),
@@ -213,7 +213,7 @@ async def test_a_snapshot_is_read_back_step_by_step() -> None:
     assert {each.damage for each in found} == {""}
 
 
-async def test_damage_is_an_answer_and_not_an_error() -> None:
+async def test_verify_returns_damage_as_result() -> None:
     service = Service()
     service.failure = SnapshotDamaged("s1", "it is not what was written", 1)
     last = (await steps(desk(service)))[-1]
@@ -221,7 +221,7 @@ async def test_damage_is_an_answer_and_not_an_error() -> None:
     assert "chunk 1, is damaged: it is not what was written" in last.damage
 
 
-async def test_a_snapshot_that_is_not_there_or_goes_meanwhile_is_unknown() -> None:
+async def test_missing_or_deleted_snapshot_is_unknown() -> None:
     service = Service()
     with pytest.raises(UnknownSnapshot, match="'s2'"):
         await steps(desk(service), "s2")
@@ -230,7 +230,7 @@ async def test_a_snapshot_that_is_not_there_or_goes_meanwhile_is_unknown() -> No
         await steps(desk(service))
 
 
-async def test_only_so_many_are_read_back_at_once() -> None:
+async def test_concurrent_verifications_are_bounded() -> None:
     service = Service()
     service.gate.clear()
     here = desk(service)

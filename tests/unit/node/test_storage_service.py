@@ -76,7 +76,7 @@ async def served(copier: Copier, archiver: Archiver) -> AsyncIterator[StorageSer
         await service.stop()
 
 
-async def test_a_drained_node_leaves_a_copy_and_sees_the_log_archived() -> None:
+async def test_drain_copies_snapshot_and_archives_log() -> None:
     copier, archiver = Copier(), Archiver()
     async with served(copier, archiver) as service, asyncio.timeout(IN_TIME_S):
         await service.drain(IN_TIME_S)
@@ -84,9 +84,7 @@ async def test_a_drained_node_leaves_a_copy_and_sees_the_log_archived() -> None:
 
 
 @pytest.mark.parametrize("holds", [False, True])
-async def test_i10_a_storage_that_hangs_holds_no_node_that_is_drained_and_stopped(
-    monkeypatch: pytest.MonkeyPatch, *, holds: bool
-) -> None:
+async def test_i10_hung_storage_does_not_block_shutdown(monkeypatch: pytest.MonkeyPatch, *, holds: bool) -> None:
     """Not even when what was begun does not let go: giving up a snapshot asks the storage once more."""
     monkeypatch.setattr(module, "STOP_S_MAX", SHORT_S)
     let_go = asyncio.Event()
@@ -99,7 +97,7 @@ async def test_i10_a_storage_that_hangs_holds_no_node_that_is_drained_and_stoppe
     await asyncio.gather(*left, return_exceptions=True)
 
 
-async def test_i10_a_storage_that_is_away_is_reported_and_the_node_goes_on() -> None:
+async def test_i10_failing_storage_does_not_block_drain() -> None:
     copier, archiver = Copier(fails=True), Archiver()
     async with served(copier, archiver) as service, asyncio.timeout(IN_TIME_S):
         await service.drain(IN_TIME_S)

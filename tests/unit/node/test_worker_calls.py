@@ -81,7 +81,7 @@ async def test_poll_does_not_wait_for_a_deposed_leader(follower):
         await polling
 
 
-async def test_old_leader_is_sent_nothing_that_it_cannot_read(follower):
+async def test_poll_is_not_relayed_to_old_version_leader(follower):
     follower.level = 7
     with pytest.raises(FeatureNotEnabled, match=r"need version 0\.3 on the leader"):
         await follower.poll()

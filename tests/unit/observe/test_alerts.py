@@ -20,7 +20,7 @@ EXPRESSIONS = " ".join(alert["expr"] for alert in ALERTS)
 MONITORING = (ROOT / "docs" / "monitoring.md").read_text(encoding="utf-8")
 
 
-def test_a_node_has_every_metric_that_the_rules_and_the_board_name():
+def test_rules_and_dashboard_use_existing_metrics():
     world = World()
     exercise(world)
     named = set(re.findall(r"(?:garbagetruck|grpc_server)_\w+", f"{EXPRESSIONS} {BOARD}"))
@@ -28,7 +28,7 @@ def test_a_node_has_every_metric_that_the_rules_and_the_board_name():
     assert named <= names_of(world) | set(re.findall(r"\w+_bucket", world.text()))
 
 
-def test_every_alert_says_what_to_do_and_is_in_the_manual_with_its_severity():
+def test_every_alert_is_annotated_and_documented():
     for alert in ALERTS:
         assert alert["annotations"].keys() == {"summary", "description"}
         mark = {"critical": "**", "warning": " "}[alert["labels"]["severity"]]
@@ -47,7 +47,7 @@ def promtool(*arguments):
 
 
 @pytest.mark.long
-def test_prometheus_accepts_the_manuals_configuration_and_every_query(tmp_path):
+def test_promtool_accepts_config_and_queries(tmp_path):
     board = [{"record": f"q{at}", "expr": each.replace("$__rate_interval", "1m")} for at, each in enumerate(QUERIES)]
     (tmp_path / "alerts.yml").write_text(json.dumps({"groups": [{"name": "all", "rules": ALERTS + board}]}))
     (tmp_path / "prometheus.yml").write_text(MONITORING.split("```")[1].removeprefix("yaml"))
@@ -162,7 +162,7 @@ def test_the_board_counts_nodes_that_are_down_or_gone(tmp_path, up, vanish):
 
 
 @pytest.mark.long
-def test_a_node_is_not_behind_because_it_was_scraped_earlier(tmp_path):
+def test_scrape_skew_does_not_show_as_lag(tmp_path):
     """Both apply 100 entries a minute, and n1 was last scraped a minute before n0."""
     series = {
         f'garbagetruck_server_proposals_{name}_total{{job="prod",instance="{node}"}}': f"{first}+100x{minutes}"

@@ -6,7 +6,7 @@ from garbagetruck.cluster.access import issuing
 from garbagetruck.cluster.observe.listener import Certificate
 
 
-def test_the_console_takes_no_certificate_that_the_api_refuses(tmp_path):
+def test_console_ignores_invalid_new_certificate(tmp_path):
     issuing.ensure_local(tmp_path, ["me"])
     files = tmp_path / "api-localhost.pem", tmp_path / "api-localhost.key"
     certificate = Certificate(*files)

@@ -49,7 +49,7 @@ async def engage_brake(site):
     site.wait(2_001)
 
 
-async def test_an_empty_cluster_is_well_and_shows_how_to_take_a_lease(site):
+async def test_empty_cluster_shows_first_lease_hint(site):
     page = await site.get("/")
     assert "All well" in page.text
     assert "garbagetruck lease acquire" in page.text
@@ -59,7 +59,7 @@ async def test_an_empty_cluster_is_well_and_shows_how_to_take_a_lease(site):
     assert "lease acquire" not in (await site.get("/")).text
 
 
-async def test_pages_work_without_leader_and_storage_and_say_so(site):
+async def test_pages_work_without_leader_or_storage(site):
     site.api.gateway.failure, site.api.gateway.leader_id = NoLeader("no leader"), ""
     site.api.outside.failure, site.api.peers.unreachable = StorageAway("the storage is down"), {"n2", "n3"}
     site.facts = {"not_ready": ("no leader is known",)}
@@ -79,7 +79,7 @@ async def test_curves_keep_one_hour(site):
     assert "peak 70 in 60 min" in (await site.get("/")).text
 
 
-async def test_curves_begin_as_soon_as_a_starting_node_is_ready(site, monkeypatch):
+async def test_curves_start_when_node_is_ready(site, monkeypatch):
     monkeypatch.setattr(visit, "SAMPLE_INTERVAL_S", 3_600)
     curves = visit.Curves(site.machine, iter([False, True]).__next__)
     curves.start()
@@ -87,7 +87,7 @@ async def test_curves_begin_as_soon_as_a_starting_node_is_ready(site, monkeypatc
     curves.stop()
 
 
-async def test_certificates_are_listed_with_the_first_to_expire_on_top(site):
+async def test_certificates_are_sorted_by_expiry(site):
     access = AccessFacts("off", "", "", (), (("the authority", 2**48), ("the API", 1_000)), "")
     site.api.peers.own = lambda: a_node(access=access)
     assert "00:00:01 expired the authority" in (await site.get("/cluster")).text
@@ -114,7 +114,7 @@ async def test_pausing_needs_no_reason_and_resuming_does(site, scope):
     assert site.machine.has_ready()
 
 
-async def test_releasing_a_brake_first_shows_what_would_be_deleted(site):
+async def test_brake_release_previews_deletions(site):
     await engage_brake(site)
     await site.confirm(await site.follow("/r/default/b", "/do/hold"))
     site.api.peers.unreachable = {"n3"}
@@ -125,7 +125,7 @@ async def test_releasing_a_brake_first_shows_what_would_be_deleted(site):
     assert site.machine.summary().braked == ()
 
 
-async def test_releasing_a_brake_does_not_end_a_pause_that_was_not_seen(site):
+async def test_brake_release_does_not_end_unseen_pause(site):
     await engage_brake(site)
     asked = await site.follow("/", "/do/release-brake")
     await site.confirm(await site.get("/do/pause?ns=default"))
@@ -143,7 +143,7 @@ async def test_a_breaker_is_shown_with_its_error_and_closed(site):
 
 
 @pytest.mark.parametrize(("action", "left"), [("retry", Resource), ("finish", Tombstone), ("give-up", type(None))])
-async def test_many_cleanups_are_settled_as_they_were_seen(site, action, left):
+async def test_bulk_settle_skips_changed_cleanups(site, action, left):
     for name in "abc":
         await orphan(site.api, name, name)
         dead_letter(site.api, name)
@@ -159,7 +159,7 @@ async def test_many_cleanups_are_settled_as_they_were_seen(site, action, left):
     assert (site.machine.summary().dead_letter, site.resource("c").state) == (1, ResourceState.DEAD_LETTER)
 
 
-async def test_a_grace_is_ended_and_the_steps_of_a_list_are_shown(site):
+async def test_ending_grace_shows_cleanup_steps(site):
     await site.lease("upload", "blob", "row", grace_ms=86_400_000, release=True)
     assert (await site.get("/cleanups?view=coming")).links("/r/") == []
     asked = await site.post("/do/now", (await site.get("/cleanups?view=grace")).inputs("checkbox"))
@@ -172,7 +172,7 @@ async def test_a_grace_is_ended_and_the_steps_of_a_list_are_shown(site):
     assert "ticket 7" in story
 
 
-async def test_a_hold_is_placed_once_and_stays_if_the_resource_changed_since_it_was_seen(site):
+async def test_hold_forms_handle_repeats_and_stale_views(site):
     await site.lease("a")
     asked = await site.follow("/r/default/a", "/do/hold")
     assert [(await site.confirm(asked)).status for _ in range(2)] == [200, 200]
@@ -185,7 +185,7 @@ async def test_a_hold_is_placed_once_and_stays_if_the_resource_changed_since_it_
     assert site.resource("a").holds == ()
 
 
-async def test_silent_holders_come_first_and_ended_leases_keep_their_time(site):
+async def test_holders_page_sorts_by_silence_and_ends_leases(site):
     fill(site, range(300))
     await site.lease("a", holder="quiet")
     site.wait(50_000)
@@ -203,12 +203,12 @@ async def test_leadership_is_handed_over_and_a_snapshot_is_taken(site):
     assert "2023-11-14 22:13:20" in (await site.get("/cluster")).text
 
 
-async def test_an_unknown_outcome_is_called_unknown(site):
+async def test_unknown_outcome_is_shown_as_unknown(site):
     site.api.outside.failure = OutcomeUnknown("no answer")
     assert (await site.confirm(await site.get("/do/snapshot"))).text.startswith("The outcome is unknown")
 
 
-async def test_what_was_cleaned_is_found_by_name_target_and_event_with_its_outcome(site):
+async def test_search_finds_cleaned_resource_with_outcome(site):
     assert "The record is empty" in (await site.get("/search?q=other")).text
     await orphan(site.api, "reel", "films/typo")
     report(site, "reel", ReportResult.ALREADY_GONE)
@@ -220,7 +220,7 @@ async def test_what_was_cleaned_is_found_by_name_target_and_event_with_its_outco
 
 
 @pytest.mark.parametrize("rows_max", [1, visit.LIST_ROWS_MAX])
-async def test_a_cut_list_says_so_and_goes_on_through_all_namespaces(site, monkeypatch, rows_max):
+async def test_truncated_list_pages_through_all_namespaces(site, monkeypatch, rows_max):
     monkeypatch.setattr(visit, "LIST_ROWS_MAX", rows_max)
     fill(site, range(120))
     await site.api.namespaces.Set(namespace_pb2.NamespaceServiceSetRequest(namespace="media"))
@@ -234,7 +234,7 @@ async def test_a_cut_list_says_so_and_goes_on_through_all_namespaces(site, monke
 
 
 @pytest.mark.parametrize("name", HOSTILE, ids=range(len(HOSTILE)))
-async def test_a_hostile_name_stays_text_and_its_links_and_forms_reach_it(site, name):
+async def test_hostile_name_is_escaped_and_reachable(site, name):
     assert templates().autoescape is True
     await site.lease(name, MARKUP, holder=name[:100], labels={MARKUP: MARKUP})
     pages = [await site.follow("/holders", "/holders?"), await site.follow("/holders", "/do/end-leases")]
@@ -270,7 +270,7 @@ async def test_bad_requests_are_refused_and_change_nothing(site):
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-async def test_a_page_takes_under_300_ms_of_processor_time_at_500_000_leases(site):
+async def test_page_takes_under_300_ms_cpu_at_500k_leases(site):
     for first in range(0, 550_000, 1_000):
         fill(site, range(first, first + 1_000), holders=10_000)
         gc.freeze()
@@ -290,7 +290,7 @@ async def test_a_page_takes_under_300_ms_of_processor_time_at_500_000_leases(sit
     assert max(spent_ms.values()) < 300
 
 
-async def test_i13_pages_tell_of_the_trash(site):
+async def test_i13_pages_show_trash_deadline(site):
     await trashed(site.api, "reel.txt", 1_800_000_000_000)
     for path in ("/r/default/reel.txt", "/events", "/resources?q=reel"):
         assert "in the trash until 2027-01-15 08:00:00" in (await site.get(path)).text, path

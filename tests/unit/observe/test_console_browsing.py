@@ -46,7 +46,7 @@ async def test_resources_are_browsed_by_page_namespace_and_state(site):
     assert (await site.get("/resources?state=x")).status == 400
 
 
-async def test_a_search_spans_namespaces_and_marks_why_each_row_matches(site):
+async def test_search_marks_matches_across_namespaces(site):
     await add_namespace(site, "media")
     await site.lease("acme", "1")
     await site.lease("b", labels={**dict.fromkeys("abcde", "x"), "tenant": "ACME"})
@@ -59,7 +59,7 @@ async def test_a_search_spans_namespaces_and_marks_why_each_row_matches(site):
     assert (await site.get("/resources?q=+tenant%3Dac+")).links("/r/") == ["/r/default/b"]
 
 
-async def test_a_search_that_stops_early_says_so_and_goes_on(site, monkeypatch):
+async def test_partial_search_is_labelled_and_resumable(site, monkeypatch):
     monkeypatch.setattr(queries, "SCANNED_ROWS_MAX", 5)
     monkeypatch.setattr(browsing, "SEARCH_S_MAX", 0)
     monkeypatch.setattr(visit, "LIST_ROWS_MAX", 1)
@@ -70,7 +70,7 @@ async def test_a_search_that_stops_early_says_so_and_goes_on(site, monkeypatch):
     assert ("No further tracked resource matches" in last.text, "not looked" in last.text) == (True, False)
 
 
-async def test_a_search_keeps_what_it_found_when_its_grant_runs_out_of_calls(tmp_path, monkeypatch):
+async def test_rate_limited_search_keeps_partial_results(tmp_path, monkeypatch):
     monkeypatch.setattr(queries, "SCANNED_ROWS_MAX", 1)
     grants = GRANTS.replace('role = "viewer"', 'role = "viewer"\nrequests_per_second = 10')
     async with served(closed(tmp_path, grants)) as site:
@@ -80,7 +80,7 @@ async def test_a_search_keeps_what_it_found_when_its_grant_runs_out_of_calls(tmp
     assert (page.links("/r/"), "has not looked at everything" in page.text) == (["/r/default/r0"], True)
 
 
-async def test_a_search_and_the_namespaces_end_at_the_visitors_grant(tmp_path):
+async def test_search_and_namespaces_respect_grant(tmp_path):
     async with served(closed(tmp_path, GRANTS)) as site:
         await add_namespace(site, "secret", TOKENS["admin"])
         for namespace, name in ("default", "uploads/1"), ("default", "secret/1"), ("secret", "uploads/2"):
@@ -107,7 +107,7 @@ async def test_a_namespace_shows_its_use_quotas_and_policy(site, monkeypatch):
     assert (await site.get("/namespaces/other")).status == 404
 
 
-async def test_no_page_shows_backticks_milliseconds_or_its_own_line_ends(site):
+async def test_pages_show_no_backticks_ms_or_raw_newlines(site):
     await orphan(site.api, "a", "a")
     error = "timed out after 60000 ms; correct `address`"
     site.api.gateway.apply(ReportCleanup("default", "a", claim(site.api, "a").token, ReportResult.FAILED, error, 0))
@@ -133,5 +133,5 @@ async def test_no_page_shows_backticks_milliseconds_or_its_own_line_ends(site):
         ("a\n<i>\u202e `\x1b`", r"a\n&lt;i&gt;\u202e <code>\x1b</code>"),
     ],
 )
-def test_a_sentence_is_worded_for_a_page_and_names_in_it_stay(sentence, shown):
+def test_sentence_filter_rewords_but_keeps_names(sentence, shown):
     assert templates().from_string("{{ text|sentence }}").render(text=sentence) == shown

@@ -44,7 +44,7 @@ async def test_pages_need_a_known_host_and_probes_do_not(site):
         assert [(await site.get(each, headers={"Host": host})).status for each in paths] == [421] * 3 + [200] * 3
 
 
-async def test_only_a_post_from_an_own_page_changes_anything(site):
+async def test_only_same_origin_post_changes_state(site):
     asked = await site.get("/do/pause")
     foreign = [{"Sec-Fetch-Site": each, "Origin": site.url} for each in ("cross-site", "same-site")]
     with site.api.untouched():
@@ -66,7 +66,7 @@ async def test_with_access_off_actions_work_on_loopback_only(site, monkeypatch):
         assert (page.status, page.links("/do/")) == (200, [])
 
 
-async def test_without_a_login_every_page_and_action_asks_for_one(guarded):
+async def test_every_page_and_action_requires_login(guarded):
     for path in *PAGES, "/r/default/uploads/1", *(f"/do/{each}" for each in ACTIONS):
         page = await guarded.get(path)
         assert (page.status, page.inputs("hidden")) == (401, [("then", path)])
@@ -75,7 +75,7 @@ async def test_without_a_login_every_page_and_action_asks_for_one(guarded):
     assert (page.status, "No grant" in page.text, "gtk_wrong" in page.body) == (401, True, False)
 
 
-async def test_a_login_keeps_the_token_out_of_the_browser_and_leads_to_own_pages_only(guarded):
+async def test_login_hides_token_and_redirects_locally(guarded):
     page = await log_in(guarded, "viewer", "/events?ns=a", headers=OWN_PAGE | {"Via": "proxy"})
     assert {"HttpOnly", "Secure", "SameSite=Strict", "Max-Age=43200"} < set(page.headers["Set-Cookie"].split("; "))
     assert (page.headers["Location"], TOKENS["viewer"] in str(page.headers)) == ("/events?ns=a", False)
@@ -107,7 +107,7 @@ async def test_a_cookie_is_worthless_after_its_login_ended(guarded, monkeypatch,
 
 
 @pytest.mark.parametrize(("role", "paths"), [("viewer", PAGES), ("monitor", ("/", "/cluster"))])
-async def test_a_reader_is_offered_no_action_and_causes_no_refusal(guarded, role, paths):
+async def test_reader_gets_no_actions(guarded, role, paths):
     await log_in(guarded, role)
     for path in paths:
         page = await guarded.get(path)
@@ -117,7 +117,7 @@ async def test_a_reader_is_offered_no_action_and_causes_no_refusal(guarded, role
     assert guarded.status().access.refusals == ()
 
 
-async def test_an_operator_sees_and_acts_within_its_grant_and_under_its_name(guarded):
+async def test_operator_acts_only_within_grant(guarded):
     await log_in(guarded, "operator")
     for path in *PAGES, "/holders?holder=h", "/search?q=s":
         assert "secret" not in (await guarded.get(path)).body
@@ -131,7 +131,7 @@ async def test_an_operator_sees_and_acts_within_its_grant_and_under_its_name(gua
     assert guarded.resource("uploads/1").holds[0].actor == "operator"
 
 
-async def test_observing_shows_who_would_be_refused_and_lets_no_stranger_act(tmp_path, monkeypatch):
+async def test_observe_mode_blocks_anonymous_remote_actions(tmp_path, monkeypatch):
     async with served(closed(tmp_path, GRANTS, mode=Mode.OBSERVE)) as site:
         site.api.peers.own = site.status
         await site.lease("a", token=TOKENS["viewer"])

@@ -38,12 +38,12 @@ def scratch(*workers, absent=(), **fields):
     ],
     ids=lambda each: each if isinstance(each, str) else "",
 )
-async def test_a_handler_is_shown_with_the_worst_that_is_true_of_it(site, handler, told):
+async def test_handler_shows_its_worst_state(site, handler, told):
     leader_has(site, handler)
     assert told in (await site.get("/handlers")).text
 
 
-async def test_the_names_of_workers_and_hosts_stay_text(site):
+async def test_worker_and_host_names_are_escaped(site):
     workers = [Worker(name=each, host=each, grant=each, namespaces=[each]) for each in HOSTILE]
     leader_has(site, scratch(*workers, absent=HOSTILE), Handler(name=MARKUP, disabled_because=MARKUP))
     page = await site.get("/handlers")
@@ -51,7 +51,7 @@ async def test_the_names_of_workers_and_hosts_stay_text(site):
     assert ("<marquee" in page.body, "\u202e" in page.body) == (False, False)
 
 
-async def test_a_part_of_the_workers_says_so_and_begins_with_those_that_get_no_tasks(site):
+async def test_truncated_worker_list_shows_contested_first(site):
     workers = [Worker(name=f"w{number:03}", contested=number == 149) for number in range(150)]
     leader_has(site, scratch(*workers, absent=["h1"], absent_host_count=300), Handler(name="other", kind="file"))
     text = (await site.get("/handlers")).text
@@ -60,14 +60,14 @@ async def test_a_part_of_the_workers_says_so_and_begins_with_those_that_get_no_t
     assert ("first 100 of 150" in text, "other file" in text) == (True, False)
 
 
-async def test_the_notice_of_an_absent_worker_leads_to_its_handler(site):
+async def test_absent_worker_notice_links_to_handler(site):
     site.api.peers.own, site.facts = site.status, {"absent_workers": (("scratch", 7),)}
     leader_has(site, scratch(absent=["h1"]))
     assert (await site.get("/")).text.startswith("Cleanups wait for a worker")
     assert "Absent hosts of scratch" in (await site.follow("/", "/handlers?name=scratch")).text
 
 
-async def test_a_refused_change_is_shown_beside_the_handlers_that_stay(site):
+async def test_refused_reload_is_shown_on_handlers_page(site):
     site.api.peers.own, site.facts = site.status, {"handlers_problem": "line 3 is no TOML"}
     leader_has(site, scratch())
     assert "n1: line 3 is no TOML" in (await site.get("/handlers")).text
@@ -75,7 +75,7 @@ async def test_a_refused_change_is_shown_beside_the_handlers_that_stay(site):
 
 
 @pytest.mark.parametrize(("error", "told"), [(None, "did not answer"), (FeatureNotEnabled("it is old"), "it is old")])
-async def test_a_leader_that_gives_no_list_is_not_taken_to_have_no_handlers(site, monkeypatch, error, told):
+async def test_leader_failure_is_not_shown_as_no_handlers(site, monkeypatch, error, told):
     async def answer(*_, **__):
         if error:
             raise error
@@ -88,7 +88,7 @@ async def test_a_leader_that_gives_no_list_is_not_taken_to_have_no_handlers(site
 
 
 @pytest.mark.parametrize(("role", "sees_all"), [("viewer", True), ("operator", False), ("monitor", False)])
-async def test_a_grant_that_gets_no_counts_is_shown_no_zeros(tmp_path, role, sees_all):
+async def test_limited_grant_sees_no_false_zero_counts(tmp_path, role, sees_all):
     async with served(closed(tmp_path, GRANTS)) as site:
         leader_has(site, scratch(Worker(name="web-3/4711")))
         text = (await site.post("/login", {"token": TOKENS[role], "then": "/handlers"})).text

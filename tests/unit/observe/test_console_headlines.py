@@ -33,7 +33,7 @@ async def breaker(site):
     ("stop", "title"),
     [(pause, "Cleanups are paused"), (brake, "A brake holds cleanups back"), (breaker, "A handler keeps failing")],
 )
-async def test_no_page_says_only_healthy_while_cleanups_are_held_back(site, stop, title):
+async def test_status_pages_mention_blocked_cleanups(site, stop, title):
     assert "held back" not in (await site.get("/cluster")).text
     await stop(site)
     assert (await site.get("/")).text.startswith(title)
@@ -45,7 +45,7 @@ async def hold(site):
 
 
 @pytest.mark.parametrize("stop", [hold, pause])
-async def test_what_is_held_back_is_not_said_to_be_cleaned_after_its_last_lease(site, stop):
+async def test_blocked_resource_page_promises_no_cleanup(site, stop):
     await site.lease("a")
     assert "ends it is cleaned" in (await site.get("/r/default/a")).text
     await stop(site)
@@ -63,7 +63,7 @@ async def test_times_from_a_sample_of_leases_are_shown_as_bounds(site):
 
 
 @pytest.mark.parametrize(("scope", "flags"), [("", ["-A"]), ("?ns=default", ["-n", "default"])])
-async def test_the_command_for_a_whole_preview_names_its_scope(site, monkeypatch, scope, flags):
+async def test_preview_command_includes_scope(site, monkeypatch, scope, flags):
     monkeypatch.setattr(actions, "PREVIEW_ROWS_MAX", 1)
     for name in "ab":
         await orphan(site.api, name, name)
@@ -72,7 +72,7 @@ async def test_the_command_for_a_whole_preview_names_its_scope(site, monkeypatch
     assert shlex.split(command) == ["garbagetruck", "cleanup", "preview", *flags, "--within", "1h"]
 
 
-async def test_the_first_command_names_the_plain_endpoints_only_where_they_need_no_token(site, tmp_path):
+async def test_hint_shows_endpoints_only_without_auth(site, tmp_path):
     assert "hello.txt --endpoints 127.0.0.1:" in (await site.get("/")).text
     async with served(closed(tmp_path, GRANTS)) as guarded:
         text = (await guarded.post("/login", {"token": TOKENS["admin"], "then": "/"})).text

@@ -82,7 +82,7 @@ async def test_each_step_shows_whether_it_was_kept_or_deleted(site):
     assert metric(site, "cleanups_kept_total") == 1
 
 
-async def test_an_orphan_around_a_keep_is_named_and_offers_no_cleanup(site):
+async def test_orphan_containing_keep_offers_no_cleanup(site):
     await keep(site, "inner", "folder/inner")
     await site.lease("folder", release=True)
     site.wait(2_001)
@@ -94,7 +94,7 @@ async def test_an_orphan_around_a_keep_is_named_and_offers_no_cleanup(site):
     assert metric(site, "cleanups_containing_keeps") == 1
 
 
-async def test_the_memory_of_keeps_says_how_full_it_is_and_how_far_it_reaches(site):
+async def test_keep_memory_usage_and_reach_are_shown(site):
     names = ("keeps", "keeps_limit_bytes", "keeps_forgotten_total", "keeps_reach_seconds")
     await keep(site, "a")
     site.wait(5_000)

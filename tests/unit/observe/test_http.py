@@ -34,7 +34,7 @@ async def test_metrics_are_prometheus_text_or_openmetrics(site):
     assert page.body.endswith("# EOF\n")
 
 
-async def test_status_codes_are_spelt_as_in_go_only_for_a_scraper_that_asks(site):
+async def test_go_status_code_spelling_is_opt_in(site):
     spellings = {"OK": "OK", "NOT_FOUND": "NotFound", "CANCELLED": "Canceled"}
     for code in spellings:
         site.metrics.calls.method("S", "M", "unary").finished(code, 0)
@@ -58,14 +58,14 @@ async def test_a_node_without_a_leader_is_alive_and_not_ready(site):
     }
 
 
-async def test_an_address_in_use_or_a_missing_certificate_stops_the_start(site, tmp_path):
+async def test_busy_port_or_missing_certificate_fails_start(site, tmp_path):
     with pytest.raises(OSError, match="address already in use"):
         await Site(site.api, address=("127.0.0.1", site.port)).server.start()
     with pytest.raises(OSError, match=r"TLS certificate .*missing"):
         await Site(site.api, tls=(tmp_path / "missing", tmp_path / "key")).server.start()
 
 
-async def test_with_tls_pages_move_to_https_and_a_new_certificate_needs_no_restart(tls, tmp_path):
+async def test_tls_redirects_pages_and_reloads_certificate(tls, tmp_path):
     async with served(tls=tls) as site:
         assert (await site.get("/readyz", allow_redirects=False)).status == 200
         moved = await site.get("/events?ns=a", allow_redirects=False)
@@ -90,7 +90,7 @@ async def is_cut(reader):
 
 
 @pytest.mark.parametrize("sent", UNFINISHED)
-def test_unfinished_requests_give_way_to_a_probe(tls, monkeypatch, sent):
+def test_unfinished_requests_do_not_block_probe(tls, monkeypatch, sent):
     monkeypatch.setattr(listener, "CONNECTIONS_MAX", 4)
     monkeypatch.setattr(listener, "CONNECTION_S_MAX", 3_600)
     monkeypatch.setattr(listener, "ROOM_WAIT_S", 0.01)
@@ -106,7 +106,7 @@ def test_unfinished_requests_give_way_to_a_probe(tls, monkeypatch, sent):
     uvloop.run(flood())  # the loop that nodes run
 
 
-async def test_a_connection_is_cut_after_its_time(site, monkeypatch):
+async def test_connection_is_closed_after_time_limit(site, monkeypatch):
     monkeypatch.setattr(listener, "CONNECTION_S_MAX", 0.05)
     with ExitStack() as stack:
         for sent in UNFINISHED:

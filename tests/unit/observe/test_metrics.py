@@ -44,7 +44,7 @@ def test_names_follow_the_conventions() -> None:
         assert not name.endswith("_created")
 
 
-def test_no_label_holds_what_clients_say() -> None:
+def test_labels_hold_no_client_input() -> None:
     world = World()
     exercise(world)
     labels: dict[str, set[str]] = {}
@@ -82,7 +82,7 @@ def test_gauges_are_true_at_the_moment_of_the_scrape() -> None:
     assert world.value("garbagetruck_namespaces_paused") == 1
 
 
-def test_the_node_says_whether_it_leads_and_is_ready() -> None:
+def test_gauges_report_leadership_and_readiness() -> None:
     world = World()
     assert world.value("garbagetruck_server_has_leader") == 1
     assert world.value("garbagetruck_server_is_leader") == 1
@@ -94,14 +94,14 @@ def test_the_node_says_whether_it_leads_and_is_ready() -> None:
     assert world.value("garbagetruck_server_proposals_applied_total") == 40
 
 
-def test_what_was_refused_from_the_network_is_reported_by_cause() -> None:
+def test_peer_refusals_are_counted_by_cause() -> None:
     world = World()
     world.facts = a_node(refusals={("raft", "another cluster"): 3, ("peer", "oversize frame"): 1})
     assert world.value("garbagetruck_peers_refused_total", connection="raft", cause="another cluster") == 3
     assert world.value("garbagetruck_peers_refused_total", connection="peer", cause="oversize frame") == 1
 
 
-def test_leader_changes_are_counted_from_the_second_leader_on() -> None:
+def test_first_leader_is_not_counted_as_change() -> None:
     class Status:
         def __init__(self, leader: str | None) -> None:
             self.leader = leader
@@ -127,7 +127,7 @@ def test_events_are_counted_once_the_node_has_caught_up() -> None:
     assert world.value("garbagetruck_operations_applied_total") == 5
 
 
-def test_events_that_left_the_ring_before_they_were_looked_at_are_passed_over() -> None:
+def test_events_evicted_from_ring_are_not_counted() -> None:
     world = World()
     world.apply(SetBounds(Bounds(events_max=3)))
     world.apply(

@@ -27,7 +27,7 @@ def reason(answer: Changed) -> str:
 
 
 class TestALeader:
-    def test_a_learner_that_has_the_log_becomes_a_voter_when_the_entry_is_applied(self, stage: Stage) -> None:
+    def test_learner_becomes_voter_when_change_is_applied(self, stage: Stage) -> None:
         node = leader(stage)
         meet(node, "n4")
         acknowledge(node, "n4")
@@ -44,7 +44,7 @@ class TestALeader:
         acknowledge(node, "n4")
         assert node.payloads == [b"x"]
 
-    def test_a_second_change_is_refused_while_one_is_not_applied(self, stage: Stage) -> None:
+    def test_second_change_is_refused_while_one_is_pending(self, stage: Stage) -> None:
         """This rule makes any two majorities overlap. pysyncobj does not enforce it (1361)."""
         node = leader(stage)
         for learner in ("n4", "n5"):
@@ -84,7 +84,7 @@ class TestALeader:
             (RemoveVoter("n1"), "n1 leads; another must lead before it can be removed"),
         ],
     )
-    def test_i11_what_cannot_be_is_refused_and_changes_nothing(
+    def test_i11_invalid_change_leaves_log_unchanged(
         self, stage: Stage, change: AddVoter | RemoveVoter, why: str
     ) -> None:
         node = leader(stage)
@@ -94,13 +94,13 @@ class TestALeader:
         assert reason(ask(node, change)) == why
         assert node.log == before
 
-    def test_a_change_that_leaves_too_few_connected_voters_is_refused(self, stage: Stage) -> None:
+    def test_change_needs_connected_majority(self, stage: Stage) -> None:
         node = leader(stage)
         node.disconnect("n3")
         assert reason(ask(node, RemoveVoter("n2"))) == "of the 2 voters that there would be, only 1 are connected"
         assert ask(node, RemoveVoter("n3")) is None
 
-    def test_a_change_is_refused_while_a_node_is_connected_that_could_not_read_it(self, stage: Stage) -> None:
+    def test_change_is_refused_with_old_format_peer(self, stage: Stage) -> None:
         node = leader(stage)
         connection = node.connections.get("n3")
         assert connection is not None
@@ -108,7 +108,7 @@ class TestALeader:
         connection.hello = replace(connection.hello, format=1)
         assert "does not know changes" in reason(ask(node, RemoveVoter("n3")))
 
-    def test_a_change_is_for_the_term_that_was_meant_and_never_during_a_transfer(self, stage: Stage) -> None:
+    def test_change_is_refused_in_old_term_or_transfer(self, stage: Stage) -> None:
         node = leader(stage)
         stale = ask(node, RemoveVoter("n3"), term=0)
         assert isinstance(stale.failure, NotLeader)
@@ -117,7 +117,7 @@ class TestALeader:
         assert refused is not None
         assert reason(refused) == "leadership is being handed over"
 
-    def test_what_became_of_it_is_told_when_it_is_applied_or_called_unknown(self, stage: Stage) -> None:
+    def test_change_result_is_applied_or_unknown(self, stage: Stage) -> None:
         node, changer = leader(stage), VoterChanger("n1", Unmet())
         assert ask(node, RemoveVoter("n3"), changer) is None
         assert changer.advance(node.consensus) is None
@@ -134,7 +134,7 @@ class TestALeader:
         assert answer is not None
         assert isinstance(answer.failure, ChangeUnknown)
 
-    def test_a_leader_that_applies_its_own_removal_leads_no_longer(self, stage: Stage) -> None:
+    def test_leader_steps_down_on_own_removal(self, stage: Stage) -> None:
         node = leader(stage)
         node.between = lambda: node.consensus.propose_change(REMOVE_1)
         node.tick()
@@ -145,7 +145,7 @@ class TestALeader:
         node.stand_for_election()
         assert node.consensus.role is Role.FOLLOWER
 
-    def test_a_removed_follower_still_hears_and_its_late_answers_hurt_nobody(self, stage: Stage) -> None:
+    def test_removed_follower_learns_of_commit_safely(self, stage: Stage) -> None:
         """`raftMatchIndex` has no entry for a node that pysyncobj does not know (1101)."""
         node = leader(stage)
         assert ask(node, RemoveVoter("n3")) is None
@@ -161,7 +161,7 @@ class TestALeader:
 
 
 class TestAFollower:
-    def test_a_change_counts_when_it_is_applied_and_not_when_it_is_appended(self, stage: Stage) -> None:
+    def test_change_takes_effect_on_apply_not_append(self, stage: Stage) -> None:
         node = stage.node("n2")
         node.hear("n1", wire.AppendEntries(1, 1, 1, 0, [(b"\1", 2, 1), (command(ADD_4), 3, 1)]))
         node.tick()
@@ -170,7 +170,7 @@ class TestAFollower:
         node.tick()
         assert node.voters.ids == {"n1", "n2", "n3", "n4"}
 
-    def test_nobody_stands_under_a_configuration_that_is_known_to_be_over(self, stage: Stage) -> None:
+    def test_election_uses_committed_configuration(self, stage: Stage) -> None:
         """pysyncobj's own election comes before applying in a tick (635)."""
         node = stage.node("n2")
         node.hear("n1", wire.AppendEntries(1, 3, 1, 0, [(b"\1", 2, 1), (command(ADD_4), 3, 1)]))
@@ -178,7 +178,7 @@ class TestAFollower:
         node.hear("n3", wire.Vote(node.consensus.term))
         assert node.consensus.role is Role.CANDIDATE, "two of four are no majority"
 
-    def test_a_node_that_does_not_vote_never_stands_and_its_vote_is_not_counted(self, stage: Stage) -> None:
+    def test_non_voter_is_excluded_from_elections(self, stage: Stage) -> None:
         node = stage.node("n2")
         meet(node, "n4")
         removal = VoterChange("remove", "n3", "", {"n1": "", "n2": ""})
@@ -192,7 +192,7 @@ class TestAFollower:
         node.hear("n1", wire.Vote(node.consensus.term))
         assert node.consensus.role is Role.LEADER
 
-    def test_a_node_that_does_not_vote_gives_its_vote_when_it_is_asked(self, stage: Stage) -> None:
+    def test_non_voter_grants_vote_when_asked(self, stage: Stage) -> None:
         """It may be a voter and not have heard of it; then the others may need it."""
         node = stage.node("n2")
         node.voters.begin({"n1": "", "n3": ""}, is_founder=False)
@@ -202,7 +202,7 @@ class TestAFollower:
         node.stand_for_election()
         assert node.consensus.role is Role.FOLLOWER
 
-    def test_a_node_that_was_told_wrong_counts_right_before_it_stands(self, stage: Stage) -> None:
+    def test_wrong_voter_list_is_fixed_before_election(self, stage: Stage) -> None:
         """pysyncobj applies changes to what it began with; an entry says what there is."""
         node = stage.node("n2")
         learnt = VoterChange("add", "n2", "disk-n2", {"n1": "", "n2": "disk-n2", "n4": "", "n5": ""})
@@ -232,7 +232,7 @@ class TestARestart:
         node.crash()
         return stage.node("n2", folder="n2")
 
-    def test_the_last_change_but_one_is_known_to_be_committed(self, stage: Stage) -> None:
+    def test_second_last_change_counts_as_committed(self, stage: Stage) -> None:
         node = self.crashed(stage)
         assert node.journal.getRaftCommitIndex() == 3
         node.stand_for_election()
@@ -240,16 +240,14 @@ class TestARestart:
         assert node.consensus.role is Role.CANDIDATE
         assert node.voters.ids == {"n1", "n2", "n3", "n4"}
 
-    def test_without_that_two_majorities_have_nobody_in_common(
-        self, stage: Stage, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
+    def test_without_inferred_commit_minority_can_elect(self, stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(Metadata, "with_proven_commit", lambda found, _changes: found)
         node = self.crashed(stage)
         node.stand_for_election()
         node.hear("n3", wire.Vote(node.consensus.term))
         assert node.consensus.role is Role.LEADER, "by two of the five"
 
-    def test_what_was_applied_is_remembered_at_once(self, stage: Stage) -> None:
+    def test_applied_change_survives_crash(self, stage: Stage) -> None:
         """So that a node that was removed may be turned off, and the others do not wait for it after a restart."""
         node = stage.node("n2", folder="n2")
         node.hear("n1", wire.AppendEntries(1, 3, 1, 0, [(b"\1", 2, 1), (command(REMOVE_1), 3, 1)]))

@@ -40,7 +40,7 @@ def test_one_peer_counts_once() -> None:
     assert not echo_round.confirmed
 
 
-def test_a_stranger_does_not_count() -> None:
+def test_echo_of_unknown_peer_does_not_count() -> None:
     echo_round = round_of("n2", "n3")
     echo_round.echo("n9", term=4, sequence=7)
     assert not echo_round.confirmed

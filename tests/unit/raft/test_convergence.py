@@ -25,7 +25,7 @@ class Way:
         self._target.hear(self._source.node_id, *self._messages.popleft())
 
 
-def test_i4_a_leader_under_load_finds_where_the_logs_part(stage: Stage) -> None:
+def test_i4_diverged_follower_converges_under_load(stage: Stage) -> None:
     leader, follower = stage.node("n1"), stage.node("n2")
     leader.hear("n3", appending(1, 1, 0, [1] * FORMER_ENTRIES))
     follower.hear("n3", appending(2, 1, 0, [2] * FORMER_ENTRIES))

@@ -11,7 +11,7 @@ FROM_N1 = wire.Hello(wire.PROTOCOL, "c", 1, "n1", "disk-n1", "n2", wire.FORMAT)
 FROM_N2 = replace(FROM_N1, node_id="n2", disk_id="disk-n2", to="n1")
 
 
-def test_a_node_with_a_lesser_id_is_let_in_while_there_is_no_other_connection(stage: Stage) -> None:
+def test_lower_id_is_accepted_if_not_connected(stage: Stage) -> None:
     """The greater one may not know where it is, or that there is such a node."""
     node = stage.node("n2", connected=False)
     link = node.accept()
@@ -21,7 +21,7 @@ def test_a_node_with_a_lesser_id_is_let_in_while_there_is_no_other_connection(st
     assert not node.connections.vacant["n1"].is_set()
 
 
-def test_the_greater_one_refuses_a_call_while_its_own_is_on_its_way_or_has_come_through(stage: Stage) -> None:
+def test_higher_id_refuses_duplicate_connection(stage: Stage) -> None:
     node = stage.node("n2", connected=False)
     own = node.dial("n1")
     early, late = node.accept(), node.accept()
@@ -33,7 +33,7 @@ def test_the_greater_one_refuses_a_call_while_its_own_is_on_its_way_or_has_come_
     assert node.connections.connected == {"n1"}
 
 
-def test_the_lesser_one_gives_up_its_own_call_for_that_of_the_greater(stage: Stage) -> None:
+def test_lower_id_drops_own_duplicate_connection(stage: Stage) -> None:
     node = stage.node("n1", connected=False)
     own, called = node.dial("n2"), node.accept()
     called.hear(FROM_N2)
@@ -43,7 +43,7 @@ def test_the_lesser_one_gives_up_its_own_call_for_that_of_the_greater(stage: Sta
     assert not node.connections.vacant["n2"].is_set()
 
 
-async def test_i2_a_lesser_one_that_calls_long_after_is_let_in_and_ends_the_former_connection(stage: Stage) -> None:
+async def test_i2_late_dial_of_lower_id_replaces_connection(stage: Stage) -> None:
     """It has lost that connection, or runs on a copy of the folder. Connecting first must not shut it out."""
     node = stage.node("n2", connected=False)
     former = node.dial("n1")

@@ -62,7 +62,7 @@ async def dialler(stage, network, bugs, own_id="n1", *, start_ms=0):
     return peering
 
 
-async def test_a_node_that_has_not_called_for_long_is_called_though_it_is_looked_for_at_two_places_in_turn(
+async def test_peer_with_alternating_addresses_is_dialled(
     stage: Stage,
 ) -> None:
     """As long as it is missing, the configuration's address takes its turn with the one that the records tell."""
@@ -78,7 +78,7 @@ async def test_a_node_that_has_not_called_for_long_is_called_though_it_is_looked
     assert (network.called, bugs) == (places, [])
 
 
-async def test_a_node_that_took_long_to_start_gives_the_others_time_to_call(stage: Stage) -> None:
+async def test_slow_start_still_waits_for_higher_id_to_dial(stage: Stage) -> None:
     network, bugs = NobodyAnswers(), list[BaseException]()
     calling = await dialler(stage, network, bugs, "n2", start_ms=60_000)
     calling.set_members([RaftMember("n1", "127.0.0.1:1"), RaftMember("n3", "127.0.0.1:3")])

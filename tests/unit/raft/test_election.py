@@ -49,7 +49,7 @@ def bench() -> Bench:
 
 
 class TestAsking:
-    def test_nobody_asks_before_the_minimum_timeout_nor_later_than_the_maximum(self) -> None:
+    def test_pre_vote_starts_within_election_timeout(self) -> None:
         for seed in range(100):
             bench = Bench(seed=seed)
             bench.election.heard("n2")
@@ -58,13 +58,13 @@ class TestAsking:
             bench.clock.advance(MAXIMUM_MS - MINIMUM_MS + 1)
             assert bench.election.ask(FOLLOWING, PEERS) == wire.PreVote(4, 1, 9, 4)
 
-    def test_nobody_asks_while_its_own_disk_has_not_the_term_and_the_vote(self, bench: Bench) -> None:
+    def test_no_pre_vote_until_term_and_vote_are_durable(self, bench: Bench) -> None:
         """The election that they belong to is under way: a further term would end it before its votes are there."""
         bench.clock.advance(MAXIMUM_MS)
         assert bench.election.ask(ElectionState(Role.CANDIDATE, 4, 9, 4, term_and_vote_durable=False), PEERS) is None
         assert bench.election.ask(ElectionState(Role.CANDIDATE, 4, 9, 4), PEERS) is not None
 
-    def test_a_node_that_could_not_serve_stands_neither_by_itself_nor_when_asked_and_votes_all_the_same(self) -> None:
+    def test_hung_node_votes_but_does_not_campaign(self) -> None:
         """Its main loop hangs."""
         bench = Bench(serves=False)
         bench.election.heard("n2")
@@ -73,7 +73,7 @@ class TestAsking:
         assert bench.election.ask(FOLLOWING, PEERS) is None
         assert bench.election.answer("n3", wire.PreVote(4, 1, 9, 4), FOLLOWING).granted
 
-    def test_a_majority_that_would_vote_makes_it_stand_once(self, bench: Bench) -> None:
+    def test_pre_vote_majority_starts_one_election(self, bench: Bench) -> None:
         question = bench.ask()
         assert not bench.election.stands(FOLLOWING)
         bench.grant(question, "n3")
@@ -89,7 +89,7 @@ class TestAsking:
             pytest.param(lambda bench: bench.election.voted(), id="another was voted for"),
         ],
     )
-    def test_a_round_that_was_won_counts_no_more_when(self, bench: Bench, spoil: Callable[[Bench], None]) -> None:
+    def test_won_pre_vote_can_be_invalidated(self, bench: Bench, spoil: Callable[[Bench], None]) -> None:
         question = bench.ask()
         bench.grant(question, "n2", "n3")
         spoil(bench)
@@ -100,7 +100,7 @@ class TestAsking:
         bench.grant(question, "n2", "n3")
         assert not bench.election.stands(ElectionState(Role.FOLLOWER, 5, 9, 4))
 
-    def test_answers_count_for_their_own_round_and_once_for_each_voter(self) -> None:
+    def test_pre_votes_count_once_per_voter_and_round(self) -> None:
         bench = Bench()
         bench.voters.begin(dict.fromkeys(("n1", "n2", "n3", "n4", "n5"), ""), is_founder=True)
         former = bench.ask()
@@ -116,7 +116,7 @@ class TestAsking:
         bench.election.answered("n2", wire.PreVoteAnswer(4, question.round_, granted=False))
         assert not bench.election.stands(FOLLOWING)
 
-    def test_a_round_that_is_lost_keeps_nobody_back(self) -> None:
+    def test_lost_pre_vote_does_not_block_other_candidate(self) -> None:
         """Two that missed the leader at nearly the same moment: the first asks too early, the second must not wait."""
         bench = Bench("n4")
         question = bench.ask()
@@ -125,12 +125,12 @@ class TestAsking:
         bench.election.answered("n3", wire.PreVoteAnswer(4, question.round_, granted=False))
         assert bench.election.answer("n3", TestAnswering.QUESTION, FOLLOWING).granted
 
-    def test_a_node_that_can_reach_no_majority_asks_nobody_and_asks_as_soon_as_it_can(self, bench: Bench) -> None:
+    def test_pre_vote_waits_for_reachable_majority(self, bench: Bench) -> None:
         bench.clock.advance(MAXIMUM_MS)
         assert bench.election.ask(FOLLOWING, frozenset()) is None
         assert bench.election.ask(FOLLOWING, frozenset({"n3"})) is not None
 
-    def test_a_broken_connection_to_the_leader_shortens_the_wait_and_not_below_the_minimum(self, bench: Bench) -> None:
+    def test_leader_disconnect_shortens_election_timeout(self, bench: Bench) -> None:
         bench.election.heard("n2")
         bench.election.disconnected("n2")
         bench.clock.advance(MINIMUM_MS - 1)
@@ -142,14 +142,14 @@ class TestAsking:
 class TestAnswering:
     QUESTION = wire.PreVote(4, 7, 9, 4)
 
-    def test_a_node_that_hears_a_leader_grants_nothing_until_the_minimum_timeout(self, bench: Bench) -> None:
+    def test_pre_vote_is_denied_while_leader_is_heard(self, bench: Bench) -> None:
         bench.election.heard("n2")
         bench.clock.advance(MINIMUM_MS - 1)
         assert not bench.election.answer("n3", self.QUESTION, FOLLOWING).granted
         bench.clock.advance(1)
         assert bench.election.answer("n3", self.QUESTION, FOLLOWING).granted
 
-    def test_a_leader_is_one_until_nothing_was_heard_of_it_for_the_maximum_timeout(self, bench: Bench) -> None:
+    def test_leader_is_forgotten_after_maximum_timeout(self, bench: Bench) -> None:
         assert not bench.election.hears("n2")
         bench.election.heard("n2")
         bench.clock.advance(MAXIMUM_MS - 1)
@@ -158,11 +158,11 @@ class TestAnswering:
         bench.clock.advance(1)
         assert not bench.election.hears("n2")
 
-    def test_a_leader_that_asks_has_stopped_leading(self, bench: Bench) -> None:
+    def test_pre_vote_of_own_leader_is_granted(self, bench: Bench) -> None:
         bench.election.heard("n2")
         assert bench.election.answer("n2", self.QUESTION, FOLLOWING).granted
 
-    def test_a_node_that_just_started_does_as_if_it_had_heard_a_leader(self, bench: Bench) -> None:
+    def test_freshly_started_node_denies_pre_vote(self, bench: Bench) -> None:
         bench.clock.advance(MINIMUM_MS - 1)
         assert not bench.election.answer("n3", self.QUESTION, FOLLOWING).granted
 
@@ -178,14 +178,12 @@ class TestAnswering:
             (ElectionState(Role.FOLLOWER, 4, 9, 4, term_and_vote_durable=False), False),
         ],
     )
-    def test_a_vote_is_promised_to_a_node_that_would_get_it(
-        self, bench: Bench, state: ElectionState, granted: bool
-    ) -> None:
+    def test_pre_vote_is_granted_only_if_vote_would_be(self, bench: Bench, state: ElectionState, granted: bool) -> None:
         bench.clock.advance(MINIMUM_MS)
         answer = bench.election.answer("n3", self.QUESTION, state)
         assert answer == wire.PreVoteAnswer(state.term, 7, granted)
 
-    def test_of_two_that_ask_at_once_the_greater_id_goes_first(self, bench: Bench) -> None:
+    def test_higher_id_wins_simultaneous_pre_votes(self, bench: Bench) -> None:
         bench.ask()
         assert bench.election.answer("n3", self.QUESTION, FOLLOWING).granted
         other = Bench("n4")
@@ -194,13 +192,13 @@ class TestAnswering:
         other.grant(question, "n2")
         assert other.election.stands(FOLLOWING)
 
-    def test_a_node_that_gave_way_does_not_stand_on_what_it_was_promised(self, bench: Bench) -> None:
+    def test_granting_pre_vote_cancels_own_round(self, bench: Bench) -> None:
         question = bench.ask()
         bench.grant(question, "n2")
         assert bench.election.answer("n3", self.QUESTION, FOLLOWING).granted
         assert not bench.election.stands(FOLLOWING)
 
-    def test_granting_again_and_again_does_not_keep_a_node_from_asking(self, bench: Bench) -> None:
+    def test_repeated_grants_do_not_starve_own_pre_vote(self, bench: Bench) -> None:
         bench.election.heard("n2")
         for _ in range(MAXIMUM_MS // 10 + SETTINGS.heartbeat_ms // 10 + 1):
             bench.clock.advance(10)
@@ -223,7 +221,7 @@ class TestWithPysyncobj:
         (question,) = (message for message in node.sent(peer_id) if isinstance(message, wire.PreVote))
         return question
 
-    def test_a_node_that_comes_back_asks_and_changes_nothing(self, stage: Stage) -> None:
+    def test_unanswered_pre_votes_do_not_raise_term(self, stage: Stage) -> None:
         node = self.following(stage)
         for _ in range(20):
             stage.clock.advance(MAXIMUM_MS)
@@ -233,7 +231,7 @@ class TestWithPysyncobj:
         assert (node.consensus.role, node.consensus.term) == (Role.FOLLOWER, 3)
         assert {type(message) for message in node.sent("n3")} <= {wire.PreVote, wire.Alive}
 
-    def test_pysyncobj_alone_raises_its_term_and_deposes_the_leader(self, stage: Stage) -> None:
+    def test_unguarded_pysyncobj_deposes_leader(self, stage: Stage) -> None:
         node = self.following(stage, guarded=False)
         for _ in range(20):
             stage.clock.advance(MAXIMUM_MS)
@@ -244,7 +242,7 @@ class TestWithPysyncobj:
         leader.hear("n1", wire.RequestVote(node.consensus.term, 1, 0))
         assert leader.consensus.role is Role.FOLLOWER
 
-    def test_a_majoritys_message_makes_it_stand(self, stage: Stage) -> None:
+    def test_pre_vote_majority_triggers_request_vote(self, stage: Stage) -> None:
         node = self.following(stage)
         stage.clock.advance(MAXIMUM_MS)
         node.tick()
@@ -254,7 +252,7 @@ class TestWithPysyncobj:
         assert node.sent("n3") == [wire.RequestVote(4, 2, 3)]
         assert node.consensus.role is Role.CANDIDATE
 
-    def test_a_later_term_is_learnt_by_asking_and_asked_under_at_once(self, stage: Stage) -> None:
+    def test_retries_pre_vote_with_newer_term(self, stage: Stage) -> None:
         node = self.following(stage)
         stage.clock.advance(MAXIMUM_MS)
         node.tick()
@@ -264,7 +262,7 @@ class TestWithPysyncobj:
         assert node.consensus.term == 8
         assert node.sent("n3") == [wire.PreVote(8, question.round_ + 1, 2, 3)]
 
-    def test_a_node_that_hears_a_leader_gives_no_vote_and_takes_no_term(self, stage: Stage) -> None:
+    def test_vote_request_is_ignored_while_leader_is_heard(self, stage: Stage) -> None:
         node = self.following(stage)
         node.hear("n3", wire.RequestVote(9, 99, 9))
         assert node.consensus.term == 3
@@ -286,7 +284,7 @@ class TestWithPysyncobj:
         node.hear("n3", wire.RequestVote(4, 9, 4, transfer=True))
         assert node.sent("n3") == [wire.Vote(4)]
 
-    def test_a_node_that_is_asked_by_its_leader_stands_at_once_and_says_why(self, stage: Stage) -> None:
+    def test_timeout_now_starts_transfer_election(self, stage: Stage) -> None:
         node = self.following(stage)
         node.hear("n2", wire.TimeoutNow(3))
         assert node.sent("n3") == [wire.RequestVote(4, 2, 3, transfer=True)]
@@ -295,13 +293,13 @@ class TestWithPysyncobj:
         assert self.question(node, "n3").term == 4, "and the next time it asks first again"
 
     @pytest.mark.parametrize(("peer_id", "term"), [("n3", 3), ("n2", 2), ("n2", 4)])
-    def test_nobody_but_the_leader_of_this_term_can_make_it_stand(self, stage: Stage, peer_id: str, term: int) -> None:
+    def test_timeout_now_is_obeyed_only_from_leader(self, stage: Stage, peer_id: str, term: int) -> None:
         node = self.following(stage)
         node.hear(peer_id, wire.TimeoutNow(term))
         node.tick()
         assert (node.consensus.role, node.consensus.term) == (Role.FOLLOWER, 3)
 
-    def test_a_node_that_can_send_to_nobody_does_not_stand_then_nor_later(self, stage: Stage) -> None:
+    def test_disconnected_node_drops_election_request(self, stage: Stage) -> None:
         """pysyncobj alone would remember it."""
         node = stage.node("n1", connected=False)
         node.consensus.stand()
@@ -309,7 +307,7 @@ class TestWithPysyncobj:
         node.tick()
         assert (node.consensus.role, node.consensus.term) == (Role.FOLLOWER, 0)
 
-    def test_a_leader_of_a_former_term_is_told_and_steps_down(self, stage: Stage) -> None:
+    def test_stale_leader_steps_down_on_term_notice(self, stage: Stage) -> None:
         """Hazard 14."""
         node = self.following(stage)
         node.hear("n3", appending(2, 1, 0, [2]))
@@ -321,12 +319,12 @@ class TestWithPysyncobj:
         leader.hear("n1", wire.TermNotice(2))
         assert leader.consensus.term == 3
 
-    def test_pysyncobj_alone_says_nothing_to_a_leader_of_a_former_term(self, stage: Stage) -> None:
+    def test_pysyncobj_alone_ignores_stale_leader(self, stage: Stage) -> None:
         node = self.following(stage, guarded=False)
         node.hear("n3", appending(2, 1, 0, [2]))
         assert node.sent("n3") == []
 
-    def test_i8_a_leader_without_a_majority_steps_down_within_an_election_timeout(self, stage: Stage) -> None:
+    def test_i8_leader_without_majority_steps_down_in_time(self, stage: Stage) -> None:
         leader = stage.node("n1")
         leader.elect("n2")
         stage.clock.advance(SETTINGS.leader_fallback_ms + 1)

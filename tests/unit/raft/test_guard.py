@@ -39,27 +39,27 @@ class TestFit:
         assert fitted.message == appending(1, 5, 1)
         assert fitted.verified_index is None
 
-    def test_what_is_new_in_an_overlapping_message_is_kept(self) -> None:
+    def test_overlapping_message_keeps_new_entries(self) -> None:
         fitted = fit(appending(1, 1, 0, [1, 1, 1]), Log([0, 1, 1]))
         assert fitted.message == appending(1, 3, 1, [1])
 
-    def test_a_conflict_is_left_to_be_cut_and_nothing_before_it(self) -> None:
+    def test_truncation_starts_at_first_conflict(self) -> None:
         fitted = fit(appending(3, 1, 0, [1, 3, 3]), Log([0, 1, 2, 2, 2]))
         assert fitted.message == appending(3, 2, 1, [3, 3])
 
     @pytest.mark.parametrize("log", [[0], [0, 1], [0, 1, 1, 2]])
-    def test_a_message_that_does_not_fit_is_left_to_be_refused(self, log: list[int]) -> None:
+    def test_mismatched_message_is_passed_on_unchanged(self, log: list[int]) -> None:
         message = appending(3, 4, 3, [3])
         assert fit(message, Log(log)).message == message
 
-    def test_a_suffix_of_an_older_term_is_neither_cut_nor_acknowledged_nor_committed(self) -> None:
+    def test_older_term_suffix_is_kept_but_unconfirmed(self) -> None:
         """It may be another leader's, and so wrong; or committed, and so not to be lost."""
         fitted = fit(appending(3, 1, 0, [1], commit_index=9), Log([0, 1, 2, 2]))
         assert fitted.message == appending(3, 4, 2, commit_index=2)
         answer = wire.NextIndex(3, 5, reset=False, success=True)
         assert fitted.bound(answer).next_index == 3
 
-    def test_a_heartbeat_behind_the_end_of_the_leaders_own_term_acknowledges_all(self) -> None:
+    def test_heartbeat_acknowledges_current_term_suffix(self) -> None:
         fitted = fit(appending(3, 2, 1, commit_index=4), Log([0, 1, 3, 3]))
         assert fitted.message == appending(3, 4, 3, commit_index=4)
         assert fitted.verified_index is None
@@ -94,7 +94,7 @@ def common_prefix(one: list[int], other: list[int]) -> int:
 
 
 @given(a_follower_and_leaders())
-def test_whatever_a_leader_repeats_delays_or_reorders_a_follower_loses_no_entry_that_matches(
+def test_matching_entries_survive_any_message_order(
     case: tuple[list[int], list[tuple[int, list[int], int]], st.DataObject],
 ) -> None:
     follower_terms, leaders, data = case
@@ -117,25 +117,25 @@ def test_whatever_a_leader_repeats_delays_or_reorders_a_follower_loses_no_entry_
 
 class TestRewindToMatch:
     @pytest.mark.parametrize("asked", [4, 5, 9])
-    def test_i4_whatever_is_refused_the_log_is_asked_for_from_where_it_is_certain(self, asked: int) -> None:
+    def test_i4_rejection_rewinds_to_known_match(self, asked: int) -> None:
         """A leader that keeps sending gets the same refusal for every message, so the logs converge."""
         refusal = wire.NextIndex(3, asked, reset=True, success=False)
         answer = rewind_to_match(refusal, Log([0, 1, 1, 2, 2, 2]), 3)
         assert answer == wire.NextIndex(3, 4, reset=True, success=False)
 
-    def test_a_log_that_only_lacks_the_end_is_asked_for_no_more_than_that(self) -> None:
+    def test_short_log_requests_only_missing_tail(self) -> None:
         refusal = wire.NextIndex(3, 5, reset=True, success=False)
         assert rewind_to_match(refusal, Log([0, 1, 1, 3]), 1).next_index == 5
 
 
 class TestCarriage:
-    def test_the_leader_does_not_repeat_what_the_connection_carried(self) -> None:
+    def test_entries_already_sent_are_stripped(self) -> None:
         sent = SentEntries()
         sent.strip(appending(1, 1, 0, [1, 1, 1]))
         assert sent.strip(appending(1, 2, 1, [1, 1, 1])) == appending(1, 4, 1, [1])
         assert sent.strip(appending(1, 2, 1, [1])) == appending(1, 5, 1)
 
-    def test_a_new_term_carried_nothing_yet(self) -> None:
+    def test_new_term_resets_sent_entries(self) -> None:
         sent = SentEntries()
         sent.strip(appending(1, 1, 0, [1, 1, 1]))
         assert sent.strip(appending(2, 1, 0, [1, 2])) == appending(2, 1, 0, [1, 2])
@@ -153,7 +153,7 @@ class TestWithPysyncobj:
         follower.hear("n2", appending(1, 1, 0, [1]))
         return follower.log
 
-    def test_i2_a_follower_keeps_what_it_acknowledged_when_the_leader_repeats_itself(self, stage: Stage) -> None:
+    def test_i2_repeated_append_keeps_acknowledged_entries(self, stage: Stage) -> None:
         assert self.hear_a_repeated_message(stage, guarded=True) == [(1, 0), (2, 1), (3, 1), (4, 1)]
 
     def test_pysyncobj_alone_drops_what_it_acknowledged(self, stage: Stage) -> None:
@@ -167,7 +167,7 @@ class TestWithPysyncobj:
             follower.hear("n2", appending(1, 1, 0, [1], commit_index=3))
         assert follower.log == [(1, 0), (2, 1), (3, 1)]
 
-    def test_a_suffix_of_another_leader_is_not_committed_by_this_leaders_message(self, stage: Stage) -> None:
+    def test_suffix_of_other_leader_is_not_committed(self, stage: Stage) -> None:
         follower = stage.node("n1")
         follower.hear("n3", appending(1, 1, 0, [1, 1, 1, 1]))
         follower.hear("n2", appending(2, 1, 0, [1], commit_index=4))
@@ -191,7 +191,7 @@ class TestWithPysyncobj:
     def test_a_leader_sends_only_what_is_new(self, stage: Stage) -> None:
         assert self.acknowledge_the_first_of_three(stage, guarded=True) == [6]
 
-    def test_pysyncobj_alone_repeats_what_is_on_its_way(self, stage: Stage) -> None:
+    def test_pysyncobj_alone_resends_entries_in_flight(self, stage: Stage) -> None:
         assert self.acknowledge_the_first_of_three(stage, guarded=False) == [3, 4, 5, 6]
 
     def test_a_leader_repeats_what_a_follower_refused(self, stage: Stage) -> None:

@@ -23,7 +23,7 @@ class TestAdmission:
     def hello(self, node_id: str, voting_since: int) -> wire.Hello:
         return wire.Hello(wire.PROTOCOL, "c", 1, node_id, f"disk-{node_id}", "n2", 2, voting_since, "")
 
-    def test_a_node_that_votes_by_a_later_entry_is_listened_to_and_not_counted(self, tmp_path: Path) -> None:
+    def test_unknown_voter_is_admitted_but_not_counted(self, tmp_path: Path) -> None:
         voters = voting("n2", "n1", "n3")
         admission, hello = self.admission(tmp_path, voters), self.hello("n4", 5)
         assert admission.reason_to_refuse(hello, None, None) is None
@@ -35,7 +35,7 @@ class TestAdmission:
         nobody = PeerNames(frozenset(), frozenset())
         assert admission.reason_to_refuse(hello, None, nobody) == "certificate of another node"
 
-    def test_a_guest_counts_when_its_entry_is_applied_and_goes_when_its_removal_is(self, tmp_path: Path) -> None:
+    def test_guest_status_follows_applied_changes(self, tmp_path: Path) -> None:
         voters = voting("n2", "n1", "n3")
         admission, hello = self.admission(tmp_path, voters), self.hello("n4", 5)
         voters.apply(5, adding("n4", FOUR))
@@ -47,7 +47,7 @@ class TestAdmission:
 
 
 class TestConnections:
-    def test_a_guest_leads_and_gets_votes_and_its_own_message_counts_for_nothing(self, stage: Stage) -> None:
+    def test_guest_may_lead_but_its_answers_do_not_count(self, stage: Stage) -> None:
         node = stage.node("n1")
         link = node.accept()
         link.hear(wire.Hello(wire.PROTOCOL, "c", 1, "n4", "disk-n4", "n1", 2, 5))
@@ -61,7 +61,7 @@ class TestConnections:
         assert [each.next_index for each in link.sent if isinstance(each, wire.NextIndex)] == [3]
         assert "n4" not in node.connections.connected
 
-    def test_a_guest_that_becomes_a_member_is_not_called_while_it_is_connected(self, stage: Stage) -> None:
+    def test_promoted_guest_is_not_dialled_while_connected(self, stage: Stage) -> None:
         node = stage.node("n1")
         link = node.accept()
         link.hear(wire.Hello(wire.PROTOCOL, "c", 1, "n4", "disk-n4", "n1", 2, 5))
@@ -72,7 +72,7 @@ class TestConnections:
         link.abort()
         assert node.connections.vacant["n4"].is_set()
 
-    def test_a_guest_is_cut_off_when_it_turns_out_to_have_no_vote(self, stage: Stage) -> None:
+    def test_guest_without_vote_is_disconnected(self, stage: Stage) -> None:
         node = stage.node("n1")
         link = node.accept()
         link.hear(wire.Hello(wire.PROTOCOL, "c", 1, "n4", "disk-n4", "n1", 2, 5))

@@ -18,7 +18,7 @@ class TestTheMainLoop:
 
     SILENCE_MS = SETTINGS.main_loop_ms_max + 2 * SETTINGS.heartbeat_ms
 
-    def test_a_leader_whose_main_loop_hangs_steps_down_and_can_serve_again_when_it_turns(self, bench: Bench) -> None:
+    def test_leader_steps_down_if_main_loop_hangs(self, bench: Bench) -> None:
         bench.turn_for(SETTINGS.main_loop_ms_max, main_loop_turns=False)
         assert bench.consensus.role is Role.LEADER
         bench.turn_for(2 * SETTINGS.heartbeat_ms, main_loop_turns=False)
@@ -27,21 +27,21 @@ class TestTheMainLoop:
         bench.answer()
         assert not bench.exchange.watchdog.loop_hangs
 
-    def test_a_leader_whose_main_loop_turns_leads_on(self, bench: Bench) -> None:
+    def test_leader_stays_while_main_loop_runs(self, bench: Bench) -> None:
         bench.turn_for(5 * self.SILENCE_MS, main_loop_turns=True)
         assert bench.consensus.role is Role.LEADER
 
-    def test_a_leader_that_has_nothing_to_hand_over_asks_all_the_same(self, bench: Bench) -> None:
+    def test_idle_leader_detects_hung_main_loop(self, bench: Bench) -> None:
         bench.turn_for(self.SILENCE_MS, main_loop_turns=True)
         bench.turn_for(2 * self.SILENCE_MS, main_loop_turns=False)
         assert bench.consensus.role is Role.FOLLOWER
 
-    def test_a_process_that_stood_still_hears_its_main_loop_first(self, bench: Bench) -> None:
+    def test_process_pause_is_not_main_loop_hang(self, bench: Bench) -> None:
         bench.turn_for(2 * SETTINGS.heartbeat_ms, main_loop_turns=False)
         bench.step(after_ms=10 * self.SILENCE_MS)
         assert bench.consensus.role is Role.LEADER
 
-    def test_a_leader_leads_on_where_nobody_could_take_its_place(self, bench: Bench) -> None:
+    def test_hung_leader_stays_without_connected_peers(self, bench: Bench) -> None:
         bench.transport.connected = frozenset()
         bench.turn_for(self.SILENCE_MS, main_loop_turns=False)
         assert bench.consensus.role is Role.LEADER
@@ -65,13 +65,13 @@ class TestTheDisk:
             journal.durable_index += 1
         assert bench.consensus.role is Role.LEADER
 
-    def test_a_disk_for_which_nothing_waits_does_not_hang(self, bench: Bench) -> None:
+    def test_idle_disk_does_not_count_as_hung(self, bench: Bench) -> None:
         bench.turn_for(2 * DISK_MS_MAX, main_loop_turns=True)
         bench.consensus.journal.last_index = 10
         bench.turn_for(2 * SETTINGS.heartbeat_ms, main_loop_turns=True)
         assert bench.consensus.role is Role.LEADER
 
-    def test_a_process_that_stood_still_waits_for_its_disk_first(self, bench: Bench) -> None:
+    def test_process_pause_is_not_disk_hang(self, bench: Bench) -> None:
         bench.consensus.journal.last_index = 10
         bench.step(after_ms=2 * DISK_MS_MAX)
         assert bench.consensus.role is Role.LEADER

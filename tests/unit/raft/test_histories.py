@@ -156,7 +156,7 @@ class CutOff:
                     self._nodes[receiver].hear(sender, *self._nodes[sender].sent(receiver))
 
 
-def test_i2_i3_what_is_committed_stays_with_a_majority_in_one_order(
+def test_i2_i3_commits_stay_on_majority_in_order(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seeds: Iterator[int]
 ) -> None:
     progress = []
@@ -176,9 +176,7 @@ def test_i2_i3_what_is_committed_stays_with_a_majority_in_one_order(
 
 
 @pytest.mark.parametrize("guarded", [True, False])
-def test_a_node_that_was_cut_off_for_long_causes_no_election_when_it_is_back(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, guarded: bool
-) -> None:
+def test_rejoining_node_causes_no_election(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, guarded: bool) -> None:
     """Hazard 13; pysyncobj alone comes back with a term of its own making."""
     deposed = 0
     for seed in range(3):

@@ -28,7 +28,7 @@ class TestFrames:
     MESSAGES: tuple[wire.Message, ...] = (wire.Vote(3), wire.Alive(), appending(3, 4, 2, [2, 3]), wire.Probe(3, 2**40))
 
     @given(st.lists(st.integers(1, 7), max_size=200))
-    def test_messages_come_out_whole_however_the_stream_is_cut(self, cuts: list[int]) -> None:
+    def test_frames_survive_any_stream_split(self, cuts: list[int]) -> None:
         stream = b"".join(frame_of(message) for message in self.MESSAGES)
         reader, begin = FrameReader(4_096), 0
         read: list[Frame] = []
@@ -37,14 +37,14 @@ class TestFrames:
             begin += cut
         assert read == list(self.MESSAGES)
 
-    def test_a_frame_is_refused_by_its_announced_length_before_it_is_read(self) -> None:
+    def test_oversize_frame_is_refused_by_length_prefix(self) -> None:
         reader = FrameReader(10)
         assert list(reader.feed((10).to_bytes(4, "big"))) == []
         with pytest.raises(FrameRefusedError) as caught:
             list(FrameReader(10).feed((11).to_bytes(4, "big")))
         assert caught.value.cause == "oversize frame"
 
-    def test_what_was_read_before_a_bad_frame_is_heard(self) -> None:
+    def test_frames_before_malformed_one_are_delivered(self) -> None:
         feed = FrameReader(4_096).feed(frame_of(wire.Vote(3)) + (1).to_bytes(4, "big") + b"\xc1")
         assert next(feed) == wire.Vote(3)
         with pytest.raises(FrameRefusedError) as caught:
@@ -138,7 +138,7 @@ class ClosedUnawares(asyncio.Transport):
         self.aborted = True
 
 
-def test_a_link_whose_socket_is_closed_already_is_lost_and_no_bug() -> None:
+def test_send_on_closed_socket_aborts_link() -> None:
     host, bugs = Host(), list[BaseException]()
     transport = ClosedUnawares()
     link = Link(wire_format=RAFT, owner=host, expected="n2", address="", monotonic_ns=lambda: 0, on_bug=bugs.append)
@@ -148,7 +148,7 @@ def test_a_link_whose_socket_is_closed_already_is_lost_and_no_bug() -> None:
 
 
 class TestAccepting:
-    async def test_an_accept_that_fails_is_counted_and_accepting_goes_on(
+    async def test_listener_survives_failed_accept(
         self, network: TcpNetwork, host: Host, member: RaftMember, refused: list[str], monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """pysyncobj alone stops listening for good (tcp_server.py 62)."""
@@ -175,7 +175,7 @@ class TestAccepting:
                 await host.opened.get()
         assert refused == ["accept failed"]
 
-    async def test_a_node_that_comes_while_accepting_ends_is_not_accepted_and_forgotten(
+    async def test_connection_during_close_leaks_no_socket(
         self, network: TcpNetwork, host: Host, member: RaftMember, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """The loop's own `sock_accept` accepts once more after it was cancelled, and tells nobody."""
@@ -196,7 +196,7 @@ class TestAccepting:
         assert [each for each in accepted if each.fileno() != -1] == []
         assert host.links == []
 
-    async def test_a_socket_is_closed_whose_greeting_is_cancelled_before_it_began(
+    async def test_early_cancelled_handshake_closes_socket(
         self, network: TcpNetwork, host: Host, member: RaftMember
     ) -> None:
         """A task that is cancelled before its first step runs none of its own handlers."""
@@ -218,7 +218,7 @@ class TestAccepting:
         assert [each.fileno() for each in sockets] == [-1]
         assert not network._securing
 
-    async def test_what_one_side_says_the_other_hears_until_it_ends(
+    async def test_message_sent_before_close_is_delivered(
         self, network: TcpNetwork, host: Host, member: RaftMember
     ) -> None:
         await network.listen(member, host)
@@ -253,9 +253,7 @@ class TestConnecting:
         await eventually(lambda: len(host.links) == 2)  # or the accepted end would stay open
         assert resolved == ["n1.example", "n1.example"]
 
-    async def test_a_name_that_takes_too_long_to_resolve_is_given_up(
-        self, network: TcpNetwork, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
+    async def test_slow_name_resolution_times_out(self, network: TcpNetwork, monkeypatch: pytest.MonkeyPatch) -> None:
         async def getaddrinfo(*_: Any, **__: Any) -> list[Any]:
             await asyncio.sleep(3_600)
             return []

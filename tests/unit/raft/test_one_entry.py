@@ -52,7 +52,7 @@ def commit_quickly(leader: StageNode, count: int) -> list[tuple[int, int]]:
 
 
 class TestALeader:
-    def test_runs_a_turn_for_a_majority_and_not_for_a_node_that_comes_later(self, leader: StageNode) -> None:
+    def test_only_majority_acknowledgement_triggers_tick(self, leader: StageNode) -> None:
         acknowledge(leader, "n2")
         assert leader.news == 1
         leader.tick()
@@ -60,7 +60,7 @@ class TestALeader:
         acknowledge(leader, "n3")
         assert leader.news == 1
 
-    def test_hands_over_what_is_committed_before_it_tells_the_others(self, leader: StageNode) -> None:
+    def test_commit_is_delivered_before_notifying_peers(self, leader: StageNode) -> None:
         last_index = leader.journal.last_index
         told: list[tuple[int, int]] = []
         leader.between = lambda: told.extend(appended(leader, "n2"))
@@ -70,13 +70,13 @@ class TestALeader:
         assert told == []
         assert appended(leader, "n2") == appended(leader, "n3") == [(0, last_index)]
 
-    def test_tells_it_with_the_next_entry_when_there_is_one(self, leader: StageNode) -> None:
+    def test_commit_index_piggybacks_on_next_entry(self, leader: StageNode) -> None:
         last_index = leader.journal.last_index
         acknowledge(leader, "n2")
         leader.propose(b"b")
         assert appended(leader, "n2") == appended(leader, "n3") == [(1, last_index)]
 
-    def test_under_load_tells_it_alone_only_when_no_entry_follows(self, leader: StageNode) -> None:
+    def test_commit_notice_is_deferred_under_load(self, leader: StageNode) -> None:
         sent = commit_quickly(leader, 3 * PROMPT_COMMITS_MAX)
         assert 0 < sum(not entries for entries, _ in sent) <= PROMPT_COMMITS_MAX
         assert sent[-1] == (1, leader.consensus.commit_index - 1)
@@ -85,9 +85,7 @@ class TestALeader:
         leader.tick()
         assert appended(leader, "n2") == [(0, leader.consensus.commit_index)]
 
-    def test_after_load_sends_its_heartbeat_and_tells_commits_at_once_again(
-        self, stage: Stage, leader: StageNode
-    ) -> None:
+    def test_commit_notices_are_prompt_again_after_load(self, stage: Stage, leader: StageNode) -> None:
         commit_quickly(leader, 3 * PROMPT_COMMITS_MAX)
         leader.tick()
         leader.tick()
@@ -97,13 +95,13 @@ class TestALeader:
         assert appended(leader, "n2") == [(0, leader.consensus.commit_index)]
         assert commit_quickly(leader, 1)[-1] == (0, leader.consensus.commit_index)
 
-    def test_under_load_tells_it_at_once_for_a_read(self, leader: StageNode) -> None:
+    def test_read_flushes_deferred_commit_notice(self, leader: StageNode) -> None:
         commit_quickly(leader, 3 * PROMPT_COMMITS_MAX)
         leader.between = leader.guard.hurry_notices
         leader.guard.tick()
         assert appended(leader, "n2") == [(0, leader.consensus.commit_index)]
 
-    def test_keeps_no_notice_back_once_it_is_deposed(self, leader: StageNode) -> None:
+    def test_deposed_leader_flushes_commit_notice(self, leader: StageNode) -> None:
         commit_quickly(leader, 3 * PROMPT_COMMITS_MAX)
         leader.hear("n3", wire.TermNotice(leader.consensus.term + 1))
         leader.guard.tick()
@@ -111,7 +109,7 @@ class TestALeader:
 
 
 class TestAFollower:
-    def test_leaves_applying_to_its_timer_while_entries_come_unless_there_is_a_read(self, stage: Stage) -> None:
+    def test_apply_is_deferred_under_load_until_read(self, stage: Stage) -> None:
         node = stage.node("n1")
         node.hear("n2", appending(1, 1, 0, [1]))
         node.tick()
@@ -121,7 +119,7 @@ class TestAFollower:
         node.hear("n2", wire.Probe(1, 1))
         assert node.news == 1
 
-    def test_runs_a_turn_when_there_is_something_to_apply(self, stage: Stage) -> None:
+    def test_commit_notice_triggers_tick(self, stage: Stage) -> None:
         node = stage.node("n1")
         node.hear("n2", appending(1, 1, 0, [1]))
         node.tick()
@@ -131,7 +129,7 @@ class TestAFollower:
         node.hear("n2", appending(1, 3, 1, commit_index=3))
         assert node.news == 1
 
-    def test_runs_a_turn_when_it_hears_of_another_leader(self, stage: Stage) -> None:
+    def test_new_leader_triggers_tick(self, stage: Stage) -> None:
         node = stage.node("n1")
         node.news = 0
         node.hear("n2", appending(1, 1, 0))
@@ -139,7 +137,7 @@ class TestAFollower:
         node.hear("n3", appending(2, 1, 0))
         assert node.news == 2
 
-    def test_answers_entries_and_heartbeats_but_not_that_more_is_committed(self, stage: Stage) -> None:
+    def test_commit_notice_alone_gets_no_reply(self, stage: Stage) -> None:
         node = stage.node("n1")
         node.hear("n2", appending(1, 1, 0, [1]))
         assert len(node.sent("n2")) == 1
@@ -149,7 +147,7 @@ class TestAFollower:
         node.hear("n2", appending(1, 2, 1, commit_index=2))
         assert len(node.sent("n2")) == 1
 
-    def test_refuses_what_does_not_follow_its_log_though_more_is_committed(self, stage: Stage) -> None:
+    def test_mismatched_commit_notice_is_rejected(self, stage: Stage) -> None:
         node = stage.node("n1")
         node.hear("n2", appending(1, 5, 1, commit_index=5))
         (answer,) = node.sent("n2")
@@ -157,7 +155,7 @@ class TestAFollower:
         assert not answer.success
 
 
-def test_a_lone_voter_commits_when_its_disk_has_the_entry_and_does_not_wait_for_its_timer(stage):
+def test_single_voter_commits_right_after_sync(stage):
     loop, applied, disk = Later(), [], SimulatedDisk(random.Random(0))
     loop.call_soon = loop.call_in
     disk.make_folder(FOLDER)

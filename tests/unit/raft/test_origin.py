@@ -50,7 +50,7 @@ class Node:
 
 
 class TestWhichLog:
-    def test_it_is_known_by_the_first_entry_and_told_in_greetings_ever_after(self, tmp_path: Path) -> None:
+    def test_origin_comes_from_first_entry_and_persists(self, tmp_path: Path) -> None:
         node = Node(tmp_path, "n1")
         assert node.admission.hello(to="n2").origin == ""
         origin = node.apply().apply(FIRST, Entry(4, b"x")).membership.origin.name
@@ -60,9 +60,7 @@ class TestWhichLog:
         assert Node(tmp_path, "n3").apply(FIRST).membership.origin.name == origin
         assert Node(tmp_path, "n2").apply(OTHER_FIRST).membership.origin.name not in ("", origin)
 
-    def test_a_node_that_begins_with_a_snapshot_takes_the_leaders_origin_and_no_later_entry(
-        self, tmp_path: Path
-    ) -> None:
+    def test_snapshot_install_adopts_leader_origin(self, tmp_path: Path) -> None:
         leader, joined = Node(tmp_path, "n1").apply(FIRST), Node(tmp_path, "n4", founders=None)
         joined.membership.on_snapshot(50, None, leader.membership.origin.name)
         joined.apply(Entry(51, b"x"))
@@ -71,18 +69,18 @@ class TestWhichLog:
         untold.membership.on_snapshot(50, None, "")
         assert untold.apply(Entry(51, b"x")).admission.hello(to="n1").origin == ""
 
-    def test_i3_nodes_of_two_foundings_refuse_each_other_whoever_they_met(self, tmp_path: Path) -> None:
+    def test_i3_nodes_of_two_origins_refuse_each_other(self, tmp_path: Path) -> None:
         first, second = Node(tmp_path, "n1").apply(FIRST), Node(tmp_path, "n3").apply(OTHER_FIRST)
         assert first.refuses(second) == FOUNDED_APART
         assert second.refuses(first) == FOUNDED_APART
         assert (first.met, second.met) == ({}, {}), "nor do they take each other for who they say they are"
 
-    def test_i3_a_node_that_votes_by_a_later_entry_of_another_log_is_not_listened_to(self, tmp_path: Path) -> None:
+    def test_i3_unknown_voter_of_other_origin_is_refused(self, tmp_path: Path) -> None:
         first, second = Node(tmp_path, "n1").apply(FIRST), Node(tmp_path, "n3").apply(OTHER_FIRST)
         hello = replace(second.admission.hello(to="n1"), voting_since=9)
         assert first.admission.reason_to_refuse(hello, None, None) == FOUNDED_APART
 
-    def test_a_node_that_knows_no_origin_is_let_in_as_before(self, tmp_path: Path) -> None:
+    def test_node_without_origin_is_admitted(self, tmp_path: Path) -> None:
         """A founder that starts late, and a node whose log is older than origins."""
         first, late = Node(tmp_path, "n1").apply(FIRST), Node(tmp_path, "n3")
         assert first.refuses(late) is None
@@ -97,9 +95,7 @@ class TestAFounderThatWasFoundedAgain:
         assert first.refuses(Node(tmp_path, "n2")) is None
         return first.apply(FIRST), Node(tmp_path, "n2", "disk-n2-anew")
 
-    def test_i2_it_is_told_so_by_a_node_that_has_the_log_and_founds_nothing_from_there_ever_after(
-        self, tmp_path: Path
-    ) -> None:
+    def test_i2_wiped_founder_is_refused_permanently(self, tmp_path: Path) -> None:
         first, again = self.lost(tmp_path)
         assert first.refuses(again) == FOUNDED_ANEW
         with pytest.raises(FoundedTwice, match=r"n1 knows node n2 of cluster c by another disk.*member remove n2"):
@@ -108,7 +104,7 @@ class TestAFounderThatWasFoundedAgain:
             Node(tmp_path, "n2", "disk-n2-anew")
         assert caught.value.by == "n1"
 
-    def test_i2_one_that_has_begun_a_second_log_ends_and_what_it_holds_stays_readable(self, tmp_path: Path) -> None:
+    def test_i2_second_log_is_fatal_but_stays_readable(self, tmp_path: Path) -> None:
         """An operator has to decide which of the two logs to give up."""
         first, again = self.lost(tmp_path)
         again.apply(OTHER_FIRST)
@@ -117,14 +113,14 @@ class TestAFounderThatWasFoundedAgain:
             again.admission.on_refusal(FOUNDED_ANEW, "n1", None)
         assert Node(tmp_path, "n2", "disk-n2-anew").membership.origin.name
 
-    def test_nobody_is_refuted_by_a_node_that_has_nothing(self, tmp_path: Path) -> None:
+    def test_refusal_by_node_without_log_is_not_fatal(self, tmp_path: Path) -> None:
         """Before anything was acknowledged a wiped founder is one that is refused, and no more."""
         first, again = Node(tmp_path, "n1"), Node(tmp_path, "n2", "disk-n2-anew")
         first.refuses(Node(tmp_path, "n2"))
         assert first.refuses(again) == "another disk than before"
         again.admission.on_refusal("another disk than before", "n1", None)
 
-    def test_a_node_that_joined_is_refused_and_told_nothing_of_founding(self, tmp_path: Path) -> None:
+    def test_joined_node_ignores_refounding_refusal(self, tmp_path: Path) -> None:
         first, _ = self.lost(tmp_path)
         joined = Node(tmp_path, "n2", "disk-n2-joined", founders=None)
         assert first.refuses(joined) == JOINED_AS_ANOTHER
@@ -137,7 +133,7 @@ class TestAFounderThatWasFoundedAgain:
             again.admission.on_refusal(FOUNDED_ANEW, "n1", None)
 
     @pytest.mark.parametrize("established", [False, True], ids=["instead of a greeting", "behind the greeting"])
-    def test_what_a_peer_says_when_it_refuses_reaches_admission(self, tmp_path: Path, *, established: bool) -> None:
+    def test_peer_refusal_reaches_admission(self, tmp_path: Path, *, established: bool) -> None:
         clock, (first, again) = VirtualTime(), self.lost(tmp_path)
         connections = connections_of(again.admission, clock)
         link = FakeLink(connections, clock, expected="n1").open()
@@ -146,7 +142,7 @@ class TestAFounderThatWasFoundedAgain:
         with pytest.raises(FoundedTwice):
             link.hear(wire.Refused(FOUNDED_ANEW))
 
-    def test_a_stranger_that_refuses_is_nobody(self, tmp_path: Path) -> None:
+    def test_refusal_by_unknown_peer_is_ignored(self, tmp_path: Path) -> None:
         clock, (_, again) = VirtualTime(), self.lost(tmp_path)
         FakeLink(connections_of(again.admission, clock), clock).open().hear(wire.Refused(FOUNDED_ANEW))
 

@@ -31,7 +31,7 @@ def lacks_the_last_of_it(node: StageNode) -> None:
     node.propose(b"x")
 
 
-def test_i3_a_node_that_has_all_but_the_snapshots_last_entry_gets_the_snapshot(stage: Stage, tmp_path: Path) -> None:
+def test_i3_follower_one_entry_short_gets_snapshot(stage: Stage, tmp_path: Path) -> None:
     node, snapshots = leading_from_a_snapshot(stage, tmp_path)
     node.sent("n3")
     lacks_the_last_of_it(node)
@@ -40,7 +40,7 @@ def test_i3_a_node_that_has_all_but_the_snapshots_last_entry_gets_the_snapshot(s
     assert [index for _, index, _ in entries_sent(node, "n2")] == [3, 4], "who has it goes on"
 
 
-def test_without_that_it_would_apply_nothing_where_something_was_committed(
+def test_without_check_placeholder_is_sent_as_entry(
     stage: Stage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transport, "starts_at_snapshot_placeholder", lambda _message: False)
@@ -50,14 +50,14 @@ def test_without_that_it_would_apply_nothing_where_something_was_committed(
     assert (COMMAND, 2, 1) in entries_sent(node, "n3")
 
 
-def test_an_entry_that_opens_a_term_is_what_it_is() -> None:
+def test_term_opening_entry_is_not_placeholder() -> None:
     opening = wire.AppendEntries(3, 1, 7, 2, [(COMMAND, 8, 3)])
     assert not starts_at_snapshot_placeholder(opening)
     assert starts_at_snapshot_placeholder(wire.AppendEntries(3, 1, 7, 3, [(COMMAND, 8, 3)]))
     assert not starts_at_snapshot_placeholder(wire.AppendEntries(3, 1, 7, 3, []))
 
 
-def test_parts_of_a_message_follow_each_other_and_are_all_of_it() -> None:
+def test_split_message_is_contiguous_and_complete() -> None:
     whole = appending(3, 9, 2, [2, 2, 3, 3, 3])
     parts = [*in_parts(whole, 2)]
     assert [(each.prev_index, each.prev_term, len(each.entries)) for each in parts] == [

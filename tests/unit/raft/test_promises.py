@@ -51,9 +51,7 @@ def acknowledged(node: StageNode, peer_id: str) -> list[int]:
 
 
 class TestAChangeOfTheVoters:
-    def test_nobody_hears_that_it_is_committed_before_the_leader_has_stored_that(
-        self, stage: Stage, node: StageNode
-    ) -> None:
+    def test_removal_commit_is_announced_once_durable(self, stage: Stage, node: StageNode) -> None:
         """The removed node would exit for good. A restarted leader that forgot the commit would wait for its vote."""
         node.elect("n2")
         disk(node).come_to(node.journal.last_index)
@@ -76,7 +74,7 @@ class TestAChangeOfTheVoters:
 
 
 class TestAFollower:
-    def test_i2_acknowledges_as_far_as_its_disk_has_come_and_the_rest_when_it_has(self, node: StageNode) -> None:
+    def test_i2_acknowledges_only_durable_entries(self, node: StageNode) -> None:
         node.hear("n2", appending(1, 1, 0, [1, 1, 1]))
         assert acknowledged(node, "n2") == []
         disk(node).come_to(3)
@@ -89,14 +87,12 @@ class TestAFollower:
         disk(node).come_to(4)
         assert acknowledged(node, "n2") == [4, 4]
 
-    def test_answers_although_its_disk_has_not_the_commit_index_that_it_stores_every_second(
-        self, node: StageNode
-    ) -> None:
+    def test_reply_does_not_wait_for_commit_index_sync(self, node: StageNode) -> None:
         disk(node).metadata_durable = False
         node.hear("n2", appending(1, 1, 0))
         assert acknowledged(node, "n2") == [1]
 
-    def test_what_waited_is_not_sent_to_another_leader(self, node: StageNode) -> None:
+    def test_deferred_ack_is_dropped_on_leader_change(self, node: StageNode) -> None:
         node.hear("n2", appending(1, 1, 0, [1, 1, 1]))
         node.hear("n3", appending(2, 1, 0, [2]))
         node.sent("n2")
@@ -104,7 +100,7 @@ class TestAFollower:
         assert acknowledged(node, "n2") == []
         assert acknowledged(node, "n3")[-1] == 2
 
-    def test_acknowledges_nothing_at_all_under_a_term_that_it_could_forget(self, node: StageNode) -> None:
+    def test_acknowledgement_waits_for_durable_term(self, node: StageNode) -> None:
         disk(node).term_and_vote_durable = False
         node.hear("n2", appending(1, 1, 0))
         assert node.sent("n2") == []
@@ -120,7 +116,7 @@ class TestAFollower:
 
 
 class TestAVoter:
-    def test_i2_its_vote_leaves_when_it_cannot_be_forgotten(self, stage: Stage, node: StageNode) -> None:
+    def test_i2_vote_is_sent_once_durable(self, stage: Stage, node: StageNode) -> None:
         stage.clock.advance(SETTINGS.election_timeout_ms_min)
         disk(node).term_and_vote_durable = False
         node.hear("n2", wire.RequestVote(1, 9, 1))
@@ -138,7 +134,7 @@ class TestAVoter:
 
 
 class TestACandidate:
-    def test_i2_it_asks_for_votes_when_its_own_cannot_be_forgotten(self, node: StageNode) -> None:
+    def test_i2_vote_requests_wait_for_own_durable_vote(self, node: StageNode) -> None:
         disk(node).term_and_vote_durable = False
         node.consensus.stand()
         assert node.sent("n2") == []
@@ -147,7 +143,7 @@ class TestACandidate:
 
 
 class TestALeader:
-    def test_i2_hazard_5_it_commits_nothing_that_it_could_lose_itself(self, node: StageNode) -> None:
+    def test_i2_hazard_5_leader_commit_waits_for_own_disk(self, node: StageNode) -> None:
         node.elect("n2")
         node.propose(b"a")
         node.hear("n2", wire.NextIndex(1, 4, reset=False, success=True))
@@ -158,7 +154,7 @@ class TestALeader:
         node.tick()
         assert node.consensus.commit_index == 3
 
-    def test_what_waited_for_its_disk_does_not_count_in_a_later_term(self, node: StageNode) -> None:
+    def test_deferred_ack_does_not_count_in_later_term(self, node: StageNode) -> None:
         node.elect("n2")
         node.propose(b"a")
         node.hear("n2", wire.NextIndex(1, 4, reset=False, success=True))

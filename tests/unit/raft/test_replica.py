@@ -92,9 +92,7 @@ class TestTheReplicasRounds:
         with pytest.raises(asyncio.CancelledError):
             await one
 
-    async def test_a_lost_leadership_fails_the_round_and_names_the_leader(
-        self, leading: tuple[Replica, IdleEngine]
-    ) -> None:
+    async def test_lost_leadership_fails_round_with_new_leader(self, leading: tuple[Replica, IdleEngine]) -> None:
         replica, engine = leading
         caller = asyncio.create_task(replica.confirm())
         await asyncio.sleep(0)
@@ -104,7 +102,7 @@ class TestTheReplicasRounds:
             await caller
         assert raised.value.leader == "n3"
 
-    async def test_two_who_ask_for_a_transfer_share_its_outcome(self, leading: tuple[Replica, IdleEngine]) -> None:
+    async def test_concurrent_transfer_calls_share_outcome(self, leading: tuple[Replica, IdleEngine]) -> None:
         replica, engine = leading
         both = [asyncio.create_task(replica.transfer_leadership("n2")) for _ in range(2)]
         await asyncio.sleep(0)

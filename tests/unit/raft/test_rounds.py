@@ -21,7 +21,7 @@ def bench() -> Bench:
 
 
 class TestRounds:
-    def test_a_round_asks_every_peer_and_ends_with_the_majoritys_echo(self, bench: Bench) -> None:
+    def test_round_probes_all_peers_and_ends_on_majority(self, bench: Bench) -> None:
         assert bench.step(Confirm(1)) == []
         assert bench.transport.probes == [("n2", wire.Probe(4, 1)), ("n3", wire.Probe(4, 1))]
         bench.consensus.commit_index = 12
@@ -30,25 +30,25 @@ class TestRounds:
         bench.exchange.on_echo("n2", wire.Echo(4, 1))
         assert bench.step() == []
 
-    def test_a_round_tells_the_followers_the_commit_index_that_their_reads_wait_for(self, bench: Bench) -> None:
+    def test_round_flushes_commit_notices(self, bench: Bench) -> None:
         bench.step()
         assert not bench.transport.are_notices_due
         bench.step(Confirm(1))
         assert bench.transport.are_notices_due
 
-    def test_i8_a_leader_that_was_deposed_meanwhile_confirms_nothing(self, bench: Bench) -> None:
+    def test_i8_deposed_leader_confirms_nothing(self, bench: Bench) -> None:
         bench.step(Confirm(1))
         bench.exchange.on_echo("n3", wire.Echo(4, 1))
         bench.consensus.depose()
         assert bench.step() == [Confirmed(None)]
 
-    def test_i8_a_leader_of_a_later_term_does_not_confirm_for_an_earlier(self, bench: Bench) -> None:
+    def test_i8_round_fails_if_term_changed(self, bench: Bench) -> None:
         bench.step(Confirm(1))
         bench.exchange.on_echo("n3", wire.Echo(4, 1))
         bench.consensus.term = 6
         assert bench.step() == [Confirmed(None)]
 
-    def test_a_follower_confirms_nothing_and_asks_nobody(self, bench: Bench) -> None:
+    def test_follower_fails_confirm_without_probing(self, bench: Bench) -> None:
         bench.consensus.depose()
         assert bench.step(Confirm(1)) == [Confirmed(None)]
         assert bench.transport.probes == []
@@ -61,7 +61,7 @@ class TestRounds:
         bench.exchange.on_echo("n2", wire.Echo(4, 1))
         assert bench.step() == []
 
-    def test_the_status_names_those_whose_disks_are_almost_full_while_they_are_there(self, bench: Bench) -> None:
+    def test_status_lists_nodes_low_on_disk_space(self, bench: Bench) -> None:
         bench.step(Confirm(1))
         bench.exchange.on_echo("n3", wire.Echo(4, 1, space_low=True))
         bench.step()
@@ -81,7 +81,7 @@ class TestRounds:
 
 
 class TestTransfers:
-    def test_nothing_is_proposed_from_the_asking_to_the_end(self, bench: Bench) -> None:
+    def test_proposals_are_dropped_during_transfer(self, bench: Bench) -> None:
         assert bench.step(Propose(b"a", 4), Transfer("n2"), Propose(b"b", 4)) == []
         assert bench.consensus.proposed == [b"a"]
         assert bench.consensus.asked_to_stand == ["n2"]
@@ -97,7 +97,7 @@ class TestTransfers:
         bench.step(after_ms=50)
         assert bench.consensus.asked_to_stand == ["n2"]
 
-    def test_a_target_that_does_not_stand_is_asked_again_with_every_heartbeat(self, bench: Bench) -> None:
+    def test_timeout_now_is_repeated_every_heartbeat(self, bench: Bench) -> None:
         """It may have been made a voter just now, and not have heard of it when it was asked first."""
         bench.step(Transfer("n2"))
         bench.step(after_ms=SETTINGS.heartbeat_ms - 1)
@@ -108,25 +108,25 @@ class TestTransfers:
         bench.step(after_ms=SETTINGS.heartbeat_ms)
         assert bench.consensus.asked_to_stand == ["n2", "n2"], "who leads no more asks nobody"
 
-    def test_a_transfer_that_does_not_happen_is_given_up(self, bench: Bench) -> None:
+    def test_stalled_transfer_times_out(self, bench: Bench) -> None:
         bench.step(Transfer("n2"))
         assert bench.step(after_ms=SETTINGS.transfer_ms_max - 1) == []
         assert bench.step(after_ms=1) == [Transferred(done=False)]
         bench.step(Propose(b"again", 4))
         assert bench.consensus.proposed == [b"again"]
 
-    def test_a_higher_term_without_a_leader_is_not_yet_the_end(self, bench: Bench) -> None:
+    def test_transfer_stays_pending_until_leader_is_known(self, bench: Bench) -> None:
         bench.step(Transfer("n2"))
         bench.consensus.depose(None)
         assert bench.step() == []
 
-    def test_a_leader_that_is_elected_again_takes_proposals_again(self, bench: Bench) -> None:
+    def test_reelection_ends_transfer_as_failed(self, bench: Bench) -> None:
         bench.step(Transfer("n2"))
         bench.consensus.term = 6
         assert bench.step() == [Transferred(done=False)]
 
     @pytest.mark.parametrize("to", ["n1", "n9", ""])
-    def test_a_node_that_is_not_connected_gets_nothing(self, bench: Bench, to: str) -> None:
+    def test_transfer_to_unconnected_node_fails(self, bench: Bench, to: str) -> None:
         assert bench.step(Transfer(to)) == [Transferred(done=False)]
         bench.transport.connected = frozenset()
         assert bench.step(Transfer(None)) == [Transferred(done=False)]
@@ -139,12 +139,12 @@ class TestTheQueue:
         assert bench.consensus.proposed == [b"b"]
         assert bench.exchange.dropped_proposals == 2
 
-    def test_a_leader_that_stepped_down_within_its_term_proposes_nothing(self, bench: Bench) -> None:
+    def test_former_leader_proposes_nothing_in_same_term(self, bench: Bench) -> None:
         bench.consensus.role, bench.consensus.leader = Role.FOLLOWER, None
         bench.step(Propose(b"a", 4))
         assert bench.consensus.proposed == []
 
-    def test_leadership_lost_before_the_log_gets_to_it_drops_a_proposal(self, bench: Bench) -> None:
+    def test_queued_proposal_is_dropped_on_step_down(self, bench: Bench) -> None:
         bench.exchange.put(Propose(b"a", 4))
         bench.consensus.depose()
         bench.step()
@@ -156,7 +156,7 @@ class TestTheQueue:
         assert bench.consensus.proposed == [b"0", b"1"]
         assert bench.exchange.dropped_proposals == 3
 
-    def test_a_long_history_comes_in_several_hand_offs_and_the_status_with_the_last(self, bench: Bench) -> None:
+    def test_long_backlog_is_handed_off_in_batches(self, bench: Bench) -> None:
         bench.consensus.applied = [Entry(index, b"") for index in range(2, 2_503)]
         bench.consensus.applied_index = bench.consensus.commit_index = 2_502
         bench.step()
@@ -164,13 +164,13 @@ class TestTheQueue:
         assert [each.applied_index for each in bench.hand_offs] == [1_001, 2_001, 2_502]
         assert [each.status is None for each in bench.hand_offs] == [True, True, False]
 
-    def test_nothing_new_is_not_handed_over(self, bench: Bench) -> None:
+    def test_unchanged_state_causes_no_hand_off(self, bench: Bench) -> None:
         bench.step()
         bench.step()
         assert len(bench.hand_offs) == 1
 
 
-def test_hazard_13_after_a_pause_a_node_reads_its_messages_before_it_starts_an_election():
+def test_hazard_13_election_is_delayed_after_pause():
     clock = VirtualTime()
     node = Follower(SimulatedDisk(random.Random(0)), FOLDER, clock)
     clock.advance(SETTINGS.election_timeout_ms_max)

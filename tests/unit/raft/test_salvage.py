@@ -81,7 +81,7 @@ def folder(tmp_path: Path) -> Folder:
     return Folder(tmp_path / "raft")
 
 
-def test_i2_every_entry_is_read_and_what_is_known_to_be_committed_is_told(folder: Folder) -> None:
+def test_i2_entries_beyond_commit_index_are_read(folder: Folder) -> None:
     """An acknowledged entry may be above the stored commit index, which lags behind."""
     folder.write(40, commit_index=7)
     saved = folder.read()
@@ -90,7 +90,7 @@ def test_i2_every_entry_is_read_and_what_is_known_to_be_committed_is_told(folder
     assert (saved.last_index, saved.last_term, saved.term, saved.commit_index) == (40, TERM, TERM + 1, 7)
 
 
-def test_a_snapshot_is_gone_on_from(folder: Folder) -> None:
+def test_entries_are_read_from_snapshot_onwards(folder: Folder) -> None:
     folder.write(40, commit_index=40)
     folder.snapshot(30)
     saved = folder.read()
@@ -98,7 +98,7 @@ def test_a_snapshot_is_gone_on_from(folder: Folder) -> None:
     assert indexes(saved) == list(range(31, 41))
 
 
-def test_a_snapshot_without_a_journal_is_all_there_is(folder: Folder) -> None:
+def test_snapshot_without_journal_is_read(folder: Folder) -> None:
     """As in the folder of a restored node that was never started."""
     folder.snapshot(30)
     saved = folder.read()
@@ -107,7 +107,7 @@ def test_a_snapshot_without_a_journal_is_all_there_is(folder: Folder) -> None:
 
 
 @pytest.mark.parametrize("upto", [10, 40])
-def test_a_log_that_a_received_snapshot_replaced_is_left_out(folder: Folder, upto: int) -> None:
+def test_log_replaced_by_snapshot_is_ignored(folder: Folder, upto: int) -> None:
     """Shorter than it, or uncommitted entries of another term in its place: the node ended before it aligned them."""
     folder.write(upto, commit_index=5)
     folder.snapshot(30, term=TERM + 1)
@@ -116,14 +116,14 @@ def test_a_log_that_a_received_snapshot_replaced_is_left_out(folder: Folder, upt
     assert saved.entries == []
 
 
-def test_a_snapshot_that_contradicts_a_committed_entry_is_refused(folder: Folder) -> None:
+def test_snapshot_conflicting_with_commit_is_refused(folder: Folder) -> None:
     folder.write(40, commit_index=35)
     folder.snapshot(30, term=TERM + 1)
     with pytest.raises(JournalDamaged, match="a committed entry, 30, contradicts the snapshot"):
         folder.read()
 
 
-def test_a_damaged_snapshot_is_done_without_when_the_log_has_everything(folder: Folder) -> None:
+def test_damaged_snapshot_falls_back_to_older_one(folder: Folder) -> None:
     folder.write(40, commit_index=40)
     folder.snapshot(20)
     newest = folder.snapshot(30)
@@ -133,7 +133,7 @@ def test_a_damaged_snapshot_is_done_without_when_the_log_has_everything(folder: 
     assert indexes(saved) == list(range(21, 41))
 
 
-def test_a_damaged_snapshot_that_the_log_does_not_cover_is_refused_by_file_and_offset(folder: Folder) -> None:
+def test_damaged_snapshot_beyond_log_is_refused(folder: Folder) -> None:
     folder.write(40, commit_index=40)
     newest = folder.snapshot(50)
     newest.write_bytes(newest.read_bytes()[:-3])
@@ -143,7 +143,7 @@ def test_a_damaged_snapshot_that_the_log_does_not_cover_is_refused_by_file_and_o
     assert caught.value.offset is not None
 
 
-def test_a_log_that_does_not_reach_back_to_the_snapshot_is_refused(folder: Folder) -> None:
+def test_gap_between_snapshot_and_log_is_refused(folder: Folder) -> None:
     folder.write(60, commit_index=60)
     segments = sorted((folder.path / "journal").glob("*.seg"))
     assert len(segments) > 3
@@ -155,7 +155,7 @@ def test_a_log_that_does_not_reach_back_to_the_snapshot_is_refused(folder: Folde
         folder.read()
 
 
-def test_a_torn_end_is_left_out_and_left_there(folder: Folder) -> None:
+def test_torn_tail_is_ignored(folder: Folder) -> None:
     folder.write(20, commit_index=20)
     last = max((folder.path / "journal").glob("*.seg"))
     content = last.read_bytes().rstrip(b"\0")
@@ -183,7 +183,7 @@ def test_the_journal_of_another_disk_is_refused(folder: Folder) -> None:
 
 
 @pytest.mark.parametrize("name", ["make_folder", "create", "rename", "unlink", "sync_folder"])
-def test_a_disk_for_reading_changes_nothing(tmp_path: Path, name: str) -> None:
+def test_read_only_disk_refuses_writes(tmp_path: Path, name: str) -> None:
     there, absent = tmp_path / "there", tmp_path / "absent"
     there.write_bytes(b"x")
     before = fingerprint(tmp_path)
@@ -219,7 +219,7 @@ def histories(chance: random.Random, folder: Folder) -> Iterator[None]:
         yield
 
 
-def test_it_reads_what_the_next_start_would_find(seed: int, tmp_path: Path) -> None:
+def test_salvage_matches_normal_startup(seed: int, tmp_path: Path) -> None:
     chance = random.Random(seed)
     for number in range(8):
         folder = Folder(tmp_path / f"raft-{number}")

@@ -12,7 +12,7 @@ from tests.unit.raft.voter_changes import ADD_4, FOUNDERS, Unmet, acknowledge, a
 REMOVE_4, SEAL = VoterChange("remove", "n4", "disk-n4", FOUNDERS), VoterChange("add", "n1", "disk-n1", FOUNDERS)
 
 
-def test_a_seal_says_once_more_who_votes_and_changes_nothing(stage: Stage) -> None:
+def test_seal_commits_without_changing_voters(stage: Stage) -> None:
     node, changer = leader(stage), VoterChanger("n1", Unmet())
     others, voters, last_index = {*node.consensus.otherNodes}, node.voters.ids, node.journal.last_index
     assert ask(node, SealVoters(), changer) is None
@@ -27,7 +27,7 @@ def test_a_seal_says_once_more_who_votes_and_changes_nothing(stage: Stage) -> No
 
 
 @pytest.mark.parametrize("is_sealed", [True, False])
-def test_i4_behind_a_seal_nobody_needs_the_vote_of_a_node_that_was_removed(stage: Stage, *, is_sealed: bool) -> None:
+def test_i4_sealed_removal_survives_restart(stage: Stage, *, is_sealed: bool) -> None:
     """n4 was removed and n1 is lost. Neither n2 nor n3 has stored the commit of the removal.
 
     By the previous configuration they are two of four, and could never form a majority.
@@ -45,7 +45,7 @@ def test_i4_behind_a_seal_nobody_needs_the_vote_of_a_node_that_was_removed(stage
 
 
 @pytest.mark.parametrize("is_sealed", [True, False])
-def test_i4_behind_a_seal_the_leader_that_let_a_node_in_may_be_lost(stage: Stage, *, is_sealed: bool) -> None:
+def test_i4_sealed_promotion_survives_leader_loss(stage: Stage, *, is_sealed: bool) -> None:
     """n1 and n2 were the voters. n1 promoted n3, and was lost with its disk. n2 has the change, and needs n3's vote."""
     node = stage.node("n2", folder="n2")
     two = {"n1": "disk-n1", "n2": "disk-n2"}
@@ -63,7 +63,7 @@ def test_i4_behind_a_seal_the_leader_that_let_a_node_in_may_be_lost(stage: Stage
     assert again.consensus.role is (Role.LEADER if is_sealed else Role.CANDIDATE)
 
 
-def test_i4_a_node_that_joined_with_a_stranger_among_the_told_can_lead_after_a_restart(stage: Stage) -> None:
+def test_i4_wrong_join_list_does_not_block_election(stage: Stage) -> None:
     """Three of four voters joined with a list that named a learner, and restart together.
 
     If pysyncobj counted that learner, all of them would wait for a leader to correct it.

@@ -38,7 +38,7 @@ def test_the_defaults_are_valid() -> None:
         ({"outgoing_bytes_max": 1}, "raft outgoing_bytes_max is 1, and must be at least 16777216"),
     ],
 )
-def test_a_setting_out_of_bounds_is_named_with_its_value_and_the_bound(fields: dict[str, Any], message: str) -> None:
+def test_bounds_error_names_setting_value_and_limit(fields: dict[str, Any], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         RaftSettings(**fields)
 
@@ -54,7 +54,7 @@ def test_localhost_is_not_resolved() -> None:
 
 
 @pytest.mark.parametrize("address", ["10.0.0.7:7301", "0.0.0.0:7301", "[::]:7301", "192.168.1.1:7301", "n1.example:1"])
-def test_whatever_is_not_loopback_needs_tls_or_insecure_plaintext(address: str) -> None:
+def test_remote_address_needs_tls_or_plaintext_flag(address: str) -> None:
     identity, members = Identity("c", "n2", "d"), [RaftMember("n1", "127.0.0.1:7301"), RaftMember("n2", address)]
     with pytest.raises(
         ValueError, match=r"raft address of n2: .* is not on the loopback interface.*`garbagetruck tls init`"
@@ -67,7 +67,7 @@ def test_whatever_is_not_loopback_needs_tls_or_insecure_plaintext(address: str) 
         RaftSettings(tls=files, insecure_plaintext=True)
 
 
-def test_where_another_says_that_it_is_keeps_no_node_from_starting() -> None:
+def test_remote_peer_address_does_not_block_start() -> None:
     """One member's record would otherwise stop every node at its next start."""
     check_members(
         Identity("c", "n1", "d"), [RaftMember("n1", "127.0.0.1:7301"), RaftMember("n2", "10.0.0.7:7301")], SETTINGS
@@ -75,13 +75,13 @@ def test_where_another_says_that_it_is_keeps_no_node_from_starting() -> None:
 
 
 @pytest.mark.parametrize("address", ["", "7301", "127.0.0.1", "127.0.0.1:", "127.0.0.1:x", ":7301", "127.0.0.1:-1"])
-def test_what_is_no_address_is_refused(address: str) -> None:
+def test_malformed_address_is_refused(address: str) -> None:
     with pytest.raises(ValueError, match=r"is not HOST:PORT"):
         RaftMember("n1", address)
 
 
 @pytest.mark.parametrize("host", ["10.0.0..4", f"{'x' * 64}.example", "."])
-def test_what_no_host_can_be_named_is_refused(host: str) -> None:
+def test_invalid_host_name_is_refused(host: str) -> None:
     """Its look-up raises no OSError, so a node that dialled it would exit, and again at each start."""
     with pytest.raises(ValueError, match="is not a valid host name"):
         RaftMember("n1", f"{host}:7301")
@@ -93,7 +93,7 @@ def test_a_port_out_of_range_is_refused(port: int) -> None:
         RaftMember("n1", f"127.0.0.1:{port}")
 
 
-def test_members_that_are_no_cluster_are_refused() -> None:
+def test_invalid_member_list_is_refused() -> None:
     identity = Identity("c", "n1", "d")
     one, two = RaftMember("n1", "127.0.0.1:7301"), RaftMember("n2", "127.0.0.1:7302")
     check_members(identity, [one, two], SETTINGS)

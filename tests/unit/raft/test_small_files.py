@@ -42,7 +42,7 @@ def write_peers(folder: Path) -> None:
         ("removed.json", write_peers, read_peers),
     ],
 )
-def test_a_flipped_bit_anywhere_is_refused_by_the_files_name_or_changes_nothing(
+def test_bit_flip_is_refused_or_harmless(
     tmp_path: Path, name: str, write: Callable[[Path], None], read: Callable[[Path], object]
 ) -> None:
     write(tmp_path)
@@ -62,7 +62,7 @@ def test_a_flipped_bit_anywhere_is_refused_by_the_files_name_or_changes_nothing(
     assert len(refused) > len(content) // 2
 
 
-def test_what_a_version_wrote_that_knows_no_checksums_is_trusted_and_so_is_the_other_way_round(tmp_path: Path) -> None:
+def test_files_without_checksums_are_accepted(tmp_path: Path) -> None:
     (tmp_path / "founding.json").write_text('{"voters": ["n1", "n2"], "is_founder": true}')
     (tmp_path / "peers.json").write_text('{"n2": "d2"}')
     (tmp_path / "removed.json").write_text('[["n2", "d4"]]')

@@ -11,7 +11,7 @@ from garbagetruck.cluster.raft import wire
 from garbagetruck.cluster.raft.voters import VoterChange, encode_change
 
 
-def test_two_changes_at_once_are_taken() -> None:
+def test_pysyncobj_alone_accepts_concurrent_changes() -> None:
     """Hazard 17, as published: nothing is ever remembered of the change that is under way (1361)."""
 
     class Unconnected(Transport):
@@ -41,6 +41,6 @@ def test_two_changes_at_once_are_taken() -> None:
     consensus.destroy()
 
 
-def test_the_standard_library_is_what_it_was() -> None:
+def test_import_does_not_break_socket_functions() -> None:
     """pysyncobj's import puts Windows' ways to read addresses in the place of the system's, on every system."""
     assert socket.inet_ntop(socket.AF_INET, socket.inet_pton(socket.AF_INET, "127.0.0.1")) == "127.0.0.1"

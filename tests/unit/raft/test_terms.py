@@ -35,14 +35,14 @@ class TestLateAcknowledgements:
     late = wire.NextIndex(1, 6, reset=False, success=True)
     """n2's, for entries 3 to 5 of term 1."""
 
-    def test_i2_an_acknowledgement_of_an_earlier_term_commits_nothing(self, stage: Stage) -> None:
+    def test_i2_stale_acknowledgement_commits_nothing(self, stage: Stage) -> None:
         node = lead_twice(stage, guarded=True)
         node.hear("n2", self.late)
         node.tick()
         assert node.consensus.commit_index == 1
         assert node.refusals.counts["acknowledgement of another term"] == 1
 
-    def test_pysyncobj_alone_commits_what_nobody_else_has(self, stage: Stage) -> None:
+    def test_pysyncobj_alone_commits_on_stale_ack(self, stage: Stage) -> None:
         node = lead_twice(stage, guarded=False)
         node.hear("n2", self.late)
         node.tick()
@@ -54,7 +54,7 @@ class TestLateAcknowledgements:
         node.tick()
         assert node.consensus.commit_index == 5
 
-    def test_an_answer_says_the_term_it_was_given_in(self, stage: Stage) -> None:
+    def test_reply_carries_current_term(self, stage: Stage) -> None:
         node = stage.node("n1")
         node.hear("n2", appending(7, 1, 0, [7]))
         assert node.sent("n2") == [wire.NextIndex(7, 3, reset=False, success=True)]
@@ -72,7 +72,7 @@ class TestEntriesLeaveAtOnce:
         assert isinstance(message, wire.AppendEntries)
         assert [command for command, _, _ in message.entries] == [b"\0a"]
 
-    def test_pysyncobj_in_its_own_setting_waits_for_a_heartbeat(self, stage: Stage) -> None:
+    def test_pysyncobj_batch_mode_waits_for_heartbeat(self, stage: Stage) -> None:
         node = stage.node("n1")
         node.consensus.conf.appendEntriesUseBatch = True
         node.elect("n2")
@@ -87,14 +87,14 @@ class TestEntriesLeaveAtOnce:
 class TestLeadingBeforeApplying:
     """Hazard 15."""
 
-    def test_a_leader_is_called_so_before_it_has_applied_what_its_predecessors_committed(self, stage: Stage) -> None:
+    def test_leader_role_precedes_applying_old_entries(self, stage: Stage) -> None:
         node = stage.node("n1")
         node.hear("n2", appending(1, 1, 0, [1, 1, 1]))
         node.elect("n3")
         assert node.consensus.role is Role.LEADER
         assert node.payloads == []
 
-    def test_an_entry_of_its_own_is_applied_after_all_of_its_predecessors(self, stage: Stage) -> None:
+    def test_own_entry_is_applied_after_earlier_terms(self, stage: Stage) -> None:
         node = stage.node("n1")
         node.hear("n2", appending(1, 1, 0, [1, 1, 1]))
         node.elect("n3")
@@ -104,7 +104,7 @@ class TestLeadingBeforeApplying:
         assert node.payloads == [b"2.1", b"3.1", b"4.1", b"own"]
         assert [entry.index for entry in node.consensus.applied] == [2, 3, 4, 6]
 
-    def test_entries_of_earlier_terms_are_not_committed_by_counting(self, stage: Stage) -> None:
+    def test_old_term_entries_do_not_commit_by_count(self, stage: Stage) -> None:
         """Section 5.4.2 of the paper; pysyncobj does it right."""
         node = stage.node("n1")
         node.hear("n2", appending(1, 1, 0, [1, 1, 1]))
@@ -124,21 +124,19 @@ class TestNothingIsForwarded:
         node.consensus._applyCommand(b"\0late", None)
         super(Consensus, node.consensus)._checkCommandsToApply()
 
-    def test_a_command_left_over_from_a_lost_leadership_does_not_leave_this_node(self, stage: Stage) -> None:
+    def test_leftover_command_is_not_forwarded(self, stage: Stage) -> None:
         node = stage.node("n1")
         self.enqueue_on_a_follower(node)
         assert node.sent("n2") == []
 
-    def test_pysyncobj_alone_sends_it_to_the_new_leader(self, stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_pysyncobj_alone_forwards_leftover_command(self, stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
         node = stage.node("n1", guarded=False)
         forwarded = []
         monkeypatch.setattr(node.transport, "send", lambda _node, message: forwarded.append(message))
         self.enqueue_on_a_follower(node)
         assert forwarded[-1] == {"type": "apply_command", "command": b"\0late"}
 
-    def test_a_proposal_is_in_the_log_before_anything_else_can_happen(
-        self, stage: Stage, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
+    def test_proposal_is_appended_despite_queue_time_limit(self, stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
         """pysyncobj stops emptying its queue after a while; here its clock makes it stop at once, for some time."""
         node = stage.node("n1")
         node.elect("n2")
@@ -174,7 +172,7 @@ class TestReplicatedMethods:
             )
         journal.close()
 
-    def test_pysyncobj_alone_gives_an_old_methods_number_to_a_new_one(self) -> None:
+    def test_pysyncobj_alone_renumbers_methods(self) -> None:
         class Former(SyncObj):
             @replicated
             def append(self) -> None: ...

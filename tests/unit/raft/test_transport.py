@@ -27,7 +27,7 @@ class TestAdmission:
     def admission(self, tmp_path: Path) -> Admission:
         return Admission(Identity("c", "n2", "disk-n2"), frozenset({"n1", "n3"}), PeerDisks(tmp_path / "peers.json"))
 
-    def test_a_greeting_announces_what_its_node_reads(self, tmp_path: Path) -> None:
+    def test_greeting_announces_entry_format(self, tmp_path: Path) -> None:
         identity, disks = Identity("c", "n2", "disk-n2"), PeerDisks(tmp_path / "peers.json")
         assert Admission(identity, frozenset(), disks, entry_format=2).hello(to="n1").format == 2
 
@@ -77,7 +77,7 @@ class TestAdmission:
         assert again.is_known_or_new("n1", "first")
         assert again.is_known_or_new("n3", "third")
 
-    def test_a_damaged_list_of_disks_is_not_taken_for_an_empty_one(self, tmp_path: Path) -> None:
+    def test_damaged_peers_file_is_refused(self, tmp_path: Path) -> None:
         (tmp_path / "peers.json").write_text("{")
         with pytest.raises(JournalDamaged, match=r"peers\.json"):
             PeerDisks(tmp_path / "peers.json").load()
@@ -93,7 +93,7 @@ class TestHandshake:
         link.hear(appending(1, 1, 0, [1]))
         assert node.consensus.leader == "n3"
 
-    def test_a_stranger_is_told_why_and_cut_off(self, stage: Stage) -> None:
+    def test_foreign_peer_is_refused_with_reason(self, stage: Stage) -> None:
         node = stage.node("n2", connected=False)
         link = node.accept()
         link.hear(replace(HELLO, cluster_id="other"))
@@ -101,7 +101,7 @@ class TestHandshake:
         assert not link.is_open
         assert node.refusals.counts == {"another cluster": 1}
 
-    def test_nobody_is_heard_before_greeting(self, stage: Stage) -> None:
+    def test_message_before_greeting_closes_connection(self, stage: Stage) -> None:
         node = stage.node("n2", connected=False)
         link = node.accept()
         link.hear(appending(1, 1, 0, [1]))
@@ -134,7 +134,7 @@ class TestHandshake:
         assert node.refusals.counts == {"greeting too slow": 1}
         assert not link.is_open
 
-    def test_strangers_are_bounded(self, stage: Stage) -> None:
+    def test_connections_awaiting_greeting_are_bounded(self, stage: Stage) -> None:
         node = stage.node("n2", connected=False)
         links = [node.accept() for _ in range(20)]
         assert [link.is_open for link in links] == [False] * 4 + [True] * 16
@@ -158,7 +158,7 @@ class TestHandshake:
         link.hear(HELLO)
         assert not link.is_open
 
-    def test_a_connection_that_breaks_while_it_is_greeted_is_not_kept(self, stage: Stage) -> None:
+    def test_connection_broken_in_handshake_is_dropped(self, stage: Stage) -> None:
         node = stage.node("n2", connected=False)
         link = node.accept()
         link.unread_bytes = SETTINGS.outgoing_bytes_max + 1  # makes the node give up on it
@@ -177,7 +177,7 @@ class TestHandshake:
         assert node.connections.connected == {"n2"}
         assert node.refusals.counts == {"peer does not read": 1}
 
-    def test_a_peer_that_reads_slowly_is_sent_no_more_until_it_has(self, stage: Stage) -> None:
+    def test_slow_peer_gets_backpressure(self, stage: Stage) -> None:
         """pysyncobj alone would queue its whole log for it."""
         node = stage.node("n1")
         node.elect("n2")
@@ -235,7 +235,7 @@ class TestSilence:
         assert node.connections.connected == {"n2"}
         assert node.refusals.counts["peer went silent"] == 1
 
-    def test_a_node_that_slept_does_not_blame_its_peers(self, stage: Stage) -> None:
+    def test_process_pause_does_not_time_out_peers(self, stage: Stage) -> None:
         node = stage.node("n1")
         stage.clock.advance(10 * SETTINGS.connection_timeout_ms)
         node.connections.extend_timeouts()
@@ -244,7 +244,7 @@ class TestSilence:
 
 
 class TestRefusals:
-    def test_one_line_for_each_cause_and_peer_in_a_while(self) -> None:
+    def test_refusal_log_is_rate_limited_per_peer(self) -> None:
         clock = VirtualTime()
         refusals = Refusals("n1", clock.monotonic_ns)
         with structlog.testing.capture_logs() as logs:
@@ -257,7 +257,7 @@ class TestRefusals:
         assert (logs[-1]["peer"], logs[-1]["suppressed"]) == ("192.0.2.1", 99)
         assert refusals.counts == {"no greeting": 201}
 
-    def test_peers_without_number_fill_neither_memory_nor_the_log(self) -> None:
+    def test_refusal_log_is_bounded_for_many_peers(self) -> None:
         refusals = Refusals("n1", VirtualTime().monotonic_ns)
         with structlog.testing.capture_logs() as logs:
             for number in range(5_000):
@@ -288,7 +288,7 @@ class TestProbes:
             pytest.param(lambda node: node.stand_for_election(), id="it stands for election itself"),
         ],
     )
-    def test_i8_a_follower_that_has_moved_on_does_not_echo(
+    def test_i8_follower_does_not_echo_former_leader(
         self, follower: StageNode, estrange: Callable[[StageNode], None]
     ) -> None:
         estrange(follower)
@@ -296,7 +296,7 @@ class TestProbes:
         follower.hear("n2", wire.Probe(3, 8), wire.Probe(4, 8))
         assert follower.sent("n2") == []
 
-    def test_a_follower_does_not_echo_another_than_its_leader(self, follower: StageNode) -> None:
+    def test_follower_does_not_echo_non_leader(self, follower: StageNode) -> None:
         follower.hear("n3", wire.Probe(3, 8))
         assert follower.sent("n3") == []
 

@@ -22,7 +22,7 @@ NO_RECORD = dict.fromkeys(KNOWN, "")
 
 
 class TestVoters:
-    def test_a_majority_is_of_those_who_vote_now(self) -> None:
+    def test_majority_counts_only_current_voters(self) -> None:
         voters = voting("n1", "n2", "n3")
         assert voters.is_majority({"n2"})
         voters.apply(5, adding("n4", FOUR))
@@ -30,7 +30,7 @@ class TestVoters:
         assert not voters.is_majority({"n2", "n9"}), "who does not vote does not count"
         assert voters.is_majority({"n2", "n4"})
 
-    def test_a_learner_is_no_majority_with_anybody(self) -> None:
+    def test_learner_cannot_form_majority(self) -> None:
         learner = Voters("n4", "disk-n4")
         learner.begin(TRIO, is_founder=False)
         assert (learner.votes, learner.is_certain) == (False, False)
@@ -45,7 +45,7 @@ class TestVoters:
         assert voters.is_alone
         assert voters.is_majority(set())
 
-    def test_a_node_that_applied_its_own_removal_is_removed_and_stays_so(self) -> None:
+    def test_own_removal_is_permanent(self) -> None:
         voters = voting("n1", "n2", "n3")
         voters.apply(5, removing("n1", KNOWN))
         assert voters.removed
@@ -64,25 +64,25 @@ class TestVoters:
         successor.apply(9, adding("n3", {"n1": "", "n3": "second"}))
         assert successor.votes
 
-    def test_a_founder_that_a_snapshot_does_not_name_was_removed(self) -> None:
+    def test_founder_missing_from_snapshot_is_removed(self) -> None:
         voters = voting("n3", "n1", "n2")
         voters.restore(20, {"n1": "disk-n1", "n2": "disk-n2"})
         assert voters.removed
 
-    def test_a_learner_that_a_snapshot_does_not_name_was_not(self) -> None:
+    def test_learner_missing_from_snapshot_is_not_removed(self) -> None:
         learner = Voters("n4", "disk-n4")
         learner.begin(TRIO, is_founder=False)
         learner.restore(20, KNOWN)
         assert not learner.removed
         assert learner.is_certain
 
-    def test_a_snapshot_from_before_the_first_change_names_the_founders(self) -> None:
+    def test_snapshot_without_voters_implies_founders(self) -> None:
         voters = voting("n1", "n2", "n3")
         voters.restore(20, None)
         assert voters.disks == TRIO
         assert voters.votes
 
-    def test_what_was_so_at_an_index_is_remembered_as_long_as_a_snapshot_may_ask(self) -> None:
+    def test_past_configurations_are_kept_until_pruned(self) -> None:
         voters = voting("n1", "n2", "n3")
         voters.apply(5, adding("n4", FOUR))
         voters.apply(9, removing("n2", FOUR))
@@ -99,7 +99,7 @@ class TestVoters:
 
 
 class TestSnapshots:
-    def test_one_of_a_cluster_that_never_changed_names_no_voters(self) -> None:
+    def test_snapshot_omits_voters_before_first_change(self) -> None:
         """So nodes at feature level 1 can read it."""
         voters = voting("n1", "n2", "n3")
         assert voters.to_store(9) is None
@@ -111,7 +111,7 @@ class TestSnapshots:
         voters.apply(33, removing("n4", {**TRIO, "n4": ""}))
         assert voters.to_store(33) == TRIO, "a node that joined does not know the founders"
 
-    def test_its_header_holds_the_longest_names_of_the_most_voters(self) -> None:
+    def test_snapshot_header_fits_largest_voter_list(self) -> None:
         disks = {f"{i:02}".ljust(NAME_CHARS_MAX, "x"): "d" * NAME_CHARS_MAX for i in range(VOTERS_MAX)}
         header = SnapshotHeader("c" * 200, 1, "0" * 32, 2**62, 2**62, 2**62, disks)
         page, _ = encode_header(header)
@@ -125,11 +125,11 @@ class TestSnapshots:
 
 
 class TestTheEntry:
-    def test_a_change_comes_back_as_it_was(self) -> None:
+    def test_voter_change_round_trips(self) -> None:
         change = adding("n4", FOUR)
         assert decode_change(encode_change(change)) == change
 
-    def test_no_other_payload_begins_like_one(self) -> None:
+    def test_change_marker_is_not_valid_msgpack(self) -> None:
         with pytest.raises(msgspec.MsgspecError):
             msgspec.msgpack.decode(MARK)
 
@@ -147,7 +147,7 @@ class TestTheEntry:
         ],
         ids=range(8),
     )
-    def test_what_is_no_change_is_refused(self, content: object) -> None:
+    def test_malformed_change_is_refused(self, content: object) -> None:
         with pytest.raises(msgspec.MsgspecError):
             decode_change(MARK + msgspec.msgpack.encode(content))
         with pytest.raises(msgspec.MsgspecError):
@@ -155,14 +155,14 @@ class TestTheEntry:
 
 
 class TestTheFounding:
-    def test_founders_of_one_log_have_a_mark_in_common_and_a_node_that_joins_has_none(self) -> None:
+    def test_founding_mark_is_shared_only_by_cofounders(self) -> None:
         mark = Founding(["n1", "n2"], is_founder=True).mark
         assert mark == Founding(["n2", "n1"], is_founder=True).mark
         assert mark != Founding(["n1", "n2", "n3"], is_founder=True).mark
         assert mark != Founding(["n1,n2"], is_founder=True).mark
         assert Founding(["n1", "n2"], is_founder=False).mark == ""
 
-    def test_it_is_stored_once_and_nothing_said_later_changes_it(self, tmp_path: Path) -> None:
+    def test_founding_record_is_written_once(self, tmp_path: Path) -> None:
         first = open_founding(
             REAL_DISK, tmp_path, node_id="n1", members=("n1", "n2"), founders=("n1", "n2"), has_log=False
         )
@@ -173,17 +173,17 @@ class TestTheFounding:
             )
             assert again == first
 
-    def test_a_node_that_joins_is_no_founder_and_begins_with_what_it_was_told(self, tmp_path: Path) -> None:
+    def test_joining_node_starts_with_configured_peers(self, tmp_path: Path) -> None:
         founding = open_founding(REAL_DISK, tmp_path, node_id="n4", members=("n1", "n4"), founders=None, has_log=False)
         assert founding == Founding(["n1"], is_founder=False)
 
-    def test_a_founder_whose_file_is_gone_does_not_guess_the_founders(self, tmp_path: Path) -> None:
+    def test_founder_refuses_missing_founding_file(self, tmp_path: Path) -> None:
         told = ("n1", "n2", "n3")
         with pytest.raises(JournalDamaged, match=r"founding\.json is damaged: it is gone"):
             open_founding(REAL_DISK, tmp_path, node_id="n2", members=told, founders=told, has_log=True)
         assert not [*tmp_path.iterdir()]
 
-    def test_a_node_that_joined_is_never_taken_for_a_founder_because_the_file_is_gone(self, tmp_path: Path) -> None:
+    def test_joined_node_refuses_missing_founding_file(self, tmp_path: Path) -> None:
         """It would count votes by an unverified list, and exit at the removal of an earlier node of its name."""
         with pytest.raises(JournalDamaged, match=r"founding\.json is damaged: it is gone"):
             open_founding(REAL_DISK, tmp_path, node_id="n4", members=("n1", "n4"), founders=None, has_log=True)
@@ -201,7 +201,7 @@ class TestTheFounding:
 
 
 class TestDisks:
-    def test_the_disk_that_the_configuration_names_is_the_only_one(self, tmp_path: Path) -> None:
+    def test_configured_disk_overrides_first_seen_disk(self, tmp_path: Path) -> None:
         voters, met = voting("n1", "n2", "n3"), PeerDisks(tmp_path / "peers.json")
         disks = VoterDisks(voters, met, NO_RECORD.__getitem__)
         assert disks.is_known_or_new("n2", "met first")
@@ -209,7 +209,7 @@ class TestDisks:
         assert not disks.is_known_or_new("n2", "met first")
         assert disks.is_known_or_new("n2", "disk-n2")
 
-    def test_a_disk_is_held_against_a_learner_only_if_its_record_tells_another(self, tmp_path: Path) -> None:
+    def test_learner_disk_is_pinned_only_by_its_record(self, tmp_path: Path) -> None:
         """A folder that connects and is never registered would keep the name from the one that is."""
         met, records = PeerDisks(tmp_path / "peers.json"), {"n5": ""}
         disks = VoterDisks(voting("n1", "n2", "n3"), met, records.__getitem__)
@@ -220,7 +220,7 @@ class TestDisks:
         assert not disks.is_known_or_new("n5", "never registered")
         assert disks.is_known_or_new("n5", "registered")
 
-    def test_i2_a_founder_that_was_never_met_is_nobody_who_joined(self, tmp_path: Path) -> None:
+    def test_i2_joiner_cannot_take_founder_name(self, tmp_path: Path) -> None:
         """It may be that founder after its disk was lost: it forgot what it acknowledged, and whom it voted for."""
         met = PeerDisks(tmp_path / "peers.json")
         disks = VoterDisks(voting("n1", "n2", "n3"), met, NO_RECORD.__getitem__)
@@ -229,7 +229,7 @@ class TestDisks:
         assert disks.is_known_or_new("n3", "first")
         assert not disks.is_known_or_new("n3", "first", is_founder=False)
 
-    def test_a_learner_that_was_only_told_who_votes_notes_nobody_under_their_names(self, tmp_path: Path) -> None:
+    def test_learner_pins_no_disks_of_unverified_voters(self, tmp_path: Path) -> None:
         """Whom it was told of may have joined as well; when the log says who founded it, they count no more."""
         met, learner = PeerDisks(tmp_path / "peers.json"), Voters("n5", "disk-n5")
         learner.begin(TRIO, is_founder=False)
@@ -239,7 +239,7 @@ class TestDisks:
         learner.apply(5, adding("n5", {**TRIO, "n5": "disk-n5"}))
         assert not disks.is_known_or_new("n3", "second", is_founder=False)
 
-    def test_a_name_is_free_for_another_disk_when_its_voter_was_removed(self, tmp_path: Path) -> None:
+    def test_removed_voter_name_is_free_for_new_disk(self, tmp_path: Path) -> None:
         met = PeerDisks(tmp_path / "peers.json")
         assert met.is_known_or_new("n2", "first")
         met.record_removal("n2", "first")
@@ -247,14 +247,14 @@ class TestDisks:
         assert met.is_known_or_new("n2", "second"), "it is not taken for the name's disk by that"
         assert not met.is_known_or_new("n2", "first"), "somebody else bears the name now"
 
-    def test_a_removal_of_nobody_knows_which_disk_is_held_against_none(self, tmp_path: Path) -> None:
+    def test_removal_without_disk_id_spares_successor(self, tmp_path: Path) -> None:
         """A joining node replays an old removal after the successor of that name has already connected."""
         met = PeerDisks(tmp_path / "peers.json")
         met.is_known_or_new("n2", "second")
         met.record_removal("n2", "")
         assert not met.was_removed("n2", "second")
 
-    def test_a_removal_that_is_applied_again_does_not_free_the_name_again(self, tmp_path: Path) -> None:
+    def test_replayed_removal_does_not_free_name_again(self, tmp_path: Path) -> None:
         met = PeerDisks(tmp_path / "peers.json")
         met.is_known_or_new("n2", "first")
         met.record_removal("n2", "first")
@@ -269,7 +269,7 @@ class TestDisks:
 class TestADiskThatDoesNotCountYet:
     """It says that it votes by a change that is not applied here: it may be the leader, and so it is let in."""
 
-    def test_i3_it_is_heard_as_a_leader_and_its_vote_is_not_counted(self, stage: Stage) -> None:
+    def test_i3_unconfirmed_disk_may_lead_but_not_vote(self, stage: Stage) -> None:
         node = stage.node("n1")
         node.disconnect("n2")
         node.links["n2"] = link = node.accept()
@@ -282,7 +282,7 @@ class TestADiskThatDoesNotCountYet:
         node.hear("n2", appending(node.consensus.term, 1, 0, [node.consensus.term]))
         assert node.consensus.leader == "n2"
 
-    def test_the_same_message_of_the_disk_that_counts_elects(self, stage: Stage) -> None:
+    def test_vote_from_known_disk_counts(self, stage: Stage) -> None:
         node = stage.node("n1")
         node.stand_for_election()
         node.hear("n2", wire.Vote(node.consensus.term))

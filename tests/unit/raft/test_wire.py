@@ -31,14 +31,14 @@ MESSAGES: list[wire.Message] = [
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
-def test_a_message_comes_back_as_it_was(message: wire.Message) -> None:
+def test_message_round_trips(message: wire.Message) -> None:
     assert wire.decode(wire.encode(message)) == message
 
 
 @pytest.mark.parametrize(
     "message", [m for m in MESSAGES if isinstance(m, wire.RaftMessage) and m != TRANSFER], ids=repr
 )
-def test_pysyncobj_sends_what_it_is_given(message: wire.RaftMessage) -> None:
+def test_message_round_trips_through_pysyncobj_form(message: wire.RaftMessage) -> None:
     assert from_stock(to_stock(message), term=3) == message
 
 
@@ -69,18 +69,18 @@ class Exploit:
     ],
     ids=range(16),
 )
-def test_what_is_not_one_of_its_messages_is_refused_as_a_whole(frame: bytes) -> None:
+def test_invalid_frame_is_refused(frame: bytes) -> None:
     with pytest.raises(msgspec.MsgspecError):
         wire.decode(frame)
 
 
-def test_a_forwarded_command_is_not_let_out() -> None:
+def test_forwarded_command_is_dropped() -> None:
     """Hazard 16."""
     assert from_stock({"type": "apply_command", "command": b"\0x"}, term=1) is None
     assert from_stock({"type": "apply_command_response", "request_id": 1}, term=1) is None
 
 
-def test_an_entry_that_pysyncobj_wants_to_cut_up_is_a_bug() -> None:
+def test_chunked_or_unknown_message_is_bug() -> None:
     """Hazard 11: proposals are bounded far below the size at which it does."""
     part = {"type": "append_entries", "transmission": "start", "data": b"", "term": 1, "commit_index": 1}
     with pytest.raises(AssertionError):
@@ -89,7 +89,7 @@ def test_an_entry_that_pysyncobj_wants_to_cut_up_is_a_bug() -> None:
         from_stock({"type": "status"}, term=1)
 
 
-def test_an_entry_before_the_beginning_of_the_log_does_not_match_any() -> None:
+def test_missing_previous_entry_is_sent_as_zero() -> None:
     stock = {
         "type": "append_entries",
         "term": 1,

@@ -28,13 +28,13 @@ def test_only_root_switches_accounts() -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0 or sys.platform != "linux", reason="only root has another account run the server")
-def test_as_root_it_becomes_the_other_account_without_a_fork_that_libraries_hear_of() -> None:
+def test_account_switch_runs_no_fork_handlers() -> None:
     told = subprocess.run([sys.executable, "-c", WATCHED], capture_output=True, text=True, check=True).stdout
     assert told.split() == ["True", "0", "1"], "the last: with `user`, they would have heard"
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root has another account run the server")
-def test_as_root_it_is_the_process_that_was_started_and_has_no_group_of_roots() -> None:
+def test_account_switch_keeps_pid_and_drops_groups() -> None:
     account = account_for_server()
     command = account.command("/bin/sh", "-c", "echo $$; id -G")
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as started:

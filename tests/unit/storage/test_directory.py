@@ -68,7 +68,7 @@ async def read(storage: DirectoryStorage, first: int = 1) -> list[ArchivedEntry]
     return [entry async for entry in storage.archive.read(1, first)]
 
 
-async def test_what_a_crash_left_behind_the_end_is_not_read_and_written_over(storage: DirectoryStorage) -> None:
+async def test_torn_append_is_ignored_and_overwritten(storage: DirectoryStorage) -> None:
     folder = await begun(storage)
     (segment,) = folder.glob("*.seg")
     with segment.open("ab") as file:
@@ -81,7 +81,7 @@ async def test_what_a_crash_left_behind_the_end_is_not_read_and_written_over(sto
     assert list(folder.glob("*.tmp")) == []
 
 
-async def test_a_file_that_was_cut_off_is_found_by_reading_and_by_appending(storage: DirectoryStorage) -> None:
+async def test_truncated_segment_fails_read_and_append(storage: DirectoryStorage) -> None:
     folder = await begun(storage)
     (segment,) = folder.glob("*.seg")
     os.truncate(segment, segment.stat().st_size - 1)
@@ -101,7 +101,7 @@ async def test_a_damaged_head_is_refused(storage: DirectoryStorage, content: byt
         await storage.archive.append(LEADER, entries(5, 6))
 
 
-async def test_files_are_begun_anew_when_large_and_deleted_when_trimmed(
+async def test_segments_rotate_and_are_deleted_on_trim(
     storage: DirectoryStorage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(directory, "SEGMENT_BYTES", 200)
@@ -126,9 +126,7 @@ async def test_the_wait_for_the_lock_is_bounded(storage, monkeypatch):
     await storage.archive.append(LEADER, entries(5, 6))
 
 
-async def test_a_full_disk_is_reported_and_nothing_is_half_done(
-    storage: DirectoryStorage, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_full_disk_fails_append_atomically(storage: DirectoryStorage, monkeypatch: pytest.MonkeyPatch) -> None:
     await begun(storage)
 
     def full(_fd: int) -> None:
@@ -150,7 +148,7 @@ async def test_a_root_that_is_a_file_is_misconfigured(tmp_path: Path, executor: 
         await storage.incarnations.reserve(FIRST, by="n1")
 
 
-async def test_a_disk_that_fails_at_any_operation_leaves_what_was_or_what_was_to_be(
+async def test_operations_are_atomic_under_disk_faults(
     tmp_path: Path, executor: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each sync, write and rename of an append, a snapshot and a trim fails once. Another process then continues."""

@@ -62,7 +62,7 @@ async def test_a_line_has_the_documented_fields(storage, today):
     }
 
 
-async def test_an_append_that_fails_at_any_step_is_whole_or_absent(storage, folder, monkeypatch):
+async def test_failed_append_is_atomic(storage, folder, monkeypatch):
     rows, outcomes = list(OLD), set()
     for failing in itertools.count():
         over_midnight = [ended(f"{failing}-{day}", (failing + day) * DAY_MS + 2) for day in (0, 1)]
@@ -123,7 +123,7 @@ async def test_a_damaged_line_is_never_passed_over(storage, today):
         await found(storage, name="b")
 
 
-async def test_expiry_deletes_only_its_own_files_and_leaves_no_gap(storage, folder):
+async def test_expiry_deletes_only_own_files(storage, folder):
     others = {folder / name for name in ("2026-03-13.jsonl.gz", "20260313.jsonl", "2026-03-13", "notes")}
     for path in others:
         path.touch()
@@ -133,7 +133,7 @@ async def test_expiry_deletes_only_its_own_files_and_leaves_no_gap(storage, fold
     assert (await storage.history.extent()).gaps == ()
 
 
-async def test_a_waiting_history_does_not_hold_up_the_archive(storage, folder):
+async def test_locked_history_does_not_block_archive(storage, folder):
     extent = await storage.history.extent()
     with locked(folder):
         waiting = asyncio.create_task(storage.history.append(FIRST, extent.position, extent.position, []))

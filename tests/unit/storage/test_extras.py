@@ -4,7 +4,7 @@ import subprocess
 import sys
 
 
-def test_a_node_and_the_command_line_import_without_any_extra() -> None:
+def test_node_and_cli_import_without_extras() -> None:
     script = (
         "import sys; sys.modules.update(dict.fromkeys(['asyncpg', 'aiobotocore', 'botocore', 'cryptography']))\n"
         "import garbagetruck.cli.app, garbagetruck.cluster.node.compose, garbagetruck.cluster.node.lifecycle\n"

@@ -35,23 +35,23 @@ from garbagetruck.storage.postgres.connections import translated
         (TimeoutError(), errors.StorageTimedOut),
     ],
 )
-def test_each_failure_is_one_of_ours(error: Exception, expected: type[errors.StorageFailed]) -> None:
+def test_driver_errors_become_storage_errors(error: Exception, expected: type[errors.StorageFailed]) -> None:
     found = translated(error, "archiving", ())
     assert type(found) is expected
     assert str(found).startswith("archiving in PostgreSQL: ")
 
 
 @pytest.mark.parametrize("error", [AssertionError("a bug"), KeyError("a bug"), asyncpg.DataError("not a number")])
-def test_a_bug_is_not_made_a_failure(error: Exception) -> None:
+def test_bug_is_not_translated(error: Exception) -> None:
     assert translated(error, "archiving", ()) is None
 
 
-def test_a_secret_does_not_come_through() -> None:
+def test_secret_is_masked_in_error() -> None:
     found = translated(asyncpg.PostgresError("login of u with hunter2 failed"), "archiving", ("hunter2",))
     assert str(found) == f"archiving in PostgreSQL: login of u with {HIDDEN} failed"
 
 
-def test_refusals_failures_and_damage_are_kept_apart() -> None:
+def test_each_error_has_exactly_one_category() -> None:
     for name, kind in vars(errors).items():
         if isinstance(kind, type) and issubclass(kind, errors.StorageError) and kind is not errors.StorageError:
             roots = (errors.StorageRefused, errors.StorageDamaged, errors.StorageFailed)

@@ -22,24 +22,22 @@ def stored(index: int, incarnation: int = 1, taken_at_ms: int = 0) -> StoredSnap
 
 
 @pytest.mark.parametrize(("count_min", "count_max", "age_ms_max"), [(0, 5, 1), (3, 2, 1), (1, 1, -1)])
-def test_a_retention_that_keeps_nothing_or_contradicts_itself_is_refused(
-    count_min: int, count_max: int, age_ms_max: int
-) -> None:
+def test_empty_or_contradictory_retention_is_refused(count_min: int, count_max: int, age_ms_max: int) -> None:
     with pytest.raises(ValueError, match=r"snapshot|age"):
         Retention(count_min=count_min, count_max=count_max, age_ms_max=age_ms_max)
 
 
-def test_the_furthest_are_kept_however_old() -> None:
+def test_minimum_count_is_kept_regardless_of_age() -> None:
     snapshots = [stored(index, taken_at_ms=0) for index in (9, 8, 7)]
     assert superfluous(snapshots, Retention(count_min=2, count_max=3, age_ms_max=10), now_ms=10**9) == ["s1-7"]
 
 
-def test_the_young_are_kept_up_to_a_number() -> None:
+def test_recent_snapshots_are_kept_up_to_maximum() -> None:
     snapshots = [stored(index, taken_at_ms=100) for index in (9, 8, 7, 6)]
     assert superfluous(snapshots, Retention(count_min=1, count_max=3, age_ms_max=10), now_ms=110) == ["s1-6"]
 
 
-def test_a_restored_cluster_never_pushes_out_the_last_copies_of_its_previous_incarnation() -> None:
+def test_previous_incarnation_keeps_last_snapshots() -> None:
     """The restore may have used the wrong disk or time. Then these are the only copies of what it lacks."""
     present = [stored(index, 3, taken_at_ms=10**9) for index in range(99, 89, -1)]
     former = [stored(index, 2) for index in (80, 79, 78)]
@@ -53,26 +51,26 @@ def test_without_a_snapshot_all_of_the_archive_is_needed() -> None:
     assert needed_from(spans, [], own=2, below_index=9) == {1: 1, 2: 1}
 
 
-def test_what_follows_the_oldest_snapshot_is_needed_in_each_incarnation() -> None:
+def test_archive_is_needed_from_oldest_snapshot() -> None:
     spans = {1: [Span(1, 50, 1)], 2: [Span(51, 90, 1)], 3: [Span(1, 5, 1)]}
     snapshots = [stored(80, 2), stored(60, 2), stored(40, 1)]
     assert needed_from(spans, snapshots, own=2, below_index=1_000) == {1: 41, 2: 61}, "never of a later incarnation"
     assert needed_from(spans, snapshots, own=2, below_index=55) == {1: 41, 2: 55}
 
 
-def test_i9_what_an_incarnation_left_that_ended_before_its_first_snapshot_is_kept_until_another_restore() -> None:
+def test_i9_sole_archive_is_kept_until_next_restore() -> None:
     """The wrong thing may have been restored, and the archive from the first entry on is the only way back."""
     spans = {1: [Span(1, 50, 1)], 2: [Span(51, 90, 1)], 3: [Span(91, 99, 1)]}
     assert needed_from(spans, [stored(60, 2)], own=2, below_index=1_000) == {1: 1, 2: 61}
     assert needed_from(spans, [stored(60, 2), stored(95, 3)], own=3, below_index=1_000) == {1: 51, 2: 61, 3: 96}
 
 
-def test_an_archive_that_nothing_can_be_restored_from_goes_once_this_incarnation_has_a_snapshot() -> None:
+def test_unrestorable_archive_is_not_needed() -> None:
     spans = {1: [Span(6, 50, 1)], 2: [Span(51, 90, 1)]}
     assert needed_from(spans, [stored(60, 2)], own=2, below_index=1_000) == {1: 51, 2: 61}
 
 
-def test_trimming_keeps_the_last_span_to_know_where_to_go_on() -> None:
+def test_trimming_can_keep_last_span() -> None:
     spans = [Span(1, 10, 1), Span(21, 30, 2)]
     assert trimmed(spans, 5, keep_last=True) == [Span(5, 10, 1), Span(21, 30, 2)]
     assert trimmed(spans, 11, keep_last=True) == [Span(21, 30, 2)]

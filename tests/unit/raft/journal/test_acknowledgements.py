@@ -48,14 +48,14 @@ def leading(stage: Stage, *, guarded: bool = True) -> StageNode:
 
 
 class TestAFollower:
-    def test_i2_acknowledges_what_is_durable_and_the_rest_when_it_is(self, stage: Stage) -> None:
+    def test_i2_entries_are_acknowledged_once_durable(self, stage: Stage) -> None:
         node = written(stage)
         node.hear("n2", appending(1, 1, 0, [1, 1]))
         assert answers(node, "n2") == []
         write(node)
         assert answers(node, "n2") == [3]
 
-    def test_with_a_slow_disk_is_no_silent_one(self, stage: Stage) -> None:
+    def test_slow_disk_still_answers_heartbeats(self, stage: Stage) -> None:
         node = written(stage)
         node.hear("n2", appending(1, 1, 0))
         write(node)
@@ -65,13 +65,13 @@ class TestAFollower:
         write(node)
         assert answers(node, "n2")[-1] == 3
 
-    def test_would_acknowledge_at_once(self, stage: Stage) -> None:
+    def test_unguarded_follower_acknowledges_before_sync(self, stage: Stage) -> None:
         node = written(stage, guarded=False)
         node.hear("n2", appending(1, 1, 0, [1, 1]))
         assert answers(node, "n2") == [3]
         assert node.journal.durable_index == 1
 
-    def test_i2_votes_when_its_vote_is_durable(self, stage: Stage) -> None:
+    def test_i2_vote_is_sent_once_durable(self, stage: Stage) -> None:
         node = written(stage)
         node.hear("n2", wire.RequestVote(1, 1, 0, transfer=True))
         assert node.journal.getVotedForNodeId() == "n2"
@@ -79,13 +79,13 @@ class TestAFollower:
         write(node)
         assert votes(node, "n2") == [wire.Vote(1)]
 
-    def test_would_vote_at_once(self, stage: Stage) -> None:
+    def test_unguarded_follower_votes_before_sync(self, stage: Stage) -> None:
         node = written(stage, guarded=False)
         node.hear("n2", wire.RequestVote(1, 1, 0, transfer=True))
         assert votes(node, "n2") == [wire.Vote(1)]
         assert not node.journal.term_and_vote_durable
 
-    def test_a_vote_that_a_later_term_overtook_is_not_sent(self, stage: Stage) -> None:
+    def test_vote_of_superseded_term_is_not_sent(self, stage: Stage) -> None:
         node = written(stage)
         node.hear("n2", wire.RequestVote(1, 1, 0, transfer=True))
         node.hear("n3", wire.RequestVote(2, 1, 0, transfer=True))
@@ -93,7 +93,7 @@ class TestAFollower:
         assert votes(node, "n2") == []
         assert votes(node, "n3") == [wire.Vote(2)]
 
-    def test_what_was_cut_off_before_it_was_durable_is_not_acknowledged(self, stage: Stage) -> None:
+    def test_truncated_entries_are_not_acknowledged(self, stage: Stage) -> None:
         node = written(stage)
         node.hear("n2", appending(1, 1, 0, [1, 1, 1]))
         node.hear("n3", appending(2, 1, 0, [2]))
@@ -101,7 +101,7 @@ class TestAFollower:
         assert 4 not in answers(node, "n2")
         assert answers(node, "n3")[-1] == 2
 
-    def test_a_crash_forgets_nothing_that_was_said(self, stage: Stage) -> None:
+    def test_acknowledgements_and_votes_survive_crash(self, stage: Stage) -> None:
         node = stage.node("n1", durability=itself, folder="one")
         write(node)
         node.hear("n2", wire.RequestVote(3, 1, 0, transfer=True))
@@ -118,7 +118,7 @@ class TestAFollower:
 
 
 class TestACandidate:
-    def test_i2_asks_for_votes_when_its_own_is_durable(self, stage: Stage) -> None:
+    def test_i2_vote_requests_wait_for_own_durable_vote(self, stage: Stage) -> None:
         node = written(stage)
         node.stand_for_election()
         assert votes(node, "n2") == votes(node, "n3") == []
@@ -127,7 +127,7 @@ class TestACandidate:
 
 
 class TestALeader:
-    def test_i2_counts_itself_only_for_what_it_holds_durably(self, stage: Stage) -> None:
+    def test_i2_leader_commits_only_own_durable_entries(self, stage: Stage) -> None:
         node = leading(stage)
         node.propose(b"a", b"b")
         last = node.journal.last_index
@@ -138,7 +138,7 @@ class TestALeader:
         node.tick()
         assert node.consensus.commit_index == last
 
-    def test_would_count_itself_at_once(self, stage: Stage) -> None:
+    def test_unguarded_leader_commits_before_sync(self, stage: Stage) -> None:
         node = leading(stage, guarded=False)
         node.propose(b"a", b"b")
         last = node.journal.last_index

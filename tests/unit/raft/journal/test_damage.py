@@ -47,11 +47,11 @@ def reopened(disk: SimulatedDisk, *, owner: Owner = OWNER, snapshot_index: int =
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_flipped_bits_are_refused_unless_they_lie_in_the_last_write_of_all(seed: int) -> None:
+def test_bit_flips_before_last_write_are_refused(seed: int) -> None:
     flip_bits(seed)
 
 
-def test_a_recovery_that_takes_damage_for_a_torn_end_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_damage_mistaken_for_torn_tail(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(recovery, "scan_remainder", lambda *_: Remainder(is_empty=False, later_mark=None))
     with pytest.raises(AssertionError, match="promised"):
         list(map(flip_bits, range(40)))
@@ -86,7 +86,7 @@ def flip_bits(seed: int) -> None:
 
 
 @pytest.mark.parametrize("at", range(0, 1_900, 61))
-def test_the_place_that_is_damaged_is_named(at: int) -> None:
+def test_damage_error_names_file_and_offset(at: int) -> None:
     disk = SimulatedDisk(random.Random(0))
     filled(disk, groups=30, payload_bytes=100)
     name = disk.names(FOLDER)[-1]
@@ -137,7 +137,7 @@ def test_a_journal_that_begins_after_its_snapshot_is_refused() -> None:
         reopened(disk, snapshot_index=3)
 
 
-def test_i2_a_journal_that_begins_right_behind_its_snapshot_is_refused() -> None:
+def test_i2_journal_must_overlap_snapshot() -> None:
     """It lacks the snapshot's last entries, so it has lost a segment. Aligning it would discard the rest."""
     disk = SimulatedDisk(random.Random(0))
     filled(disk)

@@ -22,7 +22,7 @@ def error(number: int) -> OSError:
 
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.parametrize("number", [errno.EIO, errno.ENOSPC])
-def test_an_error_at_any_operation_ends_the_journal_and_loses_nothing(seed: int, number: int) -> None:
+def test_disk_error_stops_journal_without_data_loss(seed: int, number: int) -> None:
     """Each run has an error at one operation, followed by a power loss."""
     print(f"seed {seed}")
     chance = random.Random(seed)
@@ -54,9 +54,7 @@ def test_an_error_at_any_operation_ends_the_journal_and_loses_nothing(seed: int,
 
 
 @pytest.mark.parametrize("number", [errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS])
-def test_a_kernel_that_takes_no_write_with_its_sync_gets_the_two_one_after_the_other(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int
-) -> None:
+def test_unsupported_sync_write_uses_fdatasync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int) -> None:
     """As gVisor's."""
 
     def refuse(*_: object) -> int:
@@ -73,7 +71,7 @@ def test_a_kernel_that_takes_no_write_with_its_sync_gets_the_two_one_after_the_o
     file.close()
 
 
-def test_a_full_disk_says_what_to_do() -> None:
+def test_full_disk_error_gives_remedy() -> None:
     disk = SimulatedDisk(random.Random(0), capacity_bytes=20_000)
     journal = Journal(site_on(disk))
     journal.open()
@@ -96,7 +94,7 @@ def test_a_full_disk_says_what_to_do() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_what_a_failed_sync_left_in_memory_is_written_again_before_it_is_trusted(seed: int) -> None:
+def test_recovery_rewrites_data_after_failed_sync(seed: int) -> None:
     """The process starts again on the same machine, reads what the disk never got, and only then power is lost."""
     disk = SimulatedDisk(random.Random(seed))
     journal = Journal(site_on(disk))
@@ -136,7 +134,7 @@ def test_a_failed_sync_is_not_trusted_the_second_time() -> None:
     assert (journal.durable_index, journal.writer.durable) == (0, 1)
 
 
-def test_an_error_on_the_writers_thread_wakes_the_raft_thread_and_is_raised_there(tmp_path: Path) -> None:
+def test_writer_error_is_raised_on_raft_thread(tmp_path: Path) -> None:
     woken = threading.Event()
 
     class FailingDisk(RealDisk):

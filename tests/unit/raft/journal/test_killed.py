@@ -11,7 +11,7 @@ from tests.unit.raft.journal.endless import payload, site_in
 CHECKOUT = Path(__file__).parents[4]
 
 
-def test_i2_what_a_killed_process_said_was_durable_is_there(tmp_path: Path) -> None:
+def test_i2_durable_entries_survive_sigkill(tmp_path: Path) -> None:
     for life in range(1, 6):
         with subprocess.Popen(
             [sys.executable, "-m", "tests.unit.raft.journal.endless", str(tmp_path)],

@@ -40,7 +40,7 @@ def write(journal: Journal) -> None:
     journal.advance()
 
 
-def test_what_was_written_is_read_again(journal: Journal, disk: SimulatedDisk) -> None:
+def test_entries_and_metadata_survive_reopen(journal: Journal, disk: SimulatedDisk) -> None:
     journal.close()
     journal = opened(disk)
     assert journal[:] == [(b"\0001", 1, 0), (b"\0002", 2, 1), (b"\0003", 3, 2)]
@@ -50,7 +50,7 @@ def test_what_was_written_is_read_again(journal: Journal, disk: SimulatedDisk) -
     assert journal.durable_index == 3
 
 
-def test_a_commit_index_past_what_is_durable_is_not_told(journal: Journal, disk: SimulatedDisk) -> None:
+def test_commit_index_is_capped_at_durable_index(journal: Journal, disk: SimulatedDisk) -> None:
     """Hazard 5: a new leader acknowledged a write that no follower had."""
     journal.add(b"\0", 4, 2)
     journal.setRaftCommitIndex(4)
@@ -87,7 +87,7 @@ def test_a_term_and_a_vote_are_not_taken_back(journal: Journal, term: int, vote:
         journal.setCurrentTerm(term, vote)
 
 
-def test_an_entry_is_durable_when_its_write_was_synced_and_not_before(journal: Journal) -> None:
+def test_entry_is_durable_only_after_sync(journal: Journal) -> None:
     journal.add(b"\0", 4, 2)
     journal.advance()
     assert journal.durable_index == 3
@@ -97,7 +97,7 @@ def test_an_entry_is_durable_when_its_write_was_synced_and_not_before(journal: J
     assert journal.durable_index == 4
 
 
-def test_a_cut_takes_back_what_was_durable_until_its_successors_are(journal: Journal) -> None:
+def test_truncation_lowers_durable_index(journal: Journal) -> None:
     journal.add(b"\0", 4, 2)
     write(journal)
     journal.deleteEntriesFrom(2)
@@ -110,7 +110,7 @@ def test_a_cut_takes_back_what_was_durable_until_its_successors_are(journal: Jou
     assert journal.durable_index == 3
 
 
-def test_an_entry_that_was_cut_before_it_was_durable_never_counts(journal: Journal) -> None:
+def test_truncated_entry_never_counts_as_durable(journal: Journal) -> None:
     journal.add(b"\0a", 4, 2)
     journal.add(b"\0b", 5, 2)
     journal.deleteEntriesFrom(3)
@@ -119,7 +119,7 @@ def test_an_entry_that_was_cut_before_it_was_durable_never_counts(journal: Journ
     assert (journal.last_index, journal.durable_index) == (4, 4)
 
 
-def test_a_vote_is_durable_when_its_write_was_synced_and_not_before(journal: Journal) -> None:
+def test_vote_is_durable_only_after_sync(journal: Journal) -> None:
     seen = [journal.term_and_vote_durable]
     journal.setCurrentTerm(3, "n1")
     seen.append(journal.term_and_vote_durable)
@@ -128,7 +128,7 @@ def test_a_vote_is_durable_when_its_write_was_synced_and_not_before(journal: Jou
     assert seen == [True, False, True]
 
 
-def test_a_commit_index_that_is_being_stored_makes_no_vow_undone(journal: Journal) -> None:
+def test_pending_commit_index_keeps_vote_durable(journal: Journal) -> None:
     """It is stored every second. If answers waited for it, a slower disk would silence the node."""
     journal.setCurrentTerm(3, "n1")
     write(journal)
@@ -141,7 +141,7 @@ def test_a_commit_index_that_is_being_stored_makes_no_vow_undone(journal: Journa
     assert (journal.term_and_vote_durable, journal.metadata_durable) == (True, True)
 
 
-def test_a_node_that_waits_is_called_in_order_once_what_was_written_before_is_durable(journal: Journal) -> None:
+def test_durability_callbacks_run_in_order(journal: Journal) -> None:
     called: list[str] = []
     journal.when_durable(lambda: called.append("at once"))
     assert called == ["at once"]
@@ -155,7 +155,7 @@ def test_a_node_that_waits_is_called_in_order_once_what_was_written_before_is_du
     assert called == ["at once", "vote", "entry"]
 
 
-def test_compaction_deletes_whole_segments_and_forgets_no_vote(journal: Journal, disk: SimulatedDisk) -> None:
+def test_compaction_deletes_segments_but_keeps_vote(journal: Journal, disk: SimulatedDisk) -> None:
     for index in range(4, 40):
         journal.add(b"\0" * 300, index, 2)
         write(journal)
@@ -176,7 +176,7 @@ def test_compaction_deletes_whole_segments_and_forgets_no_vote(journal: Journal,
     assert again.size_bytes < 6 * 6_000
 
 
-def test_a_log_that_was_cut_back_over_several_segments_is_read_again(journal: Journal, disk: SimulatedDisk) -> None:
+def test_truncation_across_segments_survives_reopen(journal: Journal, disk: SimulatedDisk) -> None:
     for index in range(4, 40):
         journal.add(b"\0" * 300, index, 2)
         write(journal)
@@ -191,7 +191,7 @@ def test_a_log_that_was_cut_back_over_several_segments_is_read_again(journal: Jo
     assert (again.last_index, again[5][0][:1], again[4][0][:1]) == (29, b"\1", b"\0")
 
 
-def test_a_large_group_has_room_and_is_cut_into_several(journal: Journal, disk: SimulatedDisk) -> None:
+def test_large_group_is_split_into_several_writes(journal: Journal, disk: SimulatedDisk) -> None:
     for index in range(4, 14):
         journal.add(b"\0" * 1_000_000, index, 2)
     assert journal.writer.write_waiting()
@@ -203,7 +203,7 @@ def test_a_large_group_has_room_and_is_cut_into_several(journal: Journal, disk: 
     assert opened(disk).last_index == 13
 
 
-def test_what_waits_for_the_disk_is_bounded(journal: Journal, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pending_write_bytes_are_bounded(journal: Journal, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("garbagetruck.cluster.raft.journal.writer.WAITING_BYTES_MAX", 1_000)
     for index in range(4, 40):
         journal.add(b"\0" * 300, index, 2)
@@ -211,7 +211,7 @@ def test_what_waits_for_the_disk_is_bounded(journal: Journal, monkeypatch: pytes
     assert journal.durable_index > 30
 
 
-def test_low_space_is_known_before_there_is_none(disk: SimulatedDisk) -> None:
+def test_low_space_is_flagged_before_disk_is_full(disk: SimulatedDisk) -> None:
     disk = SimulatedDisk(random.Random(0), capacity_bytes=100_000)
     journal = Journal(site_on(disk), free_bytes_alarm=50_000)
     journal.open()
@@ -236,7 +236,7 @@ def test_low_space_is_known_before_there_is_none(disk: SimulatedDisk) -> None:
 class TestAligningToASnapshot:
     """Hazard 2: pysyncobj would clear the whole journal, acknowledged entries included."""
 
-    def test_i2_what_follows_the_snapshot_stays(self, journal: Journal, disk: SimulatedDisk) -> None:
+    def test_i2_entries_after_snapshot_are_kept(self, journal: Journal, disk: SimulatedDisk) -> None:
         for index in range(4, 8):
             journal.add(b"\0%d" % index, index, 2)
         journal.close()
@@ -245,7 +245,7 @@ class TestAligningToASnapshot:
         assert [index for _, index, _ in again[:]] == [4, 5, 6, 7]
         assert (again.durable_index, again.getRaftCommitIndex()) == (7, 5)
 
-    def test_a_log_that_ends_before_the_snapshot_begins_anew_with_it(self, journal: Journal) -> None:
+    def test_log_shorter_than_snapshot_is_reset(self, journal: Journal) -> None:
         journal.align((b"\1", 8, 2), (b"\1", 9, 2))
         assert journal[:] == [(b"\1", 8, 2), (b"\1", 9, 2)]
         assert (journal.durable_index, journal.getRaftCommitIndex()) == (9, 9)
@@ -253,7 +253,7 @@ class TestAligningToASnapshot:
         write(journal)
         assert journal.durable_index == 10
 
-    def test_a_log_of_another_history_gives_way(self, journal: Journal, disk: SimulatedDisk) -> None:
+    def test_conflicting_log_is_replaced_by_snapshot(self, journal: Journal, disk: SimulatedDisk) -> None:
         journal.align((b"\1", 2, 1), (b"\1", 3, 3))
         assert (journal[:], journal.getCurrentTerm()) == ([(b"\1", 2, 1), (b"\1", 3, 3)], 3)
         journal.close()
@@ -261,10 +261,10 @@ class TestAligningToASnapshot:
         assert again[:] == [(b"\1", 2, 1), (b"\1", 3, 3)]
         assert (again.getCurrentTerm(), again.getVotedForNodeId()) == (3, None)
 
-    def test_a_snapshot_that_contradicts_what_is_committed_is_refused(self, journal: Journal) -> None:
+    def test_snapshot_conflicting_with_commit_is_refused(self, journal: Journal) -> None:
         with pytest.raises(LogDiverged, match="contradicts a committed one"):
             journal.align((b"\1", 1, 0), (b"\1", 2, 2))
 
-    def test_a_snapshot_of_all_that_the_log_has_leaves_its_last_two_entries(self, journal: Journal) -> None:
+    def test_snapshot_of_whole_log_keeps_last_two_entries(self, journal: Journal) -> None:
         journal.align((b"\0002", 2, 1), (b"\0003", 3, 2))
         assert [index for _, index, _ in journal[:]] == [2, 3]

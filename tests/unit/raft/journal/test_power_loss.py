@@ -19,7 +19,7 @@ from tests.unit.raft.journal.histories import FOLDER, explore, site_on
 
 
 @pytest.mark.parametrize("seeds", [8, pytest.param(64, marks=pytest.mark.long)])
-def test_i2_nothing_reported_durable_is_lost_wherever_power_is(seeds: int) -> None:
+def test_i2_durable_data_survives_any_power_loss(seeds: int) -> None:
     """Crashes at every write, sync, rename, creation and removal of random histories, and in the recoveries after."""
     runs = explore(range(seeds))
     print(f"{runs} crashes")
@@ -41,12 +41,12 @@ def test_a_journal_that_leaves_out_a_sync_is_detected(operation: str) -> None:
     assert notices(operation)
 
 
-def test_a_journal_that_forgets_the_vote_with_its_segment_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_vote_lost_with_its_segment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(writer, "first_record", lambda _metadata: Metadata().to_record())
     assert notices()
 
 
-def test_a_recovery_that_trusts_what_it_read_without_syncing_it_is_detected(
+def test_detects_recovery_without_sync(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def cut_only(found: Any, end: Any, *_: object) -> None:
@@ -56,7 +56,7 @@ def test_a_recovery_that_trusts_what_it_read_without_syncing_it_is_detected(
     assert notices()
 
 
-def test_a_journal_that_is_cleared_for_a_snapshot_whatever_follows_is_detected(
+def test_detects_log_cleared_for_snapshot(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Hazard 2, as pysyncobj has it."""
@@ -107,11 +107,11 @@ def stale_record_after_a_new_one() -> list[int]:
     return [index for _, index, _ in journal[:]]
 
 
-def test_a_record_of_an_earlier_write_is_not_taken_for_one_of_this() -> None:
+def test_stale_record_after_new_write_is_ignored() -> None:
     assert stale_record_after_a_new_one() == [1, 2]
 
 
-def test_a_checksum_that_is_not_chained_would_take_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unchained_checksum_accepts_stale_record(monkeypatch: pytest.MonkeyPatch) -> None:
     def unchained(data: bytes, begin: int = 0) -> int:
         return zlib.crc32(data, 0 if len(data) == RECORD_HEAD.size - 4 else begin)  # a record's head begins anew
 

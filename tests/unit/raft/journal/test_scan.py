@@ -47,7 +47,7 @@ def test_i2_every_record_is_read_wherever_the_window_ends(monkeypatch: pytest.Mo
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_i2_records_of_any_length_are_read_through_any_window(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+def test_i2_any_record_length_works_with_any_window(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     print(f"seed {seed}")
     chance = random.Random(seed)
     disk, payloads = written([chance.randrange(0, 300) for _ in range(ENTRIES)], group_of=chance.randint(1, 5))

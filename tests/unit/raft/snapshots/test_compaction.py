@@ -23,7 +23,7 @@ def compaction_of(node: Follower) -> Compaction:
     return node.engine.consensus.compaction
 
 
-def test_hazard_19_it_is_busy_but_once_for_each_snapshot(node: Follower) -> None:
+def test_hazard_19_success_is_reported_only_once(node: Follower) -> None:
     compaction = compaction_of(node)
     assert compaction.checkSerializing() == (SERIALIZER_STATE.SERIALIZING, None)
     compaction.forget_before(5)
@@ -31,7 +31,7 @@ def test_hazard_19_it_is_busy_but_once_for_each_snapshot(node: Follower) -> None
     assert compaction.checkSerializing() == (SERIALIZER_STATE.SERIALIZING, None)
 
 
-def test_hazard_19_pysyncobj_neither_forks_nor_writes_whatever_the_log_grows_to(
+def test_hazard_19_pysyncobj_never_forks_or_writes(
     node: Follower, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "fork", lambda: pytest.fail("it forks"))
@@ -42,7 +42,7 @@ def test_hazard_19_pysyncobj_neither_forks_nor_writes_whatever_the_log_grows_to(
     assert sorted(tmp_path.rglob("*")) == before, "everything is on the simulated disk"
 
 
-def test_the_log_goes_up_to_the_snapshot_before_the_newest(node: Follower) -> None:
+def test_log_is_compacted_to_previous_snapshot(node: Follower) -> None:
     for first in range(2, 102, 5):
         node.append(first, first + 4)
     journal, store = node.engine.journal, node.engine.store
@@ -52,12 +52,12 @@ def test_the_log_goes_up_to_the_snapshot_before_the_newest(node: Follower) -> No
     assert journal.term_at(store.newest.index) == store.newest.term
 
 
-def test_hazard_2_pysyncobj_cannot_empty_a_log_that_was_not_aligned(node: Follower) -> None:
+def test_hazard_2_unaligned_log_cannot_be_cleared(node: Follower) -> None:
     with pytest.raises(LogDiverged):
         node.engine.journal.clear()
 
 
-def test_hazard_2_what_follows_a_snapshot_stays_when_pysyncobj_loads_it(node: Follower, tmp_path: Path) -> None:
+def test_hazard_2_snapshot_load_keeps_later_entries(node: Follower, tmp_path: Path) -> None:
     for first in range(2, 52, 5):
         node.append(first, first + 4)
     journal, store = node.engine.journal, node.engine.store

@@ -45,12 +45,12 @@ def taking(forgot: list[int], journal: SimpleNamespace) -> SnapshotSchedule:
     )
 
 
-def test_without_somebody_who_copies_the_log_is_let_go_of_at_once(taking: SnapshotSchedule, forgot: list[int]) -> None:
+def test_log_is_compacted_at_once_without_archiver(taking: SnapshotSchedule, forgot: list[int]) -> None:
     taking.taken(HEADER)
     assert forgot == [40]
 
 
-def test_what_is_not_copied_yet_is_kept_until_it_is(taking: SnapshotSchedule, forgot: list[int]) -> None:
+def test_log_is_kept_until_archived(taking: SnapshotSchedule, forgot: list[int]) -> None:
     taking.keep_from(30, 1_000)
     taking.taken(HEADER)
     taking.turn(60)
@@ -61,7 +61,7 @@ def test_what_is_not_copied_yet_is_kept_until_it_is(taking: SnapshotSchedule, fo
     assert forgot == [40]
 
 
-def test_a_journal_that_is_too_large_is_not_kept_for_that(
+def test_oversize_journal_is_compacted_unarchived(
     taking: SnapshotSchedule, forgot: list[int], journal: SimpleNamespace
 ) -> None:
     taking.keep_from(30, 1_000)
@@ -71,7 +71,7 @@ def test_a_journal_that_is_too_large_is_not_kept_for_that(
     assert forgot == [40]
 
 
-def test_a_node_that_waits_for_a_snapshot_gets_the_one_that_was_begun_after_it_asked(taking: SnapshotSchedule) -> None:
+def test_request_waits_for_snapshot_begun_after_it(taking: SnapshotSchedule) -> None:
     early, late = Future[SnapshotHeader | None](), Future[SnapshotHeader | None]()
     taking.want(early)
     taking.turn(60)
@@ -83,7 +83,7 @@ def test_a_node_that_waits_for_a_snapshot_gets_the_one_that_was_begun_after_it_a
     assert late.result(0) == HEADER
 
 
-def test_a_node_that_wants_a_snapshot_of_what_the_newest_has_gets_that(taking: SnapshotSchedule) -> None:
+def test_request_reuses_up_to_date_snapshot(taking: SnapshotSchedule) -> None:
     waiting = Future[SnapshotHeader | None]()
     taking.want(waiting)
     taking.turn(HEADER.index)
@@ -113,14 +113,14 @@ def read(from_index: int, *entries: LogTuple, applied_index: int = 99) -> tuple[
     return [(each.index, each.term, each.payload) for each in run.entries], run.available_from
 
 
-def test_what_was_proposed_is_read_and_raft_s_own_entries_have_no_payload() -> None:
+def test_cursor_returns_payloads_only_for_proposals() -> None:
     log = (COMMAND, 1, 1), (b"\0a", 2, 1), (b"\2voters", 3, 1), (COMMAND, 4, 2), (b"\0b", 5, 2)
     assert read(1, *log) == ([(1, 1, b""), (2, 1, b"a"), (3, 1, b""), (4, 2, b""), (5, 2, b"b")], 1)
     assert read(2, *log, applied_index=2) == ([(2, 1, b"a")], 2)
     assert read(6, *log) == ([], 6)
 
 
-def test_an_entry_that_stands_for_what_a_snapshot_holds_is_gone() -> None:
+def test_cursor_never_returns_placeholders() -> None:
     """After a snapshot the log begins with two placeholders, which look like the entry that opens a term."""
     log = (COMMAND, 7, 3), (COMMAND, 8, 3), (b"\0c", 9, 3)
     for asked in (1, 7, 8):

@@ -72,7 +72,7 @@ def explore(folder: Path, seeds: int) -> int:
 
 
 @pytest.mark.parametrize("seeds", [1, pytest.param(4, marks=pytest.mark.long)])
-def test_i2_nothing_acknowledged_is_lost_wherever_power_is_lost(tmp_path: Path, seeds: int) -> None:
+def test_i2_acknowledged_data_survives_any_power_loss(tmp_path: Path, seeds: int) -> None:
     """Hazards 2, 4, 7, 18 and 19."""
     assert explore(tmp_path, seeds) > 50
 
@@ -80,9 +80,7 @@ def test_i2_nothing_acknowledged_is_lost_wherever_power_is_lost(tmp_path: Path, 
 FOUND = (AssertionError, RaftError)
 
 
-def test_a_snapshot_that_is_not_synced_before_it_has_its_name_is_detected(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_detects_snapshot_renamed_before_sync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     sync = SimulatedFile._sync
 
     def forgetful(self: SimulatedFile, operation: str) -> None:
@@ -94,9 +92,7 @@ def test_a_snapshot_that_is_not_synced_before_it_has_its_name_is_detected(
         explore(tmp_path, 2)
 
 
-def test_hazard_7_an_acknowledgement_before_the_snapshot_is_durable_is_detected(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_hazard_7_detects_ack_before_snapshot_sync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def adopt(self: SnapshotStore, header: SnapshotHeader, _unfinished: Path) -> bool:
         self.newest, self._previous = header, self.newest
         return True
@@ -107,9 +103,7 @@ def test_hazard_7_an_acknowledgement_before_the_snapshot_is_durable_is_detected(
         explore(tmp_path, 2)
 
 
-def test_hazard_2_compaction_before_the_snapshot_is_durable_is_detected(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_hazard_2_detects_compaction_before_sync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     describe = SnapshotSchedule.describe
 
     def hasty(self: SnapshotSchedule, index: int) -> Any:

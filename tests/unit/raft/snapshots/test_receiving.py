@@ -48,16 +48,14 @@ def send_all(node: Follower, content: bytes, snapshot_id: str = ID) -> None:
         node.hear(part(offset, content=content, snapshot_id=snapshot_id))
 
 
-def test_a_snapshot_is_installed_acknowledged_and_gone_on_from(node: Follower) -> None:
+def test_replication_continues_after_snapshot_install(node: Follower) -> None:
     node.install(INDEX)
     assert (node.restored, node.applied_index, node.acknowledged) == ([INDEX], INDEX, INDEX)
     node.append(INDEX + 1, INDEX + 5)
     assert (node.applied_index, node.acknowledged) == (INDEX + 5, INDEX + 5)
 
 
-def test_a_program_whose_modules_are_no_files_goes_on_from_a_snapshot(
-    node: Follower, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_snapshot_install_works_in_frozen_program(node: Follower, monkeypatch: pytest.MonkeyPatch) -> None:
     """As when PyInstaller made it."""
     monkeypatch.setattr(pysyncobj, "__file__", "/in/an/archive/compaction.pyc")
     node.install(INDEX)
@@ -65,14 +63,14 @@ def test_a_program_whose_modules_are_no_files_goes_on_from_a_snapshot(
     assert (node.applied_index, node.acknowledged) == (INDEX + 5, INDEX + 5)
 
 
-def test_nothing_is_acknowledged_before_all_of_it_is_there(node: Follower) -> None:
+def test_partial_snapshot_is_not_acknowledged(node: Follower) -> None:
     assert node.answers(OFFER) == [wanted(0)]
     assert node.answers(part(0)) == [wanted(4_000)]
     assert node.answers(OFFER) == [wanted(4_000)]
     assert (node.acknowledged, node.restored, node.applied_index) == (7, [], 7)
 
 
-def test_hazard_18_parts_of_another_snapshot_or_another_place_are_refused(node: Follower) -> None:
+def test_hazard_18_chunk_must_match_id_and_offset(node: Follower) -> None:
     node.answers(OFFER, part(0))
     for stale in (part(0), part(8_000), part(4_000, snapshot_id="another")):
         assert node.answers(stale) == []
@@ -80,7 +78,7 @@ def test_hazard_18_parts_of_another_snapshot_or_another_place_are_refused(node: 
     assert node.answers(OFFER) == [wanted(4_000)]
 
 
-def test_hazard_18_another_snapshot_begins_at_its_beginning(node: Follower) -> None:
+def test_hazard_18_new_offer_restarts_at_offset_zero(node: Follower) -> None:
     node.answers(OFFER, part(0))
     other_id, other = leaders_snapshot(INDEX + 4)
     assert node.answers(replace(OFFER, snapshot_id=other_id, index=INDEX + 4, size_bytes=len(other))) == [
@@ -98,9 +96,7 @@ def test_a_damaged_part_is_refused_and_asked_for_again(node: Follower) -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_hazard_7_a_damaged_snapshot_is_neither_installed_nor_acknowledged(
-    node: Follower, disk: SimulatedDisk, tmp_path: Path, seed: int
-) -> None:
+def test_hazard_7_damaged_snapshot_is_rejected(node: Follower, disk: SimulatedDisk, tmp_path: Path, seed: int) -> None:
     chance = random.Random(seed)
     spoilt = bytearray(CONTENT)
     spoilt[chance.choice((chance.randrange(40), chance.randrange(4_096, len(spoilt))))] ^= chance.randint(1, 255)
@@ -126,16 +122,14 @@ def test_hazard_7_installing_without_verifying_is_detected(node: Follower, monke
         node.install(INDEX)
 
 
-def test_a_snapshot_no_newer_than_what_was_applied_is_not_wanted(node: Follower) -> None:
+def test_offer_behind_applied_index_is_declined(node: Follower) -> None:
     node.append(8, 70)
     assert node.answers(OFFER) == [wire.NextIndex(TERM, 71, True, True)]
     assert node.restored == []
 
 
 @pytest.mark.parametrize(("applied", "has_a_later_snapshot"), [(61, False), (70, True)])
-def test_what_was_applied_while_a_snapshot_came_is_not_rolled_back(
-    node: Follower, applied: int, has_a_later_snapshot: bool
-) -> None:
+def test_late_snapshot_does_not_roll_back_state(node: Follower, applied: int, has_a_later_snapshot: bool) -> None:
     node.answers(OFFER, *(part(offset) for offset in range(0, len(CONTENT) - 4_000, 4_000)))
     node.append(8, INDEX - 1)
     node.append(INDEX, applied)
@@ -145,7 +139,7 @@ def test_what_was_applied_while_a_snapshot_came_is_not_rolled_back(
     assert node.entries == state_at(applied)
 
 
-def test_what_the_log_has_behind_a_snapshot_stays_and_is_not_acknowledged_by_it(node: Follower) -> None:
+def test_entries_after_snapshot_stay_unacknowledged(node: Follower) -> None:
     node.append(8, INDEX + 5, commit_index=7)
     node.acknowledged = 0
     node.install(INDEX)
@@ -154,7 +148,7 @@ def test_what_the_log_has_behind_a_snapshot_stays_and_is_not_acknowledged_by_it(
     assert (node.applied_index, node.acknowledged) == (INDEX + 6, INDEX + 6)
 
 
-def test_an_offer_of_a_former_term_is_answered_with_the_term(node: Follower) -> None:
+def test_stale_offer_is_answered_with_current_term(node: Follower) -> None:
     node.hear(wire.AppendEntries(TERM + 2, 7, 7, TERM, []))
     assert node.answers(OFFER) == [wire.TermNotice(TERM + 2)]
 
@@ -166,7 +160,7 @@ def test_an_offer_counts_as_a_message_of_the_leader(node: Follower) -> None:
     assert (consensus.term, consensus.leader) == (TERM + 1, LEADER)
 
 
-def test_a_snapshot_that_is_whole_and_too_new_ends_the_node_and_is_not_called_damaged(
+def test_too_new_snapshot_is_fatal_not_damaged(
     node: Follower, disk: SimulatedDisk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The leader would take another, just as new, for ever."""

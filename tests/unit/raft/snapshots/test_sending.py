@@ -69,7 +69,7 @@ def bench() -> Bench:
     return Bench()
 
 
-def test_it_is_offered_once_in_every_heartbeat(bench: Bench) -> None:
+def test_snapshot_is_offered_once_per_heartbeat(bench: Bench) -> None:
     (offer,) = bench.turn()
     assert isinstance(offer, wire.SnapshotOffer)
     assert (offer.term, offer.snapshot_id, offer.index) == (TERM, "of-10", 10)
@@ -77,7 +77,7 @@ def test_it_is_offered_once_in_every_heartbeat(bench: Bench) -> None:
     assert bench.turn(50) == [offer]
 
 
-def test_the_parts_that_are_asked_for_make_the_file(bench: Bench) -> None:
+def test_requested_chunks_add_up_to_file(bench: Bench) -> None:
     (offer,) = bench.turn()
     assert isinstance(offer, wire.SnapshotOffer)
     content = b""
@@ -91,7 +91,7 @@ def test_the_parts_that_are_asked_for_make_the_file(bench: Bench) -> None:
     assert content == file.read(file.size(), 0)
 
 
-def test_a_part_that_may_be_on_its_way_is_not_sent_again_at_once(bench: Bench) -> None:
+def test_chunk_in_flight_is_not_resent_at_once(bench: Bench) -> None:
     assert len(bench.want(0)) == 1
     assert bench.want(0) == []
     bench.clock.advance(RESEND_NS / 1_000_000)
@@ -102,7 +102,7 @@ def test_another_snapshots_parts_are_not_sent(bench: Bench) -> None:
     assert bench.want(0, index=9) == []
 
 
-def test_hazard_18_a_snapshot_under_way_stays_the_same_while_the_log_goes_on_from_it(bench: Bench) -> None:
+def test_hazard_18_transfer_keeps_its_snapshot(bench: Bench) -> None:
     assert len(bench.want(0)) == 1
     bench.take(20)
     bench.take(30)  # the file of the first has no name any more
@@ -111,7 +111,7 @@ def test_hazard_18_a_snapshot_under_way_stays_the_same_while_the_log_goes_on_fro
     assert part.snapshot_id == "of-10"
 
 
-def test_the_newest_takes_its_place_when_the_log_does_not_go_on_from_it_any_more(bench: Bench) -> None:
+def test_newest_is_offered_once_log_is_compacted(bench: Bench) -> None:
     bench.take(20)
     bench.log_begins_at = 15
     bench.turn()
@@ -120,7 +120,7 @@ def test_the_newest_takes_its_place_when_the_log_does_not_go_on_from_it_any_more
     assert offer.index == 20
 
 
-def test_hazard_7_after_one_was_found_damaged_the_next_is_offered(bench: Bench) -> None:
+def test_hazard_7_damaged_snapshot_is_replaced(bench: Bench) -> None:
     assert bench.sender.unfit("n2", "of-10") is True
     (again,) = bench.turn()
     assert isinstance(again, wire.SnapshotOffer), "the leader must be heard meanwhile"
@@ -132,7 +132,7 @@ def test_hazard_7_after_one_was_found_damaged_the_next_is_offered(bench: Bench) 
     assert offer.snapshot_id == "of-20"
 
 
-def test_nothing_is_sent_to_a_node_that_has_it(bench: Bench) -> None:
+def test_stopped_transfer_sends_nothing(bench: Bench) -> None:
     assert bench.sender.index_for("n2") == 10
     bench.sender.stop("n2")
     assert (bench.turn(), bench.want(0), bench.sender.peers) == ([], [], frozenset())

@@ -36,7 +36,7 @@ def write(store: SnapshotStore, index: int) -> None:
     writer.finish()
 
 
-def test_the_newest_is_read_again_and_the_last_two_are_kept() -> None:
+def test_store_keeps_last_two_and_reopens_newest() -> None:
     disk = SimulatedDisk(random.Random(0))
     store = store_on(disk)
     assert store.open() is None
@@ -51,7 +51,7 @@ def test_the_newest_is_read_again_and_the_last_two_are_kept() -> None:
     assert (store.keep_from, again.keep_from) == (6, 6)
 
 
-def test_hazard_18_an_older_snapshot_never_takes_the_place_of_a_newer() -> None:
+def test_hazard_18_older_snapshot_cannot_replace_newer() -> None:
     store = store_on(SimulatedDisk(random.Random(0)))
     store.open()
     write(store, 9)
@@ -60,7 +60,7 @@ def test_hazard_18_an_older_snapshot_never_takes_the_place_of_a_newer() -> None:
             store.begin(header(index))
 
 
-def test_hazard_18_one_that_was_under_way_when_a_newer_came_is_given_up() -> None:
+def test_hazard_18_overtaken_snapshot_is_discarded() -> None:
     disk = SimulatedDisk(random.Random(0))
     store = store_on(disk)
     store.open()
@@ -122,12 +122,12 @@ def explore(lies_about: str = "") -> int:
     return runs
 
 
-def test_a_snapshot_is_whole_or_not_there_wherever_power_is_lost() -> None:
+def test_snapshot_is_atomic_under_power_loss() -> None:
     """Hazards 2 and 4."""
     assert explore() > 400
 
 
-def test_a_snapshot_that_is_not_synced_before_it_is_named_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_missing_snapshot_sync(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises((SnapshotDamaged, AssertionError)):
         explore("sync_folder")
     monkeypatch.setattr("garbagetruck.chaos.simulator.disk.SimulatedFile.sync", lambda _self: None)

@@ -47,7 +47,7 @@ def node() -> Node:
     return Node(taking, clock, journal, asked)
 
 
-def test_one_is_due_when_the_log_has_grown_by_its_bounds_and_no_sooner_than_a_quarter_before(node: Node) -> None:
+def test_snapshot_is_due_after_enough_entries(node: Node) -> None:
     node.taking.turn(int(SETTINGS.snapshot_entries * (1 - SPREAD)) - 1)
     assert not node.asked
     node.taking.turn(SETTINGS.snapshot_entries)
@@ -56,13 +56,13 @@ def test_one_is_due_when_the_log_has_grown_by_its_bounds_and_no_sooner_than_a_qu
     assert len(node.asked) == 1, "one at a time"
 
 
-def test_bytes_count_as_entries_do(node: Node) -> None:
+def test_snapshot_is_due_after_enough_bytes(node: Node) -> None:
     node.journal.payload_bytes = SETTINGS.snapshot_log_bytes
     node.taking.turn(1)
     assert node.asked
 
 
-def test_a_smaller_growth_is_enough_once_the_last_is_old(node: Node) -> None:
+def test_less_growth_suffices_after_interval(node: Node) -> None:
     node.journal.payload_bytes = int(SETTINGS.snapshot_log_bytes * IDLE_SHARE)
     node.pass_ms(SETTINGS.snapshot_interval_ms - 1)
     node.taking.turn(10)
@@ -72,14 +72,14 @@ def test_a_smaller_growth_is_enough_once_the_last_is_old(node: Node) -> None:
     assert node.asked
 
 
-def test_next_to_nothing_is_never_worth_one_however_old_the_last(node: Node) -> None:
+def test_tiny_growth_never_triggers_snapshot(node: Node) -> None:
     node.pass_ms(100 * SETTINGS.snapshot_interval_ms)
     node.journal.payload_bytes = int(SETTINGS.snapshot_log_bytes * IDLE_SHARE * (1 - SPREAD)) - 1
     node.taking.turn(10)
     assert not node.asked
 
 
-def test_after_one_that_came_to_nothing_the_age_counts_anew(node: Node) -> None:
+def test_dropped_snapshot_restarts_interval(node: Node) -> None:
     node.journal.payload_bytes = int(SETTINGS.snapshot_log_bytes * IDLE_SHARE)
     node.pass_ms(int(SETTINGS.snapshot_interval_ms * (1 + INTERVAL_SPREAD)))
     node.taking.turn(10)
@@ -91,7 +91,7 @@ def test_after_one_that_came_to_nothing_the_age_counts_anew(node: Node) -> None:
     assert len(node.asked) == 2
 
 
-def test_the_next_waits_until_the_main_loop_has_given_up_the_one_that_cannot_be(node: Node) -> None:
+def test_next_snapshot_waits_until_last_is_dropped(node: Node) -> None:
     """A second request during the first would fail an assertion, and drop the rest of that hand-off."""
     node.journal.term_at = lambda index: None
     node.taking.turn(SETTINGS.snapshot_entries)
@@ -103,7 +103,7 @@ def test_the_next_waits_until_the_main_loop_has_given_up_the_one_that_cannot_be(
     assert len(node.asked) == 2
 
 
-def test_a_wanted_one_is_due_at_the_next_entry(node: Node) -> None:
+def test_requested_snapshot_is_due_at_next_entry(node: Node) -> None:
     node.taking.want()
     node.taking.turn(0)
     assert not node.asked
