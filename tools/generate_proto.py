@@ -9,7 +9,7 @@ differs.
 
 The generator writes checks that refuse any protobuf or grpcio older than itself, and an old generator has no wheels for
 new Pythons. So the checks are removed. The rest is a serialized descriptor and plain stubs, as generators have written
-them since protobuf 4.25. pyproject.toml states the real floors, and tests/deploy/test_floors.py tries them.
+them since protobuf 4.25. pyproject.toml states the real floors, and tests/deploy/test_minimum_versions.py tries them.
 """
 
 import argparse

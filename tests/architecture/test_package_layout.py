@@ -66,3 +66,14 @@ def test_package_reexports_client_names(name: str) -> None:
 
     assert getattr(garbagetruck, name) is getattr(garbagetruck.client, name)
     assert name in dir(garbagetruck)
+
+
+@pytest.mark.parametrize("folder", ["cli", "client", "cluster", "cluster/node", "garbagetruck"])
+def test_folder_has_few_loose_modules(folder):
+    assert len(list((ROOT / folder).glob("*.py"))) <= 15, "give them a folder: see ARCHITECTURE.md"
+
+
+def test_architecture_names_every_folder():
+    folders = {path.parent for path in handwritten_modules() if path.parts[0] in ("cli", "client", "cluster")}
+    page = (ROOT / "ARCHITECTURE.md").read_text()
+    assert [each for each in folders if len(each.parts) == 2 and f"`{each}`" not in page] == []

@@ -41,7 +41,7 @@ def database_url():
 @pytest.mark.parametrize(
     ("database", "selected"),
     [
-        ("postgresql", "abandoned or never_hears"),
+        ("postgresql", "abandoned or confirmation_during_outage"),
         pytest.param("postgresql", "", marks=LONG),
         pytest.param("sqlite", "", marks=LONG),
     ],

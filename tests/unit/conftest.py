@@ -1,11 +1,14 @@
-"""What every unit test gets."""
+"""What every unit test gets, and the core of a node for those that ask."""
 
 import asyncio
 import gc
 import signal
+from collections.abc import AsyncIterator
 
 import pytest
 
+from tests.unit.replication.gateway_rig import Node
+from tests.unit.replication.rig import Rig
 from tests.unit.steady_loop import SteadyLoop
 
 
@@ -23,3 +26,21 @@ def _process_as_it_was():
     yield
     gc.set_threshold(*thresholds)
     signal.signal(signal.SIGTERM, on_termination)
+
+
+@pytest.fixture
+async def rig() -> AsyncIterator[Rig]:
+    """A node whose log commits by itself; not yet a leader."""
+    rig = Rig()
+    await rig.start()
+    yield rig
+    await rig.stop()
+
+
+@pytest.fixture
+async def node() -> AsyncIterator[Node]:
+    """The same node, up to its gateway."""
+    node = Node()
+    await node.start()
+    yield node
+    await node.stop()

@@ -28,7 +28,7 @@ from garbagetruck.cluster.status import NodeRole, NodeStatus
 from tests.integration.clock import loop_clock
 from tests.integration.ports import reserved_port
 from tests.support.waiting import eventually
-from tests.unit.node.rig import acquire
+from tests.unit.replication.rig import acquire
 
 BOUNDS = MessageBounds(1_000, 1 << 20, 100)
 SETTINGS = RaftSettings(connection_retry_ms=10, connection_retry_ms_max=50)

@@ -18,7 +18,7 @@ from garbagetruck.cluster.members.address_book import AddressBook
 from garbagetruck.cluster.raft.errors import JournalForeign, SnapshotDamaged
 from garbagetruck.cluster.replication.peers.wire import OutcomesResponse, SubmitRequest
 from tests.support.one_node import RUN_S_MAX, Place, http_handler, prepared, running, until_cleaned
-from tests.unit.node.rig import renew
+from tests.unit.replication.rig import renew
 
 
 def snapshots_of(place: Place) -> list[Path]:

@@ -16,7 +16,7 @@ from garbagetruck.cluster.replication.peers.wire import FailureResponse, SubmitR
 from tests.integration.node.peer_nodes import NAMES, SETTINGS, STATUS, Node, free_members, meshed, record, secured
 from tests.integration.raft.authorities import certificates
 from tests.support.waiting import eventually
-from tests.unit.node.rig import NODE, Rig, acquire
+from tests.unit.replication.rig import NODE, Rig, acquire
 
 
 @pytest.mark.parametrize("encrypted", [False, True])

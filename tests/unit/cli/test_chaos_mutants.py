@@ -101,4 +101,4 @@ def test_json_has_the_control_and_each_mutant(bench: type[FakeBench]) -> None:
 def test_former_names_choose_renamed_mutants(bench):
     bench.fates = [TrialOutcome.CAUGHT] * len(FORMER_NAMES)
     code, output = run(*FORMER_NAMES, "-o", "json")
-    assert (code, [each["name"] for each in json.loads(output)["mutants"]]) == (Exit.DONE, [*FORMER_NAMES.values()])
+    assert (code, [each["mutant"] for each in json.loads(output)["mutants"]]) == (Exit.DONE, [*FORMER_NAMES.values()])

@@ -14,7 +14,7 @@ from garbagetruck.cluster.config.loading import load_settings
 from garbagetruck.cluster.local.layout import UpOptions, plan, prepare
 from garbagetruck.cluster.node import lifecycle, running
 from garbagetruck.cluster.raft.errors import FoundedTwice
-from tests.unit.node.rig import turns
+from tests.unit.replication.rig import turns
 
 
 def test_invalid_settings_exit_with_one_line(

@@ -13,7 +13,7 @@ from garbagetruck.cluster.raft.log import AddVoter, RemoveVoter, SealVoters
 from garbagetruck.cluster.replication.peers.wire import StatusResponse
 from tests.support.machine_driver import member
 from tests.support.waiting import eventually
-from tests.unit.node.rig import PEERS, Rig, turns
+from tests.unit.replication.rig import PEERS, Rig, turns
 
 NOBODY_CAME = "n4 joins: no node has come under this name yet; start it with `garbagetruck serve --join`"
 

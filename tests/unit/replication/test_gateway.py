@@ -24,8 +24,8 @@ from garbagetruck.cluster.replication.peers.wire import (
     TransferResponse,
 )
 from tests.support.machine_driver import member
-from tests.unit.node.gateway_rig import Node, ScriptedPeer
-from tests.unit.node.rig import acquire, renew, turns
+from tests.unit.replication.gateway_rig import Node, ScriptedPeer
+from tests.unit.replication.rig import acquire, renew, turns
 
 
 async def test_the_leader_commits_and_reads_its_own_writes(node: Node) -> None:

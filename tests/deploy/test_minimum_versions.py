@@ -18,7 +18,7 @@ from tests.deploy.files import run
 pytestmark = [pytest.mark.long, pytest.mark.deploy, pytest.mark.timeout(1800)]
 
 PROJECT = project_table()["project"]
-TEST_TOOLS = re.compile("freezegun|grpcio-status|hypothesis|psutil|pytest")
+TEST_TOOLS = re.compile("freezegun|grpcio-status|hypothesis|pytest")
 SUITES = {
     "formats": "released unit/storage integration/raft/test_snapshots.py",
     "api-and-console": "unit/api unit/observe",

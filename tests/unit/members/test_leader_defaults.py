@@ -18,7 +18,7 @@ from garbagetruck.cluster.machine.operations import (
 )
 from garbagetruck.cluster.machine.outcomes import Outcome
 from garbagetruck.cluster.replication.leadership import PAUSE_MS, STORIES_MS, BackgroundProposal, LeaderDefaults
-from tests.unit.node.rig import Rig, turns
+from tests.unit.replication.rig import Rig, turns
 
 LEVEL = level_of(SetFleetBrake(0, "", "", FleetSettings()))
 

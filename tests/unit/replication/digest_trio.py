@@ -25,7 +25,7 @@ from garbagetruck.cluster.machine.outcomes import Outcome
 from garbagetruck.cluster.replication.digests import EVERY_ENTRIES, NOTED_AFTER_ENTRIES, DigestWatch
 from tests.support.integrity import state_of
 from tests.support.machine_driver import MEMBER
-from tests.unit.node.rig import Monotonic, turns
+from tests.unit.replication.rig import Monotonic, turns
 
 NAMES = ("n1", "n2", "n3")
 

@@ -12,7 +12,7 @@ from garbagetruck.cluster.machine.operations import Batch, EnterEpoch, NoteDiges
 from garbagetruck.cluster.machine.outcomes import LeaseGranted, LeasesRenewed
 from garbagetruck.cluster.raft.settings import PROPOSAL_BYTES_MAX
 from garbagetruck.cluster.replication import commit_queue
-from tests.unit.node.rig import Rig, acquire, renew, turns
+from tests.unit.replication.rig import Rig, acquire, renew, turns
 
 
 async def held_rig(bounds: QueueSection | None = None) -> Rig:

@@ -9,8 +9,8 @@ from garbagetruck.cluster.raft.cursor import Run
 from garbagetruck.storage.memory import Vault
 from garbagetruck.storage.records import Incarnation, Span
 from tests.support.waiting import eventually
-from tests.unit.node.archive_stage import FIRST, Copier, holds_cleanups, running, stage
-from tests.unit.node.rig import turns
+from tests.unit.backup.archive_stage import FIRST, Copier, holds_cleanups, running, stage
+from tests.unit.replication.rig import turns
 
 
 @pytest.fixture

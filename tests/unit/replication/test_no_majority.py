@@ -9,8 +9,8 @@ from garbagetruck.cluster.errors import NoLeader, NoQuorum, OutcomeUnknown, Star
 from garbagetruck.cluster.gateway import Consistency
 from garbagetruck.cluster.machine.outcomes import LeaseGranted
 from garbagetruck.cluster.replication.peers.wire import FailureResponse, PeerRequest, PeerResponse, SubmitRequest
-from tests.unit.node.gateway_rig import Node, ScriptedPeer
-from tests.unit.node.rig import acquire, turns
+from tests.unit.replication.gateway_rig import Node, ScriptedPeer
+from tests.unit.replication.rig import acquire, turns
 
 TIMEOUT_S = 1.0
 SILENCE_MS = 1_000

@@ -18,7 +18,7 @@ from garbagetruck.cluster.replication.peers.wire import (
     ReadIndexResponse,
     SubmitRequest,
 )
-from tests.unit.node.rig import acquire, renew, turns
+from tests.unit.replication.rig import acquire, renew, turns
 
 
 class HandLink:

@@ -18,7 +18,7 @@ from garbagetruck.cluster.machine.model import EventType
 from garbagetruck.cluster.machine.operations import Batch, EnterEpoch, NoteDigest
 from garbagetruck.cluster.raft.log import Entry, LogStatus, Role
 from garbagetruck.cluster.replication.applier import SLICE_NS_MAX, Applier
-from tests.unit.node.rig import Monotonic, turns
+from tests.unit.replication.rig import Monotonic, turns
 
 
 class SlowMachine(Machine):

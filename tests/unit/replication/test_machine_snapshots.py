@@ -15,7 +15,7 @@ from garbagetruck.cluster.machine.snapshot import Part
 from garbagetruck.cluster.raft.errors import SnapshotUnfit, StateTooNew
 from garbagetruck.cluster.replication import machine_snapshots
 from garbagetruck.cluster.replication.machine_snapshots import MachineSnapshots
-from tests.unit.node.rig import Rig, acquire, turns
+from tests.unit.replication.rig import Rig, acquire, turns
 
 P = ParamSpec("P")
 T = TypeVar("T")

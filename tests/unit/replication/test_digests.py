@@ -7,8 +7,8 @@ from garbagetruck.cluster.machine.membership import NOTES_MAX
 from garbagetruck.cluster.machine.operations import NoteDigest, ReportDigest, ResumeCleanups
 from garbagetruck.cluster.replication import digests
 from garbagetruck.cluster.replication.digests import EVERY_ENTRIES, NOTED_AFTER_ENTRIES
-from tests.unit.node.digest_trio import Trio
-from tests.unit.node.rig import turns
+from tests.unit.replication.digest_trio import Trio
+from tests.unit.replication.rig import turns
 
 
 async def test_followers_agree_with_leader_digest() -> None:

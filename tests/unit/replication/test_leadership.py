@@ -10,7 +10,7 @@ from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import LeaseState
 from garbagetruck.cluster.machine.operations import Batch, EnterEpoch, RenewLeases
 from garbagetruck.cluster.machine.outcomes import LeaseGranted
-from tests.unit.node.rig import Rig, acquire, renew, turns
+from tests.unit.replication.rig import Rig, acquire, renew, turns
 
 FAST = ClockSection(step_ms=250, probe_interval_ms=5, tick_ms=1_000, drift_ppm_max=0)
 

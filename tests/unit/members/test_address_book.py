@@ -19,7 +19,7 @@ from garbagetruck.cluster.members.identity import IdentityError
 from garbagetruck.cluster.raft.log import LogStatus, Role
 from garbagetruck.cluster.replication.peers.wire import StatusResponse
 from tests.support.machine_driver import MachineDriver, founder, member
-from tests.unit.node.rig import turns
+from tests.unit.replication.rig import turns
 
 T = TypeVar("T")
 

@@ -8,7 +8,7 @@ from garbagetruck.cluster.backup.archiving.service import NodeSnapshots
 from garbagetruck.cluster.errors import MemberUnreachable, OutcomeUnknown, StorageAbsent, StorageAway
 from garbagetruck.cluster.gateway import SnapshotRecord
 from garbagetruck.cluster.replication.peers.wire import PEER, SnapshotRequest, SnapshotResponse
-from tests.unit.node.gateway_rig import Node
+from tests.unit.replication.gateway_rig import Node
 
 RECORD = SnapshotRecord(
     id="s1",

@@ -14,7 +14,7 @@ from garbagetruck.cluster.replication.peers.wire import (
     TransferResponse,
 )
 from garbagetruck.cluster.replication.submit import NodeGateway
-from tests.unit.node.rig import NODE, Rig
+from tests.unit.replication.rig import NODE, Rig
 
 ADDRESSES = {"n1": "127.0.0.1:7101", "n2": "127.0.0.1:7102"}
 

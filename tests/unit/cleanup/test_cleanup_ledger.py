@@ -10,7 +10,7 @@ from garbagetruck.cluster.cleanup.ledger import NotProposedError, ProposalUnknow
 from garbagetruck.cluster.machine.model import CleanupSettings, CleanupSpec, NamespaceLimits, Resource
 from garbagetruck.cluster.machine.operations import AcquireLease, ClaimCleanup, ReleaseLeases, SetNamespace
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed
-from tests.unit.node.rig import Rig, turns
+from tests.unit.replication.rig import Rig, turns
 
 
 async def rig_with_ledger() -> tuple[Rig, NodeLedger]:

@@ -6,7 +6,7 @@ import pytest
 
 from garbagetruck.chaos.history import History, Standstill
 from garbagetruck.chaos.observing import STANDSTILL_MS_MIN, TURN_S, notice_standstills
-from tests.unit.node.rig import turns
+from tests.unit.replication.rig import turns
 
 BLOCKED_S = 2 * STANDSTILL_MS_MIN / 1_000
 

@@ -25,8 +25,8 @@ from garbagetruck.cluster.machine.outcomes import Refused
 from garbagetruck.cluster.members.identity import IdentityError, NodeIdentity
 from garbagetruck.cluster.members.membership import Enrolment
 from tests.support.machine_driver import member
-from tests.unit.node.gateway_rig import Node
-from tests.unit.node.rig import NODE, acquire, turns
+from tests.unit.replication.gateway_rig import Node
+from tests.unit.replication.rig import NODE, acquire, turns
 
 PORTS = (7_100, 7_150)
 """Of a node, and of the same one served from a copy of its folder."""

@@ -13,7 +13,7 @@ from garbagetruck.cluster.backup.archiving.service import StorageService
 from garbagetruck.storage.errors import StorageUnreachable
 from garbagetruck.storage.memory import MemoryStorage, Vault
 from garbagetruck.storage.records import Incarnation, StoredSnapshot
-from tests.unit.node.rig import turns
+from tests.unit.replication.rig import turns
 
 SHORT_S = 0.05
 IN_TIME_S = 5.0
