@@ -12,7 +12,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 
-from garbagetruck.base.units import NS_PER_MS
+NS_PER_MS, NS_PER_S = 1_000_000, 1_000_000_000
+"""Not those of `base`: what judges the product shares no code with it."""
 
 NEVER_NS = 1 << 62
 

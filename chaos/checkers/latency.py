@@ -5,8 +5,8 @@ A failed acquire counts with the time that it took. Refused and unfinished acqui
 
 from dataclasses import dataclass
 
-from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.history import Attempt, History, Outcome, Verb
+from garbagetruck.chaos.model import NS_PER_MS
 
 SAMPLES_MIN = 20
 """A span with fewer samples is inconclusive."""

@@ -6,10 +6,9 @@ No acknowledged lease is lost (I2) or ends early (I7), tokens rise (I5), and a r
 from collections import Counter
 from collections.abc import Iterator
 
-from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.checkers.promises import promises_of
 from garbagetruck.chaos.history import Attempt, History, Outcome, Verb
-from garbagetruck.chaos.model import Promise, misordered_tokens
+from garbagetruck.chaos.model import NS_PER_MS, Promise, misordered_tokens
 
 OVER_REASONS = frozenset({"LEASE_ENDED", "SESSION_ENDED", "ended"})
 TRY_AGAIN_REASONS = frozenset({"REQUEST_TOO_OLD"})

@@ -9,11 +9,10 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.checkers.promises import Promises, promises_of
 from garbagetruck.chaos.checkers.search import STEPS_MAX, Act, Call, Calls, SearchOutcome, SearchResult, search
 from garbagetruck.chaos.history import NEVER_NS, Attempt, History, Outcome, Verb
-from garbagetruck.chaos.model import Promise
+from garbagetruck.chaos.model import NS_PER_MS, Promise
 
 OVER_REASONS = frozenset({"ended", "LEASE_ENDED", "LEASE_NOT_FOUND"})
 NOBODY_REASONS = {Verb.ACQUIRE: "RESOURCE_BEING_CLEANED", Verb.LOOK: "RESOURCE_NOT_FOUND"}

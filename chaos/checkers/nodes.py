@@ -3,8 +3,8 @@
 from collections import defaultdict
 from collections.abc import Iterator
 
-from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.history import Attempt, Disturbance, History, StatusSample, UsageSample, Verb
+from garbagetruck.chaos.model import NS_PER_MS
 
 STEP_DOWN_MS_MAX = 3_000
 """How long a leader may still acknowledge after it was cut off: one election timeout, plus slack for busy machines."""

@@ -6,7 +6,6 @@ An object disappears between two scans. That is a violation only if it would be 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
-from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.checkers.promises import Promises, promises_of
 from garbagetruck.chaos.history import (
     NEVER_NS,
@@ -21,6 +20,7 @@ from garbagetruck.chaos.history import (
     Verb,
     Written,
 )
+from garbagetruck.chaos.model import NS_PER_MS
 
 LATENESS_MS_MAX = 10_000
 """How late an orphan may be deleted without a fault. I4 promises one second (p99); the rest is for busy machines."""

@@ -3,9 +3,8 @@
 from collections import defaultdict
 from dataclasses import dataclass, field
 
-from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.history import Attempt, History, Outcome, Verb
-from garbagetruck.chaos.model import NEVER_NS, LeaseModel, Promise
+from garbagetruck.chaos.model import NEVER_NS, NS_PER_MS, LeaseModel, Promise
 
 EXTENDING = frozenset({Verb.ACQUIRE, Verb.RENEW, Verb.OPEN_SESSION, Verb.RENEW_SESSION})
 

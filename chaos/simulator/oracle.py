@@ -7,8 +7,7 @@ repeat their mistakes.
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from garbagetruck.base.units import NS_PER_MS
-from garbagetruck.chaos.model import NEVER_NS, CleanupOrder, LeaseModel, Promise, misordered_tokens
+from garbagetruck.chaos.model import NEVER_NS, NS_PER_MS, CleanupOrder, LeaseModel, Promise, misordered_tokens
 
 
 @dataclass(slots=True)
