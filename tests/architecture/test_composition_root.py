@@ -19,10 +19,10 @@ SHARED = {
     "ExecutorSettings",
     "Folder",
     "Identity",
-    "Member",
     "MemberAddresses",
     "Mode",
     "NodeStatus",
+    "RaftMember",
     "Snapshots",
 }
 """Values and tools that other code builds, too. Every other class that the root calls is a part."""

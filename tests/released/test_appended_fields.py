@@ -24,10 +24,10 @@ integrity.check(loaded)
 
 
 def with_appended_fields(source):
-    """Append a field to each record that can gain one. `Member` cannot: it is also nested in other records."""
+    """Append a field to each record that can gain one. `MemberRecord` cannot: it is nested in other records."""
     module = ast.parse(source)
     for record in (each for each in module.body if isinstance(each, ast.ClassDef) and each.name != "Record"):
-        if any(ast.unparse(each).startswith("FIELDS_ALWAYS") for each in record.body) and record.name != "Member":
+        if any(ast.unparse(each).startswith("FIELDS_ALWAYS") for each in record.body) and record.name != "MemberRecord":
             record.body += ast.parse("appended: int = 0").body
     return ast.unparse(module)
 
