@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import sys
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Any
 
@@ -32,8 +33,6 @@ from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.advice import ERASING, advised, completed
 from garbagetruck.cli.output.errors import describe_error, exit_code
 from garbagetruck.cli.output.render import Column, fail, note, print_done, print_one, print_rows
-from garbagetruck.cli.processes import guardian
-from garbagetruck.cli.processes.lease_exec import LeasedCommand
 from garbagetruck.client import Lease, Listing, SessionRecord, Truck
 from garbagetruck.client.calls import leases
 from garbagetruck.client.errors import GarbageTruckError, Refused
@@ -410,6 +409,8 @@ def exec_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     The exit code is COMMAND's; 128 + N if signal N killed it; 126 or 127 if it could not be started; 5 if the lease was
     lost, or the keep failed.
     """
+    from garbagetruck.cli.processes.lease_exec import LeasedCommand
+
     wanted = _acquire_arguments(ttl, holder, cleanup, label, grace, existing=existing, unkeep=unkeep, root=root)
 
     async def work(truck: Truck) -> int:
@@ -419,7 +420,9 @@ def exec_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     raise typer.Exit(call(as_sign_of_life(invocation), work, fresh_ids=True))
 
 
-if guardian.IS_FROZEN:
+if getattr(sys, "frozen", False):  # see `guardian.IS_FROZEN`
+    from garbagetruck.cli.processes import guardian
+
     app.command("guardian", hidden=True)(guardian.main)
 
 

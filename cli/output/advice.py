@@ -46,7 +46,7 @@ def completed(invocation: Invocation, text: str, *advice: str) -> str:
     `advice`: the commands that came with the text as fields. One that the text does not name is added to it.
     """
     text += "".join(f"; see `{words}`" for words in advice if words and f"{words}`" not in text)
-    if commands := "|".join(re.escape(words) for words in (*advice, *wording.COMMAND.findall(text)) if words):
+    if commands := "|".join(re.escape(words) for words in (*advice, *re.findall(wording.COMMAND, text)) if words):
         return re.sub(f"`(?:garbagetruck )?({commands})`", lambda found: _with_arguments(invocation, found[1]), text)
     return text
 

@@ -135,7 +135,7 @@ def describe_error(error: errors.GarbageTruckError, invocation: Invocation, requ
 def with_commands(message: str, error: errors.GarbageTruckError, invocation: Invocation) -> str:
     """Give the commands in an error's message the arguments that the cluster leaves out."""
     if isinstance(error, errors.QuotaExceeded) and (raising := _raise_limit(error, invocation)):
-        named = f"`{error.advice or ''.join(wording.COMMAND.findall(message))}`"
+        named = f"`{error.advice or ''.join(re.findall(wording.COMMAND, message))}`"
         return message.replace(named, raising) if named in message else f"{message}; {raising} raises the limit"
     there = dataclasses.replace(invocation, namespace=error.metadata.get("namespace", invocation.namespace))
     return completed(there, message, error.advice)

@@ -5,14 +5,14 @@ becomes its value, bytes become hexadecimal text, and a tuple becomes a list. `â
 becomes `â€¦_at`: the same moment by the wall clock, as text in UTC, or null if unknown.
 """
 
+import dataclasses
 import datetime as dt
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import cache
 from operator import attrgetter
 from types import UnionType
-from typing import Any, get_args, get_origin, get_type_hints
+from typing import Any, get_args, get_origin
 
 from garbagetruck import client
 from garbagetruck.base.printing import format_moment
@@ -37,12 +37,12 @@ def _exact_moment(wall_ms: int) -> str | None:
     return dt.datetime.fromtimestamp(wall_ms / 1_000, dt.UTC).isoformat(timespec="milliseconds") if wall_ms else None
 
 
-@dataclass(frozen=True, eq=False)
+@dataclasses.dataclass(frozen=True, eq=False)
 class Shape:
     """How a record's JSON differs from its fields. The strings list keys, as they are after renaming."""
 
-    renamed: Mapping[str, str] = field(default_factory=dict)
-    computed: Mapping[str, Callable[[Any], object]] = field(default_factory=dict)
+    renamed: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    computed: Mapping[str, Callable[[Any], object]] = dataclasses.field(default_factory=dict)
     """Functions of the record, which add a key or replace a field."""
     inlined: str = ""
     """A nested record whose keys move up into this one."""
@@ -153,11 +153,12 @@ def _record_converter(kind: type, given: Shape | None = None) -> Callable[[Any],
     """Work out once what each key needs, because a list has many rows."""
     shape = given or SHAPES.get(kind, Shape())
     names, converters = dict[str, str](), dict[str, Callable[[Any], object]]()
-    for name, hint in get_type_hints(kind).items():
+    for each in dataclasses.fields(kind):
+        name = each.name
         key = shape.renamed.get(name, name.replace("at_wall_ms", "at").replace("_wall_ms", "_at"))
         if key not in shape.left_out.split() and key not in shape.computed:
             names[key] = name
-            if converter := shape.moment if name.endswith("_wall_ms") else _converter(hint):
+            if converter := shape.moment if name.endswith("_wall_ms") else _converter(each.type):
                 converters[key] = converter
     nullable, optional = (
         list(names) if keys == EVERY_KEY else keys.split() for keys in (shape.null_if_empty, shape.only_if_set)

@@ -10,7 +10,6 @@ This module knows nothing of leases, sessions or calls.
 """
 
 import asyncio
-import ctypes
 import gc
 import os
 import selectors
@@ -22,6 +21,7 @@ from concurrent.futures import CancelledError, Future
 from contextlib import AbstractAsyncContextManager, closing, suppress
 from contextvars import copy_context
 from functools import partial, wraps
+from importlib import import_module
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, Self, TypeVar
@@ -114,11 +114,14 @@ class _Process:
             while _grpc_is_running() and monotonic_s() < until:
                 time.sleep(GRPC_STOP_POLL_S)
         self._forks_with_grpc = _grpc_is_running()
+        if self.portals or self._forks_with_grpc:
+            import_module("ctypes")  # only a fork needs it, and the child of a threaded process should load no library
 
     def after_fork_in_child(self) -> None:
         self.lock = threading.RLock()
         if self.portals or self._forks_with_grpc:
             self.inherited_grpc = True
+            ctypes = import_module("ctypes")
             # Never freed, not even at exit: gRPC's finalizers would shut down sockets that the parent uses.
             ctypes.pythonapi.Py_IncRef(ctypes.py_object(self))
 

@@ -9,20 +9,18 @@ import re
 from garbagetruck.base.durations import format_duration, format_remaining
 from garbagetruck.base.plurals import counted
 
-COMMAND = re.compile(
+# The patterns are compiled at their first use, because every command imports this module.
+COMMAND = (
     r"`(?:garbagetruck )?"
     r"((?:\w+ list|status|access who|cleanup (?:preview|resume|retry --retarget)|namespace limits|snapshot save)"
     r"[\w ./=:-]*|namespace set|lease acquire --unkeep|resource forget|cleanup retry|cleanup history)`"
 )
-CODE_OR_DURATION = re.compile(
-    r"""(?<![^\s(])(?:
-        '[^']*' | "[^"]*"  # a quoted name stays as it is
-        | `(?P<code>[^`]+)`
-        | (?P<ms>[0-9]{1,16})[ ]ms
-        | (?P<setting>[a-z_]+)_ms(?P<bound>_min|_max|)=(?P<setting_ms>[0-9]{1,16})
-    )(?![^\s,;:.)])""",
-    re.VERBOSE,
-)
+CODE_OR_DURATION = r"""(?x)(?<![^\s(])(?:
+    '[^']*' | "[^"]*"  # a quoted name stays as it is
+    | `(?P<code>[^`]+)`
+    | (?P<ms>[0-9]{1,16})[ ]ms
+    | (?P<setting>[a-z_]+)_ms(?P<bound>_min|_max|)=(?P<setting_ms>[0-9]{1,16})
+)(?![^\s,;:.)])"""
 SAYS_WHEN, SAYS_HOW = "again", "garbagetruck "
 """A message with these words says when to retry, or what to run. They only keep a remedy from being printed twice."""
 

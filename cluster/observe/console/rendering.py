@@ -82,7 +82,7 @@ def _html(text: str) -> str:
 def _sentence_html(text: str) -> str:
     """A sentence of the API for a page: commands are set as code, and `60000 ms` becomes `1m`."""
     shown, end = "", 0
-    for found in wording.CODE_OR_DURATION.finditer(text):
+    for found in re.finditer(wording.CODE_OR_DURATION, text):
         if found["code"]:
             part = f"<code>{_html(found['code'])}</code>"
         elif found["ms"]:

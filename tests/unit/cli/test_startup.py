@@ -53,8 +53,12 @@ def test_acquire_imports_no_other_command():
         )
         _, words = run(line)
     assert {"[STORAGE_LOW]", "collects"} <= words
-    others = {f"garbagetruck.cli.{each}" for each in ("resource", "cleanup", "status", "config", "snapshot", "worker")}
-    assert words & (HEAVY | others) == set()
+    others = {
+        f"garbagetruck.cli.commands.{each}"
+        for each in ("resource", "cleanup", "status", "config", "snapshot", "worker")
+    }
+    assert "garbagetruck.cli.commands.lease" in words
+    assert words & (HEAVY | others | {"garbagetruck.cli.processes"}) == set()
 
 
 def test_generated_files_are_fresh():
