@@ -165,6 +165,12 @@ async def test_status_hides_resources_outside_grant(api, monkeypatch):
     assert "secret" not in str(await api.resizer("GetStatus"))
 
 
+async def test_status_hides_advice_of_hidden_warnings(api, monkeypatch):
+    monkeypatch.setattr("garbagetruck.cluster.notices.keep_warnings", lambda *_: [("secret", "status")])
+    assert dict((await api.root("GetStatus")).status.warning_advice) == {"secret": "status"}
+    assert "secret" not in str(await api.resizer("GetStatus"))
+
+
 async def test_errors_hide_resources_outside_grant(api):
     theirs = await api.root.acquire("secret", cleanup=file("uploads/1"))
     await api.root.acquire("Uploads/2")
