@@ -143,7 +143,7 @@ class Systemd(Site):
 
     page = "docs/production.md"
     spellings = (
-        (r"cluster\.toml > node\.toml", "cluster.toml | sed -f {folder}/$local.sed > node.toml"),
+        (r"cluster\.toml > node\.toml", "cluster.toml | sed -f {folder}/$node/local.sed > node.toml"),
         (r"ssh root@\$node\.example\.com 'cd (.*)'", r"(cd {folder}/$node\1)"),
         (r"root@\$node\.example\.com:", "{folder}/$node"),
         (r"\$node\.example\.com", "{net}${{node#n}}"),
