@@ -31,7 +31,7 @@ SUITES = {
     "fixture": "integration/testing",
 }
 NEED_NEWER_LIBRARIES = (
-    "test_usual_keys_and_names_pass",  # old gRPC ignores the common name of a certificate that also has a URI
+    "test_common_keys_and_names_pass",  # old gRPC ignores the common name of a certificate that also has a URI
     "test_every_parameter_has_help_text",  # old typer with click 8.5 drops the help of arguments
     "(test_every_command and equal)",  # typer's own words for a number that is too large: "less than or equal to"
 )

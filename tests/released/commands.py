@@ -32,6 +32,7 @@ from google.rpc.error_details_pb2 import ErrorInfo
 from typer.testing import CliRunner
 
 from garbagetruck.cli.app import app
+from garbagetruck.cluster.api.parsing import is_repeated
 
 RELEASED = Path(__file__).parent
 RECORD = RELEASED / "9c829873/commands.jsonl"
@@ -106,7 +107,7 @@ class Answers(grpc.GenericRpcHandler):
             return None
         if is_map:
             return {"key": f"value-{_number(path)}"}
-        if kind.is_repeated:
+        if is_repeated(kind):
             return [self.value(kind, f"{path}[{at}]", request) for at in range(1 if self.variant == "empty" else 2)]
         return self.value(kind, path, request)
 
