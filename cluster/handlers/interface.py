@@ -88,6 +88,32 @@ class Keep(Exception):
         super().__init__(because)
 
 
+class WrongStore(Exception):
+    """Raised by `observe` or `clean`: the store is missing, or is not the one that `identify_stores` named last.
+
+    This is not a failure. It uses up no attempt, opens no breaker, and the node identifies the stores again at once.
+    `clean` may raise it only if it has touched nothing. `str()` is shown, so it must not contain a secret.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class Store:
+    """One place in which a handler deletes, as its options describe it: a root, a bucket, a database.
+
+    The cluster records it when the handler is first used. A node whose handler describes it otherwise cleans nothing
+    with that handler until an operator accepts the change. So later versions must describe it in the same way.
+    """
+
+    name: str
+    """Tells it from the handler's other stores, and stays when it moves. May be empty."""
+    place: str
+    """Where it is, such as a path or an address, in one spelling. It is stored and shown, so it has no secret."""
+    prefix: str = ""
+    """How all targets in it begin, without the last slash. Empty if it has no targets of its own."""
+    options: str = ""
+    """Whatever else decides what a recorded cleanup deletes there. Only a digest of it is stored."""
+
+
 class Verdict(enum.Enum):
     """How an attempt ended."""
 
@@ -216,6 +242,8 @@ class CleanupCall:
     """At least this long before the call, the last lease and the grace that clients asked for had ended."""
     erase: bool = False
     """Whether an operator ran `cleanup now`. A handler with a trash then deletes for good."""
+    within_kept: str = ""
+    """The nearest kept target that contains this one, if any. It must stay, even if this cleanup leaves it empty."""
 
     def may_proceed(self) -> bool:
         """Whether an effect may still be started. Ask immediately before each one."""
@@ -296,6 +324,22 @@ class Handler(ABC):
         happens when the file of a secret among the options changes.
         """
         return ()
+
+    def list_stores(self) -> Sequence[Store]:
+        """Describe where the handler deletes. Called for every acquire, so it must be fast and perform no I/O.
+
+        Credentials, timeouts and limits are no part of that. If it returns nothing, all options but the secrets count.
+        """
+        return ()
+
+    async def identify_stores(self) -> Mapping[str, str]:
+        """Reach the stores, and return the id that each has given itself, by `Store.name`. Omit those that have none.
+
+        Every node calls it after `probe`, and then every few seconds. If it raises or hangs, the handler is disabled on
+        this node with the error as the reason. Until its next return, act only in the stores with these ids, and
+        otherwise raise `WrongStore`.
+        """
+        return {}
 
     async def start(self) -> None:  # noqa: B027 - most handlers have nothing to open
         """Open what the handler needs, without waiting for the network. Targets are derived only after it succeeds.

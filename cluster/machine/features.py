@@ -40,6 +40,7 @@ NAMES: Mapping[int, str] = MappingProxyType(
         6: "restores that leave it to the node that begins to make the state",
         7: "access checks, lists and outcomes of cleanups, `cleanup now`, limits and the removal of namespaces",
         8: "the memory of keeps, handlers that keep, and resources that are taken back",
+        9: "the stores of handlers, keeps of several names, and erasures of cleanups that wait",
     }
 )
 """What a level added, for people."""
@@ -169,6 +170,21 @@ class Features:
     """A report may say until when the target is in a trash. The state only repeats that time."""
     relayed_workers = Since(8)
     """A leader reads the calls of workers that a follower relays. Nothing of them is in the state."""
+
+    comebacks = Since(9)
+    """A holder whose lease expired takes its resource back past alarms, quotas and rates, once for each such lease."""
+    several_keepers = Since(9)
+    """A keep records under which names it was made, and one name cannot end the keep of another by accident."""
+    waiting_erasures = Since(9)
+    """`cleanup now` also marks a cleanup that is due, or has been tried."""
+    lost_reports = Since(9)
+    """A target that a claim saw, and that is gone after that claim's report was lost, counts as deleted."""
+    lifted_embargoes = Since(9)
+    """An attempt that is known to have deleted nothing leaves no embargo."""
+    restored_steps = Since(9)
+    """After a restore, a cleanup that may keep its resource is asked again before later ones run."""
+    stores = Since(9)
+    """The state records the stores of each handler that was used: see `stores`."""
 
 
 @lru_cache(maxsize=16)
