@@ -56,6 +56,7 @@ from garbagetruck.client.records import (
 from garbagetruck.client.records.history import History, HistoryGap, HistoryOutcome, HistoryRow
 from garbagetruck.client.records.overview import (
     AbsentHost,
+    AcceptedStores,
     AccessStatus,
     Bounds,
     Brake,
@@ -90,6 +91,7 @@ from garbagetruck.client.world import World, real_world
 
 __all__ = [
     "AbsentHost",
+    "AcceptedStores",
     "AccessStatus",
     "Bounds",
     "Brake",

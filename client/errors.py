@@ -201,6 +201,10 @@ class LastVoter(PreconditionFailed):
     """The only member that votes cannot be removed."""
 
 
+class StoresDiffer(PreconditionFailed):
+    """The voters do not all see the same stores of a handler."""
+
+
 class QuorumAtRisk(PreconditionFailed):
     """Without this member, the reachable voters would not be a majority."""
 
@@ -311,6 +315,7 @@ BY_REASON: Mapping[str, type[GarbageTruckError]] = MappingProxyType(
         "REQUEST_TOO_OLD": RequestTooOld,
         "RESOURCE_HAS_OTHER_HOLDERS": ResourceHasOtherHolders,
         "HOLD_CONFLICT": HoldConflict,
+        "STORES_DIFFER": StoresDiffer,
         "NOT_DEAD_LETTER": NotDeadLetter,
         "NAMESPACE_CHANGED": NamespaceChanged,
         "MEMBER_EXISTS": MemberExists,

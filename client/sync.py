@@ -164,6 +164,7 @@ class SyncCleanups(SyncWrapper[Cleanups]):
     pause = blocking(Cleanups.pause)
     resume = blocking(Cleanups.resume)
     close_breaker = blocking(Cleanups.close_breaker)
+    accept_stores = blocking(Cleanups.accept_stores)
     set_fleet_brake = blocking(Cleanups.set_fleet_brake)
 
 

@@ -43,19 +43,22 @@ def held_back(
     machine: Queries,
     clock_ms: int,
     unknown_handlers: Mapping[str, int],
-    disabled_handlers: Mapping[str, str],
+    disabled_handlers: Iterable[tuple[str, str, str]],
     absent_workers: Iterable[tuple[str, int]] = (),
 ) -> Iterator[Notice]:
-    """Everything that holds cleanups back, apart from the holds that people place on single resources."""
+    """Everything that holds cleanups back, apart from the holds that people place on single resources.
+
+    A disabled handler comes with the reason, and with the command that lets its cleanups go on, if there is one.
+    """
     yield from _pauses(machine, clock_ms)
     yield from _brakes(machine, clock_ms)
     yield from _breakers(machine, clock_ms)
     for handler, number in unknown_handlers.items():
         text = f"the leader has no handler {handler}, needed by {counted(number, 'cleanup')}"
         yield Notice("unknown_handler", f"{text}; configure it on every node", _list_of(handler), handler=handler)
-    for handler, reason in disabled_handlers.items():
+    for handler, reason, advice in disabled_handlers:
         text = f"the handler {handler} is disabled: {reason}; it is tried again automatically"
-        yield Notice("handler_disabled", text, _list_of(handler), handler=handler)
+        yield Notice("handler_disabled", text, _list_of(handler), advice and f"garbagetruck {advice}", handler=handler)
     for handler, number in absent_workers:
         text = (
             f"the handler {handler} has no worker for {counted(number, 'cleanup')}; cleaning goes on when one connects"

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 
 from garbagetruck.cluster.access.guard import AccessFacts
+from garbagetruck.cluster.machine.model import StoreRecord
 
 
 class NodeRole(Enum):
@@ -103,6 +104,8 @@ class NodeStatus:
     """On the journal's disk. Like the two above, it is 0 if the node did not report it."""
     history_warnings: tuple[str, ...] = ()
     """On the leader: that the history lags, or has a recent gap, as sentences."""
+    stores: tuple[tuple[str, tuple[StoreRecord, ...]], ...] = ()
+    """(handler, the stores that it sees) for each handler; none for one that cannot reach them."""
 
     # The rest is not sent to peers.
     handlers: tuple[HandlerFacts, ...] = ()

@@ -74,6 +74,7 @@ MOVED = {
     "cluster.api.absences": "cluster.api.missing_handlers",
     "cluster.backup.archiving.opening": "cluster.backup.storage_setup",
     "cluster.cleanup.calling": "cluster.handlers.batches",
+    "cluster.cleanup.changes": "cluster.cleanup.store_description",
     "cluster.cleanup.handler": "cluster.handlers.interface",
     "cluster.cleanup.handlers": "cluster.handlers",
     "cluster.cleanup.listing": "cluster.cleanup.handler_list",

@@ -127,6 +127,10 @@ class TestNode(Node):
             await asyncio.sleep(START_POLL_S)
         await self.serve_clients(is_open=True)
 
+    @override
+    def _watch_stores(self) -> None:
+        """A test changes its handlers on purpose, and has no operator to accept that."""
+
     async def serve_clients(self, *, is_open: bool) -> None:
         if is_open and self._api is None:
             self._api = api_server(self)

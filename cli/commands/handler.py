@@ -1,11 +1,12 @@
-"""`garbagetruck handler`: show the leader's handlers, their workers, and what waits for them."""
+"""`garbagetruck handler`: show the leader's handlers and their workers, and accept stores that have moved."""
 
 from collections.abc import Sequence
+from typing import Annotated
 
 import typer
 
 from garbagetruck.base.plurals import counted
-from garbagetruck.cli.arguments.flags import Invocation, Output, command
+from garbagetruck.cli.arguments.flags import CONFIRMATION, MUTATION, Invocation, Output, command
 from garbagetruck.cli.calling import call
 from garbagetruck.cli.output.advice import advised, quoted
 from garbagetruck.cli.output.render import Column, Fields, note, print_list, print_rows, say
@@ -13,7 +14,7 @@ from garbagetruck.cli.output.shapes import to_json
 from garbagetruck.client import Handler, Truck
 from garbagetruck.cluster.access.grants import ALL, READ
 
-app = typer.Typer(name="handler", help="Show handlers and their workers.", no_args_is_help=True)
+app = typer.Typer(name="handler", help="Show handlers, and accept a moved store.", no_args_is_help=True)
 
 
 def _problem(row: Fields) -> str | None:
@@ -48,6 +49,12 @@ WORKER_COLUMNS = (
 PUBLIC = frozenset({"name", "kind", "per_host"})
 """What every grant sees."""
 ABSENT_COLUMNS = (Column("ABSENT HOST", "host"), Column("HANDLER"), Column("WAITING"))
+ACCEPTED_COLUMNS = (
+    Column("HANDLER", "name"),
+    Column("PLACE", lambda row: ", ".join(row["places"])),
+    Column("RECORD", lambda row: "changed" if row["changed"] else "unchanged"),
+    Column("KEEPS", lambda row: "some are lost" if row["keeps_lost"] else "preserved"),
+)
 
 
 @command(app, "list", examples=["garbagetruck handler list", "garbagetruck handler list -o json"])
@@ -68,6 +75,25 @@ def list_(invocation: Invocation) -> None:
                 look = advised(invocation, f"cleanup list -A --handler {quoted(row['name'])}")
                 waiting = counted(row["waiting_for_worker"], "cleanup")
                 note(f"{row['name']} has no worker for {waiting}; start one. {look} shows what waits")
+
+
+@command(app, "accept", MUTATION, CONFIRMATION, examples=["garbagetruck handler accept file --yes"])
+def accept(
+    invocation: Invocation,
+    handlers: Annotated[list[str], typer.Argument(metavar="HANDLER...", help="Names of the handlers.")],
+) -> None:
+    """Accept that a handler's things have moved.
+
+    The cluster records the folders, buckets or database that the nodes see now. Existing resources are cleaned there,
+    and keeps go on protecting what has moved. All voters that are up must see the same.
+    """
+    invocation.confirm(
+        f"The cleanups of {', '.join(handlers)}, also those of existing resources, run at the new place."
+    )
+    accepted = call(invocation, lambda truck: truck.cleanups.accept_stores(*handlers))
+    print_list(invocation.output, "handlers", [*map(to_json, accepted)], ACCEPTED_COLUMNS, "name")
+    for place in (place for each in accepted for place in each.keeps_lost):
+        note(f"Warning: the keeps of {place} are lost; to protect what has moved from there, lease and keep it again.")
 
 
 async def _read(truck: Truck) -> tuple[Sequence[Handler], bool]:

@@ -20,7 +20,7 @@ UNKNOWN_CLEANUP = "HANDLER:KEY=VALUE"
 """The cluster remembers a keep, but not the cleanup of what was kept."""
 ASKING = (
     *("resource forget", "resource unhold", "session close"),
-    *("cleanup resume", "cleanup retry", "cleanup close-breaker"),
+    *("cleanup resume", "cleanup retry", "cleanup close-breaker", "handler accept"),
 )
 """The advised commands that may ask first."""
 NAMESPACED = ("lease", "session", "resource", "cleanup", "watch")

@@ -18,7 +18,15 @@ from garbagetruck.client.records import (
     Verdict,
 )
 from garbagetruck.client.records.history import History, HistoryOutcome, HistoryRow
-from garbagetruck.client.records.overview import Brake, CleanupSettings, GrantsCheck, Identity, Limits, Namespace
+from garbagetruck.client.records.overview import (
+    AcceptedStores,
+    Brake,
+    CleanupSettings,
+    GrantsCheck,
+    Identity,
+    Limits,
+    Namespace,
+)
 from garbagetruck.client.records.story import Story
 from garbagetruck.client.records.translate import (
     cleanup_outcome_value,
@@ -508,6 +516,13 @@ class Cleanups(Service):
             handler=handler,
             reason=reason,
         )
+
+    async def accept_stores(self, *handlers: str, timeout: float | None = None) -> tuple[AcceptedStores, ...]:
+        """Let these handlers clean where they lead now, because their things have moved. Raises `StoresDiffer`."""
+        answer = await self._caller.mutate(
+            lambda stubs: stubs.cleanup.AcceptStores, timeout, cleanup_pb2.AcceptStoresRequest, handlers=handlers
+        )
+        return records_of(AcceptedStores, answer.message.handlers)
 
     async def set_fleet_brake(
         self,

@@ -403,6 +403,16 @@ class Worker:
 
 
 @dataclass(frozen=True, slots=True)
+class AcceptedStores:
+    """What the cluster has recorded for a handler. `keeps_lost`: the former places whose keeps do not move along."""
+
+    name: str
+    changed: bool
+    places: tuple[str, ...]
+    keeps_lost: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class AbsentHost:
     """A host that has waiting cleanups and no worker."""
 

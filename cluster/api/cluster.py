@@ -13,14 +13,16 @@ from garbagetruck.cluster.api.call import STALE, Call, accepted, require
 from garbagetruck.cluster.api.errors import invalid
 from garbagetruck.cluster.api.pages import next_page_token, page_after_name, page_size
 from garbagetruck.cluster.api.status import cluster_status
+from garbagetruck.cluster.api.stores import StoreReport
 from garbagetruck.cluster.api.translate import message_of
 from garbagetruck.cluster.errors import StorageAway
 from garbagetruck.cluster.gateway import PeerUnreachable, SnapshotRecord, UnknownSnapshot, Verified
 from garbagetruck.cluster.machine.model import MemberRecord, MemberRole
-from garbagetruck.cluster.machine.operations import AddMember, RemoveMember, SetLimits
+from garbagetruck.cluster.machine.operations import AddMember, RecordStores, RemoveMember, SetLimits
 from garbagetruck.cluster.machine.outcomes import Acknowledged, MemberChanged
+from garbagetruck.cluster.machine.validation import HANDLER_BYTES_MAX
 from garbagetruck.cluster.status import NodeStatus
-from garbagetruck.v1 import cluster_pb2, header_pb2
+from garbagetruck.v1 import cleanup_pb2, cluster_pb2, header_pb2
 
 PEER_TIMEOUT_S = 0.5
 """How long a status waits for the other nodes."""
@@ -71,6 +73,24 @@ async def remove_member(call: Call, request: cluster_pb2.RemoveMemberRequest) ->
     await _check_quorum_without(call, request.member_id, view.machine.members())
     outcome = accepted((await call.commit((operation,)))[0], MemberChanged)
     return cluster_pb2.RemoveMemberResponse(member=member_message(outcome.member))
+
+
+async def accept_stores(call: Call, request: cleanup_pb2.AcceptStoresRequest) -> cleanup_pb2.AcceptStoresResponse:
+    """Of CleanupService. It is here because it asks all members."""
+    call.check_items("handlers", len(request.handlers))
+    machine = (await call.read()).machine
+    if refusal := machine.not_enabled((RecordStores(0, "", "", ()),)):
+        raise errors.of_refusal(refusal)
+    members = machine.members()
+    heard = await _ask_all(call, members)
+    known = {name: None for status in heard.values() for name, _ in status.stores}
+    if (unknown := next((each for each in request.handlers if each not in known), None)) is not None:
+        raise errors.unknown_handler(unknown[:HANDLER_BYTES_MAX], tuple(known), field="handlers")
+    report = StoreReport(members, heard, "")
+    found = [report.accepted(each, machine.stores()) for each in dict.fromkeys(request.handlers)]
+    if rows := tuple(row for row, told in found if told.changed):
+        await call.submit(RecordStores(call.entered_ms, "", call.actor(), rows), Acknowledged)
+    return cleanup_pb2.AcceptStoresResponse(handlers=[told for _, told in found])
 
 
 async def transfer_leadership(

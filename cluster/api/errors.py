@@ -92,6 +92,7 @@ REFUSALS: Mapping[Reason, ErrorCode] = MappingProxyType(
         Reason.TARGET_IN_USE: ErrorCode(StatusCode.FAILED_PRECONDITION, "TARGET_IN_USE"),
         Reason.TARGET_OVERLAPS: ErrorCode(StatusCode.FAILED_PRECONDITION, "TARGET_OVERLAPS"),
         Reason.HOLD_CONFLICT: ErrorCode(StatusCode.FAILED_PRECONDITION, "HOLD_CONFLICT"),
+        Reason.STORES_DIFFER: ErrorCode(StatusCode.FAILED_PRECONDITION, "STORES_DIFFER"),
         Reason.HOLD_NOT_FOUND: ErrorCode(StatusCode.NOT_FOUND, "HOLD_NOT_FOUND"),
         Reason.NOT_DEAD_LETTER: ErrorCode(StatusCode.FAILED_PRECONDITION, "NOT_DEAD_LETTER"),
         Reason.NOT_PAUSED: ErrorCode(StatusCode.FAILED_PRECONDITION, "NOT_PAUSED"),
@@ -260,10 +261,10 @@ def require_range(field: str, value: int, most: int, remark: str = "") -> None:
         raise of_reason("INVALID_ARGUMENT", message, field=field, value=str(value), minimum="0", maximum=str(most))
 
 
-def unknown_handler(handler: str, known: tuple[str, ...]) -> CallError:
-    """A cleanup names a handler that is not registered on this node."""
-    message = f"cleanup.handler: no handler {handler!r} is registered; there are: {', '.join(known) or 'none'}"
-    return of_reason("UNKNOWN_HANDLER", message, field="cleanup.handler", handler=handler)
+def unknown_handler(handler: str, known: tuple[str, ...], field: str = "cleanup.handler") -> CallError:
+    """A request names a handler that is not registered on this node."""
+    message = f"{field}: no handler {handler!r} is registered; there are: {', '.join(known) or 'none'}"
+    return of_reason("UNKNOWN_HANDLER", message, field=field, handler=handler)
 
 
 def handler_disabled(handler: str, reason: str) -> CallError:

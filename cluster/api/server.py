@@ -102,6 +102,7 @@ METHODS: Mapping[str, Row] = {
     "CleanupService.SetFleetBrake": (cleanup.set_fleet_brake, ADMINISTERS_CLUSTER),
     "CleanupService.Preview": (cleanup.preview, READS),
     "CleanupService.ListHandlers": (worker.list_handlers, ANY_GRANT),
+    "CleanupService.AcceptStores": (cluster.accept_stores, ADMINISTERS_CLUSTER),
     "WorkerService.Poll": (worker.poll, Right((WORK,), Scope.ANYWHERE, waits=True)),
     "WorkerService.Begin": (worker.begin, WORKS),
     "WorkerService.Answer": (worker.answer, WORKS),

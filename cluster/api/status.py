@@ -10,6 +10,7 @@ from garbagetruck.cluster import notices
 from garbagetruck.cluster.access.grants import READ, Grant
 from garbagetruck.cluster.access.guard import AccessFacts
 from garbagetruck.cluster.api.call import Call
+from garbagetruck.cluster.api.stores import StoreReport
 from garbagetruck.cluster.api.translate import message_of
 from garbagetruck.cluster.gateway import ReadView
 from garbagetruck.cluster.machine.features import held_at, holding_back
@@ -37,6 +38,9 @@ def cluster_status(
 ) -> cluster_pb2.ClusterStatus:
     where = call.node.gateway.header()
     warnings = status_warnings(members, heard, where.leader_id)
+    report = StoreReport(members, heard, where.leader_id)
+    disabled = dict(report.warnings())
+    warnings.extend(disabled)
     warnings.extend(access_warnings(heard.values()))
     warnings.extend(lockout_warnings(heard.values()))
     warnings.extend(levels(members, view.machine.feature_level))
@@ -52,14 +56,15 @@ def cluster_status(
         nodes=[node_message(member, heard.get(member.id), call.node.last_heard.get(member.id)) for member in members],
         incarnation=view.machine.incarnation,
         warnings=warnings,
-        warning_advice={warning: advice for warning, advice in (differences | keeps).items() if advice},
+        warning_advice={warning: advice for warning, advice in (disabled | differences | keeps).items() if advice},
         feature_level=view.machine.feature_level,
     )
     add_counts(status, view.machine, view.clock_ms)
-    add_notices(status.cleanup, view, heard.get(where.leader_id), call.rights.sight)
+    add_notices(status.cleanup, view, heard.get(where.leader_id), report, call.rights.sight)
     status.cleanup.unknown_handlers.extend(unknown_handlers(heard.values()))
     status.warnings.extend(expiry_warnings(heard.values(), call.node.access.wall_ms()))  # the cluster stays healthy
     status.warnings.extend(handler_warnings(heard.values()))
+    status.warnings.extend(report.second_names())
     status.warnings.extend(removal_warnings(heard.values()))
     status.warnings.extend(keeps)
     status.warnings.extend(f"{each.node_id}: {text}" for each in heard.values() for text in each.history_warnings)
@@ -190,12 +195,6 @@ def status_warnings(members: Sequence[MemberRecord], heard: Mapping[str, NodeSta
         for status in heard.values()
         for handler, number in status.unknown_handlers
     )
-    found.extend(
-        f"the handler {handler!r} is disabled on {status.node_id}: {reason}; its cleanups wait, and it is tried"
-        " again by itself"
-        for status in heard.values()
-        for handler, reason in status.disabled_handlers
-    )
     digests: dict[int, NodeStatus] = {}
     for status in heard.values():
         other = digests.setdefault(status.applied_index, status)
@@ -246,7 +245,8 @@ def handler_warnings(heard: Collection[NodeStatus]) -> Iterator[str]:
     """Changes of the handlers that some node has refused, or has not seen."""
     yield from (f"{each.node_id}: {each.handlers_problem}" for each in heard if each.handlers_problem)
     digests = {each.node_id: each.handlers_digest for each in heard if each.handlers_digest}
-    if len(set(digests.values())) > 1:
+    by_version = {(each.version, each.handlers_digest) for each in heard if each.handlers_digest}
+    if len(by_version) > len(dict(by_version)):  # digests of different versions cannot be compared
         told = ", ".join(f"{node_id} has {digest}" for node_id, digest in sorted(digests.items()))
         yield f"the nodes have different handlers ({told}); give all of them the same [handlers] tables"
 
@@ -268,13 +268,15 @@ def _fleet_brake(machine: Machine) -> cluster_pb2.FleetBrakeStatus:
     return message_of(cluster_pb2.FleetBrakeStatus, fleet, fleet.settings, **holders)
 
 
-def add_notices(status: cluster_pb2.CleanupStatus, view: ReadView, leader: NodeStatus | None, sight: Grant) -> None:
+def add_notices(
+    status: cluster_pb2.CleanupStatus, view: ReadView, leader: NodeStatus | None, report: StoreReport, sight: Grant
+) -> None:
     """Add the cleanup notices. Only the leader cleans, so only its handlers count."""
     machine, clock_ms = view.machine, view.clock_ms
-    unknown, disabled = (leader.unknown_handlers, leader.disabled_handlers) if leader is not None else ((), ())
-    absent = leader.absent_workers if leader is not None else ()
+    unknown, absent = (leader.unknown_handlers, leader.absent_workers) if leader is not None else ((), ())
+    disabled = [(name, reason, report.advice(name)) for name, reason in (leader.disabled_handlers if leader else ())]
     for messages, found in (
-        (status.held_back, notices.held_back(machine, clock_ms, dict(unknown), dict(disabled), absent)),
+        (status.held_back, notices.held_back(machine, clock_ms, dict(unknown), disabled, absent)),
         (status.finds_nothing, notices.finds_nothing(machine, with_names=sight.can(READ))),
     ):
         for each in islice(found, NOTICES_MAX):

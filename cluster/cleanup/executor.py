@@ -315,7 +315,7 @@ class CleanupExecutor:
         running = self._running[handler]
         if running >= SLOTS_MAX or (running and self._ledger.has_breaker(handler)):
             return False
-        return handler not in self._registry.disabled and self._rates.may(handler)
+        return self._registry.serves(handler) and self._rates.may(handler)
 
     def _log_unknown_handlers(self, leadership: _Leadership) -> None:
         """Log and count, once each, the unregistered handlers that cleanups wait for."""

@@ -1,44 +1,45 @@
 """The handlers that the operator registered, by the name that clients use.
 
 The registry makes built-in handlers and plug-ins from settings, starts and stops them, and derives canonical targets.
-It disables a handler that cannot run safely, reloads one when its token, key or certificate file changes, and takes
-the handlers of a changed configuration.
+It keeps looking at each handler's stores, and disables a handler that cannot run safely, cannot reach them, or sees
+other ones than the cluster has recorded. `change_to` is the one way to replace a running handler.
 
 Invariants:
 
-- Handlers change all at once or not at all, and a change disables none that served.
+- Handlers change all at once or not at all, and none that reaches its stores is replaced by one that does not.
 - A replaced handler is stopped after its last call.
 - The form of every target is checked, also that of a plug-in.
-- No handler keeps the node from serving, or another handler from starting.
+- No handler keeps the node from serving, or another handler from starting. A disabled one stops only its cleanups.
 
-Must not know: claims, slots, the machine beyond its records.
+Must not know: claims, slots, how stores are compared, the machine beyond its records.
 """
 
 import asyncio
 import importlib.metadata
 import re
-from collections.abc import Awaitable, Callable, Container, Coroutine, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass, replace
-from functools import cache, partial
+from collections.abc import Awaitable, Callable, Collection, Container, Coroutine, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from functools import cache
 from typing import Any
 
 import structlog
 
 from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.targets import TARGET_BYTES_MAX, TARGET_SEGMENTS_MAX
-from garbagetruck.cluster.cleanup.changes import Change, change_between, digest_of
+from garbagetruck.cluster.cleanup.store_description import describe, digest_of
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
-from garbagetruck.cluster.cleanup.wrappers import MakeThread, OnOwnLoop, Retirable, reloading, retire
+from garbagetruck.cluster.cleanup.wrappers import MakeThread, OnOwnLoop, Retirable, retire
 from garbagetruck.cluster.handlers.blocking import RunBlocking
 from garbagetruck.cluster.handlers.file import Markers, file_handlers
 from garbagetruck.cluster.handlers.grpc import grpc_handlers
-from garbagetruck.cluster.handlers.interface import ERROR_CHARACTERS_MAX, Handler, InvalidParametersError
+from garbagetruck.cluster.handlers.interface import ERROR_CHARACTERS_MAX, Handler, InvalidParametersError, Store
 from garbagetruck.cluster.handlers.kubernetes import kubernetes_handlers
 from garbagetruck.cluster.handlers.s3 import s3_handler
 from garbagetruck.cluster.handlers.settings import EMBARGO_MS, HandlerSettings, HandlerSettingsError
 from garbagetruck.cluster.handlers.sql import sql_handlers
 from garbagetruck.cluster.machine.model import CleanupSpec
+from garbagetruck.cluster.store_comparison import Comparison, Sights, Stores
 
 _log = structlog.get_logger(__name__)
 
@@ -58,12 +59,19 @@ BEGIN_S_MAX = 30.0
 RETRY_S_MIN = 1.0
 RETRY_S_MAX = 30.0
 """The delay before a disabled handler is tried again doubles from the first of these to the second."""
+LOOK_EVERY_S = 2.0
+LOOK_S_MAX = 10.0
+"""How often a handler identifies its stores, and how long that may take."""
+STORE_TEXT_BYTES_MAX = 4_096
+NOT_STARTED = "it has not started yet"
 
 YIELDING_KINDS = ("worker", "kubernetes")
 """An installed plug-in of such a name is used in place of the built-in kind: released versions had no such kind."""
 
 _SCHEME = re.compile(r"[a-z][a-z0-9+.-]{0,31}")
 _NO_SEGMENTS = frozenset({"", ".", ".."})
+_NOT_COMPARED = Comparison()
+_SECOND_NAME = "a second name would hide its keeps; use the first, or run `garbagetruck handler accept {}`"
 
 
 class UnknownHandlerError(LookupError):
@@ -99,16 +107,22 @@ class Registered:
     settings: HandlerSettings
     handler: Handler
     built_in: bool = False
-
-    def change_to(self, new: "Registered") -> Change:
-        """What it would mean for recorded cleanups if `new` took over."""
-        if self.built_in != new.built_in:
-            return Change(moved="kind")
-        return change_between(self.settings, new.settings, built_in=self.built_in)
+    files: tuple[str, ...] = ()
+    """Its `watched_files`."""
 
     def is_like(self, other: "Registered | None") -> bool:
-        """Whether the two differ at most in their limits."""
-        return other is not None and self.settings.options == other.settings.options and not self.change_to(other).moved
+        """Whether the two differ at most in their limits. The order of options counts, as that of roots does."""
+        if other is None or (self.settings.kind, self.built_in) != (other.settings.kind, other.built_in):
+            return False
+        return self.settings.options == other.settings.options and repr(self.settings.options) == repr(
+            other.settings.options
+        )
+
+    def list_stores(self) -> Sequence[Store]:
+        try:
+            return self.handler.list_stores()
+        except Exception:  # noqa: BLE001 - plug-in code; its options count instead
+            return ()
 
     def embargo_ms(self, parameters: Mapping[str, str]) -> int:
         """How long after its claim an attempt may still delete a re-created target; 0 if it never can."""
@@ -127,6 +141,15 @@ class Registered:
             return None
 
 
+@dataclass(slots=True)
+class _Sight:
+    """What a started handler saw at its last successful look."""
+
+    listed: Sequence[Store] = ()
+    stores: Stores = ()
+    look_again: asyncio.Event = field(default_factory=asyncio.Event)
+
+
 class HandlerRegistry:
     """All handlers of a process. Made without touching anything; `start` opens them, `stop` closes them."""
 
@@ -135,16 +158,27 @@ class HandlerRegistry:
         assert len(self._handlers) == len(handlers), "settings come from tables, whose keys are unique"
         self._started: dict[int, Registered] = {}
         """By the id of the handler, in the order of starting."""
+        self._sights: dict[int, _Sight] = {}
+        """By the id of a handler that has started."""
+        self._unreachable: dict[str, str] = {}
+        """Why a handler has not started, or cannot reach its stores."""
+        self._comparisons: Mapping[str, Comparison] = {}
+        self._undecided: Container[str] = ()
+        self._recorded: Container[str] = ()
         self._disabled: dict[str, str] = {}
         self._starting = asyncio.Lock()
         """Handlers start one at a time, because each compares its roots with the others'."""
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._start_tasks: dict[str, asyncio.Task[None]] = {}
         """One for each handler that does not serve yet."""
+        self._looks: dict[str, asyncio.Task[None]] = {}
+        """One for each of the others."""
         self.on_enabled: Callable[[], None] = lambda: None
         """Called when a handler begins to serve, and after every change of the handlers."""
-        self.digest = digest_of((each.settings, each.built_in) for each in handlers)
-        """Equal on nodes whose handlers have the same names and places."""
+        self.on_seen: Callable[[], None] = lambda: None
+        """Called when `sights` may have changed. Whoever compares them answers with `take_comparisons`."""
+        self.digest = digest_of((each.settings, self.stores_of(each)) for each in handlers)
+        """Equal on nodes of one version whose handlers have the same names and places."""
         self.problem = ""
         """Why the latest change of the configuration was not taken. Set by whoever follows it."""
 
@@ -165,6 +199,10 @@ class HandlerRegistry:
         """The handlers that clean nothing now, each with the reason. Their cleanups wait, and use up no attempt."""
         return self._disabled
 
+    def serves(self, name: str) -> bool:
+        """Whether a cleanup of this handler may begin. One with new stores waits until other voters see them, too."""
+        return name not in self._disabled and name not in self._undecided
+
     def check(self) -> list[tuple[str, str]]:
         """The problems of each handler's environment, with its name, for `config check`. Changes nothing."""
         return [(name, problem) for name, each in self._handlers.items() for problem in _check(each.handler)]
@@ -177,16 +215,35 @@ class HandlerRegistry:
         registered = self._handlers.get(name)
         if registered is None:
             raise UnknownHandlerError(name, self.names)
-        if name in self._disabled and not self._has_started(registered):
-            raise HandlerDisabledError(name, self._disabled[name])
+        comparison = self._comparisons.get(name, _NOT_COMPARED)
+        if comparison.is_refused:
+            raise InvalidParametersError("", comparison.problem, _SECOND_NAME.format(name))
+        if name in self._recorded:
+            self._check_sight(registered)
+        elif name in self._unreachable and not self._has_started(registered):
+            raise HandlerDisabledError(name, self._unreachable[name])
         try:
             target = registered.handler.canonical_target(parameters)
         except InvalidParametersError:
             raise
         except Exception as error:  # plug-in code: its failure must not look like a bug of the API
             raise HandlerFaultError(name, f"canonical_target raised {error!r}") from error
-        _check_form(name, registered.handler, target)
+        _check_form(name, registered.handler, target := comparison.spelled(target))
         return target
+
+    def _check_sight(self, registered: Registered) -> None:
+        """Raise unless the record tells how to spell a target. A built-in handler need not start for that."""
+        name, sight = registered.settings.name, self._sights.get(id(registered.handler))
+        if sight is None:
+            if not registered.built_in:
+                raise HandlerDisabledError(name, self._unreachable[name])
+        elif registered.list_stores() != sight.listed:
+            sight.look_again.set()
+            raise HandlerDisabledError(name, "a store has changed just now")
+
+    def own_spelling(self, name: str, target: str) -> str:
+        """A committed target as the handler derives it. The two differ after a store has moved."""
+        return self._comparisons.get(name, _NOT_COMPARED).own(target)
 
     def complete(self, name: str, parameters: Mapping[str, str]) -> CleanupSpec:
         """The cleanup as the machine keeps it. Raises as `canonical_target` does."""
@@ -206,7 +263,8 @@ class HandlerRegistry:
             await asyncio.wait(self._start_tasks.values(), timeout=START_WAIT_S)
 
     def _start_in_background(self, name: str, backoff: Backoff | None = None) -> None:
-        self._disabled.setdefault(name, "it has not started yet")
+        if backoff is None:
+            self._note(name, NOT_STARTED)
         self._start_tasks[name] = self._spawn(self._serve(self._handlers[name], backoff))
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
@@ -220,36 +278,28 @@ class HandlerRegistry:
         name = registered.settings.name
         if backoff is not None:
             await asyncio.sleep(backoff.next_s())
-        if reason := await self._begin(registered):
-            if self._disabled[name] != reason:
-                self._disabled[name] = reason
-                remedy = "fix the cause; its cleanups wait meanwhile, and it is retried automatically"
-                _log.error("cleanup_handler_disabled", handler=name, reason=reason, remedy=remedy)
+        self._note(name, reason := await self._begin(registered))
+        if reason:
             self._start_in_background(name, backoff or Backoff(RETRY_S_MIN, RETRY_S_MAX))
         else:
-            del self._disabled[name], self._start_tasks[name]
-            self.on_enabled()
-            if backoff is not None:
-                _log.info("cleanup_handler_enabled", handler=name)
+            del self._start_tasks[name]
+            self._looks[name] = self._spawn(self._keep_looking(registered))
 
     async def _begin(self, registered: Registered) -> str:
-        """Start the handler if needed, and probe it. Returns why it cannot serve, or else ""."""
-        handler = registered.handler
-        try:
+        """Start the handler if needed, probe it, and look at its stores. Returns why it cannot serve, or else ""."""
+
+        async def start_and_probe() -> None:
             if not self._has_started(registered):
                 async with self._starting, asyncio.timeout(BEGIN_S_MAX):
-                    await handler.start()
-                self._started[id(handler)] = registered
+                    await registered.handler.start()
+                self._started[id(registered.handler)] = registered
+                self._sights[id(registered.handler)] = _Sight()
+                self._see(registered, {})
+                self.on_seen()
             async with asyncio.timeout(BEGIN_S_MAX):
-                await handler.probe()
-        except Exception as error:  # noqa: BLE001 - plug-in code, and the others are to serve
-            text = str(error) or ("it took too long" if isinstance(error, TimeoutError) else repr(error))
-            reason = text[:ERROR_CHARACTERS_MAX]
-        else:
-            reason = ""
-        if (task := asyncio.current_task()) is not None and task.cancelling():
-            raise asyncio.CancelledError  # the handler has swallowed it
-        return reason
+                await registered.handler.probe()
+
+        return await _failure_of(start_and_probe(), "it took too long") or await self._look(registered)
 
     def _has_started(self, registered: Registered) -> bool:
         return id(registered.handler) in self._started
@@ -266,36 +316,122 @@ class HandlerRegistry:
     async def _stop(self, registered: Registered) -> None:
         try:
             if self._started.pop(id(registered.handler), None) is not None:
+                del self._sights[id(registered.handler)]
                 await registered.handler.stop()
         except Exception:  # noqa: BLE001 - plug-in code, and the others must be stopped, too
             _log.exception("handler_stop_failed", handler=registered.settings.name)
 
+    # -- stores -----------------------------------------------------------------------------------------------
+
+    @property
+    def sights(self) -> Sights:
+        """Each handler's stores as it saw them last. Until its first look they have no ids."""
+        return {name: self.stores_of(each) for name, each in self._handlers.items()}
+
+    def stores_of(self, registered: Registered) -> Stores:
+        sight = self._sights.get(id(registered.handler))
+        return sight.stores if sight else describe(registered.settings, registered.list_stores(), {})
+
+    def stores_seen(self, name: str) -> Stores:
+        """The handler's stores as the cluster would record them; none while it cannot reach them."""
+        if name in self._unreachable or (registered := self._handlers.get(name)) is None:
+            return ()
+        return self._comparisons.get(name, _NOT_COMPARED).stores or self.stores_of(registered)
+
+    def is_recorded(self, name: str) -> bool:
+        return name in self._recorded
+
+    def look_again(self, name: str) -> None:
+        """Have the handler identify its stores now."""
+        if (registered := self._handlers.get(name)) and (sight := self._sights.get(id(registered.handler))):
+            sight.look_again.set()
+
+    def take_comparisons(
+        self, comparisons: Mapping[str, Comparison], undecided: Container[str], *, recorded: Container[str]
+    ) -> None:
+        self._comparisons, self._undecided, self._recorded = comparisons, undecided, recorded
+        self._update_disabled()
+
+    async def _keep_looking(self, registered: Registered) -> None:
+        name, sight = registered.settings.name, self._sights[id(registered.handler)]
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(LOOK_EVERY_S):
+                    await sight.look_again.wait()
+            sight.look_again.clear()
+            before = sight.stores
+            reason = await self._look(registered)
+            if sight.stores != before or reason != self._unreachable.get(name, ""):
+                self._note(name, reason)
+
+    async def _look(self, registered: Registered) -> str:
+        async def look() -> None:
+            ids = {each.name: each.id for each in self.stores_of(registered)}
+            try:
+                async with asyncio.timeout(LOOK_S_MAX):
+                    ids = dict(await registered.handler.identify_stores())
+            finally:
+                self._see(registered, ids)
+
+        return await _failure_of(look(), f"its store has not answered for {LOOK_S_MAX:.0f} s")
+
+    def _see(self, registered: Registered, ids: Mapping[str, str]) -> None:
+        listed = registered.list_stores()
+        stores = describe(registered.settings, listed, ids)
+        for text in (text for each in stores for text in (each.name, each.place, each.prefix, each.id)):
+            if len(text.encode()) > STORE_TEXT_BYTES_MAX:
+                raise ValueError(f"it describes a store with more than {STORE_TEXT_BYTES_MAX} bytes")
+        if sight := self._sights.get(id(registered.handler)):
+            sight.listed, sight.stores = listed, stores
+
+    def _note(self, name: str, unreachable: str) -> None:
+        """A handler's start or look has ended. `unreachable` says why it failed."""
+        self._unreachable.pop(name, None)
+        if unreachable:
+            self._unreachable[name] = unreachable
+        self.on_seen()
+        self._update_disabled()
+
+    def _update_disabled(self) -> None:
+        differing = {name: each.problem for name, each in self._comparisons.items() if each.problem}
+        before, self._disabled = self._disabled, differing | self._unreachable
+        for name in self._handlers:
+            was, reason = before.get(name, NOT_STARTED), self._disabled.get(name)
+            if reason not in (None, was, NOT_STARTED):
+                remedy = "`garbagetruck status` says what to do; until then this node leaves its cleanups waiting"
+                _log.error("cleanup_handler_disabled", handler=name, reason=reason, remedy=remedy)
+            elif reason is None and was != NOT_STARTED:
+                _log.info("cleanup_handler_enabled", handler=name)
+        self.on_enabled()
+
     # -- changes while the node runs --------------------------------------------------------------------------
 
-    async def change_to(self, wanted: "HandlerRegistry", check: Callable[[], Awaitable[None]]) -> None:
+    async def change_to(
+        self, wanted: "HandlerRegistry", check: Callable[[], Awaitable[None]], *, renew: Collection[str] = ()
+    ) -> None:
         """Take the handlers of `wanted`, which has not been started. One change runs at a time.
 
-        A handler whose options are the same keeps its instance. `check` raises if the change must not be made. It is
-        awaited before anything starts, and again right before the exchange. Raises that, or `HandlerSettingsError` if
-        a handler would work worse than before; nothing has changed then.
+        A handler whose options are the same keeps its instance, unless it is to `renew`. `check` is awaited when the
+        successors have started, right before the exchange, and raises if the change must not be made. Raises that, or
+        `HandlerSettingsError` if a handler would work worse than before; nothing has changed then.
         """
-        renewed = self._to_renew(wanted)
-        await check()
+        renewed = self._to_renew(wanted, renew)
         successors = [each for name, each in renewed.items() if name in self._handlers]
         try:
             reasons = {each.settings.name: await self._begin(each) for each in successors}
-            await check()
             for each in successors:
                 self._check_successor(each, reasons[each.settings.name])
+            await check()
         except BaseException:
             for each in successors:
                 _ = self._spawn(self._stop(each))
             raise
         self._exchange(wanted, renewed, serving={name for name, reason in reasons.items() if not reason})
 
-    def _to_renew(self, wanted: "HandlerRegistry") -> dict[str, Registered]:
+    def _to_renew(self, wanted: "HandlerRegistry", renew: Collection[str]) -> dict[str, Registered]:
         """The handlers that need a new instance. `file` handlers share a table of roots: all of them, or none."""
         same = {each.settings.name for each in wanted.handlers if each.is_like(self.find(each.settings.name))}
+        same -= {*renew}
         changed = (each.settings for each in (*self.handlers, *wanted.handlers) if each.settings.name not in same)
         together = {"file"} & {each.kind for each in changed}
         return {
@@ -307,7 +443,7 @@ class HandlerRegistry:
     def _check_successor(self, new: Registered, reason: str) -> None:
         name = new.settings.name
         stops_deriving = self._has_started(self._handlers[name]) and not self._has_started(new)
-        if reason and (name not in self._disabled or stops_deriving):
+        if reason and (name not in self._unreachable or stops_deriving):
             raise HandlerSettingsError(name, "", f"it cannot serve: {reason}", "correct that; it is tried again")
 
     def _exchange(self, wanted: "HandlerRegistry", renewed: Mapping[str, Registered], serving: Container[str]) -> None:
@@ -319,27 +455,45 @@ class HandlerRegistry:
         self.digest = wanted.digest
         for name, old in before.items():
             if name in renewed or name not in self._handlers:
-                self._disabled.pop(name, None)
-                if (starting := self._start_tasks.pop(name, None)) is not None:
-                    starting.cancel()
-                _ = self._spawn(self._retire(old, renewed.get(name), starting))
-        for name in renewed:
-            if name not in serving:
+                self._unreachable.pop(name, None)
+                if (task := self._start_tasks.pop(name, None) or self._looks.pop(name, None)) is not None:
+                    task.cancel()
+                _ = self._spawn(self._retire(old, renewed.get(name), task))
+        self._unreachable |= {name: NOT_STARTED for name in renewed if name not in serving}
+        for name, each in renewed.items():
+            if name in serving:
+                self._looks[name] = self._spawn(self._keep_looking(each))
+            else:
                 self._start_in_background(name)
-        self.on_enabled()
+        self.on_seen()
+        self._update_disabled()
         _log.info(
             "handlers_taken",
             added=[name for name in self._handlers if name not in before],
-            changed=[name for name, each in self._handlers.items() if before.get(name, each).settings != each.settings],
+            changed=[
+                name for name in before if name in renewed or self._handlers.get(name, before[name]) != before[name]
+            ],
             removed=[name for name in before if name not in self._handlers],
             digest=self.digest,
         )
 
-    async def _retire(self, old: Registered, successor: Registered | None, starting: asyncio.Task[None] | None) -> None:
-        if starting is not None:
-            await asyncio.wait([starting])
+    async def _retire(self, old: Registered, successor: Registered | None, task: asyncio.Task[None] | None) -> None:
+        if task is not None:
+            await asyncio.wait([task])
         await retire(old.handler, None if successor is None else successor.handler)
         await self._stop(old)
+
+
+async def _failure_of(work: Awaitable[None], too_long: str) -> str:
+    """Why a handler's coroutine failed, or else ""."""
+    reason = ""
+    try:
+        await work
+    except Exception as error:  # noqa: BLE001 - plug-in code, and the others are to serve
+        reason = str(error) or (too_long if isinstance(error, TimeoutError) else repr(error))
+    if (task := asyncio.current_task()) is not None and task.cancelling():
+        raise asyncio.CancelledError  # the handler has swallowed it
+    return reason[:ERROR_CHARACTERS_MAX]
 
 
 def build_registry(
@@ -366,28 +520,17 @@ def build_registry(
         "worker": WorkerHandler,
     }
     look_up = find_factory or installed_factory
-
-    def make(first: HandlerSettings, factory: HandlerFactory, each: HandlerSettings) -> Handler:
-        """`each` is `first` with the secrets as they are now."""
-        handler = _make(each, factory)
-        if factory is not built_in.get(each.kind):
-            return handler if make_thread is None else OnOwnLoop(handler, each.name, make_thread)
-        if option := change_between(first, each, built_in=True).moved:
-            raise HandlerSettingsError(
-                each.name, option, "its file names another place now", "see `garbagetruck status`"
-            )
-        return handler
-
     made: list[Registered] = []
     for each in settings:
         try:
             factory = _factory_of(each, built_in, look_up)
-            handler, is_built_in = (
-                reloading(each, partial(make, each, factory), run_blocking),
-                factory is built_in.get(each.kind),
-            )
+            handler, is_built_in = _make(each, factory), factory is built_in.get(each.kind)
+            if not is_built_in and make_thread is not None:
+                handler = OnOwnLoop(handler, each.name, make_thread)
+            with _as_settings_error(each.name):
+                files = tuple(handler.watched_files())
             is_worker = isinstance(handler, WorkerHandler)  # the executor knows it by its class
-            made.append(Registered(each, handler if is_worker else Retirable(handler), is_built_in))
+            made.append(Registered(each, handler if is_worker else Retirable(handler), is_built_in, files))
         except HandlerSettingsError as error:
             if faults is None:
                 raise

@@ -1,8 +1,7 @@
-"""Three wrappers around handlers.
+"""Two wrappers around handlers.
 
-`reloading` replaces a handler when a file that it reads changes. `Retirable` lets the registry replace one while calls
-run. `OnOwnLoop` runs a plug-in on a thread and an event loop of its own, so that it can delay only itself; `here` is
-the node's loop and `there` is the plug-in's.
+`Retirable` lets the registry replace a handler while calls run. `OnOwnLoop` runs a plug-in on a thread and an event
+loop of its own, so that it can delay only itself; `here` is the node's loop and `there` is the plug-in's.
 
 Invariants for plug-ins:
 
@@ -19,21 +18,15 @@ import concurrent.futures
 import contextlib
 import inspect
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
-from dataclasses import replace
-from functools import partial
-from pathlib import Path
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import Any, Generic, TypeVar
 
 import structlog
 from typing_extensions import override
 
-from garbagetruck.base.following import FilesVersion, version_of
-from garbagetruck.cluster.handlers import AttemptError, Replaceable
+from garbagetruck.cluster.handlers import AttemptError
 from garbagetruck.cluster.handlers.batches import BatchHandler, OnAnswer, clean_all, observe_all
-from garbagetruck.cluster.handlers.blocking import RunBlocking
-from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler
-from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError
+from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler, Store
 
 CALLS_LEFT_MAX = 16
 START_S_MAX = 30.0
@@ -73,6 +66,14 @@ class _Wrapper(Handler):
     @override
     def may_keep(self, parameters: Mapping[str, str]) -> bool:
         return self._inner.may_keep(parameters)
+
+    @override
+    def list_stores(self) -> Sequence[Store]:
+        return self._inner.list_stores()
+
+    @override
+    async def identify_stores(self) -> Mapping[str, str]:
+        return await self._inner.identify_stores()
 
     @override
     async def start(self) -> None:
@@ -126,6 +127,12 @@ class OnOwnLoop(_Wrapper):
     @override
     async def probe(self) -> None:
         await self._forward(lambda: _probe(self._inner))
+
+    @override
+    async def identify_stores(self) -> Mapping[str, str]:
+        if type(self._inner).identify_stores is Handler.identify_stores:  # so a busy plug-in is not taken for lost
+            return {}
+        return await self._forward(self._inner.identify_stores)
 
     @override
     async def stop(self) -> None:
@@ -252,130 +259,7 @@ class _Call(Generic[AnswerT]):
                 self.answer.set_result(self._task.result())
 
 
-# -- Reloading a handler when its files change -------------------------------------------------------------------------
-
-CHECK_EVERY_S = 1.0
-"""The files are checked before a call, at most this often."""
-
-Make = Callable[[HandlerSettings], Handler]
-"""Performs no I/O. Raises `HandlerSettingsError`."""
-
-
-def reloading(settings: HandlerSettings, make: Make, run_blocking: RunBlocking) -> Handler:
-    """Make a handler. If it reads files, wrap it so that it reloads on a change. Raises `HandlerSettingsError`."""
-    first = make(settings)
-    try:
-        files = (*settings.secret_files(), *first.watched_files())
-    except Exception as error:  # plug-in code
-        problem, remedy = f"its watched_files() raised {error!r}", "correct the distribution it comes from"
-        raise HandlerSettingsError(settings.name, "", problem, remedy) from error
-    return _Reloading(first, settings, files, make, run_blocking) if files else first
-
-
-class _Reloading(_Wrapper):
-    """Replaces its handler with a new instance when a file changes. Runs on the node's loop.
-
-    A call finishes on the instance on which it began, and a replaced instance is stopped after its last call. The old
-    instance stays in use while a new one cannot be made, started or probed.
-    """
-
-    def __init__(
-        self, first: Handler, settings: HandlerSettings, files: Sequence[str], make: Make, run_blocking: RunBlocking
-    ) -> None:
-        super().__init__(first)
-        self._adopt(first)
-        self._settings = settings
-        self._look = partial(version_of, [Path(each) for each in files])
-        self._make = make
-        self._run_blocking = run_blocking
-        self._seen: FilesVersion | None = None
-        """The version of the files when the current instance was made; None if unknown."""
-        self._check_at_s = 0.0
-        self._reloading = asyncio.Lock()
-        self._logged = ""
-
-    @override
-    async def start(self) -> None:
-        """Read the files again first, since they may have changed after the settings were read."""
-        try:
-            self._seen, handler = await self._remake()
-            self._adopt(handler)
-        except HandlerSettingsError as error:
-            self._log_once(error)
-        await self._inner.start()
-
-    @override
-    async def probe(self) -> None:
-        async with self._current() as handler:
-            await handler.probe()
-
-    @override
-    async def observe(self, parameters: Mapping[str, str]) -> str:
-        async with self._current() as handler:
-            return await handler.observe(parameters)
-
-    @override
-    async def clean(self, call: CleanupCall) -> CleanupResult:
-        async with self._current() as handler:
-            return await handler.clean(call)
-
-    @contextlib.asynccontextmanager
-    async def _current(self) -> AsyncIterator[Handler]:
-        """The handler for one call."""
-        now_s = asyncio.get_running_loop().time()
-        if now_s >= self._check_at_s and not self._reloading.locked():
-            async with self._reloading:
-                await self._reload_if_changed()
-                self._check_at_s = now_s + CHECK_EVERY_S
-        async with self._instance.use() as handler:
-            yield handler
-
-    def _adopt(self, handler: Handler) -> None:
-        self._inner = handler
-        self._instance = Replaceable(handler, self._stop_replaced)
-
-    async def _reload_if_changed(self) -> None:
-        """Hand over to a new handler if a file has changed."""
-        if await self._run_blocking(self._look) == self._seen:
-            return
-        try:
-            seen, handler = await self._remake()
-            try:
-                await handler.start()
-                await handler.probe()
-            except BaseException:
-                with contextlib.suppress(Exception):
-                    await handler.stop()
-                raise
-        except Exception as error:  # noqa: BLE001 - plug-in code, and the old one goes on
-            self._log_once(error)
-            return
-        old, self._seen, self._logged = self._instance, seen, ""
-        self._adopt(handler)
-        _log.info("cleanup_handler_renewed", handler=self._settings.name, reason="a file that it reads has changed")
-        await old.release()
-
-    async def _remake(self) -> tuple[FilesVersion, Handler]:
-        """A new handler, which has not started, and the files that it is made from. Raises `HandlerSettingsError`."""
-        seen = await self._run_blocking(self._look)
-        read_again = self._settings.read_again
-        options = self._settings.options if read_again is None else await self._run_blocking(read_again)
-        return seen, self._make(replace(self._settings, options=options))
-
-    async def _stop_replaced(self, handler: Handler) -> None:
-        try:
-            await handler.stop()
-        except Exception:  # noqa: BLE001 - plug-in code, which must not fail an unrelated attempt
-            _log.exception("handler_stop_failed", handler=self._settings.name)
-
-    def _log_once(self, error: Exception) -> None:
-        if str(error) != self._logged:
-            self._logged = str(error)
-            remedy = "correct the file; until then the handler uses what it read before"
-            _log.warning("cleanup_handler_not_renewed", handler=self._settings.name, reason=self._logged, remedy=remedy)
-
-
-# -- Replacing a handler when its options change -----------------------------------------------------------------------
+# -- Replacing a handler ----------------------------------------------------------------------------------------------
 
 
 async def retire(handler: Handler, successor: Handler | None) -> None:

@@ -123,6 +123,7 @@ FORMS = (
     Form(70, 4, op.OpenBreaker, "pause_ms_max"),
     Form(71, 4, op.CloseBreaker, "reason"),
     Form(72, 4, op.SetFleetBrake, "given"),
+    Form(73, 9, op.RecordStores, "rows"),
     Form(50, 1, op.SetNamespace, "given"),
     Form(83, 7, op.SetNamespace, "brake_wait_ms_max"),
     Form(63, 5, op.BoundStories, "first"),

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.plurals import counted
-from garbagetruck.cluster.machine import brakes, keeps, lockouts, resources, sentences
+from garbagetruck.cluster.machine import brakes, keeps, lockouts, resources, sentences, stores
 from garbagetruck.cluster.machine.indexes import TimerKind
 from garbagetruck.cluster.machine.model import (
     EXPIRY,
@@ -98,6 +98,8 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
     )
     resource = resources.attach(state, operation, lease)
     state.add_lease(lease)
+    if operation.cleanup is not None and state.features.stores:
+        stores.note_use(state, (operation.cleanup, *operation.later))
     _emit(state, _ACQUIRED, lease)
     if operation.renewed:
         state.note_renewer(lease.namespace, lease.holder)

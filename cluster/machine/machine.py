@@ -29,6 +29,7 @@ from garbagetruck.cluster.machine import (
     requests,
     resources,
     sentences,
+    stores,
     sweep,
     validation,
 )
@@ -225,6 +226,7 @@ EFFECTS: dict[type, Callable[[State, Any], Outcome]] = {
     operations.SetLimits: namespaces.set_limits,
     operations.OpenBreaker: brakes.open_breaker,
     operations.CloseBreaker: brakes.close_breaker,
+    operations.RecordStores: stores.record,
     operations.SetFleetBrake: brakes.set_fleet_brake,
     operations.BoundStories: sweep.bound_stories,
     operations.EnterEpoch: membership.enter_epoch,

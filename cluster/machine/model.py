@@ -829,6 +829,32 @@ class FleetBrake(Record, frozen=True):
     """After it is released, holders have until then to adopt their orphans."""
 
 
+class StoreRecord(Record, frozen=True):
+    """One place in which a handler deletes: see `Store` in the handlers' interface. Feature level 9."""
+
+    name: str
+    place: str
+    prefix: str
+    """How the handler begins the targets in it."""
+    options: str
+    """A digest of the handler's kind, and of what else decides what it deletes there."""
+    id: str = ""
+    spelling: str = ""
+    """How the cluster begins those targets: the prefix that the store had when it was first recorded."""
+
+
+ANY_HANDLER = ""
+"""Its row says that any handler may have been used before there was a record. The first record ends it."""
+
+
+class HandlerStores(Record, frozen=True):
+    """A handler that was used, with its stores once they are known. Feature level 9."""
+
+    handler: str
+    stores: tuple[StoreRecord, ...] = ()
+    revision: int = 0
+
+
 class Breaker(Record, frozen=True):
     """The open circuit breaker of a handler. Feature level 4."""
 

@@ -16,6 +16,7 @@ from garbagetruck.cluster.machine.model import (
     CleanupSpec,
     Entry,
     FleetSettings,
+    HandlerStores,
     Labels,
     LockoutCause,
     MemberRecord,
@@ -418,6 +419,12 @@ class CloseBreaker(OnCluster, frozen=True):
     reason: str
 
 
+class RecordStores(OnCluster, frozen=True):
+    """Replace the rows of these handlers, each with its next revision: the leader's new stores, or an operator's."""
+
+    rows: tuple[HandlerStores, ...]
+
+
 class SetFleetBrake(OnCluster, frozen=True):
     """Make the fleet's brake, or change its settings."""
 
@@ -504,6 +511,7 @@ OfCluster = (
     | AddMember
     | RemoveMember
     | CloseBreaker
+    | RecordStores
     | SetFleetBrake
     | BoundStories
     | SetLimits

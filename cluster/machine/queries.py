@@ -31,6 +31,7 @@ from garbagetruck.cluster.machine.model import (
     EventType,
     FleetBrake,
     HandlerAnswer,
+    HandlerStores,
     Labels,
     Lease,
     MemberRecord,
@@ -418,6 +419,10 @@ class Queries:
     def holders(self) -> int:
         """How many holders have leases, over all namespaces."""
         return sum(self._state.holders.counts.values())
+
+    def stores(self) -> Mapping[str, HandlerStores]:
+        """The handlers that were used, with their recorded stores. Valid until the next entry."""
+        return self._state.stores.rows
 
     def breakers(self) -> tuple[Breaker, ...]:
         """The open breakers, sorted by handler."""

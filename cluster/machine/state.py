@@ -50,6 +50,7 @@ from garbagetruck.cluster.machine.model import (
     EventType,
     FleetBrake,
     HandlerAnswer,
+    HandlerStores,
     HolderKey,
     Keeping,
     Kept,
@@ -280,6 +281,7 @@ class State:
         self.blocked = MarkTable(digest, 87)
         """Orphans whose grace is over, and that do not fall due: see `keeps.blocks`."""
         self.readings = ReadingTable(digest, 88)
+        self.stores = Table(digest, 89, HandlerStores, lambda each: each.handler)
 
     def tables(self) -> dict[str, BaseTable]:
         """All tables by name, in the order of their declaration."""

@@ -29,6 +29,7 @@ from garbagetruck.cluster.backup.storage_setup import described
 from garbagetruck.cluster.cleanup.adapters import NodeLedger, RegistryResolver, registry_of
 from garbagetruck.cluster.cleanup.executor import CleanupExecutor
 from garbagetruck.cluster.cleanup.reloading import HandlerReloader
+from garbagetruck.cluster.cleanup.store_watch import StoreWatch
 from garbagetruck.cluster.cleanup.workers.calls import RELAYED_MAX, NodeWorkerCalls
 from garbagetruck.cluster.config.checks import api_tls, raft_settings, retention
 from garbagetruck.cluster.config.executor import BATCH_MAX, ExecutorSettings
@@ -251,6 +252,7 @@ class NodeParts:
             handlers=handlers,
             memory_low=self.memory.is_on,
             access=core.access.status(),
+            stores=tuple((name, self.world.handlers.stores_seen(name)) for name in self.world.handlers.names),
             handlers_digest=self.world.handlers.digest,
             handlers_problem=self.world.handlers.problem,
             memory_bytes=self.memory.resident_bytes,
@@ -374,6 +376,13 @@ class NodeParts:
             core.log, core.applier, core.enrolment, lambda node: node == identity.node_id or node in self.mesh.connected
         )
         self.board = NodeStatusBoard(identity.node_id, self.status, core.machine, self.mesh)
+        self.store_watch = StoreWatch(
+            registry=self.world.handlers,
+            machine=core.machine,
+            peers=self.board,
+            leading=core.leadership,
+            queue=core.queue,
+        )
         self.mesh.serve(self.forward_handler.handle, self.board.own, lambda: known_places(core.directory.places))
 
 

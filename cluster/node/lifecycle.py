@@ -222,6 +222,7 @@ async def _start_and_serve(node: ServerNode, folder: DataFolder, notifier: Notif
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, _on_signal, number, stop)
     with notifier.starting():  # it does not wait for a majority, or the first of three nodes would never start
+        await reloader.note_files()
         await node.start()
         folder.note_journal(node.identity)
     node.tasks.start(notifier.ping_watchdog(), "watchdog")

@@ -52,6 +52,7 @@ class Node(NodeParts):
         core = self.core
         core.access.load()
         self.tasks.start(core.access.follow(self.world.threads.run_blocking), "access-files")
+        self._watch_stores()
         await self.world.handlers.start()
         self._started.append(self.world.handlers.stop)
         try:
@@ -73,6 +74,11 @@ class Node(NodeParts):
         await self._open_ports()
         self.tasks.start(self.majority_watch.run(), "majority-watch")
         self.tasks.start(self.finder.run(), "member-finder")
+
+    def _watch_stores(self) -> None:
+        self.world.handlers.on_seen = self.store_watch.compare
+        self.core.applier.listen(self.store_watch)
+        self.tasks.start(self.store_watch.run(), "store-watch")
 
     async def serve(
         self,

@@ -173,6 +173,14 @@ def _of_handlers(status: NodeStatus) -> Iterable[Metric]:
         "Handlers that clean nothing on this node, since they did not start or cannot serve safely.",
         len(status.disabled_handlers),
     )
+    wrong = GaugeMetricFamily(
+        "garbagetruck_store_unusable",
+        "1 for each handler that this node cleans nothing with: its store is `unreachable`, or `differs` from the record.",
+        labels=["handler", "cause"],
+    )
+    for handler, _ in status.disabled_handlers:
+        wrong.add_metric((handler, "differs" if dict(status.stores).get(handler) else "unreachable"), 1)
+    yield wrong
     configured = [each for each in status.handlers if each.kind]  # clients chose the other names
     of_workers = [each for each in configured if each.kind == "worker"]
     for name, documentation, field, handlers in (

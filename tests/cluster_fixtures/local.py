@@ -303,16 +303,16 @@ class LocalCluster:
         )
         return places
 
-    def serve(self, node_id: str, *flags: str, **environ: str) -> None:
+    def serve(self, node_id: str, *flags: str, under: Sequence[str] = (), **environ: str) -> None:
         """Start a node again that was killed, or another one, as `garbagetruck serve --config` does.
 
-        `environ` is added to its own.
+        `environ` is added to its own. `under`: a command that becomes the node, such as `unshare`.
         """
         node = self.nodes[node_id]
         self._reap(node_id)
         with node.log.open("ab") as log:
             node.process = subprocess.Popen(
-                [sys.executable, "-m", "garbagetruck.cluster.node", "--config", str(node.config), *flags],
+                [*under, sys.executable, "-m", "garbagetruck.cluster.node", "--config", str(node.config), *flags],
                 stdout=log,
                 stderr=log,
                 env=os.environ | self._environ | environ,

@@ -5,7 +5,7 @@ Its parameters are `path` and `host` only. Any other could change what is delete
 Must not know: which workers are connected.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import ClassVar
 
 import msgspec
@@ -13,7 +13,7 @@ from typing_extensions import override
 
 from garbagetruck.base.hosts import HOST_FORM
 from garbagetruck.cluster.handlers import CONTROL, RESERVED_PREFIX, check_keys
-from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler, InvalidParametersError
+from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler, InvalidParametersError, Store
 from garbagetruck.cluster.handlers.settings import read_duration_ms, read_options
 from garbagetruck.cluster.machine.model import WORKER_SCHEME, worker_prefix
 
@@ -41,6 +41,11 @@ class WorkerHandler(Handler):
         self.absent_ms_max = read_duration_ms(name, "absent_max", read.absent_max, ABSENT_MS_MIN, ABSENT_MS_MAX)
         self._may_keep = read.may_keep
         self._name = name
+        self._stores = (Store("", "a worker on each host" if read.per_host else "any worker"),)
+
+    @override
+    def list_stores(self) -> Sequence[Store]:
+        return self._stores
 
     @override
     def canonical_target(self, parameters: Mapping[str, str]) -> str:

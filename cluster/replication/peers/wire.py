@@ -18,6 +18,7 @@ from garbagetruck.cluster.access.guard import AccessFacts
 from garbagetruck.cluster.api.errors import OPERATING_ERRORS
 from garbagetruck.cluster.errors import OperatingError, OutcomeUnknown
 from garbagetruck.cluster.gateway import PeerUnreachable, SnapshotRecord
+from garbagetruck.cluster.machine.model import StoreRecord
 from garbagetruck.cluster.raft.wire import Alive, Hello, Refused, WireFormat
 from garbagetruck.cluster.status import NodeRole, NodeStatus
 
@@ -197,6 +198,7 @@ class StatusResponse(msgspec.Struct, frozen=True, array_like=True, tag="so"):
     memory_limit_bytes: int = 0
     disk_free_bytes: int = 0
     history_warnings: tuple[str, ...] = ()
+    stores: tuple[tuple[str, tuple[StoreRecord, ...]], ...] = ()
 
     @classmethod
     def of(cls, request_id: int, status: NodeStatus, places: tuple[WireAddresses, ...], *, is_second: bool) -> Self:

@@ -1245,3 +1245,99 @@ class AbsentHost(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AbsentHost: _TypeAlias = AbsentHost  # noqa: Y015
+
+@_typing.final
+class AcceptStoresRequest(_message.Message):
+    """The handlers whose stores have moved."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    HANDLERS_FIELD_NUMBER: _builtins.int
+    request_id: _builtins.str
+    """Makes a repetition harmless; see header.proto."""
+    @_builtins.property
+    def handlers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Their names; at least one."""
+
+    def __init__(
+        self,
+        *,
+        request_id: _builtins.str = ...,
+        handlers: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["handlers", b"handlers", "request_id", b"request_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AcceptStoresRequest: _TypeAlias = AcceptStoresRequest  # noqa: Y015
+
+@_typing.final
+class AcceptStoresResponse(_message.Message):
+    """The stores are recorded."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    HANDLERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> _header_pb2.ResponseHeader:
+        """The response's header."""
+
+    @_builtins.property
+    def handlers(self) -> _containers.RepeatedCompositeFieldContainer[Global___AcceptedStores]:
+        """One for each handler, in the order of the request."""
+
+    def __init__(
+        self,
+        *,
+        header: _header_pb2.ResponseHeader | None = ...,
+        handlers: _abc.Iterable[Global___AcceptedStores] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["handlers", b"handlers", "header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AcceptStoresResponse: _TypeAlias = AcceptStoresResponse  # noqa: Y015
+
+@_typing.final
+class AcceptedStores(_message.Message):
+    """What was recorded for one handler."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    CHANGED_FIELD_NUMBER: _builtins.int
+    PLACES_FIELD_NUMBER: _builtins.int
+    KEEPS_LOST_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Its name."""
+    changed: _builtins.bool
+    """Whether the record has changed."""
+    @_builtins.property
+    def places(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Where it deletes from now on."""
+
+    @_builtins.property
+    def keeps_lost(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The former places whose keeps protect nothing in the new ones. Empty: all keeps go on."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        changed: _builtins.bool = ...,
+        places: _abc.Iterable[_builtins.str] | None = ...,
+        keeps_lost: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "keeps_lost", b"keeps_lost", "name", b"name", "places", b"places"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AcceptedStores: _TypeAlias = AcceptedStores  # noqa: Y015

@@ -82,6 +82,11 @@ class CleanupServiceStub:
                 request_serializer=garbagetruck_dot_v1_dot_cleanup__pb2.ListHandlersRequest.SerializeToString,
                 response_deserializer=garbagetruck_dot_v1_dot_cleanup__pb2.ListHandlersResponse.FromString,
                 _registered_method=True)
+        self.AcceptStores = channel.unary_unary(
+                '/garbagetruck.v1.CleanupService/AcceptStores',
+                request_serializer=garbagetruck_dot_v1_dot_cleanup__pb2.AcceptStoresRequest.SerializeToString,
+                response_deserializer=garbagetruck_dot_v1_dot_cleanup__pb2.AcceptStoresResponse.FromString,
+                _registered_method=True)
 
 
 class CleanupServiceServicer:
@@ -217,6 +222,16 @@ class CleanupServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def AcceptStores(self, request, context):
+        """Records the stores that these handlers lead to now, in place of their former ones. Existing resources are cleaned
+        there, and keep their targets. All voters that answer must see the same. Accepting twice is no error.
+
+        Errors: FAILED_PRECONDITION (STORES_DIFFER, FEATURE_NOT_ENABLED), INVALID_ARGUMENT (handlers; UNKNOWN_HANDLER).
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_CleanupServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -284,6 +299,11 @@ def add_CleanupServiceServicer_to_server(servicer, server):
                     servicer.ListHandlers,
                     request_deserializer=garbagetruck_dot_v1_dot_cleanup__pb2.ListHandlersRequest.FromString,
                     response_serializer=garbagetruck_dot_v1_dot_cleanup__pb2.ListHandlersResponse.SerializeToString,
+            ),
+            'AcceptStores': grpc.unary_unary_rpc_method_handler(
+                    servicer.AcceptStores,
+                    request_deserializer=garbagetruck_dot_v1_dot_cleanup__pb2.AcceptStoresRequest.FromString,
+                    response_serializer=garbagetruck_dot_v1_dot_cleanup__pb2.AcceptStoresResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -638,6 +658,33 @@ class CleanupService:
             '/garbagetruck.v1.CleanupService/ListHandlers',
             garbagetruck_dot_v1_dot_cleanup__pb2.ListHandlersRequest.SerializeToString,
             garbagetruck_dot_v1_dot_cleanup__pb2.ListHandlersResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AcceptStores(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/garbagetruck.v1.CleanupService/AcceptStores',
+            garbagetruck_dot_v1_dot_cleanup__pb2.AcceptStoresRequest.SerializeToString,
+            garbagetruck_dot_v1_dot_cleanup__pb2.AcceptStoresResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -94,6 +94,12 @@ class CleanupServiceStub:
 
     Errors: FAILED_PRECONDITION (FEATURE_NOT_ENABLED).
     """
+    AcceptStores: _aio.UnaryUnaryMultiCallable[_cleanup_pb2.AcceptStoresRequest, _cleanup_pb2.AcceptStoresResponse]
+    """Records the stores that these handlers lead to now, in place of their former ones. Existing resources are cleaned
+    there, and keep their targets. All voters that answer must see the same. Accepting twice is no error.
+
+    Errors: FAILED_PRECONDITION (STORES_DIFFER, FEATURE_NOT_ENABLED), INVALID_ARGUMENT (handlers; UNKNOWN_HANDLER).
+    """
 
 class CleanupServiceServicer(metaclass=_abc_1.ABCMeta):
     """Shows and controls cleanups. A cleanup has no id of its own: it is keyed by the name of its resource."""
@@ -251,6 +257,18 @@ class CleanupServiceServicer(metaclass=_abc_1.ABCMeta):
         cluster sees only the name, `kind` and `per_host` of the handlers that it may use.
 
         Errors: FAILED_PRECONDITION (FEATURE_NOT_ENABLED).
+        """
+
+    @_abc_1.abstractmethod
+    def AcceptStores(
+        self,
+        request: _cleanup_pb2.AcceptStoresRequest,
+        context: _aio.ServicerContext[_cleanup_pb2.AcceptStoresRequest, _abc.Awaitable[_cleanup_pb2.AcceptStoresResponse]],
+    ) -> _abc.Awaitable[_cleanup_pb2.AcceptStoresResponse]:
+        """Records the stores that these handlers lead to now, in place of their former ones. Existing resources are cleaned
+        there, and keep their targets. All voters that answer must see the same. Accepting twice is no error.
+
+        Errors: FAILED_PRECONDITION (STORES_DIFFER, FEATURE_NOT_ENABLED), INVALID_ARGUMENT (handlers; UNKNOWN_HANDLER).
         """
 
 def add_CleanupServiceServicer_to_server(servicer: CleanupServiceServicer, server: _aio.Server) -> None: ...

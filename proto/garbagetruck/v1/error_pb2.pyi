@@ -158,6 +158,10 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """One of several holders asked for `keep_resource` while a member runs version 0.1.
     Remedy: Finish the upgrade, or call again after the others have released.
     """
+    ERROR_REASON_STORES_DIFFER: _ErrorReason.ValueType  # 95
+    """A handler's stores cannot be accepted, because the voters do not all see the same ones.
+    Remedy: Give every node the same handlers, and access to their stores. `status` says what each one sees.
+    """
     ERROR_REASON_HOLD_CONFLICT: _ErrorReason.ValueType  # 30
     """A hold cannot be placed because the cleanup is running, or a hold on the resource forbids the call.
     Remedy: See the message.
@@ -421,6 +425,10 @@ Remedy: Send it as a new call to another node. The Python client and the command
 ERROR_REASON_RESOURCE_HAS_OTHER_HOLDERS: ErrorReason.ValueType  # 29
 """One of several holders asked for `keep_resource` while a member runs version 0.1.
 Remedy: Finish the upgrade, or call again after the others have released.
+"""
+ERROR_REASON_STORES_DIFFER: ErrorReason.ValueType  # 95
+"""A handler's stores cannot be accepted, because the voters do not all see the same ones.
+Remedy: Give every node the same handlers, and access to their stores. `status` says what each one sees.
 """
 ERROR_REASON_HOLD_CONFLICT: ErrorReason.ValueType  # 30
 """A hold cannot be placed because the cleanup is running, or a hold on the resource forbids the call.

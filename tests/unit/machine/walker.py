@@ -11,10 +11,12 @@ from garbagetruck.cluster.machine.model import (
     CleanupSettings,
     CleanupSpec,
     FleetSettings,
+    HandlerStores,
     NamespaceLimits,
     ReportResult,
     Resource,
     ResourceState,
+    StoreRecord,
 )
 from garbagetruck.cluster.machine.operations import (
     AcquireLease,
@@ -41,6 +43,7 @@ from garbagetruck.cluster.machine.operations import (
     PauseCleanups,
     PlaceHold,
     PostponeCleanup,
+    RecordStores,
     RegisterMember,
     ReleaseHolder,
     ReleaseLeases,
@@ -126,6 +129,7 @@ WEIGHTS = {
     "bound_stories": 1,
     "open_breaker": 1,
     "close_breaker": 1,
+    "record_stores": 1,
     "set_fleet_brake": 1,
 }
 OPERATIONS = tuple(name for name, weight in WEIGHTS.items() for _ in range(weight))
@@ -402,6 +406,11 @@ class Walker:
 
     def close_breaker(self) -> Operation:
         return CloseBreaker(self.at_ms, self.request_id(), "op", "file", "mended")
+
+    def record_stores(self) -> Operation:
+        store = StoreRecord("", self.rng.choice(("/srv/a", "/srv/b")), "", "")
+        row = HandlerStores("file", (store,), self.rng.randint(1, 3))
+        return RecordStores(self.at_ms, self.request_id(), "op", (row,))
 
     def set_fleet_brake(self) -> Operation:
         settings = FleetSettings(enabled=self.rng.random() < 0.8, holders_min=2, share=0.3)

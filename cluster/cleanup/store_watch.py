@@ -1,0 +1,126 @@
+"""Keeps a node's handlers compared with the record of their stores, and has the leader record new ones (I16).
+
+Invariants:
+
+- The comparison is current before anything else runs: it follows each look at a store, and each change of the record.
+- The other voters are asked only while a used handler has a store that is not recorded.
+
+Must not know: how stores are compared (`store_comparison`), or looked at (`registry`).
+"""
+
+import asyncio
+import contextlib
+from collections.abc import Sequence
+from dataclasses import replace
+
+import structlog
+from typing_extensions import override
+
+from garbagetruck.base.backoff import Backoff
+from garbagetruck.cluster.cleanup.registry import HandlerRegistry
+from garbagetruck.cluster.errors import OperatingError
+from garbagetruck.cluster.gateway import PeerStatus, PeerUnreachable
+from garbagetruck.cluster.machine.machine import Machine
+from garbagetruck.cluster.machine.model import ANY_HANDLER, HandlerStores, MemberRecord, MemberRole
+from garbagetruck.cluster.machine.operations import RecordStores
+from garbagetruck.cluster.replication.applier import ApplyListener
+from garbagetruck.cluster.replication.commit_queue import CommitQueue
+from garbagetruck.cluster.replication.leadership import PROPOSAL_TIMEOUT_S, Leadership
+from garbagetruck.cluster.store_comparison import Comparison, Sights, agreed, compare, dissent, in_use, with_stores
+
+ASK_AGAIN_S_MIN, ASK_AGAIN_S_MAX = 0.05, 2.0
+ASK_TIMEOUT_S = 1.0
+
+_log = structlog.get_logger(__name__)
+
+
+class StoreWatch(ApplyListener):
+    """Runs on the node's main loop."""
+
+    def __init__(
+        self, *, registry: HandlerRegistry, machine: Machine, peers: PeerStatus, leading: Leadership, queue: CommitQueue
+    ) -> None:
+        self._registry = registry
+        self._machine = machine
+        self._peers = peers
+        self._leading = leading
+        self._queue = queue
+        self._compared: object = None
+        """The cluster's record at the last comparison."""
+        self._heard: dict[str, Sights] = {}
+        """What each voter saw when it last answered, since something was to be recorded."""
+        self._unrecorded: dict[str, Comparison] = {}
+        self._changed = asyncio.Event()
+
+    async def run(self) -> None:
+        """Ask the voters, and record what they agree on, until cancelled."""
+        backoff = Backoff(ASK_AGAIN_S_MIN, ASK_AGAIN_S_MAX)
+        while True:
+            if self._changed.is_set():
+                backoff.reset()
+            self._changed.clear()
+            if is_wanted := bool(self._unrecorded) or ANY_HANDLER in self._machine.stores():
+                await self._record_agreed(await self._ask_voters())
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(backoff.next_s() if is_wanted else None):
+                    await self._changed.wait()
+
+    @override
+    def on_progress(self) -> None:
+        if self._compared != (self._machine.features.stores, *self._machine.stores().values()):
+            self.compare()
+
+    def compare(self) -> None:
+        """Tell the registry which handlers may clean, and how their targets are spelled."""
+        records, sights = self._machine.stores(), self._registry.sights
+        self._compared = (self._machine.features.stores, *records.values())
+        if not self._machine.features.stores:
+            return
+        found = {name: compare(name, sights, records) for name in sights}
+        wanted = (name for name in in_use(sights, records) if found[name].new and not found[name].problem)
+        unrecorded = {name: found[name] for name in wanted if self._registry.stores_seen(name)}
+        if unrecorded != self._unrecorded:
+            self._unrecorded, self._heard = unrecorded, {}
+            self._changed.set()
+        undecided = {name for name, each in found.items() if each.new}
+        for name in unrecorded if 2 * len(self._heard) > len(self._voters()) else ():
+            if (problem := dissent(name, found[name].stores, self._heard)) is not None:
+                found[name] = replace(found[name], problem=problem)
+                undecided.remove(name)
+        self._registry.take_comparisons(
+            found, undecided, recorded={name for name, row in records.items() if row.stores}
+        )
+
+    def _voters(self) -> list[MemberRecord]:
+        return [each for each in self._machine.members() if each.role is MemberRole.VOTER]
+
+    async def _ask_voters(self) -> Sequence[Sights]:
+        """What each voter sees now; nothing unless all have answered."""
+        heard, voters = self._heard, self._voters()
+
+        async def ask(voter: MemberRecord) -> Sights | None:
+            with contextlib.suppress(PeerUnreachable, TimeoutError):
+                async with asyncio.timeout(ASK_TIMEOUT_S):
+                    heard[voter.id] = dict((await self._peers.ask(voter)).stores)
+                return heard[voter.id]
+            return None
+
+        answers = await asyncio.gather(*map(ask, voters))
+        for gone in heard.keys() - {each.id for each in voters}:
+            del heard[gone]
+        self.compare()
+        return [] if None in answers else [each for each in answers if each is not None]
+
+    async def _record_agreed(self, voters: Sequence[Sights]) -> None:
+        records, rows = self._machine.stores(), dict[str, HandlerStores]()
+        if ANY_HANDLER in records:
+            rows = {name: with_stores(name, records, ()) for name in self._registry.names}
+        for name, each in self._unrecorded.items():
+            if agreed(name, voters) == each.stores:
+                rows[name] = with_stores(name, records, each.new)
+        if rows and self._leading.leading:
+            operation = RecordStores(self._machine.clock_ms, "", "", tuple(rows.values()))
+            try:
+                await self._queue.submit((operation,), timeout_s=PROPOSAL_TIMEOUT_S)
+            except OperatingError as error:
+                _log.info("stores_not_recorded", reason=str(error))

@@ -1,0 +1,177 @@
+"""Compares the stores that a node sees with the recorded ones, and with what the other voters see (I16). Pure.
+
+Invariants:
+
+- A recorded store changes only when an operator accepts that. A store that is not recorded yet is recorded when all
+  voters see it, and until then is cleaned by the nodes that outnumber those that see something else.
+- The targets in a store keep their first spelling, wherever it moves and whatever it is called. So no move loses a
+  keep, or lets two resources own one thing.
+
+Must not know: kinds of handlers, how nodes ask each other.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from garbagetruck.cluster.machine.model import ANY_HANDLER, HandlerStores, StoreRecord
+
+Stores = tuple[StoreRecord, ...]
+Records = Mapping[str, HandlerStores]
+"""The cluster's record, by handler."""
+Sights = Mapping[str, Stores]
+"""What one node sees, by handler. A handler that cannot reach its stores there has none."""
+
+
+# -- One node and the record -------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class Comparison:
+    """What the record says about the stores that a node sees for one handler."""
+
+    stores: Stores = ()
+    """Those that it sees, each with its `spelling`."""
+    problem: str = ""
+    """How they differ. The node cleans nothing with this handler."""
+    new: Stores = ()
+    """Those that are not recorded yet."""
+    is_refused: bool = False
+    """The handler was never used, and is a second name for a recorded place. No lease may name it."""
+
+    def spelled(self, target: str) -> str:
+        """A target of the handler as the cluster spells it."""
+        return _respelled(target, ((each.prefix, each.spelling) for each in self.stores))
+
+    def own(self, target: str) -> str:
+        """The reverse of `spelled`."""
+        return _respelled(target, ((each.spelling, each.prefix) for each in self.stores))
+
+
+def _respelled(target: str, prefixes: Iterable[tuple[str, str]]) -> str:
+    for old, new in prefixes:
+        if old != new and target.startswith(f"{old}/"):
+            return new + target.removeprefix(old)
+    return target
+
+
+def compare(handler: str, sights: Sights, records: Records) -> Comparison:
+    """`sights` has all handlers of the node."""
+    row = records.get(handler)
+    recorded = {each.name: each for each in (row.stores if row else ())}
+    stores, problems, new = [], [], []
+    for seen in sights[handler]:
+        known = recorded.get(seen.name)
+        if known is not None and _link_was_swapped(known, seen):
+            known = None
+        owner, twin = _twin(seen, sights, records)
+        if known is None and row is not None and not row.stores and twin is not None and twin.prefix != seen.prefix:
+            twin = None  # it was used beside its twin before either was recorded: see `second_names`
+        stores.append(seen := replace(seen, spelling=_spelling(seen, known, twin)))
+        if known is not None and (problem := difference(known, seen)):
+            problems.append(problem)
+        elif known is None and twin is not None and twin.prefix != seen.prefix:
+            problems.append(f"{seen.place} is recorded for the handler {owner!r}, whose targets begin {twin.prefix}")
+        elif known != seen:
+            new.append(seen)
+    return Comparison(tuple(stores), "; ".join(problems[:1]), tuple(new), bool(problems) and row is None)
+
+
+def difference(known: StoreRecord, seen: StoreRecord) -> str:
+    """How a store is not the known one of its name, or ""."""
+    if seen.place != known.place:
+        return f"it leads to {seen.place}, and no longer to {known.place}"
+    if known.id and seen.id != known.id:
+        return f"{seen.place} is another store than before: its id is {seen.id or 'missing'}, and was {known.id}"
+    if seen.options != known.options:
+        return f"its options for {seen.place} have changed, so a cleanup could delete something else"
+    if seen.prefix != known.prefix:
+        return f"its targets in {seen.place} begin {seen.prefix}, and no longer {known.prefix}"
+    return ""
+
+
+def _link_was_swapped(known: StoreRecord, seen: StoreRecord) -> bool:
+    """The same path leads to another store with targets of its own, in which no earlier cleanup can run."""
+    return known.place == seen.place and known.prefix != seen.prefix and _ids_differ(known, seen)
+
+
+def _ids_differ(one: StoreRecord, other: StoreRecord) -> bool:
+    return bool(one.id and other.id) and one.id != other.id
+
+
+def _twin(seen: StoreRecord, sights: Sights, records: Records) -> tuple[str, StoreRecord | None]:
+    """A recorded store that is the same as this one, with its handler. One with the same targets comes first.
+
+    A copy has the id of its original. So an equal id counts only if the original has left the node's configuration.
+    """
+    places = {each.place for stores in sights.values() for each in stores if each.prefix}
+    twins = [
+        (row.handler, each)
+        for row in records.values()
+        for each in row.stores
+        if each.prefix and seen.prefix and not _ids_differ(each, seen)
+        if each.place == seen.place or (each.id and each.id == seen.id and each.place not in places)
+    ]
+    return min(twins, key=lambda twin: twin[1].prefix != seen.prefix, default=("", None))
+
+
+def _spelling(seen: StoreRecord, known: StoreRecord | None, twin: StoreRecord | None) -> str:
+    """A handler that takes the targets of its twin shares their spelling. Otherwise it keeps its own."""
+    shares_targets = twin is not None and twin.prefix == seen.prefix and (known is None or known.prefix != seen.prefix)
+    earlier = twin if shares_targets or known is None else known
+    has_same_scheme = earlier is not None and earlier.prefix.partition(":")[0] == seen.prefix.partition(":")[0]
+    return earlier.spelling if earlier is not None and has_same_scheme else seen.prefix
+
+
+def second_names(sights: Sights) -> Iterator[tuple[str, str, str]]:
+    """(place, handler, handler) wherever two handlers give the same things different targets."""
+    first: dict[str, tuple[str, str]] = {}
+    for handler, stores in sights.items():
+        for each in (each for each in stores if each.prefix):
+            other, spelling = first.setdefault(each.place, (handler, each.spelling))
+            if spelling != each.spelling:
+                yield each.place, other, handler
+
+
+# -- The voters --------------------------------------------------------------------------------------------------------
+
+
+def in_use(sights: Sights, records: Records) -> list[str]:
+    """The handlers whose stores are to be recorded: the used ones, and those that share a place with one of them."""
+    used = [name for name in sights if name in records or ANY_HANDLER in records]
+    places = {each.place for name in used for each in sights[name] if each.prefix}
+    return [name for name, stores in sights.items() if name in used or any(each.place in places for each in stores)]
+
+
+def dissent(handler: str, own: Stores, voters: Mapping[str, Sights]) -> str | None:
+    """Why a node may not clean stores that are not recorded yet: "" if it may, None if it is too early to say.
+
+    `voters` has those that have answered. If each has other options, as a plug-in's may be, and no id tells their
+    stores apart, nothing says which one is wrong.
+    """
+    seen = {voter: sights[handler] for voter, sights in voters.items() if handler in sights}
+    counts = Counter(seen.values())
+    if 2 * counts[own] > len(seen):
+        return ""
+    for voter, theirs in seen.items():
+        pairs = [(other, mine) for other in theirs for mine in own if other.name == mine.name and other != mine]
+        if theirs and theirs != own and (2 * counts[theirs] > len(seen) or any(_ids_differ(*each) for each in pairs)):
+            other, mine = pairs[0] if pairs else (theirs[-1], own[-1])
+            told = [f"{each.place} with the id {each.id}" if each.id else each.place for each in (mine, other)]
+            return f"it sees {told[0]}, and {voter} sees {told[1] if told[0] != told[1] else 'other options'}"
+    return None if () in counts else ""
+
+
+def agreed(handler: str, voters: Collection[Sights]) -> Stores:
+    """The handler's stores if all of these voters see the same; otherwise none."""
+    seen = {sights.get(handler, ()) for sights in voters}
+    return seen.pop() if len(seen) == 1 else ()
+
+
+def with_stores(handler: str, records: Records, stores: Stores, *, only: bool = False) -> HandlerStores:
+    """The handler's next row: these stores in place of those with their names, or with `only` in place of all."""
+    row = records.get(handler, HandlerStores(handler))
+    by_name = {each.name: each for each in (*(() if only else row.stores), *stores)}
+    return HandlerStores(handler, tuple(by_name.values()), row.revision + 1)
