@@ -46,6 +46,20 @@ async def run_directly(call: Callable[[], ResultT]) -> ResultT:
     return call()
 
 
+class OneAtATime:
+    """A `RunBlocking` that occupies one thread at most, even if a call hangs and its callers give up and come again."""
+
+    def __init__(self, run_blocking: RunBlocking) -> None:
+        self._run_blocking = run_blocking
+        self._latest: asyncio.Future[Any] | None = None
+
+    async def __call__(self, call: Callable[[], ResultT], /) -> ResultT:
+        while self._latest is not None and not self._latest.done():
+            await asyncio.wait([self._latest])
+        running = self._latest = asyncio.ensure_future(self._run_blocking(call))
+        return await asyncio.shield(running)
+
+
 class Inbox:
     """Receives the answers to gathered calls: each call's number, and what it returned or else raised.
 

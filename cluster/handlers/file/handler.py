@@ -3,6 +3,7 @@
 Invariants:
 
 - An attempt touches only the committed target, and only while the configured path of its root leads there.
+- Once `identify_stores` has returned, an attempt acts only in a root with the id that it named. Workers never call it.
 - The roots of all handlers of a process are equal or disjoint. A nested root would give a file two locks.
 - A busy lock is awaited on the event loop, never in a thread.
 - A root whose file system hangs occupies a few threads. It delays neither other roots nor the node's shutdown.
@@ -14,6 +15,7 @@ import asyncio
 import contextlib
 import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import ClassVar
@@ -26,7 +28,14 @@ from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.durations import DurationError, parse_duration_ms
 from garbagetruck.base.printing import printable
 from garbagetruck.cluster.handlers.batches import BatchHandler, OnAnswer, separate_calls
-from garbagetruck.cluster.handlers.blocking import CALLS_PER_HOP_MAX, GatheredCalls, Inbox, ResultT, RunBlocking
+from garbagetruck.cluster.handlers.blocking import (
+    CALLS_PER_HOP_MAX,
+    GatheredCalls,
+    Inbox,
+    OneAtATime,
+    ResultT,
+    RunBlocking,
+)
 from garbagetruck.cluster.handlers.file.batch import Batch
 from garbagetruck.cluster.handlers.file.fence import Fence, FenceBusyError
 from garbagetruck.cluster.handlers.file.paths import SCHEME, Place, Root, locate
@@ -47,7 +56,9 @@ from garbagetruck.cluster.handlers.interface import (
     CleanupResult,
     InvalidParametersError,
     ObservationError,
+    Store,
     Verdict,
+    WrongStore,
 )
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError, read_duration_ms, read_options
 
@@ -142,8 +153,13 @@ class FileHandler(BatchHandler):
         self._markers = markers
         self._run_blocking = run_blocking
         self._roots = tuple(roots)
+        self._stores = _stores_of(roots)
+        self._ids: Mapping[str, str] | None = None
+        """What `identify_stores` returned last."""
         self._states = {root.name: RootState(root, problem="the handler has not started") for root in roots}
         self._refreshing = {root.name: asyncio.Lock() for root in roots}
+        self._run_start = OneAtATime(run_blocking)
+        self._run_look = {root.name: OneAtATime(run_blocking) for root in roots}
         self._watchers: list[asyncio.Task[None]] = []
         self._fences: dict[tuple[str, str], Fence] = {}
         """By the root's name and the cluster's id."""
@@ -163,8 +179,20 @@ class FileHandler(BatchHandler):
         return locate(parameters, self._roots).target
 
     @override
+    def list_stores(self) -> Sequence[Store]:
+        return self._stores
+
+    @override
+    async def identify_stores(self) -> Mapping[str, str]:
+        for name in self._states:
+            await self._refresh(name, closely=True)
+        self._ids = {name: found for name in self._states if (found := self._usable(name).id)}
+        return self._ids
+
+    @override
     async def start(self) -> None:
-        for state in await self._run_blocking(self._examine_all):
+        self._set_roots(await self._run_start(self._resolve_all))  # targets are derived even if the rest fails
+        for state in await self._run_start(self._examine_all):
             self._adopt(state)
         self._watchers += [
             asyncio.create_task(run(name)) for name in self._states for run in (self._watch, self._purge)
@@ -174,7 +202,7 @@ class FileHandler(BatchHandler):
     async def probe(self) -> None:
         for name in self._states:
             await self._refresh(name)
-            self._identity(name)
+            self._usable(name)
 
     @override
     async def stop(self) -> None:
@@ -253,13 +281,21 @@ class FileHandler(BatchHandler):
     async def _at_current_place(
         self, parameters: Mapping[str, str], act: Callable[[Place], Awaitable[ResultT]]
     ) -> ResultT:
-        """Act at the place that the parameters name. If its root has changed, look that up and act once more."""
+        """Act at the place that the parameters name. If its root has changed, look that up and act once more.
+
+        Raises `WrongStore` in place of a `RootChangedError` that concerns the whole root, if the stores are identified.
+        """
         place = locate(parameters, self._roots)
         try:
             return await act(place)
         except RootChangedError:
-            await self._refresh(place.root.name)
-        return await act(locate(parameters, self._roots))
+            await self._refresh(place.root.name, closely=self._ids is not None)
+        try:
+            return await act(locate(parameters, self._roots))
+        except RootChangedError as error:
+            if self._ids is None or error.of_target:
+                raise
+            raise WrongStore(str(error)) from error
 
     def _observe(self, place: Place) -> Awaitable[str]:
         return self._observations_of(place.root)(self._looking_at(place))
@@ -279,8 +315,8 @@ class FileHandler(BatchHandler):
         return self._take_turns(self._removal(call, place), self._states[place.root.name])
 
     def _removal(self, call: CleanupCall, place: Place) -> Removal:
-        _check_target(place, call.target)
         device, _ = self._identity(place.root.name)
+        _check_target(place, call.target)
         return Removal(
             place,
             device,
@@ -292,14 +328,19 @@ class FileHandler(BatchHandler):
         )
 
     async def _take_turns(self, removal: Removal, state: RootState) -> CleanupResult:
-        """`state` is that of its root when it began."""
-        call, root = removal.call, removal.place.root
+        """`state` is that of its root when it began. Raises `RootChangedError` only if nothing was touched."""
+        call = removal.call
         # The last turn may wait behind those of many other directories, and its answer must still come in time.
         reserve_s = call.remaining_s() / 2
         backoff = Backoff(LOCK_RETRY_S_MIN, LOCK_RETRY_S_MAX)
-        while self._states[root.name] is state:
+        while True:
             try:
+                self._check_unchanged(state)
                 result = await self._removals_of(removal)(removal.remove)
+            except RootChangedError as error:
+                if removal.untouched:
+                    raise
+                return removal.interrupted(str(error))
             except FenceBusyError as error:
                 wait_s = backoff.next_s()
                 if call.remaining_s() <= wait_s or not call.may_proceed():
@@ -308,7 +349,10 @@ class FileHandler(BatchHandler):
             else:
                 if result.verdict is not Verdict.GOES_ON or call.remaining_s() <= reserve_s or not call.may_proceed():
                     return result
-        return removal.interrupted(f"the root {root.configured} changed during the attempt")
+
+    def _check_unchanged(self, state: RootState) -> None:
+        if self._states[state.root.name] is not state:
+            raise RootChangedError(f"the root {state.root.configured} changed during the attempt")
 
     def _observations_of(self, root: Root) -> GatheredCalls[Batch]:
         return self._queue(self._observations, root, CALLS_PER_HOP_MAX)
@@ -320,10 +364,12 @@ class FileHandler(BatchHandler):
 
     def _queue(self, queues: dict[str, GatheredCalls[Batch]], root: Root, calls_per_hop: int) -> GatheredCalls[Batch]:
         if root.name not in queues:
-            identity = self._identity(root.name)
-            queues[root.name] = GatheredCalls(
-                self._run_blocking, lambda: Batch(Folders(root, identity)), calls_per_hop, Batch.free
-            )
+            identity, state = self._identity(root.name), self._states[root.name]
+
+            def begin_batch() -> Batch:
+                return Batch(Folders(root, identity, None if self._ids is None else state.confirm))
+
+            queues[root.name] = GatheredCalls(self._run_blocking, begin_batch, calls_per_hop, Batch.free)
         return queues[root.name]
 
     def _fence(self, root: Root, cluster_id: str) -> Fence:
@@ -353,12 +399,27 @@ class FileHandler(BatchHandler):
 
     # -- following the roots ----------------------------------------------------------------------------------
 
-    def _identity(self, name: str) -> RootIdentity:
-        """Which folder a root is. Raises `RootChangedError` while nothing may be cleaned there."""
+    def _usable(self, name: str) -> RootState:
+        """Raises `RootChangedError` with the root's problem."""
         state = self._states[name]
         if state.identity is None:
             raise RootChangedError(state.problem)
+        return state
+
+    def _identity(self, name: str) -> RootIdentity:
+        """Which folder a root is. Raises `RootChangedError` while nothing may be cleaned there."""
+        state = self._usable(name)
+        if self._ids is not None and state.id != self._ids.get(name, ""):
+            raise RootChangedError(f"the root {state.root.configured} has another id now; was another disk mounted?")
+        assert state.identity is not None, "it is usable"
         return state.identity
+
+    def _resolve_all(self) -> list[Root]:
+        return [replace(root, real=os.path.realpath(root.configured)) for root in self._roots]
+
+    def _set_roots(self, roots: Sequence[Root]) -> None:
+        if tuple(roots) != self._roots:
+            self._roots, self._stores = tuple(roots), _stores_of(roots)
 
     def _examine_all(self) -> list[RootState]:
         """Blocks. Raises `OSError` for a root whose targets cannot be derived; `probe` reports other problems."""
@@ -376,11 +437,11 @@ class FileHandler(BatchHandler):
             except Exception:  # noqa: BLE001 - for example, no thread is available; the next try may work
                 _log.exception("file_root_not_examined", handler=self._name, root=name)
 
-    async def _refresh(self, name: str) -> None:
+    async def _refresh(self, name: str, *, closely: bool = False) -> None:
         """Resolve a root again. If it is another folder, derive targets there, and close the old one's fences."""
         async with self._refreshing[name]:
             before = self._states[name]
-            found = await self._run_blocking(partial(examine, before, self._markers))
+            found = await self._run_look[name](partial(examine, before, self._markers, closely=closely))
             if found == before:
                 return
             with contextlib.suppress(HandlerSettingsError):  # recorded in the root's state
@@ -395,7 +456,7 @@ class FileHandler(BatchHandler):
         """Set a root's state. If it overlaps another root, mark it unusable and raise `HandlerSettingsError`."""
         name = state.root.name
         self._states[name] = state
-        self._roots = tuple(each.root for each in self._states.values())
+        self._set_roots([state.root if each.name == name else each for each in self._roots])
         self._observations.pop(name, None)
         self._removals.pop(name, None)
         self._emptyings.pop(name, None)
@@ -417,6 +478,12 @@ class FileHandler(BatchHandler):
             async with asyncio.timeout(STOP_S_MAX):
                 for fence in fences:
                     await self._run_blocking(fence.close)
+
+
+def _stores_of(roots: Sequence[Root]) -> tuple[Store, ...]:
+    """The first stands for the root from which a relative path starts."""
+    each_root = (Store(root.name, place=root.configured, prefix=f"{SCHEME}:{root.real}") for root in roots)
+    return (Store("", place=roots[0].configured), *each_root)
 
 
 def _take_turn(purger: Purger, folders: Folders) -> float:

@@ -155,6 +155,10 @@ class Removal:
         self._turn_ends_s: float | None = None
         """The attempt's remaining time at which this turn ends. Set by its first removal: each turn makes progress."""
 
+    @property
+    def untouched(self) -> bool:
+        return self._untouched
+
     def is_short(self) -> bool:
         """Whether the next turn is expected to take a few calls, and not to empty a directory."""
         call = self.call

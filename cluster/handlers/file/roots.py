@@ -15,16 +15,25 @@ import os
 import re
 import secrets
 import shlex
+import time
 import unicodedata
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from garbagetruck.base.files import replace_file
 from garbagetruck.base.hosts import HOST_FILE
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
 from garbagetruck.cluster.handlers.file.markers import MARKER_PREFIX, conflict, digest_of, hosts_above, marks_below
 from garbagetruck.cluster.handlers.file.paths import Root
-from garbagetruck.cluster.handlers.file.walk import RootIdentity, closing, identify_root, look
+from garbagetruck.cluster.handlers.file.walk import (
+    RootChangedError,
+    RootIdentity,
+    closing,
+    identify_root,
+    look,
+    rename_no_replace,
+)
 
 FSTAB = "/etc/fstab"
 MOUNTS = "/proc/self/mountinfo"
@@ -32,7 +41,13 @@ MOUNTS = "/proc/self/mountinfo"
 _ESCAPED = re.compile(r"\\([0-7]{3})")
 _PROBE_PREFIX = f"{RESERVED_PREFIX}probe-"
 SEEN_FOLDER = "roots"
-"""In a node's data folder: one empty file for each root in which the node has seen the marker."""
+"""In a node's data folder: one file for each root in which the node has seen the marker. It holds the root's id."""
+ID_FILE = f"{RESERVED_PREFIX}fence-id"
+"""Begins like the name of the lock, but not like a marker's: workers of every version search for those."""
+_ID_FORM = re.compile(r"[0-9a-f]{32}")
+_ID_BYTES_MAX = 64
+WAIT_FOR_ID_S = 10.0
+"""How long a node that is new to a marked root leaves it to the others to put a missing id back."""
 _SAFE_LOOKUPS = frozenset({"lookupcache=pos", "lookupcache=positive", "lookupcache=none"})
 """The kernel shows `positive` as `pos`, and the default, `all`, not at all."""
 
@@ -43,25 +58,33 @@ class Markers:
     Every node, leader or not, puts an empty marker file into each root and records that in its data folder. From then
     on a folder at that real path without the marker is not the root. The marker's name holds a digest of the path, so
     another root's disk does not pass either.
+
+    The root's id tells whether all nodes see the same folder. It is random, and moves with the folder. A marker without
+    an id says that an operator has vouched for the folder, so it gets the id that this node last saw at its path.
     """
 
     def __init__(self, data_dir: Path | None = None, *, joined: bool = False) -> None:
         """Without `data_dir` it remembers until the process ends. `joined`: other nodes had the roots first."""
         self._folder = None if data_dir is None else data_dir / SEEN_FOLDER
         self._joined = joined
-        self._seen: set[str] = set()
-        self._stored: set[str] = set()
+        self._seen: dict[str, str] = {}
+        """The latest id, by the digest of the root's path. Empty if none is known."""
+        self._waits_until_s: dict[str, float] = {}
+
+    def is_marked(self, real: str, folder: int) -> bool:
+        """Whether the open `folder` has the marker of the root at the path `real`. Raises `OSError`."""
+        return look(folder, f"{MARKER_PREFIX}{digest_of(real)}".encode()) is not None
 
     def problem(self, real: str, folder: int) -> str | None:
         """Why the open `folder` cannot be taken for the root at the path `real`. Changes nothing. Raises `OSError`."""
         if mark := next(hosts_above(real), None):
             return conflict(real, mark)
-        digest = digest_of(real)
-        if look(folder, f"{MARKER_PREFIX}{digest}".encode()) is not None:
+        if self.is_marked(real, folder):
             return None
+        digest = digest_of(real)
         command = shlex.join(["touch", f"{real}/{MARKER_PREFIX}{digest}"])
         remedy = f"Mount its disk, or, if this is the right folder, go on with `{command}`"
-        if digest in self._seen or (self._folder is not None and (self._folder / digest).exists()):
+        if digest in self._seen or self._stored(digest) is not None:
             return f"the root is another folder now: {real} has lost its marker; was it unmounted or replaced? {remedy}"
         if self._joined and _is_empty(real):
             return f"the root {real} is empty, and no other node has left its marker there. {remedy}"
@@ -69,27 +92,78 @@ class Markers:
         below = (each for each in marks_below(real, mount_points()) if each.name == HOST_FILE)
         return next((conflict(real, each) for each in below), None)
 
-    def keep(self, real: str, folder: int) -> None:
-        """Mark the open `folder` as the root, and record that. If the disk is full, the next call tries again."""
-        digest = digest_of(real)
-        self._seen.add(digest)
+    def keep(self, real: str, folder: int) -> str:
+        """Give the open `folder` an id and the marker, and record both. Raises as `_read_id` does.
+
+        Returns the id, or "" if there is none yet. If the disk is full, the next call tries again.
+        """
+        # By descriptor: if the disk was unmounted just now, its path leads to the folder that must not be marked.
+        digest, is_marked = digest_of(real), self.is_marked(real, folder)
+        stored = self._stored(digest)
+        if is_marked and stored is None:
+            self._waits_until_s.setdefault(digest, time.monotonic() + WAIT_FOR_ID_S)
+        known = self._seen.get(digest) or stored or ""
+        found = _read_id(real, folder)
+        if not found and (known or time.monotonic() >= self._waits_until_s.get(digest, 0)):
+            _offer_id(folder, known or secrets.token_hex(16))
+            found = _read_id(real, folder)
+        known = self._seen[digest] = found or known
         with contextlib.suppress(OSError):
-            # By descriptor: if the disk was unmounted just now, its path leads to the folder that must not be marked.
-            if look(folder, f"{MARKER_PREFIX}{digest}".encode()) is None:
+            if not is_marked:
                 _create(f"{MARKER_PREFIX}{digest}", folder)
-            if self._folder is not None and digest not in self._stored:
+            if self._folder is not None and known != stored:
                 self._folder.mkdir(exist_ok=True)
-                _create(self._folder / digest)
-                self._stored.add(digest)
+                replace_file(self._folder / digest, known)
+        return found
+
+    def _stored(self, digest: str) -> str | None:
+        """The id in the data folder; "" if that records only the marker, and None if it does not know the root."""
+        if self._folder is None or not (self._folder / digest).exists():
+            return None
+        found = _ID_FORM.fullmatch((self._folder / digest).read_text(encoding="ascii", errors="replace"))
+        return found[0] if found else ""
+
+
+def _read_id(real: str, folder: int) -> str:
+    """The id of an open root; "" if it has none. Raises `OSError`, and `RootChangedError` if it is damaged."""
+    try:
+        with closing(os.open(ID_FILE, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=folder)) as file:
+            found = os.read(file, _ID_BYTES_MAX).decode(errors="replace").strip()
+    except FileNotFoundError:
+        return ""
+    except PermissionError:
+        if look(folder, ID_FILE.encode()) is None:
+            raise
+        raise RootChangedError(f"{real}/{ID_FILE} cannot be read; let every user read it") from None
+    if not _ID_FORM.fullmatch(found):
+        raise RootChangedError(f"{real}/{ID_FILE} holds no id; remove it, and the nodes write it again")
+    return found
+
+
+def _offer_id(folder: int, drawn: str) -> None:
+    """Store an id, unless another node is faster or the disk is full. It gets its name only when it is complete."""
+    unfinished = f"{_PROBE_PREFIX}{secrets.token_hex(8)}"
+    with contextlib.suppress(OSError):
+        _create(unfinished, folder, f"{drawn}\n")
+        rename_no_replace(folder, unfinished.encode(), ID_FILE.encode(), by_link=True)
+        with closing(os.open(".", os.O_RDONLY, dir_fd=folder)) as listed:
+            os.fsync(listed)
+    with contextlib.suppress(OSError):
+        os.unlink(unfinished, dir_fd=folder)
 
 
 def _is_empty(folder: str) -> bool:
     with os.scandir(folder) as entries:
-        return all(entry.name.startswith(_PROBE_PREFIX) for entry in entries)
+        return all(entry.name.startswith((_PROBE_PREFIX, ID_FILE)) for entry in entries)
 
 
-def _create(path: str | Path, folder: int | None = None) -> None:
-    with closing(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o644, dir_fd=folder)) as file:
+def _create(name: str, folder: int, text: str = "") -> None:
+    """Create a file that every user can read, whatever the umask."""
+    with os.fdopen(os.open(name, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o644, dir_fd=folder), "w") as file:
+        with contextlib.suppress(OSError):  # some file systems set all modes themselves
+            os.fchmod(file.fileno(), 0o644)
+        file.write(text)
+        file.flush()
         os.fsync(file)
 
 
@@ -101,22 +175,38 @@ class RootState:
     identity: RootIdentity | None = None
     """None while nothing may be cleaned there; `problem` says why."""
     problem: str = ""
+    id: str = ""
+    """Empty while it has none."""
+
+    def confirm(self, folder: int) -> None:
+        """Raise `RootChangedError` unless the open root still has this id, and can be written."""
+        with contextlib.suppress(OSError):
+            if _read_id(self.root.real, folder) == self.id and os.access(".", os.W_OK, dir_fd=folder):
+                return
+        raise RootChangedError(f"the root {self.root.configured} has just changed")
 
 
-def examine(before: RootState, markers: Markers) -> RootState:
+def examine(before: RootState, markers: Markers, *, closely: bool = False) -> RootState:
     """Look a root up anew. Takes a few system calls while it is the same folder; another one is checked in full.
 
     While its path leads nowhere, as between the removal of a link and its creation, the root keeps its real path.
+    `closely` reads the id of the same folder again, and asks its file system something that no cache can answer.
     """
     root = before.root
     try:
         with _opened(root.configured) as (real, folder):
             root = replace(root, real=real)
-            found = RootState(root, identify_root(folder))
-            if found != before and (problem := _problem_in(real, folder, markers) or spelling_problem(real)):
-                return RootState(root, problem=problem)
-            markers.keep(real, folder)
-            return found
+            found, problem = RootState(root, identify_root(folder), id=before.id), None
+            if found != before:
+                problem = _problem_in(real, folder, markers) or spelling_problem(real)
+            elif closely:
+                os.fstatvfs(folder)
+                problem = problem_with(real)
+            elif markers.is_marked(real, folder):
+                return before
+            return RootState(root, problem=problem) if problem else replace(found, id=markers.keep(real, folder))
+    except RootChangedError as error:
+        return RootState(root, problem=str(error))
     except OSError as error:
         return RootState(root, problem=_unreachable(root.configured, error))
 
@@ -139,7 +229,7 @@ def _opened(configured: str) -> Iterator[tuple[str, int]]:
 
 def _unreachable(root: str, error: OSError) -> str:
     return (
-        f"the root {root} is not a folder that can be used ({error.strerror}); create it, or mount what belongs there"
+        f"the root {root} is not a folder that can be used ({error.strerror}); mount what belongs there, or create it"
     )
 
 
@@ -179,12 +269,13 @@ def mount_within(directory: str) -> str | None:
 def problem_with(root: str, fstab: str = FSTAB, mounts: str = MOUNTS) -> str | None:
     """Return why a folder cannot be a root, without writing to it."""
     if not Path(root).is_dir():
-        return f"the root {root} is not a folder; create it, or mount what belongs there"
+        return f"the root {root} is not a folder; mount what belongs there, or create it"
     missing = _missing_mount(os.path.realpath(root), fstab, mounts)
     if missing is not None:
         return f"the root {root} is missing its disk: {fstab} names {missing}, where nothing is mounted; mount it"
     if not os.access(root, os.W_OK | os.X_OK):
-        return f"the root {root} cannot be written by this user; nothing could be removed from it"
+        remedy = "mount its disk if that is missing or read-only, and otherwise let this user write to it"
+        return f"the root {root} cannot be written by this user; {remedy}"
     return None
 
 

@@ -78,8 +78,12 @@ def rename_no_replace(
         if number not in _UNSUPPORTED:
             raise OSError(number, os.strerror(number), old, None, new)
     if by_link:
-        with contextlib.suppress(PermissionError):  # a folder, or a file system without hard links
+        try:
             os.link(old, new, src_dir_fd=directory, dst_dir_fd=into, follow_symlinks=False)
+        except OSError as error:  # it may be a folder, or a file system without hard links
+            if not isinstance(error, PermissionError) and error.errno not in _UNSUPPORTED:
+                raise
+        else:
             os.unlink(old, dir_fd=directory)
             return
     if look(into, new) is not None:
@@ -214,9 +218,11 @@ class Folders:
     so a caller that does not find its file there looks again in a `fresh` one.
     """
 
-    __slots__ = ("_descriptor", "_expected", "_parents", "_root", "_top", "fresh")
+    __slots__ = ("_confirm", "_descriptor", "_expected", "_parents", "_root", "_top", "fresh")
 
-    def __init__(self, root: Root, expected: RootIdentity) -> None:
+    def __init__(self, root: Root, expected: RootIdentity, confirm: Callable[[int], None] | None = None) -> None:
+        """`confirm` gets the open root before its first use, and may raise `RootChangedError`."""
+        self._confirm = confirm
         self._root = root
         self._expected = expected
         self._parents: list[bytes] = []
@@ -251,6 +257,9 @@ class Folders:
         """The root itself. Valid as long as the folder that `opened` returned. Raises `RootChangedError`, `OSError`."""
         if self._top is None:
             self._top = _open_root(self._root, self._expected)
+        if self._confirm is not None:
+            self._confirm(self._top)
+            self._confirm = None
         return self._top
 
     def forget(self) -> None:

@@ -85,5 +85,10 @@ class HostRoot(Markers):
         return None
 
     @override
-    def keep(self, real: str, folder: int) -> None:
-        """A worker leaves no node's marker."""
+    def is_marked(self, real: str, folder: int) -> bool:
+        return True
+
+    @override
+    def keep(self, real: str, folder: int) -> str:
+        """A worker leaves neither a node's marker nor a second id."""
+        return ""

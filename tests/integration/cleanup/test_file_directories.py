@@ -235,7 +235,7 @@ async def test_permission_error_blames_target_or_handler(open_root):
             with pytest.raises(ObservationError) as caught:
                 await handler.observe({"path": "folder/42"})
             assert caught.value.of_target
-        for fence in open_root.glob(".garbagetruck-fence-*"):
+        for fence in open_root.glob(".garbagetruck-fence-" + "?" * 12):
             fence.chmod(0o000)
         async with file_handler(open_root) as handler:
             result = await clean(handler, "42")

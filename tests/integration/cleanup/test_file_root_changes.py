@@ -137,7 +137,7 @@ async def test_i13_replaced_root_needs_operator_command(tmp_path, current):
 
 async def test_deleted_root_marker_is_recreated(tmp_path, current):
     async with node(tmp_path / "n1", current):
-        (marker,) = current.glob(".garbagetruck-*")
+        (marker,) = current.glob(".garbagetruck-fence-root-*")
         marker.unlink()
         await eventually(marker.exists)
 
