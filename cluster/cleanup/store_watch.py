@@ -23,6 +23,7 @@ from garbagetruck.cluster.gateway import PeerStatus, PeerUnreachable
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import ANY_HANDLER, HandlerStores, MemberRecord, MemberRole
 from garbagetruck.cluster.machine.operations import RecordStores
+from garbagetruck.cluster.machine.outcomes import Refused
 from garbagetruck.cluster.replication.applier import ApplyListener
 from garbagetruck.cluster.replication.commit_queue import CommitQueue
 from garbagetruck.cluster.replication.leadership import PROPOSAL_TIMEOUT_S, Leadership
@@ -121,6 +122,8 @@ class StoreWatch(ApplyListener):
         if rows and self._leading.leading:
             operation = RecordStores(self._machine.clock_ms, "", "", tuple(rows.values()))
             try:
-                await self._queue.submit((operation,), timeout_s=PROPOSAL_TIMEOUT_S)
-            except OperatingError as error:
-                _log.info("stores_not_recorded", reason=str(error))
+                (outcome,) = await self._queue.submit((operation,), timeout_s=PROPOSAL_TIMEOUT_S)
+            except OperatingError:
+                return  # the next round tries again
+            if not isinstance(outcome, Refused):
+                _log.info("stores_recorded", handlers=[*rows])

@@ -1,0 +1,203 @@
+"""Real nodes that see another store than the recorded one, or none (I16)."""
+
+import asyncio
+import os
+import re
+import shlex
+import shutil
+import signal
+import subprocess
+import time
+from contextlib import contextmanager
+
+import pytest
+
+import garbagetruck
+from garbagetruck.client.errors import InvalidArgument, StoresDiffer
+from tests.cluster_fixtures.command_line import Line
+from tests.cluster_fixtures.local import STEADY, LocalCluster, steady_cluster
+from tests.support.waiting import until
+
+NAMED_WITHIN_S = 30
+OWN_MOUNTS = ("unshare", "--mount", "--propagation", "private")
+
+
+@contextmanager
+def connected(cluster):
+    with garbagetruck.connect_sync(cluster.endpoints, timeout=30.0) as truck:
+        yield truck
+
+
+def leased(truck, root, name, handler="file", **options):
+    lease = truck.acquire(options.pop("resource", name), ttl=300.0, cleanup=f"{handler}:path={name}", **options)
+    (root / name).write_text("content")
+    return lease
+
+
+def cleaned(truck, root, name, handler="file"):
+    """Have one file cleaned. The handler's stores are recorded by then, or a moment later."""
+    truck.release(leased(truck, root, name, handler))
+    until(lambda: not (root / name).exists())
+
+
+def until_recorded(cluster, truck, handler="file"):
+    until(lambda: any(each["event"] == "stores_recorded" and handler in each["handlers"] for each in logged(cluster)))
+    assert not truck.cleanups.accept_stores(handler)[0].changed
+
+
+def logged(cluster):
+    return [line for node_id in cluster.nodes for line in cluster.log_of(node_id)]
+
+
+def advised(line, about):
+    """The one command that `status` prints, once it warns of this."""
+    until(lambda: about in line("status", exits=None)[1])
+    until(lambda: "go on:" in line("status", exits=None)[0])
+    shown, warned = line("status", exits=1)
+    (command,) = re.findall("go on: garbagetruck (.*)", shown)
+    assert f"`garbagetruck {command}`" in warned
+    return shlex.split(command)
+
+
+def restart(cluster, node_id, **how):
+    cluster.signal(node_id, signal.SIGKILL)
+    cluster.serve(node_id, **how)
+
+
+@contextmanager
+def unmounted(cluster, node_id, bare):
+    (bare / "lost+found").mkdir(parents=True)
+    inside = ("nsenter", "--mount", "--target", str(cluster.nodes[node_id].pid))
+    subprocess.run([*inside, "mount", "--bind", bare, cluster.files], check=True)
+    yield
+    subprocess.run([*inside, "umount", "--lazy", cluster.files], check=True)
+
+
+@contextmanager
+def hanging(cluster, node_id, _bare):
+    """A FUSE mount whose server never answers."""
+    inside = ("nsenter", "--mount", "--target", str(cluster.nodes[node_id].pid))
+    device = os.open("/dev/fuse", os.O_RDWR)
+    try:
+        options = f"fd={device},rootmode=40000,user_id=0,group_id=0"
+        mount = ["mount", "--internal-only", "--no-canonicalize", "-t", "fuse", "-o", options, "silent", cluster.files]
+        subprocess.run([*inside, *mount], check=True, pass_fds=[device])
+        yield
+    finally:
+        os.close(device)
+    subprocess.run([*inside, "umount", "--lazy", "--no-canonicalize", cluster.files], check=True)
+
+
+@pytest.fixture
+def may_mount():
+    if subprocess.run([*OWN_MOUNTS, "true"], check=False, capture_output=True).returncode:
+        pytest.skip("mounting is not allowed here")
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("may_mount")
+@pytest.mark.parametrize("lost", [unmounted, hanging])
+def test_i16_node_without_its_volume_is_named(tmp_path, lost):
+    with steady_cluster(tmp_path / "cluster") as cluster, connected(cluster) as truck:
+        line, root = Line(cluster), cluster.files
+        restart(cluster, "n2", under=OWN_MOUNTS)
+        line.healthy()
+        line("leader transfer --to n2")
+        cleaned(truck, root, "first")
+        with lost(cluster, "n2", tmp_path / "bare"):
+            began_s = time.monotonic()
+            with garbagetruck.connect_sync(cluster.nodes["n2"].api, timeout=30.0) as at_n2:
+                for number in range(30):
+                    at_n2.release(leased(at_n2, root, f"due-{number}"))
+                at_n2.release(leased(at_n2, root, "kept"), keep_resource=True)
+            command = advised(line, "'file' is disabled on n2")
+            assert (time.monotonic() - began_s < NAMED_WITHIN_S, command[:2]) == (True, ["leader", "transfer"])
+            assert asyncio.run(cluster.metric("n2", "garbagetruck_store_unusable")) == 1
+            assert len([*root.glob("due-*")]) == 30
+            line("", *command)
+            began_s = time.monotonic()
+            until(lambda: not [*root.glob("due-*")])
+            assert time.monotonic() - began_s < 5
+            until(lambda: truck.status().cleanup.deleted == 31)
+            assert (truck.status().cleanup.already_gone, truck.status().cleanup.breakers) == (0, ())
+            assert "disabled on n2" in line("status", exits=1)[1], "a follower is named, too"
+        line.healthy()
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("may_mount")
+def test_i16_node_that_never_had_the_volume_cleans_nothing(tmp_path):
+    with steady_cluster(tmp_path / "cluster") as cluster, connected(cluster) as truck:
+        line, root = Line(cluster), cluster.files
+        (tmp_path / "bare/lost+found").mkdir(parents=True)
+        cluster.signal("n2", signal.SIGKILL)
+        shutil.rmtree(cluster.nodes["n2"].data_dir / "roots")
+        cluster.serve("n2", under=(*OWN_MOUNTS, "sh", "-c", f'mount --bind {tmp_path}/bare {root} && exec "$@"', "-"))
+        line.healthy()
+        line("leader transfer --to n2")
+        truck.release(leased(truck, root, "due"))
+        command = advised(line, "'file' is disabled on n2")
+        with pytest.raises(StoresDiffer, match="n2 sees"):
+            truck.cleanups.accept_stores("file")
+        assert (root / "due").exists()
+        line("", *command)
+        until(lambda: truck.status().cleanup.deleted == 1)
+        assert not (root / "due").exists()
+
+
+@pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.long)])
+def test_i14_moved_folder_keeps_its_keeps_and_owners(tmp_path, nodes):
+    with LocalCluster(tmp_path / "old", nodes=nodes) as cluster, connected(cluster) as truck:
+        until(lambda: truck.status().keeps.remembered)
+        truck.release(leased(truck, cluster.files, "kept"), keep_resource=True)
+        earlier = leased(truck, cluster.files, "earlier")
+        until_recorded(cluster, truck)
+    cluster.folder = cluster.folder.rename(tmp_path / "new")
+    with cluster, connected(cluster) as truck:
+        line, root = Line(cluster), cluster.files
+        command = advised(line, f"it leads to {root}")
+        with pytest.raises(garbagetruck.client.errors.TargetInUse):
+            leased(truck, root, "earlier", resource="another name")
+        truck.release(earlier.id)
+        truck.release(leased(truck, root, "kept", resource="retried job"))
+        line("cleanup pause -A --reason moving")
+        assert (root / "earlier").exists()
+        assert re.search("changed +preserved", line("", *command)[0])
+        line("cleanup resume -A --yes")
+        until(lambda: not truck.status().resources)
+        assert [each.name for each in root.glob("[a-z]*")] == ["kept"]
+        line.healthy("--strict")
+
+
+@pytest.mark.long
+def test_wiped_root_goes_on_after_the_touch(tmp_path):
+    with LocalCluster(tmp_path / "cluster") as cluster, connected(cluster) as truck:
+        cleaned(truck, cluster.files, "first")
+        until_recorded(cluster, truck)
+    (marker,) = cluster.files.glob(".garbagetruck-fence-root-*")
+    shutil.rmtree(cluster.files)
+    cluster.files.mkdir()
+    marker.touch()
+    with cluster, connected(cluster) as truck:
+        cleaned(truck, cluster.files, "second")
+
+
+@pytest.mark.long
+def test_swapped_link_is_followed_without_an_operator(tmp_path):
+    one, two, link = tmp_path / "one", tmp_path / "two", tmp_path / "current"
+    one.mkdir()
+    two.mkdir()
+    link.symlink_to(one)
+    (file := tmp_path / "handlers.toml").write_text(f'[handlers.app]\nkind = "file"\nroots = ["{link}"]\n')
+    with LocalCluster(tmp_path / "cluster", handlers=file) as cluster, connected(cluster) as truck:
+        earlier = leased(truck, one, "same", "app")
+        until_recorded(cluster, truck, "app")
+        (two / "same").write_text("another file")
+        (tmp_path / "next").symlink_to(two)
+        (tmp_path / "next").replace(link)
+        until(lambda: sum(each["event"] == "file_root_changed" for each in logged(cluster)) == 3)
+        truck.release(earlier)
+        cleaned(truck, two, "later", "app")
+        until(lambda: truck.status().cleanup.dead_letter == 1)
+        assert (one / "same").exists()
+        assert (two / "same").exists()
