@@ -32,9 +32,9 @@ from typing_extensions import override
 from garbagetruck.base.addresses import AddressError, split_address
 from garbagetruck.cluster.handlers import STOPPED, Replaceable, services
 from garbagetruck.cluster.handlers.blocking import RunBlocking
-from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult
+from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Store
 from garbagetruck.cluster.handlers.services import AddressRefusedError, Resolve, secrets_in, shown
-from garbagetruck.cluster.handlers.settings import HandlerSettingsError, read_options
+from garbagetruck.cluster.handlers.settings import HandlerSettingsError, is_secret, read_options, store_options
 from garbagetruck.v1 import cleanup_handler_pb2 as wire
 from garbagetruck.v1.cleanup_handler_pb2_grpc import CleanupHandlerStub
 
@@ -371,9 +371,20 @@ def grpc_handlers(
     """The factory of `grpc` handlers. It raises `HandlerSettingsError`."""
 
     def make(options: Mapping[str, object], name: str) -> GrpcHandler:
-        return GrpcHandler(name, read_grpc_options(name, options), run_blocking, resolve, clock_s=monotonic_s)
+        read = read_grpc_options(name, options)
+        return GrpcHandler(name, read, run_blocking, resolve, clock_s=monotonic_s, store=_store_of(name, read, options))
 
     return make
+
+
+def _store_of(name: str, read: GrpcOptions, given: Mapping[str, object]) -> Store:
+    """The name is a part of the place, since one service may serve several handlers, and tells them apart by it."""
+    host, port = read.host_and_port
+    options = store_options(
+        metadata={key: value for key, value in read.metadata.items() if not is_secret(given, "metadata", key)},
+        server_name=read.tls.other_name_than(host),
+    )
+    return Store("", f"{services.place_of(host, port)} as {name}", f"{GrpcHandler.scheme}:/{name}", options)
 
 
 def _request(handler: str, path: str, call: CleanupCall) -> wire.CleanUpRequest:

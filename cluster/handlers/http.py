@@ -38,9 +38,9 @@ from yarl import URL
 
 from garbagetruck.cluster.handlers import STOPPED, services
 from garbagetruck.cluster.handlers.blocking import RunBlocking
-from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult
-from garbagetruck.cluster.handlers.services import AddressRefusedError, Resolve, secrets_in, shown
-from garbagetruck.cluster.handlers.settings import HandlerSettingsError, read_options
+from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Store
+from garbagetruck.cluster.handlers.services import PORTS, AddressRefusedError, Resolve, secrets_in, shown
+from garbagetruck.cluster.handlers.settings import HandlerSettingsError, is_secret, read_options, store_options
 
 # -- Signatures --------------------------------------------------------------------------------------------------------
 # A signature proves that a node of the cluster sent the request, and when. It covers everything that a service decides
@@ -89,7 +89,6 @@ _OURS = frozenset(
     | {name.lower() for name in SIGNED_HEADERS}
 )
 OUR_PREFIX = "garbagetruck-"
-PORTS = {"http": 80, "https": 443}
 
 
 class HttpOptions(services.ServiceOptions, frozen=True, kw_only=True):
@@ -447,9 +446,22 @@ def http_handlers(
                 remedy = "register a service once, or give each its own path: a thing must have one target"
                 raise HandlerSettingsError(name, "base_url", problem, remedy)
         bases[name] = base
-        return HttpHandler(name, read, run_blocking, resolve, clock_s=wall_s)
+        return HttpHandler(name, read, run_blocking, resolve, clock_s=wall_s, store=_store_of(name, read, options))
 
     return make
+
+
+def _store_of(name: str, read: HttpOptions, given: Mapping[str, object]) -> Store:
+    """A secret among the headers is a credential, while a plain one may choose a tenant."""
+    path = read.base_path
+    if path and is_secret(given, "base_url"):  # it may hold a token, as a webhook's does
+        path = f"/(a secret path, {hashlib.sha256(path.encode()).hexdigest()[:12]})"
+    options = store_options(
+        method="" if read.method == "DELETE" else read.method,
+        headers={key.lower(): value for key, value in read.headers.items() if not is_secret(given, "headers", key)},
+        server_name=read.tls.other_name_than(read.host_and_port[0]),
+    )
+    return Store("", services.place_of_url(read.base_url) + path, f"{HttpHandler.scheme}:/{name}", options)
 
 
 def _connect(addresses: Sequence[str], port: int) -> socket.socket:

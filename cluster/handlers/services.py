@@ -32,11 +32,12 @@ from garbagetruck.base.printing import without_secrets
 from garbagetruck.base.reading import FileError, pem_path, read_pem
 from garbagetruck.cluster.handlers import check_keys
 from garbagetruck.cluster.handlers.blocking import RunBlocking
-from garbagetruck.cluster.handlers.interface import Handler, InvalidParametersError
+from garbagetruck.cluster.handlers.interface import Handler, InvalidParametersError, Store
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 
 # -- Allowed addresses -------------------------------------------------------------------------------------------------
 
+PORTS = {"http": 80, "https": 443}
 NETWORKS_MAX = 64
 RESOLVED_MAX = 16
 """At most this many addresses of one name are tried."""
@@ -200,6 +201,19 @@ def plain_host(host: str) -> str:
     return str(ipaddress.ip_address(host)) if _is_address(host) else host.lower().rstrip(".")
 
 
+def place_of(host: str, port: int | None) -> str:
+    """A host and its port, if it has one, in the spelling that the cluster records."""
+    host = plain_host(host)
+    host = "localhost" if host in ("127.0.0.1", "::1") else f"[{host}]" if ":" in host else host
+    return f"{host}:{port}" if port else host
+
+
+def place_of_url(url: str) -> str:
+    """The server of a valid address. Scheme and default port are left out, so that turning TLS on moves nothing."""
+    parts = urlsplit(url)
+    return place_of(parts.hostname or "", None if parts.port == PORTS[parts.scheme] else parts.port)
+
+
 def _is_address(host: str) -> bool:
     try:
         ipaddress.ip_address(host)
@@ -341,6 +355,10 @@ class TlsOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
         """The configured paths, by option."""
         return {name: path for name in ("authority", "certificate", "key") if (path := getattr(self, name))}
 
+    def other_name_than(self, host: str) -> str:
+        """`server_name` unless it is this host's. A balancer may choose the service by it."""
+        return "" if plain_host(self.server_name) == plain_host(host) else plain_host(self.server_name)
+
 
 def check_tls(handler: str, options: TlsOptions) -> None:
     """Check what can be checked without reading the files. Raises `HandlerSettingsError`."""
@@ -418,7 +436,14 @@ class ServiceHandler(Handler, Generic[OptionsT]):
     slash_at_end: ClassVar[bool] = False
 
     def __init__(
-        self, name: str, options: OptionsT, run_blocking: RunBlocking, resolve: Resolve, *, clock_s: Callable[[], float]
+        self,
+        name: str,
+        options: OptionsT,
+        run_blocking: RunBlocking,
+        resolve: Resolve,
+        *,
+        clock_s: Callable[[], float],
+        store: Store | None = None,
     ) -> None:
         self._name = name
         self._options = options
@@ -426,6 +451,7 @@ class ServiceHandler(Handler, Generic[OptionsT]):
         self._run_blocking = run_blocking
         self._resolve = resolve
         self._clock_s = clock_s
+        self._stores = () if store is None else (store,)
 
     @override
     def canonical_target(self, parameters: Mapping[str, str]) -> str:
@@ -434,6 +460,10 @@ class ServiceHandler(Handler, Generic[OptionsT]):
     @override
     def fences(self, parameters: Mapping[str, str]) -> bool:
         return self._options.compares_tokens
+
+    @override
+    def list_stores(self) -> Sequence[Store]:
+        return self._stores
 
     @override
     def watched_files(self) -> Sequence[str]:

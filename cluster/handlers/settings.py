@@ -6,6 +6,7 @@ since any value may be a secret.
 Must not know: TOML, environment variables and flags, which `cluster.config` reads and checks against the bounds here.
 """
 
+import json
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -16,7 +17,7 @@ import msgspec
 from garbagetruck.base.durations import DurationError, format_duration, parse_duration_ms
 from garbagetruck.base.problems import ProblemError
 from garbagetruck.base.units import NS_PER_MS
-from garbagetruck.cluster.secret import reveal, secrets_in
+from garbagetruck.cluster.secret import Secret, reveal, secrets_in
 
 SLOTS_MAX = 1_000
 ATTEMPT_TIMEOUT_MS_MIN = 100
@@ -86,11 +87,32 @@ class HandlerSettings:
 
     def revealed(self) -> dict[str, object]:
         """The options with secrets in the clear: for the handler alone, never for a log."""
-        return {key: reveal(value) for key, value in self.options.items()}
+        return _Revealed(self.options)
 
     def secret_files(self) -> tuple[str, ...]:
         """The files that the secrets among the options come from."""
         return tuple(str(each.file) for each in secrets_in(self.options) if each.file is not None)
+
+
+class _Revealed(dict[str, object]):
+    """Options whose values are plain, and which still know which of them were secrets."""
+
+    def __init__(self, hidden: Mapping[str, object]) -> None:
+        super().__init__({key: reveal(value) for key, value in hidden.items()})
+        self.hidden = hidden
+
+
+def is_secret(options: Mapping[str, object], *keys: str) -> bool:
+    """Whether the value at these keys, among the options that a factory got, came from a file or a variable."""
+    value: object = options.hidden if isinstance(options, _Revealed) else None
+    for key in keys:
+        value = value.get(key) if isinstance(value, Mapping) else None
+    return isinstance(value, Secret)
+
+
+def store_options(**values: object) -> str:
+    """The text for `Store.options`. Empty values are left out, so that a later version can add an option."""
+    return json.dumps({name: value for name, value in values.items() if value}, sort_keys=True)
 
 
 def read_options(handler: str, options: Mapping[str, object], into: type[OptionsT]) -> OptionsT:

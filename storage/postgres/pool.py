@@ -6,6 +6,7 @@ Invariants:
 
 - Behind a pooler nothing rests on a session: each transaction sets its own settings, and no prepared statement has a
   name. So a pooler may drop start parameters, and may give each transaction another server connection.
+- Where a primary is wanted, each transaction checks that it runs on one. A pooler may lead elsewhere at any time.
 - No wait for the server is without a bound.
 - A commit that returns is durable, whatever `synchronous_commit` says. `remote_apply`, which promises more, stays.
 - A connection whose state is unknown is closed, not used again. The server rolls back what was not committed.
@@ -40,7 +41,11 @@ PROBES: Mapping[str, str] = MappingProxyType(
 """After 20 seconds without an answer the server knows that we are gone. Its other timeouts do not hold while it waits
 for more of a COPY: a machine that lost its power then would keep its locks for the kernel's two hours.
 """
+DATABASE_ID = """SELECT pg_catalog.concat(system_identifier, '/', oid)
+    FROM pg_catalog.pg_control_system(), pg_catalog.pg_database WHERE datname = pg_catalog.current_database()"""
+"""Selects what tells a database from others. A standby, and any other copy of the server's files, has the same."""
 
+_PRIMARIES = ("read-write", "primary")
 _FAILURES = (OSError, EOFError, asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError)
 _MISCONFIGURED = (
     ssl.SSLCertVerificationError,
@@ -53,6 +58,10 @@ _INSPECT = """SELECT pg_catalog.pg_is_in_recovery(), pg_catalog.current_setting(
 _DURABLE = """SELECT pg_catalog.set_config('synchronous_commit', 'on', true)
     WHERE pg_catalog.current_setting('synchronous_commit') <> 'remote_apply'"""
 _IN_HOME = {"sslrootcert": "root.crt", "sslcrl": "root.crl", "sslcert": "postgresql.crt", "sslkey": "postgresql.key"}
+
+
+class WrongServerError(ConnectionError):
+    """The server is not the one that is wanted. No statement of the caller has run."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -87,6 +96,9 @@ class Pool:
         self._pool: Any = None
         self._hosts = list(settings.address.hosts)
         """In the order in which they are tried: one that failed goes to the end, so a silent one costs time once."""
+        wanted = settings.address.target_session_attrs or ("read-write" if len(self._hosts) > 1 else "any")
+        self._wanted = "read-write" if settings.writable else wanted
+        """What a server has to be, in the words of `target_session_attrs`."""
         self._has_pooler = False
         """Whether any connection was found to go through a pooler. From then on all are taken to."""
         self._is_serializable = False
@@ -115,19 +127,20 @@ class Pool:
 
     @asynccontextmanager
     async def transaction(
-        self, isolation: str, *, readonly: bool = False, wait_s: float | None = None
+        self, isolation: str, *, readonly: bool = False, wait_s: float | None = None, database_id: str = ""
     ) -> AsyncIterator[Any]:
         """The driver's connection in a transaction, which is committed when the block ends.
 
         `isolation` is `read_committed` or `repeatable_read`. The latter is raised to serializable where that is the
         default, since it protects applications only if every writer uses it. `wait_s` bounds the wait for a connection.
+        Raises `WrongServerError`, also if `database_id` is given and `DATABASE_ID` selects another.
         """
         pool = self._pool
         assert pool is not None, "it is open"
         connection = await pool.acquire(timeout=wait_s)
         ended = False
         try:
-            await self._begin(connection, isolation, readonly=readonly)
+            await self._begin_checked(connection, isolation, database_id, readonly=readonly)
             yield connection
             await connection.execute("COMMIT")
             ended = True
@@ -144,13 +157,29 @@ class Pool:
             except _FAILURES:
                 _terminate(connection)
 
-    async def _begin(self, connection: Any, isolation: str = "read_committed", *, readonly: bool = False) -> None:
+    async def _begin_checked(self, connection: Any, isolation: str, database_id: str, *, readonly: bool) -> None:
+        """The driver returns no rows of a script, so a condition that does not hold divides by zero."""
+        conditions = {"a primary": "NOT pg_catalog.pg_is_in_recovery()"} if self._wanted in _PRIMARIES else {}
+        if database_id:
+            conditions[f"that of the database {database_id}"] = f"({DATABASE_ID}) = {_literal(database_id)}"
+        check = f"SELECT 1 / ({' AND '.join(conditions.values())})::integer" if conditions else ""
+        try:
+            await self._begin(connection, isolation, readonly=readonly, then=check)
+        except (asyncpg.DivisionByZeroError, asyncpg.FeatureNotSupportedError):  # a standby refuses `serializable`
+            if not conditions:
+                raise
+            problem = f"the server is no longer {', or no longer '.join(conditions)}"
+            raise WrongServerError(f"{problem}; see where the address or its pooler leads") from None
+
+    async def _begin(
+        self, connection: Any, isolation: str = "read_committed", *, readonly: bool = False, then: str = ""
+    ) -> None:
         """In one round trip."""
         if isolation == "repeatable_read" and self._is_serializable:
             isolation = "serializable"
         mode = isolation.replace("_", " ") + (" READ ONLY" if readonly else "")
         settings = {**self._address.settings, **self._settings.in_transaction}
-        await connection.execute(f"BEGIN ISOLATION LEVEL {mode}; {_setting(settings, local=True)}; {_DURABLE}")
+        await connection.execute(f"BEGIN ISOLATION LEVEL {mode}; {_setting(settings, local=True)}; {_DURABLE}; {then}")
 
     async def _introduce(self, connection: Any) -> None:
         if self._on_connect is not None:
@@ -194,10 +223,7 @@ class Pool:
 
     def _candidates(self) -> list[tuple[Host, str]]:
         """Each host with what it has to be."""
-        wanted = self._address.target_session_attrs or ("read-write" if len(self._hosts) > 1 else "any")
-        if self._settings.writable:
-            wanted = "read-write"
-        rounds = ("standby", "any") if wanted == "prefer-standby" else (wanted,)
+        rounds = ("standby", "any") if self._wanted == "prefer-standby" else (self._wanted,)
         return [(host, each) for each in rounds for host in self._hosts]
 
     async def _connect_to(self, host: Host, wanted: str) -> Any:
@@ -258,7 +284,7 @@ class Pool:
             raise
         connection.terminate()
         found = "a standby" if standby else "read-only" if readonly else "a primary"
-        raise ConnectionError(f"the server is {found}; name a {wanted} one in the address")
+        raise WrongServerError(f"the server is {found}; name a {wanted} one in the address")
 
     async def _inspect(self, connection: Any) -> Any:
         """Begins a transaction as all later ones are begun, and leaves it open."""

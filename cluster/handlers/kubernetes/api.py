@@ -5,7 +5,8 @@ Invariants:
 - An object is missing only if the API server says so of exactly this kind and name. Any other 404 is a failure.
 - A deletion carries the UID and the resource version that were read. So it spares an object that was re-created or
   has lost its label since.
-- No object is read or deleted before the server has shown that it is the cluster that targets name.
+- No object is read or deleted before the server has shown that it is the cluster that targets name. It shows that
+  again after each reading, since a balancer may lead elsewhere at any time (I16).
 - Only metadata are requested, so the content of a Secret never arrives here.
 
 Must not know: leases, claims, labels, how requests are authenticated.
@@ -18,6 +19,7 @@ from typing import Literal, TypeVar
 
 import msgspec
 
+from garbagetruck.cluster.handlers.interface import WrongStore
 from garbagetruck.cluster.handlers.kubernetes.connection import ApiConnection, ApiError, ApiResponse
 from garbagetruck.cluster.handlers.kubernetes.options import NAMESPACES, KubernetesOptions, Place
 from garbagetruck.cluster.handlers.services import shown
@@ -101,25 +103,40 @@ class Api:
 
     def __init__(self, connection: ApiConnection, options: KubernetesOptions) -> None:
         self._connection = connection
-        self._unverified = options.cluster if options.verify_cluster else ""
+        self._required_uid = options.cluster if options.verify_cluster else ""
+        self._uid = ""
+        """Of the cluster that was identified last; empty if there is none."""
         self._bases = {NAMESPACES: "/api/v1"}
         """By kind, the path of a version that serves it."""
 
     async def verify_cluster(self) -> None:
-        if not (expected := self._unverified):
-            return
-        answer = await self._connection.request("GET", await self._path(_SYSTEM), _METADATA)
-        if answer.status == HTTPStatus.FORBIDDEN:
+        if self._required_uid and not self._uid:
+            await self.identify_cluster()
+
+    async def identify_cluster(self) -> str:
+        """The cluster's UID. Empty if the account may not read it, and need not."""
+        uid, expected = await self._read_uid(), self._required_uid
+        if expected and not uid:
             remedy = "allow `get` of that namespace, or set verify_cluster = false"
             raise ApiError(f"the account may not read the UID of kube-system, which identifies the cluster; {remedy}")
-        if (uid := _expect(answer, _Object).metadata.uid) != expected:
+        if expected and uid != expected:
             remedy = "point the handler at that cluster, or correct `cluster`"
             raise ApiError(f"the server belongs to the cluster {uid}, not to {expected}; {remedy}")
-        self._unverified = ""
+        self._uid = uid
+        return uid
+
+    async def _read_uid(self) -> str:
+        answer = await self._connection.request("GET", await self._path(_SYSTEM), _METADATA)
+        is_denied = answer.status == HTTPStatus.FORBIDDEN and _decode(answer, _Status) is not None
+        return "" if is_denied else _expect(answer, _Object).metadata.uid
 
     async def get(self, place: Place) -> FoundObject | None:
+        """Raises `WrongStore`, too."""
         await self.verify_cluster()
+        expected = self._uid
         answer = await self._connection.request("GET", await self._path(place), _METADATA)
+        if expected and await self._read_uid() != expected:
+            raise WrongStore(f"the server no longer shows that it belongs to the cluster {expected}")
         if self._is_missing(place, answer):
             return None
         metadata = _expect(answer, _Object).metadata

@@ -44,7 +44,7 @@ from garbagetruck.base.reading import (
     read_text,
 )
 from garbagetruck.cluster.handlers import AttemptError
-from garbagetruck.cluster.handlers.kubernetes.options import KubernetesOptions, is_safe_server
+from garbagetruck.cluster.handlers.kubernetes.options import KubernetesOptions, is_safe_server, place_of_server
 from garbagetruck.cluster.handlers.services import retry_after_s, secrets_in
 
 CONNECT_TIMEOUT_S = 5.0
@@ -114,6 +114,12 @@ class ApiConnection:
             raise ApiError(message) from None
         except (yaml.YAMLError, MsgspecError, ConfigError, ValueError, LookupError, TypeError, AttributeError):
             raise ApiError(f"{source} is not a complete kubeconfig; see whether kubectl can use it") from None
+
+    @property
+    def server(self) -> str:
+        """Where requests go, in one spelling."""
+        assert self._client is not None, "it was opened"
+        return place_of_server(str(self._client.base_url))
 
     async def close(self) -> None:
         client, self._client = self._client, None

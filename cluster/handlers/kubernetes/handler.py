@@ -20,7 +20,7 @@ from typing_extensions import override
 
 from garbagetruck.cluster.handlers import STOPPED, changed
 from garbagetruck.cluster.handlers.blocking import RunBlocking, run_directly
-from garbagetruck.cluster.handlers.interface import ABSENT, CleanupCall, CleanupResult, Handler, NotYet
+from garbagetruck.cluster.handlers.interface import ABSENT, CleanupCall, CleanupResult, Handler, NotYet, Store
 from garbagetruck.cluster.handlers.kubernetes.api import Api, BusyError, FoundObject
 from garbagetruck.cluster.handlers.kubernetes.connection import ApiConnection, ApiError
 from garbagetruck.cluster.handlers.kubernetes.options import (
@@ -30,6 +30,7 @@ from garbagetruck.cluster.handlers.kubernetes.options import (
     Place,
     example_of,
     locate,
+    store_of,
 )
 
 CHECK_TIMEOUT_S = 20.0
@@ -47,6 +48,7 @@ class KubernetesHandler(Handler):
     def __init__(self, options: KubernetesOptions, run_blocking: RunBlocking) -> None:
         self._options = options
         self._run_blocking = run_blocking
+        self._stores = (store_of(options),)
         self._connection = ApiConnection(options)
         self._api = Api(self._connection, options)
 
@@ -59,6 +61,17 @@ class KubernetesHandler(Handler):
         if self._options.kubeconfig:
             return (self._options.kubeconfig,)
         return [str(Path(self._options.service_account, each)) for each in ("token", "ca.crt")]
+
+    @override
+    def list_stores(self) -> Sequence[Store]:
+        return self._stores
+
+    @override
+    async def identify_stores(self) -> Mapping[str, str]:
+        """Without a UID, a kubeconfig's server stands in for it: the place names only the file, which may change."""
+        if uid := await self._api.identify_cluster():
+            return {"": uid}
+        return {"": self._connection.server} if self._options.kubeconfig else {}
 
     @override
     def check(self) -> Sequence[str]:

@@ -16,14 +16,15 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import msgspec
 
 from garbagetruck.base.addresses import is_loopback
 from garbagetruck.cluster.handlers import check_keys, check_plain_name
-from garbagetruck.cluster.handlers.interface import InvalidParametersError
-from garbagetruck.cluster.handlers.services import split_url
-from garbagetruck.cluster.handlers.settings import HandlerSettingsError, read_options
+from garbagetruck.cluster.handlers.interface import InvalidParametersError, Store
+from garbagetruck.cluster.handlers.services import place_of_url, split_url
+from garbagetruck.cluster.handlers.settings import HandlerSettingsError, read_options, store_options
 
 SCHEME = "kubernetes"
 NAMESPACES = "namespaces"
@@ -75,6 +76,22 @@ def read_kubernetes_options(handler: str, options: Mapping[str, object]) -> Kube
     _check_scope(handler, read)
     _check_connection(handler, read)
     return read
+
+
+def store_of(options: KubernetesOptions) -> Store:
+    """The way to the server is a part of the place only if the server need not prove its cluster."""
+    if options.verify_cluster:
+        place = f"the cluster {options.cluster}"
+    elif options.server:
+        place = place_of_server(options.server)
+    else:
+        place = f"the context {options.context} of {Path(options.kubeconfig)}"
+    return Store("", place, f"{SCHEME}:/{options.cluster}", store_options(label=options.label))
+
+
+def place_of_server(url: str) -> str:
+    """With its path, by which a proxy such as Rancher's chooses the cluster."""
+    return place_of_url(url) + urlsplit(url).path.rstrip("/")
 
 
 def _check_scope(handler: str, options: KubernetesOptions) -> None:

@@ -116,6 +116,11 @@ class StoreConnection:
         with self._translating_errors(operation):
             return await getattr(self._client, operation)(**arguments)
 
+    async def reach(self, bucket: str) -> None:
+        """Raise `StoreError` unless the endpoint answers. A refusal is an answer, so this needs no right."""
+        with self._translating_errors("head_bucket"), contextlib.suppress(ClientError):
+            await self._client.head_bucket(Bucket=bucket)
+
     async def pages(self, operation: str, **arguments: object) -> AsyncGenerator[Any, None]:
         """As `request`, for each page of a list."""
         with self._translating_errors(operation):

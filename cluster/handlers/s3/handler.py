@@ -18,13 +18,14 @@ Must not know: aiobotocore.
 """
 
 import asyncio
+import time
 from collections import deque
 from collections.abc import Mapping, Sequence
 from typing import ClassVar
 
 from typing_extensions import override
 
-from garbagetruck.cluster.handlers import changed
+from garbagetruck.cluster.handlers import changed, interface
 from garbagetruck.cluster.handlers.interface import (
     CleanupCall,
     CleanupResult,
@@ -36,12 +37,14 @@ from garbagetruck.cluster.handlers.interface import (
 from garbagetruck.cluster.handlers.s3.batches import Batches
 from garbagetruck.cluster.handlers.s3.connection import StoreConnection
 from garbagetruck.cluster.handlers.s3.errors import StoreError, UnfencedError
-from garbagetruck.cluster.handlers.s3.options import EVERY_KEY, SCHEME, Place, S3Options, locate
+from garbagetruck.cluster.handlers.s3.options import EVERY_KEY, SCHEME, Place, S3Options, locate, stores_of
 from garbagetruck.cluster.handlers.s3.probes import Probes
 from garbagetruck.cluster.handlers.s3.removal import Contents, Removal
 from garbagetruck.cluster.handlers.s3.store import Store, Upload
 
 CHECK_TIMEOUT_S = 20.0
+REACH_EVERY_S = 10.0
+"""How long an answer of the endpoint shows that it can be reached. Stores charge for each request."""
 PORTIONS_REMEMBERED_MAX = 1_024
 
 _IGNORES_CONDITIONS = (
@@ -60,6 +63,8 @@ class S3Handler(Handler):
     def __init__(self, name: str, options: S3Options) -> None:
         self._options = options
         self._store_name = options.store or name
+        self._stores = stores_of(name, options)
+        self._reach_at_s = 0.0
         self._connection = StoreConnection(options)
         self._store = Store(self._connection, options.fence)
         self._probes = Probes(self._connection, self._store, options)
@@ -86,6 +91,18 @@ class S3Handler(Handler):
     @override
     def watched_files(self) -> Sequence[str]:
         return (self._options.tls_authority,) if self._options.tls_authority else ()
+
+    @override
+    def list_stores(self) -> Sequence[interface.Store]:
+        return self._stores
+
+    @override
+    async def identify_stores(self) -> Mapping[str, str]:
+        """A bucket has no id, so this only shows that the endpoint answers."""
+        if time.monotonic() >= self._reach_at_s:
+            await self._connection.reach(self._stores[0].name)
+            self._reach_at_s = time.monotonic() + REACH_EVERY_S
+        return {}
 
     @override
     async def start(self) -> None:

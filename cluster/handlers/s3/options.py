@@ -24,9 +24,9 @@ from typing_extensions import override
 
 from garbagetruck.base.addresses import is_loopback
 from garbagetruck.cluster.handlers import CONTROL, PLAIN_NAME, RESERVED_PREFIX, check_keys, check_plain_name
-from garbagetruck.cluster.handlers.interface import InvalidParametersError
-from garbagetruck.cluster.handlers.services import split_url
-from garbagetruck.cluster.handlers.settings import HandlerSettingsError, read_duration_ms, read_options
+from garbagetruck.cluster.handlers.interface import InvalidParametersError, Store
+from garbagetruck.cluster.handlers.services import place_of_url, split_url
+from garbagetruck.cluster.handlers.settings import HandlerSettingsError, read_duration_ms, read_options, store_options
 
 # -- The operator's options --------------------------------------------------------------------------------------------
 
@@ -39,6 +39,7 @@ EVERY_KEY = "*"
 """As a prefix, this allows the whole bucket."""
 
 _BUCKET = re.compile(r"[a-z0-9][a-z0-9._-]{1,61}[a-z0-9]", re.ASCII)
+_AWS = re.compile(r"s3(?:-fips)?(?:\.dualstack)?(?:[.-][a-z]{2}(?:-[a-z]+)+-[0-9]+)?\.amazonaws\.com(?:\.cn)?")
 _CREDENTIAL = re.compile(r"[\x21-\x7e]+")
 
 Fence = Literal["version", "gcs", "etag", "none"]
@@ -103,6 +104,18 @@ def read_s3_options(handler: str, options: Mapping[str, object]) -> S3Options:
     for option in ("connect_timeout", "answer_timeout"):
         read_duration_ms(handler, option, getattr(read, option))
     return read
+
+
+def stores_of(handler: str, options: S3Options) -> tuple[Store, ...]:
+    """One for each bucket. All of AWS's endpoints for a region lead to the same buckets."""
+    server = place_of_url(options.endpoint_url) if options.endpoint_url else ""
+    if not server or _AWS.fullmatch(server):
+        server = f"s3.{options.region}.amazonaws.com"
+    rest = store_options(fence=options.fence, region=options.region)
+    return tuple(
+        Store(bucket, f"{server}/{bucket}", f"{SCHEME}:/{options.store or handler}/{bucket}", rest)
+        for bucket in sorted(options.buckets)
+    )
 
 
 def _check_endpoint(handler: str, options: S3Options) -> None:

@@ -7,6 +7,8 @@ deleting therefore touches nothing that was written meanwhile (I5).
 A table that is rewritten later looks empty in that snapshot ("Caveats" in PostgreSQL's chapter on concurrency). Only
 the server knows which tables a statement reads, so they cannot be locked first: `check_snapshot` detects it afterwards.
 
+A transaction begins with a check that it runs on a primary, and in the database whose id the caller gives (I16).
+
 No error contains a secret. Must not know: which statements there are. Runs on one event loop.
 """
 
@@ -21,12 +23,12 @@ import asyncpg
 from garbagetruck.base.durations import parse_duration_ms
 from garbagetruck.base.printing import HIDDEN, without_secrets
 from garbagetruck.cluster.handlers import AttemptError
-from garbagetruck.cluster.handlers.interface import Keep, NotYet
+from garbagetruck.cluster.handlers.interface import Keep, NotYet, WrongStore
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.handlers.sql.options import SqlOptions, read_password
 from garbagetruck.cluster.handlers.sql.parameters import ACCEPTED, BUILT_IN, Convert, ParameterKind, SqlText
 from garbagetruck.storage.postgres.address import Address
-from garbagetruck.storage.postgres.pool import Pool, PoolSettings
+from garbagetruck.storage.postgres.pool import DATABASE_ID, Pool, PoolSettings, WrongServerError
 
 ANSWER_MARGIN_S = 2.0
 """How much longer than the server's own timeout we wait for its answer."""
@@ -36,6 +38,7 @@ MESSAGE_CHARACTERS_MAX = 300
 _CONFLICTS = (asyncpg.SerializationError, asyncpg.DeadlockDetectedError)
 _OF_ROWS = (*_CONFLICTS, asyncpg.IntegrityConstraintViolationError, asyncpg.DataError, asyncpg.PLPGSQLError)
 """What particular rows cause: a foreign key, a value, a trigger's RAISE. Other targets can be cleaned meanwhile."""
+_MAY_IDENTIFY = "SELECT pg_catalog.has_function_privilege('pg_catalog.pg_control_system()', 'EXECUTE')"
 _REWRITTEN = """SELECT held.relation::regclass::text
 FROM pg_catalog.pg_locks held LEFT JOIN pg_catalog.pg_class seen ON seen.oid = held.relation
 WHERE held.pid = pg_catalog.pg_backend_pid() AND held.relation >= 16384 AND (
@@ -94,6 +97,15 @@ class Transaction:
         """Raise `ConflictError` if the statements so far may have missed rows. Their locks prevent a later rewrite."""
         if (name := await self._connection.fetchval(_REWRITTEN)) is not None:
             raise ConflictError(f"{name} was rewritten or replaced during the transaction; nothing was changed")
+
+    async def read_database_id(self) -> str:
+        """Empty if the server withholds it."""
+        if not await self._connection.fetchval(_MAY_IDENTIFY):  # each refusal would go to the server's log
+            return ""
+        try:
+            return str(await self._connection.fetchval(DATABASE_ID))
+        except (asyncpg.InsufficientPrivilegeError, asyncpg.UndefinedFunctionError, asyncpg.FeatureNotSupportedError):
+            return ""
 
     def _convert(self, name: str, inferred: str) -> Convert:
         kind = self._kinds.get(name)
@@ -174,6 +186,12 @@ class Connections:
             },
         )
         self._pool = Pool(pooled)
+        self.database_id = ""
+        """What `identify` returned last."""
+        self._transactions = 0
+        """Those that run, or wait for a connection."""
+        self._is_identified = False
+        """Whether `identify` has returned, and every transaction since has passed its check."""
 
     async def open(self) -> None:
         """Connects to nothing yet."""
@@ -182,27 +200,46 @@ class Connections:
     async def close(self) -> None:
         await self._pool.close()
 
+    async def identify(self) -> str:
+        """Return the database's id, or "" if the server withholds it. Raises `AttemptError` and `WrongStore`.
+
+        While transactions run, their own checks answer for it. So it does not wait behind them for a connection.
+        """
+        if not (self._is_identified and self._transactions):
+            async with self.transaction({}, readonly=True) as transaction:
+                found = await transaction.read_database_id()
+            self.database_id, self._is_identified = found, True
+        return self.database_id
+
     @asynccontextmanager
     async def transaction(
-        self, kinds: Mapping[str, ParameterKind], *, readonly: bool = False
+        self, kinds: Mapping[str, ParameterKind], *, readonly: bool = False, database_id: str = ""
     ) -> AsyncIterator[Transaction]:
         """One transaction, committed when the block ends, and rolled back when anything is raised in it.
 
-        Raises `AttemptError`; what the block raises of its own comes through.
+        Raises `AttemptError`, and `WrongStore` on a standby or in another database than one that is given. What the
+        block raises of its own comes through.
         """
-        committing = False
+        begun = committing = False
+        self._transactions += 1
         try:
             # Where there are more attempts than connections, they wait for each other until their own deadline.
-            async with self._pool.transaction(ISOLATION, readonly=readonly) as connection:
+            async with self._pool.transaction(ISOLATION, readonly=readonly, database_id=database_id) as connection:
+                begun = True
                 yield Transaction(connection, kinds)
                 committing = True
         except Exception as error:
+            self._is_identified &= begun
+            if isinstance(error, WrongServerError):
+                raise WrongStore(str(error)) from None
             failure = self._failure(error)
             if failure is None:
                 raise
             if committing and not isinstance(error, _OF_ROWS):  # a deferred constraint answers the commit with these
                 failure = CommitUnknownError(str(failure), retryable=failure.retryable, of_target=failure.of_target)
             raise failure from None  # the cause may contain a secret
+        finally:
+            self._transactions -= 1
 
     def _read_password(self) -> str:
         """Runs on the loop, since the file is small and local."""

@@ -38,10 +38,12 @@ from garbagetruck.cluster.handlers.interface import (
     Handler,
     Keep,
     NotYet,
+    Store,
+    WrongStore,
 )
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.handlers.sql.connections import CommitUnknownError, ConflictError, Connections, Transaction
-from garbagetruck.cluster.handlers.sql.options import SCHEME, Catalogue, SqlOptions, Statement, read_password
+from garbagetruck.cluster.handlers.sql.options import SCHEME, Catalogue, SqlOptions, Statement, read_password, stores_of
 from garbagetruck.cluster.handlers.sql.parameters import SqlText, built_in_values
 
 OBSERVED_ROWS_MAX = 1_000
@@ -64,6 +66,7 @@ class SqlHandler(Handler):
         self._name = name
         self._options = options
         self._catalogue = catalogue
+        self._stores = stores_of(options, catalogue)
         self._run_blocking = run_blocking
         self._connections: Connections | None = None
 
@@ -83,6 +86,16 @@ class SqlHandler(Handler):
     @override
     def may_keep(self, parameters: Mapping[str, str]) -> bool:
         return self._catalogue.find(parameters).keep_if is not None
+
+    @override
+    def list_stores(self) -> Sequence[Store]:
+        return self._stores
+
+    @override
+    async def identify_stores(self) -> Mapping[str, str]:
+        assert self._connections is not None, "the handler was started"
+        database_id = await self._connections.identify()
+        return {"": database_id} if database_id else {}
 
     @override
     async def start(self) -> None:
@@ -139,7 +152,7 @@ class SqlHandler(Handler):
                 self._check_password_file()
                 for statement in self._catalogue.statements.values():
                     problems += await _problems_with(connections, statement)
-        except (AttemptError, HandlerSettingsError) as error:
+        except (AttemptError, HandlerSettingsError, WrongStore) as error:
             problems.append(str(error))
         except TimeoutError:
             problems.append(f"the database did not answer in {CHECK_TIMEOUT_S:g} s; see that it can be reached")
@@ -173,9 +186,12 @@ async def _transact(
 ) -> AnswerT:
     """Run `work` in a transaction, and again after each conflict while there is time. Read-only without a `call`."""
     conflicts, backoff = 0, Backoff(CONFLICT_PAUSE_S_MIN, CONFLICT_PAUSE_S_MAX)
+    database_id = connections.database_id
     while True:
         try:
-            async with connections.transaction(statement.parameters, readonly=call is None) as transaction:
+            async with connections.transaction(
+                statement.parameters, readonly=call is None, database_id=database_id
+            ) as transaction:
                 try:
                     answer = await work(transaction)
                 except (AttemptError, Keep, NotYet):  # these are conclusions from the snapshot, too

@@ -20,13 +20,15 @@ from typing_extensions import override
 from garbagetruck.base.addresses import is_loopback
 from garbagetruck.base.reading import FileError, read_secret
 from garbagetruck.cluster.handlers import PLAIN_NAME, check_plain_name
-from garbagetruck.cluster.handlers.interface import InvalidParametersError
-from garbagetruck.cluster.handlers.settings import HandlerSettingsError, read_duration_ms, read_options
+from garbagetruck.cluster.handlers.interface import InvalidParametersError, Store
+from garbagetruck.cluster.handlers.services import place_of
+from garbagetruck.cluster.handlers.settings import HandlerSettingsError, read_duration_ms, read_options, store_options
 from garbagetruck.cluster.handlers.sql.parameters import (
     BUILT_IN,
     ParameterKind,
     SqlText,
     SqlTextError,
+    canonical_sql,
     read_sql,
     spelled,
 )
@@ -245,8 +247,9 @@ class Catalogue:
         if not 1 <= len(options.statements) <= STATEMENTS_MAX:
             problem, remedy = f"there are {len(options.statements)}", f"register 1 to {STATEMENTS_MAX}"
             raise HandlerSettingsError(handler, "statements", problem, remedy)
-        self._database = options.database or handler
-        check_plain_name(handler, "database", self._database)
+        database = options.database or handler
+        check_plain_name(handler, "database", database)
+        self.prefix = f"{SCHEME}:/{database}"
         self.statements = {name: _Reader(handler, name, each).read() for name, each in options.statements.items()}
 
     def find(self, given: Mapping[str, str]) -> Statement:
@@ -263,7 +266,7 @@ class Catalogue:
     def target(self, given: Mapping[str, str]) -> str:
         """The canonical target. Raises `InvalidParametersError`."""
         statement = self.find(given)
-        return f"{SCHEME}:/{self._database}/{statement.target(statement.values(given))}"
+        return f"{self.prefix}/{statement.target(statement.values(given))}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -344,3 +347,38 @@ def _segment(value: str) -> str:
 def _listed(verbs: frozenset[str]) -> str:
     *others, last = sorted(verbs)
     return f"{', '.join(others)} or {last}"
+
+
+# -- Stores ------------------------------------------------------------------------------------------------------------
+
+_PORT = 5432
+_SCHEMA = re.compile(r'"((?:[^"]|"")*)"|([^\s,]+)')
+
+
+def stores_of(options: SqlOptions, catalogue: Catalogue) -> tuple[Store, ...]:
+    """The database, and each statement: its texts decide what a recorded cleanup deletes."""
+    stores = [_database_store(Address(options.dsn), catalogue.prefix)]
+    for name, written in sorted(options.statements.items()):
+        texts = store_options(
+            parameters=written.parameters,
+            target="/".join(catalogue.statements[name].target_parts),
+            steps=[(canonical_sql(step.sql), step.rows_min, step.rows_max) for step in written.steps],
+            observe=canonical_sql(written.observe),
+            keep_if=canonical_sql(written.keep_if),
+            unless=canonical_sql(written.unless),
+        )
+        stores.append(Store(f"statements.{name}", f"the statement {name}", options=texts))
+    return tuple(stores)
+
+
+def _database_store(address: Address, prefix: str) -> Store:
+    """Account and TLS may change. The server's settings may not, since `search_path` and `role` are among them."""
+    hosts = set()
+    for host in address.hosts:
+        name, port = host.name or "", host.port or _PORT
+        hosts.add(f"{name.rstrip('/')}:{port}" if name.startswith("/") else place_of(name, port))
+    given = address.at_start | address.settings
+    schemas = [quoted or plain.lower() for quoted, plain in _SCHEMA.findall(given.pop("search_path", ""))]
+    settings = {name: value for name, value in given.items() if not name.endswith("_timeout")}
+    place = f"{','.join(sorted(hosts))}/{address.database}"
+    return Store("", place, prefix, store_options(search_path=schemas, settings=settings))

@@ -151,6 +151,7 @@ _TOKEN = re.compile(
 )
 _BLOCK_EDGE = re.compile(r"/\*|\*/")
 _CHANGING_PART = re.compile(r"\(\s*(?:DELETE|UPDATE|INSERT|MERGE|WITH)\b", re.IGNORECASE)
+_WORD_OR_SIGN = re.compile(r"[\w$]+|[-+*/<>=~!@#%^&|`?:]+|[^\s;]")
 _FIRST_WORD = re.compile(r"[\s(]*([A-Za-z]+)")
 
 
@@ -197,6 +198,18 @@ def read_sql(written: str) -> SqlText:
     first = _FIRST_WORD.match(statement)
     verb = first.group(1).upper() if first else ""
     return SqlText("".join(text), tuple(names), verb, verb == "WITH" and bool(_CHANGING_PART.search(statement)))
+
+
+def canonical_sql(written: str) -> str:
+    """A valid statement in one spelling, whatever its white space and comments. Digests of it are stored."""
+    names: dict[str, int] = {}
+    words: list[str] = []
+    for part, is_code in _parts(written, names):
+        if is_code:
+            words += _WORD_OR_SIGN.findall(part)
+        elif not part.startswith(("--", "/*")):
+            words.append(part)
+    return " ".join([*words, *(f":{name}" for name in names)])
 
 
 def _parts(written: str, names: dict[str, int]) -> Iterator[tuple[str, bool]]:
