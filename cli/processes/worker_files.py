@@ -57,6 +57,7 @@ class FileCleaner:
             remaining_s=lambda: task.remaining,
             still_leading=lambda: not ended.is_set(),
             erase=task.erase,
+            within_kept=task.within_kept and self._handler.canonical_target({"path": task.within_kept}),
         )
         try:
             _answer(task, await self._handler.clean(call))

@@ -413,6 +413,7 @@ class _Worker:
             attempt=sent.attempt,
             cluster_id=sent.cluster_id,
             erase=sent.erase,
+            within_kept=sent.within_kept,
             clock=partial(self._left_s, deadline_ns),
         )
 

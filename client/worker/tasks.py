@@ -63,6 +63,8 @@ class Task:
     cluster_id: str = ""
     erase: bool = False
     """Whether an operator ran `cleanup now`. A function that has a trash must bypass it."""
+    within_kept: str = ""
+    """The path of the nearest kept thing that contains this one, if any. It must stay, even if it is left empty."""
     clock: Callable[[], float] = field(default=lambda: float("inf"), repr=False)
     """Gives the seconds until the deadline."""
     answer: TaskAnswer | None = field(default=None, repr=False)

@@ -10,6 +10,8 @@ Invariants:
 - A kept target is never claimed (I14). Its step is passed over, but only after a handler that may keep the whole
   resource has answered: the later steps would delete what that handler protects. While that target exists, its answer
   can still change, so they wait.
+- An answer counts only for the stores that the handler had when the attempt began (I16). Once they have changed, or the
+  handler is disabled, nothing is claimed or started, and a failure counts for no breaker.
 
 Must not know: the other attempts of its batch, the event loop.
 """
@@ -37,9 +39,9 @@ from garbagetruck.cluster.cleanup.reports import (
     keep_of,
     keep_report_of,
     not_attempted,
-    of_one_host,
     postponement_of,
     report_of,
+    without_breaker,
 )
 from garbagetruck.cluster.config.executor import MARGIN_MS, ExecutorSettings
 from garbagetruck.cluster.handlers.batches import NOT_USED, NotStarted
@@ -52,8 +54,10 @@ from garbagetruck.cluster.handlers.interface import (
     Keep,
     NotYet,
     ObservationError,
+    WrongStore,
 )
 from garbagetruck.cluster.machine.cleanups import OUTCOMES
+from garbagetruck.cluster.machine.indexes import containers
 from garbagetruck.cluster.machine.model import ReportResult, Resource, ResourceState
 from garbagetruck.cluster.machine.operations import ClaimCleanup, KeepCleanup, PostponeCleanup, ReportCleanup
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed, CleanupReported, Outcome, Refused
@@ -64,6 +68,7 @@ STILL_UNDECIDED = (
     "its target was kept before, so it is not deleted, and could still be confirmed after the rest is gone; confirm or "
     "remove it, or lease the resource with --unkeep"
 )
+STORES_CHANGED = "the handler was disabled, or its store has changed, since the target was observed"
 TIMED_OUT = TimeoutError()
 """In place of an answer that did not come in time. A handler may raise a `TimeoutError` of its own much sooner."""
 _ENDS = {result: AttemptEnd[result.name] for result in ReportResult}
@@ -123,6 +128,7 @@ class Attempt:
         self._spec = resource.cleanup
         self._registered = registered
         self._context = context
+        self._stores_seen = context.registry.stores_seen(self._spec.handler)
         self._is_kept = False
         self._found: str | CleanupResult = ABSENT
         """The target's identity, or a failure to report without cleaning."""
@@ -131,6 +137,11 @@ class Attempt:
         self._open = False
         """Whether the handler may start effects: from its start until it has answered, timed out or been cancelled."""
         self._report: ReportCleanup | None = None
+
+    def has_its_stores(self) -> bool:
+        """Whether the handler still serves the stores that it had when the attempt began. Any thread may ask."""
+        registry, name = self._context.registry, self._spec.handler
+        return name not in registry.disabled and registry.stores_seen(name) == self._stores_seen
 
     # -- before the claim -------------------------------------------------------------------------------------
 
@@ -154,6 +165,9 @@ class Attempt:
             case None:
                 self._decide(CleanupResult.failed("not observed: the handler gave no valid identity"))
             case NotStarted():
+                return False
+            case WrongStore():
+                self._context.registry.look_again(self._spec.handler)
                 return False
             case Keep() if ledger.features().remembered_keeps:
                 self.operation = keep_of(self._resource, error)
@@ -249,20 +263,25 @@ class Attempt:
             self._set_report(report_of(self._key, self._granted.token, self._found, untouched=True))
         elif not is_in_time:
             self._set_report(not_attempted(self._key, self._granted.token, NOT_USED))
+        elif not self.has_its_stores():
+            self._set_report(not_attempted(self._key, self._granted.token, STORES_CHANGED))
         else:
             self._open = True
         return self._open
 
-    def call(self, cluster_id: str, clock_ms: int, remaining_s: Callable[[], float]) -> CleanupCall:
-        resource, claim = self._resource, self._granted
+    def call(
+        self, cluster_id: str, clock_ms: int, remaining_s: Callable[[], float], is_kept: Callable[[str], bool]
+    ) -> CleanupCall:
+        resource, claim, spec, registry = self._resource, self._granted, self._spec, self._context.registry
         assert isinstance(self._found, str), "it needs cleaning"
+        kept = next(filter(is_kept, containers(spec.target)), "")
         return CleanupCall(
             cluster_id=cluster_id,
             namespace=resource.namespace,
             resource=resource.name,
             generation=resource.generation,
             parameters=self.parameters,
-            target=self._spec.target,
+            target=registry.own_spelling(spec.handler, spec.target),
             fencing_token=claim.token,
             idempotency_key=idempotency_key(cluster_id, *self._key, resource.generation, resource.step),
             identity=self._found,
@@ -272,18 +291,21 @@ class Attempt:
             first_identity=resource.first_identity,
             overdue_s=max(0, clock_ms - resource.orphaned_ms - resource.grace_ms) / 1_000,
             erase=resource.grace_ended,
+            within_kept=kept and registry.own_spelling(spec.handler, kept),
         )
 
     def _still_leading(self) -> bool:
-        return self._open and self._context.leads()
+        return self._open and self._context.leads() and self.has_its_stores()
 
     def take_result(self, result: object, error: BaseException | None) -> None:
         """Set `operation` to the report of the answer to `clean`."""
         self._open = False
         key, token = self._key, self._granted.token
+        if isinstance(error, WrongStore):
+            self._context.registry.look_again(self._spec.handler)
         if error is None and is_reportable(result):
             self._set_report(report_of(key, token, result))
-        elif isinstance(error, NotStarted):
+        elif isinstance(error, NotStarted | WrongStore):
             self._set_report(not_attempted(key, token, str(error)))
         elif not isinstance(error, Keep):
             self._set_report(report_of(key, token, CleanupResult.failed(self._fault(result, error))))
@@ -312,7 +334,9 @@ class Attempt:
             trash = {"in_trash_until": format_moment(report.trash_until_ms)} if report.trash_until_ms else {}
             _log.info("cleanup_done", **self._names(), outcome=outcome.value, **trash)
         else:
-            report = self._limit_attempts(of_one_host(report) if self._spec.host else report)
+            # A failure on one host says nothing about the others, nor does one in a store that this node has lost.
+            is_local = self._spec.host or not self.has_its_stores()
+            report = self._limit_attempts(without_breaker(report) if is_local else report)
         if self._context.is_over():  # the handler has swallowed its cancellation
             return
         self._report, ledger = report, self._context.ledger

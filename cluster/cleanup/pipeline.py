@@ -20,7 +20,7 @@ import asyncio
 import contextlib
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from functools import partial
+from functools import cache, partial
 
 from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
@@ -79,9 +79,11 @@ class Pipeline:
 
     async def _claim(self, batch: Batch) -> None:
         """Propose each attempt's claim, postponement or keep, and clean under the claims that are granted."""
-        if not self._context.leads():
-            for attempt in batch:
+        leads = self._context.leads()
+        for attempt in batch:
+            if not (leads and attempt.has_its_stores()):
                 self._end(attempt, Next.REST)
+        if not (batch := [each for each in batch if each in self._batches]):
             return
         until_ns = self._context.monotonic_ns() + batch[0].timeout_ms * NS_PER_MS
         try:
@@ -113,7 +115,8 @@ class Pipeline:
             else:
                 self._pass_on(attempt, self._report)
         cluster_id, clock_ms = self._context.ledger.cluster_id(), self._context.ledger.clock_ms()
-        calls = [each.call(cluster_id, clock_ms, remaining_s) for each in asked]
+        is_kept = cache(self._context.ledger.is_kept)  # the targets of a batch share most of their folders
+        calls = [each.call(cluster_id, clock_ms, remaining_s, is_kept) for each in asked]
         await self._ask(asked, partial(clean_all, [each.handler for each in asked], calls), remaining_s(), cleaned)
 
     async def _report(self, batch: Batch) -> None:

@@ -71,8 +71,8 @@ def as_last(report: ReportCleanup, attempts_max: int) -> ReportCleanup:
     return replace(report, result=ReportResult.FAILED_FOR_GOOD, error=error, last=True)
 
 
-def of_one_host(report: ReportCleanup) -> ReportCleanup:
-    """A failure on one host says nothing about the others, so it must not open their handler's breaker."""
+def without_breaker(report: ReportCleanup) -> ReportCleanup:
+    """Keep a failure from counting for its handler's breaker."""
     return replace(report, of_target=True) if report.result is ReportResult.FAILED else report
 
 

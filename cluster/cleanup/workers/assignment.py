@@ -118,6 +118,7 @@ class Assignment(StandIn):
         message = task.message
         message.identity, message.fencing_token, message.attempt = call.identity, call.fencing_token, call.attempt
         message.idempotency_key, message.cluster_id, message.erase = call.idempotency_key, call.cluster_id, call.erase
+        message.within_kept = call.within_kept[len(call.target) - len(message.path) :]  # a target ends with its path
         earlier_s = min(EARLIER_S_MAX, call.remaining_s() / 4)
         task.remaining_s = lambda: call.remaining_s() - earlier_s if call.may_proceed() else 0.0
         time_s = call.remaining_s() - earlier_s

@@ -211,6 +211,7 @@ class Task(_message.Message):
     ATTEMPT_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     ERASE_FIELD_NUMBER: _builtins.int
+    WITHIN_KEPT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique among the tasks of all leaders; at most 64 bytes."""
     kind: Global___TaskKind.ValueType
@@ -239,6 +240,8 @@ class Task(_message.Message):
     """CLEAN: the cluster. Tokens of different clusters cannot be compared."""
     erase: _builtins.bool
     """CLEAN: an operator ran `cleanup now`. A worker that has a trash must bypass it."""
+    within_kept: _builtins.str
+    """CLEAN: the path of the nearest kept target that contains this one, if any. It must stay, even if it is left empty."""
     def __init__(
         self,
         *,
@@ -255,10 +258,11 @@ class Task(_message.Message):
         attempt: _builtins.int = ...,
         cluster_id: _builtins.str = ...,
         erase: _builtins.bool = ...,
+        within_kept: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "cluster_id", b"cluster_id", "erase", b"erase", "fencing_token", b"fencing_token", "generation", b"generation", "id", b"id", "idempotency_key", b"idempotency_key", "identity", b"identity", "kind", b"kind", "namespace", b"namespace", "path", b"path", "resource", b"resource", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "cluster_id", b"cluster_id", "erase", b"erase", "fencing_token", b"fencing_token", "generation", b"generation", "id", b"id", "idempotency_key", b"idempotency_key", "identity", b"identity", "kind", b"kind", "namespace", b"namespace", "path", b"path", "resource", b"resource", "timeout_ms", b"timeout_ms", "within_kept", b"within_kept"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
