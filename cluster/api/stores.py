@@ -5,6 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.machine.model import HandlerStores, MemberRecord, MemberRole
+from garbagetruck.cluster.machine.outcomes import Reason, Refused
 from garbagetruck.cluster.status import NodeStatus
 from garbagetruck.cluster.store_comparison import Records, Stores, agreed, second_names, with_stores
 from garbagetruck.v1 import cleanup_pb2
@@ -57,7 +58,7 @@ class StoreReport:
             told = "; ".join(f"{voter} {_sight(sights.get(handler))}" for voter, sights in self._voters.items())
             problem = "do not all see the same" if self._has_majority else "are too few to agree on the"
             message = f"the voters that answer {problem} stores of the handler {handler!r}: {told}; see `status`"
-            raise errors.of_reason("STORES_DIFFER", message, field="handlers", handler=handler)
+            raise errors.of_refusal(Refused(Reason.STORES_DIFFER, message, "handlers"))
         before = records[handler].stores if handler in records else ()
         changed, spellings = not {*stores} <= {*before}, {each.spelling for each in stores}
         return with_stores(handler, records, stores, only=changed), cleanup_pb2.AcceptedStores(

@@ -36,10 +36,14 @@ async def test_handler_can_be_added_but_not_redirected(tmp_path, nodes):
             async with garbagetruck.connect(cluster.endpoints, timeout=30.0) as truck:
                 await saved(cluster, file, http_handler(right.url), "handlers_taken")
                 lease = await truck.acquire("row", holder="app", ttl=300.0, cleanup="index:path=rows/7")
+                await eventually(
+                    lambda: any("stores_recorded" in each.log.read_text() for each in cluster.nodes.values())
+                )
 
-                await saved(cluster, file, http_handler(wrong.url), "handlers_not_taken")
-                await cluster.until_status("n1", lambda status: "handlers.index.base_url" in warnings_of(status))
+                await saved(cluster, file, http_handler(wrong.url), "handlers_taken")
                 await truck.release(lease)
+                await cluster.until_status("n1", lambda status: "handler accept index" in warnings_of(status))
+                await saved(cluster, file, http_handler(right.url), "handlers_taken")
                 await eventually(lambda: right.requests)
                 assert ([each.path for each in right.requests], wrong.requests) == (["/rows/7"], [])
 

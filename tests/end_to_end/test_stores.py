@@ -13,9 +13,9 @@ from contextlib import contextmanager
 import pytest
 
 import garbagetruck
-from garbagetruck.client.errors import InvalidArgument, StoresDiffer
+from garbagetruck.client.errors import StoresDiffer, TargetInUse
 from tests.cluster_fixtures.command_line import Line
-from tests.cluster_fixtures.local import STEADY, LocalCluster, steady_cluster
+from tests.cluster_fixtures.local import LocalCluster, steady_cluster
 from tests.support.waiting import until
 
 NAMED_WITHIN_S = 30
@@ -51,9 +51,14 @@ def logged(cluster):
 
 def advised(line, about):
     """The one command that `status` prints, once it warns of this."""
-    until(lambda: about in line("status", exits=None)[1])
-    until(lambda: "go on:" in line("status", exits=None)[0])
-    shown, warned = line("status", exits=1)
+    said = ["", ""]
+
+    def advises():
+        said[:] = line("status", exits=None)
+        return "go on:" in said[0] and about in said[1]
+
+    until(advises)
+    shown, warned = said
     (command,) = re.findall("go on: garbagetruck (.*)", shown)
     assert f"`garbagetruck {command}`" in warned
     return shlex.split(command)
@@ -156,7 +161,7 @@ def test_i14_moved_folder_keeps_its_keeps_and_owners(tmp_path, nodes):
     with cluster, connected(cluster) as truck:
         line, root = Line(cluster), cluster.files
         command = advised(line, f"it leads to {root}")
-        with pytest.raises(garbagetruck.client.errors.TargetInUse):
+        with pytest.raises(TargetInUse):
             leased(truck, root, "earlier", resource="another name")
         truck.release(earlier.id)
         truck.release(leased(truck, root, "kept", resource="retried job"))

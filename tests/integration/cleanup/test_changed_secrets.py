@@ -2,42 +2,70 @@
 
 import asyncio
 import threading
-from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
 from aiohttp import web
 
+from garbagetruck.cluster.cleanup import reloading
 from garbagetruck.cluster.cleanup.adapters import registry_of
 from garbagetruck.cluster.config.loading import load_settings
 from garbagetruck.cluster.handlers.blocking import run_directly
-from garbagetruck.cluster.handlers.interface import CleanupResult, Handler, Verdict
+from garbagetruck.cluster.handlers.interface import CleanupResult, Verdict
+from garbagetruck.cluster.turns import TurnBudget
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.certificates import HOST, serving, write_certificates
 from tests.integration.cleanup.grpc_service import GrpcService
 from tests.integration.cleanup.http_service import Service
 from tests.support.configuration import MINIMAL
+from tests.support.waiting import eventually
 
 ROW = {"path": "rows/42"}
 
 
 @pytest.fixture(autouse=True)
-def look_each_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("garbagetruck.cluster.cleanup.wrappers.CHECK_EVERY_S", 0)
+def look_often(monkeypatch):
+    monkeypatch.setattr(reloading, "LOOK_EVERY_S", 0.005)
+
+
+class Configured:
+    """The handler `index` as a node has it. No leader answers: none is needed for a credential."""
+
+    def __init__(self, registry):
+        self._registry = registry
+
+    @property
+    def _handler(self):
+        return self._registry.find("index").handler
+
+    async def clean(self):
+        return await self._handler.clean(call_of(self._handler, ROW))
+
+    async def after_writing(self, file, content):
+        before = self._handler, self._registry.problem
+        file.write_bytes(content)
+        await eventually(lambda: (self._handler, self._registry.problem) != before)
+        return await self.clean()
 
 
 @asynccontextmanager
-async def configured(folder: Path, table: str) -> AsyncIterator[Handler]:
-    """The handler `index` as a node has it."""
+async def configured(folder, table):
     (folder / "node.toml").write_text(f'{MINIMAL}[handlers.index]\nallow_addresses = ["127.0.0.1"]\n{table}')
-    settings = load_settings(folder / "node.toml", {}).settings
-    registry = registry_of(settings, run_blocking=run_directly, make_thread=threading.Thread)
+    loaded = load_settings(folder / "node.toml", {})
+    make = partial(registry_of, run_blocking=run_directly, make_thread=threading.Thread)
+    registry = make(loaded.settings)
+    reloader = reloading.HandlerReloader(
+        loaded, registry, make_registry=make, gateway=None, budget=TurnBudget(), run_blocking=run_directly
+    )
+    await reloader.note_files()
     await registry.start()
     try:
-        found = registry.find("index")
-        assert found is not None
-        yield found.handler
+        async with asyncio.TaskGroup() as tasks:
+            following = tasks.create_task(reloader.run())
+            yield Configured(registry)
+            following.cancel()
     finally:
         await registry.stop()
 
@@ -56,12 +84,11 @@ async def test_changed_token_is_sent_on_next_attempt(tmp_path: Path) -> None:
         table = f'kind = "http"\nbase_url = "{service.url}"\nheaders = {{ Authorization = {{ file = "{token}" }} }}'
         async with configured(tmp_path, table) as handler:
             plain, service.answer = service.answer, wait
-            under_way = asyncio.create_task(handler.clean(call_of(handler, ROW)))
+            under_way = asyncio.create_task(handler.clean())
             await arrived.wait()
             service.answer = plain
-            for text in ("Bearer two\n", "", "Bearer three\n"):  # in between it is being written
-                token.write_text(text)
-                assert await handler.clean(call_of(handler, ROW)) == CleanupResult.done()
+            for text in (b"Bearer two\n", b"", b"Bearer three\n"):  # in between it is being written
+                assert await handler.after_writing(token, text) == CleanupResult.done()
             release.set()
             assert await under_way == CleanupResult.done(), "it ends as it began"
     sent = [each.headers["Authorization"] for each in service.requests]
@@ -74,9 +101,7 @@ async def test_a_grpc_service_is_sent_the_changed_token_too(tmp_path: Path) -> N
     async with GrpcService().served() as service:
         table = f'kind = "grpc"\naddress = "{service.address}"\ninsecure_plaintext = true\nmetadata = {{ key = {{ file = "{token}" }} }}'
         async with configured(tmp_path, table) as handler:
-            for text in ("one", "two"):
-                token.write_text(text)
-                assert await handler.clean(call_of(handler, ROW)) == CleanupResult.done()
+            assert await handler.clean() == await handler.after_writing(token, b"two") == CleanupResult.done()
     assert [each["key"] for each in service.metadata] == ["one", "two"]
 
 
@@ -87,6 +112,5 @@ async def test_certificates_are_read_again_when_they_change(tmp_path: Path) -> N
     async with Service(serving(made, "index")).served() as service:
         tls = f'tls = {{ authority = "{authority}", server_name = "{HOST}" }}'
         async with configured(tmp_path, f'kind = "http"\nbase_url = "{service.url}"\n{tls}') as handler:
-            assert (await handler.clean(call_of(handler, ROW))).verdict is Verdict.FAILED
-            authority.write_bytes((made / "ca.pem").read_bytes())
-            assert await handler.clean(call_of(handler, ROW)) == CleanupResult.done()
+            assert (await handler.clean()).verdict is Verdict.FAILED
+            assert await handler.after_writing(authority, (made / "ca.pem").read_bytes()) == CleanupResult.done()

@@ -12,7 +12,6 @@ from garbagetruck.cluster.cleanup.registry import build_registry
 from garbagetruck.cluster.config.loading import load_settings
 from garbagetruck.cluster.errors import NoLeader
 from garbagetruck.cluster.gateway import Consistency, ReadView
-from garbagetruck.cluster.handlers import AttemptError
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.interface import CleanupResult
 from garbagetruck.cluster.turns import TurnBudget
@@ -82,7 +81,7 @@ class Node:
 
     async def settle(self):
         """Wait until the node has looked at its files several times."""
-        enough = self.looks + 12
+        enough = self.looks + 24
         await eventually(lambda: self.looks > enough, period_s=0.001)
 
     async def save(self, tables):
@@ -101,12 +100,14 @@ class Node:
             self.write(tables)
         loaded = load_settings(self.config, {})
         self.registry = self.make(loaded.settings)
+        parts = {"make_registry": self.make, "gateway": self, "budget": TurnBudget(), "run_blocking": self.run_blocking}
+        reloader = reloading.HandlerReloader(loaded, self.registry, **parts)
+        await reloader.note_files()
         await self.registry.start()
         self.registry.on_enabled = lambda: setattr(self, "changes", self.changes + 1)
-        parts = {"make_registry": self.make, "gateway": self, "budget": TurnBudget(), "run_blocking": self.run_blocking}
         try:
             async with asyncio.TaskGroup() as tasks:
-                following = tasks.create_task(reloading.HandlerReloader(loaded, self.registry, **parts).run())
+                following = tasks.create_task(reloader.run())
                 yield self.registry
                 following.cancel()
         finally:
@@ -187,9 +188,9 @@ async def test_swap_of_a_config_maps_link_is_noticed(node):
 
 
 @pytest.mark.parametrize(
-    ("tables", "told"), [(MOVED, "handlers.index.base_url"), ("", "it was removed")], ids=["moved", "removed"]
+    ("tables", "told"), [(MOVED, "no longer to index.example.org"), ("", "it was removed")], ids=["moved", "removed"]
 )
-async def test_handler_in_use_is_neither_moved_nor_removed(node, tables, told):
+async def test_unrecorded_handler_in_use_is_neither_moved_nor_removed(node, tables, told):
     async with node.running(INDEX) as registry:
         for number in range(5):
             node.log.lease(f"before-{number}")
@@ -206,7 +207,7 @@ async def test_later_step_counts_as_use(node):
         steps = {"cleanup": registry.complete("mine", NAMED), "later": (registry.complete("index", ROW),)}
         node.log.one(replace(node.log.acquiring(), **steps))
         await node.save(MINE + MOVED)
-        assert "base_url" in registry.problem
+        assert "handlers.index" in registry.problem
 
 
 async def test_unused_handler_may_move_and_go(node):
@@ -224,7 +225,7 @@ async def test_acquire_during_reload_cancels_change(node):
 
         node.on_start = acquire
         await node.save(MINE + "place = 2\n")
-        assert "handlers.mine.place" in registry.problem
+        assert "handlers.mine: its options" in registry.problem
         assert [each.is_running for each in node.plug_ins] == [True, False]
 
 
@@ -288,8 +289,7 @@ async def test_new_root_is_accepted_only_after_first_root(node):
     async with node.running(f'[handlers.file]\nroots = {{ one = "{one}" }}\n') as registry:
         node.lease("file", ROW)
         await node.save(f'[handlers.file]\nroots = {{ two = "{two}", one = "{one}" }}\n')
-        assert "handlers.file.roots" in registry.problem
-        assert not [*two.iterdir()]
+        assert f"it leads to {two}" in registry.problem
         await node.save(f'[handlers.file]\nroots = {{ one = "{one}", two = "{two}" }}\n')
         assert registry.canonical_target("file", ROW | {"root": "two"}) == f"file:{two}/rows/7"
 
@@ -330,15 +330,26 @@ async def test_sql_reload_must_keep_statements_in_use(node, dsn, parameters, sta
         assert [*node.options("sql")["statements"]] == [*(statements if is_taken else "a")]
 
 
-async def test_secret_for_other_database_is_refused(node, dsn, monkeypatch):
-    monkeypatch.setattr("garbagetruck.cluster.cleanup.wrappers.CHECK_EVERY_S", 0)
+async def test_secret_for_other_database_is_refused(node, dsn):
     async with node.running(rows(dsn, "a")) as registry:
         node.lease("sql", {"id": "7"})
         dsn.write_text(dsn.read_text().replace("orders", "staging"))
-        await eventually(lambda: "handlers.sql.dsn" in registry.problem)
-        with capture_logs() as logged, pytest.raises(AttemptError, match="No such file"):
-            await registry.find("sql").handler.probe()
-        assert "another place" in events(logged, "cleanup_handler_not_renewed")[0]["reason"]
+        await eventually(lambda: "/staging, and no longer" in registry.problem)
+        await node.settle()
+        assert "orders" in node.options("sql")["dsn"]
+
+
+async def test_a_mistake_elsewhere_holds_up_no_rotation(node):
+    mine, other = node.folder / "mine", node.folder / "other"
+    mine.write_text("one")
+    other.write_text("one")
+    tables = MINE + f'key = {{ file = "{mine}" }}\n[handlers.other]\nkind = "probe"\nkey = {{ file = "{other}" }}\n'
+    async with node.running(tables) as registry:
+        other.unlink()
+        await node.save(tables + "[handlers.half")
+        mine.write_text("two")
+        await eventually(lambda: node.options("mine") == {"key": "two"})
+        assert (node.options("other"), bool(registry.problem)) == ({"key": "one"}, True)
 
 
 async def test_non_handler_settings_are_logged_not_applied(node):

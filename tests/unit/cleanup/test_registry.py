@@ -6,7 +6,6 @@ import inspect
 import threading
 from collections.abc import Mapping
 from importlib.metadata import EntryPoint, EntryPoints
-from pathlib import Path
 from typing import ClassVar
 
 import pytest
@@ -23,12 +22,11 @@ from garbagetruck.cluster.cleanup.registry import (
     build_registry,
     installed_factory,
 )
-from garbagetruck.cluster.cleanup.wrappers import OnOwnLoop, reloading
+from garbagetruck.cluster.cleanup.wrappers import OnOwnLoop, Retirable
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.interface import Handler, InvalidParametersError
 from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError
 from garbagetruck.cluster.machine.model import CleanupSpec
-from garbagetruck.cluster.secret import Secret
 from tests.support.waiting import eventually
 from tests.unit.cleanup.fakes import ProbeHandler
 
@@ -288,7 +286,7 @@ async def test_failed_stop_still_stops_other_handlers() -> None:
 def test_wrappers_forward_every_handler_method() -> None:
     before = (
         OnOwnLoop(ProbeHandler(), "probe", threading.Thread),
-        reloading(settings(key=Secret("text", Path("/key"))), lambda each: ProbeHandler(each.name), run_directly),
+        Retirable(ProbeHandler()),
     )
     methods = {name for name, each in vars(Handler).items() if inspect.isfunction(each) and not name.startswith("_")}
     for each in before:

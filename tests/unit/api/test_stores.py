@@ -1,0 +1,88 @@
+"""What `status` advises about handlers' stores, and AcceptStores (I16)."""
+
+from dataclasses import replace
+
+import pytest
+
+from garbagetruck.cluster.machine.model import StoreRecord
+from garbagetruck.v1 import cleanup_pb2, cluster_pb2
+from tests.unit.api.stand import refusal, stand
+
+OLD = (StoreRecord("old", "/old", "file:/old", "", "one", "file:/old"),)
+MOVED = (StoreRecord("old", "/new", "file:/new", "", "one", "file:/old"),)
+OTHER = (StoreRecord("other", "/other", "file:/other", "", "two", "file:/other"),)
+
+
+def seeing(api, *stores, disabled=""):
+    """What n1, which leads, n2 and n3 see; None: it does not answer. `disabled` has the nodes' numbers."""
+    api.peers.unreachable.clear()
+    for (node_id, status), each in zip(api.peers.statuses.items(), stores, strict=True):
+        reasons = (("file", "why"),) if node_id[1] in disabled else ()
+        api.peers.statuses[node_id] = replace(status, stores=(("file", each),), disabled_handlers=reasons)
+        if each is None:
+            api.peers.unreachable.add(node_id)
+
+
+def accepting(api, handler="file"):
+    return api.cleanups.AcceptStores(cleanup_pb2.AcceptStoresRequest(handlers=[handler]))
+
+
+@pytest.mark.parametrize(
+    ("stores", "disabled", "command"),
+    [
+        (((), (), OLD), "12", "leader transfer --to n3"),
+        ((MOVED, MOVED, OLD), "12", "leader transfer --to n3"),
+        ((MOVED, MOVED, MOVED), "123", "handler accept file"),
+        ((MOVED, MOVED, None), "12", "handler accept file"),
+        ((MOVED, MOVED, ()), "123", ""),
+        (((), (), ()), "123", ""),
+        ((OLD, (), OLD), "2", ""),
+    ],
+)
+async def test_status_names_each_node_and_advises_one_command(api, stores, disabled, command):
+    seeing(api, *stores, disabled=disabled)
+    status = (await api.cluster.GetStatus(cluster_pb2.GetStatusRequest())).status
+    named = [number for number in "123" if any(f"disabled on n{number}: why" in each for each in status.warnings)]
+    assert (status.healthy, "".join(named)) == (False, disabled)
+    assert {*status.warning_advice.values()} == {command} - {""}
+    assert [each.go_on for each in status.cleanup.held_back] == [command and f"garbagetruck {command}"] * (
+        "1" in disabled
+    )
+
+
+@pytest.mark.parametrize("stores", [(MOVED, MOVED, OLD), (MOVED, MOVED, ()), (MOVED, None, None)])
+async def test_i16_only_what_all_voters_see_is_accepted(api, stores):
+    seeing(api, *stores)
+    with api.untouched():
+        told = await refusal(accepting(api))
+    assert (told.reason, "n1 sees /new" in told.message) == ("STORES_DIFFER", True)
+
+
+async def test_accepting_says_what_becomes_of_the_keeps(api):
+    for stores, changed, lost in ((OLD, True, []), (MOVED, True, []), (MOVED, False, []), (OTHER, True, ["/new"])):
+        seeing(api, stores, stores, None)
+        (told,) = (await accepting(api)).handlers
+        assert (told.changed, told.keeps_lost, api.gateway.machine.stores()["file"].stores) == (changed, lost, stores)
+
+
+async def test_unknown_handler_is_not_accepted(api):
+    seeing(api, OLD, OLD, OLD)
+    told = await refusal(accepting(api, "fiel"))
+    assert (told.reason, told.bad_fields) == ("UNKNOWN_HANDLER", ["handlers"])
+
+
+async def test_accepting_needs_the_feature_level():
+    async with stand(level=8) as api:
+        assert (await refusal(accepting(api))).reason == "FEATURE_NOT_ENABLED"
+
+
+async def test_digests_of_different_versions_are_not_compared(api):
+    async def warns(version):
+        statuses = api.peers.statuses
+        statuses["n1"] = replace(statuses["n1"], handlers_digest="one")
+        statuses["n2"] = replace(statuses["n2"], handlers_digest="two", version=version)
+        return "different handlers" in str(
+            (await api.cluster.GetStatus(cluster_pb2.GetStatusRequest())).status.warnings
+        )
+
+    assert (await warns(api.peers.own().version), await warns("0.0.1")) == (True, False)
