@@ -120,6 +120,15 @@ groups:
         annotations:
           summary: "{{ $value }} handlers of {{ $labels.instance }} clean nothing while it leads"
           description: "`garbagetruck status` names them and says why. They are tried again by themselves."
+      - alert: GarbageTruckStoreUnusable
+        expr: garbagetruck_store_unusable == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cleans nothing with {{ $labels.handler }} (its store: {{ $labels.cause }})"
+          description: >-
+            Mount its volume, or mend its configuration. `garbagetruck status` prints the command that lets cleanups go
+            on: `leader transfer`, or `handler accept` after a move.
       - alert: GarbageTruckHandlersFileInvalid
         expr: garbagetruck_handlers_file_invalid == 1
         for: 5m

@@ -41,14 +41,15 @@ async def test_i16_a_crash_is_no_consent_to_another_database(tmp_path, database)
     other = await asyncpg.connect(wrong_dsn, password=database.server.password_file.read_text())
     await other.execute(f"CREATE SCHEMA {database.schema}; SET search_path TO {database.schema}; {UPLOADS}")
     await other.close()
-    file = saved(tmp_path / "handlers.toml", orders=table | {"dsn": database.dsn()})
+    (dsn := tmp_path / "dsn").write_text(database.dsn())
+    file = saved(tmp_path / "handlers.toml", orders=table | {"dsn": {"file": str(dsn)}})
     with LocalCluster(tmp_path / "cluster", environ=STEADY, handlers=file) as cluster:
         async with garbagetruck.connect(cluster.endpoints, timeout=30.0) as truck:
             steps = [Cleanup("orders", id="42"), Cleanup("file", path="42")]
             lease = await truck.acquire("upload", ttl=300.0, cleanup=steps)
             (cluster.files / "42").write_text("content")
             await until_recorded(cluster)
-            saved(file, orders=table | {"dsn": wrong_dsn})
+            dsn.write_text(wrong_dsn)
             for node_id in cluster.nodes:
                 cluster.signal(node_id, signal.SIGKILL)
                 cluster.serve(node_id)
@@ -57,13 +58,15 @@ async def test_i16_a_crash_is_no_consent_to_another_database(tmp_path, database)
             await truck.release(await truck.acquire("leases go on", ttl=300.0, cleanup="orders:id=43"))
             assert (await truck.status()).cleanup.due == 2
 
-            saved(file, orders=table | {"dsn": database.dsn()})
+            dsn.write_text(database.dsn())
             await cluster.until_status("n1", lambda status: status.healthy and not status.resources)
             assert ((cluster.files / "42").exists(), await database.rows()) == (True, {42: 1})
 
 
 async def test_i14_second_name_of_a_bucket_sees_its_keeps(tmp_path, versioned):
-    table = {"kind": "s3", "endpoint_url": versioned.url, "fence": "version", "credentials": CREDENTIALS}
+    (key := tmp_path / "key").write_text(CREDENTIALS["secret_access_key"])
+    credentials = CREDENTIALS | {"secret_access_key": {"file": str(key)}}
+    table = {"kind": "s3", "endpoint_url": versioned.url, "fence": "version", "credentials": credentials}
     table["buckets"] = {versioned.name: ["*"]}
     file = saved(tmp_path / "handlers.toml", blobs=table)
     with LocalCluster(tmp_path / "cluster", environ=STEADY, handlers=file) as cluster:
