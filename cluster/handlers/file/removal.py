@@ -14,10 +14,12 @@ Under the root's lock (fence.py), and with every name taken relative to the fold
    whoever replaces the file between comparison and rename, without any lease, does not lose the new one either.
 5. The tombstone is removed. A directory is emptied outside the lock, and removed under it. Emptying stops
    after `TURN_S_MAX` with *goes on*, and the next turn or attempt continues at step 2.
-6. Where the operator asks for it, the folders that are empty now are removed, up to the root.
+6. Where the operator asks for it, the folders that are empty now are removed, up to the root. Within a kept
+   folder none is: the keep covers them, and no cleanup has named them.
 
 With a trash (trash.py), step 4 moves the thing there, and step 5 is left to the purge. Step 2 always looks there, too,
 whatever the option says now: what an earlier attempt moved is still in the trash, and what was restored is kept.
+A restored cluster repeats cleanups under the same key, so an entry that is not about the present thing is set aside.
 
 The tombstone's name is made of the idempotency key: the same for all attempts at one generation, and for nothing else.
 The blocks of a removed file are freed after the lock is given back, so that a huge one holds nobody up.
@@ -89,6 +91,8 @@ _REFUSALS = frozenset({errno.EACCES, errno.EPERM, errno.EBUSY, errno.EROFS})
 """After any other error, a rename on a network file system may have happened."""
 _NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT})
 _NO_STAMP = frozenset({errno.ENODATA, errno.EOPNOTSUPP})
+_TOKEN_COUNTER_BITS = 40
+"""The bits of a token above these count the cluster's restores (I5)."""
 _DONE = CleanupResult.done()
 
 
@@ -130,7 +134,7 @@ class Removal:
         remove_empty_folders: bool,
     ) -> None:
         """`device` is that of the place's root."""
-        self._remove_empty_folders = remove_empty_folders
+        self._remove_empty_folders = remove_empty_folders and not call.within_kept
         self.place = place
         self._device = device
         self._fence = fence
@@ -235,6 +239,8 @@ class Removal:
         if self._to_erase:
             batch.release()
             self._erase(batch.folders.root())
+            if self.call.erase and self.call.identity != ABSENT:  # the path has been written again
+                self._remove(batch)
 
     def _has_turn(self) -> bool:
         return self.call.may_proceed() and (self._turn_ends_s is None or self.call.remaining_s() > self._turn_ends_s)
@@ -400,6 +406,9 @@ class Removal:
         table.store()
         with opened_trash(folders.root()) as trash, trash.shard(key) as shard, shard.locked():
             note = shard.note(key)
+            if note is not None and self._is_of_earlier_life(shard, note, parent):
+                shard.set_aside(key, note)
+                return False
             if note is not None and (found := shard.look(thing_name(key, note))) is not None:
                 self._untouched = False
                 if parent is not None and fingerprint(found) != note.fingerprint:
@@ -415,6 +424,19 @@ class Removal:
             else:
                 return False
         return True
+
+    def _is_of_earlier_life(self, shard: Shard, note: Note, parent: int | None) -> bool:
+        """Whether a note with this cleanup's key is from before a restore of the cluster, and about another thing."""
+        call = self.call
+        if note.path != self.place.path:
+            return True
+        if call.attempt > 1 and note.token >> _TOKEN_COUNTER_BITS == call.fencing_token >> _TOKEN_COUNTER_BITS:
+            return False
+        present = None if parent is None else look(parent, self.place.name)
+        was_restored = shard.look(f"{call.idempotency_key}.{RESTORED}") is not None
+        if present is None:
+            return was_restored and shard.look(thing_name(call.idempotency_key, note)) is None
+        return not was_restored or fingerprint(present) != note.fingerprint
 
     def _erase(self, root: int) -> None:
         name, self._to_erase = self._to_erase, ""

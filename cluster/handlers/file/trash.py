@@ -23,6 +23,7 @@ import errno
 import fcntl
 import os
 import re
+import secrets
 import stat
 import time
 from collections.abc import Callable, Iterator
@@ -221,6 +222,15 @@ class Shard:
                 self.drop_note(key)
             raise
         return self.look(thing_name(key, note))
+
+    def set_aside(self, key: str, note: Note) -> None:
+        """Free a key. Its thing stays until its time, under a key that no cleanup has. Call it under the lock."""
+        other = key[:2] + secrets.token_hex(15)
+        for part in (note.due_ms, PURGING):
+            if self.look(f"{key}.{part}") is not None:
+                self._write(other, _NOTE_PREFIX + msgspec.json.encode(note))
+                rename_no_replace(self.descriptor, f"{key}.{part}".encode(), f"{other}.{part}".encode())
+        self.drop_note(key, restored_too=True)
 
     def drop_note(self, key: str, *, restored_too: bool = False) -> None:
         """Remove a key's note, unless its thing is still here. Call it under the lock."""
