@@ -71,24 +71,24 @@ class Batch:
             self._fence, self._table = fence, self._hold.enter_context(fence)
         return self._table
 
-    def release(self) -> None:
-        """End the hold, if there is one."""
+    def release(self, *, free_now: bool = False) -> None:
+        """End the hold, if there is one. With `free_now` its removed files do not wait for `free`."""
         if self._table is None:
             return
         self._table = self._has_trash = self._trash = None
         try:
             self._hold.close()
         finally:
-            if self._descriptors:
+            if self._descriptors and not free_now:
                 self._put_aside()
+            while self._descriptors:
+                os.close(self._descriptors.pop())
 
     def _put_aside(self) -> None:
-        """Close the descriptors, but keep their files in a socket's queue, so that one call can free them all."""
+        """Keep the descriptors' files in a socket's queue, so that one call can free them all."""
         with contextlib.suppress(OSError):  # then closing frees them, one by one
             self._sockets = self._sockets or socket.socketpair(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
             socket.send_fds(self._sockets[0], [b"."], self._descriptors)
-        while self._descriptors:
-            os.close(self._descriptors.pop())
 
     def free(self) -> None:
         """Free the blocks of the removed files. That may wait for the disk, and does not need the interpreter."""
@@ -105,9 +105,9 @@ class Batch:
             self._has_trash = look(self.folders.root(), TRASH.encode()) is not None
         return self._has_trash
 
-    def trash(self) -> Trash:
+    def trash(self, owner: int | None) -> Trash:
         """The root's trash, which is created if need be. Valid during the hold. Raises as `opened_trash`."""
         if self._trash is None:
             self._has_trash = True
-            self._trash = self._hold.enter_context(opened_trash(self.folders.root(), create=True))
+            self._trash = self._hold.enter_context(opened_trash(self.folders.root(), create=True, owner=owner))
         return self._trash

@@ -14,6 +14,7 @@ from pathlib import Path
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
 from garbagetruck.cluster.handlers.file.fence import LOCK_NAME, FenceBusyError
 from garbagetruck.cluster.handlers.file.paths import Root, locate
+from garbagetruck.cluster.handlers.file.rehearsal import owner_of_new_files
 from garbagetruck.cluster.handlers.file.trash import (
     NAME,
     PURGING,
@@ -178,7 +179,7 @@ def root_trash(folder: str) -> Iterator[RootTrash]:
             descriptor = opened.enter_context(closing(os.open(root.real, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)))
             trash = None
             if (found := look(descriptor, TRASH.encode())) is not None:
-                owner = _owner(root.real, found)
+                owner = _owner(root.real, descriptor, found)
                 trash = opened.enter_context(opened_trash(descriptor, owner=owner, lock_wait_s=LOCK_WAIT_S))
         yield RootTrash(root, descriptor, trash)
 
@@ -188,12 +189,14 @@ def root_above(real: str) -> Path | None:
     return next((each for each in Path(real).parents if os.path.lexists(each / TRASH)), None)
 
 
-def _owner(root: str, trash: os.stat_result) -> int:
+def _owner(root: str, folder: int, trash: os.stat_result) -> int:
     """The user whose trash is trusted. For root, that is the user who cleans here, as the root's locks show."""
     user = os.geteuid()
     if trash.st_uid == user or not stat.S_ISDIR(trash.st_mode):
         return user
     if user != 0:
+        if owner_of_new_files(folder) == trash.st_uid:
+            return trash.st_uid
         raise TrashError(f"the trash of {root} belongs to user {trash.st_uid}; run this as that user, or as root")
     with os.scandir(root) as entries:
         cleaners = {each.stat(follow_symlinks=False).st_uid for each in entries if LOCK_NAME.fullmatch(each.name)}

@@ -38,18 +38,12 @@ from garbagetruck.cluster.handlers.blocking import (
 )
 from garbagetruck.cluster.handlers.file.batch import Batch
 from garbagetruck.cluster.handlers.file.fence import Fence, FenceBusyError
+from garbagetruck.cluster.handlers.file.links import OwnChanges
 from garbagetruck.cluster.handlers.file.paths import SCHEME, Place, Root, locate
 from garbagetruck.cluster.handlers.file.purging import CLOCK_EVERY_S, Purger
+from garbagetruck.cluster.handlers.file.rehearsal import spelling_problem
 from garbagetruck.cluster.handlers.file.removal import Removal, is_of_target, observe
-from garbagetruck.cluster.handlers.file.roots import (
-    Markers,
-    RootState,
-    check_root,
-    examine,
-    problem_with,
-    spelling_problem,
-)
-from garbagetruck.cluster.handlers.file.trash import trash_problem
+from garbagetruck.cluster.handlers.file.roots import Markers, RootState, check_root, examine, problem_with
 from garbagetruck.cluster.handlers.file.walk import Folders, RootChangedError, RootIdentity
 from garbagetruck.cluster.handlers.interface import (
     CleanupCall,
@@ -150,7 +144,9 @@ class FileHandler(BatchHandler):
         self._options = options
         self._trash_ms = trash_ms
         self._purgers = {root.name: Purger(trash_ms) for root in roots}
+        self._own_changes = {root.name: OwnChanges() for root in roots}
         self._markers = markers
+        self._examine = partial(examine, markers=markers, with_trash=trash_ms > 0)
         self._run_blocking = run_blocking
         self._roots = tuple(roots)
         self._stores = _stores_of(roots)
@@ -170,8 +166,7 @@ class FileHandler(BatchHandler):
 
     @override
     def check(self) -> Sequence[str]:
-        problems = [check_root(root.configured, self._markers) for root in self._roots]
-        problems += [trash_problem(root.configured) for root in self._roots if self._trash_ms]
+        problems = [check_root(root.configured, self._markers, with_trash=self._trash_ms > 0) for root in self._roots]
         return [problem for problem in problems if problem]
 
     @override
@@ -325,6 +320,7 @@ class FileHandler(BatchHandler):
             self._purgers[place.root.name],
             directories=self._options.directories,
             remove_empty_folders=self._options.remove_empty_folders,
+            own_changes=self._own_changes[place.root.name],
         )
 
     async def _take_turns(self, removal: Removal, state: RootState) -> CleanupResult:
@@ -427,7 +423,7 @@ class FileHandler(BatchHandler):
             problem = problem_with(root.configured) or spelling_problem(root.configured)
             if problem is not None:
                 raise OSError(problem)
-        return [examine(RootState(root), self._markers) for root in self._roots]
+        return [self._examine(RootState(root)) for root in self._roots]
 
     async def _watch(self, name: str) -> None:
         while True:
@@ -441,7 +437,7 @@ class FileHandler(BatchHandler):
         """Resolve a root again. If it is another folder, derive targets there, and close the old one's fences."""
         async with self._refreshing[name]:
             before = self._states[name]
-            found = await self._run_look[name](partial(examine, before, self._markers, closely=closely))
+            found = await self._run_look[name](partial(self._examine, before, closely=closely))
             if found == before:
                 return
             with contextlib.suppress(HandlerSettingsError):  # recorded in the root's state
@@ -460,7 +456,7 @@ class FileHandler(BatchHandler):
         self._observations.pop(name, None)
         self._removals.pop(name, None)
         self._emptyings.pop(name, None)
-        self._purgers[name] = Purger(self._trash_ms)
+        self._purgers[name] = Purger(self._trash_ms, state.owner)
         try:
             self._enter_usable_roots()
         except HandlerSettingsError as error:

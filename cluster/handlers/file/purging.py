@@ -80,8 +80,9 @@ class _Pass:
 class Purger:
     """Purges one root's trash. One thread at a time calls `turn`."""
 
-    def __init__(self, period_ms: int) -> None:
-        """`period_ms` is how long new entries stay; 0 if this handler adds none."""
+    def __init__(self, period_ms: int, owner: int | None = None) -> None:
+        """`period_ms` is how long new entries stay; 0 if this handler adds none. `owner` is the trash's."""
+        self.owner = owner
         self.period_ms = period_ms
         self.clock = RunningClock()
         self.problem = ""
@@ -93,7 +94,7 @@ class Purger:
     def turn(self, root: int) -> float:
         """Work for at most `TURN_S_MAX`, and return the seconds until the next turn. Raises `OSError`."""
         idle_s = min(CLOCK_EVERY_S, self.period_ms / 1_000 or CLOCK_EVERY_S)
-        with contextlib.suppress(FileNotFoundError), opened_trash(root) as trash:
+        with contextlib.suppress(FileNotFoundError), opened_trash(root, owner=self.owner) as trash:
             now_ms = self.clock.synchronize(trash)
             if self._pass is None and now_ms >= self._next_ms:
                 latest_ms = now_ms + min(PASS_EVERY_S * 1_000, self.period_ms or PASS_EVERY_S * 1_000)

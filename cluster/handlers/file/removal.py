@@ -39,9 +39,10 @@ from typing import NoReturn
 from garbagetruck.cluster.handlers import RESERVED_PREFIX, STOPPED, AttemptError, changed
 from garbagetruck.cluster.handlers.file.batch import Batch
 from garbagetruck.cluster.handlers.file.fence import Fence, FenceTable, FenceUnusableError, OvertakenError
+from garbagetruck.cluster.handlers.file.links import OwnChanges
 from garbagetruck.cluster.handlers.file.paths import Place
 from garbagetruck.cluster.handlers.file.purging import Purger, wall_ms
-from garbagetruck.cluster.handlers.file.roots import mount_within
+from garbagetruck.cluster.handlers.file.roots import mount_of, mount_within
 from garbagetruck.cluster.handlers.file.trash import (
     PURGING,
     RESTORED,
@@ -54,6 +55,7 @@ from garbagetruck.cluster.handlers.file.trash import (
     thing_name,
 )
 from garbagetruck.cluster.handlers.file.walk import (
+    NO_ROOM,
     Folders,
     ForbiddenError,
     StoppedError,
@@ -67,6 +69,7 @@ from garbagetruck.cluster.handlers.file.walk import (
     mount_refusal,
     path_of,
     rename_no_replace,
+    subvolume_within,
 )
 from garbagetruck.cluster.handlers.interface import ABSENT, CleanupCall, CleanupResult, Keep
 
@@ -85,11 +88,15 @@ _OF_TARGET = frozenset(
         errno.EEXIST,
         errno.ENOENT,
         errno.ENAMETOOLONG,
+        errno.EXDEV,
     }
 )
-_REFUSALS = frozenset({errno.EACCES, errno.EPERM, errno.EBUSY, errno.EROFS})
+_REFUSALS = frozenset({errno.EACCES, errno.EPERM, errno.EBUSY, errno.EROFS, errno.EXDEV})
 """After any other error, a rename on a network file system may have happened."""
-_NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT})
+_NOT_RENAMED = (
+    "; the file system cannot rename it: give it the project quota of its folder and of the trash, or make its project "
+    "a root of its own; for a folder in a lower layer of overlayfs, mount with redirect_dir=on; or remove it yourself"
+)
 _NO_STAMP = frozenset({errno.ENODATA, errno.EOPNOTSUPP})
 _TOKEN_COUNTER_BITS = 40
 """The bits of a token above these count the cluster's restores (I5)."""
@@ -102,13 +109,12 @@ def observe(place: Place, folders: Folders, device: int, *, directories: bool) -
     Raises `ForbiddenError`, `RootChangedError`, `OSError`.
     """
     parent = folders.opened(place.parents)
-    status = None if parent is None else look(parent, place.name)
-    if status is None:
+    if parent is None or (status := look(parent, place.name)) is None:
         if folders.fresh:
             return ABSENT
         folders.forget()
         return observe(place, folders, device, directories=directories)
-    check_removable(status, place.name, device, directories=directories)
+    check_removable(status, parent, place.name, device, directories=directories)
     return identity(status)
 
 
@@ -132,6 +138,7 @@ class Removal:
         *,
         directories: bool,
         remove_empty_folders: bool,
+        own_changes: OwnChanges | None = None,
     ) -> None:
         """`device` is that of the place's root."""
         self._remove_empty_folders = remove_empty_folders and not call.within_kept
@@ -142,7 +149,9 @@ class Removal:
         self._directories = directories
         self._tombstone = f"{RESERVED_PREFIX}{call.idempotency_key}".encode()
         self._path = f"{place.root.real}/{place.path}"
+        self._own_changes = own_changes or OwnChanges()
         self._clock = purger.clock
+        self._owner = purger.owner
         self._trash_ms = 0 if call.erase else purger.period_ms
         self._until_ms = 0
         """Until when the thing is in the trash, if it is there."""
@@ -181,7 +190,9 @@ class Removal:
         except ForbiddenError as error:
             return self._failed(str(error), retryable=False, of_target=True)
         except OSError as error:
-            problem = f"{self.place.target}: {error.strerror or error}"
+            problem = (
+                f"{self.place.target}: {error.strerror or error}{_NOT_RENAMED if error.errno == errno.EXDEV else ''}"
+            )
             return self._failed(problem, of_target=is_of_target(error, self.place))
         return self._succeeded() if self._removed else CleanupResult.already_gone()
 
@@ -217,7 +228,8 @@ class Removal:
                 self._remove(batch)
         finally:
             if self._remove_empty_folders or not (self._removed and self._is_file):
-                batch.release()
+                # NFS, whose devices have the major number 0, keeps an open file in its folder as `.nfs…`.
+                batch.release(free_now=self._remove_empty_folders and os.major(self._device) == 0)
         # An earlier attempt may have been interrupted between the thing and its folders.
         if self._remove_empty_folders and (self._removed or self.call.attempt > 1):
             self._remove_parents(batch.folders)
@@ -252,9 +264,17 @@ class Removal:
             self._progressed = True
 
     def _check_mounts(self, parent: int) -> None:
-        """Refuse a directory that holds a mount point before anything of it is gone, whatever its size."""
+        """Refuse a directory that holds a mount point or a subvolume before anything of it is gone.
+
+        The search for subvolumes gets half of the attempt's time, so that a directory of any size is removed.
+        """
         status = look(parent, self.place.name)
-        if status is not None and stat.S_ISDIR(status.st_mode) and (point := mount_within(self._path)):
+        if status is None or not stat.S_ISDIR(status.st_mode):
+            return
+        point, until_s = mount_within(self._path), self.call.remaining_s() / 2
+        if not point and os.major(self._device) == 0 and mount_of(self._path, self._device)[1] == "btrfs":
+            point = subvolume_within(self._path, self._device, lambda: self.call.remaining_s() > until_s)
+        if point:
             raise ForbiddenError(mount_refusal(os.fsencode(point)))
 
     def _remove_parents(self, folders: Folders) -> None:
@@ -294,14 +314,20 @@ class Removal:
         batch.close_later(descriptor)
         if not batch.folders.fresh and path_of(descriptor) != self._path:
             return None
-        return self._take(batch, parent, descriptor, table)
+        status = os.fstat(descriptor)
+        inode = self._take(batch, parent, descriptor, status, table)
+        if self._is_file and status.st_nlink > 1:
+            with contextlib.suppress(OSError):
+                self._own_changes.record(status, os.fstat(descriptor))
+        return inode
 
-    def _take(self, batch: Batch, parent: int, descriptor: int, table: FenceTable) -> int | None:
+    def _take(
+        self, batch: Batch, parent: int, descriptor: int, status: os.stat_result, table: FenceTable
+    ) -> int | None:
         """Compare, rename, compare, and remove what the descriptor was opened on."""
         call, name = self.call, self.place.name
-        status = os.fstat(descriptor)
-        check_removable(status, name, self._device, directories=self._directories)
-        if identity(status) != call.identity:
+        check_removable(status, parent, name, self._device, directories=self._directories)
+        if identity(status) != call.identity and not self._own_changes.explain(call.identity, status):
             raise changed(call.identity, identity(status))
         _check_stamp(descriptor, call.fencing_token)
         if not call.may_proceed():
@@ -364,7 +390,7 @@ class Removal:
         """Move the thing, and compare again. If it cannot be moved, it stays."""
         key, note = self.call.idempotency_key, None
         try:
-            trash = batch.trash()
+            trash = batch.trash(self._owner)
             with trash.shard(key, create=True) as shard, shard.locked():
                 if not self.call.may_proceed():
                     raise StoppedError
@@ -374,10 +400,10 @@ class Removal:
                 if moved is not None and not is_same_after_rename(status, moved):
                     self._take_back(shard, note, parent, "it was replaced while it was being removed")
         except OSError as error:
-            self._untouched &= note is None or error.errno in _REFUSALS | _NO_ROOM | {errno.EXDEV}
+            self._untouched &= note is None or error.errno in _REFUSALS | NO_ROOM
             if self._renamed or isinstance(error, UntrustedTrashError):
                 raise
-            remedy = "; run `garbagetruck trash purge`, or turn the trash off" if error.errno in _NO_ROOM else ""
+            remedy = "; run `garbagetruck trash purge`, or turn the trash off" if error.errno in NO_ROOM else ""
             raise OSError(error.errno, f"it cannot be moved to the trash: {error.strerror}{remedy}") from error
         self._removed, self._until_ms = True, note.until_ms
 
@@ -404,7 +430,7 @@ class Removal:
         if not folders.fresh:
             return True  # `remove` comes again with a fresh folder, into which a wrong thing can be put back
         table.store()
-        with opened_trash(folders.root()) as trash, trash.shard(key) as shard, shard.locked():
+        with opened_trash(folders.root(), owner=self._owner) as trash, trash.shard(key) as shard, shard.locked():
             note = shard.note(key)
             if note is not None and self._is_of_earlier_life(shard, note, parent):
                 shard.set_aside(key, note)
@@ -442,7 +468,7 @@ class Removal:
         name, self._to_erase = self._to_erase, ""
         if not self.call.may_proceed():
             raise StoppedError
-        with opened_trash(root) as trash, trash.shard(name) as shard:
+        with opened_trash(root, owner=self._owner) as trash, trash.shard(name) as shard:
             if not shard.purge(name, self._has_turn, self._note_progress):
                 raise AttemptError("it has just been restored from the trash, or purged", of_target=True)
         self._removed = True

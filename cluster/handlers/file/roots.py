@@ -5,7 +5,8 @@ A folder is refused as a root if:
 - its disk is not mounted, or it has lost its marker: every file would seem already gone;
 - its file system caches missing names: a new file could seem already gone;
 - it accepts two spellings of one name: a file would have two targets, and could be deleted while in use;
-- a worker cleans it, or a folder above or below it: likewise.
+- a worker cleans it, or a folder above or below it: likewise;
+- a trial cleanup fails there (rehearsal.py).
 
 Must not know: targets, claims.
 """
@@ -16,7 +17,6 @@ import re
 import secrets
 import shlex
 import time
-import unicodedata
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -26,6 +26,8 @@ from garbagetruck.base.hosts import HOST_FILE
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
 from garbagetruck.cluster.handlers.file.markers import MARKER_PREFIX, conflict, digest_of, hosts_above, marks_below
 from garbagetruck.cluster.handlers.file.paths import Root
+from garbagetruck.cluster.handlers.file.rehearsal import PROBE_PREFIX, owner_of_new_files, probe_name, rehearse
+from garbagetruck.cluster.handlers.file.rehearsal import spelling_problem as spelling_problem  # noqa: PLC0414 - released
 from garbagetruck.cluster.handlers.file.walk import (
     RootChangedError,
     RootIdentity,
@@ -39,7 +41,6 @@ FSTAB = "/etc/fstab"
 MOUNTS = "/proc/self/mountinfo"
 """Needed because `os.path.ismount` does not detect a bind mount within one disk."""
 _ESCAPED = re.compile(r"\\([0-7]{3})")
-_PROBE_PREFIX = f"{RESERVED_PREFIX}probe-"
 SEEN_FOLDER = "roots"
 """In a node's data folder: one file for each root in which the node has seen the marker. It holds the root's id."""
 ID_FILE = f"{RESERVED_PREFIX}fence-id"
@@ -142,7 +143,7 @@ def _read_id(real: str, folder: int) -> str:
 
 def _offer_id(folder: int, drawn: str) -> None:
     """Store an id, unless another node is faster or the disk is full. It gets its name only when it is complete."""
-    unfinished = f"{_PROBE_PREFIX}{secrets.token_hex(8)}"
+    unfinished = probe_name()
     with contextlib.suppress(OSError):
         _create(unfinished, folder, f"{drawn}\n")
         rename_no_replace(folder, unfinished.encode(), ID_FILE.encode(), by_link=True)
@@ -154,7 +155,7 @@ def _offer_id(folder: int, drawn: str) -> None:
 
 def _is_empty(folder: str) -> bool:
     with os.scandir(folder) as entries:
-        return all(entry.name.startswith((_PROBE_PREFIX, ID_FILE)) for entry in entries)
+        return all(entry.name.startswith((PROBE_PREFIX, ID_FILE)) for entry in entries)
 
 
 def _create(name: str, folder: int, text: str = "") -> None:
@@ -177,6 +178,8 @@ class RootState:
     problem: str = ""
     id: str = ""
     """Empty while it has none."""
+    owner: int | None = None
+    """The user to whom this process's new files belong there. None while it cannot create one."""
 
     def confirm(self, folder: int) -> None:
         """Raise `RootChangedError` unless the open root still has this id, and can be written."""
@@ -186,7 +189,7 @@ class RootState:
         raise RootChangedError(f"the root {self.root.configured} has just changed")
 
 
-def examine(before: RootState, markers: Markers, *, closely: bool = False) -> RootState:
+def examine(before: RootState, markers: Markers, *, closely: bool = False, with_trash: bool = False) -> RootState:
     """Look a root up anew. Takes a few system calls while it is the same folder; another one is checked in full.
 
     While its path leads nowhere, as between the removal of a link and its creation, the root keeps its real path.
@@ -196,26 +199,30 @@ def examine(before: RootState, markers: Markers, *, closely: bool = False) -> Ro
     try:
         with _opened(root.configured) as (real, folder):
             root = replace(root, real=real)
-            found, problem = RootState(root, identify_root(folder), id=before.id), None
+            found = replace(before, root=root, identity=identify_root(folder), problem="")
+            problem, owner = None, before.owner
             if found != before:
-                problem = _problem_in(real, folder, markers) or spelling_problem(real)
+                problem, owner = _try_root(real, folder, markers, with_trash=with_trash)
             elif closely:
                 os.fstatvfs(folder)
                 problem = problem_with(real)
-            elif markers.is_marked(real, folder):
+            elif markers.is_marked(real, folder) and owner is not None:
                 return before
-            return RootState(root, problem=problem) if problem else replace(found, id=markers.keep(real, folder))
+            if problem:
+                return RootState(root, problem=problem)
+            owner = owner_of_new_files(folder) if owner is None else owner
+            return replace(found, id=markers.keep(real, folder), owner=owner)
     except RootChangedError as error:
         return RootState(root, problem=str(error))
     except OSError as error:
         return RootState(root, problem=_unreachable(root.configured, error))
 
 
-def check_root(configured: str, markers: Markers) -> str | None:
-    """Return the problem that `examine` would find, without the checks that write."""
+def check_root(configured: str, markers: Markers, *, with_trash: bool = False) -> str | None:
+    """Return the problem that `examine` would find. Leaves nothing in the root."""
     try:
         with _opened(configured) as (real, folder):
-            return _problem_in(real, folder, markers)
+            return _try_root(real, folder, markers, with_trash=with_trash)[0]
     except OSError as error:
         return _unreachable(configured, error)
 
@@ -233,6 +240,14 @@ def _unreachable(root: str, error: OSError) -> str:
     )
 
 
+def _try_root(real: str, folder: int, markers: Markers, *, with_trash: bool) -> tuple[str | None, int | None]:
+    """Return its problem, and the owner of its new files. Nothing is written to a folder that is not the root."""
+    if problem := _problem_in(real, folder, markers):
+        return problem, None
+    owner = owner_of_new_files(folder)
+    return rehearse(real, folder, owner, with_trash=with_trash), owner
+
+
 def _problem_in(real: str, folder: int, markers: Markers) -> str | None:
     if real == "/":
         return "a root is a link to /; point it to a folder below that"
@@ -241,19 +256,24 @@ def _problem_in(real: str, folder: int, markers: Markers) -> str | None:
 
 def _lookup_problem(real: str, device: int) -> str | None:
     """By default an NFS client caches that a name is missing, and does not see the file that another client made."""
-    number = f"{os.major(device)}:{os.minor(device)}"
-    above = [(point, fields) for point, fields in _rows(MOUNTS, 4) if _contains(point, real)]
-    if not above:
-        return None
-    # Of several mounts at one point, the last is on top.
-    point, fields = max(reversed(above), key=lambda row: (row[1][2] == number, len(row[0])))
-    kind, options = fields[fields.index("-") + 1], fields[-1].split(",")
+    point, kind, options = mount_of(real, device)
     if kind not in ("nfs", "nfs4") or _SAFE_LOOKUPS.intersection(options):
         return None
     return (
         f"the root {real} is on NFS that caches missing names, so a new file could pass for already gone; "
         f"mount {point} with the option lookupcache=positive"
     )
+
+
+def mount_of(real: str, device: int) -> tuple[str, str, list[str]]:
+    """The point, the kind of file system and the options of the mount that holds a path. Empty if none is known."""
+    number = f"{os.major(device)}:{os.minor(device)}"
+    above = [(point, fields) for point, fields in _rows(MOUNTS, 4) if _contains(point, real)]
+    if not above:
+        return "", "", []
+    # Of several mounts at one point, the last is on top.
+    point, fields = max(reversed(above), key=lambda row: (row[1][2] == number, len(row[0])))
+    return point, fields[fields.index("-") + 1], fields[-1].split(",")
 
 
 def mount_points() -> frozenset[str]:
@@ -277,27 +297,6 @@ def problem_with(root: str, fstab: str = FSTAB, mounts: str = MOUNTS) -> str | N
         remedy = "mount its disk if that is missing or read-only, and otherwise let this user write to it"
         return f"the root {root} cannot be written by this user; {remedy}"
     return None
-
-
-def spelling_problem(root: str) -> str | None:
-    """Check whether the file system ignores case or Unicode form. Creates a temporary file."""
-    name = f"{_PROBE_PREFIX}{secrets.token_hex(8)}-\u00e9"
-    probe = Path(root, name)
-    try:
-        probe.touch(exist_ok=False)
-    except (OSError, UnicodeEncodeError):
-        return None  # neither a disk that is full nor a locale without this letter must keep a node from starting
-    try:
-        for other in (name.upper(), unicodedata.normalize("NFD", name)):
-            if os.path.lexists(Path(root, other)):
-                return (
-                    f"the root {root} ignores case or Unicode form, so one file would have two targets; "
-                    "use a file system or mount options that distinguish such names"
-                )
-        return None
-    finally:
-        with contextlib.suppress(FileNotFoundError):
-            probe.unlink()
 
 
 def _missing_mount(root: str, fstab: str, mounts: str) -> str | None:

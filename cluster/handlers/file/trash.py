@@ -123,10 +123,11 @@ def opened_trash(
         yield Trash(folder, owner, lock_wait_s)
 
 
-def trash_problem(root: str) -> str | None:
-    """Why this user could not use the trash that is in a root. Changes nothing."""
+def trash_problem(root: str, owner: int | None = None) -> str | None:
+    """Why this user could not use the trash that is in a root. `owner` is as for `opened_trash`."""
+    owner = os.geteuid() if owner is None else owner
     with contextlib.suppress(OSError):
-        if problem := _distrust(Path(root, TRASH).lstat(), os.geteuid(), device_of(Path(root).stat())):
+        if problem := _distrust(Path(root, TRASH).lstat(), owner, device_of(Path(root).stat())):
             return _refusal(f"{root}/{TRASH}", problem)
     return None
 
@@ -181,8 +182,8 @@ class Shard:
     @contextlib.contextmanager
     def locked(self) -> Iterator[None]:
         with closing(os.open("lock", os.O_RDWR | os.O_CREAT | _FILE_FLAGS, 0o600, dir_fd=self.descriptor)) as lock:
-            if self._owner != os.geteuid() and os.fstat(lock).st_size == 0 and os.fstat(lock).st_nlink == 1:
-                os.fchown(lock, self._owner, -1)  # root may just have created it
+            if os.geteuid() == 0 and self._owner != 0:
+                _hand_over(lock, self._owner)
             until_s = time.monotonic() + self._lock_wait_s
             while not _try_lock(lock):
                 if time.monotonic() >= until_s:
@@ -301,10 +302,9 @@ def move(source: int, old: bytes, destination: int, new: bytes, *, by_link: bool
         rename_no_replace(source, old, new, into=destination, by_link=by_link)
     except PermissionError:
         status = look(source, old)
-        is_own_folder = status is not None and stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid()
-        if status is None or not is_own_folder or status.st_mode & stat.S_IWUSR:
+        if status is None or not stat.S_ISDIR(status.st_mode) or status.st_mode & stat.S_IWUSR:
             raise
-        # Moving a folder rewrites its `..`, so a read-only one must be writable for a moment.
+        # Moving a folder rewrites its `..`, so a read-only one must be writable for a moment, if it is this user's.
         with closing(open_directory(source, old)) as folder:
             itself = Path(f"/proc/self/fd/{folder}")
             itself.chmod(stat.S_IMODE(status.st_mode) | stat.S_IWUSR)
@@ -312,6 +312,13 @@ def move(source: int, old: bytes, destination: int, new: bytes, *, by_link: bool
                 rename_no_replace(source, old, new, into=destination)
             finally:
                 itself.chmod(stat.S_IMODE(status.st_mode))
+
+
+def _hand_over(lock: int, owner: int) -> None:
+    """Give a lock that root may just have created to the trash's owner."""
+    status = os.fstat(lock)
+    if status.st_uid != owner and status.st_size == 0 and status.st_nlink == 1:
+        os.fchown(lock, owner, -1)
 
 
 def _try_lock(descriptor: int) -> bool:

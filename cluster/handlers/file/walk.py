@@ -16,6 +16,7 @@ import errno
 import functools
 import hashlib
 import os
+import re
 import stat
 import struct
 from collections.abc import Callable, Iterator
@@ -143,15 +144,14 @@ def type_of(status: os.stat_result) -> str:
     return _TYPES.get(stat.S_IFMT(status.st_mode), "unknown")
 
 
-def identity(status: os.stat_result) -> str:
+def identity(status: os.stat_result, ctime_ns: int | None = None) -> str:
     """The text that a claim commits: `device:inode:size:mtime_ns:ctime_ns:type`.
 
     Most file systems reuse inodes at once, and a copy can keep size and mtime. Nobody can set ctime, so it
     distinguishes a re-created file even then.
     """
-    return (
-        f"{status.st_dev}:{status.st_ino}:{status.st_size}:{status.st_mtime_ns}:{status.st_ctime_ns}:{type_of(status)}"
-    )
+    ctime_ns = status.st_ctime_ns if ctime_ns is None else ctime_ns
+    return f"{status.st_dev}:{status.st_ino}:{status.st_size}:{status.st_mtime_ns}:{ctime_ns}:{type_of(status)}"
 
 
 def is_of_file(identity: str) -> bool:
@@ -181,6 +181,10 @@ LISTED_MAX = 10_000
 """How many subfolders of one folder are kept in memory. The folder is listed again when those are gone."""
 SHOWN_CHARACTERS_MAX = 120
 """An error shows this much of the end of a path within a directory."""
+
+NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT})
+_STILL_OPEN = re.compile(rb"\.(nfs|fuse_hidden)[0-9a-f]{16,}")
+"""NFS and FUSE keep a deleted file under such a name. NFS refuses to unlink it, and FUSE gives it another such name."""
 
 RootIdentity = tuple[int, int]
 """(device, inode) of a root."""
@@ -344,9 +348,9 @@ def look(directory: int, name: bytes) -> os.stat_result | None:
         return None
 
 
-def check_removable(status: os.stat_result, name: bytes, device: int, *, directories: bool) -> None:
+def check_removable(status: os.stat_result, parent: int, name: bytes, device: int, *, directories: bool) -> None:
     """Raise `ForbiddenError` unless the thing is a file, or a directory where `directories` allows it."""
-    if device_of(status) != device:
+    if device_of(status) != device and not _is_in_layer(status, parent, name, device):
         raise ForbiddenError(mount_refusal(name))
     if stat.S_ISDIR(status.st_mode):
         if not directories:
@@ -355,6 +359,31 @@ def check_removable(status: os.stat_result, name: bytes, device: int, *, directo
             raise ForbiddenError(message)
     elif not stat.S_ISREG(status.st_mode):
         raise ForbiddenError(f"{_shown(name)} is a {type_of(status)}; only files and directories are removed")
+
+
+def _is_in_layer(status: os.stat_result, parent: int, name: bytes, device: int) -> bool:
+    """Whether a thing of another device is a file of overlayfs, which shows its layer's, and is no mount point."""
+    if os.major(device) != 0 or stat.S_ISDIR(status.st_mode):
+        return False
+    if not has_openat2():
+        return True  # the kernel refuses to rename a mount point
+    descriptor = _openat2(parent, name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
+    if descriptor < 0:
+        return ctypes.get_errno() != errno.EXDEV
+    os.close(descriptor)
+    return True
+
+
+def subvolume_within(directory: str, device: int, goes_on: Callable[[], bool]) -> str | None:
+    """A folder of another device below a real path. No table of mounts lists the subvolumes of btrfs."""
+    folders = [directory]
+    while folders and goes_on():
+        with contextlib.suppress(OSError), os.scandir(folders.pop()) as entries:
+            for entry in (each for each in entries if each.is_dir(follow_symlinks=False)):
+                if device_of(entry.stat(follow_symlinks=False)) != device:
+                    return entry.path
+                folders.append(entry.path)
+    return None
 
 
 def empty_tree(
@@ -427,6 +456,9 @@ class _Emptying:
                 name = os.fsencode(entry.name)
                 if not entry.is_dir(follow_symlinks=False):
                     self._remove(name, os.unlink)
+                    if _STILL_OPEN.fullmatch(name):
+                        problem = f"{self._path(name)} was still open when it was deleted; let its program close it"
+                        self._first_error = OSError(errno.EBUSY, problem)
                 elif name not in level.left:
                     level.subfolders.append(name)
                     if len(level.subfolders) == LISTED_MAX:
@@ -498,15 +530,17 @@ def closing(descriptor: int) -> Iterator[int]:
 def _open_to_empty(folder: int) -> int:
     """Open a folder for listing. If it is this user's own and read-only, make it writable first."""
     status = os.fstat(folder)
-    if status.st_uid == os.geteuid() and status.st_mode & stat.S_IRWXU != stat.S_IRWXU:
+    if status.st_mode & stat.S_IRWXU != stat.S_IRWXU:
         # A descriptor opened with O_PATH takes no fchmod; its name under /proc leads to the same folder.
-        Path(f"/proc/self/fd/{folder}").chmod(stat.S_IMODE(status.st_mode) | stat.S_IRWXU)
+        with contextlib.suppress(PermissionError):  # only the storage knows which folders count as this user's
+            Path(f"/proc/self/fd/{folder}").chmod(stat.S_IMODE(status.st_mode) | stat.S_IRWXU)
     return open_directory(folder, b".", to_list=True)
 
 
 def mount_refusal(name: bytes) -> str:
     """The reason for not entering a mount point."""
-    return f"{_shown(name)} lies on another device than its root, or is a mount point; those are never entered"
+    remedy = "those are never entered, so unmount it, or remove it yourself if it is a subvolume"
+    return f"{_shown(name)} lies on another device than its root, or is a mount point; {remedy}"
 
 
 def _shown(name: bytes) -> str:

@@ -108,6 +108,7 @@ async def test_i1_file_on_other_device_is_refused(
     handler: FileHandler, target: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mounted = target.stat().st_ino
+    monkeypatch.setattr(os, "major", lambda _device: 8)  # a disk, also where the tests run on overlayfs
     monkeypatch.setattr(walk, "device_of", lambda status: 99 if status.st_ino == mounted else status.st_dev)
     with pytest.raises(ObservationError, match="another device"):
         await handler.observe(HERE)
