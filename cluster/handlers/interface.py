@@ -312,8 +312,8 @@ class Handler(ABC):
     def check(self) -> Sequence[str]:
         """Return the problems of the handler's environment for `config check`, each a sentence with a remedy.
 
-        It may block to read files, resolve names, or connect for a few seconds. It changes nothing, requests no
-        cleanup, and needs no `start`. Settings were checked when the handler was made.
+        It may block to read files, resolve names, or connect for a few seconds. It leaves nothing changed,
+        requests no cleanup, and needs no `start`. Settings were checked when the handler was made.
         """
         return ()
 

@@ -56,7 +56,7 @@ async def test_i16_a_crash_is_no_consent_to_another_database(tmp_path, database)
             await truck.release(lease)
             await until_advised(cluster, "handler accept orders")
             await truck.release(await truck.acquire("leases go on", ttl=300.0, cleanup="orders:id=43"))
-            assert (await truck.status()).cleanup.due == 2
+            await cluster.until_status("n1", lambda status: status.cleanup.due == 2)
 
             dsn.write_text(database.dsn())
             await cluster.until_status("n1", lambda status: status.healthy and not status.resources)
