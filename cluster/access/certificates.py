@@ -4,6 +4,7 @@
 """
 
 import time
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
@@ -12,11 +13,13 @@ from typing import NamedTuple
 
 from garbagetruck.base.files import replace_file
 from garbagetruck.base.reading import read_pem
+from garbagetruck.cluster.access.chains import Chain, chain_of, link_of, path_of, read_certificates
 from garbagetruck.cluster.access.grants import certificate_proofs
 
 CLIENTS_CACHED_MAX = 4_096
 HANDSHAKE_AGAIN_S = 60
 """How often a failed handshake is tried again. The machine may have been too busy."""
+OUT_OF_DATE = "has expired, or is not valid yet"
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,18 +40,24 @@ class ApiTls:
 
 @dataclass(frozen=True, slots=True)
 class Certificates:
-    """The checked content of those files. Times are milliseconds since 1970."""
+    """The checked content of those files."""
 
     chain: bytes
     key: bytes = field(repr=False)
     client_authority: bytes | None
-    begins_ms: int
-    expires_ms: int
-    authority_expires_ms: int
-    """Of the client authority that lasts longest; 0 without one."""
+    served: Chain
+    """The API's certificate with its authorities, from its own file and from `client_authority`."""
 
-    def valid_at(self, wall_ms: int) -> bool:
-        return self.begins_ms <= wall_ms < self.expires_ms
+    def why_invalid(self, tls: ApiTls, wall_ms: int) -> str:
+        """Which setting's dates keep clients from connecting at that time; empty if they can."""
+        if link := self.served.invalid_at(wall_ms):
+            if link is self.served.links[0]:
+                return f"api_tls.certificate: {tls.certificate} {OUT_OF_DATE}"
+            path = tls.client_authority if link.is_trusted else tls.certificate
+            return f'api_tls.certificate: its authority "{link.name}" in {path} {OUT_OF_DATE}'
+        if tls.certificates_listen and not valid_signers(self.client_authority, wall_ms):
+            return f"api_tls.client_authority: {tls.client_authority} {OUT_OF_DATE}"
+        return ""
 
 
 class ClientCertificate(NamedTuple):
@@ -56,9 +65,7 @@ class ClientCertificate(NamedTuple):
 
     proofs: tuple[str, ...] = ()
     expires_ms: int = 0
-    """When it or its authority expires."""
-    connects_until_ms: int = 0
-    """The same, unless one of the intermediate authorities that it came with expires sooner."""
+    """When it expires, or an authority above it."""
     authority_missing: bool = False
     """No authority in force is known to vouch for it."""
 
@@ -71,21 +78,22 @@ def load_certificates(tls: ApiTls) -> Certificates:
 
 @lru_cache(maxsize=1)
 def _checked(tls: ApiTls, chain: bytes, key: bytes, authority: bytes | None) -> Certificates:
-    from cryptography import exceptions, x509
+    from cryptography import exceptions
     from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
     problem = f"api_tls.certificate: {tls.certificate} is not a certificate in PEM form"
     try:
-        begins, ends = zip(*_validity_ms(chain), strict=True)
+        shown = read_certificates(chain)
         problem = f"api_tls.client_authority: {tls.client_authority} is not a certificate in PEM form"
-        authority_ms = 0 if authority is None else max(end for _, end in _validity_ms(authority))
+        served = chain_of(shown, read_certificates(authority))
+        signers(authority)  # for its errors
         problem = f"api_tls.key: {tls.key} is not a private key in PEM form without a passphrase"
-        fits = load_pem_private_key(key, None).public_key() == x509.load_pem_x509_certificate(chain).public_key()
+        fits = load_pem_private_key(key, None).public_key() == shown[0].public_key()
     except (ValueError, TypeError, exceptions.UnsupportedAlgorithm):
         raise OSError(problem) from None
     if not fits:
         raise OSError(f"api_tls.key: {tls.key} is not the key of {tls.certificate}")
-    found = Certificates(chain, key, authority, max(begins), min(ends), authority_ms)
+    found = Certificates(chain, key, authority, served)
     if tls.serves_api and (problem := _why_unusable(found, int(time.monotonic() // HANDSHAKE_AGAIN_S))):
         raise OSError(
             f"api_tls.certificate: no client could connect with {tls.certificate} ({problem}); use a certificate for"
@@ -98,11 +106,13 @@ def _checked(tls: ApiTls, chain: bytes, key: bytes, authority: bytes | None) -> 
 def _why_unusable(found: Certificates, _period: int) -> str:
     """Why clients that trust the certificate could not connect, apart from its dates; empty if they could."""
     from cryptography import x509
+    from cryptography.hazmat.primitives.serialization import Encoding
     from cryptography.x509.oid import ExtendedKeyUsageOID
 
     from garbagetruck.cluster.access.handshake import CLIENT_REFUSED, why_handshake_fails
 
-    leaf = x509.load_pem_x509_certificate(found.chain)
+    shown = read_certificates(found.chain)
+    leaf, path = shown[0], path_of(shown, read_certificates(found.client_authority))
     hosts = [str(each.value) for each in leaf.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)]
     try:
         extensions = [each.value for each in leaf.extensions]
@@ -116,8 +126,9 @@ def _why_unusable(found: Certificates, _period: int) -> str:
             addresses = map(str, each.get_values_for_type(x509.IPAddress))
             hosts = [*each.get_values_for_type(x509.DNSName), *addresses, *hosts]
     host = next(iter(hosts), "localhost").replace("*", "any")
-    problem = why_handshake_fails(found.chain, found.key, found.client_authority, host)
-    return "" if CLIENT_REFUSED in problem and not found.valid_at(time.time_ns() // 1_000_000) else problem
+    trusted = b"".join(each.public_bytes(Encoding.PEM) for each in path if each in shown)
+    problem = why_handshake_fails(found.chain, found.key, found.client_authority, host, trusted)
+    return "" if CLIENT_REFUSED in problem and found.served.invalid_at(time.time_ns() // 1_000_000) else problem
 
 
 def is_for_servers_now(chain: bytes) -> bool:
@@ -127,7 +138,7 @@ def is_for_servers_now(chain: bytes) -> bool:
     try:
         leaf, now_ms = x509.load_pem_x509_certificate(chain), time.time_ns() // 1_000_000
         usages = [each.value for each in leaf.extensions if isinstance(each.value, x509.ExtendedKeyUsage)]
-        in_date = all(begins_ms <= now_ms < ends_ms for begins_ms, ends_ms in _validity_ms(chain))
+        in_date = not chain_of(read_certificates(chain), []).invalid_at(now_ms)
     except (ValueError, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
         return False
     return in_date and all(x509.oid.ExtendedKeyUsageOID.SERVER_AUTH in each for each in usages)
@@ -142,7 +153,7 @@ def follow_authorities(authorities: bytes, copy: Path) -> None:
         before = copy.read_bytes()
         if before == authorities:
             return
-        continues = bool(signers(before) & signers(authorities))
+        continues = bool(signers(before).keys() & signers(authorities).keys())
     except (OSError, ValueError):
         continues = True
     if not continues:
@@ -154,49 +165,28 @@ def follow_authorities(authorities: bytes, copy: Path) -> None:
         replace_file(copy, authorities)
 
 
-@lru_cache(maxsize=2)
-def signers(pem: bytes | None) -> frozenset[str]:
-    """The name and key of each authority, which stay when it is renewed. Raises `ValueError`."""
+@lru_cache(maxsize=4)
+def signers(pem: bytes | None) -> Mapping[str, Chain]:
+    """The authorities by name and key, which stay when one is renewed. Its first copy counts. Raises `ValueError`."""
     if not pem:
-        return frozenset()
+        return {}
     from cryptography import x509
 
-    return frozenset(
-        f"{each.subject.rfc4514_string()} {x509.SubjectKeyIdentifier.from_public_key(each.public_key()).digest.hex()}"
-        for each in x509.load_pem_x509_certificates(pem)
-    )
+    found: dict[str, Chain] = {}
+    for each in (trusted := read_certificates(pem)):
+        key = x509.SubjectKeyIdentifier.from_public_key(each.public_key()).digest.hex()
+        found.setdefault(f"{each.subject.rfc4514_string()} {key}", chain_of([each], trusted))
+    return found
 
 
-def _issuer_expires_ms(chain: bytes, authorities: bytes) -> int:
-    """When the last of the authorities expires that signed a certificate of the chain; 0 if none did."""
-    from cryptography import exceptions, x509
-
-    issued, ends = x509.load_pem_x509_certificates(chain), [0]
-    for each, (_, end) in zip(x509.load_pem_x509_certificates(authorities), _validity_ms(authorities), strict=True):
-        for certificate in issued:
-            with suppress(ValueError, TypeError, exceptions.InvalidSignature, exceptions.UnsupportedAlgorithm):
-                if certificate != each:
-                    certificate.verify_directly_issued_by(each)
-                ends.append(end)
-    return max(ends)
+def valid_signers(pem: bytes | None, wall_ms: int) -> frozenset[str]:
+    """Those of `signers` whose clients can connect at that time."""
+    return frozenset(name for name, chain in signers(pem).items() if not chain.invalid_at(wall_ms))
 
 
 def expires_ms(pem: bytes) -> int:
     """When the first of these certificates expires. Raises `ValueError`."""
-    return min(end for _, end in _validity_ms(pem))
-
-
-def _validity_ms(pem: bytes) -> list[tuple[int, int]]:
-    from cryptography import x509
-
-    try:
-        found = x509.load_pem_x509_certificates(pem)
-    except x509.InvalidVersion as error:
-        raise ValueError(error) from error
-    return [
-        (int(each.not_valid_before_utc.timestamp() * 1_000), int(each.not_valid_after_utc.timestamp() * 1_000))
-        for each in found
-    ]
+    return min(link_of(each).expires_ms for each in read_certificates(pem))
 
 
 @lru_cache(maxsize=CLIENTS_CACHED_MAX)
@@ -206,10 +196,10 @@ def read_client(chain: bytes, authorities: bytes | None) -> ClientCertificate:
 
     found = ClientCertificate()
     try:
-        own_ms, issuer_ms = _validity_ms(chain)[0][1], _issuer_expires_ms(chain, authorities) if authorities else 0
-        ends_ms = min(own_ms, issuer_ms or own_ms)
-        found = ClientCertificate((), ends_ms, min(ends_ms, expires_ms(chain)), authority_missing=not issuer_ms)
-        names = x509.load_pem_x509_certificate(chain).extensions.get_extension_for_class(x509.SubjectAlternativeName)
+        shown = read_certificates(chain)
+        path = chain_of(shown, read_certificates(authorities))
+        found = ClientCertificate((), path.expires_ms, authority_missing=not path.links[-1].is_trusted)
+        names = shown[0].extensions.get_extension_for_class(x509.SubjectAlternativeName)
     except (ValueError, x509.ExtensionNotFound, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
         return found
     uris = names.value.get_values_for_type(x509.UniformResourceIdentifier)

@@ -17,6 +17,7 @@ import structlog
 
 from garbagetruck.base.reading import read_pem
 from garbagetruck.cluster.access.certificates import (
+    OUT_OF_DATE,
     ApiTls,
     Certificates,
     ClientCertificate,
@@ -25,6 +26,7 @@ from garbagetruck.cluster.access.certificates import (
     load_certificates,
     read_client,
     signers,
+    valid_signers,
 )
 from garbagetruck.cluster.access.grants import Grant, Grants, GrantsError, Mode, parse_grants, read_grants
 from garbagetruck.cluster.access.history import History
@@ -77,7 +79,7 @@ class AccessFacts:
     """(name, expires_wall_ms)"""
     tls_problem: str = ""
     certificate_invalid: bool = False
-    """The API's certificate has expired, or is not valid yet."""
+    """The API's certificate, an authority above it, or every authority of clients has expired or is not valid yet."""
     authority_removed: bool = False
     """A client authority was removed recently."""
 
@@ -108,6 +110,8 @@ class Access:
         self._path, self._last_authority = grants, last_authority
         self.history = History(history)
         self._authority_removed_ms = 0
+        self._lapsed = frozenset[str]()
+        """Client authorities that are valid by the last run's file, but not by this one. They count as removed."""
         self._others = other_certificates or {}
         self._lasting: dict[Credentials, Caller] = {}
         """What `identify` answers for the tokens that never expire."""
@@ -125,7 +129,8 @@ class Access:
         before: frozenset[str] = frozenset()
         with suppress(OSError, ValueError):
             if self._last_authority and self.tls and self.tls.client_authority:
-                before = signers(self._last_authority.read_bytes())
+                last = self._last_authority.read_bytes()
+                before, self._lapsed = frozenset(signers(last)), valid_signers(last, self.wall_ms())
         self.history.load(before)
         if self.tls is not None:
             self._use(load_certificates(self.tls))
@@ -143,7 +148,9 @@ class Access:
             self._grants_problem = _logged("grants_not_taken", self._take_grants(self._path), self._grants_problem)
         if self.tls is not None:
             self._tls_problem = _logged("api_tls_not_taken", self._take_certificates(self.tls), self._tls_problem)
-        self.history.take_authorities(signers(self.certificates.client_authority if self.certificates else None))
+        authorities = self.certificates.client_authority if self.certificates else None
+        self._lapsed -= valid_signers(authorities, self.wall_ms())
+        self.history.take_authorities(frozenset(signers(authorities)) - self._lapsed)
         self.history.forget_old_grants(self.wall_ms())
         self.history.save()
         expiries = dict(self._own_expiries)
@@ -151,8 +158,12 @@ class Access:
             with suppress(OSError, ValueError):  # the part that uses the file reports it
                 expiries[name] = expires_ms(read_pem(path))
         if self.certificates is not None:
-            expiries["the API's certificate"] = self.certificates.expires_ms
-            expiries["the clients' authority"] = self.certificates.authority_expires_ms
+            own, served_ms = self.certificates.served.links[0], self.certificates.served.expires_ms
+            expiries["the API's certificate"] = served_ms
+            expiries["an authority above the API's certificate"] = served_ms if served_ms < own.expires_ms else 0
+            expiries["the clients' authority"] = max(
+                (each.expires_ms for each in signers(authorities).values()), default=0
+            )
         self._own_expiries = expiries
 
     def _take_grants(self, path: Path) -> str:
@@ -178,10 +189,11 @@ class Access:
         before, now_ms = self.certificates, self.wall_ms()
         try:
             found = load_certificates(tls)
-            if not found.valid_at(now_ms):
-                return f"api_tls.certificate: {tls.certificate} has expired, or is not valid yet"
-            if before is not None and found.authority_expires_ms <= now_ms < before.authority_expires_ms:
-                return f"api_tls.client_authority: {tls.client_authority} has expired"
+            if problem := found.why_invalid(tls, now_ms):
+                return problem
+            for name in valid_signers(before.client_authority if before else None, now_ms):
+                if (chain := signers(found.client_authority).get(name)) and (link := chain.invalid_at(now_ms)):
+                    return f'api_tls.client_authority: "{link.name}" in {tls.client_authority} {OUT_OF_DATE}'
             self._use(found)
         except OSError as error:
             return str(error)
@@ -197,9 +209,10 @@ class Access:
 
     @property
     def certificate_valid(self) -> bool:
-        """False while clients must reject the API's certificate because of its dates."""
-        served = self.certificates if self.tls is not None and self.tls.serves_api else None
-        return served is None or served.valid_at(self.wall_ms())
+        """False while the dates of certificates keep all clients from connecting to one of the API's ports."""
+        if self.tls is None or self.certificates is None or not self.tls.serves_api:
+            return True
+        return not self.certificates.why_invalid(self.tls, self.wall_ms())
 
     def note_removal_told(self, authorities: frozenset[str]) -> None:
         """The cluster knows now that these client authorities were removed."""
@@ -213,11 +226,12 @@ class Access:
         """If a call has both a token and a certificate, the token decides."""
         if known := self._lasting.get(credentials):
             return known
-        proofs, certificate_ms, until_ms, authority_missing = self._certificate(credentials)
-        if authority_missing and (self._authority_removed_ms or self.history.removed_authorities):
-            until_ms = AUTHORITY_MISSING  # its connection is older than the removal, and is its last
+        proofs, certificate_ms, authority_missing = self._certificate(credentials)
         caller = self._identify(credentials, proofs, certificate_ms)
-        return caller if until_ms == certificate_ms else caller._replace(certificate_expires_ms=until_ms)
+        if authority_missing and (self._authority_removed_ms or self.history.removed_authorities):
+            # Its connection is older than the removal, and is its last.
+            return caller._replace(certificate_expires_ms=AUTHORITY_MISSING)
+        return caller
 
     def known_grants(self, credentials: Credentials) -> list[Grant]:
         """The namespaces and holders that these credentials give, or gave lately."""

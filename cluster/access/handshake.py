@@ -13,8 +13,8 @@ CLIENT_REFUSED = "CERTIFICATE_VERIFY_FAILED"
 """Part of the reason when the server could use the certificate, and the client did not accept it."""
 
 
-def why_handshake_fails(chain: bytes, key: bytes, client_authority: bytes | None, host: str) -> str:
-    """Empty if a client that trusts the chain reaches `host`. Blocks for about 10 ms."""
+def why_handshake_fails(chain: bytes, key: bytes, client_authority: bytes | None, host: str, trusted: bytes) -> str:
+    """Empty if a client with the authorities `trusted` reaches `host`. Blocks for about 10 ms."""
     with ThreadPoolExecutor(1) as threads:
         server = grpc.server(threads, options=[("grpc.so_reuseport", 0)])
         try:
@@ -24,7 +24,8 @@ def why_handshake_fails(chain: bytes, key: bytes, client_authority: bytes | None
         server.start()
         options = [("grpc.ssl_target_name_override", host), ("grpc.enable_http_proxy", 0)]
         try:
-            with grpc.secure_channel(f"ipv4:127.0.0.1:{port}", grpc.ssl_channel_credentials(chain), options) as channel:
+            credentials = grpc.ssl_channel_credentials(trusted)
+            with grpc.secure_channel(f"ipv4:127.0.0.1:{port}", credentials, options) as channel:
                 ask: grpc.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/garbagetruck/Handshake")
                 ask(b"", timeout=HANDSHAKE_S_MAX)
         except grpc.RpcError as error:

@@ -83,9 +83,10 @@ def check_grants(path: Path | None) -> Iterator[Problem]:
 
 def _check_api_certificate(settings: NodeSettings) -> Iterator[Problem]:
     try:
-        if (tls := api_tls(settings)) and not load_certificates(tls).valid_at(SYSTEM_CLOCKS.wall_ns() // NS_PER_MS):
-            problem = f"{tls.certificate} has expired, or is not valid yet"
-            yield Problem("api_tls.certificate", problem, "check the clock, or run `garbagetruck tls renew`")
+        now_ms = SYSTEM_CLOCKS.wall_ns() // NS_PER_MS
+        if (tls := api_tls(settings)) and (why := load_certificates(tls).why_invalid(tls, now_ms)):
+            key, _, problem = why.partition(": ")
+            yield Problem(key, problem, "check the clock, or run `garbagetruck tls renew`")
     except OSError as error:
         yield Problem("api_tls", str(error).removeprefix("api_tls."), _MAKE_ONE)
 
