@@ -317,7 +317,8 @@ def _matching(search: Search, block: bytes, start: int, path: Path) -> Iterator[
             raise StorageDamaged(f"the line at byte {offset} of {path} is no row: {error}; delete that line") from error
         # Making a row costs more than decoding its line, so the filters that most lines fail come first.
         if (
-            line.resource.startswith(prefix)
+            search.grants(line.namespace, line.resource)
+            and line.resource.startswith(prefix)
             and search.matches_target(line.target)
             and search.matches(row := _row(line))
         ):

@@ -86,14 +86,25 @@ class Search:
     outcomes: frozenset[str] = frozenset()
     since_ms: int = 0
     until_ms: int = TIME_MS_MAX
+    granted_namespaces: tuple[str, ...] = ()
+    granted_names: tuple[str, ...] = ()
+    """These two say what the caller may see. A name that ends in "/" stands for everything below it."""
 
     @cached_property
     def plain_target(self) -> str:
         return plain(self.target)
 
+    def grants(self, namespace: str, name: str) -> bool:
+        """Ask this first, so that the other filters take no time on rows that the caller may not see."""
+        if self.granted_namespaces and namespace not in self.granted_namespaces:
+            return False
+        names = self.granted_names
+        return not names or any(name.startswith(each) if each[-1] == "/" else name == each for each in names)
+
     def matches(self, row: HistoryRow) -> bool:
         return (
-            self.since_ms <= row.at_ms <= self.until_ms
+            self.grants(row.namespace, row.resource)
+            and self.since_ms <= row.at_ms <= self.until_ms
             and self.namespace in ("", row.namespace)
             and self.name in ("", row.resource)
             and row.resource.startswith(self.name_prefix)
@@ -173,6 +184,7 @@ def storable_search(search: Search) -> Search:
         namespace=storable(search.namespace),
         name=storable(search.name),
         name_prefix=storable(search.name_prefix),
+        granted_names=tuple(map(storable, search.granted_names)),
         outcomes=frozenset(map(storable, search.outcomes)),
         since_ms=storable_ms(search.since_ms),
         until_ms=storable_ms(search.until_ms),

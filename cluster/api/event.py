@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
+from functools import partial
 
 from garbagetruck.cluster.api import errors, pages, translate
 from garbagetruck.cluster.api.call import STALE, Call
@@ -57,9 +58,14 @@ async def list_events(call: Call, request: event_pb2.ListEventsRequest) -> event
     wanted, actor = _filter(call, request), request.actor
     await call.require_namespace()
     machine = (await call.read_in_turn(request.consistency)).machine
-    page = machine.events_before(before, size, lambda each: actor in ("", each.holder) and wanted(each))
-    events, before = pages.fit(
-        page.items, lambda each: translate.event_message(each, machine), lambda each: each.index, page.next_after
+    events, before = await pages.read(
+        call,
+        "",
+        partial(machine.events_before, matches=lambda each: wanted(each) and actor in ("", each.holder)),
+        lambda each: translate.event_message(each, machine),
+        lambda each: each.index,
+        after=before,
+        size=size,
     )
     return event_pb2.ListEventsResponse(events=events, next_page_token=pages.next_page_token(request, before))
 

@@ -2,6 +2,7 @@
 
 Invariant: the last page tells a period in which every matching cleanup was listed, and the gaps in it. The history
 grows at one end and expires at the other, so its end is read before the first search, and its start after the last.
+A grant for a part of the cluster gets a page token only if it has further rows, or the search runs out of time.
 """
 
 import asyncio
@@ -10,11 +11,13 @@ import re
 from garbagetruck.cluster.api import errors, pages
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.errors import StorageAbsent, StorageAway
-from garbagetruck.cluster.gateway import HistoryCursor
+from garbagetruck.cluster.gateway import HistoryCursor, HistorySource
 from garbagetruck.cluster.machine.model import DEFAULT_NAMESPACE
 from garbagetruck.v1 import history_pb2
 
 WALL_MS_MAX = 2**53
+SEARCH_SHARE = 0.5
+"""The share of a call's time after which its search ends with a page token, so that a long one makes progress."""
 MAYBE_UNREPORTED = frozenset({history_pb2.HISTORY_OUTCOME_DELETED, history_pb2.HISTORY_OUTCOME_ALREADY_GONE})
 NO_STORAGE = (
     "the history is kept in a storage, and this node has none; `garbagetruck cleanup list --state done` shows recent"
@@ -35,12 +38,11 @@ async def list_history(call: Call, request: history_pb2.ListHistoryRequest) -> h
         async with asyncio.timeout(call.timeout_s):
             if after is None:
                 until_ms = (await history.coverage(wanted)).history_until_wall_ms
-            found, next_after = await history.search(wanted, after, size)
+            seen, next_after = await _search(call, history, wanted, after, size)
             response = await history.coverage(wanted)
     except TimeoutError:
         raise StorageAway("the storage did not answer in time; ask again, with a longer timeout") from None
     await call.node.budget.wait("lists")
-    seen = [(cursor, row) for cursor, row in found if call.rights.sees(row.namespace, row.resource)]
     rows, _ = pages.fit(seen, lambda each: each[1], lambda _: 0, 0)
     if len(rows) < len(seen):
         next_after = seen[len(rows) - 1][0]
@@ -51,6 +53,23 @@ async def list_history(call: Call, request: history_pb2.ListHistoryRequest) -> h
     if next_after is not None:
         response.next_page_token = pages.next_page_token(_timeless(request), "{} {} {}".format(until_ms, *next_after))
     return response
+
+
+async def _search(
+    call: Call, history: HistorySource, wanted: history_pb2.ListHistoryRequest, after: HistoryCursor | None, size: int
+) -> tuple[list[tuple[HistoryCursor, history_pb2.HistoryRow]], HistoryCursor | None]:
+    """The rows of one page, and where the next begins. As in `pages.read`, others' rows end no page."""
+    sees_all, time_s = call.rights.sees(""), asyncio.get_running_loop().time
+    until_s = time_s() + SEARCH_SHARE * call.timeout_s
+    seen: list[tuple[HistoryCursor, history_pb2.HistoryRow]] = []
+    while True:
+        found, after = await history.search(wanted, after, size if sees_all else size + 1)
+        seen += [(cursor, row) for cursor, row in found if call.rights.sees(row.namespace, row.resource)]
+        if len(seen) > size:
+            return seen[:size], seen[size - 1][0]
+        if sees_all or after is None or time_s() >= until_s:
+            return seen, after
+        await call.node.budget.wait("lists")
 
 
 def _checked(request: history_pb2.ListHistoryRequest) -> history_pb2.ListHistoryRequest:

@@ -2,6 +2,8 @@
 
 A token holds the creation number after which the next page begins. It has no secret and grants nothing. Its checks only
 help a caller that has mixed up two lists.
+
+Invariant: the rows that a grant may not see decide neither where a page ends nor whether another follows.
 """
 
 import base64
@@ -12,7 +14,9 @@ import msgspec
 import xxhash
 from google.protobuf.message import Message
 
+from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.errors import invalid
+from garbagetruck.cluster.machine.queries import Page
 
 T = TypeVar("T")
 M = TypeVar("M", bound=Message)
@@ -104,6 +108,40 @@ def _fingerprint(request: Message) -> int:
             filters.ClearField(field)
     name = request.DESCRIPTOR.full_name.encode("ascii")
     return xxhash.xxh3_64_intdigest(name + b"\0" + filters.SerializeToString(deterministic=True))
+
+
+async def read(
+    call: Call,
+    scanned: str,
+    find: Callable[[int, int], Page[T]],
+    message_of: Callable[[T], M],
+    number_of: Callable[[T], int],
+    *,
+    after: int,
+    size: int,
+) -> tuple[list[M], int]:
+    """The messages of a page, and after which number the next one begins; 0 at the end.
+
+    `find(after, limit)` looks at a bounded number of rows of the namespace `scanned`, or of all if that is empty, and
+    returns those that the caller may see. For a caller that may not see them all, it is asked again and again, until
+    the list ends or has a row for the next page.
+    """
+    if call.rights.sees(scanned):
+        page = find(after, size)
+        return fit(page.items, message_of, number_of, page.next_after)
+    found: list[tuple[int, M]] = []
+    size_bytes = 0
+    while True:
+        page = find(after, size + 1 - len(found))
+        for item in page.items:  # at once, because the state moves on between two slices
+            message = message_of(item)
+            size_bytes += message.ByteSize()
+            if len(found) == size or (found and size_bytes > RESPONSE_BYTES_MAX):
+                return [each for _, each in found], found[-1][0]
+            found.append((number_of(item), message))
+        if not (after := page.next_after):
+            return [each for _, each in found], 0
+        await call.node.budget.wait("lists")
 
 
 def fit(

@@ -98,11 +98,12 @@ class PostgresHistory(HistoryStorage):
         below = moment(history.storable_ms(at_ms)), min(max(number, 0), INTEGER_MAX)
         next_slice = self._cluster_id, *below, moment(search.since_ms), SLICE_ROWS_MAX
         filters = *names, search.namespace, list(search.outcomes), search.plain_target
+        granted = list(search.granted_namespaces), list(search.granted_names)
         async with self._searching, self._transaction("searching the history") as session:
             await session.rows("history_by_indexes")
             named = await session.value("history_count_named", *names, NAMED_ROWS_MAX) if names[0] else NAMED_ROWS_MAX
             by_name = named < NAMED_ROWS_MAX
-            rows = await session.rows("history_search", *next_slice, by_name, *filters, rows_max)
+            rows = await session.rows("history_search", *next_slice, by_name, *filters, rows_max, *granted)
             if len(rows) == rows_max:
                 last = rows[-1]
             else:

@@ -51,7 +51,7 @@ OFFSET $5::bigint - 1 LIMIT 1
 
 -- name: history_search
 -- $6 chooses the branch: all rows of a few names, or the next slice in the order of time. OFFSET keeps the planner from
--- reading the names by the other index. The test of the target is `history.touches`.
+-- reading the names by the other index. The test of the target is `history.touches`, and $13 and $14 are the grant.
 SELECT candidates.* FROM (
     (
         SELECT * FROM (SELECT * FROM history WHERE $6 AND resource BETWEEN $7 AND $8 OFFSET 0) AS named
@@ -66,7 +66,12 @@ SELECT candidates.* FROM (
         LIMIT $5
     )
 ) AS candidates, LATERAL (SELECT coalesce(plain_target, target) COLLATE "C" AS plain) AS spelled
-WHERE resource BETWEEN $7 AND $8
+WHERE (cardinality($13::text[]) = 0 OR namespace = ANY ($13))
+  AND (cardinality($14::text[]) = 0 OR EXISTS (
+      SELECT FROM unnest($14) AS granted
+      WHERE resource = granted OR (right(granted, 1) = '/' AND starts_with(resource, granted))
+  ))
+  AND resource BETWEEN $7 AND $8
   AND $9 IN ('', namespace)
   AND (cardinality($10::text[]) = 0 OR outcome = ANY ($10))
   AND (

@@ -41,6 +41,15 @@ async def test_history_persists_across_connections(rig, storage):
         assert await found(stranger) == await found(stranger, name="a") == []
 
 
+async def test_grant_is_part_of_the_search(storage):
+    mine = [ended("a/1"), ended("b", 1), ended("a/2", 2, namespace="second")]
+    await record(storage, *mine, ended("a", 3), ended("b/1", 4), ended("a/3", 5, namespace="third"))
+    namespaces = mine[0].namespace, "second"
+    assert await found(storage, granted_namespaces=namespaces, granted_names=("a/", "b")) == mine[::-1]
+    assert await found(storage, granted_namespaces=("second",), name_prefix="a/") == mine[2:]
+    assert await found(storage, granted_names=("a/",), name="b") == []
+
+
 async def test_one_concurrent_append_wins(rig, storage):
     async with rig.open() as other:
         seen = None
