@@ -2,7 +2,8 @@
 
 Duty: the public names of the Python client, re-exported from `garbagetruck.client`.
 Invariant: importing this package imports neither grpc nor the client; the names below are resolved at their first
-use (PEP 562), so that the pure parts, such as `garbagetruck.cluster.machine`, can be imported alone.
+use (PEP 562), so that the pure parts, such as `garbagetruck.cluster.machine`, can be imported alone. Importing
+the client changes nothing for other libraries: see `base/forking.py`.
 It must not know: anything of the cluster.
 
 The folders `cluster`, `storage`, `cli`, `client`, `chaos`, `testing` and `v1` beside this file are symbolic links in a
@@ -12,7 +13,6 @@ checkout and real folders in an installed wheel: see `docs/decisions/0001-import
 from importlib import import_module
 
 from garbagetruck import moved  # noqa: F401  # it keeps old import paths working
-from garbagetruck.base import forking  # noqa: F401  # it must run before anything imports grpc
 
 TYPE_CHECKING = False  # importing `typing` would take a fifth of `garbagetruck --help`
 

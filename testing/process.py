@@ -7,10 +7,10 @@ and logging. It ends when its pipe closes, so it never outlives the tests.
 import os
 import socket
 import subprocess
-import sys
 from collections.abc import Callable
 from multiprocessing.connection import Connection
 
+from garbagetruck.base.children import python
 from garbagetruck.testing.messages import Call, ClusterError, Done, Request
 
 HOST = "127.0.0.1"
@@ -72,8 +72,8 @@ class NodeProcess:
         its.setblocking(True)
         with its:
             process = subprocess.Popen(  # noqa: S603 - this Python, and a module of this package
-                [sys.executable, "-P", "-m", "garbagetruck.testing.server", str(its.fileno()), str(self._port)],
-                env={"GRPC_VERBOSITY": "ERROR", **os.environ, "PYTHONPATH": os.pathsep.join(map(str, sys.path))},
+                [*python(), "-m", "garbagetruck.testing.server", str(its.fileno()), str(self._port)],
+                env={"GRPC_VERBOSITY": "ERROR", **os.environ},
                 stdin=subprocess.DEVNULL,
                 pass_fds=[its.fileno()],
                 start_new_session=True,  # Ctrl-C is for the tests

@@ -8,13 +8,13 @@ import asyncio
 import json
 import os
 import signal
-import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Self
 
+from garbagetruck.base.children import python
 from garbagetruck.chaos.processes import proc
 from garbagetruck.chaos.processes.database_process import resume
 from garbagetruck.chaos.processes.node_proxies import HOST
@@ -71,7 +71,7 @@ class Database:
         if find_spec("asyncpg") is None:
             raise DatabaseFailed("PostgreSQL's driver is not installed: pip install asyncpg")
         self._keeper = await asyncio.create_subprocess_exec(
-            sys.executable,
+            *python(),
             *KEEPER,
             str(self._run),
             stdin=asyncio.subprocess.PIPE,

@@ -6,6 +6,8 @@ import signal
 import sys
 from collections.abc import Mapping, Sequence
 
+from garbagetruck.base.children import python
+
 PR_SET_PDEATHSIG = 1
 """See prctl(2)."""
 LAUNCHER = (
@@ -23,4 +25,4 @@ def end_with_parent(number: signal.Signals = signal.SIGTERM) -> None:
 def killed_with_parent(command: Sequence[str], variables: Mapping[str, object]) -> list[str]:
     """Wrap another program's command, so that it has only these variables, and is killed when this process ends."""
     assignments = [f"{name}={value}" for name, value in variables.items()]
-    return [sys.executable, "-c", LAUNCHER, str(os.getpid()), "env", *assignments, *command]
+    return [*python(), "-c", LAUNCHER, str(os.getpid()), "env", *assignments, *command]

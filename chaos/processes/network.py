@@ -6,13 +6,13 @@ cancelled. Ctrl-C does not reach the carrier.
 
 import asyncio
 import json
-import sys
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from garbagetruck.base.children import python
 from garbagetruck.chaos.processes.node_proxies import ConnectionKind, StorageLink
 
 CARRIER = ("-m", "garbagetruck.chaos.processes.proxy_process")
@@ -48,7 +48,7 @@ class Network:
         """`listening`: where each node really listens, by node and kind."""
         with self._log.open("wb") as log:
             self._process = await asyncio.create_subprocess_exec(
-                sys.executable,
+                *python(),
                 *CARRIER,
                 str(self._folder),
                 stdin=asyncio.subprocess.PIPE,

@@ -4,8 +4,9 @@ Without an order file there is no fault. A reader always sees a whole order. Eff
 the current one. Any thread may use this.
 """
 
-import sys
 from pathlib import Path
+
+from garbagetruck.base.children import python
 
 NODE = "garbagetruck.chaos.processes.node"
 
@@ -18,7 +19,7 @@ def orders_of(folder: Path, node_id: str) -> tuple[Path, Path, Path]:
 def command_of(folder: Path, node_id: str, plug_ins: Path, config: Path) -> tuple[str, ...]:
     """Return the command that starts a node with its orders in `folder`."""
     orders = map(str, orders_of(folder, node_id))
-    return (sys.executable, "-m", NODE, *orders, str(plug_ins), "--config", str(config))
+    return (*python(), "-m", NODE, *orders, str(plug_ins), "--config", str(config))
 
 
 class Orders:

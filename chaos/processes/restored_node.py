@@ -7,13 +7,13 @@ import asyncio
 import json
 import os
 import signal
-import sys
 from pathlib import Path
 from typing import Any, Self
 
 import grpc.aio
 import tomlkit
 
+from garbagetruck.base.children import python
 from garbagetruck.chaos.processes.cluster import (
     POLL_S,
     READY_TIMEOUT_S,
@@ -28,7 +28,7 @@ from garbagetruck.cluster.local.supervisor import node_environment
 from garbagetruck.v1 import cluster_pb2
 
 ID = "r1"
-GARBAGETRUCK = (sys.executable, "-c", "from garbagetruck.cli.main import main; main()")
+GARBAGETRUCK = (*python(), "-c", "from garbagetruck.cli.main import main; main()")
 OFFSETS = {"api": 0, "http": HTTP_PORT_OFFSET, "raft": RAFT_PORT_OFFSET, "peer": PEER_PORT_OFFSET}
 RESTORE_TIMEOUT_S = 60.0
 

@@ -5,10 +5,10 @@ import contextlib
 import json
 import os
 import signal
-import sys
 from pathlib import Path
 
 from garbagetruck.base.addresses import split_address
+from garbagetruck.base.children import python
 from garbagetruck.chaos.processes import proc
 from garbagetruck.chaos.processes.cluster import LOG_LINES, POLL_S, READY_TIMEOUT_S, Cluster, ClusterFailed
 from garbagetruck.chaos.processes.node_proxies import HOST
@@ -50,7 +50,7 @@ class WorkerProcess:
         environment = {name: value for name, value in os.environ.items() if not name.startswith("GARBAGETRUCK_")}
         with self._log.open("ab") as log:
             self.process = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-c", program, self._orders_path, handler, root),
+                *(*python(), "-c", program, self._orders_path, handler, root),
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

@@ -25,6 +25,7 @@ from pathlib import Path
 
 import grpc.aio
 
+from garbagetruck.base import children
 from garbagetruck.base.batching import batched
 from garbagetruck.base.units import KIB
 from garbagetruck.chaos.processes import proc
@@ -63,7 +64,7 @@ ENDS_WITH_PARENT = (
 )
 """Begins a program that stops when this process is gone, even by `kill -9`. It needs nothing of any one version."""
 MAIN = "from garbagetruck.cli.main import main; main()"
-GARBAGETRUCK = (sys.executable, "-c", ENDS_WITH_PARENT + MAIN)
+GARBAGETRUCK = (*children.python(), "-c", ENDS_WITH_PARENT + MAIN)
 """The command itself, whatever PATH says."""
 FILES_ONLY = "[handlers.file]\ndirectories = false\n"
 """The default of a node, which `up` changes."""
@@ -250,9 +251,10 @@ def _spawn(
 ) -> subprocess.Popen[bytes]:
     # Measurements are comparable only with default settings.
     variables = {name: value for name, value in os.environ.items() if not name.startswith("GARBAGETRUCK_")}
+    interpreter = children.python() if python == sys.executable else (python,)
     with log.open("ab") as output:
         return subprocess.Popen(  # noqa: S603  # our own program, with our own arguments
-            [python, "-c", ENDS_WITH_PARENT + program, *map(str, arguments)],
+            [*interpreter, "-c", ENDS_WITH_PARENT + program, *map(str, arguments)],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE if piped else output,
             stderr=output,

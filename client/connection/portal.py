@@ -28,7 +28,7 @@ from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, Self, TypeVar
 
 from typing_extensions import override
 
-from garbagetruck.base.forking import GRPC_FORK_HANDLERS_OFF
+from garbagetruck.base.forking import fork_handlers_are_off
 from garbagetruck.client.logs import logger_of
 from garbagetruck.client.world import monotonic_s
 
@@ -51,6 +51,8 @@ GRPC_STOP_S_MAX = 2.0
 """How long the first fork after closing waits for gRPC's threads to end, in seconds."""
 GRPC_STOP_POLL_S = 0.005
 GRPC_THREAD_NAMES = (b"event_engine", b"lifeguard", b"grpc_global_tim", b"grpc_shutdown")
+GRPC_POLLER = "_poll_wrapper"
+"""Part of the name of the Python thread that serves `grpc.aio`."""
 
 logger = logger_of("portal")
 
@@ -100,9 +102,21 @@ class _Process:
         self.inherited_grpc = False
         self.closed_since_fork = False
         self._forks_with_grpc = False
+        self._first_pid = os.getpid()
+        self._watches_forks = False
+
+    def watch_forks(self) -> None:
+        """Begins with the first connection, since an import must change nothing."""
+        if self._watches_forks or not hasattr(os, "register_at_fork"):
+            return
+        self._watches_forks = True
+        os.register_at_fork(before=self.before_fork, after_in_child=self.after_fork_in_child)
+        # No hook saw earlier forks. Python still knows the threads that they left behind, but has no public list.
+        threads = getattr(threading, "_dangling", ()) if os.getpid() != self._first_pid else ()
+        self.inherited_grpc = any(GRPC_POLLER in each.name for each in set(threads) - set(threading.enumerate()))
 
     def before_fork(self) -> None:
-        if self.portals and not GRPC_FORK_HANDLERS_OFF:
+        if self.portals and not fork_handlers_are_off():
             logger.warning(
                 "forking while connected: gRPC's fork handlers may crash the child; set GRPC_ENABLE_FORK_SUPPORT=0"
             )
@@ -128,9 +142,9 @@ class _Process:
 
 def _grpc_is_running() -> bool:
     """Whether gRPC has threads that a forked child would lack. gRPC has no API for this, so thread names decide."""
-    if any("_poll_wrapper" in thread.name for thread in threading.enumerate()):
+    if any(GRPC_POLLER in thread.name for thread in threading.enumerate()):
         return True
-    for task in Path("/proc/self/task").glob("*") if GRPC_FORK_HANDLERS_OFF else ():
+    for task in Path("/proc/self/task").glob("*") if fork_handlers_are_off() else ():
         with suppress(OSError):  # it has just ended
             if (task / "comm").read_bytes().startswith(GRPC_THREAD_NAMES):
                 return True
@@ -138,8 +152,6 @@ def _grpc_is_running() -> bool:
 
 
 _process = _Process()
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(before=_process.before_fork, after_in_child=_process.after_fork_in_child)
 
 
 def is_forked() -> bool:
@@ -264,9 +276,10 @@ class Portal:
         self._bridges: dict[asyncio.AbstractEventLoop, _Bridge] = {}
 
     def __enter__(self) -> Self:
-        refuse_if_forked()
-        assert self._thread is None, "started twice"
         with _process.lock:
+            _process.watch_forks()
+            refuse_if_forked()
+            assert self._thread is None, "started twice"
             if _process.thread is None:
                 thread = _Thread()
                 thread.start()

@@ -28,6 +28,7 @@ from typing import TextIO
 
 from garbagetruck.base.addresses import split_address
 from garbagetruck.base.backoff import Backoff
+from garbagetruck.base.children import python
 from garbagetruck.base.printing import printable
 from garbagetruck.cluster.config.loading import leaves
 from garbagetruck.cluster.local import layout
@@ -140,7 +141,7 @@ def up(options: UpOptions, *, new_cluster_id: str, out: TextIO | None = None, er
 
 def serve_command(node: LocalNode) -> Sequence[str]:
     """How a node is started, without `--bootstrap`."""
-    return (sys.executable, "-m", "garbagetruck.cluster.node", "--config", str(node.config))
+    return (*python(), "-m", "garbagetruck.cluster.node", "--config", str(node.config))
 
 
 def node_environment(environ: Mapping[str, str]) -> dict[str, str]:
