@@ -50,7 +50,8 @@ class WorkerProcess:
         environment = {name: value for name, value in os.environ.items() if not name.startswith("GARBAGETRUCK_")}
         with self._log.open("ab") as log:
             self.process = await asyncio.create_subprocess_exec(
-                *(*python(), "-c", program, self._orders_path, handler, root),
+                *python(),
+                *("-c", program, self._orders_path, handler, root),
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

@@ -9,8 +9,8 @@ import os
 import sys
 from functools import cache
 from importlib import import_module
+from typing import TYPE_CHECKING
 
-TYPE_CHECKING = False  # as in the package's `__init__`: every command imports this module
 SETTING = "GRPC_ENABLE_FORK_SUPPORT"
 
 
