@@ -31,6 +31,9 @@ def main() -> None:
         if (answer := FIXED_ANSWERS.get(tuple(sys.argv[1:]))) and _printed(answer):
             return
         gc.disable()  # imports make many objects and no garbage; `app.root` turns it on again
+        from garbagetruck.base.forking import turn_fork_handlers_off
+
+        turn_fork_handlers_off()  # before a command imports gRPC
         from garbagetruck.cli.app import app
 
         for stream in (sys.stdout, sys.stderr):

@@ -271,7 +271,10 @@ class HistorySource(Protocol):
         ...
 
     async def search(
-        self, wanted: history_pb2.ListHistoryRequest, after: HistoryCursor | None, rows_max: int
+        self, wanted: history_pb2.ListHistoryRequest, after: HistoryCursor | None, rows_max: int, grant: Grant
     ) -> tuple[Iterable[tuple[HistoryCursor, history_pb2.HistoryRow]], HistoryCursor | None]:
-        """Matching rows, the latest first, and where to go on; None at the end. An empty namespace matches all."""
+        """The matching rows that the grant covers, the latest first, and where to go on; None at the end.
+
+        An empty namespace matches all.
+        """
         ...

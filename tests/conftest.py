@@ -18,7 +18,10 @@ import pytest
 import structlog
 from hypothesis import HealthCheck, is_hypothesis_test, settings
 
+from garbagetruck.base.forking import turn_fork_handlers_off
 from tests.programs import LEFT_OUT
+
+turn_fork_handlers_off()  # as in a node; the tests import gRPC before a client connects
 
 # Before any other conftest imports one of them: pytest shall explain failed assertions in shared modules as well.
 pytest.register_assert_rewrite("tests.support", "tests.unit.machine.promises")

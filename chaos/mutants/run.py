@@ -6,11 +6,11 @@ A process is killed after `TRIAL_S_MAX`, or when the run is cancelled.
 import asyncio
 import json
 import signal
-import sys
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from garbagetruck.base.children import python
 from garbagetruck.chaos.mutants.__main__ import CONTROL
 from garbagetruck.chaos.mutants.mutant import Mutant
 from garbagetruck.chaos.mutants.trial import Trial, TrialOutcome
@@ -59,7 +59,7 @@ class ProcessPool:
 
 
 async def _simulate(arguments: Sequence[str]) -> Trial:
-    code, output = await _run([sys.executable, "-m", "garbagetruck.chaos.mutants", *arguments])
+    code, output = await _run([*python(), "-m", "garbagetruck.chaos.mutants", *arguments])
     try:
         result = json.loads(output.splitlines()[-1])
         return Trial(TrialOutcome(result["fate"]), result["said"])

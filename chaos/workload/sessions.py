@@ -13,6 +13,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from garbagetruck.base.children import python
 from garbagetruck.client import Tls
 from garbagetruck.client.session import Session
 from garbagetruck.client.session.registration import Registration
@@ -62,7 +63,8 @@ class SessionProcess:
 async def session_process(endpoints: Sequence[str], count: int = SESSIONS, **tls: str) -> AsyncIterator[SessionProcess]:
     """Keep sessions with two leases each in `NAMESPACE`, which must exist. `tls` names the files of a `Tls`."""
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", __name__, str(count), ",".join(endpoints), json.dumps(tls)),
+        *python(),
+        *("-m", __name__, str(count), ",".join(endpoints), json.dumps(tls)),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
     )

@@ -6,6 +6,7 @@ The commands import `garbagetruck.chaos` only when they run, so that other comma
 import asyncio
 import json
 import multiprocessing
+import os
 import secrets
 import shutil
 import tempfile
@@ -116,6 +117,7 @@ def _results(seeds: range, world: SimulatedWorld, jobs: int) -> Iterator[dict[st
         yield from map(partial(run_seed, world), seeds)
         return
     # Spawn, because a fork would inherit the locks that this process's threads hold.
+    os.environ["PYTHONSAFEPATH"] = "1"  # or the children would begin with modules of the current folder
     context = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(jobs, mp_context=context) as pool:
         yield from pool.map(partial(run_seed, world), seeds, chunksize=SEEDS_PER_TASK)

@@ -19,20 +19,18 @@ from copy import copy
 from dataclasses import dataclass
 from traceback import clear_frames
 from types import TracebackType
-from typing import Any, Generic, Self, TypeVar
-
-import grpc
-import grpc.aio
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
 from garbagetruck.base.backoff import Backoff
+from garbagetruck.base.forking import grpc
 from garbagetruck.client.connection.credentials import Credentials
 from garbagetruck.client.connection.endpoints import Endpoint, Endpoints, Stubs
 from garbagetruck.client.connection.failures import (
-    NotConnected,
     code_of,
     error_of_call,
     error_of_status,
     may_have_effect,
+    not_connected,
 )
 from garbagetruck.client.connection.portal import Portal, is_forked, refuse_if_forked
 from garbagetruck.client.errors import (
@@ -251,8 +249,11 @@ BEFORE_THE_LOG = BY_GRANTS | {"MEMORY_LOW", "STORAGE_LOW", "FEATURE_NOT_ENABLED"
 T = TypeVar("T")
 RequestT = TypeVar("RequestT")
 
-Unary = Callable[[Stubs], grpc.aio.UnaryUnaryMultiCallable[RequestT, ResponseT]]
-ServerStream = Callable[[Stubs], grpc.aio.UnaryStreamMultiCallable[RequestT, ResponseT]]
+if TYPE_CHECKING:
+    Unary = Callable[[Stubs], grpc.aio.UnaryUnaryMultiCallable[RequestT, ResponseT]]
+    ServerStream = Callable[[Stubs], grpc.aio.UnaryStreamMultiCallable[RequestT, ResponseT]]
+else:  # gRPC is not imported yet
+    Unary = ServerStream = Callable[[Stubs], Callable[[RequestT], ResponseT]]
 
 
 @dataclass(slots=True)
@@ -555,7 +556,7 @@ class Connection:
             await check(b"", timeout=grpc_timeout(within_s))
         except grpc.aio.AioRpcError as failure:
             if _is_repeatable(failure):
-                raise NotConnected(endpoint.address, failure, uses_tls=self._credentials.uses_tls) from failure
+                raise not_connected(endpoint.address, failure, uses_tls=self._credentials.uses_tls) from failure
         return deadline - loop.time()
 
     def _explained(self, error: GarbageTruckError) -> GarbageTruckError:
@@ -630,6 +631,6 @@ def item_errors(answer: Reply[Any]) -> dict[int, GarbageTruckError]:
     return {each.index: final_error(error_of_status(each.status), unknown=answer.uncertain) for each in errors}
 
 
-def _is_repeatable(failure: grpc.aio.AioRpcError) -> bool:
+def _is_repeatable(failure: "grpc.aio.AioRpcError") -> bool:
     """Whether the same message may be sent again."""
     return code_of(failure) in {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED}

@@ -12,8 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import AnyStr
 
-import grpc
-
+from garbagetruck.base.forking import grpc
 from garbagetruck.base.reading import FileError, pem_path, read_first_line, read_pem
 from garbagetruck.client.logs import logger_of
 
@@ -91,7 +90,7 @@ class Credentials:
         """Whether a token or its file was given. The file may be unusable."""
         return bool(self._token)
 
-    def for_channel(self) -> grpc.ChannelCredentials:
+    def for_channel(self) -> "grpc.ChannelCredentials":
         return grpc.ssl_channel_credentials(*map(self._pem.get, ("authority", "key", "certificate")))
 
     def reload(self) -> bool:

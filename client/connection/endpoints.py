@@ -10,25 +10,13 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-import grpc.aio
-
 from garbagetruck.base.addresses import PORT_MAX, AddressError, split_address
+from garbagetruck.base.forking import grpc
 from garbagetruck.base.units import NS_PER_S
 from garbagetruck.client.connection.credentials import Credentials
 from garbagetruck.client.logs import logger_of
 from garbagetruck.client.world import World
-from garbagetruck.v1 import (
-    access_pb2_grpc,
-    cleanup_pb2_grpc,
-    cluster_pb2_grpc,
-    event_pb2_grpc,
-    header_pb2,
-    lease_pb2_grpc,
-    namespace_pb2_grpc,
-    resource_pb2_grpc,
-    session_pb2_grpc,
-    worker_pb2_grpc,
-)
+from garbagetruck.v1 import header_pb2
 
 ENDPOINTS_MAX = 32
 """How many endpoints are known at once, learned ones included; leaders beyond that are not learned."""
@@ -72,7 +60,19 @@ logger = logger_of("endpoints")
 class Stubs:
     """The services of one node."""
 
-    def __init__(self, channel: grpc.aio.Channel) -> None:
+    def __init__(self, channel: "grpc.aio.Channel") -> None:
+        from garbagetruck.v1 import (  # these import gRPC
+            access_pb2_grpc,
+            cleanup_pb2_grpc,
+            cluster_pb2_grpc,
+            event_pb2_grpc,
+            lease_pb2_grpc,
+            namespace_pb2_grpc,
+            resource_pb2_grpc,
+            session_pb2_grpc,
+            worker_pb2_grpc,
+        )
+
         self.lease = lease_pb2_grpc.LeaseServiceStub(channel)
         self.session = session_pb2_grpc.SessionServiceStub(channel)
         self.resource = resource_pb2_grpc.ResourceServiceStub(channel)
@@ -89,7 +89,7 @@ class Endpoint:
     """One node, as this client reaches it."""
 
     address: str
-    channel: grpc.aio.Channel
+    channel: "grpc.aio.Channel"
     stubs: Stubs
 
     def is_connected(self) -> bool:

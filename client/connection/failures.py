@@ -5,11 +5,10 @@ No input makes these functions raise: unreadable details are ignored.
 
 import re
 
-import grpc
-import grpc.aio
 from google.protobuf.message import DecodeError
-from google.rpc import error_details_pb2, status_pb2
+from google.rpc import code_pb2, error_details_pb2, status_pb2
 
+from garbagetruck.base.forking import grpc
 from garbagetruck.base.units import NS_PER_S
 from garbagetruck.client import errors
 
@@ -20,31 +19,29 @@ NEVER_CONNECTED = "failed to connect to all addresses"
 BROKEN_STREAM = re.compile("RST_STREAM|^Stream removed")
 """How gRPC's message reads when a proxy reset the call, as nginx does when it loses the node."""
 
-_CODE_NAMES = {int(code.value[0]): code.name for code in grpc.StatusCode}
+_CODE_NAMES = {number: name for name, number in code_pb2.Code.items()}
 
 
-class NotConnected(grpc.aio.AioRpcError):
-    """No connection could be made, so the request was not sent."""
-
-    def __init__(self, address: str, failure: grpc.aio.AioRpcError, *, uses_tls: bool) -> None:
-        cause = (failure.details() or "").removeprefix(f"{NEVER_CONNECTED}; last error: ")
-        advice = "is the cluster up?"
-        if failure.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
-            cause = "no answer in time"
-        elif "Connection refused" in cause:
-            cause = "connection refused"
-        elif re.search("resolv|resolution|lookup", cause):
-            cause, advice = "the host name was not found", "check its spelling"
-        elif uses_tls:
-            advice = "check that this is a TLS port, its authority and host name, and the client's certificate"
-        else:
-            advice = "is the cluster up, and is this its API port without TLS?"
-        nothing = grpc.aio.Metadata()
-        message = f"cannot connect to {address} ({cause}); {advice}"
-        super().__init__(grpc.StatusCode.UNAVAILABLE, nothing, nothing, message)
+def not_connected(address: str, failure: "grpc.aio.AioRpcError", *, uses_tls: bool) -> "grpc.aio.AioRpcError":
+    """The error for a request that was not sent, because no connection could be made."""
+    cause = (failure.details() or "").removeprefix(f"{NEVER_CONNECTED}; last error: ")
+    advice = "is the cluster up?"
+    if failure.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+        cause = "no answer in time"
+    elif "Connection refused" in cause:
+        cause = "connection refused"
+    elif re.search("resolv|resolution|lookup", cause):
+        cause, advice = "the host name was not found", "check its spelling"
+    elif uses_tls:
+        advice = "check that this is a TLS port, its authority and host name, and the client's certificate"
+    else:
+        advice = "is the cluster up, and is this its API port without TLS?"
+    nothing = grpc.aio.Metadata()
+    message = f"cannot connect to {address} ({cause}); {advice}"
+    return grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, nothing, nothing, message, NEVER_CONNECTED)
 
 
-def code_of(error: grpc.aio.AioRpcError) -> grpc.StatusCode:
+def code_of(error: "grpc.aio.AioRpcError") -> "grpc.StatusCode":
     """The call's status, but UNAVAILABLE for a broken stream.
 
     gRPC reports a reset as INTERNAL, CANCELLED, RESOURCE_EXHAUSTED or PERMISSION_DENIED, although no node said that.
@@ -55,7 +52,7 @@ def code_of(error: grpc.aio.AioRpcError) -> grpc.StatusCode:
     return grpc.StatusCode.UNAVAILABLE if BROKEN_STREAM.search(error.details() or "") else error.code()
 
 
-def error_of_call(error: grpc.aio.AioRpcError) -> errors.GarbageTruckError:
+def error_of_call(error: "grpc.aio.AioRpcError") -> errors.GarbageTruckError:
     """The exception for a call that ended with an error status."""
     code = int(code_of(error).value[0])
     status = status_pb2.Status(code=code, message=error.details() or error.code().name)
@@ -97,9 +94,9 @@ def may_have_effect(failure: BaseException) -> bool:
     return isinstance(error, errors.Unavailable) and not error.reason and not never_sent(failure)
 
 
-def never_sent(error: grpc.aio.AioRpcError) -> bool:
+def never_sent(error: "grpc.aio.AioRpcError") -> bool:
     """Whether the call certainly did not reach any server."""
-    if isinstance(error, NotConnected):
+    if error.debug_error_string() == NEVER_CONNECTED:  # see `not_connected`
         return True
     return error.code() is grpc.StatusCode.UNAVAILABLE and (error.details() or "").startswith(NEVER_CONNECTED)
 

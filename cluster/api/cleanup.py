@@ -1,6 +1,7 @@
 """CleanupService: list and preview cleanups, and apply operators' decisions."""
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from types import MappingProxyType
 
 from msgspec.structs import replace
@@ -61,14 +62,16 @@ async def list_cleanups(call: Call, request: cleanup_pb2.ListCleanupsRequest) ->
     since_ms = 0
     if ResourceState.CLEANED in states:
         since_ms = view.machine.deletions_since_ms
-        cleanups, after = _done_page(call, request, view.machine, after, size)
+        cleanups, after = await _done_page(call, request, view.machine, after, size)
     else:
-        found = _pending_page(call, request, view, states, after, size)
-        cleanups, after = pages.fit(
-            found.items,
+        cleanups, after = await pages.read(
+            call,
+            namespace_or_all(request),
+            partial(_pending_page, call, request, view, states),
             lambda each: _pending(call, view, missing, each),
             lambda each: each.generation,
-            found.next_after,
+            after=after,
+            size=size,
         )
     return cleanup_pb2.ListCleanupsResponse(
         cleanups=cleanups,
@@ -234,12 +237,14 @@ async def preview(call: Call, request: cleanup_pb2.PreviewRequest) -> cleanup_pb
         coming = resource.due_ms <= until_ms and call.rights.sees(resource.namespace, resource.name)
         return coming and machine.will_be_cleaned(resource)
 
-    page = machine.resources(ResourceFilter(call.namespace, states=tuple(LISTED_STATES)), after, size, is_coming)
-    cleanups, after = pages.fit(
-        page.items,
+    cleanups, after = await pages.read(
+        call,
+        call.namespace,
+        partial(machine.resources, ResourceFilter(call.namespace, states=tuple(LISTED_STATES)), matches=is_coming),
         lambda resource: _coming(view, missing, resource, until_ms),
         lambda resource: resource.generation,
-        page.next_after,
+        after=after,
+        size=size,
     )
     return cleanup_pb2.PreviewResponse(cleanups=cleanups, next_page_token=pages.next_page_token(request, after))
 
@@ -343,7 +348,7 @@ def _check_filters(request: cleanup_pb2.ListCleanupsRequest, states: frozenset[R
             raise errors.invalid(f"outcomes[{position}]", f"is no outcome of {which}; ask for another state")
 
 
-def _done_page(
+async def _done_page(
     call: Call, request: cleanup_pb2.ListCleanupsRequest, machine: Queries, after: int, size: int
 ) -> tuple[list[cleanup_pb2.Cleanup], int]:
     chosen, since_ms, until_ms = (
@@ -358,10 +363,8 @@ def _done_page(
         wall_ms = machine.time_of_day(cleaned.cleaned_ms)
         return not wall_ms or since_ms <= wall_ms <= until_ms
 
-    page = machine.deletions(is_listed, after, size)
-    return pages.fit(
-        page.items, lambda each: translate.done_message(each, machine), lambda each: each.number, page.next_after
-    )
+    find, message_of = partial(machine.deletions, is_listed), partial(translate.done_message, machine=machine)
+    return await pages.read(call, "", find, message_of, lambda each: each.number, after=after, size=size)
 
 
 def _chooser(

@@ -63,8 +63,8 @@ async def _search(
     until_s = time_s() + SEARCH_SHARE * call.timeout_s
     seen: list[tuple[HistoryCursor, history_pb2.HistoryRow]] = []
     while True:
-        found, after = await history.search(wanted, after, size if sees_all else size + 1)
-        seen += [(cursor, row) for cursor, row in found if call.rights.sees(row.namespace, row.resource)]
+        found, after = await history.search(wanted, after, size if sees_all else size + 1, call.rights.sight)
+        seen += found
         if len(seen) > size:
             return seen[:size], seen[size - 1][0]
         if sees_all or after is None or time_s() >= until_s:

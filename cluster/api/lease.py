@@ -18,7 +18,7 @@ from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, STALE, Call, accepted
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import REQUEST_ID_BYTES_MAX, check_count, check_text
 from garbagetruck.cluster.ids import ID_LENGTH, id_of
-from garbagetruck.cluster.machine.model import CleanupSpec, EndReason, Labels
+from garbagetruck.cluster.machine.model import CleanupSpec, EndReason, Labels, Session
 from garbagetruck.cluster.machine.operations import (
     AcquireLease,
     CloseSession,
@@ -305,10 +305,15 @@ async def list_leases(call: Call, request: lease_pb2.ListLeasesRequest) -> lease
     )
     await call.require_namespace()
     view = await call.read_in_turn(request.consistency)
-    page = view.machine.leases(
-        wanted, after, size, view.clock_ms, lambda each: call.rights.sees(each.namespace, each.resource, each.holder)
+    find = partial(
+        view.machine.leases,
+        wanted,
+        clock_ms=view.clock_ms,
+        matches=lambda each: call.rights.sees(each.namespace, each.resource, each.holder),
     )
-    leases, after = pages.fit(page.items, translate.lease_message, lambda lease: lease.fencing_token, page.next_after)
+    leases, after = await pages.read(
+        call, call.namespace, find, translate.lease_message, lambda each: each.fencing_token, after=after, size=size
+    )
     return lease_pb2.ListLeasesResponse(leases=leases, next_page_token=pages.next_page_token(request, after))
 
 
@@ -317,7 +322,14 @@ async def list_holders(call: Call, request: lease_pb2.ListHoldersRequest) -> lea
     await call.require_namespace()
     view = await call.read_in_turn(request.consistency)
     seen = partial(call.rights.sees, call.namespace, "")
-    holders, after = view.machine.holders_of(call.namespace, after, size, view.clock_ms, request.holder, seen)
+    find = partial(view.machine.holders_of, call.namespace, clock_ms=view.clock_ms, holder=request.holder, matches=seen)
+    holders, after = find(after, size)
+    if not seen(""):  # as in `pages.read`, others' holders end no page, and so no token has their names
+        while after and len(holders) <= size:
+            await call.node.budget.wait("lists")
+            more, after = find(after, size)
+            holders += more
+        holders, after = holders[:size], holders[size - 1].name if len(holders) > size else ""
     response = lease_pb2.ListHoldersResponse(next_page_token=pages.next_page_token(request, after))
     for each in holders:
         response.holders.add(
@@ -512,18 +524,17 @@ async def list_sessions(call: Call, request: session_pb2.ListSessionsRequest) ->
     after = pages.page_after(request, request.page_token)
     await call.require_namespace()
     view = await call.read_in_turn(request.consistency)
-    page = view.machine.sessions(
-        call.namespace,
-        request.holder,
-        after,
-        size,
-        view.clock_ms,
-        lambda each: call.rights.sees(each.namespace, "", each.holder),
+    tokens: dict[str, int] = {}  # a session's view lacks its token
+
+    def is_seen(session: Session) -> bool:
+        tokens[session.id] = session.token
+        return call.rights.sees(session.namespace, "", session.holder)
+
+    find = partial(view.machine.sessions, call.namespace, request.holder, clock_ms=view.clock_ms, matches=is_seen)
+    sessions, after = await pages.read(
+        call, call.namespace, find, session_message, lambda each: tokens[each.id], after=after, size=size
     )
-    return session_pb2.ListSessionsResponse(
-        sessions=[session_message(session) for session in page.items],
-        next_page_token=pages.next_page_token(request, page.next_after),
-    )
+    return session_pb2.ListSessionsResponse(sessions=sessions, next_page_token=pages.next_page_token(request, after))
 
 
 def keep_session_alive(

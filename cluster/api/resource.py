@@ -14,7 +14,7 @@ from garbagetruck.cluster.gateway import ReadView
 from garbagetruck.cluster.machine.model import REFUSAL_HOLDS, TOKEN_LIMIT, Resource, ResourceState
 from garbagetruck.cluster.machine.operations import BoundStories, Caller, ForgetResource, PlaceHold, RemoveHold
 from garbagetruck.cluster.machine.outcomes import Acknowledged, ResourceChanged
-from garbagetruck.cluster.machine.queries import ResourceFilter
+from garbagetruck.cluster.machine.queries import Page, ResourceFilter
 from garbagetruck.v1 import lease_pb2, resource_pb2
 
 LISTED_STATES = frozenset(ResourceState) - {ResourceState.CLEANED}
@@ -44,19 +44,26 @@ async def list_resources(call: Call, request: resource_pb2.ListResourcesRequest)
     view = await call.read_in_turn(request.consistency)
     labels = translate.labels(request.labels)
     wanted = ResourceFilter(call.namespace, prefix=request.name_prefix, labels=labels, states=tuple(states))
+    compared: list[int] = []
 
     def is_seen(resource: Resource) -> bool:
-        return call.rights.sees(resource.namespace, resource.name)
+        if seen := call.rights.sees(resource.namespace, resource.name):
+            compared.append(resource.generation)
+        return seen
+
+    def find(after: int, limit: int) -> Page[Resource]:
+        if request.search:
+            return view.machine.search(wanted, request.search, after, limit, is_seen)[0]
+        return view.machine.resources(wanted, after, limit, is_seen)
 
     def message_of(resource: Resource) -> resource_pb2.Resource:
         leases = view.machine.some_leases(resource, request.search, view.clock_ms) if request.with_leases else ()
         return translate.resource_message(resource, view.machine, [translate.lease_message(each) for each in leases])
 
-    if request.search:
-        page, searched = view.machine.search(wanted, request.search, after, size, is_seen)
-    else:
-        page, searched = view.machine.resources(wanted, after, size, is_seen), 0
-    resources, after = pages.fit(page.items, message_of, lambda resource: resource.generation, page.next_after)
+    resources, after = await pages.read(
+        call, call.namespace, find, message_of, lambda each: each.generation, after=after, size=size
+    )
+    searched = sum(not after or each <= after for each in compared) if request.search else 0
     return resource_pb2.ListResourcesResponse(
         resources=resources, next_page_token=pages.next_page_token(request, after), searched=searched
     )

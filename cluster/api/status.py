@@ -139,8 +139,9 @@ def lockout_warnings(heard: Iterable[NodeStatus]) -> Iterator[str]:
         if status.access is not None and status.access.certificate_invalid:
             time = "; cluster time stands still, so no lease expires" if status.role is NodeRole.LEADER else ""
             yield (
-                f"clients cannot connect to {status.node_id}: its API certificate has expired, or is not valid yet{time};"
-                f" replace it, and what is not renewed afterwards gets the hold {REFUSED_HOLD}"
+                f"clients cannot connect to {status.node_id}: its API certificate has expired, or is not valid yet, or"
+                f" an authority of the API is out of date{time}; replace it, and what is not renewed afterwards gets the"
+                f" hold {REFUSED_HOLD}"
             )
 
 

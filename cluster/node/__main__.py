@@ -8,6 +8,11 @@ import os
 import sys
 from pathlib import Path
 
+from garbagetruck.base.forking import turn_fork_handlers_off
+
+if __name__ == "__main__":
+    turn_fork_handlers_off()  # before the next lines import gRPC
+
 from garbagetruck.cluster.config.checks import SettingsError
 from garbagetruck.cluster.config.loading import load_settings
 from garbagetruck.cluster.node.lifecycle import EXIT_REFUSED, serve

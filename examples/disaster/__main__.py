@@ -22,6 +22,7 @@ from typing import Any
 
 import garbagetruck
 from examples.disaster.load import Load
+from garbagetruck.base.children import python
 from garbagetruck.client.errors import GarbageTruckError
 from garbagetruck.storage.embedded.server import EmbeddedPostgres, find_binaries
 
@@ -30,7 +31,7 @@ BASE_PORT = 8_300
 START_TIMEOUT_S = 90.0
 WATCH_S = 3.0
 """How long to watch the restored cluster for wrong deletions."""
-GARBAGETRUCK = str(Path(sys.executable).with_name("garbagetruck"))
+GARBAGETRUCK = (*python(), "-c", "from garbagetruck.cli.main import main; main()")
 
 
 def main() -> int:
@@ -189,7 +190,7 @@ async def _lease_ids(endpoint: str) -> set[str]:
 
 def _start(arguments: Sequence[str], running: list[subprocess.Popen[str]], shown: str) -> subprocess.Popen[str]:
     _say(f"$ garbagetruck {shown}")
-    command = [GARBAGETRUCK, *arguments]
+    command = [*GARBAGETRUCK, *arguments]
     process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)  # noqa: S603  # our CLI
     running.append(process)
     return process
@@ -204,7 +205,7 @@ async def _until_line(process: subprocess.Popen[str], beginning: str) -> None:
 
 def _run(arguments: Sequence[str]) -> dict[str, Any]:
     _say(f"$ garbagetruck {' '.join(arguments)}")
-    done = subprocess.run([GARBAGETRUCK, *arguments], capture_output=True, text=True, check=False)  # noqa: S603  # our CLI
+    done = subprocess.run([*GARBAGETRUCK, *arguments], capture_output=True, text=True, check=False)  # noqa: S603  # our CLI
     if done.returncode:
         raise SystemExit(f"disaster: {done.stderr}")
     report: dict[str, Any] = json.loads(done.stdout)

@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from typing_extensions import override
 
 from garbagetruck.cluster import errors
+from garbagetruck.cluster.access.grants import Grant
 from garbagetruck.cluster.backup.archiving.service import LASTING
 from garbagetruck.cluster.gateway import HistoryCursor, HistorySource
 from garbagetruck.storage.errors import StorageError
@@ -48,7 +49,7 @@ class HistoryReader(HistorySource):
 
     @override
     async def search(
-        self, wanted: history_pb2.ListHistoryRequest, after: HistoryCursor | None, rows_max: int
+        self, wanted: history_pb2.ListHistoryRequest, after: HistoryCursor | None, rows_max: int, grant: Grant
     ) -> tuple[Iterable[tuple[HistoryCursor, history_pb2.HistoryRow]], HistoryCursor | None]:
         search = Search(
             namespace=wanted.namespace,
@@ -58,6 +59,8 @@ class HistoryReader(HistorySource):
             outcomes=frozenset(word for word, number in OUTCOMES.items() if number in wanted.outcomes),
             since_ms=wanted.since_wall_ms,
             until_ms=wanted.until_wall_ms or TIME_MS_MAX,
+            granted_namespaces=() if grant.enters("") else grant.namespaces,
+            granted_names=grant.resources,
         )
         async with self._turn:
             with _api_errors():

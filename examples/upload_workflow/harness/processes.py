@@ -8,13 +8,14 @@ import secrets
 import signal
 import socket
 import subprocess
-import sys
 import time
 from pathlib import Path
 from typing import Any
 
 from examples.upload_workflow.harness.observations import DATABASE, STORE
+from garbagetruck.base.children import python
 
+GARBAGETRUCK = (*python(), "-c", "from garbagetruck.cli.main import main; main()")
 HANDLERS = """\
 # The file for `garbagetruck up --handlers`. In production, these tables go into each node's configuration.
 
@@ -65,7 +66,7 @@ class Processes:
         tables = HANDLERS.format(store=self._folder / STORE, index=self.urls["index"], secret=self._secret)
         handlers.write_text(tables, encoding="utf-8")
         options = [f"--data-dir={self._folder / 'cluster'}", f"--base-port={self._base_port}", f"--handlers={handlers}"]
-        self._start("cluster", [str(Path(sys.executable).with_name("garbagetruck")), "up", *options], {})
+        self._start("cluster", [*GARBAGETRUCK, "up", *options], {})
 
     def is_cluster_ready(self) -> bool:
         return any(line.startswith("ready") for line in self._log_lines("cluster"))
@@ -84,7 +85,7 @@ class Processes:
             "INDEX_URL": self.urls["index"],
             "PROCESSING_URL": self.urls["processing"],
         }
-        self._start(name, [sys.executable, "-m", f"examples.upload_workflow.{service}_service"], settings)
+        self._start(name, [*python(), "-m", f"examples.upload_workflow.{service}_service"], settings)
 
     def kill(self, name: str) -> None:
         process = self._running.pop(name)

@@ -38,12 +38,14 @@ async def pages_of(caller, method, **fields):
 
 async def fill(api):
     """Three names of the caller's, with four of others' before and after each. Each has a session and a lease."""
-    root = Caller(api.channel, "root")
+    root, names = Caller(api.channel, "root"), []
     for number in range(19):
         whose = "mine" if number % 5 == 4 else "secret" if number % 2 else "a-secret"
         name, holder = f"{whose}/{number}", f"{whose}-{number}"
         session = (await root("OpenSession", holder=holder, ttl_ms=60_000)).session
         await root.acquire(name, holder=holder, session_id=session.id, cleanup=file(name))
+        names.append(name)
+    return names
 
 
 @pytest.mark.parametrize("who", ["tenant", "part"])
@@ -75,3 +77,68 @@ async def test_events_show_no_trace_of_others(api):
     (count,) = await pages_of(caller, "ListEvents")
     assert await pages_of(caller, "ListEvents", page_size=1) == [1] * count
     assert count >= 3
+
+
+@pytest.mark.parametrize(
+    ("who", "method", "fields"),
+    [
+        ("part", "ListResources", {}),
+        ("part", "ListResources", {"search": "mine", "with_leases": True}),
+        ("part", "ListLeases", {}),
+        ("mine", "ListLeases", {}),
+        ("mine", "ListSessions", {}),
+        ("mine", "ListHolders", {}),
+    ],
+)
+async def test_lists_show_no_trace_of_others(api, who, method, fields):
+    await fill(api)
+    for size, sizes in (1, [1, 1, 1]), (2, [2, 1]), (3, [3]):
+        assert await pages_of(Caller(api.channel, who), method, page_size=size, **fields) == sizes
+
+
+async def test_search_counts_only_own_rows_once(api):
+    await fill(api)
+    caller = Caller(api.channel, "part")
+    first = await caller("ListResources", search="mine", page_size=2)
+    last = await caller("ListResources", search="mine", page_token=first.next_page_token)
+    assert (first.searched, last.searched) == (2, 1)
+
+
+@pytest.mark.parametrize(
+    ("method", "fields"),
+    [
+        ("Preview", {"within_ms": 3_600_000}),
+        ("ListCleanups", {"states": ["RESOURCE_STATE_ORPHANED", "RESOURCE_STATE_DUE"]}),
+        ("ListCleanups", {"states": ["RESOURCE_STATE_ORPHANED", "RESOURCE_STATE_DUE"], "all_namespaces": True}),
+    ],
+)
+async def test_cleanups_show_no_trace_of_others(api, method, fields):
+    await fill(api)
+    api.gateway.apply(at_ms=120_000)
+    assert await pages_of(Caller(api.channel, "part"), method, page_size=1, **fields) == [1, 1, 1]
+
+
+async def test_record_of_deletions_shows_no_trace_of_others(api):
+    names = await fill(api)
+    for hour in 1, 2:
+        api.gateway.apply(at_ms=hour * 3_600_000)
+    root = Caller(api.channel, "root")
+    for name in names:
+        await root("Settle", resource=name, verdict="VERDICT_DONE", reason="by hand")
+    done = {"states": ["RESOURCE_STATE_CLEANED"], "page_size": 1}
+    assert await pages_of(Caller(api.channel, "part"), "ListCleanups", **done) == [1, 1, 1]
+
+
+async def test_storage_gets_the_grant(api, monkeypatch):
+    recorded, found = Recorded(api), []
+    await recorded.add(row("mine/1"), row("secret"), row("mine/2", namespace="other"))
+    search = recorded.history.search
+
+    async def noting(*arguments):
+        page = await search(*arguments)
+        found.extend(each.resource for each in page.rows)
+        return page
+
+    monkeypatch.setattr(recorded.history, "search", noting)
+    await Caller(api.channel, "part")("ListHistory", all_namespaces=True)
+    assert found == ["mine/1"]
