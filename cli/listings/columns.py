@@ -53,6 +53,7 @@ class Columns:
             None if self.size is None else size_of(cells[self.size]),
             None if self.modified is None else time_of(cells[self.modified]),
             dict(zip(self.titles, cells, strict=True)),
+            self.titles[self.name],
         )
 
 

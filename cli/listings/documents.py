@@ -2,13 +2,14 @@
 
 import json
 import re
-from collections.abc import Iterator
+import shlex
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from garbagetruck.base.reading import DEPTH_MAX, TextError
 from garbagetruck.cli.arguments.cleanups import STRICT_JSON
 from garbagetruck.cli.listings import s3
-from garbagetruck.cli.listings.columns import Columns
+from garbagetruck.cli.listings.columns import Columns, holds_names, shown
 from garbagetruck.cli.listings.rows import Row
 from garbagetruck.cli.listings.text import LINE_BYTES_MAX, Text
 
@@ -31,10 +32,11 @@ _NOT_BLANK = re.compile(r"\S")
 
 def read_json(text: Text, column: str | None, path: Path | None) -> Iterator[Row]:
     """`path` is where the text is from, if it is a file."""
-    document = Document(text, "correct that line")
+    column = column and column.removeprefix("fields.")
+    document = Document(text, "correct that line", column)
     keys: tuple[str, ...] | None = None
     columns = None
-    entries = enumerate(document.entries(), 1)
+    entries = enumerate(_without_models(document.entries(), column), 1)
     for number, entry in entries:
         if isinstance(entry, dict) and number == 1 and "fileSchema" in entry:
             yield from s3.read_manifest(entry, path)
@@ -57,6 +59,25 @@ def read_json(text: Text, column: str | None, path: Path | None) -> Iterator[Row
         raise TextError("is only a part of a list", document.partial)
 
 
+def _without_models(entries: Iterator[object], column: str | None) -> Iterator[object]:
+    """Django's `dumpdata` wraps the fields of each row. Models without the column are left out."""
+    models: set[str] = set()
+    titles: dict[str, None] = {}
+    for entry in entries:
+        if not (isinstance(entry, dict) and "model" in entry and isinstance(entry.get("fields"), dict)):
+            yield entry
+            continue
+        fields = {"pk": entry.get("pk"), **entry["fields"]}
+        titles |= dict.fromkeys(fields)
+        if any(holds_names(each, column) for each in fields):
+            models.add(str(entry["model"]))
+            if len(models) > 1 and not column:
+                raise TextError(f"has names in several models: {shown(sorted(models))}", "choose a field with --column")
+            yield fields
+    if titles and not models:
+        Columns.of(list(titles), column)  # raises the error that lists them
+
+
 def _columns(entry: dict[str, object], column: str | None, number: int) -> Columns:
     try:
         return Columns.of(list(entry), column)
@@ -64,7 +85,8 @@ def _columns(entry: dict[str, object], column: str | None, number: int) -> Colum
         if number > 1:
             raise TextError(f"has other keys in entry {number}", f"give each entry one key {column!r}") from None
         if lists := [key for key, each in entry.items() if isinstance(each, list)]:
-            raise TextError(error.problem, f"{error.remedy}, or take a list out, as with `jq .{lists[0]}`") from None
+            jq = "jq " + shlex.quote(f".. | .[{json.dumps(lists[0])}]? | arrays")
+            raise TextError(error.problem, f"{error.remedy}, or take a list out, as with `{jq}`") from None
         raise
 
 
@@ -80,13 +102,13 @@ def _check_empty(value: object, number: int) -> None:
 
 
 class Document:
-    """The entries of a text. `remedy` is what its errors advise."""
+    """The entries of a text. `remedy` is what its errors advise, and `column` the key of an entry's name."""
 
-    def __init__(self, text: Text, remedy: str) -> None:
+    def __init__(self, text: Text, remedy: str, column: str | None = None) -> None:
         self.partial = ""
         """After the last entry: how to get the whole list, if this is only a part."""
         self._pieces = text.valid_pieces()
-        self._remedy = remedy
+        self._remedy, self._column = remedy, column
         self._text = ""
         self._at = 0
         self._lines_dropped = 0
@@ -104,18 +126,22 @@ class Document:
             yield self._value()
 
     def _object(self) -> Iterator[object]:
-        fields = self._short_object()
+        fields, has_list = self._short_object(), False
         if fields is None:
             fields, size = {}, 0
             for _ in self._parts("}"):
                 key = self._key(fields)
-                if key in _LISTS:
+                if is_list := key in _LISTS and self._peek() in "[n" and not self._has_name(fields):  # or null
+                    has_list = True
                     yield from self._array()
-                fields[key] = None if key in _LISTS else self._value()
+                fields[key] = None if is_list else self._value()
                 if (size := size + len(key) + len(str(fields[key]))) > LINE_BYTES_MAX:
                     raise self._too_long()
+        if has_list and self._has_name(fields):
+            problem = f"has an object with both a list and a name in line {self._line()}"
+            raise TextError(problem, "if it is one entry, put all entries into an array, as with `jq -s .`")
         is_empty_bucket = ("RequestCharged" in fields or "KeyCount" in fields) and fields.keys() <= _EMPTY_BUCKET
-        if _LISTS.isdisjoint(fields) and "CommonPrefixes" not in fields and not is_empty_bucket:
+        if not has_list and "CommonPrefixes" not in fields and not is_empty_bucket:
             yield fields
         else:
             self.partial = next((remedy for key, remedy in _PARTIAL.items() if fields.get(key)), self.partial)
@@ -126,10 +152,14 @@ class Document:
         end = self._text.find("\n", start, start + SHORT_LINE_MAX)
         if end > 0 and self._text.endswith(("}", "}\r"), start, end):
             fields = self._value()
-            if isinstance(fields, dict) and _LISTS.isdisjoint(fields):
+            if isinstance(fields, dict) and (_LISTS.isdisjoint(fields) or self._has_name(fields)):
                 return fields
             self._at = start
         return None
+
+    def _has_name(self, keys: Iterable[str]) -> bool:
+        """Then it is an entry, whatever else it has. `Name` is the bucket of S3's list."""
+        return any(holds_names(each, self._column) for each in keys if each != "Name")
 
     def _key(self, earlier: dict[str, object]) -> str:
         key = self._value()

@@ -31,7 +31,6 @@ _UNREAD = (
     (r"(?s)\0{8}|SQLite format|(?=.*\0)(.*?[\x01-\x08\x0e-\x1a]){8}", "is not text", "check that it is the right file"),
     (r"\s*<[?!a-zA-Z].*>", "is XML or HTML", _ONE_A_LINE),
     (r"(total \S+\s+)?[-dl]([-r][-w][-xsStT]){3}\S? ", "is the output of `ls -l`", "use `find . -type f`"),
-    (r"\.:\r?\n", "is the output of `ls -R`", "use `find . -type f`"),
     (r"(---\r?\n)?(\w+:\r?\n *)?- \S.*\r?\n *(- |\w+: )", "is YAML or a list with dashes", _ONE_A_LINE),
     (r"(.*\n){0,2}(-\[ RECORD |[+|][ :]?--|.{0,2}───)", "is a drawn table", "export it as CSV"),
     (r"RESOURCE  +[A-Z]", "is a table for people", "print it with `-o name`"),
@@ -45,6 +44,7 @@ _DOUBTS = (
     (r'\d([.,]\d+)?E\+\d+|=".*"', "was changed by a spreadsheet", "export it again, with that column as text"),
     (r".*[\r\ufffd].*", "has a stray line end or a lost character", "export it again as UTF-8"),
     (r'[\[{]+\s*".*|```.*|[\d-]{10} [\d:]{8}  +\d+ .*', "is of another format", "remove the text around the listing"),
+    (r".*:", "is a folder's heading, as from `ls -R`, whose names lack their folder", "use `find FOLDER -type f`"),
     (r"\(\d+ rows?\)", "is psql's count of rows", "use `psql -At`, or add --column with the first line's title"),
 )
 """Names that were probably changed on their way into the file, each with its problem and remedy."""
@@ -57,18 +57,23 @@ def read_rows(file: IO[bytes], *, format: Format | None = None, column: str | No
 
     Raises `OSError` and `TextError`, also after some rows: act on none of them before the last.
     """
+    yield from open_rows(file, format, column)[1]
+
+
+def open_rows(file: IO[bytes], format: Format | None, column: str | None) -> tuple[Format, Iterator[Row]]:  # noqa: A002  # as above
+    """The same, with the format that was found."""
     text = Text.of(file, is_utf8=format == Format.NUL)
     found = Format(format) if format else _detect(text, column)
     if column and found not in {Format.CSV, Format.PSQL, Format.JSON} and column.lower() != "key":
         raise TextError(f"has the format {found}, which has no column {column!r}", "leave --column out")
     rows = _read(text, found, column, file)
-    yield from _undoubted(rows, found) if not format and found in {Format.LINES, Format.CSV} else rows
+    return found, _undoubted(rows, found) if not format and found in {Format.LINES, Format.CSV} else rows
 
 
 def _detect(text: Text, column: str | None) -> Format:
     for form, problem, remedy in _UNREAD:
         if re.match(form, text.start[:_UNREAD_START_MAX]):
-            raise TextError(problem, f"{remedy}; or name its format with --format")
+            raise TextError(problem, f"{remedy}; or name its format with --format if this is a mistake")
     if "\0" in text.start:
         return Format.NUL
     if documents.JSON_START.match(text.start):

@@ -17,3 +17,5 @@ class Row(NamedTuple):
     """Seconds since 1970. None if the listing has no time, or one that can be read in two ways."""
     fields: Mapping[str, str] = MappingProxyType({})
     """All columns, by their names in lower case."""
+    column: str = ""
+    """The title or number of the column that the name is from."""

@@ -88,11 +88,20 @@ def records(text: Text, layout: Layout) -> Iterator[tuple[int, list[str]]]:
     line = skipped + 1
     try:
         for cells in reader:
+            if reader.line_num + skipped > line and _are_rows(cells, layout.delimiter):
+                problem = f"has a quote in line {line} that may belong to its value, and would hide the next rows"
+                raise TextError(problem, f"separate the columns with commas, or {USE_CSV}")
             yield line, cells
             line = skipped + reader.line_num + 1
     except csv.Error as error:
         why = str(error).partition(" - ")[0].replace(f"'{_ONE_COLUMN}'", "line end")
         raise TextError(f"is not CSV in line {line} ({why})", "check the quotes there") from None
+
+
+def _are_rows(cells: Sequence[str], delimiter: str) -> bool:
+    """Whether each line of a record is a whole row. Who writes tabs or bars mostly quotes nothing."""
+    lines = delimiter.join(cells).split("\n")
+    return delimiter in "\t|" and all(each.count(delimiter) == len(cells) - 1 > 0 for each in lines)
 
 
 def _csv_lines(lines: Iterator[str], delimiter: str) -> Iterator[str]:

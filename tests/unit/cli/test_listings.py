@@ -42,6 +42,12 @@ def inventory(records):
     return table([["media", quote_plus(key), *more] for key, *more in records], quoting=csv.QUOTE_ALL)
 
 
+DUMP = json.dumps(
+    [
+        {"model": "auth.group", "pk": 1, "fields": {"name": "staff"}},
+        {"model": "app.upload", "pk": 1, "fields": {"file": "a.jpg"}},
+    ]
+)
 NUMBERED = [["id", "path"], *enumerate(NAMES)]
 LAYOUTS = {
     "lines": "\n".join(NAMES),
@@ -57,6 +63,7 @@ LAYOUTS = {
     "inventory": inventory([each, 7, TIME] for each in ["up/", *NAMES]),
     "array": json.dumps([*NAMES, None], ensure_ascii=False),
     "objects": "".join(json.dumps({"id": 1, "path": each}) + "\n" for each in [*NAMES, None]),
+    "dumpdata": json.dumps([{"model": "app.upload", "pk": 1, "fields": {"file": each}} for each in NAMES], indent=2),
     "s3api": json.dumps({"Contents": [{"Key": each} for each in ["up/", *NAMES]], "Prefix": ""}, indent=4),
 }
 
@@ -99,6 +106,12 @@ def test_every_format_gives_the_same_names(layout):
         ('"media","a+b"\n', {"format": "s3-inventory"}, ["a b"]),
         ('"a"\n"b"\n', {"format": "json"}, ["a", "b"]),
         ("[1, 2]", {}, ["1", "2"]),
+        ('title\tpath\n"two\nlines"\ta\n', {}, ["a"]),
+        ('{"resources": ["x"], "path": "a"}\n{"path": "b", "resources": []}', {}, ["a", "b"]),
+        ('{"Contents": "text",\n"path": "a"}', {}, ["a"]),
+        ('{"Name": "media", "Contents": [{"Key": "a"}]}\n', {}, ["a"]),
+        (DUMP, {"column": "file"}, ["a.jpg"]),
+        (DUMP, {"column": "fields.file"}, ["a.jpg"]),
         (gzip.compress(b"a\n", mtime=0) + gzip.compress(b"b\n", mtime=0), {}, ["a", "b"]),
     ],
 )
@@ -144,7 +157,15 @@ def test_names_are_exact(content, flags, expected):
         ('{"Contents": [{"Key": "a"}], "NextToken": "x"}', {}, "only a part.*--max-items"),
         ('{"CommonPrefixes": [{"Prefix": "a/"}]}', {}, "--delimiter"),
         ('{"resources": [{"resource": "a"}], "next_page_token": "x"}', {}, "only a part"),
-        ('{"files": ["a"]}', {}, "jq .files"),
+        ('{"files": ["a"]}', {}, "jq '.*files"),
+        ("old:\na.jpg\n\nold/b:\nc.jpg\n", {}, "ls -R.*find FOLDER"),
+        (".:\na.jpg\n", {}, "ls -R"),
+        ("a.jpg\n\nold:\nb.jpg\n", {}, "line 3.*ls -R"),
+        ('title\tpath\n"The long walk\ta\nx\tb\nVinyl 12"\tc\n', {}, "line 2.*hide the next rows"),
+        ('path|title\na|"The long walk\nb|Vinyl 12"\n', {}, "hide the next rows"),
+        ('{"resources": ["b"], "path": "a"}', {}, "both a list and a name.*jq -s"),
+        (DUMP, {}, "several models.*--column"),
+        (DUMP, {"column": "photo"}, "no column 'photo', only 'pk', 'name', 'file'"),
         ('{"path": "a"}\n{"key": "b"}\n', {}, "other keys in entry 2"),
         ('{"path": ["a", "b"]}\n', {}, "no text as the name"),
         ('[{"path": "a"}, {"path": "b"}', {}, "not JSON"),
