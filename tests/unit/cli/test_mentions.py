@@ -1,0 +1,111 @@
+"""A name is found however it was encoded, and an ordinary list mentions no garbage."""
+
+import html
+import json
+import time
+import unicodedata
+from itertools import product
+from urllib.parse import quote, quote_plus
+
+import pytest
+
+from garbagetruck.cli.scan.mentions import Mentions
+
+NAMES = ["up/café au lait.jpg", "up/R&D, 12\" 'x'.jpg", "new/a%20b+é.txt", "写真/猫.png", "Отчёт Ár.pdf", "17"]
+ENCODINGS = {
+    "none": str,
+    "percent": lambda text: quote(text, safe=""),
+    "plus": quote_plus,
+    "entities": lambda text: html.escape(text).encode("ascii", "xmlcharrefreplace").decode(),
+    "json": lambda text: json.dumps(text).replace("/", "\\/"),
+    "bytes": lambda text: repr(text.encode()),
+    "octal": lambda text: "".join(chr(each) if each < 128 else f"\\{each:o}" for each in text.encode()),
+    "latin-1": lambda text: text.encode().decode("latin-1"),
+    "windows": lambda text: "".join(bytes([each]).decode("cp1252", "ignore") or chr(each) for each in text.encode()),
+    "csv": lambda text: '"' + text.replace('"', '""') + '"',
+}
+
+
+def mentioned(names, *pieces, used=()):
+    mentions = Mentions()
+    mentions.seek(lambda: names, used, "/srv/")
+    mentions.search("list", pieces)
+    return list(filter(mentions.place_of, names))
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_any_two_encodings_are_undone(name):
+    for form, first, second in product(["NFC", "NFD"], ENCODINGS, ENCODINGS):
+        text = ENCODINGS[second](ENCODINGS[first](unicodedata.normalize(form, name)))
+        assert mentioned([name, "up/lost.jpg"], f"1,see {text} here\n") == [name], (form, first, second)
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("up/a.jpg", "a.jpg"),
+        ("up/a.jpg", "https://cdn/img/A.JPG?v=2"),
+        ("new/tea.jpg", r"C:\new\tea.jpg"),
+        ("a.jpg", r'"text\na.jpg"'),
+        ("a.jpg", "x\n" + "a.jpg\r\n".encode("utf-16-le").decode()),
+        ("a%20b.jpg", "a b.jpg"),
+        ("café.jpg", "caf%E9.jpg"),
+        ("café.jpg", "caf&eacute;.jpg"),
+        ("café.jpg", "caf├⌐.jpg"),
+        ("猫.png", "これは猫.pngです"),
+        ("up/17", "https://cdn/up/17"),
+        ("up/report", "see /up/report."),
+        ("albums/7/a.jpg", "1,https://cdn/Albums/7/,x"),
+        ("job-42/a.jpg", "1,job-42"),
+        ("my album/a.jpg", "1,my+album/"),
+        ("up/aBcDeFgHiJk", "1,aBcDeFgHiJk"),
+        ("---", ""),
+    ],
+)
+def test_name_is_found(name, text):
+    assert mentioned([name], text) == [name]
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("a.jpg", "https://cdn/data.jpg"),
+        ("1.jpg", "11.jpg,1.jpeg,1\njpg"),
+        ("up/17", "17,up/170"),
+        ("a.jpg", "1,photos/a.jpg"),
+        ("old/a.jpg", "./photos/a.jpg\n/srv/photos/a.jpg"),
+        ("photos/b.jpg", "id,photos\n1,photos/c.jpg"),
+        ("2026/01/b.jpg", "2026-01,2026"),
+    ],
+)
+def test_other_name_is_no_mention(name, text):
+    assert not mentioned([name], text, used=["photos/a.jpg"])
+
+
+@pytest.mark.parametrize(("name", "used"), [("cafe\u0301.jpg", "café.jpg"), ("a b.jpg", "a+b.jpg"), ("a b", "a%20b")])
+def test_twin_of_a_used_name_is_mentioned(name, used):
+    assert mentioned([name], used, used=[used]) == [name]
+
+
+def test_decoded_name_of_a_used_thing_is_no_mention():
+    assert not mentioned(["old/100%25"], "new/100%25", used=["new/100%25"])
+
+
+def test_common_base_name_needs_its_folder():
+    names = [f"jobs/{each}/out.json" for each in range(20)]
+    assert mentioned(names, "jobs/99/out.json\nhttps://cdn/7/out.json") == ["jobs/7/out.json"]
+    assert mentioned(names, "1,out.json") == names
+
+
+def test_name_is_found_across_pieces():
+    assert mentioned(["a b.jpg"], "x " * 20_000 + "a%2", "0b.jpg") == ["a b.jpg"]
+
+
+@pytest.mark.parametrize("part", ["a/", "a.jpg,", "%25", "\u0301\u0316", "&#1", "\\"])
+def test_long_line_takes_linear_time(part):
+    def seconds(count):
+        began = time.process_time()
+        mentioned(["a/a/b.jpg"], part * count)
+        return time.process_time() - began
+
+    assert seconds(16_000) < 0.05 + 32 * seconds(2_000)
