@@ -32,8 +32,8 @@ def plant(root: Path, files: int, endpoints: str) -> None:
         if number % FILES_PER_FOLDER == 0:
             path.parent.mkdir(parents=True)
         os.close(os.open(path, os.O_CREAT))
-        if CLASSES[number % len(CLASSES)] != "young":
-            os.utime(path, (0, 0))
+        if CLASSES[number % len(CLASSES)] == "young":  # nobody can make a file old, so these lie in the future
+            os.utime(path, (time.time() + 86_400,) * 2)
     with garbagetruck.connect_sync(endpoints, timeout=60) as truck:
         for start in range(0, files, len(CLASSES) * 500):
             numbers = range(start, min(files, start + len(CLASSES) * 500))
@@ -54,6 +54,7 @@ def scan(root: Path, files: int, endpoints: str, spelling: str) -> tuple[dict[st
         file.writelines(f"{spelling}{name_of(each)}\n" for each in numbers)
         file.writelines(f"{spelling}absent/{each}\n" for each in range(files // len(CLASSES)))
     flags = ["--folder", str(root), "--cleanup", "file:path={path}", "--references", str(used), "-o", "json"]
+    flags += ["--older-than", "0s"]
     flags += ["--endpoints", endpoints, "--timeout", "60s", "--import-file", str(root.with_name("garbage.jsonl"))]
     began_s, peak_mib = time.monotonic(), 0.0
     with (

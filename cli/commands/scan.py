@@ -5,6 +5,7 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import asdict
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -29,10 +30,11 @@ from garbagetruck.cli.scan.bucket import open_bucket
 from garbagetruck.cli.scan.comparison import Advance, Comparison
 from garbagetruck.cli.scan.folder import Folder
 from garbagetruck.cli.scan.guards import Doubt
-from garbagetruck.cli.scan.inputs import Input, Reading, References
-from garbagetruck.cli.scan.inventory import Inventory
+from garbagetruck.cli.scan.inputs import Input, Opened, Reading, References
+from garbagetruck.cli.scan.inventory import SAMPLES_MAX, Inventory, ThingClass
 from garbagetruck.cli.scan.objects import Objects
 from garbagetruck.cli.scan.stores import ListedStore, ScanError, Store
+from garbagetruck.cli.scan.trials import Trial
 
 app = typer.Typer()
 
@@ -68,18 +70,22 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
         list[Doubt] | None, typer.Option(help="Write the import file despite this; may be repeated.")
     ] = None,
     format: Annotated[Format | None, typer.Option(help="The references' format, if it is ambiguous.")] = None,  # noqa: A002  # the flag
-    column: Annotated[list[str] | None, typer.Option(metavar="NAME", help="The references' column of names.")] = None,
+    column: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NAME", help="The references' column of names; once, or once for each list."),
+    ] = None,
     listing_format: Annotated[Format | None, typer.Option(help="The listing's format, if it is ambiguous.")] = None,
     listing_column: Annotated[str | None, typer.Option(metavar="NAME", help="The listing's column of names.")] = None,
     endpoint_url: Annotated[str, typer.Option(metavar="URL", help="The bucket's store, if it is not AWS.")] = "",
 ) -> None:
     """Report which things of a store nothing explains. It deletes nothing.
 
-    Each thing is tracked or kept by the cluster, referenced by your application, young, or else unexplained. References
-    that match nothing are missing. `garbagetruck docs scan` has the rest.
+    Each thing is tracked or kept by the cluster, referenced by your application, young, mentioned in its lists, or else
+    unexplained. References that match nothing are missing. `garbagetruck docs scan` has the rest.
     """
     started_s, references = time.time(), references or []
-    _check_flags(invocation, [folder, bucket, listing], references, cleanup, column or [])
+    _check_flags(invocation, [folder, bucket, listing], references, cleanup)
+    _check_columns(column or [], len(references) + bool(argv))
     template, pattern = Template.parse(cleanup[0]), Pattern.parse_name(name)
     if not listing and (words := {*template.words, *pattern.words} - NAME_WORDS - ({"bucket"} if bucket else set())):
         raise typer.BadParameter(f"only a listing has columns such as {{{min(words)}}}; write {{name}}")
@@ -88,38 +94,37 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     if import_file:
         _check_import_file(import_file, [*references, listing], has_references=bool(references or argv))
     with interrupted_by_termination(), _ending_on_failure(), ExitStack() as stack:
-        reading = Reading("the command's output", format, column[0] if column else None)
-        used = list(inputs.open_references(references, argv or (), reading, stack))
+        used = list(inputs.open_references(references, argv or (), format, column or [], stack))
         started_s = min([started_s, *(x.file.modified_s for x in used if x.file and x.file.modified_s is not None)])
         listed = Reading(inputs.title_of(listing), listing_format, listing_column, "--listing-")
         store: Store
         if bucket:
             store = _open_bucket(bucket, prefix, endpoint_url, stack)
+        elif folder:
+            store = Folder(folder, prefix)
         else:
-            store = Folder(folder, prefix) if folder else ListedStore(listed.rows(Input(listing, stack).file), prefix)
+            store = ListedStore(listed.open(Input(listing, stack).file).rows, prefix)
         comparison = Comparison(store, template, pattern, Inventory(started_s - older_than / 1_000))
         with listed.naming_errors(), _progress("things") as advance:
             call(invocation, partial(comparison.read_store, advance=advance))
-        for each in used:
-            _read_references(invocation, comparison, each, stack)
-        with _progress("second look"):
-            comparison.conclude()
-        _finish(invocation, comparison, used, import_file, allow or ())
+        trials = _compare(invocation, comparison, used, stack)
+        _finish(invocation, comparison, used, trials, import_file, allow or ())
 
 
-def _check_flags(
-    invocation: Invocation, stores: list[str], references: list[str], cleanups: list[str], columns: list[str]
-) -> None:
+def _check_flags(invocation: Invocation, stores: list[str], references: list[str], cleanups: list[str]) -> None:
     if sum(map(bool, stores)) != 1:
         raise typer.BadParameter("name one store, with --folder, --bucket or --listing")
     if [*references, stores[-1]].count("-") > 1:
         raise typer.BadParameter("only one list can come from stdin; save the others in files")
     if cleanups[1:]:
         raise typer.BadParameter("is given twice; name the cleanup of the scanned things alone", param_hint="--cleanup")
-    if columns[1:]:
-        raise typer.BadParameter("is given twice; put all references into one column", param_hint="--column")
     if invocation.output is Output.NAME:
         raise typer.BadParameter("a report has no names; use --import-file, or -o json", param_hint="--output")
+
+
+def _check_columns(columns: list[str], lists: int) -> None:
+    if columns[1:] and len(columns) != lists:
+        raise typer.BadParameter("is given twice or more, but not once for each list", param_hint="--column")
 
 
 def _check_import_file(file: str, read: list[str], *, has_references: bool) -> None:
@@ -143,15 +148,27 @@ def _open_bucket(address: str, prefix: str, endpoint_url: str, stack: ExitStack)
     return Objects(stack.enter_context(open_bucket(address, endpoint_url=endpoint_url)))
 
 
-def _read_references(invocation: Invocation, comparison: Comparison, used: References, stack: ExitStack) -> None:
-    rows = used.rows or used.reading.rows(stack.enter_context(inputs.output_of(used.argv)))
-    before = comparison.inventory.references
+def _compare(invocation: Invocation, comparison: Comparison, used: list[References], stack: ExitStack) -> list[Trial]:
+    """The steps after the store was read."""
+    lists = [_read_references(invocation, comparison, each, stack) for each in used]
+    with _progress("second look"):
+        comparison.conclude()
+    if not used:
+        return []
+    with _progress("mentions"):
+        comparison.read_mentions((each.summary.title, each.text) for each in lists)
+    for each in used:
+        if each.file:
+            each.file.check_unchanged()
+    return call(invocation, partial(comparison.read_trials, invocation=invocation))
+
+
+def _read_references(invocation: Invocation, comparison: Comparison, used: References, stack: ExitStack) -> Opened:
+    opened = used.opened or used.reading.open(stack.enter_context(inputs.output_of(used.argv)))
+    comparison.inventory.begin_list(opened.summary)
     with used.reading.naming_errors(), _progress("references") as advance:
-        call(invocation, partial(comparison.read_references, rows, advance=advance))
-    if comparison.inventory.references == before:
-        comparison.inventory.empty_lists.append(used.reading.title)
-    if used.file:
-        used.file.check_unchanged()
+        call(invocation, partial(comparison.read_references, opened.rows, advance=advance))
+    return opened
 
 
 @contextmanager
@@ -177,7 +194,12 @@ def _progress(title: str) -> Iterator[Advance]:
 
 
 def _finish(
-    invocation: Invocation, comparison: Comparison, used: list[References], file: str, allowed: Sequence[Doubt]
+    invocation: Invocation,
+    comparison: Comparison,
+    used: list[References],
+    trials: list[Trial],
+    file: str,
+    allowed: Sequence[Doubt],
 ) -> None:
     doubts = guards.doubts(comparison.inventory) if used else {}
     if any(each.file and each.file.modified_s is None for each in used):
@@ -185,8 +207,12 @@ def _finish(
     if problem := comparison.store.doubt(comparison.base):
         doubts[Doubt.UNVERIFIED] = problem
     fields = report.fields_of(comparison.inventory) | {"doubts": {each.value: text for each, text in doubts.items()}}
-    report.print_report(invocation.output, fields)
-    for line in [*_remarks(comparison, used), *(f"Warning: {each}" for each in doubts.values())]:
+    report.print_report(invocation.output, fields | {"on_trial": list(map(asdict, trials))})
+    for line in [
+        *_remarks(comparison, used),
+        *_trial_warnings(trials),
+        *(f"Warning: {each}" for each in doubts.values()),
+    ]:
         note(line)
     if not file:
         return
@@ -204,6 +230,9 @@ def _remarks(comparison: Comparison, used: list[References]) -> Iterator[str]:
     elif origin := comparison.store.origin:
         name, target = comparison.example
         yield f"Note: check that {name!r} of {origin} is the same thing as {target}"
+    kinds = {each.kind for each in inventory.things.values()}
+    if isinstance(comparison.store, Folder) and ThingClass.YOUNG in kinds and ThingClass.UNEXPLAINED not in kinds:
+        yield "Note: a file is also young after it was copied, moved or linked, or got another owner or mode"
     if not used:
         yield f"Note: without references, unexplained things may well be in use; {GIVE_REFERENCES}"
     if inventory.refused:
@@ -214,6 +243,16 @@ def _remarks(comparison: Comparison, used: list[References]) -> Iterator[str]:
     elif keeps.keeps_since_ms:
         since = local_time(moment(keeps.keeps_since_wall_ms))
         yield f"Warning: only references protect what was kept {f'before {since}' if since else 'long ago'}"
+
+
+def _trial_warnings(trials: list[Trial]) -> Iterator[str]:
+    for each in trials[:SAMPLES_MAX]:
+        yield (
+            f"Warning: {each.resource!r} is referenced, but on trial: it is deleted unless a program holds it. "
+            f"To end the trial without a deletion, run `{each.command}`"
+        )
+    if trials[SAMPLES_MAX:]:
+        yield f"Warning: so are {len(trials) - SAMPLES_MAX:,} more; with -o json, `on_trial` has the command for each"
 
 
 def _write_import_file(invocation: Invocation, comparison: Comparison, file: str) -> None:

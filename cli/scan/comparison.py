@@ -1,4 +1,4 @@
-"""The steps of a scan: the store with the cluster, then the references, then the store again.
+"""The steps of a scan: the store with the cluster, then the references, the store again, and the raw references.
 
 That order makes it exact while an application works. A writer leases, writes, commits its reference, and then keeps or
 releases. So if a listed thing has no lease afterwards, its reference is in every list that is read later still.
@@ -8,16 +8,19 @@ import asyncio
 import json
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from dataclasses import replace
-from itertools import islice
+from itertools import chain, islice
 from typing import TypeVar
 
 from garbagetruck.base.batching import batched
+from garbagetruck.cli.arguments.flags import Invocation
 from garbagetruck.cli.arguments.host_root import Hosting
 from garbagetruck.cli.importing.lines import RESOURCE_BYTES_MAX
 from garbagetruck.cli.listings import Pattern, Row, Template
 from garbagetruck.cli.listings.template import NAME_WORDS
-from garbagetruck.cli.scan.inventory import EVERYTHING, OUTSIDE, Inventory, Thing, ThingClass
+from garbagetruck.cli.scan.inventory import EVERYTHING, OUTSIDE, Inventory, Thing, ThingClass, folders_above
+from garbagetruck.cli.scan.mentions import Mentions, is_no_cell
 from garbagetruck.cli.scan.stores import LINK, ListedStore, ScanError, Skipped, Store
+from garbagetruck.cli.scan.trials import Trial, find_trials
 from garbagetruck.client import Inspection, Standing, TargetStanding, Truck
 
 T = TypeVar("T")
@@ -42,6 +45,7 @@ class Comparison:
         self.keeps = Inspection()
         """The last answer, which says how far the memory of keeps reaches."""
         self._refusal = ""
+        self._links: list[str] = []
         self._known_links: list[str] = []
         """The links that the cluster tracks or keeps. They count as references to what they lead to."""
 
@@ -69,6 +73,7 @@ class Comparison:
         for each in skipped:
             self.inventory.skip(*each)
         links = [Row(0, each.name) for each in skipped if each.why == LINK]
+        self._links += [each.name for each in links]
         answers = await truck.inspect_targets(list(map(self._template.fill, links)))
         self._known_links += [row.name for row, found in zip(links, answers, strict=True) if found.standing in KINDS]
 
@@ -154,9 +159,38 @@ class Comparison:
             inventory.cover_upwards()
         else:
             self._look_again()
-        for key, written in inventory.unmatched.items():
-            if self._scanned_name(key, written) is not None:
-                inventory.missing.add(written)
+        inventory.count_unmatched(lambda key, written: self._scanned_name(key, written) is not None)
+
+    def read_mentions(self, texts: Iterable[tuple[str, Iterator[str]]]) -> None:
+        """`texts`: the title and the raw text of each list."""
+        inventory, mentions = self.inventory, Mentions()
+        whole = list(filter(is_no_cell, chain(inventory.unmatched.values(), inventory.refused)))
+        inventory.unmatched.clear()  # makes room for the search
+        if not any(inventory.unused()):
+            return
+        mentions.seek(
+            lambda: chain((each.name for each in inventory.unused()), self._links),
+            (each.name for each in inventory.things.values() if each.is_used),
+            self.base.removeprefix("file:"),
+        )
+        for title, pieces in texts:
+            mentions.search(title, pieces)
+        mentions.search_references("the references", whole)
+        for thing in inventory.unused():
+            if place := mentions.place_of(thing.name):
+                inventory.mention(thing, place)
+        links = list(filter(mentions.place_of, self._links))
+        if linked := self.store.behind_links(links, ()) if links else None:
+            for key, thing in inventory.things.items():
+                if not linked.isdisjoint([key, *folders_above(key)]):
+                    inventory.mention(thing, "a list, through a symbolic link")
+
+    async def read_trials(self, truck: Truck, invocation: Invocation) -> list[Trial]:
+        things = self.inventory.things.items()
+        keys = (key for key, thing in things if thing.kind is ThingClass.TRACKED and thing.is_used)
+        if not (used := {each for key in keys for each in (key, *folders_above(key))}):
+            return []
+        return await find_trials(truck, invocation, self._template.handler, lambda x: self._key_of_reference(x) in used)
 
     def _scanned_name(self, key: str, written: str) -> str | None:
         """The name of a reference in the store. None if it lies outside the scanned part."""

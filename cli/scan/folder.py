@@ -4,7 +4,6 @@ import functools
 import os
 import stat
 import sys
-import time
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from itertools import chain
@@ -20,6 +19,8 @@ from garbagetruck.cli.scan.stores import LINK, ScanError, Skipped, Store
 from garbagetruck.cluster.handlers.file.markers import MARKER_PREFIX, digest_of, hosts_above, markers_above
 
 FOLDERS_CACHED_MAX = 10_000
+STAMPS_APART_S_MAX = 0.5
+"""One change of a folder's content may stamp its two times a little apart."""
 
 
 class Folder(Store):
@@ -31,7 +32,8 @@ class Folder(Store):
         self.real, self.prefix = os.path.realpath(path), prefix
         self._start = self.real.rstrip("/") + "/"
         self.host = next((host_id(each.parent) for each in hosts_above(self.real)), "")
-        self._started_s = time.time()
+        self._moved_s: dict[str, float] = {}
+        """When a folder, or one above it, was moved or copied. Moving it changes no time of its files."""
         self._links: list[str] = []
         self._outer_links: list[str] = []
         """Those outside the prefix. The cluster is not asked about them, so each may be in use."""
@@ -80,7 +82,8 @@ class Folder(Store):
         except OSError as error:
             return Skipped(name, error.strerror or "unreadable")
         if stat.S_ISREG(status.st_mode):
-            return Row(0, name, status.st_size, status.st_mtime) if name.startswith(self.prefix) else None
+            changed_s = max(status.st_mtime, status.st_ctime, self._moved_above_s(name))
+            return Row(0, name, status.st_size, changed_s) if name.startswith(self.prefix) else None
         if stat.S_ISLNK(status.st_mode):
             self._links.append(name)
             return Skipped(name, LINK)
@@ -88,8 +91,14 @@ class Folder(Store):
             return Skipped(name, "a special file")
         if status.st_dev != device:
             return Skipped(f"{name}/", "a mount point")
+        was_moved = status.st_ctime > status.st_mtime + STAMPS_APART_S_MAX
+        if moved_s := max(status.st_ctime if was_moved else 0, self._moved_above_s(name)):
+            self._moved_s[name] = moved_s
         folders.append(f"{name}/")
         return None
+
+    def _moved_above_s(self, name: str) -> float:
+        return self._moved_s.get(name.rpartition("/")[0], 0)
 
     # -- whether targets are these files ---------------------------------------------------------------------------
 
@@ -162,8 +171,7 @@ class Folder(Store):
         for name in names:
             try:
                 status = os.lstat(self._start + name)
-                # A file that was moved here since the scan began has an old time of modification.
-                yield name, None if status.st_ctime > self._started_s else status.st_mtime
+                yield name, max(status.st_mtime, status.st_ctime)
             except (FileNotFoundError, NotADirectoryError):
                 continue
             except OSError:  # it may exist

@@ -1,6 +1,7 @@
 """Opens the files of a scan, and runs the command that prints the references. Everything here raises `ScanError`.
 
-A pipe is copied to a temporary file first, so that its writer, often a database, does not wait for the scan.
+A pipe is copied to a temporary file first, so that its writer, often a database, does not wait for the scan, and so
+that it can be read twice.
 """
 
 import os
@@ -11,13 +12,19 @@ import sys
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
-from itertools import chain, islice
-from typing import IO
+from dataclasses import dataclass
+from itertools import chain, cycle, islice
+from typing import IO, NamedTuple, TypeVar
 
 from garbagetruck.base.reading import TextError
-from garbagetruck.cli.listings import Format, Row, read_rows
+from garbagetruck.cli.listings import Format, Row
+from garbagetruck.cli.listings.formats import open_rows
+from garbagetruck.cli.listings.spool import INPUT_BYTES_MAX
+from garbagetruck.cli.listings.text import PIECE_BYTES, Text
+from garbagetruck.cli.scan.inventory import ReferenceList
 from garbagetruck.cli.scan.stores import ScanError
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +37,8 @@ class Reading:
     column: str | None
     flags: str = "--"
     """How its flags for format and column begin."""
+    hint: str = ""
+    """Is added to a remedy that names the flag for the column."""
 
     @contextmanager
     def naming_errors(self) -> Iterator[None]:
@@ -38,19 +47,40 @@ class Reading:
             yield
         except TextError as error:
             remedy = error.remedy.replace("--format", f"{self.flags}format").replace("--column", f"{self.flags}column")
-            raise ScanError(f"{self.title} {error.problem}; {remedy}") from error
+            hint = self.hint if "--column" in remedy else ""
+            raise ScanError(f"{self.title} {error.problem}; {remedy}{hint}") from error
 
-    def rows(self, file: IO[bytes]) -> Iterator[Row]:
+    def open(self, file: IO[bytes]) -> "Opened":
         """Reads the first row at once, so that a wrong format is refused before a long scan."""
-        rows = self._rows(file)
-        return chain(list(islice(rows, 1)), rows)
+        with self._reading():
+            start = file.tell()
+            found, rows = open_rows(file, self.format, self.column)
+            first = list(islice(rows, 1))
+        summary = ReferenceList(self.title, found.value, first[0].column if first else "")
+        return Opened(summary, chain(first, self._guarded(rows)), self._guarded(self._text(file, start)))
 
-    def _rows(self, file: IO[bytes]) -> Iterator[Row]:
+    def _text(self, file: IO[bytes], start: int) -> Iterator[str]:
+        file.seek(start)
+        yield from Text.of(file, is_utf8=self.format == Format.NUL).pieces
+
+    def _guarded(self, parts: Iterator[T]) -> Iterator[T]:
+        with self._reading():
+            yield from parts
+
+    @contextmanager
+    def _reading(self) -> Iterator[None]:
         try:
             with self.naming_errors():
-                yield from read_rows(file, format=self.format, column=self.column)
+                yield
         except OSError as error:
             raise ScanError(f"{self.title} cannot be read: {error.strerror or error}") from error
+
+
+class Opened(NamedTuple):
+    summary: ReferenceList
+    rows: Iterator[Row]
+    text: Iterator[str]
+    """The same input once more, unparsed. Read it after the rows."""
 
 
 class Input:
@@ -86,7 +116,7 @@ class References:
 
     reading: Reading
     file: Input | None = None
-    rows: Iterator[Row] | None = None
+    opened: Opened | None = None
     argv: Sequence[str] = ()
 
 
@@ -94,14 +124,21 @@ def title_of(path: str) -> str:
     return "standard input" if path == "-" else path
 
 
-def open_references(paths: list[str], argv: Sequence[str], reading: Reading, stack: ExitStack) -> Iterator[References]:
-    for path in paths:
-        file, titled = Input(path, stack), replace(reading, title=title_of(path))
-        yield References(titled, file, titled.rows(file.file))
+def open_references(
+    paths: list[str], argv: Sequence[str], form: Format | None, columns: list[str], stack: ExitStack
+) -> Iterator[References]:
+    """`columns`: none, one for all lists, or one for each."""
+    titles = [*map(title_of, paths), *(["the command's output"] if argv else [])]
+    hint = ". With several lists, give --column once for each, in their order; '' chooses none" if titles[1:] else ""
+    chosen = cycle(columns or [""])
+    readings = [Reading(title, form, next(chosen) or None, hint=hint) for title in titles]
+    for path, reading in zip(paths, readings, strict=False):
+        file = Input(path, stack)
+        yield References(reading, file, reading.open(file.file))
     if argv:
         if shutil.which(argv[0]) is None:
             raise ScanError(f"{argv[0]!r} is not a program; after --, name a command that prints the references")
-        yield References(reading, argv=argv)
+        yield References(readings[-1], argv=argv)
 
 
 @contextmanager
@@ -125,7 +162,11 @@ def _spooled(pipe: IO[bytes]) -> IO[bytes]:
     try:
         with ExitStack() as stack:
             file = stack.enter_context(tempfile.TemporaryFile())
-            shutil.copyfileobj(pipe, file)
+            while piece := pipe.read(PIECE_BYTES):
+                if file.tell() + len(piece) > INPUT_BYTES_MAX:
+                    problem = f"a pipe or command gives more than {INPUT_BYTES_MAX >> 30} GiB"
+                    raise ScanError(f"{problem}; if it ends at all, save its output in a file, and name that")
+                file.write(piece)
             file.seek(0)
             stack.pop_all()
     except OSError as error:

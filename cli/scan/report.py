@@ -17,6 +17,10 @@ PREFIXES_SHOWN_MAX = 20
 SAMPLES_SHOWN_MAX = 3
 OTHERS = "(others)"
 UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB")
+LIST_COLUMNS = (
+    Column("LIST", lambda row: row["title"]),
+    *map(Column, ("FORMAT", "COLUMN", "COUNT", "MATCHED", "MISSING", "OUTSIDE", "REFUSED")),
+)
 
 
 def size_text(size: float) -> str:
@@ -35,10 +39,12 @@ def fields_of(inventory: Inventory) -> dict[str, object]:
         "prefixes": _by_prefix(inventory.things.values()),
         "unknown_sizes": sum(each.size is None for each in inventory.things.values()),
         "references": {
-            "count": inventory.references,
-            "outside": len(inventory.unmatched) - inventory.missing.count,
+            "count": sum(each.count for each in inventory.lists),
+            "outside": inventory.outside,
             "refused": len(inventory.refused),
         },
+        "lists": list(map(asdict, inventory.lists)),
+        "mentions": inventory.mentions,
     }
 
 
@@ -63,7 +69,8 @@ def print_report(output: Output, fields: Fields) -> None:
     if output.is_structured:
         print_one(output, fields, (), "")
         return
-    names = [*CLASSES.values(), "missing", *(["skipped"] if fields["skipped"]["count"] else [])]
+    classes = [each for each in CLASSES.values() if each != "mentioned" or fields[each]["count"]]
+    names = [*classes, "missing", *(["skipped"] if fields["skipped"]["count"] else [])]
     columns = (
         Column("CLASS"),
         Column("COUNT", lambda row: f"{row['count']:,}"),
@@ -76,13 +83,16 @@ def print_report(output: Output, fields: Fields) -> None:
     if len(prefixes := fields["prefixes"]) > 1:
         by_prefix = [
             Column("PREFIX", lambda row: row["prefix"] or "(top)"),
-            *map(_amount_column, CLASSES.values()),
+            *map(_amount_column, classes),
             Column("SAMPLE", lambda row: next(iter(row["unexplained"]["samples"]), None)),
         ]
         say("")
         print_rows(output, prefixes[:PREFIXES_SHOWN_MAX], by_prefix, "")
         if len(prefixes) > PREFIXES_SHOWN_MAX:
             say(f"and {len(prefixes) - PREFIXES_SHOWN_MAX:,} more, which -o json shows")
+    if fields["lists"]:
+        say("")
+        print_rows(output, fields["lists"], LIST_COLUMNS, "")
 
 
 def _amount_column(name: str) -> Column:

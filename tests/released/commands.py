@@ -210,8 +210,12 @@ def _write_things():
     for name in THINGS:
         Path("things", name).parent.mkdir(parents=True, exist_ok=True)
         Path("things", name).write_text(name)
-        if name != "b/young":
-            os.utime(Path("things", name), (WALL_MS / 1_000,) * 2)
+        os.utime(Path("things", name), (time.time() if name == "b/young" else WALL_MS / 1_000,) * 2)
+
+
+def _write_references():
+    Path("used.txt").write_text("b/used\nb/missing\n")
+    os.utime("used.txt", (time.time(),) * 2)
 
 
 def _write_host():
@@ -245,7 +249,6 @@ def _inputs(address):
         "grants.toml": GRANTS,
         "good.jsonl": LINES,
         "bad.jsonl": LINES + "{}\n",
-        "used.txt": "b/used\nb/missing\n",
         "junk": "\0junk",
     }
     return {name: partial(Path(name).write_text, text) for name, text in texts.items()} | {
@@ -255,6 +258,7 @@ def _inputs(address):
         "./n1": partial(_unpack, "node.tgz"),
         "n1": partial(_unpack, "node.tgz", without=".seg"),  # the journal is large
         "things": _write_things,
+        "used.txt": _write_references,
         "host": _write_host,
         "files": partial(_write_trash, {"file": 5, "folder": 5, "purged-folder": "purging", "taken": 5}),
         "./files": partial(_write_trash, {"": 5}),
@@ -282,6 +286,8 @@ def run(case):
             line = line.replace("DSN", shlex.quote(section["dsn"]))
         stack.enter_context(mock.patch.dict(os.environ, environment, clear=True))
         words = shlex.split(line)
+        if "things" in words:  # nobody can set a file's time of change, so the scan runs a week later
+            stack.enter_context(mock.patch("time.time", lambda now=time.time: now() + 7 * 86_400))
         for word, make in _inputs(address).items():
             if word in words:
                 make()

@@ -4,16 +4,20 @@ import json
 import os
 import shlex
 import time
+from types import SimpleNamespace
 
 import pytest
 from typer.testing import CliRunner
 
 import garbagetruck
 from garbagetruck.cli.app import app
+from garbagetruck.cli.commands import scan
 from garbagetruck.testing.fixtures import SHARED, garbagetruck_cluster  # noqa: F401 - a fixture
 
 DAY_S = 86_400
-CLASSES = ("tracked", "kept", "referenced", "young", "unexplained", "missing", "skipped")
+AHEAD_S = 30 * DAY_S
+"""Nobody can set a file's time of change, so the scan's clock is ahead instead."""
+CLASSES = ("tracked", "kept", "referenced", "young", "mentioned", "unexplained", "missing", "skipped")
 
 
 class Site:
@@ -25,10 +29,17 @@ class Site:
             path = self.root / name
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(b"x" * size)
-            os.utime(path, (time.time() - days * DAY_S,) * 2)
+            self.stamp(path, days)
+
+    def stamp(self, path, days=0):
+        os.utime(path, (time.time() + AHEAD_S - days * DAY_S,) * 2)
+
+    def write(self, name, content):
+        (path := self.root.parent / name).write_bytes(content.encode() if isinstance(content, str) else content)
+        self.stamp(path)
 
     def refer(self, *names):
-        (self.root.parent / "used").write_text("".join(f"{each}\n" for each in names))
+        self.write("used", "".join(f"{each}\n" for each in names))
 
     def keep(self, path):
         self.truck.release(self.truck.acquire(path, ttl="1h", cleanup=f"file:path={path}").id, keep_resource=True)
@@ -64,6 +75,7 @@ def _stop_node():
 @pytest.fixture
 def site(garbagetruck_cluster, tmp_path, monkeypatch):  # noqa: F811
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(scan, "time", SimpleNamespace(time=lambda: time.time() + AHEAD_S))
     for name in ("root", "other"):
         (tmp_path / name).mkdir()
     garbagetruck_cluster.handle("file", kind="file", roots=[tmp_path / "root", tmp_path / "other"], directories=True)

@@ -6,7 +6,6 @@ import os
 import shutil
 import sys
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
@@ -26,7 +25,7 @@ def test_each_file_gets_first_matching_class(site):
     site.plant("lost", "job-2/a", "album2/a", size=5)
     site.plant("new", days=2.9)
     site.plant("future", days=-1)
-    site.plant(".garbagetruck-trash/a", "album/.garbagetruck-x")
+    site.plant(".garbagetruck-trash/a", ".garbagetruck-fence-root-id", "album/.garbagetruck-x")
     for path in ("leased", "job"):
         site.truck.acquire(path, ttl="1h", cleanup=f"file:path={path}")
     site.keep("kept")
@@ -110,8 +109,9 @@ def test_link_outside_the_prefix_protects(site):
 
 def test_old_file_moved_in_during_the_scan_is_young(site):
     """The pause outlasts a tick of the clock that stamps files."""
-    site.plant("a", "b", "../old")
-    assert site.classes("-- sh -c 'echo a; sleep 0.02; mv old root/b'") == {"referenced": ["a"], "young": ["b"]}
+    site.plant("a", "b", "../old", days=60)
+    found = site.classes("--older-than 30d -- sh -c 'echo a; sleep 0.02; mv old root/b'")
+    assert found == {"referenced": ["a"], "young": ["b"]}
 
 
 def test_piped_references_need_allow_flag(site):
@@ -122,7 +122,7 @@ def test_piped_references_need_allow_flag(site):
 def test_all_lists_of_references_count(site):
     site.plant(*"abcd")
     site.refer("a")
-    Path("more").write_text("b\n")
+    site.write("more", "b\n")
     assert site.classes("--references used --references more -- echo c")["unexplained"] == ["d"]
     Path("more").write_text("")
     assert "more has no references" in site.scan(f"{IMPORTING} --references more -- echo c", exits=5).stderr
@@ -150,13 +150,13 @@ def test_old_references_make_more_things_young(site):
     site.plant("since", days=9)
     site.plant("before", "used", days=11)
     site.refer("used")
-    os.utime("used", (time.time() - 7 * 86_400,) * 2)
+    site.stamp("used", days=7)
     assert site.classes() == {"referenced": ["used"], "young": ["since"], "unexplained": ["before"]}
 
 
 def test_changes_during_the_scan_are_seen(site):
     site.plant("cleaned", "rewritten", "confirmed", "lost")
-    script = "cd root; rm cleaned; touch rewritten uploaded; echo confirmed; echo uploaded"
+    script = "cd root; rm cleaned; touch -d 30days rewritten uploaded; echo confirmed; echo uploaded"
     found = site.classes(f"-- sh -c '{script}'")
     assert found == {"referenced": ["confirmed"], "young": ["rewritten"], "unexplained": ["lost"]}
 
@@ -219,6 +219,7 @@ TEN = [f"p/{each}.jpg" for each in range(10)]
         ([*TEN, "https://cdn.example/p/A%20b.jpg?v=2"], ["lookalike"]),
         ([*TEN, "a b.jpg"], ["lookalike"]),
         ([*TEN, "P/"], ["lookalike"]),
+        ([*TEN, "P"], ["lookalike"]),
         ([*TEN, "p/1.jpg|p/a b.jpg#top"], ["lookalike"]),
         ([*TEN, '{p/1.jpg,"p/a b.jpg"}'], ["lookalike"]),
         ([*TEN, "p/q/../a b.jpg"], ["lookalike"]),
@@ -234,7 +235,7 @@ def test_doubt_prevents_the_import_file(site, references, doubts):
     assert refused.stderr.endswith(f"or add {flags}\n")
     assert not Path("garbage").exists()
     site.scan(f"{IMPORTING} {flags}")
-    assert '"p/a b.jpg"' in Path("garbage").read_text()
+    assert ('"p/a b.jpg"' in Path("garbage").read_text()) == ("lookalike" not in doubts)
 
 
 def test_references_all_outside_are_a_doubt(site):
@@ -252,7 +253,7 @@ def test_references_all_outside_are_a_doubt(site):
         ("--references used --import-file absent/garbage", 2, "cannot be written"),
         ("--references used true", 2, "belongs to no flag"),
         ("--references - --references -", 2, "only one list"),
-        ("--references used --column a --column b", 2, "given twice"),
+        ("--references used --column a --column b", 2, "once for each list"),
         ("--cleanup file:path={path}.bak", 2, "given twice"),
         ("--listing used", 2, "name one store"),
         ("--name x", 2, "no placeholder"),
@@ -405,5 +406,6 @@ def test_page_runs_as_written(site, tmp_path):
     reader = Reader(tmp_path, site.cluster.endpoints, {"garbagetruck-data/files": "root"})
     output = reader.run(*(each for block in blocks("docs/scan.md") for each in block.commands))
     assert "unexplained  1      -     photos/lost.jpg" in output
+    assert "used.txt  lines   -       2      2        0        0        0" in output
     site.cluster.advance("8d")
     assert site.left() == ["photos/ann.jpg", "photos/bob.jpg", "photos/new.jpg"]
