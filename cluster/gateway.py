@@ -100,6 +100,10 @@ class CleanupResolver(Protocol):
         """
         ...
 
+    def own_spelling(self, cleanup: CleanupSpec) -> str:
+        """Its target, spelled with the place where its store is now. See `store_comparison`."""
+        ...
+
     def may_keep(self, handler: str, parameters: Mapping[str, str]) -> bool:
         """Whether this cleanup, which `complete` accepted, can decide to keep its resource."""
         ...

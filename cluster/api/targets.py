@@ -37,7 +37,7 @@ async def inspect_targets(
         else:
             _need_targets(call.rights, valid)
             standings = map(STANDINGS.__getitem__, machine.standings(valid))
-        targets = ["" if isinstance(each, str) else each.target for each in found]
+        targets = ["" if isinstance(each, str) else call.node.cleanups.own_spelling(each) for each in found]
         problems = [each if isinstance(each, str) else "" for each in found]
         response.targets.extend(targets)
         response.problems.extend(problems)

@@ -70,6 +70,10 @@ class RegistryResolver(CleanupResolver):
             raise invalid_parameters("", str(error), "ask the operator; nothing was done") from error
 
     @override
+    def own_spelling(self, cleanup: CleanupSpec) -> str:
+        return self._registry.own_spelling(cleanup.handler, cleanup.target)
+
+    @override
     def may_keep(self, handler: str, parameters: Mapping[str, str]) -> bool:
         return self._registry.may_keep(handler, parameters)
 

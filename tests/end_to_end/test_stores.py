@@ -172,6 +172,9 @@ def test_i14_moved_folder_keeps_its_keeps_and_owners(tmp_path, nodes):
         until(lambda: not truck.status().resources)
         assert [each.name for each in root.glob("[a-z]*")] == ["kept"]
         line.healthy("--strict")
+        (tmp_path / "references").write_text("earlier\n")
+        scan = f"scan --folder {root} --cleanup file:path={{path}} --references {tmp_path}/references"
+        assert line.json(scan, exits=None)["kept"]["count"] == 1
 
 
 @pytest.mark.long

@@ -934,7 +934,7 @@ class InspectTargetsResponse(_message.Message):
 
     @_builtins.property
     def targets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Each canonical target. Empty where the standing is INVALID."""
+        """Each canonical target, spelled with the present place of its store. Empty where the standing is INVALID."""
 
     @_builtins.property
     def standings(self) -> _containers.RepeatedScalarFieldContainer[Global___Standing.ValueType]:

@@ -151,6 +151,9 @@ class OnlyFiles:
             raise invalid_parameters("path", "is missing", "name the file")
         return CleanupSpec(handler, tuple(sorted(parameters.items())), f"file:/{parameters['path']}")
 
+    def own_spelling(self, cleanup: CleanupSpec) -> str:
+        return cleanup.target
+
     def may_keep(self, handler: str, parameters: Mapping[str, str]) -> bool:
         return parameters["path"].startswith("decides")
 
