@@ -223,6 +223,19 @@ async def test_a_job_ends_after_its_pods(kube):
         assert (await until_attempts(leader, 3)).outcome is CleanupOutcome.DELETED
 
 
+async def test_only_a_blocking_dependent_is_awaited(kube):
+    """The page states this limit, and that a dependent goes although it is no part of the target."""
+    owner = kube.create(a("Pod"))
+    reference = {"apiVersion": "v1", "kind": "Pod", "name": owner["name"], "uid": kube.find(owner)["uid"]}
+    dependent = kube.create(a("Pod"), labels={}, finalizers=HOLD, ownerReferences=[reference])
+    async with kube.started() as handler:
+        assert await handler.identify_stores() == {"": kube.options["cluster"]}
+        assert (await attempt(handler, owner)).verdict is Verdict.ACCEPTED
+        until(lambda: kube.find(owner) is None and not kube.is_untouched(dependent))
+        assert (await attempt(handler, owner)).verdict is Verdict.ALREADY_GONE
+    kube.let_go(dependent)
+
+
 async def test_a_pod_keeps_its_grace_period(kube):
     pod = kube.create(a("Pod"), spec={"nodeName": "absent", "terminationGracePeriodSeconds": 600})
     async with kube.started() as handler:

@@ -13,9 +13,11 @@ Must not know: what is requested.
 """
 
 import asyncio
+import base64
 import json
 import os
 import signal
+import ssl
 import time
 from collections.abc import AsyncGenerator, Generator, Mapping
 from contextlib import ExitStack, suppress
@@ -41,6 +43,7 @@ from garbagetruck.base.reading import (
     check_bounds,
     pem_path,
     read_first_line,
+    read_pem,
     read_text,
 )
 from garbagetruck.cluster.handlers import AttemptError
@@ -88,9 +91,11 @@ class ApiConnection:
         options = self._options
         source = options.kubeconfig or options.service_account
         try:
-            config = _from_kubeconfig(options) if options.kubeconfig else _from_service_account(options)
+            config, for_plug_in = (
+                _from_kubeconfig(options) if options.kubeconfig else (_from_service_account(options), {})
+            )
             user = config.user or User()
-            auth = _PlugIn(user.exec, Path(source).parent) if user.exec else user_auth(user)
+            auth = _PlugIn(user.exec, Path(source).parent, for_plug_in) if user.exec else user_auth(user)
             if user.token_file and not user.exec:
                 auth = _TokenFile(config.abs_file(user.token_file))
             with ExitStack() as pems:
@@ -100,6 +105,8 @@ class ApiConnection:
                     lambda path: pems.enter_context(pem_path(config.abs_file(path))),
                     trust_env=False,
                 )
+            # Python 3.13 sets this, and then rejects authorities that kubectl accepts, as those of old EKS clusters.
+            context.verify_flags &= ~ssl.VERIFY_X509_STRICT
             self._client = httpx2.AsyncClient(
                 base_url=config.cluster.server,
                 verify=context,
@@ -165,7 +172,8 @@ def _from_service_account(options: KubernetesOptions) -> SingleConfig:
     return config
 
 
-def _from_kubeconfig(options: KubernetesOptions) -> SingleConfig:
+def _from_kubeconfig(options: KubernetesOptions) -> tuple[SingleConfig, dict[str, object]]:
+    """The context, and what its plug-in has asked to be told."""
     path = options.kubeconfig
     written = _read_yaml(path)
     whole = KubeConfig.from_dict(written, fname=path)
@@ -183,7 +191,18 @@ def _from_kubeconfig(options: KubernetesOptions) -> SingleConfig:
                 raise ApiError(f"{path} sets `{key}`, which is not supported; use a context without it")
     if not is_safe_server(chosen["cluster"].get("server", "")):  # without one, lightkube would try localhost
         raise ApiError(f"the server in {path} has no TLS, or holds more than an address; write https://HOST[:PORT]")
-    return config
+    if (chosen["user"].get("exec") or {}).get("provideClusterInfo"):
+        return config, {"cluster": _describe_cluster(config, chosen["cluster"])}
+    return config, {}
+
+
+def _describe_cluster(config: SingleConfig, written: Mapping[str, Any]) -> dict[str, object]:
+    """`spec.cluster` of an `ExecCredential`, by which one plug-in chooses the token for each of several clusters."""
+    told = {key: written[key] for key in ("server", "certificate-authority-data") if written.get(key)}
+    if path := config.cluster.certificate_auth:
+        told["certificate-authority-data"] = base64.b64encode(read_pem(config.abs_file(path))).decode()
+    extensions = {each["name"]: each["extension"] for each in written.get("extensions") or ()}
+    return told | {"config": extensions.get("client.authentication.k8s.io/exec")}
 
 
 def _read_yaml(path: str) -> Any:
@@ -219,8 +238,10 @@ class _PlugIn(httpx2.Auth):
     hangs behind.
     """
 
-    def __init__(self, plug_in: UserExec, folder: Path) -> None:
+    def __init__(self, plug_in: UserExec, folder: Path, spec: Mapping[str, object]) -> None:
         self._plug_in = plug_in
+        asked = {"apiVersion": plug_in.apiVersion, "kind": "ExecCredential", "spec": {"interactive": False, **spec}}
+        self._asked = json.dumps(asked, default=str)  # YAML has dates
         self._program = str(folder / plug_in.command) if "/" in plug_in.command else plug_in.command
         self._token = ""
         self._renewing = asyncio.Lock()
@@ -239,8 +260,7 @@ class _PlugIn(httpx2.Auth):
 
     async def _run(self) -> str:
         plug_in, failure = self._plug_in, f"the kubeconfig's plug-in {self._program}"
-        asked = {"apiVersion": plug_in.apiVersion, "kind": "ExecCredential", "spec": {"interactive": False}}
-        variables = {each.name: each.value for each in plug_in.env or ()} | {"KUBERNETES_EXEC_INFO": json.dumps(asked)}
+        variables = {each.name: each.value for each in plug_in.env or ()} | {"KUBERNETES_EXEC_INFO": self._asked}
         try:
             process = await asyncio.create_subprocess_exec(
                 self._program,

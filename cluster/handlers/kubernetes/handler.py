@@ -5,7 +5,8 @@ Invariants:
 - An object is deleted only if it has the label, has the UID that the cleanup's first claim committed, and was not
   created after lease and grace had ended. Otherwise it stays, and the cleanup becomes a dead letter: the name is not
   clean, and the resource's later cleanups might delete what the object uses.
-- A cleanup ends only when the object is gone, which is after its finalizers and its dependents.
+- A cleanup ends only when the object is gone, which is after its finalizers and those of its dependents that
+  have `blockOwnerDeletion`.
 - An object that somebody else is deleting is awaited, and does not count as deleted here.
 
 Must not know: URLs, lightkube.

@@ -1,7 +1,10 @@
 """The `kubernetes` handler behind a proxy that fails, and with bad credentials. tests/deploy has the real server."""
 
 import asyncio
+import base64
 import json
+import ssl
+import subprocess
 from contextlib import asynccontextmanager
 from functools import partial
 
@@ -13,7 +16,10 @@ from aiohttp.test_utils import TestServer as Server
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.interface import NotYet, ObservationError, Verdict
 from garbagetruck.cluster.handlers.kubernetes import kubernetes_handlers
+from tests import programs
 from tests.integration.cleanup.calls import call_of
+from tests.integration.cleanup.certificates import serving, write_certificates
+from tests.integration.ports import reserved_port
 from tests.support.waiting import eventually
 
 TOKEN = "hush-hush-hush"
@@ -190,3 +196,42 @@ async def test_endless_authority_in_a_kubeconfig_is_refused(tmp_path):
     handler = handler_of(tmp_path, {"server": "https://127.0.0.1", "certificate-authority": "/dev/zero"}, {})
     with pytest.raises(Exception, match="/dev/zero is larger than"):
         await handler.start()
+
+
+@pytest.mark.parametrize("wanted", [True, False])
+async def test_plug_in_is_told_of_the_cluster_if_it_asks(tmp_path, wanted):
+    authority = write_certificates(tmp_path / "tls") / "ca.pem"
+    user = plug_in(tmp_path, 'printf %s "$KUBERNETES_EXEC_INFO" > told')
+    user["exec"]["provideClusterInfo"] = wanted
+    server = f"https://127.0.0.1:{reserved_port()}"
+    extension = {"name": "client.authentication.k8s.io/exec", "extension": {"audience": "a"}}
+    cluster = {"server": server, "certificate-authority": "tls/ca.pem", "extensions": [extension]}
+    handler = handler_of(tmp_path, cluster, user)
+    assert "gave no token" in (await handler.problems())[0]
+    data = base64.b64encode(authority.read_bytes()).decode()
+    told = {"server": server, "certificate-authority-data": data, "config": {"audience": "a"}}
+    assert json.loads((tmp_path / "told").read_text())["spec"].get("cluster") == (told if wanted else None)
+
+
+async def test_authority_need_not_be_strict(tmp_path, monkeypatch):
+    """Like an old one of EKS, openssl's default authority has no key usage. Python 3.13 is strict by default."""
+    openssl = [programs.program("openssl"), "req", "-x509", "-nodes", "-newkey", "rsa:2048"]
+    leaf = ["-CA", "ca.pem", "-CAkey", "ca.key", "-addext", "subjectAltName=IP:127.0.0.1"]
+    for name, more in (("ca", []), ("api", leaf)):
+        command = [*openssl, "-subj", f"/CN={name}", "-keyout", f"{name}.key", "-out", f"{name}.pem", *more]
+        await asyncio.to_thread(subprocess.run, command, cwd=tmp_path, check=True, capture_output=True)
+
+    def strict_context(*, create=ssl.create_default_context, **arguments):
+        context = create(**arguments)
+        context.verify_flags |= ssl.VERIFY_X509_STRICT
+        return context
+
+    monkeypatch.setattr(ssl, "create_default_context", strict_context)
+    server = Server(web.Application())
+    await server.start_server(ssl=serving(tmp_path, "api"))
+    try:
+        cluster = {"server": str(server.make_url("")), "certificate-authority": "ca.pem"}
+        (problem,) = await handler_of(tmp_path, cluster, {"token": TOKEN}).problems()
+    finally:
+        await server.close()
+    assert "answered 404" in problem
