@@ -34,7 +34,13 @@ from garbagetruck.cluster.handlers import STOPPED, Replaceable, services
 from garbagetruck.cluster.handlers.blocking import RunBlocking
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Store
 from garbagetruck.cluster.handlers.services import AddressRefusedError, Resolve, secrets_in, shown
-from garbagetruck.cluster.handlers.settings import HandlerSettingsError, is_secret, read_options, store_options
+from garbagetruck.cluster.handlers.settings import (
+    HandlerSettingsError,
+    read_options,
+    refuse_empty_secret,
+    secret_at,
+    store_options,
+)
 from garbagetruck.v1 import cleanup_handler_pb2 as wire
 from garbagetruck.v1.cleanup_handler_pb2_grpc import CleanupHandlerStub
 
@@ -65,6 +71,7 @@ class GrpcOptions(services.ServiceOptions, frozen=True, kw_only=True):
 def read_grpc_options(handler: str, options: Mapping[str, object]) -> GrpcOptions:
     """Read and check the options. Raises `HandlerSettingsError`."""
     read = read_options(handler, options, GrpcOptions)
+    refuse_empty_secret(handler, options, "tls", "authority")
     _check_address(handler, read)
     if len(read.metadata) > METADATA_MAX:
         raise HandlerSettingsError(handler, "metadata", "are too many", f"name at most {METADATA_MAX}")
@@ -381,7 +388,7 @@ def _store_of(name: str, read: GrpcOptions, given: Mapping[str, object]) -> Stor
     """The name is a part of the place, since one service may serve several handlers, and tells them apart by it."""
     host, port = read.host_and_port
     options = store_options(
-        metadata={key: value for key, value in read.metadata.items() if not is_secret(given, "metadata", key)},
+        metadata={key: value for key, value in read.metadata.items() if not secret_at(given, "metadata", key)},
         server_name=read.tls.other_name_than(host),
     )
     return Store("", f"{services.place_of(host, port)} as {name}", f"{GrpcHandler.scheme}:/{name}", options)

@@ -40,7 +40,13 @@ from garbagetruck.cluster.handlers import STOPPED, services
 from garbagetruck.cluster.handlers.blocking import RunBlocking
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Store
 from garbagetruck.cluster.handlers.services import PORTS, AddressRefusedError, Resolve, secrets_in, shown
-from garbagetruck.cluster.handlers.settings import HandlerSettingsError, is_secret, read_options, store_options
+from garbagetruck.cluster.handlers.settings import (
+    HandlerSettingsError,
+    read_options,
+    refuse_empty_secret,
+    secret_at,
+    store_options,
+)
 
 # -- Signatures --------------------------------------------------------------------------------------------------------
 # A signature proves that a node of the cluster sent the request, and when. It covers everything that a service decides
@@ -124,6 +130,8 @@ class HttpOptions(services.ServiceOptions, frozen=True, kw_only=True):
 def read_http_options(handler: str, options: Mapping[str, object]) -> HttpOptions:
     """Read and check the options. Raises `HandlerSettingsError`."""
     read = read_options(handler, options, HttpOptions)
+    for keys in (["signing_secret"], ["answer_header"], ["tls", "authority"]):
+        refuse_empty_secret(handler, options, *keys)
     _check_base(handler, read.base_url, read.allow_addresses)
     if len(read.headers) > HEADERS_MAX:
         raise HandlerSettingsError(handler, "headers", "are too many", f"name at most {HEADERS_MAX}")
@@ -256,6 +264,13 @@ class HttpHandler(services.ServiceHandler[HttpOptions]):
     def _base(self) -> str:
         return self._options.base_url.rstrip("/")
 
+    @property
+    def _shown_base(self) -> str:
+        """For errors, which are stored. The place ends otherwise if the path is a secret."""
+        return next(
+            (each.place for each in self._stores if not each.place.endswith(self._options.base_path)), self._base
+        )
+
     @override
     def check(self) -> Sequence[str]:
         host, port = self._options.host_and_port
@@ -267,7 +282,7 @@ class HttpHandler(services.ServiceHandler[HttpOptions]):
         except (HandlerSettingsError, AddressRefusedError) as error:
             return [str(error)]
         except OSError as error:
-            return [f"{self._base} cannot be reached: {error}; start the service, or correct `base_url` or `tls`"]
+            return [f"{self._shown_base} cannot be reached: {error}; start the service, or correct `base_url` or `tls`"]
         return ()
 
     @override
@@ -323,7 +338,7 @@ class HttpHandler(services.ServiceHandler[HttpOptions]):
         if isinstance(error, AddressRefusedError):
             return str(error)
         said = "no answer in time" if isinstance(error, TimeoutError) else f"{type(error).__name__}{shown(str(error))}"
-        return f"{self._options.method} {self._base}: {said}"
+        return f"{self._options.method} {self._shown_base}: {said}"
 
     def _request(
         self, method: str, path: str, call: CleanupCall
@@ -454,11 +469,11 @@ def http_handlers(
 def _store_of(name: str, read: HttpOptions, given: Mapping[str, object]) -> Store:
     """A secret among the headers is a credential, while a plain one may choose a tenant."""
     path = read.base_path
-    if path and is_secret(given, "base_url"):  # it may hold a token, as a webhook's does
+    if path and secret_at(given, "base_url"):  # it may hold a token, as a webhook's does
         path = f"/(a secret path, {hashlib.sha256(path.encode()).hexdigest()[:12]})"
     options = store_options(
         method="" if read.method == "DELETE" else read.method,
-        headers={key.lower(): value for key, value in read.headers.items() if not is_secret(given, "headers", key)},
+        headers={key.lower(): value for key, value in read.headers.items() if not secret_at(given, "headers", key)},
         server_name=read.tls.other_name_than(read.host_and_port[0]),
     )
     return Store("", services.place_of_url(read.base_url) + path, f"{HttpHandler.scheme}:/{name}", options)

@@ -29,6 +29,8 @@ RATE_ATTEMPTS_MAX = 1_000_000
 BURST_MAX = 100_000
 EMBARGO_MS = 20 * 60_000
 """Linux retransmits a connection's unacknowledged data for about 16 minutes."""
+UNFENCED = "unfenced: "
+"""Begins the identity of a target that a late call would not spare, although its handler `fences` as a rule."""
 
 _PATH = re.compile(r"(?P<problem>.*?)(?: - at `\$\.?(?P<path>[^`]*)`)?", re.DOTALL)
 
@@ -102,12 +104,19 @@ class _Revealed(dict[str, object]):
         self.hidden = hidden
 
 
-def is_secret(options: Mapping[str, object], *keys: str) -> bool:
-    """Whether the value at these keys, among the options that a factory got, came from a file or a variable."""
+def secret_at(options: Mapping[str, object], *keys: str) -> Secret | None:
+    """The value at these keys, among the options that a factory got, if it came from a file or a variable."""
     value: object = options.hidden if isinstance(options, _Revealed) else None
     for key in keys:
         value = value.get(key) if isinstance(value, Mapping) else None
-    return isinstance(value, Secret)
+    return value if isinstance(value, Secret) else None
+
+
+def refuse_empty_secret(handler: str, options: Mapping[str, object], *keys: str) -> None:
+    """For an option that turns a protection on: an empty file or variable must not turn it off unnoticed."""
+    if (secret := secret_at(options, *keys)) is not None and not secret.value:
+        remedy = "fill it, or leave the option out to do without it"
+        raise HandlerSettingsError(handler, ".".join(keys), "its file or variable is empty", remedy)
 
 
 def store_options(**values: object) -> str:

@@ -121,6 +121,17 @@ class StoreConnection:
         with self._translating_errors("head_bucket"), contextlib.suppress(ClientError):
             await self._client.head_bucket(Bucket=bucket)
 
+    async def head(self, bucket: str, key: str) -> Any:
+        """The headers of an object, or of the 404 that says that there is none. Raises `StoreError`."""
+        with self._translating_errors("head_object"):
+            try:
+                return (await self._client.head_object(Bucket=bucket, Key=key))["ResponseMetadata"]["HTTPHeaders"]
+            except ClientError as error:
+                answer = error.response["ResponseMetadata"]
+                if answer["HTTPStatusCode"] != HTTPStatus.NOT_FOUND:  # a denial says nothing of the credentials here
+                    raise refusal("head_object", error.response) from None
+                return {name: value for name, value in answer["HTTPHeaders"].items() if name != "etag"}
+
     async def pages(self, operation: str, **arguments: object) -> AsyncGenerator[Any, None]:
         """As `request`, for each page of a list."""
         with self._translating_errors(operation):

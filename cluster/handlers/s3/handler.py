@@ -2,7 +2,8 @@
 
 The operator chooses how the store fences (I1, I5):
 
-- `version`: objects are deleted by version id. A later write has another id, whatever its bytes are.
+- `version`: objects are deleted by version id. A later write has another id, whatever its bytes are. Only the id
+  `null` comes again, so an identity says when it has one.
 - `gcs`: an object is deleted if it still has the observed generation. Each write has another generation.
 - `etag`: an object is deleted if it still has the observed ETag. The same bytes, written again, have the same ETag.
 - `none`: an object that is re-created between comparison and deletion is lost.
@@ -12,6 +13,7 @@ Unfinished uploads are always fenced: they are aborted by id, and ids are never 
 Invariants:
 
 - Everything that is deleted is part of the committed identity.
+- An empty list does not prove absence (I13). A key is looked up, and a prefix is listed again after its deletions.
 - One attempt removes at most `objects_max` objects, and as many uploads. With versions that bound is at least two.
 
 Must not know: aiobotocore.
@@ -27,6 +29,7 @@ from typing_extensions import override
 
 from garbagetruck.cluster.handlers import changed, interface
 from garbagetruck.cluster.handlers.interface import (
+    ABSENT,
     CleanupCall,
     CleanupResult,
     Handler,
@@ -40,7 +43,7 @@ from garbagetruck.cluster.handlers.s3.errors import StoreError, UnfencedError
 from garbagetruck.cluster.handlers.s3.options import EVERY_KEY, SCHEME, Place, S3Options, locate, stores_of
 from garbagetruck.cluster.handlers.s3.probes import Probes
 from garbagetruck.cluster.handlers.s3.removal import Contents, Removal
-from garbagetruck.cluster.handlers.s3.store import Store, Upload
+from garbagetruck.cluster.handlers.s3.store import ObjectVersion, Store, Upload
 
 CHECK_TIMEOUT_S = 20.0
 REACH_EVERY_S = 10.0
@@ -133,14 +136,16 @@ class S3Handler(Handler):
             if error.put_off:
                 raise NotYet(str(error), again_in_s=error.again_in_s) from error
             first_prefix = self._options.buckets[place.bucket][0]
-            of_target = error.denied and await self._problem_with(place.bucket, first_prefix) is None
+            of_target = error.of_target or (
+                error.denied and await self._problem_with(place.bucket, first_prefix) is None
+            )
             raise ObservationError(str(error), retryable=error.retryable, of_target=of_target) from error
 
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
         place = locate(call.parameters, self._options.buckets)
         try:
-            listing = await self._list(place)
+            listing = await self._list(place, confirm=call.identity != ABSENT)  # `observe` has confirmed that
             if listing.identity != call.identity:
                 return changed(call.identity, listing.identity).result(untouched=True)
             if listing.found and (unfenced := await self._unfenced(place)) is not None:
@@ -149,10 +154,16 @@ class S3Handler(Handler):
             if error.put_off:
                 return CleanupResult.accepted(str(error), again_in_s=error.again_in_s, put_off=True, untouched=True)
             return CleanupResult.failed(
-                str(error), retryable=error.retryable, again_in_s=error.again_in_s, untouched=True
+                str(error),
+                retryable=error.retryable,
+                again_in_s=error.again_in_s,
+                of_target=error.of_target,
+                untouched=True,
             )
         removal = Removal(self._store, self._batches, place, call)
         result = await removal.run(listing, by_version=self._options.fence == "version")
+        if place.is_prefix and listing.found and result.verdict in (Verdict.DONE, Verdict.ALREADY_GONE):
+            result = await self._look_again(place, listing.found) or result
         if result.verdict is Verdict.GOES_ON:
             portion = (call.idempotency_key, call.identity)
             if portion in self._portions:  # or attempts would follow each other for ever, without a pause
@@ -160,29 +171,35 @@ class S3Handler(Handler):
             self._portions.append(portion)
         return result
 
-    async def _list(self, place: Place) -> Contents:
-        """List the objects and uploads at a place, up to `objects_max` of each. Raises `StoreError`."""
+    async def _look_again(self, place: Place, deleted: Sequence[ObjectVersion]) -> CleanupResult | None:
+        """Go on if the deleted objects have hidden others. Anything else that is listed now was written since."""
+        try:
+            left, _ = await self._store.below(place.bucket, place.key, self._options.objects_max, confirm=False)
+        except StoreError as error:
+            return CleanupResult.goes_on(f"all that was listed is removed, but a second look failed: {error}")
+        folders = tuple(f"{each.key}/" for each in deleted)
+        if any(each.key.startswith(folders) for each in left):
+            return CleanupResult.goes_on("the objects that were removed have hidden others")
+        return None
+
+    async def _list(self, place: Place, *, confirm: bool = True) -> Contents:
+        """List the objects and uploads at a place, up to `objects_max` of each. Raises `StoreError`.
+
+        With `confirm`, a list without objects is followed by a look of another kind.
+        """
         store, limit = self._store, self._options.objects_max
         if place.upload_id:
             wanted = Upload(place.key, place.upload_id)
             return Contents((), (wanted,) if await store.has_upload(place.bucket, wanted) else (), is_complete=True)
-        by_version = self._options.fence == "version"
-        if by_version:
+        if self._options.fence == "version":
             limit = max(limit, 2)  # the latest version is listed first, and has to be deleted last
-        list_keys = store.versions if by_version else store.objects_below if place.is_prefix else store.objects
-        # Keys that merely begin with this one come after it in the list.
-        found, more_objects = await list_keys(place.bucket, place.key, limit if by_version or place.is_prefix else 1)
+        bucket, key = place.bucket, place.key
+        found, more = await (store.below if place.is_prefix else store.of_key)(bucket, key, limit, confirm=confirm)
         unfinished = store.uploads_below if place.is_prefix else store.uploads
-        uploads, more_uploads = (
-            await unfinished(place.bucket, place.key, limit) if self._options.uploads else ([], False)
-        )
-        if place.is_prefix:
-            return Contents(tuple(found), tuple(uploads), is_complete=not more_objects and not more_uploads)
-        objects = tuple(each for each in found if each.key == place.key)
-        own_uploads = tuple(each for each in uploads if each.key == place.key)
-        more_versions = by_version and more_objects and len(objects) == len(found)
-        is_complete = not more_versions and not (more_uploads and len(own_uploads) == len(uploads))
-        return Contents(objects, own_uploads, is_complete=is_complete)
+        uploads, more_uploads = await unfinished(bucket, key, limit) if self._options.uploads else ([], False)
+        own_uploads = tuple(each for each in uploads if place.is_prefix or each.key == key)
+        is_complete = not more and not (more_uploads and len(own_uploads) == len(uploads))
+        return Contents(tuple(found), own_uploads, is_complete=is_complete)
 
     async def _unfenced(self, place: Place) -> str | None:
         """Return why the chosen fence does not hold in this bucket, or None. Raises `StoreError`."""

@@ -26,7 +26,13 @@ from garbagetruck.base.addresses import is_loopback
 from garbagetruck.cluster.handlers import CONTROL, PLAIN_NAME, RESERVED_PREFIX, check_keys, check_plain_name
 from garbagetruck.cluster.handlers.interface import InvalidParametersError, Store
 from garbagetruck.cluster.handlers.services import place_of_url, split_url
-from garbagetruck.cluster.handlers.settings import HandlerSettingsError, read_duration_ms, read_options, store_options
+from garbagetruck.cluster.handlers.settings import (
+    HandlerSettingsError,
+    read_duration_ms,
+    read_options,
+    refuse_empty_secret,
+    store_options,
+)
 
 # -- The operator's options --------------------------------------------------------------------------------------------
 
@@ -92,6 +98,7 @@ class S3Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
 def read_s3_options(handler: str, options: Mapping[str, object]) -> S3Options:
     """Read and check the options. Performs no I/O. Raises `HandlerSettingsError`."""
     read = read_options(handler, options, S3Options)
+    refuse_empty_secret(handler, options, "tls_authority")
     _check_endpoint(handler, read)
     _check_buckets(handler, read.buckets)
     _check_credentials(handler, read)

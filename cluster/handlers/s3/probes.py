@@ -15,12 +15,10 @@ from garbagetruck.cluster.handlers import RESERVED_PREFIX
 from garbagetruck.cluster.handlers.s3.connection import StoreConnection
 from garbagetruck.cluster.handlers.s3.errors import ChangedError, GoneError, StoreError, refusal
 from garbagetruck.cluster.handlers.s3.options import S3Options
-from garbagetruck.cluster.handlers.s3.store import Store
+from garbagetruck.cluster.handlers.s3.store import NULL_VERSION, Store
 
 _NO_ETAG = f'"{"0" * 32}"'
 """Well-formed, and that of no object."""
-_NO_VERSION = "null"
-"""The one version id that is well-formed in every store."""
 _ONLY_CONDITIONAL = "if the bucket's policy enforces conditional deletes, set probe_object = true"
 
 _Delete = Callable[[str, str, str], Awaitable[bool]]
@@ -54,13 +52,13 @@ class Probes:
     async def _heeds_version_ids(self, bucket: str, key: str) -> bool:
         """A store that ignores the id does not name it in its answer, or adds a deletion marker."""
         try:
-            deleted = await self._batch_of_one(bucket, Key=key, VersionId=_NO_VERSION)
+            deleted = await self._batch_of_one(bucket, Key=key, VersionId=NULL_VERSION)
         except GoneError as error:
             return "NoSuchVersion" in error.error
         if deleted.get("DeleteMarker") == "true":
             await self._remove_marker(bucket, key, deleted.get("DeleteMarkerVersionId"))
             return False
-        return bool(deleted.get("VersionId") == _NO_VERSION)
+        return bool(deleted.get("VersionId") == NULL_VERSION)
 
     async def _heeds_etags(self, delete: _Delete, bucket: str, key: str) -> bool:
         """Try a missing key first.

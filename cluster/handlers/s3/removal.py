@@ -22,8 +22,9 @@ from garbagetruck.cluster.handlers.interface import ABSENT, CleanupCall, Cleanup
 from garbagetruck.cluster.handlers.s3.batches import OBJECTS_MAX, Batches, fits_batch
 from garbagetruck.cluster.handlers.s3.errors import StoreError
 from garbagetruck.cluster.handlers.s3.options import Place
-from garbagetruck.cluster.handlers.s3.store import ObjectVersion, Store, Upload
+from garbagetruck.cluster.handlers.s3.store import NULL_VERSION, ObjectVersion, Store, Upload
 from garbagetruck.cluster.handlers.services import AGAIN_S_MIN
+from garbagetruck.cluster.handlers.settings import UNFENCED
 
 REQUESTS_IN_FLIGHT_MAX = 8
 """Of one attempt."""
@@ -53,7 +54,8 @@ class Contents:
         lines += [f"u {each.key!r} {each.upload_id}" for each in self.uploads]
         digest = hashlib.blake2b("\n".join(sorted(lines)).encode("utf-8", "surrogatepass"), digest_size=16).hexdigest()
         more = "" if self.is_complete else " and more"
-        return f"{len(self.found)} objects {len(self.uploads)} uploads{more} {digest}"
+        unfenced = UNFENCED if any(each.version_id == NULL_VERSION for each in self.found) else ""
+        return f"{unfenced}{len(self.found)} objects {len(self.uploads)} uploads{more} {digest}"
 
 
 class Removal:

@@ -3,6 +3,8 @@
 Invariants:
 
 - A list is whole, or says that more may follow. What is no list never passes for an empty one.
+- A list can lack an object. MinIO lists nothing below `a/` while an object `a` exists, and SeaweedFS lists `a` after
+  `a/b` and `a.b`. `of_key` and `below` add looks of another kind.
 - Something counts as deleted or gone only if the store says so of exactly that key and version (I13).
 
 Must not know: aiobotocore, claims, which things may be removed. Runs on one event loop.
@@ -26,6 +28,11 @@ BUCKET_UPLOADS_MAX = 100_000
 SHARED_WAIT_S = 2.0
 """How long attempts wait for a request that they share. Then each sends its own."""
 
+NULL_VERSION = "null"
+"""The id of what was written without versioning. The next such write has it, too. Every store takes it."""
+
+_MINIO_HOST_ID = re.compile(r"[0-9a-f]{64}")
+"""Tells MinIO behind a proxy that replaces the header `Server`."""
 _GENERATION = re.compile(r"[1-9][0-9]*")
 _REMOVED = 204
 """What a store answers when it has removed something."""
@@ -74,7 +81,8 @@ class Store:
         self._fence = fence
         self._lists_by_prefix: set[str] = set()
         """Buckets that were seen to list unfinished uploads by the beginning of their keys."""
-        self._is_seaweedfs = False
+        self._is_seaweedfs = self._is_minio = False
+        """As the latest list has shown."""
         self._versioning_requests: dict[str, _VersioningRequest] = {}
 
     # -- looking ------------------------------------------------------------------------------------------------
@@ -83,7 +91,6 @@ class Store:
         """List objects with this prefix in key order. Also return whether there may be more than `limit`."""
 
         def read(page: Any) -> list[ObjectVersion]:
-            self._is_seaweedfs = page["ResponseMetadata"]["HTTPHeaders"].get("server", "").startswith("SeaweedFS")
             return [_generation(each) if self._fence == "gcs" else _object(each) for each in page.get("Contents", ())]
 
         return await self._listed("list_objects_v2", read, limit, Bucket=bucket, Prefix=prefix)
@@ -93,11 +100,7 @@ class Store:
         found, more = await self.objects(bucket, prefix, limit)
         if more or not self._is_seaweedfs or not await self._may_have_markers(bucket):
             return found, more
-
-        def read(page: Any) -> list[ObjectVersion]:
-            return [_object(each) for each in page.get("Versions", ()) if _is_latest(each)]
-
-        return await self._listed("list_object_versions", read, limit, Bucket=bucket, Prefix=prefix)
+        return await self._listed("list_object_versions", _current_objects, limit, Bucket=bucket, Prefix=prefix)
 
     async def _may_have_markers(self, bucket: str) -> bool:
         try:
@@ -109,13 +112,93 @@ class Store:
 
     async def versions(self, bucket: str, prefix: str, limit: int) -> tuple[list[ObjectVersion], bool]:
         """All versions of such objects, deletion markers included, and whether there may be more than `limit`."""
+        return await self._listed("list_object_versions", _all_versions, limit, Bucket=bucket, Prefix=prefix)
 
-        def read(page: Any) -> list[ObjectVersion]:
-            versions = [_version(each, is_marker=False) for each in page.get("Versions", ())]
-            versions += [_version(each, is_marker=True) for each in page.get("DeleteMarkers", ())]
-            return sorted(versions, key=lambda each: each.key)  # so that a bound cuts no key but the last
+    async def of_key(self, bucket: str, key: str, limit: int, *, confirm: bool) -> tuple[list[ObjectVersion], bool]:
+        """The object of this key, or with the fence by version up to `limit` versions, and whether there may be more.
 
-        return await self._listed("list_object_versions", read, limit, Bucket=bucket, Prefix=prefix)
+        With `confirm`, a list that lacks the key is followed by a look of another kind.
+        """
+        by_version = self._fence == "version"
+        listed, more = await (self.versions(bucket, key, limit) if by_version else self.objects(bucket, key, 1))
+        found = [replace(each, key=key) for each in listed if each.key == key or self._is_folder_of(each, key)]
+        more = by_version and more and (self._is_seaweedfs or len(found) == len(listed))  # longer keys come later
+        if self._is_seaweedfs and (more or (confirm and not found and not by_version)):
+            searched = await self._search(bucket, key)
+            found, more = searched[:limit], len(searched) > limit
+        if found or not confirm:
+            return found, more
+        unlisted = await self._look_up(bucket, key)
+        return ([], False) if unlisted is None else ([unlisted], by_version)  # it may have older versions
+
+    async def below(self, bucket: str, prefix: str, limit: int, *, confirm: bool) -> tuple[list[ObjectVersion], bool]:
+        """As `of_key`, for a prefix. Raises `StoreError` if it finds nothing, and objects may be left all the same."""
+        listed, more = await (self.versions if self._fence == "version" else self.objects_below)(bucket, prefix, limit)
+        key = prefix[:-1]
+        if found := [each for each in listed if not self._is_folder_of(each, key)]:
+            return found, more
+        if self._is_seaweedfs:
+            for each in (await self.objects(bucket, prefix, limit))[0]:
+                if each.key != prefix and self._is_folder_of(each, left := each.key[:-1]):
+                    problem = f"the object {left!r} is left: it has become a folder, and has no version to delete"
+                    raise StoreError(f"{problem}; remove it with `weed shell`", of_target=True)
+        if self._is_minio and confirm and await self._hides_below(bucket, key):
+            problem = f"the store lists nothing below {prefix!r} while {key!r} is an object, or has versions"
+            raise StoreError(f"{problem}, so objects may be left there; delete or move it", of_target=True)
+        return [], more
+
+    def _is_folder_of(self, listed: ObjectVersion, key: str) -> bool:
+        """When `a/b` is written, SeaweedFS makes a folder of an unversioned object `a`, and then lists it as `a/`."""
+        return self._is_seaweedfs and listed.key == f"{key}/" and listed.size > 0
+
+    async def _search(self, bucket: str, key: str) -> list[ObjectVersion]:
+        """Read past all that SeaweedFS may list before the key."""
+        by_version, found = self._fence == "version", []
+        operation = "list_object_versions" if by_version or await self._may_have_markers(bucket) else "list_objects_v2"
+        listing = self._connection.pages(operation, Bucket=bucket, Prefix=key, Delimiter="/", MaxKeys=PAGE_MAX)
+        async with aclosing(listing) as pages:
+            async for page in pages:
+                _check_named(operation, page)
+                listed = _all_versions(page) if by_version else _current_objects(page)
+                found += [each for each in listed if each.key == key]
+                if any(each.key > f"{key}/" for each in listed):
+                    break
+        return found
+
+    async def _look_up(self, bucket: str, key: str) -> ObjectVersion | None:
+        """The object of exactly this key. With the fence by version, its latest version, which may be a marker."""
+        try:
+            headers = await self._connection.head(bucket, key)
+        except StoreError as error:
+            if error.put_off:
+                raise
+            return await self._look_up_by_list(bucket, key) if self._is_minio else None
+        version_id = {
+            "version": headers.get("x-amz-version-id", NULL_VERSION),
+            "gcs": headers.get("x-goog-generation", ""),
+        }.get(self._fence, "")
+        if headers.get("x-amz-delete-marker") == "true" and self._fence == "version":
+            return ObjectVersion(key, "", 0, "", version_id, is_marker=True)
+        size = int(headers.get("content-length", 0))
+        if "etag" not in headers or not (size or self._is_minio):  # some stores show a folder as an empty object
+            return None
+        return ObjectVersion(key, headers["etag"], size, headers.get("last-modified", ""), version_id)
+
+    async def _look_up_by_list(self, bucket: str, key: str) -> ObjectVersion | None:
+        """Where `HEAD` is denied or fails. MinIO answers a list of one entry by reading that key."""
+        page = await self._connection.request("list_objects_v2", Bucket=bucket, Prefix=key, MaxKeys=1)
+        found = next((each for each in _current_objects(page) if each.key == key), None)
+        if found is not None and self._fence == "version":
+            problem = f"{key!r} exists, but the store does not list its versions"
+            raise StoreError(f"{problem}; allow s3:GetObject, or delete it yourself", of_target=True)
+        return found
+
+    async def _hides_below(self, bucket: str, key: str) -> bool:
+        """Whether an object or a marker of this key keeps MinIO from listing what is below it."""
+        listed, _ = await self.versions(bucket, key, 1)
+        if any(each.key == key for each in listed):
+            return True
+        return await self._look_up(bucket, key) is not None  # it may itself be below an object
 
     async def uploads(self, bucket: str, prefix: str, limit: int) -> tuple[list[Upload], bool]:
         """List unfinished uploads with this prefix. Also return whether there may be more than `limit`."""
@@ -197,6 +280,7 @@ class Store:
         async with aclosing(listing) as pages:
             async for page in pages:
                 _check_named(operation, page)
+                self._recognize(page["ResponseMetadata"]["HTTPHeaders"])
                 breaks_off = bool(page.get("IsTruncated"))
                 found += _below(arguments["Prefix"], operation, read(page))
                 if len(found) > limit or (len(found) == limit and breaks_off):
@@ -205,6 +289,11 @@ class Store:
             # botocore treats that as the end, so the remaining objects would seem gone.
             raise StoreError(f"{operation}: the list is truncated and has no continuation marker")
         return found, False
+
+    def _recognize(self, headers: Any) -> None:
+        server = headers.get("server", "")
+        self._is_seaweedfs = server.startswith("SeaweedFS")
+        self._is_minio = server.startswith("MinIO") or bool(_MINIO_HOST_ID.fullmatch(headers.get("x-amz-id-2", "")))
 
     # -- removing -----------------------------------------------------------------------------------------------
 
@@ -292,6 +381,17 @@ def _below(prefix: str, operation: str, found: list[Any]) -> list[Any]:
                 f"{operation}: asked for {prefix!r}, and the store listed {each.key!r}; nothing is removed there"
             )
     return found
+
+
+def _current_objects(page: Any) -> list[ObjectVersion]:
+    """Of a list of objects, or of versions."""
+    return [_object(each) for each in (*page.get("Contents", ()), *filter(_is_latest, page.get("Versions", ())))]
+
+
+def _all_versions(page: Any) -> list[ObjectVersion]:
+    versions = [_version(each, is_marker=False) for each in page.get("Versions", ())]
+    versions += [_version(each, is_marker=True) for each in page.get("DeleteMarkers", ())]
+    return sorted(versions, key=lambda each: each.key)  # so that a bound cuts no key but the last
 
 
 def _object(listed: Any) -> ObjectVersion:

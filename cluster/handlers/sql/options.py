@@ -22,7 +22,13 @@ from garbagetruck.base.reading import FileError, read_secret
 from garbagetruck.cluster.handlers import PLAIN_NAME, check_plain_name
 from garbagetruck.cluster.handlers.interface import InvalidParametersError, Store
 from garbagetruck.cluster.handlers.services import place_of
-from garbagetruck.cluster.handlers.settings import HandlerSettingsError, read_duration_ms, read_options, store_options
+from garbagetruck.cluster.handlers.settings import (
+    HandlerSettingsError,
+    read_duration_ms,
+    read_options,
+    refuse_empty_secret,
+    store_options,
+)
 from garbagetruck.cluster.handlers.sql.parameters import (
     BUILT_IN,
     ParameterKind,
@@ -112,6 +118,9 @@ def read_password(handler: str, path: str) -> str:
 def read_sql_options(handler: str, options: Mapping[str, object]) -> SqlOptions:
     """Read and check the options. Performs no I/O. Raises `HandlerSettingsError`."""
     read = read_options(handler, options, SqlOptions)
+    for name in read.statements:
+        for query in ("observe", "keep_if", "unless"):
+            refuse_empty_secret(handler, options, "statements", name, query)
     _check_address(handler, read)
     if not 1 <= read.connections_max <= CONNECTIONS_MAX:
         raise HandlerSettingsError(handler, "connections_max", "is out of bounds", f"write 1 to {CONNECTIONS_MAX}")

@@ -47,6 +47,8 @@ class Amazon:
             return self.delete(key, request)
         if request.method == "POST":
             return await self.delete_batch(request)
+        if request.method == "HEAD":
+            return web.Response(headers={"ETag": '"e"'}) if key in self.objects else web.Response(status=404)
         if request.method == "PUT":
             self.write(key)
             return web.Response(headers={"ETag": '"e"'})

@@ -8,9 +8,10 @@ from garbagetruck.cluster.handlers.http import http_handlers
 from garbagetruck.cluster.handlers.interface import Store
 from garbagetruck.cluster.handlers.kubernetes import kubernetes_handlers
 from garbagetruck.cluster.handlers.s3 import s3_handler
-from garbagetruck.cluster.handlers.settings import HandlerSettings
+from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError
 from garbagetruck.cluster.handlers.sql import sql_handlers
 from garbagetruck.cluster.secret import Secret
+from tests.integration.cleanup.calls import call_of
 
 UID = "5f0c2a6e-1b7d-4c39-9e84-3d2f6a1c8b70"
 DSN = "postgresql://me:hush@b.example,a.example/orders?sslmode=require&search_path=app,public&role=cleaner"
@@ -141,3 +142,35 @@ def test_i16_harmless_changes_move_nothing(kind, changes):
 )
 def test_i16_other_changes_show(kind, changes):
     assert handler_of(kind, **changes).list_stores() != PINNED[kind]
+
+
+async def test_error_hides_a_secret_path():
+    async def resolve(*_):
+        raise OSError("no such name")
+
+    options = HandlerSettings(name="h", kind="http", options={"base_url": Secret("https://index.example/hush")})
+    handler = http_handlers(run_directly, resolve=resolve)(options.revealed(), "h")
+    await handler.start()
+    result = await handler.clean(call_of(handler, {"path": "a"}))
+    await handler.stop()
+    assert "index.example" in result.error
+    assert "hush" not in result.error
+
+
+@pytest.mark.parametrize(
+    ("kind", "changes", "option"),
+    [
+        ("http", {"signing_secret": Secret("")}, "signing_secret"),
+        ("http", {"answer_header": Secret("")}, "answer_header"),
+        ("http", {"tls": {"authority": Secret("")}}, "tls.authority"),
+        ("grpc", {"tls": {"authority": Secret("")}}, "tls.authority"),
+        ("s3", {"tls_authority": Secret("")}, "tls_authority"),
+        ("sql", row(keep_if=Secret("")), "statements.row.keep_if"),
+        ("sql", row(unless=Secret("")), "statements.row.unless"),
+        ("sql", row(observe=Secret(""), unfenced=True), "statements.row.observe"),
+    ],
+)
+def test_empty_secret_turns_no_protection_off(kind, changes, option):
+    with pytest.raises(HandlerSettingsError, match="is empty") as raised:
+        handler_of(kind, **changes)
+    assert raised.value.option == option
