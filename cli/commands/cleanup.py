@@ -400,6 +400,7 @@ EFFECTS = {
 TO_PURGE = "`garbagetruck trash purge` erases it there."
 MOMENTARY = frozenset({"grace", "sweep", "claim"})
 """Obstacles that are normal right after `now`."""
+ERASABLE = (ResourceState.ORPHANED, ResourceState.DUE, ResourceState.CLAIMED, ResourceState.DEAD_LETTER)
 SOON_S = 5
 OLD_STAYS = "Whatever lies at the old target stays, and nobody will clean it."
 
@@ -477,7 +478,8 @@ class SettleReport:
 def now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", actor: Actor = "") -> None:
     """Clean an unleased resource without waiting for its grace.
 
-    It bypasses a handler's trash, so it cannot be undone. `trash purge` erases what is in a trash already.
+    It bypasses a handler's trash, so it cannot be undone. `trash purge` erases what is in a trash already. A cleanup
+    that waits, runs or has failed bypasses the trash from now on, too. A dead letter still needs `cleanup retry`.
 
     Holds, pauses, brakes, circuit breakers and the waits that protect a holder still apply, and a kept resource stays.
     A new lease delays the cleanup. If that lease names the cleanup and lacks --existing, the grace applies again.
@@ -503,6 +505,8 @@ def now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", actor: 
                     note(f"Warning: it is not cleaned yet: {completed(advising, each.description, *each.advice)}")
 
     call(advising, work)
+    if seen.state is ResourceState.DEAD_LETTER:
+        note(f"{advised(invocation, 'cleanup retry', resource)} erases it.")
     fields = {"resource": resource, "verdict": Verdict.NOW.value}
     print_done(invocation.output, fields, "resource", f"ended the grace of {resource}")
 
@@ -543,10 +547,9 @@ async def _warn_of_others(truck: Truck, invocation: Filtered) -> None:
             note(f"Warning: what was cleaned earlier may still be in a trash. {TO_PURGE}")
     if not invocation.prefix:
         return
-    for state, what in ((ResourceState.LIVE, "is still leased"), (ResourceState.DEAD_LETTER, "is a dead letter")):
-        async for each in truck.resources.list(states=[state], name_prefix=invocation.prefix, page_size=1):
-            note(f"Warning: {each.name} {what}, and stays; {_what_is_left(invocation)} shows all that is left")
-            break
+    async for each in truck.resources.list(states=[ResourceState.LIVE], name_prefix=invocation.prefix, page_size=1):
+        note(f"Warning: {each.name} is still leased, and stays; {_what_is_left(invocation)} shows all that is left")
+        break
 
 
 @command(
@@ -694,8 +697,8 @@ def _is_bulk(invocation: Bulk, resource: str, *, retarget: bool = False) -> bool
 def _settle(invocation: Bulk, verdict: Verdict, reason: str, actor: str, *, retarget: bool = False) -> None:
     limit = invocation.limit or (CHOSEN_MAX if invocation.all else CHOSEN_DEFAULT)
     is_now = verdict is Verdict.NOW
-    state = ResourceState.ORPHANED if is_now else ResourceState.DEAD_LETTER
-    found, more = call(invocation, lambda truck: _find(truck, invocation, state, limit, moved=retarget))
+    states = ERASABLE if is_now else (ResourceState.DEAD_LETTER,)
+    found, more = call(invocation, lambda truck: _find(truck, invocation, states, limit, moved=retarget))
     chosen = counted(len(found), "orphan" if is_now else "dead letter") + (", of more," if more else "")
     will = EFFECTS[verdict]
     if retarget and found:
@@ -728,29 +731,41 @@ def _settle(invocation: Bulk, verdict: Verdict, reason: str, actor: str, *, reta
         note("Not all was done: run it again; it skips those that are done.")
         raise
     _print_report(invocation, report)
-    if is_now and report.settled:
-        call(invocation, lambda truck: _warn_of_obstacles(truck, invocation, {each.resource for each in found}))
-        done = advised(invocation, "cleanup list --state done")
-        note(f"{done} shows what is deleted, and {_what_is_left(invocation)} what is left.")
+    if is_now:
+        _tell_of_erasures(invocation, found, report)
     left = report.refused or (report.more and invocation.all and not invocation.limit)
     raise typer.Exit(Exit.REFUSED if left else Exit.DONE)
 
 
+def _tell_of_erasures(invocation: Bulk, found: Sequence[PendingCleanup], report: SettleReport) -> None:
+    if report.changed:
+        note(f"Warning: {report.changed:,} of them changed meanwhile, and may go to a trash. Repeat the command.")
+    if not report.settled:
+        return
+    call(invocation, lambda truck: _warn_of_obstacles(truck, invocation, {each.resource for each in found}))
+    if dead := next((each.resource for each in found if each.state is ResourceState.DEAD_LETTER), None):
+        note(f"A dead letter is erased once it is retried, as with {advised(invocation, 'cleanup retry', dead)}.")
+    done = advised(invocation, "cleanup list --state done")
+    note(f"{done} shows what is deleted, and {_what_is_left(invocation)} what is left.")
+
+
 async def _find(
-    truck: Truck, filters: Filtered, state: ResourceState, limit: int, *, moved: bool
+    truck: Truck, filters: Filtered, states: Sequence[ResourceState], limit: int, *, moved: bool
 ) -> tuple[list[PendingCleanup], bool]:
     """The cleanups that are meant, and whether there are more of them than `limit`.
 
-    `moved`: only those that have a new target.
+    Those in the first state come first, so that a repeated `now` reaches further orphans before those that it has made
+    due. `moved`: only those that have a new target.
     """
-    found: list[PendingCleanup] = []
-    async for each in filters.listing(truck, [state], min(PAGE_ITEMS_MAX, limit + 1)):
-        if moved and not each.new_target:
-            continue
-        if len(found) == limit:
-            return found, True
-        found.append(each)
-    return found, False
+    found: dict[str, PendingCleanup] = {}
+    for some in filter(None, (states[:1], states[1:])):
+        async for each in filters.listing(truck, some, min(PAGE_ITEMS_MAX, limit + 1)):
+            if moved and not each.new_target:
+                continue
+            if len(found) == limit:
+                return [*found.values()], True
+            found[each.resource] = each
+    return [*found.values()], False
 
 
 def _print_report(invocation: Invocation, report: SettleReport) -> None:

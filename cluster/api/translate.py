@@ -499,6 +499,10 @@ def _summary_of_resource(resource: Resource, told: Story, clock_ms: int, grace_m
         return since + kept
     if resource.steps is not None and resource.steps.done:
         since += f", with {resource.steps.done} of {len(resource.steps.cleanups)} cleanups done"
+    if resource.interrupted is not None:
+        since += (
+            f", with {counted(resource.interrupted.step, 'cleanup')} done before a restore; the first is asked again"
+        )
     progress = progress_of(resource, told.answer, clock_ms)
     if resource.state is ResourceState.CLAIMED and resource.claim is not None:
         before = f"; before that: {progress}" if progress else ""

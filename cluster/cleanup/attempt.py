@@ -10,6 +10,8 @@ Invariants:
 - A kept target is never claimed (I14). Its step is passed over, but only after a handler that may keep the whole
   resource has answered: the later steps would delete what that handler protects. While that target exists, its answer
   can still change, so they wait.
+- After a restore, a target that differs from what the cleanups had left is not deleted without an operator (I9). A
+  first cleanup that is asked again is only observed, unless it may keep the resource.
 - An answer counts only for the stores that the handler had when the attempt began (I16). Once they have changed, or the
   handler is disabled, nothing is claimed or started, and a failure counts for no breaker.
 
@@ -23,6 +25,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 import structlog
+from msgspec.structs import replace
 
 from garbagetruck.base.printing import format_moment
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
@@ -31,6 +34,7 @@ from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger
 from garbagetruck.cluster.cleanup.meter import AttemptEnd, CleanupMeter
 from garbagetruck.cluster.cleanup.registry import HandlerFaultError, HandlerRegistry, Registered
 from garbagetruck.cluster.cleanup.reports import (
+    Unanswered,
     as_last,
     before_keeps,
     before_outcomes,
@@ -47,7 +51,6 @@ from garbagetruck.cluster.config.executor import MARGIN_MS, ExecutorSettings
 from garbagetruck.cluster.handlers.batches import NOT_USED, NotStarted
 from garbagetruck.cluster.handlers.interface import (
     ABSENT,
-    NOT_OBSERVED,
     CleanupCall,
     CleanupResult,
     InvalidParametersError,
@@ -57,16 +60,21 @@ from garbagetruck.cluster.handlers.interface import (
     WrongStore,
 )
 from garbagetruck.cluster.machine.cleanups import OUTCOMES
+from garbagetruck.cluster.machine.endings import End
 from garbagetruck.cluster.machine.indexes import containers
-from garbagetruck.cluster.machine.model import ReportResult, Resource, ResourceState
+from garbagetruck.cluster.machine.model import ALREADY_GONE, ReportResult, Resource, ResourceState, is_seen
 from garbagetruck.cluster.machine.operations import ClaimCleanup, KeepCleanup, PostponeCleanup, ReportCleanup
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed, CleanupReported, Outcome, Refused
-from garbagetruck.cluster.machine.sentences import TARGET_MOVED
+from garbagetruck.cluster.machine.sentences import MADE_AGAIN, TARGET_MOVED
 
 IDENTITY_CHARACTERS_MAX = 512
 STILL_UNDECIDED = (
     "its target was kept before, so it is not deleted, and could still be confirmed after the rest is gone; confirm or "
     "remove it, or lease the resource with --unkeep"
+)
+MAY_BE_IN_USE = (
+    f"{MADE_AGAIN}, so it stays; if nobody needs it, run `garbagetruck cleanup retry`, and otherwise "
+    "`garbagetruck cleanup discard`"
 )
 STORES_CHANGED = "the handler was disabled, or its store has changed, since the target was observed"
 TIMED_OUT = TimeoutError()
@@ -182,14 +190,28 @@ class Attempt:
 
     def _decide(self, found: str | CleanupResult) -> None:
         if not self._is_kept:
-            self._found, self.operation = found, self._claim_of(found)
+            if self._is_made_again(found):
+                found = CleanupResult.failed(MAY_BE_IN_USE, retryable=False, of_target=True)
+            is_over = isinstance(found, str) and self._is_only_observed()
+            self._found, self.operation = found, keep_of(self._resource) if is_over else self._claim_of(found)
         elif isinstance(found, CleanupResult):
             because = f"its target is kept, and its handler cannot say whether to keep the rest: {found.error}"
             self._postpone(NotYet(because))
-        elif found not in (ABSENT, NOT_OBSERVED) and self._deletes_later():
+        elif is_seen(found) and self._deletes_later():
             self._postpone(NotYet(STILL_UNDECIDED))
         else:
             self.operation = keep_of(self._resource)
+
+    def _is_made_again(self, found: str | CleanupResult) -> bool:
+        resource = self._resource
+        if not (resource.restored and isinstance(found, str) and is_seen(found)):
+            return False
+        first = resource.first_identity
+        return resource.interrupted is not None or (is_seen(first) and found != first)
+
+    def _is_only_observed(self) -> bool:
+        is_asked_again = self._resource.restored and self._resource.interrupted is not None
+        return is_asked_again and self._registered.may_keep(self.parameters) is False
 
     def _deletes_later(self) -> bool:
         return not all(self._context.ledger.is_kept(each.target) for each in self._resource.cleanups_left)
@@ -308,7 +330,11 @@ class Attempt:
         elif isinstance(error, NotStarted | WrongStore):
             self._set_report(not_attempted(key, token, str(error)))
         elif not isinstance(error, Keep):
-            self._set_report(report_of(key, token, CleanupResult.failed(self._fault(result, error))))
+            report = report_of(key, token, CleanupResult.failed(self._fault(result, error)))
+            is_lost = (
+                error is TIMED_OUT or isinstance(error, Unanswered)
+            ) and self._context.ledger.features().lost_reports
+            self._set_report(replace(report, unanswered=is_lost))
         elif self._context.ledger.features().remembered_keeps:
             self._set_report(keep_report_of(key, token, error))
         else:
@@ -321,6 +347,8 @@ class Attempt:
                 return f"the handler answered {result!r}"
             case _ if error is TIMED_OUT:
                 return f"timed out after {self.timeout_ms} ms"
+            case Unanswered():
+                return str(error)
             case asyncio.CancelledError():
                 return "the handler cancelled itself"
             case _:
@@ -330,9 +358,11 @@ class Attempt:
 
     def _set_report(self, report: ReportCleanup) -> None:
         if (outcome := OUTCOMES.get(report.result)) is not None:
+            if outcome is ALREADY_GONE and isinstance(self._found, str):
+                outcome = self._resource.if_gone_after(self._found)
             # Log first: if the report is lost, this line is the only record of the deletion.
             trash = {"in_trash_until": format_moment(report.trash_until_ms)} if report.trash_until_ms else {}
-            _log.info("cleanup_done", **self._names(), outcome=outcome.value, **trash)
+            _log.info("cleanup_done", **self._names(), outcome=End.of(outcome).value, **trash)
         else:
             # A failure on one host says nothing about the others, nor does one in a store that this node has lost.
             is_local = self._spec.host or not self.has_its_stores()
@@ -395,7 +425,7 @@ class Attempt:
     def _log_keep(self, state: ResourceState, because: str, *, whole: bool) -> None:
         if state is ResourceState.DEAD_LETTER:
             _log.warning("cleanup_kept_too_late", **self._subject(), because=because, state=state.value)
-        else:
+        elif whole or self._is_kept:
             _log.info("cleanup_kept", **self._subject(), because=because or None, whole=whole)
 
     def _names(self) -> dict[str, object]:

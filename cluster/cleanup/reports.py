@@ -30,6 +30,10 @@ _BEFORE_OUTCOMES: Mapping[ReportResult, ReportResult] = MappingProxyType(
 )
 
 
+class Unanswered(Exception):
+    """Raised in place of a result: the work began, and no answer came in time. `str()` is the attempt's error."""
+
+
 def is_reportable(answer: object) -> TypeGuard[CleanupResult]:
     """Whether a handler's answer is a valid result. Nothing has checked a plug-in's types before."""
     return isinstance(answer, CleanupResult) and type(answer.verdict) is Verdict and isinstance(answer.error, str)
@@ -96,7 +100,7 @@ def postponement_of(resource: Resource, answer: NotYet) -> PostponeCleanup:
 
 
 def keep_of(resource: Resource, answer: Keep | None = None) -> KeepCleanup:
-    """Keep the whole resource as its handler answered, or without an answer pass over its current, kept target."""
+    """Keep the whole resource as its handler answered, or without an answer pass over its current cleanup."""
     because = "" if answer is None else _storable(str(answer))
     return KeepCleanup(
         resource.namespace, resource.name, resource.generation, resource.revision, answer is not None, because

@@ -8,7 +8,10 @@ Invariants (I1, I4, I5):
 - Of several cleanups, only the current one is claimed or settled as done. Giving up ends all that are left.
 - A held resource is neither settled nor forgotten: the hold must be removed first.
 - A kept target is never claimed (I14). A resource with a kept step is forgotten in the end, never called cleaned.
+- A target that is found gone ends by what is known of the earlier attempts (I13): see `_note_unknown_effect`.
 """
+
+from itertools import chain
 
 import xxhash
 from msgspec.structs import replace
@@ -38,6 +41,7 @@ from garbagetruck.cluster.machine.model import (
     Steps,
     Tombstone,
     TrashTimes,
+    is_seen,
     overall,
 )
 from garbagetruck.cluster.machine.operations import (
@@ -85,11 +89,14 @@ def claim(state: State, operation: ClaimCleanup, *, sweep_behind: bool) -> Clean
         state.clock_ms + operation.duration_ms,
         operation.identity,
     )
-    transitions.claim(state, resource, made)
-    if (answer := state.answers.rows.get(key)) and answer.kind is AnswerKind.NOT_YET:
+    claimed, answer = transitions.claim(state, resource, made), state.answers.rows.get(key)
+    if answer and answer.begun and state.features.lost_reports:  # an accepted delete may come although it is unchanged
+        transitions.mark_touched(state, claimed, CleanupOutcome.DELETED)
+    if answer and answer.kind is AnswerKind.NOT_YET:
         state.answers.pop(key)
     if operation.embargo_ms is not None:
-        resources.extend_embargo(state, resource, made.deadline_ms + 1 + operation.embargo_ms)
+        token = made.token if state.features.lifted_embargoes else 0
+        resources.extend_embargo(state, resource, made.deadline_ms + 1 + operation.embargo_ms, token)
     if state.breakers.rows:
         brakes.begin_trial(state, resource.cleanup.handler, made.token)
     state.emit(
@@ -126,10 +133,14 @@ def report(state: State, operation: ReportCleanup) -> CleanupReported | Refused:
         return _report_gone(state, operation, resource, made)
     error = sentences.given(_cut(operation.error))
     again_in_ms = _bounded(operation.again_in_ms)
+    untouched = state.features.untouched_claims and _left_untouched(operation)
+    if untouched or result is ReportResult.KEEP:
+        resources.lift_embargo(state, resource, made.token)
+    elif result not in _PROGRESS:
+        resource = _note_unknown_effect(state, resource, made, unanswered=operation.unanswered)
     if result is ReportResult.KEEP:
         state.pending_verdicts.discard(resource.key)  # the attempt has ended, and its handler knows better
         return _keep_whole(state, resource, error)
-    untouched = state.features.untouched_claims and _left_untouched(operation)
     if untouched and resource.key not in state.pending_verdicts:
         resource = transitions.mark_untouched(state, resource)
     if result in _PROGRESS:
@@ -141,6 +152,13 @@ def report(state: State, operation: ReportCleanup) -> CleanupReported | Refused:
     if result is ReportResult.NOT_ATTEMPTED:
         changed = _wait_again(state, resource, made, error, failed=False)
         return CleanupReported(changed.state, changed.due_ms)
+    return _report_failure(state, operation, resource, made, error)
+
+
+def _report_failure(
+    state: State, operation: ReportCleanup, resource: Resource, made: Claim, error: Sentence
+) -> CleanupReported:
+    result, again_in_ms = operation.result, _bounded(operation.again_in_ms)
     if not operation.untouched:
         resources.note_late_attempt(state, resource, made)
     if result is ReportResult.FAILED_FOR_GOOD:
@@ -156,10 +174,41 @@ def _report_gone(state: State, operation: ReportCleanup, resource: Resource, mad
     outcome = OUTCOMES[operation.result] if operation.detailed else CleanupOutcome.UNREPORTED
     is_trashed = operation.trash_until_ms > 0 and operation.result is ReportResult.DONE
     until_ms = min(operation.trash_until_ms, TRASH_UNTIL_MS_MAX) if is_trashed else 0
-    reported = _done(state, resource, made, outcome, until_ms)
+    earlier_ms = resource.trash[-1] if len(resource.trash) > resource.step else 0
+    erases = resource.grace_ended and state.features.waiting_erasures and resource.key not in state.pending_verdicts
+    if erases and until_ms and not earlier_ms:
+        return _erase_from_trash(state, resource, until_ms)
+    reported = _done(state, resource, made, outcome, earlier_ms if outcome is ALREADY_GONE else until_ms)
     if state.awaiting_revival and resource.cleanup is not None:
         _revive(state, resource.cleanup.handler)
     return reported
+
+
+def _erase_from_trash(state: State, resource: Resource, until_ms: int) -> CleanupReported:
+    """Ask the handler once more: the erasure may have been ordered while its attempt ran."""
+    resource = transitions.mark_touched(state, resource, CleanupOutcome.DELETED, _trash_times(resource, until_ms))
+    return _go_on(state, resource, ReportResult.GOES_ON, sentences.trashed_before_erasure(), 0, begun=True)
+
+
+def _trash_times(resource: Resource, until_ms: int) -> TrashTimes:
+    """Those of the earlier cleanups, and `until_ms` for the current one."""
+    times = (*(resource.trash[: resource.step] or (0,) * resource.step), until_ms)
+    return times if any(times) else ()
+
+
+def _note_unknown_effect(state: State, resource: Resource, made: Claim, *, unanswered: bool) -> Resource:
+    """Record that an attempt may have deleted the target, in case a later one finds it gone.
+
+    It then counts as deleted if the claim saw it and no answer came. If the handler does not look, or answered with a
+    failure, nobody knows. An attempt whose claim found nothing had nothing to delete.
+    """
+    if not state.features.lost_reports:
+        return resource
+    if unanswered and is_seen(made.identity):
+        return transitions.mark_touched(state, resource, CleanupOutcome.DELETED)
+    if made.identity and resource.if_gone is ALREADY_GONE:
+        return transitions.mark_touched(state, resource, CleanupOutcome.UNREPORTED)
+    return resource
 
 
 def _left_untouched(report: ReportCleanup) -> bool:
@@ -180,7 +229,7 @@ def _revive(state: State, handler: str) -> None:
     """Make some dead letters of a working handler due again. Each one that is cleaned revives more."""
     for generation in state.awaiting_revival.get(handler, [])[:REVIVED_AT_ONCE_MAX]:
         dead = state.resources.of_generation(generation)
-        transitions.revive(state, dead)
+        _ask_again(state, transitions.revive(state, dead))
         state.chronicle(EventType.CLEANUP_RETRIED, dead, sentences.revived())
 
 
@@ -197,6 +246,8 @@ def _go_on(
     if resource.key in state.pending_verdicts:
         return _report_under_verdict(state, resource, made, event, because)
     begins, due_ms = _store_answer(state, resource, kind, because, again_in_ms, begun=begun)
+    if begun and state.features.lost_reports:
+        resource = transitions.mark_touched(state, resource, CleanupOutcome.DELETED)
     failures = 0 if kind is AnswerKind.GOES_ON else resource.failures
     changed = transitions.retry_later(state, resource, due_ms=due_ms, failures=failures, error=sentences.NOTHING)
     detail = sentences.reported(made, because)
@@ -264,6 +315,7 @@ def lapse(state: State, resource: Resource) -> None:
     if pending := state.pending_verdicts.discard(resource.key):
         _carry_out(state, resource, pending)
     else:
+        resource = _note_unknown_effect(state, resource, made, unanswered=True)
         _await_revival(state, _fail(state, resource, made, error))
 
 
@@ -276,6 +328,7 @@ def void(state: State, resource: Resource) -> None:
     made = resource.claim
     assert made is not None, "only a claim is voided"
     brakes.end_trial(state, resource, ReportResult.NOT_ATTEMPTED)
+    resource = _note_unknown_effect(state, resource, made, unanswered=True)
     pending = state.pending_verdicts.discard(resource.key)
     if pending is None:
         _fail(state, resource, made, sentences.voided(made), not_before_ms=made.deadline_ms + 1)
@@ -289,9 +342,10 @@ def _done(
     """A missing target counts as deleted if an earlier attempt removed a part of it, or had its delete accepted."""
     key, detail = resource.key, sentences.attempt(made)
     pending = state.pending_verdicts.discard(key) if state.pending_verdicts.rows else None
-    if outcome:
+    if outcome is ALREADY_GONE:
         answer = state.answers.rows.get(key)
-        outcome = CleanupOutcome.DELETED if answer is not None and answer.begun else outcome
+        outcome = CleanupOutcome.DELETED if answer is not None and answer.begun else resource.if_gone
+    if outcome and resource.interrupted is None:
         _count(state, resource, outcome)
         detail = sentences.found_nothing(made) if outcome is ALREADY_GONE else detail
     if trash_until_ms:
@@ -338,10 +392,14 @@ def _complete(
     trash_until_ms: int = 0,
 ) -> Resource | None:
     """Record the current cleanup as done. Return the resource with its next one due, or None after its last."""
-    state.endings.append(
-        endings.of_current(resource, state.clock_ms, End.of(outcome), actor=actor, trash_until_ms=trash_until_ms)
-    )
-    trash = (*(resource.trash or (0,) * resource.step), trash_until_ms) if resource.trash or trash_until_ms else ()
+    if resource.interrupted is None or outcome is CleanupOutcome.DELETED:
+        state.endings.append(
+            endings.of_current(resource, state.clock_ms, End.of(outcome), actor=actor, trash_until_ms=trash_until_ms)
+        )
+    if resource.interrupted is not None:
+        state.answers.discard(resource.key)
+        return transitions.resume_step(state, resource)
+    trash = _trash_times(resource, trash_until_ms) if resource.trash or trash_until_ms else ()
     steps = resource.steps
     later = () if steps is None else steps.later
     outcomes: Outcomes = ()
@@ -451,15 +509,16 @@ def _park(state: State, resource: Resource, error: Sentence) -> Resource:
 
 
 def keep(state: State, operation: KeepCleanup, resource: Resource) -> CleanupReported | Refused:
-    """End a due cleanup without a claim, because its target is kept or its handler says so."""
+    """End a due cleanup without a claim, because its target is kept, its handler says so, or it was done before."""
     if refusal := _changed_since(state, operation, resource) or _held(resource):
         return refusal
     assert resource.cleanup is not None, "what is due has a cleanup"
     if operation.whole:
         return _keep_whole(state, resource, _cut(operation.because))
-    if not keeps.is_kept(state, resource.cleanup.target):
-        return Refused(Reason.CLEANUP_NOT_DUE, f"the target of {resource.name!r} is not kept")
-    _count(state, resource, KEPT)
+    if resource.interrupted is None:
+        if not keeps.is_kept(state, resource.cleanup.target):
+            return Refused(Reason.CLEANUP_NOT_DUE, f"the target of {resource.name!r} is not kept")
+        _count(state, resource, KEPT)
     rest = _complete(state, resource, KEPT, sentences.NOTHING)
     return _OVER if rest is None else CleanupReported(rest.state, rest.due_ms)
 
@@ -476,6 +535,33 @@ def _keep_whole(state: State, resource: Resource, because: str) -> CleanupReport
     why = sentences.kept_by_handler(resource.cleanup.handler, because)
     resources.forget_kept(state, resource, why)
     return _OVER
+
+
+# -- After a restore (I9) ----------------------------------------------------------------------------------------------
+# The old cluster may have finished a resource after the backup, and its name may have been used again. Once a cleanup
+# has begun, the holders of that later generation cannot lease the restored one, so it needs other protection:
+#
+# - The first cleanup is asked again before a later one runs, because it may keep or postpone the whole resource.
+# - If the executor finds something else than the cleanups had left, it makes a dead letter. To retry that is consent.
+
+
+def mark_restored(state: State) -> None:
+    """Mark the resources whose cleanups have begun. It does nothing outside the quarantine after a restore."""
+    if not state.features.restored_steps or obstacles.quarantine_left_ms(state) is None:
+        return
+    states = (ResourceState.DUE, ResourceState.DEAD_LETTER)
+    waiting = (state.generations.after((name, each), 0) for name in state.namespaces for each in states)
+    for resource in map(state.resources.of_generation, sorted(chain.from_iterable(waiting))):
+        if resource.claims:
+            _ask_again(state, transitions.mark_restored(state, resource, restored=True))
+
+
+def _ask_again(state: State, resource: Resource) -> Resource:
+    """A dead letter stays at its failed cleanup until it is due again."""
+    if not (resource.restored and resource.step and resource.state is ResourceState.DUE):
+        return resource
+    state.answers.discard(resource.key)
+    return transitions.ask_again(state, resource)
 
 
 # -- Operators' verdicts -----------------------------------------------------------------------------------------------
@@ -543,7 +629,9 @@ def _try_again(state: State, resource: Resource, actor: str, reason: str) -> Res
     """Give a dead letter all its attempts again, or end the wait of a failed or postponed cleanup."""
     if not _may_try_again(state, resource):
         return _not_dead_letter(resource)
-    changed = transitions.retry_now(state, resource)
+    if resource.restored and sentences.read_made_again(resource.last_error):
+        resource = transitions.mark_restored(state, resource, restored=False)
+    changed = _ask_again(state, transitions.retry_now(state, resource))
     state.chronicle(EventType.CLEANUP_RETRIED, resource, sentences.given(reason), holder=actor)
     return ResourceChanged(changed.revision, changed.state)
 

@@ -22,7 +22,7 @@ class End(StrEnum):
     ABANDONED = "abandoned"
     """An operator discarded, abandoned or forgot it. The target may still exist."""
     UNREPORTED = "unreported"
-    """Deleted or already gone: a member was too old to record which."""
+    """Deleted or already gone: an earlier attempt may have deleted it, or a member was too old to record which."""
 
     @classmethod
     def of(cls, outcome: CleanupOutcome) -> "End":

@@ -114,7 +114,7 @@ class CleanupOutcome(StrEnum):
     """How a cleanup ended."""
 
     UNREPORTED = ""
-    """Deleted or already gone: reports before feature level 7 do not say which."""
+    """Deleted or already gone: see `Resource.if_gone`. Reports before feature level 7 never say which."""
     DELETED = "deleted"
     ALREADY_GONE = "already_gone"
     """Nothing was there when the handler looked."""
@@ -314,6 +314,25 @@ class Claim(Record, frozen=True):
     """The target as the leader observed it before claiming, in the handler's own form; empty when absent."""
 
 
+NOT_OBSERVED = "not-observed"
+"""The identity in the claims of a handler that does not look at its targets."""
+
+
+def is_seen(identity: str) -> bool:
+    """Whether a handler looked, and found something."""
+    return identity not in ("", NOT_OBSERVED)
+
+
+class Interrupted(Record, frozen=True):
+    """How far a restored resource's cleanups had come, while the first one is asked again. Feature level 9."""
+
+    step: int
+    outcomes: Outcomes
+    trash: TrashTimes
+    first_identity: str
+    if_gone: CleanupOutcome
+
+
 class LeaseEnds(Record, frozen=True):
     """What a resource remembers of its leases that ended."""
 
@@ -356,7 +375,7 @@ class Resource(Record, frozen=True):
     """None until a lease ends under feature level 7."""
     revival: Revival = Revival.NONE
     grace_ended: bool = False
-    """An operator ended this orphan's grace."""
+    """An operator ran `cleanup now`: it has no grace, and its cleanups bypass a trash."""
     steps: Steps | None = None
     outcomes: Outcomes = ()
     """Of the steps that are done."""
@@ -365,6 +384,12 @@ class Resource(Record, frozen=True):
     first_identity: str = ""
     """The first identity that a claim of the current cleanup has committed since the last lease. Feature level 8."""
     trash: TrashTimes = ()
+    """It includes the current cleanup while an erasure takes that one's target out of the trash again."""
+    if_gone: CleanupOutcome = ALREADY_GONE
+    """How the current cleanup ends if its target is found gone, given its earlier attempts. Feature level 9."""
+    restored: bool = False
+    """Its cleanups had begun before a restore, and its targets may belong to a later generation. Feature level 9."""
+    interrupted: Interrupted | None = None
 
     @override
     def written(self) -> Sequence[object]:
@@ -398,7 +423,11 @@ class Resource(Record, frozen=True):
     @property
     def is_intact(self) -> bool:
         """Whether it is certain that no cleanup has touched it, or still can. Only then can it be leased."""
-        return self.claims == self.untouched_claims and (self.steps is None or not self.steps.done)
+        return self.claims == self.untouched_claims and not self.step and self.interrupted is None
+
+    def if_gone_after(self, identity: str) -> CleanupOutcome:
+        """`if_gone` after an observation. No earlier attempt has deleted a target that is still as it was."""
+        return ALREADY_GONE if identity == self.first_identity and is_seen(identity) else self.if_gone
 
     @property
     def key(self) -> ResourceKey:
@@ -479,6 +508,10 @@ class Embargo(Record, frozen=True):
     until_ms: int
     """The first stamp at which name and targets are free."""
     more_targets: tuple[str, ...] = ()
+    token: int = 0
+    """The claim that set `until_ms`, if one did. Feature level 9."""
+    before_ms: int = 0
+    """`until_ms` without that claim."""
 
     @property
     def targets(self) -> tuple[str, ...]:

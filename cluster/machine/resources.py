@@ -424,21 +424,25 @@ def _grace_ends_ms(since_ms: int, grace_ms: int, ends: LeaseEnds | None) -> int:
 
 
 def end_grace(state: State, operation: SettleCleanup, resource: Resource) -> ResourceChanged | Refused:
+    """Order an erasure. It also ends the wait for a retry, but a dead letter stays one."""
     if resource.leases:
         why = f"resource {resource.name!r} has {counted(len(resource.leases), 'lease')}, so it is still in use"
         return Refused(Reason.RESOURCE_IN_USE, why, "resource", metadata=(("leases", str(len(resource.leases))),))
-    why = advice = ""
+    why, advice, left = "", "", resource.cleanups_left
     if not state.will_be_cleaned(resource):
         why = "has no cleanup, or was kept"
-    elif resource.state is not ORPHANED:
+    elif resource.state is not ORPHANED and not state.features.waiting_erasures:
         advice = "cleanup retry"
         why = f"is {resource.state}, so its grace is over; if its cleanup has failed, use `{advice}`"
-    elif keeps.surrounds_keeps(state, resource) or len(keeps.kept_targets(state, resource)) == len(resource.cleanups):
+    elif keeps.surrounds_keeps(state, resource) or len(keeps.kept_targets(state, resource)) == len(left):
         why, advice = f"is kept, or contains something kept; erase it with `{UNKEEP}`", UNKEEP
     if why:
         metadata = (("state", resource.state.value), ("advice", advice))
         return Refused(Reason.NOT_IN_GRACE, f"resource {resource.name!r} {why}", "resource", metadata=metadata)
-    changed = transitions.end_grace(state, resource, _grace_ends_ms(state.clock_ms, 0, resource.ends))
+    due_ms = _grace_ends_ms(state.clock_ms, 0, resource.ends)
+    changed = transitions.end_grace(
+        state, resource, due_ms if resource.state is ORPHANED else min(due_ms, resource.due_ms)
+    )
     state.chronicle(EventType.GRACE_ENDED, resource, sentences.given(operation.reason), holder=operation.actor)
     return ResourceChanged(changed.revision, changed.state)
 
@@ -473,6 +477,7 @@ def _retime_one(state: State, orphan: Resource) -> None:
 #
 # - Each unfenced claim puts name and target under embargo until its deadline plus `embargo_ms`, in cluster time. Of
 #   several claims the latest end counts: any of their attempts may be the late one.
+# - A claim whose attempt has deleted nothing, and never will, does not count.
 # - An embargo outlives its resource, whether that is cleaned, discarded or forgotten.
 # - A resource that an operator removes is under embargo, too, while a late attempt may take effect.
 # - Under an embargo no generation begins with the name, and no resource takes the target or one that overlaps it.
@@ -482,14 +487,24 @@ WITHIN_RETRY_MS = 10_000
 """The retry delay for a target that contains an embargoed one. It may contain many, so the true end is not known."""
 
 
-def extend_embargo(state: State, resource: Resource, until_ms: int) -> None:
-    """Block the name and all targets until at least `until_ms`."""
+def extend_embargo(state: State, resource: Resource, until_ms: int, token: int = 0) -> None:
+    """Block the name and all targets until at least `until_ms`. `token`: the claim that may take this back."""
     first, *more = (each.target for each in resource.cleanups)
     key = resource.key
     present = state.embargoes.get(key)
     if present is None or present.until_ms < until_ms:
-        state.embargoes.put(key, Embargo(*key, first, until_ms, tuple(more)))
+        before_ms = present.until_ms if present is not None and token else 0
+        state.embargoes.put(key, Embargo(*key, first, until_ms, tuple(more), token, before_ms))
         state.timers.schedule(until_ms, TimerKind.EMBARGO, key)
+
+
+def lift_embargo(state: State, resource: Resource, token: int) -> None:
+    """Take back what this claim has added to the embargo."""
+    embargo = state.embargoes.get(resource.key)
+    if embargo is not None and embargo.token == token:
+        state.embargoes.pop(resource.key)
+        if embargo.before_ms > state.clock_ms:
+            extend_embargo(state, resource, embargo.before_ms)
 
 
 def _embargo_on_name(state: State, namespace: str, name: str) -> Refused | None:

@@ -5,6 +5,7 @@ The recovered state may lack the latest entries. Therefore:
 - Every lease and session gets its full TTL again. Ended ones stay ended, and a late renewal is refused.
 - All cleanups are paused until an operator resumes, and then wait out a quarantine (see `obstacles`).
 - An open claim is void, and counts as an attempt. Its resource is not claimed again before its deadline.
+- A cleanup that had begun does not take a later thing of its name for its own: see `cleanups.mark_restored`.
 - Only the founding members are members, whatever other nodes have on their disks. Noted digests are dropped.
 
 The request table stays, so a retry after the disaster is still one operation (I6). Holds, brakes, pauses and settings
@@ -69,6 +70,7 @@ def begin_incarnation(state: State, succession: Succession) -> None:
     _prolong(state)
     for resource in claimed:
         cleanups.void(state, resource)
+    cleanups.mark_restored(state)
     _pause(state, succession.source)
 
 

@@ -143,6 +143,10 @@ def voided_with_verdict(claim: Claim, actor: str, verdict: str) -> Sentence:
     return Sentence(f"{voided(claim)}; {actor} had said that it is {verdict}, which has to be said again")
 
 
+def trashed_before_erasure() -> Sentence:
+    return Sentence("it went to the trash, and is erased there next")
+
+
 def revived() -> Sentence:
     return Sentence("its handler works")
 
@@ -294,11 +298,17 @@ def paused_by_restore(incarnation: int, source: str, wait_ms: int, before: str) 
 
 TARGET_MOVED = "the root is another folder now"
 """How the executor begins an attempt's error when the cleanup's parameters lead to another target."""
+MADE_AGAIN = "it may have been made again since the backup that was restored"
+"""Likewise, when it finds something else than a restored resource's cleanups had left."""
 _WITH_DURATION = frozenset({EventType.CLEANUP_FAILED, EventType.BREAKER_OPENED, EventType.BRAKE_ENGAGED})
 
 
 def read_target_moved(error: str) -> bool:
     return error.startswith(TARGET_MOVED)
+
+
+def read_made_again(error: str) -> bool:
+    return error.startswith(MADE_AGAIN)
 
 
 def read_detail(event: Event) -> str:

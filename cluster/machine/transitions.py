@@ -13,14 +13,17 @@ from typing import Literal
 from msgspec.structs import replace
 
 from garbagetruck.cluster.machine.model import (
+    ALREADY_GONE,
     CLAIMED,
     DEAD_LETTER,
     DUE,
     LIVE,
     ORPHANED,
     Claim,
+    CleanupOutcome,
     CleanupSpec,
     Hold,
+    Interrupted,
     Lease,
     LeaseEnds,
     Outcomes,
@@ -45,6 +48,7 @@ Cause = Literal[
     "postpone",
     "claim",
     "mark_untouched",
+    "mark_touched",
     "await_verdict",
     "retry_later",
     "give_up",
@@ -52,6 +56,8 @@ Cause = Literal[
     "revive",
     "retry_now",
     "retarget",
+    "mark_restored",
+    "ask_again",
     "next_step",
     "cleaned",
     "forget",
@@ -80,18 +86,23 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
     DUE: {
         "acquire": LIVE,  # only while it is intact
         "change_holds": DUE,
+        "end_grace": DUE,
         "retime": ORPHANED,  # only before its first claim
         "postpone": DUE,
         "claim": CLAIMED,
         "give_up": DEAD_LETTER,
         "retry_now": DUE,
         "retarget": DUE,
+        "mark_restored": DUE,
+        "ask_again": DUE,
         "next_step": DUE,
         "cleaned": GONE,
         "forget": GONE,
     },
     CLAIMED: {
+        "end_grace": CLAIMED,
         "mark_untouched": CLAIMED,
+        "mark_touched": CLAIMED,
         "await_verdict": CLAIMED,
         "retry_later": DUE,
         "give_up": DEAD_LETTER,
@@ -102,10 +113,12 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
     DEAD_LETTER: {
         "acquire": LIVE,  # only while it is intact
         "change_holds": DEAD_LETTER,
+        "end_grace": DEAD_LETTER,
         "await_revival": DEAD_LETTER,
         "revive": DUE,
         "retry_now": DUE,
         "retarget": DEAD_LETTER,
+        "mark_restored": DEAD_LETTER,
         "next_step": DUE,
         "cleaned": GONE,
         "forget": GONE,
@@ -172,10 +185,15 @@ def acquire(
         grace_ended=resource.grace_ended and reads,
     )
     if resource.claims:
-        changed = replace(
-            changed, claims=0, untouched_claims=0, failures=0, last_error="", revival=Revival.NONE, first_identity=""
-        )
+        changed = replace(_without_attempts(changed), claims=0, untouched_claims=0, restored=False)
     return _move(state, "acquire", resource, changed)
+
+
+def _without_attempts(resource: Resource) -> Resource:
+    """Drop what the attempts at the current cleanup have recorded, except for their number."""
+    return replace(
+        resource, failures=0, claim=None, last_error="", revival=Revival.NONE, first_identity="", if_gone=ALREADY_GONE
+    )
 
 
 def _steps(cleanups: tuple[CleanupSpec, ...]) -> Steps | None:
@@ -226,15 +244,30 @@ def postpone(state: State, resource: Resource, due_ms: int) -> None:
     _move(state, "postpone", resource, replace(resource, due_ms=due_ms))
 
 
-def claim(state: State, resource: Resource, made: Claim) -> None:
+def claim(state: State, resource: Resource, made: Claim) -> Resource:
     first = (resource.first_identity or made.identity) if state.features.first_identities else ""
-    _move(state, "claim", resource, replace(resource, claims=resource.claims + 1, claim=made, first_identity=first))
+    changed = replace(
+        resource,
+        claims=resource.claims + 1,
+        claim=made,
+        first_identity=first,
+        if_gone=resource.if_gone_after(made.identity),
+        # The executor has compared the target, and from now on its own attempts may change it.
+        restored=resource.restored and (not made.identity or resource.interrupted is not None),
+    )
+    return _move(state, "claim", resource, changed)
 
 
 def mark_untouched(state: State, resource: Resource) -> Resource:
     """Record that the running attempt has deleted nothing, and never will. The revision stays."""
     changed = replace(resource, untouched_claims=resource.untouched_claims + 1)
     return _move(state, "mark_untouched", resource, changed, revisions=0)
+
+
+def mark_touched(state: State, resource: Resource, if_gone: CleanupOutcome, trash: TrashTimes = ()) -> Resource:
+    """Record what the running attempt has done, or may have. The revision stays."""
+    changed = replace(resource, if_gone=if_gone, trash=trash or resource.trash)
+    return _move(state, "mark_touched", resource, changed, revisions=0)
 
 
 def await_verdict(state: State, resource: Resource) -> Resource:
@@ -256,8 +289,8 @@ def await_revival(state: State, resource: Resource) -> None:
     _move(state, "await_revival", resource, replace(resource, revival=Revival.AWAITED), revisions=0)
 
 
-def revive(state: State, resource: Resource) -> None:
-    _move(state, "revive", resource, replace(resource, due_ms=state.clock_ms, revival=Revival.SPENT))
+def revive(state: State, resource: Resource) -> Resource:
+    return _move(state, "revive", resource, replace(resource, due_ms=state.clock_ms, revival=Revival.SPENT))
 
 
 def retry_now(state: State, resource: Resource) -> Resource:
@@ -269,24 +302,57 @@ def retarget(state: State, resource: Resource, cleanup: CleanupSpec) -> Resource
     """Replace the current cleanup. The revision stays."""
     if (steps := resource.steps) is not None:
         steps = replace(steps, cleanups=(*steps.cleanups[: steps.done], cleanup, *steps.later))
-    changed = replace(resource, cleanup=cleanup, steps=steps, first_identity="")
+    changed = replace(resource, cleanup=cleanup, steps=steps, first_identity="", if_gone=ALREADY_GONE)
     return _move(state, "retarget", resource, changed, revisions=0)
 
 
 def next_step(state: State, resource: Resource, steps: Steps, outcomes: Outcomes, trash: TrashTimes) -> Resource:
     """Make the current cleanup of `steps` due, with all its attempts."""
     changed = replace(
-        resource,
+        _without_attempts(resource),
         cleanup=steps.cleanups[steps.done],
         steps=steps,
         outcomes=outcomes,
         trash=trash,
         due_ms=state.clock_ms,
         claims=steps.claims_before,
-        failures=0,
-        claim=None,
-        last_error="",
-        revival=Revival.NONE,
-        first_identity="",
+        restored=False,
     )
     return _move(state, "next_step", resource, changed)
+
+
+# -- After a restore ---------------------------------------------------------------------------------------------------
+
+
+def mark_restored(state: State, resource: Resource, *, restored: bool) -> Resource:
+    """The revision stays."""
+    return _move(state, "mark_restored", resource, replace(resource, restored=restored), revisions=0)
+
+
+def ask_again(state: State, resource: Resource) -> Resource:
+    """Set the current cleanup aside, and go back to the first."""
+    aside = Interrupted(resource.step, resource.outcomes, resource.trash, resource.first_identity, resource.if_gone)
+    return _move(state, "ask_again", resource, replace(_at_step(resource, 0), outcomes=(), trash=(), interrupted=aside))
+
+
+def resume_step(state: State, resource: Resource) -> Resource:
+    """Make the cleanup due that `ask_again` has set aside."""
+    aside = resource.interrupted
+    assert aside is not None, "it was set aside"
+    changed = replace(
+        _at_step(resource, aside.step),
+        outcomes=aside.outcomes,
+        trash=aside.trash,
+        first_identity=aside.first_identity,
+        if_gone=aside.if_gone,
+        due_ms=state.clock_ms,
+        interrupted=None,
+    )
+    return _move(state, "next_step", resource, changed)
+
+
+def _at_step(resource: Resource, step: int) -> Resource:
+    assert resource.steps is not None, "it has several cleanups"
+    return replace(
+        _without_attempts(resource), cleanup=resource.cleanups[step], steps=replace(resource.steps, done=step)
+    )

@@ -16,6 +16,7 @@ from typing import ClassVar
 
 from typing_extensions import override
 
+from garbagetruck.cluster.cleanup.reports import Unanswered
 from garbagetruck.cluster.cleanup.workers.roster import Roster, Worker, WorkerTask
 from garbagetruck.cluster.handlers.batches import NotStarted
 from garbagetruck.cluster.handlers.interface import (
@@ -76,7 +77,7 @@ class NoWorker(StandIn):
 
 
 class Assignment(StandIn):
-    """`observe` and `clean` raise `NotStarted` if the worker did not take the task."""
+    """`observe` and `clean` raise `NotStarted` if the worker did not take the task. `clean` raises `Unanswered`."""
 
     def __init__(
         self, registered: Handler, roster: Roster, worker: Worker, resource: Resource, observe_timeout_s: float
@@ -129,9 +130,9 @@ class Assignment(StandIn):
                 raise self._not_started() from None
             raise
         if answer is None:
-            result = self._failure(worker_pb2.TaskAnswer(reason=f"no answer within {time_s:.1f} s"))
-        else:
-            result = self._result(answer, begun=task.begun)
+            self._worker.pace.failed()
+            raise Unanswered(self._reason(worker_pb2.TaskAnswer(reason=f"no answer within {time_s:.1f} s")))
+        result = self._result(answer, begun=task.begun)
         if result.verdict is Verdict.FAILED:
             self._worker.pace.failed()
         else:

@@ -288,7 +288,8 @@ ACTIONS: Mapping[str, Callable[[Visit], Awaitable[Plan]]] = {
         settle,
         cleanup_pb2.VERDICT_NOW,
         "Clean up now",
-        "The grace of {} ends, and deletion begins, without a trash. Keeps, holds, pauses, brakes and breakers still count.",
+        "The grace of {} ends, and deletion begins, without a trash. Keeps, holds, pauses, brakes and breakers still "
+        "count, and a dead letter still needs a retry.",
     ),
     "hold": hold,
     "unhold": unhold,

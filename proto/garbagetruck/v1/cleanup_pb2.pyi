@@ -40,7 +40,8 @@ class _VerdictEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Verdict.Value
     """The target stays as it is: the cluster forgets the resource, and will not clean it."""
     VERDICT_NOW: _Verdict.ValueType  # 4
     """End the grace of an orphan. Holds, pauses, brakes, circuit breakers and the waits that protect a holder still
-    count. Needs a reason, and version 0.2 on every member.
+    count. Its cleanups bypass a trash. Needs a reason, and version 0.2 on every member. With feature level 9 it also
+    applies to a cleanup that is due, claimed or a dead letter. It ends the wait for a retry; a dead letter stays one.
     """
 
 class Verdict(_Verdict, metaclass=_VerdictEnumTypeWrapper):
@@ -56,7 +57,8 @@ VERDICT_ABANDONED: Verdict.ValueType  # 3
 """The target stays as it is: the cluster forgets the resource, and will not clean it."""
 VERDICT_NOW: Verdict.ValueType  # 4
 """End the grace of an orphan. Holds, pauses, brakes, circuit breakers and the waits that protect a holder still
-count. Needs a reason, and version 0.2 on every member.
+count. Its cleanups bypass a trash. Needs a reason, and version 0.2 on every member. With feature level 9 it also
+applies to a cleanup that is due, claimed or a dead letter. It ends the wait for a retry; a dead letter stays one.
 """
 Global___Verdict: _TypeAlias = Verdict  # noqa: Y015
 

@@ -39,7 +39,7 @@ class _HistoryOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Histor
     HISTORY_OUTCOME_ABANDONED: _HistoryOutcome.ValueType  # 5
     """An operator discarded the cleanup, or had the resource forgotten. The target may still exist."""
     HISTORY_OUTCOME_UNREPORTED: _HistoryOutcome.ValueType  # 6
-    """Deleted or already gone: a member was too old to record which."""
+    """Deleted or already gone: an earlier attempt may have deleted it, or a member was too old to record which."""
 
 class HistoryOutcome(_HistoryOutcome, metaclass=_HistoryOutcomeEnumTypeWrapper):
     """How a cleanup ended."""
@@ -57,7 +57,7 @@ HISTORY_OUTCOME_KEPT: HistoryOutcome.ValueType  # 4
 HISTORY_OUTCOME_ABANDONED: HistoryOutcome.ValueType  # 5
 """An operator discarded the cleanup, or had the resource forgotten. The target may still exist."""
 HISTORY_OUTCOME_UNREPORTED: HistoryOutcome.ValueType  # 6
-"""Deleted or already gone: a member was too old to record which."""
+"""Deleted or already gone: an earlier attempt may have deleted it, or a member was too old to record which."""
 Global___HistoryOutcome: _TypeAlias = HistoryOutcome  # noqa: Y015
 
 @_typing.final

@@ -111,7 +111,7 @@ def test_kept_file_is_deleted_only_after_unkeep(desk):
     unkeep, now = desk.section("Erase something permanent")
     desk.run(keep, *read, *desk.section("Erase now"))
     until(lambda: desk.left() == {"17.png"})
-    desk.run(unkeep.replace(" --unkeep", ""), "garbagetruck namespace set datasets --grace-min 200ms")
+    desk.run(unkeep.partition(" --unkeep")[0] + " -- true", "garbagetruck namespace set datasets --grace-min 200ms")
     assert desk.left() == {"17.png"}
     desk.run(f"{unkeep.replace('-n datasets', '')} # exits 5", "garbagetruck namespace set datasets --grace-min 30d")
     desk.run(unkeep, unkeep)
@@ -121,6 +121,17 @@ def test_kept_file_is_deleted_only_after_unkeep(desk):
     desk.run(now)
     until(lambda: not desk.left())
     desk.run(f"{read[0]} # exits 4")
+
+
+@pytest.mark.long
+def test_kept_file_is_erased_without_a_grace_to_race(tmp_path):
+    with desk_at(PAGE, tmp_path, '[handlers.file]\ntrash = "7d"\n') as desk:
+        unkeep, now = desk.section("Erase something permanent")
+        desk.run("garbagetruck namespace set datasets --grace-min 0s", desk.section("Keep for good")[0], unkeep)
+        until(lambda: "due" in desk.run("garbagetruck cleanup list -n datasets"))
+        desk.run(now)
+        until(lambda: not (desk.files / "17.png").exists())
+        assert "17.png" not in desk.run("garbagetruck trash list --root garbagetruck-data/files -o name")
 
 
 @pytest.mark.long

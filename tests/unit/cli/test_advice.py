@@ -136,7 +136,7 @@ async def dead_letter(api, name, error):
 
 async def test_now_advises_the_retry_of_this_dead_letter(media):
     await dead_letter(media, "a b", "disk on fire")
-    await follow_all(await run(media, "cleanup now --reason erasure --yes", "a b", 5))
+    await follow_all(await run(media, "cleanup now --reason erasure --yes", "a b"))
     assert (await fields(media, "cleanup get 'a b' -n media"))["state"] == "due"
 
 

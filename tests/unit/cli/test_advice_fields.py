@@ -22,10 +22,6 @@ REFUSALS = {
         "resource 'a' has reached leases_per_resource_max = 1; "
         "raise it with `garbagetruck namespace limits --leases-per-resource-max 2 AT` [QUOTA_EXCEEDED]"
     ),
-    "cleanup now due --reason x --yes": (
-        "RESOURCE: resource 'due' is due, so its grace is over; "
-        "if its cleanup has failed, use `garbagetruck cleanup retry AT --yes due` [NOT_IN_GRACE]"
-    ),
     "cleanup now folder --reason x --yes": (
         "RESOURCE: resource 'folder' is kept, or contains something kept; "
         "erase it with `garbagetruck lease acquire --unkeep --ttl 1s --cleanup file:path=a AT folder` [NOT_IN_GRACE]"
@@ -64,7 +60,6 @@ async def _obstacles(api, said):
     kept = await said("lease acquire file --ttl 1m --cleanup file:path=a/b -o name")
     await said(f"lease release {kept} --keep-resource")
     await said("lease acquire folder --ttl 1s --cleanup file:path=a")
-    await said("lease acquire due --ttl 1s --cleanup file:path=due")
     for at_ms in (10_000, 20_000):
         api.gateway.apply(at_ms=at_ms)
 

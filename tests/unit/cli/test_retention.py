@@ -2,11 +2,14 @@
 
 import json
 import shlex
+from functools import partial
 
 import pytest
 
 from garbagetruck.cli.arguments import flags
 from garbagetruck.cli.commands import namespace
+from garbagetruck.cluster.machine.model import ReportResult
+from garbagetruck.cluster.machine.operations import ClaimCleanup, ReportCleanup
 from tests.unit.cli.running import fields, names, output_of
 
 
@@ -57,6 +60,20 @@ async def test_cleanup_now_ends_grace_of_chosen_orphans(api):
     api.gateway.apply(at_ms=6_000)
     assert await names(api, "cleanup list") == ["users/17/a", "users/17/b"]
     assert "erasure" in await output_of(api, "resource explain users/17/a")
+
+
+@pytest.mark.parametrize("chosen", ["a", "--all"])
+@pytest.mark.parametrize("state", ["due", "claimed", "dead_letter"])
+async def test_cleanup_now_marks_what_is_past_its_grace(api, chosen, state):
+    await unused(api, "a")
+    api.gateway.apply(at_ms=5_000)
+    read = partial(api.gateway.machine.resource, "default", "a")
+    if state != "due":
+        api.gateway.apply(ClaimCleanup("default", "a", read().generation, read().revision, "n1", 60_000, "v1"))
+    if state == "dead_letter":
+        api.gateway.apply(ReportCleanup("default", "a", read().claim.token, ReportResult.FAILED_FOR_GOOD, "full"))
+    said = await output_of(api, f"cleanup now {chosen} --reason erasure --yes")
+    assert (read().state, read().grace_ended, "cleanup retry" in said) == (state, True, state == "dead_letter")
 
 
 @pytest.mark.parametrize("chosen", ["a", "--all"])

@@ -59,7 +59,8 @@ class Promises:
     """Leases that somebody else ended. Their holders do not know, so they still protect their generation."""
     holds: set[tuple[Key, str]] = field(default_factory=set)
     paused: set[str] = field(default_factory=set)
-    embargoed_until_ms: dict[Key, int] = field(default_factory=dict)
+    embargoed_until_ms: dict[Key, dict[int, int]] = field(default_factory=dict)
+    """By claim's token, unless its report said that nothing was touched."""
     unreported: set[Key] = field(default_factory=set)
     last_token: int = 0
     quarantine: "Quarantine | None" = None
@@ -130,7 +131,9 @@ class Promises:
         if 0 < granted.generation < lease.fencing_token:
             assert granted.generation not in self.touching.values(), "I1: adopted after an attempt that may delete"
             self.embargoed_until_ms.pop(key, None)
-        assert clock_ms > self.embargoed_until_ms.get(key, 0), "I5: leased under an embargo"
+        assert all(clock_ms > each for each in self.embargoed_until_ms.get(key, {}).values()), (
+            "I5: leased under an embargo"
+        )
         promise = Promise(
             lease_id=lease.id,
             key="/".join(key),
@@ -162,6 +165,8 @@ class Promises:
         self.unreported.discard(key)
         if asked.untouched or asked.result is ReportResult.NOT_ATTEMPTED:
             self.touching.pop(asked.token, None)
+        if asked.token not in self.touching or asked.result is ReportResult.KEEP:
+            self.embargoed_until_ms.get(key, {}).pop(asked.token, None)
         if asked.result in (ReportResult.DONE, ReportResult.ALREADY_GONE, ReportResult.KEEP):
             if outcome.state is ResourceState.CLEANED or key in self.finishing:
                 self.settled.add(key)
@@ -183,7 +188,7 @@ class Promises:
         self.touching[claim.token] = asked.generation
         self.claimed_until_ms[key] = claim.deadline_ms
         if asked.embargo_ms is not None:
-            self.embargoed_until_ms[key] = claim.deadline_ms + asked.embargo_ms
+            self.embargoed_until_ms.setdefault(key, {})[claim.token] = claim.deadline_ms + asked.embargo_ms
 
     def _note_operator(self, clock_ms: int, asked: Operation, outcome: Outcome) -> None:
         """An answer to a request id may be a repetition, so it promises nothing about the present."""
@@ -225,7 +230,7 @@ class Promises:
     def check_steps(self, machine: Machine, resources) -> None:
         """The cleanups before the current one are recorded as done, each once and in order, unless they are kept."""
         for each in resources:
-            if each.steps is not None:
+            if each.steps is not None and each.interrupted is None:
                 recorded = machine.deletions(bool, 0, 1_000).items
                 done = [row.cleanup for row in recorded if row.generation == each.generation]
                 ended = zip(each.cleanups, outcomes_so_far(each), strict=False)

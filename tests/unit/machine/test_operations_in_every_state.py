@@ -56,7 +56,7 @@ report_failed_for_good   CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT
 report_not_attempted     CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  due                CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT
 retry                    NOT_DEAD_LETTER    NOT_DEAD_LETTER    NOT_DEAD_LETTER    NOT_DEAD_LETTER    due                due                due                RESOURCE_NOT_FOUND RESOURCE_NOT_FOUND
 retarget                 NOT_DEAD_LETTER    NOT_DEAD_LETTER    NOT_DEAD_LETTER    NOT_DEAD_LETTER    BEING_CLEANED      BEING_CLEANED      BEING_CLEANED      RESOURCE_NOT_FOUND RESOURCE_NOT_FOUND
-end_grace                IN_USE             orphaned           NOT_IN_GRACE       NOT_IN_GRACE       NOT_IN_GRACE       NOT_IN_GRACE       NOT_IN_GRACE       RESOURCE_NOT_FOUND RESOURCE_NOT_FOUND
+end_grace                IN_USE             orphaned           due                claimed            due                due                dead_letter        RESOURCE_NOT_FOUND RESOURCE_NOT_FOUND
 discard                  NOT_DEAD_LETTER    NOT_DEAD_LETTER    NOT_DEAD_LETTER    NOT_DEAD_LETTER    NOT_DEAD_LETTER    NOT_DEAD_LETTER    gone               RESOURCE_NOT_FOUND RESOURCE_NOT_FOUND
 forget                   IN_USE             gone               gone               BEING_CLEANED      gone               gone               gone               RESOURCE_NOT_FOUND RESOURCE_NOT_FOUND
 forget_by_force          gone               gone               gone               BEING_CLEANED      gone               gone               gone               RESOURCE_NOT_FOUND RESOURCE_NOT_FOUND
@@ -93,7 +93,7 @@ report_failed_for_good   CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT
 report_not_attempted     CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  -                  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  CLAIM_NOT_CURRENT  -                  -
 retry                    NOT_DEAD_LETTER    NOT_DEAD_LETTER    NOT_DEAD_LETTER    -                  due                due                due                -                  -
 retarget                 NOT_DEAD_LETTER    NOT_DEAD_LETTER    NOT_DEAD_LETTER    -                  BEING_CLEANED      BEING_CLEANED      BEING_CLEANED      -                  -
-end_grace                IN_USE             orphaned           NOT_IN_GRACE       -                  NOT_IN_GRACE       NOT_IN_GRACE       NOT_IN_GRACE       -                  -
+end_grace                IN_USE             orphaned           due                -                  due                due                dead_letter        -                  -
 discard                  NOT_DEAD_LETTER    NOT_DEAD_LETTER    NOT_DEAD_LETTER    -                  NOT_DEAD_LETTER    NOT_DEAD_LETTER    HOLD_CONFLICT      -                  -
 forget                   HOLD_CONFLICT      HOLD_CONFLICT      HOLD_CONFLICT      -                  HOLD_CONFLICT      HOLD_CONFLICT      HOLD_CONFLICT      -                  -
 forget_by_force          HOLD_CONFLICT      HOLD_CONFLICT      HOLD_CONFLICT      -                  HOLD_CONFLICT      HOLD_CONFLICT      HOLD_CONFLICT      -                  -

@@ -90,11 +90,9 @@ def test_ended_grace_survives_raise_not_new_lease(log):
     assert is_due_after(log, 40 * DAY_MS)
 
 
-def test_ending_grace_needs_orphan_in_grace(log):
+def test_ending_grace_needs_orphan_that_is_not_kept(log):
     log.lease("used", cleanup=file("used"))
     refused(log.one(log.settling(OperatorVerdict.NOW, "used")), Reason.RESOURCE_IN_USE)
-    orphan(log, "due")
-    assert "cleanup retry" in refused(log.one(log.settling(OperatorVerdict.NOW, "due")), Reason.NOT_IN_GRACE).message
     lease = log.lease(cleanup=file("r"))
     log.many(log.holding(), log.releasing(lease.id, keep=True))
     refused(log.one(log.settling(OperatorVerdict.NOW)), Reason.NOT_IN_GRACE)

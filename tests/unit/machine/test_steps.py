@@ -136,6 +136,8 @@ def test_a_restore_repeats_the_step_that_was_running(log):
     refused(log.one(log.reporting(claim.token, ReportResult.DONE)), Reason.CLAIM_NOT_CURRENT)
     log.one(log.resuming())
     log.outlast(10_000)
+    assert [each.cleanup for each in log.machine.ready(9)] == [A], "it is asked again"
+    assert log.write(log.keeping()).endings == ()
     assert [each.cleanup for each in log.machine.ready(9)] == [B]
 
 
