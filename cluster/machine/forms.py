@@ -111,6 +111,7 @@ FORMS = (
     Form(41, 1, op.ReportCleanup, "error", detailed=False),
     Form(80, 7, op.ReportCleanup, "put_off"),
     Form(87, 8, op.ReportCleanup, "trash_until_ms", detailed=True),
+    Form(110, 9, op.ReportCleanup, "unanswered", detailed=True),
     Form(81, 7, op.PostponeCleanup, "again_in_ms"),
     Form(85, 8, op.KeepCleanup, "because"),
     Form(42, 1, op.SettleCleanup, "resource", verdict=OperatorVerdict.RETRY, reason="", short=True),

@@ -5,7 +5,7 @@ An upgrade frees nothing that a brake holds: where a fact was not recorded, the 
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import brakes, keeps, namespaces, resources, stores, transitions
+from garbagetruck.cluster.machine import brakes, cleanups, keeps, namespaces, resources, stores, transitions
 from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.model import DEFAULT_NAMESPACE, EXPIRY, Namespace, Retiming
 from garbagetruck.cluster.machine.state import State
@@ -76,4 +76,5 @@ _STEPS = (
     (Features.long_retries, _lengthen_retries),
     (Features.remembered_keeps, _remember_keeps),
     (Features.stores, stores.note_earlier_uses),
+    (Features.restored_steps, cleanups.mark_restored),
 )

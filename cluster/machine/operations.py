@@ -316,6 +316,8 @@ class ReportCleanup(Entry, frozen=True):
     """False without `Features.cleanup_outcomes`. Then `DONE` may mean already gone, and no field follows `error`."""
     trash_until_ms: int = 0
     """With `DONE`: the handler has the target in its trash until then, in milliseconds since 1970."""
+    unanswered: bool = False
+    """With a failure: the attempt began, and did not answer in time."""
 
 
 class PostponeCleanup(Entry, frozen=True):

@@ -88,6 +88,7 @@ def allowed_actions(
         verdicts = ("now",)
     else:
         verdicts = ("retry", "finish", "give-up") if has_failed and state != "claimed" else ("finish", "give-up")
+        verdicts += ("now",)
     if state == "claimed":
         return verdicts
     return ("hold", *verdicts) if is_held else ("hold", *verdicts, "forget")
