@@ -100,6 +100,10 @@ class CleanupResolver(Protocol):
         """
         ...
 
+    def search_spelling(self, text: str) -> str:
+        """A target that somebody searches for, as the cluster spells it."""
+        ...
+
     def own_spelling(self, cleanup: CleanupSpec) -> str:
         """Its target, spelled with the place where its store is now. See `store_comparison`."""
         ...

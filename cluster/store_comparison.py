@@ -127,10 +127,10 @@ def _spelling(seen: StoreRecord, known: StoreRecord | None, twin: StoreRecord | 
 
 def second_names(sights: Sights) -> Iterator[tuple[str, str, str]]:
     """(place, handler, handler) wherever two handlers give the same things different targets."""
-    first: dict[str, tuple[str, str]] = {}
+    first: dict[tuple[str, str], tuple[str, str]] = {}
     for handler, stores in sights.items():
         for each in (each for each in stores if each.prefix):
-            other, spelling = first.setdefault(each.place, (handler, each.spelling))
+            other, spelling = first.setdefault((each.place, each.id), (handler, each.spelling))
             if spelling != each.spelling:
                 yield each.place, other, handler
 

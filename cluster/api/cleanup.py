@@ -372,7 +372,7 @@ def _chooser(
 ) -> Callable[[Resource | Tombstone], bool]:
     """The filters that apply to cleanups in every state."""
     namespace, name, prefix, handler = namespace_or_all(request), request.resource, request.name_prefix, request.handler
-    target, outcomes = searchable(request.target), frozenset(request.outcomes)
+    target, outcomes = searchable(call.node.cleanups.search_spelling(request.target)), frozenset(request.outcomes)
 
     def chosen(each: Resource | Tombstone) -> bool:
         return (

@@ -31,6 +31,7 @@ async def list_history(call: Call, request: history_pb2.ListHistoryRequest) -> h
     size = pages.page_size(request.page_size)
     until_ms, after = _place(request)
     wanted = _checked(request)
+    wanted.target = call.node.cleanups.search_spelling(wanted.target)
     if (history := call.node.history) is None:
         raise StorageAbsent(NO_STORAGE, advice="cleanup list --state done")
     await _require_namespace(call)

@@ -70,6 +70,10 @@ class RegistryResolver(CleanupResolver):
             raise invalid_parameters("", str(error), "ask the operator; nothing was done") from error
 
     @override
+    def search_spelling(self, text: str) -> str:
+        return self._registry.search_spelling(text)
+
+    @override
     def own_spelling(self, cleanup: CleanupSpec) -> str:
         return self._registry.own_spelling(cleanup.handler, cleanup.target)
 

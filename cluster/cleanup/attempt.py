@@ -32,7 +32,13 @@ from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.cluster.cleanup.breaker import FailureWatch
 from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger
 from garbagetruck.cluster.cleanup.meter import AttemptEnd, CleanupMeter
-from garbagetruck.cluster.cleanup.registry import HandlerFaultError, HandlerRegistry, Registered
+from garbagetruck.cluster.cleanup.registry import (
+    HandlerDisabledError,
+    HandlerFaultError,
+    HandlerRegistry,
+    Registered,
+    UnknownHandlerError,
+)
 from garbagetruck.cluster.cleanup.reports import (
     Unanswered,
     as_last,
@@ -223,7 +229,7 @@ class Attempt:
         except InvalidParametersError as error:
             refusal = f"this node's handler does not take the parameters: {error}"
             return CleanupResult.failed(refusal, retryable=False)
-        except HandlerFaultError as error:
+        except (HandlerFaultError, HandlerDisabledError, UnknownHandlerError) as error:
             return CleanupResult.failed(str(error))
         if target == self._spec.target:
             return None
@@ -244,7 +250,8 @@ class Attempt:
         duration_ms = self.timeout_ms + MARGIN_MS
         if not isinstance(found, str):
             return ClaimCleanup(*of, duration_ms, ABSENT)  # `clean` is not called, so no embargo is needed
-        if (embargo_ms := self._registered.embargo_ms(self.parameters)) and self._context.ledger.readable().embargoes:
+        embargo_ms = self._registered.embargo_ms(self.parameters, found)
+        if embargo_ms and self._context.ledger.readable().embargoes:
             return ClaimCleanup(*of, duration_ms, found, embargo_ms)
         return ClaimCleanup(*of, duration_ms, found)
 

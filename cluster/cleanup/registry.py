@@ -36,7 +36,7 @@ from garbagetruck.cluster.handlers.grpc import grpc_handlers
 from garbagetruck.cluster.handlers.interface import ERROR_CHARACTERS_MAX, Handler, InvalidParametersError, Store
 from garbagetruck.cluster.handlers.kubernetes import kubernetes_handlers
 from garbagetruck.cluster.handlers.s3 import s3_handler
-from garbagetruck.cluster.handlers.settings import EMBARGO_MS, HandlerSettings, HandlerSettingsError
+from garbagetruck.cluster.handlers.settings import EMBARGO_MS, UNFENCED, HandlerSettings, HandlerSettingsError
 from garbagetruck.cluster.handlers.sql import sql_handlers
 from garbagetruck.cluster.machine.model import CleanupSpec
 from garbagetruck.cluster.store_comparison import Comparison, Sights, Stores
@@ -124,12 +124,12 @@ class Registered:
         except Exception:  # noqa: BLE001 - plug-in code; its options count instead
             return ()
 
-    def embargo_ms(self, parameters: Mapping[str, str]) -> int:
+    def embargo_ms(self, parameters: Mapping[str, str], identity: str = "") -> int:
         """How long after its claim an attempt may still delete a re-created target; 0 if it never can."""
         if self.settings.embargo_ms is not None:
             return self.settings.embargo_ms
         try:
-            return 0 if self.handler.fences(parameters) else EMBARGO_MS
+            return 0 if self.handler.fences(parameters) and not identity.startswith(UNFENCED) else EMBARGO_MS
         except Exception:  # noqa: BLE001 - plug-in code; assume that it cannot fence
             return EMBARGO_MS
 
@@ -239,7 +239,14 @@ class HandlerRegistry:
                 raise HandlerDisabledError(name, self._unreachable[name])
         elif registered.list_stores() != sight.listed:
             sight.look_again.set()
-            raise HandlerDisabledError(name, "a store has changed just now")
+            self._note(name, reason := "a store has changed just now")
+            raise HandlerDisabledError(name, reason)
+
+    def search_spelling(self, text: str) -> str:
+        """A target or a file's path that somebody searches for, as the cluster spells it."""
+        scheme = "file:" if text.startswith("/") else ""
+        found = (each.spelled(scheme + text).removeprefix(scheme) for each in self._comparisons.values())
+        return next((each for each in found if each != text), text)
 
     def own_spelling(self, name: str, target: str) -> str:
         """A committed target as the handler derives it. The two differ after a store has moved."""

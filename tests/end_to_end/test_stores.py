@@ -172,6 +172,8 @@ def test_i14_moved_folder_keeps_its_keeps_and_owners(tmp_path, nodes):
         until(lambda: not truck.status().resources)
         assert [each.name for each in root.glob("[a-z]*")] == ["kept"]
         line.healthy("--strict")
+        (found,) = line.json(f"cleanup list --state done --target {root}/earlier")["cleanups"]
+        assert found["resource"] == "earlier"
         (tmp_path / "references").write_text("earlier\n")
         scan = f"scan --folder {root} --cleanup file:path={{path}} --references {tmp_path}/references"
         assert line.json(scan, exits=None)["kept"]["count"] == 1

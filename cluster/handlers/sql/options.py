@@ -390,4 +390,6 @@ def _database_store(address: Address, prefix: str) -> Store:
     schemas = [quoted or plain.lower() for quoted, plain in _SCHEMA.findall(given.pop("search_path", ""))]
     settings = {name: value for name, value in given.items() if not name.endswith("_timeout")}
     place = f"{','.join(sorted(hosts))}/{address.database}"
-    return Store("", place, prefix, store_options(search_path=schemas, settings=settings))
+    if schemas:  # with a schema for each tenant, two handlers of one database are no second names
+        place += f" ({', '.join(schemas)})"
+    return Store("", place, prefix, store_options(settings=settings))

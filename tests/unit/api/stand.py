@@ -151,6 +151,9 @@ class OnlyFiles:
             raise invalid_parameters("path", "is missing", "name the file")
         return CleanupSpec(handler, tuple(sorted(parameters.items())), f"file:/{parameters['path']}")
 
+    def search_spelling(self, text: str) -> str:
+        return text
+
     def own_spelling(self, cleanup: CleanupSpec) -> str:
         return cleanup.target
 

@@ -8,7 +8,7 @@ from garbagetruck.cluster.cleanup.registry import Registered, build_registry
 from garbagetruck.cluster.cleanup.wrappers import OnOwnLoop
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.interface import ObservationError
-from garbagetruck.cluster.handlers.settings import EMBARGO_MS, HandlerSettings
+from garbagetruck.cluster.handlers.settings import EMBARGO_MS, UNFENCED, HandlerSettings
 from garbagetruck.cluster.machine.operations import ClaimCleanup
 from tests.unit.cleanup.fakes import FakeLedger, ProbeHandler, due
 from tests.unit.cleanup.stage import Stage, leading
@@ -31,6 +31,15 @@ async def test_i5_unfenced_handler_claims_with_embargo() -> None:
     handler.can_fence = False
     claim = await claimed(handler)
     assert (claim.embargo_ms, claim.identity) == (EMBARGO_MS, "seen-r1")
+
+
+async def test_i5_unfenced_observation_claims_with_embargo() -> None:
+    async def observe(_parameters: Mapping[str, str]) -> str:
+        return f"{UNFENCED}1 objects"
+
+    handler = ProbeHandler()
+    handler.on_observe = observe
+    assert (await claimed(handler)).embargo_ms == EMBARGO_MS
 
 
 async def test_i3_embargo_waits_for_feature_level() -> None:

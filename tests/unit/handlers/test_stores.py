@@ -47,9 +47,9 @@ PINNED = {
     "sql": (
         Store(
             "",
-            "a.example:5432,b.example:5432/orders",
+            "a.example:5432,b.example:5432/orders (app, public)",
             "sql:/h",
-            '{"search_path": ["app", "public"], "settings": {"role": "cleaner"}}',
+            '{"settings": {"role": "cleaner"}}',
         ),
         Store(
             "statements.row",
