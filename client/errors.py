@@ -149,6 +149,10 @@ class CleanupConflict(PreconditionFailed):
     """The resource has a cleanup already, and a different one."""
 
 
+class KeptByOthers(CleanupConflict):
+    """The target is kept under another name, too; `unkeep="all"` ends the keeps of all names."""
+
+
 class TargetInUse(PreconditionFailed):
     """Another resource owns this cleanup's target."""
 
@@ -308,6 +312,7 @@ BY_REASON: Mapping[str, type[GarbageTruckError]] = MappingProxyType(
         "RESOURCE_CHANGED": ResourceChanged,
         "RESOURCE_BEING_CLEANED": ResourceBeingCleaned,
         "CLEANUP_CONFLICT": CleanupConflict,
+        "KEPT_BY_OTHERS": KeptByOthers,
         "TARGET_IN_USE": TargetInUse,
         "TARGET_OVERLAPS": TargetOverlaps,
         "HOLDER_MISMATCH": HolderMismatch,

@@ -33,7 +33,7 @@ from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.advice import ERASING, advised, completed
 from garbagetruck.cli.output.errors import describe_error, exit_code
 from garbagetruck.cli.output.render import Column, fail, note, print_done, print_one, print_rows
-from garbagetruck.client import Lease, Listing, SessionRecord, Truck
+from garbagetruck.client import Lease, LeaseRequest, Listing, SessionRecord, Truck
 from garbagetruck.client.calls import leases
 from garbagetruck.client.errors import GarbageTruckError, Refused
 
@@ -84,6 +84,9 @@ Unkeep = Annotated[
     bool,
     typer.Option("--unkeep", help="Undo an earlier keep: the target of --cleanup, with all in it, is cleaned again."),
 ]
+UnkeepAll = Annotated[
+    bool, typer.Option("--unkeep-all", help="As --unkeep, even if the target is kept under other names, too.")
+]
 
 
 @command(
@@ -99,7 +102,7 @@ Unkeep = Annotated[
         "garbagetruck lease acquire jobs/7 --ttl 5m --root /var/scratch --cleanup scratch:path=jobs/7",
     ],
 )
-def acquire(  # noqa: PLR0917  # typer reads flags from parameters
+def acquire(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     invocation: Invocation,
     resource: Resource,
     ttl: Ttl,
@@ -110,23 +113,29 @@ def acquire(  # noqa: PLR0917  # typer reads flags from parameters
     existing: Existing = False,
     unkeep: Unkeep = False,
     root: Root = "",
+    unkeep_all: UnkeepAll = False,
 ) -> None:
     """Lease a resource, so that it is not cleaned.
 
     The lease ends after its TTL unless you renew it. Acquire it before you create the thing, so that a crash leaves
     nothing behind. A lease is not a lock: others can lease the same resource at the same time.
     """
-    wanted = _acquire_arguments(ttl, holder, cleanup, label, grace, existing=existing, unkeep=unkeep, root=root)
+    wanted = _acquire_arguments(
+        ttl, holder, cleanup, label, grace, existing=existing, unkeep="all" if unkeep_all else unkeep, root=root
+    )
 
     async def work(truck: Truck) -> shapes.Fields:
-        lease = await _acquire(truck, invocation, resource, **wanted)
+        lease, _ = await _acquire(truck, invocation, resource, **wanted)
         return shapes.lease(lease) | {"kept": lease.kept, "contains_kept": lease.contains_kept}
 
     fields = call(as_sign_of_life(invocation), work)
     print_one(invocation.output, fields, (*COLUMNS, Column("KEPT")) if fields["kept"] else COLUMNS, "id")
 
 
-async def _acquire(truck: Truck, invocation: Invocation, resource: str, *, hosting: Hosting, **wanted: Any) -> Lease:
+async def _acquire(
+    truck: Truck, invocation: Invocation, resource: str, *, hosting: Hosting, **wanted: Any
+) -> tuple[Lease, LeaseRequest]:
+    """The lease, and what was asked for."""
     if hosting.host:
         wanted["cleanup"] = (await hosting.asked(truck)).completed(wanted["cleanup"])
     lease = await truck.acquire(resource, request_id=invocation.request_id, **wanted)
@@ -137,7 +146,7 @@ async def _acquire(truck: Truck, invocation: Invocation, resource: str, *, hosti
         note(f"Note: {leases.kept_note(lease)}. This does not say that it exists. {erase}")
     if lease.contains_kept:
         note(f"Warning: {leases.contains_kept_warning(lease)}. {erase}")
-    return lease
+    return lease, LeaseRequest(resource=resource, **wanted)
 
 
 def _acquire_arguments(
@@ -148,12 +157,13 @@ def _acquire_arguments(
     grace_ms: int | None,
     *,
     existing: bool,
-    unkeep: bool,
+    unkeep: bool | str,
     root: str,
 ) -> Mapping[str, Any]:
     """What the flags of `acquire` and `exec` say, as keywords of `_acquire`."""
     if unkeep and not cleanup:
-        raise typer.BadParameter("needs --cleanup, which names what is no longer kept", param_hint="--unkeep")
+        flag = "--unkeep-all" if unkeep == "all" else "--unkeep"
+        raise typer.BadParameter("needs --cleanup, which names what is no longer kept", param_hint=flag)
     return {
         "holder": holder,
         "ttl": ttl_ms / 1_000,
@@ -396,6 +406,7 @@ def exec_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     resume: Annotated[
         bool, typer.Option("--resume", help="Let COMMAND run on during an outage of the cluster.")
     ] = False,
+    unkeep_all: UnkeepAll = False,
 ) -> None:
     """Hold a lease while COMMAND runs, and then release it.
 
@@ -411,11 +422,18 @@ def exec_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     """
     from garbagetruck.cli.processes.lease_exec import LeasedCommand
 
-    wanted = _acquire_arguments(ttl, holder, cleanup, label, grace, existing=existing, unkeep=unkeep, root=root)
+    wanted = _acquire_arguments(
+        ttl, holder, cleanup, label, grace, existing=existing, unkeep="all" if unkeep_all else unkeep, root=root
+    )
 
     async def work(truck: Truck) -> int:
         leased = LeasedCommand(truck, invocation, argv, keep_resource, kill_after / 1_000, pass_credentials, resume)
-        return await leased.run(_acquire(truck, invocation, resource, renewed=True, **wanted))
+
+        async def first_lease() -> Lease:
+            lease, leased.asked = await _acquire(truck, invocation, resource, renewed=True, **wanted)
+            return lease
+
+        return await leased.run(first_lease())
 
     raise typer.Exit(call(as_sign_of_life(invocation), work, fresh_ids=True))
 

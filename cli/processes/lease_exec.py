@@ -28,7 +28,7 @@ from garbagetruck.cli.processes import guardian
 from garbagetruck.cli.processes.guarded import Command, started, without_credentials
 from garbagetruck.cli.processes.guardian import NOT_EXECUTABLE, NOT_FOUND, PASSED_ON, SIGNAL_BASE, GuardianReport, Order
 from garbagetruck.cli.processes.lease_holding import Holding
-from garbagetruck.client import Lease, Truck
+from garbagetruck.client import Lease, LeaseRequest, Truck
 from garbagetruck.client.lease import NOT_RENEWED
 
 FROM_THE_TERMINAL = (signal.SIGINT, signal.SIGQUIT)
@@ -48,6 +48,8 @@ class LeasedCommand:
     kill_after_s: float
     pass_credentials: bool = False
     resume: bool = False
+    asked: LeaseRequest | None = None
+    """As in `Holding`. It is read once the lease is acquired."""
 
     def __post_init__(self) -> None:
         self._in_foreground = _is_in_foreground()
@@ -76,7 +78,7 @@ class LeasedCommand:
                 loop.remove_signal_handler(number)
 
     async def _run_under(self, lease: Lease) -> int:
-        holding = Holding(self.truck, lease, self.invocation.timeout_s, self.resume)
+        holding = Holding(self.truck, lease, self.invocation.timeout_s, self.resume, asked=self.asked)
         renewing = asyncio.create_task(holding.renew())
         code = None
         try:

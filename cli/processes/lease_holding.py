@@ -1,7 +1,8 @@
 """Holds the lease of `garbagetruck lease exec`: renews it, says when it is lost, and releases it.
 
 - Renewals go on until the cluster says that the lease has ended, also after it counts as lost here (I15).
-- By default the lease is lost at its deadline. With `resume`, only the cluster's word loses it.
+- By default the lease is lost at its deadline. With `resume`, only the cluster's word loses it: that the
+  generation is gone, or that somebody ended the lease. Every other refusal is retried (I12).
 - A lease that was lost is released without keep, because its command may have stopped half-way.
 
 It must not know about processes.
@@ -10,15 +11,18 @@ It must not know about processes.
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from garbagetruck.base.backoff import Backoff
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output.errors import exit_code
 from garbagetruck.cli.output.render import note
-from garbagetruck.client import Lease, Truck
+from garbagetruck.client import Lease, LeaseRequest, Truck
 from garbagetruck.client.errors import GarbageTruckError, LeaseEnded, LeaseNotFound, Refused
+from garbagetruck.client.session.recovery import CLEANED_BEFORE, is_final, refuses_cleanup, was_cleaned
 
+TOKEN_COUNTER_BITS = 40
+"""The bits of a fencing token below its incarnation."""
 RENEW_SHARE = 1 / 3
 """The lease is renewed when this share of its TTL is over, so that there are two more tries."""
 RETRY_DELAY_S_MIN = 0.1
@@ -39,6 +43,8 @@ class Holding:
     """Why the lease is lost. Empty: it is not."""
     on_change: Callable[[], None] = field(default=lambda: None)
     """Called after each renewal, and at the loss."""
+    asked: LeaseRequest | None = None
+    """Has the cleanup and the grace, which a restored cluster may lack."""
     _ended: bool = False
 
     def lose(self, reason: str) -> None:
@@ -85,41 +91,55 @@ class Holding:
 
     async def _take_back(self, end: LeaseEnded | LeaseNotFound) -> None:
         """Replace a lease that has ended, or raise. The error is final if `_ended` is set then."""
-        old = self.lease
-        try:
-            if not (self.resume and end.metadata.get("end_reason") == "expired" and old.generation):
-                raise end
-            # A node that ignores the generation creates nothing, either: this names no cleanup and needs the resource.
-            self.lease = await self.truck.acquire(
-                old.resource,
-                holder=old.holder,
-                ttl=old.ttl,
-                labels=old.labels,
-                renewed=True,
-                existing=True,
-                generation=old.generation,
-            )
-        except Refused as error:
-            self._ended = True
-            self.lose(end.message if error is end else f"it expired, and cannot be taken back: {error.message}")
-            raise
-        if self.lease.generation != old.generation:
+        old, is_unknown = self.lease, isinstance(end, LeaseNotFound)
+        if not (self.resume and old.generation and (is_unknown or end.metadata.get("end_reason") == "expired")):
+            self._end(end.message)
+            raise end
+        is_restored = is_unknown and int(end.metadata.get("incarnation", 0)) > old.fencing_token >> TOKEN_COUNTER_BITS
+        if is_restored and await was_cleaned(self.truck.resources, old, None):
+            self._end(CLEANED_BEFORE)
+            raise end
+        why = "a restore lost it" if is_restored else "it expired"
+        (answer,) = await self.truck.acquire_many([self._request(is_restored=is_restored)])
+        if isinstance(answer, GarbageTruckError):
+            if is_final(answer):
+                self._end(f"{why}, and it cannot be taken back: {answer.message}")
+            elif is_restored and refuses_cleanup(answer):
+                self.asked = None
+            raise answer
+        self.lease = answer
+        if answer.generation != old.generation and not is_restored:
             self.lose("it expired, and an older node cannot say whether the resource is still the same")
             return
-        note(f"the lease had expired; {old.resource} is taken back as lease {self.lease.id}")
+        what = "was lost in a restore" if is_restored else "had expired"
+        note(f"the lease {what}; {old.resource} is taken back as lease {answer.id}")
+
+    def _request(self, *, is_restored: bool) -> LeaseRequest:
+        """A node that ignores `generation` creates nothing, either: that request needs the resource."""
+        old = self.lease
+        same = LeaseRequest(resource=old.resource, holder=old.holder, ttl=old.ttl, labels=old.labels, renewed=True)
+        if not is_restored:
+            return replace(same, existing=True, generation=old.generation)
+        if self.asked is not None and not (old.kept or old.contains_kept):  # a restore may lose that keep, too
+            same = replace(same, cleanup=self.asked.cleanup, grace=self.asked.grace)
+        return replace(same, lost_generation=old.generation)
+
+    def _end(self, reason: str) -> None:
+        self._ended = True
+        self.lose(reason)
 
     async def release(self) -> int | None:
         """Release the lease without keep. Returns an exit code if it turns out to be lost."""
         try:
             if not self._ended:
                 await self.truck.release(self.lease.id)
-        except LeaseEnded as error:
-            return None if self.loss else await self._release_after(error)
         except GarbageTruckError as error:
+            if isinstance(error, LeaseEnded) or (self.resume and isinstance(error, LeaseNotFound)):
+                return None if self.loss else await self._release_after(error)
             note(f"Warning: the lease could not be released and ends after its TTL: {error.message}")
         return None
 
-    async def _release_after(self, end: LeaseEnded) -> int | None:
+    async def _release_after(self, end: LeaseEnded | LeaseNotFound) -> int | None:
         """Only taking the resource back shows that nothing was deleted under the command."""
         with suppress(GarbageTruckError):
             await self._take_back(end)
@@ -134,17 +154,21 @@ class Holding:
         """
         waiting = False
         while not self.loss:
+            is_taking_back = False
             try:
                 try:
                     await self.truck.release(self.lease.id, keep_resource=True)
-                except LeaseEnded as error:
+                except (LeaseEnded, LeaseNotFound) as error:
+                    if not self.resume and isinstance(error, LeaseNotFound):
+                        raise
+                    is_taking_back = True
                     await self._take_back(error)
                 else:
                     return None
             except GarbageTruckError as error:
                 if self._ended:
                     break
-                if not self.resume or isinstance(error, Refused) or give_up():
+                if not self.resume or (isinstance(error, Refused) and not is_taking_back) or give_up():
                     note(f"Error: {self.lease.resource} could not be kept and may be cleaned: {error.message}")
                     return exit_code(error)
                 if not waiting:

@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import Any, overload
+from typing import Any, Literal, overload
 from weakref import WeakValueDictionary
 
 from garbagetruck.base.batching import batched
@@ -26,7 +26,14 @@ from garbagetruck.client.connection.caller import (
 )
 from garbagetruck.client.connection.coalescing import ACQUIRE, ITEM_FIELDS_LEVEL, RELEASE, RENEW, Acquired, send
 from garbagetruck.client.connection.failures import error_of_status
-from garbagetruck.client.errors import GarbageTruckError, LeaseEnded, LeaseNotFound, OutcomeUnknown, Unauthenticated
+from garbagetruck.client.errors import (
+    GarbageTruckError,
+    LeaseEnded,
+    LeaseNotFound,
+    OutcomeUnknown,
+    Unauthenticated,
+    invalid,
+)
 from garbagetruck.client.lease import NO_HEARTBEAT, Deadline, Described, HeldLease, Lease, Lost
 from garbagetruck.client.logs import logger_of
 from garbagetruck.client.records import (
@@ -78,7 +85,7 @@ class Leases:
         timeout: float | None = None,
         renewed: bool = False,
         existing: bool = False,
-        unkeep: bool = False,
+        unkeep: bool | Literal["all"] = False,
         generation: int = 0,
     ) -> Lease:
         """Take a lease, for `ttl` seconds from now or for as long as a session lives.
@@ -88,7 +95,8 @@ class Leases:
         from a timer. `grace`: seconds between the last lease and the cleanup; None uses the namespace's. `existing`:
         for readers; raise `ResourceNotFound` unless the cluster tracks a resource of exactly this name.
         `cleanup`: one, or a list of up to eight that run in order. `holder`: else the session's, or `default_holder`.
-        `unkeep`: take back the keeps of the cleanup's targets, so that they are cleaned after the last lease.
+        `unkeep`: take back the keeps of the cleanup's targets, so that they are cleaned after the last lease. If
+        another name keeps one, too, that raises `KeptByOthers`; `unkeep="all"` ends the keeps of all names.
         `generation`: only if the resource is still in this `Lease.generation`, and untouched. Use it with `existing` to
         take a resource back after an expiry, and compare the answer's: a node of version 0.2 ignores it.
 
@@ -639,6 +647,7 @@ def item_of(asked: LeaseRequest, at: str = "") -> lease_pb2.AcquireItem:
         existing=asked.existing,
         unkeep=asked.unkeep,
         generation=asked.generation,
+        lost_generation=asked.lost_generation,
     )
 
 
@@ -653,6 +662,10 @@ def _item(
     if grace is not None:
         item.grace_ms = milliseconds(grace, "grace_ms")
     item.ttl_ms = milliseconds(ttl, "ttl_ms")
+    if isinstance(unkeep := fields["unkeep"], str) and unkeep:
+        if unkeep != "all":
+            raise invalid(f"{at and f'{at}.'}unkeep", 'must be True, False or "all"')
+        fields |= {"unkeep": True, "unkeep_all": True}
     for name, value in fields.items():
         if value:
             try:

@@ -2,6 +2,7 @@
 //
 // - Without `resume`, the session is lost at its deadline. Heartbeats still go on while a block is open (I15).
 // - With `resume`, only the cluster ends it. If it has expired, another one takes each resource back.
+//   Every refusal that may pass is retried (I12).
 // - An acquire that fails or is aborted leaves no lease, unless its caller chose the request id to repeat it (I15).
 // - A new session or a restored cluster extends the deadline only once it knows every lease.
 "use strict";
@@ -20,6 +21,14 @@ const ATTEMPT_SHARE = 1 / 6; // of the TTL, for one attempt of a heartbeat: ther
 const CHORE_SHARE = 0.15; // of the TTL, for finding leases that ended, and again for repeating releases
 const CALLS_AT_ONCE_MAX = 32;
 const NOT_ABOUT_THE_LEASE = /^(SESSION_.*|REQUEST_TOO_OLD|PERMISSION_DENIED|UNAUTHENTICATED|(MEMORY|STORAGE)_LOW)$/;
+const MAY_PASS = /^(QUOTA_EXCEEDED|(MEMORY|STORAGE)_LOW|RESOURCE_BEING_CLEANED)$/;
+const REFUSES_CLEANUP = /^(CLEANUP_CONFLICT|INVALID_ARGUMENT|UNKNOWN_HANDLER)$/;
+
+/** Whether this refusal of an acquire says that the holder's thing is gone, or belongs to another resource. */
+function isFinal({ reason, metadata }) {
+  if (reason === "RESOURCE_BEING_CLEANED") return !metadata.until_ms; // an embargo ends
+  return /^((RESOURCE|NAMESPACE)_NOT_FOUND|TARGET_.*)$/.test(reason);
+}
 
 class Heartbeat {
   #key;
@@ -50,7 +59,7 @@ class Heartbeat {
 
   async open(request) {
     request.holder ||= await defaultHolder();
-    const { message, firstSent } = await call("SessionService.OpenSession", request);
+    const { message, firstSent } = await call("SessionService.OpenSession", { ...request, resumes: false });
     this.#use(message.session);
     [this.#incarnation, this.#announcedId] = [message.header, message.session.id];
     this.#deadline = { sent: firstSent, ms: message.session.remainingMs };
@@ -160,7 +169,8 @@ class Heartbeat {
   }
 
   #isMendable(error, incarnation) {
-    return follows(error.metadata, incarnation) || this.#isResumable(error);
+    const isForgotten = this.#resume && !this.#isStopped && error.reason === "LEASE_NOT_FOUND";
+    return follows(error.metadata, incarnation) || isForgotten || this.#isResumable(error);
   }
 
   /** Whether the error is about an expiry, and this session goes on after one. An operator's close is final. */
@@ -172,7 +182,8 @@ class Heartbeat {
 
   /** Whether a later attempt may succeed, and this session waits for that. */
   #outlasts(error) {
-    return this.#resume && (["outcome-unknown", "unavailable"].includes(error.kind) || this.#isResumable(error));
+    const mayPass = ["outcome-unknown", "unavailable"].includes(error.kind) || MAY_PASS.test(error.reason);
+    return this.#resume && (mayPass || this.#isResumable(error));
   }
 
   async #acquire(request, timeoutMs) {
@@ -278,7 +289,8 @@ class Heartbeat {
     } catch (error) {
       const isRestored = error.reason === "SESSION_NOT_FOUND" && follows(error.metadata, this.#incarnation);
       if (!isRestored && !this.#isResumable(error)) throw error;
-      this.#use((await this.#call("SessionService.OpenSession", this.#record)).message.session);
+      const request = { ...this.#record, requestId: `after-${this.#record.id}`, resumes: true }; // all tries open one
+      this.#use((await this.#call("SessionService.OpenSession", request)).message.session);
       this.#mayLackLeases = true;
       return this.#renewOnce();
     }
@@ -328,10 +340,13 @@ class Heartbeat {
   async #register(header) {
     this.#mayLackLeases = false;
     try {
+      const errors = [];
+      this.#leaked.release(); // an attempt that got no answer may have used up a comeback
       for (const some of chunks(await this.#findMissing(this.#timeoutMs), CALLS_AT_ONCE_MAX)) {
-        const results = await Promise.allSettled(some.map((acquireAgain) => acquireAgain()));
-        for (const result of results) if (result.status === "rejected") throw result.reason;
+        await Promise.all(some.map((acquireAgain) => acquireAgain().catch((error) => errors.push(error))));
+        if (errors.some((error) => error.kind !== "refused")) break;
       }
+      if (errors.length) throw errors[0];
     } catch (error) {
       this.#mayLackLeases = true;
       throw error;
@@ -379,12 +394,15 @@ class Heartbeat {
     const found = await this.#call("ResourceService.GetResource", lease.request).catch((error) => {
       if (error.reason !== "RESOURCE_NOT_FOUND") throw error;
     });
-    const { state, keptBy } = found?.message.resource ?? {};
-    if (state === "RESOURCE_STATE_CLEANED") {
+    const { state, keptBy, fencingToken } = found?.message.resource ?? {};
+    const { generation: lostGeneration, kept, containsKept } = lease.record;
+    const isEarlier = fencingToken > 0 && fencingToken < (lostGeneration || lease.record.fencingToken);
+    if (state === "RESOURCE_STATE_CLEANED" && !isEarlier) {
       return this.#lose(lease, "the resource was cleaned before the restored cluster knew of the lease");
     }
     const { resource, labels, graceMs, cleanup, cleanups } = lease.request;
-    const request = { resource, labels, graceMs, ...(!keptBy && !lease.record.kept && { cleanup, cleanups }) };
+    const isKept = kept || containsKept || (keptBy && !isEarlier);
+    const request = { resource, labels, graceMs, lostGeneration, ...(!isKept && { cleanup, cleanups }) };
     await this.#replace(lease, request, "the restored cluster did not know it, and it could not be acquired again");
   }
 
@@ -394,6 +412,12 @@ class Heartbeat {
       record = await this.#acquire(request, this.#timeoutMs);
     } catch (error) {
       if (error.kind !== "refused" || NOT_ABOUT_THE_LEASE.test(error.reason)) throw error;
+      const { cleanup, cleanups, ...bare } = request;
+      if (this.#resume && (cleanup || cleanups) && REFUSES_CLEANUP.test(error.reason)) {
+        warn(`${JSON.stringify(request.resource)} is leased again without its cleanup: ${error.message}`);
+        return this.#replace(lease, bare, why);
+      }
+      if (this.#resume && !isFinal(error)) throw error;
       return this.#lose(lease, `${why}: ${error.message}`);
     }
     if (request.generation && record.generation !== request.generation) {

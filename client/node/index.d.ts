@@ -38,8 +38,11 @@ export interface AcquireOptions extends CallOptions {
   labels?: Record<string, string>;
   /** For readers: fail with RESOURCE_NOT_FOUND unless the cluster tracks exactly this name, or it was kept. */
   existing?: boolean;
-  /** Take back the keeps of the cleanup's targets, so that they are cleaned after the last lease. Needs `cleanup`. */
-  unkeep?: boolean;
+  /**
+   * Take back the keeps of the cleanup's targets, so that they are cleaned after the last lease. Needs `cleanup`.
+   * It fails with KEPT_BY_OTHERS if another name keeps one, too; "all" ends the keeps of all names.
+   */
+  unkeep?: boolean | "all";
   /** Repeating a call with the same id has one effect, and returns the same lease. */
   requestId?: string;
 }

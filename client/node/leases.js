@@ -13,7 +13,8 @@ const CLEANUP = [
   'like { handler: "file", path: "a" } with strings as values, or a list of such',
   (value) => [value].flat().every((each) => TEXTS[1](each) && each.handler),
 ];
-const RESOURCE = { cleanup: CLEANUP, graceMs: DURATION, labels: TEXTS, existing: FLAG, unkeep: FLAG };
+const UNKEEP = ['true or false, or "all"', (value) => FLAG[1](value) || value === "all"];
+const RESOURCE = { cleanup: CLEANUP, graceMs: DURATION, labels: TEXTS, existing: FLAG, unkeep: UNKEEP };
 const ACQUIRE = { ...CALL, ...RESOURCE, requestId: TEXT };
 const SESSION_ACQUIRE = { ...ACQUIRE, signal: SIGNAL };
 const RENEW = { ...CALL, ttlMs: DURATION };
@@ -22,6 +23,7 @@ const RELEASE = { ...CALL, keepResource: FLAG };
 function acquireRequest(resource, { cleanup = [], ...fields }) {
   const cleanups = [cleanup].flat().map(({ handler, ...parameters }) => ({ handler, parameters }));
   check("resource", resource, TEXT);
+  if (fields.unkeep === "all") Object.assign(fields, { unkeep: true, unkeepAll: true });
   return { ...fields, resource, ...(cleanups.length > 1 ? { cleanups } : { cleanup: cleanups[0] }) };
 }
 

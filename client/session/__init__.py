@@ -14,7 +14,7 @@ import asyncio
 from collections.abc import Mapping
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
-from typing import Self
+from typing import Literal, Self
 
 from typing_extensions import override
 
@@ -127,7 +127,7 @@ class Session(Openable):
         request_id: str = "",
         timeout: float | None = None,
         existing: bool = False,
-        unkeep: bool = False,
+        unkeep: bool | Literal["all"] = False,
     ) -> Lease:
         """Take a lease that lives as long as the session does, or until `release`. Renews the session.
 
@@ -178,7 +178,7 @@ class Session(Openable):
         labels: Mapping[str, str] = NOTHING,
         keep_resource: bool = False,
         existing: bool = False,
-        unkeep: bool = False,
+        unkeep: bool | Literal["all"] = False,
     ) -> AbstractAsyncContextManager[Lease]:
         """Hold a lease while the body runs, and release it after. Heartbeats go on until then, even if it is lost.
 

@@ -4,7 +4,8 @@
 - With `resume`, the resource of a lease whose session expired is *taken back*. The cluster grants that only for the
   same generation, and only if nothing of it can have been deleted (docs/decisions/0036).
 - Either gives the lease a new id and a higher fencing token. Neither sends `unkeep`.
-- Any other lease that has ended is lost, with the reason. So is one that cannot be acquired again.
+- Any other lease that has ended is lost, with the reason. So is one that can never be acquired again. With `resume`,
+  every refusal that may pass is retried (I12).
 - Interrupted work can be repeated from the beginning.
 """
 
@@ -22,17 +23,23 @@ from garbagetruck.client.connection.failures import error_of_status
 from garbagetruck.client.errors import (
     CleanupConflict,
     GarbageTruckError,
+    InvalidArgument,
     LeaseNotFound,
+    NotFound,
     OutcomeUnknown,
     PermissionDenied,
     Refused,
     RequestTooOld,
+    ResourceBeingCleaned,
     ResourceNotFound,
     SessionEnded,
     SessionNotFound,
+    TargetInUse,
+    TargetOverlaps,
     Unauthenticated,
     Unavailable,
 )
+from garbagetruck.client.lease import Lease
 from garbagetruck.client.logs import logger_of
 from garbagetruck.client.records import LeaseRequest, LeaseState, ResourceState
 from garbagetruck.client.session.leaked_leases import LeakedLeases
@@ -46,6 +53,8 @@ NOT_ABOUT_THE_LEASE = (RequestTooOld, SessionEnded, SessionNotFound, PermissionD
 
 SESSION_EXPIRED = "session_expired"
 """The `end_reason` of a lease whose session expired."""
+
+CLEANED_BEFORE = "the resource was cleaned before the restored cluster knew of the lease"
 
 logger = logger_of("recovery")
 
@@ -66,10 +75,15 @@ class Recovery:
     async def recover(self, leases: Iterable[TrackedLease]) -> None:
         """Make sure that the cluster has each wanted lease, or that it is lost. Repeat it after an error."""
         wanted = [each for each in leases if each.is_wanted]
+        failure: GarbageTruckError | None = None
         for batch in batched(wanted, BATCH_ITEMS_MAX):
             restored, expired = await self._missing(batch)
+            if expired and self.leaked:  # an attempt that got no answer may have used up a comeback
+                await self.leaked.release(self.within_s())
             requests = {each: _anew(each) for each in await self._not_cleaned(restored)}
-            await self._acquire(requests | {each: _back(each) for each in expired})
+            failure = await self._acquire({each: _back(each) for each in expired} | requests) or failure
+        if failure is not None:
+            raise failure
 
     async def _missing(self, leases: Sequence[TrackedLease]) -> tuple[list[TrackedLease], list[TrackedLease]]:
         """Renew one batch. Returns the leases to register anew, and those to take back."""
@@ -111,21 +125,17 @@ class Recovery:
         """Drop the leases whose resource was cleaned: an acquire would start a new generation of it."""
         left: list[TrackedLease] = []
         for batch in batched(leases, READS_AT_ONCE_MAX):
-            states = await asyncio.gather(*(self._state(each.lease.resource) for each in batch))
-            for tracked, state in zip(batch, states, strict=True):
-                if state is ResourceState.CLEANED:
-                    lose(tracked, "the resource was cleaned before the restored cluster knew of the lease")
+            resources = Resources(self.caller)
+            answers = await asyncio.gather(*(was_cleaned(resources, each.lease, self.within_s()) for each in batch))
+            for tracked, is_cleaned in zip(batch, answers, strict=True):
+                if is_cleaned:
+                    lose(tracked, CLEANED_BEFORE)
                 else:
                     left.append(tracked)
         return left
 
-    async def _state(self, resource: str) -> ResourceState | None:
-        try:
-            return (await Resources(self.caller).get(resource, timeout=self.within_s())).state
-        except ResourceNotFound:
-            return None
-
-    async def _acquire(self, asked: dict[TrackedLease, LeaseRequest]) -> None:
+    async def _acquire(self, asked: dict[TrackedLease, LeaseRequest]) -> GarbageTruckError | None:
+        """Returns an error if a lease has to be retried."""
         leases = list(asked)
         has_ids = (self.caller.connection.feature_level or 0) >= ITEM_FIELDS_LEVEL
         new_id = self.caller.world.new_request_id if has_ids else str
@@ -144,8 +154,7 @@ class Recovery:
                 else:
                     error = final_error(error_of_status(result.error), unknown=answer.uncertain)
                     failure = self._refused(tracked, item, error) or failure
-        if failure is not None:
-            raise failure
+        return failure
 
     def _granted(
         self, tracked: TrackedLease, item: lease_pb2.AcquireItem, lease: lease_pb2.Lease, incarnation: Incarnation
@@ -169,11 +178,38 @@ class Recovery:
             self.leaked.add_acquires(item.request_id)
         elif isinstance(error, CleanupConflict) and "kept_by" in error.metadata:
             tracked.asked = replace(tracked.asked, cleanup=None)  # it became permanent, and can be held without one
-        elif isinstance(error, Refused) and not isinstance(error, NOT_ABOUT_THE_LEASE):
+        elif self.resumes and tracked.asked.cleanup and not item.generation and refuses_cleanup(error):
+            logger.warning("%r is leased again without its cleanup: %s", tracked.lease.resource, error.message)
+            tracked.asked = replace(tracked.asked, cleanup=None)
+        elif isinstance(error, NOT_ABOUT_THE_LEASE):
+            pass
+        elif is_final(error) if self.resumes else isinstance(error, Refused):
             why = "its session expired" if item.generation else "the restored cluster did not know it"
             lose(tracked, f"{why}, and it could not be acquired again: {error.message}")
             return None
         return error
+
+
+def is_final(error: GarbageTruckError) -> bool:
+    """Whether this refusal of an acquire says that the holder's thing is gone, or belongs to another resource."""
+    if isinstance(error, ResourceBeingCleaned):
+        return "until_ms" not in error.metadata  # an embargo ends
+    return isinstance(error, NotFound | TargetInUse | TargetOverlaps)
+
+
+def refuses_cleanup(error: GarbageTruckError) -> bool:
+    """Whether a restored cluster may grant the lease without its cleanup, which still protects the name."""
+    return isinstance(error, CleanupConflict | InvalidArgument)
+
+
+async def was_cleaned(resources: Resources, lease: Lease, timeout: float | None) -> bool:
+    """Whether a restored cluster has cleaned the lease's resource. A lower token belongs to an earlier generation."""
+    try:
+        found = await resources.get(lease.resource, timeout=timeout)
+    except ResourceNotFound:
+        return False
+    is_earlier = 0 < found.fencing_token < (lease.generation or lease.fencing_token)
+    return found.state is ResourceState.CLEANED and not is_earlier
 
 
 def _anew(tracked: TrackedLease) -> LeaseRequest:
@@ -181,7 +217,7 @@ def _anew(tracked: TrackedLease) -> LeaseRequest:
 
     Without `unkeep`: somebody may have kept the target since.
     """
-    return replace(tracked.asked, existing=False, unkeep=False)
+    return replace(tracked.asked, existing=False, unkeep=False, lost_generation=tracked.lease.generation)
 
 
 def _back(tracked: TrackedLease) -> LeaseRequest:

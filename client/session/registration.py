@@ -41,7 +41,7 @@ from garbagetruck.client.errors import (
 from garbagetruck.client.lease import Deadline
 from garbagetruck.client.logs import logger_of
 from garbagetruck.client.session.leaked_leases import LeakedLeases, is_over
-from garbagetruck.client.session.recovery import SESSION_EXPIRED, Recovery
+from garbagetruck.client.session.recovery import NOT_ABOUT_THE_LEASE, SESSION_EXPIRED, Recovery
 from garbagetruck.client.session.tracked_lease import TrackedLease, Wish
 from garbagetruck.v1 import lease_pb2, session_pb2
 
@@ -152,7 +152,7 @@ class Registration:
     def _has_expired(self, error: SessionEnded | SessionNotFound) -> bool:
         if isinstance(error, SessionEnded):
             return error.metadata.get("end_reason") == "expired"
-        return not self.deadline.remaining_ns and incarnation_of_refusal(error) == self._complete_in[1]  # long ago
+        return incarnation_of_refusal(error) == self._complete_in[1]  # long ago; its leases will say how they ended
 
     def _may_replace(self, error: SessionEnded | SessionNotFound) -> bool:
         return self._was_restored(error) or (self.resumes and not self.is_over and self._has_expired(error))
@@ -163,7 +163,7 @@ class Registration:
             raise error
         if not self._was_restored(error):
             self.deadline.doubt(0, 0)  # a machine that was paused may not have seen it pass
-        opened = await self._calls.call_open(self.holder, self._ttl, self.call_s())
+        opened = await self._calls.call_open(self.holder, self._ttl, self.call_s(), replaces=self.session_id)
         self._recovery = self._recovery_into(opened.message.session.id)
 
     async def _renew_replaced(self, session_id: str, error: SessionEnded | SessionNotFound, within_s: float) -> None:
@@ -385,5 +385,9 @@ class Registration:
             async with self._lock:  # its release may have been in flight when the others were recovered
                 if tracked.lease.id == lease_id:
                     await self._recovery.recover([tracked])
+        except Refused as error:
+            if not self.resumes or isinstance(error, NOT_ABOUT_THE_LEASE):
+                raise
+            raise Unavailable(f"{tracked.lease.resource!r} is not leased again yet: {error.message}") from error
         finally:
             tracked.leaving = True

@@ -108,6 +108,8 @@ REFUSALS: Mapping[Reason, ErrorCode] = MappingProxyType(
         Reason.PERMISSION_DENIED: ErrorCode(StatusCode.PERMISSION_DENIED, "PERMISSION_DENIED"),
         Reason.NOT_IN_GRACE: ErrorCode(StatusCode.FAILED_PRECONDITION, "NOT_IN_GRACE"),
         Reason.NAMESPACE_NOT_EMPTY: ErrorCode(StatusCode.FAILED_PRECONDITION, "NAMESPACE_NOT_EMPTY"),
+        Reason.KEPT_BY_OTHERS: ErrorCode(StatusCode.FAILED_PRECONDITION, "KEPT_BY_OTHERS"),
+        Reason.OVERLOADED: ErrorCode(StatusCode.UNAVAILABLE, "OVERLOADED"),
         Reason.DIGEST_NOT_NOTED: INTERNAL,
     }
 )

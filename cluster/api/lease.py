@@ -18,7 +18,7 @@ from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, STALE, Call, accepted
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import REQUEST_ID_BYTES_MAX, check_count, check_text
 from garbagetruck.cluster.ids import ID_LENGTH, id_of
-from garbagetruck.cluster.machine.model import CleanupSpec, EndReason, Labels, Session
+from garbagetruck.cluster.machine.model import CleanupSpec, EndReason, Labels, Resource, Session
 from garbagetruck.cluster.machine.operations import (
     AcquireLease,
     CloseSession,
@@ -75,7 +75,7 @@ async def acquire(call: Call, request: lease_pb2.AcquireRequest) -> lease_pb2.Ac
 async def batch_acquire(call: Call, request: lease_pb2.BatchAcquireRequest) -> lease_pb2.BatchAcquireResponse:
     call.check_items("items", len(request.items))
     await call.require_namespace()
-    async with call.node.batches.taken(len(request.items), call.timeout_s / 2):
+    async with call.node.batches.taken(0 if call.is_comeback(request) else len(request.items), call.timeout_s / 2):
         response = await _acquire_each(call, request.items)
     if response.ByteSize() > RESPONSE_BYTES_MAX:
         for result in response.results:
@@ -221,6 +221,8 @@ async def _release(
     operation = ReleaseLeases(call.entered_ms, call.namespace, _without(ids, denied), request.keep_resource)
     if _revokes(call, on_behalf=request.on_behalf, foreign=revokes_foreign):
         operation = replace(operation, on_behalf=True, actor=call.actor(), reason=reason)
+        if getattr(request, "acquire_request_ids", ()) and call.node.machine.features.comebacks:
+            operation = replace(operation, unanswered=True)
     return _with_denied(await call.submit(operation, LeasesReleased), denied)
 
 
@@ -352,14 +354,21 @@ async def _renew(call: Call, lease_ids: tuple[str, ...], ttl_ms: int) -> LeasesR
     return await _renew_once(call, RenewLeases(call.entered_ms, call.namespace, lease_ids, ttl_ms), "lease_ids")
 
 
-def _cleanup(call: Call, spec: cleanup_spec_pb2.CleanupSpec) -> CleanupSpec:
+def _recorded(call: Call, request: lease_pb2.AcquireRequest | lease_pb2.AcquireItem) -> Sequence[CleanupSpec]:
+    """The cleanups of the generation that an acquire names. They need no handler on this node."""
+    resource = call.node.machine.resource(call.namespace, request.resource) if request.generation else None
+    return resource.cleanups if isinstance(resource, Resource) and resource.generation == request.generation else ()
+
+
+def _cleanup(call: Call, spec: cleanup_spec_pb2.CleanupSpec, recorded: Sequence[CleanupSpec]) -> CleanupSpec:
     """Derive the target, and judge it. The handler's name is judged before its parameters are parsed."""
     rights, grant = call.rights, call.rights.grant
     if not grant.cleanups or (grant.handlers and spec.handler not in grant.handlers):
         rights.deny(
             f"name a cleanup of the handler {spec.handler[:HANDLER_BYTES_MAX]!r}", grant.cleanups and grant.handlers
         )
-    cleanup = access.completed(call, spec)
+    same = (each for each in recorded if (each.handler, dict(each.parameters)) == (spec.handler, dict(spec.parameters)))
+    cleanup = next(same, None) or access.completed(call, spec)
     if not grant.may_clean(cleanup.target):
         rights.deny(f'have "{cleanup.target}" deleted', grant.cleanups)
     return cleanup
@@ -368,9 +377,10 @@ def _cleanup(call: Call, spec: cleanup_spec_pb2.CleanupSpec) -> CleanupSpec:
 def _cleanups(call: Call, request: lease_pb2.AcquireRequest | lease_pb2.AcquireItem) -> list[CleanupSpec]:
     check_count("cleanups", request.cleanups, CLEANUPS_MAX)
     found: list[CleanupSpec] = []
+    recorded = _recorded(call, request)
     try:
         for spec in request.cleanups:
-            found.append(_cleanup(call, spec))  # noqa: PERF401 - its length says which one failed
+            found.append(_cleanup(call, spec, recorded))  # noqa: PERF401 - its length says which one failed
     except CallError as error:
         if error.field:
             field = error.field.replace("cleanup", f"cleanups[{len(found)}]", 1)
@@ -379,7 +389,7 @@ def _cleanups(call: Call, request: lease_pb2.AcquireRequest | lease_pb2.AcquireI
     if request.HasField("cleanup"):
         raise errors.invalid("cleanups", "is given together with cleanup; give one of the two")
     for position, spec in enumerate(request.cleanups[1:], 1):
-        if call.node.cleanups.may_keep(spec.handler, spec.parameters):
+        if found[position] not in recorded and call.node.cleanups.may_keep(spec.handler, spec.parameters):
             problem = "can keep the resource (keep_if), but only before anything is deleted; put it first in the list"
             raise errors.invalid(f"cleanups[{position}]", problem)
     return found
@@ -400,8 +410,9 @@ def _checked_acquire(
     if request.cleanups:
         cleanup, *later = _cleanups(call, request)
     elif request.HasField("cleanup"):
-        cleanup = _cleanup(call, request.cleanup)
+        cleanup = _cleanup(call, request.cleanup, _recorded(call, request))
     is_resolvable = request.unique_request_id and request.session_id and request.request_id
+    features = call.node.machine.features
     asked = AcquireLease(
         entered_ms=call.entered_ms,
         namespace=call.namespace,
@@ -417,11 +428,13 @@ def _checked_acquire(
         renewed=request.renewed and not request.session_id,
         existing=request.existing,
         later=tuple(later),
-        unkeep=request.unkeep,
+        unkeep=request.unkeep or request.unkeep_all,
         generation=request.generation,
+        unkeep_all=request.unkeep_all and features.several_keepers,
+        lost_generation=request.lost_generation if features.comebacks else 0,
     )
     call.check(asked)
-    return call.with_certificate(asked) if call.node.machine.features.generations else _for_older_members(call, asked)
+    return call.with_certificate(asked) if features.generations else _for_older_members(call, asked)
 
 
 def _for_older_members(call: Call, asked: AcquireLease) -> AcquireLease:
@@ -475,6 +488,8 @@ async def open_session(call: Call, request: session_pb2.OpenSessionRequest) -> s
     operation = OpenSession(
         call.entered_ms, call.namespace, request.request_id, call.node.draw_id(), request.holder, request.ttl_ms
     )
+    if call.node.machine.features.comebacks and (request.resumes or call.is_comeback(request)):
+        operation = replace(operation, resumes=True)
     outcome = await call.submit(call.with_certificate(operation), SessionOpened)
     return session_pb2.OpenSessionResponse(session=session_message(outcome.session))
 

@@ -147,6 +147,13 @@ class KeepTable(Table[int, KeepBlock]):
                 folder = FOLDER.unpack_from(block.folders, _find(block.folders, folder, FOLDER.size))[1]
         return found - {NOTHING}
 
+    def within(self, namespace: str, target: bytes, folder: bytes) -> Iterator[Keep]:
+        """A namespace's keeps that are of `target`, then those anywhere in `folder`. They may repeat."""
+        for fingerprint in target, folder:
+            for block in (each for each in self.holding(fingerprint) if each.namespace == namespace):
+                for position in _positions_within(block, target, folder):
+                    yield Keep._make(KEEP.unpack_from(block.keeps, position * KEEP.size))
+
     def oldest(self, namespace: str) -> KeepBlock:
         return self.rows[next(iter(self._blocks[namespace]))]
 
@@ -179,17 +186,26 @@ class KeepTable(Table[int, KeepBlock]):
                 self._remove(block, start)
                 return
 
-    def discard_within(self, namespace: str, target: bytes, folder: bytes, most: int) -> int:
-        """Remove up to `most` of a namespace's keeps that are of `target`, or anywhere in `folder`. Return how many."""
-        removed = 0
+    def discard_within(self, namespace: str, target: bytes, folder: bytes, most: int) -> list[Keep]:
+        """Remove and return up to `most` of a namespace's keeps that are of `target`, or anywhere in `folder`."""
+        removed: list[Keep] = []
         for fingerprint in target, folder:
             for block in (each for each in self.holding(fingerprint) if each.namespace == namespace):
-                for position in islice(reversed(_positions_within(block, target, folder)), most - removed):
-                    self._remove(self.rows[block.number], position * KEEP.size)
-                    removed += 1
-                if removed == most:
+                positions = islice(reversed(_positions_within(block, target, folder)), most - len(removed))
+                removed += [self._remove(self.rows[block.number], each * KEEP.size) for each in positions]
+                if len(removed) == most:
                     return removed
         return removed
+
+    def rename(self, name: bytes, new_name: bytes) -> None:
+        """Give the keeps of one name another."""
+        for block in self.holding(name):
+            assert self._index is not None, "a table with a block has its index"
+            if not _contains(block, new_name):
+                self._index.add(new_name, block.number)
+            self._index.remove(name, block.number)
+            keeps = (each._replace(name=new_name) if each.name == name else each for each in keeps_in(block))
+            self.put(block.number, replace(block, keeps=b"".join(KEEP.pack(*each) for each in keeps)))
 
     def evict(self, block: KeepBlock) -> None:
         assert self._index is not None, "a table with a block has its index"
@@ -197,7 +213,7 @@ class KeepTable(Table[int, KeepBlock]):
             self._index.remove(each, block.number)
         self.pop(block.number)
 
-    def _remove(self, block: KeepBlock, start: int) -> None:
+    def _remove(self, block: KeepBlock, start: int) -> Keep:
         """Remove the keep at byte `start`, and the folders that only it was in."""
         assert self._index is not None, "a table with a block has its index"
         keep = Keep._make(KEEP.unpack_from(block.keeps, start))
@@ -219,6 +235,7 @@ class KeepTable(Table[int, KeepBlock]):
             self.put(block.number, left)
         else:
             self.pop(block.number)
+        return keep
 
     def _newest_number(self) -> int:
         return next(reversed(self.rows), 0)

@@ -7,11 +7,12 @@ Invariants:
 - A keep begins only for a target that its resource owns. So while a resource owns a target, no other keep of that
   target, or within it, can appear: an orphan that passed `blocks` when it fell due stays clear.
 - A reader of a kept name owns no target, so its keeps are not taken back under another name while it reads (I1).
+- One name does not end another's keep by accident: see `may_unkeep`.
 
 Taking back the keeps within a large folder, and lowering the budget, are spread over the sweeps that follow.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from hashlib import blake2b
@@ -23,6 +24,7 @@ from msgspec.structs import replace
 from garbagetruck.cluster.machine.indexes import TimerKind, containers
 from garbagetruck.cluster.machine.keep_table import FINGERPRINT_BYTES, NOTHING, Keep, keeps_in
 from garbagetruck.cluster.machine.model import CleanupSpec, Keeping, Marked, Reading, Resource, ResourceKey
+from garbagetruck.cluster.machine.operations import AcquireLease
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
 from garbagetruck.cluster.machine.state import State
 
@@ -97,6 +99,11 @@ def _folders(cluster_id: str, folder: str) -> tuple[bytes, ...]:
 def _of_name(state: State, namespace: str, name: str) -> bytes:
     """No target has a line break."""
     return _digest(state.cluster_id, f"{namespace}\n{name}")[:FINGERPRINT_BYTES]
+
+
+def _of_remainder(name: bytes) -> bytes:
+    """FORMAT. Stands for a name of which another name has erased a part. The rest stays kept, but the name is not."""
+    return name[:4].ljust(FINGERPRINT_BYTES, b"\xff")
 
 
 # -- Questions ---------------------------------------------------------------------------------------------------------
@@ -235,8 +242,9 @@ def note_reader(state: State, key: ResourceKey) -> None:
         state.readings.put(key, Reading(*key, tuple(sorted(places))))
 
 
-def may_unkeep(state: State, key: ResourceKey, cleanups: Iterable[CleanupSpec]) -> Refused | None:
-    """Refuse if only other namespaces keep a target, or if it is being read under another name."""
+def may_unkeep(state: State, operation: AcquireLease, cleanups: Sequence[CleanupSpec]) -> Refused | None:
+    """Refuse if only other namespaces keep a target, or if it is being read or is kept under another name."""
+    key = (operation.namespace, operation.resource)
     namespace, own = key[0], state.readings.get(key)
     for each in cleanups:
         fingerprints = _of_target(state, each.target)
@@ -248,6 +256,26 @@ def may_unkeep(state: State, key: ResourceKey, cleanups: Iterable[CleanupSpec]) 
             why = f"the target {each.target!r}, or something within it, is in use under the name that it was kept with"
             remedy = "unkeep it when those leases have ended"
             return Refused(Reason.TARGET_IN_USE, f"{why}; {remedy}", "unkeep", metadata=(("target", each.target),))
+    return None if operation.unkeep_all else _may_end_others(state, key, cleanups)
+
+
+def _may_end_others(state: State, key: ResourceKey, cleanups: Iterable[CleanupSpec]) -> Refused | None:
+    """Refuse an unkeep of a target that the namespace has kept under another name, too.
+
+    What lies within a folder counts only if the folder itself is kept, because the caller may then mean that keep
+    alone. Otherwise it can only mean the keeps within.
+    """
+    if not state.features.several_keepers or not _remembers(state):
+        return None
+    name = _of_name(state, *key)
+    for each in cleanups:
+        itself, as_folder = _of_target(state, each.target)
+        is_kept_itself = key[0] in _keepers(state, itself)
+        found = state.keeps.within(key[0], itself, as_folder) if is_kept_itself else ()
+        if any(keep.name not in (name, _of_remainder(name)) for keep in found):
+            why = f"the target {each.target!r}, or something within it, is kept under another name than {key[1]!r}"
+            remedy = 'leave it, or end the keeps of all names with unkeep="all" (`--unkeep-all`)'
+            return Refused(Reason.KEPT_BY_OTHERS, f"{why}; {remedy}", "unkeep", metadata=(("target", each.target),))
     return None
 
 
@@ -260,8 +288,13 @@ def unkeep(state: State, resource: Resource) -> None:
 
 def _take_back(state: State, resource: Resource, most: int) -> bool:
     """Return whether none is left."""
+    own = _of_name(state, *resource.key)
     for each in resource.cleanups:
-        most -= state.keeps.discard_within(resource.namespace, *_of_target(state, each.target), most)
+        ended = state.keeps.discard_within(resource.namespace, *_of_target(state, each.target), most)
+        for name in dict.fromkeys(keep.name for keep in ended) if state.features.several_keepers else ():
+            if name not in (own, _of_remainder(name)):
+                state.keeps.rename(name, _of_remainder(name))
+        most -= len(ended)
         if not most:
             return False
     return True

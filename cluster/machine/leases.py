@@ -17,10 +17,11 @@ from msgspec.structs import replace
 
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.plurals import counted
-from garbagetruck.cluster.machine import brakes, keeps, lockouts, resources, sentences, stores
+from garbagetruck.cluster.machine import brakes, comebacks, keeps, lockouts, resources, sentences, stores
 from garbagetruck.cluster.machine.indexes import TimerKind
 from garbagetruck.cluster.machine.model import (
     EXPIRY,
+    TOKEN_COUNTER_BITS,
     EndedLease,
     EndedSession,
     EndReason,
@@ -74,7 +75,13 @@ _shared: Callable[[int], int] = lru_cache(maxsize=16)(int)
 
 
 def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
-    if refusal := _may_acquire(state, operation) or resources.may_acquire(state, operation):
+    if refusal := _may_acquire(state, operation):
+        return refusal
+    if operation.lost_generation:
+        _forget_earlier_lives(state, operation)
+    is_back = comebacks.is_comeback(state, operation)
+    no_room = None if is_back else _no_room(state, operation)
+    if refusal := no_room or resources.may_acquire(state, operation, is_back=is_back):
         return refusal
     session = state.sessions.get(operation.session_id) if operation.session_id else None
     caller = operation.caller
@@ -101,6 +108,11 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
     if operation.cleanup is not None and state.features.stores:
         stores.note_use(state, (operation.cleanup, *operation.later))
     _emit(state, _ACQUIRED, lease)
+    if is_back:
+        expired_id = comebacks.expired_lease(state, resource.key, resource.generation, holder)
+        if expired_id in state.leases:
+            end_with_session(state, state.leases[expired_id])
+        comebacks.note_return(state, lease, expired_id)
     if operation.renewed:
         state.note_renewer(lease.namespace, lease.holder)
     brakes.note_return(state, namespace, holder)
@@ -116,10 +128,8 @@ def _granted(state: State, lease: LeaseView, resource: Resource | None) -> Lease
 
 
 def _may_acquire(state: State, operation: AcquireLease) -> Refused | None:
-    namespace = state.namespaces.rows[operation.namespace]
     if operation.lease_id in state.leases.rows or operation.lease_id in state.ended_leases.rows:
         return Refused(Reason.LEASE_ID_TAKEN, "the drawn lease id exists already; try again", "lease_id", 0)
-    holder = operation.holder
     if operation.session_id:
         session = state.sessions.get(operation.session_id)
         if session is None or session.namespace != operation.namespace:
@@ -130,7 +140,17 @@ def _may_acquire(state: State, operation: AcquireLease) -> Refused | None:
                 f"session {session.id!r} belongs to {session.holder!r}, not to {operation.holder!r}",
                 "holder",
             )
-        holder = session.holder
+    return None
+
+
+def _no_room(state: State, operation: AcquireLease) -> Refused | None:
+    """A holder that is too late for a comeback learns that instead, so that it stops trying."""
+    if comebacks.is_too_late(state, (operation.namespace, operation.resource), operation.generation):
+        return None
+    if operation.only_comeback:
+        return comebacks.NO_ROOM
+    namespace = state.namespaces.rows[operation.namespace]
+    holder = state.sessions[operation.session_id].holder if operation.session_id else operation.holder
     if state.lease_tokens.counts.get(operation.namespace, 0) >= namespace.limits.leases_max:
         return over_quota(f"namespace {namespace.name!r}", "leases_max", namespace.limits.leases_max, RELEASE_OR_RAISE)
     if state.leases_by_holder.count((operation.namespace, holder)) >= namespace.limits.leases_per_holder_max:
@@ -138,6 +158,33 @@ def _may_acquire(state: State, operation: AcquireLease) -> Refused | None:
             f"holder {holder!r}", "leases_per_holder_max", namespace.limits.leases_per_holder_max, RELEASE_OR_RAISE
         )
     return None
+
+
+def _forget_earlier_lives(state: State, operation: AcquireLease) -> None:
+    """Forget what a restore brought back, and what had ended before the holder's generation began (I9).
+
+    That generation had the name and the targets, so their earlier owners were gone. Their cleanups would now delete the
+    holder's thing, so they are forgotten even if the lease is then refused (I12). It is possible only while the
+    quarantine lasts, because nothing was cleaned until then. Whatever was leased or is held stays.
+    """
+    generation, key = operation.lost_generation, (operation.namespace, operation.resource)
+    quarantine = state.quarantine
+    is_late = quarantine is None or (quarantine.until_ms is not None and quarantine.until_ms <= state.clock_ms)
+    if is_late or generation >> TOKEN_COUNTER_BITS >= state.incarnation or not state.features.comebacks:
+        return
+    keys = [key]
+    for each in (operation.cleanup, *operation.later) if operation.cleanup else ():
+        overlap = state.targets.overlap(each.target)
+        if owner := state.targets.owner(each.target) or (overlap and overlap.owner):
+            keys.append(state.resources.of_generation(owner).key)
+    for each_key in keys:
+        if (earlier := state.resources.get(each_key)) is not None:
+            if earlier.namespace != operation.namespace or earlier.fencing_token >= generation or earlier.holds:
+                continue
+            for lease_id in earlier.leases:
+                close(state, state.leases[lease_id], EndReason.RESOURCE_FORGOTTEN)
+            resources.forget(state, earlier, sentences.outlived(generation))
+        state.embargoes.discard(each_key)
 
 
 def repeat_acquire(state: State, operation: AcquireLease, lease_id: str, first_ms: int) -> LeaseGranted:
@@ -269,6 +316,8 @@ def _release(
         relied_until_ms = lease_deadline_ms(state, lease) or 0
         detail = sentences.released_on_behalf(reason, operation.actor, operation.reason)
     end(state, lease, reason, keep_resource=keep, relied_until_ms=relied_until_ms, detail=detail)
+    if isinstance(operation, ReleaseLeases) and operation.unanswered:
+        comebacks.note_absence(state, lease, reason, state.clock_ms, may_return=True)
 
 
 def end_with_session(state: State, lease: Lease) -> None:
@@ -293,6 +342,9 @@ def end(
         lockouts.hold_if_locked_out(state, lease)
     close(state, lease, reason, ended_ms=ended_ms, detail=detail)
     resources.detach(state, lease, LeaseEnds(lease.holder, reason in EXPIRY, relied_until_ms), keep=keep_resource)
+    if reason in EXPIRY or relied_until_ms:
+        ended_ms = state.clock_ms if ended_ms < 0 else ended_ms
+        comebacks.note_absence(state, lease, reason, ended_ms, may_return=reason in EXPIRY)
     if reason in EXPIRY and not brakes.is_timer(state, lease):
         brakes.note_expiry(state, lease.namespace, lease.holder)
 
@@ -383,7 +435,10 @@ def open_session(state: State, operation: OpenSession) -> SessionOpened | Refuse
     limits = state.namespaces.rows[operation.namespace].limits
     if find_session(state, operation.session_id, state.clock_ms) is not None:
         return Refused(Reason.SESSION_ID_TAKEN, "the drawn session id exists already; try again", "session_id", 0)
-    if state.session_tokens.counts.get(operation.namespace, 0) >= limits.sessions_max:
+    is_back = comebacks.is_comeback(state, operation)
+    if operation.only_comeback and not is_back:
+        return comebacks.NO_ROOM
+    if state.session_tokens.counts.get(operation.namespace, 0) >= limits.sessions_max and not is_back:
         return over_quota(
             f"namespace {operation.namespace!r}", "sessions_max", limits.sessions_max, f"close sessions, {RAISE_IT}"
         )
@@ -397,6 +452,8 @@ def open_session(state: State, operation: OpenSession) -> SessionOpened | Refuse
         state.clock_ms,
     )
     state.add_session(session)
+    if is_back:
+        comebacks.note_session(state, session)
     lockouts.note_accepted(state, lockouts.session_key(session.id), operation.caller)
     state.emit(EventType.SESSION_OPENED, session.namespace, session_id=session.id, holder=session.holder)
     if brakes.renewers(state, session.namespace) is not None:
@@ -610,6 +667,9 @@ def find_session(state: State, session_id: str, clock_ms: int) -> SessionView | 
 def refuse_ended_lease(state: State, lease_id: str, namespace: str) -> Refused:
     """Why a lease cannot be renewed or released: never known, forgotten, or over (then when and why)."""
     view = find_lease(state, lease_id, state.clock_ms)
+    if view is None and (gone := state.absences.get(lease_id)) is not None:
+        whose = (gone.id, gone.namespace, gone.resource, gone.holder)
+        view = view_ended_lease(EndedLease(*whose, 0, 0, gone.session_id, gone.ended_ms, gone.reason, ()))
     if view is None or view.namespace != namespace:
         return lease_not_found(lease_id, namespace)
     ago = format_remaining(state.clock_ms - view.ended_ms)

@@ -18,6 +18,7 @@ from garbagetruck.cluster.machine import (
     brakes,
     cleanups,
     codec,
+    comebacks,
     features,
     forms,
     leases,
@@ -108,6 +109,16 @@ class Machine(Queries):
         other = self._state.resources.lookalike(namespace, name)
         own = self._state.resources.get((namespace, name)) if other else None
         return other if own is None or own.generation == token else ""
+
+    def takes_back(self, namespace: str, name: str, generation: int, holder: str, session_id: str) -> bool:
+        """Whether an acquire names a generation, and is either a comeback or too late for one."""
+        state, key = self._state, (namespace, name)
+        holder = state.sessions[session_id].holder if session_id in state.sessions else holder
+        is_back = bool(comebacks.expired_lease(state, key, generation, holder))
+        return is_back or comebacks.is_too_late(state, key, generation)
+
+    def awaits_session(self, namespace: str, holder: str) -> bool:
+        return comebacks.awaits_session(self._state, namespace, holder)
 
     def apply(self, payload: bytes) -> Applied:
         """Apply one entry. Raises `codec.FormatTooNew` for one of a higher level; anything else raised is a bug."""

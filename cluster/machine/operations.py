@@ -170,6 +170,12 @@ class AcquireLease(Entry, frozen=True):
     """Take back the namespace's keeps of the cleanups' targets, and of everything within them."""
     generation: int = 0
     """Refuse unless the resource is in this generation; 0: any."""
+    unkeep_all: bool = False
+    """With `unkeep`: also the keeps that were made under other names."""
+    lost_generation: int = 0
+    """The holder had a lease in this generation, and a restore has lost it."""
+    only_comeback: bool = False
+    """Set by a leader that has no room for new leases: refuse it unless it is a comeback."""
 
 
 class RenewLeases(Entry, frozen=True):
@@ -194,6 +200,8 @@ class ReleaseLeases(Entry, frozen=True):
     actor: str = ""
     """With `on_behalf` only, as is `reason`."""
     reason: str = ""
+    unanswered: bool = False
+    """With `on_behalf`: the holder never got these leases. One may have been a comeback, which it can then repeat."""
 
 
 class ReleaseHolder(Entry, frozen=True):
@@ -217,6 +225,10 @@ class OpenSession(Entry, frozen=True):
     holder: str
     ttl_ms: int
     caller: Caller | None = None
+    resumes: bool = False
+    """It replaces a session that expired."""
+    only_comeback: bool = False
+    """As in `AcquireLease`."""
 
 
 class RenewSessions(Entry, frozen=True):

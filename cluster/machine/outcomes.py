@@ -58,6 +58,8 @@ class Reason(StrEnum):
     PERMISSION_DENIED = "PERMISSION_DENIED"
     NOT_IN_GRACE = "NOT_IN_GRACE"
     NAMESPACE_NOT_EMPTY = "NAMESPACE_NOT_EMPTY"
+    KEPT_BY_OTHERS = "KEPT_BY_OTHERS"
+    OVERLOADED = "OVERLOADED"
 
 
 class Refused(Wire, frozen=True, tag=1):

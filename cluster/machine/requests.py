@@ -1,8 +1,8 @@
 """The request table: a request repeated with its `request_id` is one operation and gets the first answer (I6).
 
-Entries are kept for `Bounds.request_age_ms_max`. A full table refuses. It never evicts early, since that would turn a
-retry into a second operation. An operation that was delayed for longer than that is refused. One that removes a
-protection is refused as soon as its caller has stopped waiting (I1).
+Entries are kept for `Bounds.request_age_ms_max`. A full table refuses all but comebacks. It never evicts early, since
+that would turn a retry into a second operation. An operation that was delayed for longer than that is refused. One that
+removes a protection is refused as soon as its caller has stopped waiting (I1).
 """
 
 from collections.abc import Callable
@@ -13,7 +13,7 @@ import xxhash
 from msgspec.structs import replace
 
 from garbagetruck.base.durations import format_remaining
-from garbagetruck.cluster.machine import forms, leases
+from garbagetruck.cluster.machine import comebacks, forms, leases
 from garbagetruck.cluster.machine.model import RequestKey, RequestRecord
 from garbagetruck.cluster.machine.operations import (
     AcquireLease,
@@ -76,6 +76,9 @@ def once(state: State, operation: Repeatable, apply: Callable[[State, Any], Outc
         if known is None or known.payload_hash != payload:  # during an upgrade, attempts may come in either form
             payload = payload_hash(forms.shortened(operation))
     first = recall(state, key, payload, kind)
+    is_full = isinstance(first, Refused) and first.reason is Reason.REQUEST_TABLE_FULL
+    if is_full and isinstance(operation, AcquireLease | OpenSession) and comebacks.is_comeback(state, operation):
+        first = None
     if first is not None:
         return first if isinstance(first, Refused) else _first_answer(state, operation, first)
     outcome = apply(state, operation)
@@ -103,8 +106,10 @@ def payload_hash(operation: Repeatable) -> int:
     if isinstance(operation, AcquireLease):
         renewed = operation.renewed and (operation.existing or bool(operation.later))
         operation = replace(operation, entered_ms=0, lease_id="", renewed=renewed, caller=None)
+        if operation.only_comeback or operation.lost_generation:
+            operation = replace(operation, only_comeback=False, lost_generation=0)
     elif isinstance(operation, OpenSession):
-        operation = replace(operation, entered_ms=0, session_id="", caller=None)
+        operation = replace(operation, entered_ms=0, session_id="", caller=None, resumes=False, only_comeback=False)
     elif isinstance(operation, PlaceHold | RemoveHold):
         operation = replace(operation, entered_ms=0, caller=None)
     else:

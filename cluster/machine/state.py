@@ -16,6 +16,7 @@ from typing_extensions import override
 
 from garbagetruck.base.units import HOUR_MS
 from garbagetruck.cluster.machine import features
+from garbagetruck.cluster.machine.comeback_tables import AbsenceTable, ReturningTable
 from garbagetruck.cluster.machine.endings import Ending
 from garbagetruck.cluster.machine.indexes import (
     Multimap,
@@ -282,6 +283,8 @@ class State:
         """Orphans whose grace is over, and that do not fall due: see `keeps.blocks`."""
         self.readings = ReadingTable(digest, 88)
         self.stores = Table(digest, 89, HandlerStores, lambda each: each.handler)
+        self.absences = AbsenceTable(digest, 90)
+        self.returning = ReturningTable(digest, 91)
 
     def tables(self) -> dict[str, BaseTable]:
         """All tables by name, in the order of their declaration."""
@@ -446,6 +449,7 @@ class State:
 
     def drop_session(self, session: Session) -> None:
         self.sessions.pop(session.id)
+        self.returning.discard(session.id)
         self.session_tokens.remove(session.namespace, session.token)
 
     # -- resources --------------------------------------------------------------------------------------------
@@ -507,6 +511,8 @@ class State:
         for beside in (self.late_attempts, self.kept, self.answers, self.unkeepings, self.blocked, self.readings):
             if beside.rows and key in beside.rows:
                 beside.pop(key)
+        for absence in list(self.absences.of_resource(key)) if self.absences.rows else ():
+            self.absences.pop(absence.id)
         self.resource_totals[resource.namespace] -= 1
         self.generations.remove((resource.namespace, resource.state), resource.generation)
         self._unready(resource)

@@ -267,6 +267,8 @@ def _check_acquire(operation: AcquireLease, bounds: Bounds) -> None:
         _check_cleanup(operation.cleanup)
     if operation.generation:
         _number("generation", operation.generation, 0, TOKEN_LIMIT)
+    if operation.lost_generation:
+        _number("lost_generation", operation.lost_generation, 0, TOKEN_LIMIT)
     if operation.unkeep and operation.cleanup is None:
         raise _Bad("unkeep", "needs the cleanup whose target was kept; name it")
     if operation.unkeep and operation.generation:

@@ -23,6 +23,8 @@ from dataclasses import dataclass
 from operator import attrgetter
 from typing import TypeVar
 
+from msgspec.structs import replace
+
 from garbagetruck.cluster.config.settings import QueueSection
 from garbagetruck.cluster.errors import (
     FeatureNotEnabled,
@@ -36,6 +38,7 @@ from garbagetruck.cluster.errors import (
 )
 from garbagetruck.cluster.fatal import OnFatal, or_die
 from garbagetruck.cluster.machine.codec import encode_batch, encode_operations
+from garbagetruck.cluster.machine.comebacks import NO_ROOM
 from garbagetruck.cluster.machine.features import format_of
 from garbagetruck.cluster.machine.machine import Applied
 from garbagetruck.cluster.machine.operations import (
@@ -215,16 +218,33 @@ class CommitQueue:
         self._check_open()
         if not operations:
             return ()
-        self._check_space(operations)
+        try:
+            self._check_space(operations)
+            submission = self._admit(operations)
+        except (StorageLow, MemoryLow, Overloaded) as no_room:
+            # Only the machine knows who comes back, so it is told to refuse everybody else (I12).
+            marked = [
+                replace(each, only_comeback=True) if isinstance(each, BEGINNINGS) else each for each in operations
+            ]
+            if not any(map(may_be_comeback, operations)) or self._not_enabled(marked):
+                raise
+            outcomes = await self._outcomes(self._admit(marked), timeout_s)
+            if all(each == NO_ROOM for each in outcomes):
+                raise no_room from None
+            return outcomes
+        return await self._outcomes(submission, timeout_s)
+
+    def _admit(self, operations: Sequence[Operation]) -> Submission:
         refusal = self._not_enabled(operations)
         if refusal is not None:
             raise FeatureNotEnabled(f"{refusal.message}; nothing was applied")
-        loop = asyncio.get_running_loop()
-        submission = self._room.admit(tuple(operations), loop.create_future())
-        if len(operations) >= WORTH_AN_ENTRY:
+        return self._room.admit(tuple(operations), asyncio.get_running_loop().create_future())
+
+    async def _outcomes(self, submission: Submission, timeout_s: float) -> tuple[Outcome, ...]:
+        if submission.expected >= WORTH_AN_ENTRY:
             self._stop_gathering()
         self._schedule_pump()
-        timer = loop.call_later(timeout_s, self._expire, submission, timeout_s)
+        timer = asyncio.get_running_loop().call_later(timeout_s, self._expire, submission, timeout_s)
         try:
             return await submission.future
         except asyncio.CancelledError:
@@ -414,6 +434,12 @@ class CommitQueue:
         submission.future.set_exception(error)
 
 
+def may_be_comeback(operation: Operation) -> bool:
+    if isinstance(operation, AcquireLease):
+        return bool(operation.generation)
+    return isinstance(operation, OpenSession) and operation.resumes
+
+
 def _lost() -> NotLeader:
     return NotLeader("this node lost leadership before the operation was applied; nothing was applied")
 
@@ -440,7 +466,7 @@ class WaitingRoom:
     waits behind another's bulk work. Within a lane, and within a batch, operations keep the order of their arrival.
 
     At most `operations_max` operations and `WAITING_BATCHES_MAX` batches of bytes wait. The share `renewals_reserved`
-    of both is for renewals, so that load never ends a lease. A small call whose lane is empty may use half of it.
+    of both is for renewals and comebacks, so that load deletes nothing. A small call whose lane is empty may use half.
     """
 
     def __init__(self, bounds: QueueSection) -> None:
@@ -462,7 +488,7 @@ class WaitingRoom:
         size_bytes, large = len(encode_operations(operations)), _items(operations) > SLICE_ITEMS
         lane: Lane = (getattr(operations[0], "namespace", ""), large)
         reserved = self._bounds.renewals_reserved / (1 if large or lane in self._lanes else 2)
-        if all(isinstance(each, RENEWALS) for each in operations):
+        if all(isinstance(each, RENEWALS) or getattr(each, "only_comeback", False) for each in operations):
             reserved = 0
             lane = None if all(isinstance(each, HEARTBEATS) for each in operations) else lane
         self._check_room(len(operations), size_bytes, 1 - reserved)

@@ -330,6 +330,21 @@ async def test_i1_a_session_outlives_the_leader(driver, shared):
 # -- Keeps -------------------------------------------------------------------------------------------------------------
 
 
+async def test_i14_shared_file_stays_until_unkeep_all(client, closed):
+    first, second = names(2)
+    cleanup = file_cleanup(closed, first)
+    await client("open", HOUR_MS)
+    for name in first, second:
+        await client.job(name, cleanup=cleanup, keepResource=True)
+    with pytest.raises(Failed, match="refused KEPT_BY_OTHERS"):
+        await client("acquire", first, cleanup=cleanup, unkeep=True)
+    with pytest.raises(Failed, match=r"^refused .*unkeep"):
+        await client("acquire", first, cleanup=cleanup, unkeep="every")
+    await client.job(first, cleanup=cleanup, unkeep="all")
+    await eventually(lambda: not exists(closed, first))
+    assert not (await client("explain", second))["kept"]
+
+
 async def test_i14_kept_file_stays_until_unkeep(client, closed):
     upload, duplicate, row = names(3)
     cleanup = file_cleanup(closed, upload)

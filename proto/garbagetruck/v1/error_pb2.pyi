@@ -176,8 +176,8 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     Remedy: Release leases, or raise the limit with `namespace set` or `namespace limits`.
     """
     ERROR_REASON_STORAGE_LOW: _ErrorReason.ValueType  # 39
-    """A node has less free disk space than `raft.free_bytes_alarm`. New leases and sessions are refused; renewals and
-    releases go on.
+    """A node has less free disk space than `raft.free_bytes_alarm`. New leases and sessions are refused; renewals,
+    comebacks and releases go on.
     Remedy: Free space on the nodes that the message names.
     """
     ERROR_REASON_FEATURE_NOT_BUILT: _ErrorReason.ValueType  # 33
@@ -266,11 +266,11 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     Remedy: Retry on another node. `status` says what is wrong.
     """
     ERROR_REASON_MEMORY_LOW: _ErrorReason.ValueType  # 86
-    """A node is close to its `memory.limit`. New leases and sessions are refused; renewals and releases go on.
+    """A node is close to its `memory.limit`. New leases and sessions are refused; renewals, comebacks and releases go on.
     Remedy: Release leases, or give the nodes more memory.
     """
     ERROR_REASON_RATE_LIMITED: _ErrorReason.ValueType  # 87
-    """The grant is over its `requests_per_second` on this node. Renewals and releases are never limited.
+    """The grant is over its `requests_per_second` on this node. Renewals, comebacks and releases are never limited.
     Remedy: Retry after the delay. Send batches in place of single calls.
     """
     ERROR_REASON_NAMESPACE_NOT_EMPTY: _ErrorReason.ValueType  # 88
@@ -284,6 +284,10 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     ERROR_REASON_HOST_IN_USE: _ErrorReason.ValueType  # 90
     """A worker on another machine, or with another folder, has the same host id.
     Remedy: Remove `.garbagetruck-host` from the copied folder. After a reboot, wait 15 s.
+    """
+    ERROR_REASON_KEPT_BY_OTHERS: _ErrorReason.ValueType  # 91
+    """An `unkeep` would end a keep that was made under another name. Metadata: `target`.
+    Remedy: Leave the thing to its other keepers, or end all keeps with `unkeep_all`.
     """
 
 class ErrorReason(_ErrorReason, metaclass=_ErrorReasonEnumTypeWrapper):
@@ -444,8 +448,8 @@ ERROR_REASON_QUOTA_EXCEEDED: ErrorReason.ValueType  # 32
 Remedy: Release leases, or raise the limit with `namespace set` or `namespace limits`.
 """
 ERROR_REASON_STORAGE_LOW: ErrorReason.ValueType  # 39
-"""A node has less free disk space than `raft.free_bytes_alarm`. New leases and sessions are refused; renewals and
-releases go on.
+"""A node has less free disk space than `raft.free_bytes_alarm`. New leases and sessions are refused; renewals,
+comebacks and releases go on.
 Remedy: Free space on the nodes that the message names.
 """
 ERROR_REASON_FEATURE_NOT_BUILT: ErrorReason.ValueType  # 33
@@ -534,11 +538,11 @@ ERROR_REASON_HANDLER_DISABLED: ErrorReason.ValueType  # 85
 Remedy: Retry on another node. `status` says what is wrong.
 """
 ERROR_REASON_MEMORY_LOW: ErrorReason.ValueType  # 86
-"""A node is close to its `memory.limit`. New leases and sessions are refused; renewals and releases go on.
+"""A node is close to its `memory.limit`. New leases and sessions are refused; renewals, comebacks and releases go on.
 Remedy: Release leases, or give the nodes more memory.
 """
 ERROR_REASON_RATE_LIMITED: ErrorReason.ValueType  # 87
-"""The grant is over its `requests_per_second` on this node. Renewals and releases are never limited.
+"""The grant is over its `requests_per_second` on this node. Renewals, comebacks and releases are never limited.
 Remedy: Retry after the delay. Send batches in place of single calls.
 """
 ERROR_REASON_NAMESPACE_NOT_EMPTY: ErrorReason.ValueType  # 88
@@ -552,6 +556,10 @@ Remedy: See `resource explain`. After a failure, use `cleanup retry`.
 ERROR_REASON_HOST_IN_USE: ErrorReason.ValueType  # 90
 """A worker on another machine, or with another folder, has the same host id.
 Remedy: Remove `.garbagetruck-host` from the copied folder. After a reboot, wait 15 s.
+"""
+ERROR_REASON_KEPT_BY_OTHERS: ErrorReason.ValueType  # 91
+"""An `unkeep` would end a keep that was made under another name. Metadata: `target`.
+Remedy: Leave the thing to its other keepers, or end all keeps with `unkeep_all`.
 """
 Global___ErrorReason: _TypeAlias = ErrorReason  # noqa: Y015
 

@@ -225,6 +225,8 @@ class AcquireRequest(_message.Message):
     UNKEEP_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
     UNIQUE_REQUEST_ID_FIELD_NUMBER: _builtins.int
+    UNKEEP_ALL_FIELD_NUMBER: _builtins.int
+    LOST_GENERATION_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace of the lease. Empty = "default"."""
     request_id: _builtins.str
@@ -258,17 +260,28 @@ class AcquireRequest(_message.Message):
     unkeep: _builtins.bool
     """Takes back this namespace's keeps of the cleanups' targets, and of everything within them. They are temporary
     again, and are cleaned after the last lease. Needs a cleanup. FAILED_PRECONDITION (CLEANUP_CONFLICT) if only
-    another namespace kept a target.
+    another namespace kept a target. FAILED_PRECONDITION (KEPT_BY_OTHERS) if a target is kept under another name, or is
+    kept itself and contains something that is kept under another name: see `unkeep_all`.
     """
     generation: _builtins.int
     """Only if the resource is still in this generation (Lease.generation), and nothing of it can have been deleted:
     NOT_FOUND (RESOURCE_NOT_FOUND) or FAILED_PRECONDITION (RESOURCE_BEING_CLEANED) otherwise. For a holder that takes
     its resource back after its lease expired. Not together with `unkeep`. A node older than version 0.3 ignores it,
-    and answers without a generation. 0: any.
+    and answers without a generation. Once for each of the holder's leases that expired in this generation, no alarm,
+    quota or rate refuses it. 0: any.
     """
     unique_request_id: _builtins.bool
     """The caller uses `request_id` for this call and its repetitions only, however much later. With a session, the lease
     can then be released without its id: see BatchReleaseRequest.acquire_request_ids.
+    """
+    unkeep_all: _builtins.bool
+    """As `unkeep`, but it also ends the keeps that this namespace made under other names. Send `unkeep` with it, which
+    does the same on a node that does not know this field.
+    """
+    lost_generation: _builtins.int
+    """The holder had a lease in this generation, and a restore has lost it. Earlier resources of this name, or with these
+    targets, had ended by then. So until the restore's quarantine is over they are forgotten without a cleanup, unless
+    they are held or were leased since. 0: none.
     """
     @_builtins.property
     def cleanup(self) -> _cleanup_spec_pb2.CleanupSpec:
@@ -305,10 +318,12 @@ class AcquireRequest(_message.Message):
         unkeep: _builtins.bool = ...,
         generation: _builtins.int = ...,
         unique_request_id: _builtins.bool = ...,
+        unkeep_all: _builtins.bool = ...,
+        lost_generation: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "grace_ms", b"grace_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "cleanups", b"cleanups", "existing", b"existing", "generation", b"generation", "grace_ms", b"grace_ms", "holder", b"holder", "labels", b"labels", "namespace", b"namespace", "renewed", b"renewed", "request_id", b"request_id", "resource", b"resource", "session_id", b"session_id", "ttl_ms", b"ttl_ms", "unique_request_id", b"unique_request_id", "unkeep", b"unkeep"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "cleanups", b"cleanups", "existing", b"existing", "generation", b"generation", "grace_ms", b"grace_ms", "holder", b"holder", "labels", b"labels", "lost_generation", b"lost_generation", "namespace", b"namespace", "renewed", b"renewed", "request_id", b"request_id", "resource", b"resource", "session_id", b"session_id", "ttl_ms", b"ttl_ms", "unique_request_id", b"unique_request_id", "unkeep", b"unkeep", "unkeep_all", b"unkeep_all"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__grace_ms: _TypeAlias = _typing.Literal["grace_ms"]  # noqa: Y015
     _WhichOneofArgType__grace_ms: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms"]  # noqa: Y015
@@ -418,6 +433,8 @@ class AcquireItem(_message.Message):
     UNKEEP_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
     UNIQUE_REQUEST_ID_FIELD_NUMBER: _builtins.int
+    UNKEEP_ALL_FIELD_NUMBER: _builtins.int
+    LOST_GENERATION_FIELD_NUMBER: _builtins.int
     resource: _builtins.str
     """The resource's name, 1 to 1,024 bytes."""
     holder: _builtins.str
@@ -442,6 +459,10 @@ class AcquireItem(_message.Message):
     """As in AcquireRequest."""
     unique_request_id: _builtins.bool
     """As in AcquireRequest, for the item's own `request_id`."""
+    unkeep_all: _builtins.bool
+    """As in AcquireRequest."""
+    lost_generation: _builtins.int
+    """As in AcquireRequest."""
     @_builtins.property
     def cleanup(self) -> _cleanup_spec_pb2.CleanupSpec:
         """The cleanup that runs after the last lease."""
@@ -471,10 +492,12 @@ class AcquireItem(_message.Message):
         unkeep: _builtins.bool = ...,
         generation: _builtins.int = ...,
         unique_request_id: _builtins.bool = ...,
+        unkeep_all: _builtins.bool = ...,
+        lost_generation: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "grace_ms", b"grace_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "cleanups", b"cleanups", "existing", b"existing", "generation", b"generation", "grace_ms", b"grace_ms", "holder", b"holder", "labels", b"labels", "renewed", b"renewed", "request_id", b"request_id", "resource", b"resource", "session_id", b"session_id", "ttl_ms", b"ttl_ms", "unique_request_id", b"unique_request_id", "unkeep", b"unkeep"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "cleanups", b"cleanups", "existing", b"existing", "generation", b"generation", "grace_ms", b"grace_ms", "holder", b"holder", "labels", b"labels", "lost_generation", b"lost_generation", "renewed", b"renewed", "request_id", b"request_id", "resource", b"resource", "session_id", b"session_id", "ttl_ms", b"ttl_ms", "unique_request_id", b"unique_request_id", "unkeep", b"unkeep", "unkeep_all", b"unkeep_all"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__grace_ms: _TypeAlias = _typing.Literal["grace_ms"]  # noqa: Y015
     _WhichOneofArgType__grace_ms: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms"]  # noqa: Y015

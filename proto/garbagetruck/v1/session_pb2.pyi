@@ -113,6 +113,7 @@ class OpenSessionRequest(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     HOLDER_FIELD_NUMBER: _builtins.int
     TTL_MS_FIELD_NUMBER: _builtins.int
+    RESUMES_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace of the session. Empty = "default"."""
     request_id: _builtins.str
@@ -123,6 +124,10 @@ class OpenSessionRequest(_message.Message):
     """How long it lives without a renewal, in milliseconds: within the cluster's `ttl_ms_min` (default 100) and
     `ttl_ms_max` (default 2,592,000,000: 30 days).
     """
+    resumes: _builtins.bool
+    """It replaces a session that expired, in order to take its resources back. No alarm, quota or rate refuses that, once
+    for each such resource. Absent: the cluster assumes so if a session of this holder has expired.
+    """
     def __init__(
         self,
         *,
@@ -130,12 +135,15 @@ class OpenSessionRequest(_message.Message):
         request_id: _builtins.str = ...,
         holder: _builtins.str = ...,
         ttl_ms: _builtins.int = ...,
+        resumes: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_resumes", b"_resumes", "resumes", b"resumes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["holder", b"holder", "namespace", b"namespace", "request_id", b"request_id", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_resumes", b"_resumes", "holder", b"holder", "namespace", b"namespace", "request_id", b"request_id", "resumes", b"resumes", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__resumes: _TypeAlias = _typing.Literal["resumes"]  # noqa: Y015
+    _WhichOneofArgType__resumes: _TypeAlias = _typing.Literal["_resumes", b"_resumes"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__resumes) -> _WhichOneofReturnType__resumes | None: ...
 
 Global___OpenSessionRequest: _TypeAlias = OpenSessionRequest  # noqa: Y015
 

@@ -146,8 +146,8 @@ async def test_handler_advice_uses_cleanup_namespace(media, line):
     assert "of namespace media" in await follow_all(await output_of(media, line))
 
 
-async def kept_file(api, path):
-    lease_id = (await run(api, f"lease acquire --ttl 1m --cleanup file:path={path} -o name", "file")).strip()
+async def kept_file(api, path, name="file"):
+    lease_id = (await run(api, f"lease acquire --ttl 1m --cleanup file:path={path} -o name", name)).strip()
     await output_of(api, f"lease release {lease_id} --keep-resource -n media")
 
 
@@ -161,7 +161,7 @@ def command_with(word, said):
     [("lease acquire --ttl 1m --cleanup file:path=a,b", 0), ("resource explain", 0), ("cleanup now --reason x -y", 5)],
 )
 async def test_the_advised_unkeep_takes_the_keep_back(media, name, line, exits):
-    await kept_file(media, "a,b")
+    await kept_file(media, "a,b", name)
     acquire = "lease acquire --ttl 1m --cleanup file:path=a,b"
     await run(media, f"{acquire} --holder first --grace 1h", name)
     await output_of(media, "lease release --holder first --own -n media")

@@ -35,6 +35,13 @@ async def test_i14_acquire_shows_kept_until_unkeep(api):
     assert (await fields(api, f"{line} --unkeep"))["kept"] is False
 
 
+async def test_i14_other_names_keep_needs_unkeep_all(api):
+    await kept(api, "inv/1")
+    line = "lease acquire copy --ttl 1m --cleanup file:path=inv/1"
+    assert "--unkeep-all" in await output_of(api, f"{line} --unkeep", 5)
+    assert (await fields(api, f"{line} --unkeep-all"))["kept"] is False
+
+
 async def test_cleanup_containing_keep_gets_warning(api):
     await kept(api, "inv/1")
     assert "Warning: 'inv' will not be" in await output_of(api, "lease acquire inv --ttl 1s --cleanup file:path=inv")

@@ -193,10 +193,10 @@ def test_shared_name_prefix_is_no_obstacle(log):
 # -- Taking back -------------------------------------------------------------------------------------------------------
 
 
-def test_unkeep_applies_to_all_names_of_target(log):
+def test_unkeep_all_applies_to_all_names_of_target(log):
     keep(log, "r", file("a"))
     keep(log, "alias", file("a"))
-    assert not abandon(log, "r", file("a"), unkeep=True).kept
+    assert not abandon(log, "r", file("a"), unkeep=True, unkeep_all=True).kept
     assert clean(log).state is ResourceState.CLEANED
     refused(log.one(acquiring(log, "alias", existing=True)), Reason.RESOURCE_NOT_FOUND)
     assert log.machine.keeps().bytes == 0
@@ -218,9 +218,9 @@ def test_i1_reader_blocks_unkeep_under_other_name(log, target):
     reader = acquire(log, "r", existing=True)
     log.machine = restored(log.machine)
     refused(log.one(acquiring(log, "album", file(target), unkeep=True)), Reason.TARGET_IN_USE)
-    acquire(log, "another", file("other"), unkeep=True)
+    acquire(log, "unread", file("other"), unkeep=True)
     log.release(reader.lease.id)
-    abandon(log, "album", file(target), unkeep=True)
+    abandon(log, "album", file(target), unkeep=True, unkeep_all=True)
     assert clean(log, "album").state is ResourceState.CLEANED
 
 
@@ -440,7 +440,7 @@ def test_i14_the_table_agrees_with_a_plain_set(log, seed, monkeypatch):
         within = {each for each in kept if f"{each[1]}/".startswith(f"{path}/")}
         own = {each for each in within if each[0] == log.namespace}
         unkeep = rng.random() < 0.2
-        outcome = log.one(acquiring(log, name := f"r{rng.randrange(9)}", file(path), unkeep=unkeep))
+        outcome = log.one(acquiring(log, name := f"r{rng.randrange(9)}", file(path), unkeep=unkeep, unkeep_all=unkeep))
         if unkeep and within and not own:
             refused(outcome, Reason.CLEANUP_CONFLICT)
             continue

@@ -261,7 +261,7 @@ class Walker:
         )
         later = tuple(CleanupSpec(each, (), f"{each}:/{name}") for each in ("sql", "s3")[: self.rng.randrange(3)])
         if self.rng.random() < 0.15:
-            return replace(asked, unkeep=True, later=later)
+            return replace(asked, unkeep=True, later=later, unkeep_all=len(later) == 1)
         if self.rng.random() < 0.1:
             return replace(asked, generation=self.rng.choice((seen.generation, 1)) if seen is not None else 1)
         return self.or_newer(asked, renewed=self.rng.random() < 0.5, existing=self.rng.random() < 0.2, later=later)

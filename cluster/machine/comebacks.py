@@ -1,0 +1,81 @@
+"""Holders that come back. Once for each lease that expired, no limit refuses its holder or that one's session (I12).
+
+- A lease that ends without its holder's doing leaves an `Absence`, which lasts as long as the resource's generation.
+  So a comeback does not depend on the bounded records of ended leases and sessions.
+- An acquire of the same holder that names the generation uses the absence up. Nobody else gains by it.
+- A holder may have as many new sessions that have taken nothing back yet as it has absences from sessions.
+"""
+
+from garbagetruck.base.units import DAY_MS
+from garbagetruck.cluster.machine.comeback_tables import Absence, Returning
+from garbagetruck.cluster.machine.model import EndReason, Lease, ResourceKey, Session
+from garbagetruck.cluster.machine.operations import AcquireLease, OpenSession
+from garbagetruck.cluster.machine.outcomes import Reason, Refused
+from garbagetruck.cluster.machine.state import State
+
+ABSENT_MS_MAX = 7 * DAY_MS
+"""Others may use a resource for years. So each new absence drops the oldest, once that outlasts the grace by this."""
+NO_ROOM = Refused(
+    Reason.OVERLOADED, "the cluster has room only for holders that come back; try again later", retry_after_ms=1_000
+)
+
+
+def note_absence(state: State, lease: Lease, reason: EndReason, ended_ms: int, *, may_return: bool) -> None:
+    """Call it after the lease has left its resource."""
+    key = (lease.namespace, lease.resource)
+    if not state.features.comebacks or key not in state.resources:
+        return
+    oldest = next(state.absences.of_resource(key), None)
+    if oldest and oldest.ended_ms + state.grace_ms(state.resources[key]) + ABSENT_MS_MAX < state.clock_ms:
+        state.absences.pop(oldest.id)
+    state.absences.put(lease.id, Absence(lease.id, *key, lease.holder, lease.session_id, ended_ms, reason, may_return))
+
+
+def is_too_late(state: State, key: ResourceKey, generation: int) -> bool:
+    """Whether this generation is gone, or a cleanup may have touched it."""
+    if not generation or not state.features.comebacks:
+        return False
+    resource = state.resources.get(key)
+    return resource is None or resource.generation != generation or not resource.is_intact
+
+
+def expired_lease(state: State, key: ResourceKey, generation: int, holder: str) -> str:
+    """The id of a lease for which the holder may take this generation back; empty if there is none."""
+    if not generation or not state.features.comebacks or is_too_late(state, key, generation):
+        return ""
+    for absence in state.absences.of_resource(key):
+        if absence.holder == holder and absence.may_return:
+            return absence.id
+    unswept = _unswept_sessions(state, key[0], holder)
+    return next((each for each in state.resources[key].leases if state.leases[each].session_id in unswept), "")
+
+
+def _unswept_sessions(state: State, namespace: str, holder: str) -> set[str]:
+    """The holder's expired sessions, as long as the sweep has not ended all their leases."""
+    expired = (each for each in state.draining.values() if each.reason is EndReason.EXPIRED)
+    return {each.id for each in expired if (each.namespace, each.holder) == (namespace, holder)}
+
+
+def awaits_session(state: State, namespace: str, holder: str) -> bool:
+    """Whether the holder needs one more session to take its resources back."""
+    absent = state.absences.from_sessions[namespace, holder] + len(_unswept_sessions(state, namespace, holder))
+    return state.features.comebacks and state.returning.counts[namespace, holder] < absent
+
+
+def is_comeback(state: State, operation: AcquireLease | OpenSession) -> bool:
+    if isinstance(operation, OpenSession):
+        return operation.resumes and awaits_session(state, operation.namespace, operation.holder)
+    if not operation.generation:
+        return False
+    session = state.sessions.get(operation.session_id)
+    holder = operation.holder if session is None else session.holder
+    return bool(expired_lease(state, (operation.namespace, operation.resource), operation.generation, holder))
+
+
+def note_session(state: State, session: Session) -> None:
+    state.returning.put(session.id, Returning(session.id, session.namespace, session.holder))
+
+
+def note_return(state: State, lease: Lease, expired_id: str) -> None:
+    state.absences.pop(expired_id)
+    state.returning.discard(lease.session_id)
