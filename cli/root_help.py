@@ -24,7 +24,7 @@ Commands:
   session    Show and close sessions.
   resource   Show, explain, hold, forget and import resources.
   cleanup    Show, pause, retry and discard cleanups.
-  handler    Show handlers and their workers.
+  handler    Show handlers, and accept a moved store.
   worker     Run a handler's cleanups on this machine.
   trash      List, restore and purge the files in a root's trash.
   scan       Report which things of a store nothing explains.

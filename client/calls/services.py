@@ -100,15 +100,17 @@ class Sessions(Service):
         )
 
     async def call_open(
-        self, holder: str, ttl: Duration, timeout: float | None
+        self, holder: str, ttl: Duration, timeout: float | None, *, replaces: str = ""
     ) -> Reply[session_pb2.OpenSessionResponse]:
-        """As `open`, but return the response with its send times."""
+        """As `open`, but return the response with its send times. All calls that replace one session open one."""
         return await self._caller.mutate(
             lambda stubs: stubs.session.OpenSession,
             timeout,
             session_pb2.OpenSessionRequest,
+            request_id=replaces and f"after-{replaces}",
             holder=holder,
             ttl_ms=milliseconds(ttl, "ttl_ms"),
+            resumes=bool(replaces),
         )
 
     async def call_renew(self, session_id: str, timeout: float | None) -> Reply[session_pb2.RenewSessionResponse]:

@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from types import MappingProxyType
-from typing import Any, final
+from typing import Any, Literal, final
 
 from typing_extensions import override
 
@@ -127,8 +127,10 @@ class LeaseRequest:
     existing: bool = False
     request_id: str = ""
     """Lets this item be repeated by itself, or in another batch. Needs feature level 7."""
-    unkeep: bool = False
+    unkeep: bool | Literal["all"] = False
     generation: int = 0
+    lost_generation: int = 0
+    """After a restore: the `Lease.generation` of the lease that the cluster has lost."""
 
 
 @dataclass(frozen=True, slots=True)

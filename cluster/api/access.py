@@ -62,7 +62,8 @@ async def authorize(call: Call, request: Any) -> None:
             for sign in [call.node.signs.add(each) for each in signs]:
                 await recorded(call, sign)
         raise
-    rights.need_rate()
+    if not call.is_comeback(request):
+        rights.need_rate()
 
 
 def _signs_by_name(call: Call, request: Any) -> Iterator[NoteRefusal]:

@@ -298,7 +298,7 @@ class ApiServer:
                 else:
                     if guard.looks_at_callers:
                         call.rights = Rights(guard, credentials_of(context), short_name, right)
-                    running = self._admit(call, right, streams=streams or right.waits)
+                    running = self._admit(call, right, streams=streams or right.waits, peek=lambda: read(received))
                     request = received if many else read(received)
                     call.begin(request)
                     if judged_here:
@@ -330,8 +330,8 @@ class ApiServer:
         wrap = grpc.unary_stream_rpc_method_handler if streams else grpc.unary_unary_rpc_method_handler
         return wrap(serve, None, write)
 
-    def _admit(self, call: Call, right: Right, *, streams: bool) -> set[Call]:
-        """Add the call to its group, and return that. No other work takes the place of a renewal."""
+    def _admit(self, call: Call, right: Right, *, streams: bool, peek: Callable[[], object] = object) -> set[Call]:
+        """Add the call to its group, and return that. No other work takes the place of a renewal or a comeback."""
         if self._draining:
             raise Draining(DRAINED)
         self._node.budget.note_call()
@@ -341,6 +341,8 @@ class ApiServer:
             running, most = self._renewal_streams if renews else self._streams, limits.streams_max
         else:
             running, most = (self._renewals, RENEWALS_MAX) if right.renews else (self._calls, limits.calls_max)
+            if len(running) >= most and right is LEASES and call.is_comeback(peek()):
+                running, most = self._renewals, RENEWALS_MAX
         if len(running) >= most:
             raise Overloaded(f"the node serves {most} calls already; ask another one, or later")
         running.add(call)

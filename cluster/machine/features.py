@@ -40,7 +40,7 @@ NAMES: Mapping[int, str] = MappingProxyType(
         6: "restores that leave it to the node that begins to make the state",
         7: "access checks, lists and outcomes of cleanups, `cleanup now`, limits and the removal of namespaces",
         8: "the memory of keeps, handlers that keep, and resources that are taken back",
-        9: "the stores of handlers, keeps of several names, and erasures of cleanups that wait",
+        9: "the stores of handlers, holders that come back, keeps of several names, and erasures of cleanups that wait",
     }
 )
 """What a level added, for people."""
@@ -172,13 +172,16 @@ class Features:
     """A leader reads the calls of workers that a follower relays. Nothing of them is in the state."""
 
     comebacks = Since(9)
-    """A holder whose lease expired takes its resource back past alarms, quotas and rates, once for each such lease."""
+    """A holder whose lease expired takes its resource back past alarms, quotas and rates, once for each such lease.
+
+    After a restore, a holder's acquire also ends the earlier lives of its resource.
+    """
     several_keepers = Since(9)
-    """A keep records under which names it was made, and one name cannot end the keep of another by accident."""
+    """One name cannot end the keep of another by accident."""
     waiting_erasures = Since(9)
     """`cleanup now` also marks a cleanup that is due, or has been tried."""
     lost_reports = Since(9)
-    """A target that a claim saw, and that is gone after that claim's report was lost, counts as deleted."""
+    """A target that is gone after a lost answer counts as deleted if its claim saw it, and otherwise as unreported."""
     lifted_embargoes = Since(9)
     """An attempt that is known to have deleted nothing leaves no embargo."""
     restored_steps = Since(9)

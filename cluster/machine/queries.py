@@ -800,6 +800,7 @@ class Queries:
         state = self._state
         objects_bytes = (
             sum(sampled_bytes(each) for each in (state.leases, state.sessions, state.ended_sessions, state.lockouts))
+            + 2 * sampled_bytes(state.absences)  # with their index
             + sum(each.size_bytes for each in (state.resources, state.ended_leases, state.chronicles))
             + max(state.tombstones.size_bytes, state.deletions.size_bytes)  # they share their records
             + ITEM_BYTES * (len(state.requests) + 2 * sum(state.holders.counts.values()))

@@ -55,19 +55,19 @@ def raise_limit(state: State) -> str:
     return "raise it with `namespace limits`" if state.features.settable_limits else ""
 
 
-def may_acquire(state: State, operation: AcquireLease) -> Refused | None:
-    """Why this resource cannot be leased now, or None."""
+def may_acquire(state: State, operation: AcquireLease, *, is_back: bool) -> Refused | None:
+    """Why this resource cannot be leased now, or None. `is_back`: it is a comeback, which no quota refuses."""
     key = (operation.namespace, operation.resource)
     resource = state.resources.get(key)
     if operation.generation and (resource is None or resource.generation != operation.generation):
         return _not_there(state, operation)
-    if operation.unkeep and (refusal := keeps.may_unkeep(state, key, _asked_cleanups(operation))):
+    if operation.unkeep and (refusal := keeps.may_unkeep(state, operation, _asked_cleanups(operation))):
         return refusal
     if resource is None:
         return _may_create(state, operation)
     if not resource.is_intact:
         return _being_cleaned(state, resource)
-    if len(resource.leases) >= state.bounds.leases_per_resource_max:
+    if len(resource.leases) >= state.bounds.leases_per_resource_max and not is_back:
         return over_quota(
             f"resource {resource.name!r}",
             "leases_per_resource_max",

@@ -74,6 +74,10 @@ def forgotten(actor: str, reason: str) -> Sentence:
     return Sentence(f"by {_operator(actor)}{reason and ': '}{reason}")
 
 
+def outlived(generation: int) -> Sentence:
+    return Sentence(f"it had ended before generation {generation}, which the restore lost")
+
+
 def with_uncleaned(why: Sentence, targets: Iterable[str]) -> Sentence:
     return Sentence(f"{why}; not cleaned: {', '.join(each[:NAMED_TARGET_MAX] for each in targets)}")
 

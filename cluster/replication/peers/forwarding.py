@@ -46,7 +46,14 @@ from garbagetruck.cluster.machine.operations import (
 )
 from garbagetruck.cluster.machine.outcomes import Outcome
 from garbagetruck.cluster.raft.wire import Frame
-from garbagetruck.cluster.replication.commit_queue import BEGINNINGS, HEARTBEATS, RENEWALS, CommitQueue, cut
+from garbagetruck.cluster.replication.commit_queue import (
+    BEGINNINGS,
+    HEARTBEATS,
+    RENEWALS,
+    CommitQueue,
+    cut,
+    may_be_comeback,
+)
 from garbagetruck.cluster.replication.leadership import Leadership
 from garbagetruck.cluster.replication.peers.mesh import PeerMesh
 from garbagetruck.cluster.replication.peers.wire import (
@@ -104,7 +111,7 @@ class ForwardKind(enum.Enum):
 def forward_kind_of(operations: Sequence[Operation], size_bytes: int) -> ForwardKind:
     if all(isinstance(each, HEARTBEATS) for each in operations):
         return ForwardKind.RENEWALS
-    if all(isinstance(each, RENEWALS) for each in operations):
+    if all(isinstance(each, RENEWALS) or may_be_comeback(each) for each in operations):
         return ForwardKind.RELEASES
     if size_bytes >= BULK_BYTES_MIN:
         return ForwardKind.BULK

@@ -33,8 +33,8 @@ async def until_advised(cluster, command):
 
 async def test_i16_a_crash_is_no_consent_to_another_database(tmp_path, database):
     await database.write(42, 1, owner="confirmed")
-    await database.execute(staging := f"CREATE DATABASE staging_{database.schema}")
-    wrong_dsn = database.dsn().replace("/postgres?", f"/{staging.split()[-1]}?")
+    await database.execute(f"CREATE DATABASE staging_{database.schema}")
+    wrong_dsn = database.dsn().replace("/postgres?", f"/staging_{database.schema}?")
     keep_if = "SELECT FROM {schema}.uploads WHERE id = :id AND owner <> ''"
     statement = database.statement(FENCED, observe=OBSERVE, keep_if=keep_if)
     table = {"kind": "sql", "password_file": str(database.server.password_file), "statements": {"upload": statement}}
