@@ -94,7 +94,7 @@ class Mentions:
 
     def place_of(self, name: str) -> str:
         """Where a sought name is mentioned; empty if nowhere."""
-        mark = ""
+        mark: tuple[str, ...] = ()
         for path in _paths(name):
             mark, parts = self._signs(path)
             for each in (mark, *parts):

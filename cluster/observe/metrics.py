@@ -264,7 +264,7 @@ def _of_access(access: AccessFacts | None) -> Iterable[Metric]:
     yield _gauge("api_tls_invalid", "Whether the API's TLS files cannot be used.", bool(access and access.tls_problem))
     yield _gauge(
         "api_certificate_invalid",
-        "Whether the API's certificate has expired, or is not valid yet.",
+        "Whether the API's certificate, an authority above it, or every authority of clients is not valid now.",
         bool(access and access.certificate_invalid),
     )
     refusals = access.refusals if access else ()

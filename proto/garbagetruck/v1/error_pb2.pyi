@@ -278,7 +278,8 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     Remedy: End them, and wait for their cleanups. Only `unkeep` removes a keep.
     """
     ERROR_REASON_NOT_IN_GRACE: _ErrorReason.ValueType  # 89
-    """`cleanup now` found no grace to end: the resource has no cleanup, is kept, or is due already.
+    """`cleanup now` found nothing to erase: the resource has no cleanup, or is kept. Before feature level 9, also if it
+    is due already.
     Remedy: See `resource explain`. After a failure, use `cleanup retry`.
     """
     ERROR_REASON_HOST_IN_USE: _ErrorReason.ValueType  # 90
@@ -550,7 +551,8 @@ ERROR_REASON_NAMESPACE_NOT_EMPTY: ErrorReason.ValueType  # 88
 Remedy: End them, and wait for their cleanups. Only `unkeep` removes a keep.
 """
 ERROR_REASON_NOT_IN_GRACE: ErrorReason.ValueType  # 89
-"""`cleanup now` found no grace to end: the resource has no cleanup, is kept, or is due already.
+"""`cleanup now` found nothing to erase: the resource has no cleanup, or is kept. Before feature level 9, also if it
+is due already.
 Remedy: See `resource explain`. After a failure, use `cleanup retry`.
 """
 ERROR_REASON_HOST_IN_USE: ErrorReason.ValueType  # 90
