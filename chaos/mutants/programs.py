@@ -14,13 +14,21 @@ from garbagetruck.cluster.machine import keeps, lockouts
 DELETED_IN_USE, DELETED_THOUGH_KEPT, LEFT = "I15: .* under a running block", "I14: .* then deleted", "I4: .* gone"
 
 
-@mutant(guard="the memory of keeps", breaks="I14", catcher=in_programs(names=DELETED_THOUGH_KEPT))
+@mutant(
+    guard="the memory of keeps",
+    breaks="I14",
+    catcher=in_programs("upload", "scratch", "slow", names=DELETED_THOUGH_KEPT),
+)
 def keeps_are_not_remembered(patch: Patch) -> None:
     """A retried job that fails deletes what its first run confirmed."""
     patch.setattr(keeps, "remember", lambda state, resource: None)
 
 
-@mutant(guard="keeps: a folder around one", breaks="I14", catcher=in_programs(names=DELETED_THOUGH_KEPT))
+@mutant(
+    guard="keeps: a folder around one",
+    breaks="I14",
+    catcher=in_programs("photo", "folder", "slow", names=DELETED_THOUGH_KEPT),
+)
 def a_folder_around_a_keep_is_cleaned(patch: Patch) -> None:
     """A folder is cleaned although a file in it was kept."""
     patch.setattr(keeps, "contains_kept", lambda *_, **__: False)
@@ -32,20 +40,28 @@ def a_keep_cannot_be_taken_back(patch: Patch) -> None:
     patch.setattr(keeps, "unkeep", lambda state, resource: None)
 
 
-@mutant(guard="keeps: readers", breaks="I15", catcher=in_programs("photo", "view", "erase", names=DELETED_IN_USE))
+@mutant(
+    guard="keeps: readers", breaks="I15", catcher=in_programs("photo", "view", "erase", "slow", names=DELETED_IN_USE)
+)
 def an_erasure_ignores_readers_under_other_names(patch: Patch) -> None:
     """An album is erased while a block reads one of its photos."""
     patch.setattr(keeps, "note_reader", lambda state, key: None)
 
 
-@mutant(guard="client: heartbeats for open blocks", breaks="I15", catcher=in_programs("outage", names=DELETED_IN_USE))
+@mutant(
+    guard="client: heartbeats for open blocks",
+    breaks="I15",
+    catcher=in_programs("scratch", "outage", names=DELETED_IN_USE),
+)
 def heartbeats_stop_at_the_local_deadline(patch: Patch) -> None:
     """After an outage of the cluster, the files of running blocks are deleted."""
     patch.setattr(Session, "_is_needed", lambda self: not self._check_loss())
 
 
 @mutant(
-    guard="client: a lost lease stays with its block", breaks="I15", catcher=in_programs("outage", names=DELETED_IN_USE)
+    guard="client: a lost lease stays with its block",
+    breaks="I15",
+    catcher=in_programs("scratch", "outage", names=DELETED_IN_USE),
 )
 def a_heartbeat_releases_lost_blocks(patch: Patch) -> None:
     """A heartbeat releases the lost lease of a block that is still running."""
@@ -64,7 +80,9 @@ def a_failed_acquire_leaves_its_lease(patch: Patch) -> None:
     patch.setattr(LeakedLeases, "add_acquires", lambda self, *request_ids: None)
 
 
-@mutant(guard="client: closing under blocks", breaks="I15", catcher=in_programs("close", names=DELETED_IN_USE))
+@mutant(
+    guard="client: closing under blocks", breaks="I15", catcher=in_programs("scratch", "close", names=DELETED_IN_USE)
+)
 def closing_releases_open_blocks_at_once(patch: Patch) -> None:
     """A close on SIGTERM deletes the files of running blocks, and tells them nothing."""
     close = Session._close
@@ -91,7 +109,11 @@ def taking_back_ignores_the_generation(patch: Patch) -> None:
     patch.setattr(recovery, "_back", back)
 
 
-@mutant(guard="a denied heartbeat is a sign of life", breaks="I12", catcher=in_programs("refuse", names=DELETED_IN_USE))
+@mutant(
+    guard="a denied heartbeat is a sign of life",
+    breaks="I12",
+    catcher=in_programs("scratch", "refuse", names=DELETED_IN_USE),
+)
 def a_refused_program_counts_as_dead(patch: Patch) -> None:
     """While a program's token is refused, the files of its running blocks are deleted."""
     patch.setattr(lockouts, "hold_if_locked_out", lambda state, lease: None)

@@ -94,7 +94,7 @@ class SimulatedDisk:
     def __init__(self, chance: random.Random, *, sector_bytes: int = 512, capacity_bytes: int = 1 << 40) -> None:
         self._chance = chance
         self._sector_bytes = sector_bytes
-        self._capacity_bytes = capacity_bytes
+        self.capacity_bytes = capacity_bytes
         self._folders: dict[Path, _Folder] = {}
         self._boot = 0
         self._dark = False
@@ -193,7 +193,7 @@ class SimulatedDisk:
     def free_bytes(self, folder: Path) -> int:
         self._check("free_bytes", folder)
         used = sum(len(inode.seen) for each in self._folders.values() for inode in each.seen.values())
-        return max(0, self._capacity_bytes - used)
+        return max(0, self.capacity_bytes - used)
 
     # --- for SimulatedFile ------------------------------------------------------------------------------------------
 

@@ -28,7 +28,7 @@ from garbagetruck.cluster.machine.model import Bounds
 from garbagetruck.cluster.machine.operations import Operation, SetBounds
 from garbagetruck.cluster.members.identity import NodeIdentity
 from garbagetruck.cluster.node.running import Node
-from garbagetruck.cluster.node.world import Clocks, Threads, World
+from garbagetruck.cluster.node.world import Clocks, Memory, Threads, World
 from garbagetruck.cluster.raft.log import Entry, LogListener, LogStatus
 from garbagetruck.cluster.replication.applier import ApplyListener
 from garbagetruck.cluster.replication.clock import ClusterClock
@@ -37,6 +37,7 @@ from garbagetruck.storage.memory import MemoryStorage
 
 BEGAN_MS = 1_800_000_000_000
 """The date at which every run begins."""
+MEMORY_BYTES = 1 << 30
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,8 +55,31 @@ class NodeEnvironment:
     on_proposed: Callable[[bytes], None]
     on_applied: Callable[["SimulatedNode", Applied], None]
     on_restored: Callable[["SimulatedNode"], None]
-    handler: Registered | None = None
-    """Takes the place of the store's own handler."""
+    make_handlers: Callable[["SimulatedNode"], HandlerRegistry] | None = None
+    """By default a node has the store's handler alone."""
+
+
+@dataclass(frozen=True, slots=True)
+class HostMemory(Memory):
+    """A node's memory, which is either almost empty or full."""
+
+    host: Host
+
+    @override
+    def resident_bytes(self) -> int:
+        return MEMORY_BYTES if self.host.is_low_on_memory else 0
+
+    @override
+    def limit_bytes(self) -> int:
+        return MEMORY_BYTES
+
+    @override
+    def trim(self) -> None:
+        """There is nothing to return."""
+
+    @override
+    def collect(self) -> None:
+        """There is no garbage."""
 
 
 class RemovedError(Exception):
@@ -94,7 +118,7 @@ class SimulatedNode(RaftNode):
             cluster_id=CLUSTER_ID,
             node_id=host.name,
             disk_id=host.disk_id,
-            incarnation=1,
+            incarnation=host.incarnation,
             has_journal=True,
             joined=host.founders is None,
         )
@@ -108,7 +132,6 @@ class SimulatedNode(RaftNode):
 
     def _world(self) -> World:
         host, cluster, context = self._host, self._cluster, self._context
-        handler = StoreHandler(world=cluster.world, network=context.network, process=self.main, store=context.store)
         storage = None
         if context.storage is not None:
             chance = self._stream("archive")
@@ -136,12 +159,15 @@ class SimulatedNode(RaftNode):
             ),
             connections_max=0,  # clients call the gateway directly
             storage=storage,
-            handlers=HandlerRegistry(
-                [context.handler or Registered(HandlerSettings(name=STORE, kind=STORE, options={}), handler)]
-            ),
-            memory=None,
+            handlers=context.make_handlers(self) if context.make_handlers else self._store_handler(),
+            memory=HostMemory(host),
             on_fatal=self.on_fatal,
         )
+
+    def _store_handler(self) -> HandlerRegistry:
+        context = self._context
+        handler = StoreHandler(world=self.main.world, network=context.network, process=self.main, store=context.store)
+        return HandlerRegistry([Registered(HandlerSettings(name=STORE, kind=STORE, options={}), handler)])
 
     def _wall_ns(self) -> int:
         return self._cluster.world.now_ns + (BEGAN_MS + self._host.wall_ahead_ms) * NS_PER_MS
@@ -252,3 +278,8 @@ def node_of(host: Host) -> SimulatedNode | None:
     node = host.node
     assert node is None or isinstance(node, SimulatedNode)
     return node
+
+
+def leads(host: Host) -> bool:
+    node = node_of(host)
+    return node is not None and host.is_up and node.is_listening and node.leadership.leading

@@ -20,11 +20,14 @@ from garbagetruck.cluster.handlers.interface import (
     CleanupResult,
     Handler,
     InvalidParametersError,
+    Keep,
     NotYet,
     ObservationError,
 )
 
 STORE = "store"
+KEPT = "kept"
+"""The store's answer about a confirmed key."""
 CALL_S_MAX = 1.0
 HANGS, RAISES, DECLINES = 0.03, 0.05, 0.08
 """The shares of calls in which the handler hangs, raises, and fails with the promise that it touched nothing."""
@@ -42,6 +45,8 @@ class ObjectStore:
         self._highest_delete: dict[str, int] = {}
         self.not_yet: set[str] = set()
         """The keys whose cleanup the store puts off."""
+        self.confirmed: set[str] = set()
+        """The keys that a cleanup leaves alone, like rows that `keep_if` finds."""
         self.under_way = 0
         """The handlers' requests that are still in flight."""
         self.on_asked: Callable[[], None] = lambda: None
@@ -59,10 +64,14 @@ class ObjectStore:
         return True
 
     def identity(self, key: str) -> str:
+        if key in self.confirmed:
+            return KEPT
         return f"v{self.objects[key]}" if key in self.objects else ABSENT
 
     def delete(self, key: str, token: int, asked_ns: int) -> str:
-        """Remove the key and all below it; the answer is `removed`, `absent` or `fenced`."""
+        """Remove the key and all below it; the answer is `removed`, `absent`, `fenced` or `KEPT`."""
+        if key in self.confirmed:
+            return KEPT
         found = [each for each in self.objects if each == key or each.startswith(f"{key}/")]
         removed = [each for each in found if self.objects[each] < token]
         for each in removed:
@@ -97,7 +106,7 @@ class StoreHandler(Handler):
 
     @override
     async def observe(self, parameters: Mapping[str, str]) -> str:
-        answer = await self._ask(lambda: self._store.identity(parameters["path"]))
+        answer = await self._ask(lambda store: store.identity(parameters["path"]))
         if answer is None:
             raise ObservationError("the store did not answer")
         if self._random.happens(PUTS_OFF) or parameters["path"] in self._store.not_yet:
@@ -119,7 +128,7 @@ class StoreHandler(Handler):
             return CleanupResult.failed("the attempt is over")
         self._world.note(f"handler {self._process.name} deletes {call.target} token={call.fencing_token}")
         asked_ns = self._world.now_ns
-        answer = await self._ask(lambda: self._store.delete(call.parameters["path"], call.fencing_token, asked_ns))
+        answer = await self._ask(lambda store: store.delete(call.parameters["path"], call.fencing_token, asked_ns))
         if answer is None:
             return CleanupResult.failed("the store did not answer")
         if answer == "fenced":
@@ -128,14 +137,18 @@ class StoreHandler(Handler):
             return self._random.choice((CleanupResult.goes_on(), CleanupResult.accepted("queued", again_in_s=0.2)))
         return CleanupResult.done() if answer == "removed" else CleanupResult.already_gone()
 
-    async def _ask(self, effect: Callable[[], str]) -> str | None:
+    def _reach(self) -> ObjectStore:
+        """The store to which a request goes now."""
+        return self._store
+
+    async def _ask(self, effect: Callable[[ObjectStore], str]) -> str | None:
         """Send a request to the store. None means no answer: the request may have taken effect, or still may."""
-        store = self._store
+        store = self._reach()
         answered: asyncio.Future[str] = asyncio.get_running_loop().create_future()
 
         def arrive() -> None:
             store.under_way -= 1
-            answer = effect()
+            answer = effect(store)
             self._process.post(NS_PER_MS, lambda: self._process.loop.call_soon(resolve, answer))
 
         def resolve(answer: str) -> None:
@@ -150,9 +163,12 @@ class StoreHandler(Handler):
         store.on_asked()
         try:
             async with asyncio.timeout(CALL_S_MAX):
-                return await answered
+                answer = await answered
         except TimeoutError:
             return None
+        if answer == KEPT:
+            raise Keep("it is confirmed")
+        return answer
 
 
 # A long outage of the store, during which the handler's circuit breaker must open.

@@ -1,4 +1,4 @@
-"""The simulator of programs: its three rules, and that a run counts only if a fault bit."""
+"""The simulator of programs: its rules, and that a run counts only if a fault bit."""
 
 import pytest
 
@@ -18,7 +18,7 @@ def violations():
 
 @pytest.fixture
 def oracle(violations):
-    return ApplicationOracle({PHOTO}, violations.append, written={PHOTO})
+    return ApplicationOracle({PHOTO}, violations.append, written={PHOTO: 7})
 
 
 @pytest.mark.parametrize("is_excused", [False, True])
@@ -45,17 +45,55 @@ def test_i15_removal_under_running_block_is_violation(oracle, violations, is_exc
     ids=str,
 )
 def test_i14_the_last_certain_intent_decides(oracle, violations, confirmed, erased, must):
-    oracle.confirmations += [Intent([PHOTO], *times) for times in confirmed]
-    oracle.erasures += [Intent(["album"], *times) for times in erased]
+    oracle.confirmations += [Intent(PHOTO, [PHOTO], *times) for times in confirmed]
+    oracle.erasures += [Intent("album", ["album"], *times, ends_all=True) for times in erased]
     assert oracle.left_over(named=()) == ([PHOTO] if must == "go" else [])
     oracle.removed(PHOTO)
     assert len(violations) == (must == "stay")
 
 
 def test_i14_a_deleted_thing_cannot_be_confirmed(oracle, violations):
-    oracle.confirmations.append(Intent(["gone"], 1))
+    oracle.confirmations.append(Intent("gone", ["gone"], 1))
     oracle.confirmed(oracle.confirmations[0], 2)
     assert violations == ["I14: gone was deleted, and then confirmed"]
+
+
+@pytest.mark.parametrize(("name", "ends_all", "is_kept"), [("a", False, True), ("b", False, True), ("a", True, False)])
+def test_i14_a_name_erases_only_its_own_keep(oracle, violations, name, ends_all, is_kept):
+    oracle.confirmations += [Intent(each, [PHOTO], 1, 2) for each in "ab"]
+    oracle.erasures.append(Intent(name, [PHOTO], 3, 4, ends_all=ends_all))
+    oracle.removed(PHOTO)
+    assert len(violations) == is_kept
+
+
+@pytest.mark.parametrize(
+    ("backup_ns", "is_committed", "is_kept"), [(3, False, True), (1, False, False), (1, True, True)]
+)
+def test_i14_a_restore_may_undo_a_later_keep_but_no_commit(oracle, violations, backup_ns, is_committed, is_kept):
+    oracle.confirmations.append(Intent(PHOTO, [PHOTO], 1, 2))
+    oracle.commit([PHOTO] if is_committed else [])
+    oracle.restored(backup_ns, range(8, 9))
+    oracle.removed(PHOTO)
+    assert len(violations) == is_kept
+
+
+@pytest.mark.parametrize(("lost_tokens", "left"), [(range(7, 9), []), (range(8, 9), [PHOTO])])
+def test_i4_a_restore_may_leave_only_what_its_backup_lacks(oracle, lost_tokens, left):
+    oracle.restored(1, lost_tokens)
+    assert oracle.left_over(named=()) == left
+
+
+def test_i14_a_kept_name_must_be_readable(oracle, violations):
+    oracle.confirmations.append(Intent(PHOTO, [PHOTO], 1, 3))
+    oracle.reader_refused(PHOTO, 2, "too early")
+    oracle.reader_refused(PHOTO, 4, "an embargo")
+    assert violations == [f"I14: {PHOTO} is kept, and cannot be read: an embargo"]
+
+
+def test_i13_what_is_called_cleaned_must_be_gone(oracle, violations):
+    oracle.called_cleaned("gone")
+    oracle.called_cleaned(PHOTO)
+    assert violations == [f"I13: {PHOTO} was called cleaned, and is still in the application's store"]
 
 
 def test_leftovers_named_by_status_are_allowed(oracle):

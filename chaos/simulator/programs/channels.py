@@ -43,11 +43,11 @@ class Tap(Protocol):
 class Transport:
     """The channels of all programs."""
 
-    def __init__(self, world: World, network: Network, hosts: Sequence[Host]) -> None:
+    def __init__(self, world: World, network: Network, hosts: list[Host]) -> None:
         self.network = network
         self.taps: dict[str, Tap] = {}
         self._world = world
-        self._hosts = hosts
+        self.hosts = hosts
         self._by_address = {str(member_settings(host.name).api): host for host in hosts}
         self._in_turn = itertools.cycle(hosts)
         self._server = cache(lambda node: api_server(node.parts))
@@ -66,8 +66,8 @@ class Transport:
     def host_at(self, address: str) -> Host:
         if address != BALANCER:
             return self._by_address[address]
-        turns = itertools.islice(self._in_turn, len(self._hosts))
-        return next((host for host in turns if _listening(host)), self._hosts[0])
+        turns = itertools.islice(self._in_turn, len(self.hosts))
+        return next((host for host in turns if _listening(host)), self.hosts[0])
 
     def _open(self, address: str, **_: object) -> "Channel":
         loop = asyncio.get_running_loop()

@@ -4,7 +4,6 @@ The cluster's faults follow each other with a rest in between. Otherwise a progr
 cluster serves, which is the same as being cut off alone. A fault bites if it meets a running block.
 """
 
-import math
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
 
@@ -16,6 +15,7 @@ from garbagetruck.chaos.simulator.raft.host import Host
 
 OF_THE_CLUSTER = ("outage", "restarts", "cut_node", "slow")
 OF_A_PROGRAM = ("cut_off", "crash", "close", "revoke", "refuse")
+CUTS = ("cut_off", "silence")
 CANCEL = "cancel"
 FAULTS = (*OF_THE_CLUSTER, *OF_A_PROGRAM, CANCEL)
 
@@ -24,6 +24,8 @@ REST_S = (TTL_S, 2 * TTL_S)
 BETWEEN_S = (1.0, 6.0)
 """From one fault of a program to the next."""
 SLOW_MS = (1.0, 60.0)
+SILENT = 2 / 3
+"""The share of cuts in which the cluster does not hear the program."""
 
 
 class ProgramFaults:
@@ -47,7 +49,15 @@ class ProgramFaults:
         self._operator = operator
         self._kinds = [each for each in kinds if each != "cut_node" or len(hosts) > 1]
         self._chance = self._world.random("faults")
-        self._troubled: set[str] = set()
+        self.troubled: set[str] = set()
+        """The programs that have a fault now."""
+        self.spares_programs = False
+        """While this is set, no fault of a program begins."""
+
+    @property
+    def busy(self) -> list[Program]:
+        """The programs that run a block, and have no fault."""
+        return [each for each in self._programs.values() if each.blocks and each.name not in self.troubled]
 
     def start(self) -> None:
         self._after(self._chance.uniform(*BETWEEN_S), self._strike_cluster)
@@ -63,13 +73,17 @@ class ProgramFaults:
     def _strike_program(self) -> None:
         if drawn := self._draw(OF_A_PROGRAM):
             kind, last_s = drawn
-            if busy := [each for each in self._programs.values() if each.blocks and each.name not in self._troubled]:
-                program = self._chance.choice(busy)
-                self._note(kind, last_s, program.name, bites=True)
-                self._troubled.add(program.name)
-                self._after(last_s, getattr(self, kind)(program))
-                self._after(last_s, partial(self._troubled.remove, program.name))
+            if self.busy and not self.spares_programs:
+                self.strike(kind, self._chance.choice(self.busy), last_s)
             self._after(self._chance.uniform(*BETWEEN_S), self._strike_program)
+
+    def strike(self, kind: str, program: Program, last_s: float) -> None:
+        self._note(kind, last_s, program.name, bites=True)
+        self.troubled.add(program.name)
+        if kind in CUTS:
+            program.note_cut(last_s)
+        self._after(last_s, getattr(self, kind)(program))
+        self._after(last_s, partial(self.troubled.remove, program.name))
 
     def _draw(self, kinds: Iterable[str]) -> tuple[str, float] | None:
         """A kind and how long it lasts, so that it is over when the programs quit."""
@@ -120,24 +134,20 @@ class ProgramFaults:
             host.mend()
 
     def cut_off(self, program: Program) -> Callable[[], None]:
-        """The program alone loses its network, gets no answers, or is stopped."""
-        program.alone_until_ns = math.inf
+        """The program alone is silent, or gets no answers."""
+        if self._chance.happens(SILENT):
+            return self.silence(program)
         answers = {(host.name, program.name) for host in self._hosts}
-        self._chance.choice(
-            (
-                lambda: self._network.apart.add(program.name),
-                lambda: self._network.conditions.cut.update(answers),
-                program.process.pause,
-            )
-        )()
+        self._network.conditions.cut.update(answers)
+        return lambda: self._network.conditions.cut.difference_update(answers)
 
-        def end() -> None:
-            program.alone_until_ns = self._world.now_ns
-            self._network.apart.discard(program.name)
-            self._network.conditions.cut -= answers
-            program.process.resume()
-
-        return end
+    def silence(self, program: Program) -> Callable[[], None]:
+        """The program alone loses its network, or is stopped."""
+        if self._chance.happens(1 / 2):
+            program.process.pause()
+            return program.process.resume
+        self._network.apart.add(program.name)
+        return partial(self._network.apart.discard, program.name)
 
     def crash(self, program: Program) -> Callable[[], None]:
         """The program is killed, and started again."""

@@ -2,12 +2,15 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 
-from garbagetruck.chaos.simulator.programs.program import Program, cleanups
+from garbagetruck.chaos.simulator.programs.program import TTL_S, Program
+from garbagetruck.chaos.simulator.programs.stores import ROW
 from garbagetruck.client import GarbageTruckError, LeaseRequest
 
 TRIAL_S = 2.0
 RERUN_AFTER_S = (0.5, 4.0)
+STEPS_MAX = 8
 
 
 async def scratch(program: Program) -> None:
@@ -27,6 +30,23 @@ async def rerun(program: Program) -> None:
     async with program.block(file, [file]) as lease:
         program.write(file, lease)
         await program.work(lease)
+
+
+async def reuse(program: Program) -> None:
+    """Use the name of a temporary file again, for a job whose steps lease it, too. An interruption adds steps."""
+    file = program.new_name("reused")
+    async with program.block(file, [file]) as lease:
+        program.write(file, lease)
+    await asyncio.sleep(program.chance.uniform(*RERUN_AFTER_S))
+    async with program.block(file, [file]) as lease:
+        program.write(file, lease)
+        token = lease.fencing_token
+        for _ in range(STEPS_MAX):
+            await asyncio.sleep(TTL_S / 2)
+            with suppress(GarbageTruckError):
+                async with program.block(file, [file]):
+                    if lease.fencing_token == token and not lease.lost.is_set():
+                        return
 
 
 async def preview(program: Program) -> None:
@@ -87,10 +107,39 @@ async def folder(program: Program) -> None:
 
 
 async def erase(program: Program) -> None:
-    """Erase an upload, or a whole album."""
-    thing = program.shared_name(program.chance.choice(("uploads", "albums")))
-    async with program.block(thing, [thing], unkeep=True) as lease:
+    """Erase an upload, or an album or a blob with all that other names have kept of it."""
+    kind, unkeep = program.chance.choice((("uploads", True), ("albums", "all"), ("blobs", "all")))
+    thing = program.shared_name(kind)
+    async with program.block(thing, [thing], unkeep=unkeep) as lease:
         await program.work(lease)
+
+
+async def retract(program: Program) -> None:
+    """Store a document as `duplicate` does, and erase it again. Other documents may still need its blob."""
+    row, blob = program.new_name("rows"), program.shared_name("blobs")
+    async with program.block(row, [row, blob], keep=True) as lease:
+        program.write(row, lease)
+        program.write(blob, lease)
+    await asyncio.sleep(program.chance.uniform(*RERUN_AFTER_S))
+    async with program.block(row, [row, blob], unkeep=True) as lease:
+        await program.work(lease)
+
+
+async def record(program: Program) -> None:
+    """Confirm a file by a commit, as with `keep_if`, and read it. A first delivery may fail before its commit."""
+    file = program.chance.choice((program.new_name, program.shared_name))("records")
+    row = file + ROW
+    for commits in program.chance.choice(([True], [False, True])):
+        async with program.block(file, [row, file]) as lease:
+            program.write(row, lease)
+            program.write(file, lease)
+            if commits:
+                token = program.store.objects[row]
+                await program.work(lease)
+                program.commit(row, token, [row, file])
+        await asyncio.sleep(program.chance.uniform(*RERUN_AFTER_S))
+    async with program.block(file, [file], existing=True):
+        pass
 
 
 async def adopt(program: Program) -> None:
@@ -98,17 +147,17 @@ async def adopt(program: Program) -> None:
     found = program.new_name("found")
     program.store.write(found, 0)
     files = [found, program.shared_name("uploads")]
-    requests = [LeaseRequest(resource=each, cleanup=cleanups([each]), ttl=TRIAL_S) for each in files]
+    requests = [LeaseRequest(resource=each, cleanup=program.cleanups([each]), ttl=TRIAL_S) for each in files]
     lease, _ = await program.truck.acquire_many(requests)
     if not isinstance(lease, GarbageTruckError):
-        program.oracle.written.add(found)
+        program.oracle.written[found] = lease.fencing_token
 
 
 async def cache(program: Program) -> None:
     """Hold a file without a block. Release it, or just drop it once it is lost."""
     file = program.new_name("cache")
     session = program.session
-    lease = await session.acquire(file, cleanup=cleanups([file]))
+    lease = await session.acquire(file, cleanup=program.cleanups([file]))
     try:
         program.write(file, lease)
         await program.work(lease)
@@ -119,5 +168,8 @@ async def cache(program: Program) -> None:
 
 JOBS: Mapping[str, Callable[[Program], Awaitable[None]]] = {
     each.__name__: each
-    for each in (scratch, rerun, preview, upload, duplicate, read, photo, view, folder, erase, adopt, cache)
+    for each in (
+        *(scratch, rerun, reuse, preview, upload, duplicate, read, photo, view, folder),
+        *(erase, retract, record, adopt, cache),
+    )
 }

@@ -2,9 +2,11 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from garbagetruck.chaos.simulator.programs.program import connect, token_of
+from garbagetruck.chaos.simulator.programs.stores import DATABASE
 from garbagetruck.chaos.simulator.store import STORE
 from garbagetruck.chaos.simulator.world import Process
 from garbagetruck.client import Brake, CleanupSettings, GarbageTruckError, Resource, Truck
@@ -12,11 +14,11 @@ from garbagetruck.cluster.access.grants import proof_line
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 
 OPERATOR = "operator"
-CLEANUP = CleanupSettings(grace_ms_min=500, attempts_max=1_000, retry_delay_ms_min=20, retry_delay_ms_max=500)
+CLEANUP = CleanupSettings(attempts_max=1_000, retry_delay_ms_min=20, retry_delay_ms_max=500)
 LIMITS = {
     "admin": 'cleanups = ["*"]\nholders = ["*"]',
     "client": 'cleanups = ["*"]',
-    "worker": f'handlers = ["{STORE}"]',
+    "worker": f'handlers = ["{STORE}", "{DATABASE}"]',
 }
 """The last lines of a grant, by role."""
 NOTICES = {"hold": "holder_refused", "contains_kept": "contains_kept"}
@@ -27,10 +29,11 @@ class Operator:
     """`grants` is the file that all nodes read."""
 
     def __init__(self, process: Process, endpoints: Sequence[str], grants: Path) -> None:
-        self._process = process
+        self.process = process
         self._endpoints = endpoints
         self._grants = grants
         self._lines: dict[str, str] = {}
+        self._rates: dict[str, str] = {}
         self.named: list[str] = []
         """The things and folders that `status` named at the last `look`."""
         self.is_settled = False
@@ -40,26 +43,36 @@ class Operator:
         """Write the grant of a program. One that is not valid has the proof of another token."""
         proof = proof_line(token_of(name if valid else f"another-{name}"))
         self._lines[name] = f'[{name}]\nrole = "{role}"\n{proof}\nnamespaces = ["*"]\n{LIMITS[role]}\n'
-        self._grants.write_text("".join(self._lines.values()), encoding="utf-8")
+        self._write_grants()
 
-    def set_up(self, then: Callable[[], None]) -> None:
-        """Choose a short grace, and turn the brakes off, which would hide wrong deletions."""
+    def limit_rate(self, name: str, requests_per_second: int | None) -> None:
+        self._rates[name] = f"requests_per_second = {requests_per_second}\n" if requests_per_second else ""
+        self._write_grants()
+
+    def _write_grants(self) -> None:
+        grants = (lines + self._rates.get(name, "") for name, lines in self._lines.items())
+        self._grants.write_text("".join(grants), encoding="utf-8")
+
+    def set_up(self, grace_s: float, then: Callable[[], None]) -> None:
+        """Set the grace, and turn the brakes off, which would hide wrong deletions."""
 
         async def configure(truck: Truck) -> None:
             while (await truck.status()).feature_level < LEVEL_NEWEST:  # noqa: ASYNC110 - the cluster decides
                 await asyncio.sleep(0.1)
-            await truck.namespaces.set(cleanup=CLEANUP, brake=Brake(enabled=False))
+            await truck.namespaces.set(
+                cleanup=replace(CLEANUP, grace_ms_min=int(grace_s * 1_000)), brake=Brake(enabled=False)
+            )
             await truck.cleanups.set_fleet_brake(enabled=False)
             then()
 
-        self._run(configure)
+        self.run(configure)
 
     def revoke(self, session_id: str) -> None:
-        self._run(lambda truck: truck.sessions.close(session_id))
+        self.run(lambda truck: truck.sessions.close(session_id))
 
     def look(self) -> None:
         """Read `status`, and list what its notices are about."""
-        self._run(self._look)
+        self.run(self._look)
 
     async def _look(self, truck: Truck) -> None:
         kinds = {notice.kind for notice in (await truck.status()).cleanup.held_back}
@@ -69,15 +82,15 @@ class Operator:
         self.named = [thing for each in resources if each.name in named for thing in _things_of(each)]
         self.is_settled = len(named) == len(resources)
 
-    def _run(self, command: Callable[[Truck], Awaitable[object]]) -> None:
+    def run(self, command: Callable[[Truck], Awaitable[object]]) -> None:
         async def run() -> None:
             try:
-                async with connect(self._process, self._endpoints) as truck:
+                async with connect(self.process, self._endpoints) as truck:
                     await command(truck)
             except GarbageTruckError as error:
-                self._process.world.note(f"a command of the operator fails: {error!r}")
+                self.process.world.note(f"a command of the operator fails: {error!r}")
 
-        self._process.loop.start(run())
+        self.process.loop.start(run())
 
 
 def _things_of(resource: Resource) -> list[str]:

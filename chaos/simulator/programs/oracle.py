@@ -1,13 +1,16 @@
-"""Judges what an application sees: its blocks, its confirmations, and which things exist. It knows nothing of leases.
+"""Judges what an application sees: its blocks, its confirmations, and which things exist.
 
-1. A thing exists while a block on it runs, unless that program was cut off alone, or was told of a close or revocation.
-2. A confirmed thing exists until it is erased on purpose.
+1. A thing exists while a block on it runs. `Program` has the exceptions.
+2. A confirmed thing exists, and can be read, until the name that confirmed it erases it, or an erasure ends all keeps.
 3. Everything else that was written is gone in the end, or `status` names it.
+4. What the cluster calls cleaned is gone.
 
-A confirmation or erasure without an answer may take effect at any later time, or never.
+A confirmation or erasure without an answer may take effect at any later time, or never. One that a backup lacks may be
+undone by the restore, and what was written under a lease that it lacks may be left. A commit survives every restore.
 """
 
 import math
+from collections import defaultdict
 from collections.abc import Callable, Collection, Container, Sequence
 from dataclasses import dataclass, field
 
@@ -19,15 +22,21 @@ class Block:
     program: str
     things: Sequence[str]
     is_excused: Callable[[], bool]
+    is_void: bool = False
+    """Whether a restore made the cluster forget that one of its things was deleted."""
 
 
 @dataclass(slots=True, eq=False)
 class Intent:
-    """A confirmation or an erasure of things, and of everything within them."""
+    """A confirmation or an erasure of things, and of everything within them, under the name of a resource."""
 
+    name: str
     things: Sequence[str]
     sent_ns: int
     answered_ns: float = math.inf
+    ends_all: bool = False
+    """Whether this erasure may end the keeps of other names."""
+    may_be_undone: bool = False
 
 
 @dataclass(slots=True)
@@ -39,7 +48,14 @@ class ApplicationOracle:
     blocks: list[Block] = field(default_factory=list)
     confirmations: list[Intent] = field(default_factory=list)
     erasures: list[Intent] = field(default_factory=list)
-    written: set[str] = field(default_factory=set)
+    committed: set[str] = field(default_factory=set)
+    """The things that the application's own database confirms."""
+    written: dict[str, int] = field(default_factory=dict)
+    """Each with the token of the last lease under which it was written."""
+    names: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
+    """The names under which each thing was asked for."""
+    lost_tokens: range = range(0)
+    """Those of the leases that the backup lacks."""
     removals: int = 0
 
     def removed(self, thing: str) -> None:
@@ -54,26 +70,66 @@ class ApplicationOracle:
     def confirmed(self, confirmation: Intent, now_ns: int) -> None:
         """A program was told that its things are permanent."""
         confirmation.answered_ns = now_ns
-        for thing in confirmation.things:
+        self._require(confirmation.things)
+
+    def commit(self, things: Sequence[str]) -> None:
+        self.committed.update(things)
+        self._require(things)
+
+    def _require(self, things: Sequence[str]) -> None:
+        for thing in things:
             if thing not in self.existing and self._must_exist(thing):
                 self.fail(f"I14: {thing} was deleted, and then confirmed")
 
+    def reader_refused(self, name: str, asked_ns: int, why: str) -> None:
+        """A reader was told that this name is unknown, or is being cleaned."""
+        keeps = [each for each in self.confirmations if each.name == name and each.answered_ns <= asked_ns]
+        if any(_follows(each, _about(name, self.erasures)) for each in keeps):
+            self.fail(f"I14: {name} is kept, and cannot be read: {why}")
+
+    def called_cleaned(self, thing: str) -> None:
+        if thing in self.existing:
+            self.fail(f"I13: {thing} was called cleaned, and is still in the application's store")
+
+    def restored(self, backup_ns: int, lost_tokens: range) -> None:
+        """The cluster goes on from a backup that was taken at that time."""
+        self.lost_tokens = lost_tokens
+        for each in (*self.confirmations, *self.erasures):
+            each.may_be_undone |= each.answered_ns > backup_ns
+        for block in self.blocks:
+            block.is_void = any(thing not in self.existing for thing in block.things)
+
+    def was_confirmed(self, things: Sequence[str]) -> bool:
+        return any(_about(thing, self.confirmations) for thing in things)
+
+    def has_other_names(self, name: str, things: Sequence[str]) -> bool:
+        """Whether another name has asked for one of these things, for a folder around it, or for something in it."""
+        others = [place for place, names in self.names.items() if names != {name}]
+        return any(_within(thing, others) for thing in things) or any(_within(place, things) for place in others)
+
     def left_over(self, named: Collection[str]) -> list[str]:
         """The things that break rule 3 if this is the end. `named`: the things and folders that `status` names."""
-        there = (thing for thing in sorted(self.written) if thing in self.existing)
-        return [thing for thing in there if not self._may_stay(thing) and not _within(thing, named)]
+        there = [thing for thing in sorted(self.written) if thing in self.existing]
+        tracked = (thing for thing in there if self.written[thing] not in self.lost_tokens)
+        return [thing for thing in tracked if not self._may_stay(thing) and not _within(thing, named)]
 
     def _must_exist(self, thing: str) -> bool:
-        return any(_follows(each, _about(thing, self.erasures)) for each in _about(thing, self.confirmations))
+        erasures = _about(thing, self.erasures)
+        return thing in self.committed or any(
+            _follows(keep, [each for each in erasures if each.ends_all or each.name == keep.name])
+            for keep in _about(thing, self.confirmations)
+        )
 
     def _may_stay(self, thing: str) -> bool:
         confirmations = _about(thing, self.confirmations)
-        return bool(confirmations) and not any(_follows(each, confirmations) for each in _about(thing, self.erasures))
+        is_erased = any(_follows(each, confirmations) for each in _about(thing, self.erasures))
+        return thing in self.committed or (bool(confirmations) and not is_erased)
 
 
 def _follows(intent: Intent, others: Sequence[Intent]) -> bool:
     """Whether it certainly took effect, and after all the others."""
-    return intent.answered_ns < math.inf and all(each.answered_ns <= intent.sent_ns for each in others)
+    is_certain = intent.answered_ns < math.inf and not intent.may_be_undone
+    return is_certain and all(each.answered_ns <= intent.sent_ns for each in others)
 
 
 def _about(thing: str, intents: Sequence[Intent]) -> list[Intent]:

@@ -7,15 +7,19 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass
+from typing import Any
 
 from garbagetruck import client
 from garbagetruck.base.units import NS_PER_S
 from garbagetruck.chaos.simulator.programs.oracle import ApplicationOracle, Block, Intent
-from garbagetruck.chaos.simulator.store import STORE, ObjectStore
+from garbagetruck.chaos.simulator.programs.stores import DATABASE, ROW, Stores
 from garbagetruck.chaos.simulator.world import Process, ProcessClock, World
 from garbagetruck.client import Cleanup, GarbageTruckError, Lease, LeaseLost, Refused, Session, Truck
+from garbagetruck.client.errors import ResourceBeingCleaned, ResourceNotFound
 
 TTL_S = 4.0
+BEAT_S, RETURN_S = TTL_S / 3, 0.9 * TTL_S
+"""How old the last heartbeat may be when a cut begins, and how long a program may need after it to take leases back."""
 TIMEOUTS_S = (0.5, 5.0)
 """Of calls. With the shorter one, an outcome can stay unknown in a session that lives on."""
 WORKERS = 3
@@ -39,27 +43,24 @@ class Application:
     """What all programs share. `bitten` counts the faults that met a running job."""
 
     world: World
-    store: ObjectStore
+    stores: Stores
     oracle: ApplicationOracle
     jobs: Sequence[Callable[["Program"], Awaitable[None]]]
     cancels: bool
+    grace_s: float
     quit_ns: int
     bitten: Counter[str]
-
-
-def cleanups(things: Sequence[str]) -> list[Cleanup]:
-    return [Cleanup(STORE, path=each) for each in things]
 
 
 def token_of(name: str) -> str:
     return f"token-of-{name}"
 
 
-def connect(process: Process, endpoints: Sequence[str], timeout_s: float = TIMEOUTS_S[-1]) -> Truck:
-    """The real client, with the process's clock, and the token of its name."""
+def connect(process: Process, endpoints: Sequence[str], timeout_s: float = TIMEOUTS_S[-1], grant: str = "") -> Truck:
+    """The real client, with the process's clock, and by default the token of its name."""
     chance = process.world.random(f"client-{process.name}-{process.world.now_ns}")
     world = client.World(process.clock.monotonic_ns, chance, lambda: f"{chance.getrandbits(64):016x}")
-    return client.connect(endpoints, timeout=timeout_s, world=world, token=token_of(process.name), tls=False)
+    return client.connect(endpoints, timeout=timeout_s, world=world, token=token_of(grant or process.name), tls=False)
 
 
 class Program:
@@ -72,11 +73,13 @@ class Program:
         self._application = application
         self._world = world = application.world
         self.name, self.endpoints, self.resume = name, endpoints, resume
-        self.store, self.oracle = application.store, application.oracle
+        self.store, self.oracle = application.stores.own, application.oracle
         self.process = Process(world, name, ProcessClock(world, offset_ns=NS_PER_S, drift_ppm=0))
         self.chance = world.random(f"program-{name}-{world.now_ns}")
-        self.alone_until_ns = -math.inf
-        """Until when it was last cut off alone."""
+        self._alone_since_ns = self._alone_until_ns = -math.inf
+        """When it was last cut off alone. Cuts without the time to return between them count as one."""
+        self._away_until_ns = -math.inf
+        """The end of the last cut that its blocks need not survive."""
         self.ended_sessions: list[Session] = []
         """Those that were closed or revoked on purpose."""
         self.is_idle = False
@@ -95,9 +98,19 @@ class Program:
         self.process.kill()
         self.oracle.blocks[:] = [each for each in self.oracle.blocks if each.program != self.name]
 
+    def note_cut(self, last_s: float) -> None:
+        """It is cut off alone from now on. With `resume`, its blocks are safe if it is back within TTL and grace."""
+        now_ns = self._world.now_ns
+        if now_ns > self._alone_until_ns + RETURN_S * NS_PER_S:
+            self._alone_since_ns = now_ns
+        self._alone_until_ns = now_ns + last_s * NS_PER_S
+        silent_s = BEAT_S + (self._alone_until_ns - self._alone_since_ns) / NS_PER_S + RETURN_S
+        if not self.resume or silent_s > TTL_S + self._application.grace_s:
+            self._away_until_ns = self._alone_until_ns
+
     def terminate(self) -> None:
         """What a handler of SIGTERM does: take no more jobs, and close the session under those that run."""
-        self._closing = self.process.loop.create_task(self._close())
+        self._closing = self._closing or self.process.loop.create_task(self._close())
 
     async def _close(self) -> None:
         self.ended_sessions.append(self.session)
@@ -152,7 +165,7 @@ class Program:
         """Write a thing, unless it exists. The store refuses a write that comes after the thing's cleanup."""
         if thing not in self.store.objects and not self.store.write(thing, lease.fencing_token):
             raise JobFailed("the store refused the write")
-        self.oracle.written.add(thing)
+        self.oracle.written[thing] = lease.fencing_token
 
     async def work(self, lease: Lease) -> None:
         """Take some time, and perhaps fail. Most jobs never look at their lease."""
@@ -161,24 +174,39 @@ class Program:
         if self.chance.happens(FAILS):
             raise JobFailed("bad luck")
 
+    def commit(self, row: str, token: int, things: Sequence[str]) -> None:
+        """Confirm things in the application's database, by an update of the row that was written with that token."""
+        if self.store.objects.get(row) != token:
+            raise JobFailed("the row was cleaned")
+        self._world.note(f"{self.name} commits {row}")
+        self.store.confirmed.add(row)
+        self.oracle.commit(things)
+
+    def cleanups(self, things: Sequence[str]) -> list[Cleanup]:
+        handler = self.chance.choice(self._application.stores.names)
+        return [Cleanup(DATABASE if each.endswith(ROW) else handler, path=each) for each in things]
+
     @asynccontextmanager
     async def block(
-        self, resource: str, things: Sequence[str], *, keep: bool = False, existing: bool = False, unkeep: bool = False
+        self, resource: str, things: Sequence[str], *, keep: bool = False, existing: bool = False, unkeep: Any = False
     ) -> AsyncIterator[Lease]:
         """`session.lease` with a cleanup for each thing, as the oracle sees it."""
         world, oracle, session = self._world, self.oracle, self.session
-        intent = Intent(things, world.now_ns)
-        asked_ns, cleanup = world.now_ns, None if existing else cleanups(things)
+        intent = Intent(resource, things, world.now_ns, ends_all=unkeep == "all")
+        asked_ns, cleanup = world.now_ns, None if existing else self.cleanups(things)
         world.note(f"{self.name} asks for {' '.join(things)}: {keep=} {existing=} {unkeep=}")
+        for thing in things:
+            oracle.names[thing].add(resource)
         if unkeep:
             oracle.erasures.append(intent)
+        block: Block | None = None
         try:
             async with session.lease(
                 resource, cleanup=cleanup, keep_resource=keep, existing=existing, unkeep=unkeep
             ) as lease:
                 if unkeep:
                     intent.answered_ns = world.now_ns
-                block = Block(self.name, things, lambda: self._is_excused(asked_ns, session, lease))
+                block = Block(self.name, things, self._excuse(asked_ns, session, lease, things, reads=existing))
                 oracle.blocks.append(block)
                 world.note(f"{self.name} enters {resource}")
                 try:
@@ -187,20 +215,37 @@ class Program:
                     world.note(f"{self.name} leaves {resource}")
                     oracle.blocks.remove(block)
                 if keep:
-                    intent.sent_ns = world.now_ns
+                    intent.sent_ns, intent.may_be_undone = world.now_ns, block.is_void
                     oracle.confirmations.append(intent)
         except LeaseLost:
-            if intent in oracle.confirmations:
+            if intent in oracle.confirmations and not intent.may_be_undone:
                 oracle.confirmations.remove(intent)
             raise
-        except Refused:
-            if intent in oracle.erasures and intent.answered_ns == math.inf:
+        except Refused as error:
+            if unkeep and block is None and not intent.may_be_undone:
                 oracle.erasures.remove(intent)
+            if existing and block is None and isinstance(error, ResourceBeingCleaned | ResourceNotFound):
+                oracle.reader_refused(resource, asked_ns, error.message)
             raise
         if keep:
             world.note(f"{self.name} has confirmed {resource}")
             oracle.confirmed(intent, world.now_ns)
 
-    def _is_excused(self, asked_ns: int, session: Session, lease: Lease) -> bool:
-        was_told = session in self.ended_sessions and (lease.lost.is_set() or lease.in_doubt)
-        return was_told or self.alone_until_ns >= asked_ns
+    def _excuse(
+        self, asked_ns: int, session: Session, lease: Lease, things: Sequence[str], *, reads: bool
+    ) -> Callable[[], bool]:
+        """Return what says whether a block's things may be deleted under it now."""
+        oracle, token = self.oracle, lease.fencing_token
+
+        def is_excused() -> bool:
+            is_lost, is_missing = lease.lost.is_set(), token in oracle.lost_tokens
+            if self._away_until_ns >= asked_ns or (session in self.ended_sessions and (is_lost or lease.in_doubt)):
+                return True
+            if is_missing and is_lost and not self.resume:
+                return True  # it was told to stop before a restored cluster knew of it
+            # A kept thing has no resource to take back. And after a restore, another name may own the target.
+            is_permanent = (is_missing or self._alone_until_ns >= asked_ns) and oracle.was_confirmed(things)
+            is_taken = is_missing and oracle.has_other_names(lease.resource, things)
+            return (is_lost or reads) and (is_permanent or is_taken)
+
+        return is_excused

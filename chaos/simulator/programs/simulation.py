@@ -15,13 +15,16 @@ from garbagetruck.base.units import NS_PER_S
 from garbagetruck.chaos.simulator.network import Network
 from garbagetruck.chaos.simulator.nodes import NodeEnvironment, SimulatedNode
 from garbagetruck.chaos.simulator.programs.channels import BALANCER, Transport
+from garbagetruck.chaos.simulator.programs.episodes import EPISODES, OF_STORES, PRESSURES, RESTORE, Episodes
 from garbagetruck.chaos.simulator.programs.faults import CANCEL, FAULTS, ProgramFaults
 from garbagetruck.chaos.simulator.programs.jobs import JOBS
 from garbagetruck.chaos.simulator.programs.operator import OPERATOR, Operator
-from garbagetruck.chaos.simulator.programs.oracle import ApplicationOracle
+from garbagetruck.chaos.simulator.programs.oracle import ApplicationOracle, Intent
 from garbagetruck.chaos.simulator.programs.program import Application, Program
+from garbagetruck.chaos.simulator.programs.restore import Backup
+from garbagetruck.chaos.simulator.programs.stores import Stores, thing_at
 from garbagetruck.chaos.simulator.programs.worker_oracle import WorkerOracle
-from garbagetruck.chaos.simulator.programs.workers import WORKERS, Workers, worker_handler
+from garbagetruck.chaos.simulator.programs.workers import WORKERS, Workers, worker_handlers
 from garbagetruck.chaos.simulator.raft.electorate import VoterView
 from garbagetruck.chaos.simulator.raft.host import Host
 from garbagetruck.chaos.simulator.raft.node import Cluster
@@ -33,6 +36,8 @@ from garbagetruck.chaos.simulator.store import ObjectStore
 from garbagetruck.chaos.simulator.world import Process, ProcessClock, World
 from garbagetruck.cluster.config.checks import raft_settings
 from garbagetruck.cluster.config.settings import AccessSection
+from garbagetruck.cluster.machine.endings import End
+from garbagetruck.cluster.machine.machine import Applied
 from garbagetruck.cluster.machine.model import Bounds
 from garbagetruck.cluster.raft.pysyncobj import virtual_time
 
@@ -46,7 +51,9 @@ SETTLE_S_MAX = 40
 BEHIND_BALANCER = 0.3
 BY_WORKERS, BY_WORKERS_SHARE = "workers", 0.4
 """The kind with which workers delete in place of the nodes, and its share of the runs for which no kinds are named."""
-KINDS = (*FAULTS, *JOBS, BY_WORKERS)
+GRACE_S, LONG_GRACE_S, LONG_GRACE_SHARE = 0.5, 7.0, 0.3
+"""With the long one, a program that resumes survives a cut. Runs that name an alarm or quota have it."""
+KINDS = (*FAULTS, *EPISODES, *JOBS, BY_WORKERS)
 
 
 class ProgramSimulation:
@@ -60,20 +67,28 @@ class ProgramSimulation:
         self._store = ObjectStore(world, lambda thing, *_: self._oracle.removed(thing))
         self._oracle = ApplicationOracle(self._store.objects, world.fail)
         by_workers = BY_WORKERS in kinds or (not kinds and world.random(BY_WORKERS).happens(BY_WORKERS_SHARE))
-        self._worker_oracle = WorkerOracle(self._store.objects, world.fail) if by_workers else None
+        self._worker_oracle = WorkerOracle(self._store.objects, world.fail, self._kept) if by_workers else None
         network = Network(world)
+        self._stores = Stores(world, network, self._store)
         names = THREE if "cut_node" in kinds else self._chance.choice((ONE, THREE))
-        self._hosts = self._make_hosts(names, network, grants)
+        cluster = self._make_cluster(names, network, grants)
+        self._hosts = list(cluster.hosts.values())
+        self._backup = Backup(cluster, self._oracle)
+        self._heard = (0, 0)
+        """The incarnation and index of the last entry that any node has applied."""
         self._transport = Transport(world, network, self._hosts)
         process = Process(world, OPERATOR, ProcessClock(world, offset_ns=0, drift_ppm=0))
         self._operator = Operator(process, self._transport.addresses, grants)
-        faults = [each for each in FAULTS if each in kinds] or FAULTS
+        named = [each for each in (*FAULTS, *EPISODES) if each in kinds]
+        faults = [each for each in named or KINDS if not (by_workers and each in (*OF_STORES, RESTORE))]
+        has_long_grace = bool({*named} & {*PRESSURES}) if named else self._chance.happens(LONG_GRACE_SHARE)
         self._application = Application(
             world=world,
-            store=self._store,
+            stores=self._stores,
             oracle=self._oracle,
             jobs=[job for name, job in JOBS.items() if name in kinds] or [*JOBS.values()],
             cancels=CANCEL in faults,
+            grace_s=LONG_GRACE_S if has_long_grace else GRACE_S,
             quit_ns=QUIT_S * NS_PER_S,
             bitten=Counter(),
         )
@@ -86,6 +101,9 @@ class ProgramSimulation:
             operator=self._operator,
             kinds=faults,
         )
+        self._episodes = Episodes(
+            self._application, self._transport, self._faults, self._operator, self._backup, faults
+        )
 
     def run(self) -> Result:
         world = self._world
@@ -96,15 +114,15 @@ class ProgramSimulation:
                         self._operator.grant(name, role)
                 for host in self._hosts:
                     host.start()
-                self._operator.set_up(then=self._begin)
+                self._operator.set_up(self._application.grace_s, then=self._begin)
                 world.run_until(QUIT_S * NS_PER_S)
                 self._settle()
                 return self._result()
             finally:
                 world.close_all()
 
-    def _make_hosts(self, names: Sequence[str], network: Network, grants: Path) -> list[Host]:
-        world, oracle = self._world, self._worker_oracle
+    def _make_cluster(self, names: Sequence[str], network: Network, grants: Path) -> Cluster:
+        world = self._world
         settings = replace(draw_settings(world.random("settings")), access=AccessSection(mode="enforce", grants=grants))
         context = NodeEnvironment(
             network=network,
@@ -114,9 +132,9 @@ class ProgramSimulation:
             settings=settings,
             bounds=Bounds(),
             on_proposed=lambda _payload: None,
-            on_applied=lambda node, _applied: oracle.applied(node) if oracle else None,
+            on_applied=self._applied,
             on_restored=lambda _node: None,
-            handler=worker_handler() if oracle else None,
+            make_handlers=(lambda _node: worker_handlers()) if self._worker_oracle else self._stores.start_handlers,
         )
 
         def look(name: str) -> tuple[int, VoterView | None]:
@@ -132,7 +150,25 @@ class ProgramSimulation:
             settings=raft_settings(settings.of(names[0], names)),
         )
         cluster.hosts.update({name: Host(cluster, name, founders=names) for name in names})
-        return list(cluster.hosts.values())
+        return cluster
+
+    def _applied(self, node: SimulatedNode, applied: Applied) -> None:
+        """Hear each entry once, from the first node that has it."""
+        place = (node.parts.identity.incarnation, node.applier.applied_index)
+        if place <= self._heard:
+            return
+        self._heard = place
+        self._backup.applied(node)
+        if self._worker_oracle is not None:
+            self._worker_oracle.applied(node)
+        for ending in applied.endings:
+            self._world.note(f"the cleanup of {ending.target} ends: {ending.outcome}")
+            if ending.outcome in (End.DELETED, End.ALREADY_GONE):
+                self._oracle.called_cleaned(thing_at(ending.target))
+
+    def _kept(self, name: str) -> None:
+        """A worker's answer has kept this name, so that readers must get it from now on."""
+        self._oracle.confirmations.append(Intent(name, (), self._world.now_ns, self._world.now_ns))
 
     def _begin(self) -> None:
         for position, name in enumerate(PROGRAMS):
@@ -140,20 +176,28 @@ class ProgramSimulation:
             self._programs[name] = Program(self._application, name, endpoints, resume=bool(position % 2))
             self._programs[name].start()
         self._faults.start()
+        self._operator.run(self._episodes.run)
         if self._worker_oracle is not None:
             Workers(self._application, self._worker_oracle, self._transport, self._hosts).start()
 
     def _settle(self) -> None:
         """Judge rule 3 while the programs idle, since a forgotten lease would end with them. Then end them, too."""
         world, operator, programs = self._world, self._operator, self._programs.values()
+        if not self._wait(lambda: self._episodes.is_over):
+            world.fail("I4: the operator cannot finish, long after the last fault")
         if not self._wait(lambda: all(each.is_idle for each in programs)):
             world.fail("I15: a job hangs, long after the last fault")
+        if self._oracle.lost_tokens:  # a lease whose release the backup lacks stays as long as its session
+            self._terminate()
         if not self._wait(lambda: not self._oracle.left_over(operator.named)):
             world.fail(f"I4: {', '.join(self._oracle.left_over(operator.named))} should be gone, or named by status")
-        for each in programs:
-            each.terminate()
+        self._terminate()
         operator.is_settled = False
         self._wait(lambda: operator.is_settled and not self._store.under_way)
+
+    def _terminate(self) -> None:
+        for each in self._programs.values():
+            each.terminate()
 
     def _wait(self, is_over: Callable[[], bool]) -> bool:
         """Let time pass until `is_over`, or until a violation. Returns False after `SETTLE_S_MAX`."""

@@ -6,12 +6,13 @@
 4. A claim whose worker never asked to begin uses up no attempt, unless its leader could not report on it.
 """
 
+from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from garbagetruck.chaos.simulator.nodes import SimulatedNode
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import Event, EventType, Resource
+from garbagetruck.cluster.machine.model import CleanupOutcome, Event, EventType, Resource
 
 EVENTS_MAX = 1_000_000
 LAPSED = "did not report before its deadline"
@@ -20,14 +21,19 @@ DONE = (EventType.CLEANUP_DONE, EventType.CLEANUP_STEP_DONE)
 
 @dataclass(slots=True)
 class WorkerOracle:
-    """`objects` has the token of each thing in the store. Claims are known by their tokens."""
+    """`objects` has the token of each thing in the store. Claims are known by their tokens.
+
+    `on_kept` hears the resources that a worker kept in their only attempt, so that no delete of them is under way.
+    """
 
     objects: Mapping[str, int]
     fail: Callable[[str], None]
+    on_kept: Callable[[str], None]
     asked_to_begin: set[int] = field(default_factory=set)
     _failures_before: dict[int, int] = field(default_factory=dict)
     """Of the claims that have not ended."""
     _arrived: set[int] = field(default_factory=set)
+    _claims: Counter[str] = field(default_factory=Counter)
     _heard: int = 0
 
     def function_starts(self, worker: str, token: int, path: str) -> None:
@@ -48,6 +54,10 @@ class WorkerOracle:
             self._heard = event.index
             if event.type is EventType.CLEANUP_CLAIMED:
                 self._failures_before[event.token] = _failures(node.machine, event)
+                self._claims[event.resource] += 1
+            elif event.type is EventType.RESOURCE_FORGOTTEN and {*event.outcomes} == {CleanupOutcome.KEPT}:
+                if self._claims[event.resource] == 1:
+                    self.on_kept(event.resource)
             elif event.token in self._failures_before:
                 self._ended(event, _failures(node.machine, event) > self._failures_before.pop(event.token))
 

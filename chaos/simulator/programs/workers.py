@@ -9,21 +9,22 @@ from functools import partial
 
 from garbagetruck.base.units import NS_PER_S
 from garbagetruck.chaos.simulator.network import Network
-from garbagetruck.chaos.simulator.nodes import node_of
+from garbagetruck.chaos.simulator.nodes import leads
 from garbagetruck.chaos.simulator.programs.channels import BALANCER, Transport
 from garbagetruck.chaos.simulator.programs.program import Application, connect
+from garbagetruck.chaos.simulator.programs.stores import DATABASE
 from garbagetruck.chaos.simulator.programs.worker_oracle import WorkerOracle
 from garbagetruck.chaos.simulator.raft.host import Host
-from garbagetruck.chaos.simulator.store import STORE
+from garbagetruck.chaos.simulator.store import KEPT, STORE
 from garbagetruck.chaos.simulator.world import Process, ProcessClock
 from garbagetruck.chaos.worker_steps import Mishap, Reached, Step, StepReader
 from garbagetruck.client import Task
-from garbagetruck.cluster.cleanup.registry import Registered
+from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
 from garbagetruck.cluster.handlers.settings import HandlerSettings
 
-WORKERS = {"w1": 1, "w2": 2}
-"""The concurrency of each. It is so low that they are sent tasks ahead."""
+WORKERS = {"w1": (STORE, 1), "w2": (STORE, 2), "w3": (DATABASE, 1)}
+"""The handler and the concurrency of each. That is so low that they are sent tasks ahead."""
 EMBARGO_S = 5
 LATE, RAISES, KILLS_LEADER = 0.1, 0.05, 0.2
 """The shares of deletes that arrive late, of functions that raise, and of faults that kill the leader, too."""
@@ -34,9 +35,12 @@ LEADER_DOWN_S = 0.3
 MOMENT_S = 1e-5
 
 
-def worker_handler() -> Registered:
-    settings = HandlerSettings(name=STORE, kind="worker", options={}, embargo_ms=EMBARGO_S * 1_000)
-    return Registered(settings, WorkerHandler({}, STORE))
+def worker_handlers() -> HandlerRegistry:
+    def registered(name: str, **options: object) -> Registered:
+        settings = HandlerSettings(name=name, kind="worker", options=options, embargo_ms=EMBARGO_S * 1_000)
+        return Registered(settings, WorkerHandler(options, name))
+
+    return HandlerRegistry([registered(STORE), registered(DATABASE, may_keep=True)])
 
 
 class Workers:
@@ -85,7 +89,7 @@ class Workers:
         self._after(last_s, partial(self._troubled.remove, name))
         self._after(self.chance.uniform(*BETWEEN_S), self._draw_step)
         if self.chance.happens(KILLS_LEADER):
-            for host in [each for each in self._hosts if each.is_up and _leads(each)]:
+            for host in [each for each in self._hosts if leads(each)]:
                 self.application.bitten["leader_killed_too"] += 1
                 host.kill()
                 self._after(LEADER_DOWN_S, host.start)
@@ -122,8 +126,9 @@ class Worker:
 
     async def _run(self) -> None:
         endpoints = self._workers.chance.choice(([BALANCER], self._workers.transport.addresses))
+        handler, concurrency = WORKERS[self.process.name]
         async with connect(self.process, endpoints) as truck:
-            await truck.work(STORE, self._delete, name=self.process.name, concurrency=WORKERS[self.process.name])
+            await truck.work(handler, self._delete, name=self.process.name, concurrency=concurrency)
 
     async def sending(self, request: object) -> None:
         await self._reach_all(self.reader.sending(request))
@@ -143,14 +148,14 @@ class Worker:
 
     async def _delete(self, task: Task) -> bool:
         """Send a delete that arrives before the embargo is over. If the store has to fence it, that is a violation."""
-        world, chance, store = self._world, self._workers.chance, self._workers.application.store
+        world, chance, store = self._world, self._workers.chance, self._workers.application.stores.own
         self._workers.oracle.function_starts(self.process.name, task.fencing_token, task.path)
-        answer: asyncio.Future[bool] = self.process.loop.create_future()
+        answer: asyncio.Future[str] = self.process.loop.create_future()
 
         def arrive() -> None:
             store.under_way -= 1
             self._workers.oracle.delete_arrives(task.fencing_token, task.path)
-            found = store.delete(task.path, task.fencing_token, world.now_ns) != "absent"
+            found = store.delete(task.path, task.fencing_token, world.now_ns)
             self.process.deliver(lambda: None if answer.done() else answer.set_result(found))
 
         delay_s = chance.uniform(0, task.remaining + EMBARGO_S if chance.happens(LATE) else 0.003)
@@ -159,9 +164,6 @@ class Worker:
         await self._reach(Step.DELETING)
         if chance.happens(RAISES):
             raise OSError("the store's answer was lost")
-        return await answer
-
-
-def _leads(host: Host) -> bool:
-    node = node_of(host)
-    return node is not None and node.is_listening and node.leadership.leading
+        if await answer == KEPT:
+            task.keep("it is confirmed")
+        return answer.result() != "absent"

@@ -47,9 +47,10 @@ class Host:
         """Whether the node exited because of its disk's content, or because peers know it with another disk."""
         world = cluster.world
         self._chance = world.random(f"host-{name}" if generation == 1 else f"host-{name}-{generation}")
-        self.disk = SimulatedDisk(world.random(self.disk_id))
-        self.disk.make_folder(FOLDER)
-        self.disk.on_dark = lambda: world.after(0, self._fall_dark)
+        self.disk = self._empty_disk()
+        self.incarnation = 1
+        """That of the cluster whose log is on the disk."""
+        self.is_low_on_memory = False
         self.speed = DiskSpeed(world, world.random(f"speed-{self.disk_id.removeprefix('disk-')}"))
         self.station = cluster.wires.station(name)
         self.peer_station = cluster.peer_wires.station(name)
@@ -62,6 +63,18 @@ class Host:
         self.power_losses = 0
         self.is_paused = False
         self._is_mended = False
+
+    def _empty_disk(self) -> SimulatedDisk:
+        world = self._cluster.world
+        disk = SimulatedDisk(world.random(self.disk_id))
+        disk.make_folder(FOLDER)
+        disk.on_dark = lambda: world.after(0, self._fall_dark)
+        return disk
+
+    def replace_disk(self, *, incarnation: int) -> None:
+        """Give a machine that is off an empty disk, with which it joins a restored cluster."""
+        self.disk_id, self.incarnation = f"disk-{self.name}-of-{incarnation}", incarnation
+        self.disk, self.book, self.founders = self._empty_disk(), None, None
 
     def _boot(self) -> ProcessClock:
         drift_ppm = self._chance.randint(-DRIFT_PPM_MAX, DRIFT_PPM_MAX)

@@ -50,9 +50,9 @@ FOLDER = DATA_DIR / "raft"
 CLUSTER_ID = "simulated"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Cluster:
-    """What all hosts share."""
+    """What all hosts share. A restore begins another log, and so replaces `oracle`."""
 
     world: World
     wires: SimulatedTcp

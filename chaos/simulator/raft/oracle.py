@@ -46,6 +46,12 @@ class RaftOracle:
         self.confirmations = 0
         self.restored_count = 0
 
+    def after_restore(self, index: int) -> "RaftOracle":
+        """Return the oracle of a new log, which begins with a snapshot at `index`."""
+        oracle = RaftOracle(self._fail, self._look)
+        oracle.applied("the restore", 0, (), index, 0)
+        return oracle
+
     @property
     def applied_max(self) -> int:
         return len(self._history) - 1

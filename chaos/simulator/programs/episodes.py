@@ -1,0 +1,262 @@
+"""Faults that last through several steps of the operator: alarms and quotas, changes of handlers, and a restore.
+
+One follows the other, while the faults of `faults.py` go on beside them.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+
+from garbagetruck.base.units import MIB
+from garbagetruck.chaos.simulator.addresses import new_member
+from garbagetruck.chaos.simulator.nodes import leads, node_of
+from garbagetruck.chaos.simulator.programs.channels import Transport
+from garbagetruck.chaos.simulator.programs.faults import BETWEEN_S, LAST_S, ProgramFaults
+from garbagetruck.chaos.simulator.programs.operator import Operator
+from garbagetruck.chaos.simulator.programs.program import RETURN_S, TTL_S, Application, Program, connect
+from garbagetruck.chaos.simulator.programs.restore import Backup
+from garbagetruck.chaos.simulator.programs.stores import NONE, OTHER
+from garbagetruck.chaos.simulator.raft.host import Host
+from garbagetruck.chaos.simulator.store import STORE
+from garbagetruck.client import GarbageTruckError, Limits, Refused, Truck
+
+PRESSURES = ("disk_alarm", "memory_alarm", "leases_quota", "sessions_quota", "rate")
+OF_STORES = ("other_store", "no_store", "reload", "reconfigure", "second_name", "move")
+RESTORE = "restore"
+EPISODES = (*PRESSURES, *OF_STORES, RESTORE)
+
+SILENT_S = (1.1 * TTL_S, 1.4 * TTL_S)
+"""How long a program is cut off under an alarm or quota: its session expires, and the long grace does not."""
+FULL_DISK_BYTES = 64 * MIB
+FULL, AMPLE = 1, 100_000
+RECORDED_S = 3.0
+"""The log has a store after its handler is used, and all nodes have been up and connected for so long."""
+LAG_S, DOWN_S = (0.5, 6.0), (0.2, 1.5 * TTL_S)
+"""How much a backup lacks, and how long the restore takes."""
+LOOK_S = 0.1
+SECOND_NAME = "second"
+
+
+class Episodes:
+    """Draws from `kinds`. It runs in the operator's process."""
+
+    _truck: Truck
+
+    def __init__(
+        self,
+        application: Application,
+        transport: Transport,
+        faults: ProgramFaults,
+        operator: Operator,
+        backup: Backup,
+        kinds: Collection[str],
+    ) -> None:
+        self._application, self._world, self._stores = application, application.world, application.stores
+        self._transport, self._hosts = transport, transport.hosts
+        self._faults, self._operator, self._backup = faults, operator, backup
+        self._kinds = {*kinds}
+        self._chance = self._world.random("episodes")
+        self._is_recorded = False
+        self.is_over = False
+
+    async def run(self, truck: Truck) -> None:
+        self._truck = truck
+        await asyncio.sleep(self._chance.uniform(*BETWEEN_S))
+        while kind := self._draw():
+            if kind in OF_STORES:
+                await self._until_recorded()
+            self._world.note(f"episode {kind} begins")
+            self._application.bitten[kind] += await getattr(self, kind)()
+            self._world.note(f"episode {kind} ends")
+            await asyncio.sleep(self._chance.uniform(*BETWEEN_S))
+        self.is_over = True
+
+    def _draw(self) -> str | None:
+        """Each of the three sorts is as likely as the others."""
+        sorts = [[each for each in sort if each in self._kinds] for sort in (PRESSURES, OF_STORES, [RESTORE])]
+        if not any(sorts) or self._world.now_ns >= self._application.quit_ns:
+            return None
+        return self._chance.choice(self._chance.choice([each for each in sorts if each]))
+
+    # -- Alarms and quotas. Each bites if a program that resumes comes back under it, with a running block -------------
+
+    async def disk_alarm(self) -> bool:
+        with _changed(self._chance.choice(self._hosts).disk, "capacity_bytes", FULL_DISK_BYTES):
+            return await self._come_back()
+
+    async def memory_alarm(self) -> bool:
+        with _changed(self._chance.choice(self._hosts), "is_low_on_memory", to=True):
+            return await self._come_back()
+
+    async def leases_quota(self) -> bool:
+        return await self._under_quota(self._chance.choice(("leases_max", "leases_per_holder_max")))
+
+    async def sessions_quota(self) -> bool:
+        return await self._under_quota("sessions_max")
+
+    async def _under_quota(self, limit: str) -> bool:
+        await _insist(partial(self._truck.namespaces.set, limits=Limits(**{limit: FULL})))
+        has_bitten = await self._come_back()
+        await _insist(partial(self._truck.namespaces.set, limits=Limits(**{limit: AMPLE})))
+        return has_bitten
+
+    async def rate(self) -> bool:
+        """Another process with the program's token uses up the rate of their grant."""
+        return await self._come_back(beside=self._use_up_rate)
+
+    async def _use_up_rate(self, program: Program) -> None:
+        self._operator.limit_rate(program.name, FULL)
+        try:
+            async with connect(self._operator.process, program.endpoints, LOOK_S, grant=program.name) as truck:
+                while True:
+                    with suppress(GarbageTruckError):
+                        await truck.resources.get("anything", stale=True)
+                    await asyncio.sleep(LOOK_S / 2)
+        finally:
+            self._operator.limit_rate(program.name, None)
+
+    async def _come_back(self, beside: Callable[[Program], Awaitable[None]] | None = None) -> bool:
+        """Cut off a program that resumes for just over its TTL, and wait until the grace is over."""
+        if not (busy := [each for each in self._faults.busy if each.resume]):
+            return False
+        program, silent_s = self._chance.choice(busy), self._chance.uniform(*SILENT_S)
+        self._faults.strike("silence", program, silent_s)
+        await asyncio.sleep(silent_s)
+        has_bitten = bool(program.blocks)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._application.grace_s + 1):
+                await (beside(program) if beside else asyncio.Event().wait())
+        return has_bitten
+
+    # -- Handlers. Each bites if programs write while it lasts ---------------------------------------------------------
+
+    async def other_store(self) -> bool:
+        return await self._mount(OTHER)
+
+    async def no_store(self) -> bool:
+        return await self._mount(NONE)
+
+    async def _mount(self, store: str) -> bool:
+        host = self._choose_host()
+        self._world.note(f"{host.name} finds the store {store}")
+        with _changed(self._stores, "mounted", {host.name: store}):
+            return await self._watch()
+
+    async def reload(self) -> bool:
+        """A node's configuration names another place by mistake."""
+        return await self._misconfigure(self._choose_host())
+
+    async def reconfigure(self) -> bool:
+        """The same, and the node crashes before it reloads."""
+        if (host := self._choose_host()).is_up:
+            self._world.after(0, host.kill)
+            self._world.after(0, host.start)
+        return await self._misconfigure(host)
+
+    async def _misconfigure(self, host: Host) -> bool:
+        with _changed(self._stores, "mistakes", {host.name: {STORE: OTHER}}):
+            return await self._watch()
+
+    async def second_name(self) -> bool:
+        """All nodes get a second handler for the same place, and programs use both for a while."""
+        self._kinds -= {"second_name", "move"}  # the second name stays, and would have to move, too
+        self._stores.places[SECOND_NAME] = self._stores.places[STORE]
+        with _changed(self._stores, "names", [STORE, SECOND_NAME]):
+            return await self._watch()
+
+    async def move(self) -> bool:
+        """The store gets another address on purpose. The operator accepts that once all nodes have it."""
+        self._stores.places[STORE] = f"moved-{self._world.now_ns}"
+        has_bitten = await self._watch()
+        self._is_recorded = False
+        await self._until_recorded()
+        await _insist(partial(self._truck.handlers.accept, STORE))  # type: ignore[attr-defined]
+        return has_bitten
+
+    def _choose_host(self) -> Host:
+        """Mostly the leader, since no other node cleans."""
+        return self._chance.choice([*self._hosts, *filter(leads, self._hosts * len(self._hosts))])
+
+    async def _watch(self) -> bool:
+        """Let a fault last, and hand over the leadership whenever `status` advises that."""
+        written = len(self._application.oracle.written)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._chance.choice(LAST_S)):
+                while True:
+                    await asyncio.sleep(1)
+                    with suppress(GarbageTruckError):
+                        if any("transfer" in each for each in (await self._truck.status()).warning_advice.values()):
+                            await self._truck.transfer_leadership()
+        return len(self._application.oracle.written) > written
+
+    async def _until_recorded(self) -> None:
+        """Before that, the cluster cannot know which store is the application's."""
+        calm_s = 0.0
+        while not self._is_recorded:
+            await asyncio.sleep(LOOK_S)
+            is_whole = all(each.is_up for each in self._hosts) and not self._transport.network.conditions.cut
+            is_calm = is_whole and any(map(leads, self._hosts)) and self._application.oracle.written
+            calm_s = calm_s + LOOK_S if is_calm else 0
+            self._is_recorded = calm_s >= RECORDED_S
+
+    # -- The restore. It bites if the backup lacks something that programs wrote ---------------------------------------
+
+    async def restore(self) -> bool:
+        """Lose all disks some time after the backup, and follow docs/disaster-recovery.md, but repeat no keeps."""
+        self._kinds.remove(RESTORE)
+        await asyncio.sleep(self._chance.uniform(*BETWEEN_S))
+        with _changed(self._backup, "stops_between_steps", to=True), suppress(TimeoutError):
+            async with asyncio.timeout(TTL_S):
+                await _until(lambda: self._backup.is_stopped)
+        self._backup.is_stopped = True
+        await asyncio.sleep(self._chance.uniform(*LAG_S))
+        for host in self._hosts:
+            self._world.after(0, host.retire)
+        with _changed(self._faults, "spares_programs", to=True):
+            await asyncio.sleep(self._chance.uniform(*DOWN_S))
+            await _until(lambda: not self._stores.own.under_way)  # nothing is left of the old nodes
+            await self._found_again()
+            await _until(lambda: not self._faults.troubled)
+            await asyncio.sleep(RETURN_S)  # the holders are back
+            await _insist(partial(self._truck.cleanups.resume, all_namespaces=True))
+        oracle = self._application.oracle
+        return any(token in oracle.lost_tokens for token in oracle.written.values())
+
+    async def _found_again(self) -> None:
+        self._backup.restore(founder=self._hosts[0])
+        for host in self._hosts:
+            host.is_retired = False
+            self._world.after(0, host.start)
+        for host in self._hosts[1:]:
+            at = new_member(host.name, host.disk_id)
+            add = partial(self._truck.add_member, at.id, api=at.api, http=at.http, raft=at.raft, peer=at.peer)
+            while not any(
+                leads(each) and node.machine.member(at.id) for each in self._hosts if (node := node_of(each))
+            ):
+                await _insist(add)
+
+
+@contextmanager
+def _changed(owner: object, name: str, to: object) -> Iterator[None]:
+    before = getattr(owner, name)
+    setattr(owner, name, to)
+    try:
+        yield
+    finally:
+        setattr(owner, name, before)
+
+
+async def _until(is_so: Callable[[], bool]) -> None:
+    while not is_so():  # noqa: ASYNC110 - other processes decide
+        await asyncio.sleep(LOOK_S)
+
+
+async def _insist(command: Callable[[], Awaitable[object]]) -> None:
+    """Repeat a command until it is answered. A refusal counts, since an earlier try may have had the effect."""
+    while True:
+        await asyncio.sleep(LOOK_S)
+        with suppress(GarbageTruckError):
+            with suppress(Refused):
+                await command()
+            return
