@@ -1,14 +1,15 @@
 """Each alarm, quota, change of handlers, restore and job of reused names has its effect, and breaks no rule.
 
-The runs have one node, and end with their first episode. `make chaos` runs whole ones.
+The runs have one node and two programs, and end with their first episode. `make chaos` runs whole ones.
 """
 
 import re
 
 import pytest
 
-from garbagetruck.chaos.simulator.programs import episodes, simulation
+from garbagetruck.chaos.simulator.programs import episodes, program, simulation
 from garbagetruck.chaos.simulator.programs.simulation import ProgramSimulation, simulate_programs
+from garbagetruck.chaos.simulator.programs.workers import Workers
 
 EFFECTS = {
     "disk_alarm": "the disk of n1 is almost full",
@@ -22,7 +23,7 @@ EFFECTS = {
     "reconfigure": "n1 starts run 2",
     "second_name": "n1 has reloaded its handlers: .*second",
     "move": "n1 has reloaded its handlers: .*moved",
-    "restore": "goes on in incarnation 2",
+    "restore": "n1 is restored at entry",
 }
 
 
@@ -30,6 +31,8 @@ EFFECTS = {
 def short_runs(monkeypatch):
     monkeypatch.setattr(simulation, "THREE", simulation.ONE)
     monkeypatch.setattr(simulation, "QUIT_S", 6)
+    monkeypatch.setattr(simulation, "PROGRAMS", ("p1", "p2"))
+    monkeypatch.setattr(Workers, "_draw_step", lambda self: None)
     monkeypatch.setattr(episodes, "BETWEEN_S", (1.0, 1.0))
     monkeypatch.setattr(ProgramSimulation, "_settle", lambda self: self._wait(lambda: self._episodes.is_over))
 
@@ -40,6 +43,8 @@ def has_line(result, pattern):
 
 @pytest.mark.parametrize("kind", episodes.EPISODES)
 def test_i12_i13_i16_episode_bites(kind, monkeypatch):
+    if kind in episodes.PRESSURES:
+        monkeypatch.setattr(program, "WORK_S", (0.5, 16.0))
     if kind == "restore":
         monkeypatch.setattr(simulation, "QUIT_S", 10)
     result = simulate_programs(1, (kind, "scratch"))

@@ -122,11 +122,13 @@ class Episodes:
             return False
         program, silent_s = self._chance.choice(busy), self._chance.uniform(*SILENT_S)
         self._faults.strike("silence", program, silent_s)
+        meanwhile = asyncio.ensure_future(beside(program) if beside else asyncio.sleep(0))
         await asyncio.sleep(silent_s)
         has_bitten = bool(program.blocks)
-        with suppress(TimeoutError):
-            async with asyncio.timeout(self._application.grace_s + 1):
-                await (beside(program) if beside else asyncio.Event().wait())
+        await asyncio.sleep(self._application.grace_s + 1)
+        meanwhile.cancel()
+        with suppress(asyncio.CancelledError):
+            await meanwhile
         return has_bitten
 
     # -- Handlers. Each bites if programs write while it lasts ---------------------------------------------------------
