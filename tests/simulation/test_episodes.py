@@ -60,8 +60,9 @@ def test_i12_i13_i16_episode_bites(kind, monkeypatch):
         (("record",), r"cleanup of store:/database/.* ends: kept"),
         (("record", "workers"), r"cleanup of worker:/database/.* ends: kept"),
         (("retract",), r"asks for rows/.* blobs/.* unkeep=True"),
+        (("erase",), r"enters albums/"),
     ],
-    ids=["reuse", "record", "record by workers", "retract"],
+    ids=["reuse", "record", "record by workers", "retract", "erase all"],
 )
 def test_i14_job_has_its_effect(kinds, effect):
     result = simulate_programs(1, (*kinds, "slow"))

@@ -32,6 +32,8 @@ FAILS, IMPATIENT, GUARDS = 0.3, 0.25, 0.2
 """The shares of jobs that fail, that may be cancelled, and that stop when their lease is lost."""
 SHARED_NAMES, NEW_NAME_S = 3, 3
 """Jobs share so many names of each kind. The oldest is replaced after this time."""
+KNOWS_ALL = client.LeaseRequest.__annotations__["unkeep"] is not bool
+"""A client that does not know `unkeep="all"` refuses it, and ends all keeps with `True`."""
 
 
 class JobFailed(Exception):
@@ -202,7 +204,11 @@ class Program:
         block: Block | None = None
         try:
             async with session.lease(
-                resource, cleanup=cleanup, keep_resource=keep, existing=existing, unkeep=unkeep
+                resource,
+                cleanup=cleanup,
+                keep_resource=keep,
+                existing=existing,
+                unkeep=unkeep if KNOWS_ALL else bool(unkeep),
             ) as lease:
                 if unkeep:
                     intent.answered_ns = world.now_ns
