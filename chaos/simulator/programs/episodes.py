@@ -173,7 +173,7 @@ class Episodes:
         has_bitten = await self._watch()
         self._is_recorded = False
         await self._until_recorded()
-        await _insist(partial(self._truck.handlers.accept, STORE))  # type: ignore[attr-defined]
+        await _insist(partial(self._truck.cleanups.accept_stores, STORE))
         return has_bitten
 
     def _choose_host(self) -> Host:

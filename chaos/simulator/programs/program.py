@@ -32,8 +32,6 @@ FAILS, IMPATIENT, GUARDS = 0.3, 0.25, 0.2
 """The shares of jobs that fail, that may be cancelled, and that stop when their lease is lost."""
 SHARED_NAMES, NEW_NAME_S = 3, 3
 """Jobs share so many names of each kind. The oldest is replaced after this time."""
-KNOWS_ALL = client.LeaseRequest.__annotations__["unkeep"] is not bool
-"""A client that does not know `unkeep="all"` refuses it, and ends all keeps with `True`."""
 
 
 class JobFailed(Exception):
@@ -208,7 +206,7 @@ class Program:
                 cleanup=cleanup,
                 keep_resource=keep,
                 existing=existing,
-                unkeep=unkeep if KNOWS_ALL else bool(unkeep),
+                unkeep=unkeep,
             ) as lease:
                 if unkeep:
                     intent.answered_ns = world.now_ns
