@@ -18,6 +18,7 @@ const { LeakedLeases } = require("./leaked_leases");
 const BEAT_SHARE_MIN = 0.28; // heartbeats are a random share of the TTL apart, which leaves time for two more tries
 const BEAT_SHARE_MAX = 1 / 3;
 const ATTEMPT_SHARE = 1 / 6; // of the TTL, for one attempt of a heartbeat: there is time to leave a cut-off node
+const RELEASES_REMEMBERED_MAX = 4_096; // a restore may lose them, and the session would renew those leases for ever
 const CHORE_SHARE = 0.15; // of the TTL, for finding leases that ended, and again for repeating releases
 const CALLS_AT_ONCE_MAX = 32;
 const NOT_ABOUT_THE_LEASE = /^(SESSION_.*|REQUEST_TOO_OLD|PERMISSION_DENIED|UNAUTHENTICATED|(MEMORY|STORAGE)_LOW)$/;
@@ -43,6 +44,8 @@ class Heartbeat {
    * a release may have been applied. `unused`: its release failed, and the heartbeat repeats it.
    */
   #leases = new Map();
+  /** The latest releases, by lease id: whether each kept its resource. */
+  #released = new Map();
   #changesBegun = 0;
   #changesEnded = 0;
   #mayCountOthers = false;
@@ -206,6 +209,8 @@ class Heartbeat {
     try {
       await releasing;
       this.#leases.delete(key);
+      this.#released.set(lease.record.id, Boolean(keepResource));
+      if (this.#released.size > RELEASES_REMEMBERED_MAX) this.#released.delete(this.#released.keys().next().value);
     } catch (error) {
       lease.unused ||= !keepResource;
       if (isOver(error) && !this.#isMendable(error, this.#incarnation)) this.#lose(lease, error.message);
@@ -347,6 +352,7 @@ class Heartbeat {
         if (errors.some((error) => error.kind !== "refused")) break;
       }
       if (errors.length) throw errors[0];
+      if (follows(header, this.#incarnation)) await this.#repeatReleases();
     } catch (error) {
       this.#mayLackLeases = true;
       throw error;
@@ -356,6 +362,15 @@ class Heartbeat {
     else if (this.#announcedId === this.#record.id) return;
     this.#announcedId = this.#record.id;
     tell({ key: this.#key, record: this.#record, event: isRestored ? "restored" : "resumed" });
+  }
+
+  /** A lease that the restored cluster lacks, or has ended, is refused, which is as good. */
+  async #repeatReleases() {
+    for (const keepResource of [true, false]) {
+      for (const leaseIds of chunks([...this.#released.keys()].filter((id) => this.#released.get(id) === keepResource))) {
+        await this.#call("LeaseService.BatchRelease", { leaseIds, keepResource });
+      }
+    }
   }
 
   /** Report the leases that have ended. For each one that may go on, return the function that acquires it again. */

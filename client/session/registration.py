@@ -3,6 +3,7 @@
 - A session is replaced only if a later incarnation of the same cluster lacks it, or if it resumes and has expired.
   Otherwise an unknown or ended session is over.
 - After a restore or a replacement, the deadline is extended only once the cluster has every lease again (`recovery`).
+- A restore may have lost releases and keeps, and the session would renew those leases for ever. So it repeats them.
 - A heartbeat also finds the leases that others ended, and releases those that the program does not use.
 
 `Session` decides when heartbeats are due, and when to give up.
@@ -10,6 +11,7 @@
 
 import asyncio
 import logging
+from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -53,6 +55,8 @@ The next heartbeat is due after that.
 """
 OVERDUE_CALL_SHARE = 0.5
 """The share of the TTL that a call may take past the deadline. The pauses between its attempts are shorter still."""
+RELEASES_REMEMBERED_MAX = 4_096
+"""How many of its latest releases a session repeats after a restore."""
 
 logger = logger_of("registration")
 
@@ -79,6 +83,8 @@ class Registration:
         self._recovery = self._recovery_into("")
         self._complete_in = ("", UNKNOWN_INCARNATION)
         """The session id and the incarnation that last had every lease."""
+        self._released: deque[tuple[str, bool]] = deque(maxlen=RELEASES_REMEMBERED_MAX)
+        """Each lease's id, and whether it kept its resource."""
         self._changes_begun = self._changes_ended = 0
         self._of_others: int | None = 0
         """How many of the session's leases were not acquired here, as of the last check. None: unknown."""
@@ -137,10 +143,18 @@ class Registration:
                 if self._is_complete(self.session_id, incarnation):
                     break
                 await self._recovery.recover(self.tracked.values())
+                if incarnation.follows(self._complete_in[1]):
+                    await self._repeat_releases()
                 await self._note_complete(incarnation)  # and renew again, for the leases acquired since
             self.deadline.extend(answer.sent_ns, answer.message.remaining_ms)
             self.heartbeat_deadline.extend(answer.sent_ns, answer.message.remaining_ms)
             await self._tidy(answer.message, exact=self._changes_begun == ended_before)
+
+    async def _repeat_releases(self) -> None:
+        """A lease that the restored cluster lacks, or has ended, is refused, which is as good."""
+        for keeps in (True, False):
+            for ids in batched([each for each, kept in self._released if kept is keeps], BATCH_ITEMS_MAX):
+                await self._lease_calls.release_many(ids, self.call_s(), keep_resource=keeps)
 
     def _is_complete(self, session_id: str, incarnation: Incarnation) -> bool:
         """Whether an answer about that session, from that incarnation, holds for all leases."""
@@ -290,7 +304,8 @@ class Registration:
                 if is_over(refused.get(position)):
                     self._note_release(tracked)
 
-    def _note_release(self, tracked: TrackedLease) -> None:
+    def _note_release(self, tracked: TrackedLease, *, kept: bool = False) -> None:
+        self._released.append((tracked.lease.id, kept))
         self._leases.note_release(tracked.lease.id)
         self.tracked.pop(tracked.lease.id, None)
 
@@ -354,7 +369,7 @@ class Registration:
         except Unavailable:
             tracked.leaving = not is_first  # still held, unless an earlier release had an unknown outcome
             raise
-        self._note_release(tracked)
+        self._note_release(tracked, kept=keep_resource)
 
     async def _send_release(
         self, tracked: TrackedLease, timeout: float | None, *, is_first: bool, keep_resource: bool

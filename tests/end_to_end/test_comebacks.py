@@ -237,6 +237,9 @@ class Block:
 
     async def lost(self):
         await self._driver("loss", "a")
+        await self.fail()
+
+    async def fail(self):
         await self._driver("end", "a", "failed")
 
 
@@ -360,3 +363,16 @@ async def test_i9_cleanup_after_the_restore_loses_the_lease(cluster, holder):
     cluster.api.gateway.clock_ms = log.at_ms
     log.one(log.reporting(log.claim("a").token, name="a"))
     await holder.lost()
+
+
+@pytest.mark.parametrize("holder", ["python", pytest.param("node", marks=pytest.mark.long)], indirect=True)
+@pytest.mark.parametrize("ending", ["completed", "failed"])
+async def test_i14_i15_session_repeats_a_release_that_the_backup_lacks(cluster, holder, ending):
+    await begin(holder, cluster)
+    backup = cluster.backup()
+    await (holder.complete() if ending == "completed" else holder.fail())
+    await eventually(lambda: not cluster.leases())
+    cluster.restore(backup)
+    assert cluster.leases()
+    await eventually(lambda: not cluster.leases())
+    assert cluster.machine.is_kept("file:/a") is (ending == "completed")

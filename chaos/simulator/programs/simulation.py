@@ -187,8 +187,6 @@ class ProgramSimulation:
             world.fail("I4: the operator cannot finish, long after the last fault")
         if not self._wait(lambda: all(each.is_idle for each in programs)):
             world.fail("I15: a job hangs, long after the last fault")
-        if self._oracle.lost_tokens:  # a lease whose release the backup lacks stays as long as its session
-            self._terminate()
         if not self._wait(lambda: not self._oracle.left_over(operator.named)):
             world.fail(f"I4: {', '.join(self._oracle.left_over(operator.named))} should be gone, or named by status")
         self._terminate()
