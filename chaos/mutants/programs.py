@@ -8,8 +8,10 @@ from garbagetruck.chaos.mutants.patch import Patch
 from garbagetruck.client.session import Session, recovery
 from garbagetruck.client.session.holdings import Holdings
 from garbagetruck.client.session.leaked_leases import LeakedLeases
+from garbagetruck.client.session.registration import Registration
 from garbagetruck.client.session.tracked_lease import TrackedLease
-from garbagetruck.cluster.machine import keeps, lockouts
+from garbagetruck.cluster.cleanup import store_watch
+from garbagetruck.cluster.machine import cleanups, comebacks, keeps, leases, lockouts, resources
 
 DELETED_IN_USE, DELETED_THOUGH_KEPT, LEFT = "I15: .* under a running block", "I14: .* then deleted", "I4: .* gone"
 
@@ -118,3 +120,59 @@ def a_refused_program_counts_as_dead(patch: Patch) -> None:
     """While a program's token is refused, the files of its running blocks are deleted."""
     patch.setattr(lockouts, "hold_if_locked_out", lambda state, lease: None)
     patch.setattr(lockouts, "_just_expired", lambda state, refusal: ())
+
+
+@mutant(guard="comebacks", breaks="I12", catcher=in_programs("disk_alarm", "scratch", names=DELETED_IN_USE))
+def a_comeback_is_a_new_request(patch: Patch) -> None:
+    """An alarm refuses a holder that comes back within the grace."""
+    patch.setattr(comebacks, "is_comeback", lambda state, operation: False)
+
+
+@mutant(guard="the record of stores", breaks="I16", catcher=in_programs("reconfigure", "scratch", names="I16: "))
+def stores_are_not_compared(patch: Patch) -> None:
+    """A node that starts with another place cleans there."""
+    patch.setattr(store_watch.StoreWatch, "compare", lambda self: None)
+
+
+@mutant(guard="restores: earlier lives", breaks="I15", catcher=in_programs("restore", "reuse", names=DELETED_IN_USE))
+def an_earlier_life_outlasts_a_restore(patch: Patch) -> None:
+    """After a restore, the cleanup of a name's earlier resource deletes the file of a running block."""
+    patch.setattr(leases, "_forget_earlier_lives", lambda state, operation: None)
+
+
+@mutant(
+    guard="restores: first steps", breaks="I14", catcher=in_programs("restore", "record", names=DELETED_THOUGH_KEPT)
+)
+def a_restored_step_runs_unasked(patch: Patch) -> None:
+    """After a restore, a second cleanup deletes a file that was confirmed since the backup."""
+    patch.setattr(cleanups, "_ask_again", lambda state, resource: resource)
+
+
+@mutant(guard="client: releases after a restore", breaks="I4", catcher=in_programs("restore", "scratch", names=LEFT))
+def a_lost_release_is_not_repeated(patch: Patch) -> None:
+    """A restored session renews a lease that its program has released."""
+
+    async def nothing(_self: Registration) -> None:
+        pass
+
+    patch.setattr(Registration, "_repeat_releases", nothing)
+
+
+@mutant(guard="keeps: other names", breaks="I14", catcher=in_programs("retract", "slow", names=DELETED_THOUGH_KEPT))
+def an_unkeep_ends_the_keeps_of_others(patch: Patch) -> None:
+    """One name erases a file that another name keeps, too."""
+    patch.setattr(keeps, "_may_end_others", lambda *_: None)
+
+
+@mutant(
+    guard="keeps: embargoes", breaks="I14", catcher=in_programs("workers", "record", "slow", names="cannot be read")
+)
+def a_keep_leaves_its_embargo(patch: Patch) -> None:
+    """Nobody can read a thing that a worker has kept."""
+    patch.setattr(resources, "lift_embargo", lambda *_: None)
+
+
+@mutant(guard="lost answers", breaks="I13", catcher=in_programs("restarts", "scratch", names="called already gone"))
+def a_lost_deletion_is_called_already_gone(patch: Patch) -> None:
+    """A file whose deletion lost its report goes into the history as "nothing was there"."""
+    patch.setattr(cleanups, "_note_unknown_effect", lambda state, resource, *_, **__: resource)

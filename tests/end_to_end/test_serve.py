@@ -183,7 +183,7 @@ def test_i2_clients_cannot_exhaust_descriptors(config: Path) -> None:
 ENDINGS = {
     "RuntimeError('the journal is gone')": (70, "node_died", "the journal is gone"),
     "EntryNotApplied(7, b'x', AssertionError('no'))": (70, "node_died", 'node.skip_entries = ["7:8cdc1683"]'),
-    "EntryTooNew(7, FormatTooNew('batch', 9, 2))": (65, "too_new", "start the version that wrote it, or a newer one"),
+    "EntryTooNew(7, FormatTooNew('batch', 99, 2))": (65, "too_new", "start the version that wrote it, or a newer one"),
     "SnapshotTooNew(Path('7.snap'), 'of format 9')": (65, "storage_refused", "7.snap is too new: of format 9."),
     "StateDiverged(node_id='n3', index=7, own=1, right=2, agreeing=('n1', 'n2'))": (
         70,

@@ -3,7 +3,7 @@
 1. A thing exists while a block on it runs. `Program` has the exceptions.
 2. A confirmed thing exists, and can be read, until the name that confirmed it erases it, or an erasure ends all keeps.
 3. Everything else that was written is gone in the end, or `status` names it.
-4. What the cluster calls cleaned is gone.
+4. What the cluster calls cleaned is gone. What its own cleanup has deleted, it does not call already gone.
 
 A confirmation or erasure without an answer may take effect at any later time, or never. One that a backup lacks may be
 undone by the restore, and what was written under a lease that it lacks may be left. A commit survives every restore.
@@ -57,9 +57,11 @@ class ApplicationOracle:
     lost_tokens: range = range(0)
     """Those of the leases that the backup lacks."""
     removals: int = 0
+    _removed_by: dict[str, int] = field(default_factory=dict)
 
-    def removed(self, thing: str) -> None:
-        """A cleanup has just removed a thing."""
+    def removed(self, thing: str, token: int = 0) -> None:
+        """A cleanup has just removed a thing, under the claim with this token."""
+        self._removed_by[thing] = token
         self.removals += 1
         for block in self.blocks:
             if thing in block.things and not block.is_excused():
@@ -91,9 +93,14 @@ class ApplicationOracle:
         if thing in self.existing:
             self.fail(f"I13: {thing} was called cleaned, and is still in the application's store")
 
+    def called_already_gone(self, thing: str, generation: int) -> None:
+        if self._removed_by.get(thing, 0) > generation:
+            self.fail(f"I13: {thing} was deleted by its cleanup, and is called already gone")
+
     def restored(self, backup_ns: int, lost_tokens: range) -> None:
         """The cluster goes on from a backup that was taken at that time."""
         self.lost_tokens = lost_tokens
+        self._removed_by.clear()
         for each in (*self.confirmations, *self.erasures):
             each.may_be_undone |= each.answered_ns > backup_ns
         for block in self.blocks:

@@ -64,7 +64,7 @@ class ProgramSimulation:
             raise ValueError(f"unknown kinds of faults in {', '.join(kinds)}; known are {', '.join(KINDS)}")
         self._world = world = World(seed)
         self._chance = world.random("setup")
-        self._store = ObjectStore(world, lambda thing, *_: self._oracle.removed(thing))
+        self._store = ObjectStore(world, lambda thing, _, token, _asked: self._oracle.removed(thing, token))
         self._oracle = ApplicationOracle(self._store.objects, world.fail)
         by_workers = BY_WORKERS in kinds or (not kinds and world.random(BY_WORKERS).happens(BY_WORKERS_SHARE))
         self._worker_oracle = WorkerOracle(self._store.objects, world.fail, self._kept) if by_workers else None
@@ -165,6 +165,8 @@ class ProgramSimulation:
             self._world.note(f"the cleanup of {ending.target} ends: {ending.outcome}")
             if ending.outcome in (End.DELETED, End.ALREADY_GONE):
                 self._oracle.called_cleaned(thing_at(ending.target))
+            if ending.outcome is End.ALREADY_GONE:
+                self._oracle.called_already_gone(thing_at(ending.target), ending.generation)
 
     def _kept(self, name: str) -> None:
         """A worker's answer has kept this name, so that readers must get it from now on."""

@@ -1,6 +1,7 @@
 """One PostgreSQL server and one S3 server for the tests of the handlers that clean up there."""
 
 import functools
+import os
 import secrets
 import shutil
 import tempfile
@@ -15,6 +16,7 @@ from garbagetruck.cluster.handlers import blocking, grpc, services
 from garbagetruck.storage.embedded.server import EmbeddedPostgres
 from tests import programs
 from tests.integration.cleanup.databases import Database
+from tests.integration.cleanup.mounting import Mounts
 from tests.integration.cleanup.s3_server import SeaweedServer
 from tests.integration.cleanup.stores import Bucket, bucket_of
 
@@ -80,3 +82,14 @@ def patient_limits(monkeypatch):
     monkeypatch.setattr(wrappers, "STOP_S_MAX", 30.0)
     monkeypatch.setattr(services, "CHECK_TIMEOUT_S", 30.0)
     monkeypatch.setattr(grpc, "HEALTH_TIMEOUT_S", 30.0)
+
+
+@pytest.fixture
+def mounts(tmp_path: Path) -> Iterator[Mounts]:
+    if os.geteuid() != 0 or shutil.which("mount") is None:
+        pytest.skip("only root may mount, and only where there is `mount`")
+    mounts = Mounts(tmp_path.resolve())
+    try:
+        yield mounts
+    finally:
+        mounts.take_down()

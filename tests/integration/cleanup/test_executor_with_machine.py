@@ -148,7 +148,7 @@ async def test_i4_permanent_failure_becomes_dead_letter(
     assert (root / "folder" / "keep").exists()
 
 
-async def test_i4_failure_is_retried_after_delay(
+async def test_i4_missing_root_uses_up_no_attempt(
     root: Path, ledger: MachineLedger, registry: HandlerRegistry, executor: CleanupExecutor
 ) -> None:
     away = root.with_name("away")
@@ -157,11 +157,11 @@ async def test_i4_failure_is_retried_after_delay(
     root.rename(away)
     ledger.apply(ledger.driver.releasing(lease))
     ledger.advance(1)
-    await eventually(lambda: ledger.driver.resource("42").failures == 1, 10, period_s=0)
-    assert "root" in ledger.driver.resource("42").last_error
+    await eventually(lambda: "root" in registry.disabled.get("file", ""))
+    assert (state_of(ledger, "42"), ledger.driver.resource("42").failures) == (ResourceState.DUE, 0)
     away.rename(root)
-    ledger.advance(2_000)
-    await eventually(lambda: state_of(ledger, "42") is ResourceState.CLEANED, 10, period_s=0)
+    registry.look_again("file")
+    await eventually(lambda: state_of(ledger, "42") is ResourceState.CLEANED)
     assert names_in(root) == set()
 
 

@@ -7,9 +7,7 @@ Skipped, with the reason, where nothing can be mounted: that takes root, and a c
 
 import contextlib
 import os
-import shutil
-import subprocess
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
@@ -18,6 +16,7 @@ from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.file import FileHandler, file_handlers, walk
 from garbagetruck.cluster.handlers.interface import CleanupResult, ObservationError, Verdict
 from tests.integration.cleanup.calls import call_of, clean, file_handler, names_in
+from tests.integration.cleanup.mounting import Mounts
 from tests.support.file_roots import node
 from tests.support.trash import in_trash, throw_away, trash_command, write
 from tests.support.waiting import eventually
@@ -25,48 +24,6 @@ from tests.support.waiting import eventually
 HERE = {"path": "uploads/42"}
 TREE = {"path": "uploads/tree"}
 ELSEWHERE = r"lies on another device than its root, or is a mount point"
-
-
-class Mounts:
-    """What a test mounts below its folder; `take_down` leaves nothing of it."""
-
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
-
-    def memory(self, point: Path, options: str = "size=16m") -> None:
-        """Another device."""
-        self._mount("-t", "tmpfs", "-o", options, "tmpfs", str(point))
-
-    def bind(self, source: Path, point: Path) -> None:
-        """Another place of the same device, whose number does not tell."""
-        self._mount("--bind", str(source), str(point))
-
-    def unmount(self, point: Path) -> None:
-        # At once, although a handler keeps its fence open there.
-        subprocess.run(["umount", "--lazy", str(point)], check=True, capture_output=True)
-
-    def take_down(self) -> None:
-        """The last first, wherever they are by now: a folder that was renamed took its mount along."""
-        points = [line.split()[4] for line in Path("/proc/self/mountinfo").read_text().splitlines()]
-        for point in reversed(points):
-            if Path(point).is_relative_to(self._folder):
-                self.unmount(Path(point))
-
-    def _mount(self, *arguments: str) -> None:
-        done = subprocess.run(["mount", *arguments], check=False, capture_output=True, text=True)
-        if done.returncode:
-            pytest.skip(f"mounting is not allowed here: {done.stderr.strip()}")
-
-
-@pytest.fixture
-def mounts(tmp_path: Path) -> Iterator[Mounts]:
-    if os.geteuid() != 0 or shutil.which("mount") is None:
-        pytest.skip("only root may mount, and only where there is `mount`")
-    mounts = Mounts(tmp_path.resolve())
-    try:
-        yield mounts
-    finally:
-        mounts.take_down()
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ import pytest
 from garbagetruck.cluster.cleanup.adapters import check_handlers
 from garbagetruck.cluster.cleanup.executor import CleanupExecutor
 from garbagetruck.cluster.config.executor import ExecutorSettings
-from garbagetruck.cluster.handlers.interface import CleanupResult, ObservationError, Verdict
+from garbagetruck.cluster.handlers.interface import CleanupResult, Verdict, WrongStore
 from garbagetruck.cluster.machine.model import ResourceState, Tombstone
 from tests.integration.cleanup.calls import call_of, clean, file_handler, names_in
 from tests.integration.cleanup.machine_ledger import MachineLedger
@@ -41,6 +41,7 @@ async def test_nodes_follow_swapped_root_symlink(tmp_path, current):
     async with node(tmp_path / "n1", root) as leader, node(tmp_path / "n2", root) as follower:
         point(current, "new")
         await eventually(lambda: {each.canonical_target("file", HERE) for each in (leader, follower)} == {target})
+        await leader.find("file").handler.identify_stores()
         assert await clean(leader.find("file").handler, "42") == CleanupResult.done()
     assert names_in(tmp_path / "new" / "uploads") == set()
     assert names_in(tmp_path / "old" / "uploads") == {"42"}
@@ -49,13 +50,13 @@ async def test_nodes_follow_swapped_root_symlink(tmp_path, current):
 @pytest.mark.parametrize("path", ["42", "only-in-new", "{}/old/uploads/42"])
 @pytest.mark.parametrize("restarted", [False, True])
 async def test_i1_target_in_former_root_fails_with_advice(tmp_path, current, path, restarted):
-    """Without a restart, the handler has had no time to notice the swap."""
     parameters = {"path": path.format(tmp_path)}
     (tmp_path / "new" / "uploads" / "only-in-new").touch()
     async with node(tmp_path / "n1", current / "uploads") as registry:
         handler = registry.find("file").handler
         call = call_of(handler, parameters, identity=await handler.observe(parameters))
         point(current, "new")
+        await handler.identify_stores()
         result = None if restarted else await handler.clean(call)
     async with node(tmp_path / "n1", current / "uploads") as registry:
         assert not registry.disabled
@@ -100,11 +101,11 @@ async def test_retargeted_cleanup_runs_in_new_root(tmp_path, current):
     assert names_in(tmp_path / "old" / "uploads") == {"42"}
 
 
-async def test_i1_overlapping_swap_disables_only_that_root(tmp_path, current):
+async def test_i1_root_swapped_into_another_is_not_cleaned(tmp_path, current):
     async with node(tmp_path / "n1", current / "uploads", tmp_path / "new") as registry:
         handler = registry.find("file").handler
         point(current, "new")
-        with pytest.raises(ObservationError, match="lies within"):
+        with pytest.raises(WrongStore, match="lies within"):
             await handler.observe(HERE)
         assert await handler.observe({"root": "new", "path": "uploads/42"})
         point(current, "old")
@@ -125,12 +126,13 @@ async def test_i13_replaced_root_needs_operator_command(tmp_path, current):
         handler = registry.find("file").handler
         root.rename(tmp_path / "aside")
         (tmp_path / "new" / "uploads").rename(root)
-        with pytest.raises(ObservationError, match="the root is another folder now") as caught:
+        with pytest.raises(WrongStore, match="the root is another folder now") as caught:
             await handler.observe(HERE)
         settings = settings_of(tmp_path / "n1", root)
         (problem,) = check_handlers(settings.handlers, data_dir=settings.node.data_dir)
         assert "the root is another folder now" in str(problem)
         follow_the_advice(str(caught.value))
+        await handler.identify_stores()
         assert await clean(handler, "42") == CleanupResult.done()
     assert names_in(tmp_path / "aside") == {"42"}
 

@@ -17,7 +17,6 @@ from garbagetruck.cluster.handlers.file.roots import ID_FILE, RootState, examine
 from garbagetruck.cluster.handlers.file.worker_root import HostRoot
 from garbagetruck.cluster.handlers.interface import CleanupResult, ObservationError, Store, Verdict, WrongStore
 from tests.integration.cleanup.calls import call_of, clean, file_handler
-from tests.integration.cleanup.test_file_mounts import mounts  # noqa: F401 - a fixture
 from tests.support.file_roots import point
 from tests.support.trash import write
 
@@ -99,7 +98,7 @@ async def test_upgraded_root_gets_id_at_once(tmp_path, root):
     assert await id_seen_by(tmp_path / "n1", root)
 
 
-async def test_full_disk_is_cleaned_without_id(root, mounts, monkeypatch):  # noqa: F811
+async def test_full_disk_is_cleaned_without_id(root, mounts, monkeypatch):
     monkeypatch.setattr(roots, "WAIT_FOR_ID_S", 0)
     mounts.memory(root, "size=2m")
     async with file_handler(root) as handler:

@@ -1,7 +1,5 @@
 """The `file` handler on file systems with habits of their own, and the rehearsal that tries a root."""
 
-# ruff: noqa: F811 - `mounts` is a fixture
-
 import errno
 import fcntl
 import os
@@ -17,7 +15,6 @@ from garbagetruck.cluster.handlers.file import file_handlers, purging, removal
 from garbagetruck.cluster.handlers.file.roots import spelling_problem
 from garbagetruck.cluster.handlers.interface import CleanupResult, ObservationError, Verdict, WrongStore
 from tests.integration.cleanup.calls import call_of, clean, file_handler, names_in, wait_for_a_new_timestamp
-from tests.integration.cleanup.test_file_mounts import mounts  # noqa: F401
 from tests.support.trash import in_trash, trash_command, write
 from tests.support.waiting import eventually
 
@@ -138,8 +135,8 @@ async def test_storage_may_assign_the_owner(root, mounts, monkeypatch):
 async def test_overlay_fails_only_for_lower_folder(tmp_path, root, mounts, options):
     lower, top = write(tmp_path, "lower/old").parent, tmp_path / "top"
     write(lower, "tree/file"), top.mkdir(), mounts.memory(top)
-    (top / "upper").mkdir(), (top / "work").mkdir()
-    layers = f"lowerdir={lower},upperdir={top}/upper,workdir={top}/work,xino=off,redirect_dir=off"
+    (top / "upper").mkdir(), (top / "scratch").mkdir()
+    layers = f"lowerdir={lower},upperdir={top}/upper,workdir={top}/scratch,xino=off,redirect_dir=off"
     mounts._mount("-t", "overlay", "-o", layers, "overlay", str(root))
     assert write(root, "new").stat().st_dev != root.stat().st_dev
     write(root, "new-tree/file")

@@ -100,15 +100,16 @@ async def test_i12_refused_renewal_protects_file(site, tmp_path, monkeypatch, co
 
 async def test_i12_certificate_expiry_protects_holders_file(site):
     now = dt.datetime.now(dt.UTC)
+    issuing.renew(site.tls, "api-localhost", now=now, days=30)
     async with site.running():
         await site.lease(site.root, "gave-up", renewed=True)
         back = await site.lease(site.root, "came-back", ttl=60, renewed=True)
         access = site.node.core.access
-        wall_ms, access.wall_ms = access.wall_ms, lambda: wall_ms() + 2 * issuing.AUTHORITY_DAYS * 86_400_000
+        wall_ms, access.wall_ms = access.wall_ms, lambda: wall_ms() + 60 * 86_400_000
         await site.until_warned("cluster time stands still")
         assert not (await site.root.status()).healthy
         await eventually(lambda: site.node.core.clock.uncredited_ms() > site.node.settings.clock.step_ms)
-        issuing.renew(site.tls, "api-localhost", now=now, days=3 * issuing.AUTHORITY_DAYS)
+        issuing.renew(site.tls, "api-localhost", now=now, days=90)
         await site.until_held("gave-up")
         await site.root.renew(back, ttl=1)
         await site.until_deleted("came-back")

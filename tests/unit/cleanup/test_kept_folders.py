@@ -33,7 +33,7 @@ async def test_i14_worker_gets_the_kept_path(path, within_kept):
         assert (await worker.clean()).within_kept == within_kept
 
 
-@pytest.mark.parametrize(("path", "target"), [("a", "file:/root/a"), ("", "")])
+@pytest.mark.parametrize(("path", "target"), [("a", "file:/srv/a"), ("", "")])
 async def test_i14_root_worker_passes_it_to_the_handler(path, target):
     calls = []
 
@@ -41,6 +41,6 @@ async def test_i14_root_worker_passes_it_to_the_handler(path, target):
         calls.append(call)
         return CleanupResult.done()
 
-    handler = SimpleNamespace(canonical_target=lambda given: f"file:/root/{given['path']}", clean=clean)
+    handler = SimpleNamespace(canonical_target=lambda given: f"file:/srv/{given['path']}", clean=clean)
     await FileCleaner(handler).clean(Task(path="a/b", within_kept=path))
     assert [call.within_kept for call in calls] == [target]

@@ -1,0 +1,37 @@
+"""Real mounts below a test's folder."""
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+
+class Mounts:
+    """What a test mounts below its folder; `take_down` leaves nothing of it."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+
+    def memory(self, point: Path, options: str = "size=16m") -> None:
+        """Another device."""
+        self._mount("-t", "tmpfs", "-o", options, "tmpfs", str(point))
+
+    def bind(self, source: Path, point: Path) -> None:
+        """Another place of the same device, whose number does not tell."""
+        self._mount("--bind", str(source), str(point))
+
+    def unmount(self, point: Path) -> None:
+        # At once, although a handler keeps its fence open there.
+        subprocess.run(["umount", "--lazy", str(point)], check=True, capture_output=True)
+
+    def take_down(self) -> None:
+        """The last first, wherever they are by now: a folder that was renamed took its mount along."""
+        points = [line.split()[4] for line in Path("/proc/self/mountinfo").read_text().splitlines()]
+        for point in reversed(points):
+            if Path(point).is_relative_to(self._folder):
+                self.unmount(Path(point))
+
+    def _mount(self, *arguments: str) -> None:
+        done = subprocess.run(["mount", *arguments], check=False, capture_output=True, text=True)
+        if done.returncode:
+            pytest.skip(f"mounting is not allowed here: {done.stderr.strip()}")

@@ -1,0 +1,51 @@
+"""A pytest plug-in that switches off one guard which no simulator reaches. `GUARD_MUTANT` names it."""
+
+import os
+
+import pytest
+
+
+async def _nothing(*_):
+    return None
+
+
+def _only_the_leaf(shown, trusted):
+    from garbagetruck.cluster.access.chains import Chain, link_of
+
+    return Chain((link_of(shown[0], is_trusted=shown[0] in trusted),))
+
+
+MUTANTS = {
+    "an-old-trash-note-passes-for-ours": (
+        "cluster.handlers.file.removal.Removal._is_of_earlier_life",
+        lambda *_: False,
+        "integration/cleanup/test_file_earlier_lives.py::test_i13_file_written_after_restore_is_removed",
+    ),
+    "an-unlisted-key-is-gone": (
+        "cluster.handlers.s3.store.Store._look_up",
+        _nothing,
+        "integration/cleanup/test_s3_unlisted.py::test_i13_minio_key_below_an_object_is_deleted",
+    ),
+    "scan-trusts-its-parser": (
+        "cli.scan.mentions.Mentions.place_of",
+        lambda *_: "",
+        "integration/scan/test_misread.py::test_unread_column_is_never_imported",
+    ),
+    "only-the-leaf-certificate-counts": (
+        "cluster.access.certificates.chain_of",
+        _only_the_leaf,
+        "unit/api/test_chains.py::test_i12_authority_expires_while_node_runs",
+    ),
+    "other-tenants-end-a-page": (
+        "cluster.api.history.SEARCH_SHARE",
+        0,
+        "unit/api/test_tenants.py::test_history_shows_no_trace_of_others",
+    ),
+}
+"""By name: the attribute, what replaces it, and the test that must fail."""
+
+
+@pytest.fixture(autouse=True)
+def planted(monkeypatch):
+    attribute, value, _ = MUTANTS[os.environ["GUARD_MUTANT"]]
+    monkeypatch.setattr(f"garbagetruck.{attribute}", value)
