@@ -2,6 +2,8 @@
 
 import asyncio
 import signal
+import tempfile
+from pathlib import Path
 
 import asyncpg
 import pytest
@@ -10,8 +12,10 @@ import tomlkit
 import garbagetruck
 from garbagetruck.client import Cleanup
 from garbagetruck.client.errors import InvalidArgument
+from garbagetruck.storage.embedded.server import USER, EmbeddedPostgres
+from tests import programs
 from tests.cluster_fixtures.local import STEADY, LocalCluster
-from tests.integration.cleanup.databases import FENCED, OBSERVE, UPLOADS
+from tests.integration.cleanup.databases import FENCED, OBSERVE, UPLOADS, Database
 from tests.integration.cleanup.stores import CREDENTIALS
 from tests.support.waiting import eventually
 
@@ -86,3 +90,31 @@ async def test_i14_second_name_of_a_bucket_sees_its_keeps(tmp_path, versioned):
                 await truck.release(await truck.acquire(key, ttl=300.0, cleanup=f"media:key={key}"))
             await cluster.until_status("n1", lambda status: not status.resources)
             assert await versioned.keys() == {"kept"}
+
+
+async def test_failover_and_new_password_need_no_operator(tmp_path):
+    with tempfile.TemporaryDirectory(prefix="garbagetruck-failover-") as name:
+        (folder := Path(name)).chmod(0o711)
+        with EmbeddedPostgres(folder / "server", programs.postgres(), durable=False) as server:
+            database = Database(server, "public")
+            async with database.application() as application:
+                await application.execute(f"{UPLOADS} INSERT INTO uploads SELECT generate_series(0, 20), 1")
+                await application.execute("CREATE USER cleaner PASSWORD 'first'; GRANT ALL ON uploads TO cleaner")
+            (dsn := tmp_path / "dsn").write_text(database.dsn().replace(f"{USER}@", "cleaner:first@"))
+            statements = {"upload": database.statement(FENCED, observe=OBSERVE)}
+            file = saved(tmp_path / "handlers.toml", sql={"dsn": {"file": str(dsn)}, "statements": statements})
+            with LocalCluster(tmp_path / "cluster", environ=STEADY, handlers=file) as cluster:
+                async with garbagetruck.connect(cluster.endpoints, timeout=30.0) as truck:
+                    await truck.acquire("0", ttl=300.0, cleanup="sql:id=0")
+                    await until_recorded(cluster)
+                    server.stop()
+                    (folder / "server/data/standby.signal").touch()
+                    server.start()
+                    for key in range(1, 21):
+                        await truck.release(await truck.acquire(str(key), ttl=300.0, cleanup=f"sql:id={key}"))
+                    await cluster.until_status("n1", lambda status: str(status.warnings).count("standby") >= 3)
+                    async with database.application() as application:
+                        assert await application.fetchval("SELECT pg_promote()")
+                        await application.execute("ALTER USER cleaner PASSWORD 'second'")
+                    dsn.write_text(dsn.read_text().replace("first", "second"))
+                    await cluster.until_status("n1", lambda status: status.healthy and status.cleanup.deleted == 20)

@@ -25,6 +25,7 @@ MUTATIONS = {
     "resource hold",
     "resource unhold",
     "cleanup close-breaker",
+    "handler accept",
     "cleanup discard",
     "cleanup finish",
     "cleanup fleet-brake",
@@ -58,6 +59,7 @@ DANGEROUS = {
     "resource forget",
     "resource stories",
     "cleanup close-breaker",
+    "handler accept",
     "cleanup discard",
     "cleanup finish",
     "cleanup fleet-brake",
@@ -101,7 +103,7 @@ def test_no_summary_is_cut(group: str) -> None:
     [
         ("le", "lease leader"),
         ("lease re", "renew release"),
-        ("lease acquire --unk", "--unkeep"),
+        ("lease acquire --unk", "--unkeep --unkeep-all"),
         ("status -o j", "json"),
     ],
 )

@@ -18,6 +18,7 @@ from garbagetruck.cluster.machine.operations import (
     OperatorVerdict,
     PauseCleanups,
     PlaceHold,
+    RecordStores,
     ReleaseHolder,
     ReleaseLeases,
     RenewLeases,
@@ -42,6 +43,7 @@ RENEW = LOG.renewing("lease-1")
 PAUSE = LOG.pausing()
 ADD = LOG.adding(member(4))
 CLOSE = CloseBreaker(0, "", "ann", "http", "it is up again")
+RECORD = RecordStores(0, "", "ann", ())
 FLEET = SetFleetBrake(0, "", "ann", FleetSettings(holders_min=7), ("holders_min", "share"))
 STORIES = BoundStories(0, "", "ann", 60_000)
 YEAR_MS = 365 * 86_400_000
@@ -84,6 +86,7 @@ GOOD: list[ClientOperation] = [
     LOG.forgetting(generation=1, force=True),
     LOG.resuming("default"),
     CLOSE,
+    RECORD,
     FLEET,
     STORIES,
     NoteRefusal(0, "default", "", ("x",)),
@@ -238,6 +241,7 @@ BAD: list[tuple[str, ClientOperation]] = [
     ("member.raft", adding(raft=ADD.member.api)),
     ("member.peer", adding(peer="")),
     ("member.disk_id", adding(disk_id="x" * 65)),
+    ("actor", replace(RECORD, actor="\n")),
     ("handler", replace(CLOSE, handler="")),
     ("handler", replace(CLOSE, handler="x" * 65)),
     ("reason", replace(CLOSE, reason="x" * 1_025)),
