@@ -165,25 +165,25 @@ def _forget_earlier_lives(state: State, operation: AcquireLease) -> None:
 
     That generation had the name and the targets, so their earlier owners were gone. Their cleanups would now delete the
     holder's thing, so they are forgotten even if the lease is then refused (I12). It is possible only while the
-    quarantine lasts, because nothing was cleaned until then. Whatever was leased or is held stays.
+    quarantine lasts, because nothing was cleaned until then. Whatever was leased since, is held, or is in another
+    namespace stays. If that has another name, the holder cannot join it, so it gets a hold.
     """
     generation, key = operation.lost_generation, (operation.namespace, operation.resource)
     quarantine = state.quarantine
     is_late = quarantine is None or (quarantine.until_ms is not None and quarantine.until_ms <= state.clock_ms)
     if is_late or generation >> TOKEN_COUNTER_BITS >= state.incarnation or not state.features.comebacks:
         return
-    keys = [key]
-    for each in (operation.cleanup, *operation.later) if operation.cleanup else ():
-        overlap = state.targets.overlap(each.target)
-        if owner := state.targets.owner(each.target) or (overlap and overlap.owner):
-            keys.append(state.resources.of_generation(owner).key)
-    for each_key in keys:
-        if (earlier := state.resources.get(each_key)) is not None:
-            if earlier.namespace != operation.namespace or earlier.fencing_token >= generation or earlier.holds:
+    cleanups = (operation.cleanup, *operation.later) if operation.cleanup else ()
+    owners = [owner.key for each in cleanups for owner in resources.overlapping(state, each.target)]
+    for each_key in dict.fromkeys((key, *owners)):
+        if (other := state.resources.get(each_key)) is not None:
+            if other.namespace != operation.namespace or other.fencing_token >= generation or other.holds:
+                if each_key != key:
+                    lockouts.hold_for_displaced(state, other)
                 continue
-            for lease_id in earlier.leases:
+            for lease_id in other.leases:
                 close(state, state.leases[lease_id], EndReason.RESOURCE_FORGOTTEN)
-            resources.forget(state, earlier, sentences.outlived(generation))
+            resources.forget(state, other, sentences.outlived(generation))
         state.embargoes.discard(each_key)
 
 

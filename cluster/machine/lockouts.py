@@ -253,6 +253,12 @@ def hold_if_locked_out(state: State, lease: Lease) -> None:
         _hold(state, lease, REFUSED_HOLD, sentences.certificate_expired())
 
 
+def hold_for_displaced(state: State, resource: Resource) -> None:
+    """Protect the thing of a holder that returns after a restore, and finds that this resource has its target."""
+    if _needs(state, resource, REFUSED_HOLD):
+        _place(state, resource, REFUSED_HOLD, sentences.holder_displaced(), "")
+
+
 def _hold(state: State, lease: Lease | EndedLease, hold_id: str, why: sentences.Sentence) -> None:
     if (resource := _unprotected(state, lease, hold_id)) is not None:
         _place(state, resource, hold_id, why, lease.holder, lease_id=lease.id)

@@ -154,11 +154,21 @@ def may_own(state: State, target: str) -> Refused | None:
         )
     overlap = state.targets.overlap(target)
     if overlap is not None:
-        return _overlapping(state, target, overlap)
+        return _overlap_refusal(state, target, overlap)
     return _embargo_on_target(state, target) if state.embargoes.rows else None
 
 
-def _overlapping(state: State, target: str, overlap: Overlap) -> Refused:
+def overlapping(state: State, target: str) -> list[Resource]:
+    """The owners of this target, of one around it, or of those within it. Only the last takes a search of all rows."""
+    overlap = state.targets.overlap(target)
+    if owner := state.targets.owner(target) or (overlap and overlap.owner):
+        return [state.resources.of_generation(owner)]
+    folder = f"{target}/"
+    found = state.resources.mentioning(folder) if overlap else ()
+    return [each for each in found if any(cleanup.target.startswith(folder) for cleanup in each.cleanups)]
+
+
+def _overlap_refusal(state: State, target: str, overlap: Overlap) -> Refused:
     metadata = [("target", target)]
     if overlap.owner is None:
         what = f"it contains {counted(overlap.within, 'target')} of other resources"

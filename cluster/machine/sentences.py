@@ -90,6 +90,10 @@ def holder_refused(grant: str) -> Sentence:
     return Sentence(f"its holder was refused: {f'grant {grant}' if grant else 'no valid credentials'}")
 
 
+def holder_displaced() -> Sentence:
+    return Sentence("its cleanup would delete the thing of a holder whose lease the restore lost")
+
+
 def certificate_expired() -> Sentence:
     return Sentence("its holder's certificate expired before the lease did")
 

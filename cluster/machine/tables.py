@@ -783,6 +783,12 @@ class ResourceTable(BaseTable):
         part = _encode(labels[0]) if labels else prefix.encode()
         return ((each, _decode(row) if part in row else None) for each, row in self._rows.at_each(generations))
 
+    def mentioning(self, text: str) -> list[Resource]:
+        """The resources whose rows contain this text, oldest first. No other row is decoded."""
+        self.catch_up()
+        part = text.encode()
+        return [_decode(row) for _, row in self._rows.after(0) if part in row]
+
     def with_prefix(self, namespace: str, prefix: str, most: int) -> list[int] | None:
         """The generations whose names begin with `prefix`, in no order; None if there are more than `most`."""
         named = self._generations.get(namespace, {})
