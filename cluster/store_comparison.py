@@ -49,6 +49,10 @@ class Comparison:
         """The reverse of `spelled`."""
         return _respelled(target, ((each.spelling, each.prefix) for each in self.stores))
 
+    def is_ambiguous(self, target: str) -> bool:
+        """Whether it may lie in either of two stores: one has moved, and the other is at its former place."""
+        return sum(target.startswith(f"{each.spelling}/") for each in self.stores) > 1
+
 
 def _respelled(target: str, prefixes: Iterable[tuple[str, str]]) -> str:
     for old, new in prefixes:
@@ -171,7 +175,13 @@ def agreed(handler: str, voters: Collection[Sights]) -> Stores:
 
 
 def with_stores(handler: str, records: Records, stores: Stores, *, only: bool = False) -> HandlerStores:
-    """The handler's next row: these stores in place of those with their names, or with `only` in place of all."""
+    """The handler's next row: these stores in place of those with their names, or with `only` in place of all.
+
+    A moved store that a swapped link has left stays under another name, so that it has its spelling after a rollback.
+    """
     row = records.get(handler, HandlerStores(handler))
-    by_name = {each.name: each for each in (*(() if only else row.stores), *stores)}
+    before, spellings = () if only else row.stores, {each.name: each.spelling for each in stores}
+    moved = (each for each in before if each.spelling != each.prefix)
+    left = (each for each in moved if each.name in spellings and spellings[each.name] != each.spelling)
+    by_name = {each.name: each for each in (*before, *(replace(each, name=each.prefix) for each in left), *stores)}
     return HandlerStores(handler, tuple(by_name.values()), row.revision + 1)

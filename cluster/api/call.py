@@ -120,6 +120,8 @@ class Backend:
     draw_id: Callable[[], str]
     """26 unguessable characters, 128 bits or more."""
     limits: ApiLimits
+    has_caught_up: Callable[[], bool] = lambda: True
+    """Whether `machine` has been current at some moment since the node's start."""
     access: Access = field(default_factory=Access)
     budget: TurnBudget = field(default_factory=TurnBudget)
     last_heard: dict[str, NodeStatus] = field(default_factory=dict)
@@ -224,6 +226,11 @@ class Call:
             return
         if (await self.read()).machine.namespace(name) is None:
             raise errors.of_refusal(namespaces.unknown(name))
+
+    async def catch_up(self) -> None:
+        """Call it before targets are derived for a write. How they are spelled follows from the recorded stores."""
+        if not self.node.has_caught_up():
+            await self.read()
 
     async def submit(self, operation: ClientOperation, expected: type[OutcomeT]) -> OutcomeT:
         """Check and commit one operation, and return its outcome. A refusal is raised."""

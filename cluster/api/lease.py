@@ -59,6 +59,7 @@ USE_SESSION = "use a session of this holder"
 
 
 async def acquire(call: Call, request: lease_pb2.AcquireRequest) -> lease_pb2.AcquireResponse:
+    await call.catch_up()
     try:
         operation = _checked_acquire(call, request, call.request_id)
     except CallError as error:
@@ -74,6 +75,7 @@ async def acquire(call: Call, request: lease_pb2.AcquireRequest) -> lease_pb2.Ac
 
 async def batch_acquire(call: Call, request: lease_pb2.BatchAcquireRequest) -> lease_pb2.BatchAcquireResponse:
     call.check_items("items", len(request.items))
+    await call.catch_up()
     await call.require_namespace()
     async with call.node.batches.taken(0 if call.is_comeback(request) else len(request.items), call.timeout_s / 2):
         response = await _acquire_each(call, request.items)

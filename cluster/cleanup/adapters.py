@@ -75,7 +75,7 @@ class RegistryResolver(CleanupResolver):
 
     @override
     def own_spelling(self, cleanup: CleanupSpec) -> str:
-        return self._registry.own_spelling(cleanup.handler, cleanup.target)
+        return self._registry.own_target(cleanup)
 
     @override
     def may_keep(self, handler: str, parameters: Mapping[str, str]) -> bool:

@@ -301,16 +301,17 @@ class Attempt:
     def call(
         self, cluster_id: str, clock_ms: int, remaining_s: Callable[[], float], is_kept: Callable[[str], bool]
     ) -> CleanupCall:
-        resource, claim, spec, registry = self._resource, self._granted, self._spec, self._context.registry
+        resource, claim, spec = self._resource, self._granted, self._spec
         assert isinstance(self._found, str), "it needs cleaning"
         kept = next(filter(is_kept, containers(spec.target)), "")
+        target = self._context.registry.own_target(spec)
         return CleanupCall(
             cluster_id=cluster_id,
             namespace=resource.namespace,
             resource=resource.name,
             generation=resource.generation,
             parameters=self.parameters,
-            target=registry.own_spelling(spec.handler, spec.target),
+            target=target,
             fencing_token=claim.token,
             idempotency_key=idempotency_key(cluster_id, *self._key, resource.generation, resource.step),
             identity=self._found,
@@ -320,7 +321,7 @@ class Attempt:
             first_identity=resource.first_identity,
             overdue_s=max(0, clock_ms - resource.orphaned_ms - resource.grace_ms) / 1_000,
             erase=resource.grace_ended,
-            within_kept=kept and registry.own_spelling(spec.handler, kept),
+            within_kept=kept and target.removesuffix(spec.target.removeprefix(kept)),
         )
 
     def _still_leading(self) -> bool:

@@ -252,6 +252,16 @@ class HandlerRegistry:
         """A committed target as the handler derives it. The two differ after a store has moved."""
         return self._comparisons.get(name, _NOT_COMPARED).own(target)
 
+    def own_target(self, cleanup: CleanupSpec) -> str:
+        """As `own_spelling`. Where two stores share a spelling, the parameters tell which one is meant."""
+        comparison = self._comparisons.get(cleanup.handler, _NOT_COMPARED)
+        if comparison.is_ambiguous(cleanup.target):
+            with suppress(Exception):  # plug-in code; the handler compares the target that it is given
+                derived = self._handlers[cleanup.handler].handler.canonical_target(dict(cleanup.parameters))
+                if comparison.spelled(derived) == cleanup.target:
+                    return derived
+        return self.own_spelling(cleanup.handler, cleanup.target)
+
     def complete(self, name: str, parameters: Mapping[str, str]) -> CleanupSpec:
         """The cleanup as the machine keeps it. Raises as `canonical_target` does."""
         target = self.canonical_target(name, parameters)

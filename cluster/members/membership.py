@@ -273,7 +273,8 @@ class Enrolment(ApplyListener):
         self._waiting_logged = False
         self._was_member = False
         self._record_outdated = asyncio.Event()
-        self._registered = False
+        self.registered = False
+        """Whether `register` has found this node's record after a linearizable read."""
         self._was_current = False
         self._changes = 0
         """How often in a row somebody else changed this disk's record, since this process registered it."""
@@ -315,7 +316,7 @@ class Enrolment(ApplyListener):
                     await asyncio.sleep(RETRY_S)
                     continue
                 if self.complete:
-                    self._registered = True
+                    self.registered = True
                     return
                 self._check()
                 if self._identity.joined and self._known() is None and not self._was_member:
@@ -406,11 +407,11 @@ class Enrolment(ApplyListener):
             self.gone.clear()
             current = replace(known, role=self.record.role) == self.record
             self._count_changes(known, current=current)
-            if not current and (self._registered or known.peer != self.record.peer) and self._full_records_enabled():
+            if not current and (self.registered or known.peer != self.record.peer) and self._full_records_enabled():
                 self._record_outdated.set()
         elif self._was_member:
             self.gone.set()
-            if self._registered:
+            if self.registered:
                 self.removed.set()
 
     def _count_changes(self, known: MemberRecord, *, current: bool) -> None:
@@ -421,7 +422,7 @@ class Enrolment(ApplyListener):
         """
         if known.role is not MemberRole.VOTER:
             self._changes = 0
-        if self._registered and self._was_current and not current:
+        if self.registered and self._was_current and not current:
             self._changes += 1
             _log.warning("record_changed", api=known.api, http=known.http, raft=known.raft, peer=known.peer)
         self._was_current = current

@@ -403,6 +403,7 @@ def api_server(node: NodeParts) -> ApiServer:
         budget=core.budget,
         draw_id=id_source(world.random),
         limits=ApiLimits(**asdict(settings.api), connections_max=connections_max),
+        has_caught_up=lambda: core.enrolment.registered,
     )
     return ApiServer(str(settings.api_listen), backend, core.metrics.calls, lambda: node.health.ready)
 
