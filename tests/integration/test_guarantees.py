@@ -1,0 +1,320 @@
+"""Each sentence of docs/guarantees.md, with the tests that try it together with another feature."""
+
+import re
+import shutil
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+import tomlkit
+from msgspec.structs import replace
+
+import garbagetruck
+from garbagetruck.cluster.machine.model import (
+    REFUSED_HOLD,
+    NamespaceLimits,
+    Resource,
+    StoreRecord,
+    Succession,
+)
+from garbagetruck.cluster.machine.operations import NoteRefusal, OperatorVerdict
+from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason
+from garbagetruck.cluster.machine.restoring import begin_incarnation
+from garbagetruck.cluster.store_comparison import compare, with_stores
+from garbagetruck.v1 import lease_pb2
+from tests.support.integrity import check, restored, state_of
+from tests.support.machine_driver import MEMBER, MachineDriver, accepted, file, refused
+from tests.support.one_node import prepared, running
+from tests.support.waiting import eventually
+from tests.unit.api.stand import stand
+from tests.unit.machine.lives import abandon, acquire, acquiring, clean, keep, row
+
+TESTS = Path(__file__).parents[1]
+PAGE = TESTS.parent / "docs/guarantees.md"
+TTL_MS = 10_000
+
+TRIED_BY = {
+    # What is not deleted
+    "GarbageTruck deletes only what": (
+        "i1_symlinks_are_refused_anywhere_in_path i1_target_mismatch_fails_without_deleting"
+    ),
+    "A leased thing": "i1_i7_frozen_leader_spares_renewed_leases i1_i2_i4_drain_under_load_loses_nothing",
+    "The lease's TTL runs": "i1_late_answer_counts_from_its_send_time i9_leases_and_sessions_get_full_ttl_again",
+    "The grace follows": "i1_raised_grace_protects_existing_resources shorter_grace_waits_for_revoked_lease",
+    "The thing of a running block": "i9_refused_return_holds_the_other_name i9_return_forgets_all_earlier_owners",
+    "The program reaches the cluster": "i15_files_survive_rolling_restart i15_files_survive_certificate_expiry",
+    "An outage or restart": "i15_files_survive_outage_of_six_ttls i15_open_block_resumes_after_long_restore",
+    "With `resume`, the grace counts": "i12_holder_takes_its_resource_back i12_comeback_keeps_all_steps_after_restore",
+    "A kept thing": "i14_keeps_survive_restarts_and_restore i14_returning_holder_ends_no_keep",
+    "The cluster remembers the keep": "i14_unkeep_does_not_end_another_names_keep i14_keeps_of_an_older_level_count",
+    "That includes retried jobs": (
+        "i14_keep_inside_target_blocks_all_steps i14_only_keeping_namespace_can_unkeep"
+        " i14_starting_node_knows_of_the_move i14_moved_root_keeps_its_keeps_through_a_rollback"
+    ),
+    "A thing that your database confirmed": "i16_a_crash_is_no_consent_to_another_database",
+    "`keep_if` finds its row": "i14_one_side_wins_at_every_interleaving i14_keep_if_function_sees_rewritten_table",
+    "This needs no memory": "i9_file_confirmed_after_the_backup_stays",
+    "A held thing": "i1_hold_outlasts_restore_and_erasure",
+    "The hold is not removed": "i1_held_resource_cannot_be_discarded i9_only_an_earlier_life_is_forgotten",
+    "The thing of a holder that the cluster refuses": "i12_removed_authority_protects_clients_files",
+    "The refused calls reach a node": "i12_lockouts_hold_outlasts_the_comeback i12_refused_renewal_protects_file",
+    "A thing in another store": "i16_node_without_its_volume_is_named i16_standby_behind_pooler_is_not_asked",
+    "Its place or id differs": "i16_other_database_is_left_alone i14_moved_folder_keeps_its_keeps_and_owners",
+    "This holds through crashes": (
+        "i1_i2_i3_i4_i5_i6_i7_i8_i11_i14_i15_all_hold i7_wall_clock_jump_expires_no_lease"
+        " i2_acknowledged_data_survives_any_power_loss i2_wiped_node_rejoins_with_new_disk_id"
+    ),
+    "Every other resource is cleaned": (
+        "i4_new_root_at_the_former_path_is_cleaned i4_without_a_later_life_the_rest_goes"
+    ),
+    "If that fails or is held back": "i16_node_without_its_volume_is_named i9_refused_return_holds_the_other_name",
+    "An acquire in a session that raises": "i4_acquire_applied_late_is_released acquire_with_caller_id_is_not_released",
+    # What your application must do
+    "Lease first, then create": "i4_the_grace_outlasts_a_slow_presigned_upload",
+    "A thing that is written after": "i1_file_created_after_observe_stays",
+    "Every user of a thing": "i1_reader_blocks_unkeep_under_other_name",
+    "Readers say `existing`": "i1_reader_is_refused_during_folder_unkeep",
+    "A lease is not a lock": "a_retry_joins_the_readers_of_a_kept_resource",
+    "Rely on a keep only": "i14_close_reports_undelivered_keep i12_keep_is_the_first_call_after_the_expiry",
+    "If your own commit": "i14_exactly_confirmed_uploads_remain",
+    "In services, say": "i15_resume_lets_command_outlast_outage",
+    "Without it, a program": "i15_lost_lease_protects_until_block_ends i1_guardian_ends_command_of_frozen_exec",
+    "Set a grace": "i1_i7_rounding_keeps_full_grace_after_brake",
+    "Stamp what you write": "i5_file_stamped_with_later_token_stays i5_late_writer_cannot_lower_row_token",
+    # What is not guaranteed
+    "A holder that is cut off alone": "i15_holder_learns_that_it_is_too_late",
+    "Brakes help only": "i1_full_client_partition_allows_no_claim i1_upgrade_from_level_6_keeps_brake",
+    "A deletion that nothing fences": (
+        "i1_frozen_worker_is_unsafe_without_embargo i5_earlier_attempt_keeps_its_own_embargo"
+    ),
+    "A block whose session": "i15_close_during_block_delays_cleanup i15_close_waits_for_pending_keep",
+    "An operator can end": "i15_operator_close_is_final_despite_resume ending_grace_keeps_holds_and_pauses",
+    "The memory of keeps is bounded": "keep_size_estimate_matches_memory_use",
+    "Beyond that it forgets": "full_table_evicts_from_largest_namespace",
+    "`status` warns at 70 %": "status_warns_as_keep_budget_fills",
+    "Some clusters remember no keeps": "upgraded_cluster_needs_budget_for_keeps i14_keep_waits_for_feature_level",
+    "A keep covers exactly": "a_kept_name_with_another_target_is_cleaned i14_duplicate_row_is_cleaned_but_blob_kept",
+    "A file within a kept folder": "i14_kept_folder_keeps_its_empty_folders",
+    "A resource that was kept without": "name_kept_without_a_cleanup_protects_no_target",
+    "A restore may lack": "i14_a_restore_may_undo_a_later_keep_but_no_commit i9_restore_warns_of_lost_holds_and_keeps",
+    "It deletes nothing until": "i1_hold_outlasts_restore_and_erasure i9_namespace_resume_keeps_restore_pause",
+    "Before that, repeat them": "i9_full_quota_delays_the_return",
+    "A deletion is final": "i1_retry_after_a_failover_spares_a_restored_file",
+    "`cleanup now` bypasses": "i13_what_a_running_attempt_trashed_is_erased i13_file_written_after_restore_is_removed",
+    "Each handler's page": "i13_worker_answer_decides_outcome swapped_link_is_followed_without_an_operator",
+    # Promises nothing
+    "The invariants state": "every_link_leads_to_a_file_and_its_heading",
+}
+"""How a sentence begins -> its tests, without `test_`."""
+
+
+def sentences():
+    text = re.sub(r"\[([^]]*)\]\([^)]*\)", r"\1", PAGE.read_text()).replace("**", "")
+    text = re.sub(r"^(#.*|.*\n\|---.*)$", "", text, flags=re.MULTILINE)  # headings, also a table's
+    parts = re.split(r"\||\n\n|(?<=\.)\s", re.sub(r"^(-|\d\.) ", "", text, flags=re.MULTILINE))
+    return [" ".join(each.split()) for each in parts if each.strip()]
+
+
+def test_each_sentence_has_an_entry():
+    found = sentences()
+    assert [each for each in found if not each.startswith(tuple(TRIED_BY))] == []
+    assert [start for start in TRIED_BY if sum(each.startswith(start) for each in found) != 1] == []
+
+
+def test_each_entry_names_existing_tests():
+    existing = {name for path in TESTS.rglob("test_*.py") for name in re.findall(r"def test_(\w+)", path.read_text())}
+    assert all(TRIED_BY.values())
+    assert {name for names in TRIED_BY.values() for name in names.split()} - existing == set()
+
+
+# -- Restores, comebacks, holds and keeps ------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def log():
+    log = MachineDriver().begin()
+    yield log
+    check(log.machine)
+    assert restored(log.machine).digest() == log.machine.digest()
+
+
+def restore(log):
+    """Returns a generation that began after the backup."""
+    state = state_of(log.machine)
+    lost = (state.incarnation << 40) + state.token_counter + 1
+    begin_incarnation(state, Succession(2, (replace(MEMBER, feature_level=9),), "a backup"))
+    return lost
+
+
+def resume(log):
+    log.one(log.resuming())
+    log.outlast(log.machine.quarantine_left_ms or 0)
+
+
+def come_back(log, name="r"):
+    return log.one(acquiring(log, name, existing=True, generation=log.resource(name).generation))
+
+
+@pytest.mark.parametrize("namespace", ["default", "team"])
+@pytest.mark.parametrize("released", [False, True])
+@pytest.mark.parametrize("other", ["d/e", "d", "d/e/f"])
+def test_i9_refused_return_holds_the_other_name(log, other, released, namespace):
+    log.settings("team")
+    lost = restore(log)
+    log.namespace = namespace
+    lease = acquire(log, "other", file(other)).lease
+    abandon(log, "beside", file("elsewhere/d/e/f"))
+    if released:
+        log.release(lease.id)
+    returning = replace(acquiring(log, "r", row(1), file("d/e"), lost_generation=lost), namespace="default")
+    assert log.one(returning).reason in (Reason.TARGET_IN_USE, Reason.TARGET_OVERLAPS)
+    log.release(lease.id)
+    resume(log)
+    refused(log.one(log.claiming("other")), Reason.HOLD_CONFLICT)
+    assert state_of(log.machine).refused_holds[namespace] == 1, "which `status` reports"
+    clean(log, "beside")
+    log.one(log.unholding("other", REFUSED_HOLD))
+    clean(log, "other")
+
+
+@pytest.mark.parametrize("earlier", [["d/e"], ["d"], ["d/e/f", "d/e/g/h"]])
+def test_i9_return_forgets_all_earlier_owners(log, earlier):
+    for each in (*earlier, "elsewhere/d/e/f"):
+        abandon(log, each, file(each))
+    acquire(log, "r", file("d/e"), lost_generation=restore(log))
+    assert [each.name for each in state_of(log.machine).resources.values()] == ["elsewhere/d/e/f", "r"]
+
+
+def test_i9_only_a_return_in_quarantine_places_a_hold(log):
+    log.session()  # its TTL is the length of the quarantine
+    lost = restore(log)
+    abandon(log, "other", file("a"))
+    refused(log.one(acquiring(log, "r", file("a"))), Reason.TARGET_IN_USE)
+    acquire(log, "other", file("a"), lost_generation=lost)
+    resume(log)
+    refused(log.one(acquiring(log, "r", file("a"), lost_generation=lost)), Reason.TARGET_IN_USE)
+    assert log.resource("other").holds == ()
+
+
+def test_i9_full_quota_delays_the_return(log):
+    abandon(log, "r", file("a"))
+    log.settings(limits=NamespaceLimits(leases_max=0))
+    lost = restore(log)
+    refused(log.one(acquiring(log, "r", file("a"), lost_generation=lost)), Reason.QUOTA_EXCEEDED)
+    assert not isinstance(log.machine.resource("default", "r"), Resource), "its earlier life cannot delete the thing"
+    log.settings()
+    acquire(log, "r", file("a"), lost_generation=lost)
+
+
+@pytest.mark.parametrize("level", [8, 9])
+def test_i12_comeback_keeps_all_steps_after_restore(level):
+    log = MachineDriver().begin(level=level)
+    acquire(log, "r", row(1), file("a"), grace_ms=10 * TTL_MS)
+    log.upgrade()
+    log.outlast(TTL_MS)
+    log.settings(limits=NamespaceLimits(leases_max=0))
+    restore(log)
+    log.release(accepted(come_back(log), LeaseGranted).lease.id, keep=True)
+    resume(log)
+    assert all(log.machine.is_kept(each.target) for each in (row(1), file("a")))
+
+
+def test_i14_returning_holder_ends_no_keep(log):
+    for name in "other", "r":
+        keep(log, name, file("a"))
+    acquire(log, "r", file("a"))
+    granted = acquire(log, "r", file("a"), lost_generation=restore(log))
+    log.release(granted.lease.id)
+    resume(log)
+    assert granted.kept
+    refused(log.one(log.claiming()), Reason.CLEANUP_NOT_DUE)
+    refused(log.one(acquiring(log, "r", file("a"), unkeep=True)), Reason.KEPT_BY_OTHERS)
+
+
+def test_name_kept_without_a_cleanup_protects_no_target(log):
+    keep(log, "r")
+    assert not abandon(log, "r", file("a")).kept
+    clean(log)
+
+
+def test_i1_hold_outlasts_restore_and_erasure(log):
+    for name in "held", "r":
+        abandon(log, name, row(name), file(name))
+        clean(log, name)
+    log.one(log.holding("held"))
+    restore(log)
+    for name in "held", "r":
+        log.one(log.settling(OperatorVerdict.NOW, name))
+    refused(log.one(log.claiming()), Reason.CLEANUPS_PAUSED)
+    resume(log)
+    refused(log.one(log.claiming("held")), Reason.HOLD_CONFLICT)
+    log.claim()
+
+
+def test_i12_lockouts_hold_outlasts_the_comeback(log):
+    lease = acquire(log, "r", file("a")).lease
+    log.one(NoteRefusal(log.at_ms, log.namespace, "a grant", (lease.id,)))
+    log.outlast(TTL_MS)
+    log.release(accepted(come_back(log), LeaseGranted).lease.id)
+    refused(log.one(log.claiming()), Reason.HOLD_CONFLICT)
+
+
+# -- Stores that have moved --------------------------------------------------------------------------------------------
+
+
+def test_i14_moved_root_keeps_its_keeps_through_a_rollback():
+    records = {}
+    for folder, store_id, is_accepted in (("a", "1", False), ("b", "1", True), ("c", "2", False), ("b", "1", False)):
+        sights = {"h": (StoreRecord("files", "/link", f"file:/{folder}", "", store_id, f"file:/{folder}"),)}
+        found = compare("h", sights, records)
+        assert bool(found.problem) == is_accepted
+        records = {"h": with_stores("h", records, found.stores, only=is_accepted)}
+    assert compare("h", sights, records).spelled("file:/b/kept") == "file:/a/kept"
+
+
+@pytest.mark.parametrize("is_batch", [False, True])
+async def test_i14_starting_node_knows_of_the_move(is_batch):
+    """Its state has the namespace, and gets the record of stores only by catching up."""
+    async with stand() as api:
+        derive = api.backend.cleanups.complete
+        api.backend.has_caught_up = lambda: False
+        api.backend.cleanups.complete = lambda *asked: file("old/a") if api.gateway.reads else derive(*asked)
+        asked = {"resource": "r", "holder": "h", "ttl_ms": TTL_MS}
+        asked["cleanup"] = {"handler": "file", "parameters": {"path": "new/a"}}
+        if is_batch:
+            await api.leases.BatchAcquire(lease_pb2.BatchAcquireRequest(items=[asked]))
+        else:
+            await api.leases.Acquire(lease_pb2.AcquireRequest(**asked))
+        assert api.gateway.machine.resource("default", "r").cleanup.target == "file:/old/a"
+
+
+@asynccontextmanager
+async def node_with(place, *, bootstrap=False, **roots):
+    config = tomlkit.parse((path := place.folder / "n1.toml").read_text())
+    config["handlers"]["file"]["roots"] = {name: str(each) for name, each in roots.items()}
+    path.write_text(tomlkit.dumps(config))
+    async with running(place, bootstrap=bootstrap) as node, garbagetruck.connect(place.api, timeout=30) as truck:
+        await node.become_ready()
+        yield node.core.machine, truck
+    assert place.died == []
+
+
+@pytest.mark.long
+async def test_i4_new_root_at_the_former_path_is_cleaned(tmp_path):
+    place, old, new = prepared(tmp_path / "cluster"), tmp_path / "old", tmp_path / "new"
+    old.mkdir()
+    async with node_with(place, bootstrap=True, first=old) as (machine, truck):
+        await truck.acquire("used", ttl=300.0, cleanup="file:path=used")
+        await eventually(lambda: machine.stores()["file"].stores)
+    old.rename(new)
+    old.mkdir()
+    shutil.rmtree(place.folder / "n1/roots")  # as on a new machine
+    async with node_with(place, first=new, second=old) as (_, truck):
+        await truck.cleanups.accept_stores("file")
+        for name, root, path in (("first", new, "a"), ("second", old, "b")):
+            lease = await truck.acquire(name, ttl=300.0, cleanup=garbagetruck.Cleanup("file", root=name, path=path))
+            for each in old, new:
+                (each / path).write_text("content")
+            await truck.release(lease)
+            await eventually(lambda gone=root / path: not gone.exists())
+    assert ((old / "a").exists(), (new / "b").exists()) == (True, True)
