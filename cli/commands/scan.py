@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 from typing import Annotated
 
@@ -85,7 +85,8 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     """
     started_s, references = time.time(), references or []
     _check_flags(invocation, [folder, bucket, listing], references, cleanup)
-    _check_columns(column or [], len(references) + bool(argv))
+    if column and column[1:] and len(column) != len(references) + bool(argv):
+        raise typer.BadParameter("is given twice or more, but not once for each list", param_hint="--column")
     template, pattern = Template.parse(cleanup[0]), Pattern.parse_name(name)
     if not listing and (words := {*template.words, *pattern.words} - NAME_WORDS - ({"bucket"} if bucket else set())):
         raise typer.BadParameter(f"only a listing has columns such as {{{min(words)}}}; write {{name}}")
@@ -120,11 +121,6 @@ def _check_flags(invocation: Invocation, stores: list[str], references: list[str
         raise typer.BadParameter("is given twice; name the cleanup of the scanned things alone", param_hint="--cleanup")
     if invocation.output is Output.NAME:
         raise typer.BadParameter("a report has no names; use --import-file, or -o json", param_hint="--output")
-
-
-def _check_columns(columns: list[str], lists: int) -> None:
-    if columns[1:] and len(columns) != lists:
-        raise typer.BadParameter("is given twice or more, but not once for each list", param_hint="--column")
 
 
 def _check_import_file(file: str, read: list[str], *, has_references: bool) -> None:
@@ -208,12 +204,10 @@ def _finish(
         doubts[Doubt.UNVERIFIED] = problem
     fields = report.fields_of(comparison.inventory) | {"doubts": {each.value: text for each, text in doubts.items()}}
     report.print_report(invocation.output, fields | {"on_trial": list(map(asdict, trials))})
-    for line in [
-        *_remarks(comparison, used),
-        *_trial_warnings(trials),
-        *(f"Warning: {each}" for each in doubts.values()),
-    ]:
+    for line in chain(_remarks(comparison, used), _trial_warnings(trials)):
         note(line)
+    for each in doubts.values():
+        note(f"Warning: {each}")
     if not file:
         return
     if lacking := " ".join(f"--allow {each}" for each in doubts if each not in allowed):

@@ -18,7 +18,7 @@ from garbagetruck.cli.listings import Format, Pattern, Row, Template, read_rows
 from garbagetruck.cli.listings.spool import EXAMPLE, LINES_MAX, SPLIT
 from garbagetruck.cli.listings.template import NAME_WORDS
 from garbagetruck.cli.listings.text import LINE_BYTES_MAX, SURROGATE
-from garbagetruck.cli.output.render import Fields
+from garbagetruck.cli.output.render import Fields, note
 from garbagetruck.client import Cleanup, ResourceState
 
 RESOURCE_BYTES_MAX = 1_024
@@ -85,6 +85,8 @@ class Templates:
         last = 0
         for row in read_rows(file, format=self.format, column=self.column):
             _check_columns(row, words)
+            if not last and not self.column and row.column and len(row.fields) > 1:
+                note(f"Note: the names are from the column {row.column!r}, such as {row.name!r}; --column changes that")
             cleanups = [{"handler": each.handler, "parameters": each.values(row)} for each in self.cleanups]
             line = json.dumps({"resource": self.name.fill(row) if self.name else row.name, "cleanup": cleanups})
             yield b"\n" * (row.line - last - 1) + f"{line}\n".encode()

@@ -20,7 +20,7 @@ from urllib.parse import unquote
 from garbagetruck.cli.exits import Exit, UsageError
 from garbagetruck.cli.listings.rows import Row
 from garbagetruck.cli.output.render import fail, note
-from garbagetruck.cluster.handlers import RESERVED_PREFIX
+from garbagetruck.cli.scan.inventory import is_ours
 
 PAGE_KEYS_MAX = 1_000
 CONNECT_TIMEOUT_S = 10
@@ -49,7 +49,7 @@ class Bucket:
         fields = MappingProxyType({"bucket": self.name})
         for line, each in enumerate(self._objects(self.prefix, PAGE_KEYS_MAX), 1):
             key, size = each["Key"], each.get("Size")
-            if f"/{RESERVED_PREFIX}" not in f"/{key}" and not (size == 0 and key.endswith(MARKER_ENDINGS)):
+            if not is_ours(key) and not (size == 0 and key.endswith(MARKER_ENDINGS)):
                 yield Row(line, key, size, each.get("LastModified"), fields)
 
     def look(self, key: str) -> Row | None:

@@ -166,13 +166,9 @@ class Comparison:
         inventory, mentions = self.inventory, Mentions()
         whole = list(filter(is_no_cell, chain(inventory.unmatched.values(), inventory.refused)))
         inventory.unmatched.clear()  # makes room for the search
-        if not any(inventory.unused()):
+        if not (names := [each.name for each in inventory.unused()]):
             return
-        mentions.seek(
-            lambda: chain((each.name for each in inventory.unused()), self._links),
-            (each.name for each in inventory.things.values() if each.is_used),
-            self.base.removeprefix("file:"),
-        )
+        mentions.seek(names + self._links, [each.name for each in inventory.things.values() if each.is_used])
         for title, pieces in texts:
             mentions.search(title, pieces)
         mentions.search_references("the references", whole)

@@ -57,11 +57,17 @@ class Reading:
             found, rows = open_rows(file, self.format, self.column)
             first = list(islice(rows, 1))
         summary = ReferenceList(self.title, found.value, first[0].column if first else "")
-        return Opened(summary, chain(first, self._guarded(rows)), self._guarded(self._text(file, start)))
+        may_be_manifest = found is Format.JSON and any("bucket" in each.fields for each in first)
+        text = self._text(file, start, with_names=may_be_manifest)
+        return Opened(summary, chain(first, self._guarded(rows)), self._guarded(text))
 
-    def _text(self, file: IO[bytes], start: int) -> Iterator[str]:
+    def _text(self, file: IO[bytes], start: int, *, with_names: bool) -> Iterator[str]:
+        """The names of a manifest stand in other files."""
         file.seek(start)
         yield from Text.of(file, is_utf8=self.format == Format.NUL).pieces
+        if with_names:
+            file.seek(start)
+            yield from (f"\n{row.name}" for row in open_rows(file, self.format, self.column)[1])
 
     def _guarded(self, parts: Iterator[T]) -> Iterator[T]:
         with self._reading():

@@ -6,23 +6,24 @@ A name is mentioned if one of these is found, in any of its `spellings`:
   base name: `a.jpg` of `old/a.jpg`, but `photos/17` and `7/index.html`.
 - A shorter ending, as a whole cell.
 - A folder above it, as the end of a cell.
+- Its base name with question marks for the letters outside ASCII, at the end of a reference.
 
-A cell that is exactly the name of a referenced thing means that thing, unless the two names have the same words.
+The name of a referenced thing at the end of a cell means that thing, and any other whose name has the same words.
 
-Time is linear in the text. Hashes stand in for names to save memory, and a collision only spares a thing.
+Time is linear in the text. Hashes stand in for names to save memory.
 """
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
-from itertools import accumulate, chain, compress, count, filterfalse
+from itertools import accumulate, chain, compress, count
 from operator import itemgetter
 
-from garbagetruck.cli.scan.spellings import folded, spellings, words
+from garbagetruck.cli.scan.spellings import Words, folded, spellings, unpacked, with_lost_letters, words
 
 NAMESAKES_MAX = 10
-"""An ending that more of the sought names have tells nothing."""
+"""An ending that more names have tells nothing."""
 MARK_WORDS_MAX = 32
 PATH_PARTS_MAX = 32
 OVERLAP_CHARACTERS = 16 << 10
@@ -31,13 +32,16 @@ LINE_NUMBERS_MAX = 1_000
 """Of further mentions only the list is remembered."""
 
 _LINE_END = re.compile(r"[\n\r\0]")
-_CELL_END = re.compile(r'[,;|\t"{}]')
+_CELL = re.compile(r'[^,;|\t"{}?]+')
+_PART_OF_CELL = re.compile(r"""[^,;|\t"{}?=&#<>()\[\]']+""")
+"""As in a query, an array or markup."""
+_QUOTED_CELL = re.compile(r'"[^"?]*"|[^,;|\t"{}?]+')
+_NO_CELL = re.compile(r'[,;|\t"{}\ufffd]|\?(?!\w+=)')
 _UTF_16 = re.compile(r"\0[^\0]\0[^\0]\0")
 _PLAIN = re.compile(r"[a-z]*|[0-9]{1,9}")
 """A bare word or number, which a list has for many reasons."""
-_SHORT = re.compile(r"[a-z]{0,3}|[0-9]{1,9}")
+_SHORT = re.compile(r"[a-z]{0,3}|[0-9]{1,9}|[\W_]*")
 """Such a base name tells nothing without its folder."""
-_LETTER = re.compile(r"[^\W_]")
 _TAIL = slice(-3, None)
 
 
@@ -49,118 +53,137 @@ class Mentions:
         """The endings that too many names have."""
         self._places: dict[int, str] = {}
         """Where each mark, shorter ending and folder was found; empty if nowhere."""
-        self._lengths: dict[str, set[int]] = defaultdict(set)
-        """How many words the marks have, by the tail of their last word."""
-        self._tails: set[str] = set()
-        """Those of the shorter endings and the folders. Like `_lengths`, they rule out most text at once."""
-        self._others: set[int] = set()
-        self._twins: dict[int, str] = {}
-        """Where the exact names of other things stand that contain a mark, by their words."""
-        self._root = ""
+        self._mark_lengths: dict[bytes, set[int]] = defaultdict(set)
+        """How many words the marks have, by the tail of their last word. That rules out most words at once."""
+        self._cell_tails: set[str] = set()
+        """The same for cells: the tails of the shorter endings and the folders."""
+        self._used: set[int] = set()
+        """The words of each referenced thing."""
+        self._used_lengths: set[int] = set()
+        self._damaged: set[int] = set()
+        """The references that may have lost letters."""
         self._found = 0
 
-    def seek(self, names: Callable[[], Iterable[str]], others: Iterable[str], root: str) -> None:
-        """`others`: the names of the referenced things. In a list, `root` may stand before a name."""
-        self._others, self._root = set(map(hash, chain.from_iterable(map(spellings, others)))), root
-        while True:  # each round makes the common endings one folder longer
-            counts = Counter(hash(self._short_endings(next(_paths(each)))[-1]) for each in names())
-            if not (common := {each for each, sharing in counts.items() if sharing > NAMESAKES_MAX} - self._common):
-                break
+    def seek(self, names: Sequence[str], used: Sequence[str]) -> None:
+        """`used`: the names of the referenced things."""
+        while common := self._new_common_endings(chain(names, used)):  # each round adds one folder to them
             self._common |= common
-        del counts
-        for path in chain.from_iterable(map(_paths, names())):
-            mark, parts = self._signs(path)
-            self._places.update(dict.fromkeys(map(hash, [mark, *parts]), ""))
-            self._tails.update(each[_TAIL] for each in path.split("/"))
-            if mark:
-                self._lengths[mark[-1][_TAIL]].add(len(mark))
+        for name in map(words, chain.from_iterable(map(_paths, used))):
+            self._used.add(hash(name))
+            self._used_lengths.add(len(name))
+        for path in chain.from_iterable(map(_paths, names)):
+            marks, cells = self._signs(path)
+            for mark in filter(None, marks):
+                self._places[hash(mark)] = ""
+                self._mark_lengths[mark[-1][_TAIL]].add(len(mark))
+            for cell in cells:
+                self._places[hash(cell)] = ""
+                self._cell_tails.add(cell.removesuffix("/").rpartition("/")[2][_TAIL])
 
     def search(self, title: str, pieces: Iterable[str]) -> None:
         """`pieces`: the whole text of a list."""
         for number, line in _lines(pieces):
             place = f"{title}, line {number}" if self._found < LINE_NUMBERS_MAX else title
-            cells: set[str] = set()
-            for spelling in spellings(line):
-                self._search_words(spelling, place)
-                cells.update(() if self._is_other(spelling) else _CELL_END.split(spelling))
-            for cell in filterfalse(self._is_other, filterfalse(_PLAIN.fullmatch, cells)):
-                if not _PLAIN.fullmatch(path := folded(cell).strip(" '")):
-                    self._search_cell(path, place)
+            texts = spellings(line)
+            hidden = {each for text in texts for each in unpacked(text)}
+            for text in map(folded, chain(texts, *map(spellings, hidden))):
+                self._search_words(text, place)
+                self._search_cells({*_CELL.findall(text), *_PART_OF_CELL.findall(text)}, place)
 
     def search_references(self, title: str, references: Iterable[str]) -> None:
         """Each counts as one cell: see `is_no_cell`."""
-        for each in chain.from_iterable(map(spellings, references)):
-            self._search_cell(folded(each), title)
+        for reference in references:
+            if "?" in reference or "\ufffd" in reference:
+                self._damaged.add(hash(with_lost_letters(reference)))
+            for path in _paths(reference):
+                self._search_cell(path, title)
 
     def place_of(self, name: str) -> str:
         """Where a sought name is mentioned; empty if nowhere."""
-        mark: tuple[str, ...] = ()
         for path in _paths(name):
-            mark, parts = self._signs(path)
-            for each in (mark, *parts):
+            marks, cells = self._signs(path)
+            if not marks[0]:
+                return "any list, because it has no letter or digit"
+            for each in (*marks, *cells):
                 if place := self._places[hash(each)]:
                     return place
-            if self._twins and (place := self._twins.get(hash(words(path)), "")):
-                return place
-        return "" if mark else "any list, because it has no letter or digit"
+            if self._used and hash(words(path)) in self._used:
+                return "a reference to a thing of nearly the same name"
+        is_damaged = self._damaged and hash(with_lost_letters(name)) in self._damaged
+        return "a reference that has lost letters" if is_damaged else ""
+
+    def _new_common_endings(self, names: Iterable[str]) -> set[int]:
+        counts = Counter(hash(self._short_endings(folded(each))[-1]) for each in names)
+        return {each for each, sharing in counts.items() if sharing > NAMESAKES_MAX} - self._common
 
     def _short_endings(self, path: str) -> list[str]:
         """From the base name to the first ending that tells something, or else to the whole path."""
         found = []
         for ending in _endings(path):
             found.append(ending)
-            if hash(ending) not in self._common and not _SHORT.fullmatch(ending) and _LETTER.search(ending):
+            if hash(ending) not in self._common and not _SHORT.fullmatch(ending):
                 break
         return found
 
-    def _signs(self, path: str) -> tuple[tuple[str, ...], list[str]]:
-        """The words of the mark, and the shorter endings and the folders."""
-        *shorter, mark = self._short_endings(path)
-        return words(mark)[-MARK_WORDS_MAX:], shorter + _folders(path.rpartition("/")[0])
+    def _signs(self, path: str) -> tuple[list[Words], list[str]]:
+        """What is sought as words, and what as cells. A name that ends with a referenced one has a second mark."""
+        *shorter, ending = self._short_endings(path)
+        marks = [words(ending)[-MARK_WORDS_MAX:]]
+        if self._used and (length := self._used_at_end(whole := words(path))):
+            marks.append(whole[-length - 1 :])
+        return marks, shorter + _folders(path.rpartition("/")[0])
 
-    def _search_words(self, line: str, place: str) -> None:
-        said, named = words(folded(line)), None
-        for end in compress(count(1), map(self._lengths.__contains__, map(itemgetter(_TAIL), said))):
-            for length in self._lengths[said[end - 1][_TAIL]]:
+    def _used_at_end(self, said: Words) -> int:
+        """How many of the last words are the name of a referenced thing."""
+        lengths = [each for each in self._used_lengths if each <= len(said) and hash(said[-each:]) in self._used]
+        return max(lengths, default=0)
+
+    def _search_words(self, text: str, place: str) -> None:
+        said, used_from = words(text), None
+        for end in compress(count(1), map(self._mark_lengths.__contains__, map(itemgetter(_TAIL), said))):
+            for length in self._mark_lengths[said[end - 1][_TAIL]]:
                 if length <= end and self._places.get(key := hash(said[end - length : end])) == "":
-                    named = named or self._other_names(line)
-                    if end - length in (other := named[end - 1]):
-                        self._twins.setdefault(hash(said[other.start : other.stop]), place)
-                    else:
-                        self._mark(key, place)
+                    if used_from is None:
+                        used_from = self._used_names(text, said) if self._used else {}
+                    if end - length < used_from.get(end - 1, end):
+                        self._record(key, place)
 
-    def _other_names(self, line: str) -> list[range]:
-        """For each word of the line, all words of the other thing's exact name that it is a part of."""
-        named: list[range] = []
-        for cell in [line] if self._is_other(line) else _CELL_END.split(line):
-            length = len(words(folded(cell)))
-            named += [range(len(named), len(named) + length) if self._is_other(cell) else range(0)] * length
-        return named
+    def _used_names(self, text: str, said: Words) -> dict[int, int]:
+        """For the position of each word within the name of a referenced thing, where that name begins."""
+        is_one_name = ", " in text and hash(said) in self._used  # a delimiter has no space after it
+        begins: dict[int, int] = {}
+        end = 0
+        for cell in [said] if is_one_name else map(words, _QUOTED_CELL.findall(text)):
+            end += len(cell)
+            start = end - self._used_at_end(cell)
+            begins |= dict.fromkeys(range(start, end), start)
+        return begins
+
+    def _search_cells(self, cells: Iterable[str], place: str) -> None:
+        for cell in cells:
+            path = cell.strip(" '/")
+            if path.rpartition("/")[2][_TAIL] in self._cell_tails and not _PLAIN.fullmatch(cell.strip(" '")):
+                self._search_cell(path, place)
 
     def _search_cell(self, path: str, place: str) -> None:
-        path = path.partition("?")[0].removeprefix("./").strip("/")
-        if path.rpartition("/")[2][_TAIL] not in self._tails:
-            return
+        path = path.removeprefix("./")
         for key in map(hash, [path, *(f"{each}/" for each in _endings(path))]):
-            if self._places.get(key) == "":
-                self._mark(key, place)
+            if self._places.get(key) == "" and hash(words(path)) not in self._used:
+                self._record(key, place)
 
-    def _is_other(self, cell: str) -> bool:
-        return hash(cell.strip().removeprefix(self._root).removeprefix("./")) in self._others
-
-    def _mark(self, key: int, place: str) -> None:
+    def _record(self, key: int, place: str) -> None:
         self._places[key] = place
         self._found += 1
 
 
 def is_no_cell(reference: str) -> bool:
     """Whether `search` would pass over it or split it. That is wrong if it was read as a reference."""
-    return reference.isalnum() or bool(_CELL_END.search(reference))
+    return reference.isalnum() or bool(_NO_CELL.search(reference))
 
 
-def _paths(name: str) -> Iterator[str]:
+def _paths(name: str) -> list[str]:
     """The name itself may be the encoded one."""
-    return (folded(each).removeprefix("./").strip("/") for each in spellings(name))
+    return [folded(each).removeprefix("./").strip("/") for each in spellings(name)]
 
 
 @lru_cache(maxsize=1_024)

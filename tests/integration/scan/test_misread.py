@@ -57,6 +57,28 @@ def test_encoded_references_are_never_imported(site, source):
     assert imported() == ["lost.jpg", "old/1.jpg"]
 
 
+def test_data_files_of_a_manifest_are_searched(site):
+    site.plant("a.jpg", "b c.jpg", "lost.jpg")
+    site.write("part.csv.gz", gzip.compress(b'"media","a.jpg"\n"media","B%2520C.jpg"\n'))
+    site.write("used", json.dumps({"fileSchema": "Bucket, Key", "files": [{"key": "data/part.csv.gz"}]}))
+    site.scan(f"--references used {ALLOWING}")
+    assert imported() == ["lost.jpg"]
+
+
+def test_import_says_which_column_it_reads(site):
+    site.write("users", "id,name,avatar\n1,Ann,ann.png\n2,Bob,bob.png\n")
+    importing = "resource import users --cleanup 'file:path={path}'"
+    assert site.run(importing).stderr.count("column 'name', such as 'Ann'") == 1
+    assert "column" not in site.run(f"{importing} --column avatar").stderr
+
+
+def test_reference_with_lost_letters_protects(site):
+    site.plant(*PHOTOS, "up/café.jpg", "up/Grüße.jpg", "up/thé.jpg")
+    site.write("used", json.dumps([*PHOTOS, "up/caf?.jpg", "Gr\ufffd\ufffde.jpg"]))
+    site.scan(f"--references used {ALLOWING}")
+    assert imported() == ["up/thé.jpg"]
+
+
 def test_misspelled_folder_protects_its_content(site):
     site.plant(*PHOTOS, "Smith, John/a.jpg", "up/17", "up/18")
     site.refer(*PHOTOS, "smith, john", "17")

@@ -28,7 +28,7 @@ ENCODINGS = {
 
 def mentioned(names, *pieces, used=()):
     mentions = Mentions()
-    mentions.seek(lambda: names, used, "/srv/")
+    mentions.seek(names, used)
     mentions.search("list", pieces)
     return list(filter(mentions.place_of, names))
 
@@ -60,6 +60,16 @@ def test_any_two_encodings_are_undone(name):
         ("my album/a.jpg", "1,my+album/"),
         ("up/aBcDeFgHiJk", "1,aBcDeFgHiJk"),
         ("---", ""),
+        ("café.jpg", "caf%u00e9.jpg"),
+        ("new/tea.jpg", "C%3A%5Cnew%5Ctea.jpg"),
+        ("albums/seven/a.jpg", "1,<a href=/albums/seven/>x</a>"),
+        ("albums/seven/a.jpg", "1|['albums/seven']"),
+        ("trip (2)/a.jpg", "1,Trip (2)"),
+        ("up/a.jpg", "1,YS5qcGc="),
+        ("up/ü?.jpg", "1,dXAvw7w/LmpwZw=="),
+        ("up/ü?.jpg", "https://cdn/fit/dXAvw7w_LmpwZw"),
+        ("up/a.jpg", "1,\\x75702f612e6a7067"),
+        ("up/a.jpg", "1,0x75702F612E6A7067"),
     ],
 )
 def test_name_is_found(name, text):
@@ -74,6 +84,9 @@ def test_name_is_found(name, text):
         ("up/17", "17,up/170"),
         ("a.jpg", "1,photos/a.jpg"),
         ("old/a.jpg", "./photos/a.jpg\n/srv/photos/a.jpg"),
+        ("old/a.jpg", "2026-01-02 03:04:05 12 photos//a.jpg"),
+        ("old/a.jpg", "1,https://cdn/photos/a.jpg?v=2"),
+        ("7", "1,37236b7d7132"),
         ("photos/b.jpg", "id,photos\n1,photos/c.jpg"),
         ("2026/01/b.jpg", "2026-01,2026"),
     ],
@@ -89,6 +102,21 @@ def test_twin_of_a_used_name_is_mentioned(name, used):
 
 def test_decoded_name_of_a_used_thing_is_no_mention():
     assert not mentioned(["old/100%25"], "new/100%25", used=["new/100%25"])
+
+
+@pytest.mark.parametrize(
+    ("name", "text"), [("up/x/7/a.jpg", "https://cdn/x/7/a.jpg"), ("a.jpg", "7,a.jpg"), ("a.jpg", "a.jpg or 7/a.jpg")]
+)
+def test_used_name_hides_no_other(name, text):
+    assert mentioned([name], text, used=["7/a.jpg"]) == [name]
+
+
+def test_used_name_may_have_a_comma():
+    assert not mentioned(["old/a, b.jpg"], '1,"new/a, b.jpg"\nnew/a, b.jpg', used=["new/a, b.jpg"])
+
+
+def test_used_things_make_a_base_name_common():
+    assert not mentioned(["77/out.json"], "99/out.json", used=[f"{each}/out.json" for each in range(20)])
 
 
 def test_common_base_name_needs_its_folder():
