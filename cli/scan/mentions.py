@@ -68,9 +68,9 @@ class Mentions:
         """`used`: the names of the referenced things."""
         while common := self._new_common_endings(chain(names, used)):  # each round adds one folder to them
             self._common |= common
-        for name in map(words, chain.from_iterable(map(_paths, used))):
-            self._used.add(hash(name))
-            self._used_lengths.add(len(name))
+        for said in (words(folded(each)) for name in used for each in {name, *spellings(name)}):
+            self._used.add(hash(said))
+            self._used_lengths.add(len(said))
         for path in chain.from_iterable(map(_paths, names)):
             marks, cells = self._signs(path)
             for mark in filter(None, marks):
@@ -85,6 +85,8 @@ class Mentions:
         for number, line in _lines(pieces):
             place = f"{title}, line {number}" if self._found < LINE_NUMBERS_MAX else title
             texts = spellings(line)
+            if line != texts[0]:  # what looks like an escape may be the beginning of a name
+                self._search_words(folded(line), place)
             hidden = {each for text in texts for each in unpacked(text)}
             for text in map(folded, chain(texts, *map(spellings, hidden))):
                 self._search_words(text, place)

@@ -1,7 +1,7 @@
 """Undoes what happens to names on their way into a list: escapes, wrong encodings, case and Unicode forms. Pure.
 
 Names and lists are decoded alike, so decoding too much does no harm, unless it joins a name to the text before it, as
-after the backslash of a Windows path. That is why the earlier stages of decoding are searched, too.
+after the backslash of a Windows path. That is why there are two spellings.
 """
 
 import base64
@@ -44,18 +44,12 @@ _unquoted = lru_cache(CACHED_MAX)(partial(unquote, errors="surrogateescape"))
 
 
 def spellings(text: str) -> list[str]:
-    """The text itself, then without the escapes of the web, and then with everything undone."""
+    """The text without the escapes of the web, and with everything undone if that differs."""
     if not _MAY_BE_ENCODED.search(text):
         return [text]
-    found = [text]
-    for decode in (_without_web_escapes, _without_any_escapes):
-        for _ in range(ROUNDS_MAX):
-            before, text = text, decode(text)
-            if text == before:
-                break
-        if text not in found:
-            found.append(text)
-    return found
+    first = _repeated(_without_web_escapes, text)
+    last = _repeated(_without_any_escapes, first)
+    return [first] if first == last else [first, last]
 
 
 def unpacked(text: str) -> Iterator[str]:
@@ -83,6 +77,14 @@ def words(folded_text: str) -> Words:
 def with_lost_letters(path: str) -> str:
     """The base name as an encoding leaves it that writes a question mark for what it lacks."""
     return _LOST.sub("?", unicodedata.normalize("NFC", path.rpartition("/")[2][:RUN_CHARACTERS_MAX])).lower()
+
+
+def _repeated(decode: Callable[[str], str], text: str) -> str:
+    for _ in range(ROUNDS_MAX):
+        if (decoded := decode(text)) == text:
+            break
+        text = decoded
+    return text
 
 
 def _in_runs(change: Callable[[str], str], text: str) -> str:

@@ -60,6 +60,8 @@ def test_any_two_encodings_are_undone(name):
         ("my album/a.jpg", "1,my+album/"),
         ("up/aBcDeFgHiJk", "1,aBcDeFgHiJk"),
         ("---", ""),
+        ("20.jpg", "50%20.jpg"),
+        ("notes.txt", "a.txt&notes.txt"),
         ("café.jpg", "caf%u00e9.jpg"),
         ("new/tea.jpg", "C%3A%5Cnew%5Ctea.jpg"),
         ("albums/seven/a.jpg", "1,<a href=/albums/seven/>x</a>"),
