@@ -85,12 +85,15 @@ class Mentions:
         for number, line in _lines(pieces):
             place = f"{title}, line {number}" if self._found < LINE_NUMBERS_MAX else title
             texts = spellings(line)
-            if line != texts[0]:  # what looks like an escape may be the beginning of a name
-                self._search_words(folded(line), place)
             hidden = {each for text in texts for each in unpacked(text)}
+            explained: set[int] = set()
             for text in map(folded, chain(texts, *map(spellings, hidden))):
-                self._search_words(text, place)
+                explained |= self._search_words(text, place)
                 self._search_cells({*_CELL.findall(text), *_PART_OF_CELL.findall(text)}, place)
+            if line != texts[0]:  # what looks like an escape may be the beginning of a name
+                for key, _ in self._new_marks(words(folded(line))):
+                    if key not in explained:
+                        self._record(key, place)
 
     def search_references(self, title: str, references: Iterable[str]) -> None:
         """Each counts as one cell: see `is_no_cell`."""
@@ -140,15 +143,24 @@ class Mentions:
         lengths = [each for each in self._used_lengths if each <= len(said) and hash(said[-each:]) in self._used]
         return max(lengths, default=0)
 
-    def _search_words(self, text: str, place: str) -> None:
-        said, used_from = words(text), None
+    def _search_words(self, text: str, place: str) -> set[int]:
+        """Returns the marks that stand within the name of a referenced thing, and so do not count."""
+        said, explained = words(text), set()
+        marks = list(self._new_marks(said))
+        used_from = self._used_names(text, said) if marks and self._used else {}
+        for key, span in marks:
+            if span.start < used_from.get(span[-1], span.stop):
+                self._record(key, place)
+            else:
+                explained.add(key)
+        return explained
+
+    def _new_marks(self, said: Words) -> Iterator[tuple[int, range]]:
+        """Each mark that was not found before, with the positions of its words."""
         for end in compress(count(1), map(self._mark_lengths.__contains__, map(itemgetter(_TAIL), said))):
             for length in self._mark_lengths[said[end - 1][_TAIL]]:
                 if length <= end and self._places.get(key := hash(said[end - length : end])) == "":
-                    if used_from is None:
-                        used_from = self._used_names(text, said) if self._used else {}
-                    if end - length < used_from.get(end - 1, end):
-                        self._record(key, place)
+                    yield key, range(end - length, end)
 
     def _used_names(self, text: str, said: Words) -> dict[int, int]:
         """For the position of each word within the name of a referenced thing, where that name begins."""

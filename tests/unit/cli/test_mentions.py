@@ -113,6 +113,10 @@ def test_used_name_hides_no_other(name, text):
     assert mentioned([name], text, used=["7/a.jpg"]) == [name]
 
 
+def test_encoded_used_name_is_no_mention():
+    assert not mentioned(["old/a.jpg"], "1,https://cdn/my%20photos/a.jpg", used=["my photos/a.jpg"])
+
+
 def test_used_name_may_have_a_comma():
     assert not mentioned(["old/a, b.jpg"], '1,"new/a, b.jpg"\nnew/a, b.jpg', used=["new/a, b.jpg"])
 
