@@ -8,10 +8,9 @@ from garbagetruck.chaos.mutants.patch import Patch
 from garbagetruck.client.session import Session, recovery
 from garbagetruck.client.session.holdings import Holdings
 from garbagetruck.client.session.leaked_leases import LeakedLeases
-from garbagetruck.client.session.registration import Registration
 from garbagetruck.client.session.tracked_lease import TrackedLease
 from garbagetruck.cluster.cleanup import store_watch
-from garbagetruck.cluster.machine import cleanups, comebacks, keeps, leases, lockouts, resources
+from garbagetruck.cluster.machine import cleanups, comebacks, keeps, lockouts, resources
 
 DELETED_IN_USE, DELETED_THOUGH_KEPT, LEFT = "I15: .* under a running block", "I14: .* then deleted", "I4: .* gone"
 
@@ -132,30 +131,6 @@ def a_comeback_is_a_new_request(patch: Patch) -> None:
 def stores_are_not_compared(patch: Patch) -> None:
     """A node that starts with another place cleans there."""
     patch.setattr(store_watch.StoreWatch, "compare", lambda self: None)
-
-
-@mutant(guard="restores: earlier lives", breaks="I15", catcher=in_programs("restore", "reuse", names=DELETED_IN_USE))
-def an_earlier_life_outlasts_a_restore(patch: Patch) -> None:
-    """After a restore, the cleanup of a name's earlier resource deletes the file of a running block."""
-    patch.setattr(leases, "_forget_earlier_lives", lambda state, operation: None)
-
-
-@mutant(
-    guard="restores: first steps", breaks="I14", catcher=in_programs("restore", "record", names=DELETED_THOUGH_KEPT)
-)
-def a_restored_step_runs_unasked(patch: Patch) -> None:
-    """After a restore, a second cleanup deletes a file that was confirmed since the backup."""
-    patch.setattr(cleanups, "_ask_again", lambda state, resource: resource)
-
-
-@mutant(guard="client: releases after a restore", breaks="I4", catcher=in_programs("restore", "scratch", names=LEFT))
-def a_lost_release_is_not_repeated(patch: Patch) -> None:
-    """A restored session renews a lease that its program has released."""
-
-    async def nothing(_self: Registration) -> None:
-        pass
-
-    patch.setattr(Registration, "_repeat_releases", nothing)
 
 
 @mutant(guard="keeps: other names", breaks="I14", catcher=in_programs("retract", "slow", names=DELETED_THOUGH_KEPT))

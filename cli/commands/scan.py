@@ -108,8 +108,7 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
         comparison = Comparison(store, template, pattern, Inventory(started_s - older_than / 1_000))
         with listed.naming_errors(), _progress("things") as advance:
             call(invocation, partial(comparison.read_store, advance=advance))
-        trials = _compare(invocation, comparison, used, stack)
-        _finish(invocation, comparison, used, trials, import_file, allow or ())
+        _finish(invocation, comparison, used, _compare(invocation, comparison, used, stack), import_file, allow or ())
 
 
 def _check_flags(invocation: Invocation, stores: list[str], references: list[str], cleanups: list[str]) -> None:

@@ -426,8 +426,9 @@ class Resource(Record, frozen=True):
         return self.claims == self.untouched_claims and not self.step and self.interrupted is None
 
     def if_gone_after(self, identity: str) -> CleanupOutcome:
-        """`if_gone` after an observation. No earlier attempt has deleted a target that is still as it was."""
-        return ALREADY_GONE if identity == self.first_identity and is_seen(identity) else self.if_gone
+        """`if_gone` after an observation. If the target is still as it was, an earlier request may yet arrive."""
+        is_unchanged = identity == self.first_identity and is_seen(identity)
+        return CleanupOutcome.UNREPORTED if is_unchanged and self.if_gone is not ALREADY_GONE else self.if_gone
 
     @property
     def key(self) -> ResourceKey:

@@ -1,4 +1,4 @@
-"""The tests of guards that no simulator reaches fail when their guard is switched off."""
+"""The tests of guards that the simulators reach seldom or never fail when their guard is switched off."""
 
 import os
 import subprocess

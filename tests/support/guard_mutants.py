@@ -1,4 +1,4 @@
-"""A pytest plug-in that switches off one guard which no simulator reaches. `GUARD_MUTANT` names it."""
+"""A pytest plug-in that switches off one guard which the simulators reach seldom or never. `GUARD_MUTANT` names it."""
 
 import os
 
@@ -16,6 +16,16 @@ def _only_the_leaf(shown, trusted):
 
 
 MUTANTS = {
+    "an-earlier-life-outlasts-a-restore": (
+        "cluster.machine.leases._forget_earlier_lives",
+        lambda *_: None,
+        "integration/test_guarantees.py::test_i9_return_forgets_all_earlier_owners",
+    ),
+    "a-restored-step-runs-unasked": (
+        "cluster.machine.cleanups._ask_again",
+        lambda _state, resource: resource,
+        "integration/cleanup/test_restored_cleanups.py",
+    ),
     "an-old-trash-note-passes-for-ours": (
         "cluster.handlers.file.removal.Removal._is_of_earlier_life",
         lambda *_: False,

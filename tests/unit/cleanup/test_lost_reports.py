@@ -52,7 +52,7 @@ def ending_after(attempts, level=9):
         ([("", LOST)], End.ALREADY_GONE),
         ([("v1", UNTOUCHED)], End.ALREADY_GONE),
         ([("v1", {"result": ReportResult.NOT_ATTEMPTED})], End.ALREADY_GONE),
-        ([("v1", LOST), ("v1", UNTOUCHED)], End.ALREADY_GONE),
+        ([("v1", LOST), ("v1", UNTOUCHED)], End.UNREPORTED),
     ],
 )
 def test_i13_missing_target_ends_by_what_is_known(attempts, end):
