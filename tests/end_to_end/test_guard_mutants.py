@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.guard_mutants import MUTANTS
+from tests.guard_mutants import MUTANTS
 
 pytestmark = pytest.mark.long
 
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.long
 @pytest.mark.parametrize("name", MUTANTS)
 def test_mutant_is_caught(name):
     test = f"tests/{MUTANTS[name][2]}"
-    command = [sys.executable, "-m", "pytest", "-p", "tests.support.guard_mutants", "-x", "-m", "", test]
+    command = [sys.executable, "-m", "pytest", "-p", "tests.guard_mutants", "-x", "-m", "", test]
     environment = os.environ | {"GUARD_MUTANT": name}
     ran = subprocess.run(
         command, cwd=Path(__file__).parents[2], env=environment, capture_output=True, text=True, check=False
