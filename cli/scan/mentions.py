@@ -60,6 +60,8 @@ class Mentions:
         self._used: set[int] = set()
         """The words of each referenced thing."""
         self._used_lengths: set[int] = set()
+        self._with_delimiters: set[int] = set()
+        """The names of referenced things that would be split into several cells."""
         self._damaged: set[int] = set()
         """The references that may have lost letters."""
         self._found = 0
@@ -68,6 +70,7 @@ class Mentions:
         """`used`: the names of the referenced things."""
         while common := self._new_common_endings(chain(names, used)):  # each round adds one folder to them
             self._common |= common
+        self._with_delimiters = {hash(each) for name in used if not _CELL.fullmatch(name) for each in _paths(name)}
         for said in (words(folded(each)) for name in used for each in {name, *spellings(name)}):
             self._used.add(hash(said))
             self._used_lengths.add(len(said))
@@ -167,6 +170,7 @@ class Mentions:
         is_one_name = ", " in text and hash(said) in self._used  # a delimiter has no space after it
         begins: dict[int, int] = {}
         end = 0
+        is_one_name |= hash(text) in self._with_delimiters
         for cell in [said] if is_one_name else map(words, _QUOTED_CELL.findall(text)):
             end += len(cell)
             start = end - self._used_at_end(cell)

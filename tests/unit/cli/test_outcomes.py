@@ -83,11 +83,11 @@ async def test_cleanup_now_warns_of_trashed_files(api, chosen, exits):
     assert "trash purge" in await output_of(api, f"cleanup now {chosen} --reason erasure --yes", exits=exits)
 
 
-async def test_already_gone_mentions_earlier_attempt(api):
+async def test_i13_gone_after_a_doubtful_attempt_is_only_cleaned(api):
     await attempted(api, "r", ReportResult.FAILED, "timed out")
     api.gateway.apply(at_ms=HOUR_MS)
     report(api, "r", ReportResult.ALREADY_GONE)
-    assert "an earlier attempt may have deleted it" in await output_of(api, "resource explain r")
+    assert (await output_of(api, "resource explain r")).startswith("r: cleaned ")
 
 
 @pytest.mark.parametrize(

@@ -76,8 +76,9 @@ def test_i13_http_429_does_not_count_as_deletion(statuses, outcome):
     assert record(log.machine) == [("h", outcome)]
 
 
-def test_i13_retry_finding_nothing_counts_as_gone():
-    log = MachineDriver().begin()
+@pytest.mark.parametrize(("level", "already_gone"), [(8, 1), (9, 0)])
+def test_i13_retry_finding_nothing_is_not_called_deleted(level, already_gone):
+    log = MachineDriver().begin(level=level)
     log.release(log.lease(cleanup=file("r")).id)
     log.one(log.reporting(log.claim().token, ReportResult.FAILED))
     log.outlast(1_000)
@@ -85,4 +86,4 @@ def test_i13_retry_finding_nothing_counts_as_gone():
     log.one(log.reporting(log.claim().token, ReportResult.ALREADY_GONE))
 
     counted = log.machine.cleaned("default")
-    assert (counted.deleted, counted.already_gone) == (0, 1)
+    assert (counted.deleted, counted.already_gone) == (0, already_gone)

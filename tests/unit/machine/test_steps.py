@@ -53,7 +53,7 @@ def test_steps_run_in_order_with_fresh_attempts(log):
         attempt(log, result)
     assert log.machine.resource("default", "r").steps == Steps(ALL, 3)
     recorded = [(each.cleanup, each.outcome) for each in log.machine.deletions(bool, 0, 9).items]
-    assert recorded == [(A, "deleted"), (B, "already_gone"), (C, "deleted")]
+    assert recorded == [(A, "deleted"), (B, CleanupOutcome.UNREPORTED), (C, "deleted")]
     assert [len(log.events(kind)) for kind in (EventType.CLEANUP_STEP_DONE, EventType.CLEANUP_DONE)] == [2, 1]
 
 
