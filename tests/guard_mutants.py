@@ -31,6 +31,11 @@ MUTANTS = {
         lambda *_: False,
         "integration/cleanup/test_file_earlier_lives.py::test_i13_file_written_after_restore_is_removed",
     ),
+    "a-restore-undoes-a-release": (
+        "client.session.registration.Registration._repeat_releases",
+        _nothing,
+        "end_to_end/test_comebacks.py::test_i14_i15_session_repeats_a_release_that_the_backup_lacks[python-failed]",
+    ),
     "an-unlisted-key-is-gone": (
         "cluster.handlers.s3.store.Store._look_up",
         _nothing,

@@ -13,12 +13,11 @@ const { acquire, call, chunks, defaultHolder, knowsOnBehalf, tell, warn } = requ
 const { errorOf, follows, isSameCluster, retryDelayMs } = require("./connection");
 const { CLOCK_CHECK_MS_MAX, OVERDUE, remainingMs } = require("./deadline");
 const { GarbageTruckError, isOver, mayHaveApplied, sessionIsOver } = require("./error");
-const { LeakedLeases } = require("./leaked_leases");
+const { LeakedLeases, RELEASES_REMEMBERED_MAX } = require("./leaked_leases");
 
 const BEAT_SHARE_MIN = 0.28; // heartbeats are a random share of the TTL apart, which leaves time for two more tries
 const BEAT_SHARE_MAX = 1 / 3;
 const ATTEMPT_SHARE = 1 / 6; // of the TTL, for one attempt of a heartbeat: there is time to leave a cut-off node
-const RELEASES_REMEMBERED_MAX = 4_096; // a restore may lose them, and the session would renew those leases for ever
 const CHORE_SHARE = 0.15; // of the TTL, for finding leases that ended, and again for repeating releases
 const CALLS_AT_ONCE_MAX = 32;
 const NOT_ABOUT_THE_LEASE = /^(SESSION_.*|REQUEST_TOO_OLD|PERMISSION_DENIED|UNAUTHENTICATED|(MEMORY|STORAGE)_LOW)$/;
@@ -366,6 +365,7 @@ class Heartbeat {
 
   /** A lease that the restored cluster lacks, or has ended, is refused, which is as good. */
   async #repeatReleases() {
+    this.#leaked.noteRestore();
     for (const keepResource of [true, false]) {
       for (const leaseIds of chunks([...this.#released.keys()].filter((id) => this.#released.get(id) === keepResource))) {
         await this.#call("LeaseService.BatchRelease", { leaseIds, keepResource });

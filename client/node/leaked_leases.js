@@ -9,6 +9,7 @@ const { errorOf } = require("./connection");
 const { isOver } = require("./error");
 
 const REQUEST_AGE_MS_MAX = 60_000; // for so long, in cluster time, a delayed acquire can still be applied
+const RELEASES_REMEMBERED_MAX = 4096; // of each sort, to repeat them after a restore
 const TOO_OLD_FOR_REQUEST_IDS = /^(INVALID_ARGUMENT|FEATURE_NOT_ENABLED)$/;
 
 class LeakedLeases {
@@ -18,6 +19,8 @@ class LeakedLeases {
   #leases = new Map();
   /** By request id: the cluster time at which it was first found to have made no lease. */
   #acquires = new Map();
+  /** For each of the latest releases, the function that asks for it again. */
+  #released = [];
   #isReleasing = false;
   #isAskedAgain = false;
 
@@ -39,6 +42,15 @@ class LeakedLeases {
     this.release();
   }
 
+  /** The restored cluster may have the leases again, so they are released again. */
+  noteRestore() {
+    for (const addAgain of this.#released.splice(0)) addAgain();
+  }
+
+  #remember(addAgain) {
+    if (this.#released.push(addAgain) > RELEASES_REMEMBERED_MAX) this.#released.shift();
+  }
+
   /** Try once. It never rejects; each heartbeat calls it again for what is left. */
   async release() {
     this.#isAskedAgain = true;
@@ -55,7 +67,9 @@ class LeakedLeases {
     for (const leaseIds of chunks([...this.#leases.keys()].filter((id) => this.#leases.get(id) === onBehalf))) {
       const { errors } = await this.#call({ leaseIds, onBehalf });
       for (const [index, id] of leaseIds.entries()) {
-        if (!errors.has(index) || isOver(errors.get(index))) this.#leases.delete(id);
+        if (errors.has(index) && !isOver(errors.get(index))) continue;
+        this.#leases.delete(id);
+        this.#remember(() => this.addLease(id, { onBehalf }));
       }
     }
   }
@@ -78,7 +92,10 @@ class LeakedLeases {
       const sinceMs = this.#acquires.get(id) ?? clockMs;
       if (clockMs - sinceMs > REQUEST_AGE_MS_MAX) this.#acquires.delete(id);
       else this.#acquires.set(id, sinceMs);
-    } else if (!error || isOver(error)) this.#acquires.delete(id);
+    } else if (!error || isOver(error)) {
+      this.#acquires.delete(id);
+      this.#remember(() => this.addAcquire(id));
+    }
   }
 
   async #call(fields) {
@@ -88,4 +105,4 @@ class LeakedLeases {
   }
 }
 
-module.exports = { LeakedLeases };
+module.exports = { LeakedLeases, RELEASES_REMEMBERED_MAX };

@@ -4,6 +4,7 @@
 - An acquire of unknown outcome is released by its request id, which never creates a lease.
 """
 
+from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -23,6 +24,8 @@ from garbagetruck.client.logs import logger_of
 
 REQUEST_AGE_MS_MAX = 60_000
 """`ClusterBounds.request_age_ms_max`: for so long, in cluster time, a delayed acquire can still make a lease."""
+RELEASES_REMEMBERED_MAX = 4_096
+"""How many of its latest releases of each sort a session repeats after a restore."""
 
 logger = logger_of("strays")
 
@@ -36,6 +39,8 @@ class LeakedLeases:
         self.lease_ids: list[str] = []
         self._acquires: dict[str, int | None] = {}
         """By request id: the cluster time until which it can still make a lease. None: not asked for yet."""
+        self._released: deque[tuple[str, bool]] = deque(maxlen=RELEASES_REMEMBERED_MAX)
+        """Each id, and whether it is that of a request."""
 
     def __bool__(self) -> bool:
         return bool(self.lease_ids or self._acquires)
@@ -54,12 +59,19 @@ class LeakedLeases:
     def add_acquires(self, *request_ids: str) -> None:
         self._acquires.update(dict.fromkeys(filter(None, request_ids)))
 
+    def note_restore(self) -> None:
+        """The restored cluster may have the leases again, so they are released again."""
+        self.lease_ids += [each for each, is_request in self._released if not is_request]
+        self.add_acquires(*(each for each, is_request in self._released if is_request))
+        self._released.clear()
+
     async def release(self, within_s: float) -> None:
         """Try to release all, `within_s` seconds for each batch. Repeat it, one call at a time, until none is left."""
         for ids in batched(self.lease_ids, BATCH_ITEMS_MAX):
             refused = item_errors(await self._calls.release_many(ids, within_s, on_behalf=True))
             over = {each for position, each in enumerate(ids) if is_over(refused.get(position))}
             self.lease_ids = [each for each in self.lease_ids if each not in over]
+            self._released += ((each, False) for each in ids if each in over)
         for ids in batched(list(self._acquires), BATCH_ITEMS_MAX):
             await self._release_acquires(ids, within_s)
 
@@ -82,6 +94,7 @@ class LeakedLeases:
                 self._acquires[request_id] = until_ms
             elif is_over(error):
                 del self._acquires[request_id]
+                self._released.append((request_id, True))
 
 
 def is_over(error: Exception | None) -> bool:

@@ -42,7 +42,7 @@ from garbagetruck.client.errors import (
 )
 from garbagetruck.client.lease import Deadline
 from garbagetruck.client.logs import logger_of
-from garbagetruck.client.session.leaked_leases import LeakedLeases, is_over
+from garbagetruck.client.session.leaked_leases import RELEASES_REMEMBERED_MAX, LeakedLeases, is_over
 from garbagetruck.client.session.recovery import NOT_ABOUT_THE_LEASE, SESSION_EXPIRED, Recovery
 from garbagetruck.client.session.tracked_lease import TrackedLease, Wish
 from garbagetruck.v1 import lease_pb2, session_pb2
@@ -55,8 +55,6 @@ The next heartbeat is due after that.
 """
 OVERDUE_CALL_SHARE = 0.5
 """The share of the TTL that a call may take past the deadline. The pauses between its attempts are shorter still."""
-RELEASES_REMEMBERED_MAX = 4_096
-"""How many of its latest releases a session repeats after a restore."""
 
 logger = logger_of("registration")
 
@@ -152,6 +150,7 @@ class Registration:
 
     async def _repeat_releases(self) -> None:
         """A lease that the restored cluster lacks, or has ended, is refused, which is as good."""
+        self._recovery.leaked.note_restore()
         for keeps in (True, False):
             for ids in batched([each for each, kept in self._released if kept is keeps], BATCH_ITEMS_MAX):
                 await self._lease_calls.release_many(ids, self.call_s(), keep_resource=keeps)
