@@ -4,11 +4,13 @@
   So a comeback does not depend on the bounded records of ended leases and sessions.
 - An acquire of the same holder that names the generation uses the absence up. Nobody else gains by it.
 - A holder may have as many new sessions that have taken nothing back yet as it has absences from sessions.
+- A restore leaves no record of the leases and sessions that it has lost. While its quarantine lasts, every session may
+  be replaced, and a holder that names a lost lease may have one on a resource that the restored cluster would clean.
 """
 
 from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster.machine.comeback_tables import Absence, Returning
-from garbagetruck.cluster.machine.model import EndReason, Lease, ResourceKey, Session
+from garbagetruck.cluster.machine.model import TOKEN_COUNTER_BITS, EndReason, Lease, ResourceKey, Session
 from garbagetruck.cluster.machine.operations import AcquireLease, OpenSession
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
 from garbagetruck.cluster.machine.state import State
@@ -62,14 +64,29 @@ def awaits_session(state: State, namespace: str, holder: str) -> bool:
     return state.features.comebacks and state.returning.counts[namespace, holder] < absent
 
 
+def _is_in_quarantine(state: State) -> bool:
+    quarantine = state.quarantine
+    has_ended = quarantine is None or (quarantine.until_ms is not None and quarantine.until_ms <= state.clock_ms)
+    return state.features.comebacks and not has_ended
+
+
+def follows_restore(state: State, operation: AcquireLease) -> bool:
+    """Whether it names a lease from before the latest restore, since which nothing has been cleaned."""
+    generation = operation.lost_generation
+    return bool(generation) and generation >> TOKEN_COUNTER_BITS < state.incarnation and _is_in_quarantine(state)
+
+
 def is_comeback(state: State, operation: AcquireLease | OpenSession) -> bool:
     if isinstance(operation, OpenSession):
-        return operation.resumes and awaits_session(state, operation.namespace, operation.holder)
-    if not operation.generation:
+        is_awaited = operation.resumes and awaits_session(state, operation.namespace, operation.holder)
+        return is_awaited or (operation.resumes and _is_in_quarantine(state))
+    if not operation.generation and not operation.lost_generation:
         return False
-    session = state.sessions.get(operation.session_id)
+    key, session = (operation.namespace, operation.resource), state.sessions.get(operation.session_id)
     holder = operation.holder if session is None else session.holder
-    return bool(expired_lease(state, (operation.namespace, operation.resource), operation.generation, holder))
+    if key in state.resources and follows_restore(state, operation):
+        return all(state.leases[each].holder != holder for each in state.resources[key].leases)
+    return bool(expired_lease(state, key, operation.generation, holder))
 
 
 def note_session(state: State, session: Session) -> None:
@@ -77,5 +94,5 @@ def note_session(state: State, session: Session) -> None:
 
 
 def note_return(state: State, lease: Lease, expired_id: str) -> None:
-    state.absences.pop(expired_id)
+    state.absences.discard(expired_id)
     state.returning.discard(lease.session_id)

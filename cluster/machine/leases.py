@@ -21,7 +21,6 @@ from garbagetruck.cluster.machine import brakes, comebacks, keeps, lockouts, res
 from garbagetruck.cluster.machine.indexes import TimerKind
 from garbagetruck.cluster.machine.model import (
     EXPIRY,
-    TOKEN_COUNTER_BITS,
     EndedLease,
     EndedSession,
     EndReason,
@@ -77,7 +76,7 @@ _shared: Callable[[int], int] = lru_cache(maxsize=16)(int)
 def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
     if refusal := _may_acquire(state, operation):
         return refusal
-    if operation.lost_generation:
+    if operation.lost_generation and comebacks.follows_restore(state, operation):
         _forget_earlier_lives(state, operation)
     is_back = comebacks.is_comeback(state, operation)
     no_room = None if is_back else _no_room(state, operation)
@@ -169,10 +168,6 @@ def _forget_earlier_lives(state: State, operation: AcquireLease) -> None:
     namespace stays. If that has another name, the holder cannot join it, so it gets a hold.
     """
     generation, key = operation.lost_generation, (operation.namespace, operation.resource)
-    quarantine = state.quarantine
-    is_late = quarantine is None or (quarantine.until_ms is not None and quarantine.until_ms <= state.clock_ms)
-    if is_late or generation >> TOKEN_COUNTER_BITS >= state.incarnation or not state.features.comebacks:
-        return
     cleanups = (operation.cleanup, *operation.later) if operation.cleanup else ()
     owners = [owner.key for each in cleanups for owner in resources.overlapping(state, each.target)]
     for each_key in dict.fromkeys((key, *owners)):

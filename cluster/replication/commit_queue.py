@@ -436,7 +436,7 @@ class CommitQueue:
 
 def may_be_comeback(operation: Operation) -> bool:
     if isinstance(operation, AcquireLease):
-        return bool(operation.generation)
+        return bool(operation.generation or operation.lost_generation)
     return isinstance(operation, OpenSession) and operation.resumes
 
 

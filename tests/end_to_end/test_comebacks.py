@@ -76,6 +76,7 @@ class Cluster:
         outcomes = await queue.submit(operations, timeout_s=timeout_s)
         if type(operations[0]) in self.lose_answers:
             self.lose_answers.remove(type(operations[0]))
+            self.backup_at_lost_answer = self.backup()
             error = OutcomeUnknown("the answer was lost")
             error.retry_after_ms = 3_600_000  # ends the call
             raise error
@@ -86,9 +87,9 @@ class Cluster:
         self.api.gateway.clock_ms = self.log.at_ms
         assert not self.leases()
 
-    def leases(self):
+    def leases(self, name="a"):
         """The holder's, on its resource."""
-        resource, state = self.machine.resource("default", "a"), state_of(self.machine)
+        resource, state = self.machine.resource("default", name), state_of(self.machine)
         ids = resource.leases if isinstance(resource, Resource) else ()
         return [each for each in ids if state.leases[each].holder == HOLDER]
 
@@ -239,6 +240,9 @@ class Block:
         await self._driver("loss", "a")
         await self.fail()
 
+    async def lease_another(self):
+        await self._driver.enter("b", cleanup={"handler": "file", "path": "b"}, graceMs=GRACE_MS)
+
     async def fail(self):
         await self._driver("end", "a", "failed")
 
@@ -351,6 +355,18 @@ async def test_i9_earlier_life_does_not_pass_for_the_holders(cluster, holder, ea
     assert cluster.machine.is_kept("file:/a")
 
 
+@pytest.mark.parametrize("obstacle", [disk_alarm, memory_alarm, full_quotas])
+async def test_i12_lease_that_a_restore_lost_is_a_comeback(cluster, holder, obstacle):
+    cluster.log.lease("a", "writer", GRACE_MS, cleanup=file("a"))
+    backup = cluster.backup()
+    await begin(holder, cluster)
+    cluster.restore(backup)
+    obstacle(cluster)
+    await eventually(cluster.leases)
+    await holder.complete()
+    assert cluster.machine.is_kept("file:/a")
+
+
 async def test_i9_cleanup_after_the_restore_loses_the_lease(cluster, holder):
     log = cluster.log
     orphaned(log)
@@ -376,3 +392,15 @@ async def test_i14_i15_session_repeats_a_release_that_the_backup_lacks(cluster, 
     assert cluster.leases()
     await eventually(lambda: not cluster.leases())
     assert cluster.machine.is_kept("file:/a") is (ending == "completed")
+
+
+@pytest.mark.parametrize("holder", ["python", pytest.param("node", marks=pytest.mark.long)], indirect=True)
+async def test_i15_session_releases_a_leaked_lease_again_after_a_restore(cluster, holder):
+    await begin(holder, cluster)
+    cluster.lose_answers.append(AcquireLease)
+    with pytest.raises(Failed):
+        await holder.lease_another()
+    await eventually(lambda: not cluster.leases("b"))
+    cluster.restore(cluster.backup_at_lost_answer)
+    assert cluster.leases("b")
+    await eventually(lambda: not cluster.leases("b"))
