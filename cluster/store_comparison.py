@@ -40,6 +40,8 @@ class Comparison:
     """Those that are not recorded yet."""
     is_refused: bool = False
     """The handler was never used, and is a second name for a recorded place. No lease may name it."""
+    unidentified: Stores = ()
+    """The new ones without an id, if a recorded store has left the configuration: it may have moved there."""
 
     def spelled(self, target: str) -> str:
         """A target of the handler as the cluster spells it."""
@@ -48,6 +50,10 @@ class Comparison:
     def own(self, target: str) -> str:
         """The reverse of `spelled`."""
         return _respelled(target, ((each.spelling, each.prefix) for each in self.stores))
+
+    def needs_id(self, target: str) -> bool:
+        """Whether the spelling of a handler's target may depend on an id that it has not seen."""
+        return any(target.startswith(f"{each.prefix}/") for each in self.unidentified)
 
     def is_ambiguous(self, target: str) -> bool:
         """Whether it may lie in either of two stores: one has moved, and the other is at its former place."""
@@ -80,7 +86,23 @@ def compare(handler: str, sights: Sights, records: Records) -> Comparison:
             problems.append(f"{seen.place} is recorded for the handler {owner!r}, whose targets begin {twin.prefix}")
         elif known != seen:
             new.append(seen)
-    return Comparison(tuple(stores), "; ".join(problems[:1]), tuple(new), bool(problems) and row is None)
+    left = {_scheme(each) for _, each in _with_targets(records) if each.id and each.place not in _places(sights)}
+    unidentified = tuple(each for each in new if not each.id and _scheme(each) in left)
+    is_refused = bool(problems) and row is None
+    return Comparison(tuple(stores), "; ".join(problems[:1]), tuple(new), is_refused, unidentified)
+
+
+def _scheme(store: StoreRecord) -> str:
+    return store.prefix.partition(":")[0]
+
+
+def _places(sights: Sights) -> set[str]:
+    return {each.place for stores in sights.values() for each in stores if each.prefix}
+
+
+def _with_targets(records: Records) -> Iterator[tuple[str, StoreRecord]]:
+    """The recorded stores whose targets have a prefix, each with its handler."""
+    return ((row.handler, each) for row in records.values() for each in row.stores if each.prefix)
 
 
 def difference(known: StoreRecord, seen: StoreRecord) -> str:
@@ -110,12 +132,11 @@ def _twin(seen: StoreRecord, sights: Sights, records: Records) -> tuple[str, Sto
 
     A copy has the id of its original. So an equal id counts only if the original has left the node's configuration.
     """
-    places = {each.place for stores in sights.values() for each in stores if each.prefix}
+    places = _places(sights)
     twins = [
-        (row.handler, each)
-        for row in records.values()
-        for each in row.stores
-        if each.prefix and seen.prefix and not _ids_differ(each, seen)
+        (handler, each)
+        for handler, each in _with_targets(records)
+        if seen.prefix and not _ids_differ(each, seen)
         if each.place == seen.place or (each.id and each.id == seen.id and each.place not in places)
     ]
     return min(twins, key=lambda twin: twin[1].prefix != seen.prefix, default=("", None))
@@ -125,8 +146,7 @@ def _spelling(seen: StoreRecord, known: StoreRecord | None, twin: StoreRecord | 
     """A handler that takes the targets of its twin shares their spelling. Otherwise it keeps its own."""
     shares_targets = twin is not None and twin.prefix == seen.prefix and (known is None or known.prefix != seen.prefix)
     earlier = twin if shares_targets or known is None else known
-    has_same_scheme = earlier is not None and earlier.prefix.partition(":")[0] == seen.prefix.partition(":")[0]
-    return earlier.spelling if earlier is not None and has_same_scheme else seen.prefix
+    return earlier.spelling if earlier is not None and _scheme(earlier) == _scheme(seen) else seen.prefix
 
 
 def second_names(sights: Sights) -> Iterator[tuple[str, str, str]]:

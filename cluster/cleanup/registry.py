@@ -228,6 +228,8 @@ class HandlerRegistry:
             raise
         except Exception as error:  # plug-in code: its failure must not look like a bug of the API
             raise HandlerFaultError(name, f"canonical_target raised {error!r}") from error
+        if name in self._unreachable and comparison.needs_id(target):
+            raise HandlerDisabledError(name, self._unreachable[name])
         _check_form(name, registered.handler, target := comparison.spelled(target))
         return target
 

@@ -1,11 +1,14 @@
 """What a node makes of the stores that it sees, beside the record and beside the other voters (I16)."""
 
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
+from garbagetruck.cluster.cleanup.registry import HandlerDisabledError, build_registry
 from garbagetruck.cluster.cleanup.store_description import describe, digest_of
+from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.interface import Store
 from garbagetruck.cluster.handlers.settings import HandlerSettings
 from garbagetruck.cluster.machine.model import ANY_HANDLER, HandlerStores, StoreRecord
@@ -88,6 +91,23 @@ def test_i14_second_name_is_refused_until_it_shares_the_targets():
     records["new"] = with_stores("new", records, found.stores)
     found = compare("new", sights, records)
     assert (found.problem, found.spelled("s3:/new/media/x")) == ("", "s3:/old/media/x")
+
+
+@pytest.mark.parametrize("handler", ["h", "renamed"])
+async def test_i14_store_that_may_have_moved_has_no_targets_until_it_is_identified(tmp_path, handler):
+    """Its id would tell that it has the keeps of the recorded one, under another spelling."""
+    options = {"roots": [str(tmp_path / "absent")]}
+    registry = build_registry([HandlerSettings(name=handler, kind="file", options=options)], run_blocking=run_directly)
+    await registry.start()
+    try:
+        assert handler in registry.disabled
+        for records, waits in (({"h": [root("/a")]}, True), ({"h": [root("/a", "")]}, False)):
+            found = compare(handler, registry.sights, recorded(**records))
+            registry.take_comparisons({handler: found}, (), recorded={handler})
+            with pytest.raises(HandlerDisabledError) if waits else nullcontext():
+                registry.canonical_target(handler, {"path": "x"})
+    finally:
+        await registry.stop()
 
 
 def test_second_handler_of_a_moved_root_shares_its_spelling():
