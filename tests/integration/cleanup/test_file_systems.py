@@ -15,6 +15,7 @@ from garbagetruck.cluster.handlers.file import file_handlers, purging, removal
 from garbagetruck.cluster.handlers.file.roots import spelling_problem
 from garbagetruck.cluster.handlers.interface import CleanupResult, ObservationError, Verdict, WrongStore
 from tests.integration.cleanup.calls import call_of, clean, file_handler, names_in, wait_for_a_new_timestamp
+from tests.programs import program
 from tests.support.trash import in_trash, trash_command, write
 from tests.support.waiting import eventually
 
@@ -27,15 +28,11 @@ def root(tmp_path):
     return tmp_path / "root"
 
 
-def run(*words):
-    if shutil.which(words[0]) is None:
-        pytest.skip(f"{words[0]} is not installed")
-    subprocess.run([str(each) for each in words], check=True, capture_output=True)
+def run(name, *arguments):
+    subprocess.run([program(name), *map(str, arguments)], check=True, capture_output=True)
 
 
 def mount_disk(mounts, root, kind):
-    if shutil.which(f"mkfs.{kind}") is None:
-        pytest.skip(f"mkfs.{kind} is not installed")
     image = root.with_name("image")
     run("truncate", "-s", "320M", image)
     run(f"mkfs.{kind}", image)
