@@ -6,7 +6,9 @@ releases. So if a listed thing has no lease afterwards, its reference is in ever
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections import deque
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Iterator
+from contextlib import aclosing
 from dataclasses import replace
 from itertools import chain, islice
 from typing import TypeVar
@@ -24,6 +26,7 @@ from garbagetruck.cli.scan.trials import Trial, find_trials
 from garbagetruck.client import Inspection, Standing, TargetStanding, Truck
 
 T = TypeVar("T")
+AnswerT = TypeVar("AnswerT")
 Advance = Callable[[int], None]
 """Is told how many more rows are done."""
 
@@ -43,7 +46,7 @@ class Comparison:
         self.example: tuple[str, str] | None = None
         """The first thing's name and target."""
         self.keeps = Inspection()
-        """The last answer, which says how far the memory of keeps reaches."""
+        """The latest answer, which says how far the memory of keeps reaches."""
         self._refusal = ""
         self._links: list[str] = []
         self._known_links: list[str] = []
@@ -51,14 +54,18 @@ class Comparison:
 
     async def read_store(self, truck: Truck, advance: Advance) -> None:
         await self._name_host(truck)
-        async for page in _pages(self.store.rows()):
-            rows = [each for each in page if isinstance(each, Row)]
-            await self._skip(truck, [each for each in page if isinstance(each, Skipped)])
-            if rows:
-                self.keeps = await truck.inspect_targets(list(map(self._template.fill, rows)))
-                for row, found in zip(rows, self.keeps, strict=True):
+
+        async def ask(page: list[Row | Skipped]) -> Inspection:
+            return await truck.inspect_targets([self._template.fill(each) for each in page if isinstance(each, Row)])
+
+        async with aclosing(_answered_pages(self.store.rows(), ask)) as pages:
+            async for page, answers in pages:
+                await self._skip(truck, [each for each in page if isinstance(each, Skipped)])
+                if answers and answers.keeps_since_ms >= self.keeps.keeps_since_ms:
+                    self.keeps = answers
+                for row, found in zip((each for each in page if isinstance(each, Row)), answers, strict=True):
                     self._add(row, found)
-            advance(len(page))
+                advance(len(page))
         if self.example is None:
             await self._probe(truck)
         if isinstance(self.store, ListedStore):
@@ -123,18 +130,26 @@ class Comparison:
 
     async def read_references(self, rows: Iterator[Row], truck: Truck, advance: Advance) -> None:
         takes_folders = "prefix" in self._template.parameters
-        async for page in _pages(rows):
+
+        async def ask(page: list[Row]) -> Iterable[tuple[Row, TargetStanding]]:
             rows_left = [each for each in page if not self._refer_by_spelling(each)]
             asked = rows_left if takes_folders else map(_without_slash, rows_left)
             answers = await truck.inspect_targets(list(map(self._template.fill, asked)), names_only=True)
-            for row, found in zip(rows_left, answers, strict=True):
-                if found.standing is not Standing.INVALID:
-                    self.inventory.refer(self._key_of_reference(found.target), row.name)
-                elif row.name.startswith(self.store.prefix):
-                    self.inventory.refuse(row.name, found.problem)
-                else:  # a handler may be limited to the scanned prefix
-                    self.inventory.refer(f"{OUTSIDE}{row.name}", row.name)
-            advance(len(page))
+            return zip(rows_left, answers, strict=True)
+
+        async with aclosing(_answered_pages(rows, ask)) as pages:
+            async for page, answers in pages:
+                for row, found in answers:
+                    self._refer(row, found)
+                advance(len(page))
+
+    def _refer(self, row: Row, found: TargetStanding) -> None:
+        if found.standing is not Standing.INVALID:
+            self.inventory.refer(self._key_of_reference(found.target), row.name)
+        elif row.name.startswith(self.store.prefix):
+            self.inventory.refuse(row.name, found.problem)
+        else:  # a handler may be limited to the scanned prefix
+            self.inventory.refer(f"{OUTSIDE}{row.name}", row.name)
 
     def _refer_by_spelling(self, row: Row) -> bool:
         """Most references are spelled exactly like a thing. They have its target, so no node need be asked."""
@@ -218,10 +233,25 @@ class Comparison:
         return json.dumps({"resource": self._name.fill(row), "cleanup": cleanup}).encode() + b"\n"
 
 
-async def _pages(rows: Iterator[T]) -> AsyncIterator[list[T]]:
-    """Reads on a thread, so that the client's connection is served and Ctrl-C arrives."""
-    while page := await asyncio.to_thread(list, islice(rows, PAGE_ROWS_MAX)):
-        yield page
+async def _answered_pages(
+    rows: Iterator[T], ask: Callable[[list[T]], Coroutine[None, None, AnswerT]]
+) -> AsyncGenerator[tuple[list[T], AnswerT], None]:
+    """Each page with its answer, in order. The next page is read and asked for meanwhile, so the node is never idle.
+
+    It reads on a thread, so that the client's connection is served and Ctrl-C arrives.
+    """
+    asked: deque[tuple[list[T], asyncio.Task[AnswerT]]] = deque()
+    try:
+        while (page := await asyncio.to_thread(list, islice(rows, PAGE_ROWS_MAX))) or asked:
+            if page:
+                asked.append((page, asyncio.create_task(ask(page))))
+            if len(asked) > 1 or not page:
+                earlier, answer = asked.popleft()
+                yield earlier, await answer
+    finally:
+        for _, answer in asked:
+            answer.cancel()
+        await asyncio.gather(*(answer for _, answer in asked), return_exceptions=True)
 
 
 def _without_slash(row: Row) -> Row:
