@@ -246,8 +246,7 @@ def handler_warnings(heard: Collection[NodeStatus]) -> Iterator[str]:
     """Changes of the handlers that some node has refused, or has not seen."""
     yield from (f"{each.node_id}: {each.handlers_problem}" for each in heard if each.handlers_problem)
     digests = {each.node_id: each.handlers_digest for each in heard if each.handlers_digest}
-    by_version = {(each.version, each.handlers_digest) for each in heard if each.handlers_digest}
-    if len(by_version) > len(dict(by_version)):  # digests of different versions cannot be compared
+    if len(set(digests.values())) > 1:
         told = ", ".join(f"{node_id} has {digest}" for node_id, digest in sorted(digests.items()))
         yield f"the nodes have different handlers ({told}); give all of them the same [handlers] tables"
 

@@ -253,7 +253,7 @@ class NodeParts:
             memory_low=self.memory.is_on,
             access=core.access.status(),
             stores=tuple((name, self.world.handlers.stores_seen(name)) for name in self.world.handlers.names),
-            handlers_digest=self.world.handlers.digest,
+            handlers_digest=self._handlers_digest(),
             handlers_problem=self.world.handlers.problem,
             memory_bytes=self.memory.resident_bytes,
             memory_limit_bytes=self.memory.limit_bytes,
@@ -272,6 +272,11 @@ class NodeParts:
             history=None if recorder is None else recorder.facts(),
             refusals={(kind, cause): count for kind, causes in refusals.items() for cause, count in causes.items()},
         )
+
+    def _handlers_digest(self) -> str:
+        """Empty during an upgrade: older nodes and alerts would take another version's digest for a difference."""
+        is_mixed = any(each.version not in ("", garbagetruck.__version__) for each in self.core.machine.members())
+        return "" if is_mixed else self.world.handlers.digest
 
     def _build_cleaning(
         self, settings: NodeSettings, identity: NodeIdentity, core: Core, world: World, tuning: Tuning

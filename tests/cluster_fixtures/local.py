@@ -360,14 +360,20 @@ class LocalCluster:
 
     async def until_status(self, node_id: str, condition: Callable[[cluster_pb2.ClusterStatus], bool]) -> None:
         """Wait until this node's own status meets the condition. Another node may learn the same later."""
+        latest = cluster_pb2.ClusterStatus()
 
         async def holds() -> bool:
+            nonlocal latest
             try:
-                return condition(await self.status(node_id))
+                return condition(latest := await self.status(node_id))
             except grpc.aio.AioRpcError:  # it may be starting
                 return False
 
-        await eventually(holds, period_s=POLL_S)
+        try:
+            await eventually(holds, period_s=POLL_S)
+        except AssertionError as error:
+            error.add_note(f"{node_id} warns: {latest.warnings}")
+            raise
 
     async def until_all_serve(self) -> None:
         """Wait until each node has found the cluster healthy."""

@@ -74,15 +74,3 @@ async def test_unknown_handler_is_not_accepted(api):
 async def test_accepting_needs_the_feature_level():
     async with stand(level=8) as api:
         assert (await refusal(accepting(api))).reason == "FEATURE_NOT_ENABLED"
-
-
-async def test_digests_of_different_versions_are_not_compared(api):
-    async def warns(version):
-        statuses = api.peers.statuses
-        statuses["n1"] = replace(statuses["n1"], handlers_digest="one")
-        statuses["n2"] = replace(statuses["n2"], handlers_digest="two", version=version)
-        return "different handlers" in str(
-            (await api.cluster.GetStatus(cluster_pb2.GetStatusRequest())).status.warnings
-        )
-
-    assert (await warns(api.peers.own().version), await warns("0.0.1")) == (True, False)
