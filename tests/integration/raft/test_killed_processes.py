@@ -11,6 +11,7 @@ import pytest
 
 from tests.integration.raft.processes import Processes, processes
 from tests.integration.raft.replicas import CALM_MS, IDS
+from tests.support.waiting import eventually
 
 
 @asynccontextmanager
@@ -27,6 +28,17 @@ async def load(nodes: Processes, prefix: str) -> AsyncIterator[None]:
         yield
     finally:
         task.cancel()
+
+
+async def histories_up_to(nodes: Processes, end: str) -> list[list[str]]:
+    """A proposal can be lost, so this one is repeated until every member has applied it."""
+
+    def has_arrived() -> bool:
+        nodes.propose(end)
+        return all(end in process.applied for process in nodes.running.values())
+
+    await eventually(has_arrived, period_s=0.5)
+    return [process.applied[: process.applied.index(end)] for process in nodes.running.values()]
 
 
 @pytest.mark.long
@@ -83,11 +95,7 @@ async def test_i2_kill_during_compaction_loses_nothing(tmp_path: Path) -> None:
             acknowledged = max([acknowledged, *(process.applied for process in killed)], key=len)
             for node_id in victims:
                 await nodes.start(node_id)
-            await nodes.leader()
-            end = f"end of {number}"
-            nodes.propose(end)
-            await nodes.bell.until(lambda: all(end in process.applied for process in nodes.running.values()))  # noqa: B023
-            histories = [process.applied for process in nodes.running.values()]
+            histories = await histories_up_to(nodes, f"end of {number}")
             assert histories[0] == histories[1] == histories[2]
             assert histories[0][: len(acknowledged)] == acknowledged
             restored += sum(nodes.running[node_id].restored for node_id in victims)
