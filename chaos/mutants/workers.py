@@ -7,6 +7,7 @@ from garbagetruck.chaos.mutants.patch import Patch
 from garbagetruck.client import worker
 from garbagetruck.client.worker.tasks import Task
 from garbagetruck.cluster.cleanup.registry import Registered
+from garbagetruck.cluster.cleanup.reports import Unanswered
 from garbagetruck.cluster.cleanup.workers.assignment import Assignment
 from garbagetruck.cluster.handlers.interface import CleanupResult
 
@@ -34,15 +35,18 @@ def a_worker_ignores_its_deadline(patch: Patch) -> None:
 @mutant(guard="workers: silence", breaks="I13", catcher=in_programs("workers", "scratch", "slow", names="I13"))
 def a_missing_answer_counts_as_done(patch: Patch) -> None:
     """A cleanup that a worker began and never answered is recorded as deleted."""
-    failure = Assignment._failure
+    clean = Assignment.clean
 
-    def done_if_silent(self: Assignment, answer: Any) -> CleanupResult:
-        return failure(self, answer) if answer.task_id else CleanupResult.done()
+    async def done_if_silent(self: Assignment, call: Any) -> CleanupResult:
+        try:
+            return await clean(self, call)
+        except Unanswered:
+            return CleanupResult.done()
 
-    patch.setattr(Assignment, "_failure", done_if_silent)
+    patch.setattr(Assignment, "clean", done_if_silent)
 
 
 @mutant(guard="workers: the embargo", breaks="I1", catcher=in_programs("workers", "rerun", "slow", names="I1: "))
 def worker_cleanup_skips_embargo(patch: Patch) -> None:
     """A name is leased again at once, and the late delete of an earlier attempt removes the new thing."""
-    patch.setattr(Registered, "embargo_ms", lambda self, parameters: 0)
+    patch.setattr(Registered, "embargo_ms", lambda self, parameters, identity="": 0)
