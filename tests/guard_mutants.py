@@ -34,7 +34,7 @@ MUTANTS = {
     "a-restore-undoes-a-release": (
         "client.session.registration.Registration._repeat_releases",
         _nothing,
-        "end_to_end/test_comebacks.py::test_i14_i15_session_repeats_a_release_that_the_backup_lacks[python-failed]",
+        "end_to_end/test_comebacks.py::test_i14_i15_session_repeats_a_release_that_the_backup_lacks[failed-python]",
     ),
     "an-unlisted-key-is-gone": (
         "cluster.handlers.s3.store.Store._look_up",
