@@ -38,7 +38,7 @@ move, moves, folder = trash.move, itertools.count(1), pathlib.Path(__file__).par
 
 def move_and_kill(*arguments, **options):
     move(*arguments, **options)
-    if next(moves) == {moves} and (folder / "victim").exists():
+    if (folder / "victim").exists() and next(moves) == {moves}:
         victim = int((folder / "victim").read_text() or os.getpid())
         (folder / "victim").unlink()
         (folder / "killed").symlink_to(str(victim))
@@ -160,7 +160,6 @@ def test_i1_retry_after_a_failover_spares_a_restored_file(tmp_path, seed):
     handlers.write_text(HANDLERS.format(root=root).replace('"1s"', '"15s"'))  # the restore comes before the retry
     killer.mkdir()
     (killer / "sitecustomize.py").write_text(KILLER.format(moves=1))
-    (killer / "victim").write_text("")
 
     with (
         LocalCluster(tmp_path / "cluster", environ={"PYTHONPATH": str(killer)}, handlers=handlers) as cluster,
@@ -168,6 +167,7 @@ def test_i1_retry_after_a_failover_spares_a_restored_file(tmp_path, seed):
     ):
         run = Line(cluster)
         import_by_mistake(run, root, paths)
+        (killer / "victim").write_text("")  # not before, because each node rehearses a move when it starts
         truck.cleanups.resume()
         until((killer / "killed").is_symlink, PATIENCE_S, period_s=0.01)
         run("trash restore --all --root", str(root))
