@@ -10,6 +10,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+from packaging.version import Version
 
 from garbagetruck.cluster.access.certificates import ApiTls
 from garbagetruck.cluster.access.guard import Credentials
@@ -22,6 +23,9 @@ HOUR_MS = 3_600_000
 HOURS = {"": (-2, 9_000), "expired": (-2, -1), "future": (1, 9_000), "brief": (-2, 1)}
 ISSUERS = {"leaf": "middle", "middle": "root"}
 GRANTS = grant("worker", "client", proofs=["dns:localhost"], cleanups=["*"]) + grant("ann", "admin", cleanups=["*"])
+TAKES_THE_FIRST_TWIN = pytest.mark.skipif(
+    Version(grpc.__version__) < Version("1.85"), reason="an older gRPC takes either of two authorities with one name"
+)
 
 
 @cache
@@ -92,7 +96,7 @@ def cleaned_later(api):
         ("leaf middle:expired middle", "root", False),
         ("leaf middle root/other", "other:expired third", False),
         ("leaf middle", "other:expired root", True),
-        ("leaf middle", "root root:expired", True),
+        pytest.param("leaf middle", "root root:expired", True, marks=TAKES_THE_FIRST_TWIN),
         ("leaf middle root:expired", "root", True),
         ("leaf middle other:expired", "root", True),
         ("leaf middle root/other:expired", "root", True),
