@@ -62,6 +62,8 @@ PLAIN: dict[str, Any] = {
 SHARED_FLAGS = {"-n", "-o", *(f"--{each}".replace("_", "-") for each in COMMON)}
 """These take a value, and may stand before the command."""
 SHARED_SWITCHES = {"-A", "--all-namespaces", "-y", "--yes"}
+YOUNG_OBJECTS_MAX = 50_000
+"""Between two collections. With the default of 700, they would visit the large tables of a scan again and again."""
 SYNONYMS = {
     "acquire grant create add put register": ("lease acquire", "namespace set", "member add", "resource import"),
     "release revoke": ("lease release", "session close"),
@@ -289,4 +291,5 @@ def root(
     """Runs when the command has been imported, and turns on the garbage collector that `main` turned off."""
     if not gc.isenabled():
         gc.freeze()  # modules live to the end, so no collection needs to visit them, not even the one at exit
+        gc.set_threshold(YOUNG_OBJECTS_MAX)
         gc.enable()

@@ -13,6 +13,7 @@ Must not know: kinds of handlers, how nodes ask each other.
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from functools import cached_property
 
 from msgspec.structs import replace
 
@@ -28,7 +29,7 @@ Sights = Mapping[str, Stores]
 # -- One node and the record -------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Comparison:
     """What the record says about the stores that a node sees for one handler."""
 
@@ -43,13 +44,17 @@ class Comparison:
     unidentified: Stores = ()
     """The new ones without an id, if a recorded store has left the configuration: it may have moved there."""
 
+    @cached_property
+    def _moves(self) -> list[tuple[str, str]]:
+        return [(each.prefix, each.spelling) for each in self.stores if each.prefix != each.spelling]
+
     def spelled(self, target: str) -> str:
         """A target of the handler as the cluster spells it."""
-        return _respelled(target, ((each.prefix, each.spelling) for each in self.stores))
+        return _respelled(target, self._moves) if self._moves else target
 
     def own(self, target: str) -> str:
         """The reverse of `spelled`."""
-        return _respelled(target, ((each.spelling, each.prefix) for each in self.stores))
+        return _respelled(target, ((new, old) for old, new in self._moves)) if self._moves else target
 
     def needs_id(self, target: str) -> bool:
         """Whether the spelling of a handler's target may depend on an id that it has not seen."""
@@ -57,12 +62,12 @@ class Comparison:
 
     def is_ambiguous(self, target: str) -> bool:
         """Whether it may lie in either of two stores: one has moved, and the other is at its former place."""
-        return sum(target.startswith(f"{each.spelling}/") for each in self.stores) > 1
+        return bool(self._moves) and sum(target.startswith(f"{each.spelling}/") for each in self.stores) > 1
 
 
 def _respelled(target: str, prefixes: Iterable[tuple[str, str]]) -> str:
     for old, new in prefixes:
-        if old != new and target.startswith(f"{old}/"):
+        if target.startswith(f"{old}/"):
             return new + target.removeprefix(old)
     return target
 

@@ -8,6 +8,7 @@ Invariant: a thing only ever moves to an earlier class, so no order of events ma
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from enum import IntEnum
+from functools import lru_cache
 
 import msgspec
 
@@ -160,11 +161,19 @@ class Inventory:
         if not self._covering and not self.unmatched:
             return
         found = set()
+
+        def is_named(key: str) -> bool:
+            if is_reference := key in self._covering or key in self.unmatched:
+                found.add(key)
+            return is_reference
+
+        @lru_cache(maxsize=1)  # neighbours share their folder
+        def is_covered(folder: str) -> bool:
+            return sum(map(is_named, (folder, *folders_above(folder)))) > 0
+
         for key, thing in self.things.items():
-            for each in (key, *folders_above(key)):
-                if each in self._covering or each in self.unmatched:
-                    thing.use()
-                    found.add(each)
+            if is_named(key) | is_covered(key.rpartition("/")[0]):
+                thing.use()
         for key in found:
             self.found(key)
 

@@ -74,8 +74,11 @@ class Mentions:
         for said in (words(folded(each)) for name in used for each in {name, *spellings(name)}):
             self._used.add(hash(said))
             self._used_lengths.add(len(said))
+        latest_folder = ""
         for path in chain.from_iterable(map(_paths, names)):
             marks, cells = self._signs(path)
+            if (folder := path.rpartition("/")[0]) != latest_folder:
+                cells, latest_folder = cells + _folders(folder), folder
             for mark in filter(None, marks):
                 self._places[hash(mark)] = ""
                 self._mark_lengths[mark[-1][_TAIL]].add(len(mark))
@@ -112,7 +115,7 @@ class Mentions:
             marks, cells = self._signs(path)
             if not marks[0]:
                 return "any list, because it has no letter or digit"
-            for each in (*marks, *cells):
+            for each in (*marks, *cells, *_folders(path.rpartition("/")[0])):
                 if place := self._places[hash(each)]:
                     return place
             if self._used and hash(words(path)) in self._used:
@@ -126,20 +129,28 @@ class Mentions:
 
     def _short_endings(self, path: str) -> list[str]:
         """From the base name to the first ending that tells something, or else to the whole path."""
+        if self._tells(base := path.rpartition("/")[2]):
+            return [base]
         found = []
         for ending in _endings(path):
             found.append(ending)
-            if hash(ending) not in self._common and not _SHORT.fullmatch(ending):
+            if self._tells(ending):
                 break
         return found
 
+    def _tells(self, ending: str) -> bool:
+        return hash(ending) not in self._common and not _SHORT.fullmatch(ending)
+
     def _signs(self, path: str) -> tuple[list[Words], list[str]]:
-        """What is sought as words, and what as cells. A name that ends with a referenced one has a second mark."""
+        """What is sought as words, and what as cells besides its folders.
+
+        A name that ends with a referenced one has a second mark.
+        """
         *shorter, ending = self._short_endings(path)
         marks = [words(ending)[-MARK_WORDS_MAX:]]
         if self._used and (length := self._used_at_end(whole := words(path))):
             marks.append(whole[-length - 1 :])
-        return marks, shorter + _folders(path.rpartition("/")[0])
+        return marks, shorter
 
     def _used_at_end(self, said: Words) -> int:
         """How many of the last words are the name of a referenced thing."""
