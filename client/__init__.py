@@ -13,6 +13,7 @@ from garbagetruck.client.errors import (
     DeadlineExceeded,
     EventsLost,
     GarbageTruckError,
+    Gone,
     HostInUse,
     InvalidArgument,
     KeptByOthers,
@@ -85,7 +86,9 @@ from garbagetruck.client.records.overview import (
 )
 from garbagetruck.client.records.story import Obstacle, Story
 from garbagetruck.client.session import Session
+from garbagetruck.client.shared import take_over, temp_dir, temp_file, use
 from garbagetruck.client.sync import SyncLease, SyncSession, SyncTruck, connect_sync
+from garbagetruck.client.temporary.blocks import AsyncTemporary, Temporary
 from garbagetruck.client.truck import Truck, connect
 from garbagetruck.client.worker.tasks import Task
 from garbagetruck.client.world import World, real_world
@@ -94,6 +97,7 @@ __all__ = [
     "AbsentHost",
     "AcceptedStores",
     "AccessStatus",
+    "AsyncTemporary",
     "Bounds",
     "Brake",
     "BrakeState",
@@ -110,6 +114,7 @@ __all__ = [
     "EventsLost",
     "Expiry",
     "GarbageTruckError",
+    "Gone",
     "Grant",
     "GrantsCheck",
     "Handler",
@@ -174,6 +179,7 @@ __all__ = [
     "TargetOverlaps",
     "TargetStanding",
     "Task",
+    "Temporary",
     "Tls",
     "Truck",
     "Unauthenticated",
@@ -186,4 +192,8 @@ __all__ = [
     "connect_sync",
     "host_id",
     "real_world",
+    "take_over",
+    "temp_dir",
+    "temp_file",
+    "use",
 ]

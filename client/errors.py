@@ -109,6 +109,10 @@ class ResourceNotFound(NotFound):
     """There is no such resource."""
 
 
+class Gone(ResourceNotFound):
+    """The thing that a path or a ticket names is gone, or is being cleaned."""
+
+
 class NamespaceNotFound(NotFound):
     """There is no such namespace."""
 
@@ -301,6 +305,7 @@ BY_REASON: Mapping[str, type[GarbageTruckError]] = MappingProxyType(
         "LEASE_NOT_FOUND": LeaseNotFound,
         "SESSION_NOT_FOUND": SessionNotFound,
         "RESOURCE_NOT_FOUND": ResourceNotFound,
+        "GONE": Gone,
         "NAMESPACE_NOT_FOUND": NamespaceNotFound,
         "HOLD_NOT_FOUND": HoldNotFound,
         "CLEANUP_NOT_FOUND": CleanupNotFound,

@@ -124,7 +124,11 @@ def _leases(portal: Portal, listing: Listing[Lease]) -> SyncListing[Lease, SyncL
 
 
 def _records(portal: Portal, listing: Listing[T]) -> SyncListing[T, T]:
-    return SyncListing(portal, listing, lambda _portal, item: item)
+    return SyncListing(portal, listing, _itself)
+
+
+def _itself(_portal: Portal, item: T) -> T:
+    return item
 
 
 class SyncSessions(SyncWrapper[Sessions]):
@@ -276,6 +280,10 @@ class SyncTruck(SyncWrapper[Truck]):
     list_holders = plain_as(Truck.list_holders, _records)
     list_events = plain_as(Truck.list_events, _records)
     session = plain_as(Truck.session, lambda portal, session: SyncSessionContext(portal, session, SyncSession))
+    temp_dir = plain_as(Truck.temp_dir, _itself)
+    temp_file = plain_as(Truck.temp_file, _itself)
+    use = plain_as(Truck.use, _itself)
+    take_over = plain_as(Truck.take_over, _itself)
     work = in_foreground(Truck.work)
     handlers = blocking(Truck.handlers)
     inspect_targets = blocking(Truck.inspect_targets)

@@ -10,6 +10,8 @@ from contextlib import aclosing
 from types import TracebackType
 from typing import Self
 
+from typing_extensions import override
+
 from garbagetruck.client.calls.leases import Leases
 from garbagetruck.client.calls.services import Access, Cleanups, Namespaces, Resources, Sessions
 from garbagetruck.client.calls.snapshots import Snapshots
@@ -21,7 +23,7 @@ from garbagetruck.client.connection import (
     Incarnation,
     incarnation_of_answer,
 )
-from garbagetruck.client.connection.caller import Caller, Listing, Openable, consistency, seconds
+from garbagetruck.client.connection.caller import Caller, Listing, Openable, consistency, hiding, seconds
 from garbagetruck.client.connection.credentials import Credentials, Tls, Token
 from garbagetruck.client.connection.endpoints import addresses_of
 from garbagetruck.client.errors import DeadlineExceeded, EventsLost, OutcomeUnknown, Unauthenticated, Unavailable
@@ -30,6 +32,9 @@ from garbagetruck.client.records import Duration, OneCleanup
 from garbagetruck.client.records.overview import ClusterStatus, Event, Handler, Member
 from garbagetruck.client.records.translate import cluster_status, event_type_value, record_of, records_of
 from garbagetruck.client.session import Session
+from garbagetruck.client.temporary import TemporaryCalls
+from garbagetruck.client.temporary.blocks import Temporary
+from garbagetruck.client.temporary.leasing import Leasing
 from garbagetruck.client.worker import CONCURRENCY_DEFAULT, Offer, work
 from garbagetruck.client.worker.tasks import Function
 from garbagetruck.client.world import World, real_world
@@ -44,7 +49,8 @@ SILENCE_S_MAX = 30.0
 """The API promises a response every 10 seconds; after this long without one the stream is taken for broken."""
 
 
-class Truck(Leases, Openable):
+@hiding("attach", "leasing", "note_release", "register_anew")
+class Truck(Leases, TemporaryCalls, Openable):
     """A client for one namespace of a cluster. Use it on the event loop on which it was entered."""
 
     def __init__(self, caller: Caller) -> None:
@@ -56,6 +62,7 @@ class Truck(Leases, Openable):
         self.namespaces = Namespaces(caller)
         self.snapshots = Snapshots(caller)
         self.access = Access(caller)
+        self.leasing = Leasing(caller, self)
 
     async def __aenter__(self) -> Self:
         await self._caller.connection.__aenter__()
@@ -64,7 +71,16 @@ class Truck(Leases, Openable):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        await self._caller.connection.__aexit__(kind, error, traceback)
+        connection = self._caller.connection
+        try:
+            if connection.is_open and self.leasing.has_sessions:
+                await connection.run(self.leasing.close_idle())
+        finally:
+            await connection.__aexit__(kind, error, traceback)
+
+    @override
+    def _borrow(self, block: Temporary) -> Leasing:
+        return self.leasing
 
     def in_namespace(self, name: str) -> "Truck":
         """Return a client for another namespace that shares this connection. Do not enter it."""

@@ -38,6 +38,8 @@ class World:
     own_thread: bool = False
     """Whether the asyncio client works on a thread of its own. Otherwise it stays on the loop that enters it, which
     keeps a simulation deterministic."""
+    new_secret: Callable[[int], bytes] = secrets.token_bytes
+    """So many unguessable bytes, for the names of temporary things and for tickets."""
 
 
 def boottime_ns() -> int:

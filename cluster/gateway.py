@@ -12,6 +12,7 @@ from typing import Any, Protocol
 import msgspec
 from google.protobuf.message import Message
 
+from garbagetruck.base.roots import TemporaryRoot
 from garbagetruck.cluster.access.grants import Grant
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import CleanupSpec, MemberRecord
@@ -123,6 +124,19 @@ class CleanupResolver(Protocol):
     def disabled(self) -> Mapping[str, str]:
         """The handlers of this node that clean nothing now, each with the reason."""
         return {}
+
+    def temporary_roots(self) -> Sequence[tuple[str, TemporaryRoot]]:
+        """The roots and buckets of all handlers, each with its handler's name."""
+        return ()
+
+    def per_host_handlers(self) -> Sequence[str]:
+        """The handlers whose workers have roots of their own."""
+        return ()
+
+    async def is_absent(self, handler: str, parameters: Mapping[str, str]) -> bool:
+        """Whether the handler finds nothing at this target. False if it cannot tell."""
+        del handler, parameters
+        return False
 
 
 class WorkerRefused(Exception):

@@ -18,11 +18,13 @@ TYPE_CHECKING = False  # importing `typing` would take a fifth of `garbagetruck 
 
 if TYPE_CHECKING:
     from garbagetruck.client import (
+        AsyncTemporary,
         Cleanup,
         CleanupConflict,
         DeadlineExceeded,
         EventsLost,
         GarbageTruckError,
+        Gone,
         HostError,
         HostInUse,
         InvalidArgument,
@@ -51,6 +53,7 @@ if TYPE_CHECKING:
         TargetInUse,
         TargetOverlaps,
         Task,
+        Temporary,
         Tls,
         Truck,
         Unauthenticated,
@@ -58,14 +61,20 @@ if TYPE_CHECKING:
         connect,
         connect_sync,
         host_id,
+        take_over,
+        temp_dir,
+        temp_file,
+        use,
     )
 
 __all__ = [
+    "AsyncTemporary",
     "Cleanup",
     "CleanupConflict",
     "DeadlineExceeded",
     "EventsLost",
     "GarbageTruckError",
+    "Gone",
     "HostError",
     "HostInUse",
     "InvalidArgument",
@@ -94,6 +103,7 @@ __all__ = [
     "TargetInUse",
     "TargetOverlaps",
     "Task",
+    "Temporary",
     "Tls",
     "Truck",
     "Unauthenticated",
@@ -102,6 +112,10 @@ __all__ = [
     "connect",
     "connect_sync",
     "host_id",
+    "take_over",
+    "temp_dir",
+    "temp_file",
+    "use",
 ]
 
 __version__ = "0.4.0"

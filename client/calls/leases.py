@@ -648,6 +648,7 @@ def item_of(asked: LeaseRequest, at: str = "") -> lease_pb2.AcquireItem:
         unkeep=asked.unkeep,
         generation=asked.generation,
         lost_generation=asked.lost_generation,
+        ticket=asked.ticket,
     )
 
 

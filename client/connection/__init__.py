@@ -342,6 +342,11 @@ class Connection:
         """Do something on the client's thread, where it goes on while the program's loop is blocked."""
         return work if self._portal is None else self._portal.run_async(work)
 
+    def run_blocking(self, work: Awaitable[T]) -> T:
+        """As `run`, for a caller that does not await."""
+        assert self._portal is not None, "a client without a thread of its own serves only `async with`"
+        return self._portal.run(work)
+
     @property
     def has_credentials(self) -> bool:
         return self._credentials.are_given

@@ -70,11 +70,13 @@ class Stubs:
             namespace_pb2_grpc,
             resource_pb2_grpc,
             session_pb2_grpc,
+            temporary_pb2_grpc,
             worker_pb2_grpc,
         )
 
         self.lease = lease_pb2_grpc.LeaseServiceStub(channel)
         self.session = session_pb2_grpc.SessionServiceStub(channel)
+        self.temporary = temporary_pb2_grpc.TemporaryServiceStub(channel)
         self.resource = resource_pb2_grpc.ResourceServiceStub(channel)
         self.cleanup = cleanup_pb2_grpc.CleanupServiceStub(channel)
         self.cluster = cluster_pb2_grpc.ClusterServiceStub(channel)

@@ -131,6 +131,8 @@ class LeaseRequest:
     generation: int = 0
     lost_generation: int = 0
     """After a restore: the `Lease.generation` of the lease that the cluster has lost."""
+    ticket: str = field(default="", repr=False)
+    """A ticket for this resource, which stands in for the grant's `resources`."""
 
 
 @dataclass(frozen=True, slots=True)

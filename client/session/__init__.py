@@ -51,7 +51,7 @@ REPEATED = (*NO_ANSWER, Unauthenticated, PermissionDenied, asyncio.CancelledErro
 logger = logger_of("session")
 
 
-@hiding("abandon", "beat_now", "crash", "is_beating", "skip")
+@hiding("abandon", "beat_now", "block", "crash", "is_beating", "is_idle", "is_keeping", "skip")
 class Session(Openable):
     """A holder's heartbeat. `async with` opens it and closes it; in between it renews itself."""
 
@@ -196,6 +196,19 @@ class Session(Openable):
             unkeep=unkeep,
         )
         return Block(self._caller, self._holdings, asked, keep_resource=keep_resource)
+
+    def block(self, asked: LeaseRequest) -> Block:
+        """As `lease`, for the blocks of temporary things."""
+        return Block(self._caller, self._holdings, asked, keep_resource=False)
+
+    @property
+    def is_idle(self) -> bool:
+        return not (self._registration.tracked or self._holdings.is_acquiring)
+
+    @property
+    def is_keeping(self) -> bool:
+        """Whether a keep still has to reach the cluster."""
+        return any(each.wish is Wish.KEEP for each in self._registration.tracked.copy().values())
 
     def abandon(self, lease: Lease) -> None:
         """For the synchronous client: its caller was interrupted before it got this lease."""

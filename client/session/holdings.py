@@ -224,6 +224,15 @@ class Block(AbstractAsyncContextManager[Lease], AsyncContextDecorator):
         self._keep_resource = keep_resource
         self._was_entered = False
 
+    @property
+    def lease(self) -> Lease:
+        """Only after entering."""
+        return self._tracked.lease
+
+    def abandon(self) -> None:
+        """Give up a block whose body will not run. Any thread may call it."""
+        self._holdings.abandon(self._tracked)
+
     @override
     def _recreate_cm(self) -> "Block":
         """`AsyncContextDecorator` asks for this before each call."""

@@ -11,6 +11,7 @@
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from garbagetruck.base.batching import batched
@@ -125,14 +126,19 @@ class Recovery:
         """Drop the leases whose resource was cleaned: an acquire would start a new generation of it."""
         left: list[TrackedLease] = []
         for batch in batched(leases, READS_AT_ONCE_MAX):
-            resources = Resources(self.caller)
-            answers = await asyncio.gather(*(was_cleaned(resources, each.lease, self.within_s()) for each in batch))
+            answers = await asyncio.gather(*(self._was_cleaned(each) for each in batch))
             for tracked, is_cleaned in zip(batch, answers, strict=True):
                 if is_cleaned:
                     lose(tracked, CLEANED_BEFORE)
                 else:
                     left.append(tracked)
         return left
+
+    async def _was_cleaned(self, tracked: TrackedLease) -> bool:
+        """A ticket gives no right to read its resource, and none to start a new generation."""
+        with suppress(*(PermissionDenied,) if tracked.asked.ticket else ()):
+            return await was_cleaned(Resources(self.caller), tracked.lease, self.within_s())
+        return False
 
     async def _acquire(self, asked: dict[TrackedLease, LeaseRequest]) -> GarbageTruckError | None:
         """Returns an error if a lease has to be retried."""
@@ -217,13 +223,15 @@ def _anew(tracked: TrackedLease) -> LeaseRequest:
 
     Without `unkeep`: somebody may have kept the target since.
     """
-    return replace(tracked.asked, existing=False, unkeep=False, lost_generation=tracked.lease.generation)
+    return replace(tracked.asked, existing=False, generation=0, unkeep=False, lost_generation=tracked.lease.generation)
 
 
 def _back(tracked: TrackedLease) -> LeaseRequest:
     """`existing` keeps an older node, which ignores `generation`, from creating the resource."""
-    lease, labels = tracked.lease, tracked.asked.labels
-    return LeaseRequest(resource=lease.resource, labels=labels, existing=True, generation=lease.generation)
+    lease, asked = tracked.lease, tracked.asked
+    return LeaseRequest(
+        resource=lease.resource, labels=asked.labels, existing=True, generation=lease.generation, ticket=asked.ticket
+    )
 
 
 def lose(tracked: TrackedLease, reason: str) -> None:

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from garbagetruck.base.plurals import counted
 from garbagetruck.cluster.access.grants import ALL, LEASE, OPERATE, ROLES, Grant, Grants, GrantsError, parse_grants
-from garbagetruck.cluster.api import errors
+from garbagetruck.cluster.api import errors, places
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import check_count
@@ -40,6 +40,7 @@ LEASES_PER_SLICE = 250
 COMPARISONS_PER_SLICE = 5_000
 """Each new holder is compared with every proof, so large files get shorter slices."""
 CHANGES_MAX = 1_000
+PLACE_FIELDS = frozenset(f"cleanup.parameters[{each}]" for each in ("path", "root", "bucket", "key", "prefix"))
 
 
 async def authorize(call: Call, request: Any) -> None:
@@ -148,6 +149,8 @@ def completed(call: Call, spec: cleanup_spec_pb2.CleanupSpec) -> CleanupSpec:
             # The message may list other handlers, or the roots and buckets of a handler that is not the caller's.
             problem = "is not registered" if unknown else "does not accept it"
             error.message = f"{error.field or 'cleanup'}: the handler {handler!r} {problem}; ask the operator"
+        if error.field in PLACE_FIELDS and (choices := places.choices(call, handler=handler)):
+            error.message += f"; you may use: {choices}"
         raise
 
 

@@ -145,6 +145,7 @@ API_ERRORS: Mapping[str, StatusCode] = MappingProxyType(
         "INVALID_ARGUMENT": StatusCode.INVALID_ARGUMENT,
         "UNKNOWN_HANDLER": StatusCode.INVALID_ARGUMENT,
         "HANDLER_DISABLED": StatusCode.UNAVAILABLE,
+        "GONE": StatusCode.NOT_FOUND,
         "HOST_IN_USE": StatusCode.FAILED_PRECONDITION,
         "CLEANUP_NOT_FOUND": StatusCode.NOT_FOUND,
         "LEASE_NOT_FOUND": StatusCode.NOT_FOUND,

@@ -13,12 +13,12 @@ from typing import Any, NamedTuple, TypeVar
 from msgspec.structs import replace
 
 from garbagetruck.cluster.access.grants import LEASE, OPERATE, READ
-from garbagetruck.cluster.api import access, errors, pages, translate
+from garbagetruck.cluster.api import access, errors, pages, tickets, translate
 from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, STALE, Call, accepted, require
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import REQUEST_ID_BYTES_MAX, check_count, check_text
 from garbagetruck.cluster.ids import ID_LENGTH, id_of
-from garbagetruck.cluster.machine.model import CleanupSpec, EndReason, Labels, Resource, Session
+from garbagetruck.cluster.machine.model import TICKET_HOLDER, CleanupSpec, EndReason, Labels, Resource, Session
 from garbagetruck.cluster.machine.operations import (
     AcquireLease,
     CloseSession,
@@ -59,7 +59,7 @@ USE_SESSION = "use a session of this holder"
 
 
 async def acquire(call: Call, request: lease_pb2.AcquireRequest) -> lease_pb2.AcquireResponse:
-    await call.catch_up()
+    await _catch_up(call, (request,))
     try:
         operation = _checked_acquire(call, request, call.request_id)
     except CallError as error:
@@ -75,7 +75,7 @@ async def acquire(call: Call, request: lease_pb2.AcquireRequest) -> lease_pb2.Ac
 
 async def batch_acquire(call: Call, request: lease_pb2.BatchAcquireRequest) -> lease_pb2.BatchAcquireResponse:
     call.check_items("items", len(request.items))
-    await call.catch_up()
+    await _catch_up(call, request.items)
     await call.require_namespace()
     async with call.node.batches.taken(0 if call.is_comeback(request) else len(request.items), call.timeout_s / 2):
         response = await _acquire_each(call, request.items)
@@ -84,6 +84,12 @@ async def batch_acquire(call: Call, request: lease_pb2.BatchAcquireRequest) -> l
             if result.HasField("lease"):
                 result.lease.ClearField("labels")
     return response
+
+
+async def _catch_up(call: Call, items: Sequence[lease_pb2.AcquireRequest | lease_pb2.AcquireItem]) -> None:
+    await call.catch_up()
+    if call.rights.checked and any(each.ticket and not tickets.lease_of(call, each.ticket) for each in items):
+        await call.read()  # the ticket may not have reached this node yet
 
 
 async def _acquire_each(call: Call, items: Sequence[lease_pb2.AcquireItem]) -> lease_pb2.BatchAcquireResponse:
@@ -141,7 +147,8 @@ def _checked_item(call: Call, item: lease_pb2.AcquireItem, position: int) -> Acq
 
 
 def _is_denial(error: CallError) -> bool:
-    return error.answer.reason == "PERMISSION_DENIED"
+    """A ticket that a restore has lost denies a right, too."""
+    return error.answer.reason in ("PERMISSION_DENIED", "GONE")
 
 
 async def renew(call: Call, request: lease_pb2.RenewRequest) -> lease_pb2.RenewResponse:
@@ -168,6 +175,8 @@ async def _renew_holder(call: Call, request: lease_pb2.BatchRenewRequest) -> lea
     if request.lease_ids:
         raise errors.invalid("lease_ids", "is given together with holder; give one of the two")
     require("holder", request.holder)
+    if request.holder == TICKET_HOLDER:
+        raise errors.invalid("holder", "has the tickets of all programs; renew single ones by their lease's id")
     listed = lease_pb2.ListLeasesRequest(namespace=request.namespace, holder=request.holder)
     after = pages.page_after(listed, request.page_token)
     wanted = LeaseFilter(call.namespace, holder=request.holder)
@@ -253,6 +262,8 @@ async def _release_holder(call: Call, request: lease_pb2.BatchReleaseRequest) ->
         raise errors.invalid(field, "is given together with holder; give one of the two")
     if request.keep_resource:
         raise errors.invalid("keep_resource", "goes with lease_ids only, not with holder")
+    if request.holder == TICKET_HOLDER:
+        raise errors.invalid("holder", "has the tickets of all programs; release single ones by their lease's id")
     foreign = not call.rights.owns(request.holder)
     if foreign:
         _need_operator(call, f'release the leases of "{request.holder}"')
@@ -400,9 +411,13 @@ def _cleanups(call: Call, request: lease_pb2.AcquireRequest | lease_pb2.AcquireI
 def _checked_acquire(
     call: Call, request: lease_pb2.AcquireRequest | lease_pb2.AcquireItem, request_id: str
 ) -> AcquireLease:
-    if call.rights.checked:
-        call.rights.need(LEASE, call.namespace, request.resource)
-        call.rights.need_holder(request.holder)
+    rights, generation = call.rights, request.generation
+    if rights.checked and request.ticket and not rights.grant.covers(call.namespace, request.resource):
+        generation = tickets.generation_for(call, request)
+    elif rights.checked:
+        rights.need(LEASE, call.namespace, request.resource)
+    if rights.checked or request.holder == TICKET_HOLDER:
+        rights.need_holder(request.holder)
     labels: Labels = ()
     if request.labels:
         check_count("labels", request.labels, LABELS_MAX)
@@ -431,7 +446,7 @@ def _checked_acquire(
         existing=request.existing,
         later=tuple(later),
         unkeep=request.unkeep or request.unkeep_all,
-        generation=request.generation,
+        generation=generation,
         unkeep_all=request.unkeep_all and features.several_keepers,
         lost_generation=request.lost_generation if features.comebacks else 0,
     )

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from garbagetruck.cluster.access.grants import ALL, LEASE, ROLES, Grant, Mode
 from garbagetruck.cluster.access.guard import Access, Caller, Credentials
 from garbagetruck.cluster.api import errors
-from garbagetruck.cluster.machine.model import DEFAULT_NAMESPACE, Event
+from garbagetruck.cluster.machine.model import DEFAULT_NAMESPACE, TICKET_HOLDER, Event
 
 EVERYTHING = Grant("", "admin", (ALL,), holders=(ALL,), cleanups=(ALL,))
 
@@ -106,6 +106,8 @@ class Rights:
                 self.deny(verb, ROLES[grant.role] or ("see the status",))
             return
         resource, verb = getattr(request, "resource", ""), _verb(right.verbs, grant.role)
+        if resource and getattr(request, "ticket", ""):
+            resource = ""  # the method judges it
         everywhere = right.scope is Scope.CLUSTER or (_may_span(request.__class__) and request.all_namespaces)
         namespace = "" if everywhere else request.namespace or DEFAULT_NAMESPACE
         if right.scope is not Scope.PART or (resource and namespace):
@@ -126,6 +128,8 @@ class Rights:
             self._lacks(verb, namespace, f'"{resource}"' if resource else "everything")
 
     def need_holder(self, holder: str) -> None:
+        if holder == TICKET_HOLDER:
+            raise errors.invalid("holder", f"{holder!r} is reserved for tickets; choose another name")
         if holder and not self.owns(holder):
             longer = self.grant.yields_to(self._namespace, holder)
             whose = f', which belongs to grant "{longer}"' if longer else ""
@@ -133,7 +137,7 @@ class Rights:
 
     def owns(self, holder: str) -> bool:
         """Whether the caller may use this name in the request's namespace."""
-        return self.grant.can(LEASE) and self.grant.owns(self._namespace, holder)
+        return self.grant.can(LEASE) and self.grant.owns(self._namespace, holder) and holder != TICKET_HOLDER
 
     def need_reason(self, reason: str, action: str) -> None:
         if self.checked and not reason.strip():

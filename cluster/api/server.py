@@ -39,6 +39,7 @@ from garbagetruck.cluster.api import (
     namespace,
     resource,
     targets,
+    temporary,
     worker,
 )
 from garbagetruck.cluster.api.call import Backend, Call
@@ -81,6 +82,10 @@ METHODS: Mapping[str, Row] = {
     "SessionService.CloseSession": (lease.close_session, RELEASES),
     "SessionService.GetSession": (lease.get_session, READS),
     "SessionService.ListSessions": (lease.list_sessions, READS),
+    "TemporaryService.FindFolder": (temporary.find_folder, Right((LEASE,), Scope.PART)),
+    "TemporaryService.FindOwner": (temporary.find_owner, Right((LEASE,), Scope.PART)),
+    "TemporaryService.HandOver": (temporary.hand_over, Right((LEASE,), Scope.PART)),
+    "TemporaryService.EndTicket": (temporary.end_ticket, Right((LEASE,), Scope.PART, rated=False)),
     "ResourceService.GetResource": (resource.get_resource, READS),
     "ResourceService.ListResources": (resource.list_resources, LISTS),
     "ResourceService.Hold": (resource.hold, HOLDS),

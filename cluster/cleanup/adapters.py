@@ -12,11 +12,13 @@ Must not know: what a handler does.
 
 import asyncio
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import structlog
 from typing_extensions import override
 
+from garbagetruck.base.roots import TemporaryRoot
 from garbagetruck.cluster.api.errors import handler_disabled, invalid_parameters, unknown_handler
 from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger, NotProposedError, ProposalUnknownError
 from garbagetruck.cluster.cleanup.registry import (
@@ -34,7 +36,14 @@ from garbagetruck.cluster.errors import OperatingError, OutcomeUnknown
 from garbagetruck.cluster.gateway import CleanupResolver
 from garbagetruck.cluster.handlers.blocking import RunBlocking, run_directly
 from garbagetruck.cluster.handlers.file import Markers
-from garbagetruck.cluster.handlers.interface import InvalidParametersError
+from garbagetruck.cluster.handlers.interface import (
+    ABSENT,
+    InvalidParametersError,
+    Keep,
+    NotYet,
+    ObservationError,
+    WrongStore,
+)
 from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError
 from garbagetruck.cluster.machine import features
 from garbagetruck.cluster.machine.features import Features
@@ -94,6 +103,27 @@ class RegistryResolver(CleanupResolver):
     @override
     def disabled(self) -> Mapping[str, str]:
         return self._registry.disabled
+
+    @override
+    def temporary_roots(self) -> Sequence[tuple[str, TemporaryRoot]]:
+        handlers = self._registry.handlers
+        return [(each.settings.name, root) for each in handlers for root in each.handler.list_temporary_roots()]
+
+    @override
+    def per_host_handlers(self) -> Sequence[str]:
+        handlers = self._registry.handlers
+        return [
+            each.settings.name for each in handlers if isinstance(each.handler, WorkerHandler) and each.handler.per_host
+        ]
+
+    @override
+    async def is_absent(self, handler: str, parameters: Mapping[str, str]) -> bool:
+        registered = self._registry.find(handler)
+        if registered is None or handler in self._registry.disabled:
+            return False
+        with suppress(ObservationError, InvalidParametersError, NotYet, Keep, WrongStore):
+            return await registered.handler.observe(parameters) == ABSENT
+        return False
 
 
 def registry_of(

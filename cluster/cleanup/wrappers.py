@@ -24,6 +24,7 @@ from typing import Any, Generic, TypeVar
 import structlog
 from typing_extensions import override
 
+from garbagetruck.base.roots import TemporaryRoot
 from garbagetruck.cluster.handlers import AttemptError
 from garbagetruck.cluster.handlers.batches import BatchHandler, OnAnswer, clean_all, observe_all
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler, Store
@@ -70,6 +71,10 @@ class _Wrapper(Handler):
     @override
     def list_stores(self) -> Sequence[Store]:
         return self._inner.list_stores()
+
+    @override
+    def list_temporary_roots(self) -> Sequence[TemporaryRoot]:
+        return self._inner.list_temporary_roots()
 
     @override
     async def identify_stores(self) -> Mapping[str, str]:

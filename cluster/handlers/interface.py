@@ -30,6 +30,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from garbagetruck.base.problems import ProblemError
+from garbagetruck.base.roots import TemporaryRoot
 
 ABSENT = ""
 """The identity of a target that is not there."""
@@ -330,6 +331,10 @@ class Handler(ABC):
 
         Credentials, timeouts and limits are no part of that. If it returns nothing, all options but the secrets count.
         """
+        return ()
+
+    def list_temporary_roots(self) -> Sequence[TemporaryRoot]:
+        """Describe where `temp_file` and `use` work with this handler. Must be fast and perform no I/O."""
         return ()
 
     async def identify_stores(self) -> Mapping[str, str]:

@@ -51,7 +51,7 @@ def is_timer(state: State, lease: Lease) -> bool:
     """Whether the lease's expiry is intended, and so is no missed heartbeat."""
     if lease.session_id or not state.features.renewers:
         return False
-    return lease.holder not in state.renewers.get(lease.namespace, ())
+    return state.is_ticket_holder(lease.holder) or lease.holder not in state.renewers.get(lease.namespace, ())
 
 
 def renewers(state: State, namespace_name: str) -> Container[str] | None:

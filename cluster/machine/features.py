@@ -40,7 +40,7 @@ NAMES: Mapping[int, str] = MappingProxyType(
         6: "restores that leave it to the node that begins to make the state",
         7: "access checks, lists and outcomes of cleanups, `cleanup now`, limits and the removal of namespaces",
         8: "the memory of keeps, handlers that keep, and resources that are taken back",
-        9: "the stores of handlers, holders that come back, keeps of several names, and erasures of cleanups that wait",
+        9: "tickets, the stores of handlers, holders that come back, keeps of several names, and erasures that wait",
     }
 )
 """What a level added, for people."""
@@ -188,6 +188,8 @@ class Features:
     """After a restore, a cleanup that may keep its resource is asked again before later ones run."""
     stores = Since(9)
     """The state records the stores of each handler that was used: see `stores`."""
+    tickets = Since(9)
+    """The leases of `TICKET_HOLDER` are always timers, and are not bounded as those of one holder."""
 
 
 @lru_cache(maxsize=16)

@@ -152,7 +152,8 @@ def _no_room(state: State, operation: AcquireLease) -> Refused | None:
     holder = state.sessions[operation.session_id].holder if operation.session_id else operation.holder
     if state.lease_tokens.counts.get(operation.namespace, 0) >= namespace.limits.leases_max:
         return over_quota(f"namespace {namespace.name!r}", "leases_max", namespace.limits.leases_max, RELEASE_OR_RAISE)
-    if state.leases_by_holder.count((operation.namespace, holder)) >= namespace.limits.leases_per_holder_max:
+    held = state.leases_by_holder.count((operation.namespace, holder))
+    if held >= namespace.limits.leases_per_holder_max and not state.is_ticket_holder(holder):
         return over_quota(
             f"holder {holder!r}", "leases_per_holder_max", namespace.limits.leases_per_holder_max, RELEASE_OR_RAISE
         )

@@ -178,6 +178,8 @@ class CleanupSpec(Record, frozen=True):
         return host if self.target.startswith(worker_prefix(self.handler, host)) else ""
 
 
+TICKET_HOLDER = "garbagetruck/ticket"
+"""FORMAT. It has the tickets of all programs, and no client may use its name."""
 WORKER_SCHEME = "worker"
 
 

@@ -45,7 +45,7 @@ from garbagetruck.cluster.machine.model import (
 from garbagetruck.cluster.machine.obstacles import Obstacle
 from garbagetruck.cluster.machine.operations import NoteRefusal, Operation
 from garbagetruck.cluster.machine.outcomes import LeaseView, Refused, SessionView
-from garbagetruck.cluster.machine.standings import Standing, standings
+from garbagetruck.cluster.machine.standings import Ownership, Standing, ownership, standings
 from garbagetruck.cluster.machine.state import State, digest_of, needs_time_of_day, time_of_event, time_of_moment
 from garbagetruck.cluster.machine.tables import ITEM_BYTES, sampled_bytes
 
@@ -578,6 +578,9 @@ class Queries:
     def standings(self, cleanups: Iterable[CleanupSpec]) -> list[Standing]:
         """Whether each target is tracked or kept, in any namespace."""
         return standings(self._state, cleanups)
+
+    def ownership(self, target: str) -> Ownership:
+        return ownership(self._state, target)
 
     def answer(self, resource: Resource) -> HandlerAnswer | None:
         """What its handler said last, if that was neither an end nor a failure."""

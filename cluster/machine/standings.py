@@ -1,4 +1,4 @@
-"""Whether the cluster tracks or keeps a target, for `scan`. It changes nothing.
+"""Whether the cluster tracks or keeps a target, for `scan` and `use`. It changes nothing.
 
 Invariant: a target that overlaps an owned or a remembered one, in any namespace, is never `UNTRACKED`. A collision of
 hashes errs the same way.
@@ -7,10 +7,11 @@ hashes errs the same way.
 from collections.abc import Iterable
 from enum import Enum, auto
 from functools import cache, partial
+from typing import NamedTuple
 
 from garbagetruck.cluster.machine import keeps
 from garbagetruck.cluster.machine.indexes import containers
-from garbagetruck.cluster.machine.model import CleanupSpec
+from garbagetruck.cluster.machine.model import CleanupSpec, Resource
 from garbagetruck.cluster.machine.state import State
 
 
@@ -36,3 +37,32 @@ def standings(state: State, cleanups: Iterable[CleanupSpec]) -> list[Standing]:
         return Standing.UNTRACKED
 
     return [standing(each) for each in cleanups]
+
+
+class Ownership(NamedTuple):
+    """What a program has to know before it uses the thing at a target."""
+
+    owner: Resource | None = None
+    """The resource whose cleanup would delete it."""
+    is_part: bool = False
+    """That cleanup names a folder above it."""
+    is_going: bool = False
+    """A cleanup has touched it, or still may."""
+    is_kept: bool = False
+    contains_owned: bool = False
+
+
+def ownership(state: State, target: str) -> Ownership:
+    overlap = state.targets.overlap(target)
+    owned = overlap.container if overlap and overlap.owner is not None else target
+    if (generation := state.targets.owner(owned)) is not None:
+        owner = state.resources.of_generation(generation)
+        if owned in keeps.kept_targets(state, owner):
+            return Ownership(is_kept=True)
+        return Ownership(owner, is_part=owned != target, is_going=not owner.is_intact)
+    around = (target, *containers(target))
+    return Ownership(
+        is_going=any(state.embargoes.targets.owner(each) is not None for each in around),
+        is_kept=any(keeps.is_kept(state, each) for each in around),
+        contains_owned=overlap is not None,
+    )

@@ -35,6 +35,7 @@ from garbagetruck.cluster.machine.model import (
     LIVE,
     ORPHANED,
     REFUSAL_HOLDS,
+    TICKET_HOLDER,
     TOKEN_COUNTER_BITS,
     TOKEN_LIMIT,
     AnswerKind,
@@ -414,6 +415,9 @@ class State:
         (self.holders.add if change > 0 else self.holders.remove)(namespace, holder)
         if holder in self.renewers.get(namespace, ()):
             self.renewers_with_leases[namespace] += change
+
+    def is_ticket_holder(self, holder: str) -> bool:
+        return holder == TICKET_HOLDER and self.features.tickets
 
     def note_renewer(self, namespace: str, holder: str) -> None:
         """Record that a holder renews, or said that it will."""

@@ -27,6 +27,7 @@ from typing_extensions import override
 from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.durations import DurationError, parse_duration_ms
 from garbagetruck.base.printing import printable
+from garbagetruck.base.roots import TemporaryRoot
 from garbagetruck.cluster.handlers.batches import BatchHandler, OnAnswer, separate_calls
 from garbagetruck.cluster.handlers.blocking import (
     CALLS_PER_HOP_MAX,
@@ -88,6 +89,8 @@ class FileOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
     """Whether the folders that a cleanup leaves empty are removed, too, up to the root."""
     trash: str = ""
     """How long removed things stay in their root's trash, as in `7d`. Empty or zero: they are deleted at once."""
+    default_root: str = ""
+    """The name of the root in which `temp_dir`, `temp_file` and `garbagetruck run` work if they are given no folder."""
 
 
 class RootTable:
@@ -176,6 +179,23 @@ class FileHandler(BatchHandler):
     @override
     def list_stores(self) -> Sequence[Store]:
         return self._stores
+
+    @override
+    def list_temporary_roots(self) -> Sequence[TemporaryRoot]:
+        return [
+            TemporaryRoot(
+                location=state.root.configured,
+                parameters={"root": name},
+                name=name,
+                real=state.root.real,
+                id=state.id,
+                has_folders=self._options.directories,
+                is_default=name == self._options.default_root,
+                cleaner_uid=os.geteuid() if state.owner is None else state.owner,
+                cleaner_gids=(os.getegid(), *os.getgroups()),
+            )
+            for name, state in self._states.items()
+        ]
 
     @override
     async def identify_stores(self) -> Mapping[str, str]:
@@ -508,6 +528,8 @@ def file_handlers(
         read = read_options(name, options, FileOptions)
         roots = _read_roots(name, read.roots)
         trash_ms = _read_trash_ms(name, read.trash)
+        if read.default_root not in ("", *(names := [root.name for root in roots])):
+            raise HandlerSettingsError(name, "default_root", "is not a root's name", f"write one of {', '.join(names)}")
         configured.enter(name, [root.configured for root in roots])
         return FileHandler(
             name, roots, real, options=read, trash_ms=trash_ms, markers=shared, run_blocking=run_blocking

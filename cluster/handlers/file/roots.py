@@ -23,7 +23,7 @@ from pathlib import Path
 
 from garbagetruck.base.files import replace_file
 from garbagetruck.base.hosts import HOST_FILE
-from garbagetruck.cluster.handlers import RESERVED_PREFIX
+from garbagetruck.base.roots import ID_FILE
 from garbagetruck.cluster.handlers.file.markers import MARKER_PREFIX, conflict, digest_of, hosts_above, marks_below
 from garbagetruck.cluster.handlers.file.paths import Root
 from garbagetruck.cluster.handlers.file.rehearsal import PROBE_PREFIX, owner_of_new_files, probe_name, rehearse
@@ -43,8 +43,6 @@ MOUNTS = "/proc/self/mountinfo"
 _ESCAPED = re.compile(r"\\([0-7]{3})")
 SEEN_FOLDER = "roots"
 """In a node's data folder: one file for each root in which the node has seen the marker. It holds the root's id."""
-ID_FILE = f"{RESERVED_PREFIX}fence-id"
-"""Begins like the name of the lock, but not like a marker's: workers of every version search for those."""
 _ID_FORM = re.compile(r"[0-9a-f]{32}")
 _ID_BYTES_MAX = 64
 WAIT_FOR_ID_S = 10.0

@@ -11,11 +11,10 @@ from pathlib import Path
 from typing_extensions import override
 
 from garbagetruck.base.hosts import HostError, ensure_host_id, host_id
-from garbagetruck.cluster.handlers import RESERVED_PREFIX
+from garbagetruck.base.roots import HANDLER_FILE
 from garbagetruck.cluster.handlers.file.markers import conflict, hosts_above, markers_above, marks_below
 from garbagetruck.cluster.handlers.file.roots import Markers, mount_points, problem_with
 
-HANDLER_FILE = f"{RESERVED_PREFIX}handler"
 _FILE_CHARACTERS_MAX = 256
 
 

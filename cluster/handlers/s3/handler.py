@@ -27,6 +27,7 @@ from typing import ClassVar
 
 from typing_extensions import override
 
+from garbagetruck.base.roots import BUCKET_SCHEME, TemporaryRoot
 from garbagetruck.cluster.handlers import changed, interface
 from garbagetruck.cluster.handlers.interface import (
     ABSENT,
@@ -98,6 +99,16 @@ class S3Handler(Handler):
     @override
     def list_stores(self) -> Sequence[interface.Store]:
         return self._stores
+
+    @override
+    def list_temporary_roots(self) -> Sequence[TemporaryRoot]:
+        return [
+            TemporaryRoot(
+                location=BUCKET_SCHEME + bucket, parameters={"bucket": bucket}, prefix="" if each == EVERY_KEY else each
+            )
+            for bucket, prefixes in self._options.buckets.items()
+            for each in prefixes
+        ]
 
     @override
     async def identify_stores(self) -> Mapping[str, str]:

@@ -290,6 +290,10 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """An `unkeep` would end a keep that was made under another name. Metadata: `target`.
     Remedy: Leave the thing to its other keepers, or end all keeps with `unkeep_all`.
     """
+    ERROR_REASON_GONE: _ErrorReason.ValueType  # 92
+    """The thing that a path or a ticket names is gone or is being cleaned, or the cluster no longer knows the ticket.
+    Remedy: Make the thing again. For a ticket that was delivered twice, drop the message.
+    """
 
 class ErrorReason(_ErrorReason, metaclass=_ErrorReasonEnumTypeWrapper):
     """Every value of google.rpc.ErrorInfo.reason that this API uses; on the wire without the prefix `ERROR_REASON_`.
@@ -562,6 +566,10 @@ Remedy: Remove `.garbagetruck-host` from the copied folder. After a reboot, wait
 ERROR_REASON_KEPT_BY_OTHERS: ErrorReason.ValueType  # 91
 """An `unkeep` would end a keep that was made under another name. Metadata: `target`.
 Remedy: Leave the thing to its other keepers, or end all keeps with `unkeep_all`.
+"""
+ERROR_REASON_GONE: ErrorReason.ValueType  # 92
+"""The thing that a path or a ticket names is gone or is being cleaned, or the cluster no longer knows the ticket.
+Remedy: Make the thing again. For a ticket that was delivered twice, drop the message.
 """
 Global___ErrorReason: _TypeAlias = ErrorReason  # noqa: Y015
 

@@ -227,6 +227,7 @@ class AcquireRequest(_message.Message):
     UNIQUE_REQUEST_ID_FIELD_NUMBER: _builtins.int
     UNKEEP_ALL_FIELD_NUMBER: _builtins.int
     LOST_GENERATION_FIELD_NUMBER: _builtins.int
+    TICKET_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace of the lease. Empty = "default"."""
     request_id: _builtins.str
@@ -283,6 +284,10 @@ class AcquireRequest(_message.Message):
     targets, had ended by then. So until the restore's quarantine is over they are forgotten without a cleanup, unless
     they are held or were leased since. 0: none.
     """
+    ticket: _builtins.str
+    """A ticket for this resource (TemporaryService). It stands in for the grant's `resources`, for the ticket's
+    generation only: NOT_FOUND (GONE) if it is for another, or is not known.
+    """
     @_builtins.property
     def cleanup(self) -> _cleanup_spec_pb2.CleanupSpec:
         """The cleanup that runs after the last lease. The first acquire that names a cleanup sets it for this generation of
@@ -320,10 +325,11 @@ class AcquireRequest(_message.Message):
         unique_request_id: _builtins.bool = ...,
         unkeep_all: _builtins.bool = ...,
         lost_generation: _builtins.int = ...,
+        ticket: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "grace_ms", b"grace_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "cleanups", b"cleanups", "existing", b"existing", "generation", b"generation", "grace_ms", b"grace_ms", "holder", b"holder", "labels", b"labels", "lost_generation", b"lost_generation", "namespace", b"namespace", "renewed", b"renewed", "request_id", b"request_id", "resource", b"resource", "session_id", b"session_id", "ttl_ms", b"ttl_ms", "unique_request_id", b"unique_request_id", "unkeep", b"unkeep", "unkeep_all", b"unkeep_all"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "cleanups", b"cleanups", "existing", b"existing", "generation", b"generation", "grace_ms", b"grace_ms", "holder", b"holder", "labels", b"labels", "lost_generation", b"lost_generation", "namespace", b"namespace", "renewed", b"renewed", "request_id", b"request_id", "resource", b"resource", "session_id", b"session_id", "ticket", b"ticket", "ttl_ms", b"ttl_ms", "unique_request_id", b"unique_request_id", "unkeep", b"unkeep", "unkeep_all", b"unkeep_all"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__grace_ms: _TypeAlias = _typing.Literal["grace_ms"]  # noqa: Y015
     _WhichOneofArgType__grace_ms: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms"]  # noqa: Y015
@@ -435,6 +441,7 @@ class AcquireItem(_message.Message):
     UNIQUE_REQUEST_ID_FIELD_NUMBER: _builtins.int
     UNKEEP_ALL_FIELD_NUMBER: _builtins.int
     LOST_GENERATION_FIELD_NUMBER: _builtins.int
+    TICKET_FIELD_NUMBER: _builtins.int
     resource: _builtins.str
     """The resource's name, 1 to 1,024 bytes."""
     holder: _builtins.str
@@ -462,6 +469,8 @@ class AcquireItem(_message.Message):
     unkeep_all: _builtins.bool
     """As in AcquireRequest."""
     lost_generation: _builtins.int
+    """As in AcquireRequest."""
+    ticket: _builtins.str
     """As in AcquireRequest."""
     @_builtins.property
     def cleanup(self) -> _cleanup_spec_pb2.CleanupSpec:
@@ -494,10 +503,11 @@ class AcquireItem(_message.Message):
         unique_request_id: _builtins.bool = ...,
         unkeep_all: _builtins.bool = ...,
         lost_generation: _builtins.int = ...,
+        ticket: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "grace_ms", b"grace_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "cleanups", b"cleanups", "existing", b"existing", "generation", b"generation", "grace_ms", b"grace_ms", "holder", b"holder", "labels", b"labels", "lost_generation", b"lost_generation", "renewed", b"renewed", "request_id", b"request_id", "resource", b"resource", "session_id", b"session_id", "ttl_ms", b"ttl_ms", "unique_request_id", b"unique_request_id", "unkeep", b"unkeep", "unkeep_all", b"unkeep_all"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "cleanups", b"cleanups", "existing", b"existing", "generation", b"generation", "grace_ms", b"grace_ms", "holder", b"holder", "labels", b"labels", "lost_generation", b"lost_generation", "renewed", b"renewed", "request_id", b"request_id", "resource", b"resource", "session_id", b"session_id", "ticket", b"ticket", "ttl_ms", b"ttl_ms", "unique_request_id", b"unique_request_id", "unkeep", b"unkeep", "unkeep_all", b"unkeep_all"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__grace_ms: _TypeAlias = _typing.Literal["grace_ms"]  # noqa: Y015
     _WhichOneofArgType__grace_ms: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms"]  # noqa: Y015

@@ -1,0 +1,165 @@
+"""A truck's side of temporary things: the calls of TemporaryService, and the sessions that hold its blocks' leases.
+
+All processes of a host share one holder, so that the crash of one service does not look like a fleet that is cut off.
+Coroutines run on the client's thread.
+"""
+
+import asyncio
+import socket
+from collections.abc import Callable
+from contextlib import suppress
+
+from garbagetruck.client.calls.leases import Leases
+from garbagetruck.client.connection import CallBackoff
+from garbagetruck.client.connection.caller import Caller
+from garbagetruck.client.errors import FeatureNotBuilt, GarbageTruckError, SessionEnded, SessionLost, SessionNotFound
+from garbagetruck.client.logs import logger_of
+from garbagetruck.client.records import LeaseRequest
+from garbagetruck.client.session import Session
+from garbagetruck.client.session.holdings import Block
+from garbagetruck.client.world import user_at_host
+from garbagetruck.v1 import temporary_pb2
+from garbagetruck.v1.temporary_pb2 import FindFolderResponse, FindOwnerResponse, Place
+
+FOLDERS_REMEMBERED_MAX = 1_024
+IDLE_SESSIONS_MAX = 4
+"""Each TTL has a session of its own. Beyond this many, those without leases are closed."""
+CLOSE_S_MAX = 1.0
+"""How long a fork, or the end of the program, waits to close a session without leases. It would expire anyway."""
+SECRET_BYTES = 16
+TOO_OLD = "temp_dir, temp_file, use and take_over need version 0.4 on every node; upgrade the cluster"
+
+logger = logger_of("temporary")
+
+
+class Leasing:
+    """Opens nothing before its first block."""
+
+    def __init__(self, caller: Caller, leases: Leases) -> None:
+        self.caller = caller
+        self.blocks: set[object] = set()
+        """The open blocks of the process's shared client. Any thread may change it."""
+        self.folders: dict[tuple[str, bool], FindFolderResponse] = {}
+        """The answers of `find_folder`, by location and `for_folders`. Any thread may change it."""
+        self._leases = leases
+        self._sessions: dict[float, Session] = {}
+        self._opening = asyncio.Lock()
+        self._endings: set[asyncio.Task[None]] = set()
+
+    async def find_folder(self, place: Place | None, *, for_folders: bool) -> FindFolderResponse:
+        try:
+            answer = await self.caller.read(
+                lambda stubs: stubs.temporary.FindFolder,
+                None,
+                temporary_pb2.FindFolderRequest,
+                place=place,
+                for_folders=for_folders,
+            )
+        except FeatureNotBuilt as error:
+            raise FeatureNotBuilt(TOO_OLD, reason=error.reason) from None
+        return answer.message
+
+    def remember(self, location: str, folder: FindFolderResponse, *, for_folders: bool) -> None:
+        if len(self.folders) >= FOLDERS_REMEMBERED_MAX:
+            self.folders.clear()
+        self.folders[location, for_folders] = folder
+
+    async def find_owner(self, place: Place | None, ticket: str) -> FindOwnerResponse:
+        try:
+            answer = await self.caller.read(
+                lambda stubs: stubs.temporary.FindOwner,
+                None,
+                temporary_pb2.FindOwnerRequest,
+                place=place,
+                ticket=ticket,
+            )
+        except FeatureNotBuilt as error:
+            raise FeatureNotBuilt(TOO_OLD, reason=error.reason) from None
+        return answer.message
+
+    async def hand_over(self, place: Place, ticket: str, generation: int, ttl_ms: int, timeout: float | None) -> str:
+        """`ticket`: the one by which the caller has the thing, if any."""
+        answer = await self.caller.mutate(
+            lambda stubs: stubs.temporary.HandOver,
+            timeout,
+            temporary_pb2.HandOverRequest,
+            place=None if ticket else place,
+            ticket=ticket,
+            generation=generation,
+            secret=self.caller.world.new_secret(SECRET_BYTES),
+            ttl_ms=ttl_ms,
+        )
+        return answer.message.ticket
+
+    async def end_ticket(self, ticket: str) -> None:
+        """Return after one call's time at most. It is repeated until the cluster answers, or the client is closed."""
+        task = asyncio.create_task(self._end_ticket(ticket))
+        self._endings.add(task)
+        task.add_done_callback(self._endings.discard)
+        self.caller.connection.closers.add(self._stop_endings)
+        await asyncio.wait([task], timeout=self.caller.timeout_s)
+
+    async def _end_ticket(self, ticket: str) -> None:
+        backoff = CallBackoff(self.caller.world.random)
+        while True:
+            try:
+                await self.caller.mutate(
+                    lambda stubs: stubs.temporary.EndTicket, None, temporary_pb2.EndTicketRequest, ticket=ticket
+                )
+            except GarbageTruckError as error:
+                await asyncio.sleep(backoff.next_delay_s(error.retry_after_s))
+            else:
+                return
+
+    async def _stop_endings(self) -> None:
+        if self._endings:
+            logger.warning("%d tickets could not be ended; their things stay until they expire", len(self._endings))
+            for task in self._endings:
+                task.cancel()
+            await asyncio.wait(self._endings)
+
+    # -- Sessions ------------------------------------------------------------------------------------------------------
+
+    async def acquire(self, asked: LeaseRequest, ttl_s: float, note: Callable[[Session, Block], None]) -> None:
+        """Enter a block for this lease. `note` gets it before that, so that an interrupted caller can abandon it."""
+        for is_last in (False, True):
+            session = await self._session(ttl_s)
+            note(session, block := session.block(asked))
+            try:
+                await block.__aenter__()
+            except (SessionEnded, SessionNotFound, SessionLost):
+                if self._sessions.get(ttl_s) is session:
+                    del self._sessions[ttl_s]  # its heartbeat finds out, too, and ends
+                if is_last:
+                    raise
+            else:
+                return
+
+    async def _session(self, ttl_s: float) -> Session:
+        if ttl_s not in self._sessions:
+            async with self._opening:
+                if ttl_s not in self._sessions:
+                    await self.close_idle(spared=IDLE_SESSIONS_MAX)
+                    usual = await self.caller.default_holder(None)
+                    holder = usual.replace(user_at_host(), f"temp@{socket.gethostname()}")
+                    self._sessions[ttl_s] = await Session(
+                        self.caller, self._leases, holder=holder, ttl=ttl_s, resume=True
+                    )
+        return self._sessions[ttl_s]
+
+    async def close_idle(self, spared: int = 0) -> None:
+        """Close the sessions without leases, except for the `spared` oldest."""
+        idle = [ttl_s for ttl_s, each in self._sessions.items() if each.is_idle][spared:]
+        closing = [self._sessions.pop(ttl_s).close() for ttl_s in idle]
+        with suppress(TimeoutError):
+            async with asyncio.timeout(CLOSE_S_MAX):
+                await asyncio.gather(*closing, return_exceptions=True)
+
+    @property
+    def has_sessions(self) -> bool:
+        return bool(self._sessions)
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a block is open, or a keep still has to reach the cluster. Any thread may ask."""
+        return bool(self.blocks) or any(each.is_keeping for each in self._sessions.copy().values())

@@ -1,0 +1,244 @@
+"""TemporaryService: finds what a client has to lease for a path, and makes and ends tickets.
+
+Invariants:
+- Owners are found by target, never by name, in a linearizable read. A thing is called free of owners only if no
+  cleanup, however late, can delete it.
+- An answer names no resource that the caller may not lease.
+"""
+
+import asyncio
+import re
+from contextlib import suppress
+from dataclasses import dataclass
+
+from garbagetruck.cluster.api import errors, places, tickets
+from garbagetruck.cluster.api.call import Call, accepted
+from garbagetruck.cluster.api.errors import CallError
+from garbagetruck.cluster.api.parsing import OTHER_BYTES_MAX, check_text
+from garbagetruck.cluster.api.places import ANY_NAME, Match
+from garbagetruck.cluster.machine.features import Features
+from garbagetruck.cluster.machine.model import TICKET_HOLDER, CleanupSpec, LeaseState, Resource
+from garbagetruck.cluster.machine.operations import AcquireLease, ReleaseLeases
+from garbagetruck.cluster.machine.outcomes import LeaseGranted, LeasesReleased, Reason, Refused
+from garbagetruck.cluster.machine.standings import Ownership
+from garbagetruck.v1 import temporary_pb2
+
+DRAWN_NAME = re.compile(r"gt0[a-z2-7]{13}")
+"""What clients put into the name of each new thing."""
+LOCATION_BYTES_MAX = 700
+"""A resource is named after its place, if that leaves room for the thing's own name."""
+PERMANENT = f"{TICKET_HOLDER}/"
+"""Begins the name of a resource that exists only to carry a ticket for a permanent thing."""
+OBSERVE_SHARE = 0.5
+"""The share of its time that a call may spend on asking a bucket."""
+
+
+# -- New things --------------------------------------------------------------------------------------------------------
+
+
+async def find_folder(call: Call, request: temporary_pb2.FindFolderRequest) -> temporary_pb2.FindFolderResponse:
+    await call.require_namespace()
+    machine, for_folders = (await call.read()).machine, request.for_folders
+    if request.HasField("place"):
+        request.place.path = request.place.path.removesuffix("/")
+        folder = _choose(call, request.place, for_folders=for_folders)
+    else:
+        folder = _default(call, for_folders=for_folders)
+    if machine.ownership(folder.child(ANY_NAME).completed(call).target).is_part:
+        problem = f"{folder.location} lies within a leased folder, and goes with that; write `work.path / name` there"
+        message = places.refusal(call, problem, for_folders=for_folders).message
+        raise errors.of_refusal(Refused(Reason.TARGET_OVERLAPS, message, "place"))
+    return temporary_pb2.FindFolderResponse(
+        place=folder.place(),
+        resource_prefix=_resource_prefix(call, folder),
+        cleanup=folder.child("").cleanup(is_folder=for_folders),
+        name_parameter=folder.parameter(is_folder=for_folders),
+        cleaner_uid=folder.root.cleaner_uid,
+        cleaner_gids=folder.root.cleaner_gids,
+        choices=places.choices(call, for_folders=for_folders),
+    )
+
+
+def _default(call: Call, *, for_folders: bool) -> Match:
+    folder = next((each for each in places.usable(call) if each.root.is_default), None)
+    if folder is None:
+        problem = "no root that you may use is marked as the default_root, so give `dir`, or set GARBAGETRUCK_DIR"
+        raise places.refusal(call, problem, for_folders=for_folders)
+    return _choose(call, folder.place(), for_folders=for_folders)
+
+
+def _choose(call: Call, place: temporary_pb2.Place, *, for_folders: bool) -> Match:
+    """Of the handlers that clean there, the first that can do the job and that the caller may name."""
+    found = places.matches(call, place)
+    able = [each for each in found if each.root.has_folders or not for_folders]
+    cleanups = {each.handler: each.child(ANY_NAME).completed(call) for each in able}
+    allowed = [each for each in able if _may_clean(call, cleanups[each.handler])]
+    if not found:
+        problem = "lies in no root that GarbageTruck cleans"
+    elif place.host and not place.handler:
+        problem = "lies in the root of a worker that is no `garbagetruck worker --root`, or has not connected yet"
+    elif not able:
+        problem = f"lies in a root without folders: the handler {found[0].handler!r} lacks `directories = true`"
+    elif not allowed:
+        problem = f'is not among the `cleanups` of grant "{call.rights.grant.name}"'
+        call.rights.refuse(places.refusal(call, f"{found[0].location} {problem}", for_folders=for_folders).message)
+    elif len({cleanups[each.handler].target for each in allowed}) > 1:
+        problem = "is in the stores of several handlers; let your grant name one of them in `handlers`"
+    else:
+        return next((each for each in allowed if each.root.is_default), allowed[0])
+    raise places.refusal(call, f"{places.location_of(place)} {problem}", for_folders=for_folders)
+
+
+def _may_clean(call: Call, cleanup: CleanupSpec) -> bool:
+    grant = call.rights.sight
+    return grant.may_clean(cleanup.target) and (not grant.handlers or cleanup.handler in grant.handlers)
+
+
+def _resource_prefix(call: Call, folder: Match) -> str:
+    grant, own = call.rights.grant, f"{folder.location}/"
+    if grant.covers(call.namespace, own):
+        return own if len(own.encode()) <= LOCATION_BYTES_MAX else ""
+    prefix = next((each for each in grant.resources if each.endswith("/")), "")
+    if not prefix:
+        call.rights.deny('lease a new name, which takes a prefix that ends in "/" in `resources`', grant.resources)
+    return prefix
+
+
+# -- Owners ------------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class _Thing:
+    """A thing that is intact, as far as the state tells, and that the caller may lease."""
+
+    place: temporary_pb2.Place
+    cleanup: CleanupSpec | None = None
+    """None: it lies in no root."""
+    ownership: Ownership = Ownership()  # noqa: RUF009 - it is immutable
+
+
+async def find_owner(call: Call, request: temporary_pb2.FindOwnerRequest) -> temporary_pb2.FindOwnerResponse:
+    thing = await _find(call, request)
+    owner, is_part = thing.ownership.owner, thing.ownership.is_part
+    if owner is not None:
+        return temporary_pb2.FindOwnerResponse(
+            place=thing.place, resource=owner.name, generation=owner.generation, is_part=is_part
+        )
+    if thing.cleanup is not None and await _is_missing_in_bucket(call, thing.cleanup):
+        raise _gone(thing.place, "is gone, or was never written")
+    return temporary_pb2.FindOwnerResponse(place=thing.place)
+
+
+async def _is_missing_in_bucket(call: Call, cleanup: CleanupSpec) -> bool:
+    """Only the store can tell a cleaned object from a permanent one. Without its answer, the program finds out."""
+    parameters = dict(cleanup.parameters)
+    if "bucket" not in parameters or call.node.machine.is_kept(cleanup.target):
+        return False
+    with suppress(TimeoutError):
+        async with asyncio.timeout(call.timeout_s * OBSERVE_SHARE):
+            return await call.node.cleanups.is_absent(cleanup.handler, parameters)
+    return False
+
+
+async def _find(call: Call, request: temporary_pb2.FindOwnerRequest | temporary_pb2.HandOverRequest) -> _Thing:
+    """The caller may go on from the same view, until it awaits something else."""
+    if request.HasField("place") == bool(request.ticket):
+        raise errors.invalid("place", "and ticket are both given, or both missing; give one of the two")
+    await call.require_namespace()
+    await call.read()
+    if not request.ticket:
+        thing = _look_up(call, request.place)
+        owner, grant = thing.ownership.owner, call.rights.grant
+        if owner is not None and not grant.covers(call.namespace, owner.name):
+            call.rights.deny(f"lease the owner of {places.location_of(thing.place)} without a ticket", grant.resources)
+        return thing
+    place, lease = tickets.place_of(call, request.ticket), tickets.lease_of(call, request.ticket)
+    if lease is None:
+        raise errors.of_reason("GONE", tickets.UNKNOWN)
+    thing = _look_up(call, place)
+    owner = thing.ownership.owner
+    is_permanent = owner is None and (thing.ownership.is_kept or lease.resource.startswith(PERMANENT))
+    if not is_permanent and not (owner is not None and tickets.is_for(lease, owner)):
+        ended = "had expired" if lease.state is LeaseState.EXPIRED else "had ended"
+        raise _gone(
+            thing.place, "is no longer tracked" if lease.state is LeaseState.ACTIVE else f"went: its ticket {ended}"
+        )
+    return thing
+
+
+def _look_up(call: Call, place: temporary_pb2.Place) -> _Thing:
+    things = [
+        _Thing(each.place(), cleanup := each.completed(call), call.node.machine.ownership(cleanup.target))
+        for each in places.matches(call, place)
+    ]
+    if not things:
+        if not place.root and DRAWN_NAME.search(place.path):
+            problem = f"{place.path} has the name of a temporary thing, but this program sees no root above it"
+            raise places.refusal(call, f"{problem}; mount the whole root where the nodes have it")
+        return _Thing(place)
+    owned = [each for each in things if each.ownership.owner is not None]
+    thing = (owned or things)[0]
+    owner, location = thing.ownership.owner, places.location_of(thing.place)
+    if len({each.ownership.owner.key for each in owned if each.ownership.owner}) > 1:
+        raise places.refusal(call, f"{location} has an owner in the stores of several handlers; pass a ticket for it")
+    if owner is not None and owner.namespace != call.namespace:
+        why = f"{location} belongs to another namespace than {call.namespace!r}; use it with a client of that one"
+        raise errors.of_refusal(Refused(Reason.TARGET_IN_USE, why, "place"))
+    if thing.ownership.is_going:
+        raise _gone(thing.place, "is gone, or is being cleaned")
+    if thing.ownership.contains_owned and not thing.ownership.is_kept:
+        why = f"{location} has no owner, but contains temporary things that have their own; use each of those"
+        raise errors.of_refusal(Refused(Reason.TARGET_OVERLAPS, why, "place"))
+    return thing
+
+
+def _gone(place: temporary_pb2.Place, what: str) -> CallError:
+    return errors.of_reason("GONE", f"{places.location_of(place)} {what}")
+
+
+# -- Tickets -----------------------------------------------------------------------------------------------------------
+
+
+async def hand_over(call: Call, request: temporary_pb2.HandOverRequest) -> temporary_pb2.HandOverResponse:
+    if len(request.secret) != tickets.SECRET_BYTES:
+        raise errors.invalid("secret", f"has {len(request.secret)} bytes; draw {tickets.SECRET_BYTES} random ones")
+    thing = await _find(call, request)
+    if not call.node.machine.features.tickets:
+        why = f"tickets need feature level {Features.tickets.level}; upgrade every node of the cluster first"
+        raise errors.of_refusal(Refused(Reason.FEATURE_NOT_ENABLED, why))
+    owner = _owner_to_protect(call, request, thing)
+    ticket = tickets.write(call, request.secret, thing.place)
+    check_text("ticket", ticket, OTHER_BYTES_MAX)
+    lease_id = tickets.lease_id_of(ticket)
+    resource, generation = (PERMANENT + lease_id, 0) if owner is None else (owner.name, owner.generation)
+    operation = AcquireLease(
+        call.entered_ms, call.namespace, "", lease_id, resource, TICKET_HOLDER, request.ttl_ms, generation=generation
+    )
+    call.check(operation)
+    (outcome,) = await call.commit((operation,))
+    if not (isinstance(outcome, Refused) and outcome.reason is Reason.LEASE_ID_TAKEN):  # by an earlier attempt
+        accepted(outcome, LeaseGranted)
+    return temporary_pb2.HandOverResponse(ticket=ticket)
+
+
+def _owner_to_protect(call: Call, request: temporary_pb2.HandOverRequest, thing: _Thing) -> Resource | None:
+    """None for a permanent thing. Its ticket only names it, but the receiver trusts that name."""
+    owner, location = thing.ownership.owner, places.location_of(thing.place)
+    if thing.cleanup is None:
+        raise places.refusal(call, f"{location} lies in no root, so it needs no ticket; pass on its name")
+    is_same = owner.generation == request.generation if owner else thing.ownership.is_kept
+    if request.generation and not is_same:
+        raise _gone(thing.place, "is gone")
+    if owner is None and not request.ticket and not _may_clean(call, thing.cleanup):
+        call.rights.deny(f"make a ticket for {location}, which is permanent", call.rights.grant.cleanups)
+    return owner
+
+
+async def end_ticket(call: Call, request: temporary_pb2.EndTicketRequest) -> temporary_pb2.EndTicketResponse:
+    if tickets.lease_of(call, request.ticket) is None:  # it may not have reached this node yet
+        await call.read()
+    tickets.place_of(call, request.ticket)
+    await call.submit(
+        ReleaseLeases(call.entered_ms, call.namespace, (tickets.lease_id_of(request.ticket),)), LeasesReleased
+    )
+    return temporary_pb2.EndTicketResponse()

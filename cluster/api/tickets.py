@@ -1,0 +1,88 @@
+"""The form of a ticket, and the lease behind it.
+
+A ticket is a timer of the reserved holder `TICKET_HOLDER`. The lease's id is a hash of the ticket's whole text, which
+has a secret and the thing's place. So nobody can derive a ticket from a list of leases, or change the place in one.
+"""
+
+import base64
+import hashlib
+
+import msgspec
+
+from garbagetruck.cluster.api import errors
+from garbagetruck.cluster.api.call import Call
+from garbagetruck.cluster.ids import ID_LENGTH, id_of
+from garbagetruck.cluster.machine.model import TICKET_HOLDER, Resource
+from garbagetruck.cluster.machine.outcomes import LeaseView
+from garbagetruck.v1 import lease_pb2, temporary_pb2
+
+PREFIX = "gtt_"
+"""Lets secret scanners find a leaked ticket."""
+SECRET_BYTES = 16
+UNKNOWN = "the cluster does not know this ticket: it ended a while ago, or was lost in a restore"
+
+
+class Ticket(msgspec.Struct, array_like=True, frozen=True):
+    """FORMAT: tickets wait in applications' queues while the nodes are upgraded."""
+
+    secret: bytes
+    issuer: bytes
+    root: str
+    path: str
+    root_id: str
+    host: str
+    handler: str
+
+
+def write(call: Call, secret: bytes, place: temporary_pb2.Place) -> str:
+    ticket = Ticket(secret, _issuer(call), place.root, place.path, place.root_id, place.host, place.handler)
+    return PREFIX + base64.urlsafe_b64encode(msgspec.msgpack.encode(ticket)).decode().rstrip("=")
+
+
+def place_of(call: Call, text: str) -> temporary_pb2.Place:
+    """Raises `CallError`. A ticket that is damaged or misdirected is not called gone: its message would be dropped."""
+    try:
+        ticket = msgspec.msgpack.decode(base64.urlsafe_b64decode(f"{text.removeprefix(PREFIX)}=="), type=Ticket)
+    except ValueError:
+        ticket = None
+    if ticket is None or not text.startswith(PREFIX):
+        raise errors.invalid(
+            "ticket", f"is not a whole ticket; pass on the text of hand_over, which begins with {PREFIX}"
+        )
+    if ticket.issuer != _issuer(call):
+        problem = f"was made in another cluster, or in another namespace than {call.namespace!r}"
+        raise errors.invalid("ticket", f"{problem}; connect to the one that its sender uses")
+    return temporary_pb2.Place(
+        root=ticket.root, path=ticket.path, root_id=ticket.root_id, host=ticket.host, handler=ticket.handler
+    )
+
+
+def _issuer(call: Call) -> bytes:
+    return hashlib.blake2b(f"{call.node.machine.cluster_id}\n{call.namespace}".encode(), digest_size=4).digest()
+
+
+def lease_id_of(text: str) -> str:
+    return id_of(hashlib.blake2b(text.encode(), digest_size=ID_LENGTH, person=b"ticket").digest())
+
+
+def lease_of(call: Call, text: str) -> LeaseView | None:
+    """The ticket's lease, also if it has ended, as far as this node knows."""
+    machine = call.node.machine
+    lease = machine.lease(lease_id_of(text), machine.clock_ms)
+    return lease if lease and (lease.namespace, lease.holder) == (call.namespace, TICKET_HOLDER) else None
+
+
+def is_for(lease: LeaseView, resource: Resource) -> bool:
+    """Whether it is a lease of this generation. A later one began with a higher token."""
+    return lease.resource == resource.name and resource.generation <= lease.fencing_token
+
+
+def generation_for(call: Call, asked: lease_pb2.AcquireRequest | lease_pb2.AcquireItem) -> int:
+    """The generation that an acquire may lease by its ticket. A holder that comes back needs no valid one."""
+    machine, namespace = call.node.machine, call.namespace
+    lease, resource = lease_of(call, asked.ticket), machine.resource(namespace, asked.resource)
+    if lease is not None and isinstance(resource, Resource) and is_for(lease, resource):
+        return asked.generation or resource.generation
+    if not machine.takes_back(namespace, asked.resource, asked.generation, asked.holder, asked.session_id):
+        call.rights.refuse(UNKNOWN if lease is None else "the ticket's thing is gone", "GONE", field="ticket")
+    return asked.generation
