@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from garbagetruck.base.plurals import counted
 from garbagetruck.cluster.access.grants import ALL, LEASE, OPERATE, ROLES, Grant, Grants, GrantsError, parse_grants
-from garbagetruck.cluster.api import errors, places
+from garbagetruck.cluster.api import errors, tickets
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import check_count
@@ -34,13 +34,12 @@ from garbagetruck.cluster.machine.validation import (
     PARAMETERS_MAX,
     RESOURCE_BYTES_MAX,
 )
-from garbagetruck.v1 import access_pb2, cleanup_spec_pb2, lease_pb2
+from garbagetruck.v1 import access_pb2, cleanup_spec_pb2, lease_pb2, temporary_pb2
 
 LEASES_PER_SLICE = 250
 COMPARISONS_PER_SLICE = 5_000
 """Each new holder is compared with every proof, so large files get shorter slices."""
 CHANGES_MAX = 1_000
-PLACE_FIELDS = frozenset(f"cleanup.parameters[{each}]" for each in ("path", "root", "bucket", "key", "prefix"))
 
 
 async def authorize(call: Call, request: Any) -> None:
@@ -68,11 +67,13 @@ async def authorize(call: Call, request: Any) -> None:
 
 
 def _signs_by_name(call: Call, request: Any) -> Iterator[NoteRefusal]:
-    """What anybody's refused call keeps: the resources that it acquires, or the leases that it lists by name."""
+    """What anybody's refused call keeps: the resources that it acquires, its ticket, or the leases that it lists."""
     if isinstance(request, lease_pb2.AcquireRequest):
         yield _acquiring(call, (request,))
     elif isinstance(request, lease_pb2.BatchAcquireRequest):
         yield _acquiring(call, request.items[:ITEMS_PER_OPERATION_MAX])
+    elif isinstance(request, temporary_pb2.FindOwnerRequest) and request.ticket:
+        yield NoteRefusal(0, call.namespace, call.rights.caller.grant.name, (tickets.lease_id_of(request.ticket),))
     elif isinstance(request, lease_pb2.ListLeasesRequest):
         blank = NoteRefusal(0, call.namespace, call.rights.caller.grant.name)
         if not (call.rights.caller.problem or call.rights.was_known):
@@ -149,8 +150,6 @@ def completed(call: Call, spec: cleanup_spec_pb2.CleanupSpec) -> CleanupSpec:
             # The message may list other handlers, or the roots and buckets of a handler that is not the caller's.
             problem = "is not registered" if unknown else "does not accept it"
             error.message = f"{error.field or 'cleanup'}: the handler {handler!r} {problem}; ask the operator"
-        if error.field in PLACE_FIELDS and (choices := places.choices(call, handler=handler)):
-            error.message += f"; you may use: {choices}"
         raise
 
 

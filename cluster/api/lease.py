@@ -13,10 +13,10 @@ from typing import Any, NamedTuple, TypeVar
 from msgspec.structs import replace
 
 from garbagetruck.cluster.access.grants import LEASE, OPERATE, READ
-from garbagetruck.cluster.api import access, errors, pages, tickets, translate
+from garbagetruck.cluster.api import access, errors, pages, places, tickets, translate
 from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, STALE, Call, accepted, require
 from garbagetruck.cluster.api.errors import CallError
-from garbagetruck.cluster.api.parsing import REQUEST_ID_BYTES_MAX, check_count, check_text
+from garbagetruck.cluster.api.parsing import OTHER_BYTES_MAX, REQUEST_ID_BYTES_MAX, check_count, check_text
 from garbagetruck.cluster.ids import ID_LENGTH, id_of
 from garbagetruck.cluster.machine.model import TICKET_HOLDER, CleanupSpec, EndReason, Labels, Resource, Session
 from garbagetruck.cluster.machine.operations import (
@@ -55,6 +55,7 @@ RESPONSE_BYTES_MAX = 4 * 1024 * 1024 - 1_024
 """What a client with gRPC's defaults receives, less the header. Without labels, a thousand results always fit."""
 NO_ID = "-"
 """Stands in for a denied id, so that the others keep their positions. No lease or session has it."""
+PLACE_FIELDS = frozenset(f"cleanup.parameters[{each}]" for each in ("path", "root", "bucket", "key", "prefix"))
 USE_SESSION = "use a session of this holder"
 
 
@@ -143,6 +144,8 @@ async def check_acquires(call: Call, request: lease_pb2.CheckAcquiresRequest) ->
 def _checked_item(call: Call, item: lease_pb2.AcquireItem, position: int) -> AcquireLease:
     if request_id := item.request_id:
         check_text("request_id", request_id, REQUEST_ID_BYTES_MAX)
+    if ticket := item.ticket:
+        check_text("ticket", ticket, OTHER_BYTES_MAX)
     return _checked_acquire(call, item, request_id or item_request_id(call.request_id, position))
 
 
@@ -381,7 +384,12 @@ def _cleanup(call: Call, spec: cleanup_spec_pb2.CleanupSpec, recorded: Sequence[
             f"name a cleanup of the handler {spec.handler[:HANDLER_BYTES_MAX]!r}", grant.cleanups and grant.handlers
         )
     same = (each for each in recorded if (each.handler, dict(each.parameters)) == (spec.handler, dict(spec.parameters)))
-    cleanup = next(same, None) or access.completed(call, spec)
+    try:
+        cleanup = next(same, None) or access.completed(call, spec)
+    except CallError as error:
+        if error.field in PLACE_FIELDS and (choices := places.choices(call, handler=spec.handler)):
+            error.message += f"; you may use: {choices}"
+        raise
     if not grant.may_clean(cleanup.target):
         rights.deny(f'have "{cleanup.target}" deleted', grant.cleanups)
     return cleanup

@@ -11,6 +11,8 @@ import re
 from contextlib import suppress
 from dataclasses import dataclass
 
+from msgspec.structs import replace
+
 from garbagetruck.cluster.api import errors, places, tickets
 from garbagetruck.cluster.api.call import Call, accepted
 from garbagetruck.cluster.api.errors import CallError
@@ -37,6 +39,7 @@ OBSERVE_SHARE = 0.5
 
 
 async def find_folder(call: Call, request: temporary_pb2.FindFolderRequest) -> temporary_pb2.FindFolderResponse:
+    _check_place(request.place)
     await call.require_namespace()
     machine, for_folders = (await call.read()).machine, request.for_folders
     if request.HasField("place"):
@@ -57,6 +60,11 @@ async def find_folder(call: Call, request: temporary_pb2.FindFolderRequest) -> t
         cleaner_gids=folder.root.cleaner_gids,
         choices=places.choices(call, for_folders=for_folders),
     )
+
+
+def _check_place(place: temporary_pb2.Place) -> None:
+    for field, text in place.ListFields():
+        check_text(f"place.{field.name}", text, OTHER_BYTES_MAX)
 
 
 def _default(call: Call, *, for_folders: bool) -> Match:
@@ -142,6 +150,7 @@ async def _is_missing_in_bucket(call: Call, cleanup: CleanupSpec) -> bool:
 
 async def _find(call: Call, request: temporary_pb2.FindOwnerRequest | temporary_pb2.HandOverRequest) -> _Thing:
     """The caller may go on from the same view, until it awaits something else."""
+    _check_place(request.place)
     if request.HasField("place") == bool(request.ticket):
         raise errors.invalid("place", "and ticket are both given, or both missing; give one of the two")
     await call.require_namespace()
@@ -202,6 +211,9 @@ def _gone(place: temporary_pb2.Place, what: str) -> CallError:
 async def hand_over(call: Call, request: temporary_pb2.HandOverRequest) -> temporary_pb2.HandOverResponse:
     if len(request.secret) != tickets.SECRET_BYTES:
         raise errors.invalid("secret", f"has {len(request.secret)} bytes; draw {tickets.SECRET_BYTES} random ones")
+    ttl_ms, lease_id = request.ttl_ms, call.node.draw_id()
+    asked = AcquireLease(call.entered_ms, call.namespace, "", lease_id, PERMANENT, TICKET_HOLDER, ttl_ms)
+    call.check(replace(asked, generation=request.generation))
     thing = await _find(call, request)
     if not call.node.machine.features.tickets:
         why = f"tickets need feature level {Features.tickets.level}; upgrade every node of the cluster first"
@@ -211,10 +223,7 @@ async def hand_over(call: Call, request: temporary_pb2.HandOverRequest) -> tempo
     check_text("ticket", ticket, OTHER_BYTES_MAX)
     lease_id = tickets.lease_id_of(ticket)
     resource, generation = (PERMANENT + lease_id, 0) if owner is None else (owner.name, owner.generation)
-    operation = AcquireLease(
-        call.entered_ms, call.namespace, "", lease_id, resource, TICKET_HOLDER, request.ttl_ms, generation=generation
-    )
-    call.check(operation)
+    operation = replace(asked, lease_id=lease_id, resource=resource, generation=generation)
     (outcome,) = await call.commit((operation,))
     if not (isinstance(outcome, Refused) and outcome.reason is Reason.LEASE_ID_TAKEN):  # by an earlier attempt
         accepted(outcome, LeaseGranted)

@@ -107,7 +107,7 @@ class Site:
             text = re.sub(r"(\[::\]|(?<!@)127\.0\.0\.1)(?=:)", self.address(node), text)
         hosts = re.findall(r"([\w.$-]+):7\d0\d\b", text)
         assert all(host.startswith((self.net, "$")) for host in hosts), f"{hosts} are not all on loopback"
-        return text.replace("/srv/uploads", str(self.uploads))
+        return text.replace("/srv/uploads", str(self.uploads)).replace("/srv/scratch", str(self.desk / "scratch"))
 
     def put(self, node, path, text):
         self.path(node, path).parent.mkdir(parents=True, exist_ok=True)

@@ -14,6 +14,7 @@ from tests.contract.storage.certificates import tls_options
 from tests.deploy.files import readme_program, run, unit
 from tests.deploy.holders import changed_grace, grace_ms, load, replacing, voters
 from tests.deploy.stand_ins import Compose, Systemd
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
@@ -70,6 +71,9 @@ def test_machine_lifecycle_works_as_documented(machines):
     assert_readme_program_runs(site)
     site.follow("The grace")
     assert grace_ms(site, "billing") == 900_000
+    (site.desk / "scratch").mkdir()
+    (made,) = re.findall(rf"(?m)^{site.desk}/scratch/.*", site.follow("Scratch data"))
+    until(lambda: not Path(made).parent.exists())
     with changed_grace(site), load(site):
         site.follow("Restart", part=slice(1))
         back_up(site)

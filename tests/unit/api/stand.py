@@ -22,7 +22,7 @@ from garbagetruck.cluster.api.call import ApiLimits, Backend
 from garbagetruck.cluster.api.errors import invalid_parameters, unknown_handler
 from garbagetruck.cluster.api.server import ApiServer
 from garbagetruck.cluster.errors import OperatingError
-from garbagetruck.cluster.gateway import Consistency, Header, PeerUnreachable, ReadView
+from garbagetruck.cluster.gateway import CleanupResolver, Consistency, Header, PeerUnreachable, ReadView
 from garbagetruck.cluster.machine import codec
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.machine import Machine
@@ -138,7 +138,7 @@ class NoWorkers:
         return getattr(module, request.DESCRIPTOR.name.replace("Request", "Response"))()
 
 
-class OnlyFiles:
+class OnlyFiles(CleanupResolver):
     """Knows one handler, `file`, with one parameter, `path`."""
 
     def complete(self, handler: str, parameters: Mapping[str, str]) -> CleanupSpec:

@@ -190,9 +190,9 @@ def texts(descriptor: Descriptor, way: list[FieldDescriptor]) -> Iterator[list[F
 
 
 def length_delimited(field: FieldDescriptor, content: bytes) -> bytes:
-    assert field.number < 16
     assert len(content) < 128
-    return bytes([field.number << 3 | 2, len(content)]) + content
+    tag = field.number << 3 | 2
+    return bytes([tag] if tag < 128 else [tag & 127 | 128, tag >> 7]) + bytes([len(content)]) + content
 
 
 @pytest.mark.parametrize("method", list(methods()), ids=_name)

@@ -15,12 +15,14 @@ from garbagetruck.v1 import (
     namespace_pb2,
     resource_pb2,
     session_pb2,
+    temporary_pb2,
     worker_pb2,
 )
 
 MODULES = (
     lease_pb2,
     session_pb2,
+    temporary_pb2,
     resource_pb2,
     cleanup_pb2,
     cluster_pb2,
@@ -47,6 +49,9 @@ GOOD: dict[str, dict[str, Any]] = {
     "SessionService.KeepSessionAlive": {"session_ids": ["x"]},
     "SessionService.CloseSession": {"session_id": "x"},
     "SessionService.GetSession": {"session_id": "x"},
+    "TemporaryService.FindOwner": {"place": temporary_pb2.Place(path="/a")},
+    "TemporaryService.HandOver": {"place": temporary_pb2.Place(path="/a"), "secret": bytes(16), "ttl_ms": 1_000},
+    "TemporaryService.EndTicket": {"ticket": "gtt_x"},
     "ResourceService.GetResource": {"resource": "r"},
     "ResourceService.Hold": {"resource": "r", "reason": "why"},
     "ResourceService.Unhold": {"resource": "r", "hold_id": "x"},

@@ -39,8 +39,16 @@ WRAPPERS = [
     (Namespaces, SyncNamespaces),
     (Snapshots, SyncSnapshots),
 ]
-NOT_FOR_USERS = {"attach", "register_anew", "note_release", "call_open", "call_renew", "abandon"}
+NOT_FOR_USERS = {
+    "attach",
+    "register_anew",
+    "note_release",
+    "call_open",
+    "call_renew",
+    "abandon",
+}
 NOT_FOR_USERS |= {"beat_now", "crash", "is_beating", "skip"}  # for an observer
+NOT_FOR_USERS |= {"block", "is_idle", "is_keeping"}  # for temporary things
 
 
 @pytest.fixture

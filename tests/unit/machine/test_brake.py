@@ -3,7 +3,14 @@
 import pytest
 
 from garbagetruck.cluster.machine import state
-from garbagetruck.cluster.machine.model import Bounds, BrakeSettings, CleanupSettings, EventType, ResourceState
+from garbagetruck.cluster.machine.model import (
+    TICKET_HOLDER,
+    Bounds,
+    BrakeSettings,
+    CleanupSettings,
+    EventType,
+    ResourceState,
+)
 from garbagetruck.cluster.machine.outcomes import Acknowledged, CleanupClaimed, Reason
 from tests.support import integrity
 from tests.support.machine_driver import AT_ONCE, NO_BRAKE, MachineDriver, accepted, file, refused
@@ -228,6 +235,13 @@ def test_i1_level_6_lease_counts_after_upgrade() -> None:
     log.upgrade()
     log.outlast(1_000)
     assert engaged(log)
+
+
+def test_tickets_stay_timers_when_one_is_renewed(log):
+    with_holders(log, 2)
+    log.renew(log.lease("sent", TICKET_HOLDER, 1_000, cleanup=file("sent")).id)
+    log.outlast(1_000)
+    assert not engaged(log)
 
 
 def test_i1_timers_do_not_dilute_expired_share(log: MachineDriver) -> None:
