@@ -32,6 +32,7 @@ from garbagetruck.cli.root_help import ROOT_HELP
 COMMANDS = {
     "up": "serve:up_app",
     "serve": "serve:app",
+    "run": "run:app",
     "status": "status:app",
     "lease": "lease:app",
     "session": "lease:session_app",

@@ -269,7 +269,12 @@ def prints_to_terminal() -> bool:
 
 
 def command(
-    app: typer.Typer, name: str, *flags: Sequence[str], examples: Sequence[str], common: Sequence[str] = COMMON
+    app: typer.Typer,
+    name: str,
+    *flags: Sequence[str],
+    examples: Sequence[str],
+    common: Sequence[str] = COMMON,
+    **settings: Any,
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Register a command whose first parameter is an `Invocation`. `flags` and `common` name the fields to declare."""
     shared = [flag for group in (*flags, common) for flag in group]
@@ -288,7 +293,7 @@ def command(
 
         run.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]  # read by inspect
         run.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
-        return app.command(name, epilog=examples_text(examples))(run)
+        return app.command(name, epilog=examples_text(examples), context_settings=settings)(run)
 
     return register
 

@@ -1,1 +1,1 @@
-"""The work behind `lease exec` and `worker`: child processes, their deadlines, and the cleaning of a root."""
+"""The work behind `lease exec`, `run` and `worker`: child processes, their deadlines, and the cleaning of a root."""

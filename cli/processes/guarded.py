@@ -35,7 +35,12 @@ class Command:
 
 @asynccontextmanager
 async def started(
-    command_line: Callable[[int], Sequence[str]], environment: Mapping[str, str], *, in_foreground: bool, **options: Any
+    command_line: Callable[[int], Sequence[str]],
+    environment: Mapping[str, str],
+    *,
+    in_foreground: bool,
+    pass_fds: Sequence[int] = (),
+    **options: Any,
 ) -> AsyncIterator[Command]:
     """Start a guardian, whose command line names its socket. Leaving kills all that it still supervises.
 
@@ -49,7 +54,7 @@ async def started(
             process = await asyncio.create_subprocess_exec(
                 *command_line(theirs.fileno()),
                 env=environment,
-                pass_fds=[theirs.fileno()],
+                pass_fds=[theirs.fileno(), *pass_fds],
                 process_group=None if in_foreground else 0,
                 **options,
             )

@@ -1,4 +1,4 @@
-"""The process between `lease exec` or `worker` and a command, which keeps the command from outliving its deadline.
+"""The process between `lease exec`, `run` or `worker` and a command, which keeps that from outliving its deadline.
 
 Duty: start the command and pass signals on. End all that it has started on order, or when the deadline passes
 without a new one. Kill it as soon as the socket to the parent closes.
@@ -58,6 +58,8 @@ class Order(IntEnum):
     """The command has exited normally, and what it left in the background may stay."""
     ABORT = auto()
     """Kill every process, and exit. The end of the socket means the same."""
+    SIGNAL_OTHERS = auto()
+    """Send this signal to the processes that `SIGNAL` does not reach, once the command has exited."""
 
 
 class GuardianReport(IntEnum):
@@ -93,7 +95,8 @@ def command_line(line: int, deadline_ms: int, patience_ms: int, kill_after_ms: i
 def main(line: int, deadline_ms: int, patience_ms: int, kill_after_ms: int, argv: list[str]) -> None:
     """Run the command, and return when nothing is left of it or on `DISMISS`."""
     own_group = os.getpgrp() == os.getpid()
-    _prctl(PR_SET_CHILD_SUBREAPER, 1)
+    prctl(PR_SET_CHILD_SUBREAPER, 1)
+    os.set_inheritable(line, False)
     child_ended, wakeup = os.pipe()
     os.set_blocking(wakeup, False)
     signal.set_wakeup_fd(wakeup, warn_on_full_buffer=False)
@@ -107,6 +110,7 @@ def main(line: int, deadline_ms: int, patience_ms: int, kill_after_ms: int, argv
     try:
         command = subprocess.Popen(  # noqa: S603  # running the user's command is the purpose
             argv,
+            close_fds=False,
             process_group=0 if own_group else None,
             preexec_fn=_prepare,  # noqa: PLW1509  # this process has no threads
         )
@@ -136,8 +140,8 @@ class Guardian:
 
     def serve(self, child_ended: int) -> None:
         """Carry out orders. The descriptor `child_ended` becomes readable with each SIGCHLD."""
-        while self._reap() or self._signal_command(0):
-            wait_s = min(max(0, self._alarm_ms - now_ms()) / 1_000, CLOCK_CHECK_S_MAX if self._running else POLL_S)
+        while (has_children := self._reap()) or self._signal_command(0):
+            wait_s = min(max(0, self._alarm_ms - now_ms()) / 1_000, CLOCK_CHECK_S_MAX if has_children else POLL_S)
             readable, _, _ = select.select([self._line, child_ended], [], [], wait_s)
             if child_ended in readable:
                 os.read(child_ended, select.PIPE_BUF)
@@ -159,6 +163,11 @@ class Guardian:
         match order:
             case Order.SIGNAL:
                 self._signal_command(number)
+            case Order.SIGNAL_OTHERS:
+                for pid in descendants():
+                    with suppress(ProcessLookupError):
+                        if not (self._own_group and os.getpgid(pid) == self._pid):
+                            send(pid, number)
             case Order.ABORT:
                 while self._signal_all(signal.SIGKILL):  # again: one may have forked meanwhile
                     time.sleep(POLL_S)
@@ -214,7 +223,7 @@ class Guardian:
 
     def _signal_all(self, number: int) -> bool:
         """Signal every process of the command once; returns whether there was any."""
-        reached = [pid for pid in _descendants() if send(pid, number)]
+        reached = [pid for pid in descendants() if send(pid, number)]
         return bool(reached) or self._signal_command(number)
 
 
@@ -232,7 +241,7 @@ def shell_code(returncode: int) -> int:
     return returncode if returncode >= 0 else SIGNAL_BASE - returncode
 
 
-def _descendants() -> list[int]:
+def descendants() -> list[int]:
     """Parents come first, so that no shell goes on to its next command. Empty where there is no /proc."""
     children: dict[int, list[int]] = {}
     for folder in Path("/proc").glob("[0-9]*"):
@@ -248,12 +257,12 @@ def _descendants() -> list[int]:
 
 def _prepare() -> None:
     """In the command's process, before it is executed."""
-    _prctl(PR_SET_PDEATHSIG, signal.SIGKILL)  # for when the guardian is killed, too
+    prctl(PR_SET_PDEATHSIG, signal.SIGKILL)  # for when the guardian is killed, too
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, PASSED_ON)
 
 
-def _prctl(option: int, value: int) -> None:
+def prctl(option: int, value: int) -> None:
     if IS_LINUX:
         ctypes.CDLL(None).prctl(option, *map(ctypes.c_ulong, (value, 0, 0, 0)))
 

@@ -50,6 +50,8 @@ class LeasedCommand:
     resume: bool = False
     asked: LeaseRequest | None = None
     """As in `Holding`. It is read once the lease is acquired."""
+    passed_on: Sequence[signal.Signals] = PASSED_ON
+    pass_fds: Sequence[int] = ()
 
     def __post_init__(self) -> None:
         self._in_foreground = _is_in_foreground()
@@ -60,7 +62,7 @@ class LeasedCommand:
     async def run(self, acquire: Awaitable[Lease]) -> int:
         """Acquire the lease, run the command, and return the exit code. Raises the errors of `acquire`."""
         loop = asyncio.get_running_loop()
-        for number in PASSED_ON:
+        for number in self.passed_on:
             loop.add_signal_handler(number, self._on_signal, number)
         try:
             acquiring = asyncio.ensure_future(acquire)
@@ -74,7 +76,7 @@ class LeasedCommand:
             note(f"{received.name} before the command was started; if a lease was taken, it ends after its TTL")
             return SIGNAL_BASE + received
         finally:
-            for number in PASSED_ON:
+            for number in self.passed_on:
                 loop.remove_signal_handler(number)
 
     async def _run_under(self, lease: Lease) -> int:
@@ -96,7 +98,7 @@ class LeasedCommand:
             raise failure
         return code if failed is None else failed
 
-    def _environment(self, lease: Lease) -> dict[str, str]:
+    def _environment(self) -> dict[str, str]:
         """The variables of guardian and command. Programs log theirs, so they get credentials only on request."""
         files = {f"{ENV_PREFIX}_{name.upper()}": getattr(self.invocation, name) for name in CREDENTIALS}
         variables = without_credentials()
@@ -108,6 +110,10 @@ class LeasedCommand:
         return variables | {
             "GARBAGETRUCK_ENDPOINTS": self.invocation.endpoints,
             "GARBAGETRUCK_NAMESPACE": self.invocation.namespace,
+        }
+
+    def _own_variables(self, lease: Lease) -> dict[str, str]:
+        return {
             "GARBAGETRUCK_LEASE_ID": lease.id,
             "GARBAGETRUCK_FENCING_TOKEN": str(lease.fencing_token),
             "GARBAGETRUCK_RESOURCE": lease.resource,
@@ -120,12 +126,11 @@ class LeasedCommand:
         try:
             async with started(
                 lambda line: guardian.command_line(line, *times, self.argv),
-                self._environment(holding.lease),
+                self._environment() | self._own_variables(holding.lease),
                 in_foreground=self._in_foreground,
+                pass_fds=self.pass_fds,
             ) as command:
-                self._command = command
-                if self._first_signal.done():
-                    command.order(Order.SIGNAL, self._first_signal.result())
+                self._on_start(command)
                 holding.on_change = partial(self._tell, command, holding)
                 holding.on_change()
                 code = await self._follow(command, holding)
@@ -164,8 +169,7 @@ class LeasedCommand:
                 case GuardianReport.EXITED, number:
                     returncode = number
                     holding.check_deadline()
-                    is_normal = number >= 0 and not self._signals and not holding.loss
-                    command.order(Order.DISMISS if is_normal else Order.END)
+                    self._on_exit(command, number, holding)
                 case GuardianReport.DUE, _:
                     if self.resume:
                         command.order(Order.DEADLINE, max(_deadline_ms(holding.lease), guardian.now_ms() + PATIENCE_MS))
@@ -176,6 +180,15 @@ class LeasedCommand:
         if returncode is None and pid is not None:  # somebody killed the guardian
             guardian.send(pid if self._in_foreground else -pid, signal.SIGKILL)
         return guardian.shell_code(await command.guardian.wait() if returncode is None else returncode)
+
+    def _on_start(self, command: Command) -> None:
+        self._command = command
+        if self._first_signal.done():
+            command.order(Order.SIGNAL, self._first_signal.result())
+
+    def _on_exit(self, command: Command, returncode: int, holding: Holding) -> None:
+        is_normal = returncode >= 0 and not self._signals and not holding.loss
+        command.order(Order.DISMISS if is_normal else Order.END)
 
     def _on_signal(self, number: signal.Signals) -> None:
         self._signals += 1

@@ -1,0 +1,46 @@
+"""`garbagetruck run`: runs a command whose TMPDIR is a leased folder."""
+
+import os
+import sys
+from typing import Annotated
+
+import typer
+
+from garbagetruck.cli.arguments.flags import Invocation, command, duration, read_labels
+from garbagetruck.cli.commands.lease import Grace, Labels
+from garbagetruck.cli.output.render import fail
+
+app = typer.Typer()
+
+
+@command(
+    app,
+    "run",
+    examples=["garbagetruck run -- python train.py", "garbagetruck run --dir /var/scratch --ttl 5m -- make test"],
+    allow_interspersed_args=False,
+)
+def run(  # typer reads flags from parameters
+    invocation: Invocation,
+    argv: Annotated[list[str], typer.Argument(metavar="COMMAND", help="The program and its arguments.")],
+    *,
+    dir: Annotated[  # noqa: A002  # as in `temp_dir`
+        str | None, typer.Option(help="Where to make the folder. Default: GARBAGETRUCK_DIR, or the default root.")
+    ] = None,
+    ttl: Annotated[int, duration(help="How long this machine may be silent before it counts as dead.")] = "10s",  # type: ignore[assignment]  # typer parses defaults, too
+    grace: Grace = None,
+    label: Labels = None,
+) -> None:
+    """Run COMMAND with a temporary folder as its TMPDIR.
+
+    The folder is new and private. It is deleted after the last process that COMMAND started, also after a crash.
+
+    The exit code is COMMAND's; 128 + N if signal N killed it; 126 or 127 if it could not be started; 5 if the lease was
+    lost.
+    """
+    if sys.platform != "linux":
+        fail("`run` needs Linux to follow a command's processes; use a container, or `temp_dir` in the program")
+    from garbagetruck.cli.processes.run import run_in_folder
+
+    parent = (os.environ.get("GARBAGETRUCK_DIR") or None) if dir is None else dir
+    grace_s = None if grace is None else grace / 1_000
+    raise typer.Exit(run_in_folder(invocation, argv, parent, ttl=ttl / 1_000, grace=grace_s, labels=read_labels(label)))

@@ -1,0 +1,319 @@
+"""`garbagetruck run`, as real processes against a real node."""
+
+import os
+import pty
+import select
+import shlex
+import signal
+import subprocess
+import sys
+import time
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import psutil
+import pytest
+from typer.testing import CliRunner
+
+from garbagetruck.cli.app import app
+from garbagetruck.cli.exits import Exit
+from tests.cluster_fixtures.command_line import GARBAGETRUCK, Line, environment
+from tests.cluster_fixtures.local import LocalCluster, has_exited, is_stopped
+from tests.support.waiting import until
+
+long = pytest.mark.long
+G = shlex.join(GARBAGETRUCK)
+UP = 'echo "$TMPDIR" > folder.new; echo $$ > pid; mv folder.new folder'
+WAIT = "until [ -e go ]; do sleep 0.05; done"
+WRITE = 'touch "$TMPDIR/late" && touch wrote'
+JOB = f"{UP}; {WAIT}; {WRITE}"
+DAEMON = f"setsid sh -c {shlex.quote(JOB)} &"
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with LocalCluster(tmp_path_factory.mktemp("r") / "c", nodes=1) as local:
+        Line(local)("namespace set --no-brake --yes")
+        yield local
+
+
+class Bench:
+    """Starts programs in one folder, where a script tells of its TMPDIR and its pid."""
+
+    def __init__(self, cluster, home, stack):
+        self.cli, self.home, self._stack = Line(cluster), home, stack
+        self.variables = environment(cluster) | {"GARBAGETRUCK_RUN_GRACE": "0s"}
+
+    def spawn(self, *argv, **options):
+        streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+        process = subprocess.Popen(
+            argv, env=self.variables, cwd=self.home, text=True, start_new_session=True, **streams | options
+        )
+        self._stack.enter_context(process)
+        self._stack.callback(process.kill)
+        return process
+
+    def run(self, *arguments):
+        return ended(self.spawn(*GARBAGETRUCK, "run", *arguments))
+
+    def start(self, script, *flags, under=()):
+        process = self.spawn(*under, *GARBAGETRUCK, "run", *flags, "--", "sh", "-c", script)
+        self.until_up()
+        return process
+
+    def until_up(self):
+        until((self.home / "folder").exists)
+        self.folder = Path((self.home / "folder").read_text().strip())
+        self.pid = int((self.home / "pid").read_text())
+
+    def outlast(self, ttl):
+        """Wait until a lease of this TTL has expired, and its file is cleaned."""
+        marker = self.folder.with_name(f"{self.folder.name}.marker")
+        marker.touch()
+        self.cli(f"lease acquire {marker.name} --ttl {ttl} --grace 0s --cleanup file:path={marker.name}")
+        until(lambda: not marker.exists())
+
+    def finish(self):
+        """Let the job write, and see its folder go."""
+        (self.home / "go").touch()
+        until(lambda: has_exited(self.pid) and not self.folder.exists())
+        assert (self.home / "wrote").exists()
+
+
+@pytest.fixture
+def bench(cluster, tmp_path):
+    with ExitStack() as stack:
+        yield Bench(cluster, tmp_path, stack)
+
+
+def ended(process):
+    out, err = process.communicate(timeout=60)
+    return process.returncode, out, err
+
+
+def test_folder_is_private_and_goes(bench, cluster):
+    script = 'cd "$TMPDIR"; echo $PWD $TMP $TEMP $(stat -c %a .) "$@"; mkdir -p a/b; chmod 500 a; exit 7'
+    code, out, err = bench.run("sh", "-c", script, "sh", "--ttl", "-h", "--", "-n")
+    folder, *rest = out.split()
+    assert (code, err, rest) == (7, "", [folder, folder, "700", "--ttl", "-h", "--", "-n"])
+    assert Path(folder).parent == cluster.files
+    until(lambda: not Path(folder).exists())
+
+
+def test_i15_daemon_holds_the_folder(bench):
+    running = bench.start(f"echo $$ > first; {DAEMON} exit 3")
+    until(lambda: has_exited(int((bench.home / "first").read_text())))
+    bench.outlast("300ms")
+    bench.finish()
+    assert ended(running) == (3, "", "")
+
+
+@long
+@pytest.mark.parametrize(("argv", "code"), [(["./none"], 127), (["/etc/passwd"], 126), (["sh", "-c", "kill $$"], 143)])
+def test_exit_codes_are_a_shells(bench, argv, code):
+    assert bench.run(*argv)[0] == code
+
+
+@long
+def test_nested_run_gets_the_flags(bench, cluster):
+    (cluster.files / "below").mkdir()
+    (bench.home / "link").symlink_to(cluster.files / "below")
+    (bench.home / "token").write_text("secret")
+    bench.cli("namespace set other")
+    flags = ["--endpoints", bench.variables.pop("GARBAGETRUCK_ENDPOINTS"), "-n", "other", "--token-file", "token"]
+    inner = f"echo $GARBAGETRUCK_TOKEN_FILE; {G} resource list -l a=b -o name; echo $TMPDIR"
+    outer = f"cd /; echo $TMPDIR; {G} run sh -c {shlex.quote(inner)}"
+    code, out, err = bench.run(*flags, "--dir", "link", "--label", "a=b", "sh", "-c", outer)
+    assert code == 0, err
+    first, token, labelled, second = map(Path, out.split())
+    assert (token, labelled) == (bench.home / "token", first)
+    assert first != second
+    assert first.parent == second.parent == cluster.files / "below"
+
+
+@long
+def test_streams_and_descriptors_are_inherited(bench):
+    script = f"echo in | {G} run sh -c 'cat - $0 && ls /proc/$$/fd' /dev/fd/7 7< <(echo seven)"
+    assert ended(bench.spawn("bash", "-c", script)) == (0, "in\nseven\n0\n1\n2\n7\n", "")
+
+
+@long
+@pytest.mark.parametrize("folder", [".", "s3://media/tmp/"])
+def test_refusal_lists_the_choices(bench, cluster, folder):
+    bench.variables["GARBAGETRUCK_DIR"] = folder
+    code, out, err = bench.run("echo", "started")
+    assert (code, out, err.count("\n")) == (Exit.REFUSED, "", 1)
+    assert f"you may use: {cluster.files}" in err
+
+
+@long
+def test_long_path_is_warned_of(bench, cluster):
+    code, _, err = bench.run("--dir", str(cluster.files / ("x" * 60)), "true")
+    assert (code, err.count("\n")) == (0, 1)
+    assert "sockets" in err
+
+
+@long
+def test_workers_root(bench):
+    (root := bench.home / "w").mkdir()
+    worker = bench.spawn(*GARBAGETRUCK, "worker", "host", "--root", "w")
+    assert any("ready" in line for line in worker.stderr)
+    bench.start(JOB, "--dir", "w")
+    assert bench.folder.parent == root
+    bench.finish()
+
+
+def test_other_systems_get_one_line(monkeypatch):
+    monkeypatch.setattr(sys, "platform", "darwin")
+    ran = CliRunner().invoke(app, ["run", "true"])
+    assert (ran.exit_code, ran.stderr.count("\n")) == (Exit.REFUSED, 1)
+    assert "needs Linux" in ran.stderr
+
+
+# -- Signals and faults ------------------------------------------------------------------------------------------------
+
+
+@long
+@pytest.mark.parametrize("victim", ["run", "group", "holder", "guardian"])
+def test_i15_kill_leaves_nothing(bench, victim):
+    running = bench.start(f"{DAEMON} wait", "--ttl", "2s")
+    (holder,) = psutil.Process(running.pid).children()
+    pids = {"run": running.pid, "group": -running.pid, "holder": holder.pid, "guardian": holder.children()[0].pid}
+    os.kill(pids[victim], signal.SIGKILL)
+    until(lambda: not bench.folder.exists())
+    assert has_exited(bench.pid)
+    assert ended(running)[0] in {-9, 137}
+
+
+@long
+@pytest.mark.parametrize("how", ["", "setsid"])
+def test_i15_slow_child_gets_one_sigterm_and_its_time(bench, how):
+    child = f"exec 2>/dev/null; trap 'echo TERM' TERM; {JOB}"
+    running = bench.start(f"{how} sh -c {shlex.quote(child)} & wait", "--ttl", "2s")
+    running.terminate()
+    bench.outlast("6s")
+    bench.finish()
+    assert ended(running) == (143, "TERM\n", "")
+
+
+@long
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+def test_signal_ends_what_the_command_left(bench, number):
+    running = bench.start(f"echo $$ > first; {DAEMON}")
+    until(lambda: not psutil.pid_exists(int((bench.home / "first").read_text())))
+    running.send_signal(number)
+    assert ended(running) == (0, "", "")
+    assert has_exited(bench.pid)
+
+
+@long
+def test_nohup_holds_and_sigusr1_is_passed_on(bench):
+    running = bench.start(f"exec 2>/dev/null; trap 'touch go' USR1; {JOB}", under=["nohup"])
+    os.killpg(running.pid, signal.SIGHUP)
+    os.kill(bench.pid, signal.SIGHUP)
+    running.send_signal(signal.SIGUSR1)
+    assert ended(running) == (0, "", "")
+
+
+@long
+def test_i15_stopped_run_holds_on(bench):
+    running = bench.start(JOB, "--ttl", "2s")
+    os.killpg(running.pid, signal.SIGSTOP)
+    bench.outlast("4s")
+    bench.finish()
+    running.send_signal(signal.SIGCONT)
+    assert ended(running) == (0, "", "")
+
+
+@long
+def test_i15_command_outlasts_an_outage(bench, cluster):
+    running = bench.start(JOB, "--ttl", "2s")
+    cluster.signal("n1", signal.SIGSTOP)
+    time.sleep(5)  # the outage
+    cluster.signal("n1", signal.SIGCONT)
+    bench.outlast("2s")
+    bench.finish()
+    assert ended(running) == (0, "", "")
+
+
+@long
+def test_outage_at_the_end_keeps_the_exit_code(bench, cluster):
+    running = bench.start(f"{JOB}; exit 9", "--ttl", "2s", "--timeout", "3s")
+    cluster.signal("n1", signal.SIGSTOP)
+    (bench.home / "go").touch()
+    result = ended(running)
+    cluster.signal("n1", signal.SIGCONT)
+    assert result == (9, "", "")
+    bench.finish()
+
+
+@long
+def test_i15_loss_ends_every_process(bench):
+    running = bench.start(DAEMON, "--ttl", "3s")
+    bench.cli("lease release", bench.cli.name("lease list --resource", str(bench.folder)))
+    code, _, err = ended(running)
+    assert (code, has_exited(bench.pid)) == (Exit.PRECONDITION, True)
+    assert f"the lease on {bench.folder} is lost" in err
+
+
+# -- At a terminal -----------------------------------------------------------------------------------------------------
+
+
+@contextmanager
+def terminal(bench):
+    """An interactive shell. Gives a function that types, and waits until the terminal shows a text."""
+    ours, theirs = pty.openpty()
+    own_terminal = "import fcntl, os, termios; fcntl.ioctl(0, termios.TIOCSCTTY); os.execlp('bash', 'bash', '--norc')"
+    bench.variables["HISTFILE"] = ""
+    bench.spawn(sys.executable, "-c", own_terminal, stdin=theirs, stdout=theirs, stderr=theirs)
+
+    def type_(text, shows=""):
+        os.write(ours, text.encode())
+        shown = b""
+        while shows.encode() not in shown:
+            assert select.select([ours], [], [], 30)[0], shown
+            shown += os.read(ours, 4_096)
+        return shown.decode()
+
+    try:
+        yield type_
+    finally:
+        os.close(ours)
+        os.close(theirs)
+
+
+@long
+def test_i15_ctrl_z_keeps_folder_and_terminal(bench):
+    (bench.home / "job").write_text(f"{UP}; read line < /dev/tty; echo got-$line; {WRITE}")
+    with terminal(bench) as type_:
+        type_(f"true | {G} run --ttl 2s sh job\n")
+        bench.until_up()
+        type_("\x1a", "Stopped")
+        until(lambda: is_stopped(bench.pid))
+        bench.outlast("4s")
+        type_("fg; echo code-$?\n")
+        until(lambda: not is_stopped(bench.pid))
+        assert "got-it" in type_("it\n", "code-0")
+    bench.finish()
+
+
+@long
+def test_ctrl_c_ends_background_processes(bench):
+    (bench.home / "job").write_text(f"{DAEMON} wait")
+    with terminal(bench) as type_:
+        type_(f"{G} run sh job; echo code-$?\n")
+        bench.until_up()
+        type_("\x03", "code-130")
+    assert has_exited(bench.pid)
+    until(lambda: not bench.folder.exists())
+
+
+@long
+def test_ctrl_c_arrives_once(bench):
+    (bench.home / "job").write_text(f"trap 'echo got-INT' INT; {JOB}")
+    with terminal(bench) as type_:
+        type_(f"{G} run sh job; echo code-$?\n")
+        bench.until_up()
+        shown = type_("\x03", "got-INT")
+        bench.finish()
+        assert (shown + type_("", "code-0")).count("got-INT") == 1
