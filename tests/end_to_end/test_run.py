@@ -100,6 +100,7 @@ def test_folder_is_private_and_goes(bench, cluster):
     until(lambda: not Path(folder).exists())
 
 
+@long
 def test_i15_daemon_holds_the_folder(bench):
     running = bench.start(f"echo $$ > first; {DAEMON} exit 3")
     until(lambda: has_exited(int((bench.home / "first").read_text())))
@@ -133,7 +134,7 @@ def test_nested_run_gets_the_flags(bench, cluster):
 
 @long
 def test_streams_and_descriptors_are_inherited(bench):
-    script = f"echo in | {G} run sh -c 'cat - $0 && ls /proc/$$/fd' /dev/fd/7 7< <(echo seven)"
+    script = f"echo seven > file; echo in | {G} run sh -c 'cat - /dev/fd/7 && ls /proc/$$/fd; :' 7< file"
     assert ended(bench.spawn("bash", "-c", script)) == (0, "in\nseven\n0\n1\n2\n7\n", "")
 
 
@@ -250,7 +251,7 @@ def test_outage_at_the_end_keeps_the_exit_code(bench, cluster):
 @long
 def test_i15_loss_ends_every_process(bench):
     running = bench.start(DAEMON, "--ttl", "3s")
-    bench.cli("lease release", bench.cli.name("lease list --resource", str(bench.folder)))
+    bench.cli("lease release", bench.cli.name(f"lease list --resource {bench.folder}"))
     code, _, err = ended(running)
     assert (code, has_exited(bench.pid)) == (Exit.PRECONDITION, True)
     assert f"the lease on {bench.folder} is lost" in err
