@@ -318,3 +318,14 @@ def test_ctrl_c_arrives_once(bench):
         shown = type_("\x03", "got-INT")
         bench.finish()
         assert (shown + type_("", "code-0")).count("got-INT") == 1
+
+
+@long
+def test_interactive_shell_has_job_control(bench):
+    with terminal(bench) as type_:
+        type_(f"{G} run {G} run env PS1=inner-$((1+1)) bash --norc; echo code-$?\n", "inner-2")
+        type_(f"sh -c {shlex.quote(f'{UP}; exec sleep 600')}\n")
+        bench.until_up()
+        type_("\x03", "inner-2")
+        type_("exit 4\n", "code-4")
+    until(lambda: not bench.folder.exists())
