@@ -19,6 +19,7 @@ Options:
 Commands:
   up         Start a trial cluster on this machine.
   serve      Run one node of a cluster.
+  run        Run COMMAND with a temporary folder as its TMPDIR.
   status     Show the cluster at a glance, and what is held back.
   lease      Acquire, renew, release and show leases.
   session    Show and close sessions.

@@ -303,7 +303,7 @@ class New(Temporary):
 
     async def _make(self, folder: FindFolderResponse, problem: str) -> Place:
         if problem := problem or places.cleaner_problem(folder, for_folders=self._is_folder):
-            raise invalid("dir", f"{problem}; your choices are: {folder.choices}")
+            raise invalid("dir", f"{problem}; your roots are: {folder.choices}")
         drawn = base64.b32encode(self._leasing.caller.world.new_secret(10)).decode().lower()[:13]
         name = f"gt0{drawn}".join(self._affixes) + ("/" if folder.name_parameter == "prefix" else "")
         parameters = dict(folder.cleanup.parameters)

@@ -4,7 +4,7 @@ kind: Pod
 metadata:
   name: render
 spec:
-  restartPolicy: OnFailure # on a new host, `lease exec` fails until the worker has stored the host id
+  restartPolicy: OnFailure # on a new host, `run` fails until the worker has stored the host id
   automountServiceAccountToken: false
   enableServiceLinks: false
   securityContext:
@@ -17,20 +17,8 @@ spec:
     - name: program
       image: registry.example.com/render:1.0.0 # with garbagetruck installed
       command: [garbagetruck]
-      args:
-        - lease
-        - exec
-        - renders/$(POD_UID)
-        - --holder=render-$(POD_UID)
-        - --root=/var/scratch # reads the host id
-        - --cleanup=scratch:path=renders/$(POD_UID)
-        - --ttl=30s
-        - --resume # goes on through an outage of the cluster
-        - --
-        - render
-        - --scratch=/var/scratch/renders/$(POD_UID)
+      args: [run, --dir=/var/scratch, --ttl=15m, --, render] # TMPDIR is the leased folder
       env:
-        - { name: POD_UID, valueFrom: { fieldRef: { fieldPath: metadata.uid } } }
         - name: GARBAGETRUCK_ENDPOINTS
           value: "truck-0.truck-members.default.svc:7601,\
             truck-1.truck-members.default.svc:7601,\

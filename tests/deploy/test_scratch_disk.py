@@ -29,7 +29,7 @@ SERVICE = dict(re.findall(r"^(\w+)=(.*)", UNIT.read_text(), re.MULTILINE))
 WORKER_POD = yaml.safe_load(DAEMON_SET.read_text())["spec"]["template"]["spec"]
 APPLICATION_POD = yaml.safe_load(APPLICATION.read_text())["spec"]
 COMMANDS = {block.heading: block.commands for block in blocks(PAGE)}
-RENDER = '#!/bin/sh\nmkdir -p "${1#--scratch=}/frames" && echo rendered\n'
+RENDER = '#!/bin/sh\nmkdir -p "$TMPDIR/frames" && echo rendered\n'
 PATIENCE_S = 60
 
 
@@ -144,7 +144,7 @@ def test_worker_removes_folder_of_ended_app(worker, site, tmp_path):
         application = start(*of_container(APPLICATION_POD))
         assert (application.communicate(timeout=PATIENCE_S), application.returncode) == (("rendered\n", ""), 0)
         assert cleaner.stdout.readline().startswith("deleted")
-        assert list((scratch / "renders").iterdir()) == []
+        assert list(scratch.glob("[!.]*")) == []
         reader = Reader(desk, endpoints, {"/var/scratch": str(scratch)}, GARBAGETRUCK_TLS_AUTHORITY="api-ca.pem")
         reader.run(*COMMANDS["Lease on a host"])
         assert cleaner.stdout.readline().startswith("deleted")
