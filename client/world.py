@@ -62,7 +62,7 @@ def grpc_timeout(within_s: float) -> float:
     gRPC computes `time.time() + timeout`, and compares that with the system's clock. Under a frozen time every call
     would be overdue at once, or never.
     """
-    is_replaced = os.name != "nt" and abs(time.time() - _real_time_s()) > COARSE_S_MAX
+    is_replaced = hasattr(time, "clock_gettime") and abs(time.time() - _real_time_s()) > COARSE_S_MAX
     return _FromRealTime(within_s) if is_replaced else within_s
 
 
@@ -85,7 +85,9 @@ def _real_time_s() -> float:
 def user_at_host() -> str:
     """Return `user@host`, which stays the same from one process to the next."""
     try:
-        user = getpass.getuser() if os.name == "nt" else import_module("pwd").getpwuid(os.getuid()).pw_name
+        user = import_module("pwd").getpwuid(os.getuid()).pw_name
+    except (ImportError, AttributeError):  # Windows
+        user = getpass.getuser()
     except KeyError:
         user = str(os.getuid())
     return f"{user}@{socket.gethostname()}"
