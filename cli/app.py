@@ -22,11 +22,12 @@ from typer.models import CommandInfo
 from typing_extensions import override
 
 from garbagetruck import __version__
+from garbagetruck.base.platforms import IS_LINUX, NEEDS_LINUX
 from garbagetruck.base.printing import printable
 from garbagetruck.cli.arguments.conversion import spare_pydantic
 from garbagetruck.cli.arguments.flags import COMMON, ENV_PREFIX, examples_text
 from garbagetruck.cli.exits import Exit, UsageError
-from garbagetruck.cli.output.render import note, say
+from garbagetruck.cli.output.render import fail, note, say
 from garbagetruck.cli.root_help import ROOT_HELP
 
 COMMANDS = {
@@ -55,6 +56,7 @@ COMMANDS = {
     "docs": "docs:app",
 }
 """The `Typer` that declares each command or group, in the order of the help."""
+FOR_LINUX = {"up", "serve", "trash", "bench", "chaos"}
 PLAIN: dict[str, Any] = {
     "pretty_exceptions_enable": False,
     # Plain text: help and errors are piped, searched and read over slow lines.
@@ -181,11 +183,14 @@ class Root(TyperGroup):
     @override
     def invoke(self, ctx: Any) -> Any:
         """Add a hint to the usage errors that newcomers meet."""
+        path, rest = ctx.meta["typed"]
+        if not IS_LINUX and FOR_LINUX.intersection(path[:1]) and not {"-h", "--help"}.intersection(rest):
+            fail(NEEDS_LINUX)
         try:
             with _printable_errors():
                 return super().invoke(ctx)
         except Exception as error:  # the class of usage errors differs between versions of typer
-            if hasattr(error, "show") and (hint := self._hint(error, *ctx.meta["typed"])):
+            if hasattr(error, "show") and (hint := self._hint(error, path, rest)):
                 error.show()
                 note(*hint.splitlines())
                 raise typer.Exit(Exit.USAGE) from error

@@ -30,7 +30,7 @@ class UsageError(Exception):
         self.flag = flag
 
 
-NUMBERS = (signal.SIGTERM, signal.SIGHUP)
+NUMBERS = tuple(each for each in signal.Signals if each.name in {"SIGTERM", "SIGHUP"})  # Windows has no SIGHUP
 
 
 @contextlib.contextmanager

@@ -42,6 +42,12 @@ def main() -> None:
         app()
     except KeyboardInterrupt:
         sys.exit(INTERRUPTED)
+    except (ImportError, AttributeError, NotImplementedError) as error:  # Python lacks what the system lacks
+        from garbagetruck.base.platforms import IS_LINUX, NEEDS_LINUX
+
+        if IS_LINUX:
+            raise
+        sys.exit(f"Error: {NEEDS_LINUX} ({error!r})")
     except OSError as error:
         if error.errno not in UNWRITABLE:
             raise

@@ -13,6 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from garbagetruck.base.hosts import HostError
+from garbagetruck.base.platforms import IS_LINUX, NEEDS_LINUX
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output.render import fail, note
 from garbagetruck.cli.processes.worker_command import CommandCleaner
@@ -32,6 +33,8 @@ Check = Callable[[], Awaitable[HostError | None]]
 def open_root(folder: str, handler: str) -> "HostRoot":
     from garbagetruck.cluster.handlers.file.worker_root import HostRoot
 
+    if not IS_LINUX:
+        fail(NEEDS_LINUX)
     root = HostRoot(os.path.realpath(folder), handler)
     root.open()
     return root
