@@ -1,7 +1,6 @@
 """The lock, the durable writes and the errors that all parts of a storage in a folder share. Every function blocks."""
 
 import errno
-import fcntl
 import os
 import time
 from collections.abc import Iterator
@@ -9,6 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from garbagetruck.base.files import sync_folder
+from garbagetruck.base.platforms import fcntl
 from garbagetruck.storage.errors import StorageFull, StorageMisconfigured, StorageTimedOut, StorageUnreachable
 
 LOCK_TIMEOUT_MS = 5_000

@@ -4,9 +4,28 @@ The test sends one request at a time, and the node ends each with `Done`. During
 any number of `Call`s, each of which the test answers with the bytes of a `TaskAnswer`.
 """
 
+import pickle
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import IO, Any
+
+GREETING = b"garbagetruck.testing\n"
+"""The node's first output. What Python printed before that, as it started, is no message."""
+
+
+@dataclass(frozen=True, slots=True)
+class Pipe:
+    """One end of the node's standard input and output. Windows lets a child inherit no other descriptors."""
+
+    incoming: IO[bytes]
+    outgoing: IO[bytes]
+
+    def send(self, message: object) -> None:
+        self.outgoing.write(pickle.dumps(message))
+        self.outgoing.flush()
+
+    def receive(self) -> Any:
+        return pickle.load(self.incoming)  # noqa: S301 - from the test's own child, or parent
 
 
 class ClusterError(Exception):

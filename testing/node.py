@@ -15,9 +15,10 @@ from typing import Any, TypeVar
 from google.protobuf.message import Message
 from typing_extensions import override
 
+from garbagetruck.base.platforms import IS_LINUX
 from garbagetruck.cluster.access.grants import Grant
 from garbagetruck.cluster.api.server import ApiServer
-from garbagetruck.cluster.cleanup.registry import build_registry
+from garbagetruck.cluster.cleanup.registry import Registered, build_registry
 from garbagetruck.cluster.config.loading import leaves, load_settings, read_handlers_file
 from garbagetruck.cluster.config.settings import NodeSettings
 from garbagetruck.cluster.gateway import WorkerCalls
@@ -29,9 +30,9 @@ from garbagetruck.cluster.members.identity import NodeIdentity
 from garbagetruck.cluster.node.compose import Tuning, api_server
 from garbagetruck.cluster.node.running import Node
 from garbagetruck.cluster.node.world import CONNECTIONS_MAX, Clocks, Threads, World
-from garbagetruck.cluster.raft.disk import READ_ONLY_DISK
 from garbagetruck.cluster.raft.replica import Replica
 from garbagetruck.testing import messages
+from garbagetruck.testing.files import PlainFiles
 from garbagetruck.testing.handlers import AnyHandlers, CallTest, function_handler
 from garbagetruck.testing.messages import ClusterError
 from garbagetruck.testing.process import HOST
@@ -98,7 +99,7 @@ class TestNode(Node):
             snapshots=self._snapshots,
             storage=self._snapshots,
         )
-        began_ns, skipped = time.time_ns(), self._time.added_to
+        began_ns, skipped, disk = time.time_ns(), self._time.added_to, UnsyncedDisk()
         return World(
             clocks=Clocks(time.monotonic_ns, skipped(time.monotonic_ns), skipped(lambda: began_ns)),
             random=random.SystemRandom(),
@@ -106,8 +107,8 @@ class TestNode(Node):
             make_clock=partial(SkippingClock, self._time),
             make_machine=partial(SkippingMachine, self._time),
             make_replica=Replica,
-            disk=UnsyncedDisk(),
-            read_only_disk=READ_ONLY_DISK,
+            disk=disk,
+            read_only_disk=disk,
             address_book=AddressBook(folder),
             raft_network=NoNetwork(),
             peer_network=NoNetwork(),
@@ -171,8 +172,9 @@ class TestNode(Node):
         tables = self._tables | dict(given)
         settings = self._settings(tables, os.environ).handlers.values()
         made = [function_handler(each, self._call_test) for each in settings if each.kind == messages.FUNCTION]
+        made += [Registered(each, PlainFiles(each)) for each in settings if each.kind == "file" and not IS_LINUX]
         made += build_registry(
-            [each for each in settings if each.kind != messages.FUNCTION],
+            [each for each in settings if all(each.name != other.settings.name for other in made)],
             run_blocking=_run_blocking,
             make_thread=self.world.threads.make,
             markers=Markers(self.settings.node.data_dir),

@@ -8,10 +8,11 @@ import os
 import socket
 import subprocess
 from collections.abc import Callable
-from multiprocessing.connection import Connection
+from contextlib import suppress
 
 from garbagetruck.base.children import python
-from garbagetruck.testing.messages import Call, ClusterError, Done, Request
+from garbagetruck.base.platforms import IS_LINUX
+from garbagetruck.testing.messages import GREETING, Call, ClusterError, Done, Pipe, Request
 
 HOST = "127.0.0.1"
 EXIT_S_MAX = 10.0
@@ -21,7 +22,7 @@ def reserve_port() -> socket.socket:
     """Hold a free port without listening. The node can listen on it, and nobody else is given it in between."""
     reservation = socket.socket()
     reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    reservation.bind((HOST, 0))
+    reservation.bind((HOST if IS_LINUX else "", 0))  # elsewhere two sockets cannot have the very same address
     return reservation
 
 
@@ -30,7 +31,7 @@ class NodeProcess:
 
     def __init__(self, port: int) -> None:
         self._port = port
-        self._running: tuple[subprocess.Popen[bytes], Connection] | None = None
+        self._running: tuple[subprocess.Popen[bytes], Pipe] | None = None
 
     @property
     def is_running(self) -> bool:
@@ -38,10 +39,13 @@ class NodeProcess:
 
     def ask(self, request: Request, answer: Callable[[Call], bytes] | None = None) -> Done:
         """Raises `ClusterError` if the process has died. After that, or an interruption, it is stopped."""
+        is_new = self._running is None
         _, pipe = self._running = self._running or self._start()
         try:
+            if is_new and not any(line.endswith(GREETING) for line in pipe.incoming):
+                raise EOFError  # noqa: TRY301 - as from `receive`
             pipe.send(request)
-            while isinstance(message := pipe.recv(), Call):
+            while isinstance(message := pipe.receive(), Call):
                 assert answer is not None, "only `advance` runs cleanups"
                 pipe.send(answer(message))
         except BaseException as error:
@@ -58,24 +62,25 @@ class NodeProcess:
         if running is None:
             return
         process, pipe = running
-        pipe.close()
-        process.terminate()  # a forked child of the test may hold the pipe open
+        with suppress(OSError):  # it has died, with a request unread
+            pipe.outgoing.close()
+        if hasattr(os, "fork"):  # a forked child of the test may hold the pipe open
+            process.terminate()
         try:
             process.wait(EXIT_S_MAX)
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait()
+        pipe.incoming.close()
 
-    def _start(self) -> tuple[subprocess.Popen[bytes], Connection]:
-        own, its = socket.socketpair()
-        own.setblocking(True)  # whatever `socket.setdefaulttimeout` says
-        its.setblocking(True)
-        with its:
-            process = subprocess.Popen(  # noqa: S603 - this Python, and a module of this package
-                [*python(), "-m", "garbagetruck.testing.server", str(its.fileno()), str(self._port)],
-                env={"GRPC_VERBOSITY": "ERROR", **os.environ},
-                stdin=subprocess.DEVNULL,
-                pass_fds=[its.fileno()],
-                start_new_session=True,  # Ctrl-C is for the tests
-            )
-        return process, Connection(own.detach())
+    def _start(self) -> tuple[subprocess.Popen[bytes], Pipe]:
+        process = subprocess.Popen(  # noqa: S603 - this Python, and a module of this package
+            [*python(), "-m", "garbagetruck.testing.server", str(self._port)],
+            env={"GRPC_VERBOSITY": "ERROR", **os.environ},
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            start_new_session=True,  # Ctrl-C is for the tests
+            creationflags=getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0),  # the same on Windows
+        )
+        assert process.stdout and process.stdin
+        return process, Pipe(process.stdout, process.stdin)

@@ -1,4 +1,4 @@
-"""The node's process: `python -m garbagetruck.testing.server PIPE PORT`. It serves the test's requests in turn."""
+"""The node's process: `python -m garbagetruck.testing.server PORT`. It serves the test's requests in turn."""
 
 import asyncio
 import gc
@@ -10,24 +10,23 @@ import sys
 import tempfile
 import threading
 import traceback
-from multiprocessing.connection import Connection
 from pathlib import Path
+from pickle import UnpicklingError
 from typing import Any, NoReturn, assert_never
-
-import uvloop
 
 from garbagetruck.cluster.config.checks import SettingsError
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.node.logs import configure_logs
+from garbagetruck.cluster.raft.network import Loop
 from garbagetruck.testing import messages
-from garbagetruck.testing.messages import ClusterError
+from garbagetruck.testing.messages import GREETING, ClusterError, Pipe
 from garbagetruck.testing.node import NODE_ID, TestNode
 
 
 class Server:
     """Keeps one `TestNode` running in `folder`, which it removes when the process ends."""
 
-    def __init__(self, pipe: Connection, port: int, folder: Path) -> None:
+    def __init__(self, pipe: Pipe, port: int, folder: Path) -> None:
         self._pipe = pipe
         self._port = port
         self._folder = folder
@@ -38,7 +37,7 @@ class Server:
 
     async def run(self) -> NoReturn:
         loop = asyncio.get_running_loop()
-        loop.add_signal_handler(signal.SIGTERM, self.end)
+        signal.signal(signal.SIGTERM, lambda *_: self.end())
         threading.Thread(target=self._receive, args=(loop,), daemon=True).start()
         while True:
             request, problem = await self._received.get(), ""
@@ -62,8 +61,8 @@ class Server:
     def _receive(self, loop: asyncio.AbstractEventLoop) -> None:
         try:
             while True:
-                loop.call_soon_threadsafe(self._received.put_nowait, self._pipe.recv())
-        except (EOFError, OSError):
+                loop.call_soon_threadsafe(self._received.put_nowait, self._pipe.receive())
+        except (EOFError, OSError, UnpicklingError):
             self.end()
 
     async def _serve(self, request: messages.Request) -> None:
@@ -106,8 +105,12 @@ class Server:
 
 
 def main() -> None:
+    pipe = Pipe(os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb"))
+    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+    os.dup2(2, 1)  # a handler may print
+    os.write(pipe.outgoing.fileno(), GREETING)
     configure_logs(level="warning", log_format="console", node_id=NODE_ID)
-    server = Server(Connection(int(sys.argv[1])), int(sys.argv[2]), Path(tempfile.mkdtemp(prefix="garbagetruck-test-")))
+    server = Server(pipe, int(sys.argv[1]), Path(tempfile.mkdtemp(prefix="garbagetruck-test-")))
 
     async def run() -> None:
         try:
@@ -116,7 +119,7 @@ def main() -> None:
             server.end(error)
 
     gc.freeze()  # a full collection of all that was imported would take longer than a test
-    uvloop.run(run())
+    asyncio.Runner(loop_factory=Loop).run(run())
 
 
 if __name__ == "__main__":

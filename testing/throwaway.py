@@ -5,39 +5,63 @@ from pathlib import Path
 
 from typing_extensions import override
 
-from garbagetruck.cluster.raft.disk import DiskFile, RealDisk, RealFile
+from garbagetruck.cluster.raft.disk import DiskFile, RealDisk
 from garbagetruck.cluster.raft.network import LinkOwner, Network
 from garbagetruck.cluster.raft.settings import RaftMember
 
 
-class UnsyncedFile(RealFile):
-    @override
-    def write_durably(self, data: bytes, offset: int) -> None:
-        self.write(data, offset)
+class UnsyncedFile:
+    """A `DiskFile` that is open only during a call, because Windows cannot rename or remove an open file."""
 
-    @override
+    def __init__(self, path: Path) -> None:
+        self.path = self.now_at = path
+
+    def size(self) -> int:
+        return self.now_at.stat().st_size
+
+    def read(self, length: int, offset: int) -> bytes:
+        with self.now_at.open("rb") as file:
+            file.seek(offset)
+            return file.read(length)
+
+    def write(self, data: bytes, offset: int) -> None:
+        with self.now_at.open("r+b") as file:
+            file.seek(offset)
+            file.write(data)
+
     def allocate(self, size: int) -> None:
         self.truncate(max(size, self.size()))
 
-    @override
+    def truncate(self, size: int) -> None:
+        os.truncate(self.now_at, size)
+
     def sync(self) -> None:
         pass
 
-    @override
-    def sync_all(self) -> None:
-        pass
+    write_durably, sync_all, close = write, sync, sync
 
 
 class UnsyncedDisk(RealDisk):
     """Never waits for the disk, so a test is as quick on a slow one."""
 
+    def __init__(self) -> None:
+        self._files: dict[Path, UnsyncedFile] = {}
+
     @override
     def create(self, path: Path) -> DiskFile:
-        return UnsyncedFile(path, os.O_CREAT | os.O_EXCL)
+        path.touch(exist_ok=False)
+        return self.open(path)
 
     @override
     def open(self, path: Path) -> DiskFile:
-        return UnsyncedFile(path, 0)
+        path.stat()  # raises if it is missing
+        return self._files.setdefault(path, UnsyncedFile(path))
+
+    @override
+    def rename(self, source: Path, target: Path) -> None:
+        source.replace(target)
+        if file := self._files.pop(source, None):
+            file.now_at = target
 
     @override
     def sync_folder(self, folder: Path) -> None:

@@ -12,7 +12,6 @@ Invariants:
 Must not know: what the journal holds.
 """
 
-import fcntl
 import json
 import os
 from collections.abc import Callable
@@ -21,6 +20,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from garbagetruck.base.files import UNFINISHED, replace_file, sync_folder
+from garbagetruck.base.platforms import fcntl
 from garbagetruck.cluster.raft.journal.writer import SUFFIX
 from garbagetruck.cluster.raft.storage import JOURNAL
 

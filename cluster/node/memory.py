@@ -12,6 +12,7 @@ a generous estimate of the state fits its share.
 
 import ctypes
 import gc
+import mmap
 import os
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -41,7 +42,6 @@ LOOK_MS = 50
 REVIEW_MS = 2_000
 """How often the limit is read again, and a full node returns its free pages."""
 
-_PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 _log = structlog.get_logger(__name__)
 
 
@@ -49,7 +49,7 @@ class ProcessMemory(Memory):
     """This process's memory on Linux. `configured_bytes` can only lower the limit."""
 
     def __init__(self, configured_bytes: int | None, root: Path = Path("/")) -> None:
-        machine_bytes = os.sysconf("SC_PHYS_PAGES") * _PAGE_BYTES
+        machine_bytes = os.sysconf("SC_PHYS_PAGES") * mmap.PAGESIZE
         self._limit_bytes = self._configured_bytes = min(configured_bytes or machine_bytes, machine_bytes)
         self._root = root
         self._resident_bytes = 0
@@ -57,7 +57,7 @@ class ProcessMemory(Memory):
     @override
     def resident_bytes(self) -> int:
         with suppress(OSError):  # without a free descriptor, the last value counts
-            self._resident_bytes = int((self._root / "proc/self/statm").read_bytes().split()[1]) * _PAGE_BYTES
+            self._resident_bytes = int((self._root / "proc/self/statm").read_bytes().split()[1]) * mmap.PAGESIZE
         return self._resident_bytes
 
     @override

@@ -5,7 +5,6 @@
 """
 
 import random
-import resource
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -14,6 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Protocol
 
+from garbagetruck.base.platforms import resource
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry
 from garbagetruck.cluster.handlers.blocking import RunBlocking

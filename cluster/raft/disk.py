@@ -17,6 +17,7 @@ Threads: any, one at a time for each file.
 
 import errno
 import os
+import shutil
 from pathlib import Path
 from typing import Protocol
 
@@ -171,8 +172,7 @@ class RealDisk:
         sync_folder(folder)
 
     def free_bytes(self, folder: Path) -> int:
-        state = os.statvfs(folder)
-        return state.f_bavail * state.f_frsize
+        return shutil.disk_usage(folder).free
 
 
 class ReadOnlyDisk:

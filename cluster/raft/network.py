@@ -26,7 +26,6 @@ from functools import partial
 from typing import Any, Protocol, TypeVar, cast
 
 import structlog
-import uvloop
 from typing_extensions import override
 
 from garbagetruck.base.addresses import listening_host
@@ -42,6 +41,11 @@ from garbagetruck.cluster.raft.wire import (
     WireFormat,
     frame_of,
 )
+
+try:
+    from uvloop import Loop as Loop  # noqa: PLC0414  # an explicit export
+except ImportError:  # on Windows, where only the test cluster runs
+    from asyncio import SelectorEventLoop as Loop  # type: ignore[assignment]
 
 StrangerT = TypeVar("StrangerT")
 _log = structlog.get_logger(__name__)
@@ -187,7 +191,7 @@ _GONE = (errno.ECONNABORTED, errno.EINTR, errno.EPROTO)
 """Failures of the connection that was to be accepted, not of the listening socket."""
 
 
-class ResolvingLoop(uvloop.Loop):
+class ResolvingLoop(Loop):
     """A uvloop on which a hanging name look-up delays no other.
 
     libuv runs two look-ups at a time for all loops of a process, and cannot cancel one. Retries would fill a larger

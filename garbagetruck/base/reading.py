@@ -119,6 +119,13 @@ def pem_path(path: FilePath) -> Iterator[str]:
     if plain == content and Path(path).is_file():
         yield os.fspath(path)
         return
+    if not hasattr(os, "fork"):  # Windows has no /dev/fd either
+        import tempfile
+
+        with tempfile.TemporaryDirectory() as folder:
+            Path(folder, "pem").write_bytes(plain)
+            yield str(Path(folder, "pem"))
+        return
     with _nameless_file() as copy:
         copy.write(plain)
         copy.seek(0)

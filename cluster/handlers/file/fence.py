@@ -22,7 +22,6 @@ Must not know: how things are removed.
 """
 
 import errno
-import fcntl
 import hashlib
 import os
 import re
@@ -30,6 +29,7 @@ import struct
 import threading
 from typing import Any
 
+from garbagetruck.base.platforms import fcntl
 from garbagetruck.cluster.handlers import RESERVED_PREFIX, AttemptError
 from garbagetruck.cluster.handlers.file.walk import FINGERPRINT_BYTES
 

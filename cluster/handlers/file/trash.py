@@ -20,7 +20,6 @@ All of this blocks. Must not know: claims, when an entry is purged.
 
 import contextlib
 import errno
-import fcntl
 import os
 import re
 import secrets
@@ -31,6 +30,7 @@ from pathlib import Path
 
 import msgspec
 
+from garbagetruck.base.platforms import IS_LINUX, fcntl
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
 from garbagetruck.cluster.handlers.file.fence import FenceBusyError
 from garbagetruck.cluster.handlers.file.walk import (
@@ -56,7 +56,7 @@ _SHARD = re.compile(r"[0-9a-f]{2}")
 _NOTE_PREFIX = b"note/"
 """No such folder exists, so a tool that follows the link finds nothing, whatever the note holds."""
 _NO_LINK = frozenset({errno.ENAMETOOLONG, errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS})
-_FILE_FLAGS = os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK
+_FILE_FLAGS = os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK if IS_LINUX else 0
 
 
 class UntrustedTrashError(OSError):

@@ -25,6 +25,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Self
 
+from garbagetruck.base.platforms import IS_LINUX
 from garbagetruck.cluster.handlers.file.paths import Root
 from garbagetruck.cluster.handlers.interface import ObservationError
 
@@ -46,7 +47,7 @@ _RESOLVE_BENEATH = 0x08
 _UNSUPPORTED = frozenset({errno.ENOSYS, errno.EINVAL, errno.EOPNOTSUPP})
 
 _AT_FDCWD = -100
-_DIRECTORY_FLAGS = os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+_DIRECTORY_FLAGS = os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC if IS_LINUX else 0
 _OPEN_HOW = struct.Struct("=QQQ")
 """`struct open_how` of openat2(2): flags, mode and resolve."""
 

@@ -1,0 +1,55 @@
+"""Stands in for the handler `file` on macOS and Windows. It accepts the same paths, and has no trash and no fence."""
+
+import os
+import shutil
+from collections.abc import Mapping
+from pathlib import Path
+from typing import ClassVar
+
+from typing_extensions import override
+
+from garbagetruck.cluster.handlers.file import FileOptions
+from garbagetruck.cluster.handlers.file.paths import SCHEME, Place, Root, locate
+from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler
+from garbagetruck.cluster.handlers.settings import HandlerSettings, read_options
+
+
+class PlainFiles(Handler):
+    """Raises `HandlerSettingsError`."""
+
+    scheme: ClassVar[str] = SCHEME
+
+    def __init__(self, settings: HandlerSettings) -> None:
+        self._options = read_options(settings.name, settings.options, FileOptions)
+        given = self._options.roots
+        named = given if isinstance(given, dict) else {Path(each).name: each for each in given}
+        self._folders = {name: Path(each).resolve() for name, each in named.items()}
+        self._roots = [
+            Root(name, _as_on_linux(each), _as_on_linux(self._folders[name])) for name, each in named.items()
+        ]
+
+    def _place(self, parameters: Mapping[str, str]) -> Place:
+        return locate({key: _as_on_linux(value) for key, value in parameters.items()}, self._roots)
+
+    @override
+    def canonical_target(self, parameters: Mapping[str, str]) -> str:
+        return self._place(parameters).target
+
+    @override
+    async def clean(self, call: CleanupCall) -> CleanupResult:
+        place = self._place(call.parameters)
+        path = self._folders[place.root.name] / place.path
+        if not os.path.lexists(path):  # noqa: ASYNC240 - nothing else runs while a test skips time
+            return CleanupResult.already_gone()
+        if path.parent.resolve() != path.parent:
+            raise OSError(f"{path} lies behind a symbolic link; name its real path")
+        if self._options.directories and path.is_dir() and not path.is_symlink():
+            shutil.rmtree(path)
+        else:
+            path.unlink()
+        return CleanupResult.done()
+
+
+def _as_on_linux(path: str | Path) -> str:
+    """With slashes, and with one before a drive."""
+    return ("/" if Path(path).drive else "") + Path(path).as_posix()

@@ -1,0 +1,143 @@
+"""The client, the fixture and the command line, where Linux's names are missing. docs/install.md promises this."""
+
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from tests.architecture.checkout import ROOT
+from tests.support.platforms import PLATFORMS, as_on
+
+LONG = pytest.mark.long
+EACH_PLATFORM = pytest.mark.parametrize("platform", [pytest.param("macos", marks=LONG), "windows"])
+SUITE = """
+import os, pkgutil, importlib, threading, time
+import pytest, garbagetruck
+
+pytest_plugins = ["garbagetruck.testing"]
+
+def test_names_are_gone():
+    assert not hasattr(os, "O_PATH") and not hasattr(time, "CLOCK_BOOTTIME")
+
+def test_every_module_of_the_client_imports():
+    for each in pkgutil.walk_packages(importlib.import_module("garbagetruck.client").__path__, "garbagetruck.client."):
+        importlib.import_module(each.name)
+
+def test_files(garbagetruck_cluster, tmp_path):
+    root = tmp_path / "root"
+    for path in ("root/a", "root/folder/b", "root/stays", "outside/c"):
+        (tmp_path / path).parent.mkdir(exist_ok=True)
+        (tmp_path / path).touch()
+    (root / "link").symlink_to(tmp_path / "outside")
+    garbagetruck_cluster.handle("file", kind="file", roots=[root], directories=True)
+    with garbagetruck.connect_sync() as truck, truck.session() as session:
+        for path in ("a", str(root / "folder"), "never-made", "link/c"):
+            with session.lease(path, cleanup=garbagetruck.Cleanup("file", path=path)):
+                pass
+        session.acquire("stays", cleanup="file:path=stays")
+        for path in ("../outside/c", tmp_path / "outside/c", root):
+            with pytest.raises(garbagetruck.InvalidArgument):
+                session.acquire("c", cleanup=garbagetruck.Cleanup("file", path=str(path)))
+        garbagetruck_cluster.advance("1h")
+        assert garbagetruck_cluster.cleaned == ["a", str(root / "folder"), "never-made"]
+        assert sorted(os.listdir(root)) == ["link", "stays"] and (tmp_path / "outside/c").exists()
+
+def test_outage_and_snapshot(garbagetruck_cluster):
+    with garbagetruck.connect_sync() as truck:
+        with garbagetruck_cluster.unavailable(), pytest.raises(garbagetruck.Unavailable):
+            truck.status()
+        assert all(b"".join(truck.snapshots.save()) for _ in range(4))
+
+def test_host_id(tmp_path):
+    from garbagetruck.base.hosts import ensure_host_id, machine_of
+    assert ensure_host_id(tmp_path) == garbagetruck.host_id(tmp_path) and machine_of(tmp_path)
+
+def test_pem_with_a_byte_order_mark(tmp_path):
+    from garbagetruck.base.reading import pem_path
+    (tmp_path / "a.pem").write_text("text", encoding="utf-8-sig")
+    with pem_path(tmp_path / "a.pem") as path, open(path, "rb") as file:
+        assert file.read() == b"text"
+"""
+
+
+def run(platform, folder, *arguments, **variables):
+    environ = as_on(platform, folder) | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"} | variables
+    command = [sys.executable, *arguments]
+    return subprocess.run(command, cwd=folder, env=environ, capture_output=True, text=True, timeout=100, check=False)
+
+
+def command(platform, folder, line):
+    return run(platform, folder, "-c", "from garbagetruck.cli.main import main; main()", *line.split())
+
+
+@EACH_PLATFORM
+def test_fixture_works(platform, tmp_path):
+    (tmp_path / "test_it.py").write_text(SUITE)
+    (tmp_path / "tmp").mkdir()
+    ran = run(platform, tmp_path, "-m", "pytest", "-q", "-W", "error", TMPDIR=str(tmp_path / "tmp"))
+    assert ran.returncode == 0, ran.stdout + ran.stderr
+    assert not list(tmp_path.glob("tmp/garbagetruck-test-*"))
+
+
+@LONG
+@pytest.mark.parametrize("platform", PLATFORMS)
+def test_example_tests_pass(platform, tmp_path):
+    ran = run(platform, shutil.copytree(ROOT / "examples/fastapi_uploads", tmp_path / "copy"), "-m", "pytest", "-q")
+    assert ran.returncode == 0, ran.stdout + ran.stderr
+    assert "skipped" not in ran.stdout
+
+
+@EACH_PLATFORM
+@pytest.mark.parametrize(
+    "line",
+    [
+        "up",
+        *(
+            pytest.param(each, marks=LONG)
+            for each in ("serve --config n.toml", "worker w --root .", "trash list .", "bench", "chaos list")
+        ),
+    ],
+)
+def test_linux_command_says_so_in_one_line(platform, line, tmp_path):
+    ran = command(platform, tmp_path, line)
+    (said,) = ran.stderr.splitlines()
+    assert "needs Linux; run it in a container" in said
+    assert ran.returncode == 1
+    assert [each.name for each in tmp_path.iterdir()] == [f"site-{platform}"]
+
+
+@LONG
+@pytest.mark.parametrize("line", ["lease exec a --ttl 1m -- true", "worker w -- true"])
+def test_windows_runs_no_guarded_command(line, tmp_path):
+    (said,) = command("windows", tmp_path, line).stderr.splitlines()
+    assert "needs Linux" in said
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "status",
+        *(
+            pytest.param(each, marks=LONG)
+            for each in (
+                *("lease acquire a --ttl 1m", "lease list", "session list", "resource list", "cleanup list"),
+                *("handler list", "namespace list", "member list"),
+                *("access who", "docs install", "up --help"),
+            )
+        ),
+    ],
+)
+@pytest.mark.usefixtures("cluster")
+def test_client_command_works_on_windows(line, tmp_path):
+    ran = command("windows", tmp_path, line)
+    assert ran.returncode == 0, ran.stderr
+
+
+@LONG
+def test_what_python_prints_at_its_start_is_no_message(tmp_path):
+    (tmp_path / "site").mkdir()
+    (tmp_path / "site/sitecustomize.py").write_text("print('hello', end='', flush=True)")
+    program = "from garbagetruck.testing import Cluster\nwith Cluster() as cluster: cluster.advance('1s')"
+    ran = run("macos", tmp_path, "-c", program, PYTHONPATH=f"{tmp_path}/site:{ROOT}")
+    assert ran.returncode == 0, ran.stderr
