@@ -18,6 +18,7 @@ from google.protobuf.message import Message
 from garbagetruck.base.durations import DurationError, parse_duration_ms
 from garbagetruck.client.connection import Connection, Reply, Unary
 from garbagetruck.client.connection.portal import refuse_if_forked
+from garbagetruck.client.connection.tracebacks import ShortTracebacks
 from garbagetruck.client.errors import (
     DeadlineExceeded,
     FeatureNotBuilt,
@@ -126,7 +127,7 @@ class Page(Generic[ItemT]):
     """The same in milliseconds since 1970; 0: not known."""
 
 
-class Listing(Generic[ItemT]):
+class Listing(ShortTracebacks, Generic[ItemT]):
     """A list on the cluster. `async for` goes through all of it, page by page; `page` gets one page."""
 
     def __init__(self, fetch: Callable[[int, str], Awaitable[Page[ItemT]]], page_size: int) -> None:
@@ -140,7 +141,7 @@ class Listing(Generic[ItemT]):
     async def __aiter__(self) -> AsyncIterator[ItemT]:
         page_token = ""
         while True:
-            page = await self._fetch(self._page_size, page_token)
+            page = await self.page(page_token)
             for item in page.items:
                 yield item
             page_token = page.next_page_token
@@ -266,14 +267,14 @@ class Caller:
             raise Unavailable(error.message) from error
 
 
-class Service:
+class Service(ShortTracebacks):
     """A group of calls."""
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller
 
 
-class Openable:
+class Openable(ShortTracebacks):
     """Lets a context manager be used without a block, as in a notebook: `await` opens it, and `close` closes it."""
 
     def __await__(self) -> Generator[Any, None, Self]:

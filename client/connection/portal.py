@@ -29,6 +29,7 @@ from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, Self, TypeVar
 from typing_extensions import override
 
 from garbagetruck.base.forking import fork_handlers_are_off
+from garbagetruck.client.connection.tracebacks import ShortTracebacks, short_traceback
 from garbagetruck.client.logs import logger_of
 from garbagetruck.client.world import monotonic_s
 
@@ -218,7 +219,8 @@ class _Bridge:
                 if job in self._waiters:
                     await self._wait(job)
             raise
-        return job.task.result()
+        with short_traceback:
+            return job.task.result()
 
     def _wait(self, job: _Job[Any]) -> asyncio.Future[None]:
         waiter = self._waiters[job] = self._loop.create_future()
@@ -326,7 +328,8 @@ class Portal:
             raise
         if task.cancelled():
             raise CancelledError
-        return task.result()
+        with short_traceback:
+            return task.result()
 
     def run_async(self, awaitable: Awaitable[T]) -> Awaitable[T]:
         """As `run`, from any event loop. When cancelled, it waits until the work has ended."""
@@ -342,8 +345,9 @@ class Portal:
     def iterate(self, iterator: AsyncIterator[T]) -> Iterator[T]:
         """Advance an asynchronous iterator on the client's thread, and yield its items."""
         try:
-            while found := self.run(_next(iterator)):
-                yield found[0]
+            with short_traceback:
+                while found := self.run(_next(iterator)):
+                    yield found[0]
         finally:
             # The garbage collector may come here on the client's thread, whose loop then closes the iterator itself.
             if self.is_open and self._thread is not threading.current_thread():
@@ -352,8 +356,9 @@ class Portal:
     async def iterate_async(self, iterator: AsyncIterator[T]) -> AsyncGenerator[T, None]:
         """As `iterate`, from any event loop."""
         try:
-            while found := await self.run_async(_next(iterator)):
-                yield found[0]
+            with short_traceback:
+                while found := await self.run_async(_next(iterator)):
+                    yield found[0]
         finally:
             if self.is_open:
                 await self.run_async(_close(iterator))
@@ -383,7 +388,7 @@ class Portal:
         job.notify(job)
 
 
-class SyncWrapper(Generic[T]):
+class SyncWrapper(ShortTracebacks, Generic[T]):
     """The synchronous side of an object that lives on a portal's loop."""
 
     def __init__(self, portal: Portal, wrapped: T) -> None:
@@ -392,7 +397,7 @@ class SyncWrapper(Generic[T]):
         """The asynchronous object itself; touch it on its loop only."""
 
 
-class SyncContext(Generic[T, S]):
+class SyncContext(ShortTracebacks, Generic[T, S]):
     """The synchronous side of an asynchronous context manager."""
 
     def __init__(
@@ -435,7 +440,8 @@ class SyncMethod(Generic[P, S]):
     def __get__(self, wrapper: SyncWrapper[Any], owner: type[SyncWrapper[Any]]) -> Callable[P, S]:
         @wraps(self._method)
         def bound(*args: P.args, **kwargs: P.kwargs) -> S:
-            return self._act(wrapper, self._method(wrapper.wrapped, *args, **kwargs))
+            with short_traceback:
+                return self._act(wrapper, self._method(wrapper.wrapped, *args, **kwargs))
 
         return bound
 
