@@ -27,6 +27,7 @@ from garbagetruck.client.connection.portal import (
     iterating,
     plain_as,
 )
+from garbagetruck.client.connection.tracebacks import ShortTracebacks
 from garbagetruck.client.errors import GarbageTruckError
 from garbagetruck.client.foreground import in_foreground
 from garbagetruck.client.lease import HeldLease, Lease, Lost
@@ -92,7 +93,7 @@ class SyncLease(HeldLease):
         return repr(self.wrapped)
 
 
-class SyncListing(Generic[T, S]):
+class SyncListing(ShortTracebacks, Generic[T, S]):
     """A list on the cluster. `for` goes through all of it, page by page; `page` gets one page."""
 
     def __init__(self, portal: Portal, listing: Listing[T], wrap: Callable[[Portal, T], S]) -> None:

@@ -26,6 +26,7 @@ from garbagetruck.client.connection.caller import (
 )
 from garbagetruck.client.connection.coalescing import ACQUIRE, ITEM_FIELDS_LEVEL, RELEASE, RENEW, Acquired, send
 from garbagetruck.client.connection.failures import error_of_status
+from garbagetruck.client.connection.tracebacks import ShortTracebacks
 from garbagetruck.client.errors import (
     GarbageTruckError,
     LeaseEnded,
@@ -58,7 +59,7 @@ logger = logger_of("leases")
 
 
 @hiding("attach", "register_anew", "note_release")
-class Leases:
+class Leases(ShortTracebacks):
     """The leases of one namespace."""
 
     def __init__(self, caller: Caller) -> None:

@@ -14,6 +14,7 @@ from typing_extensions import override
 from garbagetruck.client.connection import CallBackoff
 from garbagetruck.client.connection.caller import Caller, on_client_thread
 from garbagetruck.client.connection.portal import is_forked
+from garbagetruck.client.connection.tracebacks import ShortTracebacks
 from garbagetruck.client.errors import (
     DeadlineExceeded,
     GarbageTruckError,
@@ -214,7 +215,7 @@ class Holdings:
             await asyncio.wait(tasks)
 
 
-class Block(AbstractAsyncContextManager[Lease], AsyncContextDecorator):
+class Block(ShortTracebacks, AbstractAsyncContextManager[Lease], AsyncContextDecorator):
     """Holds a lease while the body of `async with`, or a call of a decorated function, runs."""
 
     def __init__(self, caller: Caller, holdings: Holdings, asked: LeaseRequest, *, keep_resource: bool) -> None:
