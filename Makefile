@@ -107,8 +107,9 @@ deploy-check: $(DEVELOPMENT) $(VENV)/.deploy-installed $(DEPLOY_PROGRAMS) ## dep
 
 # ---- Environment -----------------------------------------------------------------------------------------------------
 
-dist: $(RUNTIME) ## the wheel and the sdist, in dist/
+dist: $(RUNTIME) ## the wheels and sdists of both distributions, in dist/
 	$(BIN)/python -m hatchling build
+	cd client && "$(abspath $(BIN))/python" -m hatchling build --directory ../dist
 
 pins: $(DEVELOPMENT) ## resolve pyproject.toml again and write the requirements files
 	$(BIN)/python tools/pin_requirements.py

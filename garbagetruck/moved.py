@@ -1,5 +1,9 @@
-"""Keeps the import paths of earlier versions working. An old path gives the same module object as the new one."""
+"""Keeps the import paths of earlier versions working, and explains what the light distribution lacks.
 
+An old path gives the same module object as the new one.
+"""
+
+import os
 import sys
 from importlib import import_module
 from importlib.machinery import ModuleSpec
@@ -140,4 +144,32 @@ class MovedModules:
         sys.modules[module.__name__] = import_module(vars(module)["__spec__"].loader_state)
 
 
+class MissingParts:
+    """A finder that comes last, and so is asked only for what is not installed."""
+
+    def find_spec(self, path: str, *_: object) -> None:
+        if path in {PACKAGE + each for each in ("chaos", "cli", "cluster", "storage", "testing")}:
+            raise ModuleNotFoundError(f"{path} is not part of garbagetruck-client; install garbagetruck-cluster")
+
+
+def refuse_mixed_versions() -> None:
+    """The two distributions overwrite each other's files. This reads one folder; `importlib.metadata` is slow."""
+    try:
+        found = os.listdir(__file__.rpartition("garbagetruck")[0])  # noqa: PTH208  # `pathlib` is slow, too
+    except OSError:  # in an archive
+        return
+    names = [each.removesuffix(".dist-info") for each in found if each.endswith(".dist-info")]
+    client, cluster = (
+        {each.removeprefix(prefix) for each in names if each.startswith(prefix)}
+        for prefix in ("garbagetruck_client-", "garbagetruck_cluster-")
+    )
+    if client and cluster and client.isdisjoint(cluster):
+        raise ImportError(
+            f"garbagetruck-client {max(client)} and garbagetruck-cluster {max(cluster)} overwrite each other; "
+            "install the same version of both, or uninstall both and install one"
+        )
+
+
+refuse_mixed_versions()
 sys.meta_path.insert(0, MovedModules())
+sys.meta_path.append(MissingParts())

@@ -15,6 +15,8 @@ from itertools import chain
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
+MARKERS = {"uvloop": "; sys_platform != 'win32'"}
+"""As in pyproject.toml. The pins are resolved for Linux, and hold nothing else that another system lacks."""
 
 
 def wanted() -> dict[str, list[str]]:
@@ -48,7 +50,7 @@ def resolve(requirements: list[str], constraints: dict[str, str]) -> dict[str, s
 
 
 def lines_of(pins: dict[str, str]) -> str:
-    return "".join(f"{name}=={version}\n" for name, version in sorted(pins.items()))
+    return "".join(f"{name}=={version}{MARKERS.get(name, '')}\n" for name, version in sorted(pins.items()))
 
 
 def main() -> int:
