@@ -21,10 +21,10 @@ PAGE = (ROOT / "docs/install.md").read_text()
 PACKAGES = {"garbagetruck-client", "googleapis-common-protos", "grpcio", "protobuf", "typing-extensions"}
 FIXTURE = "import garbagetruck.testing as testing\nwith testing.Cluster() as cluster: cluster.advance('1s')"
 WORKER = """
-import garbagetruck, os
+import garbagetruck
 with garbagetruck.connect_sync() as truck:
     truck.release(truck.acquire("a", ttl="1m", cleanup="blobs:path=a"))
-    truck.work("blobs", lambda task: (print(task.path, flush=True), os._exit(0)), on_ready=lambda: print(flush=True))
+    truck.work("blobs", lambda task: print(task.path, flush=True), on_ready=lambda: print(flush=True))
 """
 
 
@@ -71,11 +71,14 @@ def test_light_client_is_small_and_runs_a_worker(light):
     assert isolated(light, "-c", FIXTURE).stderr.endswith("install garbagetruck-cluster\n")
 
     with Cluster() as cluster:
-        cluster.handle("blobs", kind="worker", attempt_timeout="2s")
+        cluster.handle("blobs", kind="worker")
         with subprocess.Popen([light, "-I", "-c", WORKER], stdout=subprocess.PIPE, text=True) as worker:
-            assert worker.stdout.readline() == "\n"
-            cluster.advance("1s")
-            assert worker.stdout.readline() == "a\n"
+            try:
+                assert worker.stdout.readline() == "\n"
+                cluster.advance("1h")
+            finally:
+                worker.kill()
+            assert (worker.stdout.read(), cluster.cleaned) == ("a\n", ["a"])
 
 
 def test_light_client_uses_tls(tmp_path):
