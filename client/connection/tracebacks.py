@@ -8,7 +8,8 @@ from typing import Any
 
 from garbagetruck.client.errors import GarbageTruckError
 
-HIDDEN = ("garbagetruck.client.", "garbagetruck.base.", "grpc.", "google.", "asyncio.", "concurrent.", "contextlib.")
+OURS = ("garbagetruck.client.", "garbagetruck.base.")
+HIDDEN = (*OURS, "grpc.", "google.protobuf.", "asyncio.", "concurrent.", "contextlib.")
 
 
 class _Shortening:
