@@ -6,6 +6,7 @@ The nodes decide what to lease (`leasing`). `places` looks at this machine's fol
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 
+from garbagetruck.client.connection.tracebacks import ShortTracebacks
 from garbagetruck.client.records import NOTHING, Duration
 from garbagetruck.client.temporary.blocks import Existing, New, Temporary, Terms
 from garbagetruck.client.temporary.leasing import Leasing
@@ -14,7 +15,7 @@ from garbagetruck.client.temporary.places import Location
 TTL_S_DEFAULT = 10.0
 
 
-class TemporaryCalls(ABC):
+class TemporaryCalls(ShortTracebacks, ABC):
     """The calls that the module `garbagetruck` and every truck offer. Each result serves `with` and `async with`."""
 
     def temp_dir(

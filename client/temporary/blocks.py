@@ -24,6 +24,7 @@ from typing_extensions import override
 from garbagetruck.base.roots import BUCKET_SCHEME
 from garbagetruck.client.connection.caller import seconds
 from garbagetruck.client.connection.portal import is_forked
+from garbagetruck.client.connection.tracebacks import ShortTracebacks
 from garbagetruck.client.errors import (
     Gone,
     InvalidArgument,
@@ -80,7 +81,7 @@ class AsyncTemporary(Protocol):
     async def hand_over(self, ttl: Duration, *, timeout: float | None = None) -> str: ...
 
 
-class Temporary(ABC):
+class Temporary(ShortTracebacks, ABC):
     """A file, folder, object or prefix that is protected during one `with` or `async with` block.
 
     `str` gives its path or URL. A local one can be passed wherever a path is expected.

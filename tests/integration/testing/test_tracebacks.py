@@ -47,6 +47,9 @@ BLOCKS = {
     "lease": lambda _, session: session.lease("b", cleanup=CLEANUP),
     "cleanup": lambda _, session: session.lease("b", cleanup=5),
     "session": lambda truck, _: truck.session(ttl="9999d"),
+    "temp_dir": lambda truck, _: truck.temp_dir("/no/root"),
+    "prefix": lambda truck, _: truck.temp_file(prefix="a/b"),
+    "take_over": lambda truck, _: truck.take_over("no ticket"),
 }
 
 
