@@ -6,6 +6,8 @@ from functools import wraps
 from types import TracebackType
 from typing import Any
 
+from typing_extensions import override
+
 from garbagetruck.client.errors import GarbageTruckError
 
 OURS = ("garbagetruck.client.", "garbagetruck.base.")
@@ -36,6 +38,7 @@ short_traceback = _Shortening()
 class ShortTracebacks:
     """A subclass's public methods, and the ends of its `with` blocks, run within `short_traceback`."""
 
+    @override
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
         for name, method in vars(cls).copy().items():
