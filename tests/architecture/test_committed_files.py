@@ -41,7 +41,7 @@ def test_no_file_names_machine_specific_path() -> None:
 @pytest.mark.parametrize("name", REQUIREMENTS_FILES)
 def test_requirements_are_exact_pins(name: str) -> None:
     for line in (ROOT / name).read_text(encoding="utf-8").splitlines():
-        assert re.fullmatch(r"#.*|[a-z0-9][a-z0-9.-]*==[0-9][0-9a-z.+]*", line), line
+        assert re.fullmatch(r"#.*|[a-z0-9][a-z0-9.-]*==[0-9][0-9a-z.+]*(; sys_platform != 'win32')?", line), line
 
 
 def test_pins_satisfy_declared_requirements() -> None:
@@ -55,7 +55,7 @@ def test_pins_satisfy_declared_requirements() -> None:
     for file_name in REQUIREMENTS_FILES:
         for line in (ROOT / file_name).read_text(encoding="utf-8").splitlines():
             if not line.startswith("#"):
-                name, version = line.split("==")
+                name, version = line.partition(";")[0].split("==")
                 assert name not in pins, f"{name} is pinned twice"
                 pins[name] = version
     unserved = [
