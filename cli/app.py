@@ -56,7 +56,7 @@ COMMANDS = {
     "docs": "docs:app",
 }
 """The `Typer` that declares each command or group, in the order of the help."""
-FOR_LINUX = {"up", "serve", "trash", "bench", "chaos"}
+FOR_LINUX = {"up", "serve", "run", "trash", "bench", "chaos"}
 PLAIN: dict[str, Any] = {
     "pretty_exceptions_enable": False,
     # Plain text: help and errors are piped, searched and read over slow lines.

@@ -1,14 +1,12 @@
 """`garbagetruck run`: runs a command whose TMPDIR is a leased folder."""
 
 import os
-import sys
 from typing import Annotated
 
 import typer
 
 from garbagetruck.cli.arguments.flags import Invocation, command, duration, read_labels
 from garbagetruck.cli.commands.lease import Grace, Labels
-from garbagetruck.cli.output.render import fail
 
 app = typer.Typer()
 
@@ -37,8 +35,6 @@ def run(  # typer reads flags from parameters
     The exit code is COMMAND's; 128 + N if signal N killed it; 126 or 127 if it could not be started; 5 if the lease was
     lost.
     """
-    if sys.platform != "linux":
-        fail("`run` needs Linux to follow a command's processes; use a container, or `temp_dir` in the program")
     from garbagetruck.cli.processes.run import run_in_folder
 
     parent = (os.environ.get("GARBAGETRUCK_DIR") or None) if dir is None else dir

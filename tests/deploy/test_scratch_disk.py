@@ -138,7 +138,7 @@ def test_worker_removes_folder_of_ended_app(worker, site, tmp_path):
         return stack.enter_context(process(*map(local, arguments), env=variables, **pipes))
 
     with ExitStack() as stack:
-        assert start(*of_container(APPLICATION_POD)).wait(PATIENCE_S) == 2, "it fails until the worker has started"
+        assert start(*of_container(APPLICATION_POD)).wait(PATIENCE_S) == 1, "it fails until the worker has started"
         cleaner = start(*worker)
         assert cleaner.stderr.readline().startswith("ready")
         application = start(*of_container(APPLICATION_POD))
