@@ -10,6 +10,8 @@ const DURATION = ["a whole number of milliseconds", COUNT[1]];
 const TEXTS = ["an object of strings", (value) => isRecord(value) && Object.entries(value).flat().every(TEXT[1])];
 const SIGNAL = ["an AbortSignal", (value) => value instanceof AbortSignal];
 const FUNCTION = ["a function", (value) => typeof value === "function"];
+const UNIT_MS = { d: 86_400_000, h: 3_600_000, m: 60_000, s: 1000, ms: 1 };
+const WITH_UNITS = RegExp(`^${Object.keys(UNIT_MS).map((unit) => `(?:(\\d+(?:\\.\\d+)?)${unit})?`).join("")}$`);
 const CALL = { timeoutMs: DURATION };
 
 function isRecord(value) {
@@ -30,4 +32,12 @@ function checkOptions(options = {}, rules) {
   return options;
 }
 
-module.exports = { CALL, COUNT, DURATION, FLAG, FUNCTION, SIGNAL, TEXT, TEXTS, check, checkOptions, isRecord };
+/** Read a positive duration: milliseconds, or a text such as "1h30m". */
+function msOf(field, given) {
+  const counts = TEXT[1](given) && WITH_UNITS.exec(given.trim())?.slice(1);
+  const add = (sum, unitMs, index) => sum + Math.round(unitMs * (counts[index] ?? 0));
+  const ms = counts ? Object.values(UNIT_MS).reduce(add, 0) : given;
+  return check(field, ms, [`${DURATION[0]}, or a text such as "30s" or "7d"`, (value) => COUNT[1](value) && value > 0]);
+}
+
+module.exports = { CALL, COUNT, DURATION, FLAG, FUNCTION, SIGNAL, TEXT, TEXTS, check, checkOptions, isRecord, msOf };

@@ -6,6 +6,15 @@ const { MessageChannel, Worker: NodeThread, receiveMessageOnPort } = require("no
 const { GarbageTruckError } = require("./error");
 const { emitWarning } = require("./text");
 
+const EXIT_MS_MAX = 1000; // for closing sessions without leases, which would expire anyway
+
+/** The threads that have opened a background session. */
+const toCloseAtExit = new Set();
+
+function closeAtExit() {
+  for (const thread of toCloseAtExit) thread.closeIdle();
+}
+
 /** Objects by id. It keeps none of them from being collected, so a lease that the program drops costs nothing. */
 class WeakIndex {
   #references = new Map();
@@ -26,7 +35,7 @@ class WeakIndex {
   }
 }
 
-/** Keeps the process alive while a call is in flight or a session is open. */
+/** Keeps the process alive while a call is in flight, a lease is held, or a session is open in the foreground. */
 class Thread {
   /** The `State` of each open session and of its leases, by key. */
   states = new Map();
@@ -38,6 +47,8 @@ class Thread {
   leases = new WeakIndex();
   /** The promises that a close waits for: of workers, and of the sessions that are closing. */
   closings = new Set();
+  /** The keys of the background sessions. */
+  #background = new Set();
   #thread;
   #port;
   #pending = new Map();
@@ -58,15 +69,39 @@ class Thread {
     return ++this.#numbers;
   }
 
+  addBackground(key) {
+    if (!toCloseAtExit.size) process.on("exit", closeAtExit);
+    toCloseAtExit.add(this);
+    this.#background.add(key);
+  }
+
+  forget(key) {
+    this.states.delete(key);
+    this.#background.delete(key);
+  }
+
+  /** Close the background sessions without leases. It blocks, because the event loop has ended. */
+  closeIdle() {
+    const idle = [...this.#background].filter((key) => !this.states.get(key).leases.size);
+    const done = new Int32Array(new SharedArrayBuffer(4));
+    this.post("closeAndNotify", [idle, done]);
+    Atomics.wait(done, 0, 0, EXIT_MS_MAX);
+  }
+
   /** `adopt` takes the result at once, so that no later message about it is missed. */
-  run(command, parameters = [], adopt = (result) => result) {
-    return new Promise((resolve, reject) => {
-      if (this.#stopped) throw new GarbageTruckError("unavailable", this.#stopped);
-      const number = this.newKey();
-      this.#port.postMessage({ number, command, parameters });
-      this.#pending.set(number, { resolve: (result) => resolve(adopt(result)), reject });
-      this.#port.ref();
-    });
+  async run(command, parameters = [], adopt = (result) => result) {
+    if (this.#stopped) throw new GarbageTruckError("unavailable", this.#stopped);
+    const number = this.newKey();
+    this.#port.postMessage({ number, command, parameters });
+    this.#port.ref();
+    try {
+      return await new Promise((resolve, reject) => {
+        this.#pending.set(number, { resolve: (result) => resolve(adopt(result)), reject });
+      });
+    } catch (error) {
+      if (error.kind) Error.captureStackTrace(error); // the callers that await it, in place of the port's listener
+      throw error;
+    }
   }
 
   /** Send a command whose result does not matter. */
@@ -86,6 +121,7 @@ class Thread {
 
   async stop(why) {
     this.#stopped ||= why;
+    if (toCloseAtExit.delete(this) && !toCloseAtExit.size) process.off("exit", closeAtExit);
     for (const { reject } of this.#pending.values()) reject(new GarbageTruckError("outcome-unknown", why));
     this.#pending.clear();
     for (const state of this.states.values()) state.lose(why);
@@ -101,7 +137,7 @@ class Thread {
     (this.states.get(key) ?? this.workers.get(key))?.update(change);
     if (warning && warning !== this.#lastWarning) emitWarning(warning);
     this.#lastWarning = warning ?? this.#lastWarning;
-    if (!this.#pending.size && !this.states.size && !this.#stopped) this.#port.unref();
+    if (!this.#pending.size && this.states.size === this.#background.size && !this.#stopped) this.#port.unref();
   }
 }
 

@@ -2,9 +2,10 @@
 "use strict";
 
 const os = require("node:os");
+const { setTimeout: sleep } = require("node:timers/promises");
 const { port } = require("node:worker_threads").workerData;
 const { methodOf, recordOf, requestOf } = require("./api");
-const { Connection, errorOf, finalError } = require("./connection");
+const { Connection, errorOf, finalError, retryDelayMs } = require("./connection");
 const { GarbageTruckError, isDenied } = require("./error");
 const { quotedInAscii } = require("./text");
 
@@ -52,6 +53,11 @@ async function defaultHolder() {
   return holder ?? name;
 }
 
+/** All processes of a host share it, so that the crash of one service does not look like a fleet that is cut off. */
+async function temporaryHolder() {
+  return (await defaultHolder()).replace(`${userName()}@${os.hostname()}`, `temp@${os.hostname()}`);
+}
+
 async function acquire(request, timeoutMs) {
   if ((request.existing || request.cleanups) && connection.featureLevel < ITEM_FIELDS_LEVEL) {
     const { message } = await call("ClusterService.ListMembers", {}, timeoutMs).catch((error) => {
@@ -88,6 +94,16 @@ async function release({ leaseId, reason, ...how }, timeoutMs) {
   if (message.errors.length) throw finalError(errorOf(message.errors[0].status), firstSent !== sent);
 }
 
+/** Returns after one call. If that fails, it is repeated until the cluster answers or the client ends. */
+async function endTicket(ticket, failures = 0) {
+  try {
+    await call("TemporaryService.EndTicket", { ticket });
+  } catch (error) {
+    if (!failures) warn(`a ticket is not ended yet, so its thing may stay until it expires: ${error.message}`);
+    sleep(retryDelayMs(failures + 1)).then(() => endTicket(ticket, failures + 1));
+  }
+}
+
 /** Returns the response as a record. */
 async function read(name, filter, timeoutMs) {
   const { resolvedRequestType, resolvedResponseType } = methodOf(name);
@@ -95,4 +111,7 @@ async function read(name, filter, timeoutMs) {
   return recordOf(resolvedResponseType, message);
 }
 
-module.exports = { acquire, call, chunks, connect, defaultHolder, knowsOnBehalf, read, release, stream, tell, warn };
+module.exports = {
+  acquire, call, chunks, connect, defaultHolder, endTicket, knowsOnBehalf, read, release, stream, tell, temporaryHolder,
+  warn,
+};

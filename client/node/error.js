@@ -26,9 +26,21 @@ function invalid(field, problem) {
   return new GarbageTruckError("refused", `${field}: ${problem}`, { reason: "INVALID_ARGUMENT" });
 }
 
+/** Returns a function that gives an error the stack of the present call of `called`, in place of this client's. */
+function callSite(called) {
+  const site = {};
+  Error.captureStackTrace(site, called);
+  return (error) => Object.assign(error, { stack: site.stack.replace("Error", () => String(error)) });
+}
+
 /** Whether an error says that a lease or session is over. No other error does, not even a denied renewal. */
 function isOver(error) {
   return /^(LEASE|SESSION)_(ENDED|NOT_FOUND)$/.test(error.reason);
+}
+
+/** Whether a refusal says that a thing has gone, or is going. */
+function isGone(error) {
+  return ["GONE", "RESOURCE_NOT_FOUND", "RESOURCE_BEING_CLEANED"].includes(error.reason);
 }
 
 function isDenied(error) {
@@ -43,4 +55,6 @@ function sessionIsOver() {
   return new GarbageTruckError("lost", "the session is closed or lost; open another one");
 }
 
-module.exports = { EventsLost, GarbageTruckError, invalid, isDenied, isOver, mayHaveApplied, sessionIsOver };
+module.exports = {
+  EventsLost, GarbageTruckError, callSite, invalid, isDenied, isGone, isOver, mayHaveApplied, sessionIsOver,
+};

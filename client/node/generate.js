@@ -13,6 +13,7 @@ const METHODS = {
   Namespace: ["List"],
   Resource: ["GetResource", "ListResources", "Explain"],
   Session: ["OpenSession", "RenewSession", "CloseSession", "ListSessions"],
+  Temporary: ["FindFolder", "FindOwner", "HandOver", "EndTicket"],
   Worker: ["Poll", "Begin", "Answer"],
 };
 const ERROR_DETAILS = `syntax = "proto3"; package google.rpc;

@@ -27,7 +27,7 @@ const REFUSES_CLEANUP = /^(CLEANUP_CONFLICT|INVALID_ARGUMENT|UNKNOWN_HANDLER)$/;
 /** Whether this refusal of an acquire says that the holder's thing is gone, or belongs to another resource. */
 function isFinal({ reason, metadata }) {
   if (reason === "RESOURCE_BEING_CLEANED") return !metadata.until_ms; // an embargo ends
-  return /^((RESOURCE|NAMESPACE)_NOT_FOUND|TARGET_.*)$/.test(reason);
+  return /^((RESOURCE|NAMESPACE)_NOT_FOUND|GONE|TARGET_.*)$/.test(reason);
 }
 
 class Heartbeat {
@@ -118,6 +118,12 @@ class Heartbeat {
     } finally {
       lease.isBlock = false;
     }
+  }
+
+  /** A renewal that is in flight may have been answered before the caller's own call, so another follows it. */
+  async beatNow() {
+    await this.#renewing?.catch(() => {});
+    await this.#renew();
   }
 
   /** The program has seen the deadline pass, although an answer may have arrived here in time. */
@@ -401,13 +407,14 @@ class Heartbeat {
     const { resource, labels, generation } = lease.record;
     const why = "its session expired, and it could not be taken back";
     if (!generation) return this.#lose(lease, `${why}: upgrade every node of the cluster first`);
-    await this.#replace(lease, { resource, labels, generation, existing: true }, why);
+    await this.#replace(lease, { resource, labels, generation, existing: true, ticket: lease.request.ticket }, why);
   }
 
   /** A restore lost the lease. It may have lost the resource or its keep, too, and a reader still needs its lease. */
   async #acquireAnew(lease) {
     const found = await this.#call("ResourceService.GetResource", lease.request).catch((error) => {
-      if (error.reason !== "RESOURCE_NOT_FOUND") throw error;
+      const isUnreadable = lease.request.ticket && error.reason === "PERMISSION_DENIED"; // a ticket allows no reads
+      if (error.reason !== "RESOURCE_NOT_FOUND" && !isUnreadable) throw error;
     });
     const { state, keptBy, fencingToken } = found?.message.resource ?? {};
     const { generation: lostGeneration, kept, containsKept } = lease.record;
@@ -415,9 +422,9 @@ class Heartbeat {
     if (state === "RESOURCE_STATE_CLEANED" && !isEarlier) {
       return this.#lose(lease, "the resource was cleaned before the restored cluster knew of the lease");
     }
-    const { resource, labels, graceMs, cleanup, cleanups } = lease.request;
+    const { resource, labels, graceMs, cleanup, cleanups, ticket } = lease.request;
     const isKept = kept || containsKept || (keptBy && !isEarlier);
-    const request = { resource, labels, graceMs, lostGeneration, ...(!isKept && { cleanup, cleanups }) };
+    const request = { resource, labels, graceMs, ticket, lostGeneration, ...(!isKept && { cleanup, cleanups }) };
     await this.#replace(lease, request, "the restored cluster did not know it, and it could not be acquired again");
   }
 

@@ -76,4 +76,4 @@ function machineOf(root) {
   }
 }
 
-module.exports = { ensureHostId, hostId, machineOf };
+module.exports = { HOST_FILE, ensureHostId, hostId, machineOf };

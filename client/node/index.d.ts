@@ -12,6 +12,12 @@ export * from "./records";
  */
 export function connect(endpoints?: string | readonly string[], options?: ConnectOptions): Promise<Truck>;
 
+/** These use the module's own client. It is made at first use, as by `connect()`, and needs no closing. */
+export const tempDir: TemporaryCalls["tempDir"];
+export const tempFile: TemporaryCalls["tempFile"];
+export const use: TemporaryCalls["use"];
+export const takeOver: TemporaryCalls["takeOver"];
+
 /** The id that a worker has stored in its `root`, for the `host` of a cleanup. Throws if the folder has none. */
 export function hostId(root: string): string;
 
@@ -138,7 +144,81 @@ export interface Watch extends AsyncIterableIterator<EventRecord> {
   readonly ready: Promise<void>;
 }
 
-export interface Truck extends AsyncDisposable {
+/** A path, or a URL that begins with `s3://` or `file://`. */
+export type Location = string | URL;
+export type Body<T> = (thing: Temporary) => T | PromiseLike<T>;
+
+export interface BlockOptions {
+  /** How long the thing stays after its last use. Default: the namespace's. */
+  graceMs?: number;
+  /** How long this process may be silent before it counts as dead. Default 10000. */
+  ttlMs?: number;
+  labels?: Record<string, string>;
+}
+
+export interface NewOptions extends BlockOptions {
+  prefix?: string;
+  suffix?: string;
+  /** Such as 0o640, whatever the umask. By default only this user has access. */
+  mode?: number;
+}
+
+/**
+ * Each call protects a thing while `body` runs, and resolves to its result. It keeps the process alive for so long,
+ * and rejects with "lost" if the thing may have been deleted meanwhile.
+ */
+export interface TemporaryCalls {
+  /**
+   * A new folder, which is deleted after the block, also if this process is killed. In a bucket, a new prefix.
+   *
+   * `dir`: a folder in a root of the nodes or of a worker, or `s3://bucket/prefix/`. Default: GARBAGETRUCK_DIR, else
+   * the default root. One in which it could not be cleaned is refused, before anything is written.
+   */
+  tempDir<T>(body: Body<T>): Promise<T>;
+  tempDir<T>(dirOrOptions: Location | NewOptions | undefined, body: Body<T>): Promise<T>;
+  tempDir<T>(dir: Location | undefined, options: NewOptions, body: Body<T>): Promise<T>;
+  /** As `tempDir`, for a new, empty file. In a bucket it is a new key, and you write the object. */
+  tempFile<T>(body: Body<T>): Promise<T>;
+  tempFile<T>(dirOrOptions: Location | NewOptions | undefined, body: Body<T>): Promise<T>;
+  tempFile<T>(dir: Location | undefined, options: NewOptions, body: Body<T>): Promise<T>;
+  /**
+   * Protect an existing thing, whoever made it or the folder above it. A kept or untracked one gets no lease. Rejects
+   * with GONE if it is gone or being cleaned, and with TARGET_IN_USE if another namespace owns it.
+   */
+  use<T>(path: Location | Temporary, body: Body<T>): Promise<T>;
+  use<T>(path: Location | Temporary, options: BlockOptions, body: Body<T>): Promise<T>;
+  /**
+   * As `use`, for the thing of a ticket. A body that completes ends the ticket; one that throws does not. Rejects with
+   * GONE if the thing went, as it may have if the ticket is delivered twice.
+   */
+  takeOver<T>(ticket: string | Uint8Array, body: Body<T>): Promise<T>;
+  takeOver<T>(ticket: string | Uint8Array, options: BlockOptions, body: Body<T>): Promise<T>;
+}
+
+/** A block waits for each `keep` and `handOver` that its body began, and rejects if one fails unnoticed. */
+export interface Temporary {
+  /** Where a local thing is. It throws for a thing in a bucket, as `bucket` and `key` do for a local one. */
+  readonly path: string;
+  readonly bucket: string;
+  /** That of a prefix ends with a slash. */
+  readonly key: string;
+  /** The block's lease, with `signal` and `fencingToken`. Null for a permanent thing. */
+  readonly lease: Lease | null;
+  /**
+   * Make it permanent, whatever the body does afterwards. It refuses a part of a leased folder. It waits through any
+   * outage; after a `timeoutMs` of yours it rejects with "outcome-unknown", and the keep is still sent.
+   */
+  keep(options?: CallOptions): Promise<void>;
+  /**
+   * A new ticket, which protects it until a `takeOver` completes, or for `ttl`: milliseconds, or a text such as "7d",
+   * up to 30 days. Pass the ticket on as you would a password.
+   */
+  handOver(ttl: number | string, options?: CallOptions): Promise<string>;
+  /** Its path or URL. */
+  toString(): string;
+}
+
+export interface Truck extends TemporaryCalls, AsyncDisposable {
   /** Open a session that renews itself after about a third of its TTL. */
   session(options?: SessionOptions): Promise<Session>;
   /** Take a lease without a session. `renewed` announces that you will renew it, so that it is not a timer. */

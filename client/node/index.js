@@ -5,13 +5,14 @@ const { CALL, DURATION, FLAG, FUNCTION, SIGNAL, TEXT, check, checkOptions } = re
 const { Thread } = require("./bridge");
 const { EventsLost, GarbageTruckError } = require("./error");
 const { hostId } = require("./host");
-const { ACQUIRE, RELEASE, RENEW, Lease, Session } = require("./leases");
-const { acquireRequest, asyncDispose, idOf, release, renew } = require("./leases");
+const { ACQUIRE, RELEASE, RENEW, Lease } = require("./leases");
+const { acquireRequest, asyncDispose, idOf, openSession, release, renew } = require("./leases");
+const { Leasing } = require("./leasing");
 const { Watch, get, list } = require("./reads");
-const { settingsOf } = require("./settings");
+const { VARIABLES, settingsOf } = require("./settings");
+const { temporaryCalls } = require("./temporary");
 const { Worker } = require("./worker");
 
-const SESSION_TTL_MS_DEFAULT = 10_000;
 const CONCURRENCY_DEFAULT = 8;
 const CONCURRENCY_MAX = 100;
 const CONCURRENCY = [
@@ -26,14 +27,13 @@ class Truck {
   #thread;
 
   constructor(thread) {
+    const leasing = new Leasing(thread);
     this.#thread = thread;
+    Object.assign(this, temporaryCalls((work) => work(leasing)));
   }
 
   async session(options) {
-    const { holder, ttlMs = SESSION_TTL_MS_DEFAULT, resume = false } = checkOptions(options, SESSION);
-    const key = this.#thread.newKey();
-    const adopt = (known) => new Session(this.#thread, { ...known, key, resume });
-    return this.#thread.run("open", [key, { holder, ttlMs }, resume], adopt);
+    return openSession(this.#thread, checkOptions(options, SESSION));
   }
 
   async acquire(resource, options) {
@@ -124,8 +124,7 @@ class Truck {
   }
 }
 
-async function connect(endpoints, options) {
-  const settings = settingsOf(endpoints, options);
+async function start(settings) {
   const thread = new Thread();
   try {
     await thread.run("connect", [settings]);
@@ -133,7 +132,42 @@ async function connect(endpoints, options) {
     await thread.stop(error.message);
     throw error;
   }
-  return new Truck(thread);
+  return thread;
 }
 
-module.exports = { connect, EventsLost, GarbageTruckError, hostId };
+async function connect(endpoints, options) {
+  return new Truck(await start(settingsOf(endpoints, options)));
+}
+
+// -- The module's own client ------------------------------------------------------------------------------------------
+
+/** By the values of the variables: `{ started, blocks }`. An outdated client stays while it has blocks or keeps. */
+const clients = new Map();
+
+async function withOwnClient(work) {
+  const key = JSON.stringify(VARIABLES.map((name) => process.env[`GARBAGETRUCK_${name}`]));
+  if (!clients.has(key)) {
+    for (const [outdated, { started, blocks }] of clients) {
+      if (!blocks && clients.delete(outdated)) started.then(closeAfterKeeps).catch(() => {});
+    }
+    const started = start(settingsOf()).then((thread) => new Leasing(thread));
+    started.catch(() => clients.delete(key));
+    clients.set(key, { started, blocks: 0 });
+  }
+  const client = clients.get(key);
+  client.blocks++;
+  try {
+    return await work(await client.started);
+  } finally {
+    client.blocks--;
+  }
+}
+
+async function closeAfterKeeps({ thread }) {
+  await Promise.allSettled(thread.closings);
+  await new Truck(thread).close();
+}
+
+const { tempDir, tempFile, use, takeOver } = temporaryCalls(withOwnClient);
+
+module.exports = { connect, EventsLost, GarbageTruckError, hostId, takeOver, tempDir, tempFile, use };

@@ -8,6 +8,7 @@ const { CALL, DURATION, FLAG, FUNCTION, SIGNAL, TEXT, TEXTS, check, checkOptions
 const { CLOCK_CHECK_MS_MAX, OVERDUE, now, remainingMs } = require("./deadline");
 const { GarbageTruckError, isOver, mayHaveApplied, sessionIsOver } = require("./error");
 
+const SESSION_TTL_MS_DEFAULT = 10_000;
 const asyncDispose = Symbol.asyncDispose ?? Symbol.for("nodejs.asyncDispose");
 const CLEANUP = [
   'like { handler: "file", path: "a" } with strings as values, or a list of such',
@@ -81,7 +82,7 @@ class State {
 
   end() {
     this.ended = true;
-    this.thread.states.delete(this.key);
+    this.thread.forget(this.key);
     this.session?.leases.delete(this);
     for (const lease of this.leases) lease.end();
   }
@@ -182,34 +183,13 @@ class Session extends Held {
   }
 
   async acquire(resource, options) {
-    return this.#acquire(resource, checkOptions(options, SESSION_ACQUIRE), false);
-  }
-
-  /** An aborted acquire rejects at once. Its call goes on, and the lease that nobody waits for is discarded. */
-  async #acquire(resource, { signal, ...options }, isInBlock) {
-    const request = acquireRequest(resource, options);
-    const session = states.get(this);
-    const { thread } = session;
-    signal?.throwIfAborted();
-    if (!session.isActive) throw sessionIsOver();
-    const key = thread.newKey();
-    return new Promise((resolve, reject) => {
-      const abort = () => reject(signal.reason);
-      const adopt = ({ record }) => {
-        if (!signal?.aborted && !session.ended) return resolve(new Lease(thread, { record, key, session, isInBlock }));
-        thread.post("session", [session.key, "discard", key]);
-        reject(sessionIsOver());
-      };
-      signal?.addEventListener("abort", abort);
-      const answered = thread.run("session", [session.key, "acquire", key, request, isInBlock], adopt);
-      answered.catch(reject).finally(() => signal?.removeEventListener("abort", abort));
-    });
+    return acquireIn(this, resource, checkOptions(options, SESSION_ACQUIRE), false);
   }
 
   async withLease(resource, options, body) {
     const { keepResource, ...others } = checkOptions(options, { ...SESSION_ACQUIRE, ...RELEASE });
     check("body", body, FUNCTION);
-    const lease = await this.#acquire(resource, others, true);
+    const lease = await acquireIn(this, resource, others, true);
     const { timeoutMs } = others;
     let result;
     try {
@@ -217,22 +197,12 @@ class Session extends Held {
       result = await body(lease);
       lease.signal.throwIfAborted();
     } catch (error) {
-      await this.#leave(lease, { timeoutMs }).catch(() => {}); // the body's error matters more
+      await leave(lease, { timeoutMs }).catch(() => {}); // the body's error matters more
       throw error;
     }
     if (states.get(lease).ended) await lease.release({ keepResource, timeoutMs }); // the body has released it
-    else await this.#leave(lease, { keepResource, timeoutMs });
+    else await leave(lease, { keepResource, timeoutMs });
     return result;
-  }
-
-  async #leave(lease, how) {
-    const state = states.get(lease);
-    state.isInBlock = false;
-    try {
-      await state.thread.run("session", [state.session.key, "leave", state.key, how], () => state.end());
-    } finally {
-      if (!how.keepResource) state.end();
-    }
   }
 
   async close() {
@@ -248,6 +218,55 @@ class Session extends Held {
     return this.close();
   }
 }
+
+/** A session `isBackground` if only its leases shall keep the process alive. */
+function openSession(thread, { holder, ttlMs = SESSION_TTL_MS_DEFAULT, resume = false, isBackground }) {
+  const key = thread.newKey();
+  return thread.run("open", [key, { holder, ttlMs }, resume], (known) => {
+    if (isBackground) thread.addBackground(key);
+    return new Session(thread, { ...known, key, resume });
+  });
+}
+
+/** An aborted acquire rejects at once. Its call goes on, and the lease that nobody waits for is discarded. */
+async function acquireIn(owner, resource, { signal, ...options }, isInBlock) {
+  const request = acquireRequest(resource, options);
+  const session = states.get(owner);
+  const { thread } = session;
+  signal?.throwIfAborted();
+  if (!session.isActive) throw sessionIsOver();
+  const key = thread.newKey();
+  const answered = thread.run("session", [session.key, "acquire", key, request, isInBlock], ({ record }) => {
+    if (!signal?.aborted && !session.ended) return new Lease(thread, { record, key, session, isInBlock });
+    thread.post("session", [session.key, "discard", key]);
+    return Promise.reject(sessionIsOver());
+  });
+  if (!signal) return await answered;
+  return new Promise((resolve, reject) => {
+    const abort = () => reject(signal.reason);
+    signal.addEventListener("abort", abort);
+    answered.then(resolve, reject).finally(() => signal.removeEventListener("abort", abort));
+  });
+}
+
+/** End the lease of a block. */
+async function leave(lease, how) {
+  const state = states.get(lease);
+  state.isInBlock = false;
+  try {
+    await state.thread.run("session", [state.session.key, "leave", state.key, how], () => state.end());
+  } finally {
+    if (!how.keepResource) state.end();
+  }
+}
+
+/** Returns when the lease's session has been renewed, and has recovered its leases. */
+function beatNow(lease) {
+  const { thread, session } = states.get(lease);
+  return thread.run("session", [session.key, "beatNow"]);
+}
+
+const generationOf = (lease) => states.get(lease).record.generation;
 
 // -- By id ------------------------------------------------------------------------------------------------------------
 
@@ -293,4 +312,7 @@ async function release(thread, leaseId, { timeoutMs, ...how }) {
   }
 }
 
-module.exports = { ACQUIRE, RELEASE, RENEW, Lease, Session, acquireRequest, asyncDispose, idOf, release, renew };
+module.exports = {
+  ACQUIRE, RELEASE, RENEW, SESSION_TTL_MS_DEFAULT, Lease,
+  acquireIn, acquireRequest, asyncDispose, beatNow, generationOf, idOf, leave, openSession, release, renew,
+};

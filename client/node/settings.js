@@ -8,6 +8,7 @@ const { emitWarning } = require("./text");
 
 const ENDPOINTS_DEFAULT = "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103";
 const TIMEOUT_MS_DEFAULT = 5000;
+const VARIABLES = ["ENDPOINTS", "NAMESPACE", "TOKEN", "TOKEN_FILE", "TLS_AUTHORITY", "TLS_CERTIFICATE", "TLS_KEY"];
 const TLS = ["true, false, or an object of paths", (value) => FLAG[1](value) || isRecord(value)];
 
 function settingsOf(given, options) {
@@ -33,4 +34,4 @@ function settingsOf(given, options) {
   return { endpoints, namespace, timeoutMs, token, tokenFile: absolute(tokenFile), tls };
 }
 
-module.exports = { settingsOf };
+module.exports = { VARIABLES, settingsOf };

@@ -4,7 +4,7 @@
 "use strict";
 
 const { port } = require("node:worker_threads").workerData;
-const { acquire, call, connect, defaultHolder, read, release } = require("./calls");
+const { acquire, call, connect, defaultHolder, endTicket, read, release, temporaryHolder } = require("./calls");
 const { sessionIsOver } = require("./error");
 const { Heartbeat } = require("./heartbeat");
 const { Poller } = require("./poller");
@@ -21,6 +21,8 @@ const COMMANDS = {
   release,
   read,
   defaultHolder,
+  temporaryHolder,
+  endTicket,
   async open(key, request, resume) {
     const heartbeat = new Heartbeat(key, resume);
     const known = await heartbeat.open(request);
@@ -31,6 +33,11 @@ const COMMANDS = {
   session(key, method, ...parameters) {
     if (!sessions.has(key)) throw sessionIsOver();
     return sessions.get(key)[method](...parameters);
+  },
+  async closeAndNotify(keys, done) {
+    await Promise.allSettled(keys.map((key) => sessions.get(key)?.close()));
+    Atomics.store(done, 0, 1);
+    Atomics.notify(done, 0);
   },
   poll: (key, offer) => pollers.set(key, new Poller(key, offer)).get(key).poll(),
   poller: (key, method, ...parameters) => pollers.get(key)?.[method](...parameters),
