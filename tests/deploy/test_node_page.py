@@ -8,6 +8,7 @@ import sys
 import pytest
 
 import garbagetruck
+from garbagetruck.client import ResourceState
 from tests.architecture.checkout import ROOT
 from tests.cluster_fixtures.local import LocalCluster
 from tests.cluster_fixtures.pages import blocks
@@ -22,6 +23,15 @@ PACK, INSTALL = blocks(PAGE)[0].commands
 LOADS = """node -e 'require("garbagetruck-cluster").connect("127.0.0.1:1").then((truck) => truck.close())'"""
 CONNECT = 'import { connect } from "garbagetruck-cluster";\nconst truck = await connect();\n'
 TYPESCRIPT = "typescript@5.9.3 @types/node@20.19.0"
+TEMPORARY = """
+    import { takeOver, tempDir, tempFile, use } from "garbagetruck-cluster";
+    const ticket: string = await tempFile("s3://media/tmp/", { suffix: ".jpg" }, (upload) => upload.handOver("7d"));
+    const key: string = await takeOver(Buffer.from(ticket), { ttlMs: 1000 }, async (upload) => upload.key);
+    await tempDir({ mode: 0o750 }, (work) => use(work, (again) => again.lease?.signal.aborted));
+    await truck.tempFile((report) => report.keep());
+    // @ts-expect-error: a block needs a body
+    await tempDir();
+"""
 
 
 def program_under(heading):
@@ -87,7 +97,7 @@ def node(project, cluster):
 def test_the_programs_of_the_page_run(node, cluster):
     node(program_under("The Node.js client"))
     with garbagetruck.connect_sync(cluster.endpoints, timeout=30) as truck:
-        until(lambda: truck.resources.get("draft").outcome == "deleted")
+        until(lambda: [each.outcome for each in truck.cleanups.list(states=[ResourceState.CLEANED])] == ["deleted"])
     node(CONNECT + program_under("Leases"))
     assert node(CONNECT + program_under("Get, explain and list")).endswith(" true\n")
     assert node(CONNECT + program_under("Watch")) == "report already_gone\n"
@@ -107,7 +117,7 @@ def test_documented_test_passes_without_leftovers(project):
 def test_the_example_is_installed_as_its_comment_says(cluster, tmp_path):
     folder = install_example("examples/node", "lease.js", tmp_path)
     output = shell("npm ci", "node lease.js", cwd=folder, GARBAGETRUCK_ENDPOINTS=cluster.endpoints)
-    assert output.endswith("released\n")
+    assert output.endswith(".txt: from Node.js\n")
 
 
 def test_typescript_types_match_records_and_page(node, project):
@@ -143,6 +153,7 @@ def test_typescript_types_match_records_and_page(node, project):
     lines = [f"{{ const each: client.{name} = {literal}; }}" for name, literal in literals.items()]
     programs = map(program_under, ("Leases", "Watch"))
     text = "\n".join((CONNECT, 'import type * as client from "garbagetruck-cluster";', *lines, *programs))
+    text += TEMPORARY
     (project / "typed.mts").write_text(text + program_under("Get, explain and list"))
     check = "node_modules/.bin/tsc --strict --noEmit --module nodenext --target esnext typed.mts"
     shell(f"npm install --save-dev {TYPESCRIPT}", check, cwd=project)

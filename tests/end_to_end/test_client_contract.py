@@ -1222,10 +1222,11 @@ async def test_i15_the_node_client_resolves_a_name_again(command_of, tmp_path):
 def test_node_js_example_runs_with_tls_and_token(node_project, closed, tmp_path):
     (tmp_path / "token").write_text(TOKEN)
     script = shutil.copy(ROOT / "examples/node/lease.js", node_project)
-    flags = ["--token-file", tmp_path / "token", "--tls-authority", closed.tls["authority"]]
-    ran = subprocess.run([program("node"), script, closed.api_tls, *flags], capture_output=True, text=True, check=False)
+    given = {"ENDPOINTS": closed.api_tls, "TOKEN_FILE": tmp_path / "token", "TLS_AUTHORITY": closed.tls["authority"]}
+    variables = os.environ | {f"GARBAGETRUCK_{name}": str(value) for name, value in given.items()}
+    ran = subprocess.run([program("node"), script], env=variables, capture_output=True, text=True, check=False)
     assert (ran.returncode, ran.stderr) == (0, "")
-    assert ran.stdout.endswith("released\n")
+    assert ran.stdout.endswith(".txt: from Node.js\n")
 
 
 def test_node_js_messages_match_proto(node_project):
