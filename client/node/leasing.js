@@ -59,7 +59,7 @@ class Leasing {
   async #makeIn(block, folder, asked, { prefix = "", suffix = "", mode, isFolder }) {
     const { cleanup, nameParameter, resourcePrefix, choices } = folder;
     const problem = (await places.sightProblem(folder.place, asked)) || (await places.cleanerProblem(folder, isFolder));
-    if (problem) throw invalid("dir", `${problem}; your choices are: ${choices}`);
+    if (problem) throw invalid("dir", `${problem}; your roots are: ${choices}`);
     const name = prefix + drawName() + suffix + (nameParameter === "prefix" ? "/" : "");
     const parameters = { ...cleanup.parameters, [nameParameter]: cleanup.parameters[nameParameter] + name };
     await this.#acquire(block, resourcePrefix + name, { cleanup: { ...parameters, handler: cleanup.handler } });

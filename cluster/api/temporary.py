@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
+from garbagetruck.base.durations import format_duration
 from garbagetruck.cluster.api import errors, places, tickets
 from garbagetruck.cluster.api.call import Call, accepted
 from garbagetruck.cluster.api.errors import CallError
@@ -48,7 +49,7 @@ async def find_folder(call: Call, request: temporary_pb2.FindFolderRequest) -> t
     else:
         folder = _default(call, for_folders=for_folders)
     if machine.ownership(folder.child(ANY_NAME).completed(call).target).is_part:
-        problem = f"{folder.location} lies within a leased folder, and goes with that; write `work.path / name` there"
+        problem = f"{folder.location} lies within a leased folder, and goes with that; just write there, as to `work.path / name`"
         message = places.refusal(call, problem, for_folders=for_folders).message
         raise errors.of_refusal(Refused(Reason.TARGET_OVERLAPS, message, "place"))
     return temporary_pb2.FindFolderResponse(
@@ -212,6 +213,8 @@ async def hand_over(call: Call, request: temporary_pb2.HandOverRequest) -> tempo
     if len(request.secret) != tickets.SECRET_BYTES:
         raise errors.invalid("secret", f"has {len(request.secret)} bytes; draw {tickets.SECRET_BYTES} random ones")
     ttl_ms, lease_id = request.ttl_ms, call.node.draw_id()
+    if ttl_ms > (most_ms := call.node.machine.bounds.ttl_ms_max):
+        raise errors.invalid("ttl_ms", f"is too long; a ticket lasts at most {format_duration(most_ms)}")
     asked = AcquireLease(call.entered_ms, call.namespace, "", lease_id, PERMANENT, TICKET_HOLDER, ttl_ms)
     call.check(replace(asked, generation=request.generation))
     thing = await _find(call, request)

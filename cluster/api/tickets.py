@@ -46,9 +46,7 @@ def place_of(call: Call, text: str) -> temporary_pb2.Place:
     except ValueError:
         ticket = None
     if ticket is None or not text.startswith(PREFIX):
-        raise errors.invalid(
-            "ticket", f"is not a whole ticket; pass on the text of hand_over, which begins with {PREFIX}"
-        )
+        raise errors.invalid("ticket", f"is not a whole ticket; pass on all of its text, which begins with {PREFIX}")
     if ticket.issuer != _issuer(call):
         problem = f"was made in another cluster, or in another namespace than {call.namespace!r}"
         raise errors.invalid("ticket", f"{problem}; connect to the one that its sender uses")

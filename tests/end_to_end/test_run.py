@@ -165,7 +165,7 @@ def test_workers_root(bench):
 
 
 def test_other_systems_get_one_line(monkeypatch):
-    monkeypatch.setattr(sys, "platform", "darwin")
+    monkeypatch.setattr("garbagetruck.cli.app.IS_LINUX", False)
     ran = CliRunner().invoke(app, ["run", "true"])
     assert (ran.exit_code, ran.stderr.count("\n")) == (Exit.REFUSED, 1)
     assert "needs Linux" in ran.stderr

@@ -428,7 +428,7 @@ def test_nobody_names_a_foreign_permanent_file(node):
 def test_holder_of_tickets_is_reserved(node, admin):
     with temp_file() as file:
         file.hand_over("1h")
-        with pytest.raises(InvalidArgument, match=r"at most|from"):
+        with pytest.raises(InvalidArgument, match="at most 30d"):
             file.hand_over("31d")
     (lease,) = admin.list_leases(resource=str(file))
     for call in (admin.release_holder, admin.renew_holder, lambda holder: admin.acquire("a", holder=holder, ttl=1)):
