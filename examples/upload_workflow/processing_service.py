@@ -1,88 +1,62 @@
 """Makes a picture's thumbnail, and holds image, row and thumbnail until the customer publishes or discards them.
 
-It deletes nothing: it releases its leases. If it crashes, they end when its session expires.
+It deletes nothing: it leaves its blocks. If it crashes, they end after their TTL.
 
-Settings: PORT, HOLDER, STORE (the folder of the files) and GARBAGETRUCK_ENDPOINTS.
+Settings: PORT, NAME, STORE (the folder of the files) and GARBAGETRUCK_ENDPOINTS.
 """
 
 import asyncio
 import os
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 from aiohttp import web
 
 import garbagetruck
 from examples.upload_workflow import png
-from examples.upload_workflow.pictures import (
-    CALL_TIMEOUT_S,
-    GRACE_S,
-    SESSION_TTL_S,
-    image,
-    thumbnail,
-    thumbnail_cleanup,
-)
-from garbagetruck.client import Lease, Session
+from examples.upload_workflow.pictures import GRACE_S, TTL_S, image
+from garbagetruck import AsyncTemporary
+
+routes = web.RouteTableDef()
+editing: dict[str, tuple[AsyncExitStack, AsyncTemporary, AsyncTemporary]] = {}
+"""The blocks of each open picture, which last from one request to another, with its image and thumbnail."""
 
 
-class ProcessingService:
-    def __init__(self, session: Session) -> None:
-        self._session = session
-        self._store = Path(os.environ["STORE"])
-        self._open: dict[str, list[Lease]] = {}
+@routes.put("/pictures/{picture:[0-9a-f]+}")
+async def edit(request: web.Request) -> web.Response:
+    """Using the image protects its row, too, since they are one resource."""
+    store, picture = Path(os.environ["STORE"]), request.match_info["picture"]
+    async with AsyncExitStack() as blocks:
+        original = await blocks.enter_async_context(garbagetruck.use(store / image(picture), ttl=TTL_S))
+        thumbnail = await blocks.enter_async_context(
+            garbagetruck.temp_file(store / "thumbnails", suffix=".png", ttl=TTL_S, grace=GRACE_S)
+        )
+        await asyncio.to_thread(lambda: thumbnail.path.write_bytes(png.shrink(original.path.read_bytes())))
+        if picture not in editing:  # otherwise the request came twice, and these blocks end here
+            editing[picture] = blocks.pop_all(), original, thumbnail
+        *_, thumbnail = editing[picture]
+    return web.json_response({"editor": os.environ["NAME"], "thumbnail": f"thumbnails/{thumbnail.path.name}"})
 
-    async def open(self, request: web.Request) -> web.Response:
-        """Answer only when both leases are held, so that the caller may release its own."""
-        picture = request.match_info["picture"]
-        leases = [await self._session.acquire(image(picture), existing=True)]
-        try:
-            cleanup = thumbnail_cleanup(picture)
-            leases.append(await self._session.acquire(thumbnail(picture), cleanup=cleanup, grace=GRACE_S))
-            await asyncio.to_thread(self._write_thumbnail, picture)
-        except BaseException:
-            await self._release(leases)
-            raise
-        self._open[picture] = leases
-        return web.json_response({"editor": self._session.holder})
 
-    async def publish(self, request: web.Request) -> web.Response:
-        """Keep the picture for good. After that it needs no lease."""
-        await self._release(self._close(request), keep=True)
-        return web.json_response({})
-
-    async def discard(self, request: web.Request) -> web.Response:
-        await self._release(self._close(request))
-        return web.json_response({})
-
-    async def health(self, _: web.Request) -> web.Response:
-        """Report for how long the leases are safe without another heartbeat."""
-        remaining_s = self._session.remaining
-        return web.json_response({"leases_remaining_s": remaining_s}, status=200 if remaining_s > 0 else 503)
-
-    def _write_thumbnail(self, picture: str) -> None:
-        content = (self._store / image(picture)).read_bytes()
-        (self._store / thumbnail(picture)).write_bytes(png.shrink(content))
-
-    def _close(self, request: web.Request) -> list[Lease]:
-        if leases := self._open.pop(request.match_info["picture"], None):
-            return leases
+@routes.post("/pictures/{picture}/{choice:publish|discard}")
+async def finish(request: web.Request) -> web.Response:
+    if request.match_info["picture"] not in editing:
         raise web.HTTPNotFound
+    blocks, original, thumbnail = editing.pop(request.match_info["picture"])
+    async with blocks:
+        if request.match_info["choice"] == "publish":
+            await asyncio.gather(original.keep(), thumbnail.keep())
+    return web.json_response({})
 
-    async def _release(self, leases: list[Lease], *, keep: bool = False) -> None:
-        await asyncio.gather(*(self._session.release(lease, keep_resource=keep) for lease in leases))
 
-
-async def application() -> web.Application:
-    truck = await garbagetruck.connect(timeout=CALL_TIMEOUT_S)
-    session = await truck.session(holder=os.environ["HOLDER"], ttl=SESSION_TTL_S, resume=True)
-    service = ProcessingService(session)
-    app = web.Application()
-    app.router.add_put("/pictures/{picture:[0-9a-f]+}", service.open)
-    app.router.add_post("/pictures/{picture}/publish", service.publish)
-    app.router.add_post("/pictures/{picture}/discard", service.discard)
-    app.router.add_get("/health", service.health)
-    app.on_cleanup.extend([lambda _: session.close(), lambda _: truck.close()])
-    return app
+@routes.get("/health")
+async def health(_: web.Request) -> web.Response:
+    """Report for how long the files are safe without another heartbeat."""
+    remaining_s = [file.lease.remaining for *_, file in editing.values() if file.lease]
+    return web.json_response({"leases_remaining_s": min(remaining_s, default=TTL_S)})
 
 
 if __name__ == "__main__":
-    web.run_app(application(), host="127.0.0.1", port=int(os.environ["PORT"]))
+    application = web.Application()
+    application.add_routes(routes)
+    web.run_app(application, host="127.0.0.1", port=int(os.environ["PORT"]))

@@ -1,72 +1,63 @@
-"""Receives pictures, and holds each as a draft until the customer sends it on to the processing service.
+"""Receives pictures, and sends them on to the processing service. In between, the customer's ticket protects each.
 
-Settings: PORT, HOLDER, STORE (the folder of the files), INDEX_URL, PROCESSING_URL and GARBAGETRUCK_ENDPOINTS.
+Settings: PORT, STORE (the folder of the files), INDEX_URL, PROCESSING_URL and GARBAGETRUCK_ENDPOINTS.
 """
 
 import asyncio
 import os
 import uuid
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import aiohttp
 from aiohttp import web
 
 import garbagetruck
-from examples.upload_workflow.pictures import CALL_TIMEOUT_S, GRACE_S, SESSION_TTL_S, image, image_cleanups, row
-from garbagetruck.client import Lease, Session
+from examples.upload_workflow.pictures import GRACE_S, image, row
+from garbagetruck import Cleanup
+from garbagetruck.client import Session
+
+SESSION = web.AppKey("session", Session)
+routes = web.RouteTableDef()
 
 
-class UploadService:
-    def __init__(self, session: Session, http: aiohttp.ClientSession) -> None:
-        self._session = session
-        self._http = http
-        self._store = Path(os.environ["STORE"])
-        self._index_url = os.environ["INDEX_URL"]
-        self._processing_url = os.environ["PROCESSING_URL"]
-        self._drafts: dict[str, Lease] = {}
-
-    async def upload(self, request: web.Request) -> web.Response:
-        """Lease first, then create: a crash in between leaves nothing behind."""
-        picture, content = uuid.uuid4().hex, await request.read()
-        lease = await self._session.acquire(image(picture), cleanup=image_cleanups(picture), grace=GRACE_S)
-        try:
-            await asyncio.to_thread((self._store / image(picture)).write_bytes, content)
-            # With the token, the index can refuse a late delete that was meant for an earlier row of this name.
-            entry = {"image": image(picture), "fencing_token": lease.fencing_token}
-            async with self._http.put(f"{self._index_url}/{row(picture)}", json=entry) as answer:
-                answer.raise_for_status()
-        except BaseException:
-            await self._session.release(lease)  # the cluster deletes the parts that were written
-            raise
-        self._drafts[picture] = lease
-        return web.json_response({"picture": picture}, status=201)
-
-    async def send(self, request: web.Request) -> web.Response:
-        """Hand a draft over. The processing service takes its lease before this service releases its own."""
-        picture = request.match_info["picture"]
-        if picture not in self._drafts:
-            raise web.HTTPNotFound
-        try:
-            async with self._http.put(f"{self._processing_url}/pictures/{picture}", raise_for_status=True) as answer:
-                opened = await answer.json()
-        except aiohttp.ClientError as error:
-            raise web.HTTPServiceUnavailable(text="the picture is still a draft; send it again") from error
-        if lease := self._drafts.pop(picture, None):
-            await self._session.release(lease)
-        return web.json_response(opened)
+@routes.post("/pictures")
+async def upload(request: web.Request) -> web.Response:
+    """A `temp_file` cannot include a row. So one lease names both, the row first: no row ever names a missing file."""
+    picture, content = uuid.uuid4().hex, await request.read()
+    cleanups = [Cleanup("index", path=row(picture)), Cleanup("pictures", path=image(picture))]
+    async with (
+        request.app[SESSION].lease(image(picture), cleanup=cleanups, grace=GRACE_S) as lease,
+        garbagetruck.use(Path(os.environ["STORE"], image(picture))) as draft,
+    ):
+        await asyncio.to_thread(draft.path.write_bytes, content)
+        # With the token, the index can refuse a late delete that was meant for an earlier row of this name.
+        await put(os.environ["INDEX_URL"], row(picture), image=image(picture), fencing_token=lease.fencing_token)
+        return web.json_response({"picture": picture, "ticket": await draft.hand_over("1d")}, status=201)
 
 
-async def application() -> web.Application:
-    truck = await garbagetruck.connect(timeout=CALL_TIMEOUT_S)
-    session = await truck.session(holder=os.environ["HOLDER"], ttl=SESSION_TTL_S, resume=True)
-    http = aiohttp.ClientSession()
-    service = UploadService(session, http)
-    app = web.Application()
-    app.router.add_post("/pictures", service.upload)
-    app.router.add_post("/pictures/{picture}/send", service.send)
-    app.on_cleanup.extend([lambda _: http.close(), lambda _: session.close(), lambda _: truck.close()])
-    return app
+@routes.post("/pictures/{picture}/send")
+async def send(request: web.Request) -> web.Response:
+    """The ticket ends only if the processing service has answered. Otherwise the customer can send it again."""
+    async with garbagetruck.take_over(await request.text()) as draft:
+        return web.json_response(text=await put(os.environ["PROCESSING_URL"], f"pictures/{draft.path.stem}"))
+
+
+async def put(service: str, path: str, **content: object) -> str:
+    try:
+        async with aiohttp.request("PUT", f"{service}/{path}", json=content, raise_for_status=True) as answer:
+            return await answer.text()
+    except aiohttp.ClientError as error:
+        raise web.HTTPServiceUnavailable(text="try again") from error
+
+
+async def connect(app: web.Application) -> AsyncIterator[None]:
+    async with garbagetruck.connect() as truck, truck.session(resume=True) as app[SESSION]:
+        yield
 
 
 if __name__ == "__main__":
-    web.run_app(application(), host="127.0.0.1", port=int(os.environ["PORT"]))
+    application = web.Application()
+    application.add_routes(routes)
+    application.cleanup_ctx.append(connect)
+    web.run_app(application, host="127.0.0.1", port=int(os.environ["PORT"]))

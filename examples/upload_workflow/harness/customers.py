@@ -11,7 +11,7 @@ import aiohttp
 from examples.upload_workflow import png
 from examples.upload_workflow.harness.observations import Observations, Picture
 from examples.upload_workflow.harness.processes import DemoError
-from examples.upload_workflow.pictures import image, row, thumbnail
+from examples.upload_workflow.pictures import image, row
 
 SIDE_PIXELS = 96
 BETWEEN_UPLOADS_S = 0.1
@@ -23,7 +23,7 @@ class Plan(Enum):
     """What a customer does with a picture after the upload."""
 
     DRAFT = auto()
-    """Nothing, so the upload service holds it to the end."""
+    """Nothing, so its ticket protects it to the end."""
     EDIT = auto()
     """Sends it on and leaves it open, so the processing service holds it to the end."""
     PUBLISH = auto()
@@ -51,18 +51,19 @@ class Customers:
         """Upload these pictures one after the other, and return when every customer has finished."""
         async with asyncio.TaskGroup() as tasks:
             for number in numbers:
-                name = (await self._post("upload", "", paint(number)))["picture"]
+                uploaded = await self._post("upload", "", paint(number))
+                name = uploaded["picture"]
                 picture = Picture(name, [row(name), image(name)])
                 self._seen.pictures.append(picture)
                 if (plan := PLANS[number % len(PLANS)]) is not Plan.DRAFT:
-                    tasks.create_task(self._edit(picture, plan))
+                    tasks.create_task(self._edit(picture, plan, uploaded["ticket"].encode()))
                 await asyncio.sleep(BETWEEN_UPLOADS_S)
 
-    async def _edit(self, picture: Picture, plan: Plan) -> None:
-        while (opened := await self._ask("upload", picture, "send")) is None:  # noqa: ASYNC110 - a retry
+    async def _edit(self, picture: Picture, plan: Plan, ticket: bytes) -> None:
+        while (opened := await self._ask("upload", picture, "send", ticket)) is None:  # noqa: ASYNC110 - a retry
             await asyncio.sleep(RETRY_S)
         picture.holder = opened["editor"]
-        picture.things.append(thumbnail(picture.name))
+        picture.things.append(opened["thumbnail"])
         self.left_open += plan is Plan.EDIT
         await asyncio.sleep(EDITING_S)
         if picture.holder in self._seen.killed:
@@ -74,11 +75,11 @@ class Customers:
             picture.discarded_s = time.monotonic()
             await self._ask("processing", picture, "discard")
 
-    async def _ask(self, service: str, picture: Picture, action: str) -> Any:
+    async def _ask(self, service: str, picture: Picture, action: str, content: bytes = b"") -> Any:
         """Return the answer, or None if the request failed because of the kill."""
         kills = len(self._seen.killed)
         try:
-            return await self._post(service, f"/{picture.name}/{action}")
+            return await self._post(service, f"/{picture.name}/{action}", content)
         except DemoError:
             interrupted = len(self._seen.killed) > kills
             if not interrupted and not (kills and action == "send"):  # sending fails until the replacement is up

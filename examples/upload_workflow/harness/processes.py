@@ -77,7 +77,7 @@ class Processes:
     def start_service(self, service: str, name: str, endpoints: str = "") -> None:
         settings = {
             "GARBAGETRUCK_ENDPOINTS": endpoints,
-            "HOLDER": name,
+            "NAME": name,
             "PORT": str(self.ports[service]),
             "STORE": str(self._folder / STORE),
             "DATABASE": str(self._folder / DATABASE),

@@ -15,7 +15,7 @@ from examples.upload_workflow.harness.customers import Customers
 from examples.upload_workflow.harness.observations import Observations, look, tombstones, watch
 from examples.upload_workflow.harness.processes import DemoError, Processes, free_base_port, is_listening
 from examples.upload_workflow.harness.verdict import Verdict, judge
-from examples.upload_workflow.pictures import GRACE_S, SESSION_TTL_S
+from examples.upload_workflow.pictures import GRACE_S, TTL_S
 from garbagetruck.client import ClusterStatus, Truck
 
 SCENARIO_S_MAX = 110.0
@@ -61,8 +61,8 @@ class Scenario:
         self._processes.start_service("upload", "upload", endpoints)
         await self._start_service("processing", "processing-1", endpoints)
         await self._until("upload listens", lambda: is_listening(self._processes.ports["upload"]))
-        self._say("upload", f"receives {self._images} pictures, leases each with its row, and hands it over")
-        self._say("processing-1", "leases the pictures, makes thumbnails, and holds both during editing")
+        self._say("upload", f"receives {self._images} pictures, leases each with its row, and gives out a ticket")
+        self._say("processing-1", "uses the pictures, makes thumbnails, and holds both during editing")
         return endpoints
 
     async def _start_service(self, service: str, name: str, endpoints: str) -> None:
@@ -97,7 +97,7 @@ class Scenario:
             self._processes.kill("processing-1")
         held = self._held_by("processing-1")
         self._say("processing-1", f"KILLED (SIGKILL). It held {held} files and rows, and releases none")
-        self._say("", f"its session ends within {SESSION_TTL_S:.0f} s; {GRACE_S:.0f} s later their cleanups are due")
+        self._say("", f"its session ends within {TTL_S:.0f} s; {GRACE_S:.0f} s later their cleanups are due")
 
     async def _kill_leader(self, endpoints: str) -> None:
         """Kill the leader with SIGKILL, and measure the time until the next acquire succeeds."""

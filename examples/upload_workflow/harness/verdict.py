@@ -1,6 +1,6 @@
 """Counts the orphans and the things in use, and lists the reasons why the demo fails.
 
-A thing is *in use* if it was published or a living service holds it. Every other thing is an *orphan*, and should go
+A thing is *in use* if it was published, or a ticket or a living service holds it. Any other is an *orphan*, and goes
 when the grace after its last lease is over. That lease is taken to end at the earliest possible time: when the customer
 asked to discard, or when the killed service's last heartbeat ran out. So the measured lateness is never too low. It is
 real time, and includes the time without a leader.
