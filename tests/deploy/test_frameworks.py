@@ -3,10 +3,13 @@
 import os
 import re
 import signal
+import socket
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from importlib import import_module
+from io import BytesIO
+from pathlib import Path
 from types import SimpleNamespace
 
 import httpx2
@@ -24,6 +27,8 @@ from tests.support.waiting import TIMEOUT_S, until
 pytestmark = [pytest.mark.long, pytest.mark.deploy]
 
 PAGE = ROOT / "docs/frameworks.md"
+LARGE_BYTES = 3_000_000
+"""Django writes an upload of this size to a file."""
 BESIDES_THE_PAGE = {
     "shop/__init__.py": "",
     "settings.py": """
@@ -38,21 +43,31 @@ SECRET_KEY, ALLOWED_HOSTS, INSTALLED_APPS, ROOT_URLCONF = "test", ["127.0.0.1"],
 MEDIA_ROOT = os.environ["FILES"]
 """,
     "urls.py": """
+from django.http import HttpResponse
 from django.urls import path
 from shop.views import attach
-urlpatterns = [path("attach", attach)]
+import tasks, worker
+def start_import(request):
+    return HttpResponse(tasks.queue_import(request.FILES["file"]).id)
+urlpatterns = [path("attach", attach), path("import", start_import)]
 """,
     "wsgi.py": """
 from django.core.wsgi import get_wsgi_application
 application = get_wsgi_application()
-import urls
+import garbagetruck, urls
+with garbagetruck.temp_file():  # with --preload, before the forks
+    pass
 """,
     "worker.py": """
 import os
 from celery import Celery
-import tasks
+import garbagetruck, tasks
 app = Celery(broker=os.environ["BROKER"], backend=os.environ["BROKER"])
 app.set_default()
+@app.task
+def check(ticket):
+    with garbagetruck.take_over(ticket) as file:
+        return file.hand_over("7d")
 """,
     "imports.py": '''
 import os, time
@@ -91,11 +106,9 @@ def project(tmp_path_factory):
 def cluster(project, monkeypatch):
     with Cluster() as made:
         monkeypatch.setenv("GARBAGETRUCK_ENDPOINTS", made.endpoints)
-        made.handle("file", kind="file", roots=[str(project / "files")])
+        monkeypatch.setenv("GARBAGETRUCK_DIR", str(project / "files"))
+        made.handle("file", kind="file", roots=[str(project / "files")], directories=True)
         yield made
-        truck = import_module("leases").truck
-        truck().close()
-        truck.cache_clear()
     for each in (*project.glob("files/[!.]*"), *project.glob("run-*")):
         each.unlink()
 
@@ -200,15 +213,6 @@ def test_cleanup_waits_for_confirming_transaction(shop, cluster, commits):
     assert shop.left() == ({upload} if commits else set())
 
 
-def test_view_works_in_forked_gunicorn_workers(shop, project):
-    port = free_base_port(1) + 1
-    flags = ["--preload", "--workers=2", "--max-requests=1", f"--bind=127.0.0.1:{port}", "--no-control-socket"]
-    with running(sys.executable, "-m", "gunicorn", *flags, "wsgi", port=port, cwd=project):
-        options = {"files": {"file": b"a picture"}, "trust_env": False, "timeout": TIMEOUT_S}
-        ids = {httpx2.post(f"http://127.0.0.1:{port}/attach", **options).json()["id"] for _ in range(4)}
-    assert set(map(str, shop.left())) == ids
-
-
 # -- Celery ------------------------------------------------------------------------------------------------------------
 
 
@@ -227,42 +231,42 @@ def queue(broker, cluster, project):
     seen = set()
 
     def next_run():
-        (run,) = until(lambda: set(project.glob("run-*")) - seen)
+        run = min(until(lambda: set(project.glob("run-*")) - seen))
         seen.add(run)
         return run
 
-    def worker():
+    def worker(*flags):
         command = ["celery", "--app=worker", "worker", "--concurrency=2", "--without-mingle", "--without-gossip"]
-        return running(sys.executable, "-m", *command, cwd=project)
+        return running(sys.executable, "-m", *command, *flags, cwd=project)
 
     return SimpleNamespace(tasks=import_module("tasks"), next_run=next_run, worker=worker)
 
 
 def test_file_survives_retry_and_killed_worker(queue, cluster, project):
-    result = queue.tasks.queue_import(b"a,b")
+    result = queue.tasks.queue_import(BytesIO(b"a,b"))
     cluster.crash()  # the web process
     cluster.advance("2d")
-    with queue.worker():
+    with queue.worker() as worker:
         queue.next_run().write_text("fail")
         retry = queue.next_run()
-        cluster.advance("2d")
+        worker.send_signal(signal.SIGSTOP)  # so that for a while only the ticket protects the file
         os.kill(int(retry.name.rpartition("-")[2]), signal.SIGKILL)
-        redelivered = queue.next_run()
+        cluster.crash()
         cluster.advance("2d")
-        redelivered.write_text("succeed")
+        worker.send_signal(signal.SIGCONT)
+        queue.next_run().write_text("succeed")
         result.get(TIMEOUT_S)
-    cluster.crash()  # the killed run
     cluster.advance("1m")
     assert files(project) == set()
 
 
 def test_duplicate_task_holds_file_unless_late(queue, cluster, project):
-    first = queue.tasks.queue_import(b"a,b")
-    (name,), (ticket,) = files(project), queue.tasks.truck().list_leases()
+    with garbagetruck.temp_file() as file:
+        file.path.write_bytes(b"a,b")
+        deliver = queue.tasks.run_import.s(file.hand_over("7d")).delay
     with queue.worker():
-        first_run = queue.next_run()
-        second = queue.tasks.run_import.delay(name, ticket.id)
-        second_run = queue.next_run()
+        first, first_run = deliver(), queue.next_run()
+        second, second_run = deliver(), queue.next_run()
         first_run.write_text("succeed")
         first.get(TIMEOUT_S)
         cluster.advance("8d")
@@ -270,15 +274,79 @@ def test_duplicate_task_holds_file_unless_late(queue, cluster, project):
         second.get(TIMEOUT_S)
         cluster.advance("1m")
         assert files(project) == set()
-        with pytest.raises(garbagetruck.ResourceNotFound):
-            queue.tasks.run_import.delay(name, ticket.id).get(TIMEOUT_S)
+        with pytest.raises(garbagetruck.Gone):
+            deliver().get(TIMEOUT_S)
     assert len(list(project.glob("run-*"))) == 2
 
 
-def test_file_of_lost_message_expires_with_lease(queue, cluster, project):
-    queue.tasks.queue_import(b"a,b").forget()
+def test_chain_passes_a_new_ticket_on(queue, cluster, project):
+    with garbagetruck.temp_file() as file:
+        file.path.write_bytes(b"a,b")
+        ticket = file.hand_over("7d")
+    with queue.worker("--max-tasks-per-child=1"):
+        ticket = import_module("worker").check.delay(ticket).get(TIMEOUT_S)
+        cluster.advance("2d")
+        result = queue.tasks.run_import.delay(ticket)
+        queue.next_run().write_text("succeed")
+        result.get(TIMEOUT_S)
+    cluster.advance("1m")
+    assert files(project) == set()
+
+
+def test_file_of_lost_message_expires_with_ticket(queue, cluster, project):
+    queue.tasks.queue_import(BytesIO(b"a,b")).forget()
     assert queue.tasks.run_import.app.control.purge() == 1
     cluster.advance("6d23h")
     assert files(project)
     cluster.advance("2h")
     assert files(project) == set()
+
+
+# -- gunicorn ----------------------------------------------------------------------------------------------------------
+
+
+@contextmanager
+def gunicorn(project, *flags):
+    """Runs the page's command, and gives its port."""
+    port = free_base_port(1) + 1
+    (command,) = (each.removeprefix("$ ").split() for each in blocks(PAGE, "console"))
+    flags = [*flags, "--workers=2", "--max-requests=1", f"--bind=127.0.0.1:{port}", "--no-control-socket"]
+    variables = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    with running(*command, *flags, port=port, cwd=project, env=variables):
+        yield port
+
+
+def post(port, view, content):
+    url = f"http://127.0.0.1:{port}/{view}"
+    return httpx2.post(url, files={"file": content}, trust_env=False, timeout=TIMEOUT_S).raise_for_status()
+
+
+@pytest.mark.parametrize("flags", [(), ("--preload",)], ids=["plain", "preload"])
+def test_views_work_in_forked_workers(shop, queue, cluster, project, flags):
+    with gunicorn(project, *flags) as port:
+        ids = {post(port, "attach", content).json()["id"] for content in (b"a picture", bytes(LARGE_BYTES))}
+        results = [queue.tasks.run_import.AsyncResult(post(port, "import", b"a,b").text) for _ in range(2)]
+    cluster.crash()
+    cluster.advance("2d")
+    with queue.worker():
+        for _ in results:
+            queue.next_run().write_text("succeed")
+        for result in results:
+            result.get(TIMEOUT_S)
+    assert set(map(str, shop.left())) == ids
+
+
+def test_half_an_upload_goes_with_killed_server(shop, broker, cluster, project):
+    head = (
+        f"POST /attach HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: {2 * LARGE_BYTES}\r\n"
+        "Content-Type: multipart/form-data; boundary=b\r\n\r\n"
+        '--b\r\nContent-Disposition: form-data; name="file"; filename="a"\r\n\r\n'
+    )
+    with socket.socket() as customer, gunicorn(project) as port:
+        customer.connect(("127.0.0.1", port))
+        customer.sendall(head.encode() + bytes(LARGE_BYTES))
+        (half,) = until(lambda: list(project.glob("files/*/*.upload")))
+        cluster.advance("2d")
+        assert half.exists()
+    cluster.crash()
+    assert shop.left() == set()

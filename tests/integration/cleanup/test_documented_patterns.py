@@ -1,17 +1,28 @@
 """Runs docs/patterns.md against a node with the page's handlers, a service and PostgreSQL."""
 
 import asyncio
+import getpass
+import os
+import signal
+import subprocess
+import sys
+import tempfile
 from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 
+import garbagetruck
+from garbagetruck.testing import Cluster
 from tests.integration.cleanup.http_service import Service
 from tests.integration.cleanup.manual import ROOT, blocks
 from tests.integration.cleanup.recipes import FAILED, desk_at
+from tests.programs import program
 from tests.support.waiting import until
 
 PAGE = ROOT / "docs/patterns.md"
-WORKSPACES, PREVIEWS, SCHEMAS = blocks(PAGE, "toml")
+PREVIEWS, SCHEMAS = blocks(PAGE, "toml")
+UPLOADS, FIXTURE = blocks(PAGE, "python")
 SHORT_TTL_S = 3
 
 
@@ -23,75 +34,59 @@ def soon(command):
 
 @pytest.fixture
 def desk(tmp_path):
+    """The work of its commands is `./render` and `make`."""
     (tmp_path / "ci").mkdir()
-    replace = {"/srv/ci": str(tmp_path / "ci"), "make test": "echo passed"}
-    with desk_at(PAGE, tmp_path, WORKSPACES, replace) as made:
+    handlers = '[handlers.workspaces]\nkind = "file"\nroots = ["/srv/ci"]\ndirectories = true'
+    replace = {"/srv/ci": str(tmp_path / "ci"), " -- ": " -- ", "./render": "./work echo $$", "make": "./work make"}
+    with desk_at(PAGE, tmp_path, handlers, replace) as made:
         yield made
 
 
-def test_kept_upload_and_job_survive_retries(desk):
-    lease, write, confirm, scan = desk.section("Uploads")
-    desk.run(lease, write, confirm, confirm, scan)
-    desk.run(lease, write, confirm.removesuffix(" --keep-resource"))
-    (job,) = desk.section("Jobs that are retried")
-    desk.run(job)
-    desk.fail(job)
-    assert desk.left() == {"42.jpg", "invoice-1.pdf"}
-
-
-@pytest.mark.long
-def test_abandoned_upload_cannot_be_confirmed_late(desk):
-    lease, write, confirm, scan = desk.section("Uploads")
-    upload = desk.run(lease, write, 'echo "$UPLOAD"').split()[-1]
-    with desk.running(scan) as scanner:
-        desk.run(f"garbagetruck lease renew {upload} --ttl 1s")
-        desk.settle(after_s=2)
-        desk.run(f"UPLOAD={upload}", f"{confirm} # exits 5")
-        assert desk.left() == {"42.jpg"}
-        scanner.end()
-    until(lambda: not desk.left())
-    desk.run(f"{scan} # exits 4")
+def test_only_a_submitted_upload_stays(tmp_path, monkeypatch):
+    page = {"garbagetruck": garbagetruck}
+    exec(UPLOADS, page)
+    with Cluster() as cluster:
+        cluster.handle("file", kind="file", roots=[tmp_path])
+        monkeypatch.setenv("GARBAGETRUCK_DIR", str(tmp_path))
+        submitted, abandoned = page["receive"](b"submitted"), page["receive"](b"abandoned")
+        cluster.advance("59m")
+        path = page["submit"](submitted)
+        cluster.advance("2m")
+        assert page["submit"](submitted) == path
+        with pytest.raises(garbagetruck.Gone):
+            page["submit"](abandoned)
+    assert {each: each.read_bytes() for each in tmp_path.glob("*.jpg")} == {path: b"submitted"}
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("codes", [(0, FAILED), (FAILED, 0), (FAILED, FAILED)])
-def test_duplicate_job_keeps_file_if_either_succeeds(desk, codes):
+def test_duplicate_job_leaves_the_file_of_a_success(desk, codes):
     (job,) = desk.section("Jobs that are retried")
-    with desk.running(job) as first, desk.running(job) as second:
-        first.end(codes[0])
-        assert desk.left() == {"invoice-1.pdf"}
-        second.end(codes[1])
+    with desk.running(job) as first:
+        (first_draft,) = desk.files.glob("*/pdf")
+        content = first_draft.read_text()
+        with desk.running(job) as second:
+            first.end(codes[0])
+            second.end(codes[1])
     until(lambda: desk.left() == ({"invoice-1.pdf"} if 0 in codes else set()))
+    if 0 in codes:
+        assert ((desk.files / "invoice-1.pdf").read_text() == content) == (codes[0] == 0)
 
 
 @pytest.mark.long
-def test_killed_job_loses_file_unless_kept_before(desk):
-    (job,) = desk.section("Jobs that are retried")
-    with desk.running(soon(job)) as running:
-        running.kill()
-    until(lambda: not desk.left())
-    desk.run(job)
-    with desk.running(soon(job)) as running:
-        running.kill()
-    desk.settle(after_s=SHORT_TTL_S + 1)
-    assert desk.left() == {"invoice-1.pdf"}
-
-
-@pytest.mark.long
-def test_workspace_survives_retry_and_debugging(desk):
-    job, debug = desk.section("CI environments")
-    log = desk.folder / "ci/817/log"
-    desk.fail(job)
-    desk.run(job, debug)
+def test_workspace_goes_after_killed_runner_and_grace(desk):
+    (job,) = desk.section("CI environments")
+    (desk.folder / "Makefile").write_text("test:\n\techo passed > log\n")
+    desk.run("git init -q . && git add Makefile && git -c user.name=a -c user.email=a@example.com commit -qm a")
     with desk.running(soon(job)) as runner:
+        (log,) = desk.folder.glob("ci/*/src/log")
         runner.kill()
-    desk.run("garbagetruck lease release --holder ann --own")
-    until(lambda: desk.truck.resources.get("jobs/817").lease_count == 0)
+    workspace = str(log.parents[1])
+    until(lambda: desk.truck.resources.get(workspace).lease_count == 0)
     desk.settle()
     assert log.read_text() == "passed\n"
-    desk.run("garbagetruck cleanup now jobs/817 --reason 'its grace is long' --yes")
-    until(lambda: not log.parent.exists())
-    desk.run(f"{debug} # exits 4")
+    desk.run(f"garbagetruck cleanup now {workspace} --reason 'its grace is long' --yes")
+    until(lambda: not list(desk.folder.glob("ci/[!.]*")))
 
 
 @contextmanager
@@ -167,3 +162,49 @@ async def test_schema_is_dropped_after_any_run_outcome(tmp_path, database, end):
     for statement in (*blocks(PAGE, "sql"), *(f"CREATE SCHEMA IF NOT EXISTS test_{each}" for each in (817, 818))):
         await database.execute(statement)
     await asyncio.to_thread(run_tests)
+
+
+QUERY = """
+def test_query(database):
+    assert psycopg.connect(database).execute("SELECT 1").fetchall() == [(1,)]
+    if os.environ["END"] == "dies":
+        os.kill(os.getpid(), 9)
+"""
+
+
+@pytest.mark.long
+@pytest.mark.timeout(240)
+@pytest.mark.parametrize("end", ["passes", "dies"])
+def test_own_postgres_goes_with_its_folder(tmp_path, end):
+    user = "nobody" if os.geteuid() == 0 else getpass.getuser()  # PostgreSQL does not run as root
+    for name in ("initdb", "pg_ctl"):
+        as_user = f'chown {user} "$GARBAGETRUCK_DIR"/gt0*\nexec setpriv --reuid={user} {program(name)} "$@"'
+        (tmp_path / name).write_text(f"#!/bin/sh\n{as_user}\n")
+        (tmp_path / name).chmod(0o700)
+    # Not in pytest's own folder, which is closed to other users.
+    with tempfile.TemporaryDirectory() as root, Cluster() as cluster:
+        Path(root).chmod(0o711)
+        Path(root, "test_it.py").write_text(f"import os, subprocess, garbagetruck, psycopg, pytest\n{FIXTURE}{QUERY}")
+        cluster.handle("file", kind="file", roots=[root], directories=True)
+        path = f"{tmp_path}:{os.environ['PATH']}"
+        ran = subprocess.run(
+            [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider"],
+            cwd=root,
+            env=os.environ | {"GARBAGETRUCK_DIR": root, "END": end, "PATH": path, "PGUSER": user},
+            check=False,
+        )
+        (data,) = Path(root).glob("gt0*")
+        servers = [int(each.read_text().split()[0]) for each in data.glob("postmaster.pid")]
+        try:
+            assert (ran.returncode, len(servers)) == ((0, 0) if end == "passes" else (-signal.SIGKILL, 1))
+            cluster.crash()
+            cluster.advance("1m")
+            assert not data.exists()
+            until(lambda: not any(map(is_running, servers)), timeout_s=150)  # it looks once a minute
+        finally:
+            for pid in filter(is_running, servers):
+                os.kill(pid, signal.SIGQUIT)
+
+
+def is_running(pid):
+    return Path(f"/proc/{pid}/exe").exists()
