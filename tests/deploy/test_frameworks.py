@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import signal
 import socket
 import sys
@@ -24,7 +25,7 @@ from tests.programs import program
 from tests.support.applications import postgres_url, running
 from tests.support.waiting import TIMEOUT_S, until
 
-pytestmark = [pytest.mark.long, pytest.mark.deploy]
+pytestmark = [pytest.mark.long, pytest.mark.deploy, pytest.mark.timeout(300)]
 
 PAGE = ROOT / "docs/frameworks.md"
 LARGE_BYTES = 3_000_000
@@ -110,7 +111,7 @@ def cluster(project, monkeypatch):
         made.handle("file", kind="file", roots=[str(project / "files")], directories=True)
         yield made
     for each in (*project.glob("files/[!.]*"), *project.glob("run-*")):
-        each.unlink()
+        (shutil.rmtree if each.is_dir() else os.unlink)(each)
 
 
 def files(project):

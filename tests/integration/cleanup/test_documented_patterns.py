@@ -42,6 +42,7 @@ def desk(tmp_path):
         yield made
 
 
+@pytest.mark.long
 def test_only_a_submitted_upload_stays(tmp_path, monkeypatch):
     page = {"garbagetruck": garbagetruck}
     exec(UPLOADS, page)
@@ -197,7 +198,8 @@ def test_own_postgres_goes_with_its_folder(tmp_path, end):
         servers = [int(each.read_text().split()[0]) for each in data.glob("postmaster.pid")]
         try:
             assert (ran.returncode, len(servers)) == ((0, 0) if end == "passes" else (-signal.SIGKILL, 1))
-            cluster.crash()
+            if end == "dies":
+                cluster.crash()
             cluster.advance("1m")
             assert not data.exists()
             until(lambda: not any(map(is_running, servers)), timeout_s=150)  # it looks once a minute
