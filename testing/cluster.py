@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import shutil
 import socket
 import threading
 from collections.abc import Callable, Iterator
@@ -10,10 +11,12 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Self
 
+from garbagetruck.base.roots import ID_FILE
 from garbagetruck.client.errors import invalid
 from garbagetruck.client.observer import OBSERVERS
 from garbagetruck.client.records import Duration
 from garbagetruck.client.records.translate import milliseconds
+from garbagetruck.client.shared import SHARED
 from garbagetruck.testing import messages
 from garbagetruck.testing.clients import Clients
 from garbagetruck.testing.functions import Calls, Function
@@ -32,7 +35,12 @@ class Cluster:
     until `close`, so that entering again is quick. Methods raise `ClusterError`.
     """
 
+    root: Path
+    """The default root of `temp_dir` and `temp_file`. Each `with` block has a new one, which goes with it."""
+
     def __init__(self, *, stays: bool = False) -> None:
+        self.base_folder: Path | None = None
+        """`temp_dir` and `temp_file` accept any `dir` below it. Set it before the `with` block."""
         self._stays = stays
         self._port: socket.socket | None = None
         self._process: NodeProcess | None = None
@@ -161,7 +169,13 @@ class Cluster:
         with ExitStack() as stack:
             if not self._stays:
                 stack.callback(self.close)
-            self._reset()
+            self._reset(base := self.base_folder and self.base_folder.resolve())
+            stack.callback(shutil.rmtree, self.root, ignore_errors=True)
+            if base is not None:
+                stack.callback((base / ID_FILE).unlink, missing_ok=True)
+            if base not in Path(os.environ.get("GARBAGETRUCK_DIR", "")).parents:  # else a fixture has set it
+                stack.enter_context(_variable("DIR", None))
+            stack.callback(self._end_blocks)
             stack.enter_context(_variable("ENDPOINTS", self.endpoints))
             for name in CREDENTIAL_VARIABLES:
                 stack.enter_context(_variable(name, None))
@@ -172,6 +186,15 @@ class Cluster:
         entered, self._entered = self._entered, None
         if entered is not None:
             entered.close()
+
+    def _end_blocks(self) -> None:
+        """End the temporary blocks that the test has left open. They would register again in the next test."""
+        for holder in {each.holder for each in self._clients.sessions.copy() if each.holder.startswith("temp@")}:
+            self._clients.crash(holder)
+        for (endpoints, *_), truck in SHARED._trucks.copy().items():  # noqa: SLF001 - nobody else may end open blocks
+            if endpoints in self._clients.addresses:
+                truck.wrapped.leasing.blocks.clear()
+        SHARED.close_idle()
 
     def start(self) -> str:
         """Start the node ahead of the first `with` block, unless it runs. Returns `endpoints`."""
@@ -187,7 +210,7 @@ class Cluster:
             self._port.close()
         self._port = self._process = None
 
-    def _reset(self) -> None:
+    def _reset(self, base: Path | None = None) -> None:
         if self._port is None or self._process is None:
             self._port = reserve_port()
             self._process = NodeProcess(self._port.getsockname()[1])
@@ -198,7 +221,7 @@ class Cluster:
         for session in self._clients.sessions.copy():
             if not session.is_beating:
                 del self._clients.sessions[session]
-        self._take(self._process.ask(messages.Reset()))
+        self._take(self._process.ask(messages.Reset(str(base or ""))))
 
     # -- Requests ------------------------------------------------------------------------------------------------------
 
@@ -223,6 +246,7 @@ class Cluster:
                 self._is_advancing = False
 
     def _take(self, done: messages.Done) -> None:
+        self.root = Path(done.root)
         self._cleaned += done.cleaned
         self._attempts += done.attempts
         if done.problem:

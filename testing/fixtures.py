@@ -23,7 +23,8 @@ def pytest_collection_finish() -> None:
 
 
 @pytest.fixture
-def garbagetruck_cluster() -> Iterator[Cluster]:
+def garbagetruck_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """An empty GarbageTruck cluster, whose time passes only by `advance`. `garbagetruck.connect()` finds it."""
+    SHARED.base_folder = tmp_path_factory.getbasetemp()  # so `dir=tmp_path` works, and `tmp_path` stays empty
     with SHARED as cluster:
         yield cluster

@@ -1,24 +1,35 @@
 """The handlers of a test cluster: real ones where the test asks for them, and a stand-in for every other name."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import ClassVar
 from urllib.parse import quote
 
 import msgspec
 from typing_extensions import override
 
+from garbagetruck.base.roots import ANY_BUCKET, ID_FILE, TemporaryRoot
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
 from garbagetruck.cluster.cleanup.workers.assignment import result_of
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
-from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler, Keep
+from garbagetruck.cluster.handlers.interface import (
+    ABSENT,
+    NOT_OBSERVED,
+    CleanupCall,
+    CleanupResult,
+    Handler,
+    Keep,
+    Verdict,
+)
 from garbagetruck.cluster.handlers.settings import (
     ATTEMPT_TIMEOUT_MS_MAX,
     HandlerSettings,
     HandlerSettingsError,
     read_options,
 )
+from garbagetruck.cluster.machine.indexes import containers
 from garbagetruck.cluster.machine.model import WORKER_SCHEME, worker_prefix
 from garbagetruck.testing.messages import FUNCTION, Call
 from garbagetruck.v1 import worker_pb2
@@ -39,8 +50,14 @@ class Recorder(Handler):
 
     scheme: ClassVar[str] = WORKER_SCHEME
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, *roots: TemporaryRoot) -> None:
         self.name = name
+        self.roots = [*roots]
+        self._gone: set[str] = set()
+
+    @override
+    def list_temporary_roots(self) -> Sequence[TemporaryRoot]:
+        return self.roots
 
     @override
     def canonical_target(self, parameters: Mapping[str, str]) -> str:
@@ -51,7 +68,14 @@ class Recorder(Handler):
         return worker_prefix(self.name) + ("/".join(segments) or "=")
 
     @override
+    async def observe(self, parameters: Mapping[str, str]) -> str:
+        """So `use` of an object that was cleaned raises `Gone`."""
+        target = self.canonical_target(parameters)
+        return NOT_OBSERVED if self._gone.isdisjoint((target, *containers(target))) else ABSENT
+
+    @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
+        self._gone.add(call.target)
         return CleanupResult.done()
 
 
@@ -79,19 +103,30 @@ class FunctionHandler(Recorder):
         answer = worker_pb2.TaskAnswer.FromString(await self._call_test(Call(self.name, fields)))
         if answer.outcome == worker_pb2.TASK_OUTCOME_KEEP:
             raise Keep(answer.reason)
-        return result_of(answer, answer.reason)
+        if (result := result_of(answer, answer.reason)).verdict in (Verdict.DONE, Verdict.ALREADY_GONE):
+            self._gone.add(call.target)
+        return result
 
 
 class AnyHandlers(HandlerRegistry):
-    """A registry that knows every name."""
+    """A registry that knows every name. The stand-ins for `file` and `s3` have roots, also for a function's use."""
 
-    def __init__(self) -> None:
+    def __init__(self, files: Recorder) -> None:
         super().__init__(())
+        self._stand_ins = {"file": files, "s3": Recorder("s3", TemporaryRoot(location=ANY_BUCKET, parameters={}))}
+
+    @property
+    @override
+    def handlers(self) -> tuple[Registered, ...]:
+        """Those in which the API looks for roots. A real handler displaces the stand-in of its name, or of its kind."""
+        real = [each for each in super().handlers if not isinstance(each.handler, Recorder)]
+        taken = {each.settings.name for each in real} | {each.settings.kind for each in real}
+        return (*real, *(_registered(each) for name, each in self._stand_ins.items() if name not in taken))
 
     @override
     def canonical_target(self, name: str, parameters: Mapping[str, str]) -> str:
         if name and self.find(name) is None:
-            self._add(Registered(HandlerSettings(name=name, kind=RECORDER, options={}), Recorder(name)))
+            self._add(_registered(self._stand_ins.get(name) or Recorder(name)))
         return super().canonical_target(name, parameters)
 
     def expect_worker(self, name: str, *, per_host: bool) -> None:
@@ -110,6 +145,9 @@ class AnyHandlers(HandlerRegistry):
         async def no_check() -> None:
             pass
 
+        if "file" in {each.settings.kind for each in given} - {each.settings.kind for each in self.handlers}:
+            for root in self._stand_ins["file"].roots:  # clients would take them for the roots of another cluster
+                Path(root.location, ID_FILE).unlink(missing_ok=True)  # noqa: ASYNC240 - the test waits anyway
         before = self._handlers.copy()
         await self.change_to(
             HandlerRegistry([*(before | {each.settings.name: each for each in given}).values()]), no_check
@@ -117,10 +155,12 @@ class AnyHandlers(HandlerRegistry):
         if self._start_tasks:
             await asyncio.wait(self._start_tasks.values())
         for name, reason in dict(self.disabled).items():
-            await self.change_to(
-                HandlerRegistry([each for each in self.handlers if each.settings.name in before]), no_check
-            )
+            await self.change_to(HandlerRegistry([self._handlers[each] for each in before]), no_check)
             raise HandlerSettingsError(name, "", f"it cannot serve: {reason}", "correct that")
+
+
+def _registered(handler: Recorder) -> Registered:
+    return Registered(HandlerSettings(name=handler.name, kind=RECORDER, options={}), handler)
 
 
 def function_handler(settings: HandlerSettings, call_test: CallTest) -> Registered:

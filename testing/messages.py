@@ -46,6 +46,9 @@ class Attempt:
 class Reset:
     """Replace the cluster with an empty one, and open its port."""
 
+    base_folder: str
+    """A folder in which `temp_dir` and `temp_file` work, too; empty if there is none."""
+
 
 @dataclass(frozen=True, slots=True)
 class Handle:
@@ -102,6 +105,7 @@ class Done:
     """Why the request was refused; empty if it was not."""
     cleaned: list[str]
     attempts: list[Attempt]
+    root: str
 
 
 FUNCTION = "function"

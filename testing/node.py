@@ -37,6 +37,7 @@ from garbagetruck.testing.handlers import AnyHandlers, CallTest, function_handle
 from garbagetruck.testing.messages import ClusterError
 from garbagetruck.testing.process import HOST
 from garbagetruck.testing.skipping import Skip, SkippingClock, SkippingMachine, Time
+from garbagetruck.testing.temporary import Folders
 from garbagetruck.testing.throwaway import NoNetwork, UnsyncedDisk
 from garbagetruck.v1 import worker_pb2
 
@@ -77,7 +78,9 @@ class TestNode(Node):
             "cluster.members": json.dumps([member]),
             "node.data_dir": str(folder),
         }
-        self._time, self._handlers, self._call_test = Time(), AnyHandlers(), call_test
+        self.root = folder.with_name(f"root-{number}").resolve()
+        self._folders = Folders(self.root)
+        self._time, self._handlers, self._call_test = Time(), AnyHandlers(self._folders), call_test
         self._tables: dict[str, Mapping[str, Any]] = {}
         self._api: ApiServer | None = None
         self._snapshots = ThreadPoolExecutor(1)
@@ -119,8 +122,10 @@ class TestNode(Node):
             on_fatal=on_fatal,
         )
 
-    async def begin(self) -> None:
+    async def begin(self, base_folder: str) -> None:
         """Return when it serves as a cluster does that has run for a while."""
+        for each in filter(None, (str(self.root), base_folder)):
+            self._folders.add_root(Path(each))
         await self.start()
         await self.become_ready()
         await self.core.queue.submit((SetFleetBrake(0, "", "", FleetSettings()),), timeout_s=60)

@@ -48,7 +48,7 @@ class Server:
             async with self._calling:  # a function may still run whose attempt has timed out
                 assert self._node is not None
                 machine = self._node.machine
-                self._pipe.send(messages.Done(problem, machine.cleaned_names, machine.attempts))
+                self._pipe.send(messages.Done(problem, machine.cleaned_names, machine.attempts, str(self._node.root)))
                 machine.cleaned_names, machine.attempts = [], []
 
     def end(self, error: BaseException | None = None) -> NoReturn:
@@ -68,7 +68,7 @@ class Server:
     async def _serve(self, request: messages.Request) -> None:
         node = self._node
         if isinstance(request, messages.Reset):
-            await self._reset()
+            await self._reset(request.base_folder)
             return
         assert node is not None, "the first request is a reset"
         match request:
@@ -85,14 +85,14 @@ class Server:
             case _:
                 assert_never(request)
 
-    async def _reset(self) -> None:
+    async def _reset(self, base_folder: str) -> None:
         if self._node is not None:
             await self._node.stop()
             shutil.rmtree(self._node.settings.node.data_dir, ignore_errors=True)
         folder = self._folder / str(number := next(self._numbers))
         folder.mkdir()
         self._node = TestNode(folder, self._port, number, self._call_test, self.end)
-        await self._node.begin()
+        await self._node.begin(base_folder)
 
     async def _call_test(self, call: messages.Call) -> bytes:
         async def exchange() -> bytes:

@@ -1,0 +1,55 @@
+"""The handler `file` of a test that has given none. It needs nothing that only Linux has.
+
+As under `garbagetruck up`, it has a default root, from which relative paths are meant. It deletes there, and what
+`temp_dir` and `temp_file` have made in its other roots. Any other cleanup is only recorded.
+"""
+
+import secrets
+import shutil
+from collections.abc import Mapping
+from pathlib import Path
+
+from typing_extensions import override
+
+from garbagetruck.base.roots import ID_FILE, TemporaryRoot
+from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult
+from garbagetruck.testing.handlers import Recorder
+
+
+class Folders(Recorder):
+    def __init__(self, default: Path) -> None:
+        super().__init__("file")
+        self.default = default
+
+    def add_root(self, folder: Path) -> None:
+        folder.mkdir(exist_ok=True)
+        (folder / ID_FILE).write_text(root_id := secrets.token_hex(16))
+        named = {} if folder == self.default else {"root": str(folder)}
+        self.roots.append(TemporaryRoot(location=str(folder), parameters=named, id=root_id, is_default=not named))
+
+    def _root_of(self, parameters: Mapping[str, str]) -> Path | None:
+        others = {key: value for key, value in parameters.items() if key != "path"}
+        found = (Path(each.location) for each in self.roots if each.parameters == others)
+        return next(found, None) if parameters.get("path") else None
+
+    @override
+    def canonical_target(self, parameters: Mapping[str, str]) -> str:
+        """A place has one target however it is named, so that `use` also finds what `session.lease` holds."""
+        if (root := self._root_of(parameters)) is not None:
+            parameters = {"path": (root / parameters["path"]).as_posix().removeprefix(f"{self.default.as_posix()}/")}
+        return super().canonical_target(parameters)
+
+    @override
+    async def clean(self, call: CleanupCall) -> CleanupResult:
+        if (root := self._root_of(call.parameters)) is not None:
+            _delete_within(root, root / call.parameters["path"])
+        return await super().clean(call)
+
+
+def _delete_within(root: Path, path: Path) -> None:
+    if root not in path.parents or ".." in path.parts or path.parent.resolve() != path.parent:
+        return
+    if path.is_dir() and not path.is_symlink():
+        shutil.rmtree(path)
+    else:
+        path.unlink(missing_ok=True)
