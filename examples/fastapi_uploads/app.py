@@ -7,7 +7,6 @@ import asyncio
 import hashlib
 import logging
 import os
-import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -23,7 +22,6 @@ from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
 import garbagetruck
 
-HOLDER = f"uploads-{socket.gethostname()}-{os.getpid()}"
 UPLOAD_BYTES_MAX = 100 * 1024 * 1024
 JOBS_EVERY_S = 2.0
 
@@ -42,7 +40,7 @@ class Service:
         row = garbagetruck.Cleanup("app", statement="upload", id=str(upload_id))
         file = garbagetruck.Cleanup("file", path=str(upload_id))
         async with (
-            self.truck.session(holder=HOLDER, ttl="30s", resume=True) as session,
+            self.truck.session(ttl="30s", resume=True) as session,
             session.lease(f"uploads/{upload_id}", cleanup=[row, file], grace="1h", unkeep=unkeep) as lease,
         ):
             yield lease
@@ -85,7 +83,7 @@ async def checksum(path: Path) -> str:
 
 
 async def write(path: Path, chunks: AsyncIterator[bytes]) -> None:
-    async with await anyio.open_file(path, "xb") as file:
+    async with await anyio.open_file(path, "wb") as file:
         async for chunk in chunks:
             if await file.tell() + len(chunk) > UPLOAD_BYTES_MAX:
                 raise HTTPException(413, f"An upload may have {UPLOAD_BYTES_MAX} bytes at most.")
@@ -125,15 +123,17 @@ async def try_again(_: Request, error: garbagetruck.GarbageTruckError) -> JSONRe
 @app.post("/uploads", status_code=201)
 async def upload(request: Request, service: Uploads) -> dict[str, UUID]:
     upload_id = uuid4()  # a retry gets a new id, and the attempt that nobody confirms expires
-    async with service.lease(upload_id) as lease:
-        await service.sql("INSERT INTO uploads (id) VALUES (:id)", id=upload_id)
-        try:
-            await service.truck.renew(lease)  # proves that the cleanup did not run before the row existed
-        except garbagetruck.GarbageTruckError:
-            await service.sql("DELETE FROM uploads WHERE id = :id", id=upload_id)
-            raise
-        await write(service.folder / str(upload_id), request.stream())
-    return {"id": upload_id}  # only a complete upload can be confirmed, because nobody learns its id earlier
+    async with service.truck.temp_file(service.folder) as received:  # a partial upload does not stay for the hour
+        await write(received.path, request.stream())
+        async with service.lease(upload_id) as lease:
+            await service.sql("INSERT INTO uploads (id) VALUES (:id)", id=upload_id)
+            try:
+                await service.truck.renew(lease)  # proves that the cleanup did not run before the row existed
+            except garbagetruck.GarbageTruckError:
+                await service.sql("DELETE FROM uploads WHERE id = :id", id=upload_id)
+                raise
+            await anyio.Path(received).rename(service.folder / str(upload_id))
+    return {"id": upload_id}
 
 
 @app.post("/uploads/{upload_id}/confirm")

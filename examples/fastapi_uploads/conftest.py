@@ -61,19 +61,16 @@ def with_schema(url):
 
 
 @pytest.fixture
-def stored(request, garbagetruck_cluster, monkeypatch, tmp_path):
+def stored(request, garbagetruck_cluster, monkeypatch):
     """Prepares the service. `stored()` returns its rows and its files, each by id."""
     database = request.getfixturevalue("postgresql" if os.environ.get("TEST_DATABASE_URL") else "sqlite")
-    folder = tmp_path / "files"
-    folder.mkdir()
-    garbagetruck_cluster.handle("file", kind="file", roots=[str(folder)])
-    monkeypatch.setenv("UPLOAD_FOLDER", str(folder))
+    monkeypatch.setenv("UPLOAD_FOLDER", str(garbagetruck_cluster.root))
     monkeypatch.setattr(app, "JOBS_EVERY_S", 0.02)
 
     def read():
         with database.connect() as connection:
             rows = {str(row.id): row for row in connection.execute(text("SELECT * FROM uploads"))}
-        return rows, {file.name: file.read_bytes() for file in folder.glob("[!.]*")}
+        return rows, {file.name: file.read_bytes() for file in garbagetruck_cluster.root.glob("[!.]*")}
 
     return read
 

@@ -48,7 +48,7 @@ def test_abandoned_upload_is_deleted_after_an_hour(garbagetruck_cluster, client,
     assert stored()[1] == {upload_id: PICTURE}
     garbagetruck_cluster.advance("2m")
     assert stored() == NOTHING
-    assert garbagetruck_cluster.cleaned == [f"uploads/{upload_id}"]
+    assert garbagetruck_cluster.cleaned[-1] == f"uploads/{upload_id}"
     assert confirm(client, upload_id) == 404
 
 
@@ -75,15 +75,13 @@ def test_retries_leave_one_copy(garbagetruck_cluster, client, stored):
     assert (list(rows), files) == ([upload_id], {upload_id: PICTURE})
 
 
-@pytest.mark.parametrize("written", [None, PICTURE[:3]], ids=["before the file", "within the file"])
-def test_a_crash_during_an_upload_leaves_nothing(garbagetruck_cluster, client, stored, monkeypatch, written):
-    async def crash(path, _chunks):
-        if written:
-            path.write_bytes(written)
+@pytest.mark.parametrize("step", ["app.write", "anyio.Path.rename"], ids=["before the row", "after the row"])
+def test_a_crash_during_an_upload_leaves_nothing(garbagetruck_cluster, client, stored, monkeypatch, step):
+    async def crash(*_):
         garbagetruck_cluster.crash()
         raise Killed
 
-    monkeypatch.setattr(app, "write", crash)
+    monkeypatch.setattr(step, crash)
     with pytest.raises(Killed):
         upload(client)
     assert stored() != NOTHING
@@ -164,5 +162,5 @@ def test_running_job_delays_upload_deletion(garbagetruck_cluster, stored, endles
 def test_an_upload_that_is_too_large_leaves_nothing(garbagetruck_cluster, client, stored, monkeypatch):
     monkeypatch.setattr(app, "UPLOAD_BYTES_MAX", len(PICTURE) - 1)
     assert client.post("/uploads", content=PICTURE).status_code == 413
-    garbagetruck_cluster.advance("61m")
+    garbagetruck_cluster.advance("1m")
     assert stored() == NOTHING
