@@ -1,13 +1,15 @@
 """Stands in for the handler `file` on macOS and Windows. It accepts the same paths, and has no trash and no fence."""
 
 import os
+import secrets
 import shutil
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import ClassVar
 
 from typing_extensions import override
 
+from garbagetruck.base.roots import ID_FILE, TemporaryRoot
 from garbagetruck.cluster.handlers.file import FileOptions
 from garbagetruck.cluster.handlers.file.paths import SCHEME, Place, Root, locate
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler
@@ -27,6 +29,26 @@ class PlainFiles(Handler):
         self._roots = [
             Root(name, _as_on_linux(each), _as_on_linux(self._folders[name])) for name, each in named.items()
         ]
+        self._temporary_roots: list[TemporaryRoot] = []
+
+    @override
+    async def start(self) -> None:
+        self._temporary_roots = [self._marked(name, folder) for name, folder in self._folders.items()]
+
+    def _marked(self, name: str, folder: Path) -> TemporaryRoot:
+        if not (folder / ID_FILE).exists():
+            (folder / ID_FILE).write_text(secrets.token_hex(16))
+        return TemporaryRoot(
+            location=str(folder),
+            parameters={"root": name},
+            id=(folder / ID_FILE).read_text().strip(),
+            has_folders=self._options.directories,
+            is_default=name == self._options.default_root,
+        )
+
+    @override
+    def list_temporary_roots(self) -> Sequence[TemporaryRoot]:
+        return self._temporary_roots
 
     def _place(self, parameters: Mapping[str, str]) -> Place:
         return locate({key: _as_on_linux(value) for key, value in parameters.items()}, self._roots)

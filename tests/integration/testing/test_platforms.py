@@ -41,7 +41,17 @@ def test_files(garbagetruck_cluster, tmp_path):
                 session.acquire("c", cleanup=garbagetruck.Cleanup("file", path=str(path)))
         garbagetruck_cluster.advance("1h")
         assert garbagetruck_cluster.cleaned == ["a", str(root / "folder"), "never-made"]
-        assert sorted(os.listdir(root)) == ["link", "stays"] and (tmp_path / "outside/c").exists()
+        assert sorted(each.name for each in root.glob("[!.]*")) == ["link", "stays"] and (tmp_path / "outside/c").exists()
+
+@pytest.mark.parametrize("is_configured", [False, True])
+def test_temporary_things(garbagetruck_cluster, tmp_path, is_configured):
+    if is_configured:
+        garbagetruck_cluster.handle("file", kind="file", roots=[tmp_path], directories=True, default_root=tmp_path.name)
+    with garbagetruck.temp_dir() as work, garbagetruck.temp_file(tmp_path) as draft, garbagetruck.use(work):
+        (work.path / "a").touch()
+        draft.hand_over("1m")
+    garbagetruck_cluster.advance("1h")
+    assert not work.path.exists() and not draft.path.exists()
 
 def test_outage_and_snapshot(garbagetruck_cluster):
     with garbagetruck.connect_sync() as truck:
