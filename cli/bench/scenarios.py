@@ -14,7 +14,7 @@ import grpc.aio
 import garbagetruck
 from garbagetruck.base.batching import batched
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
-from garbagetruck.cli.bench import cleanups, keeps, lifecycle, workers
+from garbagetruck.cli.bench import cleanups, keeps, lifecycle, temporary, workers
 from garbagetruck.cli.bench.load import (
     WARM_UP_CALLS_MAX,
     BenchError,
@@ -558,4 +558,5 @@ SCENARIOS = {
     "cleanup-prefix": _large(cleanups.prefix, "a hundred thousand objects below one prefix on MinIO", minio=True),
     "lifecycle": _large(lifecycle.measure, "files are leased, created and forgotten, until the last is gone"),
     "list": _large(pages, "every page of a hundred thousand leases, and of their resources"),
+    "temp-file": _large(temporary.measure, "temp_file blocks, in turns with session.lease blocks", version_min=(0, 4)),
 }

@@ -183,6 +183,18 @@ def test_every_page_of_leases_and_resources_is_read(environment):
 
 
 @pytest.mark.long
+def test_temp_file_is_compared_with_leases(environment):
+    flags = ["--scenario", "temp-file", "--operations", "12", "-o", "json"]
+
+    rows = json.loads(subprocess.check_output([*COMMAND, *flags], env=environment, timeout=110))
+
+    assert [(row["block"], row["operations"]) for row in rows] == [("async", 12), ("sync", 12)]
+    for row in rows:
+        for other in ("lease", "lease_without_file"):
+            assert row[f"ratio_to_{other}"] == pytest.approx(row["p50_ms"] / row[f"{other}_p50_ms"], abs=0.01)
+
+
+@pytest.mark.long
 def test_other_version_runs_outside_checkout(environment, tmp_path_factory):
     python = tmp_path_factory.mktemp("other") / "python"
     python.write_text(f'#!/bin/sh\necho "$3 in $PWD" >> "$0.calls"\nexec "{sys.executable}" "$@"\n')

@@ -31,6 +31,7 @@ BY_NAME_ONLY = (
     "cleanup-prefix",
     "lifecycle",
     "list",
+    "temp-file",
 )
 
 
