@@ -18,6 +18,7 @@ from typing import TypeVar
 import xxhash
 from msgspec.structs import replace
 
+from garbagetruck.base.roots import TEMPORARY_HOLDER
 from garbagetruck.cluster.machine import sentences
 from garbagetruck.cluster.machine.model import (
     BrakeSettings,
@@ -117,6 +118,8 @@ def _engage_if_needed(state: State, scope: str, settings: BrakeSettings | FleetS
     known = lost + max(0, with_leases - sum(each in state.leases_by_holder for each in missing))
     if not _too_many(settings, lost + silent, known):
         return
+    if state.features.holders_by_host and len(set(map(_source_of, missing))) + silent < settings.holders_min:
+        return
     if scope == FLEET:
         reason = sentences.fleet_brake_engaged(lost, known, silent)
         if since_ms is None:  # otherwise `note_expiry` has recorded them
@@ -126,6 +129,12 @@ def _engage_if_needed(state: State, scope: str, settings: BrakeSettings | FleetS
         state.brake_missing.setdefault(scope, dict.fromkeys(recent[scope]))
     _store(state, scope, reason, known)
     state.emit(EventType.FLEET_BRAKE_ENGAGED if scope == FLEET else EventType.BRAKE_ENGAGED, scope, detail=reason)
+
+
+def _source_of(key: HolderKey) -> HolderKey:
+    """Under grants, each service of a host has its own holder of temporary things. Together they count as one."""
+    _, is_temporary, host = key[1].partition(TEMPORARY_HOLDER)
+    return ("", host) if is_temporary else key
 
 
 def release(state: State, scope: str, reason: Sentence, *, waits: bool = True, returning: bool = False) -> None:

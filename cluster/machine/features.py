@@ -190,6 +190,8 @@ class Features:
     """The state records the stores of each handler that was used: see `stores`."""
     tickets = Since(9)
     """The leases of `TICKET_HOLDER` are always timers, and are not bounded as those of one holder."""
+    holders_by_host = Since(9)
+    """Towards a brake's `holders_min`, the holders of one host's temporary things count as one."""
 
 
 @lru_cache(maxsize=16)

@@ -244,6 +244,14 @@ def test_tickets_stay_timers_when_one_is_renewed(log):
     assert not engaged(log)
 
 
+@pytest.mark.parametrize(("hosts", "engages"), [("aaa", False), ("aabb", False), ("abc", True)])
+def test_temporary_holders_count_by_host(log, hosts, engages):
+    for number, host in enumerate(hosts):
+        log.lease(f"r{number}", f"grant{number}-temp@{host}", 1_000, cleanup=file(f"f{number}"), renewed=True)
+    log.outlast(1_000)
+    assert engaged(log) == engages
+
+
 def test_i1_timers_do_not_dilute_expired_share(log: MachineDriver) -> None:
     with_holders(log, 20, ttl_ms=3_600_000, renewed=False)
     with_holders(log, 3, first=20)
