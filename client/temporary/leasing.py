@@ -150,10 +150,10 @@ class Leasing:
     async def close_idle(self, spared: int = 0) -> None:
         """Close the sessions without leases, except for the `spared` oldest."""
         idle = [ttl_s for ttl_s, each in self._sessions.items() if each.is_idle][spared:]
-        closing = [self._sessions.pop(ttl_s).close() for ttl_s in idle]
+        closing = [self._sessions.pop(ttl_s) for ttl_s in idle]
         with suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_S_MAX):
-                await asyncio.gather(*closing, return_exceptions=True)
+                await asyncio.gather(*(each.close() for each in closing), return_exceptions=True)
 
     @property
     def has_sessions(self) -> bool:
