@@ -1,5 +1,6 @@
 """Mutants that the simulator of programs must catch."""
 
+import asyncio
 from dataclasses import replace
 from typing import Any
 
@@ -9,8 +10,11 @@ from garbagetruck.client.session import Session, recovery
 from garbagetruck.client.session.holdings import Holdings
 from garbagetruck.client.session.leaked_leases import LeakedLeases
 from garbagetruck.client.session.tracked_lease import TrackedLease
+from garbagetruck.client.temporary.blocks import Temporary
+from garbagetruck.client.temporary.leasing import Leasing
 from garbagetruck.cluster.cleanup import store_watch
-from garbagetruck.cluster.machine import cleanups, comebacks, keeps, lockouts, resources
+from garbagetruck.cluster.machine import brakes, cleanups, comebacks, keeps, lockouts, queries, resources
+from garbagetruck.cluster.machine.standings import Ownership, ownership
 
 DELETED_IN_USE, DELETED_THOUGH_KEPT, LEFT = "I15: .* under a running block", "I14: .* then deleted", "I4: .* gone"
 
@@ -151,3 +155,28 @@ def a_keep_leaves_its_embargo(patch: Patch) -> None:
 def a_lost_deletion_is_called_already_gone(patch: Patch) -> None:
     """A file whose deletion lost its report goes into the history as "nothing was there"."""
     patch.setattr(cleanups, "_note_unknown_effect", lambda state, resource, *_, **__: resource)
+
+
+@mutant(guard="tickets: failed blocks", breaks="I1", catcher=in_programs("temp", "take_over", "slow", names="a ticket"))
+def a_block_that_raised_ends_its_ticket(patch: Patch) -> None:
+    """A job fails, and its thing is gone when the queue delivers the ticket again."""
+    leave = Temporary._leave
+    patch.setattr(Temporary, "_leave", lambda self, error: leave(self, None))
+
+
+@mutant(guard="tickets: their end", breaks="I4", catcher=in_programs("temp", "take_over", "slow", names=LEFT))
+def a_completed_block_leaves_its_ticket(patch: Patch) -> None:
+    """A thing that was taken over stays until its ticket expires."""
+    patch.setattr(Leasing, "_end_ticket", lambda self, ticket: asyncio.sleep(0))
+
+
+@mutant(guard="tickets: timers", breaks="I4", catcher=in_programs("temp", "slow", names="towards the brake"))
+def tickets_count_for_the_brake(patch: Patch) -> None:
+    """A ticket that expires looks like a holder that was cut off."""
+    patch.setattr(brakes, "is_timer", lambda state, lease: False)
+
+
+@mutant(guard="owners by target", breaks="I15", catcher=in_programs("temp", "use", "slow", names=DELETED_IN_USE))
+def use_takes_no_lease_for_a_part(patch: Patch) -> None:
+    """A folder is deleted while a block uses a file in it."""
+    patch.setattr(queries, "ownership", lambda *asked: Ownership() if (found := ownership(*asked)).is_part else found)

@@ -4,7 +4,7 @@ import pytest
 
 from garbagetruck.chaos.simulator.programs import simulation
 from garbagetruck.chaos.simulator.programs.faults import ProgramFaults
-from garbagetruck.chaos.simulator.programs.oracle import ApplicationOracle, Block, Intent
+from garbagetruck.chaos.simulator.programs.oracle import ApplicationOracle, Block, Intent, Ticket
 from garbagetruck.chaos.simulator.programs.simulation import simulate_programs
 from garbagetruck.chaos.simulator.result import RunOutcome
 
@@ -81,6 +81,40 @@ def test_i14_a_restore_may_undo_a_later_keep_but_no_commit(oracle, violations, b
 def test_i4_a_restore_may_leave_only_what_its_backup_lacks(oracle, lost_tokens, left):
     oracle.restored(1, lost_tokens)
     assert oracle.left_over(named=()) == left
+
+
+@pytest.mark.parametrize(
+    ("ticket", "backup_ns", "is_protected"),
+    [
+        ({}, 0, True),
+        ({"expires_ns": 0}, 0, False),
+        ({"answered_ns": 1}, 1, False),
+        ({"may_have_ended": True}, 0, False),
+        ({}, -1, False),
+    ],
+    ids=["live", "expired", "unanswered", "taken over", "lost in a restore"],
+)
+def test_i1_a_live_ticket_protects(oracle, violations, ticket, backup_ns, is_protected):
+    oracle.tickets.append(Ticket(**{"thing": "album", "expires_ns": 5, "answered_ns": 0} | ticket))
+    oracle.restored(backup_ns, range(0))
+    oracle.called_gone(PHOTO, oracle.tickets[0], 0, "gone")
+    oracle.removed(PHOTO)
+    assert len(violations) == 2 * is_protected
+
+
+@pytest.mark.parametrize(("generation", "is_wrong"), [(0, True), (7, True), (9, False)])
+def test_i15_a_deleted_thing_is_not_granted(oracle, violations, generation, is_wrong):
+    oracle.removed("gone", 8)
+    oracle.granted(Block("p1", ["gone"], lambda: False), generation)
+    assert len(violations) == is_wrong
+
+
+def test_i14_a_repeated_keep_outlasts_a_restore(oracle, violations):
+    oracle.confirmations.append(Intent(PHOTO, [PHOTO], 1, 2, outlasts_restore=lambda: True))
+    oracle.restored(1, range(0))
+    oracle.called_gone(PHOTO, None, 3, "gone")
+    oracle.removed(PHOTO)
+    assert len(violations) == 2
 
 
 def test_i14_a_kept_name_must_be_readable(oracle, violations):

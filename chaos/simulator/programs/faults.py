@@ -80,6 +80,7 @@ class ProgramFaults:
     def strike(self, kind: str, program: Program, last_s: float) -> None:
         self._note(kind, last_s, program.name, bites=True)
         self.troubled.add(program.name)
+        program.troubled_until_ns = program.now_ns + last_s * NS_PER_S
         if kind in CUTS:
             program.note_cut(last_s)
         self._after(last_s, getattr(self, kind)(program))
@@ -167,9 +168,10 @@ class ProgramFaults:
         again.start()
 
     def revoke(self, program: Program) -> Callable[[], None]:
-        """An operator closes the program's session."""
-        program.ended_sessions.append(program.session)
-        self._operator.revoke(program.session.id)
+        """An operator closes the session of one of the program's blocks."""
+        session_id = self._chance.choice(program.blocks).session_id
+        program.ended_sessions.append(session_id or program.session)
+        self._operator.revoke(session_id or program.session.id)
         return lambda: None
 
     def refuse(self, program: Program) -> Callable[[], None]:

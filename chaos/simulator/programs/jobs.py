@@ -6,6 +6,7 @@ from contextlib import suppress
 
 from garbagetruck.chaos.simulator.programs.program import TTL_S, Program
 from garbagetruck.chaos.simulator.programs.stores import ROW
+from garbagetruck.chaos.simulator.programs.temporary import take_over, temp, use
 from garbagetruck.client import GarbageTruckError, LeaseRequest
 
 TRIAL_S = 2.0
@@ -71,13 +72,6 @@ async def duplicate(program: Program) -> None:
     async with program.block(row, [row, blob], keep=True) as lease:
         program.write(row, lease)
         program.write(blob, lease)
-        await program.work(lease)
-
-
-async def read(program: Program) -> None:
-    """Download an upload, whether it is confirmed or not."""
-    file = program.shared_name("uploads")
-    async with program.block(file, [file], existing=True) as lease:
         await program.work(lease)
 
 
@@ -166,10 +160,14 @@ async def cache(program: Program) -> None:
             await session.release(lease)
 
 
+FOLDERS = ("scratch", "reruns", "reused", "previews", "uploads", "rows", "blobs", "albums", "records", "found", "cache")
+"""How the names begin that these jobs choose."""
 JOBS: Mapping[str, Callable[[Program], Awaitable[None]]] = {
     each.__name__: each
     for each in (
-        *(scratch, rerun, reuse, preview, upload, duplicate, read, photo, view, folder),
-        *(erase, retract, record, adopt, cache),
+        *(scratch, rerun, reuse, preview, upload, duplicate, photo, view, folder),
+        *(erase, retract, record, adopt, cache, temp, use, take_over),
     )
 }
+USUAL = [*JOBS.values(), *(temp, use, take_over) * 2]
+"""What a run draws from if it names no jobs."""

@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from garbagetruck.chaos.simulator.programs.jobs import FOLDERS
 from garbagetruck.chaos.simulator.programs.program import connect, token_of
 from garbagetruck.chaos.simulator.programs.stores import DATABASE
 from garbagetruck.chaos.simulator.store import STORE
@@ -12,6 +13,7 @@ from garbagetruck.chaos.simulator.world import Process
 from garbagetruck.client import Brake, CleanupSettings, GarbageTruckError, Resource, Truck
 from garbagetruck.cluster.access.grants import proof_line
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.model import TICKET_HOLDER
 
 OPERATOR = "operator"
 CLEANUP = CleanupSettings(attempts_max=1_000, retry_delay_ms_min=20, retry_delay_ms_max=500)
@@ -21,6 +23,8 @@ LIMITS = {
     "worker": f'handlers = ["{STORE}", "{DATABASE}"]',
 }
 """The last lines of a grant, by role."""
+CONFINED = ("p3", "p4")
+"""These programs need a ticket for the temporary things of others."""
 NOTICES = {"hold": "holder_refused", "contains_kept": "contains_kept"}
 """The notice of `status` for each reason why a cleanup is blocked. Nobody places holds of their own here."""
 
@@ -37,12 +41,16 @@ class Operator:
         self.named: list[str] = []
         """The things and folders that `status` named at the last `look`."""
         self.is_settled = False
-        """Whether it named every resource that was left then."""
+        """Whether it named every resource that was left then, and had no ticket."""
 
     def grant(self, name: str, role: str = "client", *, valid: bool = True) -> None:
         """Write the grant of a program. One that is not valid has the proof of another token."""
         proof = proof_line(token_of(name if valid else f"another-{name}"))
         self._lines[name] = f'[{name}]\nrole = "{role}"\n{proof}\nnamespaces = ["*"]\n{LIMITS[role]}\n'
+        if role == "client":  # the client takes the first for its own session, in place of the machine's name
+            self._lines[name] += f'holders = ["{name}-temp", "{name}"]\n'
+        if name in CONFINED:
+            self._lines[name] += f"resources = {[f'{each}/' for each in (name, *FOLDERS)]}\n"
         self._write_grants()
 
     def limit_rate(self, name: str, requests_per_second: int | None) -> None:
@@ -80,7 +88,8 @@ class Operator:
         named = [each.resource for each in left if NOTICES.get(each.blocked_by) in kinds]
         resources = [each async for each in truck.resources.list()]
         self.named = [thing for each in resources if each.name in named for thing in _things_of(each)]
-        self.is_settled = len(named) == len(resources)
+        handed_over = [each.resource async for each in truck.list_leases(holder=TICKET_HOLDER)]
+        self.is_settled = all(each.name in (*named, *handed_over) for each in resources)
 
     def run(self, command: Callable[[Truck], Awaitable[object]]) -> None:
         async def run() -> None:

@@ -1,9 +1,10 @@
 """Judges what an application sees: its blocks, its confirmations, and which things exist.
 
-1. A thing exists while a block on it runs. `Program` has the exceptions.
+1. A thing exists while a block on it runs. `Program` has the exceptions. No block begins on a thing that was deleted.
 2. A confirmed thing exists, and can be read, until the name that confirmed it erases it, or an erasure ends all keeps.
 3. Everything else that was written is gone in the end, or `status` names it.
 4. What the cluster calls cleaned is gone. What its own cleanup has deleted, it does not call already gone.
+5. A thing exists, and can be taken over, until its ticket expires, a block with it completes, or a restore loses it.
 
 A confirmation or erasure without an answer may take effect at any later time, or never. One that a backup lacks may be
 undone by the restore, and what was written under a lease that it lacks may be left. A commit survives every restore.
@@ -22,6 +23,8 @@ class Block:
     program: str
     things: Sequence[str]
     is_excused: Callable[[], bool]
+    session_id: str | None = None
+    """Of a temporary thing's lease."""
     is_void: bool = False
     """Whether a restore made the cluster forget that one of its things was deleted."""
 
@@ -37,6 +40,24 @@ class Intent:
     ends_all: bool = False
     """Whether this erasure may end the keeps of other names."""
     may_be_undone: bool = False
+    outlasts_restore: Callable[[], bool] = lambda: False
+
+    @property
+    def is_in_doubt(self) -> bool:
+        return self.may_be_undone and not self.outlasts_restore()
+
+
+@dataclass(slots=True, eq=False)
+class Ticket:
+    """What a program has asked for with `hand_over`. One that `is_lasting` does not expire during the run."""
+
+    thing: str
+    expires_ns: float
+    is_lasting: bool = False
+    text: str = field(default="", repr=False)
+    answered_ns: float = math.inf
+    may_have_ended: bool = False
+    has_ended: Callable[[], bool] = field(default=lambda: False, repr=False)
 
 
 @dataclass(slots=True)
@@ -45,9 +66,11 @@ class ApplicationOracle:
 
     existing: Container[str]
     fail: Callable[[str], None]
+    now_ns: Callable[[], int] = lambda: 0
     blocks: list[Block] = field(default_factory=list)
     confirmations: list[Intent] = field(default_factory=list)
     erasures: list[Intent] = field(default_factory=list)
+    tickets: list[Ticket] = field(default_factory=list)
     committed: set[str] = field(default_factory=set)
     """The things that the application's own database confirms."""
     written: dict[str, int] = field(default_factory=dict)
@@ -68,6 +91,30 @@ class ApplicationOracle:
                 self.fail(f"I15: {thing} was deleted under a running block of {block.program}")
         if self._must_exist(thing):
             self.fail(f"I14: {thing} was confirmed, and then deleted")
+        if any(_within(thing, [each.thing]) and self._protects(each) for each in self.tickets):
+            self.fail(f"I1: {thing} was deleted under a ticket")
+
+    def granted(self, block: Block, generation: int) -> None:
+        """A block begins, with a lease on this generation, or with none."""
+        thing = block.things[0]
+        if thing not in self.existing and self._removed_by.get(thing, 0) > generation and not block.is_excused():
+            self.fail(f"I15: {thing} was deleted, and then granted to {block.program}")
+
+    def called_gone(self, thing: str, ticket: Ticket | None, asked_ns: int, why: str) -> None:
+        """`use` has refused a thing, or `take_over` a ticket."""
+        is_kept = any(each.answered_ns <= asked_ns for each in _about(thing, self.confirmations))
+        is_promised = self._protects(ticket) if ticket else is_kept and not self.may_lose_keep(thing)
+        if is_promised and thing in self.existing:
+            self.fail(f"I14: {thing} is kept or has a ticket, and is called gone: {why}")
+
+    def may_lose_keep(self, thing: str) -> bool:
+        """Whether it was permanent, so that its users may have got no lease, and may have become temporary again."""
+        keeps = _about(thing, self.confirmations)
+        return any(each.is_in_doubt or _about(thing, self.erasures) for each in keeps)
+
+    def _protects(self, ticket: Ticket) -> bool:
+        is_live = ticket.answered_ns <= self.now_ns() < ticket.expires_ns and not ticket.may_have_ended
+        return is_live and not self.may_lose_keep(ticket.thing)
 
     def confirmed(self, confirmation: Intent, now_ns: int) -> None:
         """A program was told that its things are permanent."""
@@ -103,6 +150,8 @@ class ApplicationOracle:
         self._removed_by.clear()
         for each in (*self.confirmations, *self.erasures):
             each.may_be_undone |= each.answered_ns > backup_ns
+        for ticket in self.tickets:
+            ticket.may_have_ended |= ticket.answered_ns > backup_ns
         for block in self.blocks:
             block.is_void = any(thing not in self.existing for thing in block.things)
 
@@ -118,7 +167,8 @@ class ApplicationOracle:
         """The things that break rule 3 if this is the end. `named`: the things and folders that `status` names."""
         there = [thing for thing in sorted(self.written) if thing in self.existing]
         tracked = (thing for thing in there if self.written[thing] not in self.lost_tokens)
-        return [thing for thing in tracked if not self._may_stay(thing) and not _within(thing, named)]
+        held = [*named, *(each.thing for each in self.tickets if each.is_lasting and not each.has_ended())]
+        return [thing for thing in tracked if not self._may_stay(thing) and not _within(thing, held)]
 
     def _must_exist(self, thing: str) -> bool:
         erasures = _about(thing, self.erasures)
@@ -135,7 +185,7 @@ class ApplicationOracle:
 
 def _follows(intent: Intent, others: Sequence[Intent]) -> bool:
     """Whether it certainly took effect, and after all the others."""
-    is_certain = intent.answered_ns < math.inf and not intent.may_be_undone
+    is_certain = intent.answered_ns < math.inf and not intent.is_in_doubt
     return is_certain and all(each.answered_ns <= intent.sent_ns for each in others)
 
 

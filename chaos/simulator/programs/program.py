@@ -4,9 +4,9 @@ import asyncio
 import itertools
 import math
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager, nullcontext, suppress
-from dataclasses import dataclass
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
+from dataclasses import dataclass, replace
 from typing import Any
 
 from garbagetruck import client
@@ -48,6 +48,7 @@ class Application:
     jobs: Sequence[Callable[["Program"], Awaitable[None]]]
     cancels: bool
     grace_s: float
+    ticket_ttls_s: Sequence[float]
     quit_ns: int
     bitten: Counter[str]
 
@@ -60,6 +61,7 @@ def connect(process: Process, endpoints: Sequence[str], timeout_s: float = TIMEO
     """The real client, with the process's clock, and by default the token of its name."""
     chance = process.world.random(f"client-{process.name}-{process.world.now_ns}")
     world = client.World(process.clock.monotonic_ns, chance, lambda: f"{chance.getrandbits(64):016x}")
+    world = replace(world, new_secret=chance.randbytes)
     return client.connect(endpoints, timeout=timeout_s, world=world, token=token_of(grant or process.name), tls=False)
 
 
@@ -73,15 +75,18 @@ class Program:
         self._application = application
         self._world = world = application.world
         self.name, self.endpoints, self.resume = name, endpoints, resume
-        self.store, self.oracle = application.stores.own, application.oracle
+        self.stores, self.store, self.oracle = application.stores, application.stores.own, application.oracle
+        self.ticket_ttls_s = application.ticket_ttls_s
         self.process = Process(world, name, ProcessClock(world, offset_ns=NS_PER_S, drift_ppm=0))
         self.chance = world.random(f"program-{name}-{world.now_ns}")
         self._alone_since_ns = self._alone_until_ns = -math.inf
         """When it was last cut off alone. Cuts without the time to return between them count as one."""
         self._away_until_ns = -math.inf
-        """The end of the last cut that its blocks need not survive."""
-        self.ended_sessions: list[Session] = []
-        """Those that were closed or revoked on purpose."""
+        """The end of the last cut that its blocks need not survive, even with `resume`."""
+        self.troubled_until_ns = -math.inf
+        """The end of its last fault of any kind."""
+        self.ended_sessions: list[Session | str] = []
+        """Those that were closed or revoked on purpose. The client's own are known only by their ids."""
         self.is_idle = False
         self._closing: asyncio.Task[None] | None = None
         self._numbers = itertools.count(world.now_ns // 1_000_000)
@@ -89,6 +94,13 @@ class Program:
     @property
     def blocks(self) -> list[Block]:
         return [each for each in self.oracle.blocks if each.program == self.name]
+
+    @property
+    def now_ns(self) -> int:
+        return self._world.now_ns
+
+    def note(self, what: str) -> None:
+        self._world.note(f"{self.name} {what}")
 
     def start(self) -> None:
         self._world.note(f"{self.name} starts with resume={self.resume} at {','.join(self.endpoints)}")
@@ -105,7 +117,7 @@ class Program:
             self._alone_since_ns = now_ns
         self._alone_until_ns = now_ns + last_s * NS_PER_S
         silent_s = BEAT_S + (self._alone_until_ns - self._alone_since_ns) / NS_PER_S + RETURN_S
-        if not self.resume or silent_s > TTL_S + self._application.grace_s:
+        if silent_s > TTL_S + self._application.grace_s:
             self._away_until_ns = self._alone_until_ns
 
     def terminate(self) -> None:
@@ -167,9 +179,9 @@ class Program:
             raise JobFailed("the store refused the write")
         self.oracle.written[thing] = lease.fencing_token
 
-    async def work(self, lease: Lease) -> None:
+    async def work(self, lease: Lease | None) -> None:
         """Take some time, and perhaps fail. Most jobs never look at their lease."""
-        async with lease.guard() if self.chance.happens(GUARDS) else nullcontext():
+        async with lease.guard() if lease and self.chance.happens(GUARDS) else nullcontext():
             await asyncio.sleep(self.chance.choice(WORK_S))
         if self.chance.happens(FAILS):
             raise JobFailed("bad luck")
@@ -210,14 +222,9 @@ class Program:
             ) as lease:
                 if unkeep:
                     intent.answered_ns = world.now_ns
-                block = Block(self.name, things, self._excuse(asked_ns, session, lease, things, reads=existing))
-                oracle.blocks.append(block)
-                world.note(f"{self.name} enters {resource}")
-                try:
+                block = Block(self.name, things, self.excuse(asked_ns, session, lease, things, reads=existing))
+                with self.running(block, resource):
                     yield lease
-                finally:
-                    world.note(f"{self.name} leaves {resource}")
-                    oracle.blocks.remove(block)
                 if keep:
                     intent.sent_ns, intent.may_be_undone = world.now_ns, block.is_void
                     oracle.confirmations.append(intent)
@@ -235,17 +242,28 @@ class Program:
             world.note(f"{self.name} has confirmed {resource}")
             oracle.confirmed(intent, world.now_ns)
 
-    def _excuse(
-        self, asked_ns: int, session: Session, lease: Lease, things: Sequence[str], *, reads: bool
+    @contextmanager
+    def running(self, block: Block, name: str) -> Iterator[None]:
+        self.oracle.blocks.append(block)
+        self.note(f"enters {name}")
+        try:
+            yield
+        finally:
+            self.note(f"leaves {name}")
+            self.oracle.blocks.remove(block)
+
+    def excuse(
+        self, asked_ns: int, session: Session | None, lease: Lease, things: Sequence[str], *, reads: bool
     ) -> Callable[[], bool]:
-        """Return what says whether a block's things may be deleted under it now."""
-        oracle, token = self.oracle, lease.fencing_token
+        """Return what says whether a block's things may be deleted under it now. No `session`: the client's own."""
+        oracle, token, resumes = self.oracle, lease.fencing_token, self.resume or session is None
 
         def is_excused() -> bool:
             is_lost, is_missing = lease.lost.is_set(), token in oracle.lost_tokens
-            if self._away_until_ns >= asked_ns or (session in self.ended_sessions and (is_lost or lease.in_doubt)):
+            was_away = (self._away_until_ns if resumes else self._alone_until_ns) >= asked_ns
+            if was_away or ((session or lease.session_id) in self.ended_sessions and (is_lost or lease.in_doubt)):
                 return True
-            if is_missing and is_lost and not self.resume:
+            if is_missing and is_lost and not resumes:
                 return True  # it was told to stop before a restored cluster knew of it
             # A kept thing has no resource to take back. And after a restore, another name may own the target.
             is_permanent = (is_missing or self._alone_until_ns >= asked_ns) and oracle.was_confirmed(things)

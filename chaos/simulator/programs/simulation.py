@@ -17,7 +17,7 @@ from garbagetruck.chaos.simulator.nodes import NodeEnvironment, SimulatedNode
 from garbagetruck.chaos.simulator.programs.channels import BALANCER, Transport
 from garbagetruck.chaos.simulator.programs.episodes import EPISODES, OF_STORES, PRESSURES, RESTORE, Episodes
 from garbagetruck.chaos.simulator.programs.faults import CANCEL, FAULTS, ProgramFaults
-from garbagetruck.chaos.simulator.programs.jobs import JOBS
+from garbagetruck.chaos.simulator.programs.jobs import JOBS, USUAL
 from garbagetruck.chaos.simulator.programs.operator import OPERATOR, Operator
 from garbagetruck.chaos.simulator.programs.oracle import ApplicationOracle, Intent
 from garbagetruck.chaos.simulator.programs.program import Application, Program
@@ -38,7 +38,7 @@ from garbagetruck.cluster.config.checks import raft_settings
 from garbagetruck.cluster.config.settings import AccessSection
 from garbagetruck.cluster.machine.endings import End
 from garbagetruck.cluster.machine.machine import Applied
-from garbagetruck.cluster.machine.model import Bounds
+from garbagetruck.cluster.machine.model import TICKET_HOLDER, Bounds
 from garbagetruck.cluster.raft.pysyncobj import virtual_time
 
 ONE, THREE = ("n1",), ("n1", "n2", "n3")
@@ -53,6 +53,8 @@ BY_WORKERS, BY_WORKERS_SHARE = "workers", 0.4
 """The kind with which workers delete in place of the nodes, and its share of the runs for which no kinds are named."""
 GRACE_S, LONG_GRACE_S, LONG_GRACE_SHARE = 0.5, 7.0, 0.3
 """With the long one, a program that resumes survives a cut. Runs that name an alarm or quota have it."""
+TICKET_TTLS_S, LASTING_S = (1.0, 8.0), 3_600.0
+"""A restored cluster waits for the longest TTL, so only runs without a restore have lasting tickets."""
 KINDS = (*FAULTS, *EPISODES, *JOBS, BY_WORKERS)
 
 
@@ -65,7 +67,7 @@ class ProgramSimulation:
         self._world = world = World(seed)
         self._chance = world.random("setup")
         self._store = ObjectStore(world, lambda thing, _, token, _asked: self._oracle.removed(thing, token))
-        self._oracle = ApplicationOracle(self._store.objects, world.fail)
+        self._oracle = ApplicationOracle(self._store.objects, world.fail, lambda: world.now_ns)
         by_workers = BY_WORKERS in kinds or (not kinds and world.random(BY_WORKERS).happens(BY_WORKERS_SHARE))
         self._worker_oracle = WorkerOracle(self._store.objects, world.fail, self._kept) if by_workers else None
         network = Network(world)
@@ -86,9 +88,10 @@ class ProgramSimulation:
             world=world,
             stores=self._stores,
             oracle=self._oracle,
-            jobs=[job for name, job in JOBS.items() if name in kinds] or [*JOBS.values()],
+            jobs=[job for name, job in JOBS.items() if name in kinds] or USUAL,
             cancels=CANCEL in faults,
             grace_s=LONG_GRACE_S if has_long_grace else GRACE_S,
+            ticket_ttls_s=TICKET_TTLS_S if RESTORE in faults else (*TICKET_TTLS_S, LASTING_S),
             quit_ns=QUIT_S * NS_PER_S,
             bitten=Counter(),
         )
@@ -134,7 +137,9 @@ class ProgramSimulation:
             on_proposed=lambda _payload: None,
             on_applied=self._applied,
             on_restored=lambda _node: None,
-            make_handlers=(lambda _node: worker_handlers()) if self._worker_oracle else self._stores.start_handlers,
+            make_handlers=(
+                (lambda _node: worker_handlers(self._store)) if self._worker_oracle else self._stores.start_handlers
+            ),
         )
 
         def look(name: str) -> tuple[int, VoterView | None]:
@@ -161,6 +166,10 @@ class ProgramSimulation:
         self._backup.applied(node)
         if self._worker_oracle is not None:
             self._worker_oracle.applied(node)
+        if any(TICKET_HOLDER in each for each in node.machine._state.expired_holders.values()):  # noqa: SLF001
+            self._world.fail(
+                "I4: a ticket that expired counts towards the brake"
+            )  # which is off, so only this shows it
         for ending in applied.endings:
             self._world.note(f"the cleanup of {ending.target} ends: {ending.outcome}")
             if ending.outcome in (End.DELETED, End.ALREADY_GONE):

@@ -9,6 +9,7 @@ from contextlib import suppress
 
 from typing_extensions import override
 
+from garbagetruck.base.roots import BUCKET_SCHEME, TemporaryRoot
 from garbagetruck.chaos.simulator.network import Network
 from garbagetruck.chaos.simulator.nodes import SimulatedNode
 from garbagetruck.chaos.simulator.store import STORE, ObjectStore, StoreHandler
@@ -16,17 +17,30 @@ from garbagetruck.chaos.simulator.world import World
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
 from garbagetruck.cluster.handlers.interface import Store, WrongStore
 from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError
+from garbagetruck.cluster.machine.model import CleanupSpec
 
 DATABASE, ROW = "database", ".row"
 """The handler that may keep, and how the keys of its things end. Its store has no faults."""
 OWN, OTHER, NONE = "own", "other", "none"
 """The ids of stores. The last stands for an empty mount point, and the one before is also a place."""
 RELOAD_S = 0.5
+BUCKET = BUCKET_SCHEME + STORE
+ROOTS = (TemporaryRoot(location=BUCKET, parameters={}),)
+"""To `temp_file` and `use`, the application's store is a bucket."""
 
 
 def thing_at(target: str) -> str:
     """Each target has a scheme, its handler's name, and the key."""
     return target.split("/", 2)[2]
+
+
+class BucketRegistry(HandlerRegistry):
+    """Gives each cleanup in the bucket the `path` by which simulated handlers and workers know a thing."""
+
+    @override
+    def complete(self, name: str, parameters: Mapping[str, str]) -> CleanupSpec:
+        key = parameters.get("key") or parameters.get("prefix", "").removesuffix("/")
+        return super().complete(name, {"path": key, **parameters})
 
 
 class Stores:
@@ -45,6 +59,8 @@ class Stores:
         """The store that single nodes find at the right place."""
         self.names = [STORE]
         """The names by which programs call the handler of their files."""
+        self.unanswered_ns: dict[str, int] = {}
+        """When a node last could not learn whether a thing exists."""
 
     def start_handlers(self, node: SimulatedNode) -> HandlerRegistry:
         """Make the handlers of a node that starts, and have it follow its configuration."""
@@ -57,7 +73,7 @@ class Stores:
 
     def _registry(self, node: SimulatedNode, places: Mapping[str, str]) -> HandlerRegistry:
         settings = [HandlerSettings(name=name, kind=STORE, options={"place": place}) for name, place in places.items()]
-        return HandlerRegistry([Registered(each, PlacedHandler(self, node, each)) for each in settings])
+        return BucketRegistry([Registered(each, PlacedHandler(self, node, each)) for each in settings])
 
     async def _follow(self, node: SimulatedNode, places: Mapping[str, str]) -> None:
         async def check() -> None:
@@ -85,7 +101,19 @@ class PlacedHandler(StoreHandler):
 
     @override
     def canonical_target(self, parameters: Mapping[str, str]) -> str:
-        return self._prefix + super().canonical_target(parameters).removeprefix(f"{STORE}:")
+        return f"{self._prefix}/{parameters['path']}"
+
+    @override
+    def list_temporary_roots(self) -> Sequence[TemporaryRoot]:
+        return () if self._name == DATABASE else ROOTS
+
+    @override
+    async def observe(self, parameters: Mapping[str, str]) -> str:
+        try:
+            return await super().observe(parameters)
+        except BaseException:
+            self._stores.unanswered_ns[parameters["path"]] = self._world.now_ns
+            raise
 
     @override
     def may_keep(self, parameters: Mapping[str, str]) -> bool:

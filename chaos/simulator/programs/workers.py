@@ -4,18 +4,21 @@ A fault meets a worker at a step that was drawn before, and sometimes kills the 
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
+from typing_extensions import override
+
+from garbagetruck.base.roots import TemporaryRoot
 from garbagetruck.base.units import NS_PER_S
 from garbagetruck.chaos.simulator.network import Network
 from garbagetruck.chaos.simulator.nodes import leads
 from garbagetruck.chaos.simulator.programs.channels import BALANCER, Transport
 from garbagetruck.chaos.simulator.programs.program import Application, connect
-from garbagetruck.chaos.simulator.programs.stores import DATABASE
+from garbagetruck.chaos.simulator.programs.stores import DATABASE, ROOTS, BucketRegistry
 from garbagetruck.chaos.simulator.programs.worker_oracle import WorkerOracle
 from garbagetruck.chaos.simulator.raft.host import Host
-from garbagetruck.chaos.simulator.store import KEPT, STORE
+from garbagetruck.chaos.simulator.store import KEPT, STORE, ObjectStore
 from garbagetruck.chaos.simulator.world import Process, ProcessClock
 from garbagetruck.chaos.worker_steps import Mishap, Reached, Step, StepReader
 from garbagetruck.client import Task
@@ -26,6 +29,7 @@ from garbagetruck.cluster.handlers.settings import HandlerSettings
 WORKERS = {"w1": (STORE, 1), "w2": (STORE, 2), "w3": (DATABASE, 1)}
 """The handler and the concurrency of each. That is so low that they are sent tasks ahead."""
 EMBARGO_S = 5
+MAY_KEEP = {"may_keep": True}
 LATE, RAISES, KILLS_LEADER = 0.1, 0.05, 0.2
 """The shares of deletes that arrive late, of functions that raise, and of faults that kill the leader, too."""
 LAST_S = (0.3, 1.2, 3.0, 2.0 * EMBARGO_S)
@@ -35,12 +39,30 @@ LEADER_DOWN_S = 0.3
 MOMENT_S = 1e-5
 
 
-def worker_handlers() -> HandlerRegistry:
-    def registered(name: str, **options: object) -> Registered:
-        settings = HandlerSettings(name=name, kind="worker", options=options, embargo_ms=EMBARGO_S * 1_000)
-        return Registered(settings, WorkerHandler(options, name))
+class BucketOfWorkers(WorkerHandler):
+    """Lets programs have temporary things in the store, although workers delete them."""
 
-    return HandlerRegistry([registered(STORE), registered(DATABASE, may_keep=True)])
+    def __init__(self, store: ObjectStore) -> None:
+        super().__init__({}, STORE)
+        self._store = store
+
+    @override
+    def canonical_target(self, parameters: Mapping[str, str]) -> str:
+        return super().canonical_target({"path": parameters["path"]})
+
+    @override
+    def list_temporary_roots(self) -> Sequence[TemporaryRoot]:
+        return ROOTS
+
+    @override
+    async def observe(self, parameters: Mapping[str, str]) -> str:
+        return self._store.identity(parameters["path"])
+
+
+def worker_handlers(store: ObjectStore) -> HandlerRegistry:
+    settings = partial(HandlerSettings, kind="worker", embargo_ms=EMBARGO_S * 1_000)
+    database = Registered(settings(name=DATABASE, options=MAY_KEEP), WorkerHandler(MAY_KEEP, DATABASE))
+    return BucketRegistry([Registered(settings(name=STORE, options={}), BucketOfWorkers(store)), database])
 
 
 class Workers:

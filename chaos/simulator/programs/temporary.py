@@ -1,0 +1,121 @@
+"""The jobs that use `temp_file`, `temp_dir`, `use` and `take_over`, and what they tell the oracle.
+
+A temporary folder has two things: one under its own key, and one part.
+"""
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from garbagetruck.base.units import NS_PER_S
+from garbagetruck.chaos.simulator.programs.oracle import Block, Intent, Ticket
+from garbagetruck.chaos.simulator.programs.program import TTL_S, JobFailed, Program
+from garbagetruck.chaos.simulator.programs.stores import BUCKET
+from garbagetruck.client.errors import InvalidArgument, ResourceBeingCleaned, ResourceNotFound
+from garbagetruck.client.temporary.blocks import AsyncTemporary
+
+FOLDER, PART = "tmp/", "/part"
+USED = (FOLDER, "previews/", "uploads/")
+"""Where `use` finds its things. `session.lease` makes those in the last two."""
+LATEST = 6
+"""Jobs choose among so many of the latest things and tickets. So a ticket arrives late, often, or never."""
+STEP_S = (0.0, 0.0, 0.1, 2.0)
+KEEPS = 0.25
+"""The share of steps that keep. The others hand over."""
+
+
+async def temp(program: Program) -> None:
+    """Make a temporary file or folder."""
+    truck, asked_ns = program.truck, program.now_ns
+    async with program.chance.choice((truck.temp_file, truck.temp_dir))(f"{BUCKET}/{FOLDER}", ttl=TTL_S) as held:
+        assert held.lease is not None, "a new thing has a lease"
+        with _running(program, held, asked_ns) as block:
+            for thing in block.things:
+                program.write(thing, held.lease)
+            await _work(program, held, block, is_maker=True)
+
+
+async def use(program: Program) -> None:
+    """Use what another job wrote, whether it is a part of a folder, kept or gone, or what it is about to write."""
+    written = [each for each in program.oracle.written if each.startswith(USED)][-LATEST:]
+    thing, asked_ns = program.chance.choice([*written, program.shared_name("previews")]), program.now_ns
+    url = f"{BUCKET}/{thing}{'/' if thing + PART in program.oracle.written else ''}"
+    with _telling_if_gone(program, thing):
+        async with program.truck.use(url, ttl=TTL_S) as held:
+            with _running(program, held, asked_ns) as block:
+                await _work(program, held, block)
+
+
+async def take_over(program: Program) -> None:
+    """Receive a ticket from a queue."""
+    if not (queue := [each for each in program.oracle.tickets if each.text][-LATEST:]):
+        return
+    ticket, asked_ns = program.chance.choice(queue), program.now_ns
+    with _telling_if_gone(program, ticket.thing, ticket):
+        async with program.truck.take_over(ticket.text, ttl=TTL_S) as held:
+            with _running(program, held, asked_ns) as block:
+                await _work(program, held, block)
+            ticket.may_have_ended = True
+    ticket.has_ended = lambda: program.troubled_until_ns < asked_ns
+
+
+@contextmanager
+def _telling_if_gone(program: Program, thing: str, ticket: Ticket | None = None) -> Iterator[None]:
+    asked_ns = program.now_ns
+    program.note(f"asks for {thing}: {ticket=}")
+    try:
+        yield
+    except (ResourceNotFound, ResourceBeingCleaned) as error:
+        program.oracle.called_gone(thing, ticket, asked_ns, error.message)
+        raise
+
+
+@contextmanager
+def _running(program: Program, held: AsyncTemporary, asked_ns: int) -> Iterator[Block]:
+    oracle, lease, thing = program.oracle, held.lease, held.key.removesuffix("/")
+    things = [thing, thing + PART] if held.key.endswith("/") else [thing]
+    is_lost = program.excuse(asked_ns, None, lease, things, reads=False) if lease else lambda: False
+    block = Block(program.name, things, lambda: is_lost() or oracle.may_lose_keep(thing), lease and lease.session_id)
+    if lease or program.stores.unanswered_ns.get(thing, 0) < asked_ns:
+        oracle.granted(block, lease.generation if lease else 0)
+    with program.running(block, f"{thing} with {lease and lease.fencing_token}"):
+        yield block
+
+
+async def _work(program: Program, held: AsyncTemporary, block: Block, *, is_maker: bool = False) -> None:
+    for _ in range(program.chance.randrange(3)):
+        await asyncio.sleep(program.chance.choice(STEP_S))
+        if block.things[0] not in program.store.objects:
+            raise JobFailed("it is not there")
+        if program.chance.happens(KEEPS):
+            await _keep(program, held, block, is_maker=is_maker)
+        else:
+            await _hand_over(program, held, block.things[0])
+    await program.work(held.lease)
+
+
+async def _keep(program: Program, held: AsyncTemporary, block: Block, *, is_maker: bool) -> None:
+    """A restore cannot undo the keep of a maker that comes back to repeat it, or whose thing it does not know."""
+    oracle, lease, sent_ns = program.oracle, held.lease, program.now_ns
+    if lease is None or lease.lost.is_given_back:
+        return await held.keep()
+    intent = Intent(lease.resource, block.things, sent_ns)
+    if is_maker:
+        intent.outlasts_restore = lambda: program.troubled_until_ns < sent_ns or lease.generation in oracle.lost_tokens
+    oracle.confirmations.append(intent)
+    try:
+        await held.keep()
+    except InvalidArgument:
+        oracle.confirmations.remove(intent)
+        raise
+    program.note(f"has confirmed {block.things[0]}")
+    return oracle.confirmed(intent, program.now_ns)
+
+
+async def _hand_over(program: Program, held: AsyncTemporary, thing: str) -> None:
+    ttl_s = program.chance.choice(program.ticket_ttls_s)
+    ticket = Ticket(thing.removesuffix(PART), program.now_ns + ttl_s * NS_PER_S, is_lasting=ttl_s > 2 * TTL_S)
+    program.oracle.tickets.append(ticket)
+    ticket.text = await held.hand_over(ttl_s)
+    ticket.answered_ns = program.now_ns
+    program.note(f"hands over {ticket}")
