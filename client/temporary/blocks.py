@@ -337,11 +337,12 @@ class Existing(Temporary):
     async def _begin(self) -> Place:
         asked = None if self._ticket else places.place_of(places.resolved(self._location, "path"))
         for looks_left in reversed(range(LOOK_UPS_MAX)):
+            was_missing = asked is not None and places.is_missing(asked)  # what appears later may have an owner
             found = await self._run(self._leasing.find_owner(asked, self._ticket))
             self._is_part, self._block = found.is_part, None
             if problem := places.sight_problem(found.place, asked):
                 raise invalid("ticket" if self._ticket else "path", problem)
-            if not found.resource and places.is_missing(found.place):
+            if not found.resource and (was_missing or places.is_missing(found.place)):
                 raise Gone(f"{places.location_of(found.place)} is gone, or was never written", reason="GONE")
             with suppress(*(ResourceNotFound, ResourceBeingCleaned) if looks_left else ()):
                 if found.resource:

@@ -128,24 +128,26 @@ class _Thing:
 
 async def find_owner(call: Call, request: temporary_pb2.FindOwnerRequest) -> temporary_pb2.FindOwnerResponse:
     thing = await _find(call, request)
-    owner, is_part = thing.ownership.owner, thing.ownership.is_part
-    if owner is not None:
-        return temporary_pb2.FindOwnerResponse(
-            place=thing.place, resource=owner.name, generation=owner.generation, is_part=is_part
-        )
-    if thing.cleanup is not None and await _is_missing_in_bucket(call, thing.cleanup):
-        raise _gone(thing.place, "is gone, or was never written")
-    return temporary_pb2.FindOwnerResponse(place=thing.place)
+    if thing.ownership.owner is None and (cleanup := thing.cleanup) and _only_bucket_knows(call, cleanup):
+        if await _is_missing_in_bucket(call, cleanup):
+            raise _gone(thing.place, "is gone, or was never written")
+        thing = await _find(call, request)  # somebody may have leased and written it meanwhile
+    if (owner := thing.ownership.owner) is None:
+        return temporary_pb2.FindOwnerResponse(place=thing.place)
+    return temporary_pb2.FindOwnerResponse(
+        place=thing.place, resource=owner.name, generation=owner.generation, is_part=thing.ownership.is_part
+    )
+
+
+def _only_bucket_knows(call: Call, cleanup: CleanupSpec) -> bool:
+    return "bucket" in dict(cleanup.parameters) and not call.node.machine.is_kept(cleanup.target)
 
 
 async def _is_missing_in_bucket(call: Call, cleanup: CleanupSpec) -> bool:
     """Only the store can tell a cleaned object from a permanent one. Without its answer, the program finds out."""
-    parameters = dict(cleanup.parameters)
-    if "bucket" not in parameters or call.node.machine.is_kept(cleanup.target):
-        return False
     with suppress(TimeoutError):
         async with asyncio.timeout(call.timeout_s * OBSERVE_SHARE):
-            return await call.node.cleanups.is_absent(cleanup.handler, parameters)
+            return await call.node.cleanups.is_absent(cleanup.handler, dict(cleanup.parameters))
     return False
 
 

@@ -1,0 +1,60 @@
+"""What can happen between the steps of `use` and `take_over`. One program runs one job against one node."""
+
+import asyncio
+
+import pytest
+
+from garbagetruck.chaos.simulator.programs import program, simulation
+from garbagetruck.chaos.simulator.programs.faults import ProgramFaults
+from garbagetruck.chaos.simulator.programs.jobs import JOBS
+from garbagetruck.chaos.simulator.programs.simulation import ProgramSimulation, simulate_programs
+from garbagetruck.chaos.simulator.programs.stores import BUCKET, PlacedHandler
+from garbagetruck.client import GarbageTruckError
+
+
+@pytest.fixture
+def outcome_of(monkeypatch):
+    """Run a job, and return what it returns or raises."""
+
+    def run(job):
+        outcomes = []
+
+        async def once(running):
+            try:
+                outcomes.append(await job(running))
+            except GarbageTruckError as error:
+                outcomes.append(error)
+            await asyncio.Event().wait()
+
+        monkeypatch.setattr(simulation, "THREE", simulation.ONE)
+        monkeypatch.setattr(simulation, "QUIT_S", 3)
+        monkeypatch.setattr(simulation, "PROGRAMS", ("p3",))
+        monkeypatch.setattr(program, "WORKERS", 1)
+        monkeypatch.setattr(program, "TIMEOUTS_S", (5.0,))
+        monkeypatch.setattr(ProgramFaults, "start", lambda self: None)
+        monkeypatch.setattr(ProgramSimulation, "_settle", lambda self: self._wait(lambda: outcomes))
+        monkeypatch.setitem(JOBS, "temp", once)
+        assert simulate_programs(1, ("temp", "slow")).violations == ()
+        return outcomes[0]
+
+    return run
+
+
+def test_i15_use_leases_what_is_made_while_the_bucket_is_asked(outcome_of, monkeypatch):
+    async def observe(self, parameters):
+        await asyncio.sleep(0.5)
+        return self._store.identity(parameters["path"])
+
+    async def job(running):
+        async def read():
+            async with running.truck.use(f"{BUCKET}/previews/1") as held:
+                return held.lease and held.lease.resource
+
+        reading = asyncio.create_task(read())
+        await asyncio.sleep(0.2)
+        async with running.block("previews/1", ["previews/1"]) as lease:
+            running.write("previews/1", lease)
+            return await reading
+
+    monkeypatch.setattr(PlacedHandler, "observe", observe)
+    assert outcome_of(job) == "previews/1"
