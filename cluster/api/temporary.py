@@ -165,6 +165,9 @@ async def _find(call: Call, request: temporary_pb2.FindOwnerRequest | temporary_
             call.rights.deny(f"lease the owner of {places.location_of(thing.place)} without a ticket", grant.resources)
         return thing
     place, lease = tickets.place_of(call, request.ticket), tickets.lease_of(call, request.ticket)
+    is_in_block = isinstance(request, temporary_pb2.HandOverRequest) and request.generation
+    if is_in_block and _is_leased_by_caller(call, thing := _look_up(call, place)):
+        return thing  # the block may have outlived its ticket
     if lease is None:
         raise errors.of_reason("GONE", tickets.UNKNOWN)
     thing = _look_up(call, place)
@@ -176,6 +179,12 @@ async def _find(call: Call, request: temporary_pb2.FindOwnerRequest | temporary_
             thing.place, "is no longer tracked" if lease.state is LeaseState.ACTIVE else f"went: its ticket {ended}"
         )
     return thing
+
+
+def _is_leased_by_caller(call: Call, thing: _Thing) -> bool:
+    machine, owner = call.node.machine, thing.ownership.owner
+    leases = (machine.lease(each, machine.clock_ms) for each in (owner.leases if owner else ()))
+    return any(each is not None and call.rights.owns(each.holder) for each in leases)
 
 
 def _look_up(call: Call, place: temporary_pb2.Place) -> _Thing:

@@ -1,15 +1,17 @@
 """What can happen between the steps of `use` and `take_over`. One program runs one job against one node."""
 
 import asyncio
+from functools import partial
 
 import pytest
 
-from garbagetruck.chaos.simulator.programs import program, simulation
+from garbagetruck.chaos.simulator.programs import operator, program, simulation
 from garbagetruck.chaos.simulator.programs.faults import ProgramFaults
 from garbagetruck.chaos.simulator.programs.jobs import JOBS
 from garbagetruck.chaos.simulator.programs.simulation import ProgramSimulation, simulate_programs
 from garbagetruck.chaos.simulator.programs.stores import BUCKET, PlacedHandler
 from garbagetruck.client import GarbageTruckError
+from garbagetruck.cluster.machine.model import Bounds
 
 
 @pytest.fixture
@@ -58,3 +60,23 @@ def test_i15_use_leases_what_is_made_while_the_bucket_is_asked(outcome_of, monke
 
     monkeypatch.setattr(PlacedHandler, "observe", observe)
     assert outcome_of(job) == "previews/1"
+
+
+@pytest.mark.parametrize("is_confined", [False, True])
+def test_a_block_hands_over_after_its_ticket_is_forgotten(outcome_of, monkeypatch, is_confined):
+    async def job(running):
+        truck = running.truck
+        sender = program.connect(running.process, running.endpoints, grant="operator")
+        async with sender, sender.temp_file(BUCKET) as made:
+            ticket = await made.hand_over("1s")
+        async with truck.take_over(ticket) as held:
+            await asyncio.sleep(3)
+            for name in "abc":
+                await truck.release(await truck.acquire(f"cache/{name}", ttl=1))
+            onward = await held.hand_over("1h")
+        async with truck.take_over(onward) as last:
+            return last.key == made.key
+
+    monkeypatch.setattr(operator, "CONFINED", ("p3",) if is_confined else ())
+    monkeypatch.setattr(simulation, "Bounds", partial(Bounds, ended_leases_max=1))
+    assert outcome_of(job) is True
