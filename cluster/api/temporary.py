@@ -133,10 +133,21 @@ async def find_owner(call: Call, request: temporary_pb2.FindOwnerRequest) -> tem
             raise _gone(thing.place, "is gone, or was never written")
         thing = await _find(call, request)  # somebody may have leased and written it meanwhile
     if (owner := thing.ownership.owner) is None:
+        if not (request.ticket or thing.ownership.is_kept):
+            _wait_for_lost_maker(call, thing.place)
         return temporary_pb2.FindOwnerResponse(place=thing.place)
     return temporary_pb2.FindOwnerResponse(
         place=thing.place, resource=owner.name, generation=owner.generation, is_part=thing.ownership.is_part
     )
+
+
+def _wait_for_lost_maker(call: Call, place: temporary_pb2.Place) -> None:
+    """A restore may have lost the lease of a block that still runs, and that will register its cleanup again."""
+    machine = call.node.machine
+    if machine.cleanups_paused and machine.quarantine_left_ms is not None and DRAWN_NAME.search(place.path):
+        problem = f"the cluster was restored, and cannot tell yet whether {places.location_of(place)} is temporary"
+        remedy = "try again when its maker is back, or the operator has resumed cleanups"
+        raise errors.of_reason("HANDLER_DISABLED", f"{problem}; {remedy}", retry_after_ms=errors.HANDLER_RETRY_MS)
 
 
 def _only_bucket_knows(call: Call, cleanup: CleanupSpec) -> bool:

@@ -5,12 +5,12 @@ from functools import partial
 
 import pytest
 
-from garbagetruck.chaos.simulator.programs import operator, program, simulation
+from garbagetruck.chaos.simulator.programs import episodes, operator, program, simulation
 from garbagetruck.chaos.simulator.programs.faults import ProgramFaults
 from garbagetruck.chaos.simulator.programs.jobs import JOBS
 from garbagetruck.chaos.simulator.programs.simulation import ProgramSimulation, simulate_programs
 from garbagetruck.chaos.simulator.programs.stores import BUCKET, PlacedHandler
-from garbagetruck.client import GarbageTruckError
+from garbagetruck.client import GarbageTruckError, Unavailable
 from garbagetruck.cluster.machine.model import Bounds
 
 
@@ -18,7 +18,7 @@ from garbagetruck.cluster.machine.model import Bounds
 def outcome_of(monkeypatch):
     """Run a job, and return what it returns or raises."""
 
-    def run(job):
+    def run(job, fault="slow"):
         outcomes = []
 
         async def once(running):
@@ -36,7 +36,7 @@ def outcome_of(monkeypatch):
         monkeypatch.setattr(ProgramFaults, "start", lambda self: None)
         monkeypatch.setattr(ProgramSimulation, "_settle", lambda self: self._wait(lambda: outcomes))
         monkeypatch.setitem(JOBS, "temp", once)
-        assert simulate_programs(1, ("temp", "slow")).violations == ()
+        assert simulate_programs(1, ("temp", fault)).violations == ()
         return outcomes[0]
 
     return run
@@ -80,3 +80,24 @@ def test_a_block_hands_over_after_its_ticket_is_forgotten(outcome_of, monkeypatc
     monkeypatch.setattr(operator, "CONFINED", ("p3",) if is_confined else ())
     monkeypatch.setattr(simulation, "Bounds", partial(Bounds, ended_leases_max=1))
     assert outcome_of(job) is True
+
+
+def test_i15_use_waits_for_a_maker_that_a_restore_has_lost(outcome_of, monkeypatch):
+    async def job(running):
+        await asyncio.sleep(0.5)
+        async with running.truck.temp_file(BUCKET, ttl="1m") as made:
+            running.write(made.key, made.lease)
+            while not running.oracle.lost_tokens:  # noqa: ASYNC110 - the operator decides
+                await asyncio.sleep(0.1)
+            with pytest.raises(Unavailable, match="was restored"):
+                await running.truck.use(made).__aenter__()
+            await asyncio.sleep(20)  # for the maker's next heartbeat
+            async with running.truck.use(made) as held:
+                return held.lease.resource == made.lease.resource
+
+    monkeypatch.setattr(episodes, "BETWEEN_S", (0.1, 0.1))
+    monkeypatch.setattr(episodes, "TTL_S", 0.1)
+    monkeypatch.setattr(episodes, "LAG_S", (1.0, 1.0))
+    monkeypatch.setattr(episodes, "DOWN_S", (0.2, 0.2))
+    monkeypatch.setattr(episodes, "RETURN_S", 10.0)
+    assert outcome_of(job, "restore") is True
