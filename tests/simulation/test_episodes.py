@@ -61,10 +61,18 @@ def test_i12_i13_i16_episode_bites(kind, monkeypatch):
         (("record", "workers"), r"cleanup of worker:/database/.* ends: kept"),
         (("retract",), r"asks for rows/.* blobs/.* unkeep=True"),
         (("erase",), r"enters albums/"),
-        (("temp", "use"), r"enters tmp/\w+/part with \d"),
+        (("preview", "use"), r"enters previews/\d+ with \d"),
         (("temp", "take_over", "workers"), r"enters tmp/\w+ with None"),
     ],
-    ids=["reuse", "record", "record by workers", "retract", "erase all", "use of a part", "ticket of a kept thing"],
+    ids=[
+        "reuse",
+        "record",
+        "record by workers",
+        "retract",
+        "erase all",
+        "use of a leased name",
+        "ticket of a kept thing",
+    ],
 )
 def test_i14_job_has_its_effect(kinds, effect):
     result = simulate_programs(1, (*kinds, "slow"))

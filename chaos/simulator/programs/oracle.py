@@ -15,6 +15,9 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Container, Sequence
 from dataclasses import dataclass, field
 
+TEMPORARY = "tmp/"
+"""The folder of `temp_file` and `temp_dir`."""
+
 
 @dataclass(slots=True, eq=False)
 class Block:
@@ -23,7 +26,7 @@ class Block:
     program: str
     things: Sequence[str]
     is_excused: Callable[[], bool]
-    session_id: str | None = None
+    session_id: str = ""
     """Of a temporary thing's lease."""
     is_void: bool = False
     """Whether a restore made the cluster forget that one of its things was deleted."""
@@ -79,6 +82,8 @@ class ApplicationOracle:
     """The names under which each thing was asked for."""
     lost_tokens: range = range(0)
     """Those of the leases that the backup lacks."""
+    _unknown: Container[str] = ()
+    """What `session.lease` made after the backup. Until its maker is back, `use` takes it for permanent."""
     removals: int = 0
     _removed_by: dict[str, int] = field(default_factory=dict)
 
@@ -108,9 +113,9 @@ class ApplicationOracle:
             self.fail(f"I14: {thing} is kept or has a ticket, and is called gone: {why}")
 
     def may_lose_keep(self, thing: str) -> bool:
-        """Whether it was permanent, so that its users may have got no lease, and may have become temporary again."""
+        """Whether it seemed permanent, so that its users may have got no lease, and may be temporary again."""
         keeps = _about(thing, self.confirmations)
-        return any(each.is_in_doubt or _about(thing, self.erasures) for each in keeps)
+        return thing in self._unknown or any(each.is_in_doubt or _about(thing, self.erasures) for each in keeps)
 
     def _protects(self, ticket: Ticket) -> bool:
         is_live = ticket.answered_ns <= self.now_ns() < ticket.expires_ns and not ticket.may_have_ended
@@ -147,6 +152,8 @@ class ApplicationOracle:
     def restored(self, backup_ns: int, lost_tokens: range) -> None:
         """The cluster goes on from a backup that was taken at that time."""
         self.lost_tokens = lost_tokens
+        lost = (thing for thing, token in self.written.items() if token in lost_tokens)
+        self._unknown = {thing for thing in lost if not thing.startswith(TEMPORARY)}
         self._removed_by.clear()
         for each in (*self.confirmations, *self.erasures):
             each.may_be_undone |= each.answered_ns > backup_ns

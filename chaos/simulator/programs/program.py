@@ -158,6 +158,8 @@ class Program:
                     self.chance.uniform(0, self.chance.choice(PATIENCE_S)) if is_impatient else None
                 ):
                     await job(self)
+            except client.ServerFault as error:
+                self._world.fail(f"{self.name} {job.__name__} meets a bug: {error.message}")
             except (GarbageTruckError, JobFailed) as error:
                 self._world.note(f"{self.name} {job.__name__} fails: {error!r}")
             except TimeoutError:

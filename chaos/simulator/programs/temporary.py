@@ -8,14 +8,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from garbagetruck.base.units import NS_PER_S
-from garbagetruck.chaos.simulator.programs.oracle import Block, Intent, Ticket
+from garbagetruck.chaos.simulator.programs.oracle import TEMPORARY, Block, Intent, Ticket
 from garbagetruck.chaos.simulator.programs.program import TTL_S, JobFailed, Program
 from garbagetruck.chaos.simulator.programs.stores import BUCKET
 from garbagetruck.client.errors import InvalidArgument, ResourceBeingCleaned, ResourceNotFound
 from garbagetruck.client.temporary.blocks import AsyncTemporary
 
-FOLDER, PART = "tmp/", "/part"
-USED = (FOLDER, "previews/", "uploads/")
+PART = "/part"
+USED = (TEMPORARY, "previews/", "uploads/")
 """Where `use` finds its things. `session.lease` makes those in the last two."""
 LATEST = 6
 """Jobs choose among so many of the latest things and tickets. So a ticket arrives late, often, or never."""
@@ -27,7 +27,7 @@ KEEPS = 0.25
 async def temp(program: Program) -> None:
     """Make a temporary file or folder."""
     truck, asked_ns = program.truck, program.now_ns
-    async with program.chance.choice((truck.temp_file, truck.temp_dir))(f"{BUCKET}/{FOLDER}", ttl=TTL_S) as held:
+    async with program.chance.choice((truck.temp_file, truck.temp_dir))(f"{BUCKET}/{TEMPORARY}", ttl=TTL_S) as held:
         assert held.lease is not None, "a new thing has a lease"
         with _running(program, held, asked_ns) as block:
             for thing in block.things:
@@ -75,7 +75,8 @@ def _running(program: Program, held: AsyncTemporary, asked_ns: int) -> Iterator[
     oracle, lease, thing = program.oracle, held.lease, held.key.removesuffix("/")
     things = [thing, thing + PART] if held.key.endswith("/") else [thing]
     is_lost = program.excuse(asked_ns, None, lease, things, reads=False) if lease else lambda: False
-    block = Block(program.name, things, lambda: is_lost() or oracle.may_lose_keep(thing), lease and lease.session_id)
+    session_id = lease.session_id if lease else ""
+    block = Block(program.name, things, lambda: is_lost() or oracle.may_lose_keep(thing), session_id)
     if lease or program.stores.unanswered_ns.get(thing, 0) < asked_ns:
         oracle.granted(block, lease.generation if lease else 0)
     with program.running(block, f"{thing} with {lease and lease.fencing_token}"):
