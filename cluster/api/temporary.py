@@ -156,6 +156,8 @@ def _only_bucket_knows(call: Call, cleanup: CleanupSpec) -> bool:
 
 async def _is_missing_in_bucket(call: Call, cleanup: CleanupSpec) -> bool:
     """Only the store can tell a cleaned object from a permanent one. Without its answer, the program finds out."""
+    if (why := call.node.cleanups.disabled().get(cleanup.handler)) and DRAWN_NAME.search(cleanup.target):
+        raise errors.handler_disabled(cleanup.handler, why)  # it is probably gone, and another node may know
     with suppress(TimeoutError):
         async with asyncio.timeout(call.timeout_s * OBSERVE_SHARE):
             return await call.node.cleanups.is_absent(cleanup.handler, dict(cleanup.parameters))

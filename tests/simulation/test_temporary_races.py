@@ -11,6 +11,7 @@ from garbagetruck.chaos.simulator.programs.jobs import JOBS
 from garbagetruck.chaos.simulator.programs.simulation import ProgramSimulation, simulate_programs
 from garbagetruck.chaos.simulator.programs.stores import BUCKET, PlacedHandler
 from garbagetruck.client import GarbageTruckError, Unavailable
+from garbagetruck.cluster.cleanup.registry import HandlerRegistry
 from garbagetruck.cluster.machine.model import Bounds
 
 
@@ -101,3 +102,12 @@ def test_i15_use_waits_for_a_maker_that_a_restore_has_lost(outcome_of, monkeypat
     monkeypatch.setattr(episodes, "DOWN_S", (0.2, 0.2))
     monkeypatch.setattr(episodes, "RETURN_S", 10.0)
     assert outcome_of(job, "restore") is True
+
+
+def test_i15_a_disabled_handler_does_not_make_a_thing_permanent(outcome_of, monkeypatch):
+    async def job(running):
+        monkeypatch.setattr(HandlerRegistry, "disabled", {"store": "its store has moved"})
+        async with running.truck.use(f"{BUCKET}/gt0aaaaaaaaaaaaa"):
+            return "granted"
+
+    assert "its store has moved" in str(outcome_of(job))
