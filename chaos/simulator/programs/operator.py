@@ -41,7 +41,7 @@ class Operator:
         self.named: list[str] = []
         """The things and folders that `status` named at the last `look`."""
         self.is_settled = False
-        """Whether it named every resource that was left then, and had no ticket."""
+        """Whether it named every resource that was left then, and had no ticket or hold."""
 
     def grant(self, name: str, role: str = "client", *, valid: bool = True) -> None:
         """Write the grant of a program. One that is not valid has the proof of another token."""
@@ -89,7 +89,7 @@ class Operator:
         resources = [each async for each in truck.resources.list()]
         self.named = [thing for each in resources if each.name in named for thing in _things_of(each)]
         handed_over = [each.resource async for each in truck.list_leases(holder=TICKET_HOLDER)]
-        self.is_settled = all(each.name in (*named, *handed_over) for each in resources)
+        self.is_settled = all(each.holds or each.name in (*named, *handed_over) for each in resources)
 
     def run(self, command: Callable[[Truck], Awaitable[object]]) -> None:
         async def run() -> None:
