@@ -298,6 +298,7 @@ BY_REASON: Mapping[str, type[GarbageTruckError]] = MappingProxyType(
         "SNAPSHOT_NOT_TAKEN": Unavailable,
         "MEMBER_UNREACHABLE": Unavailable,
         "HANDLER_DISABLED": Unavailable,
+        "OWNER_UNKNOWN": Unavailable,
         "OUTCOME_UNKNOWN": OutcomeUnknown,
         "INVALID_ARGUMENT": InvalidArgument,
         "UNKNOWN_HANDLER": UnknownHandler,

@@ -133,10 +133,10 @@ class CleanupResolver(Protocol):
         """The handlers whose workers have roots of their own."""
         return ()
 
-    async def is_absent(self, handler: str, parameters: Mapping[str, str]) -> bool:
-        """Whether the handler finds nothing at this target. False if it cannot tell."""
+    async def is_there(self, handler: str, parameters: Mapping[str, str]) -> bool | None:
+        """Whether the handler finds something at this target. None if it cannot tell."""
         del handler, parameters
-        return False
+        return None
 
 
 class WorkerRefused(Exception):

@@ -167,7 +167,7 @@ def a_block_that_raised_ends_its_ticket(patch: Patch) -> None:
 @mutant(guard="tickets: their end", breaks="I4", catcher=in_programs("temp", "take_over", "slow", names=LEFT))
 def a_completed_block_leaves_its_ticket(patch: Patch) -> None:
     """A thing that was taken over stays until its ticket expires."""
-    patch.setattr(Leasing, "_end_ticket", lambda self, ticket: asyncio.sleep(0))
+    patch.setattr(Leasing, "end_ticket", lambda *_: asyncio.sleep(0))
 
 
 @mutant(guard="tickets: timers", breaks="I4", catcher=in_programs("temp", "slow", names="towards the brake"))

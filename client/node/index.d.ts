@@ -183,7 +183,8 @@ export interface TemporaryCalls {
   tempFile<T>(dir: Location | undefined, options: NewOptions, body: Body<T>): Promise<T>;
   /**
    * Protect an existing thing, whoever made it or the folder above it. A kept or untracked one gets no lease. Rejects
-   * with GONE if it is gone or being cleaned, and with TARGET_IN_USE if another namespace owns it.
+   * with GONE if it is gone or being cleaned, and with TARGET_IN_USE if another namespace owns it. Given a
+   * ticket, it leaves that open.
    */
   use<T>(path: Location | Temporary, body: Body<T>): Promise<T>;
   use<T>(path: Location | Temporary, options: BlockOptions, body: Body<T>): Promise<T>;

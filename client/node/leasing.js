@@ -8,12 +8,15 @@ const { randomInt } = require("node:crypto");
 const { GarbageTruckError, invalid, isGone, isOver } = require("./error");
 const { acquireIn, leave, openSession } = require("./leases");
 const places = require("./places");
+const { emitWarning } = require("./text");
 
 const FOLDERS_REMEMBERED_MAX = 1024;
 const SESSIONS_MAX = 4; // each TTL has its own; beyond this many, those without blocks are closed
 const LOOK_UPS_MAX = 3; // for an owner that changes between the look and the acquire
 const NAME_CHARACTERS = "abcdefghijklmnopqrstuvwxyz234567";
 const REFUSES_FOLDER = /^(INVALID_ARGUMENT|UNKNOWN_HANDLER|PERMISSION_DENIED|TARGET_OVERLAPS)$/;
+const NOT_THERE = "is gone, or was never written; between two blocks, only handOver or keep protects a thing";
+const USED_BEFORE = "was used before; each receiver needs its own handOver";
 const TOO_OLD = "tempDir, tempFile, use and takeOver need version 0.4 on every node; upgrade the cluster";
 
 const drawName = () => `gt0${Array.from({ length: 13 }, () => NAME_CHARACTERS[randomInt(32)]).join("")}`;
@@ -73,16 +76,19 @@ class Leasing {
     const { ticket } = block;
     const asked = ticket ? undefined : await places.placeOf(await places.resolved(location, "path"));
     for (let looks = 1; ; looks++) {
-      const { place, resource, generation, isPart } = await this.call("FindOwner", { place: asked, ticket });
+      const wasMissing = asked && (await places.isMissing(asked)); // what appears later may have an owner
+      const found = await this.call("FindOwner", { place: asked, ticket });
+      const { place, resource, generation } = found;
       const problem = await places.sightProblem(place, asked);
       if (problem) throw invalid(ticket ? "ticket" : "path", problem);
-      if (!resource && (await places.isMissing(place))) {
-        const text = `${places.locationOf(place)} is gone, or was never written`;
+      if ((ticket || !resource) && (wasMissing || (await places.isMissing(place)))) {
+        const text = `${places.locationOf(place)} ${ticket ? "was removed" : NOT_THERE}`;
         throw new GarbageTruckError("refused", text, { reason: "GONE" });
       }
       try {
         if (resource) await this.#acquire(block, resource, { existing: true, generation, ticket });
-        block.isPart = isPart;
+        if (found.ticketWasUsed) emitWarning(`the ticket of ${places.locationOf(place)} ${USED_BEFORE}`);
+        block.isPart = found.isPart;
         return place;
       } catch (error) {
         if (looks === LOOK_UPS_MAX || !isGone(error)) throw error;

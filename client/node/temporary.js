@@ -15,6 +15,7 @@ const { BUCKET_SCHEME, isInBucket, locationOf } = require("./places");
 const { emitWarning } = require("./text");
 
 const SECRET_BYTES = 16;
+const TICKET_FORM = /^gtt_[\w-]{40,}$/;
 const ONLY_IN_BLOCK = "works only within the block, while the thing is protected";
 const AFFIX = ["a text without slashes; name folders in `dir`", (value) => TEXT[1](value) && !/[/\\\0]/.test(value)];
 const MODE = ["permissions such as 0o640", (value) => COUNT[1](value) && value <= 0o7777];
@@ -51,8 +52,9 @@ class Block {
   #keeping;
   #isKept = false;
 
-  constructor(leasing, { ttlMs = SESSION_TTL_MS_DEFAULT, graceMs, labels }, ticket) {
-    [this.#leasing, this.terms, this.ticket] = [leasing, { ttlMs, graceMs, labels }, ticket];
+  constructor(leasing, { ttlMs = SESSION_TTL_MS_DEFAULT, graceMs, labels }, ticket, endsTicket) {
+    this.#leasing = leasing;
+    Object.assign(this, { terms: { ttlMs, graceMs, labels }, ticket, endsTicket });
   }
 
   /** `begin` protects the thing, and returns its place. */
@@ -63,7 +65,7 @@ class Block {
       this.lease?.signal.throwIfAborted();
       result = await this.#runBody(body);
       this.lease?.signal.throwIfAborted();
-      if (this.ticket) await this.#leasing.thread.run("endTicket", [this.ticket]);
+      if (this.endsTicket) await this.#leasing.thread.run("endTicket", [this.ticket]);
     } catch (error) {
       await this.#end().catch(() => {}); // the first error matters more
       throw error;
@@ -213,11 +215,11 @@ function optionsAndBody(given, rules) {
 
 /** `borrow(work)` calls `work` with the `Leasing` of a client. */
 function temporaryCalls(borrow) {
-  async function run(called, { options, body, ticket }, begin) {
+  async function run(called, { options, body, ticket, endsTicket }, begin) {
     const located = callSite(called);
     let block;
     try {
-      return await borrow((leasing) => (block = new Block(leasing, options, ticket)).run(begin, body));
+      return await borrow((leasing) => (block = new Block(leasing, options, ticket, endsTicket)).run(begin, body));
     } catch (error) {
       throw block?.place ? error : located(error);
     }
@@ -236,12 +238,14 @@ function temporaryCalls(borrow) {
 
   async function use(path, ...given) {
     const location = check("path", textOf(path), LOCATION);
-    return run(use, optionsAndBody(given, TERMS), (leasing, block) => leasing.find(block, location));
+    const ticket = TICKET_FORM.exec(location.trim())?.[0];
+    return run(use, { ...optionsAndBody(given, TERMS), ticket }, (leasing, block) => leasing.find(block, location));
   }
 
   async function takeOver(text, ...given) {
     const ticket = check("ticket", textOf(text), TICKET).trim();
-    return run(takeOver, { ...optionsAndBody(given, TERMS), ticket }, (leasing, block) => leasing.find(block));
+    const asked = { ...optionsAndBody(given, TERMS), ticket, endsTicket: true };
+    return run(takeOver, asked, (leasing, block) => leasing.find(block));
   }
 
   return { tempDir, tempFile, use, takeOver };

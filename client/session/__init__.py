@@ -11,7 +11,7 @@ This module has `Session`, which renews itself with one heartbeat for any number
 """
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
 from typing import Literal, Self
@@ -51,7 +51,7 @@ REPEATED = (*NO_ANSWER, Unauthenticated, PermissionDenied, asyncio.CancelledErro
 logger = logger_of("session")
 
 
-@hiding("abandon", "beat_now", "block", "crash", "is_beating", "is_idle", "is_keeping", "skip")
+@hiding("abandon", "beat_now", "block", "crash", "is_beating", "is_idle", "is_keeping", "owe", "skip")
 class Session(Openable):
     """A holder's heartbeat. `async with` opens it and closes it; in between it renews itself."""
 
@@ -201,9 +201,14 @@ class Session(Openable):
         """As `lease`, for the blocks of temporary things."""
         return Block(self._caller, self._holdings, asked, keep_resource=False)
 
+    def owe(self, call: Callable[[float], Awaitable[None]]) -> None:
+        """Have heartbeats repeat a call until it succeeds. It takes its timeout."""
+        self._registration.owed.append(call)
+        self._registration.hurry()
+
     @property
     def is_idle(self) -> bool:
-        return not (self._registration.tracked or self._holdings.is_acquiring)
+        return not (self._registration.tracked or self._registration.owed or self._holdings.is_acquiring)
 
     @property
     def is_keeping(self) -> bool:

@@ -12,7 +12,7 @@
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 
@@ -74,6 +74,8 @@ class Registration:
         """The cluster has ended the session for good, or nothing renews it any more."""
         self.tracked: dict[str, TrackedLease] = {}
         """The leases that were not released, by their current ids."""
+        self.owed: list[Callable[[float], Awaitable[None]]] = []
+        """Calls that heartbeats repeat until they succeed. Each takes its timeout."""
         self.deadline = Deadline(caller.world.boottime_ns, 0, is_final=not resumes)
         """Shared by the session and all its leases."""
         self.heartbeat_deadline = Deadline(caller.world.boottime_ns, 0)
@@ -254,6 +256,9 @@ class Registration:
             async with asyncio.timeout(within_s):
                 await self._release(self._unused(renewal.header.clock_ms), within_s)
                 await leaked.release(within_s)
+                while self.owed:
+                    await self.owed[0](within_s)
+                    del self.owed[0]
 
     @contextmanager
     def _changing(self) -> Iterator[None]:

@@ -68,10 +68,9 @@ class TemporaryCalls(ShortTracebacks, ABC):
         """Protect an existing path or `s3://` URL during the block, whoever made it or the folder above it.
 
         A kept or untracked thing needs no lease, and gets none. Entering raises `Gone` if the thing is gone or being
-        cleaned, and `TargetInUse` if another namespace owns it.
+        cleaned, and `TargetInUse` if another namespace owns it. Given a ticket, it leaves that open.
         """
-        location = str(path) if isinstance(path, Temporary) else path
-        return Existing(self._borrow, Terms(grace, ttl, labels), location=location)
+        return Existing(self._borrow, Terms(grace, ttl, labels), path, takes_over=False)
 
     def take_over(
         self,
@@ -85,7 +84,7 @@ class TemporaryCalls(ShortTracebacks, ABC):
 
         Entering raises `Gone` if the thing went, as it may have if the ticket is delivered twice.
         """
-        return Existing(self._borrow, Terms(grace, ttl, labels), ticket=ticket)
+        return Existing(self._borrow, Terms(grace, ttl, labels), ticket, takes_over=True)
 
     @abstractmethod
     def _borrow(self, block: Temporary) -> Leasing:

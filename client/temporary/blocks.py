@@ -10,6 +10,7 @@ Each step is written once, as a coroutine. Under `with`, it blocks in place of w
 import asyncio
 import base64
 import os
+import re
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
@@ -17,15 +18,16 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Protocol, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol, Self, TypeVar, cast
 
 from typing_extensions import override
 
-from garbagetruck.base.roots import BUCKET_SCHEME
+from garbagetruck.base.roots import BUCKET_SCHEME, TICKET_PREFIX
 from garbagetruck.client.connection.caller import seconds
 from garbagetruck.client.connection.portal import is_forked
 from garbagetruck.client.connection.tracebacks import ShortTracebacks
 from garbagetruck.client.errors import (
+    GarbageTruckError,
     Gone,
     InvalidArgument,
     LeaseEnded,
@@ -37,6 +39,7 @@ from garbagetruck.client.errors import (
     invalid,
 )
 from garbagetruck.client.lease import Lease
+from garbagetruck.client.logs import logger_of
 from garbagetruck.client.records import Cleanup, Duration, LeaseRequest
 from garbagetruck.client.records.translate import milliseconds
 from garbagetruck.client.session import Session
@@ -51,12 +54,16 @@ T = TypeVar("T")
 LOOK_UPS_MAX = 3
 """How often `use` looks for the owner, if that changes between the look and the acquire."""
 MODE_MAX = 0o7777
-NO_TICKET = object()
+CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
+TICKET = re.compile(rf"{TICKET_PREFIX}[\w-]{{40,}}")
+NOT_THERE = "is gone, or was never written; between two blocks, only hand_over or keep protects a thing"
 FORKED_IN_BLOCK = (
     "this process was forked within a block of temp_dir, temp_file, use or take_over, and cannot reach the cluster. "
     "The parent's block covers it, so write below that block's path. For blocks of its own, start it outside of any "
     'block, or with multiprocessing.get_context("spawn")'
 )
+
+logger = logger_of("temporary")
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +84,7 @@ class AsyncTemporary(Protocol):
     lease: Lease | None
 
     def __fspath__(self) -> str: ...
+    def __truediv__(self, name: str | os.PathLike[str]) -> Path: ...
     async def keep(self, *, timeout: float | None = None) -> None: ...
     async def hand_over(self, ttl: Duration, *, timeout: float | None = None) -> str: ...
 
@@ -96,7 +104,8 @@ class Temporary(ShortTracebacks, ABC):
         self._place: Place | None = None
         self._block: Block | None = None
         self._ticket = ""
-        self._is_part = False
+        self._owed_tickets = 0
+        self._is_part = self._ends_ticket = False
         self._is_async = self._is_open = self._is_kept = self._owes_keep = False
 
     @property
@@ -123,6 +132,18 @@ class Temporary(ShortTracebacks, ABC):
 
     def __fspath__(self) -> str:
         return str(self.path)
+
+    def __truediv__(self, name: str | os.PathLike[str]) -> Path:
+        return self.path / name
+
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> NoReturn:
+            raise AttributeError(f"a Temporary has no {name!r}; it is no open file, so use its `path`", name=name)
+
+    @override
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("a Temporary ends with its block; pass on its hand_over(), or its path within the block")
 
     @override
     def __str__(self) -> str:
@@ -172,9 +193,12 @@ class Temporary(ShortTracebacks, ABC):
         Pass the ticket on as you would a password. Raises `LeaseLost` if the thing may have been deleted.
         """
         self._require_open("hand_over")
-        return cast("str", self._call(partial(self._hand_over, milliseconds(ttl, "ttl"), timeout)))
+        ttl_ms = milliseconds(ttl, "ttl")
+        self._owed_tickets += 1
+        return cast("str", self._call(partial(self._hand_over, ttl_ms, timeout)))
 
     async def _hand_over(self, ttl_ms: int, timeout: float | None) -> str:
+        self._owed_tickets -= 1
         make = partial(self._leasing.hand_over, self._entered_place(), self._ticket, ttl_ms=ttl_ms, timeout=timeout)
         if (lease := self.lease) is None or self._is_kept:
             return await make(0)
@@ -263,11 +287,25 @@ class Temporary(ShortTracebacks, ABC):
         try:
             if self._owes_keep:  # the program called `keep`, and forgot to await it
                 await self._keep(None)
-            if self._ticket and error is None and not (self.lease and self.lease.lost.is_set()):
-                await self._leasing.end_ticket(self._ticket)
+            if self._owed_tickets and error is None:
+                raise RuntimeError(f"hand_over() was not awaited, so nothing protects {self}; write `await` before it")
+            if self._ends_ticket and error is None and not (self.lease and self.lease.lost.is_set()):
+                await self._end_ticket()
         finally:
             if self._block is not None:
                 await self._block.__aexit__(None, error, None)
+
+    async def _end_ticket(self) -> None:
+        """The block has done its work, so a failure here is not its own."""
+        end = partial(self._leasing.end_ticket, self._ticket)
+        try:
+            await end()
+        except (GarbageTruckError, asyncio.CancelledError) as failure:
+            if self._block is not None:  # the ticket of a permanent thing may just expire
+                logger.warning("the ticket of %s is not ended yet, and may stay until it expires", self)
+                self._session.owe(end)
+            if isinstance(failure, asyncio.CancelledError):
+                raise
 
 
 class New(Temporary):
@@ -319,19 +357,18 @@ class New(Temporary):
 
 
 class Existing(Temporary):
-    """The block of `use`, with a `location`, and of `take_over`, with a `ticket`."""
+    """The block of `use` and `take_over`. `named` is a location or a ticket."""
 
     def __init__(
-        self,
-        borrow: Callable[[Temporary], Leasing],
-        terms: Terms,
-        *,
-        location: Location = "",
-        ticket: object = NO_TICKET,
+        self, borrow: Callable[[Temporary], Leasing], terms: Terms, named: object, *, takes_over: bool
     ) -> None:
         super().__init__(borrow, terms)
-        self._location = location
-        self._ticket = "" if ticket is NO_TICKET else _ticket_of(ticket)
+        text = named.decode(errors="replace") if isinstance(named, bytes) else named  # as queues deliver it
+        if isinstance(text, str) and (takes_over or TICKET.fullmatch(text.strip())):
+            self._ticket = text.strip()
+        if takes_over and not self._ticket:
+            raise invalid("ticket", f"is {named!r}; give the text that hand_over returned")
+        self._location, self._ends_ticket = str(named) if isinstance(named, Temporary) else named, takes_over
 
     @override
     async def _begin(self) -> Place:
@@ -339,32 +376,26 @@ class Existing(Temporary):
         for looks_left in reversed(range(LOOK_UPS_MAX)):
             was_missing = asked is not None and places.is_missing(asked)  # what appears later may have an owner
             found = await self._run(self._leasing.find_owner(asked, self._ticket))
-            self._is_part, self._block = found.is_part, None
+            self._is_part, self._block, location = found.is_part, None, places.location_of(found.place)
             if problem := places.sight_problem(found.place, asked):
                 raise invalid("ticket" if self._ticket else "path", problem)
-            if not found.resource and (was_missing or places.is_missing(found.place)):
-                raise Gone(f"{places.location_of(found.place)} is gone, or was never written", reason="GONE")
+            if (self._ticket or not found.resource) and (was_missing or places.is_missing(found.place)):
+                raise Gone(f"{location} {'was removed' if self._ticket else NOT_THERE}", reason="GONE")
             with suppress(*(ResourceNotFound, ResourceBeingCleaned) if looks_left else ()):
                 if found.resource:
                     await self._acquire(found.resource, existing=True, generation=found.generation, ticket=self._ticket)
+                if found.ticket_was_used:
+                    logger.warning("the ticket of %s was used before; each receiver needs its own hand_over", location)
                 return found.place
         raise AssertionError("the last look raises or returns")
 
 
 def _check_arguments(prefix: object, suffix: object, mode: object) -> None:
     for field, text in (("prefix", prefix), ("suffix", suffix)):
-        if not isinstance(text, str) or "/" in text or os.sep in text:
-            raise invalid(field, f"is {text!r}; give a text without slashes, and name folders in `dir`")
+        if not isinstance(text, str) or "/" in text or os.sep in text or CONTROL.search(text):
+            raise invalid(field, f"is {text!r}; give a plain text without slashes, and name folders in `dir`")
     if mode is not None and not (isinstance(mode, int) and 0 <= mode <= MODE_MAX):
         raise invalid("mode", f"is {mode!r}; give permissions such as 0o640, and open the file yourself")
-
-
-def _ticket_of(given: object) -> str:
-    """Queues deliver bytes, and files end in a line break."""
-    text = given.decode(errors="replace") if isinstance(given, bytes) else given
-    if not isinstance(text, str) or not text.strip():
-        raise invalid("ticket", f"is {given!r}; give the text that hand_over returned")
-    return text.strip()
 
 
 def _has_loop() -> bool:

@@ -9,11 +9,10 @@ import socket
 from collections.abc import Callable
 from contextlib import suppress
 
+from garbagetruck.base.roots import TEMPORARY_HOLDER
 from garbagetruck.client.calls.leases import Leases
-from garbagetruck.client.connection import CallBackoff
 from garbagetruck.client.connection.caller import Caller
-from garbagetruck.client.errors import FeatureNotBuilt, GarbageTruckError, SessionEnded, SessionLost, SessionNotFound
-from garbagetruck.client.logs import logger_of
+from garbagetruck.client.errors import FeatureNotBuilt, SessionEnded, SessionLost, SessionNotFound
 from garbagetruck.client.records import LeaseRequest
 from garbagetruck.client.session import Session
 from garbagetruck.client.session.holdings import Block
@@ -29,8 +28,6 @@ CLOSE_S_MAX = 1.0
 SECRET_BYTES = 16
 TOO_OLD = "temp_dir, temp_file, use and take_over need version 0.4 on every node; upgrade the cluster"
 
-logger = logger_of("temporary")
-
 
 class Leasing:
     """Opens nothing before its first block."""
@@ -44,7 +41,6 @@ class Leasing:
         self._leases = leases
         self._sessions: dict[float, Session] = {}
         self._opening = asyncio.Lock()
-        self._endings: set[asyncio.Task[None]] = set()
 
     async def find_folder(self, place: Place | None, *, for_folders: bool) -> FindFolderResponse:
         try:
@@ -91,32 +87,10 @@ class Leasing:
         )
         return answer.message.ticket
 
-    async def end_ticket(self, ticket: str) -> None:
-        """Return after one call's time at most. It is repeated until the cluster answers, or the client is closed."""
-        task = asyncio.create_task(self._end_ticket(ticket))
-        self._endings.add(task)
-        task.add_done_callback(self._endings.discard)
-        self.caller.connection.closers.add(self._stop_endings)
-        await asyncio.wait([task], timeout=self.caller.timeout_s)
-
-    async def _end_ticket(self, ticket: str) -> None:
-        backoff = CallBackoff(self.caller.world.random)
-        while True:
-            try:
-                await self.caller.mutate(
-                    lambda stubs: stubs.temporary.EndTicket, None, temporary_pb2.EndTicketRequest, ticket=ticket
-                )
-            except GarbageTruckError as error:
-                await asyncio.sleep(backoff.next_delay_s(error.retry_after_s))
-            else:
-                return
-
-    async def _stop_endings(self) -> None:
-        if self._endings:
-            logger.warning("%d tickets could not be ended; their things stay until they expire", len(self._endings))
-            for task in self._endings:
-                task.cancel()
-            await asyncio.wait(self._endings)
+    async def end_ticket(self, ticket: str, timeout: float | None = None) -> None:
+        await self.caller.mutate(
+            lambda stubs: stubs.temporary.EndTicket, timeout, temporary_pb2.EndTicketRequest, ticket=ticket
+        )
 
     # -- Sessions ------------------------------------------------------------------------------------------------------
 
@@ -141,7 +115,7 @@ class Leasing:
                 if ttl_s not in self._sessions:
                     await self.close_idle(spared=IDLE_SESSIONS_MAX)
                     usual = await self.caller.default_holder(None)
-                    holder = usual.replace(user_at_host(), f"temp@{socket.gethostname()}")
+                    holder = usual.replace(user_at_host(), TEMPORARY_HOLDER + socket.gethostname())
                     self._sessions[ttl_s] = await Session(
                         self.caller, self._leases, holder=holder, ttl=ttl_s, resume=True
                     )

@@ -151,6 +151,7 @@ API_ERRORS: Mapping[str, StatusCode] = MappingProxyType(
         "LEASE_NOT_FOUND": StatusCode.NOT_FOUND,
         "MEMBER_NOT_FOUND": StatusCode.NOT_FOUND,
         "NAMESPACE_NOT_FOUND": StatusCode.NOT_FOUND,
+        "OWNER_UNKNOWN": StatusCode.UNAVAILABLE,
         "QUORUM_AT_RISK": StatusCode.FAILED_PRECONDITION,
         "RESOURCE_NOT_FOUND": StatusCode.NOT_FOUND,
         "SESSION_NOT_FOUND": StatusCode.NOT_FOUND,

@@ -68,7 +68,7 @@ def matches(call: Call, place: temporary_pb2.Place) -> list[Match]:
     if place.host:
         root = TemporaryRoot(location=place.root, parameters={"host": place.host})
         found = [Match(each, root, place.path) for each in call.node.cleanups.per_host_handlers()]
-    elif place.root.startswith(BUCKET_SCHEME):
+    elif is_in_bucket(place):
         bucket = {"bucket": place.root.removeprefix(BUCKET_SCHEME)}
         found = [
             Match(handler, replace(root, location=place.root, parameters=bucket), place.path)
@@ -82,7 +82,7 @@ def matches(call: Call, place: temporary_pb2.Place) -> list[Match]:
             if place.root_id and root.id == place.root_id
         ]
     found = [each for each in found if place.handler in ("", each.handler)]
-    if not found and not place.root.startswith(BUCKET_SCHEME):
+    if not found and not is_in_bucket(place):
         _refuse_unknown_root(call, place)
     return found
 
@@ -108,6 +108,10 @@ def _refuse_unknown_root(call: Call, place: temporary_pb2.Place) -> None:
             )
     if place.root_id:
         raise refusal(call, f"{place.root} is a root of another cluster, or is no root any more")
+
+
+def is_in_bucket(place: temporary_pb2.Place) -> bool:
+    return place.root.startswith(BUCKET_SCHEME)
 
 
 def location_of(place: temporary_pb2.Place) -> str:

@@ -71,7 +71,7 @@ def _check_place(place: temporary_pb2.Place) -> None:
 def _default(call: Call, *, for_folders: bool) -> Match:
     folder = next((each for each in places.usable(call) if each.root.is_default), None)
     if folder is None:
-        problem = "no root that you may use is marked as the default_root, so give `dir`, or set GARBAGETRUCK_DIR"
+        problem = "neither `dir` nor GARBAGETRUCK_DIR is given, and you have no default_root"
         raise places.refusal(call, problem, for_folders=for_folders)
     return _choose(call, folder.place(), for_folders=for_folders)
 
@@ -127,41 +127,43 @@ class _Thing:
 
 
 async def find_owner(call: Call, request: temporary_pb2.FindOwnerRequest) -> temporary_pb2.FindOwnerResponse:
-    thing = await _find(call, request)
-    if thing.ownership.owner is None and (cleanup := thing.cleanup) and _only_bucket_knows(call, cleanup):
-        if await _is_missing_in_bucket(call, cleanup):
-            raise _gone(thing.place, "is gone, or was never written")
+    machine, thing = call.node.machine, await _find(call, request)
+    cleanup = thing.cleanup if thing.ownership.owner is None else None
+    if cleanup and places.is_in_bucket(thing.place) and not machine.is_kept(cleanup.target):
+        await _require_in_bucket(call, thing.place, cleanup)
         thing = await _find(call, request)  # somebody may have leased and written it meanwhile
     if (owner := thing.ownership.owner) is None:
-        if not (request.ticket or thing.ownership.is_kept):
-            _wait_for_lost_maker(call, thing.place)
+        is_restored = machine.cleanups_paused and machine.quarantine_left_ms is not None
+        if is_restored and not (request.ticket or thing.ownership.is_kept):  # its maker may still come back
+            _refuse_if_drawn(thing.place, "the cluster was restored; try again when cleanups are resumed")
         return temporary_pb2.FindOwnerResponse(place=thing.place)
+    ticket = tickets.lease_of(call, request.ticket) if request.ticket else None
     return temporary_pb2.FindOwnerResponse(
-        place=thing.place, resource=owner.name, generation=owner.generation, is_part=thing.ownership.is_part
+        place=thing.place,
+        resource=owner.name,
+        generation=owner.generation,
+        is_part=thing.ownership.is_part,
+        ticket_was_used=ticket is not None and ticket.state is LeaseState.RELEASED,
     )
 
 
-def _wait_for_lost_maker(call: Call, place: temporary_pb2.Place) -> None:
-    """A restore may have lost the lease of a block that still runs, and that will register its cleanup again."""
-    machine = call.node.machine
-    if machine.cleanups_paused and machine.quarantine_left_ms is not None and DRAWN_NAME.search(place.path):
-        problem = f"the cluster was restored, and cannot tell yet whether {places.location_of(place)} is temporary"
-        remedy = "try again when its maker is back, or the operator has resumed cleanups"
-        raise errors.of_reason("HANDLER_DISABLED", f"{problem}; {remedy}", retry_after_ms=errors.HANDLER_RETRY_MS)
-
-
-def _only_bucket_knows(call: Call, cleanup: CleanupSpec) -> bool:
-    return "bucket" in dict(cleanup.parameters) and not call.node.machine.is_kept(cleanup.target)
-
-
-async def _is_missing_in_bucket(call: Call, cleanup: CleanupSpec) -> bool:
-    """Only the store can tell a cleaned object from a permanent one. Without its answer, the program finds out."""
-    if (why := call.node.cleanups.disabled().get(cleanup.handler)) and DRAWN_NAME.search(cleanup.target):
-        raise errors.handler_disabled(cleanup.handler, why)  # it is probably gone, and another node may know
+async def _require_in_bucket(call: Call, place: temporary_pb2.Place, cleanup: CleanupSpec) -> None:
+    """Only the store can tell a cleaned object from a permanent one."""
+    is_there = None
     with suppress(TimeoutError):
         async with asyncio.timeout(call.timeout_s * OBSERVE_SHARE):
-            return await call.node.cleanups.is_absent(cleanup.handler, dict(cleanup.parameters))
-    return False
+            is_there = await call.node.cleanups.is_there(cleanup.handler, dict(cleanup.parameters))
+    if is_there is None:
+        _refuse_if_drawn(place, "this node gets no answer from its bucket; try again")
+    elif not is_there:
+        raise _gone(place, "is gone, or was never written")
+
+
+def _refuse_if_drawn(place: temporary_pb2.Place, why: str) -> None:
+    """In doubt, a thing that is named as a temporary one is not called permanent. Any other stays usable."""
+    if DRAWN_NAME.search(place.path):
+        message = f"it is not known whether {places.location_of(place)} is permanent: {why}"
+        raise errors.of_reason("OWNER_UNKNOWN", message, retry_after_ms=errors.HANDLER_RETRY_MS)
 
 
 async def _find(call: Call, request: temporary_pb2.FindOwnerRequest | temporary_pb2.HandOverRequest) -> _Thing:

@@ -9,6 +9,7 @@ import hashlib
 
 import msgspec
 
+from garbagetruck.base.roots import TICKET_PREFIX
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.ids import ID_LENGTH, id_of
@@ -16,9 +17,8 @@ from garbagetruck.cluster.machine.model import TICKET_HOLDER, Resource
 from garbagetruck.cluster.machine.outcomes import LeaseView
 from garbagetruck.v1 import lease_pb2, temporary_pb2
 
-PREFIX = "gtt_"
-"""Lets secret scanners find a leaked ticket."""
 SECRET_BYTES = 16
+CHECKSUM_BYTES = 4
 UNKNOWN = "the cluster does not know this ticket: it ended a while ago, or was lost in a restore"
 
 
@@ -26,7 +26,6 @@ class Ticket(msgspec.Struct, array_like=True, frozen=True):
     """FORMAT: tickets wait in applications' queues while the nodes are upgraded."""
 
     secret: bytes
-    issuer: bytes
     root: str
     path: str
     root_id: str
@@ -35,28 +34,27 @@ class Ticket(msgspec.Struct, array_like=True, frozen=True):
 
 
 def write(call: Call, secret: bytes, place: temporary_pb2.Place) -> str:
-    ticket = Ticket(secret, _issuer(call), place.root, place.path, place.root_id, place.host, place.handler)
-    return PREFIX + base64.urlsafe_b64encode(msgspec.msgpack.encode(ticket)).decode().rstrip("=")
+    """The text begins with a checksum, which also covers the cluster and the namespace."""
+    body = msgspec.msgpack.encode(Ticket(secret, place.root, place.path, place.root_id, place.host, place.handler))
+    issuer = f"{call.node.machine.cluster_id}\n{call.namespace}\n".encode()
+    checksum = hashlib.blake2b(issuer + body, digest_size=CHECKSUM_BYTES).digest()
+    return TICKET_PREFIX + base64.urlsafe_b64encode(checksum + body).decode().rstrip("=")
 
 
 def place_of(call: Call, text: str) -> temporary_pb2.Place:
     """Raises `CallError`. A ticket that is damaged or misdirected is not called gone: its message would be dropped."""
     try:
-        ticket = msgspec.msgpack.decode(base64.urlsafe_b64decode(f"{text.removeprefix(PREFIX)}=="), type=Ticket)
+        body = base64.urlsafe_b64decode(f"{text.removeprefix(TICKET_PREFIX)}==")[CHECKSUM_BYTES:]
+        fields = msgspec.structs.asdict(msgspec.msgpack.decode(body, type=Ticket))
     except ValueError:
-        ticket = None
-    if ticket is None or not text.startswith(PREFIX):
-        raise errors.invalid("ticket", f"is not a whole ticket; pass on all of its text, which begins with {PREFIX}")
-    if ticket.issuer != _issuer(call):
-        problem = f"was made in another cluster, or in another namespace than {call.namespace!r}"
-        raise errors.invalid("ticket", f"{problem}; connect to the one that its sender uses")
-    return temporary_pb2.Place(
-        root=ticket.root, path=ticket.path, root_id=ticket.root_id, host=ticket.host, handler=ticket.handler
-    )
-
-
-def _issuer(call: Call) -> bytes:
-    return hashlib.blake2b(f"{call.node.machine.cluster_id}\n{call.namespace}".encode(), digest_size=4).digest()
+        raise errors.invalid(
+            "ticket", f"is incomplete; pass on all of its text, which begins with {TICKET_PREFIX}"
+        ) from None
+    secret = fields.pop("secret")
+    if write(call, secret, place := temporary_pb2.Place(**fields)) != text:
+        problem = f"was changed, or was made in another cluster or in another namespace than {call.namespace!r}"
+        raise errors.invalid("ticket", f"{problem}; pass it on as it is, and connect as its sender does")
+    return place
 
 
 def lease_id_of(text: str) -> str:

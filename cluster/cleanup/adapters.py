@@ -117,13 +117,12 @@ class RegistryResolver(CleanupResolver):
         ]
 
     @override
-    async def is_absent(self, handler: str, parameters: Mapping[str, str]) -> bool:
+    async def is_there(self, handler: str, parameters: Mapping[str, str]) -> bool | None:
         registered = self._registry.find(handler)
-        if registered is None or handler in self._registry.disabled:
-            return False
-        with suppress(ObservationError, InvalidParametersError, NotYet, Keep, WrongStore):
-            return await registered.handler.observe(parameters) == ABSENT
-        return False
+        if registered is not None and handler not in self._registry.disabled:
+            with suppress(ObservationError, InvalidParametersError, NotYet, Keep, WrongStore):
+                return await registered.handler.observe(parameters) != ABSENT
+        return None
 
 
 def registry_of(

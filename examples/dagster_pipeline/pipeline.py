@@ -1,9 +1,8 @@
-"""A Dagster job whose stages pass files. Given the id of a failed run, this program re-executes it from its failure."""
+"""A Dagster job whose stages pass tickets. Given the id of a failed run, it re-executes that from its failure."""
 
 import gzip
 import sys
 from contextlib import suppress
-from typing import NamedTuple
 
 import dagster as dg
 
@@ -12,44 +11,39 @@ import garbagetruck
 TICKET_TTL = "7d"  # the longest pause between two stages, and the time in which a failed run can be re-executed
 
 
-class File(NamedTuple):
-    path: str
-    ticket: str
-
-
 @dg.op(out={"to_count": dg.Out(), "to_compress": dg.Out()})
-def export() -> tuple[File, File]:
+def export() -> tuple[str, str]:
     with garbagetruck.temp_file(suffix=".csv") as table:
         table.path.write_text("".join(f"{number},{number**2}\n" for number in range(1000)))
-        return File(str(table), table.hand_over(TICKET_TTL)), File(str(table), table.hand_over(TICKET_TTL))
+        return table.hand_over(TICKET_TTL), table.hand_over(TICKET_TTL)
 
 
 @dg.op
-def count(table: File) -> int:
-    with garbagetruck.use(table.path) as source:
+def count(table: str) -> int:
+    with garbagetruck.use(table) as source:
         return len(source.path.read_text().splitlines())
 
 
 @dg.op
-def compress(table: File) -> File:
-    with garbagetruck.use(table.path) as source, garbagetruck.temp_file(suffix=".csv.gz") as archive:
+def compress(table: str) -> str:
+    with garbagetruck.use(table) as source, garbagetruck.temp_file(suffix=".csv.gz") as archive:
         archive.path.write_bytes(gzip.compress(source.path.read_bytes()))
-        return File(str(archive), archive.hand_over(TICKET_TTL))
+        return archive.hand_over(TICKET_TTL)
 
 
 @dg.op
-def publish(archive: File, rows: int) -> str:
+def publish(archive: str, rows: int) -> str:
     """A stage of its own: if `compress` kept its archive, each of its attempts could leave a permanent file."""
-    with garbagetruck.use(archive.path) as result:
+    with garbagetruck.use(archive) as result:
         result.keep()
     dg.get_dagster_logger().info("kept %d rows in %s", rows, result)
     return str(result)
 
 
 @dg.op(ins={"after": dg.In(dg.Nothing)})
-def end_ticket(file: File) -> None:
+def end_ticket(ticket: str) -> None:
     """Runs once Dagster has recorded the reader's success. Until then the reader may need its input again."""
-    with suppress(garbagetruck.Gone), garbagetruck.take_over(file.ticket):  # gone: an earlier attempt ended the ticket
+    with suppress(garbagetruck.Gone), garbagetruck.take_over(ticket):  # gone: an earlier attempt ended the ticket
         pass
 
 

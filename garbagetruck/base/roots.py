@@ -1,4 +1,4 @@
-"""What handlers, the API and clients agree on about the roots in which temporary things are made."""
+"""What handlers, the API and clients agree on about temporary things, and the roots in which they are made."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -9,6 +9,8 @@ HANDLER_FILE = ".garbagetruck-handler"
 """In the root of a `garbagetruck worker`: the name of its handler."""
 TEMPORARY_HOLDER = "temp@"
 """FORMAT. The holder of a host's temporary things is its grant's prefix, this, and the host's name."""
+TICKET_PREFIX = "gtt_"
+"""Lets secret scanners find a leaked ticket."""
 BUCKET_SCHEME = "s3://"
 ANY_BUCKET = f"{BUCKET_SCHEME}*"
 """The `TemporaryRoot.location` of a handler that serves every bucket."""

@@ -20,9 +20,9 @@ def run(*command, **options):
     return done.stdout
 
 
-def readme_program():
-    """The README's program that opens a session."""
-    programs = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
+def session_program():
+    """The manual's first program that opens a session."""
+    programs = re.findall(r"```python\n(.*?)```", (ROOT / "docs/client.md").read_text(), re.DOTALL)
     return next(each for each in programs if "import garbagetruck" in each and ".session(" in each)
 
 

@@ -164,7 +164,7 @@ def test_ticket_may_be_ended_again_after_its_file_went(pipeline):
         script = 'python -c "from pipeline import *; $PROGRAM"'
         return pipeline.example.run(script, PROGRAM=program, GARBAGETRUCK_DIR=str(pipeline.folder))
 
-    file = call("first, second = export(); end_ticket(first); end_ticket(second); print(second)")
+    file = call("first, second = export(); end_ticket(first); end_ticket(second); print(repr(second))")
     until(lambda: not pipeline.files())
     assert call(f"print(end_ticket({file}))") == "None\n"
 

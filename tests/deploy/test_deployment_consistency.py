@@ -10,7 +10,7 @@ import pytest
 from garbagetruck import __version__
 from garbagetruck.cluster.config.loading import load_settings
 from tests.architecture.checkout import ROOT, committed_texts
-from tests.deploy.files import DEPLOY, readme_program, unit
+from tests.deploy.files import DEPLOY, session_program, unit
 
 
 def test_every_deployment_names_the_current_version():
@@ -44,5 +44,5 @@ def test_the_grant_allows_the_holder_of_the_readme(page):
         r"cat > grants.toml <<EOF\n(.*?)^EOF", (ROOT / "docs" / page).read_text(), re.DOTALL | re.MULTILINE
     )
     patterns = tomllib.loads(grants)["app"].get("holders", [])
-    holders = re.findall(r'holder="(.*?)"', readme_program())
+    holders = re.findall(r'holder="(.*?)"', session_program())
     assert [holder for holder in holders if not any(fnmatchcase(holder, each) for each in patterns)] == []

@@ -11,7 +11,7 @@ import pytest
 from garbagetruck.storage.embedded.server import EmbeddedPostgres
 from tests import programs
 from tests.contract.storage.certificates import tls_options
-from tests.deploy.files import readme_program, run, unit
+from tests.deploy.files import run, session_program, unit
 from tests.deploy.holders import changed_grace, grace_ms, load, replacing, voters
 from tests.deploy.stand_ins import Compose, Systemd
 from tests.support.waiting import until
@@ -58,8 +58,8 @@ def back_up(site):
     assert "nothing was verified" not in site.follow("Back up", part=slice(2, None))
 
 
-def assert_readme_program_runs(site):
-    program = readme_program().replace("garbagetruck-data/files", "/srv/uploads")
+def assert_session_program_runs(site):
+    program = session_program().replace("garbagetruck-data/files", "/srv/uploads")
     before = set(site.uploads.iterdir())
     site.type(f"GARBAGETRUCK_TOKEN_FILE=app.token python <<'END'\n{program}END")
     (written,) = set(site.uploads.iterdir()) - before
@@ -68,7 +68,7 @@ def assert_readme_program_runs(site):
 
 def test_machine_lifecycle_works_as_documented(machines):
     site = machines
-    assert_readme_program_runs(site)
+    assert_session_program_runs(site)
     site.follow("The grace")
     assert grace_ms(site, "billing") == 900_000
     (site.desk / "scratch").mkdir()
@@ -124,7 +124,7 @@ def test_machines_are_restored(machines, loss):
 def test_compose_lifecycle_works_as_documented(tmp_path):
     with closing(Compose(tmp_path)) as site:
         site.follow("Found the cluster, once")
-        assert_readme_program_runs(site)
+        assert_session_program_runs(site)
         with changed_grace(site), load(site):
             site.follow("Restart or upgrade")
             with replacing(site, "n3", among=3):

@@ -252,6 +252,7 @@ async def test_tickets_pass_between_languages_and_grants(run, cluster):
     body = """
         say(await failure(use(given.path, say)));
         await takeOver(given.ticket, () => { throw 7; }).catch(say);
+        await use(given.ticket, () => {});
         say(await takeOver(Buffer.from(`${given.ticket}\\n`), (file) => {
             fs.appendFileSync(file.path, " and Node.js");
             return file.handOver("1h30m");

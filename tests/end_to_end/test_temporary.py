@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import pickle
 import re
 import shutil
 import signal
@@ -207,7 +208,8 @@ def test_place_within_leased_folder_is_refused():
 
 
 @pytest.mark.parametrize(
-    "arguments", [{"prefix": "../"}, {"suffix": "/x"}, {"mode": "w"}, {"dir": "gs://b/"}, {"ttl": "soon"}]
+    "arguments",
+    [{"prefix": "../"}, {"suffix": "/x"}, {"suffix": "\n"}, {"mode": "w"}, {"dir": "gs://b/"}, {"ttl": "soon"}],
 )
 def test_bad_argument_is_named(arguments):
     with pytest.raises(InvalidArgument, match=f"^{next(iter(arguments))}: "), temp_file(**arguments):
@@ -376,6 +378,40 @@ def test_i12_ticket_of_a_refused_receiver_leaves_a_hold(node, admin):
     assert file.path.exists()
 
 
+def test_use_leaves_its_ticket_open(admin, caplog):
+    with temp_file() as file:
+        ticket = file.hand_over("1h")
+        with use(ticket) as read:
+            assert read.path == file.path
+        assert TICKETS in holders(admin, str(file))
+        for warnings in (0, 1):
+            with take_over(ticket):
+                assert caplog.text.count("was used before") == warnings
+
+
+def test_ticket_of_a_removed_file_is_gone():
+    with temp_file() as file:
+        ticket = file.hand_over("1h")
+        file.path.unlink()
+    with pytest.raises(Gone), take_over(ticket):
+        pytest.fail("the block ran")
+
+
+async def test_hand_over_without_its_await_fails_the_block():
+    with pytest.raises(RuntimeError, match="not awaited"):
+        async with temp_file() as file:
+            file.hand_over("1h").close()
+
+
+def test_habits_of_tempfile_get_advice():
+    with temp_dir() as work:
+        assert work / "a" == work.path / "a"
+        with pytest.raises(AttributeError, match="use its `path`"):
+            work.write(b"")
+        with pytest.raises(TypeError, match="hand_over"):
+            pickle.dumps(work)
+
+
 def test_ticket_for_a_kept_file_can_be_repeated():
     with temp_file() as file:
         before = file.hand_over("1h")
@@ -414,8 +450,9 @@ def test_wrong_ticket_only_fails(node, admin):
         other.take_over(ticket),
     ):
         pytest.fail("the block ran")
-    with pytest.raises(Gone), take_over(ticket[:10] + ("A" if ticket[10] != "A" else "B") + ticket[11:]):
-        pytest.fail("the block ran")
+    for at in (5, 20, len(ticket) // 2, len(ticket) - 1):
+        with pytest.raises(InvalidArgument), take_over(ticket[:at] + "AB"[ticket[at] == "A"] + ticket[at + 1 :]):
+            pytest.fail("the block ran")
     assert holders(admin, str(file)) == [TICKETS]
 
 

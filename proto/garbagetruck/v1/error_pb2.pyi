@@ -294,6 +294,10 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """The thing that a path or a ticket names is gone or is being cleaned, or the cluster no longer knows the ticket.
     Remedy: Make the thing again. For a ticket that was delivered twice, drop the message.
     """
+    ERROR_REASON_OWNER_UNKNOWN: _ErrorReason.ValueType  # 93
+    """A thing has the name of a temporary one and no owner, and the node cannot tell yet whether it is permanent.
+    Remedy: Retry when its bucket answers. After a restore, retry when its maker is back or cleanups are resumed.
+    """
 
 class ErrorReason(_ErrorReason, metaclass=_ErrorReasonEnumTypeWrapper):
     """Every value of google.rpc.ErrorInfo.reason that this API uses; on the wire without the prefix `ERROR_REASON_`.
@@ -570,6 +574,10 @@ Remedy: Leave the thing to its other keepers, or end all keeps with `unkeep_all`
 ERROR_REASON_GONE: ErrorReason.ValueType  # 92
 """The thing that a path or a ticket names is gone or is being cleaned, or the cluster no longer knows the ticket.
 Remedy: Make the thing again. For a ticket that was delivered twice, drop the message.
+"""
+ERROR_REASON_OWNER_UNKNOWN: ErrorReason.ValueType  # 93
+"""A thing has the name of a temporary one and no owner, and the node cannot tell yet whether it is permanent.
+Remedy: Retry when its bucket answers. After a restore, retry when its maker is back or cleanups are resumed.
 """
 Global___ErrorReason: _TypeAlias = ErrorReason  # noqa: Y015
 

@@ -198,12 +198,15 @@ class FindOwnerResponse(_message.Message):
     RESOURCE_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
     IS_PART_FIELD_NUMBER: _builtins.int
+    TICKET_WAS_USED_FIELD_NUMBER: _builtins.int
     resource: _builtins.str
     """The resource to lease. Empty: the thing is kept or untracked, and needs no lease."""
     generation: _builtins.int
     """The generation of that resource."""
     is_part: _builtins.bool
     """The resource owns a folder above the thing, so a keep would keep all of that folder."""
+    ticket_was_used: _builtins.bool
+    """A block has completed with this ticket before, so it has not protected the thing since."""
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
         """The response's header."""
@@ -220,10 +223,11 @@ class FindOwnerResponse(_message.Message):
         resource: _builtins.str = ...,
         generation: _builtins.int = ...,
         is_part: _builtins.bool = ...,
+        ticket_was_used: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "place", b"place"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "header", b"header", "is_part", b"is_part", "place", b"place", "resource", b"resource"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "header", b"header", "is_part", b"is_part", "place", b"place", "resource", b"resource", "ticket_was_used", b"ticket_was_used"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

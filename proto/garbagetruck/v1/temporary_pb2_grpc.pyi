@@ -29,7 +29,8 @@ class TemporaryServiceStub:
     It then acquires it with `existing` and `generation`, and asks again if that is refused.
 
     Errors: NOT_FOUND (GONE), FAILED_PRECONDITION (TARGET_IN_USE: another namespace owns it; TARGET_OVERLAPS: it is a
-    folder that has no owner, and contains things that have one), INVALID_ARGUMENT, UNAVAILABLE (HANDLER_DISABLED).
+    folder that has no owner, and contains things that have one), INVALID_ARGUMENT, UNAVAILABLE (HANDLER_DISABLED,
+    OWNER_UNKNOWN).
     """
     HandOver: _aio.UnaryUnaryMultiCallable[_temporary_pb2.HandOverRequest, _temporary_pb2.HandOverResponse]
     """Makes a ticket, which protects a thing for a time without any renewal. Needs feature level 9.
@@ -69,7 +70,8 @@ class TemporaryServiceServicer(metaclass=_abc_1.ABCMeta):
         It then acquires it with `existing` and `generation`, and asks again if that is refused.
 
         Errors: NOT_FOUND (GONE), FAILED_PRECONDITION (TARGET_IN_USE: another namespace owns it; TARGET_OVERLAPS: it is a
-        folder that has no owner, and contains things that have one), INVALID_ARGUMENT, UNAVAILABLE (HANDLER_DISABLED).
+        folder that has no owner, and contains things that have one), INVALID_ARGUMENT, UNAVAILABLE (HANDLER_DISABLED,
+        OWNER_UNKNOWN).
         """
 
     @_abc_1.abstractmethod

@@ -4,7 +4,7 @@ import asyncio
 import os
 import subprocess
 import sys
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 import botocore.session
 import pytest
@@ -183,6 +183,15 @@ def test_crash_spares_the_ticket(cluster):
     cluster.advance("1h")
     with garbagetruck.take_over(ticket) as taken:
         assert taken.path.exists()
+
+
+def test_ticket_ends_after_an_outage(cluster, calls):
+    with calls.temp_file() as sent:
+        ticket = sent.hand_over("7d")
+    with ExitStack() as outage, calls.take_over(ticket):
+        outage.enter_context(cluster.unavailable())
+    cluster.advance("1m")
+    assert names_in(cluster.root) == []
 
 
 def test_outage_loses_nothing(cluster, calls):
