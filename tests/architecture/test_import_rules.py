@@ -85,7 +85,10 @@ def test_machine_imports_only_pure_modules() -> None:
 def test_machine_imports_only_pure_project_code() -> None:
     graph = import_graph()
     inside = {"garbagetruck.cluster.machine", *graph.find_descendants("garbagetruck.cluster.machine")}
-    pure = {f"garbagetruck.base.{each}" for each in ("batching", "durations", "plurals", "targets", "units", "wording")}
+    pure = {
+        f"garbagetruck.base.{each}"
+        for each in ("batching", "durations", "plurals", "roots", "targets", "units", "wording")
+    }
     outside = {
         (importer, imported)
         for importer in inside

@@ -31,7 +31,7 @@ BLOCK = re.compile(r"^```console\n(.*?)^```", re.MULTILINE | re.DOTALL)
 COMMAND = re.compile(r"^\$ (.*<<'?(\w+)'?.*\n(?:.*\n)*?\2$|(?:.*\\\n)*.*)", re.MULTILINE)
 EXITS = re.compile(r"\s#.*\bexits (\d+)")
 PROXY = r"""#!/usr/bin/env bash
-case "$1 $2" in "lease exec" | "up "* | "serve "* | "bench "* | "chaos "* | "config check")
+case "$1 $2" in "lease exec" | "run "* | "up "* | "serve "* | "bench "* | "chaos "* | "config check")
     exec "$PAGE_PYTHON" -c 'from garbagetruck.cli.main import main; main()' "$@"
 esac
 call=$PAGE_CALLS.$$

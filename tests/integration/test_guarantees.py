@@ -45,6 +45,8 @@ TRIED_BY = {
     "The program reaches the cluster": "i15_files_survive_rolling_restart i15_files_survive_certificate_expiry",
     "An outage or restart": "i15_files_survive_outage_of_six_ttls i15_open_block_resumes_after_long_restore",
     "With `resume`, the grace counts": "i12_holder_takes_its_resource_back i12_comeback_keeps_all_steps_after_restore",
+    "A thing that was handed over": "workflow_survives_kills_and_duplicates",
+    "Its ticket has not expired": "ticket_passes_between_grants i12_ticket_of_a_refused_receiver_leaves_a_hold",
     "A kept thing": "i14_keeps_survive_restarts_and_restore i14_returning_holder_ends_no_keep",
     "The cluster remembers the keep": "i14_unkeep_does_not_end_another_names_keep i14_keeps_of_an_older_level_count",
     "That includes retried jobs": (
@@ -70,6 +72,7 @@ TRIED_BY = {
     "If that fails or is held back": "i16_node_without_its_volume_is_named i9_refused_return_holds_the_other_name",
     "An acquire in a session that raises": "i4_acquire_applied_late_is_released acquire_with_caller_id_is_not_released",
     # What your application must do
+    "`temp_dir`, `temp_file`": "i1_use_holds_the_folder_above paused_receiver_takes_its_lease_back_by_the_ticket",
     "Lease first, then create": "i4_the_grace_outlasts_a_slow_presigned_upload",
     "A thing that is written after": "i1_file_created_after_observe_stays",
     "Every user of a thing": "i1_reader_blocks_unkeep_under_other_name",

@@ -110,4 +110,4 @@ def test_i15_a_disabled_handler_does_not_make_a_thing_permanent(outcome_of, monk
         async with running.truck.use(f"{BUCKET}/gt0aaaaaaaaaaaaa"):
             return "granted"
 
-    assert "its store has moved" in str(outcome_of(job))
+    assert outcome_of(job).reason == "OWNER_UNKNOWN"
