@@ -122,7 +122,8 @@ def site(tmp_path_factory):
 
 @pytest.mark.long
 @pytest.mark.parametrize("worker", [of_container(WORKER_POD), of_unit()], ids=["DaemonSet", "systemd"])
-def test_worker_removes_folder_of_ended_app(worker, site, tmp_path):
+def test_worker_removes_folder_of_ended_app(worker, site, tmp_path_factory):
+    tmp_path = tmp_path_factory.mktemp("t")  # short enough for sockets in TMPDIR
     (desk, endpoints), scratch = site, tmp_path / "scratch"
     scratch.mkdir()
     (tmp_path / "render").write_text(RENDER)
