@@ -43,7 +43,7 @@ class PlainFiles(Handler):
             parameters={"root": name},
             id=(folder / ID_FILE).read_text().strip(),
             has_folders=self._options.directories,
-            is_default=name == self._options.default_root,
+            is_default=self._options.default_root and name == self._roots[0].name,
         )
 
     @override

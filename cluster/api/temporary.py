@@ -49,7 +49,7 @@ async def find_folder(call: Call, request: temporary_pb2.FindFolderRequest) -> t
     else:
         folder = _default(call, for_folders=for_folders)
     if machine.ownership(folder.child(ANY_NAME).completed(call).target).is_part:
-        problem = f"{folder.location} lies within a leased folder, and goes with that; just write there, as to `work.path / name`"
+        problem = f"{folder.location} lies within a leased folder, so just write there, as to `work.path / name`"
         message = places.refusal(call, problem, for_folders=for_folders).message
         raise errors.of_refusal(Refused(Reason.TARGET_OVERLAPS, message, "place"))
     return temporary_pb2.FindFolderResponse(

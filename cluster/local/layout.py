@@ -315,7 +315,7 @@ def _handlers_of(folder: Path, options: UpOptions) -> tuple[dict[str, Any], str]
 
     Nodes follow a copy of the user's file, unless that can be read only once.
     """
-    own: dict[str, Any] = {_FILE_HANDLER: {"roots": _roots(folder, options.file_roots), "default_root": _FILES}}
+    own: dict[str, Any] = {_FILE_HANDLER: {"roots": _roots(folder, options.file_roots), "default_root": True}}
     if _removes_directories(folder, options):
         own[_FILE_HANDLER]["directories"] = True
     if not is_installed("worker"):  # a plug-in of that name would get these tables

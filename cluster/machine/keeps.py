@@ -210,6 +210,13 @@ def remember(state: State, resource: Resource) -> None:
     _evict(state, 1)
 
 
+def add_targets(state: State, resource: Resource) -> None:
+    """After a restore, a reader may have kept the bare name before its maker came back with the cleanups."""
+    name = _of_name(state, *resource.key)
+    if resource.cleanup is not None and any(_keepers(state, name)) and not state.keeps.places_of(name):
+        remember(state, resource)
+
+
 def set_budget(state: State, mib_max: int) -> None:
     keeping = state.keeping or Keeping(0)
     if not keeping.mib_max:

@@ -76,7 +76,8 @@ _shared: Callable[[int], int] = lru_cache(maxsize=16)(int)
 def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
     if refusal := _may_acquire(state, operation):
         return refusal
-    if operation.lost_generation and comebacks.follows_restore(state, operation):
+    was_lost = operation.lost_generation and comebacks.follows_restore(state, operation)
+    if was_lost:
         _forget_earlier_lives(state, operation)
     is_back = comebacks.is_comeback(state, operation)
     no_room = None if is_back else _no_room(state, operation)
@@ -104,6 +105,8 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
     )
     resource = resources.attach(state, operation, lease)
     state.add_lease(lease)
+    if was_lost:
+        keeps.add_targets(state, resource)
     if operation.cleanup is not None and state.features.stores:
         stores.note_use(state, (operation.cleanup, *operation.later))
     _emit(state, _ACQUIRED, lease)

@@ -234,6 +234,13 @@ def test_i14_returning_holder_ends_no_keep(log):
     refused(log.one(acquiring(log, "r", file("a"), unkeep=True)), Reason.KEPT_BY_OTHERS)
 
 
+def test_i14_readers_keep_covers_the_maker_that_returns_later(log):
+    lost = restore(log)
+    log.release(acquire(log, "r", lost_generation=lost).lease.id, keep=True)
+    assert abandon(log, "r", file("a"), lost_generation=lost).kept
+    assert log.machine.is_kept(file("a").target)
+
+
 def test_name_kept_without_a_cleanup_protects_no_target(log):
     keep(log, "r")
     assert not abandon(log, "r", file("a")).kept

@@ -89,8 +89,8 @@ class FileOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
     """Whether the folders that a cleanup leaves empty are removed, too, up to the root."""
     trash: str = ""
     """How long removed things stay in their root's trash, as in `7d`. Empty or zero: they are deleted at once."""
-    default_root: str = ""
-    """The name of the root in which `temp_dir`, `temp_file` and `garbagetruck run` work if they are given no folder."""
+    default_root: bool = False
+    """Whether `temp_dir`, `temp_file` and `garbagetruck run` work in the first root if they are given no folder."""
 
 
 class RootTable:
@@ -190,7 +190,7 @@ class FileHandler(BatchHandler):
                 real=state.root.real,
                 id=state.id,
                 has_folders=self._options.directories,
-                is_default=name == self._options.default_root,
+                is_default=self._options.default_root and name == self._roots[0].name,
                 cleaner_uid=os.geteuid() if state.owner is None else state.owner,
                 cleaner_gids=(os.getegid(), *os.getgroups()),
             )
@@ -528,8 +528,6 @@ def file_handlers(
         read = read_options(name, options, FileOptions)
         roots = _read_roots(name, read.roots)
         trash_ms = _read_trash_ms(name, read.trash)
-        if read.default_root not in ("", *(names := [root.name for root in roots])):
-            raise HandlerSettingsError(name, "default_root", "is not a root's name", f"write one of {', '.join(names)}")
         configured.enter(name, [root.configured for root in roots])
         return FileHandler(
             name, roots, real, options=read, trash_ms=trash_ms, markers=shared, run_blocking=run_blocking

@@ -46,7 +46,7 @@ def test_files(garbagetruck_cluster, tmp_path):
 @pytest.mark.parametrize("is_configured", [False, True])
 def test_temporary_things(garbagetruck_cluster, tmp_path, is_configured):
     if is_configured:
-        garbagetruck_cluster.handle("file", kind="file", roots=[tmp_path], directories=True, default_root=tmp_path.name)
+        garbagetruck_cluster.handle("file", kind="file", roots=[tmp_path], directories=True, default_root=True)
     with garbagetruck.temp_dir() as work, garbagetruck.temp_file(tmp_path) as draft, garbagetruck.use(work):
         (work.path / "a").touch()
         draft.hand_over("1m")

@@ -126,7 +126,7 @@ def test_other_paths_are_only_recorded(cluster, truck, tmp_path):
 def test_real_handler_replaces_the_roots(cluster, tmp_path, name):
     (root := tmp_path / "real").mkdir()
     (tmp_path / "untracked").touch()
-    cluster.handle(name, kind="file", roots=[root], default_root="real")
+    cluster.handle(name, kind="file", roots=[root], default_root=True)
     with garbagetruck.temp_file() as made, garbagetruck.use(tmp_path / "untracked"):
         assert made.path.parent == root
     with pytest.raises(InvalidArgument, match="lies in no root"), garbagetruck.temp_file(tmp_path):
