@@ -62,6 +62,8 @@ RETRY_S_MAX = 30.0
 LOOK_EVERY_S = 2.0
 LOOK_S_MAX = 10.0
 """How often a handler identifies its stores, and how long that may take."""
+CANCEL_AGAIN_S = 1.0
+"""A driver may swallow a cancellation, or hang while it tidies up after one."""
 STORE_TEXT_BYTES_MAX = 4_096
 NOT_STARTED = "it has not started yet"
 
@@ -328,7 +330,7 @@ class HandlerRegistry:
         while self._tasks:
             for task in self._tasks:
                 task.cancel()
-            await asyncio.wait(self._tasks)
+            await asyncio.wait(self._tasks, timeout=CANCEL_AGAIN_S)
         for registered in reversed([*self._started.values()]):
             await self._stop(registered)
 
