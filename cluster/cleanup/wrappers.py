@@ -27,7 +27,7 @@ from typing_extensions import override
 from garbagetruck.base.roots import TemporaryRoot
 from garbagetruck.cluster.handlers import AttemptError
 from garbagetruck.cluster.handlers.batches import BatchHandler, OnAnswer, clean_all, observe_all
-from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler, Store
+from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler, Space, Store
 
 CALLS_LEFT_MAX = 16
 START_S_MAX = 30.0
@@ -75,6 +75,10 @@ class _Wrapper(Handler):
     @override
     def list_temporary_roots(self) -> Sequence[TemporaryRoot]:
         return self._inner.list_temporary_roots()
+
+    @override
+    def list_space(self) -> Sequence[Space]:
+        return self._inner.list_space()
 
     @override
     async def identify_stores(self) -> Mapping[str, str]:

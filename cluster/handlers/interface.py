@@ -27,7 +27,7 @@ import enum
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import ClassVar, Self
 
 from garbagetruck.base.problems import ProblemError
 from garbagetruck.base.roots import TemporaryRoot
@@ -115,6 +115,42 @@ class Store:
     """Whatever else decides what a recorded cleanup deletes there. Only a digest of it is stored."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Space:
+    """How full one store is, as this node last measured it. The fields are those of `Space` in cluster.proto."""
+
+    store: str
+    """As in `Store.name`."""
+    free_bytes: int
+    total_bytes: int
+    floor_bytes: int = 0
+    """With less free space, the trash is purged early. 0: never."""
+    trash_entries: int = 0
+    trash_bytes: int | None = None
+    """None until the trash has been measured."""
+    purged_bytes: int = 0
+    """What this process has freed by purging. Like the two below, it counts from the handler's start."""
+    purged_early: int = 0
+    """Entries that it purged before their time, for the floor."""
+    purges_failed: int = 0
+    purge_problem: str = ""
+    """The first failure of the latest purge; empty if there was none."""
+
+
+class SizedIdentity(str):  # noqa: SLOT000 - a subclass of `str` cannot have slots
+    """What `observe` may return if it has also seen how large the whole target is.
+
+    The size is committed with the claim. So it is still known if the report of the deletion is lost.
+    """
+
+    size_bytes: int
+
+    def __new__(cls, identity: str, size_bytes: int) -> Self:
+        made = super().__new__(cls, identity)
+        made.size_bytes = size_bytes
+        return made
+
+
 class Verdict(enum.Enum):
     """How an attempt ended."""
 
@@ -148,19 +184,21 @@ class CleanupResult:
     """Whether it is certain that this attempt has removed nothing, and cannot do so later."""
     trash_until_s: float | None = None
     """When the removed target is purged from the handler's trash, in seconds since 1970; None if it is in none."""
+    removed_bytes: int | None = None
+    """What this attempt alone has deleted, or moved into the trash. None: not known."""
 
     @classmethod
-    def done(cls) -> "CleanupResult":
+    def done(cls, *, removed_bytes: int | None = None) -> "CleanupResult":
         """This attempt removed the target."""
-        return cls(Verdict.DONE)
+        return cls(Verdict.DONE, removed_bytes=removed_bytes)
 
     @classmethod
-    def trashed(cls, until_s: float) -> "CleanupResult":
+    def trashed(cls, until_s: float, *, removed_bytes: int | None = None) -> "CleanupResult":
         """The target is in the handler's trash, by this attempt or an earlier one, until `until_s` seconds since 1970.
 
         The cluster only tells that time. The handler must purge the trash itself, and bypass it for `call.erase`.
         """
-        return cls(Verdict.DONE, trash_until_s=until_s)
+        return cls(Verdict.DONE, trash_until_s=until_s, removed_bytes=removed_bytes)
 
     @classmethod
     def already_gone(cls) -> "CleanupResult":
@@ -168,12 +206,12 @@ class CleanupResult:
         return cls(Verdict.ALREADY_GONE)
 
     @classmethod
-    def goes_on(cls, left: str = "") -> "CleanupResult":
+    def goes_on(cls, left: str = "", *, removed_bytes: int | None = None) -> "CleanupResult":
         """A part is gone, and the next attempt follows at once. `left` describes what remains, for people.
 
         Use it only after progress: an attempt that removed nothing has failed.
         """
-        return cls(Verdict.GOES_ON, left[:ERROR_CHARACTERS_MAX])
+        return cls(Verdict.GOES_ON, left[:ERROR_CHARACTERS_MAX], removed_bytes=removed_bytes)
 
     @classmethod
     def accepted(
@@ -202,13 +240,17 @@ class CleanupResult:
         again_in_s: float | None = None,
         of_target: bool = False,
         untouched: bool = False,
+        removed_bytes: int | None = None,
     ) -> "CleanupResult":
         """The target is still there, or nobody knows. `error` must not contain a secret: it is stored and shown.
 
         With `untouched` the resource can be leased again, unless an earlier attempt may have removed something. Set it
         only if that is certain, as after a rollback or a refused connection, and never after a timeout.
         """
-        return cls(Verdict.FAILED, error[:ERROR_CHARACTERS_MAX], retryable, again_in_s, of_target, untouched=untouched)
+        error = error[:ERROR_CHARACTERS_MAX]
+        return cls(
+            Verdict.FAILED, error, retryable, again_in_s, of_target, untouched=untouched, removed_bytes=removed_bytes
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -335,6 +377,10 @@ class Handler(ABC):
 
     def list_temporary_roots(self) -> Sequence[TemporaryRoot]:
         """Describe where `temp_file` and `use` work with this handler. Must be fast and perform no I/O."""
+        return ()
+
+    def list_space(self) -> Sequence[Space]:
+        """Tell how full the stores were when they were last measured. Must be fast and perform no I/O."""
         return ()
 
     async def identify_stores(self) -> Mapping[str, str]:

@@ -8,7 +8,7 @@ from enum import StrEnum
 
 import msgspec
 
-from garbagetruck.cluster.machine.model import CleanupOutcome, Labels, Resource
+from garbagetruck.cluster.machine.model import Cause, CleanupOutcome, Labels, Resource
 
 
 class End(StrEnum):
@@ -48,9 +48,14 @@ class Ending(msgspec.Struct, frozen=True, array_like=True, gc=False):
     last_holder: str
     labels: Labels
     actor: str = ""
-    """The operator who settled or abandoned it."""
+    """The operator behind its cause."""
     trash_until_ms: int = 0
     """When the handler purges it from its trash, in milliseconds since 1970. 0: it is in no trash."""
+    cause: Cause = Cause.UNKNOWN
+    reason: str = ""
+    """The operator's, or that of a handler that kept it."""
+    removed_bytes: int | None = None
+    """What was deleted, or moved into the trash. None: not known."""
 
 
 def of_current(resource: Resource, at_ms: int, outcome: End, *, actor: str = "", trash_until_ms: int = 0) -> Ending:

@@ -92,6 +92,25 @@ class EndReason(StrEnum):
 EXPIRY = (EndReason.EXPIRED, EndReason.SESSION_EXPIRED)
 
 
+class Cause(StrEnum):
+    """Why a cleanup came about, or was given up. The history stores these words."""
+
+    UNKNOWN = ""
+    RELEASED = "released"
+    """The last holder released its lease, or closed its session."""
+    EXPIRED = "expired"
+    """The last lease ran out: its holder stopped renewing, or it was a timer."""
+    REVOKED = "revoked"
+    """Somebody other than its holder ended the last lease."""
+    ERASED = "erased"
+    """An operator ran `cleanup now`."""
+    KEPT = "kept"
+    FINISHED = "finished"
+    """An operator declared the cleanup done or abandoned."""
+    DISCARDED = "discarded"
+    FORGOTTEN = "forgotten"
+
+
 class ReportResult(IntEnum):
     """What an executor reports about its claim."""
 
@@ -596,6 +615,17 @@ class Cleaned(Record, frozen=True):
     @property
     def mostly_finds_nothing(self) -> bool:
         return self.looked_at >= RECENT_MIN and 2 * self.recent.bit_count() > self.looked_at
+
+
+class Removed(Record, frozen=True):
+    """The bytes that one handler has removed in one namespace. Feature level 9."""
+
+    namespace: str
+    handler: str
+    deleted_bytes: int = 0
+    trashed_bytes: int = 0
+    unknown_sizes: int = 0
+    """Cleanups that removed something of unknown size."""
 
 
 class Tombstone(Record, frozen=True):

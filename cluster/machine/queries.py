@@ -37,6 +37,7 @@ from garbagetruck.cluster.machine.model import (
     MemberRecord,
     MemberRole,
     Namespace,
+    Removed,
     Resource,
     ResourceState,
     Session,
@@ -848,6 +849,9 @@ class Queries:
     def cleaned(self, namespace: str) -> Cleaned:
         """How the namespace's latest cleanups ended."""
         return self._state.cleaned.get(namespace) or Cleaned(namespace)
+
+    def removed(self) -> Iterable[Removed]:
+        return self._state.removed.values()
 
     def events_before(self, before: int, limit: int, matches: Callable[[Event], bool] = bool) -> Page[Event]:
         """The remembered events below index `before`, newest first; 0 begins with the newest."""

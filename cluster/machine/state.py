@@ -64,6 +64,7 @@ from garbagetruck.cluster.machine.model import (
     Namespace,
     Outcomes,
     Quarantine,
+    Removed,
     Resource,
     ResourceKey,
     ResourceState,
@@ -286,6 +287,7 @@ class State:
         self.stores = Table(digest, 89, HandlerStores, lambda each: each.handler)
         self.absences = AbsenceTable(digest, 90)
         self.returning = ReturningTable(digest, 91)
+        self.removed = TallyTable(digest, 92, Removed, lambda each: (each.namespace, each.handler))
 
     def tables(self) -> dict[str, BaseTable]:
         """All tables by name, in the order of their declaration."""

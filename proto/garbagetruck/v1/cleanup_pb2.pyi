@@ -68,6 +68,26 @@ class Cleanup(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class LabelsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     NAMESPACE_FIELD_NUMBER: _builtins.int
     RESOURCE_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
@@ -96,6 +116,8 @@ class Cleanup(_message.Message):
     STEPS_FIELD_NUMBER: _builtins.int
     STEP_OUTCOMES_FIELD_NUMBER: _builtins.int
     TRASH_UNTIL_WALL_MS_FIELD_NUMBER: _builtins.int
+    EXPECTED_END_FIELD_NUMBER: _builtins.int
+    LABELS_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace of the resource."""
     resource: _builtins.str
@@ -173,6 +195,14 @@ class Cleanup(_message.Message):
     def step_outcomes(self) -> _containers.RepeatedScalarFieldContainer[_event_pb2.CleanupOutcome.ValueType]:
         """As in Resource.step_outcomes."""
 
+    @_builtins.property
+    def expected_end(self) -> _resource_pb2.ExpectedEnd:
+        """As in Resource.expected_end. It also counts what only the leader knows, such as a missing worker."""
+
+    @_builtins.property
+    def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The resource's labels."""
+
     def __init__(
         self,
         *,
@@ -204,10 +234,12 @@ class Cleanup(_message.Message):
         steps: _abc.Iterable[_cleanup_spec_pb2.CleanupStep] | None = ...,
         step_outcomes: _abc.Iterable[_event_pb2.CleanupOutcome.ValueType] | None = ...,
         trash_until_wall_ms: _builtins.int = ...,
+        expected_end: _resource_pb2.ExpectedEnd | None = ...,
+        labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "spec", b"spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "expected_end", b"expected_end", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "blocked_advice", b"blocked_advice", "blocked_because", b"blocked_because", "blocked_by", b"blocked_by", "claim", b"claim", "cleaned_ms", b"cleaned_ms", "cleaned_wall_ms", b"cleaned_wall_ms", "due_in_ms", b"due_in_ms", "due_ms", b"due_ms", "due_wall_ms", b"due_wall_ms", "fencing_token", b"fencing_token", "generation", b"generation", "last_error", b"last_error", "last_holder", b"last_holder", "namespace", b"namespace", "new_target", b"new_target", "orphaned_ms", b"orphaned_ms", "orphaned_wall_ms", b"orphaned_wall_ms", "outcome", b"outcome", "outcome_detail", b"outcome_detail", "resource", b"resource", "revision", b"revision", "spec", b"spec", "state", b"state", "step_outcomes", b"step_outcomes", "steps", b"steps", "target", b"target", "trash_until_wall_ms", b"trash_until_wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "blocked_advice", b"blocked_advice", "blocked_because", b"blocked_because", "blocked_by", b"blocked_by", "claim", b"claim", "cleaned_ms", b"cleaned_ms", "cleaned_wall_ms", b"cleaned_wall_ms", "due_in_ms", b"due_in_ms", "due_ms", b"due_ms", "due_wall_ms", b"due_wall_ms", "expected_end", b"expected_end", "fencing_token", b"fencing_token", "generation", b"generation", "labels", b"labels", "last_error", b"last_error", "last_holder", b"last_holder", "namespace", b"namespace", "new_target", b"new_target", "orphaned_ms", b"orphaned_ms", "orphaned_wall_ms", b"orphaned_wall_ms", "outcome", b"outcome", "outcome_detail", b"outcome_detail", "resource", b"resource", "revision", b"revision", "spec", b"spec", "state", b"state", "step_outcomes", b"step_outcomes", "steps", b"steps", "target", b"target", "trash_until_wall_ms", b"trash_until_wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -982,11 +1014,33 @@ class PreviewRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class LabelsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     NAMESPACE_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     WITHIN_MS_FIELD_NUMBER: _builtins.int
+    WITH_TIMERS_FIELD_NUMBER: _builtins.int
+    LABELS_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace of the resources. Empty = "default"."""
     consistency: _header_pb2.ReadConsistency.ValueType
@@ -999,6 +1053,14 @@ class PreviewRequest(_message.Message):
     """How far to look ahead, in milliseconds of cluster time, 0 to 31,536,000,000 (a year). 0: only cleanups that are due
     already.
     """
+    with_timers: _builtins.bool
+    """Also list LIVE resources that nobody renews, if their `expected_end` is within that time. Check `with_timers` in the
+    answer: nodes before version 0.4 ignore this field.
+    """
+    @_builtins.property
+    def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Only resources bearing all of these labels, with these values. Ignored likewise."""
+
     def __init__(
         self,
         *,
@@ -1007,10 +1069,12 @@ class PreviewRequest(_message.Message):
         page_size: _builtins.int = ...,
         page_token: _builtins.str = ...,
         within_ms: _builtins.int = ...,
+        with_timers: _builtins.bool = ...,
+        labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "namespace", b"namespace", "page_size", b"page_size", "page_token", b"page_token", "within_ms", b"within_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "labels", b"labels", "namespace", b"namespace", "page_size", b"page_size", "page_token", b"page_token", "with_timers", b"with_timers", "within_ms", b"within_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1025,8 +1089,11 @@ class PreviewResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     CLEANUPS_FIELD_NUMBER: _builtins.int
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    WITH_TIMERS_FIELD_NUMBER: _builtins.int
     next_page_token: _builtins.str
     """Where the next page begins. Empty: this was the last."""
+    with_timers: _builtins.bool
+    """The request's `with_timers` was understood."""
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
         """The response's header."""
@@ -1044,10 +1111,11 @@ class PreviewResponse(_message.Message):
         header: _header_pb2.ResponseHeader | None = ...,
         cleanups: _abc.Iterable[Global___Cleanup] | None = ...,
         next_page_token: _builtins.str = ...,
+        with_timers: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleanups", b"cleanups", "header", b"header", "next_page_token", b"next_page_token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleanups", b"cleanups", "header", b"header", "next_page_token", b"next_page_token", "with_timers", b"with_timers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

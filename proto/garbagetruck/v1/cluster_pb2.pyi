@@ -104,6 +104,7 @@ class NodeStatus(_message.Message):
     DISK_FREE_BYTES_FIELD_NUMBER: _builtins.int
     MEMORY_BYTES_FIELD_NUMBER: _builtins.int
     MEMORY_LIMIT_BYTES_FIELD_NUMBER: _builtins.int
+    SPACES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Its id."""
     api: _builtins.str
@@ -140,6 +141,10 @@ class NodeStatus(_message.Message):
     def access(self) -> _access_pb2.AccessStatus:
         """Access and certificates on this node. Absent if it has neither."""
 
+    @_builtins.property
+    def spaces(self) -> _containers.RepeatedCompositeFieldContainer[Global___Space]:
+        """How full the stores of its handlers are, by handler and store."""
+
     def __init__(
         self,
         *,
@@ -160,14 +165,117 @@ class NodeStatus(_message.Message):
         disk_free_bytes: _builtins.int = ...,
         memory_bytes: _builtins.int = ...,
         memory_limit_bytes: _builtins.int = ...,
+        spaces: _abc.Iterable[Global___Space] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "api", b"api", "applied_index", b"applied_index", "clock_ms", b"clock_ms", "commit_index", b"commit_index", "digest", b"digest", "disk_free_bytes", b"disk_free_bytes", "feature_level", b"feature_level", "id", b"id", "memory_bytes", b"memory_bytes", "memory_limit_bytes", b"memory_limit_bytes", "memory_low", b"memory_low", "reachable", b"reachable", "role", b"role", "storage_low", b"storage_low", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "api", b"api", "applied_index", b"applied_index", "clock_ms", b"clock_ms", "commit_index", b"commit_index", "digest", b"digest", "disk_free_bytes", b"disk_free_bytes", "feature_level", b"feature_level", "id", b"id", "memory_bytes", b"memory_bytes", "memory_limit_bytes", b"memory_limit_bytes", "memory_low", b"memory_low", "reachable", b"reachable", "role", b"role", "spaces", b"spaces", "storage_low", b"storage_low", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeStatus: _TypeAlias = NodeStatus  # noqa: Y015
+
+@_typing.final
+class Space(_message.Message):
+    """How full one store is, such as a root of a `file` handler, as one node last measured it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HANDLER_FIELD_NUMBER: _builtins.int
+    STORE_FIELD_NUMBER: _builtins.int
+    FREE_BYTES_FIELD_NUMBER: _builtins.int
+    TOTAL_BYTES_FIELD_NUMBER: _builtins.int
+    FLOOR_BYTES_FIELD_NUMBER: _builtins.int
+    TRASH_ENTRIES_FIELD_NUMBER: _builtins.int
+    TRASH_BYTES_FIELD_NUMBER: _builtins.int
+    PURGED_BYTES_FIELD_NUMBER: _builtins.int
+    PURGED_EARLY_FIELD_NUMBER: _builtins.int
+    PURGES_FAILED_FIELD_NUMBER: _builtins.int
+    PURGE_PROBLEM_FIELD_NUMBER: _builtins.int
+    handler: _builtins.str
+    """The handler's name."""
+    store: _builtins.str
+    """The store's name within the handler."""
+    free_bytes: _builtins.int
+    """The free bytes of its file system."""
+    total_bytes: _builtins.int
+    """The size of its file system."""
+    floor_bytes: _builtins.int
+    """With less free space, the trash is purged early. 0: never."""
+    trash_entries: _builtins.int
+    """How many things its trash holds."""
+    trash_bytes: _builtins.int
+    """Their size. Absent: not measured yet."""
+    purged_bytes: _builtins.int
+    """What this node has freed by purging since its handler started."""
+    purged_early: _builtins.int
+    """How many entries it has purged before their time since then, for the floor."""
+    purges_failed: _builtins.int
+    """How many of its purges have failed since then."""
+    purge_problem: _builtins.str
+    """The first failure of the latest purge, for people. Empty: there was none."""
+    def __init__(
+        self,
+        *,
+        handler: _builtins.str = ...,
+        store: _builtins.str = ...,
+        free_bytes: _builtins.int = ...,
+        total_bytes: _builtins.int = ...,
+        floor_bytes: _builtins.int = ...,
+        trash_entries: _builtins.int = ...,
+        trash_bytes: _builtins.int | None = ...,
+        purged_bytes: _builtins.int = ...,
+        purged_early: _builtins.int = ...,
+        purges_failed: _builtins.int = ...,
+        purge_problem: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_trash_bytes", b"_trash_bytes", "trash_bytes", b"trash_bytes"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_trash_bytes", b"_trash_bytes", "floor_bytes", b"floor_bytes", "free_bytes", b"free_bytes", "handler", b"handler", "purge_problem", b"purge_problem", "purged_bytes", b"purged_bytes", "purged_early", b"purged_early", "purges_failed", b"purges_failed", "store", b"store", "total_bytes", b"total_bytes", "trash_bytes", b"trash_bytes", "trash_entries", b"trash_entries"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__trash_bytes: _TypeAlias = _typing.Literal["trash_bytes"]  # noqa: Y015
+    _WhichOneofArgType__trash_bytes: _TypeAlias = _typing.Literal["_trash_bytes", b"_trash_bytes"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__trash_bytes) -> _WhichOneofReturnType__trash_bytes | None: ...
+
+Global___Space: _TypeAlias = Space  # noqa: Y015
+
+@_typing.final
+class Removed(_message.Message):
+    """The bytes that one handler has removed in one namespace since feature level 9."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    HANDLER_FIELD_NUMBER: _builtins.int
+    DELETED_BYTES_FIELD_NUMBER: _builtins.int
+    TRASHED_BYTES_FIELD_NUMBER: _builtins.int
+    UNKNOWN_SIZES_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    """The namespace."""
+    handler: _builtins.str
+    """The handler's name."""
+    deleted_bytes: _builtins.int
+    """Deleted for good."""
+    trashed_bytes: _builtins.int
+    """Moved into a trash. They are freed only when it is purged, of which the cluster does not learn."""
+    unknown_sizes: _builtins.int
+    """How many cleanups removed something of unknown size."""
+    def __init__(
+        self,
+        *,
+        namespace: _builtins.str = ...,
+        handler: _builtins.str = ...,
+        deleted_bytes: _builtins.int = ...,
+        trashed_bytes: _builtins.int = ...,
+        unknown_sizes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted_bytes", b"deleted_bytes", "handler", b"handler", "namespace", b"namespace", "trashed_bytes", b"trashed_bytes", "unknown_sizes", b"unknown_sizes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Removed: _TypeAlias = Removed  # noqa: Y015
 
 @_typing.final
 class WaitingHandler(_message.Message):
@@ -375,6 +483,7 @@ class CleanupStatus(_message.Message):
     KEPT_FIELD_NUMBER: _builtins.int
     CONTAINS_KEPT_FIELD_NUMBER: _builtins.int
     TRASHED_FIELD_NUMBER: _builtins.int
+    REMOVED_FIELD_NUMBER: _builtins.int
     due: _builtins.int
     """How many resources are DUE."""
     claimed: _builtins.int
@@ -441,6 +550,10 @@ class CleanupStatus(_message.Message):
     def finds_nothing(self) -> _containers.RepeatedCompositeFieldContainer[Global___CleanupNotice]:
         """The namespaces in which most of the latest cleanups found nothing to delete; the first 250."""
 
+    @_builtins.property
+    def removed(self) -> _containers.RepeatedCompositeFieldContainer[Global___Removed]:
+        """The bytes that were removed, by namespace and handler; the largest 250."""
+
     def __init__(
         self,
         *,
@@ -468,10 +581,11 @@ class CleanupStatus(_message.Message):
         kept: _builtins.int = ...,
         contains_kept: _builtins.int = ...,
         trashed: _builtins.int = ...,
+        removed: _abc.Iterable[Global___Removed] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["fleet_brake", b"fleet_brake"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "already_gone", b"already_gone", "braked", b"braked", "breakers", b"breakers", "claimed", b"claimed", "contains_kept", b"contains_kept", "dead_letter", b"dead_letter", "deleted", b"deleted", "due", b"due", "finds_nothing", b"finds_nothing", "fleet_brake", b"fleet_brake", "goes_on", b"goes_on", "held_back", b"held_back", "kept", b"kept", "not_yet", b"not_yet", "not_yet_long", b"not_yet_long", "oldest_overdue_ms", b"oldest_overdue_ms", "pause_reason", b"pause_reason", "paused", b"paused", "paused_namespaces", b"paused_namespaces", "record_since_ms", b"record_since_ms", "record_since_wall_ms", b"record_since_wall_ms", "trashed", b"trashed", "unknown_handlers", b"unknown_handlers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "already_gone", b"already_gone", "braked", b"braked", "breakers", b"breakers", "claimed", b"claimed", "contains_kept", b"contains_kept", "dead_letter", b"dead_letter", "deleted", b"deleted", "due", b"due", "finds_nothing", b"finds_nothing", "fleet_brake", b"fleet_brake", "goes_on", b"goes_on", "held_back", b"held_back", "kept", b"kept", "not_yet", b"not_yet", "not_yet_long", b"not_yet_long", "oldest_overdue_ms", b"oldest_overdue_ms", "pause_reason", b"pause_reason", "paused", b"paused", "paused_namespaces", b"paused_namespaces", "record_since_ms", b"record_since_ms", "record_since_wall_ms", b"record_since_wall_ms", "removed", b"removed", "trashed", b"trashed", "unknown_handlers", b"unknown_handlers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

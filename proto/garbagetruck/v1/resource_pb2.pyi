@@ -155,6 +155,7 @@ class Resource(_message.Message):
     STEPS_FIELD_NUMBER: _builtins.int
     STEP_OUTCOMES_FIELD_NUMBER: _builtins.int
     TRASH_UNTIL_WALL_MS_FIELD_NUMBER: _builtins.int
+    EXPECTED_END_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace of the resource."""
     name: _builtins.str
@@ -237,6 +238,10 @@ class Resource(_message.Message):
     def step_outcomes(self) -> _containers.RepeatedScalarFieldContainer[_event_pb2.CleanupOutcome.ValueType]:
         """How the `steps` that are done or kept ended, in their order."""
 
+    @_builtins.property
+    def expected_end(self) -> Global___ExpectedEnd:
+        """When its cleanup is expected, and why. Absent once it is CLEANED, and before version 0.4."""
+
     def __init__(
         self,
         *,
@@ -270,14 +275,56 @@ class Resource(_message.Message):
         steps: _abc.Iterable[_cleanup_spec_pb2.CleanupStep] | None = ...,
         step_outcomes: _abc.Iterable[_event_pb2.CleanupOutcome.ValueType] | None = ...,
         trash_until_wall_ms: _builtins.int = ...,
+        expected_end: Global___ExpectedEnd | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "cleanup", b"cleanup"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "cleanup", b"cleanup", "expected_end", b"expected_end"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "claim", b"claim", "cleaned_ms", b"cleaned_ms", "cleaned_wall_ms", b"cleaned_wall_ms", "cleanup", b"cleanup", "cleanup_outcome", b"cleanup_outcome", "created_ms", b"created_ms", "created_wall_ms", b"created_wall_ms", "due_ms", b"due_ms", "due_wall_ms", b"due_wall_ms", "fencing_token", b"fencing_token", "generation", b"generation", "grace_ms", b"grace_ms", "holds", b"holds", "kept_by", b"kept_by", "labels", b"labels", "last_error", b"last_error", "lease_count", b"lease_count", "leases", b"leases", "name", b"name", "namespace", b"namespace", "orphaned_ms", b"orphaned_ms", "orphaned_wall_ms", b"orphaned_wall_ms", "outcome_detail", b"outcome_detail", "revision", b"revision", "state", b"state", "step_outcomes", b"step_outcomes", "steps", b"steps", "target", b"target", "trash_until_wall_ms", b"trash_until_wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "claim", b"claim", "cleaned_ms", b"cleaned_ms", "cleaned_wall_ms", b"cleaned_wall_ms", "cleanup", b"cleanup", "cleanup_outcome", b"cleanup_outcome", "created_ms", b"created_ms", "created_wall_ms", b"created_wall_ms", "due_ms", b"due_ms", "due_wall_ms", b"due_wall_ms", "expected_end", b"expected_end", "fencing_token", b"fencing_token", "generation", b"generation", "grace_ms", b"grace_ms", "holds", b"holds", "kept_by", b"kept_by", "labels", b"labels", "last_error", b"last_error", "lease_count", b"lease_count", "leases", b"leases", "name", b"name", "namespace", b"namespace", "orphaned_ms", b"orphaned_ms", "orphaned_wall_ms", b"orphaned_wall_ms", "outcome_detail", b"outcome_detail", "revision", b"revision", "state", b"state", "step_outcomes", b"step_outcomes", "steps", b"steps", "target", b"target", "trash_until_wall_ms", b"trash_until_wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Resource: _TypeAlias = Resource  # noqa: Y015
+
+@_typing.final
+class ExpectedEnd(_message.Message):
+    """When a resource's cleanup starts if nobody touches the resource again."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    DESCRIPTION_FIELD_NUMBER: _builtins.int
+    AT_MS_FIELD_NUMBER: _builtins.int
+    AT_WALL_MS_FIELD_NUMBER: _builtins.int
+    IN_MS_FIELD_NUMBER: _builtins.int
+    kind: _builtins.str
+    """What decides it. With a time, that is what ends last before the grace: "timer", "ticket", "lease" (one that is being
+    renewed, so the time will move), "hold", "grace", or another Obstacle.kind. "due": it only waits for its turn.
+    Without a time, it is the Obstacle.kind that does not end by itself.
+    """
+    description: _builtins.str
+    """The same for people, as a clause such as "the ticket ends, then 2s of grace"."""
+    at_ms: _builtins.int
+    """When, in cluster time. 0: not by itself."""
+    at_wall_ms: _builtins.int
+    """The same by the leader's wall clock, in milliseconds since 1970. For people only. 0: not known."""
+    in_ms: _builtins.int
+    """How long until `at_ms`, in milliseconds; 0 once it is reached."""
+    def __init__(
+        self,
+        *,
+        kind: _builtins.str = ...,
+        description: _builtins.str = ...,
+        at_ms: _builtins.int = ...,
+        at_wall_ms: _builtins.int = ...,
+        in_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_ms", b"at_ms", "at_wall_ms", b"at_wall_ms", "description", b"description", "in_ms", b"in_ms", "kind", b"kind"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExpectedEnd: _TypeAlias = ExpectedEnd  # noqa: Y015
 
 @_typing.final
 class Claim(_message.Message):
@@ -323,6 +370,8 @@ class Hold(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
     CREATED_MS_FIELD_NUMBER: _builtins.int
+    UNTIL_MS_FIELD_NUMBER: _builtins.int
+    UNTIL_WALL_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique within the resource, 1 to 64 bytes."""
     reason: _builtins.str
@@ -331,6 +380,10 @@ class Hold(_message.Message):
     """The grant that placed it. Empty while authentication is off."""
     created_ms: _builtins.int
     """When it was placed, in cluster time."""
+    until_ms: _builtins.int
+    """When it ends by itself, in cluster time. 0: it stays until Unhold."""
+    until_wall_ms: _builtins.int
+    """The same by the leader's wall clock, in milliseconds since 1970. For people only. 0: not known."""
     def __init__(
         self,
         *,
@@ -338,10 +391,12 @@ class Hold(_message.Message):
         reason: _builtins.str = ...,
         actor: _builtins.str = ...,
         created_ms: _builtins.int = ...,
+        until_ms: _builtins.int = ...,
+        until_wall_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "created_ms", b"created_ms", "id", b"id", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "created_ms", b"created_ms", "id", b"id", "reason", b"reason", "until_ms", b"until_ms", "until_wall_ms", b"until_wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -536,6 +591,7 @@ class HoldRequest(_message.Message):
     RESOURCE_FIELD_NUMBER: _builtins.int
     HOLD_ID_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
+    DURATION_MS_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace of the resource. Empty = "default"."""
     request_id: _builtins.str
@@ -544,10 +600,14 @@ class HoldRequest(_message.Message):
     """The resource's name, 1 to 1,024 bytes."""
     hold_id: _builtins.str
     """The hold's id, at most 64 bytes. Empty: the cluster makes one. Placing a hold that the resource already has is no
-    error, and changes nothing.
+    error. It can make the hold last longer, and never shortens it.
     """
     reason: _builtins.str
     """Why, for people, at most 1,024 bytes."""
+    duration_ms: _builtins.int
+    """The hold ends by itself after this many milliseconds of cluster time, at most ten years, and the resource's grace
+    follows it. 0: it stays until Unhold. Check `timed` in the answer: nodes before version 0.4 ignore this field.
+    """
     def __init__(
         self,
         *,
@@ -556,10 +616,11 @@ class HoldRequest(_message.Message):
         resource: _builtins.str = ...,
         hold_id: _builtins.str = ...,
         reason: _builtins.str = ...,
+        duration_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["hold_id", b"hold_id", "namespace", b"namespace", "reason", b"reason", "request_id", b"request_id", "resource", b"resource"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["duration_ms", b"duration_ms", "hold_id", b"hold_id", "namespace", b"namespace", "reason", b"reason", "request_id", b"request_id", "resource", b"resource"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -574,10 +635,13 @@ class HoldResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     HOLD_ID_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
+    TIMED_FIELD_NUMBER: _builtins.int
     hold_id: _builtins.str
     """The hold's id: the request's, or the one that the cluster made."""
     revision: _builtins.int
     """The resource's revision with it."""
+    timed: _builtins.bool
+    """The request's `duration_ms` was understood."""
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
         """Where the answer comes from."""
@@ -588,10 +652,11 @@ class HoldResponse(_message.Message):
         header: _header_pb2.ResponseHeader | None = ...,
         hold_id: _builtins.str = ...,
         revision: _builtins.int = ...,
+        timed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "hold_id", b"hold_id", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "hold_id", b"hold_id", "revision", b"revision", "timed", b"timed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -86,10 +86,10 @@ class ResourceServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Hold(self, request, context):
-        """Says "do not clean this", whatever the leases say, until Unhold. A resource may have several holds.
+        """Says "do not clean this", whatever the leases say, for a time or until Unhold. A resource may have several holds.
 
         Errors: NOT_FOUND (RESOURCE_NOT_FOUND), FAILED_PRECONDITION (HOLD_CONFLICT, RESOURCE_BEING_CLEANED),
-        RESOURCE_EXHAUSTED (QUOTA_EXCEEDED: 16 holds on one resource).
+        RESOURCE_EXHAUSTED (QUOTA_EXCEEDED: 16 holds on one resource), UNAVAILABLE (FEATURE_NOT_ENABLED: `duration_ms`).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

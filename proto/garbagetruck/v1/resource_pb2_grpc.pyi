@@ -31,10 +31,10 @@ class ResourceServiceStub:
     Errors: INVALID_ARGUMENT (page_size, page_token, states), NOT_FOUND (NAMESPACE_NOT_FOUND).
     """
     Hold: _aio.UnaryUnaryMultiCallable[_resource_pb2.HoldRequest, _resource_pb2.HoldResponse]
-    """Says "do not clean this", whatever the leases say, until Unhold. A resource may have several holds.
+    """Says "do not clean this", whatever the leases say, for a time or until Unhold. A resource may have several holds.
 
     Errors: NOT_FOUND (RESOURCE_NOT_FOUND), FAILED_PRECONDITION (HOLD_CONFLICT, RESOURCE_BEING_CLEANED),
-    RESOURCE_EXHAUSTED (QUOTA_EXCEEDED: 16 holds on one resource).
+    RESOURCE_EXHAUSTED (QUOTA_EXCEEDED: 16 holds on one resource), UNAVAILABLE (FEATURE_NOT_ENABLED: `duration_ms`).
     """
     Unhold: _aio.UnaryUnaryMultiCallable[_resource_pb2.UnholdRequest, _resource_pb2.UnholdResponse]
     """Removes a hold. An orphan without holds is cleaned as if it had never had one.
@@ -104,10 +104,10 @@ class ResourceServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _resource_pb2.HoldRequest,
         context: _aio.ServicerContext[_resource_pb2.HoldRequest, _abc.Awaitable[_resource_pb2.HoldResponse]],
     ) -> _abc.Awaitable[_resource_pb2.HoldResponse]:
-        """Says "do not clean this", whatever the leases say, until Unhold. A resource may have several holds.
+        """Says "do not clean this", whatever the leases say, for a time or until Unhold. A resource may have several holds.
 
         Errors: NOT_FOUND (RESOURCE_NOT_FOUND), FAILED_PRECONDITION (HOLD_CONFLICT, RESOURCE_BEING_CLEANED),
-        RESOURCE_EXHAUSTED (QUOTA_EXCEEDED: 16 holds on one resource).
+        RESOURCE_EXHAUSTED (QUOTA_EXCEEDED: 16 holds on one resource), UNAVAILABLE (FEATURE_NOT_ENABLED: `duration_ms`).
         """
 
     @_abc_1.abstractmethod
