@@ -20,6 +20,7 @@ from garbagetruck.cli.arguments.flags import (
     EVERYWHERE,
     MUTATION,
     PAGING,
+    SELECTION,
     Invocation,
     chooser,
     command,
@@ -90,6 +91,7 @@ COLUMNS = (
     Column("ATTEMPTS"),
     Column("BLOCKED BY"),
     OUTCOME,
+    Column("ENDS", shapes.ends),
     Column("DUE AT", lambda row: time_or_cluster_time(row["due_at"], row["due_ms"]), wide=True),
     TARGET,
     Column("EXECUTOR", lambda row: row["claim"] and row["claim"]["executor"], wide=True),
@@ -102,7 +104,9 @@ PREVIEW_COLUMNS = (
     Column("HELD BACK BY", "blocked_by"),
     BECAUSE,
     Column("OUTCOME", lambda row: row["outcome"] if row["state"] == "dead_letter" else row["outcome_detail"]),
+    Column("ENDS", shapes.ends),
     TARGET,
+    Column("LABELS", wide=True),
 )
 RECORD_COLUMNS = (
     Column("RESOURCE"),
@@ -235,9 +239,10 @@ def get(invocation: Invocation, resource: Name) -> None:
 @command(
     app,
     "preview",
+    SELECTION,
     EVERYWHERE,
     PAGING,
-    examples=["garbagetruck cleanup preview", "garbagetruck cleanup preview --within 24h --all -o json"],
+    examples=["garbagetruck cleanup preview", "garbagetruck cleanup preview --within 8d -l team=web --all -o json"],
 )
 def preview(
     invocation: Invocation,
@@ -245,10 +250,11 @@ def preview(
 ) -> None:
     """Show the coming cleanups, and what holds them back.
 
-    It assumes that nothing changes meanwhile.
+    It includes what a timer or a ticket will end, and assumes that nothing changes meanwhile.
     """
     listing = across_namespaces(
-        invocation, lambda truck, size: truck.cleanups.preview(within=within / 1_000, page_size=size)
+        invocation,
+        lambda truck, size: truck.cleanups.preview(within=within / 1_000, labels=invocation.labels, page_size=size),
     )
     rows, more = fetch(invocation, listing, shapes.to_json)
     rows.sort(key=lambda each: each["due_ms"] or 0)

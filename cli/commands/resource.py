@@ -5,7 +5,7 @@ from typing import Annotated
 
 import typer
 
-from garbagetruck.base.durations import format_duration
+from garbagetruck.base.durations import format_duration, format_remaining
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import printable
 from garbagetruck.cli.arguments.cleanups import about, cleanups_in
@@ -58,6 +58,7 @@ COLUMNS = (
     ),
     Column("ATTEMPTS"),
     Column("OUTCOME", lambda row: row["outcome"] if "steps" in row else shapes.in_trash(row) or row["outcome"]),
+    Column("ENDS", shapes.ends),
     Column("TOKEN", "fencing_token", wide=True),
     Column("GRACE", lambda row: format_duration(row["grace_ms"]), wide=True),
     Column("KEPT BY", wide=True),
@@ -127,6 +128,7 @@ def get(invocation: Invocation, resource: Name) -> None:
     examples=[
         'garbagetruck resource hold uploads/42 --reason "evidence, case 17"',
         "garbagetruck resource hold uploads/42 --reason audit --hold-id audit-2031",
+        'garbagetruck resource hold previews/pr-17 --for 60d --reason "demo in March"',
     ],
 )
 def hold(
@@ -136,25 +138,37 @@ def hold(
     hold_id: Annotated[
         str, typer.Option(metavar="ID", help="An id for the hold. Default: the cluster makes one.")
     ] = "",
+    duration_ms: Annotated[
+        int | None, duration("--for", help="End the hold after this time. The resource's grace follows.")
+    ] = None,
 ) -> None:
-    """Forbid a resource's cleanup until `resource unhold`.
+    """Forbid a resource's cleanup, for a time or until `resource unhold`.
 
     It prints the hold's id. A hold is refused while a cleanup attempt runs.
     """
+    if duration_ms == 0:
+        raise typer.BadParameter("is no time; leave it out for a hold without end", param_hint="--for")
 
-    async def work(truck: Truck) -> tuple[str, list[str]]:
-        made = await truck.resources.hold(resource, reason=reason, hold_id=hold_id)
+    async def work(truck: Truck) -> tuple[str, Story | None]:
+        seconds = duration_ms and duration_ms / 1_000
+        made = await truck.resources.hold(resource, reason=reason, hold_id=hold_id, duration=seconds)
         with suppress(GarbageTruckError):  # the hold is placed even if this read fails
-            story = await truck.resources.explain(resource)
-            return made, [each.description for each in story.obstacles if each.kind == "straggler"]
-        return made, []
+            return made, await truck.resources.explain(resource)
+        return made, None
 
-    made, late = call(invocation, work)
-    for each in late:
-        note(f"Warning: {each} ({advised(invocation, 'resource explain', resource)} shows until when)")
-    fields = {"resource": resource, "hold_id": made, "reason": reason}
+    made, story = call(invocation, work)
+    for each in story.obstacles if story else ():
+        if each.kind == "straggler":
+            note(f"Warning: {each.description} ({advised(invocation, 'resource explain', resource)} shows until when)")
+    fields: shapes.Fields = {"resource": resource, "hold_id": made, "reason": reason}
+    until = ""
+    if duration_ms and story and story.resource:
+        placed = next((each for each in story.resource.holds if each.id == made), None)
+        fields["until_at"] = placed and shapes.moment(placed.until_wall_ms)
+        until = f" until {local_time(fields['until_at'])}" if fields["until_at"] else ""
+        until += f"; it goes {_expected(story.resource)}"
     undo = command_text(invocation, "resource unhold", resource, made)
-    print_done(invocation.output, fields, "hold_id", f"held {resource}; undo: {undo}")
+    print_done(invocation.output, fields, "hold_id", f"held {resource}{until}; undo: {undo}")
 
 
 @command(
@@ -334,6 +348,7 @@ def story_lines(name: str, story: Story) -> list[str]:
             *(steps or [f"  cleanup   {cleanup}"]),
             f"  token     {resource.fencing_token} (this generation began with {resource.generation})",
             *([] if is_over else [f"  grace     {format_duration(resource.grace_ms)}"]),
+            *([f"  ends      {_expected(resource)}"] if resource.expected_end else []),
             f"  attempts  {resource.attempts}" + (f", last: {resource.last_error}" if resource.last_error else ""),
         ]
     if story.obstacles:
@@ -350,6 +365,16 @@ def story_lines(name: str, story: Story) -> list[str]:
             parts = (events.time_of(event), event.type, shapes.outcomes(event), event.holder, events.detail_of(event))
             lines.append("  " + "  ".join(filter(None, parts)))
     return lines
+
+
+def _expected(resource: Resource) -> str:
+    end = resource.expected_end
+    if end is None or not end.at_ms:
+        return f"not by itself{f': {end.description}' if end else ''}"
+    if end.kind == "lease":
+        return f"after its use: {end.description}"
+    when = f"in {format_remaining(end.in_ms)}, on {_local(end.at_wall_ms)}" if end.in_ms else "now"
+    return f"{when.removesuffix(', on ')}: {end.description}"
 
 
 def _named(lease: LeaseSummary) -> str:

@@ -15,6 +15,7 @@ from types import UnionType
 from typing import Any, get_args, get_origin
 
 from garbagetruck import client
+from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.printing import format_moment
 from garbagetruck.base.units import MIB
 from garbagetruck.cli.output.render import local_time
@@ -99,6 +100,8 @@ SHAPES: Mapping[type, Shape] = {
         only_if_set="steps",
         left_out="step_outcomes fencing_token cleaned_ms cleaned_at trash_until_at",
     ),
+    client.Hold: Shape(null_if_empty="until_ms"),
+    client.ExpectedEnd: Shape(null_if_empty="at_ms", moment=_exact_moment),
     client.CleanupStep: Shape(inlined="cleanup", only_if_set="trash_until_at"),
     client.Page: Shape(null_if_empty="record_since_ms", left_out="items next_page_token"),
     client.Story: Shape(null_if_empty="embargo_until_ms"),
@@ -141,7 +144,7 @@ DONE = Shape(
     null_if_empty="last_holder fencing_token",
     only_if_set="trash_until_at",
     left_out="orphaned_ms orphaned_at due_ms due_at due_in_ms blocked_by blocked_because blocked_advice last_error"
-    " claim revision new_target steps step_outcomes",
+    " claim revision new_target steps step_outcomes expected_end labels",
 )
 """A `PendingCleanup` as a row of the record of deletions."""
 
@@ -203,6 +206,18 @@ def _converter(hint: Any) -> Callable[[Any], object] | None:
 def in_trash(row: Mapping[str, Any]) -> str:
     """Say until when the row's target is in a trash. Empty if it is in none."""
     return f"in the trash until {local_time(row['trash_until_at'])}" if row.get("trash_until_at") else ""
+
+
+def ends(row: Mapping[str, Any]) -> str:
+    """Say when the row's resource is expected to go, and why, as in `in 3d (timer)`. Empty if that is not known."""
+    if (end := row["expected_end"]) is None:
+        return ""
+    if end["kind"] == "lease":
+        return "after its use"
+    kind = end["kind"].replace("_", " ")
+    if end["in_ms"] is None:
+        return f"{'never' if end['kind'] in ('kept', 'no_cleanup') else 'blocked'} ({kind})"
+    return f"in {format_remaining(end['in_ms'])} ({kind})" if end["in_ms"] else "now"
 
 
 def step_end(step: Mapping[str, Any]) -> str:

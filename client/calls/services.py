@@ -7,6 +7,7 @@ from dataclasses import asdict, replace
 from garbagetruck.client.connection import Reply, item_errors
 from garbagetruck.client.connection.caller import Listing, Service, build_message, consistency, hiding
 from garbagetruck.client.errors import FeatureNotBuilt, GarbageTruckError, invalid
+from garbagetruck.client.logs import logger_of
 from garbagetruck.client.records import (
     NOTHING,
     CleanupOutcome,
@@ -40,6 +41,8 @@ from garbagetruck.client.world import user_at_host
 from garbagetruck.v1 import access_pb2, cleanup_pb2, cluster_pb2, history_pb2, namespace_pb2, resource_pb2, session_pb2
 
 PAGE_ROWS_MAX = 1_000
+
+logger = logger_of("cleanups")
 
 
 @hiding("call_open", "call_renew")
@@ -172,11 +175,24 @@ class Resources(Service):
             page_size,
         )
 
-    async def hold(self, resource: str, *, reason: str, hold_id: str = "", timeout: float | None = None) -> str:
+    async def hold(
+        self,
+        resource: str,
+        *,
+        reason: str,
+        hold_id: str = "",
+        duration: Duration | None = None,
+        timeout: float | None = None,
+    ) -> str:
         """Forbid a resource's cleanup until `unhold`. Returns `hold_id`, which the cluster chooses if it is empty.
 
-        Raises `ResourceNotFound`, `ResourceBeingCleaned`, `HoldConflict`, `QuotaExceeded`.
+        With `duration`, in seconds, the hold ends by itself, and the resource's grace follows. The same id and reason
+        again can make it last longer, and never shorten it. Raises `ResourceNotFound`, `ResourceBeingCleaned`,
+        `HoldConflict`, `QuotaExceeded`, `FeatureNotEnabled`.
         """
+        duration_ms = 0 if duration is None else milliseconds(duration, "duration")
+        if duration is not None and duration_ms <= 0:
+            raise invalid("duration", f"is {duration!r}; give at least a millisecond, or None for a hold without end")
         answer = await self._caller.mutate(
             lambda stubs: stubs.resource.Hold,
             timeout,
@@ -184,8 +200,16 @@ class Resources(Service):
             resource=resource,
             hold_id=hold_id,
             reason=reason,
+            duration_ms=duration_ms,
         )
-        return answer.message.hold_id
+        placed = answer.message
+        if duration_ms and not placed.timed:
+            raise GarbageTruckError(
+                f"hold {placed.hold_id} was placed without an end, because node {placed.header.node_id} is older than "
+                "version 0.4; remove it when its time is over",
+                metadata={"hold_id": placed.hold_id},
+            )
+        return placed.hold_id
 
     async def unhold(self, resource: str, hold_id: str, *, timeout: float | None = None) -> None:
         """Take a hold away; raises `ResourceNotFound`, `HoldNotFound`."""
@@ -355,12 +379,30 @@ class Cleanups(Service):
                 return replace(page, rows=tuple(rows))
 
     def preview(
-        self, *, within: Duration, page_size: int = 0, stale: bool = False, timeout: float | None = None
+        self,
+        *,
+        within: Duration,
+        labels: Mapping[str, str] | None = None,
+        with_timers: bool = True,
+        page_size: int = 0,
+        stale: bool = False,
+        timeout: float | None = None,
     ) -> Listing[PendingCleanup]:
         """List what is being cleaned, or would be `within` seconds if nothing changed, the oldest resource first.
 
-        `blocked_by` names an obstacle that lasts longer than that. `timeout` is for each page.
+        `blocked_by` names an obstacle that lasts longer than that. `with_timers` includes what is still leased, if its
+        timer or ticket ends in time. A node before version 0.4 lists none of those, which is logged, and `labels`
+        raises `FeatureNotBuilt` there. `timeout` is for each page.
         """
+
+        def cleanups_of(answer: Reply[cleanup_pb2.PreviewResponse]) -> tuple[PendingCleanup, ...]:
+            page = answer.message
+            if labels and not all(each.HasField("expected_end") for each in page.cleanups):
+                raise FeatureNotBuilt(f"node {page.header.node_id} cannot preview by label; upgrade it to version 0.4")
+            if with_timers and not page.with_timers and not page.next_page_token:
+                logger.warning("node %s is older than version 0.4, so its preview lacks timers", page.header.node_id)
+            return records_of(PendingCleanup, page.cleanups)
+
         return self._caller.listing(
             lambda stubs: stubs.cleanup.Preview,
             timeout,
@@ -368,8 +410,10 @@ class Cleanups(Service):
                 cleanup_pb2.PreviewRequest,
                 consistency=consistency(stale=stale),
                 within_ms=milliseconds(within, "within_ms"),
+                with_timers=with_timers,
+                labels=dict(labels or {}),
             ),
-            lambda answer: records_of(PendingCleanup, answer.message.cleanups),
+            cleanups_of,
             page_size,
         )
 

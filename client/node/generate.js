@@ -11,7 +11,7 @@ const METHODS = {
   Event: ["Watch", "ListEvents"],
   Lease: ["Acquire", "Renew", "BatchRenew", "Release", "BatchRelease", "GetLease", "ListLeases", "ListHolders"],
   Namespace: ["List"],
-  Resource: ["GetResource", "ListResources", "Explain"],
+  Resource: ["GetResource", "ListResources", "Explain", "Hold", "Unhold"],
   Session: ["OpenSession", "RenewSession", "CloseSession", "ListSessions"],
   Temporary: ["FindFolder", "FindOwner", "HandOver", "EndTicket"],
   Worker: ["Poll", "Begin", "Answer"],

@@ -262,6 +262,12 @@ export interface Truck extends TemporaryCalls, AsyncDisposable {
   listNamespaces(options?: ListOptions): AsyncIterableIterator<NamespaceRecord>;
   /** Follow the events, across failures of nodes. It misses and repeats none, or throws `EventsLost`. */
   watch(options?: WatchOptions): Watch;
+  /**
+   * Forbid a resource's cleanup, and return the hold's id. With `durationMs` the hold ends by itself, and the
+   * grace follows. The same id and reason again can make it last longer, and never shorten it.
+   */
+  hold(resource: string, how: CallOptions & { reason: string; holdId?: string; durationMs?: number }): Promise<string>;
+  unhold(resource: string, holdId: string, options?: CallOptions): Promise<void>;
   /** End the grace of an orphan. Holds, pauses, brakes and circuit breakers still count. */
   cleanupNow(resource: string, options: CallOptions & { reason: string; actor?: string }): Promise<void>;
   /**

@@ -1,7 +1,7 @@
 // The client's entry point; index.d.ts documents it. Each call checks its arguments and hands the work to thread.js.
 "use strict";
 
-const { CALL, DURATION, FLAG, FUNCTION, SIGNAL, TEXT, check, checkOptions } = require("./arguments");
+const { CALL, DURATION, FLAG, FUNCTION, SIGNAL, TEXT, check, checkOptions, msOf } = require("./arguments");
 const { Thread } = require("./bridge");
 const { EventsLost, GarbageTruckError } = require("./error");
 const { hostId } = require("./host");
@@ -100,6 +100,22 @@ class Truck {
     const request = { resource: check("resource", resource, TEXT), verdict: "VERDICT_NOW", reason };
     request.actor = actor || (await this.#thread.run("defaultHolder"));
     await this.#thread.run("call", ["CleanupService.Settle", request, timeoutMs]);
+  }
+
+  async hold(resource, options) {
+    const rules = { ...CALL, reason: TEXT, holdId: TEXT, durationMs: DURATION };
+    const { timeoutMs, ...request } = checkOptions(options, rules);
+    if (request.durationMs !== undefined) msOf("durationMs", request.durationMs); // 0 would mean for ever
+    request.resource = check("resource", resource, TEXT);
+    const { holdId, timed } = await this.#thread.run("call", ["ResourceService.Hold", request, timeoutMs]);
+    if (timed || !request.durationMs) return holdId;
+    const why = "because the node is older than version 0.4; remove it when its time is over";
+    throw new GarbageTruckError("server-fault", `hold ${holdId} was placed without an end, ${why}`);
+  }
+
+  async unhold(resource, holdId, options) {
+    const request = { resource: check("resource", resource, TEXT), holdId: check("holdId", holdId, TEXT) };
+    await this.#thread.run("call", ["ResourceService.Unhold", request, checkOptions(options, CALL).timeoutMs]);
   }
 
   async work(handler, clean, options) {

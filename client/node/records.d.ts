@@ -77,16 +77,31 @@ export interface CleanupProgress {
   orphanedWallMs: WallTime;
   dueWallMs: WallTime;
   cleanedWallMs: WallTime;
+  labels: Labels;
+  /**
+   * When its cleanup starts if nobody touches it again. `kind` is what ends last, such as "timer", "ticket", "hold" or
+   * "grace"; with "lease" it is being renewed. If `inMs` is null, it is the obstacle that does not end by itself.
+   */
+  expectedEnd: { kind: string; description: string; atMs: ClusterTime; atWallMs: WallTime; inMs: number | null } | null;
+}
+
+export interface HoldRecord {
+  id: string;
+  reason: string;
+  actor: string;
+  createdMs: ClusterTime;
+  /** When it ends by itself. */
+  untilMs: ClusterTime | null;
+  untilWallMs: WallTime;
 }
 
 export interface ResourceRecord extends CleanupProgress {
   name: string;
   graceMs: number;
-  labels: Labels;
   /** The active ones, at most 1000. Lists have only `leaseCount`. */
   leases: LeaseRecord[];
   leaseCount: number;
-  holds: { id: string; reason: string; actor: string; createdMs: ClusterTime }[];
+  holds: HoldRecord[];
   /** The holder that made it permanent while others had leases on it. */
   keptBy: string;
   createdMs: ClusterTime;

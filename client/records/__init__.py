@@ -204,6 +204,24 @@ class Hold:
     reason: str
     actor: str
     created_ms: int
+    until_ms: int = 0
+    """When it ends by itself; 0: it stays until it is removed."""
+    until_wall_ms: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class ExpectedEnd:
+    """When a resource's cleanup starts if nobody touches the resource again, and why."""
+
+    kind: str
+    """What ends last: "timer", "ticket", "hold", "grace" and so on. With "lease" it is being renewed, so the time will
+    move. With "due" it waits only for its turn. Without a time, it is the obstacle that does not end by itself."""
+    description: str
+    at_ms: int
+    """In cluster time. 0: not by itself."""
+    at_wall_ms: int
+    in_ms: int | None
+    """How long until then; 0 once it is reached. None: not by itself."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -257,6 +275,8 @@ class Resource:
     """How the `steps` that are done or kept ended, in their order."""
     trash_until_wall_ms: int = 0
     """Until when its target is in the handler's trash; of several, the latest. 0: nothing went into a trash."""
+    expected_end: ExpectedEnd | None = None
+    """None once it is cleaned, and from a node before version 0.4."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -301,6 +321,9 @@ class PendingCleanup:
     trash_until_wall_ms: int = 0
     """Of what is cleaned: until when `target` is in the handler's trash. 0: it went into none."""
     blocked_advice: tuple[str, ...] = ()
+    expected_end: ExpectedEnd | None = None
+    """As in `Resource`."""
+    labels: Mapping[str, str] = field(default_factory=dict)
 
 
 class Verdict(StrEnum):

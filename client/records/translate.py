@@ -182,6 +182,8 @@ def _reader(hint: Any, field: FieldDescriptor) -> Callable[[Any], object]:
         if get_origin(hint) is tuple:
             return lambda message: tuple(values.get(each, unknown) for each in read(message))
         return lambda message: values.get(read(message), unknown)
+    if field.message_type is None and optional and field.has_presence:
+        return lambda message: read(message) if message.HasField(field.name) else None
     if field.message_type is None:
         return (lambda message: tuple(read(message))) if get_origin(hint) is tuple else read
     convert = _converter(kind, field.message_type)

@@ -234,19 +234,27 @@ async def preview(call: Call, request: cleanup_pb2.PreviewRequest) -> cleanup_pb
     machine, until_ms = view.machine, view.clock_ms + request.within_ms
 
     def is_coming(resource: Resource) -> bool:
-        coming = resource.due_ms <= until_ms and call.rights.sees(resource.namespace, resource.name)
-        return coming and machine.will_be_cleaned(resource)
+        if not (call.rights.sees(resource.namespace, resource.name) and machine.will_be_cleaned(resource)):
+            return False
+        if resource.state is not ResourceState.LIVE:
+            return resource.due_ms <= until_ms
+        end = machine.end_by_leases(resource)
+        return end.kind != "lease" and end.until_ms <= until_ms
 
+    states = ResourceState if request.with_timers else LISTED_STATES
+    wanted = ResourceFilter(call.namespace, states=tuple(states), labels=translate.labels(request.labels))
     cleanups, after = await pages.read(
         call,
         call.namespace,
-        partial(machine.resources, ResourceFilter(call.namespace, states=tuple(LISTED_STATES)), matches=is_coming),
+        partial(machine.resources, wanted, matches=is_coming),
         lambda resource: _coming(view, missing, resource, until_ms),
         lambda resource: resource.generation,
         after=after,
         size=size,
     )
-    return cleanup_pb2.PreviewResponse(cleanups=cleanups, next_page_token=pages.next_page_token(request, after))
+    return cleanup_pb2.PreviewResponse(
+        cleanups=cleanups, next_page_token=pages.next_page_token(request, after), with_timers=request.with_timers
+    )
 
 
 def _pending_page(
@@ -270,7 +278,7 @@ def _pending_page(
 
 
 def _pending(call: Call, view: ReadView, missing: MissingHandlers, resource: Resource) -> cleanup_pb2.Cleanup:
-    message = translate.cleanup_message(resource, view.machine, _obstacle(view, missing, resource), view.clock_ms)
+    message = translate.cleanup_message(resource, view, _obstacle(view, missing, resource), missing.obstacle(resource))
     if resource.cleanup is not None and resource.last_error:
         target = _present_target(call, resource.cleanup)
         message.new_target = "" if target == resource.cleanup.target else target
@@ -295,9 +303,12 @@ async def _wrong_targets(call: Call, operations: Sequence[SettleCleanup]) -> dic
 
 def _coming(view: ReadView, missing: MissingHandlers, resource: Resource, until_ms: int) -> cleanup_pb2.Cleanup:
     """A row of a preview. Temporary obstacles, such as a quarantine, postpone its due time."""
-    message = translate.cleanup_message(
-        resource, view.machine, _held_back(view, missing, resource, until_ms), view.clock_ms
-    )
+    obstacle = _held_back(view, missing, resource, until_ms)
+    message = translate.cleanup_message(resource, view, obstacle, missing.obstacle(resource))
+    if resource.state is ResourceState.LIVE:
+        message.due_ms = view.machine.end_by_leases(resource).until_ms
+        message.due_wall_ms = view.machine.time_of_day(message.due_ms)
+        message.due_in_ms = max(0, message.due_ms - view.clock_ms)
     postponed_ms = view.machine.postponed_ms(resource, until_ms)
     message.due_in_ms = max(message.due_in_ms, postponed_ms - view.clock_ms)
     return message

@@ -8,10 +8,11 @@ from msgspec.structs import replace
 from garbagetruck.cluster.access.grants import OPERATE
 from garbagetruck.cluster.api import errors, pages, translate
 from garbagetruck.cluster.api.call import Call, require
-from garbagetruck.cluster.api.missing_handlers import find_missing_handlers
+from garbagetruck.cluster.api.missing_handlers import MissingHandlers, find_missing_handlers
 from garbagetruck.cluster.api.translate import story_message
 from garbagetruck.cluster.gateway import ReadView
-from garbagetruck.cluster.machine.model import REFUSAL_HOLDS, TOKEN_LIMIT, Resource, ResourceState
+from garbagetruck.cluster.machine.model import REFUSAL_HOLDS, TOKEN_LIMIT, Resource, ResourceState, Tombstone
+from garbagetruck.cluster.machine.obstacles import Obstacle
 from garbagetruck.cluster.machine.operations import BoundStories, Caller, ForgetResource, PlaceHold, RemoveHold
 from garbagetruck.cluster.machine.outcomes import Acknowledged, ResourceChanged
 from garbagetruck.cluster.machine.queries import Page, ResourceFilter
@@ -26,6 +27,9 @@ WAITING_STATES = frozenset({ResourceState.ORPHANED, ResourceState.DUE})
 async def get_resource(call: Call, request: resource_pb2.GetResourceRequest) -> resource_pb2.GetResourceResponse:
     require("resource", request.resource)
     await call.require_namespace()
+    known = call.node.machine.resource(call.namespace, request.resource)
+    is_due = isinstance(known, Resource) and known.state is ResourceState.DUE
+    missing = await find_missing_handlers(call) if is_due else MissingHandlers(call.node.cleanups, ())
     view = await call.read(request.consistency)
     resource = view.machine.resource(call.namespace, request.resource)
     if resource is None:
@@ -33,7 +37,8 @@ async def get_resource(call: Call, request: resource_pb2.GetResourceRequest) -> 
             "RESOURCE_NOT_FOUND", f"no resource {request.resource!r} in namespace {call.namespace!r}", field="resource"
         )
     leases = _leases_of(resource, view) if isinstance(resource, Resource) else []
-    return resource_pb2.GetResourceResponse(resource=translate.resource_message(resource, view.machine, leases))
+    message = translate.resource_message(resource, view, leases, _missing_for(resource, missing))
+    return resource_pb2.GetResourceResponse(resource=message)
 
 
 async def list_resources(call: Call, request: resource_pb2.ListResourcesRequest) -> resource_pb2.ListResourcesResponse:
@@ -41,6 +46,7 @@ async def list_resources(call: Call, request: resource_pb2.ListResourcesRequest)
     after = pages.page_after(request, request.page_token)
     states = translate.resource_states(request.states, LISTED_STATES)
     await call.require_namespace()
+    missing = await find_missing_handlers(call)
     view = await call.read_in_turn(request.consistency)
     labels = translate.labels(request.labels)
     wanted = ResourceFilter(call.namespace, prefix=request.name_prefix, labels=labels, states=tuple(states))
@@ -58,7 +64,9 @@ async def list_resources(call: Call, request: resource_pb2.ListResourcesRequest)
 
     def message_of(resource: Resource) -> resource_pb2.Resource:
         leases = view.machine.some_leases(resource, request.search, view.clock_ms) if request.with_leases else ()
-        return translate.resource_message(resource, view.machine, [translate.lease_message(each) for each in leases])
+        return translate.resource_message(
+            resource, view, [translate.lease_message(each) for each in leases], _missing_for(resource, missing)
+        )
 
     resources, after = await pages.read(
         call, call.namespace, find, message_of, lambda each: each.generation, after=after, size=size
@@ -74,10 +82,11 @@ async def hold(call: Call, request: resource_pb2.HoldRequest) -> resource_pb2.Ho
     operation = PlaceHold(
         call.entered_ms, call.namespace, request.request_id, call.actor(), request.resource, hold_id, request.reason
     )
+    operation = replace(operation, duration_ms=request.duration_ms)
     if not call.rights.sight.can(OPERATE) and call.node.machine.features.callers:
         operation = replace(operation, caller=Caller(call.actor()))  # it gets only a share of the resource's holds
     outcome = await call.submit(operation, ResourceChanged)
-    return resource_pb2.HoldResponse(hold_id=hold_id, revision=outcome.revision)
+    return resource_pb2.HoldResponse(hold_id=hold_id, revision=outcome.revision, timed=bool(request.duration_ms))
 
 
 async def unhold(call: Call, request: resource_pb2.UnholdRequest) -> resource_pb2.UnholdResponse:
@@ -128,17 +137,19 @@ async def explain(call: Call, request: resource_pb2.ExplainRequest) -> resource_
             f"resource {request.resource!r} is in generation {told.record.generation}; earlier ones are not remembered",
             field="generation",
         )
-    if isinstance(told.record, Resource) and told.record.state in WAITING_STATES:
-        missing = missing_handlers.obstacle(told.record)
-        if missing is not None:
-            told = dataclasses.replace(told, obstacles=(*told.obstacles, missing))
-    return story_message(told, view.machine, view.clock_ms)
+    if (missing := _missing_for(told.record, missing_handlers)) is not None:
+        told = dataclasses.replace(told, obstacles=(*told.obstacles, missing))
+    return story_message(told, view, missing)
 
 
 async def bound_stories(call: Call, request: resource_pb2.BoundStoriesRequest) -> resource_pb2.BoundStoriesResponse:
     operation = BoundStories(call.entered_ms, request.request_id, call.actor(), request.age_ms)
     await call.submit(operation, Acknowledged)
     return resource_pb2.BoundStoriesResponse()
+
+
+def _missing_for(record: Resource | Tombstone | None, missing: MissingHandlers) -> Obstacle | None:
+    return missing.obstacle(record) if isinstance(record, Resource) and record.state in WAITING_STATES else None
 
 
 def _hold_id(call: Call, request: resource_pb2.HoldRequest) -> str:

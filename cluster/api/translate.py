@@ -14,6 +14,7 @@ from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import format_moment
 from garbagetruck.cluster.api.errors import invalid
+from garbagetruck.cluster.gateway import ReadView
 from garbagetruck.cluster.machine import sentences
 from garbagetruck.cluster.machine.model import (
     KEPT,
@@ -24,7 +25,6 @@ from garbagetruck.cluster.machine.model import (
     Event,
     EventType,
     HandlerAnswer,
-    Hold,
     Labels,
     LeaseState,
     Outcomes,
@@ -227,8 +227,10 @@ def description_of(obstacle: Obstacle) -> str:
 
 
 def resource_message(
-    resource: Resource | Tombstone, machine: Queries, leases: Iterable[lease_pb2.Lease] = ()
+    resource: Resource | Tombstone, view: ReadView, leases: Iterable[lease_pb2.Lease], missing: Obstacle | None
 ) -> resource_pb2.Resource:
+    """`missing`: why this node or the leader could not run its cleanup now."""
+    machine = view.machine
     if isinstance(resource, Tombstone):
         return resource_pb2.Resource(
             namespace=resource.namespace,
@@ -249,7 +251,7 @@ def resource_message(
             trash_until_wall_ms=max(resource.trash, default=0),
         )
     message = resource_pb2.Resource()
-    _write_shared(message, resource, machine)
+    _write_shared(message, resource, view, missing)
     message.name = resource.name
     message.fencing_token = resource.fencing_token
     message.grace_ms = machine.grace_ms(resource)
@@ -259,12 +261,10 @@ def resource_message(
         _write_spec(message.cleanup, resource.cleanup)
     if resource.claim is not None:
         message.fencing_token = max(resource.fencing_token, resource.claim.token)
-    if resource.labels:
-        message.labels.update(dict(resource.labels))
     if leases:
         message.leases.extend(leases)
     if resource.holds:
-        message.holds.extend(map(hold_message, resource.holds))
+        message.holds.extend(_hold_messages(resource, machine))
     if kept_by := machine.kept_by(resource):
         message.kept_by = kept_by
     if (answer := machine.answer(resource)) or resource.last_error:
@@ -275,11 +275,11 @@ def resource_message(
 
 
 def cleanup_message(
-    resource: Resource, machine: Queries, obstacle: Obstacle | None, clock_ms: int
+    resource: Resource, view: ReadView, obstacle: Obstacle | None, missing: Obstacle | None
 ) -> cleanup_pb2.Cleanup:
-    """The cleanup of an orphan. `obstacle`: what keeps it from being cleaned, None for nothing."""
-    message = cleanup_pb2.Cleanup()
-    _write_shared(message, resource, machine)
+    """`obstacle`: what keeps it from being cleaned, None for nothing. `missing`: as for `resource_message`."""
+    message, machine, clock_ms = cleanup_pb2.Cleanup(), view.machine, view.clock_ms
+    _write_shared(message, resource, view, missing)
     message.resource = resource.name
     message.due_in_ms = max(0, resource.due_ms - clock_ms)
     message.last_holder = resource.last_holder
@@ -293,8 +293,14 @@ def cleanup_message(
     return message
 
 
-def _write_shared(message: resource_pb2.Resource | cleanup_pb2.Cleanup, resource: Resource, machine: Queries) -> None:
+def _write_shared(
+    message: resource_pb2.Resource | cleanup_pb2.Cleanup, resource: Resource, view: ReadView, missing: Obstacle | None
+) -> None:
     """Set the fields that both messages have."""
+    machine = view.machine
+    _write_end(message.expected_end, machine.expected_end(resource, missing), view)
+    if resource.labels:
+        message.labels.update(dict(resource.labels))
     message.namespace = resource.namespace
     message.generation = resource.generation
     message.state = RESOURCE_STATES[resource.state]
@@ -312,6 +318,13 @@ def _write_shared(message: resource_pb2.Resource | cleanup_pb2.Cleanup, resource
     if resource.claim is not None:
         message.claim.CopyFrom(claim_message(resource.claim))
     _write_steps(message, resource)
+
+
+def _write_end(message: resource_pb2.ExpectedEnd, end: Obstacle, view: ReadView) -> None:
+    message.kind, message.description = end.kind, description_of(end)
+    if end.until_ms:
+        message.at_ms, message.at_wall_ms = end.until_ms, view.machine.time_of_day(end.until_ms)
+        message.in_ms = max(0, end.until_ms - view.clock_ms)
 
 
 def _write_steps(message: resource_pb2.Resource | cleanup_pb2.Cleanup, record: Resource | Tombstone) -> None:
@@ -372,8 +385,13 @@ def claim_message(claim: Claim) -> resource_pb2.Claim:
     )
 
 
-def hold_message(hold: Hold) -> resource_pb2.Hold:
-    return resource_pb2.Hold(id=hold.id, reason=hold.reason, actor=hold.actor, created_ms=hold.created_ms)
+def _hold_messages(resource: Resource, machine: Queries) -> Iterator[resource_pb2.Hold]:
+    ends = dict(resource.hold_ends)
+    for hold in resource.holds:
+        until_ms = ends.get(hold.id, 0)
+        yield message_of(
+            resource_pb2.Hold, hold, until_ms=until_ms, until_wall_ms=until_ms and machine.time_of_day(until_ms)
+        )
 
 
 def resource_states(numbers: Iterable[int], allowed: frozenset[ResourceState]) -> frozenset[ResourceState]:
@@ -402,10 +420,11 @@ LASTING_OBSTACLES = frozenset({"kept", "contains_kept", "hold", "paused"})
 """Obstacles that only a person lifts. The summary names them before a grace."""
 
 
-def story_message(told: Story, machine: Queries, clock_ms: int) -> resource_pb2.ExplainResponse:
+def story_message(told: Story, view: ReadView, missing: Obstacle | None) -> resource_pb2.ExplainResponse:
+    machine, clock_ms = view.machine, view.clock_ms
     leases = [lease_message(each, machine) for each in told.leases]
     return resource_pb2.ExplainResponse(
-        resource=None if told.record is None else resource_message(told.record, machine, leases),
+        resource=None if told.record is None else resource_message(told.record, view, leases, missing),
         summary=summary_of(told, clock_ms, machine.grace_ms(told.record) if isinstance(told.record, Resource) else 0),
         obstacles=[_obstacle_message(each) for each in told.obstacles],
         history=[event_message(each, machine) for each in told.events],

@@ -51,6 +51,7 @@ from garbagetruck.cluster.cleanup.reports import (
     not_attempted,
     postponement_of,
     report_of,
+    size_of,
     without_breaker,
 )
 from garbagetruck.cluster.config.executor import MARGIN_MS, ExecutorSettings
@@ -63,6 +64,7 @@ from garbagetruck.cluster.handlers.interface import (
     Keep,
     NotYet,
     ObservationError,
+    SizedIdentity,
     WrongStore,
 )
 from garbagetruck.cluster.machine.cleanups import OUTCOMES
@@ -86,6 +88,7 @@ STORES_CHANGED = "the handler was disabled, or its store has changed, since the 
 TIMED_OUT = TimeoutError()
 """In place of an answer that did not come in time. A handler may raise a `TimeoutError` of its own much sooner."""
 _ENDS = {result: AttemptEnd[result.name] for result in ReportResult}
+_SUCCESSES = frozenset({*OUTCOMES, ReportResult.GOES_ON})
 
 _log = structlog.get_logger(__name__)
 
@@ -146,6 +149,7 @@ class Attempt:
         self._is_kept = False
         self._found: str | CleanupResult = ABSENT
         """The target's identity, or a failure to report without cleaning."""
+        self._size_bytes: int | None = None
         self._claim: CleanupClaimed | None = None
         self._claimed_ns = 0
         self._open = False
@@ -175,6 +179,9 @@ class Attempt:
         ledger = self._context.ledger
         match error:
             case None if isinstance(identity, str) and _is_valid(identity):
+                if isinstance(identity, SizedIdentity):
+                    self._size_bytes = size_of(identity.size_bytes) if ledger.features().sizes else None
+                    identity = str(identity)
                 self._decide(identity)
             case None:
                 self._decide(CleanupResult.failed("not observed: the handler gave no valid identity"))
@@ -251,9 +258,8 @@ class Attempt:
         if not isinstance(found, str):
             return ClaimCleanup(*of, duration_ms, ABSENT)  # `clean` is not called, so no embargo is needed
         embargo_ms = self._registered.embargo_ms(self.parameters, found)
-        if embargo_ms and self._context.ledger.readable().embargoes:
-            return ClaimCleanup(*of, duration_ms, found, embargo_ms)
-        return ClaimCleanup(*of, duration_ms, found)
+        is_embargoed = embargo_ms and self._context.ledger.readable().embargoes
+        return ClaimCleanup(*of, duration_ms, found, embargo_ms if is_embargoed else None, self._size_bytes)
 
     def not_claimed(self, reason: str) -> None:
         """`operation` was refused, or its outcome is unknown. The resource is examined again if it is still due."""
@@ -334,7 +340,7 @@ class Attempt:
         if isinstance(error, WrongStore):
             self._context.registry.look_again(self._spec.handler)
         if error is None and is_reportable(result):
-            self._set_report(report_of(key, token, result))
+            self._set_report(self._with_details(report_of(key, token, result), result))
         elif isinstance(error, NotStarted | WrongStore):
             self._set_report(not_attempted(key, token, str(error)))
         elif not isinstance(error, Keep):
@@ -348,6 +354,12 @@ class Attempt:
         else:
             waits = CleanupResult.accepted(before_keeps(error), put_off=True, untouched=True)
             self._set_report(report_of(key, token, waits))
+
+    def _with_details(self, report: ReportCleanup, result: CleanupResult) -> ReportCleanup:
+        if not self._context.ledger.features().sizes:
+            return report
+        lifts = not self._registered.settings.embargo_after_success and report.result in _SUCCESSES
+        return replace(report, removed_bytes=size_of(result.removed_bytes), lifts_embargo=lifts)
 
     def _fault(self, result: object, error: BaseException | None) -> str:
         match error:

@@ -16,7 +16,7 @@ from typing import TypeGuard
 from msgspec.structs import replace
 
 from garbagetruck.cluster.handlers.interface import ERROR_CHARACTERS_MAX, CleanupResult, Keep, NotYet, Verdict
-from garbagetruck.cluster.machine.model import ReportResult, Resource, ResourceKey
+from garbagetruck.cluster.machine.model import BYTES_MAX, ReportResult, Resource, ResourceKey
 from garbagetruck.cluster.machine.operations import KeepCleanup, PostponeCleanup, ReportCleanup
 
 AGAIN_MS_MAX = 1 << 53
@@ -61,6 +61,11 @@ def report_of(key: ResourceKey, token: int, result: CleanupResult, *, untouched:
             return report(ReportResult.FAILED, error, again_in_ms=again_in_ms, of_target=of_target, untouched=untouched)
         case Verdict.FAILED:
             return report(ReportResult.FAILED_FOR_GOOD, error, of_target=of_target, untouched=untouched)
+
+
+def size_of(size_bytes: object) -> int | None:
+    """Check a handler's number of bytes. Anything else counts as unknown."""
+    return size_bytes if type(size_bytes) is int and 0 <= size_bytes <= BYTES_MAX else None
 
 
 def not_attempted(key: ResourceKey, token: int, why: str) -> ReportCleanup:

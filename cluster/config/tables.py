@@ -12,6 +12,7 @@ from typing import Any
 from garbagetruck.cluster.config.values import (
     ADDRESS,
     NAME,
+    SWITCH,
     Address,
     InvalidValueError,
     ValueKind,
@@ -128,6 +129,7 @@ LIMITS: Mapping[str, ValueKind[Any]] = {
     "attempt_timeout": ATTEMPT_TIMEOUT,
     "attempts": whole(1, ATTEMPTS_MAX),
     "embargo": duration(0, EMBARGO_MS_MAX),
+    "embargo_after_success": SWITCH,
 }
 """The limits that any handler's table may set. The executor enforces them."""
 
@@ -151,6 +153,7 @@ def parse_handler(name: str, table: object) -> HandlerSettings:
         attempts_max=given.get("attempts"),
         rate=given.get("rate"),
         embargo_ms=given.get("embargo"),
+        embargo_after_success=given.get("embargo_after_success", True),
         options={key: value for key, value in table.items() if key not in given},
     )
 
@@ -163,6 +166,7 @@ def _unparse_handler(handler: HandlerSettings) -> dict[str, object]:
         "attempt_timeout": handler.attempt_timeout_ms,
         "attempts": handler.attempts_max,
         "embargo": handler.embargo_ms,
+        "embargo_after_success": None if handler.embargo_after_success else False,
     }
     given = {key: LIMITS[key].unparse(value) for key, value in limits.items() if value is not None}
     return {"kind": handler.kind, **given, **handler.options}

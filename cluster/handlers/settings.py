@@ -86,6 +86,8 @@ class HandlerSettings:
 
     None: `EMBARGO_MS` if the handler cannot fence, else 0.
     """
+    embargo_after_success: bool = True
+    """If False, only attempts that failed or gave no answer leave an embargo."""
 
     def revealed(self) -> dict[str, object]:
         """The options with secrets in the clear: for the handler alone, never for a log."""

@@ -58,7 +58,8 @@ _CLUSTER = "cluster.toml"
 _RUNNING = "cluster.json"
 _STORAGE = "storage"
 _FILES, _FILE_HANDLER = "files", "file"
-_WORKER_HANDLERS = {"worker": {"kind": "worker"}, "host": {"kind": "worker", "per_host": True}}
+_WORKER = {"kind": "worker", "embargo_after_success": False}
+_WORKER_HANDLERS = {"worker": _WORKER, "host": _WORKER | {"per_host": True}}
 _USES = {
     _FILE_HANDLER: "files below {files}",
     "worker": "your own function or command",

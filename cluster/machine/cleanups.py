@@ -9,6 +9,7 @@ Invariants (I1, I4, I5):
 - A held resource is neither settled nor forgotten: the hold must be removed first.
 - A kept target is never claimed (I14). A resource with a kept step is forgotten in the end, never called cleaned.
 - A target that is found gone ends by what is known of the earlier attempts (I13): see `_note_unknown_effect`.
+- A cleanup's bytes are the sum of its attempts' reports. If one is missing, they are what a claim saw, or unknown.
 """
 
 from itertools import chain
@@ -18,14 +19,16 @@ from msgspec.structs import replace
 
 from garbagetruck.base.plurals import counted
 from garbagetruck.cluster.machine import brakes, endings, keeps, leases, obstacles, resources, sentences, transitions
-from garbagetruck.cluster.machine.endings import End
+from garbagetruck.cluster.machine.endings import End, Ending
 from garbagetruck.cluster.machine.model import (
     AGAIN_MS_MAX,
     ALREADY_GONE,
+    BYTES_MAX,
     KEPT,
     RECENT_MAX,
     TRASH_UNTIL_MS_MAX,
     AnswerKind,
+    Cause,
     Claim,
     Cleaned,
     CleanupOutcome,
@@ -34,6 +37,7 @@ from garbagetruck.cluster.machine.model import (
     EventType,
     HandlerAnswer,
     Outcomes,
+    Removed,
     ReportResult,
     Resource,
     ResourceState,
@@ -41,6 +45,7 @@ from garbagetruck.cluster.machine.model import (
     Steps,
     Tombstone,
     TrashTimes,
+    Why,
     is_seen,
     overall,
 )
@@ -89,7 +94,7 @@ def claim(state: State, operation: ClaimCleanup, *, sweep_behind: bool) -> Clean
         state.clock_ms + operation.duration_ms,
         operation.identity,
     )
-    claimed, answer = transitions.claim(state, resource, made), state.answers.rows.get(key)
+    claimed, answer = transitions.claim(state, resource, made, operation.size_bytes), state.answers.rows.get(key)
     if answer and answer.begun and state.features.lost_reports:  # an accepted delete may come although it is unchanged
         transitions.mark_touched(state, claimed, CleanupOutcome.DELETED)
     if answer and answer.kind is AnswerKind.NOT_YET:
@@ -129,6 +134,8 @@ def report(state: State, operation: ReportCleanup) -> CleanupReported | Refused:
     assert resource.cleanup is not None, "what is claimed has a cleanup"
     made, result = resource.claim, operation.result
     brakes.end_trial(state, resource, result, of_target=operation.of_target)
+    if operation.lifts_embargo:
+        resources.lift_embargo(state, resource, made.token)
     if result in OUTCOMES:
         return _report_gone(state, operation, resource, made)
     error = sentences.given(_cut(operation.error))
@@ -136,8 +143,10 @@ def report(state: State, operation: ReportCleanup) -> CleanupReported | Refused:
     untouched = state.features.untouched_claims and _left_untouched(operation)
     if untouched or result is ReportResult.KEEP:
         resources.lift_embargo(state, resource, made.token)
-    elif result not in _PROGRESS:
-        resource = _note_unknown_effect(state, resource, made, unanswered=operation.unanswered)
+    elif result in _PROGRESS:
+        resource = transitions.mark_removed(state, resource, operation.removed_bytes)
+    else:
+        resource = _note_unknown_effect(state, resource, made, operation.removed_bytes, unanswered=operation.unanswered)
     if result is ReportResult.KEEP:
         state.pending_verdicts.discard(resource.key)  # the attempt has ended, and its handler knows better
         return _keep_whole(state, resource, error)
@@ -178,7 +187,10 @@ def _report_gone(state: State, operation: ReportCleanup, resource: Resource, mad
     erases = resource.grace_ended and state.features.waiting_erasures and resource.key not in state.pending_verdicts
     if erases and until_ms and not earlier_ms:
         return _erase_from_trash(state, resource, until_ms)
-    reported = _done(state, resource, made, outcome, earlier_ms if outcome is ALREADY_GONE else until_ms)
+    if outcome is ALREADY_GONE:
+        reported = _done(state, resource, made, outcome, earlier_ms, None if earlier_ms else 0)
+    else:
+        reported = _done(state, resource, made, outcome, until_ms, operation.removed_bytes)
     if state.awaiting_revival and resource.cleanup is not None:
         _revive(state, resource.cleanup.handler)
     return reported
@@ -196,7 +208,9 @@ def _trash_times(resource: Resource, until_ms: int) -> TrashTimes:
     return times if any(times) else ()
 
 
-def _note_unknown_effect(state: State, resource: Resource, made: Claim, *, unanswered: bool) -> Resource:
+def _note_unknown_effect(
+    state: State, resource: Resource, made: Claim, removed_bytes: int | None = None, *, unanswered: bool
+) -> Resource:
     """Record that an attempt may have deleted the target, in case a later one finds it gone.
 
     It then counts as deleted if the claim saw it and no answer came. If the handler does not look, or answered with a
@@ -204,6 +218,7 @@ def _note_unknown_effect(state: State, resource: Resource, made: Claim, *, unans
     """
     if not state.features.lost_reports:
         return resource
+    resource = transitions.mark_removed(state, resource, removed_bytes if made.identity else 0)
     if unanswered and is_seen(made.identity):
         return transitions.mark_touched(state, resource, CleanupOutcome.DELETED)
     if made.identity and resource.if_gone is ALREADY_GONE:
@@ -337,7 +352,7 @@ def void(state: State, resource: Resource) -> None:
 
 
 def _done(
-    state: State, resource: Resource, made: Claim, outcome: CleanupOutcome, trash_until_ms: int
+    state: State, resource: Resource, made: Claim, outcome: CleanupOutcome, trash_until_ms: int, last_bytes: int | None
 ) -> CleanupReported:
     """A missing target counts as deleted if an earlier attempt removed a part of it, or had its delete accepted."""
     key, detail = resource.key, sentences.attempt(made)
@@ -351,12 +366,36 @@ def _done(
     if trash_until_ms:
         known = state.cleaned.rows.get(resource.namespace) or Cleaned(resource.namespace)
         state.cleaned.put(resource.namespace, replace(known, trashed=known.trashed + 1))
-    rest = _complete(state, resource, outcome, detail, token=made.token, trash_until_ms=trash_until_ms)
+    size_bytes = _total_bytes(resource, last_bytes) if outcome is CleanupOutcome.DELETED else None
+    ending = endings.of_current(
+        resource, state.clock_ms, End.of(outcome), endings.why_of(resource), trash_until_ms, size_bytes
+    )
+    if outcome is not ALREADY_GONE and state.features.sizes:
+        _count_bytes(state, ending)
+    rest = _complete(state, resource, outcome, ending, detail, token=made.token)
     if rest is None:
         return _OVER
     if pending is not None and pending.verdict is OperatorVerdict.ABANDONED:
         _carry_out(state, rest, pending)
     return CleanupReported(rest.state, rest.due_ms)
+
+
+def _total_bytes(resource: Resource, last_bytes: int | None) -> int | None:
+    if resource.removed_bytes is None or last_bytes is None:
+        return resource.seen_bytes
+    return min(resource.removed_bytes + last_bytes, BYTES_MAX)
+
+
+def _count_bytes(state: State, ending: Ending) -> None:
+    key = (ending.namespace, ending.handler)
+    known = state.removed.rows.get(key) or Removed(*key)
+    if ending.removed_bytes is None:
+        tally = replace(known, unknown_sizes=known.unknown_sizes + 1)
+    elif ending.trash_until_ms:
+        tally = replace(known, trashed_bytes=min(known.trashed_bytes + ending.removed_bytes, BYTES_MAX))
+    else:
+        tally = replace(known, deleted_bytes=min(known.deleted_bytes + ending.removed_bytes, BYTES_MAX))
+    state.removed.put(key, tally)
 
 
 def _count(state: State, resource: Resource, outcome: CleanupOutcome) -> None:
@@ -382,20 +421,12 @@ def _count(state: State, resource: Resource, outcome: CleanupOutcome) -> None:
 
 
 def _complete(
-    state: State,
-    resource: Resource,
-    outcome: CleanupOutcome,
-    detail: Sentence,
-    *,
-    token: int = 0,
-    actor: str = "",
-    trash_until_ms: int = 0,
+    state: State, resource: Resource, outcome: CleanupOutcome, ending: Ending, detail: Sentence, *, token: int = 0
 ) -> Resource | None:
     """Record the current cleanup as done. Return the resource with its next one due, or None after its last."""
+    actor, trash_until_ms = ending.actor if ending.cause is Cause.FINISHED else "", ending.trash_until_ms
     if resource.interrupted is None or outcome is CleanupOutcome.DELETED:
-        state.endings.append(
-            endings.of_current(resource, state.clock_ms, End.of(outcome), actor=actor, trash_until_ms=trash_until_ms)
-        )
+        state.endings.append(ending)
     if resource.interrupted is not None:
         state.answers.discard(resource.key)
         return transitions.resume_step(state, resource)
@@ -412,11 +443,11 @@ def _complete(
     is_cleaned = not later and KEPT not in outcomes
     if outcome is not KEPT:
         kind = EventType.CLEANUP_DONE if is_cleaned else EventType.CLEANUP_STEP_DONE
-        ending = outcomes if is_cleaned else ()
-        told = overall(ending) if ending else outcome
+        of_all = outcomes if is_cleaned else ()
+        told = overall(of_all) if of_all else outcome
         until_ms = max(trash) if is_cleaned and trash else trash_until_ms
         done = state.chronicle(
-            kind, resource, detail, token=token, holder=actor, outcome=told, outcomes=ending, trash_until_ms=until_ms
+            kind, resource, detail, token=token, holder=actor, outcome=told, outcomes=of_all, trash_until_ms=until_ms
         )
         tombstone = _tombstone(state, resource, done, outcome, steps=steps, outcomes=outcomes, trash=trash)
         weighed, most = weigh(tombstone), state.bounds.tombstones_max
@@ -519,7 +550,8 @@ def keep(state: State, operation: KeepCleanup, resource: Resource) -> CleanupRep
         if not keeps.is_kept(state, resource.cleanup.target):
             return Refused(Reason.CLEANUP_NOT_DUE, f"the target of {resource.name!r} is not kept")
         _count(state, resource, KEPT)
-    rest = _complete(state, resource, KEPT, sentences.NOTHING)
+    ending = endings.of_current(resource, state.clock_ms, End.KEPT, endings.KEPT)
+    rest = _complete(state, resource, KEPT, ending, sentences.NOTHING)
     return _OVER if rest is None else CleanupReported(rest.state, rest.due_ms)
 
 
@@ -532,8 +564,8 @@ def _keep_whole(state: State, resource: Resource, because: str) -> CleanupReport
     keeps.remember(state, resource)
     for _ in resource.cleanups_left:
         _count(state, resource, KEPT)
-    why = sentences.kept_by_handler(resource.cleanup.handler, because)
-    resources.forget_kept(state, resource, why)
+    detail = sentences.kept_by_handler(resource.cleanup.handler, because)
+    resources.forget_kept(state, resource, detail, Why(Cause.KEPT, reason=because))
     return _OVER
 
 
@@ -595,7 +627,7 @@ def _discard(state: State, operation: SettleCleanup, resource: Resource) -> Reso
     if refusal := _may_drop(state, resource):
         return refusal
     state.chronicle(EventType.CLEANUP_DISCARDED, resource, sentences.given(operation.reason), holder=operation.actor)
-    resources.note_abandoned(state, resource, operation.actor)
+    resources.note_abandoned(state, resource, Why(Cause.DISCARDED, operation.actor, operation.reason))
     resources.forget(state, resource, sentences.discarded(operation.actor))
     return ResourceChanged(resource.revision + 1, ResourceState.DEAD_LETTER)
 
@@ -721,13 +753,14 @@ def _attempted_before(state: State, resource: Resource) -> Refused | None:
 
 def _carry_out(state: State, resource: Resource, pending: PendingVerdict) -> None:
     detail = sentences.verdict_carried_out(pending.verdict, pending.reason, pending.actor)
+    why = Why(Cause.FINISHED, pending.actor, pending.reason)
     if pending.verdict is OperatorVerdict.ABANDONED:
-        resources.note_abandoned(state, resource, pending.actor)
+        resources.note_abandoned(state, resource, why)
         resources.forget(state, resource, detail, actor=pending.actor)
         return
     outcome = CleanupOutcome.SETTLED if state.features.cleanup_outcomes else CleanupOutcome.UNREPORTED
     resources.cover_late_attempts(state, resource)
-    _complete(state, resource, outcome, detail, actor=pending.actor)
+    _complete(state, resource, outcome, endings.of_current(resource, state.clock_ms, End.of(outcome), why), detail)
 
 
 # -- Forgetting --------------------------------------------------------------------------------------------------------
@@ -740,7 +773,7 @@ def forget(state: State, operation: ForgetResource, resource: Resource) -> Resou
     if refusal := _may_forget(state, operation, resource):
         return refusal
     holder = state.leases[resource.leases[-1]].holder if resource.leases else ""
-    resources.note_abandoned(state, resource, operation.actor, holder=holder)
+    resources.note_abandoned(state, resource, Why(Cause.FORGOTTEN, operation.actor, operation.reason), holder=holder)
     for lease in [state.leases[lease_id] for lease_id in resource.leases]:
         if leases.is_over(state, lease):
             over = leases.end_of(state, lease)

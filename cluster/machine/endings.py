@@ -8,7 +8,7 @@ from enum import StrEnum
 
 import msgspec
 
-from garbagetruck.cluster.machine.model import Cause, CleanupOutcome, Labels, Resource
+from garbagetruck.cluster.machine.model import Cause, CleanupOutcome, Labels, LeaseEnds, Resource, Why
 
 
 class End(StrEnum):
@@ -58,7 +58,25 @@ class Ending(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What was deleted, or moved into the trash. None: not known."""
 
 
-def of_current(resource: Resource, at_ms: int, outcome: End, *, actor: str = "", trash_until_ms: int = 0) -> Ending:
+RELEASED, EXPIRED, KEPT = Why(Cause.RELEASED), Why(Cause.EXPIRED), Why(Cause.KEPT)
+
+
+def why_of(resource: Resource) -> Why:
+    """Why an orphan is cleaned. The state omits the most common cause where the ends of its leases prove it."""
+    if resource.why is not None:
+        return resource.why
+    if resource.grace_ended:
+        return Why(Cause.ERASED)
+    return RELEASED if all_released(resource.ends) else Why(Cause.UNKNOWN)
+
+
+def all_released(ends: LeaseEnds | None) -> bool:
+    return ends is not None and not ends.expired and not ends.relied_until_ms
+
+
+def of_current(
+    resource: Resource, at_ms: int, outcome: End, why: Why, trash_until_ms: int = 0, removed_bytes: int | None = None
+) -> Ending:
     """The ending of the resource's current cleanup."""
     assert resource.cleanup is not None, "only a cleanup ends"
     return Ending(
@@ -72,16 +90,19 @@ def of_current(resource: Resource, at_ms: int, outcome: End, *, actor: str = "",
         outcome,
         resource.last_holder,
         resource.labels,
-        actor,
+        why.actor,
         trash_until_ms,
+        why.cause,
+        why.reason,
+        removed_bytes,
     )
 
 
-def of_rest(resource: Resource, at_ms: int, outcome: End, *, holder: str = "", actor: str = "") -> list[Ending]:
+def of_rest(resource: Resource, at_ms: int, outcome: End, why: Why, *, holder: str = "") -> list[Ending]:
     """The endings of the current cleanup and of those after it. `holder`: one whose lease is ending with them."""
     if resource.cleanup is None:
         return []
-    first = of_current(resource, at_ms, outcome, actor=actor)
+    first = of_current(resource, at_ms, outcome, why)
     last_holder = holder or first.last_holder
     return [
         msgspec.structs.replace(first, step=step, handler=each.handler, target=each.target, last_holder=last_holder)

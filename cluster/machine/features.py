@@ -40,7 +40,7 @@ NAMES: Mapping[int, str] = MappingProxyType(
         6: "restores that leave it to the node that begins to make the state",
         7: "access checks, lists and outcomes of cleanups, `cleanup now`, limits and the removal of namespaces",
         8: "the memory of keeps, handlers that keep, and resources that are taken back",
-        9: "tickets, the stores of handlers, holders that come back, keeps of several names, and erasures that wait",
+        9: "tickets, holds for a time, the stores of handlers, holders that come back, and the sizes of cleanups",
     }
 )
 """What a level added, for people."""
@@ -192,6 +192,10 @@ class Features:
     """The leases of `TICKET_HOLDER` are always timers, and are not bounded as those of one holder."""
     holders_by_host = Since(9)
     """Towards a brake's `holders_min`, the holders of one host's temporary things count as one."""
+    causes = Since(9)
+    """A resource records why it is cleaned, and which of its leases was said to be renewed."""
+    sizes = Since(9)
+    """Claims and reports may carry bytes, and the state adds them up."""
 
 
 @lru_cache(maxsize=16)

@@ -472,6 +472,7 @@ class TimerKind(IntEnum):
     CLEANUP_DUE = 2
     CLAIM = 3
     EMBARGO = 4
+    HOLD = 5
 
 
 TimerKey = str | tuple[str, str]

@@ -17,10 +17,21 @@ from msgspec.structs import replace
 
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.plurals import counted
-from garbagetruck.cluster.machine import brakes, comebacks, keeps, lockouts, resources, sentences, stores
+from garbagetruck.cluster.machine import (
+    brakes,
+    comebacks,
+    endings,
+    keeps,
+    lockouts,
+    resources,
+    sentences,
+    stores,
+    transitions,
+)
 from garbagetruck.cluster.machine.indexes import TimerKind
 from garbagetruck.cluster.machine.model import (
     EXPIRY,
+    Cause,
     EndedLease,
     EndedSession,
     EndReason,
@@ -30,6 +41,7 @@ from garbagetruck.cluster.machine.model import (
     LeaseState,
     Resource,
     Session,
+    Why,
 )
 from garbagetruck.cluster.machine.operations import (
     AcquireLease,
@@ -117,6 +129,8 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
         comebacks.note_return(state, lease, expired_id)
     if operation.renewed:
         state.note_renewer(lease.namespace, lease.holder)
+        if state.features.causes:
+            resource = transitions.mark_renewed(state, state.resources[resource.key], lease.token)
     brakes.note_return(state, namespace, holder)
     return _granted(state, view_lease(state, lease, state.clock_ms), resource)
 
@@ -310,26 +324,32 @@ def _release(
     state: State, lease: Lease, operation: ReleaseLeases | ReleaseHolder, reason: EndReason, *, keep: bool = False
 ) -> None:
     """A holder may rely until the deadline on a lease that somebody else releases."""
-    relied_until_ms, detail = 0, NOTHING
+    relied_until_ms, detail, why = 0, NOTHING, endings.RELEASED
+    is_unanswered = isinstance(operation, ReleaseLeases) and operation.unanswered
     if operation.on_behalf:
         relied_until_ms = lease_deadline_ms(state, lease) or 0
         detail = sentences.released_on_behalf(reason, operation.actor, operation.reason)
-    end(state, lease, reason, keep_resource=keep, relied_until_ms=relied_until_ms, detail=detail)
-    if isinstance(operation, ReleaseLeases) and operation.unanswered:
+        why = why if is_unanswered else Why(Cause.REVOKED, operation.actor, operation.reason)
+    end(state, lease, reason, why, keep_resource=keep, relied_until_ms=relied_until_ms, detail=detail)
+    if is_unanswered:
         comebacks.note_absence(state, lease, reason, state.clock_ms, may_return=True)
 
 
 def end_with_session(state: State, lease: Lease) -> None:
     """End a lease with the reason and time of its session's end."""
     over = state.draining[lease.session_id]
-    reason = EndReason.SESSION_EXPIRED if over.reason is EndReason.EXPIRED else EndReason.SESSION_CLOSED
-    end(state, lease, reason, ended_ms=over.ended_ms, relied_until_ms=over.relied_until_ms)
+    reason, why = EndReason.SESSION_EXPIRED, endings.EXPIRED
+    if over.reason is not EndReason.EXPIRED:
+        reason = EndReason.SESSION_CLOSED
+        why = Why(Cause.REVOKED, over.actor) if over.relied_until_ms else endings.RELEASED
+    end(state, lease, reason, why, ended_ms=over.ended_ms, relied_until_ms=over.relied_until_ms)
 
 
 def end(
     state: State,
     lease: Lease,
     reason: EndReason,
+    why: Why,
     *,
     keep_resource: bool = False,
     ended_ms: int = -1,
@@ -340,7 +360,7 @@ def end(
     if state.lockouts.rows and reason in EXPIRY:
         lockouts.hold_if_locked_out(state, lease)
     close(state, lease, reason, ended_ms=ended_ms, detail=detail)
-    resources.detach(state, lease, LeaseEnds(lease.holder, reason in EXPIRY, relied_until_ms), keep=keep_resource)
+    resources.detach(state, lease, LeaseEnds(lease.holder, reason in EXPIRY, relied_until_ms), why, keep=keep_resource)
     if reason in EXPIRY or relied_until_ms:
         ended_ms = state.clock_ms if ended_ms < 0 else ended_ms
         comebacks.note_absence(state, lease, reason, ended_ms, may_return=reason in EXPIRY)
@@ -509,14 +529,14 @@ def close_session(state: State, operation: CloseSession) -> SessionClosed | Refu
             return SessionClosed(0)  # closing is idempotent
         return refuse_ended_session(state, operation.session_id, operation.namespace)
     ending = state.leases_by_session.count(session.id)
-    end_session(state, session, EndReason.RELEASED, session.deadline_ms if operation.on_behalf else 0)
+    end_session(state, session, EndReason.RELEASED, session.deadline_ms if operation.on_behalf else 0, operation.actor)
     return SessionClosed(ending)
 
 
-def end_session(state: State, session: Session, reason: EndReason, relied_until_ms: int = 0) -> None:
+def end_session(state: State, session: Session, reason: EndReason, relied_until_ms: int = 0, actor: str = "") -> None:
     state.drop_session(session)
     ended = EndedSession(
-        session.id, session.namespace, session.holder, session.ttl_ms, state.clock_ms, reason, relied_until_ms
+        session.id, session.namespace, session.holder, session.ttl_ms, state.clock_ms, reason, relied_until_ms, actor
     )
     if state.leases_by_session.count(session.id):
         state.draining.put(session.id, ended)

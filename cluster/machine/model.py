@@ -153,6 +153,8 @@ TrashTimes = tuple[int, ...]
 
 Empty if none is in a trash. Feature level 8.
 """
+BYTES_MAX = (1 << 63) - 1
+"""Sums of sizes stop here, so that they fit the API."""
 TRASH_UNTIL_MS_MAX = 253_402_214_400_000
 """The last day of the year 9999."""
 
@@ -277,6 +279,8 @@ class EndedSession(Record, frozen=True):
     reason: EndReason
     relied_until_ms: int = 0
     """Its deadline, when somebody other than its holder closed it."""
+    actor: str = ""
+    """Who did. Feature level 9."""
 
 
 class Hold(Record, frozen=True):
@@ -364,6 +368,14 @@ class LeaseEnds(Record, frozen=True):
     """The latest deadline of those that somebody other than their holder released; 0: there was none."""
 
 
+class Why(Record, frozen=True):
+    """A cause, with the operator and the reason where there are any. Feature level 9."""
+
+    cause: Cause
+    actor: str = ""
+    reason: str = ""
+
+
 class Resource(Record, frozen=True):
     FIELDS_ALWAYS: ClassVar[int] = 18
 
@@ -411,6 +423,18 @@ class Resource(Record, frozen=True):
     restored: bool = False
     """Its cleanups had begun before a restore, and its targets may belong to a later generation. Feature level 9."""
     interrupted: Interrupted | None = None
+    why: Why | None = None
+    """Why it is cleaned, unless `ends` shows that: see `endings.why_of`. Feature level 9, like all that follow."""
+    removed_bytes: int | None = None
+    """What the attempts at the current cleanup have removed. None: not known."""
+    seen_bytes: int | None = None
+    """The size of the current cleanup's target before those attempts, if a claim has shown it."""
+    renewed_token: int = 0
+    """The latest lease without a session that its holder said it would renew."""
+    hold_ends: tuple[tuple[str, int], ...] = ()
+    """(id, the first stamp at which it is over) for each hold that ends by itself."""
+    held_until_ms: int = 0
+    """When such a hold ended last. The grace counts from then, if the last lease ended earlier."""
 
     @override
     def written(self) -> Sequence[object]:
@@ -454,6 +478,10 @@ class Resource(Record, frozen=True):
     @property
     def key(self) -> ResourceKey:
         return (self.namespace, self.name)
+
+    @property
+    def next_hold_end_ms(self) -> int | None:
+        return min((until_ms for _, until_ms in self.hold_ends), default=None)
 
     @property
     def lost_a_lease(self) -> bool:

@@ -108,6 +108,8 @@ def delete_namespace(state: State, operation: DeleteNamespace) -> Acknowledged |
         )
     for table in (state.namespaces, state.cleaned, state.retimings):
         table.discard(name)
+    for key in [each for each in state.removed if each[0] == name]:
+        state.removed.pop(key)
     for counts in (state.resource_totals, state.refused_holds, state.blocked.counts, state.unkeepings.counts):
         counts.pop(name, None)
     brakes.forget_namespace(state, name)

@@ -27,6 +27,7 @@ from garbagetruck.cluster.machine.model import (
     EMBARGO_MS_MAX,
     AnswerKind,
     Claim,
+    Hold,
     Lease,
     Namespace,
     Quarantine,
@@ -152,8 +153,8 @@ def unstopped(state: State, name: str, queue: Queue, host: str = "") -> Iterator
 
 # -- Previews and `explain` --------------------------------------------------------------------------------------------
 
-PASSING = frozenset({"claim", "straggler", "sweep"})
-"""Kinds that a preview ignores: the cleanup is running, is about to run, or may take effect anyway."""
+PASSING = frozenset({"lease", "claim", "straggler", "sweep"})
+"""Kinds that a preview ignores: the row is there because it ends, or the cleanup may take effect anyway."""
 ASKING = frozenset({AnswerKind.NOT_YET.value, AnswerKind.ACCEPTED.value})
 """Kinds that do not end at `until_ms`: the handler is asked again then, and its answer is unknown."""
 
@@ -200,12 +201,20 @@ def _imposed(state: State, resource: Resource) -> Iterator[Obstacle]:
     elif state.keeps.rows or state.blocked.rows:
         yield from _remembered(state, resource)
     for hold in resource.holds:
-        by = f" by {hold.actor}" if hold.actor else ""
-        yield Obstacle("hold", f"hold {hold.id!r}{by} forbids it: {hold.reason or 'no reason given'}")
+        yield _held(state, resource, hold)
     for stop in sorted(_stops_of(state, resource), key=lambda each: each.value):
         yield _describe(state, resource, stop)
     if resource.cleanup is not None and resource.cleanup.handler in state.breakers:
         yield Obstacle("breaker", f"the breaker of handler {resource.cleanup.handler!r} is open: its attempts fail")
+
+
+def _held(state: State, resource: Resource, hold: Hold) -> Obstacle:
+    """A hold that ends by itself is an obstacle until the grace after it is over."""
+    name, reason = f"hold {hold.id!r}{hold.actor and ' by '}{hold.actor}", hold.reason or "no reason given"
+    if (until_ms := dict(resource.hold_ends).get(hold.id)) is None:
+        return Obstacle("hold", f"{name} forbids it: {reason}")
+    why = f"{name} keeps it for a time, and its grace follows: {reason}"
+    return Obstacle("hold", why, resources.grace_ends_ms(state, resource, until_ms))
 
 
 def _remembered(state: State, resource: Resource) -> Iterator[Obstacle]:
@@ -268,7 +277,8 @@ def _own_obstacles(state: State, resource: Resource, *, sweep_behind: bool) -> I
                 "lease", f"it is protected by {counted(len(resource.leases), 'lease')}, until renewals stop", last_ms
             )
         case ResourceState.ORPHANED if state.will_be_cleaned(resource) and resource.key not in state.blocked.rows:
-            why = f"it is left alone for {format_remaining(state.grace_ms(resource))} after its last lease"
+            last = "hold" if resource.held_until_ms > resource.orphaned_ms else "lease"
+            why = f"it is left alone for {format_remaining(state.grace_ms(resource))} after its last {last}"
             yield Obstacle("grace", "an operator ended its grace" if resource.grace_ended else why, resource.due_ms)
         case ResourceState.DUE if resource.due_ms > state.clock_ms:
             yield _waiting(state, resource)

@@ -244,6 +244,7 @@ class CloseSession(Entry, frozen=True):
     session_id: str
     on_behalf: bool = False
     """As in `ReleaseLeases`."""
+    actor: str = ""
 
 
 class NoteRefusal(Entry, frozen=True):
@@ -276,6 +277,8 @@ class PlaceHold(OnResource, frozen=True):
     hold_id: str
     reason: str
     caller: Caller | None = None
+    duration_ms: int = 0
+    """0: it stays until it is removed."""
 
 
 class RemoveHold(OnResource, frozen=True):
@@ -306,6 +309,8 @@ class ClaimCleanup(Entry, frozen=True):
     identity: str
     embargo_ms: int | None = None
     """For a handler that cannot fence: name and target are under embargo for this long after the claim's deadline."""
+    size_bytes: int | None = None
+    """Of the whole target, if the handler saw it."""
 
 
 class ReportCleanup(Entry, frozen=True):
@@ -330,6 +335,10 @@ class ReportCleanup(Entry, frozen=True):
     """With `DONE`: the handler has the target in its trash until then, in milliseconds since 1970."""
     unanswered: bool = False
     """With a failure: the attempt began, and did not answer in time."""
+    removed_bytes: int | None = None
+    """What this attempt has deleted, or moved into a trash. None: not known."""
+    lifts_embargo: bool = False
+    """The attempt has succeeded, and its handler's settings say that nothing of it can arrive later."""
 
 
 class PostponeCleanup(Entry, frozen=True):

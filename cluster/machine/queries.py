@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Generic, NamedTuple, TypeVar
 
-from garbagetruck.cluster.machine import brakes, features, keeps, lockouts, membership, obstacles, sweep
+from garbagetruck.cluster.machine import brakes, expectations, features, keeps, lockouts, membership, obstacles, sweep
 from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.indexes import Queue
 from garbagetruck.cluster.machine.keeps import KeepFacts
@@ -622,6 +622,12 @@ class Queries:
 
     def held_back(self, resource: Resource, until_ms: int) -> Obstacle | None:
         return obstacles.held_back(self._state, resource, until_ms)
+
+    def expected_end(self, resource: Resource, of_node: Obstacle | None = None) -> Obstacle:
+        return expectations.expected_end(self._state, resource, of_node)
+
+    def end_by_leases(self, resource: Resource) -> Obstacle:
+        return expectations.end_by_leases(self._state, resource)
 
     def postponed_ms(self, resource: Resource, until_ms: int) -> int:
         return obstacles.postponed_ms(self._state, resource, until_ms)

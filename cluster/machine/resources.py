@@ -22,6 +22,7 @@ from garbagetruck.cluster.machine.model import (
     LIVE,
     ORPHANED,
     REFUSAL_HOLDS,
+    Cause,
     Claim,
     CleanupOutcome,
     CleanupSpec,
@@ -39,6 +40,7 @@ from garbagetruck.cluster.machine.model import (
     ResourceState,
     Retiming,
     TrashTimes,
+    Why,
 )
 from garbagetruck.cluster.machine.operations import AcquireLease, PlaceHold, RemoveHold, SettleCleanup
 from garbagetruck.cluster.machine.outcomes import UNKEEP, Reason, Refused, ResourceChanged, over_quota
@@ -241,7 +243,7 @@ def _join(state: State, operation: AcquireLease, resource: Resource, lease: Leas
     return joined
 
 
-def detach(state: State, lease: Lease, end: LeaseEnds, *, keep: bool) -> None:
+def detach(state: State, lease: Lease, end: LeaseEnds, why: Why, *, keep: bool) -> None:
     """Take an ended lease off its resource. With the last lease, the resource is orphaned or removed."""
     key = (lease.namespace, lease.resource)
     resource = state.resources[key]
@@ -256,12 +258,12 @@ def detach(state: State, lease: Lease, end: LeaseEnds, *, keep: bool) -> None:
     if not is_last:
         transitions.end_lease(state, resource, lease.id, ends)
     elif (keep or key in state.kept.rows) and not resource.holds:
-        why = sentences.kept(state.kept[key].holder if key in state.kept.rows else lease.holder)
-        forget_kept(state, resource, why, holder=lease.holder)
+        detail = sentences.kept(state.kept[key].holder if key in state.kept.rows else lease.holder)
+        forget_kept(state, resource, detail, replace(why, cause=Cause.KEPT) if keep else endings.KEPT, lease.holder)
     elif resource.cleanup is None and not resource.holds:
         forget(state, resource, sentences.no_cleanup())
     else:
-        _orphan(state, resource, ends)
+        _orphan(state, resource, ends, why)
 
 
 def _with_end(state: State, resource: Resource, end: LeaseEnds) -> LeaseEnds | None:
@@ -281,7 +283,8 @@ def _keep(state: State, resource: Resource, lease: Lease) -> None:
     state.chronicle(EventType.RESOURCE_KEPT, resource, lease_id=lease.id, holder=lease.holder)
 
 
-def _orphan(state: State, resource: Resource, ends: LeaseEnds | None) -> None:
+def _orphan(state: State, resource: Resource, ends: LeaseEnds | None, why: Why) -> None:
+    is_recorded = state.features.causes and not resource.grace_ended and not endings.all_released(ends)
     grace_ms = resource.grace_ms
     if state.features.grace_at_last_lease:
         grace_ms = max(grace_ms, state.namespaces.rows[resource.namespace].cleanup.grace_ms_min)
@@ -290,6 +293,7 @@ def _orphan(state: State, resource: Resource, ends: LeaseEnds | None) -> None:
         state,
         resource,
         ends,
+        why if is_recorded else resource.why,
         grace_ms=resource.grace_ms if state.features.retiming else grace_ms,
         due_ms=0 if resource.key in state.kept.rows else due_ms,
     )
@@ -334,17 +338,17 @@ def forget(
         )
 
 
-def forget_kept(state: State, resource: Resource, why: sentences.Sentence, *, holder: str = "") -> None:
+def forget_kept(state: State, resource: Resource, detail: sentences.Sentence, why: Why, holder: str = "") -> None:
     """Remove a resource whose remaining cleanups are all kept. `holder`: one whose lease is ending with it."""
-    state.endings += endings.of_rest(resource, state.clock_ms, End.KEPT, holder=holder)
+    state.endings += endings.of_rest(resource, state.clock_ms, End.KEPT, why, holder=holder)
     outcomes = outcomes_so_far(resource) + (KEPT,) * len(resource.cleanups_left)
-    forget(state, resource, why, outcomes=outcomes if state.features.step_outcomes else ())
+    forget(state, resource, detail, outcomes=outcomes if state.features.step_outcomes else ())
 
 
-def note_abandoned(state: State, resource: Resource, actor: str, *, holder: str = "") -> None:
+def note_abandoned(state: State, resource: Resource, why: Why, *, holder: str = "") -> None:
     """Record that an operator gives up the resource's remaining cleanups. Those of a kept resource end as kept."""
     outcome = End.KEPT if resource.key in state.kept.rows else End.ABANDONED
-    state.endings += endings.of_rest(resource, state.clock_ms, outcome, holder=holder, actor=actor)
+    state.endings += endings.of_rest(resource, state.clock_ms, outcome, why, holder=holder)
 
 
 def outcomes_so_far(resource: Resource) -> Outcomes:
@@ -366,7 +370,7 @@ def place_hold(state: State, operation: PlaceHold, resource: Resource) -> Resour
         if placed.actor != operation.actor and operation.caller is not None:  # its owner could remove it
             return Refused(Reason.HOLD_CONFLICT, f"hold {placed.id!r} is somebody else's; choose another id", "hold_id")
         if placed.reason == operation.reason:
-            return ResourceChanged(resource.revision, resource.state)  # placing a hold is idempotent
+            return _extend_hold(state, operation, resource)
         return Refused(
             Reason.HOLD_CONFLICT, f"hold {placed.id!r} is there for another reason: {placed.reason}", "hold_id"
         )
@@ -381,10 +385,24 @@ def place_hold(state: State, operation: PlaceHold, resource: Resource) -> Resour
     if refusal := _no_room_for_hold(state, operation, others):
         return refusal
     hold = Hold(operation.hold_id, operation.reason, operation.actor, state.clock_ms)
-    changed = transitions.change_holds(state, resource, (*resource.holds, hold))
-    state.chronicle(
-        EventType.HOLD_PLACED, resource, sentences.hold_placed(hold.id, hold.reason), holder=operation.actor
-    )
+    return _set_hold(state, operation, resource, (*resource.holds, hold))
+
+
+def _extend_hold(state: State, operation: PlaceHold, resource: Resource) -> ResourceChanged:
+    """Placing a hold again can only make it last longer."""
+    until_ms = dict(resource.hold_ends).get(operation.hold_id)
+    if until_ms is None or (operation.duration_ms and state.passed_ms(operation.duration_ms) <= until_ms):
+        return ResourceChanged(resource.revision, resource.state)
+    return _set_hold(state, operation, resource, resource.holds)
+
+
+def _set_hold(state: State, operation: PlaceHold, resource: Resource, holds: tuple[Hold, ...]) -> ResourceChanged:
+    ends = {hold_id: until_ms for hold_id, until_ms in resource.hold_ends if hold_id != operation.hold_id}
+    if operation.duration_ms:
+        ends[operation.hold_id] = state.passed_ms(operation.duration_ms)
+    changed = transitions.change_holds(state, resource, holds, ends)
+    detail = sentences.hold_placed(operation.hold_id, operation.reason)
+    state.chronicle(EventType.HOLD_PLACED, resource, detail, holder=operation.actor)
     return ResourceChanged(changed.revision, changed.state)
 
 
@@ -411,11 +429,31 @@ def remove_hold(state: State, operation: RemoveHold, resource: Resource) -> Reso
         return Refused(Reason.PERMISSION_DENIED, why, "hold_id", metadata=(("grant", caller.grant),))
     changed = transitions.change_holds(state, resource, left)
     state.chronicle(EventType.HOLD_REMOVED, resource, sentences.given(operation.hold_id), holder=operation.actor)
-    if not left and changed.state is ORPHANED and not state.will_be_cleaned(changed):
-        kept = state.kept.get((changed.namespace, changed.name))
-        why = sentences.last_hold_gone(None if kept is None else kept.holder)
-        forget_kept(state, changed, why)
+    _forget_if_unheld(state, changed)
     return ResourceChanged(changed.revision, changed.state)
+
+
+def end_holds(state: State, resource: Resource) -> None:
+    """Remove the holds whose time is over. An orphan then gets its grace again, even after a failed attempt."""
+    over = {hold_id: until_ms for hold_id, until_ms in resource.hold_ends if until_ms <= state.clock_ms}
+    left = tuple(each for each in resource.holds if each.id not in over)
+    changed = transitions.change_holds(state, resource, left, ended_ms=max(over.values()))
+    for hold_id in over:
+        state.chronicle(EventType.HOLD_REMOVED, resource, sentences.hold_ended(hold_id))
+    if changed.state not in (ORPHANED, DUE) or not state.will_be_cleaned(changed):
+        _forget_if_unheld(state, changed)
+    elif (due_ms := grace_ends_ms(state, changed, changed.held_until_ms)) > max(changed.due_ms, state.clock_ms):
+        if changed.claims:
+            transitions.postpone(state, changed, due_ms)
+        else:
+            _retime_one(state, changed)
+
+
+def _forget_if_unheld(state: State, resource: Resource) -> None:
+    """An orphan that will not be cleaned is tracked only for its holds."""
+    if not resource.holds and resource.state is ORPHANED and not state.will_be_cleaned(resource):
+        kept = state.kept.get(resource.key)
+        forget_kept(state, resource, sentences.last_hold_gone(None if kept is None else kept.holder), endings.KEPT)
 
 
 def not_found(namespace: str, resource: str) -> Refused:
@@ -431,6 +469,11 @@ def _grace_ends_ms(since_ms: int, grace_ms: int, ends: LeaseEnds | None) -> int:
     if ends is not None and ends.relied_until_ms:  # a revoked lease protects until the clock has passed its deadline
         return max(due_ms, ends.relied_until_ms + 1 + grace_ms)
     return due_ms
+
+
+def grace_ends_ms(state: State, resource: Resource, since_ms: int) -> int:
+    """When the resource's grace ends, if it begins at `since_ms`."""
+    return _grace_ends_ms(since_ms, 0 if resource.grace_ended else state.grace_ms(resource), resource.ends)
 
 
 def end_grace(state: State, operation: SettleCleanup, resource: Resource) -> ResourceChanged | Refused:
@@ -450,8 +493,9 @@ def end_grace(state: State, operation: SettleCleanup, resource: Resource) -> Res
         metadata = (("state", resource.state.value), ("advice", advice))
         return Refused(Reason.NOT_IN_GRACE, f"resource {resource.name!r} {why}", "resource", metadata=metadata)
     due_ms = _grace_ends_ms(state.clock_ms, 0, resource.ends)
+    erased = Why(Cause.ERASED, operation.actor, operation.reason) if state.features.causes else None
     changed = transitions.end_grace(
-        state, resource, due_ms if resource.state is ORPHANED else min(due_ms, resource.due_ms)
+        state, resource, due_ms if resource.state is ORPHANED else min(due_ms, resource.due_ms), erased
     )
     state.chronicle(EventType.GRACE_ENDED, resource, sentences.given(operation.reason), holder=operation.actor)
     return ResourceChanged(changed.revision, changed.state)
@@ -472,7 +516,7 @@ def retime(state: State, progress: Retiming) -> None:
 
 
 def _retime_one(state: State, orphan: Resource) -> None:
-    due_ms = max(state.clock_ms, _grace_ends_ms(orphan.orphaned_ms, state.grace_ms(orphan), orphan.ends))
+    due_ms = max(state.clock_ms, grace_ends_ms(state, orphan, max(orphan.orphaned_ms, orphan.held_until_ms)))
     if orphan.state is ORPHANED:
         if due_ms != orphan.due_ms:
             transitions.retime(state, orphan, due_ms)

@@ -86,6 +86,10 @@ def hold_placed(hold_id: str, reason: str) -> Sentence:
     return Sentence(f"{hold_id}: {reason}")
 
 
+def hold_ended(hold_id: str) -> Sentence:
+    return Sentence(f"{hold_id}: its time is over")
+
+
 def holder_refused(grant: str) -> Sentence:
     return Sentence(f"its holder was refused: {f'grant {grant}' if grant else 'no valid credentials'}")
 

@@ -471,6 +471,8 @@ class Loader:
             if each.state is ResourceState.LIVE:
                 live[each.namespace].append(generation)
         state.index_resources(live, [each for each in others if each.state is not ResourceState.LIVE])
+        for resource in others:
+            state.schedule_hold(resource)
 
     def _known_between(self, generations: Sequence[int]) -> tuple[dict[str, str], dict[int, int]]:
         """Interning maps of the resource names and tokens of the leases in this range."""
@@ -564,7 +566,7 @@ def _index_leases(state: State, leases: Sequence[Lease]) -> None:
 
 
 def _outlined(rows: list[bytes]) -> tuple[list[_Outline], list[Resource]]:
-    """Decode an outline of every row, and the whole record of each resource that is not live or may have steps."""
+    """Decode an outline of every row, and the whole record of each resource that is not live or has later fields."""
     try:
         outlines = [_decode_outline(row) for row in rows]
         others = [

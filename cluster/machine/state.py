@@ -508,6 +508,12 @@ class State:
             if not old.leases:
                 self._unready(old)
             self._schedule(resource)
+        if resource.hold_ends != old.hold_ends:
+            self.schedule_hold(resource)
+
+    def schedule_hold(self, resource: Resource) -> None:
+        if (until_ms := resource.next_hold_end_ms) is not None:
+            self.timers.schedule(until_ms, TimerKind.HOLD, resource.key)
 
     def drop_resource(self, resource: Resource) -> None:
         key = (resource.namespace, resource.name)
@@ -589,6 +595,8 @@ class State:
             return None
         if kind is _CLAIM:
             return resource.claim.deadline_ms + 1 if resource.claim is not None else None
+        if kind is TimerKind.HOLD:
+            return resource.next_hold_end_ms
         if resource.state is ORPHANED and self.will_be_cleaned(resource):
             return None if key in self.blocked.rows else resource.due_ms
         if resource.state is DUE and resource.due_ms > 0:

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import brakes, cleanups, keeps, leases, resources, sentences
+from garbagetruck.cluster.machine import brakes, cleanups, endings, keeps, leases, resources, sentences
 from garbagetruck.cluster.machine.indexes import TimerKey, TimerKind
 from garbagetruck.cluster.machine.model import (
     HISTORY_MIB_DEFAULT,
@@ -47,7 +47,7 @@ def sweep(state: State) -> None:
         elif kind is TimerKind.LEASE:
             lease = state.leases.rows[key]
             touched.add(lease.namespace)
-            leases.end(state, lease, EndReason.EXPIRED)
+            leases.end(state, lease, EndReason.EXPIRED, endings.EXPIRED)
         else:
             leases.end_session(state, state.sessions[key], EndReason.EXPIRED)
             budget = _drain_sessions(state, budget, touched)
@@ -66,12 +66,14 @@ def sweep(state: State) -> None:
 
 
 def _advance(state: State, kind: TimerKind, key: ResourceKey) -> bool:
-    """End a grace, a claim or an embargo. Return whether it was a grace."""
+    """End a grace, a claim, a hold or an embargo. Return whether it was a grace."""
     if kind is TimerKind.CLEANUP_DUE:
         resources.fall_due(state, state.resources[key])
         return True
     if kind is TimerKind.CLAIM:
         cleanups.lapse(state, state.resources[key])
+    elif kind is TimerKind.HOLD:
+        resources.end_holds(state, state.resources[key])
     else:
         state.embargoes.pop(key)
     return False

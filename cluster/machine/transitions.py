@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from garbagetruck.cluster.machine.model import (
     ALREADY_GONE,
+    BYTES_MAX,
     CLAIMED,
     DEAD_LETTER,
     DUE,
@@ -32,6 +33,7 @@ from garbagetruck.cluster.machine.model import (
     Revival,
     Steps,
     TrashTimes,
+    Why,
 )
 from garbagetruck.cluster.machine.sentences import Sentence
 from garbagetruck.cluster.machine.state import State
@@ -41,6 +43,7 @@ Cause = Literal[
     "end_lease",
     "end_last_lease",
     "mark_expired",
+    "mark_renewed",
     "change_holds",
     "end_grace",
     "retime",
@@ -49,6 +52,7 @@ Cause = Literal[
     "claim",
     "mark_untouched",
     "mark_touched",
+    "mark_removed",
     "await_verdict",
     "retry_later",
     "give_up",
@@ -72,6 +76,7 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
         "end_lease": LIVE,
         "end_last_lease": ORPHANED,
         "mark_expired": LIVE,
+        "mark_renewed": LIVE,
         "change_holds": LIVE,
         "forget": GONE,
     },
@@ -103,6 +108,7 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
         "end_grace": CLAIMED,
         "mark_untouched": CLAIMED,
         "mark_touched": CLAIMED,
+        "mark_removed": CLAIMED,
         "await_verdict": CLAIMED,
         "retry_later": DUE,
         "give_up": DEAD_LETTER,
@@ -183,6 +189,7 @@ def acquire(
         orphaned_ms=0,
         due_ms=0,
         grace_ended=resource.grace_ended and reads,
+        why=resource.why if resource.grace_ended and reads else None,
     )
     if resource.claims:
         changed = replace(_without_attempts(changed), claims=0, untouched_claims=0, restored=False)
@@ -192,7 +199,15 @@ def acquire(
 def _without_attempts(resource: Resource) -> Resource:
     """Drop what the attempts at the current cleanup have recorded, except for their number."""
     return replace(
-        resource, failures=0, claim=None, last_error="", revival=Revival.NONE, first_identity="", if_gone=ALREADY_GONE
+        resource,
+        failures=0,
+        claim=None,
+        last_error="",
+        revival=Revival.NONE,
+        first_identity="",
+        if_gone=ALREADY_GONE,
+        removed_bytes=None,
+        seen_bytes=None,
     )
 
 
@@ -206,8 +221,12 @@ def end_lease(state: State, resource: Resource, lease_id: str, ends: LeaseEnds |
     _move(state, "end_lease", resource, replace(resource, leases=left, ends=ends))
 
 
-def end_last_lease(state: State, resource: Resource, ends: LeaseEnds | None, *, grace_ms: int, due_ms: int) -> Resource:
-    changed = replace(resource, grace_ms=grace_ms, leases=(), ends=ends, orphaned_ms=state.clock_ms, due_ms=due_ms)
+def end_last_lease(
+    state: State, resource: Resource, ends: LeaseEnds | None, why: Why | None, *, grace_ms: int, due_ms: int
+) -> Resource:
+    changed = replace(
+        resource, grace_ms=grace_ms, leases=(), ends=ends, why=why, orphaned_ms=state.clock_ms, due_ms=due_ms
+    )
     return _move(state, "end_last_lease", resource, changed)
 
 
@@ -217,15 +236,31 @@ def mark_expired(state: State, resource: Resource, holder: str) -> None:
     _move(state, "mark_expired", resource, replace(resource, ends=ends), revisions=0)
 
 
-def change_holds(state: State, resource: Resource, holds: tuple[Hold, ...]) -> Resource:
-    return _move(state, "change_holds", resource, replace(resource, holds=holds))
+def mark_renewed(state: State, resource: Resource, token: int) -> Resource:
+    """Record that this lease is no timer. The revision stays."""
+    return _move(state, "mark_renewed", resource, replace(resource, renewed_token=token), revisions=0)
+
+
+def change_holds(
+    state: State,
+    resource: Resource,
+    holds: tuple[Hold, ...],
+    ends: Mapping[str, int] | None = None,
+    *,
+    ended_ms: int = 0,
+) -> Resource:
+    """`ends`: the new `hold_ends`, if one is set or lifted. `ended_ms`: when a hold has ended by itself."""
+    ends = dict(resource.hold_ends) if ends is None else ends
+    hold_ends = tuple((each.id, ends[each.id]) for each in holds if each.id in ends)
+    changed = replace(resource, holds=holds, hold_ends=hold_ends, held_until_ms=ended_ms or resource.held_until_ms)
+    return _move(state, "change_holds", resource, changed)
 
 
 # -- Grace -------------------------------------------------------------------------------------------------------------
 
 
-def end_grace(state: State, resource: Resource, due_ms: int) -> Resource:
-    return _move(state, "end_grace", resource, replace(resource, due_ms=due_ms, grace_ended=True))
+def end_grace(state: State, resource: Resource, due_ms: int, why: Why | None) -> Resource:
+    return _move(state, "end_grace", resource, replace(resource, due_ms=due_ms, grace_ended=True, why=why))
 
 
 def retime(state: State, resource: Resource, due_ms: int) -> None:
@@ -244,13 +279,18 @@ def postpone(state: State, resource: Resource, due_ms: int) -> None:
     _move(state, "postpone", resource, replace(resource, due_ms=due_ms))
 
 
-def claim(state: State, resource: Resource, made: Claim) -> Resource:
+def claim(state: State, resource: Resource, made: Claim, size_bytes: int | None) -> Resource:
+    """`size_bytes`: what is left of the target, if the handler saw that."""
     first = (resource.first_identity or made.identity) if state.features.first_identities else ""
+    removed = 0 if state.features.sizes and made.attempt == 1 else resource.removed_bytes
+    seen = resource.seen_bytes if removed is None or size_bytes is None else min(removed + size_bytes, BYTES_MAX)
     changed = replace(
         resource,
         claims=resource.claims + 1,
         claim=made,
         first_identity=first,
+        removed_bytes=removed,
+        seen_bytes=seen,
         if_gone=resource.if_gone_after(made.identity),
         # The executor has compared the target, and from now on its own attempts may change it.
         restored=resource.restored and (not made.identity or resource.interrupted is not None),
@@ -268,6 +308,14 @@ def mark_touched(state: State, resource: Resource, if_gone: CleanupOutcome, tras
     """Record what the running attempt has done, or may have. The revision stays."""
     changed = replace(resource, if_gone=if_gone, trash=trash or resource.trash)
     return _move(state, "mark_touched", resource, changed, revisions=0)
+
+
+def mark_removed(state: State, resource: Resource, removed_bytes: int | None) -> Resource:
+    """Add what the running attempt has removed; None if nobody knows. The revision stays."""
+    if resource.removed_bytes is None or removed_bytes == 0:
+        return resource
+    total = None if removed_bytes is None else min(resource.removed_bytes + removed_bytes, BYTES_MAX)
+    return _move(state, "mark_removed", resource, replace(resource, removed_bytes=total), revisions=0)
 
 
 def await_verdict(state: State, resource: Resource) -> Resource:
@@ -302,7 +350,7 @@ def retarget(state: State, resource: Resource, cleanup: CleanupSpec) -> Resource
     """Replace the current cleanup. The revision stays."""
     if (steps := resource.steps) is not None:
         steps = replace(steps, cleanups=(*steps.cleanups[: steps.done], cleanup, *steps.later))
-    changed = replace(resource, cleanup=cleanup, steps=steps, first_identity="", if_gone=ALREADY_GONE)
+    changed = replace(resource, cleanup=cleanup, steps=steps, first_identity="", if_gone=ALREADY_GONE, seen_bytes=None)
     return _move(state, "retarget", resource, changed, revisions=0)
 
 

@@ -82,6 +82,7 @@ GRACE_MS_MAX = 365 * DAY_MS
 ERROR_BYTES_MAX = 1_024
 STORIES_MS_MIN = 60_000
 STORIES_MS_MAX = 3_650 * DAY_MS
+HOLD_MS_MAX = 3_650 * DAY_MS
 BRAKE_HOLDERS_MAX = 1_000_000
 NAMESPACE_FORM = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?")
 NAMESPACE_FORM_MESSAGE = "must be of `[a-z0-9-]`, and begin and end with a letter or a digit"
@@ -152,6 +153,7 @@ def _check_heartbeat(operation: RenewSessions, _: Bounds) -> None:
 
 
 def _check_closing(operation: CloseSession, _: Bounds) -> None:
+    _text("actor", operation.actor, HOLDER_BYTES_MAX, empty=True)
     _text("session_id", operation.session_id, ID_BYTES_MAX)
 
 
@@ -180,6 +182,8 @@ def _check_mutation(operation: Mutation, _: Bounds) -> None:
     _text("actor", operation.actor, HOLDER_BYTES_MAX, empty=True)
     if isinstance(operation, OnResource):
         _text("resource", operation.resource, RESOURCE_BYTES_MAX)
+    if isinstance(operation, PlaceHold):
+        _number("duration_ms", operation.duration_ms, 0, HOLD_MS_MAX)
     _check_arguments(operation)
     if isinstance(operation, PlaceHold | ForgetResource | PauseCleanups | ResumeCleanups | CloseBreaker):
         _text("reason", operation.reason, REASON_BYTES_MAX, empty=True)

@@ -125,7 +125,7 @@ class Cleanup(_message.Message):
     generation: _builtins.int
     """The resource's generation."""
     state: _resource_pb2.ResourceState.ValueType
-    """ORPHANED, DUE, CLAIMED or DEAD_LETTER; CLEANED in the record of deletions."""
+    """ORPHANED, DUE, CLAIMED or DEAD_LETTER; CLEANED in the record of deletions; LIVE in a preview `with_timers`."""
     target: _builtins.str
     """Its target, in the handler's canonical form."""
     orphaned_ms: _builtins.int
@@ -197,11 +197,11 @@ class Cleanup(_message.Message):
 
     @_builtins.property
     def expected_end(self) -> _resource_pb2.ExpectedEnd:
-        """As in Resource.expected_end. It also counts what only the leader knows, such as a missing worker."""
+        """As in Resource.expected_end."""
 
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """The resource's labels."""
+        """The resource's labels. Empty once it is CLEANED."""
 
     def __init__(
         self,
@@ -1054,8 +1054,8 @@ class PreviewRequest(_message.Message):
     already.
     """
     with_timers: _builtins.bool
-    """Also list LIVE resources that nobody renews, if their `expected_end` is within that time. Check `with_timers` in the
-    answer: nodes before version 0.4 ignore this field.
+    """Also list LIVE resources whose last lease is a timer or a ticket, and ends with its grace within that time. Their
+    `due_ms` is that end. Check `with_timers` in the answer: nodes before version 0.4 ignore this field.
     """
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:

@@ -308,7 +308,7 @@ class ExpectedEnd(_message.Message):
     at_wall_ms: _builtins.int
     """The same by the leader's wall clock, in milliseconds since 1970. For people only. 0: not known."""
     in_ms: _builtins.int
-    """How long until `at_ms`, in milliseconds; 0 once it is reached."""
+    """How long until `at_ms`, in milliseconds; 0 once it is reached. Absent: not by itself."""
     def __init__(
         self,
         *,
@@ -316,13 +316,15 @@ class ExpectedEnd(_message.Message):
         description: _builtins.str = ...,
         at_ms: _builtins.int = ...,
         at_wall_ms: _builtins.int = ...,
-        in_ms: _builtins.int = ...,
+        in_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_in_ms", b"_in_ms", "in_ms", b"in_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_ms", b"at_ms", "at_wall_ms", b"at_wall_ms", "description", b"description", "in_ms", b"in_ms", "kind", b"kind"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_in_ms", b"_in_ms", "at_ms", b"at_ms", "at_wall_ms", b"at_wall_ms", "description", b"description", "in_ms", b"in_ms", "kind", b"kind"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__in_ms: _TypeAlias = _typing.Literal["in_ms"]  # noqa: Y015
+    _WhichOneofArgType__in_ms: _TypeAlias = _typing.Literal["_in_ms", b"_in_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__in_ms) -> _WhichOneofReturnType__in_ms | None: ...
 
 Global___ExpectedEnd: _TypeAlias = ExpectedEnd  # noqa: Y015
 

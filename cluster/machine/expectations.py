@@ -1,0 +1,65 @@
+"""When will a resource be cleaned if nobody touches it again, and why then?
+
+The answer is derived from the obstacles whenever it is asked for. So every list and page gives the same one, and it
+follows each change of a lease, a hold or a setting. It cannot foresee a brake that has not engaged, or a handler's
+answer.
+"""
+
+from msgspec.structs import replace
+
+from garbagetruck.base.durations import format_duration
+from garbagetruck.cluster.machine import obstacles, resources
+from garbagetruck.cluster.machine.leases import lease_deadline_ms
+from garbagetruck.cluster.machine.model import LIVE, Lease, Resource
+from garbagetruck.cluster.machine.obstacles import Obstacle
+from garbagetruck.cluster.machine.state import State
+
+HEARTBEAT_TTL_MS_MAX = 3_600_000
+"""A longer lease is a timer even after a renewal: a person has extended it."""
+_OF_HANDLER = frozenset({"breaker", "unknown_handler", "handler_disabled", "no_worker"})
+"""Kinds that count only once nothing else is in the way: the handler may well work again by then."""
+_IGNORED = frozenset({"lease", "released", "straggler", "sweep"})
+"""Kinds that another obstacle covers, or that take no time."""
+
+
+def expected_end(state: State, resource: Resource, of_node: Obstacle | None = None) -> Obstacle:
+    """The first obstacle that does not end by itself, or else the one that ends last.
+
+    `of_node`: one that the state does not know, such as a missing worker.
+    """
+    if resource.claim is not None and resource.key not in state.pending_verdicts.rows:
+        return Obstacle("claim", "it is being cleaned", max(1, resource.due_ms))
+    is_live = resource.state is LIVE
+    # A lease that nobody touches expires, so the brakes will apply.
+    found = obstacles.of(state, replace(resource, ends=None) if is_live else resource, sweep_behind=False)
+    ahead = [each for each in (*found, of_node) if each is not None and each.kind not in _IGNORED]
+    if is_live:
+        ahead.append(end_by_leases(state, resource))
+    ahead = [each for each in ahead if each.kind not in _OF_HANDLER] or ahead
+    if lasting := next((each for each in ahead if not each.until_ms or each.kind in obstacles.ASKING), None):
+        return Obstacle(lasting.kind, lasting.description, advice=lasting.advice)
+    due = Obstacle("due", "it waits for its turn", max(1, resource.due_ms))
+    return max(ahead, key=lambda each: each.until_ms, default=due)
+
+
+def end_by_leases(state: State, resource: Resource) -> Obstacle:
+    """The end of the last lease of a live resource, and of the grace after it."""
+    leases = (state.leases.rows[each] for each in resource.leases)
+    ends = ((lease_deadline_ms(state, each) or state.clock_ms, each) for each in leases)
+    deadline_ms, last = max(ends, key=lambda each: each[0])
+    if state.is_ticket_holder(last.holder):
+        kind, event = "ticket", "its ticket ends"
+    elif _is_renewed(resource, last):
+        kind, event = "lease", f"{last.holder} stops renewing its lease"
+    else:
+        kind, event = "timer", f"the timer of {last.holder} ends"
+    grace_ms = 0 if resource.grace_ended else state.grace_ms(resource)
+    description = f"{event}, then {format_duration(grace_ms)} of grace" if grace_ms else event
+    return Obstacle(kind, description, resources.grace_ends_ms(state, resource, deadline_ms + 1))
+
+
+def _is_renewed(resource: Resource, lease: Lease) -> bool:
+    if lease.session_id or lease.token == resource.renewed_token:
+        return True
+    was_renewed = lease.deadline_ms > lease.created_ms + lease.ttl_ms
+    return was_renewed and lease.ttl_ms <= HEARTBEAT_TTL_MS_MAX
