@@ -70,6 +70,17 @@ class Filtered(Invocation):
         )
 
 
+def _goes_in_ms(row: Fields) -> int:
+    """Without an expected end, it is when the row would go if its obstacle were lifted."""
+    left_ms: int = (row["expected_end"] or {}).get("in_ms") or row["due_in_ms"]
+    return left_ms
+
+
+def _goes_after(row: Fields) -> str | None:
+    end = row["expected_end"]
+    return end["kind"].replace("_", " ") if end and end["in_ms"] else None
+
+
 # -- Commands ----------------------------------------------------------------------------------------------------------
 
 app = typer.Typer(name="cleanup", help="Show, pause, retry and discard cleanups.", no_args_is_help=True)
@@ -100,11 +111,11 @@ PREVIEW_COLUMNS = (
     Column("RESOURCE"),
     Column("STATE"),
     HANDLER,
-    Column("IN", lambda row: None if row["state"] == "dead_letter" else format_remaining(row["due_in_ms"])),
+    Column("IN", lambda row: None if row["state"] == "dead_letter" else format_remaining(_goes_in_ms(row))),
     Column("HELD BACK BY", "blocked_by"),
     BECAUSE,
     Column("OUTCOME", lambda row: row["outcome"] if row["state"] == "dead_letter" else row["outcome_detail"]),
-    Column("ENDS", shapes.ends),
+    Column("AFTER", _goes_after),
     TARGET,
     Column("LABELS", wide=True),
 )
@@ -257,7 +268,7 @@ def preview(
         lambda truck, size: truck.cleanups.preview(within=within / 1_000, labels=invocation.labels, page_size=size),
     )
     rows, more = fetch(invocation, listing, shapes.to_json)
-    rows.sort(key=lambda each: each["due_ms"] or 0)
+    rows.sort(key=lambda each: (each["expected_end"] or {}).get("at_ms") or each["due_ms"] or 0)
     columns = _columns(invocation, with_namespace(PREVIEW_COLUMNS) if invocation.all_namespaces else PREVIEW_COLUMNS)
     print_list(invocation.output, "cleanups", rows, columns, "resource", more)
     held = Counter(each["blocked_by"] for each in rows if each["blocked_by"])
@@ -532,7 +543,7 @@ async def _read_to_erase(truck: Truck, invocation: Invocation) -> Resource:
 
 async def _warn_of_obstacles(truck: Truck, invocation: Invocation, names: Collection[str]) -> None:
     with suppress(GarbageTruckError):  # the grace has ended even if this read fails
-        coming = truck.cleanups.preview(within=SOON_S, page_size=PAGE_ITEMS_MAX)
+        coming = truck.cleanups.preview(within=SOON_S, with_timers=False, page_size=PAGE_ITEMS_MAX)
         held = Counter([each.blocked_because async for each in coming if each.blocked_by and each.resource in names])
         for because, number in held.most_common(REFUSALS_SHOWN_MAX):
             note(f"Warning: {number:,} of them cannot be cleaned yet: {because}")

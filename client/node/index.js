@@ -107,7 +107,7 @@ class Truck {
     const { timeoutMs, ...request } = checkOptions(options, rules);
     if (request.durationMs !== undefined) msOf("durationMs", request.durationMs); // 0 would mean for ever
     request.resource = check("resource", resource, TEXT);
-    const { holdId, timed } = await this.#thread.run("call", ["ResourceService.Hold", request, timeoutMs]);
+    const { holdId, timed } = await this.#thread.run("read", ["ResourceService.Hold", request, timeoutMs]);
     if (timed || !request.durationMs) return holdId;
     const why = "because the node is older than version 0.4; remove it when its time is over";
     throw new GarbageTruckError("server-fault", `hold ${holdId} was placed without an end, ${why}`);

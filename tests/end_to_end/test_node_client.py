@@ -245,3 +245,29 @@ async def test_watch_survives_new_token_not_new_cluster(script):
         node.answer("Watch", stream("a", 1), stream("a", 2), stream("b", 3), stream("b", 4), denied)
         said, _ = await script(body, address=node.address)
     assert said == [1, 2, ["EventsLost", "EVENT_INDEX_TOO_OLD"], 4, ["GarbageTruckError", "UNAUTHENTICATED"]]
+
+
+async def test_hold_for_a_time_is_never_silently_endless(script):
+    body = """
+        const truck = await connect(given.address);
+        for (const durationMs of [5000, undefined, 5000, 0]) {
+            say(await truck.hold("r", { reason: "later", durationMs }).catch((error) => error.kind));
+        }
+        await truck.unhold("r", "h");
+    """
+    asked = []
+
+    async def hold(request, context):
+        asked.append((request.resource, request.reason, request.duration_ms))
+        return resource_pb2.HoldResponse(hold_id="h", timed=len(asked) == 1)
+
+    async def unhold(request, context):
+        asked.append((request.resource, request.hold_id))
+        return resource_pb2.UnholdResponse()
+
+    async with nodes(1) as (node,):
+        node.answer("Hold", hold)
+        node.answer("Unhold", unhold)
+        said, _ = await script(body, address=node.address)
+    assert said == ["h", "h", "server-fault", "refused"]
+    assert asked == [("r", "later", 5000), ("r", "later", 0), ("r", "later", 5000), ("r", "h")]

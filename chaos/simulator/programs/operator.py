@@ -84,7 +84,7 @@ class Operator:
 
     async def _look(self, truck: Truck) -> None:
         kinds = {notice.kind for notice in (await truck.status()).cleanup.held_back}
-        left = [each async for each in truck.cleanups.preview(within="1h")]
+        left = [each async for each in truck.cleanups.preview(within="1h", with_timers=False)]
         named = [each.resource for each in left if NOTICES.get(each.blocked_by) in kinds]
         resources = [each async for each in truck.resources.list()]
         self.named = [thing for each in resources if each.name in named for thing in _things_of(each)]

@@ -10,7 +10,7 @@ from tests.integration.cleanup.recipes import desk_at
 from tests.support.waiting import until
 
 PAGE = ROOT / "docs/retention.md"
-(PRUNE,) = blocks(PAGE, "python")
+WARN, PRUNE = blocks(PAGE, "python")
 
 
 @pytest.fixture
@@ -27,11 +27,32 @@ def reading(name, namespace="datasets"):
 def test_retention_rules_work_as_documented(desk):
     for heading in ("Keep 30 days after the last use", "Keep one thing for the auditors"):
         desk.run(*desk.section(heading))
-    coming = desk.run(*desk.section("What goes next week"))
+    coming = desk.run(*desk.section("Warn the owners")[1:2])
     assert re.search(r"sales +orphaned +file +(6d23h|7d)", coming)
     assert "1 held back (1 by hold)" in coming
     desk.run(*desk.section("Things that belong together"), *desk.section("Undo"))
     until(lambda: desk.left() == {"sales.csv", "ledger.csv"})
+
+
+def test_owner_is_warned_until_a_hold_puts_the_end_off(desk, monkeypatch, capsys):
+    def warnings():
+        capsys.readouterr()
+        exec(WARN.replace("connect_sync(", "connect_sync(timeout=30, "), {})
+        return capsys.readouterr().out
+
+    monkeypatch.setenv("GARBAGETRUCK_ENDPOINTS", desk.reader.variables["GARBAGETRUCK_ENDPOINTS"])
+    lease, _, by_owner = desk.section("Warn the owners")
+    desk.run("garbagetruck namespace set datasets --grace-min 7d", lease)
+    desk.run(lease.replace("3", "4").replace("ada", "bob").replace("12h", "2d"))
+    assert re.search(r"reports/3 +live +file +7d1[12]h .* timer\n", desk.run(by_owner))
+    desk.run("garbagetruck cleanup pause -n datasets")
+    assert warnings() == "To ada@example.com: reports/3 goes in 7 days\n"
+    desk.run("garbagetruck cleanup resume -n datasets")
+
+    assert re.search(r"held reports/3 until .*; it goes in 6[67]d", desk.run(*desk.section("Keep it for longer")))
+    assert not warnings()
+    assert re.search(r"reports/3 .* in 6[67]d\S* \(hold\)", desk.run("garbagetruck resource list -n datasets"))
+    assert re.search(r"ends +in 6[67]d.*in March", desk.run("garbagetruck resource explain reports/3 -n datasets"))
 
 
 @pytest.mark.long

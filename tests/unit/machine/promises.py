@@ -1,5 +1,6 @@
 """Feeds outcomes to the shared model of leases, adds what operators were promised, and fails when a promise breaks."""
 
+import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
@@ -57,7 +58,8 @@ class Promises:
     model: LeaseModel = field(default_factory=LeaseModel)
     revoked: set[str] = field(default_factory=set)
     """Leases that somebody else ended. Their holders do not know, so they still protect their generation."""
-    holds: set[tuple[Key, str]] = field(default_factory=set)
+    holds: dict[tuple[Key, str], float] = field(default_factory=dict)
+    """Until when."""
     paused: set[str] = field(default_factory=set)
     embargoed_until_ms: dict[Key, dict[int, int]] = field(default_factory=dict)
     """By claim's token, unless its report said that nothing was touched."""
@@ -180,7 +182,8 @@ class Promises:
             assert each.token < asked.generation, "I1: claimed while a revoked lease is unexpired"
         was_kept = self.kept.get("/".join(key), 0) >= asked.generation
         assert not was_kept or asked.generation in self.reopened, "I14: claimed though it was kept"
-        assert key not in dict(self.holds), "I1: claimed though it is held"
+        held = [until_ms for each, until_ms in self.holds.items() if each[0] == key]
+        assert clock_ms > max(held, default=-1), "I1: claimed though it is held"
         assert self.paused.isdisjoint(("", asked.namespace)), "I1: claimed during a pause"
         assert key not in self.unreported or clock_ms > self.claimed_until_ms[key], "I5: two claims at once"
         self._out_of_quarantine(clock_ms)
@@ -195,9 +198,10 @@ class Promises:
         key = (asked.namespace, asked.resource) if isinstance(asked, OnResource) else None
         match asked:
             case PlaceHold(request_id=""):
-                self.holds.add((key, asked.hold_id))
+                until_ms = clock_ms + asked.duration_ms if asked.duration_ms else math.inf
+                self.holds[key, asked.hold_id] = max(until_ms, self.holds.get((key, asked.hold_id), 0))
             case RemoveHold():
-                self.holds.discard((key, asked.hold_id))
+                self.holds.pop((key, asked.hold_id), None)
             case PauseCleanups(request_id=""):
                 self.paused.add(asked.namespace)
             case ResumeCleanups():
@@ -208,7 +212,7 @@ class Promises:
                 (self.finishing if outcome.state is ResourceState.CLAIMED else self.settled).add(key)
             case SettleCleanup(verdict=OperatorVerdict.DISCARD) | ForgetResource():
                 self.settled.add(key)
-                self.holds = {each for each in self.holds if each[0] != key}
+                self.holds = {each: until_ms for each, until_ms in self.holds.items() if each[0] != key}
                 self._end(clock_ms, asked, self.model.by_key.get("/".join(key), ()))
 
     def _end(self, clock_ms: int, asked: Operation, leases: Iterable[Promise]) -> None:

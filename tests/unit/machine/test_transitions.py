@@ -24,7 +24,7 @@ def test_i1_claim_needs_due_and_excludes_leases():
 @pytest.mark.parametrize(
     "change",
     [
-        lambda state, live: transitions.claim(state, live, Claim(9, 1, 1, "n1", 9_000, "")),
+        lambda state, live: transitions.claim(state, live, Claim(9, 1, 1, "n1", 9_000, ""), None),
         transitions.fall_due,
         lambda state, live: transitions.remove(state, "cleaned", live),
     ],

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import (
+    BYTES_MAX,
     Bounds,
     BrakeSettings,
     CleanupSettings,
@@ -305,14 +306,18 @@ class Walker:
 
     def close_session(self) -> Operation:
         session_id, namespace, _ = self.some_session()
-        return self.or_newer(CloseSession(self.at_ms, namespace, session_id), on_behalf=True)
+        actor = "op" * self.replicas.leader.features.causes
+        return self.or_newer(CloseSession(self.at_ms, namespace, session_id), on_behalf=True, actor=actor)
+
+    def some_bytes(self):
+        return self.rng.choice((None, 0, 7, BYTES_MAX)) if self.replicas.leader.features.sizes else None
 
     def claim(self) -> Operation:
         namespace, name, seen = self.some_resource(ResourceState.DUE)
         generation = seen.generation if seen is not None else 1
         revision = seen.revision if seen is not None and self.rng.random() < 0.95 else 0
         duration_ms = self.rng.choice((300, 300, 1_000, 5_000, 5_001))
-        return ClaimCleanup(namespace, name, generation, revision, "n1", duration_ms, "inode")
+        return ClaimCleanup(namespace, name, generation, revision, "n1", duration_ms, "inode", None, self.some_bytes())
 
     def claim_unfenced(self) -> Operation:
         asked = self.claim()
@@ -332,6 +337,7 @@ class Walker:
         until_ms = (
             self.rng.choice((0, 0, 0, 1_800_000_000_000, 1 << 53, -1)) * self.replicas.leader.features.trash_reports
         )
+        flags["removed_bytes"] = self.some_bytes()
         return ReportCleanup(
             namespace, name, token, result, "no such host", again_in_ms, **flags, trash_until_ms=until_ms
         )
@@ -350,9 +356,9 @@ class Walker:
     def hold(self) -> Operation:
         namespace, name, _ = self.some_resource(*ResourceState)
         hold_id = self.rng.choice(("h1", "h2", "h3"))
-        return PlaceHold(
-            self.at_ms, namespace, self.request_id(), "op", name, hold_id, self.rng.choice(("wait", "wait", "stop"))
-        )
+        reason, duration_ms = self.rng.choice(("wait", "wait", "stop")), self.rng.choice((0, 0, 1, 700, 6_000))
+        asked = PlaceHold(self.at_ms, namespace, self.request_id(), "op", name, hold_id, reason)
+        return replace(asked, duration_ms=duration_ms * self.replicas.leader.features.causes)
 
     def unhold(self) -> Operation:
         resources = state_of(self.replicas.leader).resources
