@@ -166,7 +166,7 @@ def hold(
         placed = next((each for each in story.resource.holds if each.id == made), None)
         fields["until_at"] = placed and shapes.moment(placed.until_wall_ms)
         until = f" until {local_time(fields['until_at'])}" if fields["until_at"] else ""
-        until += f"; it goes {_expected(story.resource)}"
+        until += f"; it ends {_expected(story.resource)}"
     undo = command_text(invocation, "resource unhold", resource, made)
     print_done(invocation.output, fields, "hold_id", f"held {resource}{until}; undo: {undo}")
 
@@ -370,11 +370,11 @@ def story_lines(name: str, story: Story) -> list[str]:
 def _expected(resource: Resource) -> str:
     end = resource.expected_end
     if end is None or not end.at_ms:
-        return f"not by itself{f': {end.description}' if end else ''}"
+        return f"not by itself{f' ({end.description})' if end else ''}"
     if end.kind == "lease":
-        return f"after its use: {end.description}"
-    when = f"in {format_remaining(end.in_ms)}, on {_local(end.at_wall_ms)}" if end.in_ms else "now"
-    return f"{when.removesuffix(', on ')}: {end.description}"
+        return f"after its use ({end.description})"
+    day = f", on {_local(end.at_wall_ms)}" if end.at_wall_ms else ""
+    return f"in {format_remaining(end.in_ms)}{day} ({end.description})" if end.in_ms else f"now ({end.description})"
 
 
 def _named(lease: LeaseSummary) -> str:

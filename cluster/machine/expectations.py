@@ -39,7 +39,10 @@ def expected_end(state: State, resource: Resource, of_node: Obstacle | None = No
     if lasting := next((each for each in ahead if not each.until_ms or each.kind in obstacles.ASKING), None):
         return Obstacle(lasting.kind, lasting.description, advice=lasting.advice)
     due = Obstacle("due", "it waits for its turn", max(1, resource.due_ms))
-    return max(ahead, key=lambda each: each.until_ms, default=due)
+    last = max(ahead, key=lambda each: each.until_ms, default=due)
+    return (
+        Obstacle("hold", _then_grace(state, resource, "its hold ends"), last.until_ms) if last.kind == "hold" else last
+    )
 
 
 def end_by_leases(state: State, resource: Resource) -> Obstacle:
@@ -53,9 +56,14 @@ def end_by_leases(state: State, resource: Resource) -> Obstacle:
         kind, event = "lease", f"{last.holder} stops renewing its lease"
     else:
         kind, event = "timer", f"the timer of {last.holder} ends"
+    return Obstacle(
+        kind, _then_grace(state, resource, event), resources.grace_ends_ms(state, resource, deadline_ms + 1)
+    )
+
+
+def _then_grace(state: State, resource: Resource, event: str) -> str:
     grace_ms = 0 if resource.grace_ended else state.grace_ms(resource)
-    description = f"{event}, then {format_duration(grace_ms)} of grace" if grace_ms else event
-    return Obstacle(kind, description, resources.grace_ends_ms(state, resource, deadline_ms + 1))
+    return f"{event}, then {format_duration(grace_ms)} of grace" if grace_ms else event
 
 
 def _is_renewed(resource: Resource, lease: Lease) -> bool:

@@ -213,8 +213,9 @@ def _held(state: State, resource: Resource, hold: Hold) -> Obstacle:
     name, reason = f"hold {hold.id!r}{hold.actor and ' by '}{hold.actor}", hold.reason or "no reason given"
     if (until_ms := dict(resource.hold_ends).get(hold.id)) is None:
         return Obstacle("hold", f"{name} forbids it: {reason}")
-    why = f"{name} keeps it for a time, and its grace follows: {reason}"
-    return Obstacle("hold", why, resources.grace_ends_ms(state, resource, until_ms))
+    return Obstacle(
+        "hold", f"{name} forbids it for a time: {reason}", resources.grace_ends_ms(state, resource, until_ms)
+    )
 
 
 def _remembered(state: State, resource: Resource) -> Iterator[Obstacle]:

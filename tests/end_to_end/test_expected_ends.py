@@ -1,4 +1,4 @@
-"""Three real nodes delete each file when they said they would, and old and new clients get the rows that they expect."""
+"""Three real nodes delete each file when they said they would, and each client gets the rows that it expects."""
 
 import asyncio
 import random
