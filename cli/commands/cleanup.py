@@ -211,6 +211,7 @@ def _columns(invocation: Invocation, columns: Sequence[Column] = COLUMNS) -> lis
 
 def _states(texts: list[str], *, of_record: bool) -> list[ResourceState]:
     """`of_record`: other flags ask for what is done, so that the state may be left out."""
+    texts = [DONE if each == ResourceState.CLEANED else each for each in texts]  # the state's name everywhere else
     pending = [ResourceState(each) for each in read_choices(texts, STATES, "state") if each != DONE]
     if DONE not in texts and not of_record:
         return pending
