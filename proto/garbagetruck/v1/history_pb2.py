@@ -15,7 +15,7 @@ _sym_db = _symbol_database.Default()
 from garbagetruck.v1 import header_pb2 as garbagetruck_dot_v1_dot_header__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dgarbagetruck/v1/history.proto\x12\x0fgarbagetruck.v1\x1a\x1cgarbagetruck/v1/header.proto\"\xe3\x02\n\nHistoryRow\x12\x12\n\nat_wall_ms\x18\x01 \x01(\x03\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\x10\n\x08resource\x18\x03 \x01(\t\x12\x12\n\ngeneration\x18\x04 \x01(\x03\x12\x0c\n\x04step\x18\x05 \x01(\x05\x12\x0f\n\x07handler\x18\x06 \x01(\t\x12\x0e\n\x06target\x18\x07 \x01(\t\x12\x30\n\x07outcome\x18\x08 \x01(\x0e\x32\x1f.garbagetruck.v1.HistoryOutcome\x12\x13\n\x0blast_holder\x18\t \x01(\t\x12\x37\n\x06labels\x18\n \x03(\x0b\x32\'.garbagetruck.v1.HistoryRow.LabelsEntry\x12\r\n\x05\x61\x63tor\x18\x0b \x01(\t\x12\x1b\n\x13trash_until_wall_ms\x18\x0c \x01(\x03\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"J\n\nHistoryGap\x12\x15\n\rsince_wall_ms\x18\x01 \x01(\x03\x12\x15\n\runtil_wall_ms\x18\x02 \x01(\x03\x12\x0e\n\x06reason\x18\x03 \x01(\t\"\xfe\x01\n\x12ListHistoryRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x16\n\x0e\x61ll_namespaces\x18\x02 \x01(\x08\x12\x11\n\tpage_size\x18\x03 \x01(\x05\x12\x12\n\npage_token\x18\x04 \x01(\t\x12\x10\n\x08resource\x18\x05 \x01(\t\x12\x13\n\x0bname_prefix\x18\x06 \x01(\t\x12\x0e\n\x06target\x18\x07 \x01(\t\x12\x31\n\x08outcomes\x18\x08 \x03(\x0e\x32\x1f.garbagetruck.v1.HistoryOutcome\x12\x15\n\rsince_wall_ms\x18\t \x01(\x03\x12\x15\n\runtil_wall_ms\x18\n \x01(\x03\"\x8d\x02\n\x13ListHistoryResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12)\n\x04rows\x18\x02 \x03(\x0b\x32\x1b.garbagetruck.v1.HistoryRow\x12\x17\n\x0fnext_page_token\x18\x03 \x01(\t\x12\x1d\n\x15history_since_wall_ms\x18\x04 \x01(\x03\x12\x1d\n\x15history_until_wall_ms\x18\x05 \x01(\x03\x12)\n\x04gaps\x18\x06 \x03(\x0b\x32\x1b.garbagetruck.v1.HistoryGap\x12\x18\n\x10limited_by_grant\x18\x07 \x01(\x08*\xe6\x01\n\x0eHistoryOutcome\x12\x1f\n\x1bHISTORY_OUTCOME_UNSPECIFIED\x10\x00\x12\x1b\n\x17HISTORY_OUTCOME_DELETED\x10\x01\x12 \n\x1cHISTORY_OUTCOME_ALREADY_GONE\x10\x02\x12\x1b\n\x17HISTORY_OUTCOME_SETTLED\x10\x03\x12\x18\n\x14HISTORY_OUTCOME_KEPT\x10\x04\x12\x1d\n\x19HISTORY_OUTCOME_ABANDONED\x10\x05\x12\x1e\n\x1aHISTORY_OUTCOME_UNREPORTED\x10\x06\x42\x31\n\x0fgarbagetruck.v1Z\x1egarbagetruck/v1;garbagetruckv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dgarbagetruck/v1/history.proto\x12\x0fgarbagetruck.v1\x1a\x1cgarbagetruck/v1/header.proto\"\xcf\x03\n\nHistoryRow\x12\x12\n\nat_wall_ms\x18\x01 \x01(\x03\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\x10\n\x08resource\x18\x03 \x01(\t\x12\x12\n\ngeneration\x18\x04 \x01(\x03\x12\x0c\n\x04step\x18\x05 \x01(\x05\x12\x0f\n\x07handler\x18\x06 \x01(\t\x12\x0e\n\x06target\x18\x07 \x01(\t\x12\x30\n\x07outcome\x18\x08 \x01(\x0e\x32\x1f.garbagetruck.v1.HistoryOutcome\x12\x13\n\x0blast_holder\x18\t \x01(\t\x12\x37\n\x06labels\x18\n \x03(\x0b\x32\'.garbagetruck.v1.HistoryRow.LabelsEntry\x12\r\n\x05\x61\x63tor\x18\x0b \x01(\t\x12\x1b\n\x13trash_until_wall_ms\x18\x0c \x01(\x03\x12,\n\x05\x63\x61use\x18\r \x01(\x0e\x32\x1d.garbagetruck.v1.HistoryCause\x12\x0e\n\x06reason\x18\x0e \x01(\t\x12\x1a\n\rremoved_bytes\x18\x0f \x01(\x03H\x00\x88\x01\x01\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x10\n\x0e_removed_bytes\"J\n\nHistoryGap\x12\x15\n\rsince_wall_ms\x18\x01 \x01(\x03\x12\x15\n\runtil_wall_ms\x18\x02 \x01(\x03\x12\x0e\n\x06reason\x18\x03 \x01(\t\"\xad\x02\n\x12ListHistoryRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x16\n\x0e\x61ll_namespaces\x18\x02 \x01(\x08\x12\x11\n\tpage_size\x18\x03 \x01(\x05\x12\x12\n\npage_token\x18\x04 \x01(\t\x12\x10\n\x08resource\x18\x05 \x01(\t\x12\x13\n\x0bname_prefix\x18\x06 \x01(\t\x12\x0e\n\x06target\x18\x07 \x01(\t\x12\x31\n\x08outcomes\x18\x08 \x03(\x0e\x32\x1f.garbagetruck.v1.HistoryOutcome\x12\x15\n\rsince_wall_ms\x18\t \x01(\x03\x12\x15\n\runtil_wall_ms\x18\n \x01(\x03\x12-\n\x06\x63\x61uses\x18\x0b \x03(\x0e\x32\x1d.garbagetruck.v1.HistoryCause\"\xa2\x02\n\x13ListHistoryResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12)\n\x04rows\x18\x02 \x03(\x0b\x32\x1b.garbagetruck.v1.HistoryRow\x12\x17\n\x0fnext_page_token\x18\x03 \x01(\t\x12\x1d\n\x15history_since_wall_ms\x18\x04 \x01(\x03\x12\x1d\n\x15history_until_wall_ms\x18\x05 \x01(\x03\x12)\n\x04gaps\x18\x06 \x03(\x0b\x32\x1b.garbagetruck.v1.HistoryGap\x12\x18\n\x10limited_by_grant\x18\x07 \x01(\x08\x12\x13\n\x0bwith_causes\x18\x08 \x01(\x08*\xe6\x01\n\x0eHistoryOutcome\x12\x1f\n\x1bHISTORY_OUTCOME_UNSPECIFIED\x10\x00\x12\x1b\n\x17HISTORY_OUTCOME_DELETED\x10\x01\x12 \n\x1cHISTORY_OUTCOME_ALREADY_GONE\x10\x02\x12\x1b\n\x17HISTORY_OUTCOME_SETTLED\x10\x03\x12\x18\n\x14HISTORY_OUTCOME_KEPT\x10\x04\x12\x1d\n\x19HISTORY_OUTCOME_ABANDONED\x10\x05\x12\x1e\n\x1aHISTORY_OUTCOME_UNREPORTED\x10\x06*\x87\x02\n\x0cHistoryCause\x12\x1d\n\x19HISTORY_CAUSE_UNSPECIFIED\x10\x00\x12\x1a\n\x16HISTORY_CAUSE_RELEASED\x10\x01\x12\x19\n\x15HISTORY_CAUSE_EXPIRED\x10\x02\x12\x19\n\x15HISTORY_CAUSE_REVOKED\x10\x03\x12\x18\n\x14HISTORY_CAUSE_ERASED\x10\x04\x12\x16\n\x12HISTORY_CAUSE_KEPT\x10\x05\x12\x1a\n\x16HISTORY_CAUSE_FINISHED\x10\x06\x12\x1b\n\x17HISTORY_CAUSE_DISCARDED\x10\x07\x12\x1b\n\x17HISTORY_CAUSE_FORGOTTEN\x10\x08\x42\x31\n\x0fgarbagetruck.v1Z\x1egarbagetruck/v1;garbagetruckv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -25,16 +25,18 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._serialized_options = b'\n\017garbagetruck.v1Z\036garbagetruck/v1;garbagetruckv1'
   _globals['_HISTORYROW_LABELSENTRY']._loaded_options = None
   _globals['_HISTORYROW_LABELSENTRY']._serialized_options = b'8\001'
-  _globals['_HISTORYOUTCOME']._serialized_start=1044
-  _globals['_HISTORYOUTCOME']._serialized_end=1274
+  _globals['_HISTORYOUTCOME']._serialized_start=1220
+  _globals['_HISTORYOUTCOME']._serialized_end=1450
+  _globals['_HISTORYCAUSE']._serialized_start=1453
+  _globals['_HISTORYCAUSE']._serialized_end=1716
   _globals['_HISTORYROW']._serialized_start=81
-  _globals['_HISTORYROW']._serialized_end=436
-  _globals['_HISTORYROW_LABELSENTRY']._serialized_start=391
-  _globals['_HISTORYROW_LABELSENTRY']._serialized_end=436
-  _globals['_HISTORYGAP']._serialized_start=438
-  _globals['_HISTORYGAP']._serialized_end=512
-  _globals['_LISTHISTORYREQUEST']._serialized_start=515
-  _globals['_LISTHISTORYREQUEST']._serialized_end=769
-  _globals['_LISTHISTORYRESPONSE']._serialized_start=772
-  _globals['_LISTHISTORYRESPONSE']._serialized_end=1041
+  _globals['_HISTORYROW']._serialized_end=544
+  _globals['_HISTORYROW_LABELSENTRY']._serialized_start=481
+  _globals['_HISTORYROW_LABELSENTRY']._serialized_end=526
+  _globals['_HISTORYGAP']._serialized_start=546
+  _globals['_HISTORYGAP']._serialized_end=620
+  _globals['_LISTHISTORYREQUEST']._serialized_start=623
+  _globals['_LISTHISTORYREQUEST']._serialized_end=924
+  _globals['_LISTHISTORYRESPONSE']._serialized_start=927
+  _globals['_LISTHISTORYRESPONSE']._serialized_end=1217
 # @@protoc_insertion_point(module_scope)

@@ -60,6 +60,54 @@ HISTORY_OUTCOME_UNREPORTED: HistoryOutcome.ValueType  # 6
 """Deleted or already gone: an earlier attempt may have deleted it, or a member was too old to record which."""
 Global___HistoryOutcome: _TypeAlias = HistoryOutcome  # noqa: Y015
 
+class _HistoryCause:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _HistoryCauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_HistoryCause.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    HISTORY_CAUSE_UNSPECIFIED: _HistoryCause.ValueType  # 0
+    """Not known: it was not recorded, as before version 0.4, or the answering node does not know it."""
+    HISTORY_CAUSE_RELEASED: _HistoryCause.ValueType  # 1
+    """The last holder released its lease, or closed its session."""
+    HISTORY_CAUSE_EXPIRED: _HistoryCause.ValueType  # 2
+    """The last lease ran out: its holder stopped renewing, or it was a timer."""
+    HISTORY_CAUSE_REVOKED: _HistoryCause.ValueType  # 3
+    """Somebody other than its holder ended the last lease."""
+    HISTORY_CAUSE_ERASED: _HistoryCause.ValueType  # 4
+    """An operator had it cleaned at once."""
+    HISTORY_CAUSE_KEPT: _HistoryCause.ValueType  # 5
+    """Somebody kept the target."""
+    HISTORY_CAUSE_FINISHED: _HistoryCause.ValueType  # 6
+    """An operator declared the cleanup done or abandoned."""
+    HISTORY_CAUSE_DISCARDED: _HistoryCause.ValueType  # 7
+    """An operator discarded the cleanup."""
+    HISTORY_CAUSE_FORGOTTEN: _HistoryCause.ValueType  # 8
+    """An operator had the resource forgotten."""
+
+class HistoryCause(_HistoryCause, metaclass=_HistoryCauseEnumTypeWrapper):
+    """Why a cleanup came about, or was given up."""
+
+HISTORY_CAUSE_UNSPECIFIED: HistoryCause.ValueType  # 0
+"""Not known: it was not recorded, as before version 0.4, or the answering node does not know it."""
+HISTORY_CAUSE_RELEASED: HistoryCause.ValueType  # 1
+"""The last holder released its lease, or closed its session."""
+HISTORY_CAUSE_EXPIRED: HistoryCause.ValueType  # 2
+"""The last lease ran out: its holder stopped renewing, or it was a timer."""
+HISTORY_CAUSE_REVOKED: HistoryCause.ValueType  # 3
+"""Somebody other than its holder ended the last lease."""
+HISTORY_CAUSE_ERASED: HistoryCause.ValueType  # 4
+"""An operator had it cleaned at once."""
+HISTORY_CAUSE_KEPT: HistoryCause.ValueType  # 5
+"""Somebody kept the target."""
+HISTORY_CAUSE_FINISHED: HistoryCause.ValueType  # 6
+"""An operator declared the cleanup done or abandoned."""
+HISTORY_CAUSE_DISCARDED: HistoryCause.ValueType  # 7
+"""An operator discarded the cleanup."""
+HISTORY_CAUSE_FORGOTTEN: HistoryCause.ValueType  # 8
+"""An operator had the resource forgotten."""
+Global___HistoryCause: _TypeAlias = HistoryCause  # noqa: Y015
+
 @_typing.final
 class HistoryRow(_message.Message):
     """The end of one cleanup of one resource."""
@@ -98,6 +146,9 @@ class HistoryRow(_message.Message):
     LABELS_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
     TRASH_UNTIL_WALL_MS_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    REMOVED_BYTES_FIELD_NUMBER: _builtins.int
     at_wall_ms: _builtins.int
     """When it ended, by the leader's wall clock, in milliseconds since 1970."""
     namespace: _builtins.str
@@ -117,11 +168,17 @@ class HistoryRow(_message.Message):
     last_holder: _builtins.str
     """The holder of the last lease. Empty: not known."""
     actor: _builtins.str
-    """The operator who settled or abandoned it. Empty: none, or not known."""
+    """The operator behind its cause. Empty: none, or not known."""
     trash_until_wall_ms: _builtins.int
     """Until when the handler meant to keep the target in its trash, in milliseconds since 1970. 0: it went to no trash.
     The cluster does not learn of a restore, or of an earlier purge.
     """
+    cause: Global___HistoryCause.ValueType
+    """Why it came about, or was given up."""
+    reason: _builtins.str
+    """The operator's reason, or that of a handler that kept the target. Empty: none, or not known."""
+    removed_bytes: _builtins.int
+    """What was deleted. With `trash_until_wall_ms`, what went into the trash and was not freed then. Absent: not known."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The resource's labels."""
@@ -141,12 +198,17 @@ class HistoryRow(_message.Message):
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         actor: _builtins.str = ...,
         trash_until_wall_ms: _builtins.int = ...,
+        cause: Global___HistoryCause.ValueType = ...,
+        reason: _builtins.str = ...,
+        removed_bytes: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_removed_bytes", b"_removed_bytes", "removed_bytes", b"removed_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "at_wall_ms", b"at_wall_ms", "generation", b"generation", "handler", b"handler", "labels", b"labels", "last_holder", b"last_holder", "namespace", b"namespace", "outcome", b"outcome", "resource", b"resource", "step", b"step", "target", b"target", "trash_until_wall_ms", b"trash_until_wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_removed_bytes", b"_removed_bytes", "actor", b"actor", "at_wall_ms", b"at_wall_ms", "cause", b"cause", "generation", b"generation", "handler", b"handler", "labels", b"labels", "last_holder", b"last_holder", "namespace", b"namespace", "outcome", b"outcome", "reason", b"reason", "removed_bytes", b"removed_bytes", "resource", b"resource", "step", b"step", "target", b"target", "trash_until_wall_ms", b"trash_until_wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__removed_bytes: _TypeAlias = _typing.Literal["removed_bytes"]  # noqa: Y015
+    _WhichOneofArgType__removed_bytes: _TypeAlias = _typing.Literal["_removed_bytes", b"_removed_bytes"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__removed_bytes) -> _WhichOneofReturnType__removed_bytes | None: ...
 
 Global___HistoryRow: _TypeAlias = HistoryRow  # noqa: Y015
 
@@ -196,6 +258,7 @@ class ListHistoryRequest(_message.Message):
     OUTCOMES_FIELD_NUMBER: _builtins.int
     SINCE_WALL_MS_FIELD_NUMBER: _builtins.int
     UNTIL_WALL_MS_FIELD_NUMBER: _builtins.int
+    CAUSES_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace of the resources. Empty = "default"."""
     all_namespaces: _builtins.bool
@@ -218,6 +281,12 @@ class ListHistoryRequest(_message.Message):
     def outcomes(self) -> _containers.RepeatedScalarFieldContainer[Global___HistoryOutcome.ValueType]:
         """Only those with one of these outcomes. DELETED and ALREADY_GONE also choose UNREPORTED, which may be either."""
 
+    @_builtins.property
+    def causes(self) -> _containers.RepeatedScalarFieldContainer[Global___HistoryCause.ValueType]:
+        """Only those with one of these causes; UNSPECIFIED chooses those whose cause is not known. Check `with_causes` in
+        each answer: nodes before version 0.4 ignore this field.
+        """
+
     def __init__(
         self,
         *,
@@ -231,10 +300,11 @@ class ListHistoryRequest(_message.Message):
         outcomes: _abc.Iterable[Global___HistoryOutcome.ValueType] | None = ...,
         since_wall_ms: _builtins.int = ...,
         until_wall_ms: _builtins.int = ...,
+        causes: _abc.Iterable[Global___HistoryCause.ValueType] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_namespaces", b"all_namespaces", "name_prefix", b"name_prefix", "namespace", b"namespace", "outcomes", b"outcomes", "page_size", b"page_size", "page_token", b"page_token", "resource", b"resource", "since_wall_ms", b"since_wall_ms", "target", b"target", "until_wall_ms", b"until_wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_namespaces", b"all_namespaces", "causes", b"causes", "name_prefix", b"name_prefix", "namespace", b"namespace", "outcomes", b"outcomes", "page_size", b"page_size", "page_token", b"page_token", "resource", b"resource", "since_wall_ms", b"since_wall_ms", "target", b"target", "until_wall_ms", b"until_wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -255,6 +325,7 @@ class ListHistoryResponse(_message.Message):
     HISTORY_UNTIL_WALL_MS_FIELD_NUMBER: _builtins.int
     GAPS_FIELD_NUMBER: _builtins.int
     LIMITED_BY_GRANT_FIELD_NUMBER: _builtins.int
+    WITH_CAUSES_FIELD_NUMBER: _builtins.int
     next_page_token: _builtins.str
     """Where the next page begins. Empty: this was the last."""
     history_since_wall_ms: _builtins.int
@@ -263,6 +334,8 @@ class ListHistoryResponse(_message.Message):
     """How far it reached when the first page was read, likewise."""
     limited_by_grant: _builtins.bool
     """The caller's grant covers only a part of what was asked for, and rows of the rest are left out."""
+    with_causes: _builtins.bool
+    """The answering node knows causes, reasons and sizes, and has applied the request's `causes`."""
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
         """The response's header."""
@@ -285,10 +358,11 @@ class ListHistoryResponse(_message.Message):
         history_until_wall_ms: _builtins.int = ...,
         gaps: _abc.Iterable[Global___HistoryGap] | None = ...,
         limited_by_grant: _builtins.bool = ...,
+        with_causes: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["gaps", b"gaps", "header", b"header", "history_since_wall_ms", b"history_since_wall_ms", "history_until_wall_ms", b"history_until_wall_ms", "limited_by_grant", b"limited_by_grant", "next_page_token", b"next_page_token", "rows", b"rows"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["gaps", b"gaps", "header", b"header", "history_since_wall_ms", b"history_since_wall_ms", "history_until_wall_ms", b"history_until_wall_ms", "limited_by_grant", b"limited_by_grant", "next_page_token", b"next_page_token", "rows", b"rows", "with_causes", b"with_causes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
