@@ -23,6 +23,7 @@ import asyncio
 import time
 from collections import deque
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import ClassVar
 
 from typing_extensions import override
@@ -36,6 +37,7 @@ from garbagetruck.cluster.handlers.interface import (
     Handler,
     NotYet,
     ObservationError,
+    SizedIdentity,
     Verdict,
 )
 from garbagetruck.cluster.handlers.s3.batches import Batches
@@ -142,7 +144,7 @@ class S3Handler(Handler):
     async def observe(self, parameters: Mapping[str, str]) -> str:
         place = locate(parameters, self._options.buckets)
         try:
-            return (await self._list(place)).identity
+            listing = await self._list(place)
         except StoreError as error:
             if error.put_off:
                 raise NotYet(str(error), again_in_s=error.again_in_s) from error
@@ -151,6 +153,9 @@ class S3Handler(Handler):
                 error.denied and await self._problem_with(place.bucket, first_prefix) is None
             )
             raise ObservationError(str(error), retryable=error.retryable, of_target=of_target) from error
+        if listing.found and listing.is_complete and not listing.uploads and self._store.frees(place.bucket):
+            return SizedIdentity(listing.identity, sum(each.size for each in listing.found))
+        return listing.identity
 
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
@@ -180,7 +185,7 @@ class S3Handler(Handler):
             if portion in self._portions:  # or attempts would follow each other for ever, without a pause
                 return CleanupResult.failed("the store still lists all that it agreed to delete", of_target=True)
             self._portions.append(portion)
-        return result
+        return replace(result, removed_bytes=removal.removed_bytes)
 
     async def _look_again(self, place: Place, deleted: Sequence[ObjectVersion]) -> CleanupResult | None:
         """Go on if the deleted objects have hidden others. Anything else that is listed now was written since."""

@@ -67,7 +67,7 @@ class Removal:
         self._place = place
         self._call = call
         self._reserve_s = call.remaining_s() * RESERVE_SHARE
-        self._removed = 0
+        self._removed: set[ObjectVersion | Upload] = set()
         self._missing = 0
         """Listed, and gone before their deletion."""
         self._stopped = False
@@ -98,7 +98,7 @@ class Removal:
             outcomes = await self._batches.delete(self._place, batch, self._may_proceed, timeout_s)
             for found, outcome in outcomes.items():
                 if isinstance(outcome, bool) or outcome.put_off:
-                    self._count(found.key, outcome)
+                    self._count(found, outcome)
                     settled.add(found)
                 elif outcome.retryable and not outcome.is_refusal:  # the others were refused, or not understood
                     self._in_doubt.add(found)
@@ -113,15 +113,15 @@ class Removal:
         try:
             removed = await self._store.delete(self._place.bucket, found)
         except StoreError as error:
-            self._count(found.key, error)
+            self._count(found, error)
         else:
-            self._count(found.key, removed or found in self._in_doubt)
+            self._count(found, removed or found in self._in_doubt)
 
     async def _abort(self, upload: Upload) -> None:
         try:
-            self._count(upload.key, await self._store.abort(self._place.bucket, upload))
+            self._count(upload, await self._store.abort(self._place.bucket, upload))
         except StoreError as error:
-            self._count(upload.key, error)
+            self._count(upload, error)
 
     async def _for_each(
         self, things: Sequence[ThingT], request: Callable[[ThingT], Awaitable[None]], at_once: int
@@ -143,18 +143,29 @@ class Removal:
         self._stopped = self._stopped or self._call.remaining_s() < self._reserve_s or not self._call.may_proceed()
         return not self._stopped
 
-    def _count(self, key: str, outcome: bool | StoreError) -> None:
+    def _count(self, thing: ObjectVersion | Upload, outcome: bool | StoreError) -> None:
         if isinstance(outcome, StoreError):
-            self._errors.append((key, outcome))
+            self._errors.append((thing.key, outcome))
             self._stopped |= outcome.put_off
         elif outcome:
-            self._removed += 1
+            self._removed.add(thing)
         else:
             self._missing += 1
 
+    @property
+    def removed_bytes(self) -> int | None:
+        """What this attempt has freed. None after an abort, since parts are not listed, or an unanswered deletion."""
+        sizes = [each.size for each in self._removed if isinstance(each, ObjectVersion)]
+        refused = all(error.is_refusal or error.put_off for _, error in self._errors)
+        is_answered = refused and self._in_doubt <= self._removed
+        frees = self._store.frees(self._place.bucket)
+        if len(sizes) < len(self._removed) or not is_answered or (sizes and frees is None):
+            return None
+        return sum(sizes) if frees else 0
+
     def _result(self, listing: Contents) -> CleanupResult:
         """Sum up the deletions as the attempt's result."""
-        progress = f"{self._removed} of {len(listing.found) + len(listing.uploads)} were removed"
+        progress = f"{len(self._removed)} of {len(listing.found) + len(listing.uploads)} were removed"
         more = self._stopped or not listing.is_complete
         if more and (self._removed or self._missing) and all(error.of_target for _, error in self._errors):
             return CleanupResult.goes_on(f"{progress}, and more are left")

@@ -81,8 +81,10 @@ class Store:
         self._fence = fence
         self._lists_by_prefix: set[str] = set()
         """Buckets that were seen to list unfinished uploads by the beginning of their keys."""
-        self._is_seaweedfs = self._is_minio = False
+        self._is_seaweedfs = self._is_minio = self._is_google = False
         """As the latest list has shown."""
+        self._frees: dict[str, bool | None] = {}
+        """By bucket, as its answers to deletions have shown."""
         self._versioning_requests: dict[str, _VersioningRequest] = {}
 
     # -- looking ------------------------------------------------------------------------------------------------
@@ -293,9 +295,22 @@ class Store:
     def _recognize(self, headers: Any) -> None:
         server = headers.get("server", "")
         self._is_seaweedfs = server.startswith("SeaweedFS")
+        self._is_google = server == "UploadServer"
         self._is_minio = server.startswith("MinIO") or bool(_MINIO_HOST_ID.fullmatch(headers.get("x-amz-id-2", "")))
 
     # -- removing -----------------------------------------------------------------------------------------------
+
+    def frees(self, bucket: str) -> bool | None:
+        """Whether a deletion frees an object's bytes, or leaves them behind a marker. None: not known."""
+        if self._fence == "gcs" or self._is_google:  # no answer tells of a soft deletion
+            return None
+        return True if self._fence == "version" else self._frees.get(bucket)
+
+    def _note_deleted(self, bucket: str, *, is_marker: bool, version_id: str | None) -> None:
+        if is_marker:  # while versioning is suspended, the marker `null` may or may not replace a version
+            self._frees[bucket] = None if version_id in (None, NULL_VERSION) else False
+        else:
+            self._frees.setdefault(bucket, True)
 
     async def delete(self, bucket: str, found: ObjectVersion) -> bool:
         """Delete what was found, bound to the fence. False if the store says that it was gone. Raises `StoreError`."""
@@ -306,7 +321,9 @@ class Store:
             "etag": {"IfMatch": found.etag},
             "none": {},
         }[self._fence]
-        return await self.deletion("delete_object", Bucket=bucket, Key=found.key, **condition) is not None
+        if (answer := await self.deletion("delete_object", Bucket=bucket, Key=found.key, **condition)) is not None:
+            self._note_deleted(bucket, is_marker=bool(answer.get("DeleteMarker")), version_id=answer.get("VersionId"))
+        return answer is not None
 
     async def abort(self, bucket: str, upload: Upload) -> bool:
         """End exactly this upload, and free its parts. False when it has ended already."""
@@ -332,6 +349,9 @@ class Store:
         assert self._fence != "gcs", "a batch cannot name generations"
         objects = [{"Key": each.key} | self._batch_condition(each) for each in batch]
         answer = await self._connection.request("delete_objects", Bucket=bucket, Delete={"Objects": objects})
+        for each in answer.get("Deleted", ()):
+            version_id = each.get("DeleteMarkerVersionId")
+            self._note_deleted(bucket, is_marker=each.get("DeleteMarker") == "true", version_id=version_id)
         return _outcomes(batch, answer, by_version=self._fence == "version")
 
     def _batch_condition(self, found: ObjectVersion) -> dict[str, str]:

@@ -3,6 +3,7 @@
 import secrets
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from typing import Any
 
 from aiobotocore.config import AioConfig
@@ -21,9 +22,10 @@ BELOW = {"prefix": "tmp/job/"}
 
 
 async def attempt(handler: S3Handler, parameters: Mapping[str, str] = HERE, *, token: int = 100) -> CleanupResult:
-    """Observe and clean, as one attempt does."""
+    """Observe and clean, as one attempt does. The result is without its size, which test_s3_sizes.py is about."""
     identity = await handler.observe(parameters)
-    return await handler.clean(call_of(handler, parameters, token=token, identity=identity))
+    result = await handler.clean(call_of(handler, parameters, token=token, identity=identity))
+    return replace(result, removed_bytes=None)
 
 
 def note_single_deletions(monkeypatch) -> list[str]:

@@ -279,7 +279,7 @@ async def test_hanging_shared_request_blocks_one_attempt(hanging, monkeypatch):
     async with vendor.served() as bucket, bucket.handler("none" if hanging == "delete_batch" else "version") as handler:
         tasks = await start_together(handler, monkeypatch)
         ending = asyncio.as_completed(tasks, timeout=10)
-        assert [await next(ending) for _ in JOB[1:]] == [DONE] * 3
+        assert [await next(ending) for _ in JOB[1:]] == [CleanupResult.done(removed_bytes=1)] * 3
         assert hangs.is_set()
         for task in tasks:
             task.cancel()
@@ -297,4 +297,4 @@ async def test_cancelled_batch_sender_fails_no_other_attempt(monkeypatch):
     async with vendor.served() as bucket, bucket.handler("version") as handler:
         tasks = await start_together(handler, monkeypatch)
         results = await asyncio.gather(*tasks, return_exceptions=True)
-    assert (results.count(DONE), len(vendor.objects)) == (3, 1)
+    assert (results.count(CleanupResult.done(removed_bytes=1)), len(vendor.objects)) == (3, 1)
