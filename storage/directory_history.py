@@ -66,7 +66,7 @@ Moment = Annotated[dt.datetime, msgspec.Meta(tz=True)]
 
 
 class Line(msgspec.Struct, gc=False):
-    """A row in a file. The fields are named as the columns in PostgreSQL."""
+    """A row in a file. The fields are named as the columns in PostgreSQL. A reader ignores those it lacks."""
 
     ended_at: Moment
     namespace: str
@@ -80,6 +80,9 @@ class Line(msgspec.Struct, gc=False):
     labels: dict[str, str]
     actor: str
     trash_until: Moment | None
+    cause: str = ""
+    reason: str = ""
+    removed_bytes: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -285,6 +288,9 @@ def _encoded(row: HistoryRow) -> bytes:
         labels=dict(row.labels),
         actor=row.actor,
         trash_until=moment(row.trash_until_ms) if row.trash_until_ms else None,
+        cause=row.cause,
+        reason=row.reason,
+        removed_bytes=row.removed_bytes,
     )
     return msgspec.json.encode(line) + b"\n"
 
@@ -303,6 +309,9 @@ def _row(line: Line) -> HistoryRow:
         labels=line.labels,
         actor=line.actor,
         trash_until_ms=0 if line.trash_until is None else milliseconds(line.trash_until),
+        cause=line.cause,
+        reason=line.reason,
+        removed_bytes=line.removed_bytes,
     )
 
 

@@ -13,7 +13,7 @@ import msgspec
 
 from garbagetruck.base.targets import searchable, touches
 from garbagetruck.storage.errors import HistoryMoved
-from garbagetruck.storage.records import Incarnation
+from garbagetruck.storage.records import INTEGER_MAX, Incarnation
 
 GAPS_MAX = 256
 """Beyond this, the two oldest gaps become one, which also covers the time between them."""
@@ -41,6 +41,11 @@ class HistoryRow(msgspec.Struct, frozen=True, kw_only=True):
     actor: str = ""
     trash_until_ms: int = 0
     """0 unless the thing was moved into a trash."""
+    cause: str = ""
+    """Empty if it is not known."""
+    reason: str = ""
+    removed_bytes: int | None = None
+    """What was deleted, or moved into the trash. None if it is not known."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +89,8 @@ class Search:
     target: str = ""
     """The row's target contains this text, or is a folder or prefix above it. The scheme may be left out."""
     outcomes: frozenset[str] = frozenset()
+    causes: frozenset[str] = frozenset()
+    except_causes: frozenset[str] = frozenset()
     since_ms: int = 0
     until_ms: int = TIME_MS_MAX
     granted_namespaces: tuple[str, ...] = ()
@@ -109,6 +116,8 @@ class Search:
             and self.name in ("", row.resource)
             and row.resource.startswith(self.name_prefix)
             and (not self.outcomes or row.outcome in self.outcomes)
+            and (not self.causes or row.cause in self.causes)
+            and row.cause not in self.except_causes
             and self.matches_target(row.target)
         )
 
@@ -157,11 +166,13 @@ def milliseconds(at: dt.datetime) -> int:
 
 def storable_row(row: HistoryRow) -> HistoryRow:
     """The row as every backend stores and returns it."""
-    texts = [row.namespace, row.resource, row.handler, row.target, row.outcome, row.last_holder, row.actor]
+    if not 0 <= (row.removed_bytes or 0) <= INTEGER_MAX:
+        row = msgspec.structs.replace(row, removed_bytes=None)
+    texts = [row.namespace, row.resource, row.handler, row.target, row.outcome, row.last_holder, row.actor, row.reason]
     is_printable = "".join([*texts, *row.labels, *row.labels.values()]).isprintable()
     if is_printable and 0 <= row.at_ms <= TIME_MS_MAX and 0 <= row.trash_until_ms <= TIME_MS_MAX:
         return row
-    namespace, resource, handler, target, outcome, last_holder, actor = map(storable, texts)
+    namespace, resource, handler, target, outcome, last_holder, actor, reason = map(storable, texts)
     return msgspec.structs.replace(
         row,
         at_ms=storable_ms(row.at_ms),
@@ -174,6 +185,7 @@ def storable_row(row: HistoryRow) -> HistoryRow:
         labels={storable(key): storable(value) for key, value in row.labels.items()},
         actor=actor,
         trash_until_ms=storable_ms(row.trash_until_ms),
+        reason=reason,
     )
 
 

@@ -8,6 +8,7 @@ import datetime as dt
 import sys
 import time
 from collections.abc import Iterator
+from dataclasses import asdict, dataclass
 from typing import Annotated, Any
 
 import typer
@@ -18,7 +19,8 @@ from garbagetruck.cli.calling import PAGE_ITEMS_MAX, call, with_namespace
 from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.advice import advised
 from garbagetruck.cli.output.render import Column, Fields, ListPrinter, local_time, note
-from garbagetruck.client import History, HistoryOutcome, Truck
+from garbagetruck.cli.scan.report import size_text
+from garbagetruck.client import History, HistoryCause, HistoryOutcome, HistoryRow, Truck
 from garbagetruck.client.errors import GarbageTruckError
 
 app = typer.Typer()
@@ -26,6 +28,8 @@ app = typer.Typer()
 QUIET_S_MAX = 3.0
 """A search that has printed nothing for this long says that it goes on."""
 OUTCOMES = [each.value for each in HistoryOutcome if each is not HistoryOutcome.UNKNOWN]
+CAUSES = [each.value for each in HistoryCause]
+MAY_HAVE_REMOVED = (HistoryOutcome.DELETED, HistoryOutcome.UNREPORTED)
 COLUMNS = (
     Column("RESOURCE"),
     Column("AT", lambda row: local_time(row["at"])),
@@ -36,7 +40,36 @@ COLUMNS = (
     Column("GENERATION", wide=True),
     Column("ACTOR", wide=True),
     Column("LABELS", wide=True),
+    Column("SIZE", lambda row: _size(row)),  # noqa: PLW0108  # likewise
+    Column("CAUSE", lambda row: f"{row['cause']} by {row['actor']}" if row["actor"] else row["cause"]),
+    Column("REASON"),
 )
+
+
+@dataclass
+class Sums:
+    """The sizes of the listed rows."""
+
+    deleted_bytes: int = 0
+    trashed_bytes: int = 0
+    unknown_sizes: int = 0
+
+    def add(self, row: HistoryRow) -> None:
+        if row.removed_bytes is None:
+            self.unknown_sizes += row.outcome in MAY_HAVE_REMOVED
+        elif row.trash_until_wall_ms:
+            self.trashed_bytes += row.removed_bytes
+        else:
+            self.deleted_bytes += row.removed_bytes
+
+    def lines(self) -> Iterator[str]:
+        parts = {
+            f"{size_text(self.deleted_bytes)} freed": self.deleted_bytes,
+            f"{size_text(self.trashed_bytes)} moved to a trash, which only a purge frees": self.trashed_bytes,
+            f"{counted(self.unknown_sizes, 'cleanup')} of unknown size": self.unknown_sizes,
+        }
+        if any(parts.values()):
+            yield f"In these rows: {'; '.join(text for text, count in parts.items() if count)}."
 
 
 @command(
@@ -48,6 +81,7 @@ COLUMNS = (
         "garbagetruck cleanup history uploads/42",
         "garbagetruck cleanup history -A --target /srv/files/reel.txt --since 30d",
         "garbagetruck cleanup history --outcome deleted --since 02:00 --until 03:00 -o json",
+        "garbagetruck cleanup history --cause erased --since 30d",
     ],
 )
 def history(
@@ -67,10 +101,14 @@ def history(
             "--outcome", metavar="OUTCOME", help=f"Only with this outcome; may be repeated: {', '.join(OUTCOMES)}."
         ),
     ] = None,
+    cause: Annotated[
+        list[str] | None,
+        typer.Option("--cause", metavar="CAUSE", help=f"Only with this cause; may be repeated: {', '.join(CAUSES)}."),
+    ] = None,
 ) -> None:
     """Search the lasting record of deletions and keeps.
 
-    It lists how cleanups ended, the latest first, and says which time the history covers. It needs a storage.
+    It lists how and why cleanups ended, the latest first, and says which time the history covers. It needs a storage.
     """
     if resource == "":  # None is allowed
         raise typer.BadParameter("is empty; name a resource, or leave it out to list all", param_hint="RESOURCE")
@@ -79,22 +117,26 @@ def history(
     printer = ListPrinter(
         invocation.output, "cleanups", with_namespace(COLUMNS) if invocation.all_namespaces else COLUMNS, "resource"
     )
+    sums = Sums()
     found = _print_rows(
         invocation,
         printer,
+        sums,
         resource=resource or "",
         name_prefix=prefix,
         target=target,
         outcomes=[HistoryOutcome(each) for each in read_choices(outcome, OUTCOMES, "outcome")],
+        causes=[HistoryCause(each) for each in read_choices(cause, CAUSES, "cause")],
         since=_datetime(since) if since else None,
         until=_datetime(until) if until else None,
     )
-    printer.finish(found.next_page_token, **shapes.to_json(found))
+    printer.finish(found.next_page_token, **shapes.to_json(found), **asdict(sums))
     if not invocation.output.is_structured:
-        note(*_coverage_lines(invocation, found), *_hints(invocation, target, has_rows=bool(printer.printed)))
+        hints = _hints(invocation, target, cause, has_rows=bool(printer.printed))
+        note(*sums.lines(), *_coverage_lines(invocation, found), *hints)
 
 
-def _print_rows(invocation: Invocation, printer: ListPrinter, **filters: Any) -> History:
+def _print_rows(invocation: Invocation, printer: ListPrinter, sums: Sums, **filters: Any) -> History:
     """Print the rows while they arrive, and return the last answer."""
     limit = invocation.rows_max or sys.maxsize
 
@@ -111,6 +153,8 @@ def _print_rows(invocation: Invocation, printer: ListPrinter, **filters: Any) ->
                 **filters, all_namespaces=invocation.all_namespaces, limit=size, page_token=token
             )
             printer.add(list(map(shapes.to_json, found.rows)))
+            for row in found.rows:
+                sums.add(row)
             if not (token := found.next_page_token) or printer.printed >= limit:
                 return found
 
@@ -129,6 +173,12 @@ def _outcome(row: Fields) -> str:
     return ("deleted; was " if is_over else "") + shapes.in_trash(row)
 
 
+def _size(row: Fields) -> str:
+    if row["removed_bytes"] is None:
+        return "unknown" if row["outcome"] in MAY_HAVE_REMOVED else ""
+    return size_text(row["removed_bytes"]) + (" to the trash" if row["trash_until_at"] else "")
+
+
 def _coverage_lines(invocation: Invocation, found: History) -> Iterator[str]:
     """Times are rounded so that the history claims no more than it covers."""
     if not found.history_since_wall_ms:
@@ -144,7 +194,9 @@ def _coverage_lines(invocation: Invocation, found: History) -> Iterator[str]:
         yield "Resources that your grant does not cover were left out."
 
 
-def _hints(invocation: Invocation, target: str, *, has_rows: bool) -> Iterator[str]:
+def _hints(invocation: Invocation, target: str, causes: list[str] | None, *, has_rows: bool) -> Iterator[str]:
+    if causes and HistoryCause.UNKNOWN not in causes:
+        yield "Rows without a recorded cause, as before version 0.4, were left out; --cause unknown lists them."
     if not invocation.all_namespaces:
         yield f"Only namespace {invocation.namespace} was searched; -A searches all."
     if not has_rows:

@@ -18,7 +18,7 @@ from garbagetruck.client.records import (
     SessionRecord,
     Verdict,
 )
-from garbagetruck.client.records.history import History, HistoryOutcome, HistoryRow
+from garbagetruck.client.records.history import History, HistoryCause, HistoryOutcome, HistoryRow
 from garbagetruck.client.records.overview import (
     AcceptedStores,
     Brake,
@@ -329,13 +329,14 @@ class Cleanups(Service):
             reach=lambda response: (response.record_since_ms, response.record_since_wall_ms),
         )
 
-    async def history(  # one keyword for each filter
+    async def history(  # noqa: PLR0913  # one keyword for each filter
         self,
         resource: str = "",
         *,
         name_prefix: str = "",
         target: str = "",
         outcomes: Collection[HistoryOutcome] = (),
+        causes: Collection[HistoryCause] = (),
         since: dt.datetime | None = None,
         until: dt.datetime | None = None,
         all_namespaces: bool = False,
@@ -346,7 +347,8 @@ class Cleanups(Service):
         """Search the storage's record of how cleanups ended, the latest first. The filters are those of `list`.
 
         It reads every match, or `limit` of them; `page_token` continues such a search. `timeout` is for each call.
-        Raises `PreconditionFailed` without a storage, and `FeatureNotBuilt` at a node before version 0.3.
+        Raises `PreconditionFailed` without a storage, and `FeatureNotBuilt` at a node before version 0.3, or with
+        `causes` before 0.4.
         """
         if limit is not None and limit < 1:
             raise invalid("limit", f"is {limit}; give at least 1, or None for every match")
@@ -355,6 +357,10 @@ class Cleanups(Service):
             wanted = [history_pb2.HistoryOutcome.Value(f"HISTORY_OUTCOME_{each.upper()}") for each in outcomes]
         except ValueError as error:
             raise invalid("outcomes", f"is {outcomes!r}; give a list of HistoryOutcome") from error
+        try:
+            names = [HistoryCause(each).name.replace("UNKNOWN", "UNSPECIFIED") for each in causes]
+        except ValueError as error:
+            raise invalid("causes", f"is {causes!r}; give a list of HistoryCause") from error
         while True:
             try:
                 answer = await self._caller.read(
@@ -366,6 +372,7 @@ class Cleanups(Service):
                     name_prefix=name_prefix,
                     target=target,
                     outcomes=wanted,
+                    causes=[f"HISTORY_CAUSE_{name}" for name in names],
                     since_wall_ms=_wall_ms(since),
                     until_wall_ms=_wall_ms(until),
                     page_size=PAGE_ROWS_MAX if limit is None else min(PAGE_ROWS_MAX, limit - len(rows)),
@@ -373,6 +380,8 @@ class Cleanups(Service):
                 )
             except FeatureNotBuilt as error:
                 raise FeatureNotBuilt("the node has no history; upgrade it to version 0.3, or ask another") from error
+            if names and not answer.message.with_causes:
+                raise FeatureNotBuilt("the node cannot search by cause; upgrade it to version 0.4, or ask another")
             page = record_of(History, answer.message)
             rows += page.rows
             if not (page_token := page.next_page_token) or len(rows) == limit:

@@ -21,6 +21,20 @@ class HistoryOutcome(StrEnum):
     UNKNOWN = "unknown"
 
 
+class HistoryCause(StrEnum):
+    """Why a cleanup came about, or was given up. The manual's page on the history explains each."""
+
+    RELEASED = "released"
+    EXPIRED = "expired"
+    REVOKED = "revoked"
+    ERASED = "erased"
+    KEPT = "kept"
+    FINISHED = "finished"
+    DISCARDED = "discarded"
+    FORGOTTEN = "forgotten"
+    UNKNOWN = "unknown"
+
+
 @dataclass(frozen=True, slots=True)
 class HistoryRow:
     """The end of one cleanup of one resource."""
@@ -37,9 +51,14 @@ class HistoryRow:
     last_holder: str
     labels: Mapping[str, str]
     actor: str
-    """The operator who settled or abandoned it."""
+    """The operator behind its cause."""
     trash_until_wall_ms: int
     """Until when the handler meant to keep the target in its trash; 0: it went to no trash."""
+    cause: HistoryCause = HistoryCause.UNKNOWN
+    reason: str = ""
+    """The operator's, or that of a handler that kept the target."""
+    removed_bytes: int | None = None
+    """What was deleted, or moved into the trash, where it is not yet freed. None: not known."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -48,6 +48,7 @@ async def list_history(call: Call, request: history_pb2.ListHistoryRequest) -> h
     if len(rows) < len(seen):
         next_after = seen[len(rows) - 1][0]
     response.rows.extend(rows)
+    response.with_causes = True
     response.history_until_wall_ms = until_ms
     response.history_since_wall_ms = min(response.history_since_wall_ms, until_ms)  # it may have begun meanwhile
     response.limited_by_grant = not call.rights.sees(wanted.namespace, wanted.resource)
@@ -84,6 +85,9 @@ def _checked(request: history_pb2.ListHistoryRequest) -> history_pb2.ListHistory
     for position, number in enumerate(request.outcomes):
         if not number or number not in history_pb2.HistoryOutcome.values():
             raise errors.invalid(f"outcomes[{position}]", f"is {number}, which is no outcome that this version knows")
+    for position, cause in enumerate(request.causes):
+        if cause not in history_pb2.HistoryCause.values():
+            raise errors.invalid(f"causes[{position}]", f"is {cause}, which is no cause that this version knows")
     wanted = _copy(request)
     if not request.all_namespaces:
         wanted.namespace = request.namespace or DEFAULT_NAMESPACE

@@ -51,7 +51,7 @@ TABLES = ("history", "history_extents", "history_gaps")
 
 _COLUMNS = (
     *("cluster_id", "number", "ended_at", "namespace", "resource", "generation", "step", "handler", "target"),
-    *("outcome", "last_holder", "labels", "actor", "trash_until", "plain_target"),
+    *("outcome", "last_holder", "labels", "actor", "trash_until", "plain_target", "cause", "reason", "removed_bytes"),
 )
 _GAP_COLUMNS = ("cluster_id", "number", "from_at", "to_at", "reason")
 _AFTER_ALL_NAMES = "\U0010ffff" * 256
@@ -99,11 +99,12 @@ class PostgresHistory(HistoryStorage):
         next_slice = self._cluster_id, *below, moment(search.since_ms), SLICE_ROWS_MAX
         filters = *names, search.namespace, list(search.outcomes), search.plain_target
         granted = list(search.granted_namespaces), list(search.granted_names)
+        causes = list(search.causes), list(search.except_causes)
         async with self._searching, self._transaction("searching the history") as session:
             await session.rows("history_by_indexes")
             named = await session.value("history_count_named", *names, NAMED_ROWS_MAX) if names[0] else NAMED_ROWS_MAX
             by_name = named < NAMED_ROWS_MAX
-            rows = await session.rows("history_search", *next_slice, by_name, *filters, rows_max, *granted)
+            rows = await session.rows("history_search", *next_slice, by_name, *filters, rows_max, *granted, *causes)
             if len(rows) == rows_max:
                 last = rows[-1]
             else:
@@ -195,6 +196,9 @@ class PostgresHistory(HistoryStorage):
                 row.actor,
                 moment(row.trash_until_ms) if row.trash_until_ms else None,
                 None if plain == row.target else plain,
+                row.cause,
+                row.reason,
+                row.removed_bytes,
             )
 
 
@@ -216,12 +220,17 @@ def _row(row: Any) -> HistoryRow:
         labels=msgspec.json.decode(row["labels"]),
         actor=row["actor"],
         trash_until_ms=0 if row["trash_until"] is None else milliseconds(row["trash_until"]),
+        cause=row["cause"],
+        reason=row["reason"],
+        removed_bytes=row["removed_bytes"],
     )
 
 
 # -- Schema ------------------------------------------------------------------------------------------------------------
 
 MIGRATIONS = migrations("history_migrations")
+IGNORABLE = (2,)
+"""The migrations after which older nodes can still read and write the tables."""
 ENCODINGS = ("UTF8", "SQL_ASCII")
 """A database with another encoding cannot hold every name."""
 
@@ -240,7 +249,7 @@ class HistorySchema:
             )
             for version, name, text in await self._lacking(session):  # another may have migrated while we waited
                 await session.script(text)
-                await session.change("history_migrated", version, name)
+                await session.change("history_migrated", -version if version in IGNORABLE else version, name)
 
     async def check(self, session: Session) -> None:
         """Raises StorageMisconfigured unless a node could write the history here. Changes nothing."""
@@ -252,15 +261,16 @@ class HistorySchema:
 
     async def _lacking(self, session: Session) -> Sequence[tuple[int, str, str]]:
         """The migrations that have to run. Raises StorageMisconfigured if they may not, or the tables are unfit."""
-        name, found = self._settings.schema, 0
+        name, found, required = self._settings.schema, 0, 0
         if (encoding := await session.value("server_encoding")) not in ENCODINGS:
             raise StorageMisconfigured(f"the database's encoding is {encoding}; the history needs a database in UTF8")
         if await session.value("table_exists", name, "history_migrations"):
-            found = await session.value("history_version")
-        if found > len(MIGRATIONS):
-            raise SchemaTooNew(found, len(MIGRATIONS))
-        if found < len(MIGRATIONS) and not (self._settings.migrate and await session.value("schema_may_create", name)):
-            why = "the role may not create them" if self._settings.migrate else "storage.migrate is off"
+            found, required = await session.row("history_version")
+        if required > len(MIGRATIONS):
+            raise SchemaTooNew(required, len(MIGRATIONS))
+        right, verb = ("history_may_alter", "alter") if found else ("schema_may_create", "create")
+        if found < len(MIGRATIONS) and not (self._settings.migrate and await session.value(right, name)):
+            why = f"the role may not {verb} them" if self._settings.migrate else "storage.migrate is off"
             problem = f"the history's tables in schema {name} are {'outdated' if found else 'missing'}, and {why}"
             raise StorageMisconfigured(f"{problem}; let the schema's owner run `garbagetruck snapshot migrate`")
         return MIGRATIONS[found:]

@@ -12,6 +12,7 @@ import pytest
 
 import garbagetruck
 from garbagetruck.client import Brake, LeaseRequest
+from garbagetruck.client.errors import FeatureNotBuilt
 from garbagetruck.storage.embedded.server import EmbeddedPostgres
 from tests import programs
 from tests.cluster_fixtures.local import LocalCluster
@@ -167,6 +168,37 @@ async def test_i13_unrecorded_deletions_fall_within_gap(cluster, server):
     assert_has_once(history, before + after)
     (gap,) = history.gaps
     assert gap.since_wall_ms < since_ms < until_ms < gap.until_wall_ms
+
+
+@pytest.mark.parametrize("kind", ["postgres", "directory"])
+async def test_i13_old_and_new_nodes_share_the_history(request, tmp_path, tmp_path_factory, kind):
+    storage = request.getfixturevalue("storage") if kind == "postgres" else tmp_path / "storage"
+    release = {"PYTHONSAFEPATH": "1", "PYTHONPATH": str(code_of("9c829873", tmp_path_factory.mktemp("release")))}
+
+    async def restart(node_id, **environ):
+        await cluster.drain(node_id)
+        cluster.serve(node_id, **environ)
+        await cluster.until_status(node_id, lambda status: all(each.reachable for each in status.nodes))
+
+    async def delete_under(leader):
+        await truck.transfer_leadership(leader)
+        await load.delete(20)
+        for node in cluster.nodes.values():
+            history = await history_at(node)
+            assert history.gaps == ()
+            assert_has_once(history, load.names)
+
+    with LocalCluster(tmp_path / "cluster", environ=release, storage=storage) as cluster:
+        async with garbagetruck.connect(cluster.endpoints, timeout=60) as truck:
+            load = await Load(cluster, truck).begin()
+            await delete_under("n3")
+            await restart("n1", PYTHONPATH=str(ROOT))
+            await delete_under("n1")
+            await restart("n3", **release)
+            await delete_under("n3")
+        async with garbagetruck.connect(cluster.nodes["n3"].api, timeout=60) as old:
+            with pytest.raises(FeatureNotBuilt):
+                await old.cleanups.history(causes=["expired"])
 
 
 async def test_i13_rolling_upgrade_leaves_no_history_gap(old_cluster):

@@ -18,9 +18,9 @@ from garbagetruck.v1 import history_pb2
 SEARCHES_AT_ONCE_MAX = 1
 """Further ones wait for their turn, so that readers leave room for the history's writer."""
 OUTCOMES = {
-    name.removeprefix("HISTORY_OUTCOME_").lower(): history_pb2.HistoryOutcome.Value(name)
-    for name in history_pb2.HistoryOutcome.keys()  # noqa: SIM118  # it is no dict
+    name.removeprefix("HISTORY_OUTCOME_").lower(): number for name, number in history_pb2.HistoryOutcome.items()
 }
+CAUSES = {name.removeprefix("HISTORY_CAUSE_").lower(): number for name, number in history_pb2.HistoryCause.items()}
 """The API's number for each stored word."""
 
 
@@ -51,12 +51,16 @@ class HistoryReader(HistorySource):
     async def search(
         self, wanted: history_pb2.ListHistoryRequest, after: HistoryCursor | None, rows_max: int, grant: Grant
     ) -> tuple[Iterable[tuple[HistoryCursor, history_pb2.HistoryRow]], HistoryCursor | None]:
+        causes = frozenset(word for word, number in CAUSES.items() if number in wanted.causes)
+        with_unknown = history_pb2.HISTORY_CAUSE_UNSPECIFIED in wanted.causes  # also the words of later versions
         search = Search(
             namespace=wanted.namespace,
             name=wanted.resource,
             name_prefix=wanted.name_prefix,
             target=wanted.target,
             outcomes=frozenset(word for word, number in OUTCOMES.items() if number in wanted.outcomes),
+            causes=frozenset() if with_unknown else causes,
+            except_causes=frozenset(CAUSES.keys() - causes if with_unknown else ()),
             since_ms=wanted.since_wall_ms,
             until_ms=wanted.until_wall_ms or TIME_MS_MAX,
             granted_namespaces=() if grant.enters("") else grant.namespaces,
@@ -82,6 +86,9 @@ def _message(row: HistoryRow) -> history_pb2.HistoryRow:
         labels=row.labels,
         actor=row.actor,
         trash_until_wall_ms=row.trash_until_ms,
+        cause=CAUSES.get(row.cause, history_pb2.HISTORY_CAUSE_UNSPECIFIED),
+        reason=row.reason,
+        removed_bytes=row.removed_bytes,
     )
 
 

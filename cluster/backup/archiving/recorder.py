@@ -282,4 +282,7 @@ def _row(ending: Ending, at_ms: int) -> HistoryRow:
         labels=dict(ending.labels),
         actor=ending.actor,
         trash_until_ms=ending.trash_until_ms,
+        cause=ending.cause.value,
+        reason=ending.reason,
+        removed_bytes=ending.removed_bytes,
     )

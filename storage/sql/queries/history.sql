@@ -1,5 +1,10 @@
 -- name: history_version
-SELECT coalesce(max(version), 0) FROM history_migrations
+-- A migration that older nodes can ignore is recorded under its negative number, so that they do not refuse the tables.
+SELECT coalesce(max(abs(version)), 0) AS reached, coalesce(max(version), 0) AS required FROM history_migrations
+
+-- name: history_may_alter
+SELECT pg_catalog.pg_has_role(tableowner, 'USAGE') FROM pg_catalog.pg_tables
+WHERE schemaname = $1 AND tablename = 'history'
 
 -- name: history_migrated
 INSERT INTO history_migrations (version, name) VALUES ($1, $2)
@@ -74,6 +79,8 @@ WHERE (cardinality($13::text[]) = 0 OR namespace = ANY ($13))
   AND resource BETWEEN $7 AND $8
   AND $9 IN ('', namespace)
   AND (cardinality($10::text[]) = 0 OR outcome = ANY ($10))
+  AND (cardinality($15::text[]) = 0 OR cause = ANY ($15))
+  AND cause <> ALL ($16::text[])
   AND (
       strpos(plain, $11) > 0
       OR starts_with($11, plain || '/')

@@ -41,6 +41,23 @@ async def test_history_persists_across_connections(rig, storage):
         assert await found(stranger) == await found(stranger, name="a") == []
 
 
+async def test_cause_reason_and_size_are_stored(storage):
+    rows = [
+        ended("a", 0, cause="erased", actor="ann", reason='ticket "7"\n\\ ü\u2028', removed_bytes=2**53 + 1),
+        ended("b", 1, cause="released", removed_bytes=0),
+        ended("c", 2),
+    ]
+    await record(storage, *rows)
+    assert await found(storage) == rows[::-1]
+    assert await found(storage, causes=frozenset({"erased", "expired"})) == rows[:1]
+    assert await found(storage, except_causes=frozenset({"erased", "released"})) == rows[2:]
+
+
+async def test_no_reason_or_size_stops_the_history(storage):
+    await record(storage, ended("a", reason="x\0y\ud800", removed_bytes=2**63), ended("b", 1, removed_bytes=-1))
+    assert await found(storage) == [ended("b", 1), ended("a", reason="x\ufffdy\ufffd")]
+
+
 async def test_grant_is_part_of_the_search(storage):
     mine = [ended("a/1"), ended("b", 1), ended("a/2", 2, namespace="second")]
     await record(storage, *mine, ended("a", 3), ended("b/1", 4), ended("a/3", 5, namespace="third"))

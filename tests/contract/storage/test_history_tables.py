@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from garbagetruck.storage.embedded.server import USER
-from garbagetruck.storage.errors import SchemaTooNew, StorageFailed, StorageMisconfigured
+from garbagetruck.storage.errors import SchemaTooNew, StorageFailed, StorageMisconfigured, StorageTimedOut
 from garbagetruck.storage.history import Position
 from garbagetruck.storage.postgres import history as postgres_history
 from garbagetruck.storage.postgres.connections import Session
@@ -67,6 +67,52 @@ async def test_newer_history_schema_blocks_only_history(older):
         with pytest.raises(SchemaTooNew):
             await record(storage, ended("a"))
         assert (await archive(storage, 4)).last_index == 4
+
+
+async def test_later_ignorable_migration_blocks_nothing(older):
+    await older.migrate()
+    await older.execute("INSERT INTO history_migrations (version, name) VALUES (-99, 'of the future')")
+    async with older.open() as storage:
+        await record(storage, ended("a"))
+        assert await found(storage) == [ended("a")]
+
+
+@pytest.fixture
+async def without_causes(older):
+    """The tables of version 0.3, with one row."""
+    async with older.open() as storage:
+        await record(storage, ended("a"))
+    await older.execute("ALTER TABLE history DROP cause, DROP reason, DROP removed_bytes")
+    await older.execute("DELETE FROM history_migrations WHERE version <> 1")
+    return older
+
+
+async def test_migration_rewrites_no_row(without_causes):
+    rig, file = without_causes, "SELECT pg_relation_filenode('history')"
+    before = await rig.execute(file)
+    async with rig.open() as storage:
+        assert await found(storage) == [ended("a")]
+    assert await rig.execute(file) == before
+
+
+async def test_only_the_owner_migrates(without_causes):
+    rig, role = without_causes, without_causes.schema
+    await rig.execute(f"CREATE ROLE {role} LOGIN PASSWORD 'w0rd'")
+    for what in ("SCHEMA", "ALL TABLES IN SCHEMA"):
+        await rig.execute(f"GRANT ALL ON {what} {role} TO {role}")
+    with pytest.raises(StorageMisconfigured, match=r"outdated, and the role may not alter them.*snapshot migrate"):
+        await check_history(rig.settings(dsn=rig.server.dsn.replace(f"//{USER}@", f"//{role}:w0rd@")))
+
+
+@pytest.mark.long
+async def test_migration_gives_way_to_a_long_reader(without_causes):
+    patient = {"lock_timeout_ms": 200_000, "statement_timeout_ms": 200_000, "answer_timeout_ms": 300_000}
+    async with without_causes.open(**patient) as storage, without_causes.open() as reader:
+        async with reader.connections.transaction("reading") as session:
+            await session.script("SELECT FROM history")
+            with pytest.raises(StorageTimedOut):
+                await asyncio.wait_for(storage.history.extent(), 15)
+        assert await found(storage) == [ended("a")]
 
 
 @pytest.mark.long

@@ -10,10 +10,12 @@ import pytest
 import garbagetruck
 from garbagetruck.cli.arguments.flags import moment_ms
 from garbagetruck.cli.commands import history
-from garbagetruck.client import HistoryOutcome
+from garbagetruck.client import HistoryCause, HistoryOutcome
 from garbagetruck.cluster.api import server
+from garbagetruck.cluster.machine.model import Cause
 from garbagetruck.storage.errors import StorageDamaged
 from garbagetruck.storage.history import Gap
+from garbagetruck.v1 import history_pb2
 from tests.support.history import NOON_MS, Recorded, row
 from tests.unit.api.stand import stand
 from tests.unit.cli.running import as_printed, fields, names, output_of
@@ -48,6 +50,9 @@ async def test_json_has_rows_and_coverage(api, recorded):
                 "labels": {"k": "v"},
                 "actor": "me",
                 "trash_until_at": None,
+                "cause": "unknown",
+                "reason": None,
+                "removed_bytes": None,
             }
         ],
         "next_page_token": "",
@@ -57,6 +62,9 @@ async def test_json_has_rows_and_coverage(api, recorded):
             {"since_at": "2020-01-01T12:00:01.000+00:00", "until_at": "2020-01-01T12:00:02.000+00:00", "reason": "lost"}
         ],
         "limited_by_grant": False,
+        "deleted_bytes": 0,
+        "trashed_bytes": 0,
+        "unknown_sizes": 0,
     }
 
 
@@ -72,6 +80,55 @@ async def test_filters(api, recorded):
         "-A x": ["x"],
     }.items():
         assert await names(api, f"cleanup history {flags}") == expected, flags
+
+
+async def test_search_by_cause(api, recorded):
+    causes = ["released", "erased", "", "of a later version"]
+    await recorded.add(*(row(name, cause=cause) for name, cause in zip("abcd", causes, strict=True)))
+    for flags, expected in {"erased": "b", "expired": "", "unknown": "dc", "unknown --cause released": "dca"}.items():
+        assert await names(api, f"cleanup history --cause {flags}") == list(expected), flags
+    rows = (await fields(api, "cleanup history"))["cleanups"]
+    assert [each["cause"] for each in rows] == ["unknown", "unknown", "erased", "released"]
+    assert "--cause unknown lists them" in await output_of(api, "cleanup history --cause expired")
+
+
+async def test_every_cause_reaches_the_client(api, recorded):
+    await recorded.add(*(row(each.name, cause=each.value) for each in Cause))
+    rows = (await fields(api, "cleanup history"))["cleanups"]
+    assert {each["resource"]: each["cause"] for each in rows} == {each.name: each.value for each in HistoryCause}
+
+
+async def test_node_that_ignores_the_cause_gives_no_answer(monkeypatch):
+    async def as_released(_call, _request):
+        return history_pb2.ListHistoryResponse(rows=[history_pb2.HistoryRow(resource="a", at_wall_ms=1)])
+
+    name = "CleanupService.ListHistory"
+    monkeypatch.setitem(server.METHODS, name, (as_released, *server.METHODS[name][1:]))
+    async with stand() as api:
+        assert await names(api, "cleanup history") == ["a"]
+        assert "upgrade it to version 0.4" in await output_of(api, "cleanup history --cause erased", exits=1)
+
+
+async def test_operator_and_reason_stay_in_their_line(api, recorded):
+    await recorded.add(row("a", cause="revoked", actor="ann", reason="[b]one\n\x1b[2Jtwo"))
+    assert re.search(r"\na .*  revoked by ann  \[b]one\\n\\x1b\[2Jtwo\n", await output_of(api, "cleanup history"))
+
+
+async def test_i13_unknown_and_trashed_bytes_are_not_freed(api, recorded):
+    await recorded.add(
+        row("big", removed_bytes=2_048),
+        row("empty", removed_bytes=0),
+        row("unsized"),
+        row("kept", outcome="kept"),
+        row("trashed", removed_bytes=100, trash_until_ms=NOON_MS + 500 * YEAR_MS),
+    )
+    said = await output_of(api, "cleanup history")
+    sizes = {"big": "2.0 KiB", "empty": "0 B", "unsized": "unknown", "kept": "-", "trashed": "100 B to the trash"}
+    assert dict(re.findall(r"file:/files/(\w+) +(.*?)  ", said)) == sizes
+    assert "2.0 KiB freed; 100 B moved to a trash, which only a purge frees; 1 cleanup of unknown size." in said
+    found = await fields(api, "cleanup history")
+    assert [each["removed_bytes"] for each in found["cleanups"]] == [100, None, None, 0, 2_048]
+    assert (found["deleted_bytes"], found["trashed_bytes"], found["unknown_sizes"]) == (2_048, 100, 1)
 
 
 @pytest.mark.parametrize("output", ["table", "name"])
@@ -131,6 +188,7 @@ async def test_interrupted_list_reports_failure(api, recorded, monkeypatch):
         ("''", 2, "is empty"),
         ("--since 1h --until 2h", 2, "swap them"),
         ("--outcome gone", 2, "choose from deleted"),
+        ("--cause gone", 2, "choose from released"),
         ("-n typo", 4, "if it was deleted"),
     ],
 )
@@ -154,7 +212,7 @@ async def test_client_reads_every_match(api, recorded):
 
     def use():
         with garbagetruck.connect_sync(f"127.0.0.1:{api.port}", timeout=30) as truck:
-            for wrong in ({"limit": 0}, {"outcomes": "deleted"}):
+            for wrong in ({"limit": 0}, {"outcomes": "deleted"}, {"causes": "erased"}):
                 with pytest.raises(garbagetruck.InvalidArgument):
                     truck.cleanups.history(**wrong)
             return truck.cleanups.history(outcomes=[HistoryOutcome.DELETED])
@@ -180,7 +238,8 @@ async def test_docs_examples_match_output(api, recorded, capsys):
     page = (Path(__file__).parents[3] / "docs" / "history.md").read_text()
     line, shown = re.search(r"```console\n\$ garbagetruck (.*?)\n(.*?)```", page, re.DOTALL).groups()
     at, since, until, *gap = map(moment_ms, re.findall(r"20\d\d-\S+ [\d:+]+\d", shown))
-    deleted = row("reels/7", at - NOON_MS, target="file:/srv/files/reels/7", last_holder="cutter-2")
+    why = {"cause": "erased", "actor": "ann", "reason": "ticket 4711", "removed_bytes": 3 << 29}
+    deleted = row("reels/7", at - NOON_MS, target="file:/srv/files/reels/7", last_holder="cutter-2", **why)
     restored = Gap(*gap, "the cluster was restored")
     await recorded.add(row("first", since - NOON_MS), deleted, until_ms=until - NOON_MS, gap=restored)
     assert await output_of(api, line.replace("30d", "2026-11-26")) == shown
@@ -190,4 +249,4 @@ async def test_docs_examples_match_output(api, recorded, capsys):
             exec(re.search(r"```python\n(.*?)```", page, re.DOTALL)[1], {"truck": truck})
 
     await asyncio.to_thread(run_example)
-    assert f"{at} deleted file:/srv/files/reels/7" in capsys.readouterr().out
+    assert f"{at} deleted erased file:/srv/files/reels/7" in capsys.readouterr().out

@@ -59,6 +59,9 @@ async def test_a_line_has_the_documented_fields(storage, today):
         "labels": {"user": "7"},
         "actor": "",
         "trash_until": "2026-03-15T12:00:00Z",
+        "cause": "",
+        "reason": "",
+        "removed_bytes": None,
     }
 
 
