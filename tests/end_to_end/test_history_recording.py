@@ -6,13 +6,14 @@ import signal
 import tempfile
 import time
 from collections import Counter
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 import garbagetruck
 from garbagetruck.client import Brake, LeaseRequest
-from garbagetruck.client.errors import FeatureNotBuilt
+from garbagetruck.client.errors import FeatureNotBuilt, TransferFailed
 from garbagetruck.storage.embedded.server import EmbeddedPostgres
 from tests import programs
 from tests.cluster_fixtures.local import LocalCluster
@@ -181,7 +182,12 @@ async def test_i13_old_and_new_nodes_share_the_history(request, tmp_path, tmp_pa
         await cluster.until_status(node_id, lambda status: all(each.reachable for each in status.nodes))
 
     async def delete_under(leader):
-        await truck.transfer_leadership(leader)
+        async def leads():
+            with suppress(TransferFailed):  # a restarted node may not be connected yet
+                await truck.transfer_leadership(leader)
+            return await cluster.leader() == leader
+
+        await eventually(leads, 60.0, period_s=0.2)
         await load.delete(20)
         for node in cluster.nodes.values():
             history = await history_at(node)
