@@ -56,7 +56,7 @@ from garbagetruck.client.records import (
     SessionState,
     Verdict,
 )
-from garbagetruck.client.records.history import History, HistoryGap, HistoryOutcome, HistoryRow
+from garbagetruck.client.records.history import History, HistoryCause, HistoryGap, HistoryOutcome, HistoryRow
 from garbagetruck.client.records.overview import (
     AbsentHost,
     AcceptedStores,
@@ -121,6 +121,7 @@ __all__ = [
     "GrantsCheck",
     "Handler",
     "History",
+    "HistoryCause",
     "HistoryGap",
     "HistoryOutcome",
     "HistoryRow",

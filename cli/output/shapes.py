@@ -108,7 +108,7 @@ SHAPES: Mapping[type, Shape] = {
     client.Obstacle: Shape(null_if_empty="until_ms"),
     client.Event: Shape(only_if_set=EVERY_KEY),
     client.History: Shape(left_out="rows next_page_token", moment=_exact_moment),
-    client.HistoryRow: Shape(null_if_empty="last_holder actor", moment=_exact_moment),
+    client.HistoryRow: Shape(null_if_empty="last_holder actor reason", moment=_exact_moment),
     client.HistoryGap: Shape(moment=_exact_moment),
     client.Namespace: Shape(renamed={"name": "namespace"}, null_if_empty="pause_reason"),
     client.Handler: Shape(null_if_empty="name kind disabled_because"),
