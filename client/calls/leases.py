@@ -290,6 +290,7 @@ class Leases(ShortTracebacks):
                 holder=holder,
                 on_behalf=on_behalf,
                 reason=reason,
+                actor=user_at_host() if on_behalf else "",
             )
             released += answer.message.released
             before, left = left, answer.message.remaining
@@ -601,6 +602,7 @@ class LeaseCalls(Service):
             keep_resource=keep_resource,
             on_behalf=on_behalf,
             reason=reason,
+            actor=user_at_host() if on_behalf else "",
         )
 
     async def release_acquires(

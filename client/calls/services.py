@@ -74,6 +74,7 @@ class Sessions(Service):
             session_pb2.CloseSessionRequest,
             session_id=session_id,
             on_behalf=on_behalf,
+            actor=user_at_host() if on_behalf else "",
         )
         return answer.message.lease_count
 
@@ -239,6 +240,7 @@ class Resources(Service):
             generation=generation,
             reason=reason,
             force=force,
+            actor=user_at_host(),
         )
 
     async def explain(self, resource: str, *, stale: bool = False, timeout: float | None = None) -> Story:

@@ -234,7 +234,7 @@ async def _release(
         return LeasesReleased(0, tuple(sorted(denied.items())))
     operation = ReleaseLeases(call.entered_ms, call.namespace, _without(ids, denied), request.keep_resource)
     if _revokes(call, on_behalf=request.on_behalf, foreign=revokes_foreign):
-        operation = replace(operation, on_behalf=True, actor=call.actor(), reason=reason)
+        operation = replace(operation, on_behalf=True, actor=call.actor(getattr(request, "actor", "")), reason=reason)
         if getattr(request, "acquire_request_ids", ()) and call.node.machine.features.comebacks:
             operation = replace(operation, unanswered=True)
     return _with_denied(await call.submit(operation, LeasesReleased), denied)
@@ -273,7 +273,7 @@ async def _release_holder(call: Call, request: lease_pb2.BatchReleaseRequest) ->
         call.rights.need_reason(request.reason, "end another holder's leases")
     operation = ReleaseHolder(call.entered_ms, call.namespace, request.holder, call.node.limits.items_per_request_max)
     if _revokes(call, on_behalf=request.on_behalf, foreign=foreign):
-        operation = replace(operation, on_behalf=True, actor=call.actor(), reason=request.reason)
+        operation = replace(operation, on_behalf=True, actor=call.actor(request.actor), reason=request.reason)
     return await call.submit(operation, LeasesReleased)
 
 
@@ -539,7 +539,7 @@ async def close_session(call: Call, request: session_pb2.CloseSessionRequest) ->
     on_behalf = _revokes(call, on_behalf=request.on_behalf, foreign=foreign)
     operation = CloseSession(call.entered_ms, call.namespace, request.session_id, on_behalf=on_behalf)
     if on_behalf and call.node.machine.features.causes:
-        operation = replace(operation, actor=call.actor())
+        operation = replace(operation, actor=call.actor(request.actor))
     outcome = await call.submit(operation, SessionClosed)
     return session_pb2.CloseSessionResponse(lease_count=outcome.leases_ending)
 

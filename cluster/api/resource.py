@@ -109,7 +109,7 @@ async def forget(call: Call, request: resource_pb2.ForgetRequest) -> resource_pb
         call.entered_ms,
         call.namespace,
         request.request_id,
-        call.actor(),
+        call.actor(request.actor if call.node.machine.features.causes else ""),  # a retry may reach an older node
         request.resource,
         request.generation,
         request.reason,

@@ -3,6 +3,7 @@
 import pytest
 
 from garbagetruck.client import HistoryCause
+from garbagetruck.client.world import user_at_host
 from tests.cluster_fixtures.command_line import Line
 from tests.cluster_fixtures.local import steady_cluster
 from tests.support.waiting import until
@@ -64,5 +65,6 @@ def test_i13_history_tells_each_cause(run, root):
         "finished": ("finished", "settled", "by-hand"),
         "discarded": ("discarded", "abandoned", "hopeless"),
     }
-    for cause, actor in {"erased": "ann", "finished": "bob", "discarded": "eve", "released": None}.items():
+    actors = {"erased": "ann", "finished": "bob", "discarded": "eve", "released": None}
+    for cause, actor in (actors | dict.fromkeys(("revoked", "forgotten"), user_at_host())).items():
         assert [row["actor"] for row in run.json(f"cleanup history --cause {cause}")["cleanups"]] == [actor]

@@ -874,6 +874,7 @@ class BatchReleaseRequest(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     ACQUIRE_REQUEST_IDS_FIELD_NUMBER: _builtins.int
     SESSION_ID_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace of all leases. Empty = "default"."""
     request_id: _builtins.str
@@ -890,6 +891,8 @@ class BatchReleaseRequest(_message.Message):
     """Why another holder's leases are ended, at most 1,024 bytes. Enforced access requires it with `holder`."""
     session_id: _builtins.str
     """Only with `acquire_request_ids`: the session of those acquires."""
+    actor: _builtins.str
+    """The operator's name, for the history, at most 256 bytes. A grant's name replaces it."""
     @_builtins.property
     def lease_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The leases, at most 1,000, each 1 to 64 bytes."""
@@ -913,10 +916,11 @@ class BatchReleaseRequest(_message.Message):
         reason: _builtins.str = ...,
         acquire_request_ids: _abc.Iterable[_builtins.str] | None = ...,
         session_id: _builtins.str = ...,
+        actor: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire_request_ids", b"acquire_request_ids", "holder", b"holder", "keep_resource", b"keep_resource", "lease_ids", b"lease_ids", "namespace", b"namespace", "on_behalf", b"on_behalf", "reason", b"reason", "request_id", b"request_id", "session_id", b"session_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire_request_ids", b"acquire_request_ids", "actor", b"actor", "holder", b"holder", "keep_resource", b"keep_resource", "lease_ids", b"lease_ids", "namespace", b"namespace", "on_behalf", b"on_behalf", "reason", b"reason", "request_id", b"request_id", "session_id", b"session_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

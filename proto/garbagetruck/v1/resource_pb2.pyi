@@ -738,6 +738,7 @@ class ForgetRequest(_message.Message):
     GENERATION_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace of the resource. Empty = "default"."""
     request_id: _builtins.str
@@ -752,6 +753,8 @@ class ForgetRequest(_message.Message):
     """Forget it even if it has leases. Their holders learn of it at their next renewal; for a session, from
     RenewSessionResponse.lease_count.
     """
+    actor: _builtins.str
+    """The operator's name, for the history, at most 256 bytes. A grant's name replaces it."""
     def __init__(
         self,
         *,
@@ -761,10 +764,11 @@ class ForgetRequest(_message.Message):
         generation: _builtins.int = ...,
         reason: _builtins.str = ...,
         force: _builtins.bool = ...,
+        actor: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "generation", b"generation", "namespace", b"namespace", "reason", b"reason", "request_id", b"request_id", "resource", b"resource"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "force", b"force", "generation", b"generation", "namespace", b"namespace", "reason", b"reason", "request_id", b"request_id", "resource", b"resource"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -325,6 +325,7 @@ class CloseSessionRequest(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     SESSION_ID_FIELD_NUMBER: _builtins.int
     ON_BEHALF_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace of the session. Empty = "default"."""
     request_id: _builtins.str
@@ -333,6 +334,8 @@ class CloseSessionRequest(_message.Message):
     """The session, 1 to 64 bytes."""
     on_behalf: _builtins.bool
     """The caller is not the session's holder: as in ReleaseRequest, for each of its leases."""
+    actor: _builtins.str
+    """The operator's name, for the history, at most 256 bytes. A grant's name replaces it."""
     def __init__(
         self,
         *,
@@ -340,10 +343,11 @@ class CloseSessionRequest(_message.Message):
         request_id: _builtins.str = ...,
         session_id: _builtins.str = ...,
         on_behalf: _builtins.bool = ...,
+        actor: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["namespace", b"namespace", "on_behalf", b"on_behalf", "request_id", b"request_id", "session_id", b"session_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "namespace", b"namespace", "on_behalf", b"on_behalf", "request_id", b"request_id", "session_id", b"session_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
