@@ -19,6 +19,7 @@ from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.render import Column, Fields, ListPrinter, Progress, fail, local_time, note
 from garbagetruck.cluster.handlers.file.entries import Entry, RootTrash, TrashError, root_above, root_trash
 from garbagetruck.cluster.handlers.file.selection import Selected, Selection, SelectionError, find, plan_restore
+from garbagetruck.cluster.handlers.file.sizes import bytes_within
 
 app = typer.Typer(name="trash", help="List, restore and purge the files in a root's trash.", no_args_is_help=True)
 
@@ -107,6 +108,8 @@ def restore(
             if versions[entry.path] > 1:
                 note(_version(entry, versions[entry.path]))
         code = _report(invocation.output, trash, plan.newest, done, failed, "Would restore" if dry_run else "Restored")
+        if found.missing:
+            note("What was purged cannot come back. If a floor of free space purged it early, the log names its path.")
         raise typer.Exit(code or (Exit.DONE if done else Exit.NOT_FOUND))
 
 
@@ -226,7 +229,7 @@ def _shape(trash: RootTrash, entry: Entry) -> Fields:
     return {
         "path": entry.path,
         "type": "folder" if entry.size is None else "file",
-        "bytes": entry.size,
+        "bytes": bytes_within(trash.location(entry)) if entry.size is None else entry.size,
         "trashed_at": shapes.moment(entry.trashed_ms),
         "trash_until_at": known and shapes.moment(known.until_ms),
         "partly_purged": entry.is_purging,

@@ -14,7 +14,7 @@ from garbagetruck.cli.output.render import note
 from garbagetruck.client import Task
 from garbagetruck.cluster.handlers.blocking import GatheredCalls
 from garbagetruck.cluster.handlers.file import FileHandler, file_handlers
-from garbagetruck.cluster.handlers.file.handler import PURGE_FAILED
+from garbagetruck.cluster.handlers.file.handler import PURGE_FAILED, PURGED_EARLY
 from garbagetruck.cluster.handlers.file.worker_root import HostRoot
 from garbagetruck.cluster.handlers.interface import (
     CleanupCall,
@@ -92,18 +92,20 @@ def root_check(root: HostRoot) -> Callable[[], Awaitable[HostError | None]]:
     return partial(checks, lambda found: found)
 
 
-def _note_purge_failure(_logger: object, _level: str, event: EventDict) -> str:
+def _note_purges(_logger: object, _level: str, event: EventDict) -> str:
     """The handler's other log lines are dropped: the worker reports a changed root itself."""
     if event["event"] == PURGE_FAILED:
         note(f"the trash cannot be purged: {event['problem']}")
+    elif event["event"] == PURGED_EARLY:
+        note(f"purged from the trash before its time, for free space: {event['path']}")
     return ""
 
 
 @asynccontextmanager
-async def file_cleaner(root: HostRoot, name: str, trash_ms: int = 0) -> AsyncIterator[FileCleaner]:
+async def file_cleaner(root: HostRoot, name: str, trash_ms: int = 0, floor: str = "") -> AsyncIterator[FileCleaner]:
     """Raises `HostError` if files cannot be removed safely in this root."""
-    structlog.configure(processors=[_note_purge_failure], logger_factory=structlog.ReturnLoggerFactory())
-    options = {"roots": [root.real], "directories": True, "trash": format_duration(trash_ms)}
+    structlog.configure(processors=[_note_purges], logger_factory=structlog.ReturnLoggerFactory())
+    options = {"roots": [root.real], "directories": True, "trash": format_duration(trash_ms), "free_space_min": floor}
     handler = file_handlers(asyncio.to_thread, root)(options, name)
     try:
         try:

@@ -31,7 +31,9 @@ def test_node_configs_are_valid_and_safe(folder):
     loaded = load_settings(DEPLOY / folder / "node.toml", {"GARBAGETRUCK_NODE_ID": "n1"}, flags)
     assert loaded.warnings == ()
     assert loaded.settings.cluster.initial_grace_ms_min == 900_000
-    trash = tomllib.loads((DEPLOY / folder / "node.toml").read_text())["handlers"]["file"].get("trash")
+    options = tomllib.loads((DEPLOY / folder / "node.toml").read_text())["handlers"]["file"]
+    assert ("free_space_min" in options) == ("trash" in options)
+    trash = options.get("trash")
     assert trash == (None if folder == "image" else "7d"), "an image's default must not change under its users"
     assert loaded.settings.api_listen.is_loopback
     assert loaded.settings.api_tls.listen is None or loaded.settings.access.mode == "enforce"

@@ -26,6 +26,7 @@ from garbagetruck.cluster.handlers.file.trash import (
     move,
     opened_trash,
     thing_name,
+    thing_path,
 )
 from garbagetruck.cluster.handlers.file.walk import (
     ForbiddenError,
@@ -71,6 +72,10 @@ class Entry:
         """Whether it is a folder of which a part may be deleted."""
         return self.name.endswith(PURGING)
 
+    def age_order(self) -> tuple[int, int]:
+        """Sorts the oldest first."""
+        return self.trashed_ms, self.note.token if self.note else 0
+
 
 class RootTrash:
     """The trash of one root, which may have none yet. Methods raise `TrashError`."""
@@ -96,7 +101,7 @@ class RootTrash:
 
     def location(self, entry: Entry) -> str:
         """Where the thing is now."""
-        return f"{self.root.real}/{TRASH}/{entry.name[:2]}/{entry.name}"
+        return thing_path(self.root.real, entry.name)
 
     def location_within(self, folder: Entry, path: str) -> str:
         """Where a path below a trashed folder is now."""
@@ -109,7 +114,7 @@ class RootTrash:
         with _explained(f"the trash of {self.root.real} cannot be read: "):
             for name in self._trash.shards():
                 with self._trash.shard(name) as shard:
-                    yield from _entries_of(shard)
+                    yield from entries_of(shard)
 
     def check_restorable(self, entry: Entry) -> None:
         """Raise what `restore` would raise for a damaged entry or an occupied path. Changes nothing."""
@@ -203,7 +208,7 @@ def _owner(root: str, folder: int, trash: os.stat_result) -> int:
     return trash.st_uid if cleaners == {trash.st_uid} else next(iter(cleaners - {trash.st_uid}), user)
 
 
-def _entries_of(shard: Shard) -> Iterator[Entry]:
+def entries_of(shard: Shard) -> Iterator[Entry]:
     for found in filter(None, map(NAME.fullmatch, shard.names())):
         if found["part"] in (None, RESTORED):
             continue

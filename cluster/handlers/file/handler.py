@@ -39,18 +39,21 @@ from garbagetruck.cluster.handlers.blocking import (
 )
 from garbagetruck.cluster.handlers.file.batch import Batch
 from garbagetruck.cluster.handlers.file.fence import Fence, FenceBusyError
+from garbagetruck.cluster.handlers.file.floor import Floor, parse_floor
 from garbagetruck.cluster.handlers.file.links import OwnChanges
 from garbagetruck.cluster.handlers.file.paths import SCHEME, Place, Root, locate
-from garbagetruck.cluster.handlers.file.purging import CLOCK_EVERY_S, Purger
+from garbagetruck.cluster.handlers.file.purging import CLOCK_EVERY_S, PAUSE_S_MIN, Purger
 from garbagetruck.cluster.handlers.file.rehearsal import spelling_problem
 from garbagetruck.cluster.handlers.file.removal import Removal, is_of_target, observe
 from garbagetruck.cluster.handlers.file.roots import Markers, RootState, check_root, examine, problem_with
+from garbagetruck.cluster.handlers.file.trash import TRASH
 from garbagetruck.cluster.handlers.file.walk import Folders, RootChangedError, RootIdentity
 from garbagetruck.cluster.handlers.interface import (
     CleanupCall,
     CleanupResult,
     InvalidParametersError,
     ObservationError,
+    Space,
     Store,
     Verdict,
     WrongStore,
@@ -65,6 +68,7 @@ LOCK_RETRY_S_MAX = 0.25
 STOP_S_MAX = 2.0
 FIRST_PURGE_S = 1.0
 PURGE_FAILED = "trash_not_purged"
+PURGED_EARLY = "trash_purged_early"
 REFRESH_EVERY_S = 0.1
 """How often every node resolves its roots again. That happens in the background: deriving a target may do no I/O."""
 REFRESHES_PER_S_MAX = 40
@@ -91,6 +95,8 @@ class FileOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
     """How long removed things stay in their root's trash, as in `7d`. Empty or zero: they are deleted at once."""
     default_root: bool = False
     """Whether `temp_dir`, `temp_file` and `garbagetruck run` work in the first root if they are given no folder."""
+    free_space_min: str = ""
+    """With less free space on a root's disk, as in `20GiB` or `5%`, the oldest entries of its trash are purged."""
 
 
 class RootTable:
@@ -141,11 +147,13 @@ class FileHandler(BatchHandler):
         trash_ms: int,
         markers: Markers,
         run_blocking: RunBlocking,
+        floor: Floor | None = None,
     ) -> None:
         self._name = name
         self._table = table
         self._options = options
         self._trash_ms = trash_ms
+        self._floor = floor
         self._purgers = {root.name: Purger(trash_ms) for root in roots}
         self._own_changes = {root.name: OwnChanges() for root in roots}
         self._markers = markers
@@ -196,6 +204,11 @@ class FileHandler(BatchHandler):
             )
             for name, state in self._states.items()
         ]
+
+    @override
+    def list_space(self) -> Sequence[Space]:
+        spaces = {name: self._purgers[name].space for name, state in self._states.items() if state.identity}
+        return [replace(space, store=name) for name, space in spaces.items() if space.total_bytes]
 
     @override
     async def identify_stores(self) -> Mapping[str, str]:
@@ -395,23 +408,26 @@ class FileHandler(BatchHandler):
         return self._fences[key]
 
     async def _purge(self, name: str) -> None:
-        """Purge a root's trash, also when the option is off: the trash may be older than that setting."""
+        """Measure a root and purge its trash, also when the option is off: the trash may be older than that setting."""
         pause_s, logged = FIRST_PURGE_S, ""
         while True:
             await asyncio.sleep(pause_s)
-            state, purger, pause_s = self._states[name], self._purgers[name], CLOCK_EVERY_S
+            state, purger, pause_s = self._states[name], self._purgers[name], PAUSE_S_MIN
             if state.identity is None:
                 continue
             try:
                 pause_s = await self._run_blocking(partial(_take_turn, purger, Folders(state.root, state.identity)))
-                problem = purger.problem
             except RootChangedError:
                 continue  # `_watch` reports it
             except Exception as error:  # noqa: BLE001 - the next turn may work
-                problem = str(error)
-            if problem and problem != logged:
+                purger.note_failure(TRASH, error)
+                pause_s = CLOCK_EVERY_S
+            for note in purger.purged_early:
+                _log.warning(PURGED_EARLY, handler=self._name, root=name, path=printable(note.path))
+            purger.purged_early.clear()
+            if (problem := purger.space.purge_problem) and problem != logged:
                 logged = problem
-                _log.warning(PURGE_FAILED, handler=self._name, root=name, problem=printable(problem))
+                _log.warning(PURGE_FAILED, handler=self._name, root=name, problem=problem)
 
     # -- following the roots ----------------------------------------------------------------------------------
 
@@ -476,7 +492,7 @@ class FileHandler(BatchHandler):
         self._observations.pop(name, None)
         self._removals.pop(name, None)
         self._emptyings.pop(name, None)
-        self._purgers[name] = Purger(self._trash_ms, state.owner)
+        self._purgers[name] = Purger(self._trash_ms, state.owner, self._floor, self._purgers[name].space)
         try:
             self._enter_usable_roots()
         except HandlerSettingsError as error:
@@ -528,9 +544,13 @@ def file_handlers(
         read = read_options(name, options, FileOptions)
         roots = _read_roots(name, read.roots)
         trash_ms = _read_trash_ms(name, read.trash)
+        try:
+            floor = parse_floor(read.free_space_min)
+        except ValueError as error:
+            raise HandlerSettingsError(name, "free_space_min", "is neither a size nor a share", str(error)) from None
         configured.enter(name, [root.configured for root in roots])
         return FileHandler(
-            name, roots, real, options=read, trash_ms=trash_ms, markers=shared, run_blocking=run_blocking
+            name, roots, real, options=read, trash_ms=trash_ms, markers=shared, run_blocking=run_blocking, floor=floor
         )
 
     return make

@@ -1,32 +1,43 @@
 """Decides when a trash's entries are due, and purges them in short turns. Every node does so, leader or not.
 
 An entry is purged when two clocks agree: the wall clock has passed the promised time, and the trash's `RunningClock`
-has counted the whole period. So a wall clock that is wrong, at either end, cannot shorten the period.
+has counted the whole period. So a wall clock that is wrong, at either end, cannot shorten the period. Only a
+floor of free space can: below it, the oldest entries go first, one at a time, until it is met.
 
 All of this blocks. Must not know: the event loop, claims.
 """
 
 import contextlib
+import math
 import os
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
+from garbagetruck.base.printing import printable
+from garbagetruck.cluster.handlers.file.entries import Entry
 from garbagetruck.cluster.handlers.file.fence import FenceBusyError
-from garbagetruck.cluster.handlers.file.trash import NAME, PURGING, RESTORED, Shard, Trash, opened_trash
+from garbagetruck.cluster.handlers.file.floor import Floor, Room
+from garbagetruck.cluster.handlers.file.sizes import bytes_of
+from garbagetruck.cluster.handlers.file.survey import Survey
+from garbagetruck.cluster.handlers.file.trash import NAME, PURGING, RESTORED, Note, Shard, Trash, opened_trash
 from garbagetruck.cluster.handlers.file.walk import ForbiddenError, StoppedError, closing
+from garbagetruck.cluster.handlers.interface import Space
 
 TURN_S_MAX = 0.2
 """How long one turn works. An equal pause follows it."""
 PAUSE_S_MIN = 1.0
+FLOOR_EVERY_S = 0.25
 CLOCK_EVERY_S = 10.0
 """How often the clock is stored. A restart loses at most this much."""
 PASS_EVERY_S = 600.0
 """The longest pause between two passes: other nodes add entries that this one has not seen."""
 LISTING_SHARE_MAX = 0.01
-"""Passes are spaced so that listing a large trash takes at most this share of the time."""
+"""Passes are spaced so that listing a large trash takes at most this share of the time. So are surveys."""
 RESTORED_MS = 30 * 86_400_000
 """How long after its due time a restored entry still stops a retry of its cleanup."""
+OLDEST_MAX = 5_000
+"""How many entries are at hand for the floor. When they are purged, a survey finds more."""
 _CLOCK_BYTES = 20
 
 
@@ -78,38 +89,105 @@ class _Pass:
 
 
 class Purger:
-    """Purges one root's trash. One thread at a time calls `turn`."""
+    """Purges and measures one root's trash. One thread at a time calls `turn`; any other may read the attributes."""
 
-    def __init__(self, period_ms: int, owner: int | None = None) -> None:
+    def __init__(
+        self, period_ms: int, owner: int | None = None, floor: Floor | None = None, space: Space | None = None
+    ) -> None:
         """`period_ms` is how long new entries stay; 0 if this handler adds none. `owner` is the trash's."""
         self.owner = owner
         self.period_ms = period_ms
         self.clock = RunningClock()
-        self.problem = ""
-        """The first failure of the current or latest pass."""
+        self.space = space or Space(store="", free_bytes=0, total_bytes=0)
+        self.purged_early: list[Note] = []
+        """For the caller to report and remove, between turns."""
+        self._floor = floor
+        self._room = Room()
         self._pass: _Pass | None = None
-        self._next_ms = 0.0
+        self._survey = Survey([], {}, 0)
+        self._oldest: list[Entry] = []
+        self._next_ms = self._next_survey_ms = self._next_clock_ms = 0.0
         self._turn_ends_s = 0.0
+        self._has_removed = False
 
     def turn(self, root: int) -> float:
         """Work for at most `TURN_S_MAX`, and return the seconds until the next turn. Raises `OSError`."""
-        idle_s = min(CLOCK_EVERY_S, self.period_ms / 1_000 or CLOCK_EVERY_S)
-        with contextlib.suppress(FileNotFoundError), opened_trash(root, owner=self.owner) as trash:
-            now_ms = self.clock.synchronize(trash)
-            if self._pass is None and now_ms >= self._next_ms:
-                latest_ms = now_ms + min(PASS_EVERY_S * 1_000, self.period_ms or PASS_EVERY_S * 1_000)
-                self._pass, self.problem = _Pass(trash.shards(), latest_ms), ""
-            if self._pass is not None:
-                self._turn_ends_s = time.monotonic() + TURN_S_MAX
-                if not self._go_on(trash, self._pass, now_ms):
-                    return TURN_S_MAX
-                pause_s = max(PAUSE_S_MIN, self._pass.listing_s / LISTING_SHARE_MAX)
-                self._next_ms, self._pass = max(self._pass.next_ms, now_ms + pause_s * 1_000), None
-            return min(idle_s, (self._next_ms - now_ms) / 1_000)
-        return idle_s
+        self._turn_ends_s = time.monotonic() + TURN_S_MAX
+        try:
+            with opened_trash(root, owner=self.owner) as trash:
+                if (now_ms := self.clock.now_ms(trash)) >= self._next_clock_ms:
+                    now_ms = self.clock.synchronize(trash)
+                    self._next_clock_ms = now_ms + min(CLOCK_EVERY_S * 1_000, self.period_ms or math.inf)
+                self._make_room(trash)
+                self._measure(trash, now_ms)
+                self._purge_due(trash, now_ms)
+        except FileNotFoundError:
+            self.space = replace(self.space, trash_entries=0, trash_bytes=0)
+        finally:
+            self._look_at_disk(root)
+        if not self._has_turn():
+            return TURN_S_MAX
+        return PAUSE_S_MIN if self._floor is None else FLOOR_EVERY_S
+
+    def note_failure(self, name: str, error: Exception) -> None:
+        first = self.space.purge_problem or printable(f"{name}: {getattr(error, 'strerror', None) or error}")
+        self.space = replace(self.space, purges_failed=self.space.purges_failed + 1, purge_problem=first)
 
     def _has_turn(self) -> bool:
         return time.monotonic() < self._turn_ends_s
+
+    def _look_at_disk(self, folder: int) -> bool:
+        """Record how full it is, and return whether it is below the floor."""
+        disk = os.fstatvfs(folder)
+        floor_bytes = 0 if self._floor is None else self._floor.bytes_on(disk)
+        free_bytes, total_bytes = disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize
+        self.space = replace(self.space, free_bytes=free_bytes, total_bytes=total_bytes, floor_bytes=floor_bytes)
+        if floor_bytes > total_bytes:  # a slip of the unit must not cost the whole trash
+            problem = "the floor of free space is larger than the disk, so it is ignored; lower it"
+            self.space = replace(self.space, purge_problem=self.space.purge_problem or problem)
+        return 0 < floor_bytes <= total_bytes and self._room.is_below(floor_bytes, disk)
+
+    def _make_room(self, trash: Trash) -> None:
+        while self._oldest and self._has_turn() and self._look_at_disk(trash.descriptor):
+            entry = self._oldest[0]
+            try:
+                with trash.shard(entry.key) as shard:
+                    if not entry.is_purging and shard.begin_purge(entry.name, self._note_removed):
+                        self._note_purged(entry)
+                    self._delete(shard, f"{entry.key}.{PURGING}")  # also if another node began it
+            except (StoppedError, FenceBusyError):
+                self._next_ms = 0  # if the floor is met meanwhile, a pass finishes the folder
+                return
+            except (OSError, ForbiddenError) as error:
+                self.note_failure(entry.name, error)
+            del self._oldest[0]
+
+    def _note_purged(self, entry: Entry) -> None:
+        if entry.note is not None and entry.note.until_ms > wall_ms():
+            self.purged_early.append(entry.note)
+            self.space = replace(self.space, purged_early=self.space.purged_early + 1)
+
+    def _measure(self, trash: Trash, now_ms: int) -> None:
+        if self._survey.has_ended():
+            needs_more = self._survey.entries and not self._oldest and self._look_at_disk(trash.descriptor)
+            if now_ms < self._next_survey_ms and not needs_more:
+                return
+            self._survey = Survey(trash.shards(), self._survey.folders, OLDEST_MAX if self._floor else 0)
+        survey = self._survey
+        survey.go_on(trash, self._has_turn)
+        if not survey.shards:
+            self._oldest = survey.oldest
+        if survey.has_ended():
+            self._next_survey_ms = now_ms + _pause_ms(survey.listing_s)
+            trash_bytes = survey.file_bytes + sum(survey.folders.values())
+            self.space = replace(self.space, trash_entries=survey.entries, trash_bytes=trash_bytes)
+
+    def _purge_due(self, trash: Trash, now_ms: int) -> None:
+        if self._pass is None and now_ms >= self._next_ms:
+            latest_ms = now_ms + min(PASS_EVERY_S * 1_000, self.period_ms or math.inf)
+            self._pass, self.space = _Pass(trash.shards(), latest_ms), replace(self.space, purge_problem="")
+        if self._pass is not None and self._go_on(trash, self._pass, now_ms):
+            self._next_ms, self._pass = max(self._pass.next_ms, now_ms + _pause_ms(self._pass.listing_s)), None
 
     def _go_on(self, trash: Trash, current: _Pass, now_ms: int) -> bool:
         """Return whether the pass has ended."""
@@ -126,7 +204,7 @@ class Purger:
             except FenceBusyError:
                 current.next_ms = now_ms
             except (OSError, ForbiddenError) as error:
-                self.problem = self.problem or f"{name}: {getattr(error, 'strerror', None) or error}"
+                self.note_failure(name, error)
         return not current.due and not current.shards
 
     def _list(self, shard: Shard, current: _Pass, now_ms: int) -> None:
@@ -144,13 +222,27 @@ class Purger:
             with shard.locked():
                 shard.drop_note(key, restored_too=part == RESTORED)
         elif part == PURGING:
-            shard.purge(name, self._has_turn)
+            self._delete(shard, name)
         elif (note := shard.note(key)) is None:
             pass  # its promised time is unknown: `trash list` shows it, and an operator decides
         elif (left_ms := note.until_ms - wall_ms()) > 0:
             current.next_ms = min(current.next_ms, now_ms + left_ms)
         else:
-            shard.purge(name, self._has_turn)
+            self._delete(shard, name)
+
+    def _delete(self, shard: Shard, name: str) -> None:
+        """A turn ends only after progress. Otherwise a large folder that cannot be emptied would take all turns."""
+        self._has_removed = False
+        shard.purge(name, lambda: self._has_turn() or not self._has_removed, self._note_removed)
+
+    def _note_removed(self, removed: os.stat_result) -> None:
+        self._has_removed = True
+        self._room.expect(removed)
+        self.space = replace(self.space, purged_bytes=self.space.purged_bytes + bytes_of(removed))
+
+
+def _pause_ms(listing_s: float) -> float:
+    return max(PAUSE_S_MIN, listing_s / LISTING_SHARE_MAX) * 1_000
 
 
 def _due_times(shard: Shard) -> Iterator[tuple[str, int]]:

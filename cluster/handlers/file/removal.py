@@ -32,7 +32,9 @@ may run. Must not know: the event loop, what a claim is.
 import contextlib
 import errno
 import os
+import shlex
 import stat
+from dataclasses import replace
 from pathlib import Path
 from typing import NoReturn
 
@@ -43,6 +45,7 @@ from garbagetruck.cluster.handlers.file.links import OwnChanges
 from garbagetruck.cluster.handlers.file.paths import Place
 from garbagetruck.cluster.handlers.file.purging import Purger, wall_ms
 from garbagetruck.cluster.handlers.file.roots import mount_of, mount_within
+from garbagetruck.cluster.handlers.file.sizes import bytes_of, bytes_within
 from garbagetruck.cluster.handlers.file.trash import (
     PURGING,
     RESTORED,
@@ -53,6 +56,7 @@ from garbagetruck.cluster.handlers.file.trash import (
     move,
     opened_trash,
     thing_name,
+    thing_path,
 )
 from garbagetruck.cluster.handlers.file.walk import (
     NO_ROOM,
@@ -71,7 +75,7 @@ from garbagetruck.cluster.handlers.file.walk import (
     rename_no_replace,
     subvolume_within,
 )
-from garbagetruck.cluster.handlers.interface import ABSENT, CleanupCall, CleanupResult, Keep
+from garbagetruck.cluster.handlers.interface import ABSENT, CleanupCall, CleanupResult, Keep, SizedIdentity
 
 STAMP = "user.garbagetruck.fencing_token"
 """Extended attribute in which a writer may stamp its lease's token, in decimal digits."""
@@ -100,7 +104,6 @@ _NOT_RENAMED = (
 _NO_STAMP = frozenset({errno.ENODATA, errno.EOPNOTSUPP})
 _TOKEN_COUNTER_BITS = 40
 """The bits of a token above these count the cluster's restores (I5)."""
-_DONE = CleanupResult.done()
 
 
 def observe(place: Place, folders: Folders, device: int, *, directories: bool) -> str:
@@ -115,6 +118,8 @@ def observe(place: Place, folders: Folders, device: int, *, directories: bool) -
         folders.forget()
         return observe(place, folders, device, directories=directories)
     check_removable(status, parent, place.name, device, directories=directories)
+    if stat.S_ISREG(status.st_mode) and status.st_nlink == 1:  # of several names, only the last one has the size
+        return SizedIdentity(identity(status), status.st_size)
     return identity(status)
 
 
@@ -155,6 +160,10 @@ class Removal:
         self._trash_ms = 0 if call.erase else purger.period_ms
         self._until_ms = 0
         """Until when the thing is in the trash, if it is there."""
+        self._deleted_bytes = 0
+        self._trashed_bytes: int | None = None
+        """Only a success reports them: after a failure, the next attempt finds the thing in the trash."""
+        self._trashed_folder = ""
         self._to_erase = ""
         """Its name in the trash, if it must not stay there."""
         self._is_file = False
@@ -184,7 +193,7 @@ class Removal:
         try:
             self._take_turn(batch)
         except AttemptError as error:
-            return error.result(untouched=self._untouched)
+            return self._with_bytes(error.result(untouched=self._untouched))
         except StoppedError:
             return self.interrupted(STOPPED)
         except ForbiddenError as error:
@@ -194,22 +203,28 @@ class Removal:
                 f"{self.place.target}: {error.strerror or error}{_NOT_RENAMED if error.errno == errno.EXDEV else ''}"
             )
             return self._failed(problem, of_target=is_of_target(error, self.place))
-        return self._succeeded() if self._removed else CleanupResult.already_gone()
+        return self._succeeded() if self._removed else self._with_bytes(CleanupResult.already_gone())
 
     def _succeeded(self) -> CleanupResult:
-        return CleanupResult.trashed(self._until_ms / 1_000) if self._until_ms else _DONE
+        if self._until_ms:
+            return CleanupResult.trashed(self._until_ms / 1_000, removed_bytes=self._trashed_bytes)
+        return CleanupResult.done(removed_bytes=self._deleted_bytes)
+
+    def _with_bytes(self, result: CleanupResult) -> CleanupResult:
+        return result if self._untouched else replace(result, removed_bytes=self._deleted_bytes)
 
     def interrupted(self, reason: str) -> CleanupResult:
         """The result of an attempt that cannot continue now: a failure only if it has removed nothing."""
         if self._removed and self._renamed and not self._has_tombstone:
             return self._succeeded()
         if self._progressed:
-            return CleanupResult.goes_on(self._with_remains("a part of the directory is removed"))
+            return self._with_bytes(CleanupResult.goes_on(self._with_remains("a part of the directory is removed")))
         return self._failed(reason)
 
     def _failed(self, problem: str, *, retryable: bool = True, of_target: bool = False) -> CleanupResult:
         problem = self._with_remains(problem)
-        return CleanupResult.failed(problem, retryable=retryable, of_target=of_target, untouched=self._untouched)
+        result = CleanupResult.failed(problem, retryable=retryable, of_target=of_target, untouched=self._untouched)
+        return self._with_bytes(result)
 
     def _with_remains(self, text: str) -> str:
         """Add the path of the remains. It comes first, since long errors are cut."""
@@ -233,6 +248,9 @@ class Removal:
         # An earlier attempt may have been interrupted between the thing and its folders.
         if self._remove_empty_folders and (self._removed or self.call.attempt > 1):
             self._remove_parents(batch.folders)
+        if self._trashed_folder:
+            self._start_turn()
+            self._trashed_bytes = bytes_within(self._trashed_folder, self._has_turn)
 
     def _remove(self, batch: Batch) -> None:
         parent = batch.opened(self.place.parents)
@@ -257,10 +275,14 @@ class Removal:
     def _has_turn(self) -> bool:
         return self.call.may_proceed() and (self._turn_ends_s is None or self.call.remaining_s() > self._turn_ends_s)
 
-    def _note_progress(self) -> None:
+    def _start_turn(self) -> None:
+        remaining_s = self.call.remaining_s()
+        self._turn_ends_s = remaining_s - min(TURN_S_MAX, remaining_s / 4)
+
+    def _note_progress(self, removed: os.stat_result) -> None:
+        self._deleted_bytes += bytes_of(removed)
         if self._turn_ends_s is None:
-            remaining_s = self.call.remaining_s()
-            self._turn_ends_s = remaining_s - min(TURN_S_MAX, remaining_s / 4)
+            self._start_turn()
             self._progressed = True
 
     def _check_mounts(self, parent: int) -> None:
@@ -347,6 +369,7 @@ class Removal:
         moved = look(parent, self._tombstone)
         if moved is None:
             self._removed = True  # it was there, and this attempt took its name
+            self._deleted_bytes += bytes_of(status)
             return None
         if not is_same_after_rename(status, moved):
             self._put_back(parent, "it was replaced while it was being removed")
@@ -364,6 +387,7 @@ class Removal:
             raise StoppedError
         if not stat.S_ISDIR(status.st_mode):
             os.unlink(self._tombstone, dir_fd=parent)
+            self._deleted_bytes += bytes_of(status)
             self._removed, self._has_tombstone = True, False
             return None
         try:
@@ -403,9 +427,17 @@ class Removal:
             self._untouched &= note is None or error.errno in _REFUSALS | NO_ROOM
             if self._renamed or isinstance(error, UntrustedTrashError):
                 raise
-            remedy = "; run `garbagetruck trash purge`, or turn the trash off" if error.errno in NO_ROOM else ""
+            purge = f"garbagetruck trash purge --root {shlex.quote(self.place.root.real)} --until 1d"
+            remedy = f"; run `{purge}`, or give the trash a floor of free space" if error.errno in NO_ROOM else ""
             raise OSError(error.errno, f"it cannot be moved to the trash: {error.strerror}{remedy}") from error
+        self._note_trashed(note, status)
+
+    def _note_trashed(self, note: Note, status: os.stat_result) -> None:
         self._removed, self._until_ms = True, note.until_ms
+        if stat.S_ISDIR(status.st_mode):  # it is measured after the lock is released
+            self._trashed_folder = thing_path(self.place.root.real, thing_name(self.call.idempotency_key, note))
+        else:
+            self._trashed_bytes = bytes_of(status)
 
     def _note(self, parent: int, status: os.stat_result, running_ms: int) -> Note:
         call, now_ms = self.call, wall_ms()
@@ -442,7 +474,7 @@ class Removal:
                 if self.call.erase:
                     self._to_erase = thing_name(key, note)
                 else:
-                    self._removed, self._until_ms = True, note.until_ms
+                    self._note_trashed(note, found)
             elif shard.look(f"{key}.{PURGING}") is not None:
                 self._untouched, self._to_erase = False, f"{key}.{PURGING}"
             elif shard.look(f"{key}.{RESTORED}") is not None:

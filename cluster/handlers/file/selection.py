@@ -94,7 +94,7 @@ def find(trash: RootTrash, selection: Selection) -> Selected:
                 within.append(prefix)
             found.enclosed += [(each, entry) for each in within]
             matched.update(within)
-    found.entries.sort(key=lambda each: (each.trashed_ms, each.note.token if each.note else 0))
+    found.entries.sort(key=Entry.age_order)
     found.missing = [each for each in paths if each not in matched]
     return found
 

@@ -34,6 +34,7 @@ from garbagetruck.base.platforms import IS_LINUX, fcntl
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
 from garbagetruck.cluster.handlers.file.fence import FenceBusyError
 from garbagetruck.cluster.handlers.file.walk import (
+    OnRemoved,
     closing,
     device_of,
     empty_tree,
@@ -243,7 +244,7 @@ class Shard:
                 os.unlink(name, dir_fd=self.descriptor)
 
     def purge(
-        self, name: str, may_proceed: Callable[[], bool] = lambda: True, on_removed: Callable[[], None] = lambda: None
+        self, name: str, may_proceed: Callable[[], bool] = lambda: True, on_removed: OnRemoved = lambda _: None
     ) -> bool:
         """Delete the thing with this name, and its note. False if it was restored or purged meanwhile.
 
@@ -251,24 +252,31 @@ class Shard:
         """
         key = name.partition(".")[0]
         remains = f"{key}.{PURGING}"
-        with self.locked():
-            if (status := self.look(name)) is None:
-                return False
-            if not stat.S_ISDIR(status.st_mode):
-                os.unlink(name, dir_fd=self.descriptor)
-                self.drop_note(key)
-                return True
-            if name != remains:
-                rename_no_replace(self.descriptor, name.encode(), remains.encode())
+        status = self.begin_purge(name, on_removed)
+        if status is None or not stat.S_ISDIR(status.st_mode):
+            return status is not None
         with contextlib.suppress(FileNotFoundError):  # another process has finished it
             device = device_of(os.fstat(self.descriptor))
             empty_tree(self.descriptor, remains.encode(), status.st_ino, device, may_proceed, on_removed)
             os.rmdir(remains, dir_fd=self.descriptor)
         if self.look(remains) is not None:
-            raise OSError(errno.EBUSY, "another process is still purging it")
+            raise FenceBusyError("another process is still purging it")
         with self.locked():
             self.drop_note(key)
         return True
+
+    def begin_purge(self, name: str, on_removed: OnRemoved) -> os.stat_result | None:
+        """Delete a file, or rename a folder to KEY.purging. Return what was there."""
+        key = name.partition(".")[0]
+        with self.locked():
+            status = self.look(name)
+            if status is not None and not stat.S_ISDIR(status.st_mode):
+                os.unlink(name, dir_fd=self.descriptor)
+                on_removed(status)
+                self.drop_note(key)
+            elif status is not None and not name.endswith(PURGING):
+                rename_no_replace(self.descriptor, name.encode(), f"{key}.{PURGING}".encode())
+        return status
 
     def _write(self, name: str, text: bytes) -> None:
         try:
@@ -290,6 +298,10 @@ class Shard:
                 raise
         with closing(os.open(name, os.O_RDONLY | _FILE_FLAGS, dir_fd=self.descriptor)) as file:
             return os.read(file, NOTE_BYTES_MAX)
+
+
+def thing_path(root: str, name: str) -> str:
+    return f"{root}/{TRASH}/{name[:2]}/{name}"
 
 
 def thing_name(key: str, note: Note) -> str:

@@ -189,6 +189,8 @@ _STILL_OPEN = re.compile(rb"\.(nfs|fuse_hidden)[0-9a-f]{16,}")
 
 RootIdentity = tuple[int, int]
 """(device, inode) of a root."""
+OnRemoved = Callable[[os.stat_result], None]
+"""Gets the status that a thing had just before it was removed."""
 
 
 class ForbiddenError(ObservationError):
@@ -393,7 +395,7 @@ def empty_tree(
     inode: int,
     device: int,
     may_proceed: Callable[[], bool],
-    on_removed: Callable[[], None],
+    on_removed: OnRemoved,
 ) -> None:
     """Remove all that is in a directory, but not the directory. Links in it are removed, not followed.
 
@@ -423,7 +425,7 @@ class _Level:
 class _Emptying:
     """One depth-first walk. Only the current folder is open, so any depth works: the way up is `..`, and is checked."""
 
-    def __init__(self, device: int, may_proceed: Callable[[], bool], on_removed: Callable[[], None]) -> None:
+    def __init__(self, device: int, may_proceed: Callable[[], bool], on_removed: OnRemoved) -> None:
         self._device = device
         self._may_proceed = may_proceed
         self._on_removed = on_removed
@@ -495,9 +497,10 @@ class _Emptying:
 
     def _remove(self, name: bytes, remove: Callable[..., None], cause: OSError | None = None) -> bool:
         """Return whether the entry is gone. If it is not, `cause` is the better explanation."""
-        if not self._may_proceed():
-            raise StoppedError
         try:
+            status = os.stat(name, dir_fd=self._current, follow_symlinks=False)
+            if not self._may_proceed():
+                raise StoppedError
             remove(name, dir_fd=self._current)
         except FileNotFoundError:
             return True  # an earlier attempt may still be running
@@ -506,7 +509,8 @@ class _Emptying:
                 cause = cause or error
                 self._first_error = OSError(cause.errno, f"cannot remove {self._path(name)}: {cause.strerror}")
             return False
-        self._on_removed()
+        if not _STILL_OPEN.fullmatch(name):
+            self._on_removed(status)
         return True
 
     def _path(self, name: bytes) -> str:

@@ -4,6 +4,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
+from unittest.mock import ANY
 
 from garbagetruck.cluster.cleanup.attempt import idempotency_key
 from garbagetruck.cluster.handlers.blocking import run_directly
@@ -11,6 +12,8 @@ from garbagetruck.cluster.handlers.file import FileHandler, file_handlers
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler
 
 CLUSTER_ID = "cluster-1"
+DELETED = CleanupResult.done(removed_bytes=ANY)
+"""Equals a deletion of any size."""
 CLOCK_REALTIME_COARSE = 5
 """Linux stamps files by this clock, which advances every few milliseconds."""
 

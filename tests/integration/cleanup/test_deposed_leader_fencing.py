@@ -14,7 +14,7 @@ from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, 
 from garbagetruck.cluster.machine.model import CleanupSpec, ReportResult
 from garbagetruck.cluster.machine.operations import ReportCleanup
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed, Reason
-from tests.integration.cleanup.calls import call_of
+from tests.integration.cleanup.calls import DELETED, call_of
 from tests.integration.cleanup.databases import BARE, FENCED, OBSERVE, Database
 from tests.integration.cleanup.s3_server import SeaweedServer
 from tests.integration.cleanup.shelves import FileShelf, ObjectShelf, RowShelf, Shelf, wire_to
@@ -123,7 +123,7 @@ async def told_of(shelf: Shelf, anew: str = "made anew") -> tuple[CleanupResult,
         story.outlast_claim_and_delay()
         claim = await story.claim(leader)
         assert claim.fencing_token > stale.fencing_token
-        assert await leader.clean(claim) == CleanupResult.done()
+        assert await leader.clean(claim) == DELETED
         assert await shelf.content() is None
         story.report(claim)
 
@@ -138,7 +138,7 @@ async def told_of(shelf: Shelf, anew: str = "made anew") -> tuple[CleanupResult,
 
         if left is not None:  # and its own end is not in the way of its cleanup
             story.log.release(anew_id)
-            assert await leader.clean(await story.claim(leader)) == CleanupResult.done()
+            assert await leader.clean(await story.claim(leader)) == DELETED
             assert await shelf.content() is None
     return result, left
 

@@ -12,7 +12,7 @@ import pytest
 
 from garbagetruck.cluster.handlers.file import batch, removal, walk
 from garbagetruck.cluster.handlers.interface import CleanupResult, InvalidParametersError
-from tests.integration.cleanup.calls import call_of, clean, descriptors_in, file_handler, names_in
+from tests.integration.cleanup.calls import DELETED, call_of, clean, descriptors_in, file_handler, names_in
 
 
 @pytest.fixture
@@ -64,7 +64,7 @@ async def test_files_share_lock_within_batch_limits(root, monkeypatch, limit, va
         calls, made = await calls_for(handler, root, [str(number) for number in range(10)]), Counter()
         watch(monkeypatch, fcntl, "flock", lambda _file, how: made.update([how]))
         watch(monkeypatch, os, "pwrite", lambda *_: made.update(["write"]))
-        assert await asyncio.gather(*map(handler.clean, calls)) == [CleanupResult.done()] * 10
+        assert await asyncio.gather(*map(handler.clean, calls)) == [DELETED] * 10
         assert made == {fcntl.LOCK_EX | fcntl.LOCK_NB: holds, fcntl.LOCK_UN: holds, "write": 10}
         assert descriptors_in(root) == 1, "only the lock's file stays open"
         assert not is_locked(root)
@@ -79,7 +79,7 @@ async def test_i4_slow_operations_run_outside_lock(root, monkeypatch):
         slow = ((walk, "open_directory"), (removal, "mount_within"), (removal, "empty_tree"), (os, "close"))
         for module, name in (*slow, (removal, "rename_no_replace")):
             watch(monkeypatch, module, name, lambda *_, name=name: seen.add((name, is_locked(root))))
-        assert await asyncio.gather(*map(handler.clean, calls)) == [CleanupResult.done()] * 5
+        assert await asyncio.gather(*map(handler.clean, calls)) == [DELETED] * 5
         assert seen == {("rename_no_replace", True), *((name, False) for _, name in slow)}
 
 
@@ -94,7 +94,7 @@ async def test_removed_files_are_freed_outside_lock(root, monkeypatch):
     async with file_handler(root) as handler:
         calls, queued, sockets = await calls_for(handler, root, list("abcde")), [], []
         watch(monkeypatch, batch.Batch, "free", take_from_the_queue)
-        assert await answers_of(handler.clean_all, calls) == [CleanupResult.done()] * 5
+        assert await answers_of(handler.clean_all, calls) == [DELETED] * 5
     assert [os.fstat(each).st_nlink for each in queued] == [0] * 5
     assert [each.fileno() for each in sockets] == [-1, -1]
     for each in queued:
@@ -109,7 +109,7 @@ async def test_files_are_freed_if_send_fds_fails(root, monkeypatch):
     monkeypatch.setattr(socket, "send_fds", refuse)
     async with file_handler(root) as handler:
         calls, refusals = await calls_for(handler, root, ["a", "b"]), []
-        assert await answers_of(handler.clean_all, calls) == [CleanupResult.done()] * 2
+        assert await answers_of(handler.clean_all, calls) == [DELETED] * 2
         assert (descriptors_in(root), refusals) == (1, [1])
 
 
@@ -120,7 +120,7 @@ async def test_i5_each_batched_file_is_fenced_separately(root):
         foreign = call_of(deposed, {"path": "2"}, identity=overtaken.identity, cluster_id="cluster-2")
         results = await asyncio.gather(*map(deposed.clean, (first, overtaken, third, foreign)))
     assert "overtaken: token 200" in results.pop(1).error
-    assert results == [CleanupResult.done()] * 3
+    assert results == [DELETED] * 3
     assert names_in(root) == set()
 
 
@@ -176,7 +176,7 @@ async def test_batch_waits_for_busy_lock(root, monkeypatch):
         with the_fence(root).open("rb") as other:
             fcntl.flock(other, fcntl.LOCK_EX)
             watch(monkeypatch, fcntl, "flock", lambda *_: tries.append(1) or (len(tries) == 5 and other.close()))
-            assert await answers_of(handler.clean_all, calls) == [CleanupResult.done()] * 2
+            assert await answers_of(handler.clean_all, calls) == [DELETED] * 2
     assert len(tries) > 5
     assert not names_in(root)
 

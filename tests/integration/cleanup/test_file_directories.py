@@ -15,6 +15,7 @@ import pytest
 from garbagetruck.cluster.handlers.file import FileHandler, walk
 from garbagetruck.cluster.handlers.interface import CleanupResult, ObservationError, Verdict
 from tests.integration.cleanup.calls import (
+    DELETED,
     call_of,
     clean,
     descriptors_in,
@@ -51,18 +52,18 @@ async def handler(root: Path) -> AsyncIterator[FileHandler]:
 
 
 async def test_a_directory_is_removed_with_all_that_is_in_it(handler: FileHandler, root: Path, tree: Path) -> None:
-    assert await clean(handler, "tree") == CleanupResult.done()
+    assert await clean(handler, "tree") == DELETED
     assert names_in(root) == set()
 
 
 async def test_an_empty_directory_is_removed(handler: FileHandler, root: Path) -> None:
     (root / "tree").mkdir()
-    assert await clean(handler, "tree") == CleanupResult.done()
+    assert await clean(handler, "tree") == DELETED
     assert names_in(root) == set()
 
 
 async def test_directories_option_still_removes_files(handler: FileHandler, tree: Path) -> None:
-    assert await clean(handler, "tree/a/d/1") == CleanupResult.done()
+    assert await clean(handler, "tree/a/d/1") == DELETED
     assert not (tree / "a/d/1").exists()
 
 
@@ -85,7 +86,7 @@ async def test_i1_links_inside_are_removed_and_not_followed(
     (outside / "keep").write_text("keep")
     (tree / "a" / "to-folder").symlink_to(outside)
     (tree / "to-file").symlink_to(outside / "keep")
-    assert await clean(handler, "tree") == CleanupResult.done()
+    assert await clean(handler, "tree") == DELETED
     assert names_in(root) == set()
     assert (outside / "keep").read_text() == "keep"
 
@@ -117,7 +118,7 @@ async def test_deep_tree_needs_few_descriptors(handler, root, tree):
         return True
 
     call = call_of(handler, TREE, identity=await handler.observe(TREE), still_leading=count)
-    assert await handler.clean(call) == CleanupResult.done()
+    assert await handler.clean(call) == DELETED
     assert names_in(root) == set()
     assert max(counts) - counts[0] < 10
 
@@ -154,7 +155,7 @@ async def test_i13_large_tree_is_deleted_over_attempts(handler, root, tree):
         if result.verdict is not Verdict.GOES_ON:
             break
         assert f"{root}/.garbagetruck-{call.idempotency_key}" in result.error
-    assert result == CleanupResult.done()
+    assert result == DELETED
     assert attempt > 1
     assert names_in(root) == set()
 
@@ -166,9 +167,9 @@ async def test_a_file_does_not_wait_until_large_trees_are_gone(handler, root, tr
         call_of(handler, {"path": "small"}, identity=await handler.observe({"path": "small"}), resource="small"),
     ]
     large, small = (asyncio.create_task(handler.clean(call)) for call in calls)
-    assert await small == CleanupResult.done()
+    assert await small == DELETED
     assert names_in(root)
-    assert await large == CleanupResult.done()
+    assert await large == DELETED
 
 
 @pytest.fixture
@@ -198,8 +199,8 @@ async def test_owned_files_are_removed_despite_mode(open_root, mode):
             (open_root / name).touch()
             (open_root / name).chmod(mode)
         async with file_handler(open_root, directories=True) as handler:
-            assert await clean(handler, "tree") == CleanupResult.done()
-            assert await clean(handler, "file") == CleanupResult.done()
+            assert await clean(handler, "tree") == DELETED
+            assert await clean(handler, "file") == DELETED
     assert names_in(open_root) == set()
 
 
@@ -219,7 +220,7 @@ async def test_partial_removal_error_names_remainder(open_root, monkeypatch):
     assert "'7/file': Permission denied" in result.error
     assert str(left.parents[1]) in result.error
     async with file_handler(open_root, directories=True) as handler:
-        assert await clean(handler, "tree", token=101, attempt=2) == CleanupResult.done()
+        assert await clean(handler, "tree", token=101, attempt=2) == DELETED
 
 
 async def test_permission_error_blames_target_or_handler(open_root):
@@ -248,9 +249,9 @@ async def test_emptied_parents_are_removed_if_configured(root):
         (root / name).touch()
     (root / "unused/x").unlink()
     async with file_handler(root, remove_empty_folders=True) as handler:
-        assert await clean(handler, "a/b/c/1") == CleanupResult.done()
+        assert await clean(handler, "a/b/c/1") == DELETED
         assert names_in(root) == {"a", "a/2", "unused"}
-        assert await clean(handler, "a/2") == CleanupResult.done()
+        assert await clean(handler, "a/2") == DELETED
         assert await clean(handler, "unused/typo") == CleanupResult.already_gone()
     assert names_in(root) == {"unused"}
 
@@ -279,7 +280,7 @@ async def test_i4_retry_finishes_interrupted_removal(
     result = await handler.clean(call)
     if result.verdict is not Verdict.DONE:
         assert not tree.exists() or names_in(root) == before, "it is renamed first, so that nobody sees half of it"
-        assert await clean(handler, "tree", token=101, attempt=2) == CleanupResult.done()
+        assert await clean(handler, "tree", token=101, attempt=2) == DELETED
     assert names_in(root) == set()
 
 
@@ -299,7 +300,7 @@ async def test_i5_recreated_directory_survives_removal(root: Path, tree: Path, h
         identity=await handler.observe(TREE),
         still_leading=lambda: next(asked) < 1 or make_anew(),
     )
-    assert await handler.clean(call) == CleanupResult.done()
+    assert await handler.clean(call) == DELETED
     assert names_in(root) == {"tree", "tree/precious"}
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from garbagetruck.cluster.handlers.interface import CleanupResult, Keep
 from garbagetruck.cluster.machine.model import TOKEN_COUNTER_BITS
-from tests.integration.cleanup.calls import call_of, file_handler, names_in
+from tests.integration.cleanup.calls import DELETED, call_of, file_handler, names_in
 from tests.support.trash import in_trash, trash_command, write
 
 BEFORE, AFTER = (1 << TOKEN_COUNTER_BITS) + 900, (2 << TOKEN_COUNTER_BITS) + 1
@@ -47,7 +47,7 @@ async def test_i13_entry_of_another_path_is_not_ours(tmp_path, handler):
 
 async def test_entry_is_ours_while_nothing_replaces_it(tmp_path, handler):
     assert (await attempt(handler, AFTER)).trash_until_s
-    assert await attempt(handler, AFTER + 1, erase=True) == CleanupResult.done()
+    assert await attempt(handler, AFTER + 1, erase=True) == DELETED
     assert in_trash(tmp_path) == []
 
 
@@ -63,7 +63,7 @@ async def test_old_restore_keeps_only_the_restored_file(tmp_path, handler):
 
 async def test_i13_erasing_retry_leaves_nothing_at_path(tmp_path, handler):
     new = write(tmp_path, "a/42", "new")
-    assert await attempt(handler, BEFORE + 1, attempt=2, erase=True) == CleanupResult.done()
+    assert await attempt(handler, BEFORE + 1, attempt=2, erase=True) == DELETED
     assert (new.exists(), in_trash(tmp_path)) == (False, [])
 
 
@@ -71,5 +71,5 @@ async def test_i13_erasing_retry_leaves_nothing_at_path(tmp_path, handler):
 async def test_i14_kept_folder_keeps_its_empty_folders(tmp_path, kept):
     write(tmp_path, "a/b/c/42")
     async with file_handler(tmp_path, remove_empty_folders=True) as handler:
-        assert await attempt(handler, 1, "a/b/c/42", within_kept=f"file:{tmp_path}/{kept}") == CleanupResult.done()
+        assert await attempt(handler, 1, "a/b/c/42", within_kept=f"file:{tmp_path}/{kept}") == DELETED
     assert names_in(tmp_path) == {"a", "a/b", "a/b/c"}

@@ -12,7 +12,7 @@ import pytest
 
 from garbagetruck.cluster.handlers.file import FileHandler, removal
 from garbagetruck.cluster.handlers.interface import CleanupResult, Verdict
-from tests.integration.cleanup.calls import call_of, clean, file_handler
+from tests.integration.cleanup.calls import DELETED, call_of, clean, file_handler
 
 HERE = {"path": "42"}
 
@@ -54,7 +54,7 @@ async def test_i5_identical_new_file_survives_stale_claim(
     """The identity cannot tell them apart here: the token has to."""
     monkeypatch.setattr(removal, "identity", lambda _status: "looks the same")
     stale = call_of(deposed, HERE, token=100, identity="looks the same")
-    assert await clean(leader, "42", token=200) == CleanupResult.done()
+    assert await clean(leader, "42", token=200) == DELETED
     target.write_text("leased again")
     result = await deposed.clean(stale)
     assert result.verdict is Verdict.FAILED
@@ -94,15 +94,15 @@ async def test_claims_on_other_targets_may_end_in_any_order(leader: FileHandler,
     for number in range(50):
         (root / str(number)).touch()
     for number in range(50):
-        assert await clean(leader, str(number), token=1_000 - number) == CleanupResult.done()
+        assert await clean(leader, str(number), token=1_000 - number) == DELETED
 
 
 async def test_tokens_of_another_cluster_do_not_count(leader: FileHandler, target: Path) -> None:
-    assert await clean(leader, "42", token=1_000_000) == CleanupResult.done()
+    assert await clean(leader, "42", token=1_000_000) == DELETED
     target.write_text("of a new cluster on the old folder")
     identity = await leader.observe(HERE)
     call = call_of(leader, HERE, token=5, identity=identity, cluster_id="cluster-2")
-    assert await leader.clean(call) == CleanupResult.done()
+    assert await leader.clean(call) == DELETED
 
 
 async def test_i5_file_stamped_with_later_token_stays(leader: FileHandler, target: Path) -> None:
@@ -118,7 +118,7 @@ async def test_i5_file_stamped_with_later_token_stays(leader: FileHandler, targe
     result = await clean(leader, "42", token=151)
     assert (result.verdict, result.retryable) == (Verdict.FAILED, False)
     os.setxattr(target, removal.STAMP, b"150")
-    assert await clean(leader, "42", token=151) == CleanupResult.done()
+    assert await clean(leader, "42", token=151) == DELETED
 
 
 async def test_cleanup_waits_for_briefly_held_lock(leader: FileHandler, target: Path, root: Path) -> None:
@@ -129,13 +129,13 @@ async def test_cleanup_waits_for_briefly_held_lock(leader: FileHandler, target: 
         await asyncio.sleep(0.03)
         assert not waiting.done()
         fcntl.flock(other, fcntl.LOCK_UN)
-    assert await waiting == CleanupResult.done()
+    assert await waiting == DELETED
 
 
 async def test_deleted_fence_file_is_recreated(leader: FileHandler, target: Path, root: Path) -> None:
     await clean(leader, "none")
     the_fence(root).unlink()
-    assert await clean(leader, "42") == CleanupResult.done()
+    assert await clean(leader, "42") == DELETED
     assert the_fence(root).exists()
 
 

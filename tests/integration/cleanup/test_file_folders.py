@@ -12,7 +12,7 @@ from garbagetruck.cluster.handlers.file.paths import Place, Root
 from garbagetruck.cluster.handlers.file.removal import observe
 from garbagetruck.cluster.handlers.file.walk import Folders, identify_root
 from garbagetruck.cluster.handlers.interface import ABSENT, CleanupResult
-from tests.integration.cleanup.calls import call_of, descriptors_in, file_handler, names_in
+from tests.integration.cleanup.calls import DELETED, call_of, descriptors_in, file_handler, names_in
 
 FILES = 10
 
@@ -59,7 +59,7 @@ async def test_i4_removal_reopens_replaced_folder(root: Path, monkeypatch: pytes
         second = call_of(handler, there, identity=await handler.observe(there), resource="there")
         swap(root)
         _after_the_first_unlink(monkeypatch, lambda: swap(root))
-        assert await asyncio.gather(*map(handler.clean, (first, second))) == [CleanupResult.done()] * 2
+        assert await asyncio.gather(*map(handler.clean, (first, second))) == [DELETED] * 2
     assert not (root / "uploads" / str(FILES)).exists()
 
 
@@ -72,7 +72,7 @@ async def test_i1_files_in_moved_folder_stay(root: Path, monkeypatch: pytest.Mon
         ]
         _after_the_first_unlink(monkeypatch, lambda: (root / "uploads").rename(root / "published"))
         results = await asyncio.gather(*map(handler.clean, calls))
-    assert results == [CleanupResult.done(), *[CleanupResult.already_gone()] * 2]
+    assert results == [DELETED, *[CleanupResult.already_gone()] * 2]
     assert names_in(root / "published") == {str(number) for number in range(1, FILES)}
 
 
@@ -110,7 +110,7 @@ async def _clean_all(handler: FileHandler, numbers: range) -> None:
         call_of(handler, place, identity=identity, resource=place["path"])
         for place, identity in zip(places, seen, strict=True)
     ]
-    assert await asyncio.gather(*map(handler.clean, calls)) == [CleanupResult.done()] * len(calls)
+    assert await asyncio.gather(*map(handler.clean, calls)) == [DELETED] * len(calls)
 
 
 async def test_files_share_walk_with_directories_option(root, monkeypatch):

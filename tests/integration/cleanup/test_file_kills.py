@@ -15,7 +15,7 @@ import pytest
 
 from garbagetruck.cluster.handlers.file import FileHandler, removal
 from garbagetruck.cluster.handlers.interface import CleanupResult, Verdict
-from tests.integration.cleanup.calls import call_of, clean, file_handler, names_in
+from tests.integration.cleanup.calls import DELETED, call_of, clean, file_handler, names_in
 
 HERE = {"path": "42"}
 
@@ -125,7 +125,7 @@ async def test_i4_retry_finishes_after_kill_at_any_step(
     kill_at(root, point)
     assert target.exists() == (point == "before rename")
     assert len(names_in(root)) == 1
-    assert await clean(leader, "42", token=200, attempt=2) == CleanupResult.done()
+    assert await clean(leader, "42", token=200, attempt=2) == DELETED
     assert names_in(root) == set()
 
 
@@ -136,7 +136,7 @@ async def test_i4_retry_finishes_half_emptied_directory(root: Path) -> None:
     kill_at(root, "in the tree", "tree")
     assert not (root / "tree").exists()
     async with file_handler(root, directories=True) as leader:
-        assert await clean(leader, "tree", token=200, attempt=2) == CleanupResult.done()
+        assert await clean(leader, "tree", token=200, attempt=2) == DELETED
     assert names_in(root) == set()
 
 
@@ -153,7 +153,7 @@ async def test_i1_retry_after_kill_restores_replaced_file(root: Path, target: Pa
 async def test_leftover_of_other_generation_stays(root: Path, target: Path, leader: FileHandler) -> None:
     kill_at(root, "after rename")
     target.write_text("the next life")
-    assert await clean(leader, "42", token=200, generation=8) == CleanupResult.done()
+    assert await clean(leader, "42", token=200, generation=8) == DELETED
     assert len(names_in(root)) == 1, "the tombstone of generation 7 is generation 7's to finish"
 
 
@@ -177,5 +177,5 @@ async def test_retry_finishes_with_other_device_number(root, target, leader, mon
         return os.stat_result((*status[:2], status.st_dev + 1, *status[3:]), {"st_mtime_ns": status.st_mtime_ns})
 
     monkeypatch.setattr(removal, "look", look_from_another_machine)
-    assert await clean(leader, "42", token=200, attempt=2) == CleanupResult.done()
+    assert await clean(leader, "42", token=200, attempt=2) == DELETED
     assert names_in(root) == set()

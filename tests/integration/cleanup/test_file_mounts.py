@@ -14,8 +14,8 @@ import pytest
 
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.file import FileHandler, file_handlers, walk
-from garbagetruck.cluster.handlers.interface import CleanupResult, ObservationError, Verdict
-from tests.integration.cleanup.calls import call_of, clean, file_handler, names_in
+from garbagetruck.cluster.handlers.interface import ObservationError, Verdict
+from tests.integration.cleanup.calls import DELETED, call_of, clean, file_handler, names_in
 from tests.integration.cleanup.mounting import Mounts
 from tests.support.file_roots import node
 from tests.support.trash import in_trash, throw_away, trash_command, write
@@ -87,7 +87,7 @@ async def test_i1_mount_added_after_claim_is_not_entered(
     assert mounted.read_text() == "somebody's"
     mounts.unmount(root / "uploads")
     assert (root / "uploads" / "42").read_text() == "an image"
-    assert await clean(handler, "uploads/42", attempt=2) == CleanupResult.done()
+    assert await clean(handler, "uploads/42", attempt=2) == DELETED
 
 
 async def test_i1_a_file_that_is_a_mount_point_is_not_removed(
@@ -168,7 +168,7 @@ async def test_unmounted_root_is_not_treated_as_empty(mounts: Mounts, tmp_path: 
         assert (aside / "42").read_text() == "an image"
         mounts.bind(aside, root)
         result = await handler.clean(call)
-        assert result == CleanupResult.done(), result.error
+        assert result == DELETED, result.error
     assert names_in(aside) == set()
 
 
@@ -203,7 +203,7 @@ async def test_i13_restart_without_disk_cleans_nothing(mounts, tmp_path, setting
         assert os.listdir(root) == []  # noqa: PTH208 - names are enough
         mounts.bind(disk, root)
         await eventually(lambda: not registry.disabled)
-        assert await clean(registry.find("file").handler, "42") == CleanupResult.done()
+        assert await clean(registry.find("file").handler, "42") == DELETED
 
 
 async def test_full_disk_never_bypasses_trash(root: Path, mounts: Mounts) -> None:

@@ -13,7 +13,7 @@ import pytest
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.file import FileHandler, file_handlers, walk
 from garbagetruck.cluster.handlers.interface import CleanupResult, ObservationError, Verdict
-from tests.integration.cleanup.calls import call_of, clean, file_handler, names_in
+from tests.integration.cleanup.calls import DELETED, call_of, clean, file_handler, names_in
 
 HERE = {"path": "uploads/42"}
 
@@ -167,7 +167,7 @@ async def test_removal_works_without_openat2_and_renameat2(
     monkeypatch.setattr(walk, "has_openat2", lambda: False)
     (root / "link").symlink_to(root / "uploads")
     assert not (await handler.clean(call_of(handler, {"path": "link/42"}, identity="x"))).retryable
-    assert await clean(handler, "uploads/42") == CleanupResult.done()
+    assert await clean(handler, "uploads/42") == DELETED
     directory = os.open(root, os.O_RDONLY)
     try:
         (root / "a").touch()
@@ -214,7 +214,7 @@ async def test_concurrent_threads_remove_all_files(root: Path) -> None:
         results = await asyncio.gather(*(clean_own(handler, number, token=1_000 - number) for number in range(count)))
     finally:
         await handler.stop()
-    assert results == [CleanupResult.done()] * count
+    assert results == [DELETED] * count
     assert names_in(root) == {"uploads"}
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from garbagetruck.cluster.handlers.file import FileHandler, removal, walk
 from garbagetruck.cluster.handlers.interface import ABSENT, CleanupResult, Verdict
-from tests.integration.cleanup.calls import call_of, clean, file_handler, names_in, wait_for_a_new_timestamp
+from tests.integration.cleanup.calls import DELETED, call_of, clean, file_handler, names_in, wait_for_a_new_timestamp
 
 HERE = {"path": "uploads/42"}
 
@@ -37,7 +37,7 @@ async def handler(root: Path) -> AsyncIterator[FileHandler]:
 
 
 async def test_i4_removal_leaves_no_leftover(handler: FileHandler, root: Path, target: Path) -> None:
-    assert await clean(handler, "uploads/42") == CleanupResult.done()
+    assert await clean(handler, "uploads/42") == DELETED
     assert names_in(root) == {"uploads"}
 
 
@@ -50,19 +50,19 @@ async def test_missing_file_is_already_gone(handler: FileHandler, root: Path) ->
 
 
 async def test_a_path_may_be_absolute_within_the_root(handler: FileHandler, target: Path) -> None:
-    assert await clean(handler, str(target)) == CleanupResult.done()
+    assert await clean(handler, str(target)) == DELETED
     assert not target.exists()
 
 
 async def test_repeated_attempt_is_already_gone(handler: FileHandler, target: Path) -> None:
     call = call_of(handler, HERE, identity=await handler.observe(HERE))
-    assert await handler.clean(call) == CleanupResult.done()
+    assert await handler.clean(call) == DELETED
     assert await handler.clean(call) == CleanupResult.already_gone()
 
 
 async def test_non_utf8_sibling_does_not_block_removal(handler: FileHandler, root: Path, target: Path) -> None:
     Path(os.fsdecode(os.fsencode(root / "uploads") + b"/\xff\xfe")).touch()
-    assert await clean(handler, "uploads/42") == CleanupResult.done()
+    assert await clean(handler, "uploads/42") == DELETED
 
 
 async def test_i1_file_replaced_after_observe_stays(handler: FileHandler, target: Path) -> None:
@@ -99,7 +99,7 @@ async def test_the_next_attempt_observes_again_and_succeeds(handler: FileHandler
     call = call_of(handler, HERE, identity=await handler.observe(HERE))
     target.write_text("changed")
     assert (await handler.clean(call)).retryable
-    assert await clean(handler, "uploads/42", token=101, attempt=2) == CleanupResult.done()
+    assert await clean(handler, "uploads/42", token=101, attempt=2) == DELETED
 
 
 async def test_i1_file_replaced_before_rename_is_put_back(
@@ -159,5 +159,5 @@ async def test_i8_retry_finishes_after_stop_past_rename(handler: FileHandler, ro
     assert (await handler.clean(call)).verdict is Verdict.FAILED
     assert not target.exists()
     assert len(names_in(root)) == 2, "the tombstone"
-    assert await clean(handler, "uploads/42", token=101, attempt=2) == CleanupResult.done()
+    assert await clean(handler, "uploads/42", token=101, attempt=2) == DELETED
     assert names_in(root) == {"uploads"}

@@ -10,9 +10,9 @@ import pytest
 from garbagetruck.cluster.cleanup.adapters import check_handlers
 from garbagetruck.cluster.cleanup.executor import CleanupExecutor
 from garbagetruck.cluster.config.executor import ExecutorSettings
-from garbagetruck.cluster.handlers.interface import CleanupResult, Verdict, WrongStore
+from garbagetruck.cluster.handlers.interface import Verdict, WrongStore
 from garbagetruck.cluster.machine.model import ResourceState, Tombstone
-from tests.integration.cleanup.calls import call_of, clean, file_handler, names_in
+from tests.integration.cleanup.calls import DELETED, call_of, clean, file_handler, names_in
 from tests.integration.cleanup.machine_ledger import MachineLedger
 from tests.integration.clock import loop_clock
 from tests.support.file_roots import node, point, settings_of
@@ -42,7 +42,7 @@ async def test_nodes_follow_swapped_root_symlink(tmp_path, current):
         point(current, "new")
         await eventually(lambda: {each.canonical_target("file", HERE) for each in (leader, follower)} == {target})
         await leader.find("file").handler.identify_stores()
-        assert await clean(leader.find("file").handler, "42") == CleanupResult.done()
+        assert await clean(leader.find("file").handler, "42") == DELETED
     assert names_in(tmp_path / "new" / "uploads") == set()
     assert names_in(tmp_path / "old" / "uploads") == {"42"}
 
@@ -109,14 +109,14 @@ async def test_i1_root_swapped_into_another_is_not_cleaned(tmp_path, current):
             await handler.observe(HERE)
         assert await handler.observe({"root": "new", "path": "uploads/42"})
         point(current, "old")
-        assert await clean(handler, "42") == CleanupResult.done()
+        assert await clean(handler, "42") == DELETED
 
 
 async def test_root_moved_behind_symlink_is_followed(tmp_path, current):
     root = tmp_path / "old" / "uploads"
     async with file_handler(root) as handler:
         root.symlink_to(root.rename(tmp_path / "moved"))
-        assert await clean(handler, "42") == CleanupResult.done()
+        assert await clean(handler, "42") == DELETED
         assert handler.canonical_target(HERE) == f"file:{tmp_path}/moved/42"
 
 
@@ -133,7 +133,7 @@ async def test_i13_replaced_root_needs_operator_command(tmp_path, current):
         assert "the root is another folder now" in str(problem)
         follow_the_advice(str(caught.value))
         await handler.identify_stores()
-        assert await clean(handler, "42") == CleanupResult.done()
+        assert await clean(handler, "42") == DELETED
     assert names_in(tmp_path / "aside") == {"42"}
 
 

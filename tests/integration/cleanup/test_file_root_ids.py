@@ -15,8 +15,8 @@ from garbagetruck.cluster.handlers.file.markers import MARKER_PREFIX, digest_of,
 from garbagetruck.cluster.handlers.file.paths import Root
 from garbagetruck.cluster.handlers.file.roots import ID_FILE, RootState, examine
 from garbagetruck.cluster.handlers.file.worker_root import HostRoot
-from garbagetruck.cluster.handlers.interface import CleanupResult, ObservationError, Store, Verdict, WrongStore
-from tests.integration.cleanup.calls import call_of, clean, file_handler
+from garbagetruck.cluster.handlers.interface import ObservationError, Store, Verdict, WrongStore
+from tests.integration.cleanup.calls import DELETED, call_of, clean, file_handler
 from tests.support.file_roots import point
 from tests.support.trash import write
 
@@ -108,7 +108,7 @@ async def test_full_disk_is_cleaned_without_id(root, mounts, monkeypatch):
         (root / "42").write_bytes(bytes(2**21))
     async with file_handler(root) as handler:
         assert await handler.identify_stores() == {}
-        assert await clean(handler, "42") == CleanupResult.done()
+        assert await clean(handler, "42") == DELETED
         assert await handler.identify_stores()
 
 
@@ -131,7 +131,7 @@ async def test_i16_attempts_need_identified_root(tmp_path, root, fault):
             await handler.clean(call)
         if fault == "other id":
             assert await handler.identify_stores() == {"root": "0" * 32}
-            assert await handler.clean(call) == CleanupResult.done()
+            assert await handler.clean(call) == DELETED
         else:
             with pytest.raises(ObservationError, match=r"; mount|Mount|holds no id"):
                 await handler.identify_stores()
@@ -187,5 +187,5 @@ async def test_workers_root_gets_no_id(root):
     host = HostRoot(str(root), "scratch")
     host.open()
     async with started(root, host) as handler:
-        assert await clean(handler, "42") == CleanupResult.done()
+        assert await clean(handler, "42") == DELETED
     assert not (root / ID_FILE).exists()

@@ -13,8 +13,8 @@ import pytest
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.file import file_handlers, purging, removal
 from garbagetruck.cluster.handlers.file.roots import spelling_problem
-from garbagetruck.cluster.handlers.interface import CleanupResult, ObservationError, Verdict, WrongStore
-from tests.integration.cleanup.calls import call_of, clean, file_handler, names_in, wait_for_a_new_timestamp
+from garbagetruck.cluster.handlers.interface import ObservationError, Verdict, WrongStore
+from tests.integration.cleanup.calls import DELETED, call_of, clean, file_handler, names_in, wait_for_a_new_timestamp
 from tests.programs import program
 from tests.support.trash import in_trash, trash_command, write
 from tests.support.waiting import eventually
@@ -97,7 +97,7 @@ async def test_i16_read_only_root_is_no_failure(root, mounts):
             await handler.clean(call)
         run("mount", "-o", "remount,rw", root)
         await handler.identify_stores()
-        assert await handler.clean(call) == CleanupResult.done()
+        assert await handler.clean(call) == DELETED
 
 
 def test_i1_root_that_folds_only_a_to_z_is_refused(root, monkeypatch):
@@ -157,7 +157,7 @@ async def test_other_project_quota_fails_alone(root, mounts):
     assert fails_alone(result)
     assert "project quota" in result.error
     async with file_handler(root) as handler:
-        assert await clean(handler, "tenant/42") == CleanupResult.done()
+        assert await clean(handler, "tenant/42") == DELETED
 
 
 @pytest.mark.long
@@ -198,12 +198,12 @@ async def test_i4_hard_links_go_at_first_attempt(root, options):
 async def test_i1_link_made_anew_stays(root):
     async with file_handler(root) as handler:
         calls = await linked_calls(handler, root, 4)
-        assert await handler.clean(calls[0]) == CleanupResult.done()
+        assert await handler.clean(calls[0]) == DELETED
         wait_for_a_new_timestamp()
         (root / "1").unlink()
         (root / "1").hardlink_to(root / "2")
         assert "changed" in (await handler.clean(calls[1])).error
-        assert await clean(handler, "2", generation=2) == CleanupResult.done()
+        assert await clean(handler, "2", generation=2) == DELETED
         assert "changed" in (await handler.clean(calls[1])).error
 
 
@@ -235,4 +235,4 @@ async def test_folder_with_open_file_waits_for_it(root, mounts):
             assert (result.verdict, result.of_target) == (Verdict.FAILED, True)
             assert "open" in result.error
         await eventually(lambda: not [*root.rglob(".fuse_hidden*")])
-        assert await clean(handler, "tree", token=101, attempt=2) == CleanupResult.done()
+        assert await clean(handler, "tree", token=101, attempt=2) == DELETED

@@ -26,7 +26,7 @@ from garbagetruck.cluster.handlers.file.worker_root import HostRoot
 from garbagetruck.cluster.handlers.interface import CleanupResult, Keep, Verdict
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.v1 import worker_pb2
-from tests.integration.cleanup.calls import call_of, clean, descriptors_in, file_handler
+from tests.integration.cleanup.calls import DELETED, call_of, clean, descriptors_in, file_handler
 from tests.support.trash import in_trash, throw_away, traces, trash_command, write
 
 DAY_MS = 86_400_000
@@ -106,7 +106,7 @@ async def test_file_moves_to_private_trash(root, leader):
 async def test_the_trash_is_off_by_default(root, options):
     write(root, "42")
     async with file_handler(root, **options) as handler:
-        assert await clean(handler, "42") == CleanupResult.done()
+        assert await clean(handler, "42") == DELETED
     assert not (root / trash.TRASH).exists()
 
 
@@ -151,7 +151,7 @@ async def test_a_path_too_long_for_a_link_gets_a_synced_note(root, leader, monke
 
 async def test_an_erasure_bypasses_the_trash(root, leader):
     write(root, "42")
-    assert await leader.clean(await call_for(leader, "42", erase=True)) == CleanupResult.done()
+    assert await leader.clean(await call_for(leader, "42", erase=True)) == DELETED
     assert not (root / "42").exists()
     assert traces(root) == []
 
@@ -213,7 +213,7 @@ async def test_untrusted_trash_folder_is_not_used(root, leader, tmp_path, plant)
         assert "is not used as a trash" in message
     assert len(leader.check()) == 1
     async with file_handler(root) as without_trash:
-        assert await clean(without_trash, "42", token=101) == CleanupResult.done()
+        assert await clean(without_trash, "42", token=101) == DELETED
 
 
 async def test_trash_mode_is_reset_to_private(root):
@@ -258,7 +258,7 @@ async def test_a_retry_keeps_what_was_restored(root, leader, erase):
 async def test_erasure_purges_entry_of_earlier_attempt(root, leader, path):
     write(root, "a/b/42")
     await clean(leader, path)
-    assert await leader.clean(await call_for(leader, path, fencing_token=101, erase=True)) == CleanupResult.done()
+    assert await leader.clean(await call_for(leader, path, fencing_token=101, erase=True)) == DELETED
     assert traces(root) == []
 
 

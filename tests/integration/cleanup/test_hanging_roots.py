@@ -16,9 +16,9 @@ from garbagetruck.cluster.handlers.file.fence import Fence
 from garbagetruck.cluster.handlers.file.paths import Place
 from garbagetruck.cluster.handlers.file.removal import observe
 from garbagetruck.cluster.handlers.file.walk import Folders, empty_tree
-from garbagetruck.cluster.handlers.interface import ABSENT, CleanupResult
+from garbagetruck.cluster.handlers.interface import ABSENT
 from garbagetruck.cluster.node.lifecycle import BLOCKING_THREADS
-from tests.integration.cleanup.calls import clean
+from tests.integration.cleanup.calls import DELETED, clean
 
 PATIENCE_S = 20
 CALLS = 300
@@ -65,8 +65,8 @@ async def test_i4_hanging_root_delays_no_other_root(
         given_up = [asyncio.create_task(both.observe({"root": "share", "path": "42"})) for _ in range(CALLS)]
         await asyncio.wait(given_up, timeout=0.2)
         async with asyncio.timeout(PATIENCE_S):
-            assert await clean(other, "42") == CleanupResult.done()
-            assert await clean(both, "42") == CleanupResult.done()
+            assert await clean(other, "42") == DELETED
+            assert await clean(both, "42") == DELETED
         answers.set()
         await asyncio.gather(*given_up)
         await both.stop()
@@ -96,7 +96,7 @@ async def test_i4_large_removals_do_not_block_observe(
         async with asyncio.timeout(PATIENCE_S):
             assert await files.observe({"path": "small"}) == ABSENT
         answers.set()
-        assert await asyncio.gather(*removing) == [CleanupResult.done()] * HOPS_MAX
+        assert await asyncio.gather(*removing) == [DELETED] * HOPS_MAX
         await files.stop()
 
 
@@ -108,6 +108,6 @@ async def test_hanging_root_does_not_block_shutdown(
     async with threads_of_a_node() as run_blocking:
         share = file_handlers(run_blocking)({"roots": [str(tmp_path)]}, "share")
         await share.start()
-        assert await clean(share, "42") == CleanupResult.done()
+        assert await clean(share, "42") == DELETED
         async with asyncio.timeout(PATIENCE_S):
             await share.stop()

@@ -1,0 +1,44 @@
+"""Counts the bytes of files and folders. It changes nothing, and follows no link. All of this blocks.
+
+Only the content of regular files counts, and only if no other name keeps it.
+"""
+
+import contextlib
+import os
+import stat
+from collections import Counter
+from collections.abc import Callable, Iterator
+
+ENTRIES_MAX = 10_000
+"""A folder with more is not measured while somebody waits."""
+
+
+def bytes_of(status: os.stat_result, names: int = 1) -> int:
+    """What goes with a thing when so many of its names are removed."""
+    return status.st_size if stat.S_ISREG(status.st_mode) and status.st_nlink <= names else 0
+
+
+def bytes_within(folder: str, goes_on: Callable[[], bool] = lambda: True) -> int | None:
+    """None if the folder is too large, or a part of it cannot be read."""
+    total = 0
+    with contextlib.suppress(OSError):
+        for count, size in enumerate(sizes_within(folder)):
+            if count == ENTRIES_MAX or not goes_on():
+                return None
+            total += size
+        return total
+    return None
+
+
+def sizes_within(folder: str) -> Iterator[int]:
+    """One number for each thing below a folder. Raises `OSError`."""
+    folders, names = [folder], Counter[int]()
+    while folders:
+        with os.scandir(folders.pop()) as entries:
+            for entry in entries:
+                status = entry.stat(follow_symlinks=False)
+                if stat.S_ISDIR(status.st_mode):
+                    folders.append(entry.path)
+                elif status.st_nlink > 1:
+                    names[status.st_ino] += 1
+                yield bytes_of(status, names.get(status.st_ino, 1))
