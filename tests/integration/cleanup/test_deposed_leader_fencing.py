@@ -85,7 +85,7 @@ class Story:
 
     async def claim(self, handler: Handler) -> CleanupCall:
         """Observe and claim, as an executor does."""
-        identity = await handler.observe(self._shelf.parameters)
+        identity = str(await handler.observe(self._shelf.parameters))
         operation = self.log.claiming("r", CLAIM_MS, identity=identity)
         claim = accepted(self.log.one(operation), CleanupClaimed)
         resource = self.log.resource("r")
