@@ -218,7 +218,8 @@ def _note_unknown_effect(
     """
     if not state.features.lost_reports:
         return resource
-    resource = transitions.mark_removed(state, resource, removed_bytes if made.identity else 0)
+    if made.identity or removed_bytes or resource.if_gone is not ALREADY_GONE:  # a part may be left out of sight
+        resource = transitions.mark_removed(state, resource, removed_bytes)
     if unanswered and is_seen(made.identity):
         return transitions.mark_touched(state, resource, CleanupOutcome.DELETED)
     if made.identity and resource.if_gone is ALREADY_GONE:

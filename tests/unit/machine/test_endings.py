@@ -184,6 +184,19 @@ def test_i13_bytes_count_once_or_are_unknown(attempts, expected):
     assert list(log.machine.removed()) == [Removed("default", "file", expected or 0, 0, int(expected is None))]
 
 
+@pytest.mark.parametrize(("result", "expected"), [(FAILED, 7), (LOST, None)])
+def test_i13_bytes_of_a_half_emptied_folder_that_is_out_of_sight(result, expected):
+    log = MachineDriver().begin()
+    log.release(lease(log, A))
+    clean(log, result=GOES_ON, removed_bytes=3)
+    claim = log.one(log.claiming(identity=""))
+    if result:
+        log.one(log.reporting(claim.token, result, removed_bytes=2))
+    log.outlast(5_000)
+    log.outlast(8_000)
+    assert clean(log, removed_bytes=2).endings[0].removed_bytes == expected
+
+
 def test_i13_trashed_bytes_are_not_freed_and_steps_count_apart():
     log = MachineDriver().begin()
     log.release(lease(log, *ALL))
