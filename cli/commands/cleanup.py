@@ -415,7 +415,7 @@ EFFECTS = {
     Verdict.RETRY: "due again, with all attempts",
     Verdict.ABANDONED: "forgotten, and never cleaned",
 }
-TO_PURGE = "`garbagetruck trash purge` erases it there."
+TO_PURGE = "`garbagetruck trash purge PATH --root DIR` erases it there."
 MOMENTARY = frozenset({"grace", "sweep", "claim"})
 """Obstacles that are normal right after `now`."""
 ERASABLE = (ResourceState.ORPHANED, ResourceState.DUE, ResourceState.CLAIMED, ResourceState.DEAD_LETTER)
