@@ -1,9 +1,10 @@
-"""Prints times, and others' text, which must not show a secret, begin a line, move the cursor or reverse the rest."""
+"""Prints times, sizes and others' text, which must not show a secret, begin a line, move the cursor or reverse text."""
 
 import time
 from collections.abc import Iterable
 
 HIDDEN = "[hidden]"
+SIZE_UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB")
 
 
 def printable(text: str) -> str:
@@ -22,3 +23,9 @@ def without_secrets(text: str, secrets: Iterable[str]) -> str:
 def format_moment(wall_ms: int) -> str:
     """Milliseconds since 1970 as `2026-12-24T18:00:00Z`."""
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(wall_ms // 1_000))
+
+
+def format_bytes(size: float) -> str:
+    """A size as `512 B` or `1.5 GiB`."""
+    power = min(max(int(size).bit_length() - 1, 0) // 10, len(SIZE_UNITS) - 1)
+    return f"{size / 1_024**power:.{1 if power else 0}f} {SIZE_UNITS[power]}"

@@ -143,7 +143,7 @@ class NodeStatus(_message.Message):
 
     @_builtins.property
     def spaces(self) -> _containers.RepeatedCompositeFieldContainer[Global___Space]:
-        """How full the stores of its handlers are, by handler and store."""
+        """How full the stores of its handlers are, by handler and store; the first 100. Only for a grant on all namespaces."""
 
     def __init__(
         self,
@@ -552,7 +552,9 @@ class CleanupStatus(_message.Message):
 
     @_builtins.property
     def removed(self) -> _containers.RepeatedCompositeFieldContainer[Global___Removed]:
-        """The bytes that were removed, by namespace and handler; the largest 250."""
+        """The bytes that were removed, by namespace and handler, in the namespaces that the caller's grant covers. The largest
+        250 come first. If there are more, a last row without names has their sum.
+        """
 
     def __init__(
         self,
@@ -692,6 +694,44 @@ class ClusterBounds(_message.Message):
 Global___ClusterBounds: _TypeAlias = ClusterBounds  # noqa: Y015
 
 @_typing.final
+class Quorum(_message.Message):
+    """The voters, and how many of them may fail. It does not depend on the storage, on cleanups or on versions."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOTERS_FIELD_NUMBER: _builtins.int
+    VOTERS_READY_FIELD_NUMBER: _builtins.int
+    FAILURES_TOLERATED_FIELD_NUMBER: _builtins.int
+    SAFE_TO_STOP_FIELD_NUMBER: _builtins.int
+    UNSAFE_BECAUSE_FIELD_NUMBER: _builtins.int
+    voters: _builtins.int
+    """How many members vote."""
+    voters_ready: _builtins.int
+    """How many of them answer, follow the leader and have caught up. 0 without a leader."""
+    failures_tolerated: _builtins.int
+    """How many of those may fail now, and still leave a majority."""
+    safe_to_stop: _builtins.bool
+    """Any one node may be stopped now: a failure is tolerated, and no member joins or leaves."""
+    unsafe_because: _builtins.str
+    """Why not, for people. Empty with `safe_to_stop`."""
+    def __init__(
+        self,
+        *,
+        voters: _builtins.int = ...,
+        voters_ready: _builtins.int = ...,
+        failures_tolerated: _builtins.int = ...,
+        safe_to_stop: _builtins.bool = ...,
+        unsafe_because: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failures_tolerated", b"failures_tolerated", "safe_to_stop", b"safe_to_stop", "unsafe_because", b"unsafe_because", "voters", b"voters", "voters_ready", b"voters_ready"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Quorum: _TypeAlias = Quorum  # noqa: Y015
+
+@_typing.final
 class ClusterStatus(_message.Message):
     """The cluster at a glance."""
 
@@ -733,6 +773,7 @@ class ClusterStatus(_message.Message):
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     KEEPS_FIELD_NUMBER: _builtins.int
     WARNING_ADVICE_FIELD_NUMBER: _builtins.int
+    QUORUM_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """The cluster's id."""
     healthy: _builtins.bool
@@ -763,8 +804,8 @@ class ClusterStatus(_message.Message):
 
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Problems, as sentences for people. A healthy cluster only warns of expiring credentials, of its memory of
-        keeps, and of its history of cleanups.
+        """Problems, as sentences for people. A healthy cluster may have some too, as of expiring credentials, its memory of
+        keeps, its history of cleanups, a full store or a slow clock.
         """
 
     @_builtins.property
@@ -778,6 +819,10 @@ class ClusterStatus(_message.Message):
     @_builtins.property
     def warning_advice(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """For each of `warnings` that advises a command, that command without `garbagetruck`. Empty before version 0.4."""
+
+    @_builtins.property
+    def quorum(self) -> Global___Quorum:
+        """The voters, and how many of them may fail. Absent before version 0.4."""
 
     def __init__(
         self,
@@ -798,10 +843,11 @@ class ClusterStatus(_message.Message):
         feature_level: _builtins.int = ...,
         keeps: Global___KeepStatus | None = ...,
         warning_advice: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        quorum: Global___Quorum | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["bounds", b"bounds", "cleanup", b"cleanup", "keeps", b"keeps"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["bounds", b"bounds", "cleanup", b"cleanup", "keeps", b"keeps", "quorum", b"quorum"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bounds", b"bounds", "cleanup", b"cleanup", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "feature_level", b"feature_level", "healthy", b"healthy", "incarnation", b"incarnation", "keeps", b"keeps", "leader_id", b"leader_id", "leases", b"leases", "nodes", b"nodes", "resources", b"resources", "sessions", b"sessions", "term", b"term", "warning_advice", b"warning_advice", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bounds", b"bounds", "cleanup", b"cleanup", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "feature_level", b"feature_level", "healthy", b"healthy", "incarnation", b"incarnation", "keeps", b"keeps", "leader_id", b"leader_id", "leases", b"leases", "nodes", b"nodes", "quorum", b"quorum", "resources", b"resources", "sessions", b"sessions", "term", b"term", "warning_advice", b"warning_advice", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
